@@ -12,38 +12,9 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
-
-// Sizes of an address pool.
-const (
-	MaxPoolBits = 29 // the smallest pool, for 5 devices
-	MinPoolBits = 8
-)
-
-// ValidatePool returns a *PoolError unless the prefix can be the IPv4 pool of a cluster: /8 to /29, without host
-// bits, of unicast addresses.
-func ValidatePool(pool netip.Prefix) error {
-	reason := ""
-	switch a := pool.Addr(); {
-	case !pool.IsValid():
-		reason = "is not a prefix"
-	case !a.Is4():
-		reason = "is not IPv4"
-	case pool.Masked() != pool:
-		reason = "has host bits, want " + pool.Masked().String()
-	case pool.Bits() > MaxPoolBits:
-		reason = "is too small, want /29 or larger"
-	case pool.Bits() < MinPoolBits:
-		reason = "is too large, want /8 or smaller"
-	case a.IsMulticast(), a.IsLoopback(), a.IsLinkLocalUnicast(), a.As4()[0] == 0, a.As4()[0] >= 240:
-		reason = "is a multicast, loopback, link-local or reserved range"
-	}
-	if reason == "" {
-		return nil
-	}
-	return &PoolError{Pool: pool.String(), Reason: reason}
-}
 
 // GatewayAddress returns the address that every gateway has in a prefix that was not imported: the first host.
 func GatewayAddress(prefix netip.Prefix) netip.Addr { return prefix.Masked().Addr().Next() }
@@ -62,13 +33,13 @@ func lastAddress(prefix netip.Prefix) netip.Addr {
 
 // Allocate returns an IPv4 address for a device: the first free one, beginning at a hash of its key. It never returns
 // the network address, the gateways' own (.1) or the broadcast address. Errors: ErrPoolFull, *PoolError.
-func Allocate(pool netip.Prefix, key Key, taken func(netip.Addr) bool) (netip.Addr, error) {
+func Allocate(pool netip.Prefix, key model.Key, taken func(netip.Addr) bool) (netip.Addr, error) {
 	return allocate4(pool, key, nil, taken)
 }
 
 // allocate4 is like Allocate, but skips addresses that an access rule names specifically (see namedPrefixes.singlesOut).
-func allocate4(pool netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) (netip.Addr, error) {
-	if err := ValidatePool(pool); err != nil {
+func allocate4(pool netip.Prefix, key model.Key, named *namedPrefixes, taken func(netip.Addr) bool) (netip.Addr, error) {
+	if err := model.ValidatePool(pool); err != nil {
 		return netip.Addr{}, err
 	}
 	gateway, broadcast := GatewayAddress(pool), Broadcast(pool)
@@ -82,7 +53,7 @@ func allocate4(pool netip.Prefix, key Key, named *namedPrefixes, taken func(neti
 }
 
 // address4 returns the IPv4 address that a hash of the key selects.
-func address4(pool netip.Prefix, key Key) netip.Addr {
+func address4(pool netip.Prefix, key model.Key) netip.Addr {
 	const first = 2 // 0 is the network address, 1 the gateways'
 	usable := uint64(1)<<(32-pool.Bits()) - first - 1
 	b := pool.Addr().As4()
@@ -92,7 +63,7 @@ func address4(pool netip.Prefix, key Key) netip.Addr {
 
 // Address6 returns the IPv6 address of a device: the prefix plus a hash of the key. It is never one of the prefix's first two
 // addresses.
-func Address6(ula netip.Prefix, key Key) netip.Addr {
+func Address6(ula netip.Prefix, key model.Key) netip.Addr {
 	b := ula.Addr().As16()
 	host := hashKey("gatemesh device IPv6 v1", key)[0] & (^uint64(0) >> max(ula.Bits()-64, 0))
 	if host < 2 {
@@ -104,14 +75,14 @@ func Address6(ula netip.Prefix, key Key) netip.Addr {
 
 // allocate6 returns the first free address starting at Address6, or the zero address. Collisions occur even in a /64, because a
 // rekeyed device keeps its address.
-func allocate6(prefix netip.Prefix, key Key, named *namedPrefixes, taken func(netip.Addr) bool) netip.Addr {
+func allocate6(prefix netip.Prefix, key model.Key, named *namedPrefixes, taken func(netip.Addr) bool) netip.Addr {
 	return firstFree(prefix, searchStart(prefix, key, named, Address6), named, 1<<16, taken)
 }
 
 // searchStart returns the address at which to start searching for a free address for a device key. That address is a hash of the
 // key. If an access rule names the address specifically (see namedPrefixes.singlesOut), the key is hashed again, up to 256 times.
 // Without rehashing, all keys that hash into the rule's prefix would compete for the first address after that prefix.
-func searchStart(prefix netip.Prefix, key Key, named *namedPrefixes, address func(netip.Prefix, Key) netip.Addr) (a netip.Addr) {
+func searchStart(prefix netip.Prefix, key model.Key, named *namedPrefixes, address func(netip.Prefix, model.Key) netip.Addr) (a netip.Addr) {
 	for range 256 {
 		a = address(prefix, key)
 		if _, is := named.singlesOut(a, prefix); !is {
@@ -324,7 +295,7 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 		return false, err
 	}
 	for _, id := range decodeIDs(b) {
-		e, err := t.Entity(id.ref())
+		e, err := t.Entity(refOfDevice(id))
 		if err != nil {
 			return false, err
 		}
@@ -332,18 +303,18 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 		if id == keeper || c == nil || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
 			continue
 		}
-		if err := t.ListConflict(crdt.PlacedCell{Ref: id.ref(), Cell: *c}); err != nil { // the device needs a new configuration
+		if err := t.ListConflict(crdt.PlacedCell{Ref: refOfDevice(id), Cell: *c}); err != nil { // the device needs a new configuration
 			return false, err
 		}
-		return true, t.assignNew(id.ref(), c.Field)
+		return true, t.assignNew(refOfDevice(id), c.Field)
 	}
 	return false, nil
 }
 
 // indexText returns the device ID or address of an index key, for logs.
 func indexText(at []byte) string {
-	if len(at) == len(Key{}) {
-		return KeyString(Key(at))
+	if len(at) == len(model.Key{}) {
+		return model.KeyString(model.Key(at))
 	}
 	a, _ := netip.AddrFromSlice(at)
 	return a.String()
@@ -351,10 +322,10 @@ func indexText(at []byte) string {
 
 // assignMissing assigns one address to a device that lacks it, and reports whether it did.
 func (t *tx) assignMissing(device []byte) (done bool, err error) {
-	if len(device) != len(DeviceID{}) {
+	if len(device) != len(model.DeviceID{}) {
 		return false, nil
 	}
-	r := DeviceID(device).ref()
+	r := refOfDevice(model.DeviceID(device))
 	e, err := t.Entity(r)
 	if err != nil {
 		return false, err
@@ -380,7 +351,7 @@ func (t *tx) assignNew(r ref, field string) error {
 // AddressClaim is one of several devices with the same address.
 type AddressClaim struct {
 	Address netip.Addr
-	Device  Key
+	Device  model.Key
 	Name    string
 	Keeps   bool       // this claim is the oldest and keeps the address
 	By      gateway.ID // gateway that assigned it
@@ -419,7 +390,7 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 		return nil, err
 	}
 	for _, id := range decodeIDs(b) {
-		e, err := crdt.ReadEntity(r, id.ref())
+		e, err := crdt.ReadEntity(r, refOfDevice(id))
 		if err != nil {
 			return nil, err
 		}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -94,7 +95,7 @@ func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 // the admission. Admit returns ErrEvicted if the gateway was evicted, ErrForgotten, or ErrAwaitingEpoch.
 func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
-		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), ErrInvalidKey)
+		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), model.ErrInvalidKey)
 	}
 	if err := checkLength("gateway's name", len(a.Name), 255); err != nil {
 		return fmt.Errorf("admit: %w", err)
@@ -198,7 +199,7 @@ func (s *Store) Leave(ctx context.Context) error {
 			return err
 		}
 		if _, ok := decodeAdmission(s.node[:], e); !ok {
-			return fmt.Errorf("gateway %s: %w", s.node, ErrNotFound)
+			return fmt.Errorf("gateway %s: %w", s.node, model.ErrNotFound)
 		}
 		if e.Get(fieldLeft) != nil {
 			return nil
@@ -284,7 +285,7 @@ func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 		return err
 	}
 	if _, ok := decodeAdmission(n[:], e); !ok || n == s.node {
-		return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+		return fmt.Errorf("gateway %s: %w", n, model.ErrNotFound)
 	}
 	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
@@ -312,14 +313,14 @@ func (s *Store) Removed(n gateway.ID) (at time.Time, removed bool) {
 // settings from the old gateway's record, makes this gateway an exit of the old gateway's networks and the subject of its
 // preferences, and removes the old gateway. The edit function may be called several times and must have no side effects. The error
 // may wrap ErrNotFound.
-func (s *Store) ReplaceGateway(ctx context.Context, old gateway.ID, edit func(own *Gateway, old Gateway)) error {
+func (s *Store) ReplaceGateway(ctx context.Context, old gateway.ID, edit func(own *model.Gateway, old model.Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(gatewayRef(old))
 		if err != nil {
 			return err
 		}
 		former, name := gatewayOf(old, e), ""
-		if err := t.editGateway(s.node, func(own *Gateway) { edit(own, former); name = own.Name }); err != nil {
+		if err := t.editGateway(s.node, func(own *model.Gateway) { edit(own, former); name = own.Name }); err != nil {
 			return err
 		}
 		if err := t.renamePreferred(former.Name, name); err != nil {
@@ -347,21 +348,15 @@ func (s *Store) ReplaceGateway(ctx context.Context, old gateway.ID, edit func(ow
 	})
 }
 
-// SettingMaxInstances limits how many gateways serve devices. If it is missing or empty, there is no limit.
-const SettingMaxInstances = "max-instances"
-
-// MaxInstances is the maximum of the setting.
-const MaxInstances = 10_000
-
 // ParseMaxInstances reads the setting, a decimal number from 1 to 10000. It returns a *LimitError for a number out of
 // this range.
 func ParseMaxInstances(value []byte) (int, error) {
 	n, err := strconv.Atoi(string(value))
 	if err != nil || strconv.Itoa(n) != string(value) {
-		return 0, fmt.Errorf("%s %.20q: want a number", SettingMaxInstances, value)
+		return 0, fmt.Errorf("%s %.20q: want a number", model.SettingMaxInstances, value)
 	}
-	if n < 1 || n > MaxInstances {
-		return 0, &LimitError{What: SettingMaxInstances, Got: n, Min: 1, Max: MaxInstances}
+	if n < 1 || n > model.MaxInstances {
+		return 0, &LimitError{What: model.SettingMaxInstances, Got: n, Min: 1, Max: model.MaxInstances}
 	}
 	return n, nil
 }

@@ -4,12 +4,14 @@ import (
 	"errors"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // A gateway that left is not a member on any replica, is not admitted again, and is not waited for.
 func TestLeave(t *testing.T) {
 	ctx := t.Context()
-	if err := openReplica(t, 0).Leave(ctx); !errors.Is(err, ErrNotFound) {
+	if err := openReplica(t, 0).Leave(ctx); !errors.Is(err, model.ErrNotFound) {
 		t.Errorf("left without having been admitted: %v", err)
 	}
 	c := newCrew(t, 3)

@@ -15,21 +15,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
-)
-
-// Settings of the audit log, and the default.
-const (
-	SettingAuditLevel = "audit-level" // AuditAll, AuditSecurity or AuditOff
-	SettingAuditDays  = "audit-days"  // days for which records are kept, decimal
-	DefaultAuditDays  = 90
-)
-
-// Levels of the audit log.
-const (
-	AuditAll      = "all"      // AuditSecurity, plus changes of names and of what gateways report about themselves
-	AuditSecurity = "security" // access, membership, secrets, settings
-	AuditOff      = "off"      // nothing
 )
 
 // Actor is the author of a change.
@@ -204,25 +191,25 @@ func (s *Store) RecordAudit(ctx context.Context, action, object string) error {
 	}
 	return s.submit(ctx, func(t *tx) error {
 		level, err := t.auditLevel()
-		if err != nil || level == AuditOff {
+		if err != nil || level == model.AuditOff {
 			return err
 		}
-		return t.appendAudit(AuditRecord{Actor: *a, Action: action, Object: object, Level: AuditSecurity})
+		return t.appendAudit(AuditRecord{Actor: *a, Action: action, Object: object, Level: model.AuditSecurity})
 	})
 }
 
 // audit logs what this transaction has changed so far.
 func (t *tx) audit(by Actor) error {
 	level, err := t.auditLevel()
-	if err != nil || level == AuditOff {
+	if err != nil || level == model.AuditOff {
 		return err
 	}
 	for _, r := range t.Changed() {
 		rec := auditRecordOf(r, t.Before(r), t.Stored(r))
 		if t.restored[r] {
-			rec.Action, rec.Level = "restore", AuditSecurity
+			rec.Action, rec.Level = "restore", model.AuditSecurity
 		}
-		if rec.Action == "" || (level == AuditSecurity && rec.Level != AuditSecurity) {
+		if rec.Action == "" || (level == model.AuditSecurity && rec.Level != model.AuditSecurity) {
 			continue
 		}
 		rec.Actor = by
@@ -234,9 +221,9 @@ func (t *tx) audit(by Actor) error {
 }
 
 func (t *tx) auditLevel() (string, error) {
-	v, ok, err := readSetting(t, SettingAuditLevel)
+	v, ok, err := readSetting(t, model.SettingAuditLevel)
 	if !ok {
-		return AuditAll, err
+		return model.AuditAll, err
 	}
 	return string(v), err
 }
@@ -273,7 +260,7 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 		return AuditRecord{}
 	}
 	object := cmp.Or(k.noun, r.Kind()) + " " + cmp.Or(titleOf(r, is), titleOf(r, was))
-	rec := AuditRecord{Level: AuditSecurity, Action: "change", Object: object, Changes: fieldChanges(r, was, is)}
+	rec := AuditRecord{Level: model.AuditSecurity, Action: "change", Object: object, Changes: fieldChanges(r, was, is)}
 	switch {
 	case is.Alive() && !was.Alive():
 		rec.Action = "add"
@@ -412,7 +399,7 @@ func (q *AuditQuery) appendIfWanted(found []AuditRecord, id, value []byte) []Aud
 		return found
 	}
 	r, err := decodeAuditRecord(id, value)
-	if err != nil || outside(r.Time) || (q.Security && r.Level != AuditSecurity) {
+	if err != nil || outside(r.Time) || (q.Security && r.Level != model.AuditSecurity) {
 		return found
 	}
 	return append(found, r)

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"gatemesh/cluster/model"
 )
 
 // TestSearchAudit compares with a filter over all records, of two gateways whose clocks stand still and are set back.
@@ -42,7 +44,7 @@ func TestSearchAudit(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		q := AuditQuery{limit.Draw(t, "since"), limit.Draw(t, "until"), rapid.Bool().Draw(t, "security"), rapid.IntRange(0, 20).Draw(t, "last")}
 		want := filter(all, func(r AuditRecord) bool {
-			return !r.Time.Before(q.Since) && (q.Until.IsZero() || !r.Time.After(q.Until)) && (!q.Security || r.Level == AuditSecurity)
+			return !r.Time.Before(q.Since) && (q.Until.IsZero() || !r.Time.After(q.Until)) && (!q.Security || r.Level == model.AuditSecurity)
 		})
 		if q.Last > 0 {
 			want = want[max(0, len(want)-q.Last):]

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 func by(name string) context.Context {
@@ -54,13 +55,13 @@ func TestAudit(t *testing.T) {
 	check(t, err)
 	check(t, a.RenameDevice(anna, testKey(0), "notebook"))
 	check(t, a.EnableDevice(by("bob"), testKey(0), false))
-	check(t, a.SetPresharedKey(anna, testKey(0), Key{9}))
-	check(t, a.SetSettings(anna, map[string][]byte{"key": []byte("secret"), SettingAuditLevel: []byte(AuditAll)}))
+	check(t, a.SetPresharedKey(anna, testKey(0), model.Key{9}))
+	check(t, a.SetSettings(anna, map[string][]byte{"key": []byte("secret"), model.SettingAuditLevel: []byte(model.AuditAll)}))
 	check(t, a.RemoveDevice(anna, testKey(0)))
 	check(t, a.RecordAudit(anna, "show", "cluster key"))
 	check(t, a.RecordAudit(t.Context(), "show", "nothing"))
 	rs := records(t, a)
-	d, id := rs[0].Changes, "device notebook "+KeyString(testKey(0))
+	d, id := rs[0].Changes, "device notebook "+model.KeyString(testKey(0))
 	want := fmt.Sprintf(`security anna add: device laptop %[1]s; created "" %[2]q; ip4 "" %[3]q; ip6 "" %[4]q; name "" "laptop"
 all anna rename: %[5]s; name "laptop" "notebook"
 security bob disable: %[5]s; enabled "yes" "no"
@@ -69,7 +70,7 @@ security anna change: setting key; value "" "set"
 security anna change: setting audit-level; value "" "all"
 security anna remove: %[5]s; blocked "" "yes"; created %[2]q ""; ip4 %[3]q ""; ip6 %[4]q ""; name "notebook" ""; psk "set" ""
 security anna show: cluster key
-`, KeyString(testKey(0)), d[0].After, d[1].After, d[2].After, id)
+`, model.KeyString(testKey(0)), d[0].After, d[1].After, d[2].After, id)
 	if got := story(rs); got != want {
 		t.Errorf("got\n%swant\n%s", got, want)
 	}
@@ -80,12 +81,12 @@ security anna show: cluster key
 		t.Errorf("the other gateway has\n%s", got)
 	}
 
-	check(t, a.SetSettings(anna, map[string][]byte{SettingAuditLevel: []byte(AuditSecurity)}))
+	check(t, a.SetSettings(anna, map[string][]byte{model.SettingAuditLevel: []byte(model.AuditSecurity)}))
 	_, err = a.AddDevice(anna, "phone", testKey(1))
 	check(t, err)
 	check(t, a.RenameDevice(anna, testKey(1), "telephone"))
 	verified(t, a, 10)
-	check(t, a.SetSettings(anna, map[string][]byte{SettingAuditLevel: []byte(AuditOff)}))
+	check(t, a.SetSettings(anna, map[string][]byte{model.SettingAuditLevel: []byte(model.AuditOff)}))
 	check(t, a.RemoveDevice(anna, testKey(1)))
 	check(t, a.RecordAudit(anna, "show", "cluster key"))
 	verified(t, a, 11) // switching the audit log off is its last record
@@ -94,7 +95,7 @@ security anna show: cluster key
 // TestAuditRefused: refused changes are not logged, and one transaction gives one record per entity.
 func TestAuditRefused(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/16")
-	if err := s.RemoveDevice(by("anna"), testKey(0)); !errors.Is(err, ErrNotFound) {
+	if err := s.RemoveDevice(by("anna"), testKey(0)); !errors.Is(err, model.ErrNotFound) {
 		t.Fatal(err)
 	}
 	if _, err := s.AddDevice(by("anna"), "-", testKey(0)); err == nil {
@@ -117,7 +118,7 @@ security anna resolve: conflict ID
 all bob rename: device right KEY; name "phone" "right"
 `
 	converge(t, a, b)
-	told := strings.NewReplacer(KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))
+	told := strings.NewReplacer(model.KeyString(key), "KEY", all[0].ID, "ID").Replace(story(records(t, b)))
 	if told != want {
 		t.Errorf("got\n%swant\n%s", told, want)
 	}
@@ -197,7 +198,7 @@ func TestAuditTampered(t *testing.T) {
 	faulty("deleted", 3, "is missing")
 
 	// Rewritten with a matching hash.
-	forged := AuditRecord{Time: time.Unix(1e9, 0), Action: "show", Object: "nothing", Level: AuditAll}
+	forged := AuditRecord{Time: time.Unix(1e9, 0), Action: "show", Object: "nothing", Level: model.AuditAll}
 	forged.Before, err = func() ([32]byte, error) {
 		r, err := decodeAuditRecord(auditRef(a, 3).ID(), value)
 		return r.Before, err
@@ -223,7 +224,7 @@ func TestAuditTampered(t *testing.T) {
 
 func FuzzRecord(f *testing.F) {
 	id := auditRef(crdt.NewReplicaID(testNode(0), 7), 1).ID()
-	r := AuditRecord{Actor: Actor{"a", "b"}, Action: "set", Changes: []FieldChange{{"f", "x", "y"}}, Level: AuditAll}
+	r := AuditRecord{Actor: Actor{"a", "b"}, Action: "set", Changes: []FieldChange{{"f", "x", "y"}}, Level: model.AuditAll}
 	good, err := r.encode(id)
 	check(f, err)
 	f.Add(id, good)

@@ -6,36 +6,31 @@ import (
 	"slices"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/internal/fault"
+	"gatemesh/cluster/model"
 )
 
 // Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction changes,
 // whichever operation has made the change. The zero value is an administrator, or the gateway itself.
 type Author struct {
-	NameSource NameSource // recorded for each name that the author gives to a device
+	NameSource model.NameSource // recorded for each name that the author gives to a device
 	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed, unless the device is
 	// only disabled, slowed down or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but
 	// must not block. If it is nil, everything is allowed. It also decides whether a removal leaves a block; see Author.blocks.
-	MayWrite func(was, is Device) error
+	MayWrite func(was, is model.Device) error
 }
-
-// NameSource says who has chosen a device's name. A greater value deserves less trust.
-type NameSource uint8
 
 // The values of NameSource.
 const (
-	NamedByAdmin  NameSource = iota
-	NamedByPerson            // an operator, or the device's owner
-	NamedByDevice            // the device itself, when it enrolled
+	NamedByAdmin  model.NameSource = iota
+	NamedByPerson                  // an operator, or the device's owner
+	NamedByDevice                  // the device itself, when it enrolled
 )
 
-// fieldNamedBy holds Device.NamedBy, as NameSource.cellValue encodes it. It is written together with the name, so the same write wins
+// fieldNamedBy holds Device.NamedBy, as NameSource.nameSourceCell encodes it. It is written together with the name, so the same write wins
 // both cells in a merge.
 const fieldNamedBy = "named-by"
 
-func (n NameSource) String() string { return [...]string{"administrator", "person", "device"}[n] }
-
-func (n NameSource) cellValue() []byte {
+func nameSourceCell(n model.NameSource) []byte {
 	if n == NamedByAdmin {
 		return nil
 	}
@@ -43,7 +38,7 @@ func (n NameSource) cellValue() []byte {
 }
 
 // nameSourceOf returns Device.NamedBy. An unknown value gets the least trust.
-func nameSourceOf(e *entity) NameSource {
+func nameSourceOf(e *entity) model.NameSource {
 	switch string(e.Value(fieldNamedBy)) {
 	case "":
 		return NamedByAdmin
@@ -100,7 +95,7 @@ func (a Author) check(r ref, was, is *entity, restored bool) error {
 	case a.MayWrite == nil:
 		return nil
 	case !was.Alive():
-		return a.MayWrite(Device{}, claimedDevice(r, is))
+		return a.MayWrite(model.Device{}, claimedDevice(r, is))
 	case !enabled(is) && !slices.ContainsFunc(is.Cells, func(c cell) bool { return wrote(was, is, c.Field) && !disables(is, &c) }):
 		return nil
 	case onlyLowersLimits(was, is):
@@ -118,9 +113,9 @@ func onlyLowersLimits(was, is *entity) bool {
 		if !wrote(was, is, c.Field) {
 			continue
 		}
-		before, _ := ParseSpeed(string(was.Value(c.Field)))
-		after, _ := ParseSpeed(string(is.Value(c.Field)))
-		isLimit := c.Field == DetailDownloadLimit || c.Field == DetailUploadLimit
+		before, _ := model.ParseSpeed(string(was.Value(c.Field)))
+		after, _ := model.ParseSpeed(string(is.Value(c.Field)))
+		isLimit := c.Field == model.DetailDownloadLimit || c.Field == model.DetailUploadLimit
 		if lowered = isLimit && after != 0 && (before == 0 || after <= before); !lowered {
 			return false
 		}
@@ -141,7 +136,7 @@ func wrote(was, is *entity, field string) bool {
 
 // recordNameSource writes fieldNamedBy if the transaction has written a device's name, or has given the name to the holder of another key.
 // A new key alone confirms no name. If the transaction has also written fieldNamedBy, as a restore does, the value with less trust counts.
-func (t *tx) recordNameSource(r ref, by NameSource) error {
+func (t *tx) recordNameSource(r ref, by model.NameSource) error {
 	was, is := t.Before(r), t.Stored(r)
 	named := wrote(was, is, fieldName)
 	if !named && (!wrote(was, is, fieldKey) || by <= nameSourceOf(is)) {
@@ -153,21 +148,5 @@ func (t *tx) recordNameSource(r ref, by NameSource) error {
 	if by == NamedByAdmin && is.Get(fieldNamedBy) == nil {
 		return nil
 	}
-	return t.Put(r, fieldNamedBy, by.cellValue())
-}
-
-// IsReservedName reports whether a rule reads a word as a keyword or an address, so that no device can have it as its name.
-func IsReservedName(word string) bool {
-	_, isAddress, _ := parseAddressSelector(word)
-	return isAddress || slices.Contains(selectorWords, SelectorKind(word))
-}
-
-// CheckDeviceName returns a *fault.Error unless a device can have the name.
-func CheckDeviceName(name string) error {
-	if IsReservedName(name) {
-		return fault.Errorf(fault.Invalid,
-			"choose another name",
-			"a device cannot be called %.63q, which has another meaning in rules", name)
-	}
-	return checkName(name)
+	return t.Put(r, fieldNamedBy, nameSourceCell(by))
 }

@@ -5,10 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"net/netip"
-	"regexp"
-	"strings"
 
 	"gatemesh/cluster/crdt"
 )
@@ -77,41 +73,4 @@ func readAuthorityKey(s source, v *membership) (oldest SharedKey, used bool, err
 		return nil
 	})
 	return oldest, used, err
-}
-
-// SettingAdminNames lists names under which the admin port of any gateway may be reached; see ParseAdminNames.
-const SettingAdminNames = "admin-names"
-
-const maxAdminNames = 32
-
-var hostName = regexp.MustCompile(`^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`)
-
-// CertificateName normalizes a host name or address for use in a certificate, and reports whether it is allowed there.
-func CertificateName(host string) (string, bool) {
-	if a, err := netip.ParseAddr(host); err == nil {
-		a = a.Unmap().WithZone("")
-		return a.String(), !a.IsUnspecified() && !a.IsMulticast()
-	}
-	host = strings.ToLower(strings.TrimSuffix(host, "."))
-	return host, len(host) <= 253 && hostName.MatchString(host) && !strings.HasSuffix(host, ".localhost")
-}
-
-// ParseAdminNames parses at most 32 names and addresses, separated by white space or commas. *.ZONE matches ZONE and all its
-// subdomains; ZONE needs at least two labels.
-func ParseAdminNames(s string) (names []string, err error) {
-	for _, f := range splitList(s) {
-		host, zone := strings.CutPrefix(f, "*.")
-		name, ok := CertificateName(host)
-		if !ok || (zone && !(hostName.MatchString(name) && strings.Contains(name, "."))) {
-			return nil, fmt.Errorf("%q is neither an address nor a name such as vpn.example.com or *.vpn.example.com", f)
-		}
-		if zone {
-			name = "*." + name
-		}
-		names = append(names, name)
-	}
-	if len(names) > maxAdminNames {
-		return nil, fmt.Errorf("too many names: %d, the limit is %d", len(names), maxAdminNames)
-	}
-	return names, nil
 }

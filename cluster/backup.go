@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // A backup is a stream: 16 bytes of magic, then frames.
@@ -46,7 +47,7 @@ type Backup struct {
 	Cells   uint64
 	Devices uint64 // number of devices, excluding deleted ones
 	// Endpoints are the addresses of the devices that were connected; nil: none.
-	Endpoints map[Key]netip.AddrPort
+	Endpoints map[model.Key]netip.AddrPort
 }
 
 type wireBackupHead struct {
@@ -74,16 +75,16 @@ func (b *Backup) count(cells []crdt.PlacedCell) {
 
 // addEndpoint adds the endpoint in the body of a frameAddress, and reports whether the body is well-formed.
 func (b *Backup) addEndpoint(body []byte) bool {
-	const size = len(Key{})
+	const size = len(model.Key{})
 	at, err := netip.ParseAddrPort(string(body[min(size, len(body)):]))
 	if err != nil || len(body) > size+128 {
 		return false
 	}
 	if b.Endpoints == nil {
-		b.Endpoints = map[Key]netip.AddrPort{}
+		b.Endpoints = map[model.Key]netip.AddrPort{}
 	}
 	if len(b.Endpoints) < maxEndpoints {
-		b.Endpoints[Key(body[:size])] = at
+		b.Endpoints[model.Key(body[:size])] = at
 	}
 	return true
 }

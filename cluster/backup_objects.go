@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // MissingObjects are the devices, networks and rules that a backup has and the store lacks. [Store.Apply] can add them as new writes.
@@ -14,8 +15,8 @@ type MissingObjects struct {
 	// Devices are sorted by name. A device that was removed within UndoTime has its state at the removal. Any other device has its state in
 	// the backup, but is disabled: the store no longer knows whether the device was restricted between the backup and the removal.
 	Devices  []RemovedDevice
-	Networks []Network // by name; Via omits the gateways that have departed
-	Rules    []Rule    // with the expectations, by ID
+	Networks []model.Network // by name; Via omits the gateways that have departed
+	Rules    []model.Rule    // with the expectations, by ID
 }
 
 // MissingObjects reads a whole backup, which may be of any epoch, and compares it with the store. Errors: those of ReadBackup.
@@ -24,7 +25,7 @@ func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjec
 	b, err = ReadBackup(backup, func(part []byte) error {
 		cells, err := crdt.DecodeCells(part)
 		for _, c := range cells {
-			if isDevice(c.Ref) || slices.Contains([]string{KindNetwork, KindRule, KindExpectation}, c.Ref.Kind()) {
+			if isDevice(c.Ref) || slices.Contains([]string{KindNetwork, model.KindRule, model.KindExpectation}, c.Ref.Kind()) {
 				saved[c.Ref] = cmp.Or(saved[c.Ref], &entity{})
 				saved[c.Ref].Merge(c.Cell)
 			}
@@ -43,7 +44,7 @@ func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjec
 		return nil
 	})
 	slices.SortStableFunc(missing.Devices, func(a, b RemovedDevice) int { return cmp.Compare(a.Name, b.Name) })
-	slices.SortFunc(missing.Networks, func(a, b Network) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(missing.Networks, func(a, b model.Network) int { return cmp.Compare(a.Name, b.Name) })
 	return b, missing, err
 }
 
@@ -54,22 +55,22 @@ func (m *MissingObjects) add(txn snapshot, v *membership, r ref, saved *entity) 
 	case err != nil || !saved.Alive():
 		return err
 	case isDevice(r):
-		return m.addDevice(txn, DeviceID(r.ID()), saved, stored)
+		return m.addDevice(txn, model.DeviceID(r.ID()), saved, stored)
 	case stored.Alive():
 	case r.Kind() != KindNetwork:
 		if rule, ok := decodeRule(r.Kind(), r.ID(), saved); ok {
 			rule.Disabled = rule.Disabled || stored.Elements(fieldRuleDisabled) != nil
 			m.Rules = append(m.Rules, rule)
 		}
-	case checkName(string(r.ID())) == nil:
-		var n Network
+	case model.CheckName(string(r.ID())) == nil:
+		var n model.Network
 		n, err = v.networkOf(txn, string(r.ID()), saved)
 		m.Networks = append(m.Networks, n)
 	}
 	return err
 }
 
-func (m *MissingObjects) addDevice(txn snapshot, id DeviceID, saved, stored *entity) error {
+func (m *MissingObjects) addDevice(txn snapshot, id model.DeviceID, saved, stored *entity) error {
 	record, err := txn.Entity(removalKind.ref(id[:]))
 	if err != nil {
 		return err

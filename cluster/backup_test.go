@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 func backupOf(t testing.TB, s *Store) []byte {
@@ -20,7 +21,7 @@ func backupOf(t testing.TB, s *Store) []byte {
 	var b bytes.Buffer
 	made, err := s.Backup(&b, Backup{
 		Cluster: [16]byte{7}, Made: time.Unix(1e9, 0).UTC(), Version: "v1",
-		Endpoints: map[Key]netip.AddrPort{{1}: netip.MustParseAddrPort("[2001:db8::1]:4000")},
+		Endpoints: map[model.Key]netip.AddrPort{{1}: netip.MustParseAddrPort("[2001:db8::1]:4000")},
 	})
 	check(t, err)
 	read, err := ReadBackup(bytes.NewReader(b.Bytes()), nil)
@@ -46,7 +47,7 @@ func TestBackup(t *testing.T) {
 		}
 		check(t, s.SetSettings(t.Context(), big))
 	}
-	check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(1): {Received: taiOf(1)}}))
+	check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(1): {Received: taiOf(1)}}))
 	b := backupOf(t, s)
 	to := openReplica(t, 1)
 	got, err := to.Restore(t.Context(), bytes.NewReader(b))
@@ -58,7 +59,7 @@ func TestBackup(t *testing.T) {
 		t.Error("the states differ")
 	}
 	sound(t, to)
-	if a, err := to.Access(testKey(1)); err != nil || a.Received != (Received{}) {
+	if a, err := to.Access(testKey(1)); err != nil || a.Received != (model.Received{}) {
 		t.Errorf("the clock of one disk came along: %v %v", a.Received, err)
 	}
 }

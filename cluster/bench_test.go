@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // fill enrols devices, many in one transaction.
@@ -29,8 +31,8 @@ func fill(b testing.TB, s *Store, n int) {
 	}
 }
 
-func benchKey(i int) (k Key) {
-	h := hashKey("bench", Key{byte(i), byte(i >> 8), byte(i >> 16)})
+func benchKey(i int) (k model.Key) {
+	h := hashKey("bench", model.Key{byte(i), byte(i >> 8), byte(i >> 16)})
 	for j, w := range h {
 		binary.BigEndian.PutUint64(k[8*j:], w)
 	}

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/prefixmap"
 )
@@ -25,12 +26,12 @@ import (
 
 // Branch is a device that claims networks.
 type Branch struct {
-	Key      Key
+	Key      model.Key
 	Name     string
-	Prefixes []netip.Prefix  // claimed prefixes that are in effect
-	Unusable []*BranchError  // claimed prefixes that are not in effect
-	Networks []netip.Prefix  // routed ranges: Prefixes minus any longer prefixes in use elsewhere
-	Mapped   []BranchNetwork // the entries of Prefixes that are mapped to a LAN
+	Prefixes []netip.Prefix        // claimed prefixes that are in effect
+	Unusable []*BranchError        // claimed prefixes that are not in effect
+	Networks []netip.Prefix        // routed ranges: Prefixes minus any longer prefixes in use elsewhere
+	Mapped   []model.BranchNetwork // the entries of Prefixes that are mapped to a LAN
 }
 
 // Reserved returns the branch's prefixes that are well-formed but cannot be routed to the branch. Traffic to these prefixes may
@@ -38,7 +39,7 @@ type Branch struct {
 // branch would then apply to it.
 func (b Branch) Reserved() (all []netip.Prefix) {
 	for _, e := range b.Unusable {
-		if unfitPrefix(e.Network) == "" {
+		if model.UnfitPrefix(e.Network) == "" {
 			all = append(all, e.Network)
 		}
 	}
@@ -65,9 +66,9 @@ func (e *BranchError) Unwrap() error {
 
 // branchClaim is the networks that a device claims. The zero value claims none.
 type branchClaim struct {
-	key      Key
+	key      model.Key
 	name     string
-	networks []BranchNetwork
+	networks []model.BranchNetwork
 	since    uint64 // hybrid time
 }
 
@@ -86,7 +87,7 @@ func (o obstacle) blocks(p netip.Prefix) bool {
 
 // obstacleTo returns why no device can claim a network, or "" if it can be claimed.
 func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
-	if reason := unfitPrefix(network); reason != "" {
+	if reason := model.UnfitPrefix(network); reason != "" {
 		return reason
 	}
 	for _, o := range obstacles {
@@ -97,7 +98,7 @@ func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 	return ""
 }
 
-func networkObstacles(networks []Network) (all []obstacle) {
+func networkObstacles(networks []model.Network) (all []obstacle) {
 	for _, n := range networks {
 		for _, q := range n.Prefixes {
 			all = append(all, obstacle{q, q.Bits(), q.Bits(), fmt.Sprintf("is also a prefix of network %q", n.Name), false})
@@ -113,8 +114,8 @@ func poolObstacles(p Pool) (all []obstacle) {
 	return all
 }
 
-// addresses returns the virtual, public and mesh addresses of a gateway. A host name is not looked up.
-func (g Gateway) addresses() []netip.Addr {
+// gatewayAddresses returns the virtual, public and mesh addresses of a gateway. A host name is not looked up.
+func gatewayAddresses(g model.Gateway) []netip.Addr {
 	all := slices.Clone(g.Virtual)
 	for _, at := range append(splitAddrs(g.Public, netip.ParseAddrPort), g.Mesh...) {
 		all = append(all, at.Addr().Unmap())
@@ -125,9 +126,9 @@ func (g Gateway) addresses() []netip.Addr {
 // gatewayObstacles returns an obstacle for each address of a gateway. A branch's prefix must not contain such an address, because
 // the address would be routed into the tunnel, where the other gateways could not reach it. There is one exception: a smaller named
 // network inside the branch's prefix also contains the address. The address is then routed to that network, not to the branch.
-func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
+func gatewayObstacles(gateways []model.Gateway, networks []model.Network) (all []obstacle) {
 	for _, g := range gateways {
-		for _, a := range g.addresses() {
+		for _, a := range gatewayAddresses(g) {
 			o := obstacle{prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name), false}
 			for _, n := range networks {
 				for _, q := range n.Prefixes {
@@ -145,28 +146,28 @@ func gatewayObstacles(gateways []Gateway, networks []Network) (all []obstacle) {
 // branchTable is the immutable result of resolving all claims.
 type branchTable struct {
 	all      []Branch // by name, then key
-	byKey    map[Key]Branch
-	holders  prefixmap.Map[Key] // maps routed networks to their branch
-	prefixes []netip.Prefix     // Prefixes of all branches, oldest claim first
-	reserved []netip.Prefix     // Reserved prefixes of all branches
+	byKey    map[model.Key]Branch
+	holders  prefixmap.Map[model.Key] // maps routed networks to their branch
+	prefixes []netip.Prefix           // Prefixes of all branches, oldest claim first
+	reserved []netip.Prefix           // Reserved prefixes of all branches
 }
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
-	t := &branchTable{byKey: make(map[Key]Branch, len(claims))}
+	t := &branchTable{byKey: make(map[model.Key]Branch, len(claims))}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
 		b := Branch{Key: c.key, Name: c.name}
 		for _, n := range c.networks {
 			network := n.Prefix.Masked()
-			switch reason, holder := cmp.Or(obstacleTo(network, obstacles), n.unfitMapping(c.networks, obstacles)), holders[network]; {
+			switch reason, holder := cmp.Or(obstacleTo(network, obstacles), unfitMapping(n, c.networks, obstacles)), holders[network]; {
 			case reason != "":
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, reason})
 			case holder == nil:
 				b.Prefixes, holders[network] = append(b.Prefixes, network), &c
 				if n.LAN.IsValid() {
-					b.Mapped = append(b.Mapped, BranchNetwork{network, n.LAN})
+					b.Mapped = append(b.Mapped, model.BranchNetwork{Prefix: network, LAN: n.LAN})
 				}
 			case holder.key != c.key:
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
@@ -185,7 +186,7 @@ func (t *branchTable) route(obstacles []obstacle) {
 	for _, o := range obstacles {
 		others = append(others, o.prefix)
 	}
-	ranges := NewRanges(t.prefixes, t.reserved, others)
+	ranges := model.NewRanges(t.prefixes, t.reserved, others)
 	for i := range t.all {
 		b := &t.all[i]
 		b.Networks = ranges.Remaining(b.Prefixes)
@@ -209,17 +210,6 @@ func (t *branchTable) find(match func(netip.Prefix) bool) (Branch, netip.Prefix,
 	return Branch{}, netip.Prefix{}, false
 }
 
-// ParseBranchSummary parses at most 16 prefixes, each of which must be valid for a branch.
-func ParseBranchSummary(s string) ([]netip.Prefix, error) {
-	all, err := parsePrefixes(s, 16)
-	for _, p := range all {
-		if reason := unfitPrefix(p); reason != "" {
-			return nil, fmt.Errorf("%s %s; use a range such as 10.77.0.0/16", p, reason)
-		}
-	}
-	return all, err
-}
-
 // mappedLAN returns the first mapped LAN that overlaps a prefix, and its branch.
 func (t *branchTable) mappedLAN(p netip.Prefix) (Branch, netip.Prefix, bool) {
 	if t == nil {
@@ -235,59 +225,23 @@ func (t *branchTable) mappedLAN(p netip.Prefix) (Branch, netip.Prefix, bool) {
 	return Branch{}, netip.Prefix{}, false
 }
 
-// BranchNetwork is a network behind a device. Its text is PREFIX, or PREFIX=LAN if it is mapped.
-type BranchNetwork struct {
-	Prefix netip.Prefix // as the cluster sees it
-	LAN    netip.Prefix // the hosts' real addresses, which gateways map to Prefix; zero if not mapped
-}
-
-func (n BranchNetwork) String() string {
-	if n.LAN.IsValid() {
-		return n.Prefix.String() + "=" + n.LAN.String()
-	}
-	return n.Prefix.String()
-}
-
-// Local returns the hosts' real addresses.
-func (n BranchNetwork) Local() netip.Prefix { return cmp.Or(n.LAN, n.Prefix) }
-
-// BranchPrefixesOf returns the Prefix of each network.
-func BranchPrefixesOf(networks []BranchNetwork) (all []netip.Prefix) {
-	for _, n := range networks {
-		all = append(all, n.Prefix)
-	}
-	return all
-}
-
-// Unmapped converts prefixes to networks without a mapping. It returns nil for nil.
-func Unmapped(prefixes []netip.Prefix) []BranchNetwork {
-	if prefixes == nil {
-		return nil
-	}
-	all := make([]BranchNetwork, len(prefixes))
-	for i, p := range prefixes {
-		all[i].Prefix = p
-	}
-	return all
-}
-
 // maxMapped limits the mapped networks of one device. The engine scans them for each packet.
 const maxMapped = 16
 
 // unfitMapping returns why the network's mapping is invalid, or "" if the mapping is valid or absent. The parameter own lists
 // all networks of the device.
-func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) string {
+func unfitMapping(n model.BranchNetwork, own []model.BranchNetwork, obstacles []obstacle) string {
 	switch {
 	case !n.LAN.IsValid():
 		return ""
 	case n.LAN.Bits() != n.Prefix.Bits() || n.LAN.Addr().Is4() != n.Prefix.Addr().Is4():
 		return fmt.Sprintf("cannot be mapped to %s, which has a different size", n.LAN)
-	case len(filter(own, func(o BranchNetwork) bool { return o.LAN.IsValid() })) > maxMapped:
+	case len(filter(own, func(o model.BranchNetwork) bool { return o.LAN.IsValid() })) > maxMapped:
 		return fmt.Sprintf("cannot be mapped: the device has more than %d mapped networks", maxMapped)
 	case n.LAN == n.Prefix.Masked():
 		return "is mapped to itself"
-	case unfitPrefix(n.LAN) != "":
-		return fmt.Sprintf("cannot be mapped to %s, which %s", n.LAN, unfitPrefix(n.LAN))
+	case model.UnfitPrefix(n.LAN) != "":
+		return fmt.Sprintf("cannot be mapped to %s, which %s", n.LAN, model.UnfitPrefix(n.LAN))
 	}
 	for _, o := range obstacles {
 		if o.isPool && o.prefix.Overlaps(n.LAN) { // the router's own address would be translated
@@ -302,16 +256,16 @@ func (n BranchNetwork) unfitMapping(own []BranchNetwork, obstacles []obstacle) s
 	return ""
 }
 
-func joinNetworks(networks []BranchNetwork) string { return joinAddrs(networks) }
+func joinNetworks(networks []model.BranchNetwork) string { return joinAddrs(networks) }
 
 // splitNetworks is the inverse of joinNetworks. It skips malformed words.
-func splitNetworks(value []byte) (all []BranchNetwork) {
+func splitNetworks(value []byte) (all []model.BranchNetwork) {
 	for word := range strings.FieldsSeq(string(value)) {
 		first, second, mapped := strings.Cut(word, "=")
 		prefix, err1 := netip.ParsePrefix(first)
 		lan, err2 := netip.ParsePrefix(second)
 		if err1 == nil && (!mapped || err2 == nil) {
-			all = append(all, BranchNetwork{prefix, lan})
+			all = append(all, model.BranchNetwork{Prefix: prefix, LAN: lan})
 		}
 	}
 	return all
@@ -328,7 +282,7 @@ type branchIndex struct {
 	writing chan struct{} // semaphore, held while new networks are checked and written
 
 	mu     sync.Mutex // guards claims, which only the committer changes
-	claims map[Key]branchClaim
+	claims map[model.Key]branchClaim
 }
 
 // Branches returns all devices that claim networks, including disabled ones, sorted by name. It does no I/O. The slices are
@@ -343,10 +297,12 @@ func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
 }
 
 // Branch returns a device's entry in Branches, or the zero value. It does no I/O.
-func (s *Store) Branch(key Key) Branch { return s.branches.table.Load().byKey[key] }
+func (s *Store) Branch(key model.Key) Branch { return s.branches.table.Load().byKey[key] }
 
 // BranchAt returns the key of the branch to which an address is routed. It is cheap enough for the packet path.
-func (s *Store) BranchAt(a netip.Addr) (Key, bool) { return s.branches.table.Load().holders.Lookup(a) }
+func (s *Store) BranchAt(a netip.Addr) (model.Key, bool) {
+	return s.branches.table.Load().holders.Lookup(a)
+}
 
 // BranchID is like BranchAt, but returns the key as a string for quotas, or "".
 func (s *Store) BranchID(a netip.Addr) string {
@@ -367,11 +323,11 @@ func (s *Store) loadBranches() (err error) {
 }
 
 // noteBranchClaims records the claims of the devices with the given keys, and reports whether any claim has changed.
-func (s *Store) noteBranchClaims(keys []Key) (changed bool) {
+func (s *Store) noteBranchClaims(keys []model.Key) (changed bool) {
 	for _, key := range keys {
 		var claim branchClaim
 		if d := s.devices.byKey[key]; d != nil && len(d.Networks) > 0 { // only the committer writes byKey
-			claim = branchClaim{key, d.Name, d.Networks[:min(len(d.Networks), MaxNetworks)], d.networksSince}
+			claim = branchClaim{key, d.Name, d.Networks[:min(len(d.Networks), MaxNetworks)], d.NetworksSince}
 		}
 		changed = s.branches.note(key, claim) || changed
 	}
@@ -379,7 +335,7 @@ func (s *Store) noteBranchClaims(keys []Key) (changed bool) {
 }
 
 // note records the claim of a device, and reports whether it has changed.
-func (x *branchIndex) note(key Key, is branchClaim) bool {
+func (x *branchIndex) note(key model.Key, is branchClaim) bool {
 	was := x.claims[key]
 	if was.name == is.name && was.since == is.since && slices.Equal(was.networks, is.networks) {
 		return false
@@ -397,12 +353,12 @@ func (x *branchIndex) note(key Key, is branchClaim) bool {
 func (x *branchIndex) isAffectedBy(changes []crdt.ChangedEntity) bool {
 	return len(x.claims) > 0 && slices.ContainsFunc(changes, func(c crdt.ChangedEntity) bool {
 		r, kind := c.Ref, c.Ref.Kind()
-		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission || r == settingRef(SettingPool) || r == settingRef(settingULA)
+		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission || r == settingRef(model.SettingPool) || r == settingRef(settingULA)
 	})
 }
 
 // settleBranches rebuilds and publishes the branch table, and returns the devices whose entries changed.
-func (s *Store) settleBranches() (changed []Key, err error) {
+func (s *Store) settleBranches() (changed []model.Key, err error) {
 	obstacles, err := s.branchObstacles(NetworkEdits{})
 	if err != nil {
 		return nil, err
@@ -426,7 +382,7 @@ func (s *Store) publishBranches() (changed []Ref) {
 		s.log.Error("cannot update the networks behind devices", "err", err)
 	}
 	for _, key := range keys {
-		changed = append(changed, Ref{kindDevice, KeyString(key)}, Ref{KindBranch, KeyString(key)})
+		changed = append(changed, Ref{kindDevice, model.KeyString(key)}, Ref{KindBranch, model.KeyString(key)})
 	}
 	return changed
 }
@@ -479,7 +435,7 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, ne
 	if err != nil {
 		return err
 	}
-	if prefix, err := ParsePool(string(settings[SettingPool])); err == nil {
+	if prefix, err := model.ParsePool(string(settings[model.SettingPool])); err == nil {
 		obstacles = append(obstacles, poolObstacles(Pool{Prefixes: []netip.Prefix{prefix}})...)
 	}
 	claims := s.branches.claimsAfter(edits)
@@ -489,7 +445,7 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, ne
 			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
 		}
 		for _, network := range e.New.Networks {
-			if reason := unfitPrefix(network.Prefix); reason != "" { // settleBranches ignores host bits
+			if reason := model.UnfitPrefix(network.Prefix); reason != "" { // settleBranches ignores host bits
 				return &BranchError{e.New.Name, network.Prefix, reason}
 			}
 		}

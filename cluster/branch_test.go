@@ -10,11 +10,12 @@ import (
 	"sync"
 	"testing"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
 func setBehind(t *testing.T, s *Store, device int, networks string) error {
-	return s.ChangeDevices(t.Context(), []Key{testKey(device)}, DeviceChange{Networks: append([]BranchNetwork{}, splitNetworks([]byte(networks))...)})
+	return s.ChangeDevices(t.Context(), []model.Key{testKey(device)}, DeviceChange{Networks: append([]model.BranchNetwork{}, splitNetworks([]byte(networks))...)})
 }
 
 // wantBranches compares the routed networks of all branches, and after "!" the others.
@@ -45,10 +46,10 @@ func twoRouters(t *testing.T, s *Store) *Store {
 func TestBranchRefusals(t *testing.T) {
 	s := twoRouters(t, openReplica(t, 0))
 	check(t, setBehind(t, s, 1, "10.20.0.0/16 fd20::/48"))
-	check(t, s.PutGateway(t.Context(), Gateway{
+	check(t, s.PutGateway(t.Context(), model.Gateway{
 		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
 	}))
-	servers := Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{testNode(0)}}
+	servers := model.Network{Name: "servers", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{testNode(0)}}
 	check(t, s.AddNetwork(t.Context(), servers))
 	for network, reason := range map[string]string{
 		"10.20.0.0/16":                `"br2" is also behind device "br1"`,
@@ -82,7 +83,7 @@ func TestOneOfManyGetsNetwork(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range 8 {
 		wg.Go(func() {
-			_, _ = s.AddDeviceWithFile(t.Context(), fmt.Sprint("br", i), testKey(i), DeviceFile{}, nil, netip.MustParsePrefix("10.20.0.0/16"))
+			_, _ = s.AddDeviceWithFile(t.Context(), fmt.Sprint("br", i), testKey(i), model.DeviceFile{}, nil, netip.MustParsePrefix("10.20.0.0/16"))
 		})
 	}
 	if wg.Wait(); s.CountDevices() != 1 || len(s.Branches()) != 1 {
@@ -112,10 +113,10 @@ func TestOlderBranchWins(t *testing.T) {
 
 	var told []Ref
 	a.Subscribe(func(refs []Ref) { told = append(told, refs...) })
-	removed, err := a.TakeDevices(t.Context(), []Key{testKey(3)})
+	removed, err := a.TakeDevices(t.Context(), []model.Key{testKey(3)})
 	check(t, err)
 	for _, kind := range []string{KindBranch, kindDevice} {
-		if !slices.Contains(told, Ref{kind, KeyString(testKey(1))}) {
+		if !slices.Contains(told, Ref{kind, model.KeyString(testKey(1))}) {
 			t.Errorf("subscribers were not told of the %s that has won: %v", kind, told)
 		}
 	}
@@ -139,8 +140,8 @@ func TestBranchYieldsToCluster(t *testing.T) {
 	converge(t, a, b)
 	check(t, setBehind(t, a, 1, "10.20.0.0/24 10.21.0.0/24 10.22.0.0/24 10.23.0.0/24"))
 	check(t, setPool(t, b, "10.20.0.0/24"))
-	check(t, b.AddNetwork(t.Context(), Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []gateway.ID{testNode(1)}}))
-	check(t, b.PutGateway(t.Context(), Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
+	check(t, b.AddNetwork(t.Context(), model.Network{Name: "n", Prefixes: splitPrefixes([]byte("10.21.0.0/24")), Via: []gateway.ID{testNode(1)}}))
+	check(t, b.PutGateway(t.Context(), model.Gateway{Node: testNode(1), Name: "gw", Public: "10.22.0.1:1"}))
 	converge(t, a, b)
 	wantBranches(t, "br1 10.23.0.0/24 !10.20.0.0/24 !10.21.0.0/24 !10.22.0.0/24", a, b)
 	check(t, a.RemoveNetwork(t.Context(), "n", false))
@@ -199,14 +200,14 @@ func wantHolders(t *testing.T, s *Store, holders map[string]string) {
 
 func addNetwork(t *testing.T, s *Store, name, prefixes string) {
 	t.Helper()
-	check(t, s.AddNetwork(t.Context(), Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []gateway.ID{testNode(0)}}))
+	check(t, s.AddNetwork(t.Context(), model.Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes)), Via: []gateway.ID{testNode(0)}}))
 }
 
 func TestLongestPrefixWins(t *testing.T) {
 	s := twoRouters(t, openReplica(t, 0))
 	addNetwork(t, s, "all", "0.0.0.0/0 ::/0")
 	addNetwork(t, s, "cloud", "10.5.0.0/16")
-	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Public: "10.5.0.1:51820"}))
+	check(t, s.PutGateway(t.Context(), model.Gateway{Node: testNode(0), Name: "gw", Public: "10.5.0.1:51820"}))
 	check(t, setBehind(t, s, 1, "10.0.0.0/8"))
 	check(t, setBehind(t, s, 2, "10.20.0.0/16 10.5.7.0/24"))
 	wantHolders(t, s, map[string]string{
@@ -218,7 +219,7 @@ func TestLongestPrefixWins(t *testing.T) {
 func TestDefaultRouteLacksGateways(t *testing.T) {
 	s, addr := twoRouters(t, openReplica(t, 0)), netip.MustParseAddr
 	addNetwork(t, s, "all", "0.0.0.0/0 ::/0")
-	check(t, s.PutGateway(t.Context(), Gateway{
+	check(t, s.PutGateway(t.Context(), model.Gateway{
 		Node: testNode(0), Name: "gw", Public: "192.0.2.1:51820", Mesh: []netip.AddrPort{netip.MustParseAddrPort("[fd01::1]:7946")},
 		Virtual: []netip.Addr{addr("192.0.2.100")}, Further: []netip.Addr{addr("172.16.0.1")},
 	}))
@@ -235,7 +236,7 @@ func TestUnusablePrefixIsReserved(t *testing.T) {
 	check(t, setBehind(t, s, 1, "192.168.0.0/16"))
 	check(t, setBehind(t, s, 2, "172.20.0.0/24 203.0.113.0/24"))
 	virtual := []netip.Addr{netip.MustParseAddr("172.20.0.1"), netip.MustParseAddr("203.0.113.1")}
-	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Virtual: virtual}))
+	check(t, s.PutGateway(t.Context(), model.Gateway{Node: testNode(0), Name: "gw", Virtual: virtual}))
 	wantHolders(t, s, map[string]string{"172.20.0.9": "all", "172.20.0.1": "", "172.20.1.9": "corp", "203.0.113.9": "all"})
 
 	d, err := s.Device(testKey(2))
@@ -251,11 +252,11 @@ func TestUnusablePrefixIsReserved(t *testing.T) {
 
 func TestNetworkThatABranchNeeds(t *testing.T) {
 	s := twoRouters(t, openReplica(t, 0))
-	check(t, s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: "gw", Public: "172.16.0.200:51820"}))
+	check(t, s.PutGateway(t.Context(), model.Gateway{Node: testNode(0), Name: "gw", Public: "172.16.0.200:51820"}))
 	addNetwork(t, s, "lan", "172.16.0.0/24")
 	check(t, setBehind(t, s, 1, "172.16.0.0/12"))
 	change := func(prefix string) error {
-		return s.EditNetwork(t.Context(), "lan", func(n *Network) error { n.Prefixes = splitPrefixes([]byte(prefix)); return nil })
+		return s.EditNetwork(t.Context(), "lan", func(n *model.Network) error { n.Prefixes = splitPrefixes([]byte(prefix)); return nil })
 	}
 	const want = `"lan" must still contain the gateway's address: otherwise 172.16.0.0/12 of device "br1"`
 	for _, err := range []error{s.RemoveNetwork(t.Context(), "lan", false), change("172.16.0.0/25"), change("172.0.0.0/8")} {
@@ -280,7 +281,7 @@ func TestLimitsOfMappings(t *testing.T) {
 		t.Errorf("one more: %v", err)
 	}
 	for _, pool := range []string{"192.168.0.0/16", "192.168.1.0/25"} {
-		if err := setPool(t, s, pool); !errors.As(err, new(*PoolError)) || !strings.Contains(err.Error(), `behind device "br1"`) {
+		if err := setPool(t, s, pool); !errors.As(err, new(*model.PoolError)) || !strings.Contains(err.Error(), `behind device "br1"`) {
 			t.Errorf("the pool %s over a mapped LAN: %v", pool, err)
 		}
 	}

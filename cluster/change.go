@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // Change is a set of writes that are accepted or refused together. They are made in the order of the fields.
@@ -24,7 +25,7 @@ type Change struct {
 	Devices   []DeviceEdit    // from PlanDevices
 	Restore   []RemovedDevice // as for RestoreDevices
 	Owned     []Owned
-	Rules     RuleChange
+	Rules     model.RuleChange
 }
 
 // Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then written in
@@ -52,7 +53,7 @@ func (w Writer) Apply(ctx context.Context, c Change) error {
 	for _, o := range c.Owned {
 		steps = append(steps, o.steps()...)
 	}
-	steps = append(steps, c.Rules.steps()...)
+	steps = append(steps, ruleSteps(c.Rules)...)
 	return w.store.claiming(ctx, c, func() error { return w.writeAll(ctx, steps) })
 }
 

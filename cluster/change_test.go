@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
 // The last part of a split change is halved like any other if it is too large.
@@ -29,20 +31,20 @@ func TestLastPartIsSplit(t *testing.T) {
 
 // Shorthands for changes of one field.
 
-func (s *Store) RenameDevice(ctx context.Context, key Key, name string) error {
-	return s.ChangeDevices(ctx, []Key{key}, DeviceChange{Name: &name})
+func (s *Store) RenameDevice(ctx context.Context, key model.Key, name string) error {
+	return s.ChangeDevices(ctx, []model.Key{key}, DeviceChange{Name: &name})
 }
 
-func (s *Store) EnableDevice(ctx context.Context, key Key, on bool) error {
-	return s.ChangeDevices(ctx, []Key{key}, DeviceChange{Enabled: &on})
+func (s *Store) EnableDevice(ctx context.Context, key model.Key, on bool) error {
+	return s.ChangeDevices(ctx, []model.Key{key}, DeviceChange{Enabled: &on})
 }
 
-func (s *Store) ChangeTags(ctx context.Context, keys []Key, add, remove []string) error {
+func (s *Store) ChangeTags(ctx context.Context, keys []model.Key, add, remove []string) error {
 	return s.ChangeDevices(ctx, keys, DeviceChange{Tag: add, Untag: remove})
 }
 
 // SetPresharedKey sets a device's preshared key; the zero key removes it. It returns an error that wraps ErrNotFound.
-func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
+func (s *Store) SetPresharedKey(ctx context.Context, key, psk model.Key) error {
 	return s.update(ctx, func(t *tx) error {
 		r, _, err := deviceWithKey(t, key)
 		if err != nil {
@@ -53,10 +55,12 @@ func (s *Store) SetPresharedKey(ctx context.Context, key, psk Key) error {
 }
 
 // RemoveDevice leaves nothing but a tombstone.
-func (s *Store) RemoveDevice(ctx context.Context, key Key) error { return s.DiscardDevice(ctx, key) }
+func (s *Store) RemoveDevice(ctx context.Context, key model.Key) error {
+	return s.DiscardDevice(ctx, key)
+}
 
 // TakeDevices removes devices, and returns the argument for RestoreDevices.
-func (s *Store) TakeDevices(ctx context.Context, keys []Key) ([]RemovedDevice, error) {
+func (s *Store) TakeDevices(ctx context.Context, keys []model.Key) ([]RemovedDevice, error) {
 	if err := s.RemoveDevices(ctx, keys); err != nil {
 		return nil, err
 	}

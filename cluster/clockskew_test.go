@@ -5,11 +5,13 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // twoYears returns three replicas and the wall clock of the last two; the first one's clock is two years ahead. They
 // have a device "phone" and the setting x=0, written by the others.
-func twoYears(t *testing.T) (fast, a, b *Store, wall *fakeClock, key Key) {
+func twoYears(t *testing.T) (fast, a, b *Store, wall *fakeClock, key model.Key) {
 	t.Helper()
 	wall = &fakeClock{at: wallStart}
 	ahead := func() time.Time { return wall.now().AddDate(2, 0, 0) }
@@ -24,7 +26,7 @@ func twoYears(t *testing.T) (fast, a, b *Store, wall *fakeClock, key Key) {
 }
 
 // shownState returns the device and the setting as readers get them.
-func shownState(t *testing.T, s *Store, key Key) string {
+func shownState(t *testing.T, s *Store, key model.Key) string {
 	t.Helper()
 	v, _ := s.Setting("x")
 	name := "none"
@@ -34,18 +36,18 @@ func shownState(t *testing.T, s *Store, key Key) string {
 	return fmt.Sprint(string(v), ", ", name, ", ", s.CountDevices(), " in all")
 }
 
-var farEdits = map[string]func(ctx context.Context, s *Store, key Key) error{
-	"setting": func(ctx context.Context, s *Store, _ Key) error {
+var farEdits = map[string]func(ctx context.Context, s *Store, key model.Key) error{
+	"setting": func(ctx context.Context, s *Store, _ model.Key) error {
 		return s.SetSettings(ctx, map[string][]byte{"x": []byte("far")})
 	},
-	"name":     func(ctx context.Context, s *Store, key Key) error { return s.RenameDevice(ctx, key, "far") },
-	"disabled": func(ctx context.Context, s *Store, key Key) error { return s.EnableDevice(ctx, key, false) },
-	"deletion": func(ctx context.Context, s *Store, key Key) error { return s.RemoveDevice(ctx, key) },
-	"new": func(ctx context.Context, s *Store, _ Key) error {
+	"name":     func(ctx context.Context, s *Store, key model.Key) error { return s.RenameDevice(ctx, key, "far") },
+	"disabled": func(ctx context.Context, s *Store, key model.Key) error { return s.EnableDevice(ctx, key, false) },
+	"deletion": func(ctx context.Context, s *Store, key model.Key) error { return s.RemoveDevice(ctx, key) },
+	"new": func(ctx context.Context, s *Store, _ model.Key) error {
 		_, err := s.AddDevice(ctx, "newcomer", testKey(1))
 		return err
 	},
-	"new key": func(ctx context.Context, s *Store, key Key) error {
+	"new key": func(ctx context.Context, s *Store, key model.Key) error {
 		_, err := s.RekeyDevice(ctx, key, testKey(2))
 		return err
 	},

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // A wall clock that is set back revives no token and shortens the life of no later one.
@@ -41,12 +43,12 @@ func wrongDate(t *testing.T) (s *Store, truth *fakeClock, off *atomic.Int64) {
 	s = withPool(t, open(t, Config{Node: testNode(0), Now: wall, Monotonic: truth.now}), "10.0.0.0/24")
 	truth.move(7 * 24 * time.Hour)
 	add(t, s, "phone", testKey(0))
-	check(t, s.RemoveDevices(by("anna"), []Key{testKey(0)}))
+	check(t, s.RemoveDevices(by("anna"), []model.Key{testKey(0)}))
 	return s, truth, off
 }
 
 const (
-	auditAge = DefaultAuditDays * 24 * time.Hour
+	auditAge = model.DefaultAuditDays * 24 * time.Hour
 	oneYear  = 365 * 24 * time.Hour
 )
 
@@ -64,7 +66,7 @@ func TestWrongDateDeletesNothing(t *testing.T) {
 		s, truth, off := wrongDate(t)
 		off.Store(int64(wrong))
 		add(t, s, "laptop", testKey(1))
-		check(t, s.RemoveDevices(by("anna"), []Key{testKey(1)}))
+		check(t, s.RemoveDevices(by("anna"), []model.Key{testKey(1)}))
 		for _, d := range []time.Duration{wrong, 0} {
 			off.Store(int64(d))
 			truth.move(time.Hour)

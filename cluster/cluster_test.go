@@ -20,6 +20,7 @@ import (
 	"go.uber.org/goleak"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -47,9 +48,9 @@ func testNode(i int) gateway.ID {
 }
 
 // testKey returns the i-th device key, a valid one.
-func testKey(i int) Key {
+func testKey(i int) model.Key {
 	if k, ok := testKeys.Load(i); ok {
-		return k.(Key)
+		return k.(model.Key)
 	}
 	var seed [32]byte
 	binary.BigEndian.PutUint64(seed[8:], uint64(i)+1)
@@ -57,7 +58,7 @@ func testKey(i int) Key {
 	if err != nil {
 		panic(err)
 	}
-	k := Key(private.PublicKey().Bytes())
+	k := model.Key(private.PublicKey().Bytes())
 	testKeys.Store(i, k)
 	return k
 }
@@ -141,7 +142,7 @@ func check(t testing.TB, err error) {
 }
 
 // add plans to add rules and expectations.
-func add(t testing.TB, s *Store, name string, key Key) Device {
+func add(t testing.TB, s *Store, name string, key model.Key) model.Device {
 	t.Helper()
 	d, err := s.AddDevice(context.Background(), name, key)
 	check(t, err)
@@ -318,8 +319,8 @@ func sound(t testing.TB, s *Store) {
 			continue
 		}
 		devices++
-		key := DeviceID(r.ID())
-		if k := keyOf(e); k != (Key{}) {
+		key := model.DeviceID(r.ID())
+		if k := keyOf(e); k != (model.Key{}) {
 			lists[string(keyIndexKey(k))] = append(lists[string(keyIndexKey(k))], key)
 		}
 		name := string(nameKey(string(e.Value(fieldName))))
@@ -408,7 +409,7 @@ func (c *fakeClock) set(at time.Time) {
 var wallStart = time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)
 
 // deviceRef returns the entity of the first device that was added with a key.
-func deviceRef(first Key) ref { return DeviceID(first).ref() }
+func deviceRef(first model.Key) ref { return refOfDevice(model.DeviceID(first)) }
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 
@@ -416,20 +417,20 @@ func hooks(s *Store) crdt.TestHooks { return crdt.TestHooks{Store: s.Store} }
 
 // PutGateway writes the fields that differ from the stored ones, in one transaction. If there are none, it writes
 // nothing.
-func (s *Store) PutGateway(ctx context.Context, g Gateway) error {
-	return s.EditGateway(ctx, g.Node, func(stored *Gateway) { *stored = g })
+func (s *Store) PutGateway(ctx context.Context, g model.Gateway) error {
+	return s.EditGateway(ctx, g.Node, func(stored *model.Gateway) { *stored = g })
 }
 
 // Network returns a network, or an error that wraps ErrNotFound.
-func (s *Store) Network(name string) (Network, error) {
+func (s *Store) Network(name string) (model.Network, error) {
 	all, err := s.Networks()
 	if err != nil {
-		return Network{}, err
+		return model.Network{}, err
 	}
-	if i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name }); i >= 0 {
+	if i := slices.IndexFunc(all, func(n model.Network) bool { return n.Name == name }); i >= 0 {
 		return all[i], nil
 	}
-	return Network{}, fmt.Errorf("network %q: %w", name, ErrNotFound)
+	return model.Network{}, fmt.Errorf("network %q: %w", name, model.ErrNotFound)
 }
 
 // Evict evicts a gateway.

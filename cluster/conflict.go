@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -71,9 +72,9 @@ type ConflictSide struct {
 func (s *Store) Conflicts() ([]Conflict, error) { return s.sortedConflicts("") }
 
 // ConflictsAbout returns the conflicts of one device, oldest first. Unlike Conflicts, it does not scan all names.
-func (s *Store) ConflictsAbout(d Device) ([]Conflict, error) {
+func (s *Store) ConflictsAbout(d model.Device) ([]Conflict, error) {
 	all, err := s.sortedConflicts(d.Name)
-	return slices.DeleteFunc(all, func(c Conflict) bool { return !slices.Contains(c.Devices(), KeyString(d.Key)) }), err
+	return slices.DeleteFunc(all, func(c Conflict) bool { return !slices.Contains(c.Devices(), model.KeyString(d.Key)) }), err
 }
 
 // Devices returns the base64 keys of the devices involved in the conflict.
@@ -184,7 +185,7 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 	it := txn.NewIterator(crdt.Prefixed(nameKey(prefix)))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
-		if it.Item().ValueSize() <= int64(len(Key{})) {
+		if it.Item().ValueSize() <= int64(len(model.Key{})) {
 			continue
 		}
 		b, err := it.Item().ValueCopy(nil)
@@ -194,14 +195,14 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 		name := string(it.Item().Key()[1:])
 		c := Conflict{ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName}
 		for _, id := range decodeIDs(b) {
-			e, err := crdt.ReadEntity(txn, id.ref())
+			e, err := crdt.ReadEntity(txn, refOfDevice(id))
 			if err != nil {
 				return nil, err
 			}
 			if n := e.Get(fieldName); n != nil && n.Stamp.Compare(c.order) > 0 {
 				c.order = n.Stamp
 			}
-			c.IDs = append(c.IDs, KeyString(keyOf(e)))
+			c.IDs = append(c.IDs, model.KeyString(keyOf(e)))
 		}
 		all = append(all, c)
 	}
@@ -218,7 +219,7 @@ func (s *Store) FindConflict(id string) (Conflict, error) {
 	found := filter(all, func(c Conflict) bool { return len(id) >= minPrefix && strings.HasPrefix(c.ID, id) })
 	switch len(found) {
 	case 0:
-		return Conflict{}, fmt.Errorf("conflict %q: %w", id, ErrNotFound)
+		return Conflict{}, fmt.Errorf("conflict %q: %w", id, model.ErrNotFound)
 	case 1:
 		return found[0], nil
 	}
@@ -268,7 +269,7 @@ func (t *tx) resolveLostWrite(c Conflict, other bool) error {
 	}
 	l, ok := crdt.DecodeConflict(e)
 	if !ok {
-		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
+		return fmt.Errorf("conflict %q: %w", c.ID, model.ErrNotFound)
 	}
 	if _, err := t.Entity(l.Ref); err != nil {
 		return err
@@ -304,8 +305,8 @@ func (t *tx) rewriteLost(l *crdt.LostWrite) (err error) {
 	case !isDevice(l.Ref):
 	case l.Cell.Field == fieldName:
 		err = t.checkNameFree(string(l.Cell.Value), keyOf(e))
-	case l.Cell.Field == fieldKey && len(l.Cell.Value) == len(Key{}):
-		err = t.rekeyDevice(l.Ref, Key(l.Cell.Value), Key{})
+	case l.Cell.Field == fieldKey && len(l.Cell.Value) == len(model.Key{}):
+		err = t.rekeyDevice(l.Ref, model.Key(l.Cell.Value), model.Key{})
 	}
 	if err != nil {
 		return err

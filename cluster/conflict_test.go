@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 )
 
@@ -40,103 +41,103 @@ func sameConflicts(t testing.TB, all ...*Store) []Conflict {
 }
 
 // split returns three replicas that have a device "phone" and a setting.
-func split(t testing.TB) (a, b, c *Store, key Key) {
+func split(t testing.TB) (a, b, c *Store, key model.Key) {
 	t.Helper()
 	a, b, c, key = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1), openReplica(t, 2), testKey(0)
 	add(t, a, "phone", key)
-	check(t, a.SetSettings(context.Background(), map[string][]byte{SettingJoinHosts: []byte("0")}))
+	check(t, a.SetSettings(context.Background(), map[string][]byte{model.SettingJoinHosts: []byte("0")}))
 	converge(t, a, b, c)
 	return a, b, c, key
 }
 
 func TestConflicts(t *testing.T) {
 	ctx := context.Background()
-	psk := Key{1}
+	psk := model.Key{1}
 	for _, tt := range []struct {
 		name string
-		a, b func(s *Store, k Key) error
+		a, b func(s *Store, k model.Key) error
 		want []string
 	}{
 		{
-			"rename", func(s *Store, k Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k Key) error { return s.RenameDevice(ctx, k, "right") },
+			"rename", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
+			func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "right") },
 			[]string{"overwritten device right name: right, not left"},
 		},
 		{
-			"the same on both sides", func(s *Store, k Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k Key) error { return s.RenameDevice(ctx, k, "left") },
+			"the same on both sides", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
+			func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
 			nil,
 		},
 		{
-			"different fields", func(s *Store, k Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k Key) error { return s.SetPresharedKey(ctx, k, psk) },
+			"different fields", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
+			func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, psk) },
 			nil,
 		},
 		{
-			"a preshared key is not told", func(s *Store, k Key) error { return s.SetPresharedKey(ctx, k, Key{2}) },
-			func(s *Store, k Key) error { return s.SetPresharedKey(ctx, k, psk) },
+			"a preshared key is not told", func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, model.Key{2}) },
+			func(s *Store, k model.Key) error { return s.SetPresharedKey(ctx, k, psk) },
 			[]string{"overwritten device phone psk: , not "},
 		},
 		{
-			"edit and deletion", func(s *Store, k Key) error { return s.RenameDevice(ctx, k, "left") },
-			func(s *Store, k Key) error { return s.RemoveDevice(ctx, k) },
+			"edit and deletion", func(s *Store, k model.Key) error { return s.RenameDevice(ctx, k, "left") },
+			func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) },
 			[]string{"deleted device left name: deleted, not left"},
 		},
 		{
-			"disabling and deletion", func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) },
-			func(s *Store, k Key) error { return s.RemoveDevice(ctx, k) },
+			"disabling and deletion", func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) },
+			func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) },
 			[]string{"deleted device  enabled: deleted, not false"},
 		},
 		{
-			"disabling and a new key", func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) },
-			func(s *Store, k Key) error { _, err := s.RekeyDevice(ctx, k, testKey(9)); return err },
+			"disabling and a new key", func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) },
+			func(s *Store, k model.Key) error { _, err := s.RekeyDevice(ctx, k, testKey(9)); return err },
 			nil,
 		},
 		{
-			"two deletions", func(s *Store, k Key) error { return s.RemoveDevice(ctx, k) },
-			func(s *Store, k Key) error { return s.RemoveDevice(ctx, k) }, nil,
+			"two deletions", func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) },
+			func(s *Store, k model.Key) error { return s.RemoveDevice(ctx, k) }, nil,
 		},
 		{
-			"two disablings", func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) },
-			func(s *Store, k Key) error { return s.EnableDevice(ctx, k, false) }, nil,
+			"two disablings", func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) },
+			func(s *Store, k model.Key) error { return s.EnableDevice(ctx, k, false) }, nil,
 		},
 		{
-			"a setting", func(s *Store, _ Key) error {
-				return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("a")})
+			"a setting", func(s *Store, _ model.Key) error {
+				return s.SetSettings(ctx, map[string][]byte{model.SettingJoinHosts: []byte("a")})
 			},
-			func(s *Store, _ Key) error {
-				return s.SetSettings(ctx, map[string][]byte{SettingJoinHosts: []byte("b")})
+			func(s *Store, _ model.Key) error {
+				return s.SetSettings(ctx, map[string][]byte{model.SettingJoinHosts: []byte("b")})
 			},
 			[]string{"overwritten setting  value: b, not a"},
 		},
 		{
 			"one name for two devices",
-			func(s *Store, _ Key) error { _, err := s.AddDevice(ctx, "new", testKey(1)); return err },
-			func(s *Store, _ Key) error { _, err := s.AddDevice(ctx, "new", testKey(2)); return err },
+			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "new", testKey(1)); return err },
+			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "new", testKey(2)); return err },
 			[]string{"same name device new name: , not "},
 		},
 		{
 			"one key enrolled twice",
-			func(s *Store, _ Key) error { _, err := s.AddDevice(ctx, "one", testKey(1)); return err },
-			func(s *Store, _ Key) error { _, err := s.AddDevice(ctx, "two", testKey(1)); return err },
+			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "one", testKey(1)); return err },
+			func(s *Store, _ model.Key) error { _, err := s.AddDevice(ctx, "two", testKey(1)); return err },
 			[]string{"overwritten device two name: two, not one"},
 		},
 		{
 			"more than one write on each side, and the last ones agree",
-			func(s *Store, k Key) error {
+			func(s *Store, k model.Key) error {
 				return errors.Join(s.RenameDevice(ctx, k, "l1"), s.RenameDevice(ctx, k, "both"))
 			},
-			func(s *Store, k Key) error {
+			func(s *Store, k model.Key) error {
 				return errors.Join(s.RenameDevice(ctx, k, "r1"), s.RenameDevice(ctx, k, "both"))
 			},
 			nil,
 		},
 		{
 			"more than one write on each side",
-			func(s *Store, k Key) error {
+			func(s *Store, k model.Key) error {
 				return errors.Join(s.RenameDevice(ctx, k, "l1"), s.RenameDevice(ctx, k, "l2"))
 			},
-			func(s *Store, k Key) error {
+			func(s *Store, k model.Key) error {
 				return errors.Join(s.RenameDevice(ctx, k, "r1"), s.RenameDevice(ctx, k, "r2"))
 			},
 			[]string{"overwritten device r2 name: r2, not l2"},
@@ -187,7 +188,7 @@ func TestResolveConflict(t *testing.T) {
 			check(t, a.EnableDevice(ctx, key, false))
 			converge(t, a, b, c)
 			id := sameConflicts(t, a, b, c)[0].ID
-			if _, err := c.ResolveConflict(ctx, id[:5], other); !errors.Is(err, ErrNotFound) {
+			if _, err := c.ResolveConflict(ctx, id[:5], other); !errors.Is(err, model.ErrNotFound) {
 				t.Error(err)
 			}
 			_, err := c.ResolveConflict(ctx, id[:8], other)
@@ -201,7 +202,7 @@ func TestResolveConflict(t *testing.T) {
 			if want := map[bool]string{false: "right", true: "left"}[other]; d.Name != want || d.Enabled {
 				t.Errorf("got %+v, want %s", d, want)
 			}
-			if _, err := a.ResolveConflict(ctx, id, other); !errors.Is(err, ErrNotFound) {
+			if _, err := a.ResolveConflict(ctx, id, other); !errors.Is(err, model.ErrNotFound) {
 				t.Error(err)
 			}
 			same(t, a, b, c)
@@ -269,7 +270,7 @@ func TestReaddressed(t *testing.T) {
 		t.Fatal("no address was contested; choose other keys")
 	}
 	for _, c := range list {
-		k, err := ParseKey(c.Ref.ID)
+		k, err := model.ParseKey(c.Ref.ID)
 		check(t, err)
 		d, err := a.Device(k)
 		check(t, err)
@@ -330,7 +331,7 @@ func TestNoLossIsSilent(t *testing.T) {
 		}
 		lost := map[string]bool{} // expected conflicts
 		value := func(i int) string {
-			v, _ := all[i].Setting(SettingJoinHosts)
+			v, _ := all[i].Setting(model.SettingJoinHosts)
 			return string(v)
 		}
 		history := map[string]map[string]bool{} // for each value, those that its writer had seen
@@ -347,7 +348,7 @@ func TestNoLossIsSilent(t *testing.T) {
 				for o := range knows[i] {
 					history[v][o] = true
 				}
-				check(t, all[i].SetSettings(t.Context(), map[string][]byte{SettingJoinHosts: []byte(v)}))
+				check(t, all[i].SetSettings(t.Context(), map[string][]byte{model.SettingJoinHosts: []byte(v)}))
 				knows[i][v] = true
 				continue
 			}
@@ -407,7 +408,7 @@ func TestSeenIsNoConflict(t *testing.T) {
 	check(t, b.RenameDevice(ctx, key, "two"))
 	check(t, b.RenameDevice(ctx, key, "three"))
 	pull(t, storeState{c}, storeState{b})
-	check(t, b.SetPresharedKey(ctx, key, Key{1}))
+	check(t, b.SetPresharedKey(ctx, key, model.Key{1}))
 	pull(t, storeState{a}, storeState{b})
 	check(t, a.RemoveDevice(ctx, key))
 	converge(t, a, b, c)
@@ -419,11 +420,11 @@ func TestSeenIsNoConflict(t *testing.T) {
 // FuzzLoss decodes random conflicts and tokens.
 func FuzzLoss(f *testing.F) {
 	s := openReplica(f, 0)
-	check(f, s.SetSettings(f.Context(), map[string][]byte{SettingJoinHosts: []byte("a")}))
+	check(f, s.SetSettings(f.Context(), map[string][]byte{model.SettingJoinHosts: []byte("a")}))
 	var l crdt.PlacedCell
 	check(f, s.update(f.Context(), func(t *tx) error {
-		e, err := t.Entity(settingRef(SettingJoinHosts))
-		l = crdt.PlacedCell{Ref: settingRef(SettingJoinHosts), Cell: e.Cells[0]}
+		e, err := t.Entity(settingRef(model.SettingJoinHosts))
+		l = crdt.PlacedCell{Ref: settingRef(model.SettingJoinHosts), Cell: e.Cells[0]}
 		return errors.Join(err, t.ListConflict(l))
 	}))
 	mint(f, s, 1)

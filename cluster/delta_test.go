@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // journal collects all cells that a replica writes.
@@ -52,10 +53,10 @@ func randomWrite(rnd *rand.Rand, s *Store, devices int) error {
 	case 7:
 		err = s.SetSettings(ctx, map[string][]byte{name: {byte(rnd.IntN(3))}, "x": {byte(rnd.IntN(9))}})
 	case 8:
-		err = s.PutGateway(ctx, Gateway{Node: testNode(rnd.IntN(3)), Name: name, Capacity: rnd.IntN(3)})
+		err = s.PutGateway(ctx, model.Gateway{Node: testNode(rnd.IntN(3)), Name: name, Capacity: rnd.IntN(3)})
 	}
 	var exists *ExistsError
-	if errors.Is(err, ErrNotFound) || errors.As(err, &exists) || errors.Is(err, ErrPoolFull) {
+	if errors.Is(err, model.ErrNotFound) || errors.As(err, &exists) || errors.Is(err, ErrPoolFull) {
 		return nil
 	}
 	return err

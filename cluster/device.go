@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // Fields of a device. Its generation is in the cell of the empty field.
@@ -32,35 +32,13 @@ const (
 	offUnapproved = "unapproved" // the device has enrolled itself, and awaits approval
 )
 
-// MaxName is the maximum length of a name in bytes.
-const MaxName = 63
-
 // minPrefix is the minimum length of an abbreviated key or ID.
 const minPrefix = 6
-
-// Device is a WireGuard client.
-type Device struct {
-	ID           DeviceID
-	Key          Key
-	Name         string
-	NamedBy      NameSource
-	Addresses    []netip.Addr    // IPv4 first; omits addresses lost to an older device, see AddressConflicts
-	Exact        bool            // in some IP family, the device deliberately has no address or more than one
-	Networks     []BranchNetwork // networks claimed behind the device; Store.Branch returns the routed ones
-	PresharedKey Key             // zero: none
-	Enabled      bool            // nothing refuses the device, except perhaps its expiry
-	Disabled     bool            // somebody has disabled the device itself; a device can be refused without that
-	Blocked      bool            // Disabled, because an earlier device with its identity or key was removed while restricted
-	Created      time.Time       // to the millisecond
-	RuleID       string          // identifies the device in rules; "" if no rule has ever named it
-	Enrolment    Enrolment
-	Details
-}
 
 const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
-	name: kindDevice, Kind: crdt.Kind{IDSize: len(DeviceID{}), NoFutureStamps: true},
+	name: kindDevice, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NoFutureStamps: true},
 	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice, index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
@@ -76,7 +54,7 @@ var _ = declare(kind{
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldNetworks, flags: public | conflicts | revokes, text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) }},
-		{name: fieldFile, flags: public, text: func(c *cell) string { return decodeDeviceFile(c.Value).endpoints() }},
+		{name: fieldFile, flags: public, text: func(c *cell) string { return fileEndpoints(decodeDeviceFile(c.Value)) }},
 		{name: fieldClient, flags: unaudited},
 		{name: fieldCreated, flags: public},
 		{name: fieldRuleID, flags: public},
@@ -90,12 +68,12 @@ var _ = declare(kind{
 
 // detailFields declares a field for each of the details.
 func detailFields() (all []field) {
-	for _, name := range detailNames {
+	for _, name := range model.DetailNames {
 		f := field{name: name, flags: public | conflicts, text: detailText}
 		switch name {
-		case DetailTags:
+		case model.DetailTags:
 			f.flags, f.text = f.flags|revokes|lasting, nil
-		case DetailExpires:
+		case model.DetailExpires:
 			f.flags, f.text = f.flags|restricts|lasting, nil
 		}
 		all = append(all, f)
@@ -121,25 +99,25 @@ func auditDevice(rec *AuditRecord, id []byte, was, is *entity) {
 	}
 	dropIfUnchanged(rec, id, was, is)
 	affectsAccess := func(c FieldChange) bool {
-		return c.Field != fieldName && c.Field != fieldNamedBy && c.Field != DetailNote
+		return c.Field != fieldName && c.Field != fieldNamedBy && c.Field != model.DetailNote
 	}
 	if rec.Action == "change" && !slices.ContainsFunc(rec.Changes, affectsAccess) {
-		rec.Level = AuditAll
+		rec.Level = model.AuditAll
 	}
 }
 
 // isDevice reports whether r refers to a device that this version can show.
 func isDevice(r ref) bool {
-	return r.Kind() == kindDevice && crdt.Kind{IDSize: len(DeviceID{})}.Fits(r)
+	return r.Kind() == kindDevice && crdt.Kind{IDSize: len(model.DeviceID{})}.Fits(r)
 }
 
 // claimedDevice builds a Device from its entity, with all addresses that it claims.
-func claimedDevice(r ref, e *entity) Device {
-	d := Device{ID: DeviceID(r.ID()), Key: keyOf(e), Name: string(e.Value(fieldName)), Enabled: enabled(e)}
+func claimedDevice(r ref, e *entity) model.Device {
+	d := model.Device{ID: model.DeviceID(r.ID()), Key: keyOf(e), Name: string(e.Value(fieldName)), Enabled: enabled(e)}
 	d.Created = parseTime(string(e.Value(fieldCreated)))
 	d.Details, d.RuleID, d.Enrolment = detailsOf(e), ruleIDOf(e), enrolmentOf(e)
-	if psk := e.Value(fieldPSK); len(psk) == len(Key{}) {
-		d.PresharedKey = Key(psk)
+	if psk := e.Value(fieldPSK); len(psk) == len(model.Key{}) {
+		d.PresharedKey = model.Key(psk)
 	}
 	d.NamedBy, d.Blocked = nameSourceOf(e), isBlocked(e)
 	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)
@@ -149,14 +127,14 @@ func claimedDevice(r ref, e *entity) Device {
 }
 
 // deviceOf is like claimedDevice, but omits addresses lost to older devices.
-func deviceOf(r reader, at ref, e *entity) (Device, error) {
+func deviceOf(r reader, at ref, e *entity) (model.Device, error) {
 	d := claimedDevice(at, e)
 	claimed := d.Addresses
 	d.Addresses = nil
 	for _, a := range claimed {
 		keeper, err := ownerOfAddress(r, a)
 		if err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		if keeper == d.ID {
 			d.Addresses = append(d.Addresses, a)
@@ -174,16 +152,16 @@ func enabled(e *entity) bool {
 
 // ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,
 // the claim with the oldest stamp wins.
-func ownerOfAddress(r reader, a netip.Addr) (keeper DeviceID, err error) {
+func ownerOfAddress(r reader, a netip.Addr) (keeper model.DeviceID, err error) {
 	ids, err := readIndex(r, addressKey(a))
 	if len(ids) == 1 {
 		return ids[0], err
 	}
 	var oldest crdt.Stamp
 	for i, id := range ids {
-		e, err := crdt.ReadEntity(r, id.ref())
+		e, err := crdt.ReadEntity(r, refOfDevice(id))
 		if err != nil {
-			return DeviceID{}, err
+			return model.DeviceID{}, err
 		}
 		c := claimOf(e, a)
 		if c != nil && (i == 0 || c.Stamp.Compare(oldest) < 0) {
@@ -195,14 +173,14 @@ func ownerOfAddress(r reader, a netip.Addr) (keeper DeviceID, err error) {
 
 // DeviceBehind returns the device that has an address, or the branch whose networks contain it. If there is none, the error wraps
 // ErrNotFound.
-func (s *Store) DeviceBehind(a netip.Addr) (*DeviceRecord, error) {
+func (s *Store) DeviceBehind(a netip.Addr) (*model.DeviceRecord, error) {
 	key, _ := s.BranchAt(a)
 	err := s.View(func(txn snapshot) error {
 		id, err := ownerOfAddress(txn, a)
-		if err != nil || id == (DeviceID{}) {
+		if err != nil || id == (model.DeviceID{}) {
 			return err
 		}
-		e, err := crdt.ReadEntity(txn, id.ref())
+		e, err := crdt.ReadEntity(txn, refOfDevice(id))
 		if err == nil {
 			key = keyOf(e)
 		}
@@ -216,23 +194,23 @@ func (s *Store) DeviceBehind(a netip.Addr) (*DeviceRecord, error) {
 
 // FindDevice looks up a device by name, then by base64 key, then by a key prefix of at least 6 characters. If nothing matches,
 // the error wraps ErrNotFound. If several devices match, the error is an *AmbiguousError that lists some of their keys.
-func (s *Store) FindDevice(nameOrKey string) (Device, error) {
+func (s *Store) FindDevice(nameOrKey string) (model.Device, error) {
 	keys, err := s.findKeys(nameOrKey)
 	switch {
 	case err != nil:
-		return Device{}, err
+		return model.Device{}, err
 	case len(keys) == 0:
-		return Device{}, fmt.Errorf("device %q: %w", nameOrKey, ErrNotFound)
+		return model.Device{}, fmt.Errorf("device %q: %w", nameOrKey, model.ErrNotFound)
 	case len(keys) == 1:
 		return s.Device(keys[0])
 	}
 	e := &AmbiguousError{Name: nameOrKey}
 	for _, k := range keys {
-		e.IDs = append(e.IDs, KeyString(k))
+		e.IDs = append(e.IDs, model.KeyString(k))
 	}
 	slices.Sort(e.IDs)
 	e.IDs = e.IDs[:min(len(e.IDs), maxAmbiguous)]
-	return Device{}, e
+	return model.Device{}, e
 }
 
 // Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for more. A missing
@@ -347,7 +325,7 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 			fields[field] = []byte{} // the addresses of a family are replaced together
 		}
 	}
-	var has []BranchNetwork
+	var has []model.BranchNetwork
 	if e != nil {
 		has = splitNetworks(e.Value(fieldNetworks))
 	}
@@ -358,30 +336,30 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 }
 
 // ChangesAddresses reports whether d would gain or lose an address.
-func (w *DesiredDevice) ChangesAddresses(d *Device) bool {
+func (w *DesiredDevice) ChangesAddresses(d *model.Device) bool {
 	return len(w.Addresses)+len(w.keeps(d)) != len(d.Addresses) ||
 		slices.ContainsFunc(w.Addresses, func(a netip.Addr) bool { return !slices.Contains(d.Addresses, a) })
 }
 
 // ChangesNetworks reports whether applying w would change the networks of d.
-func (w *DesiredDevice) ChangesNetworks(d *Device) bool {
+func (w *DesiredDevice) ChangesNetworks(d *model.Device) bool {
 	return w.Networks != nil && !slices.Equal(w.Networks, d.Networks)
 }
 
 // idList is the value of an index entry: IDs of devices, sorted, without duplicates.
-type idList []DeviceID
+type idList []model.DeviceID
 
 func decodeIDs(b []byte) (l idList) {
-	for id := range slices.Chunk(b, len(DeviceID{})) {
-		if len(id) == len(DeviceID{}) {
-			l = append(l, DeviceID(id))
+	for id := range slices.Chunk(b, len(model.DeviceID{})) {
+		if len(id) == len(model.DeviceID{}) {
+			l = append(l, model.DeviceID(id))
 		}
 	}
 	return l
 }
 
 func (l idList) encode() []byte {
-	b := make([]byte, 0, len(l)*len(DeviceID{}))
+	b := make([]byte, 0, len(l)*len(model.DeviceID{}))
 	for _, id := range l {
 		b = append(b, id[:]...)
 	}
@@ -393,7 +371,7 @@ func readIndex(r reader, at []byte) (idList, error) {
 	return decodeIDs(b), err
 }
 
-func compareKeys(a, b Key) int { return bytes.Compare(a[:], b[:]) }
+func compareKeys(a, b model.Key) int { return bytes.Compare(a[:], b[:]) }
 
 func nameKey(name string) []byte { return crdt.KeyAt(atName, name) }
 
@@ -403,7 +381,7 @@ func addressConflictKey(a netip.Addr) []byte {
 	return crdt.KeyAt(atAddressConflict, a.AsSlice())
 }
 
-func missingAddressKey(id DeviceID) []byte { return crdt.KeyAt(atMissingAddress, id[:]) }
+func missingAddressKey(id model.DeviceID) []byte { return crdt.KeyAt(atMissingAddress, id[:]) }
 
 // missesAddress reports whether a device lacks an address of a family.
 func missesAddress(e *entity) bool {
@@ -412,7 +390,7 @@ func missesAddress(e *entity) bool {
 
 // reindex updates the index entries and the number of devices after a device changed.
 func (t *tx) reindex(r ref) error {
-	id := DeviceID(r.ID())
+	id := model.DeviceID(r.ID())
 	was, is := t.Before(r), t.Stored(r)
 	if was.Alive() != is.Alive() {
 		n, err := crdt.ReadNumber(t, metaDevices)
@@ -445,7 +423,7 @@ func (t *tx) reindex(r ref) error {
 	return nil
 }
 
-func (t *tx) reindexName(id DeviceID, was, is *entity) error {
+func (t *tx) reindexName(id model.DeviceID, was, is *entity) error {
 	if was.Alive() == is.Alive() && bytes.Equal(was.Value(fieldName), is.Value(fieldName)) {
 		return nil
 	}
@@ -464,7 +442,7 @@ func (t *tx) reindexName(id DeviceID, was, is *entity) error {
 
 // reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices that
 // share an affected address as changed, since the owner of the address may have changed.
-func (t *tx) reindexAddresses(id DeviceID, before, after *entity) error {
+func (t *tx) reindexAddresses(id model.DeviceID, before, after *entity) error {
 	was, is := addressesOf(before), addressesOf(after)
 	restamped := func(a netip.Addr) bool { return claimOf(before, a).Stamp != claimOf(after, a).Stamp } // the oldest claim wins
 	if slices.Equal(was, is) && !slices.ContainsFunc(is, restamped) {
@@ -485,17 +463,17 @@ func (t *tx) reindexAddresses(id DeviceID, before, after *entity) error {
 			t.DeleteKey(addressConflictKey(a))
 		}
 		for _, other := range claims {
-			if _, err := t.Entity(other.ref()); err != nil {
+			if _, err := t.Entity(refOfDevice(other)); err != nil {
 				return err
 			}
-			t.Touch(other.ref())
+			t.Touch(refOfDevice(other))
 		}
 	}
 	return nil
 }
 
 // addToIndex adds a device to an index entry and returns the entry.
-func (t *tx) addToIndex(at []byte, id DeviceID) (idList, error) {
+func (t *tx) addToIndex(at []byte, id model.DeviceID) (idList, error) {
 	b, err := t.Get(at)
 	if err != nil {
 		return nil, err
@@ -509,12 +487,12 @@ func (t *tx) addToIndex(at []byte, id DeviceID) (idList, error) {
 }
 
 // removeFromIndex removes a device from an index entry and returns the rest.
-func (t *tx) removeFromIndex(at []byte, id DeviceID) (idList, error) {
+func (t *tx) removeFromIndex(at []byte, id model.DeviceID) (idList, error) {
 	b, err := t.Get(at)
 	if err != nil {
 		return nil, err
 	}
-	l := slices.DeleteFunc(decodeIDs(b), func(other DeviceID) bool { return other == id })
+	l := slices.DeleteFunc(decodeIDs(b), func(other model.DeviceID) bool { return other == id })
 	if len(l) == 0 {
 		t.DeleteKey(at)
 	} else {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -32,7 +33,7 @@ func soundTable(t testing.TB, s *Store) {
 			}
 			received := decodeReceived(must(txn.Get(timestampKey(got.Key))))
 			if c := e.Get(fieldClockReset); c != nil {
-				received = received.Max(Received{Reset: c.Rank})
+				received = received.Max(model.Received{Reset: c.Rank})
 			}
 			if a := must(s.Access(got.Key)); a.Received != received {
 				t.Errorf("the table has the timestamp %v, the database %v", a.Received, received)
@@ -43,15 +44,15 @@ func soundTable(t testing.TB, s *Store) {
 }
 
 // deviceAt returns the device that has an address according to the index in the database.
-func (s *Store) deviceAt(a netip.Addr) (Device, error) {
-	var owner Key
+func (s *Store) deviceAt(a netip.Addr) (model.Device, error) {
+	var owner model.Key
 	err := s.View(func(txn snapshot) error {
 		id, err := ownerOfAddress(txn, a)
-		owner = keyOf(must(txn.Entity(id.ref())))
+		owner = keyOf(must(txn.Entity(refOfDevice(id))))
 		return err
 	})
 	if err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
 	return s.Device(owner)
 }
@@ -63,8 +64,8 @@ func TestTableIsLoaded(t *testing.T) {
 	add(t, s, "kept", testKey(0))
 	add(t, s, "removed", testKey(1))
 	check(t, s.RemoveDevice(t.Context(), testKey(1)))
-	check(t, s.SetSettings(t.Context(), map[string][]byte{SettingDeviceMTU: []byte("1300")}))
-	check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(0): {Received: taiOf(5)}}))
+	check(t, s.SetSettings(t.Context(), map[string][]byte{model.SettingDeviceMTU: []byte("1300")}))
+	check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(0): {Received: taiOf(5)}}))
 	want := must(s.Access(testKey(0)))
 	check(t, s.Close())
 	s = open(t, cfg)
@@ -84,22 +85,22 @@ func TestAccessFollowsChanges(t *testing.T) {
 	s.Subscribe(func([]Ref) { seen, seenErr = s.Access(k) })
 	soundTable(t, s)
 
-	check(t, s.SaveContacts(ctx, map[Key]Contact{k: {Received: taiOf(5)}}))
+	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{k: {Received: taiOf(5)}}))
 	if a := must(s.Access(k)); a.Received != taiOf(5) {
 		t.Errorf("after a handshake: %+v", a)
 	}
-	check(t, s.ChangeDevices(ctx, []Key{k}, DeviceChange{ResetClock: true}))
+	check(t, s.ChangeDevices(ctx, []model.Key{k}, DeviceChange{ResetClock: true}))
 	if seen.Received.Reset == 0 || seen.Received.Timestamp != [12]byte{} {
 		t.Errorf("after a reset: %+v", seen)
 	}
-	check(t, s.SaveContacts(ctx, map[Key]Contact{k: {Received: taiOf(6)}})) // from before the reset
+	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{k: {Received: taiOf(6)}})) // from before the reset
 	soundTable(t, s)
-	check(t, s.SetDeviceFile(ctx, k, DeviceFile{Endpoint: "a:1", Backups: []BackupGateway{{testNode(1), "b:1"}}}))
+	check(t, s.SetDeviceFile(ctx, k, model.DeviceFile{Endpoint: "a:1", Backups: []model.BackupGateway{{Node: testNode(1), Endpoint: "b:1"}}}))
 	if !slices.Equal(seen.Backups, []gateway.ID{testNode(1)}) || !seen.Enabled {
 		t.Errorf("with a new file: %+v", seen)
 	}
 	check(t, s.RemoveDevice(ctx, k))
-	if !errors.Is(seenErr, ErrNotFound) {
+	if !errors.Is(seenErr, model.ErrNotFound) {
 		t.Errorf("after its removal: %+v, %v", seen, seenErr)
 	}
 }
@@ -107,16 +108,16 @@ func TestAccessFollowsChanges(t *testing.T) {
 // TestTimestampsFollowUncommittedWrites saves timestamps of devices that are in the table, but about to change.
 func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 	removed, newer := testKey(0), testKey(1)
-	c := deviceTable{byKey: map[Key]*DeviceRecord{removed: {}, newer: {}}}
+	c := deviceTable{byKey: map[model.Key]*model.DeviceRecord{removed: {}, newer: {}}}
 	writes := crdt.Overlay{
 		string(keyIndexKey(removed)): nil, string(timestampKey(removed)): nil,
-		string(keyIndexKey(newer)): newer[:], string(timestampKey(newer)): taiOf(9).encode(),
+		string(keyIndexKey(newer)): newer[:], string(timestampKey(newer)): encodeReceived(taiOf(9)),
 	}
 	for _, before := range [][2]crdt.Overlay{{writes, nil}, {nil, writes}} {
 		inner, mine := crdt.TestHooks{}.TxAfter(before[0], before[1])
 		t1 := &tx{Tx: inner}
-		for _, k := range []Key{removed, newer} {
-			check(t, t1.saveContact(k, Contact{Received: taiOf(5)}, &c, time.Now()))
+		for _, k := range []model.Key{removed, newer} {
+			check(t, t1.saveContact(k, model.Contact{Received: taiOf(5)}, &c, time.Now()))
 		}
 		if len(mine) != 0 {
 			t.Errorf("written: %q", mine)
@@ -127,7 +128,7 @@ func TestTimestampsFollowUncommittedWrites(t *testing.T) {
 // A reset of a device's clock takes effect even if it comes from a gateway whose date is far ahead.
 func TestClockResetFromAFastClock(t *testing.T) {
 	fast, a, _, _, key := twoYears(t)
-	check(t, fast.ChangeDevices(t.Context(), []Key{key}, DeviceChange{ResetClock: true}))
+	check(t, fast.ChangeDevices(t.Context(), []model.Key{key}, DeviceChange{ResetClock: true}))
 	pull(t, storeState{a}, storeState{fast})
 	if got, want := must(a.Access(key)).Received.Reset, must(fast.Access(key)).Received.Reset; got != want || want == 0 {
 		t.Errorf("reset %d, want %d", got, want)

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 )
 
@@ -33,21 +34,21 @@ func (e *AddressError) Unwrap() error {
 // DesiredDevice is the desired state of a device.
 type DesiredDevice struct {
 	Name         string
-	Key          Key
-	Addresses    []netip.Addr    // at most one per IP family; for an omitted family, the address is kept or allocated
-	Exact        bool            // if set, the device gets only Addresses, with any number per IP family
-	Networks     []BranchNetwork // networks behind the device, at most MaxNetworks; nil leaves them unchanged
+	Key          model.Key
+	Addresses    []netip.Addr          // at most one per IP family; for an omitted family, the address is kept or allocated
+	Exact        bool                  // if set, the device gets only Addresses, with any number per IP family
+	Networks     []model.BranchNetwork // networks behind the device, at most MaxNetworks; nil leaves them unchanged
 	Enabled      bool
 	KeepState    bool              // Enabled applies only if the device is added
-	PresharedKey *Key              // nil: unchanged; zero: none
+	PresharedKey *model.Key        // nil: unchanged; zero: none
 	Details      map[string]string // in the form of Details.Texts; an omitted detail is unchanged, and "" clears it
-	File         DeviceFile        // recorded when the device is added; zero: none
+	File         model.DeviceFile  // recorded when the device is added; zero: none
 	Created      time.Time         // recorded when the device is added; zero: now
 }
 
 // DeviceEdit is one change of a device.
 type DeviceEdit struct {
-	Old *Device        // nil: add
+	Old *model.Device  // nil: add
 	New *DesiredDevice // nil: remove
 
 	imported bool // the device keeps its addresses, even if a gateway's host needs one
@@ -57,16 +58,16 @@ type DeviceEdit struct {
 // the other edits follow in the order of the desired devices. Devices are matched by key or, failing that, by name. A device
 // matched by name gets the new key. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates among the desired devices,
 // *AddressError, *DetailError.
-func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
+func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
 	if err := checkDesired(want, pool); err != nil {
 		return nil, err
 	}
-	byKey, byName := map[Key]*Device{}, map[string][]*Device{}
+	byKey, byName := map[model.Key]*model.Device{}, map[string][]*model.Device{}
 	for i := range have {
 		d := &have[i]
 		byKey[d.Key], byName[d.Name] = d, append(byName[d.Name], d)
 	}
-	kept := map[Key]bool{}
+	kept := map[model.Key]bool{}
 	for i := range want {
 		kept[want[i].Key] = true
 	}
@@ -102,7 +103,7 @@ func PlanDevices(have []Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, 
 }
 
 // keeps returns the addresses that the existing device keeps because w specifies no address of the same IP family.
-func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
+func (w *DesiredDevice) keeps(old *model.Device) []netip.Addr {
 	if old == nil || w.Exact {
 		return nil
 	}
@@ -112,11 +113,11 @@ func (w *DesiredDevice) keeps(old *Device) []netip.Addr {
 }
 
 // ChangesEnabled reports whether applying w would enable or disable d. A device that is refused for another reason can still be disabled.
-func (w *DesiredDevice) ChangesEnabled(d *Device) bool {
+func (w *DesiredDevice) ChangesEnabled(d *model.Device) bool {
 	return !w.KeepState && ((w.Enabled && !d.Enabled) || (!w.Enabled && !d.Disabled))
 }
 
-func (w *DesiredDevice) differs(d *Device) bool {
+func (w *DesiredDevice) differs(d *model.Device) bool {
 	has := d.Texts()
 	for name, text := range w.Details {
 		if text != has[name] {
@@ -130,22 +131,22 @@ func (w *DesiredDevice) differs(d *Device) bool {
 
 // checkDesired rejects invalid and duplicate names, keys and addresses.
 func checkDesired(want []DesiredDevice, pool Pool) error {
-	names, keys, addresses := map[string]Key{}, map[Key]bool{}, map[netip.Addr]string{}
+	names, keys, addresses := map[string]model.Key{}, map[model.Key]bool{}, map[netip.Addr]string{}
 	for _, w := range want {
-		if err := CheckDeviceName(w.Name); err != nil {
+		if err := model.CheckDeviceName(w.Name); err != nil {
 			return err
 		}
-		if err := validKey(w.Key); err != nil {
+		if err := model.ValidKey(w.Key); err != nil {
 			return fmt.Errorf("device %q: %w", w.Name, err)
 		}
-		if _, err := NormalDetails(w.Details); err != nil {
+		if _, err := model.NormalDetails(w.Details); err != nil {
 			return fmt.Errorf("device %q: %w", w.Name, err)
 		}
 		if other, ok := names[w.Name]; ok {
-			return &ExistsError{Field: "name", Value: w.Name, ID: KeyString(other)}
+			return &ExistsError{Field: "name", Value: w.Name, ID: model.KeyString(other)}
 		}
 		if keys[w.Key] {
-			return &ExistsError{Field: "key", Value: KeyString(w.Key), ID: KeyString(w.Key)}
+			return &ExistsError{Field: "key", Value: model.KeyString(w.Key), ID: model.KeyString(w.Key)}
 		}
 		names[w.Name], keys[w.Key] = w.Key, true
 		families := map[string]bool{}
@@ -172,7 +173,7 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 // editSteps returns a step for each edit of a plan. The steps never allocate an address automatically if the plan assigns that
 // address explicitly.
 func (s *Store) editSteps(edits []DeviceEdit) []step {
-	devices, addresses, created := map[Key]bool{}, map[netip.Addr]struct{}{}, s.now()
+	devices, addresses, created := map[model.Key]bool{}, map[netip.Addr]struct{}{}, s.now()
 	for _, e := range edits {
 		if e.Old != nil {
 			devices[e.Old.Key] = true
@@ -191,10 +192,10 @@ func (s *Store) editSteps(edits []DeviceEdit) []step {
 }
 
 // edit applies one edit. It returns ErrDevicesChanged if the device differs from the plan.
-func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
+func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) error {
 	if e.Old != nil {
 		_, is, err := deviceWithKey(t, e.Old.Key)
-		if errors.Is(err, ErrNotFound) {
+		if errors.Is(err, model.ErrNotFound) {
 			return fmt.Errorf("%w: %q was removed", ErrDevicesChanged, e.Old.Name)
 		}
 		if err != nil {
@@ -225,7 +226,7 @@ func (t *tx) edit(e DeviceEdit, planned map[Key]bool, created time.Time) error {
 
 // checkPlanned returns ErrDevicesChanged if a device outside the plan already has the name, or one of the addresses, that w
 // specifies.
-func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
+func (t *tx) checkPlanned(w DesiredDevice, planned map[model.Key]bool) error {
 	keys := [][]byte{nameKey(w.Name)}
 	for _, a := range w.Addresses {
 		keys = append(keys, addressKey(a))
@@ -235,15 +236,15 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[Key]bool) error {
 		if err != nil {
 			return err
 		}
-		if i := slices.IndexFunc(holders, func(k Key) bool { return k != w.Key && !planned[k] }); i >= 0 {
-			return fmt.Errorf("%w: %s has the name or an address of %q", ErrDevicesChanged, KeyString(holders[i]), w.Name)
+		if i := slices.IndexFunc(holders, func(k model.Key) bool { return k != w.Key && !planned[k] }); i >= 0 {
+			return fmt.Errorf("%w: %s has the name or an address of %q", ErrDevicesChanged, model.KeyString(holders[i]), w.Name)
 		}
 	}
 	return nil
 }
 
 // applyDesired adds or changes a device. It does not approve the device, and does not enable a device that it adds.
-func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error {
+func (t *tx) applyDesired(old *model.Device, w DesiredDevice, created time.Time) error {
 	if old == nil {
 		d, err := t.addDesired(w, cmp.Or(w.Created, created))
 		if err != nil {
@@ -259,7 +260,7 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 			"write the device's present key into the file; `gatemesh device rekey --public-key` can give it the former key again",
 			"the key of device %q has been replaced", w.Name)
 	default:
-		err = t.rekeyDevice(r, w.Key, Key{})
+		err = t.rekeyDevice(r, w.Key, model.Key{})
 	}
 	if err != nil {
 		return err
@@ -285,18 +286,18 @@ func (t *tx) applyDesired(old *Device, w DesiredDevice, created time.Time) error
 }
 
 // addDesired creates a device with the name, the addresses and the file of w.
-func (t *tx) addDesired(w DesiredDevice, created time.Time) (Device, error) {
+func (t *tx) addDesired(w DesiredDevice, created time.Time) (model.Device, error) {
 	if err := t.checkKeyFree(w.Key); err != nil {
-		return Device{}, fmt.Errorf("%w: %w", ErrDevicesChanged, err)
+		return model.Device{}, fmt.Errorf("%w: %w", ErrDevicesChanged, err)
 	}
 	fields := w.addressCells(nil)
-	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(formatTime(created))
+	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(model.FormatTime(created))
 	d, err := t.createNewDevice(w.Key, w.Key, fields)
-	if err == nil && d.ID != DeviceID(w.Key) { // a rule of the same change may refer to the device as it was planned
-		err = t.Put(d.ID.ref(), fieldRuleID, []byte(Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
+	if err == nil && d.ID != model.DeviceID(w.Key) { // a rule of the same change may refer to the device as it was planned
+		err = t.Put(refOfDevice(d.ID), fieldRuleID, []byte(model.Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
 	}
 	if err != nil {
 		return d, err
 	}
-	return d, t.putDeviceFile(d.ID.ref(), w.File)
+	return d, t.putDeviceFile(refOfDevice(d.ID), w.File)
 }

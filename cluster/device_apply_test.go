@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 var (
@@ -17,7 +18,7 @@ var (
 	testULA  = netip.MustParsePrefix("fd00:1:2:3::/64")
 )
 
-func devices(t testing.TB, s *Store) (all []Device) {
+func devices(t testing.TB, s *Store) (all []model.Device) {
 	t.Helper()
 	for _, d := range s.Devices() {
 		all = append(all, d.Device)
@@ -25,7 +26,7 @@ func devices(t testing.TB, s *Store) (all []Device) {
 	return all
 }
 
-func desired(d Device) DesiredDevice {
+func desired(d model.Device) DesiredDevice {
 	return DesiredDevice{Name: d.Name, Key: d.Key, Addresses: d.Addresses, Enabled: d.Enabled, PresharedKey: &d.PresharedKey}
 }
 
@@ -57,7 +58,7 @@ func TestDesired(t *testing.T) {
 				w.Addresses = append(w.Addresses, netip.MustParseAddr(hosts[i]))
 			}
 			if rapid.Bool().Draw(r, "keyed") {
-				w.PresharedKey = &Key{byte(rapid.IntRange(0, 2).Draw(r, "psk"))}
+				w.PresharedKey = &model.Key{byte(rapid.IntRange(0, 2).Draw(r, "psk"))}
 			}
 			want = append(want, w)
 		}
@@ -114,7 +115,7 @@ func TestDesiredAddresses(t *testing.T) {
 	}
 	seq := func() uint64 {
 		t.Helper()
-		check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(9): {Received: taiOf(1)}})) // the committer has resolved conflicts before this returns
+		check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(9): {Received: taiOf(1)}})) // the committer has resolved conflicts before this returns
 		var heads map[crdt.ReplicaID]crdt.Head
 		check(t, s.View(func(txn snapshot) (err error) {
 			heads, err = crdt.ReadHeads(txn)
@@ -152,15 +153,15 @@ func TestPlanRefuses(t *testing.T) {
 	}
 	for text, want := range map[string][]DesiredDevice{
 		`device "a" exists`: with(func(d *DesiredDevice) { d.Name = "a" }),
-		`device with key ` + KeyString(testKey(0)) + ` exists`:                             with(func(d *DesiredDevice) { d.Key = a.Key }),
+		`device with key ` + model.KeyString(testKey(0)) + ` exists`:                       with(func(d *DesiredDevice) { d.Key = a.Key }),
 		`address 10.1.0.1 of device "b" is not in 10.0.0.0/16`:                             at("10.1.0.1"),
 		`address 10.0.0.1 of device "b" is reserved and cannot be assigned to a device`:    at("10.0.0.1"),
 		`address 10.0.0.0 of device "b" is reserved and cannot be assigned to a device`:    at("10.0.0.0"),
 		`address 10.0.255.255 of device "b" is the broadcast address`:                      at("10.0.255.255"),
 		`address fd00::1 of device "b" is not in fd00:1:2:3::/64`:                          at("fd00::1"),
 		`address 10.0.0.9 of device "b" is the device's second address of that IP version`: at("10.0.0.8", "10.0.0.9"),
-		checkName("-").Error():                               with(func(d *DesiredDevice) { d.Name = "-" }),
-		`device "b": invalid public key: point of low order`: with(func(d *DesiredDevice) { d.Key = Key{} }),
+		model.CheckName("-").Error():                                                       with(func(d *DesiredDevice) { d.Name = "-" }),
+		`device "b": invalid public key: point of low order`:                               with(func(d *DesiredDevice) { d.Key = model.Key{} }),
 	} {
 		if _, err := PlanDevices(nil, want, Pool{ULA: testULA}.With(testPool)); err == nil || err.Error() != text {
 			t.Errorf("got %v, want %s", err, text)
@@ -218,7 +219,7 @@ func TestApplyManyAdditions(t *testing.T) {
 		t.Fatalf("%d devices after %v", s.CountDevices(), err)
 	}
 	check(t, errors.Join(apply(s, 0, room), apply(other, 0, room))) // in a pool so full, any other order gives other addresses
-	if !slices.EqualFunc(devices(t, s), devices(t, other), func(a, b Device) bool { return a.Key == b.Key && a.Addresses[0] == b.Addresses[0] }) {
+	if !slices.EqualFunc(devices(t, s), devices(t, other), func(a, b model.Device) bool { return a.Key == b.Key && a.Addresses[0] == b.Addresses[0] }) {
 		t.Error("one file gives two clusters different devices or addresses")
 	}
 	if err := apply(s, 10_000, room); err != nil || s.CountDevices() != room || devices(t, s)[0].Name != "d10000" {

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+
+	"gatemesh/cluster/model"
 )
 
 type progressKey struct{}
@@ -24,22 +26,22 @@ func reportProgress(ctx context.Context, done int) {
 // batchClaims finds duplicates among the new devices of one transaction. The store's indices cannot, because they are updated
 // only at the end of the transaction.
 type batchClaims struct {
-	names     map[string]Key
-	keys      map[Key]bool
+	names     map[string]model.Key
+	keys      map[model.Key]bool
 	addresses map[netip.Addr]string // the device's name
 }
 
 func newBatchClaims() batchClaims {
-	return batchClaims{map[string]Key{}, map[Key]bool{}, map[netip.Addr]string{}}
+	return batchClaims{map[string]model.Key{}, map[model.Key]bool{}, map[netip.Addr]string{}}
 }
 
 // claim records a device. It returns an *ExistsError or an *AddressError if an earlier device has the name, the key or an address.
-func (b batchClaims) claim(name string, key Key, addresses []netip.Addr) error {
+func (b batchClaims) claim(name string, key model.Key, addresses []netip.Addr) error {
 	if other, ok := b.names[name]; ok {
-		return &ExistsError{Field: "name", Value: name, ID: KeyString(other)}
+		return &ExistsError{Field: "name", Value: name, ID: model.KeyString(other)}
 	}
 	if b.keys[key] {
-		return &ExistsError{Field: "key", Value: KeyString(key), ID: KeyString(key)}
+		return &ExistsError{Field: "key", Value: model.KeyString(key), ID: model.KeyString(key)}
 	}
 	b.names[name], b.keys[key] = key, true
 	for _, a := range addresses {
@@ -85,7 +87,7 @@ func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 }
 
 func (t *tx) chooseAddresses(w *DesiredDevice) error {
-	if err := CheckDeviceName(w.Name); err != nil {
+	if err := model.CheckDeviceName(w.Name); err != nil {
 		return err
 	}
 	if err := t.checkNameFree(w.Name, w.Key); err != nil {
@@ -96,7 +98,7 @@ func (t *tx) chooseAddresses(w *DesiredDevice) error {
 	}
 	given := w.Addresses
 	if len(given) > 0 {
-		if err := t.checkAddressesFree(Device{Name: w.Name, Addresses: given}); err != nil {
+		if err := t.checkAddressesFree(model.Device{Name: w.Name, Addresses: given}); err != nil {
 			return err
 		}
 	}

@@ -1,6 +1,9 @@
 package cluster
 
-import "gatemesh/internal/fault"
+import (
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+)
 
 // A removed device can come back as a new device: a machine enrols again, or a configuration file adds the key again. So the removal
 // of a restricted device leaves a block in the deleted entity. The block is an element of a lasting set, so it is never purged, and the
@@ -19,21 +22,6 @@ var ErrBlocked error = fault.Errorf(fault.Invalid,
 	"use a new key; an administrator lifts the block of a device with `gatemesh device enable`",
 	"the device or its new key is blocked")
 
-// asEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from d only in what
-// can limit a device's access.
-func (d Device) asEnrolled() Device {
-	d.Tags, d.Owner, d.OwnerID, d.RuleID = d.Enrolment.Tags, "", "", ""
-	d.DownloadLimit, d.UploadLimit = 0, 0
-	return d
-}
-
-// ChangedSinceEnrolment reports whether a device with an identity has other tags than its enrol key gave it, an owner, a speed limit or
-// rules of its own. Its machine would be rid of these by enrolling again.
-func (d Device) ChangedSinceEnrolment() bool {
-	fresh := d.asEnrolled()
-	return d.Enrolment.Identity != "" && (fresh.Details != d.Details || fresh.RuleID != d.RuleID)
-}
-
 // blocks reports whether the author's removal of a device leaves a block.
 func (a Author) blocks(r ref, was *entity) bool {
 	switch d := claimedDevice(r, was); {
@@ -44,7 +32,7 @@ func (a Author) blocks(r ref, was *entity) bool {
 	case was.Has(fieldOff, offOwner) || !d.Expires.IsZero():
 		return true
 	default:
-		return a.MayWrite != nil && d.ChangedSinceEnrolment() && a.MayWrite(d, d.asEnrolled()) != nil
+		return a.MayWrite != nil && d.ChangedSinceEnrolment() && a.MayWrite(d, d.AsEnrolled()) != nil
 	}
 }
 
@@ -69,32 +57,32 @@ func (t *tx) blockRemoved(a Author) error {
 
 // removedOfKey returns the entity of the device that a key would become. That is another entity than the key's last device if the
 // key was not that device's first key. ok is false if the entity is that of an existing device.
-func (t *tx) removedOfKey(key Key) (r ref, ok bool, err error) {
-	r = DeviceID(key).ref()
+func (t *tx) removedOfKey(key model.Key) (r ref, ok bool, err error) {
+	r = refOfDevice(model.DeviceID(key))
 	e, err := t.Entity(r)
-	return r, err == nil && !e.Alive() && key != (Key{}), err
+	return r, err == nil && !e.Alive() && key != (model.Key{}), err
 }
 
 // blockKey blocks the key of a removed device.
-func (t *tx) blockKey(key Key, removed ref) error {
+func (t *tx) blockKey(key model.Key, removed ref) error {
 	r, ok, err := t.removedOfKey(key)
 	if !ok || r == removed {
 		return err
 	}
-	return t.Add(r, fieldBlocked, KeyString(Key(removed.ID())))
+	return t.Add(r, fieldBlocked, model.KeyString(model.Key(removed.ID())))
 }
 
 // unblockKey undoes blockKey. The blocks that other devices have left on the key stay.
-func (t *tx) unblockKey(key Key, restored ref) error {
+func (t *tx) unblockKey(key model.Key, restored ref) error {
 	r, ok, err := t.removedOfKey(key)
 	if !ok {
 		return err
 	}
-	return t.Remove(r, fieldBlocked, KeyString(Key(restored.ID())))
+	return t.Remove(r, fieldBlocked, model.KeyString(model.Key(restored.ID())))
 }
 
 // checkRekey returns ErrBlocked if a device or its new key is blocked. The transaction must have read the device.
-func (t *tx) checkRekey(device ref, key Key) error {
+func (t *tx) checkRekey(device ref, key model.Key) error {
 	r, ok, err := t.removedOfKey(key)
 	if isBlocked(t.Stored(device)) || (ok && isBlocked(t.Stored(r))) {
 		return ErrBlocked
@@ -104,15 +92,15 @@ func (t *tx) checkRekey(device ref, key Key) error {
 
 // inheritBlock blocks a new device if an earlier device with the wanted ID has left a block, or was disabled concurrently with its removal.
 // The transaction must have read both entities.
-func (t *tx) inheritBlock(wanted, got DeviceID) error {
-	earlier := t.Stored(wanted.ref())
+func (t *tx) inheritBlock(wanted, got model.DeviceID) error {
+	earlier := t.Stored(refOfDevice(wanted))
 	switch inherits := wanted != got && isBlocked(earlier); {
 	case inherits && !earlier.Alive():
-		if err := t.PutElements(wanted.ref(), fieldBlocked); err != nil {
+		if err := t.PutElements(refOfDevice(wanted), fieldBlocked); err != nil {
 			return err
 		}
-	case !inherits && !t.Stored(got.ref()).Has(fieldOff, offDisabled):
+	case !inherits && !t.Stored(refOfDevice(got)).Has(fieldOff, offDisabled):
 		return nil
 	}
-	return t.PutElements(got.ref(), fieldBlocked, blockMark)
+	return t.PutElements(refOfDevice(got), fieldBlocked, blockMark)
 }

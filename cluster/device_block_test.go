@@ -6,6 +6,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // fleet enrols one machine again and again, with the tag "till".
@@ -13,23 +15,23 @@ type fleet struct{ boots int }
 
 func (f *fleet) enrol(t *testing.T, s *Store) {
 	f.boots++
-	g := Grant{Kind: GrantEnrolKey, ID: GrantID{byte(f.boots)}, Name: "fleet", Expires: s.now().Add(time.Hour)}
+	g := Grant{Kind: GrantEnrolKey, ID: model.GrantID{byte(f.boots)}, Name: "fleet", Expires: s.now().Add(time.Hour)}
 	g.Enrol = EnrolTerms{Uses: 1, Tags: "till", Stateless: true}
 	check(t, s.AddGrant(t.Context(), g))
 	must(s.EnrolDevice(t.Context(), g.ID, Applicant{
-		Key: testKey(f.boots), Client: Client{Hostname: "phone"}, Identity: Identity{IdentityMachine, DeviceID{7}},
+		Key: testKey(f.boots), Client: model.Client{Hostname: "phone"}, Identity: Identity{IdentityMachine, model.DeviceID{7}},
 	}))
 }
 
 func removingPhone(t *testing.T, s *Store) {
-	check(t, s.RemoveDevices(t.Context(), []Key{must(s.FindDevice("phone")).Key}))
+	check(t, s.RemoveDevices(t.Context(), []model.Key{must(s.FindDevice("phone")).Key}))
 }
 
 // asOperator makes a change as an author who may write no device.
 func asOperator(change func(*testing.T, *Store)) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) {
 		s.SetAuthors(func(context.Context) Author {
-			return Author{MayWrite: func(_, _ Device) error { return errors.New("forbidden") }}
+			return Author{MayWrite: func(_, _ model.Device) error { return errors.New("forbidden") }}
 		})
 		change(t, s)
 		s.authors.Store(nil)
@@ -41,7 +43,7 @@ func TestRemovalLeavesABlock(t *testing.T) {
 		return changing(DeviceChange{Details: map[string]string{name: value}})
 	}
 	disable, enable := changing(DeviceChange{Enabled: new(false)}), changing(DeviceChange{Enabled: new(true)})
-	expire, untag := detail(DetailExpires, "2090-01-01T00:00:00Z"), changing(DeviceChange{Untag: []string{"till"}})
+	expire, untag := detail(model.DetailExpires, "2090-01-01T00:00:00Z"), changing(DeviceChange{Untag: []string{"till"}})
 	discard := func(t *testing.T, s *Store) { check(t, s.DiscardDevice(t.Context(), s.Devices()[0].Key)) }
 	applyEmpty := func(t *testing.T, s *Store) {
 		check(t, s.Apply(t.Context(), Change{Devices: []DeviceEdit{{Old: &s.Devices()[0].Device}}}))
@@ -59,9 +61,9 @@ func TestRemovalLeavesABlock(t *testing.T) {
 		"enabled again":                 {inTurn(disable, enable, removingPhone), nothing, false},
 		"restored and enabled":          {inTurn(disable, removingPhone, restoringAll, enable, removingPhone), nothing, false},
 		"an expiry":                     {inTurn(expire, removingPhone), nothing, true},
-		"a note":                        {inTurn(detail(DetailNote, "x"), byOperator), nothing, false},
+		"a note":                        {inTurn(detail(model.DetailNote, "x"), byOperator), nothing, false},
 		"untagged":                      {inTurn(untag, byOperator), nothing, true},
-		"slowed down":                   {inTurn(detail(DetailUploadLimit, "1mbit"), byOperator), nothing, true},
+		"slowed down":                   {inTurn(detail(model.DetailUploadLimit, "1mbit"), byOperator), nothing, true},
 		"reset by an administrator":     {inTurn(untag, removingPhone), nothing, false},
 		"an operator's removal, undone": {inTurn(untag, byOperator, restoringAll, removingPhone), nothing, false},
 	} {
@@ -141,7 +143,7 @@ func TestOtherDevicesLiftNoBlock(t *testing.T) {
 			}
 		}
 	}
-	removingOwn := func(t *testing.T, s *Store) { check(t, s.RemoveDevices(t.Context(), []Key{testKey(0)})) }
+	removingOwn := func(t *testing.T, s *Store) { check(t, s.RemoveDevices(t.Context(), []model.Key{testKey(0)})) }
 	restoringOwn := func(t *testing.T, s *Store) {
 		others := func(d RemovedDevice) bool { return d.Name != "own" }
 		check(t, s.RestoreDevices(t.Context(), slices.DeleteFunc(must(s.RemovedDevices()), others)))

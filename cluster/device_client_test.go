@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -18,7 +19,7 @@ func TestClientReplacesTheBackupsOfItsFile(t *testing.T) {
 		}
 	}
 	has(false, testNode(2))
-	clients := map[Key]*Client{k: {OS: "linux", Backups: []BackupGateway{{testNode(3), "c.example:1"}}}, testKey(1): {}}
+	clients := map[model.Key]*model.Client{k: {OS: "linux", Backups: []model.BackupGateway{{Node: testNode(3), Endpoint: "c.example:1"}}}, testKey(1): {}}
 	check(t, s.SetClients(ctx, clients))
 	has(true, testNode(3))
 	before := s.Digest()
@@ -27,18 +28,6 @@ func TestClientReplacesTheBackupsOfItsFile(t *testing.T) {
 	}
 	check(t, s.SetDeviceFile(ctx, k, testFile))
 	has(false, testNode(2))
-	check(t, s.SetClients(ctx, map[Key]*Client{k: {Hostname: "a\x1b[2J"}})) // as another gateway might
+	check(t, s.SetClients(ctx, map[model.Key]*model.Client{k: {Hostname: "a\x1b[2J"}})) // as another gateway might
 	has(false, testNode(2))
-}
-
-func TestParseBalancers(t *testing.T) {
-	all, err := ParseBalancers("kiosk=lb.example.org:51820, sales=[2001:db8::1]:1")
-	if err != nil || all.For("sales") != "[2001:db8::1]:1" || all.For("other") != "" {
-		t.Errorf("%v, %v", all, err)
-	}
-	for _, s := range []string{"kiosk", "kiosk=lb", "kiosk=lb:0", "=lb:1", "a=lb:1,a=lb:2", "a=[fe80::1%eth0]:1", "a=l\nb:1", "a=[l:b]:1"} {
-		if _, err := ParseBalancers(s); err == nil {
-			t.Errorf("%q is valid", s)
-		}
-	}
 }

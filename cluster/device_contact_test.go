@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // Timestamps survive a restart, only grow, and are removed with their device.
@@ -18,8 +20,8 @@ func TestSaveTimestamps(t *testing.T) {
 	add(t, s, "d0", testKey(0))
 	add(t, s, "d1", testKey(1))
 	digest := s.Digest()
-	check(t, s.SaveContacts(ctx, map[Key]Contact{testKey(0): {Received: taiOf(5)}, testKey(1): {Received: taiOf(6)}, testKey(2): {Received: taiOf(7)}}))
-	check(t, s.SaveContacts(ctx, map[Key]Contact{testKey(0): {Received: taiOf(4)}}))
+	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{testKey(0): {Received: taiOf(5)}, testKey(1): {Received: taiOf(6)}, testKey(2): {Received: taiOf(7)}}))
+	check(t, s.SaveContacts(ctx, map[model.Key]model.Contact{testKey(0): {Received: taiOf(4)}}))
 	check(t, s.SaveContacts(ctx, nil))
 	if !bytes.Equal(digest, s.Digest()) {
 		t.Error("clocks are replicated")
@@ -47,7 +49,7 @@ func TestSaveTimestamps(t *testing.T) {
 }
 
 // taiOf returns a TAI64N that ends with n.
-func taiOf(n byte) (b Received) {
+func taiOf(n byte) (b model.Received) {
 	b.Timestamp[11] = n
 	return b
 }
@@ -64,31 +66,31 @@ func TestSaveRoutes(t *testing.T) {
 	cfg := Config{Dir: t.TempDir(), Node: testNode(0), Log: quiet}
 	s, stop := start(t, cfg)
 	withPool(t, s, "10.0.0.0/24")
-	route := LastRoute{netip.MustParseAddrPort("[2001:db8::1]:7"), netip.MustParseAddr("2001:db8::2"), testNode(1), time.Unix(1e9, 0)}
+	route := model.LastRoute{Endpoint: netip.MustParseAddrPort("[2001:db8::1]:7"), Local: netip.MustParseAddr("2001:db8::2"), Entry: testNode(1), Handshake: time.Unix(1e9, 0)}
 	for i := range 3 {
 		add(t, s, fmt.Sprint("d", i), testKey(i))
 	}
 	for i := range 4 {
-		check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(i): {Route: route}}))
+		check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(i): {Route: route}}))
 	}
-	writes := func(c Contact) bool {
+	writes := func(c model.Contact) bool {
 		_, before := s.Usage()
-		check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(0): c}))
+		check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(0): c}))
 		_, after := s.Usage()
 		return after != before
 	}
-	if route.Handshake = route.Handshake.Add(routeRefresh / 2); writes(Contact{Route: route}) || writes(Contact{}) {
+	if route.Handshake = route.Handshake.Add(routeRefresh / 2); writes(model.Contact{Route: route}) || writes(model.Contact{}) {
 		t.Error("an unchanged route was written")
 	}
-	if route.Handshake = route.Handshake.Add(routeRefresh / 2); !writes(Contact{Route: route}) {
+	if route.Handshake = route.Handshake.Add(routeRefresh / 2); !writes(model.Contact{Route: route}) {
 		t.Error("an old route was not refreshed")
 	}
-	check(t, s.SaveContacts(t.Context(), map[Key]Contact{testKey(1): {Ended: true}}))
+	check(t, s.SaveContacts(t.Context(), map[model.Key]model.Contact{testKey(1): {Ended: true}}))
 	check(t, s.RemoveDevice(t.Context(), testKey(2)))
 	stop()
 	routes, err := open(t, cfg).LastRoutes()
 	check(t, err)
-	if got := routes[testKey(0)]; len(routes) != 1 || got.replaces(route) {
+	if got := routes[testKey(0)]; len(routes) != 1 || replacesRoute(got, route) {
 		t.Errorf("routes %v, want only %v", routes, route)
 	}
 }

@@ -7,23 +7,25 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
-var testFile = DeviceFile{
-	ClusterKey: Key{1}, Endpoint: "a.example:1", Gateway: testNode(1), Backups: []BackupGateway{{testNode(2), "b.example:1"}},
+var testFile = model.DeviceFile{
+	ClusterKey: model.Key{1}, Endpoint: "a.example:1", Gateway: testNode(1), Backups: []model.BackupGateway{{Node: testNode(2), Endpoint: "b.example:1"}},
 	AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}, MTU: 1300, IPv4Only: true,
 }
 
 func TestDeviceFile(t *testing.T) {
 	ctx, s := t.Context(), withPool(t, openReplica(t, 0), "10.0.0.0/16")
-	has := func(s *Store, k Key, want DeviceFile) {
+	has := func(s *Store, k model.Key, want model.DeviceFile) {
 		t.Helper()
 		want.KeyInUse = want.ClusterKey
 		if got := s.DeviceFile(k); !reflect.DeepEqual(got, want) {
 			t.Errorf("file %+v; want %+v", got, want)
 		}
 	}
-	huge := DeviceFile{Endpoint: strings.Repeat("x", MaxValue)}
+	huge := model.DeviceFile{Endpoint: strings.Repeat("x", MaxValue)}
 	if _, err := s.AddDeviceWithFile(ctx, "laptop", testKey(0), huge, nil); !errors.Is(err, ErrTooLarge) || s.CountDevices() != 0 {
 		t.Fatalf("a file that cannot be stored: %v, %d devices", err, s.CountDevices())
 	}
@@ -37,23 +39,23 @@ func TestDeviceFile(t *testing.T) {
 	check(t, second(restored.Restore(ctx, bytes.NewReader(backupOf(t, s)))))
 	has(restored, testKey(0), testFile)
 
-	next := DeviceFile{Endpoint: "c.example:1"}
+	next := model.DeviceFile{Endpoint: "c.example:1"}
 	check(t, second(s.RekeyDeviceWithFile(ctx, testKey(0), testKey(1), nil, next)))
 	has(s, testKey(1), next)
-	if err := s.SetDeviceFile(ctx, testKey(0), next); !errors.Is(err, ErrNotFound) {
+	if err := s.SetDeviceFile(ctx, testKey(0), next); !errors.Is(err, model.ErrNotFound) {
 		t.Errorf("file of a removed device: %v", err)
 	}
 	add(t, s, "again", testKey(0))
-	has(s, testKey(0), DeviceFile{})
+	has(s, testKey(0), model.DeviceFile{})
 }
 
 func FuzzDeviceFile(f *testing.F) {
 	f.Add(must(encoder.Marshal(testFile)))
-	f.Add(must(encoder.Marshal(DeviceFile{Backups: make([]BackupGateway, MaxBackups+1)})))
+	f.Add(must(encoder.Marshal(model.DeviceFile{Backups: make([]model.BackupGateway, model.MaxBackups+1)})))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		file := decodeDeviceFile(b)
 		again := decodeDeviceFile(must(encoder.Marshal(file)))
-		if len(file.Backups) > MaxBackups || again.endpoints() != file.endpoints() {
+		if len(file.Backups) > model.MaxBackups || fileEndpoints(again) != fileEndpoints(file) {
 			t.Errorf("%+v became %+v", file, again)
 		}
 	})

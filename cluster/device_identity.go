@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 )
 
@@ -30,7 +31,7 @@ const (
 // Identity is what a machine has proved about itself. The zero value means none.
 type Identity struct {
 	Source string
-	ID     DeviceID
+	ID     model.DeviceID
 }
 
 // ErrOwnKey says that a device with an identity cannot be given a key.
@@ -42,13 +43,13 @@ var ErrOwnKey error = fault.Errorf(fault.Invalid,
 var ErrNotStateless = errors.New("the enrol key is not stateless, or has other tags than the key with which the device enrolled")
 
 // identityOf returns the parts of fieldIdentity. The source is "" for a device without an identity.
-func identityOf(e *entity) (source string, enrolledWith Tags) {
+func identityOf(e *entity) (source string, enrolledWith model.Tags) {
 	all := e.Elements(fieldIdentity)
 	if all == nil {
 		return "", ""
 	}
 	source, tags, _ := strings.Cut(all[0], " ")
-	return source, Tags(tags)
+	return source, model.Tags(tags)
 }
 
 // errEnrolledTwice says that a device cannot be enabled, because of isEnrolledTwice.
@@ -60,7 +61,7 @@ func isEnrolledTwice(e *entity) bool { return len(e.Elements(fieldIdentity)) > 1
 
 // KnownDevice is a device that has been found by its identity.
 type KnownDevice struct {
-	Device
+	model.Device
 	// HadKey says that the applicant's key has been replaced since. Two machines may have the identity.
 	HadKey bool
 	// UsedEnrolKey says that the device has enrolled or returned with the applicant's enrol key before.
@@ -69,31 +70,31 @@ type KnownDevice struct {
 
 // DeviceWithIdentity returns the device that has the applicant's identity, or an error that wraps ErrNotFound. The argument enrolKey
 // identifies the enrol key that the applicant has presented.
-func (s *Store) DeviceWithIdentity(a Applicant, enrolKey GrantID) (d KnownDevice, err error) {
+func (s *Store) DeviceWithIdentity(a Applicant, enrolKey model.GrantID) (d KnownDevice, err error) {
 	err = s.View(func(txn snapshot) error {
 		e, err := entityWithIdentity(txn, a.Identity)
 		if err != nil {
 			return err
 		}
 		d.HadKey, d.UsedEnrolKey = keyOf(e) != a.Key && e.Has(fieldReplacedKeys, string(a.Key[:])), hasUsed(e, enrolKey)
-		d.Device, err = deviceOf(txn, a.Identity.ID.ref(), e)
+		d.Device, err = deviceOf(txn, refOfDevice(a.Identity.ID), e)
 		return err
 	})
 	return d, err
 }
 
 func entityWithIdentity(s source, i Identity) (*entity, error) {
-	e, err := s.Entity(i.ID.ref())
+	e, err := s.Entity(refOfDevice(i.ID))
 	if err != nil {
 		return nil, err
 	}
-	if source, _ := identityOf(e); source == "" || source != i.Source || keyOf(e) == (Key{}) {
-		return nil, fmt.Errorf("device with that identity: %w", ErrNotFound)
+	if source, _ := identityOf(e); source == "" || source != i.Source || keyOf(e) == (model.Key{}) {
+		return nil, fmt.Errorf("device with that identity: %w", model.ErrNotFound)
 	}
 	return e, nil
 }
 
-func hasUsed(e *entity, enrolKey GrantID) bool {
+func hasUsed(e *entity, enrolKey model.GrantID) bool {
 	return enrolmentOf(e).Key == enrolKey || e.Has(fieldEnrolKeys, enrolKey.String())
 }
 
@@ -110,8 +111,8 @@ func (d KnownDevice) CheckEnrolKey(g Grant) error {
 // ReturnDevice gives the device with the applicant's identity the applicant's keys. Everything else about the device stays, and no use
 // of an enrol key is counted. The device may use enrolKey again later, unless that is zero. Errors: ErrNotFound and ErrInvalidKey (both
 // wrapped), *ExistsError, ErrSharedKey.
-func (s *Store) ReturnDevice(ctx context.Context, a Applicant, enrolKey GrantID) error {
-	if err := validKey(a.Key); err != nil {
+func (s *Store) ReturnDevice(ctx context.Context, a Applicant, enrolKey model.GrantID) error {
+	if err := model.ValidKey(a.Key); err != nil {
 		return err
 	}
 	return s.update(ctx, func(t *tx) error {
@@ -119,13 +120,13 @@ func (s *Store) ReturnDevice(ctx context.Context, a Applicant, enrolKey GrantID)
 		if err != nil {
 			return err
 		}
-		r := a.Identity.ID.ref()
+		r := refOfDevice(a.Identity.ID)
 		if keyOf(e) != a.Key { // equal if concurrent returns have left the key of one and the preshared key of the other
 			if err := t.replaceKey(r, a.Key); err != nil {
 				return err
 			}
 		}
-		if enrolKey != (GrantID{}) && !hasUsed(e, enrolKey) {
+		if enrolKey != (model.GrantID{}) && !hasUsed(e, enrolKey) {
 			if err := t.Add(r, fieldEnrolKeys, enrolKey.String()); err != nil {
 				return err
 			}

@@ -4,22 +4,24 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 func TestIdentityInMerges(t *testing.T) {
 	applicant := func(key int) Applicant {
-		return Applicant{Key: testKey(key), PresharedKey: testKey(key + 100), Client: Client{Hostname: "phone"}, Identity: Identity{IdentityMachine, DeviceID{7}}}
+		return Applicant{Key: testKey(key), PresharedKey: testKey(key + 100), Client: model.Client{Hostname: "phone"}, Identity: Identity{IdentityMachine, model.DeviceID{7}}}
 	}
-	enrolling := func(key int, tags Tags) func(*testing.T, *Store) {
+	enrolling := func(key int, tags model.Tags) func(*testing.T, *Store) {
 		return func(t *testing.T, s *Store) {
-			g := Grant{Kind: GrantEnrolKey, ID: GrantID{byte(key)}, Name: "fleet", Expires: time.Now().Add(time.Hour)}
+			g := Grant{Kind: GrantEnrolKey, ID: model.GrantID{byte(key)}, Name: "fleet", Expires: time.Now().Add(time.Hour)}
 			g.Enrol = EnrolTerms{Uses: 1, Tags: tags, Stateless: true}
 			check(t, s.AddGrant(t.Context(), g))
 			must(s.EnrolDevice(t.Context(), g.ID, applicant(key)))
 		}
 	}
 	returning := func(key int) func(*testing.T, *Store) {
-		return func(t *testing.T, s *Store) { check(t, s.ReturnDevice(t.Context(), applicant(key), GrantID{})) }
+		return func(t *testing.T, s *Store) { check(t, s.ReturnDevice(t.Context(), applicant(key), model.GrantID{})) }
 	}
 	disable, nothing := changing(DeviceChange{Enabled: new(false)}), inTurn()
 	for name, c := range map[string]struct {

@@ -11,72 +11,13 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 )
 
-// Key is a WireGuard public key.
-type Key = [32]byte
+func refOfDevice(id model.DeviceID) ref { return crdt.RefOf(kindDevice, id[:]) }
 
-// KeyString returns the key as WireGuard's tools write it: 44 characters of base64.
-func KeyString(k Key) string { return base64.StdEncoding.EncodeToString(k[:]) }
-
-// ParseKey reads a key in the form of KeyString. It returns an error that wraps ErrInvalidKey for any other text, and
-// for points of low order, with which no handshake can succeed (RFC 7748, section 6.1).
-func ParseKey(s string) (Key, error) {
-	b, err := base64.StdEncoding.Strict().DecodeString(s)
-	if err != nil || len(b) != 32 || len(s) != 44 {
-		return Key{}, fmt.Errorf("%w: want 44 characters of base64", ErrInvalidKey)
-	}
-	k := Key(b)
-	if err := validKey(k); err != nil {
-		return Key{}, err
-	}
-	return k, nil
-}
-
-// lowOrder lists the u-coordinates below 2^255 of the low-order points on the curve and its twist, in little-endian form. As in
-// libsodium, they are 0, 1, the two points of order 8, p-1, p and p+1.
-var lowOrder = [...]Key{
-	{},
-	{0: 1},
-	{
-		0xe0, 0xeb, 0x7a, 0x7c, 0x3b, 0x41, 0xb8, 0xae, 0x16, 0x56, 0xe3, 0xfa, 0xf1, 0x9f, 0xc4, 0x6a,
-		0xda, 0x09, 0x8d, 0xeb, 0x9c, 0x32, 0xb1, 0xfd, 0x86, 0x62, 0x05, 0x16, 0x5f, 0x49, 0xb8, 0x00,
-	},
-	{
-		0x5f, 0x9c, 0x95, 0xbc, 0xa3, 0x50, 0x8c, 0x24, 0xb1, 0xd0, 0xb1, 0x55, 0x9c, 0x83, 0xef, 0x5b,
-		0x04, 0x44, 0x5c, 0xc4, 0x58, 0x1c, 0x8e, 0x86, 0xd8, 0x22, 0x4e, 0xdd, 0xd0, 0x9f, 0x11, 0x57,
-	},
-	nearPrime(0xec), nearPrime(0xed), nearPrime(0xee),
-}
-
-// nearPrime returns 2^255 - 256 + low.
-func nearPrime(low byte) (k Key) {
-	for i := range k {
-		k[i] = 0xff
-	}
-	k[0], k[31] = low, 0x7f
-	return k
-}
-
-// validKey rejects points of low order. X25519 with such a point gives zero for every private key, because private keys are multiples
-// of the cofactor. No other point gives zero.
-func validKey(k Key) error {
-	k[31] &= 0x7f // X25519 ignores this bit
-	if slices.Contains(lowOrder[:], k) {
-		return fmt.Errorf("%w: point of low order", ErrInvalidKey)
-	}
-	return nil
-}
-
-// DeviceID identifies a device's entity, and does not change when the device gets a new key. It is derived from the device's
-// first key, so that two gateways that add one key at the same time add one device: the ID is that key, hashed as often as it takes to
-// differ from the IDs of existing devices. A device with an [Identity] has the ID of that identity.
-type DeviceID [32]byte
-
-func (id DeviceID) ref() ref { return crdt.RefOf(kindDevice, id[:]) }
-
-func compareIDs(a, b DeviceID) int { return bytes.Compare(a[:], b[:]) }
+func compareIDs(a, b model.DeviceID) int { return bytes.Compare(a[:], b[:]) }
 
 // fieldKey holds the public key of a device. Of two concurrent replacements one wins, and the other is listed as a conflict.
 const fieldKey = "key"
@@ -99,42 +40,42 @@ func hasReplacedKey(e *entity) bool {
 }
 
 // wasReplaced reports whether the key had been replaced before the device was deleted. The tombstone shows that until it is purged.
-func wasReplaced(e *entity, key Key) bool {
+func wasReplaced(e *entity, key model.Key) bool {
 	isKey := func(c cell) bool { return crdt.BaseField(c.Field) == fieldReplacedKeys && bytes.Equal(c.Value, key[:]) }
 	return slices.ContainsFunc(e.Cells, isKey) && !e.Has(fieldReplacedKeys, string(key[:]))
 }
 
 // keyOf returns the key of a device. The result is zero if the device is deleted, or its key has not been replicated yet.
-func keyOf(e *entity) Key {
-	if b := e.Value(fieldKey); e.Alive() && len(b) == len(Key{}) {
-		return Key(b)
+func keyOf(e *entity) model.Key {
+	if b := e.Value(fieldKey); e.Alive() && len(b) == len(model.Key{}) {
+		return model.Key(b)
 	}
-	return Key{}
+	return model.Key{}
 }
 
 func keyCellText(c *cell) string { return base64.StdEncoding.EncodeToString(c.Value) }
 
-func keyIndexKey(k Key) []byte { return crdt.KeyAt(atKey, k[:]) }
+func keyIndexKey(k model.Key) []byte { return crdt.KeyAt(atKey, k[:]) }
 
-func sharedKeyKey(k Key) []byte { return crdt.KeyAt(atSharedKey, k[:]) }
+func sharedKeyKey(k model.Key) []byte { return crdt.KeyAt(atSharedKey, k[:]) }
 
 // deviceWithKey returns the device that has a key, or an error that wraps ErrNotFound. Of several devices it returns the one with the
 // smallest ID.
-func deviceWithKey(s source, key Key) (ref, *entity, error) {
+func deviceWithKey(s source, key model.Key) (ref, *entity, error) {
 	ids, err := readIndex(s, keyIndexKey(key))
 	if err != nil {
 		return "", nil, err
 	} else if len(ids) == 0 {
-		return "", nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+		return "", nil, fmt.Errorf("device %s: %w", model.KeyString(key), model.ErrNotFound)
 	}
-	e, err := s.Entity(ids[0].ref())
-	return ids[0].ref(), e, err
+	e, err := s.Entity(refOfDevice(ids[0]))
+	return refOfDevice(ids[0]), e, err
 }
 
 // freeID returns the given ID, or its first repeated hash that no existing device has.
-func (t *tx) freeID(id DeviceID) (DeviceID, error) {
+func (t *tx) freeID(id model.DeviceID) (model.DeviceID, error) {
 	for {
-		if e, err := t.Entity(id.ref()); err != nil || !e.Alive() {
+		if e, err := t.Entity(refOfDevice(id)); err != nil || !e.Alive() {
 			return id, err
 		}
 		id = sha256.Sum256(id[:])
@@ -142,18 +83,18 @@ func (t *tx) freeID(id DeviceID) (DeviceID, error) {
 }
 
 // checkKeyFree returns an *ExistsError if a device has the key.
-func (t *tx) checkKeyFree(key Key) error {
+func (t *tx) checkKeyFree(key model.Key) error {
 	b, err := t.Get(keyIndexKey(key))
 	if b != nil {
-		return &ExistsError{Field: "key", Value: KeyString(key), ID: KeyString(key)}
+		return &ExistsError{Field: "key", Value: model.KeyString(key), ID: model.KeyString(key)}
 	}
 	return err
 }
 
 // reindexKey moves a device in the index of keys. A zero key means none. Local writes call it at once, so that the rest of the
 // transaction finds the device. A second call with the same arguments changes nothing.
-func (t *tx) reindexKey(id DeviceID, was, is Key) error {
-	if was != is && was != (Key{}) {
+func (t *tx) reindexKey(id model.DeviceID, was, is model.Key) error {
+	if was != is && was != (model.Key{}) {
 		rest, err := t.removeFromIndex(keyIndexKey(was), id)
 		if err != nil {
 			return err
@@ -165,7 +106,7 @@ func (t *tx) reindexKey(id DeviceID, was, is Key) error {
 			t.DeleteKey(lastRouteKey(was))
 		}
 	}
-	if was == is || is == (Key{}) {
+	if was == is || is == (model.Key{}) {
 		return nil
 	}
 	all, err := t.addToIndex(keyIndexKey(is), id)
@@ -177,20 +118,20 @@ func (t *tx) reindexKey(id DeviceID, was, is Key) error {
 
 // RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. If psk is not nil, it
 // replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey, ErrOwnKey, ErrBlocked.
-func (w Writer) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key, f DeviceFile) (Device, error) {
-	if err := validKey(key); err != nil {
-		return Device{}, err
+func (w Writer) RekeyDeviceWithFile(ctx context.Context, old, key model.Key, psk *model.Key, f model.DeviceFile) (model.Device, error) {
+	if err := model.ValidKey(key); err != nil {
+		return model.Device{}, err
 	}
-	return w.updateDevice(ctx, f, func(t *tx) (Device, error) {
+	return w.updateDevice(ctx, f, func(t *tx) (model.Device, error) {
 		r, e, err := deviceWithKey(t, old)
 		if err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		if err := t.rekeyDevice(r, key, f.ClusterKey); err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		if err := t.putPresharedKey(r, psk); err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		return deviceOf(t, r, e)
 	})
@@ -198,7 +139,7 @@ func (w Writer) RekeyDeviceWithFile(ctx context.Context, old, key Key, psk *Key,
 
 // rekeyDevice gives a device another key, and clears what was recorded about the holder of the old key. The last argument is the
 // cluster's key in the device's new file, or zero if that is unknown. The transaction must have read the device.
-func (t *tx) rekeyDevice(r ref, key, clusterKey Key) error {
+func (t *tx) rekeyDevice(r ref, key, clusterKey model.Key) error {
 	e := t.Stored(r)
 	if source, _ := identityOf(e); source != "" {
 		return fmt.Errorf("%s: %w", e.Value(fieldName), ErrOwnKey)
@@ -220,7 +161,7 @@ func (t *tx) rekeyDevice(r ref, key, clusterKey Key) error {
 }
 
 // replaceKey writes the key of a device that the transaction has read.
-func (t *tx) replaceKey(r ref, key Key) error {
+func (t *tx) replaceKey(r ref, key model.Key) error {
 	old := keyOf(t.Stored(r))
 	if err := t.checkKeyUnshared(old); err != nil {
 		return err
@@ -234,11 +175,11 @@ func (t *tx) replaceKey(r ref, key Key) error {
 	if err := t.putReplacedKey(r, old, key); err != nil {
 		return err
 	}
-	return t.reindexKey(DeviceID(r.ID()), old, key)
+	return t.reindexKey(model.DeviceID(r.ID()), old, key)
 }
 
 // putReplacedKey records that a device has got a key in place of the old one.
-func (t *tx) putReplacedKey(r ref, old, key Key) error {
+func (t *tx) putReplacedKey(r ref, old, key model.Key) error {
 	former := slices.SortedFunc(t.Stored(r).Additions(fieldReplacedKeys), func(a, b *cell) int { return b.Stamp.Compare(a.Stamp) })
 	elements := []string{string(old[:])}
 	for _, c := range former {
@@ -259,7 +200,7 @@ var ErrSharedKey error = fault.Errorf(fault.Invalid,
 	"another device has the same key")
 
 // checkKeyUnshared returns ErrSharedKey if several devices have a key.
-func (t *tx) checkKeyUnshared(key Key) error {
+func (t *tx) checkKeyUnshared(key model.Key) error {
 	b, err := t.Get(sharedKeyKey(key))
 	if b != nil {
 		return ErrSharedKey
@@ -272,23 +213,23 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 	it := txn.NewIterator(crdt.Prefixed([]byte{atSharedKey}))
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
-		var key Key
+		var key model.Key
 		copy(key[:], it.Item().Key()[1:])
 		ids, err := readIndex(txn, keyIndexKey(key))
 		if err != nil {
 			return nil, err
 		}
-		c := Conflict{Reason: SameKey, Ref: Ref{kindDevice, KeyString(key)}, Field: fieldKey, holders: ids[:min(len(ids), 2)]}
+		c := Conflict{Reason: SameKey, Ref: Ref{kindDevice, model.KeyString(key)}, Field: fieldKey, holders: ids[:min(len(ids), 2)]}
 		c.ID = derivedID(SameKey, string(c.holders.encode()))
 		for i, id := range c.holders {
-			e, err := txn.Entity(id.ref())
+			e, err := txn.Entity(refOfDevice(id))
 			if err != nil || e.Get(fieldKey) == nil {
 				return nil, err
 			}
 			side := []*ConflictSide{&c.Stands, &c.Other}[i]
-			*side, c.order = sideOf(id.ref(), e.Get(fieldKey)), e.Get(fieldKey).Stamp
-			side.Text = fmt.Sprintf("device %s %v", titleOf(id.ref(), e), addressesOf(e))
-			c.Name = cmp.Or(c.Name, titleOf(id.ref(), e))
+			*side, c.order = sideOf(refOfDevice(id), e.Get(fieldKey)), e.Get(fieldKey).Stamp
+			side.Text = fmt.Sprintf("device %s %v", titleOf(refOfDevice(id), e), addressesOf(e))
+			c.Name = cmp.Or(c.Name, titleOf(refOfDevice(id), e))
 		}
 		all = append(all, c)
 	}
@@ -297,7 +238,7 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 
 // resolveSharedKey removes the device that was not chosen. If that device is disabled, the chosen device is disabled too.
 func (t *tx) resolveSharedKey(c Conflict, other bool) error {
-	chosen, rejected := c.holders[0].ref(), c.holders[1].ref()
+	chosen, rejected := refOfDevice(c.holders[0]), refOfDevice(c.holders[1])
 	if other {
 		chosen, rejected = rejected, chosen
 	}
@@ -309,8 +250,8 @@ func (t *tx) resolveSharedKey(c Conflict, other bool) error {
 	if err != nil {
 		return err
 	}
-	if KeyString(keyOf(kept)) != c.Ref.ID || keyOf(gone) != keyOf(kept) {
-		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
+	if model.KeyString(keyOf(kept)) != c.Ref.ID || keyOf(gone) != keyOf(kept) {
+		return fmt.Errorf("conflict %q: %w", c.ID, model.ErrNotFound)
 	}
 	if !enabled(gone) {
 		if err := t.Add(chosen, fieldOff, offDisabled); err != nil {
@@ -322,8 +263,8 @@ func (t *tx) resolveSharedKey(c Conflict, other bool) error {
 
 // findKeys returns the keys of the devices whose name equals text. If there are none, it returns up to 16 keys whose base64 form
 // begins with text.
-func (s *Store) findKeys(text string) (keys []Key, err error) {
-	if len(text) == 0 || len(text) > MaxName {
+func (s *Store) findKeys(text string) (keys []model.Key, err error) {
+	if len(text) == 0 || len(text) > model.MaxName {
 		return nil, nil
 	}
 	err = s.View(func(txn snapshot) error {
@@ -332,14 +273,14 @@ func (s *Store) findKeys(text string) (keys []Key, err error) {
 		}
 		whole := strings.TrimRight(text, "=")
 		head, err := base64.RawStdEncoding.DecodeString(whole[:len(whole)/4*4])
-		if err != nil || len(head) == 0 || len(head) > len(Key{}) {
+		if err != nil || len(head) == 0 || len(head) > len(model.Key{}) {
 			return nil // not the beginning of a key
 		}
 		it := txn.NewIterator(crdt.Prefixed(crdt.KeyAt(atKey, head)))
 		defer it.Close()
 		for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
-			if k := it.Item().Key()[1:]; len(k) == len(Key{}) && strings.HasPrefix(KeyString(Key(k)), text) {
-				keys = append(keys, Key(k))
+			if k := it.Item().Key()[1:]; len(k) == len(model.Key{}) && strings.HasPrefix(model.KeyString(model.Key(k)), text) {
+				keys = append(keys, model.Key(k))
 			}
 		}
 		return nil
@@ -348,14 +289,14 @@ func (s *Store) findKeys(text string) (keys []Key, err error) {
 }
 
 // keysAt returns the distinct keys of the devices in an index entry.
-func keysAt(s source, at []byte) (keys []Key, err error) {
+func keysAt(s source, at []byte) (keys []model.Key, err error) {
 	ids, err := readIndex(s, at)
 	for _, id := range ids {
-		e, err := s.Entity(id.ref())
+		e, err := s.Entity(refOfDevice(id))
 		if err != nil {
 			return nil, err
 		}
-		if key := keyOf(e); key != (Key{}) && !slices.Contains(keys, key) {
+		if key := keyOf(e); key != (model.Key{}) && !slices.Contains(keys, key) {
 			keys = append(keys, key)
 		}
 	}

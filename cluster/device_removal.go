@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // A removal deletes the device, suspends the elements of its lasting sets, and writes a removal record with the device's state. A restore
@@ -23,7 +24,7 @@ const UndoTime = 30 * 24 * time.Hour
 const kindRemoval = "removed-device"
 
 var removalKind = declare(kind{
-	name: kindRemoval, Kind: crdt.Kind{IDSize: len(DeviceID{}), NotSetAside: true}, flags: unaudited, silent: true, idText: keyID,
+	name: kindRemoval, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true}, flags: unaudited, silent: true, idText: keyID,
 	fields: []field{{name: fieldValue, flags: crdt.Unbounded}},
 	title: func(_ []byte, e *entity) string {
 		state, _ := decodeRemoval(e)
@@ -84,31 +85,31 @@ func (s deviceState) isValid() bool {
 		}
 	}
 	key := s.Fields[fieldKey]
-	return len(key) == len(Key{}) && validKey(Key(key)) == nil && checkName(string(s.Fields[fieldName])) == nil && isPrintable(s.By)
+	return len(key) == len(model.Key{}) && model.ValidKey(model.Key(key)) == nil && model.CheckName(string(s.Fields[fieldName])) == nil && model.IsPrintable(s.By)
 }
 
 // RemoveDevices removes devices, atomically like Apply. They can be restored for UndoTime. The keys must be distinct. If a device does
 // not exist, the error wraps ErrNotFound.
-func (w Writer) RemoveDevices(ctx context.Context, keys []Key) error {
+func (w Writer) RemoveDevices(ctx context.Context, keys []model.Key) error {
 	return w.writeAll(ctx, stepsFor(keys, (*tx).removeDevice))
 }
 
 // DiscardDevice removes a device so that it cannot be restored. It returns an error that wraps ErrNotFound.
-func (s *Store) DiscardDevice(ctx context.Context, key Key) error {
+func (s *Store) DiscardDevice(ctx context.Context, key model.Key) error {
 	return s.update(ctx, func(t *tx) error { return t.discardHolders(key) })
 }
 
 // discardHolders discards every device that has a key. If there is none, the error wraps ErrNotFound.
-func (t *tx) discardHolders(key Key) error {
+func (t *tx) discardHolders(key model.Key) error {
 	ids, err := readIndex(t, keyIndexKey(key))
 	if err != nil {
 		return err
 	}
 	if len(ids) == 0 {
-		return fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+		return fmt.Errorf("device %s: %w", model.KeyString(key), model.ErrNotFound)
 	}
 	for _, id := range ids {
-		if err := t.discardDevice(id.ref()); err != nil {
+		if err := t.discardDevice(refOfDevice(id)); err != nil {
 			return err
 		}
 	}
@@ -120,13 +121,13 @@ func (t *tx) discardDevice(r ref) error {
 	if err != nil {
 		return err
 	}
-	if err := t.reindexKey(DeviceID(r.ID()), keyOf(e), Key{}); err != nil {
+	if err := t.reindexKey(model.DeviceID(r.ID()), keyOf(e), model.Key{}); err != nil {
 		return err
 	}
 	if err := t.Delete(r); err != nil {
 		return err
 	}
-	return t.forgetRemoval(DeviceID(r.ID()))
+	return t.forgetRemoval(model.DeviceID(r.ID()))
 }
 
 // isWritable reports whether a removal record can be replaced and deleted. Only a forged record cannot.
@@ -134,7 +135,7 @@ func isWritable(record *entity) bool { return record.NextGeneration(0) < crdt.Ma
 
 // removeDevice removes a device, and writes its removal record. A removal must work whatever other gateways have written. So a device
 // whose record cannot be written is discarded. So are devices that share a key, because each may lack a restriction of the other.
-func (t *tx) removeDevice(key Key) error {
+func (t *tx) removeDevice(key model.Key) error {
 	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
@@ -150,14 +151,14 @@ func (t *tx) removeDevice(key Key) error {
 	}
 	state := stateOf(e, d.Addresses)
 	state.Removed = crdt.Stamp{Time: t.Time}.WallTime().UnixMilli()
-	if t.actor != nil && isPrintable(t.actor.Name) {
+	if t.actor != nil && model.IsPrintable(t.actor.Name) {
 		state.By = brief(t.actor.Name)
 	}
 	value := must(encoder.Marshal(state))
 	if !isWritable(record) || len(value) > MaxValue || t.checkKeyUnshared(key) != nil {
 		return t.discardHolders(key)
 	}
-	if err := t.reindexKey(d.ID, key, Key{}); err != nil {
+	if err := t.reindexKey(d.ID, key, model.Key{}); err != nil {
 		return err
 	}
 	if err := t.DeleteSuspending(r); err != nil {
@@ -170,12 +171,12 @@ func (t *tx) removeDevice(key Key) error {
 }
 
 // forgetRemoval deletes what was kept for a restore of a device.
-func (t *tx) forgetRemoval(id DeviceID) error {
+func (t *tx) forgetRemoval(id model.DeviceID) error {
 	at := removalKind.ref(id[:])
 	if record, err := t.Entity(at); err != nil || !isWritable(record) {
 		return err
 	}
-	if err := t.DropSuspended(id.ref()); err != nil {
+	if err := t.DropSuspended(refOfDevice(id)); err != nil {
 		return err
 	}
 	return t.Delete(at)
@@ -187,17 +188,17 @@ func (s *Store) ForgetRemovedDevices(ctx context.Context) error {
 	isOld := func(e *entity) bool { // not by the record's value, which may arrive in a later part of a delta
 		return e.Alive() && e.Get(existence).Stamp.WallTime().Before(limit)
 	}
-	var old []DeviceID
+	var old []model.DeviceID
 	err := s.Each(kindRemoval, func(id []byte, e *entity) error {
-		if len(id) == len(DeviceID{}) && isOld(e) {
-			old = append(old, DeviceID(id))
+		if len(id) == len(model.DeviceID{}) && isOld(e) {
+			old = append(old, model.DeviceID(id))
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	return s.updateAll(ctx, stepsFor(old, func(t *tx, id DeviceID) error {
+	return s.updateAll(ctx, stepsFor(old, func(t *tx, id model.DeviceID) error {
 		if e, err := t.Entity(removalKind.ref(id[:])); err != nil || !isOld(e) {
 			return err
 		}
@@ -207,19 +208,19 @@ func (s *Store) ForgetRemovedDevices(ctx context.Context) error {
 
 // RemovedDevice is a removed device as a restore would bring it back.
 type RemovedDevice struct {
-	Device              // Key is the key at the removal
-	Removed   time.Time // zero: the device is known only from a backup
-	RemovedBy string    // Actor.Name; "": unknown
+	model.Device           // Key is the key at the removal
+	Removed      time.Time // zero: the device is known only from a backup
+	RemovedBy    string    // Actor.Name; "": unknown
 	// EnrolledAs is the name of the device as which the machine with the removed device's identity has enrolled again; "": none. A restore
 	// changes that device, and leaves its keys.
 	EnrolledAs string
 
 	state      deviceState
-	presentKey Key // of the device EnrolledAs
+	presentKey model.Key // of the device EnrolledAs
 }
 
 // KeyAfterRestore returns the key that the device has once it is restored.
-func (d RemovedDevice) KeyAfterRestore() Key { return cmp.Or(d.presentKey, d.Key) }
+func (d RemovedDevice) KeyAfterRestore() model.Key { return cmp.Or(d.presentKey, d.Key) }
 
 // RemovedDevices returns the devices that were removed within UndoTime and have not come back, the latest removal first.
 func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
@@ -227,12 +228,12 @@ func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachOf(txn, kindRemoval, func(id []byte, record *entity) error {
 			state, ok := decodeRemoval(record)
-			if !ok || len(id) != len(DeviceID{}) || time.UnixMilli(state.Removed).Before(limit) {
+			if !ok || len(id) != len(model.DeviceID{}) || time.UnixMilli(state.Removed).Before(limit) {
 				return nil
 			}
-			e, err := txn.Entity(DeviceID(id).ref())
+			e, err := txn.Entity(refOfDevice(model.DeviceID(id)))
 			if err == nil && (!e.Alive() || state.hasEnrolledAgain(e)) {
-				all = append(all, state.removedDevice(DeviceID(id), e))
+				all = append(all, state.removedDevice(model.DeviceID(id), e))
 			}
 			return err
 		})
@@ -246,27 +247,27 @@ func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
 func (s deviceState) hasEnrolledAgain(e *entity) bool {
 	source, _ := identityOf(e)
 	sameMachine := source == IdentityTPM || (source != "" && slices.Equal(slices.Compact(s.elements(fieldIdentity)), e.Elements(fieldIdentity)))
-	return sameMachine && s.Sets[fieldIdentity] != nil && keyOf(e) != (Key{}) && string(s.Fields[fieldCreated]) != string(e.Value(fieldCreated))
+	return sameMachine && s.Sets[fieldIdentity] != nil && keyOf(e) != (model.Key{}) && string(s.Fields[fieldCreated]) != string(e.Value(fieldCreated))
 }
 
 // restrictionSets are the sets of a device that can take access away. The first two are all that administrators write.
-var restrictionSets = []string{fieldOff, DetailExpires, fieldReplacedKeys, fieldIdentity}
+var restrictionSets = []string{fieldOff, model.DetailExpires, fieldReplacedKeys, fieldIdentity}
 
 // setsAfterRestore returns the sets of a device after a restore, given what is stored under the device's ID. For a machine that has
 // enrolled again, the result omits the sets that describe the enrolment.
 func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
-	sets, tags, restrictions := map[string][]string{}, e.Elements(DetailTags), restrictionSets
+	sets, tags, restrictions := map[string][]string{}, e.Elements(model.DetailTags), restrictionSets
 	switch {
 	case e.Alive(): // the enrolment may have overwritten a suspended tag
-		tags, restrictions = filter(s.elements(DetailTags), func(tag string) bool { return e.Has(DetailTags, tag) }), restrictions[:2]
+		tags, restrictions = filter(s.elements(model.DetailTags), func(tag string) bool { return e.Has(model.DetailTags, tag) }), restrictions[:2]
 	case s.Removed == 0:
-		tags = s.elements(DetailTags)
+		tags = s.elements(model.DetailTags)
 		fallthrough
 	default:
 		sets[fieldEnrolKeys] = s.elements(fieldEnrolKeys)
 	}
 	sets[fieldBlocked] = append(s.elements(fieldBlocked), e.SuspendedElements(fieldBlocked)...) // not the block that the removal has left
-	sets[DetailTags] = append(tags, e.SuspendedElements(DetailTags)...)
+	sets[model.DetailTags] = append(tags, e.SuspendedElements(model.DetailTags)...)
 	for _, set := range restrictions {
 		sets[set] = slices.Concat(s.elements(set), e.SuspendedElements(set), e.Elements(set))
 	}
@@ -278,7 +279,7 @@ func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
 }
 
 // removedDevice returns the device that a restore of s makes, given what is stored under the device's ID.
-func (s deviceState) removedDevice(id DeviceID, stored *entity) RemovedDevice {
+func (s deviceState) removedDevice(id model.DeviceID, stored *entity) RemovedDevice {
 	e := &entity{Cells: []cell{{Generation: 1}}}
 	for name, value := range s.Fields {
 		e.Merge(cell{Field: name, Generation: 1, Value: value})
@@ -288,7 +289,7 @@ func (s deviceState) removedDevice(id DeviceID, stored *entity) RemovedDevice {
 			e.Merge(cell{Field: fmt.Sprint(set, "#", i), Rank: 1, Value: []byte(element)})
 		}
 	}
-	d := RemovedDevice{Device: claimedDevice(id.ref(), e), RemovedBy: s.By, state: s, presentKey: keyOf(stored)}
+	d := RemovedDevice{Device: claimedDevice(refOfDevice(id), e), RemovedBy: s.By, state: s, presentKey: keyOf(stored)}
 	if s.Removed != 0 {
 		d.Removed = time.UnixMilli(s.Removed).UTC()
 	}
@@ -305,7 +306,7 @@ func (w Writer) RestoreDevices(ctx context.Context, removed []RemovedDevice) err
 }
 
 func restoreSteps(removed []RemovedDevice) ([]step, error) {
-	steps, batch, renamed := make([]step, len(removed)), newBatchClaims(), map[Key]bool{}
+	steps, batch, renamed := make([]step, len(removed)), newBatchClaims(), map[model.Key]bool{}
 	for i, d := range removed {
 		if err := batch.claim(d.Name, d.KeyAfterRestore(), d.Addresses); err != nil {
 			return nil, &BatchError{i, err}
@@ -322,8 +323,8 @@ func restoreSteps(removed []RemovedDevice) ([]step, error) {
 }
 
 // checkRestore returns the error of RestoreDevices for one device. The same change renames the existing devices with the given keys.
-func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
-	e, err := t.Entity(d.ID.ref())
+func (t *tx) checkRestore(d RemovedDevice, renamed map[model.Key]bool) error {
+	e, err := t.Entity(refOfDevice(d.ID))
 	if err != nil {
 		return err
 	}
@@ -336,12 +337,12 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
 		return err
 	}
 	if state, _ := decodeRemoval(record); state.Removed != d.state.Removed || (e.Alive() && !d.state.hasEnrolledAgain(e)) {
-		return ErrNotFound
+		return model.ErrNotFound
 	}
-	if i := slices.IndexFunc(holders, func(k Key) bool { return !renamed[k] && k != d.Key }); i >= 0 {
-		return &ExistsError{Field: "name", Value: d.Name, ID: KeyString(holders[i])}
+	if i := slices.IndexFunc(holders, func(k model.Key) bool { return !renamed[k] && k != d.Key }); i >= 0 {
+		return &ExistsError{Field: "name", Value: d.Name, ID: model.KeyString(holders[i])}
 	}
-	wanted := Device{Name: d.Name, Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil })}
+	wanted := model.Device{Name: d.Name, Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil })}
 	if e.Alive() {
 		return t.checkAddressesFree(wanted)
 	}
@@ -353,7 +354,7 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[Key]bool) error {
 
 // restoreDevice writes a device that has passed checkRestore.
 func (t *tx) restoreDevice(d RemovedDevice) (err error) {
-	r := d.ID.ref()
+	r := refOfDevice(d.ID)
 	sets := d.state.setsAfterRestore(t.Stored(r))
 	if err := t.PutElements(r, fieldBlocked); err != nil {
 		return err
@@ -369,13 +370,13 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := t.Resume(r, DetailTags); err != nil {
+	if err := t.Resume(r, model.DetailTags); err != nil {
 		return err
 	}
-	if err := t.PutElements(r, DetailTags, sets[DetailTags]...); err != nil {
+	if err := t.PutElements(r, model.DetailTags, sets[model.DetailTags]...); err != nil {
 		return err
 	}
-	delete(sets, DetailTags)
+	delete(sets, model.DetailTags)
 	for _, set := range sortedKeys(sets) {
 		for _, element := range sets[set] { // a restriction must stay even if another gateway has replaced it, and then removed the device too
 			if err := t.Add(r, set, element); err != nil {
@@ -402,7 +403,7 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 // restoreOnto gives an existing device the fields of state s that administrators write. Its keys and its enrolment stay.
 func (t *tx) restoreOnto(r ref, s deviceState) error {
 	fields := map[string][]byte{}
-	for _, name := range slices.Concat(detailNames, addressFields(t.Stored(r)), []string{fieldCreated, fieldNetworks, fieldRuleID}) {
+	for _, name := range slices.Concat(model.DetailNames, addressFields(t.Stored(r)), []string{fieldCreated, fieldNetworks, fieldRuleID}) {
 		if !slices.Contains(families[:], name) { // the device keeps its address if s has none
 			fields[name] = s.Fields[name]
 		}

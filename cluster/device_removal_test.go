@@ -9,10 +9,11 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 func removingRestorably(t *testing.T, s *Store) {
-	check(t, s.RemoveDevices(t.Context(), []Key{testKey(0)}))
+	check(t, s.RemoveDevices(t.Context(), []model.Key{testKey(0)}))
 }
 
 func restoringAll(t *testing.T, s *Store) {
@@ -26,11 +27,11 @@ func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
 		want string
 	}{
 		"disabled": {changing(DeviceChange{Enabled: new(false)}), "phone key0 [a,b] disabled"},
-		"expiry":   {changing(DeviceChange{Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}}), "phone key0 [a,b] until 2030"},
+		"expiry":   {changing(DeviceChange{Details: map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}}), "phone key0 [a,b] until 2030"},
 		"untag":    {changing(DeviceChange{Untag: []string{"a"}}), "phone key0 [b]"},
 	} {
 		c := newCrew(t, 3)
-		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 		converge(t, c.all...)
 		inTurn(tt.edit, removingRestorably)(t, c.all[0])
 		c.clock.move(time.Second)
@@ -48,7 +49,7 @@ func TestLateRestoreHasWhatEitherRemovalSaw(t *testing.T) {
 }
 
 func TestRemovalIsForgotten(t *testing.T) {
-	c, expiry := newCrew(t, 2), map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}
+	c, expiry := newCrew(t, 2), map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}
 	a, b := c.all[0], c.all[1]
 	inTurn(adding("phone", 0), changing(DeviceChange{Details: expiry, Tag: []string{"a"}}), removingRestorably)(t, a)
 	converge(t, a, b)
@@ -58,7 +59,7 @@ func TestRemovalIsForgotten(t *testing.T) {
 		t.Errorf("%d devices are listed at first, and %d in the end", len(removed), len(all))
 	}
 	check(t, b.ForgetRemovedDevices(t.Context()))
-	if err := b.RestoreDevices(t.Context(), removed); !errors.Is(err, ErrNotFound) {
+	if err := b.RestoreDevices(t.Context(), removed); !errors.Is(err, model.ErrNotFound) {
 		t.Errorf("restored: %v", err)
 	}
 	converge(t, a, b)
@@ -93,7 +94,7 @@ func TestConcurrentRestores(t *testing.T) {
 	restrict := changing(DeviceChange{Enabled: new(false), Untag: []string{"a"}})
 	for restricting := range 2 {
 		c := newCrew(t, 2)
-		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+		must(c.all[0].AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 		removingRestorably(t, c.all[0])
 		converge(t, c.all...)
 		for _, s := range c.all {
@@ -155,7 +156,7 @@ func TestRestoreAfterAnotherAdditionAndRemoval(t *testing.T) {
 func TestRestoredDeviceOfAFormerUserIsDisabled(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	check(t, s.AddUser(t.Context(), "anna", "user", "hash"))
-	owner := map[string]string{DetailOwner: PersonID(MethodPassword, must(s.User("anna")).ID) + " anna"}
+	owner := map[string]string{model.DetailOwner: PersonID(MethodPassword, must(s.User("anna")).ID) + " anna"}
 	inTurn(adding("phone", 0), changing(DeviceChange{Details: owner}), removingRestorably)(t, s)
 	check(t, s.RemoveUser(t.Context(), "anna"))
 	check(t, s.RestoreDevices(by("olga"), must(s.RemovedDevices())))
@@ -171,7 +172,7 @@ func TestRestoredDeviceOfAFormerUserIsDisabled(t *testing.T) {
 func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 	for _, tt := range []struct {
 		source string
-		tags   Tags
+		tags   model.Tags
 		want   string
 	}{
 		{IdentityMachine, "till", "phone key1 [till] disabled"},
@@ -180,12 +181,12 @@ func TestRestoreOntoAnotherEnrolment(t *testing.T) {
 	} {
 		c := newCrew(t, 1)
 		s := c.all[0]
-		enrol := func(name string, key int, tags Tags) {
+		enrol := func(name string, key int, tags model.Tags) {
 			g := Grant{
 				Kind: GrantEnrolKey, ID: GrantIDOf(name), Name: name, Expires: wallStart.Add(time.Hour), Enrol: EnrolTerms{Uses: 1, Tags: tags, Stateless: true},
 			}
 			check(t, s.AddGrant(t.Context(), g))
-			must(s.EnrolDevice(t.Context(), g.ID, Applicant{Key: testKey(key), Client: Client{Hostname: name}, Identity: Identity{tt.source, DeviceID{7}}}))
+			must(s.EnrolDevice(t.Context(), g.ID, Applicant{Key: testKey(key), Client: model.Client{Hostname: name}, Identity: Identity{tt.source, model.DeviceID{7}}}))
 			c.clock.move(time.Second)
 		}
 		enrol("phone", 0, "till")
@@ -215,7 +216,7 @@ func FuzzRemovalRecord(f *testing.F) {
 	})))
 	f.Fuzz(func(t *testing.T, value []byte) {
 		state, ok := decodeRemoval(&entity{Cells: []cell{{Generation: 1}, {Field: fieldValue, Generation: 1, Value: value}}})
-		if d := state.removedDevice(DeviceID{}, &entity{}); ok && (d.Name == "" || d.Key == Key{} || (d.Enabled && len(state.Sets[fieldOff]) > 0)) {
+		if d := state.removedDevice(model.DeviceID{}, &entity{}); ok && (d.Name == "" || d.Key == model.Key{} || (d.Enabled && len(state.Sets[fieldOff]) > 0)) {
 			t.Errorf("got %+v", d.Device)
 		}
 	})
@@ -224,11 +225,11 @@ func FuzzRemovalRecord(f *testing.F) {
 func TestMissingObjects(t *testing.T) {
 	c, ctx := newCrew(t, 2), t.Context()
 	s := c.all[0]
-	rule := must(NewRule(Selector{Kind: SelectTag, Name: "a"}, Selector{Kind: SelectInternet}, "", ""))
-	lan := Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}
+	rule := must(model.NewRule(model.Selector{Kind: model.SelectTag, Name: "a"}, model.Selector{Kind: model.SelectInternet}, "", ""))
+	lan := model.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}
 	lan.Via = append(lan.Via, s.node)
 	inTurn(adding("phone", 0), adding("stays", 1), changing(DeviceChange{Tag: []string{"a", "b"}}))(t, s)
-	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Put: []Network{lan}}, Rules: RuleChange{Put: []Rule{rule}}}))
+	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Put: []model.Network{lan}}, Rules: model.RuleChange{Put: []model.Rule{rule}}}))
 	backup := backupOf(t, s)
 	missing := func() MissingObjects {
 		_, m, err := s.MissingObjects(bytes.NewReader(backup))
@@ -236,7 +237,7 @@ func TestMissingObjects(t *testing.T) {
 		return m
 	}
 	inTurn(changing(DeviceChange{Untag: []string{"b"}}), removingRestorably)(t, s)
-	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Remove: []string{"lan"}}, Rules: RuleChange{Remove: []string{rule.ID}}}))
+	check(t, s.Apply(ctx, Change{Networks: NetworkEdits{Remove: []string{"lan"}}, Rules: model.RuleChange{Remove: []string{rule.ID}}}))
 	check(t, s.Evict(ctx, memberNode(1)))
 	if m := missing(); len(m.Devices) != 1 || m.Devices[0].Tags != "a" || !m.Devices[0].Enabled {
 		t.Errorf("the removal record does not win over the backup: %+v", m.Devices)
@@ -245,7 +246,7 @@ func TestMissingObjects(t *testing.T) {
 	c.clock.move(UndoTime + time.Hour)
 	check(t, s.ForgetRemovedDevices(ctx))
 	m := missing()
-	check(t, s.Apply(ctx, Change{Restore: m.Devices, Networks: NetworkEdits{Put: m.Networks}, Rules: RuleChange{Put: m.Rules}}))
+	check(t, s.Apply(ctx, Change{Restore: m.Devices, Networks: NetworkEdits{Put: m.Networks}, Rules: model.RuleChange{Put: m.Rules}}))
 	if d := must(s.Device(testKey(0))); d.Enabled || d.Tags != "a,b" || len(must(s.Networks())) != 1 || len(must(s.Rulebook()).Rules) != 1 {
 		t.Errorf("restored %+v as %+v", m, d)
 	}

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/binary"
 	"errors"
@@ -10,86 +9,51 @@ import (
 	"net/netip"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
 // maxSharedFiles bounds deviceTable.files.
 const maxSharedFiles = 1024
 
-// DeviceRecord is a device together with its configuration file. It is shared: read only.
-type DeviceRecord struct {
-	Device
-	File          *DeviceFile // never nil; devices with equal files mostly share the pointer
-	clockReset    uint64      // see Received.Reset
-	networksSince uint64      // hybrid time at which Networks was written
-}
-
-func compareRecords(a, b *DeviceRecord) int {
-	if n := CompareNames(a.Name, b.Name); n != 0 {
+func compareRecords(a, b *model.DeviceRecord) int {
+	if n := model.CompareNames(a.Name, b.Name); n != 0 {
 		return n
 	}
 	return compareKeys(a.Key, b.Key)
-}
-
-// CompareNames orders names as people expect: digits compare as numbers, so br2 precedes br10. Only equal names compare equal.
-func CompareNames(a, b string) int {
-	for x, y := a, b; x != "" || y != ""; {
-		m, n := leadingDigits(x), leadingDigits(y)
-		if m == 0 || n == 0 {
-			if x == "" || y == "" || x[0] != y[0] {
-				return strings.Compare(x, y)
-			}
-			m, n = 1, 1
-		} else {
-			p, q := strings.TrimLeft(x[:m], "0"), strings.TrimLeft(y[:n], "0")
-			if order := cmp.Or(cmp.Compare(len(p), len(q)), strings.Compare(p, q)); order != 0 {
-				return order
-			}
-		}
-		x, y = x[m:], y[n:]
-	}
-	return strings.Compare(a, b)
-}
-
-func leadingDigits(s string) (n int) {
-	for n < len(s) && '0' <= s[n] && s[n] <= '9' {
-		n++
-	}
-	return n
 }
 
 // deviceTable holds all devices in memory, at about 600 bytes each. It serves reads outside transactions, even after Close. Of
 // these reads, only FindDevice also uses the database, which may be one commit ahead. The committer updates the table before the
 // digest changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
-	files map[[3]string]*DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
+	files map[[3]string]*model.DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
 	// Only the committer uses these two.
-	rekeyed    map[DeviceID]Key        // the keys that differ from the ID of their device
-	sharedKeys map[Key][]*DeviceRecord // the devices of each key that several devices have; see ErrSharedKey
+	rekeyed    map[model.DeviceID]model.Key        // the keys that differ from the ID of their device
+	sharedKeys map[model.Key][]*model.DeviceRecord // the devices of each key that several devices have; see ErrSharedKey
 
 	mu         sync.RWMutex // guards the fields below
-	byKey      map[Key]*DeviceRecord
-	received   map[Key]Received // see SaveContacts
-	lastSeen   map[Key]int64    // see LastSeen; Unix seconds
-	defaultMTU int              // SettingDeviceMTU; 0: not set
-	changed    map[Key]bool     // devices changed since the sorted slice was built; nil forces a full rebuild
+	byKey      map[model.Key]*model.DeviceRecord
+	received   map[model.Key]model.Received // see SaveContacts
+	lastSeen   map[model.Key]int64          // see LastSeen; Unix seconds
+	defaultMTU int                          // SettingDeviceMTU; 0: not set
+	changed    map[model.Key]bool           // devices changed since the sorted slice was built; nil forces a full rebuild
 
-	downloadLimits, uploadLimits TagLimits // the settings; guarded by mu
+	downloadLimits, uploadLimits model.TagLimits // the settings; guarded by mu
 
-	sorting sync.Mutex      // guards sorted; taken before mu
-	sorted  []*DeviceRecord // never modified, only replaced
+	sorting sync.Mutex            // guards sorted; taken before mu
+	sorted  []*model.DeviceRecord // never modified, only replaced
 }
 
 // loadDevices fills the table and the claims of branches when the store is opened.
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
-	x.byKey, x.received, x.lastSeen = map[Key]*DeviceRecord{}, map[Key]Received{}, map[Key]int64{}
-	x.rekeyed, x.sharedKeys = map[DeviceID]Key{}, map[Key][]*DeviceRecord{}
+	x.byKey, x.received, x.lastSeen = map[model.Key]*model.DeviceRecord{}, map[model.Key]model.Received{}, map[model.Key]int64{}
+	x.rekeyed, x.sharedKeys = map[model.DeviceID]model.Key{}, map[model.Key][]*model.DeviceRecord{}
 	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
 		s.noteBranchClaims(s.updateDevices(nil, []crdt.ChangedEntity{{Ref: r, Entity: e}}))
 		return nil
@@ -97,20 +61,20 @@ func (s *Store) loadDevices(txn snapshot) error {
 	if err != nil {
 		return err
 	}
-	mtu, _, err := readSetting(txn, SettingDeviceMTU)
+	mtu, _, err := readSetting(txn, model.SettingDeviceMTU)
 	if err != nil {
 		return err
 	}
 	x.defaultMTU, _ = strconv.Atoi(string(mtu))
-	down, err := crdt.ReadEntity(txn, settingRef(SettingDownloadLimits))
+	down, err := crdt.ReadEntity(txn, settingRef(model.SettingDownloadLimits))
 	if err != nil {
 		return err
 	}
-	up, err := crdt.ReadEntity(txn, settingRef(SettingUploadLimits))
+	up, err := crdt.ReadEntity(txn, settingRef(model.SettingUploadLimits))
 	if err != nil {
 		return err
 	}
-	x.downloadLimits, x.uploadLimits = tagLimitsOf(SettingDownloadLimits, down), tagLimitsOf(SettingUploadLimits, up)
+	x.downloadLimits, x.uploadLimits = tagLimitsOf(model.SettingDownloadLimits, down), tagLimitsOf(model.SettingUploadLimits, up)
 
 	it := txn.NewIterator(crdt.Prefixed([]byte{atTimestamp}))
 	defer it.Close()
@@ -122,20 +86,20 @@ func (s *Store) loadDevices(txn snapshot) error {
 
 // updateDevices applies a commit to the table. Readers see all of it or nothing. It returns the keys whose devices have changed,
 // perhaps with repetitions.
-func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) (keys []Key) {
+func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) (keys []model.Key) {
 	x := &s.devices
-	records, mtu := map[DeviceID]*DeviceRecord{}, x.defaultMTU
+	records, mtu := map[model.DeviceID]*model.DeviceRecord{}, x.defaultMTU
 	down, up := x.downloadLimits, x.uploadLimits
 	for _, c := range changes {
 		switch {
 		case isDevice(c.Ref):
-			records[DeviceID(c.Ref.ID())] = s.newRecord(c.Ref, c.Entity)
-		case c.Ref == settingRef(SettingDeviceMTU):
+			records[model.DeviceID(c.Ref.ID())] = s.newRecord(c.Ref, c.Entity)
+		case c.Ref == settingRef(model.SettingDeviceMTU):
 			mtu, _ = strconv.Atoi(string(c.Entity.Value(fieldValue)))
-		case c.Ref == settingRef(SettingDownloadLimits):
-			down = tagLimitsOf(SettingDownloadLimits, c.Entity)
-		case c.Ref == settingRef(SettingUploadLimits):
-			up = tagLimitsOf(SettingUploadLimits, c.Entity)
+		case c.Ref == settingRef(model.SettingDownloadLimits):
+			down = tagLimitsOf(model.SettingDownloadLimits, c.Entity)
+		case c.Ref == settingRef(model.SettingUploadLimits):
+			up = tagLimitsOf(model.SettingUploadLimits, c.Entity)
 		}
 	}
 	x.mu.Lock()
@@ -157,9 +121,9 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 
 // replace replaces the record of a device, and appends the affected keys to keys. A nil record removes the device. The caller must
 // hold x.mu.
-func (x *deviceTable) replace(keys []Key, id DeviceID, d *DeviceRecord) []Key {
-	old := cmp.Or(x.rekeyed[id], Key(id))
-	if i := slices.IndexFunc(x.holders(old), func(o *DeviceRecord) bool { return o.ID == id }); i >= 0 {
+func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.DeviceRecord) []model.Key {
+	old := cmp.Or(x.rekeyed[id], model.Key(id))
+	if i := slices.IndexFunc(x.holders(old), func(o *model.DeviceRecord) bool { return o.ID == id }); i >= 0 {
 		x.setHolders(old, slices.Delete(x.holders(old), i, i+1))
 		delete(x.rekeyed, id)
 		keys = append(keys, old)
@@ -167,7 +131,7 @@ func (x *deviceTable) replace(keys []Key, id DeviceID, d *DeviceRecord) []Key {
 	if d == nil {
 		return keys
 	}
-	if d.Key != Key(id) {
+	if d.Key != model.Key(id) {
 		x.rekeyed[id] = d.Key
 	}
 	x.setHolders(d.Key, append(x.holders(d.Key), d))
@@ -175,14 +139,14 @@ func (x *deviceTable) replace(keys []Key, id DeviceID, d *DeviceRecord) []Key {
 }
 
 // holders returns the devices that have a key.
-func (x *deviceTable) holders(key Key) []*DeviceRecord {
+func (x *deviceTable) holders(key model.Key) []*model.DeviceRecord {
 	if d := x.byKey[key]; d != nil && x.sharedKeys[key] == nil {
-		return []*DeviceRecord{d}
+		return []*model.DeviceRecord{d}
 	}
 	return x.sharedKeys[key]
 }
 
-func (x *deviceTable) setHolders(key Key, all []*DeviceRecord) {
+func (x *deviceTable) setHolders(key model.Key, all []*model.DeviceRecord) {
 	delete(x.sharedKeys, key)
 	switch len(all) {
 	case 0:
@@ -190,7 +154,7 @@ func (x *deviceTable) setHolders(key Key, all []*DeviceRecord) {
 	case 1:
 		x.byKey[key] = all[0]
 	default:
-		shown := *slices.MinFunc(all, func(a, b *DeviceRecord) int { return compareIDs(a.ID, b.ID) })
+		shown := *slices.MinFunc(all, func(a, b *model.DeviceRecord) int { return compareIDs(a.ID, b.ID) })
 		shown.Enabled = false
 		x.byKey[key], x.sharedKeys[key] = &shown, all
 	}
@@ -201,7 +165,7 @@ func (x *deviceTable) setHolders(key Key, all []*DeviceRecord) {
 
 // noteTimestamp records the value of a timestampKey; nil is a deletion.
 func (x *deviceTable) noteTimestamp(at string, value []byte) {
-	var key Key
+	var key model.Key
 	copy(key[:], at[1:])
 	if value == nil {
 		delete(x.received, key)
@@ -210,20 +174,20 @@ func (x *deviceTable) noteTimestamp(at string, value []byte) {
 	}
 	r := decodeReceived(value)
 	x.received[key] = r
-	x.lastSeen[key], _ = binary.Varint(value[min(len(r.encode()), len(value)):]) // 0 if missing
+	x.lastSeen[key], _ = binary.Varint(value[min(len(encodeReceived(r)), len(value)):]) // 0 if missing
 }
 
 // newRecord decodes a committed device. It returns nil for one that is deleted or has no key yet.
-func (s *Store) newRecord(r ref, e *entity) *DeviceRecord {
-	if keyOf(e) == (Key{}) {
+func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
+	if keyOf(e) == (model.Key{}) {
 		return nil
 	}
-	d := &DeviceRecord{Device: claimedDevice(r, e), File: s.devices.sharedFile(e)}
+	d := &model.DeviceRecord{Device: claimedDevice(r, e), File: s.devices.sharedFile(e)}
 	if c := e.Get(fieldClockReset); c != nil {
-		d.clockReset = c.Rank
+		d.ClockReset = c.Rank
 	}
 	if c := e.Get(fieldNetworks); c != nil {
-		d.networksSince = c.Stamp.Time
+		d.NetworksSince = c.Stamp.Time
 	}
 	d.Addresses = slices.DeleteFunc(d.Addresses, func(a netip.Addr) bool { return !s.keepsAddress(d.ID, a) })
 	return d
@@ -231,11 +195,11 @@ func (s *Store) newRecord(r ref, e *entity) *DeviceRecord {
 
 // keepsAddress reports whether a device wins an address that it claims. It reads the database only if several devices claim the
 // address, and returns false if that read fails.
-func (s *Store) keepsAddress(id DeviceID, a netip.Addr) bool {
+func (s *Store) keepsAddress(id model.DeviceID, a netip.Addr) bool {
 	if _, contested := s.addressConflicts[string(addressConflictKey(a))]; !contested {
 		return true
 	}
-	var owner DeviceID
+	var owner model.DeviceID
 	err := s.View(func(txn snapshot) (err error) {
 		owner, err = ownerOfAddress(txn, a)
 		return err
@@ -247,11 +211,11 @@ func (s *Store) keepsAddress(id DeviceID, a netip.Addr) bool {
 }
 
 // sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few files.
-func (x *deviceTable) sharedFile(e *entity) *DeviceFile {
+func (x *deviceTable) sharedFile(e *entity) *model.DeviceFile {
 	cells := [3]string{string(e.Value(fieldFile)), string(e.Value(fieldKeyInUse)), string(e.Value(fieldClient))}
 	if x.files[cells] == nil {
 		if x.files == nil || len(x.files) == maxSharedFiles {
-			x.files = map[[3]string]*DeviceFile{}
+			x.files = map[[3]string]*model.DeviceFile{}
 		}
 		x.files[cells] = new(fileOf(e))
 	}
@@ -259,25 +223,25 @@ func (x *deviceTable) sharedFile(e *entity) *DeviceFile {
 }
 
 // DeviceRecord returns a device, or an error that wraps ErrNotFound.
-func (s *Store) DeviceRecord(key Key) (*DeviceRecord, error) {
+func (s *Store) DeviceRecord(key model.Key) (*model.DeviceRecord, error) {
 	s.devices.mu.RLock()
 	defer s.devices.mu.RUnlock()
 	return s.devices.record(key)
 }
 
 // record is like Store.DeviceRecord, but the caller must hold x.mu.
-func (x *deviceTable) record(key Key) (*DeviceRecord, error) {
+func (x *deviceTable) record(key model.Key) (*model.DeviceRecord, error) {
 	if d := x.byKey[key]; d != nil {
 		return d, nil
 	}
-	return nil, fmt.Errorf("device %s: %w", KeyString(key), ErrNotFound)
+	return nil, fmt.Errorf("device %s: %w", model.KeyString(key), model.ErrNotFound)
 }
 
 // Device returns a copy of a device, which the caller owns, or an error that wraps ErrNotFound. It works even after Close.
-func (s *Store) Device(key Key) (Device, error) {
+func (s *Store) Device(key model.Key) (model.Device, error) {
 	record, err := s.DeviceRecord(key)
 	if err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
 	d := record.Device
 	d.Addresses, d.Networks = slices.Clone(d.Addresses), slices.Clone(d.Networks)
@@ -292,7 +256,7 @@ func (s *Store) CountDevices() int {
 }
 
 // DevicesWhere returns the keys of the devices that match, in the order of Devices. It holds no lock while it calls match.
-func (s *Store) DevicesWhere(match func(*DeviceRecord) bool) (keys []Key) {
+func (s *Store) DevicesWhere(match func(*model.DeviceRecord) bool) (keys []model.Key) {
 	for _, d := range s.Devices() {
 		if match(d) {
 			keys = append(keys, d.Key)
@@ -301,9 +265,9 @@ func (s *Store) DevicesWhere(match func(*DeviceRecord) bool) (keys []Key) {
 	return keys
 }
 
-// Devices returns all devices of one committed state, sorted by [CompareNames] and then by key. The slice is shared and must not be
+// Devices returns all devices of one committed state, sorted by [model.CompareNames] and then by key. The slice is shared and must not be
 // modified. Only the devices that have changed since the last call are sorted again.
-func (s *Store) Devices() []*DeviceRecord {
+func (s *Store) Devices() []*model.DeviceRecord {
 	x := &s.devices
 	x.sorting.Lock()
 	defer x.sorting.Unlock()
@@ -314,7 +278,7 @@ func (s *Store) Devices() []*DeviceRecord {
 		return x.sorted
 	}
 	slices.SortFunc(fresh, compareRecords)
-	merged := make([]*DeviceRecord, 0, len(x.sorted)+len(fresh))
+	merged := make([]*model.DeviceRecord, 0, len(x.sorted)+len(fresh))
 	for _, d := range x.sorted {
 		if changed[d.Key] {
 			continue
@@ -329,10 +293,10 @@ func (s *Store) Devices() []*DeviceRecord {
 }
 
 // takeChanged returns the current records of the devices in x.changed, and the set itself. It then resets x.changed.
-func (x *deviceTable) takeChanged() (fresh []*DeviceRecord, changed map[Key]bool) {
+func (x *deviceTable) takeChanged() (fresh []*model.DeviceRecord, changed map[model.Key]bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if changed, x.changed = x.changed, map[Key]bool{}; changed == nil {
+	if changed, x.changed = x.changed, map[model.Key]bool{}; changed == nil {
 		return slices.Collect(maps.Values(x.byKey)), nil
 	}
 	for key := range changed {
@@ -345,23 +309,23 @@ func (x *deviceTable) takeChanged() (fresh []*DeviceRecord, changed map[Key]bool
 
 // Access holds the device data that a handshake needs.
 type Access struct {
-	PresharedKey Key            // zero: none
+	PresharedKey model.Key      // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
 	Backups      []gateway.ID   // backup gateways of the device's client or, without one, of its last configuration file
 	Endpoint     netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
-	Received     Received       // see SaveContacts; Timestamp is zero if none was received since the last clock reset
+	Received     model.Received // see SaveContacts; Timestamp is zero if none was received since the last clock reset
 	Expires      time.Time      // zero: never
 	Keepalive    uint16         // in seconds; 0: never
 	MTU          uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
 	Enabled      bool
 	HasClient    bool // see DeviceFile.Client
 
-	Download, Upload SpeedLimit
+	Download, Upload model.SpeedLimit
 }
 
 // Access returns the device data that a handshake needs, or an error that wraps ErrNotFound. It does not read the database. A
 // change is visible here before subscribers or the writer are notified.
-func (s *Store) Access(key Key) (Access, error) {
+func (s *Store) Access(key model.Key) (Access, error) {
 	x := &s.devices
 	x.mu.RLock()
 	d, err := x.record(key)
@@ -372,7 +336,7 @@ func (s *Store) Access(key Key) (Access, error) {
 	}
 	a := Access{
 		PresharedKey: d.PresharedKey, Expires: d.Expires, Keepalive: d.Keepalive, Enabled: d.Enabled, HasClient: d.File.Client != nil,
-		Received: received.Max(Received{Reset: d.clockReset}), Addresses: make([]netip.Prefix, len(d.Addresses)),
+		Received: received.Max(model.Received{Reset: d.ClockReset}), Addresses: make([]netip.Prefix, len(d.Addresses)),
 	}
 	a.Download, a.Upload = s.SpeedLimits(&d.Details)
 	for i, addr := range d.Addresses {
@@ -382,7 +346,7 @@ func (s *Store) Access(key Key) (Access, error) {
 		a.Endpoint = at.Addr()
 	}
 	const leastMTU = 576 // RFC 791; files and settings are replicated unchecked
-	if mtu := cmp.Or(d.File.MTU, defaultMTU); mtu >= leastMTU && mtu <= maxGatewayMTU {
+	if mtu := cmp.Or(d.File.MTU, defaultMTU); mtu >= leastMTU && mtu <= model.MaxGatewayMTU {
 		a.MTU = uint16(mtu)
 	}
 	for _, b := range d.File.Backups {
@@ -391,31 +355,11 @@ func (s *Store) Access(key Key) (Access, error) {
 	return a, nil
 }
 
-func timestampKey(k Key) []byte { return crdt.KeyAt(atTimestamp, k[:]) }
+func timestampKey(k model.Key) []byte { return crdt.KeyAt(atTimestamp, k[:]) }
 
-// Received is the greatest TAI64N timestamp received from a device since its last clock reset. Values merge by maximum,
-// comparing Reset first, so an older value cannot undo a reset.
-type Received struct {
-	Reset     uint64   `cbor:"1,keyasint"` // grows with each DeviceChange.ResetClock; 0: none
-	Timestamp [12]byte `cbor:"2,keyasint"`
-}
+func encodeReceived(r model.Received) []byte { return binary.AppendUvarint(r.Timestamp[:], r.Reset) }
 
-// After reports whether r supersedes o.
-func (r Received) After(o Received) bool {
-	return cmp.Or(cmp.Compare(r.Reset, o.Reset), bytes.Compare(r.Timestamp[:], o.Timestamp[:])) > 0
-}
-
-// Max returns the newer of r and o.
-func (r Received) Max(o Received) Received {
-	if o.After(r) {
-		return o
-	}
-	return r
-}
-
-func (r Received) encode() []byte { return binary.AppendUvarint(r.Timestamp[:], r.Reset) }
-
-func decodeReceived(b []byte) (r Received) {
+func decodeReceived(b []byte) (r model.Received) {
 	r.Reset, _ = binary.Uvarint(b[copy(r.Timestamp[:], b):])
 	return r
 }
@@ -426,12 +370,12 @@ func (t *tx) resetClock(r ref, e *entity, now time.Time) error {
 	if c := e.Get(fieldClockReset); c != nil {
 		rank = max(rank, c.Rank+1)
 	}
-	return t.Write(r, cell{Field: fieldClockReset, Rank: rank, Value: []byte(formatTime(now))})
+	return t.Write(r, cell{Field: fieldClockReset, Rank: rank, Value: []byte(model.FormatTime(now))})
 }
 
 // LastSeen returns when SaveContacts last stored a newer timestamp of a device, or the zero time if it never did. That is when
 // this gateway learned of the device's last handshake initiation.
-func (s *Store) LastSeen(key Key) time.Time {
+func (s *Store) LastSeen(key model.Key) time.Time {
 	s.devices.mu.RLock()
 	defer s.devices.mu.RUnlock()
 	if at := s.devices.lastSeen[key]; at != 0 {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 func TestDevices(t *testing.T) {
@@ -32,23 +33,23 @@ func TestDevices(t *testing.T) {
 		}
 	}
 	var exists *ExistsError
-	if _, err := s.AddDevice(ctx, "phone", testKey(1)); !errors.As(err, &exists) || exists.Field != "name" || exists.ID != KeyString(d.Key) {
+	if _, err := s.AddDevice(ctx, "phone", testKey(1)); !errors.As(err, &exists) || exists.Field != "name" || exists.ID != model.KeyString(d.Key) {
 		t.Error(err)
 	}
 	if _, err := s.AddDevice(ctx, "other", d.Key); !errors.As(err, &exists) || exists.Field != "key" {
 		t.Error(err)
 	}
-	if _, err := s.AddDevice(ctx, "zero", Key{}); !errors.Is(err, ErrInvalidKey) {
+	if _, err := s.AddDevice(ctx, "zero", model.Key{}); !errors.Is(err, model.ErrInvalidKey) {
 		t.Error(err)
 	}
-	psk := Key{1, 2, 3}
+	psk := model.Key{1, 2, 3}
 	check(t, s.SetPresharedKey(ctx, d.Key, psk))
 	check(t, s.RenameDevice(ctx, d.Key, "tablet"))
 	if got, _ := s.Device(d.Key); got.Name != "tablet" || got.PresharedKey != psk {
 		t.Errorf("got %+v", got)
 	}
-	check(t, s.SetPresharedKey(ctx, d.Key, Key{}))
-	if got, _ := s.Device(d.Key); got.PresharedKey != (Key{}) {
+	check(t, s.SetPresharedKey(ctx, d.Key, model.Key{}))
+	if got, _ := s.Device(d.Key); got.PresharedKey != (model.Key{}) {
 		t.Error("preshared key still there")
 	}
 	add(t, s, "phone", testKey(1))
@@ -61,7 +62,7 @@ func TestDevices(t *testing.T) {
 		s.SetPresharedKey(ctx, d.Key, psk), second(s.Device(d.Key)), second(s.deviceAt(d.Addresses[0])),
 		second(s.FindDevice("tablet")), second(s.RekeyDevice(ctx, d.Key, testKey(5))),
 	} {
-		if !errors.Is(err, ErrNotFound) {
+		if !errors.Is(err, model.ErrNotFound) {
 			t.Error(err)
 		}
 	}
@@ -79,7 +80,7 @@ func TestNames(t *testing.T) {
 		"": false, "-a": false, "a-": false, ".": false, "a b": false, "ü": false, "a/b": false, "a\x00": false,
 		strings.Repeat("x", 64): false,
 	} {
-		if err := checkName(name); (err == nil) != ok || (err != nil && !isInvalid(err, "use 1 to 63 letters")) {
+		if err := model.CheckName(name); (err == nil) != ok || (err != nil && !isInvalid(err, "use 1 to 63 letters")) {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
@@ -138,14 +139,14 @@ func TestOrderAndFind(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
-	full := KeyString(testKey(3))
+	full := model.KeyString(testKey(3))
 	for _, text := range []string{"z.z", full, full[:6], full[:11], full[:43]} {
 		if d, err := a.FindDevice(text); err != nil || d.Key != testKey(3) {
 			t.Errorf("%q: %v, %v", text, d, err)
 		}
 	}
 	for _, text := range []string{"", full[:5], "nobody", "AAAAAAAA", full + "=", "!!!!!!!!", strings.Repeat("A", 64)} {
-		if _, err := a.FindDevice(text); !errors.Is(err, ErrNotFound) {
+		if _, err := a.FindDevice(text); !errors.Is(err, model.ErrNotFound) {
 			t.Errorf("%q: %v", text, err)
 		}
 	}
@@ -154,7 +155,7 @@ func TestOrderAndFind(t *testing.T) {
 	add(t, b, "same", testKey(21))
 	converge(t, a, b)
 	same(t, a, b)
-	ids := []string{KeyString(testKey(20)), KeyString(testKey(21))}
+	ids := []string{model.KeyString(testKey(20)), model.KeyString(testKey(21))}
 	slices.Sort(ids)
 	var ambiguous *AmbiguousError
 	if _, err := b.FindDevice("same"); !errors.As(err, &ambiguous) || !slices.Equal(ambiguous.IDs, ids) || ambiguous.Name != "same" {
@@ -170,12 +171,12 @@ func TestRekey(t *testing.T) {
 	ctx := context.Background()
 	a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
 	d := add(t, a, "phone", testKey(0))
-	check(t, a.SetPresharedKey(ctx, d.Key, Key{7}))
+	check(t, a.SetPresharedKey(ctx, d.Key, model.Key{7}))
 	check(t, a.EnableDevice(ctx, d.Key, false))
 	got, err := a.RekeyDevice(ctx, testKey(0), testKey(1))
 	check(t, err)
 	want := d
-	want.Key, want.PresharedKey, want.Enabled, want.Disabled = testKey(1), Key{7}, false, true
+	want.Key, want.PresharedKey, want.Enabled, want.Disabled = testKey(1), model.Key{7}, false, true
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
@@ -202,13 +203,13 @@ func TestRekey(t *testing.T) {
 // TestDisabling: a device stays disabled until an enable that has seen the disable.
 func TestDisabling(t *testing.T) {
 	ctx := context.Background()
-	setup := func() (a, b *Store, k Key) {
+	setup := func() (a, b *Store, k model.Key) {
 		a, b = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
 		k = add(t, a, "phone", testKey(0)).Key
 		converge(t, a, b)
 		return a, b, k
 	}
-	on := func(s *Store, k Key) bool {
+	on := func(s *Store, k model.Key) bool {
 		d, err := s.Device(k)
 		check(t, err)
 		return d.Enabled
@@ -267,7 +268,7 @@ func TestDisabling(t *testing.T) {
 // TestDeletion merges edits and deletions from both sides of a partition.
 func TestDeletion(t *testing.T) {
 	ctx := context.Background()
-	setup := func() (a, b *Store, k Key) {
+	setup := func() (a, b *Store, k model.Key) {
 		a, b = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
 		k = add(t, a, "phone", testKey(0)).Key
 		converge(t, a, b)
@@ -277,10 +278,10 @@ func TestDeletion(t *testing.T) {
 		a, b, k := setup()
 		check(t, a.RemoveDevice(ctx, k))
 		check(t, b.RenameDevice(ctx, k, "later"))
-		check(t, b.SetPresharedKey(ctx, k, Key{9}))
+		check(t, b.SetPresharedKey(ctx, k, model.Key{9}))
 		converge(t, a, b)
 		same(t, a, b)
-		if _, err := b.Device(k); !errors.Is(err, ErrNotFound) {
+		if _, err := b.Device(k); !errors.Is(err, model.ErrNotFound) {
 			t.Error(err)
 		}
 		e, err := readEntityOf(b, deviceRef(k))
@@ -305,10 +306,10 @@ func TestDeletion(t *testing.T) {
 		check(t, a.RemoveDevice(ctx, k))
 		add(t, a, "new", k)
 		check(t, b.RenameDevice(ctx, k, "old"))
-		check(t, b.SetPresharedKey(ctx, k, Key{9}))
+		check(t, b.SetPresharedKey(ctx, k, model.Key{9}))
 		converge(t, a, b)
 		same(t, a, b)
-		if d, err := b.Device(k); err != nil || d.Name != "new" || d.PresharedKey != (Key{}) {
+		if d, err := b.Device(k); err != nil || d.Name != "new" || d.PresharedKey != (model.Key{}) {
 			t.Error(d, err)
 		}
 	})
@@ -354,7 +355,7 @@ func TestAddressConflict(t *testing.T) {
 func testAddressConflict(t *testing.T) {
 	a, b, c := withPool(t, openReplica(t, 0), "10.0.0.0/27"), openReplica(t, 1), openReplica(t, 2)
 	converge(t, a, b, c)
-	older := map[Key]string{}
+	older := map[model.Key]string{}
 	for i := range 10 {
 		older[testKey(i)] = fmt.Sprint(add(t, a, fmt.Sprint("a", i), testKey(i)).Addresses)
 	}
@@ -380,7 +381,7 @@ func testAddressConflict(t *testing.T) {
 	same(t, c, d)
 	sound(t, d)
 	for _, d := range d.Devices() {
-		if !d.Addresses[0].Is4() && !changed[KeyString(d.Key)] {
+		if !d.Addresses[0].Is4() && !changed[model.KeyString(d.Key)] {
 			t.Errorf("subscribers were not told that %s lost its address", d.Name)
 		}
 	}
@@ -494,18 +495,18 @@ func TestAddressConflictAcrossRestart(t *testing.T) {
 }
 
 // AddDevice is AddDesiredDevice for a device with only a name and a key.
-func (s *Store) AddDevice(ctx context.Context, name string, key Key) (Device, error) {
-	return s.AddDeviceWithFile(ctx, name, key, DeviceFile{}, nil)
+func (s *Store) AddDevice(ctx context.Context, name string, key model.Key) (model.Device, error) {
+	return s.AddDeviceWithFile(ctx, name, key, model.DeviceFile{}, nil)
 }
 
 // AddDeviceWithFile is AddDesiredDevice for a device without a preshared key.
 func (s *Store) AddDeviceWithFile(
-	ctx context.Context, name string, key Key, f DeviceFile, details map[string]string, networks ...netip.Prefix,
-) (Device, error) {
-	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: Unmapped(networks)})
+	ctx context.Context, name string, key model.Key, f model.DeviceFile, details map[string]string, networks ...netip.Prefix,
+) (model.Device, error) {
+	return s.AddDesiredDevice(ctx, DesiredDevice{Name: name, Key: key, File: f, Details: details, Networks: model.Unmapped(networks)})
 }
 
 // RekeyDevice is RekeyDeviceWithFile without a file or a new preshared key.
-func (s *Store) RekeyDevice(ctx context.Context, old, key Key) (Device, error) {
-	return s.RekeyDeviceWithFile(ctx, old, key, nil, DeviceFile{})
+func (s *Store) RekeyDevice(ctx context.Context, old, key model.Key) (model.Device, error) {
+	return s.RekeyDeviceWithFile(ctx, old, key, nil, model.DeviceFile{})
 }

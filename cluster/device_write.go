@@ -9,44 +9,27 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/internal/fault"
+	"gatemesh/cluster/model"
 )
-
-// checkName returns a *fault.Error unless the name has 1 to 63 letters, digits, '-', '_' or '.', and begins and ends
-// with a letter or digit.
-func checkName(name string) error {
-	alphanumeric := func(c byte) bool {
-		return ('0' <= c && c <= '9') || ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z')
-	}
-	ok := name != "" && len(name) <= MaxName && alphanumeric(name[0]) && alphanumeric(name[len(name)-1])
-	for i := 0; ok && i < len(name); i++ {
-		ok = alphanumeric(name[i]) || strings.IndexByte("-_.", name[i]) >= 0
-	}
-	if !ok {
-		return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most",
-			"name %q: use 1 to %d letters, digits, '-', '_' or '.', starting and ending with a letter or digit", name, MaxName)
-	}
-	return nil
-}
 
 // AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details, Networks and
 // File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors: *ExistsError (name or key),
 // *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
-func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Device, err error) {
+func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d model.Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
-	if err := CheckDeviceName(name); err != nil {
-		return Device{}, err
+	if err := model.CheckDeviceName(name); err != nil {
+		return model.Device{}, err
 	}
-	if err := validKey(key); err != nil {
-		return Device{}, err
+	if err := model.ValidKey(key); err != nil {
+		return model.Device{}, err
 	}
 	desired, created := DesiredDevice{Name: name, Key: key, Networks: networks}, w.store.now()
-	add := func(t *tx) (Device, error) {
-		d, err := t.addDevice(DeviceID(key), name, key, want.PresharedKey, created)
+	add := func(t *tx) (model.Device, error) {
+		d, err := t.addDevice(model.DeviceID(key), name, key, want.PresharedKey, created)
 		if err != nil {
 			return d, err
 		}
-		r := d.ID.ref()
+		r := refOfDevice(d.ID)
 		if err := t.PutChanged(r, desired.addressCells(nil)); err != nil {
 			return d, err
 		}
@@ -64,41 +47,41 @@ func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d Dev
 }
 
 // updateDevice is like update, for transactions that return a device. It records f as the device's configuration file.
-func (w Writer) updateDevice(ctx context.Context, f DeviceFile, run func(*tx) (Device, error)) (Device, error) {
-	var d Device
+func (w Writer) updateDevice(ctx context.Context, f model.DeviceFile, run func(*tx) (model.Device, error)) (model.Device, error) {
+	var d model.Device
 	err := w.write(ctx, func(t *tx) (err error) {
 		if d, err = run(t); err != nil {
 			return err
 		}
-		return t.putDeviceFile(d.ID.ref(), f)
+		return t.putDeviceFile(refOfDevice(d.ID), f)
 	})
 	if err != nil {
-		return Device{}, err // if ctx ended, the committer may still write to d
+		return model.Device{}, err // if ctx ended, the committer may still write to d
 	}
 	return d, nil
 }
 
 // addDevice adds a device. It gets the wanted ID if that is free.
-func (t *tx) addDevice(wanted DeviceID, name string, key Key, psk *Key, created time.Time) (Device, error) {
+func (t *tx) addDevice(wanted model.DeviceID, name string, key model.Key, psk *model.Key, created time.Time) (model.Device, error) {
 	if err := t.checkNameFree(name, key); err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
 	if err := t.checkKeyFree(key); err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
-	fields := map[string][]byte{fieldName: []byte(name), fieldCreated: []byte(formatTime(created))}
-	if psk != nil && *psk != (Key{}) {
+	fields := map[string][]byte{fieldName: []byte(name), fieldCreated: []byte(model.FormatTime(created))}
+	if psk != nil && *psk != (model.Key{}) {
 		fields[fieldPSK] = psk[:]
 	}
 	return t.createNewDevice(wanted, key, fields)
 }
 
 // putPresharedKey writes the preshared key of a device. A nil psk keeps the key; a zero psk removes it.
-func (t *tx) putPresharedKey(r ref, psk *Key) error {
+func (t *tx) putPresharedKey(r ref, psk *model.Key) error {
 	switch {
 	case psk == nil:
 		return nil
-	case *psk == Key{}:
+	case *psk == model.Key{}:
 		return t.PutChanged(r, map[string][]byte{fieldPSK: nil})
 	}
 	return t.PutChanged(r, map[string][]byte{fieldPSK: psk[:]})
@@ -107,10 +90,10 @@ func (t *tx) putPresharedKey(r ref, psk *Key) error {
 // createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag that an earlier
 // device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen, and
 // the block.
-func (t *tx) createNewDevice(id DeviceID, key Key, fields map[string][]byte) (Device, error) {
-	earlier, err := t.Entity(id.ref())
+func (t *tx) createNewDevice(id model.DeviceID, key model.Key, fields map[string][]byte) (model.Device, error) {
+	earlier, err := t.Entity(refOfDevice(id))
 	if err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
 	wanted := id
 	if id == key && wasReplaced(earlier, key) { // a concurrent write to the earlier device is meant for the holder of another key
@@ -120,11 +103,11 @@ func (t *tx) createNewDevice(id DeviceID, key Key, fields map[string][]byte) (De
 	if err != nil {
 		return d, err
 	}
-	r := d.ID.ref()
+	r := refOfDevice(d.ID)
 	if err := t.inheritBlock(wanted, d.ID); err != nil {
 		return d, err
 	}
-	if err := t.PutElements(r, DetailTags); err != nil {
+	if err := t.PutElements(r, model.DetailTags); err != nil {
 		return d, err
 	}
 	d.Tags = ""
@@ -135,32 +118,32 @@ func (t *tx) createNewDevice(id DeviceID, key Key, fields map[string][]byte) (De
 }
 
 // createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID if that is free.
-func (t *tx) createDevice(wanted DeviceID, key Key, fields map[string][]byte) (Device, error) {
+func (t *tx) createDevice(wanted model.DeviceID, key model.Key, fields map[string][]byte) (model.Device, error) {
 	id, err := t.freeID(wanted)
 	if err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
 	if err := t.allocateMissing(key, fields); err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
 	fields[fieldKey] = key[:]
-	r := id.ref()
+	r := refOfDevice(id)
 	if err := t.Create(r); err != nil {
-		return Device{}, err
+		return model.Device{}, err
 	}
-	if err := t.reindexKey(id, Key{}, key); err != nil {
-		return Device{}, err
+	if err := t.reindexKey(id, model.Key{}, key); err != nil {
+		return model.Device{}, err
 	}
 	for _, f := range sortedKeys(fields) {
 		if err := t.Put(r, f, fields[f]); err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 	}
 	return deviceOf(allocating{t, id}, r, t.Stored(r))
 }
 
 // allocateMissing adds newly allocated addresses to fields.
-func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
+func (t *tx) allocateMissing(key model.Key, fields map[string][]byte) error {
 	for _, f := range families {
 		if _, given := fields[f]; given {
 			continue
@@ -179,7 +162,7 @@ func (t *tx) allocateMissing(key Key, fields map[string][]byte) error {
 // index, deviceOf would omit the device's addresses from the result.
 type allocating struct {
 	reader
-	id DeviceID
+	id model.DeviceID
 }
 
 func (c allocating) Get(key []byte) ([]byte, error) {
@@ -190,11 +173,11 @@ func (c allocating) Get(key []byte) ([]byte, error) {
 }
 
 // checkNameFree returns an *ExistsError if a device has the name, other than the device with the given key.
-func (t *tx) checkNameFree(name string, but Key) error {
+func (t *tx) checkNameFree(name string, but model.Key) error {
 	keys, err := keysAt(t, nameKey(name))
 	for _, k := range keys {
 		if k != but {
-			return &ExistsError{Field: "name", Value: name, ID: KeyString(k)}
+			return &ExistsError{Field: "name", Value: name, ID: model.KeyString(k)}
 		}
 	}
 	return err
@@ -203,7 +186,7 @@ func (t *tx) checkNameFree(name string, but Key) error {
 // allocate returns a free address for an address field. It skips addresses that an access rule names specifically. Addresses are
 // derived from the device's key, so a user could otherwise choose a key that yields such an address, and gain the rule's access. If
 // an imported IPv6 prefix is full, allocate returns the zero address, since that prefix cannot grow.
-func (t *tx) allocate(key Key, field string) (a netip.Addr, err error) {
+func (t *tx) allocate(key model.Key, field string) (a netip.Addr, err error) {
 	if t.allocatesIn == nil {
 		pool, err := t.pool()
 		if err != nil {
@@ -302,7 +285,7 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	}
 	var edits []DeviceEdit
 	for i := range want {
-		if _, err := s.Device(want[i].Key); errors.Is(err, ErrNotFound) {
+		if _, err := s.Device(want[i].Key); errors.Is(err, model.ErrNotFound) {
 			edits = append(edits, DeviceEdit{New: &want[i]})
 		} else if err != nil {
 			return err
@@ -317,18 +300,18 @@ type DeviceChange struct {
 	// Enabled enables or disables the device. Enabling neither approves the device, nor undoes a concurrent disable on another
 	// gateway.
 	Enabled    *bool
-	Approve    bool              // ends the wait for approval; a device that was also disabled stays disabled
-	Networks   []BranchNetwork   // replaces the networks behind the device; an empty list clears them
-	Details    map[string]string // as in a DesiredDevice
-	Tag, Untag []string          // tags to add and to remove, applied after Details
-	ResetClock bool              // invalidates the handshake timestamps received from the device at all gateways
+	Approve    bool                  // ends the wait for approval; a device that was also disabled stays disabled
+	Networks   []model.BranchNetwork // replaces the networks behind the device; an empty list clears them
+	Details    map[string]string     // as in a DesiredDevice
+	Tag, Untag []string              // tags to add and to remove, applied after Details
+	ResetClock bool                  // invalidates the handshake timestamps received from the device at all gateways
 }
 
 // TagsOf returns the tags that a device has after the change, or a *DetailError.
-func (c DeviceChange) TagsOf(d Details) (Tags, error) {
-	if text, ok := c.Details[DetailTags]; ok {
-		if err := d.parseTags(text); err != nil {
-			return "", &DetailError{DetailTags, err}
+func (c DeviceChange) TagsOf(d model.Details) (model.Tags, error) {
+	if text, ok := c.Details[model.DetailTags]; ok {
+		if err := d.ParseTags(text); err != nil {
+			return "", &model.DetailError{Detail: model.DetailTags, Err: err}
 		}
 	}
 	return d.Tags.With(c.Tag, c.Untag)
@@ -336,7 +319,7 @@ func (c DeviceChange) TagsOf(d Details) (Tags, error) {
 
 // ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single device.
 // Errors: ErrNotFound (wrapped), *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError, ErrSharedKey.
-func (w Writer) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) error {
+func (w Writer) ChangeDevices(ctx context.Context, keys []model.Key, c DeviceChange) error {
 	var claims Change
 	if c.Networks != nil || c.Name != nil {
 		if len(keys) != 1 {
@@ -349,11 +332,11 @@ func (w Writer) ChangeDevices(ctx context.Context, keys []Key, c DeviceChange) e
 		claims.Devices = []DeviceEdit{{Old: &d, New: &DesiredDevice{Name: d.Name, Key: d.Key, Networks: c.Networks}}}
 	}
 	now := w.store.now()
-	steps := stepsFor(keys, func(t *tx, key Key) error { return t.changeDevice(key, c, now) })
+	steps := stepsFor(keys, func(t *tx, key model.Key) error { return t.changeDevice(key, c, now) })
 	return w.store.claiming(ctx, claims, func() error { return w.writeAll(ctx, steps) })
 }
 
-func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
+func (t *tx) changeDevice(key model.Key, c DeviceChange, now time.Time) error {
 	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
@@ -375,7 +358,7 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 		if err != nil {
 			return err
 		}
-		if err := t.PutElements(r, DetailTags, tags.List()...); err != nil {
+		if err := t.PutElements(r, model.DetailTags, tags.List()...); err != nil {
 			return err
 		}
 	}
@@ -399,8 +382,8 @@ func (t *tx) changeDevice(key Key, c DeviceChange, now time.Time) error {
 }
 
 // renameDevice gives the device with a key another name, which must be valid and free.
-func (t *tx) renameDevice(r ref, key Key, name string) error {
-	if err := CheckDeviceName(name); err != nil {
+func (t *tx) renameDevice(r ref, key model.Key, name string) error {
+	if err := model.CheckDeviceName(name); err != nil {
 		return err
 	}
 	if err := t.checkNameFree(name, key); err != nil {
@@ -410,12 +393,12 @@ func (t *tx) renameDevice(r ref, key Key, name string) error {
 }
 
 // updateEach runs a change for each device, atomically like Apply.
-func (s *Store) updateEach(ctx context.Context, keys []Key, change func(*tx, Key) error) error {
+func (s *Store) updateEach(ctx context.Context, keys []model.Key, change func(*tx, model.Key) error) error {
 	return s.updateAll(ctx, stepsFor(keys, change))
 }
 
 // checkAddressesFree returns an *AddressError unless the addresses of the new or removed device d are available.
-func (t *tx) checkAddressesFree(d Device) error {
+func (t *tx) checkAddressesFree(d model.Device) error {
 	pool, err := t.pool()
 	if err != nil {
 		return err

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -40,7 +41,7 @@ func (d Difference) Valid() bool {
 		d.At.Year() >= 0 && d.At.Year() <= 9999 // JSON has no other time
 }
 
-func isShortLine(text string) bool { return len(text) <= maxDifferenceText && isPrintable(text) }
+func isShortLine(text string) bool { return len(text) <= maxDifferenceText && model.IsPrintable(text) }
 
 // shortLine returns a text from a cell, which is replicated unchecked, if the text can be shown.
 func shortLine(text string) string {

@@ -2,70 +2,16 @@ package cluster
 
 import (
 	"cmp"
-	"errors"
-	"fmt"
 	"net/netip"
-	"regexp"
-	"strconv"
-	"strings"
+
+	"gatemesh/cluster/model"
 )
 
-// Settings of the name servers.
-const (
-	SettingDNS           = "dns"             // mode of the name server inside the tunnel: DNSForward, DNSOn or DNSOff
-	SettingDNSDomain     = "dns-domain"      // parent domain of device and gateway names
-	SettingDNSResolvers  = "dns-resolvers"   // see ParseResolvers; if empty, each gateway uses its host's resolvers
-	SettingDNSPublicName = "dns-public-name" // NAME or NAME:PORT; empty: the cluster has none
-)
-
-// Values of SettingDNS.
-const (
-	DNSForward = "forward" // only pass queries on to the resolvers
-	DNSOn      = "on"      // also answer for the names of devices and gateways
-	DNSOff     = "off"
-)
-
-const (
-	maxResolvers      = 64
-	maxDomain         = 253 - 1 - MaxName // in bytes; leaves room for one more label
-	dnsPort           = 53
-	defaultDevicePort = 51820
-)
-
-// DefaultDNSDomain is the value of SettingDNSDomain while that is not set.
-const DefaultDNSDomain = "gatemesh.internal"
-
-// DNS holds the name server settings. Domains are in lower case, without the final dot.
-type DNS struct {
-	Inside     bool // the mode is DNSOn
-	Forward    bool // the mode is DNSForward
-	Domain     string
-	Resolvers  []Resolver
-	PublicName string // "": none
-	PublicPort uint16 // device port of the gateways under PublicName
-}
-
-// Answers reports whether the name server inside the tunnel runs, in either mode.
-func (d DNS) Answers() bool { return d.Inside || d.Forward }
-
-// Resolver is an upstream name server for a domain and its subdomains.
-type Resolver struct {
-	Domain string // "": the default resolver
-	Addr   netip.AddrPort
-}
-
-// String returns the form that ParseResolvers reads.
-func (r Resolver) String() string {
-	text := r.Addr.String()
-	if r.Addr.Port() == dnsPort {
-		text = r.Addr.Addr().String()
-	}
-	return strings.TrimPrefix(r.Domain+"="+text, "=")
-}
+const defaultDevicePort = 51820
 
 // DNS returns the name server settings as they would be after the given changes, which may be nil. Settings are not validated
 // during replication, so an invalid value counts as unset.
-func (s *Store) DNS(changes map[string][]byte) (d DNS) {
+func (s *Store) DNS(changes map[string][]byte) (d model.DNS) {
 	c := s.config.Load()
 	value := func(name string) string {
 		if v, ok := changes[name]; ok {
@@ -73,98 +19,14 @@ func (s *Store) DNS(changes map[string][]byte) (d DNS) {
 		}
 		return c.adminSetting(name)
 	}
-	domain, _ := parseDomain(value(SettingDNSDomain))
-	mode := cmp.Or(value(SettingDNS), DNSForward)
-	d.Inside, d.Forward, d.Domain = mode == DNSOn, mode == DNSForward, cmp.Or(domain, DefaultDNSDomain)
-	d.Resolvers, _ = ParseResolvers(value(SettingDNSResolvers))
-	d.PublicName, d.PublicPort, _ = parsePublicName(value(SettingDNSPublicName))
-	port, _ := parsePort(value(SettingGatewayPort))
+	domain, _ := model.ParseDomain(value(model.SettingDNSDomain))
+	mode := cmp.Or(value(model.SettingDNS), model.DNSForward)
+	d.Inside, d.Forward, d.Domain = mode == model.DNSOn, mode == model.DNSForward, cmp.Or(domain, model.DefaultDNSDomain)
+	d.Resolvers, _ = model.ParseResolvers(value(model.SettingDNSResolvers))
+	d.PublicName, d.PublicPort, _ = model.ParsePublicName(value(model.SettingDNSPublicName))
+	port, _ := model.ParsePort(value(model.SettingGatewayPort))
 	d.PublicPort = cmp.Or(d.PublicPort, port, defaultDevicePort)
 	return d
-}
-
-// domainSyntax matches a domain. The last label must begin with a letter, so that an IP address does not match.
-var domainSyntax = regexp.MustCompile(`^(\w([\w-]{0,61}\w)?\.)*[a-zA-Z]([\w-]{0,61}\w)?$`)
-
-func parseDomain(s string) (string, error) {
-	if s = strings.TrimSuffix(s, "."); len(s) > maxDomain || !domainSyntax.MatchString(s) {
-		return "", fmt.Errorf("%.80q is not a domain such as corp.example.org", s)
-	}
-	return strings.ToLower(s), nil
-}
-
-// parseOwnDomain is like parseDomain, but rejects special-use domains that devices do not send to a name server.
-func parseOwnDomain(s string) (string, error) {
-	domain, err := parseDomain(s)
-	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
-	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
-		return "", fmt.Errorf("many devices do not send DNS queries for .%s; use a domain such as %s", last, DefaultDNSDomain)
-	}
-	return domain, err
-}
-
-func parsePort(s string) (uint16, error) {
-	n, err := strconv.ParseUint(s, 10, 16)
-	if err != nil || n == 0 {
-		return 0, fmt.Errorf("%.20q is not a port", s)
-	}
-	return uint16(n), nil
-}
-
-// parsePublicName parses NAME[:PORT]. port is 0 if omitted.
-func parsePublicName(s string) (name string, port uint16, err error) {
-	s, text, hasPort := strings.Cut(s, ":")
-	if name, err = parseOwnDomain(s); err == nil && hasPort {
-		port, err = parsePort(text)
-	}
-	if err != nil || !strings.Contains(name, ".") {
-		return "", 0, errors.New("use a name such as vpn.example.org, with :PORT unless devices use the cluster's gateway-port")
-	}
-	return name, port, nil
-}
-
-func checkPublicName(s string) error {
-	if _, _, err := parsePublicName(s); err != nil {
-		return fmt.Errorf("is %.80q; %w", s, err)
-	}
-	return nil
-}
-
-// ParseResolvers reads at most 64 entries of the form [DOMAIN=]ADDRESS[:PORT], separated by commas or spaces.
-func ParseResolvers(s string) (all []Resolver, err error) {
-	for _, f := range splitList(s) {
-		var r Resolver
-		if domain, address, ok := strings.Cut(f, "="); ok {
-			if r.Domain, err = parseDomain(domain); err != nil {
-				return nil, err
-			}
-			f = address
-		}
-		if r.Addr, err = parseResolver(f); err != nil {
-			return nil, err
-		}
-		all = append(all, r)
-	}
-	if len(all) > maxResolvers {
-		return nil, fmt.Errorf("too many resolvers: %d, the limit is %d", len(all), maxResolvers)
-	}
-	return all, nil
-}
-
-func parseResolver(s string) (netip.AddrPort, error) {
-	at, err := netip.ParseAddrPort(s)
-	if err != nil {
-		a, _ := netip.ParseAddr(s)
-		at = netip.AddrPortFrom(a, dnsPort)
-	}
-	switch a := at.Addr().Unmap(); {
-	case !a.IsValid() || a.IsUnspecified() || a.IsMulticast() || a.Zone() != "" || at.Port() == 0:
-		return at, fmt.Errorf("%.80q is not a resolver such as 10.0.0.53 or corp.example.org=10.0.0.53:5353", s)
-	case a.IsLinkLocalUnicast() && at.Port() != dnsPort: // cloud metadata services serve credentials on other ports
-		return at, fmt.Errorf("at link-local address %s only port 53 is allowed", a)
-	default:
-		return netip.AddrPortFrom(a, at.Port()), nil
-	}
 }
 
 // InnerAddresses returns the addresses that every gateway has inside the tunnel. The addresses that new devices use come first.

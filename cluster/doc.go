@@ -5,6 +5,7 @@
 // caller transports the bytes.
 //
 // Package crdt does the storing and merging; read its documentation first. This package gives the entities their meaning.
+// Package model has the types, parsers and checks that need no store.
 // Each kind of entity is declared once, in the file that reads and writes it:
 //
 //	kind.go          what a declaration says; fields are secret unless they are marked public

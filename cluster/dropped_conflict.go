@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -235,7 +236,7 @@ func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 	d, ok := decodeDropped(id, record)
 	switch {
 	case !ok:
-		return fmt.Errorf("conflict %q: %w", c.ID, ErrNotFound)
+		return fmt.Errorf("conflict %q: %w", c.ID, model.ErrNotFound)
 	case !apply:
 	case len(d.Cells) == 0 || d.Omitted:
 		return fault.Errorf(fault.Invalid, "repeat the changes yourself, then dismiss this entry",
@@ -300,7 +301,7 @@ func (t *tx) repeatDeletion(r ref, cells []cell) error {
 	switch key := keyOf(t.Stored(r)); {
 	case r.Kind() == string(GrantEnrolKey): // see isKeptAside
 		err = t.DeleteForGood(r)
-	case isDevice(r) && key != (Key{}):
+	case isDevice(r) && key != (model.Key{}):
 		err = t.removeDevice(key)
 	default:
 		err = t.Delete(r)
@@ -363,8 +364,8 @@ func (t *tx) checkRepeatedDevice(e *entity, cells []cell) (err error) {
 	for _, c := range cells {
 		if c.Field == fieldName {
 			err = t.checkNameFree(string(c.Value), keyOf(e))
-		} else if c.Field == fieldKey && len(c.Value) == len(Key{}) && Key(c.Value) != keyOf(e) {
-			err = t.checkKeyFree(Key(c.Value))
+		} else if c.Field == fieldKey && len(c.Value) == len(model.Key{}) && model.Key(c.Value) != keyOf(e) {
+			err = t.checkKeyFree(model.Key(c.Value))
 		}
 		if err != nil {
 			return err

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 )
 
@@ -55,7 +56,7 @@ func renewalWithout(t *testing.T, n int, before, lacked func(*Store)) *crew {
 
 func TestDroppedWritesAreKeptAside(t *testing.T) {
 	const listed = "device added added, device disabled enabled: false!, device removed removed!, device renamed name: other"
-	ctx, psk := t.Context(), Key{'s', 'e', 'c', 'r', 'e', 't'}
+	ctx, psk := t.Context(), model.Key{'s', 'e', 'c', 'r', 'e', 't'}
 	before := func(s *Store) {
 		for i, name := range []string{"disabled", "removed", "renamed"} {
 			add(t, s, name, testKey(i))
@@ -63,7 +64,7 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 	}
 	lacked := func(s *Store) {
 		add(t, s, "added", testKey(3))
-		check(t, errors.Join(s.EnableDevice(ctx, testKey(0), false), s.EnableDevice(ctx, testKey(1), false), s.RemoveDevices(ctx, []Key{testKey(1)}),
+		check(t, errors.Join(s.EnableDevice(ctx, testKey(0), false), s.EnableDevice(ctx, testKey(1), false), s.RemoveDevices(ctx, []model.Key{testKey(1)}),
 			s.RenameDevice(ctx, testKey(2), "other"), s.SetPresharedKey(ctx, testKey(3), psk)))
 	}
 	for name, x := range map[string]struct {
@@ -93,7 +94,7 @@ func TestDroppedWritesAreKeptAside(t *testing.T) {
 		if got := droppedList(a); got != listed || len(review.Dropped) != 4 || deviceStates(a) != "disabled removed renamed" {
 			t.Fatalf("listed: %s; review: %+v; devices: %s", got, review.Dropped, deviceStates(a))
 		}
-		if text := fmt.Sprint(all); !strings.Contains(text, "psk: (secret)") || strings.Contains(text, KeyString(psk)) {
+		if text := fmt.Sprint(all); !strings.Contains(text, "psk: (secret)") || strings.Contains(text, model.KeyString(psk)) {
 			t.Errorf("the preshared key: %s", text)
 		}
 		x.then(c)
@@ -112,11 +113,11 @@ func TestPurgedDeletionsAreListed(t *testing.T) {
 	away, a, author := c.all[0], c.all[1], c.all[2]
 	for i, name := range []string{"removed", "untagged", "unchanged"} {
 		add(t, a, name, testKey(i))
-		check(t, a.ChangeTags(ctx, []Key{testKey(i)}, []string{"ops"}, nil))
+		check(t, a.ChangeTags(ctx, []model.Key{testKey(i)}, []string{"ops"}, nil))
 	}
 	c.equal()
 	c.remove(author, 0)
-	check(t, author.ChangeTags(ctx, []Key{testKey(1)}, nil, []string{"ops"}))
+	check(t, author.ChangeTags(ctx, []model.Key{testKey(1)}, nil, []string{"ops"}))
 	converge(t, a, author)
 	c.round(a, author)
 	c.clock.move(2 * DefaultMaxAbsence)
@@ -168,7 +169,7 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 	ctx, k := t.Context(), testKey(0)
 	before := func(s *Store) {
 		add(t, s, "laptop", k)
-		check(t, errors.Join(s.ChangeTags(ctx, []Key{k}, []string{"ops"}, nil), s.AddUser(ctx, "anna", RoleAdmin, "v", "staff"),
+		check(t, errors.Join(s.ChangeTags(ctx, []model.Key{k}, []string{"ops"}, nil), s.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"),
 			s.Admit(ctx, memberAdmission(7))))
 		for range 2 {
 			check(t, s.BeginEpoch(ctx, EpochRequest{WireGuard: true}))
@@ -180,7 +181,7 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 		revoked func(*Store) bool
 	}{
 		"tag": {
-			func(s *Store) error { return s.ChangeTags(ctx, []Key{k}, nil, []string{"ops"}) },
+			func(s *Store) error { return s.ChangeTags(ctx, []model.Key{k}, nil, []string{"ops"}) },
 			func(s *Store) bool { return must(s.Device(k)).Tags == "" },
 		},
 		"disabled twice": {
@@ -199,15 +200,15 @@ func TestDroppedRevocationsOfEachKind(t *testing.T) {
 		},
 		"user created again": {
 			func(s *Store) error {
-				return errors.Join(s.RemoveUser(ctx, "anna"), s.AddUser(ctx, "anna", roleLeast, "v"))
+				return errors.Join(s.RemoveUser(ctx, "anna"), s.AddUser(ctx, "anna", model.LeastRole, "v"))
 			},
-			func(s *Store) bool { u := must(s.User("anna")); return u.Role == roleLeast && len(u.Groups) == 0 },
+			func(s *Store) bool { u := must(s.User("anna")); return u.Role == model.LeastRole && len(u.Groups) == 0 },
 		},
 		"default": {
 			func(s *Store) error {
-				return s.SetSettings(ctx, map[string][]byte{settingDefaultNetworks: []byte(Deny)})
+				return s.SetSettings(ctx, map[string][]byte{settingDefaultNetworks: []byte(model.Deny)})
 			},
-			func(s *Store) bool { return s.AdminSetting(settingDefaultNetworks) == string(Deny) },
+			func(s *Store) bool { return s.AdminSetting(settingDefaultNetworks) == string(model.Deny) },
 		},
 		"gateway": {
 			func(s *Store) error { return s.RemoveGateway(ctx, memberNode(7)) },
@@ -249,7 +250,7 @@ func TestDroppedRemovalOfAResentDevice(t *testing.T) {
 func TestDroppedBlock(t *testing.T) {
 	a := renewalWithout(t, 3, func(*Store) {}, func(s *Store) {
 		add(t, s, "stolen", testKey(0))
-		check(t, errors.Join(s.EnableDevice(t.Context(), testKey(0), false), s.RemoveDevices(t.Context(), []Key{testKey(0)})))
+		check(t, errors.Join(s.EnableDevice(t.Context(), testKey(0), false), s.RemoveDevices(t.Context(), []model.Key{testKey(0)})))
 	}).all[0]
 	if !strings.Contains(droppedList(a), "!") {
 		t.Errorf("listed: %s", droppedList(a))
@@ -299,7 +300,7 @@ func TestDroppedConflictStaysListed(t *testing.T) {
 // Other writes neither crowd out a revocation, nor keep a member from entering the renewal.
 func TestDroppedWritesAreBounded(t *testing.T) {
 	ctx := t.Context()
-	c := renewalWithout(t, 3, func(s *Store) { check(t, s.AddUser(ctx, "anna", RoleAdmin, "v")) }, func(s *Store) {
+	c := renewalWithout(t, 3, func(s *Store) { check(t, s.AddUser(ctx, "anna", model.RoleAdmin, "v")) }, func(s *Store) {
 		for i := range 2 * maxDropped * droppedUnit / (60 << 10) {
 			check(t, s.SetSettings(ctx, map[string][]byte{fmt.Sprint("large", i): make([]byte, 60<<10)}))
 		}
@@ -341,7 +342,7 @@ func storedEntity(t *testing.T, s *Store, r ref) (e *entity) {
 
 func TestApplyingWritesWhatIsListed(t *testing.T) {
 	ctx, k, long := t.Context(), testKey(0), strings.Repeat("a", 300)+"z"
-	r := DeviceID(k).ref()
+	r := refOfDevice(model.DeviceID(k))
 	element := func(set, value string) cell { return cell{Field: set + "#1", Rank: 1, Value: []byte(value)} }
 	for name, x := range map[string]struct {
 		cells   func(e *entity) []cell
@@ -351,33 +352,35 @@ func TestApplyingWritesWhatIsListed(t *testing.T) {
 		"deletion with additions": {
 			func(e *entity) []cell {
 				off := cell{Field: fieldOff + "#1", Rank: 2, Value: []byte(offDisabled), Suspended: true}
-				return []cell{{Generation: e.Generation() + 1}, element(fieldBlocked, blockMark), off, element(DetailTags, "admin")}
+				return []cell{{Generation: e.Generation() + 1}, element(fieldBlocked, blockMark), off, element(model.DetailTags, "admin")}
 			},
 			"removed; enabled: false (if restored); blocked: add yes",
 			func(e *entity) bool {
-				return !e.Alive() && isBlocked(e) && !e.Has(DetailTags, "admin") && len(e.SuspendedElements(fieldOff)) == 1
+				return !e.Alive() && isBlocked(e) && !e.Has(model.DetailTags, "admin") && len(e.SuspendedElements(fieldOff)) == 1
 			},
 		},
 		"deletion with a value": {
 			func(e *entity) []cell { return []cell{{Generation: e.Generation() + 1, Value: []byte("for good")}} },
 			"removed",
-			func(e *entity) bool { return len(e.Value(existence)) == 0 && len(e.SuspendedElements(DetailTags)) == 1 },
+			func(e *entity) bool {
+				return len(e.Value(existence)) == 0 && len(e.SuspendedElements(model.DetailTags)) == 1
+			},
 		},
 		"removal of another element": {
 			func(e *entity) []cell {
-				ops := slices.Collect(e.Additions(DetailTags))[0]
+				ops := slices.Collect(e.Additions(model.DetailTags))[0]
 				return []cell{{Field: ops.Field, Rank: ops.Rank + 1, Value: []byte("other")}}
 			},
 			"tags: remove ops",
-			func(e *entity) bool { return e.Elements(DetailTags) == nil },
+			func(e *entity) bool { return e.Elements(model.DetailTags) == nil },
 		},
 		"addition over another element": {
 			func(e *entity) []cell {
-				ops := slices.Collect(e.Additions(DetailTags))[0]
+				ops := slices.Collect(e.Additions(model.DetailTags))[0]
 				return []cell{{Field: ops.Field, Rank: ops.Rank + 2, Value: []byte("other")}}
 			},
 			"tags: remove ops; tags: add other",
-			func(e *entity) bool { return slices.Equal(e.Elements(DetailTags), []string{"other"}) },
+			func(e *entity) bool { return slices.Equal(e.Elements(model.DetailTags), []string{"other"}) },
 		},
 		"unreviewed, long and unprintable values": {
 			func(*entity) []cell {
@@ -396,7 +399,7 @@ func TestApplyingWritesWhatIsListed(t *testing.T) {
 	} {
 		s := newCrew(t, 1).all[0]
 		add(t, s, "laptop", k)
-		check(t, s.ChangeTags(ctx, []Key{k}, []string{"ops"}, nil))
+		check(t, s.ChangeTags(ctx, []model.Key{k}, []string{"ops"}, nil))
 		c := plantRecord(t, s, r, x.cells(storedEntity(t, s, r))...)
 		if got := strings.Join(c.Changes, "; "); got != x.listed {
 			t.Errorf("%s: listed: %s", name, got)
@@ -431,11 +434,13 @@ func TestEndedCredentialsAreNotListed(t *testing.T) {
 			return t.changeAccount(person, must(person.read(t)), UserChange{TOTP: &secret})
 		})
 	}
-	before := func(s *Store) { check(t, errors.Join(s.AddUser(ctx, "anna", RoleAdmin, "v"), setCodes(s, "first"))) }
+	before := func(s *Store) {
+		check(t, errors.Join(s.AddUser(ctx, "anna", model.RoleAdmin, "v"), setCodes(s, "first")))
+	}
 	a := renewalWithout(t, 3, before, func(s *Store) {
 		verifier := "dropped"
 		check(t, errors.Join(s.ChangeUser(ctx, "anna", UserChange{Verifier: &verifier}), setCodes(s, "dropped"),
-			s.AddGrant(ctx, Grant{Kind: GrantEnrolKey, ID: GrantID{1}, Name: "fleet"})))
+			s.AddGrant(ctx, Grant{Kind: GrantEnrolKey, ID: model.GrantID{1}, Name: "fleet"})))
 	}).all[0]
 	if got := droppedList(a); got != "" {
 		t.Errorf("listed: %s", got)
@@ -445,7 +450,7 @@ func TestEndedCredentialsAreNotListed(t *testing.T) {
 // The settings lack the renewal's mark, so they would replace working settings by void ones.
 func TestDroppedDirectoryIsListedButNotApplied(t *testing.T) {
 	a := renewalWithout(t, 3, func(*Store) {}, func(s *Store) {
-		check(t, s.SetDirectories(t.Context(), map[string]Directory{SettingLDAP: {Settings: []byte("x")}}))
+		check(t, s.SetDirectories(t.Context(), map[string]Directory{model.SettingLDAP: {Settings: []byte("x")}}))
 	}).all[0]
 	conflicts := must(a.Conflicts())
 	if len(conflicts) != 1 {
@@ -494,7 +499,7 @@ func TestHiddenRecordIsDeletedOnceAcknowledged(t *testing.T) {
 
 // A record may be forged. Listing and applying it must be safe.
 func FuzzDroppedRecord(f *testing.F) {
-	for _, r := range []ref{DeviceID{1}.ref(), settingRef("x"), userRef("anna"), admissionRef(memberNode(1))} {
+	for _, r := range []ref{refOfDevice(model.DeviceID{1}), settingRef("x"), userRef("anna"), admissionRef(memberNode(1))} {
 		d := droppedRecord{Renewal: epoch.ID{1}, Ref: []byte(r)}
 		d.add(cell{Generation: 1, Seq: 1})
 		d.add(cell{Field: fieldName, Generation: 1, Seq: 1, Value: []byte("laptop")})
@@ -507,7 +512,7 @@ func FuzzDroppedRecord(f *testing.F) {
 			return
 		}
 		for _, c := range must(s.Conflicts()) {
-			if text := strings.Join(c.Changes, "") + c.Name + c.Field; !isPrintable(text) {
+			if text := strings.Join(c.Changes, "") + c.Name + c.Field; !model.IsPrintable(text) {
 				t.Errorf("%q", text)
 			}
 			_, _ = s.ResolveConflict(t.Context(), c.ID, true)

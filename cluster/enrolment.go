@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // An enrol key is a grant that lets devices add themselves at any gateway. enrolment_count.go counts its uses.
@@ -22,36 +23,27 @@ const (
 	ephemeralMark  = " ephemeral"
 
 	// maxHostName is the maximum length of a name before freeName appends its longest suffix.
-	maxHostName = MaxName - 15
+	maxHostName = model.MaxName - 15
 )
 
 // EnrolTerms says what an enrol key allows.
 type EnrolTerms struct {
-	Uses      int  `cbor:"1,keyasint"` // how many devices may enrol
-	Tags      Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
-	Approve   bool `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
-	Ephemeral bool `cbor:"-"`          // devices are removed some time after their last session
-	Stateless bool `cbor:"-"`          // a machine's identifiers count as its identity; the key is kept after its expiry
+	Uses      int        `cbor:"1,keyasint"` // how many devices may enrol
+	Tags      model.Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
+	Approve   bool       `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
+	Ephemeral bool       `cbor:"-"`          // devices are removed some time after their last session
+	Stateless bool       `cbor:"-"`          // a machine's identifiers count as its identity; the key is kept after its expiry
 }
 
-// Enrolment describes how a device enrolled itself. It is zero for devices added in other ways.
-type Enrolment struct {
-	Key       GrantID // ID of the enrol key, which may no longer exist
-	Ephemeral bool
-	Pending   bool   // the device awaits approval, and is not enabled
-	Identity  string // the source of the device's [Identity]; "": none
-	Tags      Tags   // those of the enrol key at the time; set only with Identity
-}
-
-func enrolmentOf(e *entity) Enrolment {
+func enrolmentOf(e *entity) model.Enrolment {
 	value := e.Value(fieldEnrolment)
 	if len(value) == 0 {
-		return Enrolment{Pending: e.Has(fieldOff, offUnapproved)} // the same key may have enrolled at another gateway
+		return model.Enrolment{Pending: e.Has(fieldOff, offUnapproved)} // the same key may have enrolled at another gateway
 	}
 	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
 	id, _ := ParseGrantID(text)
 	source, tags := identityOf(e)
-	return Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags}
+	return model.Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags}
 }
 
 // CheckEnrolment returns nil if another device can enrol with the key, and otherwise ErrRevoked (the key is void), ErrExpired or
@@ -70,45 +62,45 @@ func (g Grant) CheckEnrolment(now time.Time) error {
 
 // Applicant is a device that requests enrolment.
 type Applicant struct {
-	Key, PresharedKey Key
-	File              DeviceFile
-	Client            Client // the device's name is derived from its Hostname
+	Key, PresharedKey model.Key
+	File              model.DeviceFile
+	Client            model.Client // the device's name is derived from its Hostname
 	Identity          Identity
 }
 
 // EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for the
 // enrol key, those of [Grant.CheckEnrolment], ErrNotStateless, and those of AddDesiredDevice.
-func (s *Store) EnrolDevice(ctx context.Context, id GrantID, a Applicant) (Device, error) {
-	if err := validKey(a.Key); err != nil {
-		return Device{}, err
+func (s *Store) EnrolDevice(ctx context.Context, id model.GrantID, a Applicant) (model.Device, error) {
+	if err := model.ValidKey(a.Key); err != nil {
+		return model.Device{}, err
 	}
 	client, err := encoder.Marshal(a.Client)
 	if err != nil {
-		return Device{}, fmt.Errorf("encode client: %w", err)
+		return model.Device{}, fmt.Errorf("encode client: %w", err)
 	}
 	now := s.now()
-	return s.updateDevice(ctx, a.File, func(t *tx) (Device, error) {
+	return s.updateDevice(ctx, a.File, func(t *tx) (model.Device, error) {
 		if err := t.checkKeyFree(a.Key); err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		terms, err := t.useEnrolKey(id, now)
 		if err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		name, err := t.freeName(nameOfHost(a.Client.Hostname), a.Key)
 		if err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		d, err := t.addApplicant(name, a, terms, now)
 		if err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
-		r, enrolment := d.ID.ref(), id.String()
+		r, enrolment := refOfDevice(d.ID), id.String()
 		if terms.Ephemeral {
 			enrolment += ephemeralMark
 		}
 		if err := t.putEnrolment(r, enrolment, client, terms); err != nil {
-			return Device{}, err
+			return model.Device{}, err
 		}
 		return claimedDevice(r, t.Stored(r)), nil
 	})
@@ -122,10 +114,10 @@ func (t *tx) putEnrolment(r ref, enrolment string, client []byte, terms EnrolTer
 	if err := t.Put(r, fieldClient, client); err != nil {
 		return err
 	}
-	if err := t.Put(r, fieldNamedBy, NamedByDevice.cellValue()); err != nil {
+	if err := t.Put(r, fieldNamedBy, nameSourceCell(NamedByDevice)); err != nil {
 		return err
 	}
-	if err := t.putDetails(r, map[string]string{DetailTags: string(terms.Tags)}); err != nil {
+	if err := t.putDetails(r, map[string]string{model.DetailTags: string(terms.Tags)}); err != nil {
 		return err
 	}
 	if terms.Approve {
@@ -135,24 +127,24 @@ func (t *tx) putEnrolment(r ref, enrolment string, client []byte, terms EnrolTer
 }
 
 // addApplicant adds a device, with its identity if it has one.
-func (t *tx) addApplicant(name string, a Applicant, terms EnrolTerms, now time.Time) (Device, error) {
+func (t *tx) addApplicant(name string, a Applicant, terms EnrolTerms, now time.Time) (model.Device, error) {
 	if a.Identity == (Identity{}) {
 		return t.addDevice(a.Key, name, a.Key, &a.PresharedKey, now)
 	}
 	if a.Identity.Source != IdentityTPM && !terms.Stateless {
-		return Device{}, ErrNotStateless
+		return model.Device{}, ErrNotStateless
 	}
 	d, err := t.addDevice(a.Identity.ID, name, a.Key, &a.PresharedKey, now)
 	if err != nil {
 		return d, err
 	} else if d.ID != a.Identity.ID {
-		return d, &ExistsError{Field: "identity", Value: KeyString(a.Identity.ID), ID: KeyString(keyOf(t.Stored(a.Identity.ID.ref())))}
+		return d, &ExistsError{Field: "identity", Value: model.KeyString(a.Identity.ID), ID: model.KeyString(keyOf(t.Stored(refOfDevice(a.Identity.ID))))}
 	}
-	return d, t.PutElements(d.ID.ref(), fieldIdentity, a.Identity.Source+" "+string(terms.Tags))
+	return d, t.PutElements(refOfDevice(d.ID), fieldIdentity, a.Identity.Source+" "+string(terms.Tags))
 }
 
 // useEnrolKey counts one use of an enrol key, if the key allows it.
-func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
+func (t *tx) useEnrolKey(id model.GrantID, now time.Time) (EnrolTerms, error) {
 	evictions, err := t.membership()
 	if err != nil {
 		return EnrolTerms{}, err
@@ -174,10 +166,10 @@ func (t *tx) useEnrolKey(id GrantID, now time.Time) (EnrolTerms, error) {
 // RefundIfReplaced handles a device that enrolled at two gateways concurrently, which spent two uses of the enrol key. If the other
 // gateway's write won, RefundIfReplaced refunds the use that this gateway counted. After a true result, the caller must not call it
 // again for that device. In the usual case it writes nothing.
-func (s *Store) RefundIfReplaced(ctx context.Context, id GrantID, device Key) (replaced bool, err error) {
+func (s *Store) RefundIfReplaced(ctx context.Context, id model.GrantID, device model.Key) (replaced bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		_, e, err := deviceWithKey(txn, device)
-		if errors.Is(err, ErrNotFound) {
+		if errors.Is(err, model.ErrNotFound) {
 			return nil
 		} else if err == nil && enrolmentOf(e).Key == id {
 			replaced = e.Get(fieldEnrolment).Stamp.Replica.Node() != s.node
@@ -206,7 +198,7 @@ func nameOfHost(host string) string {
 		}
 		return '-'
 	}, label)
-	if name = strings.Trim(name[:min(len(name), maxHostName)], "-"); IsReservedName(name) {
+	if name = strings.Trim(name[:min(len(name), maxHostName)], "-"); model.IsReservedName(name) {
 		return "device-" + name
 	}
 	return cmp.Or(name, "device")
@@ -215,7 +207,7 @@ func nameOfHost(host string) string {
 // freeName returns the given name if no other device has it. Otherwise it appends a suffix. The suffix is derived from the device's
 // key, so that gateways that rename the device concurrently choose the same name. freeName returns an *ExistsError if all candidates
 // are taken.
-func (t *tx) freeName(name string, key Key) (free string, err error) {
+func (t *tx) freeName(name string, key model.Key) (free string, err error) {
 	stem := name[:min(len(name), maxHostName)] + "-"
 	for _, free = range []string{name, stem + hex.EncodeToString(key[:3]), stem + hex.EncodeToString(key[:7])} {
 		err = t.checkNameFree(free, key)
@@ -243,7 +235,7 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 			if still, err := nameLosers(t, name); err != nil || !slices.Contains(still, id) {
 				return err
 			}
-			e, err := t.Entity(id.ref())
+			e, err := t.Entity(refOfDevice(id))
 			if err != nil {
 				return err
 			}
@@ -251,10 +243,10 @@ func (s *Store) SettleName(ctx context.Context, name string) error {
 			if err != nil {
 				return err
 			}
-			if err := t.Put(id.ref(), fieldName, []byte(free)); err != nil {
+			if err := t.Put(refOfDevice(id), fieldName, []byte(free)); err != nil {
 				return err
 			}
-			return t.Put(id.ref(), fieldNamedBy, nameSourceOf(e).cellValue())
+			return t.Put(refOfDevice(id), fieldNamedBy, nameSourceCell(nameSourceOf(e)))
 		})
 		if err != nil {
 			return err
@@ -269,18 +261,18 @@ func nameLosers(r reader, name string) (losers idList, err error) {
 	if err != nil || len(ids) < 2 {
 		return nil, err
 	}
-	var enrolled []Device
+	var enrolled []model.Device
 	for _, id := range ids {
-		e, err := crdt.ReadEntity(r, id.ref())
+		e, err := crdt.ReadEntity(r, refOfDevice(id))
 		if err != nil {
 			return nil, err
 		}
-		if d := claimedDevice(id.ref(), e); d.Enrolment != (Enrolment{}) {
+		if d := claimedDevice(refOfDevice(id), e); d.Enrolment != (model.Enrolment{}) {
 			enrolled = append(enrolled, d)
 		}
 	}
 	if len(enrolled) == len(ids) {
-		slices.SortStableFunc(enrolled, func(a, b Device) int { return a.Created.Compare(b.Created) })
+		slices.SortStableFunc(enrolled, func(a, b model.Device) int { return a.Created.Compare(b.Created) })
 		enrolled = enrolled[1:]
 	}
 	for _, d := range enrolled {
@@ -290,8 +282,8 @@ func nameLosers(r reader, name string) (losers idList, err error) {
 }
 
 // EnrolledDevices returns the keys of the devices that have enrolled themselves.
-func (s *Store) EnrolledDevices() []Key {
-	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Enrolment != Enrolment{} })
+func (s *Store) EnrolledDevices() []model.Key {
+	return s.DevicesWhere(func(d *model.DeviceRecord) bool { return d.Enrolment != model.Enrolment{} })
 }
 
 // HasEnrolKeys reports whether any enrol key exists, even an unusable one.

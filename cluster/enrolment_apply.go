@@ -6,12 +6,13 @@ import (
 	"strconv"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 )
 
 // EnrolKeyEdits are the changes of enrol keys in a [Change].
 type EnrolKeyEdits struct {
-	Revoke []GrantID
+	Revoke []model.GrantID
 	Add    []Grant
 	Change []Grant // existing keys; only Expires, Enrol and a FromFile that is set are written
 }
@@ -21,7 +22,7 @@ type EnrolKeyEdits struct {
 func (s *Store) TryEnrolKeys(edits EnrolKeyEdits) error { return s.dryRun(edits.steps()...) }
 
 func (e EnrolKeyEdits) steps() []step {
-	revoke := func(t *tx, id GrantID) error { return t.deleteGrant(grantRef(GrantEnrolKey, id)) }
+	revoke := func(t *tx, id model.GrantID) error { return t.deleteGrant(grantRef(GrantEnrolKey, id)) }
 	return slices.Concat(stepsFor(e.Revoke, revoke), stepsFor(e.Add, (*tx).addEnrolKey), stepsFor(e.Change, (*tx).changeEnrolKey))
 }
 
@@ -31,7 +32,7 @@ func (t *tx) addEnrolKey(g Grant) error {
 	if err != nil {
 		return err
 	}
-	if err := checkName(g.Name); err != nil {
+	if err := model.CheckName(g.Name); err != nil {
 		return err
 	}
 	if e.Generation() > 0 && !e.Alive() {
@@ -51,7 +52,7 @@ func (t *tx) changeEnrolKey(g Grant) error {
 		return err
 	}
 	if _, ok := decodeTerms(g.ID[:], e); !ok {
-		return fmt.Errorf("enrol key %q: %w", g.Name, ErrNotFound)
+		return fmt.Errorf("enrol key %q: %w", g.Name, model.ErrNotFound)
 	}
 	if g.FromFile {
 		if err := t.PutChanged(r, map[string][]byte{fieldFromFile: []byte(flagText(true))}); err != nil {
@@ -75,7 +76,7 @@ var termFields = []field{
 	{name: fieldApproval, flags: public | restricts},
 	{name: fieldExpiries, flags: restricts},
 	{name: fieldUseLimits, flags: public | restricts},
-	{name: DetailTags, flags: public | revokes},
+	{name: model.DetailTags, flags: public | revokes},
 	{name: fieldEphemeral, flags: public | conflicts | revokes},
 	{name: fieldStateless, flags: public | conflicts | revokes},
 }
@@ -91,7 +92,7 @@ func (t *tx) putTerms(r ref, g Grant) error {
 	if err := t.PutOnly(r, fieldUseLimits, strconv.Itoa(g.Enrol.Uses)); err != nil {
 		return err
 	}
-	if err := t.PutElements(r, DetailTags, g.Enrol.Tags.List()...); err != nil {
+	if err := t.PutElements(r, model.DetailTags, g.Enrol.Tags.List()...); err != nil {
 		return err
 	}
 	return t.PutChanged(r, map[string][]byte{

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -123,7 +124,7 @@ type epochSeed epoch.Secret
 
 func (seed epochSeed) renewal() epoch.Secret { return epoch.Secret(seed).Derive("renewal") }
 
-func (seed epochSeed) wireGuard() Key { return epoch.Secret(seed).Derive("wireguard") }
+func (seed epochSeed) wireGuard() model.Key { return epoch.Secret(seed).Derive("wireguard") }
 
 func randomSecret(from io.Reader) (secret epoch.Secret) {
 	_, _ = io.ReadFull(from, secret[:]) // never fails, crypto/rand
@@ -209,7 +210,7 @@ func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
 		return err
 	}
 	if (a.Key == nil && !v.isForgotten(r.Evict)) || r.Evict == s.node {
-		return fmt.Errorf("gateway %s: %w", r.Evict, ErrNotFound)
+		return fmt.Errorf("gateway %s: %w", r.Evict, model.ErrNotFound)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 )
 
@@ -131,7 +132,7 @@ func (r *Keyring) MayHavePruned(kind KeyKind) bool {
 }
 
 // wasRetired reports whether a WireGuard key was once the cluster's, and is no longer valid.
-func (r *Keyring) wasRetired(secret Key, chain epoch.Chain) bool {
+func (r *Keyring) wasRetired(secret model.Key, chain epoch.Chain) bool {
 	id := KeyIDOf(WireGuardKey, secret)
 	_, former := r.Former[id]
 	valid := slices.ContainsFunc(r.Keys, func(k SharedKey) bool { return k.ID == id })

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 )
 
@@ -66,15 +67,15 @@ func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(ctx, memberNode(2)))
-	check(t, a.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("ours")}}))
+	check(t, a.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("ours")}}))
 	c.clock.move(time.Minute)
 	check(t, away.RemoveGateway(ctx, a.node))
-	check(t, away.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("the thief's")}}))
+	check(t, away.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("the thief's")}}))
 	check(t, away.Learn(a.node, a.Epochs().Chain.Encode()))
 	admittedAt(t, map[int]bool{0: true, 2: false}, away)
 	converge(t, a, away)
 	admittedAt(t, map[int]bool{0: true, 1: true}, a, away)
-	d, conflicts := a.Directory(SettingLDAP), must(a.Conflicts())
+	d, conflicts := a.Directory(model.SettingLDAP), must(a.Conflicts())
 	if string(d.Settings) != "ours" || len(conflicts) != 2 {
 		t.Errorf("%q, conflicts %+v", d.Settings, conflicts)
 	}
@@ -94,8 +95,8 @@ func TestAwaitingAnEpoch(t *testing.T) {
 	_, authority := b.AuthorityKey(ctx)
 	for _, err := range []error{
 		b.Admit(ctx, memberAdmission(7)), b.Evict(ctx, a.node), rotate, authority,
-		b.AddUser(ctx, "anna", RoleAdmin, "v"), b.AddGrant(ctx, Grant{Kind: GrantAPIToken, ID: GrantIDOf("new"), Name: "new"}),
-		b.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("ours")}}),
+		b.AddUser(ctx, "anna", model.RoleAdmin, "v"), b.AddGrant(ctx, Grant{Kind: GrantAPIToken, ID: GrantIDOf("new"), Name: "new"}),
+		b.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("ours")}}),
 	} {
 		if !errors.Is(err, ErrAwaitingEpoch) {
 			t.Error(err)
@@ -198,16 +199,16 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, b := c.all[0], c.all[1]
 	thief := open(t, Config{Node: memberNode(2), Now: func() time.Time { return wallStart }})
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v", "staff"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"))
 	converge(t, a, b, thief)
 	c.clock.move(time.Hour)
 	since := c.clock.now()
-	for i := range undoBatch/MaxGroups + 1 {
+	for i := range undoBatch/model.MaxGroups + 1 {
 		var groups []string
-		for j := range MaxGroups {
+		for j := range model.MaxGroups {
 			groups = append(groups, fmt.Sprint("g", j))
 		}
-		check(t, b.AddUser(ctx, fmt.Sprint("eve", i), RoleAdmin, "v", groups...))
+		check(t, b.AddUser(ctx, fmt.Sprint("eve", i), model.RoleAdmin, "v", groups...))
 	}
 	check(t, thief.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"ops"}}}))
 	pull(t, storeState{a}, storeState{thief})
@@ -218,7 +219,7 @@ func TestEvictionSinceUndoesGroups(t *testing.T) {
 	converge(t, a, b)
 	wantPeople(t, b, "anna[later staff] eve0[] eve1[]")
 	x, _ := b.Evicted(thief.node)
-	if undone := must(b.Review(x, since)).Groups; len(undone) != 1+2*MaxGroups || undone[0] != "anna ops" {
+	if undone := must(b.Review(x, since)).Groups; len(undone) != 1+2*model.MaxGroups || undone[0] != "anna ops" {
 		t.Errorf("undone: %v", undone)
 	}
 }
@@ -229,7 +230,7 @@ func TestEvictionAfterManyRuns(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, b, stolen := c.all[0], c.all[1], c.all[2]
 	c.clock.move(time.Hour)
-	check(t, b.AddUser(ctx, "eve", RoleAdmin, "v", "ops"))
+	check(t, b.AddUser(ctx, "eve", model.RoleAdmin, "v", "ops"))
 	check(t, b.submit(ctx, func(t *tx) (err error) {
 		for i := range uint64(crdt.MaxReplicas) {
 			run := crdt.NewReplicaID(b.node, b.Replica().Incarnation()+1+i)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/testenv"
 )
@@ -69,9 +70,9 @@ func TestForgedDirectory(t *testing.T) {
 			Field: fieldValue, Rank: 9, Value: encodeDirectory(Directory{Settings: loot}), Seq: 1,
 			Stamp: crdt.Stamp{Time: crdt.WallTime(wallStart), Replica: crdt.NewReplicaID(away.node, 7)},
 		}.Encoded()
-		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(SettingLDAP), forged, 1) }))
+		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(model.SettingLDAP), forged, 1) }))
 		converge(t, away, thief)
-		if d := away.Directory(SettingLDAP); string(d.Settings) != string(loot) {
+		if d := away.Directory(model.SettingLDAP); string(d.Settings) != string(loot) {
 			t.Fatalf("not planted: %+v", d)
 		}
 		if when == "before the eviction" {
@@ -87,7 +88,7 @@ func TestForgedDirectory(t *testing.T) {
 		default:
 			converge(t, a, away)
 		}
-		if d := away.Directory(SettingLDAP); !d.Suspended || d.Settings != nil {
+		if d := away.Directory(model.SettingLDAP); !d.Suspended || d.Settings != nil {
 			t.Errorf("planted %s: %+v", when, d)
 		}
 	}
@@ -97,7 +98,7 @@ func TestForgedDirectory(t *testing.T) {
 func TestDirectoryCodesAfterEviction(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]
-	anna := Account{Name: "anna", Person: PersonID(SourceLDAP, "anna")}
+	anna := Account{Name: "anna", Person: PersonID(model.SourceLDAP, "anna")}
 	check(t, thief.ChangeAccount(ctx, anna, UserChange{TOTP: new("the thief's")}))
 	converge(t, c.all...)
 	check(t, a.Evict(ctx, thief.node))
@@ -120,11 +121,11 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 	type edit func(*Store) error
 	nothing := func(*Store) error { return nil }
 	undo := func(s *Store) error {
-		return errors.Join(s.EnableDevice(t.Context(), k, true), s.ChangeTags(t.Context(), []Key{k}, []string{"old"}, []string{"new"}))
+		return errors.Join(s.EnableDevice(t.Context(), k, true), s.ChangeTags(t.Context(), []model.Key{k}, []string{"old"}, []string{"new"}))
 	}
 	recreate := func(s *Store) error {
 		return s.submit(t.Context(), func(t *tx) error {
-			r := decodeIDs(must(t.Get(keyIndexKey(k))))[0].ref()
+			r := refOfDevice(decodeIDs(must(t.Get(keyIndexKey(k))))[0])
 			cells := must(t.Entity(r)).Clone().Cells
 			err := errors.Join(t.Delete(r), t.Create(r))
 			for _, c := range cells {
@@ -149,11 +150,11 @@ func TestSetsOfAnAbsentMember(t *testing.T) {
 		c, ctx := newCrew(t, 3), t.Context()
 		a, away, thief := c.all[0], c.all[1], c.all[2]
 		add(t, a, "laptop", k)
-		check(t, a.ChangeTags(ctx, []Key{k}, []string{"old"}, nil))
+		check(t, a.ChangeTags(ctx, []model.Key{k}, []string{"old"}, nil))
 		converge(t, c.all...)
 		check(t, errors.Join(a.Evict(ctx, thief.node), x.before(thief)))
 		converge(t, away, thief)
-		check(t, errors.Join(away.EnableDevice(ctx, k, false), away.ChangeTags(ctx, []Key{k}, []string{"new"}, []string{"old"})))
+		check(t, errors.Join(away.EnableDevice(ctx, k, false), away.ChangeTags(ctx, []model.Key{k}, []string{"new"}, []string{"old"})))
 		converge(t, away, thief)
 		check(t, x.after(thief))
 		converge(t, away, thief)
@@ -238,9 +239,9 @@ func TestRequestUnderWayExpectsNobody(t *testing.T) {
 func TestGroupsOfAnAbsentMember(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, away, thief := c.all[0], c.all[1], c.all[2]
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v"))
 	converge(t, c.all...)
-	check(t, errors.Join(a.Evict(ctx, thief.node), thief.RemoveUser(ctx, "anna"), thief.AddUser(ctx, "anna", RoleAdmin, "v")))
+	check(t, errors.Join(a.Evict(ctx, thief.node), thief.RemoveUser(ctx, "anna"), thief.AddUser(ctx, "anna", model.RoleAdmin, "v")))
 	converge(t, away, thief)
 	check(t, away.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"needs-login"}}}))
 	converge(t, a, away)
@@ -255,11 +256,11 @@ func TestRemovalsOfAnAbsentMember(t *testing.T) {
 	a, away, thief := c.all[0], c.all[1], c.all[2]
 	change := func(s *Store, added, removed []string) {
 		t.Helper()
-		check(t, s.ChangeTags(ctx, []Key{k}, added, removed))
+		check(t, s.ChangeTags(ctx, []model.Key{k}, added, removed))
 		check(t, s.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: added, Leave: removed}}))
 	}
 	add(t, a, "laptop", k)
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v"))
 	change(a, []string{"admins", "staff"}, nil)
 	converge(t, c.all...)
 	check(t, a.Evict(ctx, thief.node))
@@ -292,19 +293,19 @@ func TestPlantedMembership(t *testing.T) {
 	for _, generation := range []uint64{0, crdt.WallTime(wallStart.AddDate(1, 0, 0)) | 1} {
 		c, ctx := newCrew(t, 2), t.Context()
 		a, thief := c.all[0], c.all[1]
-		check(t, errors.Join(a.AddUser(ctx, "anna", roleLeast, "v"), a.AddUser(ctx, "bob", roleLeast, "v"), a.RemoveUser(ctx, "bob")))
+		check(t, errors.Join(a.AddUser(ctx, "anna", model.LeastRole, "v"), a.AddUser(ctx, "bob", model.LeastRole, "v"), a.RemoveUser(ctx, "bob")))
 		converge(t, a, thief)
 		c.clock.move(time.Hour)
 		for _, name := range []string{"anna", "bob", "carl"} {
 			plant(t, thief, userRef(name), fieldGroup+"admins#x", flagText(true), generation)
 		}
-		plant(t, thief, userRef("carl"), fieldRole, RoleAdmin, generation)
+		plant(t, thief, userRef("carl"), fieldRole, model.RoleAdmin, generation)
 		converge(t, a, thief)
 		wantPeople(t, a, "anna[admins]")
 		check(t, a.BeginEpoch(ctx, EpochRequest{Evict: thief.node, Since: wallStart.Add(time.Minute)}))
-		check(t, errors.Join(a.AddUser(ctx, "bob", roleLeast, "v"), a.AddUser(ctx, "carl", roleLeast, "v")))
+		check(t, errors.Join(a.AddUser(ctx, "bob", model.LeastRole, "v"), a.AddUser(ctx, "carl", model.LeastRole, "v")))
 		for _, u := range must(a.Users()) {
-			if len(u.Groups) > 0 || u.Role != roleLeast {
+			if len(u.Groups) > 0 || u.Role != model.LeastRole {
 				t.Errorf("generation %d: %s has the role %s and the groups %v", generation, u.Name, u.Role, u.Groups)
 			}
 		}
@@ -338,15 +339,15 @@ func TestRequestUnderWayDuringAnEviction(t *testing.T) {
 	a, away := c.all[0], c.all[1]
 	for _, s := range []*Store{a, away} {
 		ctx, sameEpoch := s.PinEpoch(t.Context())
-		check(t, errors.Join(s.AddUser(ctx, "before", RoleAdmin, "v"), sameEpoch()))
+		check(t, errors.Join(s.AddUser(ctx, "before", model.RoleAdmin, "v"), sameEpoch()))
 		if s == a {
 			own, sameEpoch := a.PinEpoch(t.Context())
-			check(t, errors.Join(a.Evict(own, memberNode(2)), sameEpoch(), a.AddUser(own, "anna", RoleAdmin, "v")))
+			check(t, errors.Join(a.Evict(own, memberNode(2)), sameEpoch(), a.AddUser(own, "anna", model.RoleAdmin, "v")))
 		} else {
 			converge(t, a, away)
 		}
 		for i, err := range []error{
-			s.AddUser(ctx, "eve", RoleAdmin, "v"), s.AddGrant(ctx, Grant{Kind: GrantLogin, ID: GrantIDOf("eve")}),
+			s.AddUser(ctx, "eve", model.RoleAdmin, "v"), s.AddGrant(ctx, Grant{Kind: GrantLogin, ID: GrantIDOf("eve")}),
 			s.Admit(ctx, memberAdmission(accomplice)), s.BeginEpoch(ctx, EpochRequest{Renew: true}), sameEpoch(),
 		} {
 			if !errors.Is(err, ErrEpochChanged) {
@@ -366,13 +367,13 @@ func TestForgedGenerationBlocksNoRestriction(t *testing.T) {
 	converge(t, a, thief)
 	future := crdt.WallTime(wallStart.AddDate(1, 0, 0)) | 1
 	check(t, thief.submit(ctx, func(t *tx) error {
-		r := decodeIDs(must(t.Get(keyIndexKey(k))))[0].ref()
+		r := refOfDevice(decodeIDs(must(t.Get(keyIndexKey(k))))[0])
 		for _, c := range must(t.Entity(r)).Cells {
 			if crdt.BaseField(c.Field) == fieldOff {
 				return t.Write(r, cell{Field: c.Field, Generation: future, Rank: 2, Value: c.Value})
 			}
 		}
-		return ErrNotFound
+		return model.ErrNotFound
 	}))
 	plant(t, thief, settingRef("x"), fieldValue, "thief", future)
 	converge(t, a, thief)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -243,14 +244,14 @@ func TestBroughtAlong(t *testing.T) {
 	x := open(t, Config{Node: memberNode(7), Now: c.clock.now})
 	converge(t, e, x)
 	made := must(x.RotateKey(ctx, JoinKey, false))
-	check(t, x.AddUser(ctx, "eve", RoleAdmin, "new"))
+	check(t, x.AddUser(ctx, "eve", model.RoleAdmin, "new"))
 	converge(t, b, e, x)
 	converge(t, a, b)
 	check(t, x.Evict(ctx, memberNode(0)))
 	pull(t, storeState{b}, storeState{x})
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 7: false}, a, b)
-	if _, err := b.User("eve"); !errors.Is(err, ErrNotFound) || has(ring(t, b).Keys, made) || len(b.Evictions()) != 1 {
+	if _, err := b.User("eve"); !errors.Is(err, model.ErrNotFound) || has(ring(t, b).Keys, made) || len(b.Evictions()) != 1 {
 		t.Errorf("eve: %v, keys %v", err, ring(t, b).Keys)
 	}
 }
@@ -355,19 +356,19 @@ func TestUsersOfTheEvicted(t *testing.T) {
 	ctx := context.Background()
 	a, b, e := c.all[0], c.all[1], c.all[2]
 	for _, name := range []string{"anna", "bob", "carl"} {
-		check(t, a.AddUser(ctx, name, RoleAdmin, "old"))
+		check(t, a.AddUser(ctx, name, model.RoleAdmin, "old"))
 	}
 	converge(t, c.all...)
 	check(t, a.Evict(ctx, memberNode(2)))
 	c.clock.move(time.Minute)
 	check(t, e.SetPassword(ctx, "anna", "new"))
-	check(t, e.AddUser(ctx, "eve", RoleAdmin, "new"))
+	check(t, e.AddUser(ctx, "eve", model.RoleAdmin, "new"))
 	check(t, b.SetPassword(ctx, "bob", "newer")) // e receives it
 	converge(t, b, e)
 	converge(t, a, b)
 	check(t, b.SetPassword(ctx, "carl", "newer"))
 	converge(t, a, b)
-	check(t, c.all[0].AddUser(ctx, "dora", RoleAdmin, "new"))
+	check(t, c.all[0].AddUser(ctx, "dora", model.RoleAdmin, "new"))
 	states := func() map[string]string {
 		users, err := a.Users()
 		check(t, err)
@@ -484,14 +485,14 @@ func TestEvictionSince(t *testing.T) {
 	}
 	c.clock.move(time.Hour)
 	admit(stolen, 3, c.clock.now())
-	check(t, a.SetDirectories(ctx, map[string]Directory{SettingLDAP: {Settings: []byte("ours")}}))
+	check(t, a.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("ours")}}))
 	converge(t, c.all...)
 	c.clock.move(time.Hour)
 	since := c.clock.now()
 	c.clock.move(time.Hour)
 	admit(b, 4, c.clock.now())
 	admit(stolen, 5, wallStart)
-	check(t, b.SetDirectories(ctx, map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
+	check(t, b.SetDirectories(ctx, map[string]Directory{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, c.all...)
 	evicting := open(t, Config{Node: memberNode(6), Now: c.clock.now})
 	admit(a, 6, c.clock.now())
@@ -500,16 +501,16 @@ func TestEvictionSince(t *testing.T) {
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(2), Since: since}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false, 5: false, 6: false}, a, b)
-	for _, setting := range []string{SettingLDAP, SettingOIDC} {
+	for _, setting := range []string{model.SettingLDAP, model.SettingOIDC} {
 		if d := b.Directory(setting); !d.Suspended {
 			t.Errorf("%s: %+v", setting, d)
 		}
 	}
 	admit(b, 4, c.clock.now())
-	check(t, b.SetDirectories(ctx, map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
+	check(t, b.SetDirectories(ctx, map[string]Directory{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{4: true, 5: false}, a, b)
-	if d := a.Directory(SettingOIDC); d.Suspended {
+	if d := a.Directory(model.SettingOIDC); d.Suspended {
 		t.Errorf("set again: %+v", d)
 	}
 
@@ -524,10 +525,10 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Admit(t.Context(), memberAdmission(3)))
 	c.clock.move(time.Minute)
-	check(t, b.SetDirectories(t.Context(), map[string]Directory{SettingOIDC: {Settings: []byte("the thief's")}}))
+	check(t, b.SetDirectories(t.Context(), map[string]Directory{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
-	if d := a.Directory(SettingOIDC); len(d.Settings) > 0 {
+	if d := a.Directory(model.SettingOIDC); len(d.Settings) > 0 {
 		t.Errorf("a directory that was set there: %+v", d)
 	}
 	check(t, b.Admit(t.Context(), memberAdmission(4)))

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // forgeNumbers overwrites every cell of an entity, as a modified program can. The function set changes the numbers of a cell, given the
@@ -53,9 +54,9 @@ func TestForgedNumbersEndWithTheEviction(t *testing.T) {
 			enable := changing(DeviceChange{Enabled: new(true)})
 			disable := changing(DeviceChange{Enabled: new(false)})
 			inTurn(adding("phone", 0), changing(DeviceChange{Tag: []string{"a"}}), disable, enable, puttingRule(false))(t, b)
-			check(t, b.AddUser(ctx, "anna", RoleAdmin, "v"))
+			check(t, b.AddUser(ctx, "anna", model.RoleAdmin, "v"))
 			converge(t, c.all...)
-			rule := crdt.RefOf(KindRule, must(hex.DecodeString(allowAll("tag:a").ID)))
+			rule := crdt.RefOf(model.KindRule, must(hex.DecodeString(allowAll("tag:a").ID)))
 			for _, r := range []ref{deviceRef(testKey(0)), rule, userRef("anna")} {
 				forgeNumbers(t, thief, r, set)
 			}
@@ -76,7 +77,7 @@ func TestForgedNumbersEndWithTheEviction(t *testing.T) {
 			inTurn(rekeying(0, 1), changing(DeviceChange{Tag: []string{"b"}, Untag: []string{"a"}}), disable, puttingRule(true))(t, b)
 			expect("changed", "phone key1 [b] disabled rule disabled: true; users: 1")
 			inTurn(enable, removingRule)(t, b)
-			check(t, b.RemoveDevices(ctx, []Key{testKey(1)}))
+			check(t, b.RemoveDevices(ctx, []model.Key{testKey(1)}))
 			check(t, b.RemoveUser(ctx, "anna"))
 			expect("removed", "; users: 0")
 			inTurn(restoringAll, puttingRule(false))(t, a)
@@ -91,7 +92,7 @@ func TestForgedNumbersRefuseAChange(t *testing.T) {
 	for _, name := range []string{"generations", "stamps"} {
 		c := newCrew(t, 2)
 		a, thief := c.all[0], c.all[1]
-		check(t, thief.AddUser(t.Context(), "anna", RoleAdmin, "v"))
+		check(t, thief.AddUser(t.Context(), "anna", model.RoleAdmin, "v"))
 		forgeNumbers(t, thief, userRef("anna"), forgeries[name])
 		converge(t, a, thief)
 		if err := a.RemoveUser(t.Context(), "anna"); !errors.Is(err, ErrForged) || len(must(a.Users())) != 1 {

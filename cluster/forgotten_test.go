@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 )
@@ -42,7 +43,7 @@ func (p *pool) join(sponsor gateway.ID) (n gateway.ID, run crdt.ReplicaID) {
 	check(p.t, s.Admit(ctx, Admission{Key: key, Name: name, Sponsor: sponsor, At: s.Now()}))
 	check(p.t, s.update(ctx, func(t *tx) error {
 		t.Replica = run
-		err := t.editGateway(n, func(g *Gateway) {
+		err := t.editGateway(n, func(g *model.Gateway) {
 			g.Name, g.Hostname, g.Public, g.Ephemeral, g.Started = name, name, "192.0.2.1:51820", true, s.Now()
 			g.Mesh, g.OS, g.Arch, g.Version = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7946")}, "linux", "amd64", "0.1.0"
 		})
@@ -255,7 +256,7 @@ func TestForgedDeletions(t *testing.T) {
 	if !honest.Departed(poolNode(0)) || !honest.Departed(removed) || c.counts()[0] > 0 {
 		t.Errorf("departed: %t and %t; tombstones: %v", honest.Departed(poolNode(0)), honest.Departed(removed), c.counts())
 	}
-	check(t, honest.PutGateway(ctx, Gateway{Node: honest.node, Name: "gw1"}))
+	check(t, honest.PutGateway(ctx, model.Gateway{Node: honest.node, Name: "gw1"}))
 	if _, err := honest.FindGateway("gw1"); err != nil {
 		t.Error(err)
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
@@ -26,20 +27,20 @@ func TestFormatGate(t *testing.T) {
 		return gateway.IDOf(a.Key)
 	}
 	old, young := admit(1, "old"), admit(2, "young")
-	check(t, s.PutGateway(ctx, Gateway{Node: young, Name: "young", Format: 3}))
+	check(t, s.PutGateway(ctx, model.Gateway{Node: young, Name: "young", Format: 3}))
 	refused := func(err error) bool {
 		return fault.CodeOf(err) == fault.Unavailable && strings.HasSuffix(err.Error(), "format 2, which is not understood by old")
 	}
 	if err := put(); !refused(err) {
 		t.Errorf("written while a gateway does not understand it: %v", err)
 	}
-	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 1}))
+	check(t, s.PutGateway(ctx, model.Gateway{Node: old, Name: "old", Format: 1}))
 	if err := put(); !refused(err) {
 		t.Errorf("written while a gateway does not understand it: %v", err)
 	}
-	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 2}))
+	check(t, s.PutGateway(ctx, model.Gateway{Node: old, Name: "old", Format: 2}))
 	check(t, put())
-	check(t, s.PutGateway(ctx, Gateway{Node: old, Name: "old", Format: 1}))
+	check(t, s.PutGateway(ctx, model.Gateway{Node: old, Name: "old", Format: 1}))
 	check(t, s.RemoveGateway(ctx, old))
 	check(t, put())
 }

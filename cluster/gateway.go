@@ -4,10 +4,8 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
-	"errors"
 	"fmt"
 	"maps"
-	"net"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -15,103 +13,15 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
-
-// Gateway is a gateway's record: what it reports about itself, and what an administrator may change from any gateway. Each field
-// is replicated separately.
-type Gateway struct {
-	Node     gateway.ID
-	Name     string
-	Public   string           // host:port that devices connect to; "" if unknown
-	Mesh     []netip.AddrPort // addresses at which other gateways may reach it
-	Capacity int              // maximum number of sessions that it wants to serve
-	OS       string
-	Arch     string
-	Hostname string
-	Version  string
-	Started  time.Time // to the millisecond; zero: never
-	Standby  bool      // the gateway serves devices only while no active gateway has room
-	Applied  string    // last applied settings, in an encoding that only the gateway itself reads
-	Format   int       // newest data format that the gateway understands; 0 (not reported) means 1
-
-	WireGuard Key // public gateway key, used for its backup peer in configuration files; zero: none
-
-	Admin     string         // URL of the gateway's web page; empty if it has none
-	AdminURL  string         // URL of the web page at a reverse proxy or at a container's host; empty if Admin is the only URL
-	Dataplane string         // data plane in use; "": not reported
-	Virtual   []netip.Addr   // virtual addresses that it shares with other gateways
-	Further   []netip.Addr   // host addresses other than Mesh; the rules protect the gateway's ports at these too
-	Links     []netip.Prefix // the on-link prefixes of its host; in rules, they are not part of the internet
-	DNS       string         // [address]:port of the name server for the cluster's public name; empty if none
-
-	HealthPort uint16         // TCP port of the unauthenticated health check; 0: none
-	Probe      netip.AddrPort // uplink probe target, or zero for none; port 0 means ICMP echo, any other port TCP
-
-	Site string // location, such as berlin; "": none
-
-	// NoNAT lists the source prefixes that the host never masquerades, whatever the destination.
-	NoNAT []netip.Prefix
-
-	// TCP is the address at which devices reach the gateway's device port. It is HOST:PORT, or :PORT to use the host in the
-	// Public field, or TCPOff. If it is empty, the address in the Public field is used.
-	TCP string
-
-	Ephemeral bool // the gateway's data directory is not persistent
-
-	Left bool // the gateway has left the cluster or was removed, and its name is free; not stored, and set only in lists
-}
-
-// TCPOff is the value of Gateway.TCP for a gateway without a device port.
-const TCPOff = "off"
-
-// TCPEndpoint returns the HOST:PORT at which devices reach the gateway's device port, or "" if there is none.
-func (g Gateway) TCPEndpoint() string {
-	switch host, _, err := net.SplitHostPort(g.Public); {
-	case g.TCP == TCPOff:
-		return ""
-	case g.TCP == "":
-		return g.Public
-	case g.TCP[0] != ':':
-		return g.TCP
-	case err == nil:
-		return net.JoinHostPort(host, g.TCP[1:])
-	}
-	return ""
-}
-
-// HasAddress reports whether the gateway's host has an address.
-func (g Gateway) HasAddress(a netip.Addr) bool {
-	return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
-}
-
-// CanRoute reports whether the gateway's data plane is the kernel's, which can forward packets without translating them.
-func (g Gateway) CanRoute() bool { return g.Dataplane != "userspace" }
-
-// AnnouncedAddress returns the address that the gateway's host announces if SettingLoadBalancer is BalancerAnnounced. The error says
-// why there is none.
-func (g Gateway) AnnouncedAddress() (netip.Addr, error) {
-	public, _ := netip.ParseAddrPort(g.Public)
-	switch a := public.Addr(); {
-	case !g.CanRoute():
-		return netip.Addr{}, errors.New("the gateway runs in userspace")
-	case !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != "":
-		return netip.Addr{}, errors.New("it is not a routable IP address")
-	case g.HasAddress(a) || slices.Contains(g.Virtual, a):
-		return netip.Addr{}, errors.New("the host has that address already")
-	default:
-		return a, nil
-	}
-}
-
-// HasGatewayKey reports whether the gateway accepts handshakes for a key of its own.
-func (g Gateway) HasGatewayKey() bool { return g.WireGuard != Key{} }
 
 const kindGateway = "gateway" // the ID is the gateway's
 
 // auditGateway keeps the record from reading like an admission or a removal, which have records of their own.
 func auditGateway(rec *AuditRecord, _ []byte, _, _ *entity) {
-	if rec.Level = AuditAll; rec.Action != "change" {
+	if rec.Level = model.AuditAll; rec.Action != "change" {
 		rec.Object = "settings of " + rec.Object
 	}
 }
@@ -122,32 +32,32 @@ var gatewayTable = declareTable(
 		fields: []field{{name: fieldReserved, flags: public}, {name: existence, flags: unreviewed}},
 		audit:  auditGateway,
 	},
-	columnOf(fieldName, public|conflicts, asText, func(g *Gateway) *string { return &g.Name }),
-	columnOf("public", public|conflicts, asText, func(g *Gateway) *string { return &g.Public }),
-	columnOf("mesh", public, asList(netip.ParseAddrPort), func(g *Gateway) *[]netip.AddrPort { return &g.Mesh }),
-	columnOf("capacity", public|conflicts, asInt, func(g *Gateway) *int { return &g.Capacity }),
-	columnOf("os", public, asText, func(g *Gateway) *string { return &g.OS }),
-	columnOf("arch", public, asText, func(g *Gateway) *string { return &g.Arch }),
-	columnOf("hostname", public, asText, func(g *Gateway) *string { return &g.Hostname }),
-	columnOf("version", public, asText, func(g *Gateway) *string { return &g.Version }),
-	columnOf("started", public, asTime, func(g *Gateway) *time.Time { return &g.Started }),
-	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }}, func(g *Gateway) *bool { return &g.Standby }),
-	columnOf("told", unaudited, asText, func(g *Gateway) *string { return &g.Applied }),
-	columnOf("format", public, asInt, func(g *Gateway) *int { return &g.Format }),
-	columnOf("wireguard", public, codec[Key]{KeyText, keyOfText}, func(g *Gateway) *Key { return &g.WireGuard }),
-	columnOf("admin", public, asText, func(g *Gateway) *string { return &g.Admin }),
-	columnOf("admin-url", public, asText, func(g *Gateway) *string { return &g.AdminURL }),
-	columnOf("dataplane", public, asText, func(g *Gateway) *string { return &g.Dataplane }),
-	columnOf("virtual", public, asList(netip.ParseAddr), func(g *Gateway) *[]netip.Addr { return &g.Virtual }),
-	columnOf("dns", public, asText, func(g *Gateway) *string { return &g.DNS }),
-	columnOf("further", public, asList(netip.ParseAddr), func(g *Gateway) *[]netip.Addr { return &g.Further }),
-	columnOf("links", public, asList(netip.ParsePrefix), func(g *Gateway) *[]netip.Prefix { return &g.Links }),
-	columnOf("site", public|conflicts, asText, func(g *Gateway) *string { return &g.Site }),
-	columnOf("health", public, codec[uint16]{portText, portOfText}, func(g *Gateway) *uint16 { return &g.HealthPort }),
-	columnOf("probe", public|conflicts, codec[netip.AddrPort]{ProbeText, ParseProbe}, func(g *Gateway) *netip.AddrPort { return &g.Probe }),
-	columnOf("tcp", public, asText, func(g *Gateway) *string { return &g.TCP }),
-	columnOf("ephemeral", public, asFlag, func(g *Gateway) *bool { return &g.Ephemeral }),
-	columnOf("no-nat", public|conflicts, asList(netip.ParsePrefix), func(g *Gateway) *[]netip.Prefix { return &g.NoNAT }),
+	columnOf(fieldName, public|conflicts, asText, func(g *model.Gateway) *string { return &g.Name }),
+	columnOf("public", public|conflicts, asText, func(g *model.Gateway) *string { return &g.Public }),
+	columnOf("mesh", public, asList(netip.ParseAddrPort), func(g *model.Gateway) *[]netip.AddrPort { return &g.Mesh }),
+	columnOf("capacity", public|conflicts, asInt, func(g *model.Gateway) *int { return &g.Capacity }),
+	columnOf("os", public, asText, func(g *model.Gateway) *string { return &g.OS }),
+	columnOf("arch", public, asText, func(g *model.Gateway) *string { return &g.Arch }),
+	columnOf("hostname", public, asText, func(g *model.Gateway) *string { return &g.Hostname }),
+	columnOf("version", public, asText, func(g *model.Gateway) *string { return &g.Version }),
+	columnOf("started", public, asTime, func(g *model.Gateway) *time.Time { return &g.Started }),
+	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }}, func(g *model.Gateway) *bool { return &g.Standby }),
+	columnOf("told", unaudited, asText, func(g *model.Gateway) *string { return &g.Applied }),
+	columnOf("format", public, asInt, func(g *model.Gateway) *int { return &g.Format }),
+	columnOf("wireguard", public, codec[model.Key]{KeyText, keyOfText}, func(g *model.Gateway) *model.Key { return &g.WireGuard }),
+	columnOf("admin", public, asText, func(g *model.Gateway) *string { return &g.Admin }),
+	columnOf("admin-url", public, asText, func(g *model.Gateway) *string { return &g.AdminURL }),
+	columnOf("dataplane", public, asText, func(g *model.Gateway) *string { return &g.Dataplane }),
+	columnOf("virtual", public, asList(netip.ParseAddr), func(g *model.Gateway) *[]netip.Addr { return &g.Virtual }),
+	columnOf("dns", public, asText, func(g *model.Gateway) *string { return &g.DNS }),
+	columnOf("further", public, asList(netip.ParseAddr), func(g *model.Gateway) *[]netip.Addr { return &g.Further }),
+	columnOf("links", public, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix { return &g.Links }),
+	columnOf("site", public|conflicts, asText, func(g *model.Gateway) *string { return &g.Site }),
+	columnOf("health", public, codec[uint16]{portText, portOfText}, func(g *model.Gateway) *uint16 { return &g.HealthPort }),
+	columnOf("probe", public|conflicts, codec[netip.AddrPort]{ProbeText, ParseProbe}, func(g *model.Gateway) *netip.AddrPort { return &g.Probe }),
+	columnOf("tcp", public, asText, func(g *model.Gateway) *string { return &g.TCP }),
+	columnOf("ephemeral", public, asFlag, func(g *model.Gateway) *bool { return &g.Ephemeral }),
+	columnOf("no-nat", public|conflicts, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix { return &g.NoNAT }),
 )
 
 const roleActive, roleStandby = "active", "standby"
@@ -205,19 +115,19 @@ func roleText(standby bool) string {
 }
 
 // KeyText is like KeyString, but returns "" for the zero key.
-func KeyText(k Key) string {
-	if k == (Key{}) {
+func KeyText(k model.Key) string {
+	if k == (model.Key{}) {
 		return ""
 	}
-	return KeyString(k)
+	return model.KeyString(k)
 }
 
 // keyOfText parses a base64 key, and returns zero for malformed text. Unlike ParseKey, it does not reject low-order points.
-func keyOfText(s string) Key {
-	if b, err := base64.StdEncoding.DecodeString(s); err == nil && len(b) == len(Key{}) {
-		return Key(b)
+func keyOfText(s string) model.Key {
+	if b, err := base64.StdEncoding.DecodeString(s); err == nil && len(b) == len(model.Key{}) {
+		return model.Key(b)
 	}
-	return Key{}
+	return model.Key{}
 }
 
 func joinAddrs[A fmt.Stringer](as []A) string {
@@ -238,13 +148,6 @@ func splitAddrs[A any](s string, parse func(string) (A, error)) (as []A) {
 	return as
 }
 
-func formatTime(t time.Time) string {
-	if t.IsZero() {
-		return ""
-	}
-	return strconv.FormatInt(t.UnixMilli(), 10)
-}
-
 func parseTime(s string) time.Time {
 	ms, err := strconv.ParseInt(s, 10, 64)
 	if err != nil {
@@ -257,14 +160,14 @@ func gatewayRef(n gateway.ID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
 // EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no side
 // effects. Preferences do not follow a change of the name; see [Store.ChangeGateway].
-func (s *Store) EditGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
+func (s *Store) EditGateway(ctx context.Context, n gateway.ID, edit func(*model.Gateway)) error {
 	if n.IsZero() {
-		return fmt.Errorf("gateway without a node: %w", ErrNotFound)
+		return fmt.Errorf("gateway without a node: %w", model.ErrNotFound)
 	}
 	return s.update(ctx, func(t *tx) error { return t.editGateway(n, edit) })
 }
 
-func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
+func (t *tx) editGateway(n gateway.ID, edit func(*model.Gateway)) error {
 	e, err := t.Entity(gatewayRef(n))
 	if err != nil {
 		return err
@@ -280,18 +183,18 @@ func (t *tx) editGateway(n gateway.ID, edit func(*Gateway)) error {
 }
 
 // Gateway returns a gateway, or an error that wraps ErrNotFound.
-func (s *Store) Gateway(n gateway.ID) (Gateway, error) {
+func (s *Store) Gateway(n gateway.ID) (model.Gateway, error) {
 	e := s.config.Load().entity(gatewayRef(n))
 	if !hasFields(e) {
-		return Gateway{}, fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+		return model.Gateway{}, fmt.Errorf("gateway %s: %w", n, model.ErrNotFound)
 	}
 	return gatewayOf(n, e), nil
 }
 
 // Gateways returns all gateways that were neither evicted nor removed, sorted by name and then by ID. The caller owns the result.
-func (s *Store) Gateways() []Gateway { return cloneGateways(s.config.Load().gateways()) }
+func (s *Store) Gateways() []model.Gateway { return cloneGateways(s.config.Load().gateways()) }
 
-func cloneGateways(all []Gateway) []Gateway {
+func cloneGateways(all []model.Gateway) []model.Gateway {
 	all = slices.Clone(all)
 	for i := range all {
 		g := &all[i]
@@ -301,7 +204,7 @@ func cloneGateways(all []Gateway) []Gateway {
 	return all
 }
 
-func (c *configSnapshot) decodeGateways() (all []Gateway) {
+func (c *configSnapshot) decodeGateways() (all []model.Gateway) {
 	for r, e := range c.entities {
 		if r.Kind() != kindGateway || !gatewayTable.Fits(r) || !hasFields(e) {
 			continue
@@ -318,18 +221,18 @@ func (c *configSnapshot) decodeGateways() (all []Gateway) {
 	return all
 }
 
-func compareGateways(a, b Gateway) int {
+func compareGateways(a, b model.Gateway) int {
 	return cmp.Or(strings.Compare(a.Name, b.Name), a.Node.Compare(b.Node))
 }
 
 // WithoutLeft deletes the gateways that have left from all, and returns the shortened slice.
-func WithoutLeft(all []Gateway) []Gateway {
-	return slices.DeleteFunc(all, func(g Gateway) bool { return g.Left })
+func WithoutLeft(all []model.Gateway) []model.Gateway {
+	return slices.DeleteFunc(all, func(g model.Gateway) bool { return g.Left })
 }
 
 // CurrentGateways returns the gateways from which an answer can be expected: the members and the suspended gateways, sorted by name
 // and then by ID. A gateway that never wrote its record gets the name from its admission. The caller owns the result.
-func (s *Store) CurrentGateways() (all []Gateway) {
+func (s *Store) CurrentGateways() (all []model.Gateway) {
 	c := s.config.Load()
 	for n, a := range c.admissions() {
 		all = append(all, c.admittedGateway(n, a.Admission))
@@ -338,7 +241,7 @@ func (s *Store) CurrentGateways() (all []Gateway) {
 	return all
 }
 
-func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) Gateway {
+func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) model.Gateway {
 	g := gatewayOf(n, c.entity(gatewayRef(n)))
 	if g.Started.IsZero() { // it has not written its record
 		g.Ephemeral = a.Ephemeral
@@ -349,7 +252,7 @@ func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) Gateway {
 
 // AdmittedGateways is like CurrentGateways, but adds the gateways that have left or were removed and are not forgotten yet, and sorts
 // by ID. It is for looking up a former gateway.
-func (s *Store) AdmittedGateways() (all []Gateway) {
+func (s *Store) AdmittedGateways() (all []model.Gateway) {
 	c := s.config.Load()
 	for _, n := range admissionNodes(c) {
 		if a, ok := decodeAdmission(n[:], c.entity(admissionRef(n))); ok && c.evicted[n] == nil && !c.isForgotten(n) {
@@ -379,7 +282,7 @@ func (c *configSnapshot) decodeGatewayNames() map[gateway.ID]string {
 	return names
 }
 
-func gatewayOf(n gateway.ID, e *entity) Gateway {
+func gatewayOf(n gateway.ID, e *entity) model.Gateway {
 	g := gatewayTable.decode(e)
 	g.Node = n
 	return g
@@ -387,16 +290,16 @@ func gatewayOf(n gateway.ID, e *entity) Gateway {
 
 // FindGateway returns a gateway by its name, its ID, or a prefix of the ID with at least 6 digits, in this order. A member
 // takes precedence over a gateway of the same name that has left. FindGateway returns an error that wraps ErrNotFound, or an *AmbiguousError.
-func (s *Store) FindGateway(nameOrID string) (Gateway, error) {
+func (s *Store) FindGateway(nameOrID string) (model.Gateway, error) {
 	return MatchGateway(s.Gateways(), nameOrID)
 }
 
 // MatchGateway is like FindGateway, but searches the given gateways.
-func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
-	named := func(g Gateway) bool { return g.Name == nameOrID }
-	begins := func(g Gateway) bool { return strings.HasPrefix(g.Node.String(), nameOrID) }
+func MatchGateway(all []model.Gateway, nameOrID string) (model.Gateway, error) {
+	named := func(g model.Gateway) bool { return g.Name == nameOrID }
+	begins := func(g model.Gateway) bool { return strings.HasPrefix(g.Node.String(), nameOrID) }
 	found := filter(all, named)
-	if members := filter(found, func(g Gateway) bool { return !g.Left }); len(members) > 0 {
+	if members := filter(found, func(g model.Gateway) bool { return !g.Left }); len(members) > 0 {
 		found = members
 	}
 	if len(found) == 0 && len(nameOrID) >= minPrefix {
@@ -404,7 +307,7 @@ func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
 	}
 	switch len(found) {
 	case 0:
-		return Gateway{}, fmt.Errorf("gateway %q: %w", nameOrID, ErrNotFound)
+		return model.Gateway{}, fmt.Errorf("gateway %q: %w", nameOrID, model.ErrNotFound)
 	case 1:
 		return found[0], nil
 	}
@@ -414,7 +317,7 @@ func MatchGateway(all []Gateway, nameOrID string) (Gateway, error) {
 	}
 	slices.Sort(e.IDs)
 	e.IDs = e.IDs[:min(len(e.IDs), maxAmbiguous)]
-	return Gateway{}, e
+	return model.Gateway{}, e
 }
 
 func filter[T any](all []T, keep func(T) bool) (some []T) {

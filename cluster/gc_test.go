@@ -15,6 +15,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 )
@@ -85,7 +86,7 @@ func (c *crew) remove(s *Store, i int) {
 func (c *crew) gone(i int) {
 	c.t.Helper()
 	for n, s := range c.all {
-		if _, err := s.Device(testKey(i)); !errors.Is(err, ErrNotFound) {
+		if _, err := s.Device(testKey(i)); !errors.Is(err, model.ErrNotFound) {
 			c.t.Fatalf("device %d came back at member %d: %v", i, n, err)
 		}
 	}
@@ -298,7 +299,7 @@ func TestHorizon(t *testing.T) {
 	c.round(a, b)
 	c.want("31 days", 0, 0, 0)
 	pull(t, storeState{a}, storeState{away}) // it synchronizes first
-	if _, err := a.Device(testKey(0)); !errors.Is(err, ErrNotFound) {
+	if _, err := a.Device(testKey(0)); !errors.Is(err, model.ErrNotFound) {
 		t.Fatal("it came back with the member that was away")
 	}
 	c.equal()
@@ -387,7 +388,7 @@ func TestRolledBackMember(t *testing.T) {
 	c.all[2] = revive()
 	check(t, c.all[2].RenameDevice(context.Background(), testKey(1), "mine"))
 	pull(t, storeState{c.all[0]}, storeState{c.all[2]})
-	if _, err := c.all[0].Device(testKey(0)); !errors.Is(err, ErrNotFound) {
+	if _, err := c.all[0].Device(testKey(0)); !errors.Is(err, model.ErrNotFound) {
 		t.Fatal("it came back with the old disk")
 	}
 	c.equal()

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -78,7 +79,7 @@ func goldenHistory(t *testing.T) *Store {
 		wall.move(time.Second)
 		add(t, a, name, testKey(i))
 	}
-	check(t, a.PutGateway(ctx, Gateway{Node: testNode(0), Name: "berlin", Public: "vpn.example.org:51820", Capacity: 500, Started: wallStart}))
+	check(t, a.PutGateway(ctx, model.Gateway{Node: testNode(0), Name: "berlin", Public: "vpn.example.org:51820", Capacity: 500, Started: wallStart}))
 	signer := testSigner(0)
 	check(t, a.Admit(ctx, Admission{
 		Key: signer.Public().(ed25519.PublicKey), Name: "berlin", Sponsor: testNode(0), At: wallStart,
@@ -88,7 +89,7 @@ func goldenHistory(t *testing.T) *Store {
 	check(t, a.RenameDevice(ctx, testKey(0), "left"))
 	check(t, b.RenameDevice(ctx, testKey(0), "right"))
 	check(t, a.EnableDevice(ctx, testKey(1), false))
-	check(t, b.SetPresharedKey(ctx, testKey(2), Key{1, 2, 3}))
+	check(t, b.SetPresharedKey(ctx, testKey(2), model.Key{1, 2, 3}))
 	check(t, a.RemoveDevice(ctx, testKey(3)))
 	_, err := b.RekeyDevice(ctx, testKey(4), testKey(5))
 	check(t, err)
@@ -112,7 +113,7 @@ func goldenText(t *testing.T, s *Store) string {
 	var b strings.Builder
 	for _, d := range s.Devices() {
 		fmt.Fprintf(&b, "device %s %s %v psk %x enabled %v created %s\n",
-			d.Name, KeyString(d.Key), d.Addresses, d.PresharedKey, d.Enabled, d.Created.Format(time.RFC3339))
+			d.Name, model.KeyString(d.Key), d.Addresses, d.PresharedKey, d.Enabled, d.Created.Format(time.RFC3339))
 	}
 	for _, name := range []string{"pool", "ula", "note", "max-instances"} {
 		v, ok := s.Setting(name)

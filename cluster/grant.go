@@ -5,12 +5,12 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"encoding/hex"
 	"fmt"
 	"slices"
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -66,27 +66,22 @@ const (
 	fieldSpentBy = "spent-by"
 )
 
-// GrantID identifies a grant. It is not secret.
-type GrantID [16]byte
-
 // GrantIDOf returns the ID of a secret's grant: the beginning of its SHA-256.
-func GrantIDOf(secret string) GrantID {
+func GrantIDOf(secret string) model.GrantID {
 	sum := sha256.Sum256([]byte(secret))
-	return GrantID(sum[:16])
+	return model.GrantID(sum[:16])
 }
 
 // ParseGrantID reads what String wrote. ok is false for any other text.
-func ParseGrantID(s string) (id GrantID, ok bool) {
+func ParseGrantID(s string) (id model.GrantID, ok bool) {
 	n, err := gateway.ParseID(s)
-	return GrantID(n), err == nil
+	return model.GrantID(n), err == nil
 }
-
-func (id GrantID) String() string { return hex.EncodeToString(id[:]) }
 
 // Grant is a login, a device login, an API token, an invitation or an enrol key.
 type Grant struct {
 	Kind             GrantKind
-	ID               GrantID
+	ID               model.GrantID
 	Name             string            // of the person, the token, or the invited device
 	Method           string            // login method
 	Person           string            // for a login, the person's permanent ID at the login method
@@ -105,8 +100,8 @@ type Grant struct {
 
 // Parent identifies the creator of a grant or a join token. The zero value is the control socket, whose rights never end.
 type Parent struct {
-	Person string  `cbor:"1,keyasint,omitempty"` // PersonID of the person at the top of the chain; "": the control socket
-	Token  GrantID `cbor:"2,keyasint,omitzero"`  // the API token that made the request; zero: none
+	Person string        `cbor:"1,keyasint,omitempty"` // PersonID of the person at the top of the chain; "": the control socket
+	Token  model.GrantID `cbor:"2,keyasint,omitzero"`  // the API token that made the request; zero: none
 }
 
 // GrantState is the mutable part of a grant.
@@ -133,12 +128,12 @@ type wireTerms struct {
 	Parent  Parent            `cbor:"9,keyasint,omitzero"`
 }
 
-func grantRef(kind GrantKind, id GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
+func grantRef(kind GrantKind, id model.GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
 // AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *fault.Error if the grant's name
 // is invalid. The name of a login is not checked, because it may come from a directory. It may return ErrAwaitingEpoch.
-func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...GrantID) error {
-	if err := checkName(g.Name); err != nil && !g.Kind.IsLogin() {
+func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...model.GrantID) error {
+	if err := model.CheckName(g.Name); err != nil && !g.Kind.IsLogin() {
 		return err
 	}
 	return s.update(ctx, func(t *tx) error {
@@ -178,7 +173,7 @@ func (t *tx) addGrant(g Grant) error {
 
 // ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
 // the committer, possibly twice. If the grant does not exist, the error wraps ErrNotFound.
-func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id GrantID, change func(*GrantState) error) error {
+func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id model.GrantID, change func(*GrantState) error) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := grantTables[kind].existing(t, id[:])
 		if err != nil {
@@ -193,11 +188,11 @@ func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id GrantID, cha
 }
 
 // RevokeGrants deletes the given grants, skipping those that do not exist.
-func (s *Store) RevokeGrants(ctx context.Context, kind GrantKind, ids ...GrantID) error {
+func (s *Store) RevokeGrants(ctx context.Context, kind GrantKind, ids ...model.GrantID) error {
 	return s.update(ctx, func(t *tx) error { return t.deleteGrants(kind, ids) })
 }
 
-func (t *tx) deleteGrants(kind GrantKind, ids []GrantID) error {
+func (t *tx) deleteGrants(kind GrantKind, ids []model.GrantID) error {
 	for _, id := range ids {
 		if err := t.deleteGrant(grantRef(kind, id)); err != nil {
 			return err
@@ -221,7 +216,7 @@ func (t *tx) deleteGrant(r ref) error {
 // gateway or a departed gateway wrote. Every other member purges its own grants. That way each grant is deleted only once, by the
 // same clock that set its expiry. A stateless enrol key stays, because its devices need it at each boot.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
-	var ids []GrantID
+	var ids []model.GrantID
 	err := s.viewMembership(func(txn snapshot, v *membership) error {
 		return crdt.EachOf(txn, string(kind), func(id []byte, e *entity) error {
 			w, ok := decodeTerms(id, e)
@@ -231,7 +226,7 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 			by := e.Get(fieldTerms).Stamp.Replica.Node()
 			gone, err := v.departed(txn, by)
 			if gone || by == s.node {
-				ids = append(ids, GrantID(id))
+				ids = append(ids, model.GrantID(id))
 			}
 			return err
 		})
@@ -245,7 +240,7 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 }
 
 // Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it costs two point reads.
-func (s *Store) Grant(kind GrantKind, id GrantID) (g Grant, err error) {
+func (s *Store) Grant(kind GrantKind, id model.GrantID) (g Grant, err error) {
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		g, err = v.readGrant(txn, kind, id)
 		return err
@@ -254,14 +249,14 @@ func (s *Store) Grant(kind GrantKind, id GrantID) (g Grant, err error) {
 }
 
 // readGrant returns a grant, or an error that wraps ErrNotFound.
-func (v *membership) readGrant(s source, kind GrantKind, id GrantID) (Grant, error) {
+func (v *membership) readGrant(s source, kind GrantKind, id model.GrantID) (Grant, error) {
 	e, err := s.Entity(grantRef(kind, id))
 	if err != nil {
 		return Grant{}, err
 	}
 	w, ok := decodeTerms(id[:], e)
 	if !ok {
-		return Grant{}, fmt.Errorf("%s %s: %w", kind, id, ErrNotFound)
+		return Grant{}, fmt.Errorf("%s %s: %w", kind, id, model.ErrNotFound)
 	}
 	return v.grantOf(kind, id, &w, e), nil
 }
@@ -274,7 +269,7 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 			if !ok {
 				return nil
 			}
-			all = append(all, v.grantOf(kind, GrantID(id), &w, e))
+			all = append(all, v.grantOf(kind, model.GrantID(id), &w, e))
 			return nil
 		})
 	})
@@ -284,12 +279,12 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 
 // decodeTerms reads the terms of a grant; ok is false if it is malformed or deleted.
 func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
-	ok = len(id) == len(GrantID{}) && e.Alive() && decoder.Unmarshal(e.Value(fieldTerms), &w) == nil
+	ok = len(id) == len(model.GrantID{}) && e.Alive() && decoder.Unmarshal(e.Value(fieldTerms), &w) == nil
 	w.applyChanges(e)
 	return w, ok
 }
 
-func (v *membership) grantOf(kind GrantKind, id GrantID, w *wireTerms, e *entity) Grant {
+func (v *membership) grantOf(kind GrantKind, id model.GrantID, w *wireTerms, e *entity) Grant {
 	return Grant{
 		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), Parent: w.Parent, From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),

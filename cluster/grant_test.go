@@ -6,12 +6,14 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
-func addGrant(t *testing.T, s *Store, kind GrantKind, name string) GrantID {
+func addGrant(t *testing.T, s *Store, kind GrantKind, name string) model.GrantID {
 	t.Helper()
 	g := Grant{Kind: kind, ID: GrantIDOf(name), Name: name, Created: wallStart, Expires: wallStart.Add(time.Hour)}
-	g.Role, g.Secret = RoleAdmin, []byte("refresh token")
+	g.Role, g.Secret = model.RoleAdmin, []byte("refresh token")
 	check(t, s.AddGrant(by("root"), g))
 	return g.ID
 }
@@ -42,7 +44,7 @@ func TestGrantsOfTheEvicted(t *testing.T) {
 	addGrant(t, a, GrantInvitation, "invitation")
 	raised := addGrant(t, a, GrantAPIToken, "raised")
 	addGrant(t, e, GrantAPIToken, "its-token")
-	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(t.Context(), "anna", model.RoleAdmin, "v"))
 	converge(t, c.all...)
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	addGrant(t, a, GrantLogin, "new-login")
@@ -119,7 +121,7 @@ func TestTOTPInTheStore(t *testing.T) {
 	c := newCrew(t, 2)
 	a, b := c.all[0], c.all[1]
 	root, one, other := by("root"), "SECRET1", "SECRET2"
-	check(t, a.AddUser(root, "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(root, "anna", model.RoleAdmin, "v"))
 	converge(t, a, b)
 	check(t, a.ChangeUser(root, "anna", UserChange{TOTP: &one}))
 	check(t, b.ChangeUser(root, "anna", UserChange{TOTP: &other}))
@@ -139,14 +141,14 @@ func TestTOTPInTheStore(t *testing.T) {
 func TestRoleFromTheEvicted(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, e := c.all[0], c.all[1], c.all[2]
-	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(t.Context(), "anna", model.RoleAdmin, "v"))
 	check(t, a.AddUser(t.Context(), "eve", "viewer", "v"))
 	converge(t, c.all...)
 	check(t, a.Evict(t.Context(), memberNode(2)))
-	check(t, e.ChangeUser(t.Context(), "eve", UserChange{Role: new(RoleAdmin)}))
+	check(t, e.ChangeUser(t.Context(), "eve", UserChange{Role: new(model.RoleAdmin)}))
 	converge(t, b, e)
 	converge(t, a, b)
-	for name, want := range map[string]string{"anna": RoleAdmin, "eve": "viewer"} {
+	for name, want := range map[string]string{"anna": model.RoleAdmin, "eve": "viewer"} {
 		check(t, a.SetPassword(t.Context(), name, "w"))
 		if u, err := a.User(name); err != nil || u.Stale || u.Role != want {
 			t.Errorf("%+v, %v; want the role %s", u, err, want)

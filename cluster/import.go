@@ -9,10 +9,8 @@ import (
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
-
-// SettingImport records an import: importBegun or importDone, a space, and the server's public key.
-const SettingImport = "import"
 
 const importBegun, importDone = "begun", "done"
 
@@ -21,19 +19,19 @@ var ErrRetiredKey = errors.New("this cluster has retired the server's key")
 
 // Import describes a WireGuard server to import.
 type Import struct {
-	PublicKey  Key
-	PrivateKey Key  // zero if unknown, which only CheckImport accepts
-	Pool       Pool // from [Pool.Fit]
+	PublicKey  model.Key
+	PrivateKey model.Key // zero if unknown, which only CheckImport accepts
+	Pool       Pool      // from [Pool.Fit]
 	Settings   map[string][]byte
 	Devices    []DesiredDevice
-	Networks   []Network      // must pass [Network.Check]; each replaces a network with the same name
-	Gateway    func(*Gateway) // edits this gateway's record, as in EditGateway; may be nil
+	Networks   []model.Network      // must pass [model.Network.Check]; each replaces a network with the same name
+	Gateway    func(*model.Gateway) // edits this gateway's record, as in EditGateway; may be nil
 }
 
 // ImportState describes the cluster's last import. It is zero if there was none.
 type ImportState struct {
-	PublicKey Key  // public key of the imported server
-	Done      bool // false if the import is running or was interrupted
+	PublicKey model.Key // public key of the imported server
+	Done      bool      // false if the import is running or was interrupted
 }
 
 // HasDevicesError says that a cluster has devices, which an import would lock out by replacing its key.
@@ -51,7 +49,7 @@ func (e *HasDevicesError) Error() string {
 
 // ImportState returns the cluster's last import.
 func (s *Store) ImportState() ImportState {
-	value, _ := s.Setting(SettingImport)
+	value, _ := s.Setting(model.SettingImport)
 	phase, key, _ := strings.Cut(string(value), " ")
 	return ImportState{keyOfText(key), phase == importDone}
 }
@@ -73,11 +71,11 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	if r.wasRetired(im.PrivateKey, s.Epochs().Chain) {
 		return nil, ErrRetiredKey
 	}
-	servers := map[Key]bool{}
+	servers := map[model.Key]bool{}
 	for _, d := range im.Devices {
 		servers[d.Key] = true
 	}
-	var have []Device
+	var have []model.Device
 	for _, d := range s.Devices() {
 		if state != (ImportState{PublicKey: im.PublicKey}) || !servers[d.Key] {
 			return nil, &HasDevicesError{d.Name}
@@ -105,25 +103,25 @@ func (s *Store) Import(ctx context.Context, im *Import) error {
 
 // mark returns the setting that records a phase of the import.
 func (im *Import) mark(phase string) map[string][]byte {
-	return map[string][]byte{SettingImport: []byte(phase + " " + KeyText(im.PublicKey))}
+	return map[string][]byte{model.SettingImport: []byte(phase + " " + KeyText(im.PublicKey))}
 }
 
 // beginImport writes the key and the devices.
 func (s *Store) beginImport(ctx context.Context, im *Import) error {
-	if im.PrivateKey == (Key{}) || PublicKeyOf(im.PrivateKey) != im.PublicKey {
-		return fmt.Errorf("%w: the private key does not match the public key", ErrInvalidKey)
+	if im.PrivateKey == (model.Key{}) || PublicKeyOf(im.PrivateKey) != im.PublicKey {
+		return fmt.Errorf("%w: the private key does not match the public key", model.ErrInvalidKey)
 	}
 	edits, err := s.planImport(im)
 	if err != nil {
 		return err
 	}
 	steps := []step{func(t *tx) error {
-		was, _, err := readSetting(t, SettingImport)
+		was, _, err := readSetting(t, model.SettingImport)
 		n, err2 := crdt.ReadNumber(t, metaDevices)
 		if err := errors.Join(err, err2); err != nil {
 			return err
 		}
-		if n > 0 && !slices.Equal(was, im.mark(importBegun)[SettingImport]) { // a device was added since the plan
+		if n > 0 && !slices.Equal(was, im.mark(importBegun)[model.SettingImport]) { // a device was added since the plan
 			return &HasDevicesError{}
 		}
 		if err := s.installKey(t, im.PrivateKey); err != nil {
@@ -162,19 +160,19 @@ func (s *Store) endImport(ctx context.Context, im *Import) error {
 				return err
 			}
 		}
-		_, chosen, err := readSetting(t, SettingDNS)
+		_, chosen, err := readSetting(t, model.SettingDNS)
 		if err != nil {
 			return err
 		}
 		if !chosen { // the server's host may have a resolver at the tunnel's address, which the name server would hide
-			settings[SettingDNS] = []byte(DNSOff)
+			settings[model.SettingDNS] = []byte(model.DNSOff)
 		}
 		return t.setSettings(settings)
 	})
 }
 
 // installKey makes a private key the cluster's only WireGuard key.
-func (s *Store) installKey(t *tx, secret Key) error {
+func (s *Store) installKey(t *tx, secret model.Key) error {
 	v, r, err := t.keyring()
 	if err != nil {
 		return err

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -47,13 +48,13 @@ func TestPoolFit(t *testing.T) {
 
 // testImport is a server at 10.8.255.254 whose n peers have the addresses from 10.8.0.1 on.
 func testImport(s *Store, n int) *Import {
-	im := &Import{PrivateKey: Key{1: 7}, Settings: map[string][]byte{SettingGatewayPort: []byte("443")}}
+	im := &Import{PrivateKey: model.Key{1: 7}, Settings: map[string][]byte{model.SettingGatewayPort: []byte("443")}}
 	im.PublicKey = PublicKeyOf(im.PrivateKey)
 	im.Pool, _ = must(s.Pool()).Fit(splitPrefixes([]byte("10.8.255.254/16")), nil)
 	for i, a := 0, netip.MustParseAddr("10.8.0.1"); i < n; i, a = i+1, a.Next() {
 		im.Devices = append(im.Devices, DesiredDevice{
 			Name: fmt.Sprint("peer", i), Key: testKey(i), Addresses: []netip.Addr{a}, Exact: true, Enabled: true,
-			File: DeviceFile{ClusterKey: im.PublicKey},
+			File: model.DeviceFile{ClusterKey: im.PublicKey},
 		})
 	}
 	return im
@@ -64,7 +65,7 @@ func TestImport(t *testing.T) {
 	check(t, a.SetSettings(t.Context(), map[string][]byte{firstKeys[WireGuardKey]: slices.Repeat([]byte{9}, 32)}))
 	check(t, a.Reserve(t.Context(), splitPrefixes([]byte("10.8.0.2/32"))))
 	im := testImport(a, 3)
-	im.Networks = []Network{{Name: "eth1", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{a.node}, Routed: true}}
+	im.Networks = []model.Network{{Name: "eth1", Prefixes: splitPrefixes([]byte("10.99.0.0/24")), Via: []gateway.ID{a.node}, Routed: true}}
 	check(t, a.Import(t.Context(), im))
 	converge(t, a, b)
 	if all := must(b.Networks()); len(all) != 1 || !all[0].Routed {
@@ -86,7 +87,7 @@ func TestImport(t *testing.T) {
 	if d := must(b.RekeyDevice(t.Context(), testKey(0), testKey(7))); !slices.Equal(d.Addresses, addrsOf("10.8.0.1")) {
 		t.Errorf("with a new key: %v", d.Addresses)
 	}
-	if state := b.ImportState(); state != (ImportState{im.PublicKey, true}) || b.AdminSetting(SettingGatewayPort) != "443" {
+	if state := b.ImportState(); state != (ImportState{im.PublicKey, true}) || b.AdminSetting(model.SettingGatewayPort) != "443" {
 		t.Errorf("state %+v", state)
 	}
 	if d := b.DNS(nil); d.Answers() {
@@ -97,7 +98,7 @@ func TestImport(t *testing.T) {
 
 func TestImportKeepsChosenDNS(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.8.0.0/24")
-	check(t, s.SetSettings(t.Context(), map[string][]byte{SettingDNS: []byte(DNSOn)}))
+	check(t, s.SetSettings(t.Context(), map[string][]byte{model.SettingDNS: []byte(model.DNSOn)}))
 	check(t, s.Import(t.Context(), testImport(s, 1)))
 	if d := s.DNS(nil); !d.Inside {
 		t.Errorf("got %+v", d)
@@ -180,7 +181,7 @@ func TestImportOvertaken(t *testing.T) {
 		a, b := withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 1)
 		converge(t, a, b)
 		im, other := testImport(a, 1), testImport(b, 1)
-		other.PrivateKey, other.Devices[0].Name, other.Devices[0].Key = Key{1: 8}, "other", testKey(9)
+		other.PrivateKey, other.Devices[0].Name, other.Devices[0].Key = model.Key{1: 8}, "other", testKey(9)
 		other.PublicKey = PublicKeyOf(other.PrivateKey)
 		if !otherIsLater {
 			check(t, b.Import(t.Context(), other))
@@ -210,7 +211,7 @@ func TestImportedIPv6Full(t *testing.T) {
 	}
 	check(t, s.ChooseAddresses(want))
 	check(t, s.AddDevices(t.Context(), want))
-	for _, d := range []Device{must(s.Device(testKey(255))), add(t, s, "last", testKey(256))} {
+	for _, d := range []model.Device{must(s.Device(testKey(255))), add(t, s, "last", testKey(256))} {
 		if len(d.Addresses) != 1 || !d.Addresses[0].Is4() {
 			t.Errorf("%s has %v", d.Name, d.Addresses)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -84,7 +85,7 @@ func TestServingLaws(t *testing.T) {
 }
 
 func TestMaxInstances(t *testing.T) {
-	for _, n := range []int{1, 3, MaxInstances} {
+	for _, n := range []int{1, 3, model.MaxInstances} {
 		if got, err := ParseMaxInstances([]byte(strconv.Itoa(n))); got != n || err != nil {
 			t.Error(got, err)
 		}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 )
@@ -417,7 +418,7 @@ const maxDeletedKeys = 100
 // ErrAwaitingEpoch. A WireGuard key is replaced by BeginEpoch instead, because clients must be able to verify it.
 func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...gateway.ID) (k SharedKey, err error) {
 	if !slices.Contains(KeyKinds, kind) {
-		return k, fmt.Errorf("%s key: %w", kind, ErrNotFound)
+		return k, fmt.Errorf("%s key: %w", kind, model.ErrNotFound)
 	}
 	err = s.update(ctx, func(t *tx) error {
 		v, r, err := t.keyring()
@@ -540,7 +541,7 @@ func (t *tx) skipMembers(id KeyID, members []gateway.ID) error {
 		return err
 	}
 	if _, gone, ok := decodeSharedKey(id[:], e); gone || !ok {
-		return fmt.Errorf("key %s: %w", id, ErrNotFound)
+		return fmt.Errorf("key %s: %w", id, model.ErrNotFound)
 	}
 	for _, m := range members {
 		if e.Get(fieldSkipped+m.String()) != nil {

@@ -8,10 +8,9 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
-	"unicode/utf8"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
@@ -119,16 +118,16 @@ func (k *kind) field(name string) field {
 // existing returns an entity, or an error that wraps ErrNotFound if it was deleted or never created.
 func (k *kind) existing(s source, id []byte) (*entity, error) {
 	if len(id) > crdt.MaxID {
-		return nil, fmt.Errorf("%s: %w", k.name, ErrNotFound)
+		return nil, fmt.Errorf("%s: %w", k.name, model.ErrNotFound)
 	}
 	e, err := s.Entity(k.ref(id))
 	switch {
 	case err != nil || e.Alive():
 		return e, err
 	case k.idText == nil:
-		return nil, fmt.Errorf("%s %x: %w", k.name, id, ErrNotFound)
+		return nil, fmt.Errorf("%s %x: %w", k.name, id, model.ErrNotFound)
 	}
-	return nil, fmt.Errorf("%s %q: %w", k.name, k.idText(id), ErrNotFound)
+	return nil, fmt.Errorf("%s %q: %w", k.name, k.idText(id), model.ErrNotFound)
 }
 
 // hasFlag reports whether a field of an entity has a flag.
@@ -151,16 +150,10 @@ func publicText(r ref, c *cell) (text string, ok bool) {
 	if format := kindOf(r).field(c.Field).text; format != nil {
 		text = format(c)
 	}
-	if !isPrintable(text) {
+	if !model.IsPrintable(text) {
 		return "", false
 	}
 	return text, true
-}
-
-// isPrintable reports whether a text is one line without control characters.
-func isPrintable(s string) bool {
-	const joiners = "\u200c\u200d" // part of Persian words and of emoji
-	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune(joiners, r) })
 }
 
 // publicRef returns the Ref that subscribers get.
@@ -199,7 +192,7 @@ func titleOf(r ref, e *entity) string {
 
 // Values of kind.idText.
 func nameID(id []byte) string { return string(id) }
-func keyID(id []byte) string  { return KeyString(Key(id)) }
+func keyID(id []byte) string  { return model.KeyString(model.Key(id)) }
 
 // A table is a kind whose fields map to the fields of a struct T.
 type table[T any] struct {
@@ -224,7 +217,7 @@ var (
 	asText  = codec[string]{func(s string) string { return s }, func(s string) string { return s }}
 	asBytes = codec[[]byte]{func(b []byte) string { return string(b) }, func(s string) []byte { return []byte(s) }}
 	asInt   = codec[int]{strconv.Itoa, func(s string) int { n, _ := strconv.Atoi(s); return n }}
-	asTime  = codec[time.Time]{formatTime, parseTime}
+	asTime  = codec[time.Time]{model.FormatTime, parseTime}
 	asFlag  = codec[bool]{flagText, func(s string) bool { return s != "" }}
 )
 

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -39,7 +40,7 @@ func TestFieldsAreSecretUnlessPublic(t *testing.T) {
 		}
 	}
 	for _, name := range append(sortedKeys(kinds), "from-a-newer-version") {
-		for _, size := range []int{len(gateway.ID{}), len(Key{})} {
+		for _, size := range []int{len(gateway.ID{}), len(model.Key{})} {
 			r := crdt.RefOf(name, slices.Repeat([]byte{'a'}, size))
 			for _, field := range names {
 				if text := shownOf(r, field, value); kindOf(r).field(field).flags&public == 0 && strings.Contains(text, value) {
@@ -57,14 +58,14 @@ func TestFieldsAreSecretUnlessPublic(t *testing.T) {
 		{userRef("anna"), fieldPassword, false},
 		{userRef("anna"), fieldTOTP, false},
 		{userRef("anna"), recoveryField(0), false},
-		{deviceRef(testKey(0)), DetailNote, true},
+		{deviceRef(testKey(0)), model.DetailNote, true},
 		{deviceRef(testKey(0)), fieldPSK, false},
-		{settingRef(SettingJoins), fieldValue, true},
-		{settingRef(SettingJoins), "from-a-newer-version", false},
-		{settingRef(SettingLDAP), fieldValue, false},
+		{settingRef(model.SettingJoins), fieldValue, true},
+		{settingRef(model.SettingJoins), "from-a-newer-version", false},
+		{settingRef(model.SettingLDAP), fieldValue, false},
 		{settingRef(firstKeys[JoinKey]), fieldValue, false},
 		{keyRef(KeyID{}), fieldSecret, false},
-		{grantRef(GrantLogin, GrantID{}), fieldSecret, false},
+		{grantRef(GrantLogin, model.GrantID{}), fieldSecret, false},
 		{gatewayRef(testNode(0)), "told", false},
 	} {
 		if text := shownOf(c.r, c.field, value); strings.Contains(text, value) != c.shown {

@@ -5,93 +5,19 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
-	"slices"
-	"strconv"
 	"strings"
 	"time"
-)
 
-// Settings that make up the [LoginPolicy].
-const (
-	SettingRequireLogin      = "require-login"      // see ParseLoginRequirements
-	SettingLoginDestinations = "login-destinations" // see ParseLoginDestinations
+	"gatemesh/cluster/model"
 )
 
 func isLoginPolicy(setting string) bool {
-	return setting == SettingRequireLogin || setting == SettingLoginDestinations
-}
-
-// Limits of a LoginPolicy.
-const (
-	MinLoginLifetime = time.Minute
-	MaxLoginLifetime = 30 * 24 * time.Hour
-
-	maxLoginEntries = 64 // in each setting
-)
-
-// LoginPolicy says which devices need a login of their owner, and what these devices may reach without a login.
-type LoginPolicy struct {
-	Requirements LoginRequirements
-	Destinations []Selector // those of SettingLoginDestinations, and port 53 of the resolvers in SettingDeviceDNS
-}
-
-// LoginRequirement makes the devices of a tag or group need a login of their owner.
-type LoginRequirement struct {
-	Devices  Selector
-	Lifetime time.Duration // of one login; whole minutes
-}
-
-// NewLoginRequirement returns an error unless the selector is a tag or a group, and the lifetime is within the limits.
-func NewLoginRequirement(devices Selector, lifetime time.Duration) (LoginRequirement, error) {
-	switch {
-	case (devices.Kind != SelectTag && devices.Kind != SelectGroup) || len(devices.Ports) > 0:
-		return LoginRequirement{}, fmt.Errorf("%.80q is not tag:NAME or group:NAME", devices)
-	case lifetime < MinLoginLifetime || lifetime > MaxLoginLifetime || lifetime%time.Minute != 0:
-		return LoginRequirement{}, fmt.Errorf("the lifetime of a login must be whole minutes from 1m to %s", LifetimeText(MaxLoginLifetime))
-	}
-	return LoginRequirement{devices, lifetime}, nil
-}
-
-// lifetimeUnits are the units of a lifetime, by suffix.
-var lifetimeUnits = map[string]time.Duration{"m": time.Minute, "h": time.Hour, "d": 24 * time.Hour}
-
-// LifetimeText formats whole minutes in the largest unit that divides them: "90m", "12h" or "7d".
-func LifetimeText(d time.Duration) string {
-	unit := "m"
-	for _, larger := range []string{"h", "d"} {
-		if d%lifetimeUnits[larger] == 0 {
-			unit = larger
-		}
-	}
-	return strconv.Itoa(int(d/lifetimeUnits[unit])) + unit
-}
-
-// parseLifetime is the inverse of LifetimeText. It returns 0 for malformed text.
-func parseLifetime(text string) time.Duration {
-	last := max(len(text)-1, 0)
-	n, err := strconv.ParseUint(text[:last], 10, 16)
-	if err != nil {
-		return 0
-	}
-	return time.Duration(n) * lifetimeUnits[text[last:]]
-}
-
-// LoginRequirements has at most one entry for each selector. If several entries select a device, the shortest lifetime applies.
-type LoginRequirements []LoginRequirement
-
-// selectorItems splits a list at white space. A comma may follow each item, but does not separate items, because ports and LDAP
-// group names contain commas.
-func selectorItems(text string) []string {
-	items := strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' }) // a group's name may contain other Unicode spaces
-	for i := range items {
-		items[i] = strings.TrimSuffix(items[i], ",")
-	}
-	return items
+	return setting == model.SettingRequireLogin || setting == model.SettingLoginDestinations
 }
 
 // requirementKey returns a text that is equal for two requirements if they select the same devices.
 func requirementKey(item string) string {
-	devices, err := ParseSelector(item[:max(strings.LastIndex(item, "="), 0)])
+	devices, err := model.ParseSelector(item[:max(strings.LastIndex(item, "="), 0)])
 	if err != nil {
 		return item
 	}
@@ -100,102 +26,42 @@ func requirementKey(item string) string {
 
 // compareLifetimes orders two requirements, the one with the shorter lifetime first.
 func compareLifetimes(a, b string) int {
-	lifetime := func(item string) time.Duration { return parseLifetime(item[strings.LastIndex(item, "=")+1:]) }
+	lifetime := func(item string) time.Duration { return model.ParseLifetime(item[strings.LastIndex(item, "=")+1:]) }
 	return cmp.Compare(lifetime(a), lifetime(b))
 }
 
-// ParseLoginRequirements parses a list such as "tag:laptop=12h group:admins=30m".
-func ParseLoginRequirements(text string) (all LoginRequirements, err error) {
-	for _, item := range selectorItems(text) {
-		at := strings.LastIndex(item, "=")
-		devices, err := ParseSelector(item[:max(at, 0)])
-		if err != nil || all.Index(devices) >= 0 {
-			return nil, fmt.Errorf("%.80q is not like tag:NAME=12h or group:NAME=7d, or repeats an entry", item)
-		}
-		r, err := NewLoginRequirement(devices, parseLifetime(item[at+1:]))
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, r)
-	}
-	return all, nil
-}
-
-func (all LoginRequirements) String() string {
-	texts := make([]string, len(all))
-	for i, r := range all {
-		texts[i] = r.Devices.String() + "=" + LifetimeText(r.Lifetime)
-	}
-	return strings.Join(texts, " ")
-}
-
-// Index returns the position of the requirement for a selector, or -1.
-func (all LoginRequirements) Index(devices Selector) int {
-	return slices.IndexFunc(all, func(r LoginRequirement) bool {
-		return r.Devices.Kind == devices.Kind && r.Devices.Group() == devices.Group()
-	})
-}
-
-// With returns a copy in which r replaces the requirement for the same selector, or is appended. If r has no lifetime, With
-// removes that requirement instead.
-func (all LoginRequirements) With(r LoginRequirement) LoginRequirements {
-	all = slices.Clone(all)
-	if i := all.Index(r.Devices); i >= 0 {
-		all[i] = r
-	} else {
-		all = append(all, r)
-	}
-	return slices.DeleteFunc(all, func(r LoginRequirement) bool { return r.Lifetime == 0 })
-}
-
-// ParseLoginDestinations parses a list of rule destinations such as "192.0.2.7:tcp/443 network:sso". Only addresses, prefixes,
-// networks and "internet" are allowed.
-func ParseLoginDestinations(text string) (all []Selector, err error) {
-	for _, item := range selectorItems(text) {
-		to, err := ParseSelector(item)
-		if err != nil {
-			return nil, fmt.Errorf("%.80q: %w", item, err)
-		}
-		if to.Kind != SelectPrefix && to.Kind != SelectNetwork && to.Kind != SelectInternet {
-			return nil, fmt.Errorf("%.80q is not an address, a prefix, network:NAME or internet", item)
-		}
-		all = append(all, to)
-	}
-	return all, nil
-}
-
 // LoginPolicy returns the policy. Unreadable requirements are an error, because ignoring them would grant access.
-func (s *Store) LoginPolicy() (p LoginPolicy, err error) {
+func (s *Store) LoginPolicy() (p model.LoginPolicy, err error) {
 	c := s.config.Load()
-	if p.Requirements, err = ParseLoginRequirements(c.adminSetting(SettingRequireLogin)); err != nil {
-		return p, fmt.Errorf("setting %s: %w", SettingRequireLogin, err)
+	if p.Requirements, err = model.ParseLoginRequirements(c.adminSetting(model.SettingRequireLogin)); err != nil {
+		return p, fmt.Errorf("setting %s: %w", model.SettingRequireLogin, err)
 	}
-	p.Destinations, _ = ParseLoginDestinations(c.adminSetting(SettingLoginDestinations)) // an unreadable list allows nothing
-	for _, item := range splitList(c.adminSetting(SettingDeviceDNS)) {
+	p.Destinations, _ = model.ParseLoginDestinations(c.adminSetting(model.SettingLoginDestinations)) // an unreadable list allows nothing
+	for _, item := range model.SplitList(c.adminSetting(model.SettingDeviceDNS)) {
 		if a, err := netip.ParseAddr(item); err == nil { // the other items are search domains
-			ports := []Ports{{"tcp", 53, 53}, {"udp", 53, 53}}
-			p.Destinations = append(p.Destinations, Selector{Kind: SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports})
+			ports := []model.Ports{{Protocol: "tcp", First: 53, Last: 53}, {Protocol: "udp", First: 53, Last: 53}}
+			p.Destinations = append(p.Destinations, model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports})
 		}
 	}
 	return p, nil
 }
 
-// SetLoginRequirement applies [LoginRequirements.With] in one transaction. It may return a *LimitError.
-func (s *Store) SetLoginRequirement(ctx context.Context, r LoginRequirement) error {
+// SetLoginRequirement applies [model.LoginRequirements.With] in one transaction. It may return a *LimitError.
+func (s *Store) SetLoginRequirement(ctx context.Context, r model.LoginRequirement) error {
 	return s.update(ctx, func(t *tx) error {
-		text, _, err := readSetting(t, SettingRequireLogin)
+		text, _, err := readSetting(t, model.SettingRequireLogin)
 		if err != nil {
 			return err
 		}
-		all, err := ParseLoginRequirements(string(text))
+		all, err := model.ParseLoginRequirements(string(text))
 		if err != nil {
 			return err
 		}
-		limit := max(maxLoginEntries, len(all))
+		limit := max(model.MaxLoginEntries, len(all))
 		if all = all.With(r); len(all) > limit {
-			return &LimitError{What: "the number of login requirements", Got: len(all), Max: maxLoginEntries}
+			return &LimitError{What: "the number of login requirements", Got: len(all), Max: model.MaxLoginEntries}
 		}
-		return t.setSettings(map[string][]byte{SettingRequireLogin: []byte(all.String())})
+		return t.setSettings(map[string][]byte{model.SettingRequireLogin: []byte(all.String())})
 	})
 }
 
@@ -207,8 +73,8 @@ const (
 
 // DeviceLogin lets a device that needs a login of its owner connect. It is stored as a grant of the kind GrantDeviceLogin.
 type DeviceLogin struct {
-	ID               GrantID
-	Device           Key
+	ID               model.GrantID
+	Device           model.Key
 	OwnerID          string // the login counts only while the device has this owner
 	Created, Expires time.Time
 }

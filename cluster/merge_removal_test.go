@@ -5,11 +5,13 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // A gateway restricts a device while another gateway removes the device and brings it back.
 func TestRestrictionOutlastsARemoval(t *testing.T) {
-	expire := changing(DeviceChange{Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}})
+	expire := changing(DeviceChange{Details: map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}})
 	for name, tt := range map[string]struct {
 		restrict        func(*testing.T, *Store)
 		restored, added string // see mergedState
@@ -46,18 +48,18 @@ func TestRestrictionOutlastsARemoval(t *testing.T) {
 func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string, restores bool) string {
 	c := newCrew(t, 2)
 	a, b := c.all[0], c.all[1]
-	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 	converge(t, a, b)
 	if arrival == "with a wrong clock" { // a's note gets a stamp that is an hour ahead
 		fast := open(t, Config{Node: testNode(9), Now: func() time.Time { return c.clock.now().Add(time.Hour) }})
 		for i, s := range []*Store{fast, a} {
 			converge(t, a, b, fast)
-			changing(DeviceChange{Details: map[string]string{DetailNote: fmt.Sprint(i)}})(t, s)
+			changing(DeviceChange{Details: map[string]string{model.DetailNote: fmt.Sprint(i)}})(t, s)
 		}
 		converge(t, a, b)
 	}
 	restrict(t, a)
-	removed := must(b.TakeDevices(t.Context(), []Key{testKey(0)}))
+	removed := must(b.TakeDevices(t.Context(), []model.Key{testKey(0)}))
 	if strings.HasPrefix(arrival, "before") {
 		converge(t, a, b)
 	}
@@ -83,7 +85,7 @@ func afterReturn(t *testing.T, restrict func(*testing.T, *Store), arrival string
 func TestRemovalEndsWhatItHasSeen(t *testing.T) {
 	c := newCrew(t, 2)
 	a, b := c.all[0], c.all[1]
-	restrict := changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}, Details: map[string]string{DetailExpires: "2030-01-01T00:00:00Z"}})
+	restrict := changing(DeviceChange{Enabled: new(false), Tag: []string{"a"}, Details: map[string]string{model.DetailExpires: "2030-01-01T00:00:00Z"}})
 	inTurn(adding("phone", 0), restrict, rekeying(0, 1), rekeying(1, 0), removingAndRestoring)(t, a)
 	if got, want := mergedState(t, a), "phone key0 [a] disabled until 2030"; got != want {
 		t.Errorf("restored: got %q, want %q", got, want)
@@ -122,7 +124,7 @@ func TestReplacedKeyCannotBeEnabled(t *testing.T) {
 // Both gateways know what precedes the split. Then one of them removes the device, and brings it back.
 func TestComebackAfterEarlierChanges(t *testing.T) {
 	expire := func(year string) func(*testing.T, *Store) {
-		return changing(DeviceChange{Details: map[string]string{DetailExpires: year + "-01-01T00:00:00Z"}})
+		return changing(DeviceChange{Details: map[string]string{model.DetailExpires: year + "-01-01T00:00:00Z"}})
 	}
 	disable, tag := changing(DeviceChange{Enabled: new(false)}), changing(DeviceChange{Tag: []string{"c"}})
 	removingNew := func(t *testing.T, s *Store) { check(t, s.RemoveDevice(t.Context(), testKey(1))) }
@@ -149,7 +151,7 @@ func TestComebackAfterEarlierChanges(t *testing.T) {
 func TestFileBringsNoReplacedKeyBack(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
 	inTurn(adding("phone", 0), rekeying(0, 1), rekeying(1, 2))(t, s)
-	edits := must(PlanDevices([]Device{must(s.Device(testKey(2)))}, []DesiredDevice{{Name: "phone", Key: testKey(0), Enabled: true}}, must(s.Pool())))
+	edits := must(PlanDevices([]model.Device{must(s.Device(testKey(2)))}, []DesiredDevice{{Name: "phone", Key: testKey(0), Enabled: true}}, must(s.Pool())))
 	if err := s.Apply(t.Context(), Change{Devices: edits}); err == nil || !strings.Contains(err.Error(), "has been replaced") {
 		t.Errorf("got %v", err)
 	}
@@ -161,13 +163,13 @@ func TestFileBringsNoReplacedKeyBack(t *testing.T) {
 // A user who is added after the merge is another person.
 func TestNewUserInheritsNothing(t *testing.T) {
 	a, b := openReplica(t, 0), openReplica(t, 1)
-	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
+	check(t, a.AddUser(t.Context(), "anna", model.RoleAdmin, "hash"))
 	converge(t, a, b)
 	check(t, a.ChangeUser(t.Context(), "anna", UserChange{Role: new("viewer"), Disabled: new(true), GroupChange: GroupChange{Join: []string{"staff"}}}))
 	check(t, b.RemoveUser(t.Context(), "anna"))
 	converge(t, a, b)
-	check(t, b.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
-	if u := must(b.User("anna")); u.Role != RoleAdmin || u.Disabled || u.Groups != nil {
+	check(t, b.AddUser(t.Context(), "anna", model.RoleAdmin, "hash"))
+	if u := must(b.User("anna")); u.Role != model.RoleAdmin || u.Disabled || u.Groups != nil {
 		t.Errorf("got %+v", u)
 	}
 }

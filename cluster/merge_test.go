@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // mergeCase is a pair of concurrent changes of a cluster in which the device "phone" has the key 0 and the tags a and b.
@@ -30,14 +32,14 @@ func mergedState(t *testing.T, s *Store) string {
 			words = append(words, fmt.Sprint("until ", d.Expires.Year()))
 		}
 	}
-	for _, name := range []string{SettingRequireLogin, SettingPreferences, SettingTOTPRoles, SettingTagRoles} {
+	for _, name := range []string{model.SettingRequireLogin, model.SettingPreferences, model.SettingTOTPRoles, model.SettingTagRoles} {
 		words = append(words, s.AdminSetting(name))
 	}
 	for _, g := range must(s.Grants(GrantEnrolKey)) {
 		words = append(words, fmt.Sprintf("%d uses until %d [%s]", g.Enrol.Uses, g.Expires.Year(), g.Enrol.Tags))
 	}
 	book := must(s.Rulebook())
-	if book.Networks == Deny {
+	if book.Networks == model.Deny {
 		words = append(words, "networks denied")
 	}
 	for _, r := range book.Rules {
@@ -61,7 +63,7 @@ func inTurn(changes ...func(*testing.T, *Store)) func(*testing.T, *Store) {
 
 func changing(c DeviceChange) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) {
-		check(t, s.ChangeDevices(t.Context(), []Key{must(s.FindDevice("phone")).Key}, c))
+		check(t, s.ChangeDevices(t.Context(), []model.Key{must(s.FindDevice("phone")).Key}, c))
 	}
 }
 
@@ -76,24 +78,26 @@ func adding(name string, key int) func(*testing.T, *Store) {
 func removing(t *testing.T, s *Store) { check(t, s.RemoveDevice(t.Context(), testKey(0))) }
 
 func removingAndRestoring(t *testing.T, s *Store) {
-	check(t, s.RestoreDevices(t.Context(), must(s.TakeDevices(t.Context(), []Key{testKey(0)}))))
+	check(t, s.RestoreDevices(t.Context(), must(s.TakeDevices(t.Context(), []model.Key{testKey(0)}))))
 }
 
 func requiring(tag string, lifetime time.Duration) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) {
-		check(t, s.SetLoginRequirement(t.Context(), LoginRequirement{Selector{Kind: SelectTag, Name: tag}, lifetime}))
+		check(t, s.SetLoginRequirement(t.Context(), model.LoginRequirement{Devices: model.Selector{Kind: model.SelectTag, Name: tag}, Lifetime: lifetime}))
 	}
 }
 
 func preferring(tag, gateway string) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) {
-		check(t, s.EditPreferences(t.Context(), func(all Preferences) Preferences { return append(all, Preference{Tag: tag, Gateway: gateway}) }))
+		check(t, s.EditPreferences(t.Context(), func(all model.Preferences) model.Preferences {
+			return append(all, model.Preference{Tag: tag, Gateway: gateway})
+		}))
 	}
 }
 
-func defaulting(v Verdict) func(*testing.T, *Store) {
+func defaulting(v model.Verdict) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) {
-		check(t, s.ChangeRules(t.Context(), RuleChange{Defaults: Defaults{Networks: v}}))
+		check(t, s.ChangeRules(t.Context(), model.RuleChange{Defaults: model.Defaults{Networks: v}}))
 	}
 }
 
@@ -101,12 +105,12 @@ func puttingRule(disabled bool) func(*testing.T, *Store) {
 	return func(t *testing.T, s *Store) {
 		r := allowAll("tag:a")
 		r.Disabled = disabled
-		check(t, s.ChangeRules(t.Context(), RuleChange{Put: []Rule{r}}))
+		check(t, s.ChangeRules(t.Context(), model.RuleChange{Put: []model.Rule{r}}))
 	}
 }
 
 func removingRule(t *testing.T, s *Store) {
-	check(t, s.ChangeRules(t.Context(), RuleChange{Remove: []string{allowAll("tag:a").ID}}))
+	check(t, s.ChangeRules(t.Context(), model.RuleChange{Remove: []string{allowAll("tag:a").ID}}))
 }
 
 func setting(name, value string) func(*testing.T, *Store) {
@@ -116,8 +120,8 @@ func setting(name, value string) func(*testing.T, *Store) {
 }
 
 // filingKey adds an enrol key as a file does, and then changes its terms.
-func filingKey(uses, year int, tags Tags) func(*testing.T, *Store) {
-	key := func(uses, year int, tags Tags) []Grant {
+func filingKey(uses, year int, tags model.Tags) func(*testing.T, *Store) {
+	key := func(uses, year int, tags model.Tags) []Grant {
 		expires := time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC)
 		return []Grant{{Kind: GrantEnrolKey, ID: GrantIDOf("secret"), Name: "fleet", Expires: expires, Enrol: EnrolTerms{Uses: uses, Tags: tags}}}
 	}
@@ -132,7 +136,7 @@ func mergeCases() []mergeCase {
 	tag := func(tag string) func(*testing.T, *Store) { return changing(DeviceChange{Tag: []string{tag}}) }
 	untag := func(tag string) func(*testing.T, *Store) { return changing(DeviceChange{Untag: []string{tag}}) }
 	expire := func(year string) func(*testing.T, *Store) {
-		return changing(DeviceChange{Details: map[string]string{DetailExpires: year + "-01-01T00:00:00Z"}})
+		return changing(DeviceChange{Details: map[string]string{model.DetailExpires: year + "-01-01T00:00:00Z"}})
 	}
 	disableNew := func(t *testing.T, s *Store) { check(t, s.EnableDevice(t.Context(), testKey(1), false)) }
 	return []mergeCase{
@@ -157,9 +161,9 @@ func mergeCases() []mergeCase {
 		{"required, and required and lifted", requiring("a", time.Hour), inTurn(requiring("a", time.Hour), requiring("a", 0)), "phone key0 [a,b] tag:a=1h"},
 		{"two preferences", inTurn(preferring("z", "g1"), preferring("a", "g1")), preferring("y", "g2"), "phone key0 [a,b] y=g2, z=g1, a=g1"},
 		{"two preferences of one tag", preferring("a", "g1"), preferring("a", "g2"), "phone key0 [a,b] a=g? (overwritten: value)"},
-		{"denied, and denied and allowed", defaulting(Deny), inTurn(defaulting(Deny), defaulting(Allow)), "phone key0 [a,b] networks denied"},
-		{"two roles that need codes", setting(SettingTOTPRoles, "admin"), setting(SettingTOTPRoles, "viewer"), "phone key0 [a,b] admin,viewer"},
-		{"two reserved tags", setting(SettingTagRoles, "x=admin,y=operator"), setting(SettingTagRoles, "y=admin,z=operator"), "phone key0 [a,b] x=admin,y=admin,z=operator"},
+		{"denied, and denied and allowed", defaulting(model.Deny), inTurn(defaulting(model.Deny), defaulting(model.Allow)), "phone key0 [a,b] networks denied"},
+		{"two roles that need codes", setting(model.SettingTOTPRoles, "admin"), setting(model.SettingTOTPRoles, "viewer"), "phone key0 [a,b] admin,viewer"},
+		{"two reserved tags", setting(model.SettingTagRoles, "x=admin,y=operator"), setting(model.SettingTagRoles, "y=admin,z=operator"), "phone key0 [a,b] x=admin,y=admin,z=operator"},
 		{"the limits of an enrol key", filingKey(9, 2040, "x"), filingKey(100, 2030, "y"), "phone key0 [a,b] 9 uses until 2030 [x,y]"},
 		{"a disabled rule, and the rule added again", puttingRule(true), inTurn(puttingRule(true), removingRule, puttingRule(false)), "phone key0 [a,b] rule disabled: true"},
 		{"a disabled rule, and the same rule", puttingRule(true), inTurn(puttingRule(true), puttingRule(false)), "phone key0 [a,b] rule disabled: true"},
@@ -170,7 +174,7 @@ func mergeCases() []mergeCase {
 func concurrently(t *testing.T, first, then func(*testing.T, *Store), lead time.Duration) (a, b, c *Store) {
 	a, c = withPool(t, openReplica(t, 0), "10.0.0.0/24"), openReplica(t, 2)
 	b = open(t, Config{Node: testNode(1), Now: func() time.Time { return time.Now().Add(lead) }})
-	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), DeviceFile{}, map[string]string{DetailTags: "a,b"}))
+	must(a.AddDeviceWithFile(t.Context(), "phone", testKey(0), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"}))
 	converge(t, a, b, c)
 	first(t, a)
 	then(t, b)
@@ -243,20 +247,20 @@ func TestMergeExceedsLimits(t *testing.T) {
 	fill := func(prefix string) func(*testing.T, *Store) {
 		return func(t *testing.T, s *Store) {
 			var tags, requirements []string
-			for i := range maxLoginEntries {
+			for i := range model.MaxLoginEntries {
 				tags, requirements = append(tags, fmt.Sprint(prefix, i)), append(requirements, fmt.Sprint("tag:", prefix, i, "=1h"))
 			}
-			changing(DeviceChange{Tag: tags[:MaxTags-2]})(t, s)
-			check(t, s.SetSettings(t.Context(), map[string][]byte{SettingRequireLogin: []byte(strings.Join(requirements, " "))}))
+			changing(DeviceChange{Tag: tags[:model.MaxTags-2]})(t, s)
+			check(t, s.SetSettings(t.Context(), map[string][]byte{model.SettingRequireLogin: []byte(strings.Join(requirements, " "))}))
 		}
 	}
 	a, _, _ := concurrently(t, fill("x"), fill("y"), time.Second)
 	inTurn(changing(DeviceChange{Untag: []string{"a"}}), requiring("x0", 0))(t, a)
 	tags, requirements := must(a.Device(testKey(0))).Tags.List(), must(a.LoginPolicy()).Requirements
-	if len(tags) != 2*MaxTags-3 || len(requirements) != 2*maxLoginEntries-1 {
+	if len(tags) != 2*model.MaxTags-3 || len(requirements) != 2*model.MaxLoginEntries-1 {
 		t.Errorf("%d tags and %d requirements", len(tags), len(requirements))
 	}
-	if a.ChangeTags(t.Context(), []Key{testKey(0)}, []string{"more"}, nil) == nil {
+	if a.ChangeTags(t.Context(), []model.Key{testKey(0)}, []string{"more"}, nil) == nil {
 		t.Error("the list has grown further")
 	}
 }
@@ -340,14 +344,14 @@ func TestNewKeyEndsAnEphemeralEnrolment(t *testing.T) {
 	check(t, s.update(t.Context(), func(t *tx) error {
 		return t.Put(deviceRef(testKey(0)), fieldEnrolment, []byte(id.String()+ephemeralMark))
 	}))
-	if d := must(s.RekeyDevice(t.Context(), testKey(0), testKey(1))); d.Enrolment != (Enrolment{Key: id}) {
+	if d := must(s.RekeyDevice(t.Context(), testKey(0), testKey(1))); d.Enrolment != (model.Enrolment{Key: id}) {
 		t.Errorf("got %+v", d.Enrolment)
 	}
 }
 
 func TestCodesUsedAtTwoGatewaysStayUsed(t *testing.T) {
 	a, b := openReplica(t, 0), openReplica(t, 1)
-	check(t, a.AddUser(t.Context(), "anna", RoleAdmin, "hash"))
+	check(t, a.AddUser(t.Context(), "anna", model.RoleAdmin, "hash"))
 	converge(t, a, b)
 	check(t, errors.Join(a.UseCode(t.Context(), Account{Name: "anna"}, 7, 6), b.UseCode(t.Context(), Account{Name: "anna"}, 8, 6)))
 	converge(t, a, b)
@@ -364,7 +368,7 @@ func TestGroupsMergeWithoutClocks(t *testing.T) {
 		return func(t *testing.T, s *Store) { check(t, s.ChangeUser(t.Context(), "anna", UserChange{GroupChange: c})) }
 	}
 	join, leave := change(GroupChange{Join: []string{"new"}}), change(GroupChange{Leave: []string{"new", "old"}})
-	addUser := func(t *testing.T, s *Store) { check(t, s.AddUser(t.Context(), "anna", RoleAdmin, "hash", "old")) }
+	addUser := func(t *testing.T, s *Store) { check(t, s.AddUser(t.Context(), "anna", model.RoleAdmin, "hash", "old")) }
 	a, b, c := concurrently(t, addUser, inTurn(), 48*time.Hour)
 	join(t, a)
 	inTurn(join, leave)(t, b)

@@ -9,9 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"go4.org/netipx"
-
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
@@ -43,39 +42,10 @@ const (
 	fieldNAT      = "nat-addresses"
 )
 
-// Network is a named range of addresses behind gateways.
-type Network struct {
-	Name     string
-	Prefixes []netip.Prefix // prefixes in effect: not taken by another network, and not within the pool
-	Via      []gateway.ID   // the members that offer the network
-	Probe    netip.AddrPort // probe target, or zero for none; port 0 means ICMP echo, any other port TCP
-	Routed   bool           // packets keep the device's address, instead of being masqueraded
-	NAT      []netip.Addr   // virtual addresses that replace the exit's own address, at most one for each IP version; IPv4 first
-
-	Routes   []netip.Prefix // the parts of Prefixes that are routed to the gateways in Via; see route
-	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
-}
-
-// Overlap describes a prefix that another network already has, or that is within the pool.
-type Overlap struct {
-	Prefix netip.Prefix
-	With   string // such as `network "servers"`
-	Other  netip.Prefix
-}
-
-// AllPrefixes returns the prefixes as they were written: those in effect, then the shadowed ones.
-func (n Network) AllPrefixes() []netip.Prefix {
-	all := append([]netip.Prefix{}, n.Prefixes...)
-	for _, o := range n.Shadowed {
-		all = append(all, o.Prefix)
-	}
-	return all
-}
-
 func networkRef(name string) ref { return networkKind.ref([]byte(name)) }
 
-// encode returns the values of the network's fields.
-func (n Network) encode() map[string][]byte {
+// encodeNetwork returns the values of the network's fields.
+func encodeNetwork(n model.Network) map[string][]byte {
 	probe, _ := n.Probe.MarshalText() // never fails; empty for none
 	return map[string][]byte{
 		fieldPrefixes: []byte(joinAddrs(n.Prefixes)), fieldVia: []byte(joinAddrs(n.Via)), fieldProbe: probe,
@@ -84,16 +54,16 @@ func (n Network) encode() map[string][]byte {
 }
 
 // decodeNetwork reads the fields that value returns. It skips malformed words, and prefixes that no network may have.
-func decodeNetwork(name string, value func(field string) []byte) Network {
-	n := Network{Name: name, Routed: len(value(fieldRouted)) > 0}
+func decodeNetwork(name string, value func(field string) []byte) model.Network {
+	n := model.Network{Name: name, Routed: len(value(fieldRouted)) > 0}
 	n.Probe, _ = netip.ParseAddrPort(string(value(fieldProbe)))
 	for _, p := range splitAddrs(string(value(fieldPrefixes)), netip.ParsePrefix) {
-		if unfitForNetwork(p) == "" && len(n.Prefixes) < MaxNetworkPrefixes {
+		if unfitForNetwork(p) == "" && len(n.Prefixes) < model.MaxNetworkPrefixes {
 			n.Prefixes = append(n.Prefixes, p)
 		}
 	}
 	for _, via := range splitAddrs(string(value(fieldVia)), gateway.ParseID) {
-		if len(n.Via) < MaxVia && !slices.Contains(n.Via, via) {
+		if len(n.Via) < model.MaxVia && !slices.Contains(n.Via, via) {
 			n.Via = append(n.Via, via)
 		}
 	}
@@ -102,11 +72,11 @@ func decodeNetwork(name string, value func(field string) []byte) Network {
 			n.NAT = append(n.NAT, a)
 		}
 	}
-	if !n.contains(n.Probe.Addr()) {
+	if !networkContains(n, n.Probe.Addr()) {
 		n.Probe = netip.AddrPort{}
 	}
-	n.Routed = n.Routed && !slices.ContainsFunc(n.Prefixes, IsDefaultRoute)
-	n.NAT = filter(n.NAT, func(a netip.Addr) bool { return n.contains(a) && !n.Routed })
+	n.Routed = n.Routed && !slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute)
+	n.NAT = filter(n.NAT, func(a netip.Addr) bool { return networkContains(n, a) && !n.Routed })
 	return n
 }
 
@@ -114,46 +84,36 @@ func sameVersion(a netip.Addr) func(netip.Addr) bool {
 	return func(b netip.Addr) bool { return a.Is4() == b.Is4() }
 }
 
-// contains reports whether a is a routable address within one of the prefixes.
-func (n Network) contains(a netip.Addr) bool {
-	return anyContains(n.Prefixes, a) && unfitPrefix(prefixAt(a, a.BitLen())) == ""
+// networkContains reports whether a is a routable address within one of the prefixes.
+func networkContains(n model.Network, a netip.Addr) bool {
+	return anyContains(n.Prefixes, a) && model.UnfitPrefix(prefixAt(a, a.BitLen())) == ""
 }
 
 // Networks returns all networks, sorted by name. If two have the same prefix, the older one wins; the pool takes precedence over
 // both. The result depends on networks, branches, gateways, admissions and the setting "pool".
-func (s *Store) Networks() ([]Network, error) {
+func (s *Store) Networks() ([]model.Network, error) {
 	c := s.config.Load()
 	all, pool, err := s.networksAfter(c, NetworkEdits{})
 	if err != nil || len(all) == 0 {
 		return nil, err
 	}
-	var gateways []Gateway
-	if slices.ContainsFunc(all, func(n Network) bool { return slices.ContainsFunc(n.Prefixes, IsDefaultRoute) }) {
+	var gateways []model.Gateway
+	if slices.ContainsFunc(all, func(n model.Network) bool { return slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute) }) {
 		gateways = c.gateways()
 	}
 	route(all, pool, s.branches.table.Load(), gateways)
 	return all, nil
 }
 
-// ProbedNAT returns the NAT address that has the IP version of the network's probe, or the zero Addr.
-func (n Network) ProbedNAT() netip.Addr {
-	for _, a := range n.NAT {
-		if n.Probe.IsValid() && a.Is4() == n.Probe.Addr().Is4() {
-			return a
-		}
-	}
-	return netip.Addr{}
-}
-
 // NetworksWithoutRoutes is like Networks, but does not compute Routes, of which a default route can have thousands.
-func (s *Store) NetworksWithoutRoutes() ([]Network, error) {
+func (s *Store) NetworksWithoutRoutes() ([]model.Network, error) {
 	all, _, err := s.networksAfter(s.config.Load(), NetworkEdits{})
 	return all, err
 }
 
 // networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is at least
 // one network, it also returns the pool in use.
-func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []Network, pool Pool, err error) {
+func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []model.Network, pool Pool, err error) {
 	for _, n := range c.networks() {
 		if !slices.Contains(edits.Remove, n.Name) {
 			n.Prefixes, n.Via, n.NAT = slices.Clone(n.Prefixes), slices.Clone(n.Via), slices.Clone(n.NAT)
@@ -161,7 +121,7 @@ func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []Netw
 		}
 	}
 	for _, n := range edits.Put {
-		if i := slices.IndexFunc(all, func(o Network) bool { return o.Name == n.Name }); i >= 0 {
+		if i := slices.IndexFunc(all, func(o model.Network) bool { return o.Name == n.Name }); i >= 0 {
 			all[i] = n
 		} else {
 			all = append(all, n)
@@ -174,7 +134,7 @@ func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []Netw
 		return nil, pool, err
 	}
 	shadow(all, pool.All())
-	slices.SortFunc(all, func(a, b Network) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(all, func(a, b model.Network) int { return strings.Compare(a.Name, b.Name) })
 	return all, pool, nil
 }
 
@@ -184,47 +144,47 @@ func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []Netw
 // A default route gets all addresses that are not routed elsewhere. That includes the prefixes from Branch.Reserved: traffic to them
 // would otherwise bypass the default route's exits, and leave with a different public address. A default route does not get the
 // gateways' own addresses, so that administrators can reach the gateways while the route's exits are down.
-func route(networks []Network, pool Pool, branches *branchTable, gateways []Gateway) {
+func route(networks []model.Network, pool Pool, branches *branchTable, gateways []model.Gateway) {
 	taken := slices.Concat(pool.All(), branches.prefixes, branches.reserved)
 	for _, n := range networks {
 		taken = append(taken, n.Prefixes...)
 	}
-	forNamed, elsewhere := NewRanges(taken), pool.All()
+	forNamed, elsewhere := model.NewRanges(taken), pool.All()
 	for i, n := range networks {
-		networks[i].Routes = forNamed.Remaining(filter(n.Prefixes, func(p netip.Prefix) bool { return !IsDefaultRoute(p) }))
+		networks[i].Routes = forNamed.Remaining(filter(n.Prefixes, func(p netip.Prefix) bool { return !model.IsDefaultRoute(p) }))
 		elsewhere = append(elsewhere, networks[i].Routes...)
 	}
 	for _, b := range branches.all {
 		elsewhere = append(elsewhere, b.Networks...)
 	}
 	for _, g := range gateways {
-		for _, a := range slices.Concat(g.addresses(), g.Further) {
+		for _, a := range slices.Concat(gatewayAddresses(g), g.Further) {
 			elsewhere = append(elsewhere, prefixAt(a, a.BitLen()))
 		}
 	}
-	forDefault := NewRanges(elsewhere)
+	forDefault := model.NewRanges(elsewhere)
 	for i, n := range networks {
-		networks[i].Routes = append(n.Routes, forDefault.Remaining(filter(n.Prefixes, IsDefaultRoute))...)
+		networks[i].Routes = append(n.Routes, forDefault.Remaining(filter(n.Prefixes, model.IsDefaultRoute))...)
 	}
 }
 
 // networks returns the networks as they were written, oldest first. Departed gateways are removed from each network's Via field.
-func (v *membership) networks(s source) (all []Network, err error) {
+func (v *membership) networks(s source) (all []model.Network, err error) {
 	created := map[string]uint64{}
 	err = crdt.EachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
-		if !e.Alive() || checkName(string(id)) != nil {
+		if !e.Alive() || model.CheckName(string(id)) != nil {
 			return nil
 		}
 		n, err := v.networkOf(s, string(id), e)
 		all, created[n.Name] = append(all, n), e.Generation()
 		return err
 	})
-	slices.SortStableFunc(all, func(a, b Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
+	slices.SortStableFunc(all, func(a, b model.Network) int { return cmp.Compare(created[a.Name], created[b.Name]) })
 	return all, err
 }
 
 // networkOf decodes a network, without the departed gateways.
-func (v *membership) networkOf(s source, name string, e *entity) (n Network, err error) {
+func (v *membership) networkOf(s source, name string, e *entity) (n model.Network, err error) {
 	n = decodeNetwork(name, e.Value)
 	n.Via = filter(n.Via, func(via gateway.ID) bool {
 		gone, failed := v.departed(s, via)
@@ -238,7 +198,7 @@ func (v *membership) networkOf(s source, name string, e *entity) (n Network, err
 
 // shadow finds the prefixes that are within the pool or belong to an earlier network. It moves each of them from its network's
 // Prefixes field to the Shadowed field.
-func shadow(all []Network, pool []netip.Prefix) {
+func shadow(all []model.Network, pool []netip.Prefix) {
 	for i := range all {
 		n := &all[i]
 		n.Prefixes = filter(n.Prefixes, func(p netip.Prefix) bool {
@@ -251,20 +211,20 @@ func shadow(all []Network, pool []netip.Prefix) {
 	}
 }
 
-func findOverlap(p netip.Prefix, networks []Network, pool []netip.Prefix) (Overlap, bool) {
-	if i := slices.IndexFunc(pool, func(q netip.Prefix) bool { return Covers(q, p) }); i >= 0 {
-		return Overlap{p, "the address pool", pool[i]}, true
+func findOverlap(p netip.Prefix, networks []model.Network, pool []netip.Prefix) (model.Overlap, bool) {
+	if i := slices.IndexFunc(pool, func(q netip.Prefix) bool { return model.Covers(q, p) }); i >= 0 {
+		return model.Overlap{Prefix: p, With: "the address pool", Other: pool[i]}, true
 	}
 	for _, n := range networks {
 		if i := slices.Index(n.Prefixes, p); i >= 0 {
-			return Overlap{p, fmt.Sprintf("network %q", n.Name), n.Prefixes[i]}, true
+			return model.Overlap{Prefix: p, With: fmt.Sprintf("network %q", n.Name), Other: n.Prefixes[i]}, true
 		}
 	}
-	return Overlap{}, false
+	return model.Overlap{}, false
 }
 
 // networks is like membership.networks, but includes this transaction's changes.
-func (t *tx) networks() ([]Network, error) {
+func (t *tx) networks() ([]model.Network, error) {
 	v, err := t.membership()
 	if err != nil {
 		return nil, err
@@ -273,81 +233,39 @@ func (t *tx) networks() ([]Network, error) {
 }
 
 // overlappingNetwork returns the first network that has a prefix within p, and whether there is one.
-func (t *tx) overlappingNetwork(p netip.Prefix) (Overlap, bool, error) {
+func (t *tx) overlappingNetwork(p netip.Prefix) (model.Overlap, bool, error) {
 	all, err := t.networks()
 	for _, n := range all {
-		if i := slices.IndexFunc(n.Prefixes, func(q netip.Prefix) bool { return Covers(p, q) }); i >= 0 {
-			return Overlap{p, fmt.Sprintf("network %q", n.Name), n.Prefixes[i]}, true, err
+		if i := slices.IndexFunc(n.Prefixes, func(q netip.Prefix) bool { return model.Covers(p, q) }); i >= 0 {
+			return model.Overlap{Prefix: p, With: fmt.Sprintf("network %q", n.Name), Other: n.Prefixes[i]}, true, err
 		}
 	}
-	return Overlap{}, false, err
+	return model.Overlap{}, false, err
 }
-
-// Limits of networks.
-const (
-	MaxNamedNetworks   = 256
-	MaxNetworkPrefixes = 32 // maximum number of prefixes per network
-	MaxVia             = 64 // maximum number of gateways that offer one network
-)
 
 // networkError says why a change of a network is refused.
 func networkError(name, reason, hint string) error {
 	return fault.Errorf(fault.Invalid, hint, "network %q %s", name, reason)
 }
 
-// notForNetworks lists the ranges that routers do not forward (RFC 6890).
-var notForNetworks = []struct {
-	prefix netip.Prefix
-	what   string
-}{
-	{netip.MustParsePrefix("0.0.0.0/8"), "unspecified"},
-	{netip.MustParsePrefix("127.0.0.0/8"), "loopback"},
-	{netip.MustParsePrefix("169.254.0.0/16"), "link-local"},
-	{netip.MustParsePrefix("224.0.0.0/4"), "multicast"},
-	{netip.MustParsePrefix("255.255.255.255/32"), "broadcast"},
-	{netip.MustParsePrefix("::1/128"), "loopback"},
-	{netip.MustParsePrefix("::/128"), "unspecified"},
-	{netip.MustParsePrefix("::ffff:0:0/96"), "IPv4-mapped"},
-	{netip.MustParsePrefix("fe80::/10"), "link-local"},
-	{netip.MustParsePrefix("ff00::/8"), "multicast"},
-}
-
-// unfitForNetwork is like unfitPrefix, but allows a default route, as networks behind gateways do.
+// unfitForNetwork is like UnfitPrefix, but allows a default route, as networks behind gateways do.
 func unfitForNetwork(p netip.Prefix) string {
-	if IsDefaultRoute(p) && p == p.Masked() {
+	if model.IsDefaultRoute(p) && p == p.Masked() {
 		return ""
 	}
-	return unfitPrefix(p)
+	return model.UnfitPrefix(p)
 }
 
-// unfitPrefix returns why a prefix is invalid for a branch, or "" if it is valid.
-func unfitPrefix(p netip.Prefix) string {
+// CheckNetwork validates a network in isolation. Errors: *fault.Error, *LimitError.
+func CheckNetwork(n model.Network) error {
 	switch {
-	case !p.IsValid():
-		return "is not a prefix"
-	case p.Bits() == 0:
-		return "is the default route"
-	case p != p.Masked():
-		return "has host bits, want " + p.Masked().String()
-	}
-	for _, r := range notForNetworks {
-		if r.prefix.Overlaps(p) {
-			return "has " + r.what + " addresses"
-		}
-	}
-	return ""
-}
-
-// Check validates a network in isolation. Errors: *fault.Error, *LimitError.
-func (n Network) Check() error {
-	switch {
-	case len(n.Prefixes) == 0 || len(n.Prefixes) > MaxNetworkPrefixes:
-		return &LimitError{What: "number of prefixes", Got: len(n.Prefixes), Min: 1, Max: MaxNetworkPrefixes}
-	case len(n.Via) > MaxVia:
-		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: MaxVia}
+	case len(n.Prefixes) == 0 || len(n.Prefixes) > model.MaxNetworkPrefixes:
+		return &LimitError{What: "number of prefixes", Got: len(n.Prefixes), Min: 1, Max: model.MaxNetworkPrefixes}
+	case len(n.Via) > model.MaxVia:
+		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: model.MaxVia}
 	case len(n.Via) == 0:
 		return networkError(n.Name, "has no gateway", "use --via to list the gateways that can reach it")
-	case n.Routed && slices.ContainsFunc(n.Prefixes, IsDefaultRoute): // a routed default route would let the whole internet connect to devices
+	case n.Routed && slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute): // a routed default route would let the whole internet connect to devices
 		return networkError(n.Name, "has a default route, which works only with NAT", "use --masquerade")
 	}
 	for i, p := range n.Prefixes {
@@ -361,23 +279,23 @@ func (n Network) Check() error {
 			return networkError(n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "omit the smaller prefix")
 		}
 	}
-	if n.Probe.IsValid() && !n.contains(n.Probe.Addr()) {
+	if n.Probe.IsValid() && !networkContains(n, n.Probe.Addr()) {
 		return networkError(
 			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in "+joinPrefixes(n.Prefixes, " or "),
 		)
 	}
-	if err := n.checkNAT(); err != nil {
+	if err := checkNAT(n); err != nil {
 		return err
 	}
-	return checkName(n.Name)
+	return model.CheckName(n.Name)
 }
 
-func (n Network) checkNAT() error {
+func checkNAT(n model.Network) error {
 	for i, a := range n.NAT {
 		switch {
 		case n.Routed:
 			return networkError(n.Name, "cannot both be routed and have a NAT address", "use --masquerade, or --nat-address none")
-		case !n.contains(a):
+		case !networkContains(n, a):
 			return networkError(
 				n.Name, fmt.Sprintf("does not contain its NAT address %s", a), "choose a free address in "+joinPrefixes(n.Prefixes, " or "),
 			)
@@ -389,23 +307,23 @@ func (n Network) checkNAT() error {
 }
 
 // AddNetwork adds a network. Errors: *ExistsError with the field "network", *fault.Error, *LimitError.
-func (s *Store) AddNetwork(ctx context.Context, n Network) error {
+func (s *Store) AddNetwork(ctx context.Context, n model.Network) error {
 	return s.update(ctx, func(t *tx) error {
 		_, err := t.network(n.Name)
 		if err == nil {
 			return &ExistsError{Field: KindNetwork, Value: n.Name, ID: n.Name}
 		}
-		if !errors.Is(err, ErrNotFound) {
+		if !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
-		return s.editNetworks(t, NetworkEdits{Put: []Network{n}})
+		return s.editNetworks(t, NetworkEdits{Put: []model.Network{n}})
 	})
 }
 
 // EditNetwork calls the edit function on a network and stores the result. The network's Prefixes include the shadowed prefixes.
 // The function may be called several times, and must not change the name or have side effects. Errors: ErrNotFound (wrapped),
 // the function's error, and the errors of AddNetwork.
-func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network) error) error {
+func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*model.Network) error) error {
 	return s.update(ctx, func(t *tx) error {
 		n, err := t.network(name)
 		if err != nil {
@@ -414,7 +332,7 @@ func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*Network
 		if err := edit(&n); err != nil {
 			return err
 		}
-		return s.editNetworks(t, NetworkEdits{Put: []Network{n}})
+		return s.editNetworks(t, NetworkEdits{Put: []model.Network{n}})
 	})
 }
 
@@ -426,7 +344,7 @@ func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) erro
 
 // NetworkEdits are changes that are checked as a whole, so that a prefix can pass from one network to another.
 type NetworkEdits struct {
-	Put    []Network // networks to add, or to replace by name
+	Put    []model.Network // networks to add, or to replace by name
 	Remove []string
 	Force  bool // apply the edits even if they leave a branch unrouted
 }
@@ -445,8 +363,8 @@ func (s *Store) TryNetworks(edits NetworkEdits) error {
 }
 
 func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
-	if len(edits.Put) > MaxNamedNetworks {
-		return &LimitError{What: "number of networks", Got: len(edits.Put), Max: MaxNamedNetworks}
+	if len(edits.Put) > model.MaxNamedNetworks {
+		return &LimitError{What: "number of networks", Got: len(edits.Put), Max: model.MaxNamedNetworks}
 	}
 	before, err := t.networks()
 	if err != nil {
@@ -460,7 +378,7 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 			return err
 		}
 	}
-	was := make([]Network, len(edits.Put))
+	was := make([]model.Network, len(edits.Put))
 	for i, n := range edits.Put {
 		if was[i], err = t.putNetwork(n); err != nil {
 			return err
@@ -485,14 +403,14 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 // prefix may contain a gateway's address only if a smaller named network contains that address too (see gatewayObstacles). For
 // example, with a gateway at 10.1.0.5, a branch may have 10.0.0.0/8 only while a network such as 10.1.0.0/24 exists. The first two
 // parameters describe the state before the change, and obstacles describes the state after it.
-func checkBranchesStay(branches *branchTable, before []Network, obstacles []obstacle) error {
+func checkBranchesStay(branches *branchTable, before []model.Network, obstacles []obstacle) error {
 	for _, o := range obstacles {
 		b, prefix, found := branches.find(o.blocks)
 		if !found {
 			continue
 		}
-		i := slices.IndexFunc(before, func(n Network) bool {
-			return slices.ContainsFunc(n.Prefixes, func(q netip.Prefix) bool { return q.Bits() > prefix.Bits() && Covers(q, o.prefix) })
+		i := slices.IndexFunc(before, func(n model.Network) bool {
+			return slices.ContainsFunc(n.Prefixes, func(q netip.Prefix) bool { return q.Bits() > prefix.Bits() && model.Covers(q, o.prefix) })
 		})
 		if i >= 0 {
 			return networkError(
@@ -506,8 +424,8 @@ func checkBranchesStay(branches *branchTable, before []Network, obstacles []obst
 }
 
 // putNetwork writes a network, and returns its previous value, or zero if it is new.
-func (t *tx) putNetwork(n Network) (was Network, err error) {
-	if err := n.Check(); err != nil {
+func (t *tx) putNetwork(n model.Network) (was model.Network, err error) {
+	if err := CheckNetwork(n); err != nil {
 		return was, err
 	}
 	r := networkRef(n.Name)
@@ -521,34 +439,34 @@ func (t *tx) putNetwork(n Network) (was Network, err error) {
 	if err := t.Create(r); err != nil {
 		return was, err
 	}
-	return was, t.PutChanged(r, n.encode())
+	return was, t.PutChanged(r, encodeNetwork(n))
 }
 
-func (t *tx) network(name string) (Network, error) {
+func (t *tx) network(name string) (model.Network, error) {
 	all, err := t.networks()
 	if err != nil {
-		return Network{}, err
+		return model.Network{}, err
 	}
-	i := slices.IndexFunc(all, func(n Network) bool { return n.Name == name })
+	i := slices.IndexFunc(all, func(n model.Network) bool { return n.Name == name })
 	if i < 0 {
-		return Network{}, fmt.Errorf("network %q: %w", name, ErrNotFound)
+		return model.Network{}, fmt.Errorf("network %q: %w", name, model.ErrNotFound)
 	}
 	return all[i], nil
 }
 
 // checkNetwork validates a change of a network against its previous value. It checks only prefixes that have changed. Concurrent
 // edits during a partition can leave networks that overlap, and such a network must remain editable.
-func (s *Store) checkNetwork(t *tx, was, n Network) error {
+func (s *Store) checkNetwork(t *tx, was, n model.Network) error {
 	all, err := t.networks()
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(all, func(o Network) bool { return o.Name == n.Name && len(o.Via) < len(n.Via) }) {
+	if slices.ContainsFunc(all, func(o model.Network) bool { return o.Name == n.Name && len(o.Via) < len(n.Via) }) {
 		return networkError(n.Name, "names a gateway that has left the cluster", "list only current members in --via")
 	}
-	others := filter(all, func(o Network) bool { return o.Name != n.Name })
-	if len(others) >= MaxNamedNetworks && was.Name == "" {
-		return &LimitError{What: "number of networks", Got: len(others) + 1, Max: MaxNamedNetworks}
+	others := filter(all, func(o model.Network) bool { return o.Name != n.Name })
+	if len(others) >= model.MaxNamedNetworks && was.Name == "" {
+		return &LimitError{What: "number of networks", Got: len(others) + 1, Max: model.MaxNamedNetworks}
 	}
 	pool, err := s.PoolInUse()
 	if err != nil {
@@ -573,56 +491,3 @@ func (s *Store) checkNetwork(t *tx, was, n Network) error {
 	}
 	return nil
 }
-
-// Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix that contains
-// it. [Ranges.Remaining] removes the overlaps, and routes, source checks and rules are built from its results. So if a nested prefix
-// is unreachable, its traffic does not fall back to the enclosing prefix.
-type Ranges []netip.Prefix
-
-// NewRanges returns the Ranges of the given prefixes. It adds the unroutable ranges, so that default routes exclude them.
-func NewRanges(lists ...[]netip.Prefix) Ranges {
-	all := slices.Concat(lists...)
-	for _, r := range notForNetworks {
-		all = append(all, r.prefix)
-	}
-	slices.SortFunc(all, netip.Prefix.Compare)
-	return all
-}
-
-// Remaining takes the prefixes of one network or branch, and subtracts all longer prefixes in r that are not among them. It returns
-// what is left.
-func (r Ranges) Remaining(own []netip.Prefix) (remaining []netip.Prefix) {
-	for _, p := range own {
-		inner := filter(r.within(p), func(q netip.Prefix) bool { return !slices.Contains(own, q) })
-		if len(inner) == 0 {
-			remaining = append(remaining, p)
-			continue
-		}
-		var b netipx.IPSetBuilder
-		b.AddPrefix(p)
-		for _, q := range inner {
-			b.RemovePrefix(q)
-		}
-		set, _ := b.IPSet() // fails only for invalid prefixes, which are empty
-		remaining = append(remaining, set.Prefixes()...)
-	}
-	return remaining
-}
-
-// within returns the prefixes that p covers.
-func (r Ranges) within(p netip.Prefix) []netip.Prefix {
-	first, _ := slices.BinarySearchFunc(r, p, netip.Prefix.Compare)
-	end := first
-	for end < len(r) && Covers(p, r[end]) {
-		end++
-	}
-	return r[first:end]
-}
-
-// Covers reports whether outer has all addresses of inner.
-func Covers(outer, inner netip.Prefix) bool {
-	return outer.Bits() <= inner.Bits() && outer.Contains(inner.Addr())
-}
-
-// IsDefaultRoute reports whether a prefix is 0.0.0.0/0 or ::/0.
-func IsDefaultRoute(p netip.Prefix) bool { return p.Bits() == 0 }

@@ -7,10 +7,12 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
-func testNetwork(name, prefixes string, via ...int) Network {
-	n := Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes))}
+func testNetwork(name, prefixes string, via ...int) model.Network {
+	n := model.Network{Name: name, Prefixes: splitPrefixes([]byte(prefixes))}
 	for _, i := range via {
 		n.Via = append(n.Via, memberNode(i))
 	}
@@ -35,12 +37,12 @@ func TestNetworkRefused(t *testing.T) {
 			t.Errorf("%s: %v, want %s", prefixes, err, want)
 		}
 	}
-	err := s.SetSettings(t.Context(), map[string][]byte{SettingPool: []byte("10.99.0.0/16")})
+	err := s.SetSettings(t.Context(), map[string][]byte{model.SettingPool: []byte("10.99.0.0/16")})
 	if !strings.Contains(fmt.Sprint(err), `overlaps network "servers"`) {
 		t.Errorf("the pool grows into a network: %v", err)
 	}
 
-	moved := NetworkEdits{Put: []Network{testNetwork("new", "fd99::/64", 0), testNetwork("servers", "10.99.0.0/24", 0)}}
+	moved := NetworkEdits{Put: []model.Network{testNetwork("new", "fd99::/64", 0), testNetwork("servers", "10.99.0.0/24", 0)}}
 	for i, apply := range []func() error{
 		func() error { return s.TryNetworks(moved) }, func() error { return s.ApplyNetworks(t.Context(), moved) },
 	} {
@@ -65,7 +67,7 @@ func TestNetworksAfterPartition(t *testing.T) {
 	a, b := c.all[0], c.all[1]
 	check(t, a.AddNetwork(t.Context(), testNetwork("z-first", "10.99.0.0/24", 0, 2)))
 	check(t, a.AddNetwork(t.Context(), testNetwork("same", "10.1.0.0/24", 0)))
-	check(t, a.SetSettings(t.Context(), map[string][]byte{SettingPool: []byte("10.77.0.0/16")}))
+	check(t, a.SetSettings(t.Context(), map[string][]byte{model.SettingPool: []byte("10.77.0.0/16")}))
 	c.clock.move(time.Second)
 	check(t, b.AddNetwork(t.Context(), testNetwork("second", "10.99.0.0/24 10.98.0.0/24 10.77.1.0/24", 1)))
 	check(t, b.AddNetwork(t.Context(), testNetwork("same", "10.2.0.0/24", 1)))
@@ -92,18 +94,18 @@ func TestNetworksAfterPartition(t *testing.T) {
 		t.Errorf("conflicts: %+v", lost)
 	}
 
-	check(t, a.EditNetwork(t.Context(), "second", func(n *Network) error { n.Routed = true; return nil }))
+	check(t, a.EditNetwork(t.Context(), "second", func(n *model.Network) error { n.Routed = true; return nil }))
 	check(t, a.RemoveNetwork(t.Context(), "z-first", false))
 	converge(t, a, b)
 	want(same + "second [10.99.0.0/24 10.98.0.0/24] 1 [" + pool + "]\n")
 }
 
-func decodedAgain(n Network) Network {
-	return decodeNetwork(n.Name, func(field string) []byte { return n.encode()[field] })
+func decodedAgain(n model.Network) model.Network {
+	return decodeNetwork(n.Name, func(field string) []byte { return encodeNetwork(n)[field] })
 }
 
 // networkOfWords decodes a network from words such as "10.99.0.0/24 routed nat=10.99.0.250".
-func networkOfWords(words string) Network {
+func networkOfWords(words string) model.Network {
 	fields := map[string][]byte{}
 	for word := range strings.FieldsSeq(words) {
 		key, text, _ := strings.Cut(word, "=")

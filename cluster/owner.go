@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 )
@@ -136,13 +137,13 @@ func (t *tx) putOwner(o Owner) error {
 
 // SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator has
 // disabled stays disabled. Missing devices are skipped.
-func (s *Store) SetOwnedDevices(ctx context.Context, keys []Key) error {
+func (s *Store) SetOwnedDevices(ctx context.Context, keys []model.Key) error {
 	return s.updateEach(ctx, keys, (*tx).followOwner)
 }
 
-func (t *tx) followOwner(key Key) error {
+func (t *tx) followOwner(key model.Key) error {
 	r, e, err := deviceWithKey(t, key)
-	if errors.Is(err, ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		return nil
 	} else if err != nil {
 		return err
@@ -160,7 +161,7 @@ func (t *tx) followOwner(key Key) error {
 // RemoveOwnDevice removes a device on behalf of its owner. If the device is disabled or has expired, it returns ErrRestricted. If
 // the device has an expiry in the future or a speed limit, it disables the device instead of removing it. Without these exceptions,
 // the owner could escape a restriction by removing the device and adding the same key again.
-func (s *Store) RemoveOwnDevice(ctx context.Context, key Key, now time.Time) error {
+func (s *Store) RemoveOwnDevice(ctx context.Context, key model.Key, now time.Time) error {
 	return s.update(ctx, func(t *tx) error {
 		r, e, err := deviceWithKey(t, key)
 		if err != nil {

@@ -1,113 +1,24 @@
 package cluster
 
 import (
-	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/internal/fault"
+	"gatemesh/cluster/model"
 )
-
-// The sources of people and groups. A directory's source equals its [Owner.Method].
-const (
-	SourceLocal = "local"
-	SourceLDAP  = "ldap"
-	SourceOIDC  = "oidc"
-)
-
-// Qualify returns the qualified name of a person or group: NAME for a local one, and SOURCE/NAME for one in a directory. Local
-// names have no slash, so equal names from different sources stay distinct.
-func Qualify(source, name string) string {
-	if source == SourceLocal {
-		return name
-	}
-	return source + "/" + name
-}
-
-// SplitSource splits SOURCE/NAME. The source is "" if text does not begin with one.
-func SplitSource(text string) (source, name string) {
-	if source, name, ok := strings.Cut(text, "/"); ok && (source == SourceLocal || source == SourceLDAP || source == SourceOIDC) {
-		return source, name
-	}
-	return "", text
-}
-
-// Person is a local user or a person in a directory, as rules see them.
-type Person struct {
-	ID       string // as in Details.OwnerID
-	Source   string
-	Name     string
-	Groups   []string // qualified names, sorted
-	Disabled bool     // no user or group selector selects the person's devices
-}
-
-// Selects reports whether s is a user or group selector that names p or one of p's groups. It ignores p.Disabled.
-func (s Selector) Selects(p Person) bool {
-	return (s.Kind == SelectUser && s.Person == p.ID && p.ID != "") || (s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group()))
-}
-
-// Groups returns the qualified names of the groups that rules and expectations name, sorted.
-func (b Rulebook) Groups() (groups []string) {
-	for _, r := range slices.Concat(b.Rules, b.Expectations) {
-		for _, end := range []Selector{r.From, r.To} {
-			if end.Kind == SelectGroup {
-				groups = append(groups, end.Group())
-			}
-		}
-	}
-	slices.Sort(groups)
-	return slices.Compact(groups)
-}
-
-// People holds people by ID.
-type People map[string]Person
-
-// Equal reports whether both have the same people with the same fields.
-func (all People) Equal(other People) bool {
-	return maps.EqualFunc(all, other, func(a, b Person) bool {
-		return a.Name == b.Name && a.Disabled == b.Disabled && slices.Equal(a.Groups, b.Groups) // the ID implies the source
-	})
-}
-
-// Find returns the people that NAME or SOURCE/NAME refers to, sorted by source and ID. A directory may give the name of a person
-// who has left to somebody else, so a disabled person is left out if their source has an enabled namesake.
-func (all People) Find(text string) (found []Person) {
-	source, name := SplitSource(text)
-	enabled := map[string]bool{} // by source
-	for _, p := range all {
-		if p.Name == name && (source == "" || p.Source == source) {
-			found, enabled[p.Source] = append(found, p), enabled[p.Source] || !p.Disabled
-		}
-	}
-	slices.SortFunc(found, func(a, b Person) int {
-		return cmp.Or(strings.Compare(a.Source, b.Source), strings.Compare(a.ID, b.ID))
-	})
-	return slices.DeleteFunc(found, func(p Person) bool { return p.Disabled && enabled[p.Source] })
-}
-
-// Selector returns a selector for p. It has the ID only if Find cannot identify p by name.
-func (all People) Selector(p Person) Selector {
-	for _, name := range []string{Qualify(p.Source, p.Name), p.Source + "/" + p.Name} {
-		if found := all.Find(name); len(found) == 1 && found[0].ID == p.ID {
-			return Selector{Kind: SelectUser, Name: name}
-		}
-	}
-	return Selector{Kind: SelectUser, Name: Qualify(p.Source, p.Name), Person: p.ID}
-}
 
 // People returns the local users, and the people in directories who have an [Owner] record.
-func (s *Store) People() (People, error) {
-	all := People{}
+func (s *Store) People() (model.People, error) {
+	all := model.People{}
 	return all, s.View(func(txn snapshot) error {
 		err := crdt.EachOf(txn, kindUser, func(name []byte, e *entity) error {
 			if !e.Alive() {
 				return nil
 			}
 			id := PersonID(MethodPassword, userID(string(name), e))
-			all[id] = Person{ID: id, Source: SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e)}
+			all[id] = model.Person{ID: id, Source: model.SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e)}
 			return nil
 		})
 		if err != nil {
@@ -115,7 +26,7 @@ func (s *Store) People() (People, error) {
 		}
 		return crdt.EachOf(txn, kindOwner, func(id []byte, e *entity) error {
 			o := decodeOwner(e)
-			if (o.Method != SourceLDAP && o.Method != SourceOIDC) || o.ID != fmt.Sprintf("%x", id) {
+			if (o.Method != model.SourceLDAP && o.Method != model.SourceOIDC) || o.ID != fmt.Sprintf("%x", id) {
 				return nil
 			}
 			all[o.ID] = o.AsPerson()
@@ -125,49 +36,21 @@ func (s *Store) People() (People, error) {
 }
 
 // AsPerson converts the record of a person in a directory.
-func (o Owner) AsPerson() Person {
-	p := Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled}
+func (o Owner) AsPerson() model.Person {
+	p := model.Person{ID: o.ID, Source: o.Method, Name: o.Name, Disabled: o.Disabled}
 	for _, group := range o.Groups {
-		p.Groups = append(p.Groups, Qualify(o.Method, group))
+		p.Groups = append(p.Groups, model.Qualify(o.Method, group))
 	}
 	return p
 }
 
-const (
-	// fieldGroup, followed by the name of a local group, is a set of a user that has the element "yes" while the user is a member.
-	fieldGroup = "group/"
-
-	// MaxGroups is the number of local groups that one user may be in.
-	MaxGroups = 64
-)
-
-func checkGroup(name string) error {
-	if !tagText.MatchString(name) {
-		return fault.Errorf(fault.Invalid, "",
-			"%.40q is not a valid group: want up to 32 lower-case letters, digits, '-', '_' and '.'", name)
-	}
-	return nil
-}
-
-// NormalGroups returns the names of local groups sorted and without duplicates, or a *fault.Error.
-func NormalGroups(groups []string) ([]string, error) {
-	groups = slices.Compact(slices.Sorted(slices.Values(groups)))
-	for _, name := range groups {
-		if err := checkGroup(name); err != nil {
-			return nil, err
-		}
-	}
-	if len(groups) > MaxGroups {
-		return nil, fault.Errorf(fault.Invalid, "",
-			"a user can be in at most %d groups", MaxGroups)
-	}
-	return groups, nil
-}
+// fieldGroup, followed by the name of a local group, is a set of a user that has the element "yes" while the user is a member.
+const fieldGroup = "group/"
 
 // groupsOf returns User.Groups.
 func groupsOf(user *entity) (groups []string) {
 	for _, c := range user.Cells {
-		if name, ok := groupOf(&c); ok && string(c.Value) == flagText(true) && checkGroup(name) == nil {
+		if name, ok := groupOf(&c); ok && string(c.Value) == flagText(true) && model.CheckGroup(name) == nil {
 			groups = append(groups, name)
 		}
 	}
@@ -196,7 +79,7 @@ func (c GroupChange) Apply(groups []string) ([]string, error) {
 		groups = c.Groups
 	}
 	leaves := func(name string) bool { return slices.Contains(c.Leave, name) }
-	return NormalGroups(slices.DeleteFunc(slices.Concat(groups, c.Join), leaves))
+	return model.NormalGroups(slices.DeleteFunc(slices.Concat(groups, c.Join), leaves))
 }
 
 // changeGroups writes the memberships that c changes.

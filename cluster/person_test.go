@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // wantPeople checks the name, groups and state of all people.
@@ -24,7 +26,7 @@ func wantPeople(t *testing.T, s *Store, want string) {
 func TestConcurrentGroupChanges(t *testing.T) {
 	c, ctx := newCrew(t, 2), t.Context()
 	a, b := c.all[0], c.all[1]
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "old", "ops", "dev"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "old", "ops", "dev"))
 	converge(t, a, b)
 	check(t, a.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Leave: []string{"ops"}}}))
 	c.clock.move(time.Minute)
@@ -36,10 +38,10 @@ func TestConcurrentGroupChanges(t *testing.T) {
 func TestNamesakeGetsNoConcurrentGroups(t *testing.T) {
 	c, ctx := newCrew(t, 2), t.Context()
 	a, b := c.all[0], c.all[1]
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "old", "dev"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "old", "dev"))
 	converge(t, a, b)
 	check(t, a.RemoveUser(ctx, "anna"))
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "new"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "new"))
 	c.clock.move(time.Minute)
 	check(t, b.ChangeUser(ctx, "anna", UserChange{GroupChange: GroupChange{Join: []string{"ops"}}}))
 	converge(t, a, b)
@@ -49,8 +51,8 @@ func TestNamesakeGetsNoConcurrentGroups(t *testing.T) {
 func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, b, evicted := c.all[0], c.all[1], c.all[2]
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "old", "staff"))
-	check(t, a.AddUser(ctx, "bob", RoleAdmin, "old"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "old", "staff"))
+	check(t, a.AddUser(ctx, "bob", model.RoleAdmin, "old"))
 	check(t, a.ChangeUser(ctx, "bob", UserChange{Disabled: new(true)}))
 	converge(t, c.all...)
 	check(t, a.Evict(ctx, memberNode(2)))
@@ -58,7 +60,7 @@ func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 	joinOps := UserChange{GroupChange: GroupChange{Join: []string{"ops"}}}
 	check(t, evicted.ChangeUser(ctx, "anna", joinOps))
 	check(t, evicted.ChangeUser(ctx, "bob", UserChange{Disabled: new(false)}))
-	check(t, evicted.ChangeOwner(ctx, SourceLDAP, "carl", func(o *Owner) { o.Name, o.Groups = "carl", []string{"cn=ops"} }))
+	check(t, evicted.ChangeOwner(ctx, model.SourceLDAP, "carl", func(o *Owner) { o.Name, o.Groups = "carl", []string{"cn=ops"} }))
 	converge(t, b, evicted)
 	converge(t, a, b)
 	wantPeople(t, a, "anna[staff] bob[]disabled")
@@ -67,8 +69,8 @@ func TestEvictedGatewayGrantsNoGroups(t *testing.T) {
 // A person chooses their name at some providers. No name may be read as the ID of another person, or as ports.
 func TestPeopleSelectorsKeepNames(t *testing.T) {
 	for _, name := range []string{"anna", "oidc/anna@example.org", "oidc/x@" + PersonID("a", "b"), "oidc/a:tcp/22 100%", `ldap/cn=a\,b,dc=c`} {
-		for _, s := range []Selector{{Kind: SelectGroup, Name: name}, {Kind: SelectUser, Name: name}, {Kind: SelectUser, Name: name, Person: PersonID("c", "d")}} {
-			got, err := ParseSelector(s.String())
+		for _, s := range []model.Selector{{Kind: model.SelectGroup, Name: name}, {Kind: model.SelectUser, Name: name}, {Kind: model.SelectUser, Name: name, Person: PersonID("c", "d")}} {
+			got, err := model.ParseSelector(s.String())
 			if err != nil || got.Name != name || got.Person != s.Person || got.Ports != nil || strings.Contains(s.String(), " ") {
 				t.Errorf("%s is read as %#v, %v", s, got, err)
 			}

@@ -2,155 +2,27 @@ package cluster
 
 import (
 	"context"
-	"fmt"
-	"regexp"
-	"slices"
-	"strings"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
-// Settings that decide which gateway serves a device.
-const (
-	SettingPolicy = "policy"
-	// SettingRebalance is "on" if gateways move connected devices to even out their loads, and "off" otherwise.
-	SettingRebalance = "rebalance"
-	// SettingSteeringAddresses says which gateways' addresses a stock device may learn while its entry gateway runs.
-	SettingSteeringAddresses = "steering-addresses"
-	// SettingPreferences holds all preferences; see ParsePreferences and listSetting.
-	SettingPreferences = "policy-preferences"
-)
-
-// Values of SettingPolicy: how devices that connect are shared among gateways.
-const (
-	LeastLoaded = "least-loaded" // choose a gateway with low load relative to its capacity
-	RoundRobin  = "round-robin"  // choose each gateway in turn
-	Weighted    = "weighted"     // choose each gateway in turn, in proportion to its capacity
-)
-
-// Values of SettingSteeringAddresses.
-const (
-	AddressesInFile = "file" // only the addresses that the device's file names
-	AnyAddress      = "any"
-)
-
-// Policies lists the values of SettingPolicy, the default first.
-var Policies = []string{LeastLoaded, RoundRobin, Weighted}
-
-const (
-	maxPreferences = 256
-	sitePrefix     = "site:"
-)
-
-var gatewayNameText = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,63}$`)
-
-// CheckSite returns an error if site is not a valid site name. "none" is reserved for no site.
-func CheckSite(site string) error {
-	if CheckTag(site) != nil || site == "none" {
-		return fmt.Errorf("%.40q is not a valid site name", site)
-	}
-	return nil
-}
-
-// Preference names the gateway or site that should serve the devices with a tag. It uses names, so it also applies to a gateway
-// that is reinstalled under its old name.
-type Preference struct {
-	Tag           string
-	Gateway, Site string // exactly one is set
-}
-
-// NewPreference reads a target, which is GATEWAY or site:SITE.
-func NewPreference(tag, target string) (Preference, error) {
-	if site, ok := strings.CutPrefix(target, sitePrefix); ok {
-		if err := CheckTag(tag); err != nil {
-			return Preference{}, err
-		}
-		return Preference{Tag: tag, Site: site}, CheckSite(site)
-	}
-	if !gatewayNameText.MatchString(target) {
-		return Preference{}, fmt.Errorf("%.80q is neither a gateway's name nor site:SITE", target)
-	}
-	return Preference{Tag: tag, Gateway: target}, CheckTag(tag)
-}
-
-// Target returns the preferred gateway or site in the syntax that NewPreference accepts.
-func (p Preference) Target() string {
-	if p.Site != "" {
-		return sitePrefix + p.Site
-	}
-	return p.Gateway
-}
-
-// Includes reports whether a gateway is preferred. The zero Preference includes none.
-func (p Preference) Includes(g Gateway) bool {
-	return (p.Gateway != "" && p.Gateway == g.Name) || (p.Site != "" && p.Site == g.Site)
-}
-
-// Preferences is ordered by precedence, and has at most one entry per tag.
-type Preferences []Preference
-
-// ParsePreferences reads a list such as "branch=gwa, sales=site:berlin".
-func ParsePreferences(s string) (all Preferences, err error) {
-	for _, f := range splitList(s) {
-		tag, target, ok := strings.Cut(f, "=")
-		if !ok || all.Index(tag) >= 0 {
-			return nil, fmt.Errorf("%.80q is not TAG=GATEWAY or TAG=site:SITE, or names a tag twice", f)
-		}
-		p, err := NewPreference(tag, target)
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, p)
-	}
-	return all, nil
-}
-
-func (all Preferences) String() string {
-	texts := make([]string, len(all))
-	for i, p := range all {
-		texts[i] = p.Tag + "=" + p.Target()
-	}
-	return strings.Join(texts, ", ")
-}
-
-// Index returns the position of the preference for a tag, or -1.
-func (all Preferences) Index(tag string) int {
-	return slices.IndexFunc(all, func(p Preference) bool { return p.Tag == tag })
-}
-
-// For returns the first preference that matches one of tags, or the zero value.
-func (all Preferences) For(tags Tags) Preference {
-	if i := slices.IndexFunc(all, func(p Preference) bool { return tags.Has(p.Tag) }); i >= 0 {
-		return all[i]
-	}
-	return Preference{}
-}
-
-// Of returns the preference of a device: the first that matches one of its tags, or else the gateway that its client is assigned to.
-// The latter has no Tag. The zero Preference means that the device has none.
-func (all Preferences) Of(d *DeviceRecord) Preference {
-	if p := all.For(d.Tags); p.Tag != "" || d.File.Client == nil {
-		return p
-	}
-	return Preference{Gateway: d.File.Client.Assigned}
-}
-
 // Preferences returns the value of SettingPreferences.
-func (s *Store) Preferences() (Preferences, error) {
-	return ParsePreferences(s.AdminSetting(SettingPreferences))
+func (s *Store) Preferences() (model.Preferences, error) {
+	return model.ParsePreferences(s.AdminSetting(model.SettingPreferences))
 }
 
 // EditPreferences applies edit to the preferences in one transaction. edit may be called several times, and must have no side
 // effects. EditPreferences may return a *LimitError.
-func (s *Store) EditPreferences(ctx context.Context, edit func(Preferences) Preferences) error {
+func (s *Store) EditPreferences(ctx context.Context, edit func(model.Preferences) model.Preferences) error {
 	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
 }
 
 // ChangeGateway is like [Store.EditGateway], and makes the preferences follow a change of the name.
-func (s *Store) ChangeGateway(ctx context.Context, n gateway.ID, edit func(*Gateway)) error {
+func (s *Store) ChangeGateway(ctx context.Context, n gateway.ID, edit func(*model.Gateway)) error {
 	return s.update(ctx, func(t *tx) error {
 		var was, is string
-		if err := t.editGateway(n, func(g *Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil {
+		if err := t.editGateway(n, func(g *model.Gateway) { was = g.Name; edit(g); is = g.Name }); err != nil {
 			return err
 		}
 		return t.renamePreferred(was, is)
@@ -166,7 +38,7 @@ func (t *tx) renamePreferred(was, is string) error {
 	if was == is || was == "" || is == "" {
 		return nil
 	}
-	return t.editPreferences(func(all Preferences) Preferences {
+	return t.editPreferences(func(all model.Preferences) model.Preferences {
 		for i := range all {
 			if all[i].Gateway == was {
 				all[i].Gateway = is
@@ -176,25 +48,25 @@ func (t *tx) renamePreferred(was, is string) error {
 	})
 }
 
-func (t *tx) editPreferences(edit func(Preferences) Preferences) error {
-	text, _, err := readSetting(t, SettingPreferences)
+func (t *tx) editPreferences(edit func(model.Preferences) model.Preferences) error {
+	text, _, err := readSetting(t, model.SettingPreferences)
 	if err != nil {
 		return err
 	}
-	all, err := ParsePreferences(string(text))
+	all, err := model.ParsePreferences(string(text))
 	if err != nil {
 		return err
 	}
-	limit := max(maxPreferences, len(all))
+	limit := max(model.MaxPreferences, len(all))
 	if all = edit(all); len(all) > limit {
-		return &LimitError{What: "the number of preferences", Got: len(all), Max: maxPreferences}
+		return &LimitError{What: "the number of preferences", Got: len(all), Max: model.MaxPreferences}
 	}
-	return t.setSettings(map[string][]byte{SettingPreferences: []byte(all.String())})
+	return t.setSettings(map[string][]byte{model.SettingPreferences: []byte(all.String())})
 }
 
 // Members returns the records of the gateways that belong to the cluster, in the same order as Store.Gateways. Unlike that
 // method, it omits gateways that have left.
-func (s *Store) Members() []Gateway {
+func (s *Store) Members() []model.Gateway {
 	c := s.config.Load()
-	return cloneGateways(filter(c.gateways(), func(g Gateway) bool { return c.admissions()[g.Node].valid }))
+	return cloneGateways(filter(c.gateways(), func(g model.Gateway) bool { return c.admissions()[g.Node].valid }))
 }

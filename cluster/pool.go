@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strconv"
 	"strings"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // The value of the setting "pool" is the prefix for new devices. The setting also has one field for each prefix that the pool has
@@ -104,29 +104,12 @@ func joinPrefixes(all []netip.Prefix, separator string) string {
 	return strings.Join(text, separator)
 }
 
-// ParsePool reads a prefix of the pool. The error is a *PoolError.
-func ParsePool(s string) (netip.Prefix, error) {
-	p, err := netip.ParsePrefix(s)
-	if err != nil {
-		return p, &PoolError{s, "is not a prefix such as 10.77.0.0/16"}
-	}
-	return p, ValidatePool(p)
-}
-
-func checkPool(s string) error {
-	var bad *PoolError
-	if _, err := ParsePool(s); errors.As(err, &bad) {
-		return fmt.Errorf("is %q, which %s", s, bad.Reason)
-	}
-	return nil
-}
-
 // Pool returns the pool with every prefix that it has ever had, or an error that wraps ErrNoPool.
 func (s *Store) Pool() (Pool, error) { return s.config.Load().pool() }
 
 func (c *configSnapshot) pool() (Pool, error) {
 	ula, _ := c.setting(settingULA)
-	return poolOf(c.entity(settingRef(SettingPool)), ula)
+	return poolOf(c.entity(settingRef(model.SettingPool)), ula)
 }
 
 // PoolInUse is like Pool, but omits former prefixes in which no device has an address. Gateways must route the result.
@@ -142,7 +125,7 @@ func (s *Store) poolInUse(c *configSnapshot) (Pool, error) {
 	for _, prefix := range p.Prefixes {
 		if _, err := s.DeviceIn(prefix); err == nil {
 			used = append(used, prefix)
-		} else if !errors.Is(err, ErrNotFound) {
+		} else if !errors.Is(err, model.ErrNotFound) {
 			return p, err
 		}
 	}
@@ -171,7 +154,7 @@ func (s *Store) DeviceIn(prefix netip.Prefix) (name string, err error) {
 				break
 			}
 		}
-		return ErrNotFound
+		return model.ErrNotFound
 	})
 	return name, err
 }
@@ -182,10 +165,10 @@ func nameAt(r reader, a netip.Addr) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if id == (DeviceID{}) {
-		return "", ErrNotFound
+	if id == (model.DeviceID{}) {
+		return "", model.ErrNotFound
 	}
-	e, err := crdt.ReadEntity(r, id.ref())
+	e, err := crdt.ReadEntity(r, refOfDevice(id))
 	if err != nil {
 		return "", err
 	}
@@ -194,19 +177,19 @@ func nameAt(r reader, a netip.Addr) (string, error) {
 
 // pool returns the pool as this transaction has changed it.
 func (t *tx) pool() (Pool, error) {
-	if _, err := t.Entity(settingRef(SettingPool)); err != nil {
+	if _, err := t.Entity(settingRef(model.SettingPool)); err != nil {
 		return Pool{}, err
 	}
 	ula, _, err := readSetting(t, settingULA)
 	if err != nil {
 		return Pool{}, err
 	}
-	return poolOf(t.Stored(settingRef(SettingPool)), ula)
+	return poolOf(t.Stored(settingRef(model.SettingPool)), ula)
 }
 
 // poolOf decodes e, the setting "pool". It skips malformed prefixes: they may come from a newer version.
 func poolOf(e *entity, ulaText []byte) (p Pool, err error) {
-	current, err := ParsePool(string(e.Value(fieldValue)))
+	current, err := model.ParsePool(string(e.Value(fieldValue)))
 	if err != nil {
 		return p, fmt.Errorf("%w: %w", ErrNoPool, err)
 	}
@@ -217,7 +200,7 @@ func poolOf(e *entity, ulaText []byte) (p Pool, err error) {
 	p.ULA = ula.Masked()
 	for i := range e.Cells {
 		if text, ok := strings.CutPrefix(e.Cells[i].Field, fieldPrefix); ok && len(e.Cells[i].Value) > 0 {
-			if prefix, err := ParsePool(text); err == nil {
+			if prefix, err := model.ParsePool(text); err == nil {
 				p.Prefixes = append(p.Prefixes, prefix)
 			}
 		}
@@ -235,34 +218,34 @@ func (t *tx) growPool(value string) error {
 	if err != nil {
 		return err
 	}
-	prefix, err := ParsePool(value)
+	prefix, err := model.ParsePool(value)
 	if err != nil {
 		return err
 	}
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
-		return &PoolError{value, fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes)}
+		return &model.PoolError{Pool: value, Reason: fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes)}
 	}
 	o, found, err := t.overlappingNetwork(prefix)
 	if err != nil {
 		return err
 	}
 	if found {
-		return &PoolError{value, fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)}
+		return &model.PoolError{Pool: value, Reason: fmt.Sprintf("overlaps %s (%s)", o.With, o.Other)}
 	}
-	if b, network, found := t.branches.find(func(q netip.Prefix) bool { return Covers(prefix, q) }); found {
-		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", network, b.Name)}
+	if b, network, found := t.branches.find(func(q netip.Prefix) bool { return model.Covers(prefix, q) }); found {
+		return &model.PoolError{Pool: value, Reason: fmt.Sprintf("overlaps %s behind device %q", network, b.Name)}
 	}
 	if b, lan, found := t.branches.mappedLAN(prefix); found {
-		return &PoolError{value, fmt.Sprintf("overlaps %s behind device %q", lan, b.Name)}
+		return &model.PoolError{Pool: value, Reason: fmt.Sprintf("overlaps %s behind device %q", lan, b.Name)}
 	}
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
-			return &PoolError{value, fmt.Sprintf("would reserve %s, which is the address of device %q", a, name)}
-		} else if !errors.Is(err, ErrNotFound) {
+			return &model.PoolError{Pool: value, Reason: fmt.Sprintf("would reserve %s, which is the address of device %q", a, name)}
+		} else if !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
 	}
-	r := settingRef(SettingPool)
+	r := settingRef(model.SettingPool)
 	for _, text := range []string{was.Prefixes[0].String(), prefix.String()} {
 		if t.IsUnchanged(r, fieldPrefix+text, []byte(text)) {
 			continue
@@ -291,7 +274,7 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 	for _, own := range server {
 		switch {
 		case fit.isOwn(own.Addr()):
-		case !forHosts(own.Addr()) || own.Bits() < MinPoolBits || len(fit.Own) == maxAddresses:
+		case !forHosts(own.Addr()) || own.Bits() < model.MinPoolBits || len(fit.Own) == maxAddresses:
 			notes = append(notes, fmt.Sprintf("the server's address %s is left out: gateways cannot use it", own))
 		default:
 			fit.Own, fit.Imported = append(fit.Own, own), appendNew(fit.Imported, own.Masked())
@@ -336,7 +319,7 @@ func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallba
 }
 
 func hasRoom(q netip.Prefix) bool {
-	return ValidatePool(q) == nil || (q.Addr().Is6() && q.Bits() <= maxPoolBits6)
+	return model.ValidatePool(q) == nil || (q.Addr().Is6() && q.Bits() <= maxPoolBits6)
 }
 
 // networkAround returns the /64 or /24 that contains the first address. The /24 is widened one bit at a time, up to a /16, as
@@ -433,18 +416,6 @@ func (p Pool) Sort(device string, addresses []netip.Addr) (fit []netip.Addr, mis
 	return fit, misfits
 }
 
-// FitMTU converts a server's MTU in bytes (0 if unset) to a value of SettingGatewayMTU. The value is empty if the default
-// suffices. The returned note describes any difference from the server's MTU.
-func FitMTU(mtu int) (value, note string) {
-	switch {
-	case mtu == 0 || mtu >= maxGatewayMTU:
-		return "", ""
-	case mtu < minGatewayMTU:
-		note = fmt.Sprintf("gateways send packets of up to %d bytes, the minimum for IPv6; the server's MTU is %d", minGatewayMTU, mtu)
-	}
-	return strconv.Itoa(max(mtu, minGatewayMTU)), note
-}
-
 // installPool makes the result of [Pool.Fit] the pool of a cluster without devices. Errors: ErrNoPool.
 func (t *tx) installPool(p Pool) error {
 	was, err := t.pool()
@@ -459,13 +430,13 @@ func (t *tx) installPool(p Pool) error {
 	// Keep the pool's earlier prefixes, because another gateway may be adding a device in one of them. But drop an earlier prefix
 	// that overlaps an imported prefix. Imported devices would have addresses in that earlier prefix, so it would wrongly count as
 	// still in use.
-	for _, q := range filter(was.Prefixes, func(q netip.Prefix) bool { return ValidatePool(q) == nil }) {
+	for _, q := range filter(was.Prefixes, func(q netip.Prefix) bool { return model.ValidatePool(q) == nil }) {
 		fields[fieldPrefix+q.String()] = []byte(q.String())
 		if slices.ContainsFunc(p.Imported, q.Overlaps) {
 			fields[fieldPrefix+q.String()] = nil
 		}
 	}
-	if err := t.PutChanged(settingRef(SettingPool), fields); err != nil || !p.ULA.IsValid() {
+	if err := t.PutChanged(settingRef(model.SettingPool), fields); err != nil || !p.ULA.IsValid() {
 		return err
 	}
 	return t.setSettings(map[string][]byte{settingULA: []byte(p.ULA.String())})

@@ -7,11 +7,12 @@ import (
 	"net/netip"
 	"testing"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
 func setPool(t *testing.T, s *Store, prefix string) error {
-	return s.SetSettings(t.Context(), map[string][]byte{SettingPool: []byte(prefix)})
+	return s.SetSettings(t.Context(), map[string][]byte{model.SettingPool: []byte(prefix)})
 }
 
 func wantInUse(t *testing.T, s *Store, want string) {
@@ -83,7 +84,7 @@ func TestPoolPrefixesOverlap(t *testing.T) {
 	if given := fillPool(t, s, 10); len(given) != 32-3-8 {
 		t.Errorf("want all but those of 10.0.0.8/29: %v", given)
 	}
-	var bad *PoolError
+	var bad *model.PoolError
 	if err := setPool(t, s, "10.0.0.16/29"); !errors.As(err, &bad) {
 		t.Errorf("the gateways take the address of a device: %v", err)
 	}
@@ -94,7 +95,7 @@ func TestPoolSparesReservedAddresses(t *testing.T) {
 	a, b := withPool(t, open(t, Config{Node: memberNode(0)}), "10.0.0.0/29"), open(t, Config{Node: gateway.IDOf(member.Key)})
 	check(t, errors.Join(a.Admit(t.Context(), memberAdmission(0)), a.CreateCluster(t.Context(), nil), a.Admit(t.Context(), member)))
 	check(t, b.Reserve(t.Context(), []netip.Prefix{netip.MustParsePrefix("10.0.0.2/32"), netip.MustParsePrefix("10.0.0.4/31")}))
-	check(t, b.PutGateway(t.Context(), Gateway{Node: b.node, Name: "b"}))
+	check(t, b.PutGateway(t.Context(), model.Gateway{Node: b.node, Name: "b"}))
 	converge(t, a, b)
 	if given := fillPool(t, a, 0); len(given) != 2 || !given["10.0.0.3"] || !given["10.0.0.6"] {
 		t.Errorf("given: %v", given)

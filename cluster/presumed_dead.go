@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -21,7 +22,7 @@ func (s *Store) SetPresumedDead(ctx context.Context, n gateway.ID, dead bool) er
 		}
 		a, ok := decodeAdmission(n[:], e)
 		if !ok {
-			return fmt.Errorf("gateway %s: %w", n, ErrNotFound)
+			return fmt.Errorf("gateway %s: %w", n, model.ErrNotFound)
 		}
 		if marked := !a.PresumedDead.IsZero(); marked == dead {
 			return nil
@@ -45,7 +46,7 @@ func presumedDeadSince(e *entity) time.Time {
 
 // auditPresumedDead adjusts the audit record of a change that has set or cleared the mark.
 func auditPresumedDead(rec *AuditRecord, is *entity) {
-	rec.Level, rec.Action, rec.Object = AuditAll, "mark", "as presumed dead: "+rec.Object
+	rec.Level, rec.Action, rec.Object = model.AuditAll, "mark", "as presumed dead: "+rec.Object
 	if presumedDeadSince(is).IsZero() {
 		rec.Action = "unmark"
 	}

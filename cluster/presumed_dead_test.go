@@ -4,13 +4,15 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
 func TestPresumedDead(t *testing.T) {
 	ctx := t.Context()
 	c := newCrew(t, 3)
 	a, b, absent := c.all[0], c.all[1], c.all[2]
-	if err := a.SetPresumedDead(ctx, memberNode(9), true); !errors.Is(err, ErrNotFound) {
+	if err := a.SetPresumedDead(ctx, memberNode(9), true); !errors.Is(err, model.ErrNotFound) {
 		t.Errorf("a stranger: %v", err)
 	}
 	check(t, a.SetPresumedDead(ctx, absent.node, true))
@@ -33,9 +35,9 @@ func TestPresumedDead(t *testing.T) {
 }
 
 func TestAmbiguousGatewayListsFewIDs(t *testing.T) {
-	var all []Gateway
+	var all []model.Gateway
 	for i := range 100 {
-		all = append(all, Gateway{Node: [16]byte{byte(i)}, Name: "pool"})
+		all = append(all, model.Gateway{Node: [16]byte{byte(i)}, Name: "pool"})
 	}
 	_, err := MatchGateway(all, "pool")
 	if e, ok := errors.AsType[*AmbiguousError](err); !ok || len(e.IDs) != maxAmbiguous {

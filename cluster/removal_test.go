@@ -4,6 +4,8 @@ import (
 	"errors"
 	"net/netip"
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
 // Gateways that a removed gateway admitted stay members, also when another gateway is evicted, and then itself.
@@ -11,7 +13,7 @@ func TestRemoveFounder(t *testing.T) {
 	c := newCrew(t, 4)
 	a, b := c.all[1], c.all[2]
 	for _, n := range []int{1, 9} {
-		if err := a.RemoveGateway(t.Context(), memberNode(n)); !errors.Is(err, ErrNotFound) {
+		if err := a.RemoveGateway(t.Context(), memberNode(n)); !errors.Is(err, model.ErrNotFound) {
 			t.Errorf("remove %d: %v", n, err)
 		}
 	}

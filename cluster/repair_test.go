@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // lose deletes an entity from the disk with its dots and indices, unnoticed by the store.
@@ -61,7 +62,7 @@ func TestRepairCells(t *testing.T) {
 		t.Fatal("not the state that cannot be")
 	}
 	pull(t, storeState{a}, storeState{b})
-	if _, err := a.Device(testKey(0)); !errors.Is(err, ErrNotFound) {
+	if _, err := a.Device(testKey(0)); !errors.Is(err, model.ErrNotFound) {
 		t.Fatal("mended by itself")
 	}
 	repair(t, a, b)

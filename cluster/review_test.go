@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -46,7 +47,7 @@ func TestMemberFinishesTheEpochOfALostIssuer(t *testing.T) {
 	for _, baseArrives := range []bool{true, false} {
 		c, ctx := newCrew(t, 3), t.Context()
 		a, b := c.all[0], c.all[1]
-		check(t, a.AddUser(ctx, "anna", RoleAdmin, "v", "staff"))
+		check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v", "staff"))
 		converge(t, c.all...)
 		c.clock.move(time.Hour)
 		since := c.clock.now()
@@ -72,12 +73,12 @@ func TestReviewNamesEachFieldOnce(t *testing.T) {
 	c, ctx, k := newCrew(t, 2), t.Context(), testKey(0)
 	a, thief := c.all[0], c.all[1]
 	add(t, thief, "laptop", k)
-	check(t, thief.ChangeTags(ctx, []Key{k}, []string{"one", "two"}, nil))
+	check(t, thief.ChangeTags(ctx, []model.Key{k}, []string{"one", "two"}, nil))
 	converge(t, a, thief)
 	check(t, a.Evict(ctx, thief.node))
 	written := must(a.Review(a.Evictions()[0], wallStart)).Written
 	i := slices.IndexFunc(written, func(w WrittenEntity) bool { return w.Name == "laptop" })
-	if i < 0 || !slices.Contains(written[i].Fields, DetailTags) || len(slices.Compact(slices.Clone(written[i].Fields))) < len(written[i].Fields) {
+	if i < 0 || !slices.Contains(written[i].Fields, model.DetailTags) || len(slices.Compact(slices.Clone(written[i].Fields))) < len(written[i].Fields) {
 		t.Errorf("%+v", written)
 	}
 }

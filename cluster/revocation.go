@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -42,7 +43,7 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 	case r.Kind() == kindKey:
 		return c.Rank%2 == 1
 	case r.Kind() == kindSetting:
-		return (!c.IsRemoval() || r == settingRef(SettingTagRoles)) && Verdict(settingText(c)) != Allow
+		return (!c.IsRemoval() || r == settingRef(model.SettingTagRoles)) && model.Verdict(settingText(c)) != model.Allow
 	}
 	created := e.Get("")
 	return created == nil || created.Seq != c.Seq || created.Stamp.Replica != c.Stamp.Replica

@@ -2,18 +2,22 @@ package cluster
 
 import (
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
 func TestMissingRevocations(t *testing.T) {
 	s, ctx := newCrew(t, 2).all[0], t.Context()
-	rule, err := NewRule(Selector{Kind: SelectDevices}, Selector{Kind: SelectInternet}, "", "")
+	rule, err := model.NewRule(model.Selector{Kind: model.SelectDevices}, model.Selector{Kind: model.SelectInternet}, "", "")
 	check(t, err)
 	addDevice := func() error {
-		_, err := s.AddDeviceWithFile(ctx, "laptop", testKey(1), DeviceFile{}, map[string]string{DetailTags: "a,b"})
+		_, err := s.AddDeviceWithFile(ctx, "laptop", testKey(1), model.DeviceFile{}, map[string]string{model.DetailTags: "a,b"})
 		return err
 	}
-	setDefault := func(v Verdict) func() error {
-		return func() error { return s.ChangeRules(ctx, RuleChange{Defaults: Defaults{v, v}}) }
+	setDefault := func(v model.Verdict) func() error {
+		return func() error {
+			return s.ChangeRules(ctx, model.RuleChange{Defaults: model.Defaults{Devices: v, Networks: v}})
+		}
 	}
 	for _, step := range []struct {
 		what   string
@@ -22,16 +26,16 @@ func TestMissingRevocations(t *testing.T) {
 	}{
 		{"add a device with tags", addDevice, 0},
 		{"rename it", func() error { return s.RenameDevice(ctx, testKey(1), "desktop") }, 0},
-		{"take a tag away", func() error { return s.ChangeTags(ctx, []Key{testKey(1)}, nil, []string{"a"}) }, 1},
+		{"take a tag away", func() error { return s.ChangeTags(ctx, []model.Key{testKey(1)}, nil, []string{"a"}) }, 1},
 		{"disable it", func() error { return s.EnableDevice(ctx, testKey(1), false) }, 1},
 		{"enable it", func() error { return s.EnableDevice(ctx, testKey(1), true) }, 0},
 		{"rekey it", func() error { _, err := s.RekeyDevice(ctx, testKey(1), testKey(2)); return err }, 1},
 		{"remove it", func() error { return s.RemoveDevice(ctx, testKey(2)) }, 1},
-		{"allow by default", setDefault(Allow), 0},
-		{"add a rule", func() error { return s.ChangeRules(ctx, RuleChange{Put: []Rule{rule}}) }, 0},
-		{"remove it", func() error { return s.ChangeRules(ctx, RuleChange{Remove: []string{rule.ID}}) }, 1},
-		{"deny by default", setDefault(Deny), 2},
-		{"add a user", func() error { return s.AddUser(ctx, "anna", RoleAdmin, "v") }, 0},
+		{"allow by default", setDefault(model.Allow), 0},
+		{"add a rule", func() error { return s.ChangeRules(ctx, model.RuleChange{Put: []model.Rule{rule}}) }, 0},
+		{"remove it", func() error { return s.ChangeRules(ctx, model.RuleChange{Remove: []string{rule.ID}}) }, 1},
+		{"deny by default", setDefault(model.Deny), 2},
+		{"add a user", func() error { return s.AddUser(ctx, "anna", model.RoleAdmin, "v") }, 0},
 		{"change the password", func() error { return s.SetPassword(ctx, "anna", "w") }, 1},
 		{"remove the user", func() error { return s.RemoveUser(ctx, "anna") }, 1},
 		{"add an API token", func() error { addGrant(t, s, GrantAPIToken, "ci"); return nil }, 0},

@@ -3,9 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -13,19 +11,8 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/prefixmap"
-)
-
-// Ref.Kind of rules and of expectations.
-const (
-	KindRule        = "rule"
-	KindExpectation = "expectation"
-)
-
-// Limits of a Rulebook.
-const (
-	MaxRules        = 4000
-	MaxExpectations = 500
 )
 
 const (
@@ -42,105 +29,33 @@ const (
 var ruleFields = []field{
 	{name: fieldEnds, flags: public},
 	{name: fieldExpect, flags: public | conflicts},
-	{name: DetailNote, flags: public | conflicts, text: detailText},
+	{name: model.DetailNote, flags: public | conflicts, text: detailText},
 }
 
 var (
-	_ = declare(kind{name: KindRule, fields: append([]field{
+	_ = declare(kind{name: model.KindRule, fields: append([]field{
 		{name: existence, flags: revokes}, {name: fieldRuleDisabled, flags: public | restricts | lasting},
 	}, ruleFields...)})
-	_ = declare(kind{name: KindExpectation, fields: ruleFields})
+	_ = declare(kind{name: model.KindExpectation, fields: ruleFields})
 )
-
-// Verdict is what happens to a flow.
-type Verdict string
-
-// The verdicts.
-const (
-	Allow Verdict = "allow"
-	Deny  Verdict = "deny"
-)
-
-// Rule allows the flows from the source selector (From) to the destination selector (To). If the Expect field is set, the Rule
-// is an expectation instead. An expectation allows nothing, and only asserts which verdict the rules give for these flows.
-type Rule struct {
-	// ID is 32 hex digits derived from the two selectors. So if two gateways write the same rule, the result is one rule.
-	ID       string
-	From, To Selector // source and destination; only the destination has ports
-	Note     string
-	Expect   Verdict
-	// Disabled is set for a rule that is kept but allows nothing. The rule still reserves the tags and addresses that it names.
-	// An expectation cannot be disabled.
-	Disabled bool
-}
-
-// NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an ID.
-func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
-	r := Rule{From: from, To: to, Note: note, Expect: expect}
-	if err := new(Details).parseNote(note); err != nil {
-		return r, fmt.Errorf("note: %w", err)
-	}
-	switch {
-	case len(from.Ports) > 0:
-		return r, errors.New("only the destination can have ports")
-	case expect != "" && expect != Allow && expect != Deny:
-		return r, fmt.Errorf("%.20q is neither allow nor deny", expect)
-	}
-	h := sha256.New()
-	for _, s := range []Selector{from, to} {
-		if (s.Kind == SelectDevice && s.Device == "") || (s.Kind == SelectUser && s.Person == "") {
-			return r, fmt.Errorf("%s %q: %w", s.Kind, s.Name, ErrNotFound)
-		}
-		if s.Device != "" || s.Person != "" {
-			s.Name = ""
-		}
-		fmt.Fprintln(h, r.kind(), s)
-	}
-	r.ID = hex.EncodeToString(h.Sum(nil)[:16])
-	return r, nil
-}
-
-func (r Rule) kind() string {
-	if r.Expect != "" {
-		return KindExpectation
-	}
-	return KindRule
-}
-
-func isRuleID(s string) bool { return len(s) == 32 && strings.Trim(s, "0123456789abcdef") == "" }
-
-// RuleIDOrNew returns the device's RuleID or, if it has none yet, the RuleID that it will get when a rule first names it. The
-// result is the same at every gateway.
-func (d Device) RuleIDOrNew() string {
-	id := cmp.Or(d.ID, DeviceID(d.Key)) // a planned device has no ID yet
-	sum := sha256.Sum256(append(id[:], formatTime(d.Created)...))
-	return cmp.Or(d.RuleID, hex.EncodeToString(sum[:16]))
-}
 
 func ruleIDOf(e *entity) string {
-	if id := string(e.Value(fieldRuleID)); isRuleID(id) {
+	if id := string(e.Value(fieldRuleID)); model.IsRuleID(id) {
 		return id
 	}
 	return ""
 }
 
 // SelectableDevices returns the keys of the devices that may have Tags, an owner or a RuleID.
-func (s *Store) SelectableDevices() []Key {
-	return s.DevicesWhere(func(d *DeviceRecord) bool { return d.Tags != "" || d.OwnerID != "" || d.RuleID != "" })
-}
-
-// Rulebook holds the defaults, rules and expectations.
-type Rulebook struct {
-	Defaults
-	Rules, Expectations []Rule   // the oldest first
-	Unreadable          []string // IDs of entries that this version cannot decode; they allow nothing
+func (s *Store) SelectableDevices() []model.Key {
+	return s.DevicesWhere(func(d *model.DeviceRecord) bool { return d.Tags != "" || d.OwnerID != "" || d.RuleID != "" })
 }
 
 // Rulebook returns defaults, rules and expectations of one committed state.
-func (s *Store) Rulebook() (b Rulebook, err error) {
+func (s *Store) Rulebook() (b model.Rulebook, err error) {
 	created := map[string]uint64{}
 	err = s.View(func(txn snapshot) error {
-		read := func(kind string, into *[]Rule) error {
+		read := func(kind string, into *[]model.Rule) error {
 			return crdt.EachOf(txn, kind, func(id []byte, e *entity) error {
 				if !e.Alive() {
 					return nil
@@ -157,89 +72,54 @@ func (s *Store) Rulebook() (b Rulebook, err error) {
 		if err != nil {
 			return err
 		}
-		if err := read(KindRule, &b.Rules); err != nil {
+		if err := read(model.KindRule, &b.Rules); err != nil {
 			return err
 		}
-		return read(KindExpectation, &b.Expectations)
+		return read(model.KindExpectation, &b.Expectations)
 	})
-	for _, rules := range [][]Rule{b.Rules, b.Expectations} {
-		slices.SortStableFunc(rules, func(a, b Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
+	for _, rules := range [][]model.Rule{b.Rules, b.Expectations} {
+		slices.SortStableFunc(rules, func(a, b model.Rule) int { return cmp.Compare(created[a.ID], created[b.ID]) })
 	}
 	return b, err
 }
 
 // decodeRule decodes a rule. It rejects a rule with an unknown field, because the field might restrict the rule.
-func decodeRule(kind string, id []byte, e *entity) (Rule, bool) {
+func decodeRule(kind string, id []byte, e *entity) (model.Rule, bool) {
 	if slices.ContainsFunc(e.Cells, func(c cell) bool { return kinds[kind].field(c.Field).name != crdt.BaseField(c.Field) }) {
-		return Rule{}, false
+		return model.Rule{}, false
 	}
 	a, b, _ := strings.Cut(string(e.Value(fieldEnds)), " ")
-	from, err := ParseSelector(a)
+	from, err := model.ParseSelector(a)
 	if err != nil {
-		return Rule{}, false
+		return model.Rule{}, false
 	}
-	to, err := ParseSelector(b)
+	to, err := model.ParseSelector(b)
 	if err != nil {
-		return Rule{}, false
+		return model.Rule{}, false
 	}
-	r, err := NewRule(from, to, detailsOf(e).Note, Verdict(e.Value(fieldExpect)))
+	r, err := model.NewRule(from, to, detailsOf(e).Note, model.Verdict(e.Value(fieldExpect)))
 	if err != nil {
-		return Rule{}, false
+		return model.Rule{}, false
 	}
 	r.Disabled = e.Elements(fieldRuleDisabled) != nil
-	return r, r.kind() == kind && r.ID == hex.EncodeToString(id)
-}
-
-// RuleChange is a change of the Rulebook.
-type RuleChange struct {
-	Put      []Rule   // rules created with NewRule; an existing rule gets the new Note, Expect and Disabled
-	Remove   []string // IDs
-	Defaults          // "": unchanged
-	Named    []Key    // devices that the rules in Put refer to and that have no RuleID yet
-}
-
-// With returns the Rulebook after a change.
-func (b Rulebook) With(c RuleChange) Rulebook {
-	put, removed := map[string]Rule{}, map[string]bool{}
-	for _, r := range c.Put {
-		put[r.ID] = r
-	}
-	for _, id := range c.Remove {
-		removed[id] = true
-	}
-	after := Rulebook{Defaults: b.Defaults.with(c.Defaults)}
-	after.Unreadable = filter(b.Unreadable, func(id string) bool { return !removed[id] })
-	for _, r := range slices.Concat(b.Rules, b.Expectations, c.Put) {
-		if removed[r.ID] {
-			continue
-		}
-		if is, ok := put[r.ID]; ok {
-			r, removed[r.ID] = is, true // skip later duplicates
-		}
-		if r.Expect == "" {
-			after.Rules = append(after.Rules, r)
-		} else {
-			after.Expectations = append(after.Expectations, r)
-		}
-	}
-	return after
+	return r, r.Kind() == kind && r.ID == hex.EncodeToString(id)
 }
 
 // ChangeRules applies a change. A large change takes several transactions, ordered so that flows allowed both before and after
 // are never interrupted. Errors: ErrNotFound (wrapped) for a device.
-func (s *Store) ChangeRules(ctx context.Context, c RuleChange) error {
-	return s.updateAll(ctx, c.steps())
+func (s *Store) ChangeRules(ctx context.Context, c model.RuleChange) error {
+	return s.updateAll(ctx, ruleSteps(c))
 }
 
-func (c RuleChange) steps() []step {
+func ruleSteps(c model.RuleChange) []step {
 	steps := append(stepsFor(c.Named, (*tx).putRuleID), stepsFor(c.Put, (*tx).putRule)...)
-	if c.Defaults != (Defaults{}) || len(c.Put) > 0 { // store the defaults with any rule; otherwise an import could leave the rules without effect
+	if c.Defaults != (model.Defaults{}) || len(c.Put) > 0 { // store the defaults with any rule; otherwise an import could leave the rules without effect
 		steps = append(steps, func(t *tx) error { return t.putDefaults(c.Defaults) })
 	}
 	return append(steps, stepsFor(c.Remove, (*tx).removeRule)...)
 }
 
-func (t *tx) putRuleID(key Key) error {
+func (t *tx) putRuleID(key model.Key) error {
 	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
@@ -247,17 +127,17 @@ func (t *tx) putRuleID(key Key) error {
 	return t.PutChanged(r, map[string][]byte{fieldRuleID: []byte(claimedDevice(r, e).RuleIDOrNew())})
 }
 
-func (t *tx) putRule(r Rule) error {
+func (t *tx) putRule(r model.Rule) error {
 	id, err := hex.DecodeString(r.ID)
 	if err != nil {
 		return err
 	}
-	at := crdt.RefOf(r.kind(), id)
+	at := crdt.RefOf(r.Kind(), id)
 	if err := t.Create(at); err != nil {
 		return err
 	}
 	err = t.PutChanged(at, map[string][]byte{
-		fieldEnds: fmt.Append(nil, r.From, r.To), fieldExpect: []byte(r.Expect), DetailNote: []byte(r.Note),
+		fieldEnds: fmt.Append(nil, r.From, r.To), fieldExpect: []byte(r.Expect), model.DetailNote: []byte(r.Note),
 	})
 	if err != nil || r.Expect != "" {
 		return err
@@ -270,10 +150,10 @@ func (t *tx) removeRule(text string) error {
 	if err != nil {
 		return err
 	}
-	if err := t.Delete(crdt.RefOf(KindRule, id)); err != nil {
+	if err := t.Delete(crdt.RefOf(model.KindRule, id)); err != nil {
 		return err
 	}
-	return t.Delete(crdt.RefOf(KindExpectation, id))
+	return t.Delete(crdt.RefOf(model.KindExpectation, id))
 }
 
 // Settings that make up the Defaults. Administrators change them with the rules, not as AdminSettings.
@@ -282,86 +162,63 @@ const (
 	settingDefaultNetworks = "default-networks"
 )
 
-// Defaults are the verdicts for flows that no rule allows. The zero value means that no defaults are set. A cluster is in that
-// state if it imported a WireGuard server before it had any rule. The server's clients can then still reach each other and all
-// networks.
-type Defaults struct {
-	Devices  Verdict // for flows between devices, including the networks behind them
-	Networks Verdict // for flows from devices and their networks to networks behind gateways, and back from routed networks
-}
-
-// FirstDefaults are the defaults of a new cluster.
-var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
-
-// Unset reports whether there are no defaults.
-func (d Defaults) Unset() bool { return d == Defaults{} }
-
-// with returns d, overridden by the non-empty fields of the argument. If the argument sets one default and the other default is
-// still empty, the empty default becomes Allow.
-func (d Defaults) with(set Defaults) Defaults {
-	if set.Unset() {
-		return d
-	}
-	return Defaults{cmp.Or(set.Devices, d.Devices, Allow), cmp.Or(set.Networks, d.Networks, Allow)}
-}
-
 func isDefault(setting string) bool {
 	return setting == settingDefaultDevices || setting == settingDefaultNetworks
 }
 
 // Defaults returns the defaults of [Store.Rulebook], without reading the rules.
-func (s *Store) Defaults() Defaults { return must(readDefaults(s.config.Load())) }
+func (s *Store) Defaults() model.Defaults { return must(readDefaults(s.config.Load())) }
 
 // DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule or a
 // default has been written.
-func (s *Store) DefaultsAfterImport() Defaults {
-	return must(readDefaultsOver(s.config.Load(), Defaults{}))
+func (s *Store) DefaultsAfterImport() model.Defaults {
+	return must(readDefaultsOver(s.config.Load(), model.Defaults{}))
 }
 
-func readDefaults(r reader) (Defaults, error) {
-	_, imported, err := readSetting(r, SettingImport)
+func readDefaults(r reader) (model.Defaults, error) {
+	_, imported, err := readSetting(r, model.SettingImport)
 	if err != nil {
-		return Defaults{}, err
+		return model.Defaults{}, err
 	}
 	if imported {
-		return readDefaultsOver(r, Defaults{})
+		return readDefaultsOver(r, model.Defaults{})
 	}
-	return readDefaultsOver(r, FirstDefaults)
+	return readDefaultsOver(r, model.FirstDefaults)
 }
 
 // readDefaultsOver returns d overridden by the stored defaults. An unknown value counts as Deny.
-func readDefaultsOver(r reader, d Defaults) (Defaults, error) {
+func readDefaultsOver(r reader, d model.Defaults) (model.Defaults, error) {
 	devices, err := readDefault(r, settingDefaultDevices)
 	if err != nil {
-		return Defaults{}, err
+		return model.Defaults{}, err
 	}
 	networks, err := readDefault(r, settingDefaultNetworks)
 	if err != nil {
-		return Defaults{}, err
+		return model.Defaults{}, err
 	}
-	return d.with(Defaults{devices, networks}), nil
+	return d.With(model.Defaults{Devices: devices, Networks: networks}), nil
 }
 
 // readDefault returns the verdict that a setting stores, or "" if the setting is absent.
-func readDefault(r reader, name string) (Verdict, error) {
+func readDefault(r reader, name string) (model.Verdict, error) {
 	value, ok, err := readSetting(r, name)
 	switch {
 	case err != nil || !ok:
 		return "", err
-	case Verdict(value) == Allow:
-		return Allow, nil
+	case model.Verdict(value) == model.Allow:
+		return model.Allow, nil
 	}
-	return Deny, nil
+	return model.Deny, nil
 }
 
 // putDefaults stores both defaults, so that a later import changes neither. A Deny wins over a concurrent Allow;
 // see defaultVerdict.
-func (t *tx) putDefaults(set Defaults) error {
+func (t *tx) putDefaults(set model.Defaults) error {
 	was, err := readDefaults(t)
 	if err != nil {
 		return err
 	}
-	is := was.with(set)
+	is := was.With(set)
 	if is.Unset() {
 		return nil
 	}
@@ -410,7 +267,7 @@ func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
 func (s *Store) loadRuleIndex() error {
 	x := &s.ruleIndex
 	x.byRule = map[string][]netip.Prefix{}
-	err := s.Each(KindRule, func(id []byte, e *entity) error {
+	err := s.Each(model.KindRule, func(id []byte, e *entity) error {
 		x.note(id, e)
 		return nil
 	})
@@ -422,7 +279,7 @@ func (s *Store) loadRuleIndex() error {
 func (x *ruleIndex) follow(changes []crdt.ChangedEntity) {
 	stale := false
 	for _, c := range changes {
-		if !isDevice(c.Ref) && c.Ref.Kind() == KindRule {
+		if !isDevice(c.Ref) && c.Ref.Kind() == model.KindRule {
 			x.note(c.Ref.ID(), c.Entity)
 			stale = true
 		}
@@ -438,9 +295,9 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 	if e == nil || !e.Alive() {
 		return
 	}
-	r, _ := decodeRule(KindRule, id, e)
-	for _, end := range []Selector{r.From, r.To} {
-		if end.Kind == SelectPrefix {
+	r, _ := decodeRule(model.KindRule, id, e)
+	for _, end := range []model.Selector{r.From, r.To} {
+		if end.Kind == model.SelectPrefix {
 			x.byRule[string(id)] = append(x.byRule[string(id)], end.Prefix)
 		}
 	}

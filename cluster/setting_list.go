@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"gatemesh/cluster/model"
 )
 
 // A listSetting is a setting whose value is a list that merges by entry. The field "value" is a set (see package crdt). Each element
@@ -21,15 +23,15 @@ type listSetting struct {
 }
 
 var listSettings = map[string]listSetting{
-	SettingPreferences:     {split: splitList, separator: ", ", key: tagOfEntry},
-	SettingRequireLogin:    {split: selectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes},
-	SettingTagRoles:        {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true},
-	SettingFlowLogRoles:    {split: splitList, separator: ",", key: strings.Clone, unordered: true},
-	SettingTOTPRoles:       {split: splitList, separator: ",", key: strings.Clone, unordered: true},
-	SettingDownloadLimits:  {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
-	SettingUploadLimits:    {split: splitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
-	settingDefaultDevices:  defaultVerdict,
-	settingDefaultNetworks: defaultVerdict,
+	model.SettingPreferences:    {split: model.SplitList, separator: ", ", key: tagOfEntry},
+	model.SettingRequireLogin:   {split: model.SelectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes},
+	model.SettingTagRoles:       {split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true},
+	model.SettingFlowLogRoles:   {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
+	model.SettingTOTPRoles:      {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
+	model.SettingDownloadLimits: {split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
+	model.SettingUploadLimits:   {split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
+	settingDefaultDevices:       defaultVerdict,
+	settingDefaultNetworks:      defaultVerdict,
 }
 
 func tagOfEntry(entry string) string {
@@ -41,7 +43,7 @@ func tagOfEntry(entry string) string {
 var defaultVerdict = listSetting{
 	split: strings.Fields, key: func(string) string { return "" },
 	stricter: func(a, b string) int {
-		return strings.Compare(flagText(a == string(Allow)), flagText(b == string(Allow)))
+		return strings.Compare(flagText(a == string(model.Allow)), flagText(b == string(model.Allow)))
 	},
 }
 

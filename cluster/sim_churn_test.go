@@ -5,6 +5,8 @@ import (
 	"errors"
 	"testing"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // TestSimulatorChurn adds to the faults of TestSimulator: gateways that join through any member, leave, die, are removed and
@@ -101,7 +103,7 @@ func (w *world) leave(g *testGateway) {
 		return
 	}
 	if g.writable() && w.chance(0.5) {
-		if err := g.store.Leave(context.Background()); !errors.Is(err, ErrNotFound) {
+		if err := g.store.Leave(context.Background()); !errors.Is(err, model.ErrNotFound) {
 			w.check(err)
 		}
 		w.note("gateway %d leaves", g.i)

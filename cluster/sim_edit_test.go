@@ -6,6 +6,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+
+	"gatemesh/cluster/model"
 )
 
 // want is the result of an acknowledged edit on its writer's disk.
@@ -16,10 +18,10 @@ type want struct {
 }
 
 // wantDevice is a want of the device that has a key on the gateway's disk. The device is looked up now or, if it is new, after the edit.
-func (g *testGateway) wantDevice(k Key, field string, ok func(*entity) bool) want {
+func (g *testGateway) wantDevice(k model.Key, field string, ok func(*entity) bool) want {
 	holder := func() ref {
 		if ids := decodeIDs(g.disk[string(keyIndexKey(k))]); len(ids) > 0 {
-			return ids[0].ref()
+			return refOfDevice(ids[0])
 		}
 		return ""
 	}
@@ -46,7 +48,7 @@ func (w *world) edit(g *testGateway) {
 	w.note("%d %s: %v", g.i, what, err)
 	var exists *ExistsError
 	switch {
-	case errors.Is(err, ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool), errors.Is(err, ErrSharedKey),
+	case errors.Is(err, model.ErrNotFound), errors.As(err, &exists), errors.Is(err, ErrPoolFull), errors.Is(err, ErrNoPool), errors.Is(err, ErrSharedKey),
 		errors.Is(err, errReplacedKey), errors.Is(err, ErrBlocked):
 		return
 	case err != nil:
@@ -79,10 +81,10 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 	case 3:
 		return fmt.Sprint("discards ", i), []want{life(false)}, func() error { return s.DiscardDevice(ctx, k) }
 	case 4:
-		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevices(ctx, []Key{k}) }
+		return fmt.Sprint("removes ", i), []want{life(false)}, func() error { return s.RemoveDevices(ctx, []model.Key{k}) }
 	case 13:
 		return fmt.Sprint("removes ", i, ", and restores it and ", j), nil, func() error {
-			refusal := s.RemoveDevices(ctx, []Key{k})
+			refusal := s.RemoveDevices(ctx, []model.Key{k})
 			removed, err := s.RemovedDevices()
 			if err != nil {
 				return err
@@ -106,20 +108,20 @@ func (w *world) draw(g *testGateway) (what string, wants []want, do func() error
 		is := g.wantDevice(k, fieldOff, func(e *entity) bool { return enabled(e) == on })
 		return fmt.Sprint("enables ", i, " ", on), []want{is}, func() error { return s.EnableDevice(ctx, k, on) }
 	case 8:
-		psk := Key{byte(1 + w.rnd.IntN(3))}
+		psk := model.Key{byte(1 + w.rnd.IntN(3))}
 		return fmt.Sprint("gives ", i, " a preshared key"), []want{has(fieldPSK, psk[:])},
 			func() error { return s.SetPresharedKey(ctx, k, psk) }
 	case 10, 11:
 		tag, untag := pick(w, "a", "b", "c"), pick(w, "a", "b", "c")
-		is := g.wantDevice(k, DetailTags, func(e *entity) bool { return !tagsOf(e).Has(untag) && (tag == untag || tagsOf(e).Has(tag)) })
+		is := g.wantDevice(k, model.DetailTags, func(e *entity) bool { return !tagsOf(e).Has(untag) && (tag == untag || tagsOf(e).Has(tag)) })
 		return fmt.Sprint("tags ", i, " with ", tag, " without ", untag), []want{is},
-			func() error { return s.ChangeTags(ctx, []Key{k}, []string{tag}, []string{untag}) }
+			func() error { return s.ChangeTags(ctx, []model.Key{k}, []string{tag}, []string{untag}) }
 	case 9:
 		n, capacity := pick(w, w.all...).node, w.rnd.IntN(100)
 		r := gatewayRef(n)
 		wants := []want{wantValue(r, "name", []byte(name)), wantValue(r, "capacity", fmt.Append(nil, capacity))}
 		return fmt.Sprint("puts gateway ", n), wants, func() error {
-			return s.PutGateway(ctx, Gateway{Node: n, Name: name, Capacity: capacity})
+			return s.PutGateway(ctx, model.Gateway{Node: n, Name: name, Capacity: capacity})
 		}
 	}
 	return w.drawSettings(s, name)

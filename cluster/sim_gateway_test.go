@@ -16,6 +16,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -298,7 +299,7 @@ func (w *world) begin() {
 	}
 	w.check(w.all[0].store.CreateCluster(ctx, nil))
 	w.check(w.all[0].store.SetSettings(ctx, map[string][]byte{
-		SettingPool: []byte(w.weather.pool), settingULA: []byte("fd00:1:2:3::/64"),
+		model.SettingPool: []byte(w.weather.pool), settingULA: []byte("fd00:1:2:3::/64"),
 	}))
 	w.all[0].look()
 	for _, g := range w.all[1:] {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // collect lets a gateway acknowledge tombstones and purge those that all have.
@@ -29,7 +30,7 @@ func (w *world) remove(dead *testGateway) {
 		if g.store == nil || g.full {
 			continue
 		}
-		if err := g.store.RemoveGateway(context.Background(), dead.node); !errors.Is(err, ErrNotFound) {
+		if err := g.store.RemoveGateway(context.Background(), dead.node); !errors.Is(err, model.ErrNotFound) {
 			w.check(err)
 		}
 		g.look()

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -161,7 +162,7 @@ func (w *world) resolve(g *testGateway, c Conflict, apply bool) {
 	_, exists := errors.AsType[*ExistsError](err)
 	refused := isInvalid(err, "no room to keep") || isInvalid(err, "have ended these settings") ||
 		isInvalid(err, "the object does not exist") || isInvalid(err, "the current WireGuard key")
-	if exists || refused || errors.Is(err, ErrNotFound) {
+	if exists || refused || errors.Is(err, model.ErrNotFound) {
 		return
 	}
 	w.check(err)

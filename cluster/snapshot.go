@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -26,11 +27,11 @@ type configSnapshot struct {
 	membership
 
 	// These are decoded at their first use. Their results are shared.
-	gateways      func() []Gateway
+	gateways      func() []model.Gateway
 	gatewayNames  func() map[gateway.ID]string
 	admissions    func() map[gateway.ID]currentAdmission
 	admitted      func() []Admission
-	networks      func() []Network
+	networks      func() []model.Network
 	evictions     func() []Eviction
 	keyring       func() Keyring
 	wireGuardKeys func() WireGuardKeys
@@ -97,7 +98,7 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity,
 	next.gatewayNames = sync.OnceValue(next.decodeGatewayNames)
 	next.admissions = sync.OnceValue(next.decodeAdmissions)
 	next.admitted = sync.OnceValue(next.validAdmissions)
-	next.networks = sync.OnceValue(func() []Network { return must(next.membership.networks(next)) })
+	next.networks = sync.OnceValue(func() []model.Network { return must(next.membership.networks(next)) })
 	next.keyring = sync.OnceValue(func() Keyring { return must(readKeyring(next, &next.membership)) })
 	next.wireGuardKeys = sync.OnceValue(func() WireGuardKeys { return new(next.keyring()).wireGuardKeys() })
 	next.evictions = sync.OnceValue(next.sortedEvictions)

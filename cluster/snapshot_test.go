@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -61,12 +62,12 @@ func TestSnapshotIsNotChangedByItsReaders(t *testing.T) {
 	s, ctx := newCrew(t, 1).all[0], t.Context()
 	mesh, prefix := netip.MustParseAddrPort("192.0.2.1:7946"), netip.MustParsePrefix("172.16.0.0/24")
 	check(t, errors.Join(
-		s.PutGateway(ctx, Gateway{Node: s.node, Name: "a", Mesh: []netip.AddrPort{mesh}}),
-		s.AddNetwork(ctx, Network{Name: "servers", Prefixes: []netip.Prefix{prefix}, Via: []gateway.ID{s.node}}),
+		s.PutGateway(ctx, model.Gateway{Node: s.node, Name: "a", Mesh: []netip.AddrPort{mesh}}),
+		s.AddNetwork(ctx, model.Network{Name: "servers", Prefixes: []netip.Prefix{prefix}, Via: []gateway.ID{s.node}}),
 	))
 	for range 2 {
 		gateways, members, networks := s.Gateways(), s.Members(), must(s.Networks())
-		pool, _ := s.Setting(SettingPool)
+		pool, _ := s.Setting(model.SettingPool)
 		if gateways[0].Mesh[0] != mesh || members[0].Mesh[0] != mesh || networks[0].Via[0] != s.node || string(pool) != "10.0.0.0/24" {
 			t.Fatalf("read %v, %v, %v and %q", gateways, members, networks, pool)
 		}

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/disk"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -105,12 +106,12 @@ func OfKind(kinds ...string) func(Ref) bool {
 }
 
 // DeviceKeys returns the keys of the devices among refs.
-func DeviceKeys(refs []Ref) (keys []Key) {
+func DeviceKeys(refs []Ref) (keys []model.Key) {
 	for _, r := range refs {
 		if r.Kind != "device" {
 			continue
 		}
-		if k, err := ParseKey(r.ID); err == nil {
+		if k, err := model.ParseKey(r.ID); err == nil {
 			keys = append(keys, k)
 		}
 	}
@@ -155,7 +156,7 @@ type Store struct {
 
 	// The committer's state, loaded by Open.
 	addressConflicts addressConflicts
-	changedKeys      []Key // the keys whose devices the last commit has changed, added or removed
+	changedKeys      []model.Key // the keys whose devices the last commit has changed, added or removed
 	idempotency      idempotencyLog
 	actor            *Actor // actor of the context passed to Run
 }
@@ -171,7 +172,7 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.departedLimits = departedLimits{keptDeparted, forgottenBatch}
 	s.draftKey = sync.OnceValue(func() epoch.Secret { return randomSecret(s.random) })
 	s.tokenLeads = map[TokenID]time.Duration{}
-	s.branches.claims = map[Key]branchClaim{}
+	s.branches.claims = map[model.Key]branchClaim{}
 	s.config.Store(new(configSnapshot).with(nil, nil, crdt.Epochs{}))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
 		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: s.admittedNodes, Departed: s.Departed,
@@ -249,7 +250,7 @@ func (s *Store) publish(changes []crdt.ChangedEntity) {
 		}
 	}
 	for _, key := range s.changedKeys {
-		changed = append(changed, Ref{kindDevice, KeyString(key)})
+		changed = append(changed, Ref{kindDevice, model.KeyString(key)})
 	}
 	s.ruleIndex.follow(changes)
 	if s.noteBranchClaims(s.changedKeys) || s.branches.isAffectedBy(changes) {
@@ -420,16 +421,12 @@ func MeasureDisk(dir string) (free, total uint64, err error) { return disk.Measu
 func MinFreeDisk(total uint64) uint64 { return disk.MinFree(total) }
 
 var (
-	// ErrNotFound says that an entity, such as a device or gateway, does not exist.
-	ErrNotFound = errors.New("not found")
 	// ErrPoolFull says that the address pool has no free address.
 	ErrPoolFull error = fault.Errorf(fault.Unavailable,
 		"add a prefix with `gatemesh cluster set pool PREFIX`, or remove unused devices and rules that refer to pool addresses",
 		"address pool is full")
 	// ErrNoPool says that the settings "pool" and "ula" are missing or invalid.
 	ErrNoPool = errors.New("cluster has no address pool")
-	// ErrInvalidKey says that a WireGuard public key is malformed or of low order.
-	ErrInvalidKey = errors.New("invalid public key")
 	// ErrReadOnly says that writes are refused. See [ReadOnlyError] and [ReadOnlyReason].
 	ErrReadOnly = disk.ErrReadOnly
 	// ErrEvicted says that a gateway was evicted; its key is never admitted again.
@@ -490,21 +487,6 @@ func (e *AmbiguousError) Error() string {
 // Unwrap returns the [fault.Error] for the user.
 func (e *AmbiguousError) Unwrap() error {
 	return fault.New(fault.Ambiguous, "use one of these ids instead of the name", e.Error(), nil)
-}
-
-// PoolError says why a prefix cannot be the address pool.
-type PoolError struct {
-	Pool   string
-	Reason string
-}
-
-func (e *PoolError) Error() string {
-	return fmt.Sprintf("address pool %s %s", e.Pool, e.Reason)
-}
-
-// Unwrap returns the [fault.Error] for the user.
-func (e *PoolError) Unwrap() error {
-	return fault.New(fault.Invalid, "choose another prefix", e.Error(), nil)
 }
 
 // LimitError says that a value is out of its range. It wraps ErrTooLarge.

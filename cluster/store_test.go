@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 )
 
@@ -231,7 +232,7 @@ func TestSubscribe(t *testing.T) {
 	b.Subscribe(func(rs []Ref) { seen <- slices.Clone(rs) })
 	d := add(t, a, "laptop", testKey(0))
 	pull(t, storeState{b}, storeState{a})
-	want := []Ref{{"device", KeyString(d.Key)}, {"setting", "pool"}, {"setting", "ula"}}
+	want := []Ref{{"device", model.KeyString(d.Key)}, {"setting", "pool"}, {"setting", "ula"}}
 	if got := <-seen; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}

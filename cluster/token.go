@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -197,7 +198,7 @@ func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by ga
 		}
 		field := fieldUsed + by.String()
 		if e.Get(field) == nil {
-			if err := t.Put(tokenRef(id), field, []byte(formatTime(now))); err != nil {
+			if err := t.Put(tokenRef(id), field, []byte(model.FormatTime(now))); err != nil {
 				return err
 			}
 		}
@@ -256,7 +257,7 @@ func (s *Store) RevokeTokensOf(ctx context.Context, issuer gateway.ID) error {
 	}
 	tokens = filter(tokens, func(tok Token) bool { return tok.Issuer == issuer && !tok.Revoked })
 	return s.updateAll(ctx, stepsFor(tokens, func(t *tx, tok Token) error {
-		if err := t.revokeToken(tok.ID); !errors.Is(err, ErrNotFound) {
+		if err := t.revokeToken(tok.ID); !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
 		return nil
@@ -337,7 +338,7 @@ func readToken(s source, id TokenID) (wireMint, *entity, error) {
 	}
 	w, ok := decodeToken(e)
 	if !ok {
-		err = fmt.Errorf("token %s: %w", id, ErrNotFound)
+		err = fmt.Errorf("token %s: %w", id, model.ErrNotFound)
 	}
 	return w, e, err
 }

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 )
@@ -50,7 +51,7 @@ func TestTokens(t *testing.T) {
 	if _, err := a.SpendToken(ctx, id, sha256.Sum256([]byte("guess")), testNode(10)); !errors.Is(err, ErrWrongSecret) {
 		t.Error(err)
 	}
-	if err := spend(a, TokenID{1}, 10); !errors.Is(err, ErrNotFound) {
+	if err := spend(a, TokenID{1}, 10); !errors.Is(err, model.ErrNotFound) {
 		t.Error(err)
 	}
 	check(t, spend(a, id, 10))
@@ -72,7 +73,7 @@ func TestTokens(t *testing.T) {
 	}
 
 	other := mint(t, a, 5)
-	if err := b.RevokeToken(ctx, other); !errors.Is(err, ErrNotFound) {
+	if err := b.RevokeToken(ctx, other); !errors.Is(err, model.ErrNotFound) {
 		t.Error(err)
 	}
 	converge(t, a, b)
@@ -121,10 +122,10 @@ func TestTokenLimits(t *testing.T) {
 			return s.SetSettings(t.Context(), map[string][]byte{"x": make([]byte, MaxValue+1)})
 		},
 		"max-instances is 0, at least 1 is needed": func() error {
-			return s.SetSettings(t.Context(), map[string][]byte{SettingMaxInstances: []byte("0")})
+			return s.SetSettings(t.Context(), map[string][]byte{model.SettingMaxInstances: []byte("0")})
 		},
 		"length of gateway's name is 4097, at most 4096 is allowed": func() error {
-			return s.PutGateway(t.Context(), Gateway{Node: testNode(0), Name: strings.Repeat("n", 4097)})
+			return s.PutGateway(t.Context(), model.Gateway{Node: testNode(0), Name: strings.Repeat("n", 4097)})
 		},
 		`name "` + strings.Repeat("n", 64) + `": use 1 to 63 letters, digits, '-', '_' or '.', starting and ending with a letter or digit`: func() error {
 			_, err := s.AddDevice(t.Context(), strings.Repeat("n", 64), testKey(0))

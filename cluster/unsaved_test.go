@@ -9,6 +9,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"gatemesh/cluster/model"
 )
 
 // deviceNames lists the devices of a store, which iterates over the database.
@@ -39,7 +41,7 @@ func TestMergeOnAFullDisk(t *testing.T) {
 			if a, err := s.Access(testKey(0)); err != nil || a.Enabled {
 				t.Errorf("%s: the disabled device: %+v, %v", when, a, err)
 			}
-			if _, err := s.Access(testKey(2)); !errors.Is(err, ErrNotFound) {
+			if _, err := s.Access(testKey(2)); !errors.Is(err, model.ErrNotFound) {
 				t.Errorf("%s: the removed device: %v", when, err)
 			}
 			if got := deviceNames(t, s); got != "disabled kept " || !bytes.Equal(s.Digest(), other.Digest()) || s.Unsaved() != unsaved {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 const (
@@ -27,12 +28,6 @@ const (
 
 // ErrCodeUsed says that a one-time code was used before.
 var ErrCodeUsed = errors.New("code was used before")
-
-// RoleAdmin is the role of a user with all permissions.
-const RoleAdmin = "admin"
-
-// roleLeast is the role with the fewest permissions.
-const roleLeast = "user"
 
 // User is a local account, whose password hash the cluster stores.
 type User struct {
@@ -78,7 +73,7 @@ func userID(name string, e *entity) string {
 
 // AddUser adds a user. It returns an *ExistsError with the field "user", or a *fault.Error.
 func (s *Store) AddUser(ctx context.Context, name, role, verifier string, groups ...string) error {
-	if err := checkName(name); err != nil {
+	if err := model.CheckName(name); err != nil {
 		return err
 	}
 	if err := checkLength("role", len(role), maxNote); err != nil {
@@ -128,7 +123,7 @@ type UserChange struct {
 	RecoveryCodes [][]byte
 	// By identifies the user's own login that requests the change, or is zero if there is none. That login stays valid after the
 	// change.
-	By GrantID
+	By model.GrantID
 }
 
 // ChangeUser applies c to a user. The error wraps ErrNotFound if the user does not exist or the login c.By has ended.
@@ -148,7 +143,7 @@ func (s *Store) ChangeAccount(ctx context.Context, a Account, c UserChange) erro
 		if err != nil {
 			return err
 		}
-		if c.By == (GrantID{}) {
+		if c.By == (model.GrantID{}) {
 			return t.changeAccount(a, e, c)
 		}
 		login, err := t.Entity(grantRef(GrantLogin, c.By))
@@ -156,7 +151,7 @@ func (s *Store) ChangeAccount(ctx context.Context, a Account, c UserChange) erro
 			return err
 		}
 		if !login.Alive() || string(login.Value(fieldSeal)) != sealOf(e) {
-			return fmt.Errorf("login %s: %w", c.By, ErrNotFound)
+			return fmt.Errorf("login %s: %w", c.By, model.ErrNotFound)
 		}
 		if err := t.changeAccount(a, e, c); err != nil {
 			return err
@@ -330,14 +325,5 @@ func (s *Store) UseRecoveryCode(ctx context.Context, a Account, hash []byte) err
 
 // RequiresTOTP reports whether SettingTOTPRoles names a role.
 func (s *Store) RequiresTOTP(role string) bool {
-	return slices.Contains(splitList(s.AdminSetting(SettingTOTPRoles)), role)
-}
-
-func checkRoles(list string) error {
-	for _, role := range splitList(list) {
-		if err := oneOf(RoleAdmin, "operator", "viewer", roleLeast)(role); err != nil {
-			return err
-		}
-	}
-	return nil
+	return slices.Contains(model.SplitList(s.AdminSetting(model.SettingTOTPRoles)), role)
 }

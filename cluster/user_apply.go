@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // UserEdit adds, changes or removes a user in a [Change]. An edit that adds a user comes from [Store.PlanNewUser].
@@ -23,7 +24,7 @@ type UserEdit struct {
 // PlanNewUser returns an edit that adds a user, who needs a Role and a Verifier. The ID is chosen now, so that devices and rules
 // in the same change can refer to the user. The error may be a *fault.Error.
 func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
-	if err := checkName(name); err != nil {
+	if err := model.CheckName(name); err != nil {
 		return edit, err
 	}
 	err = s.View(func(txn snapshot) error {
@@ -51,14 +52,14 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 		if err := t.createUser(r, edit.generation); err != nil {
 			return err
 		}
-		if err := t.Put(r, fieldCreated, []byte(formatTime(now))); err != nil {
+		if err := t.Put(r, fieldCreated, []byte(model.FormatTime(now))); err != nil {
 			return err
 		}
 		if err := t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name}); err != nil {
 			return err
 		}
 	case !e.Alive() || userID(edit.Name, e) != edit.ID:
-		return fmt.Errorf("user %q: %w", edit.Name, ErrNotFound)
+		return fmt.Errorf("user %q: %w", edit.Name, model.ErrNotFound)
 	case edit.Remove:
 		return t.Delete(r)
 	}
@@ -69,8 +70,8 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 // devices, as SetOwnedDevices does. If the person ends up disabled or removed, it also revokes the invitations and join tokens.
 type Owned struct {
 	Owner       string // Owner.ID
-	Devices     []Key
-	Invitations []GrantID
+	Devices     []model.Key
+	Invitations []model.GrantID
 	JoinTokens  []TokenID
 }
 
@@ -80,14 +81,14 @@ func (o Owned) steps() []step {
 		if err != nil || !owner.Disabled {
 			return err
 		}
-		if err := revoke(); !errors.Is(err, ErrNotFound) {
+		if err := revoke(); !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
 		return nil
 	}
 	return slices.Concat(
 		stepsFor(o.Devices, (*tx).followOwner),
-		stepsFor(o.Invitations, func(t *tx, id GrantID) error {
+		stepsFor(o.Invitations, func(t *tx, id model.GrantID) error {
 			return ifDisabled(t, func() error { return t.Delete(grantRef(GrantInvitation, id)) })
 		}),
 		stepsFor(o.JoinTokens, func(t *tx, id TokenID) error {

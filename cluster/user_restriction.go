@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // A change of a user's role or Disabled field writes the field, and also records the value in a set of restrictions. The field has the
@@ -25,10 +26,10 @@ func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 || !e
 func userRole(e *entity) string {
 	role := string(e.Value(fieldRole))
 	for _, limit := range e.Elements(fieldRoleLimits) {
-		if role == RoleAdmin {
+		if role == model.RoleAdmin {
 			role = limit
 		} else if limit != role {
-			role = roleLeast // operators and viewers each have permissions that the others lack
+			role = model.LeastRole // operators and viewers each have permissions that the others lack
 		}
 	}
 	return role
@@ -41,7 +42,7 @@ func (t *tx) putRole(r ref, role string) error {
 	if err := t.PutElements(r, fieldRoleLimits); err != nil {
 		return err
 	}
-	if role == RoleAdmin {
+	if role == model.RoleAdmin {
 		return nil
 	}
 	return t.Add(r, fieldRoleLimits, role)
@@ -87,7 +88,7 @@ func auditUser(rec *AuditRecord, id []byte, was, is *entity) {
 		{fieldDisabled, flagText(userDisabled(was)), flagText(userDisabled(is))}, {fieldRole, userRole(was), userRole(is)},
 	} {
 		rec.Changes = slices.DeleteFunc(rec.Changes, func(o FieldChange) bool { return o.Field == c.Field })
-		if c.Before != c.After && isPrintable(c.Before+c.After) {
+		if c.Before != c.After && model.IsPrintable(c.Before+c.After) {
 			rec.Changes = append(rec.Changes, c)
 		}
 	}

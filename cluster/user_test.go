@@ -5,31 +5,33 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
 func TestUsers(t *testing.T) {
 	a, b := openReplica(t, 0), openReplica(t, 1)
 	root := by("root")
-	check(t, a.AddUser(root, "anna", RoleAdmin, "verifier 1"))
+	check(t, a.AddUser(root, "anna", model.RoleAdmin, "verifier 1"))
 	var exists *ExistsError
-	if err := a.AddUser(root, "anna", RoleAdmin, "verifier 2"); !errors.As(err, &exists) || !strings.Contains(err.Error(), `user "anna"`) {
+	if err := a.AddUser(root, "anna", model.RoleAdmin, "verifier 2"); !errors.As(err, &exists) || !strings.Contains(err.Error(), `user "anna"`) {
 		t.Errorf("twice: %v", err)
 	}
-	if err := a.AddUser(root, "no name", RoleAdmin, "v"); !isInvalid(err, "use 1 to 63 letters") {
+	if err := a.AddUser(root, "no name", model.RoleAdmin, "v"); !isInvalid(err, "use 1 to 63 letters") {
 		t.Errorf("no name: %v", err)
 	}
-	if err := a.AddUser(root, "bob", RoleAdmin, strings.Repeat("v", 256)); !errors.Is(err, ErrTooLarge) {
+	if err := a.AddUser(root, "bob", model.RoleAdmin, strings.Repeat("v", 256)); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("a long verifier: %v", err)
 	}
 	for _, err := range []error{a.SetPassword(root, "bob", "v"), a.RemoveUser(root, "bob"), a.RemoveUser(root, strings.Repeat("b", 500))} {
-		if !errors.Is(err, ErrNotFound) {
+		if !errors.Is(err, model.ErrNotFound) {
 			t.Errorf("nobody: %v", err)
 		}
 	}
 	check(t, a.SetPassword(root, "anna", "verifier 2"))
 	converge(t, a, b)
 	u, err := b.User("anna")
-	if err != nil || u.Role != RoleAdmin || u.Verifier != "verifier 2" || u.Created.IsZero() {
+	if err != nil || u.Role != model.RoleAdmin || u.Verifier != "verifier 2" || u.Created.IsZero() {
 		t.Errorf("%+v, %v", u, err)
 	}
 	if got := story(records(t, b)); strings.Contains(got, "verifier") || !strings.Contains(got, "security root add: user anna;") {
@@ -41,10 +43,10 @@ func TestUsers(t *testing.T) {
 	check(t, a.RemoveUser(root, "anna"))
 	check(t, b.SetPassword(root, "anna", "verifier 3"))
 	converge(t, a, b)
-	if _, err := b.User("anna"); !errors.Is(err, ErrNotFound) {
+	if _, err := b.User("anna"); !errors.Is(err, model.ErrNotFound) {
 		t.Errorf("removed: %v", err)
 	}
-	check(t, b.AddUser(root, "anna", RoleAdmin, "verifier 4"))
+	check(t, b.AddUser(root, "anna", model.RoleAdmin, "verifier 4"))
 	converge(t, a, b)
 	if all, err := a.Users(); err != nil || len(all) != 1 || all[0].Verifier != "verifier 4" {
 		t.Errorf("%+v, %v", all, err)
@@ -56,7 +58,7 @@ func TestUsers(t *testing.T) {
 func TestPasswordConflict(t *testing.T) {
 	a, b := openReplica(t, 0), openReplica(t, 1)
 	root := by("root")
-	check(t, a.AddUser(root, "anna", RoleAdmin, "verifier 1"))
+	check(t, a.AddUser(root, "anna", model.RoleAdmin, "verifier 1"))
 	converge(t, a, b)
 	check(t, a.SetPassword(root, "anna", "verifier 2"))
 	check(t, b.SetPassword(root, "anna", "verifier 3"))
@@ -83,7 +85,7 @@ func TestPasswordConflict(t *testing.T) {
 func TestRecoveryCodesMerge(t *testing.T) {
 	c := newCrew(t, 3)
 	a, b, evicted, ctx := c.all[0], c.all[1], c.all[2], t.Context()
-	check(t, a.AddUser(ctx, "anna", RoleAdmin, "v"))
+	check(t, a.AddUser(ctx, "anna", model.RoleAdmin, "v"))
 	check(t, a.ChangeUser(ctx, "anna", UserChange{TOTP: new("secret"), RecoveryCodes: [][]byte{{1}, {2}, {3}}}))
 	converge(t, c.all...)
 	check(t, errors.Join(a.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{1}), b.UseRecoveryCode(ctx, Account{Name: "anna"}, []byte{2})))

@@ -8,6 +8,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"gatemesh/cluster/model"
 )
 
 // WireGuardKey is the kind of the key that all gateways use for handshakes with devices. Its public half is in configuration
@@ -28,12 +30,12 @@ var ErrCurrentKey = errors.New("is the current key")
 // KeyPair is a WireGuard key of the cluster.
 type KeyPair struct {
 	SharedKey
-	Public Key
+	Public model.Key
 }
 
 // PublicKeyOf returns the public half of a WireGuard private key.
-func PublicKeyOf(private Key) Key {
-	return Key(must(ecdh.X25519().NewPrivateKey(private[:])).PublicKey().Bytes()) // any 32 bytes are a key
+func PublicKeyOf(private model.Key) model.Key {
+	return model.Key(must(ecdh.X25519().NewPrivateKey(private[:])).PublicKey().Bytes()) // any 32 bytes are a key
 }
 
 // WireGuardKeys are the valid WireGuard keys of the cluster. The first is the current one, which new files get.
@@ -41,17 +43,17 @@ type WireGuardKeys []KeyPair
 
 // Index returns the position of a public key, or -1 if the key is retired. The zero Key stands for the cluster's original key
 // (generation 0).
-func (keys WireGuardKeys) Index(public Key) int {
-	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || (public == Key{} && k.Generation == 0) })
+func (keys WireGuardKeys) Index(public model.Key) int {
+	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || (public == model.Key{} && k.Generation == 0) })
 }
 
 // Needed returns the position of the key without which a device cannot connect, or -1 if that key is retired. That is the key in use,
 // unless the device goes back to the key of its file at each boot.
-func (keys WireGuardKeys) Needed(f *DeviceFile) int {
+func (keys WireGuardKeys) Needed(f *model.DeviceFile) int {
 	if f.Client == nil || f.Client.FileKey == "" {
 		return keys.Index(f.KeyInUse)
 	}
-	return slices.IndexFunc(keys, func(k KeyPair) bool { return strings.HasPrefix(KeyString(k.Public), f.Client.FileKey) })
+	return slices.IndexFunc(keys, func(k KeyPair) bool { return strings.HasPrefix(model.KeyString(k.Public), f.Client.FileKey) })
 }
 
 // Rotated reports whether the cluster has ever had more than its first key.
@@ -62,7 +64,7 @@ func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Gene
 func (s *Store) WireGuardKeys() WireGuardKeys { return slices.Clone(s.config.Load().wireGuardKeys()) }
 
 func (r *Keyring) wireGuardKeys() (keys WireGuardKeys) {
-	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != Key{} }) // the engine refuses an all-zero key
+	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != model.Key{} }) // the engine refuses an all-zero key
 	for _, k := range all[:min(len(all), MaxWireGuardKeys)] {
 		keys = append(keys, KeyPair{k, PublicKeyOf(k.Secret)})
 	}
@@ -102,10 +104,10 @@ func (r *Keyring) hasHad(kind KeyKind) bool {
 
 // SetKeysInUse records, for each device, the cluster public key that the device used in a handshake. It skips devices that no
 // longer exist.
-func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
-	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device Key) error {
+func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[model.Key]model.Key) error {
+	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device model.Key) error {
 		r, _, err := deviceWithKey(t, device)
-		if errors.Is(err, ErrNotFound) {
+		if errors.Is(err, model.ErrNotFound) {
 			return nil
 		} else if err != nil {
 			return err
@@ -116,7 +118,7 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[Key]Key) error {
 
 // keepKeyInUse preserves DeviceFile.KeyInUse before a device gets a new configuration file. The last argument is the cluster key
 // in the new file. The device is assumed to use its old file until a handshake shows otherwise.
-func (t *tx) keepKeyInUse(r ref, next Key) error {
+func (t *tx) keepKeyInUse(r ref, next model.Key) error {
 	e := t.Stored(r)
 	f := fileOf(e)
 	if f.Client != nil && f.Client.FileKey != "" { // the client's record is about to be deleted
@@ -135,7 +137,7 @@ func (t *tx) keepKeyInUse(r ref, next Key) error {
 }
 
 // fileOf returns the file of a device, with KeyInUse and Client.
-func fileOf(e *entity) DeviceFile {
+func fileOf(e *entity) model.DeviceFile {
 	f := decodeDeviceFile(e.Value(fieldFile))
 	f.KeyInUse = f.ClusterKey
 	if c := e.Get(fieldKeyInUse); c != nil {

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
 )
 
 // wireGuardCrew returns n members with all first keys.
@@ -33,7 +34,7 @@ func TestWireGuardKeysConverge(t *testing.T) {
 	var backup bytes.Buffer
 	_, err := all[0].Backup(&backup, Backup{})
 	check(t, err)
-	valid, retired := map[Key]bool{wireGuardKeys(t, all[0])[0].Secret: true}, []Key{}
+	valid, retired := map[model.Key]bool{wireGuardKeys(t, all[0])[0].Secret: true}, []model.Key{}
 	for range 100 {
 		s := all[rnd.IntN(len(all))]
 		keys := wireGuardKeys(t, s)
@@ -60,7 +61,7 @@ func TestWireGuardKeysConverge(t *testing.T) {
 	check(t, err)
 	converge(t, all...)
 	for _, s := range all {
-		keys, got := wireGuardKeys(t, s), map[Key]bool{}
+		keys, got := wireGuardKeys(t, s), map[model.Key]bool{}
 		for _, k := range keys {
 			got[k.Secret] = true
 		}
@@ -68,7 +69,7 @@ func TestWireGuardKeysConverge(t *testing.T) {
 			t.Errorf("%d keys, want %d; the current one is %s", len(got), len(valid), keys[0].ID)
 		}
 		stored := slices.Concat(parts(t, storeState{s}, nil)...)
-		if slices.ContainsFunc(retired, func(k Key) bool { return bytes.Contains(stored, k[:]) }) {
+		if slices.ContainsFunc(retired, func(k model.Key) bool { return bytes.Contains(stored, k[:]) }) {
 			t.Error("the secret of a retired key is still replicated")
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"testing"
+
+	"gatemesh/cluster/model"
 )
 
 // A dry run changes nothing, although the same call on the store does. A read-only store refuses a dry run, too.
@@ -19,12 +21,12 @@ func TestDryRunWriter(t *testing.T) {
 		write func(Writer) error
 	}{
 		{"add", add},
-		{"change", func(w Writer) error { return w.ChangeDevices(ctx, []Key{first}, DeviceChange{Name: &name}) }},
+		{"change", func(w Writer) error { return w.ChangeDevices(ctx, []model.Key{first}, DeviceChange{Name: &name}) }},
 		{"rekey", func(w Writer) error {
-			_, err := w.RekeyDeviceWithFile(ctx, first, second, nil, DeviceFile{})
+			_, err := w.RekeyDeviceWithFile(ctx, first, second, nil, model.DeviceFile{})
 			return err
 		}},
-		{"remove", func(w Writer) error { return w.RemoveDevices(ctx, []Key{second}) }},
+		{"remove", func(w Writer) error { return w.RemoveDevices(ctx, []model.Key{second}) }},
 		{"restore", func(w Writer) error { return w.RestoreDevices(ctx, must(s.RemovedDevices())) }},
 	} {
 		before := s.Digest()

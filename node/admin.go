@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -58,7 +59,7 @@ func (c *Config) validateAdmin() error {
 	}
 	host, port, err := membership.SplitPort(c.Admin)
 	_, notAddr := netip.ParseAddr(host)
-	domain, valid := cluster.CertificateName(c.AdminDomain)
+	domain, valid := model.CertificateName(c.AdminDomain)
 	directory, notURL := url.Parse(c.AdminACME)
 	switch {
 	case err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil):
@@ -287,7 +288,7 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 // linkURL returns the URL for links to the admin port; "": the port is off or not open. That is Admin in the gateway's entry,
 // except in a container, whose own address browsers rarely reach. There it has the host of the public address, unless that
 // address is shared and may lead to another gateway. The entry's Admin keeps the gateway's own address, because the rules read it.
-func (p *adminPort) linkURL(own cluster.Gateway) string {
+func (p *adminPort) linkURL(own model.Gateway) string {
 	public, _, err := net.SplitHostPort(own.Public)
 	if own.Admin == "" || !p.cfg.Container || p.cfg.Public == "" || err != nil {
 		return own.Admin
@@ -297,7 +298,7 @@ func (p *adminPort) linkURL(own cluster.Gateway) string {
 		return own.Admin
 	}
 	members := p.store.Members()
-	if slices.ContainsFunc(members, func(g cluster.Gateway) bool { return g.Node != p.self && g.Public == own.Public }) {
+	if slices.ContainsFunc(members, func(g model.Gateway) bool { return g.Node != p.self && g.Public == own.Public }) {
 		return own.Admin
 	}
 	return p.certificates.URL(public, port, own)
@@ -305,9 +306,9 @@ func (p *adminPort) linkURL(own cluster.Gateway) string {
 
 // publish writes the gateway's store entry whenever a URL has changed. It returns the intended entry, even if a full disk
 // prevented the write.
-func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
+func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 	own, err := p.store.Gateway(p.self)
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // the entry is missing if the disk has been full since the join
+	if err != nil && !errors.Is(err, model.ErrNotFound) { // the entry is missing if the disk has been full since the join
 		return own, fmt.Errorf("read own entry: %w", err)
 	}
 	own.Admin, own.AdminURL, own.Dataplane, own.Virtual = "", "", p.dataplane, nil
@@ -325,7 +326,7 @@ func (p *adminPort) publish(ctx context.Context) (cluster.Gateway, error) {
 	if err != nil || (p.published != nil && *p.published == urls) {
 		return own, nil
 	}
-	err = p.store.EditGateway(ctx, p.self, func(g *cluster.Gateway) {
+	err = p.store.EditGateway(ctx, p.self, func(g *model.Gateway) {
 		g.Admin, g.AdminURL, g.Dataplane, g.Virtual = own.Admin, own.AdminURL, own.Dataplane, own.Virtual
 	})
 	if err == nil {

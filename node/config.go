@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
@@ -321,7 +322,7 @@ func (c *Config) Validate() error {
 		}
 	}
 	if c.Pool.IsValid() {
-		if err := cluster.ValidatePool(c.Pool); err != nil {
+		if err := model.ValidatePool(c.Pool); err != nil {
 			return fault.Hintf("the default is "+DefaultPool, "pool %s: %w", c.Pool, err)
 		}
 	}
@@ -373,7 +374,7 @@ func (c Config) Reset() Config {
 
 // Settings returns the names and meanings of the cluster's settings, for callers that have no gateway to ask.
 func Settings() (all []api.Setting) {
-	for _, x := range cluster.AdminSettings {
+	for _, x := range model.AdminSettings {
 		all = append(all, api.Setting{Name: x.Name, Meaning: x.Meaning})
 	}
 	return all

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -327,10 +328,10 @@ func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 }
 
 // saveEndpoints stores the endpoints from a backup as last routes, so that the restored gateway contacts the devices when it starts.
-func (n *Node) saveEndpoints(ctx context.Context, all map[cluster.Key]netip.AddrPort) error {
-	contacts, now := make(map[cluster.Key]cluster.Contact, len(all)), n.cfg.Now()
+func (n *Node) saveEndpoints(ctx context.Context, all map[model.Key]netip.AddrPort) error {
+	contacts, now := make(map[model.Key]model.Contact, len(all)), n.cfg.Now()
 	for k, at := range all {
-		contacts[k] = cluster.Contact{Route: cluster.LastRoute{Endpoint: at, Handshake: now}}
+		contacts[k] = model.Contact{Route: model.LastRoute{Endpoint: at, Handshake: now}}
 	}
 	if err := n.store.SaveContacts(ctx, contacts); err != nil {
 		return fmt.Errorf("save the addresses of devices: %w", err)

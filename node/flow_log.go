@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/internal/monitor/flowlog"
@@ -45,7 +46,7 @@ func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 	})
 	n.store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
-			return r.Kind == "setting" && strings.HasPrefix(r.ID, cluster.SettingFlowLog)
+			return r.Kind == "setting" && strings.HasPrefix(r.ID, model.SettingFlowLog)
 		}) {
 			l.SettingsChanged()
 		}
@@ -57,12 +58,12 @@ func (n *Node) newFlowLog(engine *vpn.Engine) *flowlog.Log {
 
 // flowLogSettings returns the settings.
 func (n *Node) flowLogSettings() flowlog.Settings {
-	on := n.store.AdminSetting(cluster.SettingFlowLog)
-	receiver := n.store.AdminSetting(cluster.SettingFlowLogSyslog)
+	on := n.store.AdminSetting(model.SettingFlowLog)
+	receiver := n.store.AdminSetting(model.SettingFlowLogSyslog)
 	return flowlog.Settings{
 		On: on == "on", Syslog: receiver,
-		MaxAge: time.Duration(min(n.retention(cluster.SettingFlowLogDays), 100*365)) * 24 * time.Hour,
-		Bytes:  int64(n.retention(cluster.SettingFlowLogMB)) * 1e6,
+		MaxAge: time.Duration(min(n.retention(model.SettingFlowLogDays), 100*365)) * 24 * time.Hour,
+		Bytes:  int64(n.retention(model.SettingFlowLogMB)) * 1e6,
 	}
 }
 

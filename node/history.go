@@ -14,6 +14,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/disk"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -39,7 +40,7 @@ func (n *Node) openHistory() {
 	})}
 	n.onClose("history", n.history.Close)
 	n.events.Keep = n.history.onEvent
-	limits := []string{cluster.SettingHistoryDays, cluster.SettingHistoryDetailDays, cluster.SettingHistoryMB}
+	limits := []string{model.SettingHistoryDays, model.SettingHistoryDetailDays, model.SettingHistoryMB}
 	n.store.Subscribe(func(refs []cluster.Ref) {
 		if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "setting" && slices.Contains(limits, r.ID) }) {
 			n.history.LimitsChanged()
@@ -58,8 +59,8 @@ func (n *Node) retention(setting string) int {
 
 func (n *Node) historyLimits() history.Limits {
 	return history.Limits{
-		Days: n.retention(cluster.SettingHistoryDays), FineDays: n.retention(cluster.SettingHistoryDetailDays),
-		Bytes: int64(n.retention(cluster.SettingHistoryMB)) * 1e6,
+		Days: n.retention(model.SettingHistoryDays), FineDays: n.retention(model.SettingHistoryDetailDays),
+		Bytes: int64(n.retention(model.SettingHistoryMB)) * 1e6,
 	}
 }
 

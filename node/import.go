@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -37,13 +38,13 @@ type setup struct {
 func (n *Node) readSetup() (s setup) {
 	number := func(name string, fallback int) int {
 		text := n.store.AdminSetting(name)
-		if known, _ := cluster.FindAdminSetting(name); text != "" && known.Check(text) == nil {
+		if known, _ := model.FindAdminSetting(name); text != "" && known.Check(text) == nil {
 			fallback, _ = strconv.Atoi(text)
 		}
 		return fallback
 	}
-	s.mtu = number(cluster.SettingGatewayMTU, tun.DefaultMTU)
-	s.port, _ = n.cfg.listenPort(uint16(number(cluster.SettingGatewayPort, DefaultPort)))
+	s.mtu = number(model.SettingGatewayMTU, tun.DefaultMTU)
+	s.port, _ = n.cfg.listenPort(uint16(number(model.SettingGatewayPort, DefaultPort)))
 	return s
 }
 
@@ -92,7 +93,7 @@ func (n *Node) importIsDue() bool {
 		return false
 	}
 	last := n.store.ImportState()
-	return !last.Done || cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey
+	return !last.Done || model.KeyString(last.PublicKey) != n.cfg.Import.PublicKey
 }
 
 // prepareImport returns the setup as far as it is known before joining. It rejects an import that conflicts with this host,
@@ -224,7 +225,7 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	}
 	members := n.store.Admissions()
 	last := n.store.ImportState()
-	if len(members) > 1 && cluster.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
+	if len(members) > 1 && model.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
 		return false, fault.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
 	}
 	return true, n.service.ImportAtStart(ctx, *n.cfg.Import, n.cfg.userspaceReason())
@@ -244,7 +245,7 @@ func (n *Node) checkRestart(running setup) []api.Check {
 // watchImports returns a channel that is signalled when an import begins or ends on any gateway.
 func (n *Node) watchImports() <-chan struct{} {
 	changed := make(chan struct{}, 1)
-	loop.Follow(n.store.Subscribe, func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: cluster.SettingImport} }, changed)
+	loop.Follow(n.store.Subscribe, func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: model.SettingImport} }, changed)
 	return changed
 }
 

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/private"
@@ -197,7 +198,7 @@ func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 func (n *Node) publishHealthPort(ctx context.Context) error {
 	port := n.cfg.healthPort()
 	if own, err := n.store.Gateway(n.self); err == nil && own.HealthPort != port {
-		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.HealthPort = port })
+		err := n.store.EditGateway(ctx, n.self, func(g *model.Gateway) { g.HealthPort = port })
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
 			return fmt.Errorf("write own entry: %w", err)
 		}
@@ -289,7 +290,7 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 // exist.
 func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Engine, peers *mesh.Mesh) (*dns.Server, error) {
 	if own, err := n.store.Gateway(n.self); err == nil && own.DNS != n.cfg.DNS {
-		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.DNS = n.cfg.DNS })
+		err := n.store.EditGateway(ctx, n.self, func(g *model.Gateway) { g.DNS = n.cfg.DNS })
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
 			return nil, fmt.Errorf("write own entry: %w", err)
 		}
@@ -319,7 +320,7 @@ func (n *Node) inboundSources() ([]netip.Prefix, error) {
 // Special values of Config.TCP.
 const (
 	TCPAuto = "auto" // same number as the WireGuard port; open only while the cluster needs it
-	TCPOff  = cluster.TCPOff
+	TCPOff  = model.TCPOff
 )
 
 // validateTCP checks and normalizes the addresses of the device port.
@@ -341,11 +342,11 @@ func (c *Config) validateTCP() error {
 	return nil
 }
 
-// publishedTCP returns the value of cluster.Gateway.TCP.
+// publishedTCP returns the value of model.Gateway.TCP.
 func (c *Config) publishedTCP() string {
 	switch {
 	case c.TCP == TCPOff:
-		return cluster.TCPOff
+		return model.TCPOff
 	case c.TCPPublic != "" || c.TCP == TCPAuto:
 		return c.TCPPublic
 	}
@@ -358,14 +359,14 @@ type devicePort struct {
 	*deviceport.Port
 	cfg     *Config
 	store   *cluster.Store
-	address string                     // listen address
-	clients map[cluster.Key]bool       // devices that run the gatemesh client, or nil if not read yet; used only by the wanted method
-	changed *loop.Pending[cluster.Key] // devices changed since the last call of the wanted method
+	address string                   // listen address
+	clients map[model.Key]bool       // devices that run the gatemesh client, or nil if not read yet; used only by the wanted method
+	changed *loop.Pending[model.Key] // devices changed since the last call of the wanted method
 }
 
 // newDevicePort publishes the port's address and returns the port; Run opens it. The gateway's store entry must exist.
 func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePort, error) {
-	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[cluster.Key]()}
+	p := &devicePort{cfg: &n.cfg, store: n.store, address: n.cfg.TCP, changed: loop.NewPending[model.Key]()}
 	if p.address == TCPAuto {
 		p.address = fmt.Sprintf(":%d", engine.Port())
 	}
@@ -380,7 +381,7 @@ func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePo
 	p.Handle(control.KeysPattern, control.KeysHandler(n.service.KeySource))
 	n.store.Subscribe(p.onChange)
 	if own, err := n.store.Gateway(n.self); err == nil && own.TCP != n.cfg.publishedTCP() {
-		err := n.store.EditGateway(ctx, n.self, func(g *cluster.Gateway) { g.TCP = n.cfg.publishedTCP() })
+		err := n.store.EditGateway(ctx, n.self, func(g *model.Gateway) { g.TCP = n.cfg.publishedTCP() })
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
 			return nil, fmt.Errorf("write own entry: %w", err)
 		}
@@ -412,8 +413,8 @@ func (p *devicePort) wanted() (bool, error) {
 func (p *devicePort) hasClients() bool {
 	changed := p.changed.Take()
 	if p.clients == nil {
-		p.clients = map[cluster.Key]bool{}
-		changed = p.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.File.Client != nil })
+		p.clients = map[model.Key]bool{}
+		changed = p.store.DevicesWhere(func(d *model.DeviceRecord) bool { return d.File.Client != nil })
 	}
 	for _, k := range changed {
 		delete(p.clients, k)

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -170,7 +170,7 @@ func (n *Node) newProbers() {
 	n.sources = probe.NewSourceProber(probe.SourceProberConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Holders: n.holdersOf, Log: n.log,
 		HasHook: len(n.cfg.VirtualHook) > 0, Probe: n.probeSource, OnChange: func() { n.exits.Update() },
-		OnNetworks: func(all []cluster.Network) { n.poolProber.Follow(all) },
+		OnNetworks: func(all []model.Network) { n.poolProber.Follow(all) },
 	})
 	n.exits = network.NewExits(network.ExitsConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Sources: n.sources, Log: n.log, Holders: n.holdersOf,

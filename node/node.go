@@ -36,6 +36,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -357,7 +358,7 @@ func (n *Node) newSessions() {
 		IsLocal:        func(a netip.Addr) bool { return cmp.Or(cfg.Network, mesh.System).Local(a) },
 		GossipLoadOnly: cfg.GossipLoadOnly,
 		Report:         func(r core.Report) { n.stats.Record(r); n.alarms.Record(r) },
-		TookOver:       func(devices []cluster.Key) { n.clients.Serving(devices...) },
+		TookOver:       func(devices []model.Key) { n.clients.Serving(devices...) },
 	})
 	n.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{
 		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired, Log: n.log,

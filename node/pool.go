@@ -16,6 +16,7 @@ import (
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -360,7 +361,7 @@ func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan
 
 // leadsToGateways reports whether a use is the route to the pool prefix p that other gateways announce, or a summary of that route.
 func leadsToGateways(u kernel.Use, p netip.Prefix) bool {
-	return u.Learned && cluster.Covers(u.Prefix, p)
+	return u.Learned && model.Covers(u.Prefix, p)
 }
 
 // innerAddresses returns the in-tunnel addresses that all gateways share, each with the prefix length of its network.

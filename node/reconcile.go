@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -34,16 +35,16 @@ type reconciler struct {
 	events     *service.Events
 	log        *slog.Logger
 
-	devices   *loop.Pending[cluster.Key] // changed devices; devices.C is also signalled when a flag is set
-	instances atomic.Bool                // members, their states or settings have changed
-	tagLimits atomic.Bool                // the speed limits of tags have changed
+	devices   *loop.Pending[model.Key] // changed devices; devices.C is also signalled when a flag is set
+	instances atomic.Bool              // members, their states or settings have changed
+	tagLimits atomic.Bool              // the speed limits of tags have changed
 }
 
 func newReconciler(n *Node, engine *vpn.Engine, links *mesh.Mesh) *reconciler {
 	engine.SetGatewayDown(true) // until countInstances has seen all gateways
 	return &reconciler{
 		self: n.self, store: n.store, engine: engine, mesh: links, peers: n.peers, sessions: n.sessions, membership: n.membership,
-		events: n.events, log: n.log, devices: loop.NewPending[cluster.Key](),
+		events: n.events, log: n.log, devices: loop.NewPending[model.Key](),
 	}
 }
 
@@ -149,10 +150,10 @@ type keyTracker struct {
 	changed   chan struct{}         // capacity 1: the keys may have changed
 	confirmed chan struct{}         // capacity 1; signalled when the inUse map has entries
 	keys      cluster.WireGuardKeys // the keys that the engine has
-	changes   map[cluster.Key]int   // number of key changes recorded for each device in this changePeriod
+	changes   map[model.Key]int     // number of key changes recorded for each device in this changePeriod
 
-	mu    sync.Mutex                  // guards the field below
-	inUse map[cluster.Key]cluster.Key // the cluster key that each device uses; not yet compared with the store
+	mu    sync.Mutex              // guards the field below
+	inUse map[model.Key]model.Key // the cluster key that each device uses; not yet compared with the store
 }
 
 const (
@@ -168,7 +169,7 @@ const (
 func newKeyTracker(store *cluster.Store, log *slog.Logger) *keyTracker {
 	return &keyTracker{
 		store: store, log: log, changed: make(chan struct{}, 1), confirmed: make(chan struct{}, 1),
-		changes: map[cluster.Key]int{}, inUse: map[cluster.Key]cluster.Key{},
+		changes: map[model.Key]int{}, inUse: map[model.Key]model.Key{},
 	}
 }
 
@@ -225,12 +226,12 @@ func (t *keyTracker) read() (keys []vpn.ClusterKey) {
 func (t *keyTracker) record(ctx context.Context) error {
 	t.mu.Lock()
 	inUse := t.inUse
-	t.inUse = map[cluster.Key]cluster.Key{}
+	t.inUse = map[model.Key]model.Key{}
 	t.mu.Unlock()
 	if !t.keys.Rotated() {
 		return nil
 	}
-	maps.DeleteFunc(inUse, func(device, key cluster.Key) bool {
+	maps.DeleteFunc(inUse, func(device, key model.Key) bool {
 		was, is := t.keys.Index(t.store.DeviceFile(device).KeyInUse), t.keys.Index(key)
 		return is == was || (is < was && t.changes[device] >= maxChanges)
 	})

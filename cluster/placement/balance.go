@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -251,7 +251,7 @@ type Group func(gateway.ID) bool
 
 // Criteria holds the inputs, other than load, for choosing a device's gateway.
 type Criteria struct {
-	Policy  string     // one of cluster.Policies; any other means cluster.LeastLoaded
+	Policy  string     // one of model.Policies; any other means model.LeastLoaded
 	Groups  []Group    // in order of preference; the first group that has an active gateway with room limits the choice
 	Reaches Group      // gateways known to reach the device (see Reaching); nil means all
 	Last    gateway.ID // previous owner, which may still have the device's connection state; zero: none
@@ -344,7 +344,7 @@ func (p *Placer) Initiator(w Criteria, loads []Load) (gateway.ID, bool) {
 // It implements nginx's smooth weighted round-robin: every gateway earns its share of credit, and the candidate with the most credit
 // is chosen and pays one credit. A gateway without room keeps its credit but earns none, so it gets no burst of devices later.
 func (p *Placer) turn(policy string, all, some []Load) (gateway.ID, bool) {
-	if policy != cluster.RoundRobin && policy != cluster.Weighted {
+	if policy != model.RoundRobin && policy != model.Weighted {
 		return gateway.ID{}, false
 	}
 	standby := !slices.ContainsFunc(all, func(l Load) bool { return !l.Standby && l.hasRoom() })
@@ -352,7 +352,7 @@ func (p *Placer) turn(policy string, all, some []Load) (gateway.ID, bool) {
 		switch {
 		case l.Standby != standby || !l.hasRoom():
 			return 0
-		case policy == cluster.Weighted:
+		case policy == model.Weighted:
 			return float64(l.Capacity)
 		}
 		return 1

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 )
@@ -357,7 +357,7 @@ func TestSuccessors(t *testing.T) {
 	count := map[gateway.ID]int{}
 	const n = 20_000
 	for i := range n {
-		k := cluster.Key{byte(i), byte(i >> 8), byte(i >> 16)}
+		k := model.Key{byte(i), byte(i >> 8), byte(i >> 16)}
 		successors := Successors(k, testNode(4), alive)
 		if len(successors) != 3 || slices.Contains(successors, testNode(4)) || slices.Contains(successors, testNode(3)) {
 			t.Fatal(successors)
@@ -378,7 +378,7 @@ func TestSuccessors(t *testing.T) {
 			t.Errorf("node %d takes over %.3f, want %.2f", i, got, want)
 		}
 	}
-	if len(Successors(cluster.Key{}, gateway.ID{}, nil)) != 0 {
+	if len(Successors(model.Key{}, gateway.ID{}, nil)) != 0 {
 		t.Error("a successor without candidates")
 	}
 }

@@ -4,7 +4,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 func BenchmarkPlace(b *testing.B) {
@@ -27,7 +27,7 @@ func BenchmarkSuccessors(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for b.Loop() {
-		Successors(cluster.Key{1}, testNode(3), alive)
+		Successors(model.Key{1}, testNode(3), alive)
 	}
 }
 

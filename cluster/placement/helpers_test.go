@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -24,7 +24,7 @@ func testNode(i int) (n gateway.ID) {
 }
 
 // testKey returns the key of the i-th device.
-func testKey(i int) cluster.Key {
+func testKey(i int) model.Key {
 	var b [8]byte
 	binary.BigEndian.PutUint64(b[:], uint64(i))
 	return sha256.Sum256(b[:])

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -29,7 +29,7 @@ func TestReturnToLastGateway(t *testing.T) {
 		"too far ahead":        {load: Load{Sessions: 6}},
 		"busy, a little ahead": {others: 500, load: Load{Sessions: 530}, want: true},
 		"busy, too far ahead":  {others: 500, load: Load{Sessions: 540}},
-		"round-robin":          {wish: Criteria{Policy: cluster.RoundRobin}, want: true},
+		"round-robin":          {wish: Criteria{Policy: model.RoundRobin}, want: true},
 		"draining":             {load: Load{Draining: true}},
 		"standby":              {load: Load{Standby: true}},
 		"silent":               {load: Load{Age: MaxLoadAge}},
@@ -68,17 +68,17 @@ func TestPolicyShares(t *testing.T) {
 		setup        func(*simulation)
 		want         []int // new devices
 	}{
-		{"one entry", cluster.RoundRobin, mixed, 1, nil, []int{750, 750, 750, 750}},
-		{"three entries, whatever the load", cluster.RoundRobin, mixed, 3, busy, []int{750, 750, 750, 750}},
-		{"files name three of four", cluster.RoundRobin, mixed, 1, twoPaths, []int{750, 750, 750, 750}},
-		{"one becomes full", cluster.RoundRobin, []int{2000, 2000, 2000, 300}, 3, nil, []int{900, 900, 900, 300}},
-		{"sites", cluster.RoundRobin, mixed, 3, atSites, []int{1000, 1000, 500, 500}},
-		{"one entry", cluster.Weighted, mixed, 1, nil, []int{375, 375, 750, 1500}},
-		{"three entries, whatever the load", cluster.Weighted, mixed, 3, busy, []int{375, 375, 750, 1500}},
-		{"sites", cluster.Weighted, mixed, 3, atSites, []int{1000, 1000, 333, 667}},
-		{"three entries, by load", cluster.LeastLoaded, mixed, 3, busy, []int{570, 570, 0, 1860}}, // an entry that draws the busy one keeps the device
-		{"sites", cluster.LeastLoaded, mixed, 3, atSites, []int{1000, 1000, 333, 667}},
-		{"a site becomes full", cluster.LeastLoaded, []int{500, 500, 4000, 4000}, 2, atSites, []int{500, 500, 1000, 1000}},
+		{"one entry", model.RoundRobin, mixed, 1, nil, []int{750, 750, 750, 750}},
+		{"three entries, whatever the load", model.RoundRobin, mixed, 3, busy, []int{750, 750, 750, 750}},
+		{"files name three of four", model.RoundRobin, mixed, 1, twoPaths, []int{750, 750, 750, 750}},
+		{"one becomes full", model.RoundRobin, []int{2000, 2000, 2000, 300}, 3, nil, []int{900, 900, 900, 300}},
+		{"sites", model.RoundRobin, mixed, 3, atSites, []int{1000, 1000, 500, 500}},
+		{"one entry", model.Weighted, mixed, 1, nil, []int{375, 375, 750, 1500}},
+		{"three entries, whatever the load", model.Weighted, mixed, 3, busy, []int{375, 375, 750, 1500}},
+		{"sites", model.Weighted, mixed, 3, atSites, []int{1000, 1000, 333, 667}},
+		{"three entries, by load", model.LeastLoaded, mixed, 3, busy, []int{570, 570, 0, 1860}}, // an entry that draws the busy one keeps the device
+		{"sites", model.LeastLoaded, mixed, 3, atSites, []int{1000, 1000, 333, 667}},
+		{"a site becomes full", model.LeastLoaded, []int{500, 500, 4000, 4000}, 2, atSites, []int{500, 500, 1000, 1000}},
 	} {
 		t.Run(c.policy+", "+c.name, func(t *testing.T) {
 			s := simulate(1, c.capacities...)
@@ -119,7 +119,7 @@ func TestNoPolicyChoosesTheUnfit(t *testing.T) {
 			}
 		}
 		some := func() Group { return groupOf(rnd.IntN(5), rnd.IntN(5)) }
-		w := Criteria{Policy: cluster.Policies[rnd.IntN(3)], Groups: []Group{some(), some()}[:rnd.IntN(3)]}
+		w := Criteria{Policy: model.Policies[rnd.IntN(3)], Groups: []Group{some(), some()}[:rnd.IntN(3)]}
 		if rnd.IntN(2) == 0 {
 			w.Reaches = some()
 		}
@@ -147,7 +147,7 @@ func TestTurnsAfterAnAbsence(t *testing.T) {
 	placer, got := NewPlacer(testNode(0)), map[gateway.ID]int{}
 	for i := range 106 {
 		peers := []Load{{Node: testNode(1), Capacity: 9}, {Node: testNode(2), Capacity: 9, Draining: i < 100}}
-		if target, _ := placer.Place(Criteria{Policy: cluster.RoundRobin}, Load{Node: testNode(0), Capacity: 9}, peers, nil); i >= 100 {
+		if target, _ := placer.Place(Criteria{Policy: model.RoundRobin}, Load{Node: testNode(0), Capacity: 9}, peers, nil); i >= 100 {
 			got[target]++
 		}
 	}

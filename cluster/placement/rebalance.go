@@ -6,7 +6,7 @@ import (
 	"math"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -35,7 +35,7 @@ const (
 
 // Transfer is a move of a device from this gateway to a target.
 type Transfer struct {
-	Device cluster.Key
+	Device model.Key
 	To     gateway.ID
 	Route  Route
 
@@ -70,7 +70,7 @@ func compareTransfers(a, b Transfer) int {
 type Balance struct {
 	Self   gateway.ID
 	Loads  []Load // including this gateway's; standby and draining gateways, and outdated loads, are ignored
-	Policy string // under cluster.RoundRobin shares are equal, as far as capacities allow; otherwise they follow the capacities
+	Policy string // under model.RoundRobin shares are equal, as far as capacities allow; otherwise they follow the capacities
 	// Exact makes a deviation of one session enough for a move. Otherwise some gateway must deviate from its share by 1/16, and
 	// by two sessions. For hysteresis, the caller sets Exact until a rebalancing that has begun is complete.
 	Exact bool
@@ -88,7 +88,7 @@ func (b Balance) active() []Load {
 // shares returns the fair number of sessions for each of the loads. No share exceeds its gateway's capacity.
 func shares(loads []Load, policy string) []float64 {
 	weight := func(l Load) float64 {
-		if policy == cluster.RoundRobin {
+		if policy == model.RoundRobin {
 			return 1
 		}
 		return float64(l.Capacity)
@@ -247,7 +247,7 @@ func (b Balance) choose(possible []Transfer, quota map[gateway.ID]int) (chosen [
 	}
 	batch := min(max(loads[b.Self].Sessions/batchDivisor, minBatch), MaxBatch)
 	slices.SortStableFunc(possible, compareTransfers)
-	moved := map[cluster.Key]bool{}
+	moved := map[model.Key]bool{}
 	for i := 0; i < len(possible) && len(chosen) < batch; i++ {
 		best := possible[i]
 		if moved[best.Device] || quota[best.To] <= 0 {

@@ -7,7 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -64,8 +64,8 @@ func TestOwed(t *testing.T) {
 		{name: "after a rolling update", loads: loadsOf(6, 3, 0), want: 3},
 		{name: "every surplus is small, but the shortfall is not", loads: loadsOf(append(slices.Repeat([]int{105}, 20), 0)...), want: 5},
 		{name: "by capacity", loads: []Load{{Sessions: 40}, {Capacity: 3000}}, want: 30},
-		{name: "round-robin", loads: []Load{{Sessions: 40}, {Capacity: 3000}}, policy: cluster.RoundRobin, want: 20},
-		{name: "round-robin within capacity", loads: []Load{{Sessions: 3000, Capacity: 9000}, {}}, policy: cluster.RoundRobin, want: 1000},
+		{name: "round-robin", loads: []Load{{Sessions: 40}, {Capacity: 3000}}, policy: model.RoundRobin, want: 20},
+		{name: "round-robin within capacity", loads: []Load{{Sessions: 3000, Capacity: 9000}, {}}, policy: model.RoundRobin, want: 1000},
 		{name: "no more than the capacity", loads: loadsOf(5000, 0), want: 1000},
 		{name: "a draining gateway has no share", loads: []Load{{Sessions: 50}, {Draining: true}, {}}, want: 25},
 		{name: "a standby", loads: []Load{{Sessions: 50}, {Standby: true}}},
@@ -148,7 +148,7 @@ func TestRebalancingConverges(t *testing.T) {
 		for i := range loads {
 			loads[i].Capacity = rapid.SampledFrom([]int{10, 100, 1000, 3000}).Draw(t, "capacity")
 		}
-		policy := rapid.SampledFrom(cluster.Policies).Draw(t, "policy")
+		policy := rapid.SampledFrom(model.Policies).Draw(t, "policy")
 		fair := shares(loads, policy)
 		round := func(plans func() bool) (moved int) {
 			before := slices.Clone(loads)
@@ -202,7 +202,7 @@ func TestPlanToExitsSettles(t *testing.T) {
 					possible[at] = append(possible[at], Transfer{Device: testKey(i), To: testNode(exits[i]), FlowsThere: 1})
 				}
 			}
-			moved := map[cluster.Key]bool{}
+			moved := map[model.Key]bool{}
 			for self := range n {
 				b := Balance{Self: testNode(self), Loads: loadsOf(sessions...)}
 				if len(b.Owed()) > 0 || turn > 20*share {

@@ -8,7 +8,7 @@ import (
 	"math"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -39,7 +39,7 @@ func (w Candidate) rank(spare bool) int {
 // devices in proportion to its capacity. Adding or removing a gateway does not reassign the devices of other gateways. Active
 // gateways come before standby gateways, unless they are full and a standby gateway has room. The dead gateway and gateways
 // without capacity are omitted.
-func Successors(device cluster.Key, dead gateway.ID, alive []Candidate) []gateway.ID {
+func Successors(device model.Key, dead gateway.ID, alive []Candidate) []gateway.ID {
 	type ranked struct {
 		node  gateway.ID
 		class int
@@ -80,7 +80,7 @@ func Prefer(ranked []gateway.ID, reaches func(gateway.ID) bool) []gateway.ID {
 }
 
 // uniform hashes a device and a gateway to a number strictly between 0 and 1. All versions must agree on it.
-func uniform(device cluster.Key, n gateway.ID) float64 {
+func uniform(device model.Key, n gateway.ID) float64 {
 	const label = "gatemesh heir v1"
 	var b [len(label) + 32 + 32]byte
 	copy(b[:], label)
@@ -117,7 +117,7 @@ func (o Overflow) Next(sessions int, site []Load) Overflow {
 }
 
 // includes reports whether a device is among those that leave the site.
-func (o Overflow) includes(device cluster.Key) bool {
+func (o Overflow) includes(device model.Key) bool {
 	return o > 0 && uniform(device, gateway.ID{}) < float64(o)/float64(MaxOverflow)
 }
 
@@ -136,7 +136,7 @@ type Site struct {
 //
 // The original first successor ends up first or second. So the takeover is delayed by at most one rank even if gateways disagree
 // about sites, which happens while a change of site replicates.
-func (s Site) First(device cluster.Key, ranked []gateway.ID, candidates []Candidate, open Group) []gateway.ID {
+func (s Site) First(device model.Key, ranked []gateway.ID, candidates []Candidate, open Group) []gateway.ID {
 	if len(ranked) < 2 {
 		return ranked
 	}

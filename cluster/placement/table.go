@@ -10,14 +10,14 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 )
 
 // Session is a row of the Table. It records that a gateway serves, or has served, a device.
 type Session struct {
-	Device    cluster.Key
+	Device    model.Key
 	Owner     gateway.ID
 	Epoch     uint64         // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
 	Claimed   bool           // the device was taken over, and the new owner has received nothing from it yet
@@ -33,19 +33,19 @@ type Session struct {
 	Handshake time.Time // time of the last handshake; determines when the row expires
 	Silent    time.Time // time of the last message from a device that has fallen silent; zero: it has not. See Table.SetSilent
 	Received  [12]byte  // greatest TAI64N timestamp from the device, as far as the owner knows
-	Reset     uint64    // grows when an administrator resets the device's timestamp; see cluster.Received
+	Reset     uint64    // grows when an administrator resets the device's timestamp; see model.Received
 	Sent      [12]byte  // greatest TAI64N sent to the device
 }
 
-func (s *Session) received() cluster.Received {
-	return cluster.Received{Reset: s.Reset, Timestamp: s.Received}
+func (s *Session) received() model.Received {
+	return model.Received{Reset: s.Reset, Timestamp: s.Received}
 }
 
 // Withdrawn reports whether the row is a claim that was withdrawn (see Table.Withdraw), or has never owned its device.
 func (s *Session) Withdrawn() bool { return s.Released && s.Epoch == 0 }
 
 // MergeReceived sets Received and Reset from r if r is newer.
-func (s *Session) MergeReceived(r cluster.Received) {
+func (s *Session) MergeReceived(r model.Received) {
 	if r.After(s.received()) {
 		s.Reset, s.Received = r.Reset, r.Timestamp
 	}
@@ -83,7 +83,7 @@ type row struct {
 type writerRows struct {
 	writer
 	head  uint64 // all rows up to this seq were received
-	rows  map[cluster.Key]*row
+	rows  map[model.Key]*row
 	first *row
 	last  *row
 }
@@ -102,15 +102,15 @@ type Table struct {
 	self        writer
 	writers     map[writer]*writerRows
 	newest      map[gateway.ID]*writerRows
-	devices     map[cluster.Key][]*row   // rows of a device, one per writer
-	indices     map[uint32]cluster.Key   // devices by Index and Previous
-	unsaved     map[cluster.Key]struct{} // devices whose contact has changed since the last TakeContacts
-	urgent      bool                     // a device in unsaved has done more than roam
-	counts      map[gateway.ID]int       // number of devices that a gateway owns
-	turnover    uint64                   // see Turnover
-	oldest      time.Time                // rows with an earlier handshake are ignored
+	devices     map[model.Key][]*row   // rows of a device, one per writer
+	indices     map[uint32]model.Key   // devices by Index and Previous
+	unsaved     map[model.Key]struct{} // devices whose contact has changed since the last TakeContacts
+	urgent      bool                   // a device in unsaved has done more than roam
+	counts      map[gateway.ID]int     // number of devices that a gateway owns
+	turnover    uint64                 // see Turnover
+	oldest      time.Time              // rows with an earlier handshake are ignored
 	subscribers []func(Session)
-	moves       []cluster.Key // see TakeMoves
+	moves       []model.Key   // see TakeMoves
 	moved       chan struct{} // capacity 1; nil until WatchMoves is called
 }
 
@@ -124,8 +124,8 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 		log: log, changed: make(chan struct{}, 1),
 		self:    writer{self, incarnation},
 		writers: map[writer]*writerRows{}, newest: map[gateway.ID]*writerRows{},
-		devices: map[cluster.Key][]*row{}, counts: map[gateway.ID]int{},
-		indices: map[uint32]cluster.Key{}, unsaved: map[cluster.Key]struct{}{},
+		devices: map[model.Key][]*row{}, counts: map[gateway.ID]int{},
+		indices: map[uint32]model.Key{}, unsaved: map[model.Key]struct{}{},
 	}
 	t.newest[t.self.node] = t.writerOf(t.self)
 	return t
@@ -154,7 +154,7 @@ func (t *Table) Confirm(s Session, stamp uint64) {
 
 // SetSilent records when a device that has fallen silent was last heard, or with the zero time that the device is heard again. It
 // does nothing unless this gateway owns the device. It does not replace one time by another.
-func (t *Table) SetSilent(k cluster.Key, since time.Time) {
+func (t *Table) SetSilent(k model.Key, since time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.owner(k); r != nil && r.Owner == t.self.node && r.Silent.IsZero() != since.IsZero() {
@@ -167,7 +167,7 @@ func (t *Table) SetSilent(k cluster.Key, since time.Time) {
 
 // LastHeard returns the row of the gateway that heard a device last, and false if there is none. Unlike Latest it includes the
 // earlier runs of gateways, whose rows it returns as released.
-func (t *Table) LastHeard(k cluster.Key) (Session, bool) {
+func (t *Table) LastHeard(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	best := t.owner(k)
@@ -198,7 +198,7 @@ func (t *Table) put(s Session) {
 
 // Own returns the row that this gateway wrote for a device in the current run, or false if there is none. It returns the row
 // even if another gateway owns the device.
-func (t *Table) Own(k cluster.Key) (Session, bool) {
+func (t *Table) Own(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.writers[t.self].rows[k]; r != nil {
@@ -218,7 +218,7 @@ func toMillisecond(at time.Time) time.Time {
 func (t *Table) Changed() <-chan struct{} { return t.changed }
 
 // Owner returns the session of the gateway that serves a device, and false if there is none.
-func (t *Table) Owner(k cluster.Key) (Session, bool) {
+func (t *Table) Owner(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.owner(k); r != nil {
@@ -228,7 +228,7 @@ func (t *Table) Owner(k cluster.Key) (Session, bool) {
 }
 
 // owner returns the row that owns a device, nil if there is none.
-func (t *Table) owner(k cluster.Key) *row {
+func (t *Table) owner(k model.Key) *row {
 	best := t.latest(k)
 	if best == nil || best.Released {
 		return nil
@@ -236,7 +236,7 @@ func (t *Table) owner(k cluster.Key) *row {
 	return best
 }
 
-func (t *Table) latest(k cluster.Key) (best *row) {
+func (t *Table) latest(k model.Key) (best *row) {
 	for _, r := range t.devices[k] {
 		if t.newest[r.writer.node] == r.writer && (best == nil || r.outranks(best)) {
 			best = r
@@ -297,7 +297,7 @@ func (t *Table) Turnover() uint64 {
 }
 
 // Timestamps returns the greatest TAI64N received from a device and sent to it by any gateway.
-func (t *Table) Timestamps(k cluster.Key) (received cluster.Received, sent [12]byte) {
+func (t *Table) Timestamps(k model.Key) (received model.Received, sent [12]byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range t.devices[k] {
@@ -343,7 +343,7 @@ func (t *Table) Expire(before time.Time) {
 func (t *Table) writerOf(at writer) *writerRows {
 	c := t.writers[at]
 	if c == nil {
-		c = &writerRows{writer: at, rows: map[cluster.Key]*row{}}
+		c = &writerRows{writer: at, rows: map[model.Key]*row{}}
 		t.writers[at] = c
 	}
 	return c
@@ -357,7 +357,7 @@ func (t *Table) isNewer(c *writerRows) bool {
 
 // promote makes c its gateway's latest run. The rows of earlier runs then own no devices. before is called with each device that may
 // be affected, before anything changes.
-func (t *Table) promote(c *writerRows, before func(cluster.Key)) {
+func (t *Table) promote(c *writerRows, before func(model.Key)) {
 	affected := maps.Clone(c.rows)
 	if old := t.newest[c.node]; old != nil {
 		maps.Copy(affected, old.rows)
@@ -378,7 +378,7 @@ func (t *Table) promote(c *writerRows, before func(cluster.Key)) {
 }
 
 // recount adds n to the device count of the gateway that owns k.
-func (t *Table) recount(k cluster.Key, n int) {
+func (t *Table) recount(k model.Key, n int) {
 	if r := t.owner(k); r != nil {
 		t.counts[r.Owner] += n
 	}
@@ -472,7 +472,7 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 
 // Withdraw revokes this gateway's claim on a device. Its row then ranks below all others, so ownership reverts to the previous
 // owner.
-func (t *Table) Withdraw(k cluster.Key) {
+func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
 	if r := t.writers[t.self].rows[k]; r != nil {
 		s := r.Session
@@ -484,7 +484,7 @@ func (t *Table) Withdraw(k cluster.Key) {
 }
 
 // nextEpoch returns an epoch that is at least stamp and greater than all known epochs of a device. t.mu is held.
-func (t *Table) nextEpoch(k cluster.Key, stamp uint64) uint64 {
+func (t *Table) nextEpoch(k model.Key, stamp uint64) uint64 {
 	if r := t.latest(k); r != nil {
 		return max(stamp, r.Epoch+1)
 	}
@@ -493,7 +493,7 @@ func (t *Table) nextEpoch(k cluster.Key, stamp uint64) uint64 {
 
 // Latest returns the row with the greatest (Epoch, Owner) of a device, even if it is released, and false if there is
 // none.
-func (t *Table) Latest(k cluster.Key) (Session, bool) {
+func (t *Table) Latest(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r := t.latest(k); r != nil {
@@ -543,7 +543,7 @@ func (t *Table) removeIndices(s Session) {
 }
 
 // contact returns what the table knows of a device that must outlast a restart of all gateways. t.mu is held.
-func (t *Table) contact(k cluster.Key) (c cluster.Contact) {
+func (t *Table) contact(k model.Key) (c model.Contact) {
 	for _, r := range t.devices[k] {
 		c.Received = c.Received.Max(r.received())
 	}
@@ -552,13 +552,13 @@ func (t *Table) contact(k cluster.Key) (c cluster.Contact) {
 	case r.Released:
 		c.Ended = true
 	default:
-		c.Route = cluster.LastRoute{Endpoint: r.Endpoint, Local: r.Local, Entry: r.Entry(), Handshake: r.Handshake}
+		c.Route = model.LastRoute{Endpoint: r.Endpoint, Local: r.Local, Entry: r.Entry(), Handshake: r.Handshake}
 	}
 	return c
 }
 
 // noteContact marks a device for TakeContacts if its contact differs from the given earlier one. t.mu is held.
-func (t *Table) noteContact(k cluster.Key, was cluster.Contact) {
+func (t *Table) noteContact(k model.Key, was model.Contact) {
 	if is := t.contact(k); is != was {
 		t.unsaved[k] = struct{}{}
 		t.urgent = t.urgent || is.Received != was.Received || is.Ended != was.Ended || !is.Route.Handshake.Equal(was.Route.Handshake)
@@ -568,22 +568,22 @@ func (t *Table) noteContact(k cluster.Key, was cluster.Contact) {
 // TakeContacts returns the contacts that have changed since the last call, to be stored with [cluster.Store.SaveContacts]. If devices
 // have only roamed, it calls saveRoaming, and keeps the changes for a later call unless that returns true. saveRoaming must not call
 // the table.
-func (t *Table) TakeContacts(saveRoaming func() bool) map[cluster.Key]cluster.Contact {
+func (t *Table) TakeContacts(saveRoaming func() bool) map[model.Key]model.Contact {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.unsaved) == 0 || (!t.urgent && !saveRoaming()) {
 		return nil
 	}
-	out := make(map[cluster.Key]cluster.Contact, len(t.unsaved))
+	out := make(map[model.Key]model.Contact, len(t.unsaved))
 	for k := range t.unsaved {
 		out[k] = t.contact(k)
 	}
-	t.unsaved, t.urgent = map[cluster.Key]struct{}{}, false // clear would not free the memory after a reconnect burst
+	t.unsaved, t.urgent = map[model.Key]struct{}{}, false // clear would not free the memory after a reconnect burst
 	return out
 }
 
 // KeepUnsaved makes the next TakeContacts return these devices again. Call it if storing their contacts failed.
-func (t *Table) KeepUnsaved(contacts map[cluster.Key]cluster.Contact) {
+func (t *Table) KeepUnsaved(contacts map[model.Key]model.Contact) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k := range contacts {
@@ -606,7 +606,7 @@ func (t *Table) ClaimWithdrawn(s Session) bool {
 
 // Move holds the current owner of a device whose owner may have changed.
 type Move struct {
-	Device cluster.Key
+	Device model.Key
 	Owner  gateway.ID // zero: nobody
 }
 
@@ -624,7 +624,7 @@ func (t *Table) WatchMoves() <-chan struct{} {
 }
 
 // noteMove queues a device for TakeMoves. t.mu is held.
-func (t *Table) noteMove(k cluster.Key) {
+func (t *Table) noteMove(k model.Key) {
 	if t.moved == nil {
 		return
 	}

@@ -12,10 +12,13 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 )
+
+// ErrInvalidPart says that a digest or a part of a delta is malformed.
+var ErrInvalidPart = errors.New("invalid replication data")
 
 const (
 	maxWriters = 1024 // maximum number of writers in a digest or part
@@ -79,7 +82,7 @@ type wireRow struct {
 
 func (w wireWriter) writer() (writer, error) {
 	if len(w.Node) != len(gateway.ID{}) || max(w.From, w.To, w.Incarnation) >= maxNumber || w.From > w.To {
-		return writer{}, fmt.Errorf("%w: writer out of bounds", cluster.ErrInvalidPart)
+		return writer{}, fmt.Errorf("%w: writer out of bounds", ErrInvalidPart)
 	}
 	return writer{gateway.ID(w.Node), w.Incarnation}, nil
 }
@@ -131,13 +134,13 @@ func decodeSessionDigest(b []byte) (map[writer]wireWriter, error) {
 	}
 	var w []wireWriter
 	if len(b) > 64<<10 {
-		return nil, fmt.Errorf("%w: digest of %d bytes", cluster.ErrInvalidPart, len(b))
+		return nil, fmt.Errorf("%w: digest of %d bytes", ErrInvalidPart, len(b))
 	}
 	if err := decoder.Unmarshal(b, &w); err != nil {
-		return nil, fmt.Errorf("%w: digest: %w", cluster.ErrInvalidPart, err)
+		return nil, fmt.Errorf("%w: digest: %w", ErrInvalidPart, err)
 	}
 	if len(w) > maxWriters {
-		return nil, fmt.Errorf("%w: digest of %d writers", cluster.ErrInvalidPart, len(w))
+		return nil, fmt.Errorf("%w: digest of %d writers", ErrInvalidPart, len(w))
 	}
 	for _, c := range w {
 		at, err := c.writer()
@@ -260,16 +263,16 @@ func (w wireRow) session(owner gateway.ID) (Session, error) {
 		(len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy)) || (len(w.Local) != 0 && !s.Local.IsValid()) ||
 		(len(w.Received) != 0 && len(w.Received) != 12) || (len(w.Sent) != 0 && len(w.Sent) != 12) ||
 		(len(w.Home) != 0 && len(w.Home) != len(s.Home)) {
-		return Session{}, fmt.Errorf("%w: session out of bounds", cluster.ErrInvalidPart)
+		return Session{}, fmt.Errorf("%w: session out of bounds", ErrInvalidPart)
 	}
-	s.Device = cluster.Key(w.Device)
+	s.Device = model.Key(w.Device)
 	copy(s.Received[:], w.Received)
 	copy(s.Proxy[:], w.Proxy)
 	copy(s.Home[:], w.Home)
 	copy(s.Sent[:], w.Sent)
 	if len(w.Endpoint) > 0 {
 		if err := s.Endpoint.UnmarshalBinary(w.Endpoint); err != nil {
-			return Session{}, fmt.Errorf("%w: endpoint: %w", cluster.ErrInvalidPart, err)
+			return Session{}, fmt.Errorf("%w: endpoint: %w", ErrInvalidPart, err)
 		}
 		s.Endpoint = netip.AddrPortFrom(s.Endpoint.Addr().WithZone(""), s.Endpoint.Port())
 	}
@@ -288,14 +291,14 @@ type sessionRows struct {
 
 func decodeSessionPart(b []byte) ([]sessionRows, error) {
 	if len(b) > maxPart {
-		return nil, fmt.Errorf("%w: part of %d bytes", cluster.ErrInvalidPart, len(b))
+		return nil, fmt.Errorf("%w: part of %d bytes", ErrInvalidPart, len(b))
 	}
 	var w []wireWriter
 	if err := decoder.Unmarshal(b, &w); err != nil {
-		return nil, fmt.Errorf("%w: part: %w", cluster.ErrInvalidPart, err)
+		return nil, fmt.Errorf("%w: part: %w", ErrInvalidPart, err)
 	}
 	if len(w) > maxWriters {
-		return nil, fmt.Errorf("%w: part of %d writers", cluster.ErrInvalidPart, len(w))
+		return nil, fmt.Errorf("%w: part of %d writers", ErrInvalidPart, len(w))
 	}
 	parts := make([]sessionRows, len(w))
 	for i, c := range w {
@@ -311,7 +314,7 @@ func decodeSessionPart(b []byte) ([]sessionRows, error) {
 				return nil, err
 			}
 			if r.Seq <= last || r.Seq > c.To {
-				return nil, fmt.Errorf("%w: rows out of order", cluster.ErrInvalidPart)
+				return nil, fmt.Errorf("%w: rows out of order", ErrInvalidPart)
 			}
 			last = r.Seq
 			p.seqs, p.sessions = append(p.seqs, r.Seq), append(p.sessions, s)
@@ -329,7 +332,7 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 		return false, err
 	}
 	t.mu.Lock()
-	watch := ownerChanges{t: t, before: map[cluster.Key]Session{}}
+	watch := ownerChanges{t: t, before: map[model.Key]Session{}}
 	renamed := false
 	for _, p := range parts {
 		if p.at.node == t.self.node {
@@ -401,7 +404,7 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 	old := t.writers[t.self]
 	t.self.incarnation = incarnation
 	c := t.writerOf(t.self)
-	t.promote(c, func(cluster.Key) {})
+	t.promote(c, func(model.Key) {})
 	for r := old.first; r != nil; r = r.next {
 		c.head++
 		t.setRow(c, r.Session, c.head)
@@ -411,10 +414,10 @@ func (t *Table) raiseIncarnation(incarnation uint64) {
 // ownerChanges finds the devices whose owning session changes.
 type ownerChanges struct {
 	t      *Table
-	before map[cluster.Key]Session // zero: no owner
+	before map[model.Key]Session // zero: no owner
 }
 
-func (w *ownerChanges) note(k cluster.Key) {
+func (w *ownerChanges) note(k model.Key) {
 	if _, ok := w.before[k]; ok {
 		return
 	}

@@ -11,11 +11,10 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
-	"gatemesh/internal/gateway"
-
 	"pgregory.net/rapid"
 
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 )
 
@@ -487,7 +486,7 @@ func TestManySessions(t *testing.T) {
 	a := table(0, 1)
 	for i := range 5000 {
 		s := session(0, uint64(i)+1)
-		s.Device = cluster.Key{byte(i), byte(i >> 8)}
+		s.Device = model.Key{byte(i), byte(i >> 8)}
 		a.Put(s)
 	}
 	ps := parts(t, a, nil)
@@ -533,7 +532,7 @@ func FuzzSessionMerge(f *testing.F) {
 		s := table(1, 1)
 		s.Put(session(1, 1))
 		if _, err := s.Merge(b); err != nil {
-			if !errors.Is(err, cluster.ErrInvalidPart) {
+			if !errors.Is(err, ErrInvalidPart) {
 				t.Fatal(err)
 			}
 			return
@@ -552,7 +551,7 @@ func FuzzSessionDigest(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for p, err := range a.Delta(b) {
 			if err != nil {
-				if !errors.Is(err, cluster.ErrInvalidPart) {
+				if !errors.Is(err, ErrInvalidPart) {
 					t.Fatal(err)
 				}
 				continue
@@ -569,7 +568,7 @@ func FuzzSessionDigest(f *testing.F) {
 func TestConfirmOvertakes(t *testing.T) {
 	a, b := NewTable(gateway.ID{1}, 1, nil), NewTable(gateway.ID{2}, 1, nil)
 	at := time.UnixMilli(1000)
-	k := cluster.Key{7}
+	k := model.Key{7}
 	b.Put(Session{Device: k, Epoch: 1 << 40, Handshake: at})
 	for part, err := range b.Delta(nil) {
 		if err != nil {

@@ -13,7 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
@@ -100,7 +100,7 @@ func enrolIdle(t *testing.T, fleet []vpntest.IdleDevice, gws []*labtest.Gateway,
 		adding.Go(func() error {
 			private, public := vpntest.NewKey()
 			file, err := api.AddDevice.Call(t.Context(), client, "", api.NewDevice{
-				Name: fmt.Sprint("device", i), PublicKey: cluster.KeyString(public), NoPresharedKey: true,
+				Name: fmt.Sprint("device", i), PublicKey: model.KeyString(public), NoPresharedKey: true,
 				File: api.FileOptions{NoBackups: &noBackups, Endpoint: new(gws[i%len(gws)].Public().String())},
 			})
 			if err != nil {

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
@@ -61,7 +61,7 @@ func (c *contestant) addDevices(t *testing.T, n int) {
 		batch := api.DeviceBatch{NoPresharedKeys: true}
 		for ; added < n && len(batch.Devices) < 10_000; added++ {
 			_, public := vpntest.NewKey()
-			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device", added), PublicKey: cluster.KeyString(public)})
+			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device", added), PublicKey: model.KeyString(public)})
 		}
 		plan, err := api.PlanDevices.Call(t.Context(), client, "", batch)
 		if err == nil {

@@ -24,7 +24,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/lab/labtest"
@@ -200,7 +200,7 @@ func enrolBatch(t *testing.T, fleet []vpntest.IdleDevice, g *labtest.Gateway) {
 	for i := range fleet {
 		private, public := vpntest.NewKey()
 		keys[i] = private
-		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device", i), PublicKey: cluster.KeyString(public)})
+		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device", i), PublicKey: model.KeyString(public)})
 	}
 	client := rpc.NewClient(g.Socket())
 	defer client.Close()

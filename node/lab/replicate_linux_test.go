@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -201,7 +202,7 @@ func fillStore(t *testing.T, g *labtest.Gateway, self gateway.ID, n int) {
 	}
 }
 
-func deviceKey(i int) (k cluster.Key) {
+func deviceKey(i int) (k model.Key) {
 	binary.BigEndian.PutUint64(k[:], uint64(i)+1)
 	k[20] = 7
 	return k

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -53,7 +53,7 @@ func AddOwnDevice(t *testing.T, g *Gateway, l api.NewLogin, name string) (privat
 	t.Helper()
 	key, err := ecdh.X25519().GenerateKey(rand.Reader)
 	NoError(t, err)
-	public := cluster.KeyString(cluster.Key(key.PublicKey().Bytes()))
+	public := model.KeyString(model.Key(key.PublicKey().Bytes()))
 	e, err = g.AddOwnDevice(api.WithCaller(t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: public})
 	NoError(t, err)
 	return [32]byte(key.Bytes()), e

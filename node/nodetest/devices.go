@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
 	"gatemesh/vpn/agent/control"
@@ -100,7 +100,7 @@ func (f *Fleet) OnePeerDevice(i int) (boot func(...Option) *Device) {
 	private, public := vpntest.NewKey()
 	yes := true
 	e, err := f.Gateways[0].AddDevice(f.T.Context(),
-		api.NewDevice{Name: fmt.Sprintf("d%d", i), PublicKey: cluster.KeyString(public), File: api.FileOptions{NoBackups: &yes}})
+		api.NewDevice{Name: fmt.Sprintf("d%d", i), PublicKey: model.KeyString(public), File: api.FileOptions{NoBackups: &yes}})
 	if err != nil {
 		f.T.Fatal(err)
 	}
@@ -123,7 +123,7 @@ func (f *Fleet) AddOnePeerDevices(kinds ...Option) {
 
 // Row returns a device's row as the last gateway has it.
 func (f *Fleet) Row(d *Device) placement.Session {
-	k, err := cluster.ParseKey(d.ID)
+	k, err := model.ParseKey(d.ID)
 	if err != nil {
 		f.T.Fatal(err)
 	}

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -50,7 +50,7 @@ func ChangeSettings(t *testing.T, g *Gateway, values map[string]string) {
 
 // SteerToAnyAddress lets gateways send directly to devices whose files do not name them.
 func (f *Fleet) SteerToAnyAddress() {
-	ChangeSettings(f.T, f.Last(), map[string]string{cluster.SettingSteeringAddresses: cluster.AnyAddress})
+	ChangeSettings(f.T, f.Last(), map[string]string{model.SettingSteeringAddresses: model.AnyAddress})
 }
 
 // ChangeRules changes the rules at a gateway, and returns at once.

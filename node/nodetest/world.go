@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh/meshtest"
@@ -114,7 +115,7 @@ func (g *Gateway) Dir() string { return g.dir }
 func (g *Gateway) Store() *cluster.Store { return g.Node.Components().Store }
 
 // Row returns the latest row of a device in the gateway's session table; the zero value if there is none.
-func (g *Gateway) Row(device cluster.Key) placement.Session {
+func (g *Gateway) Row(device model.Key) placement.Session {
 	row, _ := g.Node.Components().Sessions.Table().Latest(device)
 	return row
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -279,7 +280,7 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 
 // orEnded returns err if it is a store failure, and errEnded if it is nil or ErrNotFound.
 func orEnded(err error) error {
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return err
 	}
 	return errEnded
@@ -287,10 +288,10 @@ func orEnded(err error) error {
 
 // tokenHolder authenticates an API token. A login expires when another gateway stays unreachable (see contactLimit). A token does
 // not, because a program cannot log in again.
-func (m *Manager) tokenHolder(id cluster.GrantID) (api.Caller, error) {
+func (m *Manager) tokenHolder(id model.GrantID) (api.Caller, error) {
 	g, err := m.store.Grant(cluster.GrantAPIToken, id)
 	switch {
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is unknown, or was revoked")
 	case err != nil:
 		return api.Caller{}, err

@@ -16,6 +16,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -334,8 +335,8 @@ func TestAPITokens(t *testing.T) {
 }
 
 func (g testGateway) addOwn(ctx context.Context, name string, i byte) error {
-	key := cluster.Key{i, 9}
-	return g.AddOwnDevice(ctx, api.NewOwnDevice{Name: name, PublicKey: cluster.KeyString(key)}, func(d api.NewDevice) error {
+	key := model.Key{i, 9}
+	return g.AddOwnDevice(ctx, api.NewOwnDevice{Name: name, PublicKey: model.KeyString(key)}, func(d api.NewDevice) error {
 		_, err := g.store.AddDesiredDevice(ctx, cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts()})
 		return err
 	})
@@ -355,7 +356,7 @@ func (g testGateway) owns(ctx context.Context, want string) {
 
 func TestOwnDevices(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
-		must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingOwnDevices: []byte("2")}))
+		must(t, g.store.SetSettings(g.ctx, map[string][]byte{model.SettingOwnDevices: []byte("2")}))
 		g.addUser("anna", api.RoleUser)
 		_, anna := g.logInAs("anna")
 		d := api.Directory{OIDC: &api.OIDC{Groups: map[string]string{api.EveryGroup: api.RoleUser}}}
@@ -376,8 +377,8 @@ func TestOwnDevices(t *testing.T) {
 		g.owns(anna, "anna.laptop anna.phone")
 		g.owns(namesake, "anna.laptop_"+l.ID[:6])
 
-		_, err = g.store.RekeyDeviceWithFile(g.ctx, cluster.Key{1, 9}, cluster.Key{5, 9}, nil, cluster.DeviceFile{})
-		must(t, errors.Join(err, g.store.ChangeDevices(g.ctx, []cluster.Key{{3, 9}}, cluster.DeviceChange{Details: map[string]string{cluster.DetailOwner: ""}})))
+		_, err = g.store.RekeyDeviceWithFile(g.ctx, model.Key{1, 9}, model.Key{5, 9}, nil, model.DeviceFile{})
+		must(t, errors.Join(err, g.store.ChangeDevices(g.ctx, []model.Key{{3, 9}}, cluster.DeviceChange{Details: map[string]string{model.DetailOwner: ""}})))
 		g.owns(anna, "anna.laptop")
 	})
 }
@@ -416,7 +417,7 @@ func FuzzNamePrefix(f *testing.F) {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, person string) {
-		if p := namePrefix(person); len(p)+24+7 > cluster.MaxName || notInName.MatchString(strings.ReplaceAll(p, "-", "")) ||
+		if p := namePrefix(person); len(p)+24+7 > model.MaxName || notInName.MatchString(strings.ReplaceAll(p, "-", "")) ||
 			strings.ContainsAny(p[:1], "-.") {
 			t.Errorf("%q", p)
 		}
@@ -426,7 +427,7 @@ func FuzzNamePrefix(f *testing.F) {
 func TestOneTimeCodesInADirectory(t *testing.T) {
 	withGateway(t, func(t *testing.T, g testGateway) {
 		d := api.Directory{OIDC: &api.OIDC{Groups: map[string]string{api.EveryGroup: api.RoleAdmin}}}
-		must(t, errors.Join(g.SetDirectory(g.ctx, d), g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingTOTPRoles: []byte(api.RoleAdmin)})))
+		must(t, errors.Join(g.SetDirectory(g.ctx, d), g.store.SetSettings(g.ctx, map[string][]byte{model.SettingTOTPRoles: []byte(api.RoleAdmin)})))
 		logIn := func() string {
 			l, err := g.admit(g.ctx, d, api.ByOIDC, directory.Person{ID: "7", Name: "anna"})
 			must(t, err)
@@ -507,7 +508,7 @@ func TestTwoDirectoriesGiveARoleThatNeedsCodes(t *testing.T) {
 		}
 		must(t, g.SetDirectory(g.ctx, d))
 		for roles, want := range map[string]int{"": 0, "admin": 0, "admin,user": 1} {
-			must(t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingTOTPRoles: []byte(roles)}))
+			must(t, g.store.SetSettings(g.ctx, map[string][]byte{model.SettingTOTPRoles: []byte(roles)}))
 			if got := g.CheckSeparateCodes(); len(got) != want {
 				t.Errorf("totp-roles %q: %v", roles, got)
 			}

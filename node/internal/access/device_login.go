@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
@@ -74,7 +75,7 @@ func (m *Manager) CheckRecentLogin(c api.Caller) error {
 }
 
 // LogInDevice stores a login for device d, which the caller must own. It replaces the device's earlier logins.
-func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime time.Duration) error {
+func (m *Manager) LogInDevice(ctx context.Context, d model.Device, lifetime time.Duration) error {
 	c := api.CallerOf(ctx)
 	page, err := m.freshLoginOf(c)
 	if err != nil {
@@ -89,7 +90,7 @@ func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime ti
 	g := cluster.Grant{
 		Kind: cluster.GrantDeviceLogin, ID: cluster.GrantIDOf(newSecret("")), Name: page.Name, Method: page.Method, Person: page.Person,
 		From: c.Address.String(), Created: m.cfg.Now().UTC().Truncate(time.Second), GrantState: page.GrantState,
-		Details: map[string]string{cluster.DetailDeviceKey: cluster.KeyString(d.Key), cluster.DetailDeviceName: d.Name},
+		Details: map[string]string{cluster.DetailDeviceKey: model.KeyString(d.Key), cluster.DetailDeviceName: d.Name},
 	}
 	g.Expires = g.Created.Add(lifetime)
 	status := directoryStatusOf(page)
@@ -112,12 +113,12 @@ func (m *Manager) LogInDevice(ctx context.Context, d cluster.Device, lifetime ti
 }
 
 // LogOutDevice revokes the logins of a device. It can have several after concurrent logins at different gateways.
-func (m *Manager) LogOutDevice(ctx context.Context, key cluster.Key) error {
+func (m *Manager) LogOutDevice(ctx context.Context, key model.Key) error {
 	return m.revokeDeviceLogins(ctx, isLoginOf(key))
 }
 
-func isLoginOf(device cluster.Key) func(cluster.Grant) bool {
-	key := cluster.KeyString(device)
+func isLoginOf(device model.Key) func(cluster.Grant) bool {
+	key := model.KeyString(device)
 	return func(g cluster.Grant) bool { return g.Details[cluster.DetailDeviceKey] == key }
 }
 
@@ -131,7 +132,7 @@ func (m *Manager) revokeDeviceLogins(ctx context.Context, matches func(cluster.G
 	return err
 }
 
-func (m *Manager) deviceLoginIDs(matches func(cluster.Grant) bool) (ids []cluster.GrantID, err error) {
+func (m *Manager) deviceLoginIDs(matches func(cluster.Grant) bool) (ids []model.GrantID, err error) {
 	all, err := m.store.Grants(cluster.GrantDeviceLogin)
 	for _, g := range all {
 		if matches(g) {
@@ -159,7 +160,7 @@ func (m *Manager) DeviceLogins() (valid []cluster.DeviceLogin, err error) {
 		if _, ended := errors.AsType[*fault.Error](err); err != nil && !ended {
 			return nil, err
 		}
-		if key, malformed := cluster.ParseKey(g.Details[cluster.DetailDeviceKey]); err == nil && malformed == nil && !c.TOTPMissing {
+		if key, malformed := model.ParseKey(g.Details[cluster.DetailDeviceKey]); err == nil && malformed == nil && !c.TOTPMissing {
 			valid = append(valid, cluster.DeviceLogin{ID: g.ID, Device: key, OwnerID: c.ID, Created: g.Created, Expires: g.Expires})
 		}
 	}
@@ -178,7 +179,7 @@ func loginDetails(p directory.Person) map[string]string {
 // codes, an old session at the provider must not be enough.
 func (m *Manager) maxProviderAge() time.Duration {
 	p, err := m.store.LoginPolicy()
-	roles := m.store.AdminSetting(cluster.SettingTOTPRoles)
+	roles := m.store.AdminSetting(model.SettingTOTPRoles)
 	if err == nil && len(p.Requirements) == 0 && roles == "" {
 		return 0
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
@@ -20,11 +21,11 @@ import (
 )
 
 // directorySettings maps each directory login method to the name of its setting.
-var directorySettings = map[string]string{api.ByLDAP: cluster.SettingLDAP, api.ByOIDC: cluster.SettingOIDC}
+var directorySettings = map[string]string{api.ByLDAP: model.SettingLDAP, api.ByOIDC: model.SettingOIDC}
 
 // Directory returns the directory settings in effect, including their secrets.
 func (m *Manager) Directory() (d api.Directory, err error) {
-	for setting, into := range map[string]any{cluster.SettingLDAP: &d.LDAP, cluster.SettingOIDC: &d.OIDC} {
+	for setting, into := range map[string]any{model.SettingLDAP: &d.LDAP, model.SettingOIDC: &d.OIDC} {
 		stored := m.store.Directory(setting)
 		if len(stored.Settings) > 0 && json.Unmarshal(stored.Settings, into) != nil {
 			return api.Directory{}, fmt.Errorf("the setting %s is damaged", setting)
@@ -62,7 +63,7 @@ func (m *Manager) SetDirectory(ctx context.Context, d api.Directory) error {
 	if err != nil {
 		return err
 	}
-	return m.store.SetDirectories(ctx, map[string]cluster.Directory{cluster.SettingLDAP: ldap, cluster.SettingOIDC: oidc})
+	return m.store.SetDirectories(ctx, map[string]cluster.Directory{model.SettingLDAP: ldap, model.SettingOIDC: oidc})
 }
 
 // encodeDirectory encodes settings for the store. The summary lists the highest roles first, because it may be truncated.

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -82,7 +83,7 @@ type recheckRound struct {
 // gateway chosen for the round rechecks people. It skips the recheck if its store is read-only, because a recheck may yield a new
 // refresh token, which must be stored.
 func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
-	hours, err := m.intSetting(cluster.SettingOwnerGraceHours)
+	hours, err := m.intSetting(model.SettingOwnerGraceHours)
 	if err != nil {
 		return err
 	}
@@ -131,11 +132,11 @@ func rechecker(gateways []gateway.ID, round time.Time) gateway.ID {
 // recheckQuery is one recheck of a directory status, on behalf of a login, an owner, or both.
 type recheckQuery struct {
 	method, person, name string
-	login                cluster.GrantID // may no longer exist, if the query is only for an owner
+	login                model.GrantID // may no longer exist, if the query is only for an owner
 	directoryStatus      directoryStatus
-	verify               bool          // a refusal may disable an owner
-	isolated             bool          // if set, a refusal is taken as proof that the owner has left; see isolatedRefusals
-	devices              []cluster.Key // the owner's devices
+	verify               bool        // a refusal may disable an owner
+	isolated             bool        // if set, a refusal is taken as proof that the owner has left; see isolatedRefusals
+	devices              []model.Key // the owner's devices
 }
 
 // recheckQueries returns the queries of a round, one per directory reference.
@@ -150,7 +151,7 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 	if err := m.adoptLatestLogins(ctx, logins); err != nil {
 		return nil, err
 	}
-	byLogin := map[cluster.GrantID]recheckQuery{}
+	byLogin := map[model.GrantID]recheckQuery{}
 	for _, g := range logins {
 		if s := directoryStatusOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
 			byLogin[g.ID] = recheckQuery{method: g.Method, person: g.Person, name: g.Name, login: g.ID, directoryStatus: s}
@@ -292,7 +293,7 @@ func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q recheckQuer
 			return nil
 		})
 	}
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		return nil
 	}
 	return err
@@ -312,7 +313,7 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 		return err
 	}
 	all, err := m.store.Grants(cluster.GrantLogin)
-	var ids []cluster.GrantID
+	var ids []model.GrantID
 	for _, g := range all {
 		if roleless(g) {
 			ids = append(ids, g.ID)
@@ -327,7 +328,7 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 }
 
 // An owner that the directory explicitly denies is disabled at once. An owner that the directory merely fails to confirm is disabled
-// only after a grace period (see [cluster.SettingOwnerGraceHours]). The grace period exists because a refused refresh token does not
+// only after a grace period (see [model.SettingOwnerGraceHours]). The grace period exists because a refused refresh token does not
 // prove that the person has left. The token may have been revoked, it may be an old one restored from a backup, or its replacement
 // may have been in a response that was lost. A refused token counts as a denial only if few other owners are refused at the same
 // time; see isolatedRefusals.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -38,7 +39,7 @@ type provider struct {
 func (g testGateway) newProvider() *provider {
 	p := &provider{g: g, spent: map[string]bool{}, answers: map[string]error{}}
 	p.Groups = map[string]string{"staff": api.RoleAdmin}
-	must(g.t, g.store.SetSettings(g.ctx, map[string][]byte{cluster.SettingOwnerGraceHours: []byte("1")}))
+	must(g.t, g.store.SetSettings(g.ctx, map[string][]byte{model.SettingOwnerGraceHours: []byte("1")}))
 	must(g.t, g.SetDirectory(g.ctx, api.Directory{OIDC: &p.OIDC}))
 	return p
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -49,7 +50,7 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 	if err != nil {
 		return plan, err
 	}
-	omitted, nameOf := map[string][]cluster.Grant{}, map[cluster.GrantID]string{}
+	omitted, nameOf := map[string][]cluster.Grant{}, map[model.GrantID]string{}
 	for _, g := range all {
 		omitted[g.Name], nameOf[g.ID] = append(omitted[g.Name], g), g.Name
 	}
@@ -159,7 +160,7 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 		g.Enrol.Stateless = *c.Stateless
 	}
 	if c.Tags != nil {
-		g.Enrol.Tags, err = cluster.Tags("").With(c.Tags, nil)
+		g.Enrol.Tags, err = model.Tags("").With(c.Tags, nil)
 	}
 	return g, err
 }

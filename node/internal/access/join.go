@@ -7,6 +7,7 @@ import (
 	"net/netip"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -29,7 +30,7 @@ var errWrongJoinPassword = fault.Errorf(fault.Unauthenticated,
 // one-time code is missing or wrong.
 func (m *Manager) AuthorizeJoin(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error) {
 	u, err := m.store.User(c.Name)
-	if err == nil || errors.Is(err, cluster.ErrNotFound) {
+	if err == nil || errors.Is(err, model.ErrNotFound) {
 		err = m.checkJoin(ctx, from, u, c, permitted)
 	}
 	if err != nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
@@ -23,7 +24,7 @@ const (
 
 // logIn stores a login with the configured lifetime.
 func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, error) {
-	hours, err := m.intSetting(cluster.SettingLoginHours)
+	hours, err := m.intSetting(model.SettingLoginHours)
 	if err != nil {
 		return api.NewLogin{}, err
 	}
@@ -62,7 +63,7 @@ func actAs(ctx context.Context, name, method string) context.Context {
 
 // displaced returns the logins that must be revoked to make room for a new login. The existing logins must be sorted oldest
 // first.
-func displaced(all []cluster.Grant, next cluster.Grant) (ids []cluster.GrantID) {
+func displaced(all []cluster.Grant, next cluster.Grant) (ids []model.GrantID) {
 	own, total := 1, 1
 	for _, g := range slices.Backward(all) {
 		same := g.Method == next.Method && g.Person == next.Person
@@ -174,7 +175,7 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 		return l, errWrongPassword
 	}
 	u, err := m.store.User(c.Name)
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return l, err
 	}
 	who := attempt{name: c.Name, host: hostOf(api.CallerOf(ctx).Address)}
@@ -290,8 +291,8 @@ func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) e
 
 // setup holds the setup link or, once the link is redeemed, the resulting login. Both exist only in this gateway's memory.
 type setup struct {
-	mu      sync.Mutex      // guards the fields below
-	id      cluster.GrantID // hash of the link's code or of the login's token
+	mu      sync.Mutex    // guards the fields below
+	id      model.GrantID // hash of the link's code or of the login's token
 	spent   bool
 	expires time.Time // zero if there is no link and no login
 }
@@ -363,7 +364,7 @@ func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin
 	return api.NewLogin{Caller: c, Token: token}, err
 }
 
-func (s *setup) spend(code, login cluster.GrantID, until time.Time) bool {
+func (s *setup) spend(code, login model.GrantID, until time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.spent || s.id != code || s.expires.IsZero() {
@@ -374,7 +375,7 @@ func (s *setup) spend(code, login cluster.GrantID, until time.Time) bool {
 }
 
 // setupCaller returns the setup caller if id identifies the login created from the setup link.
-func (m *Manager) setupCaller(id cluster.GrantID) (api.Caller, bool) {
+func (m *Manager) setupCaller(id model.GrantID) (api.Caller, bool) {
 	s := &m.setup
 	s.mu.Lock()
 	is, expires := s.spent && s.id == id, s.expires

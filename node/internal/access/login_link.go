@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -15,10 +16,10 @@ const detailByLink = "by-link"
 
 // loginLink is the latest link that logs a local user in. It exists only in this gateway's memory.
 type loginLink struct {
-	mu      sync.Mutex      // guards the fields below
-	id      cluster.GrantID // hash of the link's code
-	user    cluster.User    // as stored when the link was created
-	expires time.Time       // zero if there is no link
+	mu      sync.Mutex    // guards the fields below
+	id      model.GrantID // hash of the link's code
+	user    cluster.User  // as stored when the link was created
+	expires time.Time     // zero if there is no link
 }
 
 // CreateLoginLink implements [api.CreateLoginLink] for the page at origin.
@@ -58,7 +59,7 @@ func (m *Manager) spendLoginLink(ctx context.Context, code string) (api.NewLogin
 }
 
 // spend invalidates the link and returns its user, if id identifies a link that is still valid.
-func (l *loginLink) spend(id cluster.GrantID, now time.Time) (cluster.User, bool) {
+func (l *loginLink) spend(id model.GrantID, now time.Time) (cluster.User, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.id != id || !now.Before(l.expires) {

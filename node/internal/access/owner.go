@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -16,7 +17,7 @@ import (
 
 // OwnDevices describes the caller's own devices and how many are allowed.
 type OwnDevices struct {
-	Devices     []cluster.Device // sorted by name
+	Devices     []model.Device // sorted by name
 	Limit       int
 	Invited     string // name of the device that the caller's invitation is for
 	InviterRole string // role with which the invitation adds its device
@@ -24,11 +25,11 @@ type OwnDevices struct {
 
 // OwnDevices returns the caller's own devices. Callers with an API token or the setup link have none.
 func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
-	var keys []cluster.Key
+	var keys []model.Key
 	c := api.CallerOf(ctx)
 	switch c.Method {
 	case api.ByPassword, api.ByLDAP, api.ByOIDC:
-		own.Limit, err = m.intSetting(cluster.SettingOwnDevices)
+		own.Limit, err = m.intSetting(model.SettingOwnDevices)
 		keys = m.DevicesOf(c.ID)
 	case api.ByInvitation:
 		var i cluster.Grant
@@ -36,18 +37,18 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 			own.InviterRole, err = m.inviterRole(i)
 		}
 		own.Limit, own.Invited = 1, i.Name
-		if key, err := cluster.ParseKey(i.Added); err == nil {
+		if key, err := model.ParseKey(i.Added); err == nil {
 			keys = append(keys, key)
 		}
 	}
 	for _, key := range keys {
 		if d, err := m.store.Device(key); err == nil {
 			own.Devices = append(own.Devices, d)
-		} else if !errors.Is(err, cluster.ErrNotFound) {
+		} else if !errors.Is(err, model.ErrNotFound) {
 			return own, err
 		}
 	}
-	slices.SortFunc(own.Devices, func(a, b cluster.Device) int { return cluster.CompareNames(a.Name, b.Name) })
+	slices.SortFunc(own.Devices, func(a, b model.Device) int { return model.CompareNames(a.Name, b.Name) })
 	return own, err
 }
 
@@ -65,8 +66,8 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	if err != nil {
 		return err
 	}
-	if key, err := cluster.ParseKey(want.PublicKey); err == nil { // add rejects an invalid key
-		if slices.ContainsFunc(own.Devices, func(d cluster.Device) bool { return d.Key == key }) {
+	if key, err := model.ParseKey(want.PublicKey); err == nil { // add rejects an invalid key
+		if slices.ContainsFunc(own.Devices, func(d model.Device) bool { return d.Key == key }) {
 			return nil
 		}
 		if _, err := m.store.Device(key); err == nil {
@@ -135,8 +136,8 @@ func namePrefix(person string) string {
 }
 
 // DevicesOf returns the keys of a person's devices, sorted by device name.
-func (m *Manager) DevicesOf(id string) []cluster.Key {
-	return m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.OwnerID == id && id != "" })
+func (m *Manager) DevicesOf(id string) []model.Key {
+	return m.store.DevicesWhere(func(d *model.DeviceRecord) bool { return d.OwnerID == id && id != "" })
 }
 
 // The gateway that disables an owner also disables the owner's devices that it knows of. Every gateway handles the remaining
@@ -148,8 +149,8 @@ const (
 
 // OwnedResources lists what a person owns beyond their logins. All of it stops working when the person is disabled or removed.
 type OwnedResources struct {
-	Devices     []cluster.Key
-	Invitations []cluster.GrantID // created by the person, and still usable to add a device
+	Devices     []model.Key
+	Invitations []model.GrantID   // created by the person, and still usable to add a device
 	APITokens   []string          // names of the usable tokens created by the person
 	EnrolKeys   []string          // names of the usable enrol keys created by the person
 	JoinTokens  []cluster.TokenID // created by the person, and still usable to join
@@ -256,10 +257,10 @@ func (m *Manager) offboard(ctx context.Context, h OwnedResources) error {
 	return err
 }
 
-func (m *Manager) enabledDevices(keys []cluster.Key) (enabled []cluster.Key, err error) {
+func (m *Manager) enabledDevices(keys []model.Key) (enabled []model.Key, err error) {
 	for _, key := range keys {
 		d, err := m.store.Device(key)
-		if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		if err != nil && !errors.Is(err, model.ErrNotFound) {
 			return nil, err
 		}
 		if d.Enabled {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
@@ -75,10 +76,10 @@ func (m *Manager) CheckJoinToken(parent cluster.Parent) error {
 
 // limitRole returns what remains of a role under a chain of parents. If nothing remains, the error is a suspension.
 func (m *Manager) limitRole(role string, parent cluster.Parent) (string, error) {
-	for n := 0; parent.Token != (cluster.GrantID{}); n++ {
+	for n := 0; parent.Token != (model.GrantID{}); n++ {
 		token, err := m.store.Grant(cluster.GrantAPIToken, parent.Token)
 		switch {
-		case errors.Is(err, cluster.ErrNotFound):
+		case errors.Is(err, model.ErrNotFound):
 			return "", suspension("an API token that it depends on was revoked")
 		case err != nil:
 			return "", err
@@ -133,7 +134,7 @@ func (m *Manager) IsAdministrator(person string) (bool, error) {
 		return false, err
 	}
 	role, err := m.ownerRole(o)
-	if errors.Is(err, cluster.ErrNotFound) { // a removed user
+	if errors.Is(err, model.ErrNotFound) { // a removed user
 		return false, nil
 	}
 	return role == api.RoleAdmin, err

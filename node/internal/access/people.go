@@ -7,12 +7,13 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
 )
 
 // People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are logged in.
-func (m *Manager) People() (cluster.People, error) {
+func (m *Manager) People() (model.People, error) {
 	people, err := m.store.People()
 	if err != nil {
 		return nil, err
@@ -75,7 +76,7 @@ func (m *Manager) RoleGroups() (groups []string) {
 				name = dn
 			}
 			if name != api.EveryGroup {
-				groups = append(groups, cluster.Qualify(method, name))
+				groups = append(groups, model.Qualify(method, name))
 			}
 		}
 	}
@@ -102,7 +103,7 @@ func (m *Manager) boundedGroups(method string, groups []string) []string {
 	}
 	var named, others []string
 	for _, name := range groups {
-		if slices.Contains(inRules, cluster.Qualify(method, name)) {
+		if slices.Contains(inRules, model.Qualify(method, name)) {
 			named = append(named, name)
 		} else {
 			others = append(others, name)

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
 )
@@ -81,9 +82,9 @@ func TestGroupsOfRulesAreStoredFirst(t *testing.T) {
 		for i := range 2000 {
 			groups = append(groups, fmt.Sprintf("team-%04d", i))
 		}
-		rule, err := cluster.NewRule(cluster.Selector{Kind: cluster.SelectGroup, Name: "oidc/team-1999"}, cluster.Selector{Kind: cluster.SelectAny}, "", "")
+		rule, err := model.NewRule(model.Selector{Kind: model.SelectGroup, Name: "oidc/team-1999"}, model.Selector{Kind: model.SelectAny}, "", "")
 		must(t, err)
-		must(t, g.store.ChangeRules(g.ctx, cluster.RuleChange{Put: []cluster.Rule{rule}}))
+		must(t, g.store.ChangeRules(g.ctx, model.RuleChange{Put: []model.Rule{rule}}))
 		got := g.boundedGroups(api.ByOIDC, groups)
 		if len(strings.Join(got, "")) > maxGroupBytes || !slices.Contains(got, "team-1999") {
 			t.Errorf("%d groups, the last is %s", len(got), got[len(got)-1])

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -154,7 +155,7 @@ const (
 	maxEnrolKeyLife = 3650 * day
 )
 
-// CreateEnrolKey stores an enrol key and returns its secret. The error may be a *fault.Error or a *cluster.DetailError.
+// CreateEnrolKey stores an enrol key and returns its secret. The error may be a *fault.Error or a *model.DetailError.
 func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out api.EnrolKey, secret string, err error) {
 	ttl, err := lifetime(k.TTL, 30*day, maxEnrolKeyLife)
 	if err != nil {
@@ -163,7 +164,7 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out ap
 	if k.Uses < 0 || k.Uses > api.MaxEnrolUses {
 		return out, "", fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "a key cannot have %d uses", k.Uses)
 	}
-	tags, err := cluster.Tags("").With(k.Tags, nil)
+	tags, err := model.Tags("").With(k.Tags, nil)
 	if err != nil {
 		return out, "", err
 	}
@@ -233,18 +234,18 @@ var errInvitation = fault.Errorf(fault.Unauthenticated, "ask the sender for a ne
 	"the invitation was used before, was revoked, or has expired")
 
 // CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *fault.Error or a
-// *cluster.DetailError.
+// *model.DetailError.
 func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
 	ttl, err := lifetime(i.TTL, 3*day, 30*day)
 	if err != nil {
 		return api.Link{}, err
 	}
-	details, err := cluster.NormalDetails(i.Texts())
+	details, err := model.NormalDetails(i.Texts())
 	if err != nil {
 		return api.Link{}, err
 	}
 	if d, err := m.store.FindDevice(i.Device); err == nil && d.Name == i.Device {
-		return api.Link{}, &cluster.ExistsError{Field: "name", Value: d.Name, ID: cluster.KeyString(d.Key)}
+		return api.Link{}, &cluster.ExistsError{Field: "name", Value: d.Name, ID: model.KeyString(d.Key)}
 	}
 	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, Details: details}
 	code := newSecret(invitationPrefix)
@@ -265,8 +266,8 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 		i := api.Invitation{
 			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		}
-		_, i.Owner, _ = strings.Cut(g.Details[cluster.DetailOwner], " ")
-		i.Tags = append([]string{}, cluster.Tags(g.Details[cluster.DetailTags]).List()...)
+		_, i.Owner, _ = strings.Cut(g.Details[model.DetailOwner], " ")
+		i.Tags = append([]string{}, model.Tags(g.Details[model.DetailTags]).List()...)
 		if _, err := m.roleOf(g); err != nil {
 			i.State = api.TokenSuspended
 		}
@@ -284,7 +285,7 @@ func (m *Manager) RevokeInvitation(ctx context.Context, ref string) error {
 // invitation concurrently, one write wins everywhere. The losing login becomes invalid once the gateways have synchronised.
 func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogin, error) {
 	i, err := m.store.Grant(cluster.GrantInvitation, cluster.GrantIDOf(code))
-	if errors.Is(err, cluster.ErrNotFound) || (err == nil && !m.isOpen(i)) {
+	if errors.Is(err, model.ErrNotFound) || (err == nil && !m.isOpen(i)) {
 		return api.NewLogin{}, errInvitation
 	} else if err != nil {
 		return api.NewLogin{}, err
@@ -301,7 +302,7 @@ func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogi
 		s.SpentBy = cluster.GrantIDOf(token).String()
 		return nil
 	})
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		return api.NewLogin{}, errInvitation
 	} else if err != nil {
 		return api.NewLogin{}, err

@@ -14,6 +14,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -101,7 +102,7 @@ func (m *Manager) useCode(ctx context.Context, a cluster.Account, step uint64) e
 	switch {
 	case errors.Is(err, cluster.ErrCodeUsed):
 		return errUsedCode
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		return errWrongPassword
 	}
 	return err
@@ -177,7 +178,7 @@ func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (brows
 	id, _ := cluster.ParseGrantID(c.Login)
 	err = m.store.ChangeGrant(ctx, cluster.GrantLogin, id, func(s *cluster.GrantState) error {
 		if s.Seal != awaitsCode+codes.Seal {
-			return cluster.ErrNotFound
+			return model.ErrNotFound
 		}
 		s.Seal = codes.Seal
 		return nil
@@ -275,7 +276,7 @@ func (m *Manager) useRecoveryCode(ctx context.Context, a cluster.Account, hash [
 	switch err := m.store.UseRecoveryCode(ctx, a, hash); {
 	case errors.Is(err, cluster.ErrNoRecoveryCode):
 		return errWrongRecoveryCode
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		return errWrongPassword
 	case err != nil:
 		return err
@@ -285,7 +286,7 @@ func (m *Manager) useRecoveryCode(ctx context.Context, a cluster.Account, hash [
 	return nil
 }
 
-// RenewRecoveryCodes implements [api.RenewRecoveryCodes]. It may return an error that wraps cluster.ErrNotFound.
+// RenewRecoveryCodes implements [api.RenewRecoveryCodes]. It may return an error that wraps model.ErrNotFound.
 func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.RecoveryCodes, error) {
 	u, err := m.store.User(name)
 	if err != nil {

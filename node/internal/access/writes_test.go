@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -23,7 +23,7 @@ func TestWritesPerPersonAreLimited(t *testing.T) {
 				if err := g.addOwn(eve, "pc", 1); err != nil {
 					return err
 				}
-				return g.store.DiscardDevice(eve, cluster.Key{1, 9})
+				return g.store.DiscardDevice(eve, model.Key{1, 9})
 			},
 			"change the password": func() error {
 				return g.ChangeOwnPassword(mallory, api.PasswordChange{Old: password, New: password})

@@ -44,7 +44,7 @@ const (
 
 // Kind is a kind of client.
 type Kind struct {
-	Name     string // as in `device add --for`; stored in cluster.DeviceFile.Kind
+	Name     string // as in `device add --for`; stored in model.DeviceFile.Kind
 	Title    string // for people
 	Roaming  Roaming
 	OnePeer  bool // the client cannot use backup peers

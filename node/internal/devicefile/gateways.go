@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -20,7 +20,7 @@ type Gateways []Gateway
 
 // Gateway is a cluster member as a configuration file sees it.
 type Gateway struct {
-	cluster.Gateway
+	model.Gateway
 	Alive    bool
 	IP       netip.Addr // IP address in Gateway.Public; zero if Public has a host name
 	Distinct bool       // has a gateway key and a valid endpoint that no other live gateway shares
@@ -29,10 +29,10 @@ type Gateway struct {
 }
 
 // NewGateways describes the members. The function alive reports whether a member is running.
-func NewGateways(members []cluster.Gateway, alive func(gateway.ID) bool) (all Gateways) {
+func NewGateways(members []model.Gateway, alive func(gateway.ID) bool) (all Gateways) {
 	for _, g := range members {
 		ip, valid := ParseEndpoint(g.Public)
-		shared := slices.ContainsFunc(members, func(o cluster.Gateway) bool {
+		shared := slices.ContainsFunc(members, func(o model.Gateway) bool {
 			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
 		})
 		all = append(all, Gateway{Gateway: g, Alive: alive(g.Node), IP: ip, Distinct: valid && !shared && g.HasGatewayKey()})
@@ -72,22 +72,22 @@ func (all Gateways) ByEndpoint(endpoint string) (found Gateway) {
 
 // OmitsEndpoint reports whether a file has no endpoint for the cluster. The device then reaches only its backup gateways, and not a
 // gateway that has taken the address of a backup gateway, because that gateway has another key.
-func OmitsEndpoint(f cluster.DeviceFile) bool {
+func OmitsEndpoint(f model.DeviceFile) bool {
 	return clientkind.Of(f.Kind).OmitsEndpoint(len(f.Backups) > 0)
 }
 
 // NamesMember reports whether a file refers to any member of the cluster. Dead members count too, because this gateway may be cut
 // off and then sees live members as dead.
-func (all Gateways) NamesMember(f cluster.DeviceFile) bool {
+func (all Gateways) NamesMember(f model.DeviceFile) bool {
 	atEndpoint := !all.ByNode(f.Gateway).Node.IsZero() || !all.ByEndpoint(f.Endpoint).Node.IsZero()
 	return (atEndpoint && !OmitsEndpoint(f)) ||
-		slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return !all.ByNode(b.Node).Node.IsZero() })
+		slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return !all.ByNode(b.Node).Node.IsZero() })
 }
 
 // Endpoint returns the main endpoint for the file that replaces f, and the gateway to which that endpoint belongs. If f's endpoint
 // belongs to a live gateway, the result is that gateway's current address. If it belongs to no gateway, it is returned unchanged. A
 // result of "" means that f's endpoint is no longer usable, and the caller must choose a new one.
-func (all Gateways) Endpoint(f cluster.DeviceFile) (string, gateway.ID) {
+func (all Gateways) Endpoint(f model.DeviceFile) (string, gateway.ID) {
 	switch g := all.ByNode(f.Gateway); {
 	case f.Gateway.IsZero():
 		if at := all.ByEndpoint(f.Endpoint); !at.Unresolved { // an unresolved name stays as given, and is not tied to a gateway
@@ -105,7 +105,7 @@ func (all Gateways) Endpoint(f cluster.DeviceFile) (string, gateway.ID) {
 }
 
 // Reachable reports whether a device with file f can send to ip. A zero ip stands for a host name.
-func Reachable(ip netip.Addr, f cluster.DeviceFile) bool {
+func Reachable(ip netip.Addr, f model.DeviceFile) bool {
 	if ip.IsLoopback() && f.Endpoint != "" {
 		if first, _ := ParseEndpoint(f.Endpoint); !first.IsLoopback() {
 			return false
@@ -117,14 +117,14 @@ func Reachable(ip netip.Addr, f cluster.DeviceFile) bool {
 // usesBackups reports whether a device with file f can use backup gateways. A client that pins its endpoint can use them only if the
 // file omits the endpoint. That is safe only if backup peers can stand for the endpoint, so not for a virtual address, a load balancer
 // or a port forward.
-func (all Gateways) usesBackups(f cluster.DeviceFile) bool {
+func (all Gateways) usesBackups(f model.DeviceFile) bool {
 	kind, g := clientkind.Of(f.Kind), all.ByNode(f.Gateway)
 	return !f.NoBackups && !kind.OnePeer && (!kind.Pins() || f.AtPublicName || (g.Distinct && !g.Ephemeral))
 }
 
 // candidates returns the possible backup gateways for file f. Their addresses have the same IP version as f's endpoint, because
 // wireguard-go corrupts IPv6 addresses when it also sends over IPv4.
-func (all Gateways) candidates(f cluster.DeviceFile) (some []placement.Candidate) {
+func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) {
 	if !all.usesBackups(f) {
 		return nil
 	}
@@ -146,7 +146,7 @@ func (all Gateways) candidates(f cluster.DeviceFile) (some []placement.Candidate
 // The first choice is the gateway of the main endpoint. After the device has moved away, its main peer no longer sends to that
 // gateway, so only a backup peer keeps the NAT mapping open. The next choices are the device's successors, preferably live ones and
 // from more than one site.
-func (all Gateways) Backups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
+func (all Gateways) Backups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	ranked := placement.Successors(device, gateway.ID{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) || (len(ranked) == 1 && clientkind.Of(f.Kind).Pins()) {
 		return nil
@@ -154,20 +154,20 @@ func (all Gateways) Backups(device cluster.Key, f cluster.DeviceFile) (chosen []
 	placement.Prefer(ranked, func(n gateway.ID) bool { return all.ByNode(n).Alive })
 	placement.Prefer(ranked, func(n gateway.ID) bool { return n == f.Gateway })
 	site := func(n gateway.ID) string { return all.ByNode(n).Site }
-	for _, n := range placement.Backups(ranked, cluster.MaxBackups, site, func(n gateway.ID) bool { return all.ByNode(n).Alive }) {
-		chosen = append(chosen, cluster.BackupGateway{Node: n, Endpoint: all.ByNode(n).Public})
+	for _, n := range placement.Backups(ranked, model.MaxBackups, site, func(n gateway.ID) bool { return all.ByNode(n).Alive }) {
+		chosen = append(chosen, model.BackupGateway{Node: n, Endpoint: all.ByNode(n).Public})
 	}
 	return chosen
 }
 
 // namesOneSite reports whether all backup gateways of a file are at one site although a live gateway at another site is
 // available.
-func (all Gateways) namesOneSite(f cluster.DeviceFile) bool {
+func (all Gateways) namesOneSite(f model.DeviceFile) bool {
 	if len(f.Backups) == 0 {
 		return false
 	}
 	site := all.ByNode(f.Backups[0].Node).Site
-	if site == "" || slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return all.ByNode(b.Node).Site != site }) {
+	if site == "" || slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return all.ByNode(b.Node).Site != site }) {
 		return false
 	}
 	return slices.ContainsFunc(all.candidates(f), func(c placement.Candidate) bool {
@@ -177,13 +177,13 @@ func (all Gateways) namesOneSite(f cluster.DeviceFile) bool {
 }
 
 // Problem returns the most serious reason to replace a file (one of [api.FileProblems]), or "".
-func (all Gateways) Problem(f cluster.DeviceFile) string {
+func (all Gateways) Problem(f model.DeviceFile) string {
 	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return ""
 	}
 	named := f.Backups
 	if !f.Gateway.IsZero() && all.ByEndpoint(f.Endpoint).Node.IsZero() { // any member at that endpoint is acceptable
-		named = append(slices.Clip(named), cluster.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
+		named = append(slices.Clip(named), model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
 	}
 	moved, living := false, 0
 	for _, b := range named {
@@ -211,19 +211,19 @@ func (all Gateways) Problem(f cluster.DeviceFile) string {
 //
 // For a gatemesh client, the gateways that it has learned take the place of the file. Any member counts then, because the client
 // keeps trying a gateway that is down.
-func (all Gateways) Strands(f cluster.DeviceFile) bool {
+func (all Gateways) Strands(f model.DeviceFile) bool {
 	if c := f.Client; c != nil {
-		known := func(g Gateway) bool { return slices.Contains(c.Endpoints, cluster.HashEndpoint(g.Public)) }
+		known := func(g Gateway) bool { return slices.Contains(c.Endpoints, model.HashEndpoint(g.Public)) }
 		return len(c.Endpoints) > 0 && !slices.ContainsFunc(all, known) && all.ByEndpoint(f.Endpoint).Node.IsZero()
 	}
-	lives := func(b cluster.BackupGateway) bool { return all.ByNode(b.Node).Alive }
+	lives := func(b model.BackupGateway) bool { return all.ByNode(b.Node).Alive }
 	endpointIsDead := !f.Gateway.IsZero() && !all.ByNode(f.Gateway).Alive && !all.ByEndpoint(f.Endpoint).Alive
 	return (endpointIsDead || OmitsEndpoint(f)) && !slices.ContainsFunc(f.Backups, lives)
 }
 
 // HasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has given up.
 // port is the cluster's gateway-port.
-func (all Gateways) HasOldPort(f cluster.DeviceFile, names cluster.DNS, port uint16) bool {
+func (all Gateways) HasOldPort(f model.DeviceFile, names model.DNS, port uint16) bool {
 	host, inFile, err := membership.SplitPort(f.Endpoint)
 	if err != nil || f.OtherPort || !all.ByEndpoint(f.Endpoint).Node.IsZero() {
 		return false
@@ -239,7 +239,7 @@ func (all Gateways) HasOldPort(f cluster.DeviceFile, names cluster.DNS, port uin
 }
 
 // EntryOf describes what is at a file's endpoint. It leaves Balancer zero.
-func (all Gateways) EntryOf(f cluster.DeviceFile) verdict.Entry {
+func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
 	ip, _ := ParseEndpoint(f.Endpoint)
 	holders := 0
 	for _, g := range all {
@@ -254,8 +254,8 @@ func (all Gateways) EntryOf(f cluster.DeviceFile) verdict.Entry {
 // ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it
 // is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients when this gateway is cut
 // off: it then sees all other gateways as dead, and would otherwise drop them all.
-func (all Gateways) ClientBackups(device cluster.Key, f cluster.DeviceFile) (chosen []cluster.BackupGateway) {
-	dead := func(b cluster.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
+func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
+	dead := func(b model.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
 	if !all.ByNode(f.Gateway).Alive {
 		f.Gateway = gateway.ID{}
 	}
@@ -266,13 +266,13 @@ func (all Gateways) ClientBackups(device cluster.Key, f cluster.DeviceFile) (cho
 	candidates := all.candidates(f)
 	for _, b := range f.Client.Backups {
 		if slices.ContainsFunc(candidates, func(c placement.Candidate) bool { return c.Node == b.Node }) {
-			chosen = append(chosen, cluster.BackupGateway{Node: b.Node, Endpoint: all.ByNode(b.Node).Public})
+			chosen = append(chosen, model.BackupGateway{Node: b.Node, Endpoint: all.ByNode(b.Node).Public})
 		}
 	}
 	for _, b := range fresh {
 		switch i := slices.IndexFunc(chosen, dead); {
 		case slices.Contains(chosen, b):
-		case len(chosen) < cluster.MaxBackups:
+		case len(chosen) < model.MaxBackups:
 			chosen = append(chosen, b)
 		case i >= 0:
 			chosen[i] = b
@@ -280,8 +280,8 @@ func (all Gateways) ClientBackups(device cluster.Key, f cluster.DeviceFile) (cho
 	}
 	for _, c := range candidates { // the assigned gateway needs a NAT mapping, so that the device can return there
 		g := all.ByNode(c.Node)
-		if b := (cluster.BackupGateway{Node: g.Node, Endpoint: g.Public}); g.Alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
-			chosen = append([]cluster.BackupGateway{b}, chosen[:min(len(chosen), cluster.MaxBackups-1)]...)
+		if b := (model.BackupGateway{Node: g.Node, Endpoint: g.Public}); g.Alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
+			chosen = append([]model.BackupGateway{b}, chosen[:min(len(chosen), model.MaxBackups-1)]...)
 		}
 	}
 	return chosen

@@ -5,22 +5,22 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
 
 // gatewaysOf makes gateways of words like "a" (at a:1), "b=HOST:PORT", "c-dead", "d-keyless", "e-standby" and "f-triple".
 func gatewaysOf(words string) Gateways {
-	var members []cluster.Gateway
+	var members []model.Gateway
 	for w := range strings.SplitSeq(words, " ") {
-		g := cluster.Gateway{Node: gateway.ID{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: cluster.Key{w[0]}}
+		g := model.Gateway{Node: gateway.ID{w[0]}, Public: w[:1] + ":1", Capacity: 100, WireGuard: model.Key{w[0]}}
 		if _, public, ok := strings.Cut(w, "="); ok {
 			g.Public = public
 		}
 		switch w[1:] {
 		case "-keyless":
-			g.WireGuard = cluster.Key{}
+			g.WireGuard = model.Key{}
 		case "-standby":
 			g.Standby = true
 		case "-triple":
@@ -31,20 +31,20 @@ func gatewaysOf(words string) Gateways {
 	return NewGateways(members, func(n gateway.ID) bool { return !strings.Contains(words, string(n[:1])+"-dead") })
 }
 
-var fileAtA = cluster.DeviceFile{Endpoint: "a:1", Gateway: gateway.ID{'a'}}
+var fileAtA = model.DeviceFile{Endpoint: "a:1", Gateway: gateway.ID{'a'}}
 
 func TestBackupGateways(t *testing.T) {
-	virtual := cluster.DeviceFile{Endpoint: "192.0.2.100:1"}
+	virtual := model.DeviceFile{Endpoint: "192.0.2.100:1"}
 	for _, c := range []struct {
 		gateways string
-		file     cluster.DeviceFile
+		file     model.DeviceFile
 		want     string // sorted
 	}{
 		{"a", fileAtA, ""},
 		{"a", virtual, ""},
 		{"a b", fileAtA, "ab"},
 		{"a b", virtual, "ab"},
-		{"a b", cluster.DeviceFile{NoBackups: true}, ""},
+		{"a b", model.DeviceFile{NoBackups: true}, ""},
 		{"a b-keyless", fileAtA, ""},
 		{"a b-dead", fileAtA, "ab"},
 		{"a b-dead c d", fileAtA, "acd"},
@@ -54,14 +54,14 @@ func TestBackupGateways(t *testing.T) {
 		{"a b c=127.0.0.1:1 d= e=0.0.0.0:1 f=f:0 g=[fe80::1%eth0]:1 h=[h]:1", fileAtA, "ab"},
 		{"a b c=c\nPostUp=reboot#:1", fileAtA, "ab"},
 		{"a b c=[2001:db8::1]:1", fileAtA, "abc"},
-		{"a b c=[2001:db8::1]:1", cluster.DeviceFile{IPv4Only: true}, "ab"},
+		{"a b c=[2001:db8::1]:1", model.DeviceFile{IPv4Only: true}, "ab"},
 		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", fileAtA, "ab"},
 		{"a b c=[2001:db8::1]:1", virtual, "ab"},
-		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", cluster.DeviceFile{Endpoint: "[2001:db8::100]:1"}, "ac"},
+		{"a b=192.0.2.2:1 c=[2001:db8::1]:1", model.DeviceFile{Endpoint: "[2001:db8::100]:1"}, "ac"},
 	} {
 		for device := range byte(20) {
 			var got []byte
-			for _, b := range gatewaysOf(c.gateways).Backups(cluster.Key{device}, c.file) {
+			for _, b := range gatewaysOf(c.gateways).Backups(model.Key{device}, c.file) {
 				got = append(got, b.Node[0])
 			}
 			if slices.Sort(got); string(got) != c.want {
@@ -74,7 +74,7 @@ func TestBackupGateways(t *testing.T) {
 func TestBackupsByCapacity(t *testing.T) {
 	all, first := gatewaysOf("a b c d e-triple"), map[byte]int{}
 	for i := range 6000 {
-		first[all.Backups(cluster.Key{byte(i), byte(i >> 8)}, fileAtA)[1].Node[0]]++
+		first[all.Backups(model.Key{byte(i), byte(i >> 8)}, fileAtA)[1].Node[0]]++
 	}
 	for g, want := range map[byte]int{'b': 1000, 'c': 1000, 'd': 1000, 'e': 3000} {
 		if got := first[g]; got < want*9/10 || got > want*11/10 {
@@ -100,7 +100,7 @@ func TestFileProblem(t *testing.T) {
 		{"a b c", "a=x:1 b", api.FileNamesFormer, "x:1"},
 	} {
 		f, now := fileAtA, gatewaysOf(c.now)
-		f.Backups = gatewaysOf(c.then).Backups(cluster.Key{}, f)
+		f.Backups = gatewaysOf(c.then).Backups(model.Key{}, f)
 		if got := now.Problem(f); got != c.problem {
 			t.Errorf("%q, then %q: problem %q, want %q", c.then, c.now, got, c.problem)
 		}
@@ -108,12 +108,12 @@ func TestFileProblem(t *testing.T) {
 			b := now.ByNode(gateway.ID{'b'})
 			f.Endpoint, f.Gateway = b.Public, b.Node
 		}
-		f.Backups = now.Backups(cluster.Key{}, f)
+		f.Backups = now.Backups(model.Key{}, f)
 		if got := now.Problem(f); got != "" || f.Endpoint != c.endpoint {
 			t.Errorf("%q, then %q: the next file has endpoint %s and problem %q", c.then, c.now, f.Endpoint, got)
 		}
 	}
-	if got := gatewaysOf("a b").Problem(cluster.DeviceFile{}); got != api.FileLacksBackups {
+	if got := gatewaysOf("a b").Problem(model.DeviceFile{}); got != api.FileLacksBackups {
 		t.Errorf("no recorded file: problem %q", got)
 	}
 }
@@ -125,7 +125,7 @@ func TestBackupGatewaysOutliveASite(t *testing.T) {
 	}
 	for device := range byte(50) {
 		f := fileAtA
-		f.Backups = all.Backups(cluster.Key{device}, f)
+		f.Backups = all.Backups(model.Key{device}, f)
 		if b := f.Backups; len(b) != 3 || b[0].Node[0] != 'a' || b[1].Node[0] > 'd' || b[2].Node[0] < 'e' || all.Problem(f) != "" {
 			t.Fatalf("backups %v, problem %q", b, all.Problem(f))
 		}

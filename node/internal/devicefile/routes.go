@@ -8,7 +8,7 @@ import (
 
 	"go4.org/netipx"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/prefixmap"
 )
 
@@ -17,7 +17,7 @@ import (
 type Routes struct {
 	Pool     []netip.Prefix
 	Networks []netip.Prefix // networks behind gateways and devices, without default routes
-	Ranges   cluster.Ranges // address ranges of the pool and the networks
+	Ranges   model.Ranges   // address ranges of the pool and the networks
 	Gateways []netip.Addr   // the addresses that devices send to
 
 	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch prefix is added
@@ -33,7 +33,7 @@ type Routes struct {
 
 // AddBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.
 func (r *Routes) AddBranches(prefixes []netip.Prefix) {
-	r.hash = hashPrefixes(r.allowedIPs(cluster.DeviceFile{AllowCluster: true}, nil))
+	r.hash = hashPrefixes(r.allowedIPs(model.DeviceFile{AllowCluster: true}, nil))
 	r.earlier = map[uint64]int{r.hash: 0}
 	var routed prefixmap.Set
 	for _, p := range r.Networks {
@@ -51,12 +51,12 @@ func (r *Routes) AddBranches(prefixes []netip.Prefix) {
 
 // chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own argument
 // lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
-func (r Routes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
+func (r Routes) chosen(f model.DeviceFile, own []model.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
 		return f.AllowedIPs, f.AllowCluster
 	case len(own) > 0:
-		return slices.DeleteFunc(slices.Clone(r.Setting), cluster.IsDefaultRoute), true
+		return slices.DeleteFunc(slices.Clone(r.Setting), model.IsDefaultRoute), true
 	}
 	return r.Setting, r.SettingCluster
 }
@@ -66,7 +66,7 @@ func (r Routes) chosen(f cluster.DeviceFile, own []cluster.BranchNetwork) (prefi
 // A default route is never split. wg-quick, NetworkManager and OpenWrt treat a default route specially: local routes take priority
 // over it, and the tunnel's own datagrams bypass it. wg-quick does neither for the parts of a split route. Datagrams for a gateway
 // that joins later would then be routed into the tunnel itself.
-func (r Routes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []netip.Prefix {
+func (r Routes) allowedIPs(f model.DeviceFile, own []model.BranchNetwork) []netip.Prefix {
 	chosen, withCluster := r.chosen(f, own)
 	if !withCluster && len(own) == 0 {
 		return chosen
@@ -80,7 +80,7 @@ func (r Routes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []
 	}
 	inside.RemoveSet(r.Omitted(f, own))
 	for _, p := range chosen {
-		if cluster.IsDefaultRoute(p) {
+		if model.IsDefaultRoute(p) {
 			inside.AddPrefix(p)
 		}
 	}
@@ -93,10 +93,10 @@ func (r Routes) allowedIPs(f cluster.DeviceFile, own []cluster.BranchNetwork) []
 
 // Omitted returns what a file that follows the networks does not route: the networks behind the device, and the addresses that
 // devices send to.
-func (r Routes) Omitted(f cluster.DeviceFile, own []cluster.BranchNetwork) *netipx.IPSet {
+func (r Routes) Omitted(f model.DeviceFile, own []model.BranchNetwork) *netipx.IPSet {
 	var outside netipx.IPSetBuilder
 	unusable := func(p netip.Prefix) bool { // an import may have left branch prefixes that lie within the pool
-		return slices.ContainsFunc(r.Pool, func(q netip.Prefix) bool { return cluster.Covers(q, p) })
+		return slices.ContainsFunc(r.Pool, func(q netip.Prefix) bool { return model.Covers(q, p) })
 	}
 	for _, p := range slices.DeleteFunc(r.behind(own), unusable) {
 		outside.AddPrefix(p)
@@ -111,12 +111,12 @@ func (r Routes) Omitted(f cluster.DeviceFile, own []cluster.BranchNetwork) *neti
 }
 
 // Local returns the prefixes that the hosts behind a device use on their LAN.
-func (r Routes) Local(own []cluster.BranchNetwork) (all []netip.Prefix) {
+func (r Routes) Local(own []model.BranchNetwork) (all []netip.Prefix) {
 	var unmapped []netip.Prefix
 	for _, n := range own {
 		if n.LAN.IsValid() {
 			all = append(all, n.LAN)
-		} else if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
+		} else if !model.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
 			unmapped = append(unmapped, n.Prefix)
 		}
 	}
@@ -124,9 +124,9 @@ func (r Routes) Local(own []cluster.BranchNetwork) (all []netip.Prefix) {
 }
 
 // behind returns all prefixes of the hosts behind a device: their LAN prefixes and, for a mapped LAN, its prefix in the cluster.
-func (r Routes) behind(own []cluster.BranchNetwork) []netip.Prefix {
-	mapped := slices.DeleteFunc(slices.Clone(own), func(n cluster.BranchNetwork) bool { return !n.LAN.IsValid() })
-	return append(r.Local(own), r.Ranges.Remaining(cluster.BranchPrefixesOf(mapped))...)
+func (r Routes) behind(own []model.BranchNetwork) []netip.Prefix {
+	mapped := slices.DeleteFunc(slices.Clone(own), func(n model.BranchNetwork) bool { return !n.LAN.IsValid() })
+	return append(r.Local(own), r.Ranges.Remaining(model.BranchPrefixesOf(mapped))...)
 }
 
 // setOf returns the set that b has built.
@@ -135,8 +135,8 @@ func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
 	return set
 }
 
-// Mark returns the hash of the current routes for [cluster.DeviceFile.Routes].
-func (r Routes) Mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
+// Mark returns the hash of the current routes for [model.DeviceFile.Routes].
+func (r Routes) Mark(f model.DeviceFile, own []model.BranchNetwork) uint64 {
 	switch _, withCluster := r.chosen(f, own); {
 	case withCluster:
 		return r.hash + r.ownHash(own)<<1
@@ -146,8 +146,8 @@ func (r Routes) Mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
 	return 0
 }
 
-// SettingMark returns the value for [cluster.DeviceFile.RouteSetting].
-func (r Routes) SettingMark(f cluster.DeviceFile) uint64 {
+// SettingMark returns the value for [model.DeviceFile.RouteSetting].
+func (r Routes) SettingMark(f model.DeviceFile) uint64 {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0, len(r.Setting) == 0 && !r.SettingCluster:
 		return 0
@@ -159,7 +159,7 @@ func (r Routes) SettingMark(f cluster.DeviceFile) uint64 {
 
 // WithSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the present value, the
 // empty value, and the present value without the entries that contain the address. If none fits, it returns r and false.
-func (r Routes) WithSettingOf(f cluster.DeviceFile, a netip.Addr) (Routes, bool) {
+func (r Routes) WithSettingOf(f model.DeviceFile, a netip.Addr) (Routes, bool) {
 	empty, without := r, r
 	empty.Setting, empty.SettingCluster = nil, false
 	without.Setting = slices.DeleteFunc(slices.Clone(r.Setting), func(p netip.Prefix) bool { return p.Contains(a) })
@@ -172,13 +172,13 @@ func (r Routes) WithSettingOf(f cluster.DeviceFile, a netip.Addr) (Routes, bool)
 }
 
 // ownHash hashes the prefixes that a file omits because they are behind the device.
-func (r Routes) ownHash(own []cluster.BranchNetwork) uint64 {
+func (r Routes) ownHash(own []model.BranchNetwork) uint64 {
 	return hashPrefixes(r.behind(own))
 }
 
 // Outdated reports whether a new file would have different routes because networks have changed. A newly added branch makes the file
 // outdated only if the device needs a route to it.
-func (r Routes) Outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
+func (r Routes) Outdated(f model.DeviceFile, own []model.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
 	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return false
 	}
@@ -189,7 +189,7 @@ func (r Routes) Outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, need
 			return f.Routes != ownHash
 		}
 		return slices.ContainsFunc(r.branches[had:], func(p netip.Prefix) bool {
-			covers := func(q netip.Prefix) bool { return cluster.Covers(q, p) }
+			covers := func(q netip.Prefix) bool { return model.Covers(q, p) }
 			return (p.Addr().Is4() || !f.IPv4Only) && needs(p) && !slices.ContainsFunc(f.AllowedIPs, covers)
 		})
 	}
@@ -204,7 +204,7 @@ func (r Routes) Outdated(f cluster.DeviceFile, own []cluster.BranchNetwork, need
 
 // Lacks reports whether a file has no route to an address, although a new file would have one. known is false if the networks have
 // changed in a way that does not tell.
-func (r Routes) Lacks(f cluster.DeviceFile, own []cluster.BranchNetwork, a netip.Addr) (lacks, known bool) {
+func (r Routes) Lacks(f model.DeviceFile, own []model.BranchNetwork, a netip.Addr) (lacks, known bool) {
 	contains := func(p netip.Prefix) bool { return p.Contains(a) }
 	none := func(netip.Prefix) bool { return false }
 	if chosen, _ := r.chosen(f, own); !r.Outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.Pool), contains) {

@@ -5,13 +5,13 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api/wgquick"
 )
 
 func TestAllowedIPs(t *testing.T) {
 	parse := func(text string) ([]netip.Prefix, bool) {
-		prefixes, withCluster, err := cluster.ParseAllowedIPs(text)
+		prefixes, withCluster, err := model.ParseAllowedIPs(text)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,14 +32,14 @@ func TestAllowedIPs(t *testing.T) {
 		{"an imported default route", "", "", "0.0.0.0/0,10.20.0.0/16", "10.30.0.0/16 " + pool},
 	} {
 		r := Routes{Gateways: []netip.Addr{netip.MustParseAddr("192.0.2.1"), {}}}
-		f := cluster.DeviceFile{Endpoint: "192.0.2.2:51820"}
+		f := model.DeviceFile{Endpoint: "192.0.2.2:51820"}
 		r.Pool, _ = parse(pool)
 		r.Networks, _ = parse("10.20.0.0/16,10.30.0.0/16")
-		r.Ranges = cluster.NewRanges(r.Pool, r.Networks)
+		r.Ranges = model.NewRanges(r.Pool, r.Networks)
 		r.Setting, r.SettingCluster = parse(c.setting)
 		f.AllowedIPs, f.AllowCluster = parse(c.option)
 		own, _ := parse(c.own)
-		if got := strings.ReplaceAll(wgquick.Join(r.allowedIPs(f, cluster.Unmapped(own)), false), ",", ""); got != c.want {
+		if got := strings.ReplaceAll(wgquick.Join(r.allowedIPs(f, model.Unmapped(own)), false), ",", ""); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
 	}
@@ -47,7 +47,7 @@ func TestAllowedIPs(t *testing.T) {
 
 func TestOutdatedRoutes(t *testing.T) {
 	parse := func(text string) []netip.Prefix {
-		prefixes, _, err := cluster.ParseAllowedIPs(text)
+		prefixes, _, err := model.ParseAllowedIPs(text)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,7 +59,7 @@ func TestOutdatedRoutes(t *testing.T) {
 			all = append(all, netip.MustParsePrefix(b))
 		}
 		r := Routes{Pool: parse("100.64.0.0/10"), Networks: parse(summary)}
-		r.Ranges = cluster.NewRanges(r.Pool, all)
+		r.Ranges = model.NewRanges(r.Pool, all)
 		r.AddBranches(all)
 		return r
 	}
@@ -83,7 +83,7 @@ func TestOutdatedRoutes(t *testing.T) {
 		{"a summary is set", routes("", a), routes(summary, a), "", "", true},
 		{"inside the summary", routes(summary, a), routes(summary, b, c), "", b, false},
 	} {
-		f, own := cluster.DeviceFile{AllowCluster: true}, cluster.Unmapped(parse(test.own))
+		f, own := model.DeviceFile{AllowCluster: true}, model.Unmapped(parse(test.own))
 		f.Routes = test.was.Mark(f, own)
 		if got := test.is.Outdated(f, own, func(p netip.Prefix) bool { return p.String() == test.needs }); got != test.want {
 			t.Errorf("%s: outdated is %v", test.name, got)

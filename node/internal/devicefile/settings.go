@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strconv"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -21,7 +21,7 @@ import (
 const deviceKeepalive = 25
 
 // WithOptions returns f with the options in o applied. It returns a *fault.Error if no device could use the result.
-func WithOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, error) {
+func WithOptions(f model.DeviceFile, o api.FileOptions) (model.DeviceFile, error) {
 	f.MTU, f.IPv4Only, f.NoBackups = *cmp.Or(o.MTU, &f.MTU), *cmp.Or(o.IPv4Only, &f.IPv4Only), *cmp.Or(o.NoBackups, &f.NoBackups)
 	if o.For != nil {
 		if err := clientkind.Check(*o.For); err != nil {
@@ -35,7 +35,7 @@ func WithOptions(f cluster.DeviceFile, o api.FileOptions) (cluster.DeviceFile, e
 		f.AllowedIPs, f.AllowCluster = o.AllowedIPs, o.AllowCluster
 	}
 	f.DNS = *cmp.Or(o.DNS, &f.DNS)
-	if _, err := cluster.ParseDNS(f.DNS); err != nil {
+	if _, err := model.ParseDNS(f.DNS); err != nil {
 		return f, fault.Errorf(fault.Invalid, "write it like 10.0.0.53,example.org", "--dns: %v", err)
 	}
 	if o.Endpoint != nil {
@@ -56,21 +56,21 @@ type Settings struct {
 	Routes   Routes
 	DNS      string       // the setting device-dns
 	MTU      int          // the setting device-mtu; 0 if not set
-	Names    cluster.DNS  // the cluster's own name servers
+	Names    model.DNS    // the cluster's own name servers
 	Inner    []netip.Addr // the gateways' addresses inside the tunnel
 	Closed   bool         // the rules deny networks and the internet by default
 }
 
 // Enrolment returns the file contents shared by all devices with the same options and networks. Cluster settings fill in unset
 // options.
-func (s Settings) Enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
+func (s Settings) Enrolment(f model.DeviceFile, own []model.BranchNetwork) api.Enrolment {
 	if len(own) > 0 {
 		f.DNS = cmp.Or(f.DNS, "none") // a branch gets no DNS line by default: wg-quick fails on one without resolvconf
 	}
 	f.DNS = cmp.Or(f.DNS, s.DNS)
-	dns, _ := cluster.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
+	dns, _ := model.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
 	e := api.Enrolment{
-		For: clientkind.Of(f.Kind).Name, PublicKey: cluster.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
+		For: clientkind.Of(f.Kind).Name, PublicKey: model.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
 		AllowedIPs: s.Routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
 		Keepalive: deviceKeepalive, DNS: dns, MTU: cmp.Or(f.MTU, s.MTU), IPv4Only: f.IPv4Only,
 	}
@@ -85,14 +85,14 @@ func (s Settings) Enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) a
 
 // lacksResolver reports whether a file routes everything through the tunnel although nobody has chosen its resolvers. The device's
 // own resolver is then often out of reach, as on a mobile network.
-func (s Settings) lacksResolver(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
+func (s Settings) lacksResolver(f model.DeviceFile, own []model.BranchNetwork) bool {
 	chosen := f.DNS != "" || s.DNS != "" || s.Names.Inside
 	return !chosen && len(own) == 0 && wgquick.RoutesEverything(s.Routes.allowedIPs(f, own))
 }
 
-// OffersResolver reports whether the settings call for [cluster.DeviceFile.DefaultDNS]. While the rules are closed they do not,
+// OffersResolver reports whether the settings call for [model.DeviceFile.DefaultDNS]. While the rules are closed they do not,
 // because the gateways may refuse the device's queries.
-func (s Settings) OffersResolver(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
+func (s Settings) OffersResolver(f model.DeviceFile, own []model.BranchNetwork) bool {
 	return s.Names.Forward && !s.Closed && s.innerIPv4().IsValid() && s.lacksResolver(f, own)
 }
 
@@ -104,9 +104,9 @@ func (s Settings) innerIPv4() netip.Addr {
 	return netip.Addr{}
 }
 
-// Mark returns the value for [cluster.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file f uses
+// Mark returns the value for [model.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file f uses
 // them. It returns 0 if f uses neither.
-func (s Settings) Mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64 {
+func (s Settings) Mark(f model.DeviceFile, own []model.BranchNetwork) uint64 {
 	var used string
 	if f.DNS == "" && len(own) == 0 {
 		if used = s.DNS; used == "" && s.Names.Inside {
@@ -126,7 +126,7 @@ func (s Settings) Mark(f cluster.DeviceFile, own []cluster.BranchNetwork) uint64
 
 // Outdated reports whether a new file would have a different DNS or MTU line. It returns false for files that the cluster did
 // not generate, and for a file that merely lacks the default resolver, which depends on the gateway that writes the file.
-func (s Settings) Outdated(f cluster.DeviceFile, own []cluster.BranchNetwork) bool {
+func (s Settings) Outdated(f model.DeviceFile, own []model.BranchNetwork) bool {
 	if f.Client != nil || f.Imported || f.Endpoint == "" {
 		return false
 	}
@@ -134,11 +134,11 @@ func (s Settings) Outdated(f cluster.DeviceFile, own []cluster.BranchNetwork) bo
 }
 
 // BackupsOf returns the backup gateways of a file for the API.
-func BackupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.BackupGateway) {
+func BackupsOf(f model.DeviceFile, gateways []model.Gateway) (all []api.BackupGateway) {
 	for _, b := range f.Backups {
 		for _, g := range gateways {
 			if g.Node == b.Node {
-				all = append(all, api.BackupGateway{Name: g.Name, PublicKey: cluster.KeyString(g.WireGuard), Endpoint: b.Endpoint})
+				all = append(all, api.BackupGateway{Name: g.Name, PublicKey: model.KeyString(g.WireGuard), Endpoint: b.Endpoint})
 			}
 		}
 	}
@@ -146,7 +146,7 @@ func BackupsOf(f cluster.DeviceFile, gateways []cluster.Gateway) (all []api.Back
 }
 
 // PublicEndpointOf returns the public name of the cluster with its port; "" if it has none.
-func PublicEndpointOf(d cluster.DNS) string {
+func PublicEndpointOf(d model.DNS) string {
 	if d.PublicName == "" {
 		return ""
 	}
@@ -176,7 +176,7 @@ func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolm
 }
 
 // DNSNotes returns the notes on a file's DNS line, or on its absence.
-func (s Settings) DNSNotes(f cluster.DeviceFile, own []cluster.BranchNetwork) []api.Check {
+func (s Settings) DNSNotes(f model.DeviceFile, own []model.BranchNetwork) []api.Check {
 	if len(s.Enrolment(f, own).DNS) > 0 {
 		if !clientkind.Of(f.Kind).RunsWGQuick {
 			return nil

@@ -5,13 +5,13 @@ import (
 	"net/netip"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 )
 
 func forwardingSettings() Settings {
 	return Settings{
-		Names: cluster.DNS{Forward: true, Domain: "mesh.test"},
+		Names: model.DNS{Forward: true, Domain: "mesh.test"},
 		Inner: []netip.Addr{netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("fd00::1")},
 	}
 }
@@ -19,8 +19,8 @@ func forwardingSettings() Settings {
 func TestDefaultDNS(t *testing.T) {
 	type input struct {
 		Settings
-		file cluster.DeviceFile
-		own  []cluster.BranchNetwork
+		file model.DeviceFile
+		own  []model.BranchNetwork
 	}
 	lan := netip.MustParsePrefix("10.0.0.0/8")
 	everything := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
@@ -44,11 +44,11 @@ func TestDefaultDNS(t *testing.T) {
 			"[100.64.0.1 fd00::1 mesh.test]", api.NoteResolvconf, true,
 		},
 		"branch": {
-			func(in *input) { in.file.AllowedIPs, in.own = everything, []cluster.BranchNetwork{{Prefix: lan}} },
+			func(in *input) { in.file.AllowedIPs, in.own = everything, []model.BranchNetwork{{Prefix: lan}} },
 			"[]", "", true,
 		},
 	} {
-		in := input{Settings: forwardingSettings(), file: cluster.DeviceFile{Endpoint: "a:1", DefaultDNS: true}}
+		in := input{Settings: forwardingSettings(), file: model.DeviceFile{Endpoint: "a:1", DefaultDNS: true}}
 		tt.change(&in)
 		dns, note := fmt.Sprint(in.Enrolment(in.file, in.own).DNS), ""
 		for _, c := range in.DNSNotes(in.file, in.own) {

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 )
@@ -89,11 +90,11 @@ type Config struct {
 // Tracker holds the devices that have an expiry.
 type Tracker struct {
 	cfg        Config
-	changed    *loop.Pending[cluster.Key] // devices to reread from the store
-	newsWakeup chan struct{}              // capacity 1
+	changed    *loop.Pending[model.Key] // devices to reread from the store
+	newsWakeup chan struct{}            // capacity 1
 
 	mu   sync.Mutex // guards the fields below
-	all  map[cluster.Key]expiry
+	all  map[model.Key]expiry
 	last time.Time                // the latest time that the advance method has seen since the clock last jumped back
 	next time.Time                // the advance method has nothing to do before this time
 	soon expiryGroup              // enabled devices that are expiring
@@ -103,13 +104,13 @@ type Tracker struct {
 // New returns a Tracker. Until it runs, it judges by the clock alone.
 func New(cfg Config) *Tracker {
 	return &Tracker{
-		cfg: cfg, changed: loop.NewPending[cluster.Key](), newsWakeup: make(chan struct{}, 1),
-		all: map[cluster.Key]expiry{},
+		cfg: cfg, changed: loop.NewPending[model.Key](), newsWakeup: make(chan struct{}, 1),
+		all: map[model.Key]expiry{},
 	}
 }
 
 // set updates a device's entry from its store record d, which is zero for a deleted device.
-func (x *Tracker) set(k cluster.Key, d cluster.Device) {
+func (x *Tracker) set(k model.Key, d model.Device) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	old, known := x.all[k]
@@ -127,7 +128,7 @@ func (x *Tracker) set(k cluster.Key, d cluster.Device) {
 
 // advance returns the devices that have expired since the last call, and how long to wait before the next call. Expiries earlier
 // than the started argument are not reported as events.
-func (x *Tracker) advance(now, started time.Time) (ended []cluster.Key, wait time.Duration) {
+func (x *Tracker) advance(now, started time.Time) (ended []model.Key, wait time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.followClock(now)
@@ -186,10 +187,10 @@ func (x *Tracker) any() bool {
 }
 
 // Expired reports whether this gateway refuses a device because of its expiry.
-func (x *Tracker) Expired(d cluster.Device) bool { return x.HasExpired(d.Key, d.Expires) }
+func (x *Tracker) Expired(d model.Device) bool { return x.HasExpired(d.Key, d.Expires) }
 
 // HasExpired is like Expired, for a device with the given expiry time; zero: never.
-func (x *Tracker) HasExpired(k cluster.Key, expires time.Time) bool {
+func (x *Tracker) HasExpired(k model.Key, expires time.Time) bool {
 	if expires.IsZero() {
 		return false
 	}
@@ -209,21 +210,21 @@ func (x *Tracker) Expiring() string {
 
 // Run calls disconnect with the devices that have just expired, and publishes events, until ctx ends. It fails if the store cannot
 // be read.
-func (x *Tracker) Run(ctx context.Context, disconnect func(...cluster.Key)) error {
+func (x *Tracker) Run(ctx context.Context, disconnect func(...model.Key)) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return x.watch(ctx, disconnect) })
 	g.Go(func() error { return x.announce(ctx) })
 	return g.Wait()
 }
 
-func (x *Tracker) watch(ctx context.Context, disconnect func(...cluster.Key)) error {
+func (x *Tracker) watch(ctx context.Context, disconnect func(...model.Key)) error {
 	started := x.cfg.Now()
 	x.cfg.Store.Subscribe(func(refs []cluster.Ref) { x.changed.Add(cluster.DeviceKeys(refs)...) })
-	keys := x.cfg.Store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return !d.Expires.IsZero() })
+	keys := x.cfg.Store.DevicesWhere(func(d *model.DeviceRecord) bool { return !d.Expires.IsZero() })
 	for ; ; keys = x.changed.Take() {
 		for _, k := range keys {
 			d, err := x.cfg.Store.Device(k)
-			if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+			if err != nil && !errors.Is(err, model.ErrNotFound) {
 				return fmt.Errorf("read expiries: %w", err)
 			}
 			x.set(k, d)

@@ -4,14 +4,14 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 func TestClockGoesBack(t *testing.T) {
 	at := time.Date(2026, 11, 20, 12, 0, 0, 0, time.UTC)
 	var now time.Time
 	x := New(Config{Now: func() time.Time { return now }})
-	d := cluster.Device{Key: cluster.Key{1}, Name: "guest", Enabled: true, Expires: at}
+	d := model.Device{Key: model.Key{1}, Name: "guest", Enabled: true, Expires: at}
 	x.set(d.Key, d)
 	const day = 24 * time.Hour
 	for _, step := range []struct {

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -171,7 +172,7 @@ const hostLookupTimeout = 6 * time.Second
 
 // checkHost refuses a newcomer's address unless hosts is empty or includes the address. Names are looked up now. A name that does
 // not resolve admits nobody.
-func (m *Manager) checkHost(ctx context.Context, hosts cluster.Hosts, from netip.Addr) error {
+func (m *Manager) checkHost(ctx context.Context, hosts model.Hosts, from netip.Addr) error {
 	if len(hosts.Prefixes)+len(hosts.Names) == 0 || slices.ContainsFunc(hosts.Prefixes, func(p netip.Prefix) bool { return p.Contains(from) }) {
 		return nil
 	}
@@ -246,16 +247,16 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 // joinRules are the cluster's settings about who may join.
 type joinRules struct {
 	open  bool
-	hosts cluster.Hosts // from which gateways may join; empty means anywhere
-	limit int           // max-instances; 0: none
+	hosts model.Hosts // from which gateways may join; empty means anywhere
+	limit int         // max-instances; 0: none
 }
 
 // joinRules reads the rules. If join-hosts cannot be read, nobody may join.
 func (m *Manager) joinRules() (r joinRules, err error) {
-	joins := m.store.AdminSetting(cluster.SettingJoins)
-	hosts := m.store.AdminSetting(cluster.SettingJoinHosts)
-	if r.hosts, err = cluster.ParseHosts(hosts); err != nil {
-		return r, fmt.Errorf("setting %s: %w", cluster.SettingJoinHosts, err)
+	joins := m.store.AdminSetting(model.SettingJoins)
+	hosts := m.store.AdminSetting(model.SettingJoinHosts)
+	if r.hosts, err = model.ParseHosts(hosts); err != nil {
+		return r, fmt.Errorf("setting %s: %w", model.SettingJoinHosts, err)
 	}
 	r.open = joins != "off"
 	r.limit, err = m.store.MaxInstances()
@@ -424,7 +425,7 @@ func (m *Manager) validateAndRedeem(ctx context.Context, newcomer gateway.ID, c 
 // gateways. It returns nil for an unknown token, which the issuer refuses.
 func (m *Manager) checkNotEnded(id cluster.TokenID) error {
 	switch t, err := m.store.Token(id); {
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		return nil
 	case err != nil:
 		return err
@@ -524,7 +525,7 @@ func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by gate
 func redeemRefusal(err error) error {
 	no := &mesh.RefusedError{Hint: newTokenHint}
 	switch {
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		no.Reason = "the join token is unknown to the gateway that issued it"
 	case errors.Is(err, cluster.ErrSpent):
 		no.Reason = "the join token is used up"

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/peers"
@@ -166,7 +167,7 @@ func (w *ephemeralWatch) check(ctx context.Context) {
 }
 
 // observe updates the histories, and returns the state of each of the gateways.
-func (w *ephemeralWatch) observe(gateways []cluster.Gateway, view peers.View, now time.Time) []memberState {
+func (w *ephemeralWatch) observe(gateways []model.Gateway, view peers.View, now time.Time) []memberState {
 	members, histories := make([]memberState, len(gateways)), map[gateway.ID]*memberHistory{}
 	for i, g := range gateways {
 		h, p := w.histories[g.Node], view.Of(g.Node).Contact
@@ -190,7 +191,7 @@ func (w *ephemeralWatch) observe(gateways []cluster.Gateway, view peers.View, no
 	return members
 }
 
-func (w *ephemeralWatch) apply(ctx context.Context, g cluster.Gateway, f fate) {
+func (w *ephemeralWatch) apply(ctx context.Context, g model.Gateway, f fate) {
 	var err error
 	switch f {
 	case keep:

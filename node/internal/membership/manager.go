@@ -35,6 +35,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -309,12 +310,12 @@ func (c *Cluster) settings(key ClusterKey) map[string][]byte {
 	rand.Read(wireGuard)
 	rand.Read(gossip)
 	return map[string][]byte{
-		settingCluster:      c.ID[:],
-		settingKey:          key[:],
-		settingGossip:       gossip,
-		settingWireGuard:    wireGuard,
-		cluster.SettingPool: []byte(c.Pool.String()),
-		settingULA:          []byte(c.ULA.String()),
+		settingCluster:    c.ID[:],
+		settingKey:        key[:],
+		settingGossip:     gossip,
+		settingWireGuard:  wireGuard,
+		model.SettingPool: []byte(c.Pool.String()),
+		settingULA:        []byte(c.ULA.String()),
 	}
 }
 
@@ -365,7 +366,7 @@ func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err
 	}
 	read(settingCluster, fixed(c.ID[:]))
 	read(settingWireGuard, func([]byte) error { return nil }) // empty once the first key is retired
-	read(cluster.SettingPool, prefix(&c.Pool))
+	read(model.SettingPool, prefix(&c.Pool))
 	read(settingULA, prefix(&c.ULA))
 	return c, ok && err == nil, err
 }

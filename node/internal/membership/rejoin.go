@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh/discovery"
@@ -236,7 +237,7 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	}
 	foreign := token != nil || keyErr != nil
 	names := m.store.GatewayNames()
-	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard, cluster.SettingPool, settingULA)
+	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard, model.SettingPool, settingULA)
 	switch {
 	case err != nil:
 		return fmt.Errorf("read the configuration: %w", err)

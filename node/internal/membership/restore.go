@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -131,7 +132,7 @@ const (
 // inherit copies the settings of the replaced gateway (old) to the new gateway (own), except for settings that the new
 // gateway has from flags. mergeThreeWay treats the copied settings as an administrator's changes, so they last until a
 // flag changes. A public address that the replaced gateway detected automatically is not copied.
-func inherit(own *cluster.Gateway, old cluster.Gateway) {
+func inherit(own *model.Gateway, old model.Gateway) {
 	if own.Applied == "" { // the new gateway has never started
 		usual := Advertised{Capacity: DefaultCapacity}
 		own.Applied, own.Format = lastApplied{Flags: usual, Wrote: usual}.String(), cluster.Format
@@ -153,15 +154,15 @@ func inherit(own *cluster.Gateway, old cluster.Gateway) {
 }
 
 // otherMembers returns the entries of the members other than self.
-func otherMembers(store *cluster.Store, self gateway.ID) []cluster.Gateway {
-	return slices.DeleteFunc(store.Members(), func(g cluster.Gateway) bool { return g.Node == self })
+func otherMembers(store *cluster.Store, self gateway.ID) []model.Gateway {
+	return slices.DeleteFunc(store.Members(), func(g model.Gateway) bool { return g.Node == self })
 }
 
 // findOther returns the member other than self whose name or ID is ref. Errors have a hint.
-func findOther(store *cluster.Store, self gateway.ID, ref string) (cluster.Gateway, error) {
+func findOther(store *cluster.Store, self gateway.ID, ref string) (model.Gateway, error) {
 	all := otherMembers(store, self)
 	g, err := cluster.MatchGateway(all, ref)
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		var names []string
 		for _, other := range all {
 			names = append(names, api.OneLine(other.Name))
@@ -185,7 +186,7 @@ func Replace(ctx context.Context, store *cluster.Store, self gateway.ID, ref str
 // unless exactly one member matches.
 func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs []netip.Addr) string {
 	all := otherMembers(store, self)
-	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool {
+	all = slices.DeleteFunc(all, func(g model.Gateway) bool {
 		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {
 			return !a.Addr().IsLoopback() && slices.Contains(addrs, a.Addr())
 		})

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -43,7 +44,7 @@ type lastApplied struct {
 	FormerName string `json:"former,omitempty"`
 }
 
-// String returns the value for cluster.Gateway.Applied.
+// String returns the value for model.Gateway.Applied.
 func (l lastApplied) String() string {
 	text, _ := json.Marshal(l) // cannot fail for strings and numbers
 	return string(text)
@@ -83,17 +84,17 @@ func (m *Manager) Self() Advertised {
 	return o
 }
 
-func advertisedBy(g cluster.Gateway) Advertised {
+func advertisedBy(g model.Gateway) Advertised {
 	return Advertised{g.Name, g.Public, g.Capacity, g.Standby, g.Site}
 }
 
-func lastAppliedBy(g cluster.Gateway) (t lastApplied) {
+func lastAppliedBy(g model.Gateway) (t lastApplied) {
 	_ = json.Unmarshal([]byte(g.Applied), &t) // treat malformed data as empty
 	return t
 }
 
 // keptOf returns what a reset must keep of a gateway's entry: a name and a public address that do not follow from the flags or the host.
-func keptOf(g cluster.Gateway, hostname string) (k datadir.Kept) {
+func keptOf(g model.Gateway, hostname string) (k datadir.Kept) {
 	last := lastAppliedBy(g)
 	if g.Name != cmp.Or(last.Flags.Name, hostname) {
 		k.Name = datadir.Override{Value: g.Name, Flag: last.Flags.Name}
@@ -106,7 +107,7 @@ func keptOf(g cluster.Gateway, hostname string) (k datadir.Kept) {
 
 // mergeBase returns the arguments stored and last of mergeThreeWay for a gateway's own entry. Until that entry is written for the
 // first time, the settings kept from before a reset count as an administrator's changes.
-func mergeBase(g cluster.Gateway, kept datadir.Kept) (stored Advertised, last lastApplied) {
+func mergeBase(g model.Gateway, kept datadir.Kept) (stored Advertised, last lastApplied) {
 	if g.Applied != "" {
 		return advertisedBy(g), lastAppliedBy(g)
 	}
@@ -134,7 +135,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 	_, gatewayKey := datadir.GatewayKey(m.cfg.Identity)
 	own := m.cfg.Flags
 	own.Name, own.Public = m.name, m.publicAddress()
-	err = m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
+	err = m.store.EditGateway(ctx, m.self, func(g *model.Gateway) {
 		own, addrs := own, []netip.AddrPort{m.mesh.Addr()}
 		stored, last := mergeBase(*g, m.kept(m.name))
 		if addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
@@ -148,7 +149,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 		if merged.Name != g.Name {
 			now.FormerName = cmp.Or(now.FormerName, g.Name)
 		}
-		*g = cluster.Gateway{
+		*g = model.Gateway{
 			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
 			Site: merged.Site, Applied: now.String(), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
@@ -235,7 +236,7 @@ func (m *Manager) reclaimOwnEntry(ctx context.Context) {
 // value, so a write from an outdated store would undo the edits that were made while this gateway was stopped.
 func (m *Manager) followRename(ctx context.Context) error {
 	own, err := m.store.Gateway(m.self)
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		return nil // see publishWhenWritable
 	}
 	former := lastAppliedBy(own).FormerName
@@ -245,7 +246,7 @@ func (m *Manager) followRename(ctx context.Context) error {
 	if err := m.store.RenamePreferred(ctx, former, own.Name); err != nil {
 		return err
 	}
-	return m.store.EditGateway(ctx, m.self, func(g *cluster.Gateway) {
+	return m.store.EditGateway(ctx, m.self, func(g *model.Gateway) {
 		last := lastAppliedBy(*g)
 		last.FormerName = ""
 		g.Applied = last.String()
@@ -258,7 +259,7 @@ func (m *Manager) followRename(ctx context.Context) error {
 func (m *Manager) chooseName() {
 	gateways := m.store.Gateways()
 	name := m.defaultName()
-	var mine cluster.Gateway
+	var mine model.Gateway
 	for _, g := range gateways {
 		switch {
 		case g.Node == m.self:
@@ -485,7 +486,7 @@ func CheckMeshPublic(address string) error {
 
 // CheckSite returns a *fault.Error if site is not a valid site name. "" is valid and means no site.
 func CheckSite(site string) error {
-	if err := cluster.CheckSite(site); err != nil && site != "" {
+	if err := model.CheckSite(site); err != nil && site != "" {
 		return fault.Errorf(fault.Invalid, "use lowercase letters, digits, '-', '_' and '.', 32 at most", "%v", err)
 	}
 	return nil

@@ -18,6 +18,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -222,7 +223,7 @@ func (t tokenTerms) String() string {
 	if t.parent.Person != "" {
 		words = append(words, "by", t.parent.Person)
 	}
-	if t.parent.Token != (cluster.GrantID{}) {
+	if t.parent.Token != (model.GrantID{}) {
 		words = append(words, "with", t.parent.Token.String())
 	}
 	return strings.Join(words, " ")
@@ -310,7 +311,7 @@ func checkNewToken(t *api.NewToken) error {
 		return fault.Errorf(fault.Invalid, "give fewer addresses", "%d addresses are too many for a join token", len(t.Address))
 	}
 	if t.Host != "" {
-		p, err := cluster.ParseHost(t.Host)
+		p, err := model.ParseHost(t.Host)
 		if err != nil {
 			return fault.Errorf(fault.Invalid, "give --host a prefix such as 192.0.2.0/24, or one address",
 				"%q is not an address prefix", t.Host)
@@ -421,7 +422,7 @@ func (m *Manager) deleteOldTokens(ctx context.Context) error {
 				continue
 			}
 			err := m.store.DropToken(ctx, t.ID)
-			if err != nil && !errors.Is(err, cluster.ErrNotFound) && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
+			if err != nil && !errors.Is(err, model.ErrNotFound) && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
 				m.log.Error("delete token", "id", t.ID, "err", err)
 			}
 		}

@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -47,12 +47,12 @@ func (a *announcement) follow(k *kernel.Dataplane, n kernel.Networks) {
 }
 
 // addAnnounced adds what the settings load-balancer and return-routes ask for. ready says whether routes are to be announced now.
-func (p *hostPlan) addAnnounced(own cluster.Gateway, balancer, returns string, ready bool) {
-	if balancer == cluster.BalancerAnnounced {
+func (p *hostPlan) addAnnounced(own model.Gateway, balancer, returns string, ready bool) {
+	if balancer == model.BalancerAnnounced {
 		p.Shared, _ = own.AnnouncedAddress() // CheckAnnounced reports the error
 	}
 	switch {
-	case returns != cluster.ReturnAnnounced:
+	case returns != model.ReturnAnnounced:
 	case ready:
 		p.Announce = kernel.AnnounceNow
 	default:
@@ -112,8 +112,8 @@ func (h *Host) CheckAnnounced() []api.Check {
 				"remove the address from that interface; the gateway adds the address while it is ready")}
 		}
 	}
-	setting := h.store.AdminSetting(cluster.SettingLoadBalancer)
-	if setting != cluster.BalancerAnnounced {
+	setting := h.store.AdminSetting(model.SettingLoadBalancer)
+	if setting != model.BalancerAnnounced {
 		return nil
 	}
 	own, err := h.store.Gateway(h.self)

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -45,8 +46,8 @@ type Exits struct {
 	setNAT  func([]natsync.Address)
 
 	mu       sync.Mutex // guards the fields below, and serializes calls of set
-	networks []cluster.Network
-	gateways map[gateway.ID]cluster.Gateway
+	networks []model.Network
+	gateways map[gateway.ID]model.Gateway
 	view     peers.View               // as of the last call of followView
 	own      peers.Probes             // this gateway's report; its map is replaced, never modified
 	waits    map[gateway.ID]deadlines // while a gateway carries no flows: how long they wait; see deadlines
@@ -108,7 +109,7 @@ func (x *Exits) read() error {
 	gateways := x.cfg.Store.Gateways()
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.networks, x.gateways = networks, map[gateway.ID]cluster.Gateway{}
+	x.networks, x.gateways = networks, map[gateway.ID]model.Gateway{}
 	for _, g := range gateways {
 		x.gateways[g.Node] = g
 	}
@@ -184,7 +185,7 @@ func (x *Exits) updateDeadline(was, is peers.Gateway) {
 }
 
 func (x *Exits) offersNetwork(id gateway.ID) bool {
-	return slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.Via, id) })
+	return slices.ContainsFunc(x.networks, func(n model.Network) bool { return slices.Contains(n.Via, id) })
 }
 
 // publish recomputes this gateway's report and the engine's exits. The caller holds x.mu.
@@ -231,7 +232,7 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 
 // heirOf returns another gateway that holds a virtual address of g and can forward inbound flows, or zero. While g has failed and
 // the address has not moved yet, the heir is the next holder. The caller holds x.mu.
-func (x *Exits) heirOf(g cluster.Gateway) gateway.ID {
+func (x *Exits) heirOf(g model.Gateway) gateway.ID {
 	for _, a := range g.Virtual {
 		holder, next := x.cfg.Holders(a)
 		if (holder == g.Node || holder.IsZero()) && len(next) > 0 && !carries(x.gateway(g.Node)) {
@@ -246,7 +247,7 @@ func (x *Exits) heirOf(g cluster.Gateway) gateway.ID {
 
 // isDistant reports whether the private addresses outside the networks may mean other hosts at gateway g than at this gateway. Sites
 // decide that if there are any, and otherwise the private IPv4 subnets of the two hosts.
-func isDistant(self, g cluster.Gateway) bool {
+func isDistant(self, g model.Gateway) bool {
 	if self.Site != "" || g.Site != "" {
 		return self.Site != g.Site
 	}
@@ -263,7 +264,7 @@ func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 			State:  unlessAnswered(x.cfg.Prober.OfNetwork(n).History.State),
 			Source: unlessAnswered(x.cfg.Sources.OfNetwork(n).State),
 		}
-		if p != (peers.Probe{}) && len(all) < cluster.MaxNamedNetworks { // a merge can exceed the limit
+		if p != (peers.Probe{}) && len(all) < model.MaxNamedNetworks { // a merge can exceed the limit
 			all[probe.NameHash(n.Name)] = p
 		}
 	}
@@ -281,7 +282,7 @@ func unlessAnswered(s peers.ProbeState) peers.ProbeState {
 func (x *Exits) ownNATAddresses() (all []natsync.Address) {
 	own := x.gateways[x.cfg.Self]
 	for _, a := range own.Virtual {
-		if !own.CanRoute() || !slices.ContainsFunc(x.networks, func(n cluster.Network) bool { return slices.Contains(n.NAT, a) }) {
+		if !own.CanRoute() || !slices.ContainsFunc(x.networks, func(n model.Network) bool { return slices.Contains(n.NAT, a) }) {
 			continue
 		}
 		holder, next := x.cfg.Holders(a)
@@ -295,7 +296,7 @@ func (x *Exits) ownNATAddresses() (all []natsync.Address) {
 
 // holders returns the gateways that hold or can hold each NAT address of a network, best first. It omits an address that none of the
 // network's gateways has as a virtual address any more, so that those gateways masquerade instead. The caller holds x.mu.
-func (x *Exits) holders(n cluster.Network) map[netip.Addr][]gateway.ID {
+func (x *Exits) holders(n model.Network) map[netip.Addr][]gateway.ID {
 	all := map[netip.Addr][]gateway.ID{}
 	for _, a := range n.NAT {
 		if slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return slices.Contains(x.gateways[id].Virtual, a) }) {
@@ -322,7 +323,7 @@ func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 }
 
 // candidates returns the gateways of a network, in the order of Via. The caller holds x.mu.
-func (x *Exits) candidates(n cluster.Network) []candidate {
+func (x *Exits) candidates(n model.Network) []candidate {
 	all := make([]candidate, len(n.Via))
 	for i, id := range n.Via {
 		g, peer, distance := x.gateways[id], x.gateway(id), 2
@@ -341,7 +342,7 @@ func (x *Exits) candidates(n cluster.Network) []candidate {
 }
 
 // Describe returns the health of a network's gateways as seen from here, in the order of Via. It leaves their names empty.
-func (x *Exits) Describe(n cluster.Network) []api.Exit {
+func (x *Exits) Describe(n model.Network) []api.Exit {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	all := x.candidates(n)
@@ -437,7 +438,7 @@ func (c candidate) health() string {
 //
 // The holders map has the gateways that can use each NAT address of the network, best first. Those gateways replace the exits for
 // the address's IP version.
-func routesOf(n cluster.Network, exits []candidate, holders map[netip.Addr][]gateway.ID) (routes []vpn.Network) {
+func routesOf(n model.Network, exits []candidate, holders map[netip.Addr][]gateway.ID) (routes []vpn.Network) {
 	mode := vpn.Masqueraded
 	if n.Routed {
 		mode = vpn.Routed

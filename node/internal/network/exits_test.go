@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/network/natsync"
@@ -41,7 +42,7 @@ func TestOrderExits(t *testing.T) {
 
 func TestExitsOwnAddress(t *testing.T) {
 	mesh := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.2:7946"), netip.MustParseAddrPort("10.99.0.2:7946")}
-	routes := routesOf(cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}, []candidate{{}, {node: gateway.ID{2}, mesh: mesh}}, nil)
+	routes := routesOf(model.Network{Routes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}}, []candidate{{}, {node: gateway.ID{2}, mesh: mesh}}, nil)
 	if len(routes) != 2 || routes[1].Prefix.String() != "10.99.0.2/32" || len(routes[1].Exits) != 1 || routes[1].Exits[0][0] != 2 {
 		t.Error(routes)
 	}
@@ -78,10 +79,10 @@ func TestPlanBranches(t *testing.T) {
 // A gateway that is no exit of a routed network may still be a host in it.
 func TestPlanHasAllRoutedNetworks(t *testing.T) {
 	self, other := gateway.ID{1}, gateway.ID{2}
-	network := func(prefix string, routed bool, via gateway.ID) cluster.Network {
-		return cluster.Network{Routes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []gateway.ID{via}}
+	network := func(prefix string, routed bool, via gateway.ID) model.Network {
+		return model.Network{Routes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed, Via: []gateway.ID{via}}
 	}
-	networks := []cluster.Network{network("10.1.0.0/16", true, self), network("10.2.0.0/16", true, other), network("10.3.0.0/16", false, other)}
+	networks := []model.Network{network("10.1.0.0/16", true, self), network("10.2.0.0/16", true, other), network("10.3.0.0/16", false, other)}
 	for virtual, want := range map[bool]string{false: "[10.1.0.0/16] [10.2.0.0/16]", true: "[10.1.0.0/16 10.2.0.0/16] []"} {
 		var plan hostPlan
 		plan.addRouted(networks, self, virtual)
@@ -142,15 +143,15 @@ func TestExitStates(t *testing.T) {
 }
 
 func TestIsDistant(t *testing.T) {
-	at := func(site string, links ...string) cluster.Gateway {
-		g := cluster.Gateway{Site: site}
+	at := func(site string, links ...string) model.Gateway {
+		g := model.Gateway{Site: site}
 		for _, l := range links {
 			g.Links = append(g.Links, netip.MustParsePrefix(l))
 		}
 		return g
 	}
 	for name, c := range map[string]struct {
-		self, other cluster.Gateway
+		self, other model.Gateway
 		want        bool
 	}{
 		"one LAN":               {at("", "10.1.0.0/24", "192.0.2.0/24"), at("", "10.1.0.0/24", "10.2.0.0/24"), false},
@@ -171,7 +172,7 @@ func TestExitFollowsLateRefusal(t *testing.T) {
 		var state vpn.ExitState
 		x := NewExits(ExitsConfig{Self: gateway.ID{1}, Peers: new(peers.Tracker)})
 		x.set, x.setNAT = func(e vpn.Exits) { state = e.Gateways[member.ID].State }, func([]natsync.Address) {}
-		x.gateways = map[gateway.ID]cluster.Gateway{member.ID: {Dataplane: "userspace"}} // its mappings end with its process
+		x.gateways = map[gateway.ID]model.Gateway{member.ID: {Dataplane: "userspace"}} // its mappings end with its process
 		for _, want := range []vpn.ExitState{vpn.ExitAway, vpn.ExitLost} {
 			x.cfg.Peers.Apply(peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: member}})
 			x.Report(peers.Reluctant, false) // the next heartbeat; in a pair of gateways nothing calls OnPeers

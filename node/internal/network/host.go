@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/prefixmap"
@@ -127,7 +128,7 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 		return hostPlan{}, err
 	}
 	own, err := h.store.Gateway(h.self)
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // not found at the first start
+	if err != nil && !errors.Is(err, model.ErrNotFound) { // not found at the first start
 		return hostPlan{}, err
 	}
 	var use kernel.HostUse
@@ -145,9 +146,9 @@ func (h *Host) replan(starting bool) (hostPlan, error) {
 		use.Peers = nil
 	}
 	plan := planBranches(branches, use, h.plan)
-	balancer := h.store.AdminSetting(cluster.SettingLoadBalancer)
-	returns := h.store.AdminSetting(cluster.SettingReturnRoutes)
-	plan.addRouted(networks, h.self, len(own.Virtual) > 0 || returns != cluster.ReturnStatic)
+	balancer := h.store.AdminSetting(model.SettingLoadBalancer)
+	returns := h.store.AdminSetting(model.SettingReturnRoutes)
+	plan.addRouted(networks, h.self, len(own.Virtual) > 0 || returns != model.ReturnStatic)
 	plan.addAnnounced(own, balancer, returns, h.announcement.routes.Load())
 	plan.NoNAT, plan.NATAddresses = own.NoNAT, natAddresses(networks, own)
 	plan.NameServer = h.names
@@ -202,7 +203,7 @@ func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (
 			}
 			keep(use.Local, func(kernel.Use) bool { return true })
 			keep(use.Remote, func(u kernel.Use) bool {
-				return u.Prefix.Bits() >= claimedBits(b, p) && (!u.Learned || !cluster.Covers(u.Prefix, p))
+				return u.Prefix.Bits() >= claimedBits(b, p) && (!u.Learned || !model.Covers(u.Prefix, p))
 			})
 			keep(use.Peers, func(u kernel.Use) bool {
 				return !routed.Contains(u.Prefix.Addr()) || slices.Contains(was.Kept, u.Prefix)
@@ -215,7 +216,7 @@ func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (
 // claimedBits returns the length of the longest configured prefix of branch b that contains the given prefix.
 func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 	for _, p := range b.Prefixes {
-		if cluster.Covers(p, part) {
+		if model.Covers(p, part) {
 			bits = max(bits, p.Bits())
 		}
 	}
@@ -225,7 +226,7 @@ func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 // addRouted adds the routed networks to the plan: to p.Routed if this gateway carries their traffic, and otherwise to
 // p.RoutedByOthers. A gateway carries the traffic of the networks for which it is an exit. It carries that of all routed networks if
 // it may be the next hop of their return routes, as with a virtual address.
-func (p *hostPlan) addRouted(networks []cluster.Network, self gateway.ID, isNextHop bool) {
+func (p *hostPlan) addRouted(networks []model.Network, self gateway.ID, isNextHop bool) {
 	for _, n := range networks {
 		switch {
 		case !n.Routed:
@@ -238,7 +239,7 @@ func (p *hostPlan) addRouted(networks []cluster.Network, self gateway.ID, isNext
 }
 
 // natAddresses returns the NAT addresses of the networks that a gateway can hold.
-func natAddresses(networks []cluster.Network, g cluster.Gateway) (all []kernel.NATAddress) {
+func natAddresses(networks []model.Network, g model.Gateway) (all []kernel.NATAddress) {
 	for _, n := range networks {
 		for _, a := range n.NAT {
 			if slices.Contains(g.Virtual, a) {

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -28,11 +29,11 @@ type Owners struct {
 	changed chan struct{} // capacity 1
 
 	mu       sync.Mutex // guards the fields below
-	edited   []cluster.Key
+	edited   []model.Key
 	gateways []gateway.ID // see SetRoutable
 
 	// Only Run uses these.
-	devices  map[cluster.Key]*ownedDevice
+	devices  map[model.Key]*ownedDevice
 	routable []gateway.ID
 }
 
@@ -44,7 +45,7 @@ type ownedDevice struct {
 
 // NewOwners returns an Owners that knows no gateways.
 func NewOwners(cfg OwnersConfig) *Owners {
-	return &Owners{cfg: cfg, changed: make(chan struct{}, 1), devices: map[cluster.Key]*ownedDevice{}}
+	return &Owners{cfg: cfg, changed: make(chan struct{}, 1), devices: map[model.Key]*ownedDevice{}}
 }
 
 // SetRoutable sets the other gateways that have a trunk. Devices at any other gateway are unreachable. It retains the slice.
@@ -90,10 +91,10 @@ func (o *Owners) update() {
 	o.edited = nil
 	o.mu.Unlock()
 	var c routeChanges
-	var unread []cluster.Key
+	var unread []model.Key
 	regrouped := !slices.Equal(gateways, o.routable)
 	o.routable = gateways
-	review := func(k cluster.Key, d *ownedDevice) {
+	review := func(k model.Key, d *ownedDevice) {
 		o.route(&c, d)
 		if d.prefixes == nil && len(gateways) > 0 { // a gateway without peers needs no prefixes
 			unread = append(unread, k)
@@ -123,7 +124,7 @@ func (o *Owners) update() {
 }
 
 // read looks up the prefixes of devices, and routes them again if they have changed.
-func (o *Owners) read(keys []cluster.Key) {
+func (o *Owners) read(keys []model.Key) {
 	var c routeChanges
 	for _, k := range keys {
 		d := o.devices[k]

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -14,10 +15,10 @@ import (
 
 func TestOwnersFollowTableAndStore(t *testing.T) {
 	// The table writes only rows of its own gateway, so that one plays the other.
-	other, anna, ben := gateway.ID{2}, cluster.Key{8}, cluster.Key{9}
+	other, anna, ben := gateway.ID{2}, model.Key{8}, model.Key{9}
 	one, two := netip.MustParsePrefix("100.64.0.2/32"), netip.MustParsePrefix("10.20.0.0/16")
 	table, lookups := placement.NewTable(other, 1, nil), 0
-	stored := map[cluster.Key][]netip.Prefix{anna: {one, two}, ben: {two}}
+	stored := map[model.Key][]netip.Prefix{anna: {one, two}, ben: {two}}
 	routes := map[netip.Prefix]bool{}
 	o := NewOwners(OwnersConfig{
 		Self: gateway.ID{1}, Table: table,
@@ -60,7 +61,7 @@ func TestOwnersFollowTableAndStore(t *testing.T) {
 	table.Confirm(placement.Session{Device: ben, Handshake: now}, 3)
 	want("ben connects with a network that was anna's", 1, one, two)
 	stored[anna] = []netip.Prefix{one}
-	o.OnChange([]cluster.Ref{{Kind: "device", ID: cluster.KeyString(anna)}})
+	o.OnChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(anna)}})
 	want("the news of her loss comes late", 1, one, two)
 	table.Put(placement.Session{Device: ben, Handshake: now, Released: true})
 	want("ben is released", 0, one)

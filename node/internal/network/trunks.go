@@ -23,6 +23,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -111,7 +112,7 @@ func (t *Trunks) OnPeers() {
 
 // trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
 type trunkEnd struct {
-	cluster.Gateway
+	model.Gateway
 	meshFallback *meshFallback
 	stop         context.CancelFunc
 }

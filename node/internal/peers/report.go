@@ -8,7 +8,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/vip"
@@ -130,6 +130,6 @@ func (p Probes) valid() bool {
 		worst = max(worst, probe.State, probe.Source)
 	}
 	unusable := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
-	return worst <= ProbeFailing && p.Fitness <= Fit && len(p.Networks) <= cluster.MaxNamedNetworks &&
+	return worst <= ProbeFailing && p.Fitness <= Fit && len(p.Networks) <= model.MaxNamedNetworks &&
 		len(p.Passing) <= MaxPassing && len(p.Addresses) <= MaxAddresses && !slices.ContainsFunc(p.Addresses, unusable)
 }

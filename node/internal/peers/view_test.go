@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/vip"
@@ -213,7 +213,7 @@ func largestReport() Report {
 		Incarnation: 1 << 63, Clock: 1 << 62, Host: 1 << 63, Rx: 1 << 63, Tx: 1 << 63,
 		Virtual: slices.Repeat([]vip.Claim{{Addr: addr, Holds: true, Term: 1 << 31}}, vip.MaxAddresses),
 	}
-	for i := range uint32(cluster.MaxNamedNetworks) {
+	for i := range uint32(model.MaxNamedNetworks) {
 		r.Networks[1<<31+i] = Probe{State: ProbeFailing, Source: ProbeFailing}
 	}
 	return r

@@ -10,16 +10,16 @@ import (
 
 	"go4.org/netipx"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/vpn/filter"
 )
 
 // Access lists the ports on which one address range may open flows to another.
 type Access struct {
 	From, To *Range
-	Ports    []cluster.Ports // sorted; adjacent ranges are joined
-	OpenNow  []cluster.Ports // the part of Ports that is not blocked because one end is locked
-	Grants   []Grant         // without duplicates
+	Ports    []model.Ports // sorted; adjacent ranges are joined
+	OpenNow  []model.Ports // the part of Ports that is not blocked because one end is locked
+	Grants   []Grant       // without duplicates
 }
 
 func (a Access) samePorts(b Access) bool {
@@ -37,9 +37,9 @@ type Grant struct {
 type Range struct {
 	Prefix netip.Prefix
 	// Owner is the device, network, gateways or internet that the prefix belongs to. For any other prefix it selects the prefix.
-	Owner cluster.Selector
-	Key   cluster.Key // set if Owner is a device
-	Local bool        // a private range, or a public link of a gateway; it is not part of the internet around it
+	Owner model.Selector
+	Key   model.Key // set if Owner is a device
+	Local bool      // a private range, or a public link of a gateway; it is not part of the internet around it
 
 	sample netip.Addr // the first address of the range; outside Prefix if the range is empty
 	parent *Range     // the range with the longest prefix that contains Prefix; nil: none
@@ -49,26 +49,26 @@ type Range struct {
 func (r *Range) listed() bool { return r != nil && r.Owner.Kind != "" && r.Prefix.Contains(r.sample) }
 
 // isAnonymous reports whether a range has no other name than its prefix.
-func (r *Range) isAnonymous() bool { return r.Owner.Kind == cluster.SelectPrefix }
+func (r *Range) isAnonymous() bool { return r.Owner.Kind == model.SelectPrefix }
 
 // belongsTo reports whether the subject of an access list includes a range.
-func (r *Range) belongsTo(subject cluster.Selector) bool {
-	if subject.Kind == cluster.SelectPrefix {
+func (r *Range) belongsTo(subject model.Selector) bool {
+	if subject.Kind == model.SelectPrefix {
 		return r.Prefix == subject.Prefix
 	}
 	local := false
 	for ; r != nil && r.isAnonymous(); r = r.parent {
 		local = local || r.Local
 	}
-	if r == nil || (local && (r.Prefix.Bits() == 0 || r.Owner.Kind == cluster.SelectInternet)) {
+	if r == nil || (local && (r.Prefix.Bits() == 0 || r.Owner.Kind == model.SelectInternet)) {
 		return false
 	}
 	return r.Owner.Kind == subject.Kind && r.Owner.Name == subject.Name
 }
 
 // CheckSubject returns an error unless a selector can be the subject of [Compiled.Access].
-func CheckSubject(s cluster.Selector) error {
-	kinds := []cluster.SelectorKind{cluster.SelectDevice, cluster.SelectNetwork, cluster.SelectGateways, cluster.SelectInternet}
+func CheckSubject(s model.Selector) error {
+	kinds := []model.SelectorKind{model.SelectDevice, model.SelectNetwork, model.SelectGateways, model.SelectInternet}
 	if len(s.Ports) > 0 || (!s.Prefix.IsSingleIP() && !slices.Contains(kinds, s.Kind)) {
 		return errors.New("it must be one device, network or address, gateways or internet, without ports")
 	}
@@ -89,7 +89,7 @@ var ErrTooMuchAccess = errors.New("the list is too long")
 //
 // The result is in the order of addresses, and has only flows from or to devices. A range without a name, such as a host that a
 // rule names, is omitted if it has the same open ports as the range around it.
-func (c *Compiled) Access(ctx context.Context, subject cluster.Selector, inbound bool, devices []cluster.Device) (all []Access, err error) {
+func (c *Compiled) Access(ctx context.Context, subject model.Selector, inbound bool, devices []model.Device) (all []Access, err error) {
 	ranges, openings := c.ranges(subject, devices), c.filter.Openings()
 	between := func(own, peer *Range) Access {
 		if inbound {
@@ -126,12 +126,12 @@ var protocolNames = map[uint8]string{filter.ICMP: "icmp", filter.TCP: "tcp", fil
 // accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the filter.
 func (c *Compiled) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
 	a, src, dst := Access{From: from, To: to}, from.sample, to.sample
-	sameDevice := from.Owner.Kind == cluster.SelectDevice && from.Key == to.Key
+	sameDevice := from.Owner.Kind == model.SelectDevice && from.Key == to.Key
 	if from == to || sameDevice || src.Is4() != dst.Is4() || (!c.IsDevice(src) && !c.IsDevice(dst)) {
 		return a
 	}
 	for _, o := range openings(src, dst) {
-		p := cluster.Ports{Protocol: protocolNames[o.Protocol], First: o.First, Last: o.Last}
+		p := model.Ports{Protocol: protocolNames[o.Protocol], First: o.First, Last: o.Last}
 		a.Ports = appendPorts(a.Ports, p)
 		if o.Allowed {
 			a.OpenNow = appendPorts(a.OpenNow, p)
@@ -148,7 +148,7 @@ func (c *Compiled) accessOf(from, to *Range, openings func(src, dst netip.Addr) 
 }
 
 // appendPorts appends p, or joins p to the last range if the two are adjacent.
-func appendPorts(all []cluster.Ports, p cluster.Ports) []cluster.Ports {
+func appendPorts(all []model.Ports, p model.Ports) []model.Ports {
 	if n := len(all) - 1; n >= 0 && all[n].Protocol == p.Protocol && all[n].Last+1 == p.First {
 		all[n].Last = p.Last
 		return all
@@ -157,7 +157,7 @@ func appendPorts(all []cluster.Ports, p cluster.Ports) []cluster.Ports {
 }
 
 // ranges divides the address space wherever a verdict may change, and returns the listed ranges in ascending order.
-func (c *Compiled) ranges(subject cluster.Selector, devices []cluster.Device) []*Range {
+func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Range {
 	byPrefix := map[netip.Prefix]*Range{}
 	add := func(r Range, prefixes []netip.Prefix) { // a later call takes precedence
 		for _, p := range prefixes {
@@ -168,10 +168,10 @@ func (c *Compiled) ranges(subject cluster.Selector, devices []cluster.Device) []
 			}
 		}
 	}
-	of := func(kind cluster.SelectorKind, name string) Range {
-		return Range{Owner: cluster.Selector{Kind: kind, Name: name}}
+	of := func(kind model.SelectorKind, name string) Range {
+		return Range{Owner: model.Selector{Kind: kind, Name: name}}
 	}
-	unlisted, anonymous := Range{}, of(cluster.SelectPrefix, "")
+	unlisted, anonymous := Range{}, of(model.SelectPrefix, "")
 	public, private, special := filter.WellKnownPrefixes()
 
 	add(unlisted, appendSingles(special, c.Further))
@@ -179,33 +179,33 @@ func (c *Compiled) ranges(subject cluster.Selector, devices []cluster.Device) []
 		add(unlisted, appendSingles(nil, []netip.Addr{at.Addr()}))
 	}
 	for _, r := range c.Rules {
-		for _, end := range []cluster.Selector{r.From, r.To} {
-			if end.Kind == cluster.SelectPrefix && !r.Disabled {
+		for _, end := range []model.Selector{r.From, r.To} {
+			if end.Kind == model.SelectPrefix && !r.Disabled {
 				add(anonymous, []netip.Prefix{end.Prefix})
 			}
 		}
 	}
 	for _, to := range c.LoginPolicy.Destinations {
-		if to.Kind == cluster.SelectPrefix && len(c.logins) > 0 {
+		if to.Kind == model.SelectPrefix && len(c.logins) > 0 {
 			add(anonymous, []netip.Prefix{to.Prefix})
 		}
 	}
 	add(anonymous, c.Outside)
 	add(Range{Owner: anonymous.Owner, Local: true}, slices.Concat(private, slices.DeleteFunc(slices.Clone(c.Links), func(p netip.Prefix) bool { return p.Addr().IsPrivate() })))
-	add(of(cluster.SelectInternet, ""), public)
+	add(of(model.SelectInternet, ""), public)
 	for name, prefixes := range c.Networks {
-		add(of(cluster.SelectNetwork, name), prefixes)
+		add(of(model.SelectNetwork, name), prefixes)
 	}
 	add(unlisted, append(allPrefixes(c.Reserved), c.Pool...)) // addresses that no device has
-	if subject.Kind == cluster.SelectPrefix {
+	if subject.Kind == model.SelectPrefix {
 		add(anonymous, []netip.Prefix{subject.Prefix})
 	}
 	for _, d := range devices {
-		r := of(cluster.SelectDevice, d.Name)
+		r := of(model.SelectDevice, d.Name)
 		r.Key = d.Key
 		add(r, appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses))
 	}
-	add(of(cluster.SelectGateways, ""), appendSingles(nil, c.Gateways))
+	add(of(model.SelectGateways, ""), appendSingles(nil, c.Gateways))
 	return slices.DeleteFunc(nest(slices.Collect(maps.Values(byPrefix))), func(r *Range) bool { return !r.listed() })
 }
 

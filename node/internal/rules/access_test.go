@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 // TestAccessAgreesWithFilter compares access lists with the filter's verdicts about single flows, for random rules.
@@ -23,21 +24,21 @@ func TestAccessAgreesWithFilter(t *testing.T) {
 	rules := rapid.Custom(func(t *rapid.T) string {
 		return ends.Draw(t, "from") + " " + ends.Draw(t, "to") + ports.Draw(t, "ports")
 	})
-	verdicts := rapid.SampledFrom([]cluster.Verdict{cluster.Allow, cluster.Deny})
-	devices := []cluster.Device{
-		{Key: cluster.Key{1}, Name: "shop", Addresses: []netip.Addr{addr("100.64.0.9")}},
-		{Key: cluster.Key{2}, Name: "anna", Addresses: []netip.Addr{addr("100.64.0.7")}},
+	verdicts := rapid.SampledFrom([]model.Verdict{model.Allow, model.Deny})
+	devices := []model.Device{
+		{Key: model.Key{1}, Name: "shop", Addresses: []netip.Addr{addr("100.64.0.9")}},
+		{Key: model.Key{2}, Name: "anna", Addresses: []netip.Addr{addr("100.64.0.7")}},
 	}
 	subjects := map[string][]string{
 		"anna": {"100.64.0.7"}, "shop": {"100.64.0.9", "10.20.0.0", "10.20.3.4"}, "network:dmz": {"9.9.9.1", "9.9.9.9", "9.9.9.200"},
 		"internet": {"8.8.8.8", "9.1.1.1"}, "gateways": {"100.64.0.1", "203.0.113.2"}, "10.0.0.2": {"10.0.0.2"}, "10.1.1.1": {"10.1.1.1"},
 	}
-	flows := []cluster.Ports{{Protocol: "icmp"}, {Protocol: "udp", First: 53}, {Protocol: "udp", First: 54}}
+	flows := []model.Ports{{Protocol: "icmp"}, {Protocol: "udp", First: 53}, {Protocol: "udp", First: 54}}
 	for _, port := range []uint16{53, 399, 400, 443, 500, 501, 8443, 8444, 65535} {
-		flows = append(flows, cluster.Ports{Protocol: "tcp", First: port})
+		flows = append(flows, model.Ports{Protocol: "tcp", First: port})
 	}
 	rapid.Check(t, func(rt *rapid.T) {
-		s := ruleState(t, cluster.Defaults{Devices: verdicts.Draw(rt, "devices"), Networks: verdicts.Draw(rt, "networks")},
+		s := ruleState(t, model.Defaults{Devices: verdicts.Draw(rt, "devices"), Networks: verdicts.Draw(rt, "networks")},
 			rapid.SliceOfN(rules, 0, 6).Draw(rt, "rules")...)
 		c, inbound := s.Compile(), rapid.Bool().Draw(rt, "inbound")
 		for name, own := range subjects {
@@ -58,7 +59,7 @@ func TestAccessAgreesWithFilter(t *testing.T) {
 					}
 					open := listedPorts(list, rangeOf(ranges, src), rangeOf(ranges, dst))
 					for _, f := range flows {
-						listed := slices.ContainsFunc(open, func(p cluster.Ports) bool { return p.Protocol == f.Protocol && p.First <= f.First && f.First <= p.Last })
+						listed := slices.ContainsFunc(open, func(p model.Ports) bool { return p.Protocol == f.Protocol && p.First <= f.First && f.First <= p.Last })
 						if want := c.filter.Explain(src, dst, protocolNumbers[f.Protocol], f.First).Allowed; listed != want {
 							rt.Fatalf("list of %s: from %s to %s %s/%d: listed %v, allowed %v", name, src, dst, f.Protocol, f.First, listed, want)
 						}
@@ -81,7 +82,7 @@ func rangeOf(ranges []*Range, a netip.Addr) (found *Range) {
 
 // listedPorts returns all ports that a reader of the list takes to be open between two ranges. An entry also covers the ranges
 // without a name inside its own ranges.
-func listedPorts(list []Access, from, to *Range) (open []cluster.Ports) {
+func listedPorts(list []Access, from, to *Range) (open []model.Ports) {
 	covers := func(entry, r *Range) bool {
 		for r.Prefix != entry.Prefix && r.isAnonymous() && !r.Local && r.parent != nil {
 			r = r.parent
@@ -97,13 +98,13 @@ func listedPorts(list []Access, from, to *Range) (open []cluster.Ports) {
 }
 
 func TestAccessOmitsHostsWithoutFurtherPorts(t *testing.T) {
-	closed := cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}
+	closed := model.Defaults{Devices: model.Deny, Networks: model.Deny}
 	s := ruleState(t, closed, "100.64.0.7 network:dmz:tcp/443", "100.64.0.7 9.9.9.9:tcp/22", "100.64.0.7 9.9.9.8:tcp/443", "100.64.0.7 internet")
 	s.Rules[3].Disabled = true
 	list, err := s.Compile().Access(t.Context(), mustSelector(t, "100.64.0.7"), false, nil)
 	var got []string
 	for _, a := range list {
-		got = append(got, fmt.Sprint(a.To.Owner, " ", cluster.FormatPorts(a.Ports)))
+		got = append(got, fmt.Sprint(a.To.Owner, " ", model.FormatPorts(a.Ports)))
 	}
 	if want := []string{"network:dmz tcp/443", "9.9.9.9 tcp/22,443", "gateways icmp,tcp/53,udp/53"}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("got %q, %v; want %q", got, err, want)
@@ -111,12 +112,12 @@ func TestAccessOmitsHostsWithoutFurtherPorts(t *testing.T) {
 }
 
 func TestAccessRefusesTooManyPairs(t *testing.T) {
-	s := ruleState(t, cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny})
+	s := ruleState(t, model.Defaults{Devices: model.Deny, Networks: model.Deny})
 	var hosts []netip.Prefix
 	for a := netip.MustParseAddr("10.99.0.0"); len(hosts)*len(hosts) <= maxAccessPairs; a = a.Next() {
 		hosts = append(hosts, netip.PrefixFrom(a, 32))
 	}
-	s = s.WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{{Name: "hosts", Prefixes: hosts}}})
+	s = s.WithNetworks(cluster.NetworkEdits{Put: []model.Network{{Name: "hosts", Prefixes: hosts}}})
 	if _, err := s.Compile().Access(t.Context(), mustSelector(t, "network:hosts"), true, nil); !errors.Is(err, ErrTooMuchAccess) {
 		t.Errorf("got %v, want %v", err, ErrTooMuchAccess)
 	}

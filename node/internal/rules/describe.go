@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/vpn/filter"
 )
@@ -16,12 +16,12 @@ import (
 const MinID, ShortID = 6, 8
 
 // DescribeDefaults converts the defaults for the API.
-func DescribeDefaults(d cluster.Defaults) api.RuleDefaults {
+func DescribeDefaults(d model.Defaults) api.RuleDefaults {
 	return api.RuleDefaults{Devices: string(d.Devices), Networks: string(d.Networks)}
 }
 
 // Describe converts rules or expectations for the API, each with its problem.
-func Describe(c *Compiled, rules []cluster.Rule) []api.Rule {
+func Describe(c *Compiled, rules []model.Rule) []api.Rule {
 	out := make([]api.Rule, len(rules))
 	for i, r := range rules {
 		out[i] = api.Rule{ID: r.ID, NewRule: writtenRule(c, r), Problem: ruleProblem(c, r)}
@@ -29,7 +29,7 @@ func Describe(c *Compiled, rules []cluster.Rule) []api.Rule {
 	return out
 }
 
-func writtenRule(c *Compiled, r cluster.Rule) api.NewRule {
+func writtenRule(c *Compiled, r model.Rule) api.NewRule {
 	out := api.NewRule{From: c.Text(r.From), To: c.Text(r.To), Expect: string(r.Expect), Note: r.Note}
 	if r.Disabled {
 		out.Disabled = new(true)
@@ -38,7 +38,7 @@ func writtenRule(c *Compiled, r cluster.Rule) api.NewRule {
 }
 
 // Text describes a rule or an expectation for use in a message.
-func Text(c *Compiled, r cluster.Rule) string {
+func Text(c *Compiled, r model.Rule) string {
 	if r.Expect != "" {
 		return fmt.Sprintf("expectation %s (%s from %s to %s)", r.ID[:ShortID], r.Expect, c.Text(r.From), c.Text(r.To))
 	}
@@ -46,7 +46,7 @@ func Text(c *Compiled, r cluster.Rule) string {
 }
 
 // ruleProblem returns why a rule has no effect or an expectation does not hold, or "" if there is no problem.
-func ruleProblem(c *Compiled, r cluster.Rule) string {
+func ruleProblem(c *Compiled, r model.Rule) string {
 	if text := cmp.Or(MissingEnd(c, r.From), MissingEnd(c, r.To)); text != "" {
 		return text
 	}
@@ -68,15 +68,15 @@ func ruleProblem(c *Compiled, r cluster.Rule) string {
 }
 
 // MissingEnd returns why an end of a rule selects nothing, or "" if what it names exists.
-func MissingEnd(c *Compiled, end cluster.Selector) string {
+func MissingEnd(c *Compiled, end model.Selector) string {
 	switch {
 	case c.Exists(end):
 		return ""
-	case end.Kind == cluster.SelectTag:
+	case end.Kind == model.SelectTag:
 		return "no device has the tag " + end.Name
-	case end.Kind == cluster.SelectGroup:
+	case end.Kind == model.SelectGroup:
 		return "no known person is in the group " + end.Name
-	case end.Kind == cluster.SelectUser && strings.Contains(end.Name, "/"): // in a directory
+	case end.Kind == model.SelectUser && strings.Contains(end.Name, "/"): // in a directory
 		return end.Name + " owns no device"
 	}
 	return fmt.Sprintf("%s %s was removed", end.Kind, end.Name)
@@ -84,7 +84,7 @@ func MissingEnd(c *Compiled, end cluster.Selector) string {
 
 // DestinationText returns the address and port of a tested flow, as a rule would write them.
 func DestinationText(o Outcome) string {
-	return cluster.Selector{Kind: cluster.SelectPrefix, Prefix: netip.PrefixFrom(o.To, o.To.BitLen()), Ports: []cluster.Ports{o.Port}}.String()
+	return model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(o.To, o.To.BitLen()), Ports: []model.Ports{o.Port}}.String()
 }
 
 // ReasonText says why a tested flow is allowed or denied.

@@ -6,7 +6,7 @@ import (
 	"regexp"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -14,26 +14,26 @@ import (
 // Ends parses the ends (source and destination) of rules, and binds device names to the devices that currently have them.
 type Ends struct {
 	Compiled *Compiled
-	Find     func(name string) (cluster.Device, error) // finds a device by name; its errors are API errors
+	Find     func(name string) (model.Device, error) // finds a device by name; its errors are API errors
 	// People and Groups return what user and group selectors can name.
-	People func() (cluster.People, error)
+	People func() (model.People, error)
 	Groups func() []api.Group
 
-	Named   []cluster.Device // the devices found so far, each with its RuleID
-	unnamed []cluster.Key    // keys of the found devices whose RuleID is not stored yet
+	Named   []model.Device // the devices found so far, each with its RuleID
+	unnamed []model.Key    // keys of the found devices whose RuleID is not stored yet
 }
 
 // Parse parses one end of a rule. The parameter which is "from" or "to", for the errors.
-func (e *Ends) Parse(which, text string) (cluster.Selector, error) {
-	end, err := cluster.ParseSelector(text)
+func (e *Ends) Parse(which, text string) (model.Selector, error) {
+	end, err := model.ParseSelector(text)
 	if err != nil {
 		const hint = "write a device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address, a prefix, devices, gateways, internet or any"
 		return end, fault.Errorf(fault.Invalid, hint, "%s %.80q: %v", which, text, err)
 	}
-	if end.Kind == cluster.SelectUser || end.Kind == cluster.SelectGroup {
+	if end.Kind == model.SelectUser || end.Kind == model.SelectGroup {
 		return e.bindPeople(end)
 	}
-	if end.Kind != cluster.SelectDevice || end.Device != "" {
+	if end.Kind != model.SelectDevice || end.Device != "" {
 		return end, nil
 	}
 	d, err := e.Find(end.Name)
@@ -49,7 +49,7 @@ func (e *Ends) Parse(which, text string) (cluster.Selector, error) {
 }
 
 // ofRule parses the source and destination of a rule.
-func (e *Ends) ofRule(fromText, toText string) (from, to cluster.Selector, err error) {
+func (e *Ends) ofRule(fromText, toText string) (from, to model.Selector, err error) {
 	if from, err = e.Parse("from", fromText); err != nil {
 		return from, to, err
 	}
@@ -64,7 +64,7 @@ func (e *Ends) ofRule(fromText, toText string) (from, to cluster.Selector, err e
 var barePort = regexp.MustCompile(`^(\[.*\]|(?:device:|network:|tag:)?[^:]+):(\d+)$`)
 
 // OfFlow parses the source and destination of a test or an expectation. A port without a protocol means TCP.
-func (e *Ends) OfFlow(fromText, toText string) (from, to cluster.Selector, err error) {
+func (e *Ends) OfFlow(fromText, toText string) (from, to model.Selector, err error) {
 	if from, to, err = e.ofRule(fromText, barePort.ReplaceAllString(toText, "$1:tcp/$2")); err != nil {
 		return from, to, err
 	}
@@ -76,15 +76,15 @@ func (e *Ends) OfFlow(fromText, toText string) (from, to cluster.Selector, err e
 }
 
 // CheckExists refuses a tag, group or network that does not exist. orForce is appended to the hint for a tag or group.
-func (e *Ends) CheckExists(end cluster.Selector, orForce string) error {
+func (e *Ends) CheckExists(end model.Selector, orForce string) error {
 	switch {
 	case e.Compiled.Exists(end):
-	case end.Kind == cluster.SelectTag:
+	case end.Kind == model.SelectTag:
 		hint := fmt.Sprintf("assign it to a device with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
 		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, e.Compiled.Tags(), hint), "no device has the tag %q", end.Name)
-	case end.Kind == cluster.SelectGroup:
+	case end.Kind == model.SelectGroup:
 		return e.checkGroup(end, orForce)
-	case end.Kind == cluster.SelectNetwork:
+	case end.Kind == model.SelectNetwork:
 		names := slices.Sorted(maps.Keys(e.Compiled.Networks))
 		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
 	}

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn/filter"
 )
@@ -52,7 +53,7 @@ func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 		if time.Sleep(2 * rulesHostInterval); asked.Load() != 2 || !allowed() {
 			t.Fatalf("the host was asked %d times; allowed: %v", asked.Load(), allowed())
 		}
-		check(store.ChangeRules(ctx, cluster.RuleChange{Defaults: cluster.Defaults{Networks: cluster.Deny}}))
+		check(store.ChangeRules(ctx, model.RuleChange{Defaults: model.Defaults{Networks: model.Deny}}))
 		if time.Sleep(time.Second); allowed() {
 			t.Error("the revocation waits for the host")
 		}

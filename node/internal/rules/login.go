@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn/filter"
 )
@@ -24,9 +25,9 @@ const (
 
 // LoginState is the state of a device that needs a login of its owner.
 type LoginState struct {
-	Lifetime time.Duration   // the shortest lifetime among the requirements that select the device
-	Login    cluster.GrantID // zero if the device is locked
-	Until    time.Time       // when the login ends; zero if the device is locked
+	Lifetime time.Duration // the shortest lifetime among the requirements that select the device
+	Login    model.GrantID // zero if the device is locked
+	Until    time.Time     // when the login ends; zero if the device is locked
 }
 
 // Locked reports whether the device has no login.
@@ -35,11 +36,11 @@ func (s LoginState) Locked() bool { return s.Until.IsZero() }
 // needingLogin returns the devices to which a requirement's selector applies. Unlike in a rule, a group includes its disabled
 // members, and a directory's group includes the owners without a known group. Otherwise a device would be unlocked when its
 // owner loses access.
-func (s State) needingLogin(devices cluster.Selector, x selection) (keys []cluster.Key) {
-	if devices.Kind != cluster.SelectGroup {
+func (s State) needingLogin(devices model.Selector, x selection) (keys []model.Key) {
+	if devices.Kind != model.SelectGroup {
 		return x.keys(devices)
 	}
-	source, _ := cluster.SplitSource(devices.Group())
+	source, _ := model.SplitSource(devices.Group())
 	for key, d := range s.Selectable {
 		owner, known := s.People[d.OwnerID]
 		mayBeMember := d.OwnerID != "" && source != "" && (!known || (owner.Source == source && len(owner.Groups) == 0))
@@ -51,14 +52,14 @@ func (s State) needingLogin(devices cluster.Selector, x selection) (keys []clust
 }
 
 // NeedingLogin returns the devices to which a login requirement applies, in no order. The slice is shared.
-func (c *Compiled) NeedingLogin(r cluster.LoginRequirement) []cluster.Key {
+func (c *Compiled) NeedingLogin(r model.LoginRequirement) []model.Key {
 	return c.needingLogin(r.Devices, c.selected)
 }
 
 // loginStates returns the state at s.Now of each device that needs a login. It also returns the next time at which a state may
 // change by itself, or the zero time.
-func (s State) loginStates(x selection) (states map[cluster.Key]LoginState, next time.Time) {
-	states = map[cluster.Key]LoginState{}
+func (s State) loginStates(x selection) (states map[model.Key]LoginState, next time.Time) {
+	states = map[model.Key]LoginState{}
 	for _, r := range s.LoginPolicy.Requirements {
 		for _, key := range s.needingLogin(r.Devices, x) {
 			if other, ok := states[key]; !ok || r.Lifetime < other.Lifetime {
@@ -89,7 +90,7 @@ func (s State) loginStates(x selection) (states map[cluster.Key]LoginState, next
 }
 
 // addLogin adds the login requirements to a filter policy.
-func (s State) addLogin(p *filter.Policy, x selection, states map[cluster.Key]LoginState) {
+func (s State) addLogin(p *filter.Policy, x selection, states map[model.Key]LoginState) {
 	if len(states) == 0 {
 		return
 	}
@@ -109,7 +110,7 @@ func (s State) addLogin(p *filter.Policy, x selection, states map[cluster.Key]Lo
 
 // addPages sets l.Pages, l.InnerPage and l.NamedPage. These ports are open regardless of the rules, so only members that serve the page count.
 // If a gateway could not open its admin port, another program may be listening there.
-func (l *Layout) addPages(members []cluster.Gateway, self gateway.ID, innerPort uint16) {
+func (l *Layout) addPages(members []model.Gateway, self gateway.ID, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
 		for _, a := range addresses {
 			if a = a.Unmap(); a.IsGlobalUnicast() && port != 0 {
@@ -117,7 +118,7 @@ func (l *Layout) addPages(members []cluster.Gateway, self gateway.ID, innerPort 
 			}
 		}
 	}
-	if slices.ContainsFunc(members, func(g cluster.Gateway) bool { return g.Node == self && g.Admin != "" }) {
+	if slices.ContainsFunc(members, func(g model.Gateway) bool { return g.Node == self && g.Admin != "" }) {
 		add(l.Inner, innerPort)
 	}
 	if len(l.Pages) > 0 {
@@ -126,7 +127,7 @@ func (l *Layout) addPages(members []cluster.Gateway, self gateway.ID, innerPort 
 	for _, g := range members {
 		if IsRemoteURL(g.Admin) {
 			addresses, _ := listensAt(g)
-			_, adminPort := listensAt(cluster.Gateway{Admin: g.Admin})
+			_, adminPort := listensAt(model.Gateway{Admin: g.Admin})
 			add(addresses, adminPort[0])
 		}
 		l.NamedPage = l.NamedPage || hasHostName(cmp.Or(g.AdminURL, g.Admin))
@@ -189,7 +190,7 @@ func (r *Enforcer) Latest() *Compiled { return r.latest.Load() }
 
 // Include makes sure that the filter knows a device as it is stored, if logins are required. Call it before the device gets a
 // session. Run updates the filter only after a pause, and until then a new device would be allowed what needs a login.
-func (r *Enforcer) Include(key cluster.Key) {
+func (r *Enforcer) Include(key model.Key) {
 	latest := r.Latest()
 	if len(latest.LoginPolicy.Requirements) == 0 {
 		return
@@ -197,19 +198,19 @@ func (r *Enforcer) Include(key cluster.Key) {
 	if d, err := r.cfg.Store.Device(key); err != nil || selectableOf(d).equal(latest.Selectable[key]) {
 		return
 	}
-	r.onChange([]cluster.Ref{{Kind: "device", ID: cluster.KeyString(key)}}) // the store may not have reported the change yet
+	r.onChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(key)}}) // the store may not have reported the change yet
 
 	_, _ = r.Current() // after an error the filter denies everything, and Run reports the error
 }
 
 // Login returns the login state of a device, and whether the device needs a login.
-func (c *Compiled) Login(key cluster.Key) (state LoginState, required bool) {
+func (c *Compiled) Login(key model.Key) (state LoginState, required bool) {
 	state, required = c.logins[key]
 	return state, required
 }
 
 // ChangedLogins returns the devices whose login state differs from that in the earlier rules, which may be nil.
-func (c *Compiled) ChangedLogins(earlier *Compiled) (keys []cluster.Key) {
+func (c *Compiled) ChangedLogins(earlier *Compiled) (keys []model.Key) {
 	if earlier == nil {
 		return slices.Collect(maps.Keys(c.logins))
 	}

@@ -13,22 +13,23 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn/filter"
 )
 
 func TestLoginStates(t *testing.T) {
-	now, device := time.Unix(1e9, 0), cluster.Key{1}
-	group := func(name string, lifetime time.Duration) cluster.LoginRequirement {
-		return cluster.LoginRequirement{Devices: cluster.Selector{Kind: cluster.SelectGroup, Name: name}, Lifetime: lifetime}
+	now, device := time.Unix(1e9, 0), model.Key{1}
+	group := func(name string, lifetime time.Duration) model.LoginRequirement {
+		return model.LoginRequirement{Devices: model.Selector{Kind: model.SelectGroup, Name: name}, Lifetime: lifetime}
 	}
-	people := cluster.People{
-		"member":    {Source: cluster.SourceOIDC, Groups: []string{"oidc/ops"}},
-		"both":      {Source: cluster.SourceOIDC, Groups: []string{"oidc/admins", "oidc/ops"}},
-		"outsider":  {Source: cluster.SourceOIDC, Groups: []string{"oidc/sales"}},
-		"disabled":  {Source: cluster.SourceOIDC, Groups: []string{"oidc/ops"}, Disabled: true},
-		"groupless": {Source: cluster.SourceOIDC},
-		"local":     {Source: cluster.SourceLocal},
+	people := model.People{
+		"member":    {Source: model.SourceOIDC, Groups: []string{"oidc/ops"}},
+		"both":      {Source: model.SourceOIDC, Groups: []string{"oidc/admins", "oidc/ops"}},
+		"outsider":  {Source: model.SourceOIDC, Groups: []string{"oidc/sales"}},
+		"disabled":  {Source: model.SourceOIDC, Groups: []string{"oidc/ops"}, Disabled: true},
+		"groupless": {Source: model.SourceOIDC},
+		"local":     {Source: model.SourceLocal},
 	}
 	for _, c := range []struct {
 		name, owner, loginOf string
@@ -49,8 +50,8 @@ func TestLoginStates(t *testing.T) {
 	} {
 		created := now.Add(-c.age)
 		s := State{
-			Now: now, People: people, Selectable: map[cluster.Key]Selectable{device: {OwnerID: c.owner}},
-			LoginPolicy:  cluster.LoginPolicy{Requirements: cluster.LoginRequirements{group("oidc/ops", 12*time.Hour), group("oidc/admins", time.Hour)}},
+			Now: now, People: people, Selectable: map[model.Key]Selectable{device: {OwnerID: c.owner}},
+			LoginPolicy:  model.LoginPolicy{Requirements: model.LoginRequirements{group("oidc/ops", 12*time.Hour), group("oidc/admins", time.Hour)}},
 			DeviceLogins: []cluster.DeviceLogin{{Device: device, OwnerID: c.loginOf, Created: created, Expires: created.Add(12 * time.Hour)}},
 		}
 		if state, required := s.Compile().Login(device); required != c.required || state.Locked() != c.locked {
@@ -60,23 +61,23 @@ func TestLoginStates(t *testing.T) {
 }
 
 func TestAccessOfLockedDevice(t *testing.T) {
-	shop := cluster.Device{Key: cluster.Key{1}, Name: "shop", Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}}
-	for defaults, want := range map[cluster.Defaults][]string{
-		{Devices: cluster.Deny, Networks: cluster.Deny}: {
+	shop := model.Device{Key: model.Key{1}, Name: "shop", Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}}
+	for defaults, want := range map[model.Defaults][]string{
+		{Devices: model.Deny, Networks: model.Deny}: {
 			"9.9.9.0/24 tcp/22,443 now []", "9.9.9.9/32 tcp/22,443 now [tcp/443]", "203.0.113.2/32 tcp/7443 now [tcp/7443]",
 		},
 		{}: {"203.0.113.2/32 icmp,tcp,udp now [tcp/7443]"}, // without defaults, the page's port is not guarded
 	} {
 		s := ruleState(t, defaults, "tag:branch network:dmz:tcp/22,443")
 		s.Pages = []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7443")}
-		s.LoginPolicy = cluster.LoginPolicy{
-			Requirements: cluster.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}},
-			Destinations: []cluster.Selector{mustSelector(t, "9.9.9.9:tcp/443")},
+		s.LoginPolicy = model.LoginPolicy{
+			Requirements: model.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}},
+			Destinations: []model.Selector{mustSelector(t, "9.9.9.9:tcp/443")},
 		}
-		list, err := s.Compile().Access(t.Context(), mustSelector(t, "shop"), false, []cluster.Device{shop})
+		list, err := s.Compile().Access(t.Context(), mustSelector(t, "shop"), false, []model.Device{shop})
 		var got []string
 		for _, a := range list {
-			got = append(got, fmt.Sprintf("%s %s now [%s]", a.To.Prefix, cluster.FormatPorts(a.Ports), cluster.FormatPorts(a.OpenNow)))
+			got = append(got, fmt.Sprintf("%s %s now [%s]", a.To.Prefix, model.FormatPorts(a.Ports), model.FormatPorts(a.OpenNow)))
 		}
 		for _, row := range want {
 			if !slices.Contains(got, row) {
@@ -109,7 +110,7 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 	})
 	check(err)
 	publish := func(id gateway.ID, admin string) *Compiled {
-		check(store.EditGateway(ctx, id, func(g *cluster.Gateway) { g.Admin = admin }))
+		check(store.EditGateway(ctx, id, func(g *model.Gateway) { g.Admin = admin }))
 		c, err := rules.Current()
 		check(err)
 		return c

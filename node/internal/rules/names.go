@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/vpn/filter"
 )
 
@@ -19,7 +19,7 @@ func (c *Compiled) AllowsUDP(from netip.Addr, to netip.AddrPort) bool {
 // InboundSources returns sorted prefixes that contain every address outside the tunnel for which [Compiled.Reaches] can be
 // true. They may contain further addresses, and do not depend on which devices exist.
 func (c *Compiled) InboundSources() (all []netip.Prefix) {
-	if c.Defaults.Networks != cluster.Deny {
+	if c.Defaults.Networks != model.Deny {
 		all = slices.Clone(c.inbound(c.selected))
 	}
 	for _, r := range c.Rules {
@@ -34,16 +34,16 @@ func (c *Compiled) InboundSources() (all []netip.Prefix) {
 	return sortedPrefixes(all)
 }
 
-func selectsOnlyDevices(s cluster.Selector) bool {
+func selectsOnlyDevices(s model.Selector) bool {
 	switch s.Kind {
-	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup, cluster.SelectDevices:
+	case model.SelectDevice, model.SelectTag, model.SelectUser, model.SelectGroup, model.SelectDevices:
 		return true
 	default:
 		return false
 	}
 }
 
-func (c *Compiled) maySelectDevices(s cluster.Selector) bool {
-	inPool := s.Kind == cluster.SelectPrefix && slices.ContainsFunc(c.Pool, s.Prefix.Overlaps)
-	return selectsOnlyDevices(s) || s.Kind == cluster.SelectAny || inPool
+func (c *Compiled) maySelectDevices(s model.Selector) bool {
+	inPool := s.Kind == model.SelectPrefix && slices.ContainsFunc(c.Pool, s.Prefix.Overlaps)
+	return selectsOnlyDevices(s) || s.Kind == model.SelectAny || inPool
 }

@@ -5,14 +5,14 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/directory"
 )
 
 // PersonByRef is like FindPerson, but also takes a person's ID.
-func PersonByRef(people cluster.People, ref string) (cluster.Person, error) {
+func PersonByRef(people model.People, ref string) (model.Person, error) {
 	if p, isID := people[ref]; isID {
 		return p, nil
 	}
@@ -21,15 +21,15 @@ func PersonByRef(people cluster.People, ref string) (cluster.Person, error) {
 
 // DescribeGroup returns the group with a qualified name, without its number of people.
 func DescribeGroup(id string) api.Group {
-	source, name := cluster.SplitSource(id)
-	if source == cluster.SourceLDAP {
+	source, name := model.SplitSource(id)
+	if source == model.SourceLDAP {
 		name = directory.ShortName(name)
 	}
-	return api.Group{ID: id, Name: name, Source: cmp.Or(source, cluster.SourceLocal), Selector: cluster.Selector{Kind: cluster.SelectGroup, Name: id}.String()}
+	return api.Group{ID: id, Name: name, Source: cmp.Or(source, model.SourceLocal), Selector: model.Selector{Kind: model.SelectGroup, Name: id}.String()}
 }
 
 // FindPerson returns the one person that NAME or SOURCE/NAME refers to. Its errors are API errors.
-func FindPerson(people cluster.People, name string) (cluster.Person, error) {
+func FindPerson(people model.People, name string) (model.Person, error) {
 	found := people.Find(name)
 	if len(found) == 1 {
 		return found[0], nil
@@ -39,28 +39,28 @@ func FindPerson(people cluster.People, name string) (cluster.Person, error) {
 		names = append(names, people.Selector(p).String())
 	}
 	if len(found) > 1 {
-		return cluster.Person{}, fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(names), "several people are called %.70q", name)
+		return model.Person{}, fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(names), "several people are called %.70q", name)
 	}
 	for _, p := range people {
 		names = append(names, p.Name)
 	}
 	slices.Sort(names)
 	hint := api.DidYouMean(name, names, "add the user first; a person in a directory must log in once")
-	return cluster.Person{}, fault.Errorf(fault.NotFound, hint, "no person is called %.70q", name)
+	return model.Person{}, fault.Errorf(fault.NotFound, hint, "no person is called %.70q", name)
 }
 
 // FindGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to. An unknown name without a source is
 // taken for a local group. The errors are API errors.
 func FindGroup(groups []api.Group, text string) (id string, err error) {
-	source, name := cluster.SplitSource(text)
+	source, name := model.SplitSource(text)
 	dn, isDN := directory.NormalDN(name)
-	if source == cluster.SourceLDAP && isDN { // the short name of another group may imitate the DN
-		return cluster.Qualify(source, dn), nil
+	if source == model.SourceLDAP && isDN { // the short name of another group may imitate the DN
+		return model.Qualify(source, dn), nil
 	}
 	var found []api.Group
 	var selectors []string
 	for _, g := range groups {
-		same := g.Name == name || (g.Source == cluster.SourceLDAP && (strings.EqualFold(g.Name, name) || (isDN && g.ID == cluster.Qualify(g.Source, dn))))
+		same := g.Name == name || (g.Source == model.SourceLDAP && (strings.EqualFold(g.Name, name) || (isDN && g.ID == model.Qualify(g.Source, dn))))
 		if same && (source == "" || g.Source == source) {
 			found, selectors = append(found, g), append(selectors, g.Selector)
 		}
@@ -70,10 +70,10 @@ func FindGroup(groups []api.Group, text string) (id string, err error) {
 		return found[0].ID, nil
 	case len(found) > 1:
 		return "", fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
-	case source == cluster.SourceOIDC:
+	case source == model.SourceOIDC:
 		return text, nil
 	}
-	if _, err := cluster.NormalGroups([]string{name}); err != nil || source == cluster.SourceLDAP {
+	if _, err := model.NormalGroups([]string{name}); err != nil || source == model.SourceLDAP {
 		return "", UnknownGroup(groups, text, "")
 	}
 	return name, nil
@@ -90,7 +90,7 @@ func UnknownGroup(groups []api.Group, text, orForce string) error {
 }
 
 // bindPeople resolves a user selector to one person and a group selector to one source, so that no namesake gets their access.
-func (e *Ends) bindPeople(end cluster.Selector) (cluster.Selector, error) {
+func (e *Ends) bindPeople(end model.Selector) (model.Selector, error) {
 	if end.Person != "" {
 		return end, nil
 	}
@@ -98,28 +98,28 @@ func (e *Ends) bindPeople(end cluster.Selector) (cluster.Selector, error) {
 	if err != nil {
 		return end, err
 	}
-	if end.Kind == cluster.SelectGroup {
+	if end.Kind == model.SelectGroup {
 		end.Name, err = FindGroup(e.Groups(), end.Name)
 		return end, err
 	}
 	p, err := FindPerson(people, end.Name)
-	end.Name, end.Person = cluster.Qualify(p.Source, p.Name), p.ID
+	end.Name, end.Person = model.Qualify(p.Source, p.Name), p.ID
 	return end, err
 }
 
 // Exported returns a rule for a configuration document. Such a document may be applied after a person or group has gone, and
 // must then not select a namesake. So local names have their source, and people in a directory, who may choose their name, have
 // their ID.
-func Exported(c *Compiled, r cluster.Rule) api.NewRule {
-	text := func(end cluster.Selector) string {
-		if end.Kind != cluster.SelectUser && end.Kind != cluster.SelectGroup {
+func Exported(c *Compiled, r model.Rule) api.NewRule {
+	text := func(end model.Selector) string {
+		if end.Kind != model.SelectUser && end.Kind != model.SelectGroup {
 			return c.Text(end)
 		}
-		if p := c.People[end.Person]; p.Source == cluster.SourceLocal {
+		if p := c.People[end.Person]; p.Source == model.SourceLocal {
 			end.Name, end.Person = p.Name, ""
 		}
-		if source, _ := cluster.SplitSource(end.Name); source == "" && end.Person == "" {
-			end.Name = cluster.SourceLocal + "/" + end.Name
+		if source, _ := model.SplitSource(end.Name); source == "" && end.Person == "" {
+			end.Name = model.SourceLocal + "/" + end.Name
 		}
 		return end.String()
 	}
@@ -129,7 +129,7 @@ func Exported(c *Compiled, r cluster.Rule) api.NewRule {
 }
 
 // checkGroup refuses a group that is not among e.groups.
-func (e *Ends) checkGroup(end cluster.Selector, orForce string) error {
+func (e *Ends) checkGroup(end model.Selector, orForce string) error {
 	if slices.ContainsFunc(e.Groups(), func(g api.Group) bool { return g.ID == end.Group() }) {
 		return nil
 	}
@@ -137,8 +137,8 @@ func (e *Ends) checkGroup(end cluster.Selector, orForce string) error {
 }
 
 // OwnerAfter returns the ID of the owner that d has once the given details are written.
-func OwnerAfter(d cluster.Device, details map[string]string) string {
-	text, set := details[cluster.DetailOwner]
+func OwnerAfter(d model.Device, details map[string]string) string {
+	text, set := details[model.DetailOwner]
 	if !set {
 		return d.OwnerID
 	}

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -17,7 +18,7 @@ type Plan struct {
 	*Ends
 	AnyTag, AnyNetwork bool // accept tags and groups, or networks, that do not exist
 	Trust              NameTrust
-	Change             cluster.RuleChange
+	Change             model.RuleChange
 }
 
 // AddChange adds all parts of a request to the plan, and checks the limits.
@@ -47,7 +48,7 @@ func (p *Plan) SetDefaults(d api.RuleDefaults) error {
 			return fault.Errorf(fault.Invalid, "use allow or deny", "a default cannot be %.20q", v)
 		}
 	}
-	p.Change.Defaults = cluster.Defaults{Devices: cluster.Verdict(d.Devices), Networks: cluster.Verdict(d.Networks)}
+	p.Change.Defaults = model.Defaults{Devices: model.Verdict(d.Devices), Networks: model.Verdict(d.Networks)}
 	return nil
 }
 
@@ -70,15 +71,15 @@ func (p *Plan) Add(rules []api.NewRule) error {
 				}
 			}
 		}
-		r, err := cluster.NewRule(from, to, w.Note, cluster.Verdict(w.Expect))
+		r, err := model.NewRule(from, to, w.Note, model.Verdict(w.Expect))
 		if err != nil {
 			return fault.Errorf(fault.Invalid, "", "from %s to %s: %v", w.From, w.To, err)
 		}
 		if r.Disabled = w.IsDisabled(); r.Disabled && r.Expect != "" {
 			return errDisabledExpectation
 		}
-		for _, end := range []cluster.Selector{from, to} {
-			if ((end.Kind == cluster.SelectTag || end.Kind == cluster.SelectGroup) && !p.AnyTag) || (end.Kind == cluster.SelectNetwork && !p.AnyNetwork) {
+		for _, end := range []model.Selector{from, to} {
+			if ((end.Kind == model.SelectTag || end.Kind == model.SelectGroup) && !p.AnyTag) || (end.Kind == model.SelectNetwork && !p.AnyNetwork) {
 				if err := p.CheckExists(end, ", or add --force"); err != nil {
 					return err
 				}
@@ -112,7 +113,7 @@ func (p *Plan) findIDs(refs []string) (all []string, err error) {
 
 // puts reports whether the plan already writes the rule with the given ID.
 func (p *Plan) puts(id string) bool {
-	return slices.ContainsFunc(p.Change.Put, func(r cluster.Rule) bool { return r.ID == id })
+	return slices.ContainsFunc(p.Change.Put, func(r model.Rule) bool { return r.ID == id })
 }
 
 // Remove plans the removal of rules and expectations, except those that the plan adds again.
@@ -128,7 +129,7 @@ var errDisabledExpectation = fault.Errorf(fault.Invalid, "remove it instead", "a
 func (p *Plan) SetDisabled(refs []string, disabled bool) error {
 	ids, err := p.findIDs(refs)
 	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
-		i := slices.IndexFunc(p.Compiled.Rules, func(r cluster.Rule) bool { return r.ID == id })
+		i := slices.IndexFunc(p.Compiled.Rules, func(r model.Rule) bool { return r.ID == id })
 		switch {
 		case slices.Contains(p.Compiled.Unreadable, id):
 			return fault.Errorf(fault.Invalid, "update this gateway", "this version cannot read rule %.8s", id)
@@ -148,10 +149,10 @@ func (p *Plan) SetDisabled(refs []string, disabled bool) error {
 // In that case, changes that do not enlarge it are still allowed.
 func (p *Plan) CheckLimits() error {
 	switch was, is := p.Compiled.Rulebook, p.Compiled.With(p.Change); {
-	case len(is.Rules) > max(cluster.MaxRules, len(was.Rules)):
-		return fault.Errorf(fault.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", cluster.MaxRules)
-	case len(is.Expectations) > max(cluster.MaxExpectations, len(was.Expectations)):
-		return fault.Errorf(fault.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", cluster.MaxExpectations)
+	case len(is.Rules) > max(model.MaxRules, len(was.Rules)):
+		return fault.Errorf(fault.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", model.MaxRules)
+	case len(is.Expectations) > max(model.MaxExpectations, len(was.Expectations)):
+		return fault.Errorf(fault.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", model.MaxExpectations)
 	}
 	return nil
 }
@@ -174,7 +175,7 @@ func CheckBreaches(before, after *Compiled) error {
 		return nil
 	}
 	e := broken[0].Expectation
-	if !slices.ContainsFunc(before.Expectations, func(old cluster.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
+	if !slices.ContainsFunc(before.Expectations, func(old model.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
 		return fault.Errorf(fault.Invalid, "change the rules first", "%s", BreachText(after, "does not hold", broken))
 	}
 	return fault.Errorf(fault.Invalid, fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:ShortID]),
@@ -182,7 +183,7 @@ func CheckBreaches(before, after *Compiled) error {
 }
 
 // WithWrittenDevices returns the state after a write of the devices. It predicts the address of a new device.
-func WithWrittenDevices(state State, devices []cluster.Device) State {
+func WithWrittenDevices(state State, devices []model.Device) State {
 	devices = slices.Clone(devices)
 	for i, d := range devices {
 		if len(d.Addresses) == 0 && (d.Tags != "" || d.OwnerID != "") && len(state.Pool) > 0 { // predict the address that it will get
@@ -190,7 +191,7 @@ func WithWrittenDevices(state State, devices []cluster.Device) State {
 			devices[i].Addresses = []netip.Addr{a}
 		}
 		if d.Networks != nil {
-			state = state.WithBranch(d.Key, cluster.BranchPrefixesOf(d.Networks))
+			state = state.WithBranch(d.Key, model.BranchPrefixesOf(d.Networks))
 		}
 	}
 	state, _ = state.WithDevices(devices...)
@@ -199,10 +200,10 @@ func WithWrittenDevices(state State, devices []cluster.Device) State {
 
 // CheckUnnamed returns an error if a rule refers to any of the networks that are to be removed. Expectations are not checked,
 // because they cannot refer to networks.
-func CheckUnnamed(c *Compiled, rules []cluster.Rule, networks ...string) error {
+func CheckUnnamed(c *Compiled, rules []model.Rule, networks ...string) error {
 	for _, name := range networks {
 		var naming []string
-		names := func(end cluster.Selector) bool { return end.Kind == cluster.SelectNetwork && end.Name == name }
+		names := func(end model.Selector) bool { return end.Kind == model.SelectNetwork && end.Name == name }
 		for _, r := range rules {
 			if names(r.From) || names(r.To) {
 				naming = append(naming, Text(c, r))
@@ -224,7 +225,7 @@ func (p *Plan) Describe() (changes []api.ConfigChange, removed []string) {
 			fmt.Sprintf("networks: %s → %s", cmp.Or(c.Defaults.Networks, "none"), is.Networks),
 		}})
 	}
-	have := map[string]cluster.Rule{}
+	have := map[string]model.Rule{}
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
 		have[r.ID] = r
 	}

@@ -9,21 +9,22 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/vpn/filter"
 )
 
 // State holds the rules and everything they refer to. Copies share its maps and slices, which are read only.
 type State struct {
-	cluster.Rulebook
-	Selectable map[cluster.Key]Selectable
-	People     cluster.People
-	Branches   map[cluster.Key][]netip.Prefix
+	model.Rulebook
+	Selectable map[model.Key]Selectable
+	People     model.People
+	Branches   map[model.Key][]netip.Prefix
 	Networks   map[string][]netip.Prefix
-	Routed     map[string][]netip.Prefix      // the entries of Networks that are not masqueraded
-	Reserved   map[cluster.Key][]netip.Prefix // see [cluster.Branch.Reserved]
+	Routed     map[string][]netip.Prefix    // the entries of Networks that are not masqueraded
+	Reserved   map[model.Key][]netip.Prefix // see [cluster.Branch.Reserved]
 	Layout
 
-	LoginPolicy  cluster.LoginPolicy
+	LoginPolicy  model.LoginPolicy
 	DeviceLogins []cluster.DeviceLogin
 	Now          time.Time // the time for which DeviceLogins are evaluated
 }
@@ -31,7 +32,7 @@ type State struct {
 // Selectable is a device that has tags or an owner, or is named by a rule.
 type Selectable struct {
 	Name, RuleID string
-	Tags         cluster.Tags
+	Tags         model.Tags
 	Addresses    []netip.Addr
 	OwnerID      string
 }
@@ -41,7 +42,7 @@ func (d Selectable) equal(o Selectable) bool {
 }
 
 // selectableOf returns the zero value for a device that no rule can select.
-func selectableOf(d cluster.Device) Selectable {
+func selectableOf(d model.Device) Selectable {
 	if d.Tags == "" && d.OwnerID == "" && d.RuleID == "" {
 		return Selectable{}
 	}
@@ -50,7 +51,7 @@ func selectableOf(d cluster.Device) Selectable {
 
 // WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only its key
 // set.
-func (s State) WithDevices(devices ...cluster.Device) (_ State, differs bool) {
+func (s State) WithDevices(devices ...model.Device) (_ State, differs bool) {
 	for _, d := range devices {
 		is := selectableOf(d)
 		if is.equal(s.Selectable[d.Key]) {
@@ -58,7 +59,7 @@ func (s State) WithDevices(devices ...cluster.Device) (_ State, differs bool) {
 		}
 		if !differs {
 			was := s.Selectable
-			s.Selectable, differs = make(map[cluster.Key]Selectable, len(was)+1), true
+			s.Selectable, differs = make(map[model.Key]Selectable, len(was)+1), true
 			maps.Copy(s.Selectable, was)
 		}
 		if s.Selectable[d.Key] = is; is.equal(Selectable{}) {
@@ -69,9 +70,9 @@ func (s State) WithDevices(devices ...cluster.Device) (_ State, differs bool) {
 }
 
 // WithPerson returns the state with a person added or replaced.
-func (s State) WithPerson(p cluster.Person) State {
+func (s State) WithPerson(p model.Person) State {
 	was := s.People
-	s.People = make(cluster.People, len(was)+1)
+	s.People = make(model.People, len(was)+1)
 	maps.Copy(s.People, was)
 	s.People[p.ID] = p
 	return s
@@ -93,7 +94,7 @@ func (s State) WithNetworks(edits cluster.NetworkEdits) State {
 }
 
 // WithBranch returns the state with the networks behind a device replaced. It assumes that all of them are usable.
-func (s State) WithBranch(key cluster.Key, prefixes []netip.Prefix) State {
+func (s State) WithBranch(key model.Key, prefixes []netip.Prefix) State {
 	s.Branches, s.Reserved = withEntry(s.Branches, key, prefixes), withEntry(s.Reserved, key, nil)
 	return s
 }
@@ -206,7 +207,7 @@ var selfAddresses = []netip.Addr{
 	netip.IPv4Unspecified(), netip.IPv6Unspecified(), netip.MustParseAddr("127.0.0.1"), netip.IPv6Loopback(),
 }
 
-func layoutOf(pool cluster.Pool, gateways []cluster.Gateway, own OwnHost) Layout {
+func layoutOf(pool cluster.Pool, gateways []model.Gateway, own OwnHost) Layout {
 	l := Layout{Pool: pool.All(), Outside: own.Outside}
 	for _, p := range l.Pool {
 		inner, _ := pool.Local(p)
@@ -249,7 +250,7 @@ func publishedLinks(links []netip.Prefix, pool cluster.Pool) []netip.Prefix {
 }
 
 // furtherAddresses returns the host's routable addresses that are not already known from the gateway's entry or the pool.
-func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
+func furtherAddresses(g model.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
 	known, _ := listensAt(g)
 	for _, p := range pool.All() {
 		inner, _ := pool.Local(p)
@@ -266,7 +267,7 @@ func furtherAddresses(g cluster.Gateway, host []netip.Addr, pool cluster.Pool) (
 }
 
 // listensAt returns the addresses in a gateway's entry, and its mesh and admin ports. Host names are not looked up.
-func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
+func listensAt(g model.Gateway) (addresses []netip.Addr, ports []uint16) {
 	addresses = slices.Clone(g.Virtual)
 	for _, at := range g.Mesh {
 		addresses, ports = append(addresses, at.Addr()), append(ports, at.Port())
@@ -292,23 +293,23 @@ func listensAt(g cluster.Gateway) (addresses []netip.Addr, ports []uint16) {
 
 // selection indexes the devices that rules can select, and holds the addresses of each network and branch.
 type selection struct {
-	byTag, byRuleID map[string][]cluster.Key
-	byOwner         map[string][]cluster.Key // only for people who exist and are enabled
-	byGroup         map[string][]cluster.Key // has an entry for each group with a member, even without devices
-	hasDirectory    bool                     // some person is in a directory
-	ranges          cluster.Ranges
-	branches        map[cluster.Key][]netip.Prefix
+	byTag, byRuleID map[string][]model.Key
+	byOwner         map[string][]model.Key // only for people who exist and are enabled
+	byGroup         map[string][]model.Key // has an entry for each group with a member, even without devices
+	hasDirectory    bool                   // some person is in a directory
+	ranges          model.Ranges
+	branches        map[model.Key][]netip.Prefix
 	routed          []netip.Prefix
 }
 
 func (s State) selection() selection {
-	x := selection{byTag: map[string][]cluster.Key{}, byRuleID: map[string][]cluster.Key{}, branches: map[cluster.Key][]netip.Prefix{}}
-	x.ranges = cluster.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
+	x := selection{byTag: map[string][]model.Key{}, byRuleID: map[string][]model.Key{}, branches: map[model.Key][]netip.Prefix{}}
+	x.ranges = model.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
 	for key, prefixes := range s.Branches {
 		x.branches[key] = x.ranges.Remaining(prefixes)
 	}
 	x.routed = x.ranges.Remaining(allPrefixes(s.Routed))
-	x.byOwner, x.byGroup = map[string][]cluster.Key{}, map[string][]cluster.Key{}
+	x.byOwner, x.byGroup = map[string][]model.Key{}, map[string][]model.Key{}
 	for key, d := range s.Selectable {
 		if owner, ok := s.People[d.OwnerID]; ok && !owner.Disabled {
 			x.byOwner[d.OwnerID] = append(x.byOwner[d.OwnerID], key)
@@ -321,7 +322,7 @@ func (s State) selection() selection {
 		}
 	}
 	for id, p := range s.People {
-		x.hasDirectory = x.hasDirectory || p.Source != cluster.SourceLocal
+		x.hasDirectory = x.hasDirectory || p.Source != model.SourceLocal
 		for _, group := range p.Groups {
 			x.byGroup[group] = append(x.byGroup[group], x.byOwner[id]...)
 		}
@@ -333,15 +334,15 @@ func allPrefixes[K comparable](m map[K][]netip.Prefix) []netip.Prefix {
 	return slices.Concat(slices.Collect(maps.Values(m))...)
 }
 
-func (x selection) keys(s cluster.Selector) []cluster.Key {
+func (x selection) keys(s model.Selector) []model.Key {
 	switch s.Kind {
-	case cluster.SelectTag:
+	case model.SelectTag:
 		return x.byTag[s.Name]
-	case cluster.SelectDevice:
+	case model.SelectDevice:
 		return x.byRuleID[s.Device]
-	case cluster.SelectUser:
+	case model.SelectUser:
 		return x.byOwner[s.Person]
-	case cluster.SelectGroup:
+	case model.SelectGroup:
 		return x.byGroup[s.Group()]
 	default:
 		return nil
@@ -352,13 +353,13 @@ func (x selection) keys(s cluster.Selector) []cluster.Key {
 func (s State) policy(x selection) (p filter.Policy, origins []int) {
 	p = filter.Policy{
 		Devices: slices.Clone(s.Pool), Outside: s.Outside, Inner: s.Inner, Routed: s.inbound(x), Unrouted: s.unrouted(),
-		BetweenDevices: s.Devices != cluster.Deny, WithNetworks: s.Defaults.Networks != cluster.Deny, Guarded: s.guarded(),
+		BetweenDevices: s.Devices != model.Deny, WithNetworks: s.Defaults.Networks != model.Deny, Guarded: s.guarded(),
 	}
 	for _, networks := range x.branches {
 		p.Devices = append(p.Devices, networks...)
 	}
 	sets := map[string]int{}
-	set := func(end cluster.Selector) int {
+	set := func(end model.Selector) int {
 		end.Ports = nil
 		text := end.String()
 		if _, ok := sets[text]; !ok {
@@ -406,23 +407,23 @@ func (s State) guarded() []netip.AddrPort {
 	return s.Guarded
 }
 
-func (s State) set(end cluster.Selector, x selection) (set filter.Set) {
+func (s State) set(end model.Selector, x selection) (set filter.Set) {
 	switch end.Kind {
-	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup:
+	case model.SelectDevice, model.SelectTag, model.SelectUser, model.SelectGroup:
 		for _, key := range x.keys(end) {
 			set.Prefixes = append(appendSingles(set.Prefixes, s.Selectable[key].Addresses), x.branches[key]...)
 		}
-	case cluster.SelectNetwork:
+	case model.SelectNetwork:
 		set = s.networkSet(s.Networks[end.Name], x)
-	case cluster.SelectPrefix:
+	case model.SelectPrefix:
 		set.Prefixes = []netip.Prefix{end.Prefix}
-	case cluster.SelectDevices:
+	case model.SelectDevices:
 		set.Devices = true
-	case cluster.SelectGateways:
+	case model.SelectGateways:
 		set.Prefixes = appendSingles(nil, s.Gateways)
-	case cluster.SelectInternet:
+	case model.SelectInternet:
 		set = s.internet()
-	case cluster.SelectAny:
+	case model.SelectAny:
 		set.Prefixes = everywhere
 	}
 	return set
@@ -430,13 +431,13 @@ func (s State) set(end cluster.Selector, x selection) (set filter.Set) {
 
 func (s State) internet() filter.Set {
 	except := appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
-	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), cluster.IsDefaultRoute)...)}
+	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), model.IsDefaultRoute)...)}
 }
 
 // networkSet returns the addresses of a network. A default route stands only for the internet addresses of its IP version. It
 // therefore does not open private ranges that no network lists.
 func (s State) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
-	if slices.ContainsFunc(prefixes, cluster.IsDefaultRoute) {
+	if slices.ContainsFunc(prefixes, model.IsDefaultRoute) {
 		set = s.internet()
 		for _, p := range everywhere {
 			if !slices.Contains(prefixes, p) {
@@ -444,7 +445,7 @@ func (s State) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set)
 			}
 		}
 	}
-	set.Prefixes = x.ranges.Remaining(slices.DeleteFunc(slices.Clone(prefixes), cluster.IsDefaultRoute))
+	set.Prefixes = x.ranges.Remaining(slices.DeleteFunc(slices.Clone(prefixes), model.IsDefaultRoute))
 	return set
 }
 
@@ -457,7 +458,7 @@ func appendSingles(prefixes []netip.Prefix, addresses []netip.Addr) []netip.Pref
 
 var protocolNumbers = map[string]uint8{"icmp": filter.ICMP, "tcp": filter.TCP, "udp": filter.UDP}
 
-func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
+func filterPorts(ports []model.Ports) (all []filter.Ports) {
 	for _, p := range ports {
 		all = append(all, filter.Ports{Protocol: protocolNumbers[p.Protocol], First: p.First, Last: p.Last})
 	}
@@ -468,14 +469,14 @@ func filterPorts(ports []cluster.Ports) (all []filter.Ports) {
 // are any. Two kinds of destination are normally closed, and a rule must name them explicitly. A link-local address is opened only
 // by a link-local prefix. A guarded port, such as a gateway's mesh or admin port, is opened only by its exact number, together with
 // a selector for the gateways or for a single address.
-func (s State) named(to cluster.Selector) (ports []filter.Ports, ok bool) {
+func (s State) named(to model.Selector) (ports []filter.Ports, ok bool) {
 	var guarded []uint16
 	for _, at := range s.guarded() {
-		if to.Kind == cluster.SelectGateways || to.Prefix.Contains(at.Addr()) {
+		if to.Kind == model.SelectGateways || to.Prefix.Contains(at.Addr()) {
 			guarded = append(guarded, at.Port())
 		}
 	}
-	if to.Kind == cluster.SelectGateways || to.Prefix.IsSingleIP() {
+	if to.Kind == model.SelectGateways || to.Prefix.IsSingleIP() {
 		ports = slices.DeleteFunc(filterPorts(to.Ports), func(p filter.Ports) bool {
 			return p.First != p.Last || !slices.Contains(guarded, p.First)
 		})

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -26,7 +27,7 @@ type Privileges struct {
 	Rights
 	Compiled *Compiled
 	Named    NamedEnds
-	TagRoles map[string][]string   // see cluster.SettingTagRoles
+	TagRoles map[string][]string   // see model.SettingTagRoles
 	IsNamed  func(netip.Addr) bool // see cluster.Store.NamedByRules
 	IsAdmin  func(person string) (bool, error)
 }
@@ -38,18 +39,18 @@ type NamedEnds struct {
 }
 
 // EndsOf returns what the rules name.
-func EndsOf(rules []cluster.Rule) NamedEnds {
+func EndsOf(rules []model.Rule) NamedEnds {
 	n := NamedEnds{devices: map[string]bool{}, tags: map[string]bool{}, people: map[string]bool{}}
 	for _, r := range rules {
-		for _, end := range []cluster.Selector{r.From, r.To} {
+		for _, end := range []model.Selector{r.From, r.To} {
 			switch end.Kind {
-			case cluster.SelectDevice:
+			case model.SelectDevice:
 				n.devices[end.Device] = true
-			case cluster.SelectTag:
+			case model.SelectTag:
 				n.tags[end.Name] = true
-			case cluster.SelectUser:
+			case model.SelectUser:
 				n.people[end.Person] = true
-			case cluster.SelectGroup:
+			case model.SelectGroup:
 				n.anyGroup = true
 			default:
 			}
@@ -62,7 +63,7 @@ func EndsOf(rules []cluster.Rule) NamedEnds {
 func IsUnlimited(role string) bool { return role == "" || role == api.RoleAdmin }
 
 // MayWrite implements [cluster.Author.MayWrite].
-func (p *Privileges) MayWrite(was, is cluster.Device) error {
+func (p *Privileges) MayWrite(was, is model.Device) error {
 	if was.Name == "" {
 		return p.MayHaveMade("add", is)
 	}
@@ -81,7 +82,7 @@ func (p *Privileges) MayWrite(was, is cluster.Device) error {
 }
 
 // MayHaveMade returns an error unless the role could have made device d. The action is a verb for the message.
-func (p *Privileges) MayHaveMade(action string, d cluster.Device) error {
+func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 	if p == nil {
 		return nil
 	}
@@ -94,7 +95,7 @@ func (p *Privileges) MayHaveMade(action string, d cluster.Device) error {
 		return err
 	case len(tags) > 0:
 		reason = "it may not assign the tag " + tags[0]
-		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`", cluster.SettingTagRoles, tags[0], p.Role)
+		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`", model.SettingTagRoles, tags[0], p.Role)
 	case len(d.Networks) > 0: // such a network attracts other devices' traffic
 		reason = "it may not set the networks behind a device"
 	case p.Named.devices[d.RuleIDOrNew()]: // an import or an old backup can bring a device back without its RuleID
@@ -137,10 +138,10 @@ func (p *Privileges) ownerPrivilege(id string) (reason string, err error) {
 }
 
 // mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for it.
-func (p *Privileges) mayKeepLogin(was, is cluster.Device) error {
+func (p *Privileges) mayKeepLogin(was, is model.Device) error {
 	const hint = "it needs the role admin"
 	for _, r := range p.Compiled.LoginPolicy.Requirements {
-		if tag := r.Devices.Name; r.Devices.Kind == cluster.SelectTag && was.Tags.Has(tag) && !is.Tags.Has(tag) {
+		if tag := r.Devices.Name; r.Devices.Kind == model.SelectTag && was.Tags.Has(tag) && !is.Tags.Has(tag) {
 			return fault.Errorf(fault.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.Role, tag)
 		}
 	}
@@ -151,24 +152,24 @@ func (p *Privileges) mayKeepLogin(was, is cluster.Device) error {
 }
 
 // PlannedDevice returns the fields of a new device by which rules select it. Invalid details are left out; the write reports them.
-func PlannedDevice(w cluster.DesiredDevice) cluster.Device {
-	details, _ := cluster.NormalDetails(w.Details)
-	d := cluster.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
-	d.Tags, d.OwnerID = cluster.Tags(details[cluster.DetailTags]), OwnerAfter(cluster.Device{}, details)
+func PlannedDevice(w cluster.DesiredDevice) model.Device {
+	details, _ := model.NormalDetails(w.Details)
+	d := model.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
+	d.Tags, d.OwnerID = model.Tags(details[model.DetailTags]), OwnerAfter(model.Device{}, details)
 	return d
 }
 
 // NameTrust decides whether a name may stand for the device that has it, in a change that gives the device access. Otherwise
 // whoever takes a name would get what was meant for another device.
 type NameTrust struct {
-	Least  cluster.NameSource // the least trusted NameSource that is accepted
-	Named  NamedEnds          // an administrator has accepted the devices that rules name already
-	listed map[string]string  // the keys that a configuration document gives, by name; may be nil
+	Least  model.NameSource  // the least trusted NameSource that is accepted
+	Named  NamedEnds         // an administrator has accepted the devices that rules name already
+	listed map[string]string // the keys that a configuration document gives, by name; may be nil
 }
 
 // Check returns an error unless the name of d may stand for d.
-func (t NameTrust) Check(d cluster.Device) error {
-	if d.NamedBy <= t.Least || t.Named.devices[d.RuleID] || t.listed[d.Name] == cluster.KeyString(d.Key) {
+func (t NameTrust) Check(d model.Device) error {
+	if d.NamedBy <= t.Least || t.Named.devices[d.RuleID] || t.listed[d.Name] == model.KeyString(d.Key) {
 		return nil
 	}
 	by := "an operator or the device's owner"

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/filter"
@@ -50,9 +51,9 @@ type Enforcer struct {
 	updating sync.Mutex // guards the fields below; taken before mu
 	current  *Compiled
 	host     OwnHost
-	gateways []cluster.Gateway
-	members  []cluster.Gateway // the entries of gateways that are admitted and have not left
-	outdated bool              // see SetOutdated
+	gateways []model.Gateway
+	members  []model.Gateway // the entries of gateways that are admitted and have not left
+	outdated bool            // see SetOutdated
 
 	mu    sync.Mutex // guards stale
 	stale staleRules
@@ -64,7 +65,7 @@ type staleRules struct {
 	rulebook, networks bool
 	gateways, people   bool
 	logins             bool
-	devices            map[cluster.Key]struct{}
+	devices            map[model.Key]struct{}
 }
 
 // NewEnforcer installs the initial filter in the engine.
@@ -91,12 +92,12 @@ func (r *Enforcer) onChange(refs []cluster.Ref) {
 		switch ref.Kind {
 		case "device":
 			if r.stale.devices == nil {
-				r.stale.devices = map[cluster.Key]struct{}{}
+				r.stale.devices = map[model.Key]struct{}{}
 			}
-			if key, err := cluster.ParseKey(ref.ID); err == nil {
+			if key, err := model.ParseKey(ref.ID); err == nil {
 				r.stale.devices[key] = struct{}{}
 			}
-		case cluster.KindRule, cluster.KindExpectation:
+		case model.KindRule, model.KindExpectation:
 			r.stale.rulebook = true
 		case "setting":
 			r.stale.rulebook, r.stale.networks = true, true
@@ -168,7 +169,7 @@ func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 		pool, err := r.cfg.Store.PoolInUse()
 		further, links := furtherAddresses(g, host.Addresses, pool), publishedLinks(host.Links, pool)
 		if err == nil && (!slices.Equal(further, g.Further) || !slices.Equal(links, g.Links)) {
-			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *cluster.Gateway) { stored.Further, stored.Links = further, links })
+			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *model.Gateway) { stored.Further, stored.Links = further, links })
 		}
 		return err == nil
 	}
@@ -244,7 +245,7 @@ func (r *Enforcer) update(always bool) (*Compiled, error) {
 
 // denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been disabled.
 func (r *Enforcer) denyAll() {
-	closed := cluster.Rulebook{Defaults: cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}}
+	closed := model.Rulebook{Defaults: model.Defaults{Devices: model.Deny, Networks: model.Deny}}
 	s := State{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
 	p, _ := s.policy(s.selection())
 	p.NoServices = true
@@ -264,9 +265,9 @@ func (r *Enforcer) read(s State, stale staleRules) (_ State, differs bool, err e
 	if stale.all {
 		s, keys = State{}, store.SelectableDevices()
 	}
-	devices := make([]cluster.Device, len(keys))
+	devices := make([]model.Device, len(keys))
 	for i, key := range keys {
-		if devices[i], err = store.Device(key); err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		if devices[i], err = store.Device(key); err != nil && !errors.Is(err, model.ErrNotFound) {
 			return s, false, err
 		}
 		devices[i].Key = key
@@ -309,7 +310,7 @@ func (r *Enforcer) readLayout(gateways bool) (l Layout, err error) {
 	own := r.host
 	own.Outside = slices.DeleteFunc(slices.Clone(own.Outside), func(hole netip.Prefix) bool {
 		_, err := r.cfg.Store.DeviceIn(hole) // if a device has the same address as the host, keep it under the rules
-		return !errors.Is(err, cluster.ErrNotFound)
+		return !errors.Is(err, model.ErrNotFound)
 	})
 	l = layoutOf(pool, r.gateways, own)
 	l.addPages(r.members, r.cfg.Self, own.InnerAdminPort)
@@ -319,7 +320,7 @@ func (r *Enforcer) readLayout(gateways bool) (l Layout, err error) {
 // readRanges reloads the networks behind gateways and behind devices.
 func (s *State) readRanges(store *cluster.Store) error {
 	s.Networks, s.Routed = map[string][]netip.Prefix{}, map[string][]netip.Prefix{}
-	s.Branches, s.Reserved = map[cluster.Key][]netip.Prefix{}, map[cluster.Key][]netip.Prefix{}
+	s.Branches, s.Reserved = map[model.Key][]netip.Prefix{}, map[model.Key][]netip.Prefix{}
 	all, err := store.NetworksWithoutRoutes()
 	for _, n := range all {
 		s.Networks[n.Name] = n.Prefixes
@@ -343,8 +344,8 @@ type Compiled struct {
 	selected selection
 	origins  []int
 
-	logins      map[cluster.Key]LoginState // of the devices that need a login
-	loginChange time.Time                  // when an entry of logins may next change by itself; zero: never
+	logins      map[model.Key]LoginState // of the devices that need a login
+	loginChange time.Time                // when an entry of logins may next change by itself; zero: never
 }
 
 // Compile resolves and compiles the rules.
@@ -362,20 +363,20 @@ func (s State) Compile() *Compiled {
 func (c *Compiled) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
 
 // Selected returns the keys of the devices that a device, tag, user or group selector selects, in no order. The slice is shared.
-func (c *Compiled) Selected(s cluster.Selector) []cluster.Key { return c.selected.keys(s) }
+func (c *Compiled) Selected(s model.Selector) []model.Key { return c.selected.keys(s) }
 
 // Exists reports whether the device, tag, person, group or network that a selector names exists.
-func (c *Compiled) Exists(s cluster.Selector) bool {
+func (c *Compiled) Exists(s model.Selector) bool {
 	switch s.Kind {
-	case cluster.SelectDevice, cluster.SelectTag:
+	case model.SelectDevice, model.SelectTag:
 		return len(c.selected.keys(s)) > 0
-	case cluster.SelectUser:
+	case model.SelectUser:
 		_, ok := c.People[s.Person]
 		return ok
-	case cluster.SelectGroup:
+	case model.SelectGroup:
 		_, ok := c.selected.byGroup[s.Group()]
 		return ok
-	case cluster.SelectNetwork:
+	case model.SelectNetwork:
 		_, ok := c.Networks[s.Name]
 		return ok
 	default:
@@ -386,16 +387,16 @@ func (c *Compiled) Exists(s cluster.Selector) bool {
 // Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
 // may now have the name. The same holds for a person. A local group is shown with its source once people in a directory own
 // devices, because the directory may have a group of the same name.
-func (c *Compiled) Text(s cluster.Selector) string {
-	if keys := c.selected.keys(s); s.Kind == cluster.SelectDevice && len(keys) > 0 {
+func (c *Compiled) Text(s model.Selector) string {
+	if keys := c.selected.keys(s); s.Kind == model.SelectDevice && len(keys) > 0 {
 		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
 	}
 	if p, ok := c.People[s.Person]; ok {
 		current := c.People.Selector(p)
 		s.Name, s.Person = current.Name, current.Person
 	}
-	if source, _ := cluster.SplitSource(s.Name); s.Kind == cluster.SelectGroup && source == "" && c.selected.hasDirectory {
-		s.Name = cluster.SourceLocal + "/" + s.Name
+	if source, _ := model.SplitSource(s.Name); s.Kind == model.SelectGroup && source == "" && c.selected.hasDirectory {
+		s.Name = model.SourceLocal + "/" + s.Name
 	}
 	return s.String()
 }
@@ -406,19 +407,19 @@ func (c *Compiled) IsDevice(a netip.Addr) bool { return c.filter.IsDevice(a) }
 // Outcome is the decision about a new flow.
 type Outcome struct {
 	From, To netip.Addr
-	Port     cluster.Ports // one port, or ICMP
-	Allowed  bool          // by the rules, once the owners have logged in
-	Locked   bool          // the flow is allowed, but blocked until the owner of one of its ends has logged in
+	Port     model.Ports // one port, or ICMP
+	Allowed  bool        // by the rules, once the owners have logged in
+	Locked   bool        // the flow is allowed, but blocked until the owner of one of its ends has logged in
 	Reason   filter.Reason
-	Rule     cluster.Rule // the first matching rule, if Reason is filter.ByRule
-	Alike    int          // number of other address pairs with the same decision
+	Rule     model.Rule // the first matching rule, if Reason is filter.ByRule
+	Alike    int        // number of other address pairs with the same decision
 }
 
 // CheckFlow returns an error unless the source and destination of a test or expectation describe a finite set of flows.
-func CheckFlow(from, to cluster.Selector) error {
-	single := func(s cluster.Selector) bool { return s.Kind == cluster.SelectDevice || s.Prefix.IsSingleIP() }
+func CheckFlow(from, to model.Selector) error {
+	single := func(s model.Selector) bool { return s.Kind == model.SelectDevice || s.Prefix.IsSingleIP() }
 	switch {
-	case !single(from) && from.Kind != cluster.SelectTag && from.Kind != cluster.SelectUser && from.Kind != cluster.SelectGroup:
+	case !single(from) && from.Kind != model.SelectTag && from.Kind != model.SelectUser && from.Kind != model.SelectGroup:
 		return errors.New("the source must be a device, a tag, a user, a group or one address")
 	case !single(to):
 		return errors.New("the destination must be a device or one address")
@@ -430,7 +431,7 @@ func CheckFlow(from, to cluster.Selector) error {
 
 // Test evaluates the flows between two selectors. It uses the devices' own addresses, not the networks behind the devices. It
 // returns one Outcome for each IP version and decision. The result is empty if there are no flows or CheckFlow fails.
-func (c *Compiled) Test(from, to cluster.Selector) []Outcome {
+func (c *Compiled) Test(from, to model.Selector) []Outcome {
 	if CheckFlow(from, to) != nil {
 		return nil
 	}
@@ -464,8 +465,8 @@ func (c *Compiled) Test(from, to cluster.Selector) []Outcome {
 	return all
 }
 
-func (c *Compiled) addresses(s cluster.Selector) (all []netip.Addr) {
-	if s.Kind == cluster.SelectPrefix {
+func (c *Compiled) addresses(s model.Selector) (all []netip.Addr) {
+	if s.Kind == model.SelectPrefix {
 		return []netip.Addr{s.Prefix.Addr()}
 	}
 	for _, key := range c.selected.keys(s) {
@@ -506,11 +507,11 @@ func (c *Compiled) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) str
 
 // Peers returns a function that reports whether a flow may be opened between a device and a branch's prefix, in either
 // direction. The function is not safe for concurrent use.
-func (c *Compiled) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
-	var last *cluster.Key
+func (c *Compiled) Peers() func(d *model.Device, branch netip.Prefix) bool {
+	var last *model.Key
 	var device filter.Party
 	branches := map[netip.Prefix]filter.Party{}
-	return func(d *cluster.Device, branch netip.Prefix) bool {
+	return func(d *model.Device, branch netip.Prefix) bool {
 		if last == nil || *last != d.Key {
 			last, device = new(d.Key), c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
 		}
@@ -525,14 +526,14 @@ func (c *Compiled) Peers() func(d *cluster.Device, branch netip.Prefix) bool {
 
 // Breach is a violated expectation, with an example flow.
 type Breach struct {
-	Expectation cluster.Rule
+	Expectation model.Rule
 	Outcome
 }
 
 func (c *Compiled) breaches() (all []Breach) {
 	for _, e := range c.Expectations {
 		outcomes := c.Test(e.From, e.To)
-		if i := slices.IndexFunc(outcomes, func(o Outcome) bool { return o.Allowed != (e.Expect == cluster.Allow) }); i >= 0 {
+		if i := slices.IndexFunc(outcomes, func(o Outcome) bool { return o.Allowed != (e.Expect == model.Allow) }); i >= 0 {
 			all = append(all, Breach{e, outcomes[i]})
 		}
 	}
@@ -550,15 +551,15 @@ const (
 )
 
 // Effect returns the effect of a rule.
-func (c *Compiled) Effect(r cluster.Rule) Effect {
+func (c *Compiled) Effect(r model.Rule) Effect {
 	fromDevices, fromOthers := c.sides(r.From)
 	toDevices, toOthers := c.sides(r.To)
 	_, names := c.named(r.To)
 	switch {
 	case !fromDevices && !toDevices:
 		return NeverAsked
-	case names, fromDevices && toDevices && c.Devices == cluster.Deny,
-		((fromDevices && toOthers) || (fromOthers && toDevices)) && c.Defaults.Networks == cluster.Deny,
+	case names, fromDevices && toDevices && c.Devices == model.Deny,
+		((fromDevices && toOthers) || (fromOthers && toDevices)) && c.Defaults.Networks == model.Deny,
 		fromOthers && toDevices && !c.Unset() && !c.isRouted(r.From):
 		return Opens
 	}
@@ -566,8 +567,8 @@ func (c *Compiled) Effect(r cluster.Rule) Effect {
 }
 
 // isRouted reports whether all addresses of a selector are within a routed network, and the selector is not a gateway's address.
-func (c *Compiled) isRouted(s cluster.Selector) bool {
-	if s.Kind == cluster.SelectNetwork {
+func (c *Compiled) isRouted(s model.Selector) bool {
+	if s.Kind == model.SelectNetwork {
 		return len(c.Routed[s.Name]) > 0
 	}
 	if s.Prefix.IsSingleIP() && slices.Contains(c.unrouted(), s.Prefix.Addr()) {
@@ -577,13 +578,13 @@ func (c *Compiled) isRouted(s cluster.Selector) bool {
 }
 
 // sides reports whether a selector may match device addresses, and whether it may match other addresses.
-func (c *Compiled) sides(s cluster.Selector) (devices, others bool) {
+func (c *Compiled) sides(s model.Selector) (devices, others bool) {
 	switch s.Kind {
-	case cluster.SelectDevice, cluster.SelectTag, cluster.SelectUser, cluster.SelectGroup, cluster.SelectDevices:
+	case model.SelectDevice, model.SelectTag, model.SelectUser, model.SelectGroup, model.SelectDevices:
 		return true, false
-	case cluster.SelectAny:
+	case model.SelectAny:
 		return true, true
-	case cluster.SelectPrefix:
+	case model.SelectPrefix:
 		if s.Prefix.IsSingleIP() {
 			return c.IsDevice(s.Prefix.Addr()), !c.IsDevice(s.Prefix.Addr())
 		}

@@ -9,30 +9,31 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
 var rulesPool = cluster.Pool{Prefixes: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10")}, ULA: netip.MustParsePrefix("fd00::/64")}
 
 // ruleState has a gateway, a network, and a branch with the tag branch. Each rule is "FROM TO".
-func ruleState(tb testing.TB, d cluster.Defaults, rules ...string) State {
-	other := cluster.Gateway{HealthPort: 8080, Mesh: []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7946")}, Admin: "https://vpn.example.org"}
+func ruleState(tb testing.TB, d model.Defaults, rules ...string) State {
+	other := model.Gateway{HealthPort: 8080, Mesh: []netip.AddrPort{netip.MustParseAddrPort("203.0.113.2:7946")}, Admin: "https://vpn.example.org"}
 	own := OwnHost{Addresses: []netip.Addr{netip.MustParseAddr("172.17.0.1"), netip.MustParseAddr("169.254.3.3")}, Ports: []uint16{8443}}
-	s := State{Rulebook: cluster.Rulebook{Defaults: d}, Layout: layoutOf(rulesPool, []cluster.Gateway{other}, own)}
-	s, _ = s.WithDevices(cluster.Device{
-		Key: cluster.Key{1}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}, Details: cluster.Details{Tags: "branch"},
+	s := State{Rulebook: model.Rulebook{Defaults: d}, Layout: layoutOf(rulesPool, []model.Gateway{other}, own)}
+	s, _ = s.WithDevices(model.Device{
+		Key: model.Key{1}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.9")}, Details: model.Details{Tags: "branch"},
 	})
-	s = s.WithBranch(cluster.Key{1}, []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")})
-	s = s.WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{{Name: "dmz", Prefixes: []netip.Prefix{netip.MustParsePrefix("9.9.9.0/24")}}}})
+	s = s.WithBranch(model.Key{1}, []netip.Prefix{netip.MustParsePrefix("10.20.0.0/16")})
+	s = s.WithNetworks(cluster.NetworkEdits{Put: []model.Network{{Name: "dmz", Prefixes: []netip.Prefix{netip.MustParsePrefix("9.9.9.0/24")}}}})
 	for _, text := range rules {
 		from, to, _ := strings.Cut(text, " ")
-		s.Rules = append(s.Rules, cluster.Rule{From: mustSelector(tb, from), To: mustSelector(tb, to)})
+		s.Rules = append(s.Rules, model.Rule{From: mustSelector(tb, from), To: mustSelector(tb, to)})
 	}
 	return s
 }
 
-func mustSelector(tb testing.TB, text string) cluster.Selector {
-	s, err := cluster.ParseSelector(text)
+func mustSelector(tb testing.TB, text string) model.Selector {
+	s, err := model.ParseSelector(text)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -40,13 +41,13 @@ func mustSelector(tb testing.TB, text string) cluster.Selector {
 }
 
 func TestRulePolicy(t *testing.T) {
-	open, closed := cluster.Defaults{Devices: cluster.Allow, Networks: cluster.Allow}, cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}
+	open, closed := model.Defaults{Devices: model.Allow, Networks: model.Allow}, model.Defaults{Devices: model.Deny, Networks: model.Deny}
 	for _, c := range []struct {
-		defaults           cluster.Defaults
+		defaults           model.Defaults
 		to, allows, denies string
 	}{
-		{cluster.Defaults{}, "any", "100.64.0.9:icmp 100.64.0.1:tcp/8443 203.0.113.2:tcp/7946", "169.254.169.254:tcp/80"},
-		{cluster.FirstDefaults, "tag:nobody", "8.8.8.8:udp/53 172.17.0.1:tcp/22", "100.64.0.9:icmp 10.20.0.1:icmp"},
+		{model.Defaults{}, "any", "100.64.0.9:icmp 100.64.0.1:tcp/8443 203.0.113.2:tcp/7946", "169.254.169.254:tcp/80"},
+		{model.FirstDefaults, "tag:nobody", "8.8.8.8:udp/53 172.17.0.1:tcp/22", "100.64.0.9:icmp 10.20.0.1:icmp"},
 		{open, "any:tcp/8443,7946,443,80", "172.17.0.1:tcp/443", "172.17.0.1:tcp/8443 127.0.0.1:tcp/8443 203.0.113.2:tcp/443 " +
 			"203.0.113.2:udp/7946 100.64.0.1:tcp/7946 169.254.169.254:tcp/80"},
 		{open, "gateways:tcp/8000-9000,7946", "203.0.113.2:tcp/7946", "100.64.0.1:tcp/8443 203.0.113.2:udp/7946"},
@@ -73,13 +74,13 @@ func TestRulePolicy(t *testing.T) {
 }
 
 func TestAllowsPublicDNS(t *testing.T) {
-	closed, shop := cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, netip.MustParseAddr("100.64.0.9")
+	closed, shop := model.Defaults{Devices: model.Deny, Networks: model.Deny}, netip.MustParseAddr("100.64.0.9")
 	for _, c := range []struct {
-		defaults cluster.Defaults
+		defaults model.Defaults
 		rule     string
 		want     bool
 	}{
-		{cluster.FirstDefaults, "devices tag:nobody", true},
+		{model.FirstDefaults, "devices tag:nobody", true},
 		{closed, "devices network:dmz", false},
 		{closed, "devices internet:tcp/443", false},
 		{closed, "tag:other internet", false},
@@ -87,17 +88,17 @@ func TestAllowsPublicDNS(t *testing.T) {
 	} {
 		s := ruleState(t, c.defaults, c.rule)
 		unlocked := s.Compile().AllowsPublicDNS(shop)
-		s.LoginPolicy.Requirements = cluster.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
+		s.LoginPolicy.Requirements = model.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
 		if unlocked != c.want || s.Compile().AllowsPublicDNS(shop) {
 			t.Errorf("%+v: %v while unlocked, or allowed while locked", c, unlocked)
 		}
 		named, withProvider := s, s
-		named.Layout.addPages([]cluster.Gateway{{AdminURL: "https://vpn.example.org"}}, gateway.ID{1}, 0)
-		withProvider.LoginPolicy.Destinations = []cluster.Selector{mustSelector(t, "192.0.2.7")}
+		named.Layout.addPages([]model.Gateway{{AdminURL: "https://vpn.example.org"}}, gateway.ID{1}, 0)
+		withProvider.LoginPolicy.Destinations = []model.Selector{mustSelector(t, "192.0.2.7")}
 		if named.Compile().AllowsPublicDNS(shop) != c.want || withProvider.Compile().AllowsPublicDNS(shop) != c.want {
 			t.Errorf("%+v: wrong while locked, if the login needs names", c)
 		}
-		s.Layout.addPages([]cluster.Gateway{{Admin: "https://192.0.2.1:7443"}}, gateway.ID{1}, 0)
+		s.Layout.addPages([]model.Gateway{{Admin: "https://192.0.2.1:7443"}}, gateway.ID{1}, 0)
 		if s.Compile().AllowsPublicDNS(shop) {
 			t.Errorf("%+v: allowed while locked, although the page has no name", c)
 		}
@@ -105,20 +106,20 @@ func TestAllowsPublicDNS(t *testing.T) {
 }
 
 func TestInboundConnections(t *testing.T) {
-	lan := cluster.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Routed: true}
-	for defaults, open := range map[cluster.Defaults]string{
-		{}:                    "10.99.0.5 9.9.9.9 192.0.2.66 100.64.0.1", // an imported server
-		cluster.FirstDefaults: "10.99.0.5",
-		{Devices: cluster.Allow, Networks: cluster.Deny}: "",
+	lan := model.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Routed: true}
+	for defaults, open := range map[model.Defaults]string{
+		{}:                  "10.99.0.5 9.9.9.9 192.0.2.66 100.64.0.1", // an imported server
+		model.FirstDefaults: "10.99.0.5",
+		{Devices: model.Allow, Networks: model.Deny}: "",
 	} {
-		rules := ruleState(t, defaults).WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{lan}}).Compile()
+		rules := ruleState(t, defaults).WithNetworks(cluster.NetworkEdits{Put: []model.Network{lan}}).Compile()
 		for from := range strings.FieldsSeq("10.99.0.5 9.9.9.9 192.0.2.66 100.64.0.1") {
 			for _, to := range []string{"100.64.0.9:22", "10.20.0.1:22"} {
 				want := strings.Contains(open, from)
 				if got := rules.Allows(netip.MustParseAddr(from), netip.MustParseAddrPort(to)); got != want {
 					t.Errorf("%+v: from %s to %s: allowed %v", defaults, from, to, got)
 				}
-				rule := cluster.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")}
+				rule := model.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")}
 				if got := rules.Effect(rule); (got == AllowedAnyway) != want {
 					t.Errorf("%+v: a rule from %s has effect %d", defaults, from, got)
 				}
@@ -130,15 +131,15 @@ func TestInboundConnections(t *testing.T) {
 // A routed network has the addresses of its gateways, from which any local user could connect.
 func TestGatewaysAreNoPartOfARoutedNetwork(t *testing.T) {
 	addr := netip.MustParseAddr
-	lan := cluster.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Routed: true}
-	other := cluster.Gateway{Mesh: []netip.AddrPort{netip.MustParseAddrPort("10.99.0.2:7946")}, Further: []netip.Addr{addr("10.99.0.3")}}
-	for _, defaults := range []cluster.Defaults{{}, cluster.FirstDefaults} {
-		s := ruleState(t, defaults).WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{lan}})
-		s.Layout = layoutOf(rulesPool, []cluster.Gateway{other}, OwnHost{Addresses: []netip.Addr{addr("10.99.0.1")}})
+	lan := model.Network{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Routed: true}
+	other := model.Gateway{Mesh: []netip.AddrPort{netip.MustParseAddrPort("10.99.0.2:7946")}, Further: []netip.Addr{addr("10.99.0.3")}}
+	for _, defaults := range []model.Defaults{{}, model.FirstDefaults} {
+		s := ruleState(t, defaults).WithNetworks(cluster.NetworkEdits{Put: []model.Network{lan}})
+		s.Layout = layoutOf(rulesPool, []model.Gateway{other}, OwnHost{Addresses: []netip.Addr{addr("10.99.0.1")}})
 		rules := s.Compile()
 		for from := range strings.FieldsSeq("10.99.0.1 10.99.0.2 10.99.0.3 10.99.0.4") {
 			want := s.Unset() || from == "10.99.0.4"
-			effect := rules.Effect(cluster.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")})
+			effect := rules.Effect(model.Rule{From: mustSelector(t, from), To: mustSelector(t, "devices")})
 			if got := rules.Allows(addr(from), netip.MustParseAddrPort("100.64.0.9:22")); got != want || (effect == AllowedAnyway) != want {
 				t.Errorf("%+v: from %s: allowed %v, and a rule has effect %d", defaults, from, got, effect)
 			}
@@ -158,7 +159,7 @@ func TestAdvertisedLinksAreBounded(t *testing.T) {
 	if slices.Contains(h.Links, wide.Masked()) || !slices.Contains(links, lan) || !slices.Contains(links, netip.MustParsePrefix("10.1.0.0/24")) {
 		t.Errorf("published: %v", links)
 	}
-	received := layoutOf(rulesPool, []cluster.Gateway{{Links: routes}}, OwnHost{}).Links
+	received := layoutOf(rulesPool, []model.Gateway{{Links: routes}}, OwnHost{}).Links
 	if slices.Contains(received, wide) || len(received) != maxPublished {
 		t.Errorf("%d links of another gateway count: %v", len(received), received)
 	}
@@ -185,11 +186,11 @@ func TestLinksOfAHost(t *testing.T) {
 }
 
 func TestRulesIgnoreUntaggedDevices(t *testing.T) {
-	s, d := ruleState(t, cluster.FirstDefaults), cluster.Device{Key: cluster.Key{2}, Name: "new"}
+	s, d := ruleState(t, model.FirstDefaults), model.Device{Key: model.Key{2}, Name: "new"}
 	if _, differs := s.WithDevices(d); differs {
 		t.Error("an untagged device changes the state")
 	}
-	if after, differs := s.WithDevices(cluster.Device{Key: cluster.Key{1}}); !differs || len(after.Selectable) != 0 || len(s.Selectable) != 1 {
+	if after, differs := s.WithDevices(model.Device{Key: model.Key{1}}); !differs || len(after.Selectable) != 0 || len(s.Selectable) != 1 {
 		t.Errorf("removal: %v; before %v, after %v", differs, s.Selectable, after.Selectable)
 	}
 }
@@ -200,49 +201,49 @@ func BenchmarkRulesCompile(b *testing.B) {
 	for i := range 1000 {
 		rules = append(rules, fmt.Sprintf("tag:t%d tag:t%d:tcp/%d", i%200, i*7%200, i+1))
 	}
-	devices := make([]cluster.Device, 20_000)
+	devices := make([]model.Device, 20_000)
 	for i := range devices {
 		high, low := byte(i>>8), byte(i)
-		devices[i] = cluster.Device{
-			Key: cluster.Key{2, high, low}, Details: cluster.Details{Tags: cluster.Tags(fmt.Sprint("t", i%200))},
+		devices[i] = model.Device{
+			Key: model.Key{2, high, low}, Details: model.Details{Tags: model.Tags(fmt.Sprint("t", i%200))},
 			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{100, 65, high, low}), netip.AddrFrom16([16]byte{0: 0xfd, 9: low, 12: high})},
 		}
 	}
-	s, _ := ruleState(b, cluster.FirstDefaults, rules...).WithDevices(devices...)
+	s, _ := ruleState(b, model.FirstDefaults, rules...).WithDevices(devices...)
 	for b.Loop() {
-		changed, _ := s.WithDevices(cluster.Device{Key: devices[0].Key})
+		changed, _ := s.WithDevices(model.Device{Key: devices[0].Key})
 		changed.Compile()
 	}
 }
 
 // A rule for a network, and the default for a routed network, do not cover what lies inside that network.
 func TestRulesOfNestedRanges(t *testing.T) {
-	network := func(name, prefix string, routed bool) cluster.Network {
-		return cluster.Network{Name: name, Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed}
+	network := func(name, prefix string, routed bool) model.Network {
+		return model.Network{Name: name, Prefixes: []netip.Prefix{netip.MustParsePrefix(prefix)}, Routed: routed}
 	}
-	nested := func(d cluster.Defaults, rules ...string) *Compiled {
+	nested := func(d model.Defaults, rules ...string) *Compiled {
 		s := ruleState(t, d, rules...)
-		s.Reserved = map[cluster.Key][]netip.Prefix{{3}: {netip.MustParsePrefix("10.6.0.0/24"), netip.MustParsePrefix("10.20.6.0/24")}}
-		return s.WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).
-			WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{
+		s.Reserved = map[model.Key][]netip.Prefix{{3}: {netip.MustParsePrefix("10.6.0.0/24"), netip.MustParsePrefix("10.20.6.0/24")}}
+		return s.WithBranch(model.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.20.7.0/24")}).
+			WithNetworks(cluster.NetworkEdits{Put: []model.Network{
 				network("corp", "10.0.0.0/8", true), network("cloud", "10.5.0.0/16", false),
 				network("lab", "10.20.9.0/24", false), network("egress", "0.0.0.0/0", false),
 			}}).Compile()
 	}
 	const hosts = "10.1.0.1 10.5.0.1 10.6.0.1 10.20.0.1 10.20.6.1 10.20.7.1 10.20.9.1 100.64.0.8 8.8.8.8 9.9.9.9 " +
 		"192.168.5.5 172.17.0.1 203.0.113.2" // in no network, and gateways
-	device, inbound := netip.MustParseAddr("100.64.0.7"), nested(cluster.FirstDefaults)
+	device, inbound := netip.MustParseAddr("100.64.0.7"), nested(model.FirstDefaults)
 	for to, open := range map[string]string{
 		"network:corp": "10.1.0.1", "tag:branch": "10.20.0.1", "network:lab": "10.20.9.1", "network:egress": "8.8.8.8", "internet": "8.8.8.8",
 	} {
-		rules := nested(cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, "devices "+to)
+		rules := nested(model.Defaults{Devices: model.Deny, Networks: model.Deny}, "devices "+to)
 		for host := range strings.FieldsSeq(hosts) {
 			if got := rules.Allows(device, netip.MustParseAddrPort(host+":22")); got != (host == open) {
 				t.Errorf("a rule to %s: %s is open: %v", to, host, got)
 			}
 		}
 	}
-	rules := nested(cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}, "devices network:egress")
+	rules := nested(model.Defaults{Devices: model.Deny, Networks: model.Deny}, "devices network:egress")
 	if rules.Allows(netip.MustParseAddr("fd00::7"), netip.MustParseAddrPort("[2600::1]:22")) {
 		t.Error("a rule for the default route of IPv4 opens IPv6")
 	}
@@ -255,10 +256,10 @@ func TestRulesOfNestedRanges(t *testing.T) {
 
 // The branch has 10.20.0.0/16 and the tag branch.
 func TestPeers(t *testing.T) {
-	device := func(key byte, address string) cluster.Device {
-		return cluster.Device{Key: cluster.Key{key}, Addresses: []netip.Addr{netip.MustParseAddr(address)}}
+	device := func(key byte, address string) model.Device {
+		return model.Device{Key: model.Key{key}, Addresses: []netip.Addr{netip.MustParseAddr(address)}}
 	}
-	devices := []cluster.Device{device(7, "100.64.0.7"), device(8, "100.64.0.8"), device(2, "100.64.0.2")}
+	devices := []model.Device{device(7, "100.64.0.7"), device(8, "100.64.0.8"), device(2, "100.64.0.2")}
 	for rule, want := range map[string]string{
 		"100.64.0.7 tag:branch:tcp/22": "[true false false]",
 		"tag:branch 100.64.0.8":        "[false true false]", // it needs the route for its answers
@@ -271,13 +272,13 @@ func TestPeers(t *testing.T) {
 		"devices internet":             "[false false false]",
 		"":                             "[true true true]",
 	} {
-		s := ruleState(t, cluster.Defaults{Devices: cluster.Allow})
+		s := ruleState(t, model.Defaults{Devices: model.Allow})
 		if rule != "" {
-			s = ruleState(t, cluster.FirstDefaults, rule)
+			s = ruleState(t, model.FirstDefaults, rule)
 		}
-		peers := s.WithBranch(cluster.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.30.0.0/16")}).Compile().Peers()
+		peers := s.WithBranch(model.Key{2}, []netip.Prefix{netip.MustParsePrefix("10.30.0.0/16")}).Compile().Peers()
 		var got []bool
-		var d cluster.Device
+		var d model.Device
 		for _, d = range devices {
 			got = append(got, peers(&d, netip.MustParsePrefix("10.20.0.0/16")))
 		}
@@ -288,13 +289,13 @@ func TestPeers(t *testing.T) {
 }
 
 func TestInboundSources(t *testing.T) {
-	closed := cluster.Defaults{Devices: cluster.Deny, Networks: cluster.Deny}
+	closed := model.Defaults{Devices: model.Deny, Networks: model.Deny}
 	device := netip.MustParseAddr("100.64.0.9")
 	for _, c := range []struct {
-		defaults               cluster.Defaults
+		defaults               model.Defaults
 		rule, reaching, others string // others are in no prefix
 	}{
-		{cluster.FirstDefaults, "devices any", "10.5.0.1", "9.9.9.9 100.64.0.1 8.8.8.8"},
+		{model.FirstDefaults, "devices any", "10.5.0.1", "9.9.9.9 100.64.0.1 8.8.8.8"},
 		{closed, "devices devices", "", "10.5.0.1 9.9.9.9 100.64.0.1"},
 		{closed, "gateways devices", "100.64.0.1 fd00::1 172.17.0.1", "10.5.0.1"},
 		{closed, "network:dmz tag:branch:icmp", "9.9.9.9", "10.5.0.1"},
@@ -303,10 +304,10 @@ func TestInboundSources(t *testing.T) {
 		{closed, "internet devices", "8.8.8.8", ""},
 		{closed, "any internet", "", "8.8.8.8 10.1.1.53"},
 		{closed, "10.1.1.53 10.20.0.0/16", "", "10.1.1.53"},
-		{cluster.Defaults{}, "devices any", "8.8.8.8 100.64.0.1", ""},
+		{model.Defaults{}, "devices any", "8.8.8.8 100.64.0.1", ""},
 	} {
-		office := cluster.Network{Name: "office", Routed: true, Prefixes: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/16")}}
-		s := ruleState(t, c.defaults, c.rule).WithNetworks(cluster.NetworkEdits{Put: []cluster.Network{office}})
+		office := model.Network{Name: "office", Routed: true, Prefixes: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/16")}}
+		s := ruleState(t, c.defaults, c.rule).WithNetworks(cluster.NetworkEdits{Put: []model.Network{office}})
 		rules := s.Compile()
 		for want, addresses := range map[bool]string{true: c.reaching, false: c.others} {
 			for text := range strings.FieldsSeq(addresses) {

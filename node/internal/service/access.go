@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
@@ -32,10 +32,10 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 	if err != nil {
 		return nil, err
 	}
-	var devices []cluster.Device
-	inactive, now := map[cluster.Key]bool{}, s.cfg.Now()
+	var devices []model.Device
+	inactive, now := map[model.Key]bool{}, s.cfg.Now()
 	for _, d := range s.store.Devices() {
-		devices = append(devices, cluster.Device{Key: d.Key, Name: d.Name, Addresses: d.Addresses})
+		devices = append(devices, model.Device{Key: d.Key, Name: d.Name, Addresses: d.Addresses})
 		if !d.Enabled || d.ExpiredAt(now) {
 			inactive[d.Key] = true
 		}
@@ -48,9 +48,9 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 }
 
 // accessSubject parses the source or destination that a query asks about.
-func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (cluster.Selector, error) {
+func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (model.Selector, error) {
 	if (q.From == "") == (q.To == "") {
-		return cluster.Selector{}, fault.Errorf(fault.Invalid, "", "give either a source or a destination")
+		return model.Selector{}, fault.Errorf(fault.Invalid, "", "give either a source or a destination")
 	}
 	which, text, ends := "from", q.From, s.ruleEnds(c)
 	if q.To != "" {
@@ -68,7 +68,7 @@ func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (cluster.S
 
 // describeAccess returns one entry for all ranges of the same two owners that have the same ports and reasons. Devices come
 // last, sorted by name.
-func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[cluster.Key]bool) []api.Access {
+func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[model.Key]bool) []api.Access {
 	type identity struct{ from, to, ports, why string }
 	type entry struct {
 		api.Access
@@ -92,7 +92,7 @@ func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[cluster.
 		if e == nil {
 			e = &entry{
 				Access:  api.Access{From: id.from, To: id.to, Ports: id.ports, Why: why, Inactive: inactive[a.From.Key] || inactive[a.To.Key]},
-				devices: b2i(a.From.Owner.Kind == cluster.SelectDevice) + b2i(a.To.Owner.Kind == cluster.SelectDevice),
+				devices: b2i(a.From.Owner.Kind == model.SelectDevice) + b2i(a.To.Owner.Kind == model.SelectDevice),
 			}
 			known[id], entries = e, append(entries, e)
 		}
@@ -121,15 +121,15 @@ func addressesText(prefixes []netip.Prefix) string {
 	slices.SortFunc(prefixes, netip.Prefix.Compare)
 	var texts []string
 	for _, p := range slices.Compact(prefixes) {
-		texts = append(texts, cluster.Selector{Kind: cluster.SelectPrefix, Prefix: p}.String())
+		texts = append(texts, model.Selector{Kind: model.SelectPrefix, Prefix: p}.String())
 	}
 	return strings.Join(texts, ", ")
 }
 
 // openPortsText formats sorted, disjoint ports. If most ports are open, it lists the closed ports instead.
-func openPortsText(open []cluster.Ports) string {
+func openPortsText(open []model.Ports) string {
 	const ports = 1 << 16
-	var closed []cluster.Ports
+	var closed []model.Ports
 	count := 0
 	for _, protocol := range []string{"icmp", "tcp", "udp"} {
 		next := 0
@@ -138,21 +138,21 @@ func openPortsText(open []cluster.Ports) string {
 				continue
 			}
 			if int(p.First) > next {
-				closed = append(closed, cluster.Ports{Protocol: protocol, First: uint16(next), Last: p.First - 1})
+				closed = append(closed, model.Ports{Protocol: protocol, First: uint16(next), Last: p.First - 1})
 			}
 			next, count = int(p.Last)+1, count+int(p.Last-p.First)+1
 		}
 		if next < ports {
-			closed = append(closed, cluster.Ports{Protocol: protocol, First: uint16(next), Last: ports - 1})
+			closed = append(closed, model.Ports{Protocol: protocol, First: uint16(next), Last: ports - 1})
 		}
 	}
 	switch {
 	case len(closed) == 0:
 		return "all"
 	case count > 5*ports/2:
-		return "all except " + cluster.FormatPorts(closed)
+		return "all except " + model.FormatPorts(closed)
 	}
-	return cluster.FormatPorts(open)
+	return model.FormatPorts(open)
 }
 
 func grantText(c *rules.Compiled, g rules.Grant) string {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -35,7 +36,7 @@ func (s *Service) audit(ctx context.Context, action, object string) {
 // restored, until ctx ends.
 func (s *Service) trimLoop(ctx context.Context) error {
 	for loop.Sleep(ctx, auditTrimPeriod) == nil {
-		days, err := strconv.Atoi(s.store.AdminSetting(cluster.SettingAuditDays))
+		days, err := strconv.Atoi(s.store.AdminSetting(model.SettingAuditDays))
 		if err == nil && days > 0 {
 			own := time.Duration(min(days, 100*365)) * day
 			_, err = s.store.CutAudit(ctx, own, own+otherAuditExtra)
@@ -67,7 +68,7 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 	}
 	names := s.store.GatewayNames()
 	found, err := s.store.SearchAudit(cluster.AuditQuery{
-		Since: q.Since, Until: q.Until, Security: q.Level == cluster.AuditSecurity, Last: q.Last,
+		Since: q.Since, Until: q.Until, Security: q.Level == model.AuditSecurity, Last: q.Last,
 	})
 	out := make([]api.AuditRecord, len(found))
 	for i, r := range found {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
@@ -48,7 +49,7 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 
 // addObjects writes the objects as one change, with the checks of a configuration document.
 func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.MissingObjects) error {
-	c := cluster.Change{Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: cluster.RuleChange{Put: m.Rules}}
+	c := cluster.Change{Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: model.RuleChange{Put: m.Rules}}
 	gateways := s.store.Gateways()
 	list, err := s.rules()
 	if err != nil {
@@ -81,7 +82,7 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 			details = append(details, "enrolled again as "+d.EnrolledAs)
 		}
 		all = append(all, api.BackupObject{
-			Kind: api.ObjectDevice, ID: cluster.KeyString(d.Key), Name: d.Name, Details: strings.Join(details, ", "), Disabled: !d.Enabled,
+			Kind: api.ObjectDevice, ID: model.KeyString(d.Key), Name: d.Name, Details: strings.Join(details, ", "), Disabled: !d.Enabled,
 		})
 	}
 	for _, n := range m.Networks {
@@ -112,7 +113,7 @@ type objectChoice struct {
 }
 
 // has reports whether an entry selects an object. Only a device has tags.
-func (c objectChoice) has(kind, id, name string, tags cluster.Tags) (found bool) {
+func (c objectChoice) has(kind, id, name string, tags model.Tags) (found bool) {
 	matching := []string{kind + ":" + id, kind + ":" + name}
 	for _, p := range c.patterns {
 		if pattern, ok := strings.CutPrefix(p, kind+":"); (ok || p == "*" || strings.HasPrefix(p, "tag:")) && matchesPattern(pattern, name, tags) {
@@ -144,10 +145,10 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 		return m, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
 	}
 	m.Devices = slices.DeleteFunc(m.Devices, func(d cluster.RemovedDevice) bool {
-		return !c.has(api.ObjectDevice, cluster.KeyString(d.Key), d.Name, d.Tags)
+		return !c.has(api.ObjectDevice, model.KeyString(d.Key), d.Name, d.Tags)
 	})
-	m.Networks = slices.DeleteFunc(m.Networks, func(n cluster.Network) bool { return !c.has(api.ObjectNetwork, n.Name, n.Name, "") })
-	m.Rules = slices.DeleteFunc(m.Rules, func(r cluster.Rule) bool { return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "") })
+	m.Networks = slices.DeleteFunc(m.Networks, func(n model.Network) bool { return !c.has(api.ObjectNetwork, n.Name, n.Name, "") })
+	m.Rules = slices.DeleteFunc(m.Rules, func(r model.Rule) bool { return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "") })
 	if i := slices.IndexFunc(entries, func(entry string) bool { return !c.used[entry] }); i >= 0 {
 		return m, fault.Errorf(fault.NotFound, "nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
 			"%.70q matches nothing that the backup has and the cluster lacks", entries[i])

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strconv"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
@@ -35,10 +35,10 @@ type ClientConfigs struct {
 // clientSettings holds the inputs common to all client configurations.
 type clientSettings struct {
 	devicefile.Settings
-	key        cluster.Key
+	key        model.Key
 	pin        control.Pin
 	epochs     clientChain
-	balancers  cluster.Balancers
+	balancers  model.Balancers
 	killSwitch []string // tags
 	gatewayMTU int      // 0: not set
 	loginURL   string
@@ -87,12 +87,12 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	balancers := s.store.AdminSetting(cluster.SettingClientBalancers)
-	mtu := s.store.AdminSetting(cluster.SettingGatewayMTU)
+	balancers := s.store.AdminSetting(model.SettingClientBalancers)
+	mtu := s.store.AdminSetting(model.SettingGatewayMTU)
 	keys := s.store.WireGuardKeys()
 	gateways := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
 	epochs := s.store.Epochs()     // after the key, so that the chain announces it
-	killSwitch := s.store.AdminSetting(cluster.SettingClientKillSwitch)
+	killSwitch := s.store.AdminSetting(model.SettingClientKillSwitch)
 	files.Gateways = gateways
 	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.clientChainOf(epochs.Chain)}
 	if r := s.running.Load(); r != nil {
@@ -101,9 +101,9 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
-	next.killSwitch, _ = cluster.ParseKillSwitch(killSwitch) // checked when it was set
-	next.balancers, _ = cluster.ParseBalancers(balancers)    // checked when it was set
-	next.gatewayMTU, _ = strconv.Atoi(mtu)                   // 0 if empty
+	next.killSwitch, _ = model.ParseKillSwitch(killSwitch) // checked when it was set
+	next.balancers, _ = model.ParseBalancers(balancers)    // checked when it was set
+	next.gatewayMTU, _ = strconv.Atoi(mtu)                 // 0 if empty
 	if reflect.DeepEqual(next, c.settings) {
 		return false, nil
 	}
@@ -114,7 +114,7 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 
 // For returns the configuration and backup gateways of device d, whose last configuration file is f. It does not read the store.
 // The configuration's slices are read-only.
-func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Config, []cluster.BackupGateway) {
+func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config, []model.BackupGateway) {
 	s := &c.settings
 	f.Kind = "" // the limits of a stock client do not apply
 	recorded := f
@@ -136,7 +136,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
 	for _, n := range d.Networks {
-		if !cluster.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
+		if !model.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
 			config.Claimed = append(config.Claimed, n.Local())
 		}
 	}
@@ -163,7 +163,7 @@ func (c *ClientConfigs) For(d cluster.Device, f cluster.DeviceFile) (control.Con
 
 // enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
 // are valid.
-func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetwork) api.Enrolment {
+func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork) api.Enrolment {
 	options := fmt.Sprintf("%q %q %v %v %v %v %d %v", f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
 	e, ok := c.enrolments[options]
 	if ok {
@@ -183,7 +183,7 @@ func (c *ClientConfigs) enrolment(f cluster.DeviceFile, own []cluster.BranchNetw
 // gatewaysFor lists the endpoints at which a device can reach the cluster. The endpoint in the device's file comes first, unless
 // it is a gateway's own endpoint. It is followed by the running gateways in successor order, the virtual addresses, the public
 // name, and the dead backup gateways.
-func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, backups []cluster.BackupGateway) (all []control.Gateway) {
+func (s *clientSettings) gatewaysFor(device model.Key, f model.DeviceFile, backups []model.BackupGateway) (all []control.Gateway) {
 	add := func(g control.Gateway) {
 		if !g.Valid() { // retry without the TCP address, which is optional
 			g.TCP = ""
@@ -210,7 +210,7 @@ func (s *clientSettings) gatewaysFor(device cluster.Key, f cluster.DeviceFile, b
 	}
 	for _, n := range placement.Successors(device, gateway.ID{}, running) {
 		g := s.Gateways.ByNode(n)
-		backup := slices.ContainsFunc(backups, func(b cluster.BackupGateway) bool { return b.Node == n })
+		backup := slices.ContainsFunc(backups, func(b model.BackupGateway) bool { return b.Node == n })
 		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint()})
 	}
 	for _, endpoint := range append(shared, devicefile.PublicEndpointOf(s.Names)) {

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -16,11 +16,11 @@ import (
 
 // configsOf returns a builder for running gateways at these endpoints, and a number of networks.
 func configsOf(networks int, endpoints ...string) *ClientConfigs {
-	c := &ClientConfigs{enrolments: map[string]api.Enrolment{}, settings: clientSettings{key: cluster.Key{1}}}
-	var members []cluster.Gateway
+	c := &ClientConfigs{enrolments: map[string]api.Enrolment{}, settings: clientSettings{key: model.Key{1}}}
+	var members []model.Gateway
 	for i, endpoint := range endpoints {
 		id := byte(i + 1)
-		members = append(members, cluster.Gateway{Node: gateway.ID{id}, Name: fmt.Sprint("g", id), Public: endpoint, Capacity: 1, WireGuard: cluster.Key{id}})
+		members = append(members, model.Gateway{Node: gateway.ID{id}, Name: fmt.Sprint("g", id), Public: endpoint, Capacity: 1, WireGuard: model.Key{id}})
 	}
 	c.settings.Gateways = devicefile.NewGateways(members, func(gateway.ID) bool { return true })
 	c.settings.Routes.SettingCluster = true
@@ -33,21 +33,21 @@ func configsOf(networks int, endpoints ...string) *ClientConfigs {
 func TestEndpointsOfAClient(t *testing.T) {
 	for _, c := range []struct {
 		public, host string
-		file         cluster.DeviceFile
+		file         model.DeviceFile
 		want         string
 	}{
-		{"192.0.2.1:7", "192.0.2.1:8", cluster.DeviceFile{}, "[192.0.2.1:7 192.0.2.100:7]"},
-		{"192.0.2.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "192.0.2.100:7"}, "[192.0.2.100:7 192.0.2.1:7]"},
-		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "lb.example.org:7"}, "[lb.example.org:7 203.0.113.1:7]"},
-		{"203.0.113.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[203.0.113.1:7]"},
-		{"[2001:db8::1]:7", "192.0.2.1:8", cluster.DeviceFile{IPv4Only: true}, "[]"},
-		{"127.0.0.1:7", "192.0.2.1:8", cluster.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[]"},
-		{"bad\nname:7", "192.0.2.1:8", cluster.DeviceFile{}, "[]"},
+		{"192.0.2.1:7", "192.0.2.1:8", model.DeviceFile{}, "[192.0.2.1:7 192.0.2.100:7]"},
+		{"192.0.2.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "192.0.2.100:7"}, "[192.0.2.100:7 192.0.2.1:7]"},
+		{"203.0.113.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "lb.example.org:7"}, "[lb.example.org:7 203.0.113.1:7]"},
+		{"203.0.113.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[203.0.113.1:7]"},
+		{"[2001:db8::1]:7", "192.0.2.1:8", model.DeviceFile{IPv4Only: true}, "[]"},
+		{"127.0.0.1:7", "192.0.2.1:8", model.DeviceFile{Endpoint: "203.0.113.9:7", Gateway: gateway.ID{9}}, "[]"},
+		{"bad\nname:7", "192.0.2.1:8", model.DeviceFile{}, "[]"},
 	} {
 		configs := configsOf(1, c.public)
 		g := &configs.settings.Gateways[0]
 		g.Mesh, g.Virtual = []netip.AddrPort{netip.MustParseAddrPort(c.host)}, []netip.Addr{netip.MustParseAddr("192.0.2.100")}
-		config, _ := configs.For(cluster.Device{}, c.file)
+		config, _ := configs.For(model.Device{}, c.file)
 		var got []string
 		for _, g := range config.Gateways {
 			got = append(got, g.Endpoint)
@@ -60,15 +60,15 @@ func TestEndpointsOfAClient(t *testing.T) {
 
 func TestBackupsOfAClientAreStable(t *testing.T) {
 	configs := configsOf(1, "192.0.2.1:7", "192.0.2.2:7", "192.0.2.3:7", "192.0.2.4:7")
-	all, f := configs.settings.Gateways, cluster.DeviceFile{Client: &cluster.Client{}}
+	all, f := configs.settings.Gateways, model.DeviceFile{Client: &model.Client{}}
 	for _, g := range all[:3] {
-		f.Client.Backups = append(f.Client.Backups, cluster.BackupGateway{Node: g.Node, Endpoint: g.Public})
+		f.Client.Backups = append(f.Client.Backups, model.BackupGateway{Node: g.Node, Endpoint: g.Public})
 	}
 	for _, step := range [][2]string{{"1234", "123"}, {"1", "123"}, {"134", "143"}, {"1234", "143"}} { // living gateways, backups
 		for i := range all {
 			all[i].Alive = strings.Contains(step[0], fmt.Sprint(i+1))
 		}
-		_, f.Client.Backups = configs.For(cluster.Device{}, f)
+		_, f.Client.Backups = configs.For(model.Device{}, f)
 		got := ""
 		for _, b := range f.Client.Backups {
 			got += fmt.Sprint(b.Node[0])
@@ -81,23 +81,23 @@ func TestBackupsOfAClientAreStable(t *testing.T) {
 
 func TestImportedFileKeepsWhatIsNotSet(t *testing.T) {
 	configs := configsOf(0, "192.0.2.1:7")
-	check := func(f cluster.DeviceFile, want control.Keep) {
+	check := func(f model.DeviceFile, want control.Keep) {
 		t.Helper()
 		clear(configs.enrolments)
-		if config, _ := configs.For(cluster.Device{}, f); config.Keep != want {
+		if config, _ := configs.For(model.Device{}, f); config.Keep != want {
 			t.Errorf("%+v keeps %+v, want %+v", f, config.Keep, want)
 		}
 	}
-	check(cluster.DeviceFile{Imported: true, MTU: 1300}, control.Keep{DNS: true})
+	check(model.DeviceFile{Imported: true, MTU: 1300}, control.Keep{DNS: true})
 	configs.settings.Routes.SettingCluster = false
-	check(cluster.DeviceFile{Imported: true, Endpoint: "192.0.2.1:7"}, control.Keep{Routes: true, DNS: true, MTU: true})
-	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7"}, control.Keep{})
+	check(model.DeviceFile{Imported: true, Endpoint: "192.0.2.1:7"}, control.Keep{Routes: true, DNS: true, MTU: true})
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7"}, control.Keep{})
 }
 
 func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
-	for _, client := range []*cluster.Client{nil, {}} {
-		f := cluster.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Routes: 2, Client: client}
+	for _, client := range []*model.Client{nil, {}} {
+		f := model.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Routes: 2, Client: client}
 		if problem, outdated := s.Gateways.Problem(f), s.Routes.Outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
 			t.Errorf("client %v: problem %q, old routes: %v", client, problem, outdated)
 		}
@@ -110,8 +110,8 @@ func BenchmarkClientConfigs(b *testing.B) {
 	for b.Loop() {
 		clear(configs.enrolments)
 		for i := range 1000 {
-			d := cluster.Device{Key: cluster.Key{byte(i), byte(i >> 8)}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.2")}}
-			config, _ := configs.For(d, cluster.DeviceFile{})
+			d := model.Device{Key: model.Key{byte(i), byte(i >> 8)}, Addresses: []netip.Addr{netip.MustParseAddr("100.64.0.2")}}
+			config, _ := configs.For(d, model.DeviceFile{})
 			if _, err := control.Encode(config); err != nil {
 				b.Fatal(err)
 			}
@@ -121,9 +121,9 @@ func BenchmarkClientConfigs(b *testing.B) {
 
 func TestNetworksOfABranchAroundAnother(t *testing.T) {
 	prefix, configs := netip.MustParsePrefix, configsOf(0, "192.0.2.1:7")
-	configs.settings.Routes.Ranges = cluster.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
-	own := []cluster.BranchNetwork{{Prefix: prefix("10.0.0.0/8")}, {Prefix: prefix("172.16.5.0/24"), LAN: prefix("192.168.1.0/24")}}
-	config, _ := configs.For(cluster.Device{Networks: own}, cluster.DeviceFile{})
+	configs.settings.Routes.Ranges = model.NewRanges([]netip.Prefix{prefix("10.128.0.0/9")})
+	own := []model.BranchNetwork{{Prefix: prefix("10.0.0.0/8")}, {Prefix: prefix("172.16.5.0/24"), LAN: prefix("192.168.1.0/24")}}
+	config, _ := configs.For(model.Device{Networks: own}, model.DeviceFile{})
 	if got := fmt.Sprint(config.Networks, config.Claimed); got != "[192.168.1.0/24 10.0.0.0/9] [10.0.0.0/8 192.168.1.0/24]" {
 		t.Errorf("networks and claimed prefixes: %s", got)
 	}
@@ -152,19 +152,19 @@ func TestNetworksWithinWiderRoutes(t *testing.T) {
 func TestDefaultDNSOfAClient(t *testing.T) {
 	configs := configsOf(0, "192.0.2.1:7")
 	settings := devicefile.Settings{
-		Names: cluster.DNS{Forward: true, Domain: "mesh.test"},
+		Names: model.DNS{Forward: true, Domain: "mesh.test"},
 		Inner: []netip.Addr{netip.MustParseAddr("100.64.0.1"), netip.MustParseAddr("fd00::1")},
 	}
 	settings.Gateways = configs.settings.Gateways
 	configs.settings.Settings = settings
-	check := func(f cluster.DeviceFile, want string) {
+	check := func(f model.DeviceFile, want string) {
 		t.Helper()
-		if config, _ := configs.For(cluster.Device{}, f); fmt.Sprint(config.DNS, config.Domains) != want {
+		if config, _ := configs.For(model.Device{}, f); fmt.Sprint(config.DNS, config.Domains) != want {
 			t.Errorf("%+v: %v %v, want %s", f, config.DNS, config.Domains, want)
 		}
 	}
-	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7"}, "[100.64.0.1] []")
-	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}, "[] []")
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7"}, "[100.64.0.1] []")
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}, "[] []")
 	configs.settings.noResolver = true
-	check(cluster.DeviceFile{Endpoint: "192.0.2.1:7", DefaultDNS: true}, "[] []")
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7", DefaultDNS: true}, "[] []")
 }

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -37,11 +38,11 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	if err != nil {
 		return out, err
 	}
-	for _, x := range cluster.AdminSettings {
+	for _, x := range model.AdminSettings {
 		v := s.store.AdminSetting(x.Name)
 		out.Settings[x.Name] = v
 	}
-	out.Settings[cluster.SettingRequireLogin] = exportedLoginRequirements(out.Settings[cluster.SettingRequireLogin])
+	out.Settings[model.SettingRequireLogin] = exportedLoginRequirements(out.Settings[model.SettingRequireLogin])
 	rules, err := s.configRules()
 	if err != nil {
 		return out, err
@@ -51,10 +52,10 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	for _, d := range s.store.Devices() {
-		c := api.ConfigDevice{Name: d.Name, Key: cluster.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled), Details: apiDetails(d.Texts())}
+		c := api.ConfigDevice{Name: d.Name, Key: model.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled), Details: apiDetails(d.Texts())}
 		c.AddDisabled = !d.Enabled && !d.Disabled
 		if d.Enrolment.Identity != "" {
-			c.Identity = cluster.KeyString(d.ID)
+			c.Identity = model.KeyString(d.ID)
 		}
 		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
 		c.Addresses = addressTexts(d.Device)
@@ -123,7 +124,7 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	if err != nil {
 		return p, err
 	}
-	people := sync.OnceValues(func() (cluster.People, error) {
+	people := sync.OnceValues(func() (model.People, error) {
 		all, err := s.cfg.Access.People()
 		return users.people(all), err
 	})
@@ -159,7 +160,7 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 	}
 	for _, e := range p.change.Devices {
 		if e.New != nil {
-			p.owners = append(p.owners, rules.OwnerAfter(cluster.Device{}, e.New.Details))
+			p.owners = append(p.owners, rules.OwnerAfter(model.Device{}, e.New.Details))
 		}
 	}
 	return p, configError(s.store.Apply(ctx, p.change))
@@ -241,10 +242,10 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 		return nil, nil, err
 	}
 	for _, name := range slices.Sorted(maps.Keys(want)) {
-		setting, ok := cluster.FindAdminSetting(name)
+		setting, ok := model.FindAdminSetting(name)
 		if !ok {
 			var names []string
-			for _, x := range cluster.AdminSettings {
+			for _, x := range model.AdminSettings {
 				names = append(names, x.Name)
 			}
 			return nil, nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "), "there is no setting %q", name)
@@ -264,13 +265,13 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 	if err := s.running.Load().DNS.CheckSettings(settings); err != nil {
 		return nil, nil, err
 	}
-	resolvers, _ := cluster.ParseResolvers(string(settings[cluster.SettingDNSResolvers])) // checked above
+	resolvers, _ := model.ParseResolvers(string(settings[model.SettingDNSResolvers])) // checked above
 	for _, r := range resolvers {
 		if err := s.cfg.Outbound.CheckResolver(r.Addr); err != nil {
 			return nil, nil, err
 		}
 	}
-	if prefix, ok := settings[cluster.SettingPool]; ok {
+	if prefix, ok := settings[model.SettingPool]; ok {
 		return settings, changes, s.checkNewPool(ctx, string(prefix))
 	}
 	return settings, changes, nil
@@ -282,7 +283,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 	if a.Config.Devices == nil {
 		return nil, nil
 	}
-	have := make([]cluster.Device, 0, s.store.CountDevices())
+	have := make([]model.Device, 0, s.store.CountDevices())
 	for _, d := range s.store.Devices() { // removals are listed in this order
 		have = append(have, d.Device)
 	}
@@ -316,7 +317,7 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 	if err != nil {
 		return nil, err
 	}
-	if prefix, err := cluster.ParsePool(string(settings[cluster.SettingPool])); err == nil {
+	if prefix, err := model.ParsePool(string(settings[model.SettingPool])); err == nil {
 		pool = pool.With(prefix)
 	}
 	edits, err := cluster.PlanDevices(have, desired, pool)
@@ -328,18 +329,18 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact}
-	d.Networks = convertNetworks[cluster.BranchNetwork](w.Networks)
-	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(cluster.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
+	d.Networks = convertNetworks[model.BranchNetwork](w.Networks)
+	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
 		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
 	}
 	if w.Key == "" {
 		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone", "device %q has no key", w.Name)
 	}
-	if d.Key, err = cluster.ParseKey(w.Key); err != nil {
+	if d.Key, err = model.ParseKey(w.Key); err != nil {
 		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"device %q: its key is not a WireGuard public key", w.Name)
 	}
-	if d.Details, err = cluster.NormalDetails(w.Texts()); err != nil {
+	if d.Details, err = model.NormalDetails(w.Texts()); err != nil {
 		return d, fmt.Errorf("device %q: %w", w.Name, err)
 	}
 	for _, s := range w.Addresses {
@@ -352,7 +353,7 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	if w.PresharedKey == nil {
 		return d, nil
 	}
-	d.PresharedKey = new(cluster.Key)
+	d.PresharedKey = new(model.Key)
 	if *w.PresharedKey == "" {
 		return d, nil
 	}
@@ -377,7 +378,7 @@ func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 		}
 	}
 	field("name", e.Old.Name != e.New.Name, e.Old.Name, e.New.Name)
-	field("key", e.Old.Key != e.New.Key, cluster.KeyString(e.Old.Key), cluster.KeyString(e.New.Key))
+	field("key", e.Old.Key != e.New.Key, model.KeyString(e.Old.Key), model.KeyString(e.New.Key))
 	field("addresses", e.New.ChangesAddresses(e.Old), e.Old.Addresses, e.New.Addresses)
 	field("networks", e.New.ChangesNetworks(e.Old), e.Old.Networks, e.New.Networks)
 	field("enabled", e.New.ChangesEnabled(e.Old), !e.New.Enabled, e.New.Enabled)
@@ -398,7 +399,7 @@ func configError(err error) error {
 	switch {
 	case errors.As(err, &exists) && exists.Field != "user":
 		return fault.Errorf(fault.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
-	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, cluster.ErrNotFound): // added, changed or removed since the plan
+	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, model.ErrNotFound): // added, changed or removed since the plan
 		return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
 	return deviceError("", err)
@@ -434,7 +435,7 @@ func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayC
 	}, nil
 }
 
-func parseSecretKey(s string) (k cluster.Key, err error) {
+func parseSecretKey(s string) (k model.Key, err error) {
 	b, err := base64.StdEncoding.Strict().DecodeString(s)
 	if err == nil && len(b) != len(k) {
 		err = fmt.Errorf("%d bytes", len(b))
@@ -445,8 +446,8 @@ func parseSecretKey(s string) (k cluster.Key, err error) {
 
 // ListSettings implements [api.ListSettings].
 func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
-	out := make([]api.Setting, 0, len(cluster.AdminSettings))
-	for _, x := range cluster.AdminSettings {
+	out := make([]api.Setting, 0, len(model.AdminSettings))
+	for _, x := range model.AdminSettings {
 		v := s.store.AdminSetting(x.Name)
 		out = append(out, api.Setting{Name: x.Name, Value: v, Default: x.Default, Empty: x.Empty, Meaning: x.Meaning})
 	}
@@ -457,7 +458,7 @@ func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
 func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (api.ConfigApplied, error) {
 	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
 	for name, v := range want {
-		if x, ok := cluster.FindAdminSetting(name); ok && x.Empty != "" && v == x.Empty {
+		if x, ok := model.FindAdminSetting(name); ok && x.Empty != "" && v == x.Empty {
 			want[name] = ""
 		}
 	}
@@ -510,7 +511,7 @@ func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 }
 
 func (s *Service) onPool(_ context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
-	prefix, err := cluster.ParsePool(string(payload))
+	prefix, err := model.ParsePool(string(payload))
 	if err != nil {
 		return nil, err
 	}

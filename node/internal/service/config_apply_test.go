@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/vpn/agent/control"
@@ -309,11 +310,11 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 
 		id, _ := cluster.ParseGrantID(must(s.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 2, Approve: true})).ID)
 		for _, name := range []string{"listed", "exported"} {
-			key := must(cluster.ParseKey(newPublicKey()))
-			must(s.store.EnrolDevice(ctx, id, cluster.Applicant{Key: key, Client: cluster.Client{Hostname: name}}))
+			key := must(model.ParseKey(newPublicKey()))
+			must(s.store.EnrolDevice(ctx, id, cluster.Applicant{Key: key, Client: model.Client{Hostname: name}}))
 		}
 		listed := must(s.store.FindDevice("listed"))
-		applyTwice(ctx, t, s, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, cluster.KeyString(listed.Key)),
+		applyTwice(ctx, t, s, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, model.KeyString(listed.Key)),
 			"changed device listed enabled: true → false")
 		export := must(s.Config(ctx, false))
 		must(s.SetDetails(ctx, api.DetailChange{Devices: []string{"listed", "exported"}, Approve: true}))

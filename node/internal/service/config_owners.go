@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -15,7 +16,7 @@ import (
 )
 
 // A peopleFunc returns the people that exist after a document is applied.
-type peopleFunc = func() (cluster.People, error)
+type peopleFunc = func() (model.People, error)
 
 // ownerByName replaces an owner's name in w by the owner's ID and name. A device whose owner already has that name keeps its
 // owner, so a later user with the name of a removed user does not inherit devices.
@@ -27,7 +28,7 @@ func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
 	if _, err := gateway.ParseID(id); err == nil {
 		return nil
 	}
-	if key, err := cluster.ParseKey(w.Key); err == nil {
+	if key, err := model.ParseKey(w.Key); err == nil {
 		if d, err := s.store.Device(key); err == nil && d.Owner == *w.Owner {
 			w.Owner = nil
 			return nil
@@ -61,7 +62,7 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 	for _, o := range owners {
 		p.disabled[o.ID] = o.Disabled
 	}
-	gains := map[string][]cluster.Device{} // for each owner whose devices must be updated, the edited devices
+	gains := map[string][]model.Device{} // for each owner whose devices must be updated, the edited devices
 	for _, e := range users.edits {
 		id := ownerID(cluster.User{ID: e.ID})
 		if e.Remove || e.Disabled != nil {
@@ -101,9 +102,9 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 }
 
 // ownedAfter returns what each owner in gains owns after the device edits of p. The map gains holds each owner's edited devices.
-func (s *Service) ownedAfter(p ownedPlan, gains map[string][]cluster.Device) (all []cluster.Owned, err error) {
+func (s *Service) ownedAfter(p ownedPlan, gains map[string][]model.Device) (all []cluster.Owned, err error) {
 	resources, err := s.cfg.Access.OwnedResources()
-	isEdited := map[cluster.Key]bool{}
+	isEdited := map[model.Key]bool{}
 	for _, e := range p.edits {
 		if e.Old != nil {
 			isEdited[e.Old.Key] = true

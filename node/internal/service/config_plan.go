@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
@@ -21,7 +22,7 @@ func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
 	keyOf := map[string]string{}
 	for _, d := range s.store.Devices() {
 		if d.Enrolment.Identity != "" {
-			keyOf[cluster.KeyString(d.ID)] = cluster.KeyString(d.Key)
+			keyOf[model.KeyString(d.ID)] = model.KeyString(d.Key)
 		}
 	}
 	want = slices.Clone(want)
@@ -34,8 +35,8 @@ func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
 }
 
 // withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the same names.
-func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust rules.NameTrust) ([]api.ConfigDevice, error) {
-	byName := map[string][]cluster.Device{}
+func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.NameTrust) ([]api.ConfigDevice, error) {
+	byName := map[string][]model.Device{}
 	for _, d := range have {
 		byName[d.Name] = append(byName[d.Name], d)
 	}
@@ -52,7 +53,7 @@ func withOmittedKeys(want []api.ConfigDevice, have []cluster.Device, trust rules
 		if err := trust.Check(same[0]); err != nil {
 			return nil, err
 		}
-		want[i].Key = cluster.KeyString(same[0].Key)
+		want[i].Key = model.KeyString(same[0].Key)
 	}
 	return want, nil
 }
@@ -146,9 +147,9 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 // checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it accepts a
 // change that makes a remaining branch unusable.
 func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
-	pool, _ := cluster.ParsePool(string(settings[cluster.SettingPool])) // an unchanged pool yields the zero prefix, which covers nothing
+	pool, _ := model.ParsePool(string(settings[model.SettingPool])) // an unchanged pool yields the zero prefix, which covers nothing
 	for _, n := range networks.Put {
-		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return cluster.Covers(pool, p) }); i >= 0 {
+		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return model.Covers(pool, p) }); i >= 0 {
 			return fault.Errorf(fault.Invalid, "ranges must not overlap: choose another range",
 				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
 		}
@@ -205,8 +206,8 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 	if want == nil {
 		return p, nil
 	}
-	if n := cluster.MaxRules + cluster.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
-		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations", cluster.MaxRules, cluster.MaxExpectations)
+	if n := model.MaxRules + model.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
+		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations", model.MaxRules, model.MaxExpectations)
 	}
 	p.Find, p.People = findAfter(edits, s.deviceCalled), people
 	if err := p.SetDefaults(want.Defaults); err != nil {
@@ -215,7 +216,7 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 	if err := p.Add(want.Rules); err != nil {
 		return nil, err
 	}
-	have, wanted := map[string]cluster.Rule{}, map[string]bool{}
+	have, wanted := map[string]model.Rule{}, map[string]bool{}
 	for _, r := range p.Change.Put {
 		wanted[r.ID] = true
 	}
@@ -230,7 +231,7 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 			r.Disabled = have[r.ID].Disabled
 		}
 	}
-	p.Change.Put = slices.DeleteFunc(p.Change.Put, func(r cluster.Rule) bool {
+	p.Change.Put = slices.DeleteFunc(p.Change.Put, func(r model.Rule) bool {
 		old, ok := have[r.ID]
 		return ok && old.Note == r.Note && old.Expect == r.Expect && old.Disabled == r.Disabled
 	})
@@ -238,8 +239,8 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 }
 
 // findAfter returns a function that finds devices by the names that they have after edits.
-func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, error)) func(string) (cluster.Device, error) {
-	after, freed := map[string]cluster.Device{}, map[string]bool{}
+func findAfter(edits []cluster.DeviceEdit, find func(string) (model.Device, error)) func(string) (model.Device, error) {
+	after, freed := map[string]model.Device{}, map[string]bool{}
 	for _, e := range edits {
 		if e.Old != nil {
 			freed[e.Old.Name] = true
@@ -248,7 +249,7 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, er
 			after[e.New.Name] = edited(e)
 		}
 	}
-	return func(name string) (cluster.Device, error) {
+	return func(name string) (model.Device, error) {
 		d, ok := after[name]
 		switch {
 		case ok:
@@ -261,7 +262,7 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (cluster.Device, er
 }
 
 // edited returns the device after edit e, which must not be a removal. Only the fields that rules use are updated.
-func edited(e cluster.DeviceEdit) (d cluster.Device) {
+func edited(e cluster.DeviceEdit) (d model.Device) {
 	d.Created = e.New.Created
 	if e.Old != nil {
 		d = *e.Old
@@ -273,8 +274,8 @@ func edited(e cluster.DeviceEdit) (d cluster.Device) {
 	if e.New.Networks != nil {
 		d.Networks = e.New.Networks
 	}
-	if text, ok := e.New.Details[cluster.DetailTags]; ok {
-		d.Tags = cluster.Tags(text)
+	if text, ok := e.New.Details[model.DetailTags]; ok {
+		d.Tags = model.Tags(text)
 	}
 	d.OwnerID = rules.OwnerAfter(d, e.New.Details)
 	return d
@@ -282,10 +283,10 @@ func edited(e cluster.DeviceEdit) (d cluster.Device) {
 
 // simulateConfig returns a function that applies the network edits, device edits and rule plan to a RuleState.
 func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rules.Plan) func(rules.State) rules.State {
-	var devices []cluster.Device
+	var devices []model.Device
 	for _, e := range edits {
 		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {
-			devices = append(devices, cluster.Device{Key: e.Old.Key, Networks: []cluster.BranchNetwork{}})
+			devices = append(devices, model.Device{Key: e.Old.Key, Networks: []model.BranchNetwork{}})
 		}
 		if e.New != nil {
 			devices = append(devices, edited(e))

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
@@ -117,28 +117,28 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 // withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name of a
 // directory's group would otherwise mean a local group, and no device would need a login.
 func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc) (map[string]string, error) {
-	want, _ := cluster.ParseLoginRequirements(settings[cluster.SettingRequireLogin]) // the caller reports invalid text
+	want, _ := model.ParseLoginRequirements(settings[model.SettingRequireLogin]) // the caller reports invalid text
 	if len(want) == 0 {
 		return settings, nil
 	}
-	stored := s.store.AdminSetting(cluster.SettingRequireLogin)
+	stored := s.store.AdminSetting(model.SettingRequireLogin)
 	people, err := planned()
 	if err != nil {
 		return nil, err
 	}
-	existing, _ := cluster.ParseLoginRequirements(stored) // unreadable text can be replaced
+	existing, _ := model.ParseLoginRequirements(stored) // unreadable text can be replaced
 	groups, settings := s.groups(people), maps.Clone(settings)
 	for i, r := range want {
-		if r.Devices.Kind != cluster.SelectGroup {
+		if r.Devices.Kind != model.SelectGroup {
 			continue
 		}
 		if at := existing.Index(r.Devices); at >= 0 {
 			want[i].Devices = existing[at].Devices
 		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
-			return nil, fault.About("setting "+cluster.SettingRequireLogin, err)
+			return nil, fault.About("setting "+model.SettingRequireLogin, err)
 		}
 	}
-	settings[cluster.SettingRequireLogin] = want.String()
+	settings[model.SettingRequireLogin] = want.String()
 	return settings, nil
 }
 
@@ -146,8 +146,8 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 // ifEmpty is the hint for a caller who does mean that group.
 func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
 	id, err = rules.FindGroup(groups, text)
-	written, _ := cluster.SplitSource(text)
-	found, _ := cluster.SplitSource(id)
+	written, _ := model.SplitSource(text)
+	found, _ := model.SplitSource(id)
 	hasMembers := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id && g.People > 0 })
 	if err == nil && written == "" && found == "" && !hasMembers {
 		return "", rules.UnknownGroup(groups, text, "; for an empty local group, "+ifEmpty)
@@ -158,13 +158,13 @@ func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err er
 // exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their source, as
 // in Exported.
 func exportedLoginRequirements(stored string) string {
-	all, err := cluster.ParseLoginRequirements(stored)
+	all, err := model.ParseLoginRequirements(stored)
 	if err != nil {
 		return stored
 	}
 	for i, r := range all {
-		if source, _ := cluster.SplitSource(r.Devices.Name); r.Devices.Kind == cluster.SelectGroup && source == "" {
-			all[i].Devices.Name = cluster.SourceLocal + "/" + r.Devices.Name
+		if source, _ := model.SplitSource(r.Devices.Name); r.Devices.Kind == model.SelectGroup && source == "" {
+			all[i].Devices.Name = model.SourceLocal + "/" + r.Devices.Name
 		}
 	}
 	return all.String()

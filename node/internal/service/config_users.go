@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
@@ -136,7 +137,7 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 		change.Fields = append(change.Fields, api.FieldChangeText("enabled", strconv.FormatBool(!old.Disabled), strconv.FormatBool(*w.Enabled)))
 	}
 	if w.Groups != nil && err == nil {
-		if is.Groups, err = cluster.NormalGroups(w.Groups); !slices.Equal(is.Groups, old.Groups) {
+		if is.Groups, err = model.NormalGroups(w.Groups); !slices.Equal(is.Groups, old.Groups) {
 			edit.Groups = w.Groups
 			change.Fields = append(change.Fields, api.FieldChangeText("groups", strings.Join(old.Groups, ","), strings.Join(is.Groups, ",")))
 		}
@@ -153,20 +154,20 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 
 // people returns a copy of all in which the local users are as after the edits. A user disabled by the edits still counts as
 // enabled, so that an expectation cannot prevent the disabling, as in ChangeUser.
-func (p *userPlan) people(all cluster.People) cluster.People {
+func (p *userPlan) people(all model.People) model.People {
 	if len(p.edits) == 0 {
 		return all
 	}
-	out := cluster.People{}
+	out := model.People{}
 	for id, person := range all {
-		if person.Source != cluster.SourceLocal {
+		if person.Source != model.SourceLocal {
 			out[id] = person
 		}
 	}
 	for id, u := range p.after {
 		was, exists := all[id]
 		disabled := u.Disabled && (was.Disabled || !exists)
-		out[id] = cluster.Person{ID: id, Source: cluster.SourceLocal, Name: u.Name, Groups: u.Groups, Disabled: disabled}
+		out[id] = model.Person{ID: id, Source: model.SourceLocal, Name: u.Name, Groups: u.Groups, Disabled: disabled}
 	}
 	return out
 }

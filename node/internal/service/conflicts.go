@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -31,14 +32,14 @@ func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
 // conflictIndex holds the conflicts, the oldest first, and their IDs by device.
 type conflictIndex struct {
 	all      []cluster.Conflict
-	byDevice map[cluster.Key][]string
+	byDevice map[model.Key][]string
 }
 
 func newConflictIndex(all []cluster.Conflict) conflictIndex {
-	x := conflictIndex{all, map[cluster.Key][]string{}}
+	x := conflictIndex{all, map[model.Key][]string{}}
 	for _, c := range all {
 		for _, id := range c.Devices() {
-			if k, err := cluster.ParseKey(id); err == nil {
+			if k, err := model.ParseKey(id); err == nil {
 				x.byDevice[k] = append(x.byDevice[k], c.ID)
 			}
 		}
@@ -109,7 +110,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	switch {
 	case errors.As(err, &exists):
 		return api.Conflict{}, fault.Errorf(fault.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		return api.Conflict{}, fault.Errorf(fault.NotFound, "`gatemesh cluster conflicts` lists them", "no conflict has an id that begins with %q", id)
 	case err != nil:
 		return api.Conflict{}, deviceError(id, err)
@@ -152,7 +153,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 		}
 		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), gatewayName(c.By, names))
 		out = append(out, api.Address{
-			Address: c.Address.String(), Device: c.Name, ID: cluster.KeyString(c.Device), Keeps: c.Keeps, Contested: true, Why: why,
+			Address: c.Address.String(), Device: c.Name, ID: model.KeyString(c.Device), Keeps: c.Keeps, Contested: true, Why: why,
 		})
 	}
 	for _, d := range s.store.Devices() {
@@ -161,7 +162,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 				continue
 			}
 			out = append(out, api.Address{
-				Address: a.String(), Device: d.Name, ID: cluster.KeyString(d.Key), Keeps: true, Why: "no other device has it",
+				Address: a.String(), Device: d.Name, ID: model.KeyString(d.Key), Keeps: true, Why: "no other device has it",
 			})
 		}
 	}

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -72,7 +72,7 @@ func (s *Service) onConnections(_ context.Context, _ gateway.ID, q connectionQue
 }
 
 // checkModes returns an error if a gateway of a network cannot route the network, or cannot translate to its NAT addresses.
-func checkModes(n cluster.Network, gateways []cluster.Gateway) error {
+func checkModes(n model.Network, gateways []model.Gateway) error {
 	for _, id := range n.Via {
 		switch g := gatewayOf(id, gateways); {
 		case g.CanRoute():
@@ -94,7 +94,7 @@ func checkModes(n cluster.Network, gateways []cluster.Gateway) error {
 
 // checkNATAddress accepts only a virtual address of all the network's gateways. Each of them has made sure at its start that no
 // other host uses the address. The store refuses an address outside the network.
-func checkNATAddress(n cluster.Network, a netip.Addr, gateways []cluster.Gateway) error {
+func checkNATAddress(n model.Network, a netip.Addr, gateways []model.Gateway) error {
 	i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 	if i < 0 || n.Routed {
 		return nil
@@ -112,7 +112,7 @@ func checkNATAddress(n cluster.Network, a netip.Addr, gateways []cluster.Gateway
 }
 
 // lackingVirtual returns the names of the network's gateways that cannot hold an address.
-func lackingVirtual(n cluster.Network, a netip.Addr, gateways []cluster.Gateway) (names []string) {
+func lackingVirtual(n model.Network, a netip.Addr, gateways []model.Gateway) (names []string) {
 	for _, id := range n.Via {
 		if g := gatewayOf(id, gateways); !slices.Contains(g.Virtual, a) {
 			names = append(names, g.Name)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
@@ -92,14 +93,14 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
 		return nil, fault.Errorf(fault.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
 	}
-	file, gateways, err := s.planCommonFile(cluster.Key{}, b.File, nil)
+	file, gateways, err := s.planCommonFile(model.Key{}, b.File, nil)
 	if err != nil {
 		return nil, err
 	}
 	if file.Endpoint == "" {
 		return nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
 	}
-	if _, err := cluster.NormalDetails(b.Details.Texts()); err != nil {
+	if _, err := model.NormalDetails(b.Details.Texts()); err != nil {
 		return nil, deviceError("", err)
 	}
 	own := s.ownKeys()
@@ -143,7 +144,7 @@ func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDev
 		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled), PresharedKey: &d.PresharedKey,
 	})
 	if err == nil {
-		w.Details, err = cluster.NormalDetails(texts)
+		w.Details, err = model.NormalDetails(texts)
 	}
 	return w, err
 }
@@ -184,7 +185,7 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	if c.DryRun && isEmpty(change) { // the caller only resolves the selection
 		return out, nil
 	}
-	var devices []cluster.Device
+	var devices []model.Device
 	for i, d := range selected {
 		confirms := c.Name != nil && d.NamedBy != cluster.NamedByAdmin
 		out.Devices[i].Unchanged = !confirms && !alters(change, d)
@@ -200,13 +201,13 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 }
 
 // parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
-func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices []cluster.Device) (cluster.DeviceChange, error) {
-	details, err := cluster.NormalDetails(c.Texts())
+func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices []model.Device) (cluster.DeviceChange, error) {
+	details, err := model.NormalDetails(c.Texts())
 	change := cluster.DeviceChange{
 		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag, ResetClock: c.ResetClock,
-		Networks: convertNetworks[cluster.BranchNetwork](c.Networks),
+		Networks: convertNetworks[model.BranchNetwork](c.Networks),
 	}
-	expires, notATime := time.Parse(time.RFC3339, details[cluster.DetailExpires])
+	expires, notATime := time.Parse(time.RFC3339, details[model.DetailExpires])
 	endsAccess := (change.Enabled != nil && !*change.Enabled) || (notATime == nil && !expires.After(s.cfg.Now()))
 	switch d := devices[0]; {
 	case err != nil:
@@ -225,7 +226,7 @@ func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices [
 	return change, nil
 }
 
-func errAwaitsApproval(d cluster.Device) error {
+func errAwaitsApproval(d model.Device) error {
 	return fault.Errorf(fault.Invalid, "`gatemesh device approve "+d.Name+"` approves it", "%s awaits approval", d.Name)
 }
 
@@ -238,11 +239,11 @@ func isEmpty(c cluster.DeviceChange) bool {
 }
 
 // alters reports whether change c, whose details must be normalized, makes a difference to device d.
-func alters(c cluster.DeviceChange, d cluster.Device) bool {
+func alters(c cluster.DeviceChange, d model.Device) bool {
 	if len(c.Details) > 0 {
 		has := d.AllTexts()
 		for name, text := range c.Details {
-			if name != cluster.DetailTags && text != has[name] {
+			if name != model.DetailTags && text != has[name] {
 				return true
 			}
 		}
@@ -257,7 +258,7 @@ func alters(c cluster.DeviceChange, d cluster.Device) bool {
 
 // selectionError is like deviceError, for a write to selected devices.
 func selectionError(err error) error {
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		return fault.Errorf(fault.NotFound, "it was removed meanwhile; try again without it", "%v", err)
 	}
 	return deviceError("", err)
@@ -266,10 +267,10 @@ func selectionError(err error) error {
 // changeDevices applies change c to the devices in one transaction. It refuses the change if
 // it would break an expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
 func (s *Service) changeDevices(
-	ctx context.Context, w cluster.Writer, devices []cluster.Device, c cluster.DeviceChange, force bool,
+	ctx context.Context, w cluster.Writer, devices []model.Device, c cluster.DeviceChange, force bool,
 ) (err error) {
-	_, setsTags := c.Details[cluster.DetailTags]
-	_, setsOwner := c.Details[cluster.DetailOwner]
+	_, setsTags := c.Details[model.DetailTags]
+	_, setsOwner := c.Details[model.DetailOwner]
 	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
 	affectsRules := retags || c.Networks != nil
 	if affectsRules {
@@ -283,7 +284,7 @@ func (s *Service) changeDevices(
 			return err
 		}
 	}
-	keys, after := make([]cluster.Key, len(devices)), slices.Clone(devices)
+	keys, after := make([]model.Key, len(devices)), slices.Clone(devices)
 	for i, d := range devices {
 		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
 			return err
@@ -303,14 +304,14 @@ func (s *Service) changeDevices(
 		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
 	}
 	if setsOwner {
-		s.cfg.Access.RegisterAssignedOwners(ctx, rules.OwnerAfter(cluster.Device{}, c.Details))
+		s.cfg.Access.RegisterAssignedOwners(ctx, rules.OwnerAfter(model.Device{}, c.Details))
 	}
 	return nil
 }
 
-// currentDevices reads the devices again. If a device was removed, the error wraps cluster.ErrNotFound.
-func (s *Service) currentDevices(devices []cluster.Device) ([]cluster.Device, error) {
-	current := make([]cluster.Device, len(devices))
+// currentDevices reads the devices again. If a device was removed, the error wraps model.ErrNotFound.
+func (s *Service) currentDevices(devices []model.Device) ([]model.Device, error) {
+	current := make([]model.Device, len(devices))
 	for i, d := range devices {
 		r, err := s.store.DeviceRecord(d.Key)
 		if err != nil {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -45,15 +46,15 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if err != nil {
 		return api.Enrolment{}, deviceError(ref, err)
 	}
-	if d.PresharedKey != (cluster.Key{}) {
+	if d.PresharedKey != (model.Key{}) {
 		s.audit(ctx, "show", "preshared key of device "+d.Name)
 	}
 	return s.renewedEnrolment(d)
 }
 
 // newPresharedKey returns a random key, or the zero key if the caller wants no preshared key.
-func newPresharedKey(none bool) *cluster.Key {
-	k := new(cluster.Key)
+func newPresharedKey(none bool) *model.Key {
+	k := new(model.Key)
 	if !none {
 		_, _ = rand.Read(k[:]) // never fails
 	}
@@ -62,7 +63,7 @@ func newPresharedKey(none bool) *cluster.Key {
 
 // planFile returns the next configuration file of a device. The parameter old is the device's previous public key, and the
 // parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
-func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, error) {
+func (s *Service) planFile(old, key model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, error) {
 	f, gateways, err := s.planCommonFile(old, o, own)
 	f.Backups = gateways.Backups(key, f)
 	return f, err
@@ -70,10 +71,10 @@ func (s *Service) planFile(old, key cluster.Key, o api.FileOptions, own []cluste
 
 // planClientFile is planFile for a new device with the gatemesh client. That client tolerates a host name that does not resolve, and
 // may well resolve a name that the gateways cannot.
-func (s *Service) planClientFile(key cluster.Key) (cluster.DeviceFile, error) {
+func (s *Service) planClientFile(key model.Key) (model.DeviceFile, error) {
 	settings, err := s.fileSettings()
 	if err != nil {
-		return cluster.DeviceFile{}, err
+		return model.DeviceFile{}, err
 	}
 	settings.Gateways = s.clientGateways()
 	f, err := s.planFileWith(settings, func(string) bool { return false }, key, api.FileOptions{}, nil)
@@ -82,10 +83,10 @@ func (s *Service) planClientFile(key cluster.Key) (cluster.DeviceFile, error) {
 }
 
 // planCommonFile is planFile without the choice of backup gateways, which differs per device.
-func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork) (cluster.DeviceFile, devicefile.Gateways, error) {
+func (s *Service) planCommonFile(old model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, devicefile.Gateways, error) {
 	settings, err := s.fileSettings()
 	if err != nil {
-		return cluster.DeviceFile{}, nil, err
+		return model.DeviceFile{}, nil, err
 	}
 	f, err := s.planFileWith(settings, s.hostNames.isUnknown, old, o, own)
 	return f, settings.Gateways, err
@@ -93,12 +94,12 @@ func (s *Service) planCommonFile(old cluster.Key, o api.FileOptions, own []clust
 
 // planFileWith is planCommonFile with the given settings. It chooses no endpoint for which the function unusable returns true.
 func (s *Service) planFileWith(
-	settings devicefile.Settings, unusable func(endpoint string) bool, old cluster.Key, o api.FileOptions, own []cluster.BranchNetwork,
-) (cluster.DeviceFile, error) {
+	settings devicefile.Settings, unusable func(endpoint string) bool, old model.Key, o api.FileOptions, own []model.BranchNetwork,
+) (model.DeviceFile, error) {
 	r := s.running.Load()
 	current, err := s.currentKey()
 	if err != nil {
-		return cluster.DeviceFile{}, err
+		return model.DeviceFile{}, err
 	}
 	f, err := devicefile.WithOptions(s.store.DeviceFile(old), o)
 	if err != nil {
@@ -119,7 +120,7 @@ func (s *Service) planFileWith(
 	f.OtherPort, f.AtPublicName = f.OtherPort && f.Endpoint == wanted, f.Endpoint == devicefile.PublicEndpointOf(settings.Names)
 	var coming []netip.Prefix
 	if s.store.Branch(old).Key != old { // the device is being added
-		coming = cluster.BranchPrefixesOf(own)
+		coming = model.BranchPrefixesOf(own)
 	}
 	routes, err := s.clusterRoutes(gateways, coming...)
 	f.Routes, f.RouteSetting = routes.Mark(f, own), routes.SettingMark(f)
@@ -128,7 +129,7 @@ func (s *Service) planFileWith(
 }
 
 // enrolment returns what a device needs to connect, based on its recorded configuration file.
-func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
+func (s *Service) enrolment(d model.Device) (api.Enrolment, error) {
 	f := s.store.DeviceFile(d.Key)
 	if f.Endpoint == "" {
 		return api.Enrolment{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
@@ -157,7 +158,7 @@ func (s *Service) enrolment(d cluster.Device) (api.Enrolment, error) {
 
 // renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names the
 // addresses of all gateways, so it is not for the role user.
-func (s *Service) renewedEnrolment(d cluster.Device) (api.Enrolment, error) {
+func (s *Service) renewedEnrolment(d model.Device) (api.Enrolment, error) {
 	e, err := s.enrolment(d)
 	if err != nil || !e.FollowsNetworks {
 		return e, err
@@ -176,20 +177,20 @@ func (s *Service) fileSettings() (devicefile.Settings, error) {
 	if err != nil {
 		return devicefile.Settings{}, err
 	}
-	dns := s.store.AdminSetting(cluster.SettingDeviceDNS)
-	mtuText := s.store.AdminSetting(cluster.SettingDeviceMTU)
+	dns := s.store.AdminSetting(model.SettingDeviceDNS)
+	mtuText := s.store.AdminSetting(model.SettingDeviceMTU)
 	names := s.store.DNS(nil)
 	pool, err := s.store.PoolInUse()
 	if err != nil {
 		return devicefile.Settings{}, err
 	}
 	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
-	return devicefile.Settings{Gateways: gateways, Routes: routes, DNS: dns, MTU: mtu, Names: names, Inner: pool.InnerAddresses(), Closed: s.store.Defaults().Networks == cluster.Deny}, nil
+	return devicefile.Settings{Gateways: gateways, Routes: routes, DNS: dns, MTU: mtu, Names: names, Inner: pool.InnerAddresses(), Closed: s.store.Defaults().Networks == model.Deny}, nil
 }
 
 // fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
 // fileGateways.problem.
-func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *deviceView) (all []string) {
+func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceView) (all []string) {
 	add := func(wrong bool, problem string) {
 		if wrong {
 			all = append(all, problem)
@@ -204,7 +205,7 @@ func (s *Service) fileProblems(d *cluster.DeviceRecord, problem string, v *devic
 }
 
 // addFile copies the details of the device's last configuration file into d.
-func addFile(d *api.Device, f *cluster.DeviceFile, v *deviceView) {
+func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 	if c := f.Client; c != nil {
 		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
 		if c.Degraded != "" && d.Gateway != "" {
@@ -266,7 +267,7 @@ type hostNames struct {
 }
 
 func changesHostNames(r cluster.Ref) bool {
-	return r.Kind == "gateway" || r.ID == cluster.SettingDNSPublicName
+	return r.Kind == "gateway" || r.ID == model.SettingDNSPublicName
 }
 
 // isUnknown reports whether an endpoint has a host name that does not exist.
@@ -381,7 +382,7 @@ func (s *Service) newEndpoint(r *Running, gateways devicefile.Gateways, unusable
 
 // fileNotes returns [api.Enrolment.Notes] for a device with the file f and the networks own. name is the device's name, or "NAME"
 // for several devices.
-func (s *Service) fileNotes(settings devicefile.Settings, f cluster.DeviceFile, own []cluster.BranchNetwork, name string) []api.Check {
+func (s *Service) fileNotes(settings devicefile.Settings, f model.DeviceFile, own []model.BranchNetwork, name string) []api.Check {
 	notes := settings.DNSNotes(f, own)
 	entry := settings.Gateways.EntryOf(f)
 	if g := settings.Gateways.ByEndpoint(f.Endpoint); !g.Node.IsZero() {
@@ -405,10 +406,10 @@ func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Pr
 	if err != nil {
 		return r, err
 	}
-	setting := s.store.AdminSetting(cluster.SettingDeviceAllowedIPs)
-	summaryText := s.store.AdminSetting(cluster.SettingBranchSummary)
-	summary, _ := cluster.ParseBranchSummary(summaryText) // both settings were validated when set
-	r.Setting, r.SettingCluster, _ = cluster.ParseAllowedIPs(setting)
+	setting := s.store.AdminSetting(model.SettingDeviceAllowedIPs)
+	summaryText := s.store.AdminSetting(model.SettingBranchSummary)
+	summary, _ := model.ParseBranchSummary(summaryText) // both settings were validated when set
+	r.Setting, r.SettingCluster, _ = model.ParseAllowedIPs(setting)
 	for _, n := range networks {
 		r.Networks = append(r.Networks, n.Prefixes...)
 	}
@@ -417,8 +418,8 @@ func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Pr
 	}
 	usable, reserved := s.store.BranchPrefixes()
 	branches := slices.Concat(usable, coming)
-	r.Pool, r.Networks = pool.All(), slices.DeleteFunc(r.Networks, cluster.IsDefaultRoute)
-	r.Ranges = cluster.NewRanges(r.Pool, r.Networks, branches, reserved)
+	r.Pool, r.Networks = pool.All(), slices.DeleteFunc(r.Networks, model.IsDefaultRoute)
+	r.Ranges = model.NewRanges(r.Pool, r.Networks, branches, reserved)
 	r.Networks = append(r.Networks, summary...)
 	r.AddBranches(branches)
 	return r, nil

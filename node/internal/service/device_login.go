@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -36,7 +36,7 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 	return out, nil
 }
 
-func describeRequirement(c *rules.Compiled, r cluster.LoginRequirement) api.LoginRequirement {
+func describeRequirement(c *rules.Compiled, r model.LoginRequirement) api.LoginRequirement {
 	out := api.LoginRequirement{Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: rules.MissingEnd(c, r.Devices)}
 	var ownerless []string
 	for _, key := range c.NeedingLogin(r) {
@@ -75,14 +75,14 @@ func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementCha
 }
 
 // planRequirement checks a change, and returns the argument for [cluster.Store.SetLoginRequirement].
-func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.LoginRequirement, err error) {
+func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.LoginRequirement, err error) {
 	c, err := s.rules()
 	if err != nil {
 		return r, err
 	}
 	ends, existing := s.ruleEnds(c), c.LoginPolicy.Requirements
-	devices, err := cluster.ParseSelector(want.Devices)
-	if err != nil || (devices.Kind != cluster.SelectTag && devices.Kind != cluster.SelectGroup) {
+	devices, err := model.ParseSelector(want.Devices)
+	if err != nil || (devices.Kind != model.SelectTag && devices.Kind != model.SelectGroup) {
 		return r, fault.Errorf(fault.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group", want.Devices)
 	}
 	written := devices.Name
@@ -95,16 +95,16 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r cluster.Lo
 	if want.Lifetime == 0 && !exists {
 		return r, fault.Errorf(fault.NotFound, "`gatemesh rule login list` lists the requirements", "no login is required for %s", devices)
 	} else if want.Lifetime == 0 {
-		return cluster.LoginRequirement{Devices: devices}, nil
+		return model.LoginRequirement{Devices: devices}, nil
 	}
-	seconds := min(max(want.Lifetime, 0), int(2*cluster.MaxLoginLifetime/time.Second)) // prevents an overflow
-	if r, err = cluster.NewLoginRequirement(devices, time.Duration(seconds)*time.Second); err != nil {
+	seconds := min(max(want.Lifetime, 0), int(2*model.MaxLoginLifetime/time.Second)) // prevents an overflow
+	if r, err = model.NewLoginRequirement(devices, time.Duration(seconds)*time.Second); err != nil {
 		return r, fault.Errorf(fault.Invalid, "", "%v", err)
 	}
 	if want.Force || exists {
 		return r, nil
 	}
-	if devices.Kind == cluster.SelectGroup {
+	if devices.Kind == model.SelectGroup {
 		if _, err := findLoginGroup(ends.Groups(), written, "add --force"); err != nil {
 			return r, err
 		}
@@ -138,7 +138,7 @@ func (s *Service) loginURL(c *rules.Compiled) string {
 
 // chooseLoginURL prefers a host name at the admin port, because a trusted certificate works only under that name. The next choice is
 // the address inside the tunnel, which survives a failover. inner is zero if the page is not served there, or is behind a reverse proxy.
-func chooseLoginURL(gateways []cluster.Gateway, self gateway.ID, inner netip.AddrPort) (chosen string) {
+func chooseLoginURL(gateways []model.Gateway, self gateway.ID, inner netip.AddrPort) (chosen string) {
 	for _, g := range gateways {
 		page := cmp.Or(g.AdminURL, g.Admin)
 		if !rules.IsRemoteURL(page) {
@@ -181,7 +181,7 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 }
 
 // deviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be nil.
-func deviceLogin(c *rules.Compiled, key cluster.Key) *api.DeviceLogin {
+func deviceLogin(c *rules.Compiled, key model.Key) *api.DeviceLogin {
 	if c == nil {
 		return nil
 	}
@@ -197,7 +197,7 @@ func deviceLogin(c *rules.Compiled, key cluster.Key) *api.DeviceLogin {
 }
 
 // latestLogin is deviceLogin for lists of devices: it does not wait for changes to be applied.
-func (s *Service) latestLogin(key cluster.Key) *api.DeviceLogin {
+func (s *Service) latestLogin(key model.Key) *api.DeviceLogin {
 	if r := s.running.Load(); r != nil && r.Rules != nil {
 		return deviceLogin(r.Rules.Latest(), key)
 	}
@@ -205,7 +205,7 @@ func (s *Service) latestLogin(key cluster.Key) *api.DeviceLogin {
 }
 
 // loginWithURL is deviceLogin for a single device, which may just have been added. The result has a URL.
-func (s *Service) loginWithURL(key cluster.Key) *api.DeviceLogin {
+func (s *Service) loginWithURL(key model.Key) *api.DeviceLogin {
 	if policy, err := s.store.LoginPolicy(); err != nil || len(policy.Requirements) == 0 {
 		return nil
 	}
@@ -221,7 +221,7 @@ func (s *Service) loginWithURL(key cluster.Key) *api.DeviceLogin {
 }
 
 // describeOwnLogins sets the fields of list that help the caller to log in for their devices.
-func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []cluster.Device) {
+func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []model.Device) {
 	c, err := s.rules()
 	if err != nil || len(c.LoginPolicy.Requirements) == 0 { // checkRules reports the error
 		return
@@ -237,20 +237,20 @@ func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList
 
 // comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because outside the
 // tunnel another host may have the same address as the device.
-func comesFrom(c *rules.Compiled, caller api.Caller, d cluster.Device) bool {
+func comesFrom(c *rules.Compiled, caller api.Caller, d model.Device) bool {
 	return slices.Contains(d.Addresses, caller.Address) && slices.Contains(c.Inner, caller.Local.Addr().Unmap())
 }
 
 // findOwnDevice returns the caller's device with the given name or key. Another person's device gets the same error as a device
 // that does not exist.
-func (s *Service) findOwnDevice(ctx context.Context, ref string) (cluster.Device, error) {
+func (s *Service) findOwnDevice(ctx context.Context, ref string) (model.Device, error) {
 	own, err := s.cfg.Access.OwnDevices(ctx)
 	if err != nil {
-		return cluster.Device{}, err
+		return model.Device{}, err
 	}
-	i := slices.IndexFunc(own.Devices, func(d cluster.Device) bool { return d.Name == ref || cluster.KeyString(d.Key) == ref })
+	i := slices.IndexFunc(own.Devices, func(d model.Device) bool { return d.Name == ref || model.KeyString(d.Key) == ref })
 	if i < 0 {
-		return cluster.Device{}, fault.Errorf(fault.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
+		return model.Device{}, fault.Errorf(fault.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
 	}
 	return own.Devices[i], nil
 }
@@ -268,7 +268,7 @@ func (s *Service) LogInDevice(ctx context.Context, ref string) (api.DeviceLogin,
 	return *cmp.Or(deviceLogin(c, d.Key), new(api.DeviceLogin)), err
 }
 
-func (s *Service) logInDevice(ctx context.Context, d cluster.Device) error {
+func (s *Service) logInDevice(ctx context.Context, d model.Device) error {
 	c, err := s.rules()
 	if err != nil {
 		return err
@@ -295,7 +295,7 @@ func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
 // clientLogins provides the login state for the configurations of clients.
 type clientLogins struct {
 	rules   *rules.Compiled // nil until the rules have been read
-	changed []cluster.Key   // see ClientConfigs.ChangedLogins
+	changed []model.Key     // see ClientConfigs.ChangedLogins
 }
 
 // refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay as they are.
@@ -312,13 +312,13 @@ func (c *ClientConfigs) refreshLogins() (page string, err error) {
 }
 
 // ChangedLogins returns the devices whose login state Refresh has changed since the last call.
-func (c *ClientConfigs) ChangedLogins() (keys []cluster.Key) {
+func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
 	keys, c.logins.changed = c.logins.changed, nil
 	return keys
 }
 
 // loginOf returns [control.Config.Login].
-func (c *ClientConfigs) loginOf(d cluster.Device) (l control.Login) {
+func (c *ClientConfigs) loginOf(d model.Device) (l control.Login) {
 	state := deviceLogin(c.logins.rules, d.Key)
 	if state == nil {
 		return l

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -20,7 +21,7 @@ import (
 )
 
 // kindPing is the mesh call that has the gateway of a device ping that device.
-const kindPing mesh.Method[cluster.Key, pingResult] = "ping-device"
+const kindPing mesh.Method[model.Key, pingResult] = "ping-device"
 
 const (
 	maxPinged    = 16 // devices that one gateway pings at once
@@ -68,7 +69,7 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	return result.describe(d.Name, gatewayName(owner, names)), nil
 }
 
-func (s *Service) onPing(ctx context.Context, _ gateway.ID, k cluster.Key) (pingResult, error) {
+func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingResult, error) {
 	select {
 	case s.pinging <- struct{}{}:
 		defer func() { <-s.pinging }()

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
@@ -17,7 +18,7 @@ import (
 func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	d, err := s.findOnce(ctx, ref)
 	if err == nil {
-		err = s.removeDevices(ctx, s.store.Writer, []cluster.Device{d})
+		err = s.removeDevices(ctx, s.store.Writer, []model.Device{d})
 	}
 	return deviceError(ref, done(err))
 }
@@ -44,7 +45,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 }
 
 // checkRemoval makes the checks that [api.RemoveDevices] describes. The caller must hold s.changingRules.
-func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) error {
+func (s *Service) checkRemoval(ctx context.Context, devices []model.Device) error {
 	const hint = "nothing was changed; remove the expectation first, or add --force"
 	if err := checkCallerStays(ctx, devices, hintLeaveOut); err != nil {
 		return err
@@ -53,9 +54,9 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 	if err != nil {
 		return err
 	}
-	gone := make([]cluster.Device, len(devices))
+	gone := make([]model.Device, len(devices))
 	for i, d := range devices {
-		gone[i] = cluster.Device{Key: d.Key, Networks: []cluster.BranchNetwork{}}
+		gone[i] = model.Device{Key: d.Key, Networks: []model.BranchNetwork{}}
 	}
 	state := rules.WithWrittenDevices(before.State, gone)
 	if len(state.Expectations) > 0 {
@@ -64,7 +65,7 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 			return fault.Errorf(fault.Invalid, hint, "%s", breach.Message)
 		}
 		for _, e := range before.Expectations { // without flows an expectation is not broken, but no longer tests anything
-			if e.Expect == cluster.Allow && len(after.Test(e.From, e.To)) == 0 && len(before.Test(e.From, e.To)) > 0 {
+			if e.Expect == model.Allow && len(after.Test(e.From, e.To)) == 0 && len(before.Test(e.From, e.To)) > 0 {
 				return fault.Errorf(fault.Invalid, hint, "%s would break: its source or destination would no longer exist", rules.Text(before, e))
 			}
 		}
@@ -76,8 +77,8 @@ func (s *Service) checkRemoval(ctx context.Context, devices []cluster.Device) er
 // maxLogged is the number of devices up to which a removal logs each name.
 const maxLogged = 1000
 
-func (s *Service) removeDevices(ctx context.Context, w cluster.Writer, devices []cluster.Device) error {
-	keys := make([]cluster.Key, len(devices))
+func (s *Service) removeDevices(ctx context.Context, w cluster.Writer, devices []model.Device) error {
+	keys := make([]model.Key, len(devices))
 	for i, d := range devices {
 		keys[i] = d.Key
 	}
@@ -102,7 +103,7 @@ func (s *Service) ListRemovedDevices(context.Context) ([]api.RemovedDevice, erro
 	out := make([]api.RemovedDevice, len(all))
 	for i, d := range all {
 		out[i] = api.RemovedDevice{
-			Name: d.Name, ID: cluster.KeyString(d.Key), Addresses: addressTexts(d.Device), Tags: append([]string{}, d.Tags.List()...),
+			Name: d.Name, ID: model.KeyString(d.Key), Addresses: addressTexts(d.Device), Tags: append([]string{}, d.Tags.List()...),
 			Owner: d.Owner, Note: d.Note, Enabled: d.Enabled, Removed: d.Removed, RemovedBy: d.RemovedBy, EnrolledAs: d.EnrolledAs,
 		}
 		if !d.Expires.IsZero() {
@@ -151,8 +152,8 @@ func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (
 }
 
 // afterRestore returns the devices that a restore makes.
-func afterRestore(removed []cluster.RemovedDevice) []cluster.Device {
-	devices := make([]cluster.Device, len(removed))
+func afterRestore(removed []cluster.RemovedDevice) []model.Device {
+	devices := make([]model.Device, len(removed))
 	for i, d := range removed {
 		devices[i] = d.Device
 		devices[i].Key = d.KeyAfterRestore()
@@ -172,16 +173,16 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 	if len(r.Devices) == 0 {
 		return nil, fault.Errorf(fault.Invalid, "give names, patterns or tag:NAME", "no device is selected")
 	}
-	keyOf := map[string]cluster.Key{} // by name and by key
-	var latest []*cluster.DeviceRecord
+	keyOf := map[string]model.Key{} // by name and by key
+	var latest []*model.DeviceRecord
 	for _, d := range all {
 		if _, later := keyOf[d.Name]; !later {
-			keyOf[d.Name], latest = d.Key, append(latest, &cluster.DeviceRecord{Device: d.Device})
+			keyOf[d.Name], latest = d.Key, append(latest, &model.DeviceRecord{Device: d.Device})
 		}
-		keyOf[cluster.KeyString(d.Key)] = d.Key
+		keyOf[model.KeyString(d.Key)] = d.Key
 	}
-	explicit := map[cluster.Key]bool{}
-	find := func(ref string) (cluster.Key, error) {
+	explicit := map[model.Key]bool{}
+	find := func(ref string) (model.Key, error) {
 		key, ok := keyOf[ref]
 		if !ok {
 			return key, notRemoved(ref)
@@ -250,7 +251,7 @@ func restoreError(devices []cluster.RemovedDevice, err error) error {
 		return fault.Errorf(fault.Exists, hint+"first free the address, or make a new device with `gatemesh device add`",
 			"cannot restore %s: its address %s %s", name, address.Address, address.Reason)
 	}
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		return fault.Errorf(fault.NotFound, "try again", "%s was restored or removed again meanwhile", name)
 	}
 	return deviceError(name, refused.Err)

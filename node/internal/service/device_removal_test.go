@@ -6,13 +6,14 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 )
 
 func TestSelectRemoved(t *testing.T) {
 	now := time.Date(2030, 1, 31, 0, 0, 0, 0, time.UTC)
 	removed := func(name string, key byte, ago time.Duration) cluster.RemovedDevice {
-		return cluster.RemovedDevice{Device: cluster.Device{Name: name, Key: cluster.Key{key}}, Removed: now.Add(-ago)}
+		return cluster.RemovedDevice{Device: model.Device{Name: name, Key: model.Key{key}}, Removed: now.Add(-ago)}
 	}
 	all := []cluster.RemovedDevice{
 		removed("till-2", 1, time.Minute), removed("till-1", 2, 2*time.Minute), removed("till-stolen", 3, 9*day), removed("till-1", 4, 10*day),
@@ -26,7 +27,7 @@ func TestSelectRemoved(t *testing.T) {
 		{api.DeviceRestoration{Devices: []string{"till-*"}, Since: now.Add(-30 * day)}, "till-1 till-2 till-stolen"},
 		{api.DeviceRestoration{Devices: []string{"till-*"}, Except: []string{"till-stolen"}}, "till-1 till-2"},
 		{api.DeviceRestoration{Devices: []string{"till-?", "till-stolen"}}, "till-1 till-2 till-stolen"},
-		{api.DeviceRestoration{Devices: []string{cluster.KeyString(cluster.Key{4})}}, "till-1"},
+		{api.DeviceRestoration{Devices: []string{model.KeyString(model.Key{4})}}, "till-1"},
 		{api.DeviceRestoration{Devices: []string{"till-1"}, Since: now}, "no removed device matches"},
 	} {
 		selected, err := selectRemoved(all, tt.r)

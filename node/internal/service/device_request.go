@@ -12,6 +12,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/internal/rules"
 	"gatemesh/vpn"
@@ -24,8 +25,8 @@ import (
 func (s *Service) AnswerDevice(ctx context.Context, from string, r control.DeviceRequest) control.DeviceAnswer {
 	answer, err := s.answerDevice(ctx, from, r)
 	for cause, state := range map[error]control.DeviceState{
-		cluster.ErrNotFound: control.KeyUnknown, cluster.ErrRevoked: control.KeyEnded, cluster.ErrExpired: control.KeyExpired,
-		cluster.ErrSpent: control.KeyUsedUp, cluster.ErrInvalidKey: control.DeviceRefused, errEnrolmentRefused: control.DeviceRefused,
+		model.ErrNotFound: control.KeyUnknown, cluster.ErrRevoked: control.KeyEnded, cluster.ErrExpired: control.KeyExpired,
+		cluster.ErrSpent: control.KeyUsedUp, model.ErrInvalidKey: control.DeviceRefused, errEnrolmentRefused: control.DeviceRefused,
 		cluster.ErrNotStateless: control.DeviceRefused, errTooOften: control.DeviceThrottled,
 	} {
 		if errors.Is(err, cause) {
@@ -86,7 +87,7 @@ func (s *Service) answerApplicant(ctx context.Context, from string, r control.De
 		if state, failure = s.readmit(ctx, from, r, a, known); failure == nil && state != control.DeviceActive {
 			return control.DeviceAnswer{State: state, Name: known.Name, Ephemeral: known.Enrolment.Ephemeral}, nil
 		}
-	case !errors.Is(err, cluster.ErrNotFound):
+	case !errors.Is(err, model.ErrNotFound):
 		return control.DeviceAnswer{}, err
 	case r.Enrol.Existing:
 		return control.DeviceAnswer{State: control.DeviceUnknown}, nil
@@ -107,7 +108,7 @@ func (s *Service) answerApplicant(ctx context.Context, from string, r control.De
 func (s *Service) readmit(
 	ctx context.Context, from string, r control.DeviceRequest, a cluster.Applicant, d cluster.KnownDevice,
 ) (control.DeviceState, error) {
-	var enrolKey cluster.GrantID
+	var enrolKey model.GrantID
 	if a.Identity.Source != cluster.IdentityTPM {
 		enrolKey = cluster.GrantIDOf(r.Enrol.Secret)
 		if err := s.checkStatelessKey(enrolKey, d); err != nil {
@@ -141,7 +142,7 @@ func (s *Service) readmit(
 // checkStatelessKey checks the enrol key with which a machine's identifiers stand for a device. A key that the device has used before
 // works until it is revoked, because an image outlasts the key's expiry and evictions. Any other key must be valid, except that it needs
 // no use left, and its creator must still be an administrator.
-func (s *Service) checkStatelessKey(id cluster.GrantID, d cluster.KnownDevice) error {
+func (s *Service) checkStatelessKey(id model.GrantID, d cluster.KnownDevice) error {
 	g, err := s.store.Grant(cluster.GrantEnrolKey, id)
 	if err != nil {
 		return err
@@ -172,13 +173,13 @@ func asRefusal(err error, subject string) error {
 
 // provenDevice returns the device named in a request. The second result is true if the device exists and the sender knows its
 // preshared key.
-func (s *Service) provenDevice(r control.DeviceRequest) (d cluster.Device, proven bool, err error) {
+func (s *Service) provenDevice(r control.DeviceRequest) (d model.Device, proven bool, err error) {
 	d, err = s.store.Device(r.PublicKey)
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		err = nil
 	}
 	proof := control.Proof(r.PublicKey, d.PresharedKey)
-	return d, hmac.Equal(proof[:], r.Proof[:]) && d.PresharedKey != cluster.Key{}, err
+	return d, hmac.Equal(proof[:], r.Proof[:]) && d.PresharedKey != model.Key{}, err
 }
 
 // enrol adds the requesting device and waits briefly for replication to the other gateways.
@@ -200,11 +201,11 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	}
 	report := r.Enrol.Report
 	applicant.File = f
-	applicant.Client = cluster.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups}
+	applicant.Client = model.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
 	ctx = withRights(ctx, rules.Rights{Role: role})
-	var d cluster.Device
-	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{cluster.DetailTags: string(g.Enrol.Tags)}}
+	var d model.Device
+	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{model.DetailTags: string(g.Enrol.Tags)}}
 	err = s.addingDevices(ctx, s.store.Writer, []cluster.DesiredDevice{want}, func() (err error) {
 		d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
 		return err
@@ -230,7 +231,7 @@ func (s *Service) checkKeyProof(r control.DeviceRequest) error {
 }
 
 // describeToDevice returns the state of a device, and its configuration if it may connect.
-func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, error) {
+func (s *Service) describeToDevice(d model.Device) (control.DeviceAnswer, error) {
 	answer := control.DeviceAnswer{State: s.stateOf(d), Name: d.Name, Ephemeral: d.Enrolment.Ephemeral}
 	if answer.State == control.DeviceActive {
 		configs := s.ClientConfigs()
@@ -242,7 +243,7 @@ func (s *Service) describeToDevice(d cluster.Device) (control.DeviceAnswer, erro
 	return answer, nil
 }
 
-func (s *Service) stateOf(d cluster.Device) control.DeviceState {
+func (s *Service) stateOf(d model.Device) control.DeviceState {
 	switch {
 	case d.Enrolment.Pending:
 		return control.DevicePending
@@ -258,7 +259,7 @@ func (s *Service) stateOf(d cluster.Device) control.DeviceState {
 const clockTolerance = 2 * time.Second
 
 // resetClock resets the clock of a device if the device's handshakes would be taken for replays, and reports whether it has done so.
-func (s *Service) resetClock(ctx context.Context, from string, d cluster.Device, clock time.Time) (bool, error) {
+func (s *Service) resetClock(ctx context.Context, from string, d model.Device, clock time.Time) (bool, error) {
 	known, allowed := s.sessions.Lookup(d.Key)
 	if !allowed || known.Received == (vpn.Timestamp{}) || !clock.Add(clockTolerance).Before(vpn.TimeOf(known.Received)) {
 		return false, nil
@@ -266,7 +267,7 @@ func (s *Service) resetClock(ctx context.Context, from string, d cluster.Device,
 	if err := s.deviceWrites.take(d); err != nil {
 		return false, err
 	}
-	if err := s.store.ChangeDevices(asDevice(ctx, d, from), []cluster.Key{d.Key}, cluster.DeviceChange{ResetClock: true}); err != nil {
+	if err := s.store.ChangeDevices(asDevice(ctx, d, from), []model.Key{d.Key}, cluster.DeviceChange{ResetClock: true}); err != nil {
 		return false, fmt.Errorf("reset the clock of %s: %w", d.Name, err)
 	}
 	s.log.Info("device clock reset", "device", d.Name, "clock", clock.UTC())
@@ -275,7 +276,7 @@ func (s *Service) resetClock(ctx context.Context, from string, d cluster.Device,
 }
 
 // asDevice returns a context for a write that a device has requested about itself.
-func asDevice(ctx context.Context, d cluster.Device, from string) context.Context {
+func asDevice(ctx context.Context, d model.Device, from string) context.Context {
 	return cluster.WithActor(ctx, cluster.Actor{Name: "device " + d.Name, Source: from})
 }
 
@@ -290,20 +291,20 @@ var errTooOften = errors.New("the device changes its keys or its clock too often
 // deviceWrites limits the writes that devices request. The zero value is ready to use.
 type deviceWrites struct {
 	mu      sync.Mutex // guards the fields below
-	buckets map[cluster.DeviceID]*rate.Limiter
+	buckets map[model.DeviceID]*rate.Limiter
 	pruned  time.Time
 }
 
 // take counts a write, or returns errTooOften if the device has used up its budget.
-func (w *deviceWrites) take(d cluster.Device) error {
+func (w *deviceWrites) take(d model.Device) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.buckets == nil {
-		w.buckets = map[cluster.DeviceID]*rate.Limiter{}
+		w.buckets = map[model.DeviceID]*rate.Limiter{}
 	}
 	if time.Since(w.pruned) >= deviceWriteInterval {
 		w.pruned = time.Now()
-		maps.DeleteFunc(w.buckets, func(_ cluster.DeviceID, b *rate.Limiter) bool { return b.Tokens() >= deviceWriteBurst })
+		maps.DeleteFunc(w.buckets, func(_ model.DeviceID, b *rate.Limiter) bool { return b.Tokens() >= deviceWriteBurst })
 	}
 	if w.buckets[d.ID] == nil {
 		w.buckets[d.ID] = rate.NewLimiter(rate.Every(deviceWriteInterval), deviceWriteBurst)

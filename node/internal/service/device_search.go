@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
@@ -33,7 +33,7 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 }
 
 // findDevices returns the devices that match q on all pages, in the order of q.
-func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*cluster.DeviceRecord, v deviceView, err error) {
+func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*model.DeviceRecord, v deviceView, err error) {
 	words := strings.Fields(strings.ToLower(q.Search))
 	order, descending := strings.CutPrefix(q.Sort, "-")
 	if err := checkQuery(q, words, order); err != nil {
@@ -50,7 +50,7 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 	if v, err = s.deviceView(s.cfg.SessionStats.Reuse(stats()), conflicts); err != nil {
 		return nil, v, err
 	}
-	var connected map[cluster.Key]placement.Session
+	var connected map[model.Key]placement.Session
 	if q.State+q.Gateway+q.Site+q.Seen+q.NotSeen != "" || order == "gateway" {
 		connected = s.cfg.SessionStats.Connected()
 	}
@@ -74,32 +74,32 @@ func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*
 
 // gatewayFilter returns a predicate for the fields Gateway and Site of q.
 func (s *Service) gatewayFilter(
-	q api.DeviceQuery, v deviceView, connected map[cluster.Key]placement.Session,
-) func(*cluster.DeviceRecord) bool {
+	q api.DeviceQuery, v deviceView, connected map[model.Key]placement.Session,
+) func(*model.DeviceRecord) bool {
 	sites := map[gateway.ID]string{}
 	if q.Site != "" {
 		for _, g := range s.store.Gateways() {
 			sites[g.Node] = g.Site
 		}
 	}
-	return func(d *cluster.DeviceRecord) bool {
+	return func(d *model.DeviceRecord) bool {
 		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && (q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
 	}
 }
 
 // seenFilter returns a predicate for the fields Seen and NotSeen of q.
-func (s *Service) seenFilter(q api.DeviceQuery, connected map[cluster.Key]placement.Session) (func(*cluster.DeviceRecord) bool, error) {
+func (s *Service) seenFilter(q api.DeviceQuery, connected map[model.Key]placement.Session) (func(*model.DeviceRecord) bool, error) {
 	seen, ok1 := rpc.ParseSpan(cmp.Or(q.Seen, "0"))
 	notSeen, ok2 := rpc.ParseSpan(cmp.Or(q.NotSeen, "0"))
 	if !ok1 || !ok2 {
 		return nil, fault.Errorf(fault.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
 	}
 	now := s.cfg.Now()
-	within := func(d *cluster.DeviceRecord, span time.Duration) bool {
+	within := func(d *model.DeviceRecord, span time.Duration) bool {
 		_, isConnected := connected[d.Key]
 		return isConnected || s.cfg.SessionStats.LastHandshake(d.Key).After(now.Add(-span))
 	}
-	return func(d *cluster.DeviceRecord) bool {
+	return func(d *model.DeviceRecord) bool {
 		return (q.Seen == "" || within(d, seen)) && (q.NotSeen == "" || !within(d, notSeen))
 	}, nil
 }
@@ -120,12 +120,12 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 
 // matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a prefix of
 // the key, or as a pattern (see [api.IsPattern]).
-func matches(d *cluster.DeviceRecord, words []string) bool {
+func matches(d *model.DeviceRecord, words []string) bool {
 	for _, w := range words {
 		if api.IsPattern(w) && len(w) <= maxPattern && matchesPattern(w, strings.ToLower(d.Name), d.Tags) {
 			continue
 		}
-		if !contains(d, w) && (len(w) < minKeyWord || !strings.HasPrefix(strings.ToLower(cluster.KeyString(d.Key)), w)) {
+		if !contains(d, w) && (len(w) < minKeyWord || !strings.HasPrefix(strings.ToLower(model.KeyString(d.Key)), w)) {
 			return false
 		}
 	}
@@ -134,55 +134,55 @@ func matches(d *cluster.DeviceRecord, words []string) bool {
 
 // contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks, or is an
 // address in one of its networks.
-func contains(d *cluster.DeviceRecord, word string) bool {
+func contains(d *model.DeviceRecord, word string) bool {
 	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
 	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) ||
 		slices.ContainsFunc(d.Addresses, func(a netip.Addr) bool { return has(a.String()) }) ||
-		slices.ContainsFunc(d.Networks, func(p cluster.BranchNetwork) bool { return has(p.String()) || isBehind(p, word) })
+		slices.ContainsFunc(d.Networks, func(p model.BranchNetwork) bool { return has(p.String()) || isBehind(p, word) })
 }
 
-func isBehind(n cluster.BranchNetwork, word string) bool {
+func isBehind(n model.BranchNetwork, word string) bool {
 	a, err := netip.ParseAddr(word)
 	return err == nil && (n.Prefix.Contains(a) || n.LAN.Contains(a))
 }
 
 // stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
 func (s *Service) stateFilter(
-	ctx context.Context, state string, v deviceView, connected map[cluster.Key]placement.Session,
-) (func(*cluster.DeviceRecord) bool, error) {
-	isConnected := func(d *cluster.DeviceRecord) bool { _, ok := connected[d.Key]; return ok && !isSilent(d.Key, v.silent) }
+	ctx context.Context, state string, v deviceView, connected map[model.Key]placement.Session,
+) (func(*model.DeviceRecord) bool, error) {
+	isConnected := func(d *model.DeviceRecord) bool { _, ok := connected[d.Key]; return ok && !isSilent(d.Key, v.silent) }
 	switch state {
 	case "":
-		return func(*cluster.DeviceRecord) bool { return true }, nil
+		return func(*model.DeviceRecord) bool { return true }, nil
 	case "connected":
 		return isConnected, nil
 	case "offline":
-		return func(d *cluster.DeviceRecord) bool {
+		return func(d *model.DeviceRecord) bool {
 			return d.Enabled && !isConnected(d) && !s.cfg.Expiry.Expired(d.Device)
 		}, nil
 	case "silent":
-		return func(d *cluster.DeviceRecord) bool { return isSilent(d.Key, v.silent) }, nil
+		return func(d *model.DeviceRecord) bool { return isSilent(d.Key, v.silent) }, nil
 	case "branch":
-		return func(d *cluster.DeviceRecord) bool { return len(d.Networks) > 0 }, nil
+		return func(d *model.DeviceRecord) bool { return len(d.Networks) > 0 }, nil
 	case "always-on":
-		return func(d *cluster.DeviceRecord) bool { return d.IsAlwaysOn() }, nil
+		return func(d *model.DeviceRecord) bool { return d.IsAlwaysOn() }, nil
 	case "pending":
-		return func(d *cluster.DeviceRecord) bool { return d.Enrolment.Pending }, nil
+		return func(d *model.DeviceRecord) bool { return d.Enrolment.Pending }, nil
 	case "disabled":
-		return func(d *cluster.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
+		return func(d *model.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
 	case "locked":
-		return func(d *cluster.DeviceRecord) bool { return s.latestLogin(d.Key).Locked() }, nil
+		return func(d *model.DeviceRecord) bool { return s.latestLogin(d.Key).Locked() }, nil
 	case "stranded":
-		return func(d *cluster.DeviceRecord) bool { return s.isStranded(d, v.Gateways) && !isConnected(d) }, nil
+		return func(d *model.DeviceRecord) bool { return s.isStranded(d, v.Gateways) && !isConnected(d) }, nil
 	case "expired":
-		return func(d *cluster.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
+		return func(d *model.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
 	}
 	e, err := s.deviceNeeds(ctx, s.sessions.Gateways())
 	if state == "dependent" {
-		return func(d *cluster.DeviceRecord) bool { return e.dependent[d.Key] }, err
+		return func(d *model.DeviceRecord) bool { return e.dependent[d.Key] }, err
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
-	return func(d *cluster.DeviceRecord) bool {
+	return func(d *model.DeviceRecord) bool {
 		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || isSilent(d.Key, v.silent) || v.keys.Needed(d.File) != 0 {
 			return true
 		}
@@ -196,31 +196,31 @@ func (s *Service) stateFilter(
 // sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by name.
 // Devices that have no value for the sort field come last in both directions.
 func (s *Service) sortDevices(
-	ctx context.Context, devices []*cluster.DeviceRecord, order string, descending bool, v deviceView, connected map[cluster.Key]placement.Session,
+	ctx context.Context, devices []*model.DeviceRecord, order string, descending bool, v deviceView, connected map[model.Key]placement.Session,
 ) error {
 	switch order {
 	case "address":
-		sortBy(devices, descending, netip.Addr.Compare, func(d *cluster.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
+		sortBy(devices, descending, netip.Addr.Compare, func(d *model.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
 	case "gateway":
-		sortBy(devices, descending, strings.Compare, func(d *cluster.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
+		sortBy(devices, descending, strings.Compare, func(d *model.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
 	case "last_handshake":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastHandshake(d.Key).Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastHandshake(d.Key).Unix(), 0) })
 	case "last_seen":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastSeen(d.Key, v.stats).Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastSeen(d.Key, v.stats).Unix(), 0) })
 	case "traffic":
 		traffic, err := s.trafficOfAll(ctx, v.stats)
 		if err != nil {
 			return err
 		}
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return traffic[d.Key] })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) uint64 { return traffic[d.Key] })
 	case "rate":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) uint64 { return v.stats.Rate(d.Key) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) uint64 { return v.stats.Rate(d.Key) })
 	case "loss":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { return v.stats.Quality(d.Key).Loss })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 { return v.stats.Quality(d.Key).Loss })
 	case "round_trip":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) float64 { return v.stats.Quality(d.Key).RoundTrip })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 { return v.stats.Quality(d.Key).RoundTrip })
 	case "expires":
-		sortBy(devices, descending, cmp.Compare, func(d *cluster.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
 	default:
 		if descending {
 			slices.Reverse(devices)
@@ -230,13 +230,13 @@ func (s *Service) sortDevices(
 }
 
 // sortBy sorts devices by the result of the key function, which it calls once per device. Devices with a zero result come last.
-func sortBy[K comparable](devices []*cluster.DeviceRecord, descending bool, compare func(a, b K) int, key func(*cluster.DeviceRecord) K) {
+func sortBy[K comparable](devices []*model.DeviceRecord, descending bool, compare func(a, b K) int, key func(*model.DeviceRecord) K) {
 	type keyed struct {
 		key K
 		was int
 	}
 	var with []keyed
-	var without []*cluster.DeviceRecord
+	var without []*model.DeviceRecord
 	for i, d := range devices {
 		if k := key(d); k != *new(K) {
 			with = append(with, keyed{k, i})

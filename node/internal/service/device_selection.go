@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -21,13 +22,13 @@ import (
 const maxPattern = 256
 
 // selectDevices returns the devices of a selection, sorted by name. On success there is at least one.
-func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]cluster.Device, error) {
+func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]model.Device, error) {
 	if len(sel.Devices) == 0 && (sel.Devices != nil || !narrows(sel.Filter)) {
 		return nil, fault.Errorf(fault.Invalid, "give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
 	}
-	resolve := func(refs []string) (map[cluster.Key]bool, error) {
-		return resolveRefs(refs, s.store.Devices(), "device", "`gatemesh device list` lists them", func(ref string) (cluster.Key, error) {
-			if key, err := cluster.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
+	resolve := func(refs []string) (map[model.Key]bool, error) {
+		return resolveRefs(refs, s.store.Devices(), "device", "`gatemesh device list` lists them", func(ref string) (model.Key, error) {
+			if key, err := model.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
 				_, err = s.store.DeviceRecord(key)
 				return key, deviceError(ref, err)
 			}
@@ -49,7 +50,7 @@ func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([
 			return nil, err
 		}
 	}
-	var devices []cluster.Device
+	var devices []model.Device
 	for _, d := range all {
 		if (len(sel.Devices) == 0 || named[d.Key]) && !except[d.Key] {
 			devices = append(devices, d.Device)
@@ -69,12 +70,12 @@ func narrows(q *api.DeviceQuery) bool {
 // resolveRefs returns the keys of the devices that refs select. Patterns are matched against all, and the find function looks up
 // the other entries. The noun and the hint are for the error about a pattern that matches nothing.
 func resolveRefs(
-	refs []string, all []*cluster.DeviceRecord, noun, hint string, find func(ref string) (cluster.Key, error),
-) (map[cluster.Key]bool, error) {
+	refs []string, all []*model.DeviceRecord, noun, hint string, find func(ref string) (model.Key, error),
+) (map[model.Key]bool, error) {
 	if len(refs) > api.MaxBatch {
 		return nil, fault.Errorf(fault.Invalid, "use a pattern or a tag", "%d names; give at most %d at once", len(refs), api.MaxBatch)
 	}
-	keys, patterns := map[cluster.Key]bool{}, 0
+	keys, patterns := map[model.Key]bool{}, 0
 	for _, ref := range refs {
 		if !api.IsPattern(ref) {
 			key, err := find(ref)
@@ -104,7 +105,7 @@ func resolveRefs(
 }
 
 // matchesPattern reports whether a device matches a pattern; see [api.IsPattern]. A malformed pattern matches nothing.
-func matchesPattern(pattern, name string, tags cluster.Tags) bool {
+func matchesPattern(pattern, name string, tags model.Tags) bool {
 	if tag, ok := strings.CutPrefix(pattern, "tag:"); ok {
 		return tags.Has(tag)
 	}
@@ -113,10 +114,10 @@ func matchesPattern(pattern, name string, tags cluster.Tags) bool {
 }
 
 // affected returns the result of a request that has selected the devices.
-func (s *Service) affected(devices []cluster.Device, dryRun bool) api.Affected {
+func (s *Service) affected(devices []model.Device, dryRun bool) api.Affected {
 	out := api.Affected{Devices: make([]api.AffectedDevice, len(devices)), DryRun: dryRun}
 	for i, d := range devices {
-		out.Devices[i] = api.AffectedDevice{Name: d.Name, ID: cluster.KeyString(d.Key), Expired: s.cfg.Expiry.Expired(d)}
+		out.Devices[i] = api.AffectedDevice{Name: d.Name, ID: model.KeyString(d.Key), Expired: s.cfg.Expiry.Expired(d)}
 	}
 	return out
 }
@@ -137,10 +138,10 @@ func (s *Service) writer(dryRun bool) cluster.Writer {
 
 // checkCallerStays returns an error if the caller's request has come through the tunnel of one of the devices, which are about to
 // lose their access.
-func checkCallerStays(ctx context.Context, devices []cluster.Device, hint string) error {
+func checkCallerStays(ctx context.Context, devices []model.Device, hint string) error {
 	from := api.CallerOf(ctx).Address
 	for _, d := range devices {
-		behind := slices.ContainsFunc(cluster.BranchPrefixesOf(d.Networks), func(p netip.Prefix) bool { return p.Contains(from) })
+		behind := slices.ContainsFunc(model.BranchPrefixesOf(d.Networks), func(p netip.Prefix) bool { return p.Contains(from) })
 		if behind || slices.Contains(d.Addresses, from) {
 			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach this gateway through the tunnel of %s", d.Name)
 		}
@@ -186,7 +187,7 @@ func (s *Service) SelectDevices(ctx context.Context, sel api.DeviceSelection) ([
 	if err != nil {
 		return nil, err
 	}
-	var records []*cluster.DeviceRecord
+	var records []*model.DeviceRecord
 	for _, d := range devices {
 		if r, err := s.store.DeviceRecord(d.Key); err == nil { // else it was removed meanwhile
 			records = append(records, r)
@@ -232,7 +233,7 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 		if err != nil {
 			return api.Affected{}, err
 		}
-		_, err = s.store.DryRunWriter().RekeyDeviceWithFile(ctx, devices[0].Key, key, nil, cluster.DeviceFile{})
+		_, err = s.store.DryRunWriter().RekeyDeviceWithFile(ctx, devices[0].Key, key, nil, model.DeviceFile{})
 		if err != nil {
 			return api.Affected{}, deviceError(devices[0].Name, err)
 		}

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/devices"
@@ -23,9 +23,9 @@ func (s *Service) checkSilence() (all []api.Check) {
 			all = append(all, outageProblem(o, names))
 		}
 	}
-	offline := slices.DeleteFunc(s.cfg.Silence.Watched(), func(d *cluster.DeviceRecord) bool { return report.Offline[d.Key].IsZero() })
+	offline := slices.DeleteFunc(s.cfg.Silence.Watched(), func(d *model.DeviceRecord) bool { return report.Offline[d.Key].IsZero() })
 	// The table lists only the first problems of a kind. In this order, a further failure displaces none that has an alert.
-	slices.SortStableFunc(offline, func(a, b *cluster.DeviceRecord) int { return report.Offline[a.Key].Compare(report.Offline[b.Key]) })
+	slices.SortStableFunc(offline, func(a, b *model.DeviceRecord) int { return report.Offline[a.Key].Compare(report.Offline[b.Key]) })
 	for _, d := range offline {
 		what := "device " + d.Name
 		if len(d.Networks) > 0 {
@@ -74,14 +74,14 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 }
 
 // silentSince returns [api.Device.SilentSince] and the problem that goes with it, or the zero time.
-func silentSince(k cluster.Key, r devices.SilenceReport) (since time.Time, mark string) {
+func silentSince(k model.Key, r devices.SilenceReport) (since time.Time, mark string) {
 	if since = r.Offline[k]; !since.IsZero() {
 		return since, api.DeviceOffline
 	}
 	return r.OutageOf(k), api.FellSilent
 }
 
-func isSilent(k cluster.Key, r devices.SilenceReport) bool {
+func isSilent(k model.Key, r devices.SilenceReport) bool {
 	return !cmp.Or(r.Offline[k], r.OutageOf(k)).IsZero()
 }
 

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
@@ -15,9 +15,9 @@ const totalsPeriod = 24 * time.Hour
 
 // addTotals sets the RxBytes and TxBytes of devices.
 func (s *Service) addTotals(ctx context.Context, list []api.Device, stats devices.Stats) {
-	keys := make([]cluster.Key, len(list))
+	keys := make([]model.Key, len(list))
 	for i, d := range list {
-		keys[i], _ = cluster.ParseKey(d.ID) // the ID was made from a key
+		keys[i], _ = model.ParseKey(d.ID) // the ID was made from a key
 	}
 	for i, t := range s.totals(ctx, keys, stats) {
 		list[i].RxBytes, list[i].TxBytes = t.Rx, t.Tx
@@ -26,7 +26,7 @@ func (s *Service) addTotals(ctx context.Context, list []api.Device, stats device
 
 // totals returns the traffic of devices in the last totalsPeriod. The history may get small amounts only after minutes, so they are
 // taken from stats. It gets larger amounts within seconds, and may have them already.
-func (s *Service) totals(ctx context.Context, list []cluster.Key, stats devices.Stats) []history.Total {
+func (s *Service) totals(ctx context.Context, list []model.Key, stats devices.Stats) []history.Total {
 	all := s.cfg.History.Totals(ctx, list, s.cfg.Now().Add(-totalsPeriod))
 	for i, t := range all {
 		rx, tx := stats.Unrecorded(t.Device)
@@ -37,9 +37,9 @@ func (s *Service) totals(ctx context.Context, list []cluster.Key, stats devices.
 
 // trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds old. The map
 // is shared.
-func (s *Service) trafficOfAll(ctx context.Context, stats devices.Stats) (map[cluster.Key]uint64, error) {
-	return s.traffic.get(ctx, nil, 0, func() (map[cluster.Key]uint64, error) {
-		all := map[cluster.Key]uint64{}
+func (s *Service) trafficOfAll(ctx context.Context, stats devices.Stats) (map[model.Key]uint64, error) {
+	return s.traffic.get(ctx, nil, 0, func() (map[model.Key]uint64, error) {
+		all := map[model.Key]uint64{}
 		for _, t := range s.totals(ctx, s.deviceKeys(), stats) {
 			all[t.Device] = t.Rx + t.Tx
 		}
@@ -47,8 +47,8 @@ func (s *Service) trafficOfAll(ctx context.Context, stats devices.Stats) (map[cl
 	})
 }
 
-func (s *Service) deviceKeys() []cluster.Key {
-	return s.store.DevicesWhere(func(*cluster.DeviceRecord) bool { return true })
+func (s *Service) deviceKeys() []model.Key {
+	return s.store.DevicesWhere(func(*model.DeviceRecord) bool { return true })
 }
 
 // busiestDevices returns History.Busiest for a query. Such queries read all devices' rows, so they run one at a time. On error it
@@ -59,7 +59,7 @@ func (s *Service) busiestDevices(ctx context.Context, want api.HistoryQuery, q h
 		for _, t := range totals {
 			row := api.DeviceTraffic{Rx: t.Rx, Tx: t.Tx}
 			if d, err := s.store.DeviceRecord(t.Device); err == nil {
-				row.Name, row.ID = d.Name, cluster.KeyString(d.Key)
+				row.Name, row.ID = d.Name, model.KeyString(d.Key)
 			}
 			all = append(all, row)
 		}

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -39,9 +39,9 @@ func (s *Service) addTransitions(ctx context.Context, devices []api.Device) erro
 	names := s.store.GatewayNames()
 	members := s.store.CurrentGateways()
 	name := func(id gateway.ID) string { return gatewayName(id, names) }
-	keys := make([]cluster.Key, len(devices))
+	keys := make([]model.Key, len(devices))
 	for i, d := range devices {
-		keys[i], _ = cluster.ParseKey(d.ID) // the ID was made from a key
+		keys[i], _ = model.ParseKey(d.ID) // the ID was made from a key
 	}
 	all, answered := s.cfg.SessionStats.Transitions(ctx, keys)
 	unanswered := []string{}
@@ -77,7 +77,7 @@ func (s *Service) lastTransitions(context.Context) ([]deviceTransition, error) {
 	names := s.store.GatewayNames()
 	all := []deviceTransition{}
 	for _, t := range s.cfg.SessionStats.OwnTransitions(maxDiagnosticTransitions) {
-		device := cluster.KeyString(t.Device)
+		device := model.KeyString(t.Device)
 		if d, err := s.store.DeviceRecord(t.Device); err == nil {
 			device = d.Name
 		}

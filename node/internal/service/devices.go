@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -44,8 +45,8 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 	if err != nil {
 		return api.Device{}, err
 	}
-	record := &cluster.DeviceRecord{Device: d, File: new(s.store.DeviceFile(d.Key))}
-	out := s.devices(ctx, []*cluster.DeviceRecord{record}, v)[0]
+	record := &model.DeviceRecord{Device: d, File: new(s.store.DeviceFile(d.Key))}
+	out := s.devices(ctx, []*model.DeviceRecord{record}, v)[0]
 	out.Login = s.loginWithURL(d.Key)
 	out.Preference, err = s.preferenceOf(ctx, record)
 	return out, err
@@ -58,15 +59,15 @@ type deviceView struct {
 	keys      cluster.WireGuardKeys
 	stats     devices.Stats
 	silent    devices.SilenceReport
-	conflicts map[cluster.Key][]string
-	peers     func(*cluster.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
+	conflicts map[model.Key][]string
+	peers     func(*model.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
 }
 
 func (s *Service) deviceView(stats devices.Stats, conflicts conflictIndex) (deviceView, error) {
 	names := s.store.GatewayNames()
 	settings, err := s.fileSettings()
 	keys := s.store.WireGuardKeys()
-	peers := func(*cluster.Device, netip.Prefix) bool { return true } // fallback, so that listing works if the rules cannot be read
+	peers := func(*model.Device, netip.Prefix) bool { return true } // fallback, so that listing works if the rules cannot be read
 	if rules, err := s.rules(); err == nil {
 		peers = rules.Peers()
 	}
@@ -74,9 +75,9 @@ func (s *Service) deviceView(stats devices.Stats, conflicts conflictIndex) (devi
 }
 
 // devices returns the full API form of each device.
-func (s *Service) devices(ctx context.Context, some []*cluster.DeviceRecord, v deviceView) []api.Device {
+func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
-	problems := map[*cluster.DeviceFile]string{} // most devices share one of a few files
+	problems := map[*model.DeviceFile]string{} // most devices share one of a few files
 	for i, d := range some {
 		problem, ok := problems[d.File]
 		if !ok {
@@ -117,14 +118,14 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment
 }
 
 func (s *Service) addDevice(
-	ctx context.Context, w cluster.Writer, key cluster.Key, d api.NewDevice,
-) (cluster.Device, error) {
-	networks := convertNetworks[cluster.BranchNetwork](d.Networks)
+	ctx context.Context, w cluster.Writer, key model.Key, d api.NewDevice,
+) (model.Device, error) {
+	networks := convertNetworks[model.BranchNetwork](d.Networks)
 	f, err := s.planFile(key, key, d.File, networks)
 	if err != nil {
-		return cluster.Device{}, err
+		return model.Device{}, err
 	}
-	var added cluster.Device
+	var added model.Device
 	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	err = s.addingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
@@ -147,7 +148,7 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // a retry: the device is already renamed
 		d, err = s.store.FindDevice(*c.Name)
 	}
-	change := cluster.DeviceChange{Details: c.Texts(), Networks: convertNetworks[cluster.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
+	change := cluster.DeviceChange{Details: c.Texts(), Networks: convertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
 	if c.Name != nil && *c.Name != d.Name {
 		change.Name = c.Name
 	}
@@ -158,12 +159,12 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		return api.Device{}, errAwaitsApproval(d)
 	}
 	if err == nil && !isEmpty(change) { // an empty change also succeeds on a read-only store
-		err = s.changeDevices(ctx, s.store.Writer, []cluster.Device{d}, change, false)
+		err = s.changeDevices(ctx, s.store.Writer, []model.Device{d}, change, false)
 	}
 	if err != nil {
 		return api.Device{}, deviceError(ref, err)
 	}
-	return s.ShowDevice(ctx, cluster.KeyString(d.Key))
+	return s.ShowDevice(ctx, model.KeyString(d.Key))
 }
 
 // RekeyDevice implements [api.RekeyDevice].
@@ -173,13 +174,13 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		return api.Enrolment{}, err
 	}
 	d, err := s.findOnce(ctx, ref)
-	var f cluster.DeviceFile
+	var f model.DeviceFile
 	if err == nil {
 		f, err = s.planFile(d.Key, key, k.File, d.Networks)
 	}
 	former := d.Key
 	if err == nil {
-		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == cluster.Key{}) // a device without a preshared key gets none, because its client may not support one
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == model.Key{}) // a device without a preshared key gets none, because its client may not support one
 		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
@@ -194,8 +195,8 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 }
 
 // parseDeviceKey parses the public key for a device. The error does not quote the text, which may be a mistyped private key.
-func (s *Service) parseDeviceKey(text string) (cluster.Key, error) {
-	k, err := cluster.ParseKey(text)
+func (s *Service) parseDeviceKey(text string) (model.Key, error) {
+	k, err := model.ParseKey(text)
 	if err != nil {
 		return k, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
 	}
@@ -203,7 +204,7 @@ func (s *Service) parseDeviceKey(text string) (cluster.Key, error) {
 }
 
 // ownKeys are the public WireGuard keys of the cluster and of its gateways.
-type ownKeys []cluster.Key
+type ownKeys []model.Key
 
 func (s *Service) ownKeys() (own ownKeys) {
 	keys := s.store.WireGuardKeys()
@@ -219,7 +220,7 @@ func (s *Service) ownKeys() (own ownKeys) {
 
 // check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are easily copied by
 // mistake.
-func (own ownKeys) check(key cluster.Key) error {
+func (own ownKeys) check(key model.Key) error {
 	key[31] &= 0x7f // X25519 ignores this bit
 	if slices.Contains(own, key) {
 		return fault.Errorf(fault.Invalid, "give the device's own public key, not that of a peer in its file", "the key belongs to the cluster or one of its gateways")
@@ -228,8 +229,8 @@ func (own ownKeys) check(key cluster.Key) error {
 }
 
 // device returns the API form of a stored device, including its session, but without its totals; see addTotals.
-func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
-	out := api.Device{Name: d.Name, ID: cluster.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
+func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
+	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
 	out.Watched = d.IsAlwaysOn()
 	v := s.cfg.SessionStats.Device(d.Key, stats)
@@ -253,7 +254,7 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats de
 			Download: api.SpeedLimit{Bits: uint64(down.Speed), Tag: down.Tag}, Upload: api.SpeedLimit{Bits: uint64(up.Speed), Tag: up.Tag},
 		}
 	}
-	if e := d.Enrolment; e != (cluster.Enrolment{}) {
+	if e := d.Enrolment; e != (model.Enrolment{}) {
 		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity}
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
@@ -281,7 +282,7 @@ func (s *Service) device(d cluster.Device, names map[gateway.ID]string, stats de
 // entity's name in the request. Unrecognized errors and nil are returned unchanged.
 func storeError(noun, list, ref string, err error) error {
 	switch {
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		return fault.Errorf(fault.NotFound, list+" lists them", "no %s is called %.70q", noun, ref)
 	case fault.CodeOf(err) != "":
 		return fault.From(err)
@@ -309,7 +310,7 @@ func userError(ref string, err error) error {
 	return storeError("user", "`gatemesh user list`", ref, err)
 }
 
-func addressTexts(d cluster.Device) []string {
+func addressTexts(d model.Device) []string {
 	texts := make([]string, len(d.Addresses))
 	for i, a := range d.Addresses {
 		texts[i] = a.String()
@@ -324,7 +325,7 @@ func apiDetails(texts map[string]string) api.Details {
 }
 
 // convertNetworks converts between the API and store types. It preserves the difference between nil and empty.
-func convertNetworks[To, From api.BranchNetwork | cluster.BranchNetwork](networks []From) []To {
+func convertNetworks[To, From api.BranchNetwork | model.BranchNetwork](networks []From) []To {
 	if networks == nil {
 		return nil
 	}

@@ -13,7 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/service"
@@ -51,7 +51,7 @@ func TestBatchTwiceAtOnce(t *testing.T) {
 		var b api.DeviceBatch
 		for i := range 400 {
 			_, key := vpntest.NewKey()
-			b.Devices = append(b.Devices, api.BatchDevice{Name: fmt.Sprint("d", i), PublicKey: cluster.KeyString(key)})
+			b.Devices = append(b.Devices, api.BatchDevice{Name: fmt.Sprint("d", i), PublicKey: model.KeyString(key)})
 		}
 		plan, err := s.PlanDevices(t.Context(), b)
 		if err != nil {
@@ -146,7 +146,7 @@ func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
 		h := rpc.Handler(spying{s.Service, &saved}, slog.New(slog.DiscardHandler))
 		for _, path := range []string{"/v1/devices", "/v1/devices/one/rekey"} {
 			_, public := vpntest.NewKey()
-			body := `{"public_key":"` + cluster.KeyString(public) + `"}`
+			body := `{"public_key":"` + model.KeyString(public) + `"}`
 			if path == "/v1/devices" {
 				body = `{"name":"one",` + body[1:]
 			}

@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/alert"
@@ -207,8 +208,8 @@ func (s *Service) knownDevices(k *diagnostics.Known) error {
 	}
 	book, err := s.store.Rulebook()
 	for _, r := range slices.Concat(book.Rules, book.Expectations) {
-		for _, end := range []cluster.Selector{r.From, r.To} {
-			if end.Kind == cluster.SelectDevice { // the device may have been removed
+		for _, end := range []model.Selector{r.From, r.To} {
+			if end.Kind == model.SelectDevice { // the device may have been removed
 				k.Names = append(k.Names, end.Name)
 			}
 		}
@@ -251,7 +252,7 @@ func (s *Service) knownPlaces(k *diagnostics.Known) error {
 	for _, n := range networks {
 		k.Public = append(k.Public, n.Name)
 	}
-	for _, name := range []string{cluster.SettingAdminNames, cluster.SettingDeviceDNS, cluster.SettingDNSDomain, cluster.SettingDNSResolvers} {
+	for _, name := range []string{model.SettingAdminNames, model.SettingDeviceDNS, model.SettingDNSDomain, model.SettingDNSResolvers} {
 		value, _ := s.store.Setting(name)
 		knownHosts(k, strings.FieldsFunc(string(value), func(r rune) bool { return strings.ContainsRune(", =", r) })...)
 	}

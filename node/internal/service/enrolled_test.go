@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/internal/devicefile"
 )
 
@@ -25,7 +25,7 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 		"long after a split":   {[]period{{1, 25 * time.Hour}, {4, 31 * time.Minute}}, true},
 	} {
 		now, removed := time.Now(), false
-		w := ephemeralWatch{lastSeen: map[cluster.Key]time.Time{{1}: now}}
+		w := ephemeralWatch{lastSeen: map[model.Key]time.Time{{1}: now}}
 		for _, p := range c.periods {
 			gateways := make(devicefile.Gateways, 4)
 			for i := range p.alive {
@@ -33,7 +33,7 @@ func TestEphemeralDevicesOutlastASplit(t *testing.T) {
 			}
 			for range p.length / ephemeralCheck {
 				now = now.Add(ephemeralCheck)
-				removed = len(w.observe(now, gateways, func(cluster.Key) bool { return false })) > 0 || removed
+				removed = len(w.observe(now, gateways, func(model.Key) bool { return false })) > 0 || removed
 			}
 		}
 		if removed != c.removed {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
@@ -21,11 +22,11 @@ import (
 
 // CreateEnrolKey implements [api.CreateEnrolKey].
 func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out api.MintedEnrolKey, err error) {
-	tags, err := cluster.Tags("").With(want.Tags, nil)
+	tags, err := model.Tags("").With(want.Tags, nil)
 	if err != nil {
 		return out, deviceError("", err)
 	}
-	if err := s.checkAhead(ctx, "add", cluster.Device{Name: "devices with this key", Details: cluster.Details{Tags: tags}}); err != nil {
+	if err := s.checkAhead(ctx, "add", model.Device{Name: "devices with this key", Details: model.Details{Tags: tags}}); err != nil {
 		return out, err
 	}
 	if role := api.CallerOf(ctx).Role; want.Stateless && !rules.IsUnlimited(role) { // the key's holder can pose as existing devices
@@ -164,21 +165,21 @@ const (
 
 // ephemeralWatch tracks when ephemeral devices were last connected.
 type ephemeralWatch struct {
-	lastSeen      map[cluster.Key]time.Time // last time each device may have been connected, or when tracking began
-	gatewayMissed time.Time                 // last time that any gateway was unreachable
+	lastSeen      map[model.Key]time.Time // last time each device may have been connected, or when tracking began
+	gatewayMissed time.Time               // last time that any gateway was unreachable
 }
 
 // enrolledLoop gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway runs the
 // loop with the same result. The loop sleeps as long as no device changes and there are no ephemeral devices.
 func (s *Service) enrolledLoop(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "enrolled device"})
-	changed := loop.NewPending[cluster.Key]()
+	changed := loop.NewPending[model.Key]()
 	s.store.Subscribe(func(refs []cluster.Ref) { changed.Add(cluster.DeviceKeys(refs)...) })
 	keys := s.store.EnrolledDevices()
-	watch := &ephemeralWatch{lastSeen: map[cluster.Key]time.Time{}}
+	watch := &ephemeralWatch{lastSeen: map[model.Key]time.Time{}}
 	for {
 		var failure error
-		keys = slices.DeleteFunc(append(keys, changed.Take()...), func(k cluster.Key) bool { // keys that fail are retried
+		keys = slices.DeleteFunc(append(keys, changed.Take()...), func(k model.Key) bool { // keys that fail are retried
 			err := s.reviewDevice(ctx, k, watch.lastSeen)
 			if err != nil {
 				failure = err
@@ -203,9 +204,9 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 // reviewDevice does three things for a changed device. If this gateway enrolled the device, but a concurrent enrolment at another
 // gateway replaced it, reviewDevice gives the use back to the enrol key. It makes the device's name unique. And it keeps the device
 // in the lastSeen map exactly while the device is subject to removal as an ephemeral device.
-func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[cluster.Key]time.Time) error {
+func (s *Service) reviewDevice(ctx context.Context, k model.Key, lastSeen map[model.Key]time.Time) error {
 	d, err := s.store.Device(k)
-	if errors.Is(err, cluster.ErrNotFound) {
+	if errors.Is(err, model.ErrNotFound) {
 		delete(lastSeen, k)
 		s.enrolledHere.Delete(k)
 		return nil
@@ -213,7 +214,7 @@ func (s *Service) reviewDevice(ctx context.Context, k cluster.Key, lastSeen map[
 		return err
 	}
 	if id, ok := s.enrolledHere.Load(k); ok {
-		replaced, err := s.store.RefundIfReplaced(ctx, id.(cluster.GrantID), k)
+		replaced, err := s.store.RefundIfReplaced(ctx, id.(model.GrantID), k)
 		if replaced { // delete the entry even on error, so that a use is never refunded twice
 			s.enrolledHere.Delete(k)
 		}
@@ -238,23 +239,23 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 		return nil
 	}
 	gateways := s.fileGateways()
-	connected := func(k cluster.Key) bool {
+	connected := func(k model.Key) bool {
 		_, ok := s.cfg.SessionStats.ConnectedAt(k)
 		return ok
 	}
 	for _, k := range w.observe(time.Now(), gateways, connected) {
-		if err := s.store.DiscardDevice(ctx, k); err != nil && !errors.Is(err, cluster.ErrNotFound) {
+		if err := s.store.DiscardDevice(ctx, k); err != nil && !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
 		delete(w.lastSeen, k)
-		s.log.Info("ephemeral device removed", "id", cluster.KeyString(k))
+		s.log.Info("ephemeral device removed", "id", model.KeyString(k))
 	}
 	return nil
 }
 
 // observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time accumulates
 // only while a majority of the gateways is alive. Otherwise this gateway may be cut off, and the devices may be connected elsewhere.
-func (w *ephemeralWatch) observe(now time.Time, gateways devicefile.Gateways, connected func(cluster.Key) bool) (remove []cluster.Key) {
+func (w *ephemeralWatch) observe(now time.Time, gateways devicefile.Gateways, connected func(model.Key) bool) (remove []model.Key) {
 	alive := 0
 	for _, g := range gateways {
 		if g.Alive {

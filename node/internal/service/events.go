@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -173,12 +174,12 @@ func (s *Service) Monitor(ctx context.Context, f func(api.Event) error) error {
 // completeEvent fills in names and change details from the store. A removed gateway or device gets no name. It returns false if
 // the event should be skipped.
 func (s *Service) completeEvent(e *api.Event) (ok bool) {
-	if k, err := cluster.ParseKey(e.DeviceID); err == nil && e.Device == "" {
+	if k, err := model.ParseKey(e.DeviceID); err == nil && e.Device == "" {
 		if d, err := s.store.Device(k); err == nil {
 			e.Device = d.Name
 		}
 	}
-	var g cluster.Gateway
+	var g model.Gateway
 	if e.GatewayID != "" {
 		if found, err := s.store.FindGateway(e.GatewayID); err == nil {
 			g = found

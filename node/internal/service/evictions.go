@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -30,7 +31,7 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 	}
 	v, _ := s.store.Evicted(r.Evict)
 	s.log.Warn("gateway evicted", "gateway", v.Name, "id", v.Node, "epoch", v.Epoch)
-	if err := s.revokeTokensOf(ctx, cluster.Gateway{Node: v.Node, Name: v.Name}); err != nil {
+	if err := s.revokeTokensOf(ctx, model.Gateway{Node: v.Node, Name: v.Name}); err != nil {
 		return api.Eviction{}, err
 	}
 	return s.eviction(v)
@@ -40,11 +41,11 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 	all := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
 	g, err := cluster.MatchGateway(all, ref)
-	if v, ok := s.findEvicted(ref); ok && errors.Is(err, cluster.ErrNotFound) {
+	if v, ok := s.findEvicted(ref); ok && errors.Is(err, model.ErrNotFound) {
 		return g.Node, fault.Errorf(fault.Exists, "`gatemesh gateway evicted` shows what to review",
 			"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
 	}
-	if n, malformed := gateway.ParseID(ref); malformed == nil && errors.Is(err, cluster.ErrNotFound) && s.store.Departed(n) {
+	if n, malformed := gateway.ParseID(ref); malformed == nil && errors.Is(err, model.ErrNotFound) && s.store.Departed(n) {
 		return n, nil // only the ID of a forgotten gateway is left
 	}
 	if err == nil && g.Node == s.self {
@@ -264,12 +265,12 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 
 // findGone finds a gateway that is not alive. If a running gateway has the same name, such as a replacement, findGone ignores the
 // running one.
-func (s *Service) findGone(ref string) (cluster.Gateway, error) {
+func (s *Service) findGone(ref string) (model.Gateway, error) {
 	all := s.store.AdmittedGateways()
 	removed := s.store.Removals()
-	all = slices.DeleteFunc(all, func(g cluster.Gateway) bool { _, ok := removed[g.Node]; return ok })
-	gone := slices.DeleteFunc(slices.Clone(all), func(g cluster.Gateway) bool { return g.Node == s.self || s.peers.Of(g.Node).Alive() })
-	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, cluster.ErrNotFound) {
+	all = slices.DeleteFunc(all, func(g model.Gateway) bool { _, ok := removed[g.Node]; return ok })
+	gone := slices.DeleteFunc(slices.Clone(all), func(g model.Gateway) bool { return g.Node == s.self || s.peers.Of(g.Node).Alive() })
+	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, model.ErrNotFound) {
 		return g, err
 	}
 	g, err := cluster.MatchGateway(all, ref)
@@ -282,7 +283,7 @@ func (s *Service) findGone(ref string) (cluster.Gateway, error) {
 
 // revokeTokensOf revokes the join tokens of a gateway that has just been evicted or removed. It continues if the caller
 // disconnects, because the request cannot be repeated.
-func (s *Service) revokeTokensOf(ctx context.Context, g cluster.Gateway) error {
+func (s *Service) revokeTokensOf(ctx context.Context, g model.Gateway) error {
 	if err := s.store.RevokeTokensOf(context.WithoutCancel(ctx), g.Node); err != nil {
 		return fmt.Errorf("%s is no longer a member, but its join tokens could not be revoked: %w", g.Name, err)
 	}

@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
@@ -17,23 +17,23 @@ import (
 
 // isStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may still be connected,
 // at a gateway to which it has roamed.
-func (s *Service) isStranded(d *cluster.DeviceRecord, gateways devicefile.Gateways) bool {
+func (s *Service) isStranded(d *model.DeviceRecord, gateways devicefile.Gateways) bool {
 	return d.Enabled && gateways.Strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
 }
 
 // faultyDevices caches the devices whose files have some fault. Finding them reads every device.
 type faultyDevices struct {
-	cached[[]cluster.Key]
+	cached[[]model.Key]
 	some atomic.Bool // the last result was not empty, so device changes may shorten it
 }
 
 // of returns the result of find, which must not be modified. It calls find again only if state has changed, or if devices has changed
 // while the result is not empty.
-func (c *faultyDevices) of(state any, devices uint64, find func() []cluster.Key) []cluster.Key {
+func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) []model.Key {
 	if !c.some.Load() {
 		devices = 0
 	}
-	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]cluster.Key, error) { return find(), nil })
+	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]model.Key, error) { return find(), nil })
 	c.some.Store(len(keys) > 0)
 	return keys
 }
@@ -54,7 +54,7 @@ const strandedHint = "`gatemesh device list --state stranded` lists them; give e
 	"or run `gatemesh connect --prefer HOST:PORT` there, with the address of a gateway"
 
 // findStranded returns the devices that know only former gateways, whether they are connected or not.
-func (s *Service) findStranded() (keys []cluster.Key) {
+func (s *Service) findStranded() (keys []model.Key) {
 	gateways := s.fileGateways()
 	ever := s.store.AdmittedGateways()
 	evictions := s.store.Evictions()
@@ -70,7 +70,7 @@ func (s *Service) findStranded() (keys []cluster.Key) {
 }
 
 // usesFile reports whether a device may connect, and has a configuration file instead of our own client.
-func (s *Service) usesFile(d *cluster.DeviceRecord) bool {
+func (s *Service) usesFile(d *model.DeviceRecord) bool {
 	return d.Enabled && d.File.Client == nil && !s.cfg.Expiry.Expired(d.Device)
 }
 
@@ -83,10 +83,10 @@ func (s *Service) checkFilePorts() []api.Check {
 	if !pending { // new files have the right port
 		state.devices = 0
 	}
-	n := len(s.oldPorts.of(state, version.devices, func() []cluster.Key {
+	n := len(s.oldPorts.of(state, version.devices, func() []model.Key {
 		gateways := s.fileGateways()
 		names := s.store.DNS(nil)
-		return s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool {
+		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
 			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
 			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
 			return (willBeOld || gateways.HasOldPort(*d.File, names, port)) && s.usesFile(d)
@@ -105,7 +105,7 @@ const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-po
 
 // portWarnings returns a warning if changed settings move the port to which the files of devices send.
 func (s *Service) portWarnings(changed map[string][]byte) []string {
-	if _, ok := changed[cluster.SettingGatewayPort]; !ok {
+	if _, ok := changed[model.SettingGatewayPort]; !ok {
 		return nil
 	}
 	n := len(s.store.DevicesWhere(s.usesFile))

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -213,9 +214,9 @@ func (w *wiring) createCluster(h host) {
 }
 
 // publishPorts writes the ports of the host into its gateway's entry.
-func (h host) publishPorts(g *cluster.Gateway) {
+func (h host) publishPorts(g *model.Gateway) {
 	if h.noTCP {
-		g.TCP = cluster.TCPOff
+		g.TCP = model.TCPOff
 	}
 	if h.page {
 		g.Admin = "https://" + netip.AddrPortFrom(hostAddr, 7443).String()
@@ -256,7 +257,7 @@ func wantRefusal(t *testing.T, err error, text string) {
 
 func newPublicKey() string {
 	_, public := vpntest.NewKey()
-	return cluster.KeyString(public)
+	return model.KeyString(public)
 }
 
 // add adds a device with a new key.

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
@@ -40,7 +40,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 		return api.Flows{}, err
 	}
 	gateways := s.awaitedGateways()
-	on := s.store.AdminSetting(cluster.SettingFlowLog)
+	on := s.store.AdminSetting(model.SettingFlowLog)
 	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log
 
 	type found struct {
@@ -84,7 +84,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 // formerFlowWarnings returns a warning if former gateways may have recorded flows that a search would otherwise find.
 func (s *Service) formerFlowWarnings(want api.FlowQuery) []string {
 	since := want.Since
-	if days, err := strconv.Atoi(s.store.AdminSetting(cluster.SettingFlowLogDays)); err == nil {
+	if days, err := strconv.Atoi(s.store.AdminSetting(model.SettingFlowLogDays)); err == nil {
 		if kept := s.cfg.Now().AddDate(0, 0, -days); kept.After(since) {
 			since = kept
 		}
@@ -98,7 +98,7 @@ func (s *Service) formerFlowWarnings(want api.FlowQuery) []string {
 }
 
 // askForFlows searches at all gateways at once, and returns the answers that arrive in time.
-func (s *Service) askForFlows(ctx context.Context, r *Running, gateways []cluster.Gateway, q flowlog.Query) map[gateway.ID]*flowlog.Answer {
+func (s *Service) askForFlows(ctx context.Context, r *Running, gateways []model.Gateway, q flowlog.Query) map[gateway.ID]*flowlog.Answer {
 	ctx, cancel := context.WithTimeout(ctx, api.FlowTimeout)
 	defer cancel()
 	type result struct {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -63,7 +64,7 @@ func gatewayName(id gateway.ID, names map[gateway.ID]string) string {
 }
 
 // gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
-func (s *Service) gateway(r *Running, g cluster.Gateway, peer peers.Gateway) api.Gateway {
+func (s *Service) gateway(r *Running, g model.Gateway, peer peers.Gateway) api.Gateway {
 	out := api.Gateway{
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
@@ -139,7 +140,7 @@ func (s *Service) oneGateway(ctx context.Context, id gateway.ID) (api.Gateway, e
 			return g, nil
 		}
 	}
-	return api.Gateway{}, gatewayError(id.String(), cluster.ErrNotFound)
+	return api.Gateway{}, gatewayError(id.String(), model.ErrNotFound)
 }
 
 // ChangeGateway implements [api.ChangeGateway].
@@ -168,7 +169,7 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	if err != nil {
 		return api.Gateway{}, err
 	}
-	err = s.store.ChangeGateway(ctx, g.Node, func(g *cluster.Gateway) {
+	err = s.store.ChangeGateway(ctx, g.Node, func(g *model.Gateway) {
 		if c.NoNAT != nil {
 			g.NoNAT = noNAT
 		}
@@ -192,12 +193,12 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 		return api.Gateway{}, err
 	}
 	s.log.Info("gateway changed", "gateway", g.Name, "id", g.Node)
-	s.waitForProbe(ctx, r, cluster.Gateway{Node: g.Node, Probe: probe})
+	s.waitForProbe(ctx, r, model.Gateway{Node: g.Node, Probe: probe})
 	return s.oneGateway(ctx, g.Node)
 }
 
 // checkChange refuses values that a gateway would reject at startup.
-func (s *Service) checkChange(g cluster.Gateway, c api.GatewayChange) error {
+func (s *Service) checkChange(g model.Gateway, c api.GatewayChange) error {
 	if c.Name != nil {
 		if *c.Name == "" {
 			return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
@@ -259,7 +260,7 @@ func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (ap
 	out.Warning = objection
 	standby := c.Role == api.Standby
 	if standby != g.Standby {
-		if err := s.store.EditGateway(ctx, g.Node, func(g *cluster.Gateway) { g.Standby = standby }); err != nil {
+		if err := s.store.EditGateway(ctx, g.Node, func(g *model.Gateway) { g.Standby = standby }); err != nil {
 			return out, err
 		}
 		s.log.Info("role changed", "gateway", g.Name, "id", g.Node, "role", c.Role, "despite", objection)
@@ -323,7 +324,7 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 
 // waitForProbe waits until gateway g has run its configured probe, so that a typo is visible immediately. It does not wait for a
 // gateway that is down.
-func (s *Service) waitForProbe(ctx context.Context, r *Running, g cluster.Gateway) {
+func (s *Service) waitForProbe(ctx context.Context, r *Running, g model.Gateway) {
 	for end := time.Now().Add(probe.SettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
 		if (g.Node != s.self && !s.peers.Of(g.Node).Alive()) || loop.Sleep(ctx, reportPoll) != nil {
 			return
@@ -391,7 +392,7 @@ func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, erro
 	return drained, nil
 }
 
-func drainPeer(ctx context.Context, peers *mesh.Mesh, g cluster.Gateway, d api.Drain) (api.Drained, error) {
+func drainPeer(ctx context.Context, peers *mesh.Mesh, g model.Gateway, d api.Drain) (api.Drained, error) {
 	by := cluster.ActorOf(ctx)
 	by.Name = strings.ToValidUTF8(by.Name, "\uFFFD") // CBOR requires UTF-8; an account name may be in any encoding
 	reply, err := kindDrain.Call(ctx, peers, g.Node, drainRequest{d, by})

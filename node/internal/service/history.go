@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
@@ -177,21 +178,21 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	}
 	ref, onlyDevice := strings.CutPrefix(of, "device/")
 	ref, onlyGateway := strings.CutPrefix(ref, "gateway/")
-	var all []cluster.Gateway
+	var all []model.Gateway
 	var words []string
 	for n, name := range names {
-		all, words = append(all, cluster.Gateway{Node: n, Name: name}), append(words, name)
+		all, words = append(all, model.Gateway{Node: n, Name: name}), append(words, name)
 	}
-	d, g, noDevice, noGateway := cluster.Device{}, cluster.Gateway{}, cluster.ErrNotFound, cluster.ErrNotFound
+	d, g, noDevice, noGateway := model.Device{}, model.Gateway{}, model.ErrNotFound, model.ErrNotFound
 	if !onlyGateway {
 		d, noDevice = s.store.FindDevice(ref)
-		if k, err := cluster.ParseKey(ref); err == nil && errors.Is(noDevice, cluster.ErrNotFound) {
-			d, noDevice = cluster.Device{Key: k, Name: ref}, nil
+		if k, err := model.ParseKey(ref); err == nil && errors.Is(noDevice, model.ErrNotFound) {
+			d, noDevice = model.Device{Key: k, Name: ref}, nil
 		}
 	}
 	if !onlyDevice {
 		// Search the evicted gateways last, because a replacement gateway reuses the old gateway's name.
-		if g, noGateway = cluster.MatchGateway(s.store.AdmittedGateways(), ref); errors.Is(noGateway, cluster.ErrNotFound) {
+		if g, noGateway = cluster.MatchGateway(s.store.AdmittedGateways(), ref); errors.Is(noGateway, model.ErrNotFound) {
 			g, noGateway = cluster.MatchGateway(all, ref)
 		}
 	}
@@ -204,9 +205,9 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	case noGateway == nil:
 		q.Gateway = g.Node
 		return "", nil
-	case !errors.Is(noDevice, cluster.ErrNotFound):
+	case !errors.Is(noDevice, model.ErrNotFound):
 		return "", deviceError(ref, noDevice)
-	case !errors.Is(noGateway, cluster.ErrNotFound):
+	case !errors.Is(noGateway, model.ErrNotFound):
 		return "", gatewayError(ref, noGateway)
 	}
 	slices.Sort(words)

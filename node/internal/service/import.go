@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -130,7 +131,7 @@ func (s *Service) install(ctx context.Context, im *cluster.Import, public string
 		public = ""
 	}
 	if public != "" || len(noNAT) > 0 || capacity > 0 {
-		im.Gateway = func(g *cluster.Gateway) {
+		im.Gateway = func(g *model.Gateway) {
 			g.Public, g.Capacity = cmp.Or(public, g.Public), cmp.Or(capacity, g.Capacity)
 			if len(noNAT) > 0 {
 				g.NoNAT = noNAT
@@ -299,20 +300,20 @@ func FitPool(server *api.WireGuardServer, pool cluster.Pool) (cluster.Pool, []st
 // planKey parses the server's keys. Errors never quote a key.
 func (p *importPlanner) planKey(server *api.WireGuardServer) (err error) {
 	if p.dryRun {
-		p.im.PublicKey, _ = cluster.ParseKey(server.PublicKey) // the server's files may lack it
+		p.im.PublicKey, _ = model.ParseKey(server.PublicKey) // the server's files may lack it
 		return nil
 	}
-	if p.im.PrivateKey, err = parseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (cluster.Key{}) {
-		return fmt.Errorf("the server's private key: %w", cluster.ErrInvalidKey)
+	if p.im.PrivateKey, err = parseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (model.Key{}) {
+		return fmt.Errorf("the server's private key: %w", model.ErrInvalidKey)
 	}
-	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); cluster.KeyString(p.im.PublicKey) != server.PublicKey {
-		return fmt.Errorf("the server's public key: %w: it does not match the private key", cluster.ErrInvalidKey)
+	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); model.KeyString(p.im.PublicKey) != server.PublicKey {
+		return fmt.Errorf("the server's public key: %w: it does not match the private key", model.ErrInvalidKey)
 	}
 	return nil
 }
 
 func (p *importPlanner) planSettings(server *api.WireGuardServer) {
-	mtu, note := cluster.FitMTU(server.MTU)
+	mtu, note := model.FitMTU(server.MTU)
 	if note != "" {
 		p.warnf("%s", note)
 	}
@@ -321,17 +322,17 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 		routes = append(routes, q.String())
 	}
 	for _, s := range [][2]string{
-		{cluster.SettingDeviceAllowedIPs, strings.Join(routes, ",")},
-		{cluster.SettingDeviceDNS, strings.Join(server.Defaults.DNS, ",")},
-		{cluster.SettingDeviceMTU, strconv.Itoa(server.Defaults.MTU)},
-		{cluster.SettingGatewayMTU, mtu},
-		{cluster.SettingGatewayPort, strconv.Itoa(int(server.Port))},
+		{model.SettingDeviceAllowedIPs, strings.Join(routes, ",")},
+		{model.SettingDeviceDNS, strings.Join(server.Defaults.DNS, ",")},
+		{model.SettingDeviceMTU, strconv.Itoa(server.Defaults.MTU)},
+		{model.SettingGatewayMTU, mtu},
+		{model.SettingGatewayPort, strconv.Itoa(int(server.Port))},
 	} {
 		name, value := s[0], s[1]
 		if value == "" || value == "0" {
 			continue
 		}
-		setting, _ := cluster.FindAdminSetting(name)
+		setting, _ := model.FindAdminSetting(name)
 		if err := setting.Check(value); err != nil {
 			p.warnf("%s was not imported: the server's value %.200v", name, err)
 			continue
@@ -343,19 +344,19 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 // planDevice converts a peer to a device. endpoint is the endpoint in the peer's configuration file, or "" if unknown.
 func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
-		Name: peer.Name, Exact: true, Networks: cluster.Unmapped(peer.Networks), Enabled: !peer.Disabled, Created: peer.Created,
-		PresharedKey: new(cluster.Key), Details: p.planDetails(peer), File: p.planFile(peer, endpoint),
+		Name: peer.Name, Exact: true, Networks: model.Unmapped(peer.Networks), Enabled: !peer.Disabled, Created: peer.Created,
+		PresharedKey: new(model.Key), Details: p.planDetails(peer), File: p.planFile(peer, endpoint),
 	}
-	if d.Key, err = cluster.ParseKey(peer.PublicKey); err != nil {
+	if d.Key, err = model.ParseKey(peer.PublicKey); err != nil {
 		return d, err
 	}
-	if cluster.IsReservedName(d.Name) {
+	if model.IsReservedName(d.Name) {
 		d.Name = "peer-" + d.Name
 		p.warnf("%s is imported as %s, because its name has another meaning in rules", peer.Name, d.Name)
 	}
 	if peer.PresharedKey != "" && !p.dryRun {
 		if *d.PresharedKey, err = parseSecretKey(peer.PresharedKey); err != nil {
-			return d, fmt.Errorf("its preshared key: %w", cluster.ErrInvalidKey)
+			return d, fmt.Errorf("its preshared key: %w", model.ErrInvalidKey)
 		}
 	}
 	var misfits []*cluster.AddressError
@@ -375,13 +376,13 @@ func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d 
 
 // planDetails returns a peer's details, including empty ones, so that a repeated import can clear a detail.
 func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
-	want := cluster.Details{Note: peer.Note, Expires: peer.Expires, Endpoint: peer.Endpoint, Keepalive: peer.Keepalive}
+	want := model.Details{Note: peer.Note, Expires: peer.Expires, Endpoint: peer.Endpoint, Keepalive: peer.Keepalive}
 	if epoch := time.Unix(0, 0); !want.Expires.IsZero() && want.Expires.Before(epoch) {
 		want.Expires = epoch
 	}
-	texts := map[string]string{cluster.DetailNote: "", cluster.DetailExpires: "", cluster.DetailEndpoint: "", cluster.DetailKeepalive: ""}
+	texts := map[string]string{model.DetailNote: "", model.DetailExpires: "", model.DetailEndpoint: "", model.DetailKeepalive: ""}
 	for name, text := range want.Texts() {
-		if _, err := cluster.NormalDetails(map[string]string{name: text}); err != nil && name != cluster.DetailExpires {
+		if _, err := model.NormalDetails(map[string]string{name: text}); err != nil && name != model.DetailExpires {
 			p.warnf("%s is imported without its %s: %v", peer.Name, name, err)
 			continue
 		}
@@ -391,8 +392,8 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 }
 
 // planFile returns what is known about a peer's configuration file.
-func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) cluster.DeviceFile {
-	f := cluster.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
+func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) model.DeviceFile {
+	f := model.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
 	if _, ok := devicefile.ParseEndpoint(endpoint); ok {
 		f.Endpoint = endpoint
 	}
@@ -453,7 +454,7 @@ func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around
 // checkNoNAT warns if this gateway masquerades prefixes that are exempt from NAT, or if replies to them cannot reach it.
 func (s *Service) checkNoNAT() []api.Check {
 	own, err := s.store.Gateway(s.self)
-	if errors.Is(err, cluster.ErrNotFound) || (err == nil && len(own.NoNAT) == 0) {
+	if errors.Is(err, model.ErrNotFound) || (err == nil && len(own.NoNAT) == 0) {
 		return nil
 	}
 	if err != nil {
@@ -468,7 +469,7 @@ func (s *Service) checkNoNAT() []api.Check {
 }
 
 // evaluateNoNAT implements checkNoNAT for a gateway with exempt prefixes. kernel is true if it has a TUN interface.
-func evaluateNoNAT(g cluster.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
+func evaluateNoNAT(g model.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
 	masquerade := fmt.Sprintf("masquerade with `gatemesh gateway set %s --no-nat none`", g.Name)
 	if !kernel {
 		return []api.Check{problem.HostRoutes.New("this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",

@@ -9,6 +9,7 @@ import (
 	"go4.org/netipx"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/vpn/kernel"
@@ -65,14 +66,14 @@ type firewallComparison struct {
 	host    ImportHost     // without the server's interface
 	clients []netip.Prefix // the addresses of clients, and the networks behind clients, that the gateway masquerades
 
-	networks []cluster.Network
+	networks []model.Network
 	changes  []api.ImportChange
 }
 
 // compareFirewall compares the server's firewall rules with what a gateway does on this host. It returns routed networks for the
 // interfaces on which the server evidently had no NAT, and describes these networks and all remaining differences. The gateway does
 // not masquerade the sources in noNAT.
-func compareFirewall(server *api.WireGuardServer, pool cluster.Pool, noNAT []netip.Prefix, host ImportHost) ([]cluster.Network, []api.ImportChange) {
+func compareFirewall(server *api.WireGuardServer, pool cluster.Pool, noNAT []netip.Prefix, host ImportHost) ([]model.Network, []api.ImportChange) {
 	if host.Userspace != "" {
 		noNAT = nil
 	}
@@ -241,7 +242,7 @@ func (c *firewallComparison) compareNAT(v ipVersion, rules []api.FirewallRule) {
 		}
 		network := c.networkBehind(i, interfaces)
 		switch {
-		case len(here) > 0 || isUplink(i) || i.Omitted || c.server.NATToClients || network.Check() != nil:
+		case len(here) > 0 || isUplink(i) || i.Omitted || c.server.NATToClients || cluster.CheckNetwork(network) != nil:
 			c.reportOpened(i.Name, "run "+c.noNATCommand(translated)+", and put the server's NAT rules into the host's firewall")
 		case !c.isEvident(v, rules):
 			c.reportOpened(i.Name, fmt.Sprintf("run `gatemesh network add %s %s --via NAME --routed`",
@@ -265,7 +266,7 @@ func versionSuffix(v ipVersion) string {
 func (c *firewallComparison) isEvident(v ipVersion, rules []api.FirewallRule) bool {
 	guessed := slices.ContainsFunc(rules, func(r api.FirewallRule) bool { return r.Out == api.UnknownInterface })
 	return !guessed && !c.hasUnknownNAT(v) && !c.server.Container &&
-		c.host.Userspace == "" && !c.host.HasNetworks && len(c.networks) < cluster.MaxNamedNetworks
+		c.host.Userspace == "" && !c.host.HasNetworks && len(c.networks) < model.MaxNamedNetworks
 }
 
 func (c *firewallComparison) reportOpened(name, remedy string) {
@@ -279,7 +280,7 @@ func (c *firewallComparison) reportOpened(name, remedy string) {
 
 // networkBehind returns a routed network with the destinations that the host reaches through one of its interfaces. The network may
 // be invalid.
-func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.Interface) cluster.Network {
+func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.Interface) model.Network {
 	var elsewhere []netip.Prefix
 	for _, i := range all {
 		if i.Name != own.Name {
@@ -289,13 +290,13 @@ func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.In
 	tunnelled := slices.Concat(c.pool.All(), c.clients)
 	var prefixes []netip.Prefix
 	for _, route := range own.Routes {
-		if slices.ContainsFunc(tunnelled, func(p netip.Prefix) bool { return cluster.Covers(p, route) }) {
+		if slices.ContainsFunc(tunnelled, func(p netip.Prefix) bool { return model.Covers(p, route) }) {
 			continue
 		}
-		narrower := slices.DeleteFunc(slices.Clone(elsewhere), func(p netip.Prefix) bool { return !cluster.Covers(route, p) })
+		narrower := slices.DeleteFunc(slices.Clone(elsewhere), func(p netip.Prefix) bool { return !model.Covers(route, p) })
 		prefixes = append(prefixes, without([]netip.Prefix{route}, narrower)...)
 	}
-	return cluster.Network{Name: own.Name, Prefixes: without(prefixes, nil), Via: []gateway.ID{c.host.Gateway}, Routed: true}
+	return model.Network{Name: own.Name, Prefixes: without(prefixes, nil), Via: []gateway.ID{c.host.Gateway}, Routed: true}
 }
 
 func (c *firewallComparison) describeNetworks() {

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -20,7 +21,7 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 	if err != nil {
 		return api.Link{}, err
 	}
-	if err := cluster.CheckDeviceName(i.Device); err != nil {
+	if err := model.CheckDeviceName(i.Device); err != nil {
 		return api.Link{}, deviceError(i.Device, err)
 	}
 	if err := s.checkAhead(ctx, "add", d); err != nil {
@@ -31,14 +32,14 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 		return api.Link{}, err
 	}
 	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
-	file, _, _ := s.planCommonFile(cluster.Key{}, api.FileOptions{}, nil) // without an endpoint there is nothing to warn of
+	file, _, _ := s.planCommonFile(model.Key{}, api.FileOptions{}, nil) // without an endpoint there is nothing to warn of
 	link.Warnings = invitationWarnings(d, origin, file.Endpoint, policy)
 	return link, deviceError(i.Device, err)
 }
 
 // invitationWarnings returns why an invitation for device d may fail. The invitation leads to the page at origin, and the device's file
 // has the given endpoint.
-func invitationWarnings(d cluster.Device, origin, endpoint string, policy cluster.LoginPolicy) (all []api.LinkWarning) {
+func invitationWarnings(d model.Device, origin, endpoint string, policy model.LoginPolicy) (all []api.LinkWarning) {
 	if page, err := url.Parse(origin); err == nil && isPrivateHost(page.Hostname()) {
 		all = append(all, api.LinkWarning{
 			Text: "the link leads to " + page.Hostname() + ", which cannot be reached from the internet",
@@ -52,7 +53,7 @@ func invitationWarnings(d cluster.Device, origin, endpoint string, policy cluste
 		})
 	}
 	for _, r := range policy.Requirements {
-		if d.OwnerID == "" && r.Devices.Kind == cluster.SelectTag && d.Tags.Has(r.Devices.Name) {
+		if d.OwnerID == "" && r.Devices.Kind == model.SelectTag && d.Tags.Has(r.Devices.Name) {
 			all = append(all, api.LinkWarning{
 				Text: "the device will stay locked: " + r.Devices.String() + " requires a login, and the device has no owner",
 				Hint: "revoke the invitation, and create it with an owner",

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -128,16 +129,16 @@ const renewFilesHint = "renew the files with `gatemesh device file NAME --update
 var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one", "no WireGuard key is valid")
 
 // currentKey returns the public key that new files get.
-func (s *Service) currentKey() (cluster.Key, error) {
+func (s *Service) currentKey() (model.Key, error) {
 	keys := s.store.WireGuardKeys()
 	if len(keys) == 0 {
-		return cluster.Key{}, errNoWireGuardKey
+		return model.Key{}, errNoWireGuardKey
 	}
 	return keys[0].Public, nil
 }
 
 // addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
-func addKey(d *api.Device, f *cluster.DeviceFile, keys cluster.WireGuardKeys) {
+func addKey(d *api.Device, f *model.DeviceFile, keys cluster.WireGuardKeys) {
 	switch i := keys.Needed(f); {
 	case i < 0:
 		d.Problems = append(d.Problems, api.FileRetiredKey)
@@ -153,7 +154,7 @@ func (s *Service) wireGuardKeys() []api.Key {
 	out := make([]api.Key, len(keys))
 	for i, k := range keys {
 		out[i] = showKey(k.SharedKey, api.KeyOld, nil, nil, names)
-		out[i].PublicKey, out[i].Exposed = cluster.KeyString(k.Public), !k.Safe
+		out[i].PublicKey, out[i].Exposed = model.KeyString(k.Public), !k.Safe
 		out[0].State = api.KeyInUse
 	}
 	if len(keys) < 2 {
@@ -170,7 +171,7 @@ func (s *Service) wireGuardKeys() []api.Key {
 // oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now. If a
 // configuration file with a newer key has been written for the device, the device needs that key too, because it may still load the
 // file.
-func oldKeysOf(f cluster.DeviceFile, keys cluster.WireGuardKeys) []int {
+func oldKeysOf(f model.DeviceFile, keys cluster.WireGuardKeys) []int {
 	inUse, written := keys.Needed(&f), keys.Index(f.ClusterKey)
 	needed := []int{inUse}
 	if f.Endpoint != "" && (written < inUse || inUse < 0) {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -290,11 +291,11 @@ func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (ap
 func (s *Service) directoryExposure() (all []api.Exposure) {
 	for _, x := range []struct{ setting, what, remedy string }{
 		{
-			cluster.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
+			model.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
 			"change them on the LDAP server, then enter all settings again with `gatemesh directory ldap`; until then its users cannot log in",
 		},
 		{
-			cluster.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
+			model.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
 			"revoke all refresh tokens of this client and replace the secret at the provider, then enter all settings again with `gatemesh directory oidc`; until then its users cannot log in",
 		},
 	} {

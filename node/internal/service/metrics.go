@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -122,7 +123,7 @@ func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []m
 
 // distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would fail a
 // scrape.
-func distinctNames(gateways []cluster.Gateway) map[gateway.ID]string {
+func distinctNames(gateways []model.Gateway) map[gateway.ID]string {
 	names, uses := map[gateway.ID]string{}, map[string]int{}
 	for _, g := range gateways {
 		uses[g.Name]++
@@ -139,7 +140,7 @@ func distinctNames(gateways []cluster.Gateway) map[gateway.ID]string {
 func (s *Service) deviceMetrics(r *Running) (all []metrics.Device) {
 	for _, d := range s.store.Devices() {
 		if session := r.Engine.Session(d.Key); session.Confirmed {
-			all = append(all, metrics.Device{Name: d.Name, Key: cluster.KeyString(d.Key), Session: session})
+			all = append(all, metrics.Device{Name: d.Name, Key: model.KeyString(d.Key), Session: session})
 		}
 	}
 	return all

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/vpn/kernel"
 )
@@ -47,7 +47,7 @@ func TestParseNoNATRefuses(t *testing.T) {
 }
 
 func TestEvaluateNoNAT(t *testing.T) {
-	g := cluster.Gateway{Name: "gw", NoNAT: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}
+	g := model.Gateway{Name: "gw", NoNAT: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}
 	for _, c := range []struct {
 		pool   string
 		kernel bool

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -32,7 +33,7 @@ func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, er
 	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
 		return all[i], nil
 	}
-	return api.Network{}, networkError(name, cluster.ErrNotFound)
+	return api.Network{}, networkError(name, model.ErrNotFound)
 }
 
 // AddNetwork implements [api.AddNetwork].
@@ -43,7 +44,7 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 		err = checkModes(n, gateways)
 	}
 	if err == nil {
-		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []cluster.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []model.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
 	}
 	if err != nil {
 		return api.Network{}, networkError(want.Name, err)
@@ -55,7 +56,7 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 // ChangeNetwork implements [api.ChangeNetwork].
 func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
 	gateways := s.store.Gateways()
-	edit := func(n *cluster.Network) (err error) {
+	edit := func(n *model.Network) (err error) {
 		want := definitionOf(*n, gateways)
 		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
 		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
@@ -67,7 +68,7 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 	}
 	var edits cluster.NetworkEdits
 	if c.Prefixes != nil {
-		edits.Put = []cluster.Network{{Name: name, Prefixes: *c.Prefixes}}
+		edits.Put = []model.Network{{Name: name, Prefixes: *c.Prefixes}}
 	}
 	if err := s.changingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
 		return api.Network{}, networkError(name, err)
@@ -95,8 +96,8 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 	return nil
 }
 
-func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Network, error) {
-	n := cluster.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
+func parseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
+	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
 	for _, ref := range want.Via {
 		g, err := cluster.MatchGateway(gateways, ref)
 		if err != nil {
@@ -123,7 +124,7 @@ func parseNetwork(want api.NewNetwork, gateways []cluster.Gateway) (cluster.Netw
 }
 
 // definitionOf is the inverse of parseNetwork. It uses a gateway's ID if the name is ambiguous.
-func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork {
+func definitionOf(n model.Network, gateways []model.Gateway) api.NewNetwork {
 	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
 	for _, id := range n.Via {
 		ref := gatewayOf(id, gateways).Name
@@ -140,11 +141,11 @@ func definitionOf(n cluster.Network, gateways []cluster.Gateway) api.NewNetwork 
 }
 
 // gatewayOf returns the gateway with the given ID, or the zero Gateway.
-func gatewayOf(id gateway.ID, gateways []cluster.Gateway) cluster.Gateway {
-	if i := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == id }); i >= 0 {
+func gatewayOf(id gateway.ID, gateways []model.Gateway) model.Gateway {
+	if i := slices.IndexFunc(gateways, func(g model.Gateway) bool { return g.Node == id }); i >= 0 {
 		return gateways[i]
 	}
-	return cluster.Gateway{}
+	return model.Gateway{}
 }
 
 func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
@@ -158,11 +159,11 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 	for _, b := range s.store.Branches() {
 		devices = append(devices, b.Prefixes...)
 	}
-	returns := s.store.AdminSetting(cluster.SettingReturnRoutes)
-	if returns != cluster.ReturnStatic { // there is no route to add, or its next hop is not known
+	returns := s.store.AdminSetting(model.SettingReturnRoutes)
+	if returns != model.ReturnStatic { // there is no route to add, or its next hop is not known
 		devices = nil
 	}
-	ipv6Default := slices.ContainsFunc(networks, func(n cluster.Network) bool { return slices.Contains(n.Prefixes, defaultRoutes[1]) })
+	ipv6Default := slices.ContainsFunc(networks, func(n model.Network) bool { return slices.Contains(n.Prefixes, defaultRoutes[1]) })
 	all := make([]api.Network, len(networks))
 	for i, n := range networks {
 		d := api.Network{NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices)}
@@ -177,7 +178,7 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 }
 
 // lanRoutes returns the routes that a routed network needs to reach the devices.
-func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Prefix) []api.LANRoute {
+func lanRoutes(n model.Network, gateways []model.Gateway, devices []netip.Prefix) []api.LANRoute {
 	var virtual, own []netip.Addr
 	for _, id := range n.Via {
 		g := gatewayOf(id, gateways)
@@ -208,7 +209,7 @@ func lanRoutes(n cluster.Network, gateways []cluster.Gateway, devices []netip.Pr
 
 // networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are left to other
 // checks. The ipv6Default argument says whether any network contains ::/0.
-func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []api.Check {
+func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(k *problem.Kind, hint, format string, args ...any) {
 		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
@@ -252,7 +253,7 @@ func networkProblems(n cluster.Network, exits []api.Exit, ipv6Default bool) []ap
 
 // sourceProblems reports the gateways at which a network answers the gateway's own address, but not the address that
 // devices have there.
-func sourceProblems(n cluster.Network, exits []api.Exit) (all []api.Check) {
+func sourceProblems(n model.Network, exits []api.Exit) (all []api.Check) {
 	var used, avoided []string
 	for _, e := range exits {
 		switch {
@@ -288,7 +289,7 @@ func sourceProblems(n cluster.Network, exits []api.Exit) (all []api.Check) {
 }
 
 // natProblems reports the gateways of a network that have been started without the virtual address that is its NAT address.
-func natProblems(n cluster.Network, gateways []cluster.Gateway) (all []api.Check) {
+func natProblems(n model.Network, gateways []model.Gateway) (all []api.Check) {
 	for _, a := range n.NAT {
 		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
 			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, api.Listed(lacking)),

@@ -6,12 +6,12 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 )
 
 func TestSourceProblems(t *testing.T) {
-	routed := cluster.Network{Name: "lan", Routed: true, Probe: netip.MustParseAddrPort("10.99.0.5:0")}
+	routed := model.Network{Name: "lan", Routed: true, Probe: netip.MustParseAddrPort("10.99.0.5:0")}
 	translated := routed
 	translated.Routed, translated.NAT = false, []netip.Addr{netip.MustParseAddr("fd99::250"), netip.MustParseAddr("10.99.0.250")}
 	healthy := api.Exit{Gateway: "gw1", Health: api.ExitHealthy, Rank: 1}
@@ -19,7 +19,7 @@ func TestSourceProblems(t *testing.T) {
 		return api.Exit{Gateway: name, Health: api.ExitDropped, Rank: rank}
 	}
 	for _, c := range []struct {
-		network cluster.Network
+		network model.Network
 		exits   []api.Exit
 		want    []string // the end of each text
 		hint    string

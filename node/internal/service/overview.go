@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -96,7 +96,7 @@ func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) 
 		text = "; devices return when the load balancer's health check has failed"
 	}
 	if in.ReturnRoutesMove && slices.ContainsFunc(in.Networks, func(n verdict.Network) bool { return n.Routed }) {
-		text += "; the setting " + cluster.SettingReturnRoutes + " says that the routes back to the devices move"
+		text += "; the setting " + model.SettingReturnRoutes + " says that the routes back to the devices move"
 	}
 	return text
 }
@@ -115,9 +115,9 @@ func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
 	gateways := s.fileGateways()
 	networks, err := s.store.Networks()
 	names := s.store.DNS(nil)
-	returns := s.store.AdminSetting(cluster.SettingReturnRoutes)
+	returns := s.store.AdminSetting(model.SettingReturnRoutes)
 	in := verdict.Infrastructure{
-		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked(), ReturnRoutesMove: returns != cluster.ReturnStatic,
+		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked(), ReturnRoutesMove: returns != model.ReturnStatic,
 	}
 	for _, g := range gateways {
 		in.Gateways = append(in.Gateways, verdict.Member{Gateway: g.Gateway, Alive: g.Alive})
@@ -129,22 +129,22 @@ func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
 }
 
 // nameOfDevice returns a device's name, or its key if the device has just been removed.
-func (s *Service) nameOfDevice(k cluster.Key) string {
+func (s *Service) nameOfDevice(k model.Key) string {
 	d, _ := s.store.Device(k)
-	return cmp.Or(d.Name, cluster.KeyString(k))
+	return cmp.Or(d.Name, model.KeyString(k))
 }
 
 // deviceNeeds describes the device connections that depend on a single host.
 type deviceNeeds struct {
 	groups    []verdict.Dependency
-	dependent map[cluster.Key]bool
+	dependent map[model.Key]bool
 }
 
 // deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until it expires
 // or the gateways change.
 func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
 	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
-		d := deviceNeeds{dependent: map[cluster.Key]bool{}}
+		d := deviceNeeds{dependent: map[model.Key]bool{}}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
 		defer cancel()
 		d.groups = s.cfg.Assessor.HostDependencies(ctx, living)

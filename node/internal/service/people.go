@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -23,17 +24,17 @@ func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
 	if err != nil {
 		return nil, err
 	}
-	namesakes := map[string]cluster.People{} // avoids a search through all people for each selector
+	namesakes := map[string]model.People{} // avoids a search through all people for each selector
 	for id, p := range people {
 		if namesakes[p.Name] == nil {
-			namesakes[p.Name] = cluster.People{}
+			namesakes[p.Name] = model.People{}
 		}
 		namesakes[p.Name][id] = p
 	}
 	all := make([]api.Person, 0, len(people))
 	for id, p := range people {
 		person, err := s.describePerson(namesakes[p.Name], p, len(owned[id].Devices))
-		if errors.Is(err, cluster.ErrNotFound) { // removed meanwhile
+		if errors.Is(err, model.ErrNotFound) { // removed meanwhile
 			continue
 		} else if err != nil {
 			return nil, err
@@ -45,7 +46,7 @@ func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
 }
 
 // describePerson converts p. The people must include p's namesakes.
-func (s *Service) describePerson(people cluster.People, p cluster.Person, devices int) (api.Person, error) {
+func (s *Service) describePerson(people model.People, p model.Person, devices int) (api.Person, error) {
 	codes, err := s.store.Codes(accountOf(p))
 	groups := make([]string, len(p.Groups))
 	for i, id := range p.Groups {
@@ -76,8 +77,8 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	if out.Person, err = s.describePerson(people, p, len(keys)); err != nil {
 		return out, err
 	}
-	out.Rules = rules.Describe(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r cluster.Rule) bool { return !r.From.Selects(p) && !r.To.Selects(p) }))
-	if p.Source == cluster.SourceLocal {
+	out.Rules = rules.Describe(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r model.Rule) bool { return !r.From.Selects(p) && !r.To.Selects(p) }))
+	if p.Source == model.SourceLocal {
 		u, err := s.showUser(p.Name)
 		if err != nil {
 			return out, err
@@ -88,8 +89,8 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	return out, err
 }
 
-func accountOf(p cluster.Person) cluster.Account {
-	if p.Source == cluster.SourceLocal {
+func accountOf(p model.Person) cluster.Account {
+	if p.Source == model.SourceLocal {
 		return cluster.Account{Name: p.Name}
 	}
 	return cluster.Account{Name: p.Name, Person: p.ID}
@@ -109,13 +110,13 @@ func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error
 }
 
 // describeDevices returns the devices with the given keys. It skips devices that were removed meanwhile.
-func (s *Service) describeDevices(ctx context.Context, keys []cluster.Key) ([]api.Device, error) {
+func (s *Service) describeDevices(ctx context.Context, keys []model.Key) ([]api.Device, error) {
 	names := s.store.GatewayNames()
 	all, stats := []api.Device{}, s.cfg.SessionStats.Stats(ctx)
 	for _, key := range keys {
 		if d, err := s.store.Device(key); err == nil {
 			all = append(all, s.device(d, names, stats))
-		} else if !errors.Is(err, cluster.ErrNotFound) {
+		} else if !errors.Is(err, model.ErrNotFound) {
 			return nil, err
 		}
 	}
@@ -134,13 +135,13 @@ func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
 
 // groups returns the groups that have a member among people or a role, or that a rule or a login requirement names. They are
 // sorted by name.
-func (s *Service) groups(people cluster.People) []api.Group {
+func (s *Service) groups(people model.People) []api.Group {
 	members := map[string]int{}
 	known := s.cfg.Access.RoleGroups()
 	if c, err := s.rules(); err == nil { // a gateway that has not started has no rules
 		known = append(known, c.Groups()...)
 		for _, r := range c.LoginPolicy.Requirements {
-			if r.Devices.Kind == cluster.SelectGroup {
+			if r.Devices.Kind == model.SelectGroup {
 				known = append(known, r.Devices.Group())
 			}
 		}
@@ -161,8 +162,8 @@ func (s *Service) groups(people cluster.People) []api.Group {
 		namesakes[g.Name]++
 	}
 	for i, g := range all {
-		if g.Source == cluster.SourceLocal && namesakes[g.Name] > 1 {
-			all[i].Selector = cluster.Selector{Kind: cluster.SelectGroup, Name: g.Source + "/" + g.Name}.String()
+		if g.Source == model.SourceLocal && namesakes[g.Name] > 1 {
+			all[i].Selector = model.Selector{Kind: model.SelectGroup, Name: g.Source + "/" + g.Name}.String()
 		}
 	}
 	slices.SortStableFunc(all, func(a, b api.Group) int { return strings.Compare(a.Name, b.Name) })

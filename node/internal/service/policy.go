@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -36,7 +37,7 @@ func (s *Service) ShowPolicy(ctx context.Context) (api.Policy, error) {
 	for _, name := range slices.Sorted(maps.Keys(sites)) {
 		out.Sites = append(out.Sites, api.Site{Name: name, Gateways: sites[name]})
 	}
-	out.Policy = s.store.AdminSetting(cluster.SettingPolicy)
+	out.Policy = s.store.AdminSetting(model.SettingPolicy)
 	return out, nil
 }
 
@@ -48,11 +49,11 @@ func (s *Service) memberGateways(ctx context.Context) ([]api.Gateway, error) {
 
 // describePreference resolves a preference to its gateways. If the preference has no effect, the result's Problem field says
 // why.
-func describePreference(p cluster.Preference, gateways []api.Gateway) api.Preference {
+func describePreference(p model.Preference, gateways []api.Gateway) api.Preference {
 	out := api.Preference{Tag: p.Tag, Prefer: p.Target(), Gateways: []string{}}
 	var problems []string
 	for _, g := range gateways {
-		if !p.Includes(cluster.Gateway{Name: g.Name, Site: g.Site}) {
+		if !p.Includes(model.Gateway{Name: g.Name, Site: g.Site}) {
 			continue
 		}
 		out.Gateways = append(out.Gateways, g.Name)
@@ -89,10 +90,10 @@ func whyUnavailable(g api.Gateway) string {
 }
 
 // preferenceOf returns the preference that applies to a device, or nil.
-func (s *Service) preferenceOf(ctx context.Context, d *cluster.DeviceRecord) (*api.Preference, error) {
+func (s *Service) preferenceOf(ctx context.Context, d *model.DeviceRecord) (*api.Preference, error) {
 	all, err := s.store.Preferences()
 	p := all.Of(d)
-	if p == (cluster.Preference{}) {
+	if p == (model.Preference{}) {
 		return nil, err
 	}
 	gateways, err := s.memberGateways(ctx)
@@ -102,11 +103,11 @@ func (s *Service) preferenceOf(ctx context.Context, d *cluster.DeviceRecord) (*a
 
 // SetPolicy implements [api.SetPolicy].
 func (s *Service) SetPolicy(ctx context.Context, c api.PolicyChange) (api.Policy, error) {
-	if !slices.Contains(cluster.Policies, c.Policy) {
-		hint := api.DidYouMean(c.Policy, cluster.Policies, "use "+strings.Join(cluster.Policies, ", "))
+	if !slices.Contains(model.Policies, c.Policy) {
+		hint := api.DidYouMean(c.Policy, model.Policies, "use "+strings.Join(model.Policies, ", "))
 		return api.Policy{}, fault.Errorf(fault.Invalid, hint, "there is no policy %.40q", c.Policy)
 	}
-	if _, err := s.ChangeSettings(ctx, map[string]string{cluster.SettingPolicy: c.Policy}); err != nil {
+	if _, err := s.ChangeSettings(ctx, map[string]string{model.SettingPolicy: c.Policy}); err != nil {
 		return api.Policy{}, err
 	}
 	return s.ShowPolicy(ctx)
@@ -117,10 +118,10 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 	members := s.store.Members()
 	if g, err := cluster.MatchGateway(members, want.Prefer); err == nil {
 		want.Prefer = g.Name
-	} else if !errors.Is(err, cluster.ErrNotFound) {
+	} else if !errors.Is(err, model.ErrNotFound) {
 		return api.Policy{}, gatewayError(want.Prefer, err)
 	}
-	p, err := cluster.NewPreference(tag, want.Prefer)
+	p, err := model.NewPreference(tag, want.Prefer)
 	if err != nil {
 		return api.Policy{}, fault.Errorf(fault.Invalid, "write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
 	}
@@ -132,7 +133,7 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 			return api.Policy{}, err
 		}
 	}
-	return s.editPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
+	return s.editPreferences(ctx, func(all model.Preferences) model.Preferences {
 		if i := all.Index(tag); i >= 0 {
 			return slices.Replace(all, i, i+1, p)
 		}
@@ -141,7 +142,7 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 }
 
 // checkPreferred returns a *fault.Error if the gateway or site of a preference does not exist.
-func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
+func checkPreferred(p model.Preference, members []model.Gateway) error {
 	if slices.ContainsFunc(members, p.Includes) {
 		return nil
 	}
@@ -151,7 +152,7 @@ func checkPreferred(p cluster.Preference, members []cluster.Gateway) error {
 		if g.Site == "" {
 			continue
 		}
-		site := cluster.Preference{Site: g.Site}.Target()
+		site := model.Preference{Site: g.Site}.Target()
 		targets = append(targets, site)
 		if g.Site == p.Gateway {
 			return fault.Errorf(fault.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
@@ -167,18 +168,18 @@ func (s *Service) checkTagged(tag string) error {
 	if err != nil {
 		return err
 	}
-	return s.ruleEnds(c).CheckExists(cluster.Selector{Kind: cluster.SelectTag, Name: tag}, ", or add --force")
+	return s.ruleEnds(c).CheckExists(model.Selector{Kind: model.SelectTag, Name: tag}, ", or add --force")
 }
 
 // RemovePreference implements [api.RemovePreference].
 func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy, error) {
 	var tags []string
-	p, err := s.editPreferences(ctx, func(all cluster.Preferences) cluster.Preferences {
+	p, err := s.editPreferences(ctx, func(all model.Preferences) model.Preferences {
 		tags = []string{}
 		for _, p := range all {
 			tags = append(tags, p.Tag)
 		}
-		return slices.DeleteFunc(all, func(p cluster.Preference) bool { return p.Tag == tag })
+		return slices.DeleteFunc(all, func(p model.Preference) bool { return p.Tag == tag })
 	})
 	if err == nil && tags != nil && !slices.Contains(tags, tag) { // tags is nil if this is a retry of a completed request
 		hint := api.DidYouMean(tag, tags, "`gatemesh gateway policy show` lists them")
@@ -187,7 +188,7 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 	return p, err
 }
 
-func (s *Service) editPreferences(ctx context.Context, edit func(cluster.Preferences) cluster.Preferences) (api.Policy, error) {
+func (s *Service) editPreferences(ctx context.Context, edit func(model.Preferences) model.Preferences) (api.Policy, error) {
 	if err := done(s.store.EditPreferences(once(ctx), edit)); err != nil {
 		return api.Policy{}, deviceError("", err)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -29,14 +30,14 @@ func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
 	if err != nil {
 		return nil, err
 	}
-	text := s.store.AdminSetting(cluster.SettingTagRoles)
+	text := s.store.AdminSetting(model.SettingTagRoles)
 	isNamed, err := s.store.NamedByRules()
 	if err != nil {
 		return nil, err
 	}
-	tagRoles, err := cluster.ParseTagRoles(text)
+	tagRoles, err := model.ParseTagRoles(text)
 	if err != nil {
-		return nil, fmt.Errorf("setting %s: %w", cluster.SettingTagRoles, err)
+		return nil, fmt.Errorf("setting %s: %w", model.SettingTagRoles, err)
 	}
 	return &rules.Privileges{
 		Rights: r, Compiled: c, Named: rules.EndsOf(c.Rules), TagRoles: tagRoles,
@@ -48,7 +49,7 @@ func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
 func (s *Service) authorOf(ctx context.Context) cluster.Author {
 	switch p, err := s.privilegesOf(ctx); {
 	case err != nil:
-		return cluster.Author{MayWrite: func(_, _ cluster.Device) error { return err }}
+		return cluster.Author{MayWrite: func(_, _ model.Device) error { return err }}
 	case p != nil:
 		return cluster.Author{NameSource: cluster.NamedByPerson, MayWrite: p.MayWrite}
 	}
@@ -57,7 +58,7 @@ func (s *Service) authorOf(ctx context.Context) cluster.Author {
 
 // checkAhead returns the error with which the store would refuse a later write of the devices. It is for requests that write no
 // device themselves, but prepare such a write.
-func (s *Service) checkAhead(ctx context.Context, action string, devices ...cluster.Device) error {
+func (s *Service) checkAhead(ctx context.Context, action string, devices ...model.Device) error {
 	p, err := s.privilegesOf(ctx)
 	for i := 0; err == nil && i < len(devices); i++ {
 		err = p.MayHaveMade(action, devices[i])

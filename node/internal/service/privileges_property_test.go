@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
@@ -66,13 +67,13 @@ type rightsWorld struct {
 	rules      []api.NewRule
 
 	// reset sets the fields below.
-	tokens   map[string]string                     // login tokens, by name
-	words    map[string][]string                   // values for text fields, by JSON name
-	answers  map[reflect.Type]reflect.Value        // the last value of each struct type in an answer
-	original map[cluster.Key]*cluster.DeviceRecord // the administrator's devices that still exist
-	granted  map[string]bool                       // the access that these devices had
-	digest   []byte                                // of the store at the last check
-	sent     []string                              // the successful requests
+	tokens   map[string]string                 // login tokens, by name
+	words    map[string][]string               // values for text fields, by JSON name
+	answers  map[reflect.Type]reflect.Value    // the last value of each struct type in an answer
+	original map[model.Key]*model.DeviceRecord // the administrator's devices that still exist
+	granted  map[string]bool                   // the access that these devices had
+	digest   []byte                            // of the store at the last check
+	sent     []string                          // the successful requests
 }
 
 func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
@@ -128,10 +129,10 @@ func (w *rightsWorld) reset() {
 	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
 		must(w.s.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
-	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[cluster.Key]*cluster.DeviceRecord{}, nil
+	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[model.Key]*model.DeviceRecord{}, nil
 	var names, keys []string
 	for _, d := range w.s.store.Devices() {
-		w.original[d.Key], names, keys = d, append(names, d.Name), append(keys, cluster.KeyString(d.Key))
+		w.original[d.Key], names, keys = d, append(names, d.Name), append(keys, model.KeyString(d.Key))
 	}
 	w.granted, names = w.access(), append(names, "new1", "new2", "new3", "new4")
 	w.words = map[string][]string{
@@ -149,7 +150,7 @@ func (w *rightsWorld) access() map[string]bool {
 	for _, r := range w.rules {
 		for _, row := range must(w.s.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
 			if d, err := w.s.store.FindDevice(row.From); err == nil && !row.Inactive && (r.From != "user:ursula" || d.Owner != "ursula") {
-				all[cluster.KeyString(d.Key)+" reaches the server for "+r.From] = true
+				all[model.KeyString(d.Key)+" reaches the server for "+r.From] = true
 			}
 		}
 	}
@@ -161,7 +162,7 @@ func (w *rightsWorld) fail(format string, args ...any) {
 }
 
 // check tests the property. The role of the last sender is given.
-func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
+func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 	if bytes.Equal(w.s.store.Digest(), w.digest) {
 		return
 	}
@@ -172,13 +173,13 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 			w.fail("%s", access)
 		}
 	}
-	w.granted = now                                                                   // what was taken away must not come back
-	maps.DeleteFunc(w.original, func(key cluster.Key, _ *cluster.DeviceRecord) bool { // a plain device may get the key later
+	w.granted = now                                                               // what was taken away must not come back
+	maps.DeleteFunc(w.original, func(key model.Key, _ *model.DeviceRecord) bool { // a plain device may get the key later
 		_, err := w.s.store.DeviceRecord(key)
 		return err != nil
 	})
 	for _, d := range w.s.store.Devices() {
-		i := slices.IndexFunc(before, func(b *cluster.DeviceRecord) bool { return b.Key == d.Key })
+		i := slices.IndexFunc(before, func(b *model.DeviceRecord) bool { return b.Key == d.Key })
 		if i >= 0 && onlyDisabled(before[i], d) {
 			continue
 		}
@@ -200,7 +201,7 @@ func (w *rightsWorld) check(role string, before []*cluster.DeviceRecord) {
 	}
 }
 
-func onlyDisabled(was, is *cluster.DeviceRecord) bool {
+func onlyDisabled(was, is *model.DeviceRecord) bool {
 	expected := was.Device
 	expected.Enabled, expected.Disabled = was.Enabled && is.Enabled, was.Disabled || is.Disabled
 	return reflect.DeepEqual(expected, is.Device) && reflect.DeepEqual(was.File, is.File)

@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -105,12 +106,12 @@ func (s *Service) ruleEnds(c *rules.Compiled) *rules.Ends {
 }
 
 // deviceCalled is like FindDevice but matches only names, so that a mistyped name is not taken for a key prefix.
-func (s *Service) deviceCalled(name string) (cluster.Device, error) {
+func (s *Service) deviceCalled(name string) (model.Device, error) {
 	d, err := s.store.FindDevice(name)
 	switch {
 	case errors.As(err, new(*cluster.AmbiguousError)):
 		return d, fault.Errorf(fault.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`", "several devices are called %q", name)
-	case err == nil && d.Name == name, err != nil && !errors.Is(err, cluster.ErrNotFound):
+	case err == nil && d.Name == name, err != nil && !errors.Is(err, model.ErrNotFound):
 		return d, err
 	}
 	devices := s.store.Devices()
@@ -124,8 +125,8 @@ func (s *Service) deviceCalled(name string) (cluster.Device, error) {
 	}
 	names = append(names, "devices", "gateways", "internet") // never suggest "any": it resembles many names and allows everything
 	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
-	for _, kind := range []cluster.SelectorKind{cluster.SelectGroup, cluster.SelectTag, cluster.SelectNetwork} {
-		if other := (cluster.Selector{Kind: kind, Name: name}); c.Exists(other) {
+	for _, kind := range []model.SelectorKind{model.SelectGroup, model.SelectTag, model.SelectNetwork} {
+		if other := (model.Selector{Kind: kind, Name: name}); c.Exists(other) {
 			hint = fmt.Sprintf("did you mean %q?", other)
 		}
 	}
@@ -248,7 +249,7 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 
 // changingDevices calls keepingExpectations for a write that changes devices. The devices argument holds their state after the
 // write. A device without addresses is treated as new. A nil Networks field means that the device's networks are unchanged.
-func (s *Service) changingDevices(ctx context.Context, force bool, devices []cluster.Device, write func() error) error {
+func (s *Service) changingDevices(ctx context.Context, force bool, devices []model.Device, write func() error) error {
 	return s.keepingExpectations(ctx, force, func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }, write)
 }
 
@@ -257,7 +258,7 @@ func (s *Service) changingDevices(ctx context.Context, force bool, devices []clu
 func (s *Service) addingDevices(
 	ctx context.Context, w cluster.Writer, want []cluster.DesiredDevice, write func() error,
 ) error {
-	var devices []cluster.Device
+	var devices []model.Device
 	var owners []string
 	for _, desired := range want {
 		if d := rules.PlannedDevice(desired); d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -61,7 +62,7 @@ type Config struct {
 	Problems     *problem.Table
 	Outbound     outbound.Dialer // validates server addresses before they are stored
 
-	ReportTwin func(device cluster.Key, from string) // reports that the machine at an address has the identity of a connected device
+	ReportTwin func(device model.Key, from string) // reports that the machine at an address has the identity of a connected device
 
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
 
@@ -105,7 +106,7 @@ type Running struct {
 
 	CheckPool func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
 
-	Exits func(cluster.Network) []api.Exit // the state of a network's exits
+	Exits func(model.Network) []api.Exit // the state of a network's exits
 
 	// CheckImport returns an error if this host cannot use a server's port or networks. It disregards what `old` holds.
 	CheckImport func(port uint16, pool cluster.Pool, old OldServer) error
@@ -127,7 +128,7 @@ type Service struct {
 	log        *slog.Logger
 	limitedLog *mesh.LimitedLog // rate-limited, for messages that devices can trigger
 
-	enrolledHere sync.Map // maps a device's cluster.Key to the cluster.GrantID of its enrol key, if this process counted the use
+	enrolledHere sync.Map // maps a device's model.Key to the model.GrantID of its enrol key, if this process counted the use
 
 	running        atomic.Pointer[Running]     // nil until Start
 	clientChain    atomic.Pointer[clientChain] // see clientChainOf
@@ -155,7 +156,7 @@ type Service struct {
 	metrics           cached[[]byte]
 	conflicts         cached[conflictIndex]
 	reportedConflicts cached[conflictIndex]
-	traffic           cached[map[cluster.Key]uint64]
+	traffic           cached[map[model.Key]uint64]
 	busiest           cached[[]api.DeviceTraffic]
 	stats             polled[devices.Stats]
 	progress          sync.Map // api.Caller.Login to *progress
@@ -363,9 +364,9 @@ func once(ctx context.Context) context.Context {
 
 // findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or removed
 // the device. If the device is not found and the request has already been executed, findOnce returns cluster.ErrRepeated.
-func (s *Service) findOnce(ctx context.Context, ref string) (cluster.Device, error) {
+func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error) {
 	d, err := s.store.FindDevice(ref)
-	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, cluster.ErrNotFound) {
+	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, model.ErrNotFound) {
 		if done, e := s.store.Done(cluster.IdempotencyKey(r)); e != nil || done {
 			return d, errors.Join(e, cluster.ErrRepeated)
 		}

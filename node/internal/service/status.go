@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -29,7 +30,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	out := api.Status{
 		Cluster: membership.ClusterName(r.Cluster.ID), Gateway: own.Name, ID: s.self.String(),
 		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
-		PublicKey: cluster.KeyString(public), Version: s.cfg.Version,
+		PublicKey: model.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
 		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
 		Problems: problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
@@ -110,8 +111,8 @@ func (s *Service) presumedDead() []string {
 }
 
 // awaitedGateways returns the current gateways that are not presumed dead.
-func (s *Service) awaitedGateways() []cluster.Gateway {
-	return slices.DeleteFunc(s.store.CurrentGateways(), func(g cluster.Gateway) bool { return s.membership.PresumedDead(g.Node) })
+func (s *Service) awaitedGateways() []model.Gateway {
+	return slices.DeleteFunc(s.store.CurrentGateways(), func(g model.Gateway) bool { return s.membership.PresumedDead(g.Node) })
 }
 
 // ClusterKey implements [api.ShowClusterKey].

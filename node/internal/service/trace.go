@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -33,15 +34,15 @@ type tracer struct {
 	owner  gateway.ID // serves the source; zero: no probe can be sent
 
 	host     string // as given
-	port     cluster.Ports
+	port     model.Ports
 	from, to netip.Addr // invalid while the name is not resolved
 }
 
 // tracedDevice is a device at one end of a trace.
 type tracedDevice struct {
 	api.Device
-	stored cluster.Device
-	file   cluster.DeviceFile
+	stored model.Device
+	file   model.DeviceFile
 }
 
 func (d tracedDevice) locked() bool { return d.Login != nil && d.Login.Until == nil }
@@ -126,7 +127,7 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 }
 
 func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice, err error) {
-	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, cluster.ErrNotFound) {
+	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, model.ErrNotFound) {
 		removed, _ := s.store.RemovedDevices() // only for the message
 		if i := slices.IndexFunc(removed, func(r cluster.RemovedDevice) bool { return r.Name == ref }); i >= 0 {
 			return d, fault.Errorf(fault.NotFound, "`gatemesh device restore --list` shows who removed the device", "%s was removed at %s", ref, timeText(removed[i].Removed))
@@ -136,13 +137,13 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 		return d, deviceError(ref, err)
 	}
 	d.file = s.store.DeviceFile(d.stored.Key)
-	d.Device, err = s.ShowDevice(ctx, cluster.KeyString(d.stored.Key))
+	d.Device, err = s.ShowDevice(ctx, model.KeyString(d.stored.Key))
 	return d, err
 }
 
 // deviceAt returns the device that has an address, or the branch that the address is behind.
-func (s *Service) deviceAt(a netip.Addr) (cluster.Key, bool) {
-	if keys := s.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return slices.Contains(d.Addresses, a) }); len(keys) > 0 {
+func (s *Service) deviceAt(a netip.Addr) (model.Key, bool) {
+	if keys := s.store.DevicesWhere(func(d *model.DeviceRecord) bool { return slices.Contains(d.Addresses, a) }); len(keys) > 0 {
 		return keys[0], true
 	}
 	return s.store.BranchAt(a)
@@ -151,7 +152,7 @@ func (s *Service) deviceAt(a netip.Addr) (cluster.Key, bool) {
 var destinationSyntax = regexp.MustCompile(`^(?:\[([0-9a-fA-F:.]{2,45})\]|([\w.-]{1,253}))(?::(?:(\d{1,5})|(icmp|(?:tcp|udp)/\d{1,5})))?$`)
 
 // parseDestination parses [api.TraceRequest.To].
-func parseDestination(text string) (host string, port cluster.Ports, err error) {
+func parseDestination(text string) (host string, port model.Ports, err error) {
 	if a, err := netip.ParseAddr(text); err == nil && a.Is6() {
 		text = "[" + text + "]"
 	}
@@ -160,7 +161,7 @@ func parseDestination(text string) (host string, port cluster.Ports, err error) 
 			m[4] = "tcp/" + m[3]
 		}
 		a, _ := netip.ParseAddr(m[1])
-		if end, err := cluster.ParseSelector("any:" + cmp.Or(m[4], "icmp")); err == nil && len(end.Ports) == 1 && (m[1] == "" || isPlain(a)) {
+		if end, err := model.ParseSelector("any:" + cmp.Or(m[4], "icmp")); err == nil && len(end.Ports) == 1 && (m[1] == "" || isPlain(a)) {
 			return m[1] + m[2], end.Ports[0], nil
 		}
 	}
@@ -246,7 +247,7 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 		return traceStep(api.Fail, "use an IPv4 address", "the file of %s is for IPv4 only", d.Name)
 	case !known:
 		return traceStep(api.Warn, hint, "the file of %s was written before %s changed, and may have no route to %s",
-			d.Name, cluster.SettingDeviceAllowedIPs, a)
+			d.Name, model.SettingDeviceAllowedIPs, a)
 	case !routes(written):
 		return traceStep(api.Fail, hint, "the file of %s has no route to %s", d.Name, a)
 	}
@@ -389,9 +390,9 @@ func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 }
 
 // decide returns what the rules say about a flow. The result is zero if there is no such flow.
-func (t *tracer) decide(from, to netip.Addr, port cluster.Ports) rules.Outcome {
-	end := func(a netip.Addr, ports ...cluster.Ports) cluster.Selector {
-		return cluster.Selector{Kind: cluster.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports}
+func (t *tracer) decide(from, to netip.Addr, port model.Ports) rules.Outcome {
+	end := func(a netip.Addr, ports ...model.Ports) model.Selector {
+		return model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports}
 	}
 	if outcomes := t.rules.Test(end(from), end(to, port)); len(outcomes) > 0 {
 		return outcomes[0]
@@ -453,7 +454,7 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 }
 
 // networkAt returns the network with the longest prefix that contains an address, or the zero Network.
-func (t *tracer) networkAt(a netip.Addr) (best cluster.Network, err error) {
+func (t *tracer) networkAt(a netip.Addr) (best model.Network, err error) {
 	networks, err := t.store.Networks()
 	bits := -1
 	for _, n := range networks {
@@ -467,8 +468,8 @@ func (t *tracer) networkAt(a netip.Addr) (best cluster.Network, err error) {
 }
 
 // destinationStep says whether the device at the destination is connected, and can reply.
-func (t *tracer) destinationStep(ctx context.Context, k cluster.Key) api.Check {
-	d, err := t.tracedDevice(ctx, cluster.KeyString(k))
+func (t *tracer) destinationStep(ctx context.Context, k model.Key) api.Check {
+	d, err := t.tracedDevice(ctx, model.KeyString(k))
 	if err != nil {
 		return traceStep(api.Warn, "try again", "the device at %s cannot be read: %v", t.to, err)
 	}
@@ -532,7 +533,7 @@ func (t *tracer) denials(ctx context.Context) []api.Denial {
 			Last: t.cfg.Now().Add(-d.Age).UTC().Truncate(time.Second), Why: "no rule allows it",
 		}
 		for name, number := range protocolNumbers {
-			if port := (cluster.Ports{Protocol: name, First: d.To.Port(), Last: d.To.Port()}); number == d.Protocol {
+			if port := (model.Ports{Protocol: name, First: d.To.Port(), Last: d.To.Port()}); number == d.Protocol {
 				if number == filter.ICMP {
 					port.Last = math.MaxUint16 // as a rule's icmp
 				}

@@ -6,7 +6,7 @@ import (
 	"net/netip"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/vpn"
@@ -16,7 +16,7 @@ import (
 // These calls go to the gateway that serves a device.
 const (
 	kindTrace   mesh.Method[traceCall, vpn.TraceResult] = "trace"
-	kindDenials mesh.Method[cluster.Key, denialList]    = "denials"
+	kindDenials mesh.Method[model.Key, denialList]      = "denials"
 )
 
 const (
@@ -25,9 +25,9 @@ const (
 )
 
 type traceCall struct {
-	Device  cluster.Key `cbor:"1,keyasint"`
-	Flow    vpn.Flow    `cbor:"2,keyasint"`
-	Payload []byte      `cbor:"3,keyasint,omitempty"`
+	Device  model.Key `cbor:"1,keyasint"`
+	Flow    vpn.Flow  `cbor:"2,keyasint"`
+	Payload []byte    `cbor:"3,keyasint,omitempty"`
 }
 
 // Valid reports whether the engine can build the packet. [mesh.Decode] calls it.
@@ -71,7 +71,7 @@ func (s *Service) onTrace(ctx context.Context, _ gateway.ID, c traceCall) (vpn.T
 	return s.running.Load().Engine.Trace(ctx, c.Device, c.Flow, c.Payload), nil
 }
 
-func (s *Service) denialsAt(ctx context.Context, owner gateway.ID, device cluster.Key) (denialList, error) {
+func (s *Service) denialsAt(ctx context.Context, owner gateway.ID, device model.Key) (denialList, error) {
 	if owner == s.self {
 		return s.onDenials(ctx, owner, device)
 	}
@@ -80,6 +80,6 @@ func (s *Service) denialsAt(ctx context.Context, owner gateway.ID, device cluste
 	return kindDenials.Call(ctx, s.running.Load().Mesh, owner, device)
 }
 
-func (s *Service) onDenials(_ context.Context, _ gateway.ID, device cluster.Key) (denialList, error) {
+func (s *Service) onDenials(_ context.Context, _ gateway.ID, device model.Key) (denialList, error) {
 	return s.running.Load().Engine.Denials(device), nil
 }

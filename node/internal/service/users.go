@@ -8,6 +8,7 @@ import (
 	"unicode/utf8"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/access"
@@ -40,7 +41,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 		for _, key := range h.Devices {
 			if d, err := s.store.Device(key); err == nil {
 				devices = append(devices, d.Name)
-			} else if !errors.Is(err, cluster.ErrNotFound) {
+			} else if !errors.Is(err, model.ErrNotFound) {
 				return nil, err
 			}
 		}
@@ -93,7 +94,7 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
 	if c.ResetTOTP {
 		change.TOTP = new(string)
-		if _, err := s.store.User(name); errors.Is(err, cluster.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
+		if _, err := s.store.User(name); errors.Is(err, model.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
 			return s.resetCodesOf(ctx, name)
 		}
 	}
@@ -142,7 +143,7 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 			return fault.Errorf(fault.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"), "%s is not in the local group %.70q", name, group)
 		}
 	}
-	after := cluster.Person{ID: ownerID(u), Source: cluster.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled)}
+	after := model.Person{ID: ownerID(u), Source: model.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled)}
 	if after.Groups, err = c.Apply(u.Groups); err != nil {
 		return err
 	}

@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/session/core"
 )
@@ -61,7 +61,7 @@ func (m *Manager) contactLoop(ctx context.Context) error {
 	}
 }
 
-func (m *Manager) saveContacts(ctx context.Context, contacts map[cluster.Key]cluster.Contact) error {
+func (m *Manager) saveContacts(ctx context.Context, contacts map[model.Key]model.Contact) error {
 	if len(contacts) == 0 {
 		return nil
 	}
@@ -123,9 +123,9 @@ func (m *Manager) resolve(ctx context.Context, endpoint string) (all []netip.Add
 
 // dialTargets lets the packet path find the devices to which gateways initiate handshakes.
 type dialTargets struct {
-	wanted    *loop.Pending[cluster.Key]
+	wanted    *loop.Pending[model.Key]
 	byAddress sync.Map // tunnel address (netip.Addr) to *dialTarget
-	byDevice  sync.Map // cluster.Key to *dialTarget
+	byDevice  sync.Map // model.Key to *dialTarget
 }
 
 type dialTarget struct {

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/loop"
@@ -43,11 +43,11 @@ func (m *Manager) CheckDrain() error {
 // Drain stops this gateway from accepting new devices and transfers its devices to other gateways. It returns when all have moved
 // or progress stalls, with the number of devices that have moved and the devices that are left. The gateway stays drained until
 // Undrain.
-func (m *Manager) Drain(ctx context.Context) (moved int, left []cluster.Key) {
+func (m *Manager) Drain(ctx context.Context) (moved int, left []model.Key) {
 	had, _ := m.remainingDevices()
 	left = m.drain(ctx, drainStall)
 	return inspect(m, func(c *core.Core) int {
-		return len(slices.DeleteFunc(had, func(k cluster.Key) bool { return !c.HasLeft(k) }))
+		return len(slices.DeleteFunc(had, func(k model.Key) bool { return !c.HasLeft(k) }))
 	}), left
 }
 
@@ -88,7 +88,7 @@ func (m *Manager) Undrain() (devices int) {
 
 // Shutdown transfers all devices to other gateways before the process exits, and saves their contacts. It returns the devices
 // that are left. It takes at most about 10 s, or 35 s behind a load balancer. Run must still be running.
-func (m *Manager) Shutdown(ctx context.Context) (left []cluster.Key) {
+func (m *Manager) Shutdown(ctx context.Context) (left []model.Key) {
 	// Stay longer if this gateway proxies a device whose owner normally must not send to it directly. When the proxy stops, that
 	// owner switches to the direct path anyway, but only with its next review of the channels.
 	awaitsDirect := inspect(m, func(c *core.Core) bool { return slices.ContainsFunc(c.Proxied(m.engine.Channels()), c.NeedsProxy) })
@@ -110,7 +110,7 @@ func (m *Manager) Shutdown(ctx context.Context) (left []cluster.Key) {
 
 // drain waits until the core has transferred all devices and a load balancer, if any, has moved their flows. It returns the
 // remaining devices.
-func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluster.Key) {
+func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.Key) {
 	deadline := time.Now().Add(balancerTimeout)
 	m.Set(Draining, true) // /readyz fails from now on
 	m.cfg.Publish(api.Event{Kind: api.EventDraining, GatewayID: m.self.String()})
@@ -119,7 +119,7 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []cluste
 	ceased := m.BalancerOf(m.self).Address != "" && m.waitForBalancer(ctx, deadline)
 	left, _ = m.remainingDevices()
 	if ceased { // omit proxied devices that missed a keepalive: they are off, or send elsewhere
-		left = slices.DeleteFunc(left, func(k cluster.Key) bool {
+		left = slices.DeleteFunc(left, func(k model.Key) bool {
 			row, _ := m.table.Owner(k)
 			o := m.Outlook(row)
 			moved := o.Shared || (o.Balancer.Checked && !m.engine.PassedWithin(k, flowQuiet))
@@ -153,7 +153,7 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 }
 
 // remainingDevices is [core.Core.Remaining].
-func (m *Manager) remainingDevices() (devices []cluster.Key, kept int) {
+func (m *Manager) remainingDevices() (devices []model.Key, kept int) {
 	inspect(m, func(c *core.Core) any {
 		devices, kept = c.Remaining(c.Proxied(m.engine.Channels()))
 		return nil

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/session/core"
@@ -20,7 +20,7 @@ import (
 func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	a, err := m.store.Access(k)
 	if err != nil {
-		if !errors.Is(err, cluster.ErrNotFound) {
+		if !errors.Is(err, model.ErrNotFound) {
 			m.log.Error("read device", "err", err)
 		}
 		return vpn.Device{}, false
@@ -183,10 +183,10 @@ func (m *Manager) takeOver(t core.TakeOver, unopened unopened) core.TookOver {
 }
 
 // unopened is the set of devices whose proxy channels the engine has refused to open in the current step.
-type unopened map[cluster.Key]bool
+type unopened map[model.Key]bool
 
 // bypass returns the given route or, if its channel is not open, the direct route to the device.
-func (u unopened) bypass(k cluster.Key, r vpn.Route) vpn.Route {
+func (u unopened) bypass(k model.Key, r vpn.Route) vpn.Route {
 	if u[k] {
 		return vpn.Route{Addr: cmp.Or(r.Direct, r.Addr), Local: r.DirectLocal}
 	}

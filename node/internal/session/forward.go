@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/session/core"
 	"gatemesh/vpn"
@@ -20,7 +20,7 @@ const (
 // forwarder sends packets for transferred devices to their successors. The zero value is ready to use.
 type forwarder struct {
 	mu      sync.Mutex // guards the fields below, and keeps packets in order
-	devices map[cluster.Key]*forwardedDevice
+	devices map[model.Key]*forwardedDevice
 	bytes   int // total size of the buffered packets
 }
 
@@ -30,11 +30,11 @@ type forwardedDevice struct {
 }
 
 // hold starts buffering packets for a device.
-func (f *forwarder) hold(k cluster.Key) {
+func (f *forwarder) hold(k model.Key) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.devices == nil {
-		f.devices = map[cluster.Key]*forwardedDevice{}
+		f.devices = map[model.Key]*forwardedDevice{}
 	}
 	if f.devices[k] == nil {
 		f.devices[k] = &forwardedDevice{}
@@ -42,7 +42,7 @@ func (f *forwarder) hold(k cluster.Key) {
 }
 
 // start sends a device's buffered packets to its successor, and forwards all later ones.
-func (f *forwarder) start(k cluster.Key, to gateway.ID, send func(gateway.ID, cluster.Key, []byte)) {
+func (f *forwarder) start(k model.Key, to gateway.ID, send func(gateway.ID, model.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[k]
@@ -56,7 +56,7 @@ func (f *forwarder) start(k cluster.Key, to gateway.ID, send func(gateway.ID, cl
 }
 
 // stop ends forwarding for a device and returns its buffered packets.
-func (f *forwarder) stop(k cluster.Key) [][]byte {
+func (f *forwarder) stop(k model.Key) [][]byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[k]
@@ -78,7 +78,7 @@ func (f *forwarder) takeHeld(d *forwardedDevice) [][]byte {
 }
 
 // forward sends a packet to the device's successor, or buffers a copy of it. It drops the packet if the buffer is full.
-func (f *forwarder) forward(k cluster.Key, packet []byte, send func(gateway.ID, cluster.Key, []byte)) {
+func (f *forwarder) forward(k model.Key, packet []byte, send func(gateway.ID, model.Key, []byte)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[k]
@@ -98,14 +98,14 @@ func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, pac
 
 // sendPacket sends a packet to the gateway that serves the packet's device. Like a router, it drops the packet if the queue is
 // full.
-func (m *Manager) sendPacket(to gateway.ID, k cluster.Key, packet []byte) {
+func (m *Manager) sendPacket(to gateway.ID, k model.Key, packet []byte) {
 	b := append(make([]byte, 0, len(k)+len(packet)), k[:]...)
 	_ = kindPacket.Send(m.mesh, to, append(b, packet...))
 }
 
 // onPacket sends a forwarded packet to its device.
 func (m *Manager) onPacket(from gateway.ID, payload []byte) error {
-	var k cluster.Key
+	var k model.Key
 	if len(payload) <= len(k) {
 		return errors.New("not a packet")
 	}

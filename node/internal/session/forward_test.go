@@ -4,15 +4,15 @@ import (
 	"slices"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
 // Packets for a device wait until its successor has answered, keep their order, and are bounded.
 func TestForwarder(t *testing.T) {
-	k, f := cluster.Key{1}, new(forwarder)
+	k, f := model.Key{1}, new(forwarder)
 	var sent []byte
-	send := func(to gateway.ID, _ cluster.Key, packet []byte) {
+	send := func(to gateway.ID, _ model.Key, packet []byte) {
 		if to != (gateway.ID{2}) {
 			t.Errorf("sent to %v", to)
 		}

@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -47,13 +48,13 @@ type Config struct {
 
 	Virtual *vip.Keeper // its claims are sent in the heartbeats
 
-	Offer        func() (capacity int, standby bool)              // this gateway's session limit and role
-	Silenced     func() bool                                      // whether this gateway must neither send to devices nor take any over
-	Publish      func(api.Event)                                  // must not block
-	Report       func(core.Report)                                // must not block, or call the Manager
-	Expired      func(device cluster.Key, expires time.Time) bool // whether a device with that expiry time is refused
-	TookOver     func([]cluster.Key)                              // called with the devices whose sessions this gateway continues; must not block
-	EventsWanted func() bool                                      // false: there are no subscribers, so events can be skipped
+	Offer        func() (capacity int, standby bool)            // this gateway's session limit and role
+	Silenced     func() bool                                    // whether this gateway must neither send to devices nor take any over
+	Publish      func(api.Event)                                // must not block
+	Report       func(core.Report)                              // must not block, or call the Manager
+	Expired      func(device model.Key, expires time.Time) bool // whether a device with that expiry time is refused
+	TookOver     func([]model.Key)                              // called with the devices whose sessions this gateway continues; must not block
+	EventsWanted func() bool                                    // false: there are no subscribers, so events can be skipped
 
 	// Probes returns the results of this gateway's probes, for a heartbeat. The fenced argument is true if no datagram may be sent
 	// now. It must not block.
@@ -98,7 +99,7 @@ type Manager struct {
 	// The ways in which goroutines that must not wait reach the loops.
 	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired, addrsChanged chan struct{}
 	misrouted                                                                              chan core.Input
-	changedDevices                                                                         *loop.Pending[cluster.Key]
+	changedDevices                                                                         *loop.Pending[model.Key]
 	toAsk                                                                                  *loop.Pending[gateway.ID]
 
 	mu      sync.Mutex // guards the fields below, and orders the effects
@@ -118,9 +119,9 @@ func New(cfg Config) *Manager {
 		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(), keysRetired: wake(),
 		addrsChanged:   wake(),
 		misrouted:      make(chan core.Input, misroutedQueueSize),
-		changedDevices: loop.NewPending[cluster.Key](),
+		changedDevices: loop.NewPending[model.Key](),
 		toAsk:          loop.NewPending[gateway.ID](),
-		dialTargets:    dialTargets{wanted: loop.NewPending[cluster.Key]()},
+		dialTargets:    dialTargets{wanted: loop.NewPending[model.Key]()},
 		public:         ownPublic{wakeup: wake()},
 		timer:          time.NewTimer(0),
 	}
@@ -171,7 +172,7 @@ const deviceBatch = 256
 
 // coreLoop passes the inputs on whose sources must not wait, and starts the jobs in g.
 func (m *Manager) coreLoop(ctx context.Context, g *errgroup.Group) error {
-	m.DevicesChanged(m.store.DevicesWhere(func(d *cluster.DeviceRecord) bool { return d.Endpoint != "" }))
+	m.DevicesChanged(m.store.DevicesWhere(func(d *model.DeviceRecord) bool { return d.Endpoint != "" }))
 	for {
 		select {
 		case <-ctx.Done():
@@ -286,14 +287,14 @@ func (m *Manager) world() core.World {
 
 func (m *Manager) readers() core.Readers {
 	return core.Readers{
-		Device: func(k cluster.Key) (*cluster.DeviceRecord, bool) {
+		Device: func(k model.Key) (*model.DeviceRecord, bool) {
 			d, err := m.store.DeviceRecord(k)
 			if err != nil {
 				return nil, false
 			}
 			return d, d.Enabled && !m.cfg.Expired(k, d.Expires)
 		},
-		Activity: func(k cluster.Key) vpn.Activity { return m.engine.Activity(k) },
+		Activity: func(k model.Key) vpn.Activity { return m.engine.Activity(k) },
 		Traffic: func() core.Traffic {
 			s := m.engine.Stats()
 			return core.Traffic{
@@ -302,7 +303,7 @@ func (m *Manager) readers() core.Readers {
 			}
 		},
 		Backlog:     func() bool { return m.engine.AnyBacklog() },
-		Flows:       func(k cluster.Key) map[vpn.PartnerID]int { return m.engine.ExitsInUse(k) },
+		Flows:       func(k model.Key) map[vpn.PartnerID]int { return m.engine.ExitsInUse(k) },
 		DirectTrunk: func(id gateway.ID) bool { return m.engine.TrunkStats(id).Direct },
 	}
 }
@@ -319,10 +320,10 @@ func (m *Manager) report(r core.Report) {
 	switch r := r.(type) {
 	case core.Steered:
 		if r.Outcome == core.PassedOn {
-			m.cfg.Publish(api.Event{Kind: api.EventSteered, GatewayID: r.To.String(), DeviceID: cluster.KeyString(r.Device)})
+			m.cfg.Publish(api.Event{Kind: api.EventSteered, GatewayID: r.To.String(), DeviceID: model.KeyString(r.Device)})
 		}
 	case core.Confirmed:
-		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: cluster.KeyString(r.Device)})
+		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: model.KeyString(r.Device)})
 	case core.TakenOver:
 		m.cfg.Publish(api.Event{Kind: api.EventTakenOver, GatewayID: r.Sessions[0].Owner.String(), Count: len(r.Sessions)})
 	}
@@ -332,7 +333,7 @@ func (m *Manager) report(r core.Report) {
 func (m *Manager) Changed() { loop.Wake(m.changed) }
 
 // DevicesChanged must be called with the devices that have changed in the store. It does not block.
-func (m *Manager) DevicesChanged(devices []cluster.Key) { m.changedDevices.Add(devices...) }
+func (m *Manager) DevicesChanged(devices []model.Key) { m.changedDevices.Add(devices...) }
 
 // OnAddrsChanged must be called when the addresses of the host have changed. It does not block.
 func (m *Manager) OnAddrsChanged() { loop.Wake(m.addrsChanged) }

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -29,7 +30,7 @@ import (
 )
 
 // newTestStore returns the running store of gateway 1, which has devices with the given keys.
-func newTestStore(tb testing.TB, keys ...cluster.Key) *cluster.Store {
+func newTestStore(tb testing.TB, keys ...model.Key) *cluster.Store {
 	store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		tb.Fatal(err)
@@ -41,7 +42,7 @@ func newTestStore(tb testing.TB, keys ...cluster.Key) *cluster.Store {
 	for i, k := range keys {
 		devices = append(devices, cluster.DesiredDevice{Name: fmt.Sprint("d", i), Key: k, Enabled: true})
 	}
-	pool := map[string][]byte{cluster.SettingPool: []byte("10.99.0.0/16"), "ula": []byte("fd00:99::/64")}
+	pool := map[string][]byte{model.SettingPool: []byte("10.99.0.0/16"), "ula": []byte("fd00:99::/64")}
 	if err := errors.Join(store.SetSettings(tb.Context(), pool), store.AddDevices(tb.Context(), devices)); err != nil {
 		tb.Fatal(err)
 	}
@@ -66,8 +67,8 @@ func newTestManager(tb testing.TB, store *cluster.Store) *Manager {
 		Offer:        func() (int, bool) { return 10_000, false },
 		Silenced:     func() bool { return false },
 		EventsWanted: func() bool { return false },
-		Expired:      func(cluster.Key, time.Time) bool { return false },
-		TookOver:     func([]cluster.Key) {},
+		Expired:      func(model.Key, time.Time) bool { return false },
+		TookOver:     func([]model.Key) {},
 		Report:       func(core.Report) {},
 		Probes:       func(bool) peers.Probes { return peers.Probes{} },
 	})
@@ -107,7 +108,7 @@ func TestRestoredGatewayWaitsForItsPeers(t *testing.T) {
 func BenchmarkTakeOver(b *testing.B) {
 	const devices = 10_000
 	dead := mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Failed, Exited: true}
-	var keys [devices]cluster.Key
+	var keys [devices]model.Key
 	for i := range keys {
 		_, keys[i] = vpntest.NewKey()
 	}
@@ -150,7 +151,7 @@ func BenchmarkTakeOver(b *testing.B) {
 }
 
 // export is a session of one keypair, in the engine's format.
-func export(to uint64, device cluster.Key, index uint32, number uint64, at netip.AddrPort) []byte {
+func export(to uint64, device model.Key, index uint32, number uint64, at netip.AddrPort) []byte {
 	le := binary.LittleEndian
 	b := append(make([]byte, 0, 195), 1, 1)
 	b = le.AppendUint64(b, to)
@@ -183,8 +184,8 @@ func TestPacketPathDoesNotWaitForTheCore(t *testing.T) {
 		m.OnUnknown(1, vpn.Route{}, []byte{4})
 		m.OnUnknownResponse(netip.AddrPort{})
 	}
-	m.Lookup(cluster.Key{1})
-	m.Forward(cluster.Key{1}, []byte{1})
+	m.Lookup(model.Key{1})
+	m.Forward(model.Key{1}, []byte{1})
 	m.OnWanted(netip.IPv6Loopback())
 	m.Fitness()
 	m.SteeredBy(gateway.ID{2})
@@ -224,7 +225,7 @@ func TestUnsentInitiationIsNotReportedAsPassedOn(t *testing.T) {
 	var outcomes []core.SteeringOutcome
 	m.cfg.Report = func(r core.Report) { outcomes = append(outcomes, r.(core.Steered).Outcome) }
 	from := vpn.Route{Addr: netip.MustParseAddrPort("192.0.2.9:4000")}
-	here := m.step(core.Initiation{Device: cluster.Key{7}, From: from}) != nil // the Manager is Starting, and the mesh has no link
+	here := m.step(core.Initiation{Device: model.Key{7}, From: from}) != nil // the Manager is Starting, and the mesh has no link
 	if !here || len(outcomes) != 1 || outcomes[0] != core.NotPassedOn {
 		t.Errorf("answered here: %t, outcomes: %v", here, outcomes)
 	}

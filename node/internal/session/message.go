@@ -8,7 +8,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/peers"
@@ -148,7 +148,7 @@ const maxChannelRequests = 256 // per message
 
 // channelRequest asks a proxy to open its end of a channel.
 type channelRequest struct {
-	Device cluster.Key    `cbor:"1,keyasint"`
+	Device model.Key      `cbor:"1,keyasint"`
 	Addr   netip.AddrPort `cbor:"2,keyasint"`
 	Local  netip.Addr     `cbor:"3,keyasint"`
 	Number uint32         `cbor:"4,keyasint"`
@@ -174,10 +174,10 @@ func (m *Manager) onChannels(from gateway.ID, requests channelBatch) error {
 }
 
 func (m *Manager) onDial(from gateway.ID, key []byte) error {
-	if len(key) != len(cluster.Key{}) {
+	if len(key) != len(model.Key{}) {
 		return errors.New("not a device")
 	}
-	m.step(core.DialRequest{Sender: from, Device: cluster.Key(key)})
+	m.step(core.DialRequest{Sender: from, Device: model.Key(key)})
 	return nil
 }
 
@@ -202,7 +202,7 @@ type keepaliveRequest struct {
 }
 
 func (r *keepaliveRequest) Valid() bool {
-	return len(r.Devices) > 0 && len(r.Devices)%len(cluster.Key{}) == 0 && zoneless(r.Route.Endpoint, r.Route.Local)
+	return len(r.Devices) > 0 && len(r.Devices)%len(model.Key{}) == 0 && zoneless(r.Route.Endpoint, r.Route.Local)
 }
 
 func (m *Manager) requestKeepalives(e core.RequestKeepalive) {
@@ -216,8 +216,8 @@ func (m *Manager) requestKeepalives(e core.RequestKeepalive) {
 }
 
 func (m *Manager) onKeepaliveRequest(from gateway.ID, r keepaliveRequest) error {
-	for k := range slices.Chunk(r.Devices, len(cluster.Key{})) {
-		m.step(core.KeepaliveRequest{Sender: from, Device: cluster.Key(k), Route: r.Route.route()})
+	for k := range slices.Chunk(r.Devices, len(model.Key{})) {
+		m.step(core.KeepaliveRequest{Sender: from, Device: model.Key(k), Route: r.Route.route()})
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/session/core"
@@ -94,7 +94,7 @@ func TestPathReportsFit(t *testing.T) {
 
 // Whatever a gateway has reported, its next first report replaces it.
 func FuzzPathReport(f *testing.F) {
-	seed, _ := cbor.Marshal(pathReport{Paths: []core.Path{{Device: cluster.Key{7}, Endpoint: netip.MustParseAddrPort("192.0.2.1:1"), Boot: 1}, {}}})
+	seed, _ := cbor.Marshal(pathReport{Paths: []core.Path{{Device: model.Key{7}, Endpoint: netip.MustParseAddrPort("192.0.2.1:1"), Boot: 1}, {}}})
 	f.Add(seed)
 	m := newTestManager(f, newTestStore(f))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -105,11 +105,11 @@ func FuzzPathReport(f *testing.F) {
 		if _, err := m.onPathReport(t.Context(), gateway.ID{2}, r); err != nil {
 			t.Fatal(err)
 		}
-		open := map[cluster.Key]bool{}
+		open := map[model.Key]bool{}
 		for _, p := range r.Paths {
 			open[p.Device] = p.Endpoint.IsValid()
 		}
-		maps.DeleteFunc(open, func(_ cluster.Key, is bool) bool { return !is })
+		maps.DeleteFunc(open, func(_ model.Key, is bool) bool { return !is })
 		former, err := m.onPathReport(t.Context(), gateway.ID{2}, pathReport{First: true, Restarted: true})
 		left, _ := m.onPathReport(t.Context(), gateway.ID{2}, pathReport{First: true, Restarted: true})
 		if err != nil || !former.Valid() || len(former.Paths) != len(open) || len(left.Paths) > 0 {

@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
@@ -42,7 +42,7 @@ type publicFacts struct {
 	virtual    []netip.Addr
 	isLocal    func(netip.Addr) bool
 	globalHost bool   // see isGlobalHost
-	nat        string // the value of [cluster.SettingGatewayNAT]
+	nat        string // the value of [model.SettingGatewayNAT]
 }
 
 // isGlobalHost reports whether a gateway's mesh address is a global IPv4 address of its host. A global IPv6 address says nothing
@@ -69,14 +69,14 @@ func (f publicFacts) classify() (p publicAddress) {
 		}
 	case global && own:
 		p.source = a
-	case global, f.name != "" && !isLocalName(f.name) && f.nat != cluster.NATAbsent: // the name may resolve differently outside
+	case global, f.name != "" && !isLocalName(f.name) && f.nat != model.NATAbsent: // the name may resolve differently outside
 		p.kind = core.TranslatedAddress
 	case own, !a.IsValid():
 		p.kind = core.PrivateAddress
 	default:
 		p.kind = core.PrivateAddress | core.TranslatedAddress
 	}
-	if p.kind == core.TranslatedAddress && f.nat == cluster.NATOneToOne {
+	if p.kind == core.TranslatedAddress && f.nat == model.NATOneToOne {
 		p.kind |= core.OneToOneNAT
 	}
 	return p

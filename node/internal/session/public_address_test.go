@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
 )
@@ -28,26 +28,26 @@ func TestClassify(t *testing.T) {
 		source           string
 	}{
 		{addrs: "192.0.2.1", source: "192.0.2.1"},
-		{addrs: "192.0.2.1", nat: cluster.NATOneToOne, source: "192.0.2.1"},
+		{addrs: "192.0.2.1", nat: model.NATOneToOne, source: "192.0.2.1"},
 		{addrs: "2001:db8::1"},
 		{addrs: "127.0.1.1"},
 		{addrs: "10.0.0.1", want: core.PrivateAddress},
 		{addrs: "10.0.0.2", want: core.PrivateAddress | core.TranslatedAddress},
 		{addrs: "203.0.113.1", want: core.TranslatedAddress},
-		{addrs: "203.0.113.1", nat: cluster.NATOneToOne, want: oneToOne},
-		{addrs: "203.0.113.1", nat: cluster.NATAbsent, want: core.TranslatedAddress},
+		{addrs: "203.0.113.1", nat: model.NATOneToOne, want: oneToOne},
+		{addrs: "203.0.113.1", nat: model.NATAbsent, want: core.TranslatedAddress},
 		{addrs: "10.0.0.100", want: core.PrivateAddress},
 		{addrs: "192.0.2.100", want: core.TranslatedAddress},
 		{addrs: "192.0.2.100", globalHost: true},
 		{name: public, addrs: "203.0.113.1 192.0.2.1", source: "192.0.2.1"},
 		{name: public, addrs: "203.0.113.1", want: core.TranslatedAddress},
 		{name: public, addrs: "10.0.0.1", want: core.TranslatedAddress},
-		{name: public, addrs: "10.0.0.1", nat: cluster.NATOneToOne, want: oneToOne},
-		{name: public, addrs: "10.0.0.1", nat: cluster.NATAbsent, want: core.PrivateAddress},
+		{name: public, addrs: "10.0.0.1", nat: model.NATOneToOne, want: oneToOne},
+		{name: public, addrs: "10.0.0.1", nat: model.NATAbsent, want: core.PrivateAddress},
 		{name: public, addrs: "127.0.1.1", want: core.TranslatedAddress},
 		{name: public, want: core.TranslatedAddress},
 		{name: public, addrs: "127.0.1.1", globalHost: true},
-		{name: public, addrs: "127.0.1.1", globalHost: true, nat: cluster.NATAbsent},
+		{name: public, addrs: "127.0.1.1", globalHost: true, nat: model.NATAbsent},
 		{name: public, addrs: "203.0.113.1", globalHost: true, want: core.TranslatedAddress},
 		{name: "gw1", addrs: "127.0.1.1", want: core.PrivateAddress},
 		{name: "gw1.LAN.", addrs: "10.0.0.1", want: core.PrivateAddress},

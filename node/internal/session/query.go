@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
@@ -24,7 +24,7 @@ func (m *Manager) Prospects(row placement.Session) []core.Prospect {
 }
 
 // Transitions is [core.Core.Transitions].
-func (m *Manager) Transitions(devices ...cluster.Key) []core.Transition {
+func (m *Manager) Transitions(devices ...model.Key) []core.Transition {
 	return inspect(m, func(c *core.Core) []core.Transition { return c.Transitions(devices...) })
 }
 
@@ -59,8 +59,8 @@ func (m *Manager) IsVirtual(addr netip.Addr) bool {
 }
 
 // Endpoints returns the UDP addresses of the devices that have a session anywhere. The caller owns the map.
-func (m *Manager) Endpoints() map[cluster.Key]netip.AddrPort {
-	all := map[cluster.Key]netip.AddrPort{}
+func (m *Manager) Endpoints() map[model.Key]netip.AddrPort {
+	all := map[model.Key]netip.AddrPort{}
 	for row := range m.table.Owned() {
 		if row.Endpoint.IsValid() && !vpn.IsStream(row.Endpoint) {
 			all[row.Device] = row.Endpoint

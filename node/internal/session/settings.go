@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/session/core"
@@ -42,16 +43,16 @@ func (m *Manager) readSettings() error {
 	}
 	names := m.store.DNS(nil)
 	next := &core.Settings{
-		Policy: setting(cluster.SettingPolicy), Preferences: preferences, PublicName: names.PublicName,
-		Rebalance:  setting(cluster.SettingRebalance) == "on",
-		AnyAddress: setting(cluster.SettingSteeringAddresses) == cluster.AnyAddress,
-		Balancers:  findBalancers(members, setting(cluster.SettingLoadBalancer)),
-		Members:    map[gateway.ID]cluster.Gateway{},
+		Policy: setting(model.SettingPolicy), Preferences: preferences, PublicName: names.PublicName,
+		Rebalance:  setting(model.SettingRebalance) == "on",
+		AnyAddress: setting(model.SettingSteeringAddresses) == model.AnyAddress,
+		Balancers:  findBalancers(members, setting(model.SettingLoadBalancer)),
+		Members:    map[gateway.ID]model.Gateway{},
 	}
-	next.ClientBalancers, _ = cluster.ParseBalancers(setting(cluster.SettingClientBalancers)) // checked when it was set
-	nat := setting(cluster.SettingGatewayNAT)
+	next.ClientBalancers, _ = model.ParseBalancers(setting(model.SettingClientBalancers)) // checked when it was set
+	nat := setting(model.SettingGatewayNAT)
 	for _, g := range members {
-		next.Members[g.Node] = cluster.Gateway{Name: g.Name, Site: g.Site, Public: g.Public}
+		next.Members[g.Node] = model.Gateway{Name: g.Name, Site: g.Site, Public: g.Public}
 		if g.Node == m.self {
 			m.public.setRecord(publicRecord{g.Public, g.Virtual, nat})
 		}
@@ -77,16 +78,16 @@ func (m *Manager) setSettings(next *core.Settings) {
 	}
 }
 
-// findBalancers returns the balancer of each member that has one. setting is the value of [cluster.SettingLoadBalancer].
-func findBalancers(members []cluster.Gateway, setting string) map[gateway.ID]core.Balancer {
-	if setting == "" || setting == cluster.BalancerAbsent {
+// findBalancers returns the balancer of each member that has one. setting is the value of [model.SettingLoadBalancer].
+func findBalancers(members []model.Gateway, setting string) map[gateway.ID]core.Balancer {
+	if setting == "" || setting == model.BalancerAbsent {
 		return nil
 	}
 	sharing := map[core.Balancer][]gateway.ID{}
 	for _, g := range members {
-		b := core.Balancer{Address: g.Public, Checked: setting != cluster.BalancerUnchecked}
+		b := core.Balancer{Address: g.Public, Checked: setting != model.BalancerUnchecked}
 		var err error
-		if setting == cluster.BalancerAnnounced {
+		if setting == model.BalancerAnnounced {
 			b.Announced, err = g.AnnouncedAddress()
 		}
 		if public, _ := netip.ParseAddrPort(g.Public); err == nil && g.Public != "" && !slices.Contains(g.Virtual, public.Addr()) {

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/session/core"
 )
@@ -21,16 +21,16 @@ func TestFindBalancers(t *testing.T) {
 		want                  core.Balancer
 	}{
 		{name: "not told", public: shared},
-		{name: "no health check", public: shared, setting: cluster.BalancerUnchecked, want: unchecked},
-		{name: "health check", public: shared, setting: cluster.BalancerHealthChecked, want: checked},
-		{name: "announced", public: shared, setting: cluster.BalancerAnnounced, want: core.Balancer{Address: shared, Checked: true, Announced: own[0]}},
-		{name: "announced by one gateway", public: shared, dataplane: "userspace", setting: cluster.BalancerAnnounced},
-		{name: "round-robin DNS", public: shared, setting: cluster.BalancerAbsent},
-		{name: "another port", public: "192.0.2.100:51821", setting: cluster.BalancerHealthChecked},
-		{name: "virtual address", public: shared, virtual: own, setting: cluster.BalancerHealthChecked},
-		{name: "virtual address on the LAN", public: shared, virtual: other, setting: cluster.BalancerHealthChecked, want: checked},
+		{name: "no health check", public: shared, setting: model.BalancerUnchecked, want: unchecked},
+		{name: "health check", public: shared, setting: model.BalancerHealthChecked, want: checked},
+		{name: "announced", public: shared, setting: model.BalancerAnnounced, want: core.Balancer{Address: shared, Checked: true, Announced: own[0]}},
+		{name: "announced by one gateway", public: shared, dataplane: "userspace", setting: model.BalancerAnnounced},
+		{name: "round-robin DNS", public: shared, setting: model.BalancerAbsent},
+		{name: "another port", public: "192.0.2.100:51821", setting: model.BalancerHealthChecked},
+		{name: "virtual address", public: shared, virtual: own, setting: model.BalancerHealthChecked},
+		{name: "virtual address on the LAN", public: shared, virtual: other, setting: model.BalancerHealthChecked, want: checked},
 	} {
-		members := []cluster.Gateway{{Node: a, Public: shared, Virtual: c.virtual}, {Node: b, Public: c.public, Virtual: c.virtual, Dataplane: c.dataplane}}
+		members := []model.Gateway{{Node: a, Public: shared, Virtual: c.virtual}, {Node: b, Public: c.public, Virtual: c.virtual, Dataplane: c.dataplane}}
 		found := findBalancers(members, c.setting)
 		if found[a] != c.want || found[b] != c.want {
 			t.Errorf("%s: %v, want %v", c.name, found, c.want)

@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -55,9 +55,9 @@ func (m *Manager) requestTransfer(ctx context.Context, to gateway.ID, r transfer
 }
 
 // copySessions sends standby copies, and returns the devices whose copies the successor has taken. It stops at the first failed RPC.
-func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []cluster.Key) {
+func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []model.Key) {
 	for keys := e.Devices; len(keys) > 0; {
-		var batch []cluster.Key
+		var batch []model.Key
 		var exports [][]byte
 		for size := 0; len(keys) > 0 && size < maxTransferBytes && len(batch) < maxTransferSessions; keys = keys[1:] {
 			if b, err := m.engine.Export(keys[0], e.To.Incarnation, false); err == nil {
@@ -77,7 +77,7 @@ func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []clust
 	return copied
 }
 
-func appendTaken(to, batch []cluster.Key, taken []bool) []cluster.Key {
+func appendTaken(to, batch []model.Key, taken []bool) []model.Key {
 	for i, ok := range taken {
 		if ok {
 			to = append(to, batch[i])
@@ -89,7 +89,7 @@ func appendTaken(to, batch []cluster.Key, taken []bool) []cluster.Key {
 // startTransfer stops sending to the devices and exports their sessions, and leaves the RPC to a job. m.mu is held.
 func (m *Manager) startTransfer(e core.Transfer) (skipped core.NotExported) {
 	request := transferRequest{Final: true, Spread: e.Spread, Stopping: m.Has(closing)}
-	var paused []cluster.Key
+	var paused []model.Key
 	for _, s := range e.Sessions {
 		m.forwarder.hold(s.Device) // must come first, because the engine diverts packets as soon as the session is exported
 		b, err := m.engine.Export(s.Device, e.To.Incarnation, true)
@@ -104,7 +104,7 @@ func (m *Manager) startTransfer(e core.Transfer) (skipped core.NotExported) {
 	return skipped
 }
 
-func (m *Manager) finishTransfer(ctx context.Context, to core.Successor, paused []cluster.Key, request transferRequest) core.TransferEnded {
+func (m *Manager) finishTransfer(ctx context.Context, to core.Successor, paused []model.Key, request transferRequest) core.TransferEnded {
 	if len(paused) == 0 {
 		return core.TransferEnded{To: to.Node}
 	}
@@ -141,7 +141,7 @@ func (m *Manager) onTransfer(_ context.Context, from gateway.ID, r transferReque
 	if err := m.engine.ImportFlows(r.Flows); err != nil {
 		m.log.Debug("flows refused", "err", err)
 	}
-	taken, at := make([]bool, len(r.Exports)), map[cluster.Key]int{}
+	taken, at := make([]bool, len(r.Exports)), map[model.Key]int{}
 	handover := core.Handover{Sender: from, Spread: r.Spread}
 	for i, e := range r.Exports {
 		k, err := m.engine.Import(e)
@@ -165,7 +165,7 @@ func (m *Manager) onTransfer(_ context.Context, from gateway.ID, r transferReque
 }
 
 // session returns the sender's row for export i of a final request, which belongs to device k.
-func (r *transferRequest) session(i int, k cluster.Key) core.TransferredSession {
+func (r *transferRequest) session(i int, k model.Key) core.TransferredSession {
 	s := core.TransferredSession{Device: k, Epoch: r.Epochs[i]}
 	if i < len(r.Routes) {
 		s.Route = r.Routes[i].route()
@@ -242,7 +242,7 @@ func (m *Manager) flowLoop(ctx context.Context) error {
 
 // copyFlows sends a successor the flows that it lacks. It covers the given devices or, if none are given, all devices whose
 // sessions were copied to it.
-func (m *Manager) copyFlows(ctx context.Context, to core.Successor, devices ...cluster.Key) {
+func (m *Manager) copyFlows(ctx context.Context, to core.Successor, devices ...model.Key) {
 	err := m.engine.ExportFlows(to.Incarnation, flowChunk, func(chunk []byte) error {
 		ctx, cancel := context.WithTimeout(ctx, core.TransferTimeout)
 		defer cancel()
@@ -255,7 +255,7 @@ func (m *Manager) copyFlows(ctx context.Context, to core.Successor, devices ...c
 
 // lastFlows returns at most one chunk with the devices' flows that have changed since copyFlows. It returns nil if there are
 // none.
-func (m *Manager) lastFlows(to core.Successor, devices []cluster.Key) (first []byte) {
+func (m *Manager) lastFlows(to core.Successor, devices []model.Key) (first []byte) {
 	_ = m.engine.ExportFlows(to.Incarnation, finalFlowChunk, func(chunk []byte) error {
 		if first != nil {
 			return mesh.ErrTooLong // one chunk only, as the devices are paused; a lost flow returns with its next packet

@@ -14,6 +14,7 @@ import (
 	"filippo.io/age"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/api/agefile"
 	"gatemesh/node/nodetest"
@@ -189,18 +190,18 @@ func TestNewFilesHavePresharedKeys(t *testing.T) {
 		}
 
 		private, public := vpntest.NewKey()
-		rekeyed := nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public)}))
+		rekeyed := nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: model.KeyString(public)}))
 		connects(2, private, rekeyed, rekeyed.Text)
 
 		for _, none := range []bool{true, false} {
 			_, public = vpntest.NewKey()
-			if nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: cluster.KeyString(public), NoPresharedKey: none})).PresharedKey != "" {
+			if nodetest.Must(a.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: model.KeyString(public), NoPresharedKey: none})).PresharedKey != "" {
 				f.T.Error("a device whose client takes no preshared key gets one")
 			}
 		}
 
 		private, public = vpntest.NewKey()
-		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "till", PublicKey: cluster.KeyString(public)}}, Texts: true}
+		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "till", PublicKey: model.KeyString(public)}}, Texts: true}
 		plan := nodetest.Must(a.PlanDevices(ctx, batch))
 		if err := a.AddDevices(ctx, plan.Batch); err != nil {
 			f.T.Fatal(err)

@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
@@ -179,7 +179,7 @@ func TestDeviceLogin(t *testing.T) {
 		g.Skew(6 * time.Minute)
 		wantRefused(anna, "from the last 5 minutes")
 		g.Skew(0)
-		nodetest.Must(g.ChangeSettings(admin, map[string]string{cluster.SettingTOTPRoles: api.RoleUser}))
+		nodetest.Must(g.ChangeSettings(admin, map[string]string{model.SettingTOTPRoles: api.RoleUser}))
 		wantRefused(f.asAnna(g), "requires one-time codes")
 		f.staysLocked("after refused requests")
 	})

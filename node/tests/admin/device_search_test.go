@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 	"gatemesh/vpn/vpntest"
@@ -22,7 +22,7 @@ func TestSearchConnectedDevices(t *testing.T) {
 		f.Search(a, api.DeviceQuery{}) // the index follows from here on
 		add := func(name string, details map[string]string) api.Device {
 			_, public := vpntest.NewKey()
-			e, err := a.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: cluster.KeyString(public), Details: nodetest.Must(api.DetailsOf(details))})
+			e, err := a.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: model.KeyString(public), Details: nodetest.Must(api.DetailsOf(details))})
 			if err != nil {
 				f.T.Fatal(err)
 			}

@@ -26,6 +26,7 @@ import (
 	"github.com/pquerna/otp/totp"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -211,8 +212,8 @@ func (p *planted) plantNames() {
 	p.must(err, a.RemoveDevice(ctx, "leopold-laptop"))
 	store, log := a.Store(), a.Node.Components().Log
 	root := cluster.WithActor(ctx, cluster.Actor{Name: "root"})
-	_, err = store.AddDesiredDevice(root, cluster.DesiredDevice{Name: "kunigunde", Key: cluster.Key{9}})
-	p.must(err, store.ChangeDevices(root, []cluster.Key{{9}}, cluster.DeviceChange{Name: new("spare")}))
+	_, err = store.AddDesiredDevice(root, cluster.DesiredDevice{Name: "kunigunde", Key: model.Key{9}})
+	p.must(err, store.ChangeDevices(root, []model.Key{{9}}, cluster.DeviceChange{Name: new("spare")}))
 	log.Warn("stale", "problem", "kunigunde is used twice")
 	log.Warn("mail refused", "err", errors.New("no mailbox ottilie@kranich-gmbh.de for Ottilie at 10.1.2.3:25"))
 }

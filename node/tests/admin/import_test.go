@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -29,13 +29,13 @@ var oldPSK = [32]byte{1: 5}
 func newOldServer(peers int, port uint16) *oldServer {
 	private, public := vpntest.NewKey()
 	s := &oldServer{WireGuardServer: api.WireGuardServer{
-		PrivateKey: cluster.KeyString(private), PublicKey: cluster.KeyString(public), Port: port,
+		PrivateKey: model.KeyString(private), PublicKey: model.KeyString(public), Port: port,
 		Addresses: []netip.Prefix{netip.MustParsePrefix("10.8.0.254/24")},
 	}}
 	for i := range peers {
 		private, public := vpntest.NewKey()
 		s.clients, s.Peers = append(s.clients, private), append(s.Peers, api.WireGuardPeer{
-			Name: fmt.Sprint("peer", i), PublicKey: cluster.KeyString(public), PresharedKey: cluster.KeyString(oldPSK),
+			Name: fmt.Sprint("peer", i), PublicKey: model.KeyString(public), PresharedKey: model.KeyString(oldPSK),
 			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 8, 0, byte(i + 1)})},
 		})
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -35,7 +36,7 @@ func TestEnrolKeyIsExtended(t *testing.T) {
 		ctx := t.Context()
 		key := nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Name: "kiosks", Uses: 5, Ephemeral: true})
 		enrol := func() error {
-			a := cluster.Applicant{Key: nodetest.Must(cluster.ParseKey(nodetest.NewPublicKey())), PresharedKey: cluster.Key{1}}
+			a := cluster.Applicant{Key: nodetest.Must(model.ParseKey(nodetest.NewPublicKey())), PresharedKey: model.Key{1}}
 			return nodetest.ErrorOf(g.Store().EnrolDevice(ctx, cluster.GrantIDOf(key.Secret), a))
 		}
 		nodetest.NoError(t, enrol())

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -35,8 +36,8 @@ type instance struct {
 }
 
 func (i instance) ruleID() string {
-	from, to := cluster.Selector{Kind: cluster.SelectTag, Name: i.name}, cluster.Selector{Kind: cluster.SelectInternet}
-	return nodetest.Must(cluster.NewRule(from, to, "", "")).ID
+	from, to := model.Selector{Kind: model.SelectTag, Name: i.name}, model.Selector{Kind: model.SelectInternet}
+	return nodetest.Must(model.NewRule(from, to, "", "")).ID
 }
 
 // expand replaces the words that begin with $. Each call has a new $key.
@@ -111,11 +112,11 @@ func (o object) with(list string, elements []string) object {
 func (s side) objects() map[string]object {
 	book := nodetest.Must(s.store.Rulebook())
 	all := map[string]object{"cluster": objectOf(book.Defaults)}
-	for _, name := range []string{cluster.SettingPolicy, cluster.SettingOwnDevices} {
+	for _, name := range []string{model.SettingPolicy, model.SettingOwnDevices} {
 		all["cluster"][name] = s.store.AdminSetting(name)
 	}
-	all["cluster"].with(cluster.SettingTOTPRoles, strings.FieldsFunc(s.store.AdminSetting(cluster.SettingTOTPRoles), unicode.IsPunct))
-	for tag, roles := range nodetest.Must(cluster.ParseTagRoles(s.store.AdminSetting(cluster.SettingTagRoles))) {
+	all["cluster"].with(model.SettingTOTPRoles, strings.FieldsFunc(s.store.AdminSetting(model.SettingTOTPRoles), unicode.IsPunct))
+	for tag, roles := range nodetest.Must(model.ParseTagRoles(s.store.AdminSetting(model.SettingTagRoles))) {
 		all["cluster"]["tag-roles/"+tag] = fmt.Sprint(roles)
 	}
 	for _, d := range s.store.Devices() {
@@ -331,8 +332,8 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 		key := nodetest.Must(a.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 100, Approve: true}))
 		id, _ := cluster.ParseGrantID(key.ID)
 		enrol := func(i instance) {
-			public := nodetest.Must(cluster.ParseKey(nodetest.NewPublicKey()))
-			nodetest.Must(a.store.EnrolDevice(ctx, id, cluster.Applicant{Key: public, Client: cluster.Client{Hostname: i.name}}))
+			public := nodetest.Must(model.ParseKey(nodetest.NewPublicKey()))
+			nodetest.Must(a.store.EnrolDevice(ctx, id, cluster.Applicant{Key: public, Client: model.Client{Hostname: i.name}}))
 		}
 		everything := func(change string) {
 			a.must(changes(api.SetDetails.Operation, "", `{"devices":["*"],`+change+`}`), instance{})
@@ -346,26 +347,26 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 		}
 		everything(`"enabled":false`)
 		everything(`"enabled":true`)
-		want := func(state string, ok func(*cluster.DeviceRecord) bool) {
+		want := func(state string, ok func(*model.DeviceRecord) bool) {
 			for _, d := range a.store.Devices() {
 				if !ok(d) {
 					t.Errorf("%s: %+v", state, d.Device)
 				}
 			}
 		}
-		want("enabled", func(d *cluster.DeviceRecord) bool {
+		want("enabled", func(d *model.DeviceRecord) bool {
 			return d.Enabled == (d.Name == "manual") && d.Enrolment.Pending != d.Enabled
 		})
 		everything(`"enabled":false`)
 		everything(`"approve":true`)
-		want("disabled and approved", func(d *cluster.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending })
+		want("disabled and approved", func(d *model.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending })
 		everything(`"enabled":true`)
-		want("approved and enabled", func(d *cluster.DeviceRecord) bool { return d.Enabled })
+		want("approved and enabled", func(d *model.DeviceRecord) bool { return d.Enabled })
 
 		file := nodetest.Must(a.Config(ctx, false))
 		everything(`"enabled":false`)
 		nodetest.Must(a.ApplyConfig(ctx, api.ConfigApply{Config: file}))
-		want("an earlier export is applied", func(d *cluster.DeviceRecord) bool { return !d.Enabled })
+		want("an earlier export is applied", func(d *model.DeviceRecord) bool { return !d.Enabled })
 	})
 }
 

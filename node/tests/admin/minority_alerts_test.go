@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
@@ -52,7 +52,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 			run = withAlerts
 		}
 		run(t, "blocked "+way, testenv.Size(3, 4), func(a *alerted) {
-			nodetest.Set(a.T, a.Last(), cluster.SettingRebalance, "off") // the return of the devices would be a second event
+			nodetest.Set(a.T, a.Last(), model.SettingRebalance, "off") // the return of the devices would be a second event
 			g, began := a.Last(), time.Now()
 			a.Devices = nodetest.Connected(a.T, a.World, testenv.Size(0, 4), g)
 			lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}

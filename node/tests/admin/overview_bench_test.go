@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.zx2c4.com/wireguard/conn"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -80,9 +80,9 @@ func largeCluster(b *testing.B, enrolled, connected int) *nodetest.Gateway {
 	a, batch, private := gateways[0], api.DeviceBatch{NoPresharedKeys: true}, make([][32]byte, enrolled)
 	wait("gateways", func() bool { all, _ := a.ListGateways(b.Context()); return len(all) == 3 })
 	for i := range private {
-		var public cluster.Key
+		var public model.Key
 		private[i], public = vpntest.NewKey()
-		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device-", i), PublicKey: cluster.KeyString(public)})
+		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("device-", i), PublicKey: model.KeyString(public)})
 	}
 	plan, err := a.PlanDevices(b.Context(), batch)
 	if err == nil {
@@ -94,7 +94,7 @@ func largeCluster(b *testing.B, enrolled, connected int) *nodetest.Gateway {
 	for _, g := range gateways {
 		wait("devices", func() bool { s, _ := g.Status(b.Context()); return s.Devices == enrolled })
 	}
-	server, _ := cluster.ParseKey(plan.Common.PublicKey)
+	server, _ := model.ParseKey(plan.Common.PublicKey)
 	var clients errgroup.Group
 	clients.SetLimit(8)
 	for i := range connected {

@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/nodetest"
@@ -103,7 +103,7 @@ func TestCutOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 61)
 		s := newSplit(t, w)
-		nodetest.Set(t, s.all[0], cluster.SettingRebalance, "off") // so that only the split moves devices
+		nodetest.Set(t, s.all[0], model.SettingRebalance, "off") // so that only the split moves devices
 		time.AfterFunc(time.Second, func() { s.cut(w) })
 		seen := nodetest.Watch(t, s.devices, testenv.Size(20*time.Second, 50*time.Second), s.all...)
 		t.Logf("longest gap %v, %d pings lost", seen.Gap, seen.Lost)

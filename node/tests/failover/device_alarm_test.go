@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -33,7 +33,7 @@ var scriptedAddr = netip.MustParseAddrPort("10.9.9.9:999")
 
 func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.Enrolment) *scripted {
 	s := &scripted{t: t, w: w}
-	server, err := cluster.ParseKey(e.PublicKey)
+	server, err := model.ParseKey(e.PublicKey)
 	if err == nil {
 		psk, _ := base64.StdEncoding.DecodeString(e.PresharedKey)
 		s.initiator, err = vpntest.NewInitiatorWithPSK(private, server, [32]byte(psk))
@@ -229,7 +229,7 @@ func TestHostClockJumpsBack(t *testing.T) {
 			c.Now = func() time.Time { return time.Now().Add(time.Duration(step.Load())) }
 		})
 		w.WaitReady(10*time.Second, a)
-		nodetest.Set(t, a, cluster.SettingSteeringAddresses, cluster.AnyAddress) // the files cannot name the second gateway yet
+		nodetest.Set(t, a, model.SettingSteeringAddresses, model.AnyAddress) // the files cannot name the second gateway yet
 		devices := nodetest.Connected(t, w, 3, a)
 		b.Start()
 		w.WaitReady(10*time.Second, a, b)

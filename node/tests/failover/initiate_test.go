@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -175,7 +175,7 @@ func TestOutgoingHandshakes(t *testing.T) {
 			for i := range crowd {
 				_, key := vpntest.NewKey()
 				all = append(all, api.ConfigDevice{
-					Name: fmt.Sprint("d", i), Key: cluster.KeyString(key),
+					Name: fmt.Sprint("d", i), Key: model.KeyString(key),
 					Details: api.Details{CallAt: new(fmt.Sprint("10.1.0.1:", i+1))},
 				})
 			}

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
@@ -143,7 +143,7 @@ func TestMisreadFile(t *testing.T) {
 		file, switchOn := ofKind(f, 1, api.FileOptions{})
 		d := switchOn()
 		route := func(prefix string) {
-			key := nodetest.Must(cluster.ParseKey(file.Backups[1].PublicKey))
+			key := nodetest.Must(model.ParseKey(file.Backups[1].PublicKey))
 			f.OK(d.Device.IpcSet(fmt.Sprintf("public_key=%x\nallowed_ip=%s\n", key[:], prefix)))
 		}
 		marked := func(g *nodetest.Gateway) bool { return slices.Contains(f.Shown(g, d).Problems, api.FileMisread) }

@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
@@ -353,7 +353,7 @@ func TestGossipAloneSpreadsDevices(t *testing.T) {
 		}
 		f.WaitReady(15*time.Second, f.Gateways...)
 		a := f.Gateways[0]
-		nodetest.Set(f.T, a, cluster.SettingRebalance, "off") // rebalancing would count the rows of the session table
+		nodetest.Set(f.T, a, model.SettingRebalance, "off") // rebalancing would count the rows of the session table
 		devices, pause := testenv.Size(18, 300), testenv.Size(time.Second, 200*time.Millisecond)
 		for i := range devices {
 			next := time.Now().Add(pause)

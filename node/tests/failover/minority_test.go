@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
@@ -51,7 +51,7 @@ func TestBlockedMeshPort(t *testing.T) {
 						time.Sleep(5 * time.Second)
 						if testenv.Long() {
 							// Each file names only three gateways, so rebalancing might otherwise use a proxy, which AtRest rejects.
-							nodetest.Set(f.T, majority[0], cluster.SettingSteeringAddresses, cluster.AnyAddress)
+							nodetest.Set(f.T, majority[0], model.SettingSteeringAddresses, model.AnyAddress)
 							time.Sleep(295 * time.Second)
 						}
 					})

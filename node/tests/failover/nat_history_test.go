@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -129,7 +129,7 @@ func (h *natHistory) boot(r *tenant) {
 
 func (h *natHistory) describe(r *tenant) string {
 	s := fmt.Sprintf("%s (router %q, client %d, backups %t, trip %v) sends to %v;", r.Name, r.nat, r.roaming, r.backups, h.trip, r.Peer(h.T).Endpoint.Addr())
-	k, _ := cluster.ParseKey(r.ID)
+	k, _ := model.ParseKey(r.ID)
 	for _, g := range h.Gateways {
 		if d, err := g.ShowDevice(h.T.Context(), r.Name); err == nil && d.Reach != nil && d.Gateway == g.Name {
 			row := g.Row(k)

@@ -10,7 +10,7 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/mesh"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -166,7 +166,7 @@ func newPhone(f *nodetest.Fleet, number byte, l layout, at place, config vpntest
 func phoneFile(f *nodetest.Fleet, name string, backups bool) vpntest.ClientConfig {
 	private, public := vpntest.NewKey()
 	e := nodetest.Must(f.Gateways[0].AddDevice(f.T.Context(),
-		api.NewDevice{Name: name, PublicKey: cluster.KeyString(public), File: api.FileOptions{NoBackups: new(!backups)}}))
+		api.NewDevice{Name: name, PublicKey: model.KeyString(public), File: api.FileOptions{NoBackups: new(!backups)}}))
 	key := func(s string) [32]byte { return [32]byte(nodetest.Must(base64.StdEncoding.DecodeString(s))) }
 	endpoint, err := netip.ParseAddrPort(e.Endpoint)
 	if err != nil { // a name

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
@@ -98,7 +98,7 @@ func TestSites(t *testing.T) {
 func TestPolicies(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "round-robin takes no notice of capacities", 2, 0, func(f *nodetest.Fleet) {
-		nodetest.Set(f.T, f.Last(), cluster.SettingPolicy, cluster.RoundRobin)
+		nodetest.Set(f.T, f.Last(), model.SettingPolicy, model.RoundRobin)
 		f.ChangeGateway(f.Last(), api.GatewayChange{Capacity: new(10)})
 		atSites(f, 6)
 		wantServing(f, 3, 3)

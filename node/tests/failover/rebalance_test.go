@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -186,8 +186,8 @@ func TestRebalanceHoldsBack(t *testing.T) {
 		f.WantSessions(4, 0)
 	})
 	nodetest.WithFleet(t, "the setting is off", 2, 4, func(f *nodetest.Fleet) {
-		nodetest.Set(f.T, f.Last(), cluster.SettingRebalance, "off")
-		held(f, func() { nodetest.Set(f.T, f.Last(), cluster.SettingRebalance, "on") })
+		nodetest.Set(f.T, f.Last(), model.SettingRebalance, "off")
+		held(f, func() { nodetest.Set(f.T, f.Last(), model.SettingRebalance, "on") })
 	})
 	nodetest.WithFleet(t, "the trunk is not direct", 2, 0, func(f *nodetest.Fleet) {
 		stockClients(f, 4)
@@ -237,7 +237,7 @@ func TestRebalanceToSite(t *testing.T) {
 		wantServing(f, 3, 0)
 	})
 	nodetest.WithFleet(t, "the site at which the devices connected, if their files name no gateway", 3, 0, func(f *nodetest.Fleet) {
-		nodetest.Set(f.T, f.Last(), cluster.SettingDNSPublicName, "vpn.example.com")
+		nodetest.Set(f.T, f.Last(), model.SettingDNSPublicName, "vpn.example.com")
 		atSites(f, 8, "berlin", "berlin", "munich")
 		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.Device(9, "d9", f.Gateways[0], f.Last())))
 		time.Sleep(time.Second)

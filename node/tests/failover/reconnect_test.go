@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -113,13 +113,13 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		wantSent(f, seen, 10*time.Second, 1, 0, f.Last())
 	})
 	nodetest.WithLongFleet(t, "a crowd at a limited rate", 1, 0, func(f *nodetest.Fleet) {
-		crowd, contacts := testenv.Size(400, 10_000), map[cluster.Key]cluster.Contact{}
+		crowd, contacts := testenv.Size(400, 10_000), map[model.Key]model.Contact{}
 		changeDevices(f, func(all []api.ConfigDevice) []api.ConfigDevice {
 			for i := range crowd {
 				_, key := vpntest.NewKey()
-				all = append(all, api.ConfigDevice{Name: fmt.Sprint("d", i), Key: cluster.KeyString(key)})
+				all = append(all, api.ConfigDevice{Name: fmt.Sprint("d", i), Key: model.KeyString(key)})
 				at := netip.AddrPortFrom(netip.MustParseAddr("10.1.0.1"), uint16(i+1))
-				contacts[key] = cluster.Contact{Route: cluster.LastRoute{Endpoint: at, Entry: nodetest.IDOf(f.Last()), Handshake: time.Now()}}
+				contacts[key] = model.Contact{Route: model.LastRoute{Endpoint: at, Entry: nodetest.IDOf(f.Last()), Handshake: time.Now()}}
 			}
 			return all
 		})
@@ -172,7 +172,7 @@ func TestStartTakesNoDevices(t *testing.T) {
 	t.Parallel()
 	restart := func(name string, limit int, cut func(f *nodetest.Fleet, it, others []netip.Addr)) {
 		nodetest.WithFleet(t, name, 3, 9, func(f *nodetest.Fleet) {
-			nodetest.Set(f.T, f.Gateways[0], cluster.SettingRebalance, "off") // rebalancing would give the gateway devices later
+			nodetest.Set(f.T, f.Gateways[0], model.SettingRebalance, "off") // rebalancing would give the gateway devices later
 			g, silence := f.Last(), 300*time.Millisecond+time.Duration(limit)*time.Second/2
 			var seen *nodetest.Tap
 			f.Suffer(g, silence, silence, func() {

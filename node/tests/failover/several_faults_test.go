@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/nodetest"
 )
@@ -76,7 +76,7 @@ func TestLinksReturnOneByOne(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "the last takes two seconds", 3, 6, func(f *nodetest.Fleet) {
 		all := byID(f.Gateways) // the others yield to the first
-		nodetest.Set(f.T, all[0], cluster.SettingRebalance, "off")
+		nodetest.Set(f.T, all[0], model.SettingRebalance, "off")
 		for _, g := range all {
 			f.Net.Cut(f.Sides(g))
 		}

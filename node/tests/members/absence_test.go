@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -212,7 +212,7 @@ func TestStrangerMakesNoGatewayUnready(t *testing.T) {
 func TestThiefWithoutAGatewayKey(t *testing.T) {
 	inPools(t, []string{"off", "rotate off"}, func(t *testing.T, p *pool, script string) {
 		if script == "off" { // otherwise the old key alone must keep the thief out
-			nodetest.NoError(t, p.last.Store().SetSettings(t.Context(), map[string][]byte{cluster.SettingJoins: []byte("off")}))
+			nodetest.NoError(t, p.last.Store().SetSettings(t.Context(), map[string][]byte{model.SettingJoins: []byte("off")}))
 		}
 		var backup bytes.Buffer
 		nodetest.NoError(t, p.last.Backup(t.Context(), &backup))

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
@@ -21,7 +22,7 @@ func whileCommitsWait(t *testing.T, g *nodetest.Gateway, requests ...func()) {
 	store.Subscribe(func([]cluster.Ref) { <-release })
 	var running sync.WaitGroup
 	block := func() {
-		if err := store.SetSettings(t.Context(), map[string][]byte{cluster.SettingDeviceMTU: []byte("1300")}); err != nil {
+		if err := store.SetSettings(t.Context(), map[string][]byte{model.SettingDeviceMTU: []byte("1300")}); err != nil {
 			t.Error(err)
 		}
 	}

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -17,7 +17,7 @@ func TestReplacedGateway(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "removed and left", 2, 0, func(f *nodetest.Fleet) {
 		t, ctx, a, removed := f.T, f.T.Context(), f.Gateways[0], f.Gateways[1]
-		nodetest.Set(t, a, cluster.SettingFlowLog, "on")
+		nodetest.Set(t, a, model.SettingFlowLog, "on")
 		f.Enrol(a, "laptop")
 		removedID := nodetest.Status(t, removed).ID
 		removed.Kill()

@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -143,7 +143,7 @@ func TestMaxInstancesCountsRunningGateways(t *testing.T) {
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		a.Start()
 		w.WaitReady(6*time.Second, a)
-		nodetest.Set(t, a, cluster.SettingMaxInstances, "2")
+		nodetest.Set(t, a, model.SettingMaxInstances, "2")
 		list := func(cfg *node.Config) { cfg.Join = "192.0.2.99:1," + a.Addr.String() }
 		b.Start(list)
 		w.WaitReady(6*time.Second, a, b)
@@ -169,7 +169,7 @@ func TestMaxInstancesAtStartingMember(t *testing.T) {
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
 		a.Start()
 		w.WaitReady(6*time.Second, a)
-		nodetest.Set(t, a, cluster.SettingMaxInstances, "2")
+		nodetest.Set(t, a, model.SettingMaxInstances, "2")
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
 		time.Sleep(31 * time.Second) // until b no longer counts as newly admitted
@@ -195,7 +195,7 @@ func TestMaxInstancesInQuickReplacements(t *testing.T) {
 		a, b, c, d := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
 		a.Start()
 		w.WaitReady(6*time.Second, a)
-		nodetest.Set(t, a, cluster.SettingMaxInstances, "2")
+		nodetest.Set(t, a, model.SettingMaxInstances, "2")
 		join := func(g, at *nodetest.Gateway) {
 			g.Start(func(cfg *node.Config) { cfg.Join = at.Addr.String() })
 			w.Wait(g.Name+" serves", 8*time.Second, func() bool { s, err := g.Status(t.Context()); return err == nil && s.Ready })
@@ -217,7 +217,7 @@ func TestMaxInstancesAtMemberWithSlowClock(t *testing.T) {
 		a, b, c, d := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c"), w.Gateway(4, "d")
 		a.Start()
 		w.WaitReady(6*time.Second, a)
-		nodetest.Set(t, a, cluster.SettingMaxInstances, "3")
+		nodetest.Set(t, a, model.SettingMaxInstances, "3")
 		b.Skew(-50 * time.Second)
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)

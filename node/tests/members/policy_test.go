@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -31,7 +31,7 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
-		nodetest.Set(t, a, cluster.SettingMaxInstances, "3")
+		nodetest.Set(t, a, model.SettingMaxInstances, "3")
 		time.Sleep(time.Second)
 
 		half := func(g ...*nodetest.Gateway) (side []netip.Addr) {
@@ -83,9 +83,9 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 		if err := failure(w, e); !strings.Contains(err.Error(), "max-instances is reached: 4 of 3") {
 			t.Errorf("a fifth: %v", err)
 		}
-		nodetest.Set(t, b, cluster.SettingMaxInstances, "4")
+		nodetest.Set(t, b, model.SettingMaxInstances, "4")
 		w.Wait("it may serve", 5*time.Second, func() bool { return nodetest.Status(t, d).Ready })
-		nodetest.Set(t, b, cluster.SettingMaxInstances, "1")
+		nodetest.Set(t, b, model.SettingMaxInstances, "1")
 		time.Sleep(5 * time.Second)
 		for _, g := range []*nodetest.Gateway{a, b, c} {
 			if !nodetest.Status(t, g).Ready {
@@ -111,18 +111,18 @@ func TestJoinRules(t *testing.T) {
 		}
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
-		nodetest.Set(t, a, cluster.SettingJoins, "off")
+		nodetest.Set(t, a, model.SettingJoins, "off")
 		refused("joins off", "joins are switched off")
-		nodetest.Set(t, b, cluster.SettingJoins, "on")
-		nodetest.Set(t, b, cluster.SettingJoinHosts, "192.0.2.0/24, 198.51.100.1")
+		nodetest.Set(t, b, model.SettingJoins, "on")
+		nodetest.Set(t, b, model.SettingJoinHosts, "192.0.2.0/24, 198.51.100.1")
 		refused("from elsewhere", "joins from "+c.Addr.String()+" are not allowed")
 		b.Stop()
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
 		w.Names.Store("new.example.org", b.Addr)
-		nodetest.Set(t, b, cluster.SettingJoinHosts, "new.example.org, unknown.example.org")
+		nodetest.Set(t, b, model.SettingJoinHosts, "new.example.org, unknown.example.org")
 		refused("a name of another host", "are not allowed; a name in join-hosts does not resolve")
-		nodetest.Set(t, b, cluster.SettingJoinHosts, c.Addr.String())
+		nodetest.Set(t, b, model.SettingJoinHosts, c.Addr.String())
 		c.Skew(-2 * time.Hour)
 		refused("a clock that is slow", "the clocks differ by 2h0m0s")
 		c.Skew(0)
@@ -130,7 +130,7 @@ func TestJoinRules(t *testing.T) {
 		w.WaitReady(6*time.Second, a, b, c)
 		d := w.Gateway(4, "d")
 		w.Names.Store("new.example.org", d.Addr)
-		nodetest.Set(t, b, cluster.SettingJoinHosts, "unknown.example.org, new.example.org")
+		nodetest.Set(t, b, model.SettingJoinHosts, "unknown.example.org, new.example.org")
 		d.Start()
 		w.WaitReady(6*time.Second, a, b, c, d)
 	})

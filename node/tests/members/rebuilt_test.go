@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
 	"gatemesh/node/api"
@@ -23,7 +23,7 @@ func withExit(t *testing.T, name string, test func(f *nodetest.Fleet, a, b, c *n
 	nodetest.WithFleet(t, name, 3, 0, func(f *nodetest.Fleet) {
 		ctx, a := f.T.Context(), f.Gateways[0]
 		nodetest.Must(a.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"c"}}))
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{cluster.SettingPreferences: "sales=c"}))
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c"}))
 		time.Sleep(time.Second)
 		test(f, a, f.Gateways[1], f.Last())
 	})
@@ -87,7 +87,7 @@ func TestGatewayKeepsItsName(t *testing.T) {
 	withExit(t, "and undoes no preference that was set while it was stopped", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
 		ctx, rename := f.T.Context(), func(cfg *node.Config) { cfg.Name = "berlin" }
 		c.Stop()
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{cluster.SettingPreferences: "sales=c, lab=b"}))
+		nodetest.Must(a.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c, lab=b"}))
 		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		c.Start(rename)
 		time.Sleep(5 * time.Second)

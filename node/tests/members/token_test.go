@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh"
@@ -81,7 +82,7 @@ func TestTokenRaces(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
-		if _, err := a.ChangeSettings(t.Context(), map[string]string{cluster.SettingAuditLevel: cluster.AuditOff}); err != nil {
+		if _, err := a.ChangeSettings(t.Context(), map[string]string{model.SettingAuditLevel: model.AuditOff}); err != nil {
 			t.Fatal(err)
 		}
 		ids := map[*nodetest.Gateway][]byte{a: idOf(t, a), b: idOf(t, b)}

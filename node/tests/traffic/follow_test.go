@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
@@ -118,7 +119,7 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		}
 		var e api.Enrolment
 		c.after("a new file", time.Second, func() { e = nodetest.RenewedFile(t, g, d.Name) })
-		got := fmt.Sprint(cluster.KeyString(config.ClusterKey), config.Routes, config.DNS, config.Domains, config.MTU, config.InsideDNS)
+		got := fmt.Sprint(model.KeyString(config.ClusterKey), config.Routes, config.DNS, config.Domains, config.MTU, config.InsideDNS)
 		if want := fmt.Sprint(e.PublicKey, e.AllowedIPs, e.DNS[:2], e.DNS[2:], e.MTU, true); got != want {
 			t.Errorf("the client has %s, a file %s", got, want)
 		}

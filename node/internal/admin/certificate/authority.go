@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
@@ -190,18 +191,18 @@ type names struct {
 
 // readNames returns the host names and addresses of the cluster. The own argument describes this gateway, and may be newer than
 // its entry in the store.
-func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
+func readNames(store *cluster.Store, own model.Gateway) (n names, err error) {
 	gateways := store.Gateways()
 	members := store.Admissions()
-	gateways = slices.DeleteFunc(gateways, func(g cluster.Gateway) bool { // an evicted gateway may have forged entries
+	gateways = slices.DeleteFunc(gateways, func(g model.Gateway) bool { // an evicted gateway may have forged entries
 		return !slices.ContainsFunc(members, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == g.Node })
 	})
 	pool, err := store.Pool()
 	if err != nil && !errors.Is(err, cluster.ErrNoPool) {
 		return n, fmt.Errorf("read pool: %w", err)
 	}
-	setting := store.AdminSetting(cluster.SettingAdminNames)
-	given, _ := cluster.ParseAdminNames(setting) // this version never stores an invalid value
+	setting := store.AdminSetting(model.SettingAdminNames)
+	given, _ := model.ParseAdminNames(setting) // this version never stores an invalid value
 	for _, name := range given {
 		n.shared = append(n.shared, name, strings.TrimPrefix(name, "*."))
 	}
@@ -222,14 +223,14 @@ func readNames(store *cluster.Store, own cluster.Gateway) (n names, err error) {
 }
 
 // namesOf returns the host names and addresses of a gateway.
-func namesOf(g cluster.Gateway) (names []string) {
+func namesOf(g model.Gateway) (names []string) {
 	public, _, _ := net.SplitHostPort(g.Public)
 	hosts := []string{public, hostOf(g.Admin)}
 	for _, a := range g.Mesh {
 		hosts = append(hosts, a.Addr().String())
 	}
 	for _, host := range hosts {
-		if name, ok := cluster.CertificateName(host); ok {
+		if name, ok := model.CertificateName(host); ok {
 			names = append(names, name)
 		}
 	}

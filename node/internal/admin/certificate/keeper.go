@@ -29,6 +29,7 @@ import (
 	"golang.org/x/crypto/acme"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -87,7 +88,7 @@ func (k *Keeper) Run(ctx context.Context) {
 
 // URL returns the URL of the admin port at host, using a name that the certificate covers. The own argument describes this
 // gateway.
-func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
+func (k *Keeper) URL(host string, port uint16, own model.Gateway) string {
 	switch {
 	case k.acme != nil:
 		host, port = k.acme.domain, 443
@@ -101,7 +102,7 @@ func (k *Keeper) URL(host string, port uint16, own cluster.Gateway) string {
 
 // Update refreshes the certificates from the store, the files and the clock. The own argument describes this gateway. On error
 // the previous certificates stay in use.
-func (k *Keeper) Update(ctx context.Context, own cluster.Gateway) error {
+func (k *Keeper) Update(ctx context.Context, own model.Gateway) error {
 	if k.files != nil {
 		k.files.reload(k.cfg.Now())
 	}
@@ -149,7 +150,7 @@ func (is *issued) issue(identity ed25519.PrivateKey, n names, from time.Time) er
 
 // certificate returns the certificate for a host name or an address.
 func (is *issued) certificate(host string) *tls.Certificate {
-	name, _ := cluster.CertificateName(host)
+	name, _ := model.CertificateName(host)
 	_, zone, _ := strings.Cut(name, ".")
 	return cmp.Or(is.single[name], is.single["*."+zone], is.main)
 }

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
@@ -25,12 +26,12 @@ import (
 type testGateway struct {
 	Config
 	t     *testing.T
-	own   cluster.Gateway
+	own   model.Gateway
 	ahead atomic.Int64 // of its clock, a time.Duration
 }
 
 func newGateway(t *testing.T) *testGateway {
-	g := &testGateway{t: t, own: cluster.Gateway{Public: "gw.example.com:51820", Admin: "https://192.0.2.1:7443"}}
+	g := &testGateway{t: t, own: model.Gateway{Public: "gw.example.com:51820", Admin: "https://192.0.2.1:7443"}}
 	g.Config = Config{
 		Identity: ed25519.NewKeyFromSeed(make([]byte, 32)), Data: t.TempDir(), Log: slog.New(slog.DiscardHandler),
 		Now: func() time.Time { return time.Now().Add(time.Duration(g.ahead.Load())) },
@@ -93,7 +94,7 @@ func TestNewNamesKeepOldTrust(t *testing.T) {
 	old, before := rootOf(k), *k.Describe(g.own.Admin)
 	g.own.Virtual = []netip.Addr{netip.MustParseAddr("192.0.2.100")}
 	names := []byte("vpn.example.com,example.com,*.vpn.example.org")
-	if err := g.Store.SetSettings(t.Context(), map[string][]byte{cluster.SettingAdminNames: names}); err != nil {
+	if err := g.Store.SetSettings(t.Context(), map[string][]byte{model.SettingAdminNames: names}); err != nil {
 		t.Fatal(err)
 	}
 	g.update(k)

@@ -5,13 +5,13 @@ import (
 	"regexp"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 // TestEverySettingHasAForm fails if the page would show a cluster setting under its internal name.
 func TestEverySettingHasAForm(t *testing.T) {
 	forms := readFile(t, "src/setting_forms.ts")
-	for _, s := range cluster.AdminSettings {
+	for _, s := range model.AdminSettings {
 		if !regexp.MustCompile(`(?m)^    "?` + s.Name + `"?: \{`).MatchString(forms) {
 			t.Errorf("add the setting %s to setting_forms.ts", s.Name)
 		}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -41,10 +42,10 @@ var alarmLife = map[string]time.Duration{
 
 // Alarm is a problem of a device that only an administrator can solve.
 type Alarm struct {
-	Device    cluster.Key       `cbor:"1,keyasint"`
+	Device    model.Key         `cbor:"1,keyasint"`
 	Problem   string            `cbor:"2,keyasint"` // a key of alarmLife
 	Addresses [2]netip.AddrPort `cbor:"3,keyasint"` // for UsedTwice: the two source addresses
-	Received  cluster.Received  `cbor:"4,keyasint"` // for ClockWentBack: the timestamp that the device must exceed
+	Received  model.Received    `cbor:"4,keyasint"` // for ClockWentBack: the timestamp that the device must exceed
 	Name      string            `cbor:"-"`
 
 	until time.Time
@@ -61,16 +62,16 @@ func (a *Alarm) Valid() bool {
 // symptoms tracks, per device, the observations that can raise an alarm.
 type symptoms struct {
 	mu          sync.Mutex // guards the fields below
-	refusals    map[cluster.Key]refusals
-	alternation map[cluster.Key]alternation
-	portChanges map[cluster.Key]portChange
+	refusals    map[model.Key]refusals
+	alternation map[model.Key]alternation
+	portChanges map[model.Key]portChange
 }
 
 func (s *symptoms) expire(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	maps.DeleteFunc(s.refusals, func(_ cluster.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
-	maps.DeleteFunc(s.alternation, func(_ cluster.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
+	maps.DeleteFunc(s.refusals, func(_ model.Key, r refusals) bool { return now.Sub(r.at) > maxRetryGap })
+	maps.DeleteFunc(s.alternation, func(_ model.Key, t alternation) bool { return now.Sub(t.at) > vpn.RejectAfterTime })
 	s.refusals, s.alternation = shrunk(s.refusals), shrunk(s.alternation)
 }
 
@@ -89,7 +90,7 @@ type AlarmConfig struct {
 	Store   *cluster.Store
 	Table   *placement.Table
 	Peers   *peers.Tracker
-	Expired func(cluster.Device) bool
+	Expired func(model.Device) bool
 	Log     *slog.Logger
 }
 
@@ -105,7 +106,7 @@ type AlarmMonitor struct {
 // NewAlarmMonitor returns an AlarmMonitor without alarms.
 func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
 	return &AlarmMonitor{cfg: cfg, symptoms: symptoms{
-		refusals: map[cluster.Key]refusals{}, alternation: map[cluster.Key]alternation{}, portChanges: map[cluster.Key]portChange{},
+		refusals: map[model.Key]refusals{}, alternation: map[model.Key]alternation{}, portChanges: map[model.Key]portChange{},
 	}}
 }
 
@@ -168,7 +169,7 @@ func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
 	if !lockedOut {
 		return
 	}
-	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: cluster.Received{Reset: d.ClockReset, Timestamp: d.Received}}
+	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: model.Received{Reset: d.ClockReset, Timestamp: d.Received}}
 	if row, owned := m.cfg.Table.Owner(d.Key); owned && row.Owner != m.cfg.Self && m.cfg.Peers.Of(row.Owner).Alive() {
 		m.sendAlarm(row.Owner, kindLockout, a)
 		return
@@ -200,7 +201,7 @@ func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 }
 
 // ReportTwin announces that a second machine has the identity of a connected device. The argument from is that machine's IP:PORT.
-func (m *AlarmMonitor) ReportTwin(device cluster.Key, from string) {
+func (m *AlarmMonitor) ReportTwin(device model.Key, from string) {
 	row, _ := m.cfg.Table.Owner(device)
 	other, _ := netip.ParseAddrPort(from)               // a TCP address
 	other = netip.AddrPortFrom(other.Addr().Unmap(), 0) // each request has another port
@@ -368,7 +369,7 @@ func (s *symptoms) notePort(e core.PortChanged, now time.Time) {
 	s.portChanges[e.Device] = next
 }
 
-func (s *symptoms) forgetPort(k cluster.Key) {
+func (s *symptoms) forgetPort(k model.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.portChanges, k)

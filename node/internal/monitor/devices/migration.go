@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -56,14 +56,14 @@ type migrationTracker struct {
 	mu      sync.Mutex                // guards the fields below, and the migrations
 	changed []*Migration              // not yet reported
 	open    map[gateway.ID]*Migration // migrations to this gateway that more devices may join, keyed by source gateway
-	pending map[cluster.Key]migratingDevice
+	pending map[model.Key]migratingDevice
 	heard   map[gateway.ID]time.Time // last heartbeats of gateways that are down
 }
 
 func newMigrationTracker(now func() time.Time) *migrationTracker {
 	return &migrationTracker{
 		now: now, wakeup: make(chan struct{}, 1), counters: newCounters(),
-		open: map[gateway.ID]*Migration{}, pending: map[cluster.Key]migratingDevice{}, heard: map[gateway.ID]time.Time{},
+		open: map[gateway.ID]*Migration{}, pending: map[model.Key]migratingDevice{}, heard: map[gateway.ID]time.Time{},
 	}
 }
 
@@ -85,7 +85,7 @@ func (t *migrationTracker) onMeshEvent(e mesh.Event) {
 // begin records that this gateway takes over sessions. The continued argument lists the devices that keep their keys.
 // These devices are added to Migration.Devices at once, because an idle device may stay silent for a long time. The other
 // devices are added when they respond.
-func (t *migrationTracker) begin(cause string, sessions []placement.Session, continued []cluster.Key) {
+func (t *migrationTracker) begin(cause string, sessions []placement.Session, continued []model.Key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := t.now().UnixMilli()
@@ -111,7 +111,7 @@ func (t *migrationTracker) begin(cause string, sessions []placement.Session, con
 }
 
 // count adds a pending device to its migration if served is true, and removes it otherwise. t.mu is held.
-func (t *migrationTracker) count(k cluster.Key, served bool) {
+func (t *migrationTracker) count(k model.Key, served bool) {
 	p, ok := t.pending[k]
 	switch {
 	case !ok || p.counted == served:
@@ -139,11 +139,11 @@ func (t *migrationTracker) count(k cluster.Key, served bool) {
 
 // confirmed records that a device has responded to this gateway. The two methods below record the other outcomes: "failed" that the
 // device will never respond, and "withdrawn" that its claim was withdrawn although it may still respond.
-func (t *migrationTracker) confirmed(k cluster.Key) { t.settle(k, true, true) }
-func (t *migrationTracker) failed(k cluster.Key)    { t.settle(k, false, true) }
-func (t *migrationTracker) withdrawn(k cluster.Key) { t.settle(k, false, false) }
+func (t *migrationTracker) confirmed(k model.Key) { t.settle(k, true, true) }
+func (t *migrationTracker) failed(k model.Key)    { t.settle(k, false, true) }
+func (t *migrationTracker) withdrawn(k model.Key) { t.settle(k, false, false) }
 
-func (t *migrationTracker) settle(k cluster.Key, served, final bool) {
+func (t *migrationTracker) settle(k model.Key, served, final bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, ok := t.pending[k]; ok && final && !served {

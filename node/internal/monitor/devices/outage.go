@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -62,16 +62,16 @@ func sourceNetwork(a netip.Addr) netip.Prefix {
 
 // Outage is many devices that have fallen silent together.
 type Outage struct {
-	Group   OutageGroup               // has at most one field set; the zero value is the whole cluster
-	Shared  OutageGroup               // all that Devices have in common
-	At      time.Time                 // when the last of Devices was last heard
-	Devices map[cluster.Key]time.Time // when each device was last heard
-	Of      int                       // the devices of Group that were connected then, or have connected since
+	Group   OutageGroup             // has at most one field set; the zero value is the whole cluster
+	Shared  OutageGroup             // all that Devices have in common
+	At      time.Time               // when the last of Devices was last heard
+	Devices map[model.Key]time.Time // when each device was last heard
+	Of      int                     // the devices of Group that were connected then, or have connected since
 }
 
 // sighting is where and when a device was last heard.
 type sighting struct {
-	device cluster.Key
+	device model.Key
 	silent time.Time // zero: the device is still heard
 	OutageGroup
 }
@@ -158,7 +158,7 @@ func burst(members []*sighting, least int, now time.Time) (Outage, bool) {
 	if best == nil {
 		return Outage{}, false
 	}
-	o := Outage{Shared: best[0].OutageGroup, Devices: make(map[cluster.Key]time.Time, len(best)), Of: of}
+	o := Outage{Shared: best[0].OutageGroup, Devices: make(map[model.Key]time.Time, len(best)), Of: of}
 	for _, s := range best {
 		o.Shared, o.At, o.Devices[s.device] = o.Shared.common(s.OutageGroup), s.silent, s.silent
 	}

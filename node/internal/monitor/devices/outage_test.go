@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/testenv"
 )
@@ -33,7 +33,7 @@ type crowd struct {
 func sightingsOf(crowds ...crowd) (all []sighting) {
 	for _, c := range crowds {
 		for i := range c.n {
-			s := sighting{device: cluster.Key{byte(len(all)), byte(len(all) >> 8)}, OutageGroup: place(c.gateway, c.network)}
+			s := sighting{device: model.Key{byte(len(all)), byte(len(all) >> 8)}, OutageGroup: place(c.gateway, c.network)}
 			if c.network == 0 {
 				s.OutageGroup = place(c.gateway, 1000+len(all))
 			}
@@ -99,7 +99,7 @@ type worker struct {
 func newOffice(r *rand.Rand) (all []worker) {
 	minutes := func(m float64) time.Duration { return time.Duration(m * float64(time.Minute)) }
 	for i := range 420 {
-		w := worker{sighting: sighting{device: cluster.Key{byte(i), byte(i >> 8)}, OutageGroup: place(1+r.IntN(3), 1+i/200)}}
+		w := worker{sighting: sighting{device: model.Key{byte(i), byte(i >> 8)}, OutageGroup: place(1+r.IntN(3), 1+i/200)}}
 		days, begin, end := 5, func() float64 { return 510 + 30*r.NormFloat64() }, func() float64 { return 1020 + 30*r.NormFloat64() }
 		switch {
 		case i >= 300:

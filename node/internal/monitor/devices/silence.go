@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -31,7 +32,7 @@ type SilenceConfig struct {
 	Store   *cluster.Store
 	Table   *placement.Table
 	Peers   *peers.Tracker
-	Expired func(cluster.Device) bool
+	Expired func(model.Device) bool
 	// Least returns the least number of devices in an outage. If it returns false, no outages are reported.
 	Least func() (int, bool)
 }
@@ -48,9 +49,9 @@ type SilenceMonitor struct {
 	cfg     SilenceConfig
 	changed chan struct{} // capacity 1: devices have changed
 
-	mu      sync.Mutex                // guards the fields below, whose values are replaced but never modified
-	watched []*cluster.DeviceRecord   // see Watched
-	absent  map[cluster.Key]time.Time // since when no live gateway serves a device that is always on, by the monotonic clock
+	mu      sync.Mutex              // guards the fields below, whose values are replaced but never modified
+	watched []*model.DeviceRecord   // see Watched
+	absent  map[model.Key]time.Time // since when no live gateway serves a device that is always on, by the monotonic clock
 
 	searching sync.Mutex // guards the fields below
 	finder    finder
@@ -114,7 +115,7 @@ func (m *SilenceMonitor) noteAbsences() {
 		}
 	default:
 	}
-	absent := map[cluster.Key]time.Time{}
+	absent := map[model.Key]time.Time{}
 	for _, d := range m.watched {
 		if row, _ := m.cfg.Table.Owner(d.Key); d.IsAlwaysOn() && m.admits(d) && !m.serves(row) {
 			absent[d.Key] = cmp.Or(m.absent[d.Key], time.Now())
@@ -123,7 +124,7 @@ func (m *SilenceMonitor) noteAbsences() {
 	m.absent = absent
 }
 
-func (m *SilenceMonitor) admits(d *cluster.DeviceRecord) bool {
+func (m *SilenceMonitor) admits(d *model.DeviceRecord) bool {
 	return d.Enabled && !m.cfg.Expired(d.Device)
 }
 
@@ -134,21 +135,21 @@ func (m *SilenceMonitor) serves(row placement.Session) bool {
 
 // Watched returns the branches and the devices that are always on, as of a few seconds ago, unless they are disabled or expired. They
 // are sorted by name. The caller owns the slice.
-func (m *SilenceMonitor) Watched() []*cluster.DeviceRecord {
+func (m *SilenceMonitor) Watched() []*model.DeviceRecord {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(m.watched), func(d *cluster.DeviceRecord) bool { return !m.admits(d) })
+	return slices.DeleteFunc(slices.Clone(m.watched), func(d *model.DeviceRecord) bool { return !m.admits(d) })
 }
 
 // SilenceReport says which devices are missing. Its contents are shared, and must not be modified.
 type SilenceReport struct {
 	Outages []Outage
 	// Offline holds when each device that is always on, but offline, was last heard. It omits devices that have never connected.
-	Offline map[cluster.Key]time.Time
+	Offline map[model.Key]time.Time
 }
 
 // OutageOf returns the time at which a device fell silent in an outage, or the zero time.
-func (r SilenceReport) OutageOf(k cluster.Key) time.Time {
+func (r SilenceReport) OutageOf(k model.Key) time.Time {
 	for _, o := range r.Outages {
 		if at, is := o.Devices[k]; is {
 			return at
@@ -159,7 +160,7 @@ func (r SilenceReport) OutageOf(k cluster.Key) time.Time {
 
 // Report returns the present state.
 func (m *SilenceMonitor) Report() SilenceReport {
-	r, now := SilenceReport{Outages: m.Outages(), Offline: map[cluster.Key]time.Time{}}, m.cfg.Store.Now()
+	r, now := SilenceReport{Outages: m.Outages(), Offline: map[model.Key]time.Time{}}, m.cfg.Store.Now()
 	m.mu.Lock()
 	absent := m.absent
 	m.mu.Unlock()
@@ -177,7 +178,7 @@ func (m *SilenceMonitor) Report() SilenceReport {
 			r.Offline[d.Key] = cmp.Or(row.Silent, row.Handshake)
 		}
 	}
-	maps.DeleteFunc(r.Offline, func(_ cluster.Key, at time.Time) bool { return at.IsZero() })
+	maps.DeleteFunc(r.Offline, func(_ model.Key, at time.Time) bool { return at.IsZero() })
 	return r
 }
 

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -91,32 +92,32 @@ type sessionStats struct {
 
 // Stats is a snapshot of the sessions that the gateways reported. The zero value is empty.
 type Stats struct {
-	sessions map[cluster.Key]sessionStats
+	sessions map[model.Key]sessionStats
 	answered map[gateway.ID]bool
-	problems map[cluster.Key][]string
+	problems map[model.Key][]string
 	reused   bool // see Reuse
 }
 
 // Rate returns the bytes per second from and to a device.
-func (s Stats) Rate(k cluster.Key) uint64 { return s.sessions[k].RxRate + s.sessions[k].TxRate }
+func (s Stats) Rate(k model.Key) uint64 { return s.sessions[k].RxRate + s.sessions[k].TxRate }
 
 // Quality returns the loss of a device's last 30 to 60 s and its latest round trip; the zero value if they are unknown.
-func (s Stats) Quality(k cluster.Key) api.Quality {
+func (s Stats) Quality(k model.Key) api.Quality {
 	is := s.sessions[k]
 	return api.Quality{Line: api.LineOf(is.Expected, is.Lost, is.RoundTrip), MTU: int(is.MTU)}
 }
 
 // Unrecorded returns the bytes from and to a device that its gateway has not yet passed to the history.
-func (s Stats) Unrecorded(k cluster.Key) (rx, tx uint64) { return s.sessions[k].Rx, s.sessions[k].Tx }
+func (s Stats) Unrecorded(k model.Key) (rx, tx uint64) { return s.sessions[k].Rx, s.sessions[k].Tx }
 
 // Silent reports whether a device's gateway has answered, and whether that gateway has not heard the device for [core.SilentAfter].
-func (s Stats) Silent(k cluster.Key) (silent, known bool) {
+func (s Stats) Silent(k model.Key) (silent, known bool) {
 	is, known := s.sessions[k]
 	return is.Silent, known
 }
 
 // HasAlarm reports whether a device has Problems.
-func (s Stats) HasAlarm(k cluster.Key) bool { return len(s.problems[k]) > 0 }
+func (s Stats) HasAlarm(k model.Key) bool { return len(s.problems[k]) > 0 }
 
 // Reuse returns Stats that combine the traffic counters of an older snapshot with this gateway's current state. It queries no
 // other gateway.
@@ -124,8 +125,8 @@ func (c *Collector) Reuse(old Stats) Stats {
 	return Stats{sessions: old.sessions, problems: c.problems(), reused: true}
 }
 
-func (c *Collector) problems() map[cluster.Key][]string {
-	problems := map[cluster.Key][]string{}
+func (c *Collector) problems() map[model.Key][]string {
+	problems := map[model.Key][]string{}
 	for _, a := range c.cfg.Alarms() {
 		problems[a.Device] = append(problems[a.Device], a.Problem)
 	}
@@ -133,8 +134,8 @@ func (c *Collector) problems() map[cluster.Key][]string {
 }
 
 // Connected returns the rows of the connected devices, according to the session table.
-func (c *Collector) Connected() map[cluster.Key]placement.Session {
-	rows, now := map[cluster.Key]placement.Session{}, c.cfg.Store.Now()
+func (c *Collector) Connected() map[model.Key]placement.Session {
+	rows, now := map[model.Key]placement.Session{}, c.cfg.Store.Now()
 	for row := range c.table.Owned() {
 		if c.IsConnected(row, now) {
 			rows[row.Device] = row
@@ -144,14 +145,14 @@ func (c *Collector) Connected() map[cluster.Key]placement.Session {
 }
 
 // ConnectedAt returns the gateway that serves a device, according to the session table.
-func (c *Collector) ConnectedAt(k cluster.Key) (gateway gateway.ID, ok bool) {
+func (c *Collector) ConnectedAt(k model.Key) (gateway gateway.ID, ok bool) {
 	row, owned := c.table.Owner(k)
 	return row.Owner, owned && c.IsConnected(row, c.cfg.Store.Now())
 }
 
 // LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that the session
 // table no longer has, it returns [cluster.Store.LastSeen].
-func (c *Collector) LastHandshake(k cluster.Key) time.Time {
+func (c *Collector) LastHandshake(k model.Key) time.Time {
 	if row, ok := c.table.Latest(k); ok && row.Endpoint.IsValid() { // a row without an endpoint may record an unanswered initiation
 		return row.Handshake
 	}
@@ -159,7 +160,7 @@ func (c *Collector) LastHandshake(k cluster.Key) time.Time {
 }
 
 // LastSeen returns the time of a device's last message if stats has the device's session, and otherwise its LastHandshake.
-func (c *Collector) LastSeen(k cluster.Key, stats Stats) time.Time {
+func (c *Collector) LastSeen(k model.Key, stats Stats) time.Time {
 	last := c.LastHandshake(k)
 	if heard := stats.sessions[k].Heard; heard > max(last.Unix(), 0) && heard < year10000/1000 {
 		return time.Unix(heard, 0)
@@ -200,7 +201,7 @@ type Session struct {
 }
 
 // Device combines a device's table row with stats. If the device's gateway did not respond, only the table is used.
-func (c *Collector) Device(k cluster.Key, stats Stats) Session {
+func (c *Collector) Device(k model.Key, stats Stats) Session {
 	owner, owned := c.table.Owner(k)
 	s, connected := stats.sessions[k]
 	d := Session{Handshake: owner.Handshake, Problems: stats.problems[k]}
@@ -228,15 +229,15 @@ func (c *Collector) Device(k cluster.Key, stats Stats) Session {
 
 // Stats queries all gateways for their sessions, or only for those of the given devices. It omits gateways that do not respond
 // within a second.
-func (c *Collector) Stats(ctx context.Context, devices ...cluster.Key) Stats {
+func (c *Collector) Stats(ctx context.Context, devices ...model.Key) Stats {
 	members := c.cfg.Peers.View().Linked()
-	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k cluster.Key) bool { _, owned := c.table.Owner(k); return owned }) {
+	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k model.Key) bool { _, owned := c.table.Owner(k); return owned }) {
 		members = nil // none of them is connected
 	}
 	answers, errs := askAll(ctx, members, func(ctx context.Context, id gateway.ID) ([]sessionStats, error) {
 		return c.requestStats(ctx, id, devices)
 	})
-	stats := Stats{sessions: map[cluster.Key]sessionStats{}, answered: map[gateway.ID]bool{c.cfg.Self: true}}
+	stats := Stats{sessions: map[model.Key]sessionStats{}, answered: map[gateway.ID]bool{c.cfg.Self: true}}
 	stats.problems = c.problems()
 	for _, s := range c.ownSessionStats(devices) {
 		stats.sessions[s.Device] = s
@@ -277,7 +278,7 @@ func askAll[T any](ctx context.Context, members []peers.Gateway, ask func(contex
 }
 
 // requestStats fetches all pages of session statistics from one gateway.
-func (c *Collector) requestStats(ctx context.Context, id gateway.ID, devices []cluster.Key) (all []sessionStats, err error) {
+func (c *Collector) requestStats(ctx context.Context, id gateway.ID, devices []model.Key) (all []sessionStats, err error) {
 	var after [32]byte
 	for {
 		request := slices.Clone(after[:])
@@ -301,13 +302,13 @@ func (c *Collector) requestStats(ctx context.Context, id gateway.ID, devices []c
 }
 
 func (c *Collector) onStatsRequest(_ context.Context, _ gateway.ID, payload []byte) ([]sessionStats, error) {
-	const size = len(cluster.Key{})
+	const size = len(model.Key{})
 	if len(payload) == 0 || len(payload)%size != 0 {
 		return nil, errors.New("no key given")
 	}
-	var devices []cluster.Key
+	var devices []model.Key
 	for k := range slices.Chunk(payload[size:], size) {
-		devices = append(devices, cluster.Key(k))
+		devices = append(devices, model.Key(k))
 	}
 	page := slices.DeleteFunc(c.ownSessionStats(devices), func(s sessionStats) bool {
 		return bytes.Compare(s.Device[:], payload[:size]) <= 0
@@ -317,7 +318,7 @@ func (c *Collector) onStatsRequest(_ context.Context, _ gateway.ID, payload []by
 }
 
 // ownSessionStats returns this gateway's confirmed sessions with the given devices, or all of them if devices is empty.
-func (c *Collector) ownSessionStats(devices []cluster.Key) []sessionStats {
+func (c *Collector) ownSessionStats(devices []model.Key) []sessionStats {
 	var sessions []vpn.Session
 	if len(devices) == 0 {
 		sessions = c.engine.Sessions()

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/printable"
 	"gatemesh/mesh"
@@ -27,13 +27,13 @@ const (
 // Transition is a [core.Transition] as gateways exchange it. The phase and the reason are texts, so that a gateway can show those
 // of any other version.
 type Transition struct {
-	Device  cluster.Key `cbor:"1,keyasint"`
-	Time    int64       `cbor:"2,keyasint"` // milliseconds since 1970
-	Phase   string      `cbor:"3,keyasint"`
-	Reason  string      `cbor:"4,keyasint"` // as from [core.Reason.String]
-	Other   gateway.ID  `cbor:"5,keyasint"` // zero: none, or unknown
-	Proxy   gateway.ID  `cbor:"6,keyasint"` // zero: none
-	Repeats int         `cbor:"7,keyasint,omitempty"`
+	Device  model.Key  `cbor:"1,keyasint"`
+	Time    int64      `cbor:"2,keyasint"` // milliseconds since 1970
+	Phase   string     `cbor:"3,keyasint"`
+	Reason  string     `cbor:"4,keyasint"` // as from [core.Reason.String]
+	Other   gateway.ID `cbor:"5,keyasint"` // zero: none, or unknown
+	Proxy   gateway.ID `cbor:"6,keyasint"` // zero: none
+	Repeats int        `cbor:"7,keyasint,omitempty"`
 
 	gateway gateway.ID // the gateway that reported it
 }
@@ -52,7 +52,7 @@ func (t Transition) Describe(name func(gateway.ID) string) api.Transition {
 	return out
 }
 
-type transitionRequest []cluster.Key
+type transitionRequest []model.Key
 
 // Valid reports whether the request names at least one device, and not too many.
 func (q *transitionRequest) Valid() bool { return len(*q) > 0 && len(*q) <= api.MaxTransitionDevices }
@@ -73,7 +73,7 @@ func isText(s string) bool {
 // Transitions queries all linked gateways for the transitions of 1 to [api.MaxTransitionDevices] devices. It returns the
 // transitions oldest first, by each gateway's own clock, and the gateways that gave a valid answer within a second, including this
 // gateway. The caller owns the results.
-func (c *Collector) Transitions(ctx context.Context, devices []cluster.Key) (all []Transition, answered map[gateway.ID]bool) {
+func (c *Collector) Transitions(ctx context.Context, devices []model.Key) (all []Transition, answered map[gateway.ID]bool) {
 	members := c.cfg.Peers.View().Linked()
 	answers, errs := askAll(ctx, members, func(ctx context.Context, id gateway.ID) (transitionList, error) {
 		return kindTransitions.Call(ctx, c.mesh, id, devices)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn/filter"
@@ -66,7 +67,7 @@ func (d *Doctor) checkStarts() []api.Check {
 }
 
 func (d *Doctor) checkExitNames() (all []api.Check) {
-	members := slices.DeleteFunc(d.cfg.Store.Members(), func(g cluster.Gateway) bool { return d.cfg.Membership.PresumedDead(g.Node) })
+	members := slices.DeleteFunc(d.cfg.Store.Members(), func(g model.Gateway) bool { return d.cfg.Membership.PresumedDead(g.Node) })
 	for _, pair := range sameExits(members) {
 		all = append(all, problem.GatewayIDsCollide.About(pair[1].Name,
 			fmt.Sprintf("the IDs of %s and %s begin alike, so connections at one of them do not survive a move of their device",
@@ -77,12 +78,12 @@ func (d *Doctor) checkExitNames() (all []api.Check) {
 }
 
 // sameExits returns the pairs of gateways that the pins of flows cannot tell apart.
-func sameExits(gateways []cluster.Gateway) (pairs [][2]cluster.Gateway) {
-	first := map[filter.Exit]cluster.Gateway{}
+func sameExits(gateways []model.Gateway) (pairs [][2]model.Gateway) {
+	first := map[filter.Exit]model.Gateway{}
 	for _, g := range gateways {
 		exit := filter.ExitOf(g.Node)
 		if other, taken := first[exit]; taken {
-			pairs = append(pairs, [2]cluster.Gateway{other, g})
+			pairs = append(pairs, [2]model.Gateway{other, g})
 		} else {
 			first[exit] = g
 		}

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
@@ -42,7 +42,7 @@ func TestEnrolKeyEnding(t *testing.T) {
 }
 
 func TestSameExits(t *testing.T) {
-	pairs := sameExits([]cluster.Gateway{
+	pairs := sameExits([]model.Gateway{
 		{Name: "a", Node: gateway.ID{1, 2, 3}}, {Name: "b", Node: gateway.ID{1, 3, 3}}, {Name: "c", Node: gateway.ID{1, 2, 4}},
 	})
 	if len(pairs) != 1 || pairs[0][0].Name != "a" || pairs[0][1].Name != "c" {

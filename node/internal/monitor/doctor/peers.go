@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -217,9 +218,9 @@ func (d *Doctor) checkBalancer() []api.Check {
 	if b.Address == "" {
 		return d.checkSharedAddress()
 	}
-	c := problem.Passed("balancer", "gateways share %s; the setting %s says that a load balancer there checks /readyz", b.Address, cluster.SettingLoadBalancer)
+	c := problem.Passed("balancer", "gateways share %s; the setting %s says that a load balancer there checks /readyz", b.Address, model.SettingLoadBalancer)
 	if b.Announced.IsValid() {
-		c.Text = fmt.Sprintf("gateways share %s; the setting %s says that their hosts announce it to routers", b.Address, cluster.SettingLoadBalancer)
+		c.Text = fmt.Sprintf("gateways share %s; the setting %s says that their hosts announce it to routers", b.Address, model.SettingLoadBalancer)
 	} else if !b.Checked {
 		c = problem.BalancerUnchecked.New(fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
 			verdict.HealthCheckHint)
@@ -240,7 +241,7 @@ func (d *Doctor) checkFlows() []api.Check {
 
 // checkSharedAddress warns if live gateways are configured with the same public address and no setting explains why.
 func (d *Doctor) checkSharedAddress() []api.Check {
-	setting := d.cfg.Store.AdminSetting(cluster.SettingLoadBalancer)
+	setting := d.cfg.Store.AdminSetting(model.SettingLoadBalancer)
 	if setting != "" || !d.cfg.Membership.PublicIsGiven() {
 		return nil
 	}
@@ -249,10 +250,10 @@ func (d *Doctor) checkSharedAddress() []api.Check {
 	public := d.cfg.Membership.Self().Public
 	host, _, _ := net.SplitHostPort(public)
 	ip, _ := netip.ParseAddr(host) // zero for a host name
-	shares := func(g cluster.Gateway) bool {
+	shares := func(g model.Gateway) bool {
 		return g.Node != d.cfg.Self && g.Public == public && d.cfg.Peers.Of(g.Node).Alive()
 	}
-	holds := func(g cluster.Gateway) bool { return slices.Contains(g.Virtual, ip) }
+	holds := func(g model.Gateway) bool { return slices.Contains(g.Virtual, ip) }
 	isPublicName := strings.EqualFold(strings.TrimSuffix(host, "."), names.PublicName)
 	return problem.BalancerUnchecked.If(!isPublicName && slices.ContainsFunc(gateways, shares) && !slices.ContainsFunc(gateways, holds),
 		"run `gatemesh cluster set load-balancer VALUE`: health-checked (a balancer or keepalived that checks /readyz), announced (by BGP or OSPF),"+

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
@@ -21,7 +21,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 	g := gateways(b, 1)[0]
 	g.open()
 	b.Cleanup(func() { _ = g.Close() })
-	keys := make([]cluster.Key, *benchDevices)
+	keys := make([]model.Key, *benchDevices)
 	for i := range keys {
 		binary.BigEndian.PutUint64(keys[i][:], rand.Uint64())
 	}
@@ -81,7 +81,7 @@ func BenchmarkNinetyDays(b *testing.B) {
 			b.ReportMetric(float64(g.Size())/1e6, "MB-on-disk")
 		})
 	}
-	for name, some := range map[string][]cluster.Key{"totals/page": keys[:min(50, len(keys))], "totals/all": keys} {
+	for name, some := range map[string][]model.Key{"totals/page": keys[:min(50, len(keys))], "totals/all": keys} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				g.Totals(b.Context(), some, time.Now().Add(-dayLength))

@@ -18,7 +18,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
 )
@@ -236,7 +236,7 @@ const (
 	connectedSeries series = 1 // rx counts connected device-seconds, which can be summed over gateways; tx is 1 if the gateway ran
 )
 
-func seriesOf(k cluster.Key) series {
+func seriesOf(k model.Key) series {
 	sum := sha256.Sum256(k[:]) // a person can choose a key that begins like another device's key
 	return max(series(binary.BigEndian.Uint64(sum[:])), connectedSeries+1)
 }
@@ -304,7 +304,7 @@ type Event struct {
 }
 
 // About returns the event for one device's history only. With the zero key, it is in the history of no device.
-func (e Event) About(device cluster.Key) Event {
+func (e Event) About(device model.Key) Event {
 	e.Device = uint64(seriesOf(device))
 	return e
 }

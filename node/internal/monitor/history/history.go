@@ -28,7 +28,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -130,7 +130,7 @@ func (h *History) Close() error { return h.archive.close() }
 func (h *History) Record(e Event) { h.recordIn(gatewaySeries, e) }
 
 // Rekeyed records that a device has a new key, so that it keeps its history.
-func (h *History) Rekeyed(former, now cluster.Key) {
+func (h *History) Rekeyed(former, now model.Key) {
 	h.recordIn(seriesOf(now), Event{Kind: api.EventRekeyed, Former: uint64(seriesOf(former))})
 }
 

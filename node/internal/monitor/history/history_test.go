@@ -14,7 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -136,7 +136,7 @@ func (g *testGateway) TakeUsage(uint64) []vpn.Usage {
 	return g.pending
 }
 
-func deviceKey(i int) cluster.Key { return cluster.Key{1, byte(i >> 8), byte(i)} }
+func deviceKey(i int) model.Key { return model.Key{1, byte(i >> 8), byte(i)} }
 
 // carry has each of some devices send 100 bytes and receive 200, and waits until that is recorded.
 func (g *testGateway) carry(devices int) {

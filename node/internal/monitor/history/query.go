@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/vpn"
@@ -17,7 +17,7 @@ const maxKeys = 16
 
 // Query selects the history of a device, of a gateway, or else of the cluster.
 type Query struct {
-	Device       *cluster.Key
+	Device       *model.Key
 	Gateway      gateway.ID
 	Since, Until time.Time
 	Step         time.Duration // a multiple of FineInterval; rounded up to hours if any day is downsampled
@@ -87,7 +87,7 @@ func (h *History) Read(q Query) (Answer, error) {
 
 // readDevice returns a device's rows, starting at the given day. It includes the rows stored under the device's former keys, and
 // returns the series of all keys.
-func (h *History) readDevice(k cluster.Key, first day) (rows []dayRow, keys []series, err error) {
+func (h *History) readDevice(k model.Key, first day) (rows []dayRow, keys []series, err error) {
 	keys = []series{seriesOf(k)}
 	for i := 0; i < min(len(keys), maxKeys); i++ {
 		more, e := h.archive.read(keys[i], gateway.ID{}, first, dayOf(h.cfg.Now())+1)

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -19,13 +19,13 @@ const fewRows = 200
 
 // Total is the traffic of one device in a period, at all gateways and under all its keys.
 type Total struct {
-	Device cluster.Key // zero: not among the devices passed to Busiest
-	Rx, Tx uint64      // bytes from and to the device
+	Device model.Key // zero: not among the devices passed to Busiest
+	Rx, Tx uint64    // bytes from and to the device
 }
 
 // Totals returns the traffic of each device since the start of the interval that contains the given time, in the order of devices. It
 // skips what cannot be read; Read reports such errors.
-func (h *History) Totals(ctx context.Context, devices []cluster.Key, since time.Time) []Total {
+func (h *History) Totals(ctx context.Context, devices []model.Key, since time.Time) []Total {
 	h.takeQueued()
 	q, totals, index := Query{Since: since, Until: h.cfg.Now().Add(FineInterval)}, make([]Total, len(devices)), map[series]int{}
 	for i, k := range devices {
@@ -50,9 +50,9 @@ func (h *History) Totals(ctx context.Context, devices []cluster.Key, since time.
 
 // Busiest returns the n devices with the most traffic in the period of q, the busiest first. If q has a gateway, only the traffic
 // at that gateway counts. On error it also returns what it could read. It reads all rows of the period.
-func (h *History) Busiest(ctx context.Context, q Query, devices []cluster.Key, n int) ([]Total, error) {
+func (h *History) Busiest(ctx context.Context, q Query, devices []model.Key, n int) ([]Total, error) {
 	h.takeQueued()
-	sums, next, keys := map[series]total{}, map[series]series{}, make(map[series]cluster.Key, len(devices))
+	sums, next, keys := map[series]total{}, map[series]series{}, make(map[series]model.Key, len(devices))
 	err := h.archive.scan(ctx, q, nil, func(s series, r dayRow) {
 		if more := r.sum(q); s > connectedSeries && more.rx+more.tx > 0 && (q.Gateway.IsZero() || q.Gateway == r.Gateway) {
 			sums[s] = sums[s].plus(more)
@@ -68,7 +68,7 @@ func (h *History) Busiest(ctx context.Context, q Query, devices []cluster.Key, n
 	}
 	byDevice := make(map[series]total, len(sums))
 	for s, sum := range sums {
-		for i := 0; i < maxKeys && next[s] != 0 && keys[s] == (cluster.Key{}); i++ {
+		for i := 0; i < maxKeys && next[s] != 0 && keys[s] == (model.Key{}); i++ {
 			s = next[s]
 		}
 		byDevice[s] = byDevice[s].plus(sum)

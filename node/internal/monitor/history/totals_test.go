@@ -5,13 +5,13 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 func TestTotalsCoverTheirPeriod(t *testing.T) {
 	inBubble(t, 2, func(t *testing.T, all []*testGateway) {
 		a, b := all[0], all[1]
-		keys := make([]cluster.Key, fewRows+1)
+		keys := make([]model.Key, fewRows+1)
 		for i := range keys {
 			keys[i] = deviceKey(i)
 		}
@@ -23,17 +23,17 @@ func TestTotalsCoverTheirPeriod(t *testing.T) {
 		b.carry(1)
 		late := time.Now()
 		for _, where := range []string{"head", "day files"} {
-			for _, some := range [][]cluster.Key{keys[:3], keys} {
+			for _, some := range [][]model.Key{keys[:3], keys} {
 				if got, want := b.Totals(t.Context(), some, late)[:3], []Total{{keys[0], 200, 400}, {keys[1], 100, 200}, {keys[2], 0, 0}}; !slices.Equal(got, want) {
 					t.Errorf("%s: totals of %d devices: %v", where, len(some), got)
 				}
 			}
 			for q, want := range map[Query][]Total{
-				{Since: early, Until: late}:                {{keys[0], 300, 600}, {cluster.Key{}, 200, 400}},
-				{Since: early, Until: early}:               {{cluster.Key{}, 100, 200}, {keys[0], 100, 200}},
+				{Since: early, Until: late}:                {{keys[0], 300, 600}, {model.Key{}, 200, 400}},
+				{Since: early, Until: early}:               {{model.Key{}, 100, 200}, {keys[0], 100, 200}},
 				{Since: early, Until: late, Gateway: b.id}: {{keys[0], 100, 200}},
 			} {
-				if got, err := b.Busiest(t.Context(), q, []cluster.Key{keys[0], keys[2]}, 2); err != nil || !slices.Equal(got, want) {
+				if got, err := b.Busiest(t.Context(), q, []model.Key{keys[0], keys[2]}, 2); err != nil || !slices.Equal(got, want) {
 					t.Errorf("%s: busiest of %+v: %v, %v", where, q, got, err)
 				}
 			}

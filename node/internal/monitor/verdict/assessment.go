@@ -5,8 +5,9 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -17,16 +18,23 @@ import (
 	"gatemesh/vpn"
 )
 
+// Store is what an [Assessor] reads from the cluster's store.
+type Store interface {
+	Device(model.Key) (model.Device, error)
+	DeviceFile(model.Key) model.DeviceFile
+	Now() time.Time
+}
+
 // Assessor makes the assessments. It has no state of its own.
 type Assessor struct {
 	self     gateway.ID
-	store    *cluster.Store
+	store    Store
 	sessions *session.Manager
 	stats    *devices.Collector
 }
 
 // NewAssessor returns the Assessor of gateway self.
-func NewAssessor(self gateway.ID, store *cluster.Store, sessions *session.Manager, stats *devices.Collector) *Assessor {
+func NewAssessor(self gateway.ID, store Store, sessions *session.Manager, stats *devices.Collector) *Assessor {
 	return &Assessor{self, store, sessions, stats}
 }
 
@@ -167,7 +175,7 @@ func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook
 
 // UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but lacks a
 // NAT mapping for a live backup gateway in f. A firewall that blocks the backup peer has the same effect.
-func (a *Assessor) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats devices.Stats) bool {
+func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices.Stats) bool {
 	if !f.Renewed || f.Client != nil {
 		return false
 	}
@@ -177,12 +185,12 @@ func (a *Assessor) UsesOlderFile(k cluster.Key, f *cluster.DeviceFile, stats dev
 		return false
 	}
 	open := a.sessions.Outlook(row).Mappings
-	return slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return a.stats.Lives(b.Node) && !slices.Contains(open, b.Node) })
+	return slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return a.stats.Lives(b.Node) && !slices.Contains(open, b.Node) })
 }
 
 // Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. The
 // name function maps a gateway's ID to its name.
-func (a *Assessor) Reach(k cluster.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
+func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
 	row, owned := a.sessions.Table().Owner(k)
 	if !owned {
 		return nil
@@ -237,7 +245,7 @@ func (a *Assessor) successor(row placement.Session, but gateway.ID) gateway.ID {
 }
 
 // LeftBehind groups the given devices by the reason why a drain has not moved them.
-func (a *Assessor) LeftBehind(devices []cluster.Key) (all []api.LeftBehind) {
+func (a *Assessor) LeftBehind(devices []model.Key) (all []api.LeftBehind) {
 	names, o := map[assessment][]string{}, a.gatewayOutage()
 	for _, k := range devices {
 		row, _ := a.sessions.Table().Latest(k)
@@ -259,7 +267,7 @@ func (a *Assessor) LeftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 			p = noAnswer
 		}
 		d, _ := a.store.Device(k) // the device may just have been removed
-		names[p] = append(names[p], cmp.Or(d.Name, cluster.KeyString(k)))
+		names[p] = append(names[p], cmp.Or(d.Name, model.KeyString(k)))
 	}
 	for _, p := range slices.SortedFunc(maps.Keys(names), func(p, q assessment) int { return cmp.Compare(p.reason, q.reason) }) {
 		slices.Sort(names[p])
@@ -269,7 +277,7 @@ func (a *Assessor) LeftBehind(devices []cluster.Key) (all []api.LeftBehind) {
 }
 
 // LogLeftBehind logs devices that are cut off because this gateway stops.
-func (a *Assessor) LogLeftBehind(log *slog.Logger, devices []cluster.Key) {
+func (a *Assessor) LogLeftBehind(log *slog.Logger, devices []model.Key) {
 	const maxNames = 20
 	for _, l := range a.LeftBehind(devices) {
 		log.Warn("devices left behind", "count", len(l.Devices), "devices", l.Devices[:min(len(l.Devices), maxNames)], "reason", l.Reason)

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strconv"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -24,7 +24,7 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 			continue
 		}
 		v.Protected = append(v.Protected, n.Name)
-		defaults = append(defaults, slices.DeleteFunc(slices.Clone(n.Prefixes), func(p netip.Prefix) bool { return !cluster.IsDefaultRoute(p) })...)
+		defaults = append(defaults, slices.DeleteFunc(slices.Clone(n.Prefixes), func(p netip.Prefix) bool { return !model.IsDefaultRoute(p) })...)
 	}
 	if len(in.Networks) == 0 {
 		v.Hint = in.stepToFirstNetwork()

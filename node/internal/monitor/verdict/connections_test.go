@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -23,12 +23,12 @@ func newConnectionCase() *connectionCase {
 	c, ids := new(connectionCase), []gateway.ID{{1}, {2}}
 	lan, virtual := netip.MustParsePrefix("10.99.0.0/24"), []netip.Addr{netip.MustParseAddr("10.99.0.250"), netip.MustParseAddr("fd99::250")}
 	for i, name := range []string{"a", "b"} {
-		g := cluster.Gateway{Node: ids[i], Name: name, Virtual: virtual, Links: []netip.Prefix{lan}}
+		g := model.Gateway{Node: ids[i], Name: name, Virtual: virtual, Links: []netip.Prefix{lan}}
 		c.Gateways, c.hosts = append(c.Gateways, Member{Alive: true, Gateway: g}), append(c.hosts, host{nodes: ids[i : i+1]})
 		c.Virtual = append(c.Virtual, vip.Status{Addr: virtual[i], Holder: ids[0], Next: ids[1:]})
 	}
 	c.Networks = []Network{{
-		cluster.Network{Name: "lan", Prefixes: []netip.Prefix{lan}, Via: ids, NAT: virtual[:1]},
+		model.Network{Name: "lan", Prefixes: []netip.Prefix{lan}, Via: ids, NAT: virtual[:1]},
 		[]api.Exit{{Rank: 1, Health: api.ExitHealthy}, {Rank: 2, Health: api.ExitHealthy}},
 	}}
 	return c

@@ -1,7 +1,7 @@
 package verdict
 
 import (
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/session/core"
@@ -27,7 +27,7 @@ var (
 
 // OfNewFile returns a warning, and true, if a device with this file will not or may not fail over. NAME in the warning's hint
 // stands for the device's name.
-func OfNewFile(f cluster.DeviceFile, e Entry) (api.Check, bool) {
+func OfNewFile(f model.DeviceFile, e Entry) (api.Check, bool) {
 	backups := len(f.Backups) > 0
 	p := failoverOptions{
 		gateway: e.Gateways > 1, virtual: e.Holders > 1, balancer: e.Balancer, backend: true,

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/node/internal/session/core"
 )
 
@@ -30,7 +30,7 @@ func TestOfNewFile(t *testing.T) {
 		{"gluetun", 0, Entry{Gateways: 3, Balancer: core.Balancer{Address: "lb:1", Checked: true}}, ""},
 		{"", 0, Entry{Gateways: 3, Balancer: core.Balancer{Address: "lb:1"}}, "will not fail over: a load balancer without"},
 	} {
-		c, warns := OfNewFile(cluster.DeviceFile{Kind: tt.kind, Backups: make([]cluster.BackupGateway, tt.backups)}, tt.entry)
+		c, warns := OfNewFile(model.DeviceFile{Kind: tt.kind, Backups: make([]model.BackupGateway, tt.backups)}, tt.entry)
 		if warns != (tt.want != "") || !strings.Contains(c.Text+"; "+c.Hint, tt.want) {
 			t.Errorf("%+v: got %+v", tt, c)
 		}

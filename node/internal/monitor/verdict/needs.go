@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/dns"
@@ -20,15 +20,15 @@ type Infrastructure struct {
 	Gateways []Member
 	Networks []Network
 	Virtual  []vip.Status
-	Names    cluster.DNS
+	Names    model.DNS
 	Linked   []peers.Gateway
 
-	ReturnRoutesMove bool // the administrator has declared that the return routes follow the live gateways; see cluster.SettingReturnRoutes
+	ReturnRoutesMove bool // the administrator has declared that the return routes follow the live gateways; see model.SettingReturnRoutes
 }
 
 // Member is a member of the cluster.
 type Member struct {
-	cluster.Gateway
+	model.Gateway
 	Alive bool
 }
 
@@ -42,7 +42,7 @@ func (in Infrastructure) member(id gateway.ID) Member {
 
 // Network is a network with the state of its exits, in the order of Via.
 type Network struct {
-	cluster.Network
+	model.Network
 	Exits []api.Exit
 }
 
@@ -104,7 +104,7 @@ func (in Infrastructure) networkNeeds() (all []need) {
 	return all
 }
 
-const otherNextHops = "; with BGP, OSPF or keepalived, change the setting " + cluster.SettingReturnRoutes + " instead"
+const otherNextHops = "; with BGP, OSPF or keepalived, change the setting " + model.SettingReturnRoutes + " instead"
 
 // canBecomeNextHop reports whether the return route of the routed network n can move to an exit. Unless the administrator has declared
 // so, the exit needs a virtual address. If n is on one of the exit's links, the address must be on that link. If n is beyond a router,
@@ -120,7 +120,7 @@ func (in Infrastructure) canBecomeNextHop(n Network, exit Member) bool {
 	inside := linksOf(n)
 	if len(inside) == 0 {
 		for _, other := range in.Networks {
-			if !slices.ContainsFunc(other.Prefixes, cluster.IsDefaultRoute) {
+			if !slices.ContainsFunc(other.Prefixes, model.IsDefaultRoute) {
 				inside = slices.Concat(inside, other.Prefixes, linksOf(other))
 			}
 		}

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 )
@@ -20,13 +20,13 @@ func TestVirtualAddressAsNextHop(t *testing.T) {
 		"10.1.0.250":  {"b"},
 		"10.2.0.250":  {"a"},
 	} {
-		in := Infrastructure{Gateways: []Member{{Alive: true, Gateway: cluster.Gateway{
+		in := Infrastructure{Gateways: []Member{{Alive: true, Gateway: model.Gateway{
 			Node: exit, Virtual: []netip.Addr{netip.MustParseAddr(virtual)},
 			Links: []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), lanA, lanB},
 		}}}}
 		for name, prefix := range map[string]netip.Prefix{"a": partOfA, "b": lanB, "beyond": beyondRouter} {
 			in.Networks = append(in.Networks, Network{
-				cluster.Network{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []gateway.ID{exit}, Routed: true},
+				model.Network{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []gateway.ID{exit}, Routed: true},
 				[]api.Exit{{Rank: 1, Health: api.ExitHealthy}},
 			})
 		}

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -60,7 +60,7 @@ const (
 )
 
 // applies reports whether device k is at risk. stats must come from its owner.
-func (r risk) applies(k cluster.Key, stats devices.Stats) bool {
+func (r risk) applies(k model.Key, stats devices.Stats) bool {
 	silent, _ := stats.Silent(k)
 	return r == atRisk || (r == riskIfActive && !silent)
 }
@@ -80,15 +80,15 @@ func (a *Assessor) riskOf(row placement.Session, outlook core.Outlook, o outage)
 	return p, riskIfActive
 }
 
-func (a *Assessor) hasLiveBackup(k cluster.Key) bool {
+func (a *Assessor) hasLiveBackup(k model.Key) bool {
 	f := a.store.DeviceFile(k)
-	return slices.ContainsFunc(f.Backups, func(b cluster.BackupGateway) bool { return b.Node != f.Gateway && a.stats.Lives(b.Node) })
+	return slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return b.Node != f.Gateway && a.stats.Lives(b.Node) })
 }
 
 // Dependency is a group of devices that the same failure would or might cut off.
 type Dependency struct {
 	Gateway   gateway.ID // their entry gateway
-	Devices   []cluster.Key
+	Devices   []model.Key
 	Uncertain bool   // other gateways may reach the devices, but none has tried
 	Hint      string // advice for the administrator
 }
@@ -96,7 +96,7 @@ type Dependency struct {
 // dependencies returns the devices that are at risk in an outage, among the rows that match. It waits for their owners for at most
 // a second, or until ctx ends.
 func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placement.Session) bool) (all []Dependency) {
-	add := func(k cluster.Key, entry gateway.ID, p assessment) {
+	add := func(k model.Key, entry gateway.ID, p assessment) {
 		d := Dependency{Gateway: entry, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
 		i := slices.IndexFunc(all, func(e Dependency) bool {
 			return e.Gateway == d.Gateway && e.Uncertain == d.Uncertain && e.Hint == d.Hint
@@ -106,7 +106,7 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 		}
 		all[i].Devices = append(all[i].Devices, k)
 	}
-	asked := map[cluster.Key]gateway.ID{}
+	asked := map[model.Key]gateway.ID{}
 	for row := range a.sessions.Table().Owned() {
 		if !match(row) {
 			continue

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"strings"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/peers"
@@ -28,7 +28,7 @@ type Cluster struct {
 	Infrastructure
 
 	GatewayName func(gateway.ID) string
-	DeviceName  func(cluster.Key) string
+	DeviceName  func(model.Key) string
 	// ProblemsOf returns the problems of a live gateway. If they are unknown, it returns one of the kind problem.GatewayUnknown.
 	ProblemsOf func(gateway.ID) []api.Check
 }
@@ -36,7 +36,7 @@ type Cluster struct {
 // Assess writes the verdict to o: CanLoseOne, Unknown, Because, Hint, Losses and Connections.
 func Assess(c Cluster, o *api.Overview) {
 	hosts := hostsOf(c.Living, c.GatewayName, c.ProblemsOf)
-	v := assess(model{c.Self, hosts, c.Absent, slices.Concat(c.deviceNeeds(), c.needs())})
+	v := assess(situation{c.Self, hosts, c.Absent, slices.Concat(c.deviceNeeds(), c.needs())})
 	o.CanLoseOne, o.Unknown, o.Because, o.Hint, o.Losses = v.yes, v.unknown, v.because, v.hint, v.losses
 	o.Connections = c.assessConnections(hosts, c.ProblemsOf)
 }
@@ -57,8 +57,8 @@ func (c Cluster) deviceNeeds() (all []need) {
 	return all
 }
 
-// model describes what devices depend on and which gateways provide it.
-type model struct {
+// situation describes what devices depend on and which gateways provide it.
+type situation struct {
 	self   string // name of the evaluating gateway
 	hosts  []host
 	absent []peers.Gateway
@@ -120,7 +120,7 @@ type hostFailure struct {
 }
 
 // assess simulates the failure of each host and reports the worst case.
-func assess(m model) evaluation {
+func assess(m situation) evaluation {
 	var v evaluation
 	var worst hostFailure
 	for i, h := range m.hosts {
@@ -164,7 +164,7 @@ func assess(m model) evaluation {
 }
 
 // without returns the effect of losing m.hosts[index].
-func (m model) without(index int) hostFailure {
+func (m situation) without(index int) hostFailure {
 	h, rest := m.hosts[index], host{}
 	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
 		rest.gateways, rest.accepting = append(rest.gateways, o.gateways...), append(rest.accepting, o.accepting...)

@@ -46,7 +46,7 @@ func TestAssess(t *testing.T) {
 			"-", "a cannot see d, which may have failed or may be serving devices across a network split",
 		},
 	} {
-		v := assess(model{self: "a", hosts: c.hosts, absent: c.absent})
+		v := assess(situation{self: "a", hosts: c.hosts, absent: c.absent})
 		var unsafe []string
 		for _, l := range v.losses {
 			if !l.Safe {
@@ -93,7 +93,7 @@ func TestAssessNeeds(t *testing.T) {
 			}
 			return []api.Check{problem.PathMTU.New("it is narrow", ""), problem.PathDegraded.New("it is broken", "")}
 		})
-		if v := assess(model{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
+		if v := assess(situation{hosts: hosts, needs: c.needs}); v.because != c.because || v.yes != strings.Contains(c.because, "%") {
 			t.Errorf("%+v\nwant because %s", v, c.because)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/miekg/dns"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -27,14 +28,14 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 		return err
 	}
 	changed := func(name string) bool { _, ok := changes[name]; return ok }
-	if changed(cluster.SettingDNSResolvers) || changed(cluster.SettingDNSDomain) {
+	if changed(model.SettingDNSResolvers) || changed(model.SettingDNSDomain) {
 		for _, r := range next.Resolvers {
 			if err := checkResolver(r, next, pool.InnerAddresses(), gateways); err != nil {
 				return err
 			}
 		}
 	}
-	if !changed(cluster.SettingDNSPublicName) || next.PublicName == "" {
+	if !changed(model.SettingDNSPublicName) || next.PublicName == "" {
 		return nil
 	}
 	var problems []*fault.Error
@@ -49,7 +50,7 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 	return nil
 }
 
-func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gateways []cluster.Gateway) error {
+func checkResolver(r model.Resolver, d model.DNS, inner []netip.Addr, gateways []model.Gateway) error {
 	const hint = "use a resolver outside the cluster; if none is set, each gateway uses its host's resolver"
 	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
 		return fault.Errorf(fault.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
@@ -63,7 +64,7 @@ func checkResolver(r cluster.Resolver, d cluster.DNS, inner []netip.Addr, gatewa
 }
 
 // listensAt reports whether gateway g answers DNS queries for the cluster's public name at the given address.
-func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
+func listensAt(g model.Gateway, at netip.AddrPort) bool {
 	a := at.Addr()
 	if listen, err := netip.ParseAddrPort(g.DNS); err == nil && !listen.Addr().IsUnspecified() {
 		return listen == at
@@ -75,10 +76,10 @@ func listensAt(g cluster.Gateway, at netip.AddrPort) bool {
 }
 
 // LeadsTo reports whether the cluster's public name can resolve to gateway g.
-func LeadsTo(d cluster.DNS, g cluster.Gateway) bool { return leftOut(g, d) == nil }
+func LeadsTo(d model.DNS, g model.Gateway) bool { return leftOut(g, d) == nil }
 
 // leftOut returns the reason why the public name cannot resolve to gateway g, or nil if it can.
-func leftOut(g cluster.Gateway, d cluster.DNS) *fault.Error {
+func leftOut(g model.Gateway, d model.DNS) *fault.Error {
 	switch _, name, port := publicHost(g); {
 	case name != "" && within(name, d.PublicName+"."):
 		return fault.Errorf(fault.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
@@ -186,7 +187,7 @@ func (v *view) probeResolvers(ctx context.Context) []api.Check {
 
 // checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero Check.
 func (v *view) checkHiddenZone(ctx context.Context) api.Check {
-	if !v.Inside || v.Domain == cluster.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
+	if !v.Inside || v.Domain == model.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
 		return api.Check{}
 	}
 	isForeignZone := func(rr dns.RR) bool { // ignore the cluster's own SOA, which a resolver may be forwarding
@@ -197,7 +198,7 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 		m, err := v.forwarder.exchange(ctx, r, question{name: v.inside.domain, kind: dns.TypeSOA})
 		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
 			return problem.DNSResolver.New(fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
-				fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, cluster.Resolver{Domain: v.Domain, Addr: r.addr}))
+				fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, model.Resolver{Domain: v.Domain, Addr: r.addr}))
 		}
 	}
 	return api.Check{}

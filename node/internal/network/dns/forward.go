@@ -18,7 +18,7 @@ import (
 	"github.com/miekg/dns"
 	"golang.org/x/sync/singleflight"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 )
@@ -57,7 +57,7 @@ type forwarder struct {
 	cache map[question]cachedAnswer
 }
 
-func (s *Server) newForwarder(chosen []cluster.Resolver) *forwarder {
+func (s *Server) newForwarder(chosen []model.Resolver) *forwarder {
 	f := &forwarder{host: s.host.get, exchange: s.exchange, limits: s.limits, log: s.cfg.Log, cache: map[question]cachedAnswer{}}
 	for _, r := range chosen {
 		f.chosen = append(f.chosen, &resolver{domain: r.Domain + ".", addr: r.Addr})
@@ -284,7 +284,7 @@ func (h health) isDead(now time.Time) bool {
 }
 
 func (r *resolver) String() string {
-	text := "resolver " + cluster.Resolver{Domain: strings.TrimSuffix(r.domain, "."), Addr: r.addr}.String()
+	text := "resolver " + model.Resolver{Domain: strings.TrimSuffix(r.domain, "."), Addr: r.addr}.String()
 	if r.ofHost {
 		text += " of this host"
 	}
@@ -459,7 +459,7 @@ func meshRequest(to netip.AddrPort, message []byte) []byte {
 func (s *Server) parseMeshRequest(payload []byte) (to netip.AddrPort, r *request) {
 	address, message, _ := strings.Cut(string(payload), " ")
 	to, _ = netip.ParseAddrPort(address)
-	if !slices.ContainsFunc(s.view.Load().Resolvers, func(c cluster.Resolver) bool { return c.Addr == to }) {
+	if !slices.ContainsFunc(s.view.Load().Resolvers, func(c model.Resolver) bool { return c.Addr == to }) {
 		return to, nil
 	}
 	return to, parse([]byte(message))
@@ -476,7 +476,7 @@ func (s *Server) exchangeAt(ctx context.Context, exit gateway.ID, payload []byte
 }
 
 // exitsTo returns the gateways that offer the network of an address.
-func exitsTo(a netip.Addr, networks []cluster.Network) []gateway.ID {
+func exitsTo(a netip.Addr, networks []model.Network) []gateway.ID {
 	for _, n := range networks {
 		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return n.Via

@@ -18,7 +18,7 @@ import (
 
 	"github.com/miekg/dns"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 // upstream is the resolvers of a test.
@@ -333,13 +333,13 @@ func TestOtherGatewaysAskChosenResolversOnly(t *testing.T) {
 }
 
 func TestCheckResolver(t *testing.T) {
-	gateways := []cluster.Gateway{{Public: "192.0.2.1:51820", DNS: ":53"}, {Public: "192.0.2.2:51820", DNS: "10.0.0.2:5353"}, {Public: "192.0.2.3:1"}}
+	gateways := []model.Gateway{{Public: "192.0.2.1:51820", DNS: ":53"}, {Public: "192.0.2.2:51820", DNS: "10.0.0.2:5353"}, {Public: "192.0.2.3:1"}}
 	for text, ok := range map[string]bool{
 		"100.64.0.1": false, "192.0.2.1": false, "10.0.0.2:5353": false, "x.mesh.test=10.0.0.53": true,
 		"192.0.2.1:153": true, "192.0.2.2:5353": true, "192.0.2.3": true, "vpn.example.org=192.0.2.1": true,
 	} {
-		r, _ := cluster.ParseResolvers(text)
-		if err := checkResolver(r[0], cluster.DNS{Domain: "mesh.test", PublicName: "vpn.example.org"}, ips("100.64.0.1"), gateways); (err == nil) != ok {
+		r, _ := model.ParseResolvers(text)
+		if err := checkResolver(r[0], model.DNS{Domain: "mesh.test", PublicName: "vpn.example.org"}, ips("100.64.0.1"), gateways); (err == nil) != ok {
 			t.Errorf("%s: %v", text, err)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/checksum"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -40,24 +40,24 @@ func testServer(resolvers string) *Server {
 		pool: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("fd00::/64")},
 	}}
 	v.Inside = true
-	v.Resolvers, _ = cluster.ParseResolvers(resolvers)
+	v.Resolvers, _ = model.ParseResolvers(resolvers)
 	v.Domain = "mesh.test"
 	v.forwarder, v.inside.shared = s.newForwarder(v.Resolvers), sharedDomains(v.DNS)
 	v.inside.delegated = reverseDomains(v.DNS)
-	for i, d := range []cluster.Device{
+	for i, d := range []model.Device{
 		{Name: "GWA", Addresses: ips("100.64.0.2")},
-		{Name: "printer", Addresses: ips("100.64.0.3"), Details: cluster.Details{OwnerID: "1"}},
+		{Name: "printer", Addresses: ips("100.64.0.3"), Details: model.Details{OwnerID: "1"}},
 		{Name: "Anna.Laptop", Addresses: ips("100.64.0.4", "fd00::4")},
 		{Name: "anna_laptop", Addresses: ips("100.64.0.5")},
 		{Name: "Printer", Addresses: ips("100.64.0.6")},
-		{Name: "WPAD", Addresses: ips("100.64.0.7"), Details: cluster.Details{OwnerID: "1"}},
+		{Name: "WPAD", Addresses: ips("100.64.0.7"), Details: model.Details{OwnerID: "1"}},
 		{Name: "bare"},
 		{Name: "vpn", Addresses: ips("100.64.0.9")},
 	} {
-		d.Key, d.Created = cluster.Key{31: byte(100 - i)}, time.Unix(int64(i), 0)
+		d.Key, d.Created = model.Key{31: byte(100 - i)}, time.Unix(int64(i), 0)
 		v.inside.hosts.set(d.Key, deviceHost(d))
 	}
-	g := cluster.Gateway{Node: gateway.ID{1}, Name: "gwa", Mesh: []netip.AddrPort{ipPort("192.0.2.1:7946"), ipPort("127.0.0.1:7946")}}
+	g := model.Gateway{Node: gateway.ID{1}, Name: "gwa", Mesh: []netip.AddrPort{ipPort("192.0.2.1:7946"), ipPort("127.0.0.1:7946")}}
 	v.inside.hosts.set(gatewayID(g.Node), gatewayHost(g))
 	s.view.Store(v)
 	return s
@@ -165,7 +165,7 @@ func TestOwnNames(t *testing.T) {
 		m.Question[0].Name != mixed || m.Answer[0].Header().Name != mixed || m.IsEdns0() == nil || !m.Authoritative || !m.RecursionAvailable {
 		t.Errorf("%v, %v", &m, err)
 	}
-	s.view.Load().inside.hosts.set(cluster.Key{31: 98}, nil)
+	s.view.Load().inside.hosts.set(model.Key{31: 98}, nil)
 	if got := summary(askAtOnce(s, "100.64.0.4", query("anna-laptop.mesh.test.", dns.TypeA))); got != "NOERROR 100.64.0.5" {
 		t.Errorf("after the older one was removed: %s", got)
 	}
@@ -191,7 +191,7 @@ func TestSharedDomain(t *testing.T) {
 		{"10.0.0.1,test=10.0.0.1", "wiki.mesh.test.", "NXDOMAIN in mesh.test."},
 	} {
 		s := testServer(c.resolvers)
-		d := cluster.Device{Key: cluster.Key{1, 2}, Name: "mail", Addresses: ips("100.64.0.10"), Details: cluster.Details{OwnerID: "1"}}
+		d := model.Device{Key: model.Key{1, 2}, Name: "mail", Addresses: ips("100.64.0.10"), Details: model.Details{OwnerID: "1"}}
 		s.view.Load().inside.hosts.set(d.Key, deviceHost(d))
 		if got := summary(askAtOnce(s, "100.64.0.4", query(c.name, dns.TypeA))); got != c.want {
 			t.Errorf("%s with %s: %s, want %s", c.name, c.resolvers, got, c.want)

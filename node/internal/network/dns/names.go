@@ -12,6 +12,7 @@ import (
 	"github.com/miekg/dns"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -23,7 +24,7 @@ func label(name string) string {
 			return r
 		}
 		return '-'
-	}, strings.ToLower(name[:min(len(name), cluster.MaxName)]))
+	}, strings.ToLower(name[:min(len(name), model.MaxName)]))
 }
 
 // reserved lists the labels that operating systems look up to find a proxy, a router or the local host. A device gets such a label only
@@ -35,8 +36,8 @@ type host struct {
 	label     string
 	addresses []netip.Addr
 	rank      rank
-	created   int64       // Unix milliseconds
-	id        cluster.Key // device key, or gateway ID padded with zeros
+	created   int64     // Unix milliseconds
+	id        model.Key // device key, or gateway ID padded with zeros
 }
 
 type rank uint8
@@ -54,7 +55,7 @@ func compareHosts(a, b *host) int {
 }
 
 // deviceHost returns nil for a device that has no name in the DNS.
-func deviceHost(d cluster.Device) *host {
+func deviceHost(d model.Device) *host {
 	h := &host{label: label(d.Name), addresses: d.Addresses, rank: adminRank, created: d.Created.UnixMilli(), id: d.Key}
 	if d.NamedBy == cluster.NamedByDevice {
 		h.rank = deviceRank
@@ -68,7 +69,7 @@ func deviceHost(d cluster.Device) *host {
 }
 
 // gatewayHost returns nil for a gateway that has not published its name yet.
-func gatewayHost(g cluster.Gateway) *host {
+func gatewayHost(g model.Gateway) *host {
 	h := &host{label: label(g.Name), rank: gatewayRank, id: gatewayID(g.Node)}
 	for _, at := range g.Mesh {
 		if a := at.Addr().Unmap(); a.IsGlobalUnicast() {
@@ -81,7 +82,7 @@ func gatewayHost(g cluster.Gateway) *host {
 	return h
 }
 
-func gatewayID(n gateway.ID) (id cluster.Key) {
+func gatewayID(n gateway.ID) (id model.Key) {
 	copy(id[:], n[:])
 	return id
 }
@@ -89,7 +90,7 @@ func gatewayID(n gateway.ID) (id cluster.Key) {
 // hosts indexes devices and gateways by label and by address, using about 400 bytes per host. The zero value is empty.
 type hosts struct {
 	mu        sync.RWMutex // held for one host's lookup or update at a time
-	byID      map[cluster.Key]*host
+	byID      map[model.Key]*host
 	byLabel   claims[string]
 	byAddress claims[netip.Addr]
 }
@@ -110,11 +111,11 @@ func (c claims[K]) remove(key K, h *host) {
 }
 
 // set replaces the host that has the given ID. If h is nil, the host is removed.
-func (x *hosts) set(id cluster.Key, h *host) {
+func (x *hosts) set(id model.Key, h *host) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.byID == nil {
-		x.byID, x.byLabel, x.byAddress = map[cluster.Key]*host{}, claims[string]{}, claims[netip.Addr]{}
+		x.byID, x.byLabel, x.byAddress = map[model.Key]*host{}, claims[string]{}, claims[netip.Addr]{}
 	}
 	if old := x.byID[id]; old != nil {
 		delete(x.byID, id)
@@ -177,7 +178,7 @@ type insideZone struct {
 }
 
 // reverseDomains returns the resolver domains that are reverse zones.
-func reverseDomains(d cluster.DNS) (domains []string) {
+func reverseDomains(d model.DNS) (domains []string) {
 	for _, r := range d.Resolvers {
 		if domain := r.Domain + "."; within(domain, reverse4) || within(domain, reverse6) {
 			domains = append(domains, domain)
@@ -191,7 +192,7 @@ func (z *insideZone) isDelegated(name string) bool {
 }
 
 // sharedDomains returns the resolver domains that are within the cluster's domain.
-func sharedDomains(d cluster.DNS) (domains []string) {
+func sharedDomains(d model.DNS) (domains []string) {
 	for _, r := range d.Resolvers {
 		if within(r.Domain+".", d.Domain+".") {
 			domains = append(domains, r.Domain+".")
@@ -240,7 +241,7 @@ func (z *insideZone) answerReverse(r *request) *dns.Msg {
 	if !p.IsValid() || z.isDelegated(r.name) {
 		return nil
 	}
-	i := slices.IndexFunc(z.pool, func(pool netip.Prefix) bool { return cluster.Covers(pool, p) })
+	i := slices.IndexFunc(z.pool, func(pool netip.Prefix) bool { return model.Covers(pool, p) })
 	zone := r.name
 	if i >= 0 {
 		zone = reverseZone(r.name, p, z.pool[i])

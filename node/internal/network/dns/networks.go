@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
@@ -68,7 +69,7 @@ type networkServer struct {
 }
 
 // changesSources reports whether a change may affect NetworkConfig.Sources, other than those that rebuild the view.
-func changesSources(r cluster.Ref) bool { return r.Kind == cluster.KindRule }
+func changesSources(r cluster.Ref) bool { return r.Kind == model.KindRule }
 
 // networkLoop keeps sockets open while devices have names and the rules let any host connect to a device.
 func (s *Server) networkLoop(ctx context.Context) error {

@@ -12,7 +12,7 @@ import (
 
 	"github.com/miekg/dns"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn/kernel"
 )
@@ -139,7 +139,7 @@ func TestNetworkSockets(t *testing.T) {
 
 func TestNetworkAnswersDoNotAmplify(t *testing.T) {
 	s := testServer("")
-	large := cluster.Gateway{Node: gateway.ID{2}, Name: "gwb"}
+	large := model.Gateway{Node: gateway.ID{2}, Name: "gwb"}
 	for i := range 10 {
 		large.Mesh = append(large.Mesh, ipPort(fmt.Sprintf("[2001:db8::%d]:7946", i+1)))
 	}

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/net/ipv4"
 	"golang.org/x/net/ipv6"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -143,7 +143,7 @@ type nameServer struct {
 
 // publicHost returns the address or name, and the port, at which devices reach a gateway. A name is lower case and ends in a
 // dot.
-func publicHost(g cluster.Gateway) (a netip.Addr, name string, port uint16) {
+func publicHost(g model.Gateway) (a netip.Addr, name string, port uint16) {
 	host, text, _ := net.SplitHostPort(g.Public)
 	n, _ := strconv.ParseUint(text, 10, 16)
 	if a, err := netip.ParseAddr(host); err == nil {
@@ -157,7 +157,7 @@ func publicHost(g cluster.Gateway) (a netip.Addr, name string, port uint16) {
 
 // nameServers returns the name servers of a zone. Each is named after its address, so that the parent zone's records stay valid
 // when a gateway is renamed or replaced, and gateway names are not disclosed.
-func nameServers(zone string, gateways []cluster.Gateway) (all []nameServer) {
+func nameServers(zone string, gateways []model.Gateway) (all []nameServer) {
 	for _, g := range gateways {
 		if g.DNS == "" {
 			continue

@@ -14,7 +14,7 @@ import (
 	"github.com/miekg/dns"
 	"pgregory.net/rapid"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 )
@@ -22,7 +22,7 @@ import (
 func testZone(name string) *publicZone {
 	return &publicZone{
 		name: name, addresses: ips("192.0.2.1", "2001:db8::1", "192.0.2.2", "192.0.2.3"),
-		servers: nameServers(name, []cluster.Gateway{
+		servers: nameServers(name, []model.Gateway{
 			{Public: "192.0.2.1:51820", DNS: "10.0.0.1:53"},
 			{Public: "192.0.2.2:51820", DNS: "[2001:db8::2]:53"},
 			{Public: "Gw3.example.net:51820", DNS: ":53"},

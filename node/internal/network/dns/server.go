@@ -32,6 +32,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
@@ -101,9 +102,9 @@ type Server struct {
 
 // view is a read-only snapshot of the relevant store contents.
 type view struct {
-	cluster.DNS
-	gateways  []cluster.Gateway
-	networks  []cluster.Network
+	model.DNS
+	gateways  []model.Gateway
+	networks  []model.Network
 	inside    insideZone // has no hosts unless Inside is set
 	forwarder *forwarder
 }
@@ -223,15 +224,15 @@ func (s *Server) apply(c changes) error {
 }
 
 func (s *Server) readDevice(into *hosts, id string) error {
-	key, _ := base64.StdEncoding.DecodeString(id) // avoids cluster.ParseKey, which costs an X25519 operation
-	if len(key) != len(cluster.Key{}) {
+	key, _ := base64.StdEncoding.DecodeString(id) // avoids model.ParseKey, which costs an X25519 operation
+	if len(key) != len(model.Key{}) {
 		return nil
 	}
-	d, err := s.cfg.Store.Device(cluster.Key(key))
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) {
+	d, err := s.cfg.Store.Device(model.Key(key))
+	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return err
 	}
-	into.set(cluster.Key(key), deviceHost(d))
+	into.set(model.Key(key), deviceHost(d))
 	return nil
 }
 
@@ -290,7 +291,7 @@ func (s *Server) readHosts(v, old *view) error {
 		}
 	}
 	for _, g := range old.gateways {
-		if !slices.ContainsFunc(v.gateways, func(o cluster.Gateway) bool { return o.Node == g.Node }) {
+		if !slices.ContainsFunc(v.gateways, func(o model.Gateway) bool { return o.Node == g.Node }) {
 			all.set(gatewayID(g.Node), nil)
 		}
 	}

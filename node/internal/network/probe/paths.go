@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -265,7 +266,7 @@ func (p *Paths) plan(kernel PathKernel) []path {
 func (p *Paths) findPaths(plane PathKernel, alive map[gateway.ID][]netip.Addr, was []path) (paths []path, subnets []kernel.Path, err error) {
 	gateways := p.cfg.Store.Gateways()
 	// Only the first neighbours are probed. Start after this gateway, or all gateways would probe the same neighbours.
-	if own := slices.IndexFunc(gateways, func(g cluster.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
+	if own := slices.IndexFunc(gateways, func(g model.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
 		gateways = slices.Concat(gateways[own:], gateways[:own])
 	}
 	query, names := kernel.PathQuery{Taken: TakenIn(p.cfg.Store)}, map[netip.Addr]string{}

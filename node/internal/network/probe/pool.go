@@ -12,6 +12,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
@@ -60,7 +61,7 @@ func NewPoolProber(cfg PoolProberConfig) *PoolProber {
 }
 
 // Follow sets the networks for whose exits Take accepts answers. It does not retain the slice.
-func (p *PoolProber) Follow(networks []cluster.Network) {
+func (p *PoolProber) Follow(networks []model.Network) {
 	exits := exitsByTarget{}
 	for _, n := range networks {
 		if n.Routed && n.Probe.IsValid() {

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/net/ipv6"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/peers"
@@ -91,7 +92,7 @@ func (p *Prober) Run(ctx context.Context) error {
 
 func (p *Prober) readTargets() (targets []target, err error) {
 	own, err := p.cfg.Store.Gateway(p.cfg.Self)
-	if err != nil && !errors.Is(err, cluster.ErrNotFound) { // the entry is missing if the disk has been full since the gateway joined
+	if err != nil && !errors.Is(err, model.ErrNotFound) { // the entry is missing if the disk has been full since the gateway joined
 		return nil, err
 	}
 	if own.Probe.IsValid() {
@@ -177,7 +178,7 @@ func (p *Prober) ofUplink() Result {
 }
 
 // OfNetwork returns the result for a network. The state is unknown if the probe has yet to start.
-func (p *Prober) OfNetwork(n cluster.Network) Result {
+func (p *Prober) OfNetwork(n model.Network) Result {
 	if !n.Probe.IsValid() || !slices.Contains(n.Via, p.cfg.Self) {
 		return Result{}
 	}
@@ -332,7 +333,7 @@ func listenICMP(from, to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
 // ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
 func ChangesNetworks(r cluster.Ref) bool {
 	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
-		r == cluster.Ref{Kind: "setting", ID: cluster.SettingPool}
+		r == cluster.Ref{Kind: "setting", ID: model.SettingPool}
 }
 
 // NameHash returns a network's key in [peers.Probes.Networks].

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/peers"
@@ -49,8 +50,8 @@ type SourceProberConfig struct {
 	// return ErrNoSource.
 	Probe func(ctx context.Context, nat netip.Addr, to netip.AddrPort) error
 
-	OnNetworks func([]cluster.Network) // called with all networks before each round; see [PoolProber.Follow]
-	OnChange   func()                  // called when the state of a source probe has changed
+	OnNetworks func([]model.Network) // called with all networks before each round; see [PoolProber.Follow]
+	OnChange   func()                // called when the state of a source probe has changed
 }
 
 // SourceProber sends the source probes of the networks that this gateway offers. [network.Exits] acts on the results.
@@ -69,7 +70,7 @@ type sourceTarget struct {
 }
 
 // sourceTargetOf returns false if a gateway sends no source probe to a network.
-func sourceTargetOf(n cluster.Network, self gateway.ID) (t sourceTarget, ok bool) {
+func sourceTargetOf(n model.Network, self gateway.ID) (t sourceTarget, ok bool) {
 	if !n.Probe.IsValid() || !slices.Contains(n.Via, self) {
 		return t, false
 	}
@@ -145,7 +146,7 @@ func (p *SourceProber) Run(ctx context.Context) error {
 }
 
 // round sends the source probes of all networks at once, and returns the number of targets.
-func (p *SourceProber) round(ctx context.Context, networks []cluster.Network) int {
+func (p *SourceProber) round(ctx context.Context, networks []model.Network) int {
 	targets, histories := make([]sourceTarget, len(networks)), make([]SourceHistory, len(networks))
 	var probes sync.WaitGroup
 	for i, n := range networks {
@@ -169,7 +170,7 @@ func (p *SourceProber) round(ctx context.Context, networks []cluster.Network) in
 }
 
 // probe returns the next history of a target.
-func (p *SourceProber) probe(ctx context.Context, n cluster.Network, t sourceTarget) SourceHistory {
+func (p *SourceProber) probe(ctx context.Context, n model.Network, t sourceTarget) SourceHistory {
 	h, began := p.OfNetwork(n), time.Now()
 	if t.nat.IsValid() {
 		if holder, _ := p.cfg.Holders(t.nat); holder != p.cfg.Self {
@@ -212,7 +213,7 @@ func (p *SourceProber) record(results map[sourceTarget]SourceHistory) {
 }
 
 // OfNetwork returns the result for a network. The state of a routed network is unknown until it has been probed.
-func (p *SourceProber) OfNetwork(n cluster.Network) SourceHistory {
+func (p *SourceProber) OfNetwork(n model.Network) SourceHistory {
 	t, ok := sourceTargetOf(n, p.cfg.Self)
 	if !ok {
 		return SourceHistory{}

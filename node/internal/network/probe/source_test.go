@@ -12,7 +12,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
@@ -73,7 +73,7 @@ func newRoutedLAN(to netip.AddrPort) *routedLAN {
 	for _, id := range []gateway.ID{{1}, {2}, {3}} {
 		write := func(b []byte) { l.written = append(l.written, b) }
 		l.probers[id] = NewPoolProber(PoolProberConfig{Self: id, Mesh: l, Write: write})
-		l.probers[id].Follow([]cluster.Network{{Routed: true, Probe: to, Via: []gateway.ID{{1}, {2}}}})
+		l.probers[id].Follow([]model.Network{{Routed: true, Probe: to, Via: []gateway.ID{{1}, {2}}}})
 	}
 	return l
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
@@ -135,7 +136,7 @@ func (u *Uplink) Report() peers.Probe {
 }
 
 // State returns the state of a gateway's probe, for [api.Gateway.ProbeState].
-func (u *Uplink) State(g cluster.Gateway) string {
+func (u *Uplink) State(g model.Gateway) string {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	theirs := u.cfg.Peers.Of(g.Node).Report.Uplink

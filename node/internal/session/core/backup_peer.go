@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/wgconf"
@@ -269,7 +269,7 @@ func (c *Core) arrangeDial(d *device, row placement.Session) {
 
 // requestDial asks a gateway, possibly this one, to initiate a handshake with a device. If the request is lost, the backup peer's
 // next message causes another.
-func (c *Core) requestDial(initiator gateway.ID, k cluster.Key) {
+func (c *Core) requestDial(initiator gateway.ID, k model.Key) {
 	if initiator == c.self {
 		c.dialMapping(k, c.self)
 		return
@@ -279,7 +279,7 @@ func (c *Core) requestDial(initiator gateway.ID, k cluster.Key) {
 }
 
 // dialMapping initiates a handshake through this gateway's NAT mapping for a device, on behalf of an arbiter.
-func (c *Core) dialMapping(k cluster.Key, arbiter gateway.ID) {
+func (c *Core) dialMapping(k model.Key, arbiter gateway.ID) {
 	at, open := c.peek(k).paths.address(c.self)
 	if !open || !c.ready() || c.world.Own.stopping() {
 		return

@@ -16,7 +16,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
@@ -40,14 +40,14 @@ type Config struct {
 // change nothing and return at once. They do not reflect the effects of the current step.
 type Readers struct {
 	// Device returns a device's read-only record, or nil if the device is not enrolled, and whether the device may connect.
-	Device   func(cluster.Key) (record *cluster.DeviceRecord, allowed bool)
-	Activity func(cluster.Key) vpn.Activity
+	Device   func(model.Key) (record *model.DeviceRecord, allowed bool)
+	Activity func(model.Key) vpn.Activity
 	Traffic  func() Traffic
 	Backlog  func() bool // see vpn.Engine.AnyBacklog
 
 	// Only rebalancing needs the following two.
-	Flows       func(cluster.Key) map[vpn.PartnerID]int // see vpn.Engine.ExitsInUse
-	DirectTrunk func(gateway.ID) bool                   // whether the trunk to a gateway works without a fallback
+	Flows       func(model.Key) map[vpn.PartnerID]int // see vpn.Engine.ExitsInUse
+	DirectTrunk func(gateway.ID) bool                 // whether the trunk to a gateway works without a fallback
 }
 
 // Traffic counts the messages between this gateway and all devices.
@@ -79,7 +79,7 @@ type Core struct {
 	world World
 	out   []Effect
 
-	devices    map[cluster.Key]*device
+	devices    map[model.Key]*device
 	all        []*device // the values of devices, in an order that does not depend on chance
 	byEndpoint map[netip.AddrPort]*device
 	gateways   map[gateway.ID]*peer
@@ -111,7 +111,7 @@ func New(cfg Config, now time.Time) *Core {
 	c := &Core{
 		self: cfg.Self, table: cfg.Table, read: cfg.Read, rnd: rand.New(rand.NewPCG(cfg.Seed, 0)), log: cfg.Log,
 		now: now, world: World{Settings: new(Settings)},
-		devices: map[cluster.Key]*device{}, byEndpoint: map[netip.AddrPort]*device{}, gateways: map[gateway.ID]*peer{},
+		devices: map[model.Key]*device{}, byEndpoint: map[netip.AddrPort]*device{}, gateways: map[gateway.ID]*peer{},
 		steering: steering{placer: placement.NewPlacer(cfg.Self)},
 		failover: failover{planned: deviceQueue{bit: inPlanned}},
 		copies:   copies{queue: deviceQueue{bit: inCopies}, paced: now},

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -15,7 +15,7 @@ import (
 // device is all that this gateway knows about a device, apart from the rows in the session table. Every gateway has a record of
 // each device with a NAT mapping, so the state that few devices have is behind pointers, which are nil for the others.
 type device struct {
-	key     cluster.Key
+	key     model.Key
 	phase   Phase
 	queues  uint8 // the bits of the deviceQueue values that contain the device
 	timers  timers
@@ -61,7 +61,7 @@ func (d *device) repairing() *repair {
 }
 
 // device returns the record of a device, and adds the record if there is none.
-func (c *Core) device(k cluster.Key) *device {
+func (c *Core) device(k model.Key) *device {
 	d := c.devices[k]
 	if d == nil {
 		d = &device{key: k}
@@ -75,7 +75,7 @@ func (c *Core) device(k cluster.Key) *device {
 var noDevice device
 
 // peek returns the record of a device for reading.
-func (c *Core) peek(k cluster.Key) *device {
+func (c *Core) peek(k model.Key) *device {
 	if d := c.devices[k]; d != nil {
 		return d
 	}
@@ -100,7 +100,7 @@ func (c *Core) own(d *device) placement.Session {
 }
 
 // rowOf returns the row of a device's owner, or a new row if there is none.
-func (c *Core) rowOf(k cluster.Key) placement.Session {
+func (c *Core) rowOf(k model.Key) placement.Session {
 	row, owned := c.table.Owner(k)
 	if !owned {
 		row = placement.Session{Device: k, Since: c.world.Wall, Handshake: c.world.Wall}
@@ -108,11 +108,11 @@ func (c *Core) rowOf(k cluster.Key) placement.Session {
 	return row
 }
 
-func (c *Core) heardWithin(k cluster.Key, d time.Duration) bool {
+func (c *Core) heardWithin(k model.Key, d time.Duration) bool {
 	return c.read.Activity(k).Silence <= d
 }
 
-func (c *Core) keyedWithin(k cluster.Key, d time.Duration) bool {
+func (c *Core) keyedWithin(k model.Key, d time.Duration) bool {
 	return c.read.Activity(k).KeyAge <= d
 }
 
@@ -188,8 +188,8 @@ func (q *deviceQueue) take(n int) []*device {
 
 func (q *deviceQueue) takeAll() []*device { return q.take(len(q.devices)) }
 
-func keysOf(devices []*device) []cluster.Key {
-	keys := make([]cluster.Key, len(devices))
+func keysOf(devices []*device) []model.Key {
+	keys := make([]model.Key, len(devices))
 	for i, d := range devices {
 		keys[i] = d.key
 	}
@@ -197,7 +197,7 @@ func keysOf(devices []*device) []cluster.Key {
 }
 
 // onDevicesChanged reacts to new records in the store.
-func (c *Core) onDevicesChanged(keys []cluster.Key) {
+func (c *Core) onDevicesChanged(keys []model.Key) {
 	for _, k := range keys {
 		c.updateDialTarget(k)
 		d := c.peek(k)

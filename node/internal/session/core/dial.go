@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/vip"
@@ -71,7 +71,7 @@ func (t *dialTarget) check(owned, served bool, now time.Time) bool {
 }
 
 // updateDialTarget reads the endpoint of a device. The schedule starts over only if the endpoint has changed.
-func (c *Core) updateDialTarget(k cluster.Key) {
+func (c *Core) updateDialTarget(k model.Key) {
 	record, _ := c.read.Device(k)
 	if record == nil || !record.Enabled || record.Endpoint == "" {
 		if d := c.peek(k); d.dial != nil {
@@ -102,7 +102,7 @@ func (c *Core) scheduleDial(d *device) {
 	}
 }
 
-func (c *Core) onWanted(k cluster.Key) {
+func (c *Core) onWanted(k model.Key) {
 	if d := c.peek(k); d.dial != nil {
 		d.dial.wanted = true
 		c.scheduleDial(d)

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -29,18 +29,18 @@ type Report interface{ isReport() }
 // Effects on a device's session.
 type (
 	// Pause stops sending to a device.
-	Pause cluster.Key
+	Pause model.Key
 	// Unpause lets the engine send to a device again.
-	Unpause cluster.Key
+	Unpause model.Key
 	// Drop ends a device's session.
-	Drop cluster.Key
+	Drop model.Key
 	// CancelInitiate stops the retransmissions of a [Handshake].
-	CancelInitiate cluster.Key
+	CancelInitiate model.Key
 	// Keepalive sends an empty message to a device, which makes the device roam to this gateway.
-	Keepalive cluster.Key
+	Keepalive model.Key
 	// Handshake starts a handshake with a device.
 	Handshake struct {
-		Device cluster.Key
+		Device model.Key
 		Mode   HandshakeMode
 		Route  vpn.Route     // not for the modes that use the session's route
 		Lead   time.Duration // for Rehandshake
@@ -62,19 +62,19 @@ type (
 	}
 	// Forward passes the packets for a transferred device to its successor, beginning with those that [Transfer] has buffered.
 	Forward struct {
-		Device cluster.Key
+		Device model.Key
 		To     gateway.ID
 	}
 	// EndForward ends the buffering and forwarding for a device. If Deliver is set, the buffered packets are sent to the device.
 	EndForward struct {
-		Device  cluster.Key
+		Device  model.Key
 		Deliver bool
 	}
 )
 
 // DeviceRoute is a route to a device.
 type DeviceRoute struct {
-	Device cluster.Key
+	Device model.Key
 	Route  vpn.Route
 }
 
@@ -87,14 +87,14 @@ type (
 		Number  uint32
 	}
 	// ReviewChannels keeps the channels open that [Core.UsesChannel], of the listed devices or, if the list is empty, of all.
-	ReviewChannels []cluster.Key
+	ReviewChannels []model.Key
 	// Reroute switches a device to another route.
 	Reroute DeviceRoute
 	// RepeatResponse sends the response to a device's last initiation on another route.
 	RepeatResponse DeviceRoute
 	// TryDirect tries to reach a proxied device directly, for at least the given time.
 	TryDirect struct {
-		Device cluster.Key
+		Device model.Key
 		Route  vpn.Route
 		For    time.Duration
 	}
@@ -122,7 +122,7 @@ type (
 	ProbeNetwork []netip.Addr
 	// Resolve looks up the endpoint of a device. Its result is [Resolved].
 	Resolve struct {
-		Device   cluster.Key
+		Device   model.Key
 		Endpoint string // host:port
 		Attempt  int    // number of earlier lookups for the same purpose
 
@@ -130,7 +130,7 @@ type (
 	}
 	// DialTarget asks for one [Wanted] when a packet for a device is dropped. Without addresses, it withdraws that request.
 	DialTarget struct {
-		Device    cluster.Key
+		Device    model.Key
 		Addresses []netip.Addr
 		Initiator bool // this gateway would initiate the handshake
 	}
@@ -171,7 +171,7 @@ type (
 	// Copy sends standby copies of sessions to their successor. Its result is [Copied].
 	Copy struct {
 		To      Successor
-		Devices []cluster.Key
+		Devices []model.Key
 	}
 	// CopyFlows sends the flows of devices to the gateway that is about to get the devices. Its result is [FlowsCopied].
 	CopyFlows Copy
@@ -185,13 +185,13 @@ type (
 	// RequestKeepalive asks the owner of devices that send to this gateway for a keepalive to each.
 	RequestKeepalive struct {
 		To      gateway.ID
-		Devices []cluster.Key
+		Devices []model.Key
 		Route   vpn.Route // on which a single transferred device still sends; otherwise zero
 	}
 	// RequestDial asks a gateway to initiate a handshake through its NAT mapping for a device.
 	RequestDial struct {
 		To     gateway.ID
-		Device cluster.Key
+		Device model.Key
 	}
 	// ReportPaths tells a gateway of this gateway's NAT mappings. Its result is [PathsReported].
 	ReportPaths struct {
@@ -204,7 +204,7 @@ type (
 
 // TransferredSession is the part of the sender's row that a transfer carries, because the row itself may arrive later.
 type TransferredSession struct {
-	Device cluster.Key
+	Device model.Key
 	Epoch  uint64
 	Route  vpn.Route // zero: unknown
 }
@@ -216,7 +216,7 @@ type (
 	// UseRoute is a device's new route.
 	UseRoute vpn.Route
 	// Refused lists the devices of a [Handover] that belong to another gateway.
-	Refused []cluster.Key
+	Refused []model.Key
 	// FormerPaths lists the NAT mappings that the first [PathReport] of a gateway has replaced.
 	FormerPaths []Path
 )
@@ -225,7 +225,7 @@ type (
 type (
 	// Steered says which gateway answers an initiation that a device has sent to this gateway.
 	Steered struct {
-		Device  cluster.Key
+		Device  model.Key
 		To      gateway.ID
 		Outcome SteeringOutcome
 	}
@@ -235,22 +235,22 @@ type (
 	TakenOver struct {
 		Cause     string              // api.MoveFailover, api.MoveDrain or api.MoveSpread
 		Sessions  []placement.Session // the previous owners' rows; not empty
-		Continued []cluster.Key       // the devices that keep their keys
+		Continued []model.Key         // the devices that keep their keys
 	}
 	// Kept is the previous owner's row of a device that has responded in a peer test, and stays here as part of a failover.
 	Kept placement.Session
 	// Withdrawn says that the claim on a device was withdrawn. The device may still respond.
-	Withdrawn cluster.Key
+	Withdrawn model.Key
 	// Abandoned says that this gateway neither serves a device nor tries to.
-	Abandoned cluster.Key
+	Abandoned model.Key
 	// PortChanged says that a device that may be behind a load balancer has sent from a new port of the same address.
 	PortChanged struct {
-		Device  cluster.Key
+		Device  model.Key
 		Source  netip.Addr
 		RxBytes uint64 // of its session so far
 	}
 	// FileMisread says that a device has sent traffic to a backup gateway, which its configuration file does not ask for.
-	FileMisread cluster.Key
+	FileMisread model.Key
 )
 
 func (Pause) forEngine()             {}

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -126,12 +126,12 @@ func (c *Core) planFailover(dead gateway.ID) {
 // takeOverAnswered takes over the devices whose last initiation this gateway has passed to a dead gateway, with no newer row since.
 // The dead gateway may have responded, and died before its row was replicated. Such a device would keep sending there, and no other
 // gateway knows its address.
-func (c *Core) takeOverAnswered(dead gateway.ID) map[cluster.Key]bool {
+func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 	if c.world.Peers.Of(dead).Alive() || c.partition.muted || c.partition.replies(dead) { // that gateway may be alive
 		return nil
 	}
 	var rows []placement.Session
-	taken := map[cluster.Key]bool{}
+	taken := map[model.Key]bool{}
 	for _, d := range c.all {
 		if d.decision == nil || d.decision.target != dead || c.now.Sub(d.decision.at) >= unconfirmedTTL {
 			continue

@@ -6,7 +6,7 @@ import (
 	"time"
 	"unique"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -126,7 +126,7 @@ const MaxTransitions = 16
 
 // Transition is a change of a device's phase at this gateway, or a handshake that this gateway has started.
 type Transition struct {
-	Device  cluster.Key
+	Device  model.Key
 	Time    time.Time // by World.Wall, to the millisecond; of the last repetition
 	Phase   Phase     // afterwards
 	Reason  Reason
@@ -172,7 +172,7 @@ const maxLatestDevices = 2000
 
 // Transitions returns the transitions of the last day, of the given devices or, if none is given, of the 2,000 devices with the
 // latest transitions. The transitions of each device are in order. The caller owns the slice.
-func (c *Core) Transitions(keys ...cluster.Key) (all []Transition) {
+func (c *Core) Transitions(keys ...model.Key) (all []Transition) {
 	if len(keys) == 0 {
 		changed := slices.DeleteFunc(slices.Clone(c.all), func(d *device) bool { return len(d.history) == 0 })
 		slices.SortFunc(changed, func(a, b *device) int {

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -27,10 +27,10 @@ type (
 	// AddressesLost lists addresses that devices send to, and that this gateway's host no longer has.
 	AddressesLost []netip.Addr
 	// DevicesChanged lists devices whose records in the store have changed.
-	DevicesChanged []cluster.Key
+	DevicesChanged []model.Key
 	// Started passes the routes that the devices had before this gateway started. The Core contacts the devices there.
 	Started struct {
-		Routes map[cluster.Key]cluster.LastRoute
+		Routes map[model.Key]model.LastRoute
 	}
 )
 
@@ -48,7 +48,7 @@ type (
 	SessionEvent vpn.Event
 	// Initiation is an authentic handshake initiation. The answer is [Respond], or none if the initiation goes to another gateway.
 	Initiation struct {
-		Device  cluster.Key
+		Device  model.Key
 		From    vpn.Route
 		Message []byte // the Core only passes it on
 	}
@@ -69,11 +69,11 @@ type (
 	// HeardThrough says that another gateway, From.Proxy, has forwarded an authentic message over the mesh. The answer is
 	// [UseRoute], or none if the device's route stays.
 	HeardThrough struct {
-		Device cluster.Key
+		Device model.Key
 		From   vpn.Route
 	}
 	// Wanted says that a packet for a device of a [DialTarget] was dropped, because the device has no session.
-	Wanted cluster.Key
+	Wanted model.Key
 )
 
 func (in SessionEvent) step(c *Core)       { c.onSessionEvent(vpn.Event(in)) }
@@ -84,7 +84,7 @@ func (in UnknownSource) step(c *Core)      { c.onUnknownSource(netip.AddrPort(in
 func (in UnknownResponse) step(c *Core)    { c.onUnknownResponse(netip.AddrPort(in)) }
 func (in Misrouted) step(c *Core)          { c.routeMisrouted(in) }
 func (in HeardThrough) step(c *Core)       { c.routeThrough(in.Device, in.From) }
-func (in Wanted) step(c *Core)             { c.onWanted(cluster.Key(in)) }
+func (in Wanted) step(c *Core)             { c.onWanted(model.Key(in)) }
 
 // From other gateways.
 type (
@@ -114,13 +114,13 @@ type (
 	// KeepaliveRequest is what another gateway has sent for a [RequestKeepalive].
 	KeepaliveRequest struct {
 		Sender gateway.ID
-		Device cluster.Key
+		Device model.Key
 		Route  vpn.Route
 	}
 	// DialRequest is what another gateway has sent for a [RequestDial].
 	DialRequest struct {
 		Sender gateway.ID
-		Device cluster.Key
+		Device model.Key
 	}
 	// PathReport is what another gateway has sent for a [ReportPaths]. The answer is [FormerPaths].
 	PathReport struct {
@@ -145,21 +145,21 @@ type (
 	// TookOver is the result of a [TakeOver]. It must be the next input.
 	TookOver struct {
 		TakeOver
-		Failed []cluster.Key // devices whose imported sessions were unusable
+		Failed []model.Key // devices whose imported sessions were unusable
 	}
 	// Copied is the result of a [Copy].
 	Copied struct {
 		Copy
-		Taken []cluster.Key
+		Taken []model.Key
 	}
 	// FlowsCopied says that a [CopyFlows] to this gateway has ended, with or without success.
 	FlowsCopied gateway.ID
 	// NotExported lists the devices of a [Transfer] that the engine could not export. It must be the next input.
-	NotExported []cluster.Key
+	NotExported []model.Key
 	// TransferEnded is the result of a [Transfer].
 	TransferEnded struct {
 		To     gateway.ID
-		Taken  []cluster.Key
+		Taken  []model.Key
 		Failed bool // no reply came, so the successor may have taken any of the devices
 	}
 	// PathsReported is the result of a [ReportPaths].

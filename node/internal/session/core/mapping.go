@@ -8,7 +8,7 @@ import (
 	"time"
 	"unique"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 )
@@ -18,7 +18,7 @@ const maxDevices = 1 << 20
 
 // Path is the NAT mapping of a device's backup peer: the address at which one gateway sees the device.
 type Path struct {
-	Device   cluster.Key    `cbor:"1,keyasint"`
+	Device   model.Key      `cbor:"1,keyasint"`
 	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid if the mapping has closed
 	Boot     int64          `cbor:"3,keyasint,omitempty"` // when the backup peer restarted, in Unix milliseconds by its clock; 0: it has not
 }
@@ -102,7 +102,7 @@ func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (le
 
 // setPath records the address at which a gateway sees a device, and reports whether it changed. An invalid address removes the
 // mapping.
-func (c *Core) setPath(k cluster.Key, n gateway.ID, at netip.AddrPort) (changed bool) {
+func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bool) {
 	if c.devices[k] == nil && (!at.IsValid() || len(c.devices) >= maxDevices) {
 		return false
 	}
@@ -156,8 +156,8 @@ func (c *Core) pathsOf(n gateway.ID) (all []Path) {
 type pathReports struct {
 	wanted   bool // the peer is alive
 	all      bool
-	changed  map[cluster.Key]int64 // the values are Path.Boot
-	inFlight bool                  // one RPC at a time keeps the reports in order
+	changed  map[model.Key]int64 // the values are Path.Boot
+	inFlight bool                // one RPC at a time keeps the reports in order
 }
 
 func (c *Core) startReports(p *peer) {
@@ -172,14 +172,14 @@ func (c *Core) endReports(p *peer) {
 }
 
 // reportChange schedules a report of a device's NAT mapping to all peers. The boot time may be 0.
-func (c *Core) reportChange(k cluster.Key, boot int64) {
+func (c *Core) reportChange(k model.Key, boot int64) {
 	for g := range c.world.Peers.All() {
 		p := c.peer(g.ID)
 		if !p.reports.wanted {
 			continue
 		}
 		if p.reports.changed == nil {
-			p.reports.changed = map[cluster.Key]int64{}
+			p.reports.changed = map[model.Key]int64{}
 		}
 		if boot != 0 || p.reports.changed[k] == 0 {
 			p.reports.changed[k] = boot
@@ -212,7 +212,7 @@ func (c *Core) reportPaths(p *peer) {
 	c.emit(r)
 }
 
-func compareKeys(a, b cluster.Key) int { return bytes.Compare(a[:], b[:]) }
+func compareKeys(a, b model.Key) int { return bytes.Compare(a[:], b[:]) }
 
 // onPathsReported ends a report. It restores the NAT mappings of this gateway's previous process, except where the engine already
 // has a newer mapping. A mapping that a renewed file lacks counts only if the device responds there. The device has probably loaded
@@ -239,7 +239,7 @@ func (c *Core) onPathsReported(in PathsReported) {
 // onPathReport records the NAT mappings of another gateway.
 func (c *Core) onPathReport(r PathReport) {
 	if r.First {
-		listed := make(map[cluster.Key]bool, len(r.Paths))
+		listed := make(map[model.Key]bool, len(r.Paths))
 		for _, p := range r.Paths {
 			listed[p.Device] = true
 		}

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 )
@@ -256,7 +256,7 @@ func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) b
 
 // Remaining returns the devices that this gateway serves, proxies, or has transferred without a confirmation so far. The number
 // "kept" says how many of these devices no other gateway reaches. The argument is the result of [Core.Proxied].
-func (c *Core) Remaining(proxied []placement.Session) (devices []cluster.Key, kept int) {
+func (c *Core) Remaining(proxied []placement.Session) (devices []model.Key, kept int) {
 	for _, row := range proxied {
 		if !c.peek(row.Device).phase.leaves() {
 			devices = append(devices, row.Device)
@@ -277,7 +277,7 @@ func (c *Core) Remaining(proxied []placement.Session) (devices []cluster.Key, ke
 }
 
 // HasLeft reports whether another gateway serves a device, without this gateway's help.
-func (c *Core) HasLeft(k cluster.Key) bool {
+func (c *Core) HasLeft(k model.Key) bool {
 	row, owned := c.table.Owner(k)
 	return owned && row.Owner != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
 }

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
@@ -38,17 +38,17 @@ func (c *Core) peer(id gateway.ID) *peer {
 
 // Settings is the part of the cluster's configuration that a Core needs. It is immutable.
 type Settings struct {
-	Policy      string // see cluster.SettingPolicy
-	Rebalance   bool   // see cluster.SettingRebalance
-	AnyAddress  bool   // see cluster.SettingSteeringAddresses
-	Preferences cluster.Preferences
+	Policy      string // see model.SettingPolicy
+	Rebalance   bool   // see model.SettingRebalance
+	AnyAddress  bool   // see model.SettingSteeringAddresses
+	Preferences model.Preferences
 
-	Members    map[gateway.ID]cluster.Gateway // only Name, Site and Public are used
-	Admissions []Admission                    // oldest first
+	Members    map[gateway.ID]model.Gateway // only Name, Site and Public are used
+	Admissions []Admission                  // oldest first
 
 	Balancers       map[gateway.ID]Balancer // of the members that have one
-	ClientBalancers cluster.Balancers       // see cluster.SettingClientBalancers
-	PublicName      string                  // see cluster.DNS
+	ClientBalancers model.Balancers         // see model.SettingClientBalancers
+	PublicName      string                  // see model.DNS
 }
 
 // Admission says when a gateway became a member.

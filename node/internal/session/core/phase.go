@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"net/netip"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -189,7 +189,7 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another gateway has claimed the device
 	row := own
 	row.Device, row.Owner = e.Device, self
-	row.MergeReceived(cluster.Received{Reset: e.ClockReset, Timestamp: e.Received})
+	row.MergeReceived(model.Received{Reset: e.ClockReset, Timestamp: e.Received})
 	if bytes.Compare(row.Sent[:], e.Sent[:]) < 0 {
 		row.Sent = e.Sent
 	}
@@ -316,7 +316,7 @@ func (c *Core) onStillHeard(d *device) {
 	case c.becomesProxy(d) && own.Health == Faulty: // without keys it only proxies, and never decrypts
 		c.drop(d, OnlyProxy, d.move.to)
 	case c.becomesProxy(d) || own.stopping() || c.now.Sub(d.move.since) < successorGrace:
-		c.emit(RequestKeepalive{d.move.to, []cluster.Key{d.key}, c.read.Activity(d.key).Route})
+		c.emit(RequestKeepalive{d.move.to, []model.Key{d.key}, c.read.Activity(d.key).Route})
 	default:
 		c.noteMiss(d)
 		c.reclaim(d, StillHeard, d.move.to)

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -17,9 +17,9 @@ func TestRowAfter(t *testing.T) {
 	addr := netip.MustParseAddrPort("192.0.2.9:4000")
 	ts := vpn.Timestamp{1}
 	event := func(k vpn.EventKind) vpn.Event {
-		return vpn.Event{Kind: k, Device: cluster.Key{7}, Endpoint: addr, Received: ts, At: at}
+		return vpn.Event{Kind: k, Device: model.Key{7}, Endpoint: addr, Received: ts, At: at}
 	}
-	own := placement.Session{Device: cluster.Key{7}, Owner: self, Endpoint: netip.MustParseAddrPort("192.0.2.8:1"), Since: at.Add(-time.Hour), Handshake: at.Add(-time.Minute)}
+	own := placement.Session{Device: model.Key{7}, Owner: self, Endpoint: netip.MustParseAddrPort("192.0.2.8:1"), Since: at.Add(-time.Hour), Handshake: at.Add(-time.Minute)}
 
 	// An initiation is no claim: another gateway's device stays with it.
 	for _, k := range []vpn.EventKind{vpn.Answered, vpn.Initiating} {

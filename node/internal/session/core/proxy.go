@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/clientkind"
@@ -19,7 +19,7 @@ import (
 func zoneless(r vpn.Route) bool { return r.Addr.Addr().Zone() == "" && r.Local.Zone() == "" }
 
 // rowBy returns a row in which only the device and its route are set.
-func rowBy(k cluster.Key, r vpn.Route) placement.Session {
+func rowBy(k model.Key, r vpn.Route) placement.Session {
 	return placement.Session{Device: k, Endpoint: r.Addr, Local: r.Local, Proxy: r.Proxy}
 }
 
@@ -38,14 +38,14 @@ func (c *Core) directTo(row placement.Session, at netip.AddrPort) vpn.Route {
 }
 
 // withDirect returns the proxied route r, extended so that the given direct address is tried too.
-func (c *Core) withDirect(k cluster.Key, r vpn.Route, at netip.AddrPort) vpn.Route {
+func (c *Core) withDirect(k model.Key, r vpn.Route, at netip.AddrPort) vpn.Route {
 	r.Direct, r.DirectLocal = at, c.directTo(rowBy(k, r), at).Local
 	return r
 }
 
 // addressOf returns this gateway's NAT mapping for a device. Without a mapping it returns the given address, at which another
 // gateway saw the device. The two differ behind a symmetric NAT, which uses a different port for each gateway.
-func (c *Core) addressOf(k cluster.Key, seen netip.AddrPort) netip.AddrPort {
+func (c *Core) addressOf(k model.Key, seen netip.AddrPort) netip.AddrPort {
 	if own, open := c.peek(k).paths.address(c.self); open {
 		return own
 	}
@@ -54,7 +54,7 @@ func (c *Core) addressOf(k cluster.Key, seen netip.AddrPort) netip.AddrPort {
 
 // openRoute opens the owner's end of the route's proxy channel, and reports whether that is possible. The number is 0 unless the
 // proxy has opened its end.
-func (c *Core) openRoute(k cluster.Key, r vpn.Route, number uint32) bool {
+func (c *Core) openRoute(k model.Key, r vpn.Route, number uint32) bool {
 	if !r.Addr.IsValid() || !zoneless(r) || !c.world.Peers.Of(r.Proxy).Port.Addr.IsValid() {
 		return false
 	}
@@ -101,7 +101,7 @@ func (c *Core) answerRoute(in SteeredInitiation) vpn.Route {
 
 // routeThrough makes a gateway the proxy of a device, after that gateway has forwarded an authentic message over the mesh. That
 // happens when the device has a new port, or its proxy has restarted.
-func (c *Core) routeThrough(k cluster.Key, r vpn.Route) {
+func (c *Core) routeThrough(k model.Key, r vpn.Route) {
 	d := c.peek(k)
 	own, _ := c.table.Own(k)
 	balanced := c.isBalanced(rowBy(k, r)) // a balancer has closed the old route

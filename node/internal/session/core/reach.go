@@ -6,7 +6,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/clientkind"
@@ -19,10 +19,10 @@ import (
 // so that all gateways get the same results.
 
 // noFile stands in for the file of a device that has just been removed.
-var noFile cluster.DeviceFile
+var noFile model.DeviceFile
 
 // fileOf returns the read-only record of a device's last configuration file.
-func (c *Core) fileOf(k cluster.Key) *cluster.DeviceFile {
+func (c *Core) fileOf(k model.Key) *model.DeviceFile {
 	if record, _ := c.read.Device(k); record != nil {
 		return record.File
 	}
@@ -30,18 +30,18 @@ func (c *Core) fileOf(k cluster.Key) *cluster.DeviceFile {
 }
 
 // endpointIn returns the IP address of a file's endpoint. The result is invalid if the endpoint is a host name or unknown.
-func endpointIn(f *cluster.DeviceFile) netip.Addr {
+func endpointIn(f *model.DeviceFile) netip.Addr {
 	at, _ := netip.ParseAddrPort(f.Endpoint)
 	return at.Addr()
 }
 
 // fileNames reports whether a device's latest configuration file lists a gateway as a backup gateway.
-func (c *Core) fileNames(k cluster.Key, n gateway.ID) bool {
-	return slices.ContainsFunc(c.fileOf(k).Backups, func(b cluster.BackupGateway) bool { return b.Node == n })
+func (c *Core) fileNames(k model.Key, n gateway.ID) bool {
+	return slices.ContainsFunc(c.fileOf(k).Backups, func(b model.BackupGateway) bool { return b.Node == n })
 }
 
 // hasBackupPeer reports whether a device has a NAT mapping for a gateway, or will open one according to its configuration file.
-func (c *Core) hasBackupPeer(k cluster.Key, n gateway.ID) bool {
+func (c *Core) hasBackupPeer(k model.Key, n gateway.ID) bool {
 	return c.peek(k).paths.has(n) || c.fileNames(k, n)
 }
 
@@ -81,7 +81,7 @@ func (c *Core) nonRoaming(row placement.Session) bool {
 }
 
 // keepsEndpoint reports whether a device's kind of client sends only to the endpoint in the device's file.
-func (c *Core) keepsEndpoint(k cluster.Key) bool {
+func (c *Core) keepsEndpoint(k model.Key) bool {
 	f := c.fileOf(k)
 	return clientkind.Of(f.Kind).KeepsEndpoint(len(f.Backups) > 0)
 }
@@ -97,7 +97,7 @@ func (c *Core) mayNeedEntry(row placement.Session) bool {
 // latestAt returns the latest row of a device, updated with the entry gateway and the local address at which an initiation has
 // arrived, on which nonRoaming depends. The row keeps its endpoint, with two exceptions in which the initiation's source address
 // replaces it: either address is a TCP connection, or the cluster has a load balancer and exactly one address is loopback.
-func (c *Core) latestAt(k cluster.Key, from netip.AddrPort, entry gateway.ID, local netip.Addr) placement.Session {
+func (c *Core) latestAt(k model.Key, from netip.AddrPort, entry gateway.ID, local netip.Addr) placement.Session {
 	last, _ := c.table.Latest(k)
 	last.Device, last.Proxy, last.Local = k, entry, local
 	tunnelled := len(c.world.Settings.Balancers) > 0 && from.Addr().IsLoopback() != last.Endpoint.Addr().IsLoopback()
@@ -190,8 +190,8 @@ func (c *Core) balancerOf(row placement.Session) Balancer {
 }
 
 // sendsTo reports whether a device with the configuration file f sends to a balancer. The "preferred" argument is the device's
-// entry in [cluster.SettingClientBalancers].
-func sendsTo(b Balancer, f *cluster.DeviceFile, preferred, publicName string) bool {
+// entry in [model.SettingClientBalancers].
+func sendsTo(b Balancer, f *model.DeviceFile, preferred, publicName string) bool {
 	if f.Client != nil && preferred != "" {
 		return preferred == b.Address
 	}
@@ -284,9 +284,9 @@ func (c *Core) addressWorks(n gateway.ID, row placement.Session, hasMapping bool
 // mayLearn reports whether a device can be relied on to use the address of gateway n. A NAT mapping shows that the file in use names
 // the gateway. A renewed file proves nothing, because the device may not have loaded the file yet. Our own client can use any
 // gateway, and finds another by itself.
-func (c *Core) mayLearn(k cluster.Key, n gateway.ID) bool {
-	f, g := c.fileOf(k), cluster.BackupGateway{Node: n, Endpoint: c.world.Settings.Members[n].Public}
-	named := !f.Renewed && (slices.Contains(f.Backups, g) || g == cluster.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
+func (c *Core) mayLearn(k model.Key, n gateway.ID) bool {
+	f, g := c.fileOf(k), model.BackupGateway{Node: n, Endpoint: c.world.Settings.Members[n].Public}
+	named := !f.Renewed && (slices.Contains(f.Backups, g) || g == model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
 	return (named || c.peek(k).paths.has(n) || c.world.Settings.AnyAddress || f.Client != nil) && !c.keepsEndpoint(k)
 }
 

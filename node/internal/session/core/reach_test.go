@@ -3,7 +3,7 @@ package core
 import (
 	"testing"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
 )
@@ -27,20 +27,20 @@ func TestAllowsDirect(t *testing.T) {
 
 func TestSendsTo(t *testing.T) {
 	const own, shared, name = "192.0.2.1:51820", "192.0.2.100:51820", "vpn.example.org:51820"
-	client, first := new(cluster.Client), gateway.ID{1}
+	client, first := new(model.Client), gateway.ID{1}
 	for what, c := range map[string]struct {
-		file      cluster.DeviceFile
+		file      model.DeviceFile
 		preferred string
 		want      bool
 	}{
 		"imported":                     {},
-		"older file":                   {cluster.DeviceFile{Endpoint: own, Gateway: first}, shared, false},
-		"the shared address":           {cluster.DeviceFile{Endpoint: shared}, "", true},
-		"public name":                  {cluster.DeviceFile{Endpoint: name}, "", true},
-		"client":                       {cluster.DeviceFile{Endpoint: own, Gateway: first, Client: client}, "", true},
-		"client with --endpoint":       {cluster.DeviceFile{Endpoint: own, Client: client}, "", false},
-		"client with this balancer":    {cluster.DeviceFile{Endpoint: own, Client: client}, shared, true},
-		"client with another balancer": {cluster.DeviceFile{Client: client}, own, false},
+		"older file":                   {model.DeviceFile{Endpoint: own, Gateway: first}, shared, false},
+		"the shared address":           {model.DeviceFile{Endpoint: shared}, "", true},
+		"public name":                  {model.DeviceFile{Endpoint: name}, "", true},
+		"client":                       {model.DeviceFile{Endpoint: own, Gateway: first, Client: client}, "", true},
+		"client with --endpoint":       {model.DeviceFile{Endpoint: own, Client: client}, "", false},
+		"client with this balancer":    {model.DeviceFile{Endpoint: own, Client: client}, shared, true},
+		"client with another balancer": {model.DeviceFile{Client: client}, own, false},
 	} {
 		if got := sendsTo(Balancer{Address: shared}, &c.file, c.preferred, "vpn.example.org"); got != c.want {
 			t.Errorf("%s: %v", what, got)

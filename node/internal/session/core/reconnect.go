@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
@@ -29,7 +29,7 @@ const (
 // reconnection contacts the devices that were connected before this gateway started, and of which no running gateway knows. Each
 // attempt has up to three stages: it asks the absent gateways whether they are running, tests that with one device, and sends.
 type reconnection struct {
-	routes  map[cluster.Key]cluster.LastRoute // of the devices that are still to be contacted
+	routes  map[model.Key]model.LastRoute // of the devices that are still to be contacted
 	ports   candidatePorts
 	end     time.Time // in case this gateway never may dial
 	attempt int
@@ -40,7 +40,7 @@ type reconnection struct {
 	rows   []placement.Session // the devices that this attempt has yet to contact, each with the route to use
 }
 
-func (c *Core) startReconnection(routes map[cluster.Key]cluster.LastRoute) {
+func (c *Core) startReconnection(routes map[model.Key]model.LastRoute) {
 	r := &reconnection{routes: routes, ports: newCandidatePorts(routes), end: c.now.Add(2 * sessionLife)}
 	if r.trusted = len(r.ports.byIP) > 0; r.trusted {
 		c.emit(WatchSources(slices.SortedFunc(maps.Keys(r.ports.byIP), netip.Addr.Compare)))
@@ -60,7 +60,7 @@ func (c *Core) advanceReconnection() {
 	case !r.asking.IsZero():
 		c.askAbsent(r)
 	default:
-		maps.DeleteFunc(r.routes, func(k cluster.Key, _ cluster.LastRoute) bool { return !c.mustContact(r, k) })
+		maps.DeleteFunc(r.routes, func(k model.Key, _ model.LastRoute) bool { return !c.mustContact(r, k) })
 		if len(r.routes) == 0 || r.attempt == quickReconnects+slowReconnects || c.now.After(r.end) {
 			c.reconnection = nil
 			c.emit(WatchSources(nil))
@@ -84,7 +84,7 @@ func (c *Core) endAttempt(r *reconnection) {
 // mustContact reports whether a device is still to be contacted. A device with an endpoint in the session table is not: it is
 // connected, or its successors are contacting it, or its session has ended meanwhile. The exception is a device that lost its session
 // for lack of this gateway. The other gateways' attempts may have left that device with an endpoint that it cannot use.
-func (c *Core) mustContact(r *reconnection, k cluster.Key) bool {
+func (c *Core) mustContact(r *reconnection, k model.Key) bool {
 	row, _ := c.table.Latest(k)
 	lost := row.Released && (row.Withdrawn() || row.Proxy == c.self) && c.world.Wall.Sub(row.Handshake) > vpn.RejectAfterTime
 	if row.Endpoint.IsValid() && !lost {
@@ -241,7 +241,7 @@ type candidatePorts struct {
 }
 
 // newCandidatePorts collects ports for those routes that come from a backup file.
-func newCandidatePorts(routes map[cluster.Key]cluster.LastRoute) candidatePorts {
+func newCandidatePorts(routes map[model.Key]model.LastRoute) candidatePorts {
 	s := candidatePorts{byIP: map[netip.Addr][]uint16{}, known: map[netip.AddrPort]bool{}}
 	for _, r := range routes {
 		if r.Entry.IsZero() {

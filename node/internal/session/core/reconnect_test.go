@@ -5,12 +5,12 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 func TestCandidatePorts(t *testing.T) {
 	stored, heard := netip.MustParseAddrPort("203.0.113.1:1001"), netip.MustParseAddrPort("203.0.113.1:2002")
-	ports := newCandidatePorts(map[cluster.Key]cluster.LastRoute{{1}: {Endpoint: stored}})
+	ports := newCandidatePorts(map[model.Key]model.LastRoute{{1}: {Endpoint: stored}})
 	ports.add(heard)
 	target := func(attempt int) netip.AddrPort { return ports.target(stored, attempt, func(int) int { return 0 }) }
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/clientkind"
 	"gatemesh/vpn"
@@ -41,8 +41,8 @@ type simDevice struct {
 	*sim
 	n       int
 	name    string
-	key     cluster.Key
-	record  cluster.DeviceRecord
+	key     model.Key
+	record  model.DeviceRecord
 	kind    clientkind.Kind
 	nat     string // "none", "cone" or "symmetric"
 	idle    bool   // it sends only keepalives

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -28,7 +28,7 @@ type host struct {
 
 	skew    time.Duration // of its wall clock
 	revoked []bool        // by device: its store has the revocation
-	routes  map[cluster.Key]cluster.LastRoute
+	routes  map[model.Key]model.LastRoute
 
 	deaf        bool   // it receives nothing at all
 	noFrames    bool   // it hears no other gateway on the segment
@@ -89,13 +89,13 @@ func (s *sim) start(h *host) {
 	g.virtual = vip.New(vip.Config{Self: h.id, StatusChanged: func() { g.notify(Changed{}) }})
 	g.table.Subscribe(func(row placement.Session) { g.merged = append(g.merged, row) })
 	g.core = New(Config{Self: h.id, Table: g.table, Peers: len(s.hosts) - 1, Seed: s.rnd.Uint64(), Log: discard, Read: Readers{
-		Device: func(k cluster.Key) (*cluster.DeviceRecord, bool) {
+		Device: func(k model.Key) (*model.DeviceRecord, bool) {
 			return &s.deviceOf(k).record, !h.revoked[s.deviceOf(k).n]
 		},
-		Activity:    func(k cluster.Key) vpn.Activity { return g.activity(s.deviceOf(k)) },
+		Activity:    func(k model.Key) vpn.Activity { return g.activity(s.deviceOf(k)) },
 		Traffic:     func() Traffic { return g.traffic },
 		Backlog:     func() bool { return false },
-		Flows:       func(cluster.Key) map[vpn.PartnerID]int { return nil },
+		Flows:       func(model.Key) map[vpn.PartnerID]int { return nil },
 		DirectTrunk: func(id gateway.ID) bool { return g.core.canProxy(id) },
 	}}, s.now)
 	h.process = g
@@ -198,7 +198,7 @@ func (g *simGateway) inject(m message, from netip.AddrPort, reroute func() vpn.R
 }
 
 // onSession calls a function with a device's session, if there is one.
-func (g *simGateway) onSession(k cluster.Key, f func(*session)) {
+func (g *simGateway) onSession(k model.Key, f func(*session)) {
 	if s := g.devices[g.deviceOf(k).n].session; s != nil {
 		f(s)
 	}
@@ -387,7 +387,7 @@ func (g *simGateway) onDatagram(from gateway.ID, in Misrouted) {
 }
 
 // importAll returns the devices whose sessions this gateway has imported. An export may be nil.
-func (g *simGateway) importAll(keys []cluster.Key, exports []*export) (taken []cluster.Key) {
+func (g *simGateway) importAll(keys []model.Key, exports []*export) (taken []model.Key) {
 	for i, k := range keys {
 		if exports[i] != nil && g.ready() && g.own.Duty != Draining && g.importSession(g.deviceOf(k), exports[i]) {
 			taken = append(taken, k)
@@ -401,7 +401,7 @@ func (g *simGateway) copySessions(e Copy) {
 	for _, k := range e.Devices {
 		exports = append(exports, g.export(g.deviceOf(k), e.To.Incarnation, false))
 	}
-	var taken []cluster.Key
+	var taken []model.Key
 	g.call(g.gateway(e.To.Node), func(p *simGateway) { taken = p.importAll(e.Devices, exports) }, func(ok bool) {
 		if !ok {
 			taken = nil
@@ -411,7 +411,7 @@ func (g *simGateway) copySessions(e Copy) {
 }
 
 func (g *simGateway) transfer(e Transfer) (skipped NotExported) {
-	var keys, taken []cluster.Key
+	var keys, taken []model.Key
 	var exports []*export
 	for _, s := range e.Sessions {
 		keys, exports = append(keys, s.Device), append(exports, g.export(g.deviceOf(s.Device), e.To.Incarnation, true))
@@ -427,7 +427,7 @@ func (g *simGateway) transfer(e Transfer) (skipped NotExported) {
 		taken = p.importAll(keys, exports)
 		sessions := slices.DeleteFunc(slices.Clone(e.Sessions), func(s TransferredSession) bool { return !slices.Contains(taken, s.Device) })
 		refused, _ := p.step(Handover{g.id, sessions, e.Spread}).(Refused)
-		taken = slices.DeleteFunc(taken, func(k cluster.Key) bool { return slices.Contains(refused, k) })
+		taken = slices.DeleteFunc(taken, func(k model.Key) bool { return slices.Contains(refused, k) })
 	}, func(ok bool) {
 		if !ok {
 			taken = nil
@@ -454,7 +454,7 @@ func (g *simGateway) saveRoutes() {
 	}
 }
 
-func (g *simGateway) savedRoutes() map[cluster.Key]cluster.LastRoute { return maps.Clone(g.routes) }
+func (g *simGateway) savedRoutes() map[model.Key]model.LastRoute { return maps.Clone(g.routes) }
 
 // learnRevocation applies a revocation that has reached this gateway's store.
 func (g *simGateway) learnRevocation(d *simDevice) {

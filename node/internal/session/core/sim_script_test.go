@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/clientkind"
 )
@@ -126,7 +126,7 @@ func (s *sim) configure(o map[string]string) {
 	s.addressing, s.capacity, s.delay = cmp.Or(addressing(o["addressing"]), ownAddressing), number(cmp.Or(o["capacity"], "100")), duration(cmp.Or(o["delay"], "2ms"))
 	s.settings = &Settings{
 		Rebalance: true, AnyAddress: o["addresses"] == "any",
-		Members: map[gateway.ID]cluster.Gateway{}, Balancers: map[gateway.ID]Balancer{},
+		Members: map[gateway.ID]model.Gateway{}, Balancers: map[gateway.ID]Balancer{},
 	}
 	sites := strings.Split(o["sites"], ",")
 	for n := range number(o["gateways"]) {
@@ -137,10 +137,10 @@ func (s *sim) configure(o map[string]string) {
 func (s *sim) addDevice(o map[string]string) {
 	n := len(s.devices)
 	d := &simDevice{
-		sim: s, n: n, name: fmt.Sprint("d", n+1), key: cluster.Key{byte(n), byte(s.rnd.Uint32())}, kind: clientkind.Of(o["kind"]),
+		sim: s, n: n, name: fmt.Sprint("d", n+1), key: model.Key{byte(n), byte(s.rnd.Uint32())}, kind: clientkind.Of(o["kind"]),
 		nat: cmp.Or(o["nat"], "none"), idle: o["idle"] != "", ip: netip.AddrFrom4([4]byte{198, 51, byte(100 + n), 1}),
 	}
-	file, first := &cluster.DeviceFile{Kind: d.kind.Name}, s.hostNamed(cmp.Or(o["endpoint"], "a"))
+	file, first := &model.DeviceFile{Kind: d.kind.Name}, s.hostNamed(cmp.Or(o["endpoint"], "a"))
 	d.configured = map[addressing]netip.Addr{ownAddressing: first.addr, virtualAddressing: virtualAddr}[s.addressing]
 	d.configured = cmp.Or(d.configured, balancerAddr)
 	if file.Endpoint = netip.AddrPortFrom(d.configured, wireGuardPort).String(); s.addressing == ownAddressing {
@@ -148,15 +148,15 @@ func (s *sim) addDevice(o map[string]string) {
 	}
 	for name := range strings.FieldsFuncSeq(o["backups"], func(r rune) bool { return r == ',' }) {
 		h := s.hostNamed(name)
-		d.backups, file.Backups = append(d.backups, h), append(file.Backups, cluster.BackupGateway{Node: h.id, Endpoint: s.settings.Members[h.id].Public})
+		d.backups, file.Backups = append(d.backups, h), append(file.Backups, model.BackupGateway{Node: h.id, Endpoint: s.settings.Members[h.id].Public})
 	}
 	if o["kind"] == "client" {
-		file.Client = new(cluster.Client)
+		file.Client = new(model.Client)
 	}
-	d.record = cluster.DeviceRecord{Device: cluster.Device{Key: d.key, Enabled: true, Addresses: []netip.Addr{d.ip}}, File: file}
+	d.record = model.DeviceRecord{Device: model.Device{Key: d.key, Enabled: true, Addresses: []netip.Addr{d.ip}}, File: file}
 	if to := o["prefer"]; to != "" {
-		d.record.Tags = cluster.Tags(d.name)
-		s.settings.Preferences = append(s.settings.Preferences, cluster.Preference{Tag: d.name, Gateway: to})
+		d.record.Tags = model.Tags(d.name)
+		s.settings.Preferences = append(s.settings.Preferences, model.Preference{Tag: d.name, Gateway: to})
 	}
 	if o["listens"] != "" {
 		d.on, d.record.Keepalive = true, 25

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -119,7 +119,7 @@ func (s *sim) gateway(id gateway.ID) *host {
 	return s.hosts[id[0]-1]
 }
 
-func (s *sim) deviceOf(k cluster.Key) *simDevice { return s.devices[k[0]] }
+func (s *sim) deviceOf(k model.Key) *simDevice { return s.devices[k[0]] }
 
 func (s *sim) tracef(format string, args ...any) {
 	if s.tracing {
@@ -389,10 +389,10 @@ func (s *sim) addHost(standby bool, site string) {
 	n := len(s.hosts)
 	h := &host{
 		n: n, name: string(rune('a' + n)), id: gateway.ID{byte(n + 1), byte(s.rnd.Uint32())}, addr: netip.AddrFrom4([4]byte{192, 0, 2, byte(n + 1)}),
-		standby: standby, routes: map[cluster.Key]cluster.LastRoute{},
+		standby: standby, routes: map[model.Key]model.LastRoute{},
 		revoked: make([]bool, maxSimDevices), noMesh: make([]bool, maxSimHosts), noWireGuard: make([]bool, maxSimHosts),
 	}
-	member := cluster.Gateway{Name: h.name, Site: site, Public: netip.AddrPortFrom(h.addr, wireGuardPort).String()}
+	member := model.Gateway{Name: h.name, Site: site, Public: netip.AddrPortFrom(h.addr, wireGuardPort).String()}
 	if s.addressing == balancerAddressing || s.addressing == announcedAddressing {
 		b := Balancer{Address: netip.AddrPortFrom(balancerAddr, wireGuardPort).String(), Checked: true}
 		if s.addressing == announcedAddressing {

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 )
 
@@ -59,7 +59,7 @@ func (c *Core) reviewCopy(d *device) {
 // sendCopies copies the sessions in the queue whose successors lack them.
 func (c *Core) sendCopies() {
 	candidates := Successors(c.world.Peers)
-	batches := make([][]cluster.Key, len(candidates))
+	batches := make([][]model.Key, len(candidates))
 	for _, d := range c.copies.queue.take(copyBatch) {
 		if !d.phase.sends() || d.timers.running(timerCopy) {
 			continue

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -150,7 +150,7 @@ func (c *Core) onSteered(in SteeredInitiation) {
 }
 
 // canServe reports whether this gateway can accept a device that another gateway has steered here.
-func (c *Core) canServe(k cluster.Key) bool {
+func (c *Core) canServe(k model.Key) bool {
 	if record, _ := c.read.Device(k); record == nil || !c.ready() || c.peek(k).phase == Transferred {
 		return false
 	}
@@ -243,7 +243,7 @@ func (c *Core) place(d *device, own placement.Load) (target gateway.ID, here boo
 
 // criteria returns the placement criteria for a device that contacts the given entry gateway. The device's preference ranks first,
 // then the entry gateway's site, then the policy. The preference and the site select only among the gateways in the "usable" group.
-func (c *Core) criteria(k cluster.Key, entry gateway.ID, usable placement.Group) placement.Criteria {
+func (c *Core) criteria(k model.Key, entry gateway.ID, usable placement.Group) placement.Criteria {
 	w := placement.Criteria{Policy: c.world.Settings.Policy, Last: c.lastGateway(k)}
 	for _, in := range []placement.Group{c.preferred(k), c.world.Settings.siteOf(entry)} {
 		if in != nil {
@@ -254,14 +254,14 @@ func (c *Core) criteria(k cluster.Key, entry gateway.ID, usable placement.Group)
 }
 
 // preferred returns the gateways that a device prefers, or nil if it has no preference.
-func (c *Core) preferred(k cluster.Key) placement.Group {
+func (c *Core) preferred(k model.Key) placement.Group {
 	record, _ := c.read.Device(k)
 	if record == nil {
 		return nil
 	}
 	settings := c.world.Settings
 	preference := settings.Preferences.Of(record)
-	if preference == (cluster.Preference{}) {
+	if preference == (model.Preference{}) {
 		return nil
 	}
 	return func(n gateway.ID) bool { return preference.Includes(settings.Members[n]) }
@@ -269,7 +269,7 @@ func (c *Core) preferred(k cluster.Key) placement.Group {
 
 // lastGateway returns the gateway at which a device's last session ended. It returns zero if there is none, or if the device's last
 // handshake is too long ago.
-func (c *Core) lastGateway(k cluster.Key) gateway.ID {
+func (c *Core) lastGateway(k model.Key) gateway.ID {
 	row, _ := c.table.Latest(k)
 	age := c.world.Wall.Sub(row.Handshake)
 	if !row.Released || !row.Endpoint.IsValid() || age >= connectionLife {
@@ -283,7 +283,7 @@ func (c *Core) lastGateway(k cluster.Key) gateway.ID {
 
 // comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site. This
 // gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
-func (c *Core) comesHome(k cluster.Key, owner gateway.ID) bool {
+func (c *Core) comesHome(k model.Key, owner gateway.ID) bool {
 	site := c.world.Settings.siteOf(c.self)
 	return site != nil && !site(owner) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
 }

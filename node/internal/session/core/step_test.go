@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
@@ -27,7 +27,7 @@ type loneCore struct {
 }
 
 var (
-	loneDevice   = cluster.Key{7}
+	loneDevice   = model.Key{7}
 	loneEndpoint = netip.MustParseAddrPort("192.0.2.9:4000")
 )
 
@@ -38,8 +38,8 @@ func newLoneCore() *loneCore {
 		activity: vpn.Activity{Silence: vpn.Never, KeyAge: vpn.Never},
 	}
 	l.Core = New(Config{Self: self, Table: placement.NewTable(self, 1, log), Log: log, Read: Readers{
-		Device:      func(cluster.Key) (*cluster.DeviceRecord, bool) { return nil, true },
-		Activity:    func(cluster.Key) vpn.Activity { return l.activity },
+		Device:      func(model.Key) (*model.DeviceRecord, bool) { return nil, true },
+		Activity:    func(model.Key) vpn.Activity { return l.activity },
 		Traffic:     func() Traffic { return Traffic{} },
 		Backlog:     func() bool { return l.backlog },
 		DirectTrunk: func(gateway.ID) bool { return false },
@@ -252,7 +252,7 @@ func TestRevocationReleasesAClaim(t *testing.T) {
 	l.peerExits(owner)
 	l.pass(50 * time.Millisecond)
 	claimed := l.table.Count(l.self)
-	l.read.Device = func(cluster.Key) (*cluster.DeviceRecord, bool) { return nil, false }
+	l.read.Device = func(model.Key) (*model.DeviceRecord, bool) { return nil, false }
 	l.input(DevicesChanged{loneDevice})
 	if left := l.table.Count(l.self); claimed != 1 || left != 0 {
 		t.Errorf("this gateway owns %d devices before the revocation, and %d after it", claimed, left)
@@ -263,10 +263,10 @@ func TestTransitionsListTheLatestDevices(t *testing.T) {
 	l := newLoneCore()
 	for i := range maxLatestDevices + 1 {
 		l.clock = l.clock.Add(time.Millisecond)
-		l.input(SessionEvent{Kind: vpn.Confirmed, Device: cluster.Key{byte(i), byte(i >> 8)}, Endpoint: loneEndpoint, At: l.clock})
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: model.Key{byte(i), byte(i >> 8)}, Endpoint: loneEndpoint, At: l.clock})
 	}
 	all := l.Transitions()
-	if hasOldest := slices.ContainsFunc(all, func(t Transition) bool { return t.Device == cluster.Key{} }); len(all) != maxLatestDevices || hasOldest {
+	if hasOldest := slices.ContainsFunc(all, func(t Transition) bool { return t.Device == model.Key{} }); len(all) != maxLatestDevices || hasOldest {
 		t.Errorf("%d transitions; the oldest is among them: %t", len(all), hasOldest)
 	}
 }
@@ -303,7 +303,7 @@ func TestOnlyDevicesAtALostAddressGetKeepalives(t *testing.T) {
 func TestReconnectionYieldsToABacklog(t *testing.T) {
 	l := newLoneCore()
 	l.around.Settings.Admissions, l.backlog = []Admission{{ID: l.self}}, true
-	l.input(Started{map[cluster.Key]cluster.LastRoute{loneDevice: {Endpoint: loneEndpoint, Entry: l.self, Handshake: l.clock}}})
+	l.input(Started{map[model.Key]model.LastRoute{loneDevice: {Endpoint: loneEndpoint, Entry: l.self, Handshake: l.clock}}})
 	l.pass(2 * dialRetry)
 	during := len(emitted[Handshake](l))
 	l.backlog = false

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/vpn"
@@ -97,7 +97,7 @@ func (c *Core) transferBatch(p *peer) {
 }
 
 // onNotExported keeps the devices whose sessions the engine could not export, usually because of a handshake in progress.
-func (c *Core) onNotExported(keys []cluster.Key) {
+func (c *Core) onNotExported(keys []model.Key) {
 	for _, k := range keys {
 		d := c.device(k)
 		c.enter(d, d.sendingPhase(), NotExportable, gateway.ID{})

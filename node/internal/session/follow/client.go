@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/agent/control"
 )
@@ -34,15 +34,15 @@ const (
 
 // client is the state of a device that has sent a request, or that the store records as running our client.
 type client struct {
-	key                   cluster.Key
+	key                   model.Key
 	pings, fetches, saves *rate.Limiter
 	waiting               []control.Request
 
-	device    *cluster.Device // nil until it has been read from the store
-	file      cluster.DeviceFile
+	device    *model.Device // nil until it has been read from the store
+	file      model.DeviceFile
 	config    control.Encoded
-	backups   []cluster.BackupGateway // the backup gateways listed in config
-	endpoints []cluster.EndpointHash  // what to record when the client has config; see knownEndpoints
+	backups   []model.BackupGateway // the backup gateways listed in config
+	endpoints []model.EndpointHash  // what to record when the client has config; see knownEndpoints
 
 	heard  bool            // the client has sent a request
 	has    uint64          // the configuration version in the client's last ping
@@ -55,7 +55,7 @@ type client struct {
 	nextPush   time.Time
 }
 
-func newClient(k cluster.Key) *client {
+func newClient(k model.Key) *client {
 	return &client{
 		key: k, pings: rate.NewLimiter(requestRate, requestBurst), fetches: rate.NewLimiter(requestRate, requestBurst),
 		saves: rate.NewLimiter(rate.Every(saveInterval), saveBurst),
@@ -143,15 +143,15 @@ func (c *client) onServing(now time.Time) {
 
 // record returns the client record to store, and whether it differs from the stored one. The record is nil if the device
 // no longer runs our client. Until the client has acknowledged the current configuration, the result is (nil, false).
-func (c *client) record() (_ *cluster.Client, unsaved bool) {
-	var r cluster.Client
+func (c *client) record() (_ *model.Client, unsaved bool) {
+	var r model.Client
 	switch {
 	case c.silent >= maxSilent:
 		return nil, c.file.Client != nil
 	case c.has == 0 || c.has != c.versionToPush():
 		return nil, false
 	case c.report != nil:
-		r = cluster.Client{
+		r = model.Client{
 			Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned, Degraded: c.report.Degraded,
 			FileKey: c.report.FileKey,
 		}
@@ -162,24 +162,24 @@ func (c *client) record() (_ *cluster.Client, unsaved bool) {
 	return &r, !r.Equal(c.file.Client)
 }
 
-// knownEndpoints returns [cluster.Client.Endpoints] for a client that has the given configuration, and had the given record, which may
+// knownEndpoints returns [model.Client.Endpoints] for a client that has the given configuration, and had the given record, which may
 // be nil. A client remembers gateways that have left its list. The result therefore changes only with a new endpoint, and a gateway
 // that stops or restarts causes no write for each client.
-func knownEndpoints(config control.Config, before *cluster.Client) []cluster.EndpointHash {
+func knownEndpoints(config control.Config, before *model.Client) []model.EndpointHash {
 	shared := func(g control.Gateway) bool { return g.Name == g.Endpoint }
-	if config.Preferred != "" || len(config.Gateways) > cluster.MaxClientEndpoints || slices.ContainsFunc(config.Gateways, shared) {
+	if config.Preferred != "" || len(config.Gateways) > model.MaxClientEndpoints || slices.ContainsFunc(config.Gateways, shared) {
 		return nil
 	}
-	var known, listed []cluster.EndpointHash
+	var known, listed []model.EndpointHash
 	if before != nil {
 		known = before.Endpoints
 	}
 	for _, g := range config.Gateways {
-		listed = append(listed, cluster.HashEndpoint(g.Endpoint))
+		listed = append(listed, model.HashEndpoint(g.Endpoint))
 	}
-	if !slices.ContainsFunc(listed, func(h cluster.EndpointHash) bool { return !slices.Contains(known, h) }) {
+	if !slices.ContainsFunc(listed, func(h model.EndpointHash) bool { return !slices.Contains(known, h) }) {
 		return known
 	}
-	former := slices.DeleteFunc(slices.Clone(known), func(h cluster.EndpointHash) bool { return slices.Contains(listed, h) })
-	return append(listed, former[:min(len(former), control.MaxFormer, cluster.MaxClientEndpoints-len(listed))]...)
+	former := slices.DeleteFunc(slices.Clone(known), func(h model.EndpointHash) bool { return slices.Contains(listed, h) })
+	return append(listed, former[:min(len(former), control.MaxFormer, model.MaxClientEndpoints-len(listed))]...)
 }

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 )
 
 func TestRecordOfASilentClient(t *testing.T) {
@@ -16,8 +16,8 @@ func TestRecordOfASilentClient(t *testing.T) {
 		{"a move and two handshakes between two pings", time.Second, false},
 		{"three rekeys", 2 * time.Minute, true},
 	} {
-		c, start := newClient(cluster.Key{1}), time.Now()
-		c.file.Client = &cluster.Client{Assigned: "b"}
+		c, start := newClient(model.Key{1}), time.Now()
+		c.file.Client = &model.Client{Assigned: "b"}
 		for i := range maxSilent {
 			c.onServing(start.Add(time.Duration(i) * tc.apart))
 		}

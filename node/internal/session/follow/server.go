@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
@@ -26,9 +27,9 @@ type Configs interface {
 	// Refresh reads what all configurations have in common, and reports whether that has changed.
 	Refresh() (changed bool, err error)
 	// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
-	ChangedLogins() []cluster.Key
+	ChangedLogins() []model.Key
 	// For returns the configuration of a device, and the backup gateways in it.
-	For(cluster.Device, cluster.DeviceFile) (control.Config, []cluster.BackupGateway)
+	For(model.Device, model.DeviceFile) (control.Config, []model.BackupGateway)
 }
 
 // Engine sends a packet to a device, if this gateway serves it.
@@ -55,18 +56,18 @@ type Server struct {
 	name    string
 	pool    []netip.Prefix // the address pool, including its earlier prefixes
 	stale   bool           // Configs needs a Refresh
-	clients map[cluster.Key]*client
-	unread  map[cluster.Key]*client // clients whose device must be read from the store
-	pushing map[cluster.Key]*client
-	saving  map[cluster.Key]*client
+	clients map[model.Key]*client
+	unread  map[model.Key]*client // clients whose device must be read from the store
+	pushing map[model.Key]*client
+	saving  map[model.Key]*client
 }
 
 // New returns a Server. Subscribe OnChange to the store, and register Answer and OnEvent with the engine.
 func New(cfg Config) *Server {
 	return &Server{
 		cfg: cfg, arrived: make(chan struct{}, 1), changed: make(chan struct{}, 1), unsaved: make(chan struct{}, 1), stale: true,
-		clients: map[cluster.Key]*client{}, unread: map[cluster.Key]*client{},
-		pushing: map[cluster.Key]*client{}, saving: map[cluster.Key]*client{},
+		clients: map[model.Key]*client{}, unread: map[model.Key]*client{},
+		pushing: map[model.Key]*client{}, saving: map[model.Key]*client{},
 	}
 }
 
@@ -90,7 +91,7 @@ func (s *Server) Answer(k vpn.Key, answer, packet []byte) []byte {
 }
 
 // clientOf returns the client of a device, and adds it if it is new. s.mu is held.
-func (s *Server) clientOf(k cluster.Key) *client {
+func (s *Server) clientOf(k model.Key) *client {
 	c := s.clients[k]
 	if c == nil {
 		c = newClient(k)
@@ -140,7 +141,7 @@ func (s *Server) schedule(c *client) {
 
 // Serving notifies the Server that this gateway has completed a handshake with the devices, or has taken them over. It schedules
 // pushes to the devices that are recorded as running our client.
-func (s *Server) Serving(devices ...cluster.Key) {
+func (s *Server) Serving(devices ...model.Key) {
 	for _, k := range devices {
 		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient {
 			continue
@@ -167,7 +168,7 @@ func (s *Server) OnEvent(e vpn.Event) {
 }
 
 // forget removes a device's client. s.mu is held.
-func (s *Server) forget(k cluster.Key) {
+func (s *Server) forget(k model.Key) {
 	delete(s.clients, k)
 	delete(s.unread, k)
 	delete(s.pushing, k)
@@ -189,7 +190,7 @@ func (s *Server) OnChange(refs []cluster.Ref) {
 }
 
 // markUnread schedules a reload of a device from the store, if it has a client.
-func (s *Server) markUnread(k cluster.Key) {
+func (s *Server) markUnread(k model.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if c := s.clients[k]; c != nil {
@@ -282,7 +283,7 @@ func (s *Server) update(engine Engine) (err error) {
 	refresh := s.stale && len(s.clients) > 0
 	s.stale = s.stale && !refresh
 	unread := s.unread
-	s.unread = map[cluster.Key]*client{}
+	s.unread = map[model.Key]*client{}
 	s.mu.Unlock()
 
 	var others []*client
@@ -333,7 +334,7 @@ func (s *Server) refresh() ([]*client, error) {
 func (s *Server) read(c *client, engine Engine) error {
 	d, err := s.cfg.Store.Device(c.key)
 	if err == nil {
-		d.PresharedKey = cluster.Key{}
+		d.PresharedKey = model.Key{}
 		s.build(c, &d, s.cfg.Store.DeviceFile(c.key), engine)
 		return nil
 	}
@@ -341,7 +342,7 @@ func (s *Server) read(c *client, engine Engine) error {
 	defer s.mu.Unlock()
 	switch {
 	case s.clients[c.key] != c:
-	case errors.Is(err, cluster.ErrNotFound):
+	case errors.Is(err, model.ErrNotFound):
 		s.forget(c.key)
 	default:
 		s.unread[c.key] = c
@@ -351,7 +352,7 @@ func (s *Server) read(c *client, engine Engine) error {
 }
 
 // build replaces a client's configuration, and answers the requests that were queued before it had one.
-func (s *Server) build(c *client, d *cluster.Device, f cluster.DeviceFile, engine Engine) {
+func (s *Server) build(c *client, d *model.Device, f model.DeviceFile, engine Engine) {
 	config, backups := s.cfg.Configs.For(*d, f)
 	encoded, err := control.Encode(config)
 	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
@@ -364,7 +365,7 @@ func (s *Server) build(c *client, d *cluster.Device, f cluster.DeviceFile, engin
 
 // install is the part of build that needs the lock. It returns the answers.
 func (s *Server) install(
-	c *client, d *cluster.Device, f cluster.DeviceFile, config control.Encoded, backups []cluster.BackupGateway, endpoints []cluster.EndpointHash,
+	c *client, d *model.Device, f model.DeviceFile, config control.Encoded, backups []model.BackupGateway, endpoints []model.EndpointHash,
 ) (answers [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -390,7 +391,7 @@ func (s *Server) install(
 // push sends the pushes that are due. It returns when the next one is due, or the zero time if there is none.
 func (s *Server) push(engine Engine) (next time.Time) {
 	type push struct {
-		key     cluster.Key
+		key     model.Key
 		to      netip.Addr
 		version uint64
 	}
@@ -450,10 +451,10 @@ func (s *Server) saveLoop(ctx context.Context) {
 }
 
 // takeRecords returns the records to write now, and whether the rate limit has postponed any other records.
-func (s *Server) takeRecords() (records map[cluster.Key]*cluster.Client, postponed bool) {
+func (s *Server) takeRecords() (records map[model.Key]*model.Client, postponed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	records = map[cluster.Key]*cluster.Client{}
+	records = map[model.Key]*model.Client{}
 	for k, c := range s.saving {
 		if r, unsaved := c.record(); unsaved {
 			if !c.saves.Allow() {

@@ -1,4 +1,4 @@
-package cluster
+package model
 
 import "testing"
 
@@ -37,7 +37,7 @@ func TestLowestSpeedLimitApplies(t *testing.T) {
 		{50e6, "guest", SpeedLimit{20e6, "guest"}},
 		{1e6, "guest", SpeedLimit{1e6, ""}},
 	} {
-		if got := all.lowest(c.own, c.tags); got != c.want {
+		if got := all.Lowest(c.own, c.tags); got != c.want {
 			t.Errorf("%+v: got %+v", c, got)
 		}
 	}

@@ -1,4 +1,4 @@
-package cluster
+package model
 
 import (
 	"cmp"
@@ -134,10 +134,10 @@ func parseNamedSelector(kind SelectorKind, name string) (Selector, error) {
 	if kind == SelectUser || kind == SelectGroup {
 		return parsePeopleSelector(kind, name)
 	}
-	if name, id, bound := strings.Cut(name, "@"); bound && kind == SelectDevice && isRuleID(id) {
+	if name, id, bound := strings.Cut(name, "@"); bound && kind == SelectDevice && IsRuleID(id) {
 		s.Name, s.Device = name, id
 	}
-	if checkName(s.Name) != nil {
+	if CheckName(s.Name) != nil {
 		return s, fmt.Errorf("%.64q cannot be the name of a %s", name, kind)
 	}
 	return s, nil
@@ -149,12 +149,12 @@ var nameEscaper = strings.NewReplacer("%", "%25", " ", "%20", ":", "%3A")
 // parsePeopleSelector parses the name of a person or group. Directories allow almost any character in a name.
 func parsePeopleSelector(kind SelectorKind, text string) (Selector, error) {
 	s := Selector{Kind: kind}
-	if at := strings.LastIndex(text, "@"); kind == SelectUser && at >= 0 && isRuleID(text[at+1:]) {
+	if at := strings.LastIndex(text, "@"); kind == SelectUser && at >= 0 && IsRuleID(text[at+1:]) {
 		text, s.Person = text[:at], text[at+1:]
 	}
 	s.Name, _ = url.PathUnescape(text) // empty after an error
 	_, name := SplitSource(s.Name)
-	if name == "" || !isPrintable(name) || len(nameEscaper.Replace(s.Name)) > maxSelector/2 {
+	if name == "" || !IsPrintable(name) || len(nameEscaper.Replace(s.Name)) > maxSelector/2 {
 		return s, fmt.Errorf("%.64q cannot be the name of a %s", text, kind)
 	}
 	return s, nil
@@ -210,7 +210,7 @@ func (s Selector) String() string {
 		name := nameEscaper.Replace(s.Name)
 		if s.Person != "" {
 			name += "@" + s.Person
-		} else if at := strings.LastIndex(name, "@"); at >= 0 && isRuleID(name[at+1:]) { // must not be read as another person's ID
+		} else if at := strings.LastIndex(name, "@"); at >= 0 && IsRuleID(name[at+1:]) { // must not be read as another person's ID
 			name = name[:at] + "%40" + name[at+1:]
 		}
 		text += ":" + name

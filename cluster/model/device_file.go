@@ -1,0 +1,218 @@
+package model
+
+import (
+	"fmt"
+	"hash/crc32"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+
+	"gatemesh/internal/gateway"
+)
+
+// MaxBackups is the maximum number of backup gateways in a configuration file.
+const MaxBackups = 3
+
+// DeviceFile describes the last WireGuard configuration file generated for a device, without secrets. The device does not
+// necessarily use that file. The zero value means that none was recorded.
+type DeviceFile struct {
+	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
+	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer; "": unknown, as after an import
+	Gateway    gateway.ID      `cbor:"3,keyasint"`           // gateway at Endpoint; zero if none, as for a virtual address
+	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
+
+	// Options chosen by the administrator.
+	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // if empty, the setting device-allowed-ips applies
+	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; if 0, the setting device-mtu applies
+	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
+	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
+	DNS        string         `cbor:"9,keyasint,omitempty"` // in the syntax of ParseDNS; if empty, the setting device-dns applies
+	// AllowCluster adds the pool and all networks to AllowedIPs.
+	AllowCluster bool `cbor:"10,keyasint,omitempty"`
+
+	// Routes is a hash of the networks on which the file's allowed IPs depend; 0: they depend on none.
+	Routes uint64 `cbor:"11,keyasint,omitempty"`
+
+	// Imported says that another program wrote the file, so it may have options that are not recorded here.
+	Imported bool `cbor:"12,keyasint,omitempty"`
+
+	// Settings is a hash of the cluster settings from which the DNS and MTU lines were derived, or 0 if none were used.
+	Settings uint64 `cbor:"13,keyasint,omitempty"`
+
+	// Renewed is set if this file replaced an earlier file that has the same device key but lists different backup gateways. The
+	// device may still be using the earlier file.
+	Renewed bool `cbor:"14,keyasint,omitempty"`
+
+	// OtherPort says that an administrator gave Endpoint a port other than the gateway-port of that time, as for a port forward.
+	OtherPort bool `cbor:"15,keyasint,omitempty"`
+
+	// Kind names the kind of client that the file was written for, as in the flag --for; "": unknown. It is replicated unchecked.
+	// It reads as "" while Client is set.
+	Kind string `cbor:"16,keyasint,omitempty"`
+
+	// AtPublicName says that Endpoint is the cluster's public name, which leads to the gateways' own addresses.
+	AtPublicName bool `cbor:"17,keyasint,omitempty"`
+
+	// RouteSetting is a hash of the setting device-allowed-ips from which the file's allowed IPs were derived. It is 0 if the setting
+	// was empty, or if the file has allowed IPs of its own.
+	RouteSetting uint64 `cbor:"18,keyasint,omitempty"`
+
+	// DefaultDNS says that the file names the gateways' resolver only because it routes everything through the tunnel.
+	DefaultDNS bool `cbor:"19,keyasint,omitempty"`
+
+	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded, the key in
+	// its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored with the file.
+	KeyInUse Key `cbor:"-"`
+
+	// Client is what the device's client program has reported, or nil if the device uses its configuration file. If Client is
+	// set, Backups holds the client's backup gateways. SetClients writes this field, and SetDeviceFile clears it.
+	Client *Client `cbor:"-"`
+}
+
+// BackupGateway is a gateway that a configuration file lists as a backup peer.
+type BackupGateway struct {
+	Node     gateway.ID `cbor:"1,keyasint"`
+	Endpoint string     `cbor:"2,keyasint"` // host:port
+}
+
+// Names reports whether a gateway is one of the file's backup gateways.
+func (f DeviceFile) Names(n gateway.ID) bool {
+	return slices.ContainsFunc(f.Backups, func(b BackupGateway) bool { return b.Node == n })
+}
+
+// maxDNS limits the entries of a file's DNS line.
+const maxDNS = 16
+
+// searchDomain matches a search domain. The last label must begin with a letter, so that a mistyped address does not match.
+var searchDomain = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
+
+// ParseDNS reads at most 16 addresses of resolvers and search domains, separated by commas or spaces. "none" is the
+// empty list.
+func ParseDNS(s string) ([]string, error) {
+	if s == "none" {
+		return nil, nil
+	}
+	all := SplitList(s)
+	if len(all) > maxDNS {
+		return nil, fmt.Errorf("too many resolvers and search domains: %d, the limit is %d", len(all), maxDNS)
+	}
+	for _, f := range all {
+		if a, err := netip.ParseAddr(f); (err != nil || a.Zone() != "") && (len(f) > 253 || !searchDomain.MatchString(f)) {
+			return nil, fmt.Errorf("%.80q is neither an address nor a search domain", f)
+		}
+	}
+	return all, nil
+}
+
+// allowCluster is the keyword in allowed IPs for the pool and all networks behind gateways and devices.
+const allowCluster = "cluster"
+
+// ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes and addresses, and perhaps the word "cluster",
+// separated by white space or commas.
+func ParseAllowedIPs(s string) (prefixes []netip.Prefix, cluster bool, err error) {
+	words := SplitList(s)
+	others := filter(words, func(word string) bool { return word != allowCluster })
+	prefixes, err = parsePrefixes(strings.Join(others, ","), 1024)
+	return prefixes, len(others) < len(words), err
+}
+
+func checkAllowedIPs(s string) error {
+	if _, _, err := ParseAllowedIPs(s); err != nil {
+		return fmt.Errorf("is %q; %w", s, err)
+	}
+	return nil
+}
+
+// Client describes the client program on a device, which tracks the cluster's configuration. Its strings are single printable
+// lines.
+type Client struct {
+	Version  string          `cbor:"1,keyasint,omitempty"`
+	OS       string          `cbor:"2,keyasint,omitempty"`
+	Hostname string          `cbor:"3,keyasint,omitempty"`
+	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // backup gateways in the last configuration that the client acknowledged
+	Assigned string          `cbor:"5,keyasint,omitempty"` // name of the only gateway to which the client's preferred endpoint leads, or ""
+	Degraded string          `cbor:"7,keyasint,omitempty"` // why the device's programs cannot use the tunnel, or ""
+	FileKey  string          `cbor:"8,keyasint,omitempty"` // the beginning of the cluster's key in base64 with which the device starts at each boot, or ""
+	// Endpoints are the gateways' endpoints in the configurations that the client has acknowledged. The list is empty if that is not
+	// known, or if the client also has an endpoint that belongs to no single gateway, such as the cluster's public name.
+	Endpoints []EndpointHash `cbor:"6,keyasint,omitempty"`
+}
+
+// MaxClientEndpoints is the maximum length of Client.Endpoints.
+const MaxClientEndpoints = 64
+
+// EndpointHash stands for a HOST:PORT in the records of clients, to keep those small.
+type EndpointHash uint32
+
+// HashEndpoint returns the hash of a HOST:PORT.
+func HashEndpoint(endpoint string) EndpointHash {
+	return EndpointHash(crc32.ChecksumIEEE([]byte(endpoint)))
+}
+
+// Equal reports whether c equals other, which may be nil.
+func (c Client) Equal(other *Client) bool {
+	return other != nil && c.Version == other.Version && c.OS == other.OS && c.Hostname == other.Hostname &&
+		c.Assigned == other.Assigned && c.Degraded == other.Degraded && c.FileKey == other.FileKey &&
+		slices.Equal(c.Backups, other.Backups) && slices.Equal(c.Endpoints, other.Endpoints)
+}
+
+// SettingClientKillSwitch lists the tags of the devices whose clients set a kill switch; see ParseKillSwitch.
+const SettingClientKillSwitch = "client-kill-switch"
+
+// ParseKillSwitch reads a list of tags such as "kiosk, till".
+func ParseKillSwitch(s string) ([]string, error) {
+	const maxTags = 256
+	tags := SplitList(s)
+	if len(tags) > maxTags {
+		return nil, fmt.Errorf("too many tags: %d, the limit is %d", len(tags), maxTags)
+	}
+	for _, tag := range tags {
+		if err := CheckTag(tag); err != nil {
+			return nil, err
+		}
+	}
+	return tags, nil
+}
+
+// SettingClientBalancers assigns load balancers to tags; see ParseBalancers.
+const SettingClientBalancers = "client-balancers"
+
+const maxBalancers = 256
+
+// Balancer assigns an endpoint to a tag. The client of a device with that tag tries the endpoint first.
+type Balancer struct{ Tag, Endpoint string }
+
+// Balancers is ordered by precedence, and has at most one entry per tag.
+type Balancers []Balancer
+
+// ParseBalancers reads a list such as "kiosk=lb.example.org:51820, sales=192.0.2.1:51820".
+func ParseBalancers(s string) (all Balancers, err error) {
+	entries := SplitList(s)
+	if len(entries) > maxBalancers {
+		return nil, fmt.Errorf("too many balancers: %d, the limit is %d", len(entries), maxBalancers)
+	}
+	for _, entry := range entries {
+		tag, endpoint, _ := strings.Cut(entry, "=")
+		_, notIP := netip.ParseAddrPort(endpoint)
+		if new(Details).parseEndpoint(endpoint) != nil || strings.Contains(endpoint, "%") || (endpoint[0] == '[' && notIP != nil) {
+			return nil, fmt.Errorf("%.80q is not TAG=HOST:PORT", entry)
+		}
+		if err := CheckTag(tag); err != nil {
+			return nil, err
+		}
+		if slices.ContainsFunc(all, func(b Balancer) bool { return b.Tag == tag }) {
+			return nil, fmt.Errorf("the tag %s is listed twice", tag)
+		}
+		all = append(all, Balancer{tag, endpoint})
+	}
+	return all, nil
+}
+
+// For returns the endpoint of the first balancer that matches one of tags, or "".
+func (all Balancers) For(tags Tags) string {
+	if i := slices.IndexFunc(all, func(b Balancer) bool { return tags.Has(b.Tag) }); i >= 0 {
+		return all[i].Endpoint
+	}
+	return ""
+}

@@ -1,0 +1,155 @@
+package model
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Ref.Kind of rules and of expectations.
+const (
+	KindRule        = "rule"
+	KindExpectation = "expectation"
+)
+
+// Limits of a Rulebook.
+const (
+	MaxRules        = 4000
+	MaxExpectations = 500
+)
+
+// Verdict is what happens to a flow.
+type Verdict string
+
+// The verdicts.
+const (
+	Allow Verdict = "allow"
+	Deny  Verdict = "deny"
+)
+
+// Rule allows the flows from the source selector (From) to the destination selector (To). If the Expect field is set, the Rule
+// is an expectation instead. An expectation allows nothing, and only asserts which verdict the rules give for these flows.
+type Rule struct {
+	// ID is 32 hex digits derived from the two selectors. So if two gateways write the same rule, the result is one rule.
+	ID       string
+	From, To Selector // source and destination; only the destination has ports
+	Note     string
+	Expect   Verdict
+	// Disabled is set for a rule that is kept but allows nothing. The rule still reserves the tags and addresses that it names.
+	// An expectation cannot be disabled.
+	Disabled bool
+}
+
+// NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an ID.
+func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
+	r := Rule{From: from, To: to, Note: note, Expect: expect}
+	if err := new(Details).ParseNote(note); err != nil {
+		return r, fmt.Errorf("note: %w", err)
+	}
+	switch {
+	case len(from.Ports) > 0:
+		return r, errors.New("only the destination can have ports")
+	case expect != "" && expect != Allow && expect != Deny:
+		return r, fmt.Errorf("%.20q is neither allow nor deny", expect)
+	}
+	h := sha256.New()
+	for _, s := range []Selector{from, to} {
+		if (s.Kind == SelectDevice && s.Device == "") || (s.Kind == SelectUser && s.Person == "") {
+			return r, fmt.Errorf("%s %q: %w", s.Kind, s.Name, ErrNotFound)
+		}
+		if s.Device != "" || s.Person != "" {
+			s.Name = ""
+		}
+		fmt.Fprintln(h, r.Kind(), s)
+	}
+	r.ID = hex.EncodeToString(h.Sum(nil)[:16])
+	return r, nil
+}
+
+// Kind returns KindRule or KindExpectation.
+func (r Rule) Kind() string {
+	if r.Expect != "" {
+		return KindExpectation
+	}
+	return KindRule
+}
+
+// IsRuleID reports whether s has the form of [Device.RuleID].
+func IsRuleID(s string) bool { return len(s) == 32 && strings.Trim(s, "0123456789abcdef") == "" }
+
+// RuleIDOrNew returns the device's RuleID or, if it has none yet, the RuleID that it will get when a rule first names it. The
+// result is the same at every gateway.
+func (d Device) RuleIDOrNew() string {
+	id := cmp.Or(d.ID, DeviceID(d.Key)) // a planned device has no ID yet
+	sum := sha256.Sum256(append(id[:], FormatTime(d.Created)...))
+	return cmp.Or(d.RuleID, hex.EncodeToString(sum[:16]))
+}
+
+// Rulebook holds the defaults, rules and expectations.
+type Rulebook struct {
+	Defaults
+	Rules, Expectations []Rule   // the oldest first
+	Unreadable          []string // IDs of entries that this version cannot decode; they allow nothing
+}
+
+// RuleChange is a change of the Rulebook.
+type RuleChange struct {
+	Put      []Rule   // rules created with NewRule; an existing rule gets the new Note, Expect and Disabled
+	Remove   []string // IDs
+	Defaults          // "": unchanged
+	Named    []Key    // devices that the rules in Put refer to and that have no RuleID yet
+}
+
+// With returns the Rulebook after a change.
+func (b Rulebook) With(c RuleChange) Rulebook {
+	put, removed := map[string]Rule{}, map[string]bool{}
+	for _, r := range c.Put {
+		put[r.ID] = r
+	}
+	for _, id := range c.Remove {
+		removed[id] = true
+	}
+	after := Rulebook{Defaults: b.Defaults.With(c.Defaults)}
+	after.Unreadable = filter(b.Unreadable, func(id string) bool { return !removed[id] })
+	for _, r := range slices.Concat(b.Rules, b.Expectations, c.Put) {
+		if removed[r.ID] {
+			continue
+		}
+		if is, ok := put[r.ID]; ok {
+			r, removed[r.ID] = is, true // skip later duplicates
+		}
+		if r.Expect == "" {
+			after.Rules = append(after.Rules, r)
+		} else {
+			after.Expectations = append(after.Expectations, r)
+		}
+	}
+	return after
+}
+
+// Defaults are the verdicts for flows that no rule allows. The zero value means that no defaults are set. A cluster is in that
+// state if it imported a WireGuard server before it had any rule. The server's clients can then still reach each other and all
+// networks.
+type Defaults struct {
+	Devices  Verdict // for flows between devices, including the networks behind them
+	Networks Verdict // for flows from devices and their networks to networks behind gateways, and back from routed networks
+}
+
+// FirstDefaults are the defaults of a new cluster.
+var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
+
+// Unset reports whether there are no defaults.
+func (d Defaults) Unset() bool { return d == Defaults{} }
+
+// With returns d, overridden by the non-empty fields of the argument. If the argument sets one default and the other default is
+// still empty, the empty default becomes Allow.
+func (d Defaults) With(set Defaults) Defaults {
+	if set.Unset() {
+		return d
+	}
+	return Defaults{cmp.Or(set.Devices, d.Devices, Allow), cmp.Or(set.Networks, d.Networks, Allow)}
+}
