@@ -57,3 +57,26 @@ func TestTwoFullSyncsAtOnce(t *testing.T) {
 		}
 	}
 }
+
+// A full sync from a peer that has missed the same purge does not void the slower answer of the peer that has purged.
+func TestFullSyncFromStalePeerFirst(t *testing.T) {
+	c := newCrew(t, 3)
+	current, stale, away := c.all[0], c.all[1], c.all[2]
+	add(t, current, "laptop", testKey(0))
+	c.equal()
+	c.remove(current, 0)
+	c.clock.move(2 * DefaultMaxAbsence)
+	c.round(current)
+	c.want("purged without the others", 0, 0, 0)
+	if !pull(t, storeState{away}, storeState{current}) {
+		t.Fatal("no full sync is requested")
+	}
+	slow := parts(t, storeState{current}, away.Digest())
+	pull(t, storeState{away}, storeState{stale})
+	for _, p := range slow {
+		must(away.Merge(p))
+	}
+	if n := away.CountDevices(); n != 0 {
+		t.Errorf("%d devices", n)
+	}
+}

@@ -27,9 +27,12 @@ type fullSync struct {
 	mu                 sync.Mutex // guards the fields below
 	restoredFromBackup bool       // the cells came from a backup, so a full sync is needed anyway
 	requested          bool
-	seen               map[uint64]*fullDelta
-	filled             bool   // cells have arrived since the store was opened
-	filledBy           uint64 // the delta from which all cells of other replicas have come; 0: none
+	// behindPurge is set while a known purge is missing. All peers answer the empty digest, and the first answer ends the request. If
+	// that peer has missed the purge too, a later answer must still serve, or the faster peer would win each time.
+	behindPurge bool
+	seen        map[uint64]*fullDelta // nil: deltas are not tracked
+	filled      bool                  // cells have arrived since the store was opened
+	filledBy    uint64                // the delta from which all cells of other replicas have come; 0: none
 }
 
 // fullDelta is an incoming delta that has been received without gaps so far.
@@ -70,7 +73,7 @@ func (w *fullSync) isRequested() bool {
 	return w.requested
 }
 
-// request marks a full sync as needed. Parts received earlier are not used for that sync.
+// request marks a full sync as needed.
 func (w *fullSync) request() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -78,9 +81,16 @@ func (w *fullSync) request() {
 }
 
 func (w *fullSync) requestLocked() {
-	if !w.requested {
-		w.requested, w.seen = true, map[uint64]*fullDelta{}
+	w.requested = true
+	if w.seen == nil {
+		w.seen = map[uint64]*fullDelta{}
 	}
+}
+
+func (w *fullSync) setBehindPurge(behind bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.behindPurge = behind
 }
 
 // hasOnly reports whether a delta has filled an empty store, which then has no cell that the delta's sender has purged.
@@ -105,7 +115,11 @@ func (w *fullSync) observe(p part, hasCells, hasVector bool) {
 	case len(p.cells) > 0:
 		w.filledBy = 0
 	}
-	if !w.requested {
+	if w.seen == nil {
+		return
+	}
+	if p.last && !p.from.isEmpty() {
+		delete(w.seen, p.delta)
 		return
 	}
 	d := w.seen[p.delta]
@@ -132,7 +146,7 @@ func (w *fullSync) observe(p part, hasCells, hasVector bool) {
 func (w *fullSync) hashesOf(p *part) map[uint64]struct{} {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.requested || !p.from.isEmpty() {
+	if !p.from.isEmpty() {
 		return nil
 	}
 	if d := w.seen[p.delta]; d != nil && d.next == p.index+1 {
@@ -145,7 +159,10 @@ func (w *fullSync) hashesOf(p *part) map[uint64]struct{} {
 func (w *fullSync) finish() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.requested, w.restoredFromBackup, w.seen = false, false, nil
+	w.requested, w.restoredFromBackup = false, false
+	if !w.behindPurge {
+		w.seen = nil
+	}
 }
 
 // isRestored reports whether the cells came from a backup.
@@ -175,21 +192,26 @@ func (s *Store) markRestored(t *Tx) {
 // needsFullSync reports whether this replica may have cells whose tombstones it will never get. It is called for the last part of a
 // delta, before the vector advances.
 func (s *Store) needsFullSync(t *Tx, p *part) bool {
-	if s.fullSync.isRestored() || s.fullSync.isRequested() {
+	switch missed := s.hasMissedPurge(t, p); {
+	case missed && p.received:
+		s.fullSync.setBehindPurge(true)
 		return true
+	case missed: // a backup cannot serve as a full sync, and there may be no other member: advance, and sync later
+		t.SetKey(MetaRestored, []byte{})
 	}
+	return s.fullSync.isRestored() || s.fullSync.isRequested()
+}
+
+// hasMissedPurge reports whether the sender of a complete delta has purged a cell that this replica's vector does not cover.
+func (s *Store) hasMissedPurge(t *Tx, p *part) bool {
 	if len(p.purged) == 0 || p.intoEmpty || (p.received && s.fullSync.hasOnly(p.delta)) {
 		return false
 	}
 	pending := t.pendingHeads()
 	for a, seq := range p.purged {
-		if s.runs.table.head(a, pending).Seq >= seq {
-			continue
+		if s.runs.table.head(a, pending).Seq < seq {
+			return true
 		}
-		if !p.received { // a backup cannot serve as a full sync, and there may be no other member: advance, and sync later
-			t.SetKey(MetaRestored, []byte{})
-		}
-		return p.received
 	}
 	return false
 }

@@ -255,6 +255,9 @@ func (t *Tx) isCovered(c *Cell) (bool, error) {
 // sync. If the delta is itself the full sync, mayAdvance sets p.fullSync.
 func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
 	if p.dropped {
+		if s.hasMissedPurge(t, p) {
+			s.fullSync.setBehindPurge(false) // this delta makes up for the purge
+		}
 		return true, s.endFullSync(t)
 	}
 	forgot := s.needsFullSync(t, p)
