@@ -71,7 +71,7 @@ var encoder, decoder = crdt.Encoder, crdt.Decoder
 //	a address                  IDs of the devices with an address, sorted
 //	x address                  an address that several devices have
 //	l id                       a device that lacks an address of a family
-//	o key                      an idempotency key, see change.go
+//	o key                      an idempotency key, see idempotency.go
 //	t key                      last TAI64N received from a device, see device_table.go
 //	r key                      last route of a connected device, see device_contact.go
 //	j node                     when this replica first had a gateway's admission, in Unix milliseconds

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"bytes"
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -16,7 +15,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/pelletier/go-toml/v2"
 	"github.com/urfave/cli/v2"
 
@@ -423,49 +421,4 @@ func lineOf(b []byte, key string) int {
 		}
 	}
 	return 0
-}
-
-func clusterCommand() *cli.Command {
-	return &cli.Command{
-		Name: "cluster", Usage: "change the cluster's settings, and check replication",
-		Subcommands: []*cli.Command{
-			derive(api.ListSettings, cli.Command{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}}, nil, settingTable),
-			{
-				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
-				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +
-					"`pool PREFIX` adds a prefix: new devices get addresses from it, the others keep theirs.",
-				Flags: []cli.Flag{jsonFlag}, Action: clusterSet,
-			},
-			syncCommand(), resyncCommand(), conflictsCommand(), certificateCommand(), diagnosticsCommand(),
-		},
-	}
-}
-
-var settingTable = asTable("No settings.", table.Row{"name", "value", "meaning"}, func(x api.Setting) table.Row {
-	return table.Row{x.Name, dash(cmp.Or(x.Value, x.Empty)), x.Meaning}
-})
-
-func clusterSet(c *cli.Context) error {
-	values, args := map[string]string{}, c.Args().Slice()
-	if len(args) == 2 && !strings.Contains(args[0], "=") {
-		args = []string{args[0] + "=" + args[1]}
-	}
-	for _, a := range args {
-		name, v, ok := strings.Cut(a, "=")
-		if _, twice := values[name]; !ok || name == "" || twice {
-			return usagef("%q is not NAME=VALUE, or sets a name twice", a)
-		}
-		values[name] = v
-	}
-	if len(values) == 0 {
-		return usagef("missing NAME VALUE")
-	}
-	return ask(c, func(s *rpc.Client) error {
-		out, err := api.ChangeSettings.Call(c.Context, s, "", values)
-		if err != nil {
-			return err
-		}
-		printWarnings(c, out.Warnings)
-		return printChanges(c, out.Changes)
-	})
 }
