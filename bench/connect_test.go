@@ -117,7 +117,7 @@ func BenchmarkConnect(b *testing.B) {
 }
 
 // connect starts a stock client and returns how long its first ping took.
-func connect(b *testing.B, private [32]byte, e api.Enrolment) time.Duration {
+func connect(b *testing.B, private [32]byte, e api.FileContents) time.Duration {
 	b.Helper()
 	server, err := base64.StdEncoding.DecodeString(e.PublicKey)
 	if err != nil {

@@ -123,7 +123,7 @@ func (f *fleet) close() {
 func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) error {
 	endpoints := map[string]netip.AddrPort{}
 	for _, file := range files {
-		for _, p := range peersOf(file.Enrolment) {
+		for _, p := range peersOf(file.FileContents) {
 			if _, known := endpoints[p.Endpoint]; known {
 				continue
 			}
@@ -142,7 +142,7 @@ func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) 
 }
 
 // peersOf returns the cluster's peer, followed by the backup peers.
-func peersOf(e api.Enrolment) []api.BackupGateway {
+func peersOf(e api.FileContents) []api.BackupGateway {
 	return append([]api.BackupGateway{{PublicKey: e.PublicKey, Endpoint: e.Endpoint}}, e.Backups...)
 }
 
@@ -164,7 +164,7 @@ func (f *fleet) newDevice(socket client.Conn, file file, endpoints map[string]ne
 			return nil, err
 		}
 	}
-	for _, p := range peersOf(file.Enrolment) {
+	for _, p := range peersOf(file.FileContents) {
 		key, err := parseKey(p.PublicKey)
 		if err != nil {
 			return nil, err
@@ -255,7 +255,7 @@ var errListed = errors.New("the cluster still lists them")
 
 // file is a device's configuration and key pair.
 type file struct {
-	api.Enrolment
+	api.FileContents
 	key client.KeyPair
 }
 
@@ -290,7 +290,7 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 			return nil, err
 		}
 		for i := range some {
-			files = append(files, file{plan.Enrolment(i), keys[len(files)]})
+			files = append(files, file{plan.FileContents(i), keys[len(files)]})
 		}
 		added.Store(int64(len(files)))
 	}

@@ -424,7 +424,7 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile), EarliestNow: n.store.EarliestNow,
 		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
 		Checks: n.problems.Checks, Silenced: n.membership.Silenced, PresumedDead: n.membership.PresumedDead,
-		Moves: func(names map[gateway.ID]string) []api.Move {
+		Moves: func(names map[gateway.ID]string) []api.Migration {
 			return n.history.Moves(func(id gateway.ID) string { return names[id] })
 		},
 	})

@@ -177,11 +177,11 @@ func clientOf(data string) *api.Client { return api.NewClient(filepath.Join(data
 
 // enrol adds devices as `gatemesh device add` does, and returns their configurations. Later calls for the same data directory add
 // nothing and return the same configurations.
-func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOptions) ([]api.Enrolment, error) {
+func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOptions) ([]api.FileContents, error) {
 	if files := l.enrolled[data]; files != nil {
 		return files, nil
 	}
-	client, files := clientOf(data), make([]api.Enrolment, len(devices))
+	client, files := clientOf(data), make([]api.FileContents, len(devices))
 	defer client.Close()
 	group, ctx := errgroup.WithContext(l.ctx)
 	group.SetLimit(128)
@@ -205,7 +205,9 @@ func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOpti
 // measurement.
 const settleWrites = 2 * time.Second
 
-func addressOf(file api.Enrolment) netip.Addr { return netip.MustParseAddr(file.Device.Addresses[0]) }
+func addressOf(file api.FileContents) netip.Addr {
+	return netip.MustParseAddr(file.Device.Addresses[0])
+}
 
 // parseKey decodes a base64 key that a gateway has returned. It ignores errors: a wrong key is noticed anyway, because no handshake
 // succeeds.

@@ -83,8 +83,8 @@ type lab struct {
 	dir      string
 	lock     *os.File
 	started  []*process
-	devices  map[int][]device           // by their number
-	enrolled map[string][]api.Enrolment // by data directory of gatemesh
+	devices  map[int][]device              // by their number
+	enrolled map[string][]api.FileContents // by data directory of gatemesh
 }
 
 func newLab(ctx context.Context, o options) (l *lab, err error) {
@@ -96,7 +96,7 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 		lock.Close()
 		return nil, &hintError{errors.New("another run has the namespaces " + clientNS + " and " + gatewayNS), "wait for its end"}
 	}
-	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[string][]api.Enrolment{}}
+	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[string][]api.FileContents{}}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, l.close())

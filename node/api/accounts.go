@@ -189,7 +189,7 @@ var (
 	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List the caller's devices", httpsOnly)
 	// AddOwnDevice adds a device, and may prefix the device's name with the caller's name. A caller who logged in with an
 	// invitation can add only one device, whose name is set by the invitation.
-	AddOwnDevice = op[NewOwnDevice, Enrolment]("POST /v1/me/devices", people, "Add a device owned by the caller", httpsOnly)
+	AddOwnDevice = op[NewOwnDevice, FileContents]("POST /v1/me/devices", people, "Add a device owned by the caller", httpsOnly)
 	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired device.
 	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
 		"Remove one of the caller's devices; a device with an expiry is disabled instead", httpsOnly)

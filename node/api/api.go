@@ -27,11 +27,11 @@ var (
 	// ListDevices returns a page of the devices that match.
 	ListDevices  = list[DeviceQuery, Device]("GET /v1/devices", staff, "List devices", untimed)
 	ShowDevice   = op[DeviceExtras, Device]("GET /v1/devices/{ref}", staff, "Show a device")
-	AddDevice    = op[NewDevice, Enrolment]("POST /v1/devices", operators, "Add a device")
+	AddDevice    = op[NewDevice, FileContents]("POST /v1/devices", operators, "Add a device")
 	ChangeDevice = op[DeviceChange, Device]("PATCH /v1/devices/{ref}", operators, "Change a device", conditional)
-	RekeyDevice  = op[NewKey, Enrolment]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
+	RekeyDevice  = op[NewKey, FileContents]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
 	// RenewDeviceFile selects and records a new set of gateways for a device's configuration file.
-	RenewDeviceFile = op[FileOptions, Enrolment]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
+	RenewDeviceFile = op[FileOptions, FileContents]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
 	// RemoveDevice removes a device unconditionally, like RemoveDevices with Force.
 	RemoveDevice = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
 	// RestoreDevice undoes a removal of the last UndoTime, at whichever gateway it was made. The device's configuration works again,
@@ -79,7 +79,7 @@ type DeviceQuery struct {
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
 // devices await approval. "locked" devices need a login of their owner, and have none.
-// "dependent" devices would or might be cut off if one gateway failed (see [Loss]). "stranded" devices
+// "dependent" devices would or might be cut off if one gateway failed (see [GatewayLoss]). "stranded" devices
 // have the problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
 // devices have a SilentSince. A "branch" has Networks, and "always-on" selects the devices that are Watched.
 var DeviceStates = []string{

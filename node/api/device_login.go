@@ -48,7 +48,7 @@ type DeviceLogin struct {
 	Lifetime int        `json:"lifetime"` // of one login, in seconds
 	Until    *time.Time `json:"until"`    // when the device is locked again; nil: it is locked
 	ID       string     `json:"id"`       // of the login, for RevokeLogin; "" if the device is locked
-	// URL is where the owner logs in. It is set only by ShowDevice and in an Enrolment, and only if a gateway serves the page.
+	// URL is where the owner logs in. It is set only by ShowDevice and in a FileContents, and only if a gateway serves the page.
 	URL string `json:"url,omitempty"`
 }
 

@@ -180,11 +180,11 @@ type BatchDevice struct {
 // DevicePlan is a batch that is ready to be added, with the data for its configuration files.
 type DevicePlan struct {
 	Batch   DeviceBatch       `json:"batch"`
-	Common  Enrolment         `json:"common"`          // the part that all devices share; Device, PresharedKey and Backups are not set
+	Common  FileContents      `json:"common"`          // the part that all devices share; Device, PresharedKey and Backups are not set
 	Backups [][]BackupGateway `json:"backup_gateways"` // per device
-	Texts   []string          `json:"texts,omitempty"` // Enrolment.Text per device, if DeviceBatch.Texts is set
+	Texts   []string          `json:"texts,omitempty"` // FileContents.Text per device, if DeviceBatch.Texts is set
 	// Branches replaces Common for the devices that have networks, by name.
-	Branches map[string]Enrolment `json:"branches,omitempty"`
+	Branches map[string]FileContents `json:"branches,omitempty"`
 }
 
 func (p DevicePlan) hasSecret() bool {
@@ -197,8 +197,8 @@ func (p DevicePlan) hasSecret() bool {
 	return p.Common.hasSecret() || slices.ContainsFunc(p.Batch.Devices, hasKey)
 }
 
-// Enrolment returns the Enrolment of the batch's device at index i.
-func (p DevicePlan) Enrolment(i int) Enrolment {
+// FileContents returns the FileContents of the batch's device at index i.
+func (p DevicePlan) FileContents(i int) FileContents {
 	e, d := p.Common, p.Batch.Devices[i]
 	if own, ok := p.Branches[d.Name]; ok {
 		e = own
@@ -267,8 +267,8 @@ func (o FileOptions) Check() error {
 	return nil
 }
 
-// Enrolment holds everything that a device's configuration needs, except the private key.
-type Enrolment struct {
+// FileContents holds everything that a device's configuration needs, except the private key.
+type FileContents struct {
 	Device       Device          `json:"device"`
 	For          string          `json:"for"`           // the kind of client, which decides the form of the file
 	PublicKey    string          `json:"public_key"`    // the cluster's key
@@ -296,9 +296,9 @@ type Enrolment struct {
 	Text string `json:"text,omitempty" multiline:"true"`
 }
 
-func (e Enrolment) hasSecret() bool { return e.PresharedKey != "" }
+func (e FileContents) hasSecret() bool { return e.PresharedKey != "" }
 
-// Names of [Enrolment.Notes].
+// Names of [FileContents.Notes].
 const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
 	NoteNoDNS      = "no-dns"     // the file routes everything through the tunnel, but names no resolver

@@ -25,13 +25,13 @@ type Overview struct {
 	CanLoseOne bool `json:"can_lose_one"`
 	// Unknown means that nothing is known to speak against CanLoseOne, but the problems of a live gateway are not known.
 	// CanLoseOne is false then.
-	Unknown bool   `json:"unknown"`
-	Because string `json:"because"` // completes "You can(not) lose any one gateway, because …"
-	Hint    string `json:"hint"`    // how to make CanLoseOne true
-	Losses  []Loss `json:"losses"`  // one per live gateway; gateways on the same host fail together
+	Unknown bool          `json:"unknown"`
+	Because string        `json:"because"` // completes "You can(not) lose any one gateway, because …"
+	Hint    string        `json:"hint"`    // how to make CanLoseOne true
+	Losses  []GatewayLoss `json:"losses"`  // one per live gateway; gateways on the same host fail together
 	// Connections says what that failure would do to the connections inside the tunnels.
 	Connections ConnectionVerdict `json:"connections"`
-	Moves       []Move            `json:"moves"` // the last 20 migrations of the past week, newest first
+	Moves       []Migration       `json:"moves"` // the last 20 migrations of the past week, newest first
 	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
 	Problems  []GatewayProblem `json:"problems"`
 	Conflicts int              `json:"conflicts"`
@@ -59,8 +59,8 @@ type ConnectionVerdict struct {
 	Hint      string   `json:"hint"` // the next step that would protect more connections; "" if there is none
 }
 
-// Loss is what would happen if one gateway died now.
-type Loss struct {
+// GatewayLoss is what would happen if one gateway died now.
+type GatewayLoss struct {
 	Gateway string `json:"gateway"`
 	Safe    bool   `json:"safe"`
 	Devices int    `json:"devices"` // devices that would move
@@ -75,15 +75,15 @@ type Traffic struct {
 	Tx      uint64 `json:"tx"` // to devices
 }
 
-// Causes of a [Move].
+// Causes of a [Migration].
 const (
 	MoveFailover = "failover" // their gateway failed or was isolated
 	MoveDrain    = "drain"    // their gateway was drained
 	MoveSpread   = "spread"   // rebalancing: devices moved to a gateway below its share, to their site, or from a standby to an active gateway
 )
 
-// Move is a migration: a group of devices that changed gateways for the same cause.
-type Move struct {
+// Migration is a group of devices that changed gateways for the same cause.
+type Migration struct {
 	Time    time.Time `json:"time"`
 	Cause   string    `json:"cause"` // MoveFailover, MoveDrain or MoveSpread
 	From    string    `json:"from"`

@@ -67,10 +67,10 @@ var (
 		"Get the code with which this gateway can be adopted")
 	// InspectGateway asks another gateway what that gateway would lose by being adopted. The other gateway verifies the adoption
 	// code.
-	InspectGateway = op[GatewayAt, Candidate]("POST /v1/candidates", admins, "Show what a gateway would lose by being adopted", untimed)
+	InspectGateway = op[AdoptionTarget, AdoptionCandidate]("POST /v1/candidates", admins, "Show what a gateway would lose by being adopted", untimed)
 	// AddGateway makes another gateway leave its cluster and join this cluster. The operation returns when the gateway has
 	// joined, or after a minute.
-	AddGateway = op[GatewayAt, AddedGateway]("POST /v1/gateways", admins, "Adopt a running gateway", untimed)
+	AddGateway = op[AdoptionTarget, AddedGateway]("POST /v1/gateways", admins, "Adopt a running gateway", untimed)
 )
 
 // AdoptionCodeQuery is the input of [ShowAdoptionCode].
@@ -85,8 +85,8 @@ type AdoptionCode struct {
 	Fingerprint string `json:"fingerprint"` // ID of the gateway
 }
 
-// GatewayAt names another gateway and the code to adopt it with.
-type GatewayAt struct {
+// AdoptionTarget names another gateway and the code to adopt it with.
+type AdoptionTarget struct {
 	Address string `json:"address"` // mesh address, host[:port]
 	Code    string `json:"code"`
 	// Fingerprint is the value that InspectGateway returned. AddGateway requires it, and talks only to the gateway with this
@@ -95,8 +95,8 @@ type GatewayAt struct {
 	Force       bool   `json:"force,omitempty"` // adopt even if other gateways are connected to it
 }
 
-// Candidate describes a gateway that may be adopted.
-type Candidate struct {
+// AdoptionCandidate describes a gateway that may be adopted.
+type AdoptionCandidate struct {
 	Fingerprint string `json:"fingerprint"`
 	Name        string `json:"name"`
 	Version     string `json:"version"`
@@ -138,21 +138,21 @@ type EvictOptions struct {
 
 // Eviction is an evicted gateway, or a replacement of all keys, and what to review after it.
 type Eviction struct {
-	Name    string    `json:"name"`
-	ID      string    `json:"id"` // of the gateway; "" for a replacement of all keys
-	Epoch   string    `json:"epoch"`
-	At      time.Time `json:"at"`
-	By      string    `json:"by"`      // name of the gateway that performed the eviction
-	Tokens  int       `json:"tokens"`  // number of join tokens that it had issued; all are revoked
-	Written []Written `json:"written"` // the evicted gateway's changes of the last 30 days or since Since, newest first
+	Name    string          `json:"name"`
+	ID      string          `json:"id"` // of the gateway; "" for a replacement of all keys
+	Epoch   string          `json:"epoch"`
+	At      time.Time       `json:"at"`
+	By      string          `json:"by"`      // name of the gateway that performed the eviction
+	Tokens  int             `json:"tokens"`  // number of join tokens that it had issued; all are revoked
+	Written []WrittenRecord `json:"written"` // the evicted gateway's changes of the last 30 days or since Since, newest first
 	// Late lists the changes that members made before they heard of the eviction, newest first. They are kept.
-	Late []Written `json:"late"`
+	Late []WrittenRecord `json:"late"`
 	// NotInSync names the members that may have had changes that the gateway in By lacked.
 	NotInSync []string `json:"not_in_sync"`
 	// Dropped lists changes that are not in effect, newest first: a member had them, the gateway in By did not, and their authors have
 	// not sent them again. Each is also a [Conflict]. MoreDropped says that the list is incomplete.
-	Dropped     []Written `json:"dropped"`
-	MoreDropped bool      `json:"more_dropped"`
+	Dropped     []WrittenRecord `json:"dropped"`
+	MoreDropped bool            `json:"more_dropped"`
 	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
 	Groups []string   `json:"groups"`
 	Since  *time.Time `json:"since"` // see EvictOptions; nil: not given
@@ -173,8 +173,8 @@ type Eviction struct {
 	Files []string `json:"files"`
 }
 
-// Written is a record whose last change is to be reviewed after an eviction.
-type Written struct {
+// WrittenRecord is a record whose last change is to be reviewed after an eviction.
+type WrittenRecord struct {
 	Kind    string    `json:"kind"`
 	Name    string    `json:"name"` // "" if it has none
 	ID      string    `json:"id"`
@@ -228,15 +228,15 @@ type ResetDone struct {
 // These operations manage join tokens. In a path, {ref} is at least the first 6 digits of a token's ID.
 var (
 	// CreateToken creates a token. This gateway issues it and counts its uses.
-	CreateToken = op[NewToken, MintedToken]("POST /v1/tokens", admins, "Create a join token")
+	CreateToken = op[NewJoinToken, MintedJoinToken]("POST /v1/tokens", admins, "Create a join token")
 	// ListTokens returns all tokens, the oldest first, without their secrets.
-	ListTokens = list[None, Token]("GET /v1/tokens", admins, "List join tokens")
+	ListTokens = list[None, JoinToken]("GET /v1/tokens", admins, "List join tokens")
 	// RevokeToken invalidates a token.
-	RevokeToken = op[None, Token]("DELETE /v1/tokens/{ref}", admins, "Revoke a join token")
+	RevokeToken = op[None, JoinToken]("DELETE /v1/tokens/{ref}", admins, "Revoke a join token")
 )
 
-// NewToken describes a token to create. Zero values are the defaults.
-type NewToken struct {
+// NewJoinToken describes a token to create. Zero values are the defaults.
+type NewJoinToken struct {
 	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"` // seconds; default an hour
 	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with the join token" preset:"1" min:"1"`
 	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
@@ -258,8 +258,8 @@ const (
 	TokenWaiting = "waiting"
 )
 
-// Token is a join token.
-type Token struct {
+// JoinToken is a join token without its secret.
+type JoinToken struct {
 	ID      string    `json:"id"`
 	State   string    `json:"state"`
 	Label   string    `json:"label"`
@@ -274,9 +274,9 @@ type Token struct {
 	Expires time.Time `json:"expires"`
 }
 
-// MintedToken is a new token with its secret, which is returned only once.
-type MintedToken struct {
-	Token
+// MintedJoinToken is a new token with its secret, which is returned only once.
+type MintedJoinToken struct {
+	JoinToken
 	Secret string `json:"token"` // gmt1-…
 }
 
@@ -318,14 +318,14 @@ type KeyRing struct {
 	Status  []KeyStatus `json:"status"` // one per kind in Keys
 
 	// WireGuard lists the WireGuard keys separately, because their rotation waits for devices, not for gateways.
-	WireGuard []Key   `json:"wireguard"`
-	Signing   Signing `json:"signing"`
+	WireGuard []Key      `json:"wireguard"`
+	Signing   SigningKey `json:"signing"`
 	// Review is set only in the answer to a rotation of KeyAll, which ends the caller's login or token.
 	Review *Eviction `json:"review,omitempty"`
 }
 
-// Signing describes the key that signs epochs.
-type Signing struct {
+// SigningKey describes the key that signs epochs.
+type SigningKey struct {
 	Epochs      int      `json:"epochs"`       // how many the cluster has had
 	OfflineKeys []string `json:"offline_keys"` // Ed25519 public keys in hex; empty if the gateways hold the signing key
 }

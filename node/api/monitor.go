@@ -65,11 +65,11 @@ func stream[T any](pattern string, who Audience, summary string, options ...opti
 	return Stream[T]{o}
 }
 
-// Watch streams a Change immediately, and then whenever something changes. It sends at most four per second, and at least one
-// every two seconds. The stream ends when the request ends or the gateway stops.
-var Watch = stream[Change]("GET /v1/changes", staff, "Stream change notifications", httpsOnly)
+// Watch streams a ChangedTopics immediately, and then whenever something changes. It sends at most four per second,
+// and at least one every two seconds. The stream ends when the request ends or the gateway stops.
+var Watch = stream[ChangedTopics]("GET /v1/changes", staff, "Stream change notifications", httpsOnly)
 
-// Topics of a [Change].
+// Topics of a [ChangedTopics].
 const (
 	TopicDevices  = "devices"  // a device was added, changed or removed
 	TopicSessions = "sessions" // a device has connected, moved or disconnected
@@ -77,8 +77,8 @@ const (
 	TopicOther    = "other" // settings, users, tokens, keys, conflicts
 )
 
-// Change lists the topics that changed since the previous Change. A Change without topics is a heartbeat.
-type Change struct {
+// ChangedTopics lists the topics that changed since the previous message. A message without topics is a heartbeat.
+type ChangedTopics struct {
 	Topics []string `json:"topics"`
 }
 
@@ -97,7 +97,7 @@ type MetricsQuery struct {
 // ShowHistory reads this gateway's copy of the history. Events appear immediately, traffic within five minutes.
 var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff, "Show events and traffic of the cluster, a gateway or a device")
 
-// Kinds of event that occur only in the history. The causes of a [Move] are event kinds too.
+// Kinds of event that occur only in the history. The causes of a [Migration] are event kinds too.
 const (
 	EventStarted   = "started"   // a gateway process started
 	EventRecovered = "recovered" // a gateway started after an unclean shutdown
@@ -148,13 +148,13 @@ type History struct {
 // HistoryEvent is an event, merged from the records of all gateways.
 type HistoryEvent struct {
 	Time    time.Time `json:"time"`
-	Kind    string    `json:"kind"`              // an Event kind, or the cause of a Move
+	Kind    string    `json:"kind"`              // an Event kind, or the cause of a Migration
 	Trouble bool      `json:"trouble"`           // it may have affected users
 	Gateway string    `json:"gateway,omitempty"` // the gateway concerned
 	Text    string    `json:"text"`              // the whole event as a sentence
 	By      []string  `json:"by"`                // gateways that recorded it; for a migration, those that took the devices
 	Devices int       `json:"devices,omitempty"`
-	Gap     *float64  `json:"gap_ms,omitempty"` // see Move
+	Gap     *float64  `json:"gap_ms,omitempty"` // see Migration
 }
 
 // SessionRecord is a period in which one gateway served a device.
@@ -163,7 +163,7 @@ type SessionRecord struct {
 	From     time.Time  `json:"from"`
 	Until    *time.Time `json:"until"`    // time of the device's last packet or of its transfer; nil if the device is still served
 	Endpoint string     `json:"endpoint"` // the device's last endpoint
-	Cause    string     `json:"cause"`    // cause of the Move that brought the device to this gateway; "" if the device connected by itself
+	Cause    string     `json:"cause"`    // cause of the Migration that brought the device to this gateway; "" if the device connected by itself
 	Proxied  bool       `json:"proxied"`  // at the end, another gateway forwarded the device's packets
 	MTU      int        `json:"mtu"`      // as in Quality, at the end
 }

@@ -9,11 +9,11 @@ var (
 	AddNetwork    = op[NewNetwork, Network]("POST /v1/networks", admins, "Add a network")
 	ChangeNetwork = op[NetworkChange, Network]("PATCH /v1/networks/{ref}", admins, "Change a network", conditional)
 	// RemoveNetwork refuses a network that a rule or a branch uses, unless Force is set.
-	RemoveNetwork = op[Removal, None]("DELETE /v1/networks/{ref}", admins, "Remove a network")
+	RemoveNetwork = op[NetworkRemoval, None]("DELETE /v1/networks/{ref}", admins, "Remove a network")
 )
 
-// Removal is the input of [RemoveNetwork].
-type Removal struct {
+// NetworkRemoval is the input of [RemoveNetwork].
+type NetworkRemoval struct {
 	Force bool `query:"force" flag:"force" help:"remove the network even if a rule or a branch uses it"`
 }
 

@@ -79,23 +79,23 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
-	ID     string   `json:"id"`
-	Reason string   `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
-	Kind   string   `json:"kind"`   // "device", "gateway" or "setting"
-	Object string   `json:"object"` // a device's public key, a gateway's ID, a setting's name, or the name that several devices share
-	Name   string   `json:"name"`   // display name of Object
-	Field  string   `json:"field"`
-	Stands Side     `json:"stands"`
-	Other  Side     `json:"other"`
-	IDs    []string `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
+	ID     string       `json:"id"`
+	Reason string       `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
+	Kind   string       `json:"kind"`   // "device", "gateway" or "setting"
+	Object string       `json:"object"` // a device's public key, a gateway's ID, a setting's name, or the name that several devices share
+	Name   string       `json:"name"`   // display name of Object
+	Field  string       `json:"field"`
+	Stands ConflictSide `json:"stands"`
+	Other  ConflictSide `json:"other"`
+	IDs    []string     `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
 	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all keys has dropped a
 	// change that its gateway lacked. Such a change may be forged.
 	Changes []string `json:"changes,omitempty"`
 	Revokes bool     `json:"revokes,omitempty"` // the dropped change may have taken access away
 }
 
-// Side is one of the two values of a [Conflict].
-type Side struct {
+// ConflictSide is one of the two values of a [Conflict].
+type ConflictSide struct {
 	Value   string     `json:"value"`
 	Secret  bool       `json:"secret,omitempty"` // Value is left out
 	Gateway string     `json:"gateway"`          // name or ID of the gateway that wrote it

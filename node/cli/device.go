@@ -568,7 +568,7 @@ func warnOfOldRoutes(c *cli.Context, s *rpc.Client) {
 
 // warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been added by
 // hand. It skips what the gateway would leave out again.
-func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.Enrolment) {
+func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.FileContents) {
 	var b netipx.IPSetBuilder
 	for _, p := range slices.Concat(e.AllowedIPs, e.Omitted) {
 		b.AddPrefix(p)

@@ -276,7 +276,7 @@ func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgqui
 	}
 	var files []atomicfile.File
 	for i, d := range plan.Batch.Devices {
-		files = append(files, atomicfile.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.Enrolment(i), keys[i]))})
+		files = append(files, atomicfile.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.FileContents(i), keys[i]))})
 	}
 	if err := atomicfile.CreateAll(ctx, string(dir), files); err != nil {
 		return err
@@ -368,11 +368,11 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 			return fault.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
 		}
 	}
-	return ask(c, func(s *rpc.Client) error { return finishBatch(c, s, b, dir, api.Enrolment{}) })
+	return ask(c, func(s *rpc.Client) error { return finishBatch(c, s, b, dir, api.FileContents{}) })
 }
 
 // finishBatch adds devices whose files have been written. common is what those files share, or zero if unknown.
-func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir, common api.Enrolment) error {
+func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir, common api.FileContents) error {
 	if err := api.AddDevices.Do(c.Context, s, "", b); isFinal(err) {
 		return abandonBatch(c, s, b, dir, err)
 	} else if err != nil {

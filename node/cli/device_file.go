@@ -131,7 +131,7 @@ func warnOfFileName(c *cli.Context, name string) {
 		name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
 }
 
-// printNotes prints [api.Enrolment.Notes] to standard error.
+// printNotes prints [api.FileContents.Notes] to standard error.
 func printNotes(c *cli.Context, notes []api.Check) {
 	for _, n := range notes {
 		label := "warning"

@@ -63,7 +63,7 @@ type deployment struct {
 	defaults  api.RuleDefaults
 	users     []api.User
 	settings  map[string]string
-	signing   api.Signing
+	signing   api.SigningKey
 	audit     []api.AuditRecord // those of the last backupAge, oldest first
 
 	startsAtBoot, bootKnown bool

@@ -22,7 +22,7 @@ func readyDeployment() deployment {
 		defaults:  api.RuleDefaults{Devices: api.Deny, Networks: api.Deny},
 		users:     []api.User{{Name: "anna", Role: api.RoleAdmin, TOTP: true}, {Name: "bob", Role: api.RoleAdmin, TOTPMissing: true, Disabled: true}},
 		settings:  map[string]string{"totp-roles": "operator,admin", "joins": "on", "join-hosts": "192.0.2.0/24"},
-		signing:   api.Signing{OfflineKeys: []string{"5f0c"}},
+		signing:   api.SigningKey{OfflineKeys: []string{"5f0c"}},
 		audit:     []api.AuditRecord{{Action: "back up", Time: now.Add(-time.Hour)}, {Action: "restore", Time: now}},
 
 		startsAtBoot: true, bootKnown: true,
@@ -53,7 +53,7 @@ func TestChecklist(t *testing.T) {
 		{"any host", func(d *deployment) { d.settings["join-hosts"] = "" }, "joins: "},
 		{"all addresses", func(d *deployment) { d.settings["join-hosts"] = "192.0.2.1,0.0.0.0/0" }, "joins: "},
 		{"joins off", func(d *deployment) { d.settings["joins"], d.settings["join-hosts"] = "off", "" }, ""},
-		{"signing key online", func(d *deployment) { d.signing = api.Signing{} }, "signing-key: "},
+		{"signing key online", func(d *deployment) { d.signing = api.SigningKey{} }, "signing-key: "},
 		{"no backup", func(d *deployment) { d.audit = d.audit[1:] }, "backup: the audit log has no backup"},
 		{"no audit log", func(d *deployment) { d.audit, d.settings["audit-level"] = nil, "off" }, "the audit log is off"},
 		{"no service", func(d *deployment) { d.startsAtBoot = false }, "boot: "},

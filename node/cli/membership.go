@@ -57,7 +57,7 @@ func gatewayAdd(c *cli.Context, where string) error {
 	if err != nil {
 		return err
 	}
-	at := api.GatewayAt{Address: where, Code: code, Force: c.Bool("force")}
+	at := api.AdoptionTarget{Address: where, Code: code, Force: c.Bool("force")}
 	return ask(c, func(s *rpc.Client) error {
 		found, err := api.InspectGateway.Call(c.Context, s, "", at)
 		if err != nil {
@@ -79,7 +79,7 @@ func gatewayAdd(c *cli.Context, where string) error {
 }
 
 // candidateText describes a gateway that is about to be adopted, and the data that it would lose.
-func candidateText(g api.Candidate) string {
+func candidateText(g api.AdoptionCandidate) string {
 	return fmt.Sprintf("gateway      %s\nfingerprint  %s\nversion      %s\nits cluster  %s, %s\nwill lose    %s and its settings; it keeps a copy\n",
 		dash(g.Name), g.Fingerprint, dash(g.Version), g.Cluster, count(g.Gateways, "gateway"), count(g.Devices, "device"))
 }
@@ -313,7 +313,7 @@ func printReview(w io.Writer, e api.Eviction, renewal string) error {
 	return err
 }
 
-func printWritten(w io.Writer, title string, all []api.Written) error {
+func printWritten(w io.Writer, title string, all []api.WrittenRecord) error {
 	if len(all) == 0 {
 		return nil
 	}

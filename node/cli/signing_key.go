@@ -155,7 +155,7 @@ func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 }
 
 // signingText describes who holds the signing key.
-func signingText(s api.Signing) string {
+func signingText(s api.SigningKey) string {
 	if len(s.OfflineKeys) == 0 {
 		return "held by the gateways"
 	}

@@ -165,7 +165,7 @@ func checkResolution(_ *cli.Context, r *api.Resolution) error {
 }
 
 // sideText formats one of a conflict's two values on a single line.
-func sideText(s api.Side) string {
+func sideText(s api.ConflictSide) string {
 	switch {
 	case s.Secret:
 		return "(secret)"
@@ -182,7 +182,7 @@ func sideText(s api.Side) string {
 	return text
 }
 
-func writtenText(s api.Side) string {
+func writtenText(s api.ConflictSide) string {
 	if s.At == nil {
 		return "-"
 	}

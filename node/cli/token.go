@@ -35,20 +35,20 @@ func tokenCommand() *cli.Command {
 	}
 }
 
-func printToken(o *output, t api.MintedToken) error {
+func printToken(o *output, t api.MintedJoinToken) error {
 	warnOfAddress(o.Context, o.client)
 	if t.State == api.TokenWaiting {
 		fmt.Fprintf(o.App.ErrWriter, "warning: this gateway accepts join tokens only after it has connected to another gateway, which it has not done since it started\n")
 	}
 	join := self() + " up --join " + t.Secret
 	o.asJSON(struct {
-		api.MintedToken
+		api.MintedJoinToken
 		Command string `json:"command"`
 	}{t, join})
 	if o.Bool("quiet") {
 		return o.printf("%s\n", t.Secret)
 	}
-	o.notef("Join token %s for %s, valid until %s. On the new machine run:\n\n", t.ID[:8], forText(t.Token),
+	o.notef("Join token %s for %s, valid until %s. On the new machine run:\n\n", t.ID[:8], forText(t.JoinToken),
 		t.Expires.Local().Format("2006-01-02 15:04:05 MST"))
 	if err := o.printf("%s\n", join); err != nil {
 		return err
@@ -59,7 +59,7 @@ func printToken(o *output, t api.MintedToken) error {
 }
 
 // forText describes who may use a token.
-func forText(t api.Token) string {
+func forText(t api.JoinToken) string {
 	text := "1 gateway"
 	if t.Uses > 1 {
 		text = fmt.Sprintf("%d gateways", t.Uses)
@@ -74,7 +74,7 @@ func forText(t api.Token) string {
 }
 
 var tokenTable = asTable("No join tokens.", table.Row{"id", "state", "used", "expires", "for", "issued by", "used by", "label"},
-	func(t api.Token) table.Row {
+	func(t api.JoinToken) table.Row {
 		return table.Row{
 			t.ID[:8], t.State, fmt.Sprintf("%d/%d", t.Spent, t.Uses), t.Expires.UTC().Format(time.RFC3339), forText(t), t.Gateway,
 			dash(strings.Join(t.UsedBy, " ")), dash(t.Label),

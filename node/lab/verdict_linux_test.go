@@ -185,12 +185,12 @@ func (c *randomCluster) overloaded() bool {
 }
 
 // predict returns the most hopeful answer of all living gateways.
-func (c *randomCluster) predict(victim string) (loss api.Loss) {
+func (c *randomCluster) predict(victim string) (loss api.GatewayLoss) {
 	for _, g := range c.living() {
 		client := rpc.NewClient(g.Socket())
 		o, err := api.ShowOverview.Call(c.t.Context(), client, "", nil)
 		client.Close()
-		i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == victim })
+		i := slices.IndexFunc(o.Losses, func(l api.GatewayLoss) bool { return l.Gateway == victim })
 		if err != nil || i < 0 {
 			c.t.Fatalf("%s says nothing of %s: %v", g.Name, victim, err)
 		}

@@ -49,7 +49,7 @@ func AnnaAt(t *testing.T, g *Gateway) api.NewLogin {
 }
 
 // AddOwnDevice adds a device of the person who has a login.
-func AddOwnDevice(t *testing.T, g *Gateway, l api.NewLogin, name string) (private [32]byte, e api.Enrolment) {
+func AddOwnDevice(t *testing.T, g *Gateway, l api.NewLogin, name string) (private [32]byte, e api.FileContents) {
 	t.Helper()
 	key, err := ecdh.X25519().GenerateKey(rand.Reader)
 	NoError(t, err)

@@ -47,7 +47,7 @@ func EnrolRequest(key control.EnrolKey) control.DeviceRequest {
 var Report = control.Report{Version: "1.2", OS: "linux/arm", Hostname: "kiosk-7"}
 
 // RenewedFile renews the file of a device, with unchanged options.
-func RenewedFile(t *testing.T, g *Gateway, name string) api.Enrolment {
+func RenewedFile(t *testing.T, g *Gateway, name string) api.FileContents {
 	t.Helper()
 	e, err := g.RenewDeviceFile(t.Context(), name, api.FileOptions{})
 	if err != nil {

@@ -271,18 +271,18 @@ type Device struct {
 	Inner    netip.Addr
 	Router   *vpntest.Router // nil: none
 	bind     *vpntest.Bind
-	file     api.Enrolment
+	file     api.FileContents
 	w        *World
 }
 
 // Enrol adds a device at gateway at.
-func (w *World) Enrol(at *Gateway, name string) (private [32]byte, e api.Enrolment) {
+func (w *World) Enrol(at *Gateway, name string) (private [32]byte, e api.FileContents) {
 	w.tb.Helper()
 	return w.EnrolWith(at, name, api.FileOptions{})
 }
 
 // EnrolWith is like Enrol, with options for the device's file.
-func (w *World) EnrolWith(at *Gateway, name string, o api.FileOptions) (private [32]byte, e api.Enrolment) {
+func (w *World) EnrolWith(at *Gateway, name string, o api.FileOptions) (private [32]byte, e api.FileContents) {
 	w.tb.Helper()
 	private, public := vpntest.NewKey()
 	e, err := at.AddDevice(context.Background(), api.NewDevice{Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:]), File: o})
@@ -305,7 +305,7 @@ func (w *World) Device(i int, name string, enrol, first *Gateway, options ...Opt
 }
 
 // Connect starts the client of device number i, which sends a handshake at once.
-func (w *World) Connect(i int, private [32]byte, e api.Enrolment, first *Gateway, options ...Option) *Device {
+func (w *World) Connect(i int, private [32]byte, e api.FileContents, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
 	d := &Device{w: w, file: e, Name: e.Device.Name, ID: e.Device.ID, Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)})}
 	server, err := base64.StdEncoding.DecodeString(e.PublicKey)

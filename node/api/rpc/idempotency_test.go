@@ -30,14 +30,14 @@ func (c *counting) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ApplyConfig, c.ApplyConfig)
 }
 
-func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.Enrolment, error) {
+func (c *counting) AddDevice(_ context.Context, _ string, d api.NewDevice) (api.FileContents, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.refuses != nil {
-		return api.Enrolment{}, c.refuses
+		return api.FileContents{}, c.refuses
 	}
 	c.added++
-	return api.Enrolment{Device: api.Device{Name: d.Name}, Keepalive: c.added}, nil
+	return api.FileContents{Device: api.Device{Name: d.Name}, Keepalive: c.added}, nil
 }
 
 func (c *counting) CachedAnswer(_ context.Context, r rpc.Request) ([]byte, error) {

@@ -14,7 +14,7 @@ func TestJoinLines(t *testing.T) {
 	type embedded struct{ Inner string }
 	type all struct {
 		embedded
-		api.Enrolment
+		api.FileContents
 		Name   *string
 		Groups map[string][]string
 		Any    any
@@ -25,9 +25,9 @@ func TestJoinLines(t *testing.T) {
 	build := func(text string) all {
 		const lines = "a\nb"
 		return all{
-			embedded:  embedded{text},
-			Enrolment: api.Enrolment{Endpoint: text, DNS: []string{text}, Text: lines},
-			Name:      &text, Groups: map[string][]string{text: {text}}, Any: []any{text, nil},
+			embedded:     embedded{text},
+			FileContents: api.FileContents{Endpoint: text, DNS: []string{text}, Text: lines},
+			Name:         &text, Groups: map[string][]string{text: {text}}, Any: []any{text, nil},
 			LDAP: &api.LDAP{URL: text, CA: lines}, Root: api.Authority{Certificate: lines}, Zip: []byte(lines),
 		}
 	}

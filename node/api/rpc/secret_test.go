@@ -16,11 +16,11 @@ import (
 type keyed struct{ counting }
 
 func (k *keyed) Routes(r *rpc.Router) {
-	rpc.Serve(r, api.AddDevice, func(_ context.Context, _ string, d api.NewDevice) (api.Enrolment, error) {
+	rpc.Serve(r, api.AddDevice, func(_ context.Context, _ string, d api.NewDevice) (api.FileContents, error) {
 		if d.NoPresharedKey {
-			return api.Enrolment{}, nil
+			return api.FileContents{}, nil
 		}
-		return api.Enrolment{PresharedKey: "secret"}, nil
+		return api.FileContents{PresharedKey: "secret"}, nil
 	})
 }
 

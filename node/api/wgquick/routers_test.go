@@ -19,7 +19,7 @@ const testKey = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 func TestFilesByKind(t *testing.T) {
 	var all strings.Builder
 	for _, kind := range []string{"android", "openwrt", "mikrotik", "opnsense"} {
-		e := testEnrolment
+		e := testContents
 		e.For, e.DNS, e.Device.Addresses = kind, []string{"10.0.0.1", "vpn.internal"}, []string{"10.0.0.2", "fd00::2"}
 		all.WriteString("==== " + kind + "\n" + Text(e, WithKey(testKey)))
 
@@ -41,7 +41,7 @@ func TestFilesByKind(t *testing.T) {
 // The file may hold the only copy of the private key.
 func TestChangeOfKindKeepsKey(t *testing.T) {
 	for _, from := range clientkind.Names() {
-		e := testEnrolment
+		e := testContents
 		e.For = from
 		old, err := Parse(Text(e, WithKey(testKey)))
 		for _, e.For = range clientkind.Names() {
@@ -60,7 +60,7 @@ func sameLines(a, b string) bool {
 func TestReplicatedTextAddsNoCommand(t *testing.T) {
 	for _, kind := range []string{"openwrt", "mikrotik", "opnsense"} {
 		for _, special := range []string{"\n", "\r", "'", `"`, ";", "$", "`", " ", "{", `\`} {
-			e, text := testEnrolment, "x"+special+"reboot"
+			e, text := testContents, "x"+special+"reboot"
 			e.For, e.Device.Name, e.Device.ID, e.PublicKey, e.PresharedKey, e.Endpoint = kind, text, text, text, text, text+":"+text
 			e.Backups = []api.BackupGateway{{Name: text, PublicKey: text, Endpoint: e.Endpoint}}
 			if file := Text(e, File{}); strings.Contains(file, text) {

@@ -32,7 +32,7 @@ type File struct {
 	Peer      Section // the cluster's [Peer]
 	branch    bool    // written for a device with networks behind it
 
-	defaultDNS string // the value that the DNS line got from [api.Enrolment.DefaultDNS]; "": none
+	defaultDNS string // the value that the DNS line got from [api.FileContents.DefaultDNS]; "": none
 }
 
 // hasChosenDNS reports whether the file has a DNS line that a renewal must keep.
@@ -134,7 +134,7 @@ func Parse(text string) (f File, err error) {
 // Text returns a device's configuration file for the kind of client e.For. The addresses and the peers' keys and endpoints come
 // from e. The parameter old is the device's previous file. Its other settings are kept, except for those that are
 // derived from networks. If the previous file has no private key, a comment marks where the user must add the key.
-func Text(e api.Enrolment, old File) string {
+func Text(e api.FileContents, old File) string {
 	kind, f := clientkind.Of(e.For), renewed(e, old)
 	if write := routerFormats[kind.Format]; write != nil {
 		return write(newRouter(e, f))
@@ -162,7 +162,7 @@ func Text(e api.Enrolment, old File) string {
 }
 
 // renewed returns the interface and the cluster's peer for [Text].
-func renewed(e api.Enrolment, old File) File {
+func renewed(e api.FileContents, old File) File {
 	if e.FollowsNetworks || old.branch {
 		old.Peer = old.Peer.With("AllowedIPs", "")
 	}
@@ -205,7 +205,7 @@ func withoutSearchDomains(iface Section) Section {
 	return iface.With("DNS", strings.Join(addresses, ", "))
 }
 
-// RoutesEverything reports whether allowed IPs, as in [api.Enrolment.AllowedIPs], include the default route of IPv4.
+// RoutesEverything reports whether allowed IPs, as in [api.FileContents.AllowedIPs], include the default route of IPv4.
 func RoutesEverything(allowedIPs []netip.Prefix) bool {
 	isDefault := func(p netip.Prefix) bool { return p.Bits() == 0 && p.Addr().Is4() }
 	return len(allowedIPs) == 0 || slices.ContainsFunc(allowedIPs, isDefault)
@@ -248,8 +248,8 @@ func withRoute(peer Section, address string) Section {
 	return peer.With("AllowedIPs", allowed+", "+host[0].String())
 }
 
-// Template returns [api.Enrolment.Text].
-func Template(e api.Enrolment) string { return Text(e, WithKey(api.KeyPlaceholder)) }
+// Template returns [api.FileContents.Text].
+func Template(e api.FileContents) string { return Text(e, WithKey(api.KeyPlaceholder)) }
 
 // oneLine escapes non-printable characters. Names and endpoints are replicated without validation, so an evicted gateway could
 // have planted a line break and a PostUp line, which wg-quick runs as root.

@@ -7,7 +7,7 @@ import (
 	"gatemesh/node/api"
 )
 
-var testEnrolment = api.Enrolment{
+var testContents = api.FileContents{
 	Device:    api.Device{Name: "laptop", ID: "device=", Addresses: []string{"10.0.0.2"}},
 	PublicKey: "cluster=", PresharedKey: "shared=", Endpoint: "a:1", Keepalive: 25, MTU: 1400,
 	Backups: []api.BackupGateway{{Name: "b", PublicKey: "b=", Endpoint: "b:1"}},
@@ -60,7 +60,7 @@ PresharedKey = shared=
 
 func TestRenewEditedFile(t *testing.T) {
 	old, err := Parse("\ufeff" + strings.ReplaceAll(editedFile, "\n", "\r\n")) // as Notepad saves it
-	if got := Text(testEnrolment, old); err != nil || got != renewedFile {
+	if got := Text(testContents, old); err != nil || got != renewedFile {
 		t.Errorf("error %v, file:\n%s", err, got)
 	}
 	if _, err := Parse(editedFile + "[Peer]\nAllowedIPs = 10.3.0.0/16"); err == nil {
@@ -71,15 +71,15 @@ func TestRenewEditedFile(t *testing.T) {
 // Renewing keeps the private key, and renewing again changes nothing.
 func FuzzRenewFile(f *testing.F) {
 	f.Add(editedFile)
-	f.Add(Text(testEnrolment, File{}))
+	f.Add(Text(testContents, File{}))
 	f.Fuzz(func(t *testing.T, text string) {
 		old, err := Parse(text)
 		if err != nil {
 			return
 		}
-		once := Text(testEnrolment, old)
+		once := Text(testContents, old)
 		next, err := Parse(once)
-		if err != nil || next.Interface.Get("PrivateKey") != old.Interface.Get("PrivateKey") || Text(testEnrolment, next) != once {
+		if err != nil || next.Interface.Get("PrivateKey") != old.Interface.Get("PrivateKey") || Text(testContents, next) != once {
 			t.Errorf("error %v, file:\n%s", err, once)
 		}
 	})
@@ -88,7 +88,7 @@ func FuzzRenewFile(f *testing.F) {
 // Any gateway may have written names and endpoints, also one that was evicted since.
 func TestReplicatedTextAddsNoLine(t *testing.T) {
 	for _, lineBreak := range []string{"\n", "\r", "\u0085", "\u2028"} {
-		e, text := testEnrolment, "x"+lineBreak+"[Interface]"+lineBreak+"PostUp=true"
+		e, text := testContents, "x"+lineBreak+"[Interface]"+lineBreak+"PostUp=true"
 		e.Device.Name, e.Endpoint, e.Backups = text, text, []api.BackupGateway{{Name: text, Endpoint: text}}
 		if file := Text(e, File{}); strings.Contains(file, lineBreak+"PostUp") {
 			t.Errorf("%q", file)
@@ -98,13 +98,13 @@ func TestReplicatedTextAddsNoLine(t *testing.T) {
 
 // A renewal must not mistake the default resolver for a line that somebody has added.
 func TestRenewDefaultDNS(t *testing.T) {
-	byDefault, chosen, split := testEnrolment, testEnrolment, testEnrolment
+	byDefault, chosen, split := testContents, testContents, testContents
 	byDefault.DNS, byDefault.InsideDNS, byDefault.DefaultDNS = []string{"10.0.0.1"}, true, true
 	chosen.DNS = []string{"10.9.9.9"}
 	first := Text(byDefault, WithKey("secret="))
 	for name, tt := range map[string]struct {
 		old  string
-		e    api.Enrolment
+		e    api.FileContents
 		want string // the DNS line's value
 	}{
 		"unchanged":         {first, byDefault, "10.0.0.1"},
@@ -125,7 +125,7 @@ func TestRenewDefaultDNS(t *testing.T) {
 }
 
 func TestSearchDomainsByKind(t *testing.T) {
-	e := testEnrolment
+	e := testContents
 	e.DNS, e.InsideDNS = []string{"10.0.0.1", "fd00::1", "mesh.test"}, true
 	fresh := WithKey("secret=")
 	withDNS := func(line string) File { return File{Interface: fresh.Interface.With("DNS", line)} }

@@ -413,7 +413,7 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 			g.t.Fatal(err)
 		}
 	}
-	token, err := api.CreateToken.Call(ctx, socket, "", api.NewToken{})
+	token, err := api.CreateToken.Call(ctx, socket, "", api.NewJoinToken{})
 	if err != nil {
 		g.t.Fatal(err)
 	}

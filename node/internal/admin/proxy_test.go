@@ -65,7 +65,7 @@ func (proxiedService) BeginOpenID(context.Context) (api.OpenIDStart, error) {
 	return api.OpenIDStart{}, errors.New("no provider")
 }
 
-func (proxiedService) Watch(context.Context, func(api.Change) error) error { return nil }
+func (proxiedService) Watch(context.Context, func(api.ChangedTopics) error) error { return nil }
 
 func TestBehindProxy(t *testing.T) {
 	const page = "https://example.com/vpn"

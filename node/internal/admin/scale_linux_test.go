@@ -149,7 +149,7 @@ func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 	host, start := s.Node("fleet", labtest.Internet, 200), time.Now()
 	for i := range connected {
 		var d vpntest.IdleDevice
-		file := plan.Enrolment(i)
+		file := plan.FileContents(i)
 		for _, peer := range append(file.Backups, api.BackupGateway{PublicKey: file.PublicKey, Endpoint: file.Endpoint}) {
 			check(s.t, d.AddPeer(privates[i], peer.PublicKey, peer.Endpoint))
 		}

@@ -61,15 +61,15 @@ type Settings struct {
 	Closed   bool         // the rules deny networks and the internet by default
 }
 
-// Enrolment returns the file contents shared by all devices with the same options and networks. Cluster settings fill in unset
+// FileContents returns the file contents shared by all devices with the same options and networks. Cluster settings fill in unset
 // options.
-func (s Settings) Enrolment(f model.DeviceFile, own []model.BranchNetwork) api.Enrolment {
+func (s Settings) FileContents(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
 	if len(own) > 0 {
 		f.DNS = cmp.Or(f.DNS, "none") // a branch gets no DNS line by default: wg-quick fails on one without resolvconf
 	}
 	f.DNS = cmp.Or(f.DNS, s.DNS)
 	dns, _ := model.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
-	e := api.Enrolment{
+	e := api.FileContents{
 		For: clientkind.Of(f.Kind).Name, PublicKey: model.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
 		AllowedIPs: s.Routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
 		Keepalive: deviceKeepalive, DNS: dns, MTU: cmp.Or(f.MTU, s.MTU), IPv4Only: f.IPv4Only,
@@ -156,7 +156,7 @@ func PublicEndpointOf(d model.DNS) string {
 // withResolver returns e with the cluster's name servers and a search domain added. The inner argument lists the gateways'
 // addresses inside the tunnel. For each IP version, withResolver picks the first of these addresses that e routes into the
 // tunnel. If e routes none of them, it picks the first address and adds a route to it.
-func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolment {
+func withResolver(e api.FileContents, inner []netip.Addr, domain string) api.FileContents {
 	var chosen []netip.Addr
 	for _, a := range inner {
 		routed := len(e.AllowedIPs) == 0 || slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
@@ -177,7 +177,7 @@ func withResolver(e api.Enrolment, inner []netip.Addr, domain string) api.Enrolm
 
 // DNSNotes returns the notes on a file's DNS line, or on its absence.
 func (s Settings) DNSNotes(f model.DeviceFile, own []model.BranchNetwork) []api.Check {
-	if len(s.Enrolment(f, own).DNS) > 0 {
+	if len(s.FileContents(f, own).DNS) > 0 {
 		if !clientkind.Of(f.Kind).RunsWGQuick {
 			return nil
 		}

@@ -50,7 +50,7 @@ func TestDefaultDNS(t *testing.T) {
 	} {
 		in := input{Settings: forwardingSettings(), file: model.DeviceFile{Endpoint: "a:1", DefaultDNS: true}}
 		tt.change(&in)
-		dns, note := fmt.Sprint(in.Enrolment(in.file, in.own).DNS), ""
+		dns, note := fmt.Sprint(in.FileContents(in.file, in.own).DNS), ""
 		for _, c := range in.DNSNotes(in.file, in.own) {
 			note += c.Name
 		}

@@ -36,9 +36,9 @@ const (
 )
 
 // InspectGateway returns the self-description of a gateway in another cluster, as a preview for its adoption.
-func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.Candidate, err error) {
+func (m *Manager) InspectGateway(ctx context.Context, a api.AdoptionTarget) (out api.AdoptionCandidate, err error) {
 	_, err = m.contactCandidate(ctx, a, func(_ netip.AddrPort, id gateway.ID, info adoptionInfo) ([]byte, error) {
-		out = api.Candidate{
+		out = api.AdoptionCandidate{
 			Fingerprint: id.String(), Name: info.Name, Version: info.Version, Cluster: ClusterName([16]byte(info.Cluster)),
 			Devices: info.Devices, Gateways: info.Gateways, Connected: info.Connected,
 		}
@@ -49,7 +49,7 @@ func (m *Manager) InspectGateway(ctx context.Context, a api.GatewayAt) (out api.
 
 // AddGateway adopts a running gateway of another cluster. It sends that gateway a join token, with which the gateway leaves its
 // cluster and joins this cluster.
-func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt, parent cluster.Parent) (out api.AddedGateway, err error) {
+func (m *Manager) AddGateway(ctx context.Context, a api.AdoptionTarget, parent cluster.Parent) (out api.AddedGateway, err error) {
 	if a.Fingerprint == "" {
 		return out, fault.Errorf(fault.Invalid, "inspect the gateway first to get its fingerprint", "no fingerprint is given")
 	}
@@ -86,7 +86,7 @@ func (m *Manager) AddGateway(ctx context.Context, a api.GatewayAt, parent cluste
 
 // contactCandidate connects to a gateway that is to be adopted, and sends it the offer that decide returns.
 func (m *Manager) contactCandidate(
-	ctx context.Context, a api.GatewayAt, decide func(netip.AddrPort, gateway.ID, adoptionInfo) ([]byte, error),
+	ctx context.Context, a api.AdoptionTarget, decide func(netip.AddrPort, gateway.ID, adoptionInfo) ([]byte, error),
 ) ([]byte, error) {
 	code, err := ParseAdoptionCode(a.Code)
 	if err != nil {
@@ -150,7 +150,7 @@ func (m *Manager) checkWouldAdmit(ctx context.Context, at netip.AddrPort) error 
 // issueTokenFor creates a join token that only the gateway with this key can use.
 func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, parent cluster.Parent, label string) (IssuedToken, error) {
 	id := gateway.IDOf(key)
-	return m.IssueToken(ctx, api.NewToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, parent, &id)
+	return m.IssueToken(ctx, api.NewJoinToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, parent, &id)
 }
 
 // waitAdmitted waits until a gateway is a member. It returns false if that takes too long.

@@ -267,7 +267,7 @@ type IssuedToken struct {
 // IssueToken creates a join token. If the parameter only is not nil, the token is valid for that gateway alone. Zero fields in
 // the request get defaults, and invalid fields cause a *fault.Error. The token works only while Config.CheckParent
 // accepts its parent.
-func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, parent cluster.Parent, only *gateway.ID) (out IssuedToken, err error) {
+func (m *Manager) IssueToken(ctx context.Context, want api.NewJoinToken, parent cluster.Parent, only *gateway.ID) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err
 	}
@@ -296,7 +296,7 @@ func (m *Manager) IssueToken(ctx context.Context, want api.NewToken, parent clus
 }
 
 // checkNewToken fills in defaults and validates t.
-func checkNewToken(t *api.NewToken) error {
+func checkNewToken(t *api.NewJoinToken) error {
 	t.TTL = cmp.Or(t.TTL, int(defaultTokenTTL.Seconds()))
 	t.Uses = cmp.Or(t.Uses, 1)
 	switch ttl := time.Duration(t.TTL) * time.Second; {
@@ -369,12 +369,12 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 }
 
 // DescribeToken converts a stored token for display. names maps gateway IDs to names. ok is false if t is not a join token.
-func (m *Manager) DescribeToken(t cluster.Token, names map[gateway.ID]string) (out api.Token, ok bool) {
+func (m *Manager) DescribeToken(t cluster.Token, names map[gateway.ID]string) (out api.JoinToken, ok bool) {
 	terms, ok := parseTokenTerms(t.Purpose)
 	if !ok {
 		return out, false
 	}
-	out = api.Token{
+	out = api.JoinToken{
 		ID: t.ID.String(), Label: t.Note, Gateway: cmp.Or(names[t.Issuer], t.Issuer.String()), Issuer: t.Issuer.String(),
 		Uses: t.Uses, Spent: t.Spent, UsedBy: []string{}, Host: terms.host, Standby: terms.standby,
 		Created: t.Minted, Expires: t.Expires,

@@ -28,7 +28,7 @@ var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.Mus
 type ClientConfigs struct {
 	service    *Service
 	settings   clientSettings
-	enrolments map[string]api.Enrolment // cache, keyed by file options
+	enrolments map[string]api.FileContents // cache, keyed by file options
 	logins     clientLogins
 }
 
@@ -69,7 +69,7 @@ func (s *Service) clientChainOf(chain epoch.Chain) *clientChain {
 
 // ClientConfigs returns a builder. Call its Refresh first.
 func (s *Service) ClientConfigs() *ClientConfigs {
-	return &ClientConfigs{service: s, enrolments: map[string]api.Enrolment{}}
+	return &ClientConfigs{service: s, enrolments: map[string]api.FileContents{}}
 }
 
 // Refresh reloads the settings common to all configurations and reports whether they changed.
@@ -163,13 +163,13 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 
 // enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
 // are valid.
-func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork) api.Enrolment {
+func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
 	options := fmt.Sprintf("%q %q %v %v %v %v %d %v", f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
 	e, ok := c.enrolments[options]
 	if ok {
 		return e
 	}
-	e = c.settings.Enrolment(f, own)
+	e = c.settings.FileContents(f, own)
 	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
 	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // same default as in a configuration file
 		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)

@@ -16,7 +16,7 @@ import (
 
 // configsOf returns a builder for running gateways at these endpoints, and a number of networks.
 func configsOf(networks int, endpoints ...string) *ClientConfigs {
-	c := &ClientConfigs{enrolments: map[string]api.Enrolment{}, settings: clientSettings{key: model.Key{1}}}
+	c := &ClientConfigs{enrolments: map[string]api.FileContents{}, settings: clientSettings{key: model.Key{1}}}
 	var members []model.Gateway
 	for i, endpoint := range endpoints {
 		id := byte(i + 1)

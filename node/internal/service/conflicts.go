@@ -127,8 +127,8 @@ func conflict(c cluster.Conflict, names map[gateway.ID]string) api.Conflict {
 	}
 }
 
-func side(s cluster.ConflictSide, names map[gateway.ID]string) api.Side {
-	out := api.Side{Value: s.Text, Secret: s.Secret}
+func side(s cluster.ConflictSide, names map[gateway.ID]string) api.ConflictSide {
+	out := api.ConflictSide{Value: s.Text, Secret: s.Secret}
 	if s.Node.IsZero() {
 		return out
 	}

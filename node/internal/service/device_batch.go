@@ -38,7 +38,7 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	}
 	gateways := s.store.Gateways()
 	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
-	plan.Common, plan.Branches = settings.Enrolment(typical.File, nil), map[string]api.Enrolment{}
+	plan.Common, plan.Branches = settings.FileContents(typical.File, nil), map[string]api.FileContents{}
 	plan.Common.Notes = s.fileNotes(settings, typical.File, typical.Networks, "NAME")
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
@@ -47,11 +47,11 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 			d.Addresses = append(d.Addresses, a.String())
 		}
 		if len(d.Networks) > 0 {
-			plan.Branches[d.Name] = settings.Enrolment(want[i].File, want[i].Networks)
+			plan.Branches[d.Name] = settings.FileContents(want[i].File, want[i].Networks)
 		}
 		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, devicefile.BackupsOf(want[i].File, gateways))
 		if b.Texts {
-			plan.Texts = append(plan.Texts, wgquick.Template(plan.Enrolment(i)))
+			plan.Texts = append(plan.Texts, wgquick.Template(plan.FileContents(i)))
 		}
 	}
 	return plan, nil

@@ -29,13 +29,13 @@ import (
 )
 
 // RenewDeviceFile implements [api.RenewDeviceFile].
-func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.Enrolment, error) {
+func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.FileContents, error) {
 	d, err := s.store.FindDevice(ref)
 	if err == nil { // an unchanged file is not written, but still reveals the preshared key
 		err = s.checkAhead(ctx, "change", d)
 	}
 	if err != nil {
-		return api.Enrolment{}, deviceError(ref, err)
+		return api.FileContents{}, deviceError(ref, err)
 	}
 	old := s.store.DeviceFile(d.Key)
 	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
@@ -44,7 +44,7 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 		err = done(s.store.SetDeviceFile(once(ctx), d.Key, f))
 	}
 	if err != nil {
-		return api.Enrolment{}, deviceError(ref, err)
+		return api.FileContents{}, deviceError(ref, err)
 	}
 	if d.PresharedKey != (model.Key{}) {
 		s.audit(ctx, "show", "preshared key of device "+d.Name)
@@ -129,17 +129,17 @@ func (s *Service) planFileWith(
 }
 
 // enrolment returns what a device needs to connect, based on its recorded configuration file.
-func (s *Service) enrolment(d model.Device) (api.Enrolment, error) {
+func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 	f := s.store.DeviceFile(d.Key)
 	if f.Endpoint == "" {
-		return api.Enrolment{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
+		return api.FileContents{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
 	settings, err := s.fileSettings()
 	if err != nil {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
-	e := settings.Enrolment(f, d.Networks)
+	e := settings.FileContents(f, d.Networks)
 	e.Notes = s.fileNotes(settings, f, d.Networks, d.Name)
 	if d.Blocked {
 		e.Notes = append(e.Notes, api.Check{
@@ -158,14 +158,14 @@ func (s *Service) enrolment(d model.Device) (api.Enrolment, error) {
 
 // renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names the
 // addresses of all gateways, so it is not for the role user.
-func (s *Service) renewedEnrolment(d model.Device) (api.Enrolment, error) {
+func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 	e, err := s.enrolment(d)
 	if err != nil || !e.FollowsNetworks {
 		return e, err
 	}
 	settings, err := s.fileSettings()
 	if err != nil {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
 	e.Omitted = settings.Routes.Omitted(s.store.DeviceFile(d.Key), d.Networks).Prefixes()
 	return e, nil
@@ -380,7 +380,7 @@ func (s *Service) newEndpoint(r *Running, gateways devicefile.Gateways, unusable
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }
 
-// fileNotes returns [api.Enrolment.Notes] for a device with the file f and the networks own. name is the device's name, or "NAME"
+// fileNotes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's name, or "NAME"
 // for several devices.
 func (s *Service) fileNotes(settings devicefile.Settings, f model.DeviceFile, own []model.BranchNetwork, name string) []api.Check {
 	notes := settings.DNSNotes(f, own)

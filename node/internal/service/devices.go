@@ -105,14 +105,14 @@ func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v dev
 }
 
 // AddDevice implements [api.AddDevice].
-func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
+func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileContents, error) {
 	key, err := s.parseDeviceKey(d.PublicKey)
 	if err != nil {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
 	added, err := s.addDevice(ctx, s.writer(d.DryRun), key, d)
 	if err != nil || d.DryRun {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
 	return s.enrolment(added)
 }
@@ -168,10 +168,10 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 }
 
 // RekeyDevice implements [api.RekeyDevice].
-func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (api.Enrolment, error) {
+func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (api.FileContents, error) {
 	key, err := s.parseDeviceKey(k.PublicKey)
 	if err != nil {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
 	d, err := s.findOnce(ctx, ref)
 	var f model.DeviceFile
@@ -189,7 +189,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		d, err = s.store.Device(key)
 	}
 	if err != nil {
-		return api.Enrolment{}, deviceError(ref, err)
+		return api.FileContents{}, deviceError(ref, err)
 	}
 	return s.renewedEnrolment(d)
 }

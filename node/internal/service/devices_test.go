@@ -29,7 +29,7 @@ func TestFileAsText(t *testing.T) {
 		renewed := must(s.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
 		rekeyed := must(s.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: newPublicKey()}))
 		want := "[Interface]\nPrivateKey = " + api.KeyPlaceholder + "\nAddress = " + added.Device.Addresses[0] + "/32"
-		samePSK := strings.NewReplacer(plan.Enrolment(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
+		samePSK := strings.NewReplacer(plan.FileContents(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
 		for _, text := range []string{samePSK.Replace(plan.Texts[0]), renewed.Text, samePSK.Replace(rekeyed.Text)} {
 			if text != added.Text || !strings.Contains(text, want) {
 				t.Errorf("got\n%s\nwant\n%s", text, added.Text)
@@ -150,7 +150,7 @@ func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
 			if path == "/v1/devices" {
 				body = `{"name":"one",` + body[1:]
 			}
-			var answers [2]api.Enrolment
+			var answers [2]api.FileContents
 			for i := range answers {
 				r, answer := httptest.NewRequest(http.MethodPost, path, strings.NewReader(body)), httptest.NewRecorder()
 				r.Header.Set(rpc.IdempotencyHeader, "k")

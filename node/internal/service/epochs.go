@@ -182,9 +182,9 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 }
 
 // signing returns the state of the chain and of the signing key.
-func (s *Service) signing() api.Signing {
+func (s *Service) signing() api.SigningKey {
 	st := s.store.Epochs()
-	out := api.Signing{Epochs: len(st.Chain.All()), OfflineKeys: []string{}}
+	out := api.SigningKey{Epochs: len(st.Chain.All()), OfflineKeys: []string{}}
 	for _, k := range st.Chain.OfflineKeys() {
 		out.OfflineKeys = append(out.OfflineKeys, hex.EncodeToString(k[:]))
 	}

@@ -305,14 +305,14 @@ func (w watched) since(was watched) []string {
 }
 
 // Watch implements [api.Watch].
-func (s *Service) Watch(ctx context.Context, f func(api.Change) error) error {
+func (s *Service) Watch(ctx context.Context, f func(api.ChangedTopics) error) error {
 	tick := time.NewTicker(watchPoll)
 	defer tick.Stop()
 	was := s.watched()
 	for quiet := watchBeat; ; quiet += watchPoll {
 		is := s.watched()
 		if topics := is.since(was); len(topics) > 0 || quiet >= watchBeat {
-			if err := f(api.Change{Topics: topics}); err != nil {
+			if err := f(api.ChangedTopics{Topics: topics}); err != nil {
 				return err
 			}
 			was, quiet = is, 0

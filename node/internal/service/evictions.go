@@ -128,10 +128,10 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	return e, err
 }
 
-func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.Written {
-	out := make([]api.Written, len(all))
+func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.WrittenRecord {
+	out := make([]api.WrittenRecord, len(all))
 	for i, w := range all {
-		out[i] = api.Written{
+		out[i] = api.WrittenRecord{
 			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields, Gateway: gatewayName(w.By, names), At: w.At.Truncate(time.Second),
 		}
 	}

@@ -261,12 +261,12 @@ func newPublicKey() string {
 }
 
 // add adds a device with a new key.
-func (s *testService) add(name string, tags ...string) api.Enrolment {
+func (s *testService) add(name string, tags ...string) api.FileContents {
 	return must(s.AddDevice(s.t.Context(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: api.Details{Tags: tags}}))
 }
 
 // addOwn adds a device of the person who has a login.
-func (s *testService) addOwn(l api.NewLogin, name string) api.Enrolment {
+func (s *testService) addOwn(l api.NewLogin, name string) api.FileContents {
 	return must(s.AddOwnDevice(api.WithCaller(s.t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: newPublicKey()}))
 }
 

@@ -171,10 +171,10 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 }
 
 // AddOwnDevice implements [api.AddOwnDevice].
-func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.Enrolment, error) {
+func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.FileContents, error) {
 	key, err := s.parseDeviceKey(want.PublicKey)
 	if err != nil {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
@@ -189,11 +189,11 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		return err
 	})
 	if err != nil {
-		return api.Enrolment{}, err
+		return api.FileContents{}, err
 	}
 	d, err := s.store.Device(key)
 	if err != nil {
-		return api.Enrolment{}, deviceError(want.Name, err)
+		return api.FileContents{}, deviceError(want.Name, err)
 	}
 	d.Note = ""
 	e, err := s.enrolment(d)

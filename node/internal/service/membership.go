@@ -39,12 +39,12 @@ func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (ap
 }
 
 // InspectGateway implements [api.InspectGateway].
-func (s *Service) InspectGateway(ctx context.Context, a api.GatewayAt) (api.Candidate, error) {
+func (s *Service) InspectGateway(ctx context.Context, a api.AdoptionTarget) (api.AdoptionCandidate, error) {
 	return s.membership.InspectGateway(ctx, a)
 }
 
 // AddGateway implements [api.AddGateway].
-func (s *Service) AddGateway(ctx context.Context, a api.GatewayAt) (api.AddedGateway, error) {
+func (s *Service) AddGateway(ctx context.Context, a api.AdoptionTarget) (api.AddedGateway, error) {
 	parent, err := s.cfg.Access.Parent(ctx)
 	if err != nil {
 		return api.AddedGateway{}, err
@@ -56,7 +56,7 @@ func (s *Service) AddGateway(ctx context.Context, a api.GatewayAt) (api.AddedGat
 const minTokenRef = 6
 
 // CreateToken implements [api.CreateToken].
-func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.MintedToken, err error) {
+func (s *Service) CreateToken(ctx context.Context, want api.NewJoinToken) (out api.MintedJoinToken, err error) {
 	parent, err := s.cfg.Access.Parent(ctx)
 	if err != nil {
 		return out, err
@@ -67,18 +67,18 @@ func (s *Service) CreateToken(ctx context.Context, want api.NewToken) (out api.M
 	}
 	names := s.store.GatewayNames()
 	out.Secret = t.Secret.String()
-	out.Token, _ = s.membership.DescribeToken(t.Token, names)
+	out.JoinToken, _ = s.membership.DescribeToken(t.Token, names)
 	return out, nil
 }
 
 // ListTokens implements [api.ListTokens].
-func (s *Service) ListTokens(context.Context) ([]api.Token, error) {
+func (s *Service) ListTokens(context.Context) ([]api.JoinToken, error) {
 	all, err := s.store.Tokens()
 	if err != nil {
 		return nil, err
 	}
 	names := s.store.GatewayNames()
-	out := []api.Token{}
+	out := []api.JoinToken{}
 	for _, t := range all {
 		if d, ok := s.membership.DescribeToken(t, names); ok {
 			out = append(out, d)
@@ -88,7 +88,7 @@ func (s *Service) ListTokens(context.Context) ([]api.Token, error) {
 }
 
 // RevokeToken implements [api.RevokeToken].
-func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.Token, err error) {
+func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.JoinToken, err error) {
 	id, err := s.findToken(ref)
 	if err != nil {
 		return out, err

@@ -21,11 +21,11 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			admin := t.Context()
 			operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
 			tags := func(list string) api.Details { return api.Details{Tags: strings.Split(list, ",")} }
-			add := func(ctx context.Context, d api.NewDevice) (api.Enrolment, error) {
+			add := func(ctx context.Context, d api.NewDevice) (api.FileContents, error) {
 				d.PublicKey = newPublicKey()
 				return s.AddDevice(ctx, d)
 			}
-			var printer api.Enrolment
+			var printer api.FileContents
 			for _, d := range []api.NewDevice{
 				{Name: "plain"},
 				{Name: "named"},
@@ -189,7 +189,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		admin := t.Context()
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
 		details := func(name, value string) api.Details { return must(api.DetailsOf(map[string]string{name: value})) }
-		var printer api.Enrolment
+		var printer api.FileContents
 		devices := []api.NewDevice{
 			{Name: "plain"},
 			{Name: "named"},

@@ -92,7 +92,7 @@ func (s *Service) networkRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ShowNetwork, byRef(s.ShowNetwork))
 	rpc.Serve(r, api.AddNetwork, byInput(s.AddNetwork))
 	rpc.ServeEdit(r, api.ChangeNetwork, s.ChangeNetwork, s.ShowNetwork)
-	rpc.Serve(r, api.RemoveNetwork, func(ctx context.Context, name string, q api.Removal) (api.None, error) {
+	rpc.Serve(r, api.RemoveNetwork, func(ctx context.Context, name string, q api.NetworkRemoval) (api.None, error) {
 		return nil, s.RemoveNetwork(ctx, name, q.Force)
 	})
 	rpc.Serve(r, api.ListRules, noInput(s.ListRules))

@@ -230,7 +230,9 @@ func (t *tracer) fileStep() api.Check {
 
 // routeStep says whether the last file of a device routes an address into the tunnel.
 func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
-	allowedIPs := func(s devicefile.Settings) []netip.Prefix { return s.Enrolment(d.file, d.stored.Networks).AllowedIPs }
+	allowedIPs := func(s devicefile.Settings) []netip.Prefix {
+		return s.FileContents(d.file, d.stored.Networks).AllowedIPs
+	}
 	routes := func(s devicefile.Settings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
 	hint := renewHint(d.Name)
 	if !routes(t.files) {
@@ -307,7 +309,7 @@ func (t *tracer) resolve(ctx context.Context) api.Check {
 
 // lookUp resolves the destination's name at the first resolver in the device's file that answers through the tunnel.
 func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check) {
-	e := t.files.Enrolment(t.source.file, t.source.stored.Networks)
+	e := t.files.FileContents(t.source.file, t.source.stored.Networks)
 	names := []string{t.host}
 	var resolvers []netip.Addr
 	for _, text := range e.DNS {

@@ -174,7 +174,7 @@ func TestNewFilesHavePresharedKeys(t *testing.T) {
 	nodetest.WithFleet(t, "one, many and rekeyed", 2, 0, func(f *nodetest.Fleet) {
 		ctx, a := f.T.Context(), f.Last()
 		seen := map[string]bool{"": true}
-		connects := func(i int, private [32]byte, e api.Enrolment, text string) {
+		connects := func(i int, private [32]byte, e api.FileContents, text string) {
 			f.T.Helper()
 			if n := strings.Count(text, "\nPresharedKey = "+e.PresharedKey+"\n"); seen[e.PresharedKey] || n < 2 || n != strings.Count(text, "[Peer]") {
 				f.T.Errorf("no new preshared key for each peer:\n%s", text)
@@ -206,7 +206,7 @@ func TestNewFilesHavePresharedKeys(t *testing.T) {
 		if err := a.AddDevices(ctx, plan.Batch); err != nil {
 			f.T.Fatal(err)
 		}
-		connects(3, private, plan.Enrolment(0), plan.Texts[0])
+		connects(3, private, plan.FileContents(0), plan.Texts[0])
 	})
 }
 

@@ -151,7 +151,7 @@ func (p *planted) plantKeys() {
 		own, _ := datadir.GatewayKey(identity)
 		p.secrets["identity of "+g.Name], p.secrets["gateway key of "+g.Name] = string(identity.Seed()), string(own[:])
 	}
-	token, err2 := a.CreateToken(ctx, api.NewToken{Label: "for Ottilie"})
+	token, err2 := a.CreateToken(ctx, api.NewJoinToken{Label: "for Ottilie"})
 	code, err3 := a.AdoptionCode(ctx, api.AdoptionCodeQuery{})
 	p.must(err, err2, err3)
 	p.secrets["join token"], p.secrets["adoption code"] = token.Secret, code.Code

@@ -25,7 +25,7 @@ func TestJoinTokensEndWithTheirMaker(t *testing.T) {
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
 		create := func(at *nodetest.Gateway, by api.Caller, label string) {
-			nodetest.Must(at.CreateToken(api.WithCaller(ctx, by), api.NewToken{Label: label, Host: "10.0.0.0/8"}))
+			nodetest.Must(at.CreateToken(api.WithCaller(ctx, by), api.NewJoinToken{Label: label, Host: "10.0.0.0/8"}))
 		}
 		program := nodetest.Must(a.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
 		create(a, l.Caller, "by login")
@@ -65,7 +65,7 @@ func handOut(ctx context.Context, g *nodetest.Gateway, by api.Caller) (h handedO
 	h.apiToken = nodetest.Must(g.CreateAPIToken(as, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})).Secret
 	h.invitation, h.invitedLogin = invite("guest"), nodetest.Must(g.LoginWithCode(ctx, api.LinkCode{Code: invite("early")})).Token
 	h.enrolKey = nodetest.NewEnrolKey(as, g, api.NewEnrolKey{Tags: tags})
-	h.joinToken = nodetest.Must(membership.ParseJoinToken(nodetest.Must(g.CreateToken(as, api.NewToken{})).Secret))
+	h.joinToken = nodetest.Must(membership.ParseJoinToken(nodetest.Must(g.CreateToken(as, api.NewJoinToken{})).Secret))
 	return h
 }
 

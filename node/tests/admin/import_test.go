@@ -47,7 +47,7 @@ func (s *oldServer) atStart(c *node.Config) { c.Import = &s.WireGuardServer }
 // boot starts a client with the file that the server gave it, toward the first gateway.
 func (s *oldServer) boot(f *nodetest.Fleet, i int) *nodetest.Device {
 	p := s.Peers[i]
-	file := api.Enrolment{
+	file := api.FileContents{
 		PublicKey: s.PublicKey, Keepalive: 25, Device: api.Device{Name: p.Name, ID: p.PublicKey, Addresses: []string{p.Addresses[0].String()}},
 	}
 	return f.Connect(i+1, s.clients[i], file, f.Gateways[0], func(_ *nodetest.Device, c *vpntest.ClientConfig) {

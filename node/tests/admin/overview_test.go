@@ -198,10 +198,10 @@ func TestWatch(t *testing.T) {
 	nodetest.WithFleet(t, "topics", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()
 		var mu sync.Mutex
-		var changes []api.Change
+		var changes []api.ChangedTopics
 		ended := make(chan error)
 		go func() {
-			ended <- a.Watch(context.Background(), func(c api.Change) error {
+			ended <- a.Watch(context.Background(), func(c api.ChangedTopics) error {
 				mu.Lock()
 				defer mu.Unlock()
 				changes = append(changes, c)

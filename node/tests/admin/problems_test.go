@@ -61,7 +61,7 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 			for _, g := range f.Gateways {
 				o := f.Overview(g)
 				want("the overview at "+g.Name, slices.Contains(o.Problems, api.GatewayProblem{Check: c, Gateway: where[k.Scope]}))
-				i := slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == a.Name })
+				i := slices.IndexFunc(o.Losses, func(l api.GatewayLoss) bool { return l.Gateway == a.Name })
 				want("the verdict at "+g.Name, strings.Contains(o.Losses[i].Reason, c.Text) == (k.Effect&problem.HarmsDevices != 0))
 			}
 			health := askHealth(f.Fleet, b, "/healthz")

@@ -31,7 +31,7 @@ type scripted struct {
 
 var scriptedAddr = netip.MustParseAddrPort("10.9.9.9:999")
 
-func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.Enrolment) *scripted {
+func newScripted(t *testing.T, w *nodetest.World, private [32]byte, e api.FileContents) *scripted {
 	s := &scripted{t: t, w: w}
 	server, err := model.ParseKey(e.PublicKey)
 	if err == nil {

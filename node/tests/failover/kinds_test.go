@@ -18,7 +18,7 @@ import (
 )
 
 // ofKind adds device number i at the first gateway, and returns what switches its tunnel on, behind a router.
-func ofKind(f *nodetest.Fleet, i int, o api.FileOptions) (file api.Enrolment, switchOn func() *nodetest.Device) {
+func ofKind(f *nodetest.Fleet, i int, o api.FileOptions) (file api.FileContents, switchOn func() *nodetest.Device) {
 	private, file := f.EnrolWith(f.Gateways[0], fmt.Sprint("d", i), o)
 	time.Sleep(100 * time.Millisecond)
 	return file, func() *nodetest.Device {

@@ -35,7 +35,7 @@ type tenant struct {
 	backups bool
 	ipv6    bool
 	private [32]byte
-	file    api.Enrolment
+	file    api.FileContents
 }
 
 // natHistory is a fleet whose devices are all configured for the first gateway, or for the virtual address.

@@ -224,7 +224,7 @@ func TestStandbyByToken(t *testing.T) {
 		a, s := w.Gateway(1, "a"), w.Gateway(2, "s")
 		a.Start()
 		w.WaitReady(10*time.Second, a)
-		made, err := a.CreateToken(context.Background(), api.NewToken{Standby: true})
+		made, err := a.CreateToken(context.Background(), api.NewJoinToken{Standby: true})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -23,13 +23,13 @@ import (
 )
 
 // at returns the address of a gateway and its adoption code.
-func at(t *testing.T, g *nodetest.Gateway) api.GatewayAt {
+func at(t *testing.T, g *nodetest.Gateway) api.AdoptionTarget {
 	t.Helper()
 	c, err := g.AdoptionCode(context.Background(), api.AdoptionCodeQuery{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return api.GatewayAt{Address: g.Addr.String(), Code: c.Code, Fingerprint: c.Fingerprint}
+	return api.AdoptionTarget{Address: g.Addr.String(), Code: c.Code, Fingerprint: c.Fingerprint}
 }
 
 func TestGatewayAdd(t *testing.T) {
@@ -47,7 +47,7 @@ func TestGatewayAdd(t *testing.T) {
 		w.Enrol(x, "tablet")
 
 		old := keyOf(t, x)
-		none := api.GatewayAt{Address: x.Addr.String(), Code: membership.NewAdoptionCode().String()}
+		none := api.AdoptionTarget{Address: x.Addr.String(), Code: membership.NewAdoptionCode().String()}
 		if _, err := a.InspectGateway(ctx, none); !nodetest.Refused(err, "has not shown an adoption code") {
 			t.Errorf("before a code was shown: %v", err)
 		}
@@ -60,7 +60,7 @@ func TestGatewayAdd(t *testing.T) {
 		if _, err := a.InspectGateway(ctx, none); !nodetest.Refused(err, "wrong adoption code") {
 			t.Errorf("wrong code: %v", err)
 		}
-		if _, err := a.AddGateway(ctx, api.GatewayAt{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
+		if _, err := a.AddGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
 			"no fingerprint") {
 			t.Errorf("unseen: %v", err)
 		}
@@ -104,7 +104,7 @@ func TestGatewayAdd(t *testing.T) {
 			t.Errorf("%+v, %v", tokens, err)
 		}
 		// The code is used up.
-		if _, err := b.InspectGateway(ctx, api.GatewayAt{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
+		if _, err := b.InspectGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
 			"has not shown an adoption code") {
 			t.Errorf("the code again: %v", err)
 		}
@@ -164,7 +164,7 @@ func TestGatewayAddRefused(t *testing.T) {
 		if _, err := a.InspectGateway(ctx, where); err != nil {
 			t.Errorf("ten minutes later: %v", err)
 		}
-		for _, bad := range []api.GatewayAt{
+		for _, bad := range []api.AdoptionTarget{
 			{Address: where.Address, Code: "geheim"},
 			{Address: "10.0.0.3:x", Code: where.Code},
 			{Address: "", Code: where.Code},
@@ -173,7 +173,7 @@ func TestGatewayAddRefused(t *testing.T) {
 				t.Errorf("%+v: %v", bad, err)
 			}
 		}
-		if _, err := a.InspectGateway(ctx, api.GatewayAt{Address: "10.0.0.99", Code: where.Code}); !nodetest.Refused(err,
+		if _, err := a.InspectGateway(ctx, api.AdoptionTarget{Address: "10.0.0.99", Code: where.Code}); !nodetest.Refused(err,
 			"no gateway to adopt answers at 10.0.0.99") {
 			t.Errorf("nobody there: %v", err)
 		}
@@ -259,7 +259,7 @@ func TestAdoptionIsReverted(t *testing.T) {
 
 // invite makes a join token that only the gateway with this key can use.
 func invite(ctx context.Context, at *nodetest.Gateway, key ed25519.PublicKey) (*membership.JoinToken, error) {
-	id, want := gateway.IDOf(key), api.NewToken{TTL: 600, Uses: 1, Label: "test"}
+	id, want := gateway.IDOf(key), api.NewJoinToken{TTL: 600, Uses: 1, Label: "test"}
 	made, err := at.Node.Components().Membership.IssueToken(ctx, want, cluster.Parent{}, &id)
 	return &made.Secret, err
 }

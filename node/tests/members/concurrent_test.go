@@ -46,7 +46,7 @@ func TestEvictionRevokesTokensAfterwards(t *testing.T) {
 		w.WaitReady(10*time.Second, a)
 		b.Start()
 		w.WaitReady(10*time.Second, a, b)
-		mintToken(t, b, api.NewToken{Label: "early"})
+		mintToken(t, b, api.NewJoinToken{Label: "early"})
 		time.Sleep(time.Second)
 
 		store := a.Store()
@@ -60,7 +60,7 @@ func TestEvictionRevokesTokensAfterwards(t *testing.T) {
 		})
 		var mintErr, evictErr error
 		whileCommitsWait(t, a,
-			func() { _, mintErr = b.CreateToken(t.Context(), api.NewToken{Label: "late"}) },
+			func() { _, mintErr = b.CreateToken(t.Context(), api.NewJoinToken{Label: "late"}) },
 			func() { _, evictErr = a.EvictGateway(t.Context(), "b", api.EvictOptions{}) })
 		nodetest.NoError(t, mintErr)
 		nodetest.NoError(t, evictErr)

@@ -210,7 +210,7 @@ func TestEvict(t *testing.T) {
 		took := w.Wait("refused by all", time.Second, gone)
 		t.Logf("refused by all after %v", took)
 		w.Wait("it refuses changes, which nobody would have", time.Second, func() bool {
-			_, err := c.CreateToken(ctx, api.NewToken{})
+			_, err := c.CreateToken(ctx, api.NewJoinToken{})
 			return err != nil && strings.Contains(err.Error(), "refuses changes")
 		})
 		if longest := nodetest.LongestSilence(devices, 3*time.Second); longest > time.Second {
@@ -411,7 +411,7 @@ func TestReviewOfNewKeys(t *testing.T) {
 		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		w.Wait("the late change is listed", time.Minute, func() bool {
 			all := nodetest.Must(b.ListEvictions(ctx))
-			return len(all) == 1 && all[0].ID == "" && slices.ContainsFunc(all[0].Late, func(x api.Written) bool { return x.Name == "late" })
+			return len(all) == 1 && all[0].ID == "" && slices.ContainsFunc(all[0].Late, func(x api.WrittenRecord) bool { return x.Name == "late" })
 		})
 	})
 }

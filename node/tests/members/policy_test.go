@@ -42,7 +42,7 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 		}
 		w.Net.Cut(half(a, c), half(b, d))
 		time.Sleep(3 * time.Second)
-		first, second := mintToken(t, a, api.NewToken{}), mintToken(t, b, api.NewToken{})
+		first, second := mintToken(t, a, api.NewJoinToken{}), mintToken(t, b, api.NewJoinToken{})
 		c.Start(func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &first })
 		w.WaitReady(10*time.Second, a, c)
 		d.Start(func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &second })

@@ -34,7 +34,7 @@ func byKey(f *nodetest.Fleet, a *nodetest.Gateway) api.Join {
 }
 
 func byToken(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
-	return api.Join{Token: nodetest.Must(a.CreateToken(context.Background(), api.NewToken{TTL: 24 * 3600})).Secret}
+	return api.Join{Token: nodetest.Must(a.CreateToken(context.Background(), api.NewJoinToken{TTL: 24 * 3600})).Secret}
 }
 
 func byLogin(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
@@ -101,7 +101,7 @@ func TestJoinClusterRefused(t *testing.T) {
 		login.Fingerprint = was.String()
 		isRefused(login, "has the fingerprint")
 
-		used, late, y := byToken(f, a), api.Join{Token: nodetest.Must(a.CreateToken(ctx, api.NewToken{TTL: 60})).Secret}, nodetest.Alone(f.World, 8, "y")
+		used, late, y := byToken(f, a), api.Join{Token: nodetest.Must(a.CreateToken(ctx, api.NewJoinToken{TTL: 60})).Secret}, nodetest.Alone(f.World, 8, "y")
 		nodetest.Must(y.JoinCluster(ctx, used))
 		y.RestartAfterReset()
 		isRefused(used, "used up")

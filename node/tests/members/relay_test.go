@@ -26,7 +26,7 @@ func TestRelayedGateways(t *testing.T) {
 		}
 
 		x := newcomer{ed25519.NewKeyFromSeed(make([]byte, 32)), w.Net.Host(w.Gateway(10, "").Addr)}
-		token := mintToken(t, a, api.NewToken{})
+		token := mintToken(t, a, api.NewJoinToken{})
 		time.Sleep(time.Second)
 		if err := x.join(token, b, idOf(t, b)); err != nil {
 			t.Errorf("a's token at b: %v", err)

@@ -72,7 +72,7 @@ func TestRemoveGateway(t *testing.T) {
 		nodetest.Set(t, a, "max-instances", "3")
 		w.Enrol(a, "kept")
 		w.Enrol(a, "deleted")
-		mintToken(t, a, api.NewToken{})
+		mintToken(t, a, api.NewJoinToken{})
 		if _, err := b.RemoveGateway(ctx, "a"); !nodetest.Refused(err, "a is alive") {
 			t.Fatalf("a living gateway: %v", err)
 		}

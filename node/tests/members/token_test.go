@@ -28,7 +28,7 @@ import (
 var races = flag.Int("races", testenv.Size(12, 60), "races of a token that is used twice at once")
 
 // mintToken creates a join token at g.
-func mintToken(t *testing.T, g *nodetest.Gateway, want api.NewToken) membership.JoinToken {
+func mintToken(t *testing.T, g *nodetest.Gateway, want api.NewJoinToken) membership.JoinToken {
 	t.Helper()
 	made, err := g.CreateToken(t.Context(), want)
 	if err != nil {
@@ -97,7 +97,7 @@ func TestTokenRaces(t *testing.T) {
 				binary.BigEndian.PutUint32(seed[:], uint32(1+2*race+i))
 				x[i] = newcomer{ed25519.NewKeyFromSeed(seed[:]), w.Net.Host(hosts[i])}
 			}
-			token := mintToken(t, a, api.NewToken{})
+			token := mintToken(t, a, api.NewJoinToken{})
 			how := "together"
 			switch race % 4 {
 			case 2:
@@ -178,7 +178,7 @@ func TestJoinByToken(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
-		token := mintToken(t, b, api.NewToken{Label: "c"})
+		token := mintToken(t, b, api.NewJoinToken{Label: "c"})
 		byToken := func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &token }
 		c.Start(byToken)
 		w.WaitReady(6*time.Second, a, b, c)
@@ -188,7 +188,7 @@ func TestJoinByToken(t *testing.T) {
 
 		// The clock of a newcomer.
 		d := w.Gateway(4, "d")
-		token = mintToken(t, a, api.NewToken{})
+		token = mintToken(t, a, api.NewJoinToken{})
 		d.Skew(2 * time.Minute)
 		if err := failure(w, d, byToken); !strings.Contains(err.Error(), "the clocks differ by 2m0s") ||
 			!strings.Contains(err.Error(), " at a") {
@@ -200,13 +200,13 @@ func TestJoinByToken(t *testing.T) {
 
 		// Expired in the meantime.
 		e := w.Gateway(5, "e")
-		token = mintToken(t, a, api.NewToken{TTL: 60})
+		token = mintToken(t, a, api.NewJoinToken{TTL: 60})
 		time.Sleep(3 * time.Minute)
 		if err := failure(w, e, byToken); !strings.Contains(err.Error(), "the join token has expired") {
 			t.Errorf("an old token: %v", err)
 		}
 		// A gateway that has the token but is not the member that it names.
-		token = mintToken(t, a, api.NewToken{})
+		token = mintToken(t, a, api.NewJoinToken{})
 		a.Kill()
 		b.Kill()
 		c.Kill()
@@ -248,7 +248,7 @@ func TestTokensWaitForAPeer(t *testing.T) {
 			}
 			return all[len(all)-1].State
 		}
-		alone := mintToken(t, a, api.NewToken{})
+		alone := mintToken(t, a, api.NewJoinToken{})
 		a.Stop()
 		a.Start()
 		w.WaitReady(6*time.Second, a)
@@ -258,7 +258,7 @@ func TestTokensWaitForAPeer(t *testing.T) {
 
 		b.Start()
 		w.Wait("both", 6*time.Second, func() bool { return a.Ready(2) && b.Ready(2) })
-		token := mintToken(t, a, api.NewToken{Uses: 2})
+		token := mintToken(t, a, api.NewJoinToken{Uses: 2})
 		time.Sleep(time.Second)
 		b.Stop()
 		a.Stop()

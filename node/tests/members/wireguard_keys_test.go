@@ -96,7 +96,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		renewed := nodetest.RenewedFile(t, b, "laptop")
 		for i, c := range []struct {
-			file      api.Enrolment
+			file      api.FileContents
 			first, by *nodetest.Gateway
 			spares    []*nodetest.Gateway
 		}{{file, stolen, stolen, nil}, {renewed, stolen, nil, nil}, {renewed, a, a, []*nodetest.Gateway{stolen}}} {
@@ -155,7 +155,7 @@ func TestWireGuardKeyChangesAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 35)
 		var private [32]byte
-		var files [2]api.Enrolment
+		var files [2]api.FileContents
 		a := rotatedGateway(t, w, func(a *nodetest.Gateway) { private, files[1] = w.Enrol(a, "fickle") })
 		files[0] = nodetest.RenewedFile(t, a, "fickle")
 		for i, recordedAsOld := range []bool{false, true, false, true, true, true} {

@@ -473,10 +473,10 @@ func (c *randomCluster) overloaded() bool {
 }
 
 // predict returns the most hopeful answer of all living gateways.
-func (c *randomCluster) predict(victim string) (loss api.Loss) {
+func (c *randomCluster) predict(victim string) (loss api.GatewayLoss) {
 	for _, g := range c.living() {
 		o := c.Overview(g.Gateway)
-		l := o.Losses[slices.IndexFunc(o.Losses, func(l api.Loss) bool { return l.Gateway == victim })]
+		l := o.Losses[slices.IndexFunc(o.Losses, func(l api.GatewayLoss) bool { return l.Gateway == victim })]
 		if o.CanLoseOne && !l.Safe {
 			c.T.Errorf("%s says yes despite %+v", g.Name, l)
 		}
@@ -561,7 +561,7 @@ func (c *randomCluster) scoreConnections(s *assessmentScore, open map[*tcpClient
 	}
 }
 
-func (c *randomCluster) score(s *assessmentScore, said api.Loss, lost []string) {
+func (c *randomCluster) score(s *assessmentScore, said api.GatewayLoss, lost []string) {
 	all, wrong := &s.No, &s.WrongNo
 	if said.Safe {
 		all, wrong = &s.Yes, &s.WrongYes

@@ -117,7 +117,7 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		if got := c.shown(g).Problems; !slices.Equal(got, []string{api.FileOldKey}) {
 			t.Errorf("before a handshake with the new key: %q", got)
 		}
-		var e api.Enrolment
+		var e api.FileContents
 		c.after("a new file", time.Second, func() { e = nodetest.RenewedFile(t, g, d.Name) })
 		got := fmt.Sprint(model.KeyString(config.ClusterKey), config.Routes, config.DNS, config.Domains, config.MTU, config.InsideDNS)
 		if want := fmt.Sprint(e.PublicKey, e.AllowedIPs, e.DNS[:2], e.DNS[2:], e.MTU, true); got != want {

@@ -329,7 +329,7 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 // addTakeovers adds to the details of firing alerts about dead gateways how many devices were taken over. It reads the history from
 // disk, so the caller must not hold m.mu.
 func (m *Manager) addTakeovers(alerts []api.ClusterAlert) {
-	moves := sync.OnceValue(func() []api.Move { return m.cfg.Moves(m.current().members) })
+	moves := sync.OnceValue(func() []api.Migration { return m.cfg.Moves(m.current().members) })
 	for i := range alerts {
 		a := &alerts[i]
 		if a.Rule != ruleDown || a.Resolved != nil {

@@ -47,7 +47,7 @@ type Config struct {
 	// Checks is [problem.Table.Checks]. It may call the Manager.
 	Checks func(problem.Depth) []api.Check
 	// Moves returns the recent device migrations.
-	Moves func(names map[gateway.ID]string) []api.Move
+	Moves func(names map[gateway.ID]string) []api.Migration
 }
 
 // Manager runs alerting on one gateway. It is safe for concurrent use.

@@ -222,7 +222,7 @@ type Counters struct {
 
 	Losses    map[gateway.ID]uint64 // how often each other gateway went down
 	Failovers uint64                // gateway failures after which this gateway took over devices
-	Taken     map[string]uint64     // devices taken over and served, by api.Move.Cause
+	Taken     map[string]uint64     // devices taken over and served, by api.Migration.Cause
 	Abandoned uint64                // devices whose takeover was abandoned
 
 	// Gaps is a cumulative histogram, with the buckets GapBounds, of each device's failover time: from the last heartbeat of the

@@ -183,15 +183,15 @@ const (
 )
 
 // Moves returns the most recent migrations in the cluster, newest first, and never nil. name returns a gateway's name.
-func (h *History) Moves(name func(gateway.ID) string) []api.Move {
+func (h *History) Moves(name func(gateway.ID) string) []api.Migration {
 	today := dayOf(h.cfg.Now())
 	rows, _ := h.archive.read(gatewaySeries, gateway.ID{}, today-moveDays, today+1) // Read reports errors
-	moves := []api.Move{}
+	moves := []api.Migration{}
 	for _, e := range slices.Backward(joinEvents(rows)) {
 		if moveWindow[e.Kind] == 0 {
 			continue
 		}
-		m := api.Move{Time: time.UnixMilli(e.Time).UTC(), Cause: e.Kind, From: name(e.Gateway), Devices: e.Devices}
+		m := api.Migration{Time: time.UnixMilli(e.Time).UTC(), Cause: e.Kind, From: name(e.Gateway), Devices: e.Devices}
 		for _, id := range e.By {
 			m.To = append(m.To, name(id))
 		}

@@ -77,11 +77,11 @@ type storedSession struct {
 // Event is something that a gateway did or saw.
 type Event struct {
 	Time    int64         `cbor:"1,keyasint"`           // milliseconds since 1970
-	Kind    string        `cbor:"2,keyasint"`           // an event kind of api.Event, or a cause of api.Move
+	Kind    string        `cbor:"2,keyasint"`           // an event kind of api.Event, or a cause of api.Migration
 	Gateway gateway.ID    `cbor:"3,keyasint"`           // the gateway concerned; zero: none
 	Text    string        `cbor:"4,keyasint,omitempty"` // at most 600 bytes
 	Devices int           `cbor:"5,keyasint,omitempty"`
-	Gap     time.Duration `cbor:"6,keyasint,omitempty"` // see api.Move
+	Gap     time.Duration `cbor:"6,keyasint,omitempty"` // see api.Migration
 	Version uint64        `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
 	Former  uint64        `cbor:"8,keyasint,omitempty"` // for a rekeyed device: the series of its old key
 	Name    string        `cbor:"9,keyasint,omitempty"` // for a start: the gateway's name, which may outlive its store entry

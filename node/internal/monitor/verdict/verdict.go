@@ -98,7 +98,7 @@ func (n need) failsWithout(h host) bool {
 type evaluation struct {
 	yes, unknown  bool // see api.Overview
 	because, hint string
-	losses        []api.Loss
+	losses        []api.GatewayLoss
 }
 
 // Outcomes of a host failure, in increasing severity.
@@ -129,14 +129,14 @@ func assess(m situation) evaluation {
 			worst = d
 		}
 		for _, name := range h.gateways {
-			l := api.Loss{Gateway: name, Safe: d.outcome == fits, Devices: h.devices, CutOff: d.cutOff}
+			l := api.GatewayLoss{Gateway: name, Safe: d.outcome == fits, Devices: h.devices, CutOff: d.cutOff}
 			if !l.Safe {
 				l.Reason = d.because
 			}
 			v.losses = append(v.losses, l)
 		}
 	}
-	slices.SortFunc(v.losses, func(a, b api.Loss) int { return cmp.Compare(a.Gateway, b.Gateway) })
+	slices.SortFunc(v.losses, func(a, b api.GatewayLoss) int { return cmp.Compare(a.Gateway, b.Gateway) })
 	v.yes, v.unknown, v.because, v.hint = worst.outcome == fits, worst.outcome == unconfirmed, worst.because, worst.hint
 	var unseen, stopped []string
 	for _, g := range m.absent {

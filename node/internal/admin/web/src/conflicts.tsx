@@ -5,7 +5,7 @@ import { attempt } from "./dialog"
 import { moment } from "./format"
 import { useRead } from "./live"
 import { deviceLink } from "./route"
-import type { Conflict, Side } from "./types"
+import type { Conflict, ConflictSide } from "./types"
 import { Card, Empty, Loaded, Note, Pager, pageSize } from "./ui"
 
 const reasons: Record<string, string> = {
@@ -46,7 +46,7 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
         </div>
       </Card>
     )
-  const side = (s: Side, title: string, take: string, label: string | false) => (
+  const side = (s: ConflictSide, title: string, take: string, label: string | false) => (
     <div class="side">
       <small>{title}</small>
       <code>{s.secret ? "(secret)" : s.value || "(none)"}</code>

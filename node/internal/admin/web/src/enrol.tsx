@@ -22,11 +22,11 @@ import { count, endOfDay, lastDay } from "./format"
 import { KindField, kindOf } from "./kinds"
 import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
-import type { BatchDevice, Device, DevicePlan, Enrolment, FileOptions } from "./types"
+import type { BatchDevice, Device, DevicePlan, FileContents, FileOptions } from "./types"
 import { Advice, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
 
 export interface MadeFile {
-  enrolment: Enrolment
+  enrolment: FileContents
   privateKey: string // "": the device keeps it
 }
 
@@ -130,7 +130,7 @@ The file is your key. Use it on this one device, do not share it, and delete thi
 `
 
 /** What the file's client needs, such as resolvconf, and why the device may not fail over. */
-const FileNotes = ({ of }: { of: Enrolment }) =>
+const FileNotes = ({ of }: { of: FileContents }) =>
   of.notes?.map(n => (
     <Note tone={n.result == "ok" ? "idle" : "warn"}>
       <Said text={n.text} /> <Advice of={n} />

@@ -5,7 +5,7 @@ import { attempt, Dialog, Done, show } from "./dialog"
 import { Choice, confirm, Field, FormDialog, More, Select, Tick, type Values } from "./form"
 import { count, moment, names } from "./format"
 import { overview, useRead } from "./live"
-import type { Candidate, MintedToken, Token } from "./types"
+import type { AdoptionCandidate, JoinToken, MintedJoinToken } from "./types"
 import { Badge, Card, Checks, Copyable, Facts, Icon, Note, Table, When } from "./ui"
 
 const useTokens = () => useRead(urlOf("listTokens"), { on: ["other", "gateways"] }).data ?? []
@@ -72,7 +72,7 @@ export function AddGateway() {
   )
 }
 
-function JoinCommand({ token }: { token: MintedToken }) {
+function JoinCommand({ token }: { token: MintedJoinToken }) {
   const joined = useTokens().find(t => t.id == token.id)?.used_by
   const badAddress = overview.value.data?.status.problems?.filter(p => p.name == "gateway-address") ?? []
   return (
@@ -107,7 +107,7 @@ function JoinCommand({ token }: { token: MintedToken }) {
   )
 }
 
-const adopt = (at: { address: string; code: string }, c: Candidate) =>
+const adopt = (at: { address: string; code: string }, c: AdoptionCandidate) =>
   confirm(
     `Adopt ${c.name || at.address}?`,
     <>
@@ -163,7 +163,7 @@ export const showAdoptionCode = () =>
     },
   )
 
-const revoke = (t: Token) =>
+const revoke = (t: JoinToken) =>
   confirm("Revoke this join token?", <p>No more gateways can join with it. Gateways that have joined remain members.</p>, {
     submit: "Revoke join token",
     danger: true,
@@ -172,7 +172,7 @@ const revoke = (t: Token) =>
 
 export function JoinTokens() {
   const tokens = useTokens(),
-    usable = (t: Token) => t.state == "open" || t.state == "waiting"
+    usable = (t: JoinToken) => t.state == "open" || t.state == "waiting"
   if (!tokens.length) return null
   const rows = [
     ...tokens.filter(usable),

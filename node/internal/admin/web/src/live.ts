@@ -2,7 +2,7 @@
 import { computed, effect, signal } from "@preact/signals"
 import { useEffect, useLayoutEffect, useState } from "preact/hooks"
 import { asRefusal, changesMade, identify, may, me, type Refusal, request, type Url, urlOf } from "./api"
-import type { Change, ClusterAlert, Gateway, Overview } from "./types"
+import type { ChangedTopics, ClusterAlert, Gateway, Overview } from "./types"
 
 /** A gateway sends a Change at least every 2 s. After this many milliseconds without one it counts as unreachable. */
 const maxSilence = 5000
@@ -12,7 +12,7 @@ export const goneSince = signal(0)
 
 /** When to read again. Times are milliseconds. */
 export interface Pace {
-  on?: string[] // topics of a Change
+  on?: string[] // topics of a ChangedTopics
   gap?: number // minimum time between reads triggered by a topic
   every?: number // maximum time between reads
 }
@@ -158,7 +158,7 @@ function listen(withStream: boolean) {
     if (!withStream || stream || stopped || document.hidden) return
     stream = new EventSource("api/v1/changes")
     stream.onmessage = e => {
-      const topics = (JSON.parse(e.data) as Change).topics ?? []
+      const topics = (JSON.parse(e.data) as ChangedTopics).topics ?? []
       if (topics.includes("other")) identify().catch(() => {}) // the role may have changed
       hear(missed ? undefined : topics)
       missed = false

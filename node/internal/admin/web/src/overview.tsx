@@ -13,7 +13,7 @@ import { firing, isDemo, overview, problems, useRead } from "./live"
 import { Plots } from "./plot"
 import { around, historyLink } from "./route"
 import { bandsOf, lastDaySamples, marksOf } from "./series"
-import type { History, LoadSample, Loss, Move, Overview } from "./types"
+import type { GatewayLoss, History, LoadSample, Migration, Overview } from "./types"
 import {
   Advice,
   Card,
@@ -39,7 +39,7 @@ function movesOf(o: Overview, h?: History) {
   const moves = o.moves ?? []
   const earlierMoves = (h?.events ?? [])
     .filter(e => Object.hasOwn(causes, e.kind) && before(e, moves.at(-1), 60_000)) // the history was read at another time
-    .map((e): Move => ({
+    .map((e): Migration => ({
       time: e.time,
       cause: e.kind,
       from: e.gateway ?? "",
@@ -226,7 +226,7 @@ function Load({ o, load, history }: { o: Overview; load: LoadSample[]; history?:
   )
 }
 
-function IfItDied({ loss, because }: { loss?: Loss; because: string }) {
+function IfItDied({ loss, because }: { loss?: GatewayLoss; because: string }) {
   if (!loss) return <span class="soft">–</span>
   const text = loss.safe
     ? loss.devices
@@ -280,12 +280,12 @@ const GatewayTable = ({ o }: { o: Overview }) => (
   />
 )
 
-function movedText(m: Move) {
+function movedText(m: Migration) {
   const gap = m.gap_ms ? `, at most ${duration(m.gap_ms)} after the last heartbeat of ${m.from}` : ""
   return `${count(m.devices, "device")} moved to ${names(m.to) || "other gateways"}${gap}.`
 }
 
-function Moves({ moves }: { moves: Move[] }) {
+function Moves({ moves }: { moves: Migration[] }) {
   if (!moves.length)
     return (
       <Empty title="No devices have moved">

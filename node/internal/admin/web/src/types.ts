@@ -48,6 +48,16 @@ export interface AdminPort {
   expires: string
 }
 
+export interface AdoptionCandidate {
+  fingerprint: string
+  name: string
+  version: string
+  cluster: string
+  devices: number
+  gateways: number
+  connected: number
+}
+
 export interface AdoptionCode {
   code: string
   mesh: string
@@ -56,6 +66,13 @@ export interface AdoptionCode {
 
 export interface AdoptionCodeQuery {
   renew: boolean
+}
+
+export interface AdoptionTarget {
+  address: string
+  code: string
+  fingerprint?: string
+  force?: boolean
 }
 
 export interface Affected {
@@ -203,17 +220,7 @@ export interface Caller {
   recovery_codes: number
 }
 
-export interface Candidate {
-  fingerprint: string
-  name: string
-  version: string
-  cluster: string
-  devices: number
-  gateways: number
-  connected: number
-}
-
-export interface Change {
+export interface ChangedTopics {
   topics: Array<string> | null
 }
 
@@ -358,11 +365,18 @@ export interface Conflict {
   object: string
   name: string
   field: string
-  stands: Side
-  other: Side
+  stands: ConflictSide
+  other: ConflictSide
   ids?: Array<string> | null
   changes?: Array<string> | null
   revokes?: boolean
+}
+
+export interface ConflictSide {
+  value: string
+  secret?: boolean
+  gateway: string
+  at: string | null
 }
 
 export interface ConnectionVerdict {
@@ -547,10 +561,10 @@ export interface DeviceLogin {
 
 export interface DevicePlan {
   batch: DeviceBatch
-  common: Enrolment
+  common: FileContents
   backup_gateways: Array<Array<BackupGateway> | null> | null
   texts?: Array<string> | null
-  branches?: Record<string, Enrolment> | null
+  branches?: Record<string, FileContents> | null
 }
 
 export interface DeviceQuery {
@@ -662,26 +676,6 @@ export interface EnrolKeySecret {
   addresses?: Array<string> | null
 }
 
-export interface Enrolment {
-  device: Device
-  for: string
-  public_key: string
-  preshared_key: string
-  endpoint: string
-  allowed_ips: Array<string> | null
-  dns: Array<string> | null
-  inside_dns: boolean
-  keepalive: number
-  mtu: number
-  ipv4_only: boolean
-  backup_gateways: Array<BackupGateway> | null
-  follows_networks?: boolean
-  omitted?: Array<string> | null
-  default_dns?: boolean
-  notes?: Array<Check> | null
-  text?: string
-}
-
 export interface EpochChange {
   evict?: string
   keys?: string
@@ -739,10 +733,10 @@ export interface Eviction {
   at: string
   by: string
   tokens: number
-  written: Array<Written> | null
-  late: Array<Written> | null
+  written: Array<WrittenRecord> | null
+  late: Array<WrittenRecord> | null
   not_in_sync: Array<string> | null
-  dropped: Array<Written> | null
+  dropped: Array<WrittenRecord> | null
   more_dropped: boolean
   groups: Array<string> | null
   since: string | null
@@ -794,6 +788,26 @@ export interface FileCheck {
   file?: FileOptions
   rekey?: boolean
   public_key?: string
+}
+
+export interface FileContents {
+  device: Device
+  for: string
+  public_key: string
+  preshared_key: string
+  endpoint: string
+  allowed_ips: Array<string> | null
+  dns: Array<string> | null
+  inside_dns: boolean
+  keepalive: number
+  mtu: number
+  ipv4_only: boolean
+  backup_gateways: Array<BackupGateway> | null
+  follows_networks?: boolean
+  omitted?: Array<string> | null
+  default_dns?: boolean
+  notes?: Array<Check> | null
+  text?: string
 }
 
 export interface FileOptions {
@@ -903,13 +917,6 @@ export interface Gateway {
   trunk: Trunk
 }
 
-export interface GatewayAt {
-  address: string
-  code: string
-  fingerprint?: string
-  force?: boolean
-}
-
 export interface GatewayChange {
   public?: string | null
   name?: string | null
@@ -935,6 +942,14 @@ export interface GatewayLink {
   state: string
   relay: string
   round_trip_ms: number | null
+}
+
+export interface GatewayLoss {
+  gateway: string
+  safe: boolean
+  devices: number
+  cut_off: number
+  reason: string
 }
 
 export interface GatewayProblem {
@@ -1026,6 +1041,21 @@ export interface Join {
   standby?: boolean
 }
 
+export interface JoinToken {
+  id: string
+  state: string
+  label: string
+  gateway: string
+  issuer: string
+  uses: number
+  spent: number
+  used_by: Array<string> | null
+  host: string
+  standby: boolean
+  created: string
+  expires: string
+}
+
 export interface JoinedGateway {
   name: string
   id: string
@@ -1059,7 +1089,7 @@ export interface KeyRing {
   keys: Array<Key> | null
   status: Array<KeyStatus> | null
   wireguard: Array<Key> | null
-  signing: Signing
+  signing: SigningKey
   review?: Eviction | null
 }
 
@@ -1167,12 +1197,13 @@ export interface LoginRequirementChange {
   force?: boolean
 }
 
-export interface Loss {
-  gateway: string
-  safe: boolean
+export interface Migration {
+  time: string
+  cause: string
+  from: string
+  to: Array<string> | null
   devices: number
-  cut_off: number
-  reason: string
+  gap_ms: number | null
 }
 
 export interface MintedAPIToken {
@@ -1203,7 +1234,7 @@ export interface MintedEnrolKey {
   addresses: Array<string> | null
 }
 
-export interface MintedToken {
+export interface MintedJoinToken {
   id: string
   state: string
   label: string
@@ -1217,15 +1248,6 @@ export interface MintedToken {
   created: string
   expires: string
   token: string
-}
-
-export interface Move {
-  time: string
-  cause: string
-  from: string
-  to: Array<string> | null
-  devices: number
-  gap_ms: number | null
 }
 
 export interface NameServer {
@@ -1302,6 +1324,15 @@ export interface NewInvitation {
   ttl: number
 }
 
+export interface NewJoinToken {
+  ttl: number
+  uses: number
+  host?: string
+  standby?: boolean
+  label?: string
+  address?: Array<string> | null
+}
+
 export interface NewKey {
   public_key: string
   file?: FileOptions
@@ -1360,15 +1391,6 @@ export interface NewSilence {
   comment?: string
 }
 
-export interface NewToken {
-  ttl: number
-  uses: number
-  host?: string
-  standby?: boolean
-  label?: string
-  address?: Array<string> | null
-}
-
 export interface NewUser {
   name: string
   role?: string
@@ -1399,11 +1421,11 @@ export interface OneTimeCode {
 }
 
 export interface Operations {
-  addDevice: { args: [body: Input<NewDevice>]; out: Enrolment }
+  addDevice: { args: [body: Input<NewDevice>]; out: FileContents }
   addDevices: { args: [body: Input<DeviceBatch>]; out: unknown }
-  addGateway: { args: [body: Input<GatewayAt>]; out: AddedGateway }
+  addGateway: { args: [body: Input<AdoptionTarget>]; out: AddedGateway }
   addNetwork: { args: [body: Input<NewNetwork>]; out: Network }
-  addOwnDevice: { args: [body: Input<NewOwnDevice>]; out: Enrolment }
+  addOwnDevice: { args: [body: Input<NewOwnDevice>]; out: FileContents }
   addReceiver: { args: [body: Input<NewReceiver>]; out: Receiver }
   addSilence: { args: [body: Input<NewSilence>]; out: Silence }
   addUser: { args: [body: Input<NewUser>]; out: User }
@@ -1425,7 +1447,7 @@ export interface Operations {
   createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
   createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
   createLoginLink: { args: [ref: string]; out: Link }
-  createToken: { args: [body: Input<NewToken>]; out: MintedToken }
+  createToken: { args: [body: Input<NewJoinToken>]; out: MintedJoinToken }
   diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
   doctor: { args: []; out: Array<Check> }
   draftEpoch: { args: [body: Input<EpochChange>]; out: EpochDraft }
@@ -1436,7 +1458,7 @@ export interface Operations {
   exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
   finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
   importServer: { args: [body: Input<Import>]; out: ImportPlan }
-  inspectGateway: { args: [body: Input<GatewayAt>]; out: Candidate }
+  inspectGateway: { args: [body: Input<AdoptionTarget>]; out: AdoptionCandidate }
   joinCluster: { args: [body: Input<Join>]; out: Joining }
   listAPITokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<APIToken> }
   listAccess: { args: [query?: { from?: string; to?: string; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Access> }
@@ -1463,7 +1485,7 @@ export interface Operations {
   listRules: { args: []; out: Rulebook }
   listSettings: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Setting> }
   listSilences: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Silence> }
-  listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Token> }
+  listTokens: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<JoinToken> }
   listUsers: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<User> }
   logIn: { args: [body: Input<Credentials>]; out: Caller }
   logInDevice: { args: [ref: string]; out: DeviceLogin }
@@ -1479,7 +1501,7 @@ export interface Operations {
   prefer: { args: [ref: string, body: Input<NewPreference>]; out: Policy }
   printEnrolKey: { args: [ref: string, body: Input<EnrolKeySecret>]; out: MintedEnrolKey }
   readmitGateway: { args: [ref: string]; out: Readmitted }
-  rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: Enrolment }
+  rekeyDevice: { args: [ref: string, body: Input<NewKey>]; out: FileContents }
   removeDevice: { args: [ref: string]; out: unknown }
   removeDevices: { args: [body: Input<DeviceRemoval>]; out: Affected }
   removeGateway: { args: [ref: string]; out: RemovedGateway }
@@ -1489,7 +1511,7 @@ export interface Operations {
   removeReceiver: { args: [ref: string]; out: unknown }
   removeSilence: { args: [ref: string]; out: unknown }
   removeUser: { args: [ref: string]; out: unknown }
-  renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: Enrolment }
+  renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: FileContents }
   renewOwnRecoveryCodes: { args: [body: Input<Confirmation>]; out: RecoveryCodes }
   renewRecoveryCodes: { args: [ref: string]; out: RecoveryCodes }
   requireLogin: { args: [body: Input<LoginRequirementChange>]; out: LoginPolicy }
@@ -1506,7 +1528,7 @@ export interface Operations {
   revokeEnrolKey: { args: [ref: string]; out: unknown }
   revokeInvitation: { args: [ref: string]; out: unknown }
   revokeLogin: { args: [ref: string]; out: unknown }
-  revokeToken: { args: [ref: string]; out: Token }
+  revokeToken: { args: [ref: string]; out: JoinToken }
   rotateKey: { args: [ref: string, body: Input<Rotation>]; out: KeyRing }
   selectDevices: { args: [body: Input<DevicesToShow>]; out: Array<Device> }
   setDetails: { args: [body: Input<DetailChange>]; out: Affected }
@@ -1542,7 +1564,7 @@ export interface Operations {
   testRules: { args: [query?: { from?: string; to?: string }]; out: RuleVerdict }
   traceDevice: { args: [ref: string, body: Input<TraceRequest>]; out: Trace }
   verifyAudit: { args: []; out: AuditReport }
-  watch: { args: []; out: Change }
+  watch: { args: []; out: ChangedTopics }
 }
 
 export interface Overview {
@@ -1552,9 +1574,9 @@ export interface Overview {
   unknown: boolean
   because: string
   hint: string
-  losses: Array<Loss> | null
+  losses: Array<GatewayLoss> | null
   connections: ConnectionVerdict
-  moves: Array<Move> | null
+  moves: Array<Migration> | null
   problems: Array<GatewayProblem> | null
   conflicts: number
   alerts: number
@@ -1868,14 +1890,7 @@ export interface Shares {
   traffic: Record<string, number> | null
 }
 
-export interface Side {
-  value: string
-  secret?: boolean
-  gateway: string
-  at: string | null
-}
-
-export interface Signing {
+export interface SigningKey {
   epochs: number
   offline_keys: Array<string> | null
 }
@@ -1991,21 +2006,6 @@ export interface TOTPChange {
 export interface TOTPSecret {
   secret: string
   url: string
-}
-
-export interface Token {
-  id: string
-  state: string
-  label: string
-  gateway: string
-  issuer: string
-  uses: number
-  spent: number
-  used_by: Array<string> | null
-  host: string
-  standby: boolean
-  created: string
-  expires: string
 }
 
 export interface Trace {
@@ -2126,7 +2126,7 @@ export interface WireGuardServer {
   peers: Array<WireGuardPeer> | null
 }
 
-export interface Written {
+export interface WrittenRecord {
   kind: string
   name: string
   id: string
