@@ -16,7 +16,7 @@ import (
 type Change struct {
 	Networks  NetworkEdits
 	Settings  map[string][]byte
-	Alerts    map[string]Directory // alert settings, as for SetDirectories
+	Alerts    map[string]OpaqueSetting // alert settings, as for SetOpaqueSettings
 	EnrolKeys EnrolKeyEdits
 	Users     []UserEdit
 	Devices   []DeviceEdit    // from PlanDevices
@@ -38,7 +38,7 @@ func (w Writer) Apply(ctx context.Context, c Change) error {
 		steps = append(steps, func(t *tx) error { return t.setSettings(c.Settings) })
 	}
 	if len(c.Alerts) > 0 {
-		steps = append(steps, func(t *tx) error { return t.setDirectories(c.Alerts) })
+		steps = append(steps, func(t *tx) error { return t.setOpaqueSettings(c.Alerts) })
 	}
 	now := w.store.now()
 	users := stepsFor(c.Users, func(t *tx, e UserEdit) error { return t.editUser(e, now) })

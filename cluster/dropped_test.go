@@ -450,7 +450,7 @@ func TestEndedCredentialsAreNotListed(t *testing.T) {
 // The settings lack the renewal's mark, so they would replace working settings by void ones.
 func TestDroppedDirectoryIsListedButNotApplied(t *testing.T) {
 	a := renewalWithout(t, 3, func(*Store) {}, func(s *Store) {
-		check(t, s.SetDirectories(t.Context(), map[string]Directory{model.SettingLDAP: {Settings: []byte("x")}}))
+		check(t, s.SetOpaqueSettings(t.Context(), map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("x")}}))
 	}).all[0]
 	conflicts := must(a.Conflicts())
 	if len(conflicts) != 1 {

@@ -67,15 +67,15 @@ func TestLateWritesThatNeedTheEpoch(t *testing.T) {
 	c, ctx := newCrew(t, 3), t.Context()
 	a, away := c.all[0], c.all[1]
 	check(t, a.Evict(ctx, memberNode(2)))
-	check(t, a.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("ours")}}))
+	check(t, a.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("ours")}}))
 	c.clock.move(time.Minute)
 	check(t, away.RemoveGateway(ctx, a.node))
-	check(t, away.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("the thief's")}}))
+	check(t, away.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("the thief's")}}))
 	check(t, away.Learn(a.node, a.Epochs().Chain.Encode()))
 	admittedAt(t, map[int]bool{0: true, 2: false}, away)
 	converge(t, a, away)
 	admittedAt(t, map[int]bool{0: true, 1: true}, a, away)
-	d, conflicts := a.Directory(model.SettingLDAP), must(a.Conflicts())
+	d, conflicts := a.OpaqueSetting(model.SettingLDAP), must(a.Conflicts())
 	if string(d.Settings) != "ours" || len(conflicts) != 2 {
 		t.Errorf("%q, conflicts %+v", d.Settings, conflicts)
 	}
@@ -96,7 +96,7 @@ func TestAwaitingAnEpoch(t *testing.T) {
 	for _, err := range []error{
 		b.Admit(ctx, memberAdmission(7)), b.Evict(ctx, a.node), rotate, authority,
 		b.AddUser(ctx, "anna", model.RoleAdmin, "v"), b.AddGrant(ctx, Grant{Kind: GrantAPIToken, ID: GrantIDOf("new"), Name: "new"}),
-		b.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("ours")}}),
+		b.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("ours")}}),
 	} {
 		if !errors.Is(err, ErrAwaitingEpoch) {
 			t.Error(err)

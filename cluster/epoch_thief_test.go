@@ -67,12 +67,12 @@ func TestForgedDirectory(t *testing.T) {
 		a, away, thief := c.all[0], c.all[1], c.all[2]
 		c.clock.move(time.Hour)
 		forged := cell{
-			Field: fieldValue, Rank: 9, Value: encodeDirectory(Directory{Settings: loot}), Seq: 1,
+			Field: fieldValue, Rank: 9, Value: encodeOpaqueSetting(OpaqueSetting{Settings: loot}), Seq: 1,
 			Stamp: crdt.Stamp{Time: crdt.WallTime(wallStart), Replica: crdt.NewReplicaID(away.node, 7)},
 		}.Encoded()
 		check(t, thief.submit(ctx, func(t *tx) error { return hooks(thief).Forge(t.Tx, settingRef(model.SettingLDAP), forged, 1) }))
 		converge(t, away, thief)
-		if d := away.Directory(model.SettingLDAP); string(d.Settings) != string(loot) {
+		if d := away.OpaqueSetting(model.SettingLDAP); string(d.Settings) != string(loot) {
 			t.Fatalf("not planted: %+v", d)
 		}
 		if when == "before the eviction" {
@@ -88,7 +88,7 @@ func TestForgedDirectory(t *testing.T) {
 		default:
 			converge(t, a, away)
 		}
-		if d := away.Directory(model.SettingLDAP); !d.Suspended || d.Settings != nil {
+		if d := away.OpaqueSetting(model.SettingLDAP); !d.Suspended || d.Settings != nil {
 			t.Errorf("planted %s: %+v", when, d)
 		}
 	}

@@ -485,14 +485,14 @@ func TestEvictionSince(t *testing.T) {
 	}
 	c.clock.move(time.Hour)
 	admit(stolen, 3, c.clock.now())
-	check(t, a.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: []byte("ours")}}))
+	check(t, a.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: []byte("ours")}}))
 	converge(t, c.all...)
 	c.clock.move(time.Hour)
 	since := c.clock.now()
 	c.clock.move(time.Hour)
 	admit(b, 4, c.clock.now())
 	admit(stolen, 5, wallStart)
-	check(t, b.SetDirectories(ctx, map[string]Directory{model.SettingOIDC: {Settings: []byte("the thief's")}}))
+	check(t, b.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, c.all...)
 	evicting := open(t, Config{Node: memberNode(6), Now: c.clock.now})
 	admit(a, 6, c.clock.now())
@@ -502,15 +502,15 @@ func TestEvictionSince(t *testing.T) {
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{0: true, 1: true, 2: false, 3: true, 4: false, 5: false, 6: false}, a, b)
 	for _, setting := range []string{model.SettingLDAP, model.SettingOIDC} {
-		if d := b.Directory(setting); !d.Suspended {
+		if d := b.OpaqueSetting(setting); !d.Suspended {
 			t.Errorf("%s: %+v", setting, d)
 		}
 	}
 	admit(b, 4, c.clock.now())
-	check(t, b.SetDirectories(ctx, map[string]Directory{model.SettingOIDC: {Settings: []byte("the thief's")}}))
+	check(t, b.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{4: true, 5: false}, a, b)
-	if d := a.Directory(model.SettingOIDC); d.Suspended {
+	if d := a.OpaqueSetting(model.SettingOIDC); d.Suspended {
 		t.Errorf("set again: %+v", d)
 	}
 
@@ -525,10 +525,10 @@ func TestJoinAtAnUnawareMember(t *testing.T) {
 	check(t, a.Evict(t.Context(), memberNode(2)))
 	check(t, b.Admit(t.Context(), memberAdmission(3)))
 	c.clock.move(time.Minute)
-	check(t, b.SetDirectories(t.Context(), map[string]Directory{model.SettingOIDC: {Settings: []byte("the thief's")}}))
+	check(t, b.SetOpaqueSettings(t.Context(), map[string]OpaqueSetting{model.SettingOIDC: {Settings: []byte("the thief's")}}))
 	converge(t, a, b)
 	admittedAt(t, map[int]bool{1: true, 3: false}, a, b)
-	if d := a.Directory(model.SettingOIDC); len(d.Settings) > 0 {
+	if d := a.OpaqueSetting(model.SettingOIDC); len(d.Settings) > 0 {
 		t.Errorf("a directory that was set there: %+v", d)
 	}
 	check(t, b.Admit(t.Context(), memberAdmission(4)))
@@ -544,11 +544,11 @@ func TestEvictSuspendedGateway(t *testing.T) {
 	thief := open(t, Config{Node: memberNode(2), Now: c.clock.now})
 	check(t, a.Admit(ctx, memberAdmission(2)))
 	converge(t, a, thief)
-	check(t, thief.SetDirectories(ctx, map[string]Directory{AlertPrefix + "receiver": {Settings: []byte("the thief's")}}))
+	check(t, thief.SetOpaqueSettings(ctx, map[string]OpaqueSetting{AlertPrefix + "receiver": {Settings: []byte("the thief's")}}))
 	converge(t, a, thief)
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(time.Minute)}))
 	check(t, a.Evict(ctx, memberNode(2)))
-	if d := a.Directory(AlertPrefix + "receiver"); !d.Suspended {
+	if d := a.OpaqueSetting(AlertPrefix + "receiver"); !d.Suspended {
 		t.Errorf("%+v", d)
 	}
 }

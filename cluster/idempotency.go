@@ -71,8 +71,8 @@ func (s *Store) SaveAnswer(ctx context.Context, id IdempotencyKey, answer []byte
 	})
 }
 
-// Done reports whether a write with this key was done within the last day.
-func (s *Store) Done(id IdempotencyKey) (done bool, err error) {
+// IsRepeated reports whether a write with this key was done within the last day.
+func (s *Store) IsRepeated(id IdempotencyKey) (done bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		b, err := txn.Get(idempotencyKey(id))
 		done = b != nil
@@ -81,8 +81,8 @@ func (s *Store) Done(id IdempotencyKey) (done bool, err error) {
 	return done, err
 }
 
-// Answer returns the stored answer to a request, nil if there is none.
-func (s *Store) Answer(id IdempotencyKey) (answer []byte, err error) {
+// SavedAnswer returns the stored answer to a request, nil if there is none.
+func (s *Store) SavedAnswer(id IdempotencyKey) (answer []byte, err error) {
 	err = s.View(func(txn snapshot) error {
 		b, err := txn.Get(idempotencyKey(id))
 		if len(b) > 8 {

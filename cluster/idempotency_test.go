@@ -36,10 +36,10 @@ func TestIdempotencyKey(t *testing.T) {
 
 	s, stop = start(t, cfg)
 	repeat()
-	if b, err := s.Answer(id); err != nil || string(b) != "answer" {
+	if b, err := s.SavedAnswer(id); err != nil || string(b) != "answer" {
 		t.Errorf("answer %q, %v", b, err)
 	}
-	if b, err := s.Answer(IdempotencyKey{2}); err != nil || b != nil {
+	if b, err := s.SavedAnswer(IdempotencyKey{2}); err != nil || b != nil {
 		t.Errorf("answer to what nobody asked: %q, %v", b, err)
 	}
 	bad := WithIdempotencyKey(context.Background(), IdempotencyKey{3})

@@ -33,7 +33,7 @@ func settingFlags(name string) (flags crdt.Flags) {
 	return flags
 }
 
-// auditSetting shows the summary of a Directory in place of its value, and a list in place of its elements.
+// auditSetting shows the summary of an OpaqueSetting in place of its value, and a list in place of its elements.
 func auditSetting(rec *AuditRecord, id []byte, was, is *entity) {
 	if l, ok := listSettings[string(id)]; ok {
 		rec.Changes = nil
@@ -170,7 +170,7 @@ func (t *tx) setSettings(values map[string][]byte) error {
 	return nil
 }
 
-// AlertPrefix is the name prefix of alert settings. Their values are also encoded as a Directory.
+// AlertPrefix is the name prefix of alert settings. Their values are also encoded as an OpaqueSetting.
 const AlertPrefix = "alert-"
 
 func isLoginDirectory(setting string) bool {
@@ -181,27 +181,29 @@ func isDirectory(setting string) bool {
 	return isLoginDirectory(setting) || strings.HasPrefix(setting, AlertPrefix)
 }
 
-// Directory is the value of SettingLDAP or SettingOIDC.
-type Directory struct {
+// OpaqueSetting is the value of a setting that the store does not parse: SettingLDAP, SettingOIDC, or an alert setting.
+type OpaqueSetting struct {
 	Summary  string // one line without secrets, for the audit log
-	Settings []byte // in the caller's encoding; nil: there is no such directory
+	Settings []byte // in the caller's encoding; nil: the setting is not set
 	// Suspended means that a renewal has ended the setting, because a thief may have written it. Settings is then nil. Every renewal
 	// ends SettingLDAP and SettingOIDC: they let people log in as administrators, and a thief can forge their writer and their time.
 	Suspended bool
 }
 
-// encodeDirectory returns the stored value of a directory setting. The first line is the summary. The settings follow.
-func encodeDirectory(d Directory) []byte {
+// encodeOpaqueSetting returns the stored value of a setting. The first line is the summary. The settings follow.
+func encodeOpaqueSetting(d OpaqueSetting) []byte {
 	if d.Settings == nil {
 		return nil
 	}
 	return append([]byte(brief(d.Summary)+"\n"), d.Settings...)
 }
 
-// Directory returns the value of SettingLDAP or SettingOIDC.
-func (s *Store) Directory(setting string) Directory { return s.config.Load().directory(setting) }
+// OpaqueSetting returns the value of SettingLDAP, SettingOIDC, or an alert setting.
+func (s *Store) OpaqueSetting(setting string) OpaqueSetting {
+	return s.config.Load().opaqueSetting(setting)
+}
 
-func (c *configSnapshot) directory(setting string) (d Directory) {
+func (c *configSnapshot) opaqueSetting(setting string) (d OpaqueSetting) {
 	stored, _ := c.setting(setting)
 	value, valid := string(stored), !isUndone(stored)
 	if isLoginDirectory(setting) && value != "" {
@@ -218,28 +220,28 @@ func (c *configSnapshot) directory(setting string) (d Directory) {
 }
 
 // AlertSettings returns the settings with the AlertPrefix that were ever written, by name.
-func (s *Store) AlertSettings() map[string]Directory {
-	c, all := s.config.Load(), map[string]Directory{}
+func (s *Store) AlertSettings() map[string]OpaqueSetting {
+	c, all := s.config.Load(), map[string]OpaqueSetting{}
 	for r := range c.entities {
 		if r.Kind() != kindSetting {
 			continue
 		}
 		if name := string(r.ID()); strings.HasPrefix(name, AlertPrefix) {
-			all[name] = c.directory(name)
+			all[name] = c.opaqueSetting(name)
 		}
 	}
 	return all
 }
 
-// SetDirectories writes the settings that differ or are suspended. It may return ErrAwaitingEpoch, or an error that wraps
+// SetOpaqueSettings writes the settings that differ or are suspended. It may return ErrAwaitingEpoch, or an error that wraps
 // ErrTooLarge.
-func (s *Store) SetDirectories(ctx context.Context, bySetting map[string]Directory) error {
-	return s.update(ctx, func(t *tx) error { return t.setDirectories(bySetting) })
+func (s *Store) SetOpaqueSettings(ctx context.Context, bySetting map[string]OpaqueSetting) error {
+	return s.update(ctx, func(t *tx) error { return t.setOpaqueSettings(bySetting) })
 }
 
-func (t *tx) setDirectories(bySetting map[string]Directory) error {
+func (t *tx) setOpaqueSettings(bySetting map[string]OpaqueSetting) error {
 	for _, setting := range sortedKeys(bySetting) {
-		value := encodeDirectory(bySetting[setting])
+		value := encodeOpaqueSetting(bySetting[setting])
 		if isLoginDirectory(setting) && value != nil {
 			marked, err := t.marked(string(value))
 			if err != nil {

@@ -337,7 +337,7 @@ func (c *crime) write(w *world, victim *testGateway, offline bool) {
 	case n < 19:
 		_, _ = s.RotateKey(ctx, JoinKey, true)
 	case n < 20:
-		_ = s.SetDirectories(ctx, map[string]Directory{model.SettingLDAP: {Settings: loot}})
+		_ = s.SetOpaqueSettings(ctx, map[string]OpaqueSetting{model.SettingLDAP: {Settings: loot}})
 	case n < 22:
 		theirs := []epoch.Key{epoch.KeyOf(testSigner(accomplice))}
 		if s.BeginEpoch(ctx, pick(w, EpochRequest{Evict: other.node}, EpochRequest{Renew: true}, EpochRequest{Renew: true}, EpochRequest{Offline: theirs})) == nil {
@@ -365,7 +365,7 @@ func (c *crime) forge(w *world, victim *testGateway) (r ref, forged cell, inflat
 		r, forged = settingRef(pick(w, "x", "d0", "d1")), cell{Field: fieldValue, Value: loot}
 	}
 	if w.chance(0.05) {
-		r, forged = settingRef(model.SettingOIDC), cell{Field: fieldValue, Value: encodeDirectory(Directory{Settings: loot})}
+		r, forged = settingRef(model.SettingOIDC), cell{Field: fieldValue, Value: encodeOpaqueSetting(OpaqueSetting{Settings: loot})}
 	}
 	if forged.Field == "" || w.chance(0.1) {
 		forged = cell{Generation: max(1, forged.Generation) + uint64(w.rnd.IntN(3))}
@@ -415,7 +415,7 @@ func (c *crime) examine(g *testGateway) {
 		g.w.fail("gateway %d knows of the eviction, but lets the thief join with a key", g.i)
 	}
 	for _, setting := range []string{model.SettingLDAP, model.SettingOIDC} {
-		if len(g.store.Directory(setting).Settings) > 0 {
+		if len(g.store.OpaqueSetting(setting).Settings) > 0 {
 			g.w.fail("gateway %d knows of the eviction, but lets the thief log in by %s", g.i, setting)
 		}
 	}

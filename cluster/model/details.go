@@ -19,7 +19,7 @@ import (
 const (
 	DetailNote      = "note"
 	DetailExpires   = "expires" // RFC 3339
-	DetailEndpoint  = "call-at" // not named "endpoint", which to users means a line in the configuration file
+	DetailCallAt    = "call-at" // not named "endpoint", which to users means a line in the configuration file
 	DetailKeepalive = "keepalive"
 	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
 	DetailTags      = "tags"
@@ -65,7 +65,7 @@ type detail struct {
 var details = map[string]detail{
 	DetailNote:      {func(d Details) string { return d.Note }, (*Details).ParseNote},
 	DetailExpires:   {Details.expiresText, (*Details).ParseExpires},
-	DetailEndpoint:  {func(d Details) string { return d.Endpoint }, (*Details).parseEndpoint},
+	DetailCallAt:    {func(d Details) string { return d.Endpoint }, (*Details).parseEndpoint},
 	DetailKeepalive: {Details.keepaliveText, (*Details).parseKeepalive},
 	DetailOwner:     {Details.ownerText, (*Details).parseOwner},
 	DetailTags:      {func(d Details) string { return string(d.Tags) }, (*Details).ParseTags},

@@ -26,7 +26,7 @@ var directorySettings = map[string]string{api.ByLDAP: model.SettingLDAP, api.ByO
 // Directory returns the directory settings in effect, including their secrets.
 func (m *Manager) Directory() (d api.Directory, err error) {
 	for setting, into := range map[string]any{model.SettingLDAP: &d.LDAP, model.SettingOIDC: &d.OIDC} {
-		stored := m.store.Directory(setting)
+		stored := m.store.OpaqueSetting(setting)
 		if len(stored.Settings) > 0 && json.Unmarshal(stored.Settings, into) != nil {
 			return api.Directory{}, fmt.Errorf("the setting %s is damaged", setting)
 		}
@@ -52,7 +52,7 @@ func (m *Manager) CompleteDirectory(d api.Directory) (api.Directory, error) {
 
 // SetDirectory stores settings that [Manager.CompleteDirectory] has returned.
 func (m *Manager) SetDirectory(ctx context.Context, d api.Directory) error {
-	var ldap, oidc cluster.Directory
+	var ldap, oidc cluster.OpaqueSetting
 	var err error
 	if d.LDAP != nil {
 		ldap, err = encodeDirectory(d.LDAP, d.LDAP.URL, d.LDAP.Groups)
@@ -63,11 +63,11 @@ func (m *Manager) SetDirectory(ctx context.Context, d api.Directory) error {
 	if err != nil {
 		return err
 	}
-	return m.store.SetDirectories(ctx, map[string]cluster.Directory{model.SettingLDAP: ldap, model.SettingOIDC: oidc})
+	return m.store.SetOpaqueSettings(ctx, map[string]cluster.OpaqueSetting{model.SettingLDAP: ldap, model.SettingOIDC: oidc})
 }
 
 // encodeDirectory encodes settings for the store. The summary lists the highest roles first, because it may be truncated.
-func encodeDirectory(settings any, server string, groups map[string]string) (cluster.Directory, error) {
+func encodeDirectory(settings any, server string, groups map[string]string) (cluster.OpaqueSetting, error) {
 	summary := []string{server}
 	for _, role := range api.Roles {
 		for _, group := range slices.Sorted(maps.Keys(groups)) {
@@ -80,7 +80,7 @@ func encodeDirectory(settings any, server string, groups map[string]string) (clu
 	if len(b) > cluster.MaxValue/2 {
 		err = fault.Errorf(fault.Invalid, "use fewer groups, or a shorter CA", "the directory's settings are too large")
 	}
-	return cluster.Directory{Summary: printable.Text(strings.Join(summary, " ")), Settings: b}, err
+	return cluster.OpaqueSetting{Summary: printable.Text(strings.Join(summary, " ")), Settings: b}, err
 }
 
 // server is an LDAP server or an OpenID provider.
@@ -161,7 +161,7 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		failure := m.faults.byMethod[method]
 		checks = append(checks, m.faults.ofOwners[method]...)
 		m.faults.mu.Unlock()
-		if stored := m.store.Directory(directorySettings[method]); stored.Suspended {
+		if stored := m.store.OpaqueSetting(directorySettings[method]); stored.Suspended {
 			text := fmt.Sprintf("the directory's settings are ignored, because they predate an eviction or a replacement of all keys, "+
 				"and a thief may have written them (%s); directory users cannot log in, and their accounts are not rechecked", stored.Summary)
 			checks = append(checks, problem.Directory.About(method, text, "use `gatemesh directory` to enter the settings again or to remove them"))

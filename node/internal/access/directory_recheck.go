@@ -56,7 +56,7 @@ func (m *Manager) recheckAll(ctx context.Context, round time.Time) error {
 	}
 	var methods errgroup.Group
 	for method, setting := range directorySettings {
-		if stored := m.store.Directory(setting); stored.Suspended {
+		if stored := m.store.OpaqueSetting(setting); stored.Suspended {
 			continue // as if the directory could not be reached: people keep their devices and groups
 		}
 		from, roles := m.serverOf(d, method)

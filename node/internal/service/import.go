@@ -380,7 +380,7 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 	if epoch := time.Unix(0, 0); !want.Expires.IsZero() && want.Expires.Before(epoch) {
 		want.Expires = epoch
 	}
-	texts := map[string]string{model.DetailNote: "", model.DetailExpires: "", model.DetailEndpoint: "", model.DetailKeepalive: ""}
+	texts := map[string]string{model.DetailNote: "", model.DetailExpires: "", model.DetailCallAt: "", model.DetailKeepalive: ""}
 	for name, text := range want.Texts() {
 		if _, err := model.NormalDetails(map[string]string{name: text}); err != nil && name != model.DetailExpires {
 			p.warnf("%s is imported without its %s: %v", peer.Name, name, err)

@@ -67,7 +67,7 @@ func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 // already made that write.
 func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
 	if r, ok := rpc.RequestOf(ctx); ok {
-		if done, err := s.store.Done(cluster.IdempotencyKey(r)); err != nil || done {
+		if done, err := s.store.IsRepeated(cluster.IdempotencyKey(r)); err != nil || done {
 			return err
 		}
 	}

@@ -340,7 +340,7 @@ var _ rpc.AnswerCache = (*Service)(nil)
 
 // CachedAnswer implements [rpc.AnswerCache].
 func (s *Service) CachedAnswer(_ context.Context, r rpc.Request) ([]byte, error) {
-	return s.store.Answer(cluster.IdempotencyKey(r))
+	return s.store.SavedAnswer(cluster.IdempotencyKey(r))
 }
 
 // CacheAnswer implements [rpc.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
@@ -367,7 +367,7 @@ func once(ctx context.Context) context.Context {
 func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error) {
 	d, err := s.store.FindDevice(ref)
 	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, model.ErrNotFound) {
-		if done, e := s.store.Done(cluster.IdempotencyKey(r)); e != nil || done {
+		if done, e := s.store.IsRepeated(cluster.IdempotencyKey(r)); e != nil || done {
 			return d, errors.Join(e, cluster.ErrRepeated)
 		}
 	}

@@ -48,7 +48,7 @@ func hasSecretURL(r api.NewReceiver) bool {
 
 // ReceiverPlan holds the receiver changes that a configuration document requires.
 type ReceiverPlan struct {
-	Settings map[string]cluster.Directory // for [cluster.Change]
+	Settings map[string]cluster.OpaqueSetting // for [cluster.Change]
 	Changes  []api.ConfigChange
 	Removed  []string // names
 }
@@ -65,7 +65,7 @@ func (m *Manager) LockSettings() (unlock func()) {
 // PlanReceivers returns the changes that produce the wanted receivers. It removes the other receivers unless merge is set. It
 // calls checkURL for each new URL.
 func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL func(string) error) (ReceiverPlan, error) {
-	plan := ReceiverPlan{Settings: map[string]cluster.Directory{}}
+	plan := ReceiverPlan{Settings: map[string]cluster.OpaqueSetting{}}
 	s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 	count := len(s.receivers)
 	for _, w := range want {
@@ -98,14 +98,14 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL 
 		if err != nil {
 			return plan, err
 		}
-		plan.Settings[ReceiverPrefix+r.Name] = cluster.Directory{Summary: r.summary(), Settings: value}
+		plan.Settings[ReceiverPrefix+r.Name] = cluster.OpaqueSetting{Summary: r.summary(), Settings: value}
 		plan.Changes = append(plan.Changes, change)
 	}
 	for _, name := range s.receiverNames() {
 		if merge || slices.ContainsFunc(want, func(w api.ConfigReceiver) bool { return w.Name == name }) {
 			continue
 		}
-		plan.Settings[ReceiverPrefix+name], plan.Removed = cluster.Directory{}, append(plan.Removed, name)
+		plan.Settings[ReceiverPrefix+name], plan.Removed = cluster.OpaqueSetting{}, append(plan.Removed, name)
 		plan.Changes = append(plan.Changes, api.ConfigChange{What: api.Removed, Object: "receiver " + name})
 		if !slices.Contains(s.suspended, name) {
 			count--

@@ -151,18 +151,18 @@ func readSettings(store *cluster.Store, presumedDead func(gateway.ID) bool) *set
 // change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f returns goes to
 // the audit log.
 func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
-	return m.changeAll(ctx, func(s *settings) (map[string]cluster.Directory, error) {
+	return m.changeAll(ctx, func(s *settings) (map[string]cluster.OpaqueSetting, error) {
 		setting, summary, value, err := f(s)
-		d := cluster.Directory{Summary: summary}
+		d := cluster.OpaqueSetting{Summary: summary}
 		if err == nil && value != nil {
 			d.Settings, err = json.Marshal(value)
 		}
-		return map[string]cluster.Directory{setting: d}, err
+		return map[string]cluster.OpaqueSetting{setting: d}, err
 	})
 }
 
 // changeAll writes the settings that f returns.
-func (m *Manager) changeAll(ctx context.Context, f func(*settings) (map[string]cluster.Directory, error)) error {
+func (m *Manager) changeAll(ctx context.Context, f func(*settings) (map[string]cluster.OpaqueSetting, error)) error {
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	m.stale.Store(true) // force a reread: the store may not have signalled the previous change yet
@@ -172,7 +172,7 @@ func (m *Manager) changeAll(ctx context.Context, f func(*settings) (map[string]c
 		return err
 	}
 	defer m.stale.Store(true)
-	return m.cfg.Store.SetDirectories(ctx, values)
+	return m.cfg.Store.SetOpaqueSettings(ctx, values)
 }
 
 // Rules implements [api.ListAlertRules].
@@ -195,7 +195,7 @@ func (m *Manager) Threshold(k *problem.Kind) (int, bool) {
 // follow the defaults of later versions.
 func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
 	var r rule
-	err := m.changeAll(ctx, func(s *settings) (_ map[string]cluster.Directory, err error) {
+	err := m.changeAll(ctx, func(s *settings) (_ map[string]cluster.OpaqueSetting, err error) {
 		if err := checkRule(name); err != nil {
 			return nil, err
 		}
@@ -214,13 +214,13 @@ func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleCh
 
 // ruleSettings returns a setting for each field of a rule, so that concurrent changes of different fields all stay. Each value is an
 // api.AlertRuleChange of one field, or empty if that field is nil.
-func ruleSettings(name string, c api.AlertRuleChange) map[string]cluster.Directory {
-	all := map[string]cluster.Directory{}
+func ruleSettings(name string, c api.AlertRuleChange) map[string]cluster.OpaqueSetting {
+	all := map[string]cluster.OpaqueSetting{}
 	for field, part := range map[string]api.AlertRuleChange{
 		"enabled": {Enabled: c.Enabled}, "severity": {Severity: c.Severity}, "wait": {Wait: c.Wait}, "settle": {Settle: c.Settle},
 		"threshold": {Threshold: c.Threshold},
 	} {
-		var d cluster.Directory
+		var d cluster.OpaqueSetting
 		if part != (api.AlertRuleChange{}) {
 			d.Settings, _ = json.Marshal(part) // cannot fail
 			d.Summary = string(d.Settings)
