@@ -261,7 +261,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	done := make(chan error, 1)
 	go func() { done <- n.store.Run(ctx) }()
 	b, err := n.restoreInto(ctx, r)
-	out = service.Summary(b)
+	out = service.BackupSummary(b)
 	if err == nil {
 		err = n.takePlace(ctx, &out)
 	}

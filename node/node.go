@@ -378,7 +378,7 @@ func (n *Node) newSessions() {
 func (n *Node) newAccess() {
 	cfg := &n.cfg
 	n.access = access.New(access.Config{
-		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, Spread: func(ctx context.Context) { n.service.Spread(ctx) },
+		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, AwaitReplication: func(ctx context.Context) { n.service.AwaitReplication(ctx) },
 		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenParent: membership.TokenParent,
 	})
 }

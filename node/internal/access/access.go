@@ -29,9 +29,9 @@ type Config struct {
 	Store *cluster.Store
 	// Keys returns secrets that all members share and that no evicted gateway knows.
 	Keys func() ([][32]byte, error)
-	// Spread waits briefly for local writes to replicate to the connected gateways, since the next request may go to any of
+	// AwaitReplication waits briefly for local writes to replicate to the connected gateways, since the next request may go to any of
 	// them.
-	Spread func(context.Context)
+	AwaitReplication func(context.Context)
 	// TokenParent returns the parent of a join token.
 	TokenParent func(cluster.Token) cluster.Parent
 	Dialer      outbound.Dialer // for connections to directories

@@ -46,7 +46,7 @@ func withGateway(t *testing.T, test func(*testing.T, testGateway)) {
 		must(t, store.SetSettings(t.Context(), map[string][]byte{"pool": []byte("10.0.0.0/24"), "ula": []byte("fd00::/64")}))
 		m := New(Config{
 			Self: self, Store: store, Keys: func() ([][32]byte, error) { return [][32]byte{{7}}, nil },
-			Spread: func(context.Context) {}, Now: time.Now, Log: log, Warn: log.Warn,
+			AwaitReplication: func(context.Context) {}, Now: time.Now, Log: log, Warn: log.Warn,
 		})
 		test(t, testGateway{m, t, api.WithCaller(t.Context(), api.Caller{Address: netip.MustParseAddr("192.0.2.1")})})
 	})

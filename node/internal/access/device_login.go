@@ -108,7 +108,7 @@ func (m *Manager) LogInDevice(ctx context.Context, d model.Device, lifetime time
 		return err
 	}
 	m.cfg.Log.Info("device logged in", "device", d.Name, "name", c.Name, "until", g.Expires, "from", g.From)
-	m.cfg.Spread(ctx)
+	m.cfg.AwaitReplication(ctx)
 	return nil
 }
 

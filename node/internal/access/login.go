@@ -51,7 +51,7 @@ func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string,
 		return api.NewLogin{}, err
 	}
 	m.cfg.Log.Info("logged in", "name", g.Name, "method", credential, "role", g.Role, "from", g.From)
-	m.cfg.Spread(ctx)
+	m.cfg.AwaitReplication(ctx)
 	c, err := m.Authenticate(ctx, token)
 	return api.NewLogin{Caller: c, Token: token}, err
 }

@@ -62,7 +62,7 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken {
 		ttl = min(ttl, c.Expires.Sub(m.cfg.Now().Truncate(time.Millisecond)))
 	}
-	defer m.cfg.Spread(ctx)
+	defer m.cfg.AwaitReplication(ctx)
 	m.granting.Lock()
 	defer m.granting.Unlock()
 	all, err := m.store.Grants(g.Kind)

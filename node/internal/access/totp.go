@@ -174,7 +174,7 @@ func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (brows
 	if err != nil {
 		return "", err
 	}
-	defer m.cfg.Spread(ctx)
+	defer m.cfg.AwaitReplication(ctx)
 	id, _ := cluster.ParseGrantID(c.Login)
 	err = m.store.ChangeGrant(ctx, cluster.GrantLogin, id, func(s *cluster.GrantState) error {
 		if s.Seal != awaitsCode+codes.Seal {
@@ -282,7 +282,7 @@ func (m *Manager) useRecoveryCode(ctx context.Context, a cluster.Account, hash [
 		return err
 	}
 	m.cfg.Log.Info("recovery code used", "user", a.Name)
-	m.cfg.Spread(ctx)
+	m.cfg.AwaitReplication(ctx)
 	return nil
 }
 

@@ -75,7 +75,7 @@ func (s *Service) mergeBackup(ctx context.Context, b cluster.Backup, f io.ReadSe
 	if err != nil {
 		return api.Restored{}, backupError(err)
 	}
-	out := Summary(b)
+	out := BackupSummary(b)
 	out.Before, out.After = before, s.store.CountDevices()
 	s.audit(ctx, "restore", "backup of "+b.Made.Format(time.RFC3339))
 	s.log.Info("backup restored", "made", b.Made, "cells", b.Cells, "devices before", before, "devices", out.After)
@@ -124,11 +124,11 @@ func ExplainBackup(err error) error {
 // CheckBackup reads a whole backup and returns a summary of its contents.
 func CheckBackup(r io.Reader) (api.Restored, error) {
 	b, err := cluster.ReadBackup(r, nil)
-	return Summary(b), err
+	return BackupSummary(b), err
 }
 
-// Summary returns the API summary of a backup.
-func Summary(b cluster.Backup) api.Restored {
+// BackupSummary returns the API summary of a backup.
+func BackupSummary(b cluster.Backup) api.Restored {
 	return api.Restored{Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells, Devices: b.Devices}
 }
 
@@ -164,7 +164,7 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	if !q.DryRun {
 		return s.mergeBackup(ctx, b, plain)
 	}
-	out, devices := Summary(b), s.store.CountDevices()
+	out, devices := BackupSummary(b), s.store.CountDevices()
 	out.Before, out.After = devices, devices
 	return out, nil
 }

@@ -96,7 +96,7 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.C
 	if !a.DryRun {
 		s.log.Info("configuration applied", "changes", len(p.Changes))
 		if len(p.change.EnrolKeys.Add) > 0 { // a device may use a new key at any gateway
-			s.Spread(ctx)
+			s.AwaitReplication(ctx)
 		}
 	}
 	return p.ConfigApplied, nil

@@ -135,7 +135,7 @@ func (s *Service) readmit(
 		s.cfg.History.Rekeyed(d.Key, a.Key)
 	}
 	s.log.Info("device returned with a new key", "device", d.Name, "identity", a.Identity.Source, "from", from)
-	s.Spread(ctx)
+	s.AwaitReplication(ctx)
 	return control.DeviceActive, nil
 }
 
@@ -216,7 +216,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	s.enrolledHere.Store(d.Key, g.ID)
 	s.log.Info("device enrolled", "device", d.Name, "key", g.Name, "from", from, "addresses", d.Addresses,
 		"pending", d.Enrolment.Pending, "blocked", d.Blocked)
-	s.Spread(ctx)
+	s.AwaitReplication(ctx)
 	return nil
 }
 
@@ -271,7 +271,7 @@ func (s *Service) resetClock(ctx context.Context, from string, d model.Device, c
 		return false, fmt.Errorf("reset the clock of %s: %w", d.Name, err)
 	}
 	s.log.Info("device clock reset", "device", d.Name, "clock", clock.UTC())
-	s.Spread(ctx)
+	s.AwaitReplication(ctx)
 	return true, nil
 }
 

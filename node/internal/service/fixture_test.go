@@ -169,7 +169,7 @@ func (w *wiring) newComponents() {
 	w.Assessor = verdict.NewAssessor(self, store, w.Sessions, w.SessionStats)
 	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})
 	w.Access = access.New(access.Config{
-		Self: self, Store: store, Keys: w.Membership.GossipKeys, Spread: func(context.Context) {}, Dialer: w.Outbound,
+		Self: self, Store: store, Keys: w.Membership.GossipKeys, AwaitReplication: func(context.Context) {}, Dialer: w.Outbound,
 		Now: time.Now, Log: log, Warn: log.Warn, TokenParent: membership.TokenParent,
 	})
 	w.History = history.New(history.Config{

@@ -110,8 +110,8 @@ func (s *Service) pageOrigin(ctx context.Context) (string, error) {
 // spreadWait is the timeout of Spread, so that a gateway that has just failed does not delay a login.
 const spreadWait = time.Second
 
-// Spread waits until this gateway's writes have been replicated to all connected gateways.
-func (s *Service) Spread(ctx context.Context) {
+// AwaitReplication waits until this gateway's writes have been replicated to all connected gateways.
+func (s *Service) AwaitReplication(ctx context.Context) {
 	r, mark := s.running.Load(), s.store.Mark()
 	ctx, cancel := context.WithTimeout(ctx, spreadWait)
 	defer cancel()
