@@ -21,7 +21,7 @@ const (
 	DetailExpires   = "expires" // RFC 3339
 	DetailCallAt    = "call-at" // not named "endpoint", which to users means a line in the configuration file
 	DetailKeepalive = "keepalive"
-	DetailOwner     = "owner" // Details.OwnerID, a space, and Details.Owner
+	DetailOwner     = "owner" // see SplitOwner
 	DetailTags      = "tags"
 	DetailAlwaysOn  = "always-on"
 
@@ -146,10 +146,17 @@ func (d *Details) parseAlwaysOn(s string) error {
 
 func (d Details) ownerText() string { return strings.TrimSpace(d.OwnerID + " " + d.Owner) }
 
+// SplitOwner returns the two parts of the text of DetailOwner, without validating them. They share one cell, so that
+// concurrent writes cannot combine one person's ID with another person's name.
+func SplitOwner(text string) (id, name string) {
+	id, name, _ = strings.Cut(text, " ")
+	return id, name
+}
+
 func (d *Details) parseOwner(s string) error {
-	id, name, _ := strings.Cut(s, " ")
+	id, name := SplitOwner(s)
 	if _, err := gateway.ParseID(id); err != nil || new(Details).ParseNote(name) != nil {
-		return errors.New("want a person's ID of 32 hex digits, a space, and their name")
+		return errors.New("want a person's ID of 32 hex digits, and a name of one line")
 	}
 	d.OwnerID, d.Owner = id, name
 	return nil

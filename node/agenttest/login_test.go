@@ -29,7 +29,7 @@ func TestClientAsksForLogin(t *testing.T) {
 		w.must(err)
 		anna, err := g.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"})
 		w.must(err)
-		_, err = g.SetDetails(ctx, api.DetailChange{Devices: []string{"laptop"}, Tag: []string{"pc"}, Details: api.Details{Owner: new(anna.ID + " anna")}})
+		_, err = g.SetDetails(ctx, api.DetailChange{Devices: []string{"laptop"}, Tag: []string{"pc"}, Details: api.Details{Owner: &api.Owner{ID: anna.ID, Name: "anna"}}})
 		w.must(err)
 		_, err = g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:pc", Lifetime: 60})
 		w.must(err)

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/csv"
 	"errors"
 	"fmt"
@@ -65,10 +66,10 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 	rows := [][]string{csvColumns}
 	for _, d := range devices {
 		details := d.Texts()
-		ownerID, owner, _ := strings.Cut(details["owner"], " ")
+		owner := cmp.Or(d.Details.Owner, &Owner{})
 		row := []string{
 			d.Name, strings.Join(d.Addresses, " "), strings.Join(d.Tags, " "), details["note"], timeText(d.Expires), strconv.FormatBool(d.Enabled),
-			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner, ownerID, d.ID, d.Gateway, timeText(d.LastSeen),
+			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner.Name, owner.ID, d.ID, d.Gateway, timeText(d.LastSeen),
 		}
 		for i, cell := range row {
 			row[i] = formula.ReplaceAllString(cell, "$1'$2")
@@ -170,7 +171,7 @@ func (d *BatchDevice) readRow(header, row []string) error {
 		d.Expires = new(cells["expires"])
 	}
 	if cells["owner_id"] != "" {
-		d.Owner = new(cells["owner_id"] + " " + cells["owner"])
+		d.Owner = &Owner{ID: cells["owner_id"], Name: cells["owner"]}
 	} else if cells["owner"] != "" {
 		return fault.Errorf(fault.Invalid, "fill in the person's ID, or move the name to the column note", "an owner needs an owner_id")
 	}

@@ -70,7 +70,7 @@ func FuzzWriteDeviceCSV(f *testing.F) {
 	f.Fuzz(func(t *testing.T, note string) {
 		expires := time.Date(2030, 1, 2, 3, 4, 5, 0, time.UTC)
 		d := Device{Name: "a", ID: "+key=", Addresses: []string{"10.0.0.7", "fd00::7"}, Expires: &expires}
-		d.Details = Details{Note: &note, Tags: []string{"x", "y"}, Owner: new("0123 =Anna B")}
+		d.Details = Details{Note: &note, Tags: []string{"x", "y"}, Owner: &Owner{ID: "0123", Name: "=Anna B"}}
 		var text strings.Builder
 		if err := WriteDeviceCSV(&text, []Device{d}); err != nil {
 			t.Fatal(err)

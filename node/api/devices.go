@@ -25,12 +25,31 @@ type Details struct {
 	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`
 	CallAt    *string  `json:"call_at,omitzero" toml:"call-at,omitzero" command:"set" value:"HOST:PORT" help:"address at which gateways initiate a handshake while the device is not connected; '': none"`
 	Keepalive *int     `json:"keepalive,omitzero" toml:"keepalive,omitzero" command:"set" value:"SECONDS" help:"idle time after which the gateway sends the device a keepalive; 0: never"`
-	Owner     *string  `json:"owner,omitzero" toml:"owner,omitzero" help:"the ID of the person who owns the device, a space, and their name; '': nobody"`
+	Owner     *Owner   `json:"owner,omitzero" toml:"owner,omitzero" help:"the person who owns the device; {}: nobody"`
 	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags by which rules and policies select the device"`
 	AlwaysOn  *string  `json:"always_on,omitzero" toml:"always-on,omitzero" command:"add" value:"yes|no" help:"raise an alert while the device is offline; '': only if it is a branch"`
 
 	DownloadLimit *string `json:"download_limit,omitzero" toml:"download-limit,omitzero" command:"add" value:"SPEED" help:"speed limit towards the device in bits per second, such as 20M, or none"`
 	UploadLimit   *string `json:"upload_limit,omitzero" toml:"upload-limit,omitzero" command:"add" value:"SPEED" help:"speed limit from the device in bits per second, such as 2M, or none"`
+}
+
+// Owner is the person who owns a device. The zero Owner means nobody. Only a [Config] may name a person without an ID.
+type Owner struct {
+	ID   string `json:"id,omitempty"`   // as in [Person]
+	Name string `json:"name,omitempty"` // shown with the device
+}
+
+// text returns the store's text form, which parseOwner reads.
+func (o Owner) text() string {
+	if o.Name == "" {
+		return o.ID
+	}
+	return o.ID + " " + o.Name
+}
+
+func parseOwner(text string) Owner {
+	id, name, _ := strings.Cut(text, " ")
+	return Owner{ID: id, Name: name}
 }
 
 // SpeedLimits are the limits that apply to a device: in each direction the lowest of its own limit and those of its tags.
@@ -60,10 +79,15 @@ var DetailFields = func() map[string]reflect.StructField {
 func (d Details) Texts() map[string]string {
 	texts, v := map[string]string{}, reflect.ValueOf(d)
 	for name, f := range DetailFields {
-		switch field := v.FieldByIndex(f.Index); {
-		case field.IsNil():
-		case field.Kind() == reflect.Slice:
-			texts[name] = strings.Join(field.Interface().([]string), ",")
+		field := v.FieldByIndex(f.Index)
+		if field.IsNil() {
+			continue
+		}
+		switch value := field.Interface().(type) {
+		case []string:
+			texts[name] = strings.Join(value, ",")
+		case *Owner:
+			texts[name] = value.text()
 		default:
 			texts[name] = fmt.Sprint(field.Elem())
 		}
@@ -85,6 +109,8 @@ func DetailsOf(texts map[string]string) (d Details, err error) {
 			*field = &text
 		case *[]string:
 			*field = strings.FieldsFunc(text, func(r rune) bool { return r == ',' })
+		case **Owner:
+			*field = new(parseOwner(text))
 		case **int:
 			n, malformed := strconv.Atoi(text)
 			*field = &n

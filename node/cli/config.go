@@ -90,10 +90,13 @@ type networkTable struct {
 	NATAddresses []string `toml:"nat-addresses,omitempty" help:"virtual addresses to translate to, so that connections survive the failure of a gateway"`
 }
 
-// fileDevice is a device in the TOML file. Expires has type any so that it can also hold a TOML date.
+// fileDevice is a device in the TOML file. Expires has type any so that it can also hold a TOML date. The
+// owner is two keys, so that a file can name a person by owner = "anna".
 type fileDevice struct {
 	api.ConfigDevice
-	Expires any `toml:"expires,omitempty" help:"when access ends: a date, a time in RFC 3339, or never"`
+	Owner   *string `toml:"owner,omitempty" help:"name of the person who owns the device; '': nobody"`
+	OwnerID string  `toml:"owner-id,omitempty" help:"ID of that person, written by an export; without it, the owner is found by name"`
+	Expires any     `toml:"expires,omitempty" help:"when access ends: a date, a time in RFC 3339, or never"`
 }
 
 // fileEnrolKey is an enrol key in the TOML file. Expires is as in [fileDevice].
@@ -146,6 +149,9 @@ func toFile(cfg api.Config) configFile {
 		if entry.ConfigDevice.Expires = nil; d.Expires != nil {
 			entry.Expires = *d.Expires
 		}
+		if d.Owner != nil {
+			entry.ConfigDevice.Owner, entry.Owner, entry.OwnerID = nil, &d.Owner.Name, d.Owner.ID
+		}
 		f.Devices = append(f.Devices, entry)
 	}
 	return f
@@ -192,6 +198,12 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		var ok bool
 		if d.ConfigDevice.Expires, ok = expiryInFile(d.Expires); !ok {
 			return cfg, fmt.Errorf("%s: device %q: expires must be text in quotes", where, d.Name)
+		}
+		if d.OwnerID != "" && d.Owner == nil {
+			return cfg, fmt.Errorf("%s: device %q: owner-id needs an owner", where, d.Name)
+		}
+		if d.Owner != nil {
+			d.ConfigDevice.Owner = &api.Owner{ID: d.OwnerID, Name: *d.Owner}
 		}
 		cfg.Devices = append(cfg.Devices, d.ConfigDevice)
 	}

@@ -415,7 +415,7 @@ func deviceSet(c *cli.Context, sel api.DeviceSelection) (err error) {
 		return err
 	}
 	if c.Bool(noOwnerFlag.Name) {
-		change.Owner = new("")
+		change.Owner = &api.Owner{}
 	}
 	if err := readOwner(c, &change.Details); err != nil {
 		return err

@@ -53,7 +53,7 @@ func readOwner(c *cli.Context, details *api.Details) error {
 	}
 	return ask(c, func(s *rpc.Client) error {
 		p, err := api.ShowPerson.Call(c.Context, s, c.String(ownerFlag.Name), nil)
-		details.Owner = new(p.ID + " " + p.Name)
+		details.Owner = &api.Owner{ID: p.ID, Name: p.Name}
 		return err
 	})
 }

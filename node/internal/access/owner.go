@@ -94,7 +94,7 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // the name is taken by another person's device, or by one that the help desk added
 		name += "_" + c.ID[:6]
 	}
-	owner := api.Details{Owner: new(c.ID + " " + c.Name)}
+	owner := api.Details{Owner: &api.Owner{ID: c.ID, Name: c.Name}}
 	return add(api.NewDevice{Name: name, PublicKey: want.PublicKey, Details: owner})
 }
 

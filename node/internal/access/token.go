@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -266,7 +265,7 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 		i := api.Invitation{
 			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		}
-		_, i.Owner, _ = strings.Cut(g.Details[model.DetailOwner], " ")
+		_, i.Owner = model.SplitOwner(g.Details[model.DetailOwner])
 		i.Tags = append([]string{}, model.Tags(g.Details[model.DetailTags]).List()...)
 		if _, err := m.roleOf(g); err != nil {
 			i.State = api.TokenSuspended

@@ -142,6 +142,6 @@ func OwnerAfter(d model.Device, details map[string]string) string {
 	if !set {
 		return d.OwnerID
 	}
-	id, _, _ := strings.Cut(text, " ")
+	id, _ := model.SplitOwner(text)
 	return id
 }

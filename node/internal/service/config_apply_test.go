@@ -90,7 +90,7 @@ func TestConfigUsers(t *testing.T) {
 		const anna = `{"name":"anna","password":"korrekt pferd"}`
 		file := func(ben, laptop string) api.ConfigApply {
 			return document(t, `"users":[%s,{"name":"ben","initial_password":"hush hush hush",%s}],
-				"devices":[{"name":"laptop","key":%q,"owner":"ben",%s}],
+				"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"},%s}],
 				"rules":{"defaults":{"networks":"deny"},"rules":[{"from":"user:ben","to":"10.1.0.1"},{"from":"group:staff","to":"10.2.0.1"},
 					{"from":"laptop","to":"10.1.0.1:22","expect":"allow"},{"from":"laptop","to":"10.2.0.1:22","expect":"allow"}]}`, anna, ben, key, laptop)
 		}
@@ -126,7 +126,7 @@ func TestConfigUsers(t *testing.T) {
 		} {
 			applyRefused(ctx, t, s, document(t, `"settings":{"audit-days":"7"},"users":[%s]`, users), says)
 		}
-		applyTwice(ctx, t, s, document(t, `"remove":true,"users":[%s],"devices":[{"name":"laptop","key":%q,"owner":"ben"}],"rules":{}`, anna, key),
+		applyTwice(ctx, t, s, document(t, `"remove":true,"users":[%s],"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}],"rules":{}`, anna, key),
 			"removed user ben; "+removedRules(must(s.ApplyConfig(ctx, document(t, `"dry_run":true,"rules":{}`)))))
 		s.wantEnabled("")
 	})

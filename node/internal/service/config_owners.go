@@ -5,12 +5,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
-	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
@@ -18,18 +16,14 @@ import (
 // A peopleFunc returns the people that exist after a document is applied.
 type peopleFunc = func() (model.People, error)
 
-// ownerByName replaces an owner's name in w by the owner's ID and name. A device whose owner already has that name keeps its
+// ownerByName finds the ID of an owner that w gives only by name. A device whose owner already has that name keeps its
 // owner, so a later user with the name of a removed user does not inherit devices.
 func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
-	if w.Owner == nil || *w.Owner == "" {
-		return nil
-	}
-	id, _, _ := strings.Cut(*w.Owner, " ")
-	if _, err := gateway.ParseID(id); err == nil {
+	if w.Owner == nil || w.Owner.ID != "" || w.Owner.Name == "" {
 		return nil
 	}
 	if key, err := model.ParseKey(w.Key); err == nil {
-		if d, err := s.store.Device(key); err == nil && d.Owner == *w.Owner {
+		if d, err := s.store.Device(key); err == nil && d.Owner == w.Owner.Name {
 			w.Owner = nil
 			return nil
 		}
@@ -38,8 +32,8 @@ func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
 	if err != nil {
 		return err
 	}
-	person, err := rules.FindPerson(all, *w.Owner)
-	w.Owner = new(person.ID + " " + person.Name)
+	person, err := rules.FindPerson(all, w.Owner.Name)
+	w.Owner = &api.Owner{ID: person.ID, Name: person.Name}
 	return fault.About(fmt.Sprintf("owner of device %.70q", w.Name), err)
 }
 

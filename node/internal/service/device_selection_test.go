@@ -50,7 +50,7 @@ func TestSearchDevices(t *testing.T) {
 		add("till", api.Details{Tags: []string{"shop"}})
 		add("guest", api.Details{Expires: in(2 * time.Second)})
 		add("intern", api.Details{Expires: in(time.Hour)})
-		add("lost", api.Details{Owner: new(ownerID + " Anna")})
+		add("lost", api.Details{Owner: &api.Owner{ID: ownerID, Name: "Anna"}})
 		must(s.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}))
 		time.Sleep(3 * time.Second)
 		for q, want := range map[api.DeviceQuery]string{

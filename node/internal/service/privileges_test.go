@@ -215,7 +215,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 				_, err := s.ChangeDevice(operator, d.Name, c)
 				return err
 			}
-			restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), Owner: new(strings.Repeat("a", 32) + " anna")}
+			restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), Owner: &api.Owner{ID: strings.Repeat("a", 32), Name: "anna"}}
 			must(s.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
 			noError(t, change(api.DeviceChange{Enabled: new(true), Details: restrictions})) // changes nothing
 			check("disable and change", change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))

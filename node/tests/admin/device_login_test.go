@@ -32,7 +32,7 @@ func withLoginFleet(t *testing.T, name string, gateways int, devices string, tes
 	nodetest.WithFleet(t, name, gateways, 2, func(plain *nodetest.Fleet) {
 		f, ctx, g := loginFleet{plain, plain.Devices[0], plain.Devices[1]}, plain.T.Context(), plain.Gateways[0]
 		nodetest.Must(g.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd", Role: api.RoleUser, Groups: []string{"staff"}}))
-		owner := nodetest.AnnaAt(f.T, g).ID + " anna"
+		owner := api.Owner{ID: nodetest.AnnaAt(f.T, g).ID, Name: "anna"}
 		f.OK(nodetest.ErrorOf(g.SetDetails(ctx, api.DetailChange{Devices: []string{"d1"}, Tag: []string{"laptop"}, Details: api.Details{Owner: &owner}})))
 		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
 		f.wantOpen("without a requirement", true)
@@ -47,7 +47,7 @@ func TestInvitedDeviceIsToldWhereToLogIn(t *testing.T) {
 	t.Parallel()
 	withLoginFleet(t, "by tag", 1, "tag:laptop", func(f loginFleet) {
 		g, ctx := f.Last(), f.T.Context()
-		details := api.Details{Owner: new(nodetest.AnnaAt(f.T, g).ID + " anna"), Tags: []string{"laptop"}}
+		details := api.Details{Owner: &api.Owner{ID: nodetest.AnnaAt(f.T, g).ID, Name: "anna"}, Tags: []string{"laptop"}}
 		_, code, _ := strings.Cut(nodetest.Must(g.CreateInvitation(ctx, api.NewInvitation{Device: "new", Details: details})).URL, "/invite/")
 		guest := api.WithCaller(ctx, nodetest.Must(g.LoginWithCode(ctx, api.LinkCode{Code: code})).Caller)
 		e := nodetest.Must(g.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()}))
@@ -227,8 +227,8 @@ func TestDeviceLogin(t *testing.T) {
 		for _, c := range []api.DetailChange{
 			{Untag: []string{"laptop"}},
 			{Details: api.Details{Tags: []string{"other"}}},
-			{Details: api.Details{Owner: new("")}},
-			{Details: api.Details{Owner: new(strings.Repeat("0", 32) + " olga")}},
+			{Details: api.Details{Owner: &api.Owner{}}},
+			{Details: api.Details{Owner: &api.Owner{ID: strings.Repeat("0", 32), Name: "olga"}}},
 		} {
 			if e, ok := errors.AsType[*fault.Error](change(operator, c)); !ok || e.Code != fault.Forbidden {
 				f.T.Errorf("%+v: %v", c, e)
@@ -236,7 +236,7 @@ func TestDeviceLogin(t *testing.T) {
 		}
 		f.OK(change(operator, api.DetailChange{Tag: []string{"other"}}))
 		f.unlock(g)
-		f.OK(change(admin, api.DetailChange{Details: api.Details{Owner: new("")}}))
+		f.OK(change(admin, api.DetailChange{Details: api.Details{Owner: &api.Owner{}}}))
 		f.wantOpen("without an owner", false)
 		if _, err := g.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:other", Lifetime: 60}); !nodetest.Refused(err, "without an owner") {
 			f.T.Errorf("a requirement that nobody can meet: %v", err)

@@ -116,7 +116,7 @@ func TestSelectConnectedDevices(t *testing.T) {
 		g, ctx, ownerID := f.Gateways[0], f.T.Context(), strings.Repeat("0", 32)
 		addTagged(f, "till", "shop")
 		addTagged(f, "laptop", "shops")
-		nodetest.Must(g.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Owner: new(ownerID + " anna")}}))
+		nodetest.Must(g.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{ID: ownerID, Name: "anna"}}}))
 		f.ChangeGateway(g, api.GatewayChange{Site: new("north")})
 		for q, want := range map[api.DeviceQuery]string{
 			{Tag: "shop"}: "till", {Owner: ownerID}: "laptop", {Owner: "anna"}: "laptop", {Site: "north"}: "d1", {Site: "south"}: "",

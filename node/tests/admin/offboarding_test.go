@@ -90,7 +90,7 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 
 		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
 		wantEnabled(t, "server", a)
-		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: new("")}})
+		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{}}})
 		nodetest.NoError(t, err)
 		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
 		nodetest.NoError(t, err)

@@ -76,13 +76,13 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		}
 		c.must(a.RevokeLogin(ctx, logins[0].Login))
 		c.Enrol(a, "desk")
-		c.must(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"desk"}, Details: api.Details{Owner: new(logins[1].ID + " vera")}})))
+		c.must(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"desk"}, Details: api.Details{Owner: &api.Owner{ID: logins[1].ID, Name: "vera"}}})))
 		c.must(a.RevokeLogin(ctx, logins[1].Login)) // she must be rechecked without a login
 		allow(t, a, "group:ops", "server")
 		allow(t, a, "group:dev", "server")
-		nodetest.Must(a.AddDevice(ctx, api.NewDevice{Name: "kiosk", PublicKey: nodetest.NewPublicKey(), Details: api.Details{Owner: new(logins[2].ID + " alice")}}))
+		nodetest.Must(a.AddDevice(ctx, api.NewDevice{Name: "kiosk", PublicKey: nodetest.NewPublicKey(), Details: api.Details{Owner: &api.Owner{ID: logins[2].ID, Name: "alice"}}}))
 		c.must(a.RevokeLogin(ctx, logins[2].Login))
-		nodetest.Must(a.ApplyConfig(ctx, document(t, `"merge":true,"devices":[{"name":"till","key":%q,"owner":"%s oscar"}]`, nodetest.NewPublicKey(), logins[3].ID)))
+		nodetest.Must(a.ApplyConfig(ctx, document(t, `"merge":true,"devices":[{"name":"till","key":%q,"owner":{"id":"%s","name":"oscar"}}]`, nodetest.NewPublicKey(), logins[3].ID)))
 		c.must(a.RevokeLogin(ctx, logins[3].Login))
 		allow(t, a, "group:qa", "desk")
 		time.Sleep(time.Second)
@@ -111,7 +111,7 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		namesake, err := a.AddUser(ctx, api.NewUser{Name: "ursula", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}})
 		c.must(err)
 		c.Enrol(a, "local")
-		c.must(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"local"}, Details: api.Details{Owner: new(namesake.ID + " ursula")}})))
+		c.must(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"local"}, Details: api.Details{Owner: &api.Owner{ID: namesake.ID, Name: "ursula"}}})))
 		wantAllowed(t, false, "local", "server", a)
 		for _, from := range []string{"group:ops", "user:ursula"} {
 			_, err = a.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: "desk"}}})
@@ -174,7 +174,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		want("anna.pc", true, false)
 
 		// An operator can neither choose the owner nor take over her device.
-		ownedBy := func(id string) api.Details { return api.Details{Owner: new(id + " anna")} }
+		ownedBy := func(id string) api.Details { return api.Details{Owner: &api.Owner{ID: id, Name: "anna"}} }
 		for what, err := range map[string]error{
 			"add":    nodetest.ErrorOf(a.AddDevice(operator, api.NewDevice{Name: "mine", PublicKey: nodetest.NewPublicKey(), Details: ownedBy(l.ID)})),
 			"invite": nodetest.ErrorOf(a.CreateInvitation(operator, api.NewInvitation{Device: "mine", Details: ownedBy(l.ID)})),

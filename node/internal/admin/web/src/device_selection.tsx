@@ -9,7 +9,7 @@ import { TagsField } from "./enrol"
 import { download } from "./files"
 import { Choice, confirm, Field, FormDialog, listOf, type Submission } from "./form"
 import { count, endOfDay, lastDay, names, number } from "./format"
-import { nobody, OwnerSelect } from "./owner"
+import { ownerOf, OwnerSelect } from "./owner"
 import { ProgressBar, withProgress } from "./progress"
 import { renewFiles } from "./renew_files"
 import type { Affected, DetailChange, Device, DeviceSelection } from "./types"
@@ -136,7 +136,7 @@ const setOwner = (selection: DeviceSelection, what: string) =>
     {
       submit: "Save owner",
       force: "Save anyway",
-      run: async (v, s) => v.owner && change(selection, "Changed the owner of", { owner: v.owner == nobody ? "" : v.owner }, s),
+      run: async (v, s) => v.owner && change(selection, "Changed the owner of", { owner: ownerOf(v.owner) }, s),
     },
   )
 

@@ -4,7 +4,7 @@ import { Dialog, Done, show } from "./dialog"
 import { DetailFields, detailsOf, TagsField } from "./enrol"
 import { Field, FormDialog, Select, type Values } from "./form"
 import { moment } from "./format"
-import { OwnerSelect } from "./owner"
+import { ownerOf, OwnerSelect } from "./owner"
 import type { Link } from "./types"
 import { Advice, Copy, Copyable, Note, Said } from "./ui"
 
@@ -19,7 +19,8 @@ It works once, until ${moment(link.expires)}. You need the WireGuard app, from w
 
 export function Invite() {
   async function create(v: Values) {
-    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), owner: v.owner || undefined, ttl: +v.ttl })
+    const owner = v.owner ? ownerOf(v.owner) : undefined
+    const link = await call("createInvitation", { device: v.name, ...detailsOf(v), owner, ttl: +v.ttl })
     show(
       <Dialog title={"Invitation for " + v.name}>
         <p>

@@ -194,7 +194,7 @@ export interface BatchDevice {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -305,7 +305,7 @@ export interface ConfigDevice {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -429,7 +429,7 @@ export interface DetailChange {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -494,7 +494,7 @@ export interface DeviceBatch {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -512,7 +512,7 @@ export interface DeviceChange {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -1288,7 +1288,7 @@ export interface NewDevice {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -1316,7 +1316,7 @@ export interface NewInvitation {
   expires?: string | null
   call_at?: string | null
   keepalive?: number | null
-  owner?: string | null
+  owner?: Owner | null
   tags?: Array<string> | null
   always_on?: string | null
   download_limit?: string | null
@@ -1595,6 +1595,11 @@ export interface OwnDeviceList {
   current?: string
   fresh_login?: boolean
   log_in_to_add?: boolean
+}
+
+export interface Owner {
+  id?: string
+  name?: string
 }
 
 export interface Part {
