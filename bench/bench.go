@@ -1,8 +1,8 @@
 // Package bench measures whole gateways from the outside.
 //
-// It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and [Reach]
-// connects to a running cluster. [Run] then adds devices through the API, measures with them over UDP, and removes them again.
-// [Demo] uses the same parts for `gatemesh demo`.
+// It is the load generator behind `gatemesh bench`, see docs/bench.md. [Start] starts a cluster of child processes and
+// [Reach] connects to a running cluster. [Run] then adds devices through the API, measures with them over UDP, and
+// removes them again. [Demo] uses the same parts for `gatemesh demo`.
 //
 // Its test files have Go benchmarks:
 //
@@ -10,9 +10,10 @@
 //	gateway_test.go    the engine between two edges in memory: packets, sessions
 //	handshake_test.go  the same: handshakes as responder
 //
-// The last two also measure wireguard-go's device in the same run. Benchmarks of individual components are next to their code:
-// encryption, handshake steps and timers in vpn, super-packets in vpn/packet, steering in node/internal/session, placement in
-// cluster/placement, the store in cluster. The command peers, a separate module, measures processes in network namespaces.
+// The last two also measure wireguard-go's device in the same run. Benchmarks of individual components are next to
+// their code: encryption, handshake steps and timers in vpn, super-packets in vpn/packet, steering in
+// node/internal/session, placement in cluster/placement, the store in cluster. The command peers, a separate module,
+// measures processes in network namespaces.
 //
 //	just bench  # six runs to new.txt, against baseline.txt, whose first lines name the machine, the date and the load
 //	just peers  # against wireguard-go, the Tailscale fork and OpenVPN
@@ -62,7 +63,8 @@ const (
 	MinSize, MaxSize = 64, 1420 // packet size, in bytes
 )
 
-// Config describes a run. The caller must keep it within the limits. Fields that the run's Kind does not use may be zero.
+// Config describes a run. The caller must keep it within the limits. Fields that the run's Kind does not use may be
+// zero.
 type Config struct {
 	Kind    string
 	Devices int
@@ -75,7 +77,8 @@ type Config struct {
 	Rate     float64       // Traffic: total bits per second of all devices, counted inside the tunnel
 	Size     int           // Traffic: packet size in bytes
 	Interval time.Duration // Failover and Drain: time between a device's pings; 0 means the shortest safe value
-	Target   string        // Failover and Drain: gateway name; "" means the busiest gateway, avoiding the gateway used for API calls
+	// Failover and Drain: gateway name; "" means the busiest gateway, avoiding the gateway used for API calls
+	Target string
 
 	Command  string // CLI prefix for this cluster, used in hints: "gatemesh --server URL"
 	Progress *Progress
@@ -113,9 +116,9 @@ type event struct {
 
 var errInterrupted = errors.New("interrupted")
 
-// Run adds devices to a cluster, measures, and removes the devices again, even if ctx is cancelled. It returns a result whenever
-// something was measured, possibly together with an error: a device was not served, the run was interrupted, or devices remain
-// in the cluster.
+// Run adds devices to a cluster, measures, and removes the devices again, even if ctx is cancelled. It returns a result
+// whenever something was measured, possibly together with an error: a device was not served, the run was interrupted,
+// or devices remain in the cluster.
 func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	r := &run{Config: cfg, name: "bench-" + strings.ToLower(rand.Text()[:6]), cluster: c, api: c.newCaller()}
 	defer r.api.close()
@@ -123,7 +126,9 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	if c.own == nil {
 		r.Progress.say("loading the cluster of gateway %s, which has %s and %s", c.status.Gateway,
 			count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"))
-		defer context.AfterFunc(ctx, func() { r.Progress.say("undoing what this run has changed; a second Ctrl-C aborts the cleanup") })()
+		defer context.AfterFunc(ctx, func() {
+			r.Progress.say("undoing what this run has changed; a second Ctrl-C aborts the cleanup")
+		})()
 	}
 	err := r.check(ctx)
 	if err == nil {
@@ -166,7 +171,8 @@ func (r *run) measure(ctx context.Context, workload func(context.Context) error)
 		err = errors.Join(err, g.Wait())
 		r.fleet.close()
 	}()
-	if err := r.fleet.open(r.Devices, r.cluster.own != nil); err != nil { // this can fail, so do it before adding devices
+	// this can fail, so do it before adding devices
+	if err := r.fleet.open(r.Devices, r.cluster.own != nil); err != nil {
 		return err
 	}
 	files, err := r.enrol(ctx)
@@ -208,7 +214,8 @@ func (r *run) note(format string, args ...any) {
 	r.Progress.say("%s", text)
 }
 
-// until polls the function done. It reports whether done returned true before the time limit passed or ctx was cancelled.
+// until polls the function done. It reports whether done returned true before the time limit passed or ctx was
+// cancelled.
 func until(ctx context.Context, within time.Duration, done func() bool) bool {
 	for end := time.Now().Add(within); !done(); {
 		if !time.Now().Before(end) || loop.Sleep(ctx, 20*time.Millisecond) != nil {
@@ -244,8 +251,10 @@ const spareFiles = removers + 64
 // CheckFiles returns an error if the limit of open files does not allow one socket per device.
 func CheckFiles(devices int) error {
 	if limit := fileLimit(); devices+spareFiles > limit {
-		return fault.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer devices", devices+spareFiles),
-			"%s need a socket each, but the limit of %d open files leaves room for %d", count(devices, "device"), limit, max(0, limit-spareFiles))
+		return fault.Hintf(fmt.Sprintf("raise the limit with `ulimit -n %d`, which may need root, or use fewer devices",
+			devices+spareFiles),
+			"%s need a socket each, but the limit of %d open files leaves room for %d",
+			count(devices, "device"), limit, max(0, limit-spareFiles))
 	}
 	return nil
 }
@@ -254,17 +263,20 @@ func CheckFiles(devices int) error {
 func Describe(cfg Config, c *Cluster) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. In that cluster this run would:\n",
-		printable.Text(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"), c.status.Sessions)
+		printable.Text(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"),
+		c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
 	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
 	if cfg.Kind == Failover || cfg.Kind == Drain {
-		step("connect them, and have them send %.0f pings a second", float64(cfg.Devices)/cfg.interval(cfg.Devices).Seconds())
+		step("connect them, and have them send %.0f pings a second",
+			float64(cfg.Devices)/cfg.interval(cfg.Devices).Seconds())
 	}
 	switch cfg.Kind {
 	case Connect:
 		step("have them all connect within %s, which may delay the handshakes of other devices", span(cfg.Window))
 	case Traffic:
-		step("have them send %s (%.0f pings a second) for %s, and receive the same amount", bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
+		step("have them send %s (%.0f pings a second) for %s, and receive the same amount",
+			bitRate(cfg.Rate), cfg.Rate/float64(8*cfg.Size), span(cfg.Duration))
 	case Failover:
 		step("ask you to stop a gateway; the benchmark does not stop one itself")
 	case Drain:
@@ -290,7 +302,8 @@ func (r *run) check(ctx context.Context) (err error) {
 	if !r.Ping.IsValid() {
 		pool, err := netip.ParsePrefix(r.cluster.status.Pool)
 		if err != nil || !pool.Addr().Is4() {
-			return fault.Hintf("name an address that answers pings with --ping", "the cluster's pool %.50q is not an IPv4 prefix", r.cluster.status.Pool)
+			return fault.Hintf("name an address that answers pings with --ping",
+				"the cluster's pool %.50q is not an IPv4 prefix", r.cluster.status.Pool)
 		}
 		r.Ping = pool.Addr().Next()
 	}
@@ -300,19 +313,20 @@ func (r *run) check(ctx context.Context) (err error) {
 	return r.checkNotOnlyServer(r.Target)
 }
 
-// checkNotOnlyServer returns an error if the user must stop target, and target is the only gateway whose API is available.
-// With target stopped, the run could not remove its devices.
+// checkNotOnlyServer returns an error if the user must stop target, and target is the only gateway whose API is
+// available. With target stopped, the run could not remove its devices.
 func (r *run) checkNotOnlyServer(target string) error {
 	if r.Kind != Failover || r.cluster.own != nil || len(r.cluster.servers) > 1 || target != r.cluster.asked() {
 		return nil
 	}
-	return fault.Hintf("use --server, another --target or more --devices", "gateway %s cannot be stopped: it is the only gateway whose API this run can use", target)
+	return fault.Hintf("use --server, another --target or more --devices",
+		"gateway %s cannot be stopped: it is the only gateway whose API this run can use", target)
 }
 
 func takesDevices(g api.Gateway) bool { return g.State == api.Alive && g.Serving && !g.Draining }
 
-// checkRoom returns an error unless the gateways have capacity for the run's devices in addition to their own, even after a
-// Failover or Drain run takes one gateway away.
+// checkRoom returns an error unless the gateways have capacity for the run's devices in addition to their own, even
+// after a Failover or Drain run takes one gateway away.
 func checkRoom(cfg Config, gateways []api.Gateway) error {
 	const list = "`gatemesh gateway list` shows their state"
 	serving := slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool { return !takesDevices(g) })
@@ -328,9 +342,11 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 	case len(serving) == 0:
 		return fault.Hintf(list, "no gateway accepts devices")
 	case takesOne && len(serving) == 1:
-		return fault.Hintf(list, "%s needs two gateways that accept devices, and only %s does", cfg.Kind, serving[0].Name)
+		return fault.Hintf(list, "%s needs two gateways that accept devices, and only %s does",
+			cfg.Kind, serving[0].Name)
 	case takesOne && !slices.ContainsFunc(serving, func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }):
-		return fault.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices", cfg.Target)
+		return fault.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices",
+			cfg.Target)
 	case takesOne:
 		room, without = room-largest, " once one of them is gone"
 	}

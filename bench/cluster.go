@@ -43,8 +43,9 @@ type Cluster struct {
 // server is the address of a gateway's API.
 type server struct{ gateway, address string }
 
-// Reach connects to the cluster of a running gateway. The call dial("") must return a new client for that gateway. If the parameter
-// others is true, the run may also send requests to the other gateways, so dial must then accept their admin port URLs too.
+// Reach connects to the cluster of a running gateway. The call dial("") must return a new client for that gateway. If
+// the parameter others is true, the run may also send requests to the other gateways, so dial must then accept their
+// admin port URLs too.
 func Reach(ctx context.Context, dial func(address string) (*rpc.Client, error), others bool) (*Cluster, error) {
 	first, err := dial("")
 	if err != nil {
@@ -76,8 +77,8 @@ func (c *Cluster) Close() error {
 // asked returns the name of the gateway that answered last.
 func (c *Cluster) asked() string { return c.servers[c.current.Load()].gateway }
 
-// caller sends API requests to a cluster. Each goroutine has its own caller, so that its connections are reused: a shared client
-// keeps only two.
+// caller sends API requests to a cluster. Each goroutine has its own caller, so that its connections are reused: a
+// shared client keeps only two.
 type caller struct {
 	*Cluster
 	clients []*rpc.Client // by server index; nil until dialled
@@ -141,8 +142,8 @@ func denied(err error) bool {
 	return refusal(err) == fault.Forbidden || refusal(err) == fault.Unauthenticated
 }
 
-// gateways lists the gateways. The first attempt has a short timeout, so that the request quickly moves on to another gateway if
-// the queried gateway is frozen.
+// gateways lists the gateways. The first attempt has a short timeout, so that the request quickly moves on to another
+// gateway if the queried gateway is frozen.
 func (c *caller) gateways(ctx context.Context) (all []api.Gateway, err error) {
 	list := func(ctx context.Context, s *rpc.Client) (err error) {
 		all, err = api.ListGateways.Call(ctx, s, "", nil)
@@ -210,8 +211,8 @@ func (r *run) watch(ctx context.Context) {
 	}
 }
 
-// wentAway records that a gateway is down, and prints an event unless this process killed it. format has one verb, for the
-// gateway's name.
+// wentAway records that a gateway is down, and prints an event unless this process killed it. format has one verb, for
+// the gateway's name.
 func (r *run) wentAway(gateway, format string) {
 	r.mu.Lock()
 	expected := gateway == r.killed
@@ -275,7 +276,8 @@ func Start(ctx context.Context, setup Setup, progress *Progress) (*Cluster, erro
 	}
 }
 
-// Another socket may take a port between freePorts and the start of its gateway. Start then tries again with other ports.
+// Another socket may take a port between freePorts and the start of its gateway. Start then tries again with other
+// ports.
 const (
 	startAttempts = 5
 	portTaken     = " is not free: " // part of the error with which the gateway exits
@@ -286,7 +288,9 @@ func startOnce(ctx context.Context, setup Setup) (_ *Cluster, err error) {
 	if err != nil {
 		return nil, fault.Hintf("set TMPDIR to another directory", "create a directory for the gateways: %w", err)
 	}
-	c := &Cluster{own: &processes{dir: dir}, dial: func(path string) (*rpc.Client, error) { return rpc.NewClient(path), nil }}
+	c := &Cluster{
+		own: &processes{dir: dir}, dial: func(path string) (*rpc.Client, error) { return rpc.NewClient(path), nil },
+	}
 	defer func() {
 		if ctx.Err() != nil && err != nil {
 			err = errInterrupted
@@ -336,7 +340,8 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 			admin = "127.0.0.1:" + ports[3*i+2]
 		}
 		p.args = slices.Concat(setup.Command, []string{
-			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh, "--listen", listen, "--public", "127.0.0.1" + listen,
+			"--name", p.name, "--data", p.data, "--socket", p.socket(), "--mesh", p.mesh, "--listen", listen,
+			"--public", "127.0.0.1" + listen,
 			"--admin", admin, "--dataplane", "userspace", "--capacity", strconv.Itoa(max(setup.Devices, minCapacity)),
 		})
 		if err := p.start(); err != nil {
@@ -360,7 +365,8 @@ func (p *process) start() error {
 	cmd, ended := exec.Command(p.args[0], p.args[1:]...), make(chan struct{})
 	cmd.Env, cmd.Stderr = p.env, &p.log
 	cmd.SysProcAttr = ownGroup() // Ctrl-C must reach only the run, which stops its gateways itself
-	// Nothing is written to this pipe. The OS closes it when this process exits for any reason, which stops the gateway.
+	// Nothing is written to this pipe. The OS closes it when this process exits for any reason, which stops the
+	// gateway.
 	_, err := cmd.StdinPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -390,7 +396,8 @@ func (ps *processes) await(ctx context.Context, p *process, ready func(*rpc.Clie
 		return nil
 	}
 	p.kill()
-	return fault.Hintf("try again, or set TMPDIR to a short path with room for its data", "gateway %s did not start: %s", p.name, p.log.reason())
+	return fault.Hintf("try again, or set TMPDIR to a short path with room for its data",
+		"gateway %s did not start: %s", p.name, p.log.reason())
 }
 
 func (p *process) hasExited() bool {
@@ -427,8 +434,8 @@ func (ps *processes) close() error {
 	return os.RemoveAll(ps.dir)
 }
 
-// The gateways' ports are below the range that systems assign by themselves. Otherwise any socket might get the port of a killed
-// gateway, which then could not start again.
+// The gateways' ports are below the range that systems assign by themselves. Otherwise any socket might get the port of
+// a killed gateway, which then could not start again.
 const minPort, maxPort = 20_000, 32_000
 
 // freePorts returns n distinct ports that are currently free for both TCP and UDP.
@@ -472,9 +479,10 @@ func (w *logTail) reason() string {
 	return string(lines[len(lines)-1])
 }
 
-// Tethered runs a gateway inside a child process that Start has created. The directory data must be inside the temporary
-// directory of a run. When tether, the standard input of the process, is closed, the run's process has exited. Tethered then stops
-// the gateway and deletes the whole temporary directory, which may also hold the data of gateways that were killed.
+// Tethered runs a gateway inside a child process that Start has created. The directory data must be inside the
+// temporary directory of a run. When tether, the standard input of the process, is closed, the run's process has
+// exited. Tethered then stops the gateway and deletes the whole temporary directory, which may also hold the data of
+// gateways that were killed.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
 	dir := filepath.Dir(data)
 	if _, err := os.Lstat(filepath.Join(dir, dirMarker)); err != nil || !strings.HasPrefix(filepath.Base(dir), dirPrefix) || data != filepath.Clean(data) {

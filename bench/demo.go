@@ -55,10 +55,11 @@ type demoRun struct {
 	panel   panel
 }
 
-// Run plays the demo until its duration has passed or ctx is cancelled, which is no error. It then kills the gateways and deletes
-// their data. It fails if a device is not served again after a failover.
+// Run plays the demo until its duration has passed or ctx is cancelled, which is no error. It then kills the gateways
+// and deletes their data. It fails if a device is not served again after a failover.
 func (demo Demo) Run(ctx context.Context, progress *Progress) error {
-	c, err := Start(ctx, Setup{Command: demo.Command, Gateways: demoGateways, Devices: demoDevices, Pages: true}, progress)
+	c, err := Start(ctx, Setup{Command: demo.Command, Gateways: demoGateways, Devices: demoDevices, Pages: true},
+		progress)
 	if errors.Is(err, errInterrupted) {
 		return nil
 	} else if err != nil {
@@ -112,7 +113,8 @@ func (d *demoRun) introduce(ctx context.Context) error {
 		if overview, err = api.ShowOverview.Call(ctx, s, "", nil); err != nil {
 			return err
 		}
-		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Role: api.RoleAdmin, Password: rand.Text()}) // nobody learns the password
+		// nobody learns the password
+		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Role: api.RoleAdmin, Password: rand.Text()})
 	})
 	if err != nil {
 		return fmt.Errorf("prepare the web page: %w", err)
@@ -163,8 +165,8 @@ func script(began time.Time, duration time.Duration) []step {
 	}
 }
 
-// follow performs the steps and the user's keys, one at a time. Once the user has killed or started a gateway, only the last step
-// remains.
+// follow performs the steps and the user's keys, one at a time. Once the user has killed or started a gateway, only the
+// last step remains.
 func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
 	for err == nil {
 		d.changePanel(func(p *panel) { p.next = steps[0] })
@@ -195,8 +197,9 @@ func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
 	return err
 }
 
-// awaitTarget returns the busiest gateway, and the gateway of each device. The gateway that serves the page is the last choice.
-// On an overloaded machine the gateways lose sight of each other at times, so awaitTarget waits until one can take over.
+// awaitTarget returns the busiest gateway, and the gateway of each device. The gateway that serves the page is the last
+// choice. On an overloaded machine the gateways lose sight of each other at times, so awaitTarget waits until one can
+// take over.
 func (d *demoRun) awaitTarget(ctx context.Context) (target api.Gateway, owners map[string]string, ok bool) {
 	ok = until(ctx, d.Timeout, func() bool {
 		owners = d.owners(ctx, d.devices)
@@ -248,7 +251,8 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 	return d.printLink(ctx) // the former link has died with its gateway
 }
 
-// startGateway starts a gateway that has exited, with the data that it has left, and waits until the gateway accepts devices.
+// startGateway starts a gateway that has exited, with the data that it has left, and waits until the gateway accepts
+// devices.
 func (d *demoRun) startGateway(ctx context.Context) error {
 	own := d.cluster.own
 	var p *process
@@ -269,7 +273,8 @@ func (d *demoRun) startGateway(ctx context.Context) error {
 	err := own.await(ctx, p, func(s *rpc.Client) bool {
 		status, _ := api.ShowStatus.Call(ctx, s, "", nil)
 		gateways, _ := d.api.gateways(ctx)
-		return status.Ready && slices.ContainsFunc(gateways, func(g api.Gateway) bool { return g.Name == p.name && takesDevices(g) })
+		return status.Ready &&
+			slices.ContainsFunc(gateways, func(g api.Gateway) bool { return g.Name == p.name && takesDevices(g) })
 	})
 	if err != nil {
 		return err

@@ -16,25 +16,36 @@ import (
 )
 
 func introduction(gateways, devices int, verdict string) []string {
-	title := text.Bold.Sprintf("%s and %s run on this machine.", count(gateways, "real gateway"), count(devices, "simulated WireGuard device"))
+	title := text.Bold.Sprintf("%s and %s run on this machine.",
+		count(gateways, "real gateway"), count(devices, "simulated WireGuard device"))
 	return append([]string{title}, strings.Split(wrap("Cluster verdict: "+verdict+"."), "\n")...)
 }
 
 func linkLines(link api.Link, port *api.AdminPort) []string {
-	lines := []string{"Watch in a browser. This link logs you in, once:", "  " + text.Colors{text.Bold, text.Underline}.Sprint(printable.Text(link.URL))}
+	lines := []string{
+		"Watch in a browser. This link logs you in, once:",
+		"  " + text.Colors{text.Bold, text.Underline}.Sprint(printable.Text(link.URL)),
+	}
 	if port != nil {
-		lines = append(lines, text.Faint.Sprint("The browser warns of the certificate. Its SHA-256 fingerprint must be"),
+		lines = append(lines,
+			text.Faint.Sprint("The browser warns of the certificate. Its SHA-256 fingerprint must be"),
 			"  "+text.Faint.Sprint(printable.Text(port.Fingerprint)))
 	}
 	return append(lines, "")
 }
 
 func linkCommand(program, socket string) []string {
-	return []string{"For a link to the web page, run:", fmt.Sprintf("  %s --socket %q user login-link %s", program, socket, demoKind), ""}
+	return []string{
+		"For a link to the web page, run:",
+		fmt.Sprintf("  %s --socket %q user login-link %s", program, socket, demoKind), "",
+	}
 }
 
 func farewell(program string) []string {
-	return []string{"", "The gateways are stopped, and their data is deleted. To start your own gateway:", "  " + text.Bold.Sprint(program, " up")}
+	return []string{
+		"", "The gateways are stopped, and their data is deleted. To start your own gateway:",
+		"  " + text.Bold.Sprint(program, " up"),
+	}
 }
 
 // eventLines puts the time before the first line, and indents the other lines.
@@ -93,7 +104,8 @@ const (
 type panel struct {
 	gateways []string          // names, in the order of the rows
 	states   map[string]string // by gateway name: stateKilled, stateStarting, or a state of an api.Gateway
-	first    map[string]string // by device ID: the gateway that served the device first, and gives the device's dot its colour
+	// by device ID: the gateway that served the device first, and gives the device's dot its colour
+	first    map[string]string
 	owners   map[string]string // by device ID: the gateway that serves the device; "" if none does
 	next     step              // zero while a step is performed
 	keyboard bool
@@ -138,7 +150,8 @@ func (p *panel) lines(r replies, now time.Time) []string {
 	if p.keyboard {
 		key := func(key rune, effect string) string { return text.ReverseVideo.Sprintf(" %c ", key) + " " + effect }
 		lines = append(lines, "  "+strings.Join([]string{
-			key(KeyKill, "kill a gateway"), key(KeyStart, "start it again"), key(KeyLink, "new link"), key(KeyQuit, "quit"),
+			key(KeyKill, "kill a gateway"), key(KeyStart, "start it again"), key(KeyLink, "new link"),
+			key(KeyQuit, "quit"),
 		}, "   "))
 	}
 	return lines
@@ -171,7 +184,8 @@ func (p *panel) row(gateway string, silent map[string]bool) string {
 	case stateStarting:
 		colour = text.FgYellow
 	}
-	return fmt.Sprintf("  %s %s %2d %s", p.colour(gateway).Sprint(printable.Text(gateway)), colour.Sprintf("%-8s", printable.Text(state)), len(ids), &dots)
+	return fmt.Sprintf("  %s %s %2d %s", p.colour(gateway).Sprint(printable.Text(gateway)),
+		colour.Sprintf("%-8s", printable.Text(state)), len(ids), &dots)
 }
 
 func (p *panel) colour(gateway string) text.Color {

@@ -104,7 +104,8 @@ func (f *fleet) open(n int, loopback bool) error {
 	for range n {
 		s, err := net.ListenUDP("udp", local)
 		if err != nil {
-			return fault.Hintf("use fewer devices, or run on several machines", "%s need a UDP port each, but this machine could open only %d: %w",
+			return fault.Hintf("use fewer devices, or run on several machines",
+				"%s need a UDP port each, but this machine could open only %d: %w",
 				count(n, "device"), len(f.sockets), err)
 		}
 		_ = s.SetReadBuffer(1 << 20) // avoids loss during short stalls; the OS may grant less
@@ -146,7 +147,9 @@ func peersOf(e api.FileContents) []api.BackupGateway {
 	return append([]api.BackupGateway{{PublicKey: e.PublicKey, Endpoint: e.Endpoint}}, e.Backups...)
 }
 
-func (f *fleet) newDevice(socket client.Conn, file file, endpoints map[string]netip.AddrPort) (d *fleetDevice, err error) {
+func (f *fleet) newDevice(
+	socket client.Conn, file file, endpoints map[string]netip.AddrPort,
+) (d *fleetDevice, err error) {
 	d = &fleetDevice{id: file.Device.ID}
 	for _, text := range file.Device.Addresses {
 		if a, _ := netip.ParseAddr(text); a.Is4() {
@@ -157,7 +160,8 @@ func (f *fleet) newDevice(socket client.Conn, file file, endpoints map[string]ne
 		return nil, errors.New("the gateway assigned no IPv4 address to a device")
 	}
 	cfg := client.Config{
-		Key: file.key, Keepalive: time.Duration(file.Keepalive) * time.Second, Receive: func(packet []byte) { f.receive(d, packet) },
+		Key: file.key, Keepalive: time.Duration(file.Keepalive) * time.Second,
+		Receive: func(packet []byte) { f.receive(d, packet) },
 	}
 	if file.PresharedKey != "" {
 		if cfg.PresharedKey, err = parseKey(file.PresharedKey); err != nil {
@@ -190,7 +194,8 @@ func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 	clear(packet[:pingHead])
 	ip, icmp, number := header.IPv4(packet), header.ICMPv4(packet[header.IPv4MinimumSize:pingHead]), d.sent.Add(1)
 	ip.Encode(&header.IPv4Fields{
-		TotalLength: uint16(len(packet)), TTL: 64, Protocol: uint8(header.ICMPv4ProtocolNumber), Flags: header.IPv4FlagDontFragment,
+		TotalLength: uint16(len(packet)), TTL: 64, Protocol: uint8(header.ICMPv4ProtocolNumber),
+		Flags:   header.IPv4FlagDontFragment,
 		SrcAddr: tcpip.AddrFrom4(d.address.As4()), DstAddr: tcpip.AddrFrom4(f.target.As4()),
 	})
 	ip.SetChecksum(^ip.CalculateChecksum())
@@ -239,8 +244,8 @@ func filterDevices(devices []*fleetDevice, test func(record) bool) []*fleetDevic
 const (
 	tag = "gatemesh-bench" // set on the devices of every run
 	// life is the time after which a run's devices expire, in case the run is killed before it removes them. It exceeds
-	// api.ExpiryWarning, so that the devices do not trigger the alert for devices that expire soon. The long lifetime is safe,
-	// because the devices' private keys are lost when the run exits.
+	// api.ExpiryWarning, so that the devices do not trigger the alert for devices that expire soon. The long lifetime
+	// is safe, because the devices' private keys are lost when the run exits.
 	life = api.ExpiryWarning + 24*time.Hour
 
 	perBatch = 1000
@@ -264,7 +269,8 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	var added atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("adding devices: %d of %d", added.Load(), r.Devices) })
 	all := api.DeviceBatch{File: r.File, Details: api.Details{
-		Tags: []string{tag}, Note: new("added by `gatemesh bench`"), Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
+		Tags: []string{tag}, Note: new("added by `gatemesh bench`"),
+		Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
 	}}
 	if r.Kind == demoKind {
 		all.Details = api.Details{Note: new("simulated by `gatemesh demo`")}
@@ -275,7 +281,8 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	}
 	for i, k := range keys {
 		all.Devices = append(all.Devices, api.BatchDevice{
-			Where: count(r.Devices, "device"), Name: fmt.Sprintf("%s-%d", r.name, i+1), PublicKey: base64.StdEncoding.EncodeToString(k.Public[:]),
+			Where: count(r.Devices, "device"), Name: fmt.Sprintf("%s-%d", r.name, i+1),
+			PublicKey: base64.StdEncoding.EncodeToString(k.Public[:]),
 		})
 	}
 	if r.cluster.own == nil {
@@ -294,12 +301,13 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 		}
 		added.Store(int64(len(files)))
 	}
-	_ = r.api.awaitCopies(ctx) // best effort, as operators may not query this; keeps gateways from refusing a first handshake
+	// best effort, as operators may not query this; keeps gateways from refusing a first handshake
+	_ = r.api.awaitCopies(ctx)
 	return files, ctx.Err()
 }
 
-// plan validates a batch of devices at the first gateway. The devices' configurations therefore name that gateway, as they do
-// with `gatemesh device add`.
+// plan validates a batch of devices at the first gateway. The devices' configurations therefore name that gateway, as
+// they do with `gatemesh device add`.
 func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
 	err = r.api.askAt(ctx, 0, time.Minute, func(ctx context.Context, s *rpc.Client) (err error) {
 		plan, err = api.PlanDevices.Call(ctx, s, "", b)
@@ -311,8 +319,8 @@ func (r *run) plan(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan,
 	return plan, err
 }
 
-// add adds a batch of devices. Cancelling ctx does not abort a request in flight, since the gateway might keep adding devices
-// after the cleanup has listed them.
+// add adds a batch of devices. Cancelling ctx does not abort a request in flight, since the gateway might keep adding
+// devices after the cleanup has listed them.
 func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error) {
 	plan, err := r.plan(ctx, b)
 	if err != nil {
@@ -330,7 +338,8 @@ func (r *run) add(ctx context.Context, b api.DeviceBatch) (api.DevicePlan, error
 
 func (r *run) cleanCommand() string { return r.Command + " bench clean " + r.name }
 
-// cleanUp removes the devices that the run has or may have added. It identifies them by their keys, which are unique to the run.
+// cleanUp removes the devices that the run has or may have added. It identifies them by their keys, which are unique to
+// the run.
 func (r *run) cleanUp(ctx context.Context) error {
 	if r.cluster.own != nil || len(r.ids) == 0 {
 		return nil
@@ -345,7 +354,8 @@ func (r *run) cleanUp(ctx context.Context) error {
 		return fault.Hintf("remove them with `"+r.cleanCommand()+"`", "%w", err)
 	case r.unsure || (r.cluster.current.Load() != 0 && removed < len(r.ids)):
 		return fault.Hintf("when the gateway is back, remove the devices with `"+r.cleanCommand()+"`",
-			"gateway %s stopped responding, and may have devices of this run that the other gateways do not know", r.cluster.servers[0].gateway)
+			"gateway %s stopped responding, and may have devices of this run that the other gateways do not know",
+			r.cluster.servers[0].gateway)
 	}
 	r.Progress.say("removed %s", count(removed, "device"))
 	return nil
@@ -363,8 +373,8 @@ func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (in
 	return r.remove(ctx, func(d api.Device) bool { return named.MatchString(d.Name) && slices.Contains(d.Tags, tag) })
 }
 
-// remove first removes the devices in r.ids. It then lists the run's devices and removes those that satisfy match, until none is
-// left. The repetition is needed because a gateway may die before it has replicated a removal.
+// remove first removes the devices in r.ids. It then lists the run's devices and removes those that satisfy match,
+// until none is left. The repetition is needed because a gateway may die before it has replicated a removal.
 func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, error) {
 	var removed atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("removing devices: %d so far", removed.Load()) })
@@ -373,7 +383,8 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 	for fewest, done := math.MaxInt, -1; ; {
 		failure := r.cluster.removeEach(ctx, ids, &removed)
 		if failure == nil && len(ids) > 0 {
-			_ = r.api.awaitCopies(ctx) // the operator role may not query this; if the gateway has died, the next request goes to another gateway
+			// the operator role may not query this; if the gateway has died, the next request goes to another gateway
+			_ = r.api.awaitCopies(ctx)
 		}
 		listed, err := r.api.devices(ctx, r.name)
 		if err == nil {
@@ -390,8 +401,8 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 				advanced, fewest = time.Now(), len(ids)
 			}
 		}
-		// A removal that was lost is repeated, so the count of removals can exceed the number of devices. Cap the count, so that
-		// repeated removals do not count as progress forever.
+		// A removal that was lost is repeated, so the count of removals can exceed the number of devices. Cap the
+		// count, so that repeated removals do not count as progress forever.
 		most = max(most, len(ids))
 		if n := min(int(removed.Load()), most); n > done {
 			advanced, done = time.Now(), n
@@ -412,7 +423,8 @@ func (r *run) remove(ctx context.Context, match func(api.Device) bool) (int, err
 	}
 }
 
-// removeEach removes devices concurrently. It stops at the first failure, since further requests would most likely time out too.
+// removeEach removes devices concurrently. It stops at the first failure, since further requests would most likely time
+// out too.
 func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.Int64) error {
 	var next atomic.Int64
 	var failed atomic.Bool
@@ -422,7 +434,9 @@ func (c *Cluster) removeEach(ctx context.Context, ids []string, removed *atomic.
 			caller := c.newCaller()
 			defer caller.close()
 			for i := int(next.Add(1)) - 1; i < len(ids) && !failed.Load(); i = int(next.Add(1)) - 1 {
-				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error { return api.RemoveDevice.Do(ctx, s, ids[i], nil) })
+				err := caller.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error {
+					return api.RemoveDevice.Do(ctx, s, ids[i], nil)
+				})
 				if err == nil {
 					removed.Add(1)
 				} else if refusal(err) != fault.NotFound {

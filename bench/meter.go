@@ -40,9 +40,9 @@ type usage struct {
 	waits     *metrics.Float64Histogram
 }
 
-// pace makes n sends, gap nanoseconds apart, and stops early when ctx is done. Each worker goroutine gets its own send function from
-// newSender, and calls that function with the number of the send. There is one worker per two cores, which leaves the other cores
-// for replies. If maySkip is true, sends delayed by more than tooLate are skipped.
+// pace makes n sends, gap nanoseconds apart, and stops early when ctx is done. Each worker goroutine gets its own send
+// function from newSender, and calls that function with the number of the send. There is one worker per two cores,
+// which leaves the other cores for replies. If maySkip is true, sends delayed by more than tooLate are skipped.
 func (m *loadMeter) pace(ctx context.Context, n int64, gap float64, maySkip bool, newSender func() func(i int64)) {
 	began, workers := time.Now(), int64(max(1, runtime.GOMAXPROCS(0)/2))
 	var all sync.WaitGroup
@@ -78,7 +78,8 @@ func (r *run) usage(ctx context.Context) usage {
 	for i, d := range r.cluster.servers {
 		all.Go(func() {
 			var text bytes.Buffer
-			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *rpc.Client) error { // the gateway may be dead or unreachable
+			// the gateway may be dead or unreachable
+			_ = r.api.askAt(ctx, i, quickAnswer, func(ctx context.Context, s *rpc.Client) error {
 				return rpc.Download(ctx, s, api.Metrics, api.MetricsQuery{}, &text)
 			})
 			_, value, _ := strings.Cut(text.String(), "\nprocess_cpu_seconds_total ")
@@ -110,7 +111,8 @@ func (r *run) end(ctx context.Context) {
 	res.Kind, res.Started, res.Seconds, res.Devices = r.Kind, m.began.Truncate(time.Second), elapsed.Seconds(), r.Devices
 	res.Own, res.Version = r.cluster.own != nil, r.cluster.status.Version
 	res.Generator = Generator{
-		System: runtime.GOOS + "/" + runtime.GOARCH, Cores: runtime.GOMAXPROCS(0), CPU: (after.generator - m.before.generator).Seconds(),
+		System: runtime.GOOS + "/" + runtime.GOARCH, Cores: runtime.GOMAXPROCS(0),
+		CPU: (after.generator - m.before.generator).Seconds(),
 		Lag: milliseconds(max(m.late.quantile(0.99), longWait(m.before.waits, after.waits))),
 	}
 	if skipped := m.skipped.Load(); skipped > 0 {
@@ -118,11 +120,13 @@ func (r *run) end(ctx context.Context) {
 	}
 	for _, g := range r.members {
 		if g.State != api.Alive {
-			res.Notes = append(res.Notes, fmt.Sprintf("Gateway %s took no part: its state before the run was %s.", g.Name, g.State))
+			res.Notes = append(res.Notes,
+				fmt.Sprintf("Gateway %s took no part: its state before the run was %s.", g.Name, g.State))
 			continue
 		}
 		load := Gateway{Name: g.Name}
-		if before, ok := m.before.gateways[g.Name]; ok && after.gateways[g.Name] >= max(before, 1) { // otherwise the gateway has died or restarted
+		// otherwise the gateway has died or restarted
+		if before, ok := m.before.gateways[g.Name]; ok && after.gateways[g.Name] >= max(before, 1) {
 			load.CPU = new((after.gateways[g.Name] - before).Seconds())
 		}
 		res.Gateways = append(res.Gateways, load)
@@ -151,8 +155,8 @@ func longWait(before, after *metrics.Float64Histogram) time.Duration {
 	return 0
 }
 
-// bottleneck returns a note if the result was limited by the generator or its machine rather than by the gateways, and otherwise
-// "".
+// bottleneck returns a note if the result was limited by the generator or its machine rather than by the gateways, and
+// otherwise "".
 func bottleneck(r *Result) string {
 	g, all := r.Generator, r.Generator.CPU
 	for _, gateway := range r.Gateways {
@@ -162,7 +166,8 @@ func bottleneck(r *Result) string {
 	}
 	advice := " Use less load, or a machine with more cores."
 	if r.Own {
-		advice = " It shares " + count(g.Cores, "core") + " with the gateways: use less load, or run it against a real cluster (--server)."
+		advice = " It shares " + count(g.Cores, "core") +
+			" with the gateways: use less load, or run it against a real cluster (--server)."
 	}
 	switch available := r.Seconds * float64(g.Cores); {
 	case g.Unsent >= 1:
@@ -177,8 +182,8 @@ func bottleneck(r *Result) string {
 	return ""
 }
 
-// A histogram rounds durations, in microseconds, to three significant digits, and has one bucket for each rounded value: 0 to 999 in
-// steps of 1, 1000 to 9990 in steps of 10, and so on.
+// A histogram rounds durations, in microseconds, to three significant digits, and has one bucket for each rounded
+// value: 0 to 999 in steps of 1, 1000 to 9990 in steps of 10, and so on.
 const (
 	perDecade = 900
 	buckets   = 1000 + 9*perDecade // covers durations up to 11 days
@@ -235,7 +240,8 @@ func (h *histogram) quantile(q float64) time.Duration {
 
 func (h *histogram) summary(key, label string) Distribution {
 	d := Distribution{
-		key: key, Label: label, Median: milliseconds(h.quantile(0.5)), P90: milliseconds(h.quantile(0.9)), P99: milliseconds(h.quantile(0.99)),
+		key: key, Label: label, Median: milliseconds(h.quantile(0.5)), P90: milliseconds(h.quantile(0.9)),
+		P99: milliseconds(h.quantile(0.99)),
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -249,8 +255,8 @@ func (h *histogram) summary(key, label string) Distribution {
 	return d
 }
 
-// bins returns bins that cover the range from the shortest to the longest duration. Each bin edge, in microseconds, is an
-// element of steps multiplied by a power of ten.
+// bins returns bins that cover the range from the shortest to the longest duration. Each bin edge, in microseconds, is
+// an element of steps multiplied by a power of ten.
 func (h *histogram) bins(steps []time.Duration) []Bin {
 	all, from := []Bin{}, time.Duration(0)
 	for i, unit, left := 0, time.Microsecond, h.count; left > 0; i++ {
@@ -294,8 +300,8 @@ func (t *timeline) add(at time.Duration) {
 	t.counts[i]++
 }
 
-// rates divides the given time range into equal steps. It returns the step length, and the events per second in each complete
-// step.
+// rates divides the given time range into equal steps. It returns the step length, and the events per second in each
+// complete step.
 func (t *timeline) rates(from, to time.Duration) (step time.Duration, perSecond []float64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -129,20 +129,22 @@ func (r *run) drain(ctx context.Context) (err error) {
 		return err
 	}
 	res := &r.result
-	res.Summary = fmt.Sprintf("The drain of %s moved %s in %s, and %d of %d pings were lost.", o.gateway, count(drained.Moved, "device"), span(took),
+	res.Summary = fmt.Sprintf("The drain of %s moved %s in %s, and %d of %d pings were lost.",
+		o.gateway, count(drained.Moved, "device"), span(took),
 		o.pings.lost(), o.pings.sent.Load())
 	res.figure("drain_s", "the drain took", took.Seconds(), span(took))
 	res.figure("moved", "devices moved", float64(drained.Moved), fmt.Sprint(drained.Moved))
 	res.figure("left", "left behind", float64(drained.Left), fmt.Sprint(drained.Left))
 	for _, l := range drained.LeftBehind {
-		res.Notes = append(res.Notes, fmt.Sprintf("%s left behind: %s.", count(len(l.Devices)+l.Unnamed, "device"), l.Reason))
+		res.Notes = append(res.Notes,
+			fmt.Sprintf("%s left behind: %s.", count(len(l.Devices)+l.Unnamed, "device"), l.Reason))
 	}
 	return r.checkRecovery(o)
 }
 
-// askDrain drains gateway g. It waits for the drain request to finish even if ctx is cancelled. An abandoned request could reach the
-// gateway after undrain, and leave the gateway drained. If ctx is cancelled, askDrain concurrently sends a request to end the drain,
-// and does not retry the drain request at other gateways.
+// askDrain drains gateway g. It waits for the drain request to finish even if ctx is cancelled. An abandoned request
+// could reach the gateway after undrain, and leave the gateway drained. If ctx is cancelled, askDrain concurrently
+// sends a request to end the drain, and does not retry the drain request at other gateways.
 func (r *run) askDrain(ctx context.Context, g api.Gateway) (drained api.Drained, err error) {
 	undone := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
@@ -172,8 +174,8 @@ func (c *caller) endDrain(ctx context.Context, g api.Gateway) error {
 
 func (r *run) undrainCommand(g api.Gateway) string { return r.Command + " drain --undo " + g.ID }
 
-// undrain ends the drain of gateway g. The parameter earlier is the run's error so far. On success, undrain returns that error
-// unchanged. On failure, it prints that error and returns its own.
+// undrain ends the drain of gateway g. The parameter earlier is the run's error so far. On success, undrain returns
+// that error unchanged. On failure, it prints that error and returns its own.
 func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	if r.cluster.own != nil {
 		return earlier
@@ -185,15 +187,18 @@ func (r *run) undrain(ctx context.Context, g api.Gateway, earlier error) error {
 	}
 	if err != nil {
 		r.printError(earlier)
-		return fault.Hintf("end the drain with `"+r.undrainCommand(g)+"`, or restart the gateway", "gateway %s may still be drained: %w", g.Name, err)
+		return fault.Hintf("end the drain with `"+r.undrainCommand(g)+"`, or restart the gateway",
+			"gateway %s may still be drained: %w", g.Name, err)
 	}
 	r.Progress.say("gateway %s accepts devices again", g.Name)
 	return earlier
 }
 
-// outage makes all devices send pings, calls the function cause to take a gateway down, and waits until the devices are served
-// again. The function cause must return the gateway's name once the gateway has stopped serving.
-func (r *run) outage(ctx context.Context, verb string, cause func(context.Context, api.Gateway) (string, error)) (o outage, err error) {
+// outage makes all devices send pings, calls the function cause to take a gateway down, and waits until the devices are
+// served again. The function cause must return the gateway's name once the gateway has stopped serving.
+func (r *run) outage(
+	ctx context.Context, verb string, cause func(context.Context, api.Gateway) (string, error),
+) (o outage, err error) {
 	devices, err := r.connectAll(ctx)
 	if err != nil {
 		return o, err
@@ -241,15 +246,19 @@ func (r *run) outage(ctx context.Context, verb string, cause func(context.Contex
 	o.sortDevices(devices, before, settling)
 	r.countDevices(before, true)
 	r.countDevices(r.owners(ctx, devices), false)
-	r.result.Title = fmt.Sprintf("%s pinging every %s while %s %s", count(len(devices), "device"), span(interval), o.gateway, verb)
+	r.result.Title = fmt.Sprintf("%s pinging every %s while %s %s",
+		count(len(devices), "device"), span(interval), o.gateway, verb)
 	r.reportOutage(o, interval)
 	return o, nil
 }
 
-// awaitRecovery waits until each device has a reply to a ping sent after its gateway was gone, or until the timeout. It then waits
-// for the duration settle, so that a second gap is measured too, and returns when that period began. If a second gap spans the whole
-// period, as on an overloaded machine, the period is extended to the end of the gap, again until the timeout.
-func (r *run) awaitRecovery(ctx context.Context, devices []*fleetDevice, gone, settle time.Duration) (time.Duration, error) {
+// awaitRecovery waits until each device has a reply to a ping sent after its gateway was gone, or until the timeout. It
+// then waits for the duration settle, so that a second gap is measured too, and returns when that period began. If a
+// second gap spans the whole period, as on an overloaded machine, the period is extended to the end of the gap, again
+// until the timeout.
+func (r *run) awaitRecovery(
+	ctx context.Context, devices []*fleetDevice, gone, settle time.Duration,
+) (time.Duration, error) {
 	until(ctx, r.Timeout, func() bool { return len(silent(devices, gone)) == 0 })
 	settling := r.fleet.now()
 	if err := loop.Sleep(ctx, settle); err != nil {
@@ -260,15 +269,16 @@ func (r *run) awaitRecovery(ctx context.Context, devices []*fleetDevice, gone, s
 	return settling, ctx.Err()
 }
 
-// chooseTarget returns the gateway to take down. If no gateway is named, it picks the gateway that serves the most devices of
-// the run. The gateway used for API calls is the last choice, because the run may have no other gateway through which to remove
-// its devices.
+// chooseTarget returns the gateway to take down. If no gateway is named, it picks the gateway that serves the most
+// devices of the run. The gateway used for API calls is the last choice, because the run may have no other gateway
+// through which to remove its devices.
 func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked string) (api.Gateway, error) {
 	gateways = slices.DeleteFunc(slices.Clone(gateways), func(g api.Gateway) bool {
 		return !takesDevices(g) || servedBy(g.Name, owners) == 0 || (named != "" && g.Name != named)
 	})
 	if len(gateways) == 0 {
-		return api.Gateway{}, fault.Hintf("use more --devices, or another --target", "%s serves none of the run's devices", cmp.Or(named, "the cluster"))
+		return api.Gateway{}, fault.Hintf("use more --devices, or another --target",
+			"%s serves none of the run's devices", cmp.Or(named, "the cluster"))
 	}
 	weight := func(g api.Gateway) int {
 		if g.Name == asked {
@@ -279,9 +289,9 @@ func chooseTarget(gateways []api.Gateway, owners map[string]string, named, asked
 	return slices.MaxFunc(gateways, func(a, b api.Gateway) int { return weight(a) - weight(b) }), nil
 }
 
-// sortDevices records each device's longest gap, separately for the devices of the affected gateway and for the other devices. A
-// device counts as silent if no ping sent after o.gone was answered, or if no reply has arrived since the given time. The second
-// condition uses the time of arrival, because an overloaded gateway replies late.
+// sortDevices records each device's longest gap, separately for the devices of the affected gateway and for the other
+// devices. A device counts as silent if no ping sent after o.gone was answered, or if no reply has arrived since the
+// given time. The second condition uses the time of arrival, because an overloaded gateway replies late.
 func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, since time.Duration) {
 	var gaps, others histogram
 	for _, d := range devices {
@@ -313,7 +323,8 @@ func (r *run) reportOutage(o outage, interval time.Duration) {
 // checkRecovery returns an error if any device was without service at the end.
 func (r *run) checkRecovery(o outage) error {
 	if o.silent > 0 {
-		return r.shortfall("%s still without answers %s after gateway %s went down", share(o.silent, r.Devices, "device"),
+		return r.shortfall("%s still without answers %s after gateway %s went down",
+			share(o.silent, r.Devices, "device"),
 			span(o.stopped-o.gone), o.gateway)
 	}
 	return r.unserved()

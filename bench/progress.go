@@ -18,8 +18,8 @@ import (
 // maxQueued is how many bytes are buffered while the output blocks. Further text is dropped.
 const maxQueued = 64 << 10
 
-// Progress shows the user what a run is doing: as one updating line on a terminal, and otherwise as a new line every few
-// seconds. Only Run writes to the output, so a blocked output cannot keep a run from undoing its changes.
+// Progress shows the user what a run is doing: as one updating line on a terminal, and otherwise as a new line every
+// few seconds. Only Run writes to the output, so a blocked output cannot keep a run from undoing its changes.
 type Progress struct {
 	out   io.Writer
 	width int // terminal width; 0 if out is not a terminal
@@ -86,8 +86,8 @@ func (p *Progress) show(status func() string) {
 	p.draw()
 }
 
-// showPanel sets the function that returns the lines of a panel, which stays below the permanent lines until the next call of
-// show. The lines may have colours. Only a terminal shows the panel.
+// showPanel sets the function that returns the lines of a panel, which stays below the permanent lines until the next
+// call of show. The lines may have colours. Only a terminal shows the panel.
 func (p *Progress) showPanel(panel func() []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -96,7 +96,8 @@ func (p *Progress) showPanel(panel func() []string) {
 	p.draw()
 }
 
-// print prints permanent lines that may have colours. The terminal may be in raw mode. Unlike say, print trusts its text.
+// print prints permanent lines that may have colours. The terminal may be in raw mode. Unlike say, print trusts its
+// text.
 func (p *Progress) print(lines ...string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -129,14 +130,15 @@ func (p *Progress) draw() {
 		line = line[:min(len(line), p.width-1)]
 		p.printf("\r%-*s", p.shown, string(line))
 		p.shown = len(line)
-	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second: // growing intervals, since a run may take hours
+	// growing intervals, since a run may take hours
+	case time.Since(p.since) >= time.Second/2+time.Duration(p.lines*p.lines)*2*time.Second:
 		p.printf("%s\n", printable.Text(p.status()))
 		p.lines++
 	}
 }
 
-// drawPanel overwrites the previous panel, and leaves the cursor below the new panel. The terminal crops long lines, because a
-// wrapped line would change the height.
+// drawPanel overwrites the previous panel, and leaves the cursor below the new panel. The terminal crops long lines,
+// because a wrapped line would change the height.
 func (p *Progress) drawPanel(lines []string) {
 	const wrapOff, wrapOn, eraseLine, eraseBelow = "\x1b[?7l", "\x1b[?7h", "\x1b[K", "\x1b[J"
 	frame := "\r" + strings.Repeat(text.CursorUp.Sprint(), p.height) + wrapOff

@@ -176,9 +176,11 @@ type table [][]string
 // place says where the run took place.
 func (r *Result) place() string {
 	if r.Own {
-		return fmt.Sprintf("a temporary cluster of %s on this machine (%s, %s)", count(len(r.Gateways), "gateway"), r.Generator.System, count(r.Generator.Cores, "core"))
+		return fmt.Sprintf("a temporary cluster of %s on this machine (%s, %s)",
+			count(len(r.Gateways), "gateway"), r.Generator.System, count(r.Generator.Cores, "core"))
 	}
-	return fmt.Sprintf("a running cluster of %s, from a machine with %s", count(len(r.Gateways), "gateway"), count(r.Generator.Cores, "core"))
+	return fmt.Sprintf("a running cluster of %s, from a machine with %s",
+		count(len(r.Gateways), "gateway"), count(r.Generator.Cores, "core"))
 }
 
 func (r *Result) figureTable() table {
@@ -195,7 +197,9 @@ func (r *Result) timeTable() table {
 	t := table{{"", "count", "min", "median", "90 %", "99 %", "max"}}
 	for _, d := range r.Times {
 		if d.Count > 0 {
-			t = append(t, []string{d.Label, fmt.Sprint(d.Count), ms(d.Min), ms(d.Median), ms(d.P90), ms(d.P99), ms(d.Max)})
+			t = append(t, []string{
+				d.Label, fmt.Sprint(d.Count), ms(d.Min), ms(d.Median), ms(d.P90), ms(d.P99), ms(d.Max),
+			})
 		}
 	}
 	return t
@@ -397,7 +401,8 @@ func (r *Result) HTML() string {
 			p.printf("<p class=note>%s</p>\n", note)
 		}
 	}
-	p.printf("<footer>Measured for %s from %s. Gateway version %s.</footer>\n</html>\n", ms(1000*r.Seconds), r.Started.Format("2006-01-02 15:04:05 MST"), r.Version)
+	p.printf("<footer>Measured for %s from %s. Gateway version %s.</footer>\n</html>\n",
+		ms(1000*r.Seconds), r.Started.Format("2006-01-02 15:04:05 MST"), r.Version)
 	return p.String()
 }
 
@@ -444,7 +449,8 @@ func (p *page) timeline(t Timeline, events []Event) {
 	y := func(rate float64) float64 { return bottom - (bottom-top)*rate/most }
 	p.printf("<section><h2>%s</h2><svg viewBox=\"0 0 860 215\" role=img aria-label=\"%[1]s\">\n", t.Label)
 	for rate := 0.0; rate <= most; rate += rateStep {
-		p.printf("<line x1=%g x2=%g y1=%.1f y2=%.1[3]f /><text x=%g y=%.1f text-anchor=end>%s</text>\n", left, right, y(rate), left-8, y(rate)+4, digits(rate))
+		p.printf("<line x1=%g x2=%g y1=%.1f y2=%.1[3]f /><text x=%g y=%.1f text-anchor=end>%s</text>\n",
+			left, right, y(rate), left-8, y(rate)+4, digits(rate))
 	}
 	for at, step := 0.0, roundStep(seconds/8); at <= seconds; at += step {
 		p.printf("<text x=%.1f y=%g text-anchor=middle>%s s</text>\n", x(at), bottom+18, digits(at))
@@ -455,7 +461,8 @@ func (p *page) timeline(t Timeline, events []Event) {
 	}
 	p.printf("V%g\" />\n", bottom)
 	for _, e := range events {
-		p.printf("<line class=event x1=%.1f x2=%.1[1]f y1=%g y2=%g><title>%s</title></line>\n", x(e.At), top, bottom, e.Text)
+		p.printf("<line class=event x1=%.1f x2=%.1[1]f y1=%g y2=%g><title>%s</title></line>\n",
+			x(e.At), top, bottom, e.Text)
 	}
 	p.printf("</svg></section>\n")
 }

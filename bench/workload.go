@@ -14,9 +14,10 @@ import (
 
 const (
 	// noAnswer is how long a run waits if no device gets any response. A stock client has tried twice by then.
-	noAnswer  = 6 * time.Second
-	pingAgain = 500 * time.Millisecond // retry interval for a device that has completed a handshake but got no ping reply
-	gentleGap = 2 * time.Millisecond   // time between handshake initiations in runs that do not measure handshakes
+	noAnswer = 6 * time.Second
+	// retry interval for a device that has completed a handshake but got no ping reply
+	pingAgain = 500 * time.Millisecond
+	gentleGap = 2 * time.Millisecond // time between handshake initiations in runs that do not measure handshakes
 )
 
 // connect measures a burst of handshakes.
@@ -43,12 +44,14 @@ func (r *run) connect(ctx context.Context) error {
 		if served < r.Devices {
 			half = "half of these"
 		}
-		res.Summary += fmt.Sprintf(": %s within %s of their first try, 99 %% within %s", half, ms(times.Median), ms(times.P99))
+		res.Summary += fmt.Sprintf(": %s within %s of their first try, 99 %% within %s",
+			half, ms(times.Median), ms(times.P99))
 		took := last - r.meter.began.Sub(f.epoch)
 		res.figure("last_served_s", "the last was served after", took.Seconds(), span(took))
 	}
 	res.Summary += "."
-	res.figure("initiation_span_s", "from the first initiation to the last", f.initiationSpan().Seconds(), span(f.initiationSpan()))
+	res.figure("initiation_span_s", "from the first initiation to the last",
+		f.initiationSpan().Seconds(), span(f.initiationSpan()))
 	res.figure("cookies", "were asked for a cookie", float64(cookies), fmt.Sprint(cookies))
 	res.figure("retries", "had to try again, 5 s later", float64(retries), fmt.Sprint(retries))
 	res.Times = Distributions{times}
@@ -56,11 +59,13 @@ func (r *run) connect(ctx context.Context) error {
 	return r.unserved()
 }
 
-// burst starts the devices, spread evenly over window, and returns when all are served or have timed out. It fails only if there
-// is nothing to measure.
+// burst starts the devices, spread evenly over window, and returns when all are served or have timed out. It fails only
+// if there is nothing to measure.
 func (r *run) burst(ctx context.Context, window time.Duration) error {
 	f, began := &r.fleet, time.Now()
-	r.Progress.show(func() string { return fmt.Sprintf("connecting: %d of %d devices served", f.served.Load(), r.Devices) })
+	r.Progress.show(func() string {
+		return fmt.Sprintf("connecting: %d of %d devices served", f.served.Load(), r.Devices)
+	})
 	bursting, stop := context.WithCancel(ctx)
 	var initiator sync.WaitGroup
 	defer initiator.Wait()
@@ -128,7 +133,8 @@ func (f *fleet) whyNobody() error {
 	if err := f.devices[0].Stats().SendError; err != nil {
 		return fault.Hintf(hint, "UDP cannot be sent to the gateway at %s: %w", f.endpoint, err)
 	}
-	return fault.Hintf(hint, "no handshake was answered: UDP does not get through to or from the gateway at %s", f.endpoint)
+	return fault.Hintf(hint, "no handshake was answered: UDP does not get through to or from the gateway at %s",
+		f.endpoint)
 }
 
 // unserved returns an error if some devices were never served.
@@ -163,8 +169,8 @@ func (r *run) connectAll(ctx context.Context) ([]*fleetDevice, error) {
 	return served, nil
 }
 
-// owners returns the name of the gateway that serves each device, keyed by device ID, or nil if the request fails. It retries
-// briefly, since the queried gateway learns of a session shortly after the device has it.
+// owners returns the name of the gateway that serves each device, keyed by device ID, or nil if the request fails. It
+// retries briefly, since the queried gateway learns of a session shortly after the device has it.
 func (r *run) owners(ctx context.Context, devices []*fleetDevice) (owners map[string]string) {
 	served := filterDevices(devices, func(d record) bool { return d.served > 0 })
 	until(ctx, time.Second, func() bool {
@@ -181,8 +187,8 @@ func (r *run) owners(ctx context.Context, devices []*fleetDevice) (owners map[st
 	return owners
 }
 
-// countDevices stores each gateway's number of devices in the result. It sets Gateway.Before if the argument before is true, and
-// otherwise Gateway.Devices.
+// countDevices stores each gateway's number of devices in the result. It sets Gateway.Before if the argument before is
+// true, and otherwise Gateway.Devices.
 func (r *run) countDevices(owners map[string]string, before bool) {
 	for i := range r.result.Gateways {
 		switch g := &r.result.Gateways[i]; {
@@ -239,18 +245,22 @@ func (r *run) traffic(ctx context.Context) error {
 
 	sent, answered := float64(p.sent.Load())/elapsed.Seconds(), float64(p.answered.Load())/answering.Seconds()
 	times := p.roundTrips.summary("round_trip", "round trip")
-	res.Title = fmt.Sprintf("%s sending %s in pings of %d bytes for %s", count(len(devices), "device"), bitRate(r.Rate), r.Size, span(elapsed))
+	res.Title = fmt.Sprintf("%s sending %s in pings of %d bytes for %s",
+		count(len(devices), "device"), bitRate(r.Rate), r.Size, span(elapsed))
 	res.Summary = fmt.Sprintf("%s of %s came back.", bitRate(answered*bits), bitRate(sent*bits))
 	if times.Count > 0 {
-		res.Summary += fmt.Sprintf(" Half of the round trips took at most %s, 99 %% at most %s.", ms(times.Median), ms(times.P99))
+		res.Summary += fmt.Sprintf(" Half of the round trips took at most %s, 99 %% at most %s.",
+			ms(times.Median), ms(times.P99))
 	}
 	res.figure("sent_bps", "sent", sent*bits, fmt.Sprintf("%s, %.0f packets/s", bitRate(sent*bits), sent))
-	res.figure("answered_bps", "came back", answered*bits, fmt.Sprintf("%s, %.0f packets/s", bitRate(answered*bits), answered))
+	res.figure("answered_bps", "came back", answered*bits,
+		fmt.Sprintf("%s, %.0f packets/s", bitRate(answered*bits), answered))
 	p.report(res)
 	res.Times = Distributions{times}
 	res.Timeline = r.timeline("answers per second", &p.answers, stopped)
 	if gone := r.probe(ctx, devices, max(p.from, stopped-linger)); gone > 0 && ctx.Err() == nil {
-		return r.shortfall("%s still without answers %s after the load", share(gone, r.Devices, "device"), span(r.Timeout))
+		return r.shortfall("%s still without answers %s after the load",
+			share(gone, r.Devices, "device"), span(r.Timeout))
 	}
 	if err := ctx.Err(); err != nil {
 		return err
@@ -258,9 +268,9 @@ func (r *run) traffic(ctx context.Context) error {
 	return r.unserved()
 }
 
-// probe pings the devices that have had no reply since the given time, and returns how many stay silent. This extra check is needed
-// because silence under load does not prove an outage: the device's pings may have been lost, or the device may not have had its
-// turn to send.
+// probe pings the devices that have had no reply since the given time, and returns how many stay silent. This extra
+// check is needed because silence under load does not prove an outage: the device's pings may have been lost, or the
+// device may not have had its turn to send.
 func (r *run) probe(ctx context.Context, devices []*fleetDevice, since time.Duration) int {
 	r.Progress.show(func() string { return "waiting for devices without answers" })
 	packet := make([]byte, MinSize)
@@ -282,8 +292,8 @@ func (f *fleet) countPings() *pings {
 	return p
 }
 
-// sendPings sends n pings of the given size, round-robin over the devices and gap nanoseconds apart. It stops early if ctx is
-// done.
+// sendPings sends n pings of the given size, round-robin over the devices and gap nanoseconds apart. It stops early if
+// ctx is done.
 func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, gap float64, size int) {
 	p := r.fleet.pings.Load()
 	r.meter.pace(ctx, n, gap, true, func() func(int64) {
@@ -296,7 +306,8 @@ func (r *run) sendPings(ctx context.Context, devices []*fleetDevice, n int64, ga
 	})
 }
 
-// await waits for the replies still in flight. It waits even after Ctrl-C, because those replies would otherwise count as lost.
+// await waits for the replies still in flight. It waits even after Ctrl-C, because those replies would otherwise count
+// as lost.
 func (p *pings) await() {
 	until(context.Background(), linger, func() bool { return p.lost() == 0 })
 }

@@ -5,8 +5,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// The one-time codes of a local user are fields of the user. A person in a directory has no user, and gets an entity with the same
-// fields instead. The methods for codes take an Account, and work on either.
+// The one-time codes of a local user are fields of the user. A person in a directory has no user, and gets an entity
+// with the same fields instead. The methods for codes take an Account, and work on either.
 
 // Account identifies a local user, or a person in a directory.
 type Account struct {
@@ -19,8 +19,8 @@ type Codes struct {
 	Account
 	TOTP, Seal    string
 	RecoveryCodes int
-	// Stale says that the codes of a person in a directory predate a renewal, so a thief may know the secret, or may have chosen it. TOTP
-	// is then not empty, but must not be used. For a local user, User.Stale has the same effect.
+	// Stale says that the codes of a person in a directory predate a renewal, so a thief may know the secret, or may
+	// have chosen it. TOTP is then not empty, but must not be used. For a local user, User.Stale has the same effect.
 	Stale bool
 }
 
@@ -48,8 +48,8 @@ func (a Account) ref() ref {
 	return directoryAccountKind.ref(id[:])
 }
 
-// read returns the account's entity. The entity of a person in a directory is empty until their codes are first changed. For a
-// local user that does not exist, the error wraps ErrNotFound.
+// read returns the account's entity. The entity of a person in a directory is empty until their codes are first
+// changed. For a local user that does not exist, the error wraps ErrNotFound.
 func (a Account) read(s source) (*entity, error) {
 	if a.Person == "" {
 		return userTable.existing(s, []byte(a.Name))
@@ -57,7 +57,8 @@ func (a Account) read(s source) (*entity, error) {
 	return s.Entity(a.ref())
 }
 
-// Codes returns the state of an account's one-time codes. For a local user that does not exist, the error wraps ErrNotFound.
+// Codes returns the state of an account's one-time codes. For a local user that does not exist, the error wraps
+// ErrNotFound.
 func (s *Store) Codes(a Account) (c Codes, err error) {
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		e, err := a.read(txn)

@@ -37,8 +37,11 @@ func Allocate(pool netip.Prefix, key model.Key, taken func(netip.Addr) bool) (ne
 	return allocate4(pool, key, nil, taken)
 }
 
-// allocate4 is like Allocate, but skips addresses that an access rule names specifically (see namedPrefixes.singlesOut).
-func allocate4(pool netip.Prefix, key model.Key, named *namedPrefixes, taken func(netip.Addr) bool) (netip.Addr, error) {
+// allocate4 is like Allocate, but skips addresses that an access rule names specifically (see
+// namedPrefixes.singlesOut).
+func allocate4(
+	pool netip.Prefix, key model.Key, named *namedPrefixes, taken func(netip.Addr) bool,
+) (netip.Addr, error) {
 	if err := model.ValidatePool(pool); err != nil {
 		return netip.Addr{}, err
 	}
@@ -57,12 +60,13 @@ func address4(pool netip.Prefix, key model.Key) netip.Addr {
 	const first = 2 // 0 is the network address, 1 the gateways'
 	usable := uint64(1)<<(32-pool.Bits()) - first - 1
 	b := pool.Addr().As4()
-	binary.BigEndian.PutUint32(b[:], binary.BigEndian.Uint32(b[:])+first+uint32(hashKey("gatemesh device IPv4 v1", key)[0]%usable))
+	binary.BigEndian.PutUint32(b[:],
+		binary.BigEndian.Uint32(b[:])+first+uint32(hashKey("gatemesh device IPv4 v1", key)[0]%usable))
 	return netip.AddrFrom4(b)
 }
 
-// Address6 returns the IPv6 address of a device: the prefix plus a hash of the key. It is never one of the prefix's first two
-// addresses.
+// Address6 returns the IPv6 address of a device: the prefix plus a hash of the key. It is never one of the prefix's
+// first two addresses.
 func Address6(ula netip.Prefix, key model.Key) netip.Addr {
 	b := ula.Addr().As16()
 	host := hashKey("gatemesh device IPv6 v1", key)[0] & (^uint64(0) >> max(ula.Bits()-64, 0))
@@ -73,16 +77,19 @@ func Address6(ula netip.Prefix, key model.Key) netip.Addr {
 	return netip.AddrFrom16(b)
 }
 
-// allocate6 returns the first free address starting at Address6, or the zero address. Collisions occur even in a /64, because a
-// rekeyed device keeps its address.
+// allocate6 returns the first free address starting at Address6, or the zero address. Collisions occur even in a /64,
+// because a rekeyed device keeps its address.
 func allocate6(prefix netip.Prefix, key model.Key, named *namedPrefixes, taken func(netip.Addr) bool) netip.Addr {
 	return firstFree(prefix, searchStart(prefix, key, named, Address6), named, 1<<16, taken)
 }
 
-// searchStart returns the address at which to start searching for a free address for a device key. That address is a hash of the
-// key. If an access rule names the address specifically (see namedPrefixes.singlesOut), the key is hashed again, up to 256 times.
-// Without rehashing, all keys that hash into the rule's prefix would compete for the first address after that prefix.
-func searchStart(prefix netip.Prefix, key model.Key, named *namedPrefixes, address func(netip.Prefix, model.Key) netip.Addr) (a netip.Addr) {
+// searchStart returns the address at which to start searching for a free address for a device key. That address is a
+// hash of the key. If an access rule names the address specifically (see namedPrefixes.singlesOut), the key is hashed
+// again, up to 256 times. Without rehashing, all keys that hash into the rule's prefix would compete for the first
+// address after that prefix.
+func searchStart(
+	prefix netip.Prefix, key model.Key, named *namedPrefixes, address func(netip.Prefix, model.Key) netip.Addr,
+) (a netip.Addr) {
 	for range 256 {
 		a = address(prefix, key)
 		if _, is := named.singlesOut(a, prefix); !is {
@@ -93,9 +100,11 @@ func searchStart(prefix netip.Prefix, key model.Key, named *namedPrefixes, addre
 	return a
 }
 
-// firstFree searches a prefix from start, wrapping around once and skipping the network address. It returns the zero address if
-// none is free within limit steps. Skipping a prefix that a rule names counts as one step.
-func firstFree(prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limit int, taken func(netip.Addr) bool) netip.Addr {
+// firstFree searches a prefix from start, wrapping around once and skipping the network address. It returns the zero
+// address if none is free within limit steps. Skipping a prefix that a rule names counts as one step.
+func firstFree(
+	prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limit int, taken func(netip.Addr) bool,
+) netip.Addr {
 	a, wrapped := start, false
 	for range limit {
 		if p, is := named.singlesOut(a, prefix); is {
@@ -113,7 +122,8 @@ func firstFree(prefix netip.Prefix, start netip.Addr, named *namedPrefixes, limi
 	return netip.Addr{}
 }
 
-// hashKey returns the SHA-256 of label and parts as four numbers. The result must be the same in all versions of the program.
+// hashKey returns the SHA-256 of label and parts as four numbers. The result must be the same in all versions of the
+// program.
 func hashKey(label string, parts ...[32]byte) [4]uint64 {
 	h := sha256.New()
 	h.Write([]byte(label))
@@ -178,23 +188,25 @@ func (t *tx) reservations() (reservations, error) {
 	})
 }
 
-// During a partition two gateways may assign the same address to two devices. Every replica resolves this the same way: the device
-// whose address has the older stamp keeps it, and the other device has no address of that family until it is reassigned.
+// During a partition two gateways may assign the same address to two devices. Every replica resolves this the same way:
+// the device whose address has the older stamp keeps it, and the other device has no address of that family until it is
+// reassigned.
 //
-// The gateway that wrote the losing address assigns a new one as soon as it sees the conflict. Because that gateway may be gone,
-// the other gateways do the same after waiting between conflictDelay and 2*conflictDelay. If two gateways reassign concurrently,
-// the later stamp wins. Each gateway picks an address that is free in its own view, so the process terminates.
+// The gateway that wrote the losing address assigns a new one as soon as it sees the conflict. Because that gateway may
+// be gone, the other gateways do the same after waiting between conflictDelay and 2*conflictDelay. If two gateways
+// reassign concurrently, the later stamp wins. Each gateway picks an address that is free in its own view, so the
+// process terminates.
 const conflictDelay = 10 * time.Second
 
-// missingAddressDelay is how long a device may lack an address of a family before any gateway assigns one. It is long because
-// the address may not have been replicated yet, and a device must not get two.
+// missingAddressDelay is how long a device may lack an address of a family before any gateway assigns one. It is long
+// because the address may not have been replicated yet, and a device must not get two.
 const missingAddressDelay = 10 * time.Minute
 
 // maxReassigned limits how many devices one pass reassigns per conflict.
 const maxReassigned = 1000
 
-// addressConflicts maps index keys (atAddressConflict, atMissingAddress) to the time after which any gateway may resolve them.
-// The time is zero for keys not examined yet.
+// addressConflicts maps index keys (atAddressConflict, atMissingAddress) to the time after which any gateway may
+// resolve them. The time is zero for keys not examined yet.
 type addressConflicts map[string]time.Time
 
 func (c addressConflicts) load(txn snapshot) {
@@ -225,8 +237,9 @@ func (c addressConflicts) wait(now time.Time) time.Duration {
 	return wait
 }
 
-// reassignDue assigns new addresses to devices that lost theirs in a conflict. It acts at once if this gateway had assigned the lost
-// address, and otherwise after at least conflictDelay. It also assigns missing addresses, after at least missingAddressDelay.
+// reassignDue assigns new addresses to devices that lost theirs in a conflict. It acts at once if this gateway had
+// assigned the lost address, and otherwise after at least conflictDelay. It also assigns missing addresses, after at
+// least missingAddressDelay.
 func (s *Store) reassignDue(now time.Time) error {
 	for _, key := range slices.Sorted(maps.Keys(s.addressConflicts)) {
 		due := s.addressConflicts[key]
@@ -248,8 +261,8 @@ func (s *Store) reassignDue(now time.Time) error {
 	return nil
 }
 
-// reassign assigns new addresses to the devices affected by one key of addressConflicts, in one transaction per device. For the
-// parameter all, see reassignLoser.
+// reassign assigns new addresses to the devices affected by one key of addressConflicts, in one transaction per device.
+// For the parameter all, see reassignLoser.
 func (s *Store) reassign(key string, all bool) error {
 	at, more := []byte(key[1:]), true
 	for n := 0; more && n < maxReassigned; n++ {
@@ -268,7 +281,8 @@ func (s *Store) reassign(key string, all bool) error {
 			s.log.Warn("no free address for a device", "for", indexText(at), "err", err)
 			return nil
 		}
-		if errors.Is(err, ErrForged) || errors.Is(err, ErrTooLarge) { // the gateway must keep running, so that it can evict the writer
+		// the gateway must keep running, so that it can evict the writer
+		if errors.Is(err, ErrForged) || errors.Is(err, ErrTooLarge) {
 			s.log.Warn("cannot give a device a new address", "for", indexText(at), "err", err)
 			return nil
 		}
@@ -279,8 +293,9 @@ func (s *Store) reassign(key string, all bool) error {
 	return nil
 }
 
-// reassignLoser assigns a new address to one device that lost the conflicting address, and reports whether it found such a device.
-// If the parameter all is false, it considers only devices to which this gateway had assigned the address.
+// reassignLoser assigns a new address to one device that lost the conflicting address, and reports whether it found
+// such a device. If the parameter all is false, it considers only devices to which this gateway had assigned the
+// address.
 func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 	a, ok := netip.AddrFromSlice(conflict)
 	if !ok {
@@ -303,7 +318,8 @@ func (t *tx) reassignLoser(conflict []byte, all bool) (done bool, err error) {
 		if id == keeper || c == nil || (!all && c.Stamp.Replica.Node() != t.Replica.Node()) {
 			continue
 		}
-		if err := t.ListConflict(crdt.PlacedCell{Ref: refOfDevice(id), Cell: *c}); err != nil { // the device needs a new configuration
+		// the device needs a new configuration
+		if err := t.ListConflict(crdt.PlacedCell{Ref: refOfDevice(id), Cell: *c}); err != nil {
 			return false, err
 		}
 		return true, t.assignNew(refOfDevice(id), c.Field)
@@ -358,8 +374,8 @@ type AddressClaim struct {
 	At      time.Time
 }
 
-// AddressConflicts returns the claims on all addresses that several devices share. Conflicts are normally resolved within
-// seconds after a partition heals.
+// AddressConflicts returns the claims on all addresses that several devices share. Conflicts are normally resolved
+// within seconds after a partition heals.
 func (s *Store) AddressConflicts() (all []AddressClaim, err error) {
 	err = s.View(func(txn snapshot) error {
 		it := txn.NewIterator(crdt.Prefixed([]byte{atAddressConflict}))
@@ -395,7 +411,9 @@ func claimsOn(r snapshot, a netip.Addr) (all []AddressClaim, err error) {
 			return nil, err
 		}
 		if c := claimOf(e, a); c != nil {
-			all = append(all, AddressClaim{a, keyOf(e), string(e.Value(fieldName)), id == keeper, c.Stamp.Replica.Node(), c.Stamp.WallTime()})
+			all = append(all, AddressClaim{
+				a, keyOf(e), string(e.Value(fieldName)), id == keeper, c.Stamp.Replica.Node(), c.Stamp.WallTime(),
+			})
 		}
 	}
 	return all, nil

@@ -71,7 +71,8 @@ type Admission struct {
 	Limit     int       // the setting max-instances, as known to the admitting gateway; 0: no limit
 	Ephemeral bool      // as the gateway said when it joined; its record takes precedence
 
-	PresumedDead time.Time // since when it is marked as presumed dead, or zero; see [Store.SetPresumedDead]. Admit ignores it
+	// since when it is marked as presumed dead, or zero; see [Store.SetPresumedDead]. Admit ignores it
+	PresumedDead time.Time
 
 	statement []byte   // the sponsor's signature, see lineage; nil if the gateway has admitted itself
 	marks     [][]byte // of the renewals that the admitting gateway had entered, see membership
@@ -91,8 +92,9 @@ type wireAdmission struct {
 
 func admissionRef(n gateway.ID) ref { return crdt.RefOf(kindAdmission, n[:]) }
 
-// Admit records an admission and replaces an earlier one of the same key. If this gateway is the sponsor of another gateway, it signs
-// the admission. Admit returns ErrEvicted if the gateway was evicted, ErrForgotten, or ErrAwaitingEpoch.
+// Admit records an admission and replaces an earlier one of the same key. If this gateway is the sponsor of another
+// gateway, it signs the admission. Admit returns ErrEvicted if the gateway was evicted, ErrForgotten, or
+// ErrAwaitingEpoch.
 func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
 		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), model.ErrInvalidKey)
@@ -143,8 +145,8 @@ func (t *tx) indexAdmission(r ref) error {
 	return nil
 }
 
-// Admitted returns the admission of a gateway, and whether the admission is valid. For a suspended gateway, it returns the admission
-// with ok set to false; see Suspended.
+// Admitted returns the admission of a gateway, and whether the admission is valid. For a suspended gateway, it returns
+// the admission with ok set to false; see Suspended.
 func (s *Store) Admitted(n gateway.ID) (a Admission, ok bool) {
 	m := s.config.Load().admissions()[n]
 	return m.Admission, m.valid
@@ -158,7 +160,8 @@ type currentAdmission struct {
 
 func (c *configSnapshot) decodeAdmissions() map[gateway.ID]currentAdmission {
 	all := map[gateway.ID]currentAdmission{}
-	_ = c.each(c, func(a Admission, valid bool) { all[gateway.IDOf(a.Key)] = currentAdmission{a, valid} }) // reading a snapshot cannot fail
+	// reading a snapshot cannot fail
+	_ = c.each(c, func(a Admission, valid bool) { all[gateway.IDOf(a.Key)] = currentAdmission{a, valid} })
 	return all
 }
 
@@ -168,8 +171,8 @@ func (s *Store) Departed(n gateway.ID) bool {
 	return must(c.departed(c, n))
 }
 
-// CountDeparted returns the number of former gateways that were members at some time in a period. A zero until means no end.
-// The number may be too high if it includes forgotten gateways.
+// CountDeparted returns the number of former gateways that were members at some time in a period. A zero until means no
+// end. The number may be too high if it includes forgotten gateways.
 func (s *Store) CountDeparted(since, until time.Time) (count int) {
 	c := s.config.Load()
 	evicted := map[gateway.ID]time.Time{}
@@ -182,7 +185,9 @@ func (s *Store) CountDeparted(since, until time.Time) (count int) {
 		if !ok || !must(c.departed(c, n)) || c.isForgotten(n) || (!until.IsZero() && a.At.After(until)) {
 			continue
 		}
-		endedBefore := func(x cell) bool { return (x.Field == fieldLeft || isRemoval(&x)) && x.Stamp.WallTime().Before(since) }
+		endedBefore := func(x cell) bool {
+			return (x.Field == fieldLeft || isRemoval(&x)) && x.Stamp.WallTime().Before(since)
+		}
 		if at, ok := evicted[n]; !slices.ContainsFunc(e.Cells, endedBefore) && (!ok || !at.Before(since)) {
 			count++
 		}
@@ -190,8 +195,8 @@ func (s *Store) CountDeparted(since, until time.Time) (count int) {
 	return count + c.countForgotten(since)
 }
 
-// Leave permanently ends this gateway's membership, so that no member waits for it any more. The error wraps ErrNotFound if the
-// gateway has no admission.
+// Leave permanently ends this gateway's membership, so that no member waits for it any more. The error wraps
+// ErrNotFound if the gateway has no admission.
 func (s *Store) Leave(ctx context.Context) error {
 	return s.updateAlways(ctx, func(t *tx) error {
 		e, err := t.Entity(admissionRef(s.node))
@@ -244,9 +249,10 @@ func decodeAdmission(id []byte, e *entity) (Admission, bool) {
 	}, true
 }
 
-// isUnauthorized reports whether a cell of an admission must be dropped. It drops a cell from the wrong writer: only the admitted
-// gateway may write fieldLeft, and only the gateway in the field's name may write a removal. It also drops every cell
-// with a nonzero generation, because a new generation would undo a departure. The exception is the deletion of the whole admission.
+// isUnauthorized reports whether a cell of an admission must be dropped. It drops a cell from the wrong writer: only
+// the admitted gateway may write fieldLeft, and only the gateway in the field's name may write a removal. It also drops
+// every cell with a nonzero generation, because a new generation would undo a departure. The exception is the deletion
+// of the whole admission.
 func isUnauthorized(id []byte, c *cell) bool {
 	if isFinalDeletion(id, c) {
 		return false
@@ -259,8 +265,8 @@ func isUnauthorized(id []byte, c *cell) bool {
 	return c.Generation > 0 || (ok && of != by.String())
 }
 
-// A removal is a field of an admission, named after the removing gateway. It acts like Leave on behalf of a dead gateway. Unlike
-// an eviction, it begins no epoch.
+// A removal is a field of an admission, named after the removing gateway. It acts like Leave on behalf of a dead
+// gateway. Unlike an eviction, it begins no epoch.
 
 // isRemoval reports whether a cell of an admission is a removal.
 func isRemoval(c *cell) bool {
@@ -273,8 +279,8 @@ func hasRemoval(e *entity) bool {
 	return slices.ContainsFunc(e.Cells, func(c cell) bool { return isRemoval(&c) })
 }
 
-// RemoveGateway permanently ends the membership of another gateway, so that no member waits for that gateway any more. A removed
-// gateway can still be evicted. The error wraps ErrNotFound if n has no admission or is this gateway.
+// RemoveGateway permanently ends the membership of another gateway, so that no member waits for that gateway any more.
+// A removed gateway can still be evicted. The error wraps ErrNotFound if n has no admission or is this gateway.
 func (s *Store) RemoveGateway(ctx context.Context, n gateway.ID) error {
 	return s.update(ctx, func(t *tx) error { return s.removeGateway(t, n) })
 }
@@ -290,8 +296,8 @@ func (s *Store) removeGateway(t *tx, n gateway.ID) error {
 	return t.Put(admissionRef(n), fieldRemoved+s.node.String(), nil)
 }
 
-// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted, and those that are
-// forgotten. The caller owns the map.
+// Removals returns the removal time of each removed gateway. It omits gateways that were also evicted, and those that
+// are forgotten. The caller owns the map.
 func (s *Store) Removals() map[gateway.ID]time.Time {
 	all := map[gateway.ID]time.Time{}
 	for n, at := range s.config.Load().removed {
@@ -300,7 +306,8 @@ func (s *Store) Removals() map[gateway.ID]time.Time {
 	return all
 }
 
-// Removed reports whether a gateway was removed or is forgotten, and was not evicted. The time is zero if it is no longer known.
+// Removed reports whether a gateway was removed or is forgotten, and was not evicted. The time is zero if it is no
+// longer known.
 func (s *Store) Removed(n gateway.ID) (at time.Time, removed bool) {
 	c := s.config.Load()
 	if stamp, ok := c.removed[n]; ok {
@@ -309,11 +316,13 @@ func (s *Store) Removed(n gateway.ID) (at time.Time, removed bool) {
 	return time.Time{}, c.isForgotten(n) && c.evicted[n] == nil
 }
 
-// ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to copy
-// settings from the old gateway's record, makes this gateway an exit of the old gateway's networks and the subject of its
-// preferences, and removes the old gateway. The edit function may be called several times and must have no side effects. The error
-// may wrap ErrNotFound.
-func (s *Store) ReplaceGateway(ctx context.Context, old gateway.ID, edit func(own *model.Gateway, old model.Gateway)) error {
+// ReplaceGateway makes this gateway take the place of the gateway with the ID old. In one transaction, it calls edit to
+// copy settings from the old gateway's record, makes this gateway an exit of the old gateway's networks and the subject
+// of its preferences, and removes the old gateway. The edit function may be called several times and must have no side
+// effects. The error may wrap ErrNotFound.
+func (s *Store) ReplaceGateway(
+	ctx context.Context, old gateway.ID, edit func(own *model.Gateway, old model.Gateway),
+) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(gatewayRef(old))
 		if err != nil {
@@ -369,9 +378,10 @@ type Instance struct {
 }
 
 // Serving returns the members that may serve devices, in order of admission. A member may serve if its position in that
-// order is within the current limit, or within the limit that applied when it was admitted. Lowering the limit therefore
-// stops no serving gateway. A limit of 0 means no limit. If both sides of a partition filled the last slot, the later
-// admission loses. The input may be in any order. If a member is listed twice, only its earliest admission is used.
+// order is within the current limit, or within the limit that applied when it was admitted. Lowering the limit
+// therefore stops no serving gateway. A limit of 0 means no limit. If both sides of a partition filled the last slot,
+// the later admission loses. The input may be in any order. If a member is listed twice, only its earliest admission is
+// used.
 func Serving(members []Instance, limit int) []gateway.ID {
 	members = slices.Clone(members)
 	slices.SortFunc(members, func(a, b Instance) int {

@@ -27,8 +27,8 @@ type Actor struct {
 
 type actorKey struct{}
 
-// WithActor returns a context whose writes are attributed to the given actor in the audit log. Writes without an actor are not
-// logged.
+// WithActor returns a context whose writes are attributed to the given actor in the audit log. Writes without an actor
+// are not logged.
 func WithActor(ctx context.Context, a Actor) context.Context {
 	return context.WithValue(ctx, actorKey{}, &a)
 }
@@ -42,8 +42,9 @@ func actorOf(ctx context.Context) *Actor {
 	return a
 }
 
-// AuditRecord describes what one transaction changed in one entity. The records that a gateway writes in one run, from a start to
-// the next stop, form a hash chain. The first record of a chain links to the last record of the previous run.
+// AuditRecord describes what one transaction changed in one entity. The records that a gateway writes in one run, from
+// a start to the next stop, form a hash chain. The first record of a chain links to the last record of the previous
+// run.
 type AuditRecord struct {
 	Origin  gateway.ID
 	Run     uint64 // incarnation of the origin
@@ -79,9 +80,9 @@ type wireAudit struct {
 	Before  []byte      `cbor:"8,keyasint"`
 }
 
-// An audit record is stored as the only cell of an entity of kind "audit". The entity's ID consists of the replica ID and the
-// sequence number. The cell's value is a hash followed by the record in CBOR. The hash is the SHA-256 of a context string, the
-// ID and the CBOR.
+// An audit record is stored as the only cell of an entity of kind "audit". The entity's ID consists of the replica ID
+// and the sequence number. The cell's value is a hash followed by the record in CBOR. The hash is the SHA-256 of a
+// context string, the ID and the CBOR.
 const (
 	kindAudit    = "audit"
 	fieldRecord  = "record"
@@ -89,9 +90,9 @@ const (
 	auditIDSize  = len(crdt.ReplicaID{}) + 8
 )
 
-// An entity of kind "audit-cut" marks where a hash chain was truncated. The entity's ID is the replica ID. Its cell holds the
-// sequence number of the last deleted record as the rank, and that record's hash as the value. A second cell holds the time by
-// which the records were judged to be old, in Unix milliseconds.
+// An entity of kind "audit-cut" marks where a hash chain was truncated. The entity's ID is the replica ID. Its cell
+// holds the sequence number of the last deleted record as the rank, and that record's hash as the value. A second cell
+// holds the time by which the records were judged to be old, in Unix milliseconds.
 const (
 	kindAuditCut = "audit-cut"
 	fieldCut     = "cut"
@@ -101,7 +102,8 @@ const (
 var (
 	_ = declare(kind{name: kindAudit, flags: unaudited | unreviewed, automatic: true, silent: true})
 	_ = declare(kind{
-		name: kindAuditCut, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed, automatic: true, silent: true,
+		name: kindAuditCut, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed,
+		automatic: true, silent: true,
 	})
 )
 
@@ -182,8 +184,8 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 // metaAudit holds the end of this gateway's chain: replica, seq and hash of the last record.
 var metaAudit = []byte("maudit")
 
-// RecordAudit logs an event that does not change the store, such as revealing a secret. It does nothing if ctx has no actor or
-// the audit log is off.
+// RecordAudit logs an event that does not change the store, such as revealing a secret. It does nothing if ctx has no
+// actor or the audit log is off.
 func (s *Store) RecordAudit(ctx context.Context, action, object string) error {
 	a := actorOf(ctx)
 	if a == nil {
@@ -252,8 +254,8 @@ func (t *tx) appendAudit(r AuditRecord) error {
 	return t.Put(at, fieldRecord, value)
 }
 
-// auditRecordOf returns the audit record for an entity, given its state before (was) and after (is) a change. An empty Action
-// means that the change must not be logged.
+// auditRecordOf returns the audit record for an entity, given its state before (was) and after (is) a change. An empty
+// Action means that the change must not be logged.
 func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	k := kindOf(r)
 	if k.flags&unaudited != 0 {
@@ -275,7 +277,8 @@ func auditRecordOf(r ref, was, is *entity) AuditRecord {
 	return rec
 }
 
-// dropIfUnchanged is a kind.audit function. It suppresses the audit record if the entity was rewritten with the same values.
+// dropIfUnchanged is a kind.audit function. It suppresses the audit record if the entity was rewritten with the same
+// values.
 func dropIfUnchanged(rec *AuditRecord, _ []byte, _, _ *entity) {
 	if rec.Action == "change" && len(rec.Changes) == 0 {
 		rec.Action = ""
@@ -350,9 +353,9 @@ type AuditQuery struct {
 	Last         int       // only the newest Last records; 0: all
 }
 
-// SearchAudit returns the matching records, sorted by time, origin, run and sequence number. It omits altered records, which
-// VerifyAudit reports. It must scan all records, because a chain is not in time order after a clock correction. Most records
-// that it does not return are neither decoded nor kept in memory.
+// SearchAudit returns the matching records, sorted by time, origin, run and sequence number. It omits altered records,
+// which VerifyAudit reports. It must scan all records, because a chain is not in time order after a clock correction.
+// Most records that it does not return are neither decoded nor kept in memory.
 func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	trim := func() {
 		slices.SortFunc(found, compareAuditRecords)
@@ -363,11 +366,13 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 	}
 	err = s.View(func(txn snapshot) error {
 		prefix := append(crdt.KeyAt(crdt.AtEntity, crdt.KindPrefix(kindAudit)), byte(auditIDSize))
-		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true}) // newest first, so that the cutoff q.Since soon excludes old records
+		// newest first, so that the cutoff q.Since soon excludes old records
+		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
 		defer it.Close()
 		for it.Seek(slices.Concat(prefix, bytes.Repeat([]byte{0xff}, auditIDSize))); it.Valid(); it.Next() {
 			err := it.Item().Value(func(b []byte) error {
-				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 { // skip records that were altered, or deleted by CutAudit
+				// skip records that were altered, or deleted by CutAudit
+				if e, err := crdt.DecodeEntity(b); err == nil && e.Generation() == 0 {
 					found = q.appendIfWanted(found, it.Item().Key()[len(prefix):], e.Value(fieldRecord))
 				}
 				return nil
@@ -389,7 +394,8 @@ func (s *Store) SearchAudit(q AuditQuery) (found []AuditRecord, err error) {
 }
 
 func compareAuditRecords(a, b AuditRecord) int {
-	return cmp.Or(a.Time.Compare(b.Time), bytes.Compare(a.Origin[:], b.Origin[:]), cmp.Compare(a.Run, b.Run), cmp.Compare(a.Seq, b.Seq))
+	return cmp.Or(a.Time.Compare(b.Time), bytes.Compare(a.Origin[:], b.Origin[:]), cmp.Compare(a.Run, b.Run),
+		cmp.Compare(a.Seq, b.Seq))
 }
 
 // appendIfWanted appends the record with the given ID and cell value to found if it matches q.

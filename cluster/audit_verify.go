@@ -28,9 +28,9 @@ func (f AuditFault) Error() string {
 	return fmt.Sprintf("record %s/%x/%d %s", f.Origin, f.Run, f.Seq, f.Reason)
 }
 
-// AuditRecords yields all records of one snapshot, chain by chain, in order. An altered record is yielded with an AuditFault,
-// and only its Origin, Run and Seq are valid. Any other error ends the iteration. Store.Close blocks until the iteration has
-// ended.
+// AuditRecords yields all records of one snapshot, chain by chain, in order. An altered record is yielded with an
+// AuditFault, and only its Origin, Run and Seq are valid. Any other error ends the iteration. Store.Close blocks until
+// the iteration has ended.
 func (s *Store) AuditRecords() iter.Seq2[AuditRecord, error] {
 	return func(yield func(AuditRecord, error) bool) {
 		err := s.View(func(txn snapshot) error {
@@ -118,11 +118,14 @@ func (s *Store) VerifyAudit() (records int, faults []AuditFault, err error) {
 func earlyCuts(cuts map[chain]cutPoint, now time.Time) (faults []AuditFault) {
 	for c, cut := range cuts {
 		if cut.isEarly(now) {
-			reason := "was deleted early" + upTo(1, cut.seq) + ", by a gateway whose clock showed " + cut.date.Format(time.RFC3339)
+			reason := "was deleted early" + upTo(1, cut.seq) + ", by a gateway whose clock showed " +
+				cut.date.Format(time.RFC3339)
 			faults = append(faults, AuditFault{c.origin, c.run, 1, reason})
 		}
 	}
-	slices.SortFunc(faults, func(a, b AuditFault) int { return cmp.Or(a.Origin.Compare(b.Origin), cmp.Compare(a.Run, b.Run)) })
+	slices.SortFunc(faults, func(a, b AuditFault) int {
+		return cmp.Or(a.Origin.Compare(b.Origin), cmp.Compare(a.Run, b.Run))
+	})
 	return faults
 }
 
@@ -211,8 +214,8 @@ func upTo(first, last uint64) string {
 	return ", as are all records up to " + strconv.FormatUint(last, 10)
 }
 
-// end checks that the first record of each chain links to a known record of the same gateway, unless it has no link. It returns all
-// faults found.
+// end checks that the first record of each chain links to a known record of the same gateway, unless it has no link. It
+// returns all faults found.
 func (v *verifier) end() []AuditFault {
 	for _, r := range v.firsts {
 		if r.Before != ([32]byte{}) && v.hashes[r.Before] != r.Origin {
@@ -246,9 +249,10 @@ func (s *Store) AuditSize() (size int64, err error) {
 // cutsPerWrite limits one transaction of CutAudit.
 const cutsPerWrite = 256
 
-// CutAudit deletes old records from the start of each chain, and keeps the hash of the last deleted record. The parameter own is
-// the age from which this gateway's records are deleted. The parameter others is that age for the records of other gateways, which
-// may no longer exist. Ages count up to [crdt.Store.EarliestNow]. CutAudit returns the number of deleted records.
+// CutAudit deletes old records from the start of each chain, and keeps the hash of the last deleted record. The
+// parameter own is the age from which this gateway's records are deleted. The parameter others is that age for the
+// records of other gateways, which may no longer exist. Ages count up to [crdt.Store.EarliestNow]. CutAudit returns the
+// number of deleted records.
 func (s *Store) CutAudit(ctx context.Context, own, others time.Duration) (n int, err error) {
 	now := s.EarliestNow()
 	var old []AuditRecord

@@ -9,13 +9,14 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction changes,
-// whichever operation has made the change. The zero value is an administrator, or the gateway itself.
+// Author describes on whose behalf a local transaction runs. The store applies it to every device that the transaction
+// changes, whichever operation has made the change. The zero value is an administrator, or the gateway itself.
 type Author struct {
 	NameSource model.NameSource // recorded for each name that the author gives to a device
-	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed, unless the device is
-	// only disabled, slowed down or removed. For a new device "was" is zero. It may run in the committer, so it may read the store but
-	// must not block. If it is nil, everything is allowed. It also decides whether a removal leaves a block; see Author.blocks.
+	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed,
+	// unless the device is only disabled, slowed down or removed. For a new device "was" is zero. It may run in the
+	// committer, so it may read the store but must not block. If it is nil, everything is allowed. It also decides
+	// whether a removal leaves a block; see Author.blocks.
 	MayWrite func(was, is model.Device) error
 }
 
@@ -26,8 +27,8 @@ const (
 	NamedByDevice                  // the device itself, when it enrolled
 )
 
-// fieldNamedBy holds Device.NamedBy, as NameSource.nameSourceCell encodes it. It is written together with the name, so the same write wins
-// both cells in a merge.
+// fieldNamedBy holds Device.NamedBy, as NameSource.nameSourceCell encodes it. It is written together with the name, so
+// the same write wins both cells in a merge.
 const fieldNamedBy = "named-by"
 
 func nameSourceCell(n model.NameSource) []byte {
@@ -48,13 +49,14 @@ func nameSourceOf(e *entity) model.NameSource {
 	return NamedByDevice
 }
 
-// SetAuthors registers the function that returns the author of a write, given the write's context. The function is called once for
-// each write, outside the committer.
+// SetAuthors registers the function that returns the author of a write, given the write's context. The function is
+// called once for each write, outside the committer.
 func (s *Store) SetAuthors(of func(context.Context) Author) { s.authors.Store(&of) }
 
 type authorKey struct{}
 
-// authorOf returns the author of a write. The returned context remembers the author, for a write that takes several transactions.
+// authorOf returns the author of a write. The returned context remembers the author, for a write that takes several
+// transactions.
 func (s *Store) authorOf(ctx context.Context) (context.Context, Author) {
 	a, known := ctx.Value(authorKey{}).(Author)
 	if of := s.authors.Load(); !known && of != nil {
@@ -123,19 +125,22 @@ func onlyLowersLimits(was, is *entity) bool {
 	return lowered
 }
 
-// disables reports whether a cell of device e disables the device, or removes an addition that a new addition has replaced.
+// disables reports whether a cell of device e disables the device, or removes an addition that a new addition has
+// replaced.
 func disables(e *entity, c *cell) bool {
 	return crdt.BaseField(c.Field) == fieldOff && e.Has(fieldOff, string(c.Value))
 }
 
-// wrote reports whether a transaction has written a field. The arguments are the entity before and after the transaction.
+// wrote reports whether a transaction has written a field. The arguments are the entity before and after the
+// transaction.
 func wrote(was, is *entity, field string) bool {
 	before, after := was.Get(field), is.Get(field)
 	return after != nil && (before == nil || before.Stamp != after.Stamp || before.Rank != after.Rank)
 }
 
-// recordNameSource writes fieldNamedBy if the transaction has written a device's name, or has given the name to the holder of another key.
-// A new key alone confirms no name. If the transaction has also written fieldNamedBy, as a restore does, the value with less trust counts.
+// recordNameSource writes fieldNamedBy if the transaction has written a device's name, or has given the name to the
+// holder of another key. A new key alone confirms no name. If the transaction has also written fieldNamedBy, as a
+// restore does, the value with less trust counts.
 func (t *tx) recordNameSource(r ref, by model.NameSource) error {
 	was, is := t.Before(r), t.Stored(r)
 	named := wrote(was, is, fieldName)

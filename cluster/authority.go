@@ -9,8 +9,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// authorityKey is the KeyKind of the certificate authority's key. The key is stored as a [SharedKey]. It is not part of the [Keyring],
-// because it is not rotated in stages.
+// authorityKey is the KeyKind of the certificate authority's key. The key is stored as a [SharedKey]. It is not part of
+// the [Keyring], because it is not rotated in stages.
 const authorityKey KeyKind = "authority"
 
 // ErrNotMember is returned if this gateway is evicted or suspended, so that no member would take the write.
@@ -56,9 +56,9 @@ func (s *Store) AuthorityKey(ctx context.Context) (k SharedKey, err error) {
 	return k, err
 }
 
-// readAuthorityKey returns the oldest authority key that no evicted gateway knows, or the zero key if there is none. The oldest key
-// wins so that a key generated during a partition does not replace the key that browsers trust. The result "used" reports whether
-// the cluster has ever had an authority key.
+// readAuthorityKey returns the oldest authority key that no evicted gateway knows, or the zero key if there is none.
+// The oldest key wins so that a key generated during a partition does not replace the key that browsers trust. The
+// result "used" reports whether the cluster has ever had an authority key.
 func readAuthorityKey(s source, v *membership) (oldest SharedKey, used bool, err error) {
 	err = crdt.EachIn(s, kindKey, func(id []byte, e *entity) error {
 		k, gone, ok := decodeSharedKey(id, e)

@@ -89,10 +89,10 @@ func (b *Backup) addEndpoint(body []byte) bool {
 	return true
 }
 
-// Backup writes a snapshot of the store to w, with the metadata in b. It returns b with the counts filled in. The store accepts
-// writes during the backup, but Close blocks until the backup ends. After an error the stream is incomplete, and ReadBackup
-// rejects it. The error is ErrAwaitingEpoch while the gateway awaits a renewal: a gateway that is restored from such a backup could never
-// become a member.
+// Backup writes a snapshot of the store to w, with the metadata in b. It returns b with the counts filled in. The store
+// accepts writes during the backup, but Close blocks until the backup ends. After an error the stream is incomplete,
+// and ReadBackup rejects it. The error is ErrAwaitingEpoch while the gateway awaits a renewal: a gateway that is
+// restored from such a backup could never become a member.
 func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 	if err := s.CheckEntered(); err != nil {
 		return b, err
@@ -159,9 +159,9 @@ func (e *BackupError) Error() string {
 	return fmt.Sprintf("backup %s at byte %d", e.Reason, e.Offset)
 }
 
-// ReadBackup verifies a backup. If the callback part is not nil, it is called with each part of the backup in order, and may
-// keep the slice. The backup is known to be intact only when ReadBackup returns nil. Errors: *BackupError, ErrOldBackup, or an
-// error from r or from the callback.
+// ReadBackup verifies a backup. If the callback part is not nil, it is called with each part of the backup in order,
+// and may keep the slice. The backup is known to be intact only when ReadBackup returns nil. Errors: *BackupError,
+// ErrOldBackup, or an error from r or from the callback.
 func ReadBackup(r io.Reader, part func([]byte) error) (Backup, error) {
 	br := &backupReader{r: bufio.NewReaderSize(io.LimitReader(r, maxBackup), 64<<10), sum: sha256.New()}
 	b, err := br.read(part)
@@ -261,7 +261,9 @@ func (r *backupReader) head() (Backup, error) {
 		return Backup{}, ErrOldBackup
 	}
 	if h.Format > backupFormat {
-		return Backup{}, &BackupError{r.offset, fmt.Sprintf("has format %d, this version knows formats up to %d,", h.Format, backupFormat), true}
+		return Backup{}, &BackupError{
+			r.offset, fmt.Sprintf("has format %d, this version knows formats up to %d,", h.Format, backupFormat), true,
+		}
 	}
 	if len(h.Cluster) != 16 || len(h.Version) > 255 {
 		return Backup{}, r.fault("has a damaged header")
@@ -287,10 +289,10 @@ func (r *backupReader) end(body []byte, b Backup, sum []byte) error {
 	return nil
 }
 
-// Restore merges a backup into the store. The caller should first verify the backup with ReadBackup. Cells that the store's
-// version vector already covers are ignored, so newer values stay, and deleted entities stay deleted even if their tombstones
-// have been purged. Restore blocks until Run is running. If ctx is canceled, Restore stops between two parts and keeps what it
-// has merged.
+// Restore merges a backup into the store. The caller should first verify the backup with ReadBackup. Cells that the
+// store's version vector already covers are ignored, so newer values stay, and deleted entities stay deleted even if
+// their tombstones have been purged. Restore blocks until Run is running. If ctx is canceled, Restore stops between two
+// parts and keeps what it has merged.
 func (s *Store) Restore(ctx context.Context, r io.Reader) (Backup, error) {
 	b, err := ReadBackup(r, func(data []byte) error {
 		if ctx.Err() != nil {

@@ -10,16 +10,19 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// MissingObjects are the devices, networks and rules that a backup has and the store lacks. [Store.Apply] can add them as new writes.
+// MissingObjects are the devices, networks and rules that a backup has and the store lacks. [Store.Apply] can add them
+// as new writes.
 type MissingObjects struct {
-	// Devices are sorted by name. A device that was removed within UndoTime has its state at the removal. Any other device has its state in
-	// the backup, but is disabled: the store no longer knows whether the device was restricted between the backup and the removal.
+	// Devices are sorted by name. A device that was removed within UndoTime has its state at the removal. Any other
+	// device has its state in the backup, but is disabled: the store no longer knows whether the device was restricted
+	// between the backup and the removal.
 	Devices  []RemovedDevice
 	Networks []model.Network // by name; Via omits the gateways that have departed
 	Rules    []model.Rule    // with the expectations, by ID
 }
 
-// MissingObjects reads a whole backup, which may be of any epoch, and compares it with the store. Errors: those of ReadBackup.
+// MissingObjects reads a whole backup, which may be of any epoch, and compares it with the store. Errors: those of
+// ReadBackup.
 func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjects, err error) {
 	saved := map[ref]*entity{}
 	b, err = ReadBackup(backup, func(part []byte) error {

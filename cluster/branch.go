@@ -19,10 +19,10 @@ import (
 	"gatemesh/internal/prefixmap"
 )
 
-// A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on write, but a
-// healed partition or an import can leave some. Every replica resolves them the same way: the pool, the networks behind gateways
-// and the gateways' own addresses take precedence over branches, and of two branches the older claim wins. The losing claim
-// stays stored, and takes effect once the obstacle is gone.
+// A branch is a device with networks behind it. Prefixes may nest, see Ranges. Duplicate prefixes are rejected on
+// write, but a healed partition or an import can leave some. Every replica resolves them the same way: the pool, the
+// networks behind gateways and the gateways' own addresses take precedence over branches, and of two branches the older
+// claim wins. The losing claim stays stored, and takes effect once the obstacle is gone.
 
 // Branch is a device that claims networks.
 type Branch struct {
@@ -34,9 +34,9 @@ type Branch struct {
 	Mapped   []model.BranchNetwork // the entries of Prefixes that are mapped to a LAN
 }
 
-// Reserved returns the branch's prefixes that are well-formed but cannot be routed to the branch. Traffic to these prefixes may
-// follow only a default route. It is not routed to an enclosing network or branch, because the access rules of that network or
-// branch would then apply to it.
+// Reserved returns the branch's prefixes that are well-formed but cannot be routed to the branch. Traffic to these
+// prefixes may follow only a default route. It is not routed to an enclosing network or branch, because the access
+// rules of that network or branch would then apply to it.
 func (b Branch) Reserved() (all []netip.Prefix) {
 	for _, e := range b.Unusable {
 		if model.UnfitPrefix(e.Network) == "" {
@@ -72,8 +72,8 @@ type branchClaim struct {
 	since    uint64 // hybrid time
 }
 
-// obstacle is an address range that a branch's prefix must not overlap. It applies only to prefixes whose length is between minBits
-// and maxBits.
+// obstacle is an address range that a branch's prefix must not overlap. It applies only to prefixes whose length is
+// between minBits and maxBits.
 type obstacle struct {
 	prefix           netip.Prefix
 	minBits, maxBits int
@@ -101,7 +101,9 @@ func obstacleTo(network netip.Prefix, obstacles []obstacle) string {
 func networkObstacles(networks []model.Network) (all []obstacle) {
 	for _, n := range networks {
 		for _, q := range n.Prefixes {
-			all = append(all, obstacle{q, q.Bits(), q.Bits(), fmt.Sprintf("is also a prefix of network %q", n.Name), false})
+			all = append(all, obstacle{
+				q, q.Bits(), q.Bits(), fmt.Sprintf("is also a prefix of network %q", n.Name), false,
+			})
 		}
 	}
 	return all
@@ -123,13 +125,16 @@ func gatewayAddresses(g model.Gateway) []netip.Addr {
 	return all
 }
 
-// gatewayObstacles returns an obstacle for each address of a gateway. A branch's prefix must not contain such an address, because
-// the address would be routed into the tunnel, where the other gateways could not reach it. There is one exception: a smaller named
-// network inside the branch's prefix also contains the address. The address is then routed to that network, not to the branch.
+// gatewayObstacles returns an obstacle for each address of a gateway. A branch's prefix must not contain such an
+// address, because the address would be routed into the tunnel, where the other gateways could not reach it. There is
+// one exception: a smaller named network inside the branch's prefix also contains the address. The address is then
+// routed to that network, not to the branch.
 func gatewayObstacles(gateways []model.Gateway, networks []model.Network) (all []obstacle) {
 	for _, g := range gateways {
 		for _, a := range gatewayAddresses(g) {
-			o := obstacle{prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name), false}
+			o := obstacle{
+				prefixAt(a, a.BitLen()), 0, 128, fmt.Sprintf("contains %s, an address of gateway %s", a, g.Name), false,
+			}
 			for _, n := range networks {
 				for _, q := range n.Prefixes {
 					if q.Contains(a) {
@@ -154,7 +159,9 @@ type branchTable struct {
 
 // settleBranches decides which of the claimed networks are routed. It sorts the claims slice in place.
 func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
-	slices.SortFunc(claims, func(a, b branchClaim) int { return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key)) })
+	slices.SortFunc(claims, func(a, b branchClaim) int {
+		return cmp.Or(cmp.Compare(a.since, b.since), compareKeys(a.key, b.key))
+	})
 	t := &branchTable{byKey: make(map[model.Key]Branch, len(claims))}
 	holders := map[netip.Prefix]*branchClaim{}
 	for _, c := range claims {
@@ -170,13 +177,16 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 					b.Mapped = append(b.Mapped, model.BranchNetwork{Prefix: network, LAN: n.LAN})
 				}
 			case holder.key != c.key:
-				b.Unusable = append(b.Unusable, &BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
+				b.Unusable = append(b.Unusable,
+					&BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
 			}
 		}
 		t.all, t.prefixes, t.reserved = append(t.all, b), append(t.prefixes, b.Prefixes...), append(t.reserved, b.Reserved()...)
 	}
 	t.route(obstacles)
-	slices.SortFunc(t.all, func(a, b Branch) int { return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key)) })
+	slices.SortFunc(t.all, func(a, b Branch) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), compareKeys(a.Key, b.Key))
+	})
 	return t
 }
 
@@ -228,8 +238,8 @@ func (t *branchTable) mappedLAN(p netip.Prefix) (Branch, netip.Prefix, bool) {
 // maxMapped limits the mapped networks of one device. The engine scans them for each packet.
 const maxMapped = 16
 
-// unfitMapping returns why the network's mapping is invalid, or "" if the mapping is valid or absent. The parameter own lists
-// all networks of the device.
+// unfitMapping returns why the network's mapping is invalid, or "" if the mapping is valid or absent. The parameter own
+// lists all networks of the device.
 func unfitMapping(n model.BranchNetwork, own []model.BranchNetwork, obstacles []obstacle) string {
 	switch {
 	case !n.LAN.IsValid():
@@ -271,9 +281,9 @@ func splitNetworks(value []byte) (all []model.BranchNetwork) {
 	return all
 }
 
-// KindBranch is a Ref.Kind that is used only in notifications; nothing is stored under it. Subscribers receive a Ref of this kind
-// when the name or prefixes of an entry in [Store.Branches] change. They then also receive the Ref of the branch's device, even if
-// the device itself did not change.
+// KindBranch is a Ref.Kind that is used only in notifications; nothing is stored under it. Subscribers receive a Ref of
+// this kind when the name or prefixes of an entry in [Store.Branches] change. They then also receive the Ref of the
+// branch's device, even if the device itself did not change.
 const KindBranch = "branch"
 
 // branchIndex is the in-memory index of branches, built by loadBranches.
@@ -285,12 +295,12 @@ type branchIndex struct {
 	claims map[model.Key]branchClaim
 }
 
-// Branches returns all devices that claim networks, including disabled ones, sorted by name. It does no I/O. The slices are
-// shared and must not be modified. See KindBranch for change notifications.
+// Branches returns all devices that claim networks, including disabled ones, sorted by name. It does no I/O. The slices
+// are shared and must not be modified. See KindBranch for change notifications.
 func (s *Store) Branches() []Branch { return s.branches.table.Load().all }
 
-// BranchPrefixes returns two lists over all branches: the prefixes in Branch.Prefixes, oldest claim first, and the prefixes from
-// [Branch.Reserved]. Both lists come from the same snapshot. They are shared and must not be modified.
+// BranchPrefixes returns two lists over all branches: the prefixes in Branch.Prefixes, oldest claim first, and the
+// prefixes from [Branch.Reserved]. Both lists come from the same snapshot. They are shared and must not be modified.
 func (s *Store) BranchPrefixes() (usable, reserved []netip.Prefix) {
 	t := s.branches.table.Load()
 	return t.prefixes, t.reserved
@@ -353,7 +363,8 @@ func (x *branchIndex) note(key model.Key, is branchClaim) bool {
 func (x *branchIndex) isAffectedBy(changes []crdt.ChangedEntity) bool {
 	return len(x.claims) > 0 && slices.ContainsFunc(changes, func(c crdt.ChangedEntity) bool {
 		r, kind := c.Ref, c.Ref.Kind()
-		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission || r == settingRef(model.SettingPool) || r == settingRef(settingULA)
+		return kind == KindNetwork || kind == kindGateway || kind == kindAdmission ||
+			r == settingRef(model.SettingPool) || r == settingRef(settingULA)
 	})
 }
 
@@ -403,8 +414,8 @@ func (e DeviceEdit) claimsNetworks() bool {
 	return e.New != nil && !e.imported && len(e.New.Networks) > 0 && (e.Old == nil || e.New.ChangesNetworks(e.Old))
 }
 
-// claiming calls write if CheckBranches accepts the change c. It serializes the claims made on this gateway, so that only one of
-// two requests for the same network succeeds.
+// claiming calls write if CheckBranches accepts the change c. It serializes the claims made on this gateway, so that
+// only one of two requests for the same network succeeds.
 func (s *Store) claiming(ctx context.Context, c Change, write func() error) error {
 	if !slices.ContainsFunc(c.Devices, DeviceEdit.claimsNetworks) {
 		return write()
@@ -422,9 +433,10 @@ func (s *Store) claiming(ctx context.Context, c Change, write func() error) erro
 	return write()
 }
 
-// CheckBranches checks the networks that the device edits put behind devices, as Apply would, but writes nothing. The check uses the
-// state after the network edits, and fails with a *BranchError or a *LimitError. Unless networks.Force is set, CheckBranches also
-// returns a *fault.Error if the network edits would stop an existing branch from being routed.
+// CheckBranches checks the networks that the device edits put behind devices, as Apply would, but writes nothing. The
+// check uses the state after the network edits, and fails with a *BranchError or a *LimitError. Unless networks.Force
+// is set, CheckBranches also returns a *fault.Error if the network edits would stop an existing branch from being
+// routed.
 func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, networks NetworkEdits) error {
 	claiming := filter(edits, DeviceEdit.claimsNetworks)
 	mustStay := len(networks.Put)+len(networks.Remove) > 0 && !networks.Force
@@ -442,7 +454,9 @@ func (s *Store) CheckBranches(edits []DeviceEdit, settings map[string][]byte, ne
 	table := settleBranches(claims, obstacles)
 	for _, e := range claiming {
 		if n := len(e.New.Networks); n > MaxNetworks {
-			return &LimitError{What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks}
+			return &LimitError{
+				What: fmt.Sprintf("number of networks of device %q", e.New.Name), Got: n, Max: MaxNetworks,
+			}
 		}
 		for _, network := range e.New.Networks {
 			if reason := model.UnfitPrefix(network.Prefix); reason != "" { // settleBranches ignores host bits
@@ -487,8 +501,8 @@ func (x *branchIndex) claimsAfter(edits []DeviceEdit) []branchClaim {
 	return all
 }
 
-// ImportedBranches returns the branches that the import would create in an empty cluster. If two devices claim the same prefix,
-// the store may pick a different winner.
+// ImportedBranches returns the branches that the import would create in an empty cluster. If two devices claim the same
+// prefix, the store may pick a different winner.
 func (im *Import) ImportedBranches() []Branch {
 	var claims []branchClaim
 	for _, d := range im.Devices {

@@ -25,10 +25,10 @@ type Change struct {
 	Rules     model.RuleChange
 }
 
-// Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then written in
-// several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a change halfway. Errors:
-// ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks, SetSettings, TryEnrolKeys,
-// AddUser, ChangeUser, CheckBranches, RestoreDevices and ChangeRules.
+// Apply writes a change in one transaction. If the change is too large for that, it is validated as a whole and then
+// written in several transactions. Only a concurrent write, a disk failure or cancellation of ctx can stop such a
+// change halfway. Errors: ErrDevicesChanged, ErrPoolFull, ErrNoPool, *AddressError, and the errors of ApplyNetworks,
+// SetSettings, TryEnrolKeys, AddUser, ChangeUser, CheckBranches, RestoreDevices and ChangeRules.
 func (w Writer) Apply(ctx context.Context, c Change) error {
 	var steps []step
 	if len(c.Networks.Put)+len(c.Networks.Remove) > 0 {
@@ -54,8 +54,9 @@ func (w Writer) Apply(ctx context.Context, c Change) error {
 	return w.store.claiming(ctx, c, func() error { return w.writeAll(ctx, steps) })
 }
 
-// A step is the smallest part of a change, and is never split between transactions. A step may run several times, and may run
-// outside the committer. It must therefore neither read the committer's state nor have an effect outside the transaction.
+// A step is the smallest part of a change, and is never split between transactions. A step may run several times, and
+// may run outside the committer. It must therefore neither read the committer's state nor have an effect outside the
+// transaction.
 type step func(*tx) error
 
 // stepsPerWrite is the initial number of steps per transaction when a change is split.
@@ -90,8 +91,8 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	}
 	ctx, author := s.authorOf(ctx)
 	err := s.update(ctx, sequence(steps))
-	// Retry in several transactions if the change is too large, and also if the pool is full. An address that a step releases
-	// becomes free only in the next transaction, so splitting may make room in the pool.
+	// Retry in several transactions if the change is too large, and also if the pool is full. An address that a step
+	// releases becomes free only in the next transaction, so splitting may make room in the pool.
 	if !errors.Is(err, ErrTooLarge) && !errors.Is(err, ErrPoolFull) {
 		return err
 	}
@@ -101,8 +102,8 @@ func (s *Store) updateAll(ctx context.Context, steps []step) error {
 	return s.updateInParts(context.WithValue(ctx, idempotencyContextKey{}, nil), steps)
 }
 
-// inParts calls write with consecutive parts of steps. It halves the parts when write returns ErrTooLarge. It reports its progress
-// to ctx; see WithProgress.
+// inParts calls write with consecutive parts of steps. It halves the parts when write returns ErrTooLarge. It reports
+// its progress to ctx; see WithProgress.
 func inParts(ctx context.Context, steps []step, write func(part step, last bool) error) (done int, err error) {
 	for n := stepsPerWrite; done < len(steps); {
 		n = min(n, len(steps)-done)
@@ -125,16 +126,19 @@ func (s *Store) dryRun(steps ...step) error { return s.dryRunAs(Author{}, steps)
 func (s *Store) dryRunAs(a Author, steps []step) error {
 	return s.View(func(txn snapshot) error {
 		writes := crdt.Overlay{}
-		_, err := inParts(context.Background(), steps, func(part step, _ bool) error { return s.DryRun(txn, writes, s.adapt(a.runs(part))) })
+		_, err := inParts(context.Background(), steps, func(part step, _ bool) error {
+			return s.DryRun(txn, writes, s.adapt(a.runs(part)))
+		})
 		return err
 	})
 }
 
-// updateInParts writes steps in order, in several transactions. It prepares each transaction while earlier ones are being
-// committed. The last transaction begins only when all others are durable, so a change is complete once its last step is
-// visible.
+// updateInParts writes steps in order, in several transactions. It prepares each transaction while earlier ones are
+// being committed. The last transaction begins only when all others are durable, so a change is complete once its last
+// step is visible.
 func (s *Store) updateInParts(ctx context.Context, steps []step) error {
-	ctx, cancel := context.WithCancelCause(ctx) // errgroup.WithContext would cancel at the first Wait, but more parts may follow
+	// errgroup.WithContext would cancel at the first Wait, but more parts may follow
+	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var pending errgroup.Group
 	pending.SetLimit(4)

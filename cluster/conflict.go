@@ -34,11 +34,12 @@ const (
 	Readdressed Reason = "readdressed" // an older device keeps the address; this one got a new one
 	SameName    Reason = "same name"   // several devices have one name
 	SameKey     Reason = "same key"    // several devices have one key, which is refused; see ErrSharedKey
-	Dropped     Reason = "dropped"     // the gateway that issued a renewal lacked this write, which may be forged; see dropped.go
+	// the gateway that issued a renewal lacked this write, which may be forged; see dropped.go
+	Dropped Reason = "dropped"
 )
 
-// Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote without
-// seeing the other's change. See Reason for all cases.
+// Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote
+// without seeing the other's change. See Reason for all cases.
 type Conflict struct {
 	ID     string // 32 hex digits; the same at every gateway
 	Reason Reason
@@ -59,7 +60,8 @@ type Conflict struct {
 	entries []listEntry // for a conflict within a list: the entry in effect, and the other entry
 }
 
-// ConflictSide describes one of the two writes in a conflict. The zero value means that the write does not exist or is unknown.
+// ConflictSide describes one of the two writes in a conflict. The zero value means that the write does not exist or is
+// unknown.
 type ConflictSide struct {
 	Text    string     // the value
 	Secret  bool       // the value is a secret and left out
@@ -74,7 +76,9 @@ func (s *Store) Conflicts() ([]Conflict, error) { return s.sortedConflicts("") }
 // ConflictsAbout returns the conflicts of one device, oldest first. Unlike Conflicts, it does not scan all names.
 func (s *Store) ConflictsAbout(d model.Device) ([]Conflict, error) {
 	all, err := s.sortedConflicts(d.Name)
-	return slices.DeleteFunc(all, func(c Conflict) bool { return !slices.Contains(c.Devices(), model.KeyString(d.Key)) }), err
+	return slices.DeleteFunc(all, func(c Conflict) bool {
+		return !slices.Contains(c.Devices(), model.KeyString(d.Key))
+	}), err
 }
 
 // Devices returns the base64 keys of the devices involved in the conflict.
@@ -90,11 +94,14 @@ func (s *Store) sortedConflicts(prefix string) (all []Conflict, err error) {
 		all, err = readConflicts(txn, prefix)
 		return err
 	})
-	slices.SortFunc(all, func(a, b Conflict) int { return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID)) })
+	slices.SortFunc(all, func(a, b Conflict) int {
+		return cmp.Or(a.order.Compare(b.order), strings.Compare(a.ID, b.ID))
+	})
 	return all, err
 }
 
-// readConflicts returns the conflicts, unsorted. The search for SameName conflicts is limited to names that begin with prefix.
+// readConflicts returns the conflicts, unsorted. The search for SameName conflicts is limited to names that begin with
+// prefix.
 func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	r := txn
 	err = crdt.EachOf(txn, crdt.KindConflict, func(id []byte, e *entity) error {
@@ -133,8 +140,8 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	return slices.Concat(all, names, lists, keys, dropped), nil
 }
 
-// conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the lost value
-// equals the current value.
+// conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the
+// lost value equals the current value.
 func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool) {
 	c = Conflict{
 		ID: id, Reason: Overwritten, Ref: currentRef(l.Ref, e), Name: titleOf(l.Ref, e),
@@ -143,7 +150,8 @@ func conflictOf(l *crdt.LostWrite, id string, e *entity) (c Conflict, shown bool
 	c.Other.Omitted = l.Omitted
 	by := e.Get(l.Cell.Field)
 	switch {
-	case l.Cell.IsLasting() && (e.Alive() || by == nil || by.IsRemoval()): // the element applies again, or has been removed
+	// the element applies again, or has been removed
+	case l.Cell.IsLasting() && (e.Alive() || by == nil || by.IsRemoval()):
 		return c, false
 	case l.Cell.IsLasting(), l.Cell.Generation < e.Generation() && (!e.Alive() || by == nil):
 		c.Reason, by = Deleted, e.Get("")
@@ -193,7 +201,9 @@ func sameNames(txn snapshot, prefix string) (all []Conflict, err error) {
 			return nil, fmt.Errorf("read names: %w", err)
 		}
 		name := string(it.Item().Key()[1:])
-		c := Conflict{ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName}
+		c := Conflict{
+			ID: derivedID(SameName, name), Reason: SameName, Ref: Ref{kindDevice, name}, Name: name, Field: fieldName,
+		}
 		for _, id := range decodeIDs(b) {
 			e, err := crdt.ReadEntity(txn, refOfDevice(id))
 			if err != nil {
@@ -231,8 +241,8 @@ func (s *Store) FindConflict(id string) (Conflict, error) {
 	return Conflict{}, e
 }
 
-// ResolveConflict resolves a conflict with a new write that supersedes both conflicting writes. It writes the current value
-// again or, if the parameter other is true, the lost value. A dropped write is dismissed or, with other, applied.
+// ResolveConflict resolves a conflict with a new write that supersedes both conflicting writes. It writes the current
+// value again or, if the parameter other is true, the lost value. A dropped write is dismissed or, with other, applied.
 //
 // Errors: ErrNotFound (wrapped), *AmbiguousError, *fault.Error, or an
 // error of the write, such as *ExistsError.

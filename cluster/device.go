@@ -17,11 +17,12 @@ const (
 	fieldName    = "name"
 	fieldCreated = "created" // Unix milliseconds, decimal
 	fieldPSK     = "psk"     // 32 bytes or none
-	// fieldClockReset is the time of the last DeviceChange.ResetClock, encoded like fieldCreated. The cell's rank identifies the
-	// reset.
+	// fieldClockReset is the time of the last DeviceChange.ResetClock, encoded like fieldCreated. The cell's rank
+	// identifies the reset.
 	fieldClockReset = "clock-reset"
-	// fieldOff is the set of the reasons for which a device is refused. Each is lifted separately, and only by a write that has seen
-	// it. So if gateway A enables a device while gateway B concurrently disables it, the device stays disabled.
+	// fieldOff is the set of the reasons for which a device is refused. Each is lifted separately, and only by a write
+	// that has seen it. So if gateway A enables a device while gateway B concurrently disables it, the device stays
+	// disabled.
 	fieldOff = "off"
 )
 
@@ -39,7 +40,8 @@ const kindDevice = "device" // the ID is a DeviceID
 
 var _ = declare(kind{
 	name: kindDevice, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NoFutureStamps: true},
-	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice, index: (*tx).reindex,
+	idText: keyID, currentID: func(e *entity) string { return KeyText(keyOf(e)) }, audit: auditDevice,
+	index: (*tx).reindex,
 	fields: append(detailFields(), []field{
 		{name: existence, flags: revokes},
 		{name: fieldName, flags: public | conflicts},
@@ -53,8 +55,14 @@ var _ = declare(kind{
 		{name: fieldIPv6, flags: public, label: "address", text: addressText},
 		{name: fieldIPv4 + "/*", flags: public, label: "address", text: addressText},
 		{name: fieldIPv6 + "/*", flags: public, label: "address", text: addressText},
-		{name: fieldNetworks, flags: public | conflicts | revokes, text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) }},
-		{name: fieldFile, flags: public, text: func(c *cell) string { return fileEndpoints(decodeDeviceFile(c.Value)) }},
+		{
+			name: fieldNetworks, flags: public | conflicts | revokes,
+			text: func(c *cell) string { return joinNetworks(splitNetworks(c.Value)) },
+		},
+		{
+			name: fieldFile, flags: public,
+			text: func(c *cell) string { return fileEndpoints(decodeDeviceFile(c.Value)) },
+		},
 		{name: fieldClient, flags: unaudited},
 		{name: fieldCreated, flags: public},
 		{name: fieldRuleID, flags: public},
@@ -150,8 +158,8 @@ func enabled(e *entity) bool {
 	return !isBlocked(e) && !hasReplacedKey(e) && !isEnrolledTwice(e)
 }
 
-// ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the address,
-// the claim with the oldest stamp wins.
+// ownerOfAddress returns the device that has an address, or the zero ID if there is none. If several devices claim the
+// address, the claim with the oldest stamp wins.
 func ownerOfAddress(r reader, a netip.Addr) (keeper model.DeviceID, err error) {
 	ids, err := readIndex(r, addressKey(a))
 	if len(ids) == 1 {
@@ -171,8 +179,8 @@ func ownerOfAddress(r reader, a netip.Addr) (keeper model.DeviceID, err error) {
 	return keeper, err
 }
 
-// DeviceBehind returns the device that has an address, or the branch whose networks contain it. If there is none, the error wraps
-// ErrNotFound.
+// DeviceBehind returns the device that has an address, or the branch whose networks contain it. If there is none, the
+// error wraps ErrNotFound.
 func (s *Store) DeviceBehind(a netip.Addr) (*model.DeviceRecord, error) {
 	key, _ := s.BranchAt(a)
 	err := s.View(func(txn snapshot) error {
@@ -192,8 +200,9 @@ func (s *Store) DeviceBehind(a netip.Addr) (*model.DeviceRecord, error) {
 	return s.DeviceRecord(key)
 }
 
-// FindDevice looks up a device by name, then by base64 key, then by a key prefix of at least 6 characters. If nothing matches,
-// the error wraps ErrNotFound. If several devices match, the error is an *AmbiguousError that lists some of their keys.
+// FindDevice looks up a device by name, then by base64 key, then by a key prefix of at least 6 characters. If nothing
+// matches, the error wraps ErrNotFound. If several devices match, the error is an *AmbiguousError that lists some of
+// their keys.
 func (s *Store) FindDevice(nameOrKey string) (model.Device, error) {
 	keys, err := s.findKeys(nameOrKey)
 	switch {
@@ -213,8 +222,8 @@ func (s *Store) FindDevice(nameOrKey string) (model.Device, error) {
 	return model.Device{}, e
 }
 
-// Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for more. A missing
-// cell has not been replicated yet; an empty cell means that the device has no such address.
+// Each address of a device is a field: fieldIPv4 and fieldIPv6 for the first of a family, "ip4/2" and so on for more. A
+// missing cell has not been replicated yet; an empty cell means that the device has no such address.
 const (
 	fieldIPv4     = "ip4"      // 4 bytes
 	fieldIPv6     = "ip6"      // 16 bytes
@@ -257,7 +266,8 @@ func addressFields(e *entity) (fields []string) {
 	return fields
 }
 
-// addressOf returns the address in a field of a device. It is invalid if the device is deleted or the field holds no address.
+// addressOf returns the address in a field of a device. It is invalid if the device is deleted or the field holds no
+// address.
 func addressOf(e *entity, field string) netip.Addr {
 	a, ok := netip.AddrFromSlice(e.Value(field))
 	if !ok || !e.Alive() || !strings.HasPrefix(field, familyOf(a)) {
@@ -301,11 +311,13 @@ func misses(e *entity, family string) bool {
 
 // isExact computes Device.Exact.
 func isExact(e *entity) bool {
-	return slices.ContainsFunc(families[:], func(f string) bool { return omitsAddress(e, f) || len(e.Value(f+"/2")) > 0 })
+	return slices.ContainsFunc(families[:], func(f string) bool {
+		return omitsAddress(e, f) || len(e.Value(f+"/2")) > 0
+	})
 }
 
-// addressCells returns the field values that give a device the desired addresses and networks. The parameter e is the device's
-// current entity, or nil for a new device.
+// addressCells returns the field values that give a device the desired addresses and networks. The parameter e is the
+// device's current entity, or nil for a new device.
 func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	fields, count := map[string][]byte{}, map[string]int{}
 	if w.Exact {
@@ -329,7 +341,8 @@ func (w *DesiredDevice) addressCells(e *entity) map[string][]byte {
 	if e != nil {
 		has = splitNetworks(e.Value(fieldNetworks))
 	}
-	if w.Networks != nil && !slices.Equal(w.Networks, has) { // do not rewrite an unchanged claim, so that it keeps its age
+	// do not rewrite an unchanged claim, so that it keeps its age
+	if w.Networks != nil && !slices.Equal(w.Networks, has) {
 		fields[fieldNetworks] = []byte(joinNetworks(w.Networks))
 	}
 	return fields
@@ -440,11 +453,12 @@ func (t *tx) reindexName(id model.DeviceID, was, is *entity) error {
 	return nil
 }
 
-// reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices that
-// share an affected address as changed, since the owner of the address may have changed.
+// reindexAddresses updates the index from addresses to devices, and the list of address conflicts. It marks all devices
+// that share an affected address as changed, since the owner of the address may have changed.
 func (t *tx) reindexAddresses(id model.DeviceID, before, after *entity) error {
 	was, is := addressesOf(before), addressesOf(after)
-	restamped := func(a netip.Addr) bool { return claimOf(before, a).Stamp != claimOf(after, a).Stamp } // the oldest claim wins
+	// the oldest claim wins
+	restamped := func(a netip.Addr) bool { return claimOf(before, a).Stamp != claimOf(after, a).Stamp }
 	if slices.Equal(was, is) && !slices.ContainsFunc(is, restamped) {
 		return nil
 	}

@@ -33,9 +33,10 @@ func (e *AddressError) Unwrap() error {
 
 // DesiredDevice is the desired state of a device.
 type DesiredDevice struct {
-	Name         string
-	Key          model.Key
-	Addresses    []netip.Addr          // at most one per IP family; for an omitted family, the address is kept or allocated
+	Name string
+	Key  model.Key
+	// at most one per IP family; for an omitted family, the address is kept or allocated
+	Addresses    []netip.Addr
 	Exact        bool                  // if set, the device gets only Addresses, with any number per IP family
 	Networks     []model.BranchNetwork // networks behind the device, at most MaxNetworks; nil leaves them unchanged
 	Enabled      bool
@@ -54,10 +55,10 @@ type DeviceEdit struct {
 	imported bool // the device keeps its addresses, even if a gateway's host needs one
 }
 
-// PlanDevices returns the edits that turn the current devices (have) into the desired devices (want). Removals come first, and
-// the other edits follow in the order of the desired devices. Devices are matched by key or, failing that, by name. A device
-// matched by name gets the new key. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates among the desired devices,
-// *AddressError, *DetailError.
+// PlanDevices returns the edits that turn the current devices (have) into the desired devices (want). Removals come
+// first, and the other edits follow in the order of the desired devices. Devices are matched by key or, failing that,
+// by name. A device matched by name gets the new key. Errors: *fault.Error, ErrInvalidKey, *ExistsError for duplicates
+// among the desired devices, *AddressError, *DetailError.
 func PlanDevices(have []model.Device, want []DesiredDevice, pool Pool) ([]DeviceEdit, error) {
 	if err := checkDesired(want, pool); err != nil {
 		return nil, err
@@ -112,7 +113,8 @@ func (w *DesiredDevice) keeps(old *model.Device) []netip.Addr {
 	})
 }
 
-// ChangesEnabled reports whether applying w would enable or disable d. A device that is refused for another reason can still be disabled.
+// ChangesEnabled reports whether applying w would enable or disable d. A device that is refused for another reason can
+// still be disabled.
 func (w *DesiredDevice) ChangesEnabled(d *model.Device) bool {
 	return !w.KeepState && ((w.Enabled && !d.Enabled) || (!w.Enabled && !d.Disabled))
 }
@@ -170,8 +172,8 @@ func checkDesired(want []DesiredDevice, pool Pool) error {
 	return nil
 }
 
-// editSteps returns a step for each edit of a plan. The steps never allocate an address automatically if the plan assigns that
-// address explicitly.
+// editSteps returns a step for each edit of a plan. The steps never allocate an address automatically if the plan
+// assigns that address explicitly.
 func (s *Store) editSteps(edits []DeviceEdit) []step {
 	devices, addresses, created := map[model.Key]bool{}, map[netip.Addr]struct{}{}, s.now()
 	for _, e := range edits {
@@ -224,8 +226,8 @@ func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) e
 	return t.applyDesired(e.Old, *e.New, created)
 }
 
-// checkPlanned returns ErrDevicesChanged if a device outside the plan already has the name, or one of the addresses, that w
-// specifies.
+// checkPlanned returns ErrDevicesChanged if a device outside the plan already has the name, or one of the addresses,
+// that w specifies.
 func (t *tx) checkPlanned(w DesiredDevice, planned map[model.Key]bool) error {
 	keys := [][]byte{nameKey(w.Name)}
 	for _, a := range w.Addresses {
@@ -237,7 +239,8 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[model.Key]bool) error {
 			return err
 		}
 		if i := slices.IndexFunc(holders, func(k model.Key) bool { return k != w.Key && !planned[k] }); i >= 0 {
-			return fmt.Errorf("%w: %s has the name or an address of %q", ErrDevicesChanged, model.KeyString(holders[i]), w.Name)
+			return fmt.Errorf("%w: %s has the name or an address of %q",
+				ErrDevicesChanged, model.KeyString(holders[i]), w.Name)
 		}
 	}
 	return nil
@@ -255,7 +258,8 @@ func (t *tx) applyDesired(old *model.Device, w DesiredDevice, created time.Time)
 	r, e, err := deviceWithKey(t, old.Key)
 	switch {
 	case err != nil || old.Key == w.Key:
-	case e.Has(fieldReplacedKeys, string(w.Key[:])): // the key may have been stolen, and the file may be older than its replacement
+	// the key may have been stolen, and the file may be older than its replacement
+	case e.Has(fieldReplacedKeys, string(w.Key[:])):
 		err = fault.Errorf(fault.Invalid,
 			"write the device's present key into the file; `gatemesh device rekey --public-key` can give it the former key again",
 			"the key of device %q has been replaced", w.Name)
@@ -293,7 +297,8 @@ func (t *tx) addDesired(w DesiredDevice, created time.Time) (model.Device, error
 	fields := w.addressCells(nil)
 	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(model.FormatTime(created))
 	d, err := t.createNewDevice(w.Key, w.Key, fields)
-	if err == nil && d.ID != model.DeviceID(w.Key) { // a rule of the same change may refer to the device as it was planned
+	// a rule of the same change may refer to the device as it was planned
+	if err == nil && d.ID != model.DeviceID(w.Key) {
 		err = t.Put(refOfDevice(d.ID), fieldRuleID, []byte(model.Device{Key: w.Key, Created: d.Created}.RuleIDOrNew()))
 	}
 	if err != nil {

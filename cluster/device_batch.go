@@ -11,8 +11,8 @@ import (
 
 type progressKey struct{}
 
-// WithProgress returns a context with which a change that is split into several transactions calls report as it proceeds. The
-// argument of report is the number of devices written so far.
+// WithProgress returns a context with which a change that is split into several transactions calls report as it
+// proceeds. The argument of report is the number of devices written so far.
 func WithProgress(ctx context.Context, report func(done int)) context.Context {
 	return context.WithValue(ctx, progressKey{}, report)
 }
@@ -23,8 +23,8 @@ func reportProgress(ctx context.Context, done int) {
 	}
 }
 
-// batchClaims finds duplicates among the new devices of one transaction. The store's indices cannot, because they are updated
-// only at the end of the transaction.
+// batchClaims finds duplicates among the new devices of one transaction. The store's indices cannot, because they are
+// updated only at the end of the transaction.
 type batchClaims struct {
 	names     map[string]model.Key
 	keys      map[model.Key]bool
@@ -35,7 +35,8 @@ func newBatchClaims() batchClaims {
 	return batchClaims{map[string]model.Key{}, map[model.Key]bool{}, map[netip.Addr]string{}}
 }
 
-// claim records a device. It returns an *ExistsError or an *AddressError if an earlier device has the name, the key or an address.
+// claim records a device. It returns an *ExistsError or an *AddressError if an earlier device has the name, the key or
+// an address.
 func (b batchClaims) claim(name string, key model.Key, addresses []netip.Addr) error {
 	if other, ok := b.names[name]; ok {
 		return &ExistsError{Field: "name", Value: name, ID: model.KeyString(other)}
@@ -53,8 +54,8 @@ func (b batchClaims) claim(name string, key model.Key, addresses []netip.Addr) e
 	return nil
 }
 
-// ChooseAddresses checks new devices, and completes their Addresses with those that they would get now. It writes and reserves
-// nothing. It returns a *BatchError that wraps an *AddressError or an error of AddDesiredDevice.
+// ChooseAddresses checks new devices, and completes their Addresses with those that they would get now. It writes and
+// reserves nothing. It returns a *BatchError that wraps an *AddressError or an error of AddDesiredDevice.
 func (s *Store) ChooseAddresses(want []DesiredDevice) error {
 	reserved, batch, edits := map[netip.Addr]struct{}{}, newBatchClaims(), make([]DeviceEdit, len(want))
 	for i, w := range want {

@@ -5,13 +5,15 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// A removed device can come back as a new device: a machine enrols again, or a configuration file adds the key again. So the removal
-// of a restricted device leaves a block in the deleted entity. The block is an element of a lasting set, so it is never purged, and the
-// next device with that identity or key is disabled from its start. A restore lifts the block, because it brings back the restrictions
-// themselves. Otherwise only an administrator can: the new device does not show what the removed device was allowed to reach.
+// A removed device can come back as a new device: a machine enrols again, or a configuration file adds the key again.
+// So the removal of a restricted device leaves a block in the deleted entity. The block is an element of a lasting set,
+// so it is never purged, and the next device with that identity or key is disabled from its start. A restore lifts the
+// block, because it brings back the restrictions themselves. Otherwise only an administrator can: the new device does
+// not show what the removed device was allowed to reach.
 
 const (
-	fieldBlocked = "blocked" // a set of blockMark, and of the IDs of other entities whose removal has blocked this entity's key
+	// a set of blockMark, and of the IDs of other entities whose removal has blocked this entity's key
+	fieldBlocked = "blocked"
 	blockMark    = "yes"
 )
 
@@ -55,8 +57,8 @@ func (t *tx) blockRemoved(a Author) error {
 	return nil
 }
 
-// removedOfKey returns the entity of the device that a key would become. That is another entity than the key's last device if the
-// key was not that device's first key. ok is false if the entity is that of an existing device.
+// removedOfKey returns the entity of the device that a key would become. That is another entity than the key's last
+// device if the key was not that device's first key. ok is false if the entity is that of an existing device.
 func (t *tx) removedOfKey(key model.Key) (r ref, ok bool, err error) {
 	r = refOfDevice(model.DeviceID(key))
 	e, err := t.Entity(r)
@@ -90,8 +92,8 @@ func (t *tx) checkRekey(device ref, key model.Key) error {
 	return err
 }
 
-// inheritBlock blocks a new device if an earlier device with the wanted ID has left a block, or was disabled concurrently with its removal.
-// The transaction must have read both entities.
+// inheritBlock blocks a new device if an earlier device with the wanted ID has left a block, or was disabled
+// concurrently with its removal. The transaction must have read both entities.
 func (t *tx) inheritBlock(wanted, got model.DeviceID) error {
 	earlier := t.Stored(refOfDevice(wanted))
 	switch inherits := wanted != got && isBlocked(earlier); {

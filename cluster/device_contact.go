@@ -14,7 +14,8 @@ import (
 const (
 	// contactsPerWrite limits the devices in one transaction of SaveContacts, so that other writes do not wait long.
 	contactsPerWrite = 2048
-	// routeRefresh is how far the stored time of a route's last handshake may lag. An unchanged route is written no more often.
+	// routeRefresh is how far the stored time of a route's last handshake may lag. An unchanged route is written no
+	// more often.
 	routeRefresh = time.Hour
 )
 
@@ -26,8 +27,8 @@ func replacesRoute(r model.LastRoute, stored model.LastRoute) bool {
 
 func lastRouteKey(k model.Key) []byte { return crdt.KeyAt(atLastRoute, k[:]) }
 
-// SaveContacts stores the contacts of devices. It ignores devices that do not exist, and does not write to the disk if nothing
-// changes. Removing a device or replacing its key removes its contact.
+// SaveContacts stores the contacts of devices. It ignores devices that do not exist, and does not write to the disk if
+// nothing changes. Removing a device or replacing its key removes its contact.
 func (s *Store) SaveContacts(ctx context.Context, contacts map[model.Key]model.Contact) error {
 	changed, err := s.changedContacts(contacts) // even an empty transaction would write the clock's ceiling
 	if err != nil {

@@ -39,8 +39,8 @@ func decodeDeviceFile(b []byte) (f model.DeviceFile) {
 	return f
 }
 
-// DeviceFile returns the record of a device's last configuration file, or the zero value if there is no such file or device. Its
-// slices and Client are shared and must not be modified.
+// DeviceFile returns the record of a device's last configuration file, or the zero value if there is no such file or
+// device. Its slices and Client are shared and must not be modified.
 func (s *Store) DeviceFile(key model.Key) model.DeviceFile {
 	if d, err := s.DeviceRecord(key); err == nil {
 		return *d.File
@@ -65,8 +65,8 @@ func (s *Store) SetDeviceFile(ctx context.Context, key model.Key, f model.Device
 	})
 }
 
-// putDeviceFile records a device's configuration file. If f has no endpoint, it is recorded only if it has a cluster key and the
-// device has no recorded file yet. The transaction must have read the device.
+// putDeviceFile records a device's configuration file. If f has no endpoint, it is recorded only if it has a cluster
+// key and the device has no recorded file yet. The transaction must have read the device.
 func (t *tx) putDeviceFile(r ref, f model.DeviceFile) error {
 	if f.Endpoint == "" && (f.ClusterKey == model.Key{} || len(t.Stored(r).Value(fieldFile)) > 0) {
 		return nil
@@ -81,7 +81,8 @@ func (t *tx) putDeviceFile(r ref, f model.DeviceFile) error {
 	return t.Put(r, fieldFile, b)
 }
 
-// fieldClient is a Client in CBOR. Administrators do not write it, so it appears neither in conflicts nor in the audit log.
+// fieldClient is a Client in CBOR. Administrators do not write it, so it appears neither in conflicts nor in the audit
+// log.
 const fieldClient = "client"
 
 // decodeClient decodes fieldClient. It returns nil if b is empty or malformed.

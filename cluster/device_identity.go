@@ -10,13 +10,13 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// A device with an identity is recognized by its machine instead of by its WireGuard key. The identity determines the DeviceID. The
-// machine replaces the device's keys whenever it has lost them, so nobody else does.
+// A device with an identity is recognized by its machine instead of by its WireGuard key. The identity determines the
+// DeviceID. The machine replaces the device's keys whenever it has lost them, so nobody else does.
 
 const (
-	// fieldIdentity is a set with one element: Identity.Source, a space, and the tags of the enrol key with which the device was added.
-	// It has two elements if two gateways have concurrently enrolled the identity with different tags. Either machine could then have
-	// the tags of both, so the device is refused until it is removed.
+	// fieldIdentity is a set with one element: Identity.Source, a space, and the tags of the enrol key with which the
+	// device was added. It has two elements if two gateways have concurrently enrolled the identity with different
+	// tags. Either machine could then have the tags of both, so the device is refused until it is removed.
 	fieldIdentity = "identity"
 	// fieldEnrolKeys is the set of the further enrol keys with which the device has returned, as hexadecimal IDs.
 	fieldEnrolKeys = "enrol-keys"
@@ -24,8 +24,9 @@ const (
 
 // Sources of an identity.
 const (
-	IdentityTPM     = "tpm"
-	IdentityMachine = "machine" // others can know the machine's identifiers, so they count only with a stateless enrol key
+	IdentityTPM = "tpm"
+	// others can know the machine's identifiers, so they count only with a stateless enrol key
+	IdentityMachine = "machine"
 )
 
 // Identity is what a machine has proved about itself. The zero value means none.
@@ -68,8 +69,8 @@ type KnownDevice struct {
 	UsedEnrolKey bool
 }
 
-// DeviceWithIdentity returns the device that has the applicant's identity, or an error that wraps ErrNotFound. The argument enrolKey
-// identifies the enrol key that the applicant has presented.
+// DeviceWithIdentity returns the device that has the applicant's identity, or an error that wraps ErrNotFound. The
+// argument enrolKey identifies the enrol key that the applicant has presented.
 func (s *Store) DeviceWithIdentity(a Applicant, enrolKey model.GrantID) (d KnownDevice, err error) {
 	err = s.View(func(txn snapshot) error {
 		e, err := entityWithIdentity(txn, a.Identity)
@@ -98,9 +99,10 @@ func hasUsed(e *entity, enrolKey model.GrantID) bool {
 	return enrolmentOf(e).Key == enrolKey || e.Has(fieldEnrolKeys, enrolKey.String())
 }
 
-// CheckEnrolKey returns nil if an enrol key lets a machine's identifiers stand for the device, and otherwise ErrNotStateless. The key must be
-// stateless. If the device has not used the key before, the key must also give the same tags as the device's first key: the holder of
-// one fleet's key must not become a device of another fleet. The caller checks that such a further key is still valid.
+// CheckEnrolKey returns nil if an enrol key lets a machine's identifiers stand for the device, and otherwise
+// ErrNotStateless. The key must be stateless. If the device has not used the key before, the key must also give the
+// same tags as the device's first key: the holder of one fleet's key must not become a device of another fleet. The
+// caller checks that such a further key is still valid.
 func (d KnownDevice) CheckEnrolKey(g Grant) error {
 	if !g.Enrol.Stateless || (!d.UsedEnrolKey && g.Enrol.Tags != d.Enrolment.Tags) {
 		return ErrNotStateless
@@ -108,9 +110,9 @@ func (d KnownDevice) CheckEnrolKey(g Grant) error {
 	return nil
 }
 
-// ReturnDevice gives the device with the applicant's identity the applicant's keys. Everything else about the device stays, and no use
-// of an enrol key is counted. The device may use enrolKey again later, unless that is zero. Errors: ErrNotFound and ErrInvalidKey (both
-// wrapped), *ExistsError, ErrSharedKey.
+// ReturnDevice gives the device with the applicant's identity the applicant's keys. Everything else about the device
+// stays, and no use of an enrol key is counted. The device may use enrolKey again later, unless that is zero. Errors:
+// ErrNotFound and ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey.
 func (s *Store) ReturnDevice(ctx context.Context, a Applicant, enrolKey model.GrantID) error {
 	if err := model.ValidKey(a.Key); err != nil {
 		return err
@@ -121,7 +123,8 @@ func (s *Store) ReturnDevice(ctx context.Context, a Applicant, enrolKey model.Gr
 			return err
 		}
 		r := refOfDevice(a.Identity.ID)
-		if keyOf(e) != a.Key { // equal if concurrent returns have left the key of one and the preshared key of the other
+		// equal if concurrent returns have left the key of one and the preshared key of the other
+		if keyOf(e) != a.Key {
 			if err := t.replaceKey(r, a.Key); err != nil {
 				return err
 			}

@@ -19,11 +19,12 @@ func refOfDevice(id model.DeviceID) ref { return crdt.RefOf(kindDevice, id[:]) }
 
 func compareIDs(a, b model.DeviceID) int { return bytes.Compare(a[:], b[:]) }
 
-// fieldKey holds the public key of a device. Of two concurrent replacements one wins, and the other is listed as a conflict.
+// fieldKey holds the public key of a device. Of two concurrent replacements one wins, and the other is listed as a
+// conflict.
 const fieldKey = "key"
 
-// fieldReplacedKeys is the set of the device's last maxReplacedKeys former keys. The device is refused while it has one of them. That
-// happens if a gateway removes the device and brings it back while another gateway replaces its key.
+// fieldReplacedKeys is the set of the device's last maxReplacedKeys former keys. The device is refused while it has one
+// of them. That happens if a gateway removes the device and brings it back while another gateway replaces its key.
 const (
 	fieldReplacedKeys = "replaced-keys"
 	maxReplacedKeys   = 8
@@ -39,13 +40,15 @@ func hasReplacedKey(e *entity) bool {
 	return e.Has(fieldReplacedKeys, string(e.Value(fieldKey))) && e.Elements(fieldIdentity) == nil
 }
 
-// wasReplaced reports whether the key had been replaced before the device was deleted. The tombstone shows that until it is purged.
+// wasReplaced reports whether the key had been replaced before the device was deleted. The tombstone shows that until
+// it is purged.
 func wasReplaced(e *entity, key model.Key) bool {
 	isKey := func(c cell) bool { return crdt.BaseField(c.Field) == fieldReplacedKeys && bytes.Equal(c.Value, key[:]) }
 	return slices.ContainsFunc(e.Cells, isKey) && !e.Has(fieldReplacedKeys, string(key[:]))
 }
 
-// keyOf returns the key of a device. The result is zero if the device is deleted, or its key has not been replicated yet.
+// keyOf returns the key of a device. The result is zero if the device is deleted, or its key has not been replicated
+// yet.
 func keyOf(e *entity) model.Key {
 	if b := e.Value(fieldKey); e.Alive() && len(b) == len(model.Key{}) {
 		return model.Key(b)
@@ -59,8 +62,8 @@ func keyIndexKey(k model.Key) []byte { return crdt.KeyAt(atKey, k[:]) }
 
 func sharedKeyKey(k model.Key) []byte { return crdt.KeyAt(atSharedKey, k[:]) }
 
-// deviceWithKey returns the device that has a key, or an error that wraps ErrNotFound. Of several devices it returns the one with the
-// smallest ID.
+// deviceWithKey returns the device that has a key, or an error that wraps ErrNotFound. Of several devices it returns
+// the one with the smallest ID.
 func deviceWithKey(s source, key model.Key) (ref, *entity, error) {
 	ids, err := readIndex(s, keyIndexKey(key))
 	if err != nil {
@@ -91,8 +94,8 @@ func (t *tx) checkKeyFree(key model.Key) error {
 	return err
 }
 
-// reindexKey moves a device in the index of keys. A zero key means none. Local writes call it at once, so that the rest of the
-// transaction finds the device. A second call with the same arguments changes nothing.
+// reindexKey moves a device in the index of keys. A zero key means none. Local writes call it at once, so that the rest
+// of the transaction finds the device. A second call with the same arguments changes nothing.
 func (t *tx) reindexKey(id model.DeviceID, was, is model.Key) error {
 	if was != is && was != (model.Key{}) {
 		rest, err := t.removeFromIndex(keyIndexKey(was), id)
@@ -116,9 +119,12 @@ func (t *tx) reindexKey(id model.DeviceID, was, is model.Key) error {
 	return err
 }
 
-// RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. If psk is not nil, it
-// replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError, ErrSharedKey, ErrOwnKey, ErrBlocked.
-func (w Writer) RekeyDeviceWithFile(ctx context.Context, old, key model.Key, psk *model.Key, f model.DeviceFile) (model.Device, error) {
+// RekeyDeviceWithFile replaces a device's public key and records its configuration file, in one transaction. If psk is
+// not nil, it replaces the preshared key. Errors: ErrNotFound or ErrInvalidKey (both wrapped), *ExistsError,
+// ErrSharedKey, ErrOwnKey, ErrBlocked.
+func (w Writer) RekeyDeviceWithFile(
+	ctx context.Context, old, key model.Key, psk *model.Key, f model.DeviceFile,
+) (model.Device, error) {
 	if err := model.ValidKey(key); err != nil {
 		return model.Device{}, err
 	}
@@ -137,8 +143,9 @@ func (w Writer) RekeyDeviceWithFile(ctx context.Context, old, key model.Key, psk
 	})
 }
 
-// rekeyDevice gives a device another key, and clears what was recorded about the holder of the old key. The last argument is the
-// cluster's key in the device's new file, or zero if that is unknown. The transaction must have read the device.
+// rekeyDevice gives a device another key, and clears what was recorded about the holder of the old key. The last
+// argument is the cluster's key in the device's new file, or zero if that is unknown. The transaction must have read
+// the device.
 func (t *tx) rekeyDevice(r ref, key, clusterKey model.Key) error {
 	e := t.Stored(r)
 	if source, _ := identityOf(e); source != "" {
@@ -180,7 +187,9 @@ func (t *tx) replaceKey(r ref, key model.Key) error {
 
 // putReplacedKey records that a device has got a key in place of the old one.
 func (t *tx) putReplacedKey(r ref, old, key model.Key) error {
-	former := slices.SortedFunc(t.Stored(r).Additions(fieldReplacedKeys), func(a, b *cell) int { return b.Stamp.Compare(a.Stamp) })
+	former := slices.SortedFunc(t.Stored(r).Additions(fieldReplacedKeys), func(a, b *cell) int {
+		return b.Stamp.Compare(a.Stamp)
+	})
 	elements := []string{string(old[:])}
 	for _, c := range former {
 		if len(elements) < maxReplacedKeys && !bytes.Equal(c.Value, key[:]) {
@@ -190,9 +199,9 @@ func (t *tx) putReplacedKey(r ref, old, key model.Key) error {
 	return t.PutElements(r, fieldReplacedKeys, elements...)
 }
 
-// Concurrent writes can give one key to two devices: a gateway adds the key while another gateway makes it the new key of an
-// existing device. Either device may have a restriction that the other lacks. So the key is refused until an administrator has chosen
-// a device. Until then readers get only the device with the smallest ID, as disabled.
+// Concurrent writes can give one key to two devices: a gateway adds the key while another gateway makes it the new key
+// of an existing device. Either device may have a restriction that the other lacks. So the key is refused until an
+// administrator has chosen a device. Until then readers get only the device with the smallest ID, as disabled.
 
 // ErrSharedKey says that a device cannot be enabled or get a new key, because another device has its key too.
 var ErrSharedKey error = fault.Errorf(fault.Invalid,
@@ -219,7 +228,10 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 		if err != nil {
 			return nil, err
 		}
-		c := Conflict{Reason: SameKey, Ref: Ref{kindDevice, model.KeyString(key)}, Field: fieldKey, holders: ids[:min(len(ids), 2)]}
+		c := Conflict{
+			Reason: SameKey, Ref: Ref{kindDevice, model.KeyString(key)}, Field: fieldKey,
+			holders: ids[:min(len(ids), 2)],
+		}
 		c.ID = derivedID(SameKey, string(c.holders.encode()))
 		for i, id := range c.holders {
 			e, err := txn.Entity(refOfDevice(id))
@@ -236,7 +248,8 @@ func sharedKeys(txn snapshot) (all []Conflict, err error) {
 	return all, nil
 }
 
-// resolveSharedKey removes the device that was not chosen. If that device is disabled, the chosen device is disabled too.
+// resolveSharedKey removes the device that was not chosen. If that device is disabled, the chosen device is disabled
+// too.
 func (t *tx) resolveSharedKey(c Conflict, other bool) error {
 	chosen, rejected := refOfDevice(c.holders[0]), refOfDevice(c.holders[1])
 	if other {
@@ -261,8 +274,8 @@ func (t *tx) resolveSharedKey(c Conflict, other bool) error {
 	return t.discardDevice(rejected)
 }
 
-// findKeys returns the keys of the devices whose name equals text. If there are none, it returns up to 16 keys whose base64 form
-// begins with text.
+// findKeys returns the keys of the devices whose name equals text. If there are none, it returns up to 16 keys whose
+// base64 form begins with text.
 func (s *Store) findKeys(text string) (keys []model.Key, err error) {
 	if len(text) == 0 || len(text) > model.MaxName {
 		return nil, nil

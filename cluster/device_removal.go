@@ -13,18 +13,21 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// A removal deletes the device, suspends the elements of its lasting sets, and writes a removal record with the device's state. A restore
-// takes the fields from the record. It takes the tags from the suspended elements, so that a tag stays removed if another gateway has
-// removed the tag concurrently. It takes the restrictions from both, so that it also applies those that only a concurrent removal has seen.
+// A removal deletes the device, suspends the elements of its lasting sets, and writes a removal record with the
+// device's state. A restore takes the fields from the record. It takes the tags from the suspended elements, so that a
+// tag stays removed if another gateway has removed the tag concurrently. It takes the restrictions from both, so that
+// it also applies those that only a concurrent removal has seen.
 
 // UndoTime is how long a removed device can be restored.
 const UndoTime = 30 * 24 * time.Hour
 
-// kindRemoval is the kind of a removal record. The ID is the DeviceID, so a later removal replaces the record of an earlier one.
+// kindRemoval is the kind of a removal record. The ID is the DeviceID, so a later removal replaces the record of an
+// earlier one.
 const kindRemoval = "removed-device"
 
 var removalKind = declare(kind{
-	name: kindRemoval, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true}, flags: unaudited, silent: true, idText: keyID,
+	name: kindRemoval, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true}, flags: unaudited,
+	silent: true, idText: keyID,
 	fields: []field{{name: fieldValue, flags: crdt.Unbounded}},
 	title: func(_ []byte, e *entity) string {
 		state, _ := decodeRemoval(e)
@@ -40,7 +43,8 @@ type deviceState struct {
 	By      string              `cbor:"4,keyasint,omitempty"`
 }
 
-// stateOf returns the state of a device that has the given addresses. The device may have lost further addresses to an older device.
+// stateOf returns the state of a device that has the given addresses. The device may have lost further addresses to an
+// older device.
 func stateOf(e *entity, addresses []netip.Addr) deviceState {
 	state := deviceState{Fields: map[string][]byte{}, Sets: map[string][][]byte{}}
 	for _, c := range e.Cells {
@@ -77,7 +81,8 @@ func decodeRemoval(e *entity) (state deviceState, ok bool) {
 	return state, true
 }
 
-// isValid reports whether a state, which is replicated unchecked, has a name and a key, and nothing but fields among its Fields.
+// isValid reports whether a state, which is replicated unchecked, has a name and a key, and nothing but fields among
+// its Fields.
 func (s deviceState) isValid() bool {
 	for name := range s.Fields {
 		if name == existence || crdt.BaseField(name) != name {
@@ -85,11 +90,12 @@ func (s deviceState) isValid() bool {
 		}
 	}
 	key := s.Fields[fieldKey]
-	return len(key) == len(model.Key{}) && model.ValidKey(model.Key(key)) == nil && model.CheckName(string(s.Fields[fieldName])) == nil && model.IsPrintable(s.By)
+	return len(key) == len(model.Key{}) && model.ValidKey(model.Key(key)) == nil &&
+		model.CheckName(string(s.Fields[fieldName])) == nil && model.IsPrintable(s.By)
 }
 
-// RemoveDevices removes devices, atomically like Apply. They can be restored for UndoTime. The keys must be distinct. If a device does
-// not exist, the error wraps ErrNotFound.
+// RemoveDevices removes devices, atomically like Apply. They can be restored for UndoTime. The keys must be distinct.
+// If a device does not exist, the error wraps ErrNotFound.
 func (w Writer) RemoveDevices(ctx context.Context, keys []model.Key) error {
 	return w.writeAll(ctx, stepsFor(keys, (*tx).removeDevice))
 }
@@ -133,8 +139,9 @@ func (t *tx) discardDevice(r ref) error {
 // isWritable reports whether a removal record can be replaced and deleted. Only a forged record cannot.
 func isWritable(record *entity) bool { return record.NextGeneration(0) < crdt.MaxCount/2 }
 
-// removeDevice removes a device, and writes its removal record. A removal must work whatever other gateways have written. So a device
-// whose record cannot be written is discarded. So are devices that share a key, because each may lack a restriction of the other.
+// removeDevice removes a device, and writes its removal record. A removal must work whatever other gateways have
+// written. So a device whose record cannot be written is discarded. So are devices that share a key, because each may
+// lack a restriction of the other.
 func (t *tx) removeDevice(key model.Key) error {
 	r, e, err := deviceWithKey(t, key)
 	if err != nil {
@@ -211,8 +218,8 @@ type RemovedDevice struct {
 	model.Device           // Key is the key at the removal
 	Removed      time.Time // zero: the device is known only from a backup
 	RemovedBy    string    // Actor.Name; "": unknown
-	// EnrolledAs is the name of the device as which the machine with the removed device's identity has enrolled again; "": none. A restore
-	// changes that device, and leaves its keys.
+	// EnrolledAs is the name of the device as which the machine with the removed device's identity has enrolled again;
+	// "": none. A restore changes that device, and leaves its keys.
 	EnrolledAs string
 
 	state      deviceState
@@ -222,7 +229,8 @@ type RemovedDevice struct {
 // KeyAfterRestore returns the key that the device has once it is restored.
 func (d RemovedDevice) KeyAfterRestore() model.Key { return cmp.Or(d.presentKey, d.Key) }
 
-// RemovedDevices returns the devices that were removed within UndoTime and have not come back, the latest removal first.
+// RemovedDevices returns the devices that were removed within UndoTime and have not come back, the latest removal
+// first.
 func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
 	limit := s.EarliestNow().Add(-UndoTime)
 	err = s.View(func(txn snapshot) error {
@@ -238,23 +246,27 @@ func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
 			return err
 		})
 	})
-	slices.SortFunc(all, func(a, b RemovedDevice) int { return cmp.Or(b.Removed.Compare(a.Removed), cmp.Compare(a.Name, b.Name)) })
+	slices.SortFunc(all, func(a, b RemovedDevice) int {
+		return cmp.Or(b.Removed.Compare(a.Removed), cmp.Compare(a.Name, b.Name))
+	})
 	return all, err
 }
 
-// hasEnrolledAgain reports whether the existing device e is a later enrolment of the machine that had state s. A machine's identifiers
-// prove that only with an enrol key of the same fleet; see KnownDevice.CheckEnrolKey.
+// hasEnrolledAgain reports whether the existing device e is a later enrolment of the machine that had state s. A
+// machine's identifiers prove that only with an enrol key of the same fleet; see KnownDevice.CheckEnrolKey.
 func (s deviceState) hasEnrolledAgain(e *entity) bool {
 	source, _ := identityOf(e)
-	sameMachine := source == IdentityTPM || (source != "" && slices.Equal(slices.Compact(s.elements(fieldIdentity)), e.Elements(fieldIdentity)))
-	return sameMachine && s.Sets[fieldIdentity] != nil && keyOf(e) != (model.Key{}) && string(s.Fields[fieldCreated]) != string(e.Value(fieldCreated))
+	sameMachine := source == IdentityTPM ||
+		(source != "" && slices.Equal(slices.Compact(s.elements(fieldIdentity)), e.Elements(fieldIdentity)))
+	return sameMachine && s.Sets[fieldIdentity] != nil && keyOf(e) != (model.Key{}) &&
+		string(s.Fields[fieldCreated]) != string(e.Value(fieldCreated))
 }
 
 // restrictionSets are the sets of a device that can take access away. The first two are all that administrators write.
 var restrictionSets = []string{fieldOff, model.DetailExpires, fieldReplacedKeys, fieldIdentity}
 
-// setsAfterRestore returns the sets of a device after a restore, given what is stored under the device's ID. For a machine that has
-// enrolled again, the result omits the sets that describe the enrolment.
+// setsAfterRestore returns the sets of a device after a restore, given what is stored under the device's ID. For a
+// machine that has enrolled again, the result omits the sets that describe the enrolment.
 func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
 	sets, tags, restrictions := map[string][]string{}, e.Elements(model.DetailTags), restrictionSets
 	switch {
@@ -266,7 +278,8 @@ func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
 	default:
 		sets[fieldEnrolKeys] = s.elements(fieldEnrolKeys)
 	}
-	sets[fieldBlocked] = append(s.elements(fieldBlocked), e.SuspendedElements(fieldBlocked)...) // not the block that the removal has left
+	// not the block that the removal has left
+	sets[fieldBlocked] = append(s.elements(fieldBlocked), e.SuspendedElements(fieldBlocked)...)
 	sets[model.DetailTags] = append(tags, e.SuspendedElements(model.DetailTags)...)
 	for _, set := range restrictions {
 		sets[set] = slices.Concat(s.elements(set), e.SuspendedElements(set), e.Elements(set))
@@ -299,8 +312,9 @@ func (s deviceState) removedDevice(id model.DeviceID, stored *entity) RemovedDev
 	return d
 }
 
-// RestoreDevices brings removed devices back, atomically like Apply. The error is a *BatchError. It wraps an *ExistsError if the name, key
-// or identity of a device has been taken meanwhile, an *AddressError if an address has, and ErrNotFound if the argument is out of date.
+// RestoreDevices brings removed devices back, atomically like Apply. The error is a *BatchError. It wraps an
+// *ExistsError if the name, key or identity of a device has been taken meanwhile, an *AddressError if an address has,
+// and ErrNotFound if the argument is out of date.
 func (w Writer) RestoreDevices(ctx context.Context, removed []RemovedDevice) error {
 	return w.Apply(ctx, Change{Restore: removed})
 }
@@ -322,7 +336,8 @@ func restoreSteps(removed []RemovedDevice) ([]step, error) {
 	return steps, nil
 }
 
-// checkRestore returns the error of RestoreDevices for one device. The same change renames the existing devices with the given keys.
+// checkRestore returns the error of RestoreDevices for one device. The same change renames the existing devices with
+// the given keys.
 func (t *tx) checkRestore(d RemovedDevice, renamed map[model.Key]bool) error {
 	e, err := t.Entity(refOfDevice(d.ID))
 	if err != nil {
@@ -342,7 +357,9 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[model.Key]bool) error {
 	if i := slices.IndexFunc(holders, func(k model.Key) bool { return !renamed[k] && k != d.Key }); i >= 0 {
 		return &ExistsError{Field: "name", Value: d.Name, ID: model.KeyString(holders[i])}
 	}
-	wanted := model.Device{Name: d.Name, Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil })}
+	wanted := model.Device{
+		Name: d.Name, Addresses: filter(d.Addresses, func(a netip.Addr) bool { return claimOf(e, a) == nil }),
+	}
 	if e.Alive() {
 		return t.checkAddressesFree(wanted)
 	}
@@ -378,7 +395,8 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	}
 	delete(sets, model.DetailTags)
 	for _, set := range sortedKeys(sets) {
-		for _, element := range sets[set] { // a restriction must stay even if another gateway has replaced it, and then removed the device too
+		// a restriction must stay even if another gateway has replaced it, and then removed the device too
+		for _, element := range sets[set] {
 			if err := t.Add(r, set, element); err != nil {
 				return err
 			}
@@ -400,7 +418,8 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 	return t.forgetRemoval(d.ID)
 }
 
-// restoreOnto gives an existing device the fields of state s that administrators write. Its keys and its enrolment stay.
+// restoreOnto gives an existing device the fields of state s that administrators write. Its keys and its enrolment
+// stay.
 func (t *tx) restoreOnto(r ref, s deviceState) error {
 	fields := map[string][]byte{}
 	for _, name := range slices.Concat(model.DetailNames, addressFields(t.Stored(r)), []string{fieldCreated, fieldNetworks, fieldRuleID}) {

@@ -27,21 +27,24 @@ func compareRecords(a, b *model.DeviceRecord) int {
 	return compareKeys(a.Key, b.Key)
 }
 
-// deviceTable holds all devices in memory, at about 600 bytes each. It serves reads outside transactions, even after Close. Of
-// these reads, only FindDevice also uses the database, which may be one commit ahead. The committer updates the table before the
-// digest changes, and before subscribers or writers learn of a commit.
+// deviceTable holds all devices in memory, at about 600 bytes each. It serves reads outside transactions, even after
+// Close. Of these reads, only FindDevice also uses the database, which may be one commit ahead. The committer updates
+// the table before the digest changes, and before subscribers or writers learn of a commit.
 type deviceTable struct {
-	files map[[3]string]*model.DeviceFile // cache keyed by the file, key-in-use and client cells; only the committer uses it
+	// cache keyed by the file, key-in-use and client cells; only the committer uses it
+	files map[[3]string]*model.DeviceFile
 	// Only the committer uses these two.
-	rekeyed    map[model.DeviceID]model.Key        // the keys that differ from the ID of their device
-	sharedKeys map[model.Key][]*model.DeviceRecord // the devices of each key that several devices have; see ErrSharedKey
+	rekeyed map[model.DeviceID]model.Key // the keys that differ from the ID of their device
+	// the devices of each key that several devices have; see ErrSharedKey
+	sharedKeys map[model.Key][]*model.DeviceRecord
 
 	mu         sync.RWMutex // guards the fields below
 	byKey      map[model.Key]*model.DeviceRecord
 	received   map[model.Key]model.Received // see SaveContacts
 	lastSeen   map[model.Key]int64          // see LastSeen; Unix seconds
 	defaultMTU int                          // SettingDeviceMTU; 0: not set
-	changed    map[model.Key]bool           // devices changed since the sorted slice was built; nil forces a full rebuild
+	// devices changed since the sorted slice was built; nil forces a full rebuild
+	changed map[model.Key]bool
 
 	downloadLimits, uploadLimits model.TagLimits // the settings; guarded by mu
 
@@ -84,8 +87,8 @@ func (s *Store) loadDevices(txn snapshot) error {
 	return err
 }
 
-// updateDevices applies a commit to the table. Readers see all of it or nothing. It returns the keys whose devices have changed,
-// perhaps with repetitions.
+// updateDevices applies a commit to the table. Readers see all of it or nothing. It returns the keys whose devices have
+// changed, perhaps with repetitions.
 func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity) (keys []model.Key) {
 	x := &s.devices
 	records, mtu := map[model.DeviceID]*model.DeviceRecord{}, x.defaultMTU
@@ -119,8 +122,8 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 	return keys
 }
 
-// replace replaces the record of a device, and appends the affected keys to keys. A nil record removes the device. The caller must
-// hold x.mu.
+// replace replaces the record of a device, and appends the affected keys to keys. A nil record removes the device. The
+// caller must hold x.mu.
 func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.DeviceRecord) []model.Key {
 	old := cmp.Or(x.rekeyed[id], model.Key(id))
 	if i := slices.IndexFunc(x.holders(old), func(o *model.DeviceRecord) bool { return o.ID == id }); i >= 0 {
@@ -193,8 +196,8 @@ func (s *Store) newRecord(r ref, e *entity) *model.DeviceRecord {
 	return d
 }
 
-// keepsAddress reports whether a device wins an address that it claims. It reads the database only if several devices claim the
-// address, and returns false if that read fails.
+// keepsAddress reports whether a device wins an address that it claims. It reads the database only if several devices
+// claim the address, and returns false if that read fails.
 func (s *Store) keepsAddress(id model.DeviceID, a netip.Addr) bool {
 	if _, contested := s.addressConflicts[string(addressConflictKey(a))]; !contested {
 		return true
@@ -210,7 +213,8 @@ func (s *Store) keepsAddress(id model.DeviceID, a netip.Addr) bool {
 	return owner == id
 }
 
-// sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few files.
+// sharedFile returns a device's file from the cache, and decodes it if it is missing. Most devices have one of a few
+// files.
 func (x *deviceTable) sharedFile(e *entity) *model.DeviceFile {
 	cells := [3]string{string(e.Value(fieldFile)), string(e.Value(fieldKeyInUse)), string(e.Value(fieldClient))}
 	if x.files[cells] == nil {
@@ -237,7 +241,8 @@ func (x *deviceTable) record(key model.Key) (*model.DeviceRecord, error) {
 	return nil, fmt.Errorf("device %s: %w", model.KeyString(key), model.ErrNotFound)
 }
 
-// Device returns a copy of a device, which the caller owns, or an error that wraps ErrNotFound. It works even after Close.
+// Device returns a copy of a device, which the caller owns, or an error that wraps ErrNotFound. It works even after
+// Close.
 func (s *Store) Device(key model.Key) (model.Device, error) {
 	record, err := s.DeviceRecord(key)
 	if err != nil {
@@ -255,7 +260,8 @@ func (s *Store) CountDevices() int {
 	return len(s.devices.byKey)
 }
 
-// DevicesWhere returns the keys of the devices that match, in the order of Devices. It holds no lock while it calls match.
+// DevicesWhere returns the keys of the devices that match, in the order of Devices. It holds no lock while it calls
+// match.
 func (s *Store) DevicesWhere(match func(*model.DeviceRecord) bool) (keys []model.Key) {
 	for _, d := range s.Devices() {
 		if match(d) {
@@ -265,8 +271,8 @@ func (s *Store) DevicesWhere(match func(*model.DeviceRecord) bool) (keys []model
 	return keys
 }
 
-// Devices returns all devices of one committed state, sorted by [model.CompareNames] and then by key. The slice is shared and must not be
-// modified. Only the devices that have changed since the last call are sorted again.
+// Devices returns all devices of one committed state, sorted by [model.CompareNames] and then by key. The slice is
+// shared and must not be modified. Only the devices that have changed since the last call are sorted again.
 func (s *Store) Devices() []*model.DeviceRecord {
 	x := &s.devices
 	x.sorting.Lock()
@@ -311,20 +317,21 @@ func (x *deviceTable) takeChanged() (fresh []*model.DeviceRecord, changed map[mo
 type Access struct {
 	PresharedKey model.Key      // zero: none
 	Addresses    []netip.Prefix // Device.Addresses, each as a prefix of full length
-	Backups      []gateway.ID   // backup gateways of the device's client or, without one, of its last configuration file
-	Endpoint     netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
-	Received     model.Received // see SaveContacts; Timestamp is zero if none was received since the last clock reset
-	Expires      time.Time      // zero: never
-	Keepalive    uint16         // in seconds; 0: never
-	MTU          uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
-	Enabled      bool
-	HasClient    bool // see DeviceFile.Client
+	// backup gateways of the device's client or, without one, of its last configuration file
+	Backups   []gateway.ID
+	Endpoint  netip.Addr     // endpoint in the last configuration file; invalid if that is a host name or unknown
+	Received  model.Received // see SaveContacts; Timestamp is zero if none was received since the last clock reset
+	Expires   time.Time      // zero: never
+	Keepalive uint16         // in seconds; 0: never
+	MTU       uint16         // from its configuration file, or else SettingDeviceMTU; 0 if neither is set
+	Enabled   bool
+	HasClient bool // see DeviceFile.Client
 
 	Download, Upload model.SpeedLimit
 }
 
-// Access returns the device data that a handshake needs, or an error that wraps ErrNotFound. It does not read the database. A
-// change is visible here before subscribers or the writer are notified.
+// Access returns the device data that a handshake needs, or an error that wraps ErrNotFound. It does not read the
+// database. A change is visible here before subscribers or the writer are notified.
 func (s *Store) Access(key model.Key) (Access, error) {
 	x := &s.devices
 	x.mu.RLock()
@@ -335,8 +342,9 @@ func (s *Store) Access(key model.Key) (Access, error) {
 		return Access{}, err
 	}
 	a := Access{
-		PresharedKey: d.PresharedKey, Expires: d.Expires, Keepalive: d.Keepalive, Enabled: d.Enabled, HasClient: d.File.Client != nil,
-		Received: received.Max(model.Received{Reset: d.ClockReset}), Addresses: make([]netip.Prefix, len(d.Addresses)),
+		PresharedKey: d.PresharedKey, Expires: d.Expires, Keepalive: d.Keepalive, Enabled: d.Enabled,
+		HasClient: d.File.Client != nil,
+		Received:  received.Max(model.Received{Reset: d.ClockReset}), Addresses: make([]netip.Prefix, len(d.Addresses)),
 	}
 	a.Download, a.Upload = s.SpeedLimits(&d.Details)
 	for i, addr := range d.Addresses {
@@ -373,8 +381,8 @@ func (t *tx) resetClock(r ref, e *entity, now time.Time) error {
 	return t.Write(r, cell{Field: fieldClockReset, Rank: rank, Value: []byte(model.FormatTime(now))})
 }
 
-// LastSeen returns when SaveContacts last stored a newer timestamp of a device, or the zero time if it never did. That is when
-// this gateway learned of the device's last handshake initiation.
+// LastSeen returns when SaveContacts last stored a newer timestamp of a device, or the zero time if it never did. That
+// is when this gateway learned of the device's last handshake initiation.
 func (s *Store) LastSeen(key model.Key) time.Time {
 	s.devices.mu.RLock()
 	defer s.devices.mu.RUnlock()

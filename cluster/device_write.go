@@ -12,9 +12,9 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details, Networks and
-// File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors: *ExistsError (name or key),
-// *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
+// AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details,
+// Networks and File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors:
+// *ExistsError (name or key), *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d model.Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
 	if err := model.CheckDeviceName(name); err != nil {
@@ -47,7 +47,9 @@ func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d mod
 }
 
 // updateDevice is like update, for transactions that return a device. It records f as the device's configuration file.
-func (w Writer) updateDevice(ctx context.Context, f model.DeviceFile, run func(*tx) (model.Device, error)) (model.Device, error) {
+func (w Writer) updateDevice(
+	ctx context.Context, f model.DeviceFile, run func(*tx) (model.Device, error),
+) (model.Device, error) {
 	var d model.Device
 	err := w.write(ctx, func(t *tx) (err error) {
 		if d, err = run(t); err != nil {
@@ -62,7 +64,9 @@ func (w Writer) updateDevice(ctx context.Context, f model.DeviceFile, run func(*
 }
 
 // addDevice adds a device. It gets the wanted ID if that is free.
-func (t *tx) addDevice(wanted model.DeviceID, name string, key model.Key, psk *model.Key, created time.Time) (model.Device, error) {
+func (t *tx) addDevice(
+	wanted model.DeviceID, name string, key model.Key, psk *model.Key, created time.Time,
+) (model.Device, error) {
 	if err := t.checkNameFree(name, key); err != nil {
 		return model.Device{}, err
 	}
@@ -87,16 +91,17 @@ func (t *tx) putPresharedKey(r ref, psk *model.Key) error {
 	return t.PutChanged(r, map[string][]byte{fieldPSK: psk[:]})
 }
 
-// createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag that an earlier
-// device with its ID has left behind. It does get the restrictions, which the earlier device's removal had not seen, and
-// the block.
+// createNewDevice is createDevice for a device that is not restored. A tag may give access, so the device gets no tag
+// that an earlier device with its ID has left behind. It does get the restrictions, which the earlier device's removal
+// had not seen, and the block.
 func (t *tx) createNewDevice(id model.DeviceID, key model.Key, fields map[string][]byte) (model.Device, error) {
 	earlier, err := t.Entity(refOfDevice(id))
 	if err != nil {
 		return model.Device{}, err
 	}
 	wanted := id
-	if id == key && wasReplaced(earlier, key) { // a concurrent write to the earlier device is meant for the holder of another key
+	// a concurrent write to the earlier device is meant for the holder of another key
+	if id == key && wasReplaced(earlier, key) {
 		id = sha256.Sum256(id[:])
 	}
 	d, err := t.createDevice(id, key, fields)
@@ -117,7 +122,8 @@ func (t *tx) createNewDevice(id model.DeviceID, key model.Key, fields map[string
 	return d, nil
 }
 
-// createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID if that is free.
+// createDevice creates a device with the given fields, and allocates missing addresses. The device gets the wanted ID
+// if that is free.
 func (t *tx) createDevice(wanted model.DeviceID, key model.Key, fields map[string][]byte) (model.Device, error) {
 	id, err := t.freeID(wanted)
 	if err != nil {
@@ -157,9 +163,9 @@ func (t *tx) allocateMissing(key model.Key, fields map[string][]byte) error {
 	return nil
 }
 
-// allocating is the reader with which createDevice builds its result. It answers every lookup in the address index with the new
-// device's ID. The real index is updated only at the end of the transaction, so it does not list the new device yet. With the real
-// index, deviceOf would omit the device's addresses from the result.
+// allocating is the reader with which createDevice builds its result. It answers every lookup in the address index with
+// the new device's ID. The real index is updated only at the end of the transaction, so it does not list the new device
+// yet. With the real index, deviceOf would omit the device's addresses from the result.
 type allocating struct {
 	reader
 	id model.DeviceID
@@ -183,9 +189,10 @@ func (t *tx) checkNameFree(name string, but model.Key) error {
 	return err
 }
 
-// allocate returns a free address for an address field. It skips addresses that an access rule names specifically. Addresses are
-// derived from the device's key, so a user could otherwise choose a key that yields such an address, and gain the rule's access. If
-// an imported IPv6 prefix is full, allocate returns the zero address, since that prefix cannot grow.
+// allocate returns a free address for an address field. It skips addresses that an access rule names specifically.
+// Addresses are derived from the device's key, so a user could otherwise choose a key that yields such an address, and
+// gain the rule's access. If an imported IPv6 prefix is full, allocate returns the zero address, since that prefix
+// cannot grow.
 func (t *tx) allocate(key model.Key, field string) (a netip.Addr, err error) {
 	if t.allocatesIn == nil {
 		pool, err := t.pool()
@@ -236,10 +243,12 @@ func (t *tx) allocate(key model.Key, field string) (a netip.Addr, err error) {
 	return a, errors.Join(err, full)
 }
 
-// disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this disable.
+// disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this
+// disable.
 func (t *tx) disable(r ref) error { return t.Add(r, fieldOff, offDisabled) }
 
-// enable undoes disable and a block, and does not approve the device. Errors: errReplacedKey, errEnrolledTwice, and those of lift.
+// enable undoes disable and a block, and does not approve the device. Errors: errReplacedKey, errEnrolledTwice, and
+// those of lift.
 func (t *tx) enable(r ref) error {
 	if hasReplacedKey(t.Stored(r)) {
 		return fmt.Errorf("%s: %w", t.Stored(r).Value(fieldName), errReplacedKey)
@@ -273,8 +282,8 @@ type BatchError struct {
 func (e *BatchError) Error() string { return fmt.Sprintf("device %d: %v", e.Index+1, e.Err) }
 func (e *BatchError) Unwrap() error { return e.Err }
 
-// AddDevices adds the devices whose keys do not exist yet, so it can be retried after a failure. Errors: those of PlanDevices
-// and Apply.
+// AddDevices adds the devices whose keys do not exist yet, so it can be retried after a failure. Errors: those of
+// PlanDevices and Apply.
 func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 	pool, err := s.Pool()
 	if err != nil {
@@ -297,8 +306,8 @@ func (s *Store) AddDevices(ctx context.Context, want []DesiredDevice) error {
 // DeviceChange is a partial update of a device. Nil fields are left unchanged.
 type DeviceChange struct {
 	Name *string // is written even if it is unchanged, which makes the author its NameSource
-	// Enabled enables or disables the device. Enabling neither approves the device, nor undoes a concurrent disable on another
-	// gateway.
+	// Enabled enables or disables the device. Enabling neither approves the device, nor undoes a concurrent disable on
+	// another gateway.
 	Enabled    *bool
 	Approve    bool                  // ends the wait for approval; a device that was also disabled stays disabled
 	Networks   []model.BranchNetwork // replaces the networks behind the device; an empty list clears them
@@ -317,13 +326,16 @@ func (c DeviceChange) TagsOf(d model.Details) (model.Tags, error) {
 	return d.Tags.With(c.Tag, c.Untag)
 }
 
-// ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single device.
-// Errors: ErrNotFound (wrapped), *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError, ErrSharedKey.
+// ChangeDevices applies the same change to each device, atomically like Apply. Name and Networks require a single
+// device. Errors: ErrNotFound (wrapped), *fault.Error, *ExistsError, *DetailError, *BranchError, *LimitError,
+// ErrSharedKey.
 func (w Writer) ChangeDevices(ctx context.Context, keys []model.Key, c DeviceChange) error {
 	var claims Change
 	if c.Networks != nil || c.Name != nil {
 		if len(keys) != 1 {
-			return &LimitError{What: "number of devices whose name or networks are set at once", Got: len(keys), Min: 1, Max: 1}
+			return &LimitError{
+				What: "number of devices whose name or networks are set at once", Got: len(keys), Min: 1, Max: 1,
+			}
 		}
 		d, err := w.store.Device(keys[0])
 		if err != nil {

@@ -37,7 +37,8 @@ const (
 // Valid reports whether a Difference from another gateway is within the bounds of those that Differences returns.
 func (d Difference) Valid() bool {
 	unfit := func(text string) bool { return !isShortLine(text) }
-	return len(d.Fields) <= maxDifferenceFields && !slices.ContainsFunc(append([]string{d.Kind, d.Name, d.Change}, d.Fields...), unfit) &&
+	return len(d.Fields) <= maxDifferenceFields &&
+		!slices.ContainsFunc(append([]string{d.Kind, d.Name, d.Change}, d.Fields...), unfit) &&
 		d.At.Year() >= 0 && d.At.Year() <= 9999 // JSON has no other time
 }
 
@@ -51,8 +52,9 @@ func shortLine(text string) string {
 	return text
 }
 
-// Differences returns the objects with changes that a replica with the given digest lacks: first the revocations, and then the newest.
-// The result omits the gateways' own records, such as the audit log and logins. At most 10,000 cells of objects are examined.
+// Differences returns the objects with changes that a replica with the given digest lacks: first the revocations, and
+// then the newest. The result omits the gateways' own records, such as the audit log and logins. At most 10,000 cells
+// of objects are examined.
 func (s *Store) Differences(digest []byte) (all []Difference, err error) {
 	err = s.View(func(txn snapshot) error {
 		missing, cells := map[ref][]string{}, 0
@@ -76,14 +78,16 @@ func (s *Store) Differences(digest []byte) (all []Difference, err error) {
 		return nil
 	})
 	slices.SortStableFunc(all, func(a, b Difference) int {
-		return cmp.Or(strings.Compare(flagText(b.Revokes), flagText(a.Revokes)), b.At.Compare(a.At), strings.Compare(a.Name, b.Name))
+		return cmp.Or(strings.Compare(flagText(b.Revokes), flagText(a.Revokes)), b.At.Compare(a.At),
+			strings.Compare(a.Name, b.Name))
 	})
 	return all, err
 }
 
 // isObject reports whether a field belongs to something that administrators know.
 func isObject(r ref, field string) bool {
-	return hasFlag(r, field, revokes) || (!hasFlag(r, field, unreviewed) && r.Kind() != kindRemoval && r.Kind() != crdt.KindConflict)
+	return hasFlag(r, field, revokes) ||
+		(!hasFlag(r, field, unreviewed) && r.Kind() != kindRemoval && r.Kind() != crdt.KindConflict)
 }
 
 // differenceOf describes the given fields of an entity.
@@ -116,7 +120,8 @@ func differenceOf(txn snapshot, r ref, fields []string) (Difference, error) {
 	return d, err
 }
 
-// changeLabel names a changed field. The label "enabled" would suggest the opposite for a device that has been disabled.
+// changeLabel names a changed field. The label "enabled" would suggest the opposite for a device that has been
+// disabled.
 func changeLabel(r ref, e *entity, field string) string {
 	if isDevice(r) && crdt.BaseField(field) == fieldOff && !enabled(e) {
 		return "disabled"

@@ -9,8 +9,8 @@ import (
 
 const defaultDevicePort = 51820
 
-// DNS returns the name server settings as they would be after the given changes, which may be nil. Settings are not validated
-// during replication, so an invalid value counts as unset.
+// DNS returns the name server settings as they would be after the given changes, which may be nil. Settings are not
+// validated during replication, so an invalid value counts as unset.
 func (s *Store) DNS(changes map[string][]byte) (d model.DNS) {
 	c := s.config.Load()
 	value := func(name string) string {
@@ -29,7 +29,8 @@ func (s *Store) DNS(changes map[string][]byte) (d model.DNS) {
 	return d
 }
 
-// InnerAddresses returns the addresses that every gateway has inside the tunnel. The addresses that new devices use come first.
+// InnerAddresses returns the addresses that every gateway has inside the tunnel. The addresses that new devices use
+// come first.
 func (p Pool) InnerAddresses() (all []netip.Addr) {
 	seen := map[netip.Addr]bool{}
 	for _, prefix := range p.All() {

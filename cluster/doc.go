@@ -1,11 +1,12 @@
-// Package cluster is the replicated configuration: devices, gateways, settings, users, logins, tokens, shared keys and the audit
-// log. Every gateway has a full copy on disk, accepts changes without coordination, and merges the changes of the others.
+// Package cluster is the replicated configuration: devices, gateways, settings, users, logins, tokens, shared keys and
+// the audit log. Every gateway has a full copy on disk, accepts changes without coordination, and merges the changes of
+// the others.
 //
-// The package does no networking. Replicas synchronize through four methods of [Store]: Digest, Delta, Merge and Changed; the
-// caller transports the bytes.
+// The package does no networking. Replicas synchronize through four methods of [Store]: Digest, Delta, Merge and
+// Changed; the caller transports the bytes.
 //
-// Package crdt does the storing and merging; read its documentation first. This package gives the entities their meaning.
-// Package model has the types, parsers and checks that need no store.
+// Package crdt does the storing and merging; read its documentation first. This package gives the entities their
+// meaning. Package model has the types, parsers and checks that need no store.
 // Each kind of entity is declared once, in the file that reads and writes it:
 //
 //	kind.go          what a declaration says; fields are secret unless they are marked public

@@ -13,19 +13,23 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A member that enters a renewal drops the writes of third gateways that the base lacks, because it cannot tell them from forgeries. It
-// keeps them aside, in records that are replicated like other entities. dropped_conflict.go lists and applies the records.
+// A member that enters a renewal drops the writes of third gateways that the base lacks, because it cannot tell them
+// from forgeries. It keeps them aside, in records that are replicated like other entities. dropped_conflict.go lists
+// and applies the records.
 
-// kindDropped is the kind of a record. The ID is a hash of the value, so members that drop the same write make the same record.
+// kindDropped is the kind of a record. The ID is a hash of the value, so members that drop the same write make the same
+// record.
 const kindDropped = crdt.KindDropped
 
 var _ = declare(kind{
-	name: kindDropped, Kind: crdt.Kind{NoFutureStamps: true}, noun: "dropped change", automatic: true, index: (*tx).indexDropped,
+	name: kindDropped, Kind: crdt.Kind{NoFutureStamps: true}, noun: "dropped change", automatic: true,
+	index:  (*tx).indexDropped,
 	fields: []field{{name: "*", flags: unreviewed | crdt.Unbounded}},
 	audit:  func(rec *AuditRecord, _ []byte, _, _ *entity) { rec.Action, rec.Changes = "resolve", nil },
 })
 
-// A thief can cause any number of dropped writes. Revocations have a limit of their own, so that other writes cannot crowd them out.
+// A thief can cause any number of dropped writes. Revocations have a limit of their own, so that other writes cannot
+// crowd them out.
 const (
 	maxDropped        = 2000     // records of each of the two classes
 	droppedUnit       = 4 << 10  // a record counts once for each so many bytes
@@ -36,17 +40,20 @@ const (
 // droppedCountKey is the local key that counts the records of one class.
 func droppedCountKey(revokes bool) []byte { return []byte("mdropped" + flagText(revokes)) }
 
-// droppedRecord holds the dropped cells of one transaction on one entity. If the entity's creation was dropped, it holds all cells of the
-// entity. A record without cells says that further writes were dropped, for which there was no room.
+// droppedRecord holds the dropped cells of one transaction on one entity. If the entity's creation was dropped, it
+// holds all cells of the entity. A record without cells says that further writes were dropped, for which there was no
+// room.
 type droppedRecord struct {
 	Renewal epoch.ID      `cbor:"1,keyasint"`
 	Ref     []byte        `cbor:"2,keyasint,omitempty"`
 	Cells   []droppedCell `cbor:"3,keyasint,omitempty"`
 	Revokes bool          `cbor:"4,keyasint,omitempty"` // the class of the record
-	Final   bool          `cbor:"5,keyasint,omitempty"` // nobody will send the write again: its author has dropped it, or it is purged
-	Omitted bool          `cbor:"6,keyasint,omitempty"` // the values were too large to keep
+	// nobody will send the write again: its author has dropped it, or it is purged
+	Final   bool `cbor:"5,keyasint,omitempty"`
+	Omitted bool `cbor:"6,keyasint,omitempty"` // the values were too large to keep
 
-	// By is the replica that had no room, in a record without cells. Dismissing the record must not hide what other members drop later.
+	// By is the replica that had no room, in a record without cells. Dismissing the record must not hide what other
+	// members drop later.
 	By crdt.ReplicaID `cbor:"7,keyasint,omitzero"`
 }
 
@@ -63,15 +70,17 @@ type droppedCell struct {
 // add plans to add rules and expectations.
 func (d *droppedRecord) add(c cell) {
 	d.Cells = append(d.Cells, droppedCell{
-		Field: c.Field, Generation: c.Generation, Rank: c.Rank, Time: c.Stamp.Time, Seq: c.Seq, Replica: c.Stamp.Replica,
-		Value: c.Value, Suspended: c.Suspended,
+		Field: c.Field, Generation: c.Generation, Rank: c.Rank, Time: c.Stamp.Time, Seq: c.Seq,
+		Replica: c.Stamp.Replica,
+		Value:   c.Value, Suspended: c.Suspended,
 	})
 }
 
 func (d *droppedRecord) cells() (all []cell) {
 	for _, c := range d.Cells {
 		all = append(all, cell{
-			Field: c.Field, Generation: c.Generation, Rank: c.Rank, Stamp: crdt.Stamp{Time: c.Time, Replica: c.Replica}, Seq: c.Seq,
+			Field: c.Field, Generation: c.Generation, Rank: c.Rank, Stamp: crdt.Stamp{Time: c.Time, Replica: c.Replica},
+			Seq:   c.Seq,
 			Value: c.Value, Suspended: c.Suspended,
 		})
 	}
@@ -108,11 +117,13 @@ func decodeDropped(id []byte, e *entity) (d droppedRecord, ok bool) {
 	if !ok || len(rest) > 0 || len(r.ID()) == 0 {
 		return droppedRecord{}, false
 	}
-	return d, !slices.ContainsFunc(d.cells(), func(c cell) bool { return c.Stamp.Time >= crdt.MaxCount || !isKeptAside(r, &c) })
+	return d, !slices.ContainsFunc(d.cells(), func(c cell) bool {
+		return c.Stamp.Time >= crdt.MaxCount || !isKeptAside(r, &c)
+	})
 }
 
-// isKeptAside reports whether a dropped cell is worth a record. That is not so for what gateways write on their own, and for the
-// credentials that a renewal ends anyway.
+// isKeptAside reports whether a dropped cell is worth a record. That is not so for what gateways write on their own,
+// and for the credentials that a renewal ends anyway.
 func isKeptAside(r ref, c *cell) bool {
 	switch k := kindOf(r); k.name {
 	case kindAdmission:
@@ -123,7 +134,8 @@ func isKeptAside(r ref, c *cell) bool {
 	case kindGateway:
 		by := c.Stamp.Replica.Node()
 		return c.Field != existence && (hasFlag(r, c.Field, conflicts) || !bytes.Equal(r.ID(), by[:]))
-	case string(GrantEnrolKey): // the key is void, but a configuration file could add it again unless it is deleted for good
+	// the key is void, but a configuration file could add it again unless it is deleted for good
+	case string(GrantEnrolKey):
 		return isDeletion(*c) && len(c.Value) > 0
 	case kindSetting:
 		return !slices.Contains(slices.Collect(maps.Values(firstKeys)), string(r.ID()))
@@ -164,12 +176,13 @@ func keepDropped(t *crdt.Tx, drop crdt.Drop) error {
 	return putDropped(t, drop.Renewal.ID, droppedRecords(drop))
 }
 
-// forgottenRecords returns the record of a removal for each forgotten gateway that a renewal lists as a member. The cells of the
-// departure are deleted, so the removal has no author.
+// forgottenRecords returns the record of a removal for each forgotten gateway that a renewal lists as a member. The
+// cells of the departure are deleted, so the removal has no author.
 func forgottenRecords(renewal *epoch.Epoch, forgotten []gateway.ID) (all []droppedRecord) {
 	removal := cell{Field: fieldRemoved + gateway.ID{}.String()}
 	for _, n := range filter(forgotten, renewal.Lists) {
-		all = append(all, recordOf(crdt.Drop{Renewal: renewal, Ref: admissionRef(n), Was: &entity{}}, []cell{removal}, true))
+		all = append(all,
+			recordOf(crdt.Drop{Renewal: renewal, Ref: admissionRef(n), Was: &entity{}}, []cell{removal}, true))
 	}
 	return all
 }
@@ -189,7 +202,9 @@ func droppedRecords(drop crdt.Drop) (all []droppedRecord) {
 	all = filter(all, func(d droppedRecord) bool {
 		return slices.ContainsFunc(d.Cells, func(c droppedCell) bool { return !hasFlag(drop.Ref, c.Field, unreviewed) })
 	})
-	slices.SortStableFunc(all, func(a, b droppedRecord) int { return cmp.Compare(flagText(b.Revokes), flagText(a.Revokes)) })
+	slices.SortStableFunc(all, func(a, b droppedRecord) int {
+		return cmp.Compare(flagText(b.Revokes), flagText(a.Revokes))
+	})
 	return all
 }
 
@@ -223,7 +238,8 @@ func byTransaction(cells []cell) (groups [][]cell) {
 	return groups
 }
 
-// putDropped writes the records of one entity. In place of those for which there is no room, it writes a record without cells.
+// putDropped writes the records of one entity. In place of those for which there is no room, it writes a record without
+// cells.
 func putDropped(t *crdt.Tx, renewal epoch.ID, all []droppedRecord) error {
 	size := 0
 	for _, d := range all {
@@ -254,8 +270,8 @@ func hasFields(e *entity) bool {
 	return slices.ContainsFunc(e.Cells, func(c cell) bool { return c.Field != existence })
 }
 
-// putDroppedValue writes a record, unless the record exists or has been resolved. It writes to no entity that has fields, because forged
-// cells could make the write fail, and keep the member out of the renewal.
+// putDroppedValue writes a record, unless the record exists or has been resolved. It writes to no entity that has
+// fields, because forged cells could make the write fail, and keep the member out of the renewal.
 func putDroppedValue(t *crdt.Tx, value []byte) error {
 	at := crdt.RefOf(kindDropped, droppedID(value))
 	e, err := t.Entity(at)
@@ -263,7 +279,8 @@ func putDroppedValue(t *crdt.Tx, value []byte) error {
 		return err
 	}
 	if e.Generation() == 0 {
-		if err := t.Write(at, cell{Generation: 1}); err != nil { // the same at all members, so that a resolution ends every copy
+		// the same at all members, so that a resolution ends every copy
+		if err := t.Write(at, cell{Generation: 1}); err != nil {
 			return err
 		}
 	}
@@ -316,9 +333,9 @@ func (d *droppedRecord) unsent(from reader) (all []cell, err error) {
 	return all, nil
 }
 
-// isObsolete reports whether the authors have sent all writes of a record again, or applying the record would change nothing. The latter
-// counts only if the record is stable, that is, if all members have acknowledged it. Until then a member may have a write that makes the
-// record matter, such as the addition of the device that the record removes.
+// isObsolete reports whether the authors have sent all writes of a record again, or applying the record would change
+// nothing. The latter counts only if the record is stable, that is, if all members have acknowledged it. Until then a
+// member may have a write that makes the record matter, such as the addition of the device that the record removes.
 func (d *droppedRecord) isObsolete(txn snapshot, stable bool) (bool, error) {
 	unsent, err := d.unsent(txn)
 	if err != nil || len(unsent) == 0 || !stable {
@@ -334,8 +351,8 @@ func (d *droppedRecord) isObsolete(txn snapshot, stable bool) (bool, error) {
 	return len(c.Changes) == 0, err
 }
 
-// ForgetResentWrites deletes the records of dropped writes that their authors have sent again, or that would change nothing at any
-// member. Call it regularly.
+// ForgetResentWrites deletes the records of dropped writes that their authors have sent again, or that would change
+// nothing at any member. Call it regularly.
 func (s *Store) ForgetResentWrites(ctx context.Context) error {
 	var obsolete []ref
 	err := s.viewMembership(func(txn snapshot, v *membership) error {

@@ -16,8 +16,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A record of dropped writes (see dropped.go) is listed as a conflict for as long as applying the record would change something.
-// A record may be forged, so applying must write only what the list shows. Both take their cells from droppedRecord.missing.
+// A record of dropped writes (see dropped.go) is listed as a conflict for as long as applying the record would change
+// something. A record may be forged, so applying must write only what the list shows. Both take their cells from
+// droppedRecord.missing.
 
 // droppedConflicts returns the conflicts whose reason is Dropped, unsorted.
 func droppedConflicts(txn snapshot) (all []Conflict, err error) {
@@ -81,19 +82,20 @@ func (d *droppedRecord) leftBehind(e *entity, cells []cell) []cell {
 	})
 }
 
-// suspended returns the restrictions that a device had when the given cells removed it, and that the device e lacks. A restore must
-// bring those back.
+// suspended returns the restrictions that a device had when the given cells removed it, and that the device e lacks. A
+// restore must bring those back.
 func (d *droppedRecord) suspended(e *entity, cells []cell) []cell {
 	r := ref(d.Ref)
 	return filter(cells, func(c cell) bool {
-		return isDevice(r) && c.IsSuspended() && hasFlag(r, c.Field, narrows) && !e.Has(crdt.BaseField(c.Field), string(c.Value))
+		return isDevice(r) && c.IsSuspended() && hasFlag(r, c.Field, narrows) &&
+			!e.Has(crdt.BaseField(c.Field), string(c.Value))
 	})
 }
 
 func isDeletion(c cell) bool { return c.Field == existence && !isCreation(c) }
 
-// replacedBy returns the addition that applying the cell c removes from the entity e, nil if there is none. In a forged record, the
-// addition can have another element than c.
+// replacedBy returns the addition that applying the cell c removes from the entity e, nil if there is none. In a forged
+// record, the addition can have another element than c.
 func replacedBy(e *entity, c *cell) *cell {
 	if now := e.Get(c.Field); now != nil && now.IsAddition() {
 		return now
@@ -101,7 +103,8 @@ func replacedBy(e *entity, c *cell) *cell {
 	return nil
 }
 
-// lacks reports whether a dropped field is neither in effect in the entity e, nor replaced by a write that has seen the field.
+// lacks reports whether a dropped field is neither in effect in the entity e, nor replaced by a write that has seen the
+// field.
 func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 	now := e.Get(c.Field)
 	switch kind := ref(d.Ref).Kind(); {
@@ -127,7 +130,8 @@ func (d *droppedRecord) lacks(e *entity, c *cell) bool {
 	return !now.Saw(c) && (d.Omitted || !bytes.Equal(now.Value, c.Value))
 }
 
-// describe completes a conflict from the missing cells of a record. The conflict gets no Changes if there is nothing to show.
+// describe completes a conflict from the missing cells of a record. The conflict gets no Changes if there is nothing to
+// show.
 func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	r, after := ref(d.Ref), e.Clone()
 	if !slices.ContainsFunc(cells, func(x cell) bool { return !hasFlag(r, x.Field, unreviewed) }) {
@@ -146,10 +150,12 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 			c.order, c.Other = x.Stamp, ConflictSide{Node: x.Stamp.Replica.Node(), At: x.Stamp.WallTime(), Omitted: d.Omitted}
 		}
 		c.Changes, labels = append(c.Changes, lines...), append(labels, shortLine(labelOf(r, x.Field)))
-		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if there is an entity.
+		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if
+		// there is an entity.
 		exists := e.Alive() || (x.Generation == 0 && !x.InSet()) || r.Kind() == kindSetting || r.Kind() == kindKey ||
 			crdt.BaseField(x.Field) == fieldBlocked
-		c.Revokes = c.Revokes || (exists && hasFlag(r, x.Field, revokes) && (x.Field == existence || isRevocation(r, after, &x)))
+		c.Revokes = c.Revokes ||
+			(exists && hasFlag(r, x.Field, revokes) && (x.Field == existence || isRevocation(r, after, &x)))
 	}
 	if len(c.Changes) == 0 {
 		return
@@ -161,7 +167,8 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	}
 }
 
-// changeTexts describes what applying the cell c does to the entity e. The parameter first is the first of the missing cells.
+// changeTexts describes what applying the cell c does to the entity e. The parameter first is the first of the missing
+// cells.
 func (d *droppedRecord) changeTexts(e *entity, first, c cell) (lines []string) {
 	switch {
 	case isCreation(first) && c.Field != existence && !c.InSet() && len(c.Value) == 0 && !d.Omitted:
@@ -222,7 +229,8 @@ func (r *Review) droppedBy(txn snapshot, renewal epoch.ID) error {
 	return err
 }
 
-// resolveDropped ends a conflict whose reason is Dropped. It first applies the dropped writes if the parameter apply is true.
+// resolveDropped ends a conflict whose reason is Dropped. It first applies the dropped writes if the parameter apply is
+// true.
 func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 	id, err := hex.DecodeString(c.ID)
 	if err != nil {
@@ -249,8 +257,8 @@ func (s *Store) resolveDropped(t *tx, c Conflict, apply bool) error {
 	return t.Delete(at)
 }
 
-// applyDropped repeats the writes of a record as writes of this gateway. It takes no generation, rank or time from the record, because
-// those may be forged.
+// applyDropped repeats the writes of a record as writes of this gateway. It takes no generation, rank or time from the
+// record, because those may be forged.
 func (s *Store) applyDropped(t *tx, c Conflict, d *droppedRecord) error {
 	r := ref(d.Ref)
 	e, err := t.Entity(r)
@@ -325,7 +333,8 @@ func (t *tx) addElements(r ref, cells []cell, match func(*cell) bool) error {
 	return nil
 }
 
-// repeatWrites writes the values of cells to an entity that the transaction has read. Only the first cell may be a creation.
+// repeatWrites writes the values of cells to an entity that the transaction has read. Only the first cell may be a
+// creation.
 func (t *tx) repeatWrites(r ref, cells []cell) error {
 	e := t.Stored(r)
 	if isDevice(r) {

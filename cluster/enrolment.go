@@ -17,8 +17,8 @@ import (
 // An enrol key is a grant that lets devices add themselves at any gateway. enrolment_count.go counts its uses.
 
 const (
-	// fieldEnrolment holds the ID of the enrol key with which a device was added. For an ephemeral device, ephemeralMark follows
-	// the ID.
+	// fieldEnrolment holds the ID of the enrol key with which a device was added. For an ephemeral device,
+	// ephemeralMark follows the ID.
 	fieldEnrolment = "enrolment"
 	ephemeralMark  = " ephemeral"
 
@@ -32,22 +32,26 @@ type EnrolTerms struct {
 	Tags      model.Tags `cbor:"-"`          // tags that each enrolled device gets; see putTerms
 	Approve   bool       `cbor:"-"`          // devices are disabled until somebody approves them; see putTerms
 	Ephemeral bool       `cbor:"-"`          // devices are removed some time after their last session
-	Stateless bool       `cbor:"-"`          // a machine's identifiers count as its identity; the key is kept after its expiry
+	// a machine's identifiers count as its identity; the key is kept after its expiry
+	Stateless bool `cbor:"-"`
 }
 
 func enrolmentOf(e *entity) model.Enrolment {
 	value := e.Value(fieldEnrolment)
 	if len(value) == 0 {
-		return model.Enrolment{Pending: e.Has(fieldOff, offUnapproved)} // the same key may have enrolled at another gateway
+		// the same key may have enrolled at another gateway
+		return model.Enrolment{Pending: e.Has(fieldOff, offUnapproved)}
 	}
 	text, ephemeral := strings.CutSuffix(string(value), ephemeralMark)
 	id, _ := ParseGrantID(text)
 	source, tags := identityOf(e)
-	return model.Enrolment{Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags}
+	return model.Enrolment{
+		Key: id, Ephemeral: ephemeral, Pending: e.Has(fieldOff, offUnapproved), Identity: source, Tags: tags,
+	}
 }
 
-// CheckEnrolment returns nil if another device can enrol with the key, and otherwise ErrRevoked (the key is void), ErrExpired or
-// ErrSpent.
+// CheckEnrolment returns nil if another device can enrol with the key, and otherwise ErrRevoked (the key is void),
+// ErrExpired or ErrSpent.
 func (g Grant) CheckEnrolment(now time.Time) error {
 	switch {
 	case g.Void:
@@ -68,8 +72,8 @@ type Applicant struct {
 	Identity          Identity
 }
 
-// EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for the
-// enrol key, those of [Grant.CheckEnrolment], ErrNotStateless, and those of AddDesiredDevice.
+// EnrolDevice adds a device and counts the use of the enrol key in one transaction. Errors: ErrNotFound (wrapped) for
+// the enrol key, those of [Grant.CheckEnrolment], ErrNotStateless, and those of AddDesiredDevice.
 func (s *Store) EnrolDevice(ctx context.Context, id model.GrantID, a Applicant) (model.Device, error) {
 	if err := model.ValidKey(a.Key); err != nil {
 		return model.Device{}, err
@@ -138,7 +142,10 @@ func (t *tx) addApplicant(name string, a Applicant, terms EnrolTerms, now time.T
 	if err != nil {
 		return d, err
 	} else if d.ID != a.Identity.ID {
-		return d, &ExistsError{Field: "identity", Value: model.KeyString(a.Identity.ID), ID: model.KeyString(keyOf(t.Stored(refOfDevice(a.Identity.ID))))}
+		return d, &ExistsError{
+			Field: "identity", Value: model.KeyString(a.Identity.ID),
+			ID: model.KeyString(keyOf(t.Stored(refOfDevice(a.Identity.ID)))),
+		}
 	}
 	return d, t.PutElements(refOfDevice(d.ID), fieldIdentity, a.Identity.Source+" "+string(terms.Tags))
 }
@@ -163,9 +170,9 @@ func (t *tx) useEnrolKey(id model.GrantID, now time.Time) (EnrolTerms, error) {
 	return g.Enrol, t.countUse(r, 1)
 }
 
-// RefundIfReplaced handles a device that enrolled at two gateways concurrently, which spent two uses of the enrol key. If the other
-// gateway's write won, RefundIfReplaced refunds the use that this gateway counted. After a true result, the caller must not call it
-// again for that device. In the usual case it writes nothing.
+// RefundIfReplaced handles a device that enrolled at two gateways concurrently, which spent two uses of the enrol key.
+// If the other gateway's write won, RefundIfReplaced refunds the use that this gateway counted. After a true result,
+// the caller must not call it again for that device. In the usual case it writes nothing.
 func (s *Store) RefundIfReplaced(ctx context.Context, id model.GrantID, device model.Key) (replaced bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		_, e, err := deviceWithKey(txn, device)
@@ -204,9 +211,9 @@ func nameOfHost(host string) string {
 	return cmp.Or(name, "device")
 }
 
-// freeName returns the given name if no other device has it. Otherwise it appends a suffix. The suffix is derived from the device's
-// key, so that gateways that rename the device concurrently choose the same name. freeName returns an *ExistsError if all candidates
-// are taken.
+// freeName returns the given name if no other device has it. Otherwise it appends a suffix. The suffix is derived from
+// the device's key, so that gateways that rename the device concurrently choose the same name. freeName returns an
+// *ExistsError if all candidates are taken.
 func (t *tx) freeName(name string, key model.Key) (free string, err error) {
 	stem := name[:min(len(name), maxHostName)] + "-"
 	for _, free = range []string{name, stem + hex.EncodeToString(key[:3]), stem + hex.EncodeToString(key[:7])} {
@@ -218,9 +225,9 @@ func (t *tx) freeName(name string, key model.Key) (free string, err error) {
 	return free, err
 }
 
-// SettleName renames enrolled devices that share a name with another device, which can happen after concurrent enrolments. If
-// one of the devices was added manually, it keeps the name. Otherwise the oldest device keeps it. In the usual case SettleName
-// writes nothing.
+// SettleName renames enrolled devices that share a name with another device, which can happen after concurrent
+// enrolments. If one of the devices was added manually, it keeps the name. Otherwise the oldest device keeps it. In the
+// usual case SettleName writes nothing.
 func (s *Store) SettleName(ctx context.Context, name string) error {
 	var losers idList
 	err := s.View(func(txn snapshot) (err error) {

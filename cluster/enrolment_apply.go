@@ -23,7 +23,8 @@ func (s *Store) TryEnrolKeys(edits EnrolKeyEdits) error { return s.dryRun(edits.
 
 func (e EnrolKeyEdits) steps() []step {
 	revoke := func(t *tx, id model.GrantID) error { return t.deleteGrant(grantRef(GrantEnrolKey, id)) }
-	return slices.Concat(stepsFor(e.Revoke, revoke), stepsFor(e.Add, (*tx).addEnrolKey), stepsFor(e.Change, (*tx).changeEnrolKey))
+	return slices.Concat(stepsFor(e.Revoke, revoke), stepsFor(e.Add, (*tx).addEnrolKey),
+		stepsFor(e.Change, (*tx).changeEnrolKey))
 }
 
 // addEnrolKey adds a key whose secret the caller has chosen, and may therefore have used before.
@@ -43,8 +44,8 @@ func (t *tx) addEnrolKey(g Grant) error {
 	return t.addGrant(g)
 }
 
-// changeEnrolKey replaces the expiry and the terms of a key. The key keeps its creator and its count of uses. It also keeps the
-// mark of the renewals under which it was made, so a key that predates an eviction stays void.
+// changeEnrolKey replaces the expiry and the terms of a key. The key keeps its creator and its count of uses. It also
+// keeps the mark of the renewals under which it was made, so a key that predates an eviction stays void.
 func (t *tx) changeEnrolKey(g Grant) error {
 	r := grantRef(GrantEnrolKey, g.ID)
 	e, err := t.Entity(r)

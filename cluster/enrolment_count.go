@@ -10,15 +10,16 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Each gateway counts the uses of an enrol key in a cell of its own, and refuses a device once the sum of the counts that it knows
-// reaches the limit. Concurrent uses at several gateways can therefore exceed the limit.
+// Each gateway counts the uses of an enrol key in a cell of its own, and refuses a device once the sum of the counts
+// that it knows reaches the limit. Concurrent uses at several gateways can therefore exceed the limit.
 //
-// The counters of departed gateways would fill the entity, so they are folded: one transaction removes foldBatch of them, and writes
-// their sum to a cell that is named after them. Gateways that fold the same counters concurrently write the same cell. If their
-// batches only overlap, or if a departed gateway's last count arrives late, some uses count twice. No use is ever forgotten.
+// The counters of departed gateways would fill the entity, so they are folded: one transaction removes foldBatch of
+// them, and writes their sum to a cell that is named after them. Gateways that fold the same counters concurrently
+// write the same cell. If their batches only overlap, or if a departed gateway's last count arrives late, some uses
+// count twice. No use is ever forgotten.
 const (
-	// fieldCounters is a set with one addition for each gateway, so that package crdt purges the removed counters. The field of a counter is
-	// counterPrefix and the gateway's ID. Its value is the count, in decimal.
+	// fieldCounters is a set with one addition for each gateway, so that package crdt purges the removed counters. The
+	// field of a counter is counterPrefix and the gateway's ID. Its value is the count, in decimal.
 	fieldCounters = "used"
 	counterPrefix = fieldCounters + "#"
 	// fieldFolded is followed by a hash of the folded counters. The rank is their sum.
@@ -66,8 +67,8 @@ func (t *tx) countUse(r ref, step int) error {
 	return t.Write(r, next)
 }
 
-// foldCounters folds the oldest counters of departed gateways, if there are twice as many as it folds. The oldest are least likely to
-// differ between gateways.
+// foldCounters folds the oldest counters of departed gateways, if there are twice as many as it folds. The oldest are
+// least likely to differ between gateways.
 func (t *tx) foldCounters(r ref, v *membership) error {
 	e, err := t.Entity(r)
 	if err != nil {
@@ -94,7 +95,8 @@ func (t *tx) foldCounters(r ref, v *membership) error {
 	slices.SortFunc(departed, func(a, b cell) int { return a.Stamp.Compare(b.Stamp) })
 	name, sum := sha256.New(), 0
 	for _, c := range departed[:foldBatch] {
-		if err := t.Write(r, cell{Field: c.Field, Rank: c.Rank + 1}); err != nil { // any later count outranks this removal
+		// any later count outranks this removal
+		if err := t.Write(r, cell{Field: c.Field, Rank: c.Rank + 1}); err != nil {
 			return err
 		}
 		name.Write([]byte(c.Field))

@@ -17,7 +17,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// The epochs themselves are not cells, see package crdt. An entity of kind "epoch" holds what only members may know about an epoch.
+// The epochs themselves are not cells, see package crdt. An entity of kind "epoch" holds what only members may know
+// about an epoch.
 const (
 	kindEpoch      = "epoch"       // the ID is the epoch's
 	fieldBegun     = "begun"       // what the epoch changes, for the audit log
@@ -27,7 +28,8 @@ const (
 	fieldFinished  = "finished"    // set when FinishEpoch has nothing left to do
 )
 
-// maxFullForRotation is the [epoch.Chain.PercentFull] from which only renewals are issued. The rest is left for evictions.
+// maxFullForRotation is the [epoch.Chain.PercentFull] from which only renewals are issued. The rest is left for
+// evictions.
 const maxFullForRotation = 75
 
 var _ = declare(kind{
@@ -75,9 +77,9 @@ type EpochRequest struct {
 	Renew bool
 	// Evict is the gateway whose membership ends for good; zero: none.
 	Evict gateway.ID
-	// Since, if not zero, is the earliest time of a theft. Other gateways that joined at or after that time are suspended until a
-	// member admits them again. If this gateway itself joined after that time, it cannot tell when the others joined, so it suspends
-	// them all. See also [Store.FinishEpoch].
+	// Since, if not zero, is the earliest time of a theft. Other gateways that joined at or after that time are
+	// suspended until a member admits them again. If this gateway itself joined after that time, it cannot tell when
+	// the others joined, so it suspends them all. See also [Store.FinishEpoch].
 	Since time.Time
 	// WireGuard makes a new WireGuard key. A renewal does that anyway.
 	WireGuard bool
@@ -106,7 +108,8 @@ func (r *EpochRequest) describe() string {
 	return "announce a new WireGuard key"
 }
 
-// CreateCluster writes the first epoch and the first settings of a cluster in one transaction. It fails if the store has a chain.
+// CreateCluster writes the first epoch and the first settings of a cluster in one transaction. It fails if the store
+// has a chain.
 func (s *Store) CreateCluster(ctx context.Context, settings map[string][]byte) error {
 	return s.update(ctx, func(t *tx) error {
 		if err := t.setSettings(settings); err != nil {
@@ -114,8 +117,11 @@ func (s *Store) CreateCluster(ctx context.Context, settings map[string][]byte) e
 		}
 		var none epoch.Chain
 		secret := randomSecret(s.random)
-		proposal := epoch.Proposal{Issuer: epoch.KeyOf(s.identity), Renewal: secret.Commitment(), Members: []gateway.ID{s.node}}
-		return t.Begin(epoch.Issue(none.Draft(proposal, secret), epoch.Metadata{At: s.now().UnixMilli()}, s.identity), secret)
+		proposal := epoch.Proposal{
+			Issuer: epoch.KeyOf(s.identity), Renewal: secret.Commitment(), Members: []gateway.ID{s.node},
+		}
+		return t.Begin(epoch.Issue(none.Draft(proposal, secret), epoch.Metadata{At: s.now().UnixMilli()}, s.identity),
+			secret)
 	})
 }
 
@@ -134,8 +140,8 @@ func randomSecret(from io.Reader) (secret epoch.Secret) {
 // DraftNonce identifies a draft. The gateway keeps nothing about a draft, so no other caller can replace the draft.
 type DraftNonce [32]byte
 
-// DraftEpoch returns the proposal that an offline key must sign for a request, and the value for the request's Nonce. The proposal is
-// valid until the chain or the members change, or the process ends. The errors are those of BeginEpoch.
+// DraftEpoch returns the proposal that an offline key must sign for a request, and the value for the request's Nonce.
+// The proposal is valid until the chain or the members change, or the process ends. The errors are those of BeginEpoch.
 func (s *Store) DraftEpoch(r EpochRequest) (proposal epoch.Proposal, nonce DraftNonce, err error) {
 	nonce = DraftNonce(randomSecret(s.random))
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
@@ -145,13 +151,15 @@ func (s *Store) DraftEpoch(r EpochRequest) (proposal epoch.Proposal, nonce Draft
 	return proposal, nonce, err
 }
 
-// seedOf returns the seed of a draft. Neither the nonce nor the memory of the process reveals the seed without the other. The seed
-// depends on the chain, so a nonce that is used again gives other secrets.
+// seedOf returns the seed of a draft. Neither the nonce nor the memory of the process reveals the seed without the
+// other. The seed depends on the chain, so a nonce that is used again gives other secrets.
 func (s *Store) seedOf(nonce DraftNonce, v *membership) epochSeed {
 	return epochSeed(s.draftKey().Derive(fmt.Sprintf("draft %x %x", nonce, [32]byte(v.Chain.Hash()))))
 }
 
-func (s *Store) draft(from source, v *membership, r *EpochRequest, seed epochSeed) (proposal epoch.Proposal, err error) {
+func (s *Store) draft(
+	from source, v *membership, r *EpochRequest, seed epochSeed,
+) (proposal epoch.Proposal, err error) {
 	if err := s.mayIssue(from, v, r); err != nil {
 		return proposal, err
 	}
@@ -177,9 +185,10 @@ func (s *Store) draft(from source, v *membership, r *EpochRequest, seed epochSee
 	return v.Chain.Draft(proposal, secret), err
 }
 
-// mayIssue returns an error unless this gateway may issue an epoch now. A gateway that awaits a base would make its own, unverified
-// cells the base of all others. So it may only renew the keys, which is the way out if no base can arrive any more. Not even
-// that is allowed once it has begun to replace its cells, because its vector may then cover cells that it has dropped.
+// mayIssue returns an error unless this gateway may issue an epoch now. A gateway that awaits a base would make its
+// own, unverified cells the base of all others. So it may only renew the keys, which is the way out if no base can
+// arrive any more. Not even that is allowed once it has begun to replace its cells, because its vector may then cover
+// cells that it has dropped.
 func (s *Store) mayIssue(from source, v *membership, r *EpochRequest) error {
 	_, member, err := v.memberAdmission(from, s.node)
 	if err != nil {
@@ -246,11 +255,11 @@ func (s *Store) staying(from source, v *membership, r *EpochRequest) (members []
 
 // BeginEpoch issues an epoch. The epoch and its new keys are one transaction, and a refused request changes nothing.
 //
-// After a renewal the old cluster keys are invalid at once. The old gossip keys become invalid when all present members have the new
-// gossip key. Old WireGuard keys stay valid until they are retired.
+// After a renewal the old cluster keys are invalid at once. The old gossip keys become invalid when all present members
+// have the new gossip key. Old WireGuard keys stay valid until they are retired.
 //
-// Errors: ErrNeedsSignature, ErrWrongSignature, ErrAwaitingEpoch, ErrDisputed, ErrNotMember, a *LimitError, and for an eviction
-// ErrEvicted or ErrNotFound (wrapped).
+// Errors: ErrNeedsSignature, ErrWrongSignature, ErrAwaitingEpoch, ErrDisputed, ErrNotMember, a *LimitError, and for an
+// eviction ErrEvicted or ErrNotFound (wrapped).
 func (s *Store) BeginEpoch(ctx context.Context, r EpochRequest) error {
 	var ended []SharedKey
 	var state string
@@ -329,8 +338,8 @@ func explainEpoch(err error, signed bool) error {
 	return err
 }
 
-// signatures signs a proposal with the signing keys that this gateway holds. Concurrent renewals may have more keys than an epoch has
-// room for, so those that list the issuer, and therefore agree anyway, get no signature.
+// signatures signs a proposal with the signing keys that this gateway holds. Concurrent renewals may have more keys
+// than an epoch has room for, so those that list the issuer, and therefore agree anyway, get no signature.
 func (v *membership) signatures(proposal *epoch.Proposal) (all []epoch.Signature) {
 	signing := v.Chain.SigningEpochs()
 	for _, a := range signing {
@@ -373,8 +382,8 @@ func (s *Store) keysOfEpoch(t *tx, e *epoch.Epoch, wireGuard [32]byte) (ended []
 	return ended, err
 }
 
-// epochsChanged implements [crdt.Schema.EpochsChanged]. Membership, keys and credentials depend on the epochs, so subscribers are
-// notified of the admissions of this gateway and of the evicted gateways.
+// epochsChanged implements [crdt.Schema.EpochsChanged]. Membership, keys and credentials depend on the epochs, so
+// subscribers are notified of the admissions of this gateway and of the evicted gateways.
 func (s *Store) epochsChanged(t *crdt.Tx, was, is crdt.Epochs) error {
 	affected := []gateway.ID{s.node}
 	for _, e := range is.Chain.Without(was.Chain) {

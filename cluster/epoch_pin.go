@@ -8,8 +8,9 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// A request is authenticated at its start, and may then wait for a long time. If a renewal comes in between, a thief's request would
-// store a credential with the new mark, or read the new keys. So a request is pinned to the renewals under which it began.
+// A request is authenticated at its start, and may then wait for a long time. If a renewal comes in between, a thief's
+// request would store a credential with the new mark, or read the new keys. So a request is pinned to the renewals
+// under which it began.
 
 // ErrEpochChanged says that a renewal has ended the credentials with which a request began. The error is temporary.
 var ErrEpochChanged error = fault.Errorf(fault.Unavailable, "try again; you may have to log in again",
@@ -20,8 +21,9 @@ type epochPin struct{ state atomic.Pointer[string] }
 
 type epochPinKey struct{}
 
-// PinEpoch returns a context whose writes fail with ErrEpochChanged once this gateway has learned of a renewal, or has entered one. A
-// renewal that BeginEpoch issues with that context does not count. Call PinEpoch before checking a credential.
+// PinEpoch returns a context whose writes fail with ErrEpochChanged once this gateway has learned of a renewal, or has
+// entered one. A renewal that BeginEpoch issues with that context does not count. Call PinEpoch before checking a
+// credential.
 //
 // The function "check" returns the same error. Call it between reading data and sending that data.
 func (s *Store) PinEpoch(ctx context.Context) (_ context.Context, check func() error) {

@@ -10,18 +10,21 @@ import (
 	"gatemesh/internal/epoch"
 )
 
-// The chain keeps every epoch, but what an epoch leaves among the cells is deleted once enough later epochs exist. No clock is involved.
+// The chain keeps every epoch, but what an epoch leaves among the cells is deleted once enough later epochs exist. No
+// clock is involved.
 const (
 	// keptRenewals is the number of renewals whose details are kept for [Store.Review].
 	keptRenewals = 16
 	// keptFormerKeys is the number of replaced keys of each kind that are still recognized, see [Keyring.Former].
 	keptFormerKeys = 16
-	// pruneBatch limits the entities of one kind that a transaction prunes. The next epoch or removal of a key prunes the rest.
+	// pruneBatch limits the entities of one kind that a transaction prunes. The next epoch or removal of a key prunes
+	// the rest.
 	pruneBatch = 16
 )
 
-// outdatedEpochs returns the epochs whose details are no longer needed: the renewals before the last keptRenewals, and other epochs
-// before the last keptRenewals epochs. An unfinished renewal needs its own vector or a later one, so the result ends before it.
+// outdatedEpochs returns the epochs whose details are no longer needed: the renewals before the last keptRenewals, and
+// other epochs before the last keptRenewals epochs. An unfinished renewal needs its own vector or a later one, so the
+// result ends before it.
 func outdatedEpochs(s source, chain epoch.Chain) (outdated []*epoch.Epoch, err error) {
 	all, laterRenewals := chain.All(), chain.RenewalCount()
 	for _, e := range all[:max(0, len(all)-keptRenewals)] {
@@ -68,8 +71,8 @@ func (s *Store) pruneEpochs(ctx context.Context) error {
 	})
 }
 
-// pruneEpoch deletes the details of an epoch. If the epoch names the time of a theft, fieldFinished must stay, because FinishEpoch would
-// otherwise undo the changes since that time again.
+// pruneEpoch deletes the details of an epoch. If the epoch names the time of a theft, fieldFinished must stay, because
+// FinishEpoch would otherwise undo the changes since that time again.
 func (t *tx) pruneEpoch(e *epoch.Epoch) error {
 	r := epochRef(e.ID)
 	details, err := t.Entity(r)
@@ -89,8 +92,9 @@ func (t *tx) pruneEpoch(e *epoch.Epoch) error {
 	return nil
 }
 
-// pruneKeys deletes the entities of all but the last keptFormerKeys replaced keys of each kind. Like a deleted device, such a key cannot
-// return: its tombstone outranks the secret, and after the purge the version vector covers the secret.
+// pruneKeys deletes the entities of all but the last keptFormerKeys replaced keys of each kind. Like a deleted device,
+// such a key cannot return: its tombstone outranks the secret, and after the purge the version vector covers the
+// secret.
 func (t *tx) pruneKeys(v *membership) error {
 	type formerKey struct {
 		ref   ref

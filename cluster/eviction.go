@@ -49,11 +49,14 @@ func (c *configSnapshot) sortedEvictions() (all []Eviction) {
 	for n, by := range c.evicted {
 		all = append(all, c.evictionOf(n, by))
 	}
-	slices.SortFunc(all, func(a, b Eviction) int { return cmp.Or(b.At.Compare(a.At), bytes.Compare(a.Node[:], b.Node[:])) })
+	slices.SortFunc(all, func(a, b Eviction) int {
+		return cmp.Or(b.At.Compare(a.At), bytes.Compare(a.Node[:], b.Node[:]))
+	})
 	return all
 }
 
-// Renewals returns all evictions, and an Eviction without a gateway for each other replacement of all keys. Later epochs come first.
+// Renewals returns all evictions, and an Eviction without a gateway for each other replacement of all keys. Later
+// epochs come first.
 func (s *Store) Renewals() (all []Eviction) {
 	c := s.config.Load()
 	for _, e := range slices.Backward(c.Chain.All()) {
@@ -86,10 +89,10 @@ func (t *tx) noteEviction(e *epoch.Epoch) error {
 // undoBatch limits the cells that one transaction of FinishEpoch writes.
 const undoBatch = 100
 
-// FinishEpoch undoes what would give a thief access again, if it was written since the time that a renewal names: it ends group
-// memberships, and suspends receivers of alerts. That may take several transactions. It does so for the unfinished renewals of this
-// gateway, and of the issuers for which gone returns true; gone may be nil. BeginEpoch calls FinishEpoch, and every member must call
-// it from time to time, because the issuer may crash or be lost.
+// FinishEpoch undoes what would give a thief access again, if it was written since the time that a renewal names: it
+// ends group memberships, and suspends receivers of alerts. That may take several transactions. It does so for the
+// unfinished renewals of this gateway, and of the issuers for which gone returns true; gone may be nil. BeginEpoch
+// calls FinishEpoch, and every member must call it from time to time, because the issuer may crash or be lost.
 func (s *Store) FinishEpoch(ctx context.Context, gone func(issuer gateway.ID) bool) error {
 	for {
 		var due *epoch.Epoch
@@ -161,7 +164,8 @@ func (t *tx) suspectCells(e *epoch.Epoch, self gateway.ID) (all []crdt.PlacedCel
 			if _, ok := groupOf(&c); !ok || !user.Alive() || !open(&c) {
 				continue
 			}
-			// The stamp may be forged. This gateway's own record of the arrival is not, but says nothing if it joined later.
+			// The stamp may be forged. This gateway's own record of the arrival is not, but says nothing if it joined
+			// later.
 			arrived, err := crdt.ReadNumber(t, arrivalKey(userRef(string(name)), c.Field))
 			if err != nil {
 				return err
@@ -215,7 +219,8 @@ func readBaseVector(s source, e *epoch.Epoch) (crdt.Vector, error) {
 	return crdt.DecodeVector(details.Value(fieldVector))
 }
 
-// firstBaseVector returns the version vector of a renewal. If its base was lost, that of the next renewal takes its place.
+// firstBaseVector returns the version vector of a renewal. If its base was lost, that of the next renewal takes its
+// place.
 func (t *tx) firstBaseVector(e *epoch.Epoch) (crdt.Vector, error) {
 	v, err := t.membership()
 	if err == nil && len(v.awaited) > 0 {

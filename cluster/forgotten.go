@@ -14,11 +14,12 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A pool of ephemeral gateways may replace thousands of members, so the records of departed gateways are deleted. Only the ID stays,
-// for good, and counts as removed. docs/design/membership.md has the reasons.
+// A pool of ephemeral gateways may replace thousands of members, so the records of departed gateways are deleted. Only
+// the ID stays, for good, and counts as removed. docs/design/membership.md has the reasons.
 const (
-	kindForgotten  = "forgotten" // the ID is a hash of the value, so that equal lists of two members are one entity
-	fieldForgotten = "gateways"  // when the last of the gateways departed, in Unix milliseconds (8 bytes); then their IDs
+	kindForgotten = "forgotten" // the ID is a hash of the value, so that equal lists of two members are one entity
+	// when the last of the gateways departed, in Unix milliseconds (8 bytes); then their IDs
+	fieldForgotten = "gateways"
 
 	keptDeparted   = 32 // the last departed gateways keep their records, so that they can be named
 	forgottenBatch = 32 // IDs in one entity
@@ -28,8 +29,9 @@ const (
 	lineageMargin = time.Hour
 )
 
-// A member that has missed a renewal may have acted on departures that a thief has forged. So it does not send again what it has
-// forgotten or deleted: see NeedsEpoch here, and in the other kinds of which ForgetDeparted deletes entities.
+// A member that has missed a renewal may have acted on departures that a thief has forged. So it does not send again
+// what it has forgotten or deleted: see NeedsEpoch here, and in the other kinds of which ForgetDeparted deletes
+// entities.
 var _ = declare(kind{
 	name: kindForgotten, flags: unaudited | unreviewed, automatic: true,
 	Kind: crdt.Kind{Membership: true, Rejects: isNoForgottenList, NeedsEpoch: func([]byte, *cell) bool { return true }},
@@ -43,7 +45,8 @@ func forgottenID(value []byte) []byte {
 // isNoForgottenList reports whether a received cell must be dropped. So no gateway can overwrite or delete a list.
 func isNoForgottenList(id []byte, c *cell) bool {
 	const longest = 8 + forgottenBatch*len(gateway.ID{})
-	return c.Field != fieldForgotten || c.Generation > 0 || len(c.Value) > longest || !bytes.Equal(id, forgottenID(c.Value))
+	return c.Field != fieldForgotten || c.Generation > 0 || len(c.Value) > longest ||
+		!bytes.Equal(id, forgottenID(c.Value))
 }
 
 // departedLimits holds keptDeparted and forgottenBatch. The simulator lowers both.
@@ -138,9 +141,9 @@ func (c *configSnapshot) countForgotten(since time.Time) (count int) {
 	return count
 }
 
-// ForgetDeparted deletes what the cluster no longer needs to know about departed gateways. It needs no clock: the last 32 to 63
-// departed gateways keep their admissions and records. Every member must call it regularly; it writes only if something is due. It does
-// nothing while this gateway awaits a renewal, or is no member.
+// ForgetDeparted deletes what the cluster no longer needs to know about departed gateways. It needs no clock: the last
+// 32 to 63 departed gateways keep their admissions and records. Every member must call it regularly; it writes only if
+// something is due. It does nothing while this gateway awaits a renewal, or is no member.
 func (s *Store) ForgetDeparted(ctx context.Context) error {
 	for {
 		var plan forgetting
@@ -190,7 +193,9 @@ func (s *Store) forget(ctx context.Context, plan forgetting, pin string) error {
 	}
 	for _, l := range plan.lists {
 		value := l.encode()
-		err := write(func(t *tx) error { return t.Put(crdt.RefOf(kindForgotten, forgottenID(value)), fieldForgotten, value) })
+		err := write(func(t *tx) error {
+			return t.Put(crdt.RefOf(kindForgotten, forgottenID(value)), fieldForgotten, value)
+		})
 		if err != nil {
 			return err
 		}
@@ -254,8 +259,9 @@ func (v *membership) planForgetting(
 	return plan, err
 }
 
-// dueToForget returns the departed gateways beyond those that are kept, as far as they fill whole lists. It adds those whose
-// admissions a modified member has deleted without listing them, because a purge would leave no trace of their departure.
+// dueToForget returns the departed gateways beyond those that are kept, as far as they fill whole lists. It adds those
+// whose admissions a modified member has deleted without listing them, because a purge would leave no trace of their
+// departure.
 func (v *membership) dueToForget(s source, limits departedLimits) (lists []forgottenList, err error) {
 	type departure struct {
 		node gateway.ID
@@ -293,8 +299,9 @@ func (v *membership) dueToForget(s source, limits departedLimits) (lists []forgo
 	return lists, nil
 }
 
-// neededSponsors returns the gateways by whose admissions a member proves its membership to an absent member: its sponsor, that
-// sponsor's sponsor and so on, back to one that every member knows. A wrong clock can only make the result too long or too short.
+// neededSponsors returns the gateways by whose admissions a member proves its membership to an absent member: its
+// sponsor, that sponsor's sponsor and so on, back to one that every member knows. A wrong clock can only make the
+// result too long or too short.
 func (v *membership) neededSponsors(s source, self gateway.ID) (map[gateway.ID]bool, error) {
 	var members []Admission
 	if err := v.each(s, func(a Admission, _ bool) { members = append(members, a) }); err != nil {
@@ -330,7 +337,8 @@ func (v *membership) neededSponsors(s source, self gateway.ID) (map[gateway.ID]b
 	return needed, nil
 }
 
-// obsoleteAuditCuts returns the cuts of the forgotten gateways that have no audit record left. It spares the evidence of a wrong date.
+// obsoleteAuditCuts returns the cuts of the forgotten gateways that have no audit record left. It spares the evidence
+// of a wrong date.
 func (v *membership) obsoleteAuditCuts(txn snapshot, now time.Time) (obsolete []ref, err error) {
 	err = crdt.EachOf(txn, kindAuditCut, func(id []byte, e *entity) error {
 		cut, ok := decodeCut(id, e)

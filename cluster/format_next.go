@@ -8,8 +8,8 @@ import (
 	"gatemesh/cluster/crdt"
 )
 
-// Format is the data format of a simulated future version, which has one more kind of entity. It is used to test clusters of mixed
-// versions.
+// Format is the data format of a simulated future version, which has one more kind of entity. It is used to test
+// clusters of mixed versions.
 const Format = 2
 
 const kindNext = "next"

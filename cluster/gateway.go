@@ -41,10 +41,13 @@ var gatewayTable = declareTable(
 	columnOf("hostname", public, asText, func(g *model.Gateway) *string { return &g.Hostname }),
 	columnOf("version", public, asText, func(g *model.Gateway) *string { return &g.Version }),
 	columnOf("started", public, asTime, func(g *model.Gateway) *time.Time { return &g.Started }),
-	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }}, func(g *model.Gateway) *bool { return &g.Standby }),
+	columnOf("role", public, codec[bool]{roleText, func(s string) bool { return s == roleStandby }},
+		func(g *model.Gateway) *bool { return &g.Standby }),
 	columnOf("told", unaudited, asText, func(g *model.Gateway) *string { return &g.Applied }),
 	columnOf("format", public, asInt, func(g *model.Gateway) *int { return &g.Format }),
-	columnOf("wireguard", public, codec[model.Key]{KeyText, keyOfText}, func(g *model.Gateway) *model.Key { return &g.WireGuard }),
+	columnOf("wireguard", public, codec[model.Key]{KeyText, keyOfText}, func(g *model.Gateway) *model.Key {
+		return &g.WireGuard
+	}),
 	columnOf("admin", public, asText, func(g *model.Gateway) *string { return &g.Admin }),
 	columnOf("admin-url", public, asText, func(g *model.Gateway) *string { return &g.AdminURL }),
 	columnOf("dataplane", public, asText, func(g *model.Gateway) *string { return &g.Dataplane }),
@@ -53,11 +56,16 @@ var gatewayTable = declareTable(
 	columnOf("further", public, asList(netip.ParseAddr), func(g *model.Gateway) *[]netip.Addr { return &g.Further }),
 	columnOf("links", public, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix { return &g.Links }),
 	columnOf("site", public|conflicts, asText, func(g *model.Gateway) *string { return &g.Site }),
-	columnOf("health", public, codec[uint16]{portText, portOfText}, func(g *model.Gateway) *uint16 { return &g.HealthPort }),
-	columnOf("probe", public|conflicts, codec[netip.AddrPort]{ProbeText, ParseProbe}, func(g *model.Gateway) *netip.AddrPort { return &g.Probe }),
+	columnOf("health", public, codec[uint16]{portText, portOfText}, func(g *model.Gateway) *uint16 {
+		return &g.HealthPort
+	}),
+	columnOf("probe", public|conflicts, codec[netip.AddrPort]{ProbeText, ParseProbe},
+		func(g *model.Gateway) *netip.AddrPort { return &g.Probe }),
 	columnOf("tcp", public, asText, func(g *model.Gateway) *string { return &g.TCP }),
 	columnOf("ephemeral", public, asFlag, func(g *model.Gateway) *bool { return &g.Ephemeral }),
-	columnOf("no-nat", public|conflicts, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix { return &g.NoNAT }),
+	columnOf("no-nat", public|conflicts, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix {
+		return &g.NoNAT
+	}),
 )
 
 const roleActive, roleStandby = "active", "standby"
@@ -122,7 +130,8 @@ func KeyText(k model.Key) string {
 	return model.KeyString(k)
 }
 
-// keyOfText parses a base64 key, and returns zero for malformed text. Unlike ParseKey, it does not reject low-order points.
+// keyOfText parses a base64 key, and returns zero for malformed text. Unlike ParseKey, it does not reject low-order
+// points.
 func keyOfText(s string) model.Key {
 	if b, err := base64.StdEncoding.DecodeString(s); err == nil && len(b) == len(model.Key{}) {
 		return model.Key(b)
@@ -158,8 +167,8 @@ func parseTime(s string) time.Time {
 
 func gatewayRef(n gateway.ID) ref { return crdt.RefOf(kindGateway, n[:]) }
 
-// EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no side
-// effects. Preferences do not follow a change of the name; see [Store.ChangeGateway].
+// EditGateway applies edit to a gateway's record in one transaction. edit may be called several times, and must have no
+// side effects. Preferences do not follow a change of the name; see [Store.ChangeGateway].
 func (s *Store) EditGateway(ctx context.Context, n gateway.ID, edit func(*model.Gateway)) error {
 	if n.IsZero() {
 		return fmt.Errorf("gateway without a node: %w", model.ErrNotFound)
@@ -191,7 +200,8 @@ func (s *Store) Gateway(n gateway.ID) (model.Gateway, error) {
 	return gatewayOf(n, e), nil
 }
 
-// Gateways returns all gateways that were neither evicted nor removed, sorted by name and then by ID. The caller owns the result.
+// Gateways returns all gateways that were neither evicted nor removed, sorted by name and then by ID. The caller owns
+// the result.
 func (s *Store) Gateways() []model.Gateway { return cloneGateways(s.config.Load().gateways()) }
 
 func cloneGateways(all []model.Gateway) []model.Gateway {
@@ -230,8 +240,9 @@ func WithoutLeft(all []model.Gateway) []model.Gateway {
 	return slices.DeleteFunc(all, func(g model.Gateway) bool { return g.Left })
 }
 
-// CurrentGateways returns the gateways from which an answer can be expected: the members and the suspended gateways, sorted by name
-// and then by ID. A gateway that never wrote its record gets the name from its admission. The caller owns the result.
+// CurrentGateways returns the gateways from which an answer can be expected: the members and the suspended gateways,
+// sorted by name and then by ID. A gateway that never wrote its record gets the name from its admission. The caller
+// owns the result.
 func (s *Store) CurrentGateways() (all []model.Gateway) {
 	c := s.config.Load()
 	for n, a := range c.admissions() {
@@ -250,8 +261,8 @@ func (c *configSnapshot) admittedGateway(n gateway.ID, a Admission) model.Gatewa
 	return g
 }
 
-// AdmittedGateways is like CurrentGateways, but adds the gateways that have left or were removed and are not forgotten yet, and sorts
-// by ID. It is for looking up a former gateway.
+// AdmittedGateways is like CurrentGateways, but adds the gateways that have left or were removed and are not forgotten
+// yet, and sorts by ID. It is for looking up a former gateway.
 func (s *Store) AdmittedGateways() (all []model.Gateway) {
 	c := s.config.Load()
 	for _, n := range admissionNodes(c) {
@@ -262,7 +273,8 @@ func (s *Store) AdmittedGateways() (all []model.Gateway) {
 	return all
 }
 
-// GatewayNames returns the names of all gateways that have an admission, including departed ones. The caller owns the map.
+// GatewayNames returns the names of all gateways that have an admission, including departed ones. The caller owns the
+// map.
 func (s *Store) GatewayNames() map[gateway.ID]string {
 	return maps.Clone(s.config.Load().gatewayNames())
 }
@@ -288,8 +300,9 @@ func gatewayOf(n gateway.ID, e *entity) model.Gateway {
 	return g
 }
 
-// FindGateway returns a gateway by its name, its ID, or a prefix of the ID with at least 6 digits, in this order. A member
-// takes precedence over a gateway of the same name that has left. FindGateway returns an error that wraps ErrNotFound, or an *AmbiguousError.
+// FindGateway returns a gateway by its name, its ID, or a prefix of the ID with at least 6 digits, in this order. A
+// member takes precedence over a gateway of the same name that has left. FindGateway returns an error that wraps
+// ErrNotFound, or an *AmbiguousError.
 func (s *Store) FindGateway(nameOrID string) (model.Gateway, error) {
 	return MatchGateway(s.Gateways(), nameOrID)
 }

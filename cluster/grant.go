@@ -14,8 +14,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting it. If the
-// secret came from a configuration file, the tombstone is never purged, because the file may present the secret again at any time.
+// A grant gives access to the holder of a secret. It is stored under the hash of the secret, and revoked by deleting
+// it. If the secret came from a configuration file, the tombstone is never purged, because the file may present the
+// secret again at any time.
 
 // GrantKind is the kind of a [Grant], and of its entity.
 type GrantKind string
@@ -33,18 +34,21 @@ const (
 func (k GrantKind) IsLogin() bool { return k == GrantLogin || k == GrantDeviceLogin }
 
 var grantTables = map[GrantKind]table[GrantState]{
-	GrantLogin:       declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
-	GrantAPIToken:    declareGrant(kind{name: string(GrantAPIToken), noun: "API token"}, revokes),
-	GrantInvitation:  declareGrant(kind{name: string(GrantInvitation)}, revokes),
-	GrantEnrolKey:    declareGrant(kind{name: string(GrantEnrolKey), noun: "enrol key", fields: termFields}, revokes),
-	GrantDeviceLogin: declareGrant(kind{name: string(GrantDeviceLogin), noun: "a device of", flags: unreviewed, automatic: true}, revokes),
+	GrantLogin:      declareGrant(kind{name: string(GrantLogin), flags: unreviewed, automatic: true}, 0),
+	GrantAPIToken:   declareGrant(kind{name: string(GrantAPIToken), noun: "API token"}, revokes),
+	GrantInvitation: declareGrant(kind{name: string(GrantInvitation)}, revokes),
+	GrantEnrolKey:   declareGrant(kind{name: string(GrantEnrolKey), noun: "enrol key", fields: termFields}, revokes),
+	GrantDeviceLogin: declareGrant(kind{
+		name: string(GrantDeviceLogin), noun: "a device of", flags: unreviewed, automatic: true,
+	}, revokes),
 }
 
-// declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant. A restore
-// skips grants, because they may have been revoked since the backup.
+// declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant.
+// A restore skips grants, because they may have been revoked since the backup.
 func declareGrant(k kind, deletion crdt.Flags) table[GrantState] {
 	k.NotRestored = true
-	k.fields = append(k.fields, field{name: existence, flags: deletion}, field{name: fieldName, flags: public}, field{name: fieldTerms})
+	k.fields = append(k.fields, field{name: existence, flags: deletion}, field{name: fieldName, flags: public},
+		field{name: fieldTerms})
 	k.audit = func(rec *AuditRecord, id []byte, was, is *entity) {
 		rec.Action, rec.Changes = grantAction(k.ref(id), was, is)
 	}
@@ -93,15 +97,17 @@ type Grant struct {
 	Used             int               // how many devices have enrolled with it, as far as this gateway knows
 	GrantState
 
-	// Void is set if the grant predates a renewal, such as an eviction: the thief may have seen the secret in a request, or have had the
-	// grant created.
+	// Void is set if the grant predates a renewal, such as an eviction: the thief may have seen the secret in a
+	// request, or have had the grant created.
 	Void bool
 }
 
-// Parent identifies the creator of a grant or a join token. The zero value is the control socket, whose rights never end.
+// Parent identifies the creator of a grant or a join token. The zero value is the control socket, whose rights never
+// end.
 type Parent struct {
-	Person string        `cbor:"1,keyasint,omitempty"` // PersonID of the person at the top of the chain; "": the control socket
-	Token  model.GrantID `cbor:"2,keyasint,omitzero"`  // the API token that made the request; zero: none
+	// PersonID of the person at the top of the chain; "": the control socket
+	Person string        `cbor:"1,keyasint,omitempty"`
+	Token  model.GrantID `cbor:"2,keyasint,omitzero"` // the API token that made the request; zero: none
 }
 
 // GrantState is the mutable part of a grant.
@@ -130,8 +136,9 @@ type wireTerms struct {
 
 func grantRef(kind GrantKind, id model.GrantID) ref { return crdt.RefOf(string(kind), id[:]) }
 
-// AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *fault.Error if the grant's name
-// is invalid. The name of a login is not checked, because it may come from a directory. It may return ErrAwaitingEpoch.
+// AddGrant stores a grant, and deletes the grants of the same kind that it replaces. It returns a *fault.Error if the
+// grant's name is invalid. The name of a login is not checked, because it may come from a directory. It may return
+// ErrAwaitingEpoch.
 func (s *Store) AddGrant(ctx context.Context, g Grant, replaces ...model.GrantID) error {
 	if err := model.CheckName(g.Name); err != nil && !g.Kind.IsLogin() {
 		return err
@@ -151,7 +158,8 @@ func (t *tx) addGrant(g Grant) error {
 	}
 	fields := map[string][]byte{fieldName: []byte(brief(g.Name))}
 	fields[fieldTerms], err = encoder.Marshal(wireTerms{
-		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, mark, g.Enrol, g.Parent,
+		g.Created.UnixMilli(), g.Expires.UnixMilli(), g.Method, []byte(g.Person), brief(g.From), g.Details, mark,
+		g.Enrol, g.Parent,
 	})
 	if err != nil {
 		return fmt.Errorf("encode %s: %w", g.Kind, err)
@@ -171,9 +179,11 @@ func (t *tx) addGrant(g Grant) error {
 	return grantTables[g.Kind].put(t, g.ID[:], g.GrantState)
 }
 
-// ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The function runs in
-// the committer, possibly twice. If the grant does not exist, the error wraps ErrNotFound.
-func (s *Store) ChangeGrant(ctx context.Context, kind GrantKind, id model.GrantID, change func(*GrantState) error) error {
+// ChangeGrant calls the given function on a grant's state and, if the function succeeds, stores the result. The
+// function runs in the committer, possibly twice. If the grant does not exist, the error wraps ErrNotFound.
+func (s *Store) ChangeGrant(
+	ctx context.Context, kind GrantKind, id model.GrantID, change func(*GrantState) error,
+) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := grantTables[kind].existing(t, id[:])
 		if err != nil {
@@ -212,9 +222,10 @@ func (t *tx) deleteGrant(r ref) error {
 	return t.Delete(r)
 }
 
-// PurgeGrants deletes the grants that expired before the given time, and writes no audit records. It deletes only grants that this
-// gateway or a departed gateway wrote. Every other member purges its own grants. That way each grant is deleted only once, by the
-// same clock that set its expiry. A stateless enrol key stays, because its devices need it at each boot.
+// PurgeGrants deletes the grants that expired before the given time, and writes no audit records. It deletes only
+// grants that this gateway or a departed gateway wrote. Every other member purges its own grants. That way each grant
+// is deleted only once, by the same clock that set its expiry. A stateless enrol key stays, because its devices need it
+// at each boot.
 func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Time) error {
 	var ids []model.GrantID
 	err := s.viewMembership(func(txn snapshot, v *membership) error {
@@ -239,7 +250,8 @@ func (s *Store) PurgeGrants(ctx context.Context, kind GrantKind, before time.Tim
 	return err
 }
 
-// Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it costs two point reads.
+// Grant returns a grant, even an expired one, or an error that wraps ErrNotFound. Without evictions it costs two point
+// reads.
 func (s *Store) Grant(kind GrantKind, id model.GrantID) (g Grant, err error) {
 	err = s.viewMembership(func(txn snapshot, v *membership) error {
 		g, err = v.readGrant(txn, kind, id)
@@ -273,7 +285,9 @@ func (s *Store) Grants(kind GrantKind) (all []Grant, err error) {
 			return nil
 		})
 	})
-	slices.SortFunc(all, func(a, b Grant) int { return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:])) })
+	slices.SortFunc(all, func(a, b Grant) int {
+		return cmp.Or(a.Created.Compare(b.Created), bytes.Compare(a.ID[:], b.ID[:]))
+	})
 	return all, err
 }
 
@@ -286,7 +300,8 @@ func decodeTerms(id []byte, e *entity) (w wireTerms, ok bool) {
 
 func (v *membership) grantOf(kind GrantKind, id model.GrantID, w *wireTerms, e *entity) Grant {
 	return Grant{
-		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person), Parent: w.Parent, From: w.From,
+		Kind: kind, ID: id, Name: string(e.Value(fieldName)), Method: w.Method, Person: string(w.Person),
+		Parent: w.Parent, From: w.From,
 		Details: w.Details, Created: time.UnixMilli(w.Created).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
 		GrantState: grantTables[kind].decode(e), Void: !bytes.Equal(w.Mark, v.mark()), Enrol: w.Enrol, Used: usesOf(e),
 	}

@@ -27,8 +27,9 @@ type IdempotencyKey [16]byte
 
 type idempotencyContextKey struct{}
 
-// WithIdempotencyKey returns a context with which a write happens at most once. The key is stored in the same transaction as the
-// write, is not replicated, and is kept for a day. A second write with the same key changes nothing and returns ErrRepeated.
+// WithIdempotencyKey returns a context with which a write happens at most once. The key is stored in the same
+// transaction as the write, is not replicated, and is kept for a day. A second write with the same key changes nothing
+// and returns ErrRepeated.
 func WithIdempotencyKey(ctx context.Context, id IdempotencyKey) context.Context {
 	return context.WithValue(ctx, idempotencyContextKey{}, id)
 }

@@ -63,8 +63,8 @@ func (s *Store) CheckImport(im *Import) error {
 	return err
 }
 
-// planImport returns the edits of an import. The cluster must have no devices, except from an interrupted import of the same
-// server.
+// planImport returns the edits of an import. The cluster must have no devices, except from an interrupted import of the
+// same server.
 func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	state := s.ImportState()
 	r := s.Keyring()
@@ -89,9 +89,10 @@ func (s *Store) planImport(im *Import) ([]DeviceEdit, error) {
 	return edits, err
 }
 
-// Import imports a server into this cluster, which must have no devices. It takes several transactions. After a failure, calling
-// Import again completes the import. The server's key is written first, so that devices added meanwhile get that key. The pool
-// is written last, so that no gateway can reserve the address of a peer that has not been imported yet.
+// Import imports a server into this cluster, which must have no devices. It takes several transactions. After a
+// failure, calling Import again completes the import. The server's key is written first, so that devices added
+// meanwhile get that key. The pool is written last, so that no gateway can reserve the address of a peer that has not
+// been imported yet.
 //
 // Errors: *HasDevicesError, ErrRetiredKey, and those of PlanDevices and Apply.
 func (s *Store) Import(ctx context.Context, im *Import) error {
@@ -135,8 +136,8 @@ func (s *Store) beginImport(ctx context.Context, im *Import) error {
 	return s.updateAll(ctx, append(steps, s.editSteps(edits)...))
 }
 
-// endImport writes the pool, the networks and the settings. It fails with ErrDevicesChanged if another gateway has meanwhile begun to
-// import a different server, or has given the address of an imported device to another device.
+// endImport writes the pool, the networks and the settings. It fails with ErrDevicesChanged if another gateway has
+// meanwhile begun to import a different server, or has given the address of an imported device to another device.
 func (s *Store) endImport(ctx context.Context, im *Import) error {
 	state := s.ImportState()
 	if state.PublicKey != im.PublicKey {

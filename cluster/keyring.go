@@ -47,8 +47,8 @@ type SharedKey struct {
 	lasting bool   // see wireKey.Lasting
 }
 
-// newer reports whether k takes precedence over o, a key of the same kind. Safe keys come first. The ID breaks ties between keys
-// created during a partition.
+// newer reports whether k takes precedence over o, a key of the same kind. Safe keys come first. The ID breaks ties
+// between keys created during a partition.
 func (k *SharedKey) newer(o *SharedKey) bool {
 	if k.Safe != o.Safe {
 		return k.Safe
@@ -64,9 +64,10 @@ type KeyStatus struct {
 
 // Keyring is the shared keys and what each member reports about them.
 type Keyring struct {
-	Keys       []SharedKey       // valid keys, newest first
-	Former     map[KeyID]KeyKind // keys that are no longer valid; of those that gateways made, only the last keptFormerKeys
-	Undeleted  []SharedKey       // former keys whose secrets are not deleted yet
+	Keys []SharedKey // valid keys, newest first
+	// keys that are no longer valid; of those that gateways made, only the last keptFormerKeys
+	Former     map[KeyID]KeyKind
+	Undeleted  []SharedKey // former keys whose secrets are not deleted yet
 	Status     map[gateway.ID]map[KeyKind]KeyStatus
 	Awaiting   bool // the keys of the newest epoch have not arrived yet
 	NeedsAdmin bool // gateways begin no epoch on their own: the signing key is offline, or an epoch is disputed
@@ -77,8 +78,8 @@ func (r *Keyring) Of(kind KeyKind) []SharedKey {
 	return filter(r.Keys, func(k SharedKey) bool { return k.Kind == kind })
 }
 
-// ClusterKeys returns the keys with which a gateway may join, newest first. There are none while this gateway awaits a renewal, nor
-// after concurrent renewals until a member has made a new key.
+// ClusterKeys returns the keys with which a gateway may join, newest first. There are none while this gateway awaits a
+// renewal, nor after concurrent renewals until a member has made a new key.
 func (r *Keyring) ClusterKeys() []SharedKey {
 	return filter(r.Of(JoinKey), func(k SharedKey) bool { return k.Safe })
 }
@@ -101,13 +102,14 @@ func (r *Keyring) UnsafeKinds() (kinds []KeyKind) {
 	return kinds
 }
 
-// Rotated reports whether a key was ever replaced, or is being replaced. Until then, members do not report which keys they use.
+// Rotated reports whether a key was ever replaced, or is being replaced. Until then, members do not report which keys
+// they use.
 func (r *Keyring) Rotated() bool {
 	return len(r.Former) > 0 || slices.ContainsFunc(r.Keys, func(k SharedKey) bool { return k.Generation > 0 })
 }
 
-// RotationStep describes what a member must do next with the keys of one kind. Several members may take the same step, and a step may
-// be repeated.
+// RotationStep describes what a member must do next with the keys of one kind. Several members may take the same step,
+// and a step may be repeated.
 //
 //	install ── all present members accept it ──► use ── all use it, or a newer one ──► remove older keys
 type RotationStep struct {
@@ -117,11 +119,13 @@ type RotationStep struct {
 	WaitsFor []gateway.ID // members that delay the removal of the oldest key, sorted; nil if there is only one key
 }
 
-// NextRotationStep returns the next step of a key rotation for the gateway with the ID self. The parameter "members" lists all
-// admitted gateways. The function "present" reports whether this gateway is connected to a given member. Members with the same data
-// reach the same result, so no leader is needed. Absent members take no part. They get the valid keys when they return, over links
-// that do not depend on these keys.
-func NextRotationStep(r *Keyring, kind KeyKind, self gateway.ID, members []gateway.ID, present func(gateway.ID) bool) RotationStep {
+// NextRotationStep returns the next step of a key rotation for the gateway with the ID self. The parameter "members"
+// lists all admitted gateways. The function "present" reports whether this gateway is connected to a given member.
+// Members with the same data reach the same result, so no leader is needed. Absent members take no part. They get the
+// valid keys when they return, over links that do not depend on these keys.
+func NextRotationStep(
+	r *Keyring, kind KeyKind, self gateway.ID, members []gateway.ID, present func(gateway.ID) bool,
+) RotationStep {
 	t := RotationStep{Accept: r.Of(kind)}
 	if len(t.Accept) == 0 {
 		return t
@@ -161,7 +165,9 @@ func (r *Keyring) installed(k *SharedKey, self gateway.ID, members []gateway.ID,
 }
 
 // waitingFor returns, sorted, the members that block the removal of keys[old] because they do not use a newer key yet.
-func (r *Keyring) waitingFor(keys []SharedKey, old int, members []gateway.ID, present func(gateway.ID) bool) (waits []gateway.ID) {
+func (r *Keyring) waitingFor(
+	keys []SharedKey, old int, members []gateway.ID, present func(gateway.ID) bool,
+) (waits []gateway.ID) {
 	urgent, behind := false, []gateway.ID(nil)
 	for _, k := range keys[:old] {
 		urgent, behind = urgent || k.Urgent || (k.Safe && !keys[old].Safe), append(behind, k.Skipped...)
@@ -179,9 +185,9 @@ func (r *Keyring) waitingFor(keys []SharedKey, old int, members []gateway.ID, pr
 	return slices.Compact(waits)
 }
 
-// A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret permanently, a cell of higher
-// rank overwrites it; the ID remains for a while, see pruneKeys. A cluster's first keys are stored as settings. Each member reports its
-// key status in an entity of kind "ring", which only that member writes.
+// A shared key is an entity of kind "key", whose ID is a hash of the secret. To delete the secret permanently, a cell
+// of higher rank overwrites it; the ID remains for a while, see pruneKeys. A cluster's first keys are stored as
+// settings. Each member reports its key status in an entity of kind "ring", which only that member writes.
 const (
 	kindKey        = "key"
 	kindKeyStatus  = "ring"
@@ -189,8 +195,9 @@ const (
 	fieldSkipped   = "behind/" // followed by the ID of a member in SharedKey.Skipped
 	fieldKeyStatus = "ring"
 
-	// maxGeneration limits a key's generation. maxGenerationStep limits the difference from the previous key's generation. Keys
-	// beyond these limits are ignored. Otherwise one key with a huge generation could leave no higher number for later keys.
+	// maxGeneration limits a key's generation. maxGenerationStep limits the difference from the previous key's
+	// generation. Keys beyond these limits are ignored. Otherwise one key with a huge generation could leave no higher
+	// number for later keys.
 	maxGeneration     = 1 << 30 // fits the int of a 32-bit system
 	maxGenerationStep = 1000
 
@@ -201,9 +208,14 @@ const (
 var (
 	_ = declare(kind{
 		name: kindKey, Kind: crdt.Kind{NotSetAside: true}, automatic: true, audit: auditKey,
-		fields: []field{{name: existence, flags: revokes}, {name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"}},
+		fields: []field{
+			{name: existence, flags: revokes}, {name: fieldSecret, flags: revokes}, {name: fieldSkipped + "*"},
+		},
 	})
-	_ = declare(kind{name: kindKeyStatus, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed, automatic: true})
+	_ = declare(kind{
+		name: kindKeyStatus, Kind: crdt.Kind{NeedsEpoch: isFinalDeletion}, flags: unaudited | unreviewed,
+		automatic: true,
+	})
 )
 
 func auditKey(rec *AuditRecord, id []byte, was, is *entity) {
@@ -248,7 +260,8 @@ type wireKey struct {
 	By         []byte `cbor:"5,keyasint,omitempty"`
 	Urgent     bool   `cbor:"6,keyasint,omitempty"`
 	Mark       []byte `cbor:"7,keyasint,omitempty"`
-	// Lasting says that a deleted key is never pruned, because a setting or an import could bring the secret back unrecognized.
+	// Lasting says that a deleted key is never pruned, because a setting or an import could bring the secret back
+	// unrecognized.
 	Lasting bool `cbor:"8,keyasint,omitempty"`
 }
 
@@ -306,8 +319,8 @@ func decodeKeyStatus(e *entity) map[KeyKind]KeyStatus {
 	return all
 }
 
-// Keyring returns the shared keys and what the members report about them. The slices and maps are shared, and must not be
-// modified.
+// Keyring returns the shared keys and what the members report about them. The slices and maps are shared, and must not
+// be modified.
 func (s *Store) Keyring() Keyring { return s.config.Load().keyring() }
 
 // readKeyring reads the valid keys. Once there is a safe cluster key, it ignores unsafe cluster keys.
@@ -358,8 +371,8 @@ func (r *Keyring) retire(k SharedKey) {
 	r.Undeleted = append(r.Undeleted, k)
 }
 
-// order sorts the keys, newest first, and drops invalid ones. An old WireGuard key may stay valid while any number of later keys are
-// retired, so each of the cluster's epochs allows one further generation between two keys.
+// order sorts the keys, newest first, and drops invalid ones. An old WireGuard key may stay valid while any number of
+// later keys are retired, so each of the cluster's epochs allows one further generation between two keys.
 func (r *Keyring) order(epochs uint64) {
 	slices.SortFunc(r.Keys, func(a, b SharedKey) int { return cmp.Compare(a.Generation, b.Generation) })
 	last := map[KeyKind]uint64{}
@@ -413,10 +426,12 @@ func (s *Store) ReportKeys(ctx context.Context, held map[KeyKind]KeyStatus) erro
 // maxDeletedKeys limits the keys that are deleted in one transaction.
 const maxDeletedKeys = 100
 
-// RotateKey creates a key that replaces all existing keys of its kind. The parameter urgent sets [SharedKey.Urgent], and the
-// parameter behind sets [SharedKey.Skipped]. RotateKey returns a *LimitError if there are already MaxKeys keys, or
-// ErrAwaitingEpoch. A WireGuard key is replaced by BeginEpoch instead, because clients must be able to verify it.
-func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind ...gateway.ID) (k SharedKey, err error) {
+// RotateKey creates a key that replaces all existing keys of its kind. The parameter urgent sets [SharedKey.Urgent],
+// and the parameter behind sets [SharedKey.Skipped]. RotateKey returns a *LimitError if there are already MaxKeys keys,
+// or ErrAwaitingEpoch. A WireGuard key is replaced by BeginEpoch instead, because clients must be able to verify it.
+func (s *Store) RotateKey(
+	ctx context.Context, kind KeyKind, urgent bool, behind ...gateway.ID,
+) (k SharedKey, err error) {
 	if !slices.Contains(KeyKinds, kind) {
 		return k, fmt.Errorf("%s key: %w", kind, model.ErrNotFound)
 	}
@@ -444,8 +459,8 @@ func (s *Store) RotateKey(ctx context.Context, kind KeyKind, urgent bool, behind
 }
 
 // ReplaceUnsafeKeys creates a key of each kind that has no safe one, for example after both sides of a partition
-// evicted a gateway. It returns the new gossip and cluster keys. A new WireGuard key begins an epoch, so it is made only if the
-// gateways hold the signing key. While this gateway awaits a renewal, nothing is made.
+// evicted a gateway. It returns the new gossip and cluster keys. A new WireGuard key begins an epoch, so it is made
+// only if the gateways hold the signing key. While this gateway awaits a renewal, nothing is made.
 func (s *Store) ReplaceUnsafeKeys(ctx context.Context) (made []SharedKey, err error) {
 	var ended []SharedKey
 	err = s.update(ctx, func(t *tx) error {
@@ -512,7 +527,9 @@ func (s *Store) newKey(v *membership, r *Keyring, kind KeyKind, urgent bool) (Sh
 		k.Generation = min(k.Generation, maxGeneration)
 	}
 	if k.Generation > maxGeneration {
-		return k, &LimitError{What: "generation of " + string(kind) + " keys", Got: maxGeneration + 1, Max: maxGeneration}
+		return k, &LimitError{
+			What: "generation of " + string(kind) + " keys", Got: maxGeneration + 1, Max: maxGeneration,
+		}
 	}
 	k.Secret = randomSecret(s.random)
 	k.ID = KeyIDOf(kind, k.Secret)
@@ -554,8 +571,8 @@ func (t *tx) skipMembers(id KeyID, members []gateway.ID) error {
 	return nil
 }
 
-// RemoveKeys permanently deletes the secrets of the given keys, in as many transactions as needed. It skips keys that are
-// already deleted.
+// RemoveKeys permanently deletes the secrets of the given keys, in as many transactions as needed. It skips keys that
+// are already deleted.
 func (s *Store) RemoveKeys(ctx context.Context, keys ...SharedKey) error {
 	for some := range slices.Chunk(keys, maxDeletedKeys) {
 		if err := s.update(ctx, func(t *tx) error { return t.removeKeys(some) }); err != nil {

@@ -15,8 +15,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the review of
-// an evicted gateway's writes, and subscriber notifications. Each kind is declared in the file that reads and writes it.
+// A kind declares one type of entity to the store. The declaration drives replication, the audit log, conflicts, the
+// review of an evicted gateway's writes, and subscriber notifications. Each kind is declared in the file that reads and
+// writes it.
 type kind struct {
 	crdt.Kind // replication rules; the function declare completes Flags and NotSetAside
 
@@ -39,9 +40,9 @@ type kind struct {
 	flagsOf func(id string) crdt.Flags
 	// title returns the display name of an entity; the default is the field "name", if that is public.
 	title func(id []byte, e *entity) string
-	// audit adjusts the audit record of a change. When it is called, the record's Object field holds the noun and the entity's
-	// title; the ID is appended afterwards. Action and Object must read as an order, such as "admit gateway gw3".
-	// Setting Action to "" drops the record.
+	// audit adjusts the audit record of a change. When it is called, the record's Object field holds the noun and the
+	// entity's title; the ID is appended afterwards. Action and Object must read as an order, such as "admit gateway
+	// gw3". Setting Action to "" drops the record.
 	audit func(rec *AuditRecord, id []byte, was, is *entity)
 	// index updates local indexes at the end of each transaction that has changed an entity.
 	index func(*tx, ref) error
@@ -64,9 +65,11 @@ const (
 	revokes                                 // a change may revoke access, see MissingRevocations
 	unaudited                               // the audit log leaves out changes
 	unreviewed                              // Review leaves out changes
-	narrows                                 // the elements of the set only take access away, so a removal revokes nothing
+	// the elements of the set only take access away, so a removal revokes nothing
+	narrows
 
-	conflicts = crdt.ListConflicts // for fields that administrators set, not those that gateways report about themselves
+	// for fields that administrators set, not those that gateways report about themselves
+	conflicts = crdt.ListConflicts
 	// restricts marks a set whose elements take access away. Only a write that has seen an element can remove it.
 	restricts = narrows | crdt.Unbounded | revokes
 	lasting   = crdt.Lasting // for the sets of an entity that can be deleted and created again
@@ -140,8 +143,8 @@ func hasFlag(r ref, name string, flag crdt.Flags) bool {
 	return (f.flags|k.flags&^public)&flag != 0
 }
 
-// publicText returns the display text of a cell. ok is false for a secret, and for a value that is not one printable line. All
-// values in the audit log and in conflicts come from here, except those that a kind's audit function adds.
+// publicText returns the display text of a cell. ok is false for a secret, and for a value that is not one printable
+// line. All values in the audit log and in conflicts come from here, except those that a kind's audit function adds.
 func publicText(r ref, c *cell) (text string, ok bool) {
 	if !hasFlag(r, c.Field, public) {
 		return "", false
@@ -221,7 +224,8 @@ var (
 	asFlag  = codec[bool]{flagText, func(s string) bool { return s != "" }}
 )
 
-// asList is the codec of a list that is separated by spaces. It skips malformed elements: they may come from a newer version.
+// asList is the codec of a list that is separated by spaces. It skips malformed elements: they may come from a newer
+// version.
 func asList[V fmt.Stringer](parse func(string) (V, error)) codec[[]V] {
 	return codec[[]V]{joinAddrs[V], func(s string) []V { return splitAddrs(s, parse) }}
 }
@@ -262,15 +266,15 @@ func (k table[T]) put(t *tx, id []byte, v T) error {
 	return t.PutChanged(k.ref(id), values)
 }
 
-// A data format is a set of entity kinds and the meaning of their fields. A new kind is not written until all members understand it.
-// For this purpose, each gateway publishes the newest format that it understands. An older gateway would store and forward an unknown
-// kind, but would act as if the kind did not exist.
+// A data format is a set of entity kinds and the meaning of their fields. A new kind is not written until all members
+// understand it. For this purpose, each gateway publishes the newest format that it understands. An older gateway would
+// store and forward an unknown kind, but would act as if the kind did not exist.
 
 // formats maps a kind to the format that introduced it. Kinds of format 1 are not listed.
 var formats = map[string]int{}
 
-// WithoutFormat returns the admitted gateways that do not understand a format yet. A gateway that is presumed dead does not count:
-// if it returns, it is like an older gateway that joins.
+// WithoutFormat returns the admitted gateways that do not understand a format yet. A gateway that is presumed dead does
+// not count: if it returns, it is like an older gateway that joins.
 func (s *Store) WithoutFormat(format int) []Admission {
 	if format <= 1 {
 		return nil

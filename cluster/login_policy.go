@@ -36,11 +36,14 @@ func (s *Store) LoginPolicy() (p model.LoginPolicy, err error) {
 	if p.Requirements, err = model.ParseLoginRequirements(c.adminSetting(model.SettingRequireLogin)); err != nil {
 		return p, fmt.Errorf("setting %s: %w", model.SettingRequireLogin, err)
 	}
-	p.Destinations, _ = model.ParseLoginDestinations(c.adminSetting(model.SettingLoginDestinations)) // an unreadable list allows nothing
+	// an unreadable list allows nothing
+	p.Destinations, _ = model.ParseLoginDestinations(c.adminSetting(model.SettingLoginDestinations))
 	for _, item := range model.SplitList(c.adminSetting(model.SettingDeviceDNS)) {
 		if a, err := netip.ParseAddr(item); err == nil { // the other items are search domains
 			ports := []model.Ports{{Protocol: "tcp", First: 53, Last: 53}, {Protocol: "udp", First: 53, Last: 53}}
-			p.Destinations = append(p.Destinations, model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports})
+			p.Destinations = append(p.Destinations, model.Selector{
+				Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports,
+			})
 		}
 	}
 	return p, nil
@@ -71,7 +74,8 @@ const (
 	DetailDeviceName = "device"
 )
 
-// DeviceLogin lets a device that needs a login of its owner connect. It is stored as a grant of the kind GrantDeviceLogin.
+// DeviceLogin lets a device that needs a login of its owner connect. It is stored as a grant of the kind
+// GrantDeviceLogin.
 type DeviceLogin struct {
 	ID               model.GrantID
 	Device           model.Key

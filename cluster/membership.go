@@ -13,9 +13,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// membership says who is a member in one state of the store. No reader has to ask whether a cell counts: what an evicted gateway wrote
-// after its eviction does not stay in the store (see package crdt). But a renewal ends what was valid before it. So admissions, keys,
-// passwords and grants name the renewals under which they were written.
+// membership says who is a member in one state of the store. No reader has to ask whether a cell counts: what an
+// evicted gateway wrote after its eviction does not stay in the store (see package crdt). But a renewal ends what was
+// valid before it. So admissions, keys, passwords and grants name the renewals under which they were written.
 type membership struct {
 	crdt.Epochs
 	evicted   map[gateway.ID]*epoch.Epoch
@@ -24,7 +24,8 @@ type membership struct {
 
 	renewals         []*epoch.Epoch // in force, except the cluster's first epoch, which ends nothing
 	entered, awaited []*epoch.Epoch // see EpochStatus
-	// marks has a value for each of the renewals that this gateway has entered. An excluded gateway cannot compute a mark.
+	// marks has a value for each of the renewals that this gateway has entered. An excluded gateway cannot compute a
+	// mark.
 	marks map[epoch.ID][]byte
 }
 
@@ -65,11 +66,12 @@ func membershipUnder(epochs crdt.Epochs, forgotten map[gateway.ID]gateway.ID, s 
 	})
 }
 
-// awaitingMark is the mark while this gateway awaits a renewal. Nothing is stored with it, so nothing is valid meanwhile.
+// awaitingMark is the mark while this gateway awaits a renewal. Nothing is stored with it, so nothing is valid
+// meanwhile.
 var awaitingMark = []byte(rand.Text())
 
-// mark returns the value with which a key, a password, a grant or a directory is stored, and without which it is no longer valid. It is nil until the
-// first renewal.
+// mark returns the value with which a key, a password, a grant or a directory is stored, and without which it is no
+// longer valid. It is nil until the first renewal.
 func (v *membership) mark() []byte {
 	switch {
 	case len(v.awaited) > 0:
@@ -114,17 +116,18 @@ func (v *membership) allMarks() [][]byte {
 	return slices.SortedFunc(maps.Values(v.marks), bytes.Compare)
 }
 
-// lists reports whether a gateway is a member according to every renewal in force. A gateway that a renewal does not list needs an
-// admission with the renewal's mark.
+// lists reports whether a gateway is a member according to every renewal in force. A gateway that a renewal does not
+// list needs an admission with the renewal's mark.
 func (v *membership) lists(n gateway.ID, marks [][]byte) bool {
 	return !slices.ContainsFunc(v.renewals, func(r *epoch.Epoch) bool {
 		mark, entered := v.marks[r.ID]
-		return !r.Lists(n) && !(entered && slices.ContainsFunc(marks, func(t []byte) bool { return bytes.Equal(t, mark) }))
+		return !r.Lists(n) &&
+			!(entered && slices.ContainsFunc(marks, func(t []byte) bool { return bytes.Equal(t, mark) }))
 	})
 }
 
-// expects reports whether this gateway awaits a base, and may get it from gateway n. The local cells about n may be a thief's then, and
-// must not keep n away.
+// expects reports whether this gateway awaits a base, and may get it from gateway n. The local cells about n may be a
+// thief's then, and must not keep n away.
 func (v *membership) expects(n gateway.ID) bool {
 	return len(v.awaited) > 0 && v.evicted[n] == nil && v.lists(n, nil)
 }
@@ -147,7 +150,8 @@ func (v *membership) memberAdmission(s source, n gateway.ID) (Admission, bool, e
 	return v.admissionOf(s, n)
 }
 
-// admissionOf returns the admission of a gateway, even if the gateway has departed, and whether the renewals let it stand.
+// admissionOf returns the admission of a gateway, even if the gateway has departed, and whether the renewals let it
+// stand.
 func (v *membership) admissionOf(s source, n gateway.ID) (Admission, bool, error) {
 	e, err := s.Entity(admissionRef(n))
 	if err != nil {
@@ -198,8 +202,8 @@ func (s *Store) admittedNodes(from source) (departed map[gateway.ID]bool, err er
 	})
 }
 
-// Suspended returns the gateways that must be readmitted to be members, sorted by ID. A renewal suspends every gateway that it
-// does not list, until a member that has entered the renewal admits that gateway.
+// Suspended returns the gateways that must be readmitted to be members, sorted by ID. A renewal suspends every gateway
+// that it does not list, until a member that has entered the renewal admits that gateway.
 func (s *Store) Suspended() (all []Admission) {
 	c := s.config.Load()
 	for _, n := range admissionNodes(c) {

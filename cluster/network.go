@@ -15,8 +15,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. Concurrent changes of different fields may merge
-// into a combination that no gateway has validated, so decodeNetwork leaves out what does not fit.
+// KindNetwork is the Ref.Kind of a network. The entity's ID is the network's name. Concurrent changes of different
+// fields may merge into a combination that no gateway has validated, so decodeNetwork leaves out what does not fit.
 const KindNetwork = "network"
 
 var networkKind = declare(kind{
@@ -89,8 +89,8 @@ func networkContains(n model.Network, a netip.Addr) bool {
 	return anyContains(n.Prefixes, a) && model.UnfitPrefix(prefixAt(a, a.BitLen())) == ""
 }
 
-// Networks returns all networks, sorted by name. If two have the same prefix, the older one wins; the pool takes precedence over
-// both. The result depends on networks, branches, gateways, admissions and the setting "pool".
+// Networks returns all networks, sorted by name. If two have the same prefix, the older one wins; the pool takes
+// precedence over both. The result depends on networks, branches, gateways, admissions and the setting "pool".
 func (s *Store) Networks() ([]model.Network, error) {
 	c := s.config.Load()
 	all, pool, err := s.networksAfter(c, NetworkEdits{})
@@ -111,8 +111,8 @@ func (s *Store) NetworksWithoutRoutes() ([]model.Network, error) {
 	return all, err
 }
 
-// networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is at least
-// one network, it also returns the pool in use.
+// networksAfter returns the networks as they would be after the edits, sorted by name and without Routes. If there is
+// at least one network, it also returns the pool in use.
 func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []model.Network, pool Pool, err error) {
 	for _, n := range c.networks() {
 		if !slices.Contains(edits.Remove, n.Name) {
@@ -138,12 +138,13 @@ func (s *Store) networksAfter(c *configSnapshot, edits NetworkEdits) (all []mode
 	return all, pool, nil
 }
 
-// route computes each network's Routes. A network starts with its Prefixes, and loses the pool and the longer prefixes of other
-// networks and branches.
+// route computes each network's Routes. A network starts with its Prefixes, and loses the pool and the longer prefixes
+// of other networks and branches.
 //
-// A default route gets all addresses that are not routed elsewhere. That includes the prefixes from Branch.Reserved: traffic to them
-// would otherwise bypass the default route's exits, and leave with a different public address. A default route does not get the
-// gateways' own addresses, so that administrators can reach the gateways while the route's exits are down.
+// A default route gets all addresses that are not routed elsewhere. That includes the prefixes from Branch.Reserved:
+// traffic to them would otherwise bypass the default route's exits, and leave with a different public address. A
+// default route does not get the gateways' own addresses, so that administrators can reach the gateways while the
+// route's exits are down.
 func route(networks []model.Network, pool Pool, branches *branchTable, gateways []model.Gateway) {
 	taken := slices.Concat(pool.All(), branches.prefixes, branches.reserved)
 	for _, n := range networks {
@@ -151,7 +152,9 @@ func route(networks []model.Network, pool Pool, branches *branchTable, gateways 
 	}
 	forNamed, elsewhere := model.NewRanges(taken), pool.All()
 	for i, n := range networks {
-		networks[i].Routes = forNamed.Remaining(filter(n.Prefixes, func(p netip.Prefix) bool { return !model.IsDefaultRoute(p) }))
+		networks[i].Routes = forNamed.Remaining(filter(n.Prefixes, func(p netip.Prefix) bool {
+			return !model.IsDefaultRoute(p)
+		}))
 		elsewhere = append(elsewhere, networks[i].Routes...)
 	}
 	for _, b := range branches.all {
@@ -168,7 +171,8 @@ func route(networks []model.Network, pool Pool, branches *branchTable, gateways 
 	}
 }
 
-// networks returns the networks as they were written, oldest first. Departed gateways are removed from each network's Via field.
+// networks returns the networks as they were written, oldest first. Departed gateways are removed from each network's
+// Via field.
 func (v *membership) networks(s source) (all []model.Network, err error) {
 	created := map[string]uint64{}
 	err = crdt.EachIn(s, KindNetwork, func(id []byte, e *entity) (err error) {
@@ -196,8 +200,8 @@ func (v *membership) networkOf(s source, name string, e *entity) (n model.Networ
 	return n, err
 }
 
-// shadow finds the prefixes that are within the pool or belong to an earlier network. It moves each of them from its network's
-// Prefixes field to the Shadowed field.
+// shadow finds the prefixes that are within the pool or belong to an earlier network. It moves each of them from its
+// network's Prefixes field to the Shadowed field.
 func shadow(all []model.Network, pool []netip.Prefix) {
 	for i := range all {
 		n := &all[i]
@@ -265,7 +269,8 @@ func CheckNetwork(n model.Network) error {
 		return &LimitError{What: "number of gateways", Got: len(n.Via), Max: model.MaxVia}
 	case len(n.Via) == 0:
 		return networkError(n.Name, "has no gateway", "use --via to list the gateways that can reach it")
-	case n.Routed && slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute): // a routed default route would let the whole internet connect to devices
+	// a routed default route would let the whole internet connect to devices
+	case n.Routed && slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute):
 		return networkError(n.Name, "has a default route, which works only with NAT", "use --masquerade")
 	}
 	for i, p := range n.Prefixes {
@@ -276,12 +281,14 @@ func CheckNetwork(n model.Network) error {
 			)
 		}
 		if j := slices.IndexFunc(n.Prefixes[:i], p.Overlaps); j >= 0 {
-			return networkError(n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p), "omit the smaller prefix")
+			return networkError(n.Name, fmt.Sprintf("has %s and %s, which overlap", n.Prefixes[j], p),
+				"omit the smaller prefix")
 		}
 	}
 	if n.Probe.IsValid() && !networkContains(n, n.Probe.Addr()) {
 		return networkError(
-			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()), "choose a host in "+joinPrefixes(n.Prefixes, " or "),
+			n.Name, fmt.Sprintf("does not contain its probe address %s", n.Probe.Addr()),
+			"choose a host in "+joinPrefixes(n.Prefixes, " or "),
 		)
 	}
 	if err := checkNAT(n); err != nil {
@@ -294,10 +301,12 @@ func checkNAT(n model.Network) error {
 	for i, a := range n.NAT {
 		switch {
 		case n.Routed:
-			return networkError(n.Name, "cannot both be routed and have a NAT address", "use --masquerade, or --nat-address none")
+			return networkError(n.Name, "cannot both be routed and have a NAT address",
+				"use --masquerade, or --nat-address none")
 		case !networkContains(n, a):
 			return networkError(
-				n.Name, fmt.Sprintf("does not contain its NAT address %s", a), "choose a free address in "+joinPrefixes(n.Prefixes, " or "),
+				n.Name, fmt.Sprintf("does not contain its NAT address %s", a),
+				"choose a free address in "+joinPrefixes(n.Prefixes, " or "),
 			)
 		case slices.ContainsFunc(n.NAT[:i], sameVersion(a)):
 			return networkError(n.Name, "has two NAT addresses of one IP version", "omit "+a.String())
@@ -320,9 +329,9 @@ func (s *Store) AddNetwork(ctx context.Context, n model.Network) error {
 	})
 }
 
-// EditNetwork calls the edit function on a network and stores the result. The network's Prefixes include the shadowed prefixes.
-// The function may be called several times, and must not change the name or have side effects. Errors: ErrNotFound (wrapped),
-// the function's error, and the errors of AddNetwork.
+// EditNetwork calls the edit function on a network and stores the result. The network's Prefixes include the shadowed
+// prefixes. The function may be called several times, and must not change the name or have side effects. Errors:
+// ErrNotFound (wrapped), the function's error, and the errors of AddNetwork.
 func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*model.Network) error) error {
 	return s.update(ctx, func(t *tx) error {
 		n, err := t.network(name)
@@ -336,8 +345,8 @@ func (s *Store) EditNetwork(ctx context.Context, name string, edit func(*model.N
 	})
 }
 
-// RemoveNetwork deletes a network. The error wraps ErrNotFound if the network does not exist. Unless force is set, RemoveNetwork
-// may also return a *fault.Error.
+// RemoveNetwork deletes a network. The error wraps ErrNotFound if the network does not exist. Unless force is set,
+// RemoveNetwork may also return a *fault.Error.
 func (s *Store) RemoveNetwork(ctx context.Context, name string, force bool) error {
 	return s.ApplyNetworks(ctx, NetworkEdits{Remove: []string{name}, Force: force})
 }
@@ -399,10 +408,11 @@ func (s *Store) editNetworks(t *tx, edits NetworkEdits) (err error) {
 	return checkBranchesStay(t.branches, before, gatewayObstacles(s.Gateways(), after))
 }
 
-// checkBranchesStay returns an error if a change of the named networks would stop a branch's prefix from being routed. A branch's
-// prefix may contain a gateway's address only if a smaller named network contains that address too (see gatewayObstacles). For
-// example, with a gateway at 10.1.0.5, a branch may have 10.0.0.0/8 only while a network such as 10.1.0.0/24 exists. The first two
-// parameters describe the state before the change, and obstacles describes the state after it.
+// checkBranchesStay returns an error if a change of the named networks would stop a branch's prefix from being routed.
+// A branch's prefix may contain a gateway's address only if a smaller named network contains that address too (see
+// gatewayObstacles). For example, with a gateway at 10.1.0.5, a branch may have 10.0.0.0/8 only while a network such as
+// 10.1.0.0/24 exists. The first two parameters describe the state before the change, and obstacles describes the state
+// after it.
 func checkBranchesStay(branches *branchTable, before []model.Network, obstacles []obstacle) error {
 	for _, o := range obstacles {
 		b, prefix, found := branches.find(o.blocks)
@@ -410,7 +420,9 @@ func checkBranchesStay(branches *branchTable, before []model.Network, obstacles 
 			continue
 		}
 		i := slices.IndexFunc(before, func(n model.Network) bool {
-			return slices.ContainsFunc(n.Prefixes, func(q netip.Prefix) bool { return q.Bits() > prefix.Bits() && model.Covers(q, o.prefix) })
+			return slices.ContainsFunc(n.Prefixes, func(q netip.Prefix) bool {
+				return q.Bits() > prefix.Bits() && model.Covers(q, o.prefix)
+			})
 		})
 		if i >= 0 {
 			return networkError(
@@ -454,8 +466,8 @@ func (t *tx) network(name string) (model.Network, error) {
 	return all[i], nil
 }
 
-// checkNetwork validates a change of a network against its previous value. It checks only prefixes that have changed. Concurrent
-// edits during a partition can leave networks that overlap, and such a network must remain editable.
+// checkNetwork validates a change of a network against its previous value. It checks only prefixes that have changed.
+// Concurrent edits during a partition can leave networks that overlap, and such a network must remain editable.
 func (s *Store) checkNetwork(t *tx, was, n model.Network) error {
 	all, err := t.networks()
 	if err != nil {

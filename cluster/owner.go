@@ -15,28 +15,28 @@ import (
 )
 
 const (
-	// kindOwner is the kind of the entity that describes a person who can own devices. The entity has one cell, and is never
-	// deleted. The reason is that another gateway may add a device while the person is being removed. That device can arrive at any
-	// later time, and its owner must then still be known.
+	// kindOwner is the kind of the entity that describes a person who can own devices. The entity has one cell, and is
+	// never deleted. The reason is that another gateway may add a device while the person is being removed. That device
+	// can arrive at any later time, and its owner must then still be known.
 	kindOwner = "owner" // the ID is Owner.ID, decoded
 )
 
 // MethodPassword is the [Owner.Method] of a [User].
 const MethodPassword = "password"
 
-// Owner is a person who can own devices. AddUser stores the Owner of a local user. ChangeOwner stores the Owner of a person in a
-// directory.
+// Owner is a person who can own devices. AddUser stores the Owner of a local user. ChangeOwner stores the Owner of a
+// person in a directory.
 type Owner struct {
 	ID     string `cbor:"-"`          // PersonID(Method, Person); equals Details.OwnerID
 	Method string `cbor:"1,keyasint"` // as in the person's logins
 	Person string `cbor:"2,keyasint"`
 	Name   string `cbor:"3,keyasint"`
-	// Disabled means that the person's devices must not connect. For a local user it is computed, and is true if the user is
-	// disabled or removed.
+	// Disabled means that the person's devices must not connect. For a local user it is computed, and is true if the
+	// user is disabled or removed.
 	Disabled bool   `cbor:"4,keyasint,omitempty"`
 	Secret   []byte `cbor:"5,keyasint,omitempty"` // for directory queries about the person, in the caller's encoding
-	// Groups are the person's groups in the directory, sorted and not qualified. They are empty while the directory does not
-	// confirm the person. See User for local groups.
+	// Groups are the person's groups in the directory, sorted and not qualified. They are empty while the directory
+	// does not confirm the person. See User for local groups.
 	Groups []string `cbor:"6,keyasint,omitempty"`
 }
 
@@ -65,9 +65,9 @@ func decodeOwner(e *entity) (o Owner) {
 	return o
 }
 
-// ownerOf is like decodeOwner, but for a local user it derives Disabled from the user's current state. A missing user counts as
-// removed, even if no tombstone is left. The user cannot merely be awaiting replication, because a user and their owner record are
-// written in one transaction.
+// ownerOf is like decodeOwner, but for a local user it derives Disabled from the user's current state. A missing user
+// counts as removed, even if no tombstone is left. The user cannot merely be awaiting replication, because a user and
+// their owner record are written in one transaction.
 func ownerOf(s source, e *entity) (Owner, error) {
 	o := decodeOwner(e)
 	if o.Method != MethodPassword || len(o.Name) > crdt.MaxID {
@@ -112,8 +112,8 @@ func (s *Store) Owners() (all []Owner, err error) {
 	return all, err
 }
 
-// ChangeOwner calls the given function on the record of a person in a directory, and stores the result. It creates the record if
-// needed. The function runs in the committer, possibly twice. Devices are not changed; see SetOwnedDevices.
+// ChangeOwner calls the given function on the record of a person in a directory, and stores the result. It creates the
+// record if needed. The function runs in the committer, possibly twice. Devices are not changed; see SetOwnedDevices.
 func (s *Store) ChangeOwner(ctx context.Context, method, person string, change func(*Owner)) error {
 	return s.update(ctx, func(t *tx) error {
 		o, err := readOwner(t, PersonID(method, person))
@@ -135,8 +135,8 @@ func (t *tx) putOwner(o Owner) error {
 	return t.PutChanged(r, map[string][]byte{fieldValue: value})
 }
 
-// SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator has
-// disabled stays disabled. Missing devices are skipped.
+// SetOwnedDevices disables or re-enables each device to match the state of its owner. A device that an administrator
+// has disabled stays disabled. Missing devices are skipped.
 func (s *Store) SetOwnedDevices(ctx context.Context, keys []model.Key) error {
 	return s.updateEach(ctx, keys, (*tx).followOwner)
 }
@@ -158,9 +158,10 @@ func (t *tx) followOwner(key model.Key) error {
 	return t.Remove(r, fieldOff, offOwner)
 }
 
-// RemoveOwnDevice removes a device on behalf of its owner. If the device is disabled or has expired, it returns ErrRestricted. If
-// the device has an expiry in the future or a speed limit, it disables the device instead of removing it. Without these exceptions,
-// the owner could escape a restriction by removing the device and adding the same key again.
+// RemoveOwnDevice removes a device on behalf of its owner. If the device is disabled or has expired, it returns
+// ErrRestricted. If the device has an expiry in the future or a speed limit, it disables the device instead of removing
+// it. Without these exceptions, the owner could escape a restriction by removing the device and adding the same key
+// again.
 func (s *Store) RemoveOwnDevice(ctx context.Context, key model.Key, now time.Time) error {
 	return s.update(ctx, func(t *tx) error {
 		r, e, err := deviceWithKey(t, key)
@@ -183,7 +184,8 @@ func (t *tx) checkOwnerEnabled(device *entity) error {
 	o, err := readOwner(t, detailsOf(device).OwnerID)
 	if err == nil && o.Disabled {
 		name := string(device.Value(fieldName))
-		return fault.Errorf(fault.Invalid, "enable the owner, or first detach the device: `gatemesh device set --no-owner "+name+"`",
+		return fault.Errorf(fault.Invalid,
+			"enable the owner, or first detach the device: `gatemesh device set --no-owner "+name+"`",
 			"cannot enable %s: its owner %s is disabled or removed", name, o.Name)
 	}
 	return err

@@ -18,7 +18,9 @@ func (s *Store) People() (model.People, error) {
 				return nil
 			}
 			id := PersonID(MethodPassword, userID(string(name), e))
-			all[id] = model.Person{ID: id, Source: model.SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e)}
+			all[id] = model.Person{
+				ID: id, Source: model.SourceLocal, Name: string(name), Groups: groupsOf(e), Disabled: userDisabled(e),
+			}
 			return nil
 		})
 		if err != nil {
@@ -44,7 +46,8 @@ func (o Owner) AsPerson() model.Person {
 	return p
 }
 
-// fieldGroup, followed by the name of a local group, is a set of a user that has the element "yes" while the user is a member.
+// fieldGroup, followed by the name of a local group, is a set of a user that has the element "yes" while the user is a
+// member.
 const fieldGroup = "group/"
 
 // groupsOf returns User.Groups.

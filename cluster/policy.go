@@ -12,8 +12,8 @@ func (s *Store) Preferences() (model.Preferences, error) {
 	return model.ParsePreferences(s.AdminSetting(model.SettingPreferences))
 }
 
-// EditPreferences applies edit to the preferences in one transaction. edit may be called several times, and must have no side
-// effects. EditPreferences may return a *LimitError.
+// EditPreferences applies edit to the preferences in one transaction. edit may be called several times, and must have
+// no side effects. EditPreferences may return a *LimitError.
 func (s *Store) EditPreferences(ctx context.Context, edit func(model.Preferences) model.Preferences) error {
 	return s.update(ctx, func(t *tx) error { return t.editPreferences(edit) })
 }
@@ -64,8 +64,8 @@ func (t *tx) editPreferences(edit func(model.Preferences) model.Preferences) err
 	return t.setSettings(map[string][]byte{model.SettingPreferences: []byte(all.String())})
 }
 
-// Members returns the records of the gateways that belong to the cluster, in the same order as Store.Gateways. Unlike that
-// method, it omits gateways that have left.
+// Members returns the records of the gateways that belong to the cluster, in the same order as Store.Gateways. Unlike
+// that method, it omits gateways that have left.
 func (s *Store) Members() []model.Gateway {
 	c := s.config.Load()
 	return cloneGateways(filter(c.gateways(), func(g model.Gateway) bool { return c.admissions()[g.Node].valid }))

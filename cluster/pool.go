@@ -11,9 +11,9 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// The value of the setting "pool" is the prefix for new devices. The setting also has one field for each prefix that the pool has
-// had: every change writes the fields of the old and the new prefix, and only an import clears them. So after two concurrent
-// changes, only one prefix is used for new devices, but both prefixes belong to the pool.
+// The value of the setting "pool" is the prefix for new devices. The setting also has one field for each prefix that
+// the pool has had: every change writes the fields of the old and the new prefix, and only an import clears them. So
+// after two concurrent changes, only one prefix is used for new devices, but both prefixes belong to the pool.
 const (
 	fieldPrefix = "prefix " // followed by the prefix
 	maxPrefixes = 64
@@ -25,7 +25,8 @@ type Pool struct {
 	ULA      netip.Prefix   // prefix for the IPv6 addresses of new devices; a unique local prefix unless imported
 
 	Imported []netip.Prefix // entries of Prefixes and ULA that came from an imported server; any family and length
-	Own      []netip.Prefix // the imported server's interface addresses, such as 10.8.0.254/24, now used by the gateways
+	// the imported server's interface addresses, such as 10.8.0.254/24, now used by the gateways
+	Own []netip.Prefix
 }
 
 // With returns the pool in which new devices get addresses from prefix.
@@ -40,8 +41,9 @@ func (p Pool) All() []netip.Prefix {
 	return filter(append(slices.Clone(p.Prefixes), p.ULA), netip.Prefix.IsValid)
 }
 
-// Gateway returns the addresses that every gateway has in a prefix, with prefix lengths as in Pool.Own. These are the imported
-// server's addresses, if any, and otherwise the first host address. For an imported prefix the result may be empty.
+// Gateway returns the addresses that every gateway has in a prefix, with prefix lengths as in Pool.Own. These are the
+// imported server's addresses, if any, and otherwise the first host address. For an imported prefix the result may be
+// empty.
 func (p Pool) Gateway(prefix netip.Prefix) []netip.Prefix {
 	own := filter(p.Own, func(q netip.Prefix) bool { return prefix.Contains(q.Addr()) })
 	if len(own) > 0 || slices.Contains(p.Imported, prefix) {
@@ -50,8 +52,8 @@ func (p Pool) Gateway(prefix netip.Prefix) []netip.Prefix {
 	return []netip.Prefix{netip.PrefixFrom(GatewayAddress(prefix), prefix.Bits())}
 }
 
-// Local returns the addresses in a prefix that are local to a gateway's host: those of [Pool.Gateway], and the broadcast
-// addresses of their networks.
+// Local returns the addresses in a prefix that are local to a gateway's host: those of [Pool.Gateway], and the
+// broadcast addresses of their networks.
 func (p Pool) Local(prefix netip.Prefix) (own, broadcasts []netip.Addr) {
 	for _, q := range p.Gateway(prefix) {
 		own = append(own, q.Addr())
@@ -62,8 +64,8 @@ func (p Pool) Local(prefix netip.Prefix) (own, broadcasts []netip.Addr) {
 	return own, broadcasts
 }
 
-// notForDevices returns the addresses in a prefix that no device may have: those of [Pool.Local], and the network address. The
-// network address is left out if an imported peer may have it.
+// notForDevices returns the addresses in a prefix that no device may have: those of [Pool.Local], and the network
+// address. The network address is left out if an imported peer may have it.
 func (p Pool) notForDevices(prefix netip.Prefix) []netip.Addr {
 	all := slices.Concat(p.Local(prefix))
 	if !anyContains(p.Imported, prefix.Addr()) {
@@ -80,7 +82,8 @@ func (p Pool) isOwn(a netip.Addr) bool {
 func (p Pool) checkAddress(a netip.Addr) string {
 	prefixes := append(slices.Clip(p.Prefixes), p.ULA)
 	if !anyContains(prefixes, a) {
-		return "is not in " + joinPrefixes(filter(p.All(), func(q netip.Prefix) bool { return q.Addr().Is4() == a.Is4() }), " or ")
+		return "is not in " +
+			joinPrefixes(filter(p.All(), func(q netip.Prefix) bool { return q.Addr().Is4() == a.Is4() }), " or ")
 	}
 	for _, q := range prefixes {
 		if !q.Contains(a) {
@@ -133,7 +136,8 @@ func (s *Store) poolInUse(c *configSnapshot) (Pool, error) {
 	imported := func(q netip.Prefix) bool { return slices.Contains(p.Imported, q) }
 	serverInUse := slices.ContainsFunc(used, imported)
 	p.Prefixes = filter(p.Prefixes, func(q netip.Prefix) bool {
-		return q == p.Prefixes[0] || slices.Contains(used, q) || ((serverInUse || q.Addr().Is6()) && imported(q) && len(p.Gateway(q)) > 0)
+		return q == p.Prefixes[0] || slices.Contains(used, q) ||
+			((serverInUse || q.Addr().Is6()) && imported(q) && len(p.Gateway(q)) > 0)
 	})
 	return p, nil
 }
@@ -223,7 +227,9 @@ func (t *tx) growPool(value string) error {
 		return err
 	}
 	if len(was.Prefixes) >= maxPrefixes && !slices.Contains(was.Prefixes, prefix) {
-		return &model.PoolError{Pool: value, Reason: fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes)}
+		return &model.PoolError{
+			Pool: value, Reason: fmt.Sprintf("would exceed the limit of %d pool prefixes per cluster", maxPrefixes),
+		}
 	}
 	o, found, err := t.overlappingNetwork(prefix)
 	if err != nil {
@@ -240,7 +246,9 @@ func (t *tx) growPool(value string) error {
 	}
 	for _, a := range was.notForDevices(prefix) {
 		if name, err := nameAt(t, a); err == nil {
-			return &model.PoolError{Pool: value, Reason: fmt.Sprintf("would reserve %s, which is the address of device %q", a, name)}
+			return &model.PoolError{
+				Pool: value, Reason: fmt.Sprintf("would reserve %s, which is the address of device %q", a, name),
+			}
 		} else if !errors.Is(err, model.ErrNotFound) {
 			return err
 		}
@@ -266,10 +274,10 @@ const (
 // maxPoolBits6 is the length of the smallest IPv6 prefix from which new devices get addresses.
 const maxPoolBits6 = 120
 
-// Fit returns the pool that replaces p when a WireGuard server is imported. The arguments are the server's interface addresses,
-// with prefix lengths, and the addresses of all its peers. If the server has no free addresses in an IP family, new devices keep
-// using the prefix of p. The returned notes tell the user what was guessed or will differ. For problems with peer addresses, see
-// [Pool.Sort].
+// Fit returns the pool that replaces p when a WireGuard server is imported. The arguments are the server's interface
+// addresses, with prefix lengths, and the addresses of all its peers. If the server has no free addresses in an IP
+// family, new devices keep using the prefix of p. The returned notes tell the user what was guessed or will differ. For
+// problems with peer addresses, see [Pool.Sort].
 func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []string) {
 	for _, own := range server {
 		switch {
@@ -290,10 +298,12 @@ func (p Pool) Fit(server []netip.Prefix, peers []netip.Addr) (fit Pool, notes []
 	return fit.withImported().With(ipv4), notes
 }
 
-// makeRoom returns the prefix from which new devices get addresses of one IP family. It takes the first of the server's prefixes
-// that is large enough. Failing that, it takes a private network around the addresses of the server or its peers, and adds that
-// network to p. Failing that, it returns the fallback prefix.
-func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallback netip.Prefix) (_ netip.Prefix, notes []string) {
+// makeRoom returns the prefix from which new devices get addresses of one IP family. It takes the first of the server's
+// prefixes that is large enough. Failing that, it takes a private network around the addresses of the server or its
+// peers, and adds that network to p. Failing that, it returns the fallback prefix.
+func (p *Pool) makeRoom(
+	family func(netip.Addr) bool, peers []netip.Addr, fallback netip.Prefix,
+) (_ netip.Prefix, notes []string) {
 	var own []netip.Addr
 	for _, q := range filter(p.Own, func(q netip.Prefix) bool { return family(q.Addr()) }) {
 		if hasRoom(q.Masked()) {
@@ -310,7 +320,10 @@ func (p *Pool) makeRoom(family func(netip.Addr) bool, peers []netip.Addr, fallba
 		network = networkAround(clients) // the server's address may be part of a LAN
 	}
 	p.Imported = append(slices.DeleteFunc(p.Imported, network.Overlaps), network)
-	notes = []string{fmt.Sprintf("the server's configuration has no network with free addresses for new devices: assuming %s", network)}
+	notes = []string{
+		fmt.Sprintf("the server's configuration has no network with free addresses for new devices: assuming %s",
+			network),
+	}
 	if first := GatewayAddress(network); len(own) == 0 && !slices.Contains(peers, first) {
 		p.Own = append(p.Own, netip.PrefixFrom(first, first.BitLen()))
 		notes[0] += fmt.Sprintf(", and %s as its own address", first)
@@ -322,8 +335,8 @@ func hasRoom(q netip.Prefix) bool {
 	return model.ValidatePool(q) == nil || (q.Addr().Is6() && q.Bits() <= maxPoolBits6)
 }
 
-// networkAround returns the /64 or /24 that contains the first address. The /24 is widened one bit at a time, up to a /16, as
-// long as each step includes more of the other addresses.
+// networkAround returns the /64 or /24 that contains the first address. The /24 is widened one bit at a time, up to a
+// /16, as long as each step includes more of the other addresses.
 func networkAround(all []netip.Addr) netip.Prefix {
 	if all[0].Is6() {
 		return prefixAt(all[0], 64)
@@ -339,8 +352,8 @@ func networkAround(all []netip.Addr) netip.Prefix {
 	return network
 }
 
-// cover returns a host prefix for each address, like the routes of wg-quick. If there are too many, private addresses are
-// aggregated into wider prefixes, and any excess is dropped.
+// cover returns a host prefix for each address, like the routes of wg-quick. If there are too many, private addresses
+// are aggregated into wider prefixes, and any excess is dropped.
 func cover(addresses []netip.Addr) (all []netip.Prefix) {
 	const limit = maxPrefixes / 2 // the pool must still be able to grow
 	for _, bits := range [][2]int{{32, 128}, {24, 64}, {16, 48}} {
@@ -427,9 +440,9 @@ func (t *tx) installPool(p Pool) error {
 		fieldImported: []byte(joinPrefixes(p.Imported, " ")),
 		fieldOwn:      []byte(joinPrefixes(p.Own, " ")),
 	}
-	// Keep the pool's earlier prefixes, because another gateway may be adding a device in one of them. But drop an earlier prefix
-	// that overlaps an imported prefix. Imported devices would have addresses in that earlier prefix, so it would wrongly count as
-	// still in use.
+	// Keep the pool's earlier prefixes, because another gateway may be adding a device in one of them. But drop an
+	// earlier prefix that overlaps an imported prefix. Imported devices would have addresses in that earlier prefix, so
+	// it would wrongly count as still in use.
 	for _, q := range filter(was.Prefixes, func(q netip.Prefix) bool { return model.ValidatePool(q) == nil }) {
 		fields[fieldPrefix+q.String()] = []byte(q.String())
 		if slices.ContainsFunc(p.Imported, q.Overlaps) {

@@ -9,11 +9,13 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// fieldPresumedDead is a flag in an admission that any member may set or clear. The flag's stamp is the time of the mark.
+// fieldPresumedDead is a flag in an admission that any member may set or clear. The flag's stamp is the time of the
+// mark.
 const fieldPresumedDead = "presumed-dead"
 
-// SetPresumedDead marks a gateway as presumed dead, or clears the mark. A marked gateway stays a member, but most operations no longer
-// wait for it. Marking a marked gateway changes nothing. The error wraps ErrNotFound if n has no admission.
+// SetPresumedDead marks a gateway as presumed dead, or clears the mark. A marked gateway stays a member, but most
+// operations no longer wait for it. Marking a marked gateway changes nothing. The error wraps ErrNotFound if n has no
+// admission.
 func (s *Store) SetPresumedDead(ctx context.Context, n gateway.ID, dead bool) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := t.Entity(admissionRef(n))

@@ -26,9 +26,11 @@ type WrittenEntity struct {
 type Review struct {
 	// Written are the evicted gateway's writes that the evicting gateway had, and that therefore count.
 	Written []WrittenEntity
-	// Late are the writes that members made before they heard of the eviction. A thief may have made them through such a member.
+	// Late are the writes that members made before they heard of the eviction. A thief may have made them through such
+	// a member.
 	Late []WrittenEntity
-	// Dropped are the writes that a member had and the issuer lacked, and that are not in effect. Each is also a [Conflict].
+	// Dropped are the writes that a member had and the issuer lacked, and that are not in effect. Each is also a
+	// [Conflict].
 	Dropped []WrittenEntity
 	// MoreDropped says that Dropped is incomplete, because there was no room to keep all dropped writes.
 	MoreDropped bool
@@ -72,13 +74,17 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 		return err
 	})
 	for _, all := range [][]WrittenEntity{r.Written, r.Late, r.Dropped} {
-		slices.SortFunc(all, func(a, b WrittenEntity) int { return cmp.Or(b.At.Compare(a.At), compareRefs(a.Ref, b.Ref)) })
+		slices.SortFunc(all, func(a, b WrittenEntity) int {
+			return cmp.Or(b.At.Compare(a.At), compareRefs(a.Ref, b.Ref))
+		})
 	}
 	return r, err
 }
 
 // writesBy lists the entities with cells of gateway n that the vector does not cover, and that a function selects.
-func writesBy(txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell) bool) (all []WrittenEntity, err error) {
+func writesBy(
+	txn snapshot, n gateway.ID, after crdt.Vector, selects func(*cell) bool,
+) (all []WrittenEntity, err error) {
 	found := map[ref]*WrittenEntity{}
 	err = crdt.EachDot(txn, n[:], after, func(r ref, e *entity, c *cell) bool {
 		if (string(r.ID()) == string(n[:]) && kindOf(r).automatic) || hasFlag(r, c.Field, unreviewed) || !selects(c) {

@@ -6,10 +6,10 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// MissingRevocations counts the entities for which the given gateway lacks a change that may revoke access. Such changes are a
-// removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, and a revoked key or token. The
-// first digest describes what the gateway has. A change is counted only if the second digest (upTo) covers it, and if the gateway
-// did not write the change itself. At most 10,000 cells are examined.
+// MissingRevocations counts the entities for which the given gateway lacks a change that may revoke access. Such
+// changes are a removal, a disabled device or user, a changed tag or password, a default of deny, an eviction, and a
+// revoked key or token. The first digest describes what the gateway has. A change is counted only if the second digest
+// (upTo) covers it, and if the gateway did not write the change itself. At most 10,000 cells are examined.
 func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int, error) {
 	limit, err := s.Coverage(upTo)
 	if err != nil {
@@ -32,8 +32,8 @@ func (s *Store) MissingRevocations(gateway gateway.ID, digest, upTo []byte) (int
 	return len(found), err
 }
 
-// isRevocation reports whether a cell may revoke access. The cell's field must have the flag "revokes". When the answer would depend
-// on the field's previous value, isRevocation assumes a revocation.
+// isRevocation reports whether a cell may revoke access. The cell's field must have the flag "revokes". When the answer
+// would depend on the field's previous value, isRevocation assumes a revocation.
 func isRevocation(r ref, e *entity, c *cell) bool {
 	switch {
 	case c.Field == "":
@@ -43,7 +43,8 @@ func isRevocation(r ref, e *entity, c *cell) bool {
 	case r.Kind() == kindKey:
 		return c.Rank%2 == 1
 	case r.Kind() == kindSetting:
-		return (!c.IsRemoval() || r == settingRef(model.SettingTagRoles)) && model.Verdict(settingText(c)) != model.Allow
+		return (!c.IsRemoval() || r == settingRef(model.SettingTagRoles)) &&
+			model.Verdict(settingText(c)) != model.Allow
 	}
 	created := e.Get("")
 	return created == nil || created.Seq != c.Seq || created.Stamp.Replica != c.Stamp.Replica

@@ -20,9 +20,9 @@ const (
 	fieldExpect = "expect" // Rule.Expect
 	// fieldRuleDisabled is a set of restrictions. The rule is disabled unless the set is empty.
 	fieldRuleDisabled = "disabled"
-	// fieldRuleID is written to a device when a rule first names it. It survives a restore. A device that is added later
-	// does not inherit it, even with the name and the DeviceID of a removed device. If its creation time is the same as well,
-	// it gets the same value when a rule first names it.
+	// fieldRuleID is written to a device when a rule first names it. It survives a restore. A device that is added
+	// later does not inherit it, even with the name and the DeviceID of a removed device. If its creation time is the
+	// same as well, it gets the same value when a rule first names it.
 	fieldRuleID = "rule-id"
 )
 
@@ -105,15 +105,16 @@ func decodeRule(kind string, id []byte, e *entity) (model.Rule, bool) {
 	return r, r.Kind() == kind && r.ID == hex.EncodeToString(id)
 }
 
-// ChangeRules applies a change. A large change takes several transactions, ordered so that flows allowed both before and after
-// are never interrupted. Errors: ErrNotFound (wrapped) for a device.
+// ChangeRules applies a change. A large change takes several transactions, ordered so that flows allowed both before
+// and after are never interrupted. Errors: ErrNotFound (wrapped) for a device.
 func (s *Store) ChangeRules(ctx context.Context, c model.RuleChange) error {
 	return s.updateAll(ctx, ruleSteps(c))
 }
 
 func ruleSteps(c model.RuleChange) []step {
 	steps := append(stepsFor(c.Named, (*tx).putRuleID), stepsFor(c.Put, (*tx).putRule)...)
-	if c.Defaults != (model.Defaults{}) || len(c.Put) > 0 { // store the defaults with any rule; otherwise an import could leave the rules without effect
+	// store the defaults with any rule; otherwise an import could leave the rules without effect
+	if c.Defaults != (model.Defaults{}) || len(c.Put) > 0 {
 		steps = append(steps, func(t *tx) error { return t.putDefaults(c.Defaults) })
 	}
 	return append(steps, stepsFor(c.Remove, (*tx).removeRule)...)
@@ -169,8 +170,8 @@ func isDefault(setting string) bool {
 // Defaults returns the defaults of [Store.Rulebook], without reading the rules.
 func (s *Store) Defaults() model.Defaults { return must(readDefaults(s.config.Load())) }
 
-// DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule or a
-// default has been written.
+// DefaultsAfterImport returns the defaults that would apply after an import. The result is the zero value unless a rule
+// or a default has been written.
 func (s *Store) DefaultsAfterImport() model.Defaults {
 	return must(readDefaultsOver(s.config.Load(), model.Defaults{}))
 }
@@ -222,11 +223,13 @@ func (t *tx) putDefaults(set model.Defaults) error {
 	if is.Unset() {
 		return nil
 	}
-	return t.setSettings(map[string][]byte{settingDefaultDevices: []byte(is.Devices), settingDefaultNetworks: []byte(is.Networks)})
+	return t.setSettings(map[string][]byte{
+		settingDefaultDevices: []byte(is.Devices), settingDefaultNetworks: []byte(is.Networks),
+	})
 }
 
-// ruleIndex tracks the addresses that rules name. Allocation skips these addresses, so that a new device does not inherit the access
-// that a rule grants to an address. The index is in memory only; loadRuleIndex builds it.
+// ruleIndex tracks the addresses that rules name. Allocation skips these addresses, so that a new device does not
+// inherit the access that a rule grants to an address. The index is in memory only; loadRuleIndex builds it.
 type ruleIndex struct {
 	named  atomic.Pointer[namedPrefixes]
 	byRule map[string][]netip.Prefix // by ID; only the committer changes it
@@ -235,9 +238,9 @@ type ruleIndex struct {
 // namedPrefixes is the immutable set of prefixes that rules name.
 type namedPrefixes struct{ prefixes prefixmap.Map[netip.Prefix] }
 
-// singlesOut reports whether a rule names the address specifically, and returns the rule's prefix. The parameter pool is the
-// prefix from which addresses of that family are allocated. A rule's prefix that covers the whole pool does not count, because
-// such a rule applies to every new device. The receiver may be nil.
+// singlesOut reports whether a rule names the address specifically, and returns the rule's prefix. The parameter pool
+// is the prefix from which addresses of that family are allocated. A rule's prefix that covers the whole pool does not
+// count, because such a rule applies to every new device. The receiver may be nil.
 func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Prefix, ok bool) {
 	if n == nil {
 		return netip.Prefix{}, false
@@ -246,8 +249,8 @@ func (n *namedPrefixes) singlesOut(a netip.Addr, pool netip.Prefix) (_ netip.Pre
 	return p, ok && (p.Bits() > pool.Bits() || !p.Contains(pool.Addr()))
 }
 
-// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix that does not cover the
-// whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
+// NamedByRules returns a function that reports whether a rule names an address, alone or in a prefix that does not
+// cover the whole allocation prefix. Such an address is never allocated. Errors: those of Pool.
 func (s *Store) NamedByRules() (func(netip.Addr) bool, error) {
 	pool, err := s.Pool()
 	if err != nil {

@@ -16,13 +16,21 @@ const (
 )
 
 var _ = declare(kind{
-	name: kindSetting, Kind: crdt.Kind{NoFutureStamps: true, NeedsEpoch: func(id []byte, _ *cell) bool { return isDirectory(string(id)) }},
+	name: kindSetting,
+	Kind: crdt.Kind{
+		NoFutureStamps: true, NeedsEpoch: func(id []byte, _ *cell) bool { return isDirectory(string(id)) },
+	},
 	idText: nameID, flagsOf: settingFlags, audit: auditSetting,
-	fields: []field{{name: fieldValue, flags: conflicts | crdt.Unbounded, text: settingText}, {name: fieldPrefix + "*"}, {name: fieldImported}, {name: fieldOwn}},
+	fields: []field{
+		{name: fieldValue, flags: conflicts | crdt.Unbounded, text: settingText},
+		{name: fieldPrefix + "*"},
+		{name: fieldImported},
+		{name: fieldOwn},
+	},
 })
 
-// settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public count as
-// secrets.
+// settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public
+// count as secrets.
 func settingFlags(name string) (flags crdt.Flags) {
 	if _, ok := model.FindAdminSetting(name); ok || name == settingULA || name == model.SettingImport || isDefault(name) {
 		flags |= public
@@ -185,8 +193,9 @@ func isDirectory(setting string) bool {
 type OpaqueSetting struct {
 	Summary  string // one line without secrets, for the audit log
 	Settings []byte // in the caller's encoding; nil: the setting is not set
-	// Suspended means that a renewal has ended the setting, because a thief may have written it. Settings is then nil. Every renewal
-	// ends SettingLDAP and SettingOIDC: they let people log in as administrators, and a thief can forge their writer and their time.
+	// Suspended means that a renewal has ended the setting, because a thief may have written it. Settings is then nil.
+	// Every renewal ends SettingLDAP and SettingOIDC: they let people log in as administrators, and a thief can forge
+	// their writer and their time.
 	Suspended bool
 }
 
@@ -233,8 +242,8 @@ func (s *Store) AlertSettings() map[string]OpaqueSetting {
 	return all
 }
 
-// SetOpaqueSettings writes the settings that differ or are suspended. It may return ErrAwaitingEpoch, or an error that wraps
-// ErrTooLarge.
+// SetOpaqueSettings writes the settings that differ or are suspended. It may return ErrAwaitingEpoch, or an error that
+// wraps ErrTooLarge.
 func (s *Store) SetOpaqueSettings(ctx context.Context, bySetting map[string]OpaqueSetting) error {
 	return s.update(ctx, func(t *tx) error { return t.setOpaqueSettings(bySetting) })
 }

@@ -9,29 +9,39 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// A listSetting is a setting whose value is a list that merges by entry. The field "value" is a set (see package crdt). Each element
-// consists of an entry's position in the list, a space, and the entry. Concurrent writes can leave several entries with one key.
+// A listSetting is a setting whose value is a list that merges by entry. The field "value" is a set (see package crdt).
+// Each element consists of an entry's position in the list, a space, and the entry. Concurrent writes can leave several
+// entries with one key.
 type listSetting struct {
 	split     func(value string) []string
 	separator string
 	key       func(entry string) string // says what an entry is about
-	// stricter orders two entries with one key, the stricter first. If it is nil, the later write wins, and the other write is listed
-	// as a conflict.
+	// stricter orders two entries with one key, the stricter first. If it is nil, the later write wins, and the other
+	// write is listed as a conflict.
 	stricter func(a, b string) int
-	// unordered means that all entries have one position, and so are sorted by key. No entry is then written again because it has moved.
+	// unordered means that all entries have one position, and so are sorted by key. No entry is then written again
+	// because it has moved.
 	unordered bool
 }
 
 var listSettings = map[string]listSetting{
-	model.SettingPreferences:    {split: model.SplitList, separator: ", ", key: tagOfEntry},
-	model.SettingRequireLogin:   {split: model.SelectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes},
-	model.SettingTagRoles:       {split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true},
-	model.SettingFlowLogRoles:   {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
-	model.SettingTOTPRoles:      {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
-	model.SettingDownloadLimits: {split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
-	model.SettingUploadLimits:   {split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true},
-	settingDefaultDevices:       defaultVerdict,
-	settingDefaultNetworks:      defaultVerdict,
+	model.SettingPreferences: {split: model.SplitList, separator: ", ", key: tagOfEntry},
+	model.SettingRequireLogin: {
+		split: model.SelectorItems, separator: " ", key: requirementKey, stricter: compareLifetimes,
+	},
+	model.SettingTagRoles: {
+		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagRoles, unordered: true,
+	},
+	model.SettingFlowLogRoles: {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
+	model.SettingTOTPRoles:    {split: model.SplitList, separator: ",", key: strings.Clone, unordered: true},
+	model.SettingDownloadLimits: {
+		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true,
+	},
+	model.SettingUploadLimits: {
+		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true,
+	},
+	settingDefaultDevices:  defaultVerdict,
+	settingDefaultNetworks: defaultVerdict,
 }
 
 func tagOfEntry(entry string) string {
@@ -81,7 +91,8 @@ func entryText(c *cell) string {
 	return text
 }
 
-// entries returns the entries that are in effect, in order, and the entries that have lost to another entry with their key.
+// entries returns the entries that are in effect, in order, and the entries that have lost to another entry with their
+// key.
 func (l listSetting) entries(e *entity) (list, lost []listEntry) {
 	var all []listEntry
 	for c := range e.Additions(fieldValue) {
@@ -145,7 +156,8 @@ func (l listSetting) put(t *tx, r ref, value string) error {
 	return t.PutElements(r, fieldValue, elements...)
 }
 
-// listConflicts returns the entries of lists that a concurrent write of another entry with the same key has put out of effect.
+// listConflicts returns the entries of lists that a concurrent write of another entry with the same key has put out of
+// effect.
 func listConflicts(s source) (all []Conflict, err error) {
 	for name, l := range listSettings {
 		r := settingRef(name)
@@ -160,7 +172,8 @@ func listConflicts(s source) (all []Conflict, err error) {
 				continue
 			}
 			all = append(all, Conflict{
-				ID: derivedID(Overwritten, string(r)+string(other.cell.Raw)), Reason: Overwritten, Ref: publicRef(r), Field: fieldValue,
+				ID: derivedID(Overwritten, string(r)+string(other.cell.Raw)), Reason: Overwritten, Ref: publicRef(r),
+				Field:  fieldValue,
 				Stands: sideOf(r, stands.cell), Other: sideOf(r, other.cell), order: other.cell.Stamp,
 				entries: []listEntry{stands, other},
 			})
@@ -169,8 +182,8 @@ func listConflicts(s source) (all []Conflict, err error) {
 	return all, nil
 }
 
-// resolveEntries resolves a conflict from listConflicts. The chosen entry is added again, so that it stays even if another gateway
-// chooses the other entry at the same time.
+// resolveEntries resolves a conflict from listConflicts. The chosen entry is added again, so that it stays even if
+// another gateway chooses the other entry at the same time.
 func (t *tx) resolveEntries(c Conflict, other bool) error {
 	r, chosen, rejected := settingRef(c.Ref.ID), c.entries[0].cell, c.entries[1].cell
 	if other {

@@ -10,16 +10,17 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A configSnapshot is an immutable copy in memory of the epochs, and of the kinds that are often read: gateways, admissions,
-// settings, networks and keys. Reading it does no I/O and cannot fail. Each change copies its maps, so it suits only kinds of which a
-// cluster has few entities.
+// A configSnapshot is an immutable copy in memory of the epochs, and of the kinds that are often read: gateways,
+// admissions, settings, networks and keys. Reading it does no I/O and cannot fail. Each change copies its maps, so it
+// suits only kinds of which a cluster has few entities.
 //
-// Each transaction that changes one of these entities raises the number at metaConfigVersion. The store then publishes a new
-// snapshot, at the earlier of two moments:
+// Each transaction that changes one of these entities raises the number at metaConfigVersion. The store then publishes
+// a new snapshot, at the earlier of two moments:
 //
-//   - The committer has seen the commit end. That is before the write or the merge returns, and before subscribers are called.
-//   - A reader has found the greater number in Badger. So whoever reads from Badger and then checks a gateway's membership never
-//     combines the keys of a renewal with the members from before the renewal.
+//   - The committer has seen the commit end. That is before the write or the merge returns, and before subscribers are
+//     called.
+//   - A reader has found the greater number in Badger. So whoever reads from Badger and then checks a gateway's
+//     membership never combines the keys of a renewal with the members from before the renewal.
 type configSnapshot struct {
 	version  uint64
 	values   crdt.Overlay // by key in Badger
@@ -37,13 +38,16 @@ type configSnapshot struct {
 	wireGuardKeys func() WireGuardKeys
 }
 
-// snapshotKinds are the kinds that a configSnapshot has. A change of the epochs counts as a change of an admission; see epochsChanged.
-var snapshotKinds = []string{kindGateway, kindAdmission, kindForgotten, kindSetting, KindNetwork, kindKey, kindKeyStatus}
+// snapshotKinds are the kinds that a configSnapshot has. A change of the epochs counts as a change of an admission; see
+// epochsChanged.
+var snapshotKinds = []string{
+	kindGateway, kindAdmission, kindForgotten, kindSetting, KindNetwork, kindKey, kindKeyStatus,
+}
 
 func isInSnapshot(r ref) bool { return slices.Contains(snapshotKinds, r.Kind()) }
 
-// Get implements [crdt.Source], as do Entity and ListRefs. So the functions that decode within a transaction also decode a snapshot,
-// and return no error then.
+// Get implements [crdt.Source], as do Entity and ListRefs. So the functions that decode within a transaction also
+// decode a snapshot, and return no error then.
 func (c *configSnapshot) Get(key []byte) ([]byte, error) { return c.values[string(key)], nil }
 
 func (c *configSnapshot) Entity(r ref) (*entity, error) { return c.entity(r), nil }
@@ -67,8 +71,8 @@ func (c *configSnapshot) entity(r ref) *entity {
 // snapshotKeys are the keys of a configSnapshot that belong to no entity.
 var snapshotKeys = [][]byte{crdt.MetaEpochs, crdt.MetaEpochSummary, metaConfigVersion}
 
-// with returns the snapshot after a commit with the given writes and changes, which leaves the given epochs. It ignores what does not
-// belong in a snapshot.
+// with returns the snapshot after a commit with the given writes and changes, which leaves the given epochs. It ignores
+// what does not belong in a snapshot.
 func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity, epochs crdt.Epochs) *configSnapshot {
 	next := &configSnapshot{values: crdt.Overlay{}, entities: map[ref]*entity{}}
 	maps.Copy(next.values, c.values)
@@ -158,7 +162,8 @@ func (s *Store) updateConfig(writes crdt.Overlay, changes []crdt.ChangedEntity) 
 	s.publishConfig(c.with(writes, changes, epochs))
 }
 
-// catchUpConfig implements [crdt.Schema.Reading]: it publishes the snapshot of txn, unless the committer has done so already.
+// catchUpConfig implements [crdt.Schema.Reading]: it publishes the snapshot of txn, unless the committer has done so
+// already.
 func (s *Store) catchUpConfig(txn snapshot) error {
 	version, err := crdt.ReadNumber(txn, metaConfigVersion)
 	if err != nil || version <= s.config.Load().version {
@@ -182,7 +187,8 @@ func (s *Store) publishConfig(next *configSnapshot) {
 	}
 }
 
-// membershipOf returns the membership of a committed state. It decodes the membership only if that state is not the snapshot's.
+// membershipOf returns the membership of a committed state. It decodes the membership only if that state is not the
+// snapshot's.
 func (c *configSnapshot) membershipOf(committed source) (membership, error) {
 	version, err := crdt.ReadNumber(committed, metaConfigVersion)
 	if err != nil || version == c.version {
@@ -210,7 +216,8 @@ func (t *tx) membership() (membership, error) {
 	return t.config.membershipOf(t)
 }
 
-// committedConfig returns a source of the snapshot's kinds in the state before the transaction's group, and their membership.
+// committedConfig returns a source of the snapshot's kinds in the state before the transaction's group, and their
+// membership.
 func (t *tx) committedConfig() (source, membership, error) {
 	version, err := crdt.ReadNumber(t.Committed(), metaConfigVersion)
 	if err != nil || version == t.config.version {

@@ -28,7 +28,8 @@ func tagLimitsOf(setting string, e *entity) model.TagLimits {
 func (s *Store) SpeedLimits(d *model.Details) (download, upload model.SpeedLimit) {
 	s.devices.mu.RLock()
 	defer s.devices.mu.RUnlock()
-	return s.devices.downloadLimits.Lowest(d.DownloadLimit, d.Tags), s.devices.uploadLimits.Lowest(d.UploadLimit, d.Tags)
+	return s.devices.downloadLimits.Lowest(d.DownloadLimit,
+		d.Tags), s.devices.uploadLimits.Lowest(d.UploadLimit, d.Tags)
 }
 
 // ChangesTagLimits reports whether r is SettingDownloadLimits or SettingUploadLimits.

@@ -17,15 +17,16 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A join token has a limited number of uses in the whole cluster, even during a partition. To enforce that, only the issuing
-// gateway grants uses, and only while it runs on the disk on which the token was created. A use is written to disk before it is
-// granted.
+// A join token has a limited number of uses in the whole cluster, even during a partition. To enforce that, only the
+// issuing gateway grants uses, and only while it runs on the disk on which the token was created. A use is written to
+// disk before it is granted.
 //
-// A store that was recreated, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A disk that was
-// rolled back to a snapshot keeps its ID but may have forgotten uses. Two rules limit the damage. First, no use is granted until the
-// gateway has caught up with a peer or knows that it has no peers (see ConfirmTokens). Second, if a peer sends a write that this
-// gateway made but no longer has, the store detects the rollback and changes its disk ID. A token can still be overused, but only if none
-// of the peers contacted since the rollback knows of the forgotten uses.
+// A store that was recreated, for example from a backup, has a new disk ID and cannot grant uses of earlier tokens. A
+// disk that was rolled back to a snapshot keeps its ID but may have forgotten uses. Two rules limit the damage. First,
+// no use is granted until the gateway has caught up with a peer or knows that it has no peers (see ConfirmTokens).
+// Second, if a peer sends a write that this gateway made but no longer has, the store detects the rollback and changes
+// its disk ID. A token can still be overused, but only if none of the peers contacted since the rollback knows of the
+// forgotten uses.
 //
 // A use is a field named after the gateway that used the token, so a gateway that retries its join spends only one use.
 
@@ -100,9 +101,12 @@ var tokenKind = declare(kind{
 
 func tokenRef(id TokenID) ref { return tokenKind.ref(id[:]) }
 
-// MintToken creates a token issued by this gateway. The parameter hash is the SHA-256 of the token's secret, or zero if uses are
-// authenticated in another way. MintToken returns a *LimitError unless the number of uses is between 1 and MaxUses.
-func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, expires time.Time, hash [32]byte) (Token, error) {
+// MintToken creates a token issued by this gateway. The parameter hash is the SHA-256 of the token's secret, or zero if
+// uses are authenticated in another way. MintToken returns a *LimitError unless the number of uses is between 1 and
+// MaxUses.
+func (s *Store) MintToken(
+	ctx context.Context, purpose, note string, uses int, expires time.Time, hash [32]byte,
+) (Token, error) {
 	if uses < 1 || uses > MaxUses {
 		return Token{}, &LimitError{What: "number of uses", Got: uses, Min: 1, Max: MaxUses}
 	}
@@ -113,8 +117,9 @@ func (s *Store) MintToken(ctx context.Context, purpose, note string, uses int, e
 		return Token{}, err
 	}
 	var id TokenID
-	_, _ = rand.Read(id[:])                                     // never fails, crypto/rand
-	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second { // the clock was set back before this token; see TokenNow
+	_, _ = rand.Read(id[:]) // never fails, crypto/rand
+	// the clock was set back before this token; see TokenNow
+	if lead := s.SteadyNow().Sub(s.now()); lead > time.Second {
 		s.tokenLeadsMu.Lock()
 		s.tokenLeads[id] = lead
 		s.tokenLeadsMu.Unlock()
@@ -161,14 +166,15 @@ func (t *tx) newDisk() []byte {
 	return b
 }
 
-// ConfirmTokens enables SpendToken. Call it once this gateway has fully synced with one peer since the store was opened, or is
-// the only member. It does not block.
+// ConfirmTokens enables SpendToken. Call it once this gateway has fully synced with one peer since the store was
+// opened, or is the only member. It does not block.
 func (s *Store) ConfirmTokens() { s.confirmed.Store(true) }
 
 // TokensConfirmed reports whether ConfirmTokens was called.
 func (s *Store) TokensConfirmed() bool { return s.confirmed.Load() }
 
-// voidTokens invalidates the tokens created on this disk. It is called when the disk was rolled back or a clone has run.
+// voidTokens invalidates the tokens created on this disk. It is called when the disk was rolled back or a clone has
+// run.
 func (s *Store) voidTokens(t *tx) error {
 	if b, err := t.Get(metaDisk); err != nil || b == nil {
 		return err
@@ -178,9 +184,9 @@ func (s *Store) voidTokens(t *tx) error {
 	return nil
 }
 
-// SpendToken grants a joining gateway one use of a token, and returns when the use is durable. A gateway that has used the token
-// before is accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError, ErrSpent, ErrRevoked,
-// ErrExpired, ErrNoRights, ErrUnconfirmed, ErrWrongSecret.
+// SpendToken grants a joining gateway one use of a token, and returns when the use is durable. A gateway that has used
+// the token before is accepted again without spending another use. Errors: ErrNotFound (wrapped), *ElsewhereError,
+// ErrSpent, ErrRevoked, ErrExpired, ErrNoRights, ErrUnconfirmed, ErrWrongSecret.
 func (s *Store) SpendToken(ctx context.Context, id TokenID, hash [32]byte, by gateway.ID) (Token, error) {
 	now := s.now()
 	var tok Token
@@ -247,9 +253,9 @@ func (t *tx) revokeToken(id TokenID) error {
 	return t.Write(tokenRef(id), cell{Field: fieldRevoked, Rank: 1})
 }
 
-// RevokeTokensOf revokes all tokens that a gateway has issued, with the same atomicity as Apply. Call it only after the gateway's
-// eviction or removal has been committed. If the eviction or removal shared a transaction with the revocations, the gateway could
-// delay it by creating many large tokens.
+// RevokeTokensOf revokes all tokens that a gateway has issued, with the same atomicity as Apply. Call it only after the
+// gateway's eviction or removal has been committed. If the eviction or removal shared a transaction with the
+// revocations, the gateway could delay it by creating many large tokens.
 func (s *Store) RevokeTokensOf(ctx context.Context, issuer gateway.ID) error {
 	tokens, err := s.Tokens()
 	if err != nil {
@@ -264,8 +270,8 @@ func (s *Store) RevokeTokensOf(ctx context.Context, issuer gateway.ID) error {
 	}))
 }
 
-// DropToken deletes a token that was revoked or has expired. A token that is still valid must be revoked first. If the token
-// does not exist, the error wraps ErrNotFound.
+// DropToken deletes a token that was revoked or has expired. A token that is still valid must be revoked first. If the
+// token does not exist, the error wraps ErrNotFound.
 func (s *Store) DropToken(ctx context.Context, id TokenID) error {
 	now := s.now()
 	return s.update(ctx, func(t *tx) error {
@@ -312,7 +318,8 @@ func decodeToken(e *entity) (w wireMint, ok bool) {
 	if !e.Alive() || decoder.Unmarshal(e.Value(fieldMint), &w) != nil {
 		return w, false
 	}
-	return w, len(w.Issuer) == len(gateway.ID{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 && w.Uses <= MaxUses
+	return w, len(w.Issuer) == len(gateway.ID{}) && len(w.Disk) == len(TokenID{}) && len(w.Hash) == 32 && w.Uses >= 1 &&
+		w.Uses <= MaxUses
 }
 
 // auditToken sets the record's action, and uses the token's note as its object.
@@ -346,7 +353,8 @@ func readToken(s source, id TokenID) (wireMint, *entity, error) {
 func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	tok := Token{
 		ID: id, Issuer: gateway.ID(w.Issuer), Purpose: w.Purpose, Note: w.Note, Uses: int(w.Uses),
-		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(), Revoked: e.Get(fieldRevoked) != nil,
+		Minted: time.UnixMilli(w.Minted).UTC(), Expires: time.UnixMilli(w.Expires).UTC(),
+		Revoked: e.Get(fieldRevoked) != nil,
 	}
 	for i := range e.Cells {
 		text, ok := strings.CutPrefix(e.Cells[i].Field, fieldUsed)
@@ -358,9 +366,9 @@ func tokenOf(id TokenID, w *wireMint, e *entity) Token {
 	return tok
 }
 
-// TokenNow returns the current time for checking a token's expiry. This is the wall clock, ignoring any backward steps since the
-// token was created. If the token was not created in this run of this gateway, it ignores the backward steps since the store was
-// opened.
+// TokenNow returns the current time for checking a token's expiry. This is the wall clock, ignoring any backward steps
+// since the token was created. If the token was not created in this run of this gateway, it ignores the backward steps
+// since the store was opened.
 func (s *Store) TokenNow(id TokenID) time.Time {
 	now, wall := s.SteadyNow(), s.now()
 	s.tokenLeadsMu.Lock()

@@ -41,8 +41,8 @@ type User struct {
 	RecoveryCodes int  // how many are unused
 	// Groups are the local groups that the user is in, sorted.
 	Groups []string
-	// Seal changes whenever the password, the TOTP secret or the Disabled field is written. A changed Seal invalidates earlier
-	// logins.
+	// Seal changes whenever the password, the TOTP secret or the Disabled field is written. A changed Seal invalidates
+	// earlier logins.
 	Seal string
 	// Stale says that the password predates a renewal, such as an eviction, so a thief may have its hash.
 	Stale bool
@@ -121,8 +121,8 @@ type UserChange struct {
 	GroupChange
 	// RecoveryCodes are hashes that replace all existing codes. Changing TOTP without them deletes all codes.
 	RecoveryCodes [][]byte
-	// By identifies the user's own login that requests the change, or is zero if there is none. That login stays valid after the
-	// change.
+	// By identifies the user's own login that requests the change, or is zero if there is none. That login stays valid
+	// after the change.
 	By model.GrantID
 }
 
@@ -209,9 +209,9 @@ func sealOf(e *entity) string {
 	return string(sum[:16])
 }
 
-// UseCode records that a user has used the one-time code of the given TOTP time step. It also drops the records of steps earlier
-// than the parameter "oldest". It returns ErrCodeUsed if the code was used before, or an error that wraps ErrNotFound if the user
-// does not exist.
+// UseCode records that a user has used the one-time code of the given TOTP time step. It also drops the records of
+// steps earlier than the parameter "oldest". It returns ErrCodeUsed if the code was used before, or an error that wraps
+// ErrNotFound if the user does not exist.
 func (s *Store) UseCode(ctx context.Context, a Account, step, oldest uint64) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := a.read(t)
@@ -222,7 +222,10 @@ func (s *Store) UseCode(ctx context.Context, a Account, step, oldest uint64) err
 		if e.Has(fieldUsedTOTP, used) {
 			return ErrCodeUsed
 		}
-		recent := filter(e.Elements(fieldUsedTOTP), func(text string) bool { n, _ := strconv.ParseUint(text, 10, 64); return n >= oldest })
+		recent := filter(e.Elements(fieldUsedTOTP), func(text string) bool {
+			n, _ := strconv.ParseUint(text, 10, 64)
+			return n >= oldest
+		})
 		return t.PutElements(a.ref(), fieldUsedTOTP, append(recent, used)...)
 	})
 }
@@ -281,8 +284,8 @@ const RecoveryCodes = 10
 // ErrNoRecoveryCode says that a recovery code is wrong or was used before.
 var ErrNoRecoveryCode = errors.New("no such recovery code")
 
-// recoveryField returns the field that holds the hash of one recovery code, and is empty once the code is used. Each code has
-// its own cell, so that concurrent uses at two gateways both count.
+// recoveryField returns the field that holds the hash of one recovery code, and is empty once the code is used. Each
+// code has its own cell, so that concurrent uses at two gateways both count.
 func recoveryField(i int) string { return "recovery-code/" + strconv.Itoa(i) }
 
 // putRecoveryCodes replaces all of a user's recovery codes with up to RecoveryCodes hashes.
@@ -307,7 +310,8 @@ func unusedRecoveryCodes(user *entity) (cells []cell) {
 	return cells
 }
 
-// UseRecoveryCode spends the recovery code with a hash. It returns ErrNoRecoveryCode, or an error that wraps ErrNotFound.
+// UseRecoveryCode spends the recovery code with a hash. It returns ErrNoRecoveryCode, or an error that wraps
+// ErrNotFound.
 func (s *Store) UseRecoveryCode(ctx context.Context, a Account, hash []byte) error {
 	return s.update(ctx, func(t *tx) error {
 		e, err := a.read(t)

@@ -21,8 +21,8 @@ type UserEdit struct {
 	generation uint64 // of a new user; 0: the user exists
 }
 
-// PlanNewUser returns an edit that adds a user, who needs a Role and a Verifier. The ID is chosen now, so that devices and rules
-// in the same change can refer to the user. The error may be a *fault.Error.
+// PlanNewUser returns an edit that adds a user, who needs a Role and a Verifier. The ID is chosen now, so that devices
+// and rules in the same change can refer to the user. The error may be a *fault.Error.
 func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
 	if err := model.CheckName(name); err != nil {
 		return edit, err
@@ -38,8 +38,8 @@ func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
 	return edit, err
 }
 
-// editUser applies one edit. It returns an *ExistsError if a new user's name was taken since the plan, and an error that wraps
-// ErrNotFound if an existing user was removed.
+// editUser applies one edit. It returns an *ExistsError if a new user's name was taken since the plan, and an error
+// that wraps ErrNotFound if an existing user was removed.
 func (t *tx) editUser(edit UserEdit, now time.Time) error {
 	r := userRef(edit.Name)
 	e, err := t.Entity(r)
@@ -66,8 +66,9 @@ func (t *tx) editUser(edit UserEdit, now time.Time) error {
 	return t.changeUser(r, e, edit.UserChange)
 }
 
-// Owned lists what belongs to a person that a [Change] may disable, enable or remove. The change disables or re-enables the
-// devices, as SetOwnedDevices does. If the person ends up disabled or removed, it also revokes the invitations and join tokens.
+// Owned lists what belongs to a person that a [Change] may disable, enable or remove. The change disables or re-enables
+// the devices, as SetOwnedDevices does. If the person ends up disabled or removed, it also revokes the invitations and
+// join tokens.
 type Owned struct {
 	Owner       string // Owner.ID
 	Devices     []model.Key

@@ -8,8 +8,9 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// A change of a user's role or Disabled field writes the field, and also records the value in a set of restrictions. The field has the
-// latest value, and its stamp goes into User.Seal. The set has the values that no later write has seen. The strictest value applies.
+// A change of a user's role or Disabled field writes the field, and also records the value in a set of restrictions.
+// The field has the latest value, and its stamp goes into User.Seal. The set has the values that no later write has
+// seen. The strictest value applies.
 //
 // The sets are fieldRoleLimits, whose elements are roles, and fieldOff.
 const fieldRoleLimits = "role-limits"
@@ -48,8 +49,8 @@ func (t *tx) putRole(r ref, role string) error {
 	return t.Add(r, fieldRoleLimits, role)
 }
 
-// createUser starts a generation of a user, and empties the sets that belong to no generation. The new user is another person, and
-// gets neither the restrictions that an earlier user has left behind, nor groups that a thief has prepared.
+// createUser starts a generation of a user, and empties the sets that belong to no generation. The new user is another
+// person, and gets neither the restrictions that an earlier user has left behind, nor groups that a thief has prepared.
 func (t *tx) createUser(r ref, generation uint64) error {
 	if err := t.Write(r, cell{Generation: generation}); err != nil {
 		return err
@@ -65,7 +66,8 @@ func (t *tx) createUser(r ref, generation uint64) error {
 	return nil
 }
 
-// putDisabled disables or enables a user that the transaction has read. Like tx.disable, it writes even if the user is disabled.
+// putDisabled disables or enables a user that the transaction has read. Like tx.disable, it writes even if the user is
+// disabled.
 func (t *tx) putDisabled(r ref, disabled bool) error {
 	switch {
 	case disabled:
@@ -85,7 +87,8 @@ func (t *tx) putDisabled(r ref, disabled bool) error {
 // auditUser logs the role and the Disabled field as they apply.
 func auditUser(rec *AuditRecord, id []byte, was, is *entity) {
 	for _, c := range []FieldChange{
-		{fieldDisabled, flagText(userDisabled(was)), flagText(userDisabled(is))}, {fieldRole, userRole(was), userRole(is)},
+		{fieldDisabled, flagText(userDisabled(was)), flagText(userDisabled(is))},
+		{fieldRole, userRole(was), userRole(is)},
 	} {
 		rec.Changes = slices.DeleteFunc(rec.Changes, func(o FieldChange) bool { return o.Field == c.Field })
 		if c.Before != c.After && model.IsPrintable(c.Before+c.After) {

@@ -12,8 +12,8 @@ import (
 	"gatemesh/cluster/model"
 )
 
-// WireGuardKey is the kind of the key that all gateways use for handshakes with devices. Its public half is in configuration
-// files, so it is never removed automatically: it stays valid until an administrator retires it.
+// WireGuardKey is the kind of the key that all gateways use for handshakes with devices. Its public half is in
+// configuration files, so it is never removed automatically: it stays valid until an administrator retires it.
 const WireGuardKey KeyKind = "wireguard"
 
 const (
@@ -41,38 +41,43 @@ func PublicKeyOf(private model.Key) model.Key {
 // WireGuardKeys are the valid WireGuard keys of the cluster. The first is the current one, which new files get.
 type WireGuardKeys []KeyPair
 
-// Index returns the position of a public key, or -1 if the key is retired. The zero Key stands for the cluster's original key
-// (generation 0).
+// Index returns the position of a public key, or -1 if the key is retired. The zero Key stands for the cluster's
+// original key (generation 0).
 func (keys WireGuardKeys) Index(public model.Key) int {
-	return slices.IndexFunc(keys, func(k KeyPair) bool { return k.Public == public || (public == model.Key{} && k.Generation == 0) })
+	return slices.IndexFunc(keys, func(k KeyPair) bool {
+		return k.Public == public || (public == model.Key{} && k.Generation == 0)
+	})
 }
 
-// Needed returns the position of the key without which a device cannot connect, or -1 if that key is retired. That is the key in use,
-// unless the device goes back to the key of its file at each boot.
+// Needed returns the position of the key without which a device cannot connect, or -1 if that key is retired. That is
+// the key in use, unless the device goes back to the key of its file at each boot.
 func (keys WireGuardKeys) Needed(f *model.DeviceFile) int {
 	if f.Client == nil || f.Client.FileKey == "" {
 		return keys.Index(f.KeyInUse)
 	}
-	return slices.IndexFunc(keys, func(k KeyPair) bool { return strings.HasPrefix(model.KeyString(k.Public), f.Client.FileKey) })
+	return slices.IndexFunc(keys, func(k KeyPair) bool {
+		return strings.HasPrefix(model.KeyString(k.Public), f.Client.FileKey)
+	})
 }
 
 // Rotated reports whether the cluster has ever had more than its first key.
 func (keys WireGuardKeys) Rotated() bool { return len(keys) != 1 || keys[0].Generation > 0 }
 
-// WireGuardKeys returns the valid keys. The result is empty before a join. It is also briefly empty after a partition in which each
-// side retired the other side's keys.
+// WireGuardKeys returns the valid keys. The result is empty before a join. It is also briefly empty after a partition
+// in which each side retired the other side's keys.
 func (s *Store) WireGuardKeys() WireGuardKeys { return slices.Clone(s.config.Load().wireGuardKeys()) }
 
 func (r *Keyring) wireGuardKeys() (keys WireGuardKeys) {
-	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != model.Key{} }) // the engine refuses an all-zero key
+	// the engine refuses an all-zero key
+	all := filter(r.Of(WireGuardKey), func(k SharedKey) bool { return k.Secret != model.Key{} })
 	for _, k := range all[:min(len(all), MaxWireGuardKeys)] {
 		keys = append(keys, KeyPair{k, PublicKeyOf(k.Secret)})
 	}
 	return keys
 }
 
-// RetireWireGuardKeys permanently retires keys and deletes their secrets. It skips keys that are not valid. It may fail with
-// ErrCurrentKey.
+// RetireWireGuardKeys permanently retires keys and deletes their secrets. It skips keys that are not valid. It may fail
+// with ErrCurrentKey.
 func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
 	return s.update(ctx, func(t *tx) error {
 		_, r, err := t.keyring()
@@ -87,8 +92,8 @@ func (s *Store) RetireWireGuardKeys(ctx context.Context, ids ...KeyID) error {
 	})
 }
 
-// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only if the cluster has had one, and if the
-// gateways can sign a new one.
+// KindsToReplace returns the kinds without a safe key. The WireGuard key is among them only if the cluster has had one,
+// and if the gateways can sign a new one.
 func (r *Keyring) KindsToReplace() []KeyKind {
 	kinds := r.UnsafeKinds()
 	if r.hasHad(WireGuardKey) && !r.HasSafeKey(WireGuardKey) && !r.NeedsAdmin {
@@ -102,8 +107,8 @@ func (r *Keyring) hasHad(kind KeyKind) bool {
 	return len(r.Of(kind)) > 0 || slices.Contains(slices.Collect(maps.Values(r.Former)), kind)
 }
 
-// SetKeysInUse records, for each device, the cluster public key that the device used in a handshake. It skips devices that no
-// longer exist.
+// SetKeysInUse records, for each device, the cluster public key that the device used in a handshake. It skips devices
+// that no longer exist.
 func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[model.Key]model.Key) error {
 	return s.updateEach(ctx, slices.Collect(maps.Keys(byDevice)), func(t *tx, device model.Key) error {
 		r, _, err := deviceWithKey(t, device)
@@ -116,8 +121,8 @@ func (s *Store) SetKeysInUse(ctx context.Context, byDevice map[model.Key]model.K
 	})
 }
 
-// keepKeyInUse preserves DeviceFile.KeyInUse before a device gets a new configuration file. The last argument is the cluster key
-// in the new file. The device is assumed to use its old file until a handshake shows otherwise.
+// keepKeyInUse preserves DeviceFile.KeyInUse before a device gets a new configuration file. The last argument is the
+// cluster key in the new file. The device is assumed to use its old file until a handshake shows otherwise.
 func (t *tx) keepKeyInUse(r ref, next model.Key) error {
 	e := t.Stored(r)
 	f := fileOf(e)

@@ -13,8 +13,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// In an adoption, a member takes over a gateway that belongs to no cluster or to another cluster. An administrator reads a code
-// on that gateway and enters it at the member; both sides prove that they know the code.
+// In an adoption, a member takes over a gateway that belongs to no cluster or to another cluster. An administrator
+// reads a code on that gateway and enters it at the member; both sides prove that they know the code.
 //
 //	member                                      adopted gateway
 //	TLS: both node keys are proven
@@ -23,7 +23,8 @@ import (
 //	offer, after the administrator's consent ──►
 //	                  ◄───────────────────────── answer
 
-// credentialAdoption is the Credential.Kind of an adoption code. In the proofs, the adopted gateway has the newcomer's role.
+// credentialAdoption is the Credential.Kind of an adoption code. In the proofs, the adopted gateway has the newcomer's
+// role.
 const credentialAdoption = "adoption"
 
 const (
@@ -35,18 +36,20 @@ const (
 // ErrWrongCode means that the two sides do not know the same adoption code.
 var ErrWrongCode = errors.New("wrong adoption code")
 
-// Adoptee is the adopted gateway's side of an adoption. Errors of its methods are sent to the adopting member, see RefusedError.
+// Adoptee is the adopted gateway's side of an adoption. Errors of its methods are sent to the adopting member, see
+// RefusedError.
 type Adoptee interface {
 	// Code returns the secret of the adoption code. Each call is recorded as a failed attempt from the given address; a
 	// later call of Proven clears the record.
 	Code(from netip.Addr) (secret [32]byte, err error)
-	// Proven is called when the client at the given address has proven the code. It returns a description of this gateway, at
-	// most 16 KiB.
+	// Proven is called when the client at the given address has proven the code. It returns a description of this
+	// gateway, at most 16 KiB.
 	Proven(from netip.Addr) (about []byte, err error)
-	// Accept records on disk that this gateway accepts an offer, and returns the answer, at most 16 KiB. The secret parameter is
-	// the secret of the code that the member has proven.
+	// Accept records on disk that this gateway accepts an offer, and returns the answer, at most 16 KiB. The secret
+	// parameter is the secret of the code that the member has proven.
 	Accept(ctx context.Context, secret [32]byte, offer []byte) (answer []byte, err error)
-	// Answered is called after a successful Accept, once the attempt to send the answer has finished, even if sending failed.
+	// Answered is called after a successful Accept, once the attempt to send the answer has finished, even if sending
+	// failed.
 	Answered()
 }
 
@@ -92,12 +95,12 @@ func parseOfferBody(body []byte) (offerBody, error) {
 	return o, nil
 }
 
-// Adopt adopts the gateway at addr and returns that gateway's answer to the offer. After both sides have proven the code, Adopt
-// calls decide with the other gateway's ID and description. The decide function must return the offer within 30 seconds. If the
-// offer is nil, Adopt returns nil and changes nothing.
+// Adopt adopts the gateway at addr and returns that gateway's answer to the offer. After both sides have proven the
+// code, Adopt calls decide with the other gateway's ID and description. The decide function must return the offer
+// within 30 seconds. If the offer is nil, Adopt returns nil and changes nothing.
 //
-// Adopt returns ErrWrongCode, ErrNotMember (the gateway cannot be adopted), *WrongGatewayError, *RefusedError, the error
-// returned by decide, or a wrapped network error. After a network error the offer may have been accepted.
+// Adopt returns ErrWrongCode, ErrNotMember (the gateway cannot be adopted), *WrongGatewayError, *RefusedError, the
+// error returned by decide, or a wrapped network error. After a network error the offer may have been accepted.
 func Adopt(
 	ctx context.Context, cfg AdoptConfig, addr netip.AddrPort,
 	decide func(id gateway.ID, about []byte) (offer []byte, err error),

@@ -17,14 +17,15 @@ import (
 )
 
 const (
-	// A digest is a list of headers, and a part is a header followed by a value. A header is a gateway's ID and a boardVersion.
+	// A digest is a list of headers, and a part is a header followed by a value. A header is a gateway's ID and a
+	// boardVersion.
 	boardHeader = len(gateway.ID{}) + 12
 	maxPostings = maxDigest/boardHeader - 1 // of other gateways
 )
 
-// A Board is a [State] that holds one value for each gateway. A gateway sets only its own value, and passes on those of the others.
-// Nothing is saved: after a restart, a gateway's first value replaces the value of its former process. Values are encoded and
-// validated like the payload of a [Method]; see [Decode]. A Board is safe for concurrent use.
+// A Board is a [State] that holds one value for each gateway. A gateway sets only its own value, and passes on those of
+// the others. Nothing is saved: after a restart, a gateway's first value replaces the value of its former process.
+// Values are encoded and validated like the payload of a [Method]; see [Decode]. A Board is safe for concurrent use.
 type Board[T any] struct {
 	self    gateway.ID
 	changed chan struct{} // capacity 1
@@ -55,8 +56,8 @@ func (v boardVersion) next() boardVersion {
 	return boardVersion{max(v.count+1, uint64(max(0, time.Now().UnixMilli()))), rand.Uint32()}
 }
 
-// isPlausible reports whether v leaves room for later versions. The limit grows with time, so that a gateway can also replace a
-// forged value that had the highest version.
+// isPlausible reports whether v leaves room for later versions. The limit grows with time, so that a gateway can also
+// replace a forged value that had the highest version.
 func (v boardVersion) isPlausible() bool {
 	return v.count <= math.MaxInt64+uint64(max(0, time.Now().UnixMilli()))
 }
@@ -76,8 +77,8 @@ func NewBoard[T any](self gateway.ID) *Board[T] {
 	return &Board[T]{self: self, changed: make(chan struct{}, 1), postings: map[gateway.ID]posting[T]{}}
 }
 
-// Set replaces this gateway's value. The Board keeps value, which must not be modified afterwards. Set fails if the encoded value
-// is larger than 255 KiB.
+// Set replaces this gateway's value. The Board keeps value, which must not be modified afterwards. Set fails if the
+// encoded value is larger than 255 KiB.
 func (b *Board[T]) Set(value T) error {
 	encoded, err := encodePayload(value)
 	if err != nil {
@@ -93,8 +94,8 @@ func (b *Board[T]) Set(value T) error {
 	return nil
 }
 
-// Of returns the last value of a gateway, which the caller must not modify. It returns false if no valid value has arrived. The
-// value is current only while that gateway is linked and synced.
+// Of returns the last value of a gateway, which the caller must not modify. It returns false if no valid value has
+// arrived. The value is current only while that gateway is linked and synced.
 func (b *Board[T]) Of(id gateway.ID) (value T, known bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -102,7 +103,8 @@ func (b *Board[T]) Of(id gateway.ID) (value T, known bool) {
 	return p.value, p.valid
 }
 
-// Prune forgets the values of the other gateways for which departed returns true. It holds no lock while it calls departed.
+// Prune forgets the values of the other gateways for which departed returns true. It holds no lock while it calls
+// departed.
 func (b *Board[T]) Prune(departed func(gateway.ID) bool) {
 	for id := range b.snapshot() {
 		if id != b.self && departed(id) {
@@ -147,7 +149,8 @@ func (b *Board[T]) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	}
 }
 
-// Merge implements [State]. It fails only for a part without a header: any other error would keep the link from becoming synced.
+// Merge implements [State]. It fails only for a part without a header: any other error would keep the link from
+// becoming synced.
 func (b *Board[T]) Merge(part []byte) (behind bool, err error) {
 	if len(part) < boardHeader {
 		return false, fmt.Errorf("%w: part of a board", ErrMalformed)

@@ -13,23 +13,25 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Two processes have the same key if a data directory or a virtual machine was copied. A member keeps the process to which it has
-// a settled link. Otherwise it keeps the one that started earlier, so that members which met different processes first agree.
+// Two processes have the same key if a data directory or a virtual machine was copied. A member keeps the process to
+// which it has a settled link. Otherwise it keeps the one that started earlier, so that members which met different
+// processes first agree.
 //
 //	hello of another process ─┬─ started earlier, and the link is new ─► replaces the link
 //	than the linked process   └─ call the linked one ─┬─ silent ───────► replaces the link: a restart
 //	                                                  └─ answers ──────► refused as a copy
 //
-// A refused copy stays out, or it would take the original's place at the original's next restart. It keeps dialing, with hello.Copy
-// set. So the members can report it, and it learns when the original is gone.
+// A refused copy stays out, or it would take the original's place at the original's next restart. It keeps dialing,
+// with hello.Copy set. So the members can report it, and it learns when the original is gone.
 //
-// A machine that was cloned with its memory has the original's boot number. It differs once it has taken another address, which
-// counts as a later start, see changeAddr.
+// A machine that was cloned with its memory has the original's boot number. It differs once it has taken another
+// address, which counts as a later start, see changeAddr.
 
 // Kinds of messages.
 const (
 	kindWhichProcess = "mesh/process" // a call; the answer is the receiver's hello.gossip
-	kindCloned       = "mesh/cloned"  // the payload is the hello.gossip of a refused copy that has the receiver's boot number
+	// the payload is the hello.gossip of a refused copy that has the receiver's boot number
+	kindCloned = "mesh/cloned"
 )
 
 // copyExpiry is how long a copy is listed after its last hello. A copy dials every member at least once in rejoinMax.
@@ -59,7 +61,8 @@ func (m *Mesh) Copies() (all []Copy) {
 	m.mu.Unlock()
 	for _, r := range refusals {
 		c := Copy{r.ID, r.Addr, m.linkTo(r.ID).processAddr()}
-		if r.isCopy && time.Since(r.At) < copyExpiry && c.Original != c.Addr { // equal if the copy was restarted and is linked now
+		// equal if the copy was restarted and is linked now
+		if r.isCopy && time.Since(r.At) < copyExpiry && c.Original != c.Addr {
 			all = append(all, c)
 		}
 	}
@@ -67,8 +70,8 @@ func (m *Mesh) Copies() (all []Copy) {
 	return all
 }
 
-// processAddr returns the address by which people can find the sender of a hello: the host that the connection leads to, and the
-// port that it advertises. A copy may advertise the original's host.
+// processAddr returns the address by which people can find the sender of a hello: the host that the connection leads
+// to, and the port that it advertises. A copy may advertise the original's host.
 func processAddr(w *wire, theirs hello) netip.AddrPort {
 	if w.via != nil {
 		return theirs.Addr
@@ -84,13 +87,15 @@ func (l *link) processAddr() netip.AddrPort {
 	return processAddr(l.control, l.hello)
 }
 
-// outranks reports whether h comes from another process than the peer of l, and that peer is to be kept if it still runs.
+// outranks reports whether h comes from another process than the peer of l, and that peer is to be kept if it still
+// runs.
 func (l *link) outranks(h hello) bool {
 	later := cmp.Or(cmp.Compare(h.Started, l.hello.Started), cmp.Compare(h.gossip(), l.hello.gossip())) > 0
 	return h.gossip() != l.hello.gossip() && (later || time.Since(l.began) >= linkSettled)
 }
 
-// checkCopy returns refusedCopy if a member's hello comes from a copy, and otherwise 0. It may wait for the linked process.
+// checkCopy returns refusedCopy if a member's hello comes from a copy, and otherwise 0. It may wait for the linked
+// process.
 func (m *Mesh) checkCopy(w *wire, theirs hello) reason {
 	id := gateway.IDOf(w.key)
 	l := m.linkTo(id)
@@ -98,16 +103,18 @@ func (m *Mesh) checkCopy(w *wire, theirs hello) reason {
 		return 0
 	}
 	at := processAddr(w, theirs)
-	m.limitedLog.Warn("refused a copy of a gateway", "gateway", theirs.Name, "id", id, "copy", at, "original", l.processAddr())
+	m.limitedLog.Warn("refused a copy of a gateway",
+		"gateway", theirs.Name, "id", id, "copy", at, "original", l.processAddr())
 	m.addRefusal(Refusal{Addr: at, ID: id, Reason: refusedCopy.String(), ByUs: true, At: time.Now(), isCopy: true})
 	if theirs.Copy && l != nil && l.hello.Boot == theirs.Boot {
-		_ = m.Send(id, kindCloned, binary.BigEndian.AppendUint64(nil, theirs.gossip())) // repeated at the copy's next hello
+		// repeated at the copy's next hello
+		_ = m.Send(id, kindCloned, binary.BigEndian.AppendUint64(nil, theirs.gossip()))
 	}
 	return refusedCopy
 }
 
-// stillRuns reports whether the peer of l answers as the process that began l, although a later hello has arrived. A wrong
-// "no" is corrected when that process dials again.
+// stillRuns reports whether the peer of l answers as the process that began l, although a later hello has arrived. A
+// wrong "no" is corrected when that process dials again.
 func (m *Mesh) stillRuns(l *link, later hello) bool {
 	wait := suspectAfter(l.rtt)
 	if later.Boot == l.hello.Boot { // probably a change of address, which must be over before the peer is declared down
@@ -124,7 +131,8 @@ func (m *Mesh) onWhichProcess(context.Context, gateway.ID, []byte) ([]byte, erro
 	return binary.BigEndian.AppendUint64(nil, boot), nil
 }
 
-// onCloned reports Restored once for each clone of this process, because the clone has used this process's keys and counters.
+// onCloned reports Restored once for each clone of this process, because the clone has used this process's keys and
+// counters.
 func (m *Mesh) onCloned(_ context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
 	if len(payload) != 8 {
 		return nil, ErrMalformed
@@ -141,8 +149,8 @@ func (m *Mesh) onCloned(_ context.Context, _ gateway.ID, payload []byte) ([]byte
 // IsCopy reports whether a member has refused this process as a copy, see [Copied]. It does not block.
 func (m *Mesh) IsCopy() bool { return m.isCopy.Load() }
 
-// becomeCopy ends all links for good, after a member has refused this process as a copy of the process at the given address.
-// The address is zero if the member is linked to no such process.
+// becomeCopy ends all links for good, after a member has refused this process as a copy of the process at the given
+// address. The address is zero if the member is linked to no such process.
 func (m *Mesh) becomeCopy(original netip.AddrPort) {
 	m.mu.Lock()
 	now := time.Now()
@@ -150,7 +158,8 @@ func (m *Mesh) becomeCopy(original netip.AddrPort) {
 	case !m.isCopy.Swap(true):
 		m.aloneSince = now
 		m.queueOwnEvent(Event{Kind: Copied, Original: original})
-	case original.IsValid(), now.Sub(m.refusedAt) > copyExpiry: // while no member answers, the original may well be running
+	// while no member answers, the original may well be running
+	case original.IsValid(), now.Sub(m.refusedAt) > copyExpiry:
 		m.aloneSince = now
 	case now.Sub(m.aloneSince) > originalWait:
 		m.aloneSince = now

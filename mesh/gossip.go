@@ -31,9 +31,10 @@ const (
 // tagInterval is the shortest time between two changes of this gateway's tags. Gossip loses values that change faster.
 const tagInterval = time.Second
 
-// SetTags replaces the tags that gossip spreads for this gateway, and that the other gateways see as Member.Tags. It does not block,
-// and takes ownership of the map. Together with the gateway's name and address, the tags must fit in 512 bytes. Only the newest
-// tags are sent, at most once a second. Most members have them half a second later; a member that misses them may wait a minute.
+// SetTags replaces the tags that gossip spreads for this gateway, and that the other gateways see as Member.Tags. It
+// does not block, and takes ownership of the map. Together with the gateway's name and address, the tags must fit in
+// 512 bytes. Only the newest tags are sent, at most once a second. Most members have them half a second later; a member
+// that misses them may wait a minute.
 func (m *Mesh) SetTags(tags map[string]string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -68,8 +69,8 @@ type gossipNode struct {
 	status gossipStatus
 }
 
-// nodeName returns the serf name of a process. The name changes with each start, because serf treats a known name at a new
-// address as a conflict, and would keep the state of the old process.
+// nodeName returns the serf name of a process. The name changes with each start, because serf treats a known name at a
+// new address as a conflict, and would keep the state of the old process.
 func nodeName(id gateway.ID, boot uint64) string {
 	return fmt.Sprintf("%s-%016x", id, boot)
 }
@@ -87,8 +88,8 @@ func parseNodeName(s string) (gateway.ID, uint64, bool) {
 	return id, boot, true
 }
 
-// label returns memberlist's Label, which separates clusters that share a network. A label is authenticated and has at most 255
-// bytes.
+// label returns memberlist's Label, which separates clusters that share a network. A label is authenticated and has at
+// most 255 bytes.
 func label(cluster [16]byte) string { return "gm-" + hex.EncodeToString(cluster[:4]) }
 
 // gossipConfig returns a configuration of serf for membership and tags. Its queries and user events are not used.
@@ -122,7 +123,8 @@ func (m *Mesh) gossipConfig(events chan<- serf.Event) *serf.Config {
 	c.DisableCoordinates = true            // heartbeats measure the round-trip time
 	c.ReconnectInterval = 5 * time.Second
 	c.ReconnectTimeoutOverride = supersededTimeout{m}
-	// serf sends a broadcast whether or not the caller waits for it. A wait in SetTags could not be cancelled, and would delay a stop.
+	// serf sends a broadcast whether or not the caller waits for it. A wait in SetTags could not be cancelled, and
+	// would delay a stop.
 	c.BroadcastTimeout = time.Millisecond
 	c.LeavePropagateDelay = 2 * time.Second
 	return c
@@ -147,8 +149,8 @@ func (f aliveFilter) NotifyAlive(n *memberlist.Node) error {
 // supersededTimeout makes serf forget old processes of a member soon after a new one has started.
 type supersededTimeout struct{ m *Mesh }
 
-// ReconnectTimeout implements [serf.ReconnectTimeoutOverrider]. serf calls it with a serf lock held, and it takes Mesh.mu. To
-// avoid a deadlock, this package must never call serf while holding Mesh.mu.
+// ReconnectTimeout implements [serf.ReconnectTimeoutOverrider]. serf calls it with a serf lock held, and it takes
+// Mesh.mu. To avoid a deadlock, this package must never call serf while holding Mesh.mu.
 func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Duration) time.Duration {
 	id, boot, ok := parseNodeName(member.Name)
 	if !ok {
@@ -212,8 +214,8 @@ func (m *Mesh) runSerf(ctx context.Context) error {
 	return nil
 }
 
-// callSerf makes all calls of serf, until ctx ends or the address of this gateway changes. Its goroutine must not be the one that
-// reads serf's events: Join holds a lock while it dials, and SetTags sends an event.
+// callSerf makes all calls of serf, until ctx ends or the address of this gateway changes. Its goroutine must not be
+// the one that reads serf's events: Join holds a lock while it dials, and SetTags sends an event.
 func (m *Mesh) callSerf(ctx context.Context, s *serf.Serf) {
 	tagsChanged, tagsPause := m.tagsChanged, (<-chan time.Time)(nil)
 	for {
@@ -316,8 +318,8 @@ func (m *Mesh) onGossip(e serf.MemberEvent) {
 	}
 }
 
-// recordGossipNode records the status of one serf node. Gossip can be forged, so it never takes down a peer that is up. The
-// caller holds m.mu.
+// recordGossipNode records the status of one serf node. Gossip can be forged, so it never takes down a peer that is up.
+// The caller holds m.mu.
 func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) {
 	if n.status == gossipUnknown {
 		delete(m.gossipNodes, member.Name)
@@ -380,16 +382,17 @@ func (m *Mesh) learnAddr(p *peer, member serf.Member) {
 	p.addAddr(a, false)
 }
 
-// SetGossipKeys replaces the keys that encrypt gossip. The first key encrypts; all keys decrypt. The keys do not authenticate
-// the sender. keys must not be empty. Calls must not be concurrent.
+// SetGossipKeys replaces the keys that encrypt gossip. The first key encrypts; all keys decrypt. The keys do not
+// authenticate the sender. keys must not be empty. Calls must not be concurrent.
 func (m *Mesh) SetGossipKeys(keys [][32]byte) error {
 	for _, k := range keys {
 		if err := m.keyring.AddKey(k[:]); err != nil {
 			return fmt.Errorf("install gossip key: %w", err)
 		}
 	}
-	// Remove keys only from the end of the keyring. Otherwise RemoveKey shifts the elements of a slice that memberlist may still be
-	// reading (see GetKeys). UseKey moves a key to the front, so after this loop the keys to remove are at the end.
+	// Remove keys only from the end of the keyring. Otherwise RemoveKey shifts the elements of a slice that memberlist
+	// may still be reading (see GetKeys). UseKey moves a key to the front, so after this loop the keys to remove are at
+	// the end.
 	for _, k := range slices.Backward(keys) {
 		if err := m.keyring.UseKey(k[:]); err != nil {
 			return fmt.Errorf("use gossip key: %w", err)
@@ -403,8 +406,8 @@ func (m *Mesh) SetGossipKeys(keys [][32]byte) error {
 	return nil
 }
 
-// gossipLog receives the log output of serf and memberlist. Their warnings and errors are logged at level Debug, because the
-// next probe or exchange repairs the problem.
+// gossipLog receives the log output of serf and memberlist. Their warnings and errors are logged at level Debug,
+// because the next probe or exchange repairs the problem.
 type gossipLog struct {
 	log     *slog.Logger
 	limited *LimitedLog // for decryption errors, which an administrator must see

@@ -16,8 +16,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// transport implements memberlist.Transport. It receives the port's datagrams, and the TCP streams that do not begin with a TLS
-// handshake. It passes on only what is framed the way that gateways send it.
+// transport implements memberlist.Transport. It receives the port's datagrams, and the TCP streams that do not begin
+// with a TLS handshake. It passes on only what is framed the way that gateways send it.
 type transport struct {
 	port       *port
 	advertise  netip.AddrPort
@@ -64,7 +64,8 @@ func newTransport(p *port, advertise netip.AddrPort, label string, heard func(ne
 	return t
 }
 
-// receive passes datagrams to memberlist until the port is closed or ctx ends. If memberlist is too slow, datagrams are dropped.
+// receive passes datagrams to memberlist until the port is closed or ctx ends. If memberlist is too slow, datagrams are
+// dropped.
 func (t *transport) receive(ctx context.Context) error {
 	buf := make([]byte, maxPacket)
 	for {
@@ -132,8 +133,8 @@ func (t *transport) WriteTo(b []byte, addr string) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send packet: %w", err)
 	}
-	// The error is not wrapped, because memberlist suspects a member only after a bare *net.OpError (see failedRemote in
-	// memberlist's state.go).
+	// The error is not wrapped, because memberlist suspects a member only after a bare *net.OpError (see failedRemote
+	// in memberlist's state.go).
 	_, err = t.port.udp.WriteTo(b, net.UDPAddrFromAddrPort(to))
 	return time.Now(), err
 }
@@ -174,8 +175,8 @@ func (t *transport) StreamCh() <-chan net.Conn { return t.streams }
 // Shutdown implements [memberlist.Transport]. It leaves the port open: the mesh closes it.
 func (t *transport) Shutdown() error { return nil }
 
-// gossipStream is a connection from which memberlist can read one message, and only after the header has been checked. Memberlist
-// never sends a second message in the same direction.
+// gossipStream is a connection from which memberlist can read one message, and only after the header has been checked.
+// Memberlist never sends a second message in the same direction.
 type gossipStream struct {
 	net.Conn
 	label   []byte    // the expected label header; nil for a reply, which has none

@@ -15,15 +15,18 @@ type heartbeat struct {
 	Echo    uint64 `cbor:"3,keyasint,omitempty"` // last Seq received from the peer; 0 if none
 	Held    int64  `cbor:"4,keyasint,omitempty"` // microseconds between receiving that Seq and sending this heartbeat
 	Counter uint64 `cbor:"5,keyasint,omitempty"` // see Config.Counter
-	Earlier uint64 `cbor:"9,keyasint,omitempty"` // highest Seq that came from the peer's process on earlier links; only in the first heartbeat
+	// highest Seq that came from the peer's process on earlier links; only in the first heartbeat
+	Earlier uint64 `cbor:"9,keyasint,omitempty"`
 
 	// The following fields are zero unless the sender has more than ringWatched links.
-	View      uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers; 0 if a peer was just late
-	Late      []byte `cbor:"7,keyasint,omitempty"` // concatenated IDs of the ring peers whose heartbeats are late at the sender
+	View uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers; 0 if a peer was just late
+	// concatenated IDs of the ring peers whose heartbeats are late at the sender
+	Late      []byte `cbor:"7,keyasint,omitempty"`
 	Unwatched bool   `cbor:"8,keyasint,omitempty"` // the sender does not need every heartbeat of the receiver
 }
 
-// witnessQuery is the body of kindWitnessQuery. It asks the receiver, the witness, whether it still gets heartbeats from a peer.
+// witnessQuery is the body of kindWitnessQuery. It asks the receiver, the witness, whether it still gets heartbeats
+// from a peer.
 type witnessQuery struct {
 	ID []byte `cbor:"1,keyasint"`
 }
@@ -37,8 +40,8 @@ type witnessReply struct {
 // maxLateness is how late the heartbeat loop may run before discountDelay compensates for the delay.
 const maxLateness = 50 * time.Millisecond
 
-// runHeartbeats sends heartbeats and runs the failure detector. The goroutine never blocks on anything else, so a gap in the
-// loop means that this process was suspended, and says nothing about the peers.
+// runHeartbeats sends heartbeats and runs the failure detector. The goroutine never blocks on anything else, so a gap
+// in the loop means that this process was suspended, and says nothing about the peers.
 func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var payload []byte
 	last := time.Now()
@@ -58,7 +61,8 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 			return ctx.Err()
 		}
 		now := time.Now()
-		switch gap := now.Sub(last) - (interval - HeartbeatInterval); { // discount the longer interval of single-gateway mode
+		// discount the longer interval of single-gateway mode
+		switch gap := now.Sub(last) - (interval - HeartbeatInterval); {
 		case gap > StallGap:
 			m.onStall(gap)
 		case gap > HeartbeatInterval+maxLateness:
@@ -150,7 +154,8 @@ func (m *Mesh) linkTo(id gateway.ID) *link {
 	return nil
 }
 
-// onStall closes all links after a gap in the heartbeat loop, because the peers may have declared this gateway down meanwhile.
+// onStall closes all links after a gap in the heartbeat loop, because the peers may have declared this gateway down
+// meanwhile.
 func (m *Mesh) onStall(gap time.Duration) {
 	m.mu.Lock()
 	m.queueOwnEvent(Event{Kind: Stalled, Gap: gap})
@@ -159,8 +164,8 @@ func (m *Mesh) onStall(gap time.Duration) {
 	m.Relink()
 }
 
-// Relink closes all links, which are then established again with new keys. So every peer gets another Synced event, or a Down
-// event. Relink does not block.
+// Relink closes all links, which are then established again with new keys. So every peer gets another Synced event, or
+// a Down event. Relink does not block.
 func (m *Mesh) Relink() {
 	m.mu.Lock()
 	var links []*link
@@ -187,7 +192,8 @@ func (m *Mesh) queueOwnEvent(e Event) {
 // maxSeq bounds heartbeat.Earlier, so that Seq never wraps around.
 const maxSeq = 1 << 62
 
-// checkEarlier reports Restored if a peer has received a heartbeat that this process has not sent yet. The caller holds m.mu.
+// checkEarlier reports Restored if a peer has received a heartbeat that this process has not sent yet. The caller holds
+// m.mu.
 func (m *Mesh) checkEarlier(seq uint64) {
 	if seq > m.heartbeatSeq.Load()+1 && seq < maxSeq {
 		m.heartbeatSeq.Store(seq + 1) // so that the other peers cause no further event
@@ -195,7 +201,8 @@ func (m *Mesh) checkEarlier(seq uint64) {
 	}
 }
 
-// discountDelay advances lastHeard of all peers, so that a delay of this process is not mistaken for silence of the peers.
+// discountDelay advances lastHeard of all peers, so that a delay of this process is not mistaken for silence of the
+// peers.
 func (m *Mesh) discountDelay(late time.Duration, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -422,8 +429,8 @@ const (
 	peerDead
 )
 
-// evaluatePeer returns the state of a peer and when to evaluate it again. Like SWIM (Das et al., 2002), it queries other
-// members, the witnesses, before it declares a peer dead.
+// evaluatePeer returns the state of a peer and when to evaluate it again. Like SWIM (Das et al., 2002), it queries
+// other members, the witnesses, before it declares a peer dead.
 func evaluatePeer(e evidence) (peerState, time.Duration) {
 	window := suspectAfter(e.rtt)
 	if e.witnesses == 0 && e.othersSilent > 0 {

@@ -33,8 +33,8 @@ var (
 	ErrNotMember = errors.New("that gateway cannot admit others")
 )
 
-// NotMemberError wraps ErrNotMember. It is returned if the remote gateway has proven the credential but cannot admit other
-// gateways.
+// NotMemberError wraps ErrNotMember. It is returned if the remote gateway has proven the credential but cannot admit
+// other gateways.
 type NotMemberError struct{ ID gateway.ID }
 
 // Error implements error.
@@ -49,12 +49,13 @@ type JoinConfig struct {
 	Credential Credential
 	Name       string
 	Version    string
-	Format     int              // the newest data format that this gateway understands; passed to the member's Config.Accept
-	Ephemeral  bool             // this gateway's data is not persistent; passed to the member's Config.Accept
-	Now        func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
-	Network    Network          // nil means System
-	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an error,
-	// Join fails with that error. It may be nil.
+	// the newest data format that this gateway understands; passed to the member's Config.Accept
+	Format    int
+	Ephemeral bool             // this gateway's data is not persistent; passed to the member's Config.Accept
+	Now       func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
+	Network   Network          // nil means System
+	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an
+	// error, Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
 	State    State        // receives the member's complete "config" state
 	Log      *slog.Logger // nil means slog.Default
@@ -123,8 +124,8 @@ func parseAcceptBody(body []byte) (acceptBody, error) {
 // member's whole "config" is merged into cfg.State. Join returns the result of the member's
 // Config.Accept and the local address of the connection.
 //
-// Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, *RefusedError, and wrapped errors of the network and of cfg.State. After
-// an error the state may be incomplete; joining again completes it.
+// Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, *RefusedError, and wrapped errors of the network and of
+// cfg.State. After an error the state may be incomplete; joining again completes it.
 func Join(ctx context.Context, cfg JoinConfig, addr netip.AddrPort) (data []byte, local netip.Addr, err error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -269,8 +270,8 @@ func (w *wire) receive(s State) error {
 	}
 }
 
-// replyMargin is how much earlier the handler of a request times out than the requester does, so that the handler's answer still
-// arrives in time.
+// replyMargin is how much earlier the handler of a request times out than the requester does, so that the handler's
+// answer still arrives in time.
 const replyMargin = 5 * time.Second
 
 // WrongGatewayError means that the gateway at an address does not have the expected key.
@@ -282,7 +283,9 @@ func (e *WrongGatewayError) Error() string {
 }
 
 // Identify returns the ID of the gateway at addr, as proven by TLS. Nothing else is sent.
-func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort) (id gateway.ID, err error) {
+func Identify(
+	ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort,
+) (id gateway.ID, err error) {
 	err = withTLS(ctx, key, network, addr, protoJoin, func(w *wire, _ identity) error {
 		id = gateway.IDOf(w.key)
 		return nil
@@ -293,8 +296,8 @@ func Identify(ctx context.Context, key ed25519.PrivateKey, network Network, addr
 	return id, nil
 }
 
-// withTLS connects to the gateway at addr and calls the function talk. When ctx is done, the connection is closed and talk must
-// return.
+// withTLS connects to the gateway at addr and calls the function talk. When ctx is done, the connection is closed and
+// talk must return.
 func withTLS(
 	ctx context.Context, key ed25519.PrivateKey, network Network, addr netip.AddrPort, proto string,
 	talk func(*wire, identity) error,
@@ -437,8 +440,8 @@ type Credential struct {
 	Kind   string   // at most 64 bytes; "" means CredentialKey
 	ID     []byte   // identifies the credential within its kind; at most 4 KiB; not secret from the member
 	Secret [32]byte // never sent; each side only proves that it knows the secret
-	// Fingerprint is a prefix of the SHA-256 of the expected member's key, at least 16 bytes. Nothing is sent to any other
-	// gateway. If Fingerprint is nil, any member is accepted.
+	// Fingerprint is a prefix of the SHA-256 of the expected member's key, at least 16 bytes. Nothing is sent to any
+	// other gateway. If Fingerprint is nil, any member is accepted.
 	Fingerprint []byte
 }
 
@@ -468,7 +471,8 @@ func (c Credential) isExpected(key ed25519.PublicKey) bool {
 	return c.Fingerprint == nil || string(sum[:len(c.Fingerprint)]) == string(c.Fingerprint)
 }
 
-// side says who makes a proof. It is an input of the proof, so an attacker cannot send a received proof back as its own.
+// side says who makes a proof. It is an input of the proof, so an attacker cannot send a received proof back as its
+// own.
 type side string
 
 const (
@@ -476,9 +480,9 @@ const (
 	memberSide   side = "member"
 )
 
-// prove returns one side's proof of the credential. The proof is an HMAC-SHA256 over the TLS exporter value (RFC 8446 section 7.5,
-// RFC 9266), the public keys of both gateways, and the credential's ID. The exporter value differs for each connection, so a man in
-// the middle cannot forward the proof.
+// prove returns one side's proof of the credential. The proof is an HMAC-SHA256 over the TLS exporter value (RFC 8446
+// section 7.5, RFC 9266), the public keys of both gateways, and the credential's ID. The exporter value differs for
+// each connection, so a man in the middle cannot forward the proof.
 func (c Credential) prove(w *wire, by side, newcomer, member ed25519.PublicKey) ([]byte, error) {
 	state := w.conn.ConnectionState()
 	exporter, err := state.ExportKeyingMaterial("EXPORTER-gatemesh-join", nil, 32)
@@ -501,7 +505,8 @@ func (c Credential) prove(w *wire, by side, newcomer, member ed25519.PublicKey) 
 	return mac.Sum(nil), nil
 }
 
-// verify checks the other side's proof against each of secrets. On a match it returns the credential with that secret, and true.
+// verify checks the other side's proof against each of secrets. On a match it returns the credential with that secret,
+// and true.
 func (c Credential) verify(w *wire, secrets [][32]byte, theirs []byte, newcomer, member ed25519.PublicKey) (
 	Credential, bool, error,
 ) {

@@ -31,8 +31,8 @@ var (
 	errBlocked         = errors.New("peer is blocked")
 )
 
-// link is the connection pair to one peer: a control connection, and a bulk connection that exists only while the control
-// connection does. A closed link is never reused; a new link replaces it.
+// link is the connection pair to one peer: a control connection, and a bulk connection that exists only while the
+// control connection does. A closed link is never reused; a new link replaces it.
 //
 //	control ─ reader ─┬─► heartbeats, witnesses
 //	                  ├─► inbox ─► one handler after the other
@@ -232,8 +232,8 @@ func (l *link) stampHeartbeat(b heartbeat) []byte {
 	return encode(kindHeartbeat, b)
 }
 
-// onHeartbeat records a received heartbeat. If the heartbeat echoes one that we sent, onHeartbeat returns the round-trip time
-// and true.
+// onHeartbeat records a received heartbeat. If the heartbeat echoes one that we sent, onHeartbeat returns the
+// round-trip time and true.
 func (l *link) onHeartbeat(b heartbeat, now time.Time) (time.Duration, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

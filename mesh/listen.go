@@ -85,8 +85,8 @@ func ignoreClosed(err error) error {
 	return err
 }
 
-// accept accepts connections until the port is closed or ctx is done. Each connection that is within the limits is served in a
-// goroutine started by spawn.
+// accept accepts connections until the port is closed or ctx is done. Each connection that is within the limits is
+// served in a goroutine started by spawn.
 func (p *port) accept(ctx context.Context, spawn func(func()), serve func(*unauthenticatedConn)) error {
 	for {
 		conn, err := p.tcp.Accept()
@@ -169,10 +169,13 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 	}
 }
 
-// serveLink serves an incoming link connection. The link starts only after the dialer has also accepted our hello. The parameter
-// "from" is the remote address, or zero for a relayed connection. serveLink calls the function "authenticated" to lift the limits on
-// unauthenticated connections. It calls the function "release" to keep the connection open when ctx ends.
-func (m *Mesh) serveLink(ctx context.Context, w *wire, from netip.AddrPort, authenticated func(), release func() bool) error {
+// serveLink serves an incoming link connection. The link starts only after the dialer has also accepted our hello. The
+// parameter "from" is the remote address, or zero for a relayed connection. serveLink calls the function
+// "authenticated" to lift the limits on unauthenticated connections. It calls the function "release" to keep the
+// connection open when ctx ends.
+func (m *Mesh) serveLink(
+	ctx context.Context, w *wire, from netip.AddrPort, authenticated func(), release func() bool,
+) error {
 	body, err := w.readFirst(kindHello)
 	if err != nil {
 		return err
@@ -249,8 +252,8 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 	return 0
 }
 
-// linkFor returns the link to which an additional connection belongs, by the link ID in its hello. It returns nil if that link
-// is gone.
+// linkFor returns the link to which an additional connection belongs, by the link ID in its hello. It returns nil if
+// that link is gone.
 func (m *Mesh) linkFor(w *wire, theirs hello) *link {
 	l := m.linkTo(gateway.IDOf(w.key))
 	if l == nil || l.dialer != l.id || l.control.via != w.via ||
@@ -267,8 +270,9 @@ const (
 	peekTimeout             = 5 * time.Second
 	helloBytes              = 96 << 10 // maximum bytes until the hello has been read; a certificate takes 300
 
-	// gossipBytes limits the bytes of all incoming memberlist streams from member addresses, and separately those from other addresses.
-	// A flood takes over ten times as much memory, because memberlist's buffers grow by doubling and are freed late.
+	// gossipBytes limits the bytes of all incoming memberlist streams from member addresses, and separately those from
+	// other addresses. A flood takes over ten times as much memory, because memberlist's buffers grow by doubling and
+	// are freed late.
 	gossipBytes = 2 << 20
 
 	// A TLS handshake costs about half a millisecond of CPU. Beyond this rate connections wait, and
@@ -278,8 +282,8 @@ const (
 	handshakeWait  = time.Second
 )
 
-// unauthenticatedConn is an accepted connection whose remote side has not authenticated yet. It counts against the limits until
-// it is closed or authenticated.
+// unauthenticatedConn is an accepted connection whose remote side has not authenticated yet. It counts against the
+// limits until it is closed or authenticated.
 type unauthenticatedConn struct {
 	net.Conn
 	from     netip.AddrPort
@@ -381,8 +385,9 @@ func (s *unauthenticatedConn) CloseWrite() error {
 	return errors.ErrUnsupported
 }
 
-// connLimiter limits unauthenticated connections: their number, the rate of their TLS handshakes and the gossip bytes read from
-// them. Connections from member addresses have separate limits, so a flood from elsewhere cannot displace them.
+// connLimiter limits unauthenticated connections: their number, the rate of their TLS handshakes and the gossip bytes
+// read from them. Connections from member addresses have separate limits, so a flood from elsewhere cannot displace
+// them.
 type connLimiter struct {
 	isPeer func(netip.Addr) bool // reports whether a member is at the address; called without a lock; may be nil
 
@@ -394,9 +399,9 @@ type connLimiter struct {
 	handshakes *rate.Limiter // nil before the first handshake
 }
 
-// sourcePrefix returns the prefix to which the per-source connection limit applies. Usually that is the single address. For a global
-// IPv6 address of a non-member it is the /64, because one host may have any number of addresses in a /64. Private and link-local
-// IPv6 addresses still count one by one, because all gateways of a LAN share one /64.
+// sourcePrefix returns the prefix to which the per-source connection limit applies. Usually that is the single address.
+// For a global IPv6 address of a non-member it is the /64, because one host may have any number of addresses in a /64.
+// Private and link-local IPv6 addresses still count one by one, because all gateways of a LAN share one /64.
 func sourcePrefix(a netip.Addr, isMember bool) netip.Prefix {
 	a = a.Unmap().WithZone("")
 	bits := a.BitLen()
@@ -407,9 +412,9 @@ func sourcePrefix(a netip.Addr, isMember bool) netip.Prefix {
 	return p
 }
 
-// acquire admits connection s if its source has fewer than maxUnauthenticatedPerIP connections. If the total limit is reached,
-// acquire makes room by picking another connection at random, which it returns for the caller to close. Refusing new connections
-// instead would let a flood of idle connections lock everybody out.
+// acquire admits connection s if its source has fewer than maxUnauthenticatedPerIP connections. If the total limit is
+// reached, acquire makes room by picking another connection at random, which it returns for the caller to close.
+// Refusing new connections instead would let a flood of idle connections lock everybody out.
 func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthenticatedConn) {
 	s.fromPeer = l.isPeer != nil && l.isPeer(s.from.Addr())
 	s.source = sourcePrefix(s.from.Addr(), s.fromPeer)
@@ -444,7 +449,8 @@ func (l *connLimiter) release(s *unauthenticatedConn) {
 	}
 }
 
-// gossipTotal returns the counter to which s adds: the bytes of gossip read from the open connections of members, or of strangers.
+// gossipTotal returns the counter to which s adds: the bytes of gossip read from the open connections of members, or of
+// strangers.
 func (l *connLimiter) gossipTotal(s *unauthenticatedConn) *atomic.Int64 {
 	if s.fromPeer {
 		return &l.peerBytes

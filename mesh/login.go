@@ -11,8 +11,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// In a login, a newcomer sends an administrator's name and password to a member and receives a join token. A man in the middle
-// could read the password, so the newcomer must know the member's key beforehand.
+// In a login, a newcomer sends an administrator's name and password to a member and receives a join token. A man in the
+// middle could read the password, so the newcomer must know the member's key beforehand.
 
 const (
 	maxUser      = 64
@@ -72,12 +72,13 @@ func parseGrantBody(body []byte) (grantBody, error) {
 	return g, nil
 }
 
-// Login logs in at the member at addr and returns the result of the member's Config.Login. Errors are *WrongGatewayError,
-// ErrNotMember if that gateway accepts no logins, *RefusedError, and wrapped network errors.
+// Login logs in at the member at addr and returns the result of the member's Config.Login. Errors are
+// *WrongGatewayError, ErrNotMember if that gateway accepts no logins, *RefusedError, and wrapped network errors.
 func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, error) {
 	if len(cfg.User) > maxUser || len(cfg.Password) > maxPassword || len(cfg.Code) > maxCode ||
 		!utf8.ValidString(cfg.User+cfg.Password+cfg.Code) {
-		return nil, fmt.Errorf("log in: name, password and code must be UTF-8 of at most %d, %d and %d bytes", maxUser, maxPassword, maxCode)
+		return nil, fmt.Errorf("log in: name, password and code must be UTF-8 of at most %d, %d and %d bytes",
+			maxUser, maxPassword, maxCode)
 	}
 	var grant []byte
 	err := withTLS(ctx, cfg.Key, cfg.Network, addr, protoLogin, func(w *wire, _ identity) error {
@@ -105,7 +106,8 @@ func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, e
 	return grant, nil
 }
 
-// serveLogin serves a newcomer's login. The limits for unauthenticated connections still apply while the password is checked.
+// serveLogin serves a newcomer's login. The limits for unauthenticated connections still apply while the password is
+// checked.
 func (m *Mesh) serveLogin(ctx context.Context, s *unauthenticatedConn, w *wire) error {
 	body, err := w.readFirst(kindLogin)
 	if err != nil {

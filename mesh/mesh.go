@@ -1,8 +1,8 @@
 // Package mesh connects the gateways of a cluster. It authenticates them, detects failures,
 // replicates states and admits new members.
 //
-// The package is independent of the data that it carries: replicated data implements [State], [Config.Admit] decides who is a
-// member, and [Config.Heartbeat] supplies the payload of heartbeats.
+// The package is independent of the data that it carries: replicated data implements [State], [Config.Admit] decides
+// who is a member, and [Config.Heartbeat] supplies the payload of heartbeats.
 //
 //	            one port, TCP and UDP
 //	UDP ───────────────────────────────► serf (gossip membership)
@@ -12,18 +12,19 @@
 //	                  │                 └─ gatemesh-adopt/1  another cluster that adopts this gateway
 //	                  └─ other ─────────► serf (push/pull)
 //
-// Each pair of members has one link, which consists of two TLS connections. The control connection carries heartbeats and small
-// messages, and the bulk connection carries states, so a large transfer never delays a heartbeat. Both ends prove their Ed25519
-// keys and use the newest protocol version that both support.
+// Each pair of members has one link, which consists of two TLS connections. The control connection carries heartbeats
+// and small messages, and the bulk connection carries states, so a large transfer never delays a heartbeat. Both ends
+// prove their Ed25519 keys and use the newest protocol version that both support.
 //
-// Two members that cannot reach each other run these connections through a relay: a third member that is linked to both. The
-// relay cannot read the traffic. The two members keep dialing each other, and a direct link replaces the relayed link.
+// Two members that cannot reach each other run these connections through a relay: a third member that is linked to
+// both. The relay cannot read the traffic. The two members keep dialing each other, and a direct link replaces the
+// relayed link.
 //
 // # Gossip
 //
-// serf (SWIM: Das, Gupta and Motivala, 2002) introduces the members to each other, and spreads their tags; see [Mesh.SetTags]. Its
-// key is shared, so gossip does not prove who sent it. A member that gossip names is dialed, and is [Up] only once its link is
-// authenticated.
+// serf (SWIM: Das, Gupta and Motivala, 2002) introduces the members to each other, and spreads their tags; see
+// [Mesh.SetTags]. Its key is shared, so gossip does not prove who sent it. A member that gossip names is dialed, and is
+// [Up] only once its link is authenticated.
 //
 // # Failure detection
 //
@@ -38,11 +39,11 @@
 //	  └── no heartbeat for max(600 ms, 4 RTT) ─┴► ask witnesses ─ one hears it ─► alive
 //	                                                 └ none does, or none there ─► Down
 //
-// In a cluster of more than four gateways, only three peers get every heartbeat of a gateway. These watchers tell all others when
-// a heartbeat is late, and then all gateways exchange all heartbeats for a while. See watch.go.
+// In a cluster of more than four gateways, only three peers get every heartbeat of a gateway. These watchers tell all
+// others when a heartbeat is late, and then all gateways exchange all heartbeats for a while. See watch.go.
 //
-// [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A member that
-// is down is redialed forever.
+// [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A
+// member that is down is redialed forever.
 package mesh
 
 import (
@@ -76,65 +77,67 @@ type Config struct {
 	Name    string             // for display; truncated to 64 bytes
 	Version string             // program version, for display; truncated to 64 bytes
 
-	// Started is when this process started; zero means now. Of two running processes with the same Key, members refuse the later
-	// one, unless it has been linked for a while, see [Copied].
+	// Started is when this process started; zero means now. Of two running processes with the same Key, members refuse
+	// the later one, unless it has been linked for a while, see [Copied].
 	Started time.Time
 
 	Cluster   [16]byte // the cluster that this gateway belongs to
 	GossipKey [32]byte // encrypts gossip; see SetGossipKeys
 
-	// Secrets returns the valid secrets for the credential with the given kind and ID. The newcomer must prove that it knows one
-	// of these secrets. Secrets runs before authentication, so id is untrusted input of at most 4 KiB. The text of a returned
-	// error is sent to the newcomer; use a RefusedError for a policy decision. If Secrets is nil, nobody can join here.
+	// Secrets returns the valid secrets for the credential with the given kind and ID. The newcomer must prove that it
+	// knows one of these secrets. Secrets runs before authentication, so id is untrusted input of at most 4 KiB. The
+	// text of a returned error is sent to the newcomer; use a RefusedError for a policy decision. If Secrets is nil,
+	// nobody can join here.
 	Secrets func(kind string, id []byte) ([][32]byte, error)
 
 	Listen  string  // [host]:port for TCP and UDP; "" means DefaultListen
 	Network Network // nil means System
 
-	// Advertise returns the address at which other gateways reach this gateway, for cases such as port forwarding where that is
-	// not an address of the host. It is called every second and must not block. If Advertise is nil or returns zero, an address
-	// of the host is advertised.
+	// Advertise returns the address at which other gateways reach this gateway, for cases such as port forwarding where
+	// that is not an address of the host. It is called every second and must not block. If Advertise is nil or returns
+	// zero, an address of the host is advertised.
 	Advertise func() netip.AddrPort
 
 	// AddrsChanged is called when [Mesh.Addrs] or the addresses of the host have changed. It must
 	// not block. It may be nil.
 	AddrsChanged func()
 
-	// States are the replicated states, by name. Two gateways exchange the states that both have. A newcomer receives the state
-	// named "config" when it joins.
+	// States are the replicated states, by name. Two gateways exchange the states that both have. A newcomer receives
+	// the state named "config" when it joins.
 	States map[string]State
 
-	// ExclusionCause returns an explanation of at most 256 bytes for an evicted, removed or suspended peer. The peer receives
-	// the explanation as Event.Cause. ExclusionCause may be nil, and may return nil.
+	// ExclusionCause returns an explanation of at most 256 bytes for an evicted, removed or suspended peer. The peer
+	// receives the explanation as Event.Cause. ExclusionCause may be nil, and may return nil.
 	ExclusionCause func(peer gateway.ID) []byte
 
-	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing the peer. The peer is
-	// notified if the reason is ErrEvicted, ErrLeft or ErrSuspended. The voucher is a result of the peer's Config.Voucher, or nil.
-	// If Admit is nil, every key is admitted.
+	// Admit returns nil if the holder of the key is a cluster member, and otherwise the reason for refusing the peer.
+	// The peer is notified if the reason is ErrEvicted, ErrLeft or ErrSuspended. The voucher is a result of the peer's
+	// Config.Voucher, or nil. If Admit is nil, every key is admitted.
 	Admit func(peer ed25519.PublicKey, voucher []byte) error
 
-	// Voucher returns this gateway's proof of admission for a peer that has proven its key, but may not be a member. The proof has at
-	// most 54 KiB, and should be small unless the parameter "wanted" says that the peer does not admit this gateway without a proof.
-	// Voucher may be nil.
+	// Voucher returns this gateway's proof of admission for a peer that has proven its key, but may not be a member.
+	// The proof has at most 54 KiB, and should be small unless the parameter "wanted" says that the peer does not admit
+	// this gateway without a proof. Voucher may be nil.
 	Voucher func(peer gateway.ID, wanted bool) []byte
 
-	// HelloData returns what a peer should know before it decides about this gateway, in at most MaxHelloData bytes. OnHelloData gets the
-	// hello data of a peer that has proven its key, but may not be a member, before Admit is called. It may block, and until it returns
-	// it may ask the peer for more. AnswerHello answers such a question in at most MaxHelloAnswer bytes. All three may be nil.
+	// HelloData returns what a peer should know before it decides about this gateway, in at most MaxHelloData bytes.
+	// OnHelloData gets the hello data of a peer that has proven its key, but may not be a member, before Admit is
+	// called. It may block, and until it returns it may ask the peer for more. AnswerHello answers such a question in
+	// at most MaxHelloAnswer bytes. All three may be nil.
 	HelloData   func() []byte
 	OnHelloData func(from gateway.ID, data []byte, ask Ask)
 	AnswerHello func(question []byte) []byte
 
-	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data for the
-	// newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns ErrNotMember,
-	// this gateway cannot admit anybody.
+	// Accept is called after a newcomer has proven its credential. It records the admission on disk and returns data
+	// for the newcomer, at most 64 KiB. An error is sent to the newcomer, see RefusedError. If Accept is nil or returns
+	// ErrNotMember, this gateway cannot admit anybody.
 	Accept func(ctx context.Context, n Newcomer) ([]byte, error)
 
 	// Adoption lets members of other clusters adopt this gateway. If it is nil, they cannot.
 	Adoption Adoptee
 
-	// Login checks an administrator's name, password and one-time code, and returns a join token for the newcomer, at most 16
-	// KiB. An error is sent to the newcomer, see RefusedError. If Login is nil, nobody can log in here.
+	// Login checks an administrator's name, password and one-time code, and returns a join token for the newcomer, at
+	// most 16 KiB. An error is sent to the newcomer, see RefusedError. If Login is nil, nobody can log in here.
 	Login func(ctx context.Context, n Newcomer, user, password, code string) ([]byte, error)
 
 	// Heartbeat returns the payload of the next heartbeat, at most 4 KiB. It is called every 200 ms
@@ -143,13 +146,13 @@ type Config struct {
 	// In a cluster of more than four gateways, most peers get a heartbeat only rarely. See [Mesh.SendToAll].
 	Heartbeat func() []byte
 
-	// Counter returns a number for one peer, which that peer sees as Member.Counter. A changed number is sent with the next
-	// heartbeat. Counter must not block. It may be nil.
+	// Counter returns a number for one peer, which that peer sees as Member.Counter. A changed number is sent with the
+	// next heartbeat. Counter must not block. It may be nil.
 	Counter func(peer gateway.ID) uint64
 
-	// SingleGateway starts the mesh in single-gateway mode, for a cluster with no other gateway. In this mode gossip does not
-	// run, and Heartbeat and Advertise are called only every [loop.Period]. The mode ends when another gateway appears or
-	// [Mesh.EndSingleGateway] is called.
+	// SingleGateway starts the mesh in single-gateway mode, for a cluster with no other gateway. In this mode gossip
+	// does not run, and Heartbeat and Advertise are called only every [loop.Period]. The mode ends when another gateway
+	// appears or [Mesh.EndSingleGateway] is called.
 	SingleGateway bool
 
 	// KnownAddrs returns every address at which a member was ever seen. The mesh keeps dialing
@@ -159,9 +162,9 @@ type Config struct {
 	// Events receives events in order, from one goroutine. It must not wait for I/O. It may be nil.
 	Events func(Event)
 
-	// Observe receives each change of a member at once, before the event for the change is queued. It gets the events about
-	// members, and also Changed and Forgotten. It is called with the mesh's lock held, so it must neither block nor call the mesh.
-	// It may be nil.
+	// Observe receives each change of a member at once, before the event for the change is queued. It gets the events
+	// about members, and also Changed and Forgotten. It is called with the mesh's lock held, so it must neither block
+	// nor call the mesh. It may be nil.
 	Observe func(Event)
 
 	Log *slog.Logger // nil means slog.Default
@@ -320,7 +323,8 @@ func New(cfg Config) (*Mesh, error) {
 		beatNow: make(chan struct{}, 1), tagsChanged: make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{},
-		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{}, singleMode: newSingleMode(cfg.SingleGateway),
+		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{},
+		singleMode: newSingleMode(cfg.SingleGateway),
 	}
 	m.started = cfg.Started.UnixMicro()
 	m.Handle(kindWhichProcess, m.onWhichProcess)
@@ -349,8 +353,8 @@ func (m *Mesh) Addr() netip.AddrPort {
 // ID returns the ID of this gateway.
 func (m *Mesh) ID() gateway.ID { return m.self.id }
 
-// Run runs the mesh until ctx ends, Close is called or a component fails. Then it notifies the peers of the shutdown. Run may be
-// called once. It returns nil if ctx has ended.
+// Run runs the mesh until ctx ends, Close is called or a component fails. Then it notifies the peers of the shutdown.
+// Run may be called once. It returns nil if ctx has ended.
 func (m *Mesh) Run(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -410,8 +414,9 @@ func (m *Mesh) Close() error {
 	return m.port.close()
 }
 
-// Leave announces that this gateway leaves the cluster. Linked peers see it as Left at once; the others learn it through serf.
-// Leave blocks for about two seconds, or until ctx ends. No links are established afterwards. The caller must still call Close.
+// Leave announces that this gateway leaves the cluster. Linked peers see it as Left at once; the others learn it
+// through serf. Leave blocks for about two seconds, or until ctx ends. No links are established afterwards. The caller
+// must still call Close.
 func (m *Mesh) Leave(ctx context.Context) error {
 	m.goodbye(kindLeaving)
 	m.mu.Lock()
@@ -441,7 +446,8 @@ func (m *Mesh) Leave(ctx context.Context) error {
 	}
 }
 
-// goodbye sends a last frame of kind k on every link and closes the links, within 250 ms. No links are established afterwards.
+// goodbye sends a last frame of kind k on every link and closes the links, within 250 ms. No links are established
+// afterwards.
 func (m *Mesh) goodbye(k kind) {
 	m.mu.Lock()
 	m.leaving = true
@@ -492,9 +498,9 @@ func (m *Mesh) EndSingleGateway() { m.singleMode.end() }
 // SingleGatewayEnded returns a channel that is closed when the mesh is not, or no longer, in single-gateway mode.
 func (m *Mesh) SingleGatewayEnded() <-chan struct{} { return m.singleMode.singleEnded }
 
-// IsSingleGateway reports whether the mesh is in single-gateway mode, which implies that no peer was ever linked. When the mode
-// ends, Config.Heartbeat is called at least once before the first link starts. During that call, IsSingleGateway already returns
-// false.
+// IsSingleGateway reports whether the mesh is in single-gateway mode, which implies that no peer was ever linked. When
+// the mode ends, Config.Heartbeat is called at least once before the first link starts. During that call,
+// IsSingleGateway already returns false.
 func (m *Mesh) IsSingleGateway() bool {
 	select {
 	case <-m.singleMode.singleEnded:
@@ -504,8 +510,8 @@ func (m *Mesh) IsSingleGateway() bool {
 	}
 }
 
-// LimitedLog rate-limits warnings that unauthenticated hosts can cause, so that they cannot fill the log. It writes each message
-// at most once a minute, with a count of the suppressed repeats. Repeats are logged at level Debug.
+// LimitedLog rate-limits warnings that unauthenticated hosts can cause, so that they cannot fill the log. It writes
+// each message at most once a minute, with a count of the suppressed repeats. Repeats are logged at level Debug.
 type LimitedLog struct {
 	log *slog.Logger
 

@@ -40,15 +40,16 @@ type RemoteError struct{ Text string }
 // Error implements error.
 func (e *RemoteError) Error() string { return e.Text }
 
-// Handler handles a message from a member and takes ownership of payload. For a Call, the handler returns the answer, at most
-// [MaxAnswer] bytes, or an error whose text is sent back. For a Send, the result is ignored.
+// Handler handles a message from a member and takes ownership of payload. For a Call, the handler returns the answer,
+// at most [MaxAnswer] bytes, or an error whose text is sent back. For a Send, the result is ignored.
 //
-// Messages sent over one link are handled sequentially, in order. If too many are queued, new messages are dropped. Calls are
-// handled concurrently, up to a limit, and their ctx is cancelled when the link closes. A call that was pending while this
-// process was suspended is not handled.
+// Messages sent over one link are handled sequentially, in order. If too many are queued, new messages are dropped.
+// Calls are handled concurrently, up to a limit, and their ctx is cancelled when the link closes. A call that was
+// pending while this process was suspended is not handled.
 type Handler func(ctx context.Context, from gateway.ID, payload []byte) ([]byte, error)
 
-// Handle sets the handler for a kind of message. It must be called before Run. It panics if the kind has a handler already.
+// Handle sets the handler for a kind of message. It must be called before Run. It panics if the kind has a handler
+// already.
 func (m *Mesh) Handle(kind string, fn Handler) {
 	if m.handlers[kind] != nil {
 		panic("mesh: two handlers for " + kind)
@@ -70,8 +71,8 @@ func (m *Mesh) Send(to gateway.ID, kind string, payload []byte) error {
 	return l.put(encode(kindSend, message{Kind: kind, Payload: payload}))
 }
 
-// Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind, *RemoteError and the error of ctx.
-// After ErrNotLinked it is unknown whether the peer has handled the call.
+// Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind, *RemoteError and the error
+// of ctx. After ErrNotLinked it is unknown whether the peer has handled the call.
 func (m *Mesh) Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error) {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return nil, ErrTooLong
@@ -204,8 +205,8 @@ func (l *link) onCall(ctx context.Context, calls *errgroup.Group, body []byte) e
 	return nil
 }
 
-// abandoned reports whether the peer has stopped waiting for answers: the link is closed, or this process was suspended and
-// onStall is about to close the link.
+// abandoned reports whether the peer has stopped waiting for answers: the link is closed, or this process was suspended
+// and onStall is about to close the link.
 func (l *link) abandoned() bool {
 	l.mesh.mu.Lock()
 	tick := l.mesh.lastTick // read first: lastTick advances after onStall
@@ -265,7 +266,8 @@ func (l *link) forgetCall(id uint64) {
 	delete(l.calls, id)
 }
 
-// kind is the type of a frame. Unknown kinds are ignored, so that newer versions can add kinds. Numbers are never reused.
+// kind is the type of a frame. Unknown kinds are ignored, so that newer versions can add kinds. Numbers are never
+// reused.
 type kind uint8
 
 const (
@@ -343,8 +345,8 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// encode returns a frame of kind k. A nil body is encoded as empty. encode panics if body cannot be encoded, which never happens
-// for the types of this package.
+// encode returns a frame of kind k. A nil body is encoded as empty. encode panics if body cannot be encoded, which
+// never happens for the types of this package.
 func encode(k kind, body any) []byte {
 	var b []byte
 	if body != nil {
@@ -365,8 +367,8 @@ func decode(body []byte, v any) error {
 	return nil
 }
 
-// readFrame reads one frame with a body of at most limit bytes. It allocates memory only as bytes arrive, regardless of the
-// length in the header. The caller owns the body.
+// readFrame reads one frame with a body of at most limit bytes. It allocates memory only as bytes arrive, regardless of
+// the length in the header. The caller owns the body.
 func readFrame(r io.Reader, limit int) (kind, []byte, error) {
 	var h [frameHeader]byte
 	if _, err := io.ReadFull(r, h[:]); err != nil {

@@ -32,8 +32,8 @@ type Mux interface {
 // encoding and its limits.
 type Method[Req, Resp any] string
 
-// Handle sets the function that answers the method. The function gets only valid requests; see [Handler] for concurrency and
-// errors.
+// Handle sets the function that answers the method. The function gets only valid requests; see [Handler] for
+// concurrency and errors.
 func (k Method[Req, Resp]) Handle(m Mux, fn func(ctx context.Context, from gateway.ID, request Req) (Resp, error)) {
 	m.Handle(string(k), func(ctx context.Context, from gateway.ID, payload []byte) ([]byte, error) {
 		request, err := Decode[Req](payload)
@@ -99,9 +99,9 @@ var payloadMode = must(cbor.DecOptions{
 }.DecMode())
 
 // Decode decodes the payload of a [Method] or [Message]. A []byte is the payload itself, and struct{} ignores the
-// payload. Other types are CBOR with at most 8 levels, 16,384 elements in an array and 256 pairs in a map; unknown fields are
-// ignored. If *T has a method Valid() bool, that method must return true; it may also normalise its receiver. The only
-// error is ErrMalformed, with the zero value.
+// payload. Other types are CBOR with at most 8 levels, 16,384 elements in an array and 256 pairs in a map; unknown
+// fields are ignored. If *T has a method Valid() bool, that method must return true; it may also normalise its
+// receiver. The only error is ErrMalformed, with the zero value.
 func Decode[T any](payload []byte) (T, error) {
 	var v, zero T
 	switch p := any(&v).(type) {
@@ -127,8 +127,8 @@ func encodePayload(v any) ([]byte, error) {
 	return encMode.Marshal(v)
 }
 
-// wipe zeroes an encoded request, which may hold session keys. If T is []byte, the payload is the caller's own slice and is left
-// unchanged.
+// wipe zeroes an encoded request, which may hold session keys. If T is []byte, the payload is the caller's own slice
+// and is left unchanged.
 func wipe[T any](payload []byte) {
 	if _, raw := any((*T)(nil)).(*[]byte); !raw {
 		clear(payload)

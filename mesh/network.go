@@ -16,21 +16,21 @@ import (
 	"gatemesh/internal/netmon"
 )
 
-// Network opens sockets. [System] uses the operating system; package meshtest has an in-memory implementation. Methods may be
-// called concurrently.
+// Network opens sockets. [System] uses the operating system; package meshtest has an in-memory implementation. Methods
+// may be called concurrently.
 type Network interface {
 	// ListenPacket opens a UDP socket at addr, [host]:port.
 	ListenPacket(addr string) (net.PacketConn, error)
 	// Listen opens a TCP listener at addr, [host]:port.
 	Listen(addr string) (net.Listener, error)
-	// Dial opens a TCP connection, or fails when ctx is done. A link-local address may be given without a zone. The same is true
-	// for the destination of a UDP packet.
+	// Dial opens a TCP connection, or fails when ctx is done. A link-local address may be given without a zone. The
+	// same is true for the destination of a UDP packet.
 	Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error)
-	// Source returns the local address that the system uses to reach the given destination. It returns the zero Addr if there is
-	// no route.
+	// Source returns the local address that the system uses to reach the given destination. It returns the zero Addr if
+	// there is no route.
 	Source(to netip.Addr) netip.Addr
-	// Addrs returns the addresses at which other hosts may reach this host, with their prefix lengths, the most likely address
-	// first. Loopback and container bridge addresses are omitted.
+	// Addrs returns the addresses at which other hosts may reach this host, with their prefix lengths, the most likely
+	// address first. Loopback and container bridge addresses are omitted.
 	Addrs() []netip.Prefix
 	// Local reports whether the address belongs to this host.
 	Local(a netip.Addr) bool
@@ -41,8 +41,8 @@ var System Network = system{}
 
 type system struct{}
 
-// maxPayload is the maximum payload of a TCP segment or a datagram, in bytes. With headers it fits the minimum IPv6 MTU of
-// 1,280. Tunnels between gateways often drop larger packets without an ICMP error.
+// maxPayload is the maximum payload of a TCP segment or a datagram, in bytes. With headers it fits the minimum IPv6 MTU
+// of 1,280. Tunnels between gateways often drop larger packets without an ICMP error.
 const maxPayload = 1200
 
 func (system) ListenPacket(addr string) (net.PacketConn, error) {
@@ -141,15 +141,15 @@ func rankedAddrs() (all []netip.Prefix) {
 }
 
 var (
-	// innerInterface matches the names of interfaces that lead to containers, virtual machines and devices. Their addresses are
-	// not unique: other hosts use the same ones.
+	// innerInterface matches the names of interfaces that lead to containers, virtual machines and devices. Their
+	// addresses are not unique: other hosts use the same ones.
 	innerInterface = regexp.MustCompile(
 		`^(docker|br-[0-9a-f]{12}$|veth|virbr|vmnet|vboxnet|cni|podman|lxc|lxd|incus|flannel|cali|cilium|kube-|gatemesh)`)
 	tunnelInterface = regexp.MustCompile(`^(tun|tap|wg|utun)`)
 )
 
-// addrRank ranks an address by how likely it is reachable from the LAN: IPv4 before IPv6, physical interfaces before tunnels. 0
-// means unusable.
+// addrRank ranks an address by how likely it is reachable from the LAN: IPv4 before IPv6, physical interfaces before
+// tunnels. 0 means unusable.
 func addrRank(name string, flags net.Flags, ip netip.Addr) int {
 	within := flags&(net.FlagPointToPoint|net.FlagLoopback) != 0 || tunnelInterface.MatchString(name)
 	r := 0
@@ -170,17 +170,17 @@ func addrRank(name string, flags net.Flags, ip netip.Addr) int {
 	return r
 }
 
-// A link-local IPv6 address is valid on one network link only (RFC 4007), and a socket needs its zone. Gateways exchange such
-// addresses without zones, because interface names differ between hosts. So a dial or a packet to such an address is tried on
-// all interfaces; at most one reaches the peer.
+// A link-local IPv6 address is valid on one network link only (RFC 4007), and a socket needs its zone. Gateways
+// exchange such addresses without zones, because interface names differ between hosts. So a dial or a packet to such an
+// address is tried on all interfaces; at most one reaches the peer.
 
 // maxLinks limits the number of interfaces to try.
 const maxLinks = 16
 
 var errNoLink = errors.New("no interface for a link-local address")
 
-// onLinks returns the addresses to try for a destination. For a link-local IPv6 address without a zone, it returns one copy per
-// interface, with that interface as the zone. Any other address is returned unchanged.
+// onLinks returns the addresses to try for a destination. For a link-local IPv6 address without a zone, it returns one
+// copy per interface, with that interface as the zone. Any other address is returned unchanged.
 func onLinks(a netip.AddrPort) []netip.AddrPort {
 	ip := a.Addr()
 	if !ip.Is6() || !ip.IsLinkLocalUnicast() || ip.Zone() != "" {
@@ -275,15 +275,15 @@ func (c linkConn) WriteTo(b []byte, to net.Addr) (n int, err error) {
 
 const (
 	addrCheckInterval = time.Second // how often the host's addresses are read
-	// A routable address is replaced only after addrChecks consecutive checks have chosen the same new address. While an
-	// interface is being reconfigured, it may briefly have no address or a different address.
+	// A routable address is replaced only after addrChecks consecutive checks have chosen the same new address. While
+	// an interface is being reconfigured, it may briefly have no address or a different address.
 	addrChecks = 3
 )
 
 var errAddrChanged = errors.New("address of this gateway changed")
 
-// Addrs are the host addresses that a gateway uses. If Config.Listen names an address, that address is used. Otherwise the
-// fields follow the host's current addresses, and hold 127.0.0.1 until the host has a network.
+// Addrs are the host addresses that a gateway uses. If Config.Listen names an address, that address is used. Otherwise
+// the fields follow the host's current addresses, and hold 127.0.0.1 until the host has a network.
 type Addrs struct {
 	Local   netip.AddrPort // where the mesh listens, on the network that leads to the members
 	Default netip.Addr     // where other clients most likely reach the host
@@ -298,8 +298,8 @@ func (m *Mesh) Addrs() Addrs {
 	return m.own
 }
 
-// chooseAddr returns the address that should replace the current address. The host parameter is the result of Network.Addrs, and
-// toMembers holds the source addresses of the routes to the members.
+// chooseAddr returns the address that should replace the current address. The host parameter is the result of
+// Network.Addrs, and toMembers holds the source addresses of the routes to the members.
 func chooseAddr(current netip.Addr, host []netip.Prefix, toMembers []netip.Addr) netip.Addr {
 	good := slices.DeleteFunc(slices.Clone(host), func(p netip.Prefix) bool {
 		return !p.Addr().IsGlobalUnicast() || !slices.Contains(toMembers, p.Addr())
@@ -331,9 +331,9 @@ func (s *debouncedAddr) propose(a netip.Addr) {
 	}
 }
 
-// hostFollower reselects the gateway's addresses when the host's addresses change. It prefers an address on the network that leads
-// to the members. Even so, it does not reselect when another member's address changes. If it did, gateway A could switch to B's
-// network while B switches to A's, forever.
+// hostFollower reselects the gateway's addresses when the host's addresses change. It prefers an address on the network
+// that leads to the members. Even so, it does not reselect when another member's address changes. If it did, gateway A
+// could switch to B's network while B switches to A's, forever.
 type hostFollower struct {
 	network Network
 	members func() []netip.AddrPort // may be nil
@@ -346,7 +346,9 @@ type hostFollower struct {
 
 func newHostFollower(cfg Config, bound netip.AddrPort) *hostFollower {
 	loopback := debouncedAddr{addr: netip.AddrFrom4([4]byte{127, 0, 0, 1})}
-	return &hostFollower{network: cfg.Network, members: cfg.KnownAddrs, bound: bound, local: loopback, byDefault: loopback}
+	return &hostFollower{
+		network: cfg.Network, members: cfg.KnownAddrs, bound: bound, local: loopback, byDefault: loopback,
+	}
 }
 
 // check returns the addresses to use now, and whether the host's addresses have changed since the last call.
@@ -359,7 +361,8 @@ func (f *hostFollower) check() (own Addrs, changed bool) {
 	if a := f.bound.Addr(); a.IsValid() && !a.IsUnspecified() {
 		return Addrs{Local: f.bound, Default: a, Fixed: true, Missing: !a.IsLoopback() && !f.network.Local(a)}, changed
 	}
-	if f.unchanged < 2 || f.local.next != f.local.addr { // check twice after a change, because routes appear later than addresses
+	// check twice after a change, because routes appear later than addresses
+	if f.unchanged < 2 || f.local.next != f.local.addr {
 		f.local.propose(chooseAddr(f.local.addr, host, f.sourcesToMembers()))
 	}
 	f.byDefault.propose(chooseAddr(f.byDefault.addr, host, nil))
@@ -415,8 +418,8 @@ func (m *Mesh) watchAddr(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// changeAddr advertises a new address. It closes all links, so that their replacements announce the address, and restarts serf
-// under a new name.
+// changeAddr advertises a new address. It closes all links, so that their replacements announce the address, and
+// restarts serf under a new name.
 func (m *Mesh) changeAddr(to netip.AddrPort) error {
 	boot, err := newBoot()
 	if err != nil {

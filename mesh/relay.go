@@ -84,9 +84,9 @@ type neighborList struct {
 	grownAt time.Time // when frame was last replaced only to add members
 }
 
-// updateNeighbors keeps m.neighbors current. A loss is announced at once, because failure detection waits for it. Additions are
-// announced at most once per HeartbeatInterval. Otherwise each of n gateways that start together would send n lists of up to n
-// members to n peers. The caller holds m.mu.
+// updateNeighbors keeps m.neighbors current. A loss is announced at once, because failure detection waits for it.
+// Additions are announced at most once per HeartbeatInterval. Otherwise each of n gateways that start together would
+// send n lists of up to n members to n peers. The caller holds m.mu.
 func (m *Mesh) updateNeighbors(now time.Time) {
 	list := &m.neighbors
 	kept, grown, newlyRefused := 0, false, false
@@ -128,8 +128,8 @@ func (m *Mesh) sendNeighbors(directPeers []*peer) {
 	}
 }
 
-// onNeighbors records the members to which a peer can relay. This may be the only way to learn of such a member, because
-// gossip drops members that its datagrams do not reach.
+// onNeighbors records the members to which a peer can relay. This may be the only way to learn of such a member,
+// because gossip drops members that its datagrams do not reach.
 func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	var n neighbors
 	if err := decode(body, &n); err != nil {
@@ -170,7 +170,8 @@ func (m *Mesh) directPeers() []*peer {
 	return list
 }
 
-// canRelayTo reports whether p, which is linked directly, can currently relay to the gateway id. The caller holds Mesh.mu.
+// canRelayTo reports whether p, which is linked directly, can currently relay to the gateway id. The caller holds
+// Mesh.mu.
 func (p *peer) canRelayTo(id gateway.ID, now time.Time) bool {
 	return p.link.neighbors.has(id) && p.canWitness(now)
 }
@@ -180,8 +181,8 @@ func hasRelay(id gateway.ID, directPeers []*peer, now time.Time) bool {
 	return slices.ContainsFunc(directPeers, func(p *peer) bool { return p.canRelayTo(id, now) })
 }
 
-// onHostRefused records that a connection to p's listen address was refused. Either p's process is gone or a firewall rejected
-// the connection; checkUnlinked decides which.
+// onHostRefused records that a connection to p's listen address was refused. Either p's process is gone or a firewall
+// rejected the connection; checkUnlinked decides which.
 func (m *Mesh) onHostRefused(p *peer) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -191,8 +192,8 @@ func (m *Mesh) onHostRefused(p *peer) {
 	}
 }
 
-// checkUnlinked looks for a relay to each peer that has no link. A peer is down if its host refuses connections and no member
-// can relay to it.
+// checkUnlinked looks for a relay to each peer that has no link. A peer is down if its host refuses connections and no
+// member can relay to it.
 func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 	var gone []gateway.ID
 	m.mu.Lock()
@@ -235,8 +236,9 @@ func (p *peer) relayDelay(self gateway.ID) (d time.Duration) {
 	return d
 }
 
-// relayWhenDue dials p through a relay if an attempt is due. The first attempt uses the relay with the lowest RTT. Later
-// attempts use a random relay, with backoff. At least one of directPeers must be able to relay to p. The caller holds m.mu.
+// relayWhenDue dials p through a relay if an attempt is due. The first attempt uses the relay with the lowest RTT.
+// Later attempts use a random relay, with backoff. At least one of directPeers must be able to relay to p. The caller
+// holds m.mu.
 func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, now time.Time) {
 	if p.relayAt.IsZero() {
 		p.relayAt = now.Add(p.relayDelay(m.self.id))
@@ -294,8 +296,8 @@ const maxRelayConns = 256
 
 var errNoRelay = errors.New("no direct link that can relay")
 
-// relayConn is a relay connection: an additional connection of a direct link. A relay splices two relay connections together.
-// The gateways at the far ends run TLS over the spliced pair as if it were a TCP connection.
+// relayConn is a relay connection: an additional connection of a direct link. A relay splices two relay connections
+// together. The gateways at the far ends run TLS over the spliced pair as if it were a TCP connection.
 //
 //	a ══════ kindRelayTo b ═══► relay ═════ kindRelayed ════► b
 //	└────────────── TLS: control or bulk of a and b ──────────┘
@@ -327,8 +329,8 @@ func (g *relayConn) Close() error {
 	return nil
 }
 
-// relayTo is the body of kindRelayTo. It names a member, never an address, so a relay can reach only the members to which it is
-// linked.
+// relayTo is the body of kindRelayTo. It names a member, never an address, so a relay can reach only the members to
+// which it is linked.
 type relayTo struct {
 	ID []byte `cbor:"1,keyasint"`
 }
@@ -356,8 +358,8 @@ func (l *link) reserveRelayConn() error {
 	return nil
 }
 
-// holdRelayConn blocks until g is closed. If the link closes first, holdRelayConn closes g after goodbyeTimeout, so that a
-// goodbye frame can still pass.
+// holdRelayConn blocks until g is closed. If the link closes first, holdRelayConn closes g after goodbyeTimeout, so
+// that a goodbye frame can still pass.
 func (l *link) holdRelayConn(g *relayConn) {
 	defer l.relayConns.Add(-1)
 	select {

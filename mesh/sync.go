@@ -25,9 +25,9 @@ type State interface {
 	// sequence.
 	Delta(digest []byte) iter.Seq2[[]byte, error]
 
-	// Merge merges one part of a delta. It may block to write to disk. The result behind is true if the local replica lacks data
-	// that precedes this part. The mesh does not log an error whose Temporary method returns true, such as a full disk. The
-	// State itself must log when such a condition begins and ends.
+	// Merge merges one part of a delta. It may block to write to disk. The result behind is true if the local replica
+	// lacks data that precedes this part. The mesh does not log an error whose Temporary method returns true, such as a
+	// full disk. The State itself must log when such a condition begins and ends.
 	Merge(part []byte) (behind bool, err error)
 
 	// Changed returns a channel of capacity 1 that receives a value after local changes.
@@ -39,11 +39,12 @@ type Progress struct {
 	Peer     gateway.ID
 	Digest   []byte    // the peer's last digest, read-only; nil if none has arrived on this link
 	DigestAt time.Time // when Digest arrived; zero if no digest has arrived
-	// Unsaved reports that some of the data described by Digest is only in the peer's memory. A State signals this with an
-	// optional method Unsaved() bool.
+	// Unsaved reports that some of the data described by Digest is only in the peer's memory. A State signals this with
+	// an optional method Unsaved() bool.
 	Unsaved bool
-	// FailedDeltas counts the failed deltas in both directions since the link came up. An outgoing delta fails if the peer does
-	// not merge it or does not acknowledge it in time. An incoming delta fails if one of its parts cannot be merged.
+	// FailedDeltas counts the failed deltas in both directions since the link came up. An outgoing delta fails if the
+	// peer does not merge it or does not acknowledge it in time. An incoming delta fails if one of its parts cannot be
+	// merged.
 	FailedDeltas uint64
 }
 
@@ -52,7 +53,9 @@ func (m *Mesh) Progress(state string) (all []Progress) {
 	for _, x := range m.syncConns() {
 		x.mu.Lock()
 		if r := x.find(state); r != nil {
-			all = append(all, Progress{Peer: x.link.id, Digest: r.theirs, DigestAt: r.theirsAt, Unsaved: r.unsaved, FailedDeltas: r.failures})
+			all = append(all, Progress{
+				Peer: x.link.id, Digest: r.theirs, DigestAt: r.theirsAt, Unsaved: r.unsaved, FailedDeltas: r.failures,
+			})
 		}
 		x.mu.Unlock()
 	}
@@ -93,8 +96,8 @@ func (m *Mesh) pushChanges(ctx context.Context, name string) error {
 	return ctx.Err()
 }
 
-// spreadDigests sends digests to all peers shortly after data from a peer was merged, so that peers that lack the data can
-// request it.
+// spreadDigests sends digests to all peers shortly after data from a peer was merged, so that peers that lack the data
+// can request it.
 func (m *Mesh) spreadDigests(ctx context.Context) error {
 	for loop.Wait(ctx, m.merged, nil) {
 		if loop.Sleep(ctx, spreadDelay+mrand.N(spreadDelay/2)) != nil {
@@ -265,8 +268,8 @@ type step struct {
 	end            bool   // send a kindEnd in answer to the peer's digest, after any delta
 }
 
-// nextStep returns what to send next and clears the flags that the step satisfies. The parameter ours is the current digest of
-// the local state.
+// nextStep returns what to send next and clears the flags that the step satisfies. The parameter ours is the current
+// digest of the local state.
 func (r *stateSync) nextStep(ours []byte, now time.Time) step {
 	var s step
 	differ := !r.known || !bytes.Equal(r.theirs, ours)

@@ -217,8 +217,8 @@ type deltaStream struct {
 }
 
 // write sends digests and deltas. Deltas of several states are interleaved part by part, so that a small state does not
-// wait for a large state. Deltas are rate-limited, because computing a delta costs more than most changes do. A burst of
-// changes then goes into one delta.
+// wait for a large state. Deltas are rate-limited, because computing a delta costs more than most changes do. A burst
+// of changes then goes into one delta.
 func (x *syncConn) write() error {
 	var streams []*deltaStream
 	defer func() {
@@ -262,8 +262,8 @@ func (x *syncConn) write() error {
 	}
 }
 
-// schedulePeriodic makes the periodic digests due. A digest grows with the cluster, and so does the number of links. So a large
-// cluster omits a digest that would tell the peer nothing new.
+// schedulePeriodic makes the periodic digests due. A digest grows with the cluster, and so does the number of links. So
+// a large cluster omits a digest that would tell the peer nothing new.
 func (x *syncConn) schedulePeriodic() {
 	large := x.link.mesh.IsLarge()
 	for _, r := range x.states {
@@ -272,13 +272,14 @@ func (x *syncConn) schedulePeriodic() {
 			ours = r.state.Digest()
 		}
 		x.mu.Lock()
-		r.periodic = !r.merging && !(large && r.isSettled(ours)) // while a delta is being merged, our digest is useless to the peer
+		// while a delta is being merged, our digest is useless to the peer
+		r.periodic = !r.merging && !(large && r.isSettled(ours))
 		x.mu.Unlock()
 	}
 }
 
-// beginDeltas sends the digests that are due and returns the deltas to send. The caller must stop each returned delta, even if
-// the error is not nil.
+// beginDeltas sends the digests that are due and returns the deltas to send. The caller must stop each returned delta,
+// even if the error is not nil.
 func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 	var begun []*deltaStream
 	for _, r := range x.states {
@@ -298,7 +299,8 @@ func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 		if s.digest {
 			d := digest{Name: r.name, Have: ours, Want: s.want, Ack: s.ack, Ask: s.ask}
 			if state, ok := r.state.(interface{ Unsaved() bool }); ok {
-				d.Unsaved = state.Unsaved() // call Unsaved after Digest, so that the flag covers everything in the digest
+				// call Unsaved after Digest, so that the flag covers everything in the digest
+				d.Unsaved = state.Unsaved()
 			}
 			x.mu.Lock()
 			r.sentUnsaved = d.Unsaved
@@ -329,8 +331,8 @@ func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
 	if err != nil {
 		x.link.mesh.log.Error("cannot read state", "state", s.state.name, "err", err)
 	} else if ok && x.link.mesh.checkAdmitted(x.link) == nil {
-		// Send only to a peer that is still admitted. Recheck closes the link of a peer that was evicted or has left, but
-		// until then the peer must not receive later writes, such as new keys.
+		// Send only to a peer that is still admitted. Recheck closes the link of a peer that was evicted or has left,
+		// but until then the peer must not receive later writes, such as new keys.
 		s.parts++
 		x.link.expectAnswer()
 		if err := x.wire.write(bulkTimeout, encode(kindPart, part{s.state.name, data})); err != nil {

@@ -9,9 +9,10 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// A gateway watches a peer by asking it for every heartbeat. While all is well, a gateway watches only the ringWatched peers that
-// follow it in the order of IDs, and relies on other gateways to watch the rest. So the cost of heartbeats does not grow with
-// the cluster. At the first sign of a fault, a gateway watches all peers and sends its heartbeats to all peers.
+// A gateway watches a peer by asking it for every heartbeat. While all is well, a gateway watches only the ringWatched
+// peers that follow it in the order of IDs, and relies on other gateways to watch the rest. So the cost of heartbeats
+// does not grow with the cluster. At the first sign of a fault, a gateway watches all peers and sends its heartbeats to
+// all peers.
 //
 //	       a heartbeat is late, here or at a peer;
 //	       the view has changed, or differs from a peer's view
@@ -19,16 +20,18 @@ import (
 //	     ◄─────────────────────────────────────────────────────
 //	                  none of these for watchAllFor
 //
-// The view of a gateway is the set of its linked peers and itself. If all peers have the same view as this gateway, they all
-// compute the same ring. Then every peer has ringWatched watchers, and each watcher has a link on which to report a late
-// heartbeat. The report arrives long before the peer can be declared dead, and every gateway still decides that for itself.
+// The view of a gateway is the set of its linked peers and itself. If all peers have the same view as this gateway,
+// they all compute the same ring. Then every peer has ringWatched watchers, and each watcher has a link on which to
+// report a late heartbeat. The report arrives long before the peer can be declared dead, and every gateway still
+// decides that for itself.
 const (
 	ringWatched = 3
 	lateAfter   = HeartbeatInterval + maxLateness // silence after which a watcher reports a peer as late
 	watchAllFor = time.Second
 
-	// The link to an unwatched peer may break although both ends are well. So the peer is watched until its next heartbeat if
-	// the link has been silent for pollInterval times the number of peers, or for answerTimeout after it carried data.
+	// The link to an unwatched peer may break although both ends are well. So the peer is watched until its next
+	// heartbeat if the link has been silent for pollInterval times the number of peers, or for answerTimeout after it
+	// carried data.
 	pollInterval  = time.Second
 	answerTimeout = time.Second
 )
@@ -42,8 +45,9 @@ type watchState struct {
 	firstReport, lastReport time.Time // bounds of the current series of reports of late peers
 }
 
-// noteReport records that peers are reported as late, and returns whether a new report must be sent at once. It need not, if
-// earlier reports have already made all peers watch each other. Otherwise an overload would multiply the heartbeats.
+// noteReport records that peers are reported as late, and returns whether a new report must be sent at once. It need
+// not, if earlier reports have already made all peers watch each other. Otherwise an overload would multiply the
+// heartbeats.
 func (w *watchState) noteReport(now time.Time) (urgent bool) {
 	if now.Sub(w.lastReport) > watchAllFor/2 {
 		w.firstReport = now
@@ -61,8 +65,8 @@ type peerWatch struct {
 	spared    time.Time // the peer is not suspected before this time; zero once a heartbeat has arrived
 }
 
-// SendToAll makes the next heartbeat go to all peers, not only to those that watch this gateway. Config.Heartbeat calls it when
-// it returns a payload that all peers must learn. SendToAll does not block.
+// SendToAll makes the next heartbeat go to all peers, not only to those that watch this gateway. Config.Heartbeat calls
+// it when it returns a payload that all peers must learn. SendToAll does not block.
 func (m *Mesh) SendToAll() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -90,8 +94,8 @@ type plannedHeartbeat struct {
 	due  bool // if false, the peer needs the heartbeat only if its counter has changed
 }
 
-// planHeartbeats decides which peers to watch. It returns a heartbeat for each link, and when to call it again. The parameter
-// round is true once every HeartbeatInterval. Between rounds, it returns only the heartbeats that carry news.
+// planHeartbeats decides which peers to watch. It returns a heartbeat for each link, and when to call it again. The
+// parameter round is true once every HeartbeatInterval. Between rounds, it returns only the heartbeats that carry news.
 func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbeat, again time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -126,7 +130,8 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		} else if l.heard && !p.presumed && now.Sub(p.lastHeard) < lateAfter {
 			p.unwatched = true
 		}
-		if news && p.unwatched { // if the news is lost, the peer must not rely on the previous payload until the next poll
+		// if the news is lost, the peer must not rely on the previous payload until the next poll
+		if news && p.unwatched {
 			l.expectAnswer()
 		}
 		due := toAll || (round && !l.theirs.unwatched) || l.theirs.waiting || l.sentUnwatched != p.unwatched
@@ -138,7 +143,8 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 	return plan, again
 }
 
-// updateRing recomputes the view and, if the view has changed, the peers that follow this gateway. The caller holds m.mu.
+// updateRing recomputes the view and, if the view has changed, the peers that follow this gateway. The caller holds
+// m.mu.
 func (m *Mesh) updateRing(linked []*peer, now time.Time) {
 	var view uint32
 	if len(linked) > ringWatched {
@@ -165,9 +171,9 @@ func (m *Mesh) updateRing(linked []*peer, now time.Time) {
 	}
 }
 
-// findLate returns the value of heartbeat.Late, whether a peer has become late, and how soon another peer may be late. Only ring
-// peers are late after lateAfter and listed in heartbeat.Late. Other watched peers get more time, or jitter on any link would keep
-// a large cluster watching all peers. The caller holds m.mu.
+// findLate returns the value of heartbeat.Late, whether a peer has become late, and how soon another peer may be late.
+// Only ring peers are late after lateAfter and listed in heartbeat.Late. Other watched peers get more time, or jitter
+// on any link would keep a large cluster watching all peers. The caller holds m.mu.
 func (m *Mesh) findLate(linked []*peer, now time.Time) (late []byte, added bool, again time.Duration) {
 	again = HeartbeatInterval
 	for _, p := range linked {
@@ -202,8 +208,8 @@ func (l *link) expectAnswer() {
 	}
 }
 
-// startWatching begins to watch an unwatched peer. The peer answers at once, so its next heartbeat is due after a round trip.
-// The peer may have run until now, so it is spared for the whole of suspectAfter: its fence has closed by then.
+// startWatching begins to watch an unwatched peer. The peer answers at once, so its next heartbeat is due after a round
+// trip. The peer may have run until now, so it is spared for the whole of suspectAfter: its fence has closed by then.
 func (p *peer) startWatching(now time.Time) {
 	if !p.unwatched {
 		return
@@ -214,8 +220,8 @@ func (p *peer) startWatching(now time.Time) {
 	}
 }
 
-// onReportedLate handles a watcher's report that p has been silent since the given time. If p has not answered this gateway
-// either, the silence counts from that time, as if this gateway had watched p all along.
+// onReportedLate handles a watcher's report that p has been silent since the given time. If p has not answered this
+// gateway either, the silence counts from that time, as if this gateway had watched p all along.
 func (p *peer) onReportedLate(since, now time.Time) {
 	p.startWatching(now)
 	if p.presumed && since.Before(p.lastHeard) {

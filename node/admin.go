@@ -39,7 +39,8 @@ func (n *Node) serveAdmin(ctx context.Context, l net.Listener, certificates *tls
 	return admin.Serve(ctx, l, admin.Config{
 		Service: n.service, TLS: certificates, Identify: withActor, PinEpoch: n.store.PinEpoch,
 		Version: n.cfg.Version, Log: n.log.With("component", "admin"),
-		Open: health.Routes(n.Health()), Proxy: admin.Proxy{URL: n.cfg.adminURL(), Trusted: n.cfg.TrustedProxies, DeviceBehind: n.plane.deviceBehind},
+		Open:  health.Routes(n.Health()),
+		Proxy: admin.Proxy{URL: n.cfg.adminURL(), Trusted: n.cfg.TrustedProxies, DeviceBehind: n.plane.deviceBehind},
 	})
 }
 
@@ -66,13 +67,17 @@ func (c *Config) validateAdmin() error {
 		return fault.Hintf("use --admin "+DefaultAdmin+", --admin ADDRESS:PORT or --admin off",
 			"admin address %.80q is not [ADDR]:PORT", c.Admin)
 	case (c.AdminCert == "") != (c.AdminKey == ""):
-		return fault.Hintf("set both flags; they may point to the same file", "--admin-cert and --admin-key must be given together")
+		return fault.Hintf("set both flags; they may point to the same file",
+			"--admin-cert and --admin-key must be given together")
 	case c.AdminCert != "" && c.AdminDomain != "":
-		return fault.Hintf("add --admin-cert none or --admin-domain none", "--admin-cert and --admin-domain exclude each other")
+		return fault.Hintf("add --admin-cert none or --admin-domain none",
+			"--admin-cert and --admin-domain exclude each other")
 	case c.AdminDomain != "" && (!valid || !strings.Contains(domain, ".") || net.ParseIP(domain) != nil):
-		return fault.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name", c.AdminDomain)
+		return fault.Hintf("use one such as vpn.example.com", "--admin-domain %.80q is not a domain name",
+			c.AdminDomain)
 	case c.AdminACME != "" && (notURL != nil || directory.Scheme != "https" || directory.Host == ""):
-		return fault.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt", "--admin-acme is not an https URL")
+		return fault.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt",
+			"--admin-acme is not an https URL")
 	}
 	c.Admin, c.AdminDomain = net.JoinHostPort(host, strconv.Itoa(int(port))), domain
 	return c.validateProxy()
@@ -84,7 +89,8 @@ var adminURLForm = regexp.MustCompile(`^https://[\w.:\[\]-]+(/[\w-][\w.-]*)*$`)
 // validateProxy checks AdminURL and TrustedProxies, and removes a final slash from the URL.
 func (c *Config) validateProxy() error {
 	if slices.ContainsFunc(c.TrustedProxies, func(p netip.Prefix) bool { return p.Bits() <= 0 }) {
-		return fault.Hintf("list only the addresses of your reverse proxies", "--trusted-proxy would let any client spoof its address")
+		return fault.Hintf("list only the addresses of your reverse proxies",
+			"--trusted-proxy would let any client spoof its address")
 	}
 	if c.AdminURL == "" {
 		return nil
@@ -92,9 +98,11 @@ func (c *Config) validateProxy() error {
 	c.AdminURL = strings.TrimSuffix(c.AdminURL, "/")
 	switch u := c.adminURL(); {
 	case u == nil || len(c.AdminURL) > 512 || !adminURLForm.MatchString(c.AdminURL):
-		return fault.Hintf("use one such as https://vpn.example.com or https://example.com/vpn", "--admin-url is not https://HOST[:PORT][/PATH]")
+		return fault.Hintf("use one such as https://vpn.example.com or https://example.com/vpn",
+			"--admin-url is not https://HOST[:PORT][/PATH]")
 	case strings.HasPrefix(u.Path+"/", "/api/"):
-		return fault.Hintf("choose another path", "the path of --admin-url cannot begin with /api, which is reserved for the API")
+		return fault.Hintf("choose another path",
+			"the path of --admin-url cannot begin with /api, which is reserved for the API")
 	}
 	return nil
 }
@@ -108,9 +116,9 @@ func (c *Config) adminURL() *url.URL {
 	return u
 }
 
-// probeAdminPort runs before the gateway joins a cluster. It fails if the certificate files are invalid, or if an explicitly
-// configured port is in use. It accepts a listen address that the host does not have yet, because DHCP, the tunnel or a virtual
-// address may add that address later.
+// probeAdminPort runs before the gateway joins a cluster. It fails if the certificate files are invalid, or if an
+// explicitly configured port is in use. It accepts a listen address that the host does not have yet, because DHCP, the
+// tunnel or a virtual address may add that address later.
 func probeAdminPort(cfg *Config) error {
 	if cfg.AdminCert != "" {
 		if err := (certificate.Files{Cert: cfg.AdminCert, Key: cfg.AdminKey}).Check(cfg.Now()); err != nil {
@@ -147,8 +155,8 @@ const (
 	adminRefresh = time.Minute      // interval between checks of certificate expiry and files
 )
 
-// adminPort keeps the admin port open, renews its certificates, and publishes its URL in the gateway's store entry. Failures
-// after startup are only warnings, because devices do not need the port.
+// adminPort keeps the admin port open, renews its certificates, and publishes its URL in the gateway's store entry.
+// Failures after startup are only warnings, because devices do not need the port.
 type adminPort struct {
 	cfg          *Config
 	self         gateway.ID
@@ -172,14 +180,16 @@ type adminPort struct {
 func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string) (*adminPort, error) {
 	certificates, err := certificate.New(certificate.Config{
 		Store: n.store, Identity: n.key, Data: n.cfg.Data, Now: n.cfg.Now, Log: n.log,
-		Files: certificate.Files{Cert: n.cfg.AdminCert, Key: n.cfg.AdminKey}, Domain: n.cfg.AdminDomain, Directory: n.cfg.AdminACME,
+		Files: certificate.Files{Cert: n.cfg.AdminCert, Key: n.cfg.AdminKey}, Domain: n.cfg.AdminDomain,
+		Directory: n.cfg.AdminACME,
 	})
 	if err != nil {
 		return nil, err
 	}
 	p := &adminPort{
-		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log, certificates: certificates,
-		changed: make(chan struct{}, 1),
+		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log,
+		certificates: certificates,
+		changed:      make(chan struct{}, 1),
 	}
 	loop.Follow(n.store.Subscribe, cluster.OfKind("gateway", "admission", "key", "setting"), p.changed)
 	if n.cfg.Admin != "" {
@@ -261,8 +271,8 @@ func (p *adminPort) follow(ctx context.Context) error {
 	return nil
 }
 
-// update publishes the gateway's store entry. If the certificates argument is true, it also updates the certificates to match
-// the entry.
+// update publishes the gateway's store entry. If the certificates argument is true, it also updates the certificates to
+// match the entry.
 func (p *adminPort) update(ctx context.Context, certificates bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -280,14 +290,16 @@ func (p *adminPort) update(ctx context.Context, certificates bool) error {
 			level = p.cfg.StartLevel
 		}
 		p.logged = *is
-		p.log.Log(ctx, level, "web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint, "authority", is.Authority)
+		p.log.Log(ctx, level, "web page is served", "url", is.URL, "issuer", is.Issuer, "fingerprint", is.Fingerprint,
+			"authority", is.Authority)
 	}
 	return nil
 }
 
-// linkURL returns the URL for links to the admin port; "": the port is off or not open. That is Admin in the gateway's entry,
-// except in a container, whose own address browsers rarely reach. There it has the host of the public address, unless that
-// address is shared and may lead to another gateway. The entry's Admin keeps the gateway's own address, because the rules read it.
+// linkURL returns the URL for links to the admin port; "": the port is off or not open. That is Admin in the gateway's
+// entry, except in a container, whose own address browsers rarely reach. There it has the host of the public address,
+// unless that address is shared and may lead to another gateway. The entry's Admin keeps the gateway's own address,
+// because the rules read it.
 func (p *adminPort) linkURL(own model.Gateway) string {
 	public, _, err := net.SplitHostPort(own.Public)
 	if own.Admin == "" || !p.cfg.Container || p.cfg.Public == "" || err != nil {
@@ -304,11 +316,12 @@ func (p *adminPort) linkURL(own model.Gateway) string {
 	return p.certificates.URL(public, port, own)
 }
 
-// publish writes the gateway's store entry whenever a URL has changed. It returns the intended entry, even if a full disk
-// prevented the write.
+// publish writes the gateway's store entry whenever a URL has changed. It returns the intended entry, even if a full
+// disk prevented the write.
 func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 	own, err := p.store.Gateway(p.self)
-	if err != nil && !errors.Is(err, model.ErrNotFound) { // the entry is missing if the disk has been full since the join
+	// the entry is missing if the disk has been full since the join
+	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return own, fmt.Errorf("read own entry: %w", err)
 	}
 	own.Admin, own.AdminURL, own.Dataplane, own.Virtual = "", "", p.dataplane, nil
@@ -364,6 +377,7 @@ func (p *adminPort) check() []api.Check {
 	if is == nil {
 		return nil
 	}
-	text := fmt.Sprintf("the web page is at %s; its certificate is valid until %s", is.URL, is.Expires.Format(time.DateOnly))
+	text := fmt.Sprintf("the web page is at %s; its certificate is valid until %s",
+		is.URL, is.Expires.Format(time.DateOnly))
 	return append([]api.Check{problem.Passed("admin", "%s", text)}, p.certificates.Problems()...)
 }

@@ -54,13 +54,16 @@ type ClusterKey = membership.ClusterKey
 
 // Config holds the startup options of a gateway. The comments give the meaning of zero values.
 type Config struct {
-	Data      string                // data directory; required
-	Name      string                // gateway name; "": the host name, made unique
-	Listen    string                // UDP :PORT for devices; "": the cluster's setting, or else DefaultPort
-	Public    string                // host:port that devices connect to; "": the host of MeshPublic or Mesh, or this host
-	Mesh      string                // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
-	Key       *ClusterKey           // join the LAN cluster that has this key, or else create it; nil: create a new cluster
-	KeyInUse  bool                  // Key was copied from a running cluster: wait for that cluster instead of creating it
+	Data   string // data directory; required
+	Name   string // gateway name; "": the host name, made unique
+	Listen string // UDP :PORT for devices; "": the cluster's setting, or else DefaultPort
+	// host:port that devices connect to; "": the host of MeshPublic or Mesh, or this host
+	Public string
+	Mesh   string // [host]:port for other gateways, TCP and UDP; "": DefaultMesh
+	// join the LAN cluster that has this key, or else create it; nil: create a new cluster
+	Key *ClusterKey
+	// Key was copied from a running cluster: wait for that cluster instead of creating it
+	KeyInUse  bool
 	Join      string                // comma-separated host[:port] of members to join; "": searches the LAN
 	Token     *membership.JoinToken // replaces Key and Join; may be nil
 	Login     *membership.Login     // obtains a join token from the member at Join; may be nil
@@ -80,61 +83,69 @@ type Config struct {
 	// StartLevel is the level of the log records that say what the argument of Started says.
 	StartLevel slog.Level
 
-	// If BootstrapExpect is not 0, the gateways listed in Join create the cluster once this many of them respond and all are
-	// new.
+	// If BootstrapExpect is not 0, the gateways listed in Join create the cluster once this many of them respond and
+	// all are new.
 	BootstrapExpect int
-	// Ephemeral means that Data is not persistent. The gateway leaves its cluster when it stops, and is never a backup gateway.
+	// Ephemeral means that Data is not persistent. The gateway leaves its cluster when it stops, and is never a backup
+	// gateway.
 	Ephemeral bool
 	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
-	// Demo means that the gateway belongs to a temporary cluster on one machine, as in `gatemesh demo`. Only the web page differs.
+	// Demo means that the gateway belongs to a temporary cluster on one machine, as in `gatemesh demo`. Only the web
+	// page differs.
 	Demo bool
 	// FlagAdvice completes the hints that ask for another flag.
 	FlagAdvice api.FlagAdvice
-	// Import is a WireGuard server to import before any device is served, unless it was imported earlier. It may be nil.
+	// Import is a WireGuard server to import before any device is served, unless it was imported earlier. It may be
+	// nil.
 	Import *api.WireGuardServer
-	// ForgetEviction allows a gateway to start although it stopped earlier because members reported its eviction. If the gateway
-	// really was evicted, it stops again.
+	// ForgetEviction allows a gateway to start although it stopped earlier because members reported its eviction. If
+	// the gateway really was evicted, it stops again.
 	ForgetEviction bool
-	// AllowLocalServers allows loopback and link-local addresses for alert receivers, directories, probes and resolvers.
+	// AllowLocalServers allows loopback and link-local addresses for alert receivers, directories, probes and
+	// resolvers.
 	AllowLocalServers bool
 	// OpenFirewall allows adding rules to the host's firewall so that device traffic is forwarded.
 	OpenFirewall bool
-	// FlowOffload lets the packets of established flows bypass the host's IP stack, where that is possible; see package offload.
+	// FlowOffload lets the packets of established flows bypass the host's IP stack, where that is possible; see package
+	// offload.
 	FlowOffload bool
 	// Forwarding selects what the host forwards besides device traffic, see kernel.Forwarding; "": DefaultForwarding.
 	Forwarding string
-	// MeshPublic is the host:port at which other gateways reach the Mesh address through a port forward. It is empty if there is
-	// no port forward.
+	// MeshPublic is the host:port at which other gateways reach the Mesh address through a port forward. It is empty if
+	// there is no port forward.
 	MeshPublic string
-	// Virtual lists the virtual addresses that this gateway shares with others, each with the prefix length of its network.
+	// Virtual lists the virtual addresses that this gateway shares with others, each with the prefix length of its
+	// network.
 	Virtual []netip.Prefix
 	// VirtualHook is a program with arguments, see vip.Config.Hook; nil: none.
 	VirtualHook []string
 	// DNS is the UDP and TCP [address]:port of the name server for the cluster's public name; "": disabled.
 	DNS string
-	// Health is the TCP [address]:port for unauthenticated plain-HTTP health checks. If it is empty, only the admin port serves
-	// them.
+	// Health is the TCP [address]:port for unauthenticated plain-HTTP health checks. If it is empty, only the admin
+	// port serves them.
 	Health string
 	// HealthMetrics also serves /metrics on the health port.
 	HealthMetrics bool
 
 	// TCP is the [address]:port of the device port (package deviceport), or TCPOff; "": TCPAuto.
 	TCP string
-	// TCPPublic is the host:port at which devices reach the device port, for example through a reverse proxy. If it is empty,
-	// the host of the Public field is used.
+	// TCPPublic is the host:port at which devices reach the device port, for example through a reverse proxy. If it is
+	// empty, the host of the Public field is used.
 	TCPPublic string
 
 	// Admin is the TCP [address]:port of the web page and the API. If it is empty, the admin port is disabled.
 	Admin string
 	// AdminOptional lets the gateway start even if the admin port is in use.
 	AdminOptional bool
-	// AdminCert and AdminKey are the certificate and key files of the admin port; "": the cluster's CA issues a certificate.
+	// AdminCert and AdminKey are the certificate and key files of the admin port; "": the cluster's CA issues a
+	// certificate.
 	AdminCert, AdminKey string
-	// AdminDomain is the domain for an ACME certificate, or empty for none. AdminACME is the ACME directory URL, or empty for
-	// Let's Encrypt.
+	// AdminDomain is the domain for an ACME certificate, or empty for none. AdminACME is the ACME directory URL, or
+	// empty for Let's Encrypt.
 	AdminDomain, AdminACME string
-	// AdminURL is where browsers find the page behind a reverse proxy, https://HOST[:PORT][/PATH]; "": there is no proxy.
+	// AdminURL is where browsers find the page behind a reverse proxy, https://HOST[:PORT][/PATH]; "": there is no
+	// proxy.
 	AdminURL string
 	// TrustedProxies are the addresses whose X-Forwarded-For header the admin port trusts; nil: none.
 	TrustedProxies []netip.Prefix
@@ -144,8 +155,8 @@ type Config struct {
 	Hooks
 }
 
-// A Flag declares a flag of `gatemesh up`. The command-line flag, the environment variable, the configuration file key, the
-// saved flags and the diagnostics are all derived from this declaration.
+// A Flag declares a flag of `gatemesh up`. The command-line flag, the environment variable, the configuration file key,
+// the saved flags and the diagnostics are all derived from this declaration.
 type Flag struct {
 	Name    string // also names the environment variable: --mesh-public is read from GATEMESH_MESH_PUBLIC
 	Field   any    // points into a Config
@@ -169,12 +180,13 @@ type FlagOptions uint8
 
 // Properties of a [Flag].
 const (
-	FlagSaved      FlagOptions = 1 << iota // the value is kept in the data directory for the next start
-	FlagPublic                             // diagnostics show the value; without this option, they show only whether it is set
-	FlagComputed                           // Default is only help text; without the flag, Field stays zero
-	FlagFile                               // the value is a path, and is made absolute
-	FlagRepeatable                         // the flag may be given several times
-	FlagNoEnv                              // there is no environment variable
+	FlagSaved FlagOptions = 1 << iota // the value is kept in the data directory for the next start
+	// diagnostics show the value; without this option, they show only whether it is set
+	FlagPublic
+	FlagComputed   // Default is only help text; without the flag, Field stays zero
+	FlagFile       // the value is a path, and is made absolute
+	FlagRepeatable // the flag may be given several times
+	FlagNoEnv      // there is no environment variable
 )
 
 // Has reports whether the flag has an option.
@@ -192,56 +204,71 @@ func (c *Config) Flags() (all []Flag) {
 		"`TOKEN|HOST[:PORT]` join token, gmt1-… or file:PATH; or comma-separated member addresses, with --key or --user")
 	add("name", &c.Name, setting|FlagComputed, "the host's", "`NAME` name of this gateway")
 	add("public", &c.Public, setting|FlagComputed, "follows the host", "`HOST:PORT` address that devices connect to")
-	add("data", &c.Data, FlagPublic|FlagComputed, "/var/lib/gatemesh for root, else in the user's home", "`DIR` data directory")
+	add("data", &c.Data, FlagPublic|FlagComputed, "/var/lib/gatemesh for root, else in the user's home",
+		"`DIR` data directory")
 
 	group = GroupJoining
 	add("bootstrap-expect", &c.BootstrapExpect, FlagPublic|FlagComputed, "never",
 		"`N` create the cluster once --join finds N gateways (including this one), none of them in a cluster yet")
-	add("replace", &c.Replace, 0, "", "`GATEWAY` failed gateway to replace on joining: take its name, settings and networks, and remove it")
-	add("ephemeral", &c.Ephemeral, FlagPublic, "", "for a temporary data directory: leave the cluster on stop, never act as a backup gateway")
+	add("replace", &c.Replace, 0, "",
+		"`GATEWAY` failed gateway to replace on joining: take its name, settings and networks, and remove it")
+	add("ephemeral", &c.Ephemeral, FlagPublic, "",
+		"for a temporary data directory: leave the cluster on stop, never act as a backup gateway")
 	add("forget-eviction", &c.ForgetEviction, FlagNoEnv, "",
 		"start even if members reported this gateway as evicted, and ask the members again")
-	add("pool", &c.Pool, FlagPublic|FlagComputed, DefaultPool, "`PREFIX` address pool for devices; only when a cluster is created")
+	add("pool", &c.Pool, FlagPublic|FlagComputed, DefaultPool,
+		"`PREFIX` address pool for devices; only when a cluster is created")
 
 	group = GroupAddresses
 	add("listen", &c.Listen, setting|FlagComputed, fmt.Sprintf("the cluster's gateway-port, or :%d", DefaultPort),
 		"`:PORT` UDP port for devices")
-	add("tcp", &c.TCP, setting, TCPAuto, "`[ADDR]:PORT|off` TCP address for clients; auto: the port of --listen, while clients need it")
+	add("tcp", &c.TCP, setting, TCPAuto,
+		"`[ADDR]:PORT|off` TCP address for clients; auto: the port of --listen, while clients need it")
 	add("tcp-public", &c.TCPPublic, setting, "none", "`HOST:PORT` address that is forwarded or proxied to --tcp")
 	add("mesh", &c.Mesh, setting, DefaultMesh, "`[ADDR]:PORT` TCP and UDP address for other gateways")
 	add("mesh-public", &c.MeshPublic, setting, "none", "`HOST:PORT` address that is forwarded to --mesh, TCP and UDP")
-	add("mdns", &c.MDNS, setting, MDNSAuto, "`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)")
+	add("mdns", &c.MDNS, setting, MDNSAuto,
+		"`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)")
 	add("virtual-address", &c.Virtual, setting|FlagRepeatable, "none",
 		"`ADDR/BITS` floating address, held by one gateway on this network at a time; repeatable")
 	add("virtual-address-hook", &c.VirtualHook, FlagSaved, "none",
 		"`COMMAND` command that makes a cloud provider move a virtual address to this host; arguments: address, interface")
-	add("dns", &c.DNS, setting, "none", "`[ADDR]:PORT` UDP and TCP address for DNS queries about the cluster's public name")
+	add("dns", &c.DNS, setting, "none",
+		"`[ADDR]:PORT` UDP and TCP address for DNS queries about the cluster's public name")
 
 	group = GroupTraffic
 	add("capacity", &c.Capacity, setting, strconv.Itoa(DefaultCapacity), "`N` maximum number of devices to serve")
 	add("standby", &c.Standby, setting, "", "serve devices only while no active gateway has free capacity")
-	add("site", &c.Site, setting, "none", "`NAME` location of this gateway; devices stay at a site while it has capacity")
+	add("site", &c.Site, setting, "none",
+		"`NAME` location of this gateway; devices stay at a site while it has capacity")
 	add("dataplane", &c.Dataplane, setting, DefaultDataplane, "`MODE` auto, tun or userspace")
 	add("forwarding", &c.Forwarding, setting, DefaultForwarding,
 		"`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)")
-	add("open-firewall", &c.OpenFirewall, setting, "", "maintain rules in the host's firewall that allow forwarding of device traffic")
-	add("flow-offload", &c.FlowOffload, setting, "", "let the packets of established flows bypass the host's IP stack and firewall, to save CPU time")
-	add("allow-local-servers", &c.AllowLocalServers, setting, "", "allow loopback and link-local addresses for receivers, directories, probes and resolvers")
+	add("open-firewall", &c.OpenFirewall, setting, "",
+		"maintain rules in the host's firewall that allow forwarding of device traffic")
+	add("flow-offload", &c.FlowOffload, setting, "",
+		"let the packets of established flows bypass the host's IP stack and firewall, to save CPU time")
+	add("allow-local-servers", &c.AllowLocalServers, setting, "",
+		"allow loopback and link-local addresses for receivers, directories, probes and resolvers")
 
 	group = GroupPage
 	add("admin", &c.Admin, setting, DefaultAdmin, "`[ADDR]:PORT|off` TCP address of the web page and the API")
-	add("admin-cert", &c.AdminCert, FlagSaved|FlagFile, "none", "`FILE` PEM certificate and chain for the web page, instead of the cluster's own")
+	add("admin-cert", &c.AdminCert, FlagSaved|FlagFile, "none",
+		"`FILE` PEM certificate and chain for the web page, instead of the cluster's own")
 	add("admin-key", &c.AdminKey, FlagSaved|FlagFile, "", "`FILE` private key for --admin-cert")
 	add("admin-domain", &c.AdminDomain, setting, "none",
 		"`NAME` get a certificate for NAME by ACME, accepting the CA's terms; NAME:443 must reach the web page")
 	add("admin-acme", &c.AdminACME, setting, LetsEncrypt, "`URL` ACME directory")
-	add("admin-url", &c.AdminURL, FlagSaved, "none", "`URL` web page's URL behind a reverse proxy, for links and redirects; may include a path")
+	add("admin-url", &c.AdminURL, FlagSaved, "none",
+		"`URL` web page's URL behind a reverse proxy, for links and redirects; may include a path")
 	add("trusted-proxy", &c.TrustedProxies, FlagSaved, "none",
 		"`ADDR[/BITS],…` reverse proxies whose X-Forwarded-For header the web page trusts")
 
 	group = GroupMonitoring
-	add("health", &c.Health, setting, "none", "`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role")
-	add("health-metrics", &c.HealthMetrics, setting, "", "also serve /metrics on the --health address, without authentication")
+	add("health", &c.Health, setting, "none",
+		"`[ADDR]:PORT` plain HTTP address for /livez, /readyz, /healthz and /role")
+	add("health-metrics", &c.HealthMetrics, setting, "",
+		"also serve /metrics on the --health address, without authentication")
 	return all
 }
 
@@ -258,8 +285,8 @@ type Started struct {
 	PrivateEndpoint bool
 	// NeedsJoin means that gateways on other hosts cannot find this gateway by multicast DNS.
 	NeedsJoin bool
-	// SetupLink creates the link that sets up the first administrator. It is nil if there is already an administrator, or if the
-	// Admin field is nil.
+	// SetupLink creates the link that sets up the first administrator. It is nil if there is already an administrator,
+	// or if the Admin field is nil.
 	SetupLink func() (api.Link, error)
 }
 
@@ -284,7 +311,8 @@ func (c *Config) Validate() error {
 		return fault.Hintf("give the number of gateways that start together",
 			"--bootstrap-expect must be between 0 and %d", membership.MaxJoinAddresses)
 	case c.BootstrapExpect > 0 && (c.Key == nil || c.Join == "" || c.Login != nil):
-		return fault.Hintf("give all gateways the same --key, and a --join that lists them all", "--bootstrap-expect needs --key and --join HOST")
+		return fault.Hintf("give all gateways the same --key, and a --join that lists them all",
+			"--bootstrap-expect needs --key and --join HOST")
 	}
 	if err := membership.CheckCapacity(c.Capacity); err != nil {
 		return err
@@ -359,13 +387,14 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 	}
 	host, port, err := membership.SplitPort(c.Listen)
 	if err != nil || host != "" {
-		return 0, fault.Hintf("use --listen :51820; the gateway listens on every address", "listen address %q is not :PORT", c.Listen)
+		return 0, fault.Hintf("use --listen :51820; the gateway listens on every address",
+			"listen address %q is not :PORT", c.Listen)
 	}
 	return port, nil
 }
 
-// Reset returns the configuration for the restart after [membership.ErrReset], without the options that refer to the former
-// cluster.
+// Reset returns the configuration for the restart after [membership.ErrReset], without the options that refer to the
+// former cluster.
 func (c Config) Reset() Config {
 	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
 	c.Replace, c.BootstrapExpect = "", 0
@@ -382,8 +411,8 @@ func Settings() (all []api.Setting) {
 
 func (c *Config) outbound() outbound.Dialer { return outbound.Dialer{AllowLocal: c.AllowLocalServers} }
 
-// probeExit calls ProbeExit if the outbound policy allows the address. The address is untrusted: another gateway may have stored
-// it.
+// probeExit calls ProbeExit if the outbound policy allows the address. The address is untrusted: another gateway may
+// have stored it.
 func (c *Config) probeExit(ctx context.Context, to netip.AddrPort) error {
 	if err := c.outbound().CheckProbe(to); err != nil {
 		return err

@@ -70,8 +70,8 @@ func (n *Node) open() (err error) {
 	return n.openStore()
 }
 
-// resetRemovedEphemeral schedules a reset if this ephemeral gateway was removed while it was down, so that it starts as a new
-// gateway.
+// resetRemovedEphemeral schedules a reset if this ephemeral gateway was removed while it was down, so that it starts as
+// a new gateway.
 func (n *Node) resetRemovedEphemeral() error {
 	state := n.dir.State()
 	if !n.cfg.Ephemeral || state.Reset != nil {
@@ -89,8 +89,8 @@ func (n *Node) resetRemovedEphemeral() error {
 	return nil
 }
 
-// checkData returns an error with a hint if the gateway cannot start from its data directory. Otherwise it returns the losses that the
-// flags make up for. It changes nothing.
+// checkData returns an error with a hint if the gateway cannot start from its data directory. Otherwise it returns the
+// losses that the flags make up for. It changes nothing.
 func checkData(cfg *Config) (datadir.Loss, error) {
 	const forget = "start once with --forget-eviction, which writes a new one"
 	dir := cfg.Data
@@ -101,11 +101,13 @@ func checkData(cfg *Config) (datadir.Loss, error) {
 		return 0, fault.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
 			"data directory %s was %w", dir, err)
 	case errors.Is(err, datadir.ErrNewerVersion):
-		return 0, fault.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w", dir, err)
+		return 0, fault.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w",
+			dir, err)
 	case errors.As(err, &path):
 		return 0, unwritable(err)
 	case err != nil:
-		return 0, fault.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget, "data directory %s: %w", dir, err)
+		return 0, fault.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget,
+			"data directory %s: %w", dir, err)
 	case lost&datadir.LostKey != 0 && cfg.Replace == "":
 		ref := "NAME"
 		if !member.IsZero() {
@@ -114,7 +116,8 @@ func checkData(cfg *Config) (datadir.Loss, error) {
 		return 0, fault.Hintf("keep the store; put back a copy of that file, or get a new key: start with --replace "+ref,
 			"data directory %s: %s is missing, damaged or another gateway's", dir, datadir.IdentityFile)
 	case lost&datadir.LostState != 0 && !cfg.ForgetEviction: // the file may have recorded an eviction
-		return 0, fault.Hintf("keep the store; put back a copy of that file, or "+forget, "data directory %s: state.json is missing", dir)
+		return 0, fault.Hintf("keep the store; put back a copy of that file, or "+forget,
+			"data directory %s: state.json is missing", dir)
 	case lost&datadir.LostStore != 0 && cfg.Key == nil && cfg.Token == nil && cfg.Login == nil:
 		return 0, membership.ErrLostStore
 	}
@@ -140,7 +143,8 @@ func (n *Node) openStore() (err error) {
 	}
 	n.self = gateway.IDOf(n.key.Public().(ed25519.PublicKey))
 	n.store, err = cluster.Open(cluster.Config{
-		Dir: store, Node: n.self, Identity: n.key, Now: cfg.Now, Disk: cfg.Disk, Log: n.log.With("component", "cluster"),
+		Dir: store, Node: n.self, Identity: n.key, Now: cfg.Now, Disk: cfg.Disk,
+		Log: n.log.With("component", "cluster"),
 	})
 	if err != nil {
 		return n.explainStore(err)
@@ -173,7 +177,8 @@ func (n *Node) explainStore(err error) error {
 	case errors.Is(err, fs.ErrPermission):
 		return unwritable(err)
 	case errors.As(err, &damage):
-		return fault.Hintf("nothing was changed; move "+filepath.Join(n.cfg.Data, datadir.StoreDir)+" away, then "+membership.LostStoreHint, "%w", err)
+		return fault.Hintf("nothing was changed; move "+filepath.Join(n.cfg.Data, datadir.StoreDir)+" away, then "+
+			membership.LostStoreHint, "%w", err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	}
@@ -197,7 +202,8 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
 		c := api.Check{Name: "disk", Result: api.OK, Text: fmt.Sprintf("%d MB free", free/1e6)}
 		if needed := cluster.MinFreeDisk(total); free < needed {
-			c = problem.DiskFull.New(fmt.Sprintf("%s, %d MB needed", c.Text, needed/1e6), "free space on the volume of "+cfg.Data)
+			c = problem.DiskFull.New(fmt.Sprintf("%s, %d MB needed", c.Text, needed/1e6),
+				"free space on the volume of "+cfg.Data)
 		}
 		all = append(all, c)
 	}
@@ -235,9 +241,10 @@ func CheckBackup(r io.Reader) (api.Restored, error) { return service.CheckBackup
 // ExplainBackup adds a hint to an error of [CheckBackup].
 func ExplainBackup(err error) error { return service.ExplainBackup(err) }
 
-// RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or missing. The
-// result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit it once they respond.
-// If cfg.Replace is set, the new gateway replaces the gateway named there. On error the directory is left unchanged.
+// RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or
+// missing. The result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit
+// it once they respond. If cfg.Replace is set, the new gateway replaces the gateway named there. On error the directory
+// is left unchanged.
 func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
 	entries, err := os.ReadDir(cfg.Data)
 	switch {
@@ -281,7 +288,8 @@ func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, er
 	if err != nil {
 		return b, err
 	}
-	return b, errors.Join(n.store.MarkRestored(ctx), n.store.DistrustAfter(ctx, b.Made), n.saveEndpoints(ctx, b.Endpoints))
+	return b, errors.Join(n.store.MarkRestored(ctx), n.store.DistrustAfter(ctx, b.Made),
+		n.saveEndpoints(ctx, b.Endpoints))
 }
 
 // admitRestored makes the gateway a member of the restored cluster.
@@ -308,8 +316,8 @@ func clearDir(dir string, missing bool) error {
 	return err
 }
 
-// takePlace replaces the gateway named by Config.Replace. Without that option it only reports which former gateway ran on this
-// host.
+// takePlace replaces the gateway named by Config.Replace. Without that option it only reports which former gateway ran
+// on this host.
 func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 	if n.cfg.Replace != "" {
 		out.Replaced, err = membership.Replace(ctx, n.store, n.self, n.cfg.Replace)
@@ -327,7 +335,8 @@ func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 	return nil
 }
 
-// saveEndpoints stores the endpoints from a backup as last routes, so that the restored gateway contacts the devices when it starts.
+// saveEndpoints stores the endpoints from a backup as last routes, so that the restored gateway contacts the devices
+// when it starts.
 func (n *Node) saveEndpoints(ctx context.Context, all map[model.Key]netip.AddrPort) error {
 	contacts, now := make(map[model.Key]model.Contact, len(all)), n.cfg.Now()
 	for k, at := range all {

@@ -30,7 +30,8 @@ import (
 	"gatemesh/vpn/netstack"
 )
 
-// dataplane manages the interface through which device traffic leaves this gateway: a TUN device or the userspace stack.
+// dataplane manages the interface through which device traffic leaves this gateway: a TUN device or the userspace
+// stack.
 type dataplane struct {
 	cfg    *Config
 	pool   *poolRouter
@@ -51,7 +52,9 @@ type dataplane struct {
 
 // openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
 func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup) (*dataplane, error) {
-	d := &dataplane{cfg: cfg, pool: pool, routes: routes, mtu: s.mtu, port: s.port, kind: cfg.Dataplane, device: cfg.TUN}
+	d := &dataplane{
+		cfg: cfg, pool: pool, routes: routes, mtu: s.mtu, port: s.port, kind: cfg.Dataplane, device: cfg.TUN,
+	}
 	if cfg.TUN != nil {
 		return d, nil
 	}
@@ -75,7 +78,8 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 func (d *dataplane) openUserspace() (wgtun.Device, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
 	dev, err := d.pool.openUserspace(netstack.Config{
-		MTU: d.mtu, Dial: dialer.DialContext, Routed: netstack.HostRoutes, Guards: d.guards, Branch: d.pool.store.BranchID,
+		MTU: d.mtu, Dial: dialer.DialContext, Routed: netstack.HostRoutes, Guards: d.guards,
+		Branch: d.pool.store.BranchID,
 		Memory: debug.SetMemoryLimit(-1), Log: d.cfg.Log.With("component", "userspace"),
 	})
 	if err != nil {
@@ -105,8 +109,8 @@ func (d *dataplane) deviceBehind(from, to netip.AddrPort) (netip.AddrPort, bool)
 // resetLinger is the time that the engine gets to send the resets of resetConnections.
 const resetLinger = 200 * time.Millisecond
 
-// resetConnections ends the TCP connections of the userspace stack, which cannot outlast the process. The engine must still run,
-// so that the devices get the resets.
+// resetConnections ends the TCP connections of the userspace stack, which cannot outlast the process. The engine must
+// still run, so that the devices get the resets.
 func (d *dataplane) resetConnections(ctx context.Context) {
 	if u := d.userspace.Load(); u != nil && u.ResetConnections() > 0 {
 		_ = loop.Sleep(ctx, resetLinger)
@@ -121,14 +125,15 @@ func (n *Node) cleanAfterReset() error {
 	return CleanHost(n.cfg.Data, n.log)
 }
 
-// CleanHost removes what the stopped or killed gateway with the given data directory has left in the kernel. It does nothing
-// without the privileges for a TUN device.
+// CleanHost removes what the stopped or killed gateway with the given data directory has left in the kernel. It does
+// nothing without the privileges for a TUN device.
 func CleanHost(data string, log *slog.Logger) error { return kernel.Clean(data, log) }
 
 // guards implements netstack.Config.Guards.
 func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	engine := d.engine.Load()
-	return engine == nil || engine.Guards(&filter.Packet{Src: src, Dst: dst.Addr(), DstPort: dst.Port(), Protocol: protocol})
+	return engine == nil ||
+		engine.Guards(&filter.Packet{Src: src, Dst: dst.Addr(), DstPort: dst.Port(), Protocol: protocol})
 }
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {
@@ -170,8 +175,8 @@ const (
 // reopenBackoff is the pause between attempts to reopen the data plane.
 var reopenBackoff = loop.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
 
-// run runs the engine. When the TUN device or the socket fails, this gateway accepts no new devices until both are reopened.
-// Sessions that no other gateway has taken over by then continue.
+// run runs the engine. When the TUN device or the socket fails, this gateway accepts no new devices until both are
+// reopened. Sessions that no other gateway has taken over by then continue.
 //
 //	       vpn.ErrTUN, vpn.ErrSocket         for longer than evacuateAfter
 //	serving ────────────────────► DataplaneDown ────────────────────► DataplaneLost
@@ -191,7 +196,8 @@ func (d *dataplane) run(ctx context.Context, engine *vpn.Engine, sessions *sessi
 			pause = reopenBackoff.Min
 		}
 		sessions.SetFault(session.DataplaneDown, "its data plane has failed: "+err.Error())
-		log.Error("data plane failed; this gateway serves no devices until the data plane is open again", "err", err, "hint", reopenHint(err))
+		log.Error("data plane failed; this gateway serves no devices until the data plane is open again",
+			"err", err, "hint", reopenHint(err))
 		pause = d.recover(ctx, engine, sessions, pause)
 		if ctx.Err() != nil {
 			return nil
@@ -210,7 +216,9 @@ func reopenHint(err error) string {
 }
 
 // recover retries until the data plane is open or ctx ends. It returns the initial backoff for the next failure.
-func (d *dataplane) recover(ctx context.Context, engine *vpn.Engine, sessions *session.Manager, pause time.Duration) time.Duration {
+func (d *dataplane) recover(
+	ctx context.Context, engine *vpn.Engine, sessions *session.Manager, pause time.Duration,
+) time.Duration {
 	evacuate := time.NewTimer(evacuateAfter)
 	defer evacuate.Stop()
 	var last string
@@ -350,7 +358,8 @@ func (d *dataplane) serve(ctx context.Context, engine *vpn.Engine, sessions *ses
 	return g.Wait()
 }
 
-// onHost moves devices to other gateways while the host's configuration is broken, and logs when a problem begins or ends.
+// onHost moves devices to other gateways while the host's configuration is broken, and logs when a problem begins or
+// ends.
 func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
 	log, was := d.cfg.Log, d.reported
 	d.reported = h
@@ -361,7 +370,8 @@ func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
 	}
 	switch changed := sessions.SetFault(session.HostBroken, why); {
 	case changed && h.Fault != nil:
-		log.Error("cannot configure the host for forwarding; devices move to other gateways", "err", h.Fault, "hint", doctor.CheckForwarding(h).Hint)
+		log.Error("cannot configure the host for forwarding; devices move to other gateways",
+			"err", h.Fault, "hint", doctor.CheckForwarding(h).Hint)
 	case changed:
 		log.Info("host is configured again; serving devices")
 	}
@@ -374,7 +384,8 @@ func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
 	}
 }
 
-// host returns the state of the host. The second result is false if the data plane does not depend on the host's configuration.
+// host returns the state of the host. The second result is false if the data plane does not depend on the host's
+// configuration.
 func (d *dataplane) host() (kernel.Status, bool) {
 	if k := d.kernel.Load(); k != nil {
 		return k.Status(), true
@@ -382,7 +393,8 @@ func (d *dataplane) host() (kernel.Status, bool) {
 	return kernel.Status{}, false
 }
 
-// checkEcho returns an error if the userspace data plane cannot send pings. A [Config.TUN] test device needs no host sockets.
+// checkEcho returns an error if the userspace data plane cannot send pings. A [Config.TUN] test device needs no host
+// sockets.
 func (d *dataplane) checkEcho() error {
 	if d.cfg.TUN != nil {
 		return nil
@@ -390,8 +402,8 @@ func (d *dataplane) checkEcho() error {
 	return netstack.CheckEcho()
 }
 
-// thisHost returns a string that identifies the machine. It prefers the kernel's boot ID to the host name, because containers and
-// namespaces on one machine have different host names but the same boot ID.
+// thisHost returns a string that identifies the machine. It prefers the kernel's boot ID to the host name, because
+// containers and namespaces on one machine have different host names but the same boot ID.
 func thisHost() string {
 	if id, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err == nil {
 		return string(id)

@@ -15,8 +15,8 @@ type flowOffload struct {
 	obstacle error            // why there is no Offload
 }
 
-// openFlowOffload opens flow offload if that is configured and possible, and adds it to the engine's configuration. A gateway that
-// cannot have flow offload runs without it.
+// openFlowOffload opens flow offload if that is configured and possible, and adds it to the engine's configuration. A
+// gateway that cannot have flow offload runs without it.
 func (n *Node) openFlowOffload(plane *dataplane, engine *vpn.Config) (f flowOffload) {
 	if !n.cfg.FlowOffload {
 		return f

@@ -35,8 +35,9 @@ type eventRecorder struct {
 
 func (n *Node) openHistory() {
 	n.history = &eventRecorder{self: n.self, store: n.store, History: history.New(history.Config{
-		Self: n.self, View: n.peers.View, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits, Spare: n.spareForHistory,
-		Now: n.cfg.Now, EarliestNow: n.store.EarliestNow, Log: n.log,
+		Self: n.self, View: n.peers.View, Dir: filepath.Join(n.cfg.Data, datadir.HistoryDir), Limits: n.historyLimits,
+		Spare: n.spareForHistory,
+		Now:   n.cfg.Now, EarliestNow: n.store.EarliestNow, Log: n.log,
 	})}
 	n.onClose("history", n.history.Close)
 	n.events.Keep = n.history.onEvent
@@ -48,7 +49,8 @@ func (n *Node) openHistory() {
 	})
 }
 
-// retention returns a setting that limits what is kept. An unreadable setting counts as unlimited, because deletion is irreversible.
+// retention returns a setting that limits what is kept. An unreadable setting counts as unlimited, because deletion is
+// irreversible.
 func (n *Node) retention(setting string) int {
 	v, err := strconv.Atoi(n.store.AdminSetting(setting))
 	if err != nil || v < 0 {
@@ -64,8 +66,8 @@ func (n *Node) historyLimits() history.Limits {
 	}
 }
 
-// spareForHistory returns the disk space that the history may still use: the free space, minus 1.5 times the free space that the
-// store needs. This margin makes the history shrink well before the store turns read-only.
+// spareForHistory returns the disk space that the history may still use: the free space, minus 1.5 times the free space
+// that the store needs. This margin makes the history shrink well before the store turns read-only.
 func (n *Node) spareForHistory() int64 {
 	free, _, err := disk.Measure(n.cfg.Data)
 	if err != nil {
@@ -74,22 +76,26 @@ func (n *Node) spareForHistory() int64 {
 	return int64(min(free, math.MaxInt64)) - int64(n.store.Room().Needed*3/2)
 }
 
-// startHistory attaches the history to the engine and the mesh, and records the start event. The mesh must not be running yet.
+// startHistory attaches the history to the engine and the mesh, and records the start event. The mesh must not be
+// running yet.
 func (n *Node) startHistory(engine *vpn.Engine, peers *mesh.Mesh) {
 	n.history.Handle(peers)
-	e := history.Event{Kind: api.EventStarted, Gateway: n.self, Name: n.membership.Self().Name, Text: "version " + n.cfg.Version}
+	e := history.Event{
+		Kind: api.EventStarted, Gateway: n.self, Name: n.membership.Self().Name, Text: "version " + n.cfg.Version,
+	}
 	if alive, stopped := n.history.LastRun(); !alive.IsZero() && !stopped {
 		e.Kind, e.Text = api.EventRecovered, "its process crashed or was killed; "+e.Text
 		if up, ok := uptime(); ok && up < n.cfg.Now().Sub(alive) {
-			e.Text = fmt.Sprintf("its host went down, and came back up %v before the gateway started; version %s", up.Round(time.Second), n.cfg.Version)
+			e.Text = fmt.Sprintf("its host went down, and came back up %v before the gateway started; version %s",
+				up.Round(time.Second), n.cfg.Version)
 		}
 	}
 	n.history.Record(e)
 	n.history.Attach(servedCounter{engine, n.sessions}, peers)
 }
 
-// servedCounter wraps the engine so that Count includes only the devices that this gateway serves. Each device is then counted at
-// only one gateway, and the history can sum the counts of all gateways.
+// servedCounter wraps the engine so that Count includes only the devices that this gateway serves. Each device is then
+// counted at only one gateway, and the history can sum the counts of all gateways.
 type servedCounter struct {
 	history.Engine
 	sessions *session.Manager
@@ -105,18 +111,20 @@ func uptime() (time.Duration, bool) {
 	return time.Duration(seconds * float64(time.Second)), err == nil
 }
 
-// stop records the stop event and flushes it while other gateways are still connected. If ctx is already cancelled, a component has
-// failed, and stop also records that error.
+// stop records the stop event and flushes it while other gateways are still connected. If ctx is already cancelled, a
+// component has failed, and stop also records that error.
 func (c *eventRecorder) stop(ctx context.Context) {
 	if err := context.Cause(ctx); err != nil {
-		c.Record(history.Event{Kind: api.EventUnready, Gateway: c.self, Text: "it stopped with an error: " + api.HideSecrets(err.Error())})
+		c.Record(history.Event{
+			Kind: api.EventUnready, Gateway: c.self, Text: "it stopped with an error: " + api.HideSecrets(err.Error()),
+		})
 	}
 	c.Record(history.Event{Kind: api.EventStopped, Gateway: c.self})
 	c.Flush(ctx)
 }
 
-// onEvent copies some of the events that `gatemesh monitor` shows into the history. It copies only kinds that are infrequent and
-// that the history does not get from another source.
+// onEvent copies some of the events that `gatemesh monitor` shows into the history. It copies only kinds that are
+// infrequent and that the history does not get from another source.
 func (c *eventRecorder) onEvent(e api.Event) {
 	switch e.Kind {
 	case api.EventDrained:
@@ -144,7 +152,9 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 	about := e.Member.ID
 	switch e.Kind {
 	case mesh.Down:
-		down := history.Event{Kind: api.EventFailed, Gateway: about, Text: "it stopped responding; its host or the network has failed"}
+		down := history.Event{
+			Kind: api.EventFailed, Gateway: about, Text: "it stopped responding; its host or the network has failed",
+		}
 		if e.Member.Stopped {
 			down.Kind, down.Text = api.EventStopped, ""
 		} else if e.Member.Exited {
@@ -159,7 +169,8 @@ func (c *eventRecorder) onMeshEvent(e mesh.Event, doubtful bool) {
 			c.Record(history.Event{Kind: api.EventUp, Gateway: about})
 		}
 	case mesh.Stalled:
-		text := fmt.Sprintf("its process did not run for %v: the machine was paused or overloaded", e.Gap.Round(100*time.Millisecond))
+		text := fmt.Sprintf("its process did not run for %v: the machine was paused or overloaded",
+			e.Gap.Round(100*time.Millisecond))
 		c.Record(history.Event{Kind: api.EventStalled, Gateway: c.self, Text: text})
 	default:
 	}

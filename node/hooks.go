@@ -19,13 +19,14 @@ import (
 
 // Hooks lets tests replace what a gateway takes from the operating system. Each zero field selects the real system.
 type Hooks struct {
-	// SimulatedHost means that the gateway does not look at the real host: the addresses of Network are the host's addresses, and
-	// the host is never restored from a snapshot. Network must be set.
+	// SimulatedHost means that the gateway does not look at the real host: the addresses of Network are the host's
+	// addresses, and the host is never restored from a snapshot. Network must be set.
 	SimulatedHost bool
 	Host          string // identifies the machine; gateways with the same Host fail together
 	Now           func() time.Time
-	Disk          func(dir string) (free, total uint64, err error) // returns the free and total bytes of the store's volume
-	Control       net.Listener                                     // replaces the control socket
+	// returns the free and total bytes of the store's volume
+	Disk    func(dir string) (free, total uint64, err error)
+	Control net.Listener // replaces the control socket
 
 	// The way to other gateways.
 	Network        mesh.Network
@@ -34,11 +35,12 @@ type Hooks struct {
 	GossipLoadOnly bool // see session.Config
 
 	// The way of the devices' packets.
-	Bind     conn.Bind
-	TUN      wgtun.Device
-	OpenTUN  func() (wgtun.Device, error) // opens another device when TUN has failed; if only TUN is set, reopening fails
-	Mappings natsync.MappingTable         // the NAT mappings of the host behind TUN
-	Inbound  network.InboundTable         // the inbound flows of the host behind TUN
+	Bind conn.Bind
+	TUN  wgtun.Device
+	// opens another device when TUN has failed; if only TUN is set, reopening fails
+	OpenTUN  func() (wgtun.Device, error)
+	Mappings natsync.MappingTable // the NAT mappings of the host behind TUN
+	Inbound  network.InboundTable // the inbound flows of the host behind TUN
 
 	// The gateway's own probes and connections.
 	Probe      func(ctx context.Context, toward []netip.Addr) bool // see session.Config

@@ -33,8 +33,8 @@ type setup struct {
 	mtu  int    // bytes
 }
 
-// readSetup returns the setup that the gateway would use if it started now. An invalid setting is replaced with its default. The
-// store may hold invalid settings, because replication does not validate them.
+// readSetup returns the setup that the gateway would use if it started now. An invalid setting is replaced with its
+// default. The store may hold invalid settings, because replication does not validate them.
 func (n *Node) readSetup() (s setup) {
 	number := func(name string, fallback int) int {
 		text := n.store.AdminSetting(name)
@@ -48,8 +48,8 @@ func (n *Node) readSetup() (s setup) {
 	return s
 }
 
-// PlanImport returns the plan for importing server into a gateway with this configuration. It changes nothing. If mayRun is true,
-// the server will be stopped before the import, so its own port and interface are no obstacle.
+// PlanImport returns the plan for importing server into a gateway with this configuration. It changes nothing. If
+// mayRun is true, the server will be stopped before the import, so its own port and interface are no obstacle.
 func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.ImportPlan, error) {
 	if err := cfg.Validate(); err != nil {
 		return api.ImportPlan{}, err
@@ -73,7 +73,8 @@ func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.Import
 	return plan, nil
 }
 
-// userspaceReason returns why a gateway with this configuration would have no TUN interface, or "" if it would have one.
+// userspaceReason returns why a gateway with this configuration would have no TUN interface, or "" if it would have
+// one.
 func (c *Config) userspaceReason() string {
 	if !c.triesTUN() {
 		return service.UserspaceReason(c.Dataplane)
@@ -86,8 +87,8 @@ func (c *Config) userspaceReason() string {
 
 func defaultPool() cluster.Pool { return cluster.Pool{}.With(netip.MustParsePrefix(DefaultPool)) }
 
-// importIsDue reports whether Config.Import is still pending. A systemd unit passes --import at every start, and repeating the
-// import would restore devices that were removed since.
+// importIsDue reports whether Config.Import is still pending. A systemd unit passes --import at every start, and
+// repeating the import would restore devices that were removed since.
 func (n *Node) importIsDue() bool {
 	if n.cfg.Import == nil || n.dir.State().Adopted != "" {
 		return false
@@ -96,8 +97,8 @@ func (n *Node) importIsDue() bool {
 	return !last.Done || model.KeyString(last.PublicKey) != n.cfg.Import.PublicKey
 }
 
-// prepareImport returns the setup as far as it is known before joining. It rejects an import that conflicts with this host,
-// before any cluster is created.
+// prepareImport returns the setup as far as it is known before joining. It rejects an import that conflicts with this
+// host, before any cluster is created.
 func (n *Node) prepareImport() (setup, error) {
 	s := n.readSetup()
 	if !n.importIsDue() {
@@ -116,9 +117,9 @@ type hostShare struct {
 	tunnel  string            // the running gateway's TUN interface; "": none
 }
 
-// checkHost returns an error if a gateway on this host cannot replace a WireGuard server. The gateway must be able to listen on the
-// server's port and on its other ports, and the server's pool must not collide with an address or route of this host. An import and
-// its dry run share this check. A refusal is a *fault.Error.
+// checkHost returns an error if a gateway on this host cannot replace a WireGuard server. The gateway must be able to
+// listen on the server's port and on its other ports, and the server's pool must not collide with an address or route
+// of this host. An import and its dry run share this check. A refusal is a *fault.Error.
 func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) error {
 	if err := checkServerPort(cfg, port, share); err != nil {
 		return err
@@ -143,12 +144,14 @@ func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) err
 	return fault.Errorf(fault.Unavailable, hint, "%v", collisions[0])
 }
 
-// checkServerPort returns an error if the gateway cannot listen on the server's port. The port is 0 if the server's files lack it.
+// checkServerPort returns an error if the gateway cannot listen on the server's port. The port is 0 if the server's
+// files lack it.
 func checkServerPort(cfg *Config, port uint16, share hostShare) error {
 	own, _ := cfg.listenPort(cmp.Or(port, share.port, DefaultPort))
 	if port != 0 && own != port {
 		hint := fmt.Sprintf("start this gateway with --listen :%d; or, if a router forwards the server's port to port %d, import with --port %[2]d", port, own)
-		return fault.Errorf(fault.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s", port, cfg.Listen)
+		return fault.Errorf(fault.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s",
+			port, cfg.Listen)
 	}
 	if own == share.port || own == share.old.Port {
 		return nil
@@ -160,10 +163,12 @@ func checkServerPort(cfg *Config, port uint16, share hostShare) error {
 	case share.old.Interface != "":
 		return fault.Errorf(fault.Unavailable, "stop the program that holds the port; `ss -lunp` names it", "%v", err)
 	}
-	return fault.Errorf(fault.Unavailable, hintStopServer+"; `ss -lunp` names the program that holds the port", "%v", err)
+	return fault.Errorf(fault.Unavailable, hintStopServer+"; `ss -lunp` names the program that holds the port", "%v",
+		err)
 }
 
-// checkStart returns an error if the gateway cannot open the data plane that its flags demand, or a port other than that for devices.
+// checkStart returns an error if the gateway cannot open the data plane that its flags demand, or a port other than
+// that for devices.
 func checkStart(cfg *Config) error {
 	if cfg.triesTUN() && cfg.Dataplane == DataplaneTUN {
 		if err := kernel.Available(); err != nil {
@@ -173,7 +178,8 @@ func checkStart(cfg *Config) error {
 	if err := probeAdminPort(cfg); err != nil {
 		return err
 	}
-	if err := probeMeshPort(cfg); err != nil && !errors.Is(err, errNoMeshAddress) { // the gateway waits for a missing address
+	// the gateway waits for a missing address
+	if err := probeMeshPort(cfg); err != nil && !errors.Is(err, errNoMeshAddress) {
 		return err
 	}
 	return probeServicePorts(cfg)
@@ -205,8 +211,8 @@ func probeServicePorts(cfg *Config) error {
 	return nil
 }
 
-// checkFirstPool is like checkPool, for a cluster that is being created. It skips the check if there is an import, because the
-// import replaces the pool before it is routed.
+// checkFirstPool is like checkPool, for a cluster that is being created. It skips the check if there is an import,
+// because the import replaces the pool before it is routed.
 func (n *Node) checkFirstPool(prefix netip.Prefix) error {
 	if n.cfg.Import != nil {
 		return nil
@@ -214,8 +220,8 @@ func (n *Node) checkFirstPool(prefix netip.Prefix) error {
 	return n.checkPool(prefix)
 }
 
-// importAtStart performs Config.Import. The mesh is not running yet, so other gateways cannot be asked whether they have
-// devices.
+// importAtStart performs Config.Import. The mesh is not running yet, so other gateways cannot be asked whether they
+// have devices.
 func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	if !n.importIsDue() {
 		if n.cfg.Import != nil {
@@ -226,7 +232,8 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 	members := n.store.Admissions()
 	last := n.store.ImportState()
 	if len(members) > 1 && model.KeyString(last.PublicKey) != n.cfg.Import.PublicKey {
-		return false, fault.Hintf("start without --import, then run `gatemesh import`", "this gateway's cluster has other gateways")
+		return false, fault.Hintf("start without --import, then run `gatemesh import`",
+			"this gateway's cluster has other gateways")
 	}
 	return true, n.service.ImportAtStart(ctx, *n.cfg.Import, n.cfg.userspaceReason())
 }
@@ -245,17 +252,18 @@ func (n *Node) checkRestart(running setup) []api.Check {
 // watchImports returns a channel that is signalled when an import begins or ends on any gateway.
 func (n *Node) watchImports() <-chan struct{} {
 	changed := make(chan struct{}, 1)
-	loop.Follow(n.store.Subscribe, func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: model.SettingImport} }, changed)
+	loop.Follow(n.store.Subscribe,
+		func(r cluster.Ref) bool { return r == cluster.Ref{Kind: "setting", ID: model.SettingImport} }, changed)
 	return changed
 }
 
-// restartPause is the delay before a restart, so that the import request can be answered and its changes replicated. It is also
-// the retry interval while the old server still holds the port.
+// restartPause is the delay before a restart, so that the import request can be answered and its changes replicated. It
+// is also the retry interval while the old server still holds the port.
 const restartPause = time.Second
 
-// restartAfterImport stops the gateway with ErrRestart when an import has changed its setup. All gateways may restart at once, because
-// only a cluster without devices accepts an import. If an administrator changes the setup later, the gateway does not restart by
-// itself.
+// restartAfterImport stops the gateway with ErrRestart when an import has changed its setup. All gateways may restart
+// at once, because only a cluster without devices accepts an import. If an administrator changes the setup later, the
+// gateway does not restart by itself.
 func (n *Node) restartAfterImport(ctx context.Context, imported <-chan struct{}, running setup) error {
 	var due <-chan time.Time
 	for {

@@ -59,7 +59,8 @@ func listenControl(cfg *Config) (net.Listener, error) {
 	defer cancel()
 	if c, err := private.Dial(ctx, path); err == nil {
 		_ = c.Close()
-		return nil, fault.Hintf("choose another with --socket", "another gateway listens on the control socket %s", path)
+		return nil, fault.Hintf("choose another with --socket", "another gateway listens on the control socket %s",
+			path)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, unwritableSocket(err)
@@ -109,7 +110,8 @@ func connContext(ctx context.Context, c net.Conn) context.Context {
 
 var errNoMeshAddress = errors.New("this host does not have the address of --mesh")
 
-const meshAddressHint = "bring the host's network up, or start with --mesh " + DefaultMesh + " to use the host's current address"
+const meshAddressHint = "bring the host's network up, or start with --mesh " + DefaultMesh +
+	" to use the host's current address"
 
 // isAddressMissing reports whether a listen error may clear once the host's network is up.
 func isAddressMissing(err error) bool {
@@ -118,7 +120,8 @@ func isAddressMissing(err error) bool {
 	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, windows) || (errors.As(err, &dns) && !dns.IsNotFound)
 }
 
-// waitForMeshAddress blocks until the host has the address of Config.Mesh. At boot the gateway may start before DHCP completes.
+// waitForMeshAddress blocks until the host has the address of Config.Mesh. At boot the gateway may start before DHCP
+// completes.
 func (n *Node) waitForMeshAddress(ctx context.Context) error {
 	n.log.Warn("waiting until this host has the address of --mesh", "mesh", n.cfg.Mesh, "hint", meshAddressHint)
 	n.service.SetWaiting(fault.Errorf(fault.Unavailable, meshAddressHint,
@@ -142,7 +145,8 @@ func (c *Config) validateHealth() error {
 	}
 	host, port, err := membership.SplitPort(c.Health)
 	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
-		return fault.Hintf("use --health :8080, --health ADDRESS:PORT or --health none", "health address %.80q is not [ADDR]:PORT", c.Health)
+		return fault.Hintf("use --health :8080, --health ADDRESS:PORT or --health none",
+			"health address %.80q is not [ADDR]:PORT", c.Health)
 	}
 	c.Health = net.JoinHostPort(host, strconv.Itoa(int(port)))
 	return nil
@@ -154,7 +158,8 @@ func (c *Config) healthPort() uint16 {
 	return port
 }
 
-// plainRoutes returns the handlers of the health port by URL pattern. They are served even while the gateway is still joining.
+// plainRoutes returns the handlers of the health port by URL pattern. They are served even while the gateway is still
+// joining.
 func (n *Node) plainRoutes() map[string]http.Handler {
 	routes := health.Routes(n.Health())
 	if n.cfg.HealthMetrics {
@@ -163,8 +168,8 @@ func (n *Node) plainRoutes() map[string]http.Handler {
 	return routes
 }
 
-// openHealth serves the health port, if configured. A port that is in use fails the startup. If the host lacks the address,
-// openHealth keeps retrying in the background and devices are served meanwhile.
+// openHealth serves the health port, if configured. A port that is in use fails the startup. If the host lacks the
+// address, openHealth keeps retrying in the background and devices are served meanwhile.
 func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 	if n.cfg.Health == "" {
 		return nil
@@ -193,8 +198,8 @@ func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 	return nil
 }
 
-// publishHealthPort writes the health port to this gateway's store entry, which must exist. Other gateways use the stored value to
-// block their devices' access to that port.
+// publishHealthPort writes the health port to this gateway's store entry, which must exist. Other gateways use the
+// stored value to block their devices' access to that port.
 func (n *Node) publishHealthPort(ctx context.Context) error {
 	port := n.cfg.healthPort()
 	if own, err := n.store.Gateway(n.self); err == nil && own.HealthPort != port {
@@ -243,7 +248,8 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 	}
 	b, err := n.service.SharedMetrics(r.Context())
 	if err != nil { // the error may reveal file paths
-		http.Error(w, "metrics are unavailable; run `gatemesh gateway metrics` on the gateway to see why", http.StatusServiceUnavailable)
+		http.Error(w, "metrics are unavailable; run `gatemesh gateway metrics` on the gateway to see why",
+			http.StatusServiceUnavailable)
 		return
 	}
 	w.Header().Set("Content-Type", api.MetricsText)
@@ -259,7 +265,8 @@ func (c *Config) validateDNS() error {
 	a, notIP := netip.ParseAddr(host)
 	switch {
 	case err != nil || port == 0 || (host != "" && notIP != nil):
-		return fault.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT", c.DNS)
+		return fault.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT",
+			c.DNS)
 	case hasAddr(c.Virtual, a):
 		return fault.Hintf(fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port), "%s is a virtual address", a)
 	}
@@ -286,9 +293,11 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 	return s, nil
 }
 
-// openDNS creates the inside and outside DNS servers, and publishes the outside server's address. The gateway's store entry must
-// exist.
-func (n *Node) openDNS(ctx context.Context, outside *dns.Sockets, engine *vpn.Engine, peers *mesh.Mesh) (*dns.Server, error) {
+// openDNS creates the inside and outside DNS servers, and publishes the outside server's address. The gateway's store
+// entry must exist.
+func (n *Node) openDNS(
+	ctx context.Context, outside *dns.Sockets, engine *vpn.Engine, peers *mesh.Mesh,
+) (*dns.Server, error) {
 	if own, err := n.store.Gateway(n.self); err == nil && own.DNS != n.cfg.DNS {
 		err := n.store.EditGateway(ctx, n.self, func(g *model.Gateway) { g.DNS = n.cfg.DNS })
 		if err != nil && !errors.Is(err, cluster.ErrReadOnly) {
@@ -328,7 +337,8 @@ func (c *Config) validateTCP() error {
 	if c.TCPPublic != "" {
 		host, port, _ := membership.SplitPort(c.TCPPublic)
 		if port == 0 || len(host) > 253 || membership.CheckPublic(c.TCPPublic) != nil {
-			return fault.Hintf("use --tcp-public HOST:PORT with the address that devices connect to", "public TCP address %.80q is not HOST:PORT", c.TCPPublic)
+			return fault.Hintf("use --tcp-public HOST:PORT with the address that devices connect to",
+				"public TCP address %.80q is not HOST:PORT", c.TCPPublic)
 		}
 	}
 	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
@@ -336,7 +346,8 @@ func (c *Config) validateTCP() error {
 	}
 	host, port, err := membership.SplitPort(c.TCP)
 	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
-		return fault.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off", "TCP address %.80q is not [ADDR]:PORT", c.TCP)
+		return fault.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off",
+			"TCP address %.80q is not [ADDR]:PORT", c.TCP)
 	}
 	c.TCP = net.JoinHostPort(host, strconv.Itoa(int(port)))
 	return nil
@@ -359,8 +370,9 @@ type devicePort struct {
 	*deviceport.Port
 	cfg     *Config
 	store   *cluster.Store
-	address string                   // listen address
-	clients map[model.Key]bool       // devices that run the gatemesh client, or nil if not read yet; used only by the wanted method
+	address string // listen address
+	// devices that run the gatemesh client, or nil if not read yet; used only by the wanted method
+	clients map[model.Key]bool
 	changed *loop.Pending[model.Key] // devices changed since the last call of the wanted method
 }
 
@@ -408,8 +420,8 @@ func (p *devicePort) wanted() (bool, error) {
 	return p.store.HasEnrolKeys()
 }
 
-// hasClients reports whether any device runs the gatemesh client. The first call reads all devices, later calls only the changed
-// ones.
+// hasClients reports whether any device runs the gatemesh client. The first call reads all devices, later calls only
+// the changed ones.
 func (p *devicePort) hasClients() bool {
 	changed := p.changed.Take()
 	if p.clients == nil {

@@ -29,8 +29,8 @@ import (
 	"gatemesh/vpn/kernel"
 )
 
-// followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The mesh must
-// not be running yet.
+// followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The
+// mesh must not be running yet.
 func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(context.Context) error {
 	owners := network.NewOwners(network.OwnersConfig{
 		Self: n.self, Table: n.sessions.Table(), Lookup: n.sessions.Lookup, Set: engine.SetOwners,
@@ -52,7 +52,9 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
 func (n *Node) newNATSync(peers *mesh.Mesh) *natsync.Syncer {
-	s := natsync.New(natsync.Config{Table: cmp.Or[natsync.MappingTable](n.cfg.Mappings, conntrack.Table{}), Mesh: peers, Log: n.log})
+	s := natsync.New(natsync.Config{
+		Table: cmp.Or[natsync.MappingTable](n.cfg.Mappings, conntrack.Table{}), Mesh: peers, Log: n.log,
+	})
 	natsync.KindMappings.Handle(peers, s.OnMappings)
 	return s
 }
@@ -68,8 +70,8 @@ func (n *Node) newInbound(peers *mesh.Mesh, plane *dataplane) *network.Inbound {
 	return network.NewInbound(network.InboundConfig{Self: n.self, Mesh: peers, Table: table}, peers)
 }
 
-// reportProbes implements [session.Config.Probes]. A fenced gateway keeps the flows for which it is the exit. A fence lasts seconds at
-// most, so moving the flows to another exit would disturb them more than the fence does.
+// reportProbes implements [session.Config.Probes]. A fenced gateway keeps the flows for which it is the exit. A fence
+// lasts seconds at most, so moving the flows to another exit would disturb them more than the fence does.
 func (n *Node) reportProbes(fenced bool) peers.Probes {
 	fitness := peers.Fit
 	graceEnds, closing := n.sessions.ClosingExit()
@@ -114,8 +116,8 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 	})
 }
 
-// hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for concurrent
-// use.
+// hostAddresses returns a function that caches readAddresses until the host's network changes. It is not safe for
+// concurrent use.
 func (n *Node) hostAddresses() func() (rules.OwnHost, error) {
 	if n.cfg.SimulatedHost {
 		return n.readAddresses
@@ -173,7 +175,8 @@ func (n *Node) newProbers() {
 		OnNetworks: func(all []model.Network) { n.poolProber.Follow(all) },
 	})
 	n.exits = network.NewExits(network.ExitsConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Sources: n.sources, Log: n.log, Holders: n.holdersOf,
+		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Sources: n.sources, Log: n.log,
+		Holders: n.holdersOf,
 	})
 	n.uplink = probe.NewUplink(probe.UplinkConfig{
 		Self: n.self, Peers: n.peers, Prober: n.prober, Evacuation: n.evacuation, Publish: n.events.Publish, Log: n.log,
@@ -218,7 +221,8 @@ func (n *Node) workingKernel() *kernel.Dataplane {
 func (n *Node) newPaths(engine *vpn.Engine, plane *dataplane) *probe.Paths {
 	return probe.NewPaths(probe.PathsConfig{
 		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, MTU: plane.mtu, Log: n.log,
-		HostChanged: func() bool { return plane.hostChanged.Swap(false) }, Ping: n.cfg.probeExit, Evacuation: n.evacuation,
+		HostChanged: func() bool { return plane.hostChanged.Swap(false) }, Ping: n.cfg.probeExit,
+		Evacuation: n.evacuation,
 		Kernel: func() (probe.PathKernel, kernel.Status) {
 			if k := n.workingKernel(); k != nil {
 				return k, k.Status()
@@ -242,8 +246,8 @@ func (n *Node) holdersOf(a netip.Addr) (holder gateway.ID, next []gateway.ID) {
 	return v.Holder, v.Next
 }
 
-// virtualFitness implements [vip.Config.Fitness]. The holder of a NAT address is the exit for all other gateways, so the holder
-// must reach both the network and those gateways.
+// virtualFitness implements [vip.Config.Fitness]. The holder of a NAT address is the exit for all other gateways, so
+// the holder must reach both the network and those gateways.
 func (n *Node) virtualFitness(a netip.Addr) vip.Fitness {
 	f := n.sessions.Fitness()
 	isNAT, unsuited := n.exits.NATRole(a)
@@ -259,9 +263,11 @@ func (c *Config) validateVirtual() error {
 	const hint = "choose a free address on the gateways' network, such as 192.0.2.100/24"
 	switch n := len(c.Virtual); {
 	case n > vip.MaxAddresses:
-		return fault.Hintf("one for each network and IP version is enough", "too many virtual addresses: %d, the limit is %d", n, vip.MaxAddresses)
+		return fault.Hintf("one for each network and IP version is enough",
+			"too many virtual addresses: %d, the limit is %d", n, vip.MaxAddresses)
 	case n == 0 && len(c.VirtualHook) > 0:
-		return fault.Hintf("add --virtual-address, or use --virtual-address-hook none", "--virtual-address-hook needs a virtual address")
+		return fault.Hintf("add --virtual-address, or use --virtual-address-hook none",
+			"--virtual-address-hook needs a virtual address")
 	}
 	listen, _ := netip.ParseAddrPort(c.Mesh)
 	public, _ := netip.ParseAddrPort(c.MeshPublic)
@@ -281,8 +287,8 @@ func (c *Config) validateVirtual() error {
 	return nil
 }
 
-// prepareVirtual waits for the host's network and checks the virtual addresses. At boot the gateway may start before DHCP
-// completes.
+// prepareVirtual waits for the host's network and checks the virtual addresses. At boot the gateway may start before
+// DHCP completes.
 func (n *Node) prepareVirtual(ctx context.Context) error {
 	const hint = "bring the host's network up, or start with --virtual-address none"
 	err := n.virtual.Prepare(ctx)
@@ -304,7 +310,8 @@ func hasAddr(list []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(list, func(p netip.Prefix) bool { return p.Addr() == a })
 }
 
-// withoutVirtual is a mesh.Network that hides the virtual addresses, so that the gateway never advertises one as its own.
+// withoutVirtual is a mesh.Network that hides the virtual addresses, so that the gateway never advertises one as its
+// own.
 type withoutVirtual struct {
 	mesh.Network
 	virtual []netip.Prefix

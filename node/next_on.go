@@ -13,9 +13,9 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// runNext simulates a future version for mixed-version tests. It writes the contents of the file "next" in the data directory to the
-// store, as an entity of a kind that older versions do not know. The write succeeds as soon as all gateways support that kind.
-// runNext logs the stored values, and the tests read that log.
+// runNext simulates a future version for mixed-version tests. It writes the contents of the file "next" in the data
+// directory to the store, as an entity of a kind that older versions do not know. The write succeeds as soon as all
+// gateways support that kind. runNext logs the stored values, and the tests read that log.
 func (n *Node) runNext(ctx context.Context) error {
 	var known []string
 	written, refused := "", ""

@@ -193,10 +193,10 @@ func (n *Node) Components() Components {
 	return c
 }
 
-// Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns nil. If
-// a component fails, Run returns its error. Run returns [ErrRestart] if the gateway must restart, [membership.ErrReset] if it
-// must restart in another cluster, and [membership.ErrStartAnew] if it must restart as a new gateway. It returns
-// [membership.ErrLeft] if the gateway has left its cluster permanently.
+// Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns
+// nil. If a component fails, Run returns its error. Run returns [ErrRestart] if the gateway must restart,
+// [membership.ErrReset] if it must restart in another cluster, and [membership.ErrStartAnew] if it must restart as a
+// new gateway. It returns [membership.ErrLeft] if the gateway has left its cluster permanently.
 func (n *Node) Run(ctx context.Context) error {
 	// The components outlive ctx, because they are needed to move the devices.
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))
@@ -287,7 +287,8 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	if e.Kind == mesh.Synced || e.Kind == mesh.Down || e.Kind == mesh.Left {
 		n.access.OnContact(id, e.Kind == mesh.Synced)
 	}
-	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered() // this gateway may be the one that is cut off
+	// this gateway may be the one that is cut off
+	doubtful := e.Kind == mesh.Down && !e.Member.Exited && n.sessions.Outnumbered()
 	n.events.PublishMember(e, doubtful)
 	n.history.onMeshEvent(e, doubtful)
 	n.stats.OnMeshEvent(e)
@@ -318,7 +319,9 @@ func (n *Node) newMembership() {
 		Network: cfg.Network, LAN: cfg.LAN, MeshPublic: cfg.MeshPublic, Now: cfg.Now, Log: n.log,
 		Key: cfg.Key, KeyInUse: cfg.KeyInUse, Join: cfg.Join, Token: cfg.Token, Login: cfg.Login, Pool: cfg.Pool,
 		BootstrapExpect: cfg.BootstrapExpect, Replace: cfg.Replace, Ephemeral: cfg.Ephemeral, Resolve: cfg.Resolve,
-		Flags:     membership.Advertised{Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site},
+		Flags: membership.Advertised{
+			Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site,
+		},
 		CheckPool: n.checkFirstPool, Peers: n.peers,
 		// These callbacks are not called before Run.
 		Authorize: func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error) {
@@ -348,7 +351,8 @@ func (n *Node) newSessions() {
 	cfg := &n.cfg
 	n.expiry = expiry.New(expiry.Config{Store: n.store, Now: n.store.LatestNow, Publish: n.events.Publish, Log: n.log})
 	n.sessions = session.New(session.Config{
-		Self: n.self, Store: n.store, Peers: n.peers, Virtual: n.virtual, Now: cfg.Now, Log: n.log, Host: hostID(cfg.Host),
+		Self: n.self, Store: n.store, Peers: n.peers, Virtual: n.virtual, Now: cfg.Now, Log: n.log,
+		Host: hostID(cfg.Host),
 		Offer: func() (capacity int, standby bool) {
 			own := n.membership.Self()
 			return own.Capacity, own.Standby
@@ -364,8 +368,9 @@ func (n *Node) newSessions() {
 		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired, Log: n.log,
 	})
 	n.stats = devices.NewCollector(devices.CollectorConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Sessions: n.sessions, Alarms: n.alarms.Alarms, Migrated: n.history.onArrival,
-		Now: cfg.Now, Log: n.log,
+		Self: n.self, Store: n.store, Peers: n.peers, Sessions: n.sessions, Alarms: n.alarms.Alarms,
+		Migrated: n.history.onArrival,
+		Now:      cfg.Now, Log: n.log,
 	})
 	n.silence = devices.NewSilenceMonitor(devices.SilenceConfig{
 		Self: n.self, Store: n.store, Table: n.sessions.Table(), Peers: n.peers, Expired: n.expiry.Expired,
@@ -378,17 +383,23 @@ func (n *Node) newSessions() {
 func (n *Node) newAccess() {
 	cfg := &n.cfg
 	n.access = access.New(access.Config{
-		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys, AwaitReplication: func(ctx context.Context) { n.service.AwaitReplication(ctx) },
-		Dialer: cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn, TokenParent: membership.TokenParent,
+		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys,
+		AwaitReplication: func(ctx context.Context) { n.service.AwaitReplication(ctx) },
+		Dialer:           cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn,
+		TokenParent: membership.TokenParent,
 	})
 }
 
 // openProblems creates the table of problems, with the checks that work from the start.
 func (n *Node) openProblems() {
-	n.problems = problem.New(problem.Config{Self: n.self, Peers: n.peers, Log: n.log, Advice: n.cfg.FlagAdvice, Departed: n.store.Departed})
+	n.problems = problem.New(problem.Config{
+		Self: n.self, Peers: n.peers, Log: n.log, Advice: n.cfg.FlagAdvice, Departed: n.store.Departed,
+	})
 	n.doctor = doctor.New(doctor.Config{
-		Self: n.self, Problems: n.problems, Peers: n.peers, Store: n.store, Membership: n.membership, Sessions: n.sessions, Virtual: n.virtual,
-		Alarms: n.alarms, Assessor: n.assessor, Expiry: n.expiry, Data: n.cfg.Data, Now: n.cfg.Now, Network: n.cfg.Network, NoUDP: n.cfg.Bind != nil,
+		Self: n.self, Problems: n.problems, Peers: n.peers, Store: n.store, Membership: n.membership,
+		Sessions: n.sessions, Virtual: n.virtual,
+		Alarms: n.alarms, Assessor: n.assessor, Expiry: n.expiry, Data: n.cfg.Data, Now: n.cfg.Now,
+		Network: n.cfg.Network, NoUDP: n.cfg.Bind != nil,
 	})
 }
 
@@ -396,12 +407,17 @@ func (n *Node) openProblems() {
 func (n *Node) newService(recent *diagnostics.Log) {
 	cfg := &n.cfg
 	n.service = service.New(service.Config{
-		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events, Virtual: n.virtual,
-		SessionStats: n.stats, Silence: n.silence, Assessor: n.assessor, Expiry: n.expiry, ReportTwin: n.alarms.ReportTwin,
-		Problems: n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh, Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
+		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events,
+		Virtual:      n.virtual,
+		SessionStats: n.stats, Silence: n.silence, Assessor: n.assessor, Expiry: n.expiry,
+		ReportTwin: n.alarms.ReportTwin,
+		Problems:   n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh,
+		Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
 		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
-		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(), Resolve: cfg.Resolve,
-		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container, Demo: cfg.Demo, FlagAdvice: cfg.FlagAdvice,
+		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(),
+		Resolve:     cfg.Resolve,
+		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container, Demo: cfg.Demo,
+		FlagAdvice: cfg.FlagAdvice,
 	})
 }
 
@@ -422,8 +438,9 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 	m := alert.New(alert.Config{
 		Self: n.self, Cluster: membership.ClusterName(joined.ID), Store: n.store, Now: n.cfg.Now, Log: n.log,
 		File: filepath.Join(n.cfg.Data, datadir.StoreDir, alertsFile), EarliestNow: n.store.EarliestNow,
-		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send, Publish: n.events.Publish,
-		Checks: n.problems.Checks, Silenced: n.membership.Silenced, PresumedDead: n.membership.PresumedDead,
+		Mesh: peers, Send: notify.Sender{Dial: n.cfg.DialAlerts, Outbound: n.cfg.outbound()}.Send,
+		Publish: n.events.Publish,
+		Checks:  n.problems.Checks, Silenced: n.membership.Silenced, PresumedDead: n.membership.PresumedDead,
 		Moves: func(names map[gateway.ID]string) []api.Migration {
 			return n.history.Moves(func(id gateway.ID) string { return names[id] })
 		},

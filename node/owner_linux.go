@@ -9,8 +9,9 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// checkOwner prevents root from using a data directory that belongs to the service user. There are two reasons. The service could not
-// access files that root creates. And the service can write the saved flags, so it could name a hook there that root would then run.
+// checkOwner prevents root from using a data directory that belongs to the service user. There are two reasons. The
+// service could not access files that root creates. And the service can write the saved flags, so it could name a hook
+// there that root would then run.
 func checkOwner(dir, service string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {

@@ -29,17 +29,19 @@ const (
 	nameServerInterval = loop.Period            // between checks of the name servers, which DHCP may set late
 	hostRouteInterval  = time.Minute            // between reads of the routing table, which may be large
 	poolPause          = 100 * time.Millisecond // minimum time between updates, to batch device additions
-	maxPeers           = 128                    // maximum peer addresses excluded from the tunnel; each costs up to 24 routes
+	// maximum peer addresses excluded from the tunnel; each costs up to 24 routes
+	maxPeers = 128
 )
 
 // poolRouter routes the cluster's address pool into the data plane, except for addresses that the host itself uses. The
 // userspace data plane installs no routes, so it needs no exceptions.
 type poolRouter struct {
-	store    *cluster.Store
-	log      *slog.Logger
-	changed  chan struct{}             // capacity 1
-	problem  atomic.Pointer[api.Check] // nil before the first update
-	reserved []netip.Prefix            // the reservations last written to the store, or nil if unknown; used only by the update method
+	store   *cluster.Store
+	log     *slog.Logger
+	changed chan struct{}             // capacity 1
+	problem atomic.Pointer[api.Check] // nil before the first update
+	// the reservations last written to the store, or nil if unknown; used only by the update method
+	reserved []netip.Prefix
 
 	mu      sync.Mutex   // guards the fields below
 	device  wgtun.Device // nil: not open yet, or a test device
@@ -64,9 +66,9 @@ func newPoolRouter(store *cluster.Store, log *slog.Logger) *poolRouter {
 	return r
 }
 
-// readHost finds the addresses within the given prefixes that the host depends on. These include peers, the remote addresses of the
-// host's open connections. readHost looks for peers in a prefix only until that prefix is routed into the tunnel, because later
-// connections from the prefix come from devices. The peers found earlier are remembered.
+// readHost finds the addresses within the given prefixes that the host depends on. These include peers, the remote
+// addresses of the host's open connections. readHost looks for peers in a prefix only until that prefix is routed into
+// the tunnel, because later connections from the prefix come from devices. The peers found earlier are remembered.
 func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 	routed := func(u kernel.Use) bool { return slices.ContainsFunc(r.plan.routed, u.Prefix.Overlaps) }
 	h = hostUses{servers: kernel.NameServers(), read: time.Now()}
@@ -99,8 +101,8 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 	return h, nil
 }
 
-// members returns the mesh addresses of all gateways. It reads them from the store, because just after a restart the host has no
-// open connections that would reveal them.
+// members returns the mesh addresses of all gateways. It reads them from the store, because just after a restart the
+// host has no open connections that would reveal them.
 func (r *poolRouter) members(pool cluster.Pool) (all []kernel.Use) {
 	inner := innerAddresses(pool) // never exclude these, even if a gateway advertises one: that would break the pool
 	for _, g := range r.store.Gateways() {
@@ -113,8 +115,8 @@ func (r *poolRouter) members(pool cluster.Pool) (all []kernel.Use) {
 	return all
 }
 
-// check returns an error if prefix should not be added to the pool on this host. It is stricter than planPool, because the
-// administrator can still choose another prefix.
+// check returns an error if prefix should not be added to the pool on this host. It is stricter than planPool, because
+// the administrator can still choose another prefix.
 func (r *poolRouter) check(prefix netip.Prefix) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -141,9 +143,9 @@ func (r *poolRouter) tunnel() string {
 	return r.name
 }
 
-// importedCollisions returns the prefixes of an imported server's pool that this host cannot route, apart from the named interfaces.
-// It is less strict than poolRouter.check, because the server's clients must keep their addresses. It ignores open connections,
-// which may be left over from those clients.
+// importedCollisions returns the prefixes of an imported server's pool that this host cannot route, apart from the
+// named interfaces. It is less strict than poolRouter.check, because the server's clients must keep their addresses. It
+// ignores open connections, which may be left over from those clients.
 func importedCollisions(pool cluster.Pool, ignored ...string) ([]collision, error) {
 	hops, err := kernel.NextHops(ignored...)
 	if err != nil {
@@ -262,14 +264,16 @@ func (r *poolRouter) update(ctx context.Context) {
 	if err == nil && !r.applied {
 		err = r.apply()
 	}
-	// Reserve the addresses of name servers and next hops, so that no device gets them, even if they are outside the pool now.
-	// Another gateway may extend the pool and allocate one of these addresses before this gateway learns of the extension.
+	// Reserve the addresses of name servers and next hops, so that no device gets them, even if they are outside the
+	// pool now. Another gateway may extend the pool and allocate one of these addresses before this gateway learns of
+	// the extension.
 	reserve := prefixesOf(slices.Concat(r.host.servers, r.plan.outside, r.host.hops))
 	c := r.diagnose(err)
 	r.mu.Unlock()
 
 	if r.reserved == nil || !slices.Equal(reserve, r.reserved) {
-		if r.store.Reserve(ctx, reserve) == nil { // on failure the store is read-only and reports why; the next update retries
+		// on failure the store is read-only and reports why; the next update retries
+		if r.store.Reserve(ctx, reserve) == nil {
 			r.reserved = append([]netip.Prefix{}, reserve...)
 		}
 	}
@@ -287,7 +291,8 @@ func (r *poolRouter) apply() (err error) {
 	case *kernel.Dataplane:
 		err = dev.SetPrefixes(r.plan.own, r.plan.masquerade, prefixesOf(r.plan.outside)...)
 		if err == nil && len(r.plan.outside) > 0 {
-			r.log.Info("some pool addresses are not routed into the tunnel because this host needs them", "for", nameUses(r.plan.outside))
+			r.log.Info("some pool addresses are not routed into the tunnel because this host needs them",
+				"for", nameUses(r.plan.outside))
 		}
 	case *netstack.Stack:
 		err = dev.SetAddresses(r.plan.addresses())
@@ -326,12 +331,13 @@ func (c collision) Error() string {
 	return fmt.Sprintf("the pool %s collides with this host's %s", c.prefix, nameUses(c.uses))
 }
 
-// planPool decides what is routed into the tunnel. Addresses that the host uses are excluded. A prefix is omitted entirely if
-// the host uses all of it, or uses an address that the tunnel interface itself needs. A prefix that is already routed is never
-// omitted, because it has working devices.
+// planPool decides what is routed into the tunnel. Addresses that the host uses are excluded. A prefix is omitted
+// entirely if the host uses all of it, or uses an address that the tunnel interface itself needs. A prefix that is
+// already routed is never omitted, because it has working devices.
 func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan poolPlan) {
 	for _, p := range pool.Prefixes {
-		c, own := collision{prefix: p}, slices.Concat(pool.Local(p)) // omits the network address, which is not special on Linux
+		// omits the network address, which is not special on Linux
+		c, own := collision{prefix: p}, slices.Concat(pool.Local(p))
 		for _, u := range uses {
 			if u.Prefix.Bits() < p.Bits() && slices.Contains(pool.Imported, p) {
 				continue // an imported prefix overrides a wider host route, as on the imported server
@@ -359,7 +365,8 @@ func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan
 	return plan
 }
 
-// leadsToGateways reports whether a use is the route to the pool prefix p that other gateways announce, or a summary of that route.
+// leadsToGateways reports whether a use is the route to the pool prefix p that other gateways announce, or a summary of
+// that route.
 func leadsToGateways(u kernel.Use, p netip.Prefix) bool {
 	return u.Learned && model.Covers(u.Prefix, p)
 }
@@ -416,7 +423,8 @@ func nameUses(uses []kernel.Use) string {
 // lastCheck returns the result of the last update. The update method must have been called at least once.
 func (r *poolRouter) lastCheck() []api.Check { return []api.Check{*r.problem.Load()} }
 
-// diagnose returns the most serious problem of the pool at this gateway. failure is the error of the last update, or nil.
+// diagnose returns the most serious problem of the pool at this gateway. failure is the error of the last update, or
+// nil.
 func (r *poolRouter) diagnose(failure error) api.Check {
 	collides := func(hint, format string, args ...any) api.Check {
 		return problem.PoolCollides.New(fmt.Sprintf(format, args...), hint)

@@ -14,12 +14,12 @@ import (
 
 const probeTimeout = 500 * time.Millisecond
 
-// probeNetwork reports whether this host receives any packet on the interfaces that lead to the given addresses. To provoke a
-// packet, it makes the kernel send ARP requests or neighbour solicitations to the next hops. If that is impossible (no privileges,
-// or a link without neighbours), it returns true.
+// probeNetwork reports whether this host receives any packet on the interfaces that lead to the given addresses. To
+// provoke a packet, it makes the kernel send ARP requests or neighbour solicitations to the next hops. If that is
+// impossible (no privileges, or a link without neighbours), it returns true.
 //
-// If no addresses are given, it probes the default IPv4 router, if there is one. So even a gateway without devices can detect that
-// it is cut off, and avoid taking a virtual address.
+// If no addresses are given, it probes the default IPv4 router, if there is one. So even a gateway without devices can
+// detect that it is cut off, and avoid taking a virtual address.
 func probeNetwork(ctx context.Context, toward []netip.Addr) bool {
 	if len(toward) == 0 {
 		toward = defaultRouters()

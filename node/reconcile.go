@@ -43,8 +43,9 @@ type reconciler struct {
 func newReconciler(n *Node, engine *vpn.Engine, links *mesh.Mesh) *reconciler {
 	engine.SetGatewayDown(true) // until countInstances has seen all gateways
 	return &reconciler{
-		self: n.self, store: n.store, engine: engine, mesh: links, peers: n.peers, sessions: n.sessions, membership: n.membership,
-		events: n.events, log: n.log, devices: loop.NewPending[model.Key](),
+		self: n.self, store: n.store, engine: engine, mesh: links, peers: n.peers, sessions: n.sessions,
+		membership: n.membership,
+		events:     n.events, log: n.log, devices: loop.NewPending[model.Key](),
 	}
 }
 
@@ -91,8 +92,8 @@ func (r *reconciler) run(ctx context.Context) error {
 	}
 }
 
-// setOutdated takes this gateway out of service while it is missing changes, which may include revocations. Devices that cannot
-// move to another gateway stay connected, but all their flows are dropped.
+// setOutdated takes this gateway out of service while it is missing changes, which may include revocations. Devices
+// that cannot move to another gateway stay connected, but all their flows are dropped.
 func (n *Node) setOutdated(is bool) {
 	n.rules.SetOutdated(is)
 	var why string
@@ -107,8 +108,8 @@ func (n *Node) setOutdated(is bool) {
 	}
 }
 
-// countInstances enforces max-instances: if too many gateways run, the most recently admitted ones stop serving devices until
-// the count is within the limit again. It also tells the engine whether all gateways run.
+// countInstances enforces max-instances: if too many gateways run, the most recently admitted ones stop serving devices
+// until the count is within the limit again. It also tells the engine whether all gateways run.
 func (r *reconciler) countInstances() {
 	limit, err := r.store.MaxInstances()
 	if err != nil {
@@ -132,7 +133,8 @@ func (r *reconciler) countInstances() {
 	if !slices.ContainsFunc(members, func(i cluster.Instance) bool { return i.Node == r.self }) {
 		why = "it is no longer a member of its cluster"
 	} else if surplus {
-		why = fmt.Sprintf("max-instances allows %d of the %d running gateways, and this gateway was admitted last", limit, len(members))
+		why = fmt.Sprintf("max-instances allows %d of the %d running gateways, and this gateway was admitted last",
+			limit, len(members))
 	}
 	switch changed := r.sessions.SetFault(session.Surplus, why); {
 	case changed && !surplus:
@@ -159,9 +161,9 @@ type keyTracker struct {
 const (
 	recordDelay = 200 * time.Millisecond // batches handshakes into one write
 
-	// maxChanges limits how many key switches of one device are recorded in a changePeriod, because each recorded switch adds an
-	// audit record at every gateway. The limit applies only to switches to a newer cluster key. A switch to an older key is always
-	// recorded, so that the older key is not retired while in use.
+	// maxChanges limits how many key switches of one device are recorded in a changePeriod, because each recorded
+	// switch adds an audit record at every gateway. The limit applies only to switches to a newer cluster key. A switch
+	// to an older key is always recorded, so that the older key is not retired while in use.
 	maxChanges   = 4
 	changePeriod = time.Hour
 )
@@ -184,7 +186,8 @@ func (t *keyTracker) onEvent(e vpn.Event) {
 	loop.Wake(t.confirmed)
 }
 
-// run tracks the keys until ctx ends. It fails if the engine refuses them, because the engine might keep using a retired key.
+// run tracks the keys until ctx ends. It fails if the engine refuses them, because the engine might keep using a
+// retired key.
 func (t *keyTracker) run(ctx context.Context, engine *vpn.Engine) error {
 	period := time.NewTicker(changePeriod)
 	defer period.Stop()

@@ -26,7 +26,8 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// startup holds what the stages of [Node.run] create for later stages. Each comment names the stage that sets the fields below it.
+// startup holds what the stages of [Node.run] create for later stages. Each comment names the stage that sets the
+// fields below it.
 type startup struct {
 	// joinCluster
 	outsideDNS *dns.Sockets // nil without Config.DNS
@@ -58,8 +59,8 @@ type startup struct {
 	imports <-chan struct{}
 }
 
-// run wires up the components and starts them. The mesh and the engine run only in the last stage, so no peer and no device meets
-// a gateway that is partly wired.
+// run wires up the components and starts them. The mesh and the engine run only in the last stage, so no peer and no
+// device meets a gateway that is partly wired.
 func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	var s startup
 	if err := n.openControl(ctx, g); err != nil {
@@ -90,8 +91,8 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 	return nil
 }
 
-// openControl starts the health port and the control socket, which answer while the gateway waits to join. It checks that the
-// other ports are free, and waits until the host has the mesh's address.
+// openControl starts the health port and the control socket, which answer while the gateway waits to join. It checks
+// that the other ports are free, and waits until the host has the mesh's address.
 func (n *Node) openControl(ctx context.Context, g *errgroup.Group) error {
 	n.problems.Refresh() // or /healthz could pass before any check has run
 	g.Go(func() error { return n.problems.Run(ctx) })
@@ -120,8 +121,8 @@ func (n *Node) openControl(ctx context.Context, g *errgroup.Group) error {
 	return nil
 }
 
-// joinCluster returns to the saved cluster, joins a cluster or creates a cluster. It first checks what else could fail at this
-// host, so that a gateway that cannot run does not become a member.
+// joinCluster returns to the saved cluster, joins a cluster or creates a cluster. It first checks what else could fail
+// at this host, so that a gateway that cannot run does not become a member.
 func (n *Node) joinCluster(ctx context.Context, s *startup) (err error) {
 	if err := n.prepareVirtual(ctx); err != nil {
 		return err
@@ -150,9 +151,12 @@ func (n *Node) openMesh(s *startup) error {
 		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: n.membership.Voucher,
 		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.onAddrsChanged,
-		States:  map[string]mesh.State{replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board()},
+		States: map[string]mesh.State{
+			replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board(),
+		},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
-		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData, OnHelloData: n.membership.OnHelloData,
+		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData,
+		OnHelloData: n.membership.OnHelloData,
 		AnswerHello: n.membership.AnswerHello,
 		Adoption:    n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
 		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
@@ -179,12 +183,16 @@ func (n *Node) openEngine(s *startup) error {
 	n.onClose("host", n.cleanAfterReset) // runs after the engine has closed the data plane
 	gatewayKey, _ := datadir.GatewayKey(n.key)
 	engineConfig := vpn.Config{
-		ClusterKeys: keys, GatewayKey: gatewayKey, Port: s.setup.port, MTU: s.setup.mtu, Bind: n.cfg.Bind, TUN: plane.device,
-		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer, ControlAddrs: control.ServerAddrs(),
-		Notify:  func(e vpn.Event) { n.sessions.OnEvent(e); s.keys.onEvent(e); n.clients.OnEvent(e) },
-		Forward: n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.alarms.OnStale, BackupPeer: n.sessions.OnBackupPeer,
-		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers, Virtual: n.sessions.IsVirtual,
-		Wanted: n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
+		ClusterKeys: keys, GatewayKey: gatewayKey, Port: s.setup.port, MTU: s.setup.mtu, Bind: n.cfg.Bind,
+		TUN:    plane.device,
+		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer,
+		ControlAddrs: control.ServerAddrs(),
+		Notify:       func(e vpn.Event) { n.sessions.OnEvent(e); s.keys.onEvent(e); n.clients.OnEvent(e) },
+		Forward:      n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.alarms.OnStale,
+		BackupPeer:      n.sessions.OnBackupPeer,
+		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers,
+		Virtual: n.sessions.IsVirtual,
+		Wanted:  n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
 		Answered: n.onAnswered, Replied: n.onReplied, Track: n.newInbound(s.mesh, plane).Track,
 		Undelivered: func(b []byte) bool { return n.poolProber.Take(b) },
 		Now:         n.store.Now,
@@ -220,7 +228,8 @@ func (n *Node) attachComponents(s *startup) error {
 	return nil
 }
 
-// applyConfiguration publishes this gateway's ports. It applies the store's pool and rules, and subscribes to later changes.
+// applyConfiguration publishes this gateway's ports. It applies the store's pool and rules, and subscribes to later
+// changes.
 func (n *Node) applyConfiguration(ctx context.Context, s *startup) (err error) {
 	if err := n.membership.Start(ctx, s.mesh, s.engine.Port()); err != nil {
 		return err
@@ -261,7 +270,8 @@ func (n *Node) attachMonitoring(s *startup) {
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
 		n.uplink.Check, n.paths.Check, n.host.Check, n.natSync.Check, s.dns.Check, s.web.check, s.devicePort.check,
-		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies, n.membership.CheckRestored,
+		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies,
+		n.membership.CheckRestored,
 		s.flows.Check, func() []api.Check { return n.checkRestart(s.setup) })
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 }
@@ -331,8 +341,9 @@ func (n *Node) reportStart(ctx context.Context, s *startup) {
 	own, web := n.membership.Self(), s.web.describe()
 	if n.cfg.Started != nil {
 		started := Started{
-			Created: s.joined.Created, Joined: s.joined.Joined, Imported: s.imported, Mesh: s.mesh.Addr(), Public: own.Public,
-			Admin: web, NeedsJoin: discovery.NeedsJoin(n.cfg.LAN),
+			Created: s.joined.Created, Joined: s.joined.Joined, Imported: s.imported, Mesh: s.mesh.Addr(),
+			Public: own.Public,
+			Admin:  web, NeedsJoin: discovery.NeedsJoin(n.cfg.LAN),
 			PrivateEndpoint: len(n.cfg.Virtual) == 0 && n.membership.PrivateEndpoint() != "",
 		}
 		if key, err := n.membership.ClusterKey(); err == nil {
@@ -348,11 +359,12 @@ func (n *Node) reportStart(ctx context.Context, s *startup) {
 		"created", s.joined.Created, "joined", s.joined.Joined)
 }
 
-// readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has responded.
+// readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has
+// responded.
 const readyWait = 2 * time.Second
 
-// becomeReady starts serving devices once this gateway has synced with its peers, and then contacts the devices that were
-// connected before the start, and completes a replacement.
+// becomeReady starts serving devices once this gateway has synced with its peers, and then contacts the devices that
+// were connected before the start, and completes a replacement.
 func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error {
 	wait := readyWait
 	if n.isAlone() {

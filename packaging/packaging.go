@@ -1,4 +1,5 @@
-// Package packaging has the files that `gatemesh service install` installs, and those of the packages; see .goreleaser.yaml.
+// Package packaging has the files that `gatemesh service install` installs, and those of the packages; see
+// .goreleaser.yaml.
 package packaging
 
 import _ "embed" // for the variables below

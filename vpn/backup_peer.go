@@ -15,25 +15,26 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// A backup peer is an extra peer in a device's configuration file, with this gateway's own key, no useful allowed IPs and a
-// persistent keepalive. A client uses one socket for all peers. These keepalives therefore keep the device's NAT mapping to
-// this gateway open, also for messages under the cluster key. They also tell this gateway the address of that mapping.
+// A backup peer is an extra peer in a device's configuration file, with this gateway's own key, no useful allowed IPs
+// and a persistent keepalive. A client uses one socket for all peers. These keepalives therefore keep the device's NAT
+// mapping to this gateway open, also for messages under the cluster key. They also tell this gateway the address of
+// that mapping.
 //
 // The engine only receives from a backup peer. It keeps no sending key, and none of the peer's packets reach the TUN.
 
 const (
-	// backupPeerTimeout is how long a NAT mapping counts as open after a keepalive. Keepalives come every 25 s, so one may be
-	// lost.
+	// backupPeerTimeout is how long a NAT mapping counts as open after a keepalive. Keepalives come every 25 s, so one
+	// may be lost.
 	backupPeerTimeout = 55 * time.Second
-	// BackupPeerDelay is the interval at which backupPeerTimeout is checked. It is also the longest time by which the event for
-	// an ordinary keepalive is delayed.
+	// BackupPeerDelay is the interval at which backupPeerTimeout is checked. It is also the longest time by which the
+	// event for an ordinary keepalive is delayed.
 	BackupPeerDelay = time.Second
 	// payloadPause is the minimum time between two reports of a backup peer's payload.
 	payloadPause = 10 * time.Second
 )
 
-// BackupPeerEvent is passed to Config.BackupPeer when a backup peer's keepalive arrives or its NAT mapping closes. Several
-// events may be merged into one.
+// BackupPeerEvent is passed to Config.BackupPeer when a backup peer's keepalive arrives or its NAT mapping closes.
+// Several events may be merged into one.
 type BackupPeerEvent struct {
 	Device   Key
 	Endpoint netip.AddrPort // where this gateway reaches the device; invalid: the NAT mapping has closed
@@ -42,8 +43,8 @@ type BackupPeerEvent struct {
 	Rekey     bool      // set only with NewKeys: this was a scheduled rekey from the same address, not a boot
 	Initiated time.Time // set only with NewKeys: the timestamp of the initiation, by the device's clock
 
-	// PayloadTo is the destination of a packet that the device sent under the backup peer's key, and that was dropped. It is invalid
-	// if there was none. At most one packet in 10 s is reported.
+	// PayloadTo is the destination of a packet that the device sent under the backup peer's key, and that was dropped.
+	// It is invalid if there was none. At most one packet in 10 s is reported.
 	PayloadTo netip.Addr
 }
 
@@ -91,7 +92,8 @@ type backupPeerTable struct {
 // newBackupPeerTable returns a table that stays empty if the key is zero.
 func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 	t = &backupPeerTable{
-		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*backupPeer{}, byIndex: map[uint32]*backupPeer{},
+		wake: make(chan struct{}, 1), filled: make(chan struct{}, 1), byDevice: map[Key]*backupPeer{},
+		byIndex:  map[uint32]*backupPeer{},
 		resuming: map[uint32]*resumption{}, started: time.Now(),
 	}
 	if private == (Key{}) {
@@ -104,7 +106,8 @@ func newBackupPeerTable(private Key) (t *backupPeerTable, err error) {
 	return t, nil
 }
 
-// BackupPeer returns the source address of the keepalives of a device's backup peer, and whether its NAT mapping is open.
+// BackupPeer returns the source address of the keepalives of a device's backup peer, and whether its NAT mapping is
+// open.
 func (e *Engine) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
 	t := e.backupPeers
 	t.mu.Lock()
@@ -115,8 +118,8 @@ func (e *Engine) BackupPeer(k Key) (addr netip.AddrPort, open bool) {
 	return addr, addr.IsValid()
 }
 
-// CloseBackupPeer reports that the device has left addr. If the NAT mapping of the device's backup peer still has that address,
-// the mapping is marked as closed. The next keepalive reopens it.
+// CloseBackupPeer reports that the device has left addr. If the NAT mapping of the device's backup peer still has that
+// address, the mapping is marked as closed. The next keepalive reopens it.
 func (e *Engine) CloseBackupPeer(k Key, addr netip.AddrPort) {
 	t := e.backupPeers
 	t.mu.Lock()
@@ -126,8 +129,8 @@ func (e *Engine) CloseBackupPeer(k Key, addr netip.AddrPort) {
 	}
 }
 
-// watchBackupPeers expires silent backup peers, sends resumption handshakes, and passes events to Config.BackupPeer, until ctx
-// is done.
+// watchBackupPeers expires silent backup peers, sends resumption handshakes, and passes events to Config.BackupPeer,
+// until ctx is done.
 func (e *Engine) watchBackupPeers(ctx context.Context) error {
 	var sweep <-chan time.Time
 	for began := time.Now(); ; {
@@ -170,7 +173,9 @@ func (t *backupPeerTable) takeEvents() []BackupPeerEvent {
 	defer t.mu.Unlock()
 	events := make([]BackupPeerEvent, len(t.changed))
 	for i, h := range t.changed {
-		events[i] = BackupPeerEvent{Device: h.device, Endpoint: h.addr, NewKeys: h.newKeys && h.addr.IsValid(), PayloadTo: h.payloadTo}
+		events[i] = BackupPeerEvent{
+			Device: h.device, Endpoint: h.addr, NewKeys: h.newKeys && h.addr.IsValid(), PayloadTo: h.payloadTo,
+		}
 		if events[i].NewKeys {
 			events[i].Rekey, events[i].Initiated = h.rekey, TimeOf(h.nextTimestamp)
 		}
@@ -262,18 +267,19 @@ func (t *backupPeerTable) eraseKey(k *backupPeerKey) {
 	*k = backupPeerKey{}
 }
 
-// backupPeerLag limits replays after a restart. The cluster remembers, across restarts, the timestamp of a device's last initiation
-// to the cluster key. An initiation to the gateway key is refused if it is older than that timestamp by more than backupPeerLag.
-// Some lag is allowed because a device initiates to all its peers at once, in any order.
+// backupPeerLag limits replays after a restart. The cluster remembers, across restarts, the timestamp of a device's
+// last initiation to the cluster key. An initiation to the gateway key is refused if it is older than that timestamp by
+// more than backupPeerLag. Some lag is allowed because a device initiates to all its peers at once, in any order.
 const backupPeerLag = 2 * RekeyTimeout
 
-// restartReplayWindow limits replays after a restart. An initiation is refused if its timestamp is less than restartReplayWindow
-// before the start of this process, because the previous process may have answered it. The window is short because it also affects
-// devices with a slow clock: if a clock is 2 min behind, the backup peer is locked out for 2 min after the start.
+// restartReplayWindow limits replays after a restart. An initiation is refused if its timestamp is less than
+// restartReplayWindow before the start of this process, because the previous process may have answered it. The window
+// is short because it also affects devices with a slow clock: if a clock is 2 min behind, the backup peer is locked out
+// for 2 min after the start.
 const restartReplayWindow = 5 * time.Minute
 
-// backupPeerBit is set in the receiver index of a backup peer. Such an index points into the upper half of the index table. Sessions
-// do not use that half unless the engine has more than half a million keypairs.
+// backupPeerBit is set in the receiver index of a backup peer. Such an index points into the upper half of the index
+// table. Sessions do not use that half unless the engine has more than half a million keypairs.
 const backupPeerBit = 1 << (slotBits - 1)
 
 // addressed reports whether a handshake message is an initiation or an awaited response addressed to the gateway key.
@@ -283,8 +289,8 @@ func (t *backupPeerTable) addressed(m []byte) bool {
 	return t.identity != nil && (r != nil || messageType(m) == typeInitiation) && checkMAC1(&t.identity.mac1Key, m)
 }
 
-// handleBackupPeerInitiation responds to an initiation to the gateway key. The NAT mapping does not count as open yet, because
-// the initiation may be a replay.
+// handleBackupPeerInitiation responds to an initiation to the gateway key. The NAT mapping does not count as open yet,
+// because the initiation may be a replay.
 func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
 	in, err := e.backupPeers.identity.openInitiation(d.message())
 	if err != nil {
@@ -308,8 +314,8 @@ func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
 		return
 	}
 	e.handshakes.authentic()
-	// The response is sent even while the gateway is fenced. No other gateway has this key, and an isolated gateway relies on
-	// this handshake to learn that devices can reach it.
+	// The response is sent even while the gateway is fenced. No other gateway has this key, and an isolated gateway
+	// relies on this handshake to learn that devices can reach it.
 	if err := e.cfg.Bind.Send([][]byte{response}, d.from); err != nil {
 		e.sendFailed(newEndpoint(d.from), err)
 	}
@@ -317,8 +323,8 @@ func (e *Engine) handleBackupPeerInitiation(d *handshakeMessage) {
 	e.repeatAtBackupPeer(in.device)
 }
 
-// handshakes returns the source of a backup peer's initiation, which is invalid once the device has confirmed the keys. It also
-// returns when the confirmed keys were created, on the engine's clock, or 0 if there are none.
+// handshakes returns the source of a backup peer's initiation, which is invalid once the device has confirmed the keys.
+// It also returns when the confirmed keys were created, on the engine's clock, or 0 if there are none.
 func (t *backupPeerTable) handshakes(device Key) (unconfirmed netip.AddrPort, confirmed time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -375,9 +381,11 @@ func (t *backupPeerTable) secret(device *staticKey) ([32]byte, error) {
 	return t.identity.shared(device)
 }
 
-// recordTimestamp records the timestamp of an initiation and returns the device's backup peer. It returns an error if the
-// initiation is a replay or part of a flood.
-func (t *backupPeerTable) recordTimestamp(d Device, secret *[32]byte, ts Timestamp, now time.Duration) (*backupPeer, error) {
+// recordTimestamp records the timestamp of an initiation and returns the device's backup peer. It returns an error if
+// the initiation is a replay or part of a flood.
+func (t *backupPeerTable) recordTimestamp(
+	d Device, secret *[32]byte, ts Timestamp, now time.Duration,
+) (*backupPeer, error) {
 	if after(stamp(t.started), ts) && after(ts, stamp(t.started.Add(-restartReplayWindow))) {
 		return nil, errStale
 	}
@@ -412,8 +420,8 @@ func (t *backupPeerTable) freeIndex() uint32 {
 	}
 }
 
-// handleBackupPeerMessage handles a transport message if its receiver index belongs to a backup peer, and reports whether it
-// does.
+// handleBackupPeerMessage handles a transport message if its receiver index belongs to a backup peer, and reports
+// whether it does.
 func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.Duration) bool {
 	t, index := e.backupPeers, le.Uint32(m[4:])
 	if index&backupPeerBit == 0 || IsStream(addrPort(from)) {
@@ -457,20 +465,22 @@ func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.
 	return true
 }
 
-// dueForRekey reports whether a running client would rekey now, given the age of its keys and how long it has been silent. A
-// client rekeys in three cases. (1) The keys have reached RekeyAfterTime and the client has just sent a keepalive; the first
-// initiation may be lost. (2) The keys are RekeyTimeout old: after a very fast response, wireguard-go starts its
-// retransmission timer too late and repeats the handshake. (3) The keys have expired, as keys from a resumption do.
+// dueForRekey reports whether a running client would rekey now, given the age of its keys and how long it has been
+// silent. A client rekeys in three cases. (1) The keys have reached RekeyAfterTime and the client has just sent a
+// keepalive; the first initiation may be lost. (2) The keys are RekeyTimeout old: after a very fast response,
+// wireguard-go starts its retransmission timer too late and repeats the handshake. (3) The keys have expired, as keys
+// from a resumption do.
 func dueForRekey(age, silence time.Duration) bool {
 	const slack = 2 * rekeyTimeoutJitter
-	return (age >= RekeyAfterTime && silence < RekeyTimeout+slack) || (age-RekeyTimeout).Abs() < slack || age >= RejectAfterTime
+	return (age >= RekeyAfterTime && silence < RekeyTimeout+slack) || (age-RekeyTimeout).Abs() < slack ||
+		age >= RejectAfterTime
 }
 
-// fresh reports whether to accept a keepalive with the given counter and source address. The argument open is the current
-// address of the NAT mapping. An eavesdropper could redirect the mapping by sending a copy of a keepalive from another
-// address, ahead of the original. Two rules counter that by preferring the address from which the handshake came. First, the
-// keepalive that confirms the keys must come from that address. Second, a duplicate from that address is accepted, to undo the
-// address change that the copy caused.
+// fresh reports whether to accept a keepalive with the given counter and source address. The argument open is the
+// current address of the NAT mapping. An eavesdropper could redirect the mapping by sending a copy of a keepalive from
+// another address, ahead of the original. Two rules counter that by preferring the address from which the handshake
+// came. First, the keepalive that confirms the keys must come from that address. Second, a duplicate from that address
+// is accepted, to undo the address change that the copy caused.
 func (k *backupPeerKey) fresh(counter uint64, from, open netip.AddrPort, confirms bool) bool {
 	switch {
 	case counter >= RejectAfterMessages, confirms && counter == 0 && from != k.from:
@@ -494,8 +504,9 @@ func (k *backupPeerKey) open(m []byte) ([]byte, error) {
 	return newAEAD(&k.key).Open(nil, nonce[:], m[headerSize:], nil)
 }
 
-// A restarted gateway cannot decrypt a backup peer's keepalives, and the client does not notice until it rekeys two minutes
-// later. If the device roamed meanwhile, the engine would lose its address. So the engine initiates one handshake itself.
+// A restarted gateway cannot decrypt a backup peer's keepalives, and the client does not notice until it rekeys two
+// minutes later. If the device roamed meanwhile, the engine would lose its address. So the engine initiates one
+// handshake itself.
 
 // resumeBatch is how many backup peers are resumed per BackupPeerDelay. Each costs five X25519 operations.
 const resumeBatch = 500
@@ -508,8 +519,8 @@ type resumption struct {
 	addr   netip.AddrPort
 }
 
-// ResumeBackupPeer queues a handshake with a device's backup peer at a likely address. The handshake is skipped if the NAT
-// mapping opens first. A response from addr opens the mapping. ResumeBackupPeer does not block.
+// ResumeBackupPeer queues a handshake with a device's backup peer at a likely address. The handshake is skipped if the
+// NAT mapping opens first. A response from addr opens the mapping. ResumeBackupPeer does not block.
 func (e *Engine) ResumeBackupPeer(k Key, addr netip.AddrPort) {
 	t := e.backupPeers
 	t.mu.Lock()
@@ -523,8 +534,8 @@ func (e *Engine) ResumeBackupPeer(k Key, addr netip.AddrPort) {
 	}
 }
 
-// noteUnknownSource records the source address of a message that may have been sent under the keys of a previous process. It records
-// nothing while t.former still holds backup peers that wait to be resumed. Called with mu held.
+// noteUnknownSource records the source address of a message that may have been sent under the keys of a previous
+// process. It records nothing while t.former still holds backup peers that wait to be resumed. Called with mu held.
 func (t *backupPeerTable) noteUnknownSource(from netip.AddrPort) {
 	if len(t.former) == 0 && len(t.unknownSources) < resumeBatch && time.Since(t.started) < RejectAfterTime {
 		t.unknownSources = append(t.unknownSources, from)
@@ -592,8 +603,8 @@ func (e *Engine) initiateBackupPeer(k Key, addr netip.AddrPort) error {
 	return e.cfg.Bind.Send([][]byte{m[:]}, to)
 }
 
-// resumed returns the resumption that m claims to answer, and a copy of the resumption's handshake state. r is nil if there is
-// no such resumption.
+// resumed returns the resumption that m claims to answer, and a copy of the resumption's handshake state. r is nil if
+// there is no such resumption.
 func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 	if messageType(m) != typeResponse {
 		return nil, state
@@ -606,8 +617,8 @@ func (t *backupPeerTable) resumed(m []byte) (r *resumption, state outgoing) {
 	return r, state
 }
 
-// handleBackupPeerResponse completes a resumption. It confirms the keys with a keepalive, the only message that the engine ever
-// sends under them.
+// handleBackupPeerResponse completes a resumption. It confirms the keys with a keepalive, the only message that the
+// engine ever sends under them.
 func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
 	r, state := e.backupPeers.resumed(d.message())
 	defer state.erase()
@@ -630,8 +641,8 @@ func (e *Engine) handleBackupPeerResponse(d *handshakeMessage) {
 	}
 }
 
-// reopen completes a resumption and installs its keys. It returns false if the resumption has already ended, or if the device's
-// own handshake finished first: unconfirmed keys must not replace confirmed keys.
+// reopen completes a resumption and installs its keys. It returns false if the resumption has already ended, or if the
+// device's own handshake finished first: unconfirmed keys must not replace confirmed keys.
 func (t *backupPeerTable) reopen(r *resumption, k *keys, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -8,17 +8,18 @@ import (
 	"time"
 )
 
-// A load balancer moves a device's flow to another gateway without notice, often with a new source port. The old route stops
-// working at that moment, so the new route must work at once.
+// A load balancer moves a device's flow to another gateway without notice, often with a new source port. The old route
+// stops working at that moment, so the new route must work at once.
 
 const (
 	// candidateRetry is the minimum time between two initiations to the same candidate address.
 	candidateRetry = time.Second
-	// candidateInterval is the minimum time between the first and the second initiation to candidate addresses. The interval doubles
-	// with each further initiation. Each initiation cancels the handshake in progress. Without the doubling, an attacker who replays
-	// messages from changing addresses could keep any handshake from completing.
-	candidateInterval    = 200 * time.Millisecond
-	maxCandidateAttempts = 6 // at this count the interval exceeds RekeyTimeout, so the regular retransmission is sent first
+	// candidateInterval is the minimum time between the first and the second initiation to candidate addresses. The
+	// interval doubles with each further initiation. Each initiation cancels the handshake in progress. Without the
+	// doubling, an attacker who replays messages from changing addresses could keep any handshake from completing.
+	candidateInterval = 200 * time.Millisecond
+	// at this count the interval exceeds RekeyTimeout, so the regular retransmission is sent first
+	maxCandidateAttempts = 6
 
 	maxEarlyMessages = 1024        // maximum number of messages that wait for their proxy channel to open
 	maxEarlySize     = 2048        // bytes; more than any tunnel MTU needs
@@ -28,7 +29,8 @@ const (
 // SetBehindBalancer tells the engine whether devices reach it through a load balancer.
 func (e *Engine) SetBehindBalancer(is bool) { e.behindBalancer.Store(is) }
 
-// Renew starts a handshake with a device that has a session, unless one was started within RekeyTimeout. It does not block.
+// Renew starts a handshake with a device that has a session, unless one was started within RekeyTimeout. It does not
+// block.
 func (e *Engine) Renew(k Key) {
 	if p := e.peer(k); p != nil {
 		e.requestHandshake(p, e.now())
@@ -43,9 +45,9 @@ func (e *Engine) PassedWithin(k Key, d time.Duration) bool {
 	})
 }
 
-// initiateToCandidate starts a handshake, and sends the initiation to a candidate address as well as to the known address. It
-// does not wait for RekeyTimeout, because the last initiation probably went to an address that the device has left. Called with
-// p.mu held.
+// initiateToCandidate starts a handshake, and sends the initiation to a candidate address as well as to the known
+// address. It does not wait for RekeyTimeout, because the last initiation probably went to an address that the device
+// has left. Called with p.mu held.
 func (e *Engine) initiateToCandidate(p *peer, from *endpoint) {
 	now := e.now()
 	age := now - time.Duration(p.sentHandshake.Load())
@@ -63,8 +65,8 @@ func (e *Engine) initiateToCandidate(p *peer, from *endpoint) {
 	e.requestHandshake(p, now)
 }
 
-// destinations returns where an initiation goes: to the candidate address, if there is one, and always to the known address.
-// The device answers the first copy, and drops the second as a replay. Called with p.mu held.
+// destinations returns where an initiation goes: to the candidate address, if there is one, and always to the known
+// address. The device answers the first copy, and drops the second as a replay. Called with p.mu held.
 func (p *peer) destinations() (to []*endpoint) {
 	known := cmp.Or(p.target, p.endpoint.Load())
 	if known == nil {
@@ -76,8 +78,8 @@ func (p *peer) destinations() (to []*endpoint) {
 	return append(to, known)
 }
 
-// earlyMessages buffers messages that owners sent on channels which this proxy has not opened yet. The request to open a channel
-// travels over the mesh, so the owner's first reply can overtake it.
+// earlyMessages buffers messages that owners sent on channels which this proxy has not opened yet. The request to open
+// a channel travels over the mesh, so the owner's first reply can overtake it.
 type earlyMessages struct {
 	mu      sync.Mutex     // guards the field below
 	waiting []earlyMessage // oldest first
@@ -113,8 +115,8 @@ func (e *earlyMessages) take(channel channelID, now time.Duration) (messages [][
 	return messages
 }
 
-// holdEarly buffers a message for a channel that is not open yet, and reports whether it did. header is the datagram's channel
-// header.
+// holdEarly buffers a message for a channel that is not open yet, and reports whether it did. header is the datagram's
+// channel header.
 func (e *Engine) holdEarly(m []byte, header uint32, from *partner, now time.Duration) bool {
 	if from == nil || header&directionMask != toProxy || len(m) > maxEarlySize {
 		return false

@@ -16,9 +16,9 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// Packets are not copied between buffers if the bind is a udp.SegmentBind or the TUN is a tun.MultiQueue, as on Linux. Otherwise
-// the bind or the TUN falls back to its portable functions. A shard is one socket per address family and one TUN queue, each
-// with its own goroutine. A device's packets may arrive on any shard.
+// Packets are not copied between buffers if the bind is a udp.SegmentBind or the TUN is a tun.MultiQueue, as on Linux.
+// Otherwise the bind or the TUN falls back to its portable functions. A shard is one socket per address family and one
+// TUN queue, each with its own goroutine. A device's packets may arrive on any shard.
 //
 //	socket ─ many datagrams of one sender in one buffer ─► open each in place ─► BatchWriter ─ vnet header, pieces ─► queue
 //	socket ◄─ messages side by side, one UDP_SEGMENT ◄─ seal each in place ◄─ Splitter ◄─ vnet header, super-packet ─ queue
@@ -26,9 +26,9 @@ import (
 // sealBuffer is the size of the buffer for the sealed packets of one TUN read. It holds at least one packet.
 const sealBuffer = 2 << 16
 
-// maxSealed limits the number of packets per batch, for two reasons. First, small packets would otherwise wait too long. Second, the
-// counters of a large batch could get far ahead of the counters that another queue is sending. If that gap exceeds the device's
-// replay window, the device drops the packets with the lower counters.
+// maxSealed limits the number of packets per batch, for two reasons. First, small packets would otherwise wait too
+// long. Second, the counters of a large batch could get far ahead of the counters that another queue is sending. If
+// that gap exceeds the device's replay window, the device drops the packets with the lower counters.
 const maxSealed = 512
 
 // movePackets starts the goroutines that move packets.
@@ -64,7 +64,8 @@ func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 			group.Go(func() error { return e.receiveFrom(ctx, receive, writerOf(queues, i, mergesUDP)) })
 		}
 	}
-	e.cfg.Log.Log(ctx, level, "data plane runs", "sockets", len(sockets), "queues", len(queues), "udp", mergesUDP) // 0: portable
+	// 0: portable
+	e.cfg.Log.Log(ctx, level, "data plane runs", "sockets", len(sockets), "queues", len(queues), "udp", mergesUDP)
 }
 
 // writerOf returns the writer for shard i, or nil if the TUN has no queues.
@@ -76,7 +77,9 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 }
 
 // receiveSegments is receiveFrom for a socket that merges datagrams.
-func (e *Engine) receiveSegments(ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part) error {
+func (e *Engine) receiveSegments(
+	ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part,
+) error {
 	batch, t := udp.NewBatch(), &team{offers: offers}
 	r := &receiver{engine: e, stripe: e.count.newStripe(), super: out, offload: e.cfg.Offload}
 	pause := backoff{log: e.cfg.Log}
@@ -123,11 +126,14 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 	}
 }
 
-// transmitSupers is like transmit, for a TUN queue that delivers GSO super-packets. Packets that are ready together are sent as
-// a batch.
+// transmitSupers is like transmit, for a TUN queue that delivers GSO super-packets. Packets that are ready together are
+// sent as a batch.
 func (e *Engine) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, packet.VnetSize+1<<16)
-	t := &superTransmitter{transmitter: transmitter{engine: e, stripe: e.count.newStripe(), team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
+	t := &superTransmitter{
+		transmitter: transmitter{engine: e, stripe: e.count.newStripe(), team: team{offers: offers}},
+		buffer:      make([]byte, sealBuffer),
+	}
 	t.outbox.bind, _ = e.cfg.Bind.(udp.BatchBind)
 	pause := backoff{log: e.cfg.Log}
 	for {
@@ -199,9 +205,9 @@ func (t *superTransmitter) flush() {
 	t.buffer = slices.Grow(t.buffer[:0], size)[:size]
 }
 
-// A goroutine that is saturated by one busy device divides its batches into parts. Helper goroutines on other cores encrypt or
-// decrypt some of the parts, and do nothing else. Counters, replay window, routing and writing stay with the original goroutine,
-// in batch order.
+// A goroutine that is saturated by one busy device divides its batches into parts. Helper goroutines on other cores
+// encrypt or decrypt some of the parts, and do nothing else. Counters, replay window, routing and writing stay with the
+// original goroutine, in batch order.
 //
 //	goroutine  read ─ offer ─ cipher 0 ─ write 0 ─ write 1 ─ write 2 ─ cipher 4 ─ write 3 ─ write 4
 //	helper                 └─── cipher 1 ─ cipher 2 ─ cipher 3
@@ -212,7 +218,8 @@ const (
 	minShared = 3 * partSize       // minimum batch size in bytes; a smaller batch is done before a helper wakes up
 )
 
-// part is a group of transport messages under one key, with their headers. It borrows the cipher, so that it needs no lock.
+// part is a group of transport messages under one key, with their headers. It borrows the cipher, so that it needs no
+// lock.
 type part struct {
 	messages  [][]byte
 	seals     bool   // true: encrypt; false: decrypt
@@ -221,7 +228,8 @@ type part struct {
 	cipher cipherLoan // zero between batches
 	nonce  [chacha20poly1305.NonceSize]byte
 
-	free atomic.Bool        // the part is offered and not yet claimed; the goroutine that clears this flag runs the part
+	// the part is offered and not yet claimed; the goroutine that clears this flag runs the part
+	free atomic.Bool
 	done chan time.Duration // receives the time that a helper spent on the part
 	ran  bool               // the offering goroutine ran the part itself
 }
@@ -260,7 +268,8 @@ func (e *Engine) help(ctx context.Context, offers <-chan *part) error {
 		case <-ctx.Done():
 			return nil
 		case p := <-offers:
-			if p.free.CompareAndSwap(true, false) { // after a stale offer, p may be part of a later batch; running it is harmless
+			// after a stale offer, p may be part of a later batch; running it is harmless
+			if p.free.CompareAndSwap(true, false) {
 				began := time.Now()
 				p.run()
 				e.count.helped.Add(uint64(len(p.messages)))
@@ -292,8 +301,8 @@ func (t *team) next(seals bool) *part {
 	return p
 }
 
-// add adds p, which t.next returned, to the batch and offers it to the helpers. The first part of a batch is not offered,
-// because the calling goroutine needs that part at once.
+// add adds p, which t.next returned, to the batch and offers it to the helpers. The first part of a batch is not
+// offered, because the calling goroutine needs that part at once.
 func (t *team) add(p *part) {
 	p.free.Store(true)
 	if t.n++; t.n > 1 {
@@ -304,8 +313,8 @@ func (t *team) add(p *part) {
 	}
 }
 
-// await returns part i once it has been run. Call it for each part, in order. Instead of waiting for a helper, the goroutine
-// runs later parts itself.
+// await returns part i once it has been run. Call it for each part, in order. Instead of waiting for a helper, the
+// goroutine runs later parts itself.
 func (t *team) await(i int) *part {
 	p := t.parts[i]
 	for _, later := range t.parts[i:t.n] {
@@ -338,8 +347,8 @@ func (t *team) worked(began, now time.Duration) {
 	t.effort = effort{}
 }
 
-// receiveShared is like receiveBatch, with helpers. It writes each buffer's packets while the helpers decrypt the following
-// buffers.
+// receiveShared is like receiveBatch, with helpers. It writes each buffer's packets while the helpers decrypt the
+// following buffers.
 func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duration) {
 	var keypairs [maxParts]*keypair // the keypair of each buffer that became a part
 	for i := range min(len(batch), maxParts) {
@@ -367,9 +376,10 @@ func (r *receiver) receiveShared(t *team, batch []udp.Segments, now time.Duratio
 	t.finish(now, r.engine.now())
 }
 
-// offer turns a buffer into a part, offers the part to the helpers, and returns the keypair of its messages. It returns nil instead
-// unless the buffer holds only transport messages under one keypair. It also returns nil if a message may have to be proxied, or
-// tried under a second keypair. Both need the intact message, but a failed decryption in the part would overwrite it.
+// offer turns a buffer into a part, offers the part to the helpers, and returns the keypair of its messages. It returns
+// nil instead unless the buffer holds only transport messages under one keypair. It also returns nil if a message may
+// have to be proxied, or tried under a second keypair. Both need the intact message, but a failed decryption in the
+// part would overwrite it.
 func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	e, b := r.engine, s.Buffer[:s.N]
 	if len(b) < keepaliveSize || (e.channels.proxying.Load() && e.channels.uplinksOf(addrPort(s.From)) != (uplinks{})) {
@@ -395,8 +405,8 @@ func (r *receiver) offer(t *team, s *udp.Segments, now time.Duration) *keypair {
 	return kp
 }
 
-// sendShared is like sendRun, but uses helpers. It sends each part while the helpers encrypt the following parts. It returns the
-// number of packets handled, which is less than len(buffers) if kp runs out of counters.
+// sendShared is like sendRun, but uses helpers. It sends each part while the helpers encrypt the following parts. It
+// returns the number of packets handled, which is less than len(buffers) if kp runs out of counters.
 func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes []int, now time.Duration) (done int) {
 	e, began := t.engine, t.engine.now()
 	for done < len(buffers) {
@@ -424,8 +434,8 @@ func (t *transmitter) sendShared(to *peer, kp *keypair, buffers [][]byte, sizes 
 	return done
 }
 
-// fill pads packets and adds them to the part until the part is full. It always takes at least one packet, and skips packets of
-// size 0. It returns the number of buffers consumed.
+// fill pads packets and adds them to the part until the part is full. It always takes at least one packet, and skips
+// packets of size 0. It returns the number of buffers consumed.
 func (p *part) fill(buffers [][]byte, sizes []int, mtu int) int {
 	bytes := 0
 	for i, b := range buffers {
@@ -451,8 +461,9 @@ func worthSharing(sizes []int) bool {
 }
 
 const (
-	loadPeriod    = 10 * time.Millisecond // interval over which a goroutine's load is measured
-	minStreak     = 3                     // consecutive saturated periods before sharing; fewer may be a burst or preemption
+	loadPeriod = 10 * time.Millisecond // interval over which a goroutine's load is measured
+	// consecutive saturated periods before sharing; fewer may be a burst or preemption
+	minStreak     = 3
 	minSuspension = 100 * time.Millisecond
 	maxSuspension = 64 * minSuspension
 )
@@ -465,10 +476,10 @@ type effort struct {
 	helped time.Duration // time that the helpers spent
 }
 
-// load decides whether a goroutine on the packet path shares its batches with helpers. The goroutine shares as long as it would be
-// saturated without the helpers. Sharing helps only if other cores are idle, and the only way to find that out is to try. If the
-// helpers save no time because they are late or preempted, sharing is suspended. Each such failure makes the suspension four times
-// as long. The zero value is ready to use.
+// load decides whether a goroutine on the packet path shares its batches with helpers. The goroutine shares as long as
+// it would be saturated without the helpers. Sharing helps only if other cores are idle, and the only way to find that
+// out is to try. If the helpers save no time because they are late or preempted, sharing is suspended. Each such
+// failure makes the suspension four times as long. The zero value is ready to use.
 type load struct {
 	shares bool
 

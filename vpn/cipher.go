@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// keyedCipher is the key for one direction of a keypair, and the cipher made from that key. Session export reads the key here,
-// because a cipher does not give its key back. The caller serializes the methods.
+// keyedCipher is the key for one direction of a keypair, and the cipher made from that key. Session export reads the
+// key here, because a cipher does not give its key back. The caller serializes the methods.
 type keyedCipher struct {
 	key   Key
 	aead  cipher.AEAD  // nil: erased
@@ -21,8 +21,8 @@ func (c *keyedCipher) init(key *Key) {
 	clear(key[:])
 }
 
-// erase overwrites the key. The cipher's own copy is overwritten when the last loan has ended, so that no message is ever sealed
-// under a half-erased key.
+// erase overwrites the key. The cipher's own copy is overwritten when the last loan has ended, so that no message is
+// ever sealed under a half-erased key.
 func (c *keyedCipher) erase() {
 	if c.aead == nil {
 		return
@@ -39,8 +39,8 @@ func (c *keyedCipher) lend() cipherLoan {
 	return cipherLoan{c.aead, &c.users}
 }
 
-// cipherLoan keeps the cipher of a keyedCipher intact until end is called, even if the keyedCipher is erased meanwhile. A cipher
-// has no state besides its key, so several goroutines may use it at once.
+// cipherLoan keeps the cipher of a keyedCipher intact until end is called, even if the keyedCipher is erased meanwhile.
+// A cipher has no state besides its key, so several goroutines may use it at once.
 type cipherLoan struct {
 	aead  cipher.AEAD
 	users *atomic.Int32
@@ -54,8 +54,9 @@ func (l *cipherLoan) end() {
 	*l = cipherLoan{}
 }
 
-// eraseAEAD overwrites the key inside x/crypto's cipher, which has no method for that. It relies on a struct whose first field is
-// the key. If that ever changes, the cipher's copy is left to the garbage collector and a test fails, but sessions are unaffected.
+// eraseAEAD overwrites the key inside x/crypto's cipher, which has no method for that. It relies on a struct whose
+// first field is the key. If that ever changes, the cipher's copy is left to the garbage collector and a test fails,
+// but sessions are unaffected.
 func eraseAEAD(aead cipher.AEAD) {
 	if key := aeadKey(aead); key != nil {
 		clear(key[:])

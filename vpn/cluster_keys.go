@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// ClusterKey is one of the cluster's WireGuard keys. There are several during a key rotation, until all devices have new
-// configuration files.
+// ClusterKey is one of the cluster's WireGuard keys. There are several during a key rotation, until all devices have
+// new configuration files.
 type ClusterKey struct {
 	Private Key
 	First   bool // this is the cluster's original key; exported sessions do not name it, to save space
@@ -17,8 +17,9 @@ type ClusterKey struct {
 type clusterIdentity struct {
 	*identity
 	cookies *cookies
-	name    Key         // identifies the key in exports: the public key, or zero for the first key
-	retired atomic.Bool // set before the keypairs under this key are erased; check it under the peer's lock before adding one
+	name    Key // identifies the key in exports: the public key, or zero for the first key
+	// set before the keypairs under this key are erased; check it under the peer's lock before adding one
+	retired atomic.Bool
 }
 
 // clusterIdentities holds the cluster keys that the engine accepts handshakes for.
@@ -47,8 +48,8 @@ func (c *clusterIdentities) named(m []byte) *clusterIdentity {
 	return c.find(func(id *clusterIdentity) bool { return checkMAC1(&id.mac1Key, m) })
 }
 
-// of returns the cluster key that m is addressed to. The caller must have checked m with c.addressed. If the key has been
-// retired since that check, another key is returned, which will fail to decrypt m.
+// of returns the cluster key that m is addressed to. The caller must have checked m with c.addressed. If the key has
+// been retired since that check, another key is returned, which will fail to decrypt m.
 func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	all := c.all()
 	for _, id := range all[1:] {
@@ -59,12 +60,14 @@ func (c *clusterIdentities) of(m []byte) *clusterIdentity {
 	return all[0]
 }
 
-// SetClusterKeys replaces the cluster keys that the engine accepts; the initial keys come from Config. keys[0] is the current key.
-// Sessions and imports that use a removed key are closed before SetClusterKeys returns. On error, nothing changes.
+// SetClusterKeys replaces the cluster keys that the engine accepts; the initial keys come from Config. keys[0] is the
+// current key. Sessions and imports that use a removed key are closed before SetClusterKeys returns. On error, nothing
+// changes.
 //
-// If an initiation uses an old key, its timestamp is recorded only once the handshake is confirmed. The reason is that an old key
-// may have leaked. Anyone with a cluster private key can forge a device's initiation, but cannot finish the handshake. If the
-// gateway recorded a forged timestamp from the future, it would refuse the device's real initiations as too old.
+// If an initiation uses an old key, its timestamp is recorded only once the handshake is confirmed. The reason is that
+// an old key may have leaked. Anyone with a cluster private key can forge a device's initiation, but cannot finish the
+// handshake. If the gateway recorded a forged timestamp from the future, it would refuse the device's real initiations
+// as too old.
 func (e *Engine) SetClusterKeys(keys ...ClusterKey) error {
 	e.identities.mu.Lock()
 	defer e.identities.mu.Unlock()
@@ -107,8 +110,8 @@ func newClusterIdentity(k ClusterKey) (*clusterIdentity, error) {
 	return id, nil
 }
 
-// retire erases all state derived from a key. The key itself is left to the garbage collector, because crypto/ecdh cannot erase
-// it.
+// retire erases all state derived from a key. The key itself is left to the garbage collector, because crypto/ecdh
+// cannot erase it.
 func (e *Engine) retire(id *clusterIdentity) {
 	id.retired.Store(true)
 	e.imports.dropUnder(id)
@@ -120,8 +123,8 @@ func (e *Engine) retire(id *clusterIdentity) {
 	e.staticSecrets.erase()
 }
 
-// eraseUnder erases the keypairs and the secret that p has derived from the cluster key id. It leaves p's current keypair in place,
-// and reports whether that keypair was derived from id.
+// eraseUnder erases the keypairs and the secret that p has derived from the cluster key id. It leaves p's current
+// keypair in place, and reports whether that keypair was derived from id.
 func (e *Engine) eraseUnder(p *peer, id *clusterIdentity) (inUse bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -163,9 +166,9 @@ func (e *Engine) likelyIdentity(p *peer) *clusterIdentity {
 	return e.identities.current()
 }
 
-// initiateUnderOtherKeys repeats the initiation that was just sent, once for each of the other cluster keys. The engine does
-// not know which key a silent device has in its configuration file. The device answers the initiation under its key and
-// ignores the rest. Nothing is sent for an ordinary rekey.
+// initiateUnderOtherKeys repeats the initiation that was just sent, once for each of the other cluster keys. The engine
+// does not know which key a silent device has in its configuration file. The device answers the initiation under its
+// key and ignores the rest. Nothing is sent for an ordinary rekey.
 func (e *Engine) initiateUnderOtherKeys(p *peer, q initiationRequest, to []*endpoint) {
 	if kp := p.current.Load(); kp != nil && kp.confirmed.Load() && !q.retry && q.target == nil {
 		return

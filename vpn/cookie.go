@@ -12,10 +12,11 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 )
 
-// cookies creates and checks the cookies with which a device proves its source address under load (whitepaper §5.4.7). Gateways
-// accept each other's cookies without coordination, because the secrets are derived from the cluster's private key and a two-minute
-// time slot. Cookies of the two adjacent slots are accepted too, so clocks may differ by up to two minutes. The slot is computed
-// from the host's clock, not from Config.Now: if the host's clock is set back, Config.Now may stand still.
+// cookies creates and checks the cookies with which a device proves its source address under load (whitepaper §5.4.7).
+// Gateways accept each other's cookies without coordination, because the secrets are derived from the cluster's private
+// key and a two-minute time slot. Cookies of the two adjacent slots are accepted too, so clocks may differ by up to two
+// minutes. The slot is computed from the host's clock, not from Config.Now: if the host's clock is set back, Config.Now
+// may stand still.
 type cookies struct {
 	aead    cipher.AEAD // encrypts cookie replies
 	key     [32]byte    // the secrets are derived from this key
@@ -71,7 +72,8 @@ func cookie(secret *[32]byte, of netip.AddrPort) [macSize]byte {
 	return mac(secret[:], b[:])
 }
 
-// checkMAC2 reports whether an initiation's mac2 proves that the sender has received a cookie at the given source address.
+// checkMAC2 reports whether an initiation's mac2 proves that the sender has received a cookie at the given source
+// address.
 func (c *cookies) checkMAC2(m []byte, from netip.AddrPort, now time.Time) bool {
 	at := len(m) - macSize
 	if [macSize]byte(m[at:]) == [macSize]byte{} {
@@ -132,8 +134,8 @@ func (e *Engine) sendCookie(d *handshakeMessage) {
 	}
 }
 
-// putMACs adds mac1 to a handshake message for p, and mac2 if there is a fresh cookie (whitepaper §5.4.4). Called with p.mu
-// held.
+// putMACs adds mac1 to a handshake message for p, and mac2 if there is a fresh cookie (whitepaper §5.4.4). Called with
+// p.mu held.
 func (e *Engine) putMACs(p *peer, m []byte) {
 	p.lastMAC1, p.hasLastMAC1 = putMAC1(&p.mac1Key, m), true
 	if p.cookieAt != 0 && e.now()-p.cookieAt < cookieLifetime {

@@ -1,10 +1,10 @@
-// Package vpn is the gateway's WireGuard engine: it does the handshakes with devices, encrypts and decrypts their packets,
-// and moves sessions between gateways without a handshake. It speaks the unchanged protocol with stock clients (J. A.
-// Donenfeld, "WireGuard: Next Generation Kernel Network Tunnel", the whitepaper, revision e2da747).
+// Package vpn is the gateway's WireGuard engine: it does the handshakes with devices, encrypts and decrypts their
+// packets, and moves sessions between gateways without a handshake. It speaks the unchanged protocol with stock clients
+// (J. A. Donenfeld, "WireGuard: Next Generation Kernel Network Tunnel", the whitepaper, revision e2da747).
 //
-// The package knows nothing about clusters. Callbacks in [Config] say which devices are enrolled ([LookupFunc]) and which
-// gateway answers an initiation ([SteerFunc]). The caller uses [Engine.Pause], [Engine.Drop] and [Engine.Initiate] when a
-// device moves to another gateway.
+// The package knows nothing about clusters. Callbacks in [Config] say which devices are enrolled ([LookupFunc]) and
+// which gateway answers an initiation ([SteerFunc]). The caller uses [Engine.Pause], [Engine.Drop] and
+// [Engine.Initiate] when a device moves to another gateway.
 //
 //	UDP ─► transport  ─► index ─► decrypt ─► replay window ─► allowed IP ─► TUN      receive.go, one goroutine per socket
 //	   └─► handshake  ─► mac1 ─► cookie ─► fair queues ─► worker ─► SteerFunc        handshake_queue.go, respond.go
@@ -21,13 +21,13 @@
 //	     └──────────► initiating ─ 90 s ─► (nothing)             │   ▼
 //	                       └─────────────────────────────────────┘  (nothing)
 //
-// The source address of an unconfirmed initiation is only a candidate: the response goes there, but data keeps going to the
-// confirmed address until a packet proves possession of the new keys.
+// The source address of an unconfirmed initiation is only a candidate: the response goes there, but data keeps going to
+// the confirmed address until a packet proves possession of the new keys.
 //
-// Locks are never held across a callback or a system call. Lock order: peer.mu before any other lock, and importedSessions.mu
-// before opener.mu. Engine.mu, handshakeQueue.mu and Engine.life are held alone. As an exception, Reopen opens the port under
-// Engine.life.
+// Locks are never held across a callback or a system call. Lock order: peer.mu before any other lock, and
+// importedSessions.mu before opener.mu. Engine.mu, handshakeQueue.mu and Engine.life are held alone. As an exception,
+// Reopen opens the port under Engine.life.
 //
-// docs/design/engine.md explains floods, batching, faults and the transfer of sessions. docs/design/wireguard.md lists every rule of the
-// protocol with its file and tests.
+// docs/design/engine.md explains floods, batching, faults and the transfer of sessions. docs/design/wireguard.md lists
+// every rule of the protocol with its file and tests.
 package vpn

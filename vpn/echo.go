@@ -9,8 +9,9 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// Echoes are test packets of a chosen size that follow the path of device packets: into the TUN, or to another gateway's
-// WireGuard port. They add no cost to other packets, because only packets that would be dropped are checked for echo responses.
+// Echoes are test packets of a chosen size that follow the path of device packets: into the TUN, or to another
+// gateway's WireGuard port. They add no cost to other packets, because only packets that would be dropped are checked
+// for echo responses.
 
 // MinEchoSize is the minimum size of an echo, in bytes.
 const MinEchoSize = 64
@@ -46,8 +47,8 @@ func (t *echoTable) exchange(ctx context.Context, send func(id uint32)) (mtu int
 	}
 }
 
-// respond delivers the response to an echo and reports whether the echo was waiting. mtu is 0 for a reply, or else the MTU that
-// the echo exceeded.
+// respond delivers the response to an echo and reports whether the echo was waiting. mtu is 0 for a reply, or else the
+// MTU that the echo exceeded.
 func (t *echoTable) respond(id uint32, mtu int) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -59,9 +60,9 @@ func (t *echoTable) respond(id uint32, mtu int) bool {
 	return ok
 }
 
-// EchoHost writes an ICMP echo request of the given size in bytes to the TUN, as if a device had sent it. It reports whether the
-// reply arrives before ctx is done. The source address must not belong to a device. Like a device, EchoHost retries with a
-// smaller size if path MTU discovery (RFC 1191) requires it.
+// EchoHost writes an ICMP echo request of the given size in bytes to the TUN, as if a device had sent it. It reports
+// whether the reply arrives before ctx is done. The source address must not belong to a device. Like a device, EchoHost
+// retries with a smaller size if path MTU discovery (RFC 1191) requires it.
 func (e *Engine) EchoHost(ctx context.Context, from, to netip.Addr, size int) bool {
 	for size >= MinEchoSize {
 		mtu, responded := e.echoes.exchange(ctx, func(id uint32) {
@@ -92,9 +93,9 @@ func (e *Engine) takeEcho(pkt []byte) bool {
 	return ok && e.echoes.respond(id, mtu)
 }
 
-// EchoPartner sends an echo to a gateway that was passed to Probe, and reports whether the complete echo returns before ctx is
-// done. The echo's datagram is as large as a datagram that carries a packet of the given size in bytes. The size must be at
-// least MinEchoSize.
+// EchoPartner sends an echo to a gateway that was passed to Probe, and reports whether the complete echo returns before
+// ctx is done. The echo's datagram is as large as a datagram that carries a packet of the given size in bytes. The size
+// must be at least MinEchoSize.
 func (e *Engine) EchoPartner(ctx context.Context, id PartnerID, size int) bool {
 	p := e.channels.partner(id)
 	if p == nil {
@@ -108,6 +109,6 @@ func (e *Engine) EchoPartner(ctx context.Context, id PartnerID, size int) bool {
 	return responded
 }
 
-// SetLinkMTU sets the size of the largest packet that fits into a datagram to another gateway; 0: no limit. The trunk then
-// clamps the TCP MSS, and sends larger packets over the mesh fallback.
+// SetLinkMTU sets the size of the largest packet that fits into a datagram to another gateway; 0: no limit. The trunk
+// then clamps the TCP MSS, and sends larger packets over the mesh fallback.
 func (e *Engine) SetLinkMTU(id PartnerID, size int) { e.trunkTo(id).mtu.Store(int32(size)) }

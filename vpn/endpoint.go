@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// headStart is how long a directly sent handshake message may go unanswered before it is also sent through the proxy. The
-	// device follows the copy that arrives first.
+	// headStart is how long a directly sent handshake message may go unanswered before it is also sent through the
+	// proxy. The device follows the copy that arrives first.
 	headStart = 100 * time.Millisecond
 	// DirectTrial is the minimum time for which Route.Direct is tried.
 	DirectTrial = time.Second
@@ -25,10 +25,10 @@ type Route struct {
 	Local netip.Addr     // the address that the device sends to and replies come from; invalid: the kernel chooses
 	Proxy PartnerID      // the entry gateway, or zero for this gateway; if set, a Channel with this route must be open
 
-	// Direct is an address at which the device may be reachable without the proxy. If Direct is valid, a trial begins, during which
-	// each message is sent to Direct first and then through the proxy. A device that gets both copies drops the later copy as a
-	// replay, and replies on the path of the earlier copy. The trial ends when a message arrives from Direct, or when a message
-	// arrives through the proxy after DirectTrial has elapsed.
+	// Direct is an address at which the device may be reachable without the proxy. If Direct is valid, a trial begins,
+	// during which each message is sent to Direct first and then through the proxy. A device that gets both copies
+	// drops the later copy as a replay, and replies on the path of the earlier copy. The trial ends when a message
+	// arrives from Direct, or when a message arrives through the proxy after DirectTrial has elapsed.
 	Direct netip.AddrPort
 	// DirectLocal is the local address to use with Direct.
 	DirectLocal netip.Addr
@@ -63,15 +63,17 @@ func (e *Engine) directEndpoint(addr netip.AddrPort, local netip.Addr) (*endpoin
 	return newEndpoint(ep), nil
 }
 
-// withTrial returns an endpoint that sends on the given direct route first, and then through channel c (see Route.Direct). It
-// returns the channel's plain endpoint if the direct route is unusable, or if the device is on a TCP stream. Such a device may be
-// able to receive UDP but unable to answer over UDP.
+// withTrial returns an endpoint that sends on the given direct route first, and then through channel c (see
+// Route.Direct). It returns the channel's plain endpoint if the direct route is unusable, or if the device is on a TCP
+// stream. Such a device may be able to receive UDP but unable to answer over UDP.
 func (e *Engine) withTrial(c *channel, to Route, d time.Duration) *endpoint {
 	direct, err := e.directEndpoint(to.Addr, to.Local)
 	if err != nil || IsStream(c.Addr) || IsStream(to.Addr) {
 		return c.device
 	}
-	return &endpoint{Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: e.now() + d}
+	return &endpoint{
+		Endpoint: c.device.Endpoint, addr: c.Addr, src: c.Local, via: c, direct: direct, trialEnd: e.now() + d,
+	}
 }
 
 // route returns e as a Route, without Direct.
@@ -88,15 +90,15 @@ func (e *endpoint) leadsTo(addr netip.AddrPort) bool {
 	return e.addr == addr || (e.direct != nil && e.direct.addr == addr)
 }
 
-// answers reports whether e is still the right endpoint for replying to a message from the given source. An endpoint whose
-// source was refused is not, because its interface may have been replaced.
+// answers reports whether e is still the right endpoint for replying to a message from the given source. An endpoint
+// whose source was refused is not, because its interface may have been replaced.
 func (e *endpoint) answers(from conn.Endpoint, now time.Duration) bool {
 	return e.addr == addrPort(from) && e.src == from.SrcIP() && e.via == channelOf(from) &&
 		e.bare.Load() == nil && (e.direct == nil || now < e.trialEnd)
 }
 
-// TryDirect starts a trial of a direct route (see Route.Direct) for at least d, and sends a keepalive. It does nothing unless
-// the device is proxied.
+// TryDirect starts a trial of a direct route (see Route.Direct) for at least d, and sends a keepalive. It does nothing
+// unless the device is proxied.
 func (e *Engine) TryDirect(k Key, to Route, d time.Duration) {
 	p := e.peer(k)
 	if p == nil {
@@ -114,8 +116,8 @@ func (e *Engine) TryDirect(k Key, to Route, d time.Duration) {
 	}
 }
 
-// mayHaveHeldBack reports whether our part of a handshake that was answered on the given route may have been delayed by headStart.
-// Called with p.mu held.
+// mayHaveHeldBack reports whether our part of a handshake that was answered on the given route may have been delayed by
+// headStart. Called with p.mu held.
 func (p *peer) mayHaveHeldBack(from *endpoint) bool {
 	return from.via != nil && slices.ContainsFunc(p.destinations(), func(e *endpoint) bool { return e.direct != nil })
 }
@@ -158,7 +160,8 @@ type heldHandshake struct {
 	via      *channel
 }
 
-// sendHandshake sends an initiation or a response. During a trial it sends directly, and delays the copy through the proxy.
+// sendHandshake sends an initiation or a response. During a trial it sends directly, and delays the copy through the
+// proxy.
 func (e *Engine) sendHandshake(p *peer, m []byte, to *endpoint) bool {
 	if to.direct == nil {
 		return e.send([][]byte{m}, to)
@@ -180,7 +183,8 @@ func (e *Engine) sendHeld(p *peer) {
 	p.mu.Lock()
 	h := p.held
 	p.held = nil
-	awaited := h != nil && ((p.next != nil && p.next.local == h.index) || (p.pending != nil && p.pending.local == h.index))
+	awaited := h != nil &&
+		((p.next != nil && p.next.local == h.index) || (p.pending != nil && p.pending.local == h.index))
 	p.mu.Unlock()
 	switch {
 	case !awaited:
@@ -191,13 +195,14 @@ func (e *Engine) sendHeld(p *peer) {
 	}
 }
 
-// endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. All fields except endpoint.single and
-// endpoint.bare are immutable.
+// endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. All fields except
+// endpoint.single and endpoint.bare are immutable.
 type endpoint struct {
 	conn.Endpoint
-	addr   netip.AddrPort
-	src    netip.Addr                    // our address that the device sends to; invalid: not known
-	single atomic.Bool                   // the kernel refused a batch: send messages one by one until the next handshake
+	addr netip.AddrPort
+	src  netip.Addr // our address that the device sends to; invalid: not known
+	// the kernel refused a batch: send messages one by one until the next handshake
+	single atomic.Bool
 	bare   atomic.Pointer[conn.Endpoint] // the endpoint without src, once the kernel has refused src; else nil
 
 	via      *channel      // the proxy channel, or nil; if set, addr and src are as the proxy sees them
@@ -215,9 +220,10 @@ func newEndpoint(ep conn.Endpoint) *endpoint {
 	return &endpoint{Endpoint: ep, addr: addrPort(ep), src: ep.SrcIP()}
 }
 
-// withoutSource returns ep in a form that lets the kernel choose the source address, or nil if ep has no source. It is called after
-// sending from ep.src has failed, since the host may have lost that address or its interface. Each send tries ep.src first. The
-// address may return, and a device whose firewall admits no other address cannot send until it has heard from ep.src again.
+// withoutSource returns ep in a form that lets the kernel choose the source address, or nil if ep has no source. It is
+// called after sending from ep.src has failed, since the host may have lost that address or its interface. Each send
+// tries ep.src first. The address may return, and a device whose firewall admits no other address cannot send until it
+// has heard from ep.src again.
 func (e *Engine) withoutSource(ep *endpoint) conn.Endpoint {
 	if bare := ep.bare.Load(); bare != nil {
 		return *bare

@@ -36,8 +36,9 @@ func (e *PortError) Unwrap() error { return e.Err }
 
 // Engine is the WireGuard engine behind one UDP port. All methods may be called at any time from any goroutine.
 type Engine struct {
-	cfg     Config
-	start   time.Time                    // zero point of the engine's clock; an hour before New, so that 0 can mean never
+	cfg Config
+	// zero point of the engine's clock; an hour before New, so that 0 can mean never
+	start   time.Time
 	dev     atomic.Pointer[wgtun.Device] // written by New and Reopen
 	receive []conn.ReceiveFunc
 	port    uint16
@@ -184,10 +185,10 @@ func (e *Engine) open() (err error) {
 	return nil
 }
 
-// Run moves packets until ctx is done, and then returns nil. It returns an error that wraps ErrSocket or ErrTUN if the port or
-// the TUN was closed or set down externally, or has failed continuously for 5 s. Sessions survive such an error, and the caller
-// may call Reopen. Any other socket or TUN error is counted, and the failed operation is retried. The port and the TUN are
-// closed when Run returns.
+// Run moves packets until ctx is done, and then returns nil. It returns an error that wraps ErrSocket or ErrTUN if the
+// port or the TUN was closed or set down externally, or has failed continuously for 5 s. Sessions survive such an
+// error, and the caller may call Reopen. Any other socket or TUN error is counted, and the failed operation is retried.
+// The port and the TUN are closed when Run returns.
 func (e *Engine) Run(ctx context.Context) error {
 	closeIO, err := e.beginRun()
 	if err != nil {
@@ -214,12 +215,12 @@ func (e *Engine) Run(ctx context.Context) error {
 	return group.Wait()
 }
 
-// workers returns the number of handshake workers. One processor is reserved for packets: when handshakes keep all processors
-// busy, Go's scheduler polls the sockets only every 10 ms.
+// workers returns the number of handshake workers. One processor is reserved for packets: when handshakes keep all
+// processors busy, Go's scheduler polls the sockets only every 10 ms.
 func workers(processors int) int { return max(1, processors-1) }
 
-// beginRun marks the engine as running, or fails if it cannot run now. It returns the function that closes the bind and the
-// TUN.
+// beginRun marks the engine as running, or fails if it cannot run now. It returns the function that closes the bind and
+// the TUN.
 func (e *Engine) beginRun() (closeIO func() error, err error) {
 	e.life.Lock()
 	defer e.life.Unlock()
@@ -269,8 +270,8 @@ func (e *Engine) notify(ctx context.Context) error {
 	}
 }
 
-// Close stops Run and waits for it, closes the port and the TUN, and erases all keys. No events are reported afterwards. It
-// returns the error from closing the port and the TUN, even if Run closed them.
+// Close stops Run and waits for it, closes the port and the TUN, and erases all keys. No events are reported
+// afterwards. It returns the error from closing the port and the TUN, even if Run closed them.
 func (e *Engine) Close() error {
 	e.life.Lock()
 	if !e.life.isClosed {
@@ -305,9 +306,9 @@ func (e *Engine) now() time.Duration {
 	return time.Since(e.start) + time.Duration(e.clockAdvance.Load())
 }
 
-// SetSendDeadline allows handshake and transport messages to be sent until deadline. Derive deadline from time.Now, so that wall
-// clock steps do not affect it. The zero time stops sending at once, and nothing is sent before the first call. After the
-// deadline, data is dropped and handshakes are retried.
+// SetSendDeadline allows handshake and transport messages to be sent until deadline. Derive deadline from time.Now, so
+// that wall clock steps do not affect it. The zero time stops sending at once, and nothing is sent before the first
+// call. After the deadline, data is dropped and handshakes are retried.
 func (e *Engine) SetSendDeadline(deadline time.Time) {
 	if deadline.IsZero() {
 		e.sendDeadline.Store(0)
@@ -316,8 +317,8 @@ func (e *Engine) SetSendDeadline(deadline time.Time) {
 	e.sendDeadline.Store(int64(deadline.Sub(e.start)) + e.clockAdvance.Load())
 }
 
-// AdvanceClock adds d, the time for which the host was suspended, to the engine's clock, because the monotonic clock stops
-// during a suspend. Keys age by d, and the send deadline may pass. It ignores d <= 0.
+// AdvanceClock adds d, the time for which the host was suspended, to the engine's clock, because the monotonic clock
+// stops during a suspend. Keys age by d, and the send deadline may pass. It ignores d <= 0.
 func (e *Engine) AdvanceClock(d time.Duration) {
 	if d <= 0 {
 		return
@@ -326,8 +327,9 @@ func (e *Engine) AdvanceClock(d time.Duration) {
 	wake(e.schedule.wake)
 }
 
-// send sends sealed messages unless the send deadline has passed, and reports whether it sent them. The deadline is checked once per
-// batch, after sealing, as late as possible. A process that was stopped past the deadline thus sends nothing when it resumes.
+// send sends sealed messages unless the send deadline has passed, and reports whether it sent them. The deadline is
+// checked once per batch, after sealing, as late as possible. A process that was stopped past the deadline thus sends
+// nothing when it resumes.
 func (e *Engine) send(messages [][]byte, to *endpoint) bool {
 	if to.via != nil {
 		return (to.direct == nil || e.send(messages, to.direct)) && e.sendThrough(to.via, messages)
@@ -366,8 +368,8 @@ func (e *Engine) sendUnfenced(messages [][]byte, to *endpoint) {
 	}
 }
 
-// tooLarge reports whether the kernel may have refused a batch because its segments exceed the path MTU: segmentation offload
-// does not fragment. The errno depends on the kernel version.
+// tooLarge reports whether the kernel may have refused a batch because its segments exceed the path MTU: segmentation
+// offload does not fragment. The errno depends on the kernel version.
 func tooLarge(err error) bool {
 	return errors.Is(err, syscall.EMSGSIZE) || errors.Is(err, syscall.EINVAL)
 }
@@ -387,18 +389,19 @@ func (e *Engine) sendFailed(to *endpoint, err error) {
 // fenced reports whether the send deadline has passed.
 func (e *Engine) fenced() bool { return int64(e.now()) >= e.sendDeadline.Load() }
 
-// Run wraps one of these errors if it stops before its context is done. Sessions are kept; call Reopen and Run to continue them.
+// Run wraps one of these errors if it stops before its context is done. Sessions are kept; call Reopen and Run to
+// continue them.
 var (
 	ErrSocket = errors.New("UDP socket failed")
 	ErrTUN    = errors.New("TUN failed")
 )
 
-// minDownTime is how long the TUN must be down to count as failed. The delay is needed because the TUN also reports being down
-// briefly during setup.
+// minDownTime is how long the TUN must be down to count as failed. The delay is needed because the TUN also reports
+// being down briefly during setup.
 const minDownTime = time.Second
 
-// Reopen reopens the port and replaces the TUN after Run has returned ErrSocket or ErrTUN, so that Run can be called again. The
-// Engine takes ownership of dev, even if Reopen fails. Reopen may be retried after an error.
+// Reopen reopens the port and replaces the TUN after Run has returned ErrSocket or ErrTUN, so that Run can be called
+// again. The Engine takes ownership of dev, even if Reopen fails. Reopen may be retried after an error.
 func (e *Engine) Reopen(dev wgtun.Device) error {
 	e.life.Lock()
 	defer e.life.Unlock()

@@ -12,10 +12,10 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// A flow that is masqueraded works only at the exit that has its NAT mapping. So the gateway that serves a device pins each flow to
-// the exit at which the flow began. A server expects a client's further flows from the same address, so the device also has an
-// affinity for each network: the exit that its new flows take. Pins and affinities move with the device. What becomes of them depends
-// on the state of the exit:
+// A flow that is masqueraded works only at the exit that has its NAT mapping. So the gateway that serves a device pins
+// each flow to the exit at which the flow began. A server expects a client's further flows from the same address, so
+// the device also has an affinity for each network: the exit that its new flows take. Pins and affinities move with the
+// device. What becomes of them depends on the state of the exit:
 //
 //	                pinned flows                                new flows
 //	ExitUp          stay                                        follow the affinity
@@ -25,15 +25,15 @@ import (
 //	ExitAway        likewise                                    take another exit, but the affinity stays
 //	ExitLost        TCP is reset; other flows take a new exit   take another exit, and the affinity moves
 //
-// Pings and DNS queries follow an affinity, but never wait for an exit, and do not keep an affinity alive. For the flows that a
-// network opens, see inbound.go.
+// Pings and DNS queries follow an affinity, but never wait for an exit, and do not keep an affinity alive. For the
+// flows that a network opens, see inbound.go.
 
 // Exits says at which gateways the flows of devices leave the cluster.
 type Exits struct {
 	Self PartnerID
 
-	// Networks are the address ranges that only certain gateways reach. The other addresses count as two more networks, whose first
-	// exit is this gateway: the private addresses, which a distant gateway may not reach, and the rest.
+	// Networks are the address ranges that only certain gateways reach. The other addresses count as two more networks,
+	// whose first exit is this gateway: the private addresses, which a distant gateway may not reach, and the rest.
 	Networks []Network
 
 	// Gateways describes each gateway, including this one. A missing gateway is lost.
@@ -80,7 +80,8 @@ type NetworkMode uint8
 const (
 	Masqueraded NetworkMode = iota // the exit's own address: no other exit can continue a flow
 	Routed                         // the device's address: any exit can continue a flow
-	SharedNAT                      // an address that moves between the exits with its NAT mappings: flows follow the first exit
+	// an address that moves between the exits with its NAT mappings: flows follow the first exit
+	SharedNAT
 )
 
 // SetExits replaces the exits. It does not retain e. Before the first call, all flows leave at this gateway.
@@ -171,7 +172,8 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	t.byID = map[filter.NetworkID]*network{privateID: &t.private, elsewhereID: &t.elsewhere}
 	for id := range e.Gateways {
 		x := exitOf(id)
-		other := t.gateways[x.name] // if two gateways have the same name, the choice must not change from one table to the next
+		// if two gateways have the same name, the choice must not change from one table to the next
+		other := t.gateways[x.name]
 		if cmp.Or(cmp.Compare(x.state, other.state), bytes.Compare(x.id[:], other.id[:])) > 0 {
 			t.gateways[x.name] = x
 		}
@@ -196,8 +198,8 @@ func (t *exitTable) networkOf(a netip.Addr) *network {
 	return &t.elsewhere
 }
 
-// pinned returns the exit with the given name, and its state for flows to network n. A gateway that is up but no longer an exit of
-// a named network is lost for that network.
+// pinned returns the exit with the given name, and its state for flows to network n. A gateway that is up but no longer
+// an exit of a named network is lost for that network.
 func (t *exitTable) pinned(n *network, name filter.Exit) exit {
 	for i := range n.exits {
 		if n.exits[i].name == name {
@@ -237,9 +239,10 @@ func (n *network) mayKeep(e exit) bool {
 	return true
 }
 
-// needs reports whether a flow from a device's address to the network works only at the exit ex to which it is pinned. That is so
-// unless both ex and the exit for new flows keep the device's address. Nothing is known about a gateway that has left the cluster, so
-// the new exit alone decides then. In a SharedNAT network, only the flows that are older than that mode have pins.
+// needs reports whether a flow from a device's address to the network works only at the exit ex to which it is pinned.
+// That is so unless both ex and the exit for new flows keep the device's address. Nothing is known about a gateway that
+// has left the cluster, so the new exit alone decides then. In a SharedNAT network, only the flows that are older than
+// that mode have pins.
 func (n *network) needs(e exit, device netip.Addr) bool {
 	switch {
 	case n.mode == Routed:
@@ -257,7 +260,8 @@ func (e *Engine) exitHop(f *policy, from *peer, p *filter.Packet, now time.Durat
 	pin, renewed := flows.UsePin(p, filter.FromDevice, now)
 	if pin.Exit != 0 && !p.Starts() {
 		switch ex := t.exitOfFlow(n, pin, p.Protocol); {
-		case p.IsFragment() && !pin.Inbound && !n.needs(ex, p.Src): // later fragments may come first, and must take the same way
+		// later fragments may come first, and must take the same way
+		case p.IsFragment() && !pin.Inbound && !n.needs(ex, p.Src):
 		case ex.state.carries():
 			if renewed {
 				n.renewAffinity(flows, pin, now)
@@ -309,8 +313,8 @@ func (t *exitTable) exitForQuery(f *policy, n *network, flows *filter.Flows, p *
 	return n.exits[0]
 }
 
-// exitForFlow returns the exit for a new flow from a device's address, and updates the device's affinity. The network has exits and
-// an ID. If the result is in the state ExitRestarting, the flow must wait.
+// exitForFlow returns the exit for a new flow from a device's address, and updates the device's affinity. The network
+// has exits and an ID. If the result is in the state ExitRestarting, the flow must wait.
 func (t *exitTable) exitForFlow(n *network, flows *filter.Flows, source netip.Addr, now time.Duration) exit {
 	e := t.pinned(n, flows.Affinity(n.id, now))
 	switch keeps := n.mayKeep(e); {
@@ -327,8 +331,8 @@ func (t *exitTable) exitForFlow(n *network, flows *filter.Flows, source netip.Ad
 	return e
 }
 
-// busiestExit returns the exit for a new affinity: the exit of most of the device's open connections to the network, or else the
-// network's first exit. A silent connection, such as that of FTP, can outlast the affinity.
+// busiestExit returns the exit for a new affinity: the exit of most of the device's open connections to the network, or
+// else the network's first exit. A silent connection, such as that of FTP, can outlast the affinity.
 func (t *exitTable) busiestExit(n *network, flows *filter.Flows, now time.Duration) exit {
 	best, counts := n.exits[0], map[filter.Exit]int{}
 	for _, c := range flows.Connections(now) {
@@ -355,11 +359,12 @@ func (t *exitTable) keepAlive(flows *filter.Flows, p *filter.Packet, now time.Du
 	}
 }
 
-// pinToSender pins the flow of a packet for a device to the gateway that sent the packet, if replies might otherwise leave at
-// another exit. That is so for a source outside the networks, such as the inner address, which is the same at all gateways. It is
-// also so for a connection whose SYN left before the device moved here.
+// pinToSender pins the flow of a packet for a device to the gateway that sent the packet, if replies might otherwise
+// leave at another exit. That is so for a source outside the networks, such as the inner address, which is the same at
+// all gateways. It is also so for a connection whose SYN left before the device moved here.
 //
-// A flow that is pinned to a third gateway stays there, because the sender may be a former owner that only passes the packet on.
+// A flow that is pinned to a third gateway stays there, because the sender may be a former owner that only passes the
+// packet on.
 func (t *exitTable) pinToSender(flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
 	n, name := t.networkOf(p.Src), filter.ExitOf(from)
 	if n.isDeclared() && (!p.SYN || n.mode != Masqueraded) {
@@ -383,8 +388,8 @@ func (t *exitTable) exitOf(c filter.Connection) (e exit, ok bool) {
 	return e, c.Exit != 0 && n.needs(e, c.Device.Addr())
 }
 
-// ExitsInUse counts what ties a device that this gateway serves to each exit: its affinities and its open connections. The result
-// is nil if nothing does.
+// ExitsInUse counts what ties a device that this gateway serves to each exit: its affinities and its open connections.
+// The result is nil if nothing does.
 func (e *Engine) ExitsInUse(device Key) (byExit map[PartnerID]int) {
 	p := e.peer(device)
 	if p == nil || p.paused.Load() {
@@ -416,14 +421,16 @@ func (e *Engine) eachTie(p *peer, visit func(exit)) {
 	})
 }
 
-// ConnectionsAt counts the connections that a reboot of an exit's host would break, for all devices that this gateway serves.
-// Connections are established TCP connections, and flows of other protocols that were used in the last minute, except ping and DNS.
-// After the grace period of a closing exit, those other flows count only if the network has no other exit.
+// ConnectionsAt counts the connections that a reboot of an exit's host would break, for all devices that this gateway
+// serves. Connections are established TCP connections, and flows of other protocols that were used in the last minute,
+// except ping and DNS. After the grace period of a closing exit, those other flows count only if the network has no
+// other exit.
 func (e *Engine) ConnectionsAt(id PartnerID) (n int) {
 	e.eachConnection(e.allPeers(), func(_ *peer, c filter.Connection, ex exit) {
 		switch {
 		case ex.id != id || ex.state == ExitLost:
-		case c.Inbound && ex.state == ExitClosed && c.Protocol != filter.TCP: // only a route in the network can move the flow
+		// only a route in the network can move the flow
+		case c.Inbound && ex.state == ExitClosed && c.Protocol != filter.TCP:
 		default:
 			n++
 		}
@@ -431,7 +438,8 @@ func (e *Engine) ConnectionsAt(id PartnerID) (n int) {
 	return n
 }
 
-// eachConnection calls visit for each connection that depends on its exit. It skips paused peers, which another gateway serves.
+// eachConnection calls visit for each connection that depends on its exit. It skips paused peers, which another gateway
+// serves.
 func (e *Engine) eachConnection(peers []*peer, visit func(*peer, filter.Connection, exit)) {
 	t, now := e.routes.exits.Load(), e.now()
 	for _, p := range peers {

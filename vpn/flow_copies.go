@@ -9,8 +9,8 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// A device's flow table follows its session: the gateway that received the last export gets all flows, and then incremental
-// changes.
+// A device's flow table follows its session: the gateway that received the last export gets all flows, and then
+// incremental changes.
 //
 // The format of a chunk. The length is little endian, and each piece comes from [filter.Flows.Copies].
 //
@@ -42,8 +42,8 @@ type dueFlows struct {
 	peers map[*peer]struct{}
 }
 
-// note records that p's flows may have changed. The packet path calls it once per run of packets. It takes the lock at most once
-// between two exports of p's flows.
+// note records that p's flows may have changed. The packet path calls it once per run of packets. It takes the lock at
+// most once between two exports of p's flows.
 func (d *dueFlows) note(p *peer) {
 	if p.flows.Changed() && !p.successor.noted.Load() {
 		d.mu.Lock()
@@ -65,7 +65,8 @@ func (d *dueFlows) add(p *peer) {
 	wake(d.wake)
 }
 
-// direct sets p's successor. All of p's flows become due if the successor has changed, or if the argument again is true.
+// direct sets p's successor. All of p's flows become due if the successor has changed, or if the argument again is
+// true.
 func (d *dueFlows) direct(p *peer, to uint64, again bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -113,18 +114,19 @@ func (d *dueFlows) lost(peers []*peer) {
 	}
 }
 
-// FlowsChanged returns a channel that receives a value when FlowsDue may have become true. It supports only one receiver.
+// FlowsChanged returns a channel that receives a value when FlowsDue may have become true. It supports only one
+// receiver.
 func (e *Engine) FlowsChanged() <-chan struct{} { return e.dueFlows.wake }
 
 // FlowsDue reports whether ExportFlows may have flows to send to the given incarnation.
 func (e *Engine) FlowsDue(to uint64) bool { return len(e.dueFlows.list(to)) > 0 }
 
-// ExportFlows calls send with the flows that another gateway does not have yet. The first argument is that gateway's incarnation
-// (see [Engine.Incarnation]). If devices are given, ExportFlows exports their flows and makes that gateway their successor.
-// Otherwise it exports the flows of all devices that were last exported to that gateway.
+// ExportFlows calls send with the flows that another gateway does not have yet. The first argument is that gateway's
+// incarnation (see [Engine.Incarnation]). If devices are given, ExportFlows exports their flows and makes that gateway
+// their successor. Otherwise it exports the flows of all devices that were last exported to that gateway.
 //
-// A chunk has at most size bytes; size must be at least 149. Chunks are secret input for ImportFlows, and send must not retain them.
-// ExportFlows returns at the first error from send; unsent flows stay due.
+// A chunk has at most size bytes; size must be at least 149. Chunks are secret input for ImportFlows, and send must not
+// retain them. ExportFlows returns at the first error from send; unsent flows stay due.
 func (e *Engine) ExportFlows(to uint64, size int, send func(chunk []byte) error, devices ...Key) error {
 	var peers []*peer
 	if len(devices) == 0 {
@@ -166,9 +168,9 @@ func (e *Engine) ExportFlows(to uint64, size int, send func(chunk []byte) error,
 	return err
 }
 
-// ImportFlows stores the flows in a chunk from another gateway's ExportFlows. A device's flows take effect once this gateway serves
-// the device, after TakeOver or any handshake. ImportFlows skips devices that are not enrolled, and stops at the first malformed
-// record.
+// ImportFlows stores the flows in a chunk from another gateway's ExportFlows. A device's flows take effect once this
+// gateway serves the device, after TakeOver or any handshake. ImportFlows skips devices that are not enrolled, and
+// stops at the first malformed record.
 func (e *Engine) ImportFlows(chunk []byte) error {
 	for len(chunk) > 0 {
 		if len(chunk) < flowRecordHeader || len(chunk) < flowRecordHeader+int(le.Uint16(chunk[32:])) {
@@ -193,8 +195,8 @@ func (e *Engine) ImportFlows(chunk []byte) error {
 	return nil
 }
 
-// keepPins keeps the flows of a device whose session has expired, if the device is tied to other exits than this gateway. The device
-// may only be asleep.
+// keepPins keeps the flows of a device whose session has expired, if the device is tied to other exits than this
+// gateway. The device may only be asleep.
 func (e *Engine) keepPins(p *peer, now time.Duration) {
 	elsewhere := false
 	if !p.paused.Load() {
@@ -203,7 +205,8 @@ func (e *Engine) keepPins(p *peer, now time.Duration) {
 	m := &e.importedFlows
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !elsewhere || m.byDevice[p.key] != nil || len(m.byDevice) >= maxImportedSessions/2 { // copies from other gateways come first
+	// copies from other gateways come first
+	if !elsewhere || m.byDevice[p.key] != nil || len(m.byDevice) >= maxImportedSessions/2 {
 		return
 	}
 	if m.byDevice == nil {
@@ -226,8 +229,8 @@ type flowCopy struct {
 	until time.Duration
 }
 
-// renew extends the lifetime of a device's copy and returns the copy. If there is no copy, renew creates one, provided that
-// create is true and the table is not full. Otherwise it returns nil.
+// renew extends the lifetime of a device's copy and returns the copy. If there is no copy, renew creates one, provided
+// that create is true and the table is not full. Otherwise it returns nil.
 func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flows {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -246,8 +249,8 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 	return &c.Flows
 }
 
-// giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the device may
-// stay with its current owner. Called with p.mu held.
+// giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the
+// device may stay with its current owner. Called with p.mu held.
 func (m *importedFlows) giveTo(p *peer, now time.Duration) {
 	m.mu.Lock()
 	c := m.byDevice[p.key]

@@ -11,13 +11,14 @@ import (
 //	between a device and a network   at the exit, where the packets cross the TUN
 //	between two devices              at the gateway that serves the device with the lower address
 
-// CountFunc receives consecutive packets of one flow. bytes includes their IP headers, d says which end is the device for which the
-// flow is counted here, and now is a reading of [Engine.Clock]. The packet path calls the function from several goroutines, before
-// it writes the packets to the TUN. The function must not block or retain p.
+// CountFunc receives consecutive packets of one flow. bytes includes their IP headers, d says which end is the device
+// for which the flow is counted here, and now is a reading of [Engine.Clock]. The packet path calls the function from
+// several goroutines, before it writes the packets to the TUN. The function must not block or retain p.
 type CountFunc func(p *filter.Packet, d filter.Direction, packets, bytes int, now time.Duration)
 
-// CountFlows sets the function that counts the forwarded packets; nil stops the counting. Queries to the resolver, control requests
-// and denied packets are not counted. But an exit counts a packet that the gateway of its device denies later.
+// CountFlows sets the function that counts the forwarded packets; nil stops the counting. Queries to the resolver,
+// control requests and denied packets are not counted. But an exit counts a packet that the gateway of its device
+// denies later.
 func (e *Engine) CountFlows(count CountFunc) {
 	if count == nil {
 		e.routes.count.Store(nil)

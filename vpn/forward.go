@@ -18,8 +18,8 @@ import (
 //	a device without a session     nowhere; the sender gets an ICMP error
 //	anything else                  the exit of its flow: a trunk, or the TUN; see exitHop
 //
-// The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both from and to
-// the device.
+// The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both
+// from and to the device.
 
 const dnsPort = 53
 
@@ -48,7 +48,8 @@ const (
 // deviceHop returns the next hop towards the device with address dst, or unreachable.
 func (e *Engine) deviceHop(dst netip.Addr) hop {
 	p := e.allowed.lookup(dst)
-	if p == nil || (p.paused.Load() && !p.transferred.Load()) { // a transferred peer forwards its packets itself, in order
+	// a transferred peer forwards its packets itself, in order
+	if p == nil || (p.paused.Load() && !p.transferred.Load()) {
 		if t := e.routes.owners.lookup(dst); t != nil {
 			return hop{kind: toTrunk, trunk: t}
 		}
@@ -79,8 +80,8 @@ func (f *policy) admits(to *peer, p *filter.Packet, d filter.Direction, now time
 	return passes, facts
 }
 
-// arrives reports whether the filter lets a packet pass that comes for a local device by a trunk, or from the TUN if the trunk is nil.
-// It pins the packet's flow where its replies need that.
+// arrives reports whether the filter lets a packet pass that comes for a local device by a trunk, or from the TUN if
+// the trunk is nil. It pins the packet's flow where its replies need that.
 func (e *Engine) arrives(f *policy, to *peer, by *trunk, p *filter.Packet, d filter.Direction, now time.Duration) bool {
 	passes, facts := f.admits(to, p, d, now)
 	switch {
@@ -98,8 +99,9 @@ func (e *Engine) arrives(f *policy, to *peer, by *trunk, p *filter.Packet, d fil
 	return true
 }
 
-// loops reports whether p is addressed to the outer endpoint of h's device. That happens if the device's endpoint is an address that
-// the host routes into the TUN. The engine would then read its own datagrams from the TUN and encapsulate them again, without end.
+// loops reports whether p is addressed to the outer endpoint of h's device. That happens if the device's endpoint is an
+// address that the host routes into the TUN. The engine would then read its own datagrams from the TUN and encapsulate
+// them again, without end.
 func (h hop) loops(p *filter.Packet) bool {
 	if h.kind != toPeer || p.Protocol != filter.UDP {
 		return false
@@ -118,7 +120,8 @@ func (e *Engine) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop
 	f := e.routes.policy.Load()
 	about, isError := p.About()
 	foreign := e.allowed.lookup(p.Src) != from || (isError && e.allowed.lookup(about) != from)
-	if (foreign && !e.isControl(p.Dst)) || e.isControl(p.Src) { // a client may send control requests from its former address
+	// a client may send control requests from its former address
+	if (foreign && !e.isControl(p.Dst)) || e.isControl(p.Src) {
 		return hop{kind: badSource}
 	}
 	if e.isControl(p.Dst) {
@@ -188,8 +191,8 @@ func (e *Engine) fromHost(p *filter.Packet, now time.Duration) hop {
 	return h
 }
 
-// decision caches the last routing result, so that consecutive packets of a flow need no lookups. It is cleared after each
-// batch, so that changes to rules or routes take effect at once.
+// decision caches the last routing result, so that consecutive packets of a flow need no lookups. It is cleared after
+// each batch, so that changes to rules or routes take effect at once.
 type decision struct {
 	peer   *peer  // the peer that sent the packet
 	trunk  *trunk // the trunk that the packet arrived on, if no peer sent it
@@ -230,7 +233,8 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	}
 	switch h, pkt := last.hop, m[headerSize:][:n]; {
 	case h.kind == toTUN && p.Src.Is6() && e.refuses(pkt), h.kind == unreachable && !e.wanted(pkt):
-		r.finishRun(now)                               // update the endpoint first, so that the error goes to the device's current address
+		// update the endpoint first, so that the error goes to the device's current address
+		r.finishRun(now)
 		e.reply(from, packet.Unreachable(pkt, 0), now) // so that the application falls back to IPv4 at once
 	case h.kind == exitLost:
 		r.finishRun(now)
@@ -345,8 +349,8 @@ func withRoom(packet []byte) []byte {
 	return b
 }
 
-// Send sends a locally generated IP packet to the device with its destination address, whichever gateway serves that device. It
-// copies the packet and does not block.
+// Send sends a locally generated IP packet to the device with its destination address, whichever gateway serves that
+// device. It copies the packet and does not block.
 func (e *Engine) Send(pkt []byte) {
 	pkt, _, dst, ok := packet.ParseIP(pkt)
 	if !ok {
@@ -361,8 +365,8 @@ func (e *Engine) Send(pkt []byte) {
 // unreachablePerSecond limits the ICMP errors of each transmitting goroutine.
 const unreachablePerSecond = 100
 
-// unreachables collects rate-limited ICMP errors for senders behind the TUN whose destination device has no session. It belongs
-// to one transmitting goroutine.
+// unreachables collects rate-limited ICMP errors for senders behind the TUN whose destination device has no session. It
+// belongs to one transmitting goroutine.
 type unreachables struct {
 	errors [][]byte      // to be written, at offset headerSize
 	second time.Duration // start of the current second
@@ -410,8 +414,8 @@ func (e *Engine) refuses(packet []byte) bool {
 	return ok && dev.Refuses(packet)
 }
 
-// reply sends a device the ICMP error or TCP reset for one of its packets, unless the answer is nil. It needs no rate limit: the
-// packet was authenticated, and only its sender gets the answer.
+// reply sends a device the ICMP error or TCP reset for one of its packets, unless the answer is nil. It needs no rate
+// limit: the packet was authenticated, and only its sender gets the answer.
 func (e *Engine) reply(p *peer, answer []byte, now time.Duration) {
 	if answer == nil {
 		return
@@ -429,15 +433,16 @@ func (r *receiver) refuseByTrunk(from *trunk, pkt []byte, now time.Duration) {
 	}
 }
 
-// tooBigInterval is the mean time between two ICMP "packet too big" errors for one device. A burst may use up the allowance of
-// one second.
+// tooBigInterval is the mean time between two ICMP "packet too big" errors for one device. A burst may use up the
+// allowance of one second.
 const tooBigInterval = 10 * time.Millisecond
 
 // mtuOf returns a device's MTU, or the engine's if that is less.
 func (e *Engine) mtuOf(p *peer) int { return min(e.cfg.MTU, cmp.Or(int(p.mtu.Load()), e.cfg.MTU)) }
 
-// fitMTU clamps the MSS in SYNs for a device with a small MTU, and sends an ICMP "packet too big" error for larger packets.
-// Those packets are still sent: the device's link may carry fragments, and not every sender reacts to the error.
+// fitMTU clamps the MSS in SYNs for a device with a small MTU, and sends an ICMP "packet too big" error for larger
+// packets. Those packets are still sent: the device's link may carry fragments, and not every sender reacts to the
+// error.
 func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.Duration) {
 	mtu := t.engine.mtuOf(to)
 	var p, told filter.Packet
@@ -462,8 +467,8 @@ func (t *transmitter) fitMTU(to *peer, buffers [][]byte, sizes []int, now time.D
 	}
 }
 
-// sendAs routes a packet as if a device had sent it, so that it passes the filter and leaves at the exit of its flow. It returns the
-// packet's next hop.
+// sendAs routes a packet as if a device had sent it, so that it passes the filter and leaves at the exit of its flow.
+// It returns the packet's next hop.
 func (t *transmitter) sendAs(from *peer, packet []byte, now time.Duration) hop {
 	var p filter.Packet
 	p.Parse(packet)

@@ -51,8 +51,8 @@ type keys struct {
 	local, remote uint32 // receiver indices: of the gateway and of the device
 }
 
-// incoming is a received initiation whose static key field has been decrypted. The device that it names is authenticated only
-// when the timestamp decrypts too.
+// incoming is a received initiation whose static key field has been decrypted. The device that it names is
+// authenticated only when the timestamp decrypts too.
 type incoming struct {
 	symmetric
 	device    Key
@@ -64,7 +64,10 @@ type incoming struct {
 
 // openInitiation decrypts the device's key in an initiation with valid length, type and mac1. It costs one X25519.
 func (id *identity) openInitiation(m []byte) (*incoming, error) {
-	in := &incoming{symmetric: newSymmetric(id.public), ephemeral: Key(m[8:40]), sender: le.Uint32(m[4:]), timestamp: [28]byte(m[88:116])}
+	in := &incoming{
+		symmetric: newSymmetric(id.public), ephemeral: Key(m[8:40]), sender: le.Uint32(m[4:]),
+		timestamp: [28]byte(m[88:116]),
+	}
 	in.mixHash(m[8:40])
 	in.mixKey(m[8:40])
 	secret, err := id.dh(in.ephemeral)
@@ -88,10 +91,10 @@ func (in *incoming) openTimestamp(static *[32]byte) (ts Timestamp, err error) {
 	return ts, nil
 }
 
-// OpenedInitiationSize is the length of an opened initiation. That is the initiation as received (148 bytes), followed by the
-// result of authenticating it: the chaining key (32), the transcript hash (32) and the timestamp (12). With these, another gateway
-// can respond without repeating two X25519 operations. The chaining key is secret, although session keys also depend on an
-// ephemeral key that the responder has yet to create.
+// OpenedInitiationSize is the length of an opened initiation. That is the initiation as received (148 bytes), followed
+// by the result of authenticating it: the chaining key (32), the transcript hash (32) and the timestamp (12). With
+// these, another gateway can respond without repeating two X25519 operations. The chaining key is secret, although
+// session keys also depend on an ephemeral key that the responder has yet to create.
 const OpenedInitiationSize = initiationSize + 32 + 32 + len(Timestamp{})
 
 // opened returns the opened form of the authenticated initiation m.
@@ -111,7 +114,8 @@ func parseOpened(device Key, b []byte) *incoming {
 	}
 }
 
-// respond creates the response, without MACs, and the keys. It consumes the handshake state and costs three X25519 operations.
+// respond creates the response, without MACs, and the keys. It consumes the handshake state and costs three X25519
+// operations.
 func (in *incoming) respond(device Key, psk *Key, local uint32) (m [responseSize]byte, k keys, err error) {
 	ephemeral := newEphemeral()
 	defer ephemeral.erase()
@@ -151,18 +155,20 @@ func (out *outgoing) erase() {
 	out.ephemeral.erase()
 }
 
-// timedOut reports whether it is too late to accept a response. Without a time limit, an attacker could hold back the response and
-// complete the handshake at any time.
+// timedOut reports whether it is too late to accept a response. Without a time limit, an attacker could hold back the
+// response and complete the handshake at any time.
 //
-// Normally a retransmission replaces the initiation before the limit is reached. The limit matters when the device has completed a
-// handshake of its own in the meantime, because that stops the retransmissions. Even then, a response within the limit must be
-// accepted, because the device relies on the keys from that response.
+// Normally a retransmission replaces the initiation before the limit is reached. The limit matters when the device has
+// completed a handshake of its own in the meantime, because that stops the retransmissions. Even then, a response
+// within the limit must be accepted, because the device relies on the keys from that response.
 func (out *outgoing) timedOut(now time.Duration) bool {
 	return now-out.created > RekeyTimeout+rekeyTimeoutJitter
 }
 
 // initiate creates an initiation, without MACs. It costs two X25519 operations.
-func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Timestamp) (m [initiationSize]byte, out *outgoing, err error) {
+func (id *identity) initiate(
+	r *staticKey, secret *[32]byte, local uint32, ts Timestamp,
+) (m [initiationSize]byte, out *outgoing, err error) {
 	out = &outgoing{symmetric: newSymmetric(r.key), ephemeral: newEphemeral(), local: local, identity: id}
 	le.PutUint32(m[:], typeInitiation)
 	le.PutUint32(m[4:], local)
@@ -181,8 +187,8 @@ func (id *identity) initiate(r *staticKey, secret *[32]byte, local uint32, ts Ti
 	return m, out, nil
 }
 
-// finish authenticates a response with valid length, type and mac1, and derives the keys. out is passed by value, so that a
-// forged response cannot consume the state. It costs two X25519 operations.
+// finish authenticates a response with valid length, type and mac1, and derives the keys. out is passed by value, so
+// that a forged response cannot consume the state. It costs two X25519 operations.
 func (id *identity) finish(out outgoing, psk *Key, m []byte) (k keys, err error) {
 	defer out.erase()
 	out.mixHash(m[12:44])
@@ -265,7 +271,8 @@ type symmetric struct {
 	chain, hash [32]byte
 }
 
-// newSymmetric returns the initial handshake state, with the responder's static key already mixed in. Both sides know that key.
+// newSymmetric returns the initial handshake state, with the responder's static key already mixed in. Both sides know
+// that key.
 func newSymmetric(responder Key) symmetric {
 	return symmetric{initialChain, hash(initialHash[:], responder[:])}
 }
@@ -338,8 +345,8 @@ func mac(key, data []byte) (sum [macSize]byte) {
 
 func mac1Key(public Key) [32]byte { return hash([]byte(labelMAC1), public[:]) }
 
-// checkMAC1 reports whether the mac1 of a handshake message is valid under the given mac1 key. A valid mac1 proves that the
-// sender knows the recipient's public key (whitepaper §5.3).
+// checkMAC1 reports whether the mac1 of a handshake message is valid under the given mac1 key. A valid mac1 proves that
+// the sender knows the recipient's public key (whitepaper §5.3).
 func checkMAC1(key *[32]byte, m []byte) bool {
 	at := len(m) - 2*macSize
 	sum := mac(key[:], m[:at])
@@ -354,9 +361,9 @@ func putMAC1(key *[32]byte, m []byte) [macSize]byte {
 	return sum
 }
 
-// useCIRCL chooses the faster of two libraries for X25519 (RFC 7748), which is most of a handshake's cost. On amd64, CIRCL's
-// assembly takes 60 % of the time of crypto/ecdh. Its portable code is no faster on 64-bit systems, and slower on 32-bit
-// systems. BenchmarkX25519 compares them.
+// useCIRCL chooses the faster of two libraries for X25519 (RFC 7748), which is most of a handshake's cost. On amd64,
+// CIRCL's assembly takes 60 % of the time of crypto/ecdh. Its portable code is no faster on 64-bit systems, and slower
+// on 32-bit systems. BenchmarkX25519 compares them.
 const useCIRCL = runtime.GOARCH == "amd64"
 
 var errLowOrder = errors.New("public key of low order")
@@ -374,7 +381,8 @@ func newPrivateKey(scalar Key, circl bool) (k privateKey) {
 		x25519.KeyGen((*x25519.Key)(&k.public), (*x25519.Key)(&k.scalar))
 		return k
 	}
-	parsed, err := ecdh.X25519().NewPrivateKey(append([]byte(nil), scalar[:]...)) // a copy, so that only this path allocates
+	// a copy, so that only this path allocates
+	parsed, err := ecdh.X25519().NewPrivateKey(append([]byte(nil), scalar[:]...))
 	if err != nil {
 		panic(err) // the key length is correct, so only a FIPS-only build can refuse this curve
 	}

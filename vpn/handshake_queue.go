@@ -12,11 +12,12 @@ import (
 
 const (
 	priorityQueueSize = 4096
-	queueSize         = 1 << 15                    // size of each of the other queues; all devices of a large site may initiate at once
-	maxWait           = RekeyTimeout - time.Second // maximum time in a queue; the sender gives up soon after
-	loadThreshold     = 1024                       // queue length from which a flood triggers cookies
-	floodSuspects     = 64                         // value of handshakeQueue.suspects that indicates a flood
-	loadLatch         = time.Second                // minimum time for which cookies stay required
+	// size of each of the other queues; all devices of a large site may initiate at once
+	queueSize     = 1 << 15
+	maxWait       = RekeyTimeout - time.Second // maximum time in a queue; the sender gives up soon after
+	loadThreshold = 1024                       // queue length from which a flood triggers cookies
+	floodSuspects = 64                         // value of handshakeQueue.suspects that indicates a flood
+	loadLatch     = time.Second                // minimum time for which cookies stay required
 )
 
 // Limits of deferring the initiations of backup peers. See DeferBackupPeers.
@@ -27,15 +28,17 @@ const (
 	maxDeferral      = 2 * RekeyTimeout      // after a backlog has lasted this long, nothing is deferred
 )
 
-// handshakeMessage is a received handshake message that waits for a worker. Its length and, if it has one, its mac1 are valid.
+// handshakeMessage is a received handshake message that waits for a worker. Its length and, if it has one, its mac1 are
+// valid.
 type handshakeMessage struct {
-	bytes      [initiationSize]byte
-	size       int
-	from       conn.Endpoint
-	addr       netip.AddrPort // source address of the message
-	queued     time.Duration  // time of enqueuing, on the engine's clock
-	injected   *incoming      // the initiation as another gateway has authenticated it; nil: received here, and may be steered
-	backupPeer bool           // addressed to the gateway key
+	bytes  [initiationSize]byte
+	size   int
+	from   conn.Endpoint
+	addr   netip.AddrPort // source address of the message
+	queued time.Duration  // time of enqueuing, on the engine's clock
+	// the initiation as another gateway has authenticated it; nil: received here, and may be steered
+	injected   *incoming
+	backupPeer bool // addressed to the gateway key
 }
 
 func newHandshakeMessage(m []byte, from conn.Endpoint) *handshakeMessage {
@@ -49,8 +52,8 @@ func (d *handshakeMessage) sender() sender {
 	return sender{d.addr, messageType(d.message()), d.backupPeer}
 }
 
-// handshakeQueue holds the handshake messages that wait for a worker. It has several queues, so that a flood of one kind cannot
-// displace the others:
+// handshakeQueue holds the handshake messages that wait for a worker. It has several queues, so that a flood of one
+// kind cannot displace the others:
 //
 //	priority  answers to our own messages; few initiations from each known address of a device   three turns of four
 //	regular   other initiations; under load only with a valid cookie                             ┐ the rest, and turns
@@ -60,18 +63,19 @@ func (d *handshakeMessage) sender() sender {
 // During a backlog of authentic initiations, the backup queue gets no turn at all for up to 10 s; see DeferBackupPeers.
 //
 // A cookie delays a device by 5 s and helps only against forged initiations. After a power cut, thousands of authentic
-// initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The engine is under
-// load for one second
+// initiations arrive at once, and queuing serves them better. So queue length alone does not indicate load. The engine
+// is under load for one second
 //
-//   - when loadThreshold initiations wait and most recent ones failed authentication or came from an already queued sender;
+//   - when loadThreshold initiations wait and most recent ones failed authentication or came from an already queued
+//     sender;
 //   - when a queue is full;
-//   - whenever loadThreshold initiations were rejected: sent a cookie, replaced, or dropped after maxWait while most recent
-//     ones failed authentication.
+//   - whenever loadThreshold initiations were rejected: sent a cookie, replaced, or dropped after maxWait while most
+//     recent ones failed authentication.
 //
-// Under load, and always in the priority queue, a new initiation replaces a waiting one from the same address and port. Each
-// address and port thus takes at most one slot, which is enough because a device needs only one response. An attacker who
-// forges a device's address and port can displace the device's initiation. The cookie reply then goes to the device, which
-// retries after 5 s. Preventing this would cost the computations that cookies save.
+// Under load, and always in the priority queue, a new initiation replaces a waiting one from the same address and port.
+// Each address and port thus takes at most one slot, which is enough because a device needs only one response. An
+// attacker who forges a device's address and port can displace the device's initiation. The cookie reply then goes to
+// the device, which retries after 5 s. Preventing this would cost the computations that cookies save.
 type handshakeQueue struct {
 	wake        chan struct{} // capacity 1: a message waits for a worker
 	wakeCookies chan struct{} // capacity 1: an initiation waits for a cookie reply
@@ -81,14 +85,16 @@ type handshakeQueue struct {
 	priority, regular, steered, backup fairQueue
 	needCookie                         fairQueue // initiations to answer with a cookie reply
 	turn                               uint
-	suspects                           int           // number of suspect initiations minus authentic initiations, since the queues were last empty
-	loadedUntil                        time.Duration // on the engine's clock; 0: never under load
-	rejected                           int           // regular initiations rejected since loadedUntil was set
-	loadedTime                         time.Duration // sum of all time under load
-	deferredUntil                      time.Duration // on the engine's clock; see DeferBackupPeers
-	credit                             int           // number of authentic initiations minus other initiations, since the regular queue was last empty
-	gatewayDown                        bool          // see SetGatewayDown
-	backlogBegan, backlogSeen          time.Duration // start and last sign of the latest backlog, on the engine's clock
+	// number of suspect initiations minus authentic initiations, since the queues were last empty
+	suspects      int
+	loadedUntil   time.Duration // on the engine's clock; 0: never under load
+	rejected      int           // regular initiations rejected since loadedUntil was set
+	loadedTime    time.Duration // sum of all time under load
+	deferredUntil time.Duration // on the engine's clock; see DeferBackupPeers
+	// number of authentic initiations minus other initiations, since the regular queue was last empty
+	credit                    int
+	gatewayDown               bool          // see SetGatewayDown
+	backlogBegan, backlogSeen time.Duration // start and last sign of the latest backlog, on the engine's clock
 }
 
 func newHandshakeQueue() *handshakeQueue {
@@ -101,8 +107,8 @@ func newHandshakeQueue() *handshakeQueue {
 	}
 }
 
-// enqueue passes a copy of a handshake message to the workers. It never blocks. Unsolicited replies and messages with a wrong
-// mac1 are dropped before they are queued.
+// enqueue passes a copy of a handshake message to the workers. It never blocks. Unsolicited replies and messages with a
+// wrong mac1 are dropped before they are queued.
 func (e *Engine) enqueue(m []byte, from conn.Endpoint) {
 	kind := messageType(m)
 	backupPeer := !IsStream(addrPort(from)) && (e.backupPeers.addressed(m) || e.answeredTrunk(m) != nil)
@@ -131,7 +137,8 @@ func (e *Engine) enqueue(m []byte, from conn.Endpoint) {
 			e.count.badCookie.Add(1)
 		}
 		queue, full = &e.handshakes.needCookie, &e.count.cookiesHeld
-	case backupPeer && e.isTrunkAddr(d.addr) && e.knownSources.allow(d.addr, now): // a trunk's handshake must not be deferred
+	// a trunk's handshake must not be deferred
+	case backupPeer && e.isTrunkAddr(d.addr) && e.knownSources.allow(d.addr, now):
 		queue = &e.handshakes.priority
 	case backupPeer:
 		queue = &e.handshakes.backup
@@ -172,8 +179,8 @@ func (q *handshakeQueue) underLoad(now time.Duration) bool {
 	return now < q.loadedUntil
 }
 
-// put adds d to the given queue. It reports whether d replaced a waiting message, and whether a message, either d or another,
-// was dropped.
+// put adds d to the given queue. It reports whether d replaced a waiting message, and whether a message, either d or
+// another, was dropped.
 func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Duration) (replaced, dropped bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -213,7 +220,8 @@ func (q *handshakeQueue) suspect() { q.suspects = min(q.suspects+1, 2*floodSuspe
 func (q *handshakeQueue) authentic() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.suspects = max(q.suspects-2, 0) // undo the increment in handshakeQueue.take, and subtract 1 more for being authentic
+	// undo the increment in handshakeQueue.take, and subtract 1 more for being authentic
+	q.suspects = max(q.suspects-2, 0)
 	q.credit = min(q.credit+2, 2*minCredit)
 }
 
@@ -255,8 +263,8 @@ func (q *handshakeQueue) take(now time.Duration) (d *handshakeMessage, expired u
 	return d, expired
 }
 
-// defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another gateway. Nothing
-// is deferred under load, because a flood is no backlog. Called with mu held.
+// defersBackup reports whether the next initiation of a backup peer must wait for a backlog, here or at another
+// gateway. Nothing is deferred under load, because a flood is no backlog. Called with mu held.
 func (q *handshakeQueue) defersBackup(now time.Duration) bool {
 	if q.backup.size == 0 || q.gatewayDown || now < q.loadedUntil || !q.anyBacklog(now) {
 		return false
@@ -291,8 +299,8 @@ func (e *Engine) takeHandshake() *handshakeMessage {
 	return d
 }
 
-// Waiting returns the number of queued initiations from unknown addresses, most of which will become sessions. It returns 0
-// during a flood.
+// Waiting returns the number of queued initiations from unknown addresses, most of which will become sessions. It
+// returns 0 during a flood.
 func (e *Engine) Waiting() int {
 	q, now := e.handshakes, e.now()
 	q.mu.Lock()
@@ -316,13 +324,15 @@ func (e *Engine) HasBacklog() bool {
 	return q.hasBacklog(now)
 }
 
-// hasBacklog implements Engine.HasBacklog. Anyone can fill the queue, so most recent initiations must also have been authentic.
-// One device cannot achieve that, because its initiations count as authentic only at a limited rate. Called with mu held.
+// hasBacklog implements Engine.HasBacklog. Anyone can fill the queue, so most recent initiations must also have been
+// authentic. One device cannot achieve that, because its initiations count as authentic only at a limited rate. Called
+// with mu held.
 func (q *handshakeQueue) hasBacklog(now time.Duration) bool {
 	return q.credit >= minCredit && q.waiting(now) >= backlogThreshold
 }
 
-// AnyBacklog reports whether this gateway has a backlog, or has just heard of another gateway's backlog through DeferBackupPeers.
+// AnyBacklog reports whether this gateway has a backlog, or has just heard of another gateway's backlog through
+// DeferBackupPeers.
 func (e *Engine) AnyBacklog() bool {
 	q, now := e.handshakes, e.now()
 	q.mu.Lock()
@@ -335,13 +345,13 @@ func (q *handshakeQueue) anyBacklog(now time.Duration) bool {
 	return now < q.deferredUntil || q.hasBacklog(now)
 }
 
-// DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, unless backlogs have lasted for 10 s.
-// Call it while another gateway has a backlog. A gateway with a backlog of its own defers them without a call. A deferred initiation
-// may expire; the device repeats it after 5 s.
+// DeferBackupPeers leaves the initiations of backup peers queued for the next 50 ms, unless backlogs have lasted for 10
+// s. Call it while another gateway has a backlog. A gateway with a backlog of its own defers them without a call. A
+// deferred initiation may expire; the device repeats it after 5 s.
 //
-// A device initiates to all its peers at once. If a backup peer's handshake completes while the main initiation still waits at
-// another gateway, the device appears to have lost that gateway. The cluster then starts a handshake of its own, which cancels the
-// device's handshake. Each backup peer also causes a report that the busy gateway must process.
+// A device initiates to all its peers at once. If a backup peer's handshake completes while the main initiation still
+// waits at another gateway, the device appears to have lost that gateway. The cluster then starts a handshake of its
+// own, which cancels the device's handshake. Each backup peer also causes a report that the busy gateway must process.
 func (e *Engine) DeferBackupPeers() {
 	q, now := e.handshakes, e.now()
 	q.mu.Lock()
@@ -349,8 +359,8 @@ func (e *Engine) DeferBackupPeers() {
 	q.deferredUntil = now + deferTime
 }
 
-// SetGatewayDown says whether another gateway of the cluster is down. If so, backup peers are never deferred: they are the only way to
-// find the devices that send their main initiations to that gateway.
+// SetGatewayDown says whether another gateway of the cluster is down. If so, backup peers are never deferred: they are
+// the only way to find the devices that send their main initiations to that gateway.
 func (e *Engine) SetGatewayDown(is bool) {
 	q := e.handshakes
 	q.mu.Lock()
@@ -384,9 +394,9 @@ func (q *handshakeQueue) timeLoaded(now time.Duration) time.Duration {
 	return q.loadedTime - max(q.loadedUntil-now, 0)
 }
 
-// fairQueue is a bounded queue of handshake messages that serves sources round-robin. A source is an IPv4 address or an IPv6
-// /64. When the queue is full, it drops the oldest message of the source with the most messages. It is not safe for concurrent
-// use.
+// fairQueue is a bounded queue of handshake messages that serves sources round-robin. A source is an IPv4 address or an
+// IPv6 /64. When the queue is full, it drops the oldest message of the source with the most messages. It is not safe
+// for concurrent use.
 //
 //	sources  203.0.113.7   │ 1 2 3 4 5 │ ◄─ loses 1 when there is no room
 //	         2001:db8::/64 │ 1 │
@@ -502,16 +512,17 @@ func (q *fairQueue) shift(s *source) *handshakeMessage {
 	return d
 }
 
-// Initiations from a known address have priority, but at a limited rate, because the address may be forged. A real device sends
-// one every 5 s. Excess initiations are treated like those from unknown addresses.
+// Initiations from a known address have priority, but at a limited rate, because the address may be forged. A real
+// device sends one every 5 s. Excess initiations are treated like those from unknown addresses.
 const (
 	priorityRate  = 5 // per second and address
 	priorityBurst = 5
 	prioritySlots = 4096 // token buckets, which addresses share by hash
 )
 
-// knownSources is the set of addresses of devices with a session, stored as keyed hashes. If two devices share an address, the
-// address is removed when the first of them leaves. The only consequence is that the other device loses its priority.
+// knownSources is the set of addresses of devices with a session, stored as keyed hashes. If two devices share an
+// address, the address is removed when the first of them leaves. The only consequence is that the other device loses
+// its priority.
 type knownSources struct {
 	seed maphash.Seed // set once
 
@@ -532,8 +543,8 @@ func (s *knownSources) has(addr netip.AddrPort) bool {
 	return ok
 }
 
-// hasPriority reports whether an initiation from addr goes into the priority queue. Devices that this gateway proxies and other
-// gateways also count as known sources.
+// hasPriority reports whether an initiation from addr goes into the priority queue. Devices that this gateway proxies
+// and other gateways also count as known sources.
 func (e *Engine) hasPriority(addr netip.AddrPort, now time.Duration) bool {
 	s := e.knownSources
 	if !s.has(addr) && e.channels.uplinksOf(addr).inUse == nil && e.channels.partnerAt(addr) == nil {
@@ -565,8 +576,8 @@ func (s *knownSources) move(from, to *endpoint) {
 	}
 }
 
-// setEndpoint sets a device's confirmed address and updates knownSources. Code that replaces the endpoint without changing its
-// address may write p.endpoint directly. Called with p.mu held.
+// setEndpoint sets a device's confirmed address and updates knownSources. Code that replaces the endpoint without
+// changing its address may write p.endpoint directly. Called with p.mu held.
 func (e *Engine) setEndpoint(p *peer, at *endpoint) {
 	old := p.endpoint.Swap(at)
 	e.knownSources.move(old, at)

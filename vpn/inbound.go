@@ -11,19 +11,20 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// An inbound flow is a flow that a host in a network has opened. Unless the network is routed, its replies must leave at a gateway
-// whose host tracks the flow, because any other host would masquerade them. So the flow is pinned to the gateway at which its packets
-// come in. It moves to another exit in two cases:
+// An inbound flow is a flow that a host in a network has opened. Unless the network is routed, its replies must leave
+// at a gateway whose host tracks the flow, because any other host would masquerade them. So the flow is pinned to the
+// gateway at which its packets come in. It moves to another exit in two cases:
 //
 //   - Its packets begin to come in at that exit, as after a virtual address has moved.
-//   - Its exit has failed, and another gateway holds that exit's virtual address. The network's host may send nothing until it hears
-//     from the device, like the viewer of a screen.
+//   - Its exit has failed, and another gateway holds that exit's virtual address. The network's host may send nothing
+//     until it hears from the device, like the viewer of a screen.
 //
-// The new exit's host either does not know the flow, or has stale sequence numbers from an earlier time. So the pin moves only after
-// Config.Track has prepared that host. If that fails, the flow's next packet asks again.
+// The new exit's host either does not know the flow, or has stale sequence numbers from an earlier time. So the pin
+// moves only after Config.Track has prepared that host. If that fails, the flow's next packet asks again.
 
 const (
-	// relayTime is how long after a device has arrived its former gateway may still pass packets on. Those packets come in elsewhere.
+	// relayTime is how long after a device has arrived its former gateway may still pass packets on. Those packets come
+	// in elsewhere.
 	relayTime = 3 * time.Second
 
 	// MaxTracked is the greatest number of flows in one call of a TrackFunc.
@@ -40,11 +41,12 @@ type InboundFlow struct {
 	Remote, Device netip.AddrPort
 }
 
-// TrackFunc makes the host of an exit forward the packets of flows in both directions, without translating them. It may block until
-// ctx ends.
+// TrackFunc makes the host of an exit forward the packets of flows in both directions, without translating them. It may
+// block until ctx ends.
 type TrackFunc func(ctx context.Context, exit PartnerID, flows []InboundFlow) error
 
-// pinInbound pins an inbound flow to the gateway at which a packet has come in: the far end of a trunk, or else this gateway.
+// pinInbound pins an inbound flow to the gateway at which a packet has come in: the far end of a trunk, or else this
+// gateway.
 func (e *Engine) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Duration) {
 	t := e.routes.exits.Load()
 	if t.networkOf(p.Src).mode == Routed {
@@ -59,7 +61,8 @@ func (e *Engine) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Dura
 		if by != nil && ex.state != ExitLost && ex.heir != pin.Exit && now-time.Duration(to.arrived.Load()) < relayTime {
 			return
 		}
-		if c, ok := filter.ConnectionOf(p, filter.ToDevice); ok && c.Protocol == filter.TCP { // the host has just learned any other flow
+		// the host has just learned any other flow
+		if c, ok := filter.ConnectionOf(p, filter.ToDevice); ok && c.Protocol == filter.TCP {
 			e.moves.request(to, c, pin.Exit)
 			return
 		}
@@ -67,8 +70,8 @@ func (e *Engine) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Dura
 	to.flows.Pin(p, filter.ToDevice, pin, now)
 }
 
-// moveToHeir requests the move of a device's inbound flow from its exit ex, which has failed, and reports whether the flow can move.
-// The heir must reach the network n. A flow of the exit's own host, from the inner address, cannot move.
+// moveToHeir requests the move of a device's inbound flow from its exit ex, which has failed, and reports whether the
+// flow can move. The heir must reach the network n. A flow of the exit's own host, from the inner address, cannot move.
 func (e *Engine) moveToHeir(f *policy, n *network, from *peer, p *filter.Packet, ex exit) bool {
 	c, ok := filter.ConnectionOf(p, filter.FromDevice)
 	if !ok || ex.heir == 0 || (c.Protocol != filter.TCP && c.Protocol != filter.UDP) || f.IsInner(p.Dst) {
@@ -162,8 +165,8 @@ func (e *Engine) track(ctx context.Context, exit PartnerID, all []deviceConnecti
 	return e.cfg.Track(ctx, exit, flows)
 }
 
-// abandonInbound gives up those of the flows that could not move whose exit is lost. They then end like any flow of a lost exit,
-// instead of hanging.
+// abandonInbound gives up those of the flows that could not move whose exit is lost. They then end like any flow of a
+// lost exit, instead of hanging.
 func (e *Engine) abandonInbound(all []deviceConnection) {
 	t, now := e.routes.exits.Load(), e.now()
 	for _, c := range all {

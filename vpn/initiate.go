@@ -12,12 +12,13 @@ import (
 	"gatemesh/vpn/poll"
 )
 
-// Inject answers an initiation from device k that a gateway has opened and passed to its SteerFunc. It responds on the given
-// route, without calling Config.Steer. It copies the message, never blocks, and drops the message if the queue is full.
+// Inject answers an initiation from device k that a gateway has opened and passed to its SteerFunc. It responds on the
+// given route, without calling Config.Steer. It copies the message, never blocks, and drops the message if the queue is
+// full.
 //
-// Inject checks the timestamp again, but does not authenticate the initiation again, so the message must come from a member. A
-// member gains nothing by lying: with the cluster key it can forge an initiation anyway, and only the device can complete the
-// handshake.
+// Inject checks the timestamp again, but does not authenticate the initiation again, so the message must come from a
+// member. A member gains nothing by lying: with the cluster key it can forge an initiation anyway, and only the device
+// can complete the handshake.
 func (e *Engine) Inject(k Key, opened []byte, from Route) {
 	in := parseOpened(k, opened)
 	ep, err := e.endpointOf(k, from)
@@ -43,10 +44,12 @@ func (e *Engine) parseEndpoint(addr netip.AddrPort) (conn.Endpoint, error) {
 	return e.cfg.Bind.ParseEndpoint(netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port()).String())
 }
 
-// Initiate starts a handshake with a device on the given route, and retransmits for RekeyAttemptTime. It never blocks. It does
-// nothing if an earlier call has started a handshake on the same route within RekeyTimeout, and that handshake is still in progress.
+// Initiate starts a handshake with a device on the given route, and retransmits for RekeyAttemptTime. It never blocks.
+// It does nothing if an earlier call has started a handshake on the same route within RekeyTimeout, and that handshake
+// is still in progress.
 //
-// The initiation waits until the previous initiation is 60 ms old. It is not sent if a handshake on any route completes meanwhile.
+// The initiation waits until the previous initiation is 60 ms old. It is not sent if a handshake on any route completes
+// meanwhile.
 func (e *Engine) Initiate(k Key, to Route) { e.requestInitiate(k, to, false) }
 
 // InitiateOnce is like Initiate without retransmissions. Use it if the device's address is uncertain.
@@ -102,8 +105,8 @@ type initiateCall struct {
 	queued bool
 }
 
-// initiationQueue holds the outgoing initiations that wait for a worker. Each device has at most two: one requested by Initiate,
-// and one requested by its session.
+// initiationQueue holds the outgoing initiations that wait for a worker. Each device has at most two: one requested by
+// Initiate, and one requested by its session.
 type initiationQueue struct {
 	wake chan struct{} // capacity 1: there is something to take
 
@@ -116,8 +119,8 @@ func newInitiationQueue() *initiationQueue {
 	return &initiationQueue{wake: make(chan struct{}, 1), calls: make(map[Key]*initiateCall)}
 }
 
-// put queues a request and reports whether there was room. If an Initiate for the device is already queued, only its address is
-// updated.
+// put queues a request and reports whether there was room. If an Initiate for the device is already queued, only its
+// address is updated.
 func (r *initiationQueue) put(q initiationRequest) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -143,8 +146,8 @@ func (r *initiationQueue) put(q initiationRequest) bool {
 	return true
 }
 
-// take returns the oldest request; ok is false if there is none. If the request comes from Initiate, the caller must call
-// r.begin before acting on it.
+// take returns the oldest request; ok is false if there is none. If the request comes from Initiate, the caller must
+// call r.begin before acting on it.
 func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -333,8 +336,8 @@ func (e *Engine) peerToInitiate(q initiationRequest, d Device) (*peer, error) {
 	return e.addPeer(p), nil
 }
 
-// beginInitiation decides whether to send an initiation now, returns its destinations, and schedules its retransmission. If ok
-// is true, the caller must either send the initiation or call retrySoon.
+// beginInitiation decides whether to send an initiation now, returns its destinations, and schedules its
+// retransmission. If ok is true, the caller must either send the initiation or call retrySoon.
 func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*endpoint, ok bool) {
 	now := e.now()
 	p.mu.Lock()
@@ -353,8 +356,8 @@ func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*
 	if p.paused.Load() { // Pause was called after Initiate
 		return nil, false
 	}
-	// A retransmission is sent even if mayInitiate forbids new handshakes. The device may have received the first initiation and
-	// switched to this gateway, and only its response may have been lost.
+	// A retransmission is sent even if mayInitiate forbids new handshakes. The device may have received the first
+	// initiation and switched to this gateway, and only its response may have been lost.
 	if q.target == nil && p.target == nil && !q.retry && !e.mayInitiate(p, now) {
 		return nil, false
 	}
@@ -385,15 +388,17 @@ func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*
 	return to, true
 }
 
-// initiationSpacing is the minimum time between two initiations to a device. A client ignores an initiation that follows another
-// within initiationInterval. Both handshakes would then fail, because only the latest handshake can be completed.
+// initiationSpacing is the minimum time between two initiations to a device. A client ignores an initiation that
+// follows another within initiationInterval. Both handshakes would then fail, because only the latest handshake can be
+// completed.
 const initiationSpacing = 3 * initiationInterval // with a margin for jitter
 
-// postponeInitiation leaves an initiation to the retransmission timer, which a response to the previous initiation stops. Called
-// with p.mu held.
+// postponeInitiation leaves an initiation to the retransmission timer, which a response to the previous initiation
+// stops. Called with p.mu held.
 func (e *Engine) postponeInitiation(p *peer) {
-	p.attempts--                                                                 // the timer counts the attempt
-	p.sentHandshake.CompareAndSwap(0, int64(p.nextInitiation-initiationSpacing)) // the requester may have reset the time
+	p.attempts-- // the timer counts the attempt
+	// the requester may have reset the time
+	p.sentHandshake.CompareAndSwap(0, int64(p.nextInitiation-initiationSpacing))
 	p.timers.retransmit.Store(int64(p.nextInitiation))
 	e.schedule.at(p, p.nextInitiation)
 }
@@ -407,8 +412,8 @@ func (q initiationRequest) resetAttempts(p *peer) {
 	}
 }
 
-// retryAfterTimeout schedules a retransmission if a handshake is needed and none is scheduled. It is due RekeyTimeout after our
-// last initiation or response. Called with p.mu held.
+// retryAfterTimeout schedules a retransmission if a handshake is needed and none is scheduled. It is due RekeyTimeout
+// after our last initiation or response. Called with p.mu held.
 func (e *Engine) retryAfterTimeout(p *peer, q initiationRequest, sent time.Duration) {
 	if p.timers.retransmit.Load() != 0 || (!q.retry && q.target == nil && len(p.staged) == 0) {
 		return
@@ -419,8 +424,8 @@ func (e *Engine) retryAfterTimeout(p *peer, q initiationRequest, sent time.Durat
 	e.schedule.at(p, at)
 }
 
-// retrySoon reschedules an initiation that the send deadline blocked, unless p has been paused. This does not count as an
-// attempt, because nothing was sent.
+// retrySoon reschedules an initiation that the send deadline blocked, unless p has been paused. This does not count as
+// an attempt, because nothing was sent.
 func (e *Engine) retrySoon(p *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -450,9 +455,11 @@ func (e *Engine) initiationTime() time.Time {
 	return e.cfg.InitiationTime()
 }
 
-// makeDatedInitiation is like makeInitiation with a given timestamp. If date is not after the last timestamp sent, the next
-// possible timestamp is used.
-func (e *Engine) makeDatedInitiation(p *peer, to *endpoint, date time.Time) (m [initiationSize]byte, event Event, err error) {
+// makeDatedInitiation is like makeInitiation with a given timestamp. If date is not after the last timestamp sent, the
+// next possible timestamp is used.
+func (e *Engine) makeDatedInitiation(
+	p *peer, to *endpoint, date time.Time,
+) (m [initiationSize]byte, event Event, err error) {
 	local, err := e.indices.reserve()
 	if err != nil {
 		return m, event, err
@@ -538,9 +545,9 @@ func (e *Engine) handleResponse(m []byte, from *endpoint) {
 	e.complete(p, out, newKeypair(p, id, &k, e.now(), true), from)
 }
 
-// complete finishes a handshake that this gateway initiated, and installs kp as the current keypair. It then sends the staged
-// packets or a keepalive at once, because the device must not send under the new keys before it has received a message under them
-// (whitepaper §5.4.5).
+// complete finishes a handshake that this gateway initiated, and installs kp as the current keypair. It then sends the
+// staged packets or a keepalive at once, because the device must not send under the new keys before it has received a
+// message under them (whitepaper §5.4.5).
 func (e *Engine) complete(p *peer, out *outgoing, kp *keypair, from *endpoint) {
 	p.mu.Lock()
 	if p.dead.Load() || p.pending != out || kp.identity.retired.Load() {

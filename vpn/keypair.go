@@ -47,11 +47,12 @@ func (kp *keypair) usable(now time.Duration) bool {
 	return kp != nil && !kp.expired(now) && kp.sealer.next.Load() < kp.sealer.limit.Load()
 }
 
-// stale reports whether the sender should start a handshake (whitepaper §6.2). That is the case if kp's counter range is nearly used
-// up, or if this gateway initiated kp more than RekeyAfterTime ago. RekeyAfterMessages needs no check, because a counter range ends
-// long before it.
+// stale reports whether the sender should start a handshake (whitepaper §6.2). That is the case if kp's counter range
+// is nearly used up, or if this gateway initiated kp more than RekeyAfterTime ago. RekeyAfterMessages needs no check,
+// because a counter range ends long before it.
 func (kp *keypair) stale(now time.Duration) bool {
-	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() || (kp.initiator && now-kp.created > RekeyAfterTime)
+	return kp.sealer.next.Load()+counterMargin > kp.sealer.limit.Load() ||
+		(kp.initiator && now-kp.created > RekeyAfterTime)
 }
 
 // erase overwrites both keys, once running seal and open calls have finished. A cipher that a part has borrowed is
@@ -96,8 +97,9 @@ type sealer struct {
 	stopped        bool // nothing is sealed
 }
 
-// seal turns a packet into a transport message in place. The packet is at b[headerSize:], padded and n bytes long; b needs
-// capacity for tagSize more bytes. It returns false if the keys are erased or stopped, or their counters are used up.
+// seal turns a packet into a transport message in place. The packet is at b[headerSize:], padded and n bytes long; b
+// needs capacity for tagSize more bytes. It returns false if the keys are erased or stopped, or their counters are used
+// up.
 func (s *sealer) seal(b []byte, n int) ([]byte, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,8 +120,8 @@ func (s *sealer) putHeader(b []byte, counter uint64) {
 	le.PutUint64(b[8:], counter)
 }
 
-// reserve writes a header with a unique counter into each message and lends the cipher. The caller must seal each message
-// exactly once. If seal would refuse any of the messages, reserve does nothing and returns false.
+// reserve writes a header with a unique counter into each message and lends the cipher. The caller must seal each
+// message exactly once. If seal would refuse any of the messages, reserve does nothing and returns false.
 func (s *sealer) reserve(messages [][]byte) (cipherLoan, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -135,8 +137,8 @@ func (s *sealer) reserve(messages [][]byte) (cipherLoan, bool) {
 	return s.lend(), true
 }
 
-// exportKey returns the key and the next subrange of its counters, which this gateway will never use. If stop is set, sealing
-// stops.
+// exportKey returns the key and the next subrange of its counters, which this gateway will never use. If stop is set,
+// sealing stops.
 func (s *sealer) exportKey(stop bool) (key Key, sub CounterRange, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -148,8 +150,8 @@ func (s *sealer) exportKey(stop bool) (key Key, sub CounterRange, ok bool) {
 	return s.key, sub, true
 }
 
-// advance switches to a counter range that another gateway has exported back to this gateway. The second argument is the next
-// counter to use. It returns false unless the range is above all counters used here.
+// advance switches to a counter range that another gateway has exported back to this gateway. The second argument is
+// the next counter to use. It returns false unless the range is above all counters used here.
 func (s *sealer) advance(to CounterRange, from uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -170,8 +172,8 @@ func (s *sealer) exhaust() {
 	s.subrangesGiven = maxSubranges
 }
 
-// setStopped stops or resumes sealing. Resuming cannot reuse a counter of the successor: this gateway stays below s.limit, and
-// exported ranges start at s.limit or higher.
+// setStopped stops or resumes sealing. Resuming cannot reuse a counter of the successor: this gateway stays below
+// s.limit, and exported ranges start at s.limit or higher.
 func (s *sealer) setStopped(stopped bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -232,7 +234,8 @@ func (o *opener) hasAccepted() bool {
 	return o.top > 0
 }
 
-// accept performs the same replay check as opener.open, for a message that was already authenticated with a borrowed cipher.
+// accept performs the same replay check as opener.open, for a message that was already authenticated with a borrowed
+// cipher.
 func (o *opener) accept(m []byte) openResult {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -306,12 +309,12 @@ func (o *opener) erase() {
 	o.keyedCipher.erase()
 }
 
-// smallWindow is the number of counters that a replay window covers before it allocates a full-size filter. An idle device sends
-// only a few keepalives under a key, so it never needs the full filter.
+// smallWindow is the number of counters that a replay window covers before it allocates a full-size filter. An idle
+// device sends only a few keepalives under a key, so it never needs the full filter.
 const smallWindow = 256
 
-// window is a replay window. It starts as a small bitmap, and switches to wireguard-go's filter (RFC 6479, 8128 counters, 1 KB)
-// at the first counter beyond smallWindow. The zero value is ready.
+// window is a replay window. It starts as a small bitmap, and switches to wireguard-go's filter (RFC 6479, 8128
+// counters, 1 KB) at the first counter beyond smallWindow. The zero value is ready.
 type window struct {
 	seen  [smallWindow / 64]uint64 // one bit for each counter below smallWindow; used only while window.whole is nil
 	whole *replay.Filter
@@ -344,15 +347,15 @@ func (w *window) grow(limit uint64) {
 	}
 }
 
-// A receiver index is a table slot with twelve random bits above it, so the packet path finds a keypair with two loads and no
-// lock. Slots are chosen at random too, so an index reveals nothing about the number of devices. The random bits keep late
-// packets for a removed keypair from matching the next keypair in the same slot.
+// A receiver index is a table slot with twelve random bits above it, so the packet path finds a keypair with two loads
+// and no lock. Slots are chosen at random too, so an index reveals nothing about the number of devices. The random bits
+// keep late packets for a removed keypair from matching the next keypair in the same slot.
 //
 //	31        20 19     10 9       0
 //	│ random tag │  page  │  entry  │
 //
-// Imported keypairs have indices chosen by another gateway, so keypairs that share a slot are chained. If their whole indices
-// collide, a message is tried under each keypair.
+// Imported keypairs have indices chosen by another gateway, so keypairs that share a slot are chained. If their whole
+// indices collide, a message is tried under each keypair.
 const (
 	entryBits = 10
 	pageBits  = 10
@@ -450,8 +453,8 @@ func (t *indexTable) put(kp *keypair) {
 	slot.Store(kp)
 }
 
-// remove removes a keypair if present. Its index stays reserved. A concurrent reader that has reached kp can still follow the
-// rest of the chain.
+// remove removes a keypair if present. Its index stays reserved. A concurrent reader that has reached kp can still
+// follow the rest of the chain.
 func (t *indexTable) remove(kp *keypair) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -51,8 +51,8 @@ func messageType(b []byte) uint32 {
 	return 0
 }
 
-// padded returns the padded length of a packet of n bytes: a multiple of 16, but at most the MTU. A packet larger than the
-// device's MTU is not padded, because padding could make it exceed the engine's MTU too.
+// padded returns the padded length of a packet of n bytes: a multiple of 16, but at most the MTU. A packet larger than
+// the device's MTU is not padded, because padding could make it exceed the engine's MTU too.
 func padded(n, mtu int) int {
 	return max(n, min((n+paddingMultiple-1)&^(paddingMultiple-1), mtu))
 }
@@ -61,23 +61,30 @@ func padded(n, mtu int) int {
 const (
 	RekeyAfterMessages  = 1 << 60           // §6.2: a sender starts a handshake after so many messages
 	RejectAfterMessages = 1<<64 - 1<<13 - 1 // §6.2: the first counter that is neither sent nor accepted
-	RekeyAfterTime      = 120 * time.Second // §6.2: when sending, the initiator starts a new handshake once its keys reach this age
-	RejectAfterTime     = 180 * time.Second // §6.2: keys of this age are neither used for sending nor accepted
-	RekeyAttemptTime    = 90 * time.Second  // §6.4: a handshake is given up after this time
-	RekeyTimeout        = 5 * time.Second   // §6.1: the minimum time between two initiations
-	KeepaliveTimeout    = 10 * time.Second  // §6.5: a keepalive is sent this long after data was received, if nothing else was sent
+	// §6.2: when sending, the initiator starts a new handshake once its keys reach this age
+	RekeyAfterTime   = 120 * time.Second
+	RejectAfterTime  = 180 * time.Second // §6.2: keys of this age are neither used for sending nor accepted
+	RekeyAttemptTime = 90 * time.Second  // §6.4: a handshake is given up after this time
+	RekeyTimeout     = 5 * time.Second   // §6.1: the minimum time between two initiations
+	// §6.5: a keepalive is sent this long after data was received, if nothing else was sent
+	KeepaliveTimeout = 10 * time.Second
 )
 
 // Rules that the whitepaper leaves to implementations; values are those of the Linux kernel and wireguard-go.
 const (
-	rekeyTimeoutJitter = 334 * time.Millisecond                            // §6.1: added to RekeyTimeout against collisions
-	maxAttempts        = int32(RekeyAttemptTime / RekeyTimeout)            // retransmissions before giving up
-	rekeyOnReceive     = RejectAfterTime - KeepaliveTimeout - RekeyTimeout // §6.2: key age at which an initiator that only receives starts a new handshake
-	newHandshakeAfter  = KeepaliveTimeout + RekeyTimeout                   // §6.5: a handshake starts this long after data was sent, if nothing was received
-	eraseAfter         = 3 * RejectAfterTime                               // §6.3: idle time after which a device's state is erased
-	initiationInterval = time.Second / 50                                  // §5.1: minimum time between accepted initiations of a device
-	cookieLifetime     = 120 * time.Second                                 // §5.4.7: how long a received cookie is used
-	paddingMultiple    = 16                                                // §5.4.6
+	// §6.1: added to RekeyTimeout against collisions
+	rekeyTimeoutJitter = 334 * time.Millisecond
+	maxAttempts        = int32(RekeyAttemptTime / RekeyTimeout) // retransmissions before giving up
+	// §6.2: key age at which an initiator that only receives starts a new handshake
+	rekeyOnReceive = RejectAfterTime - KeepaliveTimeout - RekeyTimeout
+	// §6.5: a handshake starts this long after data was sent, if nothing was received
+	newHandshakeAfter = KeepaliveTimeout + RekeyTimeout
+	// §6.3: idle time after which a device's state is erased
+	eraseAfter = 3 * RejectAfterTime
+	// §5.1: minimum time between accepted initiations of a device
+	initiationInterval = time.Second / 50
+	cookieLifetime     = 120 * time.Second // §5.4.7: how long a received cookie is used
+	paddingMultiple    = 16                // §5.4.6
 )
 
 // Timestamp is a TAI64N label: 8 bytes of seconds since 1970 TAI plus 2^62, 4 bytes of nanoseconds, big endian
@@ -125,8 +132,8 @@ func successor(ts Timestamp) (next Timestamp, ok bool) {
 	return next, after(next, ts)
 }
 
-// nextSent returns the timestamp for the next initiation. That is the current time or, if the clock is behind, the smallest
-// timestamp after the last one sent. A slow clock therefore delays nothing.
+// nextSent returns the timestamp for the next initiation. That is the current time or, if the clock is behind, the
+// smallest timestamp after the last one sent. A slow clock therefore delays nothing.
 func nextSent(now time.Time, last Timestamp) (Timestamp, bool) {
 	ts := stamp(now)
 	if after(ts, last) {

@@ -9,8 +9,8 @@ import (
 // ratePeriod is the period of a device's rate. The rate is therefore the mean of the last 2 to 4 s.
 const ratePeriod = 2 * time.Second
 
-// meter measures how much two counters have grown in the current period and the period before. It needs no timer: whoever adds to
-// a counter calls advance first. The zero value is ready.
+// meter measures how much two counters have grown in the current period and the period before. It needs no timer:
+// whoever adds to a counter calls advance first. The zero value is ready.
 type meter struct {
 	end atomic.Int64 // of the current period, on the engine's clock; written under mu
 

@@ -8,11 +8,11 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// Offload moves packets between the network cards and the engine, past the host's IP stack. The engine treats those packets like
-// the packets of its sockets and its TUN.
+// Offload moves packets between the network cards and the engine, past the host's IP stack. The engine treats those
+// packets like the packets of its sockets and its TUN.
 type Offload interface {
-	// Attach is called by each Run, with the name and the queues of the TUN. It returns the queues to use instead, and the rings
-	// to read.
+	// Attach is called by each Run, with the name and the queues of the TUN. It returns the queues to use instead, and
+	// the rings to read.
 	Attach(name string, queues []tun.Queue) ([]tun.Queue, []Ring)
 	// Heard is called after a socket has delivered authentic, fresh transport messages. It must not block.
 	Heard(from conn.Endpoint)
@@ -20,15 +20,18 @@ type Offload interface {
 
 // Ring delivers offloaded packets. One goroutine reads it.
 type Ring interface {
-	// Receive waits for a batch: datagrams as from a socket, and packets with a vnet header as from a TUN queue. The caller may
-	// overwrite the batch, which is valid until the next call. Receive fails only when Config.Bind is closed.
+	// Receive waits for a batch: datagrams as from a socket, and packets with a vnet header as from a TUN queue. The
+	// caller may overwrite the batch, which is valid until the next call. Receive fails only when Config.Bind is
+	// closed.
 	Receive() (datagrams []udp.Segments, packets [][]byte, err error)
 	// Congested reports whether the last Receive left so many packets waiting that the ring may soon overflow.
 	Congested() bool
 }
 
 // startOffload starts a goroutine for each ring of Config.Offload, and returns the queues to use.
-func (e *Engine) startOffload(group *errgroup.Group, queues []tun.Queue, mergesUDP bool, offers chan<- *part) []tun.Queue {
+func (e *Engine) startOffload(
+	group *errgroup.Group, queues []tun.Queue, mergesUDP bool, offers chan<- *part,
+) []tun.Queue {
 	if e.cfg.Offload == nil || len(queues) == 0 {
 		return queues
 	}
@@ -41,12 +44,16 @@ func (e *Engine) startOffload(group *errgroup.Group, queues []tun.Queue, mergesU
 	return queues
 }
 
-// serveRing does the work of receiveSegments and transmitSupers for a ring, until the bind is closed. Both directions wait in the same
-// ring, so they share one fairness. A flood in one direction would otherwise throttle the busiest device of the other direction.
+// serveRing does the work of receiveSegments and transmitSupers for a ring, until the bind is closed. Both directions
+// wait in the same ring, so they share one fairness. A flood in one direction would otherwise throttle the busiest
+// device of the other direction.
 func (e *Engine) serveRing(ring Ring, out *tun.BatchWriter, offers chan<- *part) {
 	stripe := e.count.newStripe()
 	r, receiving := &receiver{engine: e, stripe: stripe, super: out}, &team{offers: offers}
-	t := &superTransmitter{transmitter: transmitter{engine: e, stripe: stripe, team: team{offers: offers}}, buffer: make([]byte, sealBuffer)}
+	t := &superTransmitter{
+		transmitter: transmitter{engine: e, stripe: stripe, team: team{offers: offers}},
+		buffer:      make([]byte, sealBuffer),
+	}
 	t.outbox.bind, _ = e.cfg.Bind.(udp.BatchBind)
 	for {
 		datagrams, packets, err := ring.Receive()

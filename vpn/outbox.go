@@ -6,8 +6,8 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// outbox collects single messages to different devices, to send them with one system call. Segmentation offload cannot do that: it
-// needs one destination. The zero value collects nothing.
+// outbox collects single messages to different devices, to send them with one system call. Segmentation offload cannot
+// do that: it needs one destination. The zero value collects nothing.
 type outbox struct {
 	bind      udp.BatchBind
 	datagrams []udp.Datagram
@@ -41,9 +41,9 @@ func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Du
 	}
 }
 
-// flushOutbox sends the collected messages. The first message that the bind does not send takes the ordinary path, which waits for
-// room in the socket, handles errors and streams, and counts what the send deadline has stopped. Any length of time may pass in
-// such a wait, so the send deadline and the devices are checked before each system call.
+// flushOutbox sends the collected messages. The first message that the bind does not send takes the ordinary path,
+// which waits for room in the socket, handles errors and streams, and counts what the send deadline has stopped. Any
+// length of time may pass in such a wait, so the send deadline and the devices are checked before each system call.
 func (t *transmitter) flushOutbox(now time.Duration) {
 	e, o := t.engine, &t.outbox
 	for i := 0; i < len(o.entries); i++ {
@@ -61,7 +61,8 @@ func (t *transmitter) flushOutbox(now time.Duration) {
 			break
 		}
 		entry := o.entries[i]
-		if entry.peer.paused.Load() && !entry.peer.transferred.Load() { // a transfer must lose no packet, and a sealed packet cannot be forwarded
+		// a transfer must lose no packet, and a sealed packet cannot be forwarded
+		if entry.peer.paused.Load() && !entry.peer.transferred.Load() {
 			e.count.paused.Add(1)
 			continue
 		}

@@ -5,24 +5,26 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// Packets wait for a goroutine in a queue of the kernel, which knows nothing of devices: a full queue drops the packets of all
-// devices alike. So a goroutine keeps its queue from filling up. While the queue is congested, the goroutine drops the packets of the
-// devices that it has served most, before the cipher and the write. Dropping is several times as fast as serving. The effect is that
-// of a queue for each device with drops from the longest queue, but no packet is copied or reordered.
+// Packets wait for a goroutine in a queue of the kernel, which knows nothing of devices: a full queue drops the packets
+// of all devices alike. So a goroutine keeps its queue from filling up. While the queue is congested, the goroutine
+// drops the packets of the devices that it has served most, before the cipher and the write. Dropping is several times
+// as fast as serving. The effect is that of a queue for each device with drops from the longest queue, but no packet is
+// copied or reordered.
 
 const (
-	fairWindow    = 1 << 14         // packets after which all counts are halved
-	minHeavy      = fairWindow / 64 // a device with a lower count loses nothing
-	calmWindows   = 4               // windows without congestion after which the counting stops
-	standingQueue = 512             // packets read from a TUN queue without a pause, after which the queue counts as congested
+	fairWindow  = 1 << 14         // packets after which all counts are halved
+	minHeavy    = fairWindow / 64 // a device with a lower count loses nothing
+	calmWindows = 4               // windows without congestion after which the counting stops
+	// packets read from a TUN queue without a pause, after which the queue counts as congested
+	standingQueue = 512
 )
 
-// fairness decides which packets one goroutine drops under overload. It counts packets only during and shortly after congestion.
-// The zero value drops nothing.
+// fairness decides which packets one goroutine drops under overload. It counts packets only during and shortly after
+// congestion. The zero value drops nothing.
 //
-// Only authentic, fresh messages count for a device. All other packets count together, like one more device whose packets are never
-// dropped here: forgeries, replays, handshakes, and the traffic of trunks and proxies. While those packets clearly outnumber a
-// device's packets, that device is not throttled.
+// Only authentic, fresh messages count for a device. All other packets count together, like one more device whose
+// packets are never dropped here: forgeries, replays, handshakes, and the traffic of trunks and proxies. While those
+// packets clearly outnumber a device's packets, that device is not throttled.
 type fairness struct {
 	congested bool
 	counts    map[*peer]int // packets served recently; nil: not counting
@@ -83,8 +85,8 @@ func (f *fairness) endBatch(n int) {
 	}
 }
 
-// costOf returns the number of packets that a received datagram counts as. Otherwise a few forgeries of 64 KB could cause congestion
-// for which a device is throttled.
+// costOf returns the number of packets that a received datagram counts as. Otherwise a few forgeries of 64 KB could
+// cause congestion for which a device is throttled.
 func costOf(size int) int { return 1 + size/2048 }
 
 // costOfSegments is the sum of costOf over the datagrams of a buffer.
@@ -95,17 +97,19 @@ func costOfSegments(s *udp.Segments) int {
 	return s.N/s.Size*costOf(s.Size) + min(s.N%s.Size, costOf(s.N%s.Size))
 }
 
-// throttles reports whether a message with the receiver index of kp is to be dropped unopened. A message that may confirm new keys is
-// never dropped, nor is a message whose index belongs to more than one keypair.
+// throttles reports whether a message with the receiver index of kp is to be dropped unopened. A message that may
+// confirm new keys is never dropped, nor is a message whose index belongs to more than one keypair.
 func (r *receiver) throttles(kp *keypair) bool {
 	return r.fair.throttles(kp.peer) && kp.confirmed.Load() && kp.nextSameIndex() == nil
 }
 
-// backlog is the state with which a superTransmitter recognises congestion. The length of a TUN queue cannot be read, so the queue
-// counts as congested from the time that it has delivered standingQueue packets without becoming empty, until it is empty.
+// backlog is the state with which a superTransmitter recognises congestion. The length of a TUN queue cannot be read,
+// so the queue counts as congested from the time that it has delivered standingQueue packets without becoming empty,
+// until it is empty.
 //
-// The segments of TCP super-packets count negatively, and so are never dropped. A bulk transfer keeps the queue from becoming empty
-// although its window takes few places. The single packets in between must not add up to congestion, or the whole window would be lost.
+// The segments of TCP super-packets count negatively, and so are never dropped. A bulk transfer keeps the queue from
+// becoming empty although its window takes few places. The single packets in between must not add up to congestion, or
+// the whole window would be lost.
 type backlog struct {
 	packets int // since the queue was last empty; at most standingQueue
 	drops   int // dropped reads; every maxSealed-th flushes the collected packets

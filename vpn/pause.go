@@ -8,10 +8,12 @@ import (
 )
 
 const (
-	pauseGrace     = 600 * time.Millisecond // delay of HeardWhilePaused after Pause: covers the takeover's last messages and a round trip
-	transferGrace  = 200 * time.Millisecond // delay of HeardWhilePaused after a final export
-	heardInterval  = 100 * time.Millisecond // minimum time between two reports about a transferred device
-	partitionGrace = 2 * time.Second        // silence after which SetPartitionSuspected blocks new handshakes with a device
+	// delay of HeardWhilePaused after Pause: covers the takeover's last messages and a round trip
+	pauseGrace    = 600 * time.Millisecond
+	transferGrace = 200 * time.Millisecond // delay of HeardWhilePaused after a final export
+	heardInterval = 100 * time.Millisecond // minimum time between two reports about a transferred device
+	// silence after which SetPartitionSuspected blocks new handshakes with a device
+	partitionGrace = 2 * time.Second
 )
 
 // A paused session sends nothing and starts no handshake, but still opens what it receives. A handshake in progress is
@@ -21,13 +23,13 @@ const (
 //	sending ─────────────► paused ─┬─ Unpause, Initiate, TakeOver, new keys ─► sending
 //	           final Export        └─ Drop, end of the keys ─► (nothing)
 //
-// Unpause is safe after a final export, because the exported counters are above all that this gateway uses. The device accepts
-// this gateway's packets until it has received one from the successor.
+// Unpause is safe after a final export, because the exported counters are above all that this gateway uses. The device
+// accepts this gateway's packets until it has received one from the successor.
 
-// Pause stops sending to a device that another gateway now owns; received messages are still decrypted. If the device still
-// sends to this gateway 600 ms later, HeardWhilePaused is reported once. Unpause, Initiate and TakeOver end the pause, and so do
-// new keys from a handshake that the device initiated. Drop and key expiry end the session. After a final export Pause does
-// nothing, because packets are then forwarded to the known successor.
+// Pause stops sending to a device that another gateway now owns; received messages are still decrypted. If the device
+// still sends to this gateway 600 ms later, HeardWhilePaused is reported once. Unpause, Initiate and TakeOver end the
+// pause, and so do new keys from a handshake that the device initiated. Drop and key expiry end the session. After a
+// final export Pause does nothing, because packets are then forwarded to the known successor.
 func (e *Engine) Pause(k Key) {
 	p := e.peer(k)
 	if p == nil {
@@ -53,14 +55,14 @@ func (e *Engine) Unpause(k Key) {
 	}
 }
 
-// SetPartitionSuspected sets whether a gateway that may serve the same devices is unreachable. While the flag is set, this gateway
-// starts no handshake with a device that has been silent for 2 s, because the device may have moved to the unreachable gateway. A
-// handshake is still started if this gateway has no usable keys for the device, or only imported keys. Handshakes in progress and
-// calls of Initiate are not affected.
+// SetPartitionSuspected sets whether a gateway that may serve the same devices is unreachable. While the flag is set,
+// this gateway starts no handshake with a device that has been silent for 2 s, because the device may have moved to the
+// unreachable gateway. A handshake is still started if this gateway has no usable keys for the device, or only imported
+// keys. Handshakes in progress and calls of Initiate are not affected.
 func (e *Engine) SetPartitionSuspected(suspected bool) { e.partitionSuspected.Store(suspected) }
 
-// pausePeer pauses p and returns its staged packets. It cancels a handshake that this gateway initiated, because no other
-// gateway would have the resulting keys. A handshake that the device initiated continues. Called with p.mu held.
+// pausePeer pauses p and returns its staged packets. It cancels a handshake that this gateway initiated, because no
+// other gateway would have the resulting keys. A handshake that the device initiated continues. Called with p.mu held.
 func (e *Engine) pausePeer(p *peer) (staged [][]byte) {
 	p.paused.Store(true)
 	p.target = nil
@@ -107,11 +109,12 @@ func (e *Engine) mayInitiate(p *peer, now time.Duration) bool {
 		return false
 	}
 	kp := p.current.Load()
-	return !e.partitionSuspected.Load() || now-time.Duration(p.heard.Load()) <= partitionGrace || !kp.usable(now) || kp.imported.Load()
+	return !e.partitionSuspected.Load() || now-time.Duration(p.heard.Load()) <= partitionGrace || !kp.usable(now) ||
+		kp.imported.Load()
 }
 
-// reportHeard reports HeardWhilePaused for a paused device that still sends to this gateway. After Pause the event is reported once.
-// After a final export it is repeated, at most every heardInterval.
+// reportHeard reports HeardWhilePaused for a paused device that still sends to this gateway. After Pause the event is
+// reported once. After a final export it is repeated, at most every heardInterval.
 func (e *Engine) reportHeard(p *peer, now time.Duration) {
 	at := p.reportHeardFrom.Load()
 	if at == 0 || int64(now) < at {
@@ -138,7 +141,8 @@ func (e *Engine) Deliver(k Key, pkt []byte) bool {
 		return false
 	}
 	pkt, _, dst, ok := packet.ParseIP(pkt)
-	if !ok || (e.allowed.lookup(dst) != p && !p.inLAN(dst)) { // the former gateway may already have translated the destination to a LAN address
+	// the former gateway may already have translated the destination to a LAN address
+	if !ok || (e.allowed.lookup(dst) != p && !p.inLAN(dst)) {
 		e.count.badPacket.Add(1)
 		return false
 	}
@@ -146,8 +150,8 @@ func (e *Engine) Deliver(k Key, pkt []byte) bool {
 	return true
 }
 
-// DeliverFrom is like Deliver, for a packet from the gateway that has just transferred the device. A connection that the device
-// opened during the transfer leaves at that gateway, so DeliverFrom pins the connection there.
+// DeliverFrom is like Deliver, for a packet from the gateway that has just transferred the device. A connection that
+// the device opened during the transfer leaves at that gateway, so DeliverFrom pins the connection there.
 func (e *Engine) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
 	if p := e.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !e.routes.policy.Load().IsDevice(parsed.Src) {
@@ -158,17 +162,17 @@ func (e *Engine) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	return e.Deliver(k, packet)
 }
 
-// Keepalive sends an empty message to the device now, if there are keys. A device always sends to the gateway from which it last
-// received a message. A late packet from its former gateway can thus make the device roam back there, and the keepalive undoes that.
-// While a takeover is unconfirmed, one message is sent under each key.
+// Keepalive sends an empty message to the device now, if there are keys. A device always sends to the gateway from
+// which it last received a message. A late packet from its former gateway can thus make the device roam back there, and
+// the keepalive undoes that. While a takeover is unconfirmed, one message is sent under each key.
 func (e *Engine) Keepalive(k Key) {
 	if p := e.peer(k); p != nil {
 		e.sendKeepalive(p)
 	}
 }
 
-// CancelInitiate stops the retransmissions started by Initiate. Call it when the device's own gateway turns out to be available.
-// It does nothing if this gateway has keys for the device.
+// CancelInitiate stops the retransmissions started by Initiate. Call it when the device's own gateway turns out to be
+// available. It does nothing if this gateway has keys for the device.
 func (e *Engine) CancelInitiate(k Key) {
 	p := e.peer(k)
 	if p != nil && p.current.Load() == nil {
@@ -178,15 +182,16 @@ func (e *Engine) CancelInitiate(k Key) {
 
 const (
 	rehandshakeTimeout = 500 * time.Millisecond // after this, Rehandshake replaces an unanswered initiation
-	presentWithin      = 300 * time.Millisecond // a device whose last message is at most this old is assumed to still send to this gateway
+	// a device whose last message is at most this old is assumed to still send to this gateway
+	presentWithin = 300 * time.Millisecond
 )
 
-// Rehandshake starts a handshake at a device's confirmed address, which brings the device back from any other gateway. It never
-// blocks. Unlike Initiate, it does nothing if the device is paused.
+// Rehandshake starts a handshake at a device's confirmed address, which brings the device back from any other gateway.
+// It never blocks. Unlike Initiate, it does nothing if the device is paused.
 //
-// Rehandshake does not wait for RekeyTimeout after our last initiation. A device keeps only one handshake, so another gateway's
-// initiation may have replaced ours. The argument "lead" is how far the other gateway's clock may be ahead. It is added to the
-// timestamp, because the device ignores an initiation that is older than the last one it accepted.
+// Rehandshake does not wait for RekeyTimeout after our last initiation. A device keeps only one handshake, so another
+// gateway's initiation may have replaced ours. The argument "lead" is how far the other gateway's clock may be ahead.
+// It is added to the timestamp, because the device ignores an initiation that is older than the last one it accepted.
 func (e *Engine) Rehandshake(k Key, lead time.Duration) {
 	p := e.peer(k)
 	if p == nil {
@@ -203,10 +208,10 @@ func (e *Engine) Rehandshake(k Key, lead time.Duration) {
 	e.queueInitiation(p, true)
 }
 
-// Recheck tests whether a device with a session is still with this gateway, without pulling it away from another gateway. It sends
-// one initiation, dated just after the last timestamp that this gateway sent. If the device has accepted another gateway's
-// initiation in the meantime, it ignores ours as too old and stays with that gateway. [Activity.KeyAge] shows whether the
-// device has answered.
+// Recheck tests whether a device with a session is still with this gateway, without pulling it away from another
+// gateway. It sends one initiation, dated just after the last timestamp that this gateway sent. If the device has
+// accepted another gateway's initiation in the meantime, it ignores ours as too old and stays with that gateway.
+// [Activity.KeyAge] shows whether the device has answered.
 func (e *Engine) Recheck(k Key) {
 	p := e.peer(k)
 	if p == nil || p.current.Load() == nil {
@@ -219,8 +224,8 @@ func (e *Engine) Recheck(k Key) {
 	}
 }
 
-// InitiateNow is like Initiate, for a device that was just seen on the given route. It does not wait for RekeyTimeout, because
-// the last initiation may have been sent while the device was off, or has already been answered.
+// InitiateNow is like Initiate, for a device that was just seen on the given route. It does not wait for RekeyTimeout,
+// because the last initiation may have been sent while the device was off, or has already been answered.
 func (e *Engine) InitiateNow(k Key, to Route) {
 	if p := e.peer(k); p != nil {
 		p.sentHandshake.Store(0)
@@ -228,9 +233,9 @@ func (e *Engine) InitiateNow(k Key, to Route) {
 	e.Initiate(k, to)
 }
 
-// DeferRenewals sets whether this gateway avoids taking devices away from unreachable gateways. While the flag is set, it does
-// not renew the imported keys of a device that confirmed the takeover and then fell silent. Such a device may now be using an
-// unreachable gateway, and the renewal handshake would pull it back here.
+// DeferRenewals sets whether this gateway avoids taking devices away from unreachable gateways. While the flag is set,
+// it does not renew the imported keys of a device that confirmed the takeover and then fell silent. Such a device may
+// now be using an unreachable gateway, and the renewal handshake would pull it back here.
 func (e *Engine) DeferRenewals(on bool) { e.deferRenewals.Store(on) }
 
 // mayRenew reports whether kp, the keys of a takeover, may be replaced now.

@@ -15,8 +15,9 @@ import (
 // peer is the state of one device that has a session here or is getting one.
 type peer struct {
 	*staticKey
-	trunk    *trunk           // nil: the peer is a device
-	secret   [32]byte         // shared secret of the static keys; guarded by mu; zero before the first handshake and after the session ends
+	trunk *trunk // nil: the peer is a device
+	// shared secret of the static keys; guarded by mu; zero before the first handshake and after the session ends
+	secret   [32]byte
 	secretOf *clusterIdentity // the cluster key from which secret was computed; guarded by mu
 
 	// Read by the packet path without a lock; written under mu.
@@ -29,13 +30,15 @@ type peer struct {
 	denials  atomic.Pointer[denials]         // nil: no packet was denied; written without mu
 	dead     atomic.Bool                     // the session has ended: nothing may be sent or accepted any more
 
-	paused          atomic.Bool  // nothing is sealed
-	transferred     atomic.Bool  // paused because a final export transferred the session
-	mtu             atomic.Int32 // see Device
-	tooBigDue       atomic.Int64 // rate limiter state for the ICMP errors of fitMTU, on the engine's clock
-	reportHeardFrom atomic.Int64 // earliest time to report HeardWhilePaused, on the engine's clock; 0: not paused; written under mu
+	paused      atomic.Bool  // nothing is sealed
+	transferred atomic.Bool  // paused because a final export transferred the session
+	mtu         atomic.Int32 // see Device
+	tooBigDue   atomic.Int64 // rate limiter state for the ICMP errors of fitMTU, on the engine's clock
+	// earliest time to report HeardWhilePaused, on the engine's clock; 0: not paused; written under mu
+	reportHeardFrom atomic.Int64
 	arrived         atomic.Int64 // when this gateway began to serve the device, on the engine's clock; written under mu
-	heard           atomic.Int64 // when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
+	// when the last authenticated message came in or the device was taken over, on the engine's clock; 0: never
+	heard atomic.Int64
 
 	timers    timers
 	flows     filter.Flows
@@ -82,9 +85,9 @@ type peer struct {
 	schedulePosition
 }
 
-// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. If the engine is the initiator, it
-// uses the new keypair at once. If it is the responder, the keypair waits in p.next until the device's first packet arrives.
-// Called with mu held.
+// install adds a new keypair (whitepaper §6.3) and returns the keypairs that it replaces. If the engine is the
+// initiator, it uses the new keypair at once. If it is the responder, the keypair waits in p.next until the device's
+// first packet arrives. Called with mu held.
 //
 //	initiator  next ─► previous (or current ─► previous), new ─► current
 //	responder  new ─► next; on its first packet current ─► previous, next ─► current
@@ -106,9 +109,9 @@ func (p *peer) install(kp *keypair) (retired [3]*keypair) {
 	return retired
 }
 
-// promote makes kp the current keypair; kp must be p.next. The current keypair becomes the previous keypair, and the old previous
-// keypair is returned because it is no longer needed. Afterwards p.previous may be younger than kp, if it was taken over after kp
-// was created. Called with mu held.
+// promote makes kp the current keypair; kp must be p.next. The current keypair becomes the previous keypair, and the
+// old previous keypair is returned because it is no longer needed. Afterwards p.previous may be younger than kp, if it
+// was taken over after kp was created. Called with mu held.
 func (p *peer) promote(kp *keypair) (retired *keypair) {
 	retired = p.previous
 	p.previous, p.next, p.response = p.current.Load(), nil, nil
@@ -118,8 +121,8 @@ func (p *peer) promote(kp *keypair) (retired *keypair) {
 	return retired
 }
 
-// expire removes and returns the expired keypairs. If only the previous keypair is left, it becomes the current keypair. Called
-// with mu held.
+// expire removes and returns the expired keypairs. If only the previous keypair is left, it becomes the current
+// keypair. Called with mu held.
 func (p *peer) expire(now time.Duration) (retired [3]*keypair) {
 	if kp := p.previous; kp != nil && kp.expired(now) {
 		retired[1], p.previous = kp, nil
@@ -151,8 +154,8 @@ func (p *peer) nextExpiry() (at time.Duration) {
 	return at
 }
 
-// The gateway that serves a device translates its packets right after decryption and right before encryption. Source checks,
-// rules, flows and trunks therefore see only the cluster's addresses.
+// The gateway that serves a device translates its packets right after decryption and right before encryption. Source
+// checks, rules, flows and trunks therefore see only the cluster's addresses.
 
 func (p *peer) setMappings(m packet.Mappings) {
 	if len(m) == 0 {
@@ -182,11 +185,12 @@ func (p *peer) inLAN(a netip.Addr) bool {
 // maxCachedSecrets is the size of each of the cache's two generations.
 const maxCachedSecrets = 1 << 14
 
-// staticSecretCache caches the static shared secrets of devices that have no session here. Either the session has ended, as in a
-// power cut, or the device's initiations failed authentication or were steered elsewhere.
+// staticSecretCache caches the static shared secrets of devices that have no session here. Either the session has
+// ended, as in a power cut, or the device's initiations failed authentication or were steered elsewhere.
 //
-// A cache hit saves one X25519. A forged initiation that names an enrolled device thus costs no more than one with an unknown key.
-// The engine therefore never has to block a device to protect itself from initiations forged in that device's name.
+// A cache hit saves one X25519. A forged initiation that names an enrolled device thus costs no more than one with an
+// unknown key. The engine therefore never has to block a device to protect itself from initiations forged in that
+// device's name.
 //
 // The cache keeps the most recently used secrets in two generations. Engine.Refresh removes deleted devices.
 type staticSecretCache struct {
@@ -230,8 +234,8 @@ func (r *staticSecretCache) put(p *peer) {
 	}
 }
 
-// noteUnanswered records that an initiation from device k was not answered here. It returns true at most once a second for
-// each device. Call it right after r.put.
+// noteUnanswered records that an initiation from device k was not answered here. It returns true at most once a second
+// for each device. Call it right after r.put.
 func (r *staticSecretCache) noteUnanswered(k Key, now time.Duration) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

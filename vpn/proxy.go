@@ -14,8 +14,9 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// Between a proxy and an owner, the three reserved bytes of a WireGuard message carry the channel number, much like TURN's
-// ChannelData (RFC 8656, section 12.4). The message does not grow, so it is forwarded straight from the receive buffer.
+// Between a proxy and an owner, the three reserved bytes of a WireGuard message carry the channel number, much like
+// TURN's ChannelData (RFC 8656, section 12.4). The message does not grow, so it is forwarded straight from the receive
+// buffer.
 //
 //	device ── type │ 0 0 0 │ … ──► proxy ── toOwner + type │ number │ … ──► owner
 //	device ◄─ type │ 0 0 0 │ … ─── proxy ◄─ toProxy + type │ number │ … ─── owner
@@ -62,7 +63,8 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	header, x := le.Uint32(m), &r.proxy
 	if header == typeProbe || header == typeProbeAnswer {
 		r.sendPassed() // see Flush
-		return (len(m) == keepaliveSize || len(m) >= keepaliveSize+MinEchoSize) && r.engine.handleProbe(m, addrPort(from), now)
+		return (len(m) == keepaliveSize || len(m) >= keepaliveSize+MinEchoSize) &&
+			r.engine.handleProbe(m, addrPort(from), now)
 	}
 	if from != x.sender || header != x.header {
 		x.sender, x.header = from, header
@@ -88,7 +90,8 @@ func (r *receiver) fromPartner(m []byte, from conn.Endpoint, now time.Duration) 
 	return true
 }
 
-// awaitsFrom reports whether the receiver index of a message belongs to device k at this gateway. m must not be an initiation.
+// awaitsFrom reports whether the receiver index of a message belongs to device k at this gateway. m must not be an
+// initiation.
 func (e *Engine) awaitsFrom(k Key, m []byte) bool {
 	if m[0] != typeTransport {
 		p := e.awaitingPeer(m)
@@ -101,8 +104,8 @@ func (e *Engine) awaitsFrom(k Key, m []byte) bool {
 	return kp != nil
 }
 
-// passToOwner forwards a message on the proxy channels of its source, unless the message is for this gateway. It reports whether
-// the message needs no further handling. m must not be an initiation.
+// passToOwner forwards a message on the proxy channels of its source, unless the message is for this gateway. It
+// reports whether the message needs no further handling. m must not be an initiation.
 func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) bool {
 	e, x := r.engine, &r.proxy
 	if !e.channels.proxying.Load() {
@@ -127,8 +130,8 @@ func (r *receiver) passToOwner(m []byte, from conn.Endpoint, now time.Duration) 
 	return true
 }
 
-// opensHere reports whether this gateway has the keys of a transport message. The receiver index is not enough, because the
-// owner may have picked an index that is also in use here.
+// opensHere reports whether this gateway has the keys of a transport message. The receiver index is not enough, because
+// the owner may have picked an index that is also in use here.
 func (r *receiver) opensHere(m []byte) bool {
 	for kp := r.engine.indices.get(le.Uint32(m[4:])); kp != nil; kp = kp.nextSameIndex() {
 		if r.spare = append(r.spare[:0], m...); kp.opener.authentic(r.spare) {
@@ -168,7 +171,8 @@ func (r *receiver) sendPassed() {
 	r.proxy.passed = messages[:0]
 }
 
-// sendThrough sends messages to the other end of a channel. It modifies their headers, and restores them before it returns.
+// sendThrough sends messages to the other end of a channel. It modifies their headers, and restores them before it
+// returns.
 func (e *Engine) sendThrough(c *channel, messages [][]byte) bool {
 	header := c.number<<8 | toProxy
 	if c.AtProxy {
@@ -189,15 +193,17 @@ const (
 	maxChannelNumber  = 1<<24 - 1
 	maxChannels       = 1 << 17
 	channelsPerDevice = 8
-	channelLinger     = RekeyTimeout // how long an unused channel stays open; after this time a device sends a new initiation anyway
+	// how long an unused channel stays open; after this time a device sends a new initiation anyway
+	channelLinger = RekeyTimeout
 
-	// ownerLinger replaces channelLinger at the owner. The two ends are reviewed at different moments, and the owner's end must close
-	// last: if a device's flow returns to a former proxy, that proxy would otherwise forward the datagrams to a closed end.
+	// ownerLinger replaces channelLinger at the owner. The two ends are reviewed at different moments, and the owner's
+	// end must close last: if a device's flow returns to a former proxy, that proxy would otherwise forward the
+	// datagrams to a closed end.
 	ownerLinger = channelLinger + 3*time.Second
 )
 
-// Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the owner
-// and back. Datagrams cannot open or change a channel.
+// Channel is this gateway's end of a proxy channel, over which a proxy forwards one device's encrypted datagrams to the
+// owner and back. Datagrams cannot open or change a channel.
 type Channel struct {
 	Device  Key
 	Addr    netip.AddrPort // the device's address, as the proxy sees it
@@ -225,13 +231,13 @@ type channelID struct {
 
 func (c *channel) id() channelID { return channelID{c.partner, c.number, c.AtProxy} }
 
-// uplinks holds the channels on which a proxy forwards the datagrams from one source address. Either channel may be nil. The
-// source of an initiation may be forged, so a new channel does not replace the channel in use. Until a session uses the new
-// channel, datagrams are forwarded on both channels.
+// uplinks holds the channels on which a proxy forwards the datagrams from one source address. Either channel may be
+// nil. The source of an initiation may be forged, so a new channel does not replace the channel in use. Until a session
+// uses the new channel, datagrams are forwarded on both channels.
 type uplinks struct{ inUse, newest *channel }
 
-// use records that a session uses channel c, which normally becomes u.inUse. If u.inUse belongs to another device, it is not
-// replaced. Otherwise one device could displace another device's channel by forging that device's address.
+// use records that a session uses channel c, which normally becomes u.inUse. If u.inUse belongs to another device, it
+// is not replaced. Otherwise one device could displace another device's channel by forging that device's address.
 func (u *uplinks) use(c *channel) {
 	if u.inUse == nil || u.inUse.Device == c.Device {
 		u.inUse = c
@@ -266,15 +272,17 @@ var (
 	errChannels      = errors.New("too many channels")
 )
 
-// OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. To open the
-// first end, pass number 0; this picks a random number, or keeps the number of an existing channel. To open the other end, pass
-// the number that the first call returned. See ReviewChannels for how long a channel stays open.
+// OpenChannel opens this end of a channel to a gateway that was passed to Probe, and returns the channel number. To
+// open the first end, pass number 0; this picks a random number, or keeps the number of an existing channel. To open
+// the other end, pass the number that the first call returned. See ReviewChannels for how long a channel stays open.
 func (e *Engine) OpenChannel(c Channel, number uint32) (uint32, error) {
 	device, err := e.directEndpoint(c.Addr, c.Local)
 	if err != nil {
 		return 0, err
 	}
-	opened := &channel{Channel: c, number: number, partner: e.channels.partner(c.Partner), device: device, needed: e.now()}
+	opened := &channel{
+		Channel: c, number: number, partner: e.channels.partner(c.Partner), device: device, needed: e.now(),
+	}
 	if opened.partner == nil {
 		return 0, errNoPartner
 	}
@@ -345,9 +353,9 @@ func (t *channelTable) close(c *channel) {
 	})
 }
 
-// ReviewChannels calls inUse for the channels of the given devices, or for all channels if none is given. It closes channels
-// that were neither used nor opened within RekeyTimeout, or 3 s more at the owner. Call it about once a second. No lock is held
-// during inUse.
+// ReviewChannels calls inUse for the channels of the given devices, or for all channels if none is given. It closes
+// channels that were neither used nor opened within RekeyTimeout, or 3 s more at the owner. Call it about once a
+// second. No lock is held during inUse.
 func (e *Engine) ReviewChannels(inUse func(Channel) bool, devices ...Key) {
 	t := e.channels
 	for _, c := range t.list(devices) {
@@ -422,8 +430,8 @@ const (
 // ProbeTimeout is how long after its last answer to a probe another gateway's WireGuard port counts as unreachable.
 const ProbeTimeout = 2 * probeInterval
 
-// A probe has the size of a keepalive. It consists of typeProbe or typeProbeAnswer, followed by a random token. EchoPartner
-// appends the echo's ID and padding. The answer repeats everything after the type.
+// A probe has the size of a keepalive. It consists of typeProbe or typeProbeAnswer, followed by a random token.
+// EchoPartner appends the echo's ID and padding. The answer repeats everything after the type.
 const (
 	typeProbe       = toOwner
 	typeProbeAnswer = toProxy
@@ -432,8 +440,8 @@ const (
 // PartnerID names another gateway of the cluster.
 type PartnerID = [16]byte
 
-// partner is another gateway, at the far end of proxy channels. Its WireGuard port may be unreachable even if the mesh reaches
-// it, so the port is probed.
+// partner is another gateway, at the far end of proxy channels. Its WireGuard port may be unreachable even if the mesh
+// reaches it, so the port is probed.
 type partner struct {
 	id       PartnerID
 	token    [keepaliveSize - 4]byte
@@ -442,8 +450,8 @@ type partner struct {
 	answered atomic.Int64 // on the engine's clock; 0: never
 }
 
-// Probe sends a probe to another gateway's WireGuard port at addr, if a probe is due. The argument local is the source address.
-// The caller must call Probe at least once a second. Datagrams from that gateway are accepted only from addr.
+// Probe sends a probe to another gateway's WireGuard port at addr, if a probe is due. The argument local is the source
+// address. The caller must call Probe at least once a second. Datagrams from that gateway are accepted only from addr.
 func (e *Engine) Probe(id PartnerID, addr netip.AddrPort, local netip.Addr) {
 	p, now := e.channels.partner(id), e.now()
 	if p != nil && p.endpoint.Load().addr == addr &&
@@ -463,8 +471,8 @@ func (e *Engine) Reaches(id PartnerID) bool {
 	return p != nil && e.now()-time.Duration(p.answered.Load()) < ProbeTimeout
 }
 
-// Flush waits up to 100 ms until a proxy has forwarded everything sent to it. It sends a probe, which queues behind the data,
-// and waits for the answer.
+// Flush waits up to 100 ms until a proxy has forwarded everything sent to it. It sends a probe, which queues behind the
+// data, and waits for the answer.
 func (e *Engine) Flush(proxy PartnerID) {
 	if !e.Reaches(proxy) {
 		return

@@ -9,8 +9,9 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// The quality of a device's line is measured without sending anything, so it is known for stock clients too. A device numbers its
-// messages under each key from 0, so a counter that never arrives is a lost message. And a handshake is a round trip.
+// The quality of a device's line is measured without sending anything, so it is known for stock clients too. A device
+// numbers its messages under each key from 0, so a counter that never arrives is a lost message. And a handshake is a
+// round trip.
 
 const (
 	settlePeriod = 2 * time.Second  // a missing message counts as lost after one to two periods
@@ -26,7 +27,8 @@ type Quality struct {
 	RoundTrip time.Duration // of a handshake; 0: none was measured
 }
 
-// gaps counts the missing counters of one key. A gap is left open for a whole settlePeriod, so that reordering is no loss.
+// gaps counts the missing counters of one key. A gap is left open for a whole settlePeriod, so that reordering is no
+// loss.
 //
 //	0 ─── accounted ─── settled ─── older ─── mark ─── newer ─── opener.top
 type gaps struct {
@@ -68,8 +70,8 @@ type lineQuality struct {
 	taken     Quality       // the totals at the last TakeUsage, and the longest round trip since then
 }
 
-// settleGaps counts the messages that have been missing for long enough. Around a move, messages may have gone to another gateway,
-// so the gaps are ignored.
+// settleGaps counts the messages that have been missing for long enough. Around a move, messages may have gone to
+// another gateway, so the gaps are ignored.
 func (p *peer) settleGaps(now time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -110,8 +112,9 @@ func (q *lineQuality) take() Quality {
 	return Quality{q.taken.Expected - was.Expected, q.taken.Lost - was.Lost, was.RoundTrip}
 }
 
-// EchoDevice sends a device that is served here an ICMP echo request, and reports whether the reply arrives before ctx is done. The
-// size is in bytes, from MinEchoSize to Session.MTU. The request and the reply bypass the filter, but not the speed limits.
+// EchoDevice sends a device that is served here an ICMP echo request, and reports whether the reply arrives before ctx
+// is done. The size is in bytes, from MinEchoSize to Session.MTU. The request and the reply bypass the filter, but not
+// the speed limits.
 func (e *Engine) EchoDevice(ctx context.Context, k Key, from, to netip.Addr, size int) bool {
 	p := e.peer(k)
 	if p == nil {

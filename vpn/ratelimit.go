@@ -11,9 +11,10 @@ import (
 )
 
 const (
-	failsAtOnce  = 50 * time.Millisecond // a read that fails after more than this time is assumed to have waited for data
-	failingFor   = 5 * time.Second       // reads that keep failing for this long have failed permanently
-	warnInterval = time.Minute           // minimum time between two warnings of one reading goroutine
+	// a read that fails after more than this time is assumed to have waited for data
+	failsAtOnce  = 50 * time.Millisecond
+	failingFor   = 5 * time.Second // reads that keep failing for this long have failed permanently
+	warnInterval = time.Minute     // minimum time between two warnings of one reading goroutine
 )
 
 // readBackoff is the pause after a failed read.
@@ -48,9 +49,9 @@ func (b *backoff) failed(ctx context.Context, doing string, err error) bool {
 	return awake
 }
 
-// lasting reports whether reads have been failing for at least failingFor. Only reads that fail immediately count. A read that fails
-// after waiting for data does not count, because that can happen on an idle host. Neither do memory shortages and unparsable
-// datagrams.
+// lasting reports whether reads have been failing for at least failingFor. Only reads that fail immediately count. A
+// read that fails after waiting for data does not count, because that can happen on an idle host. Neither do memory
+// shortages and unparsable datagrams.
 func (b *backoff) lasting() bool { return !b.first.IsZero() && b.until.Sub(b.first) >= failingFor }
 
 func (b *backoff) succeeded() { b.wait, b.first = 0, time.Time{} }

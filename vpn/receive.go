@@ -48,8 +48,8 @@ type receiver struct {
 	data  bool
 }
 
-// receiveFrom is the receive loop of one socket. It returns only if the socket is closed or fails permanently: neither a
-// datagram nor a temporary resource shortage may stop an engine.
+// receiveFrom is the receive loop of one socket. It returns only if the socket is closed or fails permanently: neither
+// a datagram nor a temporary resource shortage may stop an engine.
 func (e *Engine) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
 	buffers, sizes, endpoints := makeBuffers(e.batch), make([]int, e.batch), make([]conn.Endpoint, e.batch)
 	r := &receiver{engine: e, stripe: e.count.newStripe(), out: make([][]byte, 0, e.batch), super: out}
@@ -73,8 +73,8 @@ func (e *Engine) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out 
 	}
 }
 
-// receiveFailed handles a socket error. It reports whether the receive loop must stop, and with which error. If the loop may
-// continue, receiveFailed backs off before it returns.
+// receiveFailed handles a socket error. It reports whether the receive loop must stop, and with which error. If the
+// loop may continue, receiveFailed backs off before it returns.
 func (e *Engine) receiveFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	var socket net.Error // syscall.Errno implements net.Error too
 	switch {
@@ -122,8 +122,8 @@ func (r *receiver) datagram(buffer []byte, size int, from conn.Endpoint, now tim
 	}
 }
 
-// unmapEndpoint converts an IPv4-mapped address to IPv4. wireguard-go's bind returns such addresses, and replies to them would
-// use the IPv6 socket.
+// unmapEndpoint converts an IPv4-mapped address to IPv4. wireguard-go's bind returns such addresses, and replies to
+// them would use the IPv6 socket.
 func unmapEndpoint(ep conn.Endpoint) conn.Endpoint {
 	if e, ok := ep.(*conn.StdNetEndpoint); ok && e.Addr().Is4In6() {
 		e.AddrPort = netip.AddrPortFrom(e.Addr().Unmap(), e.Port())
@@ -196,8 +196,8 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	}
 }
 
-// open decrypts m in place under kp or another keypair with the same receiver index. A failed attempt destroys the message, so
-// all attempts but the last use a copy.
+// open decrypts m in place under kp or another keypair with the same receiver index. A failed attempt destroys the
+// message, so all attempts but the last use a copy.
 func (r *receiver) open(kp *keypair, m []byte, now time.Duration) (*keypair, openResult) {
 	for next := kp.nextSameIndex(); next != nil; kp, next = next, next.nextSameIndex() {
 		if kp.expired(now) {
@@ -318,11 +318,12 @@ func newUnknownIndexLimiter() *unknownIndexLimiter {
 	return &unknownIndexLimiter{seed: maphash.MakeSeed()}
 }
 
-// allow reports whether one more message from an address may be reported. Normally each IPv4 address or IPv6 /64 has one limit. A
-// load balancer may give all devices the same address. Behind a balancer, each port therefore gets that limit, and the address as a
-// whole gets a larger limit.
+// allow reports whether one more message from an address may be reported. Normally each IPv4 address or IPv6 /64 has
+// one limit. A load balancer may give all devices the same address. Behind a balancer, each port therefore gets that
+// limit, and the address as a whole gets a larger limit.
 //
-// Sources are hashed into a fixed number of buckets. The hash is keyed, so an attacker cannot choose to share a victim's bucket.
+// Sources are hashed into a fixed number of buckets. The hash is keyed, so an attacker cannot choose to share a
+// victim's bucket.
 func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, now time.Duration) bool {
 	address := maphash.Comparable(s.seed, sourceOf(from.Addr())) % unknownSlots
 	source := address
@@ -336,8 +337,8 @@ func (s *unknownIndexLimiter) allow(from netip.AddrPort, behindBalancer bool, no
 		s.total.take(unknownRate, unknownRate/10, now))
 }
 
-// ExpectUnknown suspends the rate limits for Config.Unknown for the duration d. During that time, Config.Unknown must limit its
-// own work.
+// ExpectUnknown suspends the rate limits for Config.Unknown for the duration d. During that time, Config.Unknown must
+// limit its own work.
 func (e *Engine) ExpectUnknown(d time.Duration) {
 	e.unknownIndices.mu.Lock()
 	defer e.unknownIndices.mu.Unlock()
@@ -360,7 +361,8 @@ func (e *Engine) reportUnknownIndex(m []byte, from conn.Endpoint, now time.Durat
 	}
 }
 
-// reportUnknownResponse passes the source of an unsolicited response to Config.UnknownResponse. It ignores other message types.
+// reportUnknownResponse passes the source of an unsolicited response to Config.UnknownResponse. It ignores other
+// message types.
 func (e *Engine) reportUnknownResponse(m []byte, from conn.Endpoint) {
 	if e.cfg.UnknownResponse == nil || messageType(m) != typeResponse {
 		return
@@ -370,10 +372,10 @@ func (e *Engine) reportUnknownResponse(m []byte, from conn.Endpoint) {
 	}
 }
 
-// WatchUnknownSources registers f to receive the source addresses of two kinds of messages: handshakes for an unknown key, and
-// keepalives with an unknown index. Such messages may come from backup peers that are configured for another gateway, which formerly
-// had this gateway's address. The sources may be forged, and calls are not rate-limited. f must not block or call the Engine. A nil
-// f ends the watch.
+// WatchUnknownSources registers f to receive the source addresses of two kinds of messages: handshakes for an unknown
+// key, and keepalives with an unknown index. Such messages may come from backup peers that are configured for another
+// gateway, which formerly had this gateway's address. The sources may be forged, and calls are not rate-limited. f must
+// not block or call the Engine. A nil f ends the watch.
 func (e *Engine) WatchUnknownSources(f func(from netip.AddrPort)) { e.unknownSourceWatch.Store(&f) }
 
 func (e *Engine) reportUnknownSource(from conn.Endpoint) {
@@ -382,11 +384,11 @@ func (e *Engine) reportUnknownSource(from conn.Endpoint) {
 	}
 }
 
-// InjectTransport handles a transport message that another gateway received from addr with an unknown receiver index. It copies
-// the message, and drops it if the index is unknown here too.
+// InjectTransport handles a transport message that another gateway received from addr with an unknown receiver index.
+// It copies the message, and drops it if the index is unknown here too.
 //
-// If the message is authentic and not a replay, it counts as having arrived on the route that reroute returns for its device. If
-// reroute is nil or returns the zero Route, the device's route is unchanged.
+// If the message is authentic and not a replay, it counts as having arrived on the route that reroute returns for its
+// device. If reroute is nil or returns the zero Route, the device's route is unchanged.
 func (e *Engine) InjectTransport(m []byte, addr netip.AddrPort, reroute func(Key) Route) {
 	ep, err := e.parseEndpoint(addr)
 	if err != nil || messageType(m) != typeTransport || len(m) > bufferSize {

@@ -14,9 +14,9 @@ var (
 	errDead        = errors.New("session was dropped meanwhile")
 )
 
-// handleInitiation answers an initiation or steers it to another gateway. The cheapest checks come first: one X25519 decrypts
-// it, and at most one more authenticates the device. Only then come Config.Steer and the three X25519 operations of the
-// response. An injected initiation costs only these three.
+// handleInitiation answers an initiation or steers it to another gateway. The cheapest checks come first: one X25519
+// decrypts it, and at most one more authenticates the device. Only then come Config.Steer and the three X25519
+// operations of the response. An injected initiation costs only these three.
 func (e *Engine) handleInitiation(d *handshakeMessage) {
 	m, injected := d.message(), d.injected != nil
 	id, in, err := e.openInitiation(d)
@@ -80,8 +80,9 @@ func (e *Engine) beforeHandshake(device Key) {
 	}
 }
 
-// noteUnanswered records an authentic initiation that this gateway does not answer. Its timestamp is not recorded, so its replays
-// get here too. The queue therefore counts at most one such initiation a second for each device as authentic.
+// noteUnanswered records an authentic initiation that this gateway does not answer. Its timestamp is not recorded, so
+// its replays get here too. The queue therefore counts at most one such initiation a second for each device as
+// authentic.
 func (e *Engine) noteUnanswered(p *peer) {
 	p.mu.Lock()
 	e.staticSecrets.put(p)
@@ -91,7 +92,8 @@ func (e *Engine) noteUnanswered(p *peer) {
 	}
 }
 
-// openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device decrypted.
+// openInitiation returns the cluster key that an initiation is addressed to, and the initiation with its device
+// decrypted.
 func (e *Engine) openInitiation(d *handshakeMessage) (id *clusterIdentity, in *incoming, err error) {
 	m := d.message()
 	if d.injected == nil {
@@ -127,9 +129,10 @@ func (e *Engine) countRefused(err error) {
 	}
 }
 
-// authenticate verifies that an initiation comes from the device it names, and refuses replays and floods. It returns the
-// device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one. The proof costs one
-// X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another gateway has verified.
+// authenticate verifies that an initiation comes from the device it names, and refuses replays and floods. It returns
+// the device's peer without recording the initiation. If there is no peer, it returns a new, unpublished one. The proof
+// costs one X25519 unless the static shared secret is known. It is skipped for an injected initiation, which another
+// gateway has verified.
 func (e *Engine) authenticate(id *clusterIdentity, in *incoming, d Device, injected bool) (p *peer, err error) {
 	if p = e.peer(d.Key); p == nil {
 		p = e.newPeerLazily(d)
@@ -155,7 +158,9 @@ func (e *Engine) authenticate(id *clusterIdentity, in *incoming, d Device, injec
 }
 
 // acceptInitiation creates the keys and the response for an authenticated device.
-func (e *Engine) acceptInitiation(id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint) (_ *peer, response []byte, err error) {
+func (e *Engine) acceptInitiation(
+	id *clusterIdentity, in *incoming, p *peer, d Device, from *endpoint,
+) (_ *peer, response []byte, err error) {
 	live := e.addPeer(p)
 	if live != p { // another worker has answered another initiation of the device
 		return nil, nil, errTooFrequent
@@ -191,7 +196,8 @@ func (e *Engine) sendResponse(p *peer, m []byte, to *endpoint) {
 	p.timers.anySent()
 }
 
-// recordTimestamp records an initiation's timestamp, so that neither this initiation nor an older one is accepted again.
+// recordTimestamp records an initiation's timestamp, so that neither this initiation nor an older one is accepted
+// again.
 func (e *Engine) recordTimestamp(p *peer, id *clusterIdentity, ts Timestamp, d Device) (psk Key, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -262,7 +268,8 @@ func (e *Engine) confirmKeypair(kp *keypair, from *endpoint) {
 	if p.current.Load() == nil {
 		e.confirmed.Add(1)
 	}
-	isFirst := kp.opener.minForSuccessor() == 1 // the first message follows the response at once; a later message may not
+	// the first message follows the response at once; a later message may not
+	isFirst := kp.opener.minForSuccessor() == 1
 	if kp.responded != 0 && isFirst && !p.mayHaveHeldBack(from) {
 		p.quality.noteRoundTrip(e.now() - kp.responded)
 	}
@@ -274,8 +281,8 @@ func (e *Engine) confirmKeypair(kp *keypair, from *endpoint) {
 	e.sendStaged(p, staged)
 }
 
-// markConfirmed records that the device has the current keys and is at the given endpoint, and reports Confirmed. Called with
-// p.mu held.
+// markConfirmed records that the device has the current keys and is at the given endpoint, and reports Confirmed.
+// Called with p.mu held.
 func (e *Engine) markConfirmed(p *peer, from *endpoint) {
 	e.setEndpoint(p, from)
 	p.timers.complete()
@@ -296,9 +303,10 @@ func (e *Engine) markConfirmed(p *peer, from *endpoint) {
 	p.roamedEvent = nil // later address changes are reported after this event
 }
 
-// endpointChanged handles a message under kp whose source is not the confirmed address. The argument "injected" is true if another
-// gateway received the message and passed it here. The device's NAT may then block traffic from this gateway to that source. So the
-// confirmed address is kept, and a keepalive is sent there to bring the device back to this gateway.
+// endpointChanged handles a message under kp whose source is not the confirmed address. The argument "injected" is true
+// if another gateway received the message and passed it here. The device's NAT may then block traffic from this gateway
+// to that source. So the confirmed address is kept, and a keepalive is sent there to bring the device back to this
+// gateway.
 func (e *Engine) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	p := kp.peer
 	at := p.endpoint.Load()
@@ -315,8 +323,8 @@ func (e *Engine) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 	}
 }
 
-// roam sets the device's address to the source of a packet under confirmed keys. If an Initiate handshake is in progress to
-// another address, it restarts at the new address.
+// roam sets the device's address to the source of a packet under confirmed keys. If an Initiate handshake is in
+// progress to another address, it restarts at the new address.
 func (e *Engine) roam(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -328,12 +336,12 @@ func (e *Engine) roam(p *peer, from *endpoint) {
 	e.moveEndpoint(p, from)
 }
 
-// noteCandidate is like roam, but for a message under imported keys. The message may be a replay of a message sent to the former
-// gateway, so its source is only a candidate address. noteCandidate starts a handshake, and the initiation is also sent to the
-// candidate.
+// noteCandidate is like roam, but for a message under imported keys. The message may be a replay of a message sent to
+// the former gateway, so its source is only a candidate address. noteCandidate starts a handshake, and the initiation
+// is also sent to the candidate.
 //
-// The same is done shortly after the imported keys were renewed. The device keeps using the imported keys until it receives a
-// message under the new keys, and it may roam during that time.
+// The same is done shortly after the imported keys were renewed. The device keeps using the imported keys until it
+// receives a message under the new keys, and it may roam during that time.
 func (e *Engine) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -342,25 +350,27 @@ func (e *Engine) noteCandidate(p *peer, from *endpoint) {
 	case p.dead.Load():
 	case old == nil || old.leadsTo(from.addr):
 		e.moveEndpoint(p, from)
-	case current == nil || (!current.imported.Load() && current.opener.hasAccepted()): // the device uses newer keys: late or replayed
+	// the device uses newer keys: late or replayed
+	case current == nil || (!current.imported.Load() && current.opener.hasAccepted()):
 	default:
 		e.initiateToCandidate(p, from)
 	}
 }
 
-// A device whose clock went back is refused until an administrator resets its clock: see Device.ClockReset. After a reset, an
-// attacker could replay an initiation from before the clock went back, and its high timestamp would lock the device out again.
-// So after a reset, a timestamp is recorded only once its handshake is confirmed. An attacker cannot confirm a replay, because
-// that requires the initiator's ephemeral key.
+// A device whose clock went back is refused until an administrator resets its clock: see Device.ClockReset. After a
+// reset, an attacker could replay an initiation from before the clock went back, and its high timestamp would lock the
+// device out again. So after a reset, a timestamp is recorded only once its handshake is confirmed. An attacker cannot
+// confirm a replay, because that requires the initiator's ephemeral key.
 
-// maxUnconfirmed is how many unconfirmed timestamps a session remembers, so that a replayed initiation is not answered again.
-// Answering a replay would displace any handshake that the device has in progress.
+// maxUnconfirmed is how many unconfirmed timestamps a session remembers, so that a replayed initiation is not answered
+// again. Answering a replay would displace any handshake that the device has in progress.
 const maxUnconfirmed = 1024
 
 // initiationFilter detects replayed initiations of one device. The lock of the embedding struct guards it.
 type initiationFilter struct {
-	received       Timestamp     // the latest known timestamp
-	lastCounted    bool          // the last accepted timestamp was stored in the field received, not in the field unconfirmed
+	received Timestamp // the latest known timestamp
+	// the last accepted timestamp was stored in the field received, not in the field unconfirmed
+	lastCounted    bool
 	clockReset     uint64        // the Device.ClockReset that initiationFilter.received belongs to
 	unconfirmed    []Timestamp   // timestamps of answered but unconfirmed initiations, oldest first
 	lastInitiation time.Duration // when the last initiation was accepted, on the engine's clock
@@ -411,7 +421,8 @@ func (f *initiationFilter) lastAnswered() Timestamp {
 	return f.received
 }
 
-// confirmTimestamp stores the timestamp of a confirmed handshake, unless the device's clock was reset during the handshake.
+// confirmTimestamp stores the timestamp of a confirmed handshake, unless the device's clock was reset during the
+// handshake.
 func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 	if i := slices.Index(f.unconfirmed, ts); i >= 0 {
 		f.received, f.unconfirmed = later(f.received, ts), slices.Delete(f.unconfirmed, i, i+1)
@@ -419,10 +430,11 @@ func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 }
 
 // A NAT may drop a response, so the engine repeats it on other routes until the device confirms. Each copy has its own
-// ephemeral key, and therefore its own alternate keypair. If the copies were identical, a client that accepts two of them
-// would restart its counter under the same key.
+// ephemeral key, and therefore its own alternate keypair. If the copies were identical, a client that accepts two of
+// them would restart its counter under the same key.
 const (
-	// repeatWait delays a copy if an earlier copy has probably arrived, because each copy costs three X25519 operations.
+	// repeatWait delays a copy if an earlier copy has probably arrived, because each copy costs three X25519
+	// operations.
 	repeatWait = 40 * time.Millisecond
 	maxCopies  = 4
 )
@@ -432,18 +444,22 @@ type unconfirmedResponse struct {
 	initiation incoming      // state of the authenticated initiation before the first response was created
 	sent       time.Duration // when the last copy was sent, on the engine's clock
 	overtaken  bool          // the device has confirmed a later response, to its backup peer
-	sentTo     []*endpoint   // where the copies so far went; nil stands for the initiation's route, on which a copy probably arrives
-	repeat     *endpoint     // where the next copy goes; nil: there is none
+	// where the copies so far went; nil stands for the initiation's route, on which a copy probably arrives
+	sentTo []*endpoint
+	repeat *endpoint // where the next copy goes; nil: there is none
 }
 
-// mayHaveArrived reports whether a copy has probably reached the device, if the device receives at the given port. A symmetric NAT
-// drops a copy to any other port. And any NAT drops a direct copy that arrives before the backup peer's initiation has left.
+// mayHaveArrived reports whether a copy has probably reached the device, if the device receives at the given port. A
+// symmetric NAT drops a copy to any other port. And any NAT drops a direct copy that arrives before the backup peer's
+// initiation has left.
 func (r *unconfirmedResponse) mayHaveArrived(port uint16) bool {
-	return slices.ContainsFunc(r.sentTo, func(to *endpoint) bool { return to == nil || (to.addr.Port() == port && !r.overtaken) })
+	return slices.ContainsFunc(r.sentTo, func(to *endpoint) bool {
+		return to == nil || (to.addr.Port() == port && !r.overtaken)
+	})
 }
 
-// RepeatResponse resends the response to the device's last initiation on a direct route, because a NAT may have dropped the
-// first. The copy is sent within 40 ms, unless the device has confirmed by then. RepeatResponse does not block.
+// RepeatResponse resends the response to the device's last initiation on a direct route, because a NAT may have dropped
+// the first. The copy is sent within 40 ms, unless the device has confirmed by then. RepeatResponse does not block.
 func (e *Engine) RepeatResponse(k Key, to Route) {
 	ep, err := e.directEndpoint(to.Addr, to.Local)
 	p := e.peer(k)
@@ -459,8 +475,9 @@ func (e *Engine) RepeatResponse(k Key, to Route) {
 	}
 }
 
-// repeatAtBackupPeer repeats a direct response at the source port of an unconfirmed initiation from the device's backup peer. A
-// symmetric NAT admits this gateway only at that port. Waiting for the backup peer's keepalive would cost the device a round trip.
+// repeatAtBackupPeer repeats a direct response at the source port of an unconfirmed initiation from the device's backup
+// peer. A symmetric NAT admits this gateway only at that port. Waiting for the backup peer's keepalive would cost the
+// device a round trip.
 func (e *Engine) repeatAtBackupPeer(k Key) {
 	from, _ := e.backupPeers.handshakes(k)
 	p := e.peer(k)
@@ -478,7 +495,8 @@ func (e *Engine) repeatAtBackupPeer(k Key) {
 	}
 }
 
-// responded records that a copy of the response to p was sent to an endpoint; nil means the route on which the initiation arrived.
+// responded records that a copy of the response to p was sent to an endpoint; nil means the route on which the
+// initiation arrived.
 func (e *Engine) responded(p *peer, to *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -528,8 +546,8 @@ func (e *Engine) respondAgain(p *peer, to *endpoint) {
 	}
 }
 
-// makeAlternate adds an alternate to p's next keypair and returns its response. It returns nil if none is needed or no index is
-// free.
+// makeAlternate adds an alternate to p's next keypair and returns its response. It returns nil if none is needed or no
+// index is free.
 func (e *Engine) makeAlternate(p *peer) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -554,9 +572,9 @@ func (e *Engine) makeAlternate(p *peer) []byte {
 	return m[:]
 }
 
-// chooseAlternate handles the first packet under kp, if kp is an alternate keypair. Normally kp becomes the next keypair. The
-// exception is a device that has already confirmed the keys of another copy of the response. That device has accepted two copies and
-// may use either keypair, so a new handshake is started. Called with p.mu held.
+// chooseAlternate handles the first packet under kp, if kp is an alternate keypair. Normally kp becomes the next
+// keypair. The exception is a device that has already confirmed the keys of another copy of the response. That device
+// has accepted two copies and may use either keypair, so a new handshake is started. Called with p.mu held.
 func (e *Engine) chooseAlternate(p *peer, kp *keypair) {
 	switch i := slices.Index(p.alternates, kp); {
 	case i < 0:

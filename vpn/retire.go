@@ -5,12 +5,12 @@ import (
 	"slices"
 )
 
-// RetireKeys stops sending under all keys that this gateway has now: those of devices, of trunks, of imports, and of handshakes in
-// progress. It is for a process whose memory may have been restored from a snapshot, and which therefore cannot know which counters
-// it has used.
+// RetireKeys stops sending under all keys that this gateway has now: those of devices, of trunks, of imports, and of
+// handshakes in progress. It is for a process whose memory may have been restored from a snapshot, and which therefore
+// cannot know which counters it has used.
 //
-// The engine still receives under the old keys. A packet to send waits for a handshake, which starts at once. The incarnation
-// changes, so that other gateways export their sessions again.
+// The engine still receives under the old keys. A packet to send waits for a handshake, which starts at once. The
+// incarnation changes, so that other gateways export their sessions again.
 func (e *Engine) RetireKeys() {
 	e.renewIncarnation() // first, so that a concurrent TakeOver either fails or has added its peer
 	for _, k := range e.imports.devices() {

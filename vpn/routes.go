@@ -38,9 +38,9 @@ func (r *routes) init() {
 	r.resolver.Store(new(resolver))
 }
 
-// SetFilter replaces the rules; the new rules apply to existing flows too. If hairpin is true, packets between devices pass
-// through the TUN, and therefore through the host's firewall. The flag is ignored for the userspace stack, which cannot send
-// such packets back. Before the first call, all packets pass and hairpin is on.
+// SetFilter replaces the rules; the new rules apply to existing flows too. If hairpin is true, packets between devices
+// pass through the TUN, and therefore through the host's firewall. The flag is ignored for the userspace stack, which
+// cannot send such packets back. Before the first call, all packets pass and hairpin is on.
 func (e *Engine) SetFilter(f *filter.Filter, hairpin bool) {
 	if dev, ok := e.tun().(interface{ Terminates() bool }); ok && dev.Terminates() {
 		hairpin = false
@@ -60,8 +60,8 @@ type Owner struct {
 	Gateway  PartnerID // zero: no other gateway
 }
 
-// SetOwners updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes effect. An
-// unpaused local session takes precedence over these routes.
+// SetOwners updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes
+// effect. An unpaused local session takes precedence over these routes.
 func (e *Engine) SetOwners(changes ...Owner) {
 	last := make(map[netip.Prefix]*trunk, len(changes))
 	r := &e.routes
@@ -80,13 +80,13 @@ func (e *Engine) SetOwners(changes ...Owner) {
 	}
 }
 
-// QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several goroutines;
-// it must not block, and must copy what it keeps. To reply at once, it appends an IP packet to the buffer answer and returns the
-// result. To reply later, it returns nil and calls [Engine.Send].
+// QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several
+// goroutines; it must not block, and must copy what it keeps. To reply at once, it appends an IP packet to the buffer
+// answer and returns the result. To reply later, it returns nil and calls [Engine.Send].
 type QueryFunc func(answer, packet []byte) []byte
 
-// SetResolver sets the resolver's addresses. Packets that devices send to port 53 of these addresses go to the function query
-// instead of the TUN. An empty list disables the resolver.
+// SetResolver sets the resolver's addresses. Packets that devices send to port 53 of these addresses go to the function
+// query instead of the TUN. An empty list disables the resolver.
 func (e *Engine) SetResolver(addresses []netip.Addr, query QueryFunc) {
 	e.routes.resolver.Store(&resolver{addresses, query})
 }
@@ -124,8 +124,8 @@ func (a *allowedIPs) remove(p *peer, prefixes []netip.Prefix) {
 	}
 }
 
-// canonical returns the valid prefixes, masked and with IPv4-mapped prefixes converted to IPv4. It returns its argument if
-// nothing changes.
+// canonical returns the valid prefixes, masked and with IPv4-mapped prefixes converted to IPv4. It returns its argument
+// if nothing changes.
 func canonical(prefixes []netip.Prefix) []netip.Prefix {
 	if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() || p != p.Masked() }) {
 		return prefixes
@@ -142,10 +142,11 @@ func canonical(prefixes []netip.Prefix) []netip.Prefix {
 	return out
 }
 
-// prefixTable is a longest-prefix-match table. Readers take no lock; the caller must serialize writers. The zero value is empty.
+// prefixTable is a longest-prefix-match table. Readers take no lock; the caller must serialize writers. The zero value
+// is empty.
 //
-// Each update of the copy-on-write trie copies a path, about 4 KB with thousands of devices. Nearly all prefixes are single
-// addresses, so those are kept in a hash table that is updated in place.
+// Each update of the copy-on-write trie copies a path, about 4 KB with thousands of devices. Nearly all prefixes are
+// single addresses, so those are kept in a hash table that is updated in place.
 type prefixTable[T any] struct {
 	buckets  atomic.Pointer[hostBuckets[T]]    // nil: there are none yet
 	hosts    int                               // number of entries in buckets

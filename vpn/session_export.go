@@ -13,18 +13,18 @@ import (
 // ErrNoSession means that the engine has no usable keys for the device.
 var ErrNoSession = errors.New("no session with that device")
 
-// ErrNoCounterRange means that the session's counters cannot be divided further, so the session needs new keys before it can be
-// exported. Export has requested a handshake, but that request is ignored within RekeyTimeout of the last handshake or while
-// SetPartitionSuspected forbids it. Call Export again later.
+// ErrNoCounterRange means that the session's counters cannot be divided further, so the session needs new keys before
+// it can be exported. Export has requested a handshake, but that request is ignored within RekeyTimeout of the last
+// handshake or while SetPartitionSuspected forbids it. Call Export again later.
 var ErrNoCounterRange = errors.New("session cannot be exported before its next handshake")
 
-// ErrBusy means that a handshake with the device is in progress, or that its confirmation has not been reported yet. The
-// successor would not get the new keys.
+// ErrBusy means that a handshake with the device is in progress, or that its confirmation has not been reported yet.
+// The successor would not get the new keys.
 var ErrBusy = errors.New("a handshake with that device is in progress")
 
-// handshakeReplyTime is how long a handshake is regarded as in progress after our last initiation or response. After this time, a
-// final export no longer waits for the device's answer. If the answer still arrives, the session is confirmed at this gateway once
-// more.
+// handshakeReplyTime is how long a handshake is regarded as in progress after our last initiation or response. After
+// this time, a final export no longer waits for the device's answer. If the answer still arrives, the session is
+// confirmed at this gateway once more.
 const handshakeReplyTime = time.Second
 
 // keyExport is the last export of a keypair.
@@ -34,24 +34,24 @@ type keyExport struct {
 	reported atomic.Bool // the successor knows the current minimum counter
 }
 
-// Incarnation is a random number that identifies this Engine until the process ends or RetireKeys is called. An export is
-// made for one incarnation, and others refuse it.
+// Incarnation is a random number that identifies this Engine until the process ends or RetireKeys is called. An export
+// is made for one incarnation, and others refuse it.
 func (e *Engine) Incarnation() uint64 { return e.incarnation.Load() }
 
-// Export returns the state that another gateway, the successor, needs to continue a device's confirmed session without a
-// handshake. The second argument is the successor's incarnation.
+// Export returns the state that another gateway, the successor, needs to continue a device's confirmed session without
+// a handshake. The second argument is the successor's incarnation.
 //
-// The result is secret. Send it only to the successor, over an authenticated and encrypted connection, and never write it to
-// disk. It must be imported within 1 s, or the successor would use the keys for too long. Each call permanently gives up another
-// range of the keys' counters, so each attempt to send needs its own export. The preshared key is not included: the successor
-// looks the device up itself.
+// The result is secret. Send it only to the successor, over an authenticated and encrypted connection, and never write
+// it to disk. It must be imported within 1 s, or the successor would use the keys for too long. Each call permanently
+// gives up another range of the keys' counters, so each attempt to send needs its own export. The preshared key is not
+// included: the successor looks the device up itself.
 //
-// A final export transfers the session. This gateway stops sending under the keys, still decrypts what it receives, and passes
-// packets for the device to Config.Forward, until Drop, Unpause, new keys or key expiry. If the device still sends to this
-// gateway 200 ms later, HeardWhilePaused is reported every 100 ms.
+// A final export transfers the session. This gateway stops sending under the keys, still decrypts what it receives, and
+// passes packets for the device to Config.Forward, until Drop, Unpause, new keys or key expiry. If the device still
+// sends to this gateway 200 ms later, HeardWhilePaused is reported every 100 ms.
 //
-// Export returns ErrNoSession if there are no usable keys or the device is paused. It may also return ErrNoCounterRange and, for
-// a final export only, ErrBusy.
+// Export returns ErrNoSession if there are no usable keys or the device is paused. It may also return ErrNoCounterRange
+// and, for a final export only, ErrBusy.
 func (e *Engine) Export(k Key, to uint64, final bool) ([]byte, error) {
 	p := e.peer(k)
 	if p == nil {
@@ -93,10 +93,14 @@ func (e *Engine) exportSession(p *peer, to uint64, final bool, now time.Duration
 	if p.dead.Load() || (p.paused.Load() && !p.transferred.Load()) || current == nil || current.expired(now) {
 		return s, ErrNoSession
 	}
-	if final && (p.handshakePending(now) || current.unreported.Load()) { // a Confirmed event after the export would undo the transfer
+	// a Confirmed event after the export would undo the transfer
+	if final && (p.handshakePending(now) || current.unreported.Load()) {
 		return s, ErrBusy
 	}
-	s = exportedSession{to: to, from: e.Incarnation(), device: p.key, clusterKey: current.identity.name, received: p.received, sent: p.sent}
+	s = exportedSession{
+		to: to, from: e.Incarnation(), device: p.key, clusterKey: current.identity.name, received: p.received,
+		sent: p.sent,
+	}
 	if ep := p.endpoint.Load(); ep != nil {
 		s.address = ep.addr
 	}
@@ -104,7 +108,8 @@ func (e *Engine) exportSession(p *peer, to uint64, final bool, now time.Duration
 		if kp == nil || kp.expired(now) || (!kp.confirmed.Load() && !kp.imported.Load()) {
 			continue
 		}
-		if kp.created > current.created || kp.identity != current.identity { // an export starts with the newest keypair and uses one cluster key
+		// an export starts with the newest keypair and uses one cluster key
+		if kp.created > current.created || kp.identity != current.identity {
 			continue
 		}
 		if pair, ok := e.exportKeypair(kp, to, final, now); ok {
@@ -118,9 +123,11 @@ func (e *Engine) exportSession(p *peer, to uint64, final bool, now time.Duration
 	return s, nil
 }
 
-// handshakePending reports whether the device's reply to one of our handshake messages may be in flight. Called with mu held.
+// handshakePending reports whether the device's reply to one of our handshake messages may be in flight. Called with mu
+// held.
 func (p *peer) handshakePending(now time.Duration) bool {
-	return (p.next != nil && now-p.next.created < handshakeReplyTime) || (p.pending != nil && now-p.pending.created < handshakeReplyTime)
+	return (p.next != nil && now-p.next.created < handshakeReplyTime) ||
+		(p.pending != nil && now-p.pending.created < handshakeReplyTime)
 }
 
 // exportKeypair is exportSession for one keypair.
@@ -140,10 +147,11 @@ func (e *Engine) exportKeypair(kp *keypair, to uint64, final bool, now time.Dura
 	}, true
 }
 
-// Import stores a copy of an export and returns its device. The copy is kept until TakeOver is called, a newer export arrives,
-// or the keys expire. Before TakeOver, nothing is sent or accepted under its keys. Import refuses an export that is malformed,
-// too old, meant for another incarnation, or for a device that is not enrolled. It also refuses an export whose counters overlap
-// those of an earlier import. Drop does not remove an import, because the import belongs to another gateway's session.
+// Import stores a copy of an export and returns its device. The copy is kept until TakeOver is called, a newer export
+// arrives, or the keys expire. Before TakeOver, nothing is sent or accepted under its keys. Import refuses an export
+// that is malformed, too old, meant for another incarnation, or for a device that is not enrolled. It also refuses an
+// export whose counters overlap those of an earlier import. Drop does not remove an import, because the import belongs
+// to another gateway's session.
 func (e *Engine) Import(export []byte) (Key, error) {
 	h, err := e.parseImport(export)
 	if err == nil {
@@ -193,7 +201,8 @@ func (e *Engine) parseImport(export []byte) (*importedSession, error) {
 	return h, nil
 }
 
-// ExpireImports erases imports whose keys are too old. Run does this automatically; call it while the Engine is not running.
+// ExpireImports erases imports whose keys are too old. Run does this automatically; call it while the Engine is not
+// running.
 func (e *Engine) ExpireImports() { e.imports.expire(e.now()) }
 
 // Reasons to refuse an import.
@@ -236,8 +245,8 @@ type exportedSession struct {
 	pairs      [maxExportedPairs]exportedKeypair
 }
 
-// exportedKeypair is one keypair of an export, which lists the current keypair first. An exportedKeypair must be erased after
-// use.
+// exportedKeypair is one keypair of an export, which lists the current keypair first. An exportedKeypair must be erased
+// after use.
 type exportedKeypair struct {
 	id            keyID
 	send, receive Key
@@ -347,7 +356,8 @@ func decodeAddress(family byte, address [16]byte, port uint16) (a netip.AddrPort
 	case 0:
 		return a, address == [16]byte{} && port == 0
 	case 4:
-		return netip.AddrPortFrom(netip.AddrFrom4([4]byte(address[:])), port), port != 0 && [12]byte(address[4:]) == [12]byte{}
+		return netip.AddrPortFrom(netip.AddrFrom4([4]byte(address[:])),
+			port), port != 0 && [12]byte(address[4:]) == [12]byte{}
 	case 6:
 		ip := netip.AddrFrom16(address)
 		return netip.AddrPortFrom(ip, port), port != 0 && !ip.Is4In6()
@@ -370,18 +380,20 @@ func decodePair(b []byte) (p exportedKeypair, ok bool) {
 	return p, ok
 }
 
-// Two gateways must never send with the same key and counter, so a key's 2^60 counters are divided among them. A gateway sends
-// in the first of 32 subranges of its range. Each export hands the next subrange to the successor, which divides it again. A
-// successor's counters are therefore always above its predecessors', and the device accepts them.
+// Two gateways must never send with the same key and counter, so a key's 2^60 counters are divided among them. A
+// gateway sends in the first of 32 subranges of its range. Each export hands the next subrange to the successor, which
+// divides it again. A successor's counters are therefore always above its predecessors', and the device accepts them.
 //
 //	fresh key  │0 owner sends│1 first export            │2 second export │ … │31│
 //	                         │0 successor sends│1│ … │31│
 const (
-	subrangeBits   = 5
-	maxRangeDepth  = 4                   // maximum number of takeovers of one key; the last subrange has 2^35 counters
-	maxSubranges   = 1<<subrangeBits - 1 // maximum number of exports per range
-	maxStartOffset = 1 << 30             // upper limit of a successor's random start offset, because 32-bit kernels compute replay window distances modulo 2^37
-	counterMargin  = 1 << 32             // messages sent in RejectAfterTime at 20 million per second
+	subrangeBits  = 5
+	maxRangeDepth = 4                   // maximum number of takeovers of one key; the last subrange has 2^35 counters
+	maxSubranges  = 1<<subrangeBits - 1 // maximum number of exports per range
+	// upper limit of a successor's random start offset, because 32-bit kernels compute replay window distances modulo
+	// 2^37
+	maxStartOffset = 1 << 30
+	counterMargin  = 1 << 32 // messages sent in RejectAfterTime at 20 million per second
 )
 
 // CounterRange is a range of a key's send counters. Its size follows from depth, the number of divisions; the zero
@@ -399,7 +411,8 @@ func (r CounterRange) Start() uint64 { return r.first }
 // End is the first counter that the holder of the range must not use itself.
 func (r CounterRange) End() uint64 { return r.first + r.size()>>subrangeBits }
 
-// Subrange returns the range that the n-th export hands over, counting from 1; ok is false if there is no such subrange.
+// Subrange returns the range that the n-th export hands over, counting from 1; ok is false if there is no such
+// subrange.
 func (r CounterRange) Subrange(n int) (sub CounterRange, ok bool) {
 	if r.depth >= maxRangeDepth || n < 1 || n > maxSubranges {
 		return CounterRange{}, false
@@ -411,7 +424,8 @@ func (r CounterRange) Subrange(n int) (sub CounterRange, ok bool) {
 
 // valid reports whether r can be a result of subrange.
 func (r CounterRange) valid() bool {
-	return r.depth >= 1 && r.depth <= maxRangeDepth && r.first%r.size() == 0 && r.first >= r.size() && r.first <= RekeyAfterMessages-r.size()
+	return r.depth >= 1 && r.depth <= maxRangeDepth && r.first%r.size() == 0 && r.first >= r.size() &&
+		r.first <= RekeyAfterMessages-r.size()
 }
 
 // minCounter is the lowest counter that the successor of a key must accept, encoded as the key's ID and the counter,
@@ -423,10 +437,10 @@ type minCounter struct {
 
 const minCounterSize = 16 + 8
 
-// MinCounters reports, for each exported key, the lowest counter that the successor may still accept. The successor needs these
-// counters to refuse replays of messages that this gateway has received. The first argument is the successor's incarnation.
-// MinCounters calls fn with the changes since the last call, in chunks of at most size bytes. The caller must send the chunks over
-// the same kind of connection as exports. fn must not retain a chunk.
+// MinCounters reports, for each exported key, the lowest counter that the successor may still accept. The successor
+// needs these counters to refuse replays of messages that this gateway has received. The first argument is the
+// successor's incarnation. MinCounters calls fn with the changes since the last call, in chunks of at most size bytes.
+// The caller must send the chunks over the same kind of connection as exports. fn must not retain a chunk.
 func (e *Engine) MinCounters(to uint64, size int, fn func(chunk []byte)) {
 	chunk := make([]byte, 0, max(size, minCounterSize))
 	for _, m := range e.imports.takeUnreported(to, e.now()) {
@@ -456,8 +470,8 @@ func (e *Engine) RaiseMinCounters(chunk []byte) error {
 	return nil
 }
 
-// noteAccepted records that messages were accepted under kp. The packet path calls it once per run of messages; it takes a lock
-// only about once per second and session.
+// noteAccepted records that messages were accepted under kp. The packet path calls it once per run of messages; it
+// takes a lock only about once per second and session.
 func (m *importedSessions) noteAccepted(kp *keypair) {
 	s := kp.lastExport.Load()
 	if s == nil || s.to == 0 || !s.reported.Load() || !s.reported.Swap(false) {

@@ -14,14 +14,14 @@ const (
 	renewalRate   = 500 // maximum renewals per second
 )
 
-// TakeOver activates a device's imported session: from now on this gateway encrypts and decrypts under its keys. Call it after
-// the cluster has recorded this gateway as the owner. The device is sent an empty message under each key, which makes it send
-// its packets here. New keys follow within seconds.
+// TakeOver activates a device's imported session: from now on this gateway encrypts and decrypts under its keys. Call
+// it after the cluster has recorded this gateway as the owner. The device is sent an empty message under each key,
+// which makes it send its packets here. New keys follow within seconds.
 //
-// The second argument is the route to the device. If the route has no address, the address in the export is used. If a session
-// already exists, the newest keys are used for sending. TakeOver calls Lookup, but otherwise does not block. It returns
-// ErrNoSession if there is no usable import or the device is no longer enrolled; the caller must then fall back to Initiate. The
-// first message from the device is reported as Confirmed, with Event.Imported set.
+// The second argument is the route to the device. If the route has no address, the address in the export is used. If a
+// session already exists, the newest keys are used for sending. TakeOver calls Lookup, but otherwise does not block. It
+// returns ErrNoSession if there is no usable import or the device is no longer enrolled; the caller must then fall back
+// to Initiate. The first message from the device is reported as Confirmed, with Event.Imported set.
 func (e *Engine) TakeOver(k Key, to Route) error {
 	h := e.imports.take(k)
 	if h == nil {
@@ -94,7 +94,9 @@ func (e *Engine) useImport(p *peer, d Device, h *importedSession, to Route) bool
 
 // useImportedKeypair adds an imported keypair to p, or continues in the new counter range if p has the keypair already.
 // It reports whether p uses it. Called with p.mu held.
-func (e *Engine) useImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, created, now time.Duration) bool {
+func (e *Engine) useImportedKeypair(
+	p *peer, id *clusterIdentity, from *exportedKeypair, created, now time.Duration,
+) bool {
 	if now-created >= RejectAfterTime {
 		return false
 	}
@@ -122,8 +124,11 @@ func (e *Engine) useImportedKeypair(p *peer, id *clusterIdentity, from *exported
 }
 
 // newImportedKeypair makes a keypair from an import, which the caller must publish.
-func newImportedKeypair(p *peer, id *clusterIdentity, from *exportedKeypair, created time.Duration, start uint64) *keypair {
-	kp := newKeypair(p, id, &keys{send: from.send, receive: from.receive, local: from.local, remote: from.remote}, created, from.initiator)
+func newImportedKeypair(
+	p *peer, id *clusterIdentity, from *exportedKeypair, created time.Duration, start uint64,
+) *keypair {
+	kp := newKeypair(p, id, &keys{send: from.send, receive: from.receive, local: from.local, remote: from.remote},
+		created, from.initiator)
 	kp.foreignIndex = true
 	kp.imported.Store(true)
 	kp.confirmed.Store(false)
@@ -148,8 +153,8 @@ func (p *peer) keypairByID(id keyID) *keypair {
 	return nil
 }
 
-// addKeypair installs kp as the current or previous keypair, depending on its age. It returns the keypair to erase, which may be
-// kp. Called with mu held.
+// addKeypair installs kp as the current or previous keypair, depending on its age. It returns the keypair to erase,
+// which may be kp. Called with mu held.
 func (p *peer) addKeypair(kp *keypair) (retired *keypair) {
 	current, previous := p.current.Load(), p.previous
 	switch {
@@ -169,8 +174,8 @@ func (p *peer) addKeypair(kp *keypair) (retired *keypair) {
 	return kp
 }
 
-// setTakenOverEndpoint sets a device's address after a takeover, unless an address was confirmed here under newer keys. It stops
-// the retransmissions of an earlier Initiate; a response in flight is still accepted. Called with p.mu held.
+// setTakenOverEndpoint sets a device's address after a takeover, unless an address was confirmed here under newer keys.
+// It stops the retransmissions of an earlier Initiate; a response in flight is still accepted. Called with p.mu held.
 func (e *Engine) setTakenOverEndpoint(p *peer, h *importedSession, to Route) {
 	if p.endpoint.Load() != nil && !p.current.Load().imported.Load() {
 		return
@@ -217,8 +222,8 @@ func (e *Engine) renew(p *peer, now time.Duration) {
 	}
 }
 
-// announceTakeover sends an empty message under each imported keypair, the previous keypair first. After that, the device
-// rejects its former gateway's packets under those keys, because their counters are lower.
+// announceTakeover sends an empty message under each imported keypair, the previous keypair first. After that, the
+// device rejects its former gateway's packets under those keys, because their counters are lower.
 func (e *Engine) announceTakeover(p *peer) {
 	now := e.now()
 	var messages [][]byte
@@ -247,9 +252,9 @@ func (e *Engine) announceTakeover(p *peer) {
 	p.timers.anySent()
 }
 
-// sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the device's latest source address.
-// The message has a higher counter than any packet of the former gateway, so the device rejects such packets from then on. Otherwise
-// a late packet from the former gateway could still make the device roam back.
+// sendLastKeepalive sends an empty message under imported keys that are about to be replaced, to the device's latest
+// source address. The message has a higher counter than any packet of the former gateway, so the device rejects such
+// packets from then on. Otherwise a late packet from the former gateway could still make the device roam back.
 func (e *Engine) sendLastKeepalive(p *peer, to *endpoint) {
 	p.mu.Lock()
 	kp := p.current.Load()
@@ -267,11 +272,11 @@ func (e *Engine) sendLastKeepalive(p *peer, to *endpoint) {
 	p.txBytes.Add(keepaliveSize)
 }
 
-// confirmTakeover handles a message under the imported keypair kp. The first such message from the device's known address
-// confirms the takeover. A message from another address does not: it may be a delayed message to the former gateway, which
-// may still be running. A device that has moved must confirm the takeover with new keys. One weakness remains. An attacker who
-// forges the known address can confirm the takeover with a replay, if the former gateway never received that message or
-// received it within the last second. Called with p.mu held.
+// confirmTakeover handles a message under the imported keypair kp. The first such message from the device's known
+// address confirms the takeover. A message from another address does not: it may be a delayed message to the former
+// gateway, which may still be running. A device that has moved must confirm the takeover with new keys. One weakness
+// remains. An attacker who forges the known address can confirm the takeover with a replay, if the former gateway never
+// received that message or received it within the last second. Called with p.mu held.
 func (e *Engine) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 	current := p.current.Load()
 	if at := p.endpoint.Load(); at != nil && !at.leadsTo(from.addr) {
@@ -298,12 +303,14 @@ func (e *Engine) confirmTakeover(p *peer, kp *keypair, from *endpoint) {
 const (
 	maxImportedSessions = 1 << 17
 	maxKeyRecords       = 4 * maxImportedSessions // imports are refused above this number
-	keyRecordLifetime   = 200 * time.Second       // counted from the creation of the keys; 20 s longer than the keys are valid
-	MaxTransit          = time.Second             // maximum time from Export to Import; the importer underestimates the keys' age by up to this much
+	// counted from the creation of the keys; 20 s longer than the keys are valid
+	keyRecordLifetime = 200 * time.Second
+	// maximum time from Export to Import; the importer underestimates the keys' age by up to this much
+	MaxTransit = time.Second
 )
 
-// importedSessions keeps imported sessions until they are taken over. It also records which counters were used for every
-// imported or exported key, so that no counter is ever reused.
+// importedSessions keeps imported sessions until they are taken over. It also records which counters were used for
+// every imported or exported key, so that no counter is ever reused.
 //
 //	Import ─► stored ─┬─ TakeOver ─► in use
 //	                  ├─ newer import of the device ─► erased
@@ -336,8 +343,8 @@ type keyRecord struct {
 	deadline
 }
 
-// expire erases the expired keypairs, starting with the oldest, which is last in the list. It also sets the deadline for the
-// next expiry.
+// expire erases the expired keypairs, starting with the oldest, which is last in the list. It also sets the deadline
+// for the next expiry.
 func (h *importedSession) expire(now time.Duration) {
 	n := h.n
 	for n > 0 && now-h.created[n-1] >= RejectAfterTime {
@@ -357,8 +364,8 @@ func (h *importedSession) truncate(n int) {
 	}
 }
 
-// supersedes reports whether h is newer than other. Exports of one gateway are compared by sequence number, and exports of
-// different gateways by the creation time of their current keys.
+// supersedes reports whether h is newer than other. Exports of one gateway are compared by sequence number, and exports
+// of different gateways by the creation time of their current keys.
 func (h *importedSession) supersedes(other *importedSession) bool {
 	if h.from == other.from {
 		return h.number >= other.number
@@ -370,9 +377,10 @@ func newImportedSessions() *importedSessions {
 	return &importedSessions{byDevice: make(map[Key]*importedSession), records: make(map[keyID]*keyRecord)}
 }
 
-// put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. It refuses the import
-// if the counters of its current keypair overlap an earlier import. If only the counters of its previous keypair overlap, put drops
-// that keypair and stores the rest. Such an overlap can occur if earlier owners had that keypair too.
+// put stores an import, replacing the device's earlier import, and returns the time at which to call m.expire. It
+// refuses the import if the counters of its current keypair overlap an earlier import. If only the counters of its
+// previous keypair overlap, put drops that keypair and stores the rest. Such an overlap can occur if earlier owners had
+// that keypair too.
 func (m *importedSessions) put(h *importedSession) (next time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -432,7 +440,8 @@ func (m *importedSessions) erase(h *importedSession) {
 	h.erase()
 }
 
-// take removes and returns a device's import, updated with the latest minimum counters, or nil. The caller must erase it.
+// take removes and returns a device's import, updated with the latest minimum counters, or nil. The caller must erase
+// it.
 func (m *importedSessions) take(device Key) *importedSession {
 	m.mu.Lock()
 	defer m.mu.Unlock()

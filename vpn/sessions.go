@@ -17,11 +17,12 @@ type Session struct {
 	Confirmed        bool           // there are usable keys
 	Initiator        bool           // the engine started the handshake of the current keys
 
-	RxRate, TxRate       uint64        // bytes per second, in the last 2 to 4 s
-	UntakenRx, UntakenTx uint64        // the part of RxBytes and TxBytes that TakeUsage has not returned yet
-	LastMessage          time.Duration // the time since the device's last message; Never if this gateway has received none
-	Quality              Quality       // the loss of the last 30 to 60 s, and the latest round trip
-	MTU                  int           // the device's MTU, or the engine's if that is less
+	RxRate, TxRate       uint64 // bytes per second, in the last 2 to 4 s
+	UntakenRx, UntakenTx uint64 // the part of RxBytes and TxBytes that TakeUsage has not returned yet
+	// the time since the device's last message; Never if this gateway has received none
+	LastMessage time.Duration
+	Quality     Quality // the loss of the last 30 to 60 s, and the latest round trip
+	MTU         int     // the device's MTU, or the engine's if that is less
 }
 
 // Sessions returns all sessions in no particular order, including unconfirmed ones and those whose keys have expired.
@@ -99,7 +100,8 @@ func (e *Engine) sessionOf(p *peer, now time.Duration) Session {
 	return s
 }
 
-// Silences returns Activity.Silence for each device that was heard here, but not within the given time. The caller owns the map.
+// Silences returns Activity.Silence for each device that was heard here, but not within the given time. The caller owns
+// the map.
 func (e *Engine) Silences(least time.Duration) map[Key]time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -140,7 +142,8 @@ func (e *Engine) newPeer(d Device, id *clusterIdentity) (*peer, error) {
 	return p, nil
 }
 
-// newPeerLazily is like newPeer, but leaves the static shared secret to a later ensureSecret unless the secret is cached.
+// newPeerLazily is like newPeer, but leaves the static shared secret to a later ensureSecret unless the secret is
+// cached.
 func (e *Engine) newPeerLazily(d Device) *peer {
 	kept, _ := e.staticSecrets.get(d.Key)
 	p := &peer{staticKey: newStaticKey(d.Key), secret: kept.secret, secretOf: kept.of}
@@ -173,7 +176,8 @@ func (e *Engine) addPeer(p *peer) *peer {
 	return p
 }
 
-// setDevice copies the cluster's settings and timestamps for the device into p. Called with p.mu held, or before p is published.
+// setDevice copies the cluster's settings and timestamps for the device into p. Called with p.mu held, or before p is
+// published.
 func (p *peer) setDevice(d Device) {
 	p.psk, p.keepalive = d.PresharedKey, d.Keepalive
 	p.mtu.Store(int32(d.MTU))
@@ -197,15 +201,17 @@ func (e *Engine) releaseAddresses(p *peer, d Device) (changed bool) {
 	}
 	changed = !slices.Equal(before, p.addresses)
 	if changed && p.routed {
-		lost := slices.DeleteFunc(slices.Clone(before), func(a netip.Prefix) bool { return slices.Contains(p.addresses, a) })
+		lost := slices.DeleteFunc(slices.Clone(before), func(a netip.Prefix) bool {
+			return slices.Contains(p.addresses, a)
+		})
 		e.allowed.remove(p, lost)
 	}
 	return changed
 }
 
-// assignAddresses is the second half of applyDevice. If p's addresses have changed, it routes all of them to p, even those that
-// another device has. If they have not changed, it routes only those that no device has. p thus gets back an address that another
-// device had for a while. Called with p.mu held.
+// assignAddresses is the second half of applyDevice. If p's addresses have changed, it routes all of them to p, even
+// those that another device has. If they have not changed, it routes only those that no device has. p thus gets back an
+// address that another device had for a while. Called with p.mu held.
 func (e *Engine) assignAddresses(p *peer, changed bool) {
 	switch {
 	case !p.routed:
@@ -229,9 +235,9 @@ func (e *Engine) route(p *peer) {
 	e.allowed.insert(p, p.addresses)
 }
 
-// Refresh applies changes in the store. It looks up the given devices again, or all known devices if none is given. It ends the
-// sessions of removed or disabled devices. Addresses and speed limits apply at once, preshared key changes with the next handshake. A
-// worker whose handshake used an outdated Lookup result repeats the lookup.
+// Refresh applies changes in the store. It looks up the given devices again, or all known devices if none is given. It
+// ends the sessions of removed or disabled devices. Addresses and speed limits apply at once, preshared key changes
+// with the next handshake. A worker whose handshake used an outdated Lookup result repeats the lookup.
 func (e *Engine) Refresh(keys ...Key) {
 	e.generation.Add(1) // first, so that a worker that adds a device from now on notices it
 	if len(keys) == 0 {
@@ -245,16 +251,17 @@ func (e *Engine) Refresh(keys ...Key) {
 	e.refresh(keys...)
 }
 
-// refreshIfChanged looks a device up again if Refresh has been called since a handshake looked the device up. The second argument is
-// the value of e.generation at that lookup. Refresh may have missed the device, because the handshake had not added its session yet.
+// refreshIfChanged looks a device up again if Refresh has been called since a handshake looked the device up. The
+// second argument is the value of e.generation at that lookup. Refresh may have missed the device, because the
+// handshake had not added its session yet.
 func (e *Engine) refreshIfChanged(k Key, generation uint64) {
 	if e.generation.Load() != generation {
 		e.refresh(k)
 	}
 }
 
-// refresh looks up the devices and applies the results. It releases old addresses before it assigns new ones, so that an address
-// can move between devices regardless of the order of keys.
+// refresh looks up the devices and applies the results. It releases old addresses before it assigns new ones, so that
+// an address can move between devices regardless of the order of keys.
 func (e *Engine) refresh(keys ...Key) {
 	type refreshed struct {
 		*peer
@@ -291,8 +298,8 @@ func (e *Engine) refresh(keys ...Key) {
 	}
 }
 
-// Drop ends a session at once. Call it when another gateway has a newer session. It stops sending, erases the keys, and cancels
-// a call of Initiate whose handshake has not started. An import that was not taken over is kept.
+// Drop ends a session at once. Call it when another gateway has a newer session. It stops sending, erases the keys, and
+// cancels a call of Initiate whose handshake has not started. An import that was not taken over is kept.
 func (e *Engine) Drop(k Key) {
 	e.initiations.cancel(k) // cancel first: if an Initiate has already begun, it has a peer, which the next line finds
 	if p := e.peer(k); p != nil {

@@ -14,8 +14,8 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// A device with a speed limit has a shaper for that direction. Packets within the limit take the ordinary path, without a copy. The
-// other packets wait in a queue for each flow, and one goroutine releases them at the rate of the limit.
+// A device with a speed limit has a shaper for that direction. Packets within the limit take the ordinary path, without
+// a copy. The other packets wait in a queue for each flow, and one goroutine releases them at the rate of the limit.
 //
 //	socket ─► open ─► upload shaper ─► filter, route ─► TUN, trunk or device
 //	socket ◄─ seal ◄─ download shaper ◄─ filter, route ◄─ TUN, trunk or device
@@ -49,8 +49,8 @@ type shaper struct {
 
 func (s *shaper) before(other *shaper) bool { return s.at < other.at }
 
-// setLimit sets the limit of one direction in bits per second; 0: none. A shaper that is removed releases its packets at once.
-// Called with p.mu held, or before p is published.
+// setLimit sets the limit of one direction in bits per second; 0: none. A shaper that is removed releases its packets
+// at once. Called with p.mu held, or before p is published.
 func (p *peer) setLimit(direction *atomic.Pointer[shaper], rate uint64) {
 	switch s := direction.Load(); {
 	case rate == 0 && s == nil:
@@ -124,8 +124,8 @@ func (all *shapers) bucketOf(pkt []byte) uint16 {
 	return uint16(maphash.Comparable(all.seed, f) % flowBuckets)
 }
 
-// withinLimit reports whether a packet may pass now. Otherwise it queues a copy, and drops from the longest queue what exceeds the
-// shaper's capacity.
+// withinLimit reports whether a packet may pass now. Otherwise it queues a copy, and drops from the longest queue what
+// exceeds the shaper's capacity.
 func (e *Engine) withinLimit(s *shaper, pkt []byte, now time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -223,8 +223,8 @@ func (r *releaser) takeDue(s *shaper, now time.Duration) {
 	r.engine.shapers.bytes.Add(int64(s.queues.bytes - had))
 }
 
-// flowQueues is the scheduler of RFC 8290, without CoDel. Flows take turns, and a flow that had no queue goes first. So a call or a
-// ping does not wait behind a download. The zero value is empty.
+// flowQueues is the scheduler of RFC 8290, without CoDel. Flows take turns, and a flow that had no queue goes first. So
+// a call or a ping does not wait behind a download. The zero value is empty.
 type flowQueues struct {
 	byBucket   map[uint16]*flowQueue // the queues in the two lists
 	fresh, old []*flowQueue
@@ -239,8 +239,8 @@ type flowQueue struct {
 	credit  int // bytes left of its turn
 }
 
-// push appends a packet to the queue of a bucket. It then drops the oldest packets of the longest queue until at most capacity
-// bytes wait, and counts them.
+// push appends a packet to the queue of a bucket. It then drops the oldest packets of the longest queue until at most
+// capacity bytes wait, and counts them.
 func (f *flowQueues) push(bucket uint16, b []byte, capacity int, dropped *atomic.Uint64) {
 	q := f.byBucket[bucket]
 	if q == nil {
@@ -284,7 +284,8 @@ func (f *flowQueues) pop() []byte {
 			return b
 		}
 		*list = (*list)[1:]
-		if q.bytes == 0 && list == &f.old { // an empty fresh queue takes one turn in the old list, or its flow could always go first
+		// an empty fresh queue takes one turn in the old list, or its flow could always go first
+		if q.bytes == 0 && list == &f.old {
 			delete(f.byBucket, q.bucket)
 			continue
 		}

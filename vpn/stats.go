@@ -31,9 +31,10 @@ type Stats struct {
 	PassedToDevices uint64
 	PassedInVain    uint64 // proxied messages whose receiver index does not belong to their device here
 
-	Malformed           uint64 // datagrams of unknown type or wrong length, or that the bind could not parse
-	BadMAC              uint64 // handshake messages whose mac1 is wrong
-	BadCookie           uint64 // initiations under load whose mac2 was not made with a valid cookie; a cookie reply follows
+	Malformed uint64 // datagrams of unknown type or wrong length, or that the bind could not parse
+	BadMAC    uint64 // handshake messages whose mac1 is wrong
+	// initiations under load whose mac2 was not made with a valid cookie; a cookie reply follows
+	BadCookie           uint64
 	CookiesHeld         uint64 // cookie replies not sent because there were too many
 	Replaced            uint64 // handshake messages replaced by a newer one of the same sender
 	QueueFull           uint64 // handshake messages dropped because too many waited, or they had waited for too long
@@ -93,8 +94,8 @@ type counters struct {
 	helped, lockWaits, limited                                                             atomic.Uint64
 }
 
-// traffic holds the counters that grow with each packet. Each goroutine of the packet path has its own, so that cores do not
-// compete for a cache line.
+// traffic holds the counters that grow with each packet. Each goroutine of the packet path has its own, so that cores
+// do not compete for a cache line.
 type traffic struct {
 	rxPackets, rxBytes, txPackets, txBytes     atomic.Uint64
 	passedToOwners, passedToDevices, throttled atomic.Uint64
@@ -111,7 +112,8 @@ const sharedStripe stripe = 0
 // stripesPerShard covers a socket of each address family, a TUN queue and a receiver of streams.
 const stripesPerShard = 4
 
-// newStripe returns the stripe for a new goroutine of the packet path. When all stripes are taken, it begins again with the first.
+// newStripe returns the stripe for a new goroutine of the packet path. When all stripes are taken, it begins again with
+// the first.
 func (c *counters) newStripe() stripe {
 	return 1 + stripe(c.lastStripe.Add(1))%stripe(len(c.stripes)-1)
 }
@@ -123,18 +125,26 @@ func (e *Engine) Stats() Stats {
 		InitiationsReceived: c.initiationsReceived.Load(), InitiationsInjected: c.initiationsInjected.Load(),
 		InitiationsSteered: c.initiationsSteered.Load(), InitiationsSent: c.initiationsSent.Load(),
 		ResponsesSent: c.responsesSent.Load(), ResponsesReceived: c.responsesReceived.Load(),
-		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(), GivenUp: c.givenUp.Load(),
+		CookiesReceived: c.cookiesReceived.Load(), CookiesSent: c.cookiesSent.Load(), Confirmed: c.confirmed.Load(),
+		GivenUp:             c.givenUp.Load(),
 		BackupPeerResponses: c.backupPeerResponses.Load(), BackupPeerKeepalives: c.backupPeerKeepalives.Load(),
 		PassedInVain: c.passedInVain.Load(),
-		BadCookie:    c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(), UnderLoad: e.handshakes.timeLoaded(e.now()),
-		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(), BadHandshake: c.badHandshake.Load(),
-		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(), TooFrequent: c.tooFrequent.Load(),
-		UnknownIndex: c.unknownIndex.Load(), Expired: c.expired.Load(), Forged: c.forged.Load(), Replayed: c.replayed.Load(),
-		BadPacket: c.badPacket.Load(), BadSource: c.badSource.Load(), NoSession: c.noSession.Load(), Unreachable: c.unreachable.Load(), Overflow: c.overflow.Load(),
+		BadCookie:    c.badCookie.Load(), CookiesHeld: c.cookiesHeld.Load(), Replaced: c.replaced.Load(),
+		UnderLoad: e.handshakes.timeLoaded(e.now()),
+		Malformed: c.malformed.Load(), BadMAC: c.badMAC.Load(), QueueFull: c.queueFull.Load(),
+		BadHandshake:  c.badHandshake.Load(),
+		UnknownDevice: c.unknownDevice.Load(), StaleTimestamp: c.staleTimestamp.Load(),
+		TooFrequent:  c.tooFrequent.Load(),
+		UnknownIndex: c.unknownIndex.Load(), Expired: c.expired.Load(), Forged: c.forged.Load(),
+		Replayed:  c.replayed.Load(),
+		BadPacket: c.badPacket.Load(), BadSource: c.badSource.Load(), NoSession: c.noSession.Load(),
+		Unreachable: c.unreachable.Load(), Overflow: c.overflow.Load(),
 		Denied:  c.denied.Load(),
-		Exports: c.exports.Load(), Imports: c.imports.Load(), ImportsRefused: c.importsRefused.Load(), TakenOver: c.takenOver.Load(),
-		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(), UnknownIndexDropped: c.unknownIndexDropped.Load(),
-		Fenced: c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),
+		Exports: c.exports.Load(), Imports: c.imports.Load(), ImportsRefused: c.importsRefused.Load(),
+		TakenOver: c.takenOver.Load(),
+		Forwarded: c.forwarded.Load(), Paused: c.paused.Load(), TransportInjected: c.transportInjected.Load(),
+		UnknownIndexDropped: c.unknownIndexDropped.Load(),
+		Fenced:              c.fenced.Load(), SendErrors: c.sendErrors.Load(), ReceiveErrors: c.receiveErrors.Load(),
 		ReadErrors: c.readErrors.Load(), WriteErrors: c.writeErrors.Load(), RequestsDropped: c.requestsDropped.Load(),
 		Helped: c.helped.Load(), LockWaits: c.lockWaits.Load(), Limited: c.limited.Load(),
 	}
@@ -156,10 +166,11 @@ type Usage struct {
 	Device           Key
 	RxBytes, TxBytes uint64         // bytes of whole messages, including handshakes
 	Endpoint         netip.AddrPort // invalid: none was confirmed
-	Since, Heard     time.Time      // wall clock times of the first confirmation and the last message; zero if the session was never confirmed
-	Quality          Quality        // with the longest round trip
-	MTU              int            // as in Session
-	Proxied          bool           // the last message came through a proxy
+	// wall clock times of the first confirmation and the last message; zero if the session was never confirmed
+	Since, Heard time.Time
+	Quality      Quality // with the longest round trip
+	MTU          int     // as in Session
+	Proxied      bool    // the last message came through a proxy
 }
 
 // endedUsage holds the unreported traffic of ended sessions.
@@ -169,9 +180,9 @@ type endedUsage struct {
 	list   []Usage
 }
 
-// TakeUsage returns the usage of sessions that are new, have ended, or have carried at least the given number of bytes. Each
-// byte is returned once. It adds no cost to the packet path. It must be called from one goroutine at a time, and regularly after
-// the first call. The slice belongs to the caller.
+// TakeUsage returns the usage of sessions that are new, have ended, or have carried at least the given number of bytes.
+// Each byte is returned once. It adds no cost to the packet path. It must be called from one goroutine at a time, and
+// regularly after the first call. The slice belongs to the caller.
 func (e *Engine) TakeUsage(least uint64) []Usage {
 	var live []Usage
 	for _, p := range e.peersWithUsage(least) {
@@ -204,7 +215,10 @@ func (e *Engine) peersWithUsage(least uint64) (peers []*peer) {
 // usageOf returns p's traffic since the last call and marks it as reported. Called with p.mu held.
 func (e *Engine) usageOf(p *peer) Usage {
 	rx, tx := p.rxBytes.Load(), p.txBytes.Load()
-	u := Usage{Device: p.key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since, Heard: p.handshake}
+	u := Usage{
+		Device: p.key, RxBytes: rx - p.takenRx.Swap(rx), TxBytes: tx - p.takenTx.Swap(tx), Since: p.since,
+		Heard: p.handshake,
+	}
 	u.Quality, u.MTU = p.quality.take(), e.mtuOf(p)
 	if ep := p.endpoint.Load(); ep != nil {
 		u.Endpoint, u.Proxied = ep.addr, ep.via != nil

@@ -11,18 +11,19 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// A stream is a TCP connection that carries the datagrams of one device. It gets a synthetic address, which replaces the
-// device's UDP address in the engine and across the cluster. Roaming, proxies and failover then work as for a device behind a
-// NAT that admits only one gateway. The address is in the multicast range ff00::/8, so it is never the source of a real datagram
-// (RFC 4291, section 2.7):
+// A stream is a TCP connection that carries the datagrams of one device. It gets a synthetic address, which replaces
+// the device's UDP address in the engine and across the cluster. Roaming, proxies and failover then work as for a
+// device behind a NAT that admits only one gateway. The address is in the multicast range ff00::/8, so it is never the
+// source of a real datagram (RFC 4291, section 2.7):
 //
 //	ff │ ff ff ff, the IPv4 address, 00 │ 7 random bytes      with the TCP source port
 //	ff │ the /64 of the IPv6 address    │ 7 random bytes
 //
-// Limits per /64 therefore apply to an IPv4 address or a /56. The random bytes distinguish connections with the same source,
-// such as those from reverse proxies on the loopback interfaces of two gateways.
+// Limits per /64 therefore apply to an IPv4 address or a /56. The random bytes distinguish connections with the same
+// source, such as those from reverse proxies on the loopback interfaces of two gateways.
 
-// IsStream reports whether a device's address belongs to a [Stream]. Only the gateway that holds the connection can send to it.
+// IsStream reports whether a device's address belongs to a [Stream]. Only the gateway that holds the connection can
+// send to it.
 func IsStream(addr netip.AddrPort) bool { return addr.Addr().Is6() && addr.Addr().As16()[0] == 0xff }
 
 func newStreamAddr(source netip.AddrPort) netip.AddrPort {
@@ -90,16 +91,16 @@ type Stream struct {
 	send   func(datagrams [][]byte)
 }
 
-// OpenStream adds a connection from that source. The packet path calls send, from several goroutines: it must not block,
-// and must copy what it keeps. The caller must call Close.
+// OpenStream adds a connection from that source. The packet path calls send, from several goroutines: it must not
+// block, and must copy what it keeps. The caller must call Close.
 func (e *Engine) OpenStream(source netip.AddrPort, send func(datagrams [][]byte)) *Stream {
 	s := &Stream{engine: e, from: &streamEndpoint{newStreamAddr(source)}, send: send}
 	e.streams.open.Store(s.from.AddrPort, s)
 	return s
 }
 
-// Receive handles datagrams as if a socket had received them, and may overwrite them. It drops gateway-to-gateway messages, and
-// drops everything while Run is not running.
+// Receive handles datagrams as if a socket had received them, and may overwrite them. It drops gateway-to-gateway
+// messages, and drops everything while Run is not running.
 func (s *Stream) Receive(datagrams [][]byte) {
 	e := s.engine
 	receivers := e.streams.receivers.Load()
@@ -119,8 +120,8 @@ func (s *Stream) Receive(datagrams [][]byte) {
 	*receivers <- r
 }
 
-// InUse reports whether the stream is the confirmed address of a session, either here or at an owner for which this gateway is
-// the proxy. A device has only one confirmed address.
+// InUse reports whether the stream is the confirmed address of a session, either here or at an owner for which this
+// gateway is the proxy. A device has only one confirmed address.
 func (s *Stream) InUse() bool {
 	return s.engine.knownSources.has(s.from.AddrPort) || s.engine.channels.uplinksOf(s.from.AddrPort).inUse != nil
 }

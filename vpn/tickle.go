@@ -12,20 +12,23 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// A program that waits for data does not notice that its TCP connection is lost, and a reset works only with the right sequence
-// number. So the engine sends the device a "tickle ACK", as CTDB does: an empty segment outside the window. The device answers with
-// an ACK that has its sequence numbers (RFC 9293 §3.10.7.4), and the engine answers that ACK with a reset.
-//
-// A tickle does not harm a connection that works. It also reveals a connection that the device has forgotten: the device then answers
+// A program that waits for data does not notice that its TCP connection is lost, and a reset works only with the right
+// sequence number. So the engine sends the device a "tickle ACK", as CTDB does: an empty segment outside the window.
+// The device answers with an ACK that has its sequence numbers (RFC 9293 §3.10.7.4), and the engine answers that ACK
 // with a reset.
 //
-// A device that is out of reach misses its tickles. So each handshake repeats the tickles of the device's lost connections.
+// A tickle does not harm a connection that works. It also reveals a connection that the device has forgotten: the
+// device then answers with a reset.
+//
+// A device that is out of reach misses its tickles. So each handshake repeats the tickles of the device's lost
+// connections.
 const (
-	tickleTries  = 3
-	tickleRetry  = 600 * time.Millisecond // Linux answers one such segment per connection in 500 ms
-	ticklePause  = 50 * time.Millisecond  // between two rounds
-	ticklesEach  = 256                    // per device and round, so that the answers fit the socket buffers
-	tickleSpread = 0x55555555             // distance between the sequence numbers of two tries; at most one try is within the window
+	tickleTries = 3
+	tickleRetry = 600 * time.Millisecond // Linux answers one such segment per connection in 500 ms
+	ticklePause = 50 * time.Millisecond  // between two rounds
+	ticklesEach = 256                    // per device and round, so that the answers fit the socket buffers
+	// distance between the sequence numbers of two tries; at most one try is within the window
+	tickleSpread = 0x55555555
 )
 
 // tickles holds the requests to runTickles.
@@ -61,8 +64,8 @@ func (t *tickles) take() (r tickleRequest) {
 	return r
 }
 
-// ProbeConnections tickles the TCP connections that leave at an exit, for the devices that this gateway serves. A connection ends
-// if its device or its exit no longer knows the connection. ProbeConnections does not block.
+// ProbeConnections tickles the TCP connections that leave at an exit, for the devices that this gateway serves. A
+// connection ends if its device or its exit no longer knows the connection. ProbeConnections does not block.
 func (e *Engine) ProbeConnections(exit PartnerID) {
 	e.tickles.request(func(r *tickleRequest) { r.allPeers, r.exits[exit] = true, true })
 }
@@ -114,8 +117,8 @@ func (e *Engine) queueTickles(queue tickleQueue) {
 	})
 }
 
-// sendTickles sends one round of the tickles that are due. A connection gets all tries even if it has been reset meanwhile, because
-// the reset may have been lost.
+// sendTickles sends one round of the tickles that are due. A connection gets all tries even if it has been reset
+// meanwhile, because the reset may have been lost.
 func (e *Engine) sendTickles(queue tickleQueue) {
 	t, sent, now := &transmitter{engine: e}, map[*peer]int{}, e.now()
 	for c, a := range queue {

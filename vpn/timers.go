@@ -96,8 +96,8 @@ func earliest(a, b time.Duration) time.Duration {
 
 func jitter() time.Duration { return rand.N(rekeyTimeoutJitter) }
 
-// schedule orders devices by their next deadline. The packet path takes its lock only to move a device's deadline earlier, which
-// happens about once in ten seconds for a busy device.
+// schedule orders devices by their next deadline. The packet path takes its lock only to move a device's deadline
+// earlier, which happens about once in ten seconds for a busy device.
 type schedule struct {
 	wake chan struct{} // capacity 1: the first deadline or the clock has changed
 
@@ -134,8 +134,8 @@ func (s *schedule) at(p *peer, when time.Duration) {
 	}
 }
 
-// pop removes and returns a device that is due. If there is none, p is nil and next is the earliest deadline, or 0 if the
-// schedule is empty.
+// pop removes and returns a device that is due. If there is none, p is nil and next is the earliest deadline, or 0 if
+// the schedule is empty.
 func (s *schedule) pop(now time.Duration) (p *peer, next time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -243,8 +243,8 @@ func (e *Engine) fireTimers(p *peer, now time.Duration) {
 // manyDevices is the device count at which waking up for each expired key becomes a noticeable load on an idle gateway.
 const manyDevices = 1000
 
-// eraseAt returns when to erase keys that expire at expiry. With many devices it rounds up to a full second, to batch the
-// wake-ups. Expired keys are never used, even before they are erased.
+// eraseAt returns when to erase keys that expire at expiry. With many devices it rounds up to a full second, to batch
+// the wake-ups. Expired keys are never used, even before they are erased.
 func (e *Engine) eraseAt(expiry time.Duration) time.Duration {
 	if e.confirmed.Load() < manyDevices {
 		return expiry
@@ -252,8 +252,8 @@ func (e *Engine) eraseAt(expiry time.Duration) time.Duration {
 	return (expiry + time.Second - 1).Truncate(time.Second)
 }
 
-// schedulePersistent schedules p's next persistent keepalive one interval after the given time. It stops the timer if p has no
-// keepalive interval. Called with p.mu held.
+// schedulePersistent schedules p's next persistent keepalive one interval after the given time. It stops the timer if p
+// has no keepalive interval. Called with p.mu held.
 func (e *Engine) schedulePersistent(p *peer, since time.Duration) {
 	if p.keepalive == 0 {
 		p.timers.persistent.Store(0)
@@ -263,9 +263,9 @@ func (e *Engine) schedulePersistent(p *peer, since time.Duration) {
 	e.schedule.at(p, since+p.keepalive)
 }
 
-// sendPersistent handles p's persistent keepalive timer. It sends a keepalive, unless a message has arrived from the device within
-// the keepalive interval. Because this check happens when the timer fires, the packet path need not reset the timer for each
-// message. Pause and the send deadline block the keepalive like any other message.
+// sendPersistent handles p's persistent keepalive timer. It sends a keepalive, unless a message has arrived from the
+// device within the keepalive interval. Because this check happens when the timer fires, the packet path need not reset
+// the timer for each message. Pause and the send deadline block the keepalive like any other message.
 func (e *Engine) sendPersistent(p *peer, now time.Duration) {
 	p.mu.Lock()
 	since := time.Duration(p.heard.Load())
@@ -322,8 +322,8 @@ func (e *Engine) expire(p *peer, now time.Duration) (forget bool) {
 	return p.hasNoKeys() && p.endpoint.Load() == nil && p.timers.retransmit.Load() == 0 && !p.queued.Load()
 }
 
-// clearSource resets the local source address for a device, in case messages from that address no longer reach it. Called with
-// p.mu held.
+// clearSource resets the local source address for a device, in case messages from that address no longer reach it.
+// Called with p.mu held.
 func (e *Engine) clearSource(p *peer) {
 	old := p.endpoint.Load()
 	if old == nil || !old.src.IsValid() || old.via != nil || e.behindBalancer.Load() || (e.cfg.Virtual != nil && e.cfg.Virtual(old.src)) {
@@ -334,7 +334,8 @@ func (e *Engine) clearSource(p *peer) {
 	}
 }
 
-// ordered is an item of a priorityQueue. It stores its own position, so that it can be moved or removed without a search.
+// ordered is an item of a priorityQueue. It stores its own position, so that it can be moved or removed without a
+// search.
 type ordered[T any] interface {
 	before(T) bool
 	position() *int

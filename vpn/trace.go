@@ -13,13 +13,14 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// A trace sends a packet in a device's name, and takes the reply before the device gets it. So the packet passes the same filter,
-// trunk, NAT and firewalls as the device's own packets, and reaches nothing that the device may not reach.
+// A trace sends a packet in a device's name, and takes the reply before the device gets it. So the packet passes the
+// same filter, trunk, NAT and firewalls as the device's own packets, and reaches nothing that the device may not reach.
 
 const (
 	traceTries = 3
 	traceRetry = time.Second
-	// Source ports lie below the ephemeral ports of operating systems, so that no flow of the device has the same ports.
+	// Source ports lie below the ephemeral ports of operating systems, so that no flow of the device has the same
+	// ports.
 	firstTracePort, tracePorts = 10_000, 20_000
 )
 
@@ -77,9 +78,9 @@ func newTracing(f Flow, payload []byte) *tracing {
 	return t
 }
 
-// Trace sends the first packet of a flow as if a device had sent it: a TCP SYN, a UDP datagram with the payload, or an ICMP echo
-// request. It waits up to 3 s for the reply, which the device does not get, and resets a TCP connection that has opened. The two
-// addresses must be of the same family, and the payload must fit the MTU.
+// Trace sends the first packet of a flow as if a device had sent it: a TCP SYN, a UDP datagram with the payload, or an
+// ICMP echo request. It waits up to 3 s for the reply, which the device does not get, and resets a TCP connection that
+// has opened. The two addresses must be of the same family, and the payload must fit the MTU.
 func (e *Engine) Trace(ctx context.Context, device Key, f Flow, payload []byte) (r TraceResult) {
 	p, t := e.peer(device), newTracing(f, payload)
 	if p == nil || p.paused.Load() {
@@ -117,8 +118,8 @@ func (e *Engine) Trace(ctx context.Context, device Key, f Flow, payload []byte) 
 	return r
 }
 
-// outcomeOf returns what a packet for the device says about the trace, and the packet's source. It returns TraceUnanswered if the
-// packet does not belong to the trace.
+// outcomeOf returns what a packet for the device says about the trace, and the packet's source. It returns
+// TraceUnanswered if the packet does not belong to the trace.
 func (t *tracing) outcomeOf(pkt []byte) (TraceOutcome, netip.Addr) {
 	var p filter.Packet
 	if p.Parse(pkt) == 0 || p.Dst != t.From {
@@ -201,8 +202,8 @@ func (p *peer) noteDenial(pkt *filter.Packet, badSource bool, now time.Duration)
 	d.list[0] = next
 }
 
-// Denials returns the last flows of a device whose packets this gateway has dropped during the device's session, the newest first.
-// The caller owns the slice.
+// Denials returns the last flows of a device whose packets this gateway has dropped during the device's session, the
+// newest first. The caller owns the slice.
 func (e *Engine) Denials(device Key) []Denial {
 	p := e.peer(device)
 	if p == nil || p.denials.Load() == nil {

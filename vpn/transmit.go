@@ -31,8 +31,8 @@ type transmitter struct {
 	tally  tally
 }
 
-// transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently; an error
-// for one packet does not affect others.
+// transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently;
+// an error for one packet does not affect others.
 func (e *Engine) transmit(ctx context.Context) error {
 	n := e.tun().BatchSize()
 	buffers, sizes := makeBuffers(n), make([]int, n)
@@ -49,8 +49,8 @@ func (e *Engine) transmit(ctx context.Context) error {
 	}
 }
 
-// readFailed handles a TUN error. It reports whether the read loop must stop, and with which error. If the loop may continue,
-// readFailed backs off before it returns.
+// readFailed handles a TUN error. It reports whether the read loop must stop, and with which error. If the loop may
+// continue, readFailed backs off before it returns.
 func (e *Engine) readFailed(ctx context.Context, err error, pause *backoff) (bool, error) {
 	switch {
 	case ctx.Err() != nil:
@@ -176,17 +176,19 @@ func sealPacket(kp *keypair, b []byte, n, mtu int) ([]byte, bool) {
 	return kp.sealer.seal(b, pad(b, n, mtu))
 }
 
-// pad pads the packet of n bytes at b[headerSize:] and returns its new size. The padding is shortened if b would otherwise have
-// no room for the tag.
+// pad pads the packet of n bytes at b[headerSize:] and returns its new size. The padding is shortened if b would
+// otherwise have no room for the tag.
 func pad(b []byte, n, mtu int) int {
 	size := min(padded(n, mtu), len(b)-headerSize-tagSize)
 	clear(b[headerSize+n : headerSize+size])
 	return size
 }
 
-// sendData sends transport messages to the confirmed address, and updates timers and counters once for all of them. It reports
-// whether they were sent. kp is nil if its counters were used up meanwhile.
-func (e *Engine) sendData(s stripe, p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration) bool {
+// sendData sends transport messages to the confirmed address, and updates timers and counters once for all of them. It
+// reports whether they were sent. kp is nil if its counters were used up meanwhile.
+func (e *Engine) sendData(
+	s stripe, p *peer, kp *keypair, messages [][]byte, bytes int, data bool, now time.Duration,
+) bool {
 	to := p.endpoint.Load()
 	if to == nil || p.dead.Load() || !e.send(messages, to) {
 		return false
@@ -236,8 +238,8 @@ func (e *Engine) sendKeepalive(p *peer) {
 	}
 }
 
-// retryKeepalive schedules a keepalive after a failed send, because the device may be waiting for the first message under new
-// keys.
+// retryKeepalive schedules a keepalive after a failed send, because the device may be waiting for the first message
+// under new keys.
 func (e *Engine) retryKeepalive(p *peer, now time.Duration) {
 	at := now + fenceRetry
 	p.timers.keepalive.Store(int64(at))

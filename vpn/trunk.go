@@ -14,14 +14,16 @@ import (
 
 // Trunk describes another cluster member, for the tunnel to that member.
 type Trunk struct {
-	ID          PartnerID
-	Key         Key              // the member's public gateway key
-	Alive       bool             // if false, packets for the member are dropped
-	Incarnation uint64           // incarnation of the member's engine; a change means that the member has lost its keys, and its clock may have gone back
+	ID    PartnerID
+	Key   Key  // the member's public gateway key
+	Alive bool // if false, packets for the member are dropped
+	// incarnation of the member's engine; a change means that the member has lost its keys, and its clock may have gone
+	// back
+	Incarnation uint64
 	Addrs       []netip.AddrPort // candidate addresses of its WireGuard port, the most likely first
 
-	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was room.
-	// See [Engine.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
+	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was
+	// room. See [Engine.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
 	Fallback func(packet []byte) bool
 }
 
@@ -62,7 +64,8 @@ type trunkIndex struct {
 	byKey map[Key]*trunk
 }
 
-// openTrunks enables trunks if there is a gateway key, and wraps Config.Lookup so that a gateway's key never matches a device.
+// openTrunks enables trunks if there is a gateway key, and wraps Config.Lookup so that a gateway's key never matches a
+// device.
 func (e *Engine) openTrunks() {
 	t := &e.trunks
 	t.byID = map[PartnerID]*trunk{}
@@ -80,8 +83,8 @@ func (e *Engine) openTrunks() {
 	}
 }
 
-// trunkTo returns the trunk to a gateway. The result is the same for the engine's lifetime, even while the gateway is down or
-// unknown; the trunk then drops packets. Do not call it on the packet path.
+// trunkTo returns the trunk to a gateway. The result is the same for the engine's lifetime, even while the gateway is
+// down or unknown; the trunk then drops packets. Do not call it on the packet path.
 func (e *Engine) trunkTo(id PartnerID) *trunk {
 	e.trunks.mu.Lock()
 	defer e.trunks.mu.Unlock()
@@ -96,9 +99,9 @@ func (t *trunkTable) to(id PartnerID) *trunk {
 	return t.byID[id]
 }
 
-// SetTrunks replaces the set of gateways that have a trunk to this gateway. The keys of all other trunks are erased before it
-// returns. A trunk sends nothing until there is a packet for it. A device with the key of one of these gateways is treated as
-// unknown.
+// SetTrunks replaces the set of gateways that have a trunk to this gateway. The keys of all other trunks are erased
+// before it returns. A trunk sends nothing until there is a packet for it. A device with the key of one of these
+// gateways is treated as unknown.
 func (e *Engine) SetTrunks(members ...Trunk) {
 	if added := e.setTrunks(members); len(added) > 0 {
 		e.Refresh(added...)
@@ -142,8 +145,9 @@ func (e *Engine) setMember(t *trunk, m Trunk) {
 	defer p.mu.Unlock()
 	restarted := (m.Alive && !old.Alive) || m.Incarnation != old.Incarnation
 	if restarted {
-		// The member has restarted and may have lost the keys, so stop sending under them until the member is heard again. Do not
-		// erase the keys: they may have been negotiated after the restart, in which case the member is using them.
+		// The member has restarted and may have lost the keys, so stop sending under them until the member is heard
+		// again. Do not erase the keys: they may have been negotiated after the restart, in which case the member is
+		// using them.
 		p.heard.Store(0)
 		p.mergeReceived(p.clockReset+1, Timestamp{})
 	}
@@ -172,13 +176,17 @@ type TrunkStats struct {
 	TxBytes uint64
 
 	FallbackBytes uint64 // the part of TxBytes sent over the mesh fallback
-	Dropped       uint64 // packets dropped because the gateway was down, the fallback queue was full, or they were a trunk's own datagrams
+	// packets dropped because the gateway was down, the fallback queue was full, or they were a trunk's own datagrams
+	Dropped uint64
 }
 
 // TrunkStats returns the state of the trunk to a gateway.
 func (e *Engine) TrunkStats(id PartnerID) TrunkStats {
 	t, now := e.trunkTo(id), e.now()
-	s := TrunkStats{RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), FallbackBytes: t.viaFallback.Load(), Dropped: t.dropped.Load()}
+	s := TrunkStats{
+		RxBytes: t.rxBytes.Load(), TxBytes: t.txBytes.Load(), FallbackBytes: t.viaFallback.Load(),
+		Dropped: t.dropped.Load(),
+	}
 	m := t.member.Load()
 	if s.Up = m != nil && m.Alive; !s.Up {
 		return s
@@ -196,16 +204,18 @@ func (e *Engine) TrunkStats(id PartnerID) TrunkStats {
 	return s
 }
 
-// A trunk sends WireGuard datagrams only while the other end is known to receive them. Otherwise packets take the mesh fallback,
-// and each of them triggers a handshake request. As a result, no packet waits for keys, and an idle trunk sends nothing.
+// A trunk sends WireGuard datagrams only while the other end is known to receive them. Otherwise packets take the mesh
+// fallback, and each of them triggers a handshake request. As a result, no packet waits for keys, and an idle trunk
+// sends nothing.
 //
 //	         handshake, or any message of the other gateway
 //	fallback ◄─────────────────────────────────────────────► direct
 //	         no answer, idle, keys expired, it has restarted
 const (
-	trunkKeepalive = 250 * time.Millisecond // keepalive delay after a received packet; KeepaliveTimeout would detect a failure too late
-	trunkSilence   = time.Second            // a sent packet must be answered within this time
-	trunkIdle      = 20 * time.Second       // after this idle time, a NAT mapping may have expired
+	// keepalive delay after a received packet; KeepaliveTimeout would detect a failure too late
+	trunkKeepalive = 250 * time.Millisecond
+	trunkSilence   = time.Second      // a sent packet must be answered within this time
+	trunkIdle      = 20 * time.Second // after this idle time, a NAT mapping may have expired
 
 	blockedAfter = 5 // failed handshakes, which take more than ten seconds
 )
@@ -213,7 +223,8 @@ const (
 // carries reports whether packets are currently sent as WireGuard datagrams. p is the trunk's peer.
 func (t *trunk) carries(p *peer, now time.Duration) bool {
 	awaited := time.Duration(t.awaited.Load())
-	return now-time.Duration(p.heard.Load()) < trunkIdle && (awaited == 0 || now-awaited < trunkSilence) && p.current.Load().usable(now)
+	return now-time.Duration(p.heard.Load()) < trunkIdle && (awaited == 0 || now-awaited < trunkSilence) &&
+		p.current.Load().usable(now)
 }
 
 // sendTrunk is sendRun for another gateway.
@@ -269,8 +280,9 @@ func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now ti
 	}
 }
 
-// isTrunkDatagram reports whether a packet is UDP from our WireGuard port to another gateway's WireGuard port. The host routes
-// these into the TUN if a network includes a gateway's address, and they would be encapsulated again without end.
+// isTrunkDatagram reports whether a packet is UDP from our WireGuard port to another gateway's WireGuard port. The host
+// routes these into the TUN if a network includes a gateway's address, and they would be encapsulated again without
+// end.
 func (e *Engine) isTrunkDatagram(packet []byte) bool {
 	var dst netip.Addr
 	var udp []byte
@@ -299,7 +311,8 @@ func (e *Engine) isTrunkAddr(addr netip.AddrPort) bool {
 	return false
 }
 
-// sendSealed sends a trunk's transport messages. It ignores the fence, which only keeps two gateways from sending to the same device.
+// sendSealed sends a trunk's transport messages. It ignores the fence, which only keeps two gateways from sending to
+// the same device.
 func (e *Engine) sendSealed(p *peer, messages [][]byte) {
 	p.timers.anySent() // before sending, so that the timer started by a packet that arrives meanwhile is not stopped
 	if to := p.endpoint.Load(); to != nil {
@@ -315,8 +328,8 @@ func (e *Engine) sendTrunkKeepalive(p *peer, now time.Duration) {
 	}
 }
 
-// heardTrunk is the part of finishRun that handles a trunk. It does not update the address, because only a handshake changes a
-// trunk's address.
+// heardTrunk is the part of finishRun that handles a trunk. It does not update the address, because only a handshake
+// changes a trunk's address.
 func (e *Engine) heardTrunk(p *peer, data bool, now time.Duration) {
 	p.heard.Store(int64(now))
 	if p.trunk.awaited.Load() != 0 {
@@ -328,8 +341,8 @@ func (e *Engine) heardTrunk(p *peer, data bool, now time.Duration) {
 	}
 }
 
-// FromFallback handles packets that another gateway has sent through its Trunk.Fallback. The caller must have authenticated that
-// gateway. It copies the packets.
+// FromFallback handles packets that another gateway has sent through its Trunk.Fallback. The caller must have
+// authenticated that gateway. It copies the packets.
 func (e *Engine) FromFallback(from PartnerID, packets [][]byte) {
 	t, now := e.trunkTo(from), e.now()
 	m := t.member.Load()

@@ -7,9 +7,9 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// A trunk uses WireGuard's handshake with the two gateway keys. Unlike a device and its gateway, both ends often initiate at the
-// same moment. So each end sends under the most recently confirmed keypair, and also accepts a few former keypairs, kept in
-// peer.alternates. It then does not matter which keypair the other end has chosen.
+// A trunk uses WireGuard's handshake with the two gateway keys. Unlike a device and its gateway, both ends often
+// initiate at the same moment. So each end sends under the most recently confirmed keypair, and also accepts a few
+// former keypairs, kept in peer.alternates. It then does not matter which keypair the other end has chosen.
 
 const (
 	trunkRetry    = 500 * time.Millisecond // retry delay after the first initiation; doubles up to RekeyTimeout
@@ -19,8 +19,8 @@ const (
 // trunkPSK is not secret. It separates trunk handshakes from backup peer handshakes, which use the same gateway key.
 var trunkPSK = hash([]byte("gatemesh trunk v1"), nil)
 
-// dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike keypair.stale, it makes the responder rekey too, a little
-// later than the initiator. This is needed because both ends may be responders after simultaneous handshakes.
+// dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike keypair.stale, it makes the responder rekey too, a
+// little later than the initiator. This is needed because both ends may be responders after simultaneous handshakes.
 func (kp *keypair) dueAtTrunk(now time.Duration) bool {
 	return kp.stale(now) || now-kp.created > RekeyAfterTime+newHandshakeAfter
 }
@@ -32,8 +32,8 @@ func (e *Engine) requestTrunk(p *peer, now time.Duration) {
 	}
 }
 
-// initiateTrunk sends an initiation. The first attempt goes to the most likely address, and later attempts go to all addresses.
-// A retry is triggered by the next packet, not by a timer.
+// initiateTrunk sends an initiation. The first attempt goes to the most likely address, and later attempts go to all
+// addresses. A retry is triggered by the next packet, not by a timer.
 func (e *Engine) initiateTrunk(p *peer) {
 	defer p.queued.Store(false)
 	member, now := p.trunk.member.Load(), e.now()
@@ -91,8 +91,8 @@ func (e *Engine) answerTrunk(t *trunk, in *incoming, from *endpoint) {
 	e.sendUnfenced([][]byte{m}, from)
 }
 
-// acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp counts as
-// received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
+// acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp
+// counts as received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
 func (e *Engine) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, error) {
 	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
@@ -225,8 +225,9 @@ func (e *Engine) fireTrunkTimers(p *peer, now time.Duration) {
 }
 
 // If a gateway is unreachable in the mesh, a liveness request over the trunk can check whether it still serves devices.
-// Request and reply are transport messages, so they are authenticated and replay-protected. The reply repeats the time of the
-// request, so a delayed reply is not mistaken for a fresh one. The first byte distinguishes both from IP packets.
+// Request and reply are transport messages, so they are authenticated and replay-protected. The reply repeats the time
+// of the request, so a delayed reply is not mistaken for a fresh one. The first byte distinguishes both from IP
+// packets.
 //
 //	kind (1 byte) │ Liveness (1; 0 in a request) │ zeros (6) │ time of the request on the requester's clock (8)
 const (
@@ -248,8 +249,9 @@ const (
 // SetLiveness sets the reply to liveness requests. No reply is sent after the send deadline.
 func (e *Engine) SetLiveness(l Liveness) { e.trunks.liveness.Store(uint32(l)) }
 
-// AskLiveness sends one liveness request to a member, even if it is not [Trunk.Alive]. If the trunk is not working, it starts a
-// handshake at all of that gateway's addresses, and sends the request after the handshake. Config.Replied gets the reply.
+// AskLiveness sends one liveness request to a member, even if it is not [Trunk.Alive]. If the trunk is not working, it
+// starts a handshake at all of that gateway's addresses, and sends the request after the handshake. Config.Replied gets
+// the reply.
 func (e *Engine) AskLiveness(id PartnerID) {
 	t, now := e.trunkTo(id), e.now()
 	m := t.member.Load()

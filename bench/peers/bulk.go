@@ -46,7 +46,8 @@ func (l *lab) unplugServer() error { return l.ip("-n " + gatewayNS + " link del 
 
 // bothWays measures an upload to the server and a download.
 func (l *lab) bothWays(g *gateway, metric string, seconds int, add func(string, float64)) error {
-	return errors.Join(l.toServer(g, flow{metric + " up", ""}, seconds, add), l.toServer(g, flow{metric + " down", "-R"}, seconds, add))
+	return errors.Join(l.toServer(g, flow{metric + " up", ""}, seconds, add),
+		l.toServer(g, flow{metric + " down", "-R"}, seconds, add))
 }
 
 // toServer measures a flow with a new iperf3 server.

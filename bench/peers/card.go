@@ -28,9 +28,9 @@ const (
 	deafMAC = "02:00:00:00:00:99" // the far end counts the gateway's frames, and frees them before its IP stack
 )
 
-// makeCard makes the gateway's end of a link receive like a network card: into a ring, which a kernel thread empties with GRO. On a
-// plain veth pair the sender would run, and pay for, the gateway's receive path. makeCard pins the thread to the core unless that is
-// negative, and returns the thread's ID. The changes last until the link is deleted.
+// makeCard makes the gateway's end of a link receive like a network card: into a ring, which a kernel thread empties
+// with GRO. On a plain veth pair the sender would run, and pay for, the gateway's receive path. makeCard pins the
+// thread to the core unless that is negative, and returns the thread's ID. The changes last until the link is deleted.
 func (l *lab) makeCard(link cardLink, core int) (thread int, err error) {
 	others := napiThreads(link.name)
 	if err := l.ip(
@@ -46,7 +46,10 @@ func (l *lab) makeCard(link cardLink, core int) (thread int, err error) {
 	}
 	threads := slices.DeleteFunc(napiThreads(link.name), func(id int) bool { return slices.Contains(others, id) })
 	if len(threads) != 1 {
-		return 0, &hintError{fmt.Errorf("%s has %d NAPI threads", link.name, len(threads)), "use Linux 5.13 or later, outside a container"}
+		return 0, &hintError{
+			fmt.Errorf("%s has %d NAPI threads", link.name, len(threads)),
+			"use Linux 5.13 or later, outside a container",
+		}
 	}
 	if core >= 0 {
 		_, err = l.run("", "taskset", "-pc", strconv.Itoa(core), strconv.Itoa(threads[0]))
@@ -66,8 +69,8 @@ func napiThreads(name string) (ids []int) {
 	return ids
 }
 
-// startForwarding starts a gateway that forwards with NAT, behind a card on each of the links. The gateway's CPU time includes the
-// cards' threads. The caller must call stopForwarding, also after an error.
+// startForwarding starts a gateway that forwards with NAT, behind a card on each of the links. The gateway's CPU time
+// includes the cards' threads. The caller must call stopForwarding, also after an error.
 func (l *lab) startForwarding(c candidate, core int, devices []device, links ...cardLink) (*gateway, error) {
 	var threads []int
 	for _, link := range links {
@@ -77,7 +80,8 @@ func (l *lab) startForwarding(c candidate, core int, devices []device, links ...
 		}
 		threads = append(threads, thread)
 	}
-	if _, err := l.in(gatewayNS, "", "conntrack", "-F"); err != nil { // the previous gateway's devices had the same ports
+	// the previous gateway's devices had the same ports
+	if _, err := l.in(gatewayNS, "", "conntrack", "-F"); err != nil {
 		return nil, err
 	}
 	g, err := c.start(l, core, devices)
@@ -100,7 +104,8 @@ func (l *lab) stopForwarding(c candidate) (err error) {
 	return errors.Join(err, l.ip("-n "+gatewayNS+" link del "+deviceLink.name), l.plug(0))
 }
 
-// plainNAT switches forwarding and masquerading for a plain WireGuard server on or off. gatemesh sets up both by itself.
+// plainNAT switches forwarding and masquerading for a plain WireGuard server on or off. gatemesh sets up both by
+// itself.
 func (l *lab) plainNAT(on bool) error {
 	forward, rules := "0", "delete table ip plain\n"
 	if on {

@@ -15,8 +15,8 @@ const evenly = "-u -l 1300 -b 100M --pacing-timer 20"
 
 var pingTime = regexp.MustCompile(`time=([0-9.]+) ms`)
 
-// delays measures ping times through the tunnel in three cases: spaced pings, back-to-back pings, and spaced pings during a UDP
-// stream whose packets a gateway may batch.
+// delays measures ping times through the tunnel in three cases: spaced pings, back-to-back pings, and spaced pings
+// during a UDP stream whose packets a gateway may batch.
 func (l *lab) delays(g *gateway, add func(string, float64)) error {
 	for _, d := range []struct{ metric, interval, beside string }{
 		{"ping µs", "0.007", ""},

@@ -6,7 +6,8 @@
 //	just peers -last PROGRAM -parts userspace   # the data plane without root
 //	cd bench/peers && go run . -short           # one quick round
 //
-// With -program, -wireguard-go and an -only list without the fork, it compiles nothing and runs in any directory. To get wireguard-go:
+// With -program, -wireguard-go and an -only list without the fork, it compiles nothing and runs in any directory. To
+// get wireguard-go:
 //
 //	go build -C bench/peers -o PROGRAM golang.zx2c4.com/wireguard
 //
@@ -19,32 +20,35 @@
 // other round in reverse order, so that slow changes of the machine affect all of them. The result is the CPU time of
 // the gateway's process, which other load disturbs less than elapsed time. Ratios are computed within a round.
 //
-// To measure handshakes, a child process simulates the devices, each with its own UDP port. In the power cut scenario, the
-// devices connect to three gateways, in pf-g, pf-g2 and pf-g3. That scenario measures the time until a ping is answered, and
-// pins no process to a core.
+// To measure handshakes, a child process simulates the devices, each with its own UDP port. In the power cut scenario,
+// the devices connect to three gateways, in pf-g, pf-g2 and pf-g3. That scenario measures the time until a ping is
+// answered, and pins no process to a core.
 //
-// In the part "fleet", the child process plays 200 devices (see -fleet) and a server, between which the gateway forwards UDP packets
-// with NAT. Each packet belongs to a random device and has a random size, and none is merged. The gateway is pinned to one core, the
-// child to another. In the unpinned loads the gateway may use both cores; it then slows the child down, and may not be saturated.
-// After the loads, the child measures the round trip between a device and the server. In the part "bulk", the gateway forwards one TCP
-// stream with NAT to a server in pf-g2.
+// In the part "fleet", the child process plays 200 devices (see -fleet) and a server, between which the gateway
+// forwards UDP packets with NAT. Each packet belongs to a random device and has a random size, and none is merged. The
+// gateway is pinned to one core, the child to another. In the unpinned loads the gateway may use both cores; it then
+// slows the child down, and may not be saturated. After the loads, the child measures the round trip between a device
+// and the server. In the part "bulk", the gateway forwards one TCP stream with NAT to a server in pf-g2.
 //
-// On a plain veth pair the sender runs the receiver's network stack, and is charged for it. The parts "fleet" and "bulk" correct that:
-// the gateway's ends receive like network cards, each in a kernel thread whose CPU time is added to the gateway's. In "fleet" the far
-// end also counts and discards the gateway's frames before its own network stack. So the figure covers all work of the gateway's host,
-// with veth in place of a driver. In "bulk" the gateway still pays for the receiver's stack, once for each merged packet.
+// On a plain veth pair the sender runs the receiver's network stack, and is charged for it. The parts "fleet" and
+// "bulk" correct that: the gateway's ends receive like network cards, each in a kernel thread whose CPU time is added
+// to the gateway's. In "fleet" the far end also counts and discards the gateway's frames before its own network stack.
+// So the figure covers all work of the gateway's host, with veth in place of a driver. In "bulk" the gateway still pays
+// for the receiver's stack, once for each merged packet.
 //
 // The gateway "offload" is gatemesh with --flow-offload. It is measured only if -only names it:
 //
 //	just peers -only offload,wireguard-go,gatemesh -parts 'fleet saturated,bulk' -fleet 200,4000 -seconds 1
 //
-// The part "line" puts a line with a rate, a delay, loss and reordering (see -line) between client and gateway. It measures one TCP
-// stream with CUBIC, and echoes on a second connection beside it. "line websocket" compares our own client's WebSocket with its UDP,
-// and "line dataplane" the userspace data plane with the TUN. The part "client" measures the CPU time and memory of our own client
-// without a line, as "client udp", "client websocket" and "client forward".
+// The part "line" puts a line with a rate, a delay, loss and reordering (see -line) between client and gateway. It
+// measures one TCP stream with CUBIC, and echoes on a second connection beside it. "line websocket" compares our own
+// client's WebSocket with its UDP, and "line dataplane" the userspace data plane with the TUN. The part "client"
+// measures the CPU time and memory of our own client without a line, as "client udp", "client websocket" and "client
+// forward".
 //
 //	just peers -only gatemesh -parts 'line dataplane' -line 50,30,0.5,0 -seconds 10 -rounds 2
 //
-// In the part "flood", one device floods that server with small UDP packets, or is flooded by the server, while 50 other devices ping
-// the gateway every 10 ms. The gateway is pinned. The part "delay" is a short form of "traffic", with only the round trips.
+// In the part "flood", one device floods that server with small UDP packets, or is flooded by the server, while 50
+// other devices ping the gateway every 10 ms. The gateway is pinned. The part "delay" is a short form of "traffic",
+// with only the round trips.
 package main

@@ -31,7 +31,8 @@ const (
 	slowStart = 2 // seconds at the beginning of a transfer, which do not count
 )
 
-// compare measures a transfer in each direction, and echoes beside it, on both paths. It also adds the ratios between the paths.
+// compare measures a transfer in each direction, and echoes beside it, on both paths. It also adds the ratios between
+// the paths.
 func (l *lab) compare(c candidate, paths comparison, n line, o options, add func(string, float64)) error {
 	control := map[string]float64{}
 	for _, p := range []path{paths.control, paths.path} {

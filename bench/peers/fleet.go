@@ -40,14 +40,15 @@ func chosenLoads(o options, unpinned bool) (loads []fleetLoad) {
 	return loads
 }
 
-// fleet measures what packets cost a gateway that forwards them, with NAT, between n devices and a server. The gateway and its card
-// are pinned to the core unless that is negative. The generator is pinned to another core.
+// fleet measures what packets cost a gateway that forwards them, with NAT, between n devices and a server. The gateway
+// and its card are pinned to the core unless that is negative. The generator is pinned to another core.
 func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string, float64)) (err error) {
 	if len(loads) == 0 {
 		return nil
 	}
 	defer func() { err = errors.Join(err, l.stopForwarding(c)) }()
-	if err := l.ip("netns exec " + gatewayNS + " ethtool -K veth0 tx-udp-segmentation off"); err != nil { // the generator counts frames
+	// the generator counts frames
+	if err := l.ip("netns exec " + gatewayNS + " ethtool -K veth0 tx-udp-segmentation off"); err != nil {
 		return err
 	}
 	devices := l.devicesOf(n)
@@ -83,7 +84,8 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 	return nil
 }
 
-// measureLoad runs the child's next phase. The share of the packets that cross the TUN interface shows whether flows are offloaded.
+// measureLoad runs the child's next phase. The share of the packets that cross the TUN interface shows whether flows
+// are offloaded.
 func measureLoad(g *gateway, child *loadChild, prefix string, add func(string, float64)) error {
 	before, err1 := g.tunPackets()
 	got, cpu, err2 := child.phase(g.process)
@@ -91,7 +93,8 @@ func measureLoad(g *gateway, child *loadChild, prefix string, add func(string, f
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return err
 	}
-	if got.Delivered == 0 || got.Delivered > got.Sent+got.Sent/20 { // the gateway has sent something else, such as handshakes
+	// the gateway has sent something else, such as handshakes
+	if got.Delivered == 0 || got.Delivered > got.Sent+got.Sent/20 {
 		return fmt.Errorf("%d frames came for %d packets", got.Delivered, got.Sent)
 	}
 	add(prefix+"packets/CPU ms", float64(got.Delivered)/cpu.Seconds()/1000)

@@ -30,7 +30,12 @@ type flood struct {
 	merged bool // each burst reaches the gateway in one piece, as after GRO
 }
 
-var floods = []flood{{"flood up", false, false}, {"flood up merged", false, true}, {"flood down", true, false}, {"flood down merged", true, true}}
+var floods = []flood{
+	{"flood up", false, false},
+	{"flood up merged", false, true},
+	{"flood down", true, false},
+	{"flood down merged", true, true},
+}
 
 // floodJob is the part of a job that is specific to floods. Each kind of flood is a phase.
 type floodJob struct {
@@ -38,8 +43,8 @@ type floodJob struct {
 	Length      time.Duration
 }
 
-// flood measures what one device's flood costs the interactive devices. The gateway has one core, so that all devices share its
-// queues. The other core runs one process for the flood and one for the interactive devices.
+// flood measures what one device's flood costs the interactive devices. The gateway has one core, so that all devices
+// share its queues. The other core runs one process for the flood and one for the interactive devices.
 func (l *lab) flood(c candidate, o options, add func(string, float64)) (err error) {
 	defer l.stopAll()
 	devices := l.devicesOf(1 + interactiveDevices)
@@ -63,7 +68,9 @@ func (l *lab) flood(c candidate, o options, add func(string, float64)) (err erro
 		return err
 	}
 	defer flooder.end()
-	interactive, err := l.startLoad(job{Server: g.public, Inner: g.inner, Devices: played[1:], Flood: &floodJob{true, length}}, loadCore)
+	interactive, err := l.startLoad(job{
+		Server: g.public, Inner: g.inner, Devices: played[1:], Flood: &floodJob{true, length},
+	}, loadCore)
 	if err != nil {
 		return err
 	}
@@ -134,8 +141,8 @@ func interactivePhases(players []player, j job) ([]func() (outcome, error), erro
 	return slices.Repeat([]func() (outcome, error){phase}, len(floods)), nil
 }
 
-// pingAll lets the devices ping at a fixed rate, whether replies come or not. In the outcome, Sent is the number of pings, and Waits
-// has the round trip of each answered ping.
+// pingAll lets the devices ping at a fixed rate, whether replies come or not. In the outcome, Sent is the number of
+// pings, and Waits has the round trip of each answered ping.
 func pingAll(devices []connectedDevice, inner netip.Addr, length time.Duration) (outcome, error) {
 	var group errgroup.Group
 	begin, count, waits := time.Now(), int(length/interactiveGap), make([][]float64, len(devices))
@@ -156,8 +163,8 @@ func pingAll(devices []connectedDevice, inner netip.Addr, length time.Duration) 
 	return outcome{Sent: count * len(devices), Waits: slices.Concat(waits...)}, err
 }
 
-// replies reads up to count replies, and returns their round trips in seconds. Each ping carries the time at which it was sent, so
-// that late replies from an earlier phase can be skipped.
+// replies reads up to count replies, and returns their round trips in seconds. Each ping carries the time at which it
+// was sent, so that late replies from an earlier phase can be skipped.
 func (d connectedDevice) replies(begin time.Time, count int, length time.Duration) (waits []float64, err error) {
 	err = d.conn.SetReadDeadline(begin.Add(length))
 	for buf := make([]byte, 256); err == nil && len(waits) < count; {
@@ -195,8 +202,8 @@ func (g *generator) flood(f flood, length time.Duration) (got outcome, err error
 	return got, err
 }
 
-// burst returns a function that sends linkBatch packets of a flood. The packets of a device belong to different flows, so that a
-// gateway cannot merge them after decryption.
+// burst returns a function that sends linkBatch packets of a flood. The packets of a device belong to different flows,
+// so that a gateway cannot merge them after decryption.
 func (g *generator) burst(f flood) (func() error, error) {
 	d, packets := &g.devices[0], [linkBatch][]byte{}
 	for i := range packets {

@@ -65,14 +65,15 @@ func names() []string {
 
 func text(key [32]byte) string { return base64.StdEncoding.EncodeToString(key[:]) }
 
-// innerOf returns the tunnel address of device i at a plain wireguard-go gateway. innerOf(-1) is the gateway's own address.
+// innerOf returns the tunnel address of device i at a plain wireguard-go gateway. innerOf(-1) is the gateway's own
+// address.
 func innerOf(i int) netip.Addr {
 	i += 2
 	return netip.AddrFrom4([4]byte{10, 97, byte(i >> 8), byte(i)})
 }
 
-// startPlain starts wireguard-go or its Tailscale fork, and configures it like wg(8). It also sets each device's endpoint, because
-// the fork does not learn endpoints from packets.
+// startPlain starts wireguard-go or its Tailscale fork, and configures it like wg(8). It also sets each device's
+// endpoint, because the fork does not learn endpoints from packets.
 func (l *lab) startPlain(program string, core int, devices []device) (*gateway, error) {
 	private, public := vpntest.NewKey()
 	p, err := l.wireguard(gatewayNS, gatewayTUN, program, core)
@@ -82,7 +83,8 @@ func (l *lab) startPlain(program string, core int, devices []device) (*gateway, 
 	var conf strings.Builder
 	fmt.Fprintf(&conf, "[Interface]\nPrivateKey = %s\nListenPort = %d\n", text(private), gatewayPort)
 	for i, d := range devices {
-		fmt.Fprintf(&conf, "[Peer]\nPublicKey = %s\nAllowedIPs = %s/32\nEndpoint = %s:%d\n", text(d.public), innerOf(i), clientOuter, clientPort+i)
+		fmt.Fprintf(&conf, "[Peer]\nPublicKey = %s\nAllowedIPs = %s/32\nEndpoint = %s:%d\n",
+			text(d.public), innerOf(i), clientOuter, clientPort+i)
 	}
 	if err := l.setUp(gatewayNS, gatewayTUN, conf.String(), netip.PrefixFrom(innerOf(-1), 16)); err != nil {
 		return nil, err
@@ -98,7 +100,8 @@ func (l *lab) startPlain(program string, core int, devices []device) (*gateway, 
 func (l *lab) wireguard(ns, tun, program string, core int) (*process, error) {
 	socket := filepath.Join(wireguardPath, tun+".sock")
 	_ = os.Remove(socket) // left by a killed process
-	p, err := l.start(ns, core, []string{"LOG_LEVEL=error", "WG_PROCESS_FOREGROUND=1"}, filepath.Join(l.dir, program), "-f", tun)
+	p, err := l.start(ns, core, []string{"LOG_LEVEL=error", "WG_PROCESS_FOREGROUND=1"}, filepath.Join(l.dir, program),
+		"-f", tun)
 	if err != nil {
 		return nil, err
 	}
@@ -132,8 +135,8 @@ func (l *lab) connect(g *gateway, d device) error {
 	return err
 }
 
-// startGatemesh starts one gateway and enrols the devices. There is one data directory per candidate and number of devices, so a later
-// call with the same candidate and number finds the devices already enrolled.
+// startGatemesh starts one gateway and enrols the devices. There is one data directory per candidate and number of
+// devices, so a later call with the same candidate and number finds the devices already enrolled.
 func (l *lab) startGatemesh(c candidate, core int, devices []device) (*gateway, error) {
 	data := filepath.Join(l.dir, fmt.Sprintf("%s-%d", c.name, len(devices)))
 	p, err := l.up(c, 0, core, data, nil)
@@ -175,8 +178,8 @@ func (l *lab) ready(p *process) error {
 
 func clientOf(data string) *api.Client { return api.NewClient(filepath.Join(data, "gatemesh.sock")) }
 
-// enrol adds devices as `gatemesh device add` does, and returns their configurations. Later calls for the same data directory add
-// nothing and return the same configurations.
+// enrol adds devices as `gatemesh device add` does, and returns their configurations. Later calls for the same data
+// directory add nothing and return the same configurations.
 func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOptions) ([]api.FileContents, error) {
 	if files := l.enrolled[data]; files != nil {
 		return files, nil
@@ -201,16 +204,16 @@ func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOpti
 	return files, nil
 }
 
-// settleWrites is the pause after adding devices, so that the gateway's remaining work on them does not affect the first
-// measurement.
+// settleWrites is the pause after adding devices, so that the gateway's remaining work on them does not affect the
+// first measurement.
 const settleWrites = 2 * time.Second
 
 func addressOf(file api.FileContents) netip.Addr {
 	return netip.MustParseAddr(file.Device.Addresses[0])
 }
 
-// parseKey decodes a base64 key that a gateway has returned. It ignores errors: a wrong key is noticed anyway, because no handshake
-// succeeds.
+// parseKey decodes a base64 key that a gateway has returned. It ignores errors: a wrong key is noticed anyway, because
+// no handshake succeeds.
 func parseKey(text string) (key [32]byte) {
 	b, _ := base64.StdEncoding.DecodeString(text)
 	copy(key[:], b)

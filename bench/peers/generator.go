@@ -20,7 +20,8 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// packetSizes are the sizes of the IP packets in the tunnel, in the proportions of the simple Internet mix (IMIX), 7:4:1.
+// packetSizes are the sizes of the IP packets in the tunnel, in the proportions of the simple Internet mix (IMIX),
+// 7:4:1.
 var packetSizes = [...]int{64, 64, 64, 64, 64, 64, 64, 576, 576, 576, 576, 1420}
 
 // serverAddr is the host behind the gateway with which the devices exchange UDP packets.
@@ -29,18 +30,19 @@ var serverAddr = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), 9000)
 const (
 	udpHeaders = 20 + 8                // IPv4 and UDP
 	drainTime  = 50 * time.Millisecond // the gateway's queues are empty if nothing is delivered for this long
-	warmUpTime = 2 * time.Second       // at least; flow offload restarts a flow whose sender has changed its MAC address
+	// at least; flow offload restarts a flow whose sender has changed its MAC address
+	warmUpTime = 2 * time.Second
 
-	// fleetWindow is the number of packets in flight that saturates a gateway. They fit into the card's ring. A gateway that is offered
-	// more spends its time on packets that it then drops.
+	// fleetWindow is the number of packets in flight that saturates a gateway. They fit into the card's ring. A gateway
+	// that is offered more spends its time on packets that it then drops.
 	fleetWindow = 256
 	warmUp      = 150  // packets per device before the first load, so that the flows are established
 	talkers     = 10   // devices that make the round trips
 	roundTrips  = 1000 // after the last load
 )
 
-// generator plays connected devices and their server. It must be cheaper per packet than any gateway, so it writes IP packets to the
-// link in batches, and lets the kernel count the packets that arrive. It belongs to one goroutine.
+// generator plays connected devices and their server. It must be cheaper per packet than any gateway, so it writes IP
+// packets to the link in batches, and lets the kernel count the packets that arrive. It belongs to one goroutine.
 type generator struct {
 	link    *link
 	server  *net.UDPConn
@@ -98,8 +100,8 @@ func setMAC(address string) error {
 	return nil
 }
 
-// roundTrips lets that many of the devices in turn exchange a packet with the server, n times in all. The packets pass ordinary sockets,
-// which proves that the gateway forwards them correctly. In the outcome, Waits has the round trips.
+// roundTrips lets that many of the devices in turn exchange a packet with the server, n times in all. The packets pass
+// ordinary sockets, which proves that the gateway forwards them correctly. In the outcome, Waits has the round trips.
 func (g *generator) roundTrips(devices, n int) (got outcome, err error) {
 	devices = min(devices, len(g.devices))
 	for i := range n {
@@ -210,7 +212,8 @@ func (g *generator) preparePackets() {
 	}
 }
 
-// run sends packets, each of a random device and size, so that a gateway can hardly merge any. It spins between packets.
+// run sends packets, each of a random device and size, so that a gateway can hardly merge any. It spins between
+// packets.
 func (g *generator) run(load fleetLoad) (got outcome, err error) {
 	before, err := g.received()
 	random := rand.New(rand.NewPCG(1, 2)) // every gateway gets the same sequence
@@ -259,16 +262,16 @@ func (g *generator) received() (int, error) {
 	return strconv.Atoi(strings.TrimSpace(string(text[:n])))
 }
 
-// send seals a packet and adds its datagram to the link's batch. The datagram has no UDP checksum, so the gateway's kernel verifies
-// none, as with a network card that has verified it.
+// send seals a packet and adds its datagram to the link's batch. The datagram has no UDP checksum, so the gateway's
+// kernel verifies none, as with a network card that has verified it.
 func (d *connectedDevice) send(l *link, packet []byte) {
 	b := d.session.Seal(l.buffer()[:udpHeaders], packet)
 	putHeaders(b, d.outer, d.To)
 	l.add(b)
 }
 
-// discard makes a socket drop all datagrams, which the kernel counts. On a veth pair the sender runs the receiver's network stack, so
-// the gateway would otherwise pay for queueing the datagrams and waking their reader.
+// discard makes a socket drop all datagrams, which the kernel counts. On a veth pair the sender runs the receiver's
+// network stack, so the gateway would otherwise pay for queueing the datagrams and waking their reader.
 func (g *generator) discard(conn *net.UDPConn) error {
 	g.sinks = append(g.sinks, conn)
 	return control(conn, func(fd int) error {
@@ -335,7 +338,8 @@ func checksum(b []byte, sum uint32) uint16 {
 
 const linkBatch = 32 // packets per system call
 
-// link sends IP packets to the gateway through a packet socket, which bypasses the sender's network stack and allows any source port.
+// link sends IP packets to the gateway through a packet socket, which bypasses the sender's network stack and allows
+// any source port.
 type link struct {
 	fd       int
 	to       unix.RawSockaddrLinklayer
@@ -391,7 +395,8 @@ func (l *link) add(packet []byte) {
 // flush sends the batch.
 func (l *link) flush() error {
 	for sent := 0; sent < l.n; {
-		n, _, errno := unix.Syscall6(unix.SYS_SENDMMSG, uintptr(l.fd), uintptr(unsafe.Pointer(&l.messages[sent])), uintptr(l.n-sent), 0, 0, 0)
+		n, _, errno := unix.Syscall6(unix.SYS_SENDMMSG, uintptr(l.fd), uintptr(unsafe.Pointer(&l.messages[sent])),
+			uintptr(l.n-sent), 0, 0, 0)
 		switch errno {
 		case 0:
 			sent += int(n)

@@ -11,9 +11,9 @@ const (
 	loadCore    = 1           // of the load
 )
 
-// handshakes starts a gateway on one core, measures the cost of its handshakes and of its connected devices, and stops it. Each
-// device's first handshake is reported separately, because wireguard-go precomputes part of that handshake when the device is
-// configured.
+// handshakes starts a gateway on one core, measures the cost of its handshakes and of its connected devices, and stops
+// it. Each device's first handshake is reported separately, because wireguard-go precomputes part of that handshake
+// when the device is configured.
 func (l *lab) handshakes(c candidate, n int, o options, add func(string, float64)) error {
 	defer l.stopAll()
 	devices := l.devicesOf(n)

@@ -58,7 +58,10 @@ func check(gateways []string) error {
 	if os.Geteuid() != 0 {
 		return &hintError{errors.New("network namespaces need root"), "run it with sudo"}
 	}
-	programs := map[string]string{"ip": "iproute2", "iperf3": "iperf3", "wg": "wireguard-tools", "taskset": "util-linux", "ping": "iputils-ping", "sysctl": "procps"}
+	programs := map[string]string{
+		"ip": "iproute2", "iperf3": "iperf3", "wg": "wireguard-tools", "taskset": "util-linux", "ping": "iputils-ping",
+		"sysctl": "procps",
+	}
 	programs["nft"], programs["ethtool"], programs["conntrack"] = "nftables", "ethtool", "conntrack"
 	for _, g := range gateways {
 		if g == "openvpn" {
@@ -72,7 +75,10 @@ func check(gateways []string) error {
 		}
 	}
 	if len(missing) > 0 {
-		return &hintError{fmt.Errorf("missing here: %s", strings.Join(missing, ", ")), "apt-get install " + strings.Join(missing, " ") + ", or leave a gateway out with -only"}
+		return &hintError{
+			fmt.Errorf("missing here: %s", strings.Join(missing, ", ")),
+			"apt-get install " + strings.Join(missing, " ") + ", or leave a gateway out with -only",
+		}
 	}
 	return nil
 }
@@ -94,7 +100,9 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 	}
 	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
 		lock.Close()
-		return nil, &hintError{errors.New("another run has the namespaces " + clientNS + " and " + gatewayNS), "wait for its end"}
+		return nil, &hintError{
+			errors.New("another run has the namespaces " + clientNS + " and " + gatewayNS), "wait for its end",
+		}
 	}
 	l = &lab{ctx: ctx, lock: lock, devices: map[int][]device{}, enrolled: map[string][]api.FileContents{}}
 	defer func() {
@@ -126,7 +134,8 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 
 // plug connects the namespace of the i-th gateway to the client's.
 func (l *lab) plug(i int) error {
-	commands := strings.NewReplacer("NS", namespaces[i], "#", strconv.Itoa(i)).Replace(`link add veth# netns pf-c type veth peer name veth0 netns NS
+	commands := strings.NewReplacer("NS", namespaces[i], "#",
+		strconv.Itoa(i)).Replace(`link add veth# netns pf-c type veth peer name veth0 netns NS
 		-n pf-c addr add 10.99.#.1/24 dev veth#
 		-n NS addr add 10.99.#.2/24 dev veth0
 		-n pf-c link set veth# up
@@ -146,11 +155,12 @@ func (l *lab) devicesOf(n int) []device {
 	return l.devices[n]
 }
 
-// build puts the required WireGuard programs in the lab's directory. It copies those listed in o.programs and compiles the rest:
-// gatemesh from this repository, and wireguard-go and its fork at the versions that this module requires.
+// build puts the required WireGuard programs in the lab's directory. It copies those listed in o.programs and compiles
+// the rest: gatemesh from this repository, and wireguard-go and its fork at the versions that this module requires.
 func (l *lab) build(o options) error {
 	for name, pkg := range map[string]string{
-		"gatemesh": "gatemesh", "last": "", "wireguard-go": "golang.zx2c4.com/wireguard", "fork": "github.com/tailscale/wireguard-go",
+		"gatemesh": "gatemesh", "last": "", "wireguard-go": "golang.zx2c4.com/wireguard",
+		"fork": "github.com/tailscale/wireguard-go",
 	} {
 		used := slices.ContainsFunc(o.only, func(gateway string) bool { return candidates[gateway].program == name })
 		if !used && name != "wireguard-go" { // that one is also the client
@@ -213,7 +223,8 @@ func (l *lab) run(stdin, name string, args ...string) (string, error) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(stdin), &stdout, &stderr
 	if err := cmd.Run(); err != nil {
-		return stdout.String(), fmt.Errorf("%s %s: %w: %s", name, strings.Join(args, " "), err, bytes.TrimSpace(stderr.Bytes()))
+		return stdout.String(), fmt.Errorf("%s %s: %w: %s", name, strings.Join(args, " "), err,
+			bytes.TrimSpace(stderr.Bytes()))
 	}
 	return stdout.String(), nil
 }
@@ -244,7 +255,10 @@ type process struct {
 
 // start starts a program in a namespace, on one core if core is not negative.
 func (l *lab) start(ns string, core int, env []string, args ...string) (*process, error) {
-	p := &process{log: filepath.Join(l.dir, fmt.Sprintf("%s-%d.log", filepath.Base(args[0]), time.Now().UnixNano())), done: make(chan struct{})}
+	p := &process{
+		log:  filepath.Join(l.dir, fmt.Sprintf("%s-%d.log", filepath.Base(args[0]), time.Now().UnixNano())),
+		done: make(chan struct{}),
+	}
 	if core >= 0 {
 		args = append([]string{"taskset", "-c", strconv.Itoa(core)}, args...)
 	}
@@ -304,7 +318,8 @@ func (l *lab) until(p *process, what string, ok func() bool) error {
 	return nil
 }
 
-// cpu is the CPU time of the process and of its kernel threads so far, to the nanosecond: their CPU-time clocks (clock_getcpuclockid(3)).
+// cpu is the CPU time of the process and of its kernel threads so far, to the nanosecond: their CPU-time clocks
+// (clock_getcpuclockid(3)).
 func (p *process) cpu() (sum time.Duration, err error) {
 	for _, id := range append([]int{p.cmd.Process.Pid}, p.threads...) {
 		var ts unix.Timespec

@@ -57,7 +57,8 @@ type direction struct {
 	free   time.Time // when the packets in the queue will have been sent
 }
 
-// arrival returns when a packet of that size, which is sent now, reaches the other end. ok is false if the packet is lost.
+// arrival returns when a packet of that size, which is sent now, reaches the other end. ok is false if the packet is
+// lost.
 func (d *direction) arrival(now time.Time, size int) (at time.Time, ok bool) {
 	roundTrip, wait := time.Duration(d.millis*float64(time.Millisecond)), max(d.free.Sub(now), 0)
 	if wait > roundTrip || 100*d.random.Float64() < d.loss {
@@ -104,8 +105,8 @@ func (d *direction) carry(from, to *os.File) error {
 	}
 }
 
-// startLine routes the traffic between client and gateway through this process, which plays the line, until stop is called. That
-// needs no netem in the kernel. TCP connections on the line use CUBIC, the default of most systems.
+// startLine routes the traffic between client and gateway through this process, which plays the line, until stop is
+// called. That needs no netem in the kernel. TCP connections on the line use CUBIC, the default of most systems.
 func (l *lab) startLine(n line) (stop func() error, err error) {
 	var ends []*os.File
 	var group errgroup.Group
@@ -120,7 +121,8 @@ func (l *lab) startLine(n line) (stop func() error, err error) {
 		end, err := inNamespace(e.ns, func() (*os.File, error) { return openTUN(n == line{millis: n.millis}) })
 		if err == nil {
 			ends = append(ends, end)
-			err = l.ip("-n "+e.ns+" addr add "+e.own+"/32 dev "+lineTUN, "-n "+e.ns+" link set "+lineTUN+" txqueuelen 4096 up",
+			err = l.ip("-n "+e.ns+" addr add "+e.own+"/32 dev "+lineTUN,
+				"-n "+e.ns+" link set "+lineTUN+" txqueuelen 4096 up",
 				"-n "+e.ns+" route add "+e.other+" dev "+lineTUN+" congctl cubic")
 		}
 		if err != nil {
@@ -136,7 +138,8 @@ func (l *lab) startLine(n line) (stop func() error, err error) {
 
 const vnetHeader = 10 // size of struct virtio_net_hdr, which precedes each packet
 
-// openTUN creates one end of a line. If merged is set, merged packets stay merged, so that a fast line takes little of the machine.
+// openTUN creates one end of a line. If merged is set, merged packets stay merged, so that a fast line takes little of
+// the machine.
 func openTUN(merged bool) (*os.File, error) {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	if err != nil {

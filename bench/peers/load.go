@@ -16,15 +16,16 @@ import (
 // loadCommand is the first command-line argument of the child process that simulates the devices.
 const loadCommand = "load"
 
-// job tells the child process which load to generate. The child waits for a go-ahead from the parent before each phase, and sends an
-// outcome after the phase.
+// job tells the child process which load to generate. The child waits for a go-ahead from the parent before each phase,
+// and sends an outcome after the phase.
 type job struct {
 	Devices []playedDevice // each gets a port of its own
 	Server  [32]byte       // the public key that all devices send initiations to
 	Inner   netip.Addr     // of the gateway, in the tunnel
-	Phases  []int          // number of handshakes in each phase, round-robin over the devices; if empty, one power cut is run
-	Fleet   []fleetLoad    // if not empty, the devices connect at once, and each load is a phase
-	Flood   *floodJob      // if not nil, it replaces Phases
+	// number of handshakes in each phase, round-robin over the devices; if empty, one power cut is run
+	Phases []int
+	Fleet  []fleetLoad // if not empty, the devices connect at once, and each load is a phase
+	Flood  *floodJob   // if not nil, it replaces Phases
 }
 
 type playedDevice struct {
@@ -40,9 +41,11 @@ type backup struct {
 }
 
 type outcome struct {
-	Done, Cookies int       // number of first initiations answered with a response, and with a cookie
-	Seconds       float64   // of the phase
-	Waits         []float64 // power cut: seconds from each device's scheduled start to its first ping reply, or giveUpAfter. See also pingAll and roundTrips
+	Done, Cookies int     // number of first initiations answered with a response, and with a cookie
+	Seconds       float64 // of the phase
+	// power cut: seconds from each device's scheduled start to its first ping reply, or giveUpAfter. See also pingAll
+	// and roundTrips
+	Waits []float64
 
 	Sent, Delivered int // fleet and flood only: packets
 }
@@ -56,8 +59,8 @@ type loadChild struct {
 	linger time.Duration // how long CPU time is still counted after a phase
 }
 
-// startLoad starts the child process, and waits until the child has precomputed all handshake initiations. If the parameter core is
-// not negative, the child is pinned to that core.
+// startLoad starts the child process, and waits until the child has precomputed all handshake initiations. If the
+// parameter core is not negative, the child is pinned to that core.
 func (l *lab) startLoad(j job, core int) (*loadChild, error) {
 	self, err := os.Executable()
 	if err != nil {

@@ -54,7 +54,8 @@ func exit(err error) {
 
 func parse() (o options) {
 	short := flag.Bool("short", false, "one round of runs of one second")
-	only := flag.String("only", "", "gateways to measure, of "+strings.Join(names(), ",")+"; ratios are relative to the first gateway")
+	only := flag.String("only", "",
+		"gateways to measure, of "+strings.Join(names(), ",")+"; ratios are relative to the first gateway")
 	program := flag.String("program", "", "the gatemesh `program` to measure, instead of building this repository")
 	wireguard := flag.String("wireguard-go", "", "the wireguard-go `program`, instead of building it")
 	last := flag.String("last", "", "an earlier gatemesh `program`, which is measured as \"last\"")
@@ -66,26 +67,28 @@ func parse() (o options) {
 	flag.DurationVar(&o.settle, "settle", 3*time.Second, "rest before memory is read")
 	flag.StringVar(&o.json, "json", "", "file for all samples; -: stdout, instead of the table")
 	o.devices = []int{1000, 10000}
-	flag.Func("devices", "measure handshakes and power cuts with this `number`, instead of 1,000 and 10,000", func(text string) error {
-		n, err := strconv.Atoi(text)
-		o.devices = []int{n}
-		if err != nil || n < 2*window || n > 1<<16-clientPort {
-			return fmt.Errorf("not between %d and %d", 2*window, 1<<16-clientPort)
-		}
-		return nil
-	})
-	o.fleets = []int{200}
-	flag.Func("fleet", "measure the fleet with these `numbers` of devices, such as 200,4000, instead of 200", func(text string) error {
-		o.fleets = nil
-		for field := range strings.SplitSeq(text, ",") {
-			n, err := strconv.Atoi(field)
-			if err != nil || n < 1 || n > 1<<16-clientPort {
-				return fmt.Errorf("not between 1 and %d", 1<<16-clientPort)
+	flag.Func("devices",
+		"measure handshakes and power cuts with this `number`, instead of 1,000 and 10,000", func(text string) error {
+			n, err := strconv.Atoi(text)
+			o.devices = []int{n}
+			if err != nil || n < 2*window || n > 1<<16-clientPort {
+				return fmt.Errorf("not between %d and %d", 2*window, 1<<16-clientPort)
 			}
-			o.fleets = append(o.fleets, n)
-		}
-		return nil
-	})
+			return nil
+		})
+	o.fleets = []int{200}
+	flag.Func("fleet",
+		"measure the fleet with these `numbers` of devices, such as 200,4000, instead of 200", func(text string) error {
+			o.fleets = nil
+			for field := range strings.SplitSeq(text, ",") {
+				n, err := strconv.Atoi(field)
+				if err != nil || n < 1 || n > 1<<16-clientPort {
+					return fmt.Errorf("not between 1 and %d", 1<<16-clientPort)
+				}
+				o.fleets = append(o.fleets, n)
+			}
+			return nil
+		})
 	flag.Func("line", "run the part line on this `line`: Mb/s,ms,% lost,% late; repeatable", func(text string) error {
 		n, err := parseLine(text)
 		o.lines = append(o.lines, n)
@@ -93,7 +96,9 @@ func parse() (o options) {
 	})
 	flag.Parse()
 	o.programs = map[string]string{"gatemesh": *program, "last": *last, "wireguard-go": *wireguard}
-	o.only = slices.DeleteFunc(names(), func(name string) bool { return name == "offload" || name == "last" && *last == "" })
+	o.only = slices.DeleteFunc(names(), func(name string) bool {
+		return name == "offload" || name == "last" && *last == ""
+	})
 	if *only != "" {
 		o.only = strings.Split(*only, ",")
 	}
@@ -107,7 +112,9 @@ func parse() (o options) {
 func run(ctx context.Context, o options) (err error) {
 	for _, name := range o.only {
 		if !slices.Contains(names(), name) {
-			return &hintError{fmt.Errorf("no gateway is called %q", name), "-only takes some of " + strings.Join(names(), ",")}
+			return &hintError{
+				fmt.Errorf("no gateway is called %q", name), "-only takes some of " + strings.Join(names(), ","),
+			}
 		}
 	}
 	if slices.Contains(o.only, "last") && o.programs["last"] == "" {
@@ -139,8 +146,8 @@ func run(ctx context.Context, o options) (err error) {
 	return errors.Join(r.write(o.json), context.Cause(ctx), r.failures()) // keep the results so far
 }
 
-// round measures one gateway once. A measurement that fails has no result in this round, but the run continues. Otherwise one
-// failure on a busy machine could waste an hour of measurements.
+// round measures one gateway once. A measurement that fails has no result in this round, but the run continues.
+// Otherwise one failure on a busy machine could waste an hour of measurements.
 func (l *lab) round(c candidate, round int, o options, r *result) {
 	add := func(metric string, value float64) { r.add(c.name, metric, round, value) }
 	if strings.Contains(o.parts, "traffic") || strings.Contains(o.parts, "delay") {

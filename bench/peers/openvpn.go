@@ -26,8 +26,8 @@ var (
 	openvpnClient  = netip.MustParseAddr("10.98.0.2")
 )
 
-// startOpenVPN starts OpenVPN in point-to-point mode, with TLS, pinned certificates and AES-256-GCM. It runs in user space, like the
-// other gateways.
+// startOpenVPN starts OpenVPN in point-to-point mode, with TLS, pinned certificates and AES-256-GCM. It runs in user
+// space, like the other gateways.
 func (l *lab) startOpenVPN(core int) (*gateway, error) {
 	prints := map[string]string{}
 	for _, side := range []string{"gateway", "client"} {
@@ -57,8 +57,10 @@ func (l *lab) startOpenVPN(core int) (*gateway, error) {
 // openvpn is a command line of OpenVPN.
 func (l *lab) openvpn(side, tun, peer string, more ...string) []string {
 	args := []string{
-		"openvpn", "--dev", tun, "--dev-type", "tun", "--proto", "udp4", "--disable-dco", "--tun-mtu", "1420", "--mssfix", "0",
-		"--cipher", "AES-256-GCM", "--data-ciphers", "AES-256-GCM", "--cert", l.file(side + ".crt"), "--key", l.file(side + ".key"),
+		"openvpn", "--dev", tun, "--dev-type", "tun", "--proto", "udp4", "--disable-dco", "--tun-mtu", "1420",
+		"--mssfix", "0",
+		"--cipher", "AES-256-GCM", "--data-ciphers", "AES-256-GCM", "--cert", l.file(side + ".crt"), "--key",
+		l.file(side + ".key"),
 		"--peer-fingerprint", peer, "--ping", "5", "--verb", "3",
 	}
 	return append(args, more...)

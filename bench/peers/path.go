@@ -25,11 +25,13 @@ var (
 	userspacePath = path{name: "userspace", dataplane: "userspace"}
 	udpPath       = path{name: "udp", dataplane: "tun", ownClient: true}
 	websocketPath = path{name: "websocket", dataplane: "tun", ownClient: true, blockUDP: true}
-	forwardPath   = path{name: "forward", dataplane: "tun", ownClient: true, flags: []string{"--forward", "5201:" + iperfAddr + ":5201"}}
+	forwardPath   = path{
+		name: "forward", dataplane: "tun", ownClient: true, flags: []string{"--forward", "5201:" + iperfAddr + ":5201"},
+	}
 )
 
-// onPath sets up a path over a line, and calls measure. The zero line is the plain veth pair. In g, inner is the address at which the
-// client reaches the server. client is nil for wireguard-go.
+// onPath sets up a path over a line, and calls measure. The zero line is the plain veth pair. In g, inner is the
+// address at which the client reaches the server. client is nil for wireguard-go.
 func (l *lab) onPath(c candidate, p path, n line, measure func(g *gateway, client *process) error) (err error) {
 	if err := l.plugServer(); err != nil {
 		return err
@@ -72,8 +74,12 @@ func (l *lab) startPath(c candidate, p path) (g *gateway, client *process, err e
 	if err != nil {
 		return nil, nil, err
 	}
-	files, err := l.enrol(data, devices, func(int) api.FileOptions { // with DNS, the client would change the machine's resolver
-		return api.FileOptions{DNS: new("none"), AllowedIPs: []netip.Prefix{netip.PrefixFrom(g.inner, 32), netip.PrefixFrom(clusterInner, 32)}}
+	// with DNS, the client would change the machine's resolver
+	files, err := l.enrol(data, devices, func(int) api.FileOptions {
+		return api.FileOptions{
+			DNS:        new("none"),
+			AllowedIPs: []netip.Prefix{netip.PrefixFrom(g.inner, 32), netip.PrefixFrom(clusterInner, 32)},
+		}
 	})
 	if err != nil {
 		return nil, nil, err
@@ -85,7 +91,8 @@ func (l *lab) startPath(c candidate, p path) (g *gateway, client *process, err e
 	if len(p.flags) > 0 {
 		g.inner = netip.MustParseAddr("127.0.0.1")
 	}
-	client, err = l.startClient(program, p, strings.Replace(files[0].Text, api.KeyPlaceholder, text(devices[0].private), 1))
+	client, err = l.startClient(program, p,
+		strings.Replace(files[0].Text, api.KeyPlaceholder, text(devices[0].private), 1))
 	return g, client, err
 }
 
@@ -116,7 +123,8 @@ func (l *lab) userspace(c candidate, o options, add func(string, float64)) error
 			return l.bothWays(g, "userspace", o.seconds, add)
 		}),
 		l.onPath(c, userspacePath, line{millis: 20}, func(g *gateway, _ *process) error {
-			return errors.Join(l.bothWays(g, "userspace 20 ms", o.seconds, add), rest(g, "rss, userspace after load, MB", 0, add))
+			return errors.Join(l.bothWays(g, "userspace 20 ms", o.seconds, add),
+				rest(g, "rss, userspace after load, MB", 0, add))
 		}))
 }
 

@@ -69,7 +69,8 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 		k := preparedInitiation{to: server.To, index: uint32(made)}
 		var failed error
 		if k.initiator, failed = vpntest.NewInitiator(p.Private, server.Public); failed == nil {
-			k.initiation, k.handshake, failed = k.initiator.Initiate(k.index, now.Add(time.Duration(made/len(players))*timestampGap))
+			k.initiation, k.handshake, failed = k.initiator.Initiate(k.index,
+				now.Add(time.Duration(made/len(players))*timestampGap))
 		}
 		made, err = made+1, errors.Join(err, failed)
 		return k
@@ -112,7 +113,9 @@ func shake(players []player, prepared []preparedInitiation) (outcome, error) {
 		})
 	}
 	err := group.Wait()
-	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Seconds: time.Since(begin).Seconds()}, err
+	return outcome{
+		Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Seconds: time.Since(begin).Seconds(),
+	}, err
 }
 
 // bootTime returns when device i of n sends its first initiation, counted from the return of the power.
@@ -136,9 +139,11 @@ func bootAll(players []player, prepared [][]preparedInitiation, inner netip.Addr
 	return outcome{Done: int(count.responses.Load()), Cookies: int(count.cookies.Load()), Waits: waits}, err
 }
 
-// boot calls connect, and retries with new initiations every retryAfter until the device is served. It returns the time from begin
-// until a ping was answered, or giveUpAfter. The answers to retries are not counted.
-func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
+// boot calls connect, and retries with new initiations every retryAfter until the device is served. It returns the time
+// from begin until a ping was answered, or giveUpAfter. The answers to retries are not counted.
+func (p player) boot(
+	prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts,
+) (time.Duration, error) {
 	for try := begin; try.Sub(begin) < giveUpAfter; try, count = time.Now(), new(counts) {
 		took, err := p.connect(prepared, inner, try, count)
 		if err != nil || took < retryAfter {
@@ -161,10 +166,13 @@ func (p player) boot(prepared []preparedInitiation, inner netip.Addr, begin time
 	return giveUpAfter, nil
 }
 
-// connect sends the prepared initiations and confirms each response. The first initiation is for the cluster, and any others are for
-// backup peers. connect returns the time from begin until a ping to the address inner was answered. If inner is the zero address, it
-// returns the time until the cluster's response arrived instead. On failure it returns retryAfter.
-func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts) (time.Duration, error) {
+// connect sends the prepared initiations and confirms each response. The first initiation is for the cluster, and any
+// others are for backup peers. connect returns the time from begin until a ping to the address inner was answered. If
+// inner is the zero address, it returns the time until the cluster's response arrived instead. On failure it returns
+// retryAfter.
+func (p player) connect(
+	prepared []preparedInitiation, inner netip.Addr, begin time.Time, count *counts,
+) (time.Duration, error) {
 	open := slices.DeleteFunc(slices.Clone(prepared), func(k preparedInitiation) bool { return k.connected })
 	for _, k := range open {
 		if _, err := p.conn.WriteToUDPAddrPort(k.initiation, k.to); err != nil {
@@ -192,7 +200,8 @@ func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin t
 			}
 		case readErr != nil:
 			err = readErr
-		case n < 12 || !slices.ContainsFunc(prepared, func(k preparedInitiation) bool { return k.to == from }): // the router drops it
+		// the router drops it
+		case n < 12 || !slices.ContainsFunc(prepared, func(k preparedInitiation) bool { return k.to == from }):
 		case m[0] == 2:
 			index := binary.LittleEndian.Uint32(m[8:])
 			i := slices.IndexFunc(open, func(k preparedInitiation) bool { return k.index == index })
@@ -208,7 +217,9 @@ func (p player) connect(prepared []preparedInitiation, inner netip.Addr, begin t
 			if index == main {
 				session, gateway, content = s, from, ping
 			} else {
-				prepared[slices.IndexFunc(prepared, func(k preparedInitiation) bool { return k.index == index })].connected = true
+				prepared[slices.IndexFunc(prepared, func(k preparedInitiation) bool {
+					return k.index == index
+				})].connected = true
 			}
 			_, err = p.conn.WriteToUDPAddrPort(s.Seal(nil, content), from)
 			if index == main && ping == nil {

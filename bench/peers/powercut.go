@@ -10,8 +10,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// powerCut describes a scenario in which all devices boot at once. They are behind a router that admits packets only from addresses
-// to which the device has sent.
+// powerCut describes a scenario in which all devices boot at once. They are behind a router that admits packets only
+// from addresses to which the device has sent.
 type powerCut struct {
 	name    string
 	entries int  // gateways that the files name, in turn
@@ -30,8 +30,8 @@ const (
 	probeTime    = 4 * time.Second // time for connected gateways to learn that they can act as each other's proxy
 )
 
-// powerCut measures how long devices wait for service after a power cut. They connect either to a cluster of three gateways that has
-// just started, or to one wireguard-go process.
+// powerCut measures how long devices wait for service after a power cut. They connect either to a cluster of three
+// gateways that has just started, or to one wireguard-go process.
 func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float64)) error {
 	defer l.stopAll()
 	start := l.clusterJob
@@ -92,7 +92,9 @@ func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*p
 	if err != nil {
 		return job{}, nil, err
 	}
-	files, err := l.enrol(data(0), devices, func(int) api.FileOptions { return api.FileOptions{NoBackups: new(!cut.backups)} })
+	files, err := l.enrol(data(0), devices, func(int) api.FileOptions {
+		return api.FileOptions{NoBackups: new(!cut.backups)}
+	})
 	if err == nil {
 		err = l.untilEqual(gateways, data, len(devices))
 	}
@@ -137,7 +139,8 @@ func (l *lab) startCluster(c candidate, data func(int) string) (gateways []*proc
 	return gateways, l.untilEqual(gateways, data, 0)
 }
 
-// untilEqual waits until each gateway is ready, sees all other gateways, and knows at least the given number of devices.
+// untilEqual waits until each gateway is ready, sees all other gateways, and knows at least the given number of
+// devices.
 func (l *lab) untilEqual(gateways []*process, data func(int) string, devices int) error {
 	for i, p := range gateways {
 		client := clientOf(data(i))

@@ -50,7 +50,8 @@ func machine() string {
 		}
 	}
 	kernel, _ := os.ReadFile("/proc/sys/kernel/osrelease")
-	return fmt.Sprintf("%s, %d cores, Linux %s, %s", model, runtime.NumCPU(), strings.TrimSpace(string(kernel)), runtime.Version())
+	return fmt.Sprintf("%s, %d cores, Linux %s, %s",
+		model, runtime.NumCPU(), strings.TrimSpace(string(kernel)), runtime.Version())
 }
 
 func loadAverage() (load float64) {
@@ -81,7 +82,10 @@ func (r *result) failures() error {
 	if len(r.Failed) == 0 {
 		return nil
 	}
-	return &hintError{fmt.Errorf("%d measurements failed, the first: %s", len(r.Failed), r.Failed[0]), "the other results are valid; run it again on an idle machine"}
+	return &hintError{
+		fmt.Errorf("%d measurements failed, the first: %s", len(r.Failed), r.Failed[0]),
+		"the other results are valid; run it again on an idle machine",
+	}
 }
 
 // value is a sample; ok is false when there is none.
@@ -94,8 +98,8 @@ func (r *result) value(gateway, metric string, round int) (v float64, ok bool) {
 	return 0, false
 }
 
-// perDevice records the memory and the goroutines that each additional connected device costs. It derives them from the measurements
-// with the most and the fewest devices.
+// perDevice records the memory and the goroutines that each additional connected device costs. It derives them from the
+// measurements with the most and the fewest devices.
 func (r *result) perDevice(gateway string, round int, devices []int) {
 	few, many := slices.Min(devices), slices.Max(devices)
 	for _, m := range []struct {
@@ -132,7 +136,8 @@ func (r *result) values(gateway, metric string) (v []float64) {
 	return v
 }
 
-// ratios returns, for each round, the first gateway's value of a metric divided by the value of the gateway named other.
+// ratios returns, for each round, the first gateway's value of a metric divided by the value of the gateway named
+// other.
 func (r *result) ratios(metric, other string) (v []float64) {
 	for round := range r.Rounds {
 		a, ok1 := r.value(r.Gateways[0], metric, round)
@@ -144,8 +149,8 @@ func (r *result) ratios(metric, other string) (v []float64) {
 	return v
 }
 
-// write prints the table and, unless path is empty, writes all samples to that file as JSON. If path is "-", the JSON goes to stdout
-// instead of the table.
+// write prints the table and, unless path is empty, writes all samples to that file as JSON. If path is "-", the JSON
+// goes to stdout instead of the table.
 func (r *result) write(path string) error {
 	if path != "-" {
 		r.table(os.Stdout)
@@ -165,8 +170,8 @@ func (r *result) write(path string) error {
 	return os.WriteFile(path, text, 0o644)
 }
 
-// table prints each gateway's median for each metric. It also prints the median, minimum and maximum of the ratios between the first
-// gateway and each other gateway.
+// table prints each gateway's median for each metric. It also prints the median, minimum and maximum of the ratios
+// between the first gateway and each other gateway.
 func (r *result) table(out io.Writer) {
 	if len(r.Samples) == 0 {
 		return

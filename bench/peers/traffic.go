@@ -105,7 +105,8 @@ func (l *lab) flow(g *gateway, f flow, seconds int, add func(string, float64)) e
 	if err != nil {
 		return err
 	}
-	args := append([]string{"iperf3", "-J", "-c", g.inner.String(), "-t", fmt.Sprint(seconds)}, strings.Fields(f.args)...)
+	args := append([]string{"iperf3", "-J", "-c", g.inner.String(), "-t", fmt.Sprint(seconds)},
+		strings.Fields(f.args)...)
 	out, err := l.in(clientNS, "", args...)
 	after, err2 := g.cpu()
 	if err := errors.Join(err, err2); err != nil {

@@ -10,8 +10,8 @@ var unmergedFlows = []flow{
 	{"tcp 1 down unmerged", "-P 1 -R"},
 }
 
-// unmerged measures one client on a link that carries each datagram separately, as if the client had no segmentation offload and the
-// network cards merged nothing.
+// unmerged measures one client on a link that carries each datagram separately, as if the client had no segmentation
+// offload and the network cards merged nothing.
 func (l *lab) unmerged(c candidate, o options, add func(string, float64)) (err error) {
 	defer l.stopAll()
 	defer func() { err = errors.Join(err, l.limitSegments(1<<16-1)) }()

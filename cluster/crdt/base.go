@@ -10,15 +10,16 @@ import (
 	"gatemesh/internal/epoch"
 )
 
-// A replica enters a renewal by replacing its cells with a base: all cells of a replica that has entered the renewal already. Of its
-// former cells it keeps only its own writes that the base lacks, because it cannot tell any others from forgeries. Every other member
-// does the same, and so supplies its own writes again. The schema keeps aside what is dropped, because an author may never return.
+// A replica enters a renewal by replacing its cells with a base: all cells of a replica that has entered the renewal
+// already. Of its former cells it keeps only its own writes that the base lacks, because it cannot tell any others from
+// forgeries. Every other member does the same, and so supplies its own writes again. The schema keeps aside what is
+// dropped, because an author may never return.
 //
-// A thief may have overwritten such a write, and only the winner of a field is stored. So a replica sets aside each of its own cells
-// that another replica displaces, and merges those cells again when it enters a renewal.
+// A thief may have overwritten such a write, and only the winner of a field is stored. So a replica sets aside each of
+// its own cells that another replica displaces, and merges those cells again when it enters a renewal.
 //
-// After concurrent renewals neither replica's cells are a base for the other. The result is then the union of both, without the cells
-// that one side did not know and whose writer that side's renewal does not list.
+// After concurrent renewals neither replica's cells are a base for the other. The result is then the union of both,
+// without the cells that one side did not know and whose writer that side's renewal does not list.
 
 const (
 	maxBases = 2 // incoming bases that are collected at once
@@ -64,8 +65,8 @@ func (in *incomingBases) begin(delta uint64, secrets []epoch.Secret) {
 	}
 }
 
-// add collects a part, and reports whether the part belongs to a base. With the last part it returns the base; the caller must
-// then call finish. The error wraps ErrTooLarge.
+// add collects a part, and reports whether the part belongs to a base. With the last part it returns the base; the
+// caller must then call finish. The error wraps ErrTooLarge.
 func (in *incomingBases) add(p *part, kinds Kinds) (complete *base, ok bool, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -106,8 +107,8 @@ func (in *incomingBases) finish() {
 	in.entering = false
 }
 
-// enterable returns the renewals that a base with the given secrets would let the replica enter. It returns nil if a secret belongs to
-// no renewal of the chain: the sender has then entered a renewal that this replica ignores.
+// enterable returns the renewals that a base with the given secrets would let the replica enter. It returns nil if a
+// secret belongs to no renewal of the chain: the sender has then entered a renewal that this replica ignores.
 func (e Epochs) enterable(secrets []epoch.Secret) []*epoch.Epoch {
 	theirs := Epochs{Chain: e.Chain, secrets: secrets}.Entered()
 	if len(theirs) < len(secrets) {
@@ -121,8 +122,8 @@ type replacement struct {
 	*base
 	store        *Store
 	ours, theirs Vector
-	// Renewals that only this replica has entered, and those that only the sender has entered. The first list is empty unless
-	// renewals were concurrent.
+	// Renewals that only this replica has entered, and those that only the sender has entered. The first list is empty
+	// unless renewals were concurrent.
 	onlyOurs, onlyTheirs []*epoch.Epoch
 	displaced            map[Ref][]Cell
 	lacksPurged          bool // the base does not cover a cell that this replica has purged
@@ -131,8 +132,8 @@ type replacement struct {
 	dropped int    // cells of other gateways that the base does not cover
 }
 
-// enterBase replaces the cells in several transactions. From the first to the last of them the replica exchanges no cells, and
-// still awaits the renewal. So after a crash it starts again with the next base.
+// enterBase replaces the cells in several transactions. From the first to the last of them the replica exchanges no
+// cells, and still awaits the renewal. So after a crash it starts again with the next base.
 func (s *Store) enterBase(b *base) error {
 	defer s.bases.finish()
 	x := &replacement{base: b, store: s, ours: Vector{}, theirs: b.vector, kept: Vector{}}
@@ -156,7 +157,8 @@ func (s *Store) enterBase(b *base) error {
 	}
 	s.log.Info("entered a new epoch", "epoch", x.onlyTheirs[0].ID)
 	if x.dropped > 0 {
-		s.log.Warn("dropped changes that the new epoch does not contain; members send their own changes again", "cells", x.dropped,
+		s.log.Warn("dropped changes that the new epoch does not contain; members send their own changes again",
+			"cells", x.dropped,
 			"hint", "`gatemesh cluster conflicts` lists the changes that are still missing")
 	}
 	s.NotifyChanged()
@@ -196,8 +198,8 @@ func (x *replacement) start(t *Tx) error {
 	return t.setEpochs(was, e)
 }
 
-// survey reads the vector and the displaced cells, and returns the entities that may change. Records of dropped writes come first,
-// and then conflicts, so that those that the replacement writes are not dropped afterwards.
+// survey reads the vector and the displaced cells, and returns the entities that may change. Records of dropped writes
+// come first, and then conflicts, so that those that the replacement writes are not dropped afterwards.
 func (x *replacement) survey() (refs []Ref, err error) {
 	differ := map[Ref]bool{}
 	for r := range x.entities {
@@ -212,7 +214,8 @@ func (x *replacement) survey() (refs []Ref, err error) {
 		x.displaced = map[Ref][]Cell{}
 		return errors.Join(err, EachEntity(txn, nil, func(r Ref, e *Entity) error {
 			b := x.entities[r]
-			differ[r] = b == nil || !slices.EqualFunc(e.Cells, b.Cells, func(a, b Cell) bool { return a.Compare(&b) == 0 })
+			differ[r] = b == nil ||
+				!slices.EqualFunc(e.Cells, b.Cells, func(a, b Cell) bool { return a.Compare(&b) == 0 })
 			return nil
 		}), eachDisplaced(txn, func(d displacedCell) {
 			x.displaced[d.Ref], differ[d.Ref] = append(x.displaced[d.Ref], d.Cell), true
@@ -256,8 +259,8 @@ func (s side) excludes(c Cell) bool {
 	return !s.holds(&c) && !s.vector.Has(&c) && !listed(c.Stamp.Replica, s.renewals)
 }
 
-// survivors returns the cells of s that remain in the union with o. A cell that o has seen and no longer has was superseded or purged.
-// It remains only if o has a cell that s excludes, which may be the superseding one.
+// survivors returns the cells of s that remain in the union with o. A cell that o has seen and no longer has was
+// superseded or purged. It remains only if o has a cell that s excludes, which may be the superseding one.
 func (s side) survivors(o side) []Cell {
 	restore := slices.ContainsFunc(o.Cells, s.excludes)
 	return slices.DeleteFunc(slices.Clone(s.Cells), func(c Cell) bool {
@@ -317,11 +320,13 @@ type Drop struct {
 	Was     *Entity // the entity before the renewal
 	Others  []Cell  // the cells that came from other replicas, and that the base does not cover
 	Own     []Cell  // this gateway's writes that it may not supply again
-	Purged  []Cell  // stand-ins, without stamp and seq, for the purged tombstones that the base lacks; a deletion comes first
+	// stand-ins, without stamp and seq, for the purged tombstones that the base lacks; a deletion comes first
+	Purged []Cell
 }
 
-// purgedTombstones returns a tombstone for each creation and addition that the entity e is about to get, although this replica has
-// covered it and has nothing that supersedes it. The creation or addition was undone, then, and the tombstone has been purged.
+// purgedTombstones returns a tombstone for each creation and addition that the entity e is about to get, although this
+// replica has covered it and has nothing that supersedes it. The creation or addition was undone, then, and the
+// tombstone has been purged.
 func (x *replacement) purgedTombstones(e *Entity, incoming []Cell) (tombstones []Cell) {
 	if !x.lacksPurged {
 		return nil
@@ -340,7 +345,9 @@ func (x *replacement) purgedTombstones(e *Entity, incoming []Cell) (tombstones [
 		case isCreation:
 			tombstones = append(tombstones, Cell{Generation: c.Generation + 1})
 		default:
-			tombstones = append(tombstones, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank + removalStep, Value: c.Value})
+			tombstones = append(tombstones, Cell{
+				Field: c.Field, Generation: c.Generation, Rank: c.Rank + removalStep, Value: c.Value,
+			})
 		}
 	}
 	return tombstones
@@ -350,7 +357,8 @@ func containsCell(cells []Cell, c *Cell) bool {
 	return slices.ContainsFunc(cells, func(o Cell) bool { return o.Field == c.Field && o.Compare(c) == 0 })
 }
 
-// dropOthers drops the cells of an entity that are not among the given ones. It returns those that the base does not cover, by field.
+// dropOthers drops the cells of an entity that are not among the given ones. It returns those that the base does not
+// cover, by field.
 func (x *replacement) dropOthers(t *Tx, r Ref, e *Entity, remain []Cell) (uncovered []Cell, err error) {
 	for i := len(e.Cells) - 1; i >= 0; i-- {
 		c := e.Cells[i]
@@ -360,7 +368,8 @@ func (x *replacement) dropOthers(t *Tx, r Ref, e *Entity, remain []Cell) (uncove
 		if !x.theirs.Has(&c) {
 			uncovered = append(uncovered, c)
 		}
-		if err := t.drop(r, e, i); err != nil { // the base may be a thief's, if this replica has missed a further renewal
+		// the base may be a thief's, if this replica has missed a further renewal
+		if err := t.drop(r, e, i); err != nil {
 			return nil, err
 		}
 	}
@@ -371,8 +380,8 @@ func (x *replacement) dropOthers(t *Tx, r Ref, e *Entity, remain []Cell) (uncove
 	return uncovered, nil
 }
 
-// ownWrites returns this gateway's writes to an entity that the base does not cover: those that remain, and those that are
-// lost. The parameter others holds the cells that the entity gets besides.
+// ownWrites returns this gateway's writes to an entity that the base does not cover: those that remain, and those that
+// are lost. The parameter others holds the cells that the entity gets besides.
 func (x *replacement) ownWrites(t *Tx, r Ref, e *Entity, others []Cell) (own, lost []Cell, err error) {
 	own = slices.Clone(x.displaced[r])
 	for _, c := range e.Cells {
@@ -398,8 +407,9 @@ func (x *replacement) ownWrites(t *Tx, r Ref, e *Entity, others []Cell) (own, lo
 	}
 	kind := t.schema.Kinds.Of(r)
 	own = slices.DeleteFunc(own, func(c Cell) bool {
-		// A field of a generation that nobody has created would win over all later writes. It may wait for the creation, which another
-		// member may still send, only if the entity is otherwise unknown, and if the clock is about to pass the generation.
+		// A field of a generation that nobody has created would win over all later writes. It may wait for the
+		// creation, which another member may still send, only if the entity is otherwise unknown, and if the clock is
+		// about to pass the generation.
 		waits := len(rest.Cells) == 0 && generation == 0 && c.Generation < t.stampLimit
 		gone := (c.Generation > generation && !waits) || (kind.NeedsEpoch != nil && kind.NeedsEpoch(r.ID(), &c))
 		if gone {
@@ -410,8 +420,8 @@ func (x *replacement) ownWrites(t *Tx, r Ref, e *Entity, others []Cell) (own, lo
 	return own, lost, nil
 }
 
-// isOwnConflict reports whether a conflict is resolved, or is about a write of the given replica's gateway. The gateways of other
-// writes list them again.
+// isOwnConflict reports whether a conflict is resolved, or is about a write of the given replica's gateway. The
+// gateways of other writes list them again.
 func isOwnConflict(e *Entity, self ReplicaID) bool {
 	l, ok := DecodeConflict(e)
 	return !ok || l.Cell.Stamp.Replica.Node() == self.Node()

@@ -22,8 +22,8 @@ const (
 	maxField = 64       // bytes of a field's name
 	maxArray = 8192     // elements of an array in CBOR
 
-	// maxEntity limits the size in bytes of an entity after a local write. It is a quarter of the maximum commit size, so that
-	// the entity still fits in one commit after several gateways have added to it during a partition.
+	// maxEntity limits the size in bytes of an entity after a local write. It is a quarter of the maximum commit size,
+	// so that the entity still fits in one commit after several gateways have added to it during a partition.
 	maxEntity = 256 << 10
 	// maxMergedEntity limits the size in bytes of any stored entity. Both limits count the whole encoding of each cell.
 	maxMergedEntity = maxBytes
@@ -83,8 +83,8 @@ func (s Stamp) Append(b []byte) []byte {
 // WallTime returns the stamp's time to the millisecond.
 func (s Stamp) WallTime() time.Time { return time.UnixMilli(int64(s.Time >> 16)).UTC() }
 
-// maxSupersedes limits the number of gateways in Cell.Supersedes. Exceeding the limit can cause a false conflict. If a gateway is
-// dropped from the list and its overwritten write arrives again, nothing shows that the write had been seen.
+// maxSupersedes limits the number of gateways in Cell.Supersedes. Exceeding the limit can cause a false conflict. If a
+// gateway is dropped from the list and its overwritten write arrives again, nothing shows that the write had been seen.
 const maxSupersedes = 16
 
 // newestPerNode returns the newest stamp of each gateway, sorted by gateway ID. It does not change its arguments.
@@ -110,15 +110,17 @@ func newestPerNode(stamps ...[]Stamp) (all []Stamp) {
 // History returns the newest stamp of each gateway, taken from the cell's own stamp and from c.Supersedes.
 func (c *Cell) History() []Stamp { return newestPerNode(c.Supersedes, []Stamp{c.Stamp}) }
 
-// Saw reports whether the writer of cell c had seen cell o. Having seen a later write by the gateway that wrote o counts too. A
-// gateway's writes to a field are ordered by stamp, so c.Supersedes needs only the newest stamp of each gateway.
+// Saw reports whether the writer of cell c had seen cell o. Having seen a later write by the gateway that wrote o
+// counts too. A gateway's writes to a field are ordered by stamp, so c.Supersedes needs only the newest stamp of each
+// gateway.
 func (c *Cell) Saw(o *Cell) bool {
 	return slices.ContainsFunc(c.Supersedes, func(s Stamp) bool {
 		return s.Replica.Node() == o.Stamp.Replica.Node() && s.Time >= o.Stamp.Time
 	})
 }
 
-// Cell is one field of one entity. It is immutable: Raw is the writer's encoding, which is stored and forwarded unchanged.
+// Cell is one field of one entity. It is immutable: Raw is the writer's encoding, which is stored and forwarded
+// unchanged.
 type Cell struct {
 	Field      string
 	Generation uint64
@@ -178,8 +180,8 @@ func CutRef(b []byte) (r Ref, rest []byte, ok bool) {
 func (r Ref) Kind() string { return string(r[1 : 1+r[0]]) }
 func (r Ref) ID() []byte   { return []byte(r[2+r[0]:]) }
 
-// Entity holds the stored cells of one entity, sorted by field name. The cell with the empty field name comes first, and holds the
-// entity's generation.
+// Entity holds the stored cells of one entity, sorted by field name. The cell with the empty field name comes first,
+// and holds the entity's generation.
 type Entity struct{ Cells []Cell }
 
 // Get returns the cell of a field, nil if there is none.
@@ -192,7 +194,8 @@ func (e *Entity) Get(field string) *Cell {
 }
 
 func (e *Entity) find(field string) (int, bool) {
-	i := sort.Search(len(e.Cells), func(i int) bool { return e.Cells[i].Field >= field }) // not slices.BinarySearchFunc, which would copy the cells
+	// not slices.BinarySearchFunc, which would copy the cells
+	i := sort.Search(len(e.Cells), func(i int) bool { return e.Cells[i].Field >= field })
 	return i, i < len(e.Cells) && e.Cells[i].Field == field
 }
 
@@ -204,8 +207,8 @@ func (e *Entity) Value(field string) []byte {
 	return nil
 }
 
-// Generation returns the number that orders the entity's creations and deletions (its "causal length" in CRDT terms). The number is
-// odd while the entity exists, even once it is deleted, and 0 if it was never created.
+// Generation returns the number that orders the entity's creations and deletions (its "causal length" in CRDT terms).
+// The number is odd while the entity exists, even once it is deleted, and 0 if it was never created.
 func (e *Entity) Generation() uint64 {
 	if len(e.Cells) > 0 && e.Cells[0].Field == "" {
 		return e.Cells[0].Generation

@@ -10,8 +10,9 @@ import (
 	"gatemesh/internal/epoch"
 )
 
-// Each epoch is stored under its ID, and MetaEpochs names the heads. So a new epoch writes only itself. A long chain is stored in
-// several transactions, of which the last names the new heads. Until then, and after a crash, nothing refers to the new epochs.
+// Each epoch is stored under its ID, and MetaEpochs names the heads. So a new epoch writes only itself. A long chain is
+// stored in several transactions, of which the last names the new heads. Until then, and after a crash, nothing refers
+// to the new epochs.
 
 // storedEpochs is the value of MetaEpochs in CBOR.
 type storedEpochs struct {
@@ -40,7 +41,8 @@ func ReadEpochs(r Reader) (e Epochs, err error) {
 	return e, nil
 }
 
-// EpochsAfter returns the epochs after a commit that has written MetaEpochs. It may be called only by [Schema.Committed].
+// EpochsAfter returns the epochs after a commit that has written MetaEpochs. It may be called only by
+// [Schema.Committed].
 func (s *Store) EpochsAfter(commit Overlay) (Epochs, error) {
 	txn, err := s.begin()
 	if err != nil {
@@ -144,8 +146,9 @@ func (c *chainCache) put(checksum epoch.Hash, chain epoch.Chain) {
 	c.entries[c.next], c.next = cachedChain{checksum, chain}, (c.next+1)%len(c.entries)
 }
 
-// The epochs of a delta are merged together, because an epoch that a chain ignores may be brought along by a later one. If they do not
-// fit into one part, they are cut into pages. Each page is a part with the index 0, and only the last has any effect.
+// The epochs of a delta are merged together, because an epoch that a chain ignores may be brought along by a later one.
+// If they do not fit into one part, they are cut into pages. Each page is a part with the index 0, and only the last
+// has any effect.
 
 const (
 	secretsSize = 4 << 10 // bytes that the secrets and the other fields of a page take at most
@@ -208,7 +211,10 @@ func (in *incomingChains) begin(delta uint64) {
 		in.byDelta = map[uint64]*incomingChain{}
 	}
 	if len(in.byDelta) == maxChains {
-		maps.DeleteFunc(in.byDelta, func(_ uint64, c *incomingChain) bool { c.refused++; return c.refused > basePatience })
+		maps.DeleteFunc(in.byDelta, func(_ uint64, c *incomingChain) bool {
+			c.refused++
+			return c.refused > basePatience
+		})
 	}
 	if len(in.byDelta) < maxChains {
 		in.byDelta[delta] = &incomingChain{}

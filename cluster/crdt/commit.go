@@ -127,7 +127,8 @@ func (s *Store) maintain(ctx context.Context) error {
 	if err := s.schema.Maintain(ctx, now); err != nil {
 		return err
 	}
-	// A read that overtakes a commit makes the schema load its state from Badger, so the purge waits for the end of that commit.
+	// A read that overtakes a commit makes the schema load its state from Badger, so the purge waits for the end of
+	// that commit.
 	if g := s.pipeline.committing; s.purgeDue && (g == nil || len(g.changes) == 0) {
 		if err := s.purgeTombstones(); err != nil {
 			return fmt.Errorf("purge tombstones: %w", err)
@@ -181,14 +182,14 @@ func (s *Store) publish(g *group) {
 	}
 }
 
-// Submit runs a local transaction in the committer and waits until it is durable. run may be called more than once. If ctx ends
-// first, the transaction may still be committed.
+// Submit runs a local transaction in the committer and waits until it is durable. run may be called more than once. If
+// ctx ends first, the transaction may still be committed.
 func (s *Store) Submit(ctx context.Context, run func(*Tx) error) error {
 	return s.enqueue(ctx, newRequest(run))
 }
 
-// Barrier waits until all earlier changes are durable and visible, or have failed. After that, a read-only store makes no more
-// local writes, except for Leave. Barrier blocks and fails like a write.
+// Barrier waits until all earlier changes are durable and visible, or have failed. After that, a read-only store makes
+// no more local writes, except for Leave. Barrier blocks and fails like a write.
 func (s *Store) Barrier(ctx context.Context) error { return s.enqueue(ctx, newRequest(nil)) }
 
 // enqueue hands a request to the committer and waits for the result.
@@ -227,8 +228,9 @@ const (
 	maxYields = 8
 )
 
-// pipeline applies and commits groups of requests. While one group is being synced to disk, the next group is applied in memory
-// on top of it. If the first group fails, the next group fails too. Writers get their result when their group is durable.
+// pipeline applies and commits groups of requests. While one group is being synced to disk, the next group is applied
+// in memory on top of it. If the first group fails, the next group fails too. Writers get their result when their group
+// is durable.
 //
 //	requests ─► next ─► committing ─► answered
 //
@@ -268,7 +270,10 @@ func newGroup() *group { return &group{writes: Overlay{}} }
 // successor returns an empty group, preallocated to the size of g up to a limit.
 func (g *group) successor() *group {
 	n := len(g.done)
-	return &group{writes: make(Overlay, min(len(g.writes), 4*MaxGroup)), done: make([]*request, 0, n), failed: make([]error, 0, n)}
+	return &group{
+		writes: make(Overlay, min(len(g.writes), 4*MaxGroup)), done: make([]*request, 0, n),
+		failed: make([]error, 0, n),
+	}
 }
 
 // inlet returns the channel for the next request, nil while none can be accepted.
@@ -279,10 +284,10 @@ func (p *pipeline) inlet() <-chan *request {
 	return p.store.requests
 }
 
-// gather applies waiting requests to the next group. If no commit is in progress and the group is still smaller than the previous
-// group, gather yields the processor to let more requests arrive. The reason is that the writers of the previous group tend to write
-// again at once. gather returns early when the group reaches largeGroup, so that later requests are applied while that group is
-// being written.
+// gather applies waiting requests to the next group. If no commit is in progress and the group is still smaller than
+// the previous group, gather yields the processor to let more requests arrive. The reason is that the writers of the
+// previous group tend to write again at once. gather returns early when the group reaches largeGroup, so that later
+// requests are applied while that group is being written.
 func (p *pipeline) gather() {
 	for n := 0; p.committing != nil || p.next.bytes < largeGroup; {
 		select {
@@ -299,8 +304,9 @@ func (p *pipeline) gather() {
 	}
 }
 
-// takeTime sets Store.lastTime to the time of the next transaction. If the clock has gone back, it begins a new incarnation, so that
-// no stamp is used twice. That must wait for the commit of all earlier transactions: until then takeTime returns false.
+// takeTime sets Store.lastTime to the time of the next transaction. If the clock has gone back, it begins a new
+// incarnation, so that no stamp is used twice. That must wait for the commit of all earlier transactions: until then
+// takeTime returns false.
 func (p *pipeline) takeTime() bool {
 	s := p.store
 	now, _ := s.clock.next()
@@ -365,8 +371,8 @@ func (p *pipeline) reader() Source {
 	return layered{p.committing.writes, Snapshot{p.base}}
 }
 
-// commit starts to commit the next group, unless it is empty or another commit is under way. If the disk is full it keeps
-// the group in memory or refuses it.
+// commit starts to commit the next group, unless it is empty or another commit is under way. If the disk is full it
+// keeps the group in memory or refuses it.
 func (p *pipeline) commit() error {
 	s, g := p.store, p.next
 	if p.committing != nil {
@@ -487,8 +493,8 @@ func (p *pipeline) closeBase() {
 	}
 }
 
-// SubmitNow runs a transaction from within the committer, after all accepted requests. Only [Schema.Maintain] and the committer
-// may call it.
+// SubmitNow runs a transaction from within the committer, after all accepted requests. Only [Schema.Maintain] and the
+// committer may call it.
 func (s *Store) SubmitNow(run func(*Tx) error) error {
 	p := &s.pipeline
 	if err := p.drain(); err != nil {
@@ -502,9 +508,9 @@ func (s *Store) SubmitNow(run func(*Tx) error) error {
 	return <-r.done
 }
 
-// unsavedWrites holds the changes received from other gateways while the disk is full. All readers see them, so revocations
-// still take effect. When there is room, they are saved in one transaction before any other write. If the process exits first,
-// the other gateways send them again.
+// unsavedWrites holds the changes received from other gateways while the disk is full. All readers see them, so
+// revocations still take effect. When there is room, they are saved in one transaction before any other write. If the
+// process exits first, the other gateways send them again.
 //
 // The changes must fit one transaction. Further changes are refused, and the store becomes outdated.
 type unsavedWrites struct {
@@ -519,8 +525,8 @@ const (
 	catchingUp       // outdated, but the disk has room again
 )
 
-// add keeps the writes of a group in memory, and reports whether it did. It refuses groups with local changes, because those
-// must be durable when acknowledged.
+// add keeps the writes of a group in memory, and reports whether it did. It refuses groups with local changes, because
+// those must be durable when acknowledged.
 func (u *unsavedWrites) add(g *group) bool {
 	for i, r := range g.done {
 		if r.run != nil && !r.received && g.failed[i] == nil {
@@ -603,13 +609,14 @@ func (s *Store) read(fn func(Snapshot) error) error {
 // Unsaved reports whether part of the state that Digest describes exists only in memory, because the disk is full.
 func (s *Store) Unsaved() bool { return s.unsaved.writes.Load() != nil }
 
-// Outdated reports whether the store has refused changes from other gateways because they fit neither on disk nor in memory. Any
-// refused change may be a revocation. The result stays true until CaughtUp is called.
+// Outdated reports whether the store has refused changes from other gateways because they fit neither on disk nor in
+// memory. Any refused change may be a revocation. The result stays true until CaughtUp is called.
 func (s *Store) Outdated() bool { return s.unsaved.state.Load() != upToDate }
 
-// CaughtUp records that the caller has synced with the other gateways since the disk regained room. It does nothing while the
-// disk is full.
+// CaughtUp records that the caller has synced with the other gateways since the disk regained room. It does nothing
+// while the disk is full.
 func (s *Store) CaughtUp() { s.unsaved.state.CompareAndSwap(catchingUp, upToDate) }
 
-// OutdatedChanged receives a value when the store becomes outdated, and when the disk of an outdated store has room again.
+// OutdatedChanged receives a value when the store becomes outdated, and when the disk of an outdated store has room
+// again.
 func (s *Store) OutdatedChanged() <-chan struct{} { return s.unsaved.changed }

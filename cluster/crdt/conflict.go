@@ -8,19 +8,21 @@ import (
 	"slices"
 )
 
-// A conflict records a write that was overwritten by a concurrent write. The replica that merges both writes stores the conflict in
-// the same transaction, as an entity whose ID is a hash of the lost cell. So all replicas that detect the conflict create the same
-// entity. The entity's generation is 1 while the conflict is listed. Resolving or dropping the conflict sets the generation to 2 for
-// good, so a late copy of the lost cell cannot list the conflict again.
+// A conflict records a write that was overwritten by a concurrent write. The replica that merges both writes stores the
+// conflict in the same transaction, as an entity whose ID is a hash of the lost cell. So all replicas that detect the
+// conflict create the same entity. The entity's generation is 1 while the conflict is listed. Resolving or dropping the
+// conflict sets the generation to 2 for good, so a late copy of the lost cell cannot list the conflict again.
 //
-// A replica keeps a cell until it merges a cell that replaces it. At that point either the new cell's writer had seen the old cell,
-// or the replica lists a conflict. So a conflict is missed only if every replica that had the old cell is lost.
+// A replica keeps a cell until it merges a cell that replaces it. At that point either the new cell's writer had seen
+// the old cell, or the replica lists a conflict. So a conflict is missed only if every replica that had the old cell is
+// lost.
 
 const (
 	FieldLost = "lost"
 	// MaxConflicts limits the number of listed conflicts; the oldest are dropped.
 	MaxConflicts = 1000
-	// maxLost is the largest lost cell, in bytes, that a conflict stores in full. Larger cells are stored without their value.
+	// maxLost is the largest lost cell, in bytes, that a conflict stores in full. Larger cells are stored without their
+	// value.
 	maxLost = MaxValue - 1024
 )
 
@@ -33,9 +35,10 @@ type wireLostWrite struct {
 	Omitted bool // the cell's value was too large
 }
 
-// noteLosses is called after cell c was merged, and adds to t.losses each write that lost to a concurrent write. The loser is either
-// a cell that c replaced, or c itself. The parameter e is the entity after the merge. The parameters taken and gone are the results
-// of Entity.Merge. In a set, only an addition that arrives after the deletion of its entity counts as lost.
+// noteLosses is called after cell c was merged, and adds to t.losses each write that lost to a concurrent write. The
+// loser is either a cell that c replaced, or c itself. The parameter e is the entity after the merge. The parameters
+// taken and gone are the results of Entity.Merge. In a set, only an addition that arrives after the deletion of its
+// entity counts as lost.
 func (t *Tx) noteLosses(r Ref, e *Entity, c Cell, taken bool, gone []Cell) {
 	kind := t.schema.Kinds.Of(r)
 	for i := range gone {

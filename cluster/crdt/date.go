@@ -6,26 +6,28 @@ import (
 	"time"
 )
 
-// A wall clock may show a wrong date: after a start without a battery, or from a bad time server. No such reading may have a
-// lasting effect. So the store keeps two dates beside the wall clock:
+// A wall clock may show a wrong date: after a start without a battery, or from a bad time server. No such reading may
+// have a lasting effect. So the store keeps two dates beside the wall clock:
 //
 //   - The agreed date is the median of the members' wall clocks.
-//   - The trusted date advances with the monotonic clock, and only while the store is open. It follows the agreed date through small
-//     steps at once, and through a jump only after a probation. So it lags after the gateway was off.
+//   - The trusted date advances with the monotonic clock, and only while the store is open. It follows the agreed date
+//     through small steps at once, and through a jump only after a probation. So it lags after the gateway was off.
 //
 // Deletions by age use the earlier of the two, and the hybrid logical clock uses the later.
 const (
-	// MaxDateStep is the greatest difference between two clocks that still show the same date. A greater step of a clock is a jump.
+	// MaxDateStep is the greatest difference between two clocks that still show the same date. A greater step of a
+	// clock is a jump.
 	MaxDateStep = 5 * time.Minute
 
 	// The probations count the time for which the store is open.
 	forwardProbation = 30 * 24 * time.Hour
-	// A jump back may correct a date that was wrong from the start. So its probation is as long as the trusted date has been
-	// running, within these limits.
+	// A jump back may correct a date that was wrong from the start. So its probation is as long as the trusted date has
+	// been running, within these limits.
 	minBackwardProbation = 10 * time.Minute
 	maxBackwardProbation = 24 * time.Hour
 
-	// A trusted date that has been running for less than provenAge yields at once to an earlier date that most members show.
+	// A trusted date that has been running for less than provenAge yields at once to an earlier date that most members
+	// show.
 	provenAge = time.Hour
 
 	peerDateLife = time.Hour // how long the clocks of the other members count after the last comparison
@@ -42,9 +44,9 @@ const (
 	disputed              // no date has a majority
 )
 
-// agreedDate returns the median of the wall clock and the peers' clocks. Of two medians it takes the one nearer to the expected
-// date. If the wall clock shows the same date, the result is the wall clock. The peers' clocks are sorted, and were read the given
-// time ago.
+// agreedDate returns the median of the wall clock and the peers' clocks. Of two medians it takes the one nearer to the
+// expected date. If the wall clock shows the same date, the result is the wall clock. The peers' clocks are sorted, and
+// were read the given time ago.
 func agreedDate(wall, expected time.Time, peers []time.Time, ago time.Duration) (time.Time, vote) {
 	if len(peers) == 0 {
 		return wall, alone
@@ -76,11 +78,13 @@ func agreedDate(wall, expected time.Time, peers []time.Time, ago time.Duration) 
 
 // dateTrust decides on the trusted date. It reads no clock.
 type dateTrust struct {
-	agreed    time.Time
-	trusted   time.Time
-	age       time.Duration // for how long the agreed date has not been before the trusted date; at most maxBackwardProbation
-	candidate time.Time     // the date on probation; the same date as trusted if there is none
-	credit    time.Duration // the time for which the agreed date has supported the candidate, less the time for which it has not
+	agreed  time.Time
+	trusted time.Time
+	// for how long the agreed date has not been before the trusted date; at most maxBackwardProbation
+	age       time.Duration
+	candidate time.Time // the date on probation; the same date as trusted if there is none
+	// the time for which the agreed date has supported the candidate, less the time for which it has not
+	credit time.Duration
 }
 
 func newDateTrust(date time.Time) dateTrust {
@@ -90,8 +94,8 @@ func newDateTrust(date time.Time) dateTrust {
 // isBehind reports whether the agreed date has jumped back, and is not trusted yet.
 func (d *dateTrust) isBehind() bool { return d.trusted.Sub(d.agreed) > MaxDateStep }
 
-// supportsCandidate reports whether the agreed date is the candidate. A later date also supports a jump forward, because every
-// time that the gateway is off adds another jump.
+// supportsCandidate reports whether the agreed date is the candidate. A later date also supports a jump forward,
+// because every time that the gateway is off adds another jump.
 func (d *dateTrust) supportsCandidate() bool {
 	return sameDate(d.agreed, d.candidate) || (d.candidate.After(d.trusted) && d.agreed.After(d.candidate))
 }
@@ -109,8 +113,8 @@ func (d *dateTrust) pass(elapsed time.Duration) {
 	d.agreed, d.trusted, d.candidate = d.agreed.Add(elapsed), d.trusted.Add(elapsed), d.candidate.Add(elapsed)
 }
 
-// expected returns the date that decides a tie between clocks. After time off the trusted date lags, so a later candidate takes its
-// place once that has been running for a while.
+// expected returns the date that decides a tie between clocks. After time off the trusted date lags, so a later
+// candidate takes its place once that has been running for a while.
 func (d *dateTrust) expected() time.Time {
 	if d.credit >= minBackwardProbation {
 		return later(d.trusted, d.candidate)
@@ -118,8 +122,9 @@ func (d *dateTrust) expected() time.Time {
 	return d.trusted
 }
 
-// observe takes a result of agreedDate. A majority proves little: the members may share a bad time server, or all lose their date
-// in a power cut. So it overrules only a trusted date that is both later and unproven. No probation ends during a dispute.
+// observe takes a result of agreedDate. A majority proves little: the members may share a bad time server, or all lose
+// their date in a power cut. So it overrules only a trusted date that is both later and unproven. No probation ends
+// during a dispute.
 func (d *dateTrust) observe(date time.Time, v vote) {
 	d.agreed = date
 	switch {
@@ -191,12 +196,14 @@ func fromMillis(ms int64) time.Time {
 // encodeDates returns the value of MetaDates. c.mu is held.
 func (c *clock) encodeDates() []byte {
 	return must(Encoder.Marshal(wireDates{
-		Trusted: c.dates.trusted.UnixMilli(), Candidate: c.dates.candidate.UnixMilli(), Age: c.dates.age, Credit: c.dates.credit,
+		Trusted: c.dates.trusted.UnixMilli(), Candidate: c.dates.candidate.UnixMilli(), Age: c.dates.age,
+		Credit:  c.dates.credit,
 		Durable: toMillis(c.durable), From: toMillis(c.correction.From), To: toMillis(c.correction.To),
 	}))
 }
 
-// loadDates reads the value of MetaDates into a new clock. If the value is missing or malformed, the clock trusts the wall clock.
+// loadDates reads the value of MetaDates into a new clock. If the value is missing or malformed, the clock trusts the
+// wall clock.
 func (c *clock) loadDates(stored []byte) {
 	var w wireDates
 	if Decoder.Unmarshal(stored, &w) != nil {
@@ -220,8 +227,8 @@ func (c *clock) readDates() (wall time.Time) {
 	return wall
 }
 
-// CompareClocks tells the store what the wall clocks of the other running members show now. The readings count until the next
-// call, and for an hour at most. The store takes ownership of the slice.
+// CompareClocks tells the store what the wall clocks of the other running members show now. The readings count until
+// the next call, and for an hour at most. The store takes ownership of the slice.
 func (s *Store) CompareClocks(peers []time.Time) {
 	slices.SortFunc(peers, time.Time.Compare)
 	c := s.clock
@@ -231,8 +238,9 @@ func (s *Store) CompareClocks(peers []time.Time) {
 	c.readDates()
 }
 
-// EarliestNow returns the current time for deleting by age. After a jump forward that no majority of the members' clocks
-// contradicts, and after the store was closed, the result lags by the skipped time until 30 days have passed with the store open.
+// EarliestNow returns the current time for deleting by age. After a jump forward that no majority of the members'
+// clocks contradicts, and after the store was closed, the result lags by the skipped time until 30 days have passed
+// with the store open.
 func (s *Store) EarliestNow() time.Time {
 	c := s.clock
 	c.mu.Lock()
@@ -241,8 +249,8 @@ func (s *Store) EarliestNow() time.Time {
 	return c.dates.earliest()
 }
 
-// LatestNow returns the current time for ending access. It is never before the wall clock. It ignores a jump back for up
-// to a day.
+// LatestNow returns the current time for ending access. It is never before the wall clock. It ignores a jump back for
+// up to a day.
 func (s *Store) LatestNow() time.Time {
 	c := s.clock
 	c.mu.Lock()
@@ -260,8 +268,8 @@ func (s *Store) LastCorrection() Correction {
 	return c.correction
 }
 
-// DistrustAfter treats the time since t as a jump forward. It is for a store that has taken data from that time: a new store
-// trusts whatever the wall clock shows. It blocks until Run is running.
+// DistrustAfter treats the time since t as a jump forward. It is for a store that has taken data from that time: a new
+// store trusts whatever the wall clock shows. It blocks until Run is running.
 func (s *Store) DistrustAfter(ctx context.Context, t time.Time) error {
 	c := s.clock
 	c.mu.Lock()

@@ -61,8 +61,8 @@ func encodePlaced(cells []PlacedCell) (all []wireCells) {
 	return all
 }
 
-// decodePlaced decodes the cells of a part: at most maxPartCells, whose encodings have at most MaxPart bytes in all. An error wraps
-// ErrInvalidPart.
+// decodePlaced decodes the cells of a part: at most maxPartCells, whose encodings have at most MaxPart bytes in all. An
+// error wraps ErrInvalidPart.
 func decodePlaced(all []wireCells) ([]PlacedCell, error) {
 	count, size := 0, 0
 	for _, w := range all {
@@ -89,10 +89,10 @@ func decodePlaced(all []wireCells) ([]PlacedCell, error) {
 	return placed, nil
 }
 
-// Delta yields the cells that a replica with the given digest lacks. A nil digest stands for an empty store. The cells are read
-// from one snapshot and yielded in parts of at most 256 KiB, which the caller owns. If no cells are missing, Delta yields
-// nothing. An error ends the iteration; for a malformed digest the error is ErrInvalidPart. Close blocks until the iteration has
-// ended.
+// Delta yields the cells that a replica with the given digest lacks. A nil digest stands for an empty store. The cells
+// are read from one snapshot and yielded in parts of at most 256 KiB, which the caller owns. If no cells are missing,
+// Delta yields nothing. An error ends the iteration; for a malformed digest the error is ErrInvalidPart. Close blocks
+// until the iteration has ended.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		from, theirs, err := decodeDigest(digest)

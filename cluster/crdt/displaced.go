@@ -6,10 +6,11 @@ import (
 	"slices"
 )
 
-// A replica remembers which cells it has written itself, even after another replica has displaced them. base.go says why.
+// A replica remembers which cells it has written itself, even after another replica has displaced them. base.go says
+// why.
 
-// receivedKey returns the key that marks a cell which names this gateway as its writer, but came from another replica. The mark is
-// for one cell and not for its whole write, because a thief can forge further cells of a genuine write.
+// receivedKey returns the key that marks a cell which names this gateway as its writer, but came from another replica.
+// The mark is for one cell and not for its whole write, because a thief can forge further cells of a genuine write.
 func receivedKey(r Ref, c *Cell) []byte { return append(c.dot().key(AtReceived, r), c.Field...) }
 
 // markReceived marks a cell that is being stored, if the cell needs the mark.

@@ -1,6 +1,7 @@
-// Package crdt is a replicated store of entities on Badger. Every replica has a full copy, accepts writes without coordination,
-// and merges the writes of the others. The package does no networking and does not interpret entities: the caller declares their
-// kinds in a [Schema], and transports the bytes of [Store.Digest], [Store.Delta] and [Store.Merge].
+// Package crdt is a replicated store of entities on Badger. Every replica has a full copy, accepts writes without
+// coordination, and merges the writes of the others. The package does no networking and does not interpret entities:
+// the caller declares their kinds in a [Schema], and transports the bytes of [Store.Digest], [Store.Delta] and
+// [Store.Merge].
 //
 // An entity (a device, a setting) consists of cells, one for each field:
 //
@@ -11,9 +12,9 @@
 //	         replica, seq           the dot: who wrote it, and the number of the write
 //	         supersedes             stamps of the writes that its writer had seen
 //
-// Of two cells of a field, the one with the greater (generation, rank, stamp) wins everywhere. So merging is commutative,
-// associative and idempotent: the cells form a CRDT. A version vector records which writes a replica has, so a peer can compute
-// which cells it lacks.
+// Of two cells of a field, the one with the greater (generation, rank, stamp) wins everywhere. So merging is
+// commutative, associative and idempotent: the cells form a CRDT. A version vector records which writes a replica has,
+// so a peer can compute which cells it lacks.
 //
 // Read the files in this order. The first thirteen are the core:
 //
@@ -43,5 +44,6 @@
 //	limit.go         a thief writes the greatest possible numbers
 //	repair.go        replicas with equal vectors have different cells
 //
-// docs/design/replication.md explains why this converges and what can be lost. The simulator that tests it is in package cluster.
+// docs/design/replication.md explains why this converges and what can be lost. The simulator that tests it is in
+// package cluster.
 package crdt

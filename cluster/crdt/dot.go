@@ -8,8 +8,8 @@ import (
 	"slices"
 )
 
-// The index of dots finds the cells that a version vector does not cover. It has one key for each write and each entity that still
-// has cells of that write.
+// The index of dots finds the cells that a version vector does not cover. It has one key for each write and each entity
+// that still has cells of that write.
 
 // dot identifies a write: one transaction of one replica.
 type dot struct {
@@ -33,7 +33,8 @@ func (d dot) key(at byte, r Ref) []byte {
 	return append(b, r...)
 }
 
-// DotKey returns the key under which the index lists a cell of the entity r. All cells of one write and entity have the same key.
+// DotKey returns the key under which the index lists a cell of the entity r. All cells of one write and entity have the
+// same key.
 func DotKey(r Ref, c *Cell) []byte { return c.dot().key(AtDot, r) }
 
 // CutDot splits a key made by DotKey.
@@ -71,9 +72,9 @@ func (t *Tx) reindexDots(r Ref) {
 	}
 }
 
-// EachDot calls fn with each cell that the vector v does not cover and with the cell's entity, until fn returns false. The cells are
-// ordered by replica, sequence number, entity and field. EachDot visits only the replicas whose IDs have the prefix given in writer.
-// fn may keep its arguments, but must not modify them.
+// EachDot calls fn with each cell that the vector v does not cover and with the cell's entity, until fn returns false.
+// The cells are ordered by replica, sequence number, entity and field. EachDot visits only the replicas whose IDs have
+// the prefix given in writer. fn may keep its arguments, but must not modify them.
 func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c *Cell) bool) error {
 	it := txn.NewIterator(Prefixed(KeyAt(AtDot, writer)))
 	defer it.Close()
@@ -95,7 +96,8 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c 
 	return nil
 }
 
-// eachDotFrom is like EachDot for the given writes and the later writes of their replicas. It does not visit other replicas.
+// eachDotFrom is like EachDot for the given writes and the later writes of their replicas. It does not visit other
+// replicas.
 func eachDotFrom(txn Snapshot, firsts []dot, fn func(r Ref, e *Entity, c *Cell) bool) error {
 	if len(firsts) == 0 {
 		return nil
@@ -125,7 +127,8 @@ type dotReader struct {
 	entity *Entity // of last; successive writes often change one entity
 }
 
-// each calls fn with the cells of one write and entity. The result more is false after an error, and if fn has returned false.
+// each calls fn with the cells of one write and entity. The result more is false after an error, and if fn has returned
+// false.
 func (d *dotReader) each(write dot, r Ref, fn func(r Ref, e *Entity, c *Cell) bool) (more bool, err error) {
 	if r != d.last {
 		if d.entity, err = ReadEntity(d.txn, r); err != nil {

@@ -10,11 +10,11 @@ import (
 //
 //	stamp 32 │ seq │ generation │ rank │ flags │ supersedes │ field │ value
 //
-// The numbers are uvarints, and each of the last three items is preceded by its length in bytes. A later version may define more
-// flags, and append more items. Both are preserved in Cell.Raw.
+// The numbers are uvarints, and each of the last three items is preceded by its length in bytes. A later version may
+// define more flags, and append more items. Both are preserved in Cell.Raw.
 //
-// A list of cells, on the disk or in a delta, omits the prefix that each cell shares with the cell before. So adjacent cells of one
-// write store their stamp, sequence number and generation once. Each cell of the list is:
+// A list of cells, on the disk or in a delta, omits the prefix that each cell shares with the cell before. So adjacent
+// cells of one write store their stamp, sequence number and generation once. Each cell of the list is:
 //
 //	length of the shared prefix │ length of the rest │ rest
 
@@ -81,8 +81,8 @@ func appendCell(list, previous, raw []byte) []byte {
 	return appendSized(binary.AppendUvarint(list, uint64(shared)), raw[shared:])
 }
 
-// measureCells returns the number of cells in a list, and the total size of their encodings. A short list can stand for many large
-// cells, so the list is refused if that size exceeds limit. An error wraps ErrInvalidPart.
+// measureCells returns the number of cells in a list, and the total size of their encodings. A short list can stand for
+// many large cells, so the list is refused if that size exceeds limit. An error wraps ErrInvalidPart.
 func measureCells(list []byte, limit int) (count, size int, err error) {
 	s := scanner{rest: list}
 	for length := 0; len(s.rest) > 0; count++ {
@@ -96,8 +96,8 @@ func measureCells(list []byte, limit int) (count, size int, err error) {
 	return count, size, nil
 }
 
-// decodeCells decodes a list of cells whose encodings have at most limit bytes in all. The result does not retain list. An error
-// wraps ErrInvalidPart.
+// decodeCells decodes a list of cells whose encodings have at most limit bytes in all. The result does not retain list.
+// An error wraps ErrInvalidPart.
 func decodeCells(list []byte, limit int) ([]Cell, error) {
 	count, size, err := measureCells(list, limit)
 	if err != nil {
@@ -144,7 +144,8 @@ func appendSized[T string | []byte](b []byte, v T) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(v))), v...)
 }
 
-// scanner reads the items of an encoding. Once an item is cut short or exceeds its limit, failed is set and all results are zero.
+// scanner reads the items of an encoding. Once an item is cut short or exceeds its limit, failed is set and all results
+// are zero.
 type scanner struct {
 	rest   []byte
 	failed bool

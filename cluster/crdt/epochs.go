@@ -13,17 +13,19 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Cells are not signed, so a thief who reaches a replica can write under any name and falsify any vector. Replicas therefore do
-// not judge cells one by one. They exchange cells only with replicas that have entered the same renewals (see package epoch), which
-// each part proves with a hash of the renewals' secrets. [Tx.accepts] is the only place that decides this. A replica that
-// learns of a renewal awaits a base, and then replaces its cells; see base.go.
+// Cells are not signed, so a thief who reaches a replica can write under any name and falsify any vector. Replicas
+// therefore do not judge cells one by one. They exchange cells only with replicas that have entered the same renewals
+// (see package epoch), which each part proves with a hash of the renewals' secrets. [Tx.accepts] is the only place that
+// decides this. A replica that learns of a renewal awaits a base, and then replaces its cells; see base.go.
 //
-// The chain and the secrets are not cells, so no write can overwrite or delete them. They travel at the beginning of a delta.
+// The chain and the secrets are not cells, so no write can overwrite or delete them. They travel at the beginning of a
+// delta.
 
 // ErrOtherEpoch says that cells come from a replica that has entered other renewals.
 var ErrOtherEpoch = errors.New("the data is of another epoch")
 
-// Epochs is what a replica knows about the cluster's epochs. It is zero until the replica has created or joined a cluster.
+// Epochs is what a replica knows about the cluster's epochs. It is zero until the replica has created or joined a
+// cluster.
 type Epochs struct {
 	Chain   epoch.Chain
 	secrets []epoch.Secret // of the latest renewals that the replica has entered, sorted
@@ -38,7 +40,8 @@ type wireEpochs struct {
 	More    bool           `cbor:"5,keyasint,omitempty"` // a further page follows
 }
 
-// Partial reports whether the replica has begun to replace its cells by a base, and has not finished. That outlasts a crash.
+// Partial reports whether the replica has begun to replace its cells by a base, and has not finished. That outlasts a
+// crash.
 func (e Epochs) Partial() bool { return e.partial }
 
 // SecretOf returns the secret of a renewal, if that is among the latest that the replica has entered.
@@ -91,7 +94,8 @@ func (e Epochs) with(secrets []epoch.Secret) Epochs {
 	return next
 }
 
-// epochSummary is a summary of Epochs. It is stored beside them, so that an exchange of cells need not decode the chain.
+// epochSummary is a summary of Epochs. It is stored beside them, so that an exchange of cells need not decode the
+// chain.
 type epochSummary struct {
 	Proof   []byte        `cbor:"1,keyasint,omitempty"` // in a digest, the hash of the proof
 	Chain   []byte        `cbor:"2,keyasint,omitempty"` // hash of the chain; nil if the chain is empty
@@ -114,7 +118,9 @@ func (e Epochs) summary() epochSummary {
 		h.Write(id[:])
 	}
 	chain, awaited := e.Chain.Hash(), epoch.IDs(e.Awaited())
-	st := epochSummary{Proof: h.Sum(nil)[:proofSize], Chain: chain[:proofSize], Awaited: awaited[:min(len(awaited), maxAwaited)]}
+	st := epochSummary{
+		Proof: h.Sum(nil)[:proofSize], Chain: chain[:proofSize], Awaited: awaited[:min(len(awaited), maxAwaited)],
+	}
 	st.Locator = e.Chain.ShortLocator()
 	if e.partial {
 		st.Proof = nil
@@ -145,13 +151,15 @@ func (st epochSummary) public() epochSummary {
 	return st
 }
 
-// matches reports whether a proof is the replica's own. A replica whose cells are partial has no proof, and one without a chain needs none.
+// matches reports whether a proof is the replica's own. A replica whose cells are partial has no proof, and one without
+// a chain needs none.
 func (st epochSummary) matches(proof []byte) bool {
 	return bytes.Equal(st.Proof, proof) && (st.Chain == nil || st.Proof != nil)
 }
 
-// Includes reports whether this replica has all writes of the replica with the given digest, and is in the same epochs. The result is
-// false if the digest is malformed or does not tell, as during a full sync, and if the store cannot be read.
+// Includes reports whether this replica has all writes of the replica with the given digest, and is in the same epochs.
+// The result is false if the digest is malformed or does not tell, as during a full sync, and if the store cannot be
+// read.
 func (s *Store) Includes(digest []byte) (includes bool) {
 	theirs, epochs, err := decodeDigest(digest)
 	if err != nil || theirs.isEmpty() {
@@ -167,8 +175,9 @@ func (s *Store) Includes(digest []byte) (includes bool) {
 	return includes && err == nil
 }
 
-// accepts returns ErrOtherEpoch unless this replica takes the cells of a part with the given proof. Every received cell passes here,
-// whether it comes in a delta, a repair or a backup. The only exception is a base, which must prove the secrets themselves.
+// accepts returns ErrOtherEpoch unless this replica takes the cells of a part with the given proof. Every received cell
+// passes here, whether it comes in a delta, a repair or a backup. The only exception is a base, which must prove the
+// secrets themselves.
 func (t *Tx) accepts(proof []byte) error {
 	st, err := readSummary(t)
 	if err == nil && !st.matches(proof) {
@@ -186,8 +195,8 @@ func (t *Tx) setEpochs(was, e Epochs) error {
 	return t.schema.EpochsChanged(t, was, e)
 }
 
-// Begin adds an epoch that this gateway has issued. If the epoch is a renewal, the replica enters it with the given secret, and the
-// replica's cells become the base. The errors are those of [epoch.Chain.Append].
+// Begin adds an epoch that this gateway has issued. If the epoch is a renewal, the replica enters it with the given
+// secret, and the replica's cells become the base. The errors are those of [epoch.Chain.Append].
 func (t *Tx) Begin(next *epoch.Epoch, secret epoch.Secret) error {
 	was, err := ReadEpochs(t)
 	if err != nil {
@@ -203,8 +212,9 @@ func (t *Tx) Begin(next *epoch.Epoch, secret epoch.Secret) error {
 	return t.setEpochs(was, e)
 }
 
-// Learn adds the acceptable epochs of an encoded chain to a replica that has a chain. The bytes may come from anybody who has
-// proven the given ID. Learn blocks like Merge if there is a new epoch. An error wraps ErrInvalidPart if the chain is at fault.
+// Learn adds the acceptable epochs of an encoded chain to a replica that has a chain. The bytes may come from anybody
+// who has proven the given ID. Learn blocks like Merge if there is a new epoch. An error wraps ErrInvalidPart if the
+// chain is at fault.
 func (s *Store) Learn(from gateway.ID, chain []byte) error {
 	if err := s.enter(); err != nil {
 		return err
@@ -214,8 +224,9 @@ func (s *Store) Learn(from gateway.ID, chain []byte) error {
 	return err
 }
 
-// learn merges the chain of another replica, and returns the result and whether that is new. The sender is zero for a delta, which only
-// members send. A replica without a chain takes the secrets as well, because it has no cells that a thief could have written.
+// learn merges the chain of another replica, and returns the result and whether that is new. The sender is zero for a
+// delta, which only members send. A replica without a chain takes the secrets as well, because it has no cells that a
+// thief could have written.
 func (s *Store) learn(from gateway.ID, theirs *wireEpochs) (e Epochs, learned bool, err error) {
 	var ignored []epoch.Ignored
 	var before, after epoch.Chain // of the last merge
@@ -277,8 +288,8 @@ type ignoredEpochs struct {
 // ignoredFor is how long an ignored epoch is reported after another gateway has last presented it.
 const ignoredFor = time.Hour
 
-// noteIgnored records ignored epochs, if their sender was ever a member. A split needs such a gateway on the other side, whereas anybody
-// with an old signing key can make an epoch.
+// noteIgnored records ignored epochs, if their sender was ever a member. A split needs such a gateway on the other
+// side, whereas anybody with an old signing key can make an epoch.
 func (s *Store) noteIgnored(txn Snapshot, from gateway.ID, all []epoch.Ignored) error {
 	members, err := s.schema.Members(txn)
 	if departed, known := members[from]; err == nil && (known || from.IsZero()) {
@@ -287,8 +298,8 @@ func (s *Store) noteIgnored(txn Snapshot, from gateway.ID, all []epoch.Ignored) 
 	return err
 }
 
-// Ignored returns the valid epochs that other gateways have lately presented, and that this replica has refused. Those of members come
-// before those of former members, so that a thief cannot hide a split.
+// Ignored returns the valid epochs that other gateways have lately presented, and that this replica has refused. Those
+// of members come before those of former members, so that a thief cannot hide a split.
 func (s *Store) Ignored() (all []epoch.Ignored, err error) {
 	var ofFormer []epoch.Ignored
 	for _, v := range s.ignored.Range {
@@ -312,8 +323,9 @@ func (s *Store) Ignored() (all []epoch.Ignored, err error) {
 	return all, err
 }
 
-// offer decides what a delta holds for a replica with the given summary: the first part, if one is needed, and whether cells follow.
-// If the first part has secrets and the receiver has a chain, the delta is a base, and must have all cells.
+// offer decides what a delta holds for a replica with the given summary: the first part, if one is needed, and whether
+// cells follow. If the first part has secrets and the receiver has a chain, the delta is a base, and must have all
+// cells.
 func offer(txn Snapshot, ours, theirs epochSummary) (first *wireEpochs, cells bool, err error) {
 	sameEpoch := ours.public().matches(theirs.Proof)
 	if ours.Chain == nil || (sameEpoch && bytes.Equal(ours.Chain, theirs.Chain)) {
@@ -323,7 +335,9 @@ func offer(txn Snapshot, ours, theirs epochSummary) (first *wireEpochs, cells bo
 	if err != nil {
 		return nil, false, err
 	}
-	awaited := slices.ContainsFunc(e.Entered(), func(r *epoch.Epoch) bool { return slices.Contains(theirs.Awaited, r.ID) })
+	awaited := slices.ContainsFunc(e.Entered(), func(r *epoch.Epoch) bool {
+		return slices.Contains(theirs.Awaited, r.ID)
+	})
 	switch {
 	case theirs.Chain == nil && e.partial:
 		return nil, false, fmt.Errorf("%w: this gateway is entering a new epoch", ErrOtherEpoch)

@@ -6,29 +6,31 @@ import (
 	"sync"
 )
 
-// Full sync. Suppose that an entity is deleted while replica A is absent, and that the other replicas purge the tombstone before A
-// returns. A would then keep the entity forever. So A requests all cells from a peer B, by sending an empty digest. If B's version
-// vector covers a cell of A but B did not send that cell, the cell was deleted, and A drops it. The writes that A made while absent
-// stay, because B's vector does not cover them.
+// Full sync. Suppose that an entity is deleted while replica A is absent, and that the other replicas purge the
+// tombstone before A returns. A would then keep the entity forever. So A requests all cells from a peer B, by sending
+// an empty digest. If B's version vector covers a cell of A but B did not send that cell, the cell was deleted, and A
+// drops it. The writes that A made while absent stay, because B's vector does not cover them.
 //
-// A finds that out from any delta. With each entry of its vector, the sender states the last write of that replica of which a cell was
-// purged (Head.Purged). A receiver whose own entry is lower has never had that tombstone, and will never get it. The reason does not
-// matter: the members may have stopped waiting for the receiver or never heard of it, or its disk may have been rolled back.
+// A finds that out from any delta. With each entry of its vector, the sender states the last write of that replica of
+// which a cell was purged (Head.Purged). A receiver whose own entry is lower has never had that tombstone, and will
+// never get it. The reason does not matter: the members may have stopped waiting for the receiver or never heard of it,
+// or its disk may have been rolled back.
 
 // maxFullDeltas limits how many incoming deltas are tracked at once.
 const maxFullDeltas = 8
 
 // fullSync tracks the deltas that may serve as a full sync.
 type fullSync struct {
-	// merging is held exclusively while a full sync drops cells and advances the vector, and shared by other merges. A cell that
-	// arrived from a stale peer between the two steps would stay, under a vector that covers its tombstone.
+	// merging is held exclusively while a full sync drops cells and advances the vector, and shared by other merges. A
+	// cell that arrived from a stale peer between the two steps would stay, under a vector that covers its tombstone.
 	merging sync.RWMutex
 
 	mu                 sync.Mutex // guards the fields below
 	restoredFromBackup bool       // the cells came from a backup, so a full sync is needed anyway
 	requested          bool
-	// behindPurge is set while a known purge is missing. All peers answer the empty digest, and the first answer ends the request. If
-	// that peer has missed the purge too, a later answer must still serve, or the faster peer would win each time.
+	// behindPurge is set while a known purge is missing. All peers answer the empty digest, and the first answer ends
+	// the request. If that peer has missed the purge too, a later answer must still serve, or the faster peer would win
+	// each time.
 	behindPurge bool
 	seen        map[uint64]*fullDelta // nil: deltas are not tracked
 	filled      bool                  // cells have arrived since the store was opened
@@ -100,8 +102,8 @@ func (w *fullSync) hasOnly(delta uint64) bool {
 	return !w.filled || (w.filledBy == delta && delta != 0)
 }
 
-// observe records the cell hashes of a part, if all earlier parts of its delta were received. The other parameters describe the store
-// before the part is merged.
+// observe records the cell hashes of a part, if all earlier parts of its delta were received. The other parameters
+// describe the store before the part is merged.
 func (w *fullSync) observe(p part, hasCells, hasVector bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -172,8 +174,8 @@ func (w *fullSync) isRestored() bool {
 	return w.restoredFromBackup
 }
 
-// MarkRestored durably records that the cells came from a backup. The replica then does a full sync with the next member that it
-// reaches, which drops what was deleted since. MarkRestored blocks until Run is running.
+// MarkRestored durably records that the cells came from a backup. The replica then does a full sync with the next
+// member that it reaches, which drops what was deleted since. MarkRestored blocks until Run is running.
 func (s *Store) MarkRestored(ctx context.Context) error {
 	return s.Submit(ctx, func(t *Tx) error {
 		s.markRestored(t)
@@ -189,8 +191,8 @@ func (s *Store) markRestored(t *Tx) {
 	s.fullSync.restoredFromBackup = true
 }
 
-// needsFullSync reports whether this replica may have cells whose tombstones it will never get. It is called for the last part of a
-// delta, before the vector advances.
+// needsFullSync reports whether this replica may have cells whose tombstones it will never get. It is called for the
+// last part of a delta, before the vector advances.
 func (s *Store) needsFullSync(t *Tx, p *part) bool {
 	switch missed := s.hasMissedPurge(t, p); {
 	case missed && p.received:
@@ -202,7 +204,8 @@ func (s *Store) needsFullSync(t *Tx, p *part) bool {
 	return s.fullSync.isRestored() || s.fullSync.isRequested()
 }
 
-// hasMissedPurge reports whether the sender of a complete delta has purged a cell that this replica's vector does not cover.
+// hasMissedPurge reports whether the sender of a complete delta has purged a cell that this replica's vector does not
+// cover.
 func (s *Store) hasMissedPurge(t *Tx, p *part) bool {
 	if len(p.purged) == 0 || p.intoEmpty || (p.received && s.fullSync.hasOnly(p.delta)) {
 		return false
@@ -229,9 +232,9 @@ func (s *Store) endFullSync(t *Tx) error {
 	return nil
 }
 
-// dropPurged drops the local cells that the sender of a full sync has purged. A cell counts as purged if the sender's version vector
-// covers it but the sender did not send it. If this replica has meanwhile edited a purged entity, the edited cells remain without a
-// generation cell. They count as a tombstone, and are purged later.
+// dropPurged drops the local cells that the sender of a full sync has purged. A cell counts as purged if the sender's
+// version vector covers it but the sender did not send it. If this replica has meanwhile edited a purged entity, the
+// edited cells remain without a generation cell. They count as a tombstone, and are purged later.
 func (s *Store) dropPurged(received map[uint64]struct{}, last *part) error {
 	var gone []PlacedCell
 	err := s.View(func(txn Snapshot) error {

@@ -24,7 +24,8 @@ const (
 // members maps the gateways that have an admission to their last acknowledgements.
 type members map[gateway.ID]ack
 
-// awaited returns the members whose acknowledgement is needed: those that have not departed, and that no other member has excluded.
+// awaited returns the members whose acknowledgement is needed: those that have not departed, and that no other member
+// has excluded.
 func (m members) awaited() (nodes []gateway.ID) {
 	excluded := m.exclusions()
 	for n, a := range m {
@@ -96,16 +97,20 @@ func (m *tombstone) covered(v Vector) bool {
 	return true
 }
 
-// purgeable returns the cells of the tombstone that can be purged once all members have acknowledged v. A removal from a lasting set
-// does not wait for the deletion of its entity, because a replica that has not seen the deletion yet purges the removal, too.
+// purgeable returns the cells of the tombstone that can be purged once all members have acknowledged v. A removal from
+// a lasting set does not wait for the deletion of its entity, because a replica that has not seen the deletion yet
+// purges the removal, too.
 func (m *tombstone) purgeable(v Vector) []Cell {
 	if m.covered(v) {
 		return m.cells
 	}
-	return slices.DeleteFunc(slices.Clone(m.cells), func(c Cell) bool { return !c.IsLasting() || v[c.Stamp.Replica] < c.Seq })
+	return slices.DeleteFunc(slices.Clone(m.cells), func(c Cell) bool {
+		return !c.IsLasting() || v[c.Stamp.Replica] < c.Seq
+	})
 }
 
-// capBelow lowers v so that it covers no cell of a deleted entity, except the removals of elements that were acknowledged before.
+// capBelow lowers v so that it covers no cell of a deleted entity, except the removals of elements that were
+// acknowledged before.
 func (m *tombstone) capBelow(v, acknowledged Vector) {
 	for i := range m.cells {
 		a, below := m.cells[i].Stamp.Replica, m.cells[i].Seq-1
@@ -120,9 +125,9 @@ func (m *tombstone) capBelow(v, acknowledged Vector) {
 
 func TombstoneKey(r Ref) []byte { return KeyAt(atTombstone, r) }
 
-// IsTombstone reports whether an entity is deleted. An entity whose fields belong to a generation also counts as deleted if its
-// generation cell is missing. That cell may merely be in transit. But a tombstone is purged only once the version vector covers its
-// cells, and by then a generation cell in transit would have arrived.
+// IsTombstone reports whether an entity is deleted. An entity whose fields belong to a generation also counts as
+// deleted if its generation cell is missing. That cell may merely be in transit. But a tombstone is purged only once
+// the version vector covers its cells, and by then a generation cell in transit would have arrived.
 func (e *Entity) IsTombstone() bool {
 	if e.Generation() > 0 {
 		return !e.Alive()
@@ -187,7 +192,9 @@ func (s *Store) eachTombstone(fn func(tombstone) bool) error {
 func tombstonesOf(r Ref, e *Entity) (all []tombstone) {
 	size := e.size()
 	if e.IsTombstone() {
-		cells := slices.DeleteFunc(slices.Clone(e.Cells), func(c Cell) bool { return c.IsLasting() && (c.IsAddition() || c.IsSuspended()) })
+		cells := slices.DeleteFunc(slices.Clone(e.Cells), func(c Cell) bool {
+			return c.IsLasting() && (c.IsAddition() || c.IsSuspended())
+		})
 		slices.SortStableFunc(cells, func(a, b Cell) int { return cmp.Compare(b.Generation, a.Generation) })
 		return []tombstone{{r, cells, true, size}}
 	}
@@ -209,8 +216,8 @@ func (s *Store) CountTombstones() (n int, err error) {
 	return n, err
 }
 
-// AcknowledgeTombstones publishes which tombstones this replica has, so that all members can purge them. It excludes members
-// that have lagged for longer than maxAbsence. Call it regularly; it writes only if something has changed.
+// AcknowledgeTombstones publishes which tombstones this replica has, so that all members can purge them. It excludes
+// members that have lagged for longer than maxAbsence. Call it regularly; it writes only if something has changed.
 func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Duration) error {
 	r := newRequest(func(t *Tx) error { return s.acknowledge(t, maxAbsence, false) })
 	if err := s.enqueue(ctx, r); err != nil {
@@ -250,7 +257,8 @@ func (s *Store) purgeTombstones() error {
 	return err
 }
 
-// purgeable returns the vector that all members have acknowledged. While that is unknown, the result is empty and purgeDue stays set.
+// purgeable returns the vector that all members have acknowledged. While that is unknown, the result is empty and
+// purgeDue stays set.
 func (s *Store) purgeable() (cut Vector, err error) {
 	err = s.read(func(txn Snapshot) error {
 		var known bool
@@ -262,9 +270,9 @@ func (s *Store) purgeable() (cut Vector, err error) {
 	return cut, err
 }
 
-// AcknowledgedByAll returns the vector that all members have acknowledged. To use a member's acknowledgement, this replica must have all
-// writes that the member made before it. A missing write might admit a new member, whose acknowledgement would be needed too. While
-// such a write is missing, the vector is empty and known is false.
+// AcknowledgedByAll returns the vector that all members have acknowledged. To use a member's acknowledgement, this
+// replica must have all writes that the member made before it. A missing write might admit a new member, whose
+// acknowledgement would be needed too. While such a write is missing, the vector is empty and known is false.
 func (s *Store) AcknowledgedByAll(txn Snapshot) (cut Vector, known bool, err error) {
 	t := s.NewTx(txn)
 	all, err := s.members(t)
@@ -291,7 +299,8 @@ func (t *Tx) drop(r Ref, e *Entity, i int) error {
 	return t.account(r, &c, -1)
 }
 
-// fieldAck is the only field of an entity of KindAck. The entity's ID is a gateway's ID, and only that gateway writes the entity.
+// fieldAck is the only field of an entity of KindAck. The entity's ID is a gateway's ID, and only that gateway writes
+// the entity.
 const fieldAck = "have"
 
 // ack is a member's acknowledgement.
@@ -304,9 +313,9 @@ type ack struct {
 	departed     bool // left, removed or evicted
 }
 
-// exclusion records that tombstones are purged without waiting for a member that was absent for too long. Other members store the
-// exclusion in their own acknowledgements. The exclusion ends when the excluded member acknowledges a vector that covers the cell in
-// which the exclusion first appeared.
+// exclusion records that tombstones are purged without waiting for a member that was absent for too long. Other members
+// store the exclusion in their own acknowledgements. The exclusion ends when the excluded member acknowledges a vector
+// that covers the cell in which the exclusion first appeared.
 type exclusion struct {
 	node    gateway.ID
 	replica ReplicaID
@@ -458,17 +467,21 @@ func (s *Store) acknowledge(t *Tx, maxAbsence time.Duration, force bool) error {
 		return nil
 	}
 	for n, exclusions := range all.exclusions() { // an exclusion must outlast the gateway that has written it
-		first := slices.MinFunc(exclusions, func(a, b exclusion) int { return dot{a.replica, a.seq}.compare(dot{b.replica, b.seq}) })
+		first := slices.MinFunc(exclusions, func(a, b exclusion) int {
+			return dot{a.replica, a.seq}.compare(dot{b.replica, b.seq})
+		})
 		if n != s.node && s.runs.table.get(first.replica).Seq >= first.seq {
 			out[n] = first
 		}
 	}
 	needed := slices.Concat(all.excluders(s.node), slices.SortedFunc(maps.Keys(writers), compareReplicas))
-	return s.writeAck(t, ack{acknowledged: acknowledgedPart(have, s.vector.listed, needed), excluded: slices.Collect(maps.Values(out))})
+	return s.writeAck(t, ack{
+		acknowledged: acknowledgedPart(have, s.vector.listed, needed), excluded: slices.Collect(maps.Values(out)),
+	})
 }
 
-// needs reports whether a tombstone must not be purged yet, because this replica's clock could create the entity again with a lower
-// generation.
+// needs reports whether a tombstone must not be purged yet, because this replica's clock could create the entity again
+// with a lower generation.
 func (t *Tx) needs(m tombstone) bool { return m.whole && m.cells[0].Generation >= t.Time }
 
 func (s *Store) writeAck(t *Tx, a ack) error {
@@ -479,7 +492,8 @@ func (s *Store) writeAck(t *Tx, a ack) error {
 	return t.Put(ackRef(s.node), fieldAck, value)
 }
 
-// LastAcknowledged returns the time of a gateway's last acknowledgement, by that gateway's clock. It is zero if there is none.
+// LastAcknowledged returns the time of a gateway's last acknowledgement, by that gateway's clock. It is zero if there
+// is none.
 func LastAcknowledged(s Source, n gateway.ID) (time.Time, error) {
 	e, err := s.Entity(ackRef(n))
 	if err != nil || e.Get(fieldAck) == nil {
@@ -491,9 +505,9 @@ func LastAcknowledged(s Source, n gateway.ID) (time.Time, error) {
 // maxAcknowledged limits each of the three kinds of entries in an acknowledgement; see acknowledgedPart.
 const maxAcknowledged = 256
 
-// acknowledgedPart returns the entries of v that an acknowledgement holds. Those are the first of the needed replicas; the others
-// follow after a purge. It adds the runs that a digest lists and the newest runs, because other members may still store tombstones
-// that this replica no longer has.
+// acknowledgedPart returns the entries of v that an acknowledgement holds. Those are the first of the needed replicas;
+// the others follow after a purge. It adds the runs that a digest lists and the newest runs, because other members may
+// still store tombstones that this replica no longer has.
 func acknowledgedPart(v, listed Vector, needed []ReplicaID) Vector {
 	part := v.newest(maxAcknowledged)
 	maps.Copy(part, v.only(listed.latest(listedRuns, maxAcknowledged).replicas()))

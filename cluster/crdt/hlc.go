@@ -11,9 +11,9 @@ const (
 	// MaxOffset is how far another gateway's stamp may push our clock ahead of the wall clock. It keeps one wrong
 	// clock from spreading through the cluster.
 	MaxOffset = 500 * time.Millisecond
-	// reserve is the margin by which the clock's ceiling, the upper bound on stamps that is stored on disk, exceeds the last stamp.
-	// After a crash, the clock resumes at the ceiling, so it may be ahead by this margin. The margin equals MaxOffset, so that peers
-	// still accept the stamps.
+	// reserve is the margin by which the clock's ceiling, the upper bound on stamps that is stored on disk, exceeds the
+	// last stamp. After a crash, the clock resumes at the ceiling, so it may be ahead by this margin. The margin equals
+	// MaxOffset, so that peers still accept the stamps.
 	reserve = MaxOffset
 
 	MaxCount = 1 << 63 // upper bound of every number in a cell; larger means corrupt
@@ -25,14 +25,15 @@ func WallTime(t time.Time) uint64 { return uint64(max(t.UnixMilli(), 0)) << 16 }
 // nextTime returns the hybrid time of the next event.
 func nextTime(last, now uint64) uint64 { return max(last+1, now) }
 
-// seenTime returns a clock's hybrid time after it has received another gateway's stamp. The stamp is capped at MaxOffset ahead
-// of the current time.
+// seenTime returns a clock's hybrid time after it has received another gateway's stamp. The stamp is capped at
+// MaxOffset ahead of the current time.
 func seenTime(last, now, stamp uint64) uint64 {
 	return max(last, min(stamp, now+uint64(MaxOffset.Milliseconds())<<16))
 }
 
-// clock is a hybrid logical clock (Kulkarni et al., 2014) with a limit on how far received stamps can push it. Its physical time
-// comes from date.go. Unlike the clock of the paper, it goes back when a date in the future has been corrected.
+// clock is a hybrid logical clock (Kulkarni et al., 2014) with a limit on how far received stamps can push it. Its
+// physical time comes from date.go. Unlike the clock of the paper, it goes back when a date in the future has been
+// corrected.
 type clock struct {
 	now       func() time.Time
 	monotonic func() time.Time
@@ -56,8 +57,9 @@ func newClock(now, monotonic func() time.Time, ceiling uint64) *clock {
 	}
 }
 
-// base returns the physical time, and sets the clock back to it if the clock is far ahead. It does not do so while the agreed date
-// is behind: the physical time is then the trusted date, which lags by the time for which the gateway was off. c.mu is held.
+// base returns the physical time, and sets the clock back to it if the clock is far ahead. It does not do so while the
+// agreed date is behind: the physical time is then the trusted date, which lags by the time for which the gateway was
+// off. c.mu is held.
 func (c *clock) base() uint64 {
 	c.readDates()
 	now := c.dates.latest()
@@ -95,8 +97,8 @@ func (c *clock) see(stamp uint64) {
 	}
 }
 
-// save adds a new ceiling and the dates to the writes of a commit, if the clock has passed its ceiling. It returns the new
-// ceiling, or 0.
+// save adds a new ceiling and the dates to the writes of a commit, if the clock has passed its ceiling. It returns the
+// new ceiling, or 0.
 func (c *clock) save(writes Overlay) uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -119,14 +121,14 @@ func (c *clock) raised(ceiling uint64) {
 	}
 }
 
-// Stamp returns the next time of the hybrid logical clock: 48 bit Unix milliseconds, 16 bit counter. It is greater than all
-// earlier ones, even after a restart with the wall clock set back, unless those were more than MaxDateStep ahead of both the agreed
-// and the trusted date; see date.go. It does not block.
+// Stamp returns the next time of the hybrid logical clock: 48 bit Unix milliseconds, 16 bit counter. It is greater than
+// all earlier ones, even after a restart with the wall clock set back, unless those were more than MaxDateStep ahead of
+// both the agreed and the trusted date; see date.go. It does not block.
 func (s *Store) Stamp() uint64 { return s.StampAfter(0) }
 
-// StampAfter is like Stamp, but the result is also greater than the parameter seen, which is the stamp of a causally earlier
-// event. This holds even if that stamp came from a gateway whose clock is ahead. The stamp pushes the local clock at most 500 ms
-// ahead.
+// StampAfter is like Stamp, but the result is also greater than the parameter seen, which is the stamp of a causally
+// earlier event. This holds even if that stamp came from a gateway whose clock is ahead. The stamp pushes the local
+// clock at most 500 ms ahead.
 func (s *Store) StampAfter(seen uint64) uint64 {
 	if seen > 0 {
 		s.clock.see(seen)
@@ -138,16 +140,16 @@ func (s *Store) StampAfter(seen uint64) uint64 {
 	return max(t, seen+1)
 }
 
-// Now returns the time of the hybrid logical clock to the millisecond, and never writes to disk. The time goes back only when
-// [Store.Stamp] does. After a restart with the wall clock set back, it resumes at the last commit, [Store.Stamp] or
-// [Store.DurableNow]. Other gateways' stamps can push it at most 500 ms ahead.
+// Now returns the time of the hybrid logical clock to the millisecond, and never writes to disk. The time goes back
+// only when [Store.Stamp] does. After a restart with the wall clock set back, it resumes at the last commit,
+// [Store.Stamp] or [Store.DurableNow]. Other gateways' stamps can push it at most 500 ms ahead.
 func (s *Store) Now() time.Time {
 	t, _ := s.clock.next()
 	return time.UnixMilli(int64(t >> 16))
 }
 
-// DurableNow is like Now, but a restart does not set the clock back behind the result. Like [Store.Stamp], it causes up to two
-// commits a second, in the background. It is for times that others remember; see [Store.LastCorrection].
+// DurableNow is like Now, but a restart does not set the clock back behind the result. Like [Store.Stamp], it causes up
+// to two commits a second, in the background. It is for times that others remember; see [Store.LastCorrection].
 func (s *Store) DurableNow() time.Time {
 	c := s.clock
 	c.mu.Lock()
@@ -159,8 +161,9 @@ func (s *Store) DurableNow() time.Time {
 	return c.durable
 }
 
-// steadyClock follows the wall clock, but ignores any backward steps since the store was opened. If such a step was a correction,
-// steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being behind: to expire tokens.
+// steadyClock follows the wall clock, but ignores any backward steps since the store was opened. If such a step was a
+// correction, steadyClock is ahead of the true time. It is therefore used only where being ahead is safer than being
+// behind: to expire tokens.
 type steadyClock struct {
 	wall   func() time.Time
 	opened time.Time // monotonic time at which the store was opened
@@ -186,10 +189,10 @@ func (c *steadyClock) now() time.Time {
 // SteadyNow returns the time of the wall clock as if it had not been set back since Open.
 func (s *Store) SteadyNow() time.Time { return s.clock.steady.now() }
 
-// A cell stamped more than maxClockLead ahead of the clock shows that one of two gateways has a wrong date (a wrong time zone
-// is off by less). The cell takes effect like any other: the wrong date may be the reader's, and the cell may revoke access. A local
-// edit must win over such a cell. In a kind with [Kind.NoFutureStamps] the edit does so by a greater rank instead of a later stamp, and
-// later edits keep that rank.
+// A cell stamped more than maxClockLead ahead of the clock shows that one of two gateways has a wrong date (a wrong
+// time zone is off by less). The cell takes effect like any other: the wrong date may be the reader's, and the cell may
+// revoke access. A local edit must win over such a cell. In a kind with [Kind.NoFutureStamps] the edit does so by a
+// greater rank instead of a later stamp, and later edits keep that rank.
 const maxClockLead = 24 * time.Hour
 
 // stampLimit returns the greatest hybrid time that is not far in the future at the hybrid time now.

@@ -11,8 +11,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// Key layout in Badger. All numbers are big-endian. The caller may use keys with other first bytes, and keys with the prefix 'm'
-// and other names.
+// Key layout in Badger. All numbers are big-endian. The caller may use keys with other first bytes, and keys with the
+// prefix 'm' and other names.
 //
 //	e ref                      an entity: its cells
 //	d replica seq ref          the entity has cells of that write, see dot.go
@@ -54,7 +54,8 @@ func EntityKey(r Ref) []byte { return KeyAt(AtEntity, r) }
 
 func HeadKey(a ReplicaID) []byte { return KeyAt(AtHead, a[:]) }
 
-// Reader reads one state of the store. Get returns nil for a missing key. The returned slice is valid as long as that state is.
+// Reader reads one state of the store. Get returns nil for a missing key. The returned slice is valid as long as that
+// state is.
 type Reader interface {
 	Get(key []byte) ([]byte, error)
 }
@@ -145,8 +146,8 @@ var (
 
 func KindPrefix(kind string) string { return string(append([]byte{byte(len(kind))}, kind...)) }
 
-// EachIn calls fn with every entity of a kind, in ID order. It reads the entities one by one, so it suits kinds that have few of
-// them.
+// EachIn calls fn with every entity of a kind, in ID order. It reads the entities one by one, so it suits kinds that
+// have few of them.
 func EachIn(s Source, kind string, fn func(id []byte, e *Entity) error) error {
 	found := map[Ref]struct{}{}
 	s.ListRefs(kind, found)
@@ -253,7 +254,8 @@ func (l layered) Get(key []byte) ([]byte, error) {
 	return l.below.Get(key)
 }
 
-// Prefixed iterates over the keys with a prefix. Values are read on demand: to prefetch them, Badger starts a goroutine for each.
+// Prefixed iterates over the keys with a prefix. Values are read on demand: to prefetch them, Badger starts a goroutine
+// for each.
 func Prefixed(prefix []byte) badger.IteratorOptions { return badger.IteratorOptions{Prefix: prefix} }
 
 func Number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }

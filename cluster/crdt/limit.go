@@ -2,9 +2,10 @@ package crdt
 
 import "errors"
 
-// A write replaces a cell by a greater generation, rank or stamp. Under a fixed limit for these numbers, a modified member could write
-// the greatest number, and nobody could ever change or delete the entity. So the limit rises with each renewal. Whatever a gateway has
-// written before its eviction then leaves room for later writes, and no cell has to be renumbered.
+// A write replaces a cell by a greater generation, rank or stamp. Under a fixed limit for these numbers, a modified
+// member could write the greatest number, and nobody could ever change or delete the entity. So the limit rises with
+// each renewal. Whatever a gateway has written before its eviction then leaves room for later writes, and no cell has
+// to be renumbered.
 //
 // Replicas exchange cells only if they know the same renewals. So they agree on the limit, and ignore the same cells.
 const (
@@ -12,7 +13,8 @@ const (
 	limitStep  = 1 << 36      // leaves room for millions of writes to a field
 )
 
-// ErrForged says that a write cannot replace a cell, because the cell's numbers are at the limit. That lasts until the next renewal.
+// ErrForged says that a write cannot replace a cell, because the cell's numbers are at the limit. That lasts until the
+// next renewal.
 var ErrForged = errors.New("a gateway has written a forged number that no change can exceed")
 
 // limit returns the exclusive upper bound of a cell's generation, rank and time. The limit never decreases.

@@ -34,10 +34,12 @@ type part struct {
 	intoEmpty bool        // the part is of a backup, and the store has no vector yet
 	cellsOnly bool        // the part belongs to no delta
 	repair    bool        // merge cells even if the vector already covers them
-	complete  bool        // set by merge in the last part if all parts were merged; to then has the entries of all parts
-	advancing bool        // set by merge if entries of to are left for another transaction
-	fullSync  bool        // set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
-	dropped   bool        // the cells that the full sync lacks have been dropped
+	// set by merge in the last part if all parts were merged; to then has the entries of all parts
+	complete  bool
+	advancing bool // set by merge if entries of to are left for another transaction
+	// set by merge if the delta is a full sync; local cells that the delta lacks must be dropped first
+	fullSync bool
+	dropped  bool // the cells that the full sync lacks have been dropped
 }
 
 // DecodePart decodes a part. An error wraps ErrInvalidPart.
@@ -67,10 +69,10 @@ func DecodePart(b []byte) (part, error) {
 	return p, err
 }
 
-// Merge merges one part of a delta. It returns when the part is durable or, if the disk is full, kept in memory (see Unsaved and
-// Outdated). If the result behind is true, earlier parts are missing, and the caller should request a new delta. An invalid part
-// changes nothing, and the error wraps ErrInvalidPart. The cells of a replica in another epoch are ignored. The caller must not
-// modify b during the call. Merge blocks until Run is running.
+// Merge merges one part of a delta. It returns when the part is durable or, if the disk is full, kept in memory (see
+// Unsaved and Outdated). If the result behind is true, earlier parts are missing, and the caller should request a new
+// delta. An invalid part changes nothing, and the error wraps ErrInvalidPart. The cells of a replica in another epoch
+// are ignored. The caller must not modify b during the call. Merge blocks until Run is running.
 func (s *Store) Merge(b []byte) (behind bool, err error) {
 	p, err := DecodePart(b)
 	if err != nil {
@@ -147,7 +149,8 @@ func (s *Store) mergePart(p part) (behind bool, err error) {
 	return false, s.enqueue(context.Background(), newRequest(func(t *Tx) error { return s.acknowledge(t, 0, true) }))
 }
 
-// commitPart runs the transactions of a part. It splits the part in halves if large entities make it too big for one transaction.
+// commitPart runs the transactions of a part. It splits the part in halves if large entities make it too big for one
+// transaction.
 func (s *Store) commitPart(p *part) (behind bool, err error) {
 	r := newRequest(func(t *Tx) (err error) {
 		behind, err = s.merge(t, p)
@@ -218,7 +221,8 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 	return s.advanceVector(t, p)
 }
 
-// advanceVector raises up to MaxReplicas entries of the vector after a complete delta, and sets p.advancing if more are left.
+// advanceVector raises up to MaxReplicas entries of the vector after a complete delta, and sets p.advancing if more are
+// left.
 func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 	ours, pending := s.runs.table, t.pendingHeads()
 	if !p.from.isCoveredBy(ours, pending) { // the sender has omitted every cell that p.from covers
@@ -236,7 +240,8 @@ func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
 		h.Seq, h.Purged = p.to[a], max(h.Purged, p.purged[a])
 		t.SetHead(a, h)
 	}
-	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must cause a full sync.
+	// A partly advanced vector may accept stale cells of purged entities, so a crash between the transactions must
+	// cause a full sync.
 	if p.advancing = len(due) > MaxReplicas; p.advancing {
 		t.SetKey(metaAdvancing, []byte{})
 	} else if len(p.to) > MaxReplicas {
@@ -251,8 +256,8 @@ func (t *Tx) isCovered(c *Cell) (bool, error) {
 	return h.Seq >= c.Seq, err
 }
 
-// mayAdvance reports whether the vector may advance after a complete delta. It returns false while this replica needs a full
-// sync. If the delta is itself the full sync, mayAdvance sets p.fullSync.
+// mayAdvance reports whether the vector may advance after a complete delta. It returns false while this replica needs a
+// full sync. If the delta is itself the full sync, mayAdvance sets p.fullSync.
 func (s *Store) mayAdvance(t *Tx, p *part) (bool, error) {
 	if p.dropped {
 		if s.hasMissedPurge(t, p) {
@@ -309,7 +314,8 @@ type incomingDelta struct {
 	to, purged Vector // entries from the parts before the last
 }
 
-// advance reports whether all parts up to p were received. Parts may be repeated. If p is the last part, advance completes it.
+// advance reports whether all parts up to p were received. Parts may be repeated. If p is the last part, advance
+// completes it.
 func (in *incomingDeltas) advance(p *part) bool {
 	d := in.byID[p.delta]
 	if d == nil && p.index == 0 {
@@ -359,8 +365,8 @@ func (in *incomingDeltas) drop(id uint64) {
 	in.order = slices.DeleteFunc(in.order, func(o uint64) bool { return o == id })
 }
 
-// detectRollback calls Schema.OwnWritesLost if the received cells include writes by this gateway that are missing from its disk.
-// That happens if the disk was rolled back, or if a clone of this gateway has run.
+// detectRollback calls Schema.OwnWritesLost if the received cells include writes by this gateway that are missing from
+// its disk. That happens if the disk was rolled back, or if a clone of this gateway has run.
 func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 	for _, r := range rs {
 		a := r.Cell.Stamp.Replica
@@ -383,8 +389,9 @@ func (s *Store) detectRollback(t *Tx, rs []PlacedCell) error {
 	return nil
 }
 
-// RestorePart merges a part of a backup. Unlike in Merge, the part cannot serve as a full sync. See [Kind.NotRestored] for the
-// cells that are skipped. If the store has a chain, and the backup is of another epoch, the first part fails with ErrOtherEpoch.
+// RestorePart merges a part of a backup. Unlike in Merge, the part cannot serve as a full sync. See [Kind.NotRestored]
+// for the cells that are skipped. If the store has a chain, and the backup is of another epoch, the first part fails
+// with ErrOtherEpoch.
 func (s *Store) RestorePart(data []byte) error {
 	p, err := DecodePart(data)
 	if err != nil {
@@ -430,9 +437,9 @@ func DecodeCells(b []byte) ([]PlacedCell, error) {
 	return p.cells, err
 }
 
-// renewIncarnation switches to a new incarnation after a clone of this machine wrote with the current incarnation (see ReplicaID). It
-// rewrites our cells under the new incarnation. It also resets the head of the old incarnation, so that the clone's cells can be
-// merged.
+// renewIncarnation switches to a new incarnation after a clone of this machine wrote with the current incarnation (see
+// ReplicaID). It rewrites our cells under the new incarnation. It also resets the head of the old incarnation, so that
+// the clone's cells can be merged.
 func (s *Store) renewIncarnation() error {
 	if err := s.pipeline.drain(); err != nil {
 		return err
@@ -480,8 +487,8 @@ func (s *Store) writtenAs(a ReplicaID, limit int) (cells []PlacedCell, err error
 	return cells, err
 }
 
-// rewrite writes the given cells again under the current incarnation. It writes as many as fit in a transaction, but at least
-// one.
+// rewrite writes the given cells again under the current incarnation. It writes as many as fit in a transaction, but at
+// least one.
 func (t *Tx) rewrite(cells []PlacedCell) error {
 	for _, old := range cells {
 		e, err := t.Entity(old.Ref)

@@ -8,9 +8,9 @@ import (
 	"fmt"
 )
 
-// Anti-entropy repair. Replicas with equal vectors must have equal cells, unless a disk or this code is broken. The replicas
-// compare the hashes of 256 buckets, and exchange the cells of those that differ. A cell that only one replica has is restored
-// on the other: repair never deletes data.
+// Anti-entropy repair. Replicas with equal vectors must have equal cells, unless a disk or this code is broken. The
+// replicas compare the hashes of 256 buckets, and exchange the cells of those that differ. A cell that only one replica
+// has is restored on the other: repair never deletes data.
 
 // BucketHashes has one hash for each bucket. An entity's bucket is the first byte of its ref's SHA-256.
 type BucketHashes [256]uint64
@@ -46,9 +46,9 @@ func (s *Store) BucketHashes() (b BucketHashes, err error) {
 	return b, err
 }
 
-// RepairPage returns one page of the cells in the given buckets, encoded for RepairCells as a part of at most 256 KiB. The
-// parameter after is the cursor to resume from, or nil for the first page. The result upTo is the cursor for the next page, or
-// nil on the last page.
+// RepairPage returns one page of the cells in the given buckets, encoded for RepairCells as a part of at most 256 KiB.
+// The parameter after is the cursor to resume from, or nil for the first page. The result upTo is the cursor for the
+// next page, or nil on the last page.
 func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error) {
 	if s.fullSync.isRequested() {
 		return nil, nil, ErrNeedsFullSync
@@ -97,8 +97,8 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 	return part, upTo, err
 }
 
-// RepairCells merges a page from another replica's RepairPage, including cells that the version vector already covers. It
-// returns how many entities changed.
+// RepairCells merges a page from another replica's RepairPage, including cells that the version vector already covers.
+// It returns how many entities changed.
 func (s *Store) RepairCells(b []byte) (changed int, err error) {
 	p, err := DecodePart(b)
 	if err != nil {
@@ -126,8 +126,8 @@ func (s *Store) RepairCells(b []byte) (changed int, err error) {
 // MaxMissing is the maximum number of cells that Store.Missing counts.
 const MaxMissing = 10_000
 
-// Missing compares this replica with the replica that has the given digest. It returns the number of cells that the other
-// replica lacks, up to MaxMissing, and the number of writes by which the other replica is ahead.
+// Missing compares this replica with the replica that has the given digest. It returns the number of cells that the
+// other replica lacks, up to MaxMissing, and the number of writes by which the other replica is ahead.
 func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	err = s.View(func(txn Snapshot) error {
 		err := s.compare(txn, digest, func(theirs vectorSummary, ours runTable) {
@@ -146,14 +146,16 @@ func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	return cells, ahead, err
 }
 
-// SameVector reports whether two digests are of the same epochs and have equal version vectors. Their cells may still differ.
+// SameVector reports whether two digests are of the same epochs and have equal version vectors. Their cells may still
+// differ.
 func SameVector(a, b []byte) bool {
 	v, _, err := decodeDigest(a)
 	w, _, werr := decodeDigest(b)
 	return err == nil && werr == nil && SameEpochs(a, b) && v.equal(w)
 }
 
-// SameEpochs reports whether two digests come from replicas that know the same epochs and have entered the same renewals.
+// SameEpochs reports whether two digests come from replicas that know the same epochs and have entered the same
+// renewals.
 func SameEpochs(a, b []byte) bool {
 	_, x, xerr := decodeDigest(a)
 	_, y, yerr := decodeDigest(b)

@@ -100,8 +100,8 @@ func compareRuns(a, b ReplicaID) int {
 	return compareReplicas(a, b)
 }
 
-// runTable holds the heads of all replicas, sorted by compareRuns. It has an entry for each start of each gateway that has ever
-// written, so a write may scan the table, but not copy it or read it from Badger.
+// runTable holds the heads of all replicas, sorted by compareRuns. It has an entry for each start of each gateway that
+// has ever written, so a write may scan the table, but not copy it or read it from Badger.
 type runTable []run
 
 func (table runTable) find(a ReplicaID) (int, bool) {
@@ -156,7 +156,8 @@ func (table runTable) vector() Vector {
 	return v
 }
 
-// publishedRuns is the copy in memory of the committed heads. Only the committer changes it, so the committer reads it without the lock.
+// publishedRuns is the copy in memory of the committed heads. Only the committer changes it, so the committer reads it
+// without the lock.
 type publishedRuns struct {
 	mu      sync.RWMutex // guards the fields below
 	table   runTable
@@ -186,8 +187,8 @@ func (p *publishedRuns) update(heads map[ReplicaID]Head, version uint64) {
 	p.table, p.version = p.table.with(heads), version
 }
 
-// view calls fn with the heads of a snapshot. It reads them from Badger only if a commit lies between the snapshot and the copy.
-// fn must not block, or keep the table.
+// view calls fn with the heads of a snapshot. It reads them from Badger only if a commit lies between the snapshot and
+// the copy. fn must not block, or keep the table.
 func (p *publishedRuns) view(txn Snapshot, fn func(runTable)) error {
 	version, err := ReadNumber(txn, MetaHeadsVersion)
 	if err != nil {
@@ -213,7 +214,8 @@ func (p *publishedRuns) view(txn Snapshot, fn func(runTable)) error {
 // MaxRuns is the number of runs beyond which no replica can join.
 const MaxRuns = maxAdvances
 
-// CountRuns returns the number of runs that have written: about one for each start of each gateway in the cluster's lifetime.
+// CountRuns returns the number of runs that have written: about one for each start of each gateway in the cluster's
+// lifetime.
 func (s *Store) CountRuns() int {
 	s.runs.mu.RLock()
 	defer s.runs.mu.RUnlock()

@@ -9,23 +9,25 @@ import (
 	"strings"
 )
 
-// A set is a field whose value is a set of strings that merges by element: an observed-remove set (Shapiro et al., 2011). A removal
-// undoes only the additions that its writer has seen.
+// A set is a field whose value is a set of strings that merges by element: an observed-remove set (Shapiro et al.,
+// 2011). A removal undoes only the additions that its writer has seen.
 //
-// Each addition is a cell. The cell's field name consists of the set's name, setMark, and a hash of the element and the adding
-// replica. The value is the element. The rank is odd, and grows with the replica's sequence number. A removal overwrites the cell with
-// a greater rank, which is even. So no clock has a part in the result, and a replica's next addition wins even after the removal has
-// been purged. Removals are purged like the tombstones of entities; see gc.go.
+// Each addition is a cell. The cell's field name consists of the set's name, setMark, and a hash of the element and the
+// adding replica. The value is the element. The rank is odd, and grows with the replica's sequence number. A removal
+// overwrites the cell with a greater rank, which is even. So no clock has a part in the result, and a replica's next
+// addition wins even after the removal has been purged. Removals are purged like the tombstones of entities; see gc.go.
 //
-// The cells of a set with the flag Lasting belong to no generation: their Generation is 0. Deleting the entity removes the additions
-// that the writer has seen. Any other addition stays in the deleted entity, is never purged, and applies if the entity is created again.
+// The cells of a set with the flag Lasting belong to no generation: their Generation is 0. Deleting the entity removes
+// the additions that the writer has seen. Any other addition stays in the deleted entity, is never purged, and applies
+// if the entity is created again.
 //
-// A deletion that may be undone suspends the additions instead. A suspended element is not in the set, but is not purged either. Any
-// removal of the element outranks the suspension, and is purged as usual. So the suspended elements are always those that a restore may
-// bring back, however late it comes.
+// A deletion that may be undone suspends the additions instead. A suspended element is not in the set, but is not
+// purged either. Any removal of the element outranks the suspension, and is purged as usual. So the suspended elements
+// are always those that a restore may bring back, however late it comes.
 const setMark = "#"
 
-// What a write adds to the rank of an addition. A removal wins over concurrent deletions, and over the restores that undo them.
+// What a write adds to the rank of an addition. A removal wins over concurrent deletions, and over the restores that
+// undo them.
 const (
 	deletionStep = 1
 	restoreStep  = 2
@@ -53,7 +55,8 @@ func (c *Cell) IsLasting() bool { return c.Generation == 0 && c.InSet() }
 // IsSuspended reports whether the cell is a removal that [Tx.Resume] can undo.
 func (c *Cell) IsSuspended() bool { return c.Suspended && c.IsLasting() && c.Rank%2 == 0 }
 
-// HasEffectOf reports whether two cells of one field have the same value, and in a set are both additions or both removals.
+// HasEffectOf reports whether two cells of one field have the same value, and in a set are both additions or both
+// removals.
 func (c *Cell) HasEffectOf(o *Cell) bool {
 	return bytes.Equal(c.Value, o.Value) && c.IsAddition() == o.IsAddition()
 }
@@ -99,13 +102,14 @@ func (e *Entity) Has(set, element string) bool {
 	return false
 }
 
-// Add adds an element to a set. It writes even if the set has the element, so that a concurrent removal does not undo this addition.
+// Add adds an element to a set. It writes even if the set has the element, so that a concurrent removal does not undo
+// this addition.
 func (t *Tx) Add(r Ref, set, element string) error {
 	return t.add(r, set, element, element, func(c *Cell) bool { return string(c.Value) == element })
 }
 
-// PutOnly makes a set have one element, or none if the element is "". It writes nothing if that is the case already. A replica uses the
-// same cell for all elements, so the entity does not grow with each call.
+// PutOnly makes a set have one element, or none if the element is "". It writes nothing if that is the case already. A
+// replica uses the same cell for all elements, so the entity does not grow with each call.
 func (t *Tx) PutOnly(r Ref, set, element string) error {
 	e, err := t.Entity(r)
 	if err != nil || slices.Equal(e.Elements(set), []string{element}) {
@@ -138,8 +142,8 @@ func (t *Tx) Remove(r Ref, set string, elements ...string) error {
 	return t.removeElements(r, set, func(c *Cell) bool { return slices.Contains(elements, string(c.Value)) })
 }
 
-// PutElements makes a set have exactly the given elements. It writes only the differences, so concurrent changes of other elements
-// stay.
+// PutElements makes a set have exactly the given elements. It writes only the differences, so concurrent changes of
+// other elements stay.
 func (t *Tx) PutElements(r Ref, set string, elements ...string) error {
 	err := t.removeElements(r, set, func(c *Cell) bool { return !slices.Contains(elements, string(c.Value)) })
 	for _, element := range elements {
@@ -150,9 +154,9 @@ func (t *Tx) PutElements(r Ref, set string, elements ...string) error {
 	return err
 }
 
-// removeElements removes the elements whose additions match. It also writes the earlier removals of those elements again, at the same
-// rank, if other gateways wrote them. Such a removal may be a thief's, which the next base drops. The addition that the thief has
-// removed would then bring the element back.
+// removeElements removes the elements whose additions match. It also writes the earlier removals of those elements
+// again, at the same rank, if other gateways wrote them. Such a removal may be a thief's, which the next base drops.
+// The addition that the thief has removed would then bring the element back.
 func (t *Tx) removeElements(r Ref, set string, match func(*Cell) bool) error {
 	e, err := t.Entity(r)
 	if err != nil {
@@ -203,12 +207,14 @@ func (t *Tx) removeLasting(r Ref, e *Entity, suspend bool) error {
 	return nil
 }
 
-// Resume makes the suspended elements of a set its elements again. Unlike Add, it loses to a concurrent removal of an element.
+// Resume makes the suspended elements of a set its elements again. Unlike Add, it loses to a concurrent removal of an
+// element.
 func (t *Tx) Resume(r Ref, set string) error {
 	return t.endSuspension(r, restoreStep-deletionStep, func(c *Cell) bool { return BaseField(c.Field) == set })
 }
 
-// DropSuspended turns the suspended elements of an entity into removals, which are then purged. It loses to a concurrent Resume.
+// DropSuspended turns the suspended elements of an entity into removals, which are then purged. It loses to a
+// concurrent Resume.
 func (t *Tx) DropSuspended(r Ref) error {
 	return t.endSuspension(r, 0, func(*Cell) bool { return true })
 }

@@ -77,8 +77,8 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// Store is one on-disk replica of the entities. Its methods are safe for concurrent use. Reads return committed data. Writes
-// complete only while Run is running.
+// Store is one on-disk replica of the entities. Its methods are safe for concurrent use. Reads return committed data.
+// Writes complete only while Run is running.
 type Store struct {
 	schema Schema
 	dir    string
@@ -136,7 +136,8 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		return nil, err
 	}
 	s := &Store{
-		schema: schema, dir: cfg.Dir, node: cfg.Node, log: log, db: db, volume: volume, random: cfg.Random, part: MaxPart,
+		schema: schema, dir: cfg.Dir, node: cfg.Node, log: log, db: db, volume: volume, random: cfg.Random,
+		part:     MaxPart,
 		requests: make(chan *request), raise: make(chan struct{}, 1), changed: make(chan struct{}, 1),
 		closing: make(chan struct{}), stopped: make(chan struct{}),
 	}
@@ -151,13 +152,14 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 
 const (
 	incarnationStep = 1 << 40 // bounds the random amount by which an incarnation exceeds the one before
-	// forgedIncarnation is more than millions of starts reach. Greater incarnations of other gateways are not followed, so that a
-	// thief cannot make the number overflow.
+	// forgedIncarnation is more than millions of starts reach. Greater incarnations of other gateways are not followed,
+	// so that a thief cannot make the number overflow.
 	forgedIncarnation = 1 << 63
 )
 
-// newIncarnation draws an incarnation above those of all known runs. So digests list the new run, and the order of incarnations is
-// roughly the order of the starts. The step is random because a disk that was rolled back has forgotten some runs.
+// newIncarnation draws an incarnation above those of all known runs. So digests list the new run, and the order of
+// incarnations is roughly the order of the starts. The step is random because a disk that was rolled back has forgotten
+// some runs.
 func (s *Store) newIncarnation() {
 	var b [8]byte
 	_, _ = io.ReadFull(s.random, b[:]) // never fails, crypto/rand
@@ -167,16 +169,17 @@ func (s *Store) newIncarnation() {
 // lastIncarnation returns the incarnation that the next one must exceed, or 0.
 func (s *Store) lastIncarnation() uint64 {
 	for _, r := range slices.Backward(s.runs.table) {
-		if r.Seq > 0 && (r.id.Node() == s.node || r.id.Incarnation() < forgedIncarnation) { // a base resets forged heads
+		// a base resets forged heads
+		if r.Seq > 0 && (r.id.Node() == s.node || r.id.Incarnation() < forgedIncarnation) {
 			return r.id.Incarnation()
 		}
 	}
 	return 0
 }
 
-// needsGreaterIncarnation reports whether the current run would sort among old ones. A store that has just joined has drawn its
-// incarnation without knowing any. And runs that the disk had forgotten may push the current run out of the digest's list: each write
-// would then change the hash of a range, and all cells of that range would be sent again.
+// needsGreaterIncarnation reports whether the current run would sort among old ones. A store that has just joined has
+// drawn its incarnation without knowing any. And runs that the disk had forgotten may push the current run out of the
+// digest's list: each write would then change the hash of a range, and all cells of that range would be sent again.
 func (s *Store) needsGreaterIncarnation() bool {
 	own, last := s.Replica(), s.lastIncarnation()
 	if last >= math.MaxUint64-incarnationStep || last <= own.Incarnation() { // only a forged incarnation is that great
@@ -295,7 +298,8 @@ func (s *Store) publishState() {
 		v = vectorSummary{}
 	}
 	s.digest.Store(new(encodeDigest(v, s.stateHash, s.summary.public())))
-	if own := s.runs.table.get(s.Replica()); own.Seq > 0 { // else the last write is that of the previous incarnation, if any
+	// else the last write is that of the previous incarnation, if any
+	if own := s.runs.table.get(s.Replica()); own.Seq > 0 {
 		s.mark.Store(&Mark{s, own.id, own.Seq})
 	}
 }
@@ -379,33 +383,33 @@ func (s *Store) Room() disk.Room { return s.volume.Room() }
 // Usage returns the size of the store's files on disk in bytes, and the number of commits since Open.
 func (s *Store) Usage() (size, commits uint64) { return disk.Size(s.dir), s.commits.Load() }
 
-// Schema defines the meaning of a store's entities. All functions must be set. The committer calls them, so they may read the
-// store, but must not block or call Submit. DryRun also calls MayWrite and Finish.
+// Schema defines the meaning of a store's entities. All functions must be set. The committer calls them, so they may
+// read the store, but must not block or call Submit. DryRun also calls MayWrite and Finish.
 type Schema struct {
 	Kinds Kinds
 
 	// MayWrite returns an error if local writes of a kind are not allowed.
 	MayWrite func(kind string) error
-	// Departed reports whether a gateway has departed, as of the last call of Committed or Reading. Digests list the runs of the other
-	// gateways. It is called for each run, so it must be fast.
+	// Departed reports whether a gateway has departed, as of the last call of Committed or Reading. Digests list the
+	// runs of the other gateways. It is called for each run, so it must be fast.
 	Departed func(gateway.ID) bool
-	// Members returns the gateways that have an admission, and whether each has departed. Tombstones are kept until the members
-	// have acknowledged them.
+	// Members returns the gateways that have an admission, and whether each has departed. Tombstones are kept until the
+	// members have acknowledged them.
 	Members func(Source) (departed map[gateway.ID]bool, err error)
 	// OwnWritesLost is called when a merge receives writes of this gateway that are missing from this disk.
 	OwnWritesLost func(*Tx) error
 	// EpochsChanged is called in each transaction that changes the epochs. It must not write cells.
 	EpochsChanged func(t *Tx, was, is Epochs) error
-	// Entered is called when the replica has entered renewals of other gateways. The vector late covers the writes of this gateway
-	// that the base lacked.
+	// Entered is called when the replica has entered renewals of other gateways. The vector late covers the writes of
+	// this gateway that the base lacked.
 	Entered func(t *Tx, renewals []*epoch.Epoch, late Vector) error
-	// Dropped is called while the replica enters a renewal, after it has dropped writes from an entity. The function may write
-	// entities of KindDropped, of at most 128 KiB together.
+	// Dropped is called while the replica enters a renewal, after it has dropped writes from an entity. The function
+	// may write entities of KindDropped, of at most 128 KiB together.
 	Dropped func(*Tx, Drop) error
 	// Finish updates local indexes at the end of each transaction, local or merged. It must not write cells.
 	Finish func(*Tx) error
-	// Reading is called with each committed state that is about to be read, in the reader's goroutine. The state may hold a commit for
-	// which Committed has not been called yet. An error fails the read.
+	// Reading is called with each committed state that is about to be read, in the reader's goroutine. The state may
+	// hold a commit for which Committed has not been called yet. An error fails the read.
 	Reading func(Snapshot) error
 	// Committed receives the keys and entities written by a commit, before Digest changes. A nil value is a deletion.
 	Committed func(Overlay, []ChangedEntity)
@@ -440,7 +444,8 @@ type Kind struct {
 	Flags func(field string) Flags
 	// Rejects reports whether a received cell is dropped. It must give the same answer at every replica. It may be nil.
 	Rejects func(id []byte, c *Cell) bool
-	// NeedsEpoch reports whether a write is listed as a conflict, instead of being kept, if its writer had missed a renewal. It may be nil.
+	// NeedsEpoch reports whether a write is listed as a conflict, instead of being kept, if its writer had missed a
+	// renewal. It may be nil.
 	NeedsEpoch func(id []byte, c *Cell) bool
 }
 
@@ -452,8 +457,9 @@ type Flags uint32
 // Flags known to this package. The caller may define more, starting at FirstFreeFlag.
 const (
 	ListConflicts Flags = 1 << iota // list a write that loses to a concurrent one; see conflict.go
-	Lasting                         // the field is a set, whose additions outlast a deletion that has not seen them; see set.go
-	Unbounded                       // the field can be written even if its entity has reached the size limit
+	// the field is a set, whose additions outlast a deletion that has not seen them; see set.go
+	Lasting
+	Unbounded // the field can be written even if its entity has reached the size limit
 	FirstFreeFlag
 )
 

@@ -15,9 +15,9 @@ const (
 	maxRanges   = 16 // enough for 2^32 runs
 )
 
-// vectorSummary describes a vector in a size that grows only with the logarithm of restarts and departed gateways. A run that has
-// ended writes no more, so replicas nearly always agree on its entry, and a hash suffices to confirm that. Disagreement is most
-// likely about recent runs, so the ranges that one hash covers are the smaller the newer they are.
+// vectorSummary describes a vector in a size that grows only with the logarithm of restarts and departed gateways. A
+// run that has ended writes no more, so replicas nearly always agree on its entry, and a hash suffices to confirm that.
+// Disagreement is most likely about recent runs, so the ranges that one hash covers are the smaller the newer they are.
 type vectorSummary struct {
 	listed Vector     // the latest runs of each gateway that has not departed
 	ranges []runRange // the other runs, the oldest first
@@ -60,12 +60,14 @@ func (table runTable) summary(departed func(gateway.ID) bool) vectorSummary {
 
 // rangeOf returns the index of the range that a run's incarnation falls into, or len(s.ranges).
 func (s vectorSummary) rangeOf(a ReplicaID) int {
-	i, _ := slices.BinarySearchFunc(s.ranges, a.Incarnation(), func(r runRange, n uint64) int { return cmp.Compare(r.Last, n) })
+	i, _ := slices.BinarySearchFunc(s.ranges, a.Incarnation(), func(r runRange, n uint64) int {
+		return cmp.Compare(r.Last, n)
+	})
 	return i
 }
 
-// rangeHashes returns the hash that the table has for each range of s: the XOR of the hashes of its unlisted runs, with the lowest bit
-// set. The heads in pending take the place of those in the table.
+// rangeHashes returns the hash that the table has for each range of s: the XOR of the hashes of its unlisted runs, with
+// the lowest bit set. The heads in pending take the place of those in the table.
 func (s vectorSummary) rangeHashes(table runTable, pending map[ReplicaID]Head) []uint64 {
 	hashes, next := make([]uint64, len(s.ranges)+1), 0 // the last element is for the runs beyond all ranges
 	for i, r := range s.ranges {
@@ -87,7 +89,8 @@ func (s vectorSummary) rangeHashes(table runTable, pending map[ReplicaID]Head) [
 	return hashes[:len(s.ranges)]
 }
 
-// confirmedBy returns s without the hashes on which the table disagrees. The result may cover less than s, but never more.
+// confirmedBy returns s without the hashes on which the table disagrees. The result may cover less than s, but never
+// more.
 func (s vectorSummary) confirmedBy(table runTable) vectorSummary {
 	confirmed := vectorSummary{s.listed, slices.Clone(s.ranges)}
 	for i, hash := range s.rangeHashes(table, nil) {
@@ -98,8 +101,8 @@ func (s vectorSummary) confirmedBy(table runTable) vectorSummary {
 	return confirmed
 }
 
-// each calls fn with each run of the table, and the seq up to which the summarized vector covers that run. The table must have
-// confirmed s.
+// each calls fn with each run of the table, and the seq up to which the summarized vector covers that run. The table
+// must have confirmed s.
 func (s vectorSummary) each(table runTable, fn func(r *run, covered uint64)) {
 	listed, in := slices.SortedFunc(maps.Keys(s.listed), compareRuns), 0
 	for i := range table {
@@ -130,7 +133,8 @@ func (s vectorSummary) mayCover(c *Cell) bool {
 	return i < len(s.ranges) && s.ranges[i].Hash != 0
 }
 
-// expand rebuilds the summarized vector with the help of the reader's table. It omits the ranges on which the two disagree.
+// expand rebuilds the summarized vector with the help of the reader's table. It omits the ranges on which the two
+// disagree.
 func (s vectorSummary) expand(table runTable) Vector {
 	v := Vector{}
 	maps.Copy(v, s.listed)
@@ -144,8 +148,9 @@ func (s vectorSummary) expand(table runTable) Vector {
 
 // difference is what another replica may lack.
 type difference struct {
-	from  vectorSummary      // what the other replica has for certain
-	cells []dot              // for each run with cells that from does not cover: the first write that from does not cover
+	from vectorSummary // what the other replica has for certain
+	// for each run with cells that from does not cover: the first write that from does not cover
+	cells []dot
 	heads map[ReplicaID]Head // the heads that from does not cover
 }
 
@@ -163,7 +168,8 @@ func (table runTable) differenceTo(theirs vectorSummary) difference {
 	return d
 }
 
-// isCoveredBy reports whether the table provably includes all writes of the summarized vector. For pending see rangeHashes.
+// isCoveredBy reports whether the table provably includes all writes of the summarized vector. For pending see
+// rangeHashes.
 func (s vectorSummary) isCoveredBy(table runTable, pending map[ReplicaID]Head) bool {
 	for a, seq := range s.listed {
 		if table.head(a, pending).Seq < seq {

@@ -44,8 +44,8 @@ func (TestHooks) Purge(t *Tx, gone ...Ref) error {
 	return nil
 }
 
-// TxAfter returns a transaction that sees the uncommitted writes of its own group and of the group being committed. It also
-// returns the overlay that receives the transaction's writes.
+// TxAfter returns a transaction that sees the uncommitted writes of its own group and of the group being committed. It
+// also returns the overlay that receives the transaction's writes.
 func (TestHooks) TxAfter(group, committing Overlay) (*Tx, Overlay) {
 	t := &Tx{group: group, read: layered{over: committing}, mine: Overlay{}}
 	return t, t.mine
@@ -59,7 +59,8 @@ func (h TestHooks) Restart() {
 // ResetSize lets a transaction grow beyond the size that fits one part of a delta.
 func (TestHooks) ResetSize(t *Tx) { t.written = 0 }
 
-// WantsFullSync reports whether the store has requested a full sync, and whether its cells count as restored from a backup.
+// WantsFullSync reports whether the store has requested a full sync, and whether its cells count as restored from a
+// backup.
 func (h TestHooks) WantsFullSync() (requested, restored bool) {
 	return h.Store.fullSync.isRequested(), h.Store.fullSync.isRestored()
 }

@@ -38,8 +38,8 @@ type txHead struct {
 	changed bool
 }
 
-// NewTx returns a transaction on top of the given state. The transaction is never committed, and serves only to evaluate a
-// change.
+// NewTx returns a transaction on top of the given state. The transaction is never committed, and serves only to
+// evaluate a change.
 func (s *Store) NewTx(read Source) *Tx {
 	t := &Tx{schema: &s.schema}
 	t.reset()
@@ -47,8 +47,9 @@ func (s *Store) NewTx(read Source) *Tx {
 	return t
 }
 
-// DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the writes in the
-// given overlay. On success, its own writes are added to that overlay, except the state hash: later dry runs do not read it.
+// DryRun runs a transaction outside the committer and commits nothing. The transaction sees the snapshot txn plus the
+// writes in the given overlay. On success, its own writes are added to that overlay, except the state hash: later dry
+// runs do not read it.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
 	t, now := s.NewTx(txn), WallTime(s.Now())
 	t.group, t.Time, t.stampLimit = earlier, now, stampLimit(now)
@@ -85,7 +86,8 @@ func (t *Tx) reset() {
 	}
 }
 
-// emptied clears and returns m. It returns a new map if m is nil or large, because a large map stays slow to clear and iterate.
+// emptied clears and returns m. It returns a new map if m is nil or large, because a large map stays slow to clear and
+// iterate.
 func emptied[M ~map[K]V, K comparable, V any](m M) M {
 	if m == nil || len(m) > 8 {
 		return M{}
@@ -142,8 +144,8 @@ func (t *Tx) Before(r Ref) *Entity { return t.before[r] }
 // Committed returns the state before the group of transactions to which t belongs.
 func (t *Tx) Committed() Source { return t.read }
 
-// OnApplied registers fn to be called by the committer as soon as later transactions can see the writes of t. At that point the
-// writes are not durable yet.
+// OnApplied registers fn to be called by the committer as soon as later transactions can see the writes of t. At that
+// point the writes are not durable yet.
 func (t *Tx) OnApplied(fn func()) { t.applied = fn }
 
 // Touch marks an entity as changed. The transaction must read the entity before it ends.
@@ -177,7 +179,8 @@ func (t *Tx) apply(r Ref, c Cell) error {
 	return t.account(r, &c, 1)
 }
 
-// account adds a cell to the cell count, the state hash and the marks of received cells (n = 1), or removes it (n = -1).
+// account adds a cell to the cell count, the state hash and the marks of received cells (n = 1), or removes it (n =
+// -1).
 func (t *Tx) account(r Ref, c *Cell, n int) error {
 	h, err := t.head(c.Stamp.Replica)
 	if err != nil {
@@ -261,9 +264,10 @@ func (t *Tx) PutChanged(r Ref, fields map[string][]byte) error {
 	return nil
 }
 
-// NextGeneration returns the generation for creating the entity again. The result is odd, and at least the hybrid time now. Using the
-// time makes the result exceed the generation of an earlier tombstone, even if this replica has already purged that tombstone. The
-// result also exceeds the generation of every stored cell, because a thief may have written fields for a future generation.
+// NextGeneration returns the generation for creating the entity again. The result is odd, and at least the hybrid time
+// now. Using the time makes the result exceed the generation of an earlier tombstone, even if this replica has already
+// purged that tombstone. The result also exceeds the generation of every stored cell, because a thief may have written
+// fields for a future generation.
 func (e *Entity) NextGeneration(now uint64) uint64 {
 	next := max(now, 1)
 	for i := range e.Cells {
@@ -287,8 +291,8 @@ func (t *Tx) Delete(r Ref) error { return t.delete(r, nil, false) }
 // DeleteForGood is like Delete, but the tombstone is never purged.
 func (t *Tx) DeleteForGood(r Ref) error { return t.delete(r, []byte("for good"), false) }
 
-// DeleteSuspending is like Delete, but suspends the elements of the entity's lasting sets. They take the place of any elements that were
-// suspended before. The caller must call DropSuspended some day.
+// DeleteSuspending is like Delete, but suspends the elements of the entity's lasting sets. They take the place of any
+// elements that were suspended before. The caller must call DropSuspended some day.
 func (t *Tx) DeleteSuspending(r Ref) error {
 	if err := t.DropSuspended(r); err != nil {
 		return err
@@ -308,8 +312,9 @@ func (t *Tx) delete(r Ref, value []byte, suspend bool) error {
 	return t.removeLasting(r, e, suspend)
 }
 
-// Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used, except in a lasting set.
-// Write adds the overwritten cells' stamps to c.Supersedes, and keeps any stamps that the caller has put there.
+// Write stamps a cell and applies it. If c.Generation is 0, the entity's current generation is used, except in a
+// lasting set. Write adds the overwritten cells' stamps to c.Supersedes, and keeps any stamps that the caller has put
+// there.
 func (t *Tx) Write(r Ref, c Cell) error {
 	if len(c.Value) > MaxValue || len(r.ID()) > MaxID || len(c.Field) > maxField {
 		return fmt.Errorf("%s %s: value %w: at most %d bytes", r.Kind(), c.Field, ErrTooLarge, MaxValue)

@@ -8,13 +8,14 @@ import (
 )
 
 const (
-	// MaxReplicas limits the entries of one encoded vector, so that a digest fits maxDigest and a cell can hold the vector.
+	// MaxReplicas limits the entries of one encoded vector, so that a digest fits maxDigest and a cell can hold the
+	// vector.
 	MaxReplicas = 1400
 	maxDigest   = 64 << 10 // bytes
 )
 
-// Vector is a version vector: for each replica, the seq up to which all writes are known. A store's vector has an entry for every run
-// of a gateway that has ever written.
+// Vector is a version vector: for each replica, the seq up to which all writes are known. A store's vector has an entry
+// for every run of a gateway that has ever written.
 type Vector map[ReplicaID]uint64
 
 // Has reports whether the vector covers a cell.
@@ -59,8 +60,8 @@ func (v Vector) byGateway() (gateways [][]ReplicaID) {
 	return gateways
 }
 
-// latest returns at most limit entries of v, and at most perGateway of one gateway. It takes the last run of every gateway first, then
-// the run before the last, and so on.
+// latest returns at most limit entries of v, and at most perGateway of one gateway. It takes the last run of every
+// gateway first, then the run before the last, and so on.
 func (v Vector) latest(perGateway, limit int) Vector {
 	gateways, some := v.byGateway(), Vector{}
 	for back := 1; back <= perGateway && len(some) < min(limit, len(v)); back++ {
@@ -138,8 +139,8 @@ func (v Vector) MayOmit(a ReplicaID) bool {
 	return true
 }
 
-// wireDigest is a digest in CBOR. Equal vectors do not imply equal states, because a replica may have cells that its vector does not
-// cover yet. The state hash detects that difference.
+// wireDigest is a digest in CBOR. Equal vectors do not imply equal states, because a replica may have cells that its
+// vector does not cover yet. The state hash detects that difference.
 type wireDigest struct {
 	Vector    wireSummary  `cbor:"1,keyasint"`
 	StateHash uint64       `cbor:"2,keyasint"`
@@ -167,10 +168,12 @@ func decodeDigest(b []byte) (v vectorSummary, epochs epochSummary, err error) {
 	return v, w.Epochs, err
 }
 
-// Digest returns a summary of the version vector, and the state hash: equal bytes mean equal contents. The slice must not be modified.
+// Digest returns a summary of the version vector, and the state hash: equal bytes mean equal contents. The slice must
+// not be modified.
 func (s *Store) Digest() []byte { return *s.digest.Load() }
 
-// compare calls fn with the summary in another replica's digest, and with the heads of a snapshot; see publishedRuns.view.
+// compare calls fn with the summary in another replica's digest, and with the heads of a snapshot; see
+// publishedRuns.view.
 func (s *Store) compare(txn Snapshot, digest []byte, fn func(theirs vectorSummary, ours runTable)) error {
 	theirs, _, err := decodeDigest(digest)
 	if err != nil {
@@ -179,8 +182,9 @@ func (s *Store) compare(txn Snapshot, digest []byte, fn func(theirs vectorSummar
 	return s.runs.view(txn, func(ours runTable) { fn(theirs, ours) })
 }
 
-// ExpandDigest returns the version vector of the replica that has the given digest. The result lacks ranges of ended runs on which
-// the two replicas disagree. Empty input is the digest of an empty store. For a malformed digest the error wraps ErrInvalidPart.
+// ExpandDigest returns the version vector of the replica that has the given digest. The result lacks ranges of ended
+// runs on which the two replicas disagree. Empty input is the digest of an empty store. For a malformed digest the
+// error wraps ErrInvalidPart.
 func (s *Store) ExpandDigest(digest []byte) (v Vector, err error) {
 	err = s.View(func(txn Snapshot) error {
 		return s.compare(txn, digest, func(theirs vectorSummary, ours runTable) { v = theirs.expand(ours) })
@@ -188,8 +192,8 @@ func (s *Store) ExpandDigest(digest []byte) (v Vector, err error) {
 	return v, err
 }
 
-// Coverage returns a function that reports whether an earlier digest of this store covers a stored cell. It is cheaper than
-// ExpandDigest, and may also return true for a cell of an ended run that no vector covers yet.
+// Coverage returns a function that reports whether an earlier digest of this store covers a stored cell. It is cheaper
+// than ExpandDigest, and may also return true for a cell of an ended run that no vector covers yet.
 func (s *Store) Coverage(digest []byte) (covers func(*Cell) bool, err error) {
 	var v vectorSummary
 	err = s.View(func(txn Snapshot) error {
@@ -198,8 +202,8 @@ func (s *Store) Coverage(digest []byte) (covers func(*Cell) bool, err error) {
 	return v.mayCover, err
 }
 
-// EachMissing is like [EachDot] for the cells that the replica with the given digest may lack, the oldest run first. For a malformed
-// digest the error wraps ErrInvalidPart.
+// EachMissing is like [EachDot] for the cells that the replica with the given digest may lack, the oldest run first.
+// For a malformed digest the error wraps ErrInvalidPart.
 func (s *Store) EachMissing(txn Snapshot, digest []byte, fn func(r Ref, e *Entity, c *Cell) bool) error {
 	var missing difference
 	err := s.compare(txn, digest, func(theirs vectorSummary, ours runTable) { missing = ours.differenceTo(theirs) })

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lockDir takes Badger's directory lock, which excludes other processes until unlock is called. It does not wait; ok is false if
-// another process has the lock.
+// lockDir takes Badger's directory lock, which excludes other processes until unlock is called. It does not wait; ok is
+// false if another process has the lock.
 func lockDir(dir string) (unlock func(), ok bool) {
 	f, err := os.Open(dir)
 	if err != nil {
@@ -20,7 +20,8 @@ func lockDir(dir string) (unlock func(), ok bool) {
 		return nil, false
 	}
 	return func() {
-		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN) // Close alone would not unlock if a forked child still has the descriptor
+		// Close alone would not unlock if a forked child still has the descriptor
+		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN)
 		_ = f.Close()
 	}, true
 }

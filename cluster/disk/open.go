@@ -1,7 +1,7 @@
 // Package disk opens a Badger database, after checking that its files are intact and that the volume has free space.
 //
-// Badger does not report every damaged file, or a lack of space, as an error. Open therefore checks the files and the volume
-// first. A Volume then reports when to stop writing, early enough to leave space for Badger's background writes.
+// Badger does not report every damaged file, or a lack of space, as an error. Open therefore checks the files and the
+// volume first. A Volume then reports when to stop writing, early enough to leave space for Badger's background writes.
 package disk
 
 import (
@@ -24,10 +24,12 @@ import (
 // closeTimeout limits the wait for Badger's Close, which has no timeout of its own.
 const closeTimeout = 10 * time.Second
 
-// Open opens the database in dir, and creates the directory if it is missing. If dir is empty, everything is kept in memory. The
-// measure function returns the free and total bytes of the volume; nil means [Measure]. Errors: *InUseError, *DamageError, and
-// *ReadOnlyError if the volume is too full to open the database.
-func Open(dir string, measure func(string) (free, total uint64, err error), log *slog.Logger) (*badger.DB, *Volume, error) {
+// Open opens the database in dir, and creates the directory if it is missing. If dir is empty, everything is kept in
+// memory. The measure function returns the free and total bytes of the volume; nil means [Measure]. Errors:
+// *InUseError, *DamageError, and *ReadOnlyError if the volume is too full to open the database.
+func Open(
+	dir string, measure func(string) (free, total uint64, err error), log *slog.Logger,
+) (*badger.DB, *Volume, error) {
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, nil, &DamageError{Dir: dir, Err: err}
@@ -104,8 +106,8 @@ func damageError(dir string, err error) error {
 	return e
 }
 
-// Close closes the database in dir. If there is not enough disk space for that, it leaves the database open: all acknowledged
-// writes are in the logs, which the next Open replays as after a crash.
+// Close closes the database in dir. If there is not enough disk space for that, it leaves the database open: all
+// acknowledged writes are in the logs, which the next Open replays as after a crash.
 func (v *Volume) Close(db *badger.DB, dir string) error {
 	v.compactor.stop() // outside the timeout: on a slow disk this can exceed closeTimeout
 	done := make(chan error, 1)
@@ -126,14 +128,15 @@ func (v *Volume) Close(db *badger.DB, dir string) error {
 func (v *Volume) close(db *badger.DB, dir string) error {
 	if !v.freeForClose() {
 		free, _, _ := v.measure(dir)
-		v.log.Warn("not enough disk space to close the store; its logs are replayed at the next start", "free", free, "dir", dir)
+		v.log.Warn("not enough disk space to close the store; its logs are replayed at the next start",
+			"free", free, "dir", dir)
 		return nil
 	}
 	return db.Close()
 }
 
-// options sizes Badger for a gateway. Uncompressed tables are read directly from the page cache, so Badger's caches, each of
-// which runs a ticker, are not needed.
+// options sizes Badger for a gateway. Uncompressed tables are read directly from the page cache, so Badger's caches,
+// each of which runs a ticker, are not needed.
 func options(dir string, log *slog.Logger) badger.Options {
 	o := badger.DefaultOptions(dir)
 	if strconv.IntSize == 32 {
@@ -185,8 +188,8 @@ func (badgerLog) Debugf(string, ...any) {}
 
 // removeEmptyLogs removes Badger's zero-length log files. The caller must hold the directory lock.
 //
-// A crash can leave such a file, and Badger then refuses to open the database (dgraph-io/badger#2207). An empty log holds no
-// acknowledged write.
+// A crash can leave such a file, and Badger then refuses to open the database (dgraph-io/badger#2207). An empty log
+// holds no acknowledged write.
 func removeEmptyLogs(dir string) {
 	files, err := os.ReadDir(dir)
 	if err != nil {

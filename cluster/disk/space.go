@@ -19,8 +19,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Badger needs free space for its background work, and also to open and close the database. So writes are refused while that space
-// is still free. A preallocated ballast file is shrunk if opening or closing needs more space than is free.
+// Badger needs free space for its background work, and also to open and close the database. So writes are refused while
+// that space is still free. A preallocated ballast file is shrunk if opening or closing needs more space than is free.
 //
 //	free space   0 ────── minFree ── resumeFree ──────
 //	writes         refused        unchanged     accepted
@@ -44,10 +44,11 @@ type Room struct {
 	Needed   uint64 // free bytes required before writes are accepted again
 }
 
-// Volume monitors the free space for a store's directory. Room, Refusal and ReadOnly are safe for concurrent use; the other
-// methods are not.
+// Volume monitors the free space for a store's directory. Room, Refusal and ReadOnly are safe for concurrent use; the
+// other methods are not.
 type Volume struct {
-	dir                 string // empty if the store is in memory or cannot be measured; such a volume never counts as full
+	// empty if the store is in memory or cannot be measured; such a volume never counts as full
+	dir                 string
 	log                 *slog.Logger
 	measure             func(dir string) (free, total uint64, err error)
 	minFree, resumeFree uint64
@@ -83,13 +84,14 @@ func limitsOf(total uint64) (minFree, ballast uint64) {
 	return min(maxMinFree, total/4), min(total/50, maxBallast)
 }
 
-// nextReadOnly returns the read-only state after a measurement. Between minFree and resumeFree the state does not change.
+// nextReadOnly returns the read-only state after a measurement. Between minFree and resumeFree the state does not
+// change.
 func nextReadOnly(was bool, free, minFree, resumeFree uint64) bool {
 	return free < minFree || (was && free < resumeFree)
 }
 
-// Check measures the free space, and returns a *ReadOnlyError if writes must be refused. Otherwise it starts a background
-// compaction if one is due. It must be called before each write, and when NextCheck fires.
+// Check measures the free space, and returns a *ReadOnlyError if writes must be refused. Otherwise it starts a
+// background compaction if one is due. It must be called before each write, and when NextCheck fires.
 func (v *Volume) Check() error {
 	err := v.checkSpace()
 	if err == nil {
@@ -134,8 +136,8 @@ func (v *Volume) checkSpace() error {
 	return v.Refusal()
 }
 
-// spare returns how much of the free space, as of the last Check, a compaction may use. The rest is reserved for one log and its
-// table.
+// spare returns how much of the free space, as of the last Check, a compaction may use. The rest is reserved for one
+// log and its table.
 func (v *Volume) spare() uint64 {
 	if v.dir == "" {
 		return math.MaxUint64
@@ -169,8 +171,8 @@ func (v *Volume) GrowBallast() {
 	}
 }
 
-// freeForOpen shrinks the ballast file until there is enough free space to open the database. Afterwards, restoreBallast gives the
-// unused space back to the ballast.
+// freeForOpen shrinks the ballast file until there is enough free space to open the database. Afterwards,
+// restoreBallast gives the unused space back to the ballast.
 func (v *Volume) freeForOpen() error {
 	if v.dir == "" {
 		return nil
@@ -202,7 +204,8 @@ func (v *Volume) restoreBallast(had uint64) {
 	}
 }
 
-// freeForClose shrinks the ballast by what closing needs, and reports whether there is room to write the logs to tables.
+// freeForClose shrinks the ballast by what closing needs, and reports whether there is room to write the logs to
+// tables.
 func (v *Volume) freeForClose() bool {
 	if v.dir == "" {
 		return true
@@ -264,15 +267,17 @@ func MinFree(total uint64) uint64 {
 }
 
 const (
-	logSize       = 8 << 20          // bytes of a full log, which Badger then writes to one table of level 0
-	maxNewTables  = 2                // level-0 tables that are never worth a compaction
-	manyNewTables = 10               // level-0 tables at which a compaction is due in any store, and writes need room for it
-	burstTables   = 32               // level-0 tables at which a compaction starts even during a burst of writes
-	stallTables   = 2 * burstTables  // level-0 tables at which Badger stops writing
-	overdueTables = stallTables - 4  // level-0 tables at which Open could stall, because it adds a table for each log
-	burstSpare    = 4                // a compaction waits only with this many times the space it needs; the burst uses up space
-	burstPause    = 5 * time.Second  // a burst of writes has ended when no log has filled for this long
-	compactRetry  = 10 * time.Second // delay before a failed compaction is retried
+	logSize      = 8 << 20 // bytes of a full log, which Badger then writes to one table of level 0
+	maxNewTables = 2       // level-0 tables that are never worth a compaction
+	// level-0 tables at which a compaction is due in any store, and writes need room for it
+	manyNewTables = 10
+	burstTables   = 32              // level-0 tables at which a compaction starts even during a burst of writes
+	stallTables   = 2 * burstTables // level-0 tables at which Badger stops writing
+	overdueTables = stallTables - 4 // level-0 tables at which Open could stall, because it adds a table for each log
+	// a compaction waits only with this many times the space it needs; the burst uses up space
+	burstSpare   = 4
+	burstPause   = 5 * time.Second  // a burst of writes has ended when no log has filled for this long
+	compactRetry = 10 * time.Second // delay before a failed compaction is retried
 )
 
 // compactor compacts Badger's tables on demand. It replaces Badger's own compactors, which poll 40 times a second.
@@ -307,10 +312,10 @@ func (c *compactor) isDue() bool {
 	return compactionDue(levels[0].NumTables, compacted, c.spare())
 }
 
-// compactionDue reports whether to compact a store with that many tables of level 0, and that many bytes in its other tables. A
-// compaction rewrites all tables. So it waits until the logs of the new tables add up to the size of the other tables, which keeps
-// its cost in proportion to what was written. It does not wait if reads have to search many tables, or if the spare bytes of the
-// volume may get too few.
+// compactionDue reports whether to compact a store with that many tables of level 0, and that many bytes in its other
+// tables. A compaction rewrites all tables. So it waits until the logs of the new tables add up to the size of the
+// other tables, which keeps its cost in proportion to what was written. It does not wait if reads have to search many
+// tables, or if the spare bytes of the volume may get too few.
 func compactionDue(newTables int, compacted, spare uint64) bool {
 	if newTables <= maxNewTables {
 		return false
@@ -329,9 +334,9 @@ func (c *compactor) room() (bytes uint64) {
 	return bytes
 }
 
-// awaitEndOfBurst postpones a compaction while logs fill in quick succession, as when a gateway joins a large cluster. A compaction
-// rewrites all tables, and begins again for each table that has been added meanwhile. The wait ends early if space may get short. The
-// result is false if ctx has ended.
+// awaitEndOfBurst postpones a compaction while logs fill in quick succession, as when a gateway joins a large cluster.
+// A compaction rewrites all tables, and begins again for each table that has been added meanwhile. The wait ends early
+// if space may get short. The result is false if ctx has ended.
 func (c *compactor) awaitEndOfBurst(ctx context.Context) bool {
 	pause := time.NewTimer(burstPause)
 	defer pause.Stop()
@@ -352,8 +357,8 @@ func (c *compactor) awaitEndOfBurst(ctx context.Context) bool {
 	}
 }
 
-// compact rewrites all tables. Meanwhile both the old and the new tables are mapped into memory, so it first returns the garbage of
-// the preceding writes to the operating system.
+// compact rewrites all tables. Meanwhile both the old and the new tables are mapped into memory, so it first returns
+// the garbage of the preceding writes to the operating system.
 func (c *compactor) compact() error {
 	debug.FreeOSMemory()
 	return c.db.Flatten(1)

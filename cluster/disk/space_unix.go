@@ -16,7 +16,8 @@ func Measure(dir string) (free, total uint64, err error) {
 		return 0, 0, &fs.PathError{Op: "statfs", Path: dir, Err: err}
 	}
 	size := uint64(st.Bsize)
-	return uint64(max(st.Bavail, 0)) * size, st.Blocks * size, nil // on FreeBSD Bavail is negative while root's reserve is in use
+	// on FreeBSD Bavail is negative while root's reserve is in use
+	return uint64(max(st.Bavail, 0)) * size, st.Blocks * size, nil
 }
 
 // blocksOf returns the bytes that a file takes on the disk.

@@ -16,8 +16,8 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 )
 
-// verify checks Badger's files before Badger opens them, since Badger does not report all damage as an error. It changes
-// nothing. The error is a *DamageError. The caller must hold the directory lock.
+// verify checks Badger's files before Badger opens them, since Badger does not report all damage as an error. It
+// changes nothing. The error is a *DamageError. The caller must hold the directory lock.
 func verify(dir string) error {
 	if err := verifyFiles(dir); err != nil {
 		return err
@@ -76,7 +76,8 @@ func verifyTables(dir string) error {
 	}
 	if info, err := f.Stat(); err == nil && info.Size() > end {
 		if file := unlistedTable(dir, m); file != "" {
-			err := fmt.Errorf("truncated at byte %d: it does not list %s, which holds the only copy of some data", end, file)
+			err := fmt.Errorf("truncated at byte %d: it does not list %s, which holds the only copy of some data",
+				end, file)
 			return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 		}
 	}
@@ -98,13 +99,13 @@ func verifyEmpty(dir string) error {
 	return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 }
 
-// unlistedTable returns the name of a table that is missing from the manifest and holds entries that no other file has, or "" if
-// there is none.
+// unlistedTable returns the name of a table that is missing from the manifest and holds entries that no other file has,
+// or "" if there is none.
 //
-// A crash between writing a table and updating the manifest also leaves an unlisted table. That is harmless, because the table's
-// data exists elsewhere. The table's highest entry version tells the cases apart. If a compaction wrote the table, that version does
-// not exceed the highest version in the listed tables. If a flush of the log wrote it, that version is at least the first version in
-// the log.
+// A crash between writing a table and updating the manifest also leaves an unlisted table. That is harmless, because
+// the table's data exists elsewhere. The table's highest entry version tells the cases apart. If a compaction wrote the
+// table, that version does not exceed the highest version in the listed tables. If a flush of the log wrote it, that
+// version is at least the first version in the log.
 func unlistedTable(dir string, m badger.Manifest) string {
 	var named uint64
 	for id, t := range m.Tables {
@@ -159,8 +160,8 @@ func verifyTable(path string, c badgeroptions.CompressionType) error {
 
 var errDamagedTable = errors.New("damaged or incomplete")
 
-// footerFits reports whether a table is long enough for its last two parts, the index and the index's checksum. Each part is
-// followed by its length, in four bytes.
+// footerFits reports whether a table is long enough for its last two parts, the index and the index's checksum. Each
+// part is followed by its length, in four bytes.
 func footerFits(table []byte) bool {
 	for range 2 {
 		end := len(table) - 4
@@ -237,9 +238,10 @@ func cutEntry(b []byte) (size int, meta byte, version uint64) {
 	return end + 4, b[0], version
 }
 
-// verifyLog reports whether a log is undamaged, and returns the offset at which its readable entries end. A log that a crash has cut
-// short counts as undamaged. Badger writes a transaction only after the previous one is on disk, so a crash can tear only the last
-// transaction. The log is therefore damaged if an entry of a later transaction follows unreadable bytes.
+// verifyLog reports whether a log is undamaged, and returns the offset at which its readable entries end. A log that a
+// crash has cut short counts as undamaged. Badger writes a transaction only after the previous one is on disk, so a
+// crash can tear only the last transaction. The log is therefore damaged if an entry of a later transaction follows
+// unreadable bytes.
 func verifyLog(b []byte) (at int, ok bool) {
 	at = logHeader
 	var torn uint64 // version of the transaction that a crash may have cut off; 0 if unknown

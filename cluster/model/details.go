@@ -32,8 +32,8 @@ const (
 // MaxNote is the maximum length of a note in bytes.
 const MaxNote = 1024
 
-// Details are the optional fields of a device. Each is one cell with human-readable text, except Tags and Expires, which
-// are sets. After concurrent writes Expires has several elements, and the earliest applies.
+// Details are the optional fields of a device. Each is one cell with human-readable text, except Tags and Expires,
+// which are sets. After concurrent writes Expires has several elements, and the earliest applies.
 type Details struct {
 	Note           string    // one printable line
 	Expires        time.Time // time from which the device is refused, to the second; zero means never
@@ -54,7 +54,8 @@ func (d *Device) IsAlwaysOn() bool {
 // ExpiredAt reports whether the device has expired at now.
 func (d Details) ExpiredAt(now time.Time) bool { return !d.Expires.IsZero() && !now.Before(d.Expires) }
 
-// detail converts one field of Details to and from text. The empty text means the zero value, and is never passed to parse.
+// detail converts one field of Details to and from text. The empty text means the zero value, and is never passed to
+// parse.
 type detail struct {
 	text  func(Details) string
 	parse func(*Details, string) error
@@ -191,7 +192,8 @@ func (e *DetailError) Unwrap() error {
 	return fault.New(fault.Invalid, fault.From(e.Err).Hint, e.Error(), nil)
 }
 
-// NormalDetails normalizes detail texts to the form of [Details.Texts], or returns a *DetailError. Empty texts are kept.
+// NormalDetails normalizes detail texts to the form of [Details.Texts], or returns a *DetailError. Empty texts are
+// kept.
 func NormalDetails(texts map[string]string) (map[string]string, error) {
 	normal := maps.Clone(texts)
 	for name, text := range texts {
@@ -281,8 +283,8 @@ const maxTagRoles = 256
 // assigningRoles are the roles that can change the tags of a device at all.
 var assigningRoles = []string{RoleAdmin, "operator"}
 
-// ParseTagRoles reads which roles may assign which tags: TAG=ROLE[+ROLE], separated by commas or white space. It returns
-// the roles by tag. Administrators may assign every tag, whether they are listed or not.
+// ParseTagRoles reads which roles may assign which tags: TAG=ROLE[+ROLE], separated by commas or white space. It
+// returns the roles by tag. Administrators may assign every tag, whether they are listed or not.
 func ParseTagRoles(s string) (map[string][]string, error) {
 	all := map[string][]string{}
 	for _, entry := range SplitList(s) {

@@ -26,23 +26,24 @@ type Device struct {
 	PresharedKey Key             // zero: none
 	Enabled      bool            // nothing refuses the device, except perhaps its expiry
 	Disabled     bool            // somebody has disabled the device itself; a device can be refused without that
-	Blocked      bool            // Disabled, because an earlier device with its identity or key was removed while restricted
-	Created      time.Time       // to the millisecond
-	RuleID       string          // identifies the device in rules; "" if no rule has ever named it
-	Enrolment    Enrolment
+	// Disabled, because an earlier device with its identity or key was removed while restricted
+	Blocked   bool
+	Created   time.Time // to the millisecond
+	RuleID    string    // identifies the device in rules; "" if no rule has ever named it
+	Enrolment Enrolment
 	Details
 }
 
-// AsEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from d only in what
-// can limit a device's access.
+// AsEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from
+// d only in what can limit a device's access.
 func (d Device) AsEnrolled() Device {
 	d.Tags, d.Owner, d.OwnerID, d.RuleID = d.Enrolment.Tags, "", "", ""
 	d.DownloadLimit, d.UploadLimit = 0, 0
 	return d
 }
 
-// ChangedSinceEnrolment reports whether a device with an identity has other tags than its enrol key gave it, an owner, a speed limit or
-// rules of its own. Its machine would be rid of these by enrolling again.
+// ChangedSinceEnrolment reports whether a device with an identity has other tags than its enrol key gave it, an owner,
+// a speed limit or rules of its own. Its machine would be rid of these by enrolling again.
 func (d Device) ChangedSinceEnrolment() bool {
 	fresh := d.AsEnrolled()
 	return d.Enrolment.Identity != "" && (fresh.Details != d.Details || fresh.RuleID != d.RuleID)
@@ -50,15 +51,17 @@ func (d Device) ChangedSinceEnrolment() bool {
 
 // LastRoute is where a connected device was last heard.
 type LastRoute struct {
-	Endpoint  netip.AddrPort `cbor:"1,keyasint"` // the device's address, as the entry gateway sees it
-	Local     netip.Addr     `cbor:"2,keyasint"` // the address that the device sends to; invalid: unknown
-	Entry     gateway.ID     `cbor:"3,keyasint"` // the gateway that the device sends to; zero for a route from a backup
-	Handshake time.Time      `cbor:"4,keyasint"` // once stored, it lags behind the device's last handshake by up to an hour
+	Endpoint netip.AddrPort `cbor:"1,keyasint"` // the device's address, as the entry gateway sees it
+	Local    netip.Addr     `cbor:"2,keyasint"` // the address that the device sends to; invalid: unknown
+	Entry    gateway.ID     `cbor:"3,keyasint"` // the gateway that the device sends to; zero for a route from a backup
+	// once stored, it lags behind the device's last handshake by up to an hour
+	Handshake time.Time `cbor:"4,keyasint"`
 }
 
 // Contact is what a gateway stores about a device's handshakes, on its own disk only. The zero value changes nothing.
 type Contact struct {
-	Received Received  // for recognizing replayed initiations after a restart; ignored unless it supersedes the stored value
+	// for recognizing replayed initiations after a restart; ignored unless it supersedes the stored value
+	Received Received
 	Route    LastRoute // for reaching the device after a restart; ignored if its endpoint is invalid
 	Ended    bool      // the device's session has ended, so the stored route is deleted
 }
@@ -71,7 +74,8 @@ type DeviceRecord struct {
 	NetworksSince uint64      // hybrid time at which Networks was written
 }
 
-// CompareNames orders names as people expect: digits compare as numbers, so br2 precedes br10. Only equal names compare equal.
+// CompareNames orders names as people expect: digits compare as numbers, so br2 precedes br10. Only equal names compare
+// equal.
 func CompareNames(a, b string) int {
 	for x, y := a, b; x != "" || y != ""; {
 		m, n := leadingDigits(x), leadingDigits(y)

@@ -14,20 +14,23 @@ import (
 // MaxBackups is the maximum number of backup gateways in a configuration file.
 const MaxBackups = 3
 
-// DeviceFile describes the last WireGuard configuration file generated for a device, without secrets. The device does not
-// necessarily use that file. The zero value means that none was recorded.
+// DeviceFile describes the last WireGuard configuration file generated for a device, without secrets. The device does
+// not necessarily use that file. The zero value means that none was recorded.
 type DeviceFile struct {
-	ClusterKey Key             `cbor:"1,keyasint"`           // public half of the cluster's WireGuard key
-	Endpoint   string          `cbor:"2,keyasint"`           // host:port of the cluster's peer; "": unknown, as after an import
-	Gateway    gateway.ID      `cbor:"3,keyasint"`           // gateway at Endpoint; zero if none, as for a virtual address
-	Backups    []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
+	ClusterKey Key `cbor:"1,keyasint"` // public half of the cluster's WireGuard key
+	// host:port of the cluster's peer; "": unknown, as after an import
+	Endpoint string `cbor:"2,keyasint"`
+	// gateway at Endpoint; zero if none, as for a virtual address
+	Gateway gateway.ID      `cbor:"3,keyasint"`
+	Backups []BackupGateway `cbor:"4,keyasint,omitempty"` // at most MaxBackups
 
 	// Options chosen by the administrator.
 	AllowedIPs []netip.Prefix `cbor:"5,keyasint,omitempty"` // if empty, the setting device-allowed-ips applies
 	MTU        int            `cbor:"6,keyasint,omitempty"` // in bytes; if 0, the setting device-mtu applies
 	IPv4Only   bool           `cbor:"7,keyasint,omitempty"`
 	NoBackups  bool           `cbor:"8,keyasint,omitempty"`
-	DNS        string         `cbor:"9,keyasint,omitempty"` // in the syntax of ParseDNS; if empty, the setting device-dns applies
+	// in the syntax of ParseDNS; if empty, the setting device-dns applies
+	DNS string `cbor:"9,keyasint,omitempty"`
 	// AllowCluster adds the pool and all networks to AllowedIPs.
 	AllowCluster bool `cbor:"10,keyasint,omitempty"`
 
@@ -40,33 +43,36 @@ type DeviceFile struct {
 	// Settings is a hash of the cluster settings from which the DNS and MTU lines were derived, or 0 if none were used.
 	Settings uint64 `cbor:"13,keyasint,omitempty"`
 
-	// Renewed is set if this file replaced an earlier file that has the same device key but lists different backup gateways. The
-	// device may still be using the earlier file.
+	// Renewed is set if this file replaced an earlier file that has the same device key but lists different backup
+	// gateways. The device may still be using the earlier file.
 	Renewed bool `cbor:"14,keyasint,omitempty"`
 
-	// OtherPort says that an administrator gave Endpoint a port other than the gateway-port of that time, as for a port forward.
+	// OtherPort says that an administrator gave Endpoint a port other than the gateway-port of that time, as for a port
+	// forward.
 	OtherPort bool `cbor:"15,keyasint,omitempty"`
 
-	// Kind names the kind of client that the file was written for, as in the flag --for; "": unknown. It is replicated unchecked.
-	// It reads as "" while Client is set.
+	// Kind names the kind of client that the file was written for, as in the flag --for; "": unknown. It is replicated
+	// unchecked. It reads as "" while Client is set.
 	Kind string `cbor:"16,keyasint,omitempty"`
 
 	// AtPublicName says that Endpoint is the cluster's public name, which leads to the gateways' own addresses.
 	AtPublicName bool `cbor:"17,keyasint,omitempty"`
 
-	// RouteSetting is a hash of the setting device-allowed-ips from which the file's allowed IPs were derived. It is 0 if the setting
-	// was empty, or if the file has allowed IPs of its own.
+	// RouteSetting is a hash of the setting device-allowed-ips from which the file's allowed IPs were derived. It is 0
+	// if the setting was empty, or if the file has allowed IPs of its own.
 	RouteSetting uint64 `cbor:"18,keyasint,omitempty"`
 
 	// DefaultDNS says that the file names the gateways' resolver only because it routes everything through the tunnel.
 	DefaultDNS bool `cbor:"19,keyasint,omitempty"`
 
-	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded, the key in
-	// its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored with the file.
+	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded,
+	// the key in its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored
+	// with the file.
 	KeyInUse Key `cbor:"-"`
 
-	// Client is what the device's client program has reported, or nil if the device uses its configuration file. If Client is
-	// set, Backups holds the client's backup gateways. SetClients writes this field, and SetDeviceFile clears it.
+	// Client is what the device's client program has reported, or nil if the device uses its configuration file. If
+	// Client is set, Backups holds the client's backup gateways. SetClients writes this field, and SetDeviceFile clears
+	// it.
 	Client *Client `cbor:"-"`
 }
 
@@ -84,7 +90,8 @@ func (f DeviceFile) Names(n gateway.ID) bool {
 // maxDNS limits the entries of a file's DNS line.
 const maxDNS = 16
 
-// searchDomain matches a search domain. The last label must begin with a letter, so that a mistyped address does not match.
+// searchDomain matches a search domain. The last label must begin with a letter, so that a mistyped address does not
+// match.
 var searchDomain = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
 
 // ParseDNS reads at most 16 addresses of resolvers and search domains, separated by commas or spaces. "none" is the
@@ -108,8 +115,8 @@ func ParseDNS(s string) ([]string, error) {
 // allowCluster is the keyword in allowed IPs for the pool and all networks behind gateways and devices.
 const allowCluster = "cluster"
 
-// ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes and addresses, and perhaps the word "cluster",
-// separated by white space or commas.
+// ParseAllowedIPs reads the setting device-allowed-ips: at most 1024 prefixes and addresses, and perhaps the word
+// "cluster", separated by white space or commas.
 func ParseAllowedIPs(s string) (prefixes []netip.Prefix, cluster bool, err error) {
 	words := SplitList(s)
 	others := filter(words, func(word string) bool { return word != allowCluster })
@@ -124,18 +131,22 @@ func checkAllowedIPs(s string) error {
 	return nil
 }
 
-// Client describes the client program on a device, which tracks the cluster's configuration. Its strings are single printable
-// lines.
+// Client describes the client program on a device, which tracks the cluster's configuration. Its strings are single
+// printable lines.
 type Client struct {
-	Version  string          `cbor:"1,keyasint,omitempty"`
-	OS       string          `cbor:"2,keyasint,omitempty"`
-	Hostname string          `cbor:"3,keyasint,omitempty"`
-	Backups  []BackupGateway `cbor:"4,keyasint,omitempty"` // backup gateways in the last configuration that the client acknowledged
-	Assigned string          `cbor:"5,keyasint,omitempty"` // name of the only gateway to which the client's preferred endpoint leads, or ""
-	Degraded string          `cbor:"7,keyasint,omitempty"` // why the device's programs cannot use the tunnel, or ""
-	FileKey  string          `cbor:"8,keyasint,omitempty"` // the beginning of the cluster's key in base64 with which the device starts at each boot, or ""
-	// Endpoints are the gateways' endpoints in the configurations that the client has acknowledged. The list is empty if that is not
-	// known, or if the client also has an endpoint that belongs to no single gateway, such as the cluster's public name.
+	Version  string `cbor:"1,keyasint,omitempty"`
+	OS       string `cbor:"2,keyasint,omitempty"`
+	Hostname string `cbor:"3,keyasint,omitempty"`
+	// backup gateways in the last configuration that the client acknowledged
+	Backups []BackupGateway `cbor:"4,keyasint,omitempty"`
+	// name of the only gateway to which the client's preferred endpoint leads, or ""
+	Assigned string `cbor:"5,keyasint,omitempty"`
+	Degraded string `cbor:"7,keyasint,omitempty"` // why the device's programs cannot use the tunnel, or ""
+	// the beginning of the cluster's key in base64 with which the device starts at each boot, or ""
+	FileKey string `cbor:"8,keyasint,omitempty"`
+	// Endpoints are the gateways' endpoints in the configurations that the client has acknowledged. The list is empty
+	// if that is not known, or if the client also has an endpoint that belongs to no single gateway, such as the
+	// cluster's public name.
 	Endpoints []EndpointHash `cbor:"6,keyasint,omitempty"`
 }
 

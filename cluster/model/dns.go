@@ -77,7 +77,8 @@ func parseOwnDomain(s string) (string, error) {
 	domain, err := ParseDomain(s)
 	switch last := domain[strings.LastIndex(domain, ".")+1:]; last {
 	case "local", "localhost", "invalid", "onion": // RFC 6761, 6762, 7686
-		return "", fmt.Errorf("many devices do not send DNS queries for .%s; use a domain such as %s", last, DefaultDNSDomain)
+		return "", fmt.Errorf("many devices do not send DNS queries for .%s; use a domain such as %s",
+			last, DefaultDNSDomain)
 	}
 	return domain, err
 }

@@ -1,6 +1,6 @@
-// Package model has the types of the cluster's configuration, with their parsers and checks. It does no I/O and knows no CRDT, so
-// packages that only reason about devices and gateways need not import the store. Package cluster stores and replicates these
-// types, and has the checks that depend on what is stored.
+// Package model has the types of the cluster's configuration, with their parsers and checks. It does no I/O and knows
+// no CRDT, so packages that only reason about devices and gateways need not import the store. Package cluster stores
+// and replicates these types, and has the checks that depend on what is stored.
 //
 //	key.go, name.go                      keys and names
 //	device.go, details.go                a device; the fields that an administrator sets as text

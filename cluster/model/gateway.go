@@ -10,8 +10,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Gateway is a gateway's record: what it reports about itself, and what an administrator may change from any gateway. Each field
-// is replicated separately.
+// Gateway is a gateway's record: what it reports about itself, and what an administrator may change from any gateway.
+// Each field is replicated separately.
 type Gateway struct {
 	Node     gateway.ID
 	Name     string
@@ -29,8 +29,9 @@ type Gateway struct {
 
 	WireGuard Key // public gateway key, used for its backup peer in configuration files; zero: none
 
-	Admin     string         // URL of the gateway's web page; empty if it has none
-	AdminURL  string         // URL of the web page at a reverse proxy or at a container's host; empty if Admin is the only URL
+	Admin string // URL of the gateway's web page; empty if it has none
+	// URL of the web page at a reverse proxy or at a container's host; empty if Admin is the only URL
+	AdminURL  string
 	Dataplane string         // data plane in use; "": not reported
 	Virtual   []netip.Addr   // virtual addresses that it shares with other gateways
 	Further   []netip.Addr   // host addresses other than Mesh; the rules protect the gateway's ports at these too
@@ -45,13 +46,14 @@ type Gateway struct {
 	// NoNAT lists the source prefixes that the host never masquerades, whatever the destination.
 	NoNAT []netip.Prefix
 
-	// TCP is the address at which devices reach the gateway's device port. It is HOST:PORT, or :PORT to use the host in the
-	// Public field, or TCPOff. If it is empty, the address in the Public field is used.
+	// TCP is the address at which devices reach the gateway's device port. It is HOST:PORT, or :PORT to use the host in
+	// the Public field, or TCPOff. If it is empty, the address in the Public field is used.
 	TCP string
 
 	Ephemeral bool // the gateway's data directory is not persistent
 
-	Left bool // the gateway has left the cluster or was removed, and its name is free; not stored, and set only in lists
+	// the gateway has left the cluster or was removed, and its name is free; not stored, and set only in lists
+	Left bool
 }
 
 // TCPOff is the value of Gateway.TCP for a gateway without a device port.
@@ -74,14 +76,16 @@ func (g Gateway) TCPEndpoint() string {
 
 // HasAddress reports whether the gateway's host has an address.
 func (g Gateway) HasAddress(a netip.Addr) bool {
-	return slices.Contains(g.Further, a) || slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
+	return slices.Contains(g.Further, a) ||
+		slices.ContainsFunc(g.Mesh, func(m netip.AddrPort) bool { return m.Addr() == a })
 }
 
-// CanRoute reports whether the gateway's data plane is the kernel's, which can forward packets without translating them.
+// CanRoute reports whether the gateway's data plane is the kernel's, which can forward packets without translating
+// them.
 func (g Gateway) CanRoute() bool { return g.Dataplane != "userspace" }
 
-// AnnouncedAddress returns the address that the gateway's host announces if SettingLoadBalancer is BalancerAnnounced. The error says
-// why there is none.
+// AnnouncedAddress returns the address that the gateway's host announces if SettingLoadBalancer is BalancerAnnounced.
+// The error says why there is none.
 func (g Gateway) AnnouncedAddress() (netip.Addr, error) {
 	public, _ := netip.ParseAddrPort(g.Public)
 	switch a := public.Addr(); {

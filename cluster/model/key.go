@@ -26,8 +26,8 @@ func ParseKey(s string) (Key, error) {
 	return k, nil
 }
 
-// lowOrder lists the u-coordinates below 2^255 of the low-order points on the curve and its twist, in little-endian form. As in
-// libsodium, they are 0, 1, the two points of order 8, p-1, p and p+1.
+// lowOrder lists the u-coordinates below 2^255 of the low-order points on the curve and its twist, in little-endian
+// form. As in libsodium, they are 0, 1, the two points of order 8, p-1, p and p+1.
 var lowOrder = [...]Key{
 	{},
 	{0: 1},
@@ -51,8 +51,8 @@ func nearPrime(low byte) (k Key) {
 	return k
 }
 
-// ValidKey rejects points of low order. X25519 with such a point gives zero for every private key, because private keys are multiples
-// of the cofactor. No other point gives zero.
+// ValidKey rejects points of low order. X25519 with such a point gives zero for every private key, because private keys
+// are multiples of the cofactor. No other point gives zero.
 func ValidKey(k Key) error {
 	k[31] &= 0x7f // X25519 ignores this bit
 	if slices.Contains(lowOrder[:], k) {
@@ -61,7 +61,8 @@ func ValidKey(k Key) error {
 	return nil
 }
 
-// DeviceID identifies a device's entity, and does not change when the device gets a new key. It is derived from the device's
-// first key, so that two gateways that add one key at the same time add one device: the ID is that key, hashed as often as it takes to
-// differ from the IDs of existing devices. A device with an cluster.Identity has the ID of that identity.
+// DeviceID identifies a device's entity, and does not change when the device gets a new key. It is derived from the
+// device's first key, so that two gateways that add one key at the same time add one device: the ID is that key, hashed
+// as often as it takes to differ from the IDs of existing devices. A device with an cluster.Identity has the ID of that
+// identity.
 type DeviceID [32]byte

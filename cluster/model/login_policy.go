@@ -40,7 +40,8 @@ func NewLoginRequirement(devices Selector, lifetime time.Duration) (LoginRequire
 	case (devices.Kind != SelectTag && devices.Kind != SelectGroup) || len(devices.Ports) > 0:
 		return LoginRequirement{}, fmt.Errorf("%.80q is not tag:NAME or group:NAME", devices)
 	case lifetime < MinLoginLifetime || lifetime > MaxLoginLifetime || lifetime%time.Minute != 0:
-		return LoginRequirement{}, fmt.Errorf("the lifetime of a login must be whole minutes from 1m to %s", LifetimeText(MaxLoginLifetime))
+		return LoginRequirement{}, fmt.Errorf("the lifetime of a login must be whole minutes from 1m to %s",
+			LifetimeText(MaxLoginLifetime))
 	}
 	return LoginRequirement{devices, lifetime}, nil
 }
@@ -69,13 +70,15 @@ func ParseLifetime(text string) time.Duration {
 	return time.Duration(n) * lifetimeUnits[text[last:]]
 }
 
-// LoginRequirements has at most one entry for each selector. If several entries select a device, the shortest lifetime applies.
+// LoginRequirements has at most one entry for each selector. If several entries select a device, the shortest lifetime
+// applies.
 type LoginRequirements []LoginRequirement
 
-// SelectorItems splits a list at white space. A comma may follow each item, but does not separate items, because ports and LDAP
-// group names contain commas.
+// SelectorItems splits a list at white space. A comma may follow each item, but does not separate items, because ports
+// and LDAP group names contain commas.
 func SelectorItems(text string) []string {
-	items := strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' }) // a group's name may contain other Unicode spaces
+	// a group's name may contain other Unicode spaces
+	items := strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' })
 	for i := range items {
 		items[i] = strings.TrimSuffix(items[i], ",")
 	}
@@ -114,8 +117,8 @@ func (all LoginRequirements) Index(devices Selector) int {
 	})
 }
 
-// With returns a copy in which r replaces the requirement for the same selector, or is appended. If r has no lifetime, With
-// removes that requirement instead.
+// With returns a copy in which r replaces the requirement for the same selector, or is appended. If r has no lifetime,
+// With removes that requirement instead.
 func (all LoginRequirements) With(r LoginRequirement) LoginRequirements {
 	all = slices.Clone(all)
 	if i := all.Index(r.Devices); i >= 0 {
@@ -126,8 +129,8 @@ func (all LoginRequirements) With(r LoginRequirement) LoginRequirements {
 	return slices.DeleteFunc(all, func(r LoginRequirement) bool { return r.Lifetime == 0 })
 }
 
-// ParseLoginDestinations parses a list of rule destinations such as "192.0.2.7:tcp/443 network:sso". Only addresses, prefixes,
-// networks and "internet" are allowed.
+// ParseLoginDestinations parses a list of rule destinations such as "192.0.2.7:tcp/443 network:sso". Only addresses,
+// prefixes, networks and "internet" are allowed.
 func ParseLoginDestinations(text string) (all []Selector, err error) {
 	for _, item := range SelectorItems(text) {
 		to, err := ParseSelector(item)

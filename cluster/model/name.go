@@ -19,7 +19,8 @@ func CheckName(name string) error {
 	}
 	if !ok {
 		return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most",
-			"name %q: use 1 to %d letters, digits, '-', '_' or '.', starting and ending with a letter or digit", name, MaxName)
+			"name %q: use 1 to %d letters, digits, '-', '_' or '.', starting and ending with a letter or digit",
+			name, MaxName)
 	}
 	return nil
 }
@@ -29,7 +30,8 @@ type NameSource uint8
 
 func (n NameSource) String() string { return [...]string{"administrator", "person", "device"}[n] }
 
-// IsReservedName reports whether a rule reads a word as a keyword or an address, so that no device can have it as its name.
+// IsReservedName reports whether a rule reads a word as a keyword or an address, so that no device can have it as its
+// name.
 func IsReservedName(word string) bool {
 	_, isAddress, _ := parseAddressSelector(word)
 	return isAddress || slices.Contains(selectorWords, SelectorKind(word))

@@ -18,7 +18,8 @@ type Network struct {
 	Via      []gateway.ID   // the members that offer the network
 	Probe    netip.AddrPort // probe target, or zero for none; port 0 means ICMP echo, any other port TCP
 	Routed   bool           // packets keep the device's address, instead of being masqueraded
-	NAT      []netip.Addr   // virtual addresses that replace the exit's own address, at most one for each IP version; IPv4 first
+	// virtual addresses that replace the exit's own address, at most one for each IP version; IPv4 first
+	NAT []netip.Addr
 
 	Routes   []netip.Prefix // the parts of Prefixes that are routed to the gateways in Via; see route
 	Shadowed []Overlap      // prefixes without effect, after changes on both sides of a partition
@@ -92,12 +93,13 @@ func UnfitPrefix(p netip.Prefix) string {
 	return ""
 }
 
-// Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix that contains
-// it. [Ranges.Remaining] removes the overlaps, and routes, source checks and rules are built from its results. So if a nested prefix
-// is unreachable, its traffic does not fall back to the enclosing prefix.
+// Ranges is a sorted list of the prefixes of the pool, networks and branches. An address belongs to the longest prefix
+// that contains it. [Ranges.Remaining] removes the overlaps, and routes, source checks and rules are built from its
+// results. So if a nested prefix is unreachable, its traffic does not fall back to the enclosing prefix.
 type Ranges []netip.Prefix
 
-// NewRanges returns the Ranges of the given prefixes. It adds the unroutable ranges, so that default routes exclude them.
+// NewRanges returns the Ranges of the given prefixes. It adds the unroutable ranges, so that default routes exclude
+// them.
 func NewRanges(lists ...[]netip.Prefix) Ranges {
 	all := slices.Concat(lists...)
 	for _, r := range notForNetworks {
@@ -107,8 +109,8 @@ func NewRanges(lists ...[]netip.Prefix) Ranges {
 	return all
 }
 
-// Remaining takes the prefixes of one network or branch, and subtracts all longer prefixes in r that are not among them. It returns
-// what is left.
+// Remaining takes the prefixes of one network or branch, and subtracts all longer prefixes in r that are not among
+// them. It returns what is left.
 func (r Ranges) Remaining(own []netip.Prefix) (remaining []netip.Prefix) {
 	for _, p := range own {
 		inner := filter(r.within(p), func(q netip.Prefix) bool { return !slices.Contains(own, q) })

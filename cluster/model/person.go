@@ -16,8 +16,8 @@ const (
 	SourceOIDC  = "oidc"
 )
 
-// Qualify returns the qualified name of a person or group: NAME for a local one, and SOURCE/NAME for one in a directory. Local
-// names have no slash, so equal names from different sources stay distinct.
+// Qualify returns the qualified name of a person or group: NAME for a local one, and SOURCE/NAME for one in a
+// directory. Local names have no slash, so equal names from different sources stay distinct.
 func Qualify(source, name string) string {
 	if source == SourceLocal {
 		return name
@@ -44,7 +44,8 @@ type Person struct {
 
 // Selects reports whether s is a user or group selector that names p or one of p's groups. It ignores p.Disabled.
 func (s Selector) Selects(p Person) bool {
-	return (s.Kind == SelectUser && s.Person == p.ID && p.ID != "") || (s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group()))
+	return (s.Kind == SelectUser && s.Person == p.ID && p.ID != "") ||
+		(s.Kind == SelectGroup && slices.Contains(p.Groups, s.Group()))
 }
 
 // Groups returns the qualified names of the groups that rules and expectations name, sorted.
@@ -66,12 +67,13 @@ type People map[string]Person
 // Equal reports whether both have the same people with the same fields.
 func (all People) Equal(other People) bool {
 	return maps.EqualFunc(all, other, func(a, b Person) bool {
-		return a.Name == b.Name && a.Disabled == b.Disabled && slices.Equal(a.Groups, b.Groups) // the ID implies the source
+		// the ID implies the source
+		return a.Name == b.Name && a.Disabled == b.Disabled && slices.Equal(a.Groups, b.Groups)
 	})
 }
 
-// Find returns the people that NAME or SOURCE/NAME refers to, sorted by source and ID. A directory may give the name of a person
-// who has left to somebody else, so a disabled person is left out if their source has an enabled namesake.
+// Find returns the people that NAME or SOURCE/NAME refers to, sorted by source and ID. A directory may give the name of
+// a person who has left to somebody else, so a disabled person is left out if their source has an enabled namesake.
 func (all People) Find(text string) (found []Person) {
 	source, name := SplitSource(text)
 	enabled := map[string]bool{} // by source

@@ -50,8 +50,8 @@ func CheckSite(site string) error {
 	return nil
 }
 
-// Preference names the gateway or site that should serve the devices with a tag. It uses names, so it also applies to a gateway
-// that is reinstalled under its old name.
+// Preference names the gateway or site that should serve the devices with a tag. It uses names, so it also applies to a
+// gateway that is reinstalled under its old name.
 type Preference struct {
 	Tag           string
 	Gateway, Site string // exactly one is set
@@ -124,8 +124,8 @@ func (all Preferences) For(tags Tags) Preference {
 	return Preference{}
 }
 
-// Of returns the preference of a device: the first that matches one of its tags, or else the gateway that its client is assigned to.
-// The latter has no Tag. The zero Preference means that the device has none.
+// Of returns the preference of a device: the first that matches one of its tags, or else the gateway that its client is
+// assigned to. The latter has no Tag. The zero Preference means that the device has none.
 func (all Preferences) Of(d *DeviceRecord) Preference {
 	if p := all.For(d.Tags); p.Tag != "" || d.File.Client == nil {
 		return p

@@ -24,14 +24,15 @@ func checkPool(s string) error {
 	return nil
 }
 
-// FitMTU converts a server's MTU in bytes (0 if unset) to a value of SettingGatewayMTU. The value is empty if the default
-// suffices. The returned note describes any difference from the server's MTU.
+// FitMTU converts a server's MTU in bytes (0 if unset) to a value of SettingGatewayMTU. The value is empty if the
+// default suffices. The returned note describes any difference from the server's MTU.
 func FitMTU(mtu int) (value, note string) {
 	switch {
 	case mtu == 0 || mtu >= MaxGatewayMTU:
 		return "", ""
 	case mtu < MinGatewayMTU:
-		note = fmt.Sprintf("gateways send packets of up to %d bytes, the minimum for IPv6; the server's MTU is %d", MinGatewayMTU, mtu)
+		note = fmt.Sprintf("gateways send packets of up to %d bytes, the minimum for IPv6; the server's MTU is %d",
+			MinGatewayMTU, mtu)
 	}
 	return strconv.Itoa(max(mtu, MinGatewayMTU)), note
 }

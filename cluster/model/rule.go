@@ -31,20 +31,23 @@ const (
 	Deny  Verdict = "deny"
 )
 
-// Rule allows the flows from the source selector (From) to the destination selector (To). If the Expect field is set, the Rule
-// is an expectation instead. An expectation allows nothing, and only asserts which verdict the rules give for these flows.
+// Rule allows the flows from the source selector (From) to the destination selector (To). If the Expect field is set,
+// the Rule is an expectation instead. An expectation allows nothing, and only asserts which verdict the rules give for
+// these flows.
 type Rule struct {
-	// ID is 32 hex digits derived from the two selectors. So if two gateways write the same rule, the result is one rule.
+	// ID is 32 hex digits derived from the two selectors. So if two gateways write the same rule, the result is one
+	// rule.
 	ID       string
 	From, To Selector // source and destination; only the destination has ports
 	Note     string
 	Expect   Verdict
-	// Disabled is set for a rule that is kept but allows nothing. The rule still reserves the tags and addresses that it names.
-	// An expectation cannot be disabled.
+	// Disabled is set for a rule that is kept but allows nothing. The rule still reserves the tags and addresses that
+	// it names. An expectation cannot be disabled.
 	Disabled bool
 }
 
-// NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an ID.
+// NewRule returns a rule, or an expectation if expect is set. Device and user selectors must already be resolved to an
+// ID.
 func NewRule(from, to Selector, note string, expect Verdict) (Rule, error) {
 	r := Rule{From: from, To: to, Note: note, Expect: expect}
 	if err := new(Details).ParseNote(note); err != nil {
@@ -81,8 +84,8 @@ func (r Rule) Kind() string {
 // IsRuleID reports whether s has the form of [Device.RuleID].
 func IsRuleID(s string) bool { return len(s) == 32 && strings.Trim(s, "0123456789abcdef") == "" }
 
-// RuleIDOrNew returns the device's RuleID or, if it has none yet, the RuleID that it will get when a rule first names it. The
-// result is the same at every gateway.
+// RuleIDOrNew returns the device's RuleID or, if it has none yet, the RuleID that it will get when a rule first names
+// it. The result is the same at every gateway.
 func (d Device) RuleIDOrNew() string {
 	id := cmp.Or(d.ID, DeviceID(d.Key)) // a planned device has no ID yet
 	sum := sha256.Sum256(append(id[:], FormatTime(d.Created)...))
@@ -131,12 +134,13 @@ func (b Rulebook) With(c RuleChange) Rulebook {
 	return after
 }
 
-// Defaults are the verdicts for flows that no rule allows. The zero value means that no defaults are set. A cluster is in that
-// state if it imported a WireGuard server before it had any rule. The server's clients can then still reach each other and all
-// networks.
+// Defaults are the verdicts for flows that no rule allows. The zero value means that no defaults are set. A cluster is
+// in that state if it imported a WireGuard server before it had any rule. The server's clients can then still reach
+// each other and all networks.
 type Defaults struct {
-	Devices  Verdict // for flows between devices, including the networks behind them
-	Networks Verdict // for flows from devices and their networks to networks behind gateways, and back from routed networks
+	Devices Verdict // for flows between devices, including the networks behind them
+	// for flows from devices and their networks to networks behind gateways, and back from routed networks
+	Networks Verdict
 }
 
 // FirstDefaults are the defaults of a new cluster.
@@ -145,8 +149,8 @@ var FirstDefaults = Defaults{Devices: Deny, Networks: Allow}
 // Unset reports whether there are no defaults.
 func (d Defaults) Unset() bool { return d == Defaults{} }
 
-// With returns d, overridden by the non-empty fields of the argument. If the argument sets one default and the other default is
-// still empty, the empty default becomes Allow.
+// With returns d, overridden by the non-empty fields of the argument. If the argument sets one default and the other
+// default is still empty, the empty default becomes Allow.
 func (d Defaults) With(set Defaults) Defaults {
 	if set.Unset() {
 		return d

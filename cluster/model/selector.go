@@ -60,13 +60,13 @@ type Ports struct {
 
 func (p Ports) isAll() bool { return p.First == 0 && p.Last == 65535 }
 
-// ParseSelector parses a selector such as "anna", "device:anna", "tag:branch", "network:servers", "10.0.0.0/8" or "fd00::1", or
-// one of the words "devices", "gateways", "internet" and "any". Ports may follow after a colon, as in
-// "tcp/443,8000-8100,udp/53,icmp". They always begin with a protocol, so they cannot be confused with part of an IPv6 address.
-// An IPv6 address with ports must be in brackets.
+// ParseSelector parses a selector such as "anna", "device:anna", "tag:branch", "network:servers", "10.0.0.0/8" or
+// "fd00::1", or one of the words "devices", "gateways", "internet" and "any". Ports may follow after a colon, as in
+// "tcp/443,8000-8100,udp/53,icmp". They always begin with a protocol, so they cannot be confused with part of an IPv6
+// address. An IPv6 address with ports must be in brackets.
 //
-// In "user:anna" and "group:ops", the name may begin with its source, as in "group:oidc/ops". A colon or percent sign in such a
-// name must be percent-encoded.
+// In "user:anna" and "group:ops", the name may begin with its source, as in "group:oidc/ops". A colon or percent sign
+// in such a name must be percent-encoded.
 func ParseSelector(text string) (s Selector, err error) {
 	if len(text) > maxSelector {
 		return s, fmt.Errorf("it is longer than %d bytes", maxSelector)
@@ -188,7 +188,8 @@ func parsePorts(text string) (all []Ports, err error) {
 		return nil, fmt.Errorf("it has more than %d ports and ranges", maxPorts)
 	}
 	slices.SortFunc(all, func(a, b Ports) int {
-		return cmp.Or(strings.Compare(a.Protocol, b.Protocol), cmp.Compare(a.First, b.First), cmp.Compare(a.Last, b.Last))
+		return cmp.Or(strings.Compare(a.Protocol, b.Protocol), cmp.Compare(a.First, b.First),
+			cmp.Compare(a.Last, b.Last))
 	})
 	return slices.Compact(all), nil
 }

@@ -22,8 +22,8 @@ const (
 	SettingDeviceMTU        = "device-mtu"         // in bytes; empty: the device chooses
 )
 
-// SettingBranchSummary lists prefixes that each cover several branches. A configuration file routes such a prefix instead of listing
-// the branches within it. See ParseBranchSummary.
+// SettingBranchSummary lists prefixes that each cover several branches. A configuration file routes such a prefix
+// instead of listing the branches within it. See ParseBranchSummary.
 const SettingBranchSummary = "branch-summary"
 
 // SettingLoadBalancer describes the load balancer in front of gateways that share a public address.
@@ -32,9 +32,10 @@ const SettingLoadBalancer = "load-balancer"
 // Values of SettingLoadBalancer. While it is not set, gateways act as with BalancerAbsent.
 const (
 	BalancerHealthChecked = "health-checked" // a balancer, or keepalived, that checks /readyz
-	BalancerAnnounced     = "announced"      // routers, to which each gateway's host announces the address by BGP or OSPF
-	BalancerUnchecked     = "unchecked"      // a balancer without a health check
-	BalancerAbsent        = "absent"         // no balancer: the address is a name with a record for each gateway
+	// routers, to which each gateway's host announces the address by BGP or OSPF
+	BalancerAnnounced = "announced"
+	BalancerUnchecked = "unchecked" // a balancer without a health check
+	BalancerAbsent    = "absent"    // no balancer: the address is a name with a record for each gateway
 )
 
 // SettingReturnRoutes says how routed networks find the gateways for their packets to devices.
@@ -44,17 +45,19 @@ const SettingReturnRoutes = "return-routes"
 const (
 	ReturnStatic    = "static"    // by a static route to one gateway, or to a virtual address
 	ReturnAnnounced = "announced" // by routes that each gateway's host announces by BGP or OSPF
-	ReturnVRRP      = "vrrp"      // by a static route to an address that another program moves between the gateways' hosts
+	// by a static route to an address that another program moves between the gateways' hosts
+	ReturnVRRP = "vrrp"
 )
 
-// SettingGatewayNAT describes the NAT between the gateways and the internet. If it is unset, a new flow from a gateway behind a
-// NAT is assumed to get an arbitrary source address.
+// SettingGatewayNAT describes the NAT between the gateways and the internet. If it is unset, a new flow from a gateway
+// behind a NAT is assumed to get an arbitrary source address.
 const SettingGatewayNAT = "gateway-nat"
 
 // Values of SettingGatewayNAT.
 const (
-	NATOneToOne = "one-to-one" // everything that a gateway sends to the internet leaves from its public address and port
-	NATAbsent   = "absent"     // no NAT: if a public name resolves to a private address, devices get that address too
+	// everything that a gateway sends to the internet leaves from its public address and port
+	NATOneToOne = "one-to-one"
+	NATAbsent   = "absent" // no NAT: if a public name resolves to a private address, devices get that address too
 )
 
 // Settings for users and logins.
@@ -63,8 +66,8 @@ const (
 	SettingOwnDevices = "own-devices" // number of devices that a person may add, decimal
 	SettingTOTPRoles  = "totp-roles"  // roles that require one-time codes, separated by commas
 
-	// SettingOwnerGraceHours is the number of hours, in decimal, for which a person's devices keep working while the directory
-	// does not confirm the person.
+	// SettingOwnerGraceHours is the number of hours, in decimal, for which a person's devices keep working while the
+	// directory does not confirm the person.
 	SettingOwnerGraceHours = "owner-grace-hours"
 )
 
@@ -77,7 +80,8 @@ const (
 
 // Settings that a gateway reads when it starts.
 const (
-	SettingGatewayMTU  = "gateway-mtu"  // size in bytes of the largest packet that a gateway sends into the tunnel; default 1420
+	// size in bytes of the largest packet that a gateway sends into the tunnel; default 1420
+	SettingGatewayMTU  = "gateway-mtu"
 	SettingGatewayPort = "gateway-port" // UDP port for devices, on gateways without a port of their own; default 51820
 )
 
@@ -96,67 +100,168 @@ type AdminSetting struct {
 	Check   func(string) error // returns why a value is invalid
 }
 
-// AdminSettings lists the settings that administrators may change, sorted by name. An entry added here appears in `gatemesh
-// cluster`, `gatemesh config` and the audit log. Read its value with cluster.Store.AdminSetting.
+// AdminSettings lists the settings that administrators may change, sorted by name. An entry added here appears in
+// `gatemesh cluster`, `gatemesh config` and the audit log. Read its value with cluster.Store.AdminSetting.
 var AdminSettings = []AdminSetting{
-	{SettingAdminNames, "", "none", "additional host names of the web page, for the cluster's certificate authority", parses(ParseAdminNames)},
+	{
+		SettingAdminNames, "", "none", "additional host names of the web page, for the cluster's certificate authority",
+		parses(ParseAdminNames),
+	},
 	{SettingAuditDays, strconv.Itoa(DefaultAuditDays), "", "days for which audit records are kept", between(1, 3650)},
 	{
 		SettingAuditLevel, AuditAll, "", "changes that the audit log records: all, security or off",
 		oneOf(AuditAll, AuditSecurity, AuditOff),
 	},
-	{SettingBranchSummary, "", "none", "prefixes that cover all branches, so that adding a branch does not change other devices' files", parses(ParseBranchSummary)},
-	{SettingClientBalancers, "", "none", "load balancers that the client tries first, by device tag: TAG=HOST:PORT, …", parses(ParseBalancers)},
-	{SettingClientKillSwitch, "", "none", "tags of the devices whose client never sends the tunnel's traffic outside the tunnel", parses(ParseKillSwitch)},
-	{SettingDeviceAllowedIPs, "", "all", "destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs},
-	{SettingDeviceDNS, "", "auto", "resolvers and search domains of new devices, or none; auto: the setting dns decides", parses(ParseDNS)},
-	{SettingDeviceMTU, "", "auto", "MTU of devices without --mtu; used in new configuration files and by the gateways", orNone(between(1280, 1420))},
 	{
-		SettingDNS, DNSForward, "", "name server inside the tunnel: forward (to the resolvers), on (also names of devices) or off",
+		SettingBranchSummary, "", "none",
+		"prefixes that cover all branches, so that adding a branch does not change other devices' files",
+		parses(ParseBranchSummary),
+	},
+	{
+		SettingClientBalancers, "", "none",
+		"load balancers that the client tries first, by device tag: TAG=HOST:PORT, …", parses(ParseBalancers),
+	},
+	{
+		SettingClientKillSwitch, "", "none",
+		"tags of the devices whose client never sends the tunnel's traffic outside the tunnel", parses(ParseKillSwitch),
+	},
+	{
+		SettingDeviceAllowedIPs, "", "all",
+		"destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs,
+	},
+	{
+		SettingDeviceDNS, "", "auto",
+		"resolvers and search domains of new devices, or none; auto: the setting dns decides", parses(ParseDNS),
+	},
+	{
+		SettingDeviceMTU, "", "auto",
+		"MTU of devices without --mtu; used in new configuration files and by the gateways",
+		orNone(between(1280, 1420)),
+	},
+	{
+		SettingDNS, DNSForward, "",
+		"name server inside the tunnel: forward (to the resolvers), on (also names of devices) or off",
 		oneOf(DNSForward, DNSOn, DNSOff),
 	},
-	{SettingDNSDomain, DefaultDNSDomain, "", "DNS domain for the names of devices and gateways", parses(parseOwnDomain)},
-	{SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`", orNone(checkPublicName)},
-	{SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …", parses(ParseResolvers)},
-	{SettingDownloadLimits, "", "none", "speed limit towards each device with a tag, in bits per second: TAG=20M, …", atMost(maxTagLimits, tagLimitEntries)},
-	{SettingFlowLog, "off", "", "whether gateways record who connects to what: on or off; see `gatemesh history flows`", oneOf("on", "off")},
+	{
+		SettingDNSDomain, DefaultDNSDomain, "", "DNS domain for the names of devices and gateways",
+		parses(parseOwnDomain),
+	},
+	{
+		SettingDNSPublicName, "", "none", "NAME[:PORT] of the cluster in new device files; see `gatemesh dns`",
+		orNone(checkPublicName),
+	},
+	{
+		SettingDNSResolvers, "", "host", "upstream resolvers for other names: [DOMAIN=]ADDRESS[:PORT], …",
+		parses(ParseResolvers),
+	},
+	{
+		SettingDownloadLimits, "", "none", "speed limit towards each device with a tag, in bits per second: TAG=20M, …",
+		atMost(maxTagLimits, tagLimitEntries),
+	},
+	{
+		SettingFlowLog, "off", "",
+		"whether gateways record who connects to what: on or off; see `gatemesh history flows`", oneOf("on", "off"),
+	},
 	{SettingFlowLogDays, "30", "", "days for which the flow log is kept", between(1, 3650)},
-	{SettingFlowLogMB, "1000", "", "maximum size of the flow log on each gateway, in MB; the oldest records are deleted first", between(100, 100_000)},
-	{SettingFlowLogRoles, "", "none", "roles that may read the flow log besides admin: operator, viewer", checkFlowLogRoles},
-	{SettingFlowLogSyslog, "", "none", "name of the syslog receiver to which gateways send the flow log; see `gatemesh alert`", orNone(checkReceiverName)},
-	{SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start", orNone(between(MinGatewayMTU, MaxGatewayMTU))},
-	{SettingGatewayNAT, "", "unset", "NAT between the gateways and the internet: one-to-one or absent", orNone(oneOf(NATOneToOne, NATAbsent))},
-	{SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start", orNone(between(1, 65535))},
+	{
+		SettingFlowLogMB, "1000", "",
+		"maximum size of the flow log on each gateway, in MB; the oldest records are deleted first",
+		between(100, 100_000),
+	},
+	{
+		SettingFlowLogRoles, "", "none", "roles that may read the flow log besides admin: operator, viewer",
+		checkFlowLogRoles,
+	},
+	{
+		SettingFlowLogSyslog, "", "none",
+		"name of the syslog receiver to which gateways send the flow log; see `gatemesh alert`",
+		orNone(checkReceiverName),
+	},
+	{
+		SettingGatewayMTU, "", "default", "MTU of the gateways, from their next start",
+		orNone(between(MinGatewayMTU, MaxGatewayMTU)),
+	},
+	{
+		SettingGatewayNAT, "", "unset", "NAT between the gateways and the internet: one-to-one or absent",
+		orNone(oneOf(NATOneToOne, NATAbsent)),
+	},
+	{
+		SettingGatewayPort, "", "default", "UDP port of gateways without --listen, from their next start",
+		orNone(between(1, 65535)),
+	},
 	{SettingHistoryDays, "90", "", "days for which events and traffic are kept", between(1, 3650)},
-	{SettingHistoryDetailDays, "7", "", "days for which traffic is kept in 5-minute intervals instead of hourly", between(1, 3650)},
-	{SettingHistoryMB, "1000", "", "maximum size of the history on each gateway, in MB; the oldest days are deleted first", between(10, 1_000_000)},
-	{SettingJoinHosts, "", "any", "prefixes, addresses and host names from which gateways may join", parses(ParseHosts)},
+	{
+		SettingHistoryDetailDays, "7", "", "days for which traffic is kept in 5-minute intervals instead of hourly",
+		between(1, 3650),
+	},
+	{
+		SettingHistoryMB, "1000", "",
+		"maximum size of the history on each gateway, in MB; the oldest days are deleted first", between(10, 1_000_000),
+	},
+	{
+		SettingJoinHosts, "", "any", "prefixes, addresses and host names from which gateways may join",
+		parses(ParseHosts),
+	},
 	{SettingJoins, "on", "", "whether new gateways may join: on or off", oneOf("on", "off")},
 	{
-		SettingLoadBalancer, "", "unset", "load balancer at a shared --public address: health-checked, announced (by BGP or OSPF), unchecked or absent",
+		SettingLoadBalancer, "", "unset",
+		"load balancer at a shared --public address: health-checked, announced (by BGP or OSPF), unchecked or absent",
 		orNone(oneOf(BalancerHealthChecked, BalancerAnnounced, BalancerUnchecked, BalancerAbsent)),
 	},
-	{SettingLoginDestinations, "", "none", "what devices may reach before their owner has logged in, such as an OpenID provider", atMost(MaxLoginEntries, ParseLoginDestinations)},
-	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
-	{SettingMaxInstances, "", "none", "maximum number of gateways that serve devices", orNone(between(1, MaxInstances))},
-	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
-	{SettingOwnerGraceHours, "168", "", "hours until a person's devices are disabled if the directory does not confirm the person", between(1, 2160)},
-	{SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted", oneOf(Policies...)},
-	{SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh gateway policy`", atMost(MaxPreferences, ParsePreferences)},
-	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
-	{SettingRebalance, "on", "", "whether connected devices move to gateways and sites that join or return: on or off", oneOf("on", "off")},
-	{SettingRequireLogin, "", "none", "devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …", atMost(MaxLoginEntries, ParseLoginRequirements)},
 	{
-		SettingReturnRoutes, ReturnStatic, "", "how routed networks reach the devices: static, announced (by BGP or OSPF) or vrrp",
+		SettingLoginDestinations, "", "none",
+		"what devices may reach before their owner has logged in, such as an OpenID provider",
+		atMost(MaxLoginEntries, ParseLoginDestinations),
+	},
+	{SettingLoginHours, "12", "", "hours after which a person has to log in again", between(1, 720)},
+	{
+		SettingMaxInstances, "", "none", "maximum number of gateways that serve devices",
+		orNone(between(1, MaxInstances)),
+	},
+	{SettingOwnDevices, "5", "", "devices that each person may add for themselves", between(0, 100)},
+	{
+		SettingOwnerGraceHours, "168", "",
+		"hours until a person's devices are disabled if the directory does not confirm the person", between(1, 2160),
+	},
+	{
+		SettingPolicy, LeastLoaded, "", "how gateways share devices: least-loaded, round-robin or weighted",
+		oneOf(Policies...),
+	},
+	{
+		SettingPreferences, "", "none", "gateways and sites that tagged devices prefer; see `gatemesh gateway policy`",
+		atMost(MaxPreferences, ParsePreferences),
+	},
+	{SettingPool, "", "", "prefix from which new devices get addresses; existing devices keep theirs", checkPool},
+	{
+		SettingRebalance, "on", "",
+		"whether connected devices move to gateways and sites that join or return: on or off", oneOf("on", "off"),
+	},
+	{
+		SettingRequireLogin, "", "none",
+		"devices that need a login of their owner, and its lifetime: tag:NAME=12h group:NAME=7d …",
+		atMost(MaxLoginEntries, ParseLoginRequirements),
+	},
+	{
+		SettingReturnRoutes, ReturnStatic, "",
+		"how routed networks reach the devices: static, announced (by BGP or OSPF) or vrrp",
 		oneOf(ReturnStatic, ReturnAnnounced, ReturnVRRP),
 	},
 	{
-		SettingSteeringAddresses, AddressesInFile, "", "gateway addresses to which stock devices are steered without a proxy: file (those in the device's file) or any",
+		SettingSteeringAddresses, AddressesInFile, "",
+		"gateway addresses to which stock devices are steered without a proxy: file (those in the device's file) or any",
 		oneOf(AddressesInFile, AnyAddress),
 	},
-	{SettingTagRoles, "", "none", "who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator", atMost(maxTagRoles, tagRoleEntries)},
+	{
+		SettingTagRoles, "", "none",
+		"who may assign a tag: TAG=ROLE, …; unlisted tags used in rules need an administrator",
+		atMost(maxTagRoles, tagRoleEntries),
+	},
 	{SettingTOTPRoles, "", "none", "roles whose people must use one-time codes, such as admin,operator", checkRoles},
-	{SettingUploadLimits, "", "none", "speed limit from each device with a tag, in bits per second: TAG=2M, …", atMost(maxTagLimits, tagLimitEntries)},
+	{
+		SettingUploadLimits, "", "none", "speed limit from each device with a tag, in bits per second: TAG=2M, …",
+		atMost(maxTagLimits, tagLimitEntries),
+	},
 }
 
 // FindAdminSetting returns the description of a setting, and whether there is one.
@@ -205,8 +310,8 @@ func parses[T any](parse func(string) (T, error)) func(string) error {
 	}
 }
 
-// atMost is like parses, but also limits the number of entries. The parser of a listSetting has no limit of its own, because a merge
-// may exceed the limit.
+// atMost is like parses, but also limits the number of entries. The parser of a listSetting has no limit of its own,
+// because a merge may exceed the limit.
 func atMost[S ~[]E, E any](limit int, parse func(string) (S, error)) func(string) error {
 	return parses(func(s string) (S, error) {
 		all, err := parse(s)
@@ -254,8 +359,8 @@ func ParseHost(s string) (netip.Prefix, error) {
 	return p.Masked(), err
 }
 
-// Settings that configure identity directories. They are not public, so every version hides them. Each is one cell, because a
-// merge of two writes could send one server's password to another server.
+// Settings that configure identity directories. They are not public, so every version hides them. Each is one cell,
+// because a merge of two writes could send one server's password to another server.
 const (
 	SettingLDAP = "ldap"
 	SettingOIDC = "oidc"
@@ -299,14 +404,15 @@ func CertificateName(host string) (string, bool) {
 	return host, len(host) <= 253 && hostName.MatchString(host) && !strings.HasSuffix(host, ".localhost")
 }
 
-// ParseAdminNames parses at most 32 names and addresses, separated by white space or commas. *.ZONE matches ZONE and all its
-// subdomains; ZONE needs at least two labels.
+// ParseAdminNames parses at most 32 names and addresses, separated by white space or commas. *.ZONE matches ZONE and
+// all its subdomains; ZONE needs at least two labels.
 func ParseAdminNames(s string) (names []string, err error) {
 	for _, f := range SplitList(s) {
 		host, zone := strings.CutPrefix(f, "*.")
 		name, ok := CertificateName(host)
 		if !ok || (zone && !(hostName.MatchString(name) && strings.Contains(name, "."))) {
-			return nil, fmt.Errorf("%q is neither an address nor a name such as vpn.example.com or *.vpn.example.com", f)
+			return nil, fmt.Errorf("%q is neither an address nor a name such as vpn.example.com or *.vpn.example.com",
+				f)
 		}
 		if zone {
 			name = "*." + name

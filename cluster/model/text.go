@@ -21,7 +21,9 @@ func FormatTime(t time.Time) string {
 // IsPrintable reports whether a text is one line without control characters.
 func IsPrintable(s string) bool {
 	const joiners = "\u200c\u200d" // part of Persian words and of emoji
-	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune(joiners, r) })
+	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool {
+		return !unicode.IsGraphic(r) && !strings.ContainsRune(joiners, r)
+	})
 }
 
 // SplitList splits a list at commas, spaces and tabs.

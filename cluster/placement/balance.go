@@ -16,8 +16,8 @@ import (
 const (
 	// MaxLoadAge is the age at which a load report becomes too old to be used.
 	MaxLoadAge = 3 * time.Second
-	// drawTwoBelow is the local session count below which Choose samples two peers instead of one. With few sessions, a single
-	// random peer is too often a poor choice.
+	// drawTwoBelow is the local session count below which Choose samples two peers instead of one. With few sessions, a
+	// single random peer is too often a poor choice.
 	drawTwoBelow = 64
 	// growthHorizon limits for how long the reported growth is extrapolated.
 	growthHorizon = 2 * time.Second
@@ -49,17 +49,18 @@ func (l Load) hasRoom() bool {
 	return !l.Draining && l.Age < MaxLoadAge && l.Capacity > 0 && l.expected() < float64(l.Capacity)
 }
 
-// Choose decides which gateway answers a handshake that arrived at this gateway. It returns the chosen gateway, and true if that
-// is this gateway. Choose draws one peer at random, weighted by capacity. If this gateway has fewer than 64 sessions, or must pass
-// the device on, Choose draws two peers and takes the less loaded. The device is sent to the drawn peer if that peer's expected
-// load is more than 1/32 below this gateway's load. Both loads are relative to capacity.
+// Choose decides which gateway answers a handshake that arrived at this gateway. It returns the chosen gateway, and
+// true if that is this gateway. Choose draws one peer at random, weighted by capacity. If this gateway has fewer than
+// 64 sessions, or must pass the device on, Choose draws two peers and takes the less loaded. The device is sent to the
+// drawn peer if that peer's expected load is more than 1/32 below this gateway's load. Both loads are relative to
+// capacity.
 //
-// Choose considers only peers that are neither draining nor full, and whose report is younger than MaxLoadAge. If this gateway
-// is draining or full, the device goes to the drawn peer regardless of that peer's load. If no peer qualifies, this gateway
-// serves the device even beyond its capacity, so no device is refused. Standby gateways are considered only if no active gateway
-// has room, and a standby gateway sends every device to an active gateway that has room. The random choice keeps gateways with
-// the same reports from all sending to the same peer (Mitzenmacher, The Power of Two Choices, 2001). The generator rnd must not
-// be used concurrently.
+// Choose considers only peers that are neither draining nor full, and whose report is younger than MaxLoadAge. If this
+// gateway is draining or full, the device goes to the drawn peer regardless of that peer's load. If no peer qualifies,
+// this gateway serves the device even beyond its capacity, so no device is refused. Standby gateways are considered
+// only if no active gateway has room, and a standby gateway sends every device to an active gateway that has room. The
+// random choice keeps gateways with the same reports from all sending to the same peer (Mitzenmacher, The Power of Two
+// Choices, 2001). The generator rnd must not be used concurrently.
 func Choose(own Load, peers []Load, rnd *rand.Rand) (target gateway.ID, here bool) {
 	full := own.isFull()
 	standby := false
@@ -102,8 +103,8 @@ func ActiveHasRoom(own Load, peers []Load) bool {
 // share returns the expected load relative to the capacity.
 func (l Load) share() float64 { return (l.expected() + float64(l.Arriving)) / float64(l.Capacity) }
 
-// draw returns the index of a random peer with room, weighted by capacity, or -1 if there is none. It considers only peers whose
-// Standby field equals standby. It never picks this gateway or the peer at the excluded index.
+// draw returns the index of a random peer with room, weighted by capacity, or -1 if there is none. It considers only
+// peers whose Standby field equals standby. It never picks this gateway or the peer at the excluded index.
 func draw(peers []Load, self gateway.ID, but int, standby bool, rnd *rand.Rand) int {
 	chosen, total := -1, 0
 	for i := range peers {
@@ -119,8 +120,8 @@ func draw(peers []Load, self gateway.ID, but int, standby bool, rnd *rand.Rand) 
 	return chosen
 }
 
-// PeerLoad estimates a peer's Load from its reports. The zero value returns a Load that is too old to be used. PeerLoad reads no
-// clock and is not safe for concurrent use.
+// PeerLoad estimates a peer's Load from its reports. The zero value returns a Load that is too old to be used. PeerLoad
+// reads no clock and is not safe for concurrent use.
 //
 // A report contains the peer's session count. It also says how many devices steered by this gateway the peer has
 // confirmed so far. This gateway can thus tell which steered devices the report is missing, without comparing clocks.
@@ -146,9 +147,10 @@ func (o *PeerLoad) Sent(at time.Time) {
 	o.total++
 }
 
-// SetTotal records the peer's total load: its sessions plus its handshakes in progress. This gateway measures its own load in the
-// same way, so the two are comparable. If each gateway counted handshakes in its own load but not in the load of its peers, every
-// gateway would consider itself the most loaded during a reconnect burst, and would steer its devices to the others.
+// SetTotal records the peer's total load: its sessions plus its handshakes in progress. This gateway measures its own
+// load in the same way, so the two are comparable. If each gateway counted handshakes in its own load but not in the
+// load of its peers, every gateway would consider itself the most loaded during a reconnect burst, and would steer its
+// devices to the others.
 func (o *PeerLoad) SetTotal(at time.Time, load int) { o.total, o.totalAt = load, at }
 
 // moveWindow starts a new window when the current one is over.
@@ -161,9 +163,9 @@ func (o *PeerLoad) moveWindow(at time.Time) {
 	}
 }
 
-// Report updates the estimate from a load report. The parameter "at" is when the report was made, by this gateway's clock: the time
-// of receipt minus half a round trip. The parameter "counted" is how many of the devices steered by this gateway the peer has
-// confirmed so far.
+// Report updates the estimate from a load report. The parameter "at" is when the report was made, by this gateway's
+// clock: the time of receipt minus half a round trip. The parameter "counted" is how many of the devices steered by
+// this gateway the peer has confirmed so far.
 func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 	if o.at.IsZero() || counted < o.counted {
 		o.sent = counted // first report, or the peer restarted
@@ -174,8 +176,8 @@ func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 	o.at, o.sessions, o.counted = at, sessions, counted
 }
 
-// Load returns the peer's estimated load at the given time. If a steered device never appears in the peer's reports, that
-// device drops out of the estimate after between MaxLoadAge and 2*MaxLoadAge.
+// Load returns the peer's estimated load at the given time. If a steered device never appears in the peer's reports,
+// that device drops out of the estimate after between MaxLoadAge and 2*MaxLoadAge.
 func (o *PeerLoad) Load(n gateway.ID, capacity int, draining bool, at time.Time) Load {
 	l := Load{
 		Node: n, Sessions: o.sessions, Growth: o.growth, Age: MaxLoadAge,
@@ -189,19 +191,22 @@ func (o *PeerLoad) Load(n gateway.ID, capacity int, draining bool, at time.Time)
 		l.Pending = min(int(o.sent-o.counted), o.recent+o.before)
 	}
 	if !o.totalAt.IsZero() {
-		grown := max(o.growth, 0) * min(max(o.totalAt.Sub(o.at), 0), growthHorizon).Seconds() // growth that Load.expected already includes
+		// growth that Load.expected already includes
+		grown := max(o.growth, 0) * min(max(o.totalAt.Sub(o.at), 0), growthHorizon).Seconds()
 		l.Arriving = max(o.total-o.sessions-l.Pending-int(grown), 0)
 	}
 	return l
 }
 
-// reachSlack is a handicap, in sessions. Reaching adds it to the load of each peer that is not known to reach the device.
+// reachSlack is a handicap, in sessions. Reaching adds it to the load of each peer that is not known to reach the
+// device.
 const reachSlack = 8
 
-// Reaching filters peers in place, and returns the candidates for Choose. It keeps every peer that is known to reach the device
-// directly. Any other peer may need a proxy, so it is kept only if it is much less loaded. Its load must be below half of the lowest
-// load among this gateway and the peers that reach the device. This exception lets a new gateway get devices whose configuration
-// files do not list it. All peers are kept unless this gateway, or a peer that reaches the device, is active and has room.
+// Reaching filters peers in place, and returns the candidates for Choose. It keeps every peer that is known to reach
+// the device directly. Any other peer may need a proxy, so it is kept only if it is much less loaded. Its load must be
+// below half of the lowest load among this gateway and the peers that reach the device. This exception lets a new
+// gateway get devices whose configuration files do not list it. All peers are kept unless this gateway, or a peer that
+// reaches the device, is active and has room.
 func Reaching(own Load, peers []Load, reaches func(gateway.ID) bool) []Load {
 	least := own
 	for _, l := range peers {
@@ -218,8 +223,9 @@ func Reaching(own Load, peers []Load, reaches func(gateway.ID) bool) []Load {
 	})
 }
 
-// LeastLoaded returns the gateway with the lowest load relative to its capacity, or false if loads is empty. It prefers active
-// gateways with room, then standby gateways with room, then full gateways, then draining gateways. So no device is refused.
+// LeastLoaded returns the gateway with the lowest load relative to its capacity, or false if loads is empty. It prefers
+// active gateways with room, then standby gateways with room, then full gateways, then draining gateways. So no device
+// is refused.
 func LeastLoaded(loads []Load) (gateway.ID, bool) {
 	if len(loads) == 0 {
 		return gateway.ID{}, false
@@ -242,8 +248,8 @@ func compareLoads(a, b Load) int {
 	return cmp.Or(cmp.Compare(class(a), class(b)), cmp.Compare(a.share(), b.share()))
 }
 
-// maxCredit bounds how many round-robin turns a gateway can be ahead or behind. A gateway misses turns when devices cannot reach it,
-// and the other gateways then get ahead.
+// maxCredit bounds how many round-robin turns a gateway can be ahead or behind. A gateway misses turns when devices
+// cannot reach it, and the other gateways then get ahead.
 const maxCredit = 8
 
 // Group is a set of gateways, such as those of a site.
@@ -261,8 +267,8 @@ type Criteria struct {
 func (w Criteria) PrefersLast(loads []Load) bool { return w.returnsToLast(w.narrow(loads)) }
 
 // returnsToLast reports whether the device should return to its previous owner, w.Last. That gateway must be in loads,
-// and the device must not overload it. The gateway may exceed its fair share by two sessions plus the square root of its
-// session count. That much variation is normal, because devices wake in random order.
+// and the device must not overload it. The gateway may exceed its fair share by two sessions plus the square root of
+// its session count. That much variation is normal, because devices wake in random order.
 func (w Criteria) returnsToLast(loads []Load) bool {
 	var last Load
 	var sessions, capacity float64
@@ -292,8 +298,9 @@ func (w Criteria) narrow(loads []Load) []Load {
 	return loads
 }
 
-// Placer applies the placement policy at one gateway and holds the round-robin state. Each gateway distributes the devices that
-// contact it, so the shares are right without coordination. Placer reads no clock and is not safe for concurrent use.
+// Placer applies the placement policy at one gateway and holds the round-robin state. Each gateway distributes the
+// devices that contact it, so the shares are right without coordination. Placer reads no clock and is not safe for
+// concurrent use.
 type Placer struct {
 	self   gateway.ID
 	credit map[gateway.ID]float64 // round-robin credit, in devices
@@ -304,8 +311,8 @@ func NewPlacer(self gateway.ID) *Placer {
 	return &Placer{self: self, credit: map[gateway.ID]float64{}}
 }
 
-// Place is like Choose, but also applies the criteria w. Draining, full and standby gateways are treated as in Choose. It
-// modifies peers.
+// Place is like Choose, but also applies the criteria w. Draining, full and standby gateways are treated as in Choose.
+// It modifies peers.
 func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (target gateway.ID, here bool) {
 	loads := w.narrow(append(peers, own))
 	if w.returnsToLast(loads) && (w.Last == own.Node || w.Reaches == nil || w.Reaches(w.Last)) {
@@ -326,8 +333,8 @@ func (p *Placer) Place(w Criteria, own Load, peers []Load, rnd *rand.Rand) (targ
 	return Choose(own, peers, rnd)
 }
 
-// Initiator chooses the gateway that initiates a handshake with a device. It is like LeastLoaded, but also applies the criteria
-// w. It modifies loads.
+// Initiator chooses the gateway that initiates a handshake with a device. It is like LeastLoaded, but also applies the
+// criteria w. It modifies loads.
 func (p *Placer) Initiator(w Criteria, loads []Load) (gateway.ID, bool) {
 	if loads = w.narrow(loads); w.returnsToLast(loads) {
 		return w.Last, true
@@ -338,11 +345,13 @@ func (p *Placer) Initiator(w Criteria, loads []Load) (gateway.ID, bool) {
 	return LeastLoaded(loads)
 }
 
-// turn picks the next gateway in round-robin order. The parameter "all" lists all gateways, and "some" lists the candidates for this
-// device. turn returns false if the policy is neither round-robin nor weighted, or if no candidate has room.
+// turn picks the next gateway in round-robin order. The parameter "all" lists all gateways, and "some" lists the
+// candidates for this device. turn returns false if the policy is neither round-robin nor weighted, or if no candidate
+// has room.
 //
-// It implements nginx's smooth weighted round-robin: every gateway earns its share of credit, and the candidate with the most credit
-// is chosen and pays one credit. A gateway without room keeps its credit but earns none, so it gets no burst of devices later.
+// It implements nginx's smooth weighted round-robin: every gateway earns its share of credit, and the candidate with
+// the most credit is chosen and pays one credit. A gateway without room keeps its credit but earns none, so it gets no
+// burst of devices later.
 func (p *Placer) turn(policy string, all, some []Load) (gateway.ID, bool) {
 	if policy != model.RoundRobin && policy != model.Weighted {
 		return gateway.ID{}, false

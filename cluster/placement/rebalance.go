@@ -39,7 +39,8 @@ type Transfer struct {
 	To     gateway.ID
 	Route  Route
 
-	// A device's traffic stays with its exits. Both counts include the networks that the device has used in the last 30 minutes.
+	// A device's traffic stays with its exits. Both counts include the networks that the device has used in the last 30
+	// minutes.
 	FlowsThere int    // open flows that leave at the target, and so cross no trunk after the move
 	FlowsHere  int    // open flows that leave at this gateway, and so cross a trunk after the move
 	Traffic    uint64 // bytes of the session so far
@@ -65,14 +66,15 @@ func compareTransfers(a, b Transfer) int {
 	)
 }
 
-// Balance is one gateway's view of a group of gateways that share their devices. Gateways that plan from the same loads never
-// fill a target beyond its share, although they do not coordinate. The methods of Balance do not modify Loads.
+// Balance is one gateway's view of a group of gateways that share their devices. Gateways that plan from the same loads
+// never fill a target beyond its share, although they do not coordinate. The methods of Balance do not modify Loads.
 type Balance struct {
-	Self   gateway.ID
-	Loads  []Load // including this gateway's; standby and draining gateways, and outdated loads, are ignored
-	Policy string // under model.RoundRobin shares are equal, as far as capacities allow; otherwise they follow the capacities
-	// Exact makes a deviation of one session enough for a move. Otherwise some gateway must deviate from its share by 1/16, and
-	// by two sessions. For hysteresis, the caller sets Exact until a rebalancing that has begun is complete.
+	Self  gateway.ID
+	Loads []Load // including this gateway's; standby and draining gateways, and outdated loads, are ignored
+	// under model.RoundRobin shares are equal, as far as capacities allow; otherwise they follow the capacities
+	Policy string
+	// Exact makes a deviation of one session enough for a move. Otherwise some gateway must deviate from its share by
+	// 1/16, and by two sessions. For hysteresis, the caller sets Exact until a rebalancing that has begun is complete.
 	Exact bool
 }
 
@@ -107,8 +109,8 @@ func shares(loads []Load, policy string) []float64 {
 	return out
 }
 
-// surpluses returns by how many sessions each load exceeds its share, negative for a shortfall. Shares are rounded up for the
-// gateways that are furthest above them, so that rounding causes no move.
+// surpluses returns by how many sessions each load exceeds its share, negative for a shortfall. Shares are rounded up
+// for the gateways that are furthest above them, so that rounding causes no move.
 func surpluses(loads []Load, shares []float64) []int {
 	const epsilon = 1e-6 // floating-point error in a share
 	surplus := make([]int, len(loads))
@@ -141,8 +143,9 @@ func isTolerable(loads []Load, shares []float64) bool {
 	return true
 }
 
-// Owed returns how many sessions this gateway should transfer to each other gateway, so that all gateways end up with their
-// shares. The map has no zero values. Each gateway with a surplus fills a part of each shortfall, in proportion to its surplus.
+// Owed returns how many sessions this gateway should transfer to each other gateway, so that all gateways end up with
+// their shares. The map has no zero values. Each gateway with a surplus fills a part of each shortfall, in proportion
+// to its surplus.
 func (b Balance) Owed() map[gateway.ID]int {
 	loads, owed := b.active(), map[gateway.ID]int{}
 	fair := shares(loads, b.Policy)
@@ -177,8 +180,9 @@ func (b Balance) Owed() map[gateway.ID]int {
 
 // Plan chooses the moves of one round from the possible moves, which it reorders. Each device moves at most once.
 //
-// A gateway that is below its share, but is the target of no possible move, is left out, so that the other gateways still even
-// out their loads. The gateways in the group "awaited" are the exception: they will soon be targets, so their shares are reserved.
+// A gateway that is below its share, but is the target of no possible move, is left out, so that the other gateways
+// still even out their loads. The gateways in the group "awaited" are the exception: they will soon be targets, so
+// their shares are reserved.
 func (b Balance) Plan(possible []Transfer, awaited Group) []Transfer {
 	targets := map[gateway.ID]bool{b.Self: true}
 	for _, m := range possible {
@@ -194,8 +198,8 @@ func (b Balance) Plan(possible []Transfer, awaited Group) []Transfer {
 	return b.choose(possible, b.Owed())
 }
 
-// PlanReturn is like Plan, for devices that belong at their targets whatever the loads. This gateway uses only its part of each
-// target's room, because all other gateways may return devices to the same target at the same time.
+// PlanReturn is like Plan, for devices that belong at their targets whatever the loads. This gateway uses only its part
+// of each target's room, because all other gateways may return devices to the same target at the same time.
 func (b Balance) PlanReturn(possible []Transfer) []Transfer {
 	loads, room := b.active(), map[gateway.ID]int{}
 	for _, to := range loads {
@@ -207,12 +211,12 @@ func (b Balance) PlanReturn(possible []Transfer) []Transfer {
 	return b.choose(possible, room)
 }
 
-// PlanToExits is like Plan, for loads that are already even. It moves devices to the gateways at which their flows leave, so that
-// their traffic no longer crosses a trunk. It keeps all loads within the tolerance, so that no rebalancing moves the devices back; the
-// other gateways then make room by moving devices of their own.
+// PlanToExits is like Plan, for loads that are already even. It moves devices to the gateways at which their flows
+// leave, so that their traffic no longer crosses a trunk. It keeps all loads within the tolerance, so that no
+// rebalancing moves the devices back; the other gateways then make room by moving devices of their own.
 //
-// All gateways may plan at the same time, so each uses only its part of a target's room. The gateways take turns at the remainder:
-// turn must be the same at all of them, and must increase from time to time.
+// All gateways may plan at the same time, so each uses only its part of a target's room. The gateways take turns at the
+// remainder: turn must be the same at all of them, and must increase from time to time.
 func (b Balance) PlanToExits(possible []Transfer, turn int) []Transfer {
 	loads := b.active()
 	fair := shares(loads, b.Policy)
@@ -229,14 +233,16 @@ func (b Balance) PlanToExits(possible []Transfer, turn int) []Transfer {
 			room[to.Node] = (max(most-to.Sessions, 0) + (rank+turn)%others) / others
 		}
 	}
-	possible = slices.DeleteFunc(possible, func(t Transfer) bool { return t.Route != Direct || t.FlowsThere == 0 || t.FlowsHere > 0 })
+	possible = slices.DeleteFunc(possible, func(t Transfer) bool {
+		return t.Route != Direct || t.FlowsThere == 0 || t.FlowsHere > 0
+	})
 	moves := b.choose(possible, room)
 	least := int(math.Floor(fair[self]-intolerable(fair[self])+epsilon)) + 1
 	return moves[:min(len(moves), max(loads[self].Sessions-least, 0))]
 }
 
-// choose returns the most useful moves, up to a batch. The quota limits the moves to each target, and is used up. Among equally
-// useful targets, a device goes to the least loaded.
+// choose returns the most useful moves, up to a batch. The quota limits the moves to each target, and is used up. Among
+// equally useful targets, a device goes to the least loaded.
 func (b Balance) choose(possible []Transfer, quota map[gateway.ID]int) (chosen []Transfer) {
 	loads := map[gateway.ID]*Load{}
 	for _, l := range b.active() {

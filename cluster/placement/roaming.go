@@ -6,8 +6,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Roaming records how a device reacted the last time that a gateway other than its entry gateway sent to it directly. The
-// device "followed" if it switched its endpoint to the sending gateway.
+// Roaming records how a device reacted the last time that a gateway other than its entry gateway sent to it directly.
+// The device "followed" if it switched its endpoint to the sending gateway.
 type Roaming uint8
 
 // The values of Roaming. They are sent to other gateways.
@@ -16,14 +16,16 @@ const (
 	Follows                       // the device followed without a NAT mapping, so any gateway can reach it
 	Filtered                      // the device had no NAT mapping and did not follow, as is usual behind a NAT
 	Fixed                         // the device did not follow despite a NAT mapping, so its client does not roam
-	Missed                        // the device did not follow, but its NAT mapping may have been stale; a second miss means Fixed
+	// the device did not follow, but its NAT mapping may have been stale; a second miss means Fixed
+	Missed
 )
 
-// IgnoresPaths reports whether the device failed to follow a gateway even though the device's NAT had a mapping for that gateway.
+// IgnoresPaths reports whether the device failed to follow a gateway even though the device's NAT had a mapping for
+// that gateway.
 func (r Roaming) IgnoresPaths() bool { return r == Fixed || r == Missed }
 
-// After returns the new state after a device has or has not followed a gateway. hasMapping says whether the device had a NAT
-// mapping for that gateway.
+// After returns the new state after a device has or has not followed a gateway. hasMapping says whether the device had
+// a NAT mapping for that gateway.
 func (r Roaming) After(followed, hasMapping bool) Roaming {
 	switch {
 	case followed && !hasMapping:
@@ -40,9 +42,9 @@ func (r Roaming) After(followed, hasMapping bool) Roaming {
 	return Filtered
 }
 
-// RoamingAt returns the Roaming state that applies when the device is at the given address. If the IP address differs from the
-// session's, the device is behind another router, so the result is RoamingUnknown. The exception is Fixed, which describes the
-// client and not the router.
+// RoamingAt returns the Roaming state that applies when the device is at the given address. If the IP address differs
+// from the session's, the device is behind another router, so the result is RoamingUnknown. The exception is Fixed,
+// which describes the client and not the router.
 func (s Session) RoamingAt(at netip.AddrPort) Roaming {
 	if s.Roaming != Fixed && at.Addr() != s.Endpoint.Addr() {
 		return RoamingUnknown
@@ -58,10 +60,10 @@ func (s Session) Entry() gateway.ID {
 	return s.Proxy
 }
 
-// WorthProxying reports whether a non-roaming device should go to the target picked by Choose, even though this gateway would have
-// to proxy its traffic. Proxying costs about half as much as serving, and adds a hop. So it is worthwhile only in three cases. This
-// gateway is full or draining. Or it is a standby gateway and the target is active. Or it would still be more loaded than the target
-// after losing an eighth of its sessions and two more.
+// WorthProxying reports whether a non-roaming device should go to the target picked by Choose, even though this gateway
+// would have to proxy its traffic. Proxying costs about half as much as serving, and adds a hop. So it is worthwhile
+// only in three cases. This gateway is full or draining. Or it is a standby gateway and the target is active. Or it
+// would still be more loaded than the target after losing an eighth of its sessions and two more.
 func WorthProxying(own, target Load) bool {
 	if own.isFull() || (own.Standby && !target.Standby) {
 		return true

@@ -20,8 +20,8 @@ type Candidate struct {
 	Full     bool // as reported by the gateway; a full active gateway ranks after standby gateways with room
 }
 
-// rank returns the priority of a candidate; lower values come first. The parameter spare is true if some standby gateway has
-// room.
+// rank returns the priority of a candidate; lower values come first. The parameter spare is true if some standby
+// gateway has room.
 func (w Candidate) rank(spare bool) int {
 	switch {
 	case w.Standby && !w.Full:
@@ -34,11 +34,11 @@ func (w Candidate) rank(spare bool) int {
 	return 0
 }
 
-// Successors returns the gateways that may take over a device from a dead gateway, in order of preference. It uses rendezvous
-// hashing weighted by capacity. So gateways that see the same peers agree without communicating, and each gateway takes over
-// devices in proportion to its capacity. Adding or removing a gateway does not reassign the devices of other gateways. Active
-// gateways come before standby gateways, unless they are full and a standby gateway has room. The dead gateway and gateways
-// without capacity are omitted.
+// Successors returns the gateways that may take over a device from a dead gateway, in order of preference. It uses
+// rendezvous hashing weighted by capacity. So gateways that see the same peers agree without communicating, and each
+// gateway takes over devices in proportion to its capacity. Adding or removing a gateway does not reassign the devices
+// of other gateways. Active gateways come before standby gateways, unless they are full and a standby gateway has room.
+// The dead gateway and gateways without capacity are omitted.
 func Successors(device model.Key, dead gateway.ID, alive []Candidate) []gateway.ID {
 	type ranked struct {
 		node  gateway.ID
@@ -65,8 +65,8 @@ func Successors(device model.Key, dead gateway.ID, alive []Candidate) []gateway.
 	return slices.Compact(nodes)
 }
 
-// Prefer moves the gateways that satisfy the predicate to the front of the slice, and otherwise preserves the order. It modifies
-// the slice and returns it.
+// Prefer moves the gateways that satisfy the predicate to the front of the slice, and otherwise preserves the order. It
+// modifies the slice and returns it.
 func Prefer(ranked []gateway.ID, reaches func(gateway.ID) bool) []gateway.ID {
 	front := 0
 	for i, n := range ranked {
@@ -90,16 +90,17 @@ func uniform(device model.Key, n gateway.ID) float64 {
 	return (float64(binary.BigEndian.Uint64(sum[:])>>12) + 0.5) / (1 << 52)
 }
 
-// Overflow is the share of a gateway's devices, in sixteenths, that the other gateways of its site could not take over for lack of
-// room. A gateway sends its Overflow in heartbeats. If the gateway fails, all other gateways thus agree on which of its devices move
-// to another site.
+// Overflow is the share of a gateway's devices, in sixteenths, that the other gateways of its site could not take over
+// for lack of room. A gateway sends its Overflow in heartbeats. If the gateway fails, all other gateways thus agree on
+// which of its devices move to another site.
 type Overflow uint8
 
 // MaxOverflow stands for all devices.
 const MaxOverflow Overflow = 16
 
-// Next returns the new Overflow of a gateway, given its number of sessions and the loads of the other gateways of its site. The
-// value rises at once but falls with hysteresis, because each change assigns new successors and causes sessions to be copied.
+// Next returns the new Overflow of a gateway, given its number of sessions and the loads of the other gateways of its
+// site. The value rises at once but falls with hysteresis, because each change assigns new successors and causes
+// sessions to be copied.
 func (o Overflow) Next(sessions int, site []Load) Overflow {
 	var room int64
 	for _, l := range site {
@@ -127,15 +128,16 @@ type Site struct {
 	Overflow Overflow
 }
 
-// First reorders a device's successors so that the site's gateways come first. If the site has no room for the device, the gateways
-// outside the site come first instead. First modifies the slice and returns it. Every successor must be in candidates.
+// First reorders a device's successors so that the site's gateways come first. If the site has no room for the device,
+// the gateways outside the site come first instead. First modifies the slice and returns it. Every successor must be in
+// candidates.
 //
-// A gateway is not moved forward if it is full. Nor is it moved ahead of a better first successor: a standby gateway stays behind an
-// active one, and a gateway without a NAT mapping to the device stays behind one that has a mapping. The function "open" reports
-// whether a gateway has such a mapping.
+// A gateway is not moved forward if it is full. Nor is it moved ahead of a better first successor: a standby gateway
+// stays behind an active one, and a gateway without a NAT mapping to the device stays behind one that has a mapping.
+// The function "open" reports whether a gateway has such a mapping.
 //
-// The original first successor ends up first or second. So the takeover is delayed by at most one rank even if gateways disagree
-// about sites, which happens while a change of site replicates.
+// The original first successor ends up first or second. So the takeover is delayed by at most one rank even if gateways
+// disagree about sites, which happens while a change of site replicates.
 func (s Site) First(device model.Key, ranked []gateway.ID, candidates []Candidate, open Group) []gateway.ID {
 	if len(ranked) < 2 {
 		return ranked
@@ -152,10 +154,10 @@ func (s Site) First(device model.Key, ranked []gateway.ID, candidates []Candidat
 	return ranked
 }
 
-// Backups returns up to n backup gateways for a device's configuration file. It takes ranked[0], and then prefers gateways of the
-// same site. If possible, it includes at least one gateway of another site, so that the device survives the loss of a site. Both
-// site rules favor only gateways for which the function "fit" returns true. The function "site" returns "" for a gateway without a
-// site. Backups modifies the given slice.
+// Backups returns up to n backup gateways for a device's configuration file. It takes ranked[0], and then prefers
+// gateways of the same site. If possible, it includes at least one gateway of another site, so that the device survives
+// the loss of a site. Both site rules favor only gateways for which the function "fit" returns true. The function
+// "site" returns "" for a gateway without a site. Backups modifies the given slice.
 func Backups(ranked []gateway.ID, n int, site func(gateway.ID) string, fit Group) []gateway.ID {
 	if len(ranked) <= n {
 		return ranked

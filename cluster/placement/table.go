@@ -17,24 +17,26 @@ import (
 
 // Session is a row of the Table. It records that a gateway serves, or has served, a device.
 type Session struct {
-	Device    model.Key
-	Owner     gateway.ID
-	Epoch     uint64         // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
-	Claimed   bool           // the device was taken over, and the new owner has received nothing from it yet
-	Released  bool           // the owner stopped serving: keys expired, device removed or transferred
-	Index     uint32         // receiver index of the owner's current keys; 0: none
-	Previous  uint32         // receiver index of the previous keys, which late messages may use; 0: none
-	Endpoint  netip.AddrPort // confirmed address of the device, as the entry gateway sees it
-	Proxy     gateway.ID     // gateway that forwards the device's datagrams; zero: it sends to the owner
-	Local     netip.Addr     // entry gateway's address that the device sends to; invalid: unknown
-	Home      gateway.ID     // gateway that received the device's first handshake; zero: unknown, or that gateway has no site
+	Device   model.Key
+	Owner    gateway.ID
+	Epoch    uint64         // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
+	Claimed  bool           // the device was taken over, and the new owner has received nothing from it yet
+	Released bool           // the owner stopped serving: keys expired, device removed or transferred
+	Index    uint32         // receiver index of the owner's current keys; 0: none
+	Previous uint32         // receiver index of the previous keys, which late messages may use; 0: none
+	Endpoint netip.AddrPort // confirmed address of the device, as the entry gateway sees it
+	Proxy    gateway.ID     // gateway that forwards the device's datagrams; zero: it sends to the owner
+	Local    netip.Addr     // entry gateway's address that the device sends to; invalid: unknown
+	// gateway that received the device's first handshake; zero: unknown, or that gateway has no site
+	Home      gateway.ID
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like the Handshake field
 	Handshake time.Time // time of the last handshake; determines when the row expires
-	Silent    time.Time // time of the last message from a device that has fallen silent; zero: it has not. See Table.SetSilent
-	Received  [12]byte  // greatest TAI64N timestamp from the device, as far as the owner knows
-	Reset     uint64    // grows when an administrator resets the device's timestamp; see model.Received
-	Sent      [12]byte  // greatest TAI64N sent to the device
+	// time of the last message from a device that has fallen silent; zero: it has not. See Table.SetSilent
+	Silent   time.Time
+	Received [12]byte // greatest TAI64N timestamp from the device, as far as the owner knows
+	Reset    uint64   // grows when an administrator resets the device's timestamp; see model.Received
+	Sent     [12]byte // greatest TAI64N sent to the device
 }
 
 func (s *Session) received() model.Received {
@@ -91,9 +93,10 @@ type writerRows struct {
 // Table records which gateway serves which device. It is replicated in memory only and lost when all gateways stop.
 // Its methods may be called from several goroutines and do not block.
 //
-// Each gateway writes only its own rows, numbered by seq; a later row replaces the earlier one of the same device. Only rows of a
-// gateway's latest run can own devices. Rows of older runs are kept for their handshake timestamps until they expire. An expired
-// row cannot come back from a peer: Merge skips rows whose seq it has already seen, and rows that are too old.
+// Each gateway writes only its own rows, numbered by seq; a later row replaces the earlier one of the same device. Only
+// rows of a gateway's latest run can own devices. Rows of older runs are kept for their handshake timestamps until they
+// expire. An expired row cannot come back from a peer: Merge skips rows whose seq it has already seen, and rows that
+// are too old.
 type Table struct {
 	log     *slog.Logger
 	changed chan struct{}
@@ -114,8 +117,8 @@ type Table struct {
 	moved       chan struct{} // capacity 1; nil until WatchMoves is called
 }
 
-// NewTable returns an empty table. The incarnation must be greater than the one used at the previous start; a current stamp is
-// suitable.
+// NewTable returns an empty table. The incarnation must be greater than the one used at the previous start; a current
+// stamp is suitable.
 func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 	if log == nil {
 		log = slog.Default()
@@ -142,8 +145,9 @@ func (t *Table) Put(s Session) {
 	loop.Wake(t.changed)
 }
 
-// Confirm writes a row that makes this gateway the device's owner. The row's Epoch is the given stamp, raised if necessary above the
-// epochs of all known rows of the device. So the new row wins even if this gateway's clock is behind. Confirm clears Silent.
+// Confirm writes a row that makes this gateway the device's owner. The row's Epoch is the given stamp, raised if
+// necessary above the epochs of all known rows of the device. So the new row wins even if this gateway's clock is
+// behind. Confirm clears Silent.
 func (t *Table) Confirm(s Session, stamp uint64) {
 	t.mu.Lock()
 	s.Claimed, s.Silent, s.Epoch = false, time.Time{}, t.nextEpoch(s.Device, stamp)
@@ -152,8 +156,8 @@ func (t *Table) Confirm(s Session, stamp uint64) {
 	loop.Wake(t.changed)
 }
 
-// SetSilent records when a device that has fallen silent was last heard, or with the zero time that the device is heard again. It
-// does nothing unless this gateway owns the device. It does not replace one time by another.
+// SetSilent records when a device that has fallen silent was last heard, or with the zero time that the device is heard
+// again. It does nothing unless this gateway owns the device. It does not replace one time by another.
 func (t *Table) SetSilent(k model.Key, since time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -165,8 +169,8 @@ func (t *Table) SetSilent(k model.Key, since time.Time) {
 	}
 }
 
-// LastHeard returns the row of the gateway that heard a device last, and false if there is none. Unlike Latest it includes the
-// earlier runs of gateways, whose rows it returns as released.
+// LastHeard returns the row of the gateway that heard a device last, and false if there is none. Unlike Latest it
+// includes the earlier runs of gateways, whose rows it returns as released.
 func (t *Table) LastHeard(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -196,8 +200,8 @@ func (t *Table) put(s Session) {
 	t.setRow(c, s, c.head)
 }
 
-// Own returns the row that this gateway wrote for a device in the current run, or false if there is none. It returns the row
-// even if another gateway owns the device.
+// Own returns the row that this gateway wrote for a device in the current run, or false if there is none. It returns
+// the row even if another gateway owns the device.
 func (t *Table) Own(k model.Key) (Session, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -313,16 +317,16 @@ func laterTimestamp(a, b [12]byte) [12]byte {
 	return a
 }
 
-// Subscribe registers fn to be called after Merge for each device whose owner or owning row has changed. fn receives the owner's
-// session or, if there is no owner, the latest session with Released set. fn must not block.
+// Subscribe registers fn to be called after Merge for each device whose owner or owning row has changed. fn receives
+// the owner's session or, if there is no owner, the latest session with Released set. fn must not block.
 func (t *Table) Subscribe(fn func(Session)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.subscribers = append(t.subscribers[:len(t.subscribers):len(t.subscribers)], fn)
 }
 
-// Expire removes the sessions whose last handshake was before the given time, and makes the table ignore such rows until the
-// next call. All gateways must expire sessions at the same age.
+// Expire removes the sessions whose last handshake was before the given time, and makes the table ignore such rows
+// until the next call. All gateways must expire sessions at the same age.
 func (t *Table) Expire(before time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -355,8 +359,8 @@ func (t *Table) isNewer(c *writerRows) bool {
 	return old == nil || old.incarnation < c.incarnation
 }
 
-// promote makes c its gateway's latest run. The rows of earlier runs then own no devices. before is called with each device that may
-// be affected, before anything changes.
+// promote makes c its gateway's latest run. The rows of earlier runs then own no devices. before is called with each
+// device that may be affected, before anything changes.
 func (t *Table) promote(c *writerRows, before func(model.Key)) {
 	affected := maps.Clone(c.rows)
 	if old := t.newest[c.node]; old != nil {
@@ -456,10 +460,11 @@ func (c *writerRows) unlink(r *row) {
 	r.previous, r.next = nil, nil
 }
 
-// Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this gateway the
-// owner, but it also sets their Claimed field. Each new row's Epoch exceeds the Epochs in this table, and also the Epoch of the
-// given session, because the previous owner's row may not have reached this table yet. The previous owner keeps its session until
-// the device has sent something to the new owner. All claims are replicated in one batch.
+// Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this
+// gateway the owner, but it also sets their Claimed field. Each new row's Epoch exceeds the Epochs in this table, and
+// also the Epoch of the given session, because the previous owner's row may not have reached this table yet. The
+// previous owner keeps its session until the device has sent something to the new owner. All claims are replicated in
+// one batch.
 func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Lock()
 	for _, s := range sessions {
@@ -470,8 +475,8 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 	loop.Wake(t.changed)
 }
 
-// Withdraw revokes this gateway's claim on a device. Its row then ranks below all others, so ownership reverts to the previous
-// owner.
+// Withdraw revokes this gateway's claim on a device. Its row then ranks below all others, so ownership reverts to the
+// previous owner.
 func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
 	if r := t.writers[t.self].rows[k]; r != nil {
@@ -561,13 +566,14 @@ func (t *Table) contact(k model.Key) (c model.Contact) {
 func (t *Table) noteContact(k model.Key, was model.Contact) {
 	if is := t.contact(k); is != was {
 		t.unsaved[k] = struct{}{}
-		t.urgent = t.urgent || is.Received != was.Received || is.Ended != was.Ended || !is.Route.Handshake.Equal(was.Route.Handshake)
+		t.urgent = t.urgent || is.Received != was.Received || is.Ended != was.Ended ||
+			!is.Route.Handshake.Equal(was.Route.Handshake)
 	}
 }
 
-// TakeContacts returns the contacts that have changed since the last call, to be stored with [cluster.Store.SaveContacts]. If devices
-// have only roamed, it calls saveRoaming, and keeps the changes for a later call unless that returns true. saveRoaming must not call
-// the table.
+// TakeContacts returns the contacts that have changed since the last call, to be stored with
+// [cluster.Store.SaveContacts]. If devices have only roamed, it calls saveRoaming, and keeps the changes for a later
+// call unless that returns true. saveRoaming must not call the table.
 func (t *Table) TakeContacts(saveRoaming func() bool) map[model.Key]model.Contact {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -610,9 +616,9 @@ type Move struct {
 	Owner  gateway.ID // zero: nobody
 }
 
-// WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices. Later
-// results cover the devices whose owner has changed, whether because a gateway wrote a row or because a row expired. Only one
-// watcher is supported.
+// WatchMoves returns a channel that receives a value when TakeMoves has results. The first results cover all devices.
+// Later results cover the devices whose owner has changed, whether because a gateway wrote a row or because a row
+// expired. Only one watcher is supported.
 func (t *Table) WatchMoves() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -633,7 +639,8 @@ func (t *Table) noteMove(k model.Key) {
 	}
 }
 
-// TakeMoves returns the owner changes since the last call, each with the current owner. A device may appear several times.
+// TakeMoves returns the owner changes since the last call, each with the current owner. A device may appear several
+// times.
 func (t *Table) TakeMoves() []Move {
 	t.mu.Lock()
 	defer t.mu.Unlock()

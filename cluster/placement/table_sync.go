@@ -46,9 +46,9 @@ func codec() (cbor.EncMode, cbor.DecMode) {
 	return e, d
 }
 
-// wireWriter is the CBOR form of a writer. It is used in digests, which summarize a table, and in parts, which carry rows to a peer.
-// In a digest, To is the sequence number up to which the table has all of the writer's rows. In a part, Rows holds all of the
-// writer's rows with From < seq <= To, sorted by seq.
+// wireWriter is the CBOR form of a writer. It is used in digests, which summarize a table, and in parts, which carry
+// rows to a peer. In a digest, To is the sequence number up to which the table has all of the writer's rows. In a part,
+// Rows holds all of the writer's rows with From < seq <= To, sorted by seq.
 type wireWriter struct {
 	Node        []byte    `cbor:"1,keyasint"`
 	Incarnation uint64    `cbor:"2,keyasint"`
@@ -87,8 +87,8 @@ func (w wireWriter) writer() (writer, error) {
 	return writer{gateway.ID(w.Node), w.Incarnation}, nil
 }
 
-// known returns the writers that are replicated, sorted: each gateway's latest run, and earlier ones that have rows. Beyond maxWriters,
-// as after a crash loop, it omits the oldest runs that have no effect on who owns a device.
+// known returns the writers that are replicated, sorted: each gateway's latest run, and earlier ones that have rows.
+// Beyond maxWriters, as after a crash loop, it omits the oldest runs that have no effect on who owns a device.
 func (t *Table) known() []*writerRows {
 	hasRows := map[gateway.ID]bool{}
 	for c := range maps.Values(t.writers) {
@@ -152,8 +152,8 @@ func decodeSessionDigest(b []byte) (map[writer]wireWriter, error) {
 	return known, nil
 }
 
-// Delta yields, in parts, the rows that a table with the given digest lacks; nil is the digest of an empty table. An error
-// wrapping ErrInvalidPart ends the sequence. The caller owns the parts.
+// Delta yields, in parts, the rows that a table with the given digest lacks; nil is the digest of an empty table. An
+// error wrapping ErrInvalidPart ends the sequence. The caller owns the parts.
 func (t *Table) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		known, err := decodeSessionDigest(digest)
@@ -180,7 +180,9 @@ func (t *Table) missing(known map[writer]wireWriter) (w []wireWriter) {
 		if ok && from >= c.head && !awaited {
 			continue
 		}
-		m := wireWriter{Node: c.node[:], Incarnation: c.incarnation, From: from, To: max(from, c.head), More: t.isNewer(c)}
+		m := wireWriter{
+			Node: c.node[:], Incarnation: c.incarnation, From: from, To: max(from, c.head), More: t.isNewer(c),
+		}
 		for r := c.last; r != nil && r.seq > from; r = r.previous {
 			m.Rows = append(m.Rows, wireOf(r))
 		}
@@ -324,8 +326,8 @@ func decodeSessionPart(b []byte) ([]sessionRows, error) {
 	return parts, nil
 }
 
-// Merge merges a part and then calls the subscribers. If the result behind is true, earlier rows are missing, and the caller
-// should request a delta for this table's digest.
+// Merge merges a part and then calls the subscribers. If the result behind is true, earlier rows are missing, and the
+// caller should request a delta for this table's digest.
 func (t *Table) Merge(b []byte) (behind bool, err error) {
 	parts, err := decodeSessionPart(b)
 	if err != nil {
@@ -360,11 +362,11 @@ func (t *Table) Merge(b []byte) (behind bool, err error) {
 	return behind, nil
 }
 
-// mergeRows merges the rows of one writer and reports whether earlier rows are missing. In that case the writer's head is
-// not advanced, so the next digest requests the missing rows.
+// mergeRows merges the rows of one writer and reports whether earlier rows are missing. In that case the writer's head
+// is not advanced, so the next digest requests the missing rows.
 //
-// A gateway's new run replaces the earlier run only when its rows are complete. After [Table.Renew] the gateway's devices would
-// otherwise have no owner between two parts.
+// A gateway's new run replaces the earlier run only when its rows are complete. After [Table.Renew] the gateway's
+// devices would otherwise have no owner between two parts.
 func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 	c := t.writerOf(p.at)
 	behind = p.from > c.head
@@ -388,8 +390,8 @@ func (t *Table) mergeRows(p sessionRows, w *ownerChanges) (behind bool) {
 	return behind
 }
 
-// Renew rewrites this gateway's rows under a higher incarnation, which is at least the given one. It is for a process that may have
-// been restored from a snapshot: peers would ignore its next rows, whose numbers it has used before.
+// Renew rewrites this gateway's rows under a higher incarnation, which is at least the given one. It is for a process
+// that may have been restored from a snapshot: peers would ignore its next rows, whose numbers it has used before.
 func (t *Table) Renew(incarnation uint64) {
 	t.mu.Lock()
 	t.raiseIncarnation(max(incarnation, t.self.incarnation+1))
@@ -397,9 +399,10 @@ func (t *Table) Renew(incarnation uint64) {
 	loop.Wake(t.changed)
 }
 
-// raiseIncarnation rewrites this gateway's rows under a higher incarnation. Peers treat the run with the highest incarnation as a
-// gateway's latest run. An earlier run can have a higher incarnation than the current run if the clock was set back and the store
-// was lost. Merge calls raiseIncarnation when a peer turns out to have rows of such a run. t.mu is held.
+// raiseIncarnation rewrites this gateway's rows under a higher incarnation. Peers treat the run with the highest
+// incarnation as a gateway's latest run. An earlier run can have a higher incarnation than the current run if the clock
+// was set back and the store was lost. Merge calls raiseIncarnation when a peer turns out to have rows of such a run.
+// t.mu is held.
 func (t *Table) raiseIncarnation(incarnation uint64) {
 	old := t.writers[t.self]
 	t.self.incarnation = incarnation

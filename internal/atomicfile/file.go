@@ -1,4 +1,5 @@
-// Package atomicfile writes files that only their owner may read, so that a crash leaves no partial file and loses no completed write.
+// Package atomicfile writes files that only their owner may read, so that a crash leaves no partial file and loses no
+// completed write.
 package atomicfile
 
 import (
@@ -14,8 +15,8 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// Write atomically replaces the file at path with b: a crash leaves either the old or the new content. Only the owner may
-// read the file.
+// Write atomically replaces the file at path with b: a crash leaves either the old or the new content. Only the owner
+// may read the file.
 func Write(path string, b []byte) error { return place(path, content(b), os.Rename) }
 
 // Replace is like Write, but the content comes from the write callback. If the callback fails, the file at path is
@@ -41,9 +42,11 @@ func Update(path string, b []byte) error {
 // Create is like Write, but fails with [fs.ErrExist] if the file exists.
 func Create(path string, b []byte) error { return place(path, content(b), os.Link) }
 
-// RemoveLeftovers deletes the temporary files that a crash left while path was written. No other process may be writing path.
+// RemoveLeftovers deletes the temporary files that a crash left while path was written. No other process may be writing
+// path.
 func RemoveLeftovers(path string) {
-	left, _ := filepath.Glob(filepath.Join(filepath.Dir(path), tempPattern(path))) // a malformed pattern matches nothing
+	// a malformed pattern matches nothing
+	left, _ := filepath.Glob(filepath.Join(filepath.Dir(path), tempPattern(path)))
 	for _, f := range left {
 		_ = os.Remove(f) // harmless if the file stays
 	}
@@ -58,8 +61,8 @@ func content(b []byte) func(*os.File) error {
 	}
 }
 
-// place durably writes a temporary file next to path, and then puts the file at path by calling move, which is os.Rename or
-// os.Link.
+// place durably writes a temporary file next to path, and then puts the file at path by calling move, which is
+// os.Rename or os.Link.
 func place(path string, write func(*os.File) error, move func(from, to string) error) error {
 	f, err := os.CreateTemp(filepath.Dir(path), tempPattern(path))
 	if err != nil {
@@ -84,8 +87,8 @@ type File struct {
 	Content []byte
 }
 
-// CreateAll durably creates files in dir. It also creates dir if necessary. Only the owner may read the files. CreateAll
-// fails if a file already exists. After any error it removes the files that it has created.
+// CreateAll durably creates files in dir. It also creates dir if necessary. Only the owner may read the files.
+// CreateAll fails if a file already exists. After any error it removes the files that it has created.
 func CreateAll(ctx context.Context, dir string, files []File) (err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err

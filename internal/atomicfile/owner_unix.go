@@ -8,8 +8,8 @@ import (
 	"syscall"
 )
 
-// keepOwner gives f the owner and the group of the file at path, if that owner is the user who has run sudo. Any other owner may
-// have put the file there to read what root writes.
+// keepOwner gives f the owner and the group of the file at path, if that owner is the user who has run sudo. Any other
+// owner may have put the file there to read what root writes.
 func keepOwner(f *os.File, path string) {
 	old, err := os.Lstat(path)
 	if err != nil {

@@ -14,7 +14,8 @@ import (
 // Limits of a chain. They stop a thief or a runaway script; a renewal a day reaches them after decades.
 const (
 	MaxEpochs = 20_000
-	// MaxSize limits the encoding, in bytes. An epoch takes about 330 bytes, and a renewal 100 more, and 17 for each member.
+	// MaxSize limits the encoding, in bytes. An epoch takes about 330 bytes, and a renewal 100 more, and 17 for each
+	// member.
 	MaxSize = 16 << 20
 )
 
@@ -27,9 +28,9 @@ var (
 	ErrFull          = errors.New("the cluster has had too many epochs")
 )
 
-// Chain is a set of epochs that contains the ancestors of each, and has one first epoch. Epochs that were issued concurrently are
-// branches, and the next epoch joins the branches. A chain only grows, so no eviction is ever undone. A Chain is immutable. The zero
-// Chain is empty, and accepts the first epoch of any cluster.
+// Chain is a set of epochs that contains the ancestors of each, and has one first epoch. Epochs that were issued
+// concurrently are branches, and the next epoch joins the branches. A chain only grows, so no eviction is ever undone.
+// A Chain is immutable. The zero Chain is empty, and accepts the first epoch of any cluster.
 //
 // What is often asked is computed when the chain is made, so most methods take the same time however long the chain is.
 type Chain struct {
@@ -89,8 +90,9 @@ func Load(b []byte) (Chain, error) {
 	return link(all)
 }
 
-// LoadFrom reads a chain whose epochs are stored one by one on the caller's own disk. The function read returns [Epoch.Record] of the
-// epoch with an ID. LoadFrom verifies no signature. The error is that of read, or wraps ErrMalformed.
+// LoadFrom reads a chain whose epochs are stored one by one on the caller's own disk. The function read returns
+// [Epoch.Record] of the epoch with an ID. LoadFrom verifies no signature. The error is that of read, or wraps
+// ErrMalformed.
 func LoadFrom(heads []ID, read func(ID) ([]byte, error)) (Chain, error) {
 	var all []*Epoch
 	seen := map[ID]bool{}
@@ -135,7 +137,8 @@ func link(all []*Epoch) (Chain, error) {
 	return newChain(g), nil
 }
 
-// Encode returns the chain for Load and Merge; nil for an empty chain. An epoch that follows all others only appends to the encoding.
+// Encode returns the chain for Load and Merge; nil for an empty chain. An epoch that follows all others only appends to
+// the encoding.
 func (c Chain) Encode() []byte { return encode(c.all) }
 
 // All returns the epochs, ancestors first. The caller must not modify the slice.
@@ -188,7 +191,8 @@ func IDs(all []*Epoch) (ids []ID) {
 	return ids
 }
 
-// Until returns the chain as it was when the given epochs were its heads. It returns false unless the chain has them all.
+// Until returns the chain as it was when the given epochs were its heads. It returns false unless the chain has them
+// all.
 func (c Chain) Until(heads []ID) (Chain, bool) {
 	past, ok := c.graph.pastOf(heads)
 	if !ok || len(heads) == 0 {
@@ -222,8 +226,9 @@ func (c Chain) Eviction(n gateway.ID) *Epoch { return c.evictions[n] }
 // Evictions returns the result of Eviction for each evicted gateway. The caller must not modify the map.
 func (c Chain) Evictions() map[gateway.ID]*Epoch { return c.evictions }
 
-// Disputed returns an epoch that a concurrent epoch does not authorize, unless a later epoch follows both; otherwise nil. Chains that
-// had the concurrent epoch first ignore the disputed one. The next epoch would make them accept it, although it may be a thief's.
+// Disputed returns an epoch that a concurrent epoch does not authorize, unless a later epoch follows both; otherwise
+// nil. Chains that had the concurrent epoch first ignore the disputed one. The next epoch would make them accept it,
+// although it may be a thief's.
 func (c Chain) Disputed() *Ignored {
 	if len(c.heads) < 2 {
 		return nil
@@ -275,14 +280,15 @@ func (c Chain) Announces(k Key) bool {
 	return slices.ContainsFunc(c.all, func(e *Epoch) bool { return e.WireGuard == k })
 }
 
-// agreesTo reports whether a signing epoch lets the next epoch begin. An offline signing epoch agrees only to a signature by one of its
-// keys. A signing epoch whose key the gateways hold also agrees to any issuer that it lists: that issuer is entitled to the key, but may
-// have been cut off before the key arrived.
+// agreesTo reports whether a signing epoch lets the next epoch begin. An offline signing epoch agrees only to a
+// signature by one of its keys. A signing epoch whose key the gateways hold also agrees to any issuer that it lists:
+// that issuer is entitled to the key, but may have been cut off before the key arrived.
 func (e *Epoch) agreesTo(next *Epoch) bool {
 	return next.signedBy(e.Signers) || (!e.Offline && e.Lists(next.IssuerID()))
 }
 
-// Ignored is an epoch that is valid on its own branch, but that another branch refuses. The gateways that accepted it are split off.
+// Ignored is an epoch that is valid on its own branch, but that another branch refuses. The gateways that accepted it
+// are split off.
 type Ignored struct {
 	*Epoch
 	Reason error // ErrIssuerEvicted or ErrUnsigned
@@ -290,12 +296,14 @@ type Ignored struct {
 
 // Merge returns the chain with the acceptable epochs of b, which is the result of Encode or Missing.
 //
-// An epoch is acceptable if its own ancestors authorize it, and if the chain with those ancestors authorizes it, too. So a chain
-// ignores an issuer that it knows to be evicted, and a key that it knows to be replaced, from whichever epoch they branch off. An
-// acceptable epoch brings its ancestors along, even ignored ones: that is how an administrator ends a split.
+// An epoch is acceptable if its own ancestors authorize it, and if the chain with those ancestors authorizes it, too.
+// So a chain ignores an issuer that it knows to be evicted, and a key that it knows to be replaced, from whichever
+// epoch they branch off. An acceptable epoch brings its ancestors along, even ignored ones: that is how an
+// administrator ends a split.
 //
-// On error the chain is unchanged. The error wraps ErrMalformed, ErrUnsigned, ErrIssuerEvicted, ErrOtherCluster, ErrMissingParent or
-// ErrFull. An honest gateway of the same cluster causes none of them, except ErrMissingParent if it has an outdated Locator.
+// On error the chain is unchanged. The error wraps ErrMalformed, ErrUnsigned, ErrIssuerEvicted, ErrOtherCluster,
+// ErrMissingParent or ErrFull. An honest gateway of the same cluster causes none of them, except ErrMissingParent if it
+// has an outdated Locator.
 func (c Chain) Merge(b []byte) (merged Chain, ignored []Ignored, err error) {
 	received, err := decode(b)
 	if err != nil {
@@ -347,8 +355,9 @@ func (c Chain) merge(received []*Epoch) (merged Chain, ignored []Ignored, err er
 
 // merger is the state of a merge.
 type merger struct {
-	chain    Chain
-	both     *graph               // the epochs of the chain, and then the received epochs that are valid on their own branch
+	chain Chain
+	// the epochs of the chain, and then the received epochs that are valid on their own branch
+	both     *graph
 	evicting map[gateway.ID][]int // the positions of the received epochs that evict a gateway
 }
 
@@ -359,8 +368,8 @@ func (m *merger) add(e *Epoch, ancestors set) vertex {
 	return m.both.add(e, ancestors)
 }
 
-// verify returns an error unless the signatures of e are valid, and the ancestors of e authorize it: none of them evicts the issuer, and each
-// of their signing epochs agrees. It returns the ancestors.
+// verify returns an error unless the signatures of e are valid, and the ancestors of e authorize it: none of them
+// evicts the issuer, and each of their signing epochs agrees. It returns the ancestors.
 func (m *merger) verify(e *Epoch) (ancestors set, err error) {
 	if !e.valid() || len(e.signatures) > MaxSignatures {
 		return set{}, ErrMalformed
@@ -401,7 +410,8 @@ func (m *merger) agree(within set, e *Epoch) bool {
 	return !slices.ContainsFunc(m.both.latest(m.both.signing, within), func(a *Epoch) bool { return !a.agreesTo(e) })
 }
 
-// Draft completes the proposal of the next epoch: the parents and, in a renewal under a key that the gateways hold, the next such key.
+// Draft completes the proposal of the next epoch: the parents and, in a renewal under a key that the gateways hold, the
+// next such key.
 func (c Chain) Draft(t Proposal, secret Secret) Proposal {
 	t.Parents = c.Heads()
 	if t.Renews() && !t.Offline && c.OfflineKeys() == nil {

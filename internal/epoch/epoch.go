@@ -1,8 +1,9 @@
-// Package epoch is the signed history of a cluster: who was evicted, which WireGuard key is current, and which keys may sign the next
-// change. Gateways and clients verify the history with the same code. The package does no I/O, and no result depends on a clock.
+// Package epoch is the signed history of a cluster: who was evicted, which WireGuard key is current, and which keys may
+// sign the next change. Gateways and clients verify the history with the same code. The package does no I/O, and no
+// result depends on a clock.
 //
-// An [Epoch] is one signed record, and names its parents by their hashes. A [Chain] is a set of epochs with all their ancestors.
-// docs/design/epochs.md has the reasons.
+// An [Epoch] is one signed record, and names its parents by their hashes. A [Chain] is a set of epochs with all their
+// ancestors. docs/design/epochs.md has the reasons.
 package epoch
 
 import (
@@ -36,8 +37,8 @@ var ErrMalformed = errors.New("malformed epoch")
 // Hash is a SHA-256.
 type Hash [32]byte
 
-// ID identifies an epoch. It is the hash of the proposal alone, so one signature of a signing key makes one epoch, whatever the
-// issuer adds.
+// ID identifies an epoch. It is the hash of the proposal alone, so one signature of a signing key makes one epoch,
+// whatever the issuer adds.
 type ID Hash
 
 // String returns the first 16 hex digits.
@@ -51,8 +52,8 @@ type Key [32]byte
 // KeyOf returns the public half of a signing key.
 func KeyOf(private ed25519.PrivateKey) Key { return Key(private.Public().(ed25519.PublicKey)) }
 
-// Signature is a signing key's public half, followed by its Ed25519 signature. Because it names its key, it is verified only once,
-// however many keys are in force. So the number of verifications is proportional to the bytes received.
+// Signature is a signing key's public half, followed by its Ed25519 signature. Because it names its key, it is verified
+// only once, however many keys are in force. So the number of verifications is proportional to the bytes received.
 type Signature [ed25519.PublicKeySize + ed25519.SignatureSize]byte
 
 func (s Signature) key() Key { return Key(s[:ed25519.PublicKeySize]) }
@@ -88,8 +89,9 @@ type Proposal struct {
 	Parents []ID `cbor:"1,keyasint,omitempty"` // the heads of the issuer's chain; none in a cluster's first epoch
 	Issuer  Key  `cbor:"2,keyasint"`           // the identity of the issuing gateway
 
-	// Renewal is the commitment of a new [Secret]. If it is set, the epoch is a renewal: it replaces all shared keys, ends all
-	// credentials, and makes the issuer's data the base for every member. Only a renewal has Members and Evicts.
+	// Renewal is the commitment of a new [Secret]. If it is set, the epoch is a renewal: it replaces all shared keys,
+	// ends all credentials, and makes the issuer's data the base for every member. Only a renewal has Members and
+	// Evicts.
 	Renewal Hash         `cbor:"3,keyasint,omitzero"`
 	Members []gateway.ID `cbor:"4,keyasint,omitempty"` // the gateways that stay
 	Evicts  []gateway.ID `cbor:"5,keyasint,omitempty"`
@@ -117,7 +119,8 @@ func (t *Proposal) valid() bool {
 	case !t.Renews():
 		return len(t.Parents) > 0 && len(t.Members)+len(t.Evicts) == 0
 	}
-	return t.Lists(t.IssuerID()) && !slices.ContainsFunc(t.Evicts, t.Lists) && (len(t.Parents) > 0 || len(t.Signers) > 0)
+	return t.Lists(t.IssuerID()) && !slices.ContainsFunc(t.Evicts, t.Lists) &&
+		(len(t.Parents) > 0 || len(t.Signers) > 0)
 }
 
 // Encode returns the only encoding of the proposal.
@@ -148,7 +151,8 @@ func (t *Proposal) Sign(key ed25519.PrivateKey) Signature {
 type Metadata struct {
 	// Vector is the hash of the issuer's version vector in a renewal: the point up to which earlier writes count.
 	Vector Hash `cbor:"1,keyasint,omitzero"`
-	// At is the issuer's time, and Since the earliest time of a theft, in Unix milliseconds. Both are only shown to people.
+	// At is the issuer's time, and Since the earliest time of a theft, in Unix milliseconds. Both are only shown to
+	// people.
 	At    int64 `cbor:"2,keyasint,omitempty"`
 	Since int64 `cbor:"3,keyasint,omitempty"`
 }
@@ -209,7 +213,9 @@ func (e *Epoch) Record() []byte { return e.encoded }
 
 // setEncoding completes an epoch, given the encoding of its proposal.
 func (e *Epoch) setEncoding(proposal []byte) {
-	e.encoded = must(encoder.Marshal(wireEpoch{Proposal: proposal, Metadata: e.Metadata, Signatures: e.signatures, Issued: e.issued}))
+	e.encoded = must(encoder.Marshal(wireEpoch{
+		Proposal: proposal, Metadata: e.Metadata, Signatures: e.signatures, Issued: e.issued,
+	}))
 	e.checksum = sha256.Sum256(e.encoded)
 }
 

@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// graph holds epochs with their ancestry. The position of an epoch is its index in vertices, and is greater than those of its ancestors.
-// Positions depend on the order of arrival, so they never leave the package.
+// graph holds epochs with their ancestry. The position of an epoch is its index in vertices, and is greater than those
+// of its ancestors. Positions depend on the order of arrival, so they never leave the package.
 type graph struct {
 	vertices []vertex
 	at       map[ID]int
@@ -27,7 +27,8 @@ func (g *graph) clone() *graph {
 	return &graph{slices.Clone(g.vertices), at, slices.Clone(g.signing)}
 }
 
-// pastOf returns the given epochs and their ancestors. The result ok is false unless the graph has all the given epochs.
+// pastOf returns the given epochs and their ancestors. The result ok is false unless the graph has all the given
+// epochs.
 func (g *graph) pastOf(ids []ID) (past set, ok bool) {
 	for _, id := range ids {
 		i, ok := g.at[id]
@@ -86,7 +87,8 @@ func (g *graph) where(has func(*Epoch) bool) (positions []int) {
 	return positions
 }
 
-// latest returns those candidates within a set from which no other such candidate descends. The candidates are ascending.
+// latest returns those candidates within a set from which no other such candidate descends. The candidates are
+// ascending.
 func (g *graph) latest(candidates []int, within set) (found []*Epoch) {
 	var followed set
 	for _, i := range slices.Backward(candidates) {

@@ -5,22 +5,22 @@ import (
 	"slices"
 )
 
-// A Locator tells another holder of a chain which epochs it need not send. As in Git's negotiation, it names the heads, and earlier
-// epochs at growing distances, so that the other side finds a common ancestor even if it lacks the heads. Each epoch is named by the
-// first bytes of its ID. Any bytes are a valid Locator; the empty Locator names no epoch.
+// A Locator tells another holder of a chain which epochs it need not send. As in Git's negotiation, it names the heads,
+// and earlier epochs at growing distances, so that the other side finds a common ancestor even if it lacks the heads.
+// Each epoch is named by the first bytes of its ID. Any bytes are a valid Locator; the empty Locator names no epoch.
 type Locator []byte
 
 const (
-	// locatorEntry is the length of an entry in bytes. If a thief could make two epochs with the same entry, the holder of one would
-	// never be sent the other, nor accept an eviction that descends from the other.
+	// locatorEntry is the length of an entry in bytes. If a thief could make two epochs with the same entry, the holder
+	// of one would never be sent the other, nor accept an eviction that descends from the other.
 	locatorEntry = 24
 	locatorHeads = 8
 	// MaxLocator is the greatest length of a Locator, in bytes. Further bytes are ignored.
 	MaxLocator = 96 * locatorEntry
 )
 
-// ShortLocator returns a Locator of 24 to about 200 bytes, for messages that are sent often. If the other side lacks the last n epochs, it
-// may send 3n epochs that this chain has.
+// ShortLocator returns a Locator of 24 to about 200 bytes, for messages that are sent often. If the other side lacks
+// the last n epochs, it may send 3n epochs that this chain has.
 func (c Chain) ShortLocator() Locator {
 	return c.locator(func(distance int) int { return 4 * distance })
 }
@@ -74,11 +74,12 @@ func (c Chain) Page(request []byte, size int) (page []byte) {
 	return page
 }
 
-// Fetch gets the epochs that the chain lacks from another holder, whom it need not trust. The function ask returns the result of the
-// other holder's [Chain.Page] with the same size. After each page, learn merges encoded epochs and returns the resulting chain.
+// Fetch gets the epochs that the chain lacks from another holder, whom it need not trust. The function ask returns the
+// result of the other holder's [Chain.Page] with the same size. After each page, learn merges encoded epochs and
+// returns the resulting chain.
 //
-// Epochs that the chain has ignored are passed to learn again, because a later epoch may bring them along. Fetch ends without an error
-// if they exceed a page. The error is that of ask or learn, or wraps ErrMalformed.
+// Epochs that the chain has ignored are passed to learn again, because a later epoch may bring them along. Fetch ends
+// without an error if they exceed a page. The error is that of ask or learn, or wraps ErrMalformed.
 func (c Chain) Fetch(size int, ask func(request []byte) ([]byte, error), learn func([]byte) (Chain, error)) error {
 	locator := c.Locator()
 	var ignored, incomplete []byte

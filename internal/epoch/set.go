@@ -2,8 +2,8 @@ package epoch
 
 import "math/bits"
 
-// set is an immutable set of positions in a graph. The ancestors of an epoch are nearly all earlier positions, so the set omits its
-// leading words of ones, and usually takes one word. The zero set is empty.
+// set is an immutable set of positions in a graph. The ancestors of an epoch are nearly all earlier positions, so the
+// set omits its leading words of ones, and usually takes one word. The zero set is empty.
 type set struct {
 	full  int      // the number of omitted words
 	words []uint64 // the words after those

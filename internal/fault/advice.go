@@ -9,9 +9,11 @@ import (
 type Part struct {
 	// Text is the piece as the command line prints it. The texts of all parts make up the hint.
 	Text string `json:"text"`
-	// Command holds the words after "gatemesh", such as ["gateway", "remove", "gw2"]. A word in capitals is a placeholder.
+	// Command holds the words after "gatemesh", such as ["gateway", "remove", "gw2"]. A word in capitals is a
+	// placeholder.
 	Command []string `json:"command,omitempty"`
-	// Flag is a flag without its dashes, such as "force". It belongs to the command that has failed, or to `gatemesh up`.
+	// Flag is a flag without its dashes, such as "force". It belongs to the command that has failed, or to `gatemesh
+	// up`.
 	Flag string `json:"flag,omitempty"`
 }
 

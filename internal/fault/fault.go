@@ -1,12 +1,13 @@
 // Package fault has the error type for people: a code, a message, and a hint that says what to do.
 //
-// The hint of an error, a check or an alert is one line without a period. It writes the actions that it advises in a fixed notation:
+// The hint of an error, a check or an alert is one line without a period. It writes the actions that it advises in a
+// fixed notation:
 //
 //	run `gatemesh gateway remove gw2`   a command: in backquotes, with all its words and arguments
 //	or add --force                      a flag of the command that has failed, or of `gatemesh up`
 //
-// The command line, the log and alerts print a hint as it is. [Split] turns the actions into data, which the API sends beside the hint,
-// and which the page shows as links. A test in node/cli checks that each action in the source exists.
+// The command line, the log and alerts print a hint as it is. [Split] turns the actions into data, which the API sends
+// beside the hint, and which the page shows as links. A test in node/cli checks that each action in the source exists.
 //
 // An error type whose fields callers read returns an [Error] from its Unwrap method.
 package fault
@@ -68,8 +69,8 @@ func New(code Code, hint, message string, cause error) *Error {
 	return &Error{Code: code, Message: message, Hint: hint, cause: cause}
 }
 
-// From returns a new Error that wraps err and has its whole text. The other fields come from the first Error that err wraps, and are
-// empty if there is none. err must not be nil.
+// From returns a new Error that wraps err and has its whole text. The other fields come from the first Error that err
+// wraps, and are empty if there is none. err must not be nil.
 func From(err error) *Error {
 	var e Error
 	if inner, ok := errors.AsType[*Error](err); ok {
@@ -87,7 +88,8 @@ func CodeOf(err error) Code {
 	return ""
 }
 
-// About returns err with "subject: " before its message. It keeps the code and the hint of an Error, and returns nil for nil.
+// About returns err with "subject: " before its message. It keeps the code and the hint of an Error, and returns nil
+// for nil.
 func About(subject string, err error) error {
 	if e, ok := errors.AsType[*Error](err); ok {
 		return New(e.Code, e.Hint, subject+": "+e.Message, err)

@@ -9,7 +9,8 @@ import (
 	"fmt"
 )
 
-// ID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key. The zero ID stands for no gateway.
+// ID identifies a gateway: the first 16 bytes of the SHA-256 of its Ed25519 public key. The zero ID stands for no
+// gateway.
 type ID [16]byte
 
 // IDOf returns the ID of the holder of key.

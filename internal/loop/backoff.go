@@ -2,7 +2,8 @@ package loop
 
 import "time"
 
-// Backoff describes delays that double from Min up to Max. It has no state: the caller keeps the last delay, or counts failures.
+// Backoff describes delays that double from Min up to Max. It has no state: the caller keeps the last delay, or counts
+// failures.
 type Backoff struct{ Min, Max time.Duration }
 
 // Next returns the delay that follows the given delay. Next(0) is Min.

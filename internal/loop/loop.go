@@ -1,5 +1,5 @@
-// Package loop provides the building blocks of background loops: waking, waiting and following changes. It also keeps an
-// idle process from using CPU and memory. It imports no other package of this module, so any package may import it.
+// Package loop provides the building blocks of background loops: waking, waiting and following changes. It also keeps
+// an idle process from using CPU and memory. It imports no other package of this module, so any package may import it.
 //
 // A wake channel is a chan struct{} of capacity 1. Several wake-ups that arrive before the loop receives count as one.
 package loop
@@ -99,8 +99,8 @@ func (p *Pending[K]) Take() []K {
 // Period is the polling interval for state that seldom changes and has no change notification.
 const Period = 3 * time.Second
 
-// Until returns the time to the next multiple of period on the wall clock. The result is more than zero and at most period.
-// Loops that wait this long wake at the same instant, provided that their periods are multiples of [Period].
+// Until returns the time to the next multiple of period on the wall clock. The result is more than zero and at most
+// period. Loops that wait this long wake at the same instant, provided that their periods are multiples of [Period].
 func Until(period time.Duration) time.Duration {
 	now := time.Now().Round(0)
 	return now.Truncate(period).Add(period).Sub(now)
@@ -108,10 +108,10 @@ func Until(period time.Duration) time.Duration {
 
 // After is like [time.After], but fires at the next multiple of period (see [Until]).
 //
-// Waking a Go program costs about five context switches, even if it then does little work: the poller, a second thread that
-// looks for work, and the runtime's monitor all wake up. Timers that fire at the same instant share this cost.
+// Waking a Go program costs about five context switches, even if it then does little work: the poller, a second thread
+// that looks for work, and the runtime's monitor all wake up. Timers that fire at the same instant share this cost.
 func After(period time.Duration) <-chan time.Time { return time.After(Until(period)) }
 
-// CacheTTL returns how long to cache a result, given the time that it took to compute. The TTL is chosen so that continuous
-// requests cost 1 % of a core.
+// CacheTTL returns how long to cache a result, given the time that it took to compute. The TTL is chosen so that
+// continuous requests cost 1 % of a core.
 func CacheTTL(took time.Duration) time.Duration { return min(100*took, 10*time.Second) }

@@ -12,11 +12,13 @@ const (
 	pausePerMB   = time.Second // a collection takes about 1 ms per MB scanned, so this limits it to 0.1% of a core
 )
 
-// ReturnMemory periodically returns unused memory to the operating system until ctx ends. Without it, the runtime lets the heap
-// grow to twice the size in use (counting memory that was allocated but never touched) and keeps it near that size. Run it only
-// once per process.
+// ReturnMemory periodically returns unused memory to the operating system until ctx ends. Without it, the runtime lets
+// the heap grow to twice the size in use (counting memory that was allocated but never touched) and keeps it near that
+// size. Run it only once per process.
 func ReturnMemory(ctx context.Context) {
-	heap := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/cycles/automatic:gc-cycles"}}
+	heap := []metrics.Sample{
+		{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/scan/heap:bytes"}, {Name: "/gc/cycles/automatic:gc-cycles"},
+	}
 	var last collection
 	var cycles uint64
 	for {
@@ -43,8 +45,9 @@ type collection struct {
 	scanned   uint64 // bytes with pointers that were in use
 }
 
-// isDueAgain reports whether to force another collection. Enough must have been allocated to make garbage likely, and enough
-// time must have passed to justify the CPU cost.
+// isDueAgain reports whether to force another collection. Enough must have been allocated to make garbage likely, and
+// enough time must have passed to justify the CPU cost.
 func (c collection) isDueAgain(allocated uint64, now time.Time) bool {
-	return allocated-c.allocated >= max(leastGarbage, c.scanned/16) && now.Sub(c.at) >= time.Duration(c.scanned>>20)*pausePerMB
+	return allocated-c.allocated >= max(leastGarbage, c.scanned/16) &&
+		now.Sub(c.at) >= time.Duration(c.scanned>>20)*pausePerMB
 }

@@ -1,7 +1,8 @@
 // Package memory keeps the process within the memory of its cgroup and its host.
 //
-// [SetLimit] tells the garbage collector the cgroup's limit. That cannot help against a single large allocation, such as that of a
-// key derivation. Such work goes through [Run], which refuses the work if the kernel would otherwise kill a process.
+// [SetLimit] tells the garbage collector the cgroup's limit. That cannot help against a single large allocation, such
+// as that of a key derivation. Such work goes through [Run], which refuses the work if the kernel would otherwise kill
+// a process.
 package memory
 
 import (
@@ -20,8 +21,8 @@ import (
 const (
 	// budgetSize is what concurrent calls of Run may use together: the key of one backup, or several password hashes.
 	budgetSize = 128 << 20
-	// headroom must remain available for the program's code and the kernel's buffers. It also covers a password hash that the
-	// gateway starts while a command in the same cgroup derives a key.
+	// headroom must remain available for the program's code and the kernel's buffers. It also covers a password hash
+	// that the gateway starts while a command in the same cgroup derives a key.
 	headroom = 24 << 20
 	// negligible is the size below which work is not worth a check and a garbage collection.
 	negligible = 4 << 20
@@ -57,17 +58,18 @@ type budget struct {
 
 var process = budget{semaphore.NewWeighted(budgetSize), available, debug.FreeOSMemory}
 
-// Run calls work, which allocates about size bytes and keeps none of them, and then returns that memory to the operating system.
-// Calls wait in order of arrival, so that they use at most 128 MiB together. A larger call runs alone, and so does every call while
-// less than the whole budget is available. work must not call Run.
+// Run calls work, which allocates about size bytes and keeps none of them, and then returns that memory to the
+// operating system. Calls wait in order of arrival, so that they use at most 128 MiB together. A larger call runs
+// alone, and so does every call while less than the whole budget is available. work must not call Run.
 //
 // Run returns the error of work or of ctx, or a *ShortageError if size bytes do not become available within 3 s.
 func Run(ctx context.Context, size int64, work func() error) error {
 	return process.run(ctx, size, work)
 }
 
-// Check returns a *ShortageError if size bytes do not become available within 3 s, and the error of ctx if ctx ends first. Check
-// reserves nothing. It is for work that waits for a client, and so must not make the callers of [Run] wait.
+// Check returns a *ShortageError if size bytes do not become available within 3 s, and the error of ctx if ctx ends
+// first. Check reserves nothing. It is for work that waits for a client, and so must not make the callers of [Run]
+// wait.
 func Check(ctx context.Context, size int64) error { return process.check(ctx, size) }
 
 func (b budget) run(ctx context.Context, size int64, work func() error) error {

@@ -18,8 +18,9 @@ import (
 // unlimited stands for an amount of memory that is not limited, or not known.
 const unlimited = math.MaxInt64
 
-// SetLimit sets the runtime's soft memory limit to 90 % of the cgroup's limit, and follows changes every minute until ctx ends.
-// It does nothing if the environment sets GOMEMLIMIT, or on systems other than Linux. After an error the limit is unchanged.
+// SetLimit sets the runtime's soft memory limit to 90 % of the cgroup's limit, and follows changes every minute until
+// ctx ends. It does nothing if the environment sets GOMEMLIMIT, or on systems other than Linux. After an error the
+// limit is unchanged.
 func SetLimit(ctx context.Context) error {
 	if runtime.GOOS != "linux" {
 		return nil
@@ -51,8 +52,8 @@ func hostAvailable(root fs.FS) int64 {
 	return (kib + info["SwapFree:"]) << 10
 }
 
-// cgroupUsage returns the bytes that all processes of this process's cgroup use, or 0 if that is unknown. It leaves out the page
-// cache, which the kernel reclaims when it needs the memory.
+// cgroupUsage returns the bytes that all processes of this process's cgroup use, or 0 if that is unknown. It leaves out
+// the page cache, which the kernel reclaims when it needs the memory.
 func cgroupUsage(root fs.FS) int64 {
 	text, _ := fs.ReadFile(root, "proc/self/cgroup")
 	mount, group := "sys/fs/cgroup", "/"
@@ -61,7 +62,8 @@ func cgroupUsage(root fs.FS) int64 {
 		if len(fields) < 3 {
 			continue
 		}
-		if slices.Contains(strings.Split(fields[1], ","), "memory") { // version 1, which has the controller if both are mounted
+		// version 1, which has the controller if both are mounted
+		if slices.Contains(strings.Split(fields[1], ","), "memory") {
 			mount, group = "sys/fs/cgroup/memory", fields[2]
 			break
 		}

@@ -84,13 +84,13 @@ func (m *Monitor) control(f func(fd int)) {
 	}
 }
 
-// maxMessages limits the messages read by one call of Drain, in case the host's routes change constantly. It exceeds what the
-// socket's buffer holds.
+// maxMessages limits the messages read by one call of Drain, in case the host's routes change constantly. It exceeds
+// what the socket's buffer holds.
 const maxMessages = 1024
 
-// Changed reports whether there was a change since the last call, or since the subscription. Changes of remote routes (see
-// [IsRemote]) do not count. It returns true if it cannot tell, as for a nil Monitor. It takes one system call, whereas reading the
-// configuration takes dozens.
+// Changed reports whether there was a change since the last call, or since the subscription. Changes of remote routes
+// (see [IsRemote]) do not count. It returns true if it cannot tell, as for a nil Monitor. It takes one system call,
+// whereas reading the configuration takes dozens.
 func (m *Monitor) Changed() bool {
 	if m == nil {
 		return true
@@ -100,7 +100,8 @@ func (m *Monitor) Changed() bool {
 	return changed
 }
 
-// Drain calls handle for each waiting notification, and does not block. If it cannot read them all, the last Event is Lost.
+// Drain calls handle for each waiting notification, and does not block. If it cannot read them all, the last Event is
+// Lost.
 func (m *Monitor) Drain(handle func(Event)) {
 	complete := false
 	m.control(func(fd int) {
@@ -124,7 +125,8 @@ func (m *Monitor) Drain(handle func(Event)) {
 	}
 }
 
-// decode is like the function decode. The message types of other protocols have other meanings, so each of their messages counts.
+// decode is like the function decode. The message types of other protocols have other meanings, so each of their
+// messages counts.
 func (m *Monitor) decode(message []byte) (e Event, counts bool) {
 	if m.protocol != unix.NETLINK_ROUTE {
 		return Event{}, true
@@ -148,9 +150,9 @@ type Event struct {
 // DefaultBits is the greatest prefix length of a default route's parts. 2000::/3 is the IPv6 internet.
 const DefaultBits = 3
 
-// IsRemote reports whether a route is of the sort of which a router has a million: it is neither a default route (nor one of the few
-// parts into which VPNs split it), nor does it lead to the host itself or to a link's neighbours. kind is the route's type, such
-// as unix.RTN_UNICAST. onLink says that the route names an interface and no router.
+// IsRemote reports whether a route is of the sort of which a router has a million: it is neither a default route (nor
+// one of the few parts into which VPNs split it), nor does it lead to the host itself or to a link's neighbours. kind
+// is the route's type, such as unix.RTN_UNICAST. onLink says that the route names an interface and no router.
 func IsRemote(dst netip.Prefix, table, kind int, onLink bool) bool {
 	return dst.Bits() > DefaultBits && table != unix.RT_TABLE_LOCAL && (kind != unix.RTN_UNICAST || !onLink)
 }
@@ -160,8 +162,8 @@ const messageStart = 256
 
 // decode converts the start of a notification. A message that is too short means that anything may have changed.
 //
-// The announcement of an address with the "deprecated" flag does not count, because renewing a virtual address causes several of
-// them per second. That hides no new address, whose route has a separate notification.
+// The announcement of an address with the "deprecated" flag does not count, because renewing a virtual address causes
+// several of them per second. That hides no new address, whose route has a separate notification.
 func decode(message []byte) (e Event, counts bool) {
 	if len(message) < unix.NLMSG_HDRLEN+unix.SizeofIfInfomsg {
 		return Event{}, true
@@ -171,7 +173,8 @@ func decode(message []byte) (e Event, counts bool) {
 	case unix.RTM_NEWADDR:
 		return Event{}, body[2]&unix.IFA_F_DEPRECATED == 0 // ifa_flags
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
-		return Event{Link: int(order.Uint32(body[4:])), Up: order.Uint32(body[8:])&unix.IFF_UP != 0}, true // ifi_index, ifi_flags
+		// ifi_index, ifi_flags
+		return Event{Link: int(order.Uint32(body[4:])), Up: order.Uint32(body[8:])&unix.IFF_UP != 0}, true
 	case unix.RTM_NEWROUTE, unix.RTM_DELROUTE:
 		return decodeRoute(body), true
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH:
@@ -193,7 +196,8 @@ func attributes(b []byte) iter.Seq2[uint16, []byte] {
 	}
 }
 
-// decodeNeighbour converts a struct ndmsg and its attributes. The kernel omits the Ethernet address of a neighbour that has failed.
+// decodeNeighbour converts a struct ndmsg and its attributes. The kernel omits the Ethernet address of a neighbour that
+// has failed.
 func decodeNeighbour(body []byte, exists bool) Event {
 	e := Event{Link: int(binary.NativeEndian.Uint32(body[4:]))}
 	for attribute, value := range attributes(body[unix.SizeofNdMsg:]) {

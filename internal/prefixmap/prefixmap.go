@@ -1,8 +1,8 @@
 // Package prefixmap provides longest-prefix-match tables that are cheap to compile.
 //
-// A [bart.Table] has hundreds of methods. The compiler instantiates all of them, for each value type, in every package that can
-// reach the type, even through a private field. All tables of this package share one instantiation, which importers cannot reach.
-// No other package may import bart.
+// A [bart.Table] has hundreds of methods. The compiler instantiates all of them, for each value type, in every package
+// that can reach the type, even through a private field. All tables of this package share one instantiation, which
+// importers cannot reach. No other package may import bart.
 package prefixmap
 
 import (
@@ -12,15 +12,15 @@ import (
 	"github.com/gaissmai/bart"
 )
 
-// Map maps prefixes to values. Prefixes are stored without their host bits, and invalid prefixes are ignored. The zero value is an
-// empty map. Concurrent reads are safe. V must not be an interface type.
+// Map maps prefixes to values. Prefixes are stored without their host bits, and invalid prefixes are ignored. The zero
+// value is an empty map. Concurrent reads are safe. V must not be an interface type.
 type Map[V any] struct{ trie trie }
 
 // Insert sets the value of p.
 func (m *Map[V]) Insert(p netip.Prefix, v V) { m.trie.insert(p, v) }
 
-// With returns a map in which p has the value v. It leaves m unchanged, so m may be read meanwhile. The maps share memory: Insert
-// must not be called on either of them afterwards.
+// With returns a map in which p has the value v. It leaves m unchanged, so m may be read meanwhile. The maps share
+// memory: Insert must not be called on either of them afterwards.
 func (m *Map[V]) With(p netip.Prefix, v V) *Map[V] { return &Map[V]{m.trie.with(p, v)} }
 
 // Without is like With, but removes p.
@@ -66,8 +66,8 @@ func (s *Set) Covers(p netip.Prefix) bool { return s.trie.lookupPrefix(p) != nil
 // Overlaps reports whether a prefix of the set has an address in common with p.
 func (s *Set) Overlaps(p netip.Prefix) bool { return s.trie.overlaps(p) }
 
-// trie hides the type of a bart.Table. Its methods are not inlined, because that would reveal the type to the importing package. They
-// return nil for a missing value.
+// trie hides the type of a bart.Table. Its methods are not inlined, because that would reveal the type to the importing
+// package. They return nil for a missing value.
 type trie struct {
 	table any // *bart.Table[any]; nil: empty
 }

@@ -1,4 +1,5 @@
-// Package printable makes text from outside safe to show: without characters that control a terminal or begin a new line.
+// Package printable makes text from outside safe to show: without characters that control a terminal or begin a new
+// line.
 package printable
 
 import (
@@ -28,6 +29,7 @@ func Text(s string) string {
 
 // Line returns the printable words of s, separated by single spaces, and cut to at most limit characters.
 func Line(s string, limit int) string {
-	words := strings.FieldsFunc(strings.ToValidUTF8(s, " "), func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
+	words := strings.FieldsFunc(strings.ToValidUTF8(s,
+		" "), func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) })
 	return strings.TrimSpace(fmt.Sprintf("%.*s", limit, strings.Join(words, " ")))
 }

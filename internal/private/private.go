@@ -1,9 +1,9 @@
-// Package private creates directories and control sockets that other users of the host cannot access. The gateway and the client
-// both use it.
+// Package private creates directories and control sockets that other users of the host cannot access. The gateway and
+// the client both use it.
 //
-// On Unix it uses file modes and a Unix domain socket. On Windows it uses access control lists and a named pipe. The pipe has a
-// random name, which is written to a file at the socket's path: pipes share one namespace, so another user could take a
-// predictable name first.
+// On Unix it uses file modes and a Unix domain socket. On Windows it uses access control lists and a named pipe. The
+// pipe has a random name, which is written to a file at the socket's path: pipes share one namespace, so another user
+// could take a predictable name first.
 package private
 
 import (

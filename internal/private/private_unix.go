@@ -8,12 +8,12 @@ import (
 	"os"
 )
 
-// MakeDir creates a directory that only this user can enter, along with any missing parents. It does nothing if the directory
-// exists.
+// MakeDir creates a directory that only this user can enter, along with any missing parents. It does nothing if the
+// directory exists.
 func MakeDir(dir string) error { return os.MkdirAll(dir, 0o700) }
 
-// ReadFile calls [os.ReadFile]. No owner check is needed on Unix, because other users cannot create files in the default
-// directories.
+// ReadFile calls [os.ReadFile]. No owner check is needed on Unix, because other users cannot create files in the
+// default directories.
 func ReadFile(path string) ([]byte, error) { return os.ReadFile(path) }
 
 // Dial connects to the socket at path. The error is a *net.OpError.

@@ -17,10 +17,10 @@ import (
 	"golang.zx2c4.com/wireguard/ipc/namedpipe"
 )
 
-// MakeDir creates a directory and its parents. The directory inherits no access rights: only the system, administrators and this
-// user can enter it. An existing directory gets these rights if it is empty. Every user may create directories and files in
-// %ProgramData%, so MakeDir checks an existing directory. It fails if the directory is a link, if it grants access to another
-// user, or if another user owns it or one of its entries.
+// MakeDir creates a directory and its parents. The directory inherits no access rights: only the system, administrators
+// and this user can enter it. An existing directory gets these rights if it is empty. Every user may create directories
+// and files in %ProgramData%, so MakeDir checks an existing directory. It fails if the directory is a link, if it
+// grants access to another user, or if another user owns it or one of its entries.
 func MakeDir(dir string) error {
 	if err := os.MkdirAll(filepath.Dir(filepath.Clean(dir)), 0o700); err != nil {
 		return err
@@ -67,7 +67,8 @@ func adoptDir(dir string, descriptor *windows.SECURITY_DESCRIPTOR) error {
 			return err
 		}
 	}
-	// Check again: before the access list was set, another user could have made the directory a junction or put a file into it.
+	// Check again: before the access list was set, another user could have made the directory a junction or put a file
+	// into it.
 	if err := checkNoLink(dir); err != nil {
 		return err
 	}
@@ -137,8 +138,8 @@ func ReadFile(path string) ([]byte, error) {
 	return io.ReadAll(f)
 }
 
-// securityDescriptor returns a descriptor that grants access to the system, administrators and this user. If the process is
-// elevated, this user gets access only as an administrator.
+// securityDescriptor returns a descriptor that grants access to the system, administrators and this user. If the
+// process is elevated, this user gets access only as an administrator.
 func securityDescriptor() (*windows.SECURITY_DESCRIPTOR, error) {
 	const administrators = "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)"
 	token := windows.GetCurrentProcessToken()
@@ -168,8 +169,8 @@ func checkOwner(h windows.Handle) error {
 	return nil
 }
 
-// checkAccessList fails if a directory's access list grants any right to an account other than the system, the administrators
-// and this user.
+// checkAccessList fails if a directory's access list grants any right to an account other than the system, the
+// administrators and this user.
 func checkAccessList(h windows.Handle) error {
 	descriptor, err := windows.GetSecurityInfo(h, windows.SE_FILE_OBJECT, windows.DACL_SECURITY_INFORMATION)
 	if err != nil {
@@ -192,7 +193,8 @@ func checkAccessList(h windows.Handle) error {
 			return errors.New("its access list has an entry of an unknown type")
 		}
 		if !trusted(sid) && !sid.IsWellKnown(windows.WinCreatorOwnerSid) {
-			return fmt.Errorf("account %s has access to it (`icacls DIRECTORY /remove *%[1]s` removes that access)", sid)
+			return fmt.Errorf("account %s has access to it (`icacls DIRECTORY /remove *%[1]s` removes that access)",
+				sid)
 		}
 	}
 	return nil
@@ -202,7 +204,8 @@ func checkAccessList(h windows.Handle) error {
 func trusted(sid *windows.SID) bool {
 	user, err := windows.GetCurrentProcessToken().GetTokenUser()
 	return err == nil && sid != nil &&
-		(sid.IsWellKnown(windows.WinLocalSystemSid) || sid.IsWellKnown(windows.WinBuiltinAdministratorsSid) || sid.Equals(user.User.Sid))
+		(sid.IsWellKnown(windows.WinLocalSystemSid) || sid.IsWellKnown(windows.WinBuiltinAdministratorsSid) ||
+			sid.Equals(user.User.Sid))
 }
 
 // pipePrefix is in upper case because Wine finds the pipes only under that spelling. Windows ignores the case.
@@ -211,8 +214,8 @@ const pipePrefix = `\\.\PIPE\gatemesh-`
 // pipeID matches the results of [rand.Text], and nothing that could lead out of the pipes' namespace.
 var pipeID = regexp.MustCompile(`^[A-Z2-7]{26,64}$`)
 
-// Listen opens a named pipe that only the system, administrators and this user may connect to, and writes its name to a new
-// file at path. Closing the listener removes the file.
+// Listen opens a named pipe that only the system, administrators and this user may connect to, and writes its name to a
+// new file at path. Closing the listener removes the file.
 func Listen(path string) (net.Listener, error) {
 	descriptor, err := securityDescriptor()
 	if err != nil {
@@ -220,7 +223,9 @@ func Listen(path string) (net.Listener, error) {
 	}
 	id := rand.Text()
 	const bufferSize = 64 << 10
-	config := namedpipe.ListenConfig{SecurityDescriptor: descriptor, InputBufferSize: bufferSize, OutputBufferSize: bufferSize}
+	config := namedpipe.ListenConfig{
+		SecurityDescriptor: descriptor, InputBufferSize: bufferSize, OutputBufferSize: bufferSize,
+	}
 	l, err := config.Listen(pipePrefix + id)
 	if err != nil {
 		return nil, fmt.Errorf("open a named pipe: %w", err)
@@ -231,8 +236,8 @@ func Listen(path string) (net.Listener, error) {
 	return newListener(l, path), nil
 }
 
-// Dial connects to the pipe that the file at path names. It refuses a pipe of another user, who may have taken the name after
-// a crash. The error is a *net.OpError.
+// Dial connects to the pipe that the file at path names. It refuses a pipe of another user, who may have taken the name
+// after a crash. The error is a *net.OpError.
 func Dial(ctx context.Context, path string) (net.Conn, error) {
 	c, err := dialPipe(ctx, path)
 	if err != nil {

@@ -15,8 +15,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Watch calls report for each HardwareClock and Generation sign, until ctx ends. It skips a source that the process cannot read,
-// and returns at once if it can read none. The calls may be concurrent.
+// Watch calls report for each HardwareClock and Generation sign, until ctx ends. It skips a source that the process
+// cannot read, and returns at once if it can read none. The calls may be concurrent.
 func Watch(ctx context.Context, report func(Sign)) {
 	var g errgroup.Group // no error is returned
 	g.Go(func() error { watchHardwareClock(ctx, readHardwareClock, report); return nil })
@@ -30,11 +30,12 @@ func Watch(ctx context.Context, report func(Sign)) {
 	_ = g.Wait()
 }
 
-// minHardwareStep exceeds the errors of a clock that counts whole seconds, and that the kernel adjusts every 11 minutes.
+// minHardwareStep exceeds the errors of a clock that counts whole seconds, and that the kernel adjusts every 11
+// minutes.
 const minHardwareStep = 2 * time.Second
 
-// watchHardwareClock reads the real-time clock every [loop.Period]. A hypervisor derives that clock from its own, so the clock
-// jumps at a restore even if nothing corrects the guest's wall clock.
+// watchHardwareClock reads the real-time clock every [loop.Period]. A hypervisor derives that clock from its own, so
+// the clock jumps at a restore even if nothing corrects the guest's wall clock.
 func watchHardwareClock(ctx context.Context, read func() (time.Time, error), report func(Sign)) {
 	var clock Clock
 	for {
@@ -59,8 +60,8 @@ func readHardwareClock() (time.Time, error) {
 	return time.Unix(seconds, 0), err
 }
 
-// forkMessage is what Linux logs when the VM generation ID changes (add_vmfork_randomness in drivers/char/random.c, since 5.18).
-// Linux does not give the ID itself to programs.
+// forkMessage is what Linux logs when the VM generation ID changes (add_vmfork_randomness in drivers/char/random.c,
+// since 5.18). Linux does not give the ID itself to programs.
 const forkMessage = "random: crng reseeded due to virtual machine fork"
 
 // watchKernelLog reads the records of /dev/kmsg, one for each Read, until reading fails.
@@ -68,7 +69,8 @@ func watchKernelLog(log io.Reader, report func(Sign)) {
 	record := make([]byte, 8192)
 	for {
 		n, err := log.Read(record)
-		if err != nil && !errors.Is(err, syscall.EPIPE) { // EPIPE: the kernel has overwritten records that were not read
+		// EPIPE: the kernel has overwritten records that were not read
+		if err != nil && !errors.Is(err, syscall.EPIPE) {
 			return
 		}
 		if _, text, _ := bytes.Cut(record[:n], []byte(";")); bytes.HasPrefix(text, []byte(forkMessage)) {

@@ -1,5 +1,5 @@
-// Package testenv selects between the small and the long form of tests. It imports no other package of this module, and the tests of
-// any package may use it.
+// Package testenv selects between the small and the long form of tests. It imports no other package of this module, and
+// the tests of any package may use it.
 //
 // A plain `go test ./...` runs the small form of every test. With GATEMESH_TEST=long, tests use more seeds, gateways
 // and time, slow tests run too, and a missing program or privilege is a failure instead of a skip.
@@ -17,8 +17,8 @@ import (
 
 const variable = "GATEMESH_TEST"
 
-// Long reports whether GATEMESH_TEST is "long". It panics for any other non-empty value, so that a typo does not silently select a
-// small run.
+// Long reports whether GATEMESH_TEST is "long". It panics for any other non-empty value, so that a typo does not
+// silently select a small run.
 func Long() bool {
 	value := os.Getenv(variable)
 	if value != "" && value != "long" {

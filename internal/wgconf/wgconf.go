@@ -1,5 +1,6 @@
-// Package wgconf splits the configuration files of wg(8) and wg-quick(8) into lines, keys and values. It rejects no input: the
-// caller limits the size of the text, and interprets the lines. It also has the conventions of the files that gatemesh writes.
+// Package wgconf splits the configuration files of wg(8) and wg-quick(8) into lines, keys and values. It rejects no
+// input: the caller limits the size of the text, and interprets the lines. It also has the conventions of the files
+// that gatemesh writes.
 package wgconf
 
 import (
@@ -16,12 +17,12 @@ const (
 	BackupComment = "# backup gateway "
 )
 
-// Unused holds the addresses that backup peers have as AllowedIPs. Many programs refuse a peer without AllowedIPs, or route
-// everything to it. The range is reserved for benchmarks (RFC 2544).
+// Unused holds the addresses that backup peers have as AllowedIPs. Many programs refuse a peer without AllowedIPs, or
+// route everything to it. The range is reserved for benchmarks (RFC 2544).
 var Unused = netip.MustParsePrefix("198.19.0.0/16")
 
-// BackupAllowedIP returns the AllowedIPs of a device's backup peer with index i, from 0 to 2. The result depends on the device's
-// public key, because wg-quick fails if another tunnel of the host has the same route.
+// BackupAllowedIP returns the AllowedIPs of a device's backup peer with index i, from 0 to 2. The result depends on the
+// device's public key, because wg-quick fails if another tunnel of the host has the same route.
 func BackupAllowedIP(device string, i int) netip.Prefix {
 	a, sum := Unused.Addr().As4(), crc32.ChecksumIEEE([]byte(device))
 	a[2], a[3] = byte(sum>>8), byte(sum)&^3+byte(i)
@@ -64,14 +65,15 @@ func Split(text string) Line {
 	return Line{Code: strings.TrimFunc(code, isBlank), Comment: strings.TrimSpace(text[len(code):])}
 }
 
-// Setting splits the code as wg-quick does: at the first "=", keeping the blanks inside key and value. The key is in lower case.
-// A heading such as [Peer] is a key without a value.
+// Setting splits the code as wg-quick does: at the first "=", keeping the blanks inside key and value. The key is in
+// lower case. A heading such as [Peer] is a key without a value.
 func (l Line) Setting() (key, value string) {
 	key, value, _ = strings.Cut(l.Code, "=")
 	return Lower(strings.TrimFunc(key, isBlank)), strings.TrimFunc(value, isBlank)
 }
 
-// CompactSetting splits the code as wg does, dropping all blanks. The key is in lower case and includes the "=", if any.
+// CompactSetting splits the code as wg does, dropping all blanks. The key is in lower case and includes the "=", if
+// any.
 func (l Line) CompactSetting() (key, value string) {
 	text := strings.Join(strings.FieldsFunc(l.Code, isBlank), "")
 	end := cmp.Or(strings.IndexByte(text, '=')+1, len(text))
@@ -94,8 +96,8 @@ func Lower(text string) string {
 	return string(folded)
 }
 
-// Normalize removes a byte order mark and replaces no-break spaces. Editors and mail programs add both to a device's file, and
-// wg refuses both.
+// Normalize removes a byte order mark and replaces no-break spaces. Editors and mail programs add both to a device's
+// file, and wg refuses both.
 func Normalize(text string) string {
 	return strings.ReplaceAll(strings.TrimPrefix(text, "\ufeff"), "\u00a0", " ")
 }

@@ -37,10 +37,10 @@ func (s Service) LogHint() string {
 	return "the Application event log has its messages, under the source " + s.Name
 }
 
-// Run runs the given function under the service manager. The function's context is cancelled when the service must stop. Each
-// write to the function's log must be one slog.TextHandler record, and becomes an event log entry. If the function fails, the
-// service is marked as failed and restarted. Run itself returns an error only if this process was not started by the service
-// manager.
+// Run runs the given function under the service manager. The function's context is cancelled when the service must
+// stop. Each write to the function's log must be one slog.TextHandler record, and becomes an event log entry. If the
+// function fails, the service is marked as failed and restarted. Run itself returns an error only if this process was
+// not started by the service manager.
 func (s Service) Run(run func(ctx context.Context, log io.Writer) error) error {
 	return svc.Run(s.Name, handler{s.Name, run})
 }
@@ -51,7 +51,9 @@ type handler struct {
 }
 
 // Execute implements svc.Handler.
-func (h handler) Execute(_ []string, requests <-chan svc.ChangeRequest, status chan<- svc.Status) (ownCode bool, exitCode uint32) {
+func (h handler) Execute(
+	_ []string, requests <-chan svc.ChangeRequest, status chan<- svc.Status,
+) (ownCode bool, exitCode uint32) {
 	out := io.Discard
 	if log, err := eventlog.Open(h.name); err == nil { // on error, run without a log
 		defer log.Close()
@@ -132,8 +134,8 @@ func (s Service) status() (status svc.Status, err error) {
 	return status, err
 }
 
-// Create creates and starts the service. All users can read args. On error the service is removed again, unless the error says
-// that it could not be stopped or removed.
+// Create creates and starts the service. All users can read args. On error the service is removed again, unless the
+// error says that it could not be stopped or removed.
 func (s Service) Create(ctx context.Context, program string, args ...string) error {
 	manager, err := mgr.Connect()
 	if err != nil {
@@ -141,7 +143,8 @@ func (s Service) Create(ctx context.Context, program string, args ...string) err
 	}
 	defer manager.Disconnect()
 	handle, err := manager.CreateService(s.Name, program, mgr.Config{
-		DisplayName: s.DisplayName, Description: s.Description, StartType: mgr.StartAutomatic, ErrorControl: mgr.ErrorNormal,
+		DisplayName: s.DisplayName, Description: s.Description, StartType: mgr.StartAutomatic,
+		ErrorControl: mgr.ErrorNormal,
 	}, args...)
 	if err != nil {
 		return fmt.Errorf("create the service: %w", err)
@@ -181,9 +184,9 @@ func (s Service) remove(ctx context.Context, handle *mgr.Service) error {
 	return nil
 }
 
-// awaitState waits until the service is in the wanted state. For svc.Running, the service must stay running for 2 s, because a
-// program that cannot open its interface or port usually exits within that time. For svc.Stopped, awaitState sends a stop
-// request as soon as the service is running.
+// awaitState waits until the service is in the wanted state. For svc.Running, the service must stay running for 2 s,
+// because a program that cannot open its interface or port usually exits within that time. For svc.Stopped, awaitState
+// sends a stop request as soon as the service is running.
 func awaitState(ctx context.Context, s *mgr.Service, want svc.State) error {
 	ctx, cancel := context.WithTimeout(ctx, serviceTimeout)
 	defer cancel()
@@ -210,8 +213,8 @@ func (s Service) Dir() (string, error) {
 	return filepath.Join(dir, s.Name), err
 }
 
-// CopyProgram copies this program, and the optional files next to it, to Dir, and returns the program's new path. The service
-// runs as LocalSystem, so other users must not be able to replace these files.
+// CopyProgram copies this program, and the optional files next to it, to Dir, and returns the program's new path. The
+// service runs as LocalSystem, so other users must not be able to replace these files.
 func (s Service) CopyProgram(optional ...string) (string, error) {
 	program, err := os.Executable()
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package discovery finds the gateways of a cluster on the LAN by multicast DNS. If several gateways start with the same cluster
-// key and there is no cluster yet, it elects one gateway to create the cluster.
+// Package discovery finds the gateways of a cluster on the LAN by multicast DNS. If several gateways start with the
+// same cluster key and there is no cluster yet, it elects one gateway to create the cluster.
 //
 // Each gateway announces a beacon that is authenticated with the cluster key. Beacons can be
 // replayed, so a found address proves nothing: package mesh authenticates the gateway there.
@@ -33,8 +33,9 @@ const (
 	memberBeacons   = 12 // number of beacons that a new member sends
 	founderBeacons  = 4  // number of beacons that a founder sends just before it creates the cluster
 	founderInterval = 25 * time.Millisecond
-	unicastWait     = 250 * time.Millisecond // how long to wait for a member's unicast answer before asking for multicast answers
-	multicastPause  = time.Second            // between queries for multicast answers (RFC 6762, section 5.2)
+	// how long to wait for a member's unicast answer before asking for multicast answers
+	unicastWait    = 250 * time.Millisecond
+	multicastPause = time.Second // between queries for multicast answers (RFC 6762, section 5.2)
 )
 
 // Config configures Find, Announce and Listen.
@@ -57,11 +58,12 @@ type LAN interface {
 
 // Conn is an open LAN. One goroutine may call Announce, and one Receive and Query.
 type Conn interface {
-	// Announce replaces the beacon of this gateway, at most 64 bytes. The beacon is sent now, and later in response to queries.
-	// Announce does not block.
+	// Announce replaces the beacon of this gateway, at most 64 bytes. The beacon is sent now, and later in response to
+	// queries. Announce does not block.
 	Announce(beacon []byte) error
-	// Receive returns the next beacon, possibly this gateway's own, and its sender's listen address. It returns an error when ctx
-	// ends or the Conn is closed. The first call starts querying for beacons. Beacons may be duplicated, lost or forged.
+	// Receive returns the next beacon, possibly this gateway's own, and its sender's listen address. It returns an
+	// error when ctx ends or the Conn is closed. The first call starts querying for beacons. Beacons may be duplicated,
+	// lost or forged.
 	Receive(ctx context.Context) (beacon []byte, from netip.AddrPort, err error)
 	// Query asks all gateways once to send their beacons by multicast. The queries of Receive are answered by unicast.
 	Query()
@@ -70,9 +72,10 @@ type Conn interface {
 
 // Find returns the addresses of members of the cluster on the LAN.
 //
-// If there are no members, Find elects one of the gateways that search with the same key. At the winner, Find returns nil and no
-// error, after at least two seconds, and the caller must create the cluster. At the other gateways, Find returns when the new
-// member announces itself; if it never does, the election is repeated. With cfg.Passive, nil only means that no member was found.
+// If there are no members, Find elects one of the gateways that search with the same key. At the winner, Find returns
+// nil and no error, after at least two seconds, and the caller must create the cluster. At the other gateways, Find
+// returns when the new member announces itself; if it never does, the election is repeated. With cfg.Passive, nil only
+// means that no member was found.
 //
 // The result is not authenticated: the addresses may be wrong, and members may refuse.
 func Find(ctx context.Context, cfg Config) ([]netip.AddrPort, error) {
@@ -182,9 +185,9 @@ func (f *finder) announce(r role) error {
 	return nil
 }
 
-// receive is [Conn.Receive], and also asks for multicast answers until another member is heard. A host firewall such as ufw drops
-// unicast answers, because they do not come from the address that the query went to. Multicast answers pass, but every host of
-// the LAN has to process them.
+// receive is [Conn.Receive], and also asks for multicast answers until another member is heard. A host firewall such as
+// ufw drops unicast answers, because they do not come from the address that the query went to. Multicast answers pass,
+// but every host of the LAN has to process them.
 func (f *finder) receive(ctx context.Context) ([]byte, netip.AddrPort, error) {
 	for !f.nextQuery.IsZero() {
 		wait, cancel := context.WithDeadline(ctx, f.nextQuery)
@@ -203,8 +206,8 @@ func (f *finder) receive(ctx context.Context) ([]byte, netip.AddrPort, error) {
 	return f.conn.Receive(ctx)
 }
 
-// listen receives beacons and sends those of other gateways with our cluster key to the channel seen. It returns when ctx is
-// done or the LAN fails.
+// listen receives beacons and sends those of other gateways with our cluster key to the channel seen. It returns when
+// ctx is done or the LAN fails.
 func (f *finder) listen(ctx context.Context, seen chan<- receivedBeacon, ended chan<- struct{}) {
 	defer close(ended)
 	for {
@@ -330,7 +333,8 @@ const (
 	listenTime    = 2 * time.Second        // minimum time to listen before creating a cluster
 	foundingTime  = 300 * time.Millisecond // how long a founder announces its role before it creates the cluster
 	candidateGone = 3 * time.Second        // a candidate that is silent for this long is gone
-	founderGone   = 15 * time.Second       // like candidateGone, but longer because a founder is busy creating the cluster
+	// like candidateGone, but longer because a founder is busy creating the cluster
+	founderGone   = 15 * time.Second
 	maxCandidates = 64
 )
 
@@ -344,9 +348,10 @@ const (
 )
 
 // beacon is a gateway's announcement on the LAN. Only holders of the cluster key can create or verify a beacon. But
-// anybody can replay a beacon, so it proves nothing about the sender. A replayed beacon of a member makes a newcomer try
-// to join at the wrong address, which fails. A replayed beacon of a candidate or founder makes that gateway look present
-// until a timeout passes without a higher count or a different boot number. Continued replays can stall the election.
+// anybody can replay a beacon, so it proves nothing about the sender. A replayed beacon of a member makes a newcomer
+// try to join at the wrong address, which fails. A replayed beacon of a candidate or founder makes that gateway look
+// present until a timeout passes without a higher count or a different boot number. Continued replays can stall the
+// election.
 type beacon struct {
 	role  role
 	id    gateway.ID

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// interfaces lists the interfaces that are up and the host's addresses. It queries the system only twice, regardless of the
-// number of interfaces.
+// interfaces lists the interfaces that are up and the host's addresses. It queries the system only twice, regardless of
+// the number of interfaces.
 func interfaces() (s []string) {
 	list, _ := net.Interfaces() // on error the list is empty
 	for _, i := range list {
@@ -38,11 +38,12 @@ type scope struct {
 	local []netip.Addr // of all interfaces of the host, with their zones
 }
 
-// linkOf returns the link on which a datagram has arrived, or false if that interface is not in use. The index is 0 on systems
-// that do not report the interface, such as Windows. There the source address decides.
+// linkOf returns the link on which a datagram has arrived, or false if that interface is not in use. The index is 0 on
+// systems that do not report the interface, such as Windows. There the source address decides.
 func (s scope) linkOf(index int, from netip.Addr) (link, bool) {
 	for _, l := range s.links {
-		onLink := from.Zone() == l.Name || slices.ContainsFunc(l.subnets, func(p netip.Prefix) bool { return p.Contains(from) })
+		onLink := from.Zone() == l.Name ||
+			slices.ContainsFunc(l.subnets, func(p netip.Prefix) bool { return p.Contains(from) })
 		if index == l.Index || (index == 0 && onLink) {
 			return l, true
 		}
@@ -58,8 +59,8 @@ func inZone(a netip.Addr, zone string) netip.Addr {
 	return a
 }
 
-// addrOn returns the address to announce on a link: IPv4 before IPv6, and within a family link-local addresses last. The result
-// is zero if the link has no address.
+// addrOn returns the address to announce on a link: IPv4 before IPv6, and within a family link-local addresses last.
+// The result is zero if the link has no address.
 func (s scope) addrOn(l link) netip.Addr {
 	if s.bound.IsValid() || len(l.addrs) == 0 {
 		return s.bound
@@ -73,8 +74,8 @@ func (s scope) addrOn(l link) netip.Addr {
 	return slices.MinFunc(l.addrs, func(a, b netip.Addr) int { return rank(a) - rank(b) })
 }
 
-// Interfaces returns the names of the interfaces that m currently uses. If that is only the loopback interface, m finds only
-// gateways on this host.
+// Interfaces returns the names of the interfaces that m currently uses. If that is only the loopback interface, m finds
+// only gateways on this host.
 func (m MDNS) Interfaces() (names []string, err error) {
 	s, err := m.scope()
 	for _, i := range s.links {
@@ -83,15 +84,16 @@ func (m MDNS) Interfaces() (names []string, err error) {
 	return names, err
 }
 
-// NeedsJoin reports whether this gateway is undiscoverable from other hosts on lan. That is the case if multicast DNS is off, or
-// if it runs only on loopback although the mesh listens on other interfaces.
+// NeedsJoin reports whether this gateway is undiscoverable from other hosts on lan. That is the case if multicast DNS
+// is off, or if it runs only on loopback although the mesh listens on other interfaces.
 func NeedsJoin(lan LAN) bool {
 	switch lan := lan.(type) {
 	case Empty:
 		return true
 	case MDNS:
 		s, _ := lan.scope() // on error there are no links
-		return !s.bound.IsLoopback() && !slices.ContainsFunc(s.links, func(l link) bool { return l.Flags&net.FlagLoopback == 0 })
+		return !s.bound.IsLoopback() &&
+			!slices.ContainsFunc(s.links, func(l link) bool { return l.Flags&net.FlagLoopback == 0 })
 	}
 	return false
 }
@@ -130,7 +132,8 @@ func (m MDNS) scope() (s scope, err error) {
 	return s, nil
 }
 
-// chooseInterfaces returns the permitted interfaces on which the mesh listens, or the loopback interface if there are none.
+// chooseInterfaces returns the permitted interfaces on which the mesh listens, or the loopback interface if there are
+// none.
 func chooseInterfaces(links []link, bound netip.Addr, public bool) (chosen []link) {
 	var loopback []link
 	for _, l := range links {
@@ -172,11 +175,13 @@ func isPublicLink(addrs []netip.Addr) bool {
 
 // testRanges are for documentation and benchmarks, and exist only in labs (RFC 6890).
 var testRanges = []netip.Prefix{
-	netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("198.51.100.0/24"), netip.MustParsePrefix("203.0.113.0/24"),
+	netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("198.51.100.0/24"),
+	netip.MustParsePrefix("203.0.113.0/24"),
 	netip.MustParsePrefix("198.18.0.0/15"), netip.MustParsePrefix("2001:db8::/32"),
 }
 
-// isPublic reports whether a is a public address. That includes 100.64.0.0/10, which a provider's customers share (RFC 6598).
+// isPublic reports whether a is a public address. That includes 100.64.0.0/10, which a provider's customers share (RFC
+// 6598).
 func isPublic(a netip.Addr) bool {
 	return !a.IsPrivate() && !slices.ContainsFunc(testRanges, func(p netip.Prefix) bool { return p.Contains(a) })
 }

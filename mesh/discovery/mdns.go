@@ -69,7 +69,8 @@ type mdnsConn struct {
 	mdnsState
 }
 
-// mdnsState is what changes in an [mdnsConn]. Its slices are replaced, never modified, so a copy can be used without the lock.
+// mdnsState is what changes in an [mdnsConn]. Its slices are replaced, never modified, so a copy can be used without
+// the lock.
 type mdnsState struct {
 	service    service // not advertised until it has a beacon
 	scope      scope
@@ -87,7 +88,9 @@ func (c *mdnsConn) state() mdnsState {
 // reopen replaces the sockets with sockets for the current interfaces.
 func (c *mdnsConn) reopen() error {
 	c.interfaces = interfaces()
-	c.offline = !slices.ContainsFunc(mesh.System.Addrs(), func(p netip.Prefix) bool { return p.Addr().IsGlobalUnicast() })
+	c.offline = !slices.ContainsFunc(mesh.System.Addrs(), func(p netip.Prefix) bool {
+		return p.Addr().IsGlobalUnicast()
+	})
 	scope, err := c.lan.scope()
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -19,27 +19,35 @@ const (
 	maxBeacon   = 64                              // bytes
 	maxMessage  = 9000                            // bytes; RFC 6762, section 17
 	recordTTL   = 10                              // seconds; the most that RFC 6762, section 6.7, allows
-	cacheFlush  = 1 << 15                         // in the class of a record that replaces older ones; RFC 6762, section 10.2
+	// in the class of a record that replaces older ones; RFC 6762, section 10.2
+	cacheFlush = 1 << 15
 )
 
 // browseQuery returns the query for all gateways. The caller must not modify the result.
 var browseQuery = sync.OnceValue(func() []byte {
-	m := dns.Message{Questions: []dns.Question{{Name: dns.MustNewName(serviceType), Type: dns.TypePTR, Class: dns.ClassINET}}}
+	m := dns.Message{
+		Questions: []dns.Question{{Name: dns.MustNewName(serviceType), Type: dns.TypePTR, Class: dns.ClassINET}},
+	}
 	b, _ := m.Pack() // the name is valid
 	return b
 })
 
-// service is a gateway as a DNS-SD service instance (RFC 6763). The name has a random part, so it is not probed for conflicts.
+// service is a gateway as a DNS-SD service instance (RFC 6763). The name has a random part, so it is not probed for
+// conflicts.
 type service struct {
 	name   string
 	port   uint16
 	beacon []byte
 }
 
-// records returns the PTR records that lead to the service, and its SRV, TXT and address records, which get the given class.
+// records returns the PTR records that lead to the service, and its SRV, TXT and address records, which get the given
+// class.
 func (s service) records(addr netip.Addr, class dns.Class) (pointers, own []dns.Resource) {
 	record := func(name string, kind dns.Type, class dns.Class, body dns.ResourceBody) dns.Resource {
-		return dns.Resource{Header: dns.ResourceHeader{Name: dns.MustNewName(name), Type: kind, Class: class, TTL: recordTTL}, Body: body}
+		return dns.Resource{
+			Header: dns.ResourceHeader{Name: dns.MustNewName(name), Type: kind, Class: class, TTL: recordTTL},
+			Body:   body,
+		}
 	}
 	instance, host := s.name+"."+serviceType, s.name+".local."
 	pointers = []dns.Resource{
@@ -48,7 +56,8 @@ func (s service) records(addr netip.Addr, class dns.Class) (pointers, own []dns.
 	}
 	own = []dns.Resource{
 		record(instance, dns.TypeSRV, class, &dns.SRVResource{Target: dns.MustNewName(host), Port: s.port}),
-		record(instance, dns.TypeTXT, class, &dns.TXTResource{TXT: []string{beaconEntry + base64.RawStdEncoding.EncodeToString(s.beacon)}}),
+		record(instance, dns.TypeTXT, class,
+			&dns.TXTResource{TXT: []string{beaconEntry + base64.RawStdEncoding.EncodeToString(s.beacon)}}),
 	}
 	if addr.Is4() {
 		return pointers, append(own, record(host, dns.TypeA, class, &dns.AResource{A: addr.As4()}))
@@ -56,8 +65,8 @@ func (s service) records(addr netip.Addr, class dns.Class) (pointers, own []dns.
 	return pointers, append(own, record(host, dns.TypeAAAA, class, &dns.AAAAResource{AAAA: addr.As16()}))
 }
 
-// respond returns the response of a gateway at addr, or nil if the message is no query for any of its records. A unicast
-// response has the form of conventional DNS (RFC 6762, section 6.7).
+// respond returns the response of a gateway at addr, or nil if the message is no query for any of its records. A
+// unicast response has the form of conventional DNS (RFC 6762, section 6.7).
 func (s service) respond(message []byte, addr netip.Addr, unicast bool) []byte {
 	var p dns.Parser
 	header, err := p.Start(message)
@@ -103,8 +112,8 @@ type announcement struct {
 	from   netip.AddrPort
 }
 
-// parseAnnouncements returns the gateways for which a response has the SRV, TXT and address records. An mDNS reflector may put
-// several gateways into one response. Link-local IPv6 addresses get the given zone.
+// parseAnnouncements returns the gateways for which a response has the SRV, TXT and address records. An mDNS reflector
+// may put several gateways into one response. Link-local IPv6 addresses get the given zone.
 func parseAnnouncements(message []byte, zone string) (found []announcement) {
 	var p dns.Parser
 	if header, err := p.Start(message); err != nil || !header.Response || p.SkipAllQuestions() != nil {
@@ -130,7 +139,8 @@ type recordSet struct {
 	addrs    map[string]netip.Addr
 }
 
-// read adds the records of the section to which the methods next and skip of p belong. After an error, r must be discarded.
+// read adds the records of the section to which the methods next and skip of p belong. After an error, r must be
+// discarded.
 func (r recordSet) read(p *dns.Parser, next func() (dns.ResourceHeader, error), skip func() error) error {
 	for {
 		h, err := next()

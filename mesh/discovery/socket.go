@@ -20,8 +20,8 @@ const (
 
 var mdnsGroups = [2]netip.Addr{netip.MustParseAddr("224.0.0.251"), netip.MustParseAddr("ff02::fb")}
 
-// socket is a UDP socket of one IP family. Its hop limit is 1, so a query from beyond a router gets no answer (RFC 6762,
-// section 5.5).
+// socket is a UDP socket of one IP family. Its hop limit is 1, so a query from beyond a router gets no answer (RFC
+// 6762, section 5.5).
 type socket struct {
 	*net.UDPConn
 	group   netip.Addr
@@ -36,8 +36,8 @@ type socketOptions interface {
 	SetMulticastInterface(*net.Interface) error
 }
 
-// openSocket opens a socket for the family of a multicast group. Unless the port is 0, the socket shares the port with other
-// programs and joins the group on the links.
+// openSocket opens a socket for the family of a multicast group. Unless the port is 0, the socket shares the port with
+// other programs and joins the group on the links.
 func openSocket(group netip.Addr, port uint16, links []link) (*socket, error) {
 	network, at := "udp6", &net.UDPAddr{Port: int(port)}
 	if group.Is4() {
@@ -132,7 +132,8 @@ func (s *socket) multicast(message []byte, l link) {
 	}
 }
 
-// send sends a message. An error counts as a lost datagram: the link may just have gone down, and queries and beacons are repeated.
+// send sends a message. An error counts as a lost datagram: the link may just have gone down, and queries and beacons
+// are repeated.
 func (s *socket) send(message []byte, to netip.AddrPort) {
 	_ = s.SetWriteDeadline(time.Now().Add(sendTimeout))
 	_, _ = s.WriteToUDPAddrPort(message, to)

@@ -32,8 +32,8 @@ func (d *deadline) passed() bool {
 	return !d.at.IsZero() && !time.Now().Before(d.at)
 }
 
-// watch returns two channels. The first is closed when the deadline is changed, and the second receives when the deadline
-// has passed. The caller must call stop.
+// watch returns two channels. The first is closed when the deadline is changed, and the second receives when the
+// deadline has passed. The caller must call stop.
 func (d *deadline) watch() (moved <-chan struct{}, passed <-chan time.Time, stop func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -44,8 +44,8 @@ func (d *deadline) watch() (moved <-chan struct{}, passed <-chan time.Time, stop
 	return d.changed, t.C, func() { t.Stop() }
 }
 
-// wait returns when c receives, when the duration "after" has elapsed, or when the deadline passes or is changed. A negative duration
-// never elapses.
+// wait returns when c receives, when the duration "after" has elapsed, or when the deadline passes or is changed. A
+// negative duration never elapses.
 func (d *deadline) wait(c <-chan struct{}, after time.Duration) {
 	moved, passed, stop := d.watch()
 	defer stop()

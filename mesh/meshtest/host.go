@@ -63,7 +63,9 @@ func (h *Host) ListenPacket(addr string) (net.PacketConn, error) {
 	if err != nil {
 		return nil, &net.OpError{Op: "listen", Net: "udp", Err: err}
 	}
-	p := &packets{host: h, port: port, queue: make(chan packet, 256), closed: make(chan struct{}), deadline: newDeadline()}
+	p := &packets{
+		host: h, port: port, queue: make(chan packet, 256), closed: make(chan struct{}), deadline: newDeadline(),
+	}
 	h.udp[port] = p
 	return p, nil
 }
@@ -155,7 +157,8 @@ func (h *Host) listener(port uint16) *listener {
 	return h.tcp[port]
 }
 
-// travel blocks for the time that one TCP segment takes to arrive. While the other host is unreachable, it retries every 200 ms.
+// travel blocks for the time that one TCP segment takes to arrive. While the other host is unreachable, it retries
+// every 200 ms.
 func (n *Network) travel(ctx context.Context, from, to netip.Addr) error {
 	for {
 		n.mu.Lock()

@@ -72,8 +72,8 @@ type lanConn struct {
 	timer  *time.Timer
 }
 
-// ask sends a multicast query to all other processes, now and then every second. Queries and answers may get lost. The caller holds
-// n.mu.
+// ask sends a multicast query to all other processes, now and then every second. Queries and answers may get lost. The
+// caller holds n.mu.
 func (c *lanConn) ask() {
 	for other := range c.net.lan.conns {
 		if other != c && other.beacon != nil && c.net.passes(c.host.addr, other.host.addr) && !c.net.lost() {

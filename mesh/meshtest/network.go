@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// Network connects hosts. Its methods may be called from several goroutines. Faults also affect data that is already in flight.
+// Network connects hosts. Its methods may be called from several goroutines. Faults also affect data that is already in
+// flight.
 type Network struct {
 	mu      sync.Mutex // guards everything below and all sockets; not held while waiting
 	rng     *rand.Rand
@@ -79,8 +80,8 @@ const (
 	keepaliveInterval = 15 * time.Second
 )
 
-// Keepalives returns an upper bound for the bytes per second that TCP keepalives would add to Sent. It assumes that all open
-// connections of the host are idle, and that both ends of each connection probe and answer.
+// Keepalives returns an upper bound for the bytes per second that TCP keepalives would add to Sent. It assumes that all
+// open connections of the host are idle, and that both ends of each connection probe and answer.
 func (n *Network) Keepalives(addr netip.Addr) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -93,8 +94,8 @@ func (n *Network) Keepalives(addr netip.Addr) int {
 	return conns * 2 * tcpOverhead / int(keepaliveInterval/time.Second)
 }
 
-// Sent returns how many bytes a host has sent so far, except by multicast. It includes the headers of each packet, and one
-// acknowledgement for each TCP segment that the host has received.
+// Sent returns how many bytes a host has sent so far, except by multicast. It includes the headers of each packet, and
+// one acknowledgement for each TCP segment that the host has received.
 func (n *Network) Sent(addr netip.Addr) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -152,8 +153,8 @@ func (n *Network) Heal(a, b []netip.Addr) {
 	n.wakeAll()
 }
 
-// Kill ends the process on a host like kill -9: its sockets are closed and its peers get resets. Call Host to start a new process
-// there.
+// Kill ends the process on a host like kill -9: its sockets are closed and its peers get resets. Call Host to start a
+// new process there.
 func (n *Network) Kill(addr netip.Addr) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

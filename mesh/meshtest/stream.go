@@ -40,12 +40,18 @@ func (p *pipe) wake() {
 }
 
 // connect makes a connection between two hosts and returns both ends. The caller holds n.mu.
-func (n *Network) connect(from *Host, fromAddr netip.AddrPort, to *Host, toAddr netip.AddrPort) (dialer, acceptor *conn) {
+func (n *Network) connect(
+	from *Host, fromAddr netip.AddrPort, to *Host, toAddr netip.AddrPort,
+) (dialer, acceptor *conn) {
 	there := &pipe{net: n, from: from, to: to, changed: make(chan struct{})}
 	back := &pipe{net: n, from: to, to: from, changed: make(chan struct{})}
 	n.pipes[there], n.pipes[back] = true, true
-	dialer = &conn{net: n, in: back, out: there, local: fromAddr, remote: toAddr, readBy: newDeadline(), writeBy: newDeadline()}
-	acceptor = &conn{net: n, in: there, out: back, local: toAddr, remote: fromAddr, readBy: newDeadline(), writeBy: newDeadline()}
+	dialer = &conn{
+		net: n, in: back, out: there, local: fromAddr, remote: toAddr, readBy: newDeadline(), writeBy: newDeadline(),
+	}
+	acceptor = &conn{
+		net: n, in: there, out: back, local: toAddr, remote: fromAddr, readBy: newDeadline(), writeBy: newDeadline(),
+	}
 	return dialer, acceptor
 }
 

@@ -24,24 +24,28 @@ type User struct {
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 	Disabled      bool `json:"disabled"`       // the user cannot log in, and their devices cannot connect
-	// Groups are the local groups that the user is in, sorted. A rule with group:NAME selects the devices of a group's members.
+	// Groups are the local groups that the user is in, sorted. A rule with group:NAME selects the devices of a group's
+	// members.
 	Groups []string `json:"groups"`
 	// Devices are the names of the user's own devices, sorted. They are disabled when the user is disabled or removed.
-	Devices     []string `json:"devices"`
-	Invitations int      `json:"invitations"` // number of the user's unused invitations, which are revoked when the user is disabled or removed
-	JoinTokens  int      `json:"join_tokens"` // number of the user's unused join tokens, which are revoked when the user is disabled or removed
-	// APITokens names the open API tokens that the user has created, directly or through other tokens. They are suspended while
-	// the user is disabled or removed.
+	Devices []string `json:"devices"`
+	// number of the user's unused invitations, which are revoked when the user is disabled or removed
+	Invitations int `json:"invitations"`
+	// number of the user's unused join tokens, which are revoked when the user is disabled or removed
+	JoinTokens int `json:"join_tokens"`
+	// APITokens names the open API tokens that the user has created, directly or through other tokens. They are
+	// suspended while the user is disabled or removed.
 	APITokens []string `json:"api_tokens"`
-	// EnrolKeys names the open enrol keys that the user has created. The keys cannot be used while the user is disabled or
-	// removed.
+	// EnrolKeys names the open enrol keys that the user has created. The keys cannot be used while the user is disabled
+	// or removed.
 	EnrolKeys []string `json:"enrol_keys,omitempty"`
 }
 
 // NewUser describes a user to add.
 type NewUser struct {
-	Name     string   `json:"name" arg:"NAME"`
-	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"user"` // "": RoleUser
+	Name string `json:"name" arg:"NAME"`
+	// "": RoleUser
+	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"user"`
 	Password string   `json:"password"`
 	Groups   []string `json:"groups,omitempty" flag:"group GROUP" help:"local group that the user is in; may be repeated" repeat:"true"`
 }
@@ -51,17 +55,18 @@ type Password struct {
 	Password string `json:"password"`
 }
 
-// These operations manage users' access and logins. In a path, {ref} identifies a login by at least the first 6 digits of its
-// ID.
+// These operations manage users' access and logins. In a path, {ref} identifies a login by at least the first 6 digits
+// of its ID.
 var (
-	// ChangeUser changes a user. The change applies to existing logins immediately. With ResetTOTP alone, {ref} may also name a person
-	// in a directory, as for ShowPerson.
+	// ChangeUser changes a user. The change applies to existing logins immediately. With ResetTOTP alone, {ref} may
+	// also name a person in a directory, as for ShowPerson.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
 		"Change a user's role or groups, disable or enable them, or switch their one-time codes off", conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
-	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery", admins, "Replace a user's recovery codes")
-	// CreateLoginLink returns a link that logs its first visitor in as a user, without password or one-time code. The link works
-	// at this gateway, for SetupTime. It replaces any previous login link.
+	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery",
+		admins, "Replace a user's recovery codes")
+	// CreateLoginLink returns a link that logs its first visitor in as a user, without password or one-time code. The
+	// link works at this gateway, for SetupTime. It replaces any previous login link.
 	CreateLoginLink = op[None, Link]("POST /v1/users/{ref}/login-link", socketOnly, "Create a link that logs a user in")
 	// ListLogins returns the valid logins, oldest first.
 	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins", beforeStart)
@@ -72,10 +77,11 @@ var (
 type UserChange struct {
 	Role      *string `json:"role,omitempty" arg:"ROLE"`
 	ResetTOTP bool    `json:"reset_totp,omitempty"` // turn one-time codes off, as after a lost phone
-	// Disabled disables or enables the user. True ends the user's logins and invitations, and disables the user's own devices.
-	// False enables those devices again, except for devices that were also disabled individually.
+	// Disabled disables or enables the user. True ends the user's logins and invitations, and disables the user's own
+	// devices. False enables those devices again, except for devices that were also disabled individually.
 	Disabled *bool `json:"disabled,omitempty"`
-	// Groups replace the user's local groups; an empty list removes all. Join and Leave then add and remove single groups.
+	// Groups replace the user's local groups; an empty list removes all. Join and Leave then add and remove single
+	// groups.
 	Groups []string `json:"groups,omitzero"`
 	Join   []string `json:"join,omitempty"`
 	Leave  []string `json:"leave,omitempty"`
@@ -99,7 +105,8 @@ var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns all API tokens without their secrets, oldest first.
 	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
-	// RevokeAPIToken also ends the API tokens, invitations, enrol keys and join tokens that were created with the token.
+	// RevokeAPIToken also ends the API tokens, invitations, enrol keys and join tokens that were created with the
+	// token.
 	RevokeAPIToken = op[None, None]("DELETE /v1/api-tokens/{ref}", admins, "Revoke an API token")
 )
 
@@ -107,7 +114,8 @@ var (
 type NewAPIToken struct {
 	Name string `json:"name" arg:"NAME"`
 	Role string `json:"role" flag:"role ROLE" help:"role of the API token: admin, operator or viewer" preset:"viewer"`
-	TTL  int    `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"` // seconds; 0: 90 days
+	// seconds; 0: 90 days
+	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"`
 }
 
 // APIToken is a token without its secret.
@@ -129,19 +137,24 @@ type MintedAPIToken struct {
 
 func (MintedAPIToken) shownOnce() {}
 
-// These operations let a person change their own one-time codes, and a local [User] their password. A person in a directory gives no
-// password, and needs a login from the last 5 minutes instead.
+// These operations let a person change their own one-time codes, and a local [User] their password. A person in a
+// directory gives no password, and needs a login from the last 5 minutes instead.
 var (
 	// ChangeOwnPassword ends the user's other logins.
-	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change the caller's password", httpsOnly)
+	ChangeOwnPassword = op[PasswordChange, None]("PUT /v1/me/password", people, "Change the caller's password",
+		httpsOnly)
 	// NewTOTP generates a secret for SetTOTP. It stores nothing.
-	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Generate a secret for one-time codes", httpsOnly, forTOTPSetup)
+	NewTOTP = op[None, TOTPSecret]("POST /v1/me/totp", people, "Generate a secret for one-time codes",
+		httpsOnly, forTOTPSetup)
 	// SetTOTP returns new recovery codes if it has switched one-time codes on.
-	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch the caller's one-time codes on or off", httpsOnly, forTOTPSetup)
+	SetTOTP = op[TOTPChange, RecoveryCodes]("PUT /v1/me/totp", people, "Switch the caller's one-time codes on or off",
+		httpsOnly, forTOTPSetup)
 	// ConfirmLogin completes the OpenID login of a person who has one-time codes; see Caller.TOTPMissing.
-	ConfirmLogin = op[OneTimeCode, None]("POST /v1/me/code", people, "Complete the caller's login with a one-time code", httpsOnly, forTOTPSetup)
+	ConfirmLogin = op[OneTimeCode, None]("POST /v1/me/code", people, "Complete the caller's login with a one-time code",
+		httpsOnly, forTOTPSetup)
 	// RenewOwnRecoveryCodes replaces all of the user's recovery codes.
-	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes", people, "Replace the caller's recovery codes", httpsOnly)
+	RenewOwnRecoveryCodes = op[Confirmation, RecoveryCodes]("POST /v1/me/recovery-codes",
+		people, "Replace the caller's recovery codes", httpsOnly)
 )
 
 // PasswordChange holds the current and the new password.
@@ -162,7 +175,8 @@ func (TOTPSecret) shownOnce() {}
 type TOTPChange struct {
 	Password string `json:"password"`
 	Secret   string `json:"secret"` // "": off
-	Code     string `json:"code"`   // one-time code for Secret; to switch off: a code for the current secret, or a recovery code
+	// one-time code for Secret; to switch off: a code for the current secret, or a recovery code
+	Code string `json:"code"`
 }
 
 // OneTimeCode holds a one-time code or a recovery code.
@@ -177,7 +191,8 @@ type Confirmation struct {
 	Code     string `json:"code"` // a one-time code or a recovery code
 }
 
-// RecoveryCodes can each be used once instead of a one-time code, as after a lost phone. The cluster stores only their hashes.
+// RecoveryCodes can each be used once instead of a one-time code, as after a lost phone. The cluster stores only their
+// hashes.
 type RecoveryCodes struct {
 	Codes []string `json:"codes"`
 }
@@ -187,10 +202,12 @@ func (RecoveryCodes) shownOnce() {}
 // These operations manage the devices of the [Caller], and no other devices.
 var (
 	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List the caller's devices", httpsOnly)
-	// AddOwnDevice adds a device, and may prefix the device's name with the caller's name. A caller who logged in with an
-	// invitation can add only one device, whose name is set by the invitation.
-	AddOwnDevice = op[NewOwnDevice, FileContents]("POST /v1/me/devices", people, "Add a device owned by the caller", httpsOnly)
-	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired device.
+	// AddOwnDevice adds a device, and may prefix the device's name with the caller's name. A caller who logged in with
+	// an invitation can add only one device, whose name is set by the invitation.
+	AddOwnDevice = op[NewOwnDevice, FileContents]("POST /v1/me/devices", people, "Add a device owned by the caller",
+		httpsOnly)
+	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired
+	// device.
 	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
 		"Remove one of the caller's devices; a device with an expiry is disabled instead", httpsOnly)
 )
@@ -202,9 +219,11 @@ type OwnDeviceList struct {
 	Invited string   `json:"invited"` // name of the device that the caller's invitation is for; "": none
 
 	Current string `json:"current,omitempty"` // name of the device through whose tunnel the request came
-	// FreshLogin says that the caller has logged in recently enough for LogInDevice. It is false if the cluster requires no logins.
+	// FreshLogin says that the caller has logged in recently enough for LogInDevice. It is false if the cluster
+	// requires no logins.
 	FreshLogin bool `json:"fresh_login,omitempty"`
-	// LogInToAdd says that AddOwnDevice needs a more recent login. It does so only while the cluster requires logins for devices.
+	// LogInToAdd says that AddOwnDevice needs a more recent login. It does so only while the cluster requires logins
+	// for devices.
 	LogInToAdd bool `json:"log_in_to_add,omitempty"`
 }
 
@@ -215,10 +234,11 @@ type NewOwnDevice struct {
 	For       *string `json:"for,omitempty"` // as in FileOptions
 }
 
-// These operations manage invitations. An invitation is a link that lets a person without an account add one device. In a path,
-// {ref} is the device's name or a prefix of the invitation's ID.
+// These operations manage invitations. An invitation is a link that lets a person without an account add one device. In
+// a path, {ref} is the device's name or a prefix of the invitation's ID.
 var (
-	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations", operators, "Create an invitation link for adding one device")
+	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations",
+		operators, "Create an invitation link for adding one device")
 	// ListInvitations returns the unused invitations, oldest first.
 	ListInvitations  = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
 	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
@@ -228,7 +248,8 @@ var (
 type NewInvitation struct {
 	Device string `json:"device" arg:"NAME"` // name of the device to add
 	Details
-	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"` // seconds; 0: three days
+	// seconds; 0: three days
+	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"`
 }
 
 // Invitation is an invitation without its secret.
@@ -243,8 +264,8 @@ type Invitation struct {
 	Expires   time.Time `json:"expires"`
 }
 
-// Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers do not
-// send: https://HOST/#/setup/gms1-…, https://HOST/#/login/gmu1-… or https://HOST/#/invite/gmi1-….
+// Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers
+// do not send: https://HOST/#/setup/gms1-…, https://HOST/#/login/gmu1-… or https://HOST/#/invite/gmi1-….
 type Link struct {
 	URL     string    `json:"url"`
 	Expires time.Time `json:"expires"`
@@ -263,12 +284,15 @@ func (Link) shownOnce() {}
 // These operations configure external user directories: LDAP and OpenID Connect.
 var (
 	// ShowDirectory returns the settings, without their secrets.
-	ShowDirectory = op[None, Directory]("GET /v1/directory", admins, "Show the LDAP server and the OpenID provider, without secrets")
-	// SetDirectory replaces the settings. If a secret in the request is empty, the stored secret is kept, provided that the server
-	// and the account are unchanged.
-	SetDirectory = op[Directory, Directory]("PUT /v1/directory", admins, "Set the LDAP server and the OpenID provider", conditional)
+	ShowDirectory = op[None, Directory]("GET /v1/directory", admins,
+		"Show the LDAP server and the OpenID provider, without secrets")
+	// SetDirectory replaces the settings. If a secret in the request is empty, the stored secret is kept, provided that
+	// the server and the account are unchanged.
+	SetDirectory = op[Directory, Directory]("PUT /v1/directory", admins, "Set the LDAP server and the OpenID provider",
+		conditional)
 	// TestDirectory tries settings from this gateway, and stores nothing.
-	TestDirectory = op[DirectoryTest, []Check]("POST /v1/directory/test", admins, "Test directory settings without storing them")
+	TestDirectory = op[DirectoryTest, []Check]("POST /v1/directory/test",
+		admins, "Test directory settings without storing them")
 )
 
 // Directory holds the settings of the external user directories.
@@ -279,13 +303,14 @@ type Directory struct {
 
 // LDAP is an LDAP server or an Active Directory controller.
 type LDAP struct {
-	URL          string `json:"url"`                           // ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
+	// ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
+	URL          string `json:"url"`
 	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": the system's CAs
 	BindDN       string `json:"bind_dn"`                       // service account for searches
 	BindPassword string `json:"bind_password,omitempty"`
 	BaseDN       string `json:"base_dn"`
-	// Filter is the search filter for a person; {name} is replaced with the login name. "" searches by uid, sAMAccountName or
-	// userPrincipalName.
+	// Filter is the search filter for a person; {name} is replaced with the login name. "" searches by uid,
+	// sAMAccountName or userPrincipalName.
 	Filter string            `json:"filter,omitempty"`
 	Groups map[string]string `json:"groups"` // maps a group's DN, or EveryGroup, to one of Roles
 }
@@ -301,8 +326,8 @@ type OIDC struct {
 	ClientID     string `json:"client_id"`
 	ClientSecret string `json:"client_secret,omitempty"`
 	GroupsClaim  string `json:"groups_claim,omitempty"` // name of the claim that lists the groups; "" means "groups"
-	// Scopes are requested in addition to openid. The default is profile, email, offline_access and the groups claim, if the
-	// provider lists them.
+	// Scopes are requested in addition to openid. The default is profile, email, offline_access and the groups claim,
+	// if the provider lists them.
 	Scopes []string          `json:"scopes,omitempty"`
 	Groups map[string]string `json:"groups"` // maps a group's name, or EveryGroup, to one of Roles
 }

@@ -52,29 +52,32 @@ type ClusterAlert struct {
 	Since     time.Time  `json:"since"`
 	Resolved  *time.Time `json:"resolved"` // when it was resolved; nil: still firing
 
-	Details    []string `json:"details,omitempty"`     // consequences of the problem
-	Cause      string   `json:"cause,omitempty"`       // ID of the alert that caused this alert. An alert with a cause is not sent separately.
+	Details []string `json:"details,omitempty"` // consequences of the problem
+	// ID of the alert that caused this alert. An alert with a cause is not sent separately.
+	Cause      string   `json:"cause,omitempty"`
 	SilencedBy string   `json:"silenced_by,omitempty"` // ID of a Silence
 	SentTo     []string `json:"sent_to,omitempty"`     // names of receivers
 }
 
 // AlertRule says when a kind of problem becomes an alert. The rules are fixed; their values can be changed.
 type AlertRule struct {
-	Name      string `json:"name"`
-	Category  string `json:"category"`
-	Meaning   string `json:"meaning"`
-	Enabled   bool   `json:"enabled"`
-	Severity  string `json:"severity"`
-	Wait      int    `json:"wait_seconds"`   // how long the problem must last
-	Settle    int    `json:"settle_seconds"` // delay before resolving the alert of a problem that occurred three times in an hour
-	Threshold int    `json:"threshold"`      // in Unit
-	Unit      string `json:"unit"`           // "": the rule has no threshold
-	Changed   bool   `json:"changed"`        // the rule differs from its defaults
+	Name     string `json:"name"`
+	Category string `json:"category"`
+	Meaning  string `json:"meaning"`
+	Enabled  bool   `json:"enabled"`
+	Severity string `json:"severity"`
+	Wait     int    `json:"wait_seconds"` // how long the problem must last
+	// delay before resolving the alert of a problem that occurred three times in an hour
+	Settle    int    `json:"settle_seconds"`
+	Threshold int    `json:"threshold"` // in Unit
+	Unit      string `json:"unit"`      // "": the rule has no threshold
+	Changed   bool   `json:"changed"`   // the rule differs from its defaults
 }
 
 // AlertRuleChange changes the fields of an [AlertRule] that are not nil.
 type AlertRuleChange struct {
-	Reset     bool    `json:"reset,omitempty" flag:"reset" help:"return to the defaults"` // applied before the other changes
+	// applied before the other changes
+	Reset     bool    `json:"reset,omitempty" flag:"reset" help:"return to the defaults"`
 	Enabled   *bool   `json:"enabled,omitempty"`
 	Severity  *string `json:"severity,omitempty" flag:"severity LEVEL" help:"warning or critical"`
 	Wait      *int    `json:"wait_seconds,omitempty" flag:"wait DURATION" help:"how long the problem must last before the alert fires"`
@@ -97,7 +100,9 @@ const (
 )
 
 // ReceiverKinds lists all kinds of receiver.
-var ReceiverKinds = []string{ToEmail, ToWebhook, ToSlack, ToTeams, ToDiscord, ToNtfy, ToPagerDuty, ToOpsgenie, ToSyslog, ToAlertmanager}
+var ReceiverKinds = []string{
+	ToEmail, ToWebhook, ToSlack, ToTeams, ToDiscord, ToNtfy, ToPagerDuty, ToOpsgenie, ToSyslog, ToAlertmanager,
+}
 
 // How syslog messages are separated on a TCP connection (RFC 6587 section 3.4).
 const (
@@ -109,20 +114,25 @@ const (
 type NewReceiver struct {
 	Name string `json:"name" arg:"NAME"`
 	Kind string `json:"kind" arg:"KIND"` // one of ReceiverKinds
-	// URL is the server's address. For e-mail the scheme is smtp:// (STARTTLS), smtps:// or smtp+plain://, and for syslog it is
-	// udp://, tcp:// or tls://, each followed by HOST[:PORT]. Other kinds use http:// or https://. PagerDuty and Opsgenie have a
-	// default URL.
-	URL         string   `json:"url,omitempty" flag:"url URL" help:"the server's URL, or file:PATH"`
-	User        string   `json:"user,omitempty" flag:"user NAME" help:"user name for logging in to the server"`
-	Secret      string   `json:"secret,omitempty"`                                                                                                                       // the password of User. If User is empty, it is the service's key or a bearer token.
-	CA          string   `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the CA that signed the server's certificate (default the system's CAs)"` // PEM; "": the system's CAs
-	Certificate string   `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server requires one"`
-	Key         string   `json:"key,omitempty" multiline:"true" flag:"key file:PATH" help:"the client certificate's private key, in PEM"` // PEM
-	Framing     string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`
-	From        string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`
-	To          []string `json:"to,omitempty" flag:"to ADDRESSES" help:"recipients of e-mail, separated by commas"`
-	Categories  []string `json:"categories,omitempty"`                                                                                            // empty means all categories
-	Severity    string   `json:"severity,omitempty" flag:"severity LEVEL" help:"minimum severity to send: warning or critical (default warning)"` // "": all
+	// URL is the server's address. For e-mail the scheme is smtp:// (STARTTLS), smtps:// or smtp+plain://, and for
+	// syslog it is udp://, tcp:// or tls://, each followed by HOST[:PORT]. Other kinds use http:// or https://.
+	// PagerDuty and Opsgenie have a default URL.
+	URL  string `json:"url,omitempty" flag:"url URL" help:"the server's URL, or file:PATH"`
+	User string `json:"user,omitempty" flag:"user NAME" help:"user name for logging in to the server"`
+	// the password of User. If User is empty, it is the service's key or a bearer token.
+	Secret string `json:"secret,omitempty"`
+	// PEM; "": the system's CAs
+	CA          string `json:"ca,omitempty" multiline:"true" flag:"ca PATH" help:"PEM file of the CA that signed the server's certificate (default the system's CAs)"`
+	Certificate string `json:"certificate,omitempty" multiline:"true" flag:"cert PATH" help:"PEM file of a client certificate, if the server requires one"`
+	// PEM
+	Key     string   `json:"key,omitempty" multiline:"true" flag:"key file:PATH" help:"the client certificate's private key, in PEM"`
+	Framing string   `json:"framing,omitempty" flag:"framing METHOD" help:"for syslog over TCP or TLS: octet-counting or newline (default octet-counting)"`
+	From    string   `json:"from,omitempty" flag:"from ADDRESS" help:"sender of e-mail"`
+	To      []string `json:"to,omitempty" flag:"to ADDRESSES" help:"recipients of e-mail, separated by commas"`
+	// empty means all categories
+	Categories []string `json:"categories,omitempty"`
+	// "": all
+	Severity string `json:"severity,omitempty" flag:"severity LEVEL" help:"minimum severity to send: warning or critical (default warning)"`
 }
 
 // Receiver is a [NewReceiver] without its secrets.
@@ -141,8 +151,9 @@ type Receiver struct {
 	HasTLS    bool   `json:"has_tls,omitempty"`    // it has its own CA or a client certificate
 }
 
-// ReceiverChange changes the fields of a [NewReceiver] that are not nil. A stored secret is never sent to another address: a
-// change that sets URL or changes CA must set Secret too. A change of CA must also set URL if the stored URL has a path.
+// ReceiverChange changes the fields of a [NewReceiver] that are not nil. A stored secret is never sent to another
+// address: a change that sets URL or changes CA must set Secret too. A change of CA must also set URL if the stored URL
+// has a path.
 type ReceiverChange struct {
 	URL         *string   `json:"url,omitempty"`
 	User        *string   `json:"user,omitempty"`

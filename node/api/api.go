@@ -15,11 +15,12 @@ var (
 // These operations list and drain gateways.
 var (
 	ListGateways = list[None, Gateway]("GET /v1/gateways", staff, "List gateways")
-	// DrainGateway moves a gateway's devices to other gateways, or undoes a drain. It returns when all movable devices have
-	// moved.
+	// DrainGateway moves a gateway's devices to other gateways, or undoes a drain. It returns when all movable devices
+	// have moved.
 	DrainGateway = op[Drain, Drained]("POST /v1/drain", admins, "Move a gateway's devices to others", untimed)
 	// ShowConnections asks every connected gateway, and so takes up to 2 s.
-	ShowConnections = op[None, Connections]("GET /v1/gateways/{ref}/connections", staff, "Count the open connections that leave at a gateway")
+	ShowConnections = op[None, Connections]("GET /v1/gateways/{ref}/connections",
+		staff, "Count the open connections that leave at a gateway")
 )
 
 // These operations manage devices. In a path, {ref} is a device's name, its public key, or a unique prefix of that key.
@@ -31,14 +32,16 @@ var (
 	ChangeDevice = op[DeviceChange, Device]("PATCH /v1/devices/{ref}", operators, "Change a device", conditional)
 	RekeyDevice  = op[NewKey, FileContents]("POST /v1/devices/{ref}/rekey", operators, "Give a device another key")
 	// RenewDeviceFile selects and records a new set of gateways for a device's configuration file.
-	RenewDeviceFile = op[FileOptions, FileContents]("POST /v1/devices/{ref}/file", operators, "Renew a device's configuration file")
+	RenewDeviceFile = op[FileOptions, FileContents]("POST /v1/devices/{ref}/file",
+		operators, "Renew a device's configuration file")
 	// RemoveDevice removes a device unconditionally, like RemoveDevices with Force.
 	RemoveDevice = op[None, None]("DELETE /v1/devices/{ref}", operators, "Remove a device")
-	// RestoreDevice undoes a removal of the last UndoTime, at whichever gateway it was made. The device's configuration works again,
-	// and its restrictions apply again.
+	// RestoreDevice undoes a removal of the last UndoTime, at whichever gateway it was made. The device's configuration
+	// works again, and its restrictions apply again.
 	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
 	// ListRemovedDevices returns the devices that can be restored, the latest removal first.
-	ListRemovedDevices = list[None, RemovedDevice]("GET /v1/removed-devices", staff, "List the removed devices that can be restored", untimed)
+	ListRemovedDevices = list[None, RemovedDevice]("GET /v1/removed-devices",
+		staff, "List the removed devices that can be restored", untimed)
 )
 
 // UndoTime is how long a removed device can be restored.
@@ -56,14 +59,14 @@ type RemovedDevice struct {
 	Expires   *time.Time `json:"expires"` // nil: never
 	Removed   time.Time  `json:"removed"`
 	RemovedBy string     `json:"removed_by"` // as in the audit log; "": unknown
-	// EnrolledAs is the present name of a machine that has enrolled again since the removal; "": it has not. A restore gives that
-	// device the name, addresses, tags and restrictions of the removed device.
+	// EnrolledAs is the present name of a machine that has enrolled again since the removal; "": it has not. A restore
+	// gives that device the name, addresses, tags and restrictions of the removed device.
 	EnrolledAs string `json:"enrolled_as,omitempty"`
 }
 
-// DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags, addresses, an
-// address behind a branch and a key prefix; a word such as tag:branch matches exactly that tag, and a pattern such as till-* matches
-// whole names. Page.Sort is one of DeviceSorts; the default is name.
+// DeviceQuery selects the devices that match all fields that are set. Page.Search matches name, note, owner, tags,
+// addresses, an address behind a branch and a key prefix; a word such as tag:branch matches exactly that tag, and a
+// pattern such as till-* matches whole names. Page.Sort is one of DeviceSorts; the default is name.
 type DeviceQuery struct {
 	Page
 	State   string `query:"state" json:"state,omitempty"`     // one of DeviceStates
@@ -71,23 +74,26 @@ type DeviceQuery struct {
 	Site    string `query:"site" json:"site,omitempty"`       // site of the serving gateway
 	Tag     string `query:"tag" json:"tag,omitempty"`
 	Owner   string `query:"owner" json:"owner,omitempty"` // a person's ID or name
-	// Seen selects the devices that are connected or had a handshake within a duration, such as 12h or 30d. NotSeen selects the
-	// other devices, including those without any known handshake.
+	// Seen selects the devices that are connected or had a handshake within a duration, such as 12h or 30d. NotSeen
+	// selects the other devices, including those without any known handshake.
 	Seen    string `query:"seen" json:"seen,omitempty"`
 	NotSeen string `query:"not_seen" json:"not_seen,omitempty"`
 }
 
-// DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected. "pending"
-// devices await approval. "locked" devices need a login of their owner, and have none.
-// "dependent" devices would or might be cut off if one gateway failed (see [GatewayLoss]). "stranded" devices
-// have the problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
+// DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected.
+// "pending" devices await approval. "locked" devices need a login of their owner, and have none.
+// "dependent" devices would or might be cut off if one gateway failed (see [GatewayLoss]). "stranded" devices have the
+// problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
 // devices have a SilentSince. A "branch" has Networks, and "always-on" selects the devices that are Watched.
 var DeviceStates = []string{
-	"connected", "offline", "pending", "disabled", "expired", "locked", "dependent", "stranded", "problems", "silent", "branch", "always-on",
+	"connected", "offline", "pending", "disabled", "expired", "locked", "dependent", "stranded", "problems", "silent",
+	"branch", "always-on",
 }
 
 // DeviceSorts are the values of DeviceQuery.Sort.
-var DeviceSorts = []string{"name", "address", "gateway", "last_seen", "last_handshake", "traffic", "rate", "loss", "round_trip", "expires"}
+var DeviceSorts = []string{
+	"name", "address", "gateway", "last_seen", "last_handshake", "traffic", "rate", "loss", "round_trip", "expires",
+}
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {
@@ -99,13 +105,14 @@ type DuplicateCluster struct {
 
 // Status is the cluster as one gateway sees it.
 type Status struct {
-	Cluster   string `json:"cluster"`   // cluster ID
-	Gateway   string `json:"gateway"`   // name of the responding gateway
-	ID        string `json:"id"`        // ID of the responding gateway
-	Ready     bool   `json:"ready"`     // the gateway accepts devices, that is, State is active or standby
-	NotReady  string `json:"not_ready"` // why Ready is false
-	State     string `json:"state"`     // starting, active, standby, draining, unavailable, silenced or stopping
-	Reason    string `json:"reason"`    // why the gateway is in State; "" for active and standby, unless the gateway was restored
+	Cluster  string `json:"cluster"`   // cluster ID
+	Gateway  string `json:"gateway"`   // name of the responding gateway
+	ID       string `json:"id"`        // ID of the responding gateway
+	Ready    bool   `json:"ready"`     // the gateway accepts devices, that is, State is active or standby
+	NotReady string `json:"not_ready"` // why Ready is false
+	State    string `json:"state"`     // starting, active, standby, draining, unavailable, silenced or stopping
+	// why the gateway is in State; "" for active and standby, unless the gateway was restored
+	Reason    string `json:"reason"`
 	Gateways  int    `json:"gateways"`  // live gateways, including this one
 	Devices   int    `json:"devices"`   // all devices, connected or not
 	Sessions  int    `json:"sessions"`  // connected devices of the whole cluster
@@ -136,8 +143,8 @@ type Status struct {
 	// EarlierPools lists former address pools in which some devices still have addresses. It does not include Pool.
 	EarlierPools []string `json:"earlier_pools"`
 
-	// PrivateEndpoint is the endpoint written into device configurations. It is set only if that endpoint is a private address
-	// that was chosen automatically.
+	// PrivateEndpoint is the endpoint written into device configurations. It is set only if that endpoint is a private
+	// address that was chosen automatically.
 	PrivateEndpoint string `json:"private_endpoint"`
 	Container       bool   `json:"container"` // the gateway runs in a container
 
@@ -148,8 +155,8 @@ type Status struct {
 type FlowOffload struct {
 	On     bool   `json:"on"`
 	Reason string `json:"reason"` // why On is false
-	// ShortLeases names the host's rules whose changes the kernel does not report: "iptables-legacy", "ipset" or "". With such
-	// rules, each flow returns to the kernel every second.
+	// ShortLeases names the host's rules whose changes the kernel does not report: "iptables-legacy", "ipset" or "".
+	// With such rules, each flow returns to the kernel every second.
 	ShortLeases string   `json:"short_leases"`
 	Interfaces  []string `json:"interfaces"` // whose flows can be offloaded
 	Flows       int      `json:"flows"`      // offloaded now, inside and outside the tunnel
@@ -179,7 +186,8 @@ const (
 	Stopped = "stopped"
 	// Suspended is the state of a gateway that gets no new keys after an eviction, until it is admitted again.
 	Suspended = "suspended"
-	// PresumedDead is the state of an ephemeral gateway that is unreachable, and that no majority could remove. It may return.
+	// PresumedDead is the state of an ephemeral gateway that is unreachable, and that no majority could remove. It may
+	// return.
 	PresumedDead = "presumed-dead"
 )
 
@@ -205,7 +213,8 @@ type Gateway struct {
 	Role      string    `json:"role"` // Active or Standby
 	Site      string    `json:"site"` // "": none
 
-	Probe      string `json:"probe"`       // target of the gateway's probe: ADDRESS for ping, ADDRESS:PORT for TCP, or "" for no probe
+	// target of the gateway's probe: ADDRESS for ping, ADDRESS:PORT for TCP, or "" for no probe
+	Probe      string `json:"probe"`
 	ProbeState string `json:"probe_state"` // ProbeAnswered and so on; "" without a probe
 
 	NoNAT []netip.Prefix `json:"no_nat"` // source prefixes that the gateway does not masquerade
@@ -214,15 +223,16 @@ type Gateway struct {
 	Holds      []string   `json:"holds"`       // virtual addresses that it holds
 	AdmittedBy string     `json:"admitted_by"` // name of the admitting gateway; "" for a non-member
 	Admitted   *time.Time `json:"admitted"`
-	// Since is when this entry's gateway entered State, as observed by the responding gateway. In the responding gateway's own
-	// entry, Since is its start time.
-	Since       *time.Time `json:"since"`
-	RoundTrip   *float64   `json:"round_trip_ms"`   // nil for the responding gateway, or if not connected
-	ClockOffset *float64   `json:"clock_offset_ms"` // how far its clock is ahead of the responding gateway's clock; nil if unknown
-	Protocol    uint       `json:"protocol"`        // protocol version in use with it; 0: not connected
-	Relay       string     `json:"relay"`           // name of the relay through which it is reached; "": none
-	Format      int        `json:"format"`          // newest supported data format
-	Trunk       Trunk      `json:"trunk"`
+	// Since is when this entry's gateway entered State, as observed by the responding gateway. In the responding
+	// gateway's own entry, Since is its start time.
+	Since     *time.Time `json:"since"`
+	RoundTrip *float64   `json:"round_trip_ms"` // nil for the responding gateway, or if not connected
+	// how far its clock is ahead of the responding gateway's clock; nil if unknown
+	ClockOffset *float64 `json:"clock_offset_ms"`
+	Protocol    uint     `json:"protocol"` // protocol version in use with it; 0: not connected
+	Relay       string   `json:"relay"`    // name of the relay through which it is reached; "": none
+	Format      int      `json:"format"`   // newest supported data format
+	Trunk       Trunk    `json:"trunk"`
 }
 
 // States of a trunk.
@@ -232,8 +242,8 @@ const (
 	TrunkNone   = "none"   // no trunk: the gateway is the responding gateway itself, or is not alive
 )
 
-// Trunk describes the tunnel between the responding gateway and another gateway. The counters start when the responding gateway
-// starts.
+// Trunk describes the tunnel between the responding gateway and another gateway. The counters start when the responding
+// gateway starts.
 type Trunk struct {
 	State     string `json:"state"` // TrunkDirect, TrunkMesh or TrunkNone
 	RxBytes   uint64 `json:"rx_bytes"`
@@ -247,8 +257,9 @@ type Drain struct {
 	Undo    bool   `json:"undo" flag:"undo" help:"serve devices again"`
 	Gateway string `json:"gateway,omitempty" arg:"[GATEWAY]"` // name or ID; "": the responding gateway
 
-	// CloseExit prepares a reboot: devices whose exit is the gateway take another exit for their new connections, and so change the
-	// address that servers see. After GraceSeconds, their open flows other than TCP take another exit too.
+	// CloseExit prepares a reboot: devices whose exit is the gateway take another exit for their new connections, and
+	// so change the address that servers see. After GraceSeconds, their open flows other than TCP take another exit
+	// too.
 	CloseExit    bool   `json:"close_exit,omitempty"`
 	GraceSeconds uint32 `json:"grace_seconds,omitempty"`
 }
@@ -260,34 +271,44 @@ type Drained struct {
 
 	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // the devices counted in Left
 
-	Connections Connections `json:"connections,omitzero"` // those that still leave at the gateway; omitted after an undo
+	// those that still leave at the gateway; omitted after an undo
+	Connections Connections `json:"connections,omitzero"`
 }
 
-// Connections counts the connections of devices that depend on one gateway, because only that gateway has their NAT mappings.
-// Connections are established TCP connections, and flows of other protocols that were used in the last minute, except ping and DNS.
+// Connections counts the connections of devices that depend on one gateway, because only that gateway has their NAT
+// mappings. Connections are established TCP connections, and flows of other protocols that were used in the last
+// minute, except ping and DNS.
 type Connections struct {
-	GatewayID  string   `json:"gateway_id"`
-	Open       int      `json:"open"`
-	Unanswered []string `json:"unanswered"` // gateways that did not answer; their devices' connections are missing from Open
+	GatewayID string `json:"gateway_id"`
+	Open      int    `json:"open"`
+	// gateways that did not answer; their devices' connections are missing from Open
+	Unanswered []string `json:"unanswered"`
 }
 
 // Device is a device and where it is connected.
 type Device struct {
-	Name          string          `json:"name"`
-	NamedBy       string          `json:"named_by"` // who chose the name: "administrator", "person" (an operator or the owner) or "device"
-	ID            string          `json:"id"`       // public key
-	Addresses     []string        `json:"addresses"`
-	Networks      []BranchNetwork `json:"networks,omitempty"` // networks behind the device
-	Unrouted      []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason
-	Gateway       string          `json:"gateway"`            // name of its gateway; "" if not connected
-	Endpoint      string          `json:"endpoint"`           // HOST:PORT, or HOST:PORT/tcp for a WebSocket connection; "" if not connected
-	LastHandshake *time.Time      `json:"last_handshake"`     // nil: none is known
-	LastSeen      *time.Time      `json:"last_seen"`          // its last message while it has a session, and else LastHandshake
-	Since         *time.Time      `json:"since"`              // when its gateway began serving it; nil: not connected, or unknown
-	RxBytes       uint64          `json:"rx_bytes"`           // received from the device in the last 24 hours, at all gateways; see History
-	TxBytes       uint64          `json:"tx_bytes"`           // sent to the device, likewise
-	Enabled       bool            `json:"enabled"`
-	Problems      []string        `json:"problems"` // any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted, DeviceOffline, FellSilent and FileProblems
+	Name string `json:"name"`
+	// who chose the name: "administrator", "person" (an operator or the owner) or "device"
+	NamedBy   string          `json:"named_by"`
+	ID        string          `json:"id"` // public key
+	Addresses []string        `json:"addresses"`
+	Networks  []BranchNetwork `json:"networks,omitempty"` // networks behind the device
+	Unrouted  []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason
+	Gateway   string          `json:"gateway"`            // name of its gateway; "" if not connected
+	// HOST:PORT, or HOST:PORT/tcp for a WebSocket connection; "" if not connected
+	Endpoint      string     `json:"endpoint"`
+	LastHandshake *time.Time `json:"last_handshake"` // nil: none is known
+	// its last message while it has a session, and else LastHandshake
+	LastSeen *time.Time `json:"last_seen"`
+	// when its gateway began serving it; nil: not connected, or unknown
+	Since *time.Time `json:"since"`
+	// received from the device in the last 24 hours, at all gateways; see History
+	RxBytes uint64 `json:"rx_bytes"`
+	TxBytes uint64 `json:"tx_bytes"` // sent to the device, likewise
+	Enabled bool   `json:"enabled"`
+	// any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted,
+	// DeviceOffline, FellSilent and FileProblems
+	Problems []string `json:"problems"`
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 
@@ -305,8 +326,8 @@ type Device struct {
 	// SilentSince is when a device with the problem DeviceOffline or FellSilent was last heard, and otherwise nil.
 	SilentSince *time.Time `json:"silent_since,omitempty"`
 
-	// All fields of the embedded Details are non-nil, except possibly Tags. Details.Owner and Details.Expires are shadowed by
-	// the fields below.
+	// All fields of the embedded Details are non-nil, except possibly Tags. Details.Owner and Details.Expires are
+	// shadowed by the fields below.
 	Details
 	Owner   string     `json:"owner"`    // name of the person who owns the device; "" if it has no owner
 	OwnerID string     `json:"owner_id"` // ID of that person
@@ -320,7 +341,8 @@ type Device struct {
 	Enrolment *DeviceEnrolment `json:"enrolment,omitempty"` // nil: it was not added with an enrol key
 	Login     *DeviceLogin     `json:"login,omitempty"`     // nil: it needs no login of its owner
 
-	Preference *Preference `json:"preference,omitempty"` // the gateway preference that applies to the device; nil if there is none, and always nil in lists
+	// the gateway preference that applies to the device; nil if there is none, and always nil in lists
+	Preference *Preference `json:"preference,omitempty"`
 
 	Transitions *Transitions `json:"transitions,omitempty"` // nil unless DeviceExtras asks for them
 }

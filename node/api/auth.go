@@ -27,15 +27,17 @@ type Caller struct {
 	Login   string    `json:"login"`  // ID of the login or API token
 	Expires time.Time `json:"expires"`
 	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
-	// TOTPMissing says that the login lacks a one-time code. If TOTP is set, the login is good only for ConfirmLogin. Otherwise the
-	// role requires codes and the person has none, and the login is good only for setting them up.
+	// TOTPMissing says that the login lacks a one-time code. If TOTP is set, the login is good only for ConfirmLogin.
+	// Otherwise the role requires codes and the person has none, and the login is good only for setting them up.
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
 
-	ByLink  bool           `json:"-"` // the login was made with a login link; Method is ByPassword, since the user is local
+	// the login was made with a login link; Method is ByPassword, since the user is local
+	ByLink  bool           `json:"-"`
 	Address netip.Addr     `json:"-"` // source address of the request
 	Local   netip.AddrPort `json:"-"` // local address of the connection
-	Origin  string         `json:"-"` // the web page's URL: the value set by WithPageURL, or else https://HOST[:PORT] of the request
+	// the web page's URL: the value set by WithPageURL, or else https://HOST[:PORT] of the request
+	Origin string `json:"-"`
 }
 
 // Credential names what the caller has presented, for people: Method, or "login link".
@@ -67,15 +69,18 @@ func CallerOf(ctx context.Context) Caller {
 	return c
 }
 
-// These operations start and end logins. The operations that use cookies are served by rpc.ServeLogins and rpc.ServeOpenID.
+// These operations start and end logins. The operations that use cookies are served by rpc.ServeLogins and
+// rpc.ServeOpenID.
 var (
 	ShowLoginMethods = op[None, LoginMethods]("GET /v1/login", Anybody, "List the ways to log in", httpsOnly)
 	ShowCaller       = op[None, Caller]("GET /v1/me", people, "Show the authenticated caller", httpsOnly, forTOTPSetup)
 	LogIn            = op[Credentials, Caller]("POST /v1/login", Anybody, "Log in with a password", httpsOnly)
 	LogInWithCode    = op[LinkCode, Caller]("POST /v1/login/code", Anybody, "Log in with the code of a link", httpsOnly)
 	LogOut           = op[None, None]("DELETE /v1/login", people, "Log out", httpsOnly, forTOTPSetup)
-	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Redirect to the OpenID provider", httpsOnly, redirects)
-	FinishOpenID     = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Complete an OpenID login", httpsOnly, redirects)
+	BeginOpenID      = op[None, None]("GET /v1/login/oidc", Anybody, "Redirect to the OpenID provider",
+		httpsOnly, redirects)
+	FinishOpenID = op[OpenIDCallback, None]("GET /v1/login/oidc/callback", Anybody, "Complete an OpenID login",
+		httpsOnly, redirects)
 )
 
 // LoginMethods is what the login page offers.
@@ -90,7 +95,8 @@ type Credentials struct {
 	Name     string `json:"name"`
 	Password string `json:"password"`
 	Code     string `json:"code,omitempty"` // one-time code (RFC 6238), or a recovery code
-	// Browser is NewLogin.Browser from an earlier login. A known browser is not locked out by other clients' wrong passwords.
+	// Browser is NewLogin.Browser from an earlier login. A known browser is not locked out by other clients' wrong
+	// passwords.
 	Browser string `json:"-"`
 }
 

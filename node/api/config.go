@@ -16,25 +16,29 @@ var (
 	// ExportConfig returns the document. It has no secrets, except for the devices' preshared keys if Secrets is set.
 	ExportConfig = op[SecretsQuery, Config]("GET /v1/config", admins, "Get the configuration as one document", untimed)
 	// ApplyConfig changes the cluster to match a document.
-	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a configuration document", untimed, largeBody)
+	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a configuration document",
+		untimed, largeBody)
 	// ShowGatewayConfig returns the settings for further gateways, with the cluster key if Secrets is set.
-	ShowGatewayConfig = op[SecretsQuery, GatewayConfig]("GET /v1/gateway-config", admins, "Get the settings for additional gateways")
+	ShowGatewayConfig = op[SecretsQuery, GatewayConfig]("GET /v1/gateway-config",
+		admins, "Get the settings for additional gateways")
 )
 
-// Config is the configuration of a cluster. Lists are sorted by name, and devices then by key, so equal configurations are equal
-// documents. Applying a nil list leaves that part of the cluster unchanged.
+// Config is the configuration of a cluster. Lists are sorted by name, and devices then by key, so equal configurations
+// are equal documents. Applying a nil list leaves that part of the cluster unchanged.
 type Config struct {
 	Settings map[string]string `json:"settings"`
 	Networks []NewNetwork      `json:"networks,omitzero"` // sorted by name; nil leaves the networks unchanged
 	Devices  []ConfigDevice    `json:"devices"`
-	Rules    *ConfigRules      `json:"rules,omitempty"` // nil in an export if the cluster has no rules or defaults. Applying nil leaves them unchanged.
+	// nil in an export if the cluster has no rules or defaults. Applying nil leaves them unchanged.
+	Rules *ConfigRules `json:"rules,omitempty"`
 
 	Users     []ConfigUser     `json:"users,omitzero"`
 	Receivers []ConfigReceiver `json:"receivers,omitzero"`
 	EnrolKeys []ConfigEnrolKey `json:"enrol_keys,omitzero"`
 }
 
-// ConfigRules are the defaults, rules and expectations in a [Config]. They refer to devices by their names in that Config.
+// ConfigRules are the defaults, rules and expectations in a [Config]. They refer to devices by their names in that
+// Config.
 type ConfigRules struct {
 	Defaults RuleDefaults `json:"defaults"` // "": unchanged
 	Rules    []NewRule    `json:"rules"`
@@ -42,18 +46,23 @@ type ConfigRules struct {
 
 // ConfigDevice is a device in a [Config].
 type ConfigDevice struct {
-	Name      string   `json:"name" toml:"name" required:"true"`
-	Key       string   `json:"key" toml:"key" help:"WireGuard public key"`
-	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"` // if empty, the device keeps its addresses or is allocated new ones
+	Name string `json:"name" toml:"name" required:"true"`
+	Key  string `json:"key" toml:"key" help:"WireGuard public key"`
+	// if empty, the device keeps its addresses or is allocated new ones
+	Addresses []string `json:"addresses,omitempty" toml:"addresses,omitempty"`
 	// Exact means that the device has exactly the listed Addresses, however many of them are IPv4 or IPv6.
-	Exact        bool            `json:"exact_addresses,omitempty" toml:"exact-addresses,omitempty"`
-	Networks     []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`                                                                    // networks behind the device; nil: keep them
-	Enabled      *bool           `json:"enabled,omitempty" toml:"enabled,omitempty"`                                                                    // nil: unchanged, or true for a new device. An export omits true, so that applying it later undoes no disabling.
-	PresharedKey *string         `json:"preshared_key,omitempty" toml:"preshared-key,omitempty" reference:"line" help:"an empty value removes the key"` // nil keeps the current key
-	// AddDisabled applies instead of an omitted Enabled if the device does not exist. An export sets it for a device that is refused
-	// without being disabled itself, such as a device that awaits approval.
+	Exact bool `json:"exact_addresses,omitempty" toml:"exact-addresses,omitempty"`
+	// networks behind the device; nil: keep them
+	Networks []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`
+	// nil: unchanged, or true for a new device. An export omits true, so that applying it later undoes no disabling.
+	Enabled *bool `json:"enabled,omitempty" toml:"enabled,omitempty"`
+	// nil keeps the current key
+	PresharedKey *string `json:"preshared_key,omitempty" toml:"preshared-key,omitempty" reference:"line" help:"an empty value removes the key"`
+	// AddDisabled applies instead of an omitted Enabled if the device does not exist. An export sets it for a device
+	// that is refused without being disabled itself, such as a device that awaits approval.
 	AddDisabled bool `json:"add_disabled,omitempty" toml:"add-disabled,omitempty" help:"if the device does not exist, it is added disabled"`
-	// Identity is the permanent ID of a device that makes its own keys. While that device exists, Key and PresharedKey are ignored.
+	// Identity is the permanent ID of a device that makes its own keys. While that device exists, Key and PresharedKey
+	// are ignored.
 	Identity string `json:"identity,omitempty" toml:"identity,omitempty" help:"written by an export for a device that makes its own keys; while the device exists, its keys in the file are ignored"`
 	Details
 }
@@ -62,16 +71,19 @@ type ConfigDevice struct {
 type ConfigApply struct {
 	Config Config `json:"config"` // settings that it omits stay as they are
 	DryRun bool   `json:"dry_run"`
-	Remove bool   `json:"remove"` // remove the objects that Config's lists omit. If false, a Config that omits any is refused, except in a dry run.
+	// remove the objects that Config's lists omit. If false, a Config that omits any is refused, except in a dry run.
+	Remove bool `json:"remove"`
 	// Merge keeps the objects that Config's lists omit. A device that Config lists without a key keeps its key.
 	Merge bool `json:"merge,omitempty"`
-	Force bool `json:"force,omitempty"` // apply even if the change locks the caller out, or removes a network that a rule or branch uses
+	// apply even if the change locks the caller out, or removes a network that a rule or branch uses
+	Force bool `json:"force,omitempty"`
 }
 
 // ConfigApplied lists what was changed, or with DryRun what would be.
 type ConfigApplied struct {
-	Changes  []ConfigChange `json:"changes"`
-	Warnings []string       `json:"warnings,omitempty"` // parts of the document that have no effect, or that lock devices out
+	Changes []ConfigChange `json:"changes"`
+	// parts of the document that have no effect, or that lock devices out
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 // Kinds of a [ConfigChange].
@@ -129,14 +141,15 @@ type Setting struct {
 	Meaning string `json:"meaning"`
 }
 
-// These operations copy the cluster's configuration. A backup contains the cluster's secrets in the clear: the client must encrypt
-// it before writing it to a disk.
+// These operations copy the cluster's configuration. A backup contains the cluster's secrets in the clear: the client
+// must encrypt it before writing it to a disk.
 var (
 	// Backup returns a consistent copy while the gateway keeps running. After an error the output is incomplete.
 	Backup = download[None]("GET /v1/backup", admins, "Get a backup, not encrypted", untimed)
-	// Restore merges a backup into the cluster. If the backup is damaged or belongs to another cluster, Restore fails without
-	// changing anything.
-	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster", untimed)
+	// Restore merges a backup into the cluster. If the backup is damaged or belongs to another cluster, Restore fails
+	// without changing anything.
+	Restore = op[io.Reader, Restored]("POST /v1/restore", admins, "Merge an unencrypted backup into the cluster",
+		untimed)
 )
 
 // Restored describes a backup and what it changed.
@@ -149,16 +162,18 @@ type Restored struct {
 	Before  int       `json:"before"`  // devices of the cluster before the restore
 	After   int       `json:"after"`   // devices of the cluster after the restore
 
-	// The following fields are set only by a restore into a data directory. Replaced is the name of the old gateway that was
-	// replaced by the restored gateway. If no gateway was replaced, FormerOnHost is the name of the gateway that used to run on this
-	// host.
+	// The following fields are set only by a restore into a data directory. Replaced is the name of the old gateway
+	// that was replaced by the restored gateway. If no gateway was replaced, FormerOnHost is the name of the gateway
+	// that used to run on this host.
 	Replaced     string `json:"replaced,omitempty"`
 	FormerOnHost string `json:"former_on_host,omitempty"`
 }
 
-// These operations are Backup and Restore for browsers, which cannot encrypt. They use the file format of `gatemesh backup`.
+// These operations are Backup and Restore for browsers, which cannot encrypt. They use the file format of `gatemesh
+// backup`.
 var (
-	EncryptedBackup = download[Passphrase]("POST /v1/backup/encrypted", admins, "Get a backup, encrypted with a passphrase", httpsOnly)
+	EncryptedBackup = download[Passphrase]("POST /v1/backup/encrypted",
+		admins, "Get a backup, encrypted with a passphrase", httpsOnly)
 	// RestoreEncrypted is like Restore. With DryRun it only verifies the backup and describes its contents.
 	RestoreEncrypted = op[EncryptedRestore, Restored]("POST /v1/restore/encrypted", admins,
 		"Merge an encrypted backup into the cluster", largeBody, httpsOnly)
@@ -176,9 +191,10 @@ type EncryptedRestore struct {
 	DryRun     bool   `json:"dry_run"`
 }
 
-// RestoreObjects adds chosen devices, networks and rules that a backup of this cluster has and the cluster lacks. Unlike Restore it
-// undoes removals, and takes a backup of any epoch. It changes no existing object, and a refused request changes nothing. A device that
-// ListRemovedDevices has is restored as by RestoreDevices. Any other device is restored disabled.
+// RestoreObjects adds chosen devices, networks and rules that a backup of this cluster has and the cluster lacks.
+// Unlike Restore it undoes removals, and takes a backup of any epoch. It changes no existing object, and a refused
+// request changes nothing. A device that ListRemovedDevices has is restored as by RestoreDevices. Any other device is
+// restored disabled.
 var RestoreObjects = op[ObjectRestore, RestoredObjects]("POST /v1/restore/objects", admins,
 	"Restore chosen devices, networks and rules from a backup", untimed, largeBody)
 
@@ -186,8 +202,8 @@ var RestoreObjects = op[ObjectRestore, RestoredObjects]("POST /v1/restore/object
 type ObjectRestore struct {
 	File       []byte `json:"file"`
 	Passphrase string `json:"passphrase,omitempty"` // "": the file is not encrypted
-	// Objects selects by KIND:ID, KIND:NAME, KIND:PATTERN, tag:TAG, or * for all. Each entry must match. Without entries, the response
-	// lists all that can be chosen, and nothing is changed.
+	// Objects selects by KIND:ID, KIND:NAME, KIND:PATTERN, tag:TAG, or * for all. Each entry must match. Without
+	// entries, the response lists all that can be chosen, and nothing is changed.
 	Objects []string `json:"objects,omitempty"`
 	DryRun  bool     `json:"dry_run,omitempty"` // make all checks, and change nothing
 }
@@ -222,8 +238,8 @@ func download[In any](pattern string, who Audience, summary string, options ...o
 	return Download[In]{op[In, []byte](pattern, who, summary, options...).Operation}
 }
 
-// ImportServer imports a WireGuard server's key, port, networks and peers into a cluster without devices. After a failure,
-// repeating the request completes the import. Gateways whose port or MTU changes restart a second later.
+// ImportServer imports a WireGuard server's key, port, networks and peers into a cluster without devices. After a
+// failure, repeating the request completes the import. Gateways whose port or MTU changes restart a second later.
 var ImportServer = op[Import, ImportPlan]("POST /v1/import", admins, "Import a WireGuard server", untimed, largeBody)
 
 // Import is the input of [ImportServer].
@@ -234,18 +250,20 @@ type Import struct {
 
 // ImportPlan is the configuration that an import derives from a server, apart from its key and peers.
 type ImportPlan struct {
-	Pool      []netip.Prefix    `json:"pool"`               // prefixes from which new devices get their addresses
-	NoNAT     []netip.Prefix    `json:"no_nat"`             // sources that the importing gateway does not masquerade
-	Settings  map[string]string `json:"settings"`           // cluster settings
-	Capacity  int               `json:"capacity"`           // capacity needed to serve all clients; 0: the default suffices
-	Warnings  []string          `json:"warnings"`           // server behaviour that gateways cannot reproduce
-	Userspace string            `json:"userspace"`          // why this gateway has no TUN interface; "": it has one
-	Obstacle  *fault.Error      `json:"obstacle,omitempty"` // in a dry run: why the import would be refused once the server has stopped
+	Pool     []netip.Prefix    `json:"pool"`     // prefixes from which new devices get their addresses
+	NoNAT    []netip.Prefix    `json:"no_nat"`   // sources that the importing gateway does not masquerade
+	Settings map[string]string `json:"settings"` // cluster settings
+	// capacity needed to serve all clients; 0: the default suffices
+	Capacity  int      `json:"capacity"`
+	Warnings  []string `json:"warnings"`  // server behaviour that gateways cannot reproduce
+	Userspace string   `json:"userspace"` // why this gateway has no TUN interface; "": it has one
+	// in a dry run: why the import would be refused once the server has stopped
+	Obstacle *fault.Error `json:"obstacle,omitempty"`
 
 	// Changes lists how this host will translate and forward the clients' packets differently from the server.
 	Changes []ImportChange `json:"changes"`
-	// ServerInterface is the interface on which the server runs on this host. It is "" if the server has stopped, or runs in a
-	// container or on another host.
+	// ServerInterface is the interface on which the server runs on this host. It is "" if the server has stopped, or
+	// runs in a container or on another host.
 	ServerInterface string `json:"server_interface"`
 }
 
@@ -264,15 +282,18 @@ const (
 	ForwardRules RuleKind = "forward"
 )
 
-// FirewallRule is a rule of a [WireGuardServer] that selects the clients' packets only by source and outgoing interface.
+// FirewallRule is a rule of a [WireGuardServer] that selects the clients' packets only by source and outgoing
+// interface.
 type FirewallRule struct {
 	From netip.Prefix `json:"from"` // 0.0.0.0/0 or ::/0 for all sources of that IP version
-	// Out names the outgoing interface. A final "*" matches any suffix, "" matches all interfaces, and [UnknownInterface] stands
-	// for a name that the files do not show.
-	Out     string `json:"out,omitempty"`
-	Except  bool   `json:"except,omitempty"`  // the rule applies to the interfaces that Out does not match
-	Address string `json:"address,omitempty"` // the source address after NAT, as written; "": that of the outgoing interface
-	Transit bool   `json:"transit,omitempty"` // the rule ends with the server, and also applies to packets from other interfaces
+	// Out names the outgoing interface. A final "*" matches any suffix, "" matches all interfaces, and
+	// [UnknownInterface] stands for a name that the files do not show.
+	Out    string `json:"out,omitempty"`
+	Except bool   `json:"except,omitempty"` // the rule applies to the interfaces that Out does not match
+	// the source address after NAT, as written; "": that of the outgoing interface
+	Address string `json:"address,omitempty"`
+	// the rule ends with the server, and also applies to packets from other interfaces
+	Transit bool `json:"transit,omitempty"`
 }
 
 const (
@@ -290,12 +311,13 @@ func (r FirewallRule) Matches(name string) bool {
 
 // WireGuardServer is the configuration of an existing WireGuard server that is to be imported.
 type WireGuardServer struct {
-	Kind       string `json:"kind"`        // the software that wrote its files: "wg-quick", "wg-easy 15", …
-	PrivateKey string `json:"private_key"` // base64; "" if the server's files lack the key, which is allowed only in a dry run
-	PublicKey  string `json:"public_key"`  // base64; "": unknown
-	Port       uint16 `json:"port"`        // 0 if the server's files specify no port
-	Public     string `json:"public"`      // HOST:PORT that its clients send to; "": unknown
-	MTU        int    `json:"mtu"`         // MTU of the server's interface, in bytes; 0 if not set
+	Kind string `json:"kind"` // the software that wrote its files: "wg-quick", "wg-easy 15", …
+	// base64; "" if the server's files lack the key, which is allowed only in a dry run
+	PrivateKey string `json:"private_key"`
+	PublicKey  string `json:"public_key"` // base64; "": unknown
+	Port       uint16 `json:"port"`       // 0 if the server's files specify no port
+	Public     string `json:"public"`     // HOST:PORT that its clients send to; "": unknown
+	MTU        int    `json:"mtu"`        // MTU of the server's interface, in bytes; 0 if not set
 	// Addresses are the server's tunnel addresses with their prefix lengths, such as 10.8.0.1/24.
 	Addresses []netip.Prefix `json:"addresses"`
 	// FormerPort is the port in the server's files, if Port overrides it; otherwise 0.
@@ -304,7 +326,8 @@ type WireGuardServer struct {
 	Container  bool   `json:"container,omitempty"` // the server's software usually runs in a container
 	// NATRules are the server's rules for source NAT. The host's firewall may have further rules.
 	NATRules []FirewallRule `json:"nat_rules,omitempty"`
-	// NAT4 and NAT6 report whether the server has NAT that NATRules cannot describe, or a hook that might set up such NAT.
+	// NAT4 and NAT6 report whether the server has NAT that NATRules cannot describe, or a hook that might set up such
+	// NAT.
 	NAT4 bool `json:"nat4,omitempty"`
 	NAT6 bool `json:"nat6,omitempty"`
 	// NATToClients reports whether the server applies source NAT to packets from other hosts into the tunnel.
@@ -316,8 +339,8 @@ type WireGuardServer struct {
 	Peers    []WireGuardPeer `json:"peers"`
 }
 
-// WithoutSecrets returns a copy of s in which the private key and the preshared keys are replaced with the word "set". Empty keys
-// stay empty.
+// WithoutSecrets returns a copy of s in which the private key and the preshared keys are replaced with the word "set".
+// Empty keys stay empty.
 func (s WireGuardServer) WithoutSecrets() WireGuardServer {
 	hide := func(key *string) {
 		if *key != "" {
@@ -334,8 +357,9 @@ func (s WireGuardServer) WithoutSecrets() WireGuardServer {
 
 // WireGuardPeer is a client of a [WireGuardServer]. No two share a name, a key or an address.
 type WireGuardPeer struct {
-	Name         string         `json:"name"`          // valid for a device
-	Note         string         `json:"note"`          // the peer's name at the server (if different from Name), its owner, and remarks
+	Name string `json:"name"` // valid for a device
+	// the peer's name at the server (if different from Name), its owner, and remarks
+	Note         string         `json:"note"`
 	PublicKey    string         `json:"public_key"`    // base64
 	PresharedKey string         `json:"preshared_key"` // base64; "": none
 	Addresses    []netip.Addr   `json:"addresses"`     // its single-address allowed IPs, IPv4 first; may be empty
@@ -345,10 +369,12 @@ type WireGuardPeer struct {
 	Disabled     bool           `json:"disabled"`
 	Created      time.Time      `json:"created,omitzero"` // zero: unknown
 	Expires      time.Time      `json:"expires,omitzero"` // zero: never
-	Client       ClientSettings `json:"client,omitzero"`  // the settings in which the peer's configuration differs from the server's defaults
+	// the settings in which the peer's configuration differs from the server's defaults
+	Client ClientSettings `json:"client,omitzero"`
 }
 
-// ClientSettings holds the client configuration values that the server's software has stored. A zero value means unknown.
+// ClientSettings holds the client configuration values that the server's software has stored. A zero value means
+// unknown.
 type ClientSettings struct {
 	DNS        []string       `json:"dns,omitempty"`         // addresses and search domains
 	MTU        int            `json:"mtu,omitempty"`         // bytes

@@ -1,8 +1,8 @@
 package api
 
-// The types in this file are also the tables of the configuration file. Their tags "help", "required" and "reference" go into
-// the file's JSON Schema. The command line resolves references such as file:PATH in the fields with the tag "reference". A
-// gateway takes every value literally.
+// The types in this file are also the tables of the configuration file. Their tags "help", "required" and "reference"
+// go into the file's JSON Schema. The command line resolves references such as file:PATH in the fields with the tag
+// "reference". A gateway takes every value literally.
 
 // ConfigUser is a local user in a [Config]. A nil or omitted field is unchanged. A new user needs either Password or
 // InitialPassword. An export has neither.
@@ -15,8 +15,8 @@ type ConfigUser struct {
 	InitialPassword string   `json:"initial_password,omitempty" toml:"initial-password,omitempty" reference:"line" help:"used only when the user is added"`
 }
 
-// ConfigReceiver is a [NewReceiver] in a [Config]. A nil field is unchanged, and an empty value clears the field. An export
-// omits Secret, Key, and a URL that has more than a scheme and a host.
+// ConfigReceiver is a [NewReceiver] in a [Config]. A nil field is unchanged, and an empty value clears the field. An
+// export omits Secret, Key, and a URL that has more than a scheme and a host.
 type ConfigReceiver struct {
 	Name        string   `json:"name" toml:"name" required:"true"`
 	Kind        *string  `json:"kind,omitempty" toml:"kind,omitempty" help:"required for a new receiver"`
@@ -33,7 +33,8 @@ type ConfigReceiver struct {
 	Severity    *string  `json:"severity,omitempty" toml:"severity,omitempty" help:"minimum severity to send; default: warning"`
 }
 
-// ConfigEnrolKey is an enrol key in a [Config]. A nil or omitted field is unchanged. A new key needs Secret and Expires.
+// ConfigEnrolKey is an enrol key in a [Config]. A nil or omitted field is unchanged. A new key needs Secret and
+// Expires.
 type ConfigEnrolKey struct {
 	Name string `json:"name" toml:"name" required:"true"`
 	// Secret is never exported, because the cluster stores only its hash. It may also be the whole key, gme1-….
@@ -47,7 +48,8 @@ type ConfigEnrolKey struct {
 }
 
 // PrintEnrolKey returns the text that devices need for an existing key, given the key's secret. It stores nothing.
-var PrintEnrolKey = op[EnrolKeySecret, MintedEnrolKey]("POST /v1/enrol-keys/{ref}/text", admins, "Get the text of an enrol key from its secret")
+var PrintEnrolKey = op[EnrolKeySecret, MintedEnrolKey]("POST /v1/enrol-keys/{ref}/text",
+	admins, "Get the text of an enrol key from its secret")
 
 // EnrolKeySecret is the input of [PrintEnrolKey].
 type EnrolKeySecret struct {

@@ -22,9 +22,12 @@ import (
 
 // These operations convert between devices and CSV. They change nothing.
 var (
-	ExportDevices = op[DeviceSelection, DeviceExport]("POST /v1/batch/export", staff, "Export devices as CSV", untimed, selectionBody, readOnly)
-	// ParseDevices calls [ReadDeviceCSV], for clients that are not written in Go. Its output is the input of PlanDevices.
-	ParseDevices = op[CSVFile, []BatchDevice]("POST /v1/batch/parse", operators, "Read new devices from CSV", largeBody, readOnly)
+	ExportDevices = op[DeviceSelection, DeviceExport]("POST /v1/batch/export", staff, "Export devices as CSV",
+		untimed, selectionBody, readOnly)
+	// ParseDevices calls [ReadDeviceCSV], for clients that are not written in Go. Its output is the input of
+	// PlanDevices.
+	ParseDevices = op[CSVFile, []BatchDevice]("POST /v1/batch/parse", operators, "Read new devices from CSV",
+		largeBody, readOnly)
 )
 
 // DeviceExport is the output of [ExportDevices].
@@ -44,18 +47,19 @@ const maxCSV = 16 << 20
 
 // csvColumns are the columns that WriteDeviceCSV writes. ReadDeviceCSV ignores the last two.
 var csvColumns = []string{
-	"name", "addresses", "tags", "note", "expires", "enabled", "networks", "owner", "owner_id", "public_key", "gateway", "last_seen",
+	"name", "addresses", "tags", "note", "expires", "enabled", "networks", "owner", "owner_id", "public_key", "gateway",
+	"last_seen",
 }
 
-// A spreadsheet evaluates a cell that begins with one of these characters. Depending on its locale it splits the text at other
-// separators than commas, so a cell may also begin after such a separator. An apostrophe makes a cell text. An apostrophe is itself
-// escaped, so that the escaping can be reversed.
+// A spreadsheet evaluates a cell that begins with one of these characters. Depending on its locale it splits the text
+// at other separators than commas, so a cell may also begin after such a separator. An apostrophe makes a cell text. An
+// apostrophe is itself escaped, so that the escaping can be reversed.
 const cellStart, formulaStart = `(^|[;\t\r\n])`, `([ "]*[-=+@'－＝＋＠])`
 
 var formula, escapedFormula = regexp.MustCompile(cellStart + formulaStart), regexp.MustCompile(cellStart + "'" + formulaStart)
 
-// WriteDeviceCSV writes devices as CSV (RFC 4180) with a header line. It writes no secret, and no cell that a spreadsheet would
-// evaluate. The owner is taken from the embedded Details.
+// WriteDeviceCSV writes devices as CSV (RFC 4180) with a header line. It writes no secret, and no cell that a
+// spreadsheet would evaluate. The owner is taken from the embedded Details.
 func WriteDeviceCSV(w io.Writer, devices []Device) error {
 	timeText := func(t *time.Time) string {
 		if t == nil {
@@ -68,8 +72,10 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 		details := d.Texts()
 		owner := cmp.Or(d.Details.Owner, &Owner{})
 		row := []string{
-			d.Name, strings.Join(d.Addresses, " "), strings.Join(d.Tags, " "), details["note"], timeText(d.Expires), strconv.FormatBool(d.Enabled),
-			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner.Name, owner.ID, d.ID, d.Gateway, timeText(d.LastSeen),
+			d.Name, strings.Join(d.Addresses, " "), strings.Join(d.Tags, " "), details["note"], timeText(d.Expires),
+			strconv.FormatBool(d.Enabled),
+			strings.ReplaceAll(JoinNetworks(d.Networks), ",", ""), owner.Name, owner.ID, d.ID, d.Gateway,
+			timeText(d.LastSeen),
 		}
 		for i, cell := range row {
 			row[i] = formula.ReplaceAllString(cell, "$1'$2")
@@ -79,10 +85,10 @@ func WriteDeviceCSV(w io.Writer, devices []Device) error {
 	return csv.NewWriter(w).WriteAll(rows)
 }
 
-// ReadDeviceCSV reads 1 to MaxBatch devices in the format of [WriteDeviceCSV]. The columns may be in any order, and only "name" is
-// required. As spreadsheets vary, the separator may also be a semicolon or a tab, and the text may be UTF-16 with a byte order
-// mark. Errors are of type [*fault.Error] unless reading fails, and name the file and line. The gateway checks names, addresses and
-// details later, in PlanDevices.
+// ReadDeviceCSV reads 1 to MaxBatch devices in the format of [WriteDeviceCSV]. The columns may be in any order, and
+// only "name" is required. As spreadsheets vary, the separator may also be a semicolon or a tab, and the text may be
+// UTF-16 with a byte order mark. Errors are of type [*fault.Error] unless reading fails, and name the file and line.
+// The gateway checks names, addresses and details later, in PlanDevices.
 func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 	text, err := io.ReadAll(io.LimitReader(transform.NewReader(r, unicode.BOMOverride(transform.Nop)), maxCSV+1))
 	if err != nil {
@@ -121,7 +127,8 @@ func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 	}
 	switch {
 	case len(all) == 0:
-		return nil, fault.Errorf(fault.Invalid, "write a header such as name,tags,note and then one line for each device", "%s has no devices", file)
+		return nil, fault.Errorf(fault.Invalid,
+			"write a header such as name,tags,note and then one line for each device", "%s has no devices", file)
 	case len(all) > MaxBatch:
 		return nil, fault.Errorf(fault.Invalid, "split it", "%s has more than %d devices", file, MaxBatch)
 	}
@@ -173,7 +180,8 @@ func (d *BatchDevice) readRow(header, row []string) error {
 	if cells["owner_id"] != "" {
 		d.Owner = &Owner{ID: cells["owner_id"], Name: cells["owner"]}
 	} else if cells["owner"] != "" {
-		return fault.Errorf(fault.Invalid, "fill in the person's ID, or move the name to the column note", "an owner needs an owner_id")
+		return fault.Errorf(fault.Invalid, "fill in the person's ID, or move the name to the column note",
+			"an owner needs an owner_id")
 	}
 	switch strings.ToLower(cells["enabled"]) {
 	case "", "true", "yes":
@@ -185,7 +193,8 @@ func (d *BatchDevice) readRow(header, row []string) error {
 	for _, text := range list("networks") {
 		var n BranchNetwork
 		if n.UnmarshalText([]byte(text)) != nil {
-			return fault.Errorf(fault.Invalid, "write prefixes such as 10.20.0.0/16, separated by spaces", "the column networks has an invalid value")
+			return fault.Errorf(fault.Invalid, "write prefixes such as 10.20.0.0/16, separated by spaces",
+				"the column networks has an invalid value")
 		}
 		d.Networks = append(d.Networks, n)
 	}

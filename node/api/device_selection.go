@@ -5,28 +5,34 @@ import (
 	"time"
 )
 
-// These operations act on the devices of a [DeviceSelection], as [SetDetails] does. A refused request changes no device.
+// These operations act on the devices of a [DeviceSelection], as [SetDetails] does. A refused request changes no
+// device.
 var (
-	// RemoveDevices removes devices. Unless Force is set, it refuses to lock the caller out, to break an expectation, and to remove
-	// the last source or the destination of an expectation that allows a flow.
-	RemoveDevices = op[DeviceRemoval, Affected]("POST /v1/batch/remove", operators, "Remove many devices", untimed, largeBody)
-	// RestoreDevices selects among the devices of ListRemovedDevices. Of several devices with one name, the name stands for the latest.
-	RestoreDevices = op[DeviceRestoration, Affected]("POST /v1/batch/restore", operators, "Undo the removal of many devices", untimed, largeBody)
+	// RemoveDevices removes devices. Unless Force is set, it refuses to lock the caller out, to break an expectation,
+	// and to remove the last source or the destination of an expectation that allows a flow.
+	RemoveDevices = op[DeviceRemoval, Affected]("POST /v1/batch/remove", operators, "Remove many devices",
+		untimed, largeBody)
+	// RestoreDevices selects among the devices of ListRemovedDevices. Of several devices with one name, the name stands
+	// for the latest.
+	RestoreDevices = op[DeviceRestoration, Affected]("POST /v1/batch/restore",
+		operators, "Undo the removal of many devices", untimed, largeBody)
 	// CheckFiles makes the checks of RenewDeviceFile or RekeyDevice for each device.
 	CheckFiles = op[FileCheck, Affected]("POST /v1/batch/check-files", operators,
 		"Check that many devices can get new configuration files", untimed, largeBody, readOnly)
-	SelectDevices = op[DevicesToShow, []Device]("POST /v1/batch/select", staff, "Show many devices", untimed, selectionBody, readOnly)
+	SelectDevices = op[DevicesToShow, []Device]("POST /v1/batch/select",
+		staff, "Show many devices", untimed, selectionBody, readOnly)
 	// ShowProgress describes the SetDetails or RemoveDevices that is running for the caller's login at this gateway.
-	ShowProgress = op[None, Progress]("GET /v1/batch/progress", operators, "Show the progress of your change of many devices")
+	ShowProgress = op[None, Progress]("GET /v1/batch/progress",
+		operators, "Show the progress of your change of many devices")
 	// ShowDeviceFacets returns the values by which devices can be filtered.
 	ShowDeviceFacets = op[None, DeviceFacets]("GET /v1/device-facets", staff, "List the tags and owners of devices")
 )
 
-// DeviceSelection selects devices. Devices or a field of Filter must be set. If both are, a device must match both. A selection
-// without any device is refused. The pattern * selects all devices.
+// DeviceSelection selects devices. Devices or a field of Filter must be set. If both are, a device must match both. A
+// selection without any device is refused. The pattern * selects all devices.
 type DeviceSelection struct {
-	// Devices holds names, public keys or key prefixes, as for ShowDevice, and up to MaxPatterns patterns (see [IsPattern]). Each
-	// entry must match a device. An empty list that is not nil is refused, even with a Filter.
+	// Devices holds names, public keys or key prefixes, as for ShowDevice, and up to MaxPatterns patterns (see
+	// [IsPattern]). Each entry must match a device. An empty list that is not nil is refused, even with a Filter.
 	Devices []string `json:"devices,omitzero"`
 	// Filter selects the devices that ListDevices returns for this query.
 	Filter *DeviceQuery `json:"filter,omitempty"`
@@ -34,15 +40,15 @@ type DeviceSelection struct {
 	Except []string `json:"except,omitempty"`
 }
 
-// selectionBody allows a request with MaxBatch names in both lists of a [DeviceSelection]. It is for operations that viewers may
-// call, for which largeBody would be too generous.
+// selectionBody allows a request with MaxBatch names in both lists of a [DeviceSelection]. It is for operations that
+// viewers may call, for which largeBody would be too generous.
 func selectionBody(op *Operation) { op.MaxBody = 8 << 20 }
 
 // MaxPatterns is the maximum number of patterns in a [DeviceSelection].
 const MaxPatterns = 100
 
-// IsPattern reports whether an entry of a [DeviceSelection] can match several devices. It is then tag:NAME, or a pattern for names
-// in the syntax of [path.Match], such as till-*. No name or key is a pattern.
+// IsPattern reports whether an entry of a [DeviceSelection] can match several devices. It is then tag:NAME, or a
+// pattern for names in the syntax of [path.Match], such as till-*. No name or key is a pattern.
 func IsPattern(ref string) bool {
 	return strings.HasPrefix(ref, "tag:") || strings.ContainsAny(ref, "*?[")
 }
@@ -64,8 +70,8 @@ type DeviceRemoval struct {
 type DeviceRestoration struct {
 	Devices []string `json:"devices"`          // names, full public keys or patterns
 	Except  []string `json:"except,omitempty"` // devices to leave out, like Devices
-	// Since leaves out the devices that were removed earlier. Without Since, patterns may match only devices that were removed within
-	// an hour of each other: an earlier removal may have been deliberate.
+	// Since leaves out the devices that were removed earlier. Without Since, patterns may match only devices that were
+	// removed within an hour of each other: an earlier removal may have been deliberate.
 	Since  time.Time `json:"since,omitzero"`
 	DryRun bool      `json:"dry_run,omitempty"` // make all checks, and change nothing
 }

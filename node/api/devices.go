@@ -14,12 +14,13 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// Details are the optional fields of a device. In a request, a nil field keeps the stored value and an empty field removes it.
+// Details are the optional fields of a device. In a request, a nil field keeps the stored value and an empty field
+// removes it.
 //
-// To add a field, declare it here and add its TOML name to the table in cluster/device_details.go. The field must be a *string,
-// an *int or a []string. It then appears in the API and in the configuration file. The tag "command" also makes it a flag: "set"
-// adds the flag to `device set`, and "add" adds it to both `device set` and `device add`. The tag "value" names the flag's
-// argument.
+// To add a field, declare it here and add its TOML name to the table in cluster/device_details.go. The field must be a
+// *string, an *int or a []string. It then appears in the API and in the configuration file. The tag "command" also
+// makes it a flag: "set" adds the flag to `device set`, and "add" adds it to both `device set` and `device add`. The
+// tag "value" names the flag's argument.
 type Details struct {
 	Note      *string  `json:"note,omitzero" toml:"note,omitzero" command:"add" value:"TEXT" help:"one-line note for administrators, such as the owner"`
 	Expires   *string  `json:"expires,omitzero" toml:"expires,omitzero" help:"when access ends, in RFC 3339; '': never"`
@@ -52,7 +53,8 @@ func parseOwner(text string) Owner {
 	return Owner{ID: id, Name: name}
 }
 
-// SpeedLimits are the limits that apply to a device: in each direction the lowest of its own limit and those of its tags.
+// SpeedLimits are the limits that apply to a device: in each direction the lowest of its own limit and those of its
+// tags.
 type SpeedLimits struct {
 	Download SpeedLimit `json:"download"`
 	Upload   SpeedLimit `json:"upload"`
@@ -64,8 +66,8 @@ type SpeedLimit struct {
 	Tag  string `json:"tag,omitempty"`   // the tag that sets the limit; "": the device's own limit
 }
 
-// DetailFields maps the name of each detail, which is its key in a configuration file, to its field of [Details]. Callers
-// must not change it.
+// DetailFields maps the name of each detail, which is its key in a configuration file, to its field of [Details].
+// Callers must not change it.
 var DetailFields = func() map[string]reflect.StructField {
 	fields := map[string]reflect.StructField{}
 	for _, f := range reflect.VisibleFields(reflect.TypeFor[Details]()) {
@@ -95,8 +97,8 @@ func (d Details) Texts() map[string]string {
 	return texts
 }
 
-// DetailsOf is the inverse of [Details.Texts]. It skips unknown names. The only possible error is a malformed number, in which
-// case the other details are still returned.
+// DetailsOf is the inverse of [Details.Texts]. It skips unknown names. The only possible error is a malformed number,
+// in which case the other details are still returned.
 func DetailsOf(texts map[string]string) (d Details, err error) {
 	v := reflect.ValueOf(&d).Elem()
 	for name, text := range texts {
@@ -168,8 +170,8 @@ var (
 	// PlanDevices checks a batch and chooses its addresses. It changes nothing.
 	PlanDevices = op[DeviceBatch, DevicePlan]("POST /v1/batch/plan", operators,
 		"Check many new devices and choose their addresses", untimed, largeBody)
-	// AddDevices adds the devices of a plan, in order. After a failure, repeating the request adds the remaining devices, unless
-	// the error code was Invalid or Exists.
+	// AddDevices adds the devices of a plan, in order. After a failure, repeating the request adds the remaining
+	// devices, unless the error code was Invalid or Exists.
 	AddDevices = op[DeviceBatch, None]("POST /v1/batch", operators, "Add many devices", untimed, largeBody)
 	// SetDetails changes devices. If the change is refused for one of them, it changes none.
 	SetDetails = op[DetailChange, Affected]("PATCH /v1/batch", operators, "Change many devices", untimed, largeBody)
@@ -185,17 +187,18 @@ type DeviceBatch struct {
 	File            FileOptions `json:"file,omitzero"`
 	Texts           bool        `json:"texts,omitempty"`             // request DevicePlan.Texts
 	NoPresharedKeys bool        `json:"no_preshared_keys,omitempty"` // as in a NewDevice
-	// Gateways is set by PlanDevices. It is a hash of two things that the batch's configuration files contain: the gateways and the
-	// cluster's public key.
+	// Gateways is set by PlanDevices. It is a hash of two things that the batch's configuration files contain: the
+	// gateways and the cluster's public key.
 	Gateways []byte `json:"gateways,omitempty"`
 }
 
 // BatchDevice is a device in a [DeviceBatch].
 type BatchDevice struct {
-	Where        string   `json:"where"` // prefix for errors, such as "names.txt:7"
-	Name         string   `json:"name"`
-	PublicKey    string   `json:"public_key"`
-	Addresses    []string `json:"addresses,omitempty"`     // at most one of each IP version; PlanDevices adds the missing ones
+	Where     string `json:"where"` // prefix for errors, such as "names.txt:7"
+	Name      string `json:"name"`
+	PublicKey string `json:"public_key"`
+	// at most one of each IP version; PlanDevices adds the missing ones
+	Addresses    []string `json:"addresses,omitempty"`
 	PresharedKey string   `json:"preshared_key,omitempty"` // set by PlanDevices; a secret
 	// The device's own Details replace those of the batch, except that it gets the tags of both.
 	Details
@@ -205,8 +208,9 @@ type BatchDevice struct {
 
 // DevicePlan is a batch that is ready to be added, with the data for its configuration files.
 type DevicePlan struct {
-	Batch   DeviceBatch       `json:"batch"`
-	Common  FileContents      `json:"common"`          // the part that all devices share; Device, PresharedKey and Backups are not set
+	Batch DeviceBatch `json:"batch"`
+	// the part that all devices share; Device, PresharedKey and Backups are not set
+	Common  FileContents      `json:"common"`
 	Backups [][]BackupGateway `json:"backup_gateways"` // per device
 	Texts   []string          `json:"texts,omitempty"` // FileContents.Text per device, if DeviceBatch.Texts is set
 	// Branches replaces Common for the devices that have networks, by name.
@@ -240,13 +244,14 @@ type DetailChange struct {
 	Filter  *DeviceQuery `json:"filter,omitempty"` // as in a DeviceSelection
 	Except  []string     `json:"except,omitempty"` // as in a DeviceSelection
 	Details
-	Tag        []string `json:"tag,omitempty"`   // tags to add to each device
-	Untag      []string `json:"untag,omitempty"` // tags to remove from each device
-	Enabled    *bool    `json:"enabled,omitempty"`
-	Approve    bool     `json:"approve,omitempty"`     // approve the devices that await approval, which Enabled does not
-	ResetClock bool     `json:"reset_clock,omitempty"` // as in a DeviceChange
-	Force      bool     `json:"force,omitempty"`       // apply the change even if it locks the caller out
-	DryRun     bool     `json:"dry_run,omitempty"`     // make all checks, and change nothing
+	Tag     []string `json:"tag,omitempty"`   // tags to add to each device
+	Untag   []string `json:"untag,omitempty"` // tags to remove from each device
+	Enabled *bool    `json:"enabled,omitempty"`
+	// approve the devices that await approval, which Enabled does not
+	Approve    bool `json:"approve,omitempty"`
+	ResetClock bool `json:"reset_clock,omitempty"` // as in a DeviceChange
+	Force      bool `json:"force,omitempty"`       // apply the change even if it locks the caller out
+	DryRun     bool `json:"dry_run,omitempty"`     // make all checks, and change nothing
 	// Name and Networks are the same as in a DeviceChange. They may be set only if exactly one device is selected. An
 	// administrator confirms a name by setting it again; see Device.NamedBy.
 	Name     *string         `json:"name,omitempty"`
@@ -266,16 +271,19 @@ const (
 // FileOptions are the options for a device's WireGuard configuration. Nil fields keep their values from the previous
 // configuration.
 type FileOptions struct {
-	For        *string        `json:"for,omitempty"`         // the kind of client, such as "android"; see docs/kinds.md
-	QR         bool           `json:"qr,omitempty"`          // the file is for a QR code: For defaults to "phone", unless the device is a phone already
+	For *string `json:"for,omitempty"` // the kind of client, such as "android"; see docs/kinds.md
+	// the file is for a QR code: For defaults to "phone", unless the device is a phone already
+	QR         bool           `json:"qr,omitempty"`
 	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "" selects the responding gateway's endpoint
 	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // a new device defaults to the setting device-allowed-ips
-	DNS        *string        `json:"dns,omitempty"`         // comma-separated resolvers and search domains, or "none"; "" selects the setting device-dns
-	MTU        *int           `json:"mtu,omitempty"`         // inside the tunnel, in bytes; 0: the setting device-mtu
-	IPv4Only   *bool          `json:"ipv4_only,omitempty"`
-	NoBackups  *bool          `json:"no_backup_gateways,omitempty"`
-	// AllowCluster adds the address pool to AllowedIPs, along with the networks behind gateways and devices. AllowCluster and
-	// AllowedIPs form one option: if a request sets either field, the previous values of both fields are discarded.
+	// comma-separated resolvers and search domains, or "none"; "" selects the setting device-dns
+	DNS       *string `json:"dns,omitempty"`
+	MTU       *int    `json:"mtu,omitempty"` // inside the tunnel, in bytes; 0: the setting device-mtu
+	IPv4Only  *bool   `json:"ipv4_only,omitempty"`
+	NoBackups *bool   `json:"no_backup_gateways,omitempty"`
+	// AllowCluster adds the address pool to AllowedIPs, along with the networks behind gateways and devices.
+	// AllowCluster and AllowedIPs form one option: if a request sets either field, the previous values of both fields
+	// are discarded.
 	AllowCluster bool `json:"allow_cluster,omitempty"`
 }
 
@@ -284,7 +292,8 @@ func (o FileOptions) Check() error {
 	ipv4Only := o.IPv4Only != nil && *o.IPv4Only
 	switch {
 	case len(o.AllowedIPs) > maxAllowedIPs || slices.Contains(o.AllowedIPs, netip.Prefix{}):
-		return fmt.Errorf("--allowed-ips takes up to %d prefixes; add any others to the configuration file by hand", maxAllowedIPs)
+		return fmt.Errorf("--allowed-ips takes up to %d prefixes; add any others to the configuration file by hand",
+			maxAllowedIPs)
 	case ipv4Only && slices.ContainsFunc(o.AllowedIPs, func(p netip.Prefix) bool { return p.Addr().Is6() }):
 		return errors.New("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
 	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || (*o.MTU < minMTU6 && !ipv4Only)):
@@ -295,28 +304,31 @@ func (o FileOptions) Check() error {
 
 // FileContents holds everything that a device's configuration needs, except the private key.
 type FileContents struct {
-	Device       Device          `json:"device"`
-	For          string          `json:"for"`           // the kind of client, which decides the form of the file
-	PublicKey    string          `json:"public_key"`    // the cluster's key
-	PresharedKey string          `json:"preshared_key"` // a secret, used for all peers in the configuration; "" if there is none
-	Endpoint     string          `json:"endpoint"`      // host:port
-	AllowedIPs   []netip.Prefix  `json:"allowed_ips"`   // empty means all destinations
-	DNS          []string        `json:"dns"`           // resolvers and search domains
-	InsideDNS    bool            `json:"inside_dns"`    // DNS refers to the cluster's own name server, which is reachable only through the tunnel
-	Keepalive    int             `json:"keepalive"`     // seconds, for all peers
-	MTU          int             `json:"mtu"`           // inside the tunnel, in bytes; 0: the device chooses
-	IPv4Only     bool            `json:"ipv4_only"`     // IPv6 addresses and destinations are to be left out
-	Backups      []BackupGateway `json:"backup_gateways"`
-	// FollowsNetworks is true if AllowedIPs was derived from the cluster's networks. AllowedIPs then replaces the allowed IPs of an
-	// old configuration.
+	Device    Device `json:"device"`
+	For       string `json:"for"`        // the kind of client, which decides the form of the file
+	PublicKey string `json:"public_key"` // the cluster's key
+	// a secret, used for all peers in the configuration; "" if there is none
+	PresharedKey string         `json:"preshared_key"`
+	Endpoint     string         `json:"endpoint"`    // host:port
+	AllowedIPs   []netip.Prefix `json:"allowed_ips"` // empty means all destinations
+	DNS          []string       `json:"dns"`         // resolvers and search domains
+	// DNS refers to the cluster's own name server, which is reachable only through the tunnel
+	InsideDNS bool            `json:"inside_dns"`
+	Keepalive int             `json:"keepalive"` // seconds, for all peers
+	MTU       int             `json:"mtu"`       // inside the tunnel, in bytes; 0: the device chooses
+	IPv4Only  bool            `json:"ipv4_only"` // IPv6 addresses and destinations are to be left out
+	Backups   []BackupGateway `json:"backup_gateways"`
+	// FollowsNetworks is true if AllowedIPs was derived from the cluster's networks. AllowedIPs then replaces the
+	// allowed IPs of an old configuration.
 	FollowsNetworks bool `json:"follows_networks,omitempty"`
-	// Omitted lists what AllowedIPs leaves out even on request, if FollowsNetworks is true: the gateways' own and virtual addresses,
-	// and the networks behind the device. It is set only for a renewed file or a new key.
+	// Omitted lists what AllowedIPs leaves out even on request, if FollowsNetworks is true: the gateways' own and
+	// virtual addresses, and the networks behind the device. It is set only for a renewed file or a new key.
 	Omitted []netip.Prefix `json:"omitted,omitempty"`
-	// DefaultDNS is true if DNS names the gateways' resolver only because the file routes everything through the tunnel.
+	// DefaultDNS is true if DNS names the gateways' resolver only because the file routes everything through the
+	// tunnel.
 	DefaultDNS bool `json:"default_dns,omitempty"`
-	// Notes are to be shown with the file: what its client needs, and why the device will not or may not fail over. Their names are
-	// the constants below. Result is OK for a mere remark, and otherwise Warn.
+	// Notes are to be shown with the file: what its client needs, and why the device will not or may not fail over.
+	// Their names are the constants below. Result is OK for a mere remark, and otherwise Warn.
 	Notes []Check `json:"notes,omitempty"`
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
@@ -329,14 +341,15 @@ const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
 	NoteNoDNS      = "no-dns"     // the file routes everything through the tunnel, but names no resolver
 	NoteFailover   = "failover"   // the device will not or may not fail over
-	NoteBlocked    = "blocked"    // the device is disabled, because an earlier device with its key was removed while it was restricted
+	// the device is disabled, because an earlier device with its key was removed while it was restricted
+	NoteBlocked = "blocked"
 )
 
 // KeyPlaceholder replaces the private key in a device's configuration file. No gateway ever sees that key.
 const KeyPlaceholder = "<private key>"
 
-// BackupGateway is an additional peer that carries no traffic. The device's keepalives to it keep a NAT mapping open for that
-// gateway.
+// BackupGateway is an additional peer that carries no traffic. The device's keepalives to it keep a NAT mapping open
+// for that gateway.
 type BackupGateway struct {
 	Name      string `json:"name"`
 	PublicKey string `json:"public_key"` // the gateway's own key
@@ -345,19 +358,23 @@ type BackupGateway struct {
 
 // DeviceFile is the last configuration that was written for a device. The device may still use an earlier one.
 type DeviceFile struct {
-	For       string   `json:"for"`                // the kind of client
-	Endpoint  string   `json:"endpoint"`           // "": the file has none, and the device connects through its backup gateways
-	Backups   []string `json:"backup_gateways"`    // gateway names. For a device with a DeviceClient, these are the backup gateways that the client uses.
-	NoBackups bool     `json:"no_backup_gateways"` // backup gateways are omitted on purpose, even when the file is renewed
+	For string `json:"for"` // the kind of client
+	// "": the file has none, and the device connects through its backup gateways
+	Endpoint string `json:"endpoint"`
+	// gateway names. For a device with a DeviceClient, these are the backup gateways that the client uses.
+	Backups []string `json:"backup_gateways"`
+	// backup gateways are omitted on purpose, even when the file is renewed
+	NoBackups bool `json:"no_backup_gateways"`
 }
 
-// DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it. Only two of the
-// FileProblems apply to such a device: FileOldKey (until its next connection) and FileRetiredKey.
+// DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it. Only two
+// of the FileProblems apply to such a device: FileOldKey (until its next connection) and FileRetiredKey.
 type DeviceClient struct {
 	Version  string `json:"version"`
 	OS       string `json:"os"`
 	Hostname string `json:"hostname"`
-	// Degraded says why the device's routes or DNS do not work although its tunnel does. It is set only while the device is connected.
+	// Degraded says why the device's routes or DNS do not work although its tunnel does. It is set only while the
+	// device is connected.
 	Degraded string `json:"degraded,omitempty"`
 }
 
@@ -374,34 +391,39 @@ type DeviceExtras struct {
 // MaxTransitionDevices is the number of devices whose transitions one request can ask for.
 const MaxTransitionDevices = 100
 
-// Transitions is what the gateways have lately done with a device. Each gateway keeps its last 16 transitions of the device for a
-// day, in memory.
+// Transitions is what the gateways have lately done with a device. Each gateway keeps its last 16 transitions of the
+// device for a day, in memory.
 type Transitions struct {
-	List       []Transition `json:"list"`       // oldest first
-	Unanswered []string     `json:"unanswered"` // gateways that are down or did not answer; their transitions are missing from List
+	List []Transition `json:"list"` // oldest first
+	// gateways that are down or did not answer; their transitions are missing from List
+	Unanswered []string `json:"unanswered"`
 }
 
 // Transition is a change in one gateway's relation to a device, or a handshake that the gateway has started.
 type Transition struct {
 	Time    time.Time `json:"time"` // by the gateway's own clock; of the last repetition
 	Gateway string    `json:"gateway"`
-	Phase   string    `json:"phase"`             // afterwards: none, initiating, claimed, active, passive, transferring or transferred
-	Reason  string    `json:"reason"`            // for people; the wording may change
-	Proxy   string    `json:"proxy,omitempty"`   // the gateway through which the device was heard; "": none
-	Repeats int       `json:"repeats,omitempty"` // how often the same happened before, in a row
+	// afterwards: none, initiating, claimed, active, passive, transferring or transferred
+	Phase   string `json:"phase"`
+	Reason  string `json:"reason"`            // for people; the wording may change
+	Proxy   string `json:"proxy,omitempty"`   // the gateway through which the device was heard; "": none
+	Repeats int    `json:"repeats,omitempty"` // how often the same happened before, in a row
 }
 
 // Problems of a device that a new configuration file fixes.
 const (
-	FileNamesFormer  = "file names former gateway"     // the file names a gateway that was evicted or removed, or has left
+	// the file names a gateway that was evicted or removed, or has left
+	FileNamesFormer  = "file names former gateway"
 	FileOldEndpoint  = "file has old endpoint"         // a gateway's public address has changed
 	FileLacksBackups = "file lacks backups"            // a new file would add a second live gateway or a second site
 	FileOldRoutes    = "file has old routes"           // the file's allowed IPs depend on networks that have changed
 	FileOldSettings  = "file has old settings"         // a new file would have a different DNS or MTU line
 	FileStranded     = "file names no running gateway" // the device cannot connect
-	FileNotInUse     = "new file not in use"           // renewed, but the device has no NAT mapping to a backup gateway in it
-	FileOldKey       = "uses old key"                  // its last handshake did not use the cluster's current WireGuard key
-	FileRetiredKey   = "uses retired key"              // the device's handshakes are ignored
+	// renewed, but the device has no NAT mapping to a backup gateway in it
+	FileNotInUse = "new file not in use"
+	// its last handshake did not use the cluster's current WireGuard key
+	FileOldKey     = "uses old key"
+	FileRetiredKey = "uses retired key" // the device's handshakes are ignored
 )
 
 // MisreadHint returns the remedy for [FileMisread] on the device with the given name.
@@ -412,14 +434,16 @@ func MisreadHint(name string) string {
 
 // FileProblems lists the problems that a new configuration file fixes.
 var FileProblems = []string{
-	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse, FileOldKey, FileRetiredKey,
+	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse,
+	FileOldKey, FileRetiredKey,
 }
 
-// These operations manage the keys with which devices add themselves. In a path, {ref} is a key's name, or at least 6 digits of
-// its ID.
+// These operations manage the keys with which devices add themselves. In a path, {ref} is a key's name, or at least 6
+// digits of its ID.
 var (
 	// CreateEnrolKey creates a key. Every gateway accepts the key, even while the gateway that created it is down.
-	CreateEnrolKey = op[NewEnrolKey, MintedEnrolKey]("POST /v1/enrol-keys", operators, "Create a key with which devices add themselves")
+	CreateEnrolKey = op[NewEnrolKey, MintedEnrolKey]("POST /v1/enrol-keys",
+		operators, "Create a key with which devices add themselves")
 	// ListEnrolKeys returns all keys, the oldest first, without their secrets.
 	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators, "List enrol keys")
 	// RevokeEnrolKey deletes a key. The devices that have enrolled with it stay.
@@ -438,16 +462,18 @@ type NewEnrolKey struct {
 	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`
 	Ephemeral bool     `json:"ephemeral,omitempty" flag:"ephemeral" help:"each device is removed 30 minutes after its last session"`
 	Stateless bool     `json:"stateless,omitempty" flag:"stateless" help:"recognize machines without a disk or TPM by their serial number or MAC address"`
-	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"` // tried first
+	// tried first
+	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"`
 }
 
 // EnrolKey is a key with which devices add themselves.
 type EnrolKey struct {
-	ID        string    `json:"id"`
-	Name      string    `json:"name"`
-	State     string    `json:"state"` // TokenOpen, TokenUsed, TokenExpired or TokenSuspended
-	Uses      int       `json:"uses"`  // maximum number of uses
-	Spent     int       `json:"spent"` // number of uses so far; may exceed Uses after concurrent enrolments at different gateways
+	ID    string `json:"id"`
+	Name  string `json:"name"`
+	State string `json:"state"` // TokenOpen, TokenUsed, TokenExpired or TokenSuspended
+	Uses  int    `json:"uses"`  // maximum number of uses
+	// number of uses so far; may exceed Uses after concurrent enrolments at different gateways
+	Spent     int       `json:"spent"`
 	Tags      []string  `json:"tags,omitempty"`
 	Approve   bool      `json:"approve"`
 	Ephemeral bool      `json:"ephemeral"`
@@ -471,7 +497,7 @@ type DeviceEnrolment struct {
 	Key       string `json:"key"`       // ID of the enrol key
 	Ephemeral bool   `json:"ephemeral"` // it is removed some time after its last session
 	Pending   bool   `json:"pending"`   // the device awaits approval, which is given by enabling the device
-	// Identity is "tpm" or "machine" if the device is recognized by its TPM or by its machine's identifiers. Its key then changes
-	// whenever the machine has lost its state.
+	// Identity is "tpm" or "machine" if the device is recognized by its TPM or by its machine's identifiers. Its key
+	// then changes whenever the machine has lost its state.
 	Identity string `json:"identity,omitempty"`
 }

@@ -6,7 +6,8 @@ import (
 )
 
 // ListFlows searches the flow logs of all gateways. Roles other than admin need the setting flow-log-roles.
-var ListFlows = op[FlowQuery, Flows]("GET /v1/flows", staff, "Search the flow log; other roles than admin need the setting flow-log-roles",
+var ListFlows = op[FlowQuery, Flows]("GET /v1/flows", staff,
+	"Search the flow log; other roles than admin need the setting flow-log-roles",
 	timeout(FlowTimeout+answerTimeout))
 
 const (
@@ -48,16 +49,17 @@ const (
 
 // Flow is a TCP connection, or the packets of another protocol between two addresses and ports.
 type Flow struct {
-	ID       string    `json:"id"`
-	Gateway  string    `json:"gateway"` // the gateway that has recorded the flow
-	Start    time.Time `json:"start"`
-	End      time.Time `json:"end"` // the last packet; for an open or interrupted flow, the time until which it counts as open
+	ID      string    `json:"id"`
+	Gateway string    `json:"gateway"` // the gateway that has recorded the flow
+	Start   time.Time `json:"start"`
+	// the last packet; for an open or interrupted flow, the time until which it counts as open
+	End      time.Time `json:"end"`
 	State    string    `json:"state"`
 	Protocol string    `json:"protocol"` // tcp, udp, icmp or a number
 	From     FlowEnd   `json:"from"`     // the end that began the flow
 	To       FlowEnd   `json:"to"`
-	// Translated is the source address and port that the destination saw. It is "" if the source was not translated, or if the
-	// translation is unknown.
+	// Translated is the source address and port that the destination saw. It is "" if the source was not translated, or
+	// if the translation is unknown.
 	Translated string `json:"translated,omitempty"`
 	Rule       string `json:"rule"` // what allowed the flow when it began; "" if the rules have changed in that second
 }

@@ -9,9 +9,10 @@ import (
 
 // These operations report the cluster's health, and whether it would survive the failure of one gateway.
 var (
-	// ShowOverview returns a result that may be a second old. Per-device data and other gateways' problems may be a few seconds
-	// old.
-	ShowOverview = op[None, Overview]("GET /v1/overview", staff, "Show whether the cluster survives the failure of any one gateway")
+	// ShowOverview returns a result that may be a second old. Per-device data and other gateways' problems may be a few
+	// seconds old.
+	ShowOverview = op[None, Overview]("GET /v1/overview", staff,
+		"Show whether the cluster survives the failure of any one gateway")
 	// ListLoad returns the cluster's load over the last day, or since this gateway started, oldest first.
 	ListLoad = list[None, LoadSample]("GET /v1/overview/load", staff, "List traffic and connected devices over time")
 )
@@ -20,11 +21,11 @@ var (
 type Overview struct {
 	Status   Status    `json:"status"`
 	Gateways []Gateway `json:"gateways"`
-	// CanLoseOne reports whether the cluster would survive the failure of any one gateway now. That means that every connected
-	// device would keep its tunnel, its access to networks, and name resolution.
+	// CanLoseOne reports whether the cluster would survive the failure of any one gateway now. That means that every
+	// connected device would keep its tunnel, its access to networks, and name resolution.
 	CanLoseOne bool `json:"can_lose_one"`
-	// Unknown means that nothing is known to speak against CanLoseOne, but the problems of a live gateway are not known.
-	// CanLoseOne is false then.
+	// Unknown means that nothing is known to speak against CanLoseOne, but the problems of a live gateway are not
+	// known. CanLoseOne is false then.
 	Unknown bool          `json:"unknown"`
 	Because string        `json:"because"` // completes "You can(not) lose any one gateway, because …"
 	Hint    string        `json:"hint"`    // how to make CanLoseOne true
@@ -48,10 +49,12 @@ type Overview struct {
 type Presence struct {
 	Total     int `json:"total"`
 	Connected int `json:"connected"`
-	Offline   int `json:"offline"` // with the problem DeviceOffline; the rest have never connected, have only just left, or are not watched
+	// with the problem DeviceOffline; the rest have never connected, have only just left, or are not watched
+	Offline int `json:"offline"`
 }
 
-// ConnectionVerdict says which open connections survive the failure of any one gateway. Connections between devices always do.
+// ConnectionVerdict says which open connections survive the failure of any one gateway. Connections between devices
+// always do.
 type ConnectionVerdict struct {
 	Survive   bool     `json:"survive"`   // all connections survive, whatever their destination
 	Protected []string `json:"protected"` // the networks whose connections survive
@@ -79,7 +82,8 @@ type Traffic struct {
 const (
 	MoveFailover = "failover" // their gateway failed or was isolated
 	MoveDrain    = "drain"    // their gateway was drained
-	MoveSpread   = "spread"   // rebalancing: devices moved to a gateway below its share, to their site, or from a standby to an active gateway
+	// rebalancing: devices moved to a gateway below its share, to their site, or from a standby to an active gateway
+	MoveSpread = "spread"
 )
 
 // Migration is a group of devices that changed gateways for the same cause.
@@ -89,8 +93,8 @@ type Migration struct {
 	From    string    `json:"from"`
 	To      []string  `json:"to"`
 	Devices int       `json:"devices"`
-	// Gap is the time from a failed gateway's last heartbeat until the last of its devices was served again; nil: unknown. The
-	// gateway may have served devices after that heartbeat, so this is not the gap that a device observes.
+	// Gap is the time from a failed gateway's last heartbeat until the last of its devices was served again; nil:
+	// unknown. The gateway may have served devices after that heartbeat, so this is not the gap that a device observes.
 	Gap *float64 `json:"gap_ms"`
 }
 
@@ -110,22 +114,24 @@ type LoadSample struct {
 	ByGateway Shares `json:"by_gateway"` // of the gateways that the responding gateway could reach
 }
 
-// Shares divides a load among gateways, by their names. If a gateway is missing from a map, its share is unknown, not zero.
+// Shares divides a load among gateways, by their names. If a gateway is missing from a map, its share is unknown, not
+// zero.
 type Shares struct {
 	Devices map[string]float64 `json:"devices"` // connected devices
 	Traffic map[string]float64 `json:"traffic"` // Rx plus Tx, in the unit of those fields
 }
 
-// Reach describes how the cluster reaches a connected device, and how gateway failures would affect it. Gateways are given by
-// name.
+// Reach describes how the cluster reaches a connected device, and how gateway failures would affect it. Gateways are
+// given by name.
 type Reach struct {
-	Proxy       string    `json:"proxy"`           // gateway that forwards its packets; "": none
-	Virtual     string    `json:"virtual_address"` // virtual address that it sends to; "": none
-	Balancer    string    `json:"balancer"`        // address of the load balancer that it sends to; "": none
-	NATMappings []string  `json:"nat_mappings"`    // live gateways for which it keeps a NAT mapping open
-	Failures    []Failure `json:"failures"`        // effects if its gateway fails, then if its proxy fails; only the proxy's if that is down
-	// Dependent means that Status counts the device as depending, or possibly depending, on a single gateway. The last element
-	// of Failures names that gateway.
+	Proxy       string   `json:"proxy"`           // gateway that forwards its packets; "": none
+	Virtual     string   `json:"virtual_address"` // virtual address that it sends to; "": none
+	Balancer    string   `json:"balancer"`        // address of the load balancer that it sends to; "": none
+	NATMappings []string `json:"nat_mappings"`    // live gateways for which it keeps a NAT mapping open
+	// effects if its gateway fails, then if its proxy fails; only the proxy's if that is down
+	Failures []Failure `json:"failures"`
+	// Dependent means that Status counts the device as depending, or possibly depending, on a single gateway. The last
+	// element of Failures names that gateway.
 	Dependent bool `json:"dependent"`
 }
 
@@ -149,10 +155,11 @@ const (
 
 // LeftBehind lists devices that a drain could not move, and the reason that they share.
 type LeftBehind struct {
-	Devices []string `json:"devices"`           // names, sorted
-	Unnamed int      `json:"unnamed,omitempty"` // number of names cut from Devices, if another gateway reports thousands
-	Reason  string   `json:"reason"`            // phrased for a single device
-	Hint    string   `json:"hint"`
+	Devices []string `json:"devices"` // names, sorted
+	// number of names cut from Devices, if another gateway reports thousands
+	Unnamed int    `json:"unnamed,omitempty"`
+	Reason  string `json:"reason"` // phrased for a single device
+	Hint    string `json:"hint"`
 }
 
 // VirtualAddress is an address that one gateway at a time holds.
@@ -162,7 +169,8 @@ type VirtualAddress struct {
 	Next    []string `json:"next"`   // the gateways that would take over the address, in order
 }
 
-// Doctor sends probes, and returns the results of all checks of this gateway and of the cluster. It takes a few seconds.
+// Doctor sends probes, and returns the results of all checks of this gateway and of the cluster. It takes a few
+// seconds.
 var Doctor = op[None, []Check]("GET /v1/doctor", viewers, "Run all checks")
 
 // Results of a check.
@@ -175,11 +183,12 @@ const (
 // Check is the result of one check. A result other than OK is a problem.
 type Check struct {
 	// Name says what was checked. For a problem of a running gateway, Name is the problem's code; see docs/problems.md.
-	Name    string `json:"name"`
-	Subject string `json:"subject,omitempty"` // what has the problem, such as a network or a device, if there can be several
-	Result  string `json:"result"`            // OK, Warn or Fail
-	Text    string `json:"text"`              // one line
-	Hint    string `json:"hint"`              // what to do; "" for nothing
+	Name string `json:"name"`
+	// what has the problem, such as a network or a device, if there can be several
+	Subject string `json:"subject,omitempty"`
+	Result  string `json:"result"` // OK, Warn or Fail
+	Text    string `json:"text"`   // one line
+	Hint    string `json:"hint"`   // what to do; "" for nothing
 }
 
 // Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
@@ -195,8 +204,9 @@ type DiagnosticsQuery struct {
 type Archive struct {
 	Made     time.Time         `json:"made"`
 	Gateways []ArchivedGateway `json:"gateways"` // the responding gateway first
-	Privacy  []string          `json:"privacy"`  // sentences that explain which data the archive omits and which it contains
-	Zip      []byte            `json:"zip,omitempty"`
+	// sentences that explain which data the archive omits and which it contains
+	Privacy []string `json:"privacy"`
+	Zip     []byte   `json:"zip,omitempty"`
 }
 
 // ArchivedGateway is a directory of an [Archive].

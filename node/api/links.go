@@ -1,18 +1,21 @@
 package api
 
 // ListLinks asks the connected gateways for their links. The result may be a few seconds old.
-var ListLinks = list[None, GatewayLink]("GET /v1/links", viewers, "List the state and round trip of the link between each pair of gateways")
+var ListLinks = list[None, GatewayLink]("GET /v1/links", viewers,
+	"List the state and round trip of the link between each pair of gateways")
 
 // States of a [GatewayLink].
 const (
-	LinkDirect   = "direct"
-	LinkFallback = "fallback" // the connection is direct, but WireGuard is blocked: the trunk's packets go over the mesh
-	LinkRelayed  = "relayed"  // a third gateway forwards the connection
-	LinkDown     = "down"     // at least one end reports no connection
-	LinkUnknown  = "unknown"  // neither end has answered
+	LinkDirect = "direct"
+	// the connection is direct, but WireGuard is blocked: the trunk's packets go over the mesh
+	LinkFallback = "fallback"
+	LinkRelayed  = "relayed" // a third gateway forwards the connection
+	LinkDown     = "down"    // at least one end reports no connection
+	LinkUnknown  = "unknown" // neither end has answered
 )
 
-// GatewayLink is the connection between two gateways. It has no direction, and each pair of gateways has one GatewayLink.
+// GatewayLink is the connection between two gateways. It has no direction, and each pair of gateways has one
+// GatewayLink.
 type GatewayLink struct {
 	From      string   `json:"from"` // ID of a gateway
 	To        string   `json:"to"`   // ID of the other gateway

@@ -19,13 +19,14 @@ const (
 	ProbeRecovering = "recovering" // the probe succeeds again, but has done so for less than 10 s
 )
 
-// These operations change a gateway and can be called at any gateway. In a path, {ref} is a gateway's name, its ID, or a unique
-// prefix of the ID.
+// These operations change a gateway and can be called at any gateway. In a path, {ref} is a gateway's name, its ID, or
+// a unique prefix of the ID.
 var (
 	ChangeGateway = op[GatewayChange, Gateway]("PATCH /v1/gateways/{ref}", admins, "Change a gateway", conditional)
 	// SetRole makes a gateway active or standby.
 	SetRole = op[RoleChange, RoleChanged]("POST /v1/gateways/{ref}/role", admins, "Make a gateway active or standby")
-	// RemoveGateway permanently removes a dead gateway from the cluster. It refuses a live gateway, and replaces no key.
+	// RemoveGateway permanently removes a dead gateway from the cluster. It refuses a live gateway, and replaces no
+	// key.
 	RemoveGateway = op[None, RemovedGateway]("DELETE /v1/gateways/{ref}", admins, "Remove a dead gateway")
 )
 
@@ -40,8 +41,10 @@ type GatewayChange struct {
 	Public   *string `json:"public,omitempty" flag:"public HOST:PORT" help:"address that devices connect to"`
 	Name     *string `json:"name,omitempty" flag:"name NEWNAME" help:"new name"`
 	Capacity *int    `json:"capacity,omitempty" flag:"capacity N" help:"maximum number of devices to serve"`
-	Site     *string `json:"site,omitempty" flag:"site SITE" help:"the gateway's site, or none" empty:"none"` // "": none
-	// Probe has the same format as Gateway.Probe. The response is delayed by up to 3 s to wait for the first probe result.
+	// "": none
+	Site *string `json:"site,omitempty" flag:"site SITE" help:"the gateway's site, or none" empty:"none"`
+	// Probe has the same format as Gateway.Probe. The response is delayed by up to 3 s to wait for the first probe
+	// result.
 	Probe *string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host behind the gateway to check by ping, or by TCP with a port; or none" empty:"none"`
 	// NoNAT lists the source prefixes that the gateway does not masquerade, separated by commas; "": none.
 	NoNAT *string `json:"no_nat,omitempty" flag:"no-nat PREFIX,…" help:"device addresses that the gateway does not masquerade, or none" empty:"none"`
@@ -61,15 +64,16 @@ type RoleChanged struct {
 
 // These operations move a running gateway from another cluster into this one.
 var (
-	// ShowAdoptionCode returns the code with which another cluster can adopt this gateway. It generates a code if there is none
-	// or Renew is set.
+	// ShowAdoptionCode returns the code with which another cluster can adopt this gateway. It generates a code if there
+	// is none or Renew is set.
 	ShowAdoptionCode = op[AdoptionCodeQuery, AdoptionCode]("POST /v1/adoption-code", admins,
 		"Get the code with which this gateway can be adopted")
-	// InspectGateway asks another gateway what that gateway would lose by being adopted. The other gateway verifies the adoption
-	// code.
-	InspectGateway = op[AdoptionTarget, AdoptionCandidate]("POST /v1/candidates", admins, "Show what a gateway would lose by being adopted", untimed)
-	// AddGateway makes another gateway leave its cluster and join this cluster. The operation returns when the gateway has
-	// joined, or after a minute.
+	// InspectGateway asks another gateway what that gateway would lose by being adopted. The other gateway verifies the
+	// adoption code.
+	InspectGateway = op[AdoptionTarget, AdoptionCandidate]("POST /v1/candidates",
+		admins, "Show what a gateway would lose by being adopted", untimed)
+	// AddGateway makes another gateway leave its cluster and join this cluster. The operation returns when the gateway
+	// has joined, or after a minute.
 	AddGateway = op[AdoptionTarget, AddedGateway]("POST /v1/gateways", admins, "Adopt a running gateway", untimed)
 )
 
@@ -89,8 +93,8 @@ type AdoptionCode struct {
 type AdoptionTarget struct {
 	Address string `json:"address"` // mesh address, host[:port]
 	Code    string `json:"code"`
-	// Fingerprint is the value that InspectGateway returned. AddGateway requires it, and talks only to the gateway with this
-	// fingerprint.
+	// Fingerprint is the value that InspectGateway returned. AddGateway requires it, and talks only to the gateway with
+	// this fingerprint.
 	Fingerprint string `json:"fingerprint,omitempty"`
 	Force       bool   `json:"force,omitempty"` // adopt even if other gateways are connected to it
 }
@@ -127,8 +131,8 @@ var (
 
 // EvictOptions is the input of [EvictGateway].
 type EvictOptions struct {
-	// Since is the earliest time at which the gateway's secrets may have been compromised. Gateways that joined after that time
-	// are suspended. Additions to groups since that time are undone.
+	// Since is the earliest time at which the gateway's secrets may have been compromised. Gateways that joined after
+	// that time are suspended. Additions to groups since that time are undone.
 	// If Since is zero, all current members are trusted.
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"earliest time at which the gateway may have been compromised: 2006-01-02, 03:00, or how long ago: 7d"`
 	// Signatures and Nonce are needed if the signing key is offline; see [DraftEpoch].
@@ -138,26 +142,27 @@ type EvictOptions struct {
 
 // Eviction is an evicted gateway, or a replacement of all keys, and what to review after it.
 type Eviction struct {
-	Name    string          `json:"name"`
-	ID      string          `json:"id"` // of the gateway; "" for a replacement of all keys
-	Epoch   string          `json:"epoch"`
-	At      time.Time       `json:"at"`
-	By      string          `json:"by"`      // name of the gateway that performed the eviction
-	Tokens  int             `json:"tokens"`  // number of join tokens that it had issued; all are revoked
-	Written []WrittenRecord `json:"written"` // the evicted gateway's changes of the last 30 days or since Since, newest first
+	Name   string    `json:"name"`
+	ID     string    `json:"id"` // of the gateway; "" for a replacement of all keys
+	Epoch  string    `json:"epoch"`
+	At     time.Time `json:"at"`
+	By     string    `json:"by"`     // name of the gateway that performed the eviction
+	Tokens int       `json:"tokens"` // number of join tokens that it had issued; all are revoked
+	// the evicted gateway's changes of the last 30 days or since Since, newest first
+	Written []WrittenRecord `json:"written"`
 	// Late lists the changes that members made before they heard of the eviction, newest first. They are kept.
 	Late []WrittenRecord `json:"late"`
 	// NotInSync names the members that may have had changes that the gateway in By lacked.
 	NotInSync []string `json:"not_in_sync"`
-	// Dropped lists changes that are not in effect, newest first: a member had them, the gateway in By did not, and their authors have
-	// not sent them again. Each is also a [Conflict]. MoreDropped says that the list is incomplete.
+	// Dropped lists changes that are not in effect, newest first: a member had them, the gateway in By did not, and
+	// their authors have not sent them again. Each is also a [Conflict]. MoreDropped says that the list is incomplete.
 	Dropped     []WrittenRecord `json:"dropped"`
 	MoreDropped bool            `json:"more_dropped"`
 	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
 	Groups []string   `json:"groups"`
 	Since  *time.Time `json:"since"` // see EvictOptions; nil: not given
-	// Suspended lists the gateways that joined after the time in Since, or that the evicting gateway did not know. They get no
-	// keys until they are readmitted.
+	// Suspended lists the gateways that joined after the time in Since, or that the evicting gateway did not know. They
+	// get no keys until they are readmitted.
 	Suspended []JoinedGateway `json:"suspended"`
 	Members   []JoinedGateway `json:"members"` // gateways that have the new keys, most recently joined first
 	// APITokens names the suspended API tokens. Invitations names the devices whose unused invitation was revoked.
@@ -168,8 +173,8 @@ type Eviction struct {
 	Exposed       []Exposure `json:"exposed"` // secrets that the evicted gateway may have read
 	// Passwords names the users who cannot log in until they get a new password. Their password predates an eviction.
 	Passwords []string `json:"passwords"`
-	// Files names the devices whose configuration uses an old WireGuard key that is still valid and is known to an evicted
-	// gateway.
+	// Files names the devices whose configuration uses an old WireGuard key that is still valid and is known to an
+	// evicted gateway.
 	Files []string `json:"files"`
 }
 
@@ -237,7 +242,8 @@ var (
 
 // NewJoinToken describes a token to create. Zero values are the defaults.
 type NewJoinToken struct {
-	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"` // seconds; default an hour
+	// seconds; default an hour
+	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"`
 	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with the join token" preset:"1" min:"1"`
 	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
 	Standby bool     `json:"standby,omitempty" flag:"standby" help:"gateways that join with the join token become standby gateways"`
@@ -247,14 +253,15 @@ type NewJoinToken struct {
 
 // States of a token.
 const (
-	TokenOpen      = "open"
-	TokenUsed      = "used up"
-	TokenExpired   = "expired"
-	TokenRevoked   = "revoked"
-	TokenSuspended = "suspended"    // it predates an eviction, or the person or API token that created it has lost the necessary role
+	TokenOpen    = "open"
+	TokenUsed    = "used up"
+	TokenExpired = "expired"
+	TokenRevoked = "revoked"
+	// it predates an eviction, or the person or API token that created it has lost the necessary role
+	TokenSuspended = "suspended"
 	TokenInvalid   = "key replaced" // the token was created under a cluster key that has since been replaced
-	// TokenWaiting is the state of a valid token that this gateway issued but does not accept yet. After it starts, a gateway
-	// accepts its own tokens only once it has connected to another gateway.
+	// TokenWaiting is the state of a valid token that this gateway issued but does not accept yet. After it starts, a
+	// gateway accepts its own tokens only once it has connected to another gateway.
 	TokenWaiting = "waiting"
 )
 
@@ -286,12 +293,14 @@ var (
 	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
 	// RotateKey replaces the keys of a kind.
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
-	// DraftEpoch returns what an offline key must sign for an eviction or a rotation. It changes nothing. The signature is of the
-	// bytes "gatemesh epoch proposal v1", a zero byte, and the proposal, and is valid at this gateway until the members or epochs change,
-	// or the gateway restarts. Send the public key and the signature as one string of 192 hex digits.
-	DraftEpoch = op[EpochChange, EpochDraft]("POST /v1/epochs/draft", admins, "Draft an epoch for an offline signing key")
-	// RetireKey retires the old WireGuard key whose ID is {ref}. If {ref} is KeyWireGuard, it retires all old WireGuard keys. It
-	// returns the retired keys.
+	// DraftEpoch returns what an offline key must sign for an eviction or a rotation. It changes nothing. The signature
+	// is of the bytes "gatemesh epoch proposal v1", a zero byte, and the proposal, and is valid at this gateway until
+	// the members or epochs change, or the gateway restarts. Send the public key and the signature as one string of 192
+	// hex digits.
+	DraftEpoch = op[EpochChange, EpochDraft]("POST /v1/epochs/draft",
+		admins, "Draft an epoch for an offline signing key")
+	// RetireKey retires the old WireGuard key whose ID is {ref}. If {ref} is KeyWireGuard, it retires all old WireGuard
+	// keys. It returns the retired keys.
 	RetireKey = op[Retirement, []Key]("POST /v1/keys/{ref}/retire", admins, "Retire an old WireGuard key")
 )
 
@@ -301,7 +310,8 @@ const (
 	KeyCluster   = "cluster"   // authenticates gateways that join
 	KeyWireGuard = "wireguard" // used in handshakes with devices, whose configurations contain the public key
 	KeySigning   = "signing"   // signs epochs; a rotation replaces it by offline keys
-	KeyAll       = "all"       // for a rotation: every key that gateways share. It also ends all passwords, logins and tokens
+	// for a rotation: every key that gateways share. It also ends all passwords, logins and tokens
+	KeyAll = "all"
 )
 
 // States of a key.
@@ -360,9 +370,10 @@ type Key struct {
 	Skipped []string   `json:"skipped"` // names of gateways that the rotation does not wait for
 
 	// The remaining fields are set only for WireGuard keys. For those keys, the fields Held, Used and Of are 0.
-	PublicKey string   `json:"public_key,omitempty"`
-	Exposed   bool     `json:"exposed,omitempty"` // an evicted gateway may know it
-	Devices   []string `json:"devices,omitempty"` // for an old key, the devices that use the key or may still load a configuration that contains it
+	PublicKey string `json:"public_key,omitempty"`
+	Exposed   bool   `json:"exposed,omitempty"` // an evicted gateway may know it
+	// for an old key, the devices that use the key or may still load a configuration that contains it
+	Devices []string `json:"devices,omitempty"`
 }
 
 // DevicesOf returns the names of the devices that need any of the keys, sorted.
@@ -391,39 +402,43 @@ type KeyWait struct {
 
 // Rotation holds the options of [RotateKey].
 type Rotation struct {
-	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it continues
-	// without them and no new key is generated. KeyAll and KeySigning are refused while a member that Skip does not name is not in sync.
+	// Skip names gateways, by name or ID, that the rotation does not wait for. If a rotation is in progress, it
+	// continues without them and no new key is generated. KeyAll and KeySigning are refused while a member that Skip
+	// does not name is not in sync.
 	Skip []string `json:"skip,omitempty" flag:"force GATEWAY" help:"do not wait for this gateway; may be repeated" repeat:"true"`
 	// Since is for KeyAll, and acts as in EvictOptions.
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"with all: earliest time at which the keys may have been stolen, as in gateway evict"`
 	// OfflineKeys are for KeySigning: the Ed25519 public keys, in hex, that alone may sign later epochs.
 	OfflineKeys []string `json:"offline_keys,omitempty"`
-	// Signatures and Nonce are needed for KeyWireGuard, KeySigning and KeyAll if the signing key is offline; see [DraftEpoch].
+	// Signatures and Nonce are needed for KeyWireGuard, KeySigning and KeyAll if the signing key is offline; see
+	// [DraftEpoch].
 	Signatures []string `json:"signatures,omitempty"`
 	Nonce      string   `json:"nonce,omitempty"`
 }
 
 // Retirement holds the options of [RetireKey].
 type Retirement struct {
-	Force bool `json:"force,omitempty" flag:"force" help:"retire the key even if that locks devices out"` // even if devices need the key or gateways are offline
+	// even if devices need the key or gateways are offline
+	Force bool `json:"force,omitempty" flag:"force" help:"retire the key even if that locks devices out"`
 }
 
 // These operations set a new gateway up in a browser.
 var (
-	// SetupLink returns a link that makes its first visitor an administrator of this gateway. The link is valid for SetupTime,
-	// or until the cluster has an administrator. It replaces any previous link.
+	// SetupLink returns a link that makes its first visitor an administrator of this gateway. The link is valid for
+	// SetupTime, or until the cluster has an administrator. It replaces any previous link.
 	SetupLink = op[None, Link]("POST /v1/setup-link", socketOnly, "Create the setup link for a new cluster")
-	// JoinCluster makes this gateway leave its cluster and join another. The gateway must be the only member and have no
-	// devices. JoinCluster returns when the other cluster has accepted the secret. The gateway then restarts as a member of that
-	// cluster.
-	JoinCluster = op[Join, Joining]("POST /v1/join", admins, "Make this newly started gateway join another cluster", untimed)
+	// JoinCluster makes this gateway leave its cluster and join another. The gateway must be the only member and have
+	// no devices. JoinCluster returns when the other cluster has accepted the secret. The gateway then restarts as a
+	// member of that cluster.
+	JoinCluster = op[Join, Joining]("POST /v1/join", admins, "Make this newly started gateway join another cluster",
+		untimed)
 )
 
 // SetupTime is how long a setup link is valid.
 const SetupTime = 15 * time.Minute
 
-// Join identifies the cluster to join. There are three ways. The first sets only Token. The second sets Key, and either sets
-// Address or relies on LAN discovery. The third sets Address, User and Password.
+// Join identifies the cluster to join. There are three ways. The first sets only Token. The second sets Key, and either
+// sets Address or relies on LAN discovery. The third sets Address, User and Password.
 type Join struct {
 	Token    string `json:"token,omitempty"`
 	Key      string `json:"key,omitempty"`
@@ -431,8 +446,8 @@ type Join struct {
 	User     string `json:"user,omitempty"`
 	Password string `json:"password,omitempty"`
 	Code     string `json:"code,omitempty"` // the user's one-time code
-	// Fingerprint is the ID of the member that may receive the password. If it is empty, the password is not sent, and the
-	// response has the fingerprint to confirm.
+	// Fingerprint is the ID of the member that may receive the password. If it is empty, the password is not sent, and
+	// the response has the fingerprint to confirm.
 	Fingerprint string `json:"fingerprint,omitempty"`
 	Standby     bool   `json:"standby,omitempty"`
 }
@@ -444,10 +459,11 @@ type Joining struct {
 }
 
 // ShowAuthority returns the cluster's CA certificate, for browsers to trust.
-var ShowAuthority = op[None, Authority]("GET /v1/authority", people, "Get the certificate of the cluster's certificate authority")
+var ShowAuthority = op[None, Authority]("GET /v1/authority", people,
+	"Get the certificate of the cluster's certificate authority")
 
-// Authority is the cluster's certificate authority. Its certificate is reissued when the cluster's names change. Only an
-// eviction changes its key, and with the key its Fingerprint.
+// Authority is the cluster's certificate authority. Its certificate is reissued when the cluster's names change. Only
+// an eviction changes its key, and with the key its Fingerprint.
 type Authority struct {
 	Certificate string    `json:"certificate" multiline:"true"` // PEM
 	Fingerprint string    `json:"fingerprint"`                  // SHA-256 of its public key (SubjectPublicKeyInfo), hex
@@ -464,10 +480,11 @@ const (
 
 // AdminPort is where a gateway serves the API and the web page.
 type AdminPort struct {
-	URL         string    `json:"url"`         // https://HOST:PORT, or the value of --admin-url
-	Proxied     bool      `json:"proxied"`     // URL comes from --admin-url, so browsers see the proxy's certificate
-	Issuer      string    `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
-	Fingerprint string    `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
-	Authority   string    `json:"authority"`   // the value of Authority.Fingerprint; "" if another CA signed the certificate
-	Expires     time.Time `json:"expires"`
+	URL         string `json:"url"`         // https://HOST:PORT, or the value of --admin-url
+	Proxied     bool   `json:"proxied"`     // URL comes from --admin-url, so browsers see the proxy's certificate
+	Issuer      string `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
+	Fingerprint string `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
+	// the value of Authority.Fingerprint; "" if another CA signed the certificate
+	Authority string    `json:"authority"`
+	Expires   time.Time `json:"expires"`
 }

@@ -6,8 +6,8 @@ import (
 	"github.com/prometheus/common/expfmt"
 )
 
-// Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the client is
-// too slow, events are dropped and replaced by a single EventMissed event.
+// Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
+// client is too slow, events are dropped and replaced by a single EventMissed event.
 var Monitor = stream[Event]("GET /v1/events", viewers, "Stream events", beforeStart)
 
 // Kinds of an event.
@@ -50,9 +50,11 @@ type Event struct {
 	DeviceID  string    `json:"device_id,omitempty"`
 	Count     int       `json:"count,omitempty"` // number of devices, or of dropped events
 	Text      string    `json:"text,omitempty"`  // human-readable details
-	// Isolation marks an alert or a change of readiness whose cause is that the gateway has no contact with the other gateways.
+	// Isolation marks an alert or a change of readiness whose cause is that the gateway has no contact with the other
+	// gateways.
 	Isolation bool `json:"isolation,omitempty"`
-	// About is the name of the only device whose history shows the event; "" for no device. Nil does not restrict the event.
+	// About is the name of the only device whose history shows the event; "" for no device. Nil does not restrict the
+	// event.
 	About *string `json:"-"`
 }
 
@@ -83,7 +85,8 @@ type ChangedTopics struct {
 }
 
 // Metrics writes the metrics of this gateway only. It writes nothing if it cannot collect them.
-var Metrics = download[MetricsQuery]("GET /v1/metrics", viewers, "Get this gateway's metrics for Prometheus; also at /metrics")
+var Metrics = download[MetricsQuery]("GET /v1/metrics", viewers,
+	"Get this gateway's metrics for Prometheus; also at /metrics")
 
 // MetricsText is the media type of Prometheus text.
 const MetricsText = "text/plain; version=0.0.4; charset=utf-8"
@@ -95,7 +98,8 @@ type MetricsQuery struct {
 }
 
 // ShowHistory reads this gateway's copy of the history. Events appear immediately, traffic within five minutes.
-var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff, "Show events and traffic of the cluster, a gateway or a device")
+var ShowHistory = op[HistoryQuery, History]("GET /v1/history", staff,
+	"Show events and traffic of the cluster, a gateway or a device")
 
 // Kinds of event that occur only in the history. The causes of a [Migration] are event kinds too.
 const (
@@ -112,8 +116,10 @@ type HistoryQuery struct {
 	Of    string    `query:"of"`    // name or ID of a device or gateway; device/NAME or gateway/NAME if ambiguous
 	Since time.Time `query:"since"` // zero: a day before Until
 	Until time.Time `query:"until"` // zero: now
-	Step  int       `query:"step"`  // traffic interval in seconds, a multiple of 300. The default is 300 for a period of up to two days, and 3600 otherwise.
-	Top   int       `query:"top"`   // the length of History.Busiest, up to MaxBusiest
+	// traffic interval in seconds, a multiple of 300. The default is 300 for a period of up to two days, and 3600
+	// otherwise.
+	Step int `query:"step"`
+	Top  int `query:"top"` // the length of History.Busiest, up to MaxBusiest
 }
 
 // MaxBusiest is the greatest HistoryQuery.Top.
@@ -129,20 +135,23 @@ type DeviceTraffic struct {
 
 // History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
 type History struct {
-	Device   string            `json:"device,omitempty"`
-	Gateway  string            `json:"gateway,omitempty"`
-	Since    time.Time         `json:"since"`
-	Until    time.Time         `json:"until"`
-	Events   []HistoryEvent    `json:"events"`   // for a device: the cluster's events, and those of the gateway serving it at the time
-	Sessions []SessionRecord   `json:"sessions"` // only for a device
-	Omitted  int               `json:"omitted"`  // number of older events and session records left out, because each list is limited to 1,000
-	Step     int               `json:"step"`     // traffic interval in seconds; whole hours if some data is only hourly
-	Traffic  []TrafficInterval `json:"traffic"`  // every interval that overlaps the period
-	Rx       uint64            `json:"rx"`       // sum of Traffic
-	Tx       uint64            `json:"tx"`
-	Warning  string            `json:"warning,omitempty"` // why something may be missing
+	Device  string    `json:"device,omitempty"`
+	Gateway string    `json:"gateway,omitempty"`
+	Since   time.Time `json:"since"`
+	Until   time.Time `json:"until"`
+	// for a device: the cluster's events, and those of the gateway serving it at the time
+	Events   []HistoryEvent  `json:"events"`
+	Sessions []SessionRecord `json:"sessions"` // only for a device
+	// number of older events and session records left out, because each list is limited to 1,000
+	Omitted int               `json:"omitted"`
+	Step    int               `json:"step"`    // traffic interval in seconds; whole hours if some data is only hourly
+	Traffic []TrafficInterval `json:"traffic"` // every interval that overlaps the period
+	Rx      uint64            `json:"rx"`      // sum of Traffic
+	Tx      uint64            `json:"tx"`
+	Warning string            `json:"warning,omitempty"` // why something may be missing
 
-	Busiest []DeviceTraffic `json:"busiest,omitempty"` // the devices with the most traffic, the busiest first; not in a device's history
+	// the devices with the most traffic, the busiest first; not in a device's history
+	Busiest []DeviceTraffic `json:"busiest,omitempty"`
 }
 
 // HistoryEvent is an event, merged from the records of all gateways.
@@ -152,36 +161,41 @@ type HistoryEvent struct {
 	Trouble bool      `json:"trouble"`           // it may have affected users
 	Gateway string    `json:"gateway,omitempty"` // the gateway concerned
 	Text    string    `json:"text"`              // the whole event as a sentence
-	By      []string  `json:"by"`                // gateways that recorded it; for a migration, those that took the devices
-	Devices int       `json:"devices,omitempty"`
-	Gap     *float64  `json:"gap_ms,omitempty"` // see Migration
+	// gateways that recorded it; for a migration, those that took the devices
+	By      []string `json:"by"`
+	Devices int      `json:"devices,omitempty"`
+	Gap     *float64 `json:"gap_ms,omitempty"` // see Migration
 }
 
 // SessionRecord is a period in which one gateway served a device.
 type SessionRecord struct {
-	Gateway  string     `json:"gateway"`
-	From     time.Time  `json:"from"`
-	Until    *time.Time `json:"until"`    // time of the device's last packet or of its transfer; nil if the device is still served
+	Gateway string    `json:"gateway"`
+	From    time.Time `json:"from"`
+	// time of the device's last packet or of its transfer; nil if the device is still served
+	Until    *time.Time `json:"until"`
 	Endpoint string     `json:"endpoint"` // the device's last endpoint
-	Cause    string     `json:"cause"`    // cause of the Migration that brought the device to this gateway; "" if the device connected by itself
-	Proxied  bool       `json:"proxied"`  // at the end, another gateway forwarded the device's packets
-	MTU      int        `json:"mtu"`      // as in Quality, at the end
+	// cause of the Migration that brought the device to this gateway; "" if the device connected by itself
+	Cause   string `json:"cause"`
+	Proxied bool   `json:"proxied"` // at the end, another gateway forwarded the device's packets
+	MTU     int    `json:"mtu"`     // as in Quality, at the end
 }
 
-// TrafficInterval is the traffic of one interval, summed over gateways. It counts the bytes of WireGuard messages, as `wg show`
-// does, and is accurate to 0.1 %.
+// TrafficInterval is the traffic of one interval, summed over gateways. It counts the bytes of WireGuard messages, as
+// `wg show` does, and is accurate to 0.1 %.
 type TrafficInterval struct {
-	Time    time.Time `json:"time"`    // start of the interval
-	Rx      uint64    `json:"rx"`      // bytes from devices
-	Tx      uint64    `json:"tx"`      // bytes to devices
-	Devices float64   `json:"devices"` // average number of connected devices, or the current number if the interval is not over; 0 in a device's history
+	Time time.Time `json:"time"` // start of the interval
+	Rx   uint64    `json:"rx"`   // bytes from devices
+	Tx   uint64    `json:"tx"`   // bytes to devices
+	// average number of connected devices, or the current number if the interval is not over; 0 in a device's history
+	Devices float64 `json:"devices"`
 
-	// Line has the loss and the longest round trip of the interval. It is set only in a device's history, for the days of the setting
-	// history-detail-days, and if anything was measured.
+	// Line has the loss and the longest round trip of the interval. It is set only in a device's history, for the days
+	// of the setting history-detail-days, and if anything was measured.
 	Line *Line `json:"line,omitempty"`
 
-	// ByGateway has the gateways whose records cover the interval. In a device's history it has only the gateways that carried
-	// the device's traffic. If the interval is not over, its Devices are the averages so far; in its first minute, the current numbers.
+	// ByGateway has the gateways whose records cover the interval. In a device's history it has only the gateways that
+	// carried the device's traffic. If the interval is not over, its Devices are the averages so far; in its first
+	// minute, the current numbers.
 	ByGateway Shares `json:"by_gateway"`
 }
 
@@ -190,15 +204,18 @@ var (
 	// ListAudit returns records, oldest first.
 	ListAudit = list[AuditQuery, AuditRecord]("GET /v1/audit", viewers, "List audit records", untimed, beforeStart)
 	// VerifyAudit checks the hash chains of all gateways as stored here.
-	VerifyAudit = op[None, AuditReport]("GET /v1/audit/verify", viewers, "Check the audit log's hash chains", untimed, beforeStart)
+	VerifyAudit = op[None, AuditReport]("GET /v1/audit/verify", viewers, "Check the audit log's hash chains",
+		untimed, beforeStart)
 )
 
 // AuditQuery selects records. Its zero value selects all.
 type AuditQuery struct {
 	Since time.Time `query:"since" flag:"since TIME" help:"first time to show: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
-	Until time.Time `query:"until"`                                                        // zero: no end
-	Level string    `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"` // "security": only security records; else all
-	Last  int       `query:"last"`                                                         // number of newest records; 0: all
+	Until time.Time `query:"until"` // zero: no end
+	// "security": only security records; else all
+	Level string `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"`
+	// number of newest records; 0: all
+	Last int `query:"last"`
 }
 
 // AuditRecord is one change at one gateway. The records of each run of a gateway form a hash chain.

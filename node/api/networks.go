@@ -21,9 +21,11 @@ type NetworkRemoval struct {
 type NewNetwork struct {
 	Name     string         `json:"name" arg:"NAME"`
 	Prefixes []netip.Prefix `json:"prefixes" arg:"PREFIXES"`
-	Via      []string       `json:"via" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`                                                                 // names or IDs
-	Probe    string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"` // "": none
-	Routed   bool           `json:"routed" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
+	// names or IDs
+	Via []string `json:"via" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
+	// "": none
+	Probe  string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"`
+	Routed bool   `json:"routed" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
 
 	NATAddresses []string `json:"nat_addresses,omitempty" flag:"nat-address ADDRESS" repeat:"true" help:"virtual address to translate to, so that connections survive the failure of a gateway; one for each IP version, or none"`
 }
@@ -38,13 +40,16 @@ type Network struct {
 
 // Health of an [Exit].
 const (
-	ExitHealthy     = "healthy"
-	ExitDraining    = "draining"    // the gateway is draining or starting. It keeps its flows, but new flows use other exits.
-	ExitMasquerades = "masquerades" // no new flows: the network is routed or has a NAT address, but a userspace gateway uses its own address
-	ExitUnsure      = "unsure"      // no new flows: its probe result has just changed
+	ExitHealthy = "healthy"
+	// the gateway is draining or starting. It keeps its flows, but new flows use other exits.
+	ExitDraining = "draining"
+	// no new flows: the network is routed or has a NAT address, but a userspace gateway uses its own address
+	ExitMasquerades = "masquerades"
+	ExitUnsure      = "unsure" // no new flows: its probe result has just changed
 	ExitProbeFails  = "probe fails"
-	ExitDropped     = "packets dropped" // the network answers the gateway's own address, but not the address that devices have there
-	ExitUnavailable = "unavailable"     // it runs, but carries no packets
+	// the network answers the gateway's own address, but not the address that devices have there
+	ExitDropped     = "packets dropped"
+	ExitUnavailable = "unavailable" // it runs, but carries no packets
 	ExitDown        = "down"
 )
 
@@ -53,14 +58,16 @@ type Exit struct {
 	Gateway string `json:"gateway"`
 	ID      string `json:"id"`
 	Health  string `json:"health"`
-	Rank    int    `json:"rank"`              // 1 if the responding gateway's new flows use this exit; 0 if neither new nor existing flows use it
+	// 1 if the responding gateway's new flows use this exit; 0 if neither new nor existing flows use it
+	Rank    int    `json:"rank"`
 	Problem string `json:"problem,omitempty"` // why the probe failed; known only for the responding gateway
 }
 
 // LANRoute is a route back to devices.
 type LANRoute struct {
-	To  netip.Prefix `json:"to"`
-	Via netip.Addr   `json:"via"` // next hop: a virtual address, or else a gateway's address; "" if no known address is within the network
+	To netip.Prefix `json:"to"`
+	// next hop: a virtual address, or else a gateway's address; "" if no known address is within the network
+	Via netip.Addr `json:"via"`
 }
 
 // NetworkChange changes the fields of a [NewNetwork] that are not nil.

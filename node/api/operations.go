@@ -1,10 +1,11 @@
 // Package api declares the operations that an administrator can call on a running gateway, and their types and errors.
 //
-// Each operation is one variable next to its input and output types, such as [ChangeNetwork]. Its route, its roles, the client's
-// call, the OpenAPI description and the web page's types are derived from that declaration. Package rpc carries the operations
-// as JSON over HTTP.
+// Each operation is one variable next to its input and output types, such as [ChangeNetwork]. Its route, its roles, the
+// client's call, the OpenAPI description and the web page's types are derived from that declaration. Package rpc
+// carries the operations as JSON over HTTP.
 //
-// To add an operation, declare it here, write its method in node/internal/service, and connect the two in node/internal/service/routes.go.
+// To add an operation, declare it here, write its method in node/internal/service, and connect the two in
+// node/internal/service/routes.go.
 package api
 
 import (
@@ -79,11 +80,12 @@ type Operation struct {
 // String returns the pattern, such as "GET /v1/devices/{ref}".
 func (op *Operation) String() string { return op.Method + " " + op.Path }
 
-// isIdempotent reports whether op honours an rpc.IdempotencyHeader. All changes do, except for logins, file transfers, and operations
-// whose response contains a secret that may be stored only as a hash.
+// isIdempotent reports whether op honours an rpc.IdempotencyHeader. All changes do, except for logins, file transfers,
+// and operations whose response contains a secret that may be stored only as a hash.
 func isIdempotent(op *Operation) bool {
 	secret := op.Out != nil && op.Out.Implements(reflect.TypeFor[interface{ shownOnce() }]())
-	return op.Method != http.MethodGet && !op.ReadOnly && op.Audience != Anybody && op.In != RawBytes && op.Out != RawBytes && !secret
+	return op.Method != http.MethodGet && !op.ReadOnly && op.Audience != Anybody && op.In != RawBytes &&
+		op.Out != RawBytes && !secret
 }
 
 // HasSecret reports whether the response to an idempotent operation contains a secret, such as a preshared key. Such a
@@ -140,12 +142,12 @@ type None *struct{}
 // RawBytes is the type of a body that is not JSON.
 var RawBytes = reflect.TypeFor[[]byte]()
 
-// Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods send the
-// input as a JSON body, except that an [io.Reader] is sent unchanged.
+// Op is an operation with its input and output types. GET and DELETE send the input in the URL's query. Other methods
+// send the input as a JSON body, except that an [io.Reader] is sent unchanged.
 //
-// Generic code is compiled again for each operation, in each package that uses the operation. So the generic functions of this package
-// only convert types, and call a function that is not generic. Methods are compiled even if
-// they are never called, so Op and Operation have few of them.
+// Generic code is compiled again for each operation, in each package that uses the operation. So the generic functions
+// of this package only convert types, and call a function that is not generic. Methods are compiled even if they are
+// never called, so Op and Operation have few of them.
 type Op[In, Out any] struct{ *Operation }
 
 // op declares an operation and adds it to All. The pattern is that of an [http.ServeMux].
@@ -159,7 +161,9 @@ func list[In, T any](pattern string, who Audience, summary string, options ...op
 }
 
 func declare(pattern string, who Audience, summary string, in, out reflect.Type, options []option) *Operation {
-	o := &Operation{Summary: summary, Audience: who, Out: out, Input: in, Timeout: answerTimeout, MaxBody: DefaultMaxBody}
+	o := &Operation{
+		Summary: summary, Audience: who, Out: out, Input: in, Timeout: answerTimeout, MaxBody: DefaultMaxBody,
+	}
 	o.Method, o.Path, _ = strings.Cut(pattern, " ")
 	switch {
 	case in == reflect.TypeFor[None]():
@@ -184,7 +188,8 @@ type Client interface {
 	Exchange(ctx context.Context, op *Operation, ref string, in, out any) error
 }
 
-// Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is a [*fault.Error].
+// Call sends the request and returns the response. ref is ignored if the path has no {ref}. A refusal is a
+// [*fault.Error].
 func (o Op[In, Out]) Call(ctx context.Context, c Client, ref string, in In) (out Out, err error) {
 	err = c.Exchange(ctx, o.Operation, ref, in, &out)
 	return out, err
@@ -198,8 +203,8 @@ func (o Op[In, Out]) Do(ctx context.Context, c Client, ref string, in In) error 
 // DefaultMaxBody bounds a request's body, in bytes.
 const DefaultMaxBody = 64 << 10
 
-// answerTimeout is the default time that a client waits for a response. It does not apply to operations whose work grows with
-// the number of devices.
+// answerTimeout is the default time that a client waits for a response. It does not apply to operations whose work
+// grows with the number of devices.
 const answerTimeout = 30 * time.Second
 
 // Page selects a part of a list. Its zero value selects all, in the list's own order.
@@ -221,7 +226,9 @@ func (p Page) Bounds(n int) (from, to int) {
 
 // queryFields returns the fields of a struct that have the tag "query".
 func queryFields(t reflect.Type) []reflect.StructField {
-	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool { return f.Tag.Get("query") == "" })
+	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool {
+		return f.Tag.Get("query") == ""
+	})
 }
 
 // expectQuery makes an edit conditional, so that nobody overwrites a change that they have not seen.

@@ -1,7 +1,7 @@
 package api
 
-// These operations show the people and groups that rules can name. A person in a directory is known while they are logged in,
-// and from their first device on.
+// These operations show the people and groups that rules can name. A person in a directory is known while they are
+// logged in, and from their first device on.
 var (
 	// ListGroups returns the groups that have a known member or a role, or that a rule or a login requirement names.
 	// They are sorted by name.

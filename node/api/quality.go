@@ -6,13 +6,14 @@ import (
 )
 
 // PingDevice has the gateway that serves a device send it ICMP echo requests, and changes nothing. It takes 1 to 15 s.
-var PingDevice = op[None, Ping]("POST /v1/devices/{ref}/ping", operators, "Ping a device from its gateway", timeout(PingTimeout+5*time.Second), readOnly)
+var PingDevice = op[None, Ping]("POST /v1/devices/{ref}/ping", operators, "Ping a device from its gateway",
+	timeout(PingTimeout+5*time.Second), readOnly)
 
 // PingTimeout is how long a gateway works on a PingDevice at most.
 const PingTimeout = 25 * time.Second
 
-// Line is what a gateway has learned about the line to a device without sending anything. Loss towards the device cannot be known
-// that way; see [PingDevice].
+// Line is what a gateway has learned about the line to a device without sending anything. Loss towards the device
+// cannot be known that way; see [PingDevice].
 type Line struct {
 	Packets   uint64  `json:"packets"`                 // sent by the device, according to WireGuard's counters
 	Lost      uint64  `json:"lost"`                    // the part of Packets that has not arrived
@@ -35,8 +36,8 @@ func Milliseconds(d time.Duration) float64 { return math.Ceil(max(d, 0).Seconds(
 // IsLossy reports whether the loss is high enough to slow TCP down, and too frequent to be chance.
 func (l Line) IsLossy() bool { return l.Lost >= 10 && l.Loss >= 2 }
 
-// Quality describes the line to a connected device now: the loss of the last 30 to 60 s, and the round trip of the last handshake.
-// Device.Reach and Device.Endpoint describe the path.
+// Quality describes the line to a connected device now: the loss of the last 30 to 60 s, and the round trip of the last
+// handshake. Device.Reach and Device.Endpoint describe the path.
 type Quality struct {
 	Line
 	MTU int `json:"mtu"` // inside the tunnel, in bytes, as configured
@@ -49,7 +50,8 @@ type Ping struct {
 	Sent       int       `json:"sent"`           // small pings
 	RoundTrips []float64 `json:"round_trips_ms"` // one for each small ping that was answered, the shortest first
 	MTU        int       `json:"mtu"`            // as in Quality
-	Largest    int       `json:"largest"`        // the size in bytes of the largest ping that was answered, at most MTU; 0: none
-	Finding    string    `json:"finding"`        // what is wrong; "": nothing
-	Hint       string    `json:"hint"`           // what to do about Finding
+	// the size in bytes of the largest ping that was answered, at most MTU; 0: none
+	Largest int    `json:"largest"`
+	Finding string `json:"finding"` // what is wrong; "": nothing
+	Hint    string `json:"hint"`    // what to do about Finding
 }

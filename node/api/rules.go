@@ -1,16 +1,18 @@
 package api
 
-// These operations control which flows are allowed between devices and networks. A rule's source or destination is a device's
-// name, tag:NAME, user:NAME, group:NAME, network:NAME, an address or prefix, devices, gateways, internet or any. A destination
-// may be followed by ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
+// These operations control which flows are allowed between devices and networks. A rule's source or destination is a
+// device's name, tag:NAME, user:NAME, group:NAME, network:NAME, an address or prefix, devices, gateways, internet or
+// any. A destination may be followed by ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
 var (
 	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
 	// ChangeRules refuses a change after which an expectation no longer holds.
 	ChangeRules = op[RuleChange, RulesChanged]("PATCH /v1/rules", admins, "Change rules, expectations and defaults")
 	// TestRules reports whether this gateway would allow new flows, and why.
 	TestRules = op[RuleTest, RuleVerdict]("GET /v1/rules/test", staff, "Show whether a flow is allowed, and why")
-	// ListAccess returns what a source can reach, or who can reach a destination, according to this gateway's packet filter.
-	ListAccess = list[AccessQuery, Access]("GET /v1/rules/access", staff, "List what a source can reach, or who can reach a destination")
+	// ListAccess returns what a source can reach, or who can reach a destination, according to this gateway's packet
+	// filter.
+	ListAccess = list[AccessQuery, Access]("GET /v1/rules/access",
+		staff, "List what a source can reach, or who can reach a destination")
 )
 
 // Verdicts about flows.
@@ -21,31 +23,32 @@ const (
 
 // RuleDefaults say what happens to flows that no rule allows: Allow or Deny.
 type RuleDefaults struct {
-	Devices  string `json:"devices,omitempty"`  // between devices, and the networks behind them
-	Networks string `json:"networks,omitempty"` // from devices and their networks to networks behind gateways; if routed, also the reverse
+	Devices string `json:"devices,omitempty"` // between devices, and the networks behind them
+	// from devices and their networks to networks behind gateways; if routed, also the reverse
+	Networks string `json:"networks,omitempty"`
 }
 
 // Rulebook is defaults, rules and expectations.
 type Rulebook struct {
-	// Defaults applies to flows that no rule allows. After a server import it is empty until a default is set. Empty defaults allow
-	// everything except link-local destinations.
+	// Defaults applies to flows that no rule allows. After a server import it is empty until a default is set. Empty
+	// defaults allow everything except link-local destinations.
 	Defaults     RuleDefaults `json:"defaults"`
 	Rules        []Rule       `json:"rules"` // the oldest first
 	Expectations []Rule       `json:"expectations"`
 	Tags         []string     `json:"tags,omitempty"` // the tags that devices have, sorted
 }
 
-// NewRule describes a rule that allows flows from the source in From to the destination in To, and their replies. If Expect is
-// set, it describes an expectation instead. An expectation allows nothing, and its From and To fields have the same form as in a
-// [RuleTest].
+// NewRule describes a rule that allows flows from the source in From to the destination in To, and their replies. If
+// Expect is set, it describes an expectation instead. An expectation allows nothing, and its From and To fields have
+// the same form as in a [RuleTest].
 type NewRule struct {
 	From   string `json:"from"`
 	To     string `json:"to"`
 	Expect string `json:"expect,omitempty"` // Allow or Deny
 	Note   string `json:"note,omitempty"`
 
-	// Disabled means that the rule is kept, but allows nothing. It is not for expectations. In a [Config], nil keeps the state of an
-	// existing rule; elsewhere nil means false.
+	// Disabled means that the rule is kept, but allows nothing. It is not for expectations. In a [Config], nil keeps
+	// the state of an existing rule; elsewhere nil means false.
 	Disabled *bool `json:"disabled,omitempty"`
 }
 
@@ -61,8 +64,9 @@ type Rule struct {
 
 // RuleChange changes the Rulebook.
 type RuleChange struct {
-	Add      []NewRule    `json:"add,omitempty"`     // adding an existing rule updates its Note, Expect and Disabled
-	Remove   []string     `json:"remove,omitempty"`  // ID prefixes; a rule that is also in Add is kept, so the two fields together replace a rule
+	Add []NewRule `json:"add,omitempty"` // adding an existing rule updates its Note, Expect and Disabled
+	// ID prefixes; a rule that is also in Add is kept, so the two fields together replace a rule
+	Remove   []string     `json:"remove,omitempty"`
 	Enable   []string     `json:"enable,omitempty"`  // ID prefixes
 	Disable  []string     `json:"disable,omitempty"` // ID prefixes
 	Defaults RuleDefaults `json:"defaults,omitzero"` // "": unchanged
@@ -98,23 +102,27 @@ type FlowVerdict struct {
 	Alike   int    `json:"alike"` // number of further flows with the same decision
 }
 
-// AccessQuery is the input of [ListAccess]. Exactly one field must be set: to a device's name, network:NAME, an address,
-// gateways or internet.
+// AccessQuery is the input of [ListAccess]. Exactly one field must be set: to a device's name, network:NAME, an
+// address, gateways or internet.
 type AccessQuery struct {
 	From string `query:"from" flag:"from SOURCE" help:"list what this source can reach"`
 	To   string `query:"to" flag:"to DESTINATION" help:"list who can reach this destination"`
 }
 
-// Access lists the ports on which a source may open flows to a destination. An entry for a prefix does not cover the devices,
-// networks and gateways inside that prefix, which have their own entries.
+// Access lists the ports on which a source may open flows to a destination. An entry for a prefix does not cover the
+// devices, networks and gateways inside that prefix, which have their own entries.
 type Access struct {
-	From          string   `json:"from"`           // a device's name, network:NAME, gateways, internet, an address, a prefix or "other local addresses"
-	FromAddresses string   `json:"from_addresses"` // the addresses and prefixes of From that the entry covers, separated by commas
-	To            string   `json:"to"`             // like From
-	ToAddresses   string   `json:"to_addresses"`
-	Ports         string   `json:"ports"`              // of TCP, UDP and ICMP: "all", "tcp/443,icmp" or "all except tcp/7443"
-	Why           []string `json:"why"`                // the rules and defaults that allow the flows
-	Inactive      bool     `json:"inactive,omitempty"` // the device at one end is disabled or expired, so it cannot connect now
+	// a device's name, network:NAME, gateways, internet, an address, a prefix or "other local addresses"
+	From string `json:"from"`
+	// the addresses and prefixes of From that the entry covers, separated by commas
+	FromAddresses string `json:"from_addresses"`
+	To            string `json:"to"` // like From
+	ToAddresses   string `json:"to_addresses"`
+	// of TCP, UDP and ICMP: "all", "tcp/443,icmp" or "all except tcp/7443"
+	Ports string   `json:"ports"`
+	Why   []string `json:"why"` // the rules and defaults that allow the flows
+	// the device at one end is disabled or expired, so it cannot connect now
+	Inactive bool `json:"inactive,omitempty"`
 }
 
 // ShowDNS returns the DNS state. It queries each resolver, and so takes up to 2 s.

@@ -21,17 +21,20 @@ type Sync struct {
 
 // SyncPeer is the replication state of one other gateway.
 type SyncPeer struct {
-	Name        string     `json:"name"` // "" if unknown
-	ID          string     `json:"id"`
-	Linked      bool       `json:"linked"`
-	InSync      bool       `json:"in_sync"`     // it has all changes that this gateway has
-	Behind      int        `json:"behind"`      // number of fields that the peer lacks, according to its last report; at most 10,000
-	Ahead       uint64     `json:"ahead"`       // number of changes that the peer has and this gateway lacks
-	Revocations int        `json:"revocations"` // number of objects (devices, rules, users, …) whose revocation the peer has not received
-	Differs     bool       `json:"differs"`     // both have the same changes, but different data
-	Since       time.Time  `json:"since"`       // when InSync last changed
-	LastSeen    *time.Time `json:"last_seen"`   // time of the peer's last report; nil if it has sent none since this gateway started
-	Failed      uint64     `json:"failed"`      // failed exchanges since it connected
+	Name   string `json:"name"` // "" if unknown
+	ID     string `json:"id"`
+	Linked bool   `json:"linked"`
+	InSync bool   `json:"in_sync"` // it has all changes that this gateway has
+	// number of fields that the peer lacks, according to its last report; at most 10,000
+	Behind int    `json:"behind"`
+	Ahead  uint64 `json:"ahead"` // number of changes that the peer has and this gateway lacks
+	// number of objects (devices, rules, users, …) whose revocation the peer has not received
+	Revocations int       `json:"revocations"`
+	Differs     bool      `json:"differs"` // both have the same changes, but different data
+	Since       time.Time `json:"since"`   // when InSync last changed
+	// time of the peer's last report; nil if it has sent none since this gateway started
+	LastSeen *time.Time `json:"last_seen"`
+	Failed   uint64     `json:"failed"` // failed exchanges since it connected
 
 	// Lacks names the objects of the changes that Behind counts; nil if Behind is 0.
 	Lacks *SyncObjects `json:"lacks,omitempty"`
@@ -42,7 +45,8 @@ type SyncPeer struct {
 // MaxSyncObjects is the maximum length of SyncObjects.Objects.
 const MaxSyncObjects = 100
 
-// SyncObjects lists the objects that differ between two gateways. It omits the gateways' own records, such as the audit log.
+// SyncObjects lists the objects that differ between two gateways. It omits the gateways' own records, such as the audit
+// log.
 type SyncObjects struct {
 	Objects []SyncObject `json:"objects"` // first the revocations, and then the newest changes
 	Total   int          `json:"total"`   // the objects among the first 10,000 fields that differ
@@ -79,17 +83,18 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
-	ID     string       `json:"id"`
-	Reason string       `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
-	Kind   string       `json:"kind"`   // "device", "gateway" or "setting"
-	Object string       `json:"object"` // a device's public key, a gateway's ID, a setting's name, or the name that several devices share
-	Name   string       `json:"name"`   // display name of Object
+	ID     string `json:"id"`
+	Reason string `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
+	Kind   string `json:"kind"`   // "device", "gateway" or "setting"
+	// a device's public key, a gateway's ID, a setting's name, or the name that several devices share
+	Object string       `json:"object"`
+	Name   string       `json:"name"` // display name of Object
 	Field  string       `json:"field"`
 	Stands ConflictSide `json:"stands"`
 	Other  ConflictSide `json:"other"`
 	IDs    []string     `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
-	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all keys has dropped a
-	// change that its gateway lacked. Such a change may be forged.
+	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all
+	// keys has dropped a change that its gateway lacked. Such a change may be forged.
 	Changes []string `json:"changes,omitempty"`
 	Revokes bool     `json:"revokes,omitempty"` // the dropped change may have taken access away
 }
@@ -110,7 +115,8 @@ const (
 
 // Resolution says which value to keep.
 type Resolution struct {
-	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten or dropped value)" preset:"winner"` // TakeWinner or TakeOther
+	// TakeWinner or TakeOther
+	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten or dropped value)" preset:"winner"`
 }
 
 // Address is an address and a device that has or had it.

@@ -2,8 +2,8 @@ package api
 
 import "time"
 
-// TraceDevice follows a device's way to a destination, and sends probes in the device's name. The probes pass the packet filter like the
-// device's own packets. It takes up to 20 s.
+// TraceDevice follows a device's way to a destination, and sends probes in the device's name. The probes pass the
+// packet filter like the device's own packets. It takes up to 20 s.
 var TraceDevice = op[TraceRequest, Trace]("POST /v1/devices/{ref}/trace", operators,
 	"Find out why a device cannot reach a destination", readOnly, timeout(time.Minute))
 
@@ -20,13 +20,14 @@ const Skipped = "skip"
 
 // Trace is the result of [TraceDevice].
 type Trace struct {
-	// Steps has the checks device, login, file, dns, rule, exit and probe, in this order. Warn means that the step could not be
-	// confirmed, and Skipped that it was not made.
-	Steps   []Check  `json:"steps"`
-	Result  string   `json:"result"`  // OK, Warn or Fail: the worst result of a step
-	Step    string   `json:"step"`    // the name of the first step with that result; "" for OK
-	Summary string   `json:"summary"` // one line
-	Denied  []Denial `json:"denied"`  // the last few flows of the device that its present gateway has denied, the newest first
+	// Steps has the checks device, login, file, dns, rule, exit and probe, in this order. Warn means that the step
+	// could not be confirmed, and Skipped that it was not made.
+	Steps   []Check `json:"steps"`
+	Result  string  `json:"result"`  // OK, Warn or Fail: the worst result of a step
+	Step    string  `json:"step"`    // the name of the first step with that result; "" for OK
+	Summary string  `json:"summary"` // one line
+	// the last few flows of the device that its present gateway has denied, the newest first
+	Denied []Denial `json:"denied"`
 }
 
 // Denial counts the dropped packets of a device from one address to one address and port.

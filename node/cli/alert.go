@@ -38,7 +38,8 @@ func alertCommand() *cli.Command {
 					"Example: gatemesh alert silence 2h --gateway berlin --comment 'new disk'",
 			}, nil, printSilence),
 			derive(api.ListSilences, cli.Command{Name: "silences", Usage: "list the silences"}, nil, silenceTable),
-			derive(api.RemoveSilence, cli.Command{Name: "unsilence", Usage: "end a silence", ArgsUsage: "ID"}, nil, nil),
+			derive(api.RemoveSilence, cli.Command{Name: "unsilence", Usage: "end a silence", ArgsUsage: "ID"}, nil,
+				nil),
 			receiverCommand(),
 			{Name: "rule", Usage: "show and change the rules that turn problems into alerts", Subcommands: []*cli.Command{
 				derive(api.ListAlertRules, cli.Command{Name: "list", Usage: "list the rules"}, nil, alertRuleTable),
@@ -62,7 +63,10 @@ func printAlerts(o *output, alerts []api.ClusterAlert) error {
 	head := table.Row{"since", "gateway", "problem", "state", "rule", "sent to", "id"}
 	err = asTable("No alerts.", head, func(a api.ClusterAlert) table.Row {
 		problem := text.WrapSoft(strings.Join(append([]string{a.Text}, a.Details...), "; "), 48)
-		return table.Row{localTime(a.Since), dash(a.Gateway), problem, alertState(a), a.Rule, dash(strings.Join(a.SentTo, ",")), a.ID}
+		return table.Row{
+			localTime(a.Since), dash(a.Gateway), problem, alertState(a), a.Rule, dash(strings.Join(a.SentTo, ",")),
+			a.ID,
+		}
 	})(o, alerts)
 	if len(receivers) == 0 {
 		o.notef("no alert receivers are configured; add one with `gatemesh alert receiver add`\n")
@@ -106,7 +110,8 @@ func parseSeconds(s string) (int, error) {
 }
 
 func printSilence(o *output, x api.Silence) error {
-	return o.printf("silenced %s until %s; `gatemesh alert unsilence %s` ends the silence\n", silenceScope(x), localTime(x.Until), x.ID)
+	return o.printf("silenced %s until %s; `gatemesh alert unsilence %s` ends the silence\n",
+		silenceScope(x), localTime(x.Until), x.ID)
 }
 
 func silenceScope(x api.Silence) string {
@@ -122,7 +127,8 @@ var silenceTable = asTable("No silences.", table.Row{"id", "silences", "until", 
 		return table.Row{x.ID, silenceScope(x), localTime(x.Until), dash(x.Comment)}
 	})
 
-var alertRuleTable = asTable("No alert rules.", table.Row{"name", "category", "severity", "wait", "threshold", "meaning"},
+var alertRuleTable = asTable("No alert rules.",
+	table.Row{"name", "category", "severity", "wait", "threshold", "meaning"},
 	func(r api.AlertRule) table.Row {
 		return table.Row{r.Name, r.Category, ruleSeverity(r), secondsText(r.Wait), dash(ruleThreshold(r)), r.Meaning}
 	})
@@ -152,7 +158,8 @@ func readOnOff(c *cli.Context, change *api.AlertRuleChange) error {
 }
 
 func printAlertRule(o *output, r api.AlertRule) error {
-	line := fmt.Sprintf("%s: %s, waits %s, settles in %s", r.Name, ruleSeverity(r), secondsText(r.Wait), secondsText(r.Settle))
+	line := fmt.Sprintf("%s: %s, waits %s, settles in %s",
+		r.Name, ruleSeverity(r), secondsText(r.Wait), secondsText(r.Settle))
 	return o.printf("%s\n", strings.TrimSuffix(line+", "+ruleThreshold(r), ", "))
 }
 
@@ -172,13 +179,21 @@ func receiverCommand() *cli.Command {
 				"Example: gatemesh alert receiver add ops email --url smtp://mail.example.org --from vpn@example.org --to ops@example.org",
 			Flags: []cli.Flag{
 				receiverSecret.newFlag("password, API key or bearer token of the receiver"),
-				&cli.StringFlag{Name: "categories", Usage: "`NAMES` categories to send, any of " + strings.Join(api.AlertCategories, ", "), DefaultText: "all"},
+				&cli.StringFlag{
+					Name:        "categories",
+					Usage:       "`NAMES` categories to send, any of " + strings.Join(api.AlertCategories, ", "),
+					DefaultText: "all",
+				},
 			},
 		}, readReceiver, func(o *output, r api.Receiver) error {
-			return o.printf("added receiver %s: %s at %s; try it with `gatemesh alert test %[1]s`\n", r.Name, r.Kind, r.Server)
+			return o.printf("added receiver %s: %s at %s; try it with `gatemesh alert test %[1]s`\n",
+				r.Name, r.Kind, r.Server)
 		}),
-		derive(api.ListReceivers, cli.Command{Name: "list", Usage: "list the receivers, without secrets"}, nil, receiverTable),
-		derive(api.RemoveReceiver, cli.Command{Name: "remove", Aliases: removeAliases, Usage: "remove a receiver", ArgsUsage: "NAME"}, nil, nil),
+		derive(api.ListReceivers, cli.Command{Name: "list", Usage: "list the receivers, without secrets"}, nil,
+			receiverTable),
+		derive(api.RemoveReceiver, cli.Command{
+			Name: "remove", Aliases: removeAliases, Usage: "remove a receiver", ArgsUsage: "NAME",
+		}, nil, nil),
 	}}
 }
 
@@ -210,8 +225,12 @@ func readReceiverSecrets(c *cli.Context, r *api.NewReceiver) (err error) {
 	return err
 }
 
-var receiverTable = asTable("No receivers.", table.Row{"name", "kind", "server", "to", "categories", "severity", "problem"},
+var receiverTable = asTable("No receivers.",
+	table.Row{"name", "kind", "server", "to", "categories", "severity", "problem"},
 	func(r api.Receiver) table.Row {
 		categories := cmp.Or(strings.Join(r.Categories, ","), "all")
-		return table.Row{r.Name, dash(r.Kind), dash(r.Server), dash(strings.Join(r.To, ",")), categories, dash(r.Severity), dash(r.Problem)}
+		return table.Row{
+			r.Name, dash(r.Kind), dash(r.Server), dash(strings.Join(r.To, ",")), categories, dash(r.Severity),
+			dash(r.Problem),
+		}
 	})

@@ -31,7 +31,9 @@ func backupCommand() *cli.Command {
 		Description: "The gateway keeps running. The file is encrypted with age (age-encryption.org), with a passphrase or for each\n" +
 			"--recipient. It contains the cluster's secrets, but not the gateway's own key. Use - to write to stdout.",
 		Flags: []cli.Flag{
-			&cli.StringSliceFlag{Name: "recipient", Usage: "`KEY` age public key to encrypt the backup for, age1…; may be repeated"},
+			&cli.StringSliceFlag{
+				Name: "recipient", Usage: "`KEY` age public key to encrypt the backup for, age1…; may be repeated",
+			},
 			passphraseFlag,
 		},
 		Action: withArg(backup),
@@ -58,13 +60,15 @@ func backup(c *cli.Context, path string) error {
 			err = atomicfile.Replace(path, write)
 		}
 		if err == nil {
-			fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n", b.Cluster, count(b.Devices, "device"), b.Records)
+			fmt.Fprintf(c.App.ErrWriter, "backup of cluster %s: %s, %d records\n",
+				b.Cluster, count(b.Devices, "device"), b.Records)
 		}
 		return err
 	})
 }
 
-// encryptBackup writes an encrypted backup to w. It verifies the backup while streaming, so an incomplete backup is an error.
+// encryptBackup writes an encrypted backup to w. It verifies the backup while streaming, so an incomplete backup is an
+// error.
 func encryptBackup(ctx context.Context, s *rpc.Client, w io.Writer, to []age.Recipient) (b api.Restored, err error) {
 	enc, err := agefile.Encrypt(ctx, w, to...)
 	if err != nil {
@@ -100,11 +104,22 @@ func restoreCommand() *cli.Command {
 			"--only undoes the removal of chosen devices, networks and rules in a running cluster. It shows them, and asks for confirmation.\n" +
 			"A device that was removed more than 30 days ago comes back disabled.",
 		Flags: []cli.Flag{
-			&cli.BoolFlag{Name: "list", Usage: "list the devices, networks and rules that the backup has and the cluster lacks; without a gateway, only check the backup"},
-			&cli.StringSliceFlag{Name: "only", Usage: "`OBJECT` restore only these: device:NAME, tag:TAG, network:NAME or rule:ID; NAME may be a pattern; may be repeated"},
-			&cli.BoolFlag{Name: "dry-run", Usage: "with --only: make all checks and list the objects, but change nothing"},
+			&cli.BoolFlag{
+				Name:  "list",
+				Usage: "list the devices, networks and rules that the backup has and the cluster lacks; without a gateway, only check the backup",
+			},
+			&cli.StringSliceFlag{
+				Name:  "only",
+				Usage: "`OBJECT` restore only these: device:NAME, tag:TAG, network:NAME or rule:ID; NAME may be a pattern; may be repeated",
+			},
+			&cli.BoolFlag{
+				Name: "dry-run", Usage: "with --only: make all checks and list the objects, but change nothing",
+			},
 			yesFlag,
-			&cli.StringFlag{Name: "as", Usage: "`GATEWAY` dead gateway to replace: take its name, settings and networks, and remove it permanently"},
+			&cli.StringFlag{
+				Name:  "as",
+				Usage: "`GATEWAY` dead gateway to replace: take its name, settings and networks, and remove it permanently",
+			},
 			ageIdentity.newFlag("age identities, AGE-SECRET-KEY-1…"),
 			passphraseFlag,
 			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory", DefaultText: "as for up"},
@@ -153,14 +168,15 @@ func restore(c *cli.Context, path string) error {
 	return restoreAll(c, plain)
 }
 
-// listBackup describes a backup that has been checked, and lists what the cluster lacks. It succeeds without a gateway, unless
-// the user has named a gateway, so that a backup can be checked on the machine that has its key.
+// listBackup describes a backup that has been checked, and lists what the cluster lacks. It succeeds without a gateway,
+// unless the user has named a gateway, so that a backup can be checked on the machine that has its key.
 func listBackup(c *cli.Context, b api.Restored, plain io.Reader) error {
 	fmt.Fprintf(c.App.ErrWriter, "The backup decrypts and is complete: cluster %s, made %s, %s, %d records.\n",
 		b.Cluster, localTime(b.Made), count(b.Devices, "device"), b.Records)
 	err := restoreObjects(c, plain)
 	if errors.Is(err, rpc.ErrNotRunning) && c.String(socketFlag.Name) == "" {
-		fmt.Fprintln(c.App.ErrWriter, "note: the backup was not compared with a cluster, because no gateway is running here for this user")
+		fmt.Fprintln(c.App.ErrWriter,
+			"note: the backup was not compared with a cluster, because no gateway is running here for this user")
 		return nil
 	}
 	return err
@@ -176,10 +192,12 @@ func restoreAll(c *cli.Context, plain io.Reader) error {
 	}
 	made := localTime(r.Made)
 	if dir != "" {
-		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n", dir, r.Cluster, made, count(r.Devices, "device"))
+		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n",
+			dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
 			text += fmt.Sprintf("the new gateway has the name, settings and networks of %s\n"+
-				"if the old gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n", api.OneLine(r.Replaced))
+				"if the old gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n",
+				api.OneLine(r.Replaced))
 		}
 		text += "start it with: " + startInCommand(installer.StartCommand(), dir) + "\n"
 		if name := api.OneLine(r.FormerOnHost); name != "" {
@@ -188,7 +206,8 @@ func restoreAll(c *cli.Context, plain io.Reader) error {
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %s: the number of devices was %d and is now %d\n", made, count(r.Devices, "device"), r.Before, r.After)
+	_, err = fmt.Fprintf(c.App.Writer, "merged a backup of %s with %s: the number of devices was %d and is now %d\n",
+		made, count(r.Devices, "device"), r.Before, r.After)
 	return err
 }
 
@@ -212,16 +231,20 @@ func restoreObjects(c *cli.Context, plain io.Reader) error {
 		case c.Bool("json"):
 			return printJSON(c.App.Writer, r)
 		case r.DryRun && len(r.Objects) == 0:
-			_, err = fmt.Fprintln(c.App.Writer, "Nothing to restore: the cluster already has every device, network and rule of the backup.")
+			_, err = fmt.Fprintln(c.App.Writer,
+				"Nothing to restore: the cluster already has every device, network and rule of the backup.")
 			return err
 		case r.DryRun:
-			defer fmt.Fprintf(c.App.ErrWriter, "%s from the backup of %s. Nothing was changed.\n", count(len(r.Objects), "object"), localTime(r.Made))
+			defer fmt.Fprintf(c.App.ErrWriter, "%s from the backup of %s. Nothing was changed.\n",
+				count(len(r.Objects), "object"), localTime(r.Made))
 			return printObjects(c.App.Writer, r.Objects)
 		}
 		if slices.ContainsFunc(r.Objects, func(o api.BackupObject) bool { return o.Disabled && o.Kind == api.ObjectDevice }) {
-			defer fmt.Fprintln(c.App.ErrWriter, "hint: disabled devices connect only after `gatemesh device enable NAME`")
+			defer fmt.Fprintln(c.App.ErrWriter,
+				"hint: disabled devices connect only after `gatemesh device enable NAME`")
 		}
-		_, err = fmt.Fprintf(c.App.Writer, "Restored %s from the backup of %s.\n", count(len(r.Objects), "object"), localTime(r.Made))
+		_, err = fmt.Fprintf(c.App.Writer, "Restored %s from the backup of %s.\n",
+			count(len(r.Objects), "object"), localTime(r.Made))
 		return err
 	})
 }
@@ -239,7 +262,8 @@ func confirmObjects(c *cli.Context, s *rpc.Client, q api.ObjectRestore) (confirm
 	if err := printObjects(c.App.ErrWriter, r.Objects); err != nil {
 		return nil, err
 	}
-	return confirmed, confirm(c, fmt.Sprintf("Restore %s from the backup of %s?", count(len(r.Objects), "object"), localTime(r.Made)), "--yes")
+	return confirmed, confirm(c,
+		fmt.Sprintf("Restore %s from the backup of %s?", count(len(r.Objects), "object"), localTime(r.Made)), "--yes")
 }
 
 func printObjects(w io.Writer, objects []api.BackupObject) error {
@@ -254,7 +278,8 @@ func printObjects(w io.Writer, objects []api.BackupObject) error {
 	return printTable(w, table.Row{"object", "state", "details"}, rows)
 }
 
-// restoreTo restores into the running gateway. If none is running, it restores into a data directory and returns that directory.
+// restoreTo restores into the running gateway. If none is running, it restores into a data directory and returns that
+// directory.
 func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err error) {
 	errRunning := usagef("--as is for a restore into an empty data directory, not into a running gateway")
 	if isRemote(c) {
@@ -284,15 +309,16 @@ func restoreTo(c *cli.Context, r io.Reader) (out api.Restored, dir string, err e
 	if err != nil {
 		return out, "", err
 	}
-	out, err = node.RestoreInto(c.Context, node.Config{Data: dir, Replace: c.String("as"), Version: Version(), Log: log}, r)
+	out, err = node.RestoreInto(c.Context,
+		node.Config{Data: dir, Replace: c.String("as"), Version: Version(), Log: log}, r)
 	return out, dir, err
 }
 
 // maxBackupInMemory is the size in bytes up to which a backup can be read from stdin without a temporary file.
 const maxBackupInMemory = 128 << 20
 
-// openBackup opens a backup file, and returns its size in bytes. For "-" it copies stdin to a temporary file, or into memory if there is no
-// directory for such a file, as in a container. The caller must call done.
+// openBackup opens a backup file, and returns its size in bytes. For "-" it copies stdin to a temporary file, or into
+// memory if there is no directory for such a file, as in a container. The caller must call done.
 func openBackup(c *cli.Context, path string) (r io.ReaderAt, size int64, done func() error, err error) {
 	if path == "-" {
 		return spoolBackup(c.App.Reader)
@@ -313,7 +339,8 @@ func spoolBackup(stdin io.Reader) (r io.ReaderAt, size int64, done func() error,
 	if err != nil {
 		b, err := io.ReadAll(io.LimitReader(stdin, maxBackupInMemory+1))
 		if len(b) > maxBackupInMemory {
-			err = fault.Hintf("name the backup's file, or set TMPDIR to a directory with room", "the backup is too large to be read into memory")
+			err = fault.Hintf("name the backup's file, or set TMPDIR to a directory with room",
+				"the backup is too large to be read into memory")
 		}
 		return bytes.NewReader(b), int64(len(b)), func() error { return nil }, err
 	}
@@ -329,15 +356,17 @@ func spoolBackup(stdin io.Reader) (r io.ReaderAt, size int64, done func() error,
 }
 
 var (
-	newPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--recipient", twice: true}
-	passphrase    = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--identity"}
-	ageIdentity   = secret{what: "identity", flag: "identity", optional: true, multiline: true}
+	newPassphrase = secret{
+		what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--recipient", twice: true,
+	}
+	passphrase  = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_PASSPHRASE", otherwise: "--identity"}
+	ageIdentity = secret{what: "identity", flag: "identity", optional: true, multiline: true}
 
 	passphraseFlag = passphrase.newFlag("the passphrase")
 )
 
-// recipients returns the age recipients to encrypt a backup for: the keys given with --recipient or, without that flag, a
-// passphrase.
+// recipients returns the age recipients to encrypt a backup for: the keys given with --recipient or, without that flag,
+// a passphrase.
 func recipients(c *cli.Context) ([]age.Recipient, error) {
 	given := c.StringSlice("recipient")
 	if len(given) == 0 {
@@ -356,7 +385,9 @@ func recipients(c *cli.Context) ([]age.Recipient, error) {
 		//lint:ignore SA1019 the administrator chooses the kind of key, and most existing keys are X25519
 		rs, err := age.ParseRecipients(strings.NewReader(s))
 		if err != nil {
-			return nil, fault.Hintf("`age-keygen` prints a recipient (public key): age1…", "--recipient is not an age recipient") // don't quote it: it may be a private key
+			// don't quote it: it may be a private key
+			return nil, fault.Hintf("`age-keygen` prints a recipient (public key): age1…",
+				"--recipient is not an age recipient")
 		}
 		out = append(out, rs...)
 	}
@@ -382,7 +413,8 @@ func identities(c *cli.Context) ([]age.Identity, error) {
 	}
 	ids, err := age.ParseIdentities(strings.NewReader(text))
 	if err != nil { // err may quote the secret file
-		return nil, fault.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity", c.String(ageIdentity.flag))
+		return nil, fault.Hintf("`age-keygen -o FILE` creates one: AGE-SECRET-KEY-1…", "%s holds no age identity",
+			c.String(ageIdentity.flag))
 	}
 	return ids, nil
 }

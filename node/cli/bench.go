@@ -24,7 +24,10 @@ const benchGateway = "own-gateway"
 
 func benchCommand() *cli.Command {
 	kind := func(name, usage, description string, flags ...cli.Flag) *cli.Command {
-		return &cli.Command{Name: name, Usage: usage, Description: description, Flags: slices.Concat(flags, benchFlags()), Action: benchRun}
+		return &cli.Command{
+			Name: name, Usage: usage, Description: description, Flags: slices.Concat(flags, benchFlags()),
+			Action: benchRun,
+		}
 	}
 	return &cli.Command{
 		Name: "bench", Usage: "measure a cluster with many WireGuard devices",
@@ -38,7 +41,9 @@ func benchCommand() *cli.Command {
 			kind(bench.Traffic, "measure throughput, loss and round-trip time",
 				"The devices ping their gateways at a steady rate, so the same load goes each way. Raise --rate until pings are lost.",
 				devicesFlag(100), spanFlag("duration", "10s", "length of the run"),
-				&cli.Float64Flag{Name: "rate", Value: 100, Usage: "`MBIT` megabits a second that all devices send together"},
+				&cli.Float64Flag{
+					Name: "rate", Value: 100, Usage: "`MBIT` megabits a second that all devices send together",
+				},
 				&cli.IntFlag{Name: "size", Value: 1280, Usage: "`BYTES` size of each packet"}),
 			kind(bench.Failover, "measure how long devices are offline when their gateway fails",
 				"It kills one of the temporary gateways while all devices ping. In a running cluster it asks you to stop a gateway.",
@@ -46,7 +51,8 @@ func benchCommand() *cli.Command {
 			kind(bench.Drain, "measure packet loss when a gateway is drained",
 				"It drains a gateway while all devices ping, and undoes that afterwards.", outageFlags()...),
 			{
-				Name: "clean", Usage: "remove the devices left behind by a killed benchmark", ArgsUsage: "RUN", Action: withArg(benchClean),
+				Name: "clean", Usage: "remove the devices left behind by a killed benchmark", ArgsUsage: "RUN",
+				Action:      withArg(benchClean),
 				Description: "RUN is the name that the run printed, such as bench-abcdef. The names of the run's devices begin with it.",
 			},
 			{Name: benchGateway, Usage: "run one of a benchmark's own gateways", Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
@@ -87,7 +93,8 @@ func benchRun(c *cli.Context) (err error) {
 	return err
 }
 
-// withProgress runs f with a progress display on out. Neither SIGHUP nor SIGPIPE kills the process, because f has to clean up.
+// withProgress runs f with a progress display on out. Neither SIGHUP nor SIGPIPE kills the process, because f has to
+// clean up.
 func withProgress(ctx context.Context, out io.Writer, f func(context.Context, *bench.Progress) error) error {
 	signal.Ignore(syscall.SIGPIPE)
 	if !signal.Ignored(syscall.SIGHUP) { // under nohup it stays ignored
@@ -104,11 +111,12 @@ func withProgress(ctx context.Context, out io.Writer, f func(context.Context, *b
 	return f(ctx, p)
 }
 
-// namesCluster reports whether the benchmark targets a running cluster. A server or socket that is set only in the environment is
-// ignored if --gateways is given.
+// namesCluster reports whether the benchmark targets a running cluster. A server or socket that is set only in the
+// environment is ignored if --gateways is given.
 func namesCluster(c *cli.Context) bool {
 	inEnvironment := c.String(serverFlag.Name) != "" || c.String(socketFlag.Name) != ""
-	return c.Bool("running") || hasFlag(c, serverFlag) || hasFlag(c, socketFlag) || (inEnvironment && !c.IsSet("gateways"))
+	return c.Bool("running") || hasFlag(c, serverFlag) || hasFlag(c, socketFlag) ||
+		(inEnvironment && !c.IsSet("gateways"))
 }
 
 func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench.Cluster, error) {
@@ -117,7 +125,8 @@ func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench
 		if err != nil {
 			return nil, err
 		}
-		return bench.Start(ctx, bench.Setup{Command: command, Gateways: c.Int("gateways"), Devices: cfg.Devices}, cfg.Progress)
+		return bench.Start(ctx, bench.Setup{Command: command, Gateways: c.Int("gateways"), Devices: cfg.Devices},
+			cfg.Progress)
 	}
 	cluster, err := reachCluster(ctx, c)
 	if err != nil || c.Bool("yes") {
@@ -128,7 +137,8 @@ func benchCluster(ctx context.Context, c *cli.Context, cfg bench.Config) (*bench
 	if !c.Bool("running") && !hasFlag(c, serverFlag) && !hasFlag(c, socketFlag) {
 		own = "add --gateways 3, because an environment variable selects the running cluster"
 	}
-	return nil, fault.Hintf("add --yes to proceed; for a temporary cluster "+own, "nothing was done: a benchmark of a running cluster needs confirmation")
+	return nil, fault.Hintf("add --yes to proceed; for a temporary cluster "+own,
+		"nothing was done: a benchmark of a running cluster needs confirmation")
 }
 
 // gatewayCommandLine returns the command that runs a temporary gateway.
@@ -204,8 +214,8 @@ func benchClean(c *cli.Context, run string) error {
 
 const maxBenchGateways = 16
 
-// maxRunningPings limits the pings per second in a running cluster, where real devices share the gateways. It does not apply to
-// the traffic benchmark.
+// maxRunningPings limits the pings per second in a running cluster, where real devices share the gateways. It does not
+// apply to the traffic benchmark.
 const maxRunningPings = 50_000
 
 func devicesFlag(n int) cli.Flag {
@@ -220,7 +230,10 @@ func outageFlags() []cli.Flag {
 	return []cli.Flag{
 		devicesFlag(100),
 		&cli.StringFlag{Name: "target", Usage: "`GATEWAY` gateway to stop or drain", DefaultText: "a busy one"},
-		&cli.StringFlag{Name: "interval", Usage: "`DURATION` time between the pings of a device", DefaultText: "10ms, or 5,000 pings a second in all"},
+		&cli.StringFlag{
+			Name: "interval", Usage: "`DURATION` time between the pings of a device",
+			DefaultText: "10ms, or 5,000 pings a second in all",
+		},
 	}
 }
 
@@ -228,11 +241,22 @@ func outageFlags() []cli.Flag {
 func benchFlags() []cli.Flag {
 	return []cli.Flag{
 		spanFlag("timeout", "30s", "how long a device waits for a reply before it gives up"),
-		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "configure no backup gateways, which saves up to three handshakes per device"},
-		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to", DefaultText: "the public address of the queried gateway"},
-		&cli.StringFlag{Name: "ping", Usage: "`ADDRESS` IPv4 address that the devices ping", DefaultText: "the gateways' tunnel address, the first of the pool"},
+		&cli.BoolFlag{
+			Name:  "no-backup-gateways",
+			Usage: "configure no backup gateways, which saves up to three handshakes per device",
+		},
+		&cli.StringFlag{
+			Name: "endpoint", Usage: "`HOST:PORT` address that the devices connect to",
+			DefaultText: "the public address of the queried gateway",
+		},
+		&cli.StringFlag{
+			Name: "ping", Usage: "`ADDRESS` IPv4 address that the devices ping",
+			DefaultText: "the gateways' tunnel address, the first of the pool",
+		},
 		&cli.IntFlag{Name: "gateways", Value: 3, Usage: "`N` number of temporary gateways"},
-		&cli.BoolFlag{Name: "running", Usage: "use the cluster of this machine's gateway instead, as --socket and --server do"},
+		&cli.BoolFlag{
+			Name: "running", Usage: "use the cluster of this machine's gateway instead, as --socket and --server do",
+		},
 		&cli.BoolFlag{Name: "yes", Usage: "confirm putting load on a running cluster"},
 		&cli.StringFlag{Name: "report", Usage: "`FILE` write the result to this file, as a web page"},
 		jsonFlag,
@@ -244,7 +268,9 @@ func benchConfig(c *cli.Context) (cfg bench.Config, err error) {
 	if err := noArgs(c); err != nil {
 		return cfg, err
 	}
-	cfg = bench.Config{Kind: c.Command.Name, Target: c.String("target"), Rate: 1e6 * c.Float64("rate"), Command: askCommand(c)}
+	cfg = bench.Config{
+		Kind: c.Command.Name, Target: c.String("target"), Rate: 1e6 * c.Float64("rate"), Command: askCommand(c),
+	}
 	fewest := 1
 	if cfg.Kind == bench.Failover || cfg.Kind == bench.Drain {
 		fewest = 2
@@ -292,7 +318,8 @@ func checkRunning(c *cli.Context, cfg bench.Config) error {
 	case c.Bool("running") && isRemote(c):
 		return usagef("--running is for this machine's gateway, but --server or GATEMESH_SERVER names another; use only one")
 	case cfg.Interval > 0 && float64(cfg.Devices)/cfg.Interval.Seconds() > maxRunningPings:
-		return usagef("--devices and --interval result in more than %d pings a second, the limit for a running cluster", maxRunningPings)
+		return usagef("--devices and --interval result in more than %d pings a second, the limit for a running cluster",
+			maxRunningPings)
 	}
 	return nil
 }
@@ -318,7 +345,8 @@ func readBenchSpans(c *cli.Context, cfg *bench.Config) (err error) {
 	return nil
 }
 
-// askCommand returns the start of a command line, including global flags, that targets the same gateway as the current command.
+// askCommand returns the start of a command line, including global flags, that targets the same gateway as the current
+// command.
 func askCommand(c *cli.Context) string {
 	command := self()
 	for _, f := range []*cli.StringFlag{socketFlag, serverFlag, apiTokenFlag, trustFlag} {

@@ -1,7 +1,9 @@
-// Package cli implements the command line. It starts a gateway (up) and is otherwise a client of a running gateway (node/api).
+// Package cli implements the command line. It starts a gateway (up) and is otherwise a client of a running gateway
+// (node/api).
 //
-// Results go to stdout, everything else to stderr. An error is printed as one line, "gatemesh: what went wrong". If a remedy is
-// known, a second line "hint: what to do" follows. The exit status is 0 on success, 1 after an error, and 2 after a usage error.
+// Results go to stdout, everything else to stderr. An error is printed as one line, "gatemesh: what went wrong". If a
+// remedy is known, a second line "hint: what to do" follows. The exit status is 0 on success, 1 after an error, and 2
+// after a usage error.
 //
 // A command that only calls one API operation is generated from that operation; see derive.
 //
@@ -84,7 +86,9 @@ func unknownCommand(app *cli.App, l commandLine) error {
 	for i, words := range near {
 		near[i] = "`" + name(l.path) + " " + words + "`"
 	}
-	return &statusError{fault.Hintf("did you mean "+strings.Join(near, " or ")+"?", "unknown command %q", l.unknown), exitUsage}
+	return &statusError{
+		fault.Hintf("did you mean "+strings.Join(near, " or ")+"?", "unknown command %q", l.unknown), exitUsage,
+	}
 }
 
 // usageError is an error in the command line.
@@ -106,7 +110,8 @@ func (e *statusError) Unwrap() error { return e.err }
 
 // report prints the error of the command at path, with a hint if there is one, and returns the exit status.
 func report(stderr io.Writer, err error, path []*cli.Command) int {
-	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) { // for these errors, the command has already printed the reason
+	// for these errors, the command has already printed the reason
+	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) {
 		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
 	}
 	hint, status := "", exitError
@@ -156,11 +161,13 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 	}{
 		{"Start", []*cli.Command{demoCommand(), underServiceManager(upCommand()), serviceCommand(), importCommand(), command.New(Version())}},
 		{"Configure", []*cli.Command{
-			deviceCommand(), enrolKeyCommand(), gatewayCommand(), tokenCommand(), keyCommand(), networkCommand(), ruleCommand(), userCommand(),
+			deviceCommand(), enrolKeyCommand(), gatewayCommand(), tokenCommand(), keyCommand(), networkCommand(),
+			ruleCommand(), userCommand(),
 			clusterCommand(), configCommand(),
 		}},
 		{"Operate", []*cli.Command{
-			statusCommand(), doctorCommand(), monitorCommand(), historyCommand(), alertCommand(), drainCommand(), backupCommand(), restoreCommand(),
+			statusCommand(), doctorCommand(), monitorCommand(), historyCommand(), alertCommand(), drainCommand(),
+			backupCommand(), restoreCommand(),
 		}},
 		{otherCommands, []*cli.Command{apiTokenCommand(), auditCommand(), benchCommand(), directoryCommand(), dnsCommand(), versionCommand()}},
 	} {
@@ -212,7 +219,8 @@ type commandLine struct {
 }
 
 // parse finds the command that args invoke. Flags may come before or after other arguments, and global flags may appear
-// anywhere. Help can be requested at any level, with --help or with the command "help". Arguments after "--" are never flags.
+// anywhere. Help can be requested at any level, with --help or with the command "help". Arguments after "--" are never
+// flags.
 func parse(app *cli.App, args []string) commandLine {
 	var l commandLine
 	var global, local, words []string
@@ -287,8 +295,8 @@ func takesValue(f cli.Flag) bool {
 	return ok && d.TakesValue() && f.Names()[0] != watchName // --watch takes a value only after "="
 }
 
-// arguments returns the command's arguments after checking them against its ArgsUsage, which has one word per argument. The last
-// word may be optional ("[NAME]"), repeatable ("NAME..."), or both.
+// arguments returns the command's arguments after checking them against its ArgsUsage, which has one word per argument.
+// The last word may be optional ("[NAME]"), repeatable ("NAME..."), or both.
 func arguments(c *cli.Context) ([]string, error) {
 	want, got := strings.Fields(c.Command.ArgsUsage), c.Args().Slice()
 	required := len(want) - strings.Count(c.Command.ArgsUsage, " [")
@@ -373,9 +381,12 @@ func versionCommand() *cli.Command {
 		Action: withoutArgs(func(c *cli.Context) error {
 			protocol, format := node.Compatibility()
 			if c.Bool("json") {
-				return printJSON(c.App.Writer, map[string]any{"version": Version(), "protocol": protocol, "format": format})
+				return printJSON(c.App.Writer, map[string]any{
+					"version": Version(), "protocol": protocol, "format": format,
+				})
 			}
-			_, err := fmt.Fprintf(c.App.Writer, "gatemesh %s (protocol %s, data format %d)\n", Version(), protocol, format)
+			_, err := fmt.Fprintf(c.App.Writer, "gatemesh %s (protocol %s, data format %d)\n",
+				Version(), protocol, format)
 			return err
 		}),
 	}

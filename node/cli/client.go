@@ -30,15 +30,15 @@ var socketFlag = &cli.StringFlag{
 // rootData is the data directory of a gateway that root starts.
 const rootData = "/var/lib/gatemesh"
 
-// hasRootGateway reports whether root has started a gateway on this host while the current user is not root. To reach that gateway,
-// the user must name its socket or use sudo.
+// hasRootGateway reports whether root has started a gateway on this host while the current user is not root. To reach
+// that gateway, the user must name its socket or use sudo.
 func hasRootGateway() bool {
 	_, err := os.Stat(rootData)
 	return err == nil && os.Geteuid() > 0
 }
 
-// defaultData returns the default data directory. For root this is the system directory. For other users it is a per-user
-// directory (XDG base directory specification).
+// defaultData returns the default data directory. For root this is the system directory. For other users it is a
+// per-user directory (XDG base directory specification).
 func defaultData() (string, error) {
 	if d := systemData(); d != "" {
 		return d, nil
@@ -94,7 +94,8 @@ func ask(c *cli.Context, f func(*rpc.Client) error) error {
 		switch {
 		case s.Of <= 1:
 		case s.On == 1:
-			fmt.Fprintln(c.App.ErrWriter, "stored only on this gateway so far; the other gateways get the change when they are reachable")
+			fmt.Fprintln(c.App.ErrWriter,
+				"stored only on this gateway so far; the other gateways get the change when they are reachable")
 		default: // print no count: the gateway responds as soon as a second copy exists, so the count may be too low
 			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
 		}
@@ -111,7 +112,8 @@ func namesGateway(c *cli.Context) bool {
 	return c.String(socketFlag.Name)+c.String("data")+os.Getenv("GATEMESH_DATA") != ""
 }
 
-// serviceStartCommand returns the command that starts this host's service; "" if there is no service, or another gateway is named.
+// serviceStartCommand returns the command that starts this host's service; "" if there is no service, or another
+// gateway is named.
 func serviceStartCommand(c *cli.Context) string {
 	if namesGateway(c) {
 		return ""
@@ -122,11 +124,12 @@ func serviceStartCommand(c *cli.Context) string {
 // startCommand returns the command that starts the target gateway.
 func startCommand(c *cli.Context) string { return cmp.Or(serviceStartCommand(c), self()+" up") }
 
-// explainNotRunning adds a hint to an [rpc.ErrNotRunning]. needsSudo means that the user probably wants the system's gateway, and
-// has looked for a gateway of their own.
+// explainNotRunning adds a hint to an [rpc.ErrNotRunning]. needsSudo means that the user probably wants the system's
+// gateway, and has looked for a gateway of their own.
 func explainNotRunning(err error, start string, needsSudo bool) error {
 	if needsSudo {
-		return fault.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service", "%w for this user", rpc.ErrNotRunning)
+		return fault.Hintf("use sudo: the gateway in "+rootData+" belongs to root or to the service",
+			"%w for this user", rpc.ErrNotRunning)
 	}
 	return fault.Hintf(notRunningHint(start), "%w", err)
 }
@@ -155,8 +158,8 @@ func self() string {
 	return os.Args[0]
 }
 
-// goRun returns the README's command that runs the program from its source. Without the prefix, an older Go may refuse to
-// build. Windows has no such prefix, and the README sets the variable for the whole shell there.
+// goRun returns the README's command that runs the program from its source. Without the prefix, an older Go may refuse
+// to build. Windows has no such prefix, and the README sets the variable for the whole shell there.
 func goRun() string {
 	if os.Getenv("GOTOOLCHAIN") == "auto" && runtime.GOOS != "windows" {
 		return "GOTOOLCHAIN=auto go run ."
@@ -166,25 +169,28 @@ func goRun() string {
 
 // Flags for addressing a gateway on another machine.
 var (
-	serverFlag   = &cli.StringFlag{Name: "server", Usage: "`URL` use the gateway at this https:// address", EnvVars: env("SERVER")}
+	serverFlag = &cli.StringFlag{
+		Name: "server", Usage: "`URL` use the gateway at this https:// address", EnvVars: env("SERVER"),
+	}
 	apiTokenFlag = apiToken.newFlag("API token for --server")
 	trustFlag    = &cli.StringFlag{
 		Name: "trust", Usage: "`FINGERPRINT|file:PATH` certificate or CA to trust for --server", EnvVars: env("TRUST"),
 		DefaultText: "the system's CAs",
 	}
 	apiToken = secret{
-		what: "API token", flag: "api-token", env: "GATEMESH_API_TOKEN", otherwise: "create one with `gatemesh api-token create`",
+		what: "API token", flag: "api-token", env: "GATEMESH_API_TOKEN",
+		otherwise: "create one with `gatemesh api-token create`",
 	}
 )
 
-// isRemote reports whether the command targets a gateway that --server names. If the server is set only in the environment, --socket
-// on the command line takes precedence.
+// isRemote reports whether the command targets a gateway that --server names. If the server is set only in the
+// environment, --socket on the command line takes precedence.
 func isRemote(c *cli.Context) bool {
 	return c.String(serverFlag.Name) != "" && (hasFlag(c, serverFlag) || !hasFlag(c, socketFlag))
 }
 
-// hasFlag reports whether the global flag f was set on the command line. It infers this from the flag's value, which then differs
-// from the value of the flag's environment variable.
+// hasFlag reports whether the global flag f was set on the command line. It infers this from the flag's value, which
+// then differs from the value of the flag's environment variable.
 func hasFlag(c *cli.Context, f *cli.StringFlag) bool {
 	return c.String(f.Name) != os.Getenv(f.EnvVars[0])
 }
@@ -206,8 +212,8 @@ func newClient(c *cli.Context) (*rpc.Client, error) {
 	return client, err
 }
 
-// newDialer returns a function that creates an API client for a URL. An empty URL means the target gateway. With --server, the
-// URL may name another gateway; the client then uses the same token and --trust setting.
+// newDialer returns a function that creates an API client for a URL. An empty URL means the target gateway. With
+// --server, the URL may name another gateway; the client then uses the same token and --trust setting.
 func newDialer(c *cli.Context) (func(url string) (*rpc.Client, error), error) {
 	if !isRemote(c) {
 		if c.String(apiTokenFlag.Name) != "" {
@@ -257,12 +263,13 @@ func readTrust(value string) (t rpc.Trust, err error) {
 // yesFlag skips the confirmation prompt.
 var yesFlag = &cli.BoolFlag{Name: "yes", Usage: "do not ask for confirmation"}
 
-// confirm prints the question and returns nil if the next line of stdin is "yes". The flag argument names the flag that skips
-// the question in scripts; it appears in the hint.
+// confirm prints the question and returns nil if the next line of stdin is "yes". The flag argument names the flag that
+// skips the question in scripts; it appears in the hint.
 func confirm(c *cli.Context, question, flag string) error {
 	fmt.Fprintf(c.App.ErrWriter, "%s [yes/no] ", question)
 	line := make(chan string, 1)
-	go func() { line <- readAnswer(os.Stdin) }() // a signal doesn't interrupt the read, so the goroutine may leak until exit
+	// a signal doesn't interrupt the read, so the goroutine may leak until exit
+	go func() { line <- readAnswer(os.Stdin) }()
 	answer := ""
 	select {
 	case answer = <-line:
@@ -280,7 +287,8 @@ func confirm(c *cli.Context, question, flag string) error {
 	return errors.New("nothing was changed")
 }
 
-// readAnswer reads one line of at most 64 bytes. It does not read ahead, because further input may be for the next question.
+// readAnswer reads one line of at most 64 bytes. It does not read ahead, because further input may be for the next
+// question.
 func readAnswer(r io.Reader) string {
 	var line []byte
 	for b := make([]byte, 1); len(line) < 64; line = append(line, b[0]) {

@@ -15,7 +15,9 @@ func clusterCommand() *cli.Command {
 	return &cli.Command{
 		Name: "cluster", Usage: "change the cluster's settings, and check replication",
 		Subcommands: []*cli.Command{
-			derive(api.ListSettings, cli.Command{Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"}}, nil, settingTable),
+			derive(api.ListSettings, cli.Command{
+				Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"},
+			}, nil, settingTable),
 			{
 				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
 				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +

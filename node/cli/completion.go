@@ -15,8 +15,8 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// completionFlag makes the program print [completions] instead of running a command. It must be the last argument. The scripts
-// in packaging/completions append it to what has been typed so far.
+// completionFlag makes the program print [completions] instead of running a command. It must be the last argument. The
+// scripts in packaging/completions append it to what has been typed so far.
 const completionFlag = "--generate-bash-completion"
 
 // completions lists the subcommands and flags of the command at path, one on each line.
@@ -90,7 +90,8 @@ func nounsAt(l commandLine, last string) []string {
 // plainName matches the names that a shell neither expands nor splits.
 var plainName = regexp.MustCompile(`^\w[\w.@-]*$`)
 
-// nameCompletions lists the names that may follow a command line, one on each line. It never prompts, and ignores errors.
+// nameCompletions lists the names that may follow a command line, one on each line. It never prompts, and ignores
+// errors.
 func nameCompletions(app *cli.App, l commandLine, last string) string {
 	nouns := nounsAt(l, last)
 	if len(nouns) == 0 {
@@ -114,7 +115,9 @@ func nameCompletions(app *cli.App, l commandLine, last string) string {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), completionTimeout)
 	defer cancel()
-	lister := cli.App{Flags: app.Flags, Action: list, Metadata: map[string]any{}, Writer: io.Discard, ErrWriter: io.Discard}
+	lister := cli.App{
+		Flags: app.Flags, Action: list, Metadata: map[string]any{}, Writer: io.Discard, ErrWriter: io.Discard,
+	}
 	_ = lister.RunContext(ctx, append([]string{app.Name}, l.global...))
 	return b.String()
 }

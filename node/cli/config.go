@@ -25,14 +25,17 @@ import (
 
 var mergeFlag = &cli.BoolFlag{Name: "merge", Usage: "only add and change; keep everything that the file omits"}
 
-var secretsDirFlag = &cli.StringFlag{Name: "secrets-dir", Usage: "`DIR` the only directory that file:PATH may read", DefaultText: "the file's directory"}
+var secretsDirFlag = &cli.StringFlag{
+	Name: "secrets-dir", Usage: "`DIR` the only directory that file:PATH may read", DefaultText: "the file's directory",
+}
 
 func configCommand() *cli.Command {
 	return &cli.Command{
 		Name: "config", Usage: "keep the cluster's configuration in a TOML file",
 		Subcommands: []*cli.Command{
 			fixedFormat(derive(api.ExportConfig, cli.Command{
-				Name: "export", Usage: "print settings, networks, rules, users, receivers, enrol keys and devices as TOML",
+				Name:  "export",
+				Usage: "print settings, networks, rules, users, receivers, enrol keys and devices as TOML",
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
@@ -53,8 +56,14 @@ func configCommand() *cli.Command {
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
 					mergeFlag, secretsDirFlag,
 					&cli.BoolFlag{Name: "remove", Usage: "remove the objects that the file's sections omit"},
-					&cli.BoolFlag{Name: "force", Usage: "apply even if it locks you out, leaves no administrator, or removes a network that is in use"},
-					&cli.BoolFlag{Name: "detailed-exitcode", Usage: "exit with 3 if anything has changed, or would with --dry-run, and with 0 if not"},
+					&cli.BoolFlag{
+						Name:  "force",
+						Usage: "apply even if it locks you out, leaves no administrator, or removes a network that is in use",
+					},
+					&cli.BoolFlag{
+						Name:  "detailed-exitcode",
+						Usage: "exit with 3 if anything has changed, or would with --dry-run, and with 0 if not",
+					},
 					jsonFlag,
 				},
 				Action: configApply,
@@ -123,7 +132,10 @@ func exportConfig(o *output, cfg api.Config) error {
 }
 
 func toFile(cfg api.Config) configFile {
-	f := configFile{Format: configFormat, Settings: map[string]any{}, Rules: toRulesTable(cfg.Rules), Users: cfg.Users, Receivers: cfg.Receivers}
+	f := configFile{
+		Format: configFormat, Settings: map[string]any{}, Rules: toRulesTable(cfg.Rules), Users: cfg.Users,
+		Receivers: cfg.Receivers,
+	}
 	for name, v := range cfg.Settings {
 		if v == "" { // never set
 			continue
@@ -164,7 +176,8 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 		return cfg, err
 	}
 	if f.Format == 0 {
-		return cfg, fault.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat), "%s has no format version", where)
+		return cfg, fault.Hintf(fmt.Sprintf("begin it with the line format = %d", configFormat),
+			"%s has no format version", where)
 	}
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
@@ -219,7 +232,8 @@ func sectionFor[To, From any](tables []From) []To {
 	return make([]To, 0, len(tables))
 }
 
-// expiryInFile returns the text of an "expires" key: nil if the key is omitted, and "" for never. ok is false for a wrong type.
+// expiryInFile returns the text of an "expires" key: nil if the key is omitted, and "" for never. ok is false for a
+// wrong type.
 func expiryInFile(value any) (text *string, ok bool) {
 	switch at := value.(type) {
 	case time.Time:
@@ -313,7 +327,8 @@ func printChanges(c *cli.Context, changes []api.ConfigChange) error {
 	}
 	var b strings.Builder
 	for _, ch := range changes {
-		fmt.Fprintf(&b, "%s %s", map[string]string{api.Added: "+", api.Removed: "-", api.Changed: "~"}[ch.What], ch.Object)
+		fmt.Fprintf(&b, "%s %s", map[string]string{api.Added: "+", api.Removed: "-", api.Changed: "~"}[ch.What],
+			ch.Object)
 		if len(ch.Fields) > 0 {
 			fmt.Fprintf(&b, "  %s", strings.Join(ch.Fields, ", "))
 		}
@@ -356,7 +371,8 @@ func toRulesTable(rules *api.ConfigRules) *rulesTable {
 	return t
 }
 
-// rules converts t to API form. It rejects an expectation that has no verdict, because the API would treat it as an allow rule.
+// rules converts t to API form. It rejects an expectation that has no verdict, because the API would treat it as an
+// allow rule.
 func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 	if t == nil {
 		return nil, nil // the file says nothing about rules
@@ -367,7 +383,9 @@ func (t *rulesTable) rules(where string) (*api.ConfigRules, error) {
 			return nil, fault.Hintf(`each [[rules.expect]] needs verdict = "allow" or "deny"; [[rules.allow]] must not have a verdict`,
 				"%s: from %.80q to %.80q: wrong verdict", where, r.From, r.To)
 		}
-		out.Rules = append(out.Rules, api.NewRule{From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled})
+		out.Rules = append(out.Rules, api.NewRule{
+			From: r.From, To: r.To, Expect: r.Verdict, Note: r.Note, Disabled: r.Disabled,
+		})
 	}
 	return out, nil
 }
@@ -396,8 +414,8 @@ func readTOML(path string, stdin io.Reader) ([]byte, error) {
 	return b, nil
 }
 
-// decodeTOML decodes b into v and rejects unknown keys. The where argument is the file name used in errors. The keys argument
-// lists the valid keys, which are suggested for a mistyped key.
+// decodeTOML decodes b into v and rejects unknown keys. The where argument is the file name used in errors. The keys
+// argument lists the valid keys, which are suggested for a mistyped key.
 func decodeTOML(b []byte, where string, v any, keys []string) error {
 	d := toml.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()

@@ -11,8 +11,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// Prefixes of a value in a field with the tag "reference". The tag is "line" if a final line break is not part of the value, and
-// "text" otherwise.
+// Prefixes of a value in a field with the tag "reference". The tag is "line" if a final line break is not part of the
+// value, and "text" otherwise.
 const (
 	fileReference = "file:"
 	envReference  = "env:"
@@ -22,20 +22,22 @@ const (
 // secretEnvPrefix starts the name of every variable that a reference may read.
 const secretEnvPrefix = "GATEMESH_SECRET_"
 
-// resolveReferences replaces the references in cfg by their values. The author of a file may be somebody else, who could send
-// these values to a receiver. References therefore read only variables with secretEnvPrefix, and files within dir; "": no files.
+// resolveReferences replaces the references in cfg by their values. The author of a file may be somebody else, who
+// could send these values to a receiver. References therefore read only variables with secretEnvPrefix, and files
+// within dir; "": no files.
 func resolveReferences(cfg *api.Config, dir string) error {
 	return replaceReferences(cfg, func(value string, f reflect.StructField) (string, error) {
 		return resolveReference(value, dir, f.Tag.Get("reference") == "line")
 	})
 }
 
-// resolveReference returns the value that a text stands for. A reference to an empty value is an error, so that a missing
-// variable cannot clear a secret.
+// resolveReference returns the value that a text stands for. A reference to an empty value is an error, so that a
+// missing variable cannot clear a secret.
 func resolveReference(text, dir string, oneLine bool) (value string, err error) {
 	if name, ok := strings.CutPrefix(text, envReference); ok {
 		if !strings.HasPrefix(name, secretEnvPrefix) {
-			return "", fault.Hintf("use a variable whose name starts with "+secretEnvPrefix, "a configuration file may not read %.200q", text)
+			return "", fault.Hintf("use a variable whose name starts with "+secretEnvPrefix,
+				"a configuration file may not read %.200q", text)
 		}
 		value = os.Getenv(name)
 	} else if path, ok := strings.CutPrefix(text, fileReference); ok {
@@ -49,7 +51,8 @@ func resolveReference(text, dir string, oneLine bool) (value string, err error) 
 		value = strings.TrimRight(value, "\r\n")
 	}
 	if value == "" {
-		return "", fault.Hintf("references are resolved on this machine, and in the environment of this command", "%.200s is empty or not set", text)
+		return "", fault.Hintf("references are resolved on this machine, and in the environment of this command",
+			"%.200s is empty or not set", text)
 	}
 	return value, nil
 }
@@ -71,8 +74,8 @@ func readSecretIn(dir, path string) (string, error) {
 	return readSecret(f)
 }
 
-// escapeReferences marks the values in cfg that would be read as references. Otherwise whoever can set a receiver's CA in the
-// cluster could make `config apply` send a file of this machine.
+// escapeReferences marks the values in cfg that would be read as references. Otherwise whoever can set a receiver's CA
+// in the cluster could make `config apply` send a file of this machine.
 func escapeReferences(cfg *api.Config) {
 	_ = replaceReferences(cfg, func(value string, _ reflect.StructField) (string, error) { // cannot fail
 		for _, prefix := range []string{fileReference, envReference, literalPrefix} {

@@ -49,8 +49,9 @@ func configSchema() *huma.Schema {
 	verdicts := []string{api.Allow, api.Deny}
 	for path, values := range map[string][]string{
 		"user.role": api.Roles, "rules.devices": verdicts, "rules.networks": verdicts, "rules.expect.verdict": verdicts,
-		"receiver.kind": api.ReceiverKinds, "receiver.categories": api.AlertCategories, "receiver.severity": api.Severities,
-		"receiver.framing": {api.FramingOctetCounting, api.FramingNewline, ""},
+		"receiver.kind": api.ReceiverKinds, "receiver.categories": api.AlertCategories,
+		"receiver.severity": api.Severities,
+		"receiver.framing":  {api.FramingOctetCounting, api.FramingNewline, ""},
 	} {
 		at := s
 		for key := range strings.SplitSeq(path, ".") {
@@ -65,7 +66,8 @@ func configSchema() *huma.Schema {
 	return s
 }
 
-// typeSchema returns the schema of a type's TOML form. Package huma cannot derive it, because it reads only the tag "json".
+// typeSchema returns the schema of a type's TOML form. Package huma cannot derive it, because it reads only the tag
+// "json".
 func typeSchema(t reflect.Type) *huma.Schema {
 	if t.Implements(reflect.TypeFor[encoding.TextMarshaler]()) {
 		return &huma.Schema{Type: huma.TypeString}

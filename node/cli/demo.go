@@ -53,13 +53,14 @@ func runDemo(c *cli.Context) (err error) {
 		defer func() { _ = term.Restore(int(os.Stdin.Fd()), before) }() // fails if the terminal is gone
 		keys := make(chan byte, 1)
 		demo.Keys = keys
-		go readKeys(os.Stdin, keys, quit) // the read cannot be interrupted, so this goroutine may run until the process exits
+		// the read cannot be interrupted, so this goroutine may run until the process exits
+		go readKeys(os.Stdin, keys, quit)
 	}
 	return withProgress(ctx, c.App.Writer, demo.Run)
 }
 
-// readKeys forwards the keys of a terminal in raw mode, and drops those for which the channel has no room. It calls quit after q,
-// Ctrl-C, Ctrl-D or the end of the input.
+// readKeys forwards the keys of a terminal in raw mode, and drops those for which the channel has no room. It calls
+// quit after q, Ctrl-C, Ctrl-D or the end of the input.
 func readKeys(terminal io.Reader, keys chan<- byte, quit func()) {
 	const ctrlC, ctrlD = 3, 4
 	defer quit()

@@ -29,7 +29,9 @@ import (
 //   - It gets --json if the operation has an output, and --watch if it lists something.
 //
 // The read function validates and completes the input, and the show function prints the output. Either may be nil.
-func derive[In, Out any](op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out]) *cli.Command {
+func derive[In, Out any](
+	op api.Op[In, Out], cmd cli.Command, read func(*cli.Context, *In) error, show printer[Out],
+) *cli.Command {
 	return deriveUntyped(op.Operation, reflect.TypeFor[In](), &cmd, untypedReader(read), untypedPrinter(show))
 }
 
@@ -89,7 +91,9 @@ func deriveUntyped(
 
 // fixedFormat removes --json and --watch from a derived command whose output has one format only.
 func fixedFormat(cmd *cli.Command) *cli.Command {
-	cmd.Flags = slices.DeleteFunc(cmd.Flags, func(f cli.Flag) bool { return f == jsonFlag || f.Names()[0] == watchName })
+	cmd.Flags = slices.DeleteFunc(cmd.Flags, func(f cli.Flag) bool {
+		return f == jsonFlag || f.Names()[0] == watchName
+	})
 	return cmd
 }
 
@@ -112,7 +116,9 @@ func inputFields(t reflect.Type) []reflect.StructField {
 	if t.Kind() != reflect.Struct {
 		return nil
 	}
-	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool { return f.Tag.Get("flag")+f.Tag.Get("arg") == "" })
+	return slices.DeleteFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool {
+		return f.Tag.Get("flag")+f.Tag.Get("arg") == ""
+	})
 }
 
 // inputFlag returns the flag that these tags of a field describe:
@@ -135,8 +141,8 @@ func inputFlag(f reflect.StructField) cli.Flag {
 	return &cli.StringFlag{Name: name, Usage: usage, Value: f.Tag.Get("preset")}
 }
 
-// readField sets v, the value of the struct field f, from the field's argument or flag. It does nothing if the flag was not
-// given and has no preset.
+// readField sets v, the value of the struct field f, from the field's argument or flag. It does nothing if the flag was
+// not given and has no preset.
 func readField(c *cli.Context, f reflect.StructField, v reflect.Value) error {
 	name, _, _ := strings.Cut(f.Tag.Get("flag"), " ")
 	arg := slices.Index(strings.Fields(c.Command.ArgsUsage), f.Tag.Get("arg"))
@@ -195,8 +201,8 @@ func parseInt(f reflect.StructField, flag, text string) (int, error) {
 	return n, err
 }
 
-// A printer prints the output of an operation as text. The printer is called even with --json, so that it can print warnings and
-// return an error.
+// A printer prints the output of an operation as text. The printer is called even with --json, so that it can print
+// warnings and return an error.
 type printer[T any] = func(*output, T) error
 
 // untypedPrinter converts a printer, which may be nil. The result must get a T.
@@ -207,7 +213,8 @@ func untypedPrinter[T any](show printer[T]) printer[any] {
 	return func(o *output, v any) error { return show(o, v.(T)) }
 }
 
-// output is the destination of a printer. Warnings are written to App.ErrWriter instead, so that they appear in every mode.
+// output is the destination of a printer. Warnings are written to App.ErrWriter instead, so that they appear in every
+// mode.
 type output struct {
 	*cli.Context
 	client *rpc.Client // for further requests
@@ -259,8 +266,9 @@ func asTable[T any](none string, head table.Row, row func(T) table.Row) printer[
 	}
 }
 
-// callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the show
-// function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws the text.
+// callAndPrint calls an operation and prints the result. With --json it prints JSON. Otherwise it prints text with the
+// show function, which may be nil. With --watch it repeats the call, and prints one JSON document per line or redraws
+// the text.
 func callAndPrint[In, Out any](c *cli.Context, op api.Op[In, Out], ref string, in In, show printer[Out]) error {
 	return callAndPrintUntyped(c, op.Operation, ref, in, untypedPrinter(show))
 }
@@ -290,7 +298,8 @@ func callAndPrintUntyped(c *cli.Context, op *api.Operation, ref string, in any, 
 			return err
 		}
 		every, _ := c.Generic(watchName).(*interval)
-		if every == nil || every.d == 0 || op.Method != http.MethodGet { // --watch may have been set on a parent command
+		// --watch may have been set on a parent command
+		if every == nil || every.d == 0 || op.Method != http.MethodGet {
 			return once(c.App.Writer, c.App.ErrWriter, printJSON)
 		}
 		return watch(c, every.d, func() error {

@@ -37,7 +37,11 @@ func deviceCommand() *cli.Command {
 					"RECEIVED and SENT cover the last 24 hours, at all gateways. RATE is the traffic of the last seconds, in both directions.\n" +
 					"LOSS is that of the upload in the last minute, and RTT is the round trip of the last handshake.",
 				Flags: slices.Concat(filterFlags, []cli.Flag{
-					&cli.StringFlag{Name: "sort", Usage: "`FIELD` sort by this field, or -FIELD for descending order: " + strings.Join(api.DeviceSorts, ", ")},
+					&cli.StringFlag{
+						Name: "sort",
+						Usage: "`FIELD` sort by this field, or -FIELD for descending order: " +
+							strings.Join(api.DeviceSorts, ", "),
+					},
 					&cli.IntFlag{Name: "limit", Usage: "`N` list at most N devices"},
 					&cli.BoolFlag{Name: "wide", Usage: "show all columns, even if they do not fit"},
 				}),
@@ -53,41 +57,58 @@ func deviceCommand() *cli.Command {
 			deviceFileCommand(),
 			deviceAddressesCommand(),
 			{
-				Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME", Flags: []cli.Flag{dryRunFlag, jsonFlag}, Action: deviceRename,
+				Name: "rename", Usage: "rename a device", ArgsUsage: "NAME NEWNAME",
+				Flags: []cli.Flag{dryRunFlag, jsonFlag}, Action: deviceRename,
 				Description: "By giving the same name twice, an administrator confirms a name that somebody else has chosen, for use in rules and DNS.",
 			},
-			changeCommand(cli.Command{Name: "disable", Usage: "disconnect devices and refuse them until they are enabled", Flags: []cli.Flag{lockOutFlag}},
+			changeCommand(cli.Command{
+				Name: "disable", Usage: "disconnect devices and refuse them until they are enabled",
+				Flags: []cli.Flag{lockOutFlag},
+			},
 				verb{"disable", "Disabled"}, api.DetailChange{Enabled: new(false)}),
-			changeCommand(cli.Command{Name: "enable", Usage: "let disabled devices connect again", Description: "A device that awaits approval also needs `gatemesh device approve`."},
+			changeCommand(cli.Command{
+				Name: "enable", Usage: "let disabled devices connect again",
+				Description: "A device that awaits approval also needs `gatemesh device approve`.",
+			},
 				verb{"enable", "Enabled"}, api.DetailChange{Enabled: new(true)}),
 			changeCommand(cli.Command{
 				Name: "approve", Usage: "approve devices that have enrolled, so that they can connect",
 				Description: "`gatemesh device list --state pending` lists the devices that await approval. `gatemesh device remove` rejects one.",
 			}, verb{"approve", "Approved"}, api.DetailChange{Approve: true}),
 			selecting(cli.Command{
-				Name: "rekey", Usage: "replace the key and preshared key of devices, and generate their new configurations",
+				Name:        "rekey",
+				Usage:       "replace the key and preshared key of devices, and generate their new configurations",
 				Description: "A single device's configuration is printed. Several devices need --out, and a confirmation.",
 				Flags: append(fileFlags(publicKeyFlag, noPresharedFlag,
-					&cli.StringFlag{Name: "out", Usage: "`DIR` directory in which to write NAME.conf for each device"}), yesFlag, dryRunFlag),
+					&cli.StringFlag{Name: "out", Usage: "`DIR` directory in which to write NAME.conf for each device"}),
+					yesFlag, dryRunFlag),
 			}, deviceRekey),
-			changeCommand(cli.Command{Name: "reset-clock", Usage: "let devices connect again after their clock was set back"},
+			changeCommand(cli.Command{
+				Name: "reset-clock", Usage: "let devices connect again after their clock was set back",
+			},
 				verb{"reset the clock of", "Reset the clock of"}, api.DetailChange{ResetClock: true}),
 			selecting(cli.Command{
 				Name: "remove", Aliases: removeAliases, Usage: "remove devices",
 				Description: "It asks for confirmation unless you name a single device.\n" +
 					"`gatemesh device restore NAME` undoes the removal within 30 days.",
 				Flags: []cli.Flag{
-					yesFlag, &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out or breaks an expectation"}, dryRunFlag, jsonFlag,
+					yesFlag,
+					&cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out or breaks an expectation"},
+					dryRunFlag, jsonFlag,
 				},
 			}, deviceRemove),
 			{
-				Name: "restore", Usage: "undo the removal of devices; their configurations work again", ArgsUsage: "NAME...",
+				Name: "restore", Usage: "undo the removal of devices; their configurations work again",
+				ArgsUsage: "NAME...",
 				Description: "This works for 30 days, at any gateway. A device that was disabled or had an expiry keeps that restriction.\n" +
 					"NAME may be the full public key, a pattern such as 'till-*', or tag:TAG. If a pattern matches devices that were\n" +
 					"removed more than an hour apart, --since is required.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "list", Usage: "list the devices that can be restored, and change nothing"},
-					&cli.StringFlag{Name: "since", Usage: "`TIME` only devices that were removed since then, such as 2h or 2030-12-31"},
+					&cli.StringFlag{
+						Name:  "since",
+						Usage: "`TIME` only devices that were removed since then, such as 2h or 2030-12-31",
+					},
 					namesFlag, exceptFlag, dryRunFlag, jsonFlag,
 				},
 				Action: deviceRestore,
@@ -97,7 +118,8 @@ func deviceCommand() *cli.Command {
 }
 
 var transitionsFlag = &cli.BoolFlag{
-	Name: "verbose", Aliases: []string{"v"}, Usage: "also list what each gateway has lately done with the device, and why",
+	Name: "verbose", Aliases: []string{"v"},
+	Usage: "also list what each gateway has lately done with the device, and why",
 }
 
 var removeAliases = []string{"rm", "delete"}
@@ -116,9 +138,13 @@ func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 	}
 	return ask(c, func(s *rpc.Client) error {
 		if c.Bool("dry-run") {
-			return checkFile(c, s, rekeyVerb, api.FileCheck{DeviceSelection: sel, File: options, Rekey: true, PublicKey: public})
+			return checkFile(c, s, rekeyVerb, api.FileCheck{
+				DeviceSelection: sel, File: options, Rekey: true, PublicKey: public,
+			})
 		}
-		e, err := api.RekeyDevice.Call(c.Context, s, sel.Devices[0], api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
+		e, err := api.RekeyDevice.Call(c.Context, s, sel.Devices[0], api.NewKey{
+			PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name),
+		})
 		if err != nil {
 			return err
 		}
@@ -238,7 +264,8 @@ func deviceText(d api.Device, now time.Time) string {
 		row("conflicts", fmt.Sprintf("%d; `gatemesh cluster conflicts` lists them", len(d.Conflicts)))
 	}
 	if c := d.Client; c != nil {
-		row("client", fmt.Sprintf("version %s on %s, host %s; it updates its configuration automatically", dash(c.Version), dash(c.OS), dash(c.Hostname)))
+		row("client", fmt.Sprintf("version %s on %s, host %s; it updates its configuration automatically",
+			dash(c.Version), dash(c.OS), dash(c.Hostname)))
 		if c.Degraded != "" {
 			row("degraded", c.Degraded)
 		}
@@ -269,8 +296,8 @@ func deviceText(d api.Device, now time.Time) string {
 	return b.String()
 }
 
-// transitionsText returns the table of a device's transitions. The reason is the last column, so no column is omitted on a narrow
-// terminal.
+// transitionsText returns the table of a device's transitions. The reason is the last column, so no column is omitted
+// on a narrow terminal.
 func transitionsText(all api.Transitions, zone *time.Location) string {
 	var rows []table.Row
 	for _, t := range all.List {
@@ -382,9 +409,12 @@ const day = 24 * time.Hour
 const expiresHelp = "With --expires 2030-12-31 a device works through that day, until midnight in this host's time zone.\n" +
 	"90d and 12h count from now; 2030-12-31T18:00:00Z is an exact time. `gatemesh status` warns 14 days before."
 
-// detailFlags returns the --expires flag, plus a flag for each [api.Details] field whose "command" struct tag is in scopes.
+// detailFlags returns the --expires flag, plus a flag for each [api.Details] field whose "command" struct tag is in
+// scopes.
 func detailFlags(scopes ...string) []cli.Flag {
-	flags := []cli.Flag{&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a duration such as 90d, or never"}}
+	flags := []cli.Flag{
+		&cli.StringFlag{Name: "expires", Usage: "`WHEN` access ends: a date, a time, a duration such as 90d, or never"},
+	}
 	for _, name := range slices.Sorted(maps.Keys(api.DetailFields)) {
 		if tag := api.DetailFields[name].Tag; slices.Contains(scopes, tag.Get("command")) {
 			flags = append(flags, &cli.StringFlag{Name: name, Usage: "`" + tag.Get("value") + "` " + tag.Get("help")})
@@ -394,15 +424,20 @@ func detailFlags(scopes ...string) []cli.Flag {
 }
 
 var (
-	tagFlag     = &cli.StringSliceFlag{Name: "tag", Usage: "`TAG` tag to add, for use in rules and policies; separate several with commas"}
+	tagFlag = &cli.StringSliceFlag{
+		Name: "tag", Usage: "`TAG` tag to add, for use in rules and policies; separate several with commas",
+	}
 	untagFlag   = &cli.StringSliceFlag{Name: "untag", Usage: "`TAG` tag to remove"}
-	noOwnerFlag = &cli.BoolFlag{Name: "no-owner", Usage: "remove the device's owner, so that disabling that person does not disable the device"}
+	noOwnerFlag = &cli.BoolFlag{
+		Name: "no-owner", Usage: "remove the device's owner, so that disabling that person does not disable the device",
+	}
 )
 
 func deviceSetCommand() *cli.Command {
 	return selecting(cli.Command{
 		Name: "set", Usage: "change the tags, expiry, speed limits or other details of devices",
-		Description: expiresHelp + "\nAn expired device that is renewed connects again with its existing configuration.\n" +
+		Description: expiresHelp +
+			"\nAn expired device that is renewed connects again with its existing configuration.\n" +
 			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
 		Flags: slices.Concat([]cli.Flag{tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"),
 			[]cli.Flag{ownerFlag, noOwnerFlag, lockOutFlag, dryRunFlag, jsonFlag}),
@@ -510,10 +545,13 @@ func renewalHint(name string) string {
 	return fmt.Sprintf("hint: renew it with `gatemesh device set %s --expires 90d`", name)
 }
 
-var networksFlag = &cli.StringFlag{Name: "networks", Usage: "`PREFIXES` networks behind the device (a branch router), each as PREFIX or as a mapping PREFIX=LAN; or none"}
+var networksFlag = &cli.StringFlag{
+	Name:  "networks",
+	Usage: "`PREFIXES` networks behind the device (a branch router), each as PREFIX or as a mapping PREFIX=LAN; or none",
+}
 
-// parseNetworks reads networksFlag for a command that names the given number of devices. It returns nil if the flag was not
-// given.
+// parseNetworks reads networksFlag for a command that names the given number of devices. It returns nil if the flag was
+// not given.
 func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 	switch {
 	case !c.IsSet("networks"):
@@ -536,7 +574,8 @@ func parseNetworks(c *cli.Context, devices int) ([]api.BranchNetwork, error) {
 	return networks, nil
 }
 
-// warnOfNoNetwork says that a branch's file routes nothing behind the gateways, if the cluster has no network for it to route.
+// warnOfNoNetwork says that a branch's file routes nothing behind the gateways, if the cluster has no network for it to
+// route.
 func warnOfNoNetwork(c *cli.Context, s *rpc.Client) {
 	networks, err := api.ListNetworks.Call(c.Context, s, "", nil)
 	if err == nil && len(networks) == 0 && !c.IsSet("allowed-ips") {
@@ -545,8 +584,8 @@ func warnOfNoNetwork(c *cli.Context, s *rpc.Client) {
 	}
 }
 
-// warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the change
-// has already been made.
+// warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the
+// change has already been made.
 func warnOfOldRoutes(c *cli.Context, s *rpc.Client) {
 	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	var names []string
@@ -563,11 +602,12 @@ func warnOfOldRoutes(c *cli.Context, s *rpc.Client) {
 		names = append(names[:few], fmt.Sprintf("and %d more, which `gatemesh device list` marks", n-few))
 	}
 	fmt.Fprintf(c.App.ErrWriter, "The configuration files of these devices have outdated routes: %s.\n"+
-		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n", strings.Join(names, ", "))
+		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n",
+		strings.Join(names, ", "))
 }
 
-// warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been added by
-// hand. It skips what the gateway would leave out again.
+// warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been
+// added by hand. It skips what the gateway would leave out again.
 func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.FileContents) {
 	var b netipx.IPSetBuilder
 	for _, p := range slices.Concat(e.AllowedIPs, e.Omitted) {
@@ -582,6 +622,7 @@ func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.FileContents) {
 		}
 	}
 	if list := strings.Join(dropped, ","); list != "" {
-		fmt.Fprintf(c.App.ErrWriter, "AllowedIPs no longer fully covers %s.\nhint: to keep them, give --allowed-ips cluster,%[1]s\n", list)
+		fmt.Fprintf(c.App.ErrWriter,
+			"AllowedIPs no longer fully covers %s.\nhint: to keep them, give --allowed-ips cluster,%[1]s\n", list)
 	}
 }

@@ -31,13 +31,20 @@ import (
 // maxNamesFile bounds a list of names, in bytes.
 const maxNamesFile = 16 << 20
 
-var namesFlag = &cli.StringFlag{Name: "file", Usage: "`FILE` read names from this file, one per line; # begins a comment; - is standard input"}
+var namesFlag = &cli.StringFlag{
+	Name: "file", Usage: "`FILE` read names from this file, one per line; # begins a comment; - is standard input",
+}
 
 func deviceAddCommand() *cli.Command {
 	own := []cli.Flag{
-		namesFlag, &cli.StringFlag{Name: "csv", Usage: "`FILE` read devices from CSV, as `device export` writes it; - is standard input"},
+		namesFlag,
+		&cli.StringFlag{
+			Name: "csv", Usage: "`FILE` read devices from CSV, as `device export` writes it; - is standard input",
+		},
 		tagFlag, networksFlag,
-		&cli.StringFlag{Name: "out", Value: "devices", Usage: "`DIR` directory in which to write NAME.conf for each device"},
+		&cli.StringFlag{
+			Name: "out", Value: "devices", Usage: "`DIR` directory in which to write NAME.conf for each device",
+		},
 		&cli.BoolFlag{Name: "resume", Usage: "finish an interrupted run whose files are already in --out"},
 	}
 	return &cli.Command{
@@ -45,7 +52,8 @@ func deviceAddCommand() *cli.Command {
 		Description: "A single device's configuration is printed. With several names, --file, --csv or --out, files are written to a directory.\n" +
 			"No file is overwritten, and if one name is refused, no device is added.\n" +
 			"CSV needs a header line with the column name. It may have addresses, tags, note, expires, enabled, networks and public_key.\n" + expiresHelp,
-		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag), []cli.Flag{dryRunFlag, jsonFlag}), Action: deviceAdd,
+		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag),
+			[]cli.Flag{dryRunFlag, jsonFlag}), Action: deviceAdd,
 	}
 }
 
@@ -121,7 +129,9 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		e, err := api.AddDevice.Call(c.Context, s, "", d)
 		added := err == nil
 		if added && c.Bool("json") {
-			err = printJSON(c.App.Writer, []addedDevice{{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)}})
+			err = printJSON(c.App.Writer, []addedDevice{
+				{Name: d.Name, ID: public, Addresses: e.Device.Addresses, Config: wgquick.Text(e, file)},
+			})
 		} else if added {
 			warnOfAddress(c, s, e.Endpoint)
 			if e.Device.Login.Locked() {
@@ -142,9 +152,11 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context), time.Second)
 		defer cancel()
 		if api.RemoveDevice.Do(ctx, s, public, nil) == nil {
-			return fault.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w", err)
+			return fault.Hintf(d.Name+" was removed again, since nobody has its private key; repeat the command", "%w",
+				err)
 		} else if added {
-			return fault.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` generates a new one", d.Name), "%w", err)
+			return fault.Hintf(fmt.Sprintf("nobody has its private key; `gatemesh device rekey %s` generates a new one",
+				d.Name), "%w", err)
 		}
 		return err
 	})
@@ -224,8 +236,8 @@ func openInput(c *cli.Context, path string) (r io.ReadCloser, name string, err e
 	return r, path, err
 }
 
-// readNames reads a list of names in UTF-8, or in UTF-16 as PowerShell writes it. It rejects lines that could contain a key,
-// because later errors quote names.
+// readNames reads a list of names in UTF-8, or in UTF-16 as PowerShell writes it. It rejects lines that could contain a
+// key, because later errors quote names.
 func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	const hint = "write one name on each line: letters, digits, '-', '_' and '.'"
 	limited := &io.LimitedReader{R: r, N: maxNamesFile + 1}
@@ -252,23 +264,24 @@ func readNames(r io.Reader, path string) (all []api.BatchDevice, err error) {
 	return all, nil
 }
 
-// batchDir is the directory for the configuration files of a batch. The files hold the only copies of the private keys. They are
-// therefore written to disk before any device is added, and a file is deleted only if it is certain that its device does not
-// exist.
+// batchDir is the directory for the configuration files of a batch. The files hold the only copies of the private keys.
+// They are therefore written to disk before any device is added, and a file is deleted only if it is certain that its
+// device does not exist.
 type batchDir string
 
 func (dir batchDir) file(d api.BatchDevice) string { return filepath.Join(string(dir), d.Name+".conf") }
 
-// journal returns the path of the journal file, which records the batch until the gateway has responded. The journal is written
-// after the configuration files. It contains the preshared keys, and has the same file mode as the configuration files.
+// journal returns the path of the journal file, which records the batch until the gateway has responded. The journal is
+// written after the configuration files. It contains the preshared keys, and has the same file mode as the
+// configuration files.
 func (dir batchDir) journal() string { return filepath.Join(string(dir), "gatemesh-unfinished.json") }
 
 func (dir batchDir) resumeHint() string {
 	return fmt.Sprintf("`gatemesh device add --resume --out %s` adds the devices that are missing; keep the files there", dir)
 }
 
-// write durably creates a plan's configuration files and its journal, all or nothing. The keys argument holds one private key
-// for each device, in the order of the plan.
+// write durably creates a plan's configuration files and its journal, all or nothing. The keys argument holds one
+// private key for each device, in the order of the plan.
 func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgquick.File) error {
 	journal, err := json.Marshal(plan.Batch)
 	if err != nil {
@@ -276,12 +289,16 @@ func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgqui
 	}
 	var files []atomicfile.File
 	for i, d := range plan.Batch.Devices {
-		files = append(files, atomicfile.File{Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.FileContents(i), keys[i]))})
+		files = append(files, atomicfile.File{
+			Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.FileContents(i), keys[i])),
+		})
 	}
 	if err := atomicfile.CreateAll(ctx, string(dir), files); err != nil {
 		return err
 	}
-	err = atomicfile.CreateAll(ctx, string(dir), []atomicfile.File{{Name: filepath.Base(dir.journal()), Content: journal}})
+	err = atomicfile.CreateAll(ctx, string(dir), []atomicfile.File{
+		{Name: filepath.Base(dir.journal()), Content: journal},
+	})
 	if err != nil {
 		dir.remove(plan.Batch.Devices)
 	}
@@ -353,19 +370,22 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	text, err := os.ReadFile(dir.journal())
 	if errors.Is(err, fs.ErrNotExist) {
-		return fault.Hintf("set --out to the directory of the interrupted command", "there is no interrupted run to resume in %s", dir)
+		return fault.Hintf("set --out to the directory of the interrupted command",
+			"there is no interrupted run to resume in %s", dir)
 	}
 	var b api.DeviceBatch
 	if err == nil {
 		err = json.Unmarshal(text, &b)
 	}
 	if err != nil {
-		return fault.Hintf("delete it, and compare the files with `gatemesh device list`", "read %s: %w", dir.journal(), err)
+		return fault.Hintf("delete it, and compare the files with `gatemesh device list`",
+			"read %s: %w", dir.journal(), err)
 	}
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
 		if f, err := wgquick.Parse(string(text)); err != nil || (!f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey)) {
-			return fault.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run", "%q is missing or has another key", dir.file(d))
+			return fault.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run",
+				"%q is missing or has another key", dir.file(d))
 		}
 	}
 	return ask(c, func(s *rpc.Client) error { return finishBatch(c, s, b, dir, api.FileContents{}) })
@@ -378,7 +398,8 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 	} else if err != nil {
 		return fault.Hintf(dir.resumeHint(), "%w", err)
 	}
-	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent --resume may have removed it
+	// a concurrent --resume may have removed it
+	if err := os.Remove(dir.journal()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	warnOfAddress(c, s, common.Endpoint)
@@ -402,8 +423,8 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 	return err
 }
 
-// abandonBatch cleans up after the gateway has refused a batch. It removes the files of the devices that were not added, and
-// returns the refusal error with a hint on how to proceed.
+// abandonBatch cleans up after the gateway has refused a batch. It removes the files of the devices that were not
+// added, and returns the refusal error with a hint on how to proceed.
 func abandonBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir, refusal error) error {
 	all, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
 	if err != nil {
@@ -416,7 +437,8 @@ func abandonBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir
 	missing := slices.DeleteFunc(slices.Clone(b.Devices), func(d api.BatchDevice) bool { return exists[d.PublicKey] })
 	hint := fmt.Sprintf("%d of %d devices were added, and only they have files in %s; add the others again",
 		len(b.Devices)-len(missing), len(b.Devices), dir)
-	if c.Bool("resume") { // keep the files: an earlier run may have added these devices at a gateway that has not synced
+	// keep the files: an earlier run may have added these devices at a gateway that has not synced
+	if c.Bool("resume") {
 		aside, err := dir.setAside(missing)
 		if err != nil {
 			return errors.Join(refusal, err)

@@ -32,34 +32,61 @@ const (
 )
 
 var publicKeyFlag = &cli.StringFlag{
-	Name: "public-key", Usage: "`KEY` public key of a device that keeps its private key; by default a key pair is generated",
+	Name:  "public-key",
+	Usage: "`KEY` public key of a device that keeps its private key; by default a key pair is generated",
 }
 
-var noPresharedFlag = &cli.BoolFlag{Name: "no-preshared-key", Usage: "generate no preshared key, for a client that does not support one"}
+var noPresharedFlag = &cli.BoolFlag{
+	Name: "no-preshared-key", Usage: "generate no preshared key, for a client that does not support one",
+}
 
 // fileFlags returns the given flags, followed by the flags shared by all commands that print a device's configuration.
 func fileFlags(own ...cli.Flag) []cli.Flag {
 	return append(own,
-		&cli.StringFlag{Name: "for", Usage: "`KIND` kind of client, which decides the form of the file: " + strings.Join(clientkind.Names(), ", ")},
-		&cli.StringFlag{Name: "endpoint", Usage: "`HOST:PORT` address to connect to, such as a virtual address; default: a gateway's public address"},
-		&cli.StringFlag{Name: "allowed-ips", Usage: "`PREFIXES` destinations routed through the tunnel; cluster: the pool and all networks; default: the setting device-allowed-ips"},
-		&cli.StringFlag{Name: "dns", Usage: "`LIST` resolvers and search domains, or none; default: the setting device-dns"},
-		&cli.IntFlag{Name: "mtu", Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a path with a small MTU; default: the setting device-mtu"},
+		&cli.StringFlag{
+			Name: "for",
+			Usage: "`KIND` kind of client, which decides the form of the file: " +
+				strings.Join(clientkind.Names(), ", "),
+		},
+		&cli.StringFlag{
+			Name:  "endpoint",
+			Usage: "`HOST:PORT` address to connect to, such as a virtual address; default: a gateway's public address",
+		},
+		&cli.StringFlag{
+			Name:  "allowed-ips",
+			Usage: "`PREFIXES` destinations routed through the tunnel; cluster: the pool and all networks; default: the setting device-allowed-ips",
+		},
+		&cli.StringFlag{
+			Name: "dns", Usage: "`LIST` resolvers and search domains, or none; default: the setting device-dns",
+		},
+		&cli.IntFlag{
+			Name:  "mtu",
+			Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a path with a small MTU; default: the setting device-mtu",
+		},
 		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
-		&cli.BoolFlag{Name: "no-backup-gateways", Usage: "write one peer only, as some routers and Windows' kill switch need"},
+		&cli.BoolFlag{
+			Name: "no-backup-gateways", Usage: "write one peer only, as some routers and Windows' kill switch need",
+		},
 		&cli.BoolFlag{Name: "qr", Usage: "print the configuration as a QR code, for a phone"},
 	)
 }
 
 func deviceFileCommand() *cli.Command {
 	return selecting(cli.Command{
-		Name: "file", Usage: "renew the configurations of devices after gateways, networks or the kind of client have changed",
+		Name:  "file",
+		Usage: "renew the configurations of devices after gateways, networks or the kind of client have changed",
 		Description: "The device keeps its key and stays connected. Options that you omit keep their last values.\n" +
 			"No gateway has the private key: --update and --from take it from the old file, along with any lines that you added.\n" +
 			"If you do not have the old file, `gatemesh device rekey` generates a complete new one.",
 		Flags: append(fileFlags(
-			&cli.StringFlag{Name: "update", Usage: "`FILE` the device's configuration file, to rewrite in place; for several devices, the directory with NAME.conf"},
-			&cli.StringFlag{Name: "from", Usage: "`FILE` the device's configuration file, to read without changing it; - is standard input"},
+			&cli.StringFlag{
+				Name:  "update",
+				Usage: "`FILE` the device's configuration file, to rewrite in place; for several devices, the directory with NAME.conf",
+			},
+			&cli.StringFlag{
+				Name:  "from",
+				Usage: "`FILE` the device's configuration file, to read without changing it; - is standard input",
+			},
 		), dryRunFlag),
 	}, deviceFile)
 }
@@ -116,7 +143,8 @@ func keyOfDevice(c *cli.Context) (file wgquick.File, public string, err error) {
 	return file, public, err
 }
 
-// newKey generates a key pair and returns a configuration that holds only the private key. That key is never sent to a gateway.
+// newKey generates a key pair and returns a configuration that holds only the private key. That key is never sent to a
+// gateway.
 func newKey() (file wgquick.File, public string, err error) {
 	k, err := ecdh.X25519().GenerateKey(rand.Reader)
 	if err != nil {
@@ -127,7 +155,8 @@ func newKey() (file wgquick.File, public string, err error) {
 }
 
 func warnOfFileName(c *cli.Context, name string) {
-	fmt.Fprintf(c.App.ErrWriter, "wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
+	fmt.Fprintf(c.App.ErrWriter,
+		"wg-quick refuses a file called %s.conf: at most %d characters may precede .conf\nhint: call it %s.conf\n",
 		name, maxInterfaceName, strings.TrimRight(name[:maxInterfaceName], "-_."))
 }
 
@@ -147,7 +176,8 @@ func printFile(c *cli.Context, name, text string) error {
 	case c.Bool("qr") && len(compact) <= maxQR:
 		return printQR(c.App.Writer, c.App.ErrWriter, compact)
 	case c.Bool("qr"): // too long for a QR code; print it anyway, as it may be the only copy of the private key
-		fmt.Fprintf(c.App.ErrWriter, "warning: a QR code holds %d bytes, and this file has %d; here it is as text\n", maxQR, len(compact))
+		fmt.Fprintf(c.App.ErrWriter, "warning: a QR code holds %d bytes, and this file has %d; here it is as text\n",
+			maxQR, len(compact))
 	case len(name) > maxInterfaceName:
 		warnOfFileName(c, name)
 	}
@@ -155,10 +185,13 @@ func printFile(c *cli.Context, name, text string) error {
 	return err
 }
 
-// printQR prints text as a QR code, with the least error correction and a narrow margin: backup gateways make the code large.
+// printQR prints text as a QR code, with the least error correction and a narrow margin: backup gateways make the code
+// large.
 func printQR(out, warn io.Writer, text string) error {
 	var code strings.Builder
-	qrterminal.GenerateWithConfig(text, qrterminal.Config{Level: qrterminal.L, Writer: &code, HalfBlocks: true, QuietZone: 2})
+	qrterminal.GenerateWithConfig(text, qrterminal.Config{
+		Level: qrterminal.L, Writer: &code, HalfBlocks: true, QuietZone: 2,
+	})
 	_, err := io.WriteString(out, code.String())
 	first, _, _ := strings.Cut(code.String(), "\n")
 	if need, has := len([]rune(first)), terminalWidth(out); has > 0 && has < need {
@@ -201,7 +234,8 @@ func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 			fmt.Fprint(c.App.ErrWriter, "This file lacks the private key, which no gateway has.\n"+
 				"hint: copy the PrivateKey line from the old file, or give that file with --update\n")
 		case was != "" && was != e.Endpoint && options.Endpoint == nil:
-			fmt.Fprintf(c.App.ErrWriter, "The endpoint is now %s.\nhint: --endpoint %q restores the previous endpoint\n", e.Endpoint, was)
+			fmt.Fprintf(c.App.ErrWriter,
+				"The endpoint is now %s.\nhint: --endpoint %q restores the previous endpoint\n", e.Endpoint, was)
 		}
 		warnOfDroppedRoutes(c, old, e)
 		defer printNotes(c, e.Notes) // last, or a QR code would push the notes off the screen
@@ -273,8 +307,8 @@ func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions
 	return old, o
 }
 
-// checkFileIsOf verifies that an old configuration belongs to the device named by ref. It compares the private key or, if the
-// configuration has no private key, the address.
+// checkFileIsOf verifies that an old configuration belongs to the device named by ref. It compares the private key or,
+// if the configuration has no private key, the address.
 func checkFileIsOf(c *cli.Context, s *rpc.Client, ref string, old wgquick.File) error {
 	if old.Peer == nil {
 		return nil

@@ -14,9 +14,11 @@ import (
 	"gatemesh/node/api/wgquick"
 )
 
-// checkFiles resolves a selection, and has the gateway check that each device can get a new configuration file. It returns the
-// devices and the paths of their files in dir.
-func checkFiles(c *cli.Context, s *rpc.Client, check api.FileCheck, dir string) (a api.Affected, paths []string, err error) {
+// checkFiles resolves a selection, and has the gateway check that each device can get a new configuration file. It
+// returns the devices and the paths of their files in dir.
+func checkFiles(
+	c *cli.Context, s *rpc.Client, check api.FileCheck, dir string,
+) (a api.Affected, paths []string, err error) {
 	if a, err = api.CheckFiles.Call(c.Context, s, "", check); err != nil {
 		return a, nil, err
 	}
@@ -31,12 +33,15 @@ func checkFiles(c *cli.Context, s *rpc.Client, check api.FileCheck, dir string) 
 	return a, paths, nil
 }
 
-// stoppedAt returns the error of a command that has failed at the device with index i, after it had changed the devices before it.
+// stoppedAt returns the error of a command that has failed at the device with index i, after it had changed the devices
+// before it.
 func stoppedAt(a api.Affected, i int, err error) error {
-	return fmt.Errorf("stopped at %s, after %d of %d devices in the order of their names: %w", a.Devices[i].Name, i, len(a.Devices), err)
+	return fmt.Errorf("stopped at %s, after %d of %d devices in the order of their names: %w",
+		a.Devices[i].Name, i, len(a.Devices), err)
 }
 
-// renewFiles rewrites NAME.conf in the directory of --update for each selected device. It reads and checks all files first.
+// renewFiles rewrites NAME.conf in the directory of --update for each selected device. It reads and checks all files
+// first.
 func renewFiles(c *cli.Context, sel api.DeviceSelection, options api.FileOptions) error {
 	dir := c.String("update")
 	if info, err := os.Stat(dir); err != nil || !info.IsDir() || c.IsSet("from") || c.Bool("qr") {
@@ -72,7 +77,8 @@ func renewFiles(c *cli.Context, sel api.DeviceSelection, options api.FileOptions
 	})
 }
 
-// rekeyDevices gives each selected device a new key, and writes its configuration to NAME.conf in the directory of --out.
+// rekeyDevices gives each selected device a new key, and writes its configuration to NAME.conf in the directory of
+// --out.
 func rekeyDevices(c *cli.Context, sel api.DeviceSelection, options api.FileOptions) error {
 	dir := c.String("out")
 	if dir == "" || c.IsSet("public-key") || c.Bool("qr") {
@@ -106,8 +112,8 @@ func rekeyDevices(c *cli.Context, sel api.DeviceSelection, options api.FileOptio
 
 var renewVerb, rekeyVerb = verb{"renew the files of", "Renewed the files of"}, verb{"rekey", "Rekeyed"}
 
-// rekeyInto gives a device a new key, and writes its configuration to a new file. It creates the file first, so that the device
-// keeps its key if the directory is not writable.
+// rekeyInto gives a device a new key, and writes its configuration to a new file. It creates the file first, so that
+// the device keeps its key if the directory is not writable.
 func rekeyInto(c *cli.Context, s *rpc.Client, d api.AffectedDevice, options api.FileOptions, path string) error {
 	file, public, err := newKey()
 	if err != nil {
@@ -116,13 +122,16 @@ func rekeyInto(c *cli.Context, s *rpc.Client, d api.AffectedDevice, options api.
 	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{{Name: filepath.Base(path)}}); err != nil {
 		return err
 	}
-	e, err := api.RekeyDevice.Call(c.Context, s, d.ID, api.NewKey{PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name)})
+	e, err := api.RekeyDevice.Call(c.Context, s, d.ID, api.NewKey{
+		PublicKey: public, File: options, NoPresharedKey: c.Bool(noPresharedFlag.Name),
+	})
 	if err == nil {
 		err = atomicfile.Write(path, []byte(wgquick.Text(e, file)))
 	}
 	if err != nil {
 		_ = os.Remove(path) // it is empty
-		return fault.Hintf("rekey "+d.Name+" again, because its key may have been replaced, and then the remaining devices", "%w", err)
+		return fault.Hintf("rekey "+d.Name+
+			" again, because its key may have been replaced, and then the remaining devices", "%w", err)
 	}
 	return nil
 }

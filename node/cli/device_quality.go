@@ -11,7 +11,8 @@ import (
 
 func devicePingCommand() *cli.Command {
 	return derive(api.PingDevice, cli.Command{
-		Name: "ping", Usage: "ping a device from its gateway, and find the largest packet that passes", ArgsUsage: "NAME",
+		Name: "ping", Usage: "ping a device from its gateway, and find the largest packet that passes",
+		ArgsUsage:   "NAME",
 		Description: "`gatemesh device show` has the loss and the round trip that the gateway knows without sending anything.",
 	}, nil, printPing)
 }
@@ -19,7 +20,8 @@ func devicePingCommand() *cli.Command {
 func printPing(o *output, p api.Ping) error {
 	text := fmt.Sprintf("%-10s %d of %d, sent by %s\n", "answered", len(p.RoundTrips), p.Sent, p.Gateway)
 	if all := p.RoundTrips; len(all) > 0 {
-		text += fmt.Sprintf("%-10s %s; from %s to %s\n", "round trip", roundTripText(all[len(all)/2]), roundTripText(all[0]), roundTripText(all[len(all)-1]))
+		text += fmt.Sprintf("%-10s %s; from %s to %s\n",
+			"round trip", roundTripText(all[len(all)/2]), roundTripText(all[0]), roundTripText(all[len(all)-1]))
 		text += fmt.Sprintf("%-10s %d bytes; the MTU is %d\n", "largest", p.Largest, p.MTU)
 	}
 	if p.Finding != "" {
@@ -48,7 +50,8 @@ func qualityRows(row func(name, text string), name string, q api.Quality) {
 	if q.Packets == 0 {
 		row("loss", "unknown: the device has just moved, or has sent too little in the last minute")
 	} else {
-		row("loss", fmt.Sprintf("%s of the upload: %d of %d packets in the last 30 to 60 s", lossText(q.Line), q.Lost, q.Packets))
+		row("loss", fmt.Sprintf("%s of the upload: %d of %d packets in the last 30 to 60 s",
+			lossText(q.Line), q.Lost, q.Packets))
 	}
 	if q.IsLossy() {
 		row("", fmt.Sprintf("hint: `gatemesh history device/%s` shows since when, and `gatemesh device ping %[1]s` tests both directions", name))

@@ -23,16 +23,20 @@ var exceptFlag = &cli.StringSliceFlag{Name: "except", Usage: "`NAME` leave out t
 
 // filterFlags set the fields of an [api.DeviceQuery]; see readFilter.
 var filterFlags = []cli.Flag{
-	&cli.StringFlag{Name: "state", Usage: "`STATE` only devices in this state: " + strings.Join(api.DeviceStates, ", ")},
+	&cli.StringFlag{
+		Name: "state", Usage: "`STATE` only devices in this state: " + strings.Join(api.DeviceStates, ", "),
+	},
 	&cli.StringFlag{Name: "gateway", Usage: "`NAME` only devices that this gateway serves"},
 	&cli.StringFlag{Name: "site", Usage: "`SITE` only devices that a gateway of this site serves"},
 	&cli.StringFlag{Name: "owned-by", Usage: "`USER` only devices of this person"},
 	&cli.StringFlag{Name: "seen", Usage: "`DURATION` only devices that were connected within this time, such as 12h"},
-	&cli.StringFlag{Name: "not-seen", Usage: "`DURATION` only devices that were not connected within this time, such as 30d"},
+	&cli.StringFlag{
+		Name: "not-seen", Usage: "`DURATION` only devices that were not connected within this time, such as 30d",
+	},
 }
 
-// readFilter reads filterFlags. It refuses an empty value, as from an unset shell variable, which would select more devices than
-// intended.
+// readFilter reads filterFlags. It refuses an empty value, as from an unset shell variable, which would select more
+// devices than intended.
 func readFilter(c *cli.Context) (api.DeviceQuery, error) {
 	for _, f := range filterFlags {
 		if name := f.Names()[0]; c.IsSet(name) && c.String(name) == "" {
@@ -59,7 +63,8 @@ func selecting(cmd cli.Command, action func(*cli.Context, api.DeviceSelection) e
 	return &cmd
 }
 
-// readSelection returns the devices that the arguments, --file and filterFlags select, less --except. One of the three must be given.
+// readSelection returns the devices that the arguments, --file and filterFlags select, less --except. One of the three
+// must be given.
 func readSelection(c *cli.Context) (sel api.DeviceSelection, err error) {
 	filter, err := readFilter(c)
 	if err != nil {
@@ -81,13 +86,15 @@ func readSelection(c *cli.Context) (sel api.DeviceSelection, err error) {
 
 // isSingle reports whether the command line names exactly one device, without a pattern, a filter or a list in a file.
 func isSingle(c *cli.Context, sel api.DeviceSelection) bool {
-	return len(sel.Devices) == 1 && c.NArg() == 1 && !api.IsPattern(sel.Devices[0]) && sel.Filter == nil && len(sel.Except) == 0
+	return len(sel.Devices) == 1 && c.NArg() == 1 && !api.IsPattern(sel.Devices[0]) && sel.Filter == nil &&
+		len(sel.Except) == 0
 }
 
 // verb is an action on devices, for messages.
 type verb struct{ present, past string }
 
-// printAffected prints how many devices a command has changed. After a dry run it lists the devices that would be changed.
+// printAffected prints how many devices a command has changed. After a dry run it lists the devices that would be
+// changed.
 func printAffected(c *cli.Context, v verb, a api.Affected) error {
 	if c.Bool("json") {
 		return printJSON(c.App.Writer, a)
@@ -104,7 +111,8 @@ func printAffected(c *cli.Context, v verb, a api.Affected) error {
 	}
 	if a.DryRun {
 		_, err := io.WriteString(c.App.Writer, strings.Join(append(names, ""), "\n"))
-		fmt.Fprintf(c.App.ErrWriter, "Would %s %s%s. This was a dry run.\n", v.present, count(len(names), "device"), unchanged)
+		fmt.Fprintf(c.App.ErrWriter, "Would %s %s%s. This was a dry run.\n",
+			v.present, count(len(names), "device"), unchanged)
 		return err
 	}
 	text := v.past + " " + count(len(names), "device")
@@ -118,7 +126,9 @@ func printAffected(c *cli.Context, v verb, a api.Affected) error {
 // changeCommand completes a command that makes a fixed change to the selected devices.
 func changeCommand(cmd cli.Command, v verb, change api.DetailChange) *cli.Command {
 	cmd.Flags = append(cmd.Flags, dryRunFlag, jsonFlag)
-	return selecting(cmd, func(c *cli.Context, sel api.DeviceSelection) error { return changeDevices(c, v, sel, change) })
+	return selecting(cmd, func(c *cli.Context, sel api.DeviceSelection) error {
+		return changeDevices(c, v, sel, change)
+	})
 }
 
 func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.DetailChange) error {
@@ -151,7 +161,8 @@ func warnOfExpiry(c *cli.Context, a api.Affected) {
 	}
 	switch n := len(names); {
 	case n == 1:
-		fmt.Fprintf(c.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n", names[0], renewalHint(names[0]))
+		fmt.Fprintf(c.App.ErrWriter, "warning: %s has expired, and is still refused\n%s\n",
+			names[0], renewalHint(names[0]))
 	case n > 1:
 		fmt.Fprintf(c.App.ErrWriter, "warning: %d devices have expired, and are still refused: %s\n"+
 			"hint: renew them with `gatemesh device set NAME --expires 90d`\n", n, api.NameFew(names))
@@ -163,7 +174,8 @@ func deviceRename(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	return changeDevices(c, verb{"rename", "Renamed"}, api.DeviceSelection{Devices: args[:1]}, api.DetailChange{Name: &args[1]})
+	return changeDevices(c, verb{"rename", "Renamed"}, api.DeviceSelection{Devices: args[:1]},
+		api.DetailChange{Name: &args[1]})
 }
 
 // confirmAffected asks whether to proceed with the devices, unless --yes is set. The consequence is a sentence.
@@ -175,14 +187,17 @@ func confirmAffected(c *cli.Context, action string, a api.Affected, consequence 
 	for _, d := range a.Devices {
 		names = append(names, d.Name)
 	}
-	return confirm(c, fmt.Sprintf("%s %s %s (%s)?", consequence, action, count(len(names), "device"), api.NameFew(names)), "--yes")
+	return confirm(c,
+		fmt.Sprintf("%s %s %s (%s)?", consequence, action, count(len(names), "device"), api.NameFew(names)), "--yes")
 }
 
 func deviceRemove(c *cli.Context, sel api.DeviceSelection) error {
 	r := api.DeviceRemoval{DeviceSelection: sel, DryRun: c.Bool("dry-run"), Force: c.Bool("force")}
 	return ask(c, func(s *rpc.Client) error {
 		if !r.DryRun && !isSingle(c, sel) && !c.Bool(yesFlag.Name) {
-			a, err := api.RemoveDevices.Call(c.Context, s, "", api.DeviceRemoval{DeviceSelection: sel, DryRun: true, Force: r.Force})
+			a, err := api.RemoveDevices.Call(c.Context, s, "", api.DeviceRemoval{
+				DeviceSelection: sel, DryRun: true, Force: r.Force,
+			})
 			if err != nil {
 				return err
 			}
@@ -230,11 +245,13 @@ func listRemoved(c *cli.Context, since time.Time) error {
 		return usagef("--list takes no names; --dry-run lists the devices that names and patterns select")
 	}
 	now := time.Now()
-	printTable := asTable("No removed devices.", table.Row{"name", "address", "tags", "state", "removed", "by", "id"}, func(d api.RemovedDevice) table.Row {
-		return table.Row{
-			d.Name, dash(firstOf(d.Addresses)), dash(strings.Join(d.Tags, ",")), removedState(d, now), ago(&d.Removed, now), dash(d.RemovedBy), d.ID,
-		}
-	})
+	printTable := asTable("No removed devices.",
+		table.Row{"name", "address", "tags", "state", "removed", "by", "id"}, func(d api.RemovedDevice) table.Row {
+			return table.Row{
+				d.Name, dash(firstOf(d.Addresses)), dash(strings.Join(d.Tags, ",")), removedState(d, now),
+				ago(&d.Removed, now), dash(d.RemovedBy), d.ID,
+			}
+		})
 	return callAndPrint(c, api.ListRemovedDevices, "", nil, func(o *output, all []api.RemovedDevice) error {
 		all = slices.DeleteFunc(all, func(d api.RemovedDevice) bool { return d.Removed.Before(since) })
 		o.asJSON(all)
@@ -280,12 +297,16 @@ func deviceExportCommand() *cli.Command {
 	cmd := selecting(cli.Command{
 		Name: "export", Usage: "print devices as CSV, for a spreadsheet or for `device add --csv`",
 		Description: "Without NAME and flags, all devices are exported. The output has no secrets.",
-		Flags:       []cli.Flag{&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file instead of standard output"}},
+		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file instead of standard output"},
+		},
 	}, deviceExport)
 	exportSome := cmd.Action
 	cmd.ArgsUsage, cmd.Action = "[NAME...]", func(c *cli.Context) error {
 		if filter, err := readFilter(c); err == nil && c.NArg() == 0 && !c.IsSet("file") {
-			return deviceExport(c, api.DeviceSelection{Devices: []string{"*"}, Filter: &filter, Except: c.StringSlice(exceptFlag.Name)})
+			return deviceExport(c, api.DeviceSelection{
+				Devices: []string{"*"}, Filter: &filter, Except: c.StringSlice(exceptFlag.Name),
+			})
 		}
 		return exportSome(c)
 	}

@@ -41,13 +41,25 @@ func deviceColumns(now time.Time) []deviceColumn {
 		{name: "seen", sort: "last_seen", cell: func(d *api.Device) string { return ago(d.LastSeen, now) }},
 		{name: "rate", sort: "rate", cell: rateCell},
 		{name: "tags", optional: true, cell: func(d *api.Device) string { return strings.Join(d.Tags, ",") }},
-		{name: "networks", optional: true, cell: func(d *api.Device) string { return snip(api.JoinNetworks(d.Networks)) }},
+		{
+			name: "networks", optional: true,
+			cell: func(d *api.Device) string { return snip(api.JoinNetworks(d.Networks)) },
+		},
 		{name: "expires", sort: "expires", optional: true, cell: expiryCell},
 		{name: "note", optional: true, cell: func(d *api.Device) string { return snip(valueOf(d.Note)) }},
 		{name: "endpoint", cell: func(d *api.Device) string { return d.Endpoint }},
-		{name: "loss", sort: "loss", wide: true, cell: func(d *api.Device) string { return lossText(valueOf(d.Quality).Line) }},
-		{name: "rtt", sort: "round_trip", wide: true, cell: func(d *api.Device) string { return roundTripText(valueOf(d.Quality).Line.RoundTrip) }},
-		{name: "received", sort: "traffic", wide: true, cell: func(d *api.Device) string { return bytesText(d.RxBytes) }},
+		{
+			name: "loss", sort: "loss", wide: true,
+			cell: func(d *api.Device) string { return lossText(valueOf(d.Quality).Line) },
+		},
+		{
+			name: "rtt", sort: "round_trip", wide: true,
+			cell: func(d *api.Device) string { return roundTripText(valueOf(d.Quality).Line.RoundTrip) },
+		},
+		{
+			name: "received", sort: "traffic", wide: true,
+			cell: func(d *api.Device) string { return bytesText(d.RxBytes) },
+		},
 		{name: "sent", sort: "traffic", wide: true, cell: func(d *api.Device) string { return bytesText(d.TxBytes) }},
 		{name: "id", wide: true, cell: func(d *api.Device) string { return d.ID }},
 	}

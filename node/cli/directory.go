@@ -23,15 +23,22 @@ func directoryCommand() *cli.Command {
 	return &cli.Command{
 		Name: "directory", Usage: "let people log in by LDAP, Active Directory or OpenID Connect",
 		Subcommands: []*cli.Command{
-			derive(api.ShowDirectory, cli.Command{Name: "show", Usage: "show the settings, without secrets"}, nil, printDirectory),
+			derive(api.ShowDirectory, cli.Command{Name: "show", Usage: "show the settings, without secrets"}, nil,
+				printDirectory),
 			{
-				Name: "ldap", Usage: "set the LDAP server or Active Directory controller", Description: changes, Action: directoryLDAP,
+				Name: "ldap", Usage: "set the LDAP server or Active Directory controller", Description: changes,
+				Action: directoryLDAP,
 				Flags: directoryFlags("DN",
-					&cli.StringFlag{Name: "url", Usage: "`URL` ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS"},
+					&cli.StringFlag{
+						Name: "url", Usage: "`URL` ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS",
+					},
 					&cli.StringFlag{Name: "bind-dn", Usage: "`DN` service account that gateways use to search"},
 					bindPassword.newFlag("password of that account"),
 					&cli.StringFlag{Name: "base-dn", Usage: "`DN` base of the search for people"},
-					&cli.StringFlag{Name: "filter", Usage: "`FILTER` LDAP filter that finds a person by {name}", DefaultText: "by account name"},
+					&cli.StringFlag{
+						Name: "filter", Usage: "`FILTER` LDAP filter that finds a person by {name}",
+						DefaultText: "by account name",
+					},
 				),
 			},
 			{
@@ -40,8 +47,14 @@ func directoryCommand() *cli.Command {
 					&cli.StringFlag{Name: "issuer", Usage: "`URL` the provider's issuer URL, exactly as it reports it"},
 					&cli.StringFlag{Name: "client-id", Usage: "`ID` client ID of gatemesh at the provider"},
 					clientSecret.newFlag("client secret"),
-					&cli.StringFlag{Name: "name", Usage: "`TEXT` name of the provider on the login page", DefaultText: defaultProviderName},
-					&cli.StringFlag{Name: "groups-claim", Usage: "`CLAIM` claim that lists a person's groups", DefaultText: "groups"},
+					&cli.StringFlag{
+						Name: "name", Usage: "`TEXT` name of the provider on the login page",
+						DefaultText: defaultProviderName,
+					},
+					&cli.StringFlag{
+						Name: "groups-claim", Usage: "`CLAIM` claim that lists a person's groups",
+						DefaultText: "groups",
+					},
 					&cli.StringSliceFlag{
 						Name: "scope", Usage: "`NAMES` all scopes to request besides openid, separated by commas",
 						DefaultText: "profile,email,groups,offline_access, if the provider supports them",
@@ -49,11 +62,13 @@ func directoryCommand() *cli.Command {
 				),
 			},
 			{
-				Name: "test", Usage: "test the settings from this gateway", ArgsUsage: "[NAME]", Flags: []cli.Flag{jsonFlag}, Action: directoryTest,
+				Name: "test", Usage: "test the settings from this gateway", ArgsUsage: "[NAME]",
+				Flags: []cli.Flag{jsonFlag}, Action: directoryTest,
 				Description: "With NAME it shows which role that person gets from the LDAP server. The exit status is 1 if a check fails.",
 			},
 			{
-				Name: "remove", Aliases: removeAliases, Usage: "remove a directory, and log out everybody who logged in through it", ArgsUsage: "ldap|oidc",
+				Name: "remove", Aliases: removeAliases,
+				Usage: "remove a directory, and log out everybody who logged in through it", ArgsUsage: "ldap|oidc",
 				Flags: []cli.Flag{yesFlag}, Action: withArg(directoryRemove),
 			},
 		},
@@ -62,16 +77,18 @@ func directoryCommand() *cli.Command {
 
 const defaultProviderName = "OpenID Connect"
 
-// directoryFlags returns the given flags, followed by the flags that LDAP and OIDC share. The group argument is the placeholder
-// for a group in the help text.
+// directoryFlags returns the given flags, followed by the flags that LDAP and OIDC share. The group argument is the
+// placeholder for a group in the help text.
 func directoryFlags(group string, own ...cli.Flag) []cli.Flag {
 	return append(own,
 		&cli.StringFlag{
-			Name: "ca", Usage: "`PATH` PEM file of the CA that signed the server's certificate", DefaultText: "the system's CAs",
+			Name: "ca", Usage: "`PATH` PEM file of the CA that signed the server's certificate",
+			DefaultText: "the system's CAs",
 		},
 		&cli.GenericFlag{
 			Name: "group", Value: &groupRoles{},
-			Usage: "`ROLE:" + group + "` gives a group a role (" + strings.Join(api.Roles, ", ") + "); * is everybody; repeat the flag for each group",
+			Usage: "`ROLE:" + group + "` gives a group a role (" + strings.Join(api.Roles, ", ") +
+				"); * is everybody; repeat the flag for each group",
 		},
 		&cli.BoolFlag{Name: "force", Usage: "store the settings without a test"},
 	)
@@ -131,7 +148,9 @@ func directoryOIDC(c *cli.Context) error {
 		was := *cmp.Or(d.OIDC, &api.OIDC{Name: defaultProviderName})
 		o := was
 		err = applyDirectoryFlags(c, &o.CA, &o.Groups,
-			map[string]*string{"issuer": &o.Issuer, "client-id": &o.ClientID, "name": &o.Name, "groups-claim": &o.GroupsClaim})
+			map[string]*string{
+				"issuer": &o.Issuer, "client-id": &o.ClientID, "name": &o.Name, "groups-claim": &o.GroupsClaim,
+			})
 		if c.IsSet("scope") {
 			o.Scopes = commaFields(strings.Join(c.StringSlice("scope"), ","))
 		}
@@ -146,8 +165,8 @@ func directoryOIDC(c *cli.Context) error {
 	})
 }
 
-// changeDirectory applies the change function to the directory settings and stores them. The function returns the part that it
-// has changed. Unless --force is set, that part is tested first, and nothing is stored if the test fails.
+// changeDirectory applies the change function to the directory settings and stores them. The function returns the part
+// that it has changed. Unless --force is set, that part is tested first, and nothing is stored if the test fails.
 func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory, error)) error {
 	if err := noArgs(c); err != nil {
 		return err
@@ -159,7 +178,8 @@ func changeDirectory(c *cli.Context, change func(*api.Directory) (api.Directory,
 		}
 		changed, err := change(&d)
 		if err == nil && !c.Bool("force") {
-			err = tryDirectory(c, s, api.DirectoryTest{Directory: changed}, "nothing was stored; follow the hints above, or use --force")
+			err = tryDirectory(c, s, api.DirectoryTest{Directory: changed},
+				"nothing was stored; follow the hints above, or use --force")
 		}
 		if err == nil {
 			_, err = api.SetDirectory.Call(c.Context, s, "", d)
@@ -186,7 +206,8 @@ func directoryTest(c *cli.Context) error {
 		if err != nil {
 			return err
 		}
-		return tryDirectory(c, s, api.DirectoryTest{Directory: d, Person: c.Args().First()}, "follow the hints above and run it again")
+		return tryDirectory(c, s, api.DirectoryTest{Directory: d, Person: c.Args().First()},
+			"follow the hints above and run it again")
 	})
 }
 

@@ -21,8 +21,8 @@ import (
 // backupAge is the age up to which a backup is recent. It leaves room for a daily timer that is late.
 const backupAge = 48 * time.Hour
 
-// doctorProduction prints the problems that doctor finds, followed by the checklist for production. It returns an error unless all
-// lines are ok.
+// doctorProduction prints the problems that doctor finds, followed by the checklist for production. It returns an error
+// unless all lines are ok.
 func doctorProduction(c *cli.Context, s *rpc.Client) error {
 	checks, err := api.Doctor.Call(c.Context, s, "", nil)
 	if err != nil {
@@ -49,13 +49,14 @@ func doctorProduction(c *cli.Context, s *rpc.Client) error {
 		fmt.Fprintln(c.App.ErrWriter, "note: check yourself that the gateway starts at boot; doctor sees that only as root on the gateway's host, under systemd")
 	}
 	if open := len(slices.DeleteFunc(checks, passed)); open > 0 {
-		return fault.Hintf("follow the hints above and run it again", "not ready for production: %d %s not ok", open, api.ByNumber(open, "check is", "checks are"))
+		return fault.Hintf("follow the hints above and run it again", "not ready for production: %d %s not ok",
+			open, api.ByNumber(open, "check is", "checks are"))
 	}
 	return nil
 }
 
-// deployment is what the checklist for production judges. The items of the checklist are not in the table of problems, so that a
-// cluster on trial has no warnings and raises no alerts.
+// deployment is what the checklist for production judges. The items of the checklist are not in the table of problems,
+// so that a cluster on trial has no warnings and raises no alerts.
 type deployment struct {
 	now       time.Time
 	overview  api.Overview
@@ -126,7 +127,8 @@ func (d deployment) checkGateways() api.Check {
 	if n := d.overview.Status.Gateways; n > 1 {
 		return problem.Passed("gateways", "%d are running", n)
 	}
-	return unmet("gateways", "this is the only running gateway", "`gatemesh token create` prints the command that starts another")
+	return unmet("gateways", "this is the only running gateway",
+		"`gatemesh token create` prints the command that starts another")
 }
 
 func (d deployment) checkFailover() api.Check {
@@ -178,9 +180,11 @@ func (d deployment) checkProbes() api.Check {
 	}
 	switch {
 	case len(missing) > 0:
-		return unmet("probe", "no uplink probe is set for "+api.NameFew(missing), "name a host behind each gateway: `gatemesh gateway set NAME --probe ADDRESS`")
+		return unmet("probe", "no uplink probe is set for "+api.NameFew(missing),
+			"name a host behind each gateway: `gatemesh gateway set NAME --probe ADDRESS`")
 	case len(unanswered) > 0:
-		return unmet("probe", "the uplink probe has not succeeded at "+api.NameFew(unanswered), "wait 10 s, or run `gatemesh doctor` there")
+		return unmet("probe", "the uplink probe has not succeeded at "+api.NameFew(unanswered),
+			"wait 10 s, or run `gatemesh doctor` there")
 	}
 	return problem.Passed("probe", "the uplink probe of each running gateway is answered")
 }
@@ -189,7 +193,8 @@ func (d deployment) checkAlerts() api.Check {
 	var names []string
 	for _, r := range d.receivers {
 		if r.Problem != "" {
-			return unmet("alerts", "delivery to "+r.Name+" fails: "+r.Problem, "correct the receiver, and run `gatemesh alert test`")
+			return unmet("alerts", "delivery to "+r.Name+" fails: "+r.Problem,
+				"correct the receiver, and run `gatemesh alert test`")
 		}
 		names = append(names, r.Name)
 	}
@@ -214,11 +219,13 @@ func (d deployment) checkRules() api.Check {
 	return problem.Passed("rules", "what no rule allows is denied")
 }
 
-// checkSecondFactor cannot judge the administrators from a directory, because their role is known only when they log in.
+// checkSecondFactor cannot judge the administrators from a directory, because their role is known only when they log
+// in.
 func (d deployment) checkSecondFactor() api.Check {
 	if !slices.Contains(listEntries(d.settings["totp-roles"]), api.RoleAdmin) {
 		roles := strings.Join(append(listEntries(d.settings["totp-roles"]), api.RoleAdmin), ",")
-		return unmet("second-factor", "administrators can log in without a one-time code", "run `gatemesh cluster set totp-roles "+roles+"`")
+		return unmet("second-factor", "administrators can log in without a one-time code",
+			"run `gatemesh cluster set totp-roles "+roles+"`")
 	}
 	var missing []string
 	for _, u := range d.users {
@@ -231,7 +238,8 @@ func (d deployment) checkSecondFactor() api.Check {
 			"they must log in to the web page once; or run `gatemesh user disable NAME`")
 	}
 	if !slices.ContainsFunc(d.users, func(u api.User) bool { return u.Role == api.RoleAdmin }) {
-		return problem.Passed("second-factor", "administrators need a one-time code; there is no local administrator yet")
+		return problem.Passed("second-factor",
+			"administrators need a one-time code; there is no local administrator yet")
 	}
 	return problem.Passed("second-factor", "administrators need a one-time code")
 }
@@ -269,5 +277,6 @@ func (d deployment) checkBackup() api.Check {
 		return unmet("backup", "backups are not recorded, because the audit log is off",
 			"run `gatemesh cluster set audit-level security`, then `gatemesh backup FILE`")
 	}
-	return unmet("backup", fmt.Sprintf("the audit log has no backup in the last %.0f hours", backupAge.Hours()), "run `gatemesh backup FILE` every day")
+	return unmet("backup", fmt.Sprintf("the audit log has no backup in the last %.0f hours", backupAge.Hours()),
+		"run `gatemesh backup FILE` every day")
 }

@@ -27,8 +27,14 @@ func drainCommand() *cli.Command {
 			"a restart of gatemesh with a TUN device, but not a reboot of its host: before a reboot, use --wait. New connections\n" +
 			"then leave at other gateways. So do UDP, GRE, ESP and other flows without an end, after half of the timeout.",
 		Flags: []cli.Flag{
-			&cli.BoolFlag{Name: "wait", Usage: "also send new connections to other gateways, and wait until the open connections have ended"},
-			&cli.StringFlag{Name: "timeout", Usage: "`DURATION` with --wait: give up after this time, with exit status 1", Value: "15m"},
+			&cli.BoolFlag{
+				Name:  "wait",
+				Usage: "also send new connections to other gateways, and wait until the open connections have ended",
+			},
+			&cli.StringFlag{
+				Name: "timeout", Usage: "`DURATION` with --wait: give up after this time, with exit status 1",
+				Value: "15m",
+			},
 		},
 	}, readDrain, printDrained)
 }
@@ -62,8 +68,10 @@ func printDrained(o *output, d api.Drained) error {
 	if o.Bool("undo") {
 		return o.printf("%s serves devices again\n", it)
 	}
-	err := o.printf("moved %d\nleft  %d\n%sopen  %s\n", d.Moved, d.Left, leftBehindText(d.LeftBehind), connectionsText(d.Connections))
-	o.notef("%s accepts no devices until a restart or `gatemesh drain --undo%s`.\n", strings.ToUpper(it[:1])+it[1:], arg)
+	err := o.printf("moved %d\nleft  %d\n%sopen  %s\n",
+		d.Moved, d.Left, leftBehindText(d.LeftBehind), connectionsText(d.Connections))
+	o.notef("%s accepts no devices until a restart or `gatemesh drain --undo%s`.\n",
+		strings.ToUpper(it[:1])+it[1:], arg)
 	switch {
 	case err != nil:
 		return err
@@ -75,7 +83,8 @@ func printDrained(o *output, d api.Drained) error {
 	if err != nil || d.Left == 0 {
 		return err
 	}
-	return fault.Hintf("these devices keep working while "+it+" runs; stopping that gateway may disconnect them", "%s left behind", count(d.Left, "device"))
+	return fault.Hintf("these devices keep working while "+it+" runs; stopping that gateway may disconnect them",
+		"%s left behind", count(d.Left, "device"))
 }
 
 // connectionsText returns a text such as "3 connections".
@@ -86,13 +95,14 @@ func connectionsText(c api.Connections) string {
 	return count(c.Open, "connection")
 }
 
-// waitForConnections polls until every gateway has answered that no connection leaves at the drained gateway. It needs that
-// answer twice in a row, because no gateway counts the connections of a device while the device moves.
+// waitForConnections polls until every gateway has answered that no connection leaves at the drained gateway. It needs
+// that answer twice in a row, because no gateway counts the connections of a device while the device moves.
 func waitForConnections(o *output, d api.Drained, it string) (err error) {
 	seconds, _ := parseSeconds(o.String("timeout")) // readDrain has checked it
 	began, timeout := time.Now(), time.Duration(seconds)*time.Second
 	if d.Connections.Open > 0 {
-		o.notef("New connections leave at other gateways. Flows other than TCP follow in %v.\n", time.Duration(graceOf(seconds))*time.Second)
+		o.notef("New connections leave at other gateways. Flows other than TCP follow in %v.\n",
+			time.Duration(graceOf(seconds))*time.Second)
 	}
 	for noted, wasNone := began.Add(-drainProgress), false; ; o.asJSON(d) {
 		none := d.Connections.Open == 0 && len(d.Connections.Unanswered) == 0
@@ -105,7 +115,8 @@ func waitForConnections(o *output, d api.Drained, it string) (err error) {
 				"after %s, %s still has %s", o.String("timeout"), it, connectionsText(d.Connections))
 		case time.Since(noted) >= drainProgress:
 			noted = time.Now()
-			o.notef("waiting for %s, at most %v more\n", connectionsText(d.Connections), (timeout - time.Since(began)).Round(time.Second))
+			o.notef("waiting for %s, at most %v more\n",
+				connectionsText(d.Connections), (timeout - time.Since(began)).Round(time.Second))
 		}
 		wasNone = none
 		if err = loop.Sleep(o.ctx(), drainPoll); err == nil {

@@ -23,7 +23,9 @@ func flowCommands() []*cli.Command {
 	flags := func(last cli.Flag) []cli.Flag {
 		return []cli.Flag{
 			&cli.StringFlag{Name: "at", Usage: "`TIME` flows that were open within a minute of this time"},
-			&cli.StringFlag{Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d"},
+			&cli.StringFlag{
+				Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d",
+			},
 			&cli.StringFlag{Name: "until", Usage: "`TIME` end, in the same formats"},
 			last,
 		}
@@ -40,7 +42,9 @@ func flowCommands() []*cli.Command {
 			Name: "flows", Usage: "search the flow log: who connected to what",
 			Description: "It asks all gateways, and lists the newest flow first. The log is off until `gatemesh cluster set flow-log on`.\n\n" +
 				"Example, for a line in a server's log: gatemesh history flows --from 192.168.1.2:40312 --at \"2026-03-03 14:07\"",
-			Flags: flags(&cli.IntFlag{Name: "last", Usage: fmt.Sprintf("`N` number of flows, up to %d", api.MaxFlows), Value: 100}),
+			Flags: flags(&cli.IntFlag{
+				Name: "last", Usage: fmt.Sprintf("`N` number of flows, up to %d", api.MaxFlows), Value: 100,
+			}),
 		}, readFlowQuery, printFlows),
 		fixedFormat(derive(api.ListFlows, cli.Command{
 			Name: "export-flows", Usage: "print all matching flows as JSON, one per line",
@@ -99,7 +103,9 @@ func printFlows(o *output, found api.Flows) error {
 			lasted, bytesText(f.From.Bytes), bytesText(f.To.Bytes), f.Gateway, dash(f.Rule),
 		}
 	}
-	err := printTable(o.stdout, table.Row{"start", "from", "person", "to", "translated", "duration", "sent", "received", "gateway", "rule"}, rows)
+	err := printTable(o.stdout, table.Row{
+		"start", "from", "person", "to", "translated", "duration", "sent", "received", "gateway", "rule",
+	}, rows)
 	if found.Next != "" {
 		o.notef("Older flows are left out; narrow the search, or use `gatemesh history export-flows`.\n")
 	}
@@ -143,7 +149,8 @@ func exportFlows(o *output, q api.FlowQuery, page api.Flows) error {
 	case err == nil && len(all.Missing) > 0:
 		return fault.Hintf("export again when `gatemesh status` shows all gateways", "%s", missingFlows(all.Missing))
 	case err == nil && all.Damaged:
-		return fault.Hintf("check the disk of the gateway that the warning names", "the export is incomplete, because part of the flow log cannot be read")
+		return fault.Hintf("check the disk of the gateway that the warning names",
+			"the export is incomplete, because part of the flow log cannot be read")
 	}
 	return err
 }

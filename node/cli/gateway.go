@@ -16,15 +16,19 @@ import (
 	"gatemesh/node/api/wgquick"
 )
 
-var verboseFlag = &cli.BoolFlag{Name: "verbose", Aliases: []string{"v"}, Usage: "show everything known about each gateway"}
+var verboseFlag = &cli.BoolFlag{
+	Name: "verbose", Aliases: []string{"v"}, Usage: "show everything known about each gateway",
+}
 
 func gatewayCommand() *cli.Command {
 	return &cli.Command{
 		Name: "gateway", Usage: "list, add, change and remove gateways",
 		Subcommands: []*cli.Command{
-			derive(api.ListGateways, cli.Command{Name: "list", Usage: "list gateways", Flags: []cli.Flag{verboseFlag}}, nil, printGateways),
+			derive(api.ListGateways, cli.Command{Name: "list", Usage: "list gateways", Flags: []cli.Flag{verboseFlag}},
+				nil, printGateways),
 			derive(api.ChangeGateway, cli.Command{
-				Name: "set", Usage: "change a gateway's name, public address, capacity, site, probe or NAT", ArgsUsage: "NAME",
+				Name: "set", Usage: "change a gateway's name, public address, capacity, site, probe or NAT",
+				ArgsUsage: "NAME",
 				Description: "Run this at any gateway. The change takes effect at once and survives restarts, until the changed gateway is\n" +
 					"started with another value for the same flag.\n\n" +
 					"A gateway whose probe fails moves its devices to gateways whose probes succeed, so give every gateway a probe.",
@@ -38,7 +42,8 @@ func gatewayCommand() *cli.Command {
 				Description: "Its devices move to the active gateways without losing packets. A standby gateway serves devices only when no active\n" +
 					"gateway has room.",
 			}, withRole(api.Standby), warnOfRole),
-			gatewayAddCommand(), gatewayResetCommand(), gatewayRemoveCommand(), evictCommand(), evictedCommand(), admitCommand(),
+			gatewayAddCommand(), gatewayResetCommand(), gatewayRemoveCommand(), evictCommand(), evictedCommand(),
+			admitCommand(),
 			adoptionCodeCommand(), gatewayConfigCommand(), policyCommand(), healthcheckCommand(), metricsCommand(),
 		},
 	}
@@ -65,7 +70,8 @@ func gatewayTable(w io.Writer, gateways []api.Gateway) error {
 	rows := make([]table.Row, 0, len(gateways))
 	for _, g := range gateways {
 		row := table.Row{
-			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role, dash(g.Public) + holdsText(g), dash(g.Mesh),
+			g.Name, state(g) + via(g), fmt.Sprintf("%d/%d", g.Sessions, g.Capacity), g.Role,
+			dash(g.Public) + holdsText(g), dash(g.Mesh),
 			g.OS + "/" + g.Arch, dash(g.Version), g.ID,
 		}
 		if sites {
@@ -94,9 +100,11 @@ func gatewayDetails(w io.Writer, gateways []api.Gateway) error {
 			"public       %s\nmesh         %s\nhost         %s\nsystem       %s, %s\nversion      %s (protocol %s, data format %d)\n"+
 			"admitted     %s\nstarted      %s\nround trip   %s\nclock        %s\ntrunk        %s\nprobe        %s\nno NAT       %s\n",
 			g.Name, g.ID, stateSince(g, now), g.Role, dash(g.Site), g.Sessions, g.Capacity, dash(g.Public)+holdsText(g),
-			dash(strings.Join(g.Addresses, ", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
+			dash(strings.Join(g.Addresses,
+				", ")), dash(g.Hostname), g.OS, g.Arch, dash(g.Version), protocol(g), g.Format,
 			admitted, ago(started(g), now), milliseconds(g.RoundTrip, ""),
-			milliseconds(g.ClockOffset, "ahead of this gateway's"), trunkText(g.Trunk), probeText(g), dash(wgquick.Join(g.NoNAT, false)))
+			milliseconds(g.ClockOffset, "ahead of this gateway's"), trunkText(g.Trunk), probeText(g),
+			dash(wgquick.Join(g.NoNAT, false)))
 		if err != nil {
 			return err
 		}
@@ -148,8 +156,8 @@ func protocol(g api.Gateway) string {
 	return fmt.Sprint(g.Protocol)
 }
 
-// milliseconds formats a duration, followed by the suffix in the parameter ahead. It returns "-" for nil. For a negative duration,
-// it omits the sign and replaces "ahead of" in the suffix with "behind".
+// milliseconds formats a duration, followed by the suffix in the parameter ahead. It returns "-" for nil. For a
+// negative duration, it omits the sign and replaces "ahead of" in the suffix with "behind".
 func milliseconds(ms *float64, ahead string) string {
 	if ms == nil {
 		return "-"
@@ -213,7 +221,8 @@ func parseVirtual(list string) (all []netip.Prefix, err error) {
 	for s := range strings.SplitSeq(list, ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(s))
 		if err != nil {
-			return nil, usagef("virtual address %.60q is not an address with a prefix length, such as 192.0.2.100/24", s)
+			return nil, usagef("virtual address %.60q is not an address with a prefix length, such as 192.0.2.100/24",
+				s)
 		}
 		all = append(all, p)
 	}
@@ -221,7 +230,8 @@ func parseVirtual(list string) (all []netip.Prefix, err error) {
 }
 
 func virtualText(v api.VirtualAddress) string {
-	return v.Address + " held by " + cmp.Or(v.Holder, "nobody") + "; next: " + cmp.Or(strings.Join(v.Next, ", "), "nobody")
+	return v.Address + " held by " + cmp.Or(v.Holder, "nobody") + "; next: " +
+		cmp.Or(strings.Join(v.Next, ", "), "nobody")
 }
 
 // holdsText lists the virtual addresses that g holds, as a suffix for its public address.
@@ -241,22 +251,30 @@ func policyCommand() *cli.Command {
 				Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites",
 			}, nil, toStdout(printPolicy))),
 			derive(api.SetPolicy, cli.Command{
-				Name: "set", Usage: "choose how new connections are distributed among the gateways", ArgsUsage: "POLICY",
+				Name: "set", Usage: "choose how new connections are distributed among the gateways",
+				ArgsUsage: "POLICY",
 				Description: "least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
 					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices move only if\n" +
 					"a gateway is far from its share. `gatemesh cluster set rebalance off` prevents that.",
 			}, nil, toStdout(printPolicy)),
 			{
-				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag", ArgsUsage: "GATEWAY|site:SITE",
+				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag",
+				ArgsUsage: "GATEWAY|site:SITE",
 				Description: "Connected devices move to the preferred gateway. While that gateway is down, draining or full, other gateways\n" +
 					"serve the devices. The devices return 30 s after the preferred gateway is back. If several tags of a device have a\n" +
 					"preference, the first in `gatemesh gateway policy show` applies.",
 				Flags: []cli.Flag{
-					tag, &cli.BoolFlag{Name: "force", Usage: "proceed even if the tag, the gateway or the site does not exist yet"}, jsonFlag,
+					tag,
+					&cli.BoolFlag{
+						Name: "force", Usage: "proceed even if the tag, the gateway or the site does not exist yet",
+					}, jsonFlag,
 				},
 				Action: withArg(policyPrefer),
 			},
-			{Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag", Flags: []cli.Flag{tag, jsonFlag}, Action: withoutArgs(policyRemove)},
+			{
+				Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag",
+				Flags: []cli.Flag{tag, jsonFlag}, Action: withoutArgs(policyRemove),
+			},
 		},
 	}
 }
@@ -279,8 +297,8 @@ func printPolicy(w io.Writer, p api.Policy) error {
 	return err
 }
 
-// preferenceText describes a device's gateway preference. If the preference is not met, the text says why. The gateway argument
-// is the device's current gateway, or "".
+// preferenceText describes a device's gateway preference. If the preference is not met, the text says why. The gateway
+// argument is the device's current gateway, or "".
 func preferenceText(p api.Preference, gateway string) string {
 	text := fmt.Sprintf("%s, because of its tag %s", p.Prefer, p.Tag)
 	if p.Tag == "" {

@@ -104,8 +104,8 @@ func shown(commands []*cli.Command) []*cli.Command {
 	return slices.DeleteFunc(slices.Clone(commands), func(c *cli.Command) bool { return c.Hidden })
 }
 
-// flagRow returns the two help columns of a flag: its name with the value placeholder, and its description. The placeholder is
-// in backquotes at the start of the flag's Usage.
+// flagRow returns the two help columns of a flag: its name with the value placeholder, and its description. The
+// placeholder is in backquotes at the start of the flag's Usage.
 func flagRow(f cli.Flag) [2]string {
 	d, ok := f.(cli.DocGenerationFlag)
 	if !ok {
@@ -142,14 +142,15 @@ func writeColumns(b *strings.Builder, rows [][2]string) {
 var synonyms = map[string]string{
 	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",
 	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "forget": "remove",
-	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway", "nodes": "gateway",
+	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway",
+	"nodes": "gateway",
 }
 
 // maxSuggestions is the number of subcommands with one name, such as "list", above which none of them is suggested.
 const maxSuggestions = 3
 
-// suggest returns what the user probably meant by word: a synonym among commands, their subcommands of that name, or a command with a
-// similar name.
+// suggest returns what the user probably meant by word: a synonym among commands, their subcommands of that name, or a
+// command with a similar name.
 func suggest(word string, commands []*cli.Command) []string {
 	var names, below []string
 	for _, c := range shown(commands) {

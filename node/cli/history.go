@@ -31,10 +31,19 @@ func historyCommand() *cli.Command {
 			"Every gateway has a full copy. The settings history-days, history-detail-days and history-mb define how much is kept.\n\n" +
 			"Example, for a problem at 3 am: gatemesh history --since 02:30 --until 03:30",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "since", Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)"},
+			&cli.StringFlag{
+				Name:  "since",
+				Usage: "`TIME` start: 03:00, \"2006-01-02 03:00\", 2006-01-02, or how long ago: 90m, 7d (default: 24h)",
+			},
 			&cli.StringFlag{Name: "until", Usage: "`TIME` end, in the same formats (default: now)"},
-			&cli.StringFlag{Name: "step", Usage: "`DURATION` time covered by each line of the traffic table: 5m, 1h, 1d (default: what fits a screen)"},
-			&cli.IntFlag{Name: "top", Usage: "`N` list the N devices with the most traffic (default: 5 for a period of up to two days)"},
+			&cli.StringFlag{
+				Name:  "step",
+				Usage: "`DURATION` time covered by each line of the traffic table: 5m, 1h, 1d (default: what fits a screen)",
+			},
+			&cli.IntFlag{
+				Name:  "top",
+				Usage: "`N` list the N devices with the most traffic (default: 5 for a period of up to two days)",
+			},
 		},
 		Subcommands: flowCommands(),
 	}, readHistoryQuery, toStdout(printHistory))
@@ -75,8 +84,8 @@ func fittingStep(span time.Duration) (step time.Duration) {
 	return step
 }
 
-// timeFlag parses a flag that holds a past time. It returns the zero time if the flag is not set. A time without a date, such as
-// 14:30, means its most recent occurrence that is not after the parameter latest.
+// timeFlag parses a flag that holds a past time. It returns the zero time if the flag is not set. A time without a
+// date, such as 14:30, means its most recent occurrence that is not after the parameter latest.
 func timeFlag(c *cli.Context, name string, now, latest time.Time) (time.Time, error) {
 	text := c.String(name)
 	if text == "" {
@@ -110,11 +119,14 @@ func printHistory(w io.Writer, h api.History) error {
 		of = "gateway " + h.Gateway
 	}
 	var b bytes.Buffer // no width limit: the last column matters most
-	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n", of, localTime(h.Since), localTime(h.Until), h.Until.Local().Format("MST"))
+	fmt.Fprintf(&b, "History of %s, %s to %s %s\n\n",
+		of, localTime(h.Since), localTime(h.Until), h.Until.Local().Format("MST"))
 	_ = printTraffic(&b, h) // writing to a buffer cannot fail
 	var busiest, stays, events []table.Row
 	for _, d := range h.Busiest {
-		busiest = append(busiest, table.Row{cmp.Or(d.Name, "(removed, or has a new key)"), bytesText(d.Rx), bytesText(d.Tx)})
+		busiest = append(busiest, table.Row{
+			cmp.Or(d.Name, "(removed, or has a new key)"), bytesText(d.Rx), bytesText(d.Tx),
+		})
 	}
 	if len(busiest) > 0 {
 		_ = printTable(&b, table.Row{"busiest devices", "upload", "download"}, busiest)
@@ -129,7 +141,9 @@ func printHistory(w io.Writer, h api.History) error {
 		if s.Proxied {
 			path = "proxy"
 		}
-		stays = append(stays, table.Row{localTime(s.From), until, s.Gateway, dash(s.Endpoint), path, s.MTU, cmp.Or(s.Cause, "connecting")})
+		stays = append(stays, table.Row{
+			localTime(s.From), until, s.Gateway, dash(s.Endpoint), path, s.MTU, cmp.Or(s.Cause, "connecting"),
+		})
 	}
 	if len(stays) > 0 {
 		_ = printTable(&b, table.Row{"from", "until", "gateway", "endpoint", "path", "mtu", "came by"}, stays)
@@ -142,7 +156,9 @@ func printHistory(w io.Writer, h api.History) error {
 		if e.Trouble {
 			mark = "!"
 		}
-		events = append(events, table.Row{localTime(e.Time), mark + " " + strings.Replace(e.Kind, api.EventFiring, "alert", 1), e.Text})
+		events = append(events, table.Row{
+			localTime(e.Time), mark + " " + strings.Replace(e.Kind, api.EventFiring, "alert", 1), e.Text,
+		})
 	}
 	if len(events) > 0 {
 		_ = printTable(&b, table.Row{"time", "  event", "what happened"}, events)
@@ -155,7 +171,8 @@ func printHistory(w io.Writer, h api.History) error {
 	if h.Warning != "" {
 		fmt.Fprintf(&b, "warning: %s\n", h.Warning)
 	}
-	fmt.Fprintf(&b, "\nChanges by administrators: gatemesh audit list --since %s\n", h.Since.Local().Format(time.RFC3339))
+	fmt.Fprintf(&b, "\nChanges by administrators: gatemesh audit list --since %s\n",
+		h.Since.Local().Format(time.RFC3339))
 	_, err := b.WriteTo(w)
 	return err
 }
@@ -181,7 +198,8 @@ func printTraffic(w io.Writer, h api.History) error {
 	for _, s := range h.Traffic[first:] {
 		bar := strings.Repeat("#", int(float64(s.Rx+s.Tx)/float64(most)*barWidth+0.5))
 		line := valueOf(s.Line)
-		rows = append(rows, row(s.Time.Local().Format("2006-01-02 15:04"), strconv.FormatFloat(s.Devices, 'f', -1, 64), bytesText(s.Rx), bytesText(s.Tx),
+		rows = append(rows, row(s.Time.Local().Format("2006-01-02 15:04"), strconv.FormatFloat(s.Devices, 'f', -1, 64),
+			bytesText(s.Rx), bytesText(s.Tx),
 			lossText(line), roundTripText(line.RoundTrip), bar))
 	}
 	rows = append(rows, row("total", "", bytesText(h.Rx), bytesText(h.Tx), "", "", ""))
@@ -202,7 +220,8 @@ func auditCommand() *cli.Command {
 				Name: "list", Usage: "list records, oldest first",
 				Flags: []cli.Flag{&cli.IntFlag{Name: "last", Usage: "`N` number of records; 0 for all", Value: 100}},
 			}, readAuditQuery, auditTable),
-			derive(api.VerifyAudit, cli.Command{Name: "verify", Usage: "check that no record was changed or removed"}, nil, printAuditReport),
+			derive(api.VerifyAudit, cli.Command{Name: "verify", Usage: "check that no record was changed or removed"},
+				nil, printAuditReport),
 			fixedFormat(derive(api.ListAudit, cli.Command{
 				Name: "export", Usage: "print all records as JSON, one per line",
 				Flags: []cli.Flag{&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"}},
@@ -219,13 +238,16 @@ func readAuditQuery(c *cli.Context, q *api.AuditQuery) error {
 	return nil
 }
 
-var auditTable = asTable("No audit records found.", table.Row{"time", "gateway", "actor", "source", "action", "object", "changes"},
+var auditTable = asTable("No audit records found.",
+	table.Row{"time", "gateway", "actor", "source", "action", "object", "changes"},
 	func(r api.AuditRecord) table.Row {
 		object := r.Object
 		if r.Action == "log in" || r.Action == "log out" {
 			object = strings.TrimPrefix(object, "login ")
 		}
-		return table.Row{localTime(r.Time), r.Gateway, r.Actor, dash(r.Source), r.Action, object, changesText(r.Changes)}
+		return table.Row{
+			localTime(r.Time), r.Gateway, r.Actor, dash(r.Source), r.Action, object, changesText(r.Changes),
+		}
 	})
 
 func changesText(changes []api.AuditChange) string {

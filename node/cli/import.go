@@ -34,16 +34,21 @@ const (
 )
 
 var (
-	importKey        = secret{what: "private key", flag: "private-key", env: "GATEMESH_IMPORT_PRIVATE_KEY", optional: true}
+	importKey = secret{
+		what: "private key", flag: "private-key", env: "GATEMESH_IMPORT_PRIVATE_KEY", optional: true,
+	}
 	importPassphrase = secret{what: "passphrase", flag: "passphrase", env: "GATEMESH_IMPORT_PASSPHRASE", optional: true}
 )
 
-// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The category is their heading in the
-// help.
+// importFlags returns the flags that `gatemesh import` and `gatemesh up --import` share. The category is their heading
+// in the help.
 func importFlags(category string) (all []cli.Flag) {
 	variable := func(name string) []string { return env("import-" + name) }
 	all = []cli.Flag{
-		&cli.BoolFlag{Name: "dry-run", Category: category, Usage: "show what the import would do, and change nothing", EnvVars: variable("dry-run")},
+		&cli.BoolFlag{
+			Name: "dry-run", Category: category, Usage: "show what the import would do, and change nothing",
+			EnvVars: variable("dry-run"),
+		},
 		&cli.BoolFlag{Name: yesFlag.Name, Category: category, Usage: yesFlag.Usage, EnvVars: variable(yesFlag.Name)},
 	}
 	for _, f := range [][3]string{
@@ -52,7 +57,8 @@ func importFlags(category string) (all []cli.Flag) {
 		{"address", "ADDR/BITS,…", "the server's tunnel address, if its files lack it"},
 		{"port", "PORT", "the server's port, overriding its files"},
 	} {
-		all = append(all, &cli.StringFlag{Name: f[0], Category: category, Usage: "`" + f[1] + "` " + f[2], EnvVars: variable(f[0])})
+		all = append(all,
+			&cli.StringFlag{Name: f[0], Category: category, Usage: "`" + f[1] + "` " + f[2], EnvVars: variable(f[0])})
 	}
 	key, phrase := importKey.newFlag("the server's key, if its files lack it"), importPassphrase.newFlag("passphrase of an encrypted database")
 	key.Category, phrase.Category = category, category
@@ -93,7 +99,9 @@ func readImport(given upSettings, path string) (q importRequest, err error) {
 }
 
 func importOptions(given upSettings) (opts importer.Options, err error) {
-	opts = importer.Options{Interface: given.forThisStart("interface"), Running: given.forThisStart("running"), Stdin: given.c.App.Reader}
+	opts = importer.Options{
+		Interface: given.forThisStart("interface"), Running: given.forThisStart("running"), Stdin: given.c.App.Reader,
+	}
 	if s := given.forThisStart("port"); s != "" {
 		port, err := strconv.ParseUint(s, 10, 16)
 		if err != nil || port == 0 {
@@ -115,8 +123,9 @@ func importOptions(given upSettings) (opts importer.Options, err error) {
 	return opts, err
 }
 
-// present prints the import plan and asks for confirmation. A dry run fails after the report if the import would be refused.
-// Otherwise present does not fail for a temporary obstacle, unless --yes is given: the user can remove it before answering.
+// present prints the import plan and asks for confirmation. A dry run fails after the report if the import would be
+// refused. Otherwise present does not fail for a temporary obstacle, unless --yes is given: the user can remove it
+// before answering.
 func (q *importRequest) present(c *cli.Context, plan api.ImportPlan) error {
 	if o := plan.Obstacle; o != nil && !q.dryRun && (q.yes || o.Code != fault.Unavailable) {
 		return o
@@ -151,7 +160,9 @@ func importRunning(c *cli.Context, path string) error {
 	}
 	start := startAndImportCommand(serviceStartCommand(c), path)
 	return ask(c, func(s *rpc.Client) error {
-		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server.WithoutSecrets(), DryRun: true})
+		plan, err := api.ImportServer.Call(c.Context, s, "", api.Import{
+			Server: q.Server.WithoutSecrets(), DryRun: true,
+		})
 		switch stopped := errors.Is(err, rpc.ErrNotRunning); {
 		case stopped && q.dryRun:
 			return q.dryRunAlone(c, node.Config{Data: "."}, start)
@@ -164,7 +175,8 @@ func importRunning(c *cli.Context, path string) error {
 			return err
 		}
 		if q.dryRun {
-			fmt.Fprintln(c.App.ErrWriter, "Nothing was changed. To import, stop the server and give --yes in place of --dry-run.")
+			fmt.Fprintln(c.App.ErrWriter,
+				"Nothing was changed. To import, stop the server and give --yes in place of --dry-run.")
 			return nil
 		}
 		if _, err := api.ImportServer.Call(c.Context, s, "", api.Import{Server: q.Server}); err != nil {
@@ -175,8 +187,8 @@ func importRunning(c *cli.Context, path string) error {
 	})
 }
 
-// dryRunAlone performs a dry run without a running gateway, assuming a gateway configured as cfg. The argument start is the
-// command for the real import.
+// dryRunAlone performs a dry run without a running gateway, assuming a gateway configured as cfg. The argument start is
+// the command for the real import.
 func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, start string) error {
 	plan, err := node.PlanImport(cfg, q.Server, true)
 	if err == nil {
@@ -200,13 +212,14 @@ func awaitRestart(ctx context.Context, s *rpc.Client) error {
 			return nil
 		}
 		if loop.Sleep(ctx, 50*time.Millisecond) != nil {
-			return fault.Hintf("see its log and `gatemesh status`", "the gateway has not restarted with the server's port and MTU")
+			return fault.Hintf("see its log and `gatemesh status`",
+				"the gateway has not restarted with the server's port and MTU")
 		}
 	}
 }
 
-// importAtStart sets cfg.Import if `gatemesh up` was asked to import a server. The start result reports whether the gateway
-// should start; it is false after a dry run.
+// importAtStart sets cfg.Import if `gatemesh up` was asked to import a server. The start result reports whether the
+// gateway should start; it is false after a dry run.
 func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	path := given.forThisStart(importName)
 	if err := checkImportFlags(given, path != ""); err != nil || path == "" {
@@ -224,7 +237,8 @@ func importAtStart(given upSettings, cfg *node.Config) (start bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	if given.forThisStart("listen") == "" { // ignore a saved port: it may come from a test run while the old server was running
+	// ignore a saved port: it may come from a test run while the old server was running
+	if given.forThisStart("listen") == "" {
 		delete(given.saved, "listen")
 		cfg.Listen = ""
 	}
@@ -283,8 +297,10 @@ func newImportReport(r importer.Result, plan api.ImportPlan) importReport {
 		r.Hooks = importer.MarkOpening(r.Hooks, change.Opens)
 	}
 	report := importReport{
-		Files: r.Files, Interface: r.Interface, Server: r.Server.WithoutSecrets(), Plan: plan, Changes: importChanges(r, plan),
-		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...), Obstacles: []*fault.Error{},
+		Files: r.Files, Interface: r.Interface, Server: r.Server.WithoutSecrets(), Plan: plan,
+		Changes:  importChanges(r, plan),
+		Warnings: append([]importer.Warning{}, r.Warnings...), Hooks: append([]importer.Hook{}, r.Hooks...),
+		Obstacles: []*fault.Error{},
 	}
 	report.Plan.Changes = []api.ImportChange{} // they are among report.Changes
 	for _, m := range r.Missing {
@@ -302,7 +318,9 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		all = append(all, importChange{fmt.Sprintf(format, args...), devices})
 	}
 	isServer := func(dns string) bool {
-		return slices.ContainsFunc(r.Server.Addresses, func(own netip.Prefix) bool { return own.Addr().String() == dns })
+		return slices.ContainsFunc(r.Server.Addresses, func(own netip.Prefix) bool {
+			return own.Addr().String() == dns
+		})
 	}
 	var askServer []string
 	for _, p := range r.Server.Peers {
@@ -346,8 +364,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	return all
 }
 
-// print writes the report as text. If full is true, it adds a line per device and does not shorten the lists of affected
-// devices.
+// print writes the report as text. If full is true, it adds a line per device and does not shorten the lists of
+// affected devices.
 func (r *importReport) print(w io.Writer, full bool) error {
 	var b strings.Builder
 	r.writeServer(&b)
@@ -383,13 +401,16 @@ func (r *importReport) writeServer(b *strings.Builder) {
 	if len(files) > 3 {
 		files = []string{files[0], fmt.Sprintf("and %d more files", len(files)-1)}
 	}
-	fmt.Fprintf(b, "Server %s, read from %s\n\n", strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
+	fmt.Fprintf(b, "Server %s, read from %s\n\n",
+		strings.TrimSpace(r.Interface+" ("+s.Kind+")"), strings.Join(files, ", "))
 	row := func(name, value string) { fmt.Fprintf(b, "  %-15s %s\n", name, cmp.Or(value, "unknown")) }
 	row("public key", s.PublicKey)
-	row("public address", cmp.Or(s.Public, "not in its files; new devices connect to this host's address, or to the gateway's --public address"))
+	row("public address", cmp.Or(s.Public,
+		"not in its files; new devices connect to this host's address, or to the gateway's --public address"))
 	row("in the tunnel", wgquick.Join(s.Addresses, false))
 	disabled := len(slices.DeleteFunc(slices.Clone(s.Peers), func(p api.WireGuardPeer) bool { return !p.Disabled }))
-	row("devices", fmt.Sprintf("%d, including %d disabled; new ones get addresses from %s", len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))
+	row("devices", fmt.Sprintf("%d, including %d disabled; new ones get addresses from %s",
+		len(s.Peers), disabled, wgquick.Join(r.Plan.Pool, false)))
 	label := "settings"
 	for _, name := range slices.Sorted(maps.Keys(r.Plan.Settings)) {
 		row(label, name+" "+r.Plan.Settings[name])
@@ -418,7 +439,9 @@ func (r *importReport) writeDevices(b *strings.Builder) error {
 		note(p.Endpoint != "", "endpoint %s", p.Endpoint)
 		note(len(p.Networks) > 0, "networks %s", wgquick.Join(p.Networks, false))
 		note(p.Note != "", "note %q", p.Note)
-		rows = append(rows, table.Row{p.Name, p.PublicKey[:keyLength], dash(strings.Join(addresses, " ")), strings.Join(also, "; ")})
+		rows = append(rows, table.Row{
+			p.Name, p.PublicKey[:keyLength], dash(strings.Join(addresses, " ")), strings.Join(also, "; "),
+		})
 	}
 	err := printTable(b, table.Row{"name", "key", "addresses", "also"}, rows)
 	b.WriteByte('\n')

@@ -21,7 +21,8 @@ const (
 		"and redirect it through `podman exec -i`; see docs/containers-commands.md"
 )
 
-// requiredInput is standard input for a command that reads it in place of a file. It returns errEmptyInput if there is no input at all.
+// requiredInput is standard input for a command that reads it in place of a file. It returns errEmptyInput if there is
+// no input at all.
 type requiredInput struct {
 	r    io.Reader
 	seen bool // a byte was read
@@ -40,8 +41,9 @@ func inContainer() bool {
 	return os.Getenv("container") != "" || os.Getenv("KUBERNETES_SERVICE_HOST") != ""
 }
 
-// lacksHostFile reports whether the command at path has failed in a container because it cannot read or write a file, which the user
-// probably has on the host. The commands that are a container's main process get their files by mounts, and have hints of their own.
+// lacksHostFile reports whether the command at path has failed in a container because it cannot read or write a file,
+// which the user probably has on the host. The commands that are a container's main process get their files by mounts,
+// and have hints of their own.
 func lacksHostFile(err error, path []*cli.Command) bool {
 	_, isSocket := errors.AsType[*net.OpError](err)
 	if !inContainer() || isSocket || errors.Is(err, errWriteSigningKey) || len(path) == 0 || slices.Contains([]string{"up", "connect", "service"}, path[0].Name) {

@@ -9,8 +9,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// flagAdvice returns how the flags of this process are set. The argument config is the value of --config, which the services of
-// launchd and Windows use.
+// flagAdvice returns how the flags of this process are set. The argument config is the value of --config, which the
+// services of launchd and Windows use.
 func flagAdvice(data, config string, container bool) api.FlagAdvice {
 	var lasting, once string
 	switch {
@@ -45,7 +45,8 @@ func withAdvice(err error, advice api.FlagAdvice) error {
 	return err
 }
 
-// The functions below return commands for hints. Their argument service is the command that starts this host's service; "": there is none.
+// The functions below return commands for hints. Their argument service is the command that starts this host's service;
+// "": there is none.
 
 // startInCommand returns the command that starts a gateway in the data directory dir.
 func startInCommand(service, dir string) string {

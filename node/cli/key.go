@@ -20,21 +20,25 @@ func keyCommand() *cli.Command {
 		Name: "key", Usage: "show and replace the secrets that gateways share",
 		Subcommands: []*cli.Command{
 			{
-				Name: "generate", Usage: "print a new cluster key, for gateways that have not been started yet", Action: withoutArgs(keyGenerate),
+				Name: "generate", Usage: "print a new cluster key, for gateways that have not been started yet",
+				Action: withoutArgs(keyGenerate),
 				Description: "It needs no running gateway. Start all gateways with this key, gmn1-…, as --key: if they find no cluster, they create it.\n" +
 					"`gatemesh key show` then prints the same key as gmk1-…, with which a gateway only joins. `gatemesh key rotate cluster`\n" +
 					"replaces the key of a running cluster.",
 			},
-			derive(api.ShowClusterKey, cli.Command{Name: "show", Usage: "print the cluster key that gateways use to join"}, nil,
+			derive(api.ShowClusterKey,
+				cli.Command{Name: "show", Usage: "print the cluster key that gateways use to join"}, nil,
 				func(o *output, k api.ClusterKey) error { return o.printf("%s\n", k.Key) }),
 			derive(api.ShowKeyRing, cli.Command{
 				Name: "list", Usage: "list the valid keys, without their secrets",
 				Description: "INSTALLED is the number of gateways that have the key. USED is the number of gateways that use the key.\n" +
 					"For an old WireGuard key, USED is the number of devices that still need it.",
 			}, nil, printKeys),
-			watchable(derive(api.ShowKeyRing, cli.Command{Name: "status", Usage: "show the progress of a key rotation"}, nil, printRotation)),
+			watchable(derive(api.ShowKeyRing, cli.Command{Name: "status", Usage: "show the progress of a key rotation"},
+				nil, printRotation)),
 			derive(api.RotateKey, cli.Command{
-				Name: "rotate", Usage: "replace one of the cluster's keys, or all of them", ArgsUsage: "gossip|cluster|wireguard|signing|all",
+				Name: "rotate", Usage: "replace one of the cluster's keys, or all of them",
+				ArgsUsage: "gossip|cluster|wireguard|signing|all",
 				Description: "All gateways get the new key, then use it, then drop the old one. The rotation waits for gateways that are\n" +
 					"offline, unless --force names them; skipped gateways get the new key when they return. Join tokens created under the old\n" +
 					"cluster key become invalid.\n\n" +
@@ -170,7 +174,8 @@ func printWireGuardStatus(w io.Writer, keys []api.Key) error {
 	state, devices := "one key", api.DevicesOf(keys)
 	old := count(len(keys)-1, "old key")
 	if len(devices) > 0 {
-		state = fmt.Sprintf("%s, needed by %s; when no device needs it, run `gatemesh key retire wireguard`", old, count(len(devices), "device"))
+		state = fmt.Sprintf("%s, needed by %s; when no device needs it, run `gatemesh key retire wireguard`",
+			old, count(len(devices), "device"))
 	} else if len(keys) > 1 {
 		state = old + ", needed by no device; finish with `gatemesh key retire wireguard`"
 	}
@@ -194,7 +199,8 @@ func printFilesToRenew(w io.Writer, why string, devices []string) error {
 	if len(devices) > most {
 		names += fmt.Sprintf(" and %d more, which `gatemesh device list` marks", len(devices)-most)
 	}
-	_, err := fmt.Fprintf(w, "\n%s\nRenew each file with `gatemesh device file NAME --update FILE`, and load it on the device:\n  %s\n",
+	_, err := fmt.Fprintf(w,
+		"\n%s\nRenew each file with `gatemesh device file NAME --update FILE`, and load it on the device:\n  %s\n",
 		why, names)
 	return err
 }

@@ -29,7 +29,8 @@ func adoptionCodeCommand() *cli.Command {
 			"A gateway cannot be adopted until its code has been printed. The code can be used once.",
 	}, nil, func(o *output, code api.AdoptionCode) error {
 		warnOfAddress(o.Context, o.client)
-		o.notef("fingerprint %s\nat a member of the new cluster: gatemesh gateway add %s\n", code.Fingerprint, code.Mesh)
+		o.notef("fingerprint %s\nat a member of the new cluster: gatemesh gateway add %s\n",
+			code.Fingerprint, code.Mesh)
 		return o.printf("%s\n", code.Code)
 	})
 }
@@ -45,7 +46,10 @@ func gatewayAddCommand() *cli.Command {
 		Flags: []cli.Flag{
 			adoptionCode.newFlag("the gateway's adoption code"),
 			yesFlag,
-			&cli.BoolFlag{Name: "force", Usage: "adopt the gateway even if other gateways are connected to it; they stay in the old cluster"},
+			&cli.BoolFlag{
+				Name:  "force",
+				Usage: "adopt the gateway even if other gateways are connected to it; they stay in the old cluster",
+			},
 			jsonFlag,
 		},
 		Action: withArg(gatewayAdd),
@@ -81,7 +85,8 @@ func gatewayAdd(c *cli.Context, where string) error {
 // candidateText describes a gateway that is about to be adopted, and the data that it would lose.
 func candidateText(g api.AdoptionCandidate) string {
 	return fmt.Sprintf("gateway      %s\nfingerprint  %s\nversion      %s\nits cluster  %s, %s\nwill lose    %s and its settings; it keeps a copy\n",
-		dash(g.Name), g.Fingerprint, dash(g.Version), g.Cluster, count(g.Gateways, "gateway"), count(g.Devices, "device"))
+		dash(g.Name), g.Fingerprint, dash(g.Version), g.Cluster, count(g.Gateways, "gateway"),
+		count(g.Devices, "device"))
 }
 
 func count[N int | uint64](n N, what string) string {
@@ -92,7 +97,8 @@ func count[N int | uint64](n N, what string) string {
 }
 
 func printAdded(o *output, a api.AddedGateway) error {
-	err := o.printf("gateway  %s\nid       %s\njoined   %v\ncopy     %s (on that gateway)\n", dash(a.Name), a.ID, a.Joined, a.Saved)
+	err := o.printf("gateway  %s\nid       %s\njoined   %v\ncopy     %s (on that gateway)\n",
+		dash(a.Name), a.ID, a.Joined, a.Saved)
 	if err == nil && !a.Joined {
 		err = fault.Hintf("`gatemesh gateway list` shows when the gateway joins; if it cannot join within ten minutes, it returns to its old cluster",
 			"%s has not joined yet", dash(a.Name))
@@ -159,7 +165,8 @@ func login(given upSettings) (*membership.Login, error) {
 
 func gatewayRemoveCommand() *cli.Command {
 	return derive(api.RemoveGateway, cli.Command{
-		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is permanently down", ArgsUsage: "NAME",
+		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is permanently down",
+		ArgsUsage: "NAME",
 		Description: "The cluster stops waiting for the gateway, and the gateway's name and address can be reused. Its join tokens are\n" +
 			"revoked. Its changes are kept, and the gateways that it admitted remain members. If the removed gateway starts again,\n" +
 			"it is refused and exits. No key is replaced: if somebody else may have the gateway's disk, use\n" +
@@ -208,8 +215,8 @@ func warnOfStranded(c *cli.Context, s *rpc.Client) error {
 	return nil
 }
 
-// confirmArg asks for confirmation unless --yes is set. The question is a format string, into which the command's first argument
-// is inserted.
+// confirmArg asks for confirmation unless --yes is set. The question is a format string, into which the command's first
+// argument is inserted.
 func confirmArg(c *cli.Context, question string) error {
 	if c.Bool("yes") {
 		return nil
@@ -265,7 +272,8 @@ func printEviction(w io.Writer, e api.Eviction) error {
 		thief, renewal = "Whoever has the old keys", "the new keys"
 		fmt.Fprintf(w, "replaced all keys on %s at %s\n", e.At.Format(time.RFC3339), e.By)
 	} else {
-		fmt.Fprintf(w, "evicted  %s (%s) on %s at %s\ntokens   %d revoked\n", dash(e.Name), e.ID, e.At.Format(time.RFC3339), e.By, e.Tokens)
+		fmt.Fprintf(w, "evicted  %s (%s) on %s at %s\ntokens   %d revoked\n",
+			dash(e.Name), e.ID, e.At.Format(time.RFC3339), e.By, e.Tokens)
 	}
 	fmt.Fprintf(w, "\n%s may have read:\n", thief)
 	for _, x := range e.Exposed {
@@ -290,7 +298,8 @@ func printEviction(w io.Writer, e api.Eviction) error {
 			fmt.Fprintf(w, "\n%s:\n  %s\n", x.title, strings.Join(x.names, ", "))
 		}
 	}
-	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`", e.Suspended)
+	printJoined(w, "These gateways are suspended, and get the new keys only after `gatemesh gateway admit NAME`",
+		e.Suspended)
 	if len(e.Suspended) > 0 {
 		fmt.Fprintln(w, "Suspended gateways receive no revocations, and may keep serving devices alongside a thief: admit or stop them now.")
 	}
@@ -306,7 +315,8 @@ func printReview(w io.Writer, e api.Eviction, renewal string) error {
 	if err := printWritten(w, "Review these changes, made at gateways that had not heard of "+renewal+" yet", e.Late); err != nil {
 		return err
 	}
-	err := printWritten(w, "These changes were dropped; apply or dismiss each with `gatemesh cluster conflicts`", e.Dropped)
+	err := printWritten(w, "These changes were dropped; apply or dismiss each with `gatemesh cluster conflicts`",
+		e.Dropped)
 	if e.MoreDropped {
 		fmt.Fprintln(w, "\nMore changes were dropped than can be listed: check all revocations of that time.")
 	}
@@ -320,7 +330,9 @@ func printWritten(w io.Writer, title string, all []api.WrittenRecord) error {
 	fmt.Fprintf(w, "\n%s:\n", title)
 	rows := make([]table.Row, 0, len(all))
 	for _, x := range all {
-		rows = append(rows, table.Row{x.Kind, dash(x.Name), strings.Join(x.Fields, " "), x.At.Format(time.RFC3339), x.Gateway, x.ID})
+		rows = append(rows, table.Row{
+			x.Kind, dash(x.Name), strings.Join(x.Fields, " "), x.At.Format(time.RFC3339), x.Gateway, x.ID,
+		})
 	}
 	return printTable(w, table.Row{"kind", "name", "fields", "when", "gateway", "id"}, rows)
 }
@@ -376,7 +388,10 @@ func gatewayConfigCommand() *cli.Command {
 			&cli.BoolFlag{Name: "base64", Usage: "print base64 for " + configEnv},
 			&cli.StringFlag{Name: "join", Usage: "`HOST[:PORT]` DNS name of all gateways, in place of their addresses"},
 			&cli.BoolFlag{Name: "secrets", Usage: "include the cluster key"},
-			&cli.StringFlag{Name: "key", Usage: "`file:PATH` the cluster key on the new machines", Value: "file:/etc/gatemesh/cluster.key"},
+			&cli.StringFlag{
+				Name: "key", Usage: "`file:PATH` the cluster key on the new machines",
+				Value: "file:/etc/gatemesh/cluster.key",
+			},
 		},
 	}, func(c *cli.Context, q *api.SecretsQuery) error {
 		if _, err := (secret{flag: "key"}).path(c.String("key")); err != nil {

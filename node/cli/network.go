@@ -18,7 +18,9 @@ import (
 
 func networkCommand() *cli.Command {
 	const name = "NAME"
-	masquerade := &cli.BoolFlag{Name: "masquerade", Usage: "use NAT, so that the network's hosts see the gateway's address (the default)"}
+	masquerade := &cli.BoolFlag{
+		Name: "masquerade", Usage: "use NAT, so that the network's hosts see the gateway's address (the default)",
+	}
 	return &cli.Command{
 		Name: "network", Usage: "manage the networks behind gateways",
 		Description: "Every device reaches a network through the nearest healthy gateway that offers it, as the rules allow.\n" +
@@ -29,12 +31,19 @@ func networkCommand() *cli.Command {
 				Description: "Example: gatemesh network add servers 10.99.0.0/24,fd99::/64 --via gwa,gwb --probe 10.99.0.5",
 				Flags:       []cli.Flag{masquerade},
 			}, readNewNetwork, printChangedNetwork("added")),
-			derive(api.ListNetworks, cli.Command{Name: "list", Usage: "list the networks behind gateways and branches"}, nil, printNetworks),
-			derive(api.ShowNetwork, cli.Command{Name: "show", Usage: "show a network, its gateways and routes", ArgsUsage: name}, nil,
-				func(o *output, n api.Network) error { return o.printf("%s%s", networkText(n), lanRoutesText(n.Routes)) }),
-			derive(api.ChangeNetwork, cli.Command{Name: "set", Usage: "change a network", ArgsUsage: name, Flags: []cli.Flag{masquerade}},
+			derive(api.ListNetworks, cli.Command{Name: "list", Usage: "list the networks behind gateways and branches"},
+				nil, printNetworks),
+			derive(api.ShowNetwork,
+				cli.Command{Name: "show", Usage: "show a network, its gateways and routes", ArgsUsage: name}, nil,
+				func(o *output, n api.Network) error {
+					return o.printf("%s%s", networkText(n), lanRoutesText(n.Routes))
+				}),
+			derive(api.ChangeNetwork,
+				cli.Command{Name: "set", Usage: "change a network", ArgsUsage: name, Flags: []cli.Flag{masquerade}},
 				readMasquerade, printChangedNetwork("changed")),
-			derive(api.RemoveNetwork, cli.Command{Name: "remove", Aliases: removeAliases, Usage: "remove a network", ArgsUsage: name}, nil, nil),
+			derive(api.RemoveNetwork, cli.Command{
+				Name: "remove", Aliases: removeAliases, Usage: "remove a network", ArgsUsage: name,
+			}, nil, nil),
 		},
 	}
 }
@@ -80,14 +89,15 @@ func readNewNetwork(c *cli.Context, n *api.NewNetwork) error {
 	return nil
 }
 
-// printNetworks prints the networks behind gateways, and below them the branches. With --json it omits the branches, which
-// `device list --state branch` has.
+// printNetworks prints the networks behind gateways, and below them the branches. With --json it omits the branches,
+// which `device list --state branch` has.
 func printNetworks(o *output, networks []api.Network) error {
 	if err := printNetworkTable(o, networks); err != nil || o.json != nil {
 		return err
 	}
 	branches, err := api.ListDevices.Call(o.ctx(), o.client, "", api.DeviceQuery{State: "branch"})
-	if refusal, _ := errors.AsType[*fault.Error](err); refusal != nil && refusal.Code == fault.Forbidden { // a token's scopes may exclude devices
+	// a token's scopes may exclude devices
+	if refusal, _ := errors.AsType[*fault.Error](err); refusal != nil && refusal.Code == fault.Forbidden {
 		return nil
 	}
 	if err != nil || len(branches) == 0 {
@@ -137,11 +147,12 @@ func networkMode(n api.Network) string {
 	return "masqueraded"
 }
 
-// printChangedNetwork returns the printer for a changed network. The done argument is the verb to print, such as "added". The
-// network's health is omitted, because the gateways have not reported it yet.
+// printChangedNetwork returns the printer for a changed network. The done argument is the verb to print, such as
+// "added". The network's health is omitted, because the gateways have not reported it yet.
 func printChangedNetwork(done string) printer[api.Network] {
 	return func(o *output, n api.Network) error {
-		err := o.printf("%s network %s: %s via %s, %s\n%s", done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n),
+		err := o.printf("%s network %s: %s via %s, %s\n%s",
+			done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n),
 			lanRoutesText(n.Routes))
 		if o.json == nil {
 			warnOfOldRoutes(o.Context, o.client)
@@ -191,13 +202,17 @@ func lanRoutesText(routes []api.LANRoute) string {
 }
 
 // dnsSettings maps the flags of `gatemesh dns set` to the cluster's settings.
-var dnsSettings = map[string]string{"inside": "dns", "domain": "dns-domain", "resolvers": "dns-resolvers", "public-name": "dns-public-name"}
+var dnsSettings = map[string]string{
+	"inside": "dns", "domain": "dns-domain", "resolvers": "dns-resolvers", "public-name": "dns-public-name",
+}
 
 func dnsCommand() *cli.Command {
 	return &cli.Command{
 		Name: "dns", Usage: "manage DNS names for devices, gateways and the cluster",
 		Subcommands: []*cli.Command{
-			derive(api.ShowDNS, cli.Command{Name: "show", Usage: "show the tunnel's and the public name server, and the records for your DNS zone"}, nil, printDNS),
+			derive(api.ShowDNS, cli.Command{
+				Name: "show", Usage: "show the tunnel's and the public name server, and the records for your DNS zone",
+			}, nil, printDNS),
 			{
 				Name: "set", Usage: "change the name servers",
 				Description: "Inside the tunnel the gateways forward queries to the resolvers. With --inside on they also answer for NAME.DOMAIN of each\n" +
@@ -205,10 +220,20 @@ func dnsCommand() *cli.Command {
 					"Outside, gateways started with --dns ADDRESS:53 resolve the public name to healthy gateways.\n" +
 					"Device configurations that are generated afterwards use both.",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "inside", Usage: "`MODE` name server in the tunnel: forward (only to the resolvers), on (also names of devices) or off"},
-					&cli.StringFlag{Name: "domain", Usage: "`DOMAIN` domain of devices and gateways; initially gatemesh.internal"},
-					&cli.StringFlag{Name: "resolvers", Usage: "`LIST` upstream resolvers, such as 10.0.0.53,corp.example.org=10.1.0.53; host: each gateway's system resolvers"},
-					&cli.StringFlag{Name: "public-name", Usage: "`NAME[:PORT]` DNS name that resolves to healthy gateways, or none"},
+					&cli.StringFlag{
+						Name:  "inside",
+						Usage: "`MODE` name server in the tunnel: forward (only to the resolvers), on (also names of devices) or off",
+					},
+					&cli.StringFlag{
+						Name: "domain", Usage: "`DOMAIN` domain of devices and gateways; initially gatemesh.internal",
+					},
+					&cli.StringFlag{
+						Name:  "resolvers",
+						Usage: "`LIST` upstream resolvers, such as 10.0.0.53,corp.example.org=10.1.0.53; host: each gateway's system resolvers",
+					},
+					&cli.StringFlag{
+						Name: "public-name", Usage: "`NAME[:PORT]` DNS name that resolves to healthy gateways, or none",
+					},
 					jsonFlag,
 				},
 				Action: withoutArgs(dnsSet),
@@ -264,7 +289,8 @@ func dnsText(d api.DNS) string {
 	}
 	_, parent, _ := strings.Cut(d.PublicName, ".")
 	if len(d.Records) > 0 {
-		fmt.Fprintf(&b, "\nPut these records into the zone of %s:\n\n    %s\n", parent, strings.Join(d.Records, "\n    "))
+		fmt.Fprintf(&b, "\nPut these records into the zone of %s:\n\n    %s\n",
+			parent, strings.Join(d.Records, "\n    "))
 		if otherPort {
 			b.WriteString("\nResolvers query only port 53: forward UDP and TCP port 53 to the --dns address.\n")
 		}

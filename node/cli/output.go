@@ -152,9 +152,10 @@ func ago(t *time.Time, now time.Time) string {
 // dash returns s, or "-" if s is empty.
 func dash(s string) string { return cmp.Or(s, "-") }
 
-// escapingWriter replaces terminal control characters with \uXXXX, which does not change the meaning of JSON. It wraps the
-// output of all commands, because much of that text comes from other gateways, devices and directories. Line feeds and tabs pass
-// through; rpc.Client has already removed line feeds from untrusted text. An escapingWriter is safe for concurrent use.
+// escapingWriter replaces terminal control characters with \uXXXX, which does not change the meaning of JSON. It wraps
+// the output of all commands, because much of that text comes from other gateways, devices and directories. Line feeds
+// and tabs pass through; rpc.Client has already removed line feeds from untrusted text. An escapingWriter is safe for
+// concurrent use.
 type escapingWriter struct {
 	w io.Writer
 
@@ -174,8 +175,8 @@ func (e *escapingWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// escapeControls escapes control characters and invalid UTF-8 in text. If the text ends with an incomplete UTF-8 sequence, that
-// sequence is returned as the second result.
+// escapeControls escapes control characters and invalid UTF-8 in text. If the text ends with an incomplete UTF-8
+// sequence, that sequence is returned as the second result.
 func escapeControls(text []byte) (out, rest []byte) {
 	out = make([]byte, 0, len(text))
 	for len(text) > 0 && utf8.FullRune(text) {
@@ -192,7 +193,8 @@ func escapeControls(text []byte) (out, rest []byte) {
 
 // controlsTerminal reports whether r is in C0 or C1 (ECMA-48), is DEL, or changes the direction of text (UAX #9).
 func controlsTerminal(r rune) bool {
-	return (unicode.IsControl(r) && r != '\n' && r != '\t') || (r >= utf8.RuneSelf && unicode.Is(unicode.Bidi_Control, r))
+	return (unicode.IsControl(r) && r != '\n' && r != '\t') ||
+		(r >= utf8.RuneSelf && unicode.Is(unicode.Bidi_Control, r))
 }
 
 // unescaped returns the writer behind w, for binary data and for this program's own control sequences.
@@ -203,7 +205,8 @@ func unescaped(w io.Writer) io.Writer {
 	return w
 }
 
-// newLog returns a logger. The format is "text" or "json". Text logs are coloured on a terminal, unless NO_COLOR is set.
+// newLog returns a logger. The format is "text" or "json". Text logs are coloured on a terminal, unless NO_COLOR is
+// set.
 func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
 	level := slog.LevelInfo
 	if debug {
@@ -221,7 +224,8 @@ func newLog(w io.Writer, format string, debug bool) (*slog.Logger, error) {
 	return nil, usagef("unknown log format %q; use text or json", format)
 }
 
-// newTerminalLog returns a coloured logger for w. It escapes values, because tint passes escape sequences in values through.
+// newTerminalLog returns a coloured logger for w. It escapes values, because tint passes escape sequences in values
+// through.
 func newTerminalLog(w io.Writer, level slog.Level) *slog.Logger {
 	escape := func(_ []string, a slog.Attr) slog.Attr {
 		if text := fmt.Sprintf("%+v", a.Value.Any()); strings.ContainsFunc(text, controlsTerminal) {
@@ -309,8 +313,8 @@ func watch(c *cli.Context, every time.Duration, show func() error) error {
 	}
 }
 
-// redraw replaces the previous table on a terminal, cropped to its size. On other writers it appends the table and an empty
-// line.
+// redraw replaces the previous table on a terminal, cropped to its size. On other writers it appends the table and an
+// empty line.
 func redraw(w io.Writer, table string) error {
 	f, ok := unescaped(w).(*os.File)
 	if !ok || !term.IsTerminal(int(f.Fd())) {
@@ -326,8 +330,8 @@ func redraw(w io.Writer, table string) error {
 	return err
 }
 
-// screen returns the escape sequences that draw table from the top left of a terminal. Lines are cropped to fit, and the rest of
-// the screen is cleared.
+// screen returns the escape sequences that draw table from the top left of a terminal. Lines are cropped to fit, and
+// the rest of the screen is cleared.
 func screen(table string, width, height int) string {
 	lines := strings.Split(strings.TrimRight(table, "\n"), "\n")
 	if height = max(height-1, 1); len(lines) > height {

@@ -41,7 +41,9 @@ var personTable = asTable("No people.", table.Row{"name", "source", "state", "to
 		return table.Row{p.Name, p.Source, state, totp, p.Devices, p.Selector, strings.Join(p.Groups, ",")}
 	})
 
-var ownerFlag = &cli.StringFlag{Name: "owner", Usage: "`PERSON` who owns the device and whose rules apply to it; see 'gatemesh user people'"}
+var ownerFlag = &cli.StringFlag{
+	Name: "owner", Usage: "`PERSON` who owns the device and whose rules apply to it; see 'gatemesh user people'",
+}
 
 // readOwner sets the owner in details if --owner was given.
 func readOwner(c *cli.Context, details *api.Details) error {

@@ -29,7 +29,10 @@ var (
 	lockOutFlag  = &cli.BoolFlag{Name: "force", Usage: "proceed even if it locks you out"}
 	flowFlags    = []cli.Flag{
 		&cli.StringFlag{Name: "from", Usage: "`SOURCE` a device, tag:NAME, user:NAME, group:NAME or an address"},
-		&cli.StringFlag{Name: "to", Usage: "`HOST:PORT` destination: a device or an address, with a port such as 443, udp/53 or icmp"},
+		&cli.StringFlag{
+			Name:  "to",
+			Usage: "`HOST:PORT` destination: a device or an address, with a port such as 443, udp/53 or icmp",
+		},
 	}
 )
 
@@ -39,29 +42,42 @@ func ruleCommand() *cli.Command {
 		Description: "Rules only allow, so their order does not matter. Two defaults apply to the flows that no rule allows.",
 		Subcommands: []*cli.Command{
 			{
-				Name: "allow", Usage: "allow flows from a source to a destination", Description: endsHelp, Action: ruleAdd(""),
+				Name: "allow", Usage: "allow flows from a source to a destination", Description: endsHelp,
+				Action: ruleAdd(""),
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "from", Usage: "`END` source of the flows"},
 					&cli.StringFlag{Name: "to", Usage: "`END[:PORTS]` destination of the flows"},
 					ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag,
 				},
 			},
-			derive(api.ListRules, cli.Command{Name: "list", Usage: "list defaults, rules and expectations"}, nil, toStdout(printRulebook)),
+			derive(api.ListRules, cli.Command{Name: "list", Usage: "list defaults, rules and expectations"}, nil,
+				toStdout(printRulebook)),
 			derive(api.ChangeRules, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "remove rules; established flows that they allowed are blocked", ArgsUsage: "ID...",
+				Name: "remove", Aliases: removeAliases,
+				Usage: "remove rules; established flows that they allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, nil),
 			ruleLoginCommand(),
 			derive(api.ChangeRules, cli.Command{
-				Name: "disable", Usage: "switch rules off without removing them; established flows that they allowed are blocked", ArgsUsage: "ID...",
-				Flags: []cli.Flag{lockOutFlag},
+				Name:      "disable",
+				Usage:     "switch rules off without removing them; established flows that they allowed are blocked",
+				ArgsUsage: "ID...",
+				Flags:     []cli.Flag{lockOutFlag},
 			}, readDisabledRules, nil),
-			derive(api.ChangeRules, cli.Command{Name: "enable", Usage: "switch disabled rules on again", ArgsUsage: "ID..."}, readEnabledRules, nil),
+			derive(api.ChangeRules, cli.Command{
+				Name: "enable", Usage: "switch disabled rules on again", ArgsUsage: "ID...",
+			}, readEnabledRules, nil),
 			{
-				Name: "default", Usage: "show or set what happens to flows that no rule allows", Action: withoutArgs(ruleDefault),
+				Name: "default", Usage: "show or set what happens to flows that no rule allows",
+				Action: withoutArgs(ruleDefault),
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them"},
-					&cli.StringFlag{Name: "networks", Usage: "`VERDICT` allow or deny from devices (and their networks) to the internet and networks behind gateways, and from routed networks to devices"},
+					&cli.StringFlag{
+						Name: "devices", Usage: "`VERDICT` allow or deny between devices, and the networks behind them",
+					},
+					&cli.StringFlag{
+						Name:  "networks",
+						Usage: "`VERDICT` allow or deny from devices (and their networks) to the internet and networks behind gateways, and from routed networks to devices",
+					},
 					lockOutFlag,
 				},
 			},
@@ -82,7 +98,8 @@ func ruleCommand() *cli.Command {
 
 // expectCommand returns `rule expect`, which accepts its flags before and after the verdict.
 func expectCommand() *cli.Command {
-	flags := append(slices.Clone(flowFlags), ruleNoteFlag, &cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag)
+	flags := append(slices.Clone(flowFlags), ruleNoteFlag,
+		&cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag)
 	return &cli.Command{
 		Name: "expect", Usage: "store a test that the rules must keep passing", Flags: flags,
 		Description: "A change of rules, defaults, tags or networks is refused if it would break an expectation.",
@@ -90,14 +107,15 @@ func expectCommand() *cli.Command {
 			{Name: api.Allow, Usage: "expect that a flow is allowed", Flags: flags, Action: ruleAdd(api.Allow)},
 			{Name: api.Deny, Usage: "expect that a flow is denied", Flags: flags, Action: ruleAdd(api.Deny)},
 			derive(api.ListRules, cli.Command{Name: "list", Usage: "list expectations"}, nil, printExpectations),
-			derive(api.ChangeRules, cli.Command{Name: "remove", Aliases: removeAliases, Usage: "remove expectations", ArgsUsage: "ID..."},
+			derive(api.ChangeRules,
+				cli.Command{Name: "remove", Aliases: removeAliases, Usage: "remove expectations", ArgsUsage: "ID..."},
 				readRemovedRules, nil),
 		},
 	}
 }
 
-// givenAt returns the context on which the named flag was set, which is c or one of its ancestors. It returns c if the flag was
-// not set.
+// givenAt returns the context on which the named flag was set, which is c or one of its ancestors. It returns c if the
+// flag was not set.
 func givenAt(c *cli.Context, flag string) *cli.Context {
 	for _, at := range c.Lineage() {
 		if at.Command != nil && at.IsSet(flag) {
@@ -145,7 +163,8 @@ func warnOfRule(w io.Writer, r api.Rule, d api.RuleDefaults) {
 	case d == api.RuleDefaults{}:
 		fmt.Fprintln(w, noDefaults)
 	case strings.Contains(r.Problem, "defaults"):
-		fmt.Fprintf(w, "hint: the defaults are --devices %s --networks %s; `gatemesh rule default` changes them\n", d.Devices, d.Networks)
+		fmt.Fprintf(w, "hint: the defaults are --devices %s --networks %s; `gatemesh rule default` changes them\n",
+			d.Devices, d.Networks)
 	}
 }
 
@@ -171,19 +190,20 @@ func checkAccessQuery(_ *cli.Context, q *api.AccessQuery) error {
 	return nil
 }
 
-var accessTable = asTable("No access found.", table.Row{"from", "to", "ports", "allowed by"}, func(a api.Access) table.Row {
-	end := func(name, addresses string) string {
-		if name == addresses {
-			return name
+var accessTable = asTable("No access found.",
+	table.Row{"from", "to", "ports", "allowed by"}, func(a api.Access) table.Row {
+		end := func(name, addresses string) string {
+			if name == addresses {
+				return name
+			}
+			return name + " (" + addresses + ")"
 		}
-		return name + " (" + addresses + ")"
-	}
-	why := strings.Join(a.Why, "; ")
-	if a.Inactive {
-		why += "; but the device is disabled or expired"
-	}
-	return table.Row{end(a.From, a.FromAddresses), end(a.To, a.ToAddresses), a.Ports, why}
-})
+		why := strings.Join(a.Why, "; ")
+		if a.Inactive {
+			why += "; but the device is disabled or expired"
+		}
+		return table.Row{end(a.From, a.FromAddresses), end(a.To, a.ToAddresses), a.Ports, why}
+	})
 
 func ruleDefault(c *cli.Context) error {
 	want := api.RuleDefaults{Devices: c.String("devices"), Networks: c.String("networks")}
@@ -193,7 +213,9 @@ func ruleDefault(c *cli.Context) error {
 		}
 	}
 	if want == (api.RuleDefaults{}) {
-		return callAndPrint(c, api.ListRules, "", nil, func(o *output, b api.Rulebook) error { return printDefaults(o.stdout, b.Defaults) })
+		return callAndPrint(c, api.ListRules, "", nil, func(o *output, b api.Rulebook) error {
+			return printDefaults(o.stdout, b.Defaults)
+		})
 	}
 	return callAndPrint(c, api.ChangeRules, "", api.RuleChange{Defaults: want, Force: c.Bool("force")},
 		func(o *output, r api.RulesChanged) error { return printDefaults(o.stdout, r.Defaults) })
@@ -253,10 +275,11 @@ func ruleTest(c *cli.Context) error {
 		return err
 	}
 	allowed := false
-	err = callAndPrint(c, api.TestRules, "", api.RuleTest{From: from, To: to}, func(o *output, v api.RuleVerdict) error {
-		allowed = v.Allowed
-		return o.printf("%s", verdictText(v))
-	})
+	err = callAndPrint(c, api.TestRules, "",
+		api.RuleTest{From: from, To: to}, func(o *output, v api.RuleVerdict) error {
+			allowed = v.Allowed
+			return o.printf("%s", verdictText(v))
+		})
 	switch {
 	case err != nil:
 		return &statusError{err, exitUsage}

@@ -19,15 +19,23 @@ func ruleLoginCommand() *cli.Command {
 			"page, the cluster's name server, and the destinations in the setting login-destinations.",
 		Subcommands: []*cli.Command{
 			derive(api.RequireLogin, cli.Command{
-				Name: "set", Usage: "require a login for the devices of a tag or group; they are locked at once", ArgsUsage: "DEVICES",
+				Name: "set", Usage: "require a login for the devices of a tag or group; they are locked at once",
+				ArgsUsage: "DEVICES",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "require-login", Usage: "`DURATION` lifetime of one login, such as 12h or 7d"},
-					&cli.BoolFlag{Name: "force", Usage: "accept an unknown tag or group, devices without an owner, and locking yourself out"},
+					&cli.StringFlag{
+						Name: "require-login", Usage: "`DURATION` lifetime of one login, such as 12h or 7d",
+					},
+					&cli.BoolFlag{
+						Name:  "force",
+						Usage: "accept an unknown tag or group, devices without an owner, and locking yourself out",
+					},
 				},
 			}, readLoginRequirement, printLoginPolicy),
-			derive(api.ShowLoginPolicy, cli.Command{Name: "list", Usage: "list the requirements"}, nil, printLoginPolicy),
+			derive(api.ShowLoginPolicy, cli.Command{Name: "list", Usage: "list the requirements"}, nil,
+				printLoginPolicy),
 			derive(api.RequireLogin, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "stop requiring a login", ArgsUsage: "DEVICES", Flags: []cli.Flag{lockOutFlag},
+				Name: "remove", Aliases: removeAliases, Usage: "stop requiring a login", ArgsUsage: "DEVICES",
+				Flags: []cli.Flag{lockOutFlag},
 			}, func(c *cli.Context, change *api.LoginRequirementChange) error {
 				change.Force = c.Bool("force")
 				return nil
@@ -82,11 +90,13 @@ func lifetimeText(seconds int) string {
 func deviceLoginText(d api.Device) string {
 	switch {
 	case d.Login.Until != nil:
-		return fmt.Sprintf("until %s; `gatemesh user logout %s` ends it", localTime(d.Login.Until.Truncate(time.Second)), d.Login.ID[:8])
+		return fmt.Sprintf("until %s; `gatemesh user logout %s` ends it",
+			localTime(d.Login.Until.Truncate(time.Second)), d.Login.ID[:8])
 	case d.Owner == "":
 		return "required; the device is locked, and has no owner who could log in"
 	}
-	text := fmt.Sprintf("required every %s; the device is locked until %s logs in", lifetimeText(d.Login.Lifetime), d.Owner)
+	text := fmt.Sprintf("required every %s; the device is locked until %s logs in",
+		lifetimeText(d.Login.Lifetime), d.Owner)
 	if d.Login.URL != "" {
 		text += " at " + d.Login.URL
 	}

@@ -14,8 +14,8 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 )
 
-// savedFlags holds the flag values from the gateway's last successful start, by flag name. They let the gateway restart without
-// flags.
+// savedFlags holds the flag values from the gateway's last successful start, by flag name. They let the gateway restart
+// without flags.
 type savedFlags map[string]string
 
 func loadSavedFlags(dir string) (savedFlags, error) {

@@ -13,8 +13,9 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// secret describes a secret that a command needs. The secret comes from the first of: the file that its flag names as file:PATH, its
-// environment variable, a prompt. It never comes from an argument, which every process on the machine can read.
+// secret describes a secret that a command needs. The secret comes from the first of: the file that its flag names as
+// file:PATH, its environment variable, a prompt. It never comes from an argument, which every process on the machine
+// can read.
 type secret struct {
 	what      string // name in prompts and errors, such as "password"
 	flag      string // "": there is no flag
@@ -68,7 +69,8 @@ func (s secret) readWith(c *cli.Context, flagValue string) (string, error) {
 			if cause := errors.Unwrap(err); cause != nil {
 				err = cause
 			}
-			return "", fault.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w", s.what, err)
+			return "", fault.Hintf("use --"+s.flag+" file:PATH with a file that holds the "+s.what, "read %s: %w",
+				s.what, err)
 		}
 		return s.check(text, path)
 	case os.Getenv(s.env) != "":
@@ -119,7 +121,8 @@ func (s secret) ask(c *cli.Context, prompt string) (string, error) {
 	return s.check(string(b), "the input")
 }
 
-// check validates text, and removes the line ending of a one-line secret. The where argument names the source of text in the error.
+// check validates text, and removes the line ending of a one-line secret. The where argument names the source of text
+// in the error.
 func (s secret) check(text, where string) (string, error) {
 	line := strings.TrimRight(text, "\r\n")
 	switch {

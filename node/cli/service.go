@@ -44,7 +44,10 @@ func serviceCommand() *cli.Command {
 					"If you have replaced the program or edited the settings yourself, run `systemctl restart gatemesh` instead.",
 				Flags: serviceFlags(), Action: withoutArgs(serviceInstall),
 			},
-			{Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay", Action: withoutArgs(serviceUninstall)},
+			{
+				Name: "uninstall", Usage: "stop the gateway and remove the service; its data and the program stay",
+				Action: withoutArgs(serviceUninstall),
+			},
 			{
 				Name: "cleanup", Usage: "remove what the stopped gateway has left in the kernel",
 				Description: "A gateway that stops with open connections leaves a small nft table, so that the connections continue after its next\n" +
@@ -53,14 +56,15 @@ func serviceCommand() *cli.Command {
 			},
 			{
 				Name: "status", Usage: "show the state of the service and of its gateway", Flags: []cli.Flag{jsonFlag},
-				Description: "The exit status is 1 unless the service runs and its gateway answers.", Action: withoutArgs(serviceStatus),
+				Description: "The exit status is 1 unless the service runs and its gateway answers.",
+				Action:      withoutArgs(serviceStatus),
 			},
 		},
 	}
 }
 
-// serviceFlags returns the flags of `gatemesh up` that apply to a service. It omits --data, because the service's data directory
-// is fixed, and the flags that apply only to a single interactive start.
+// serviceFlags returns the flags of `gatemesh up` that apply to a service. It omits --data, because the service's data
+// directory is fixed, and the flags that apply only to a single interactive start.
 func serviceFlags() []cli.Flag {
 	oneStart := slices.Concat(loginFlags(), importFlags(""))
 	return slices.DeleteFunc(upCommand().Flags, func(f cli.Flag) bool {
@@ -69,14 +73,16 @@ func serviceFlags() []cli.Flag {
 	})
 }
 
-// serviceSettings validates the flags, the environment and --config as `gatemesh up` does. It replaces references to secret files
-// with the secrets themselves, and makes paths absolute, because the service runs as another user and in another directory.
+// serviceSettings validates the flags, the environment and --config as `gatemesh up` does. It replaces references to
+// secret files with the secrets themselves, and makes paths absolute, because the service runs as another user and in
+// another directory.
 func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	given, err := readUpSettings(c)
 	if err != nil {
 		return nil, err
 	}
-	if given.saved, err = loadSavedFlags(data); err != nil { // a new flag may depend on a flag of an earlier installation
+	// a new flag may depend on a flag of an earlier installation
+	if given.saved, err = loadSavedFlags(data); err != nil {
 		return nil, err
 	}
 	cfg, err := upConfig(given, data)
@@ -138,7 +144,8 @@ func serviceInstall(c *cli.Context) error {
 	}
 	if state, _ := in.State(c.Context); state == installer.NotInstalled { // Install reports the other states
 		if _, err := serviceGateway(c.Context, in); !errors.Is(err, rpc.ErrNotRunning) {
-			return fault.Hintf("stop that gateway first; the service will use the same data", "a gateway runs in %s already", in.Data)
+			return fault.Hintf("stop that gateway first; the service will use the same data",
+				"a gateway runs in %s already", in.Data)
 		}
 	}
 	if n := settings["bootstrap-expect"]; n != "" {
@@ -174,9 +181,11 @@ func (s installedService) gateway(ctx context.Context) (string, error) {
 	return serviceGateway(ctx, s.Installer)
 }
 
-// installAndAwait installs or changes the service, and returns the state of its gateway. A gateway that served before the change
-// must serve afterwards, too; otherwise the change is undone.
-func installAndAwait(ctx context.Context, s gatewayService, settings installer.Settings, logHint string) (string, error) {
+// installAndAwait installs or changes the service, and returns the state of its gateway. A gateway that served before
+// the change must serve afterwards, too; otherwise the change is undone.
+func installAndAwait(
+	ctx context.Context, s gatewayService, settings installer.Settings, logHint string,
+) (string, error) {
 	gateway, err := s.gateway(ctx)
 	served := err == nil && !strings.HasPrefix(gateway, gatewayStarting)
 	end := time.Now().Add(serviceWait)
@@ -193,8 +202,8 @@ func installAndAwait(ctx context.Context, s gatewayService, settings installer.S
 	return gateway, err
 }
 
-// awaitGateway waits until the service's gateway has started or the deadline (end) has passed, and returns the gateway's state.
-// It returns an error if the gateway has exited or does not respond.
+// awaitGateway waits until the service's gateway has started or the deadline (end) has passed, and returns the
+// gateway's state. It returns an error if the gateway has exited or does not respond.
 func awaitGateway(ctx context.Context, s gatewayService, end time.Time, logHint string) (string, error) {
 	for {
 		text, err := s.gateway(ctx)
@@ -245,7 +254,8 @@ func serviceUninstall(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "The service and its settings are removed. The program and the data in %s stay.\n", in.Data)
+	_, err = fmt.Fprintf(c.App.Writer,
+		"The service and its settings are removed. The program and the data in %s stay.\n", in.Data)
 	return err
 }
 
@@ -289,7 +299,8 @@ func serviceStatus(c *cli.Context) error {
 	if c.Bool("json") {
 		err = printJSON(c.App.Writer, fields)
 	} else {
-		_, err = fmt.Fprintf(c.App.Writer, "service   %s\ngateway   %s\nsettings  %s\ndata      %s\n", service, gateway, in.Settings, in.Data)
+		_, err = fmt.Fprintf(c.App.Writer, "service   %s\ngateway   %s\nsettings  %s\ndata      %s\n",
+			service, gateway, in.Settings, in.Data)
 	}
 	switch {
 	case err != nil:

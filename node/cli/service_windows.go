@@ -25,7 +25,8 @@ func systemData() string {
 
 // underServiceManager adds the flag --service, with which the service manager runs the command.
 func underServiceManager(up *cli.Command) *cli.Command {
-	up.Flags = append(up.Flags, &cli.BoolFlag{Name: "service", Usage: "run under the service manager; service install sets this"})
+	up.Flags = append(up.Flags,
+		&cli.BoolFlag{Name: "service", Usage: "run under the service manager; service install sets this"})
 	run := up.Action
 	up.Action = func(c *cli.Context) error {
 		if !c.Bool("service") {

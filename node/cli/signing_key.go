@@ -21,8 +21,8 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// An offline signing key never leaves the machine on which the command runs. The gateway drafts the proposal of the next epoch, and the
-// command signs that proposal.
+// An offline signing key never leaves the machine on which the command runs. The gateway drafts the proposal of the
+// next epoch, and the command signs that proposal.
 
 // signingKeyPrefix begins a file with a signing key. The Ed25519 seed follows in hex.
 const signingKeyPrefix = "gmo1-"
@@ -43,7 +43,8 @@ func readSigningKey(c *cli.Context) (ed25519.PrivateKey, error) {
 	text, ok := strings.CutPrefix(strings.TrimSpace(line), signingKeyPrefix)
 	seed, malformed := hex.DecodeString(text)
 	if !ok || malformed != nil || len(seed) != ed25519.SeedSize {
-		return nil, fault.Hintf("name a file that `gatemesh key rotate signing` has written", "%s holds no signing key", c.String(signingKey.flag))
+		return nil, fault.Hintf("name a file that `gatemesh key rotate signing` has written", "%s holds no signing key",
+			c.String(signingKey.flag))
 	}
 	return ed25519.NewKeyFromSeed(seed), nil
 }
@@ -52,9 +53,10 @@ func publicText(key ed25519.PrivateKey) string {
 	return hex.EncodeToString(key.Public().(ed25519.PublicKey))
 }
 
-// signChange returns the signature of a change by the key that --signing-key names, and the nonce of the draft. Without that flag both
-// are empty. It fails if the gateway would refuse the change for its key, and if the gateway's draft does more than the change asks for.
-// Only the gateway knows the members and their names, so signChange prints the IDs in the draft. The caller asks for confirmation afterwards.
+// signChange returns the signature of a change by the key that --signing-key names, and the nonce of the draft. Without
+// that flag both are empty. It fails if the gateway would refuse the change for its key, and if the gateway's draft
+// does more than the change asks for. Only the gateway knows the members and their names, so signChange prints the IDs
+// in the draft. The caller asks for confirmation afterwards.
 func signChange(c *cli.Context, change api.EpochChange) (signatures []string, nonce string, err error) {
 	key, err := readSigningKey(c)
 	if err != nil || (key == nil && len(change.OfflineKeys) == 0) {
@@ -69,22 +71,26 @@ func signChange(c *cli.Context, change api.EpochChange) (signatures []string, no
 	case err != nil, key == nil && !offline:
 		return nil, "", err
 	case key == nil:
-		return nil, "", fault.Hintf("add --signing-key file:PATH", "the cluster's signing key is offline, and this change needs it")
+		return nil, "", fault.Hintf("add --signing-key file:PATH",
+			"the cluster's signing key is offline, and this change needs it")
 	case !offline:
 		return nil, "", fault.Hintf("omit --signing-key", "the gateways hold this cluster's signing key")
 	case !slices.Contains(draft.OfflineKeys, publicText(key)):
-		return nil, "", fault.Hintf("use a key that `gatemesh key status` lists", "%s is not a signing key of this cluster", c.String(signingKey.flag))
+		return nil, "", fault.Hintf("use a key that `gatemesh key status` lists",
+			"%s is not a signing key of this cluster", c.String(signingKey.flag))
 	}
 	proposal, err := checkDraft(draft, change)
 	if err != nil {
-		return nil, "", fault.Hintf("run the command at another gateway, and consider evicting this one", "nothing was signed: %w", err)
+		return nil, "", fault.Hintf("run the command at another gateway, and consider evicting this one",
+			"nothing was signed: %w", err)
 	}
 	fmt.Fprint(c.App.ErrWriter, draftText(proposal))
 	signature := proposal.Sign(key)
 	return []string{hex.EncodeToString(signature[:])}, draft.Nonce, nil
 }
 
-// checkDraft returns the proposal of a draft if it matches the change. Above all, a gateway must not slip in a signing key.
+// checkDraft returns the proposal of a draft if it matches the change. Above all, a gateway must not slip in a signing
+// key.
 func checkDraft(draft api.EpochDraft, change api.EpochChange) (epoch.Proposal, error) {
 	b, _ := hex.DecodeString(draft.Proposal) // DecodeProposal refuses what is cut short
 	proposal, err := epoch.DecodeProposal(b)
@@ -123,8 +129,8 @@ func draftText(proposal epoch.Proposal) string {
 	return b.String()
 }
 
-// makeOfflineKeys completes a replacement of the signing key. It writes the new keys before the cluster hears of them, so that the
-// cluster never depends on a key that does not exist.
+// makeOfflineKeys completes a replacement of the signing key. It writes the new keys before the cluster hears of them,
+// so that the cluster never depends on a key that does not exist.
 func makeOfflineKeys(c *cli.Context, r *api.Rotation) (err error) {
 	paths := []string{c.Path("out"), c.Path("spare")}
 	if slices.Contains(paths, "") || paths[0] == paths[1] {

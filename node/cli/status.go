@@ -186,8 +186,8 @@ func stateText(st api.Status) string {
 	return st.State + ": " + st.Reason
 }
 
-// warnOfAddress warns if the gateway's address is only a fallback, or if one of the given endpoints is a private address that
-// was chosen automatically. It is called by commands that print the address for use on other machines.
+// warnOfAddress warns if the gateway's address is only a fallback, or if one of the given endpoints is a private
+// address that was chosen automatically. It is called by commands that print the address for use on other machines.
 func warnOfAddress(c *cli.Context, s *rpc.Client, endpoints ...string) {
 	st, _ := api.ShowStatus.Call(c.Context, s, "", nil) // best effort: the command has already succeeded
 	if st.PrivateEndpoint != "" && slices.Contains(endpoints, st.PrivateEndpoint) {
@@ -216,8 +216,12 @@ func doctorCommand() *cli.Command {
 			"With --production it lists only the problems, and then the checklist of docs/production.md. That needs a running gateway\n" +
 			"and the role admin. The exit status is then 1 unless every line is ok.",
 		Flags: []cli.Flag{
-			&cli.StringFlag{Name: "data", Usage: "`DIR` data directory of a gateway that is not running", EnvVars: env("DATA")},
-			&cli.BoolFlag{Name: "verbose", Aliases: []string{"v"}, Usage: "list the checks that pass, instead of counting them"},
+			&cli.StringFlag{
+				Name: "data", Usage: "`DIR` data directory of a gateway that is not running", EnvVars: env("DATA"),
+			},
+			&cli.BoolFlag{
+				Name: "verbose", Aliases: []string{"v"}, Usage: "list the checks that pass, instead of counting them",
+			},
 			&cli.BoolFlag{Name: "production", Usage: "also check that the cluster is ready for production"},
 			jsonFlag,
 		},
@@ -253,7 +257,8 @@ func doctor(c *cli.Context) error {
 // countPassed returns the checks that do not pass, followed by one line that counts the others.
 func countPassed(checks []api.Check) []api.Check {
 	rest := slices.DeleteFunc(slices.Clone(checks), func(k api.Check) bool { return k.Result == api.OK })
-	return append(rest, problem.Passed("checks", "%d of %d pass; --verbose lists them", len(checks)-len(rest), len(checks)))
+	return append(rest,
+		problem.Passed("checks", "%d of %d pass; --verbose lists them", len(checks)-len(rest), len(checks)))
 }
 
 // printChecks prints the checks. If a check fails, it returns an error with the given hint.
@@ -312,7 +317,8 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	}}
 	if hasRootGateway() {
 		first = slices.Insert(first, 0, api.Check{
-			Name: "gateway", Result: api.Warn, Text: "root has started a gateway, which this user cannot access", Hint: "run this with sudo",
+			Name: "gateway", Result: api.Warn, Text: "root has started a gateway, which this user cannot access",
+			Hint: "run this with sudo",
 		})
 	}
 	return append(first, checks...), nil
@@ -336,7 +342,8 @@ func checksText(checks []api.Check) string {
 
 func diagnosticsCommand() *cli.Command {
 	return &cli.Command{
-		Name: "diagnostics", Usage: "write a diagnostics archive of all gateways, for a bug report", ArgsUsage: "FILE|-",
+		Name: "diagnostics", Usage: "write a diagnostics archive of all gateways, for a bug report",
+		ArgsUsage: "FILE|-",
 		Description: "The zip file has settings, state, metrics, routes and the last hour's log of each gateway, and no secrets. People,\n" +
 			"devices, host names and public addresses get pseudonyms. The contents are listed first. Use - to write to stdout.",
 		Flags: []cli.Flag{
@@ -413,10 +420,15 @@ func metricsCommand() *cli.Command {
 	return &cli.Command{
 		Name: "metrics", Usage: "print this gateway's metrics in Prometheus format",
 		Description: "Prometheus can scrape the same metrics at /metrics on the admin port, with an API token.",
-		Flags:       []cli.Flag{&cli.BoolFlag{Name: "devices", Usage: "add the traffic and last handshake of each device that this gateway serves"}},
+		Flags: []cli.Flag{
+			&cli.BoolFlag{
+				Name: "devices", Usage: "add the traffic and last handshake of each device that this gateway serves",
+			},
+		},
 		Action: withoutArgs(func(c *cli.Context) error {
 			return ask(c, func(s *rpc.Client) error {
-				return rpc.Download(c.Context, s, api.Metrics, api.MetricsQuery{Devices: c.Bool("devices")}, c.App.Writer)
+				return rpc.Download(c.Context, s, api.Metrics, api.MetricsQuery{Devices: c.Bool("devices")},
+					c.App.Writer)
 			})
 		}),
 	}

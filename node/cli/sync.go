@@ -28,7 +28,8 @@ func printSync(w io.Writer, st api.Sync) error {
 	rows := make([]table.Row, 0, len(st.Peers))
 	for _, p := range st.Peers {
 		rows = append(rows, table.Row{
-			dash(p.Name), syncState(p), behindText(p.Behind), p.Revocations, p.Ahead, ago(&p.Since, now), ago(p.LastSeen, now),
+			dash(p.Name), syncState(p), behindText(p.Behind), p.Revocations, p.Ahead, ago(&p.Since, now),
+			ago(p.LastSeen, now),
 			p.Failed, p.ID,
 		})
 	}
@@ -102,7 +103,8 @@ func resyncCommand() *cli.Command {
 		Name: "resync", Usage: "compare all data with another gateway and repair differences", ArgsUsage: "GATEWAY",
 		Description: "Gateways do this by themselves when they find a difference. Missing records are exchanged; none is removed.",
 	}, nil, func(o *output, r api.Resynced) error {
-		return o.printf("differed  %d of 256 parts\nreceived  %d records\nsent      %d records\n", r.Buckets, r.Received, r.Sent)
+		return o.printf("differed  %d of 256 parts\nreceived  %d records\nsent      %d records\n",
+			r.Buckets, r.Received, r.Sent)
 	})
 }
 
@@ -149,7 +151,8 @@ func printConflicts(o *output, all []api.Conflict) error {
 	return nil
 }
 
-var conflictTable = asTable("No conflicts.", table.Row{"id", "kind", "name", "field", "reason", "current", "written", "other", "written"},
+var conflictTable = asTable("No conflicts.",
+	table.Row{"id", "kind", "name", "field", "reason", "current", "written", "other", "written"},
 	func(x api.Conflict) table.Row {
 		return table.Row{
 			x.ID[:min(len(x.ID), 8)], x.Kind, x.Name, dash(x.Field), x.Reason,
@@ -190,16 +193,19 @@ func writtenText(s api.ConflictSide) string {
 }
 
 func deviceAddressesCommand() *cli.Command {
-	return derive(api.ListAddresses, cli.Command{Name: "addresses", Usage: "list the addresses inside the tunnel, and their devices"}, nil, addressTable)
+	return derive(api.ListAddresses, cli.Command{
+		Name: "addresses", Usage: "list the addresses inside the tunnel, and their devices",
+	}, nil, addressTable)
 }
 
-var addressTable = asTable("No addresses.", table.Row{"address", "device", "state", "why", "id"}, func(a api.Address) table.Row {
-	state := "kept"
-	switch {
-	case !a.Keeps:
-		state = "lost"
-	case a.Contested:
-		state = "contested"
-	}
-	return table.Row{a.Address, a.Device, state, a.Why, a.ID}
-})
+var addressTable = asTable("No addresses.",
+	table.Row{"address", "device", "state", "why", "id"}, func(a api.Address) table.Row {
+		state := "kept"
+		switch {
+		case !a.Keeps:
+			state = "lost"
+		case a.Contested:
+			state = "contested"
+		}
+		return table.Row{a.Address, a.Device, state, a.Why, a.ID}
+	})

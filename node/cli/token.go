@@ -24,7 +24,9 @@ func tokenCommand() *cli.Command {
 				Name: "create", Usage: "print the command that joins a new gateway to the cluster",
 				Description: "A join token lets one gateway join, without the cluster key. This gateway counts its uses and must be running when it\n" +
 					"is used.",
-				Flags: []cli.Flag{&cli.BoolFlag{Name: "quiet", Aliases: []string{"q"}, Usage: "print only the join token"}},
+				Flags: []cli.Flag{
+					&cli.BoolFlag{Name: "quiet", Aliases: []string{"q"}, Usage: "print only the join token"},
+				},
 			}, nil, printToken),
 			derive(api.ListTokens, cli.Command{Name: "list", Usage: "list join tokens"}, nil, tokenTable),
 			derive(api.RevokeToken, cli.Command{
@@ -73,16 +75,18 @@ func forText(t api.JoinToken) string {
 	return text
 }
 
-var tokenTable = asTable("No join tokens.", table.Row{"id", "state", "used", "expires", "for", "issued by", "used by", "label"},
+var tokenTable = asTable("No join tokens.",
+	table.Row{"id", "state", "used", "expires", "for", "issued by", "used by", "label"},
 	func(t api.JoinToken) table.Row {
 		return table.Row{
-			t.ID[:8], t.State, fmt.Sprintf("%d/%d", t.Spent, t.Uses), t.Expires.UTC().Format(time.RFC3339), forText(t), t.Gateway,
+			t.ID[:8], t.State, fmt.Sprintf("%d/%d", t.Spent, t.Uses), t.Expires.UTC().Format(time.RFC3339), forText(t),
+			t.Gateway,
 			dash(strings.Join(t.UsedBy, " ")), dash(t.Label),
 		}
 	})
 
-// readJoin parses the value of --join into cfg. The value is a member's address, a join token, or file:PATH. The file may
-// contain just the token, or a command line that includes the token.
+// readJoin parses the value of --join into cfg. The value is a member's address, a join token, or file:PATH. The file
+// may contain just the token, or a command line that includes the token.
 func readJoin(s string, cfg *node.Config) error {
 	text, where := s, "--join"
 	if path, ok := strings.CutPrefix(s, fileReference); ok {
@@ -100,7 +104,8 @@ func readJoin(s string, cfg *node.Config) error {
 		return fault.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
 		if api.HideSecrets(s) != s {
-			return fault.Hintf("give a join token as the only value of --join; give a cluster key with --key", "the --join list contains a secret, such as a join token or a key")
+			return fault.Hintf("give a join token as the only value of --join; give a cluster key with --key",
+				"the --join list contains a secret, such as a join token or a key")
 		}
 		cfg.Join = s
 		return nil
@@ -133,7 +138,8 @@ func apiTokenCommand() *cli.Command {
 func localTime(t time.Time) string { return t.Local().Format(time.DateTime) }
 
 func printAPIToken(o *output, t api.MintedAPIToken) error {
-	o.notef("API token %s with the role %s, valid until %s. It is not shown again:\n", t.Name, t.Role, localTime(t.Expires))
+	o.notef("API token %s with the role %s, valid until %s. It is not shown again:\n",
+		t.Name, t.Role, localTime(t.Expires))
 	return o.printf("%s\n", t.Secret)
 }
 
@@ -152,12 +158,17 @@ func enrolKeyCommand() *cli.Command {
 				Name: "create", Usage: "print a key for `gatemesh connect`",
 				Description: "Devices enrol with it at any gateway, over TCP, and are named by their host names. The key is shown only once.",
 				Flags: []cli.Flag{
-					&cli.StringFlag{Name: "expires", Usage: "`WHEN` the key expires, such as 12h, 90d or 2030-12-31; enrolled devices are not affected", DefaultText: "30d"},
+					&cli.StringFlag{
+						Name:        "expires",
+						Usage:       "`WHEN` the key expires, such as 12h, 90d or 2030-12-31; enrolled devices are not affected",
+						DefaultText: "30d",
+					},
 				},
 			}, readEnrolKeyExpiry, printEnrolKey),
 			derive(api.PrintEnrolKey, cli.Command{
-				Name: "print", Usage: "print a key that `gatemesh config apply` has added, given its secret", ArgsUsage: "NAME",
-				Flags: []cli.Flag{enrolSecret.newFlag("the key's secret")},
+				Name: "print", Usage: "print a key that `gatemesh config apply` has added, given its secret",
+				ArgsUsage: "NAME",
+				Flags:     []cli.Flag{enrolSecret.newFlag("the key's secret")},
 			}, func(c *cli.Context, in *api.EnrolKeySecret) (err error) {
 				in.Secret, err = enrolSecret.read(c)
 				return err
@@ -187,7 +198,8 @@ func readEnrolKeyExpiry(c *cli.Context, want *api.NewEnrolKey) error {
 
 func printEnrolKey(o *output, k api.MintedEnrolKey) error {
 	warnOfAddress(o.Context, o.client)
-	o.notef("Enrol key %s for %s, valid until %s. It is shown only now:\n\n", k.Name, count(k.Uses, "device"), localTime(k.Expires))
+	o.notef("Enrol key %s for %s, valid until %s. It is shown only now:\n\n",
+		k.Name, count(k.Uses, "device"), localTime(k.Expires))
 	if err := o.printf("%s\n", k.Secret); err != nil {
 		return err
 	}
@@ -196,7 +208,8 @@ func printEnrolKey(o *output, k api.MintedEnrolKey) error {
 	return nil
 }
 
-var enrolKeyTable = asTable("No enrol keys.", table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"},
+var enrolKeyTable = asTable("No enrol keys.",
+	table.Row{"name", "id", "state", "used", "expires", "tags", "options", "created by"},
 	func(k api.EnrolKey) table.Row {
 		var options []string
 		if k.Approve {
@@ -209,7 +222,8 @@ var enrolKeyTable = asTable("No enrol keys.", table.Row{"name", "id", "state", "
 			options = append(options, "stateless")
 		}
 		return table.Row{
-			k.Name, k.ID[:8], k.State, fmt.Sprintf("%d/%d", k.Spent, k.Uses), localTime(k.Expires), dash(strings.Join(k.Tags, ",")),
+			k.Name, k.ID[:8], k.State, fmt.Sprintf("%d/%d", k.Spent, k.Uses), localTime(k.Expires),
+			dash(strings.Join(k.Tags, ",")),
 			dash(strings.Join(options, ",")), k.CreatedBy,
 		}
 	})
@@ -220,7 +234,9 @@ func enrolmentText(d api.Device) string {
 	if d.Enrolment.Ephemeral {
 		text += "; ephemeral"
 	}
-	text += map[string]string{"tpm": "; recognized by its TPM", "machine": "; recognized by its machine's identifiers"}[d.Enrolment.Identity]
+	text += map[string]string{
+		"tpm": "; recognized by its TPM", "machine": "; recognized by its machine's identifiers",
+	}[d.Enrolment.Identity]
 	if d.Enrolment.Pending {
 		text += fmt.Sprintf("; awaits `gatemesh device approve %s`", d.Name)
 	}
@@ -275,12 +291,18 @@ func invitationCommands() []*cli.Command {
 			}
 			return printLink(o, link, "Send this link to the user of "+o.Args().First())
 		}),
-		derive(api.ListInvitations, cli.Command{Name: "invitations", Usage: "list open invitations"}, nil, invitationTable),
-		derive(api.RevokeInvitation, cli.Command{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME"}, nil, nil),
+		derive(api.ListInvitations, cli.Command{Name: "invitations", Usage: "list open invitations"}, nil,
+			invitationTable),
+		derive(api.RevokeInvitation, cli.Command{Name: "uninvite", Usage: "revoke an invitation", ArgsUsage: "NAME"},
+			nil, nil),
 	}
 }
 
-var invitationTable = asTable("No open invitations.", table.Row{"device", "id", "owner", "tags", "state", "expires", "created by"},
+var invitationTable = asTable("No open invitations.",
+	table.Row{"device", "id", "owner", "tags", "state", "expires", "created by"},
 	func(i api.Invitation) table.Row {
-		return table.Row{i.Device, i.ID[:8], dash(i.Owner), dash(strings.Join(i.Tags, ",")), i.State, localTime(i.Expires), i.CreatedBy}
+		return table.Row{
+			i.Device, i.ID[:8], dash(i.Owner), dash(strings.Join(i.Tags, ",")), i.State, localTime(i.Expires),
+			i.CreatedBy,
+		}
 	})

@@ -39,7 +39,9 @@ func upCommand() *cli.Command {
 			"saved in the data directory: a restart needs only --data. An empty value, as in --public=, removes a saved flag.",
 		Flags: slices.Concat(gatewayFlags(), []cli.Flag{configFlag}, loginFlags(), []cli.Flag{
 			&cli.StringFlag{
-				Name: importName, Category: importGroup, Usage: "`PATH` take the place of the WireGuard server in this file or directory", EnvVars: env("IMPORT"),
+				Name: importName, Category: importGroup,
+				Usage:   "`PATH` take the place of the WireGuard server in this file or directory",
+				EnvVars: env("IMPORT"),
 			},
 		}, importFlags(importGroup)),
 		Action: up,
@@ -57,16 +59,26 @@ func gatewayFlags() (all []cli.Flag) {
 		case isBool:
 			all = append(all, &cli.BoolFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, EnvVars: variable})
 		case f.Has(node.FlagRepeatable):
-			all = append(all, &cli.StringSliceFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
+			all = append(all, &cli.StringSliceFlag{
+				Name: f.Name, Category: f.Group, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable,
+			})
 		case f.Has(node.FlagComputed):
-			all = append(all, &cli.StringFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable})
+			all = append(all, &cli.StringFlag{
+				Name: f.Name, Category: f.Group, Usage: f.Usage, DefaultText: f.Default, EnvVars: variable,
+			})
 		default:
-			all = append(all, &cli.StringFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, Value: f.Default, EnvVars: variable})
+			all = append(all,
+				&cli.StringFlag{Name: f.Name, Category: f.Group, Usage: f.Usage, Value: f.Default, EnvVars: variable})
 		}
 	}
 	return append(all,
-		&cli.StringFlag{Name: "log", Category: node.GroupMonitoring, Usage: "`FORMAT` text or json", Value: "text", EnvVars: env("LOG")},
-		&cli.BoolFlag{Name: "debug", Category: node.GroupMonitoring, Usage: "log debug messages", EnvVars: env("DEBUG")})
+		&cli.StringFlag{
+			Name: "log", Category: node.GroupMonitoring, Usage: "`FORMAT` text or json", Value: "text",
+			EnvVars: env("LOG"),
+		},
+		&cli.BoolFlag{
+			Name: "debug", Category: node.GroupMonitoring, Usage: "log debug messages", EnvVars: env("DEBUG"),
+		})
 }
 
 func up(c *cli.Context) error {
@@ -127,11 +139,12 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	background.Go(func() { systemd.Run(ctx) })
 	background.Go(func() { loop.ReturnMemory(ctx) })
 	if err := memory.SetLimit(ctx); err != nil {
-		cfg.Log.Debug("cannot follow the cgroup's memory limit", "err", err) // many sandboxes have no cgroup file system
+		// many sandboxes have no cgroup file system
+		cfg.Log.Debug("cannot follow the cgroup's memory limit", "err", err)
 	}
 	for {
-		// The store allocates a memory table of 10 MB, of which a small cluster uses little. If the table overlaps free pages that
-		// the runtime has not yet returned, the runtime clears the whole table, and so makes it resident.
+		// The store allocates a memory table of 10 MB, of which a small cluster uses little. If the table overlaps free
+		// pages that the runtime has not yet returned, the runtime clears the whole table, and so makes it resident.
 		debug.FreeOSMemory()
 		n, err := node.New(*cfg)
 		if err != nil {
@@ -155,7 +168,8 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 		}
 		cfg.Log.Info("gateway restarts after its reset")
 		next := cfg.Reset()
-		if errors.Is(err, membership.ErrRejoined) { // the gateway joins the cluster that --replace was meant for, so keep the flag
+		// the gateway joins the cluster that --replace was meant for, so keep the flag
+		if errors.Is(err, membership.ErrRejoined) {
 			next.Replace = cfg.Replace
 		}
 		*cfg = next
@@ -189,11 +203,13 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 			*field = ""
 		}
 	}
-	if cfg.AdminCert == "" && given.forThisStart("admin-key") == "" { // a saved key is of no use without its certificate
+	// a saved key is of no use without its certificate
+	if cfg.AdminCert == "" && given.forThisStart("admin-key") == "" {
 		cfg.AdminKey = ""
 	}
 	switch {
-	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "": // a saved flag must not block --health none
+	// a saved flag must not block --health none
+	case cfg.HealthMetrics && cfg.Health == "" && given.forThisStart("health-metrics") != "":
 		return cfg, usagef("--health-metrics needs a port, such as --health :8080")
 	case cfg.Ephemeral && cfg.Key == nil && cfg.Token == nil:
 		return cfg, usagef("--ephemeral needs --key or a join token, because the gateway joins again at every start")
@@ -283,7 +299,8 @@ func (g greeting) print(s node.Started) {
 		b.WriteString("Back in the cluster.\n")
 	}
 	if s.Imported {
-		fmt.Fprintf(&b, "Imported %s; active clients reconnect within 15 s.\n", count(len(g.cfg.Import.Peers), "device"))
+		fmt.Fprintf(&b, "Imported %s; active clients reconnect within 15 s.\n",
+			count(len(g.cfg.Import.Peers), "device"))
 	}
 	if s.Admin != nil {
 		g.printPage(&b, s, ask)
@@ -291,15 +308,18 @@ func (g greeting) print(s node.Started) {
 	if s.Created {
 		g.printJoin(&b, s, me, ask)
 	}
-	fmt.Fprintf(&b, "To add a device:\n    %s device add NAME >NAME.conf      (or --for android --qr, or --for ios --qr)\n", ask)
-	fmt.Fprintf(&b, "Devices connect to %s (UDP), gateways to %s (TCP and UDP). Data: %s\n", s.Public, s.Mesh, g.cfg.Data)
+	fmt.Fprintf(&b,
+		"To add a device:\n    %s device add NAME >NAME.conf      (or --for android --qr, or --for ios --qr)\n", ask)
+	fmt.Fprintf(&b, "Devices connect to %s (UDP), gateways to %s (TCP and UDP). Data: %s\n",
+		s.Public, s.Mesh, g.cfg.Data)
 	if s.PrivateEndpoint && g.cfg.Container { // elsewhere the address may well be right, and `device add` mentions it
 		b.WriteString(privateEndpointText(s.Public, true))
 	}
 	_, _ = io.WriteString(g.out, b.String()) // stdout may be closed
 }
 
-// printJoin prints the command that adds a gateway. me is the program's name, and ask the command prefix that targets this gateway.
+// printJoin prints the command that adds a gateway. me is the program's name, and ask the command prefix that targets
+// this gateway.
 func (g greeting) printJoin(w io.Writer, s node.Started, me, ask string) {
 	join, key := "ADDRESS", "KEY    ("+ask+" key show prints KEY)"
 	if s.Mesh.Addr().IsGlobalUnicast() {

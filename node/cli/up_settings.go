@@ -28,7 +28,8 @@ var configFlag = &cli.StringFlag{
 //
 //	flag, environment, --config, GATEMESH_CONFIG, flags of the last start
 //
-// An empty value counts as unset, as is usual in environment files. It also removes the flag from those of the last start.
+// An empty value counts as unset, as is usual in environment files. It also removes the flag from those of the last
+// start.
 type upSettings struct {
 	c     *cli.Context
 	file  map[string]string // settings from --config and GATEMESH_CONFIG; --config takes precedence
@@ -41,7 +42,8 @@ func readUpSettings(c *cli.Context) (upSettings, error) {
 	if text := os.Getenv(configEnv); text != "" {
 		b, err := base64.StdEncoding.DecodeString(strings.Join(strings.Fields(text), ""))
 		if err != nil {
-			return s, fault.Hintf("set it to the output of `gatemesh gateway config --base64`", "%s is not base64", configEnv)
+			return s, fault.Hintf("set it to the output of `gatemesh gateway config --base64`",
+				"%s is not base64", configEnv)
 		}
 		if err := s.read(b, configEnv); err != nil {
 			return s, err
@@ -95,8 +97,8 @@ func (s upSettings) flagValue(flag string) string {
 	if !s.c.IsSet(flag) {
 		return ""
 	}
-	// urfave/cli reports an empty environment variable as a flag set to false; treat that flag as unset. Count is 0 unless the flag is
-	// on the command line.
+	// urfave/cli reports an empty environment variable as a flag set to false; treat that flag as unset. Count is 0
+	// unless the flag is on the command line.
 	if f, ok := findFlag(s.c.Command.Flags, flag).(*cli.BoolFlag); ok && s.c.Count(flag) == 0 && os.Getenv(firstOf(f.EnvVars)) == "" {
 		return ""
 	}
@@ -106,7 +108,8 @@ func (s upSettings) flagValue(flag string) string {
 	return fmt.Sprint(s.c.Value(flag))
 }
 
-// forThisStart returns a setting given for this start, or "" if there is none. It neither reads nor updates the saved flags.
+// forThisStart returns a setting given for this start, or "" if there is none. It neither reads nor updates the saved
+// flags.
 func (s upSettings) forThisStart(flag string) string {
 	return cmp.Or(s.flagValue(flag), s.file[flag])
 }
@@ -117,15 +120,16 @@ func (s upSettings) emptied(flag string) bool {
 	return (inFile || s.c.IsSet(flag)) && s.forThisStart(flag) == ""
 }
 
-// value returns a setting, or def if it is not set. A value from the command line or the environment is saved for the next
-// start. A value from a configuration file is not saved, because the file is read again at the next start.
+// value returns a setting, or def if it is not set. A value from the command line or the environment is saved for the
+// next start. A value from a configuration file is not saved, because the file is read again at the next start.
 func (s upSettings) value(flag, def string) string {
 	if v := s.flagValue(flag); v != "" {
 		s.saved[flag] = v
 		return v
 	}
 	if s.saved[flag] != "" && s.emptied(flag) {
-		fmt.Fprintf(s.c.App.ErrWriter, "note: the saved flag --%s is not used, because an empty value was given\n", flag)
+		fmt.Fprintf(s.c.App.ErrWriter, "note: the saved flag --%s is not used, because an empty value was given\n",
+			flag)
 		delete(s.saved, flag)
 	}
 	return cmp.Or(s.file[flag], s.saved[flag], def)

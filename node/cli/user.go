@@ -20,37 +20,54 @@ func userCommand() *cli.Command {
 		Description: "An admin can do everything, including adding gateways with a password. An operator manages devices. A viewer is read-only.\n" +
 			"A user manages only their own devices. To require one-time codes for a role, use `gatemesh cluster set totp-roles`.",
 		Subcommands: []*cli.Command{
-			derive(api.AddUser, cli.Command{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}},
+			derive(api.AddUser,
+				cli.Command{Name: "add", Usage: "add a user", ArgsUsage: name, Flags: []cli.Flag{passwordFlag}},
 				readNewUser, printNewUser),
 			derive(api.ListUsers, cli.Command{Name: "list", Usage: "list users"}, nil, userTable),
 			derive(api.SetPassword, cli.Command{
 				Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name,
 				Flags: []cli.Flag{passwordFlag},
 			}, readPassword, nil),
-			derive(api.ChangeUser, cli.Command{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE"}, nil, nil),
-			groupChangeCommand("add-group", "add a user to a local group", func(c *api.UserChange) *[]string { return &c.Join }),
-			groupChangeCommand("remove-group", "remove a user from a local group", func(c *api.UserChange) *[]string { return &c.Leave }),
-			derive(api.ListGroups, cli.Command{Name: "groups", Usage: "list the local and directory groups that rules can name"}, nil, groupTable),
-			derive(api.ListPeople, cli.Command{Name: "people", Usage: "list the users and directory people that rules can name"}, nil, personTable),
+			derive(api.ChangeUser, cli.Command{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE"},
+				nil, nil),
+			groupChangeCommand("add-group", "add a user to a local group", func(c *api.UserChange) *[]string {
+				return &c.Join
+			}),
+			groupChangeCommand("remove-group", "remove a user from a local group", func(c *api.UserChange) *[]string {
+				return &c.Leave
+			}),
+			derive(api.ListGroups, cli.Command{
+				Name: "groups", Usage: "list the local and directory groups that rules can name",
+			}, nil, groupTable),
+			derive(api.ListPeople, cli.Command{
+				Name: "people", Usage: "list the users and directory people that rules can name",
+			}, nil, personTable),
 			derive(api.ChangeUser, cli.Command{
 				Name: "reset-totp", Usage: "switch a user's one-time codes off, and end their logins", ArgsUsage: name,
 				Description: "NAME may also be a person in a directory, such as ldap/alice.",
 			}, always(api.UserChange{ResetTOTP: true}), nil),
 			derive(api.RenewRecoveryCodes, cli.Command{
-				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones", ArgsUsage: name,
+				Name: "recovery-codes", Usage: "replace a user's recovery codes, and print the new ones",
+				ArgsUsage:   name,
 				Description: "Each code can be used once instead of a one-time code: on the web page, and with `gatemesh up --user`.",
-			}, nil, func(o *output, r api.RecoveryCodes) error { return o.printf("%s\n", strings.Join(r.Codes, "\n")) }),
+			}, nil,
+				func(o *output, r api.RecoveryCodes) error { return o.printf("%s\n", strings.Join(r.Codes, "\n")) }),
 			derive(api.ChangeUser, cli.Command{
-				Name: "disable", Usage: "disable a user and the devices that the user owns", ArgsUsage: name, Description: offboardHelp,
-				Flags: []cli.Flag{yesFlag},
+				Name: "disable", Usage: "disable a user and the devices that the user owns", ArgsUsage: name,
+				Description: offboardHelp,
+				Flags:       []cli.Flag{yesFlag},
 			}, func(c *cli.Context, change *api.UserChange) error {
 				change.Disabled = new(true)
 				return confirmOffboarding(c, "Disable")
 			}, nil),
-			derive(api.ChangeUser, cli.Command{Name: "enable", Usage: "enable a user, and the devices that were disabled with the user", ArgsUsage: name},
+			derive(api.ChangeUser, cli.Command{
+				Name: "enable", Usage: "enable a user, and the devices that were disabled with the user",
+				ArgsUsage: name,
+			},
 				always(api.UserChange{Disabled: new(false)}), nil),
 			derive(api.RemoveUser, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "remove a user, and disable the devices that the user owns", ArgsUsage: name,
+				Name: "remove", Aliases: removeAliases,
+				Usage: "remove a user, and disable the devices that the user owns", ArgsUsage: name,
 				Description: offboardHelp,
 				Flags:       []cli.Flag{yesFlag},
 			}, func(c *cli.Context, _ *api.None) error { return confirmOffboarding(c, "Remove") }, nil),
@@ -60,7 +77,10 @@ func userCommand() *cli.Command {
 				Description: "Run it on a gateway's machine. The link works once, at that gateway, for 15 minutes. A new link revokes the previous link.",
 			}, nil, func(o *output, link api.Link) error { return printLink(o, link, "Open this link") }),
 			derive(api.ListLogins, cli.Command{Name: "logins", Usage: "list who is logged in"}, nil, loginTable),
-			{Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME", Action: withArg(logOut)},
+			{
+				Name: "logout", Usage: "end a login, or all logins of a person", ArgsUsage: "ID|NAME",
+				Action: withArg(logOut),
+			},
 		},
 	}
 }
@@ -85,8 +105,8 @@ func readPassword(c *cli.Context, p *api.Password) (err error) {
 const offboardHelp = "The user's logins end, their invitations and join tokens are revoked, and their API tokens and enrol keys are\n" +
 	"suspended. If the user has any of these, or owns devices, the command lists them and asks first."
 
-// confirmOffboarding lists what will be disabled or revoked along with the user. It asks for confirmation unless the list is
-// empty.
+// confirmOffboarding lists what will be disabled or revoked along with the user. It asks for confirmation unless the
+// list is empty.
 func confirmOffboarding(c *cli.Context, verb string) error {
 	return ask(c, func(s *rpc.Client) error {
 		users, err := api.ListUsers.Call(c.Context, s, "", nil)
@@ -105,7 +125,8 @@ func confirmOffboarding(c *cli.Context, verb string) error {
 
 func printOffboarding(w io.Writer, u api.User) {
 	if len(u.Devices) > 0 {
-		fmt.Fprintf(w, "This disables %s of %s: %s\n", count(len(u.Devices), "device"), u.Name, strings.Join(u.Devices, ", "))
+		fmt.Fprintf(w, "This disables %s of %s: %s\n",
+			count(len(u.Devices), "device"), u.Name, strings.Join(u.Devices, ", "))
 	}
 	if u.Invitations > 0 {
 		fmt.Fprintf(w, "This revokes %s that %s has made.\n", count(u.Invitations, "invitation"), u.Name)
@@ -158,7 +179,10 @@ var userTable = asTable("No users.", table.Row{"name", "role", "totp", "created"
 		return table.Row{u.Name, u.Role, totp, localTime(u.Created), state, len(u.Devices), strings.Join(u.Groups, ",")}
 	})
 
-var loginTable = asTable("Nobody is logged in.", table.Row{"id", "name", "role", "by", "from", "since", "expires", "device"},
+var loginTable = asTable("Nobody is logged in.",
+	table.Row{"id", "name", "role", "by", "from", "since", "expires", "device"},
 	func(l api.Login) table.Row {
-		return table.Row{l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires), dash(l.Device)}
+		return table.Row{
+			l.ID[:8], l.Name, l.Role, l.Method, l.Address, localTime(l.Created), localTime(l.Expires), dash(l.Device),
+		}
 	})

@@ -12,7 +12,7 @@
 //	apt-get install openssh-server postgresql samba smbclient curl xrdp freerdp2-x11 xvfb xdotool # for TestLabPrograms
 //	apt-get install vsftpd tftpd-hpa nfs-ganesha nfs-ganesha-mem libnfs-utils curl # for TestLabOffice
 //
-// There are two kinds of check. Must and Eventually can fail the test: they assert safety properties, counts, and that a
-// device reconnects. Measure logs a time, a loss or an amount of memory beside its target, and Report a throughput or a cost in CPU
-// time. Neither fails the test.
+// There are two kinds of check. Must and Eventually can fail the test: they assert safety properties, counts, and that
+// a device reconnects. Measure logs a time, a loss or an amount of memory beside its target, and Report a throughput or
+// a cost in CPU time. Neither fails the test.
 package lab

@@ -15,7 +15,8 @@ import (
 	"gatemesh/node/internal/membership"
 )
 
-// WantAuthenticated checks that g accepts a secret if orSays is empty, and otherwise that g refuses the secret with that text.
+// WantAuthenticated checks that g accepts a secret if orSays is empty, and otherwise that g refuses the secret with
+// that text.
 func WantAuthenticated(t *testing.T, g *Gateway, secret, orSays string) {
 	t.Helper()
 	if _, err := g.Authenticate(t.Context(), secret); (orSays == "" && err != nil) || (orSays != "" && !Refused(err, orSays)) {

@@ -50,7 +50,8 @@ func (f *Fleet) WantRefusal(err error, text string) {
 	}
 }
 
-// WantAssessment checks whether the gateways say that any one of them can be lost, and why. Without gateways, it asks all.
+// WantAssessment checks whether the gateways say that any one of them can be lost, and why. Without gateways, it asks
+// all.
 func (f *Fleet) WantAssessment(yes bool, because string, at ...*Gateway) {
 	f.T.Helper()
 	if len(at) == 0 {
@@ -58,7 +59,8 @@ func (f *Fleet) WantAssessment(yes bool, because string, at ...*Gateway) {
 	}
 	for _, g := range at {
 		if o := f.Overview(g); o.CanLoseOne != yes || !strings.Contains(o.Because, because) || yes != (o.Hint == "") {
-			f.T.Errorf("%s says %v, because %q, hint %q; want %v, because %q", g.Name, o.CanLoseOne, o.Because, o.Hint, yes, because)
+			f.T.Errorf("%s says %v, because %q, hint %q; want %v, because %q",
+				g.Name, o.CanLoseOne, o.Because, o.Hint, yes, because)
 		}
 	}
 }

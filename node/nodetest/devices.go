@@ -70,8 +70,8 @@ func Connected(t *testing.T, w *World, n int, entry *Gateway) (devices []*Device
 	return devices
 }
 
-// AtHome enrols device number i, and returns a function that starts its client behind a router. The client sends to the first
-// gateway, and has backup peers for the gateways in spares.
+// AtHome enrols device number i, and returns a function that starts its client behind a router. The client sends to the
+// first gateway, and has backup peers for the gateways in spares.
 func (f *Fleet) AtHome(i int, nat vpntest.NAT, spares ...*Gateway) (boot func() *Device) {
 	first := f.Gateways[0]
 	private, e := f.Enrol(first, fmt.Sprintf("d%d", i))
@@ -94,13 +94,15 @@ func (f *Fleet) AddHomes(n int, spares ...*Gateway) {
 	time.Sleep(2 * time.Second)
 }
 
-// OnePeerDevice enrols device number i without backup gateways, and returns a function that starts its client. The client
-// sends to the first gateway.
+// OnePeerDevice enrols device number i without backup gateways, and returns a function that starts its client. The
+// client sends to the first gateway.
 func (f *Fleet) OnePeerDevice(i int) (boot func(...Option) *Device) {
 	private, public := vpntest.NewKey()
 	yes := true
 	e, err := f.Gateways[0].AddDevice(f.T.Context(),
-		api.NewDevice{Name: fmt.Sprintf("d%d", i), PublicKey: model.KeyString(public), File: api.FileOptions{NoBackups: &yes}})
+		api.NewDevice{
+			Name: fmt.Sprintf("d%d", i), PublicKey: model.KeyString(public), File: api.FileOptions{NoBackups: &yes},
+		})
 	if err != nil {
 		f.T.Fatal(err)
 	}
@@ -110,12 +112,13 @@ func (f *Fleet) OnePeerDevice(i int) (boot func(...Option) *Device) {
 	}
 }
 
-// AddOnePeerDevices connects as many devices of each kind as there are gateways (see [Fleet.OnePeerDevice]), and appends them
-// to f.Devices.
+// AddOnePeerDevices connects as many devices of each kind as there are gateways (see [Fleet.OnePeerDevice]), and
+// appends them to f.Devices.
 func (f *Fleet) AddOnePeerDevices(kinds ...Option) {
 	for _, kind := range kinds {
 		for range f.Gateways {
-			f.Devices = append(f.Devices, f.RepliesWithin(110*time.Millisecond, f.OnePeerDevice(len(f.Devices)+1)(kind)))
+			f.Devices = append(f.Devices,
+				f.RepliesWithin(110*time.Millisecond, f.OnePeerDevice(len(f.Devices)+1)(kind)))
 		}
 	}
 	time.Sleep(100 * time.Millisecond)
@@ -186,7 +189,8 @@ func WantAgreement(t *testing.T, devices []*Device, gateways ...*Gateway) {
 				t.Fatalf("%s: %v", g.Name, err)
 			}
 			if at := device.At(t, gateways...); at == nil || d.Gateway != at.Name {
-				t.Errorf("%s says that %s is at %q, its client sends to %v", g.Name, d.Name, d.Gateway, device.Peer(t).Endpoint)
+				t.Errorf("%s says that %s is at %q, its client sends to %v",
+					g.Name, d.Name, d.Gateway, device.Peer(t).Endpoint)
 			}
 			if d.RxBytes == 0 || d.TxBytes == 0 || d.LastHandshake == nil || d.Endpoint == "" {
 				t.Errorf("%s says of %s: %+v", g.Name, d.Name, d)
@@ -195,7 +199,8 @@ func WantAgreement(t *testing.T, devices []*Device, gateways ...*Gateway) {
 	}
 }
 
-// AtRest fails the test unless all gateways agree with the clients about which gateway serves each device, and every ping is answered.
+// AtRest fails the test unless all gateways agree with the clients about which gateway serves each device, and every
+// ping is answered.
 func AtRest(t *testing.T, devices []*Device, gateways ...*Gateway) {
 	t.Helper()
 	WantAgreement(t, devices, gateways...)

@@ -11,12 +11,13 @@ import (
 	"gatemesh/node/internal/access"
 )
 
-// Main is the TestMain of a package that starts whole gateways. It makes the derivation of keys from passwords cheap. The tests
-// of the program use the real cost in a long run.
+// Main is the TestMain of a package that starts whole gateways. It makes the derivation of keys from passwords cheap.
+// The tests of the program use the real cost in a long run.
 func Main(m *testing.M) {
 	access.PasswordMemory, agefile.WorkFactor = 64, 10
 	testenv.Oversubscribe()
-	if strconv.IntSize == 32 { // each store takes 64 MB to write a table, so many clusters at once exhaust the address space
+	// each store takes 64 MB to write a table, so many clusters at once exhaust the address space
+	if strconv.IntSize == 32 {
 		_ = flag.Set("test.parallel", "2") // cannot fail
 		debug.SetMemoryLimit(2 << 30)
 	}

@@ -9,8 +9,8 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
-// An Option changes a device before its client starts. Without options, the device has its own address without NAT, roams to whichever
-// gateway answers, and has no backup peers.
+// An Option changes a device before its client starts. Without options, the device has its own address without NAT,
+// roams to whichever gateway answers, and has no backup peers.
 type Option func(*Device, *vpntest.ClientConfig)
 
 // Behind puts the device behind its own router, and sets [Device.Router] to that router.
@@ -39,8 +39,9 @@ func NewFile(d *Device, c *vpntest.ClientConfig) {
 	}
 }
 
-// AsWritten is an Option that imitates the kind of client that the device's file was written for, and loads that file: its backup peers
-// and its endpoint, if it has one. The imitations deliberately do not read the program's table of kinds.
+// AsWritten is an Option that imitates the kind of client that the device's file was written for, and loads that file:
+// its backup peers and its endpoint, if it has one. The imitations deliberately do not read the program's table of
+// kinds.
 func AsWritten(d *Device, c *vpntest.ClientConfig) {
 	NewFile(d, c)
 	if at, err := netip.ParseAddrPort(d.file.Endpoint); err == nil {
@@ -57,8 +58,8 @@ func AsWritten(d *Device, c *vpntest.ClientConfig) {
 	}
 }
 
-// NoticeNetworkChange does what the device's client does when its host reports a change of network. The iOS app then pins the
-// endpoints of all peers. A phone of unknown kind is imitated as an iPhone.
+// NoticeNetworkChange does what the device's client does when its host reports a change of network. The iOS app then
+// pins the endpoints of all peers. A phone of unknown kind is imitated as an iPhone.
 func (d *Device) NoticeNetworkChange() {
 	if d.file.For == "ios" || d.file.For == "phone" {
 		d.Device.DisableSomeRoamingForBrokenMobileSemantics()

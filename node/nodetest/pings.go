@@ -15,7 +15,8 @@ func (f *Fleet) RepliesWithin(limit time.Duration, d *Device) *Device {
 	return d
 }
 
-// AllReplyAfter waits, and checks that all devices are served. A device that had to reconnect by itself would take 15 s.
+// AllReplyAfter waits, and checks that all devices are served. A device that had to reconnect by itself would take 15
+// s.
 func (f *Fleet) AllReplyAfter(wait time.Duration) {
 	f.T.Helper()
 	time.Sleep(wait)
@@ -44,8 +45,8 @@ func (f *Fleet) Unanswered() (names []string) {
 	return names
 }
 
-// PingSteadily sends a ping every 20 ms from each device until stop, which returns how many were lost, and the longest time
-// that a device was without an answer.
+// PingSteadily sends a ping every 20 ms from each device until stop, which returns how many were lost, and the longest
+// time that a device was without an answer.
 func PingSteadily(devices []*Device) (stop func() (lost int, gap time.Duration)) {
 	var all sync.WaitGroup
 	var mu sync.Mutex // guards the variables below

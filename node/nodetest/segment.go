@@ -14,8 +14,8 @@ import (
 // Virtual is the address that [WithVirtual] gives a gateway.
 var Virtual = netip.MustParseAddr("10.0.0.250")
 
-// WithVirtual lets a gateway hold the address Virtual. All gateways share one LAN segment, which faults of World.Internet affect,
-// but not those of the mesh network.
+// WithVirtual lets a gateway hold the address Virtual. All gateways share one LAN segment, which faults of
+// World.Internet affect, but not those of the mesh network.
 func WithVirtual(c *node.Config) { c.Virtual = []netip.Prefix{netip.PrefixFrom(Virtual, 24)} }
 
 // HasVirtual reports whether the gateway's host has the address Virtual.

@@ -45,16 +45,17 @@ type World struct {
 	lines []string
 }
 
-// New returns an empty world. Call New inside the synctest bubble that uses the world. seed determines packet loss and jitter.
+// New returns an empty world. Call New inside the synctest bubble that uses the world. seed determines packet loss and
+// jitter.
 func New(tb testing.TB, seed uint64) *World {
 	tb.Helper()
 	w := &World{Net: meshtest.NewNetwork(seed), Internet: vpntest.NewInternet(seed), tb: tb}
 	w.Key[0] = 1
-	// Add some latency. Otherwise a handshake response would arrive before the stock client has started its retransmission timer.
-	// Nothing would then cancel that timer, and the client would repeat the handshake 5 s later.
+	// Add some latency. Otherwise a handshake response would arrive before the stock client has started its
+	// retransmission timer. Nothing would then cancel that timer, and the client would repeat the handshake 5 s later.
 	w.Internet.SetFaults(vpntest.Faults{Latency: time.Millisecond})
-	// Let memberlist finish its probes: they need the fake clock, which stops when the test has ended. This cleanup is registered
-	// first, so it runs last.
+	// Let memberlist finish its probes: they need the fake clock, which stops when the test has ended. This cleanup is
+	// registered first, so it runs last.
 	tb.Cleanup(func() { time.Sleep(5 * time.Second) })
 	return w
 }
@@ -68,8 +69,8 @@ func (w *World) Resolve(ctx context.Context, _, host string) ([]netip.Addr, erro
 	return nil, ctx.Err()
 }
 
-// Dialer returns a function like [net.Dialer.DialContext] for a device at that address. Its connections use w.Net, so faults of
-// w.Internet do not affect them. Call it once for each process of the device.
+// Dialer returns a function like [net.Dialer.DialContext] for a device at that address. Its connections use w.Net, so
+// faults of w.Internet do not affect them. Call it once for each process of the device.
 func (w *World) Dialer(from netip.Addr) func(ctx context.Context, network, address string) (net.Conn, error) {
 	host := w.Net.Host(from)
 	return func(ctx context.Context, _, address string) (net.Conn, error) {
@@ -224,9 +225,10 @@ func (g *Gateway) Ready(n int) bool {
 	return err == nil && s.Ready && s.Gateways == n
 }
 
-// Wait advances the fake clock until ok returns true, and returns the elapsed time. It fails the test after limit. A long run (see
-// testenv.Long) polls ok every 10 ms. A small run polls less often as time passes, because polling uses more CPU than the simulated
-// gateways. Its result can therefore be up to 20 % too high. The limit is equally strict in both runs.
+// Wait advances the fake clock until ok returns true, and returns the elapsed time. It fails the test after limit. A
+// long run (see testenv.Long) polls ok every 10 ms. A small run polls less often as time passes, because polling uses
+// more CPU than the simulated gateways. Its result can therefore be up to 20 % too high. The limit is equally strict in
+// both runs.
 func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Duration {
 	w.tb.Helper()
 	begin := time.Now()
@@ -243,12 +245,12 @@ func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Dura
 	}
 }
 
-// settle is how long two gateways that dialed each other at once need to close the duplicate connection. Data in flight on that
-// connection is lost.
+// settle is how long two gateways that dialed each other at once need to close the duplicate connection. Data in flight
+// on that connection is lost.
 const settle = 2 * time.Second
 
-// WaitReady waits until each gateway is ready and sees all of them, and returns how long that took. Duplicate connections are closed
-// by the time it returns (see settle).
+// WaitReady waits until each gateway is ready and sees all of them, and returns how long that took. Duplicate
+// connections are closed by the time it returns (see settle).
 func (w *World) WaitReady(limit time.Duration, gateways ...*Gateway) time.Duration {
 	w.tb.Helper()
 	took := w.Wait("one cluster of all gateways", limit, func() bool {
@@ -285,7 +287,9 @@ func (w *World) Enrol(at *Gateway, name string) (private [32]byte, e api.FileCon
 func (w *World) EnrolWith(at *Gateway, name string, o api.FileOptions) (private [32]byte, e api.FileContents) {
 	w.tb.Helper()
 	private, public := vpntest.NewKey()
-	e, err := at.AddDevice(context.Background(), api.NewDevice{Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:]), File: o})
+	e, err := at.AddDevice(context.Background(), api.NewDevice{
+		Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:]), File: o,
+	})
 	if err != nil {
 		w.tb.Fatalf("add %s at %s: %v", name, at.Name, err)
 	}
@@ -295,8 +299,9 @@ func (w *World) EnrolWith(at *Gateway, name string, o api.FileOptions) (private 
 // spread is the time that a change is given to reach every gateway.
 const spread = 100 * time.Millisecond
 
-// Device adds device number i, counted from 1, and starts its client. The "enrol" argument is the gateway at which the device is
-// added. After a wait for replication, the client sends its initial handshake to the gateway in the "first" argument.
+// Device adds device number i, counted from 1, and starts its client. The "enrol" argument is the gateway at which the
+// device is added. After a wait for replication, the client sends its initial handshake to the gateway in the "first"
+// argument.
 func (w *World) Device(i int, name string, enrol, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
 	private, e := w.Enrol(enrol, name)
@@ -307,7 +312,10 @@ func (w *World) Device(i int, name string, enrol, first *Gateway, options ...Opt
 // Connect starts the client of device number i, which sends a handshake at once.
 func (w *World) Connect(i int, private [32]byte, e api.FileContents, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
-	d := &Device{w: w, file: e, Name: e.Device.Name, ID: e.Device.ID, Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)})}
+	d := &Device{
+		w: w, file: e, Name: e.Device.Name, ID: e.Device.ID,
+		Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}),
+	}
 	server, err := base64.StdEncoding.DecodeString(e.PublicKey)
 	if err != nil {
 		w.tb.Fatal(err)
@@ -399,7 +407,8 @@ func (t testWriter) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Failure waits until the gateway exits by itself, and returns its error. It fails the test if the gateway still runs after limit.
+// Failure waits until the gateway exits by itself, and returns its error. It fails the test if the gateway still runs
+// after limit.
 func (g *Gateway) Failure(limit time.Duration) error {
 	g.w.tb.Helper()
 	select {

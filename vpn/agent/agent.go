@@ -1,5 +1,5 @@
-// Package agent is the client that `gatemesh connect` runs on a device. It is wireguard-go with a supervisor that finds a
-// gateway, checks that the tunnel answers, and follows the cluster's configuration.
+// Package agent is the client that `gatemesh connect` runs on a device. It is wireguard-go with a supervisor that finds
+// a gateway, checks that the tunnel answers, and follows the cluster's configuration.
 //
 //	             a ping is answered
 //	searching ───────────────────────► connected: monitor, follow, measurePath
@@ -7,11 +7,11 @@
 //	    └──────────────────────────────────┘
 //	     no gateway responds on the current session, or the device woke from sleep
 //
-// A device with an enrol key first fetches its configuration from a gateway's device port (device_port.go). After a failed
-// search, the client queries that port to learn whether the cluster refuses the device.
+// A device with an enrol key first fetches its configuration from a gateway's device port (device_port.go). After a
+// failed search, the client queries that port to learn whether the cluster refuses the device.
 //
-// A [Store] persists the client's state. An [Agent] runs the tunnel between a conn.Bind and a [Network], which package host or
-// package proxy implements. docs/client.md describes the behaviour for users.
+// A [Store] persists the client's state. An [Agent] runs the tunnel between a conn.Bind and a [Network], which package
+// host or package proxy implements. docs/client.md describes the behaviour for users.
 package agent
 
 import (
@@ -57,15 +57,18 @@ type Network interface {
 
 // Signer proves which machine the client runs on.
 type Signer interface {
-	// Sign returns the machine's identity for a cluster, with a signature of the digest. The text of an error is shown to the user.
+	// Sign returns the machine's identity for a cluster, with a signature of the digest. The text of an error is shown
+	// to the user.
 	Sign(ctx context.Context, cluster [8]byte, digest [32]byte) (*control.Identity, error)
 }
 
 // Checker is a Network that can check the result of its settings.
 type Checker interface {
-	// Check returns why programs cannot use the last settings, or nil. The error's text stays the same while its cause does.
+	// Check returns why programs cannot use the last settings, or nil. The error's text stays the same while its cause
+	// does.
 	Check(context.Context) error
-	// Changed returns a channel that receives a value when the result of Check may have changed without a call of Apply.
+	// Changed returns a channel that receives a value when the result of Check may have changed without a call of
+	// Apply.
 	Changed() <-chan struct{}
 }
 
@@ -74,22 +77,24 @@ type Options struct {
 	Network Network
 	Log     *slog.Logger
 	Report  control.Report
-	// Interface is the name of the TUN interface, and Proxy is the address of the proxy. The status shows whichever is set.
+	// Interface is the name of the TUN interface, and Proxy is the address of the proxy. The status shows whichever is
+	// set.
 	Interface, Proxy string
 	// KillSwitch sets the kill switch even if the cluster does not.
 	KillSwitch bool
 
 	Bind conn.Bind // if nil, UDP sockets are used
 	Mark uint32    // the sockets' fwmark; 0: none
-	// Lookup resolves host names outside the tunnel, like [net.Resolver.LookupNetIP]. If nil, the system's resolver is used.
+	// Lookup resolves host names outside the tunnel, like [net.Resolver.LookupNetIP]. If nil, the system's resolver is
+	// used.
 	Lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	// Uplinks returns the host's uplinks, like [host.Uplinks]. If nil, only the host's routes are used, without NAT64.
 	Uplinks func() []host.Uplink
 	Dialer  Dialer           // for TCP, outside the tunnel
 	Now     func() time.Time // the wall clock; nil: time.Now
 
-	// TPM and Machine prove the identity of a device with an enrol key; see package identity. Machine is used only if TPM is nil and
-	// the enrol key is stateless. With neither, a device that loses its state becomes a new device.
+	// TPM and Machine prove the identity of a device with an enrol key; see package identity. Machine is used only if
+	// TPM is nil and the enrol key is stateless. With neither, a device that loses its state becomes a new device.
 	TPM, Machine Signer
 
 	// OpenLink opens the login page in a browser when the device is locked. If it is nil, the link is only logged.
@@ -148,8 +153,8 @@ type connection struct {
 	saveErr   error  // result of the last save
 }
 
-// New opens the UDP socket and applies the saved configuration. On error the caller must close the network. Otherwise the
-// caller must call Run, which closes it.
+// New opens the UDP socket and applies the saved configuration. On error the caller must close the network. Otherwise
+// the caller must call Run, which closes it.
 func New(store *Store, o Options) (*Agent, error) {
 	if o.Bind == nil {
 		o.Bind = udp.New(1)
@@ -171,7 +176,8 @@ func New(store *Store, o Options) (*Agent, error) {
 	}
 	a := &Agent{
 		options: o, log: o.Log, store: store, current: connection{reason: reasonStarting},
-		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(), pathChanged: newSignal(),
+		woke: newSignal(), networkChanged: newSignal(), checkNow: newSignal(), outdated: newSignal(),
+		pathChanged: newSignal(),
 		roundFailed: newSignal(), transportChanged: newSignal(), fetched: newSignal(),
 	}
 	a.applied, a.outageChanged, a.current.outage.release = newSignal(), newSignal(), time.Now()
@@ -183,7 +189,8 @@ func New(store *Store, o Options) (*Agent, error) {
 		return client != nil && client.Receive(packet)
 	})
 	if store.damaged {
-		a.log.Warn("the state is damaged; replacing it and keeping a copy of the damaged file", "copy", filepath.Join(store.dir, damagedFile))
+		a.log.Warn("the state is damaged; replacing it and keeping a copy of the damaged file",
+			"copy", filepath.Join(store.dir, damagedFile))
 	}
 	a.save(func(s *State) { s.ProxyOnly = o.Interface == "" })
 	state := store.State()
@@ -202,8 +209,8 @@ func New(store *Store, o Options) (*Agent, error) {
 	return a, nil
 }
 
-// Run enrols the device if necessary, and keeps it connected until ctx is done or the network's TUN device fails. Then it closes
-// the network. If the cluster refuses the enrol key, Run returns a [*fault.Error].
+// Run enrols the device if necessary, and keeps it connected until ctx is done or the network's TUN device fails. Then
+// it closes the network. If the cluster refuses the enrol key, Run returns a [*fault.Error].
 func (a *Agent) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(a.tap.readDevice)
@@ -227,8 +234,8 @@ func (a *Agent) Run(ctx context.Context) error {
 	return group.Wait()
 }
 
-// connect keeps the enrolled device connected until ctx is done. After it returns, no goroutine changes the tunnel or the
-// network.
+// connect keeps the enrolled device connected until ctx is done. After it returns, no goroutine changes the tunnel or
+// the network.
 func (a *Agent) connect(ctx context.Context) {
 	var queries errgroup.Group
 	queries.Go(func() error { a.explainFailures(ctx); return nil })
@@ -343,8 +350,8 @@ func (a *Agent) save(change func(*State)) {
 	a.current.saveErr = err
 }
 
-// logFailure logs err, a failure to reconfigure the tunnel, unless it is nil. The next tunnel check or search round retries the
-// change.
+// logFailure logs err, a failure to reconfigure the tunnel, unless it is nil. The next tunnel check or search round
+// retries the change.
 func (a *Agent) logFailure(err error) {
 	if err != nil {
 		a.log.Warn("cannot change the tunnel", "error", err)
@@ -405,7 +412,9 @@ type GatewayStatus struct {
 // Status returns the client's status. It sends a ping and reports a connection only if that ping is answered and a
 // check of the host succeeds. That may take a second, or several on a slow path or if name servers are silent.
 func (a *Agent) Status(ctx context.Context) Status {
-	status := Status{State: NotConnected, Reason: a.connection().reason, Interface: a.options.Interface, Proxy: a.options.Proxy}
+	status := Status{
+		State: NotConnected, Reason: a.connection().reason, Interface: a.options.Interface, Proxy: a.options.Proxy,
+	}
 	if status.Reason == "" {
 		r := a.newRace(ctx)
 		r.pingEvery(a.pingGap(), 4)
@@ -437,7 +446,9 @@ func (a *Agent) Status(ctx context.Context) Status {
 	status.Addresses, status.Routes, status.DNS = config.Addresses, config.Routes, config.DNS
 	for _, g := range config.Gateways {
 		if !g.Down {
-			status.Gateways = append(status.Gateways, GatewayStatus{g.Name, g.Endpoint, g.Endpoint == state.Last, g.Backup})
+			status.Gateways = append(status.Gateways, GatewayStatus{
+				g.Name, g.Endpoint, g.Endpoint == state.Last, g.Backup,
+			})
 		}
 	}
 	return status
@@ -449,12 +460,13 @@ const (
 	statusTimeout = 15 * time.Second
 )
 
-// Listen opens the status socket in the state directory. Only the current user can connect. A socket left behind by a crashed
-// client is replaced.
+// Listen opens the status socket in the state directory. Only the current user can connect. A socket left behind by a
+// crashed client is replaced.
 func (s *Store) Listen() (net.Listener, error) {
 	path := filepath.Join(s.dir, socketFile)
 	if len(path) > maxSocketPath {
-		return nil, fault.Hintf("specify a shorter directory with --state", "the socket's path %s is longer than %d bytes", path, maxSocketPath)
+		return nil, fault.Hintf("specify a shorter directory with --state",
+			"the socket's path %s is longer than %d bytes", path, maxSocketPath)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, unwritable(err)
@@ -506,7 +518,8 @@ func ReadStatus(ctx context.Context, dir string) (Status, error) { return ask(ct
 func ask(ctx context.Context, dir string, r request) (Status, error) {
 	c, err := private.Dial(ctx, filepath.Join(dir, socketFile))
 	if errors.Is(err, fs.ErrPermission) {
-		return Status{}, fault.Hintf("run this as the client's user, with sudo for instance", "not allowed to query the client on %s", dir)
+		return Status{}, fault.Hintf("run this as the client's user, with sudo for instance",
+			"not allowed to query the client on %s", dir)
 	}
 	if err != nil {
 		return Status{}, fault.Hintf("start the client, or specify its directory with --state; if it runs as root or as a service, use sudo or an administrator account",

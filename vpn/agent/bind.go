@@ -22,12 +22,13 @@ import (
 	"gatemesh/vpn/wsconn"
 )
 
-// searchBind is a conn.Bind that lets the gateway search control where and when handshake initiations for the cluster are sent.
+// searchBind is a conn.Bind that lets the gateway search control where and when handshake initiations for the cluster
+// are sent.
 //
-// WireGuard can complete only its latest handshake, so creating a new initiation for each gateway would cancel the earlier
-// attempts. During a search, the bind therefore stores the initiation instead of sending it, and the search sends a copy to each
-// gateway. A gateway that has already seen the timestamp drops the copy as a replay. If two gateways respond, the device uses
-// the first response.
+// WireGuard can complete only its latest handshake, so creating a new initiation for each gateway would cancel the
+// earlier attempts. During a search, the bind therefore stores the initiation instead of sending it, and the search
+// sends a copy to each gateway. A gateway that has already seen the timestamp drops the copy as a replay. If two
+// gateways respond, the device uses the first response.
 type searchBind struct {
 	conn.Bind
 	searching atomic.Bool
@@ -40,7 +41,8 @@ type searchBind struct {
 	keepalive  chan struct{}        // closed after the next keepalive is sent; nil if nobody waits
 }
 
-// errOversized is WSAEMSGSIZE, which Windows returns for a datagram that is larger than the buffer. Other systems truncate.
+// errOversized is WSAEMSGSIZE, which Windows returns for a datagram that is larger than the buffer. Other systems
+// truncate.
 const errOversized = syscall.Errno(10040)
 
 // Open implements conn.Bind.
@@ -95,8 +97,8 @@ func (b *searchBind) keepaliveSent() {
 	}
 }
 
-// hold stores the initiation if it is addressed to the cluster and a search is running. It reports whether it stored the
-// initiation.
+// hold stores the initiation if it is addressed to the cluster and a search is running. It reports whether it stored
+// the initiation.
 func (b *searchBind) hold(initiation []byte) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -134,8 +136,8 @@ func (b *searchBind) sendInitiation(to netip.AddrPort) error {
 	return b.Bind.Send([][]byte{initiation}, endpoint)
 }
 
-// initiationGap is the minimum time between two new initiations. A gateway ignores a second initiation within 20 ms, and
-// handshake timestamps have a resolution of 17 ms.
+// initiationGap is the minimum time between two new initiations. A gateway ignores a second initiation within 20 ms,
+// and handshake timestamps have a resolution of 17 ms.
 const initiationGap = 50 * time.Millisecond
 
 // untilNextInitiation returns how long a new initiation has to wait. It may be negative.
@@ -152,9 +154,9 @@ const (
 	redialGap = attemptGap
 )
 
-// tcpBind adds WebSocket transport to a UDP bind. WireGuard endpoints must be IP addresses, but a host name may be resolvable
-// only by the HTTP proxy. So each TCP endpoint gets a placeholder address in ff00::/8, and sending to that address opens a
-// connection.
+// tcpBind adds WebSocket transport to a UDP bind. WireGuard endpoints must be IP addresses, but a host name may be
+// resolvable only by the HTTP proxy. So each TCP endpoint gets a placeholder address in ff00::/8, and sending to that
+// address opens a connection.
 type tcpBind struct {
 	*uplinkBind
 	onDisconnect func() // called when a connection fails or the gateway closes it
@@ -295,8 +297,9 @@ func (b *tcpBind) keepOnly(addr netip.AddrPort) {
 	}
 }
 
-// redirectToUDP makes datagrams from the open TCP connections appear to come from the UDP address addr. Datagrams in flight are
-// thus still delivered, but do not make WireGuard roam back to TCP. Closing the connections is left to the gateways.
+// redirectToUDP makes datagrams from the open TCP connections appear to come from the UDP address addr. Datagrams in
+// flight are thus still delivered, but do not make WireGuard roam back to TCP. Closing the connections is left to the
+// gateways.
 func (b *tcpBind) redirectToUDP(addr netip.AddrPort) error {
 	udp, err := b.Bind.ParseEndpoint(addr.String())
 	if err != nil {
@@ -397,8 +400,8 @@ func (b *tcpBind) run(s *stream, name string) {
 	}
 }
 
-// dial opens a WebSocket. It accepts any certificate, because a reverse proxy or TLS-inspecting firewall presents its own. This
-// is safe: the connection carries only WireGuard, which authenticates both ends and every datagram.
+// dial opens a WebSocket. It accepts any certificate, because a reverse proxy or TLS-inspecting firewall presents its
+// own. This is safe: the connection carries only WireGuard, which authenticates both ends and every datagram.
 func (b *tcpBind) dial(ctx context.Context, name string) (*wsconn.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()

@@ -18,15 +18,15 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// The client sends device requests to the gateways' device port, outside the tunnel: to enrol a new device, to learn why a
-// device gets no handshake, or to learn of new epochs (epochs.go).
+// The client sends device requests to the gateways' device port, outside the tunnel: to enrol a new device, to learn
+// why a device gets no handshake, or to learn of new epochs (epochs.go).
 
 const (
 	portDialTimeout = 10 * time.Second
 	answerTimeout   = 30 * time.Second // long, because retrying at another gateway would repeat a busy gateway's work
-	// maxDisputed is how long the client keeps retrying when some gateways refuse the device and others do not respond. After
-	// this time the client treats the refusal as final. It cannot wait for all gateways, because a read-only gateway may not
-	// respond for days.
+	// maxDisputed is how long the client keeps retrying when some gateways refuse the device and others do not respond.
+	// After this time the client treats the refusal as final. It cannot wait for all gateways, because a read-only
+	// gateway may not respond for days.
 	maxDisputed = 30 * time.Second
 )
 
@@ -35,23 +35,32 @@ var requestBackoff = loop.Backoff{Min: time.Second, Max: 30 * time.Second}
 
 const newKeyHint = "create a new key with `gatemesh enrol-key create` on a gateway"
 
-// rejections holds the message for each state in which a device may not connect. A hint is set only for the states that make
-// enrolment fail permanently.
+// rejections holds the message for each state in which a device may not connect. A hint is set only for the states that
+// make enrolment fail permanently.
 var rejections = map[control.DeviceState]struct{ reason, hint string }{
-	control.DevicePending:   {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
-	control.DeviceDisabled:  {reason: "this device is disabled"},
-	control.DeviceExpired:   {reason: "this device has expired"},
-	control.DeviceUnknown:   {reason: "the reachable gateways do not know this device; if it was removed or rekeyed, use --replace"},
-	control.DeviceRefused:   {"the cluster refuses to enrol this device", "the gateway's log says why"},
-	control.DeviceTwin:      {reason: "another machine with the same TPM or serial number is connected as this device"},
-	control.DeviceThrottled: {reason: "this device has restarted too often; the gateway admits it again within a minute"},
-	control.KeyUnknown:      {"the enrol key was revoked, or has not been replicated to the reachable gateways yet", newKeyHint},
-	control.KeyEnded:        {"the enrol key is no longer valid: a gateway was evicted, or its creator lost access", newKeyHint},
-	control.KeyExpired:      {"the enrol key has expired", newKeyHint},
-	control.KeyUsedUp:       {"the enrol key is used up", newKeyHint},
+	control.DevicePending:  {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
+	control.DeviceDisabled: {reason: "this device is disabled"},
+	control.DeviceExpired:  {reason: "this device has expired"},
+	control.DeviceUnknown: {
+		reason: "the reachable gateways do not know this device; if it was removed or rekeyed, use --replace",
+	},
+	control.DeviceRefused: {"the cluster refuses to enrol this device", "the gateway's log says why"},
+	control.DeviceTwin:    {reason: "another machine with the same TPM or serial number is connected as this device"},
+	control.DeviceThrottled: {
+		reason: "this device has restarted too often; the gateway admits it again within a minute",
+	},
+	control.KeyUnknown: {
+		"the enrol key was revoked, or has not been replicated to the reachable gateways yet", newKeyHint,
+	},
+	control.KeyEnded: {
+		"the enrol key is no longer valid: a gateway was evicted, or its creator lost access", newKeyHint,
+	},
+	control.KeyExpired: {"the enrol key has expired", newKeyHint},
+	control.KeyUsedUp:  {"the enrol key is used up", newKeyHint},
 }
 
-// enrol blocks until the device has a configuration or ctx is done. It returns a *fault.Error if the cluster refuses the enrol key.
+// enrol blocks until the device has a configuration or ctx is done. It returns a *fault.Error if the cluster refuses
+// the enrol key.
 func (a *Agent) enrol(ctx context.Context) error {
 	if state := a.store.State(); state.enrolling() && state.Enrolment.Copied {
 		a.log.Warn("the state directory was copied from another machine; enrolling as a new device",
@@ -78,11 +87,13 @@ func (a *Agent) enrol(ctx context.Context) error {
 			a.log.Info("enrolled", "device", state.Config.Name)
 			return nil
 		case err != nil && result != "":
-			a.setDisconnected(rejection.reason + "; retrying, because another gateway may have newer data: " + err.Error())
+			a.setDisconnected(rejection.reason +
+				"; retrying, because another gateway may have newer data: " + err.Error())
 		case err != nil:
 			a.setDisconnected("cannot enrol: " + err.Error())
 		case state.newer != nil:
-			a.log.Warn("cannot restore the previous device, because it cannot connect; keeping the newer device", "previous", result, "device", state.newer.Config.Name)
+			a.log.Warn("cannot restore the previous device, because it cannot connect; keeping the newer device",
+				"previous", result, "device", state.newer.Config.Name)
 			if err := a.resumeNewer(); err != nil {
 				return err
 			}
@@ -95,13 +106,15 @@ func (a *Agent) enrol(ctx context.Context) error {
 		default:
 			a.setDisconnected(rejection.reason)
 		}
-		if !loop.Wait(ctx, a.networkChanged, time.After(wait+rand.N(wait/2))) { // jitter, for devices that were switched on together
+		// jitter, for devices that were switched on together
+		if !loop.Wait(ctx, a.networkChanged, time.After(wait+rand.N(wait/2))) {
 			return nil
 		}
 	}
 }
 
-// resumeNewer gives up the attempt to restore the previous device identity, and switches back to the identity in State.newer.
+// resumeNewer gives up the attempt to restore the previous device identity, and switches back to the identity in
+// State.newer.
 func (a *Agent) resumeNewer() error {
 	a.save(func(s *State) {
 		s.newer.Preferred = s.Preferred
@@ -116,8 +129,8 @@ func (a *Agent) resumeNewer() error {
 	return nil
 }
 
-// explainFailures queries the device port after each failed search round, until ctx is done. WireGuard silently ignores a
-// refused device, so only the device port can distinguish a disabled device from a blocked path.
+// explainFailures queries the device port after each failed search round, until ctx is done. WireGuard silently ignores
+// a refused device, so only the device port can distinguish a disabled device from a blocked path.
 func (a *Agent) explainFailures(ctx context.Context) {
 	for wait := requestBackoff.Min; loop.Wait(ctx, a.roundFailed, nil); {
 		before, rejection := a.store.State(), a.connection().rejection
@@ -162,12 +175,13 @@ func (a *Agent) setRejection(reason string) {
 	a.current.rejection, a.current.reason = reason, cmp.Or(reason, a.current.reason)
 }
 
-// queryDevicePort sends a device request, and saves and applies the response. On success, the returned state is DeviceActive or one
-// of the states listed in the variable rejections. On error, the state is "", with one exception: if some gateways refused the
-// device and another gateway did not respond, the state is that refusal.
+// queryDevicePort sends a device request, and saves and applies the response. On success, the returned state is
+// DeviceActive or one of the states listed in the variable rejections. On error, the state is "", with one exception:
+// if some gateways refused the device and another gateway did not respond, the state is that refusal.
 func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceAnswer, error) {
 	state := a.store.State()
-	if pin, _ := state.portPin(); pin == (control.Pin{}) || state.PresharedKey == (key{}) { // both are needed to authenticate the request
+	// both are needed to authenticate the request
+	if pin, _ := state.portPin(); pin == (control.Pin{}) || state.PresharedKey == (key{}) {
 		a.askAllForKeys(ctx)
 		return control.DeviceAnswer{}, errors.New("the device has no preshared key, or has never connected")
 	}
@@ -191,8 +205,8 @@ func (a *Agent) queryDevicePort(ctx context.Context) (control.DeviceAnswer, erro
 	return answer, nil
 }
 
-// saveAnswer verifies and saves an answer about an existing device. The port was authenticated by a pin that the client has learned
-// under the given cluster key.
+// saveAnswer verifies and saves an answer about an existing device. The port was authenticated by a pin that the client
+// has learned under the given cluster key.
 func (a *Agent) saveAnswer(answer control.DeviceAnswer, under key) (err error) {
 	if answer.State != control.DeviceActive {
 		a.save(func(s *State) { err = s.receiveAnswer(answer, under) })
@@ -226,8 +240,8 @@ type portConnection struct {
 	err   error
 }
 
-// openPort connects to a device port. It first follows the chain to the current keys if the pinned key is known to be outdated, or if the
-// port no longer has that key.
+// openPort connects to a device port. It first follows the chain to the current keys if the pinned key is known to be
+// outdated, or if the port no longer has that key.
 func (a *Agent) openPort(ctx context.Context, address string) portConnection {
 	if state := a.store.State(); state.needsKeys() {
 		err := a.askForKeys(ctx, address)
@@ -266,12 +280,12 @@ func (a *Agent) openPinnedPort(ctx context.Context, address string) portConnecti
 	return portConnection{conn: conn.(*tls.Conn), under: under}
 }
 
-// askGateways dials the addresses in parallel, but sends the request on one connection at a time. Otherwise two gateways could each
-// count a use of the enrol key.
+// askGateways dials the addresses in parallel, but sends the request on one connection at a time. Otherwise two
+// gateways could each count a use of the enrol key.
 //
-// Some refusals may only mean that a gateway's replica is behind or that its clock is wrong. After such a refusal, askGateways asks
-// the remaining gateways. If no gateway gives a definite answer and one of them was busy, askGateways returns both the refusal and
-// an error. The second result is the portConnection.under of a definite answer.
+// Some refusals may only mean that a gateway's replica is behind or that its clock is wrong. After such a refusal,
+// askGateways asks the remaining gateways. If no gateway gives a definite answer and one of them was busy, askGateways
+// returns both the refusal and an error. The second result is the portConnection.under of a definite answer.
 func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.DeviceAnswer, key, error) {
 	var dials errgroup.Group
 	defer func() { _ = dials.Wait() }() // the goroutines return no errors
@@ -305,7 +319,8 @@ func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.De
 				failures[c.index] = fmt.Errorf("%s: %w", addresses[c.index], err)
 			case answer.State == control.KeyEnded, answer.State == control.KeyExpired:
 				refusal = answer
-			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown: // vague refusals: keep any earlier refusal
+			// vague refusals: keep any earlier refusal
+			case answer.State == control.DeviceUnknown, answer.State == control.KeyUnknown:
 				refusal.State = cmp.Or(refusal.State, answer.State)
 			default:
 				return answer, c.under, nil
@@ -321,7 +336,8 @@ func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.De
 	return refusal, key{}, nil
 }
 
-// Errors from querying one device port address. Their texts are constant, so that a repeated failure is logged only once.
+// Errors from querying one device port address. Their texts are constant, so that a repeated failure is logged only
+// once.
 var (
 	errOtherServer = errors.New("the server is not a gateway of this cluster: it may be a captive portal, a TLS-terminating proxy " +
 		"or another cluster")
@@ -357,7 +373,9 @@ func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address s
 	var attempts []dialFunc
 	all := a.readUplinks(a.uplink().pass)
 	for _, u := range rotate(all, max(0, slices.IndexFunc(all, func(u *uplink) bool { return u.Name == a.uplink().Name }))) {
-		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) { return u.connectToPort(ctx, config, address) })
+		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) {
+			return u.connectToPort(ctx, config, address)
+		})
 	}
 	conn, failures := firstOf(ctx, uplinkHeadStart, closeUnused, attempts...)
 	if failures != nil {

@@ -25,35 +25,38 @@ const (
 	maxProxyAnswer = 16 << 10
 	// proxyHeadStart is how long a connection through the proxy may take before a direct connection is tried, too.
 	proxyHeadStart = 2 * time.Second
-	// directTimeout limits that direct connection. It is short, because a network with a proxy often drops direct connections, and the
-	// proxy is not tried again meanwhile.
+	// directTimeout limits that direct connection. It is short, because a network with a proxy often drops direct
+	// connections, and the proxy is not tried again meanwhile.
 	directTimeout = 3 * time.Second
 	// uplinkHeadStart is how long a request to the device port waits for one uplink before it also tries the next.
 	uplinkHeadStart = time.Second
 )
 
-// Dialer says how the client opens TCP connections to the device port of gateways, outside the tunnel. The zero value uses the
-// system's network and the proxy of HTTPS_PROXY and NO_PROXY.
+// Dialer says how the client opens TCP connections to the device port of gateways, outside the tunnel. The zero value
+// uses the system's network and the proxy of HTTPS_PROXY and NO_PROXY.
 type Dialer struct {
-	// Direct connects to a literal address without a proxy, like [net.Dialer.DialContext]. If nil, a net.Dialer is used.
+	// Direct connects to a literal address without a proxy, like [net.Dialer.DialContext]. If nil, a net.Dialer is
+	// used.
 	Direct func(ctx context.Context, network, address string) (net.Conn, error)
 	// Proxy selects the HTTP proxy, like [http.Transport.Proxy]. If nil, [http.ProxyFromEnvironment] is used.
 	Proxy func(*http.Request) (*url.URL, error)
 }
 
-// connect opens a TCP connection to HOST:PORT. If a proxy applies, it uses CONNECT (RFC 9110, section 9.3.6) and lets the proxy
-// resolve HOST. If the proxy fails, it connects directly: the device may have left the proxy's network. Its errors never contain the
-// proxy's password.
+// connect opens a TCP connection to HOST:PORT. If a proxy applies, it uses CONNECT (RFC 9110, section 9.3.6) and lets
+// the proxy resolve HOST. If the proxy fails, it connects directly: the device may have left the proxy's network. Its
+// errors never contain the proxy's password.
 func (u *uplink) connect(ctx context.Context, address string) (net.Conn, error) {
 	proxy, err := u.agent.options.Dialer.Proxy(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
 	if err == nil && proxy == nil {
 		return u.dial(ctx, address)
 	}
 	usable := err == nil && (proxy.Scheme == "http" || proxy.Scheme == "https")
-	if usable && proxy.Scheme == "http" && u.Index != 0 { // any host on a guest network could answer, and read the password
+	// any host on a guest network could answer, and read the password
+	if usable && proxy.Scheme == "http" && u.Index != 0 {
 		proxy = &url.URL{Scheme: proxy.Scheme, Host: proxy.Host}
 	}
-	var gatewayDown atomic.Bool // the proxy works and has tried; a direct attempt would only delay the change to another gateway
+	// the proxy works and has tried; a direct attempt would only delay the change to another gateway
+	var gatewayDown atomic.Bool
 	c, failures := firstOf(ctx, proxyHeadStart, closeUnused, func(ctx context.Context) (net.Conn, error) {
 		if !usable { // err may quote the password
 			return nil, errors.New("HTTPS_PROXY is not a URL such as http://proxy.example.org:3128")
@@ -113,13 +116,16 @@ func (u *uplink) connectThrough(ctx context.Context, proxy *url.URL, address str
 	return c, code, nil
 }
 
-// requestTunnel sends CONNECT and returns the status code of the response. The buffered reader cannot consume tunnel data, because the
-// server sends nothing until the client has sent its first message.
+// requestTunnel sends CONNECT and returns the status code of the response. The buffered reader cannot consume tunnel
+// data, because the server sends nothing until the client has sent its first message.
 func requestTunnel(c net.Conn, user *url.Userinfo, address string) (code int, err error) {
-	request := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{}}
+	request := &http.Request{
+		Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{},
+	}
 	if user != nil {
 		password, _ := user.Password()
-		request.Header.Set("Proxy-Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
+		request.Header.Set("Proxy-Authorization",
+			"Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
 	}
 	if err := request.Write(c); err != nil {
 		return 0, err
@@ -134,29 +140,32 @@ func requestTunnel(c net.Conn, user *url.Userinfo, address string) (code int, er
 	return code, nil
 }
 
-// passwordPauses are the pauses after the first and the following refusals of the proxy's password. A directory that locks an account
-// after five wrong passwords, and forgets them after half an hour without one, thus never locks it.
+// passwordPauses are the pauses after the first and the following refusals of the proxy's password. A directory that
+// locks an account after five wrong passwords, and forgets them after half an hour without one, thus never locks it.
 var passwordPauses = []time.Duration{time.Minute, 4 * time.Minute, 16 * time.Minute, time.Hour}
 
 const (
-	// untestedGap is how long a request waits for the answer to an earlier request, unless the proxy has just accepted the password.
+	// untestedGap is how long a request waits for the answer to an earlier request, unless the proxy has just accepted
+	// the password.
 	untestedGap = time.Second
 	// answerLife is how long the proxy's answer counts for other requests, too.
 	answerLife = 5 * time.Second
-	// othersFirst is how long the attempt after a pause is reserved for the address that has waited longest for such an attempt.
+	// othersFirst is how long the attempt after a pause is reserved for the address that has waited longest for such an
+	// attempt.
 	othersFirst = time.Minute
 )
 
 var errPassword = errors.New("the user or password is refused; the next attempts wait for up to an hour, or until the client restarts")
 
-// passwordGuard keeps the client from locking the proxy's account with a wrong password. The zero value is ready for use. Its methods
-// may be called concurrently.
+// passwordGuard keeps the client from locking the proxy's account with a wrong password. The zero value is ready for
+// use. Its methods may be called concurrently.
 type passwordGuard struct {
-	mu           sync.Mutex // guards the fields below
-	answered     time.Time  // when the password was last accepted or refused
-	refusals     int        // since the password was last accepted
-	next         time.Time  // when the password may be sent again
-	inconclusive []string   // addresses whose requests have said nothing about the password since it was refused, oldest first
+	mu       sync.Mutex // guards the fields below
+	answered time.Time  // when the password was last accepted or refused
+	refusals int        // since the password was last accepted
+	next     time.Time  // when the password may be sent again
+	// addresses whose requests have said nothing about the password since it was refused, oldest first
+	inconclusive []string
 }
 
 // admit returns nil when the password may be sent once, in a request for the address. The caller must then call record.
@@ -195,8 +204,8 @@ func (g *passwordGuard) pause() {
 	}
 }
 
-// record takes the outcome of an admitted request: whether it was sent, and the status code of the answer, or 0 if there was none. It
-// returns errPassword if the password was refused.
+// record takes the outcome of an admitted request: whether it was sent, and the status code of the answer, or 0 if
+// there was none. It returns errPassword if the password was refused.
 func (g *passwordGuard) record(address string, sent bool, code int) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -11,17 +11,17 @@ import (
 // maxDownloaded limits the bytes of all unfinished downloads.
 const maxDownloaded = 4 * epoch.MaxSize
 
-// downloads holds the beginnings of the chains that device ports have sent, so that a slow link gets a long chain in several requests.
-// These bytes are unverified. Each address has its own, so a stolen gateway cannot replace those of another gateway. The zero value is
-// ready for use.
+// downloads holds the beginnings of the chains that device ports have sent, so that a slow link gets a long chain in
+// several requests. These bytes are unverified. Each address has its own, so a stolen gateway cannot replace those of
+// another gateway. The zero value is ready for use.
 type downloads struct {
 	mu       sync.Mutex        // guards the fields below
 	own      int               // the length of the client's chain when the downloads began
 	prefixes map[string][]byte // by address
 }
 
-// resume calls request with the bytes that a device port need not send: those of an unfinished download, or else the client's own chain.
-// It returns the error of request.
+// resume calls request with the bytes that a device port need not send: those of an unfinished download, or else the
+// client's own chain. It returns the error of request.
 func (d *downloads) resume(address string, own []byte, request func(have []byte) error) error {
 	err := request(d.prefix(address, own))
 	d.mu.Lock()

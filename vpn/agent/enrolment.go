@@ -27,11 +27,13 @@ type enrolment struct {
 	Accepted  bool             `json:"accepted,omitempty"`  // a gateway has confirmed that the device exists
 	Ephemeral bool             `json:"ephemeral,omitempty"` // enrol again if the cluster removes the device
 	Copied    bool             `json:"copied,omitempty"`    // the state directory was copied from another machine
-	// Barred is set if the last response reported the device as pending, disabled or expired, and the device has not connected since.
-	// A barred device never enrols again after it is removed, even if it is ephemeral, because the removal was probably deliberate.
+	// Barred is set if the last response reported the device as pending, disabled or expired, and the device has not
+	// connected since. A barred device never enrols again after it is removed, even if it is ephemeral, because the
+	// removal was probably deliberate.
 	Barred bool `json:"barred,omitempty"`
-	// Used holds hashes of all enrol keys and pins that this state directory has used, oldest first. The client does not go back to
-	// such a key, or to a key with such a pin, although a service may pass the same old key at every boot.
+	// Used holds hashes of all enrol keys and pins that this state directory has used, oldest first. The client does
+	// not go back to such a key, or to a key with such a pin, although a service may pass the same old key at every
+	// boot.
 	Used []string `json:"used,omitempty"`
 }
 
@@ -41,8 +43,9 @@ const maxUsed = 256
 
 func hashPin(p control.Pin) string { return hashIdentifier(string(p[:])) }
 
-// used returns Enrolment.Used plus the hashes of the current enrol key and pin. If the list exceeds maxUsed entries, entries are
-// dropped from the middle. The oldest are kept because the oldest key is the most likely to be passed again.
+// used returns Enrolment.Used plus the hashes of the current enrol key and pin. If the list exceeds maxUsed entries,
+// entries are dropped from the middle. The oldest are kept because the oldest key is the most likely to be passed
+// again.
 func (s *State) used() []string {
 	if !s.Enrolment.exists() {
 		return nil
@@ -55,7 +58,8 @@ func (s *State) used() []string {
 	return all
 }
 
-// isNew reports whether the device has never used k, and k's pin is either the current pin or one that the device has never used.
+// isNew reports whether the device has never used k, and k's pin is either the current pin or one that the device has
+// never used.
 func (s *State) isNew(k control.EnrolKey) bool {
 	used := s.used()
 	pin, _ := s.portPin()
@@ -68,8 +72,9 @@ func (s *State) enrolling() bool { return s.Enrolment.exists() && !s.Enrolment.A
 // configured reports whether the device has a configuration. A device that awaits approval has none.
 func (s *State) configured() bool { return len(s.Config.Addresses) > 0 }
 
-// portPin returns the device port's pin, and the cluster key to which the pin belongs. Both are zero if the pin is unknown. The pin in
-// the enrol key counts only until the client has learned another: an evicted gateway may have the key behind it.
+// portPin returns the device port's pin, and the cluster key to which the pin belongs. Both are zero if the pin is
+// unknown. The pin in the enrol key counts only until the client has learned another: an evicted gateway may have the
+// key behind it.
 func (s *State) portPin() (control.Pin, key) {
 	if s.Ports.Pin != (control.Pin{}) {
 		return s.Ports.Pin, s.Ports.Key
@@ -86,7 +91,8 @@ func (s *State) portAddresses() []string {
 	return distinct(slices.Concat(listed, s.Enrolment.Key.Addresses, s.Ports.all()))
 }
 
-// mayEnrol reports whether a request may add the device. It may not if the device may have been deliberately removed from the cluster.
+// mayEnrol reports whether a request may add the device. It may not if the device may have been deliberately removed
+// from the cluster.
 func (s *State) mayEnrol() bool {
 	return s.enrolling() || (s.Enrolment.Ephemeral && !s.Enrolment.Barred)
 }
@@ -105,8 +111,9 @@ func (a *Agent) signerOf(s *State) Signer {
 // identityError says that the machine cannot prove its identity.
 type identityError struct{ error }
 
-// deviceRequest builds a request for the device's state, for one connection. The request also enrols the device if it may, and proves
-// the machine's identity if there is one. If the proof fails, a device must not enrol without: it would be a second device.
+// deviceRequest builds a request for the device's state, for one connection. The request also enrols the device if it
+// may, and proves the machine's identity if there is one. If the proof fails, a device must not enrol without: it would
+// be a second device.
 func (a *Agent) deviceRequest(ctx context.Context, conn *tls.Conn) (control.DeviceRequest, error) {
 	s := a.store.State()
 	enrolKey, signer := s.Enrolment.Key, a.signerOf(&s)
@@ -153,9 +160,10 @@ func (s *State) accept(answer control.DeviceAnswer, under key) {
 	s.follow(answer.Config)
 }
 
-// startingState returns the initial state of a client that was started without a configuration file. The arguments come from the
-// state directory, and each may be zero: "saved" is the current device, "unanswered" is an enrolment that no gateway has accepted
-// yet, and "previous" is the device that the current device replaced. If both "saved" and "unanswered" are zero, o.Key must be set.
+// startingState returns the initial state of a client that was started without a configuration file. The arguments come
+// from the state directory, and each may be zero: "saved" is the current device, "unanswered" is an enrolment that no
+// gateway has accepted yet, and "previous" is the device that the current device replaced. If both "saved" and
+// "unanswered" are zero, o.Key must be set.
 func (o OpenOptions) startingState(saved, unanswered, previous State) (State, error) {
 	e := &saved.Enrolment
 	switch hasDevice := saved.PrivateKey != (key{}); {
@@ -164,9 +172,9 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	case o.Key == nil && !e.exists():
 		return saved, nil
 	case o.Key == nil:
-		// This start has no enrol key, but an earlier start may have had one: install-service passes the key only once. If the state
-		// directory was copied from another machine, the earlier start saved the key only in the unanswered enrolment. Take the key
-		// from there.
+		// This start has no enrol key, but an earlier start may have had one: install-service passes the key only once.
+		// If the state directory was copied from another machine, the earlier start saved the key only in the
+		// unanswered enrolment. Take the key from there.
 		u := unanswered.Enrolment
 		if u.Copied && u.Key.Cluster == e.Key.Cluster && !u.Machine.differs(o.Machine) && saved.isNew(u.Key) {
 			e.Used = saved.used()
@@ -202,8 +210,8 @@ func (o OpenOptions) startingState(saved, unanswered, previous State) (State, er
 	return state, nil
 }
 
-// reenrolledState returns the state of a new device that takes its enrol key, the gateways' addresses and the cluster's keys from the
-// saved state.
+// reenrolledState returns the state of a new device that takes its enrol key, the gateways' addresses and the cluster's
+// keys from the saved state.
 func (o OpenOptions) reenrolledState(saved, unanswered State) State {
 	current := saved.Enrolment.Key
 	current.Addresses = saved.portAddresses()
@@ -214,12 +222,13 @@ func (o OpenOptions) reenrolledState(saved, unanswered State) State {
 
 var errOtherCluster = errors.New("belongs to a device of another cluster, not the cluster of the enrol key")
 
-// newDeviceState returns the state of a new device. It reuses the keys of an unanswered enrolment on this machine, because a
-// gateway may have added that device even though the response was lost.
+// newDeviceState returns the state of a new device. It reuses the keys of an unanswered enrolment on this machine,
+// because a gateway may have added that device even though the response was lost.
 func (o OpenOptions) newDeviceState(enrolKey control.EnrolKey, saved, unanswered State) State {
 	s := State{
 		Format: stateFormat, PrivateKey: unanswered.PrivateKey, PresharedKey: unanswered.PresharedKey,
-		Preferred: cmp.Or(saved.Preferred, unanswered.Preferred), Enrolment: enrolment{Key: enrolKey, Machine: o.Machine},
+		Preferred: cmp.Or(saved.Preferred, unanswered.Preferred),
+		Enrolment: enrolment{Key: enrolKey, Machine: o.Machine},
 	}
 	s.Enrolment.Used = saved.used()
 	before := unanswered.Enrolment
@@ -230,8 +239,8 @@ func (o OpenOptions) newDeviceState(enrolKey control.EnrolKey, saved, unanswered
 	return s
 }
 
-// Machine identifies the hardware, to distinguish a device from copies of its disk image. Each value is a hash, or empty if
-// unknown.
+// Machine identifies the hardware, to distinguish a device from copies of its disk image. Each value is a hash, or
+// empty if unknown.
 type Machine struct {
 	UUID string   `json:"uuid,omitempty"` // the firmware's (SMBIOS) UUID; only root can read it
 	MACs []string `json:"macs,omitempty"` // MAC addresses of the built-in network adapters
@@ -260,7 +269,9 @@ func readMachine(root fs.FS) Machine {
 		text, _ := fs.ReadFile(root, name) // a missing value is not compared
 		return strings.TrimSpace(string(text))
 	}
-	m := Machine{UUID: hashIdentifier(read("sys/class/dmi/id/product_uuid")), ID: hashIdentifier(read("etc/machine-id"))}
+	m := Machine{
+		UUID: hashIdentifier(read("sys/class/dmi/id/product_uuid")), ID: hashIdentifier(read("etc/machine-id")),
+	}
 	for _, adapter := range identity.Adapters(root) {
 		m.MACs = append(m.MACs, hashIdentifier(adapter.MAC))
 	}
@@ -276,9 +287,10 @@ func hashIdentifier(id string) string {
 	return hex.EncodeToString(sum[:12])
 }
 
-// differs reports whether the two values describe different machines. The machines differ if their UUIDs differ or if they have no
-// MAC address in common. Equal UUIDs alone prove nothing, because some boards share one UUID. The machine-id is compared only if
-// neither UUIDs nor MAC addresses can be compared, because a read-only system generates a new machine-id at each boot.
+// differs reports whether the two values describe different machines. The machines differ if their UUIDs differ or if
+// they have no MAC address in common. Equal UUIDs alone prove nothing, because some boards share one UUID. The
+// machine-id is compared only if neither UUIDs nor MAC addresses can be compared, because a read-only system generates
+// a new machine-id at each boot.
 func (m Machine) differs(now Machine) bool {
 	uuids, macs := m.UUID != "" && now.UUID != "", len(m.MACs) > 0 && len(now.MACs) > 0
 	if !uuids && !macs {
@@ -294,8 +306,8 @@ func (m Machine) sharesMAC(other Machine) bool {
 // maxMACs bounds the adapters that a Machine remembers.
 const maxMACs = 32
 
-// updated returns its argument, completed with the values that only m has. For example, the result keeps the MAC address of an
-// adapter that is currently switched off.
+// updated returns its argument, completed with the values that only m has. For example, the result keeps the MAC
+// address of an adapter that is currently switched off.
 func (m Machine) updated(now Machine) Machine {
 	macs := distinct(slices.Concat(now.MACs, m.MACs))
 	return Machine{UUID: cmp.Or(now.UUID, m.UUID), MACs: macs[:min(len(macs), maxMACs)], ID: cmp.Or(now.ID, m.ID)}

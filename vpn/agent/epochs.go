@@ -19,11 +19,13 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// An evicted gateway still has the cluster's old WireGuard key, so a handshake does not prove that a gateway is a member. The client
-// therefore keeps the chain of epochs from its first configuration, which pins the cluster's signing key, and only ever extends it.
+// An evicted gateway still has the cluster's old WireGuard key, so a handshake does not prove that a gateway is a
+// member. The client therefore keeps the chain of epochs from its first configuration, which pins the cluster's signing
+// key, and only ever extends it.
 //
-// Every device can read the chain, so a chain vouches for a key, but not for the configuration around it. And a gateway that
-// withholds a new epoch looks like any other. So the client also asks gateways that it knew earlier, outside the tunnel.
+// Every device can read the chain, so a chain vouches for a key, but not for the configuration around it. And a gateway
+// that withholds a new epoch looks like any other. So the client also asks gateways that it knew earlier, outside the
+// tunnel.
 
 var (
 	errOldEpoch    = errors.New("the gateway lacks an eviction or a replacement of keys that this client has seen")
@@ -51,8 +53,8 @@ func loadChain(encoded []byte) (epoch.Chain, error) {
 	return chain, err
 }
 
-// verify returns a configuration with the chain that the client is to keep, or an error if the client must not follow the
-// configuration at all.
+// verify returns a configuration with the chain that the client is to keep, or an error if the client must not follow
+// the configuration at all.
 func (s *State) verify(c control.Config) (control.Config, error) {
 	pinned, err := loadChain(s.Config.Epochs)
 	if err != nil {
@@ -70,7 +72,8 @@ func (s *State) verify(c control.Config) (control.Config, error) {
 	if slices.ContainsFunc(chain.Renewals(), func(e *epoch.Epoch) bool { return theirs.Find(e.ID) == nil }) {
 		return c, errOldEpoch
 	}
-	known := c.ClusterKey == s.Config.ClusterKey || s.Config.ClusterKey == [32]byte{} // the enrol key's pin vouches for a first key
+	// the enrol key's pin vouches for a first key
+	known := c.ClusterKey == s.Config.ClusterKey || s.Config.ClusterKey == [32]byte{}
 	if !known && !slices.Contains(chain.WireGuardKeys(), c.ClusterKey) {
 		return c, errUnsignedKey
 	}
@@ -78,8 +81,8 @@ func (s *State) verify(c control.Config) (control.Config, error) {
 	return c, nil
 }
 
-// saveVerified calls verify on a copy of the state, and then saves a change. Verifying a chain may take seconds, so the state is not
-// locked meanwhile. If the client's chain or cluster key has changed by then, saveVerified begins again.
+// saveVerified calls verify on a copy of the state, and then saves a change. Verifying a chain may take seconds, so the
+// state is not locked meanwhile. If the client's chain or cluster key has changed by then, saveVerified begins again.
 func (a *Agent) saveVerified(verify, change func(*State) error) error {
 	for {
 		before := a.store.State()
@@ -89,7 +92,8 @@ func (a *Agent) saveVerified(verify, change func(*State) error) error {
 		}
 		var unchanged bool
 		a.save(func(s *State) {
-			unchanged = s.Config.ClusterKey == before.Config.ClusterKey && bytes.Equal(s.Config.Epochs, before.Config.Epochs)
+			unchanged = s.Config.ClusterKey == before.Config.ClusterKey &&
+				bytes.Equal(s.Config.Epochs, before.Config.Epochs)
 			if unchanged {
 				err = change(s)
 			}
@@ -112,8 +116,8 @@ func (a *Agent) saveConfig(c control.Config, receive func(s *State, verified con
 	return a.saveVerified(verify, func(s *State) error { return receive(s, verified) })
 }
 
-// isExposed reports whether a chain has replaced a WireGuard key because a thief may have it: the chain announces another key, and has a
-// renewal that is newer than k.
+// isExposed reports whether a chain has replaced a WireGuard key because a thief may have it: the chain announces
+// another key, and has a renewal that is newer than k.
 func isExposed(k key, encoded []byte) bool {
 	chain, _ := loadChain(encoded) // verify has accepted it
 	if current := safestKeys(chain); len(current) == 0 || slices.Contains(current, epoch.Key(k)) {
@@ -126,13 +130,14 @@ func isExposed(k key, encoded []byte) bool {
 	})
 }
 
-// safestKeys returns the announced WireGuard keys that were made under all renewals, or else all announced keys. A key that was made
-// concurrently with an eviction may be known to the evicted gateway.
+// safestKeys returns the announced WireGuard keys that were made under all renewals, or else all announced keys. A key
+// that was made concurrently with an eviction may be known to the evicted gateway.
 func safestKeys(chain epoch.Chain) []epoch.Key {
 	announced, renewals := chain.WireGuardKeys(), chain.Renewals()
 	safe := slices.DeleteFunc(slices.Clone(announced), func(k epoch.Key) bool {
 		return !slices.ContainsFunc(chain.All(), func(e *epoch.Epoch) bool {
-			return e.WireGuard == k && !slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !chain.Follows(e, r) })
+			return e.WireGuard == k &&
+				!slices.ContainsFunc(renewals, func(r *epoch.Epoch) bool { return !chain.Follows(e, r) })
 		})
 	})
 	if len(safe) == 0 {
@@ -141,7 +146,8 @@ func safestKeys(chain epoch.Chain) []epoch.Key {
 	return safe
 }
 
-// receive follows a verified configuration that has come through the tunnel under the given cluster key. On error s is unchanged.
+// receive follows a verified configuration that has come through the tunnel under the given cluster key. On error s is
+// unchanged.
 func (s *State) receive(c control.Config, under key) error {
 	next := *s
 	if isExposed(under, c.Epochs) {
@@ -156,7 +162,8 @@ func (s *State) receive(c control.Config, under key) error {
 	return nil
 }
 
-// followChain takes only what is signed from a verified configuration: the chain, and the key that replaces an exposed key.
+// followChain takes only what is signed from a verified configuration: the chain, and the key that replaces an exposed
+// key.
 func (s *State) followChain(c control.Config) {
 	s.Config.Epochs = c.Epochs
 	if !isExposed(s.Config.ClusterKey, c.Epochs) {
@@ -167,8 +174,8 @@ func (s *State) followChain(c control.Config) {
 	s.Config.ClusterKey = announced[max(0, slices.Index(announced, c.ClusterKey))]
 }
 
-// followChainAtPort is followChain for an answer of a device port. The client may know none of the gateways that have the new key, so it
-// adds the listed endpoints to those that it tries. A handshake shows whether they are genuine.
+// followChainAtPort is followChain for an answer of a device port. The client may know none of the gateways that have
+// the new key, so it adds the listed endpoints to those that it tries. A handshake shows whether they are genuine.
 func (s *State) followChainAtPort(c control.Config) {
 	if s.followChain(c); isExposed(s.WorkingKey, c.Epochs) {
 		former := distinct(slices.Concat(endpointsOf(c.Gateways), s.Former))
@@ -184,9 +191,10 @@ const (
 	maxEarlierKeys  = 3
 )
 
-// knownPorts are the device ports that configurations have listed. No configuration under the same cluster key can remove a port or
-// change the pin, so a stolen gateway cannot hide the others. The stolen gateway may also know newer keys than the client does, so the
-// ports of the last few keys are kept. Only a port's own silence frees its place, for a gateway that has replaced the port's gateway.
+// knownPorts are the device ports that configurations have listed. No configuration under the same cluster key can
+// remove a port or change the pin, so a stolen gateway cannot hide the others. The stolen gateway may also know newer
+// keys than the client does, so the ports of the last few keys are kept. Only a port's own silence frees its place, for
+// a gateway that has replaced the port's gateway.
 type knownPorts struct {
 	Key       key         `json:"key"`
 	Pin       control.Pin `json:"pin"`
@@ -237,7 +245,8 @@ func (r silentRounds) after(asked, answered []string) silentRounds {
 	return next
 }
 
-// withoutSilent returns the addresses, except those after the first keptPorts that have long been silent and that c does not list.
+// withoutSilent returns the addresses, except those after the first keptPorts that have long been silent and that c
+// does not list.
 func (p *knownPorts) withoutSilent(silent silentRounds, c control.Config) (kept []string) {
 	for i, address := range p.Addresses {
 		listed := slices.ContainsFunc(c.Gateways, func(g control.Gateway) bool { return g.TCP == address })
@@ -258,8 +267,8 @@ func (p *knownPorts) all() []string {
 	return distinct(slices.Concat(p.Addresses, slices.Concat(p.Earlier...)))
 }
 
-// needsKeys reports whether a thief may have the key behind the pin, so that the client must send no secret. Either the chain says so, or
-// the enrol key names an epoch that the client has missed.
+// needsKeys reports whether a thief may have the key behind the pin, so that the client must send no secret. Either the
+// chain says so, or the enrol key names an epoch that the client has missed.
 func (s *State) needsKeys() bool {
 	chain, _ := loadChain(s.Config.Epochs) // verify has accepted it
 	missed := func(id [32]byte) bool { return chain.Find(id) == nil }
@@ -279,7 +288,9 @@ func (s *State) knownEpoch() (epoch.ID, bool) {
 
 // verifyKeys is like verify for the answer to a key request from the device port at an address.
 func (s *State) verifyKeys(keys control.Keys, address string) (control.Config, error) {
-	c := control.Config{ClusterKey: keys.ClusterKey, Epochs: keys.Epochs, Gateways: []control.Gateway{{Endpoint: address}}}
+	c := control.Config{
+		ClusterKey: keys.ClusterKey, Epochs: keys.Epochs, Gateways: []control.Gateway{{Endpoint: address}},
+	}
 	if len(s.Config.Epochs) > 0 {
 		return s.verify(c)
 	}
@@ -293,7 +304,8 @@ func (s *State) verifyKeys(keys control.Keys, address string) (control.Config, e
 		return c, errOldEpoch
 	}
 	first := State{Config: control.Config{Epochs: pinned.Encode(), ClusterKey: s.firstKey()}}
-	if _, _, err := (epoch.Chain{}).Merge(first.Config.Epochs); err != nil { // the IDs cover neither signatures nor metadata
+	// the IDs cover neither signatures nor metadata
+	if _, _, err := (epoch.Chain{}).Merge(first.Config.Epochs); err != nil {
 		return c, fmt.Errorf("an epoch of the gateway: %w", err)
 	}
 	return first.verify(c)
@@ -372,7 +384,8 @@ func (a *Agent) watchEpochs(ctx context.Context) {
 	}
 }
 
-// askAllForKeys sends a key request to every known device port, and returns the addresses that have given a valid answer.
+// askAllForKeys sends a key request to every known device port, and returns the addresses that have given a valid
+// answer.
 func (a *Agent) askAllForKeys(ctx context.Context) (answered []string) {
 	state := a.store.State()
 	addresses := state.portAddresses()

@@ -151,7 +151,9 @@ func (f *File) addPeers(peers []*filePeer) error {
 			return errors.New("a [Peer] lacks its PublicKey or its Endpoint")
 		case p.isBackup():
 			s.Config.Gateways = append(s.Config.Gateways,
-				control.Gateway{Name: cmp.Or(p.name, p.endpoint), Endpoint: p.endpoint, PublicKey: p.publicKey, Backup: true})
+				control.Gateway{
+					Name: cmp.Or(p.name, p.endpoint), Endpoint: p.endpoint, PublicKey: p.publicKey, Backup: true,
+				})
 		case cluster != nil:
 			return errors.New("it has several peers with AllowedIPs, but only one (the cluster) is supported")
 		default:
@@ -170,7 +172,9 @@ func (f *File) addPeers(peers []*filePeer) error {
 		s.Config.Routes = append(s.Config.Routes, p.Masked())
 	}
 	if !slices.Contains(endpointsOf(s.Config.Gateways), cluster.endpoint) {
-		s.Config.Gateways = slices.Insert(s.Config.Gateways, 0, control.Gateway{Name: cluster.endpoint, Endpoint: cluster.endpoint})
+		s.Config.Gateways = slices.Insert(s.Config.Gateways, 0, control.Gateway{
+			Name: cluster.endpoint, Endpoint: cluster.endpoint,
+		})
 	}
 	return nil
 }

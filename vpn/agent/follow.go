@@ -47,14 +47,15 @@ func (a *Agent) follow(ctx context.Context) {
 	}
 }
 
-// assignedGateway returns the name of the only gateway to which the preferred endpoint led when this connection began, or "".
+// assignedGateway returns the name of the only gateway to which the preferred endpoint led when this connection began,
+// or "".
 func (a *Agent) assignedGateway() string {
 	state := a.store.State()
 	return state.gatewayAt(*a.preferredAddrs.Load())
 }
 
-// resolvePreferred looks the preferred name up, because the search may have ended before its own lookup did. If the name leads to
-// another gateway than the last lookup did, resolvePreferred has that reported.
+// resolvePreferred looks the preferred name up, because the search may have ended before its own lookup did. If the
+// name leads to another gateway than the last lookup did, resolvePreferred has that reported.
 func (a *Agent) resolvePreferred(ctx context.Context, endpoint string) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
@@ -69,7 +70,8 @@ func (a *Agent) resolvePreferred(ctx context.Context, endpoint string) {
 	}
 }
 
-// fetch reports the assigned gateway and any fault of the host, gets the configuration from the gateway that serves the device, and saves it.
+// fetch reports the assigned gateway and any fault of the host, gets the configuration from the gateway that serves the
+// device, and saves it.
 func (a *Agent) fetch(ctx context.Context, assigned string) error {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
@@ -120,7 +122,8 @@ func (a *Agent) apply() error {
 	}
 	a.tap.setMTU(configuredMTU(config))
 	settings := a.hostSettings(config)
-	err := errors.Join(a.tunnel.setAllowed(slices.Concat(config.Routes, control.ServerPrefixes())), a.options.Network.Apply(settings))
+	err := errors.Join(a.tunnel.setAllowed(slices.Concat(config.Routes, control.ServerPrefixes())),
+		a.options.Network.Apply(settings))
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.current.applyErr = err
@@ -133,8 +136,9 @@ func sourceAddress(addresses []netip.Prefix) netip.Addr {
 	return addresses[max(0, slices.IndexFunc(addresses, func(p netip.Prefix) bool { return p.Addr().Is4() }))].Addr()
 }
 
-// syncBackupPeers maintains a backup peer for each backup gateway (docs/design/nat.md). It also resolves the names of all gateways, so
-// that Agent.check can use their addresses. While the tunnel is on a fallback path, it only removes the backup peers.
+// syncBackupPeers maintains a backup peer for each backup gateway (docs/design/nat.md). It also resolves the names of
+// all gateways, so that Agent.check can use their addresses. While the tunnel is on a fallback path, it only removes
+// the backup peers.
 func (a *Agent) syncBackupPeers(ctx context.Context) error {
 	if a.onFallback() {
 		return a.tunnel.setBackupPeers(nil)
@@ -155,7 +159,9 @@ func (a *Agent) syncBackupPeers(ctx context.Context) error {
 	var unresolved error
 	for _, g := range state.Config.Gateways {
 		addrs := state.addressesOf(g.Endpoint)
-		sameFamily := slices.IndexFunc(addrs, func(a netip.AddrPort) bool { return a.Addr().Is4() == current.Addr().Is4() })
+		sameFamily := slices.IndexFunc(addrs, func(a netip.AddrPort) bool {
+			return a.Addr().Is4() == current.Addr().Is4()
+		})
 		switch {
 		case !g.Backup, g.Down && len(addrs) == 0:
 		case len(addrs) == 0:
@@ -170,8 +176,8 @@ func (a *Agent) syncBackupPeers(ctx context.Context) error {
 	return unresolved
 }
 
-// adoptKey switches to the cluster's new WireGuard key, if there is one. The old key carries traffic until a handshake with the
-// new key completes. The old key stays on disk until a ping sent with the new key is answered.
+// adoptKey switches to the cluster's new WireGuard key, if there is one. The old key carries traffic until a handshake
+// with the new key completes. The old key stays on disk until a ping sent with the new key is answered.
 func (a *Agent) adoptKey(ctx context.Context) error {
 	next := key(a.store.State().Config.ClusterKey)
 	if next == a.tunnel.clusterKey() {
@@ -196,14 +202,15 @@ func (a *Agent) adoptKey(ctx context.Context) error {
 		return err
 	}
 	a.log.Info("changed to the cluster's new key")
-	// All clients switch keys at once, which may slow the gateway down. Lengthen the timeouts of the tunnel check, so that
-	// needless reconnection attempts do not add to the gateway's load.
+	// All clients switch keys at once, which may slow the gateway down. Lengthen the timeouts of the tunnel check, so
+	// that needless reconnection attempts do not add to the gateway's load.
 	a.raiseRoundTrip(time.Since(began))
 	a.checkNow.raise()
 	return nil
 }
 
-// endpointsForNewKey yields the current endpoint. If the key in use is exposed, that endpoint may be a thief's, and all others follow.
+// endpointsForNewKey yields the current endpoint. If the key in use is exposed, that endpoint may be a thief's, and all
+// others follow.
 func (a *Agent) endpointsForNewKey(ctx context.Context) iter.Seq[netip.AddrPort] {
 	return func(yield func(netip.AddrPort) bool) {
 		state := a.store.State()

@@ -30,8 +30,8 @@ func (a *Agent) killSwitch(c control.Config) string {
 	return KillSwitchOn
 }
 
-// OpenKillSwitch makes the client behave as if it had no kill switch, until a gateway answers, or at most for the duration. It does
-// nothing while the tunnel works. The status tells whether the kill switch is open.
+// OpenKillSwitch makes the client behave as if it had no kill switch, until a gateway answers, or at most for the
+// duration. It does nothing while the tunnel works. The status tells whether the kill switch is open.
 func (a *Agent) OpenKillSwitch(d time.Duration) {
 	if a.killSwitch(a.store.State().Config) == "" {
 		return
@@ -45,13 +45,14 @@ func (a *Agent) OpenKillSwitch(d time.Duration) {
 	}
 }
 
-// RequestOpen calls [Agent.OpenKillSwitch] in the client that is running on a state directory, and returns that client's status.
+// RequestOpen calls [Agent.OpenKillSwitch] in the client that is running on a state directory, and returns that
+// client's status.
 func RequestOpen(ctx context.Context, dir string, d time.Duration) (Status, error) {
 	return ask(ctx, dir, request{OpenKillSwitch: d})
 }
 
-// ApplyKillSwitch installs the kill switch if the state in a directory asks for it, or if force is true. It reports whether it did.
-// It is meant for the boot, and neither locks nor writes the directory.
+// ApplyKillSwitch installs the kill switch if the state in a directory asks for it, or if force is true. It reports
+// whether it did. It is meant for the boot, and neither locks nor writes the directory.
 func ApplyKillSwitch(dir string, force bool) (bool, error) {
 	state, _, err := (&Store{dir: dir}).read(stateFile)
 	switch {

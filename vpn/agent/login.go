@@ -9,7 +9,8 @@ import (
 )
 
 const (
-	// loginWarning is how long before the end of a login the client warns. A short login gets a quarter of its lifetime.
+	// loginWarning is how long before the end of a login the client warns. A short login gets a quarter of its
+	// lifetime.
 	loginWarning = 15 * time.Minute
 	// loginPoll is the longest wait for the warning, because timers stop while the device sleeps.
 	loginPoll = time.Minute
@@ -39,8 +40,8 @@ func warningTime(l control.Login) time.Time {
 	return time.Unix(l.Until, 0).Add(-min(loginWarning, time.Duration(l.Lifetime)*time.Second/4))
 }
 
-// watchLogin tells the user when the device is locked, unlocked, or about to be locked, until ctx is done. It starts with the
-// first fetched configuration, because the saved login state may be outdated.
+// watchLogin tells the user when the device is locked, unlocked, or about to be locked, until ctx is done. It starts
+// with the first fetched configuration, because the saved login state may be outdated.
 func (a *Agent) watchLogin(ctx context.Context) {
 	var known control.Login
 	var warned bool
@@ -58,7 +59,8 @@ func (a *Agent) watchLogin(ctx context.Context) {
 			due = time.After(min(wait, loginPoll))
 			continue
 		}
-		a.log.Warn("the login ends soon; log in again to stay connected", "until", time.Unix(l.Until, 0), "link", l.Link)
+		a.log.Warn("the login ends soon; log in again to stay connected",
+			"until", time.Unix(l.Until, 0), "link", l.Link)
 		warned = true
 	}
 }

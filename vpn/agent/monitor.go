@@ -18,18 +18,18 @@ import (
 const (
 	// A ping checks the tunnel when the device's packets have gone unanswered for answerWait plus one round trip.
 	answerWait = 300 * time.Millisecond
-	// idlePing is the ping interval while no packets go unanswered. WireGuard acknowledges each pong with a keepalive 10 s later,
-	// and would send its persistent keepalive 25 s after that. The next ping is sent just before these 35 s are over, and so makes
-	// the persistent keepalive unnecessary.
+	// idlePing is the ping interval while no packets go unanswered. WireGuard acknowledges each pong with a keepalive
+	// 10 s later, and would send its persistent keepalive 25 s after that. The next ping is sent just before these 35 s
+	// are over, and so makes the persistent keepalive unnecessary.
 	idlePing = 34 * time.Second
 	// congestionWait is how long pings may go unanswered while other packets still arrive.
 	congestionWait = 5 * time.Second
-	// tcpRepairPings is the number of pings that repair sends to each alternative gateway over TCP. One ping is not enough:
-	// after a failover, the successor requires a handshake before it trusts the new connection, so it does not answer the first
-	// ping.
+	// tcpRepairPings is the number of pings that repair sends to each alternative gateway over TCP. One ping is not
+	// enough: after a failover, the successor requires a handshake before it trusts the new connection, so it does not
+	// answer the first ping.
 	tcpRepairPings = 5
-	// tcpRoundTrips is the number of round trips needed to open a connection: one each for TCP, the HTTP proxy, TLS and the
-	// WebSocket upgrade.
+	// tcpRoundTrips is the number of round trips needed to open a connection: one each for TCP, the HTTP proxy, TLS and
+	// the WebSocket upgrade.
 	tcpRoundTrips = 4
 
 	// clockPeriod is how often the wall clock is read. A jump of more than sleepGap means that the device has slept.
@@ -43,8 +43,8 @@ var (
 	errSlept  = errors.New("the device has resumed from sleep; starting a new handshake")
 )
 
-// monitor checks the tunnel periodically, on request, and whenever packets go unanswered. It returns errSilent if it cannot
-// repair the tunnel.
+// monitor checks the tunnel periodically, on request, and whenever packets go unanswered. It returns errSilent if it
+// cannot repair the tunnel.
 func (a *Agent) monitor(ctx context.Context) error {
 	checked := time.Now()
 	for {
@@ -102,9 +102,9 @@ func (a *Agent) check(ctx context.Context) *control.Pong {
 	return pong
 }
 
-// repair tries to restore the path until a ping is answered. It first pings through each of the other gateways, using the
-// current transport. It then pings from a new source port, and through the other uplinks. No step needs a handshake, because every
-// gateway forwards messages to the session's owner.
+// repair tries to restore the path until a ping is answered. It first pings through each of the other gateways, using
+// the current transport. It then pings from a new source port, and through the other uplinks. No step needs a
+// handshake, because every gateway forwards messages to the session's owner.
 func (a *Agent) repair(r *race, gap time.Duration) {
 	state, current := a.store.State(), a.tunnel.clusterPeer().endpoint
 	others, pings, lastWait := state.alternatives(current), 1, gap-attemptGap
@@ -142,8 +142,8 @@ func (a *Agent) repair(r *race, gap time.Duration) {
 // pingGap returns how long to wait for a pong before sending the next ping.
 func (a *Agent) pingGap() time.Duration { return min(max(attemptGap, 2*a.roundTrip()), 3*time.Second) }
 
-// watchClock raises a.woke when the wall clock jumps ahead of the monotonic clock. The monotonic clock stops during system
-// sleep, so WireGuard would otherwise keep using session keys that the gateway has dropped.
+// watchClock raises a.woke when the wall clock jumps ahead of the monotonic clock. The monotonic clock stops during
+// system sleep, so WireGuard would otherwise keep using session keys that the gateway has dropped.
 func (a *Agent) watchClock(ctx context.Context) {
 	for before := a.options.Now().Round(0); loop.Sleep(ctx, clockPeriod) == nil; {
 		now := a.options.Now().Round(0) // without the monotonic reading
@@ -181,8 +181,8 @@ func (a *Agent) mtu(c control.Config) int {
 	return min(configuredMTU(c), cmp.Or(a.connection().pathMTU, configuredMTU(c)))
 }
 
-// probeSizes returns the packet sizes to probe, largest first. The first size is the full MTU. The others are multiples of 16,
-// because WireGuard pads packets to such sizes.
+// probeSizes returns the packet sizes to probe, largest first. The first size is the full MTU. The others are multiples
+// of 16, because WireGuard pads packets to such sizes.
 func probeSizes(full int) []int {
 	sizes := []int{full}
 	for size := min(full-1, 1440) &^ 15; size >= minMTU; size -= 16 {
@@ -212,8 +212,8 @@ func (a *Agent) measurePath(ctx context.Context) {
 	}
 }
 
-// findMTU returns the largest packet size, from minMTU up to the full MTU, for which a ping is answered. It returns false if
-// even small pings are lost, because in that case the loss is not caused by the size.
+// findMTU returns the largest packet size, from minMTU up to the full MTU, for which a ping is answered. It returns
+// false if even small pings are lost, because in that case the loss is not caused by the size.
 func (a *Agent) findMTU(ctx context.Context, full int) (int, bool) {
 	if full <= minMTU || a.pingSizes(ctx, []int{full})[0] {
 		return full, true
@@ -264,15 +264,16 @@ func (a *Agent) setPathMTU(mtu int) {
 }
 
 const (
-	// firstProbe is the delay before the first UDP probe after the change to a fallback path. The delay doubles up to maxProbeGap.
+	// firstProbe is the delay before the first UDP probe after the change to a fallback path. The delay doubles up to
+	// maxProbeGap.
 	firstProbe  = 2 * time.Second
 	maxProbeGap = 30 * time.Second
 	// probeTimeout plus one round trip limits a UDP probe, including its DNS lookup.
 	probeTimeout = 2 * time.Second
 
-	// A return from a fallback path counts as failed if the client falls back again within stableUDP. This happens when a firewall
-	// passes the handshake but blocks the flow later. Each failure costs seconds, so the client waits longer before each new
-	// attempt, up to maxHoldoff.
+	// A return from a fallback path counts as failed if the client falls back again within stableUDP. This happens when
+	// a firewall passes the handshake but blocks the flow later. Each failure costs seconds, so the client waits longer
+	// before each new attempt, up to maxHoldoff.
 	stableUDP  = 2 * time.Minute
 	maxHoldoff = 15 * time.Minute
 )
@@ -298,8 +299,8 @@ func (a *Agent) onTCP() bool { return isTCP(a.tunnel.clusterPeer().endpoint) }
 // onFallback reports whether the tunnel is on a fallback path: on TCP, or on an uplink that the host does not prefer.
 func (a *Agent) onFallback() bool { return a.onTCP() || a.uplink().Index != 0 }
 
-// leaveFallback probes better paths while the tunnel is on a fallback path, and moves the tunnel when a probe succeeds. It runs until
-// ctx ends.
+// leaveFallback probes better paths while the tunnel is on a fallback path, and moves the tunnel when a probe succeeds.
+// It runs until ctx ends.
 func (a *Agent) leaveFallback(ctx context.Context) {
 	backoff := loop.Backoff{Min: firstProbe, Max: maxProbeGap}
 	for ctx.Err() == nil {
@@ -320,8 +321,8 @@ func (a *Agent) leaveFallback(ctx context.Context) {
 	}
 }
 
-// probeUDP returns the UDP address of a gateway that responds to a probe, and the uplink through which it does; nil: none does. It
-// tries the host's preferred route, and the current uplink if the tunnel is on TCP.
+// probeUDP returns the UDP address of a gateway that responds to a probe, and the uplink through which it does; nil:
+// none does. It tries the host's preferred route, and the current uplink if the tunnel is on TCP.
 func (a *Agent) probeUDP(ctx context.Context) (*uplink, netip.AddrPort) {
 	current := a.uplink()
 	var uplinks []*uplink
@@ -341,8 +342,8 @@ func (a *Agent) probeUDP(ctx context.Context) (*uplink, netip.AddrPort) {
 	return nil, netip.AddrPort{}
 }
 
-// probeTargets returns the gateways to probe. The first is the gateway that serves the device, because packets sent there need
-// no proxying. The second is chosen at random from the other gateways.
+// probeTargets returns the gateways to probe. The first is the gateway that serves the device, because packets sent
+// there need no proxying. The second is chosen at random from the other gateways.
 func probeTargets(all []control.Gateway, serving string) (targets []control.Gateway) {
 	var others []control.Gateway
 	for _, g := range all {
@@ -360,8 +361,8 @@ func probeTargets(all []control.Gateway, serving string) (targets []control.Gate
 	return targets
 }
 
-// probeGateway attempts a UDP handshake using the gateway's own public key, as is done for a backup peer. The session with the
-// cluster is not affected.
+// probeGateway attempts a UDP handshake using the gateway's own public key, as is done for a backup peer. The session
+// with the cluster is not affected.
 func (a *Agent) probeGateway(ctx context.Context, u *uplink, g control.Gateway) (netip.AddrPort, bool) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout+a.roundTrip())
 	defer cancel()

@@ -29,13 +29,13 @@ const (
 	lookupGrace = time.Second
 	// maxAddresses is how many addresses of one host name are tried.
 	maxAddresses = 8
-	// roundsPerPort is the number of search rounds before the source port changes. The port is kept that long because the
-	// WireGuard cookie from a gateway under load is valid for one port only.
+	// roundsPerPort is the number of search rounds before the source port changes. The port is kept that long because
+	// the WireGuard cookie from a gateway under load is valid for one port only.
 	roundsPerPort = 4
 	// tcpDelay is how long the TCP attempts are delayed after the UDP attempts begin.
 	tcpDelay = 300 * time.Millisecond
-	// tcpResponseWait limits how long the first round waits for a response on an open TCP connection. The time that the dial took is
-	// added to this limit.
+	// tcpResponseWait limits how long the first round waits for a response on an open TCP connection. The time that the
+	// dial took is added to this limit.
 	tcpResponseWait = time.Second
 )
 
@@ -51,7 +51,8 @@ const (
 // search attempts handshakes with the gateways until a ping is answered. It returns nil when ctx is done.
 func (a *Agent) search(ctx context.Context) *control.Pong {
 	a.tunnel.bind.searching.Store(true)
-	a.logFailure(a.tunnel.setBackupPeers(nil)) // backup peers would trigger initiations from gateways, bypassing the search order
+	// backup peers would trigger initiations from gateways, bypassing the search order
+	a.logFailure(a.tunnel.setBackupPeers(nil))
 	a.tcp.keepOnly(netip.AddrPort{})
 	reachedByTCP := false
 	for number := 0; ctx.Err() == nil; number++ {
@@ -77,8 +78,8 @@ func (a *Agent) search(ctx context.Context) *control.Pong {
 	return nil
 }
 
-// tryUplinks runs a round on each uplink in turn, until a round succeeds or is interrupted. It returns the finished round that has
-// succeeded, or else the one that says most about the failure.
+// tryUplinks runs a round on each uplink in turn, until a round succeeds or is interrupted. It returns the finished
+// round that has succeeded, or else the one that says most about the failure.
 func (a *Agent) tryUplinks(ctx context.Context, number int, reachedByTCP bool) (best *round, interrupted bool) {
 	a.woke.clear()
 	a.networkChanged.clear()
@@ -125,12 +126,13 @@ type round struct {
 	tcpErr       error // first TCP dial error
 }
 
-// try runs the round, and waits for a late response. It reports whether the round ended early because the device woke from sleep or
-// its network changed.
+// try runs the round, and waits for a late response. It reports whether the round ended early because the device woke
+// from sleep or its network changed.
 //
-// A round sends the same initiation over UDP and, tcpDelay later, over TCP. The gateway accepts the first copy and drops the second
-// as a replay. So if UDP delivers the initiation but cannot carry the session, TCP never gets a chance. To cover that case, every
-// other pass through the endpoints (see State.pass) starts with TCP, provided that the previous round reached a gateway over TCP.
+// A round sends the same initiation over UDP and, tcpDelay later, over TCP. The gateway accepts the first copy and
+// drops the second as a replay. So if UDP delivers the initiation but cannot carry the session, TCP never gets a
+// chance. To cover that case, every other pass through the endpoints (see State.pass) starts with TCP, provided that
+// the previous round reached a gateway over TCP.
 func (r *round) try(number int, reachedByTCP bool, wait time.Duration) (interrupted bool) {
 	a := r.agent
 	state := a.store.State()
@@ -179,8 +181,8 @@ func (r *round) tryTCP(endpoints []string, number int) {
 	}
 }
 
-// attemptTCP connects to addr and sends the initiation. In the first round, it ends the round early if no response arrives. The
-// search thus gets sooner to a round that tries TCP before UDP (see round.try).
+// attemptTCP connects to addr and sends the initiation. In the first round, it ends the round early if no response
+// arrives. The search thus gets sooner to a round that tries TCP before UDP (see round.try).
 func (r *round) attemptTCP(addr netip.AddrPort, number int) {
 	began := time.Now()
 	err := r.agent.tcp.connect(r.ctx, addr)
@@ -239,8 +241,8 @@ func (r *round) pingOnReceive() {
 	}
 }
 
-// attempt sends the initiation to an endpoint. If the endpoint has a host name, the name is resolved again. The known slice
-// holds the endpoint's cached addresses.
+// attempt sends the initiation to an endpoint. If the endpoint has a host name, the name is resolved again. The known
+// slice holds the endpoint's cached addresses.
 func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	if _, err := netip.ParseAddrPort(endpoint); err == nil {
 		r.sendToEach(known)
@@ -263,10 +265,11 @@ func (r *round) attempt(endpoint string, known []netip.AddrPort) {
 	r.sendToEach(addrs)
 }
 
-// attemptLastAddr sends the initiation to the address that was used last, if no endpoint leads there any more. A DNS filter or a
-// captive portal may have answered the lookups with an address of its own.
+// attemptLastAddr sends the initiation to the address that was used last, if no endpoint leads there any more. A DNS
+// filter or a captive portal may have answered the lookups with an address of its own.
 func (r *round) attemptLastAddr() {
-	for wait := time.Duration(0); wait <= lookupGrace && r.wait(wait); wait += lookupGrace { // once more after a slow lookup
+	// once more after a slow lookup
+	for wait := time.Duration(0); wait <= lookupGrace && r.wait(wait); wait += lookupGrace {
 		state := r.agent.store.State()
 		leads := func(endpoint string) bool { return slices.Contains(state.addressesOf(endpoint), state.LastAddr) }
 		if state.LastAddr.IsValid() && !slices.ContainsFunc(state.order(), leads) {
@@ -352,7 +355,8 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	}
 	found, err := a.uplink().lookup(ctx, "ip", host)
 	if err != nil {
-		a.log.Debug("lookup failed", "host", host, "error", err) // logged at debug level only, because the text varies with the source port
+		// logged at debug level only, because the text varies with the source port
+		a.log.Debug("lookup failed", "host", host, "error", err)
 		return nil, fmt.Errorf("cannot look up %s", host)
 	}
 	var addrs []netip.AddrPort
@@ -362,7 +366,8 @@ func (a *Agent) resolve(ctx context.Context, endpoint string) ([]netip.AddrPort,
 	a.save(func(s *State) {
 		resolved := map[string][]netip.AddrPort{}
 		maps.Copy(resolved, s.Resolved)
-		resolved[endpoint] = slices.SortedFunc(slices.Values(addrs), netip.AddrPort.Compare) // sorted, because DNS rotates the addresses
+		// sorted, because DNS rotates the addresses
+		resolved[endpoint] = slices.SortedFunc(slices.Values(addrs), netip.AddrPort.Compare)
 		s.Resolved = resolved
 	})
 	return addrs, nil
@@ -373,8 +378,8 @@ const maxFormer = control.MaxFormer
 // preferred returns the endpoint that is tried first; "": none.
 func (s *State) preferred() string { return cmp.Or(s.Preferred, s.Config.Preferred) }
 
-// gatewayAt returns the name of the gateway to which the addresses of a name lead. It returns "" unless that is exactly one gateway,
-// as for a load balancer, a virtual address, or a name that has a further address of the same IP version.
+// gatewayAt returns the name of the gateway to which the addresses of a name lead. It returns "" unless that is exactly
+// one gateway, as for a load balancer, a virtual address, or a name that has a further address of the same IP version.
 func (s *State) gatewayAt(addrs []netip.AddrPort) string {
 	var found []control.Gateway
 	for _, g := range s.Config.Gateways {
@@ -396,8 +401,8 @@ func (s *State) gatewayAt(addrs []netip.AddrPort) string {
 	return found[0].Name
 }
 
-// order returns the distinct endpoints in search order: the preferred endpoint, the gateway list starting at the last used
-// gateway, the endpoint from the configuration file, and former gateways.
+// order returns the distinct endpoints in search order: the preferred endpoint, the gateway list starting at the last
+// used gateway, the endpoint from the configuration file, and former gateways.
 func (s *State) order() []string {
 	list := endpointsOf(s.Config.Gateways)
 	list = rotate(list, max(0, slices.Index(list, s.Last)))
@@ -406,8 +411,9 @@ func (s *State) order() []string {
 
 // plan returns the cluster key and the endpoint order for a search round, numbered from 0.
 //
-// Every second pass starts at a later endpoint. Suppose gateway A receives the device's packets but cannot send to the device. If A
-// were always tried first, A would always accept the initiation, and the other gateways would drop their copies as replays.
+// Every second pass starts at a later endpoint. Suppose gateway A receives the device's packets but cannot send to the
+// device. If A were always tried first, A would always accept the initiation, and the other gateways would drop their
+// copies as replays.
 func (s *State) plan(round int) (key, []string) {
 	keys, order := s.clusterKeys(), s.order()
 	if pass := s.pass(round); pass%2 == 1 {
@@ -416,7 +422,8 @@ func (s *State) plan(round int) (key, []string) {
 	return keys[round%len(keys)], order
 }
 
-// clusterKeys returns the keys in the order in which a search tries them. A key that a thief may have is the last resort.
+// clusterKeys returns the keys in the order in which a search tries them. A key that a thief may have is the last
+// resort.
 func (s *State) clusterKeys() []key {
 	if s.WorkingKey != s.Config.ClusterKey && isExposed(s.WorkingKey, s.Config.Epochs) {
 		return []key{s.Config.ClusterKey, s.WorkingKey}
@@ -427,8 +434,8 @@ func (s *State) clusterKeys() []key {
 // pass returns how many times each cluster key was tried before the given round.
 func (s *State) pass(round int) int { return round / len(s.clusterKeys()) }
 
-// overTCP returns the TCP endpoints for the given UDP endpoints, without duplicates. A gateway's TCP endpoint equals its UDP
-// endpoint unless the configuration lists a different one.
+// overTCP returns the TCP endpoints for the given UDP endpoints, without duplicates. A gateway's TCP endpoint equals
+// its UDP endpoint unless the configuration lists a different one.
 func (s *State) overTCP(endpoints []string) []string {
 	named := map[string]string{}
 	for _, g := range s.Config.Gateways {
@@ -467,8 +474,8 @@ func (s *State) follow(c control.Config) {
 	maps.DeleteFunc(s.Resolved, func(e string, _ []netip.AddrPort) bool { return !slices.Contains(order, e) })
 }
 
-// use records in s.Last the gateway that was used last. It looks the gateway up by addr. If no gateway has that address, as
-// happens behind a load balancer, it looks the gateway up by name.
+// use records in s.Last the gateway that was used last. It looks the gateway up by addr. If no gateway has that
+// address, as happens behind a load balancer, it looks the gateway up by name.
 func (s *State) use(addr netip.AddrPort, name string) {
 	if addr.IsValid() && !isTCP(addr) {
 		s.LastAddr = addr
@@ -494,8 +501,8 @@ func (s *State) addressesOf(endpoint string) []netip.AddrPort {
 	return s.Resolved[endpoint]
 }
 
-// repairOrder returns the endpoints to try when the current endpoint does not respond. The listed gateways come first. The last
-// element is the preferred endpoint, which may be "".
+// repairOrder returns the endpoints to try when the current endpoint does not respond. The listed gateways come first.
+// The last element is the preferred endpoint, which may be "".
 func (s *State) repairOrder() []string {
 	list := endpointsOf(s.Config.Gateways)
 	return append(rotate(list, max(0, slices.Index(list, s.Last))), s.preferred())
@@ -536,8 +543,8 @@ func distinct[T comparable](s []T) []T {
 	return out
 }
 
-// signal is a wake-up channel for one goroutine. Several calls to raise before the goroutine receives result in a single
-// wake-up.
+// signal is a wake-up channel for one goroutine. Several calls to raise before the goroutine receives result in a
+// single wake-up.
 type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }
@@ -551,8 +558,8 @@ func (s signal) clear() {
 	}
 }
 
-// race is a set of concurrent attempts that ends with the first answered ping. Earlier attempts keep running when later ones
-// start, so a slow path can still win.
+// race is a set of concurrent attempts that ends with the first answered ping. Earlier attempts keep running when later
+// ones start, so a slow path can still win.
 type race struct {
 	ctx    context.Context
 	cancel context.CancelFunc

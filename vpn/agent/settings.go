@@ -14,8 +14,8 @@ import (
 	"gatemesh/vpn/agent/host"
 )
 
-// releaseWait is how long a search lasts before the host gets its own DNS and default route back. A failover or a change of the
-// network takes less, and so sends nothing outside the tunnel.
+// releaseWait is how long a search lasts before the host gets its own DNS and default route back. A failover or a
+// change of the network takes less, and so sends nothing outside the tunnel.
 const releaseWait = 10 * time.Second
 
 // outage is the time from the start of a search until a gateway answers. The zero value means that there is no search.
@@ -80,8 +80,9 @@ func (a *Agent) watchOutage(ctx context.Context) (stop func()) {
 
 // hostSettings returns what the host should have now.
 //
-// Without a working tunnel the host needs its own DNS and default route, to open a captive portal for instance. The other routes
-// stay, or whoever blocks the tunnel would receive their traffic unencrypted. Under the kill switch the host gets nothing back.
+// Without a working tunnel the host needs its own DNS and default route, to open a captive portal for instance. The
+// other routes stay, or whoever blocks the tunnel would receive their traffic unencrypted. Under the kill switch the
+// host gets nothing back.
 func (a *Agent) hostSettings(c control.Config) host.Settings {
 	s, o := host.Settings{Addresses: c.Addresses, MTU: a.mtu(c)}, a.connection().outage
 	if s.KillSwitch = a.killSwitch(c) == KillSwitchOn; s.KillSwitch {

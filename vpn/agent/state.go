@@ -26,11 +26,12 @@ const (
 	stateFile  = "client.json"
 	lockFile   = "client.lock"
 	socketFile = "client.sock"
-	// enrolmentFile holds a new device's state until a gateway accepts it, so that a refusal leaves stateFile unchanged.
+	// enrolmentFile holds a new device's state until a gateway accepts it, so that a refusal leaves stateFile
+	// unchanged.
 	enrolmentFile = "enrolment.json"
-	// previousFile holds the state of a replaced device. The client replaces the saved device with a new one if the state appears to
-	// come from another machine. It restores the replaced device when it runs on the original machine again, or when
-	// OpenOptions.SameDevice is set. The device must still exist in the cluster for that.
+	// previousFile holds the state of a replaced device. The client replaces the saved device with a new one if the
+	// state appears to come from another machine. It restores the replaced device when it runs on the original machine
+	// again, or when OpenOptions.SameDevice is set. The device must still exist in the cluster for that.
 	previousFile = stateFile + ".previous"
 	damagedFile  = stateFile + ".damaged" // backup of the last stateFile that could not be decoded
 )
@@ -68,22 +69,25 @@ type State struct {
 	FileSettings fileSettings `json:"file_settings"`
 	Enrolment    enrolment    `json:"enrolment,omitzero"`
 
-	Preferred  string                      `json:"preferred,omitempty"` // set on the device; overrides Config.Preferred
-	Last       string                      `json:"last"`                // endpoint of the gateway that was used last
-	LastAddr   netip.AddrPort              `json:"last_addr,omitzero"`  // the UDP address that was used last
-	Former     []string                    `json:"former,omitempty"`    // endpoints that have left the gateway list, newest first
-	Resolved   map[string][]netip.AddrPort `json:"resolved,omitempty"`  // cached DNS results, by endpoint
-	WorkingKey key                         `json:"working_key"`         // the cluster key with which a ping last succeeded
-	Ports      knownPorts                  `json:"ports,omitzero"`
-	Config     control.Config              `json:"config"`
+	Preferred string         `json:"preferred,omitempty"` // set on the device; overrides Config.Preferred
+	Last      string         `json:"last"`                // endpoint of the gateway that was used last
+	LastAddr  netip.AddrPort `json:"last_addr,omitzero"`  // the UDP address that was used last
+	// endpoints that have left the gateway list, newest first
+	Former   []string                    `json:"former,omitempty"`
+	Resolved map[string][]netip.AddrPort `json:"resolved,omitempty"` // cached DNS results, by endpoint
+	// the cluster key with which a ping last succeeded
+	WorkingKey key            `json:"working_key"`
+	Ports      knownPorts     `json:"ports,omitzero"`
+	Config     control.Config `json:"config"`
 
-	// ProxyOnly says that the last run had no network interface. The cluster's kill switch would then block the client itself.
+	// ProxyOnly says that the last run had no network interface. The cluster's kill switch would then block the client
+	// itself.
 	ProxyOnly bool `json:"proxy_only,omitempty"`
 
 	LastConnected time.Time `json:"last_connected,omitzero"` // by the device's clock; see clock.go
 
-	// newer is set only while the device from previousFile is being restored. It holds the device that stateFile contains. The
-	// client overwrites stateFile only after a gateway confirms that the restored device is active.
+	// newer is set only while the device from previousFile is being restored. It holds the device that stateFile
+	// contains. The client overwrites stateFile only after a gateway confirms that the restored device is active.
 	newer *State
 }
 
@@ -99,7 +103,9 @@ type fileSettings struct {
 func (f fileSettings) fill(c control.Config) control.Config {
 	if c.Keep.Routes && len(f.Routes) > 0 {
 		c.Routes = f.Routes
-		c.Internal = slices.DeleteFunc(slices.Clone(c.Internal), func(p netip.Prefix) bool { return !control.Covers(f.Routes, p) })
+		c.Internal = slices.DeleteFunc(slices.Clone(c.Internal), func(p netip.Prefix) bool {
+			return !control.Covers(f.Routes, p)
+		})
 	}
 	if c.Keep.DNS {
 		c.DNS, c.Domains = f.DNS, f.Domains
@@ -152,24 +158,24 @@ var ErrOtherDevice = errors.New("belongs to a device with another key")
 
 // OpenOptions lists the changes that OpenStore makes to the state.
 type OpenOptions struct {
-	// File is the configuration file to import. If the same file was imported last time, the saved state is kept instead,
-	// because it is newer.
+	// File is the configuration file to import. If the same file was imported last time, the saved state is kept
+	// instead, because it is newer.
 	File *File
-	// Key enrols a new device, unless the directory already has a device enrolled in the same cluster. If both File and Key are
-	// nil, the directory must already contain a state.
+	// Key enrols a new device, unless the directory already has a device enrolled in the same cluster. If both File and
+	// Key are nil, the directory must already contain a state.
 	Key *control.EnrolKey
 	// Replace allows File or Key to replace the state of another device.
 	Replace bool
-	// Machine identifies this machine. If the saved device enrolled on another machine, the client enrols as a new device,
-	// unless SameDevice is set. SameDevice also undoes such an enrolment.
+	// Machine identifies this machine. If the saved device enrolled on another machine, the client enrols as a new
+	// device, unless SameDevice is set. SameDevice also undoes such an enrolment.
 	Machine    Machine
 	SameDevice bool
 	// Preferred sets the endpoint that is tried first. An empty string clears the setting, and nil leaves it unchanged.
 	Preferred *string
 }
 
-// OpenStore locks a state directory and reads the state. It creates the directory if o has a File or Key. On error the state on
-// disk is unchanged. Errors are of type [*fault.Error].
+// OpenStore locks a state directory and reads the state. It creates the directory if o has a File or Key. On error the
+// state on disk is unchanged. Errors are of type [*fault.Error].
 func OpenStore(dir string, o OpenOptions) (*Store, error) {
 	missing := func(name string) bool {
 		_, err := os.Stat(filepath.Join(dir, name))
@@ -203,7 +209,8 @@ func (s *Store) open(o OpenOptions) error {
 	case err != nil:
 		return fault.Hintf("specify a directory on a local disk with --state", "cannot lock %s: %w", s.dir, err)
 	case !locked:
-		return fault.Hintf("stop that client, or name another directory with --state", "another client is running on %s", s.dir)
+		return fault.Hintf("stop that client, or name another directory with --state",
+			"another client is running on %s", s.dir)
 	}
 	state, err := s.chooseState(o)
 	if err != nil {
@@ -250,14 +257,15 @@ func (s *Store) chooseState(o OpenOptions) (state State, err error) {
 		state, err = o.File.state.inherit(saved), nil
 	}
 	if err != nil {
-		return State{}, fault.Hintf("add --replace to forget that device, or name another directory with --state", "%s %w", s.dir, err)
+		return State{}, fault.Hintf("add --replace to forget that device, or name another directory with --state",
+			"%s %w", s.dir, err)
 	}
 	s.dropPrevious = o.Replace || state.newer != nil
 	return state, nil
 }
 
-// inherit returns the state from a new file, with those parts of the saved state that a file lacks. Without them, traffic would leave
-// unencrypted until a gateway answers, and a device whose clock has gone back would get no answer.
+// inherit returns the state from a new file, with those parts of the saved state that a file lacks. Without them,
+// traffic would leave unencrypted until a gateway answers, and a device whose clock has gone back would get no answer.
 func (s State) inherit(saved State) State {
 	s.Preferred, s.ProxyOnly, s.Config.KillSwitch = saved.Preferred, saved.ProxyOnly, saved.Config.KillSwitch
 	if s.PrivateKey == saved.PrivateKey || slices.Equal(s.Config.Addresses, saved.Config.Addresses) {
@@ -282,20 +290,24 @@ func (s *Store) read(name string) (State, []byte, error) {
 	path := filepath.Join(s.dir, name)
 	text, err := ReadFile(path, maxStateSize)
 	if err != nil {
-		return State{}, nil, fault.Hintf("run the client as the user who owns the directory", "cannot read the state: %w", err)
+		return State{}, nil, fault.Hintf("run the client as the user who owns the directory",
+			"cannot read the state: %w", err)
 	}
 	var state State
 	malformed := json.Unmarshal(text, &state) // never shown, because the message may quote a secret
 	if state.Format > stateFormat {
-		return State{}, nil, fault.Hintf("update this program, or pass the device's configuration file with --replace", "a newer version wrote %s", path)
+		return State{}, nil, fault.Hintf("update this program, or pass the device's configuration file with --replace",
+			"a newer version wrote %s", path)
 	}
 	if malformed != nil || state.Format != stateFormat || state.validate() != nil {
-		return State{}, nil, fault.Hintf("pass the device's configuration file or an enrol key to start over", "%s %w", path, errDamaged)
+		return State{}, nil, fault.Hintf("pass the device's configuration file or an enrol key to start over",
+			"%s %w", path, errDamaged)
 	}
 	return state, text, nil
 }
 
-// ReadFile returns at most limit+1 bytes of a file. The extra byte lets the caller detect a file that exceeds the limit.
+// ReadFile returns at most limit+1 bytes of a file. The extra byte lets the caller detect a file that exceeds the
+// limit.
 func ReadFile(path string, limit int64) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -312,8 +324,8 @@ func (s *Store) State() State {
 	return s.state
 }
 
-// Update calls the change function on the state, and writes the result if it differs from the file. If writing fails, the change
-// stays in memory and the next Update writes it.
+// Update calls the change function on the state, and writes the result if it differs from the file. If writing fails,
+// the change stays in memory and the next Update writes it.
 func (s *Store) Update(change func(*State)) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

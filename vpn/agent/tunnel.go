@@ -27,8 +27,8 @@ const defaultKeepalive = 25
 // handshakePoll is awaitHandshake's polling interval. Much shorter intervals overload a host that runs 1,000 clients.
 const handshakePoll = 250 * time.Millisecond
 
-// tunnel is the WireGuard device with its peers: the cluster peer, which has all allowed IPs, and a backup peer for each backup
-// gateway. Its methods may be called concurrently.
+// tunnel is the WireGuard device with its peers: the cluster peer, which has all allowed IPs, and a backup peer for
+// each backup gateway. Its methods may be called concurrently.
 type tunnel struct {
 	device       *device.Device
 	bind         *searchBind
@@ -51,8 +51,11 @@ func openTunnel(s State, packets tun.Device, bind conn.Bind, mark uint32, log *s
 	}
 	t.bind.searching.Store(true)
 	logger := &device.Logger{Verbosef: device.DiscardLogf, Errorf: device.DiscardLogf}
-	if log.Enabled(context.Background(), slog.LevelDebug) { // WireGuard logs an error per packet while the network is down
-		logger.Errorf = func(format string, args ...any) { log.Debug("wireguard", "message", fmt.Sprintf(format, args...)) }
+	// WireGuard logs an error per packet while the network is down
+	if log.Enabled(context.Background(), slog.LevelDebug) {
+		logger.Errorf = func(format string, args ...any) {
+			log.Debug("wireguard", "message", fmt.Sprintf(format, args...))
+		}
 	}
 	t.device = device.NewDevice(packets, t.bind, logger)
 	err := t.set("private_key=%x\nlisten_port=%d\nfwmark=%d\n", s.PrivateKey[:], s.ListenPort, mark)
@@ -135,11 +138,14 @@ func (t *tunnel) setClusterKey(k key) error {
 	return nil
 }
 
-// setAllowed updates the cluster peer's allowed IPs incrementally, so that no packet for an unchanged prefix is dropped.
+// setAllowed updates the cluster peer's allowed IPs incrementally, so that no packet for an unchanged prefix is
+// dropped.
 func (t *tunnel) setAllowed(prefixes []netip.Prefix) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	gone := slices.DeleteFunc(slices.Clone(t.allowed), func(p netip.Prefix) bool { return slices.Contains(prefixes, p) })
+	gone := slices.DeleteFunc(slices.Clone(t.allowed), func(p netip.Prefix) bool {
+		return slices.Contains(prefixes, p)
+	})
 	t.allowed = prefixes
 	return t.setPeer(t.cluster, allowedLines("", prefixes)+allowedLines("-", gone))
 }
@@ -176,7 +182,8 @@ func (t *tunnel) sendTo(addr netip.AddrPort) error {
 	return t.setPeer(t.cluster, endpointLine(addr))
 }
 
-// initiate sends a new handshake initiation to addr. It adds the peer if necessary, and expires the peer's current session.
+// initiate sends a new handshake initiation to addr. It adds the peer if necessary, and expires the peer's current
+// session.
 func (t *tunnel) initiate(k key, addr netip.AddrPort) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -198,9 +205,10 @@ func (t *tunnel) abandon(k key) {
 	}
 }
 
-// awaitHandshake reports whether a new peer completes a handshake before ctx is done. WireGuard has no event for a completed
-// handshake. However, an idle initiator confirms a new session with a keepalive (WireGuard paper, section 6.3), so awaitHandshake
-// checks the peer whenever a keepalive is sent. It also polls, because no such keepalive is sent if the client is the responder.
+// awaitHandshake reports whether a new peer completes a handshake before ctx is done. WireGuard has no event for a
+// completed handshake. However, an idle initiator confirms a new session with a keepalive (WireGuard paper, section
+// 6.3), so awaitHandshake checks the peer whenever a keepalive is sent. It also polls, because no such keepalive is
+// sent if the client is the responder.
 func (t *tunnel) awaitHandshake(ctx context.Context, k key) bool {
 	poll := time.NewTicker(handshakePoll)
 	defer poll.Stop()
@@ -226,8 +234,8 @@ func (t *tunnel) changePort() error {
 	return nil
 }
 
-// announce sends keepalives so that all peers learn the device's new address. It first sets each endpoint again, to clear the
-// source address that WireGuard caches from the peer's last message.
+// announce sends keepalives so that all peers learn the device's new address. It first sets each endpoint again, to
+// clear the source address that WireGuard caches from the peer's last message.
 func (t *tunnel) announce() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -279,14 +287,15 @@ func (t *tunnel) peers() map[key]peerState {
 	return peers
 }
 
-// tap wraps the network's TUN device for WireGuard. It injects the client's control packets, filters out their responses, and
-// tracks whether the device's packets go unanswered.
+// tap wraps the network's TUN device for WireGuard. It injects the client's control packets, filters out their
+// responses, and tracks whether the device's packets go unanswered.
 type tap struct {
 	tun.Device
 	receive func(packet []byte) bool // consumes responses to control packets
 
-	own     chan []byte
-	batches chan [][]byte // packets from the TUN device; readDevice reuses the buffers only after a signal on the copied channel
+	own chan []byte
+	// packets from the TUN device; readDevice reuses the buffers only after a signal on the copied channel
+	batches chan [][]byte
 	copied  chan struct{}
 	events  chan tun.Event
 	closed  chan struct{}
@@ -312,8 +321,8 @@ func newTap(d tun.Device, receive func([]byte) bool) *tap {
 	return t
 }
 
-// readDevice passes packets from the TUN device to Read until the tap is closed. Read cannot block on the device itself, because
-// it must also wake up for injected packets.
+// readDevice passes packets from the TUN device to Read until the tap is closed. Read cannot block on the device
+// itself, because it must also wake up for injected packets.
 func (t *tap) readDevice() error {
 	size := t.BatchSize()
 	buffers, sizes, packets := make([][]byte, size), make([]int, size), make([][]byte, size)
@@ -345,8 +354,8 @@ func (t *tap) readDevice() error {
 	}
 }
 
-// discardEvents drains the TUN device's events. They are not needed, because the agent itself brings WireGuard up and sets its
-// MTU.
+// discardEvents drains the TUN device's events. They are not needed, because the agent itself brings WireGuard up and
+// sets its MTU.
 func (t *tap) discardEvents(ctx context.Context) {
 	for events := t.Device.Events(); ; {
 		select {

@@ -17,9 +17,9 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// All that the client sends outside the tunnel leaves through an uplink: datagrams, TCP connections and DNS queries. Normally the
-// host's routes decide. If no gateway answers that way, the client tries the other interfaces that have a default route. On an uplink
-// without IPv4 it sends to IPv4 addresses through NAT64.
+// All that the client sends outside the tunnel leaves through an uplink: datagrams, TCP connections and DNS queries.
+// Normally the host's routes decide. If no gateway answers that way, the client tries the other interfaces that have a
+// default route. On an uplink without IPv4 it sends to IPv4 addresses through NAT64.
 
 // nameServerGap is how long a lookup waits for one source before it also asks the next.
 const nameServerGap = 400 * time.Millisecond
@@ -28,8 +28,8 @@ const nameServerGap = 400 * time.Millisecond
 type uplink struct {
 	host.Uplink
 	agent *Agent
-	// pass selects the source of names that is asked first, and one of several NAT64 prefixes. An answer may be stale or forged, so
-	// each pass of the search trusts another source.
+	// pass selects the source of names that is asked first, and one of several NAT64 prefixes. An answer may be stale
+	// or forged, so each pass of the search trusts another source.
 	pass int
 
 	discovering chan struct{} // capacity 1; held during the discovery of nat64
@@ -62,8 +62,9 @@ func (a *Agent) otherUplinks() []*uplink {
 	return slices.DeleteFunc(a.readUplinks(current.pass), func(u *uplink) bool { return u.Name == current.Name })
 }
 
-// lookup resolves a host name, like [net.Resolver.LookupNetIP]. The host's resolver is not enough: a local cache sends its own queries
-// into a full tunnel, even while the tunnel is dead, and it may answer with an expired address meanwhile.
+// lookup resolves a host name, like [net.Resolver.LookupNetIP]. The host's resolver is not enough: a local cache sends
+// its own queries into a full tunnel, even while the tunnel is dead, and it may answer with an expired address
+// meanwhile.
 func (u *uplink) lookup(ctx context.Context, network, name string) ([]netip.Addr, error) {
 	var sources []func(context.Context) ([]netip.Addr, error)
 	add := func(lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)) {
@@ -96,8 +97,8 @@ func (u *uplink) resolverAt(server netip.Addr) *net.Resolver {
 	return host.NewResolver(func() []netip.Addr { return []netip.Addr{server} }, dial)
 }
 
-// dial opens a TCP connection to HOST:PORT, without a proxy. If the lookup of HOST fails or is slow, dial also tries the addresses of
-// the last lookup.
+// dial opens a TCP connection to HOST:PORT, without a proxy. If the lookup of HOST fails or is slow, dial also tries
+// the addresses of the last lookup.
 func (u *uplink) dial(ctx context.Context, address string) (net.Conn, error) {
 	name, portText, err := net.SplitHostPort(address)
 	port, badPort := parseNumber(portText)
@@ -115,7 +116,9 @@ func (u *uplink) dial(ctx context.Context, address string) (net.Conn, error) {
 		return u.dialAny(ctx, found, port)
 	}}
 	if state := u.agent.store.State(); state.cachedFor(name) != nil {
-		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) { return u.dialAny(ctx, state.cachedFor(name), port) })
+		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) {
+			return u.dialAny(ctx, state.cachedFor(name), port)
+		})
 	}
 	return firstConnection(ctx, lookupGrace, attempts...)
 }
@@ -155,7 +158,8 @@ func (s *State) cachedFor(name string) (all []netip.Addr) {
 	return distinct(all)
 }
 
-// nat64Name has only the IPv4 addresses in nat64Addresses, so its IPv6 addresses are synthetic, and show the prefix (RFC 7050).
+// nat64Name has only the IPv4 addresses in nat64Addresses, so its IPv6 addresses are synthetic, and show the prefix
+// (RFC 7050).
 const nat64Name = "ipv4only.arpa."
 
 var (
@@ -163,9 +167,9 @@ var (
 	wellKnownPrefix = netip.MustParsePrefix("64:ff9b::/96") // RFC 6052, section 2.1
 )
 
-// discoverNAT64 looks up the uplink's NAT64 prefix, if that is needed to reach the given address and is not known yet. Without an
-// answer it assumes the well-known prefix, because the host may use a name server without DNS64. In every third pass it assumes
-// instead that there is no NAT64, because the host may have a policy route for IPv4.
+// discoverNAT64 looks up the uplink's NAT64 prefix, if that is needed to reach the given address and is not known yet.
+// Without an answer it assumes the well-known prefix, because the host may use a name server without DNS64. In every
+// third pass it assumes instead that there is no NAT64, because the host may have a policy route for IPv4.
 func (u *uplink) discoverNAT64(ctx context.Context, to netip.Addr) {
 	if !u.NeedsNAT64(to) {
 		return
@@ -187,13 +191,14 @@ func (u *uplink) discoverNAT64(ctx context.Context, to netip.Addr) {
 	}
 	prefixes := nat64Prefixes(found)
 	if len(prefixes) == 0 {
-		prefixes = []netip.Prefix{wellKnownPrefix, {}, wellKnownPrefix} // an odd period, because even and odd passes differ
+		// an odd period, because even and odd passes differ
+		prefixes = []netip.Prefix{wellKnownPrefix, {}, wellKnownPrefix}
 	}
 	u.nat64.Store(&prefixes[u.pass%len(prefixes)])
 }
 
-// nat64Prefixes returns the prefixes that the IPv6 addresses of nat64Name reveal. It compares whole addresses, so a prefix that happens
-// to contain 192.0.0.170 is not mistaken for a shorter one.
+// nat64Prefixes returns the prefixes that the IPv6 addresses of nat64Name reveal. It compares whole addresses, so a
+// prefix that happens to contain 192.0.0.170 is not mistaken for a shorter one.
 func nat64Prefixes(answers []netip.Addr) (prefixes []netip.Prefix) {
 	for _, answer := range answers {
 		for _, bits := range []int{96, 64, 56, 48, 40, 32} { // RFC 6052, section 2.2
@@ -282,10 +287,12 @@ func firstConnection(ctx context.Context, gap time.Duration, attempts ...dialFun
 
 func closeUnused(c net.Conn) { _ = c.Close() } // nothing was sent
 
-// firstOf returns the result of the first attempt that succeeds, or else the error of each attempt. An attempt begins when another has
-// failed, or when the duration gap has passed since the last began. Later successes go to the function discard, unless that is nil.
-// There must be an attempt.
-func firstOf[T any](ctx context.Context, gap time.Duration, discard func(T), attempts ...func(context.Context) (T, error)) (T, []error) {
+// firstOf returns the result of the first attempt that succeeds, or else the error of each attempt. An attempt begins
+// when another has failed, or when the duration gap has passed since the last began. Later successes go to the function
+// discard, unless that is nil. There must be an attempt.
+func firstOf[T any](
+	ctx context.Context, gap time.Duration, discard func(T), attempts ...func(context.Context) (T, error),
+) (T, []error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var group errgroup.Group

@@ -65,8 +65,8 @@ type Device struct {
 	out   []byte      // the message that is being sent
 }
 
-// New returns a device that neither sends nor receives until Up is called. It precomputes part of the first handshakes, so that
-// a reconnect burst measures the gateways rather than this process.
+// New returns a device that neither sends nor receives until Up is called. It precomputes part of the first handshakes,
+// so that a reconnect burst measures the gateways rather than this process.
 func New(conn Conn, cfg Config) (*Device, error) {
 	if len(cfg.Peers) == 0 {
 		return nil, errors.New("a device needs a peer")
@@ -108,8 +108,8 @@ func (d *Device) Run(ctx context.Context) error {
 	}
 }
 
-// Up starts the device, as wg-quick does. If Config.Keepalive is set, it initiates handshakes with all peers at once. A non-nil
-// packet is queued until the first handshake completes.
+// Up starts the device, as wg-quick does. If Config.Keepalive is set, it initiates handshakes with all peers at once. A
+// non-nil packet is queued until the first handshake completes.
 func (d *Device) Up(packet []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -188,8 +188,8 @@ func (d *Device) addressed(m []byte) bool {
 	return mac(d.mac1[:], m[:at]) == [macSize]byte(m[at:])
 }
 
-// wakeBy makes the timer fire no later than the given time. It leaves the timer alone if the timer is already due earlier. Most
-// packets only postpone a deadline, so they seldom reset the timer.
+// wakeBy makes the timer fire no later than the given time. It leaves the timer alone if the timer is already due
+// earlier. Most packets only postpone a deadline, so they seldom reset the timer.
 func (d *Device) wakeBy(at time.Time) {
 	if at.IsZero() || (!d.wake.IsZero() && !at.Before(d.wake)) {
 		return
@@ -400,8 +400,8 @@ func (p *peer) onResponse(m []byte, from netip.AddrPort, now time.Time) {
 	p.completed(now)
 }
 
-// onInitiation answers an initiation if this peer sent it. A client keeps only one handshake, so its own pending handshake is
-// discarded.
+// onInitiation answers an initiation if this peer sent it. A client keeps only one handshake, so its own pending
+// handshake is discarded.
 func (p *peer) onInitiation(c *peerInitiation, from netip.AddrPort, now time.Time) {
 	if c.initiatorKey != p.keys.server || (!p.lastAnswered.IsZero() && now.Sub(p.lastAnswered) <= initiationGap) {
 		return

@@ -58,8 +58,8 @@ type Session struct {
 	nonce         [chacha20poly1305.NonceSize]byte
 }
 
-// NewInitiator returns an Initiator for handshakes with the peer whose public key is server. An all-zero preshared key means
-// none.
+// NewInitiator returns an Initiator for handshakes with the peer whose public key is server. An all-zero preshared key
+// means none.
 func NewInitiator(private, server, preshared [32]byte) (*Initiator, error) {
 	return newInitiator(KeyPairOf(private), server, preshared)
 }
@@ -120,8 +120,8 @@ func PutMAC2(m, cookie []byte) {
 	copy(m[at:], mac2[:])
 }
 
-// Finish derives a session from the response to this handshake, or returns nil if the response is invalid. It costs two X25519
-// operations. Do not call it again after it has succeeded: the same response yields the same keys.
+// Finish derives a session from the response to this handshake, or returns nil if the response is invalid. It costs two
+// X25519 operations. Do not call it again after it has succeeded: the same response yields the same keys.
 func (h *Handshake) Finish(response []byte) *Session {
 	if len(response) != ResponseSize || le.Uint32(response) != typeResponse || le.Uint32(response[8:]) != h.index {
 		return nil
@@ -148,7 +148,8 @@ type peerInitiation struct {
 	initiatorKey [32]byte
 }
 
-// openInitiation decrypts the initiator's static key. It returns nil if the initiation is not addressed to the given key pair.
+// openInitiation decrypts the initiator's static key. It returns nil if the initiation is not addressed to the given
+// key pair.
 func openInitiation(static *KeyPair, m []byte) *peerInitiation {
 	c := &peerInitiation{noise: beginNoise(static.Public), message: m}
 	c.mixEphemeral(m[8:40])
@@ -164,8 +165,8 @@ func openInitiation(static *KeyPair, m []byte) *peerInitiation {
 	return c
 }
 
-// respond answers an initiation from i's peer. It returns the response, the initiation's timestamp and the new session. The
-// session is nil unless the initiation is authentic and its timestamp is newer than the argument last.
+// respond answers an initiation from i's peer. It returns the response, the initiation's timestamp and the new session.
+// The session is nil unless the initiation is authentic and its timestamp is newer than the argument last.
 func (i *Initiator) respond(c *peerInitiation, last []byte, index uint32) (response, timestamp []byte, s *Session) {
 	timestamp, ok := c.open(c.mixDH(i.secret), c.message[88:116])
 	if !ok || bytes.Compare(timestamp, last) <= 0 {

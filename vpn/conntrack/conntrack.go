@@ -1,5 +1,5 @@
-// Package conntrack reads and writes the NAT mappings in Linux's connection tracking table, so that a connection can continue
-// at another host, as with conntrackd or pfsync.
+// Package conntrack reads and writes the NAT mappings in Linux's connection tracking table, so that a connection can
+// continue at another host, as with conntrackd or pfsync.
 //
 //	holder of the NAT address                     other hosts
 //	kernel ─ Watch, Dump ─► Mapping ─► ... ─► Apply ─► kernel
@@ -42,7 +42,8 @@ const CopyLifetime = 3 * time.Minute
 // Translated is the conntrack label of the flows that a gateway has translated.
 const Translated Label = 103
 
-// Label is the number of a conntrack label, from 0 to 127. Unlike the conntrack mark, labels do not affect the host's policy routing.
+// Label is the number of a conntrack label, from 0 to 127. Unlike the conntrack mark, labels do not affect the host's
+// policy routing.
 type Label uint8
 
 // Bits returns the kernel's bit field with only this label set.
@@ -82,7 +83,8 @@ type Change struct {
 	Ended bool
 }
 
-// Inbound is a TCP connection or UDP flow that a host in a network has opened to a device. Such a flow is not translated.
+// Inbound is a TCP connection or UDP flow that a host in a network has opened to a device. Such a flow is not
+// translated.
 type Inbound struct {
 	Protocol       uint8 // TCP or UDP
 	Remote, Device netip.AddrPort
@@ -101,7 +103,7 @@ func (f Inbound) Valid() bool {
 // ErrFull means that copies were left out, because the table has too little room for the host's own connections.
 var ErrFull = errors.New("the connection tracking table is nearly full")
 
-// Table is the connection tracking table of the calling thread's network namespace. Its methods need CAP_NET_ADMIN, and are safe
-// for concurrent use. Except for Translate, they ignore DNS by UDP. On other systems than Linux they return
+// Table is the connection tracking table of the calling thread's network namespace. Its methods need CAP_NET_ADMIN, and
+// are safe for concurrent use. Except for Translate, they ignore DNS by UDP. On other systems than Linux they return
 // [errors.ErrUnsupported].
 type Table struct{}

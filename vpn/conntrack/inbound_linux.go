@@ -11,11 +11,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Track makes the host forward flows that have begun at another host, in both directions and without translating them. The flows must
-// be valid. Track replaces an entry that translates the device's packets of such a flow.
+// Track makes the host forward flows that have begun at another host, in both directions and without translating them.
+// The flows must be valid. Track replaces an entry that translates the device's packets of such a flow.
 //
-// Track stops at the first error. It adds no entry to a table that is three quarters full, and then returns an error that wraps
-// ErrFull.
+// Track stops at the first error. It adds no entry to a table that is three quarters full, and then returns an error
+// that wraps ErrFull.
 func (Table) Track(flows []Inbound) error {
 	c, err := dial(0)
 	if err != nil {

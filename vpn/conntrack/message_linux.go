@@ -75,7 +75,8 @@ func (e entry) isCopyable() bool {
 
 func (e entry) isDNS() bool { return e.original.protocol == UDP && e.original.dst.Port() == 53 }
 
-// isOurs reports whether a gateway has translated the flow. In their own zones, programs such as OVN use all labels as one number.
+// isOurs reports whether a gateway has translated the flow. In their own zones, programs such as OVN use all labels as
+// one number.
 func (e entry) isOurs() bool { return e.labelled && !e.zoned }
 
 // isOpen reports whether the entry is that of a TCP connection that can carry data, or of a UDP flow other than DNS.
@@ -204,9 +205,9 @@ func encodeTuple(e *encoder, kind uint16, t tuple) {
 	})
 }
 
-// encodeLiberal switches the checks of TCP windows off for an entry. While another host carries the connection, the entry's
-// sequence numbers become stale, and the kernel would then treat all segments as invalid. A state of 0 is omitted. The flags
-// in the argument clear are cleared.
+// encodeLiberal switches the checks of TCP windows off for an entry. While another host carries the connection, the
+// entry's sequence numbers become stale, and the kernel would then treat all segments as invalid. A state of 0 is
+// omitted. The flags in the argument clear are cleared.
 func encodeLiberal(e *encoder, state, clear uint8) {
 	nest(e, ctaProtoinfo, func(e *encoder) {
 		nest(e, ctaProtoinfoTCP, func(e *encoder) {
@@ -227,8 +228,8 @@ func encodeCopy(e *encoder, m Mapping, lifetime time.Duration) {
 	}
 }
 
-// encodeNAT encodes the translation of a new entry. The kernel wants the reply tuple without the translation, and the translation
-// apart. It accepts a translated reply tuple too, but then translates no packet.
+// encodeNAT encodes the translation of a new entry. The kernel wants the reply tuple without the translation, and the
+// translation apart. It accepts a translated reply tuple too, but then translates no packet.
 func encodeNAT(e *encoder, m Mapping) {
 	encodeTuple(e, ctaTupleReply, tuple{m.Protocol, m.Remote, m.Device})
 	nest(e, ctaNATSrc, func(e *encoder) {

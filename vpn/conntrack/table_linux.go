@@ -24,9 +24,9 @@ const (
 	messageBuffer = 32 << 10 // bytes; the kernel fills no more in one datagram of a dump
 )
 
-// Watch calls visit for each change that traffic or a timeout causes to the mappings of the NAT addresses, until ctx ends. A TCP
-// connection is reported when it is established. Watch calls missed when changes may have gone unreported: at the start, and when
-// the socket overflows. Neither function may block.
+// Watch calls visit for each change that traffic or a timeout causes to the mappings of the NAT addresses, until ctx
+// ends. A TCP connection is reported when it is established. Watch calls missed when changes may have gone unreported:
+// at the start, and when the socket overflows. Neither function may block.
 //
 // Watch and Dump make the TCP entries that they report liberal, so that the connections can return from another host.
 func (Table) Watch(ctx context.Context, addresses []netip.Addr, visit func(Change), missed func()) error {
@@ -77,8 +77,8 @@ func changeOf(m netlink.Message) (c Change, ok bool) {
 	return c, err == nil && e.isCopyable() && (c.Ended || c.Protocol == UDP || e.tcpState == tcpEstablished)
 }
 
-// Dump returns the open mappings of a NAT address. A host that has just taken the address passes takeOver, which gives its copies of
-// TCP connections the full lifetime.
+// Dump returns the open mappings of a NAT address. A host that has just taken the address passes takeOver, which gives
+// its copies of TCP connections the full lifetime.
 func (Table) Dump(address netip.Addr, takeOver bool) (all []Mapping, err error) {
 	c, err := dial(0)
 	if err != nil {
@@ -115,11 +115,11 @@ func (Table) Dump(address netip.Addr, takeOver bool) (all []Mapping, err error) 
 	return all, nil
 }
 
-// Apply copies another host's changes into the table. The changes must be valid. holds reports whether this host holds a NAT address.
-// The entries of a holder are in use, so Apply then only adds the missing entries.
+// Apply copies another host's changes into the table. The changes must be valid. holds reports whether this host holds
+// a NAT address. The entries of a holder are in use, so Apply then only adds the missing entries.
 //
-// Apply continues after an error, and returns the first. It adds no entry to a table that is three quarters full, and then returns
-// an error that wraps ErrFull.
+// Apply continues after an error, and returns the first. It adds no entry to a table that is three quarters full, and
+// then returns an error that wraps ErrFull.
 func (Table) Apply(changes []Change, holds func(netip.Addr) bool) error {
 	c, err := dial(0)
 	if err != nil {
@@ -159,8 +159,8 @@ func (c conn) apply(changes []Change, holds func(netip.Addr) bool, room int) (fi
 	return first
 }
 
-// Translate sets the NAT field of each mapping to the source that the host has given to its flow. The field stays zero if the flow
-// is not tracked or not translated.
+// Translate sets the NAT field of each mapping to the source that the host has given to its flow. The field stays zero
+// if the flow is not tracked or not translated.
 func (Table) Translate(flows []Mapping) error {
 	c, err := dial(0)
 	if err != nil {
@@ -172,7 +172,8 @@ func (Table) Translate(flows []Mapping) error {
 		if ignoreMissing(err) != nil {
 			return fmt.Errorf("read a tracked connection: %w", err)
 		}
-		if err == nil && e.original == m.original() && e.reply.dst != m.Device { // the kernel also finds an entry by its reply tuple
+		// the kernel also finds an entry by its reply tuple
+		if err == nil && e.original == m.original() && e.reply.dst != m.Device {
 			flows[i].NAT = e.reply.dst
 		}
 	}
@@ -263,9 +264,12 @@ func dial(groups uint32) (conn, error) {
 	return conn{c, make([]byte, 4<<10)}, nil
 }
 
-// dump calls visit for the entries of an address family, until visit returns false. The socket is useless after an early end.
+// dump calls visit for the entries of an address family, until visit returns false. The socket is useless after an
+// early end.
 func (c conn) dump(family uint8, visit func(entry) bool) error {
-	request := netlink.Message{Header: netlink.Header{Type: msgGet, Flags: netlink.Request | netlink.Dump}, Data: []byte{family, 0, 0, 0}}
+	request := netlink.Message{
+		Header: netlink.Header{Type: msgGet, Flags: netlink.Request | netlink.Dump}, Data: []byte{family, 0, 0, 0},
+	}
 	if _, err := c.Send(request); err != nil {
 		return err
 	}
@@ -280,8 +284,9 @@ func (c conn) dump(family uint8, visit func(entry) bool) error {
 	return nil
 }
 
-// request sends a message about the entry with tuple t, which is the attribute of the given type. more encodes further attributes,
-// and may be nil. request returns the payload of the kernel's answer, which is valid until the next request.
+// request sends a message about the entry with tuple t, which is the attribute of the given type. more encodes further
+// attributes, and may be nil. request returns the payload of the kernel's answer, which is valid until the next
+// request.
 func (c conn) request(h netlink.Header, attribute uint16, t tuple, more func(*encoder)) ([]byte, error) {
 	e := netlink.NewAttributeEncoder()
 	e.ByteOrder = binary.BigEndian
@@ -301,8 +306,9 @@ func (c conn) request(h netlink.Header, attribute uint16, t tuple, more func(*en
 	return c.answer()
 }
 
-// answer reads the one message that the kernel has queued while it handled a request. It does not use [netlink.Conn.Receive]: the
-// kernel flags the answer to msgGet as multi-part but sends no end marker, so Receive would wait for more.
+// answer reads the one message that the kernel has queued while it handled a request. It does not use
+// [netlink.Conn.Receive]: the kernel flags the answer to msgGet as multi-part but sends no end marker, so Receive would
+// wait for more.
 func (c conn) answer() (payload []byte, err error) {
 	raw, err := c.SyscallConn()
 	if err != nil {
@@ -336,7 +342,8 @@ func (c conn) get(t tuple) (entry, error) {
 }
 
 func (c conn) write(flags netlink.HeaderFlags, m Mapping, more func(*encoder)) error {
-	_, err := c.request(netlink.Header{Type: msgNew, Flags: netlink.Acknowledge | flags}, ctaTupleOrig, m.original(), more)
+	_, err := c.request(netlink.Header{Type: msgNew, Flags: netlink.Acknowledge | flags}, ctaTupleOrig, m.original(),
+		more)
 	return err
 }
 
@@ -344,8 +351,8 @@ func (c conn) makeLiberal(m Mapping) error {
 	return c.write(0, m, func(e *encoder) { encodeLiberal(e, 0, 0) })
 }
 
-// renew turns an existing entry into a copy with the given lifetime. It sends no status, because the kernel refuses a status that
-// lacks certain bits of the entry, such as that of an FTP data connection.
+// renew turns an existing entry into a copy with the given lifetime. It sends no status, because the kernel refuses a
+// status that lacks certain bits of the entry, such as that of an FTP data connection.
 func (c conn) renew(m Mapping, lifetime time.Duration) error {
 	return c.write(0, m, func(e *encoder) { encodeCopy(e, m, lifetime) })
 }
@@ -364,7 +371,8 @@ func (c conn) create(m Mapping, lifetime time.Duration) error {
 	return err
 }
 
-// replace is like create, but deletes the entries that are in the way. They are stale, because the holder has reused their ports.
+// replace is like create, but deletes the entries that are in the way. They are stale, because the holder has reused
+// their ports.
 func (c conn) replace(m Mapping) error {
 	if err := c.create(m, CopyLifetime); !errors.Is(err, unix.EEXIST) {
 		return err

@@ -33,8 +33,8 @@ type Event struct {
 	Own    bool // the change was that of Touch or Prolong
 }
 
-// Tracker reads and keeps up the entries of flows whose packets bypass the kernel. It needs CAP_NET_ADMIN, and belongs to one
-// goroutine in the network namespace of OpenTracker.
+// Tracker reads and keeps up the entries of flows whose packets bypass the kernel. It needs CAP_NET_ADMIN, and belongs
+// to one goroutine in the network namespace of OpenTracker.
 type Tracker struct {
 	requests, events conn
 
@@ -59,8 +59,8 @@ func OpenTracker() (*Tracker, error) {
 // Close closes the sockets.
 func (t *Tracker) Close() error { return errors.Join(t.requests.Close(), t.events.Close()) }
 
-// Find returns the entry that has the tuple in either direction. It returns false unless the flow has been answered, is not closing,
-// and needs nothing of the kernel but NAT.
+// Find returns the entry that has the tuple in either direction. It returns false unless the flow has been answered, is
+// not closing, and needs nothing of the kernel but NAT.
 func (t *Tracker) Find(k Tuple) (Flow, bool) {
 	asked := tuple{k.Protocol, k.Src, k.Dst}
 	e, err := t.requests.get(asked)
@@ -85,8 +85,8 @@ func (t *Tracker) update(f Flow, more func(*encoder)) error {
 	return nil
 }
 
-// Prolong gives an entry the lifetime of an established flow, plus extra. For TCP it ends the checks of sequence numbers, also those
-// of resets, because the entry's numbers become stale.
+// Prolong gives an entry the lifetime of an established flow, plus extra. For TCP it ends the checks of sequence
+// numbers, also those of resets, because the entry's numbers become stale.
 func (t *Tracker) Prolong(f Flow, extra time.Duration) error {
 	if time.Since(t.read) > time.Second {
 		stream := time.Duration(readSetting("nf_conntrack_udp_timeout_stream", 120)) * time.Second
@@ -103,10 +103,11 @@ func (t *Tracker) Prolong(f Flow, extra time.Duration) error {
 // maxEvents limits the events of one call of Changes. It exceeds what the socket's buffer holds.
 const maxEvents = 1 << 15
 
-// Changes calls visit for the events since the last call, and does not block. It returns false if events may have been lost.
+// Changes calls visit for the events since the last call, and does not block. It returns false if events may have been
+// lost.
 //
-// The kernel reports nothing about an entry that was created while no program listened, or while net.netfilter.nf_conntrack_events
-// was 0. The event of Touch shows that an entry is reported.
+// The kernel reports nothing about an entry that was created while no program listened, or while
+// net.netfilter.nf_conntrack_events was 0. The event of Touch shows that an entry is reported.
 func (t *Tracker) Changes(visit func(Event)) (complete bool) {
 	raw, err := t.events.SyscallConn()
 	if err != nil {
@@ -136,7 +137,9 @@ func (t *Tracker) report(datagram []byte, visit func(Event)) bool {
 		}
 		ended := netlink.HeaderType(m.Header.Type) == msgDelete || e.tcpState > tcpEstablished
 		if (ended || m.Header.Pid != 0) && e.original.src.IsValid() && e.reply.src.IsValid() && !e.zoned {
-			visit(Event{[2]Tuple{e.original.exported(), e.reply.exported()}, !ended && m.Header.Pid == t.requests.PID()})
+			visit(Event{
+				[2]Tuple{e.original.exported(), e.reply.exported()}, !ended && m.Header.Pid == t.requests.PID(),
+			})
 		}
 	}
 	return err == nil

@@ -7,16 +7,16 @@ import (
 	"time"
 )
 
-// Connection is a pinned flow that a program would miss: an established TCP connection, or a flow of another protocol than ICMP and
-// DNS by UDP. The ports are 0 unless the protocol is TCP or UDP.
+// Connection is a pinned flow that a program would miss: an established TCP connection, or a flow of another protocol
+// than ICMP and DNS by UDP. The ports are 0 unless the protocol is TCP or UDP.
 type Connection struct {
 	Device, Remote netip.AddrPort
 	Protocol       uint8
 	Pin
 }
 
-// ConnectionOf returns a packet's flow, without a pin. ok is false if such a flow is never a Connection, or if the packet does not
-// identify its flow.
+// ConnectionOf returns a packet's flow, without a pin. ok is false if such a flow is never a Connection, or if the
+// packet does not identify its flow.
 func ConnectionOf(p *Packet, d Direction) (c Connection, ok bool) {
 	u, ok := tupleOf(p, d)
 	return u.connection(Pin{}), ok
@@ -101,16 +101,16 @@ func (u tuple) isOpen(e entry) bool {
 	return e != 0 && (u.protocol() != TCP || e&stateBits == established)
 }
 
-// tupleSet holds the tuples of a device's connections, by the hash of their pins. The packet path writes to it once for each
-// connection. The tuples of connections that have ended are removed in batches.
+// tupleSet holds the tuples of a device's connections, by the hash of their pins. The packet path writes to it once for
+// each connection. The tuples of connections that have ended are removed in batches.
 type tupleSet struct {
 	mu         sync.Mutex // guards the fields below
 	byHash     map[uint64]tuple
 	untilPrune int // number of additions before the next prune
 }
 
-// noteConnection records the tuple of a packet's flow if the new pin e makes the flow a connection. It must be called before the
-// pin is stored, so that Copies never finds the pin without the tuple.
+// noteConnection records the tuple of a packet's flow if the new pin e makes the flow a connection. It must be called
+// before the pin is stored, so that Copies never finds the pin without the tuple.
 func (t *Flows) noteConnection(p *Packet, d Direction, e entry) {
 	if u, ok := tupleOf(p, d); ok && u.isOpen(e) {
 		t.addTuple(t.ensureTable().key.hash(p, d, uint64(forPin)), u, e.time())
@@ -136,7 +136,8 @@ func (t *Flows) addTuple(hash uint64, u tuple, now time.Duration) {
 	}
 }
 
-// prune removes the tuples of connections that have ended. It replaces the map, because maps do not shrink. s.mu is held.
+// prune removes the tuples of connections that have ended. It replaces the map, because maps do not shrink. s.mu is
+// held.
 func (s *tupleSet) prune(tab *table, now time.Duration) {
 	open := map[uint64]tuple{}
 	for hash, u := range s.byHash {

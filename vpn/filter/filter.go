@@ -4,29 +4,30 @@
 //	bytes ─── Parse ───► Packet ─┼─ Pass ─► yes or no
 //	          a device's Flows ◄─┘
 //
-// [Compile] sorts addresses into classes. Each class has two bit sets: the rules that match it as source, and those that match
-// it as destination. Each port has a bit set too. A rule allows a flow if its bit is set for source, destination and port. An
-// accept verdict is cached for a second.
+// [Compile] sorts addresses into classes. Each class has two bit sets: the rules that match it as source, and those
+// that match it as destination. Each port has a bit set too. A rule allows a flow if its bit is set for source,
+// destination and port. An accept verdict is cached for a second.
 //
-// The first packet of a flow passes if the rules allow it ([Filter.Explain]), and the device's [Flows] record which side
-// initiated the flow. Later packets pass as long as the rules allow that side to initiate it, so removing a rule stops existing
-// flows. For protocols other than TCP, a packet that could itself start a flow always passes.
+// The first packet of a flow passes if the rules allow it ([Filter.Explain]), and the device's [Flows] record which
+// side initiated the flow. Later packets pass as long as the rules allow that side to initiate it, so removing a rule
+// stops existing flows. For protocols other than TCP, a packet that could itself start a flow always passes.
 //
-// A TCP segment of an unrecorded connection passes if either side may initiate the connection, so connections survive a restart.
-// All sides that may initiate it are then recorded as its initiators.
+// A TCP segment of an unrecorded connection passes if either side may initiate the connection, so connections survive a
+// restart. All sides that may initiate it are then recorded as its initiators.
 //
 // A TFTP request admits one further flow: from any port of the server to the requesting port (RFC 1350 §4).
 //
-// An ICMP error passes only if it is addressed to the sender of the quoted packet, and the quoted packet belongs to a recorded
-// flow that is still allowed. Redirects never pass. A NAT64 address is evaluated by its embedded IPv4 address.
+// An ICMP error passes only if it is addressed to the sender of the quoted packet, and the quoted packet belongs to a
+// recorded flow that is still allowed. Redirects never pass. A NAT64 address is evaluated by its embedded IPv4 address.
 //
-// Replies normally pass without a rule of their own. That does not apply to a packet that is addressed to a guarded port (see
-// Policy.Guarded) or a link-local address.
+// Replies normally pass without a rule of their own. That does not apply to a packet that is addressed to a guarded
+// port (see Policy.Guarded) or a link-local address.
 //
-// The first fragment of a datagram is evaluated like a whole datagram. Later fragments have no ports and are useless without the
-// first: they pass if some port is allowed, or if a first fragment has just passed as a reply. A packet that hides its ports or
-// could overwrite them (RFC 1858, 3128) passes only if all ports are allowed. A packet that may hide its destination never
-// passes: source routes, routing headers, and header chains that do not end in the first fragment (RFC 7112).
+// The first fragment of a datagram is evaluated like a whole datagram. Later fragments have no ports and are useless
+// without the first: they pass if some port is allowed, or if a first fragment has just passed as a reply. A packet
+// that hides its ports or could overwrite them (RFC 1858, 3128) passes only if all ports are allowed. A packet that may
+// hide its destination never passes: source routes, routing headers, and header chains that do not end in the first
+// fragment (RFC 7112).
 package filter
 
 import (
@@ -40,8 +41,8 @@ import (
 	"gatemesh/internal/prefixmap"
 )
 
-// Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies that
-// address.
+// Direction says which end of a packet is a device at this gateway. It takes precedence over how the Policy classifies
+// that address.
 type Direction uint8
 
 // A packet between two devices is checked in both directions, each at that device's gateway.
@@ -61,8 +62,8 @@ func only(d Direction) directions { return 1 << d }
 // within reports whether s is a non-empty subset of other.
 func (s directions) within(other directions) bool { return s != 0 && s&^other == 0 }
 
-// Filter is a compiled Policy. Its rules are immutable; its methods take no lock, and allocate only to grow Flows. A nil Filter
-// passes everything.
+// Filter is a compiled Policy. Its rules are immutable; its methods take no lock, and allocate only to grow Flows. A
+// nil Filter passes everything.
 type Filter struct {
 	memo      memo
 	devices   prefixmap.Map[bool] // whether an address has the isDevice trait; a smaller table than Filter.classes
@@ -167,8 +168,8 @@ func (f *Filter) ends(p *Packet, d Direction) (src, dst end) {
 	return src, dst
 }
 
-// Explain returns the verdict that Pass would give the first packet of a new flow. If protocol is ICMP, the packet is taken to
-// be an echo request.
+// Explain returns the verdict that Pass would give the first packet of a new flow. If protocol is ICMP, the packet is
+// taken to be an echo request.
 func (f *Filter) Explain(src, dst netip.Addr, protocol uint8, dstPort uint16) Decision {
 	if f == nil {
 		return Decision{Allowed: true, Reason: ByNetworks}
@@ -212,8 +213,8 @@ func (f *Filter) decideByRules(src *class, dst end, protocol uint8, to port) Dec
 	return Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 }
 
-// decideSpecial handles two kinds of destinations: those that are always open, and those that only a rule with Rule.Names can
-// open. For all other destinations, ok is false.
+// decideSpecial handles two kinds of destinations: those that are always open, and those that only a rule with
+// Rule.Names can open. For all other destinations, ok is false.
 func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d Decision, ok bool) {
 	dns := hasPorts(protocol) && (to == dnsPort || to == somePort)
 	switch {
@@ -234,17 +235,19 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 	return d, true
 }
 
-// decideTranslated evaluates a NAT64 address by its embedded IPv4 address. If ok is false, the caller must apply the rules for the
-// NAT64 address itself.
+// decideTranslated evaluates a NAT64 address by its embedded IPv4 address. If ok is false, the caller must apply the
+// rules for the NAT64 address itself.
 //
-// Under the well-known prefix, the verdict for the IPv4 address is final, with one exception: ok is false if that address is public
-// and the flow to it is denied. Under the local-use prefix, the IPv4 address may be embedded at another position than the one read
-// here. That address can therefore deny a flow but never allow one, and ok is true only for a guarded destination.
+// Under the well-known prefix, the verdict for the IPv4 address is final, with one exception: ok is false if that
+// address is public and the flow to it is denied. Under the local-use prefix, the IPv4 address may be embedded at
+// another position than the one read here. That address can therefore deny a flow but never allow one, and ok is true
+// only for a guarded destination.
 func (f *Filter) decideTranslated(src *class, dst netip.Addr, protocol uint8, to port) (d Decision, ok bool) {
 	b := dst.As16()
 	embedded := netip.AddrFrom4([4]byte(b[12:]))
 	behind := f.classOf(embedded)
-	if d = f.decideByRules(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner { // the packet would leave the gateway
+	// the packet would leave the gateway
+	if d = f.decideByRules(src, end{behind, &embedded}, protocol, to); d.Reason == ByInner {
 		d = Decision{Allowed: f.withNetworks, Reason: ByNetworks}
 	}
 	return d, d.guarded() || (wellKnownNAT64.Contains(dst) && (d.Allowed || behind.traits&isPublic == 0))
@@ -276,8 +279,8 @@ func (f *Filter) rulesFor(protocol uint8, to port) []uint64 {
 	return r.spans[r.span[min(int(to), len(r.span)-1)]].words
 }
 
-// firstCommon returns the first rule that is in all four bit sets a, b, c and d, or -1 if there is none. A nil d is ignored. The
-// bit mask in the first argument selects the words to examine.
+// firstCommon returns the first rule that is in all four bit sets a, b, c and d, or -1 if there is none. A nil d is
+// ignored. The bit mask in the first argument selects the words to examine.
 func firstCommon(used uint64, a, b, c, d []uint64) int {
 	for base := 0; base < len(a); base += 64 {
 		for rest := used; rest != 0; rest &= rest - 1 {
@@ -361,7 +364,8 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 			return false
 		}
 		if p.flags&firstFragment != 0 && !forth.Allowed {
-			if s, _ := flows.find(p, d, forAnswers, now); s != nil { // let later fragments pass only if the flow is recorded
+			// let later fragments pass only if the flow is recorded
+			if s, _ := flows.find(p, d, forAnswers, now); s != nil {
 				rest := p.laterFragments()
 				flows.open(&rest, d, only(d.opposite()), now)
 			}
@@ -373,8 +377,8 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	return forth.Allowed
 }
 
-// decideBoth evaluates a packet as if it started a flow. It also returns the directions in which a flow between its ports may be
-// initiated.
+// decideBoth evaluates a packet as if it started a flow. It also returns the directions in which a flow between its
+// ports may be initiated.
 func (f *Filter) decideBoth(p *Packet, d Direction) (forth Decision, allowed directions) {
 	src, dst := f.ends(p, d)
 	dstPort, srcPort := p.ports()
@@ -392,8 +396,8 @@ func (p *Packet) laterFragments() Packet {
 	return Packet{Src: p.Src, Dst: p.Dst, Protocol: p.Protocol, kind: fragment}
 }
 
-// Guards reports whether a device's packet is addressed to a guarded port or a link-local address, and is not allowed by any
-// rule that has Rule.Names set.
+// Guards reports whether a device's packet is addressed to a guarded port or a link-local address, and is not allowed
+// by any rule that has Rule.Names set.
 func (f *Filter) Guards(p *Packet) bool {
 	if f == nil {
 		return false
@@ -424,11 +428,11 @@ func (f *Filter) IsDevice(a netip.Addr) bool {
 // IsInner reports whether an address is in Policy.Inner.
 func (f *Filter) IsInner(a netip.Addr) bool { return f != nil && f.classOf(a).traits&isInner != 0 }
 
-// memo caches which packets have passed in the current second, so that a flow is looked up only once a second. Each Filter has
-// its own memo, so a rule change takes effect at once.
+// memo caches which packets have passed in the current second, so that a flow is looked up only once a second. Each
+// Filter has its own memo, so a rule change takes effect at once.
 //
-// Each slot holds a keyed hash of a packet. The low bits of the hash select the row. In the stored value, those bits are
-// replaced by the current time.
+// Each slot holds a keyed hash of a packet. The low bits of the hash select the row. In the stored value, those bits
+// are replaced by the current time.
 type memo struct {
 	key  hashKey
 	rows *[memoRows][4]atomic.Uint64
@@ -445,11 +449,13 @@ const (
 
 func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }
 
-// locate returns a packet's row and the value that represents the packet in that row. It ignores the quote in an ICMP error.
+// locate returns a packet's row and the value that represents the packet in that row. It ignores the quote in an ICMP
+// error.
 func (m *memo) locate(p *Packet, d Direction, flows *Flows, now time.Duration) (row *[4]atomic.Uint64, mark uint64) {
 	tick := uint64(now >> tickBits)
 	how := uint64(d) | uint64(p.kind)<<2 | uint64(p.flags)<<5 | tick/memoRows<<7
-	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows)))) // a different Flows must record the packet again
+	// a different Flows must record the packet again
+	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows))))
 	return &m.rows[hash%memoRows], hash&^(2*isInbound-1) | tick%memoRows
 }
 

@@ -13,11 +13,12 @@ import (
 	"unsafe"
 )
 
-// Flows tracks the recent flows of one device: the initiator of each flow, and the exit to which it is pinned. It also holds the
-// device's affinities. The zero value is empty and has the size of three pointers. Flows is safe for concurrent use.
+// Flows tracks the recent flows of one device: the initiator of each flow, and the exit to which it is pinned. It also
+// holds the device's affinities. The zero value is empty and has the size of three pointers. Flows is safe for
+// concurrent use.
 //
-// A flow expires after 150 to 180 s of silence, an established TCP connection after a day. When the table is full, new flows
-// evict the device's least recently used flows, but no affinity.
+// A flow expires after 150 to 180 s of silence, an established TCP connection after a day. When the table is full, new
+// flows evict the device's least recently used flows, but no affinity.
 type Flows struct {
 	table   atomic.Pointer[table]    // nil: empty
 	tuples  atomic.Pointer[tupleSet] // nil: there has been no connection
@@ -46,8 +47,8 @@ func (t *Flows) open(p *Packet, d Direction, initiator directions, now time.Dura
 	}
 }
 
-// admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. The argument allowed holds
-// the directions in which the current rules let such a flow start.
+// admit reports whether a packet that may belong to an existing flow passes, and refreshes that flow. The argument
+// allowed holds the directions in which the current rules let such a flow start.
 func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	s, e := t.find(p, d, forAnswers, now)
 	segment, mayBegin := p.Protocol == TCP && p.kind == following, only(d).within(allowed)
@@ -74,10 +75,10 @@ func (f *Filter) admit(t *Flows, p *Packet, d Direction, allowed directions, now
 	return mayBegin
 }
 
-// admitUnknown handles a TCP segment whose connection has no entry. The segment passes if the rules let either side initiate the
-// connection, because an idle connection must survive a restart and a half-closed connection must get its reply. The new entry
-// records as an initiator every side that may initiate. If the segment closes the connection, or comes from a host that may not
-// connect to the device, no entry is added.
+// admitUnknown handles a TCP segment whose connection has no entry. The segment passes if the rules let either side
+// initiate the connection, because an idle connection must survive a restart and a half-closed connection must get its
+// reply. The new entry records as an initiator every side that may initiate. If the segment closes the connection, or
+// comes from a host that may not connect to the device, no entry is added.
 func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now time.Duration) bool {
 	if allowed != 0 && p.flags&closing == 0 && (only(d).within(allowed) || d == FromDevice) {
 		t.put(p, d, forAnswers, newEntry(now, Exit(allowed), 0))
@@ -85,15 +86,16 @@ func (t *Flows) admitUnknown(p *Packet, d Direction, allowed directions, now tim
 	return allowed != 0
 }
 
-// stateAfter returns the state of a TCP connection after a segment. A connection becomes established only after both sides have sent
-// a segment.
+// stateAfter returns the state of a TCP connection after a segment. A connection becomes established only after both
+// sides have sent a segment.
 //
-// A closing segment from the initiator is ignored if the rules also let the other side connect. Otherwise the initiator could send
-// such a segment to make the entry expire early. The initiator could then continue the connection as if the other side had initiated
-// it.
+// A closing segment from the initiator is ignored if the rules also let the other side connect. Otherwise the initiator
+// could send such a segment to make the entry expire early. The initiator could then continue the connection as if the
+// other side had initiated it.
 func (e entry) stateAfter(p *Packet, d Direction, allowed directions) entry {
 	state, closes := e&stateBits, p.flags&closing != 0
-	fromInitiator := only(FromDevice).within(e.initiator()) == (d == FromDevice) // if both sides are recorded, the device counts as initiator
+	// if both sides are recorded, the device counts as initiator
+	fromInitiator := only(FromDevice).within(e.initiator()) == (d == FromDevice)
 	switch {
 	case closes && fromInitiator && only(d.opposite()).within(allowed):
 		return state
@@ -116,7 +118,8 @@ func (t *Flows) find(p *Packet, d Direction, why purpose, now time.Duration) (*s
 	return tab.find(tab.key.hash(p, d, uint64(why)), now)
 }
 
-// refresh calls update if the content has changed, or if the old entry is at least refreshAfter old. It reports whether it did.
+// refresh calls update if the content has changed, or if the old entry is at least refreshAfter old. It reports whether
+// it did.
 func (t *Flows) refresh(s *slot, old, e entry) bool {
 	if (e^old)&contentBits == 0 && old.age(e.time()) < refreshAfter {
 		return false
@@ -159,9 +162,9 @@ func (t *Flows) store(tab *table, hash uint64, e entry, now time.Duration) bool 
 	return t.table.Load() == tab
 }
 
-// resize replaces t's table, which must be the argument "old", with a table of n slots. It copies the entries, swaps the tables, and
-// then copies the entries again to pick up concurrent writes. A Flows.store that writes to the old table even later retries in the
-// new table. So no entry is lost.
+// resize replaces t's table, which must be the argument "old", with a table of n slots. It copies the entries, swaps
+// the tables, and then copies the entries again to pick up concurrent writes. A Flows.store that writes to the old
+// table even later retries in the new table. So no entry is lost.
 func (t *Flows) resize(old *table, n int, now time.Duration) {
 	tab := newTable(old.key, n)
 	tab.tidied.Store(int64(now))
@@ -212,8 +215,8 @@ const (
 	maxSharedSlots = 1 << 24 // total for all larger tables: 256 MiB, and up to one tuple for every two slots
 )
 
-// sharedSlots counts the slots of all tables larger than ownSlots until the garbage collector frees them. It is global because
-// it limits the memory of the process.
+// sharedSlots counts the slots of all tables larger than ownSlots until the garbage collector frees them. It is global
+// because it limits the memory of the process.
 var sharedSlots atomic.Int64
 
 func mayGrow(slots int) bool {
@@ -264,9 +267,9 @@ func (e entry) lives(now time.Duration) bool {
 	}
 }
 
-// slot holds an entry. A writer claims the slot by swapping the entry, and then sets the hash. Each entry contains the top bits of
-// its hash. Between the two writes these bits do not match the slot's hash, so readers skip the slot. A slot never becomes empty
-// again.
+// slot holds an entry. A writer claims the slot by swapping the entry, and then sets the hash. Each entry contains the
+// top bits of its hash. Between the two writes these bits do not match the slot's hash, so readers skip the slot. A
+// slot never becomes empty again.
 type slot struct{ hash, entry atomic.Uint64 }
 
 // load returns the hash and the entry, or zeros if the slot is empty or expired.
@@ -311,8 +314,8 @@ func (t *table) find(hash uint64, now time.Duration) (*slot, entry) {
 	return nil, 0
 }
 
-// put stores an entry, unless a newer entry has the same hash. If storing would evict an unexpired entry, put does so only if
-// displace is true; otherwise it returns false.
+// put stores an entry, unless a newer entry has the same hash. If storing would evict an unexpired entry, put does so
+// only if displace is true; otherwise it returns false.
 func (t *table) put(hash uint64, e entry, now time.Duration, displace bool) bool {
 	e = e&^checkBits | checkOf(hash)
 	for {
@@ -364,8 +367,8 @@ func (t *table) putAll(from *table, now time.Duration) {
 	}
 }
 
-// hashKey is a table's secret key. The table does not use hash/maphash, because the key must be copied to the device's next
-// gateway and a maphash seed cannot be exported.
+// hashKey is a table's secret key. The table does not use hash/maphash, because the key must be copied to the device's
+// next gateway and a maphash seed cannot be exported.
 type hashKey [8]uint64
 
 const hashKeySize = 8 * len(hashKey{})
@@ -383,8 +386,9 @@ func decodeHashKey(b []byte) (k hashKey) {
 	return k
 }
 
-// hash returns the same value for both directions of a flow. It is NH, the universal hash of UMAC (RFC 4418 §5.2.2), on 64-bit
-// words, folded by one more keyed multiplication. Hashes are never exposed, so an attacker can only guess 64 bits.
+// hash returns the same value for both directions of a flow. It is NH, the universal hash of UMAC (RFC 4418 §5.2.2), on
+// 64-bit words, folded by one more keyed multiplication. Hashes are never exposed, so an attacker can only guess 64
+// bits.
 func (k *hashKey) hash(p *Packet, d Direction, salt uint64) uint64 {
 	device, other, ports := &p.Src, &p.Dst, uint64(p.SrcPort)<<16|uint64(p.DstPort)
 	if d == ToDevice {
@@ -406,8 +410,8 @@ func (k *hashKey) hash(p *Packet, d Direction, salt uint64) uint64 {
 	return hi ^ lo
 }
 
-// halves returns the two halves of As16 as numbers. Calling As16 would cost more than the rest of the hash. TestHalves checks
-// the layout of netip.Addr that this relies on.
+// halves returns the two halves of As16 as numbers. Calling As16 would cost more than the rest of the hash. TestHalves
+// checks the layout of netip.Addr that this relies on.
 func halves(a *netip.Addr) *[2]uint64 { return (*[2]uint64)(unsafe.Pointer(a)) }
 
 // The format of a copy. All integers are big endian.
@@ -427,9 +431,10 @@ var errMalformed = errors.New("malformed flow table export")
 // Changed reports whether any flow has changed since the last call of Copies.
 func (t *Flows) Changed() bool { return t.changed.Load() }
 
-// Copies yields flows in pieces that are encoded for Merge. If the argument all is true, it yields every flow; otherwise only
-// the flows that have changed since the last call. An active flow changes every 30 s. Each piece has at most size bytes, and
-// size must be at least MinCopy. A piece is secret, and is valid only until the next piece is yielded.
+// Copies yields flows in pieces that are encoded for Merge. If the argument all is true, it yields every flow;
+// otherwise only the flows that have changed since the last call. An active flow changes every 30 s. Each piece has at
+// most size bytes, and size must be at least MinCopy. A piece is secret, and is valid only until the next piece is
+// yielded.
 func (t *Flows) Copies(all bool, size int, now time.Duration) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		t.changed.Store(false)
@@ -472,8 +477,8 @@ func appendFlow(b []byte, hash uint64, e entry, now time.Duration) []byte {
 	return be.AppendUint16(b, uint16(e.exit()))
 }
 
-// Merge adds the flows in a piece from Copies; the two clocks need not agree. If the piece comes from a different Flows than
-// earlier pieces, the earlier flows are discarded. A malformed piece changes nothing.
+// Merge adds the flows in a piece from Copies; the two clocks need not agree. If the piece comes from a different Flows
+// than earlier pieces, the earlier flows are discarded. A malformed piece changes nothing.
 func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	if len(piece) <= hashKeySize {
 		return errMalformed
@@ -488,7 +493,8 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 		used := now.Truncate(time.Second) - time.Duration(be.Uint32(b[8:])>>8)*time.Second
 		hash := be.Uint64(b)
 		state := entry(b[stateOffset])
-		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])), state<<29&kindBits|state<<12&stateBits)
+		e := newEntry(t.notBeforeLastCopy(hash, used, now), Exit(be.Uint16(b[12:])),
+			state<<29&kindBits|state<<12&stateBits)
 		t.merge(key, hash, e, now)
 		if sizeOfFlow(b) > flowSize && e.lives(now) {
 			t.addTuple(hash, tuple(b[flowSize:]), now)
@@ -497,11 +503,12 @@ func (t *Flows) Merge(piece []byte, now time.Duration) error {
 	return nil
 }
 
-// copyTolerance is the error of a copied entry's time of last use, from rounding on both clocks and from the time in transit.
+// copyTolerance is the error of a copied entry's time of last use, from rounding on both clocks and from the time in
+// transit.
 const copyTolerance = 2 * time.Second
 
-// notBeforeLastCopy corrects the time of last use of an entry that has just arrived. If the entry seemed to be older than its earlier
-// copy, the table would keep that copy, and so miss that a connection has been established or closed.
+// notBeforeLastCopy corrects the time of last use of an entry that has just arrived. If the entry seemed to be older
+// than its earlier copy, the table would keep that copy, and so miss that a connection has been established or closed.
 func (t *Flows) notBeforeLastCopy(hash uint64, used, now time.Duration) time.Duration {
 	if tab := t.table.Load(); tab != nil {
 		if s, old := tab.find(hash, now); s != nil && old.time()-used <= copyTolerance {

@@ -22,8 +22,8 @@ type Destination struct {
 	Ports []Ports // none: all protocols
 }
 
-// withExemptRules returns p with a further rule for each of Login.Exempt. These rules have an empty source and so allow nothing,
-// but their bits tell which destinations and ports are exempt.
+// withExemptRules returns p with a further rule for each of Login.Exempt. These rules have an empty source and so allow
+// nothing, but their bits tell which destinations and ports are exempt.
 func (p Policy) withExemptRules() Policy {
 	if len(p.Login.Exempt) == 0 {
 		return p
@@ -58,7 +58,8 @@ func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 	if !d.Allowed || (src.traits|dst.traits)&isLocked == 0 {
 		return d
 	}
-	exempt := d.Reason == ByInner || firstCommon(f.exempt.used, f.exempt.words, dst.to.words, f.rulesFor(protocol, to), nil) >= 0
+	exempt := d.Reason == ByInner ||
+		firstCommon(f.exempt.used, f.exempt.words, dst.to.words, f.rulesFor(protocol, to), nil) >= 0
 	if !exempt || dst.traits&isLocked != 0 {
 		d.Allowed, d.Locked = false, true
 	}

@@ -5,15 +5,17 @@ import (
 	"slices"
 )
 
-// Opening is a range of destination ports on which new flows are allowed for the same reason. For ICMP it is the full range.
+// Opening is a range of destination ports on which new flows are allowed for the same reason. For ICMP it is the full
+// range.
 type Opening struct {
 	Ports
 	Decision
 }
 
-// Openings returns a function that lists the ICMP, TCP and UDP ports on which [Filter.Explain] allows a new flow between two
-// addresses, in ascending order. It includes the ports that only a missing login blocks; see Decision.Locked. Addresses of the
-// same class share a result, which the caller must not modify. The function is not safe for concurrent use.
+// Openings returns a function that lists the ICMP, TCP and UDP ports on which [Filter.Explain] allows a new flow
+// between two addresses, in ascending order. It includes the ports that only a missing login blocks; see
+// Decision.Locked. Addresses of the same class share a result, which the caller must not modify. The function is not
+// safe for concurrent use.
 func (f *Filter) Openings() func(src, dst netip.Addr) []Opening {
 	type pair struct {
 		src, dst *class
@@ -40,15 +42,16 @@ func (f *Filter) Openings() func(src, dst netip.Addr) []Opening {
 	}
 }
 
-// WellKnownPrefixes returns the prefixes at which verdicts may change in any policy. The internet consists of the first result
-// without the other two. The second result holds the private ranges, and the third the ranges with special meanings, such as
-// loopback, link-local and multicast addresses.
+// WellKnownPrefixes returns the prefixes at which verdicts may change in any policy. The internet consists of the first
+// result without the other two. The second result holds the private ranges, and the third the ranges with special
+// meanings, such as loopback, link-local and multicast addresses.
 func WellKnownPrefixes() (internet, privateUse, specialUse []netip.Prefix) {
 	return slices.Clone(public), prefixes("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"),
 		slices.Concat(prefixes("192.0.0.0/24", "240.0.0.0/4"), anyHost, linkLocal, loopback, metadata, nat64)
 }
 
-// spanStarts returns the ports at which a verdict may differ from the verdict for the previous port, in ascending order.
+// spanStarts returns the ports at which a verdict may differ from the verdict for the previous port, in ascending
+// order.
 func (f *Filter) spanStarts(protocol uint8) []uint16 {
 	starts := []uint16{0, dnsPort, dnsPort + 1}
 	for _, port := range f.guardedPorts {

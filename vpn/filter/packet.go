@@ -24,13 +24,14 @@ type Packet struct {
 type kind uint8
 
 const (
-	opening    kind = iota // a bare SYN or an echo request: never a reply
-	following              // may be a reply
-	notice                 // ICMP that is neither a request nor a reply
-	icmpError              // quotes a packet that the error's destination has sent
-	fragment               // any fragment but the first
-	opaque                 // the ports cannot be trusted
-	misleading             // the destination cannot be trusted, or the packet is ICMP that changes how a host sends, such as a redirect
+	opening   kind = iota // a bare SYN or an echo request: never a reply
+	following             // may be a reply
+	notice                // ICMP that is neither a request nor a reply
+	icmpError             // quotes a packet that the error's destination has sent
+	fragment              // any fragment but the first
+	opaque                // the ports cannot be trusted
+	// the destination cannot be trusted, or the packet is ICMP that changes how a host sends, such as a redirect
+	misleading
 )
 
 // Flags of a Packet.
@@ -51,7 +52,8 @@ const (
 	ipv4Header = 20
 	ipv6Header = 40
 	tcpHeader  = 20
-	minHeader  = 8 // header size of UDP and ICMP; also the number of payload bytes that an ICMP error must quote (RFC 792)
+	// header size of UDP and ICMP; also the number of payload bytes that an ICMP error must quote (RFC 792)
+	minHeader = 8
 
 	tcpFIN, tcpSYN, tcpRST, tcpACK = 0x01, 0x02, 0x04, 0x10
 
@@ -61,8 +63,8 @@ const (
 	maxExtensions = 4 // hop-by-hop options, destination options twice, fragment
 )
 
-// Parse fills p from the IP packet at the start of b and returns its length without padding. It returns 0 if the packet is
-// malformed or has IPv4-mapped addresses, which could be mistaken for IPv4 addresses.
+// Parse fills p from the IP packet at the start of b and returns its length without padding. It returns 0 if the packet
+// is malformed or has IPv4-mapped addresses, which could be mistaken for IPv4 addresses.
 func (p *Packet) Parse(b []byte) int {
 	*p = Packet{}
 	var n int
@@ -211,8 +213,8 @@ func icmpKind(typ uint8, is4 bool) kind {
 	return notice
 }
 
-// parseQuote parses the packet quoted in an ICMP error. The error is classified as misleading unless the quote identifies a flow
-// sent by the error's destination.
+// parseQuote parses the packet quoted in an ICMP error. The error is classified as misleading unless the quote
+// identifies a flow sent by the error's destination.
 func (p *Packet) parseQuote(b []byte) {
 	p.kind = misleading
 	var q Packet
@@ -237,8 +239,9 @@ func (p *Packet) parseQuote(b []byte) {
 	}
 }
 
-// About returns the destination of the packet that an ICMP error quotes. It returns false if p is not an ICMP error. If a device
-// sent the error, the caller must check that both the returned address and the error's source belong to that device.
+// About returns the destination of the packet that an ICMP error quotes. It returns false if p is not an ICMP error. If
+// a device sent the error, the caller must check that both the returned address and the error's source belong to that
+// device.
 func (p *Packet) About() (netip.Addr, bool) {
 	if p.kind != icmpError {
 		return netip.Addr{}, false
@@ -246,8 +249,8 @@ func (p *Packet) About() (netip.Addr, bool) {
 	return netip.AddrFrom16(p.quote.dst).Unmap(), true
 }
 
-// Starts reports whether a packet depends on no earlier packet of its flow: it is a SYN without ACK, an echo request, or a DNS
-// query by UDP.
+// Starts reports whether a packet depends on no earlier packet of its flow: it is a SYN without ACK, an echo request,
+// or a DNS query by UDP.
 func (p *Packet) Starts() bool {
 	return p.kind == opening || (p.Protocol == UDP && p.DstPort == dnsPort)
 }
@@ -262,10 +265,13 @@ func (p *Packet) IsFragment() bool { return p.kind == fragment || p.flags&firstF
 func (p *Packet) quoted() Packet {
 	dst, _ := p.About()
 	q := &p.quote
-	return Packet{Src: p.Dst, Dst: dst, SrcPort: q.srcPort, DstPort: q.dstPort, Protocol: q.protocol, kind: q.kind, echo: p.echo}
+	return Packet{
+		Src: p.Dst, Dst: dst, SrcPort: q.srcPort, DstPort: q.dstPort, Protocol: q.protocol, kind: q.kind, echo: p.echo,
+	}
 }
 
-// ports returns the destination ports to look up in the rules, for the packet's direction and for the reverse direction.
+// ports returns the destination ports to look up in the rules, for the packet's direction and for the reverse
+// direction.
 func (p *Packet) ports() (forth, back port) {
 	switch p.kind {
 	case opening, following:

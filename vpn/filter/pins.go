@@ -27,9 +27,9 @@ func (p Pin) entry(state entry, now time.Duration) entry {
 	return newEntry(now, p.Exit, state)
 }
 
-// UsePin returns the pin of a packet's flow, and keeps the pin alive. An ICMP error has the pin of the quoted flow, and a later
-// fragment has the pin of the most recent first fragment. renewed reports whether the pin was written, which happens every 30 s
-// while the flow is in use, and when a TCP connection opens or closes.
+// UsePin returns the pin of a packet's flow, and keeps the pin alive. An ICMP error has the pin of the quoted flow, and
+// a later fragment has the pin of the most recent first fragment. renewed reports whether the pin was written, which
+// happens every 30 s while the flow is in use, and when a TCP connection opens or closes.
 func (t *Flows) UsePin(p *Packet, d Direction, now time.Duration) (pin Pin, renewed bool) {
 	if p.kind == icmpError {
 		q := p.quoted()
@@ -94,8 +94,8 @@ func (t *Flows) pinFragments(p *Packet, d Direction, to Pin, now time.Duration) 
 	}
 }
 
-// nextState returns the TCP state of a pinned flow after packet p. It may see only one direction of the connection. The tracking
-// is minimal: it only ensures that SYN scans and closed connections leave no long-lived entries.
+// nextState returns the TCP state of a pinned flow after packet p. It may see only one direction of the connection. The
+// tracking is minimal: it only ensures that SYN scans and closed connections leave no long-lived entries.
 func nextState(state entry, p *Packet) entry {
 	switch {
 	case p.Protocol != TCP || p.kind != following || p.SYN:
@@ -119,7 +119,8 @@ func (n NetworkID) key() Packet {
 	return Packet{Dst: netip.AddrFrom4(b)}
 }
 
-// Affinity returns the exit that the device's new flows to a network take, or 0 if the device has not used the network lately.
+// Affinity returns the exit that the device's new flows to a network take, or 0 if the device has not used the network
+// lately.
 func (t *Flows) Affinity(n NetworkID, now time.Duration) Exit {
 	key := n.key()
 	_, e := t.find(&key, FromDevice, forAffinity, now)

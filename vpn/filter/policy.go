@@ -15,11 +15,11 @@ const (
 
 // Policy describes what may pass. Rules only allow, so their order does not matter.
 type Policy struct {
-	// Devices holds the address pool, including unassigned addresses, and the networks behind devices. Outside holds exceptions;
-	// the longest prefix wins. All other addresses are behind gateways.
+	// Devices holds the address pool, including unassigned addresses, and the networks behind devices. Outside holds
+	// exceptions; the longest prefix wins. All other addresses are behind gateways.
 	Devices, Outside []netip.Prefix
-	// Inner holds the addresses that every gateway has inside the tunnel. They are not devices, and always accept echo requests
-	// and traffic to port 53.
+	// Inner holds the addresses that every gateway has inside the tunnel. They are not devices, and always accept echo
+	// requests and traffic to port 53.
 	Inner []netip.Addr
 	// NoServices blocks the gateway's own services for devices: Inner, and the engine's control addresses.
 	NoServices bool
@@ -27,13 +27,14 @@ type Policy struct {
 	BetweenDevices bool // default verdict between two devices
 	WithNetworks   bool // default verdict from a device to addresses behind gateways, and from Routed to a device
 
-	// Routed holds the addresses behind gateways that may connect to devices if WithNetworks is set. All others need a rule.
+	// Routed holds the addresses behind gateways that may connect to devices if WithNetworks is set. All others need a
+	// rule.
 	Routed []netip.Prefix
 	// Unrouted are exceptions from Routed.
 	Unrouted []netip.Addr
 
-	// Guarded holds the TCP and UDP mesh and admin ports of gateways. Like link-local destinations, they are closed to devices
-	// regardless of the defaults. Only a rule with Rule.Names set can open them.
+	// Guarded holds the TCP and UDP mesh and admin ports of gateways. Like link-local destinations, they are closed to
+	// devices regardless of the defaults. Only a rule with Rule.Names set can open them.
 	Guarded []netip.AddrPort
 
 	Login Login
@@ -66,12 +67,12 @@ type Ports struct {
 var (
 	linkLocal = prefixes("169.254.0.0/16", "fe80::/10")
 
-	// loopback addresses are treated as link-local. A host with route_localnet enabled, as on Kubernetes, would deliver packets
-	// to them.
+	// loopback addresses are treated as link-local. A host with route_localnet enabled, as on Kubernetes, would deliver
+	// packets to them.
 	loopback = prefixes("127.0.0.0/8", "::1/128")
 
-	// metadata holds the cloud metadata addresses that are not link-local. They are treated as link-local unless they are
-	// assigned to a device. Port 53 is exempt, because Azure's metadata address is also its DNS resolver.
+	// metadata holds the cloud metadata addresses that are not link-local. They are treated as link-local unless they
+	// are assigned to a device. Port 53 is exempt, because Azure's metadata address is also its DNS resolver.
 	metadata = prefixes(
 		"fd00:ec2::254/128", "fd00:ec2::23/128", // AWS: instances, EKS pods
 		"fd20:ce::254/128",   // Google
@@ -86,8 +87,8 @@ var (
 	wellKnownNAT64 = netip.MustParsePrefix("64:ff9b::/96")
 	nat64          = []netip.Prefix{wellKnownNAT64, netip.MustParsePrefix("64:ff9b:1::/48")}
 
-	// The internet consists of the prefixes in the variable public, minus those in the variable private and in all the lists
-	// above.
+	// The internet consists of the prefixes in the variable public, minus those in the variable private and in all the
+	// lists above.
 	public  = prefixes("0.0.0.0/0", "2000::/3")
 	private = prefixes("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.0.0.0/24", "192.168.0.0/16", "240.0.0.0/4")
 )
@@ -127,13 +128,14 @@ func (s ruleSet) clone() ruleSet { return ruleSet{s.used, slices.Clone(s.words)}
 
 // portRules holds the rules that allow ports of one protocol, including rules without Ports.
 type portRules struct {
-	some  ruleSet   // rules that allow at least one port
-	span  []uint16  // index into spans for each port; higher ports use the last entry; empty if the protocol has no ports
+	some ruleSet // rules that allow at least one port
+	// index into spans for each port; higher ports use the last entry; empty if the protocol has no ports
+	span  []uint16
 	spans []ruleSet // the rules for each span of ports that all rules treat alike
 }
 
-// label is a node in a linked list of policy statements about a prefix and its subnets, newest first. Prefixes with the same
-// statements share a label, and therefore a class.
+// label is a node in a linked list of policy statements about a prefix and its subnets, newest first. Prefixes with the
+// same statements share a label, and therefore a class.
 type label struct {
 	statement
 	before *label
@@ -164,7 +166,8 @@ type compiler struct {
 	internet []*set // the sets that have Set.Internet set
 }
 
-// Compile builds a Filter and retains no reference to p. It ignores invalid prefixes, and rules whose sets do not exist.
+// Compile builds a Filter and retains no reference to p. It ignores invalid prefixes, and rules whose sets do not
+// exist.
 func Compile(p Policy) *Filter {
 	firstExempt := len(p.Rules)
 	p = p.withExemptRules()

@@ -2,9 +2,9 @@ package filter
 
 import "time"
 
-// A TFTP server answers a request from a new port, and the transfer continues between that port and the requesting port (RFC 1350
-// §4). Like Linux's helper, the filter admits one such flow for each request. The request's entry is marked as closed when its
-// transfer has begun. The transfer passes for as long as the rules allow its request.
+// A TFTP server answers a request from a new port, and the transfer continues between that port and the requesting port
+// (RFC 1350 §4). Like Linux's helper, the filter admits one such flow for each request. The request's entry is marked
+// as closed when its transfer has begun. The transfer passes for as long as the rules allow its request.
 
 const tftpPort = 69
 
@@ -23,8 +23,8 @@ func (p *Packet) tftpRequest(fromClient bool) Packet {
 	return Packet{Src: p.Dst, SrcPort: p.DstPort, Dst: p.Src, DstPort: tftpPort, Protocol: UDP, kind: following}
 }
 
-// admitTFTP reports whether a packet without a flow begins the transfer of a recent request. It then records the transfer, which
-// gets the pin of the request.
+// admitTFTP reports whether a packet without a flow begins the transfer of a recent request. It then records the
+// transfer, which gets the pin of the request.
 func (f *Filter) admitTFTP(t *Flows, p *Packet, d Direction, now time.Duration) bool {
 	if p.Protocol != UDP || p.kind != following {
 		return false
@@ -42,8 +42,8 @@ func (f *Filter) admitTFTP(t *Flows, p *Packet, d Direction, now time.Duration) 
 	return true
 }
 
-// stillAllows reports whether the rules allow the flow with the entry e, to which the packet belongs. The argument allowed holds the
-// directions in which the rules let such a flow start.
+// stillAllows reports whether the rules allow the flow with the entry e, to which the packet belongs. The argument
+// allowed holds the directions in which the rules let such a flow start.
 func (f *Filter) stillAllows(e entry, p *Packet, d Direction, allowed directions) bool {
 	if e.initiator()&byTFTP == 0 {
 		return e.initiator().within(allowed)

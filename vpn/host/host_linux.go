@@ -30,9 +30,9 @@ type Config struct {
 	Interface string // the owner's TUN interface. It must exist, except for Clean
 	Table     string // name of the owner's nft table, in the family inet
 
-	// Shared is the prefix of the table names of all owners that share their changes of kernel settings. The last of these owners
-	// undoes the changes. If Shared is empty, the owner shares nothing. An owner that shares also reads what the remaining owners
-	// have changed, so that it does not take their changes for the host's own settings.
+	// Shared is the prefix of the table names of all owners that share their changes of kernel settings. The last of
+	// these owners undoes the changes. If Shared is empty, the owner shares nothing. An owner that shares also reads
+	// what the remaining owners have changed, so that it does not take their changes for the host's own settings.
 	Shared string
 
 	// Rules lists every policy rule that a plan may have.
@@ -45,7 +45,8 @@ type Config struct {
 	Log      *slog.Logger  // receives warnings; nil: none
 }
 
-// Host keeps one owner's plan in place. Its methods may be called concurrently, and must run in the network namespace of Open.
+// Host keeps one owner's plan in place. Its methods may be called concurrently, and must run in the network namespace
+// of Open.
 type Host struct {
 	c        Config
 	index    int // of the interface
@@ -83,9 +84,9 @@ type Result struct {
 	Fault     error          // why Run cannot keep the plan in place
 }
 
-// Open undoes what a crashed owner has left in the calling thread's network namespace, and applies the first plan. The planner may
-// be nil; then nothing is applied until Set. Open needs CAP_NET_ADMIN. It takes tens of milliseconds, or longer while another owner
-// opens or closes. After an error, nothing of the plan stays.
+// Open undoes what a crashed owner has left in the calling thread's network namespace, and applies the first plan. The
+// planner may be nil; then nothing is applied until Set. Open needs CAP_NET_ADMIN. It takes tens of milliseconds, or
+// longer while another owner opens or closes. After an error, nothing of the plan stays.
 func Open(c Config, planner Planner) (*Host, error) {
 	h := newHost(c, planner)
 	unlock, err := Lock(h.c.LockWait)
@@ -246,8 +247,8 @@ func (h *Host) readForeign() (changes []Change) {
 	return slices.DeleteFunc(changes, func(c Change) bool { return c.Old != "0" }) // others are side effects
 }
 
-// readShared is like readState, but adopts the changes that other owners list, even owners that have crashed. It reads the tables
-// after the settings, because an owner writes its table first.
+// readShared is like readState, but adopts the changes that other owners list, even owners that have crashed. It reads
+// the tables after the settings, because an owner writes its table first.
 func (h *Host) readShared() (State, error) {
 	s, err := h.readState()
 	if err != nil || h.c.Shared == "" {
@@ -264,8 +265,8 @@ func (h *Host) readShared() (State, error) {
 	return s, err
 }
 
-// Set replaces the planner and applies its plan. If a part fails, Set still applies the other parts and returns the first error,
-// and Run tries again. After Close, Set returns os.ErrClosed.
+// Set replaces the planner and applies its plan. If a part fails, Set still applies the other parts and returns the
+// first error, and Run tries again. After Close, Set returns os.ErrClosed.
 func (h *Host) Set(planner Planner) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -285,9 +286,9 @@ func (h *Host) Result() Result {
 	return h.result
 }
 
-// Close takes the interface down, and undoes the plan except for Plan.Lasting. The caller then removes the interface. If the lock
-// is not free in time, Close continues without the lock and returns an error. Changes that it cannot undo stay recorded for the
-// next Open. Further calls do nothing.
+// Close takes the interface down, and undoes the plan except for Plan.Lasting. The caller then removes the interface.
+// If the lock is not free in time, Close continues without the lock and returns an error. Changes that it cannot undo
+// stay recorded for the next Open. Further calls do nothing.
 func (h *Host) Close() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -306,8 +307,8 @@ func (h *Host) Close() error {
 	return errors.Join(down, err, failure)
 }
 
-// Clean undoes what an owner that was stopped or killed has left, including Lasting.Table. Owners that run are not affected. If no
-// other owner with the prefix c.Shared runs, Clean finally calls last, before any such owner can start.
+// Clean undoes what an owner that was stopped or killed has left, including Lasting.Table. Owners that run are not
+// affected. If no other owner with the prefix c.Shared runs, Clean finally calls last, before any such owner can start.
 func Clean(c Config, planner Planner, last func() error) error {
 	h := newHost(c, planner)
 	unlock, err := Lock(h.c.LockWait)
@@ -333,7 +334,8 @@ func Clean(c Config, planner Planner, last func() error) error {
 		var tables map[string][]Change
 		tables, err = readSaved(c.Shared)
 		for name := range tables { // the table may be all that keeps the host from forwarding for anybody
-			h.c.Log.Warn("the nft table of a process with another data directory stays", "table", name, "record", c.Record)
+			h.c.Log.Warn("the nft table of a process with another data directory stays",
+				"table", name, "record", c.Record)
 		}
 	}
 	return errors.Join(err, last())
@@ -353,7 +355,8 @@ const (
 	cleaning                 // the same, but Lasting.Table is not written
 )
 
-// undo reverts what r lists, and returns the changes of kernel settings that stay. If there are any, r.Table and the file stay too.
+// undo reverts what r lists, and returns the changes of kernel settings that stay. If there are any, r.Table and the
+// file stay too.
 func (h *Host) undo(r record, when occasion) (kept []Change, err error) {
 	s, err := h.readState()
 	if err != nil {
@@ -370,7 +373,9 @@ func (h *Host) undo(r record, when occasion) (kept []Change, err error) {
 	s.Unrouted, s.changes = r.Unrouted, r.Changes
 	tables, unread := readSaved(cmp.Or(h.c.Shared, h.c.Table))
 	for name := range running {
-		s.changes = slices.DeleteFunc(slices.Clone(s.changes), func(c Change) bool { return HasKey(tables[name], c.Key) })
+		s.changes = slices.DeleteFunc(slices.Clone(s.changes), func(c Change) bool {
+			return HasKey(tables[name], c.Key)
+		})
 	}
 	var lasting Lasting
 	if h.planner != nil {

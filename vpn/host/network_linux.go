@@ -44,7 +44,8 @@ func (o Omission) Covers(e netmon.Event) bool {
 
 // covers is like Covers, for a remote route.
 func (o Omission) covers(dst netip.Prefix, table int) bool {
-	return ((o.IPv4 && dst.Addr().Is4()) || (o.IPv6 && dst.Addr().Is6())) && !isOwnersTable(table) && !o.watched.Overlaps(dst)
+	return ((o.IPv4 && dst.Addr().Is4()) || (o.IPv6 && dst.Addr().Is6())) && !isOwnersTable(table) &&
+		!o.watched.Overlaps(dst)
 }
 
 // maxRemoteRoutes is the number of remote routes of a family beyond which a Network leaves them out.
@@ -52,8 +53,9 @@ const maxRemoteRoutes = 1000
 
 // ReadNetwork reads the calling thread's network namespace. It needs no privileges.
 //
-// A host that runs a routing daemon may have a million routes, some of which change every second. If a family has more than
-// maxRemoteRoutes remote routes (see [netmon.IsRemote]), Network.Routes has only those of them that overlap a watched prefix.
+// A host that runs a routing daemon may have a million routes, some of which change every second. If a family has more
+// than maxRemoteRoutes remote routes (see [netmon.IsRemote]), Network.Routes has only those of them that overlap a
+// watched prefix.
 func ReadNetwork(watched ...netip.Prefix) (n Network, err error) {
 	if n, err = ReadLinks(); err != nil {
 		return n, err
@@ -70,7 +72,8 @@ func ReadNetwork(watched ...netip.Prefix) (n Network, err error) {
 func (n *Network) readRoutes() (routes []netlink.Route, err error) {
 	isOmitted := func(o Omission, r netlink.Route) bool {
 		dst := PrefixOf(r.Dst)
-		return netmon.IsRemote(dst, r.Table, r.Type, r.LinkIndex != 0 && r.Gw == nil && r.Via == nil) && o.covers(dst, r.Table)
+		return netmon.IsRemote(dst, r.Table, r.Type, r.LinkIndex != 0 && r.Gw == nil && r.Via == nil) &&
+			o.covers(dst, r.Table)
 	}
 	known, counts, everything := map[Router]bool{}, map[int]int{}, Omission{true, true, n.Omitted.watched}
 	n.Routers = nil
@@ -79,19 +82,20 @@ func (n *Network) readRoutes() (routes []netlink.Route, err error) {
 			known[Router{a, link}], n.Routers = true, append(n.Routers, Router{a, link})
 		}
 	}
-	err = netlink.RouteListFilteredIter(netlink.FAMILY_ALL, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, func(r netlink.Route) bool {
-		addRouter(r.Gw, r.LinkIndex)
-		for _, hop := range r.MultiPath {
-			addRouter(hop.Gw, hop.LinkIndex)
-		}
-		if isOmitted(everything, r) {
-			if counts[r.Family]++; counts[r.Family] > maxRemoteRoutes {
-				return true
+	err = netlink.RouteListFilteredIter(netlink.FAMILY_ALL, &netlink.Route{Table: unix.RT_TABLE_UNSPEC},
+		netlink.RT_FILTER_TABLE, func(r netlink.Route) bool {
+			addRouter(r.Gw, r.LinkIndex)
+			for _, hop := range r.MultiPath {
+				addRouter(hop.Gw, hop.LinkIndex)
 			}
-		}
-		routes = append(routes, r)
-		return true
-	})
+			if isOmitted(everything, r) {
+				if counts[r.Family]++; counts[r.Family] > maxRemoteRoutes {
+					return true
+				}
+			}
+			routes = append(routes, r)
+			return true
+		})
 	n.Omitted.IPv4, n.Omitted.IPv6 = counts[netlink.FAMILY_V4] > maxRemoteRoutes, counts[netlink.FAMILY_V6] > maxRemoteRoutes
 	return slices.DeleteFunc(routes, func(r netlink.Route) bool { return isOmitted(n.Omitted, r) }), err
 }
@@ -101,7 +105,9 @@ func ReadLinks() (n Network, err error) {
 	if n.Links, err = Dump("interfaces", netlink.LinkList); err != nil {
 		return n, err
 	}
-	n.Addresses, err = Dump("addresses", func() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) })
+	n.Addresses, err = Dump("addresses", func() ([]netlink.Addr, error) {
+		return netlink.AddrList(nil, netlink.FAMILY_ALL)
+	})
 	return n, err
 }
 

@@ -9,7 +9,8 @@ import (
 	"gatemesh/vpn/host/nft"
 )
 
-// Planner computes the plan for a state of the host. It is called for each check and each cleanup, and must not change anything.
+// Planner computes the plan for a state of the host. It is called for each check and each cleanup, and must not change
+// anything.
 type Planner func(State) Plan
 
 // Plan is everything that the owner needs of the host. The zero value of a field asks for nothing.
@@ -21,12 +22,12 @@ type Plan struct {
 	// Table is the owner's table. Its name is taken from Config.Table.
 	Table nft.Table
 
-	// Translated are the sources that Table translates. Their flows that began without the table are deleted, because the kernel
-	// decides on NAT at a flow's first packet.
+	// Translated are the sources that Table translates. Their flows that began without the table are deleted, because
+	// the kernel decides on NAT at a flow's first packet.
 	Translated []netip.Prefix
 
-	// Sysctls maps kernel settings, as paths below /proc/sys, to their values. They are written only while Table is in place.
-	// Settings that the kernel lacks are skipped. The side effects of a [ForwardingKey] need not be listed.
+	// Sysctls maps kernel settings, as paths below /proc/sys, to their values. They are written only while Table is in
+	// place. Settings that the kernel lacks are skipped. The side effects of a [ForwardingKey] need not be listed.
 	Sysctls map[string]string
 
 	// Unrecorded are keys of Sysctls that are written, but never undone.
@@ -44,7 +45,8 @@ type Plan struct {
 	// LoosePathFilter changes the interface's rp_filter from strict to loose.
 	LoosePathFilter bool
 
-	// Routes are either routes to the interface in the main or the local table, or the whole content of a table of Config.Rules.
+	// Routes are either routes to the interface in the main or the local table, or the whole content of a table of
+	// Config.Rules.
 	Routes []Route
 
 	// Watched are the destinations for which the planner needs all of the host's routes. See [ReadNetwork].
@@ -85,7 +87,8 @@ type Lasting struct {
 	// While reports whether Table is needed right now. nil: always.
 	While func() (bool, error)
 
-	// Forwarding lists the names of the families whose changed settings stay, because other programs now depend on them.
+	// Forwarding lists the names of the families whose changed settings stay, because other programs now depend on
+	// them.
 	Forwarding []string
 
 	// Guard replaces the owner's table at Close if any settings stay. After a crash the owner's table stays instead.
@@ -108,8 +111,8 @@ type PolicyRule struct {
 	In        string `json:"in,omitempty"`
 	Out       string `json:"-"`
 
-	// Suppress makes the rule ignore the routes that have at most this prefix length; 0: none. Such a rule may have any priority, and
-	// is not listed in Config.Rules. It needs NotMark, and the table of a listed rule.
+	// Suppress makes the rule ignore the routes that have at most this prefix length; 0: none. Such a rule may have any
+	// priority, and is not listed in Config.Rules. It needs NotMark, and the table of a listed rule.
 	Suppress int `json:"-"`
 }
 
@@ -143,14 +146,14 @@ type State struct {
 	changes []Change // what is to be undone
 	shared  []Change // what must stay even if the plan does not need it, such as what the tables of other owners list
 
-	// foreign is what owners that share nothing with this owner have enabled: for a gateway, what a client has enabled. Such an owner
-	// limits and undoes its changes itself, and this owner then makes its own.
+	// foreign is what owners that share nothing with this owner have enabled: for a gateway, what a client has enabled.
+	// Such an owner limits and undoes its changes itself, and this owner then makes its own.
 	foreign []Change
 }
 
 // HasIPv6 reports whether the interface may have IPv6 addresses.
 func (s State) HasIPv6() bool { return s.Sysctls[LinkKey("ipv6", s.Interface, "disable_ipv6")] == "0" }
 
-// ChangesFor returns the changes that will have to be undone once p is applied. They tell the planner what the host forwards only
-// for the owner. Of p, only Sysctls, Unrecorded and Lasting.Forwarding count.
+// ChangesFor returns the changes that will have to be undone once p is applied. They tell the planner what the host
+// forwards only for the owner. Of p, only Sysctls, Unrecorded and Lasting.Forwarding count.
 func (s State) ChangesFor(p Plan) []Change { return s.planSysctls(p).hold }

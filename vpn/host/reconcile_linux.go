@@ -18,8 +18,8 @@ import (
 	"gatemesh/vpn/host/nft"
 )
 
-// reconcile makes the host match the plan, writing only what differs. It returns the parts that it has repaired, and the first
-// error of a part that is not optional. h.mu must be held.
+// reconcile makes the host match the plan, writing only what differs. It returns the parts that it has repaired, and
+// the first error of a part that is not optional. h.mu must be held.
 func (h *Host) reconcile() (repaired []Part, err error) {
 	s, p, linkChanged, err := h.prepare()
 	if err != nil {
@@ -62,7 +62,10 @@ func (h *Host) reconcile() (repaired []Part, err error) {
 		added, failure = p.Firewall.Open(nft.Port{Name: s.Interface, Index: s.Index})
 		note(PartFirewall, added, failure)
 	}
-	h.result = Result{State: s, Plan: p, Changes: h.record.Changes, Table: h.table, Withdrawn: withdrawn, Errors: failures, Fault: last.Fault}
+	h.result = Result{
+		State: s, Plan: p, Changes: h.record.Changes, Table: h.table, Withdrawn: withdrawn, Errors: failures,
+		Fault: last.Fault,
+	}
 	if err == nil && s.HasIPv6() && !last.State.HasIPv6() {
 		repaired = nil // IPv6 was just enabled, so this is not a repair
 	}
@@ -97,7 +100,8 @@ func (h *Host) setLink(s State, p Plan) (changed bool, err error) {
 	if was.MTU == mtu && was.Group == group && was.Flags&net.FlagUp != 0 {
 		return false, nil
 	}
-	if p.NoLinkLocal && was.MTU < 1280 { // the kernel has disabled IPv6 and would re-enable it with a link-local address
+	// the kernel has disabled IPv6 and would re-enable it with a link-local address
+	if p.NoLinkLocal && was.MTU < 1280 {
 		if err := h.setDown(); err != nil {
 			return false, err
 		}
@@ -109,7 +113,8 @@ func (h *Host) setLink(s State, p Plan) (changed bool, err error) {
 		return false, fmt.Errorf("set group of %s: %w", s.Interface, err)
 	}
 	if p.NoLinkLocal {
-		_ = writeSysctl(LinkKey("ipv6", s.Interface, "addr_gen_mode"), "1") // fails without IPv6 and in some containers; harmless
+		// fails without IPv6 and in some containers; harmless
+		_ = writeSysctl(LinkKey("ipv6", s.Interface, "addr_gen_mode"), "1")
 	}
 	if err := netlink.LinkSetUp(link); err != nil {
 		return false, fmt.Errorf("set %s up: %w", s.Interface, err)
@@ -129,8 +134,9 @@ func (h *Host) setDown() error {
 	return fmt.Errorf("set %s down: %w", h.c.Interface, err)
 }
 
-// revertUnneeded restores the kernel settings that nobody needs any more, before the table loses the rules that limit them. If that
-// fails, as with a read-only /proc/sys, it returns a state and a plan that keep these settings and their rules.
+// revertUnneeded restores the kernel settings that nobody needs any more, before the table loses the rules that limit
+// them. If that fails, as with a read-only /proc/sys, it returns a state and a plan that keep these settings and their
+// rules.
 func (h *Host) revertUnneeded(s State, p Plan) (State, Plan) {
 	err := revertChanges(s.planSysctls(p).revert)
 	if err != nil && !h.unreverted {
@@ -144,8 +150,8 @@ func (h *Host) revertUnneeded(s State, p Plan) (State, Plan) {
 	return s, h.planner(s)
 }
 
-// setGuarded applies the table and the kernel settings. The table's rules limit what the settings permit. So the settings are
-// written only after the record and the table.
+// setGuarded applies the table and the kernel settings. The table's rules limit what the settings permit. So the
+// settings are written only after the record and the table.
 func (h *Host) setGuarded(s State, p Plan, note func(Part, bool, error)) {
 	sysctls := s.planSysctls(p)
 	h.record.Changes, h.record.Firewall = sysctls.hold, h.record.Firewall || p.Firewall != nil
@@ -170,7 +176,8 @@ func (h *Host) setGuarded(s State, p Plan, note func(Part, bool, error)) {
 	note(PartSysctls, slices.ContainsFunc(sysctls.set, undone), applyChanges(sysctls.set))
 }
 
-// setTable writes the table unless it is in place. damaged is true if another program has altered the table since the last call.
+// setTable writes the table unless it is in place. damaged is true if another program has altered the table since the
+// last call.
 func (h *Host) setTable(t nft.Table, p Plan) (damaged bool, err error) {
 	first := h.table.Name == ""
 	if !t.InPlace() {
@@ -200,8 +207,8 @@ func (h *Host) routesAreSafe(p Plan, failures map[Part]error) bool {
 	return value == p.Sysctls[p.RoutesNeed] && (failures[PartTable] == nil || (h.table.Name != "" && h.table.InPlace()))
 }
 
-// deleteUntranslated deletes the conntrack entries of flows that began before the table translated their source. These flows would
-// stay untranslated and never get a reply.
+// deleteUntranslated deletes the conntrack entries of flows that began before the table translated their source. These
+// flows would stay untranslated and never get a reply.
 func (h *Host) deleteUntranslated(sources []netip.Prefix) {
 	flows := untranslated{all: sources}
 	for _, p := range sources {
@@ -220,8 +227,8 @@ func (h *Host) deleteUntranslated(sources []netip.Prefix) {
 	}
 }
 
-// untranslated is a conntrack filter that matches flows without NAT. The flow's source must be in one of the prefixes in the field
-// "fresh", and its destination must be outside all prefixes in the field "all".
+// untranslated is a conntrack filter that matches flows without NAT. The flow's source must be in one of the prefixes
+// in the field "fresh", and its destination must be outside all prefixes in the field "all".
 type untranslated struct{ all, fresh []netip.Prefix }
 
 // MatchConntrackFlow implements netlink.CustomConntrackFilter.
@@ -234,8 +241,8 @@ func (u untranslated) MatchConntrackFlow(f *netlink.ConntrackFlow) bool {
 		f.Reverse.DstIP.Equal(f.Forward.SrcIP) && f.Reverse.SrcIP.Equal(f.Forward.DstIP)
 }
 
-// Run repairs the plan when other programs change the host, until ctx is done or h is closed. It sleeps until the kernel reports a
-// change, and calls checked after each check. It must not run concurrently with itself.
+// Run repairs the plan when other programs change the host, until ctx is done or h is closed. It sleeps until the
+// kernel reports a change, and calls checked after each check. It must not run concurrently with itself.
 func (h *Host) Run(ctx context.Context, checked func()) {
 	for {
 		pause, open := h.Check()
@@ -265,7 +272,8 @@ func (h *Host) Check() (pause time.Duration, open bool) {
 		loop.Wake(h.changed)
 	}
 	if shouldLog {
-		h.c.Log.Warn("another program changed the host's network configuration; it has been restored", "parts", repaired)
+		h.c.Log.Warn("another program changed the host's network configuration; it has been restored",
+			"parts", repaired)
 	}
 	if len(repaired) == 0 {
 		pause = max(pause, min(5*time.Since(begin), maxCheckPause))
@@ -283,8 +291,8 @@ const (
 	streakGap     = 1500 * time.Millisecond
 )
 
-// repairs tracks attempts to repair the host setup and detects faults. A fault means that the kernel keeps rejecting the
-// repairs, or that another program keeps undoing them.
+// repairs tracks attempts to repair the host setup and detects faults. A fault means that the kernel keeps rejecting
+// the repairs, or that another program keeps undoing them.
 type repairs struct {
 	fault    error
 	failures int // number of consecutive failed attempts
@@ -296,8 +304,8 @@ type repair struct {
 	streak       int // consecutive repairs; reset by a pause longer than streakGap, except during a fault
 }
 
-// add records a result of reconcile. It returns the pause before the next attempt, and whether the caller should log the repair.
-// Each part is logged at most once a minute.
+// add records a result of reconcile. It returns the pause before the next attempt, and whether the caller should log
+// the repair. Each part is logged at most once a minute.
 func (r *repairs) add(now time.Time, changed []Part, err error) (pause time.Duration, shouldLog bool) {
 	if r.parts == nil {
 		r.parts = make(map[Part]repair)

@@ -28,10 +28,11 @@ const (
 	lockTimeout = 30 * time.Second // an owner normally holds the lock for about 50 ms
 )
 
-// Lock keeps other owners from opening or closing in the calling thread's network namespace. It waits up to timeout for the lock.
+// Lock keeps other owners from opening or closing in the calling thread's network namespace. It waits up to timeout for
+// the lock.
 //
-// The lock is a TUN interface named gatemesh-lock, so only a process with CAP_NET_ADMIN can take it; any user could take a file
-// lock. The lock works across containers and users, and is released when the process exits.
+// The lock is a TUN interface named gatemesh-lock, so only a process with CAP_NET_ADMIN can take it; any user could
+// take a file lock. The lock works across containers and users, and is released when the process exits.
 func Lock(timeout time.Duration) (unlock func(), err error) {
 	request, err := unix.NewIfreq(lockName)
 	if err != nil {
@@ -56,14 +57,15 @@ func Lock(timeout time.Duration) (unlock func(), err error) {
 	}
 }
 
-// bootID identifies the current boot. A file, or a ruleset that was saved and loaded again, may list the changes of an earlier boot.
+// bootID identifies the current boot. A file, or a ruleset that was saved and loaded again, may list the changes of an
+// earlier boot.
 var bootID = sync.OnceValue(func() string {
 	id, _ := ReadSysctl("kernel/random/boot_id") // on error, all boots get the same ID
 	return fmt.Sprintf("boot-%.8s", id)
 })
 
-// NamespaceID identifies the current boot and the calling thread's network namespace, and can be part of a file name. Before Linux
-// 5.14 it holds the namespace's inode number, which the kernel may reuse.
+// NamespaceID identifies the current boot and the calling thread's network namespace, and can be part of a file name.
+// Before Linux 5.14 it holds the namespace's inode number, which the kernel may reuse.
 func NamespaceID() string {
 	var id uint64
 	if fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0); err == nil {
@@ -169,12 +171,13 @@ func removeRecord(path string) error {
 	return nil
 }
 
-// leftovers returns what an earlier process may have left, according to the file, the tables and h.c. Its Table is empty if there
-// is no sign of such a process. An unreadable file does not prevent a start.
+// leftovers returns what an earlier process may have left, according to the file, the tables and h.c. Its Table is
+// empty if there is no sign of such a process. An unreadable file does not prevent a start.
 func (h *Host) leftovers() record {
 	r, err := readRecord(h.c.Record)
 	if err != nil {
-		h.c.Log.Warn("record of changes to the host is unreadable: if the last run was killed, forwarding may stay on", "error", err)
+		h.c.Log.Warn("record of changes to the host is unreadable: if the last run was killed, forwarding may stay on",
+			"error", err)
 	}
 	if r.Namespace != NamespaceID() || !h.c.shares(r.Table) {
 		r = record{}
@@ -194,15 +197,16 @@ func (h *Host) leftovers() record {
 	return r
 }
 
-// savedChain has no hook and only stores data: the comments of its rules list the changed kernel settings. So the list exists for
-// as long as the rules that restrict forwarding.
+// savedChain has no hook and only stores data: the comments of its rules list the changed kernel settings. So the list
+// exists for as long as the rules that restrict forwarding.
 const savedChain = "saved"
 
 // withSaved returns a copy of t that has the name, and lists the changes.
 func withSaved(t nft.Table, name string, changes []Change) nft.Table {
 	t.Name, t.Chains, t.Rules = name, append(slices.Clip(t.Chains), nftables.Chain{Name: savedChain}), slices.Clip(t.Rules)
 	for _, c := range changes {
-		if text, _ := c.MarshalText(); !bytes.Contains(text, []byte(`"`)) { // nft could not load a saved ruleset with a quote
+		// nft could not load a saved ruleset with a quote
+		if text, _ := c.MarshalText(); !bytes.Contains(text, []byte(`"`)) {
 			t.Rules.Add(savedChain, bootID()+" "+string(text), nft.Counter)
 		}
 	}

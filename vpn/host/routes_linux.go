@@ -15,8 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// setAddresses adds the wanted addresses to the interface, and removes those that only the last plan had. It adds first where it
-// can, because the kernel removes an interface's routes with its last address.
+// setAddresses adds the wanted addresses to the interface, and removes those that only the last plan had. It adds first
+// where it can, because the kernel removes an interface's routes with its last address.
 func (h *Host) setAddresses(s State, want, last []netip.Prefix) (added bool, err error) {
 	var have, stale []netip.Prefix
 	for _, a := range s.Addresses {
@@ -55,7 +55,8 @@ func (h *Host) setAddresses(s State, want, last []netip.Prefix) (added bool, err
 	return added, err
 }
 
-// addressOf returns an address that is usable at once. The kernel adds no route for it, because the plan has the routes.
+// addressOf returns an address that is usable at once. The kernel adds no route for it, because the plan has the
+// routes.
 func addressOf(p netip.Prefix) *netlink.Addr {
 	a := &netlink.Addr{IPNet: netipx.PrefixIPNet(p), Flags: unix.IFA_F_NOPREFIXROUTE}
 	if p.Addr().Is6() {
@@ -64,9 +65,9 @@ func addressOf(p netip.Prefix) *netlink.Addr {
 	return a
 }
 
-// Lease adds an address to the interface, or renews it. The kernel removes the address after the lifetime, which is rounded down to
-// whole seconds, even if this process is frozen. A lifetime of 0 removes the address now. The address is no part of the plan, and
-// Lease does not wait for a check.
+// Lease adds an address to the interface, or renews it. The kernel removes the address after the lifetime, which is
+// rounded down to whole seconds, even if this process is frozen. A lifetime of 0 removes the address now. The address
+// is no part of the plan, and Lease does not wait for a check.
 func (h *Host) Lease(a netip.Addr, lifetime time.Duration) error {
 	address := addressOf(netip.PrefixFrom(a, a.BitLen()))
 	address.ValidLft = int(lifetime / time.Second) // the preferred lifetime of 0 keeps the renewals from waking Run
@@ -80,8 +81,8 @@ func (h *Host) Lease(a netip.Addr, lifetime time.Duration) error {
 	return nil
 }
 
-// ownProtocol marks the policy rules, and the routes of an owner's table. Whenever systemd-networkd configures an interface, it deletes
-// the rules and the routes without an interface that have another protocol.
+// ownProtocol marks the policy rules, and the routes of an owner's table. Whenever systemd-networkd configures an
+// interface, it deletes the rules and the routes without an interface that have another protocol.
 const ownProtocol = unix.RTPROT_KERNEL
 
 // setPolicy applies PartPolicy. owned lists all rules that may exist.
@@ -111,7 +112,8 @@ func setPolicy(owned []PolicyRule, p Plan, s State) error {
 		}
 	}
 	own := LinkKey("ipv4", s.Interface, "rp_filter")
-	if p.LoosePathFilter && max(s.Sysctls[LinkKey("ipv4", "all", "rp_filter")], s.Sysctls[own]) == "1" { // the greater value counts
+	// the greater value counts
+	if p.LoosePathFilter && max(s.Sysctls[LinkKey("ipv4", "all", "rp_filter")], s.Sysctls[own]) == "1" {
 		if failure := writeSysctl(own, "2"); err == nil {
 			err = failure
 		}
@@ -123,11 +125,14 @@ func listRules() ([]netlink.Rule, error) {
 	return Dump("policy rules", func() ([]netlink.Rule, error) { return netlink.RuleList(netlink.FAMILY_ALL) })
 }
 
-// suppressingRules returns the owner's rules with PolicyRule.Suppress: first those of the plan, then the others that the kernel has.
+// suppressingRules returns the owner's rules with PolicyRule.Suppress: first those of the plan, then the others that
+// the kernel has.
 func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyRule {
 	all := slices.DeleteFunc(slices.Clone(p.Rules), func(r PolicyRule) bool { return r.Suppress == 0 })
 	for _, h := range have {
-		r := PolicyRule{Family: h.Family, Priority: h.Priority, Table: h.Table, NotMark: h.Mark, Suppress: h.SuppressPrefixlen}
+		r := PolicyRule{
+			Family: h.Family, Priority: h.Priority, Table: h.Table, NotMark: h.Mark, Suppress: h.SuppressPrefixlen,
+		}
 		sameTable := func(o PolicyRule) bool { return o.Table == r.Table }
 		if r.Suppress > 0 && isOwnersTable(r.Table) && slices.ContainsFunc(owned, sameTable) && !slices.Contains(all, r) {
 			all = append(all, r)
@@ -145,7 +150,8 @@ func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 		rule.IPProto, rule.Sport = unix.IPPROTO_UDP, netlink.NewRulePortRange(r.UDPSource, r.UDPSource)
 	}
 	exists := slices.ContainsFunc(have, func(h netlink.Rule) bool {
-		return h.Family == r.Family && h.Priority == r.Priority && h.Table == r.Table && reflect.DeepEqual(h.Sport, rule.Sport)
+		return h.Family == r.Family && h.Priority == r.Priority && h.Table == r.Table &&
+			reflect.DeepEqual(h.Sport, rule.Sport)
 	})
 	switch {
 	case wanted && !exists && r.Suppress > 0:
@@ -162,11 +168,13 @@ func (r PolicyRule) set(wanted bool, have []netlink.Rule) (err error) {
 	return nil
 }
 
-// addSuppressing adds a rule with Suppress and NotMark. netlink.RuleAdd silently omits the prefix length if the table's number is
-// above 255.
+// addSuppressing adds a rule with Suppress and NotMark. netlink.RuleAdd silently omits the prefix length if the table's
+// number is above 255.
 func (r PolicyRule) addSuppressing() error {
 	request := nl.NewNetlinkRequest(unix.RTM_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
-	request.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: uint8(r.Family), Type: unix.FR_ACT_TO_TBL, Flags: unix.FIB_RULE_INVERT}})
+	request.AddData(&nl.RtMsg{
+		RtMsg: unix.RtMsg{Family: uint8(r.Family), Type: unix.FR_ACT_TO_TBL, Flags: unix.FIB_RULE_INVERT},
+	})
 	request.AddData(nl.NewRtAttr(unix.FRA_PRIORITY, nl.Uint32Attr(uint32(r.Priority))))
 	request.AddData(nl.NewRtAttr(unix.FRA_TABLE, nl.Uint32Attr(uint32(r.Table))))
 	request.AddData(nl.NewRtAttr(unix.FRA_FWMARK, nl.Uint32Attr(r.NotMark)))
@@ -179,7 +187,8 @@ func (r PolicyRule) addSuppressing() error {
 // isHostsTable reports whether a table also has the routes of other programs.
 func isHostsTable(table int) bool { return table == unix.RT_TABLE_MAIN || table == unix.RT_TABLE_LOCAL }
 
-// routeKey identifies a route within a table. An owner's table has one route for each destination, so the metric is 0 there.
+// routeKey identifies a route within a table. An owner's table has one route for each destination, so the metric is 0
+// there.
 type routeKey struct {
 	dst    netip.Prefix
 	metric int
@@ -203,9 +212,9 @@ func (p Plan) routesIn(table int) map[routeKey]Route {
 	return routes
 }
 
-// diffRoutes compares a table with the plan. In the host's tables it considers only routes to the interface, and leaves those of other
-// programs. Missing routes come longest first, and stale routes shortest first. In that order, every packet follows either the old
-// or the new table during the update.
+// diffRoutes compares a table with the plan. In the host's tables it considers only routes to the interface, and leaves
+// those of other programs. Missing routes come longest first, and stale routes shortest first. In that order, every
+// packet follows either the old or the new table during the update.
 func diffRoutes(table int, p, last Plan, s State) (missing []Route, stale []netlink.Route) {
 	shared, want, was := isHostsTable(table), p.routesIn(table), last.routesIn(table)
 	absent := maps.Clone(want)
@@ -226,7 +235,9 @@ func diffRoutes(table int, p, last Plan, s State) (missing []Route, stale []netl
 			stale = append(stale, r)
 		}
 	}
-	missing = slices.SortedFunc(maps.Values(absent), func(a, b Route) int { return PrefixOf(b.Dst).Bits() - PrefixOf(a.Dst).Bits() })
+	missing = slices.SortedFunc(maps.Values(absent), func(a, b Route) int {
+		return PrefixOf(b.Dst).Bits() - PrefixOf(a.Dst).Bits()
+	})
 	slices.SortFunc(stale, func(a, b netlink.Route) int { return PrefixOf(a.Dst).Bits() - PrefixOf(b.Dst).Bits() })
 	return missing, stale
 }
@@ -272,5 +283,6 @@ func sameRoute(a, b netlink.Route) bool {
 		slices.Sort(hops)
 		return hops
 	}
-	return a.Type == b.Type && (a.Type != unix.RTN_UNICAST || (a.Src.Equal(b.Src) && a.MTU == b.MTU && slices.Equal(text(a), text(b))))
+	return a.Type == b.Type &&
+		(a.Type != unix.RTN_UNICAST || (a.Src.Equal(b.Src) && a.MTU == b.MTU && slices.Equal(text(a), text(b))))
 }

@@ -73,7 +73,8 @@ func HasKey(changes []Change, key string) bool {
 	return slices.ContainsFunc(changes, func(c Change) bool { return c.Key == key })
 }
 
-// mergeChanges appends the second list to a copy of the first. It skips a change if the result already has one with the same Key.
+// mergeChanges appends the second list to a copy of the first. It skips a change if the result already has one with the
+// same Key.
 func mergeChanges(a, b []Change) []Change {
 	merged := slices.Clone(a)
 	for _, c := range b {
@@ -100,7 +101,8 @@ func (s State) planSysctls(p Plan) (plan sysctlPlan) {
 	router := s.Sysctls[ForwardingKey("ipv4")] == "1" && !HasKey(s.changes, ForwardingKey("ipv4"))
 	for _, c := range s.changes {
 		family, _, name := SplitKey(c.Key)
-		needed := p.Sysctls[c.Key] != "" || (p.Sysctls[ForwardingKey(c.family())] != "" && slices.Contains(sideEffects, name))
+		needed := p.Sysctls[c.Key] != "" ||
+			(p.Sysctls[ForwardingKey(c.family())] != "" && slices.Contains(sideEffects, name))
 		switch {
 		case router && family == "ipv4" && name == "forwarding" && c.Old == "0":
 		case needed || HasKey(s.shared, c.Key) || slices.Contains(p.Lasting.Forwarding, c.family()):
@@ -124,14 +126,15 @@ func (s State) planSysctls(p Plan) (plan sysctlPlan) {
 	return plan
 }
 
-// planForwarding returns the changes that enable forwarding for a family, and the changes that undo this. It handles two side
-// effects of the global forwarding setting.
+// planForwarding returns the changes that enable forwarding for a family, and the changes that undo this. It handles
+// two side effects of the global forwarding setting.
 //
-// First, the kernel copies the global setting to every interface, and sets IPv4's all/accept_redirects to the opposite value
-// (devinet.c inet_forward_change, addrconf.c addrconf_forward_change). The undo list restores the settings that this overwrites.
+// First, the kernel copies the global setting to every interface, and sets IPv4's all/accept_redirects to the opposite
+// value (devinet.c inet_forward_change, addrconf.c addrconf_forward_change). The undo list restores the settings that
+// this overwrites.
 //
-// Second, a host that forwards IPv6 ignores router advertisements and drops the default routes learned from them, unless
-// accept_ra is 2. To keep the host online, accept_ra changes from 1 to 2, also on interfaces that appear later.
+// Second, a host that forwards IPv6 ignores router advertisements and drops the default routes learned from them,
+// unless accept_ra is 2. To keep the host online, accept_ra changes from 1 to 2, also on interfaces that appear later.
 func (s State) planForwarding(family string) (set, undo []Change) {
 	global := Change{ForwardingKey(family), "0", "1"}
 	off := s.Sysctls[global.Key] == "0"
@@ -174,8 +177,8 @@ func applyChanges(changes []Change) error {
 	return nil
 }
 
-// revertChanges restores the old value of each setting that still has the new value. It ignores interfaces that no longer exist.
-// Global forwarding comes first, because that write overwrites other settings.
+// revertChanges restores the old value of each setting that still has the new value. It ignores interfaces that no
+// longer exist. Global forwarding comes first, because that write overwrites other settings.
 func revertChanges(changes []Change) error {
 	var errs []error
 	for _, global := range []bool{true, false} {
@@ -195,10 +198,11 @@ func revertChanges(changes []Change) error {
 	return errors.Join(errs...)
 }
 
-// ReadSysctls returns the settings for forwarding and reverse path filtering, of the host and of each interface. It also returns the
-// settings whose keys are given. Settings that cannot be read are left out.
+// ReadSysctls returns the settings for forwarding and reverse path filtering, of the host and of each interface. It
+// also returns the settings whose keys are given. Settings that cannot be read are left out.
 func ReadSysctls(keys ...string) map[string]string {
-	keys = append(slices.Clone(keys), ForwardingKey("ipv4"), LinkKey("ipv4", "all", "accept_redirects"), LinkKey("ipv4", "all", "src_valid_mark"))
+	keys = append(slices.Clone(keys), ForwardingKey("ipv4"), LinkKey("ipv4", "all", "accept_redirects"),
+		LinkKey("ipv4", "all", "src_valid_mark"))
 	for family, names := range map[string][]string{
 		"ipv4": {"forwarding", "rp_filter"},
 		"ipv6": {"forwarding", "force_forwarding", "accept_ra"},

@@ -10,13 +10,14 @@ import (
 	"gatemesh/vpn/host/nft"
 )
 
-// Transit traffic is traffic that the host forwards between two interfaces that are not gateway tunnels. The kernel cannot
-// enable forwarding for the tunnel alone, so a gateway that has enabled forwarding drops transit traffic in its nft table.
+// Transit traffic is traffic that the host forwards between two interfaces that are not gateway tunnels. The kernel
+// cannot enable forwarding for the tunnel alone, so a gateway that has enabled forwarding drops transit traffic in its
+// nft table.
 
 var betweenOtherLinks = nft.OutsideGroup(nft.GatewayGroup)
 
-// guestBridge matches the names of bridges to containers and virtual machines (guests). Docker, libvirt and the like accept
-// packets to these bridges even if the firewall is otherwise closed.
+// guestBridge matches the names of bridges to containers and virtual machines (guests). Docker, libvirt and the like
+// accept packets to these bridges even if the firewall is otherwise closed.
 var guestBridge = regexp.MustCompile(`^(docker|br-[0-9a-f]{12}$|podman|cni|virbr|lx[cd]br|incusbr)`)
 
 // hostLinks describes the host's interfaces, as input for the nft rules.
@@ -27,7 +28,8 @@ type hostLinks struct {
 	addresses map[string][]netip.Prefix // global unicast addresses by interface name
 }
 
-// linksOf describes the interfaces. It omits the guests for which the host did not forward, because they must stay isolated.
+// linksOf describes the interfaces. It omits the guests for which the host did not forward, because they must stay
+// isolated.
 func linksOf(s host.State) hostLinks {
 	h := hostLinks{bridges: s.Bridges(), addresses: map[string][]netip.Prefix{}}
 	h.guests = slices.DeleteFunc(s.Attached(), func(a host.Attachment) bool {
@@ -72,15 +74,17 @@ func (m Forwarding) restricts(f nft.Family, changes []host.Change) bool {
 	return m == ForwardTunnel || (m == ForwardAuto && host.HasKey(changes, host.ForwardingKey(f.Name)))
 }
 
-// transitRules returns the rules that drop transit traffic. They exempt traffic of guest bridges, and traffic that the host
-// already forwarded before the sysctl changes.
+// transitRules returns the rules that drop transit traffic. They exempt traffic of guest bridges, and traffic that the
+// host already forwarded before the sysctl changes.
 func transitRules(mode Forwarding, changes []host.Change, h hostLinks) (l nft.Rules) {
 	for _, f := range nft.Families {
 		if !mode.restricts(f, changes) {
 			continue
 		}
 		guests := h.guestsOf(f)
-		libvirt := slices.DeleteFunc(slices.Clone(guests), func(name string) bool { return !strings.HasPrefix(name, "virbr") })
+		libvirt := slices.DeleteFunc(slices.Clone(guests), func(name string) bool {
+			return !strings.HasPrefix(name, "virbr")
+		})
 		l.Add("forward", "transit", f.Any(), betweenOtherLinks, nft.Jump("transit"))
 		if mode == ForwardAuto {
 			l.Add("transit", "routed before", f.Any(), nft.InLink.In(routers(f, changes)), nft.Accept)
@@ -90,9 +94,9 @@ func transitRules(mode Forwarding, changes []host.Change, h hostLinks) (l nft.Ru
 		}
 		l.Add("transit", "from guests", f.Any(), nft.InLink.In(guests), nft.Accept)
 		l.Add("transit", "replies to guests", f.Any(), nft.OutLink.In(guests), nft.CtEstablished, nft.Accept)
-		// Accept all traffic to libvirt's bridges. libvirt's routed networks need this traffic, and libvirt itself protects its
-		// other networks. Docker's bridges get no such rule, because Docker does not protect its bridges if forwarding was already
-		// on when Docker started.
+		// Accept all traffic to libvirt's bridges. libvirt's routed networks need this traffic, and libvirt itself
+		// protects its other networks. Docker's bridges get no such rule, because Docker does not protect its bridges
+		// if forwarding was already on when Docker started.
 		l.Add("transit", "to virtual machines", f.Any(), nft.OutLink.In(libvirt), nft.Accept)
 		l.Add("transit", "forwarded ports", f.Any(), nft.CtDNAT, nft.Accept)
 		// With br_netfilter, bridged frames pass the forward hook too.
@@ -102,8 +106,8 @@ func transitRules(mode Forwarding, changes []host.Change, h hostLinks) (l nft.Ru
 	return l
 }
 
-// guestRules returns the rules that let containers and virtual machines reach the gateway's tunnel addresses, like local
-// programs.
+// guestRules returns the rules that let containers and virtual machines reach the gateway's tunnel addresses, like
+// local programs.
 func guestRules(h hostLinks) (l nft.Rules) {
 	for _, f := range nft.Families {
 		l.Add("inner", "from guests", f.Any(), nft.InLink.In(h.guestsOf(f)), nft.Return)

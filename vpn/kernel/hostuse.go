@@ -10,14 +10,14 @@ import (
 	"strings"
 )
 
-// Use is an address range that the host itself needs to reach. Routing the range into the tunnel would make it unreachable for
-// the host.
+// Use is an address range that the host itself needs to reach. Routing the range into the tunnel would make it
+// unreachable for the host.
 type Use struct {
 	Prefix netip.Prefix
 	Text   string // such as "name server 100.100.2.136"
 
-	// Learned is set for a route that a routing daemon has installed. If other gateways announce the pool or a branch, such a route
-	// leads to these gateways.
+	// Learned is set for a route that a routing daemon has installed. If other gateways announce the pool or a branch,
+	// such a route leads to these gateways.
 	Learned bool
 }
 
@@ -37,8 +37,8 @@ type Interface struct {
 	WireGuard bool           // the interface belongs to the kernel's WireGuard, or to a program like wireguard-go
 }
 
-// resolverFiles lists files in resolv.conf(5) format. If /etc/resolv.conf points to a stub resolver on loopback, one of the
-// other files lists the upstream servers.
+// resolverFiles lists files in resolv.conf(5) format. If /etc/resolv.conf points to a stub resolver on loopback, one of
+// the other files lists the upstream servers.
 var resolverFiles = []string{
 	"/etc/resolv.conf",
 	"/run/systemd/resolve/resolv.conf",
@@ -102,7 +102,8 @@ func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
 	b := p.Addr().AsSlice()
 	b[p.Bits()/8] |= 0x80 >> (p.Bits() % 8)
 	upper, _ := netip.AddrFromSlice(b)
-	return append(subtract(netip.PrefixFrom(p.Addr(), p.Bits()+1), within), subtract(netip.PrefixFrom(upper, p.Bits()+1), within)...)
+	return append(subtract(netip.PrefixFrom(p.Addr(), p.Bits()+1), within),
+		subtract(netip.PrefixFrom(upper, p.Bits()+1), within)...)
 }
 
 // maxDescribed limits the lines per section of Describe: a router may have a million routes.
@@ -114,8 +115,9 @@ type section struct {
 	read  func() ([]string, error)
 }
 
-// Describe returns a human-readable report of the host's interfaces and, on Linux, its kernel version, routes and forwarding
-// settings. If h comes from a Dataplane, it adds the gateway's own firewall rules. Read errors appear in the text.
+// Describe returns a human-readable report of the host's interfaces and, on Linux, its kernel version, routes and
+// forwarding settings. If h comes from a Dataplane, it adds the gateway's own firewall rules. Read errors appear in the
+// text.
 func Describe(h Status) string {
 	var b strings.Builder
 	for _, s := range append([]section{{"interfaces", describeInterfaces}}, hostSections(h)...) {

@@ -16,9 +16,9 @@ import (
 	"gatemesh/vpn/host/nft"
 )
 
-// OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix were used
-// as a pool, either the devices or the overlapping networks would be unreachable. Default routes and the /1 routes that other
-// VPNs set are ignored. The interfaces named in `ignored` are left out too.
+// OverlappingRoutes returns the host's routes and addresses, from all routing tables, that overlap prefix. If prefix
+// were used as a pool, either the devices or the overlapping networks would be unreachable. Default routes and the /1
+// routes that other VPNs set are ignored. The interfaces named in `ignored` are left out too.
 func OverlappingRoutes(prefix netip.Prefix, ignored ...string) ([]Use, error) {
 	n, names, err := readExcept(ignored, prefix)
 	if err != nil {
@@ -39,8 +39,8 @@ func OverlappingRoutes(prefix netip.Prefix, ignored ...string) ([]Use, error) {
 	return uses, nil
 }
 
-// readOthers is like [host.ReadNetwork], and also returns a map from interface index to name. It omits routes in bypass tables, and
-// the routes and routers of the interface whose name is in the `own` parameter.
+// readOthers is like [host.ReadNetwork], and also returns a map from interface index to name. It omits routes in bypass
+// tables, and the routes and routers of the interface whose name is in the `own` parameter.
 func readOthers(own string, watched ...netip.Prefix) (host.Network, map[int]string, error) {
 	return readExcept([]string{own}, watched...)
 }
@@ -60,7 +60,8 @@ func readExcept(ignored []string, watched ...netip.Prefix) (host.Network, map[in
 
 // daemonProtocols are the origins with which routing daemons mark their routes.
 var daemonProtocols = []netlink.RouteProtocol{
-	unix.RTPROT_BIRD, unix.RTPROT_ZEBRA, unix.RTPROT_BGP, unix.RTPROT_OSPF, unix.RTPROT_ISIS, unix.RTPROT_RIP, unix.RTPROT_EIGRP, unix.RTPROT_BABEL,
+	unix.RTPROT_BIRD, unix.RTPROT_ZEBRA, unix.RTPROT_BGP, unix.RTPROT_OSPF, unix.RTPROT_ISIS, unix.RTPROT_RIP,
+	unix.RTPROT_EIGRP, unix.RTPROT_BABEL,
 }
 
 func useOfRoute(r netlink.Route, names map[int]string) Use {
@@ -122,8 +123,8 @@ func NextHops(ignored ...string) (all []Use, err error) {
 	return all, err
 }
 
-// OnLinkRoutes returns the destinations that the host reaches without a router, in all routing tables. It leaves out tunnels
-// and other point-to-point interfaces, whose routes never name a router.
+// OnLinkRoutes returns the destinations that the host reaches without a router, in all routing tables. It leaves out
+// tunnels and other point-to-point interfaces, whose routes never name a router.
 func OnLinkRoutes() (all []netip.Prefix, err error) {
 	n, _, err := readOthers("")
 	if err != nil {
@@ -145,8 +146,8 @@ func OnLinkRoutes() (all []netip.Prefix, err error) {
 	return all, nil
 }
 
-// Interfaces returns the host's interfaces that are up. It leaves out loopback, the interfaces of gateways, and bridges to
-// containers and virtual machines.
+// Interfaces returns the host's interfaces that are up. It leaves out loopback, the interfaces of gateways, and bridges
+// to containers and virtual machines.
 func Interfaces() (all []Interface, err error) {
 	n, _, err := readExcept(nil)
 	if err != nil {
@@ -191,8 +192,9 @@ func isWireGuard(l netlink.Link) bool {
 	return err == nil
 }
 
-// LinkAround returns the interface whose subnet contains p. Neighbours on that interface would try to resolve p's addresses by
-// ARP or neighbour discovery. LinkAround ignores tunnels, and returns the zero Link if there is no such interface.
+// LinkAround returns the interface whose subnet contains p. Neighbours on that interface would try to resolve p's
+// addresses by ARP or neighbour discovery. LinkAround ignores tunnels, and returns the zero Link if there is no such
+// interface.
 func LinkAround(p netip.Prefix) (Link, error) {
 	subnets, err := hostSubnets("")
 	for _, s := range subnets {
@@ -211,8 +213,8 @@ func isOnLink(r netlink.Route) bool {
 	return r.Type == unix.RTN_UNICAST && r.Gw == nil && r.Via == nil && len(r.MultiPath) == 0
 }
 
-// Peers returns the remote addresses of the host's connected TCP and UDP sockets, limited to the given prefix. On error it
-// returns a partial result, because the kernel may lack just one of the modules tcp_diag and udp_diag.
+// Peers returns the remote addresses of the host's connected TCP and UDP sockets, limited to the given prefix. On error
+// it returns a partial result, because the kernel may lack just one of the modules tcp_diag and udp_diag.
 func Peers(within netip.Prefix) (all []Use, err error) {
 	for _, list := range []func(uint8) ([]*netlink.Socket, error){netlink.SocketDiagTCP, netlink.SocketDiagUDP} {
 		for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} { // IPv6 sockets carry IPv4, too
@@ -231,8 +233,9 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 	return all, err
 }
 
-// ReadHostUse returns the addresses that the host uses. It reads all routing tables and the connections that the kernel can
-// list. It skips the interface whose name is in the `own` parameter. HostUse.Remote is complete only for the given prefixes.
+// ReadHostUse returns the addresses that the host uses. It reads all routing tables and the connections that the kernel
+// can list. It skips the interface whose name is in the `own` parameter. HostUse.Remote is complete only for the given
+// prefixes.
 func ReadHostUse(own string, within ...netip.Prefix) (h HostUse, err error) {
 	n, names, err := readOthers(own, within...)
 	h.Local = nameServers()

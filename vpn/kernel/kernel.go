@@ -1,5 +1,5 @@
-// Package kernel is the gateway's data plane on Linux: a TUN interface with routes, forwarding and NAT. It needs CAP_NET_ADMIN.
-// Package netstack is the data plane without privileges.
+// Package kernel is the gateway's data plane on Linux: a TUN interface with routes, forwarding and NAT. It needs
+// CAP_NET_ADMIN. Package netstack is the data plane without privileges.
 //
 //	devices ◄─► gateway ◄─► Dataplane ◄─► routes, nft ◄─► networks of the host
 package kernel
@@ -33,7 +33,8 @@ type Forwarding string
 
 // The values of Forwarding. All of them permit port forwards and the bridges of Docker, Podman, libvirt, LXC and Incus.
 const (
-	ForwardAuto   Forwarding = "auto"   // forward transit traffic only for address families that the host already forwarded
+	// forward transit traffic only for address families that the host already forwarded
+	ForwardAuto   Forwarding = "auto"
 	ForwardTunnel Forwarding = "tunnel" // never forward transit traffic
 	ForwardAll    Forwarding = "all"    // always forward transit traffic, subject to the host's firewall
 )
@@ -48,42 +49,44 @@ func (m Forwarding) Validate() error {
 
 // Config configures [Open].
 type Config struct {
-	// Name is the name of the interface: at most 15 letters, digits, underscores, hyphens or dots. A %d in the name is replaced
-	// by the first free number. If Name is empty, DefaultName is used.
+	// Name is the name of the interface: at most 15 letters, digits, underscores, hyphens or dots. A %d in the name is
+	// replaced by the first free number. If Name is empty, DefaultName is used.
 	Name string
 
 	// MTU is the interface's MTU in bytes. 0 means 1420. With IPv6 it must be at least 1280.
 	MTU int
 
-	// Addresses are the gateway's own addresses inside the tunnel. Each has the prefix length of its pool, and the pool is
-	// routed to the interface. An address family is forwarded only if it occurs in Addresses or Masquerade.
+	// Addresses are the gateway's own addresses inside the tunnel. Each has the prefix length of its pool, and the pool
+	// is routed to the interface. An address family is forwarded only if it occurs in Addresses or Masquerade.
 	Addresses []netip.Prefix
 
-	// Masquerade lists the source prefixes that get source NAT when they leave through other interfaces. The prefixes are routed
-	// to the tunnel interface, even if it has no address in them. If Masquerade is empty, the LAN needs a return route to the
-	// devices.
+	// Masquerade lists the source prefixes that get source NAT when they leave through other interfaces. The prefixes
+	// are routed to the tunnel interface, even if it has no address in them. If Masquerade is empty, the LAN needs a
+	// return route to the devices.
 	Masquerade []netip.Prefix
 
-	// Outside lists IPv4 ranges that are cut out of the routes to the pools. The host keeps reaching these ranges over its own
-	// routes, even after those routes change. Packets from the interface with a source in these ranges are dropped.
+	// Outside lists IPv4 ranges that are cut out of the routes to the pools. The host keeps reaching these ranges over
+	// its own routes, even after those routes change. Packets from the interface with a source in these ranges are
+	// dropped.
 	Outside []netip.Prefix
 
 	// Networks lists the networks behind devices and the networks that are exempt from NAT.
 	Networks Networks
 
-	// Port is the gateway's UDP port. Datagrams sent from this port to addresses in a branch bypass the tunnel interface. 0
-	// disables the bypass.
+	// Port is the gateway's UDP port. Datagrams sent from this port to addresses in a branch bypass the tunnel
+	// interface. 0 disables the bypass.
 	Port uint16
 
 	// Forwarding limits what else the host forwards. Empty: ForwardAuto.
 	Forwarding Forwarding
 
-	// OpenFirewall allows adding accept rules to the host's own firewall where it would drop packets from the interface or their
-	// replies. Close removes the rules.
+	// OpenFirewall allows adding accept rules to the host's own firewall where it would drop packets from the interface
+	// or their replies. Close removes the rules.
 	OpenFirewall bool
 
-	// StateDir is an existing directory for tun.json, the record of changes to the host. If StateDir is empty, no record is
-	// kept, and only an Open with the same interface name undoes the kernel settings and the table of a killed gateway.
+	// StateDir is an existing directory for tun.json, the record of changes to the host. If StateDir is empty, no
+	// record is kept, and only an Open with the same interface name undoes the kernel settings and the table of a
+	// killed gateway.
 	StateDir string
 
 	// Log receives warnings. nil: none.
@@ -109,10 +112,11 @@ type Status struct {
 
 	OpenFirewall bool     // copy of Config.OpenFirewall
 	Blocking     []string // see [BlockingChains]; read only
-	Blocking4    []string // the subset of Blocking that blocks the first IPv4 pool, from which probes are sent; read only
-	Blocking6    []string // the subset of Blocking that blocks the first IPv6 pool; read only
-	Stateful     []string // chains that would block routed networks, whose flows are not tracked; read only
-	FirewallErr  error    // why the firewall could not be read or opened
+	// the subset of Blocking that blocks the first IPv4 pool, from which probes are sent; read only
+	Blocking4   []string
+	Blocking6   []string // the subset of Blocking that blocks the first IPv6 pool; read only
+	Stateful    []string // chains that would block routed networks, whose flows are not tracked; read only
+	FirewallErr error    // why the firewall could not be read or opened
 
 	describeTable func() ([]string, error) // see nft.Table.Describe; nil if there is no table
 }
@@ -184,28 +188,28 @@ type Networks struct {
 	// ByDevice groups Branches by device. Each group shares one flow limit.
 	ByDevice [][]netip.Prefix
 
-	// Kept are the parts of Branches that are not routed to the interface, so that the host still reaches them over its existing
-	// routes. Packets from the interface with a source in Kept are dropped.
+	// Kept are the parts of Branches that are not routed to the interface, so that the host still reaches them over its
+	// existing routes. Packets from the interface with a source in Kept are dropped.
 	Kept []netip.Prefix
 
-	// Routed are destination networks that see the devices' real addresses. Flows to them are not tracked, which also exempts
-	// them from NAT. Tracking would fail because replies may return through another gateway, and conntrack treats one-sided
-	// connections as invalid.
+	// Routed are destination networks that see the devices' real addresses. Flows to them are not tracked, which also
+	// exempts them from NAT. Tracking would fail because replies may return through another gateway, and conntrack
+	// treats one-sided connections as invalid.
 	Routed []netip.Prefix
 
-	// RoutedByOthers are the routed networks that only other gateways serve. If this host is attached to such a network, it may
-	// receive packets with device addresses from that network.
+	// RoutedByOthers are the routed networks that only other gateways serve. If this host is attached to such a
+	// network, it may receive packets with device addresses from that network.
 	RoutedByOthers []netip.Prefix
 
-	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own firewall and
-	// NAT apply as they would to a plain WireGuard server.
+	// NoNAT are sources that are never masqueraded. Unlike with Routed, their flows are tracked, so the host's own
+	// firewall and NAT apply as they would to a plain WireGuard server.
 	NoNAT []netip.Prefix
 
 	// NATAddresses replace the host's own address in the source NAT of TCP and UDP.
 	NATAddresses []NATAddress
 
-	// Shared is an address that routers lead to several gateways; zero: none. The host receives at this address and sends from it,
-	// whether or not [Dataplane.Lease] shows the address to a routing daemon.
+	// Shared is an address that routers lead to several gateways; zero: none. The host receives at this address and
+	// sends from it, whether or not [Dataplane.Lease] shows the address to a routing daemon.
 	Shared netip.Addr
 
 	// Announce says what a routing daemon sees of the pools and of Branches.
@@ -249,9 +253,12 @@ type NATAddress struct {
 // Equal reports whether both have the same prefixes in the same order.
 func (n Networks) Equal(o Networks) bool {
 	return slices.Equal(n.Branches, o.Branches) && slices.Equal(n.Kept, o.Kept) && slices.Equal(n.Routed, o.Routed) &&
-		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) && n.Shared == o.Shared && n.Announce == o.Announce &&
+		slices.Equal(n.RoutedByOthers, o.RoutedByOthers) && slices.Equal(n.NoNAT, o.NoNAT) && n.Shared == o.Shared &&
+		n.Announce == o.Announce &&
 		slices.EqualFunc(n.ByDevice, o.ByDevice, slices.Equal) && n.NameServer.Equal(o.NameServer) &&
-		slices.EqualFunc(n.NATAddresses, o.NATAddresses, func(a, b NATAddress) bool { return a.Address == b.Address && slices.Equal(a.To, b.To) })
+		slices.EqualFunc(n.NATAddresses, o.NATAddresses, func(a, b NATAddress) bool {
+			return a.Address == b.Address && slices.Equal(a.To, b.To)
+		})
 }
 
 // tunnelled returns Branches without Kept.
@@ -270,8 +277,8 @@ func ofFamily(all []netip.Prefix, is func(netip.Addr) bool) []netip.Prefix {
 // probedBranches limits how many branches per family the firewall check samples, because each one takes time.
 const probedBranches = 8
 
-// sources returns the source prefixes that the host's firewall must accept. The first result applies to tracked flows, and the
-// second to the untracked flows of routed networks.
+// sources returns the source prefixes that the host's firewall must accept. The first result applies to tracked flows,
+// and the second to the untracked flows of routed networks.
 func (c Config) sources() (tracked, untracked []netip.Prefix) {
 	tracked = slices.Clone(c.Addresses)
 	for _, is := range []func(netip.Addr) bool{netip.Addr.Is4, netip.Addr.Is6} {

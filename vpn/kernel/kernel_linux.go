@@ -41,10 +41,10 @@ type Dataplane struct {
 
 var _ tun.MultiQueue = (*Dataplane)(nil)
 
-// Open creates the interface and sets up addresses, forwarding and NAT, so that devices reach the host's networks. It first
-// cleans up after a killed gateway with the same StateDir. It needs CAP_NET_ADMIN and nftables, and works in the calling
-// thread's network namespace. It takes tens of milliseconds, or up to 30 s while another gateway in the namespace opens or
-// closes.
+// Open creates the interface and sets up addresses, forwarding and NAT, so that devices reach the host's networks. It
+// first cleans up after a killed gateway with the same StateDir. It needs CAP_NET_ADMIN and nftables, and works in the
+// calling thread's network namespace. It takes tens of milliseconds, or up to 30 s while another gateway in the
+// namespace opens or closes.
 //
 // After an error the host is unchanged. The error wraps ErrNoPermission or ErrUnsupported if that is the reason.
 func Open(c Config) (*Dataplane, error) {
@@ -64,11 +64,13 @@ func open(c Config) (*Dataplane, error) {
 		return nil, err
 	}
 	if err := connectionsTable.Check(); err != nil {
-		c.Log.Warn("open connections will not survive a restart of this gateway; the kernel may lack conntrack labels", "error", err)
+		c.Log.Warn("open connections will not survive a restart of this gateway; the kernel may lack conntrack labels",
+			"error", err)
 		c.noLabels = true
 	}
 	if err := checkRules(flowRules(Config{Name: "check"}, flowLimits{1, 1})); err != nil {
-		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit or nft_limit", "error", err)
+		c.Log.Warn("the flows of a device cannot be limited; the kernel may lack nft_connlimit or nft_limit",
+			"error", err)
 		c.noFlowLimits = true
 	}
 	device, err := tun.Create(c.Name, c.MTU, c.Log)
@@ -91,8 +93,9 @@ func open(c Config) (*Dataplane, error) {
 	return t, nil
 }
 
-// SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged prefixes
-// survive. If applying fails, the new values remain the desired state. After Close the error wraps os.ErrClosed.
+// SetPrefixes replaces Config.Addresses, Masquerade and Outside, and applies them to the host. Connections of unchanged
+// prefixes survive. If applying fails, the new values remain the desired state. After Close the error wraps
+// os.ErrClosed.
 func (t *Dataplane) SetPrefixes(addresses, masquerade []netip.Prefix, outside ...netip.Prefix) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -125,8 +128,9 @@ func (t *Dataplane) Lease(a netip.Addr, lifetime time.Duration) error {
 	return t.host.Lease(a, lifetime)
 }
 
-// Watch repairs the host setup when other programs change it, until ctx is done. It sleeps until the kernel reports a change,
-// and calls report after each check. It must run in the same network namespace as Open, and not concurrently with itself.
+// Watch repairs the host setup when other programs change it, until ctx is done. It sleeps until the kernel reports a
+// change, and calls report after each check. It must run in the same network namespace as Open, and not concurrently
+// with itself.
 func (t *Dataplane) Watch(ctx context.Context, report func(Status)) {
 	t.host.Run(ctx, func() {
 		t.updateStatus()
@@ -134,16 +138,17 @@ func (t *Dataplane) Watch(ctx context.Context, report func(Status)) {
 	})
 }
 
-// Close removes the interface and the nft table. If no other gateway in this network namespace needs the kernel settings, it
-// restores them. Read returns an error afterwards. Close may be called more than once.
+// Close removes the interface and the nft table. If no other gateway in this network namespace needs the kernel
+// settings, it restores them. Read returns an error afterwards. Close may be called more than once.
 //
-// If translated connections are open, a small nft table stays, so that they continue after the next Open. [Clean] removes it.
+// If translated connections are open, a small nft table stays, so that they continue after the next Open. [Clean]
+// removes it.
 //
-// If containers or virtual machines now depend on forwarding that a gateway enabled, forwarding stays enabled, along with the
-// rules that drop other transit traffic.
+// If containers or virtual machines now depend on forwarding that a gateway enabled, forwarding stays enabled, along
+// with the rules that drop other transit traffic.
 //
-// The interface goes down immediately. If the namespace lock is not free within 30 s, Close continues without it and returns an
-// error. Changes that it cannot undo stay recorded for the next Open to undo.
+// The interface goes down immediately. If the namespace lock is not free within 30 s, Close continues without it and
+// returns an error. Changes that it cannot undo stay recorded for the next Open to undo.
 func (t *Dataplane) Close() error {
 	if err := t.close(); err != nil {
 		return fmt.Errorf("close TUN: %w", err)
@@ -167,7 +172,8 @@ func (t *Dataplane) updateStatus() {
 	c, r := t.applied()
 	h := Status{
 		Interface: c.Name, Fault: r.Fault, BypassErr: r.Errors[host.PartPolicy], IPv6Disabled: !r.State.HasIPv6(),
-		OpenFirewall: c.OpenFirewall, describeTable: r.Table.Describe, SharedOn: holderOf(c.Networks.Shared, r.State.Network),
+		OpenFirewall: c.OpenFirewall, describeTable: r.Table.Describe,
+		SharedOn: holderOf(c.Networks.Shared, r.State.Network),
 	}
 	if h.BypassErr != nil && t.Status().BypassErr == nil {
 		c.Log.Warn("devices that send from a branch's networks may get no answer", "error", h.BypassErr)
@@ -198,10 +204,10 @@ func (t *Dataplane) updateStatus() {
 	t.status.Store(&h)
 }
 
-// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that block a pool. A chain blocks a pool if it
-// drops all of the pool's TCP connections from the named interface to the host's networks. A chain that may accept some of these
-// connections is assumed to be configured on purpose. BlockingChains reads nftables, so it sees iptables-nft but not
-// iptables-legacy. It needs CAP_NET_ADMIN.
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that block a pool. A chain blocks a
+// pool if it drops all of the pool's TCP connections from the named interface to the host's networks. A chain that may
+// accept some of these connections is assumed to be configured on purpose. BlockingChains reads nftables, so it sees
+// iptables-nft but not iptables-legacy. It needs CAP_NET_ADMIN.
 func BlockingChains(name string, pools []netip.Prefix) (chains []string, err error) {
 	n, err := host.ReadLinks()
 	if err != nil {
@@ -212,19 +218,22 @@ func BlockingChains(name string, pools []netip.Prefix) (chains []string, err err
 
 func blockingChains(n host.Network, name string, pools []netip.Prefix, routed bool) ([]string, error) {
 	tunnel, addresses := nft.Port{Name: name}, n.Global()
-	uplinks := map[bool][]nft.Port{} // the interfaces by which packets from the tunnel may leave the host; the key is true for IPv4
+	// the interfaces by which packets from the tunnel may leave the host; the key is true for IPv4
+	uplinks := map[bool][]nft.Port{}
 	for index, link := range n.Names() {
 		if link == name {
 			tunnel.Index = index
 		} else if link != "lo" && !guestBridge.MatchString(link) {
 			for _, f := range nft.Families {
 				if own := f.Select(addresses[index]); len(own) > 0 {
-					uplinks[own[0].Addr().Is4()] = append(uplinks[own[0].Addr().Is4()], nft.Port{Name: link, Index: index})
+					uplinks[own[0].Addr().Is4()] = append(uplinks[own[0].Addr().Is4()],
+						nft.Port{Name: link, Index: index})
 				}
 			}
 		}
 	}
-	return nft.BlockingChains(tunnel, pools, func(pool netip.Prefix) []nft.Port { return uplinks[pool.Addr().Is4()] }, routed)
+	return nft.BlockingChains(tunnel, pools, func(pool netip.Prefix) []nft.Port { return uplinks[pool.Addr().Is4()] },
+		routed)
 }
 
 // holderOf returns the name of an interface that has the address, or "". It ignores the interfaces of gateways.
@@ -261,15 +270,15 @@ func routes6(n host.Network) *prefixmap.Set {
 }
 
 // Refuses reports whether the host cannot forward the packet, which must be valid IPv6. The kernel does not report this
-// reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the first few
-// packets of a burst.
+// reliably. If IPv6 is disabled, it drops the packet silently. If there is no route, it sends ICMP errors for only the
+// first few packets of a burst.
 func (t *Dataplane) Refuses(packet []byte) bool {
 	dst, routed := netip.AddrFrom16([16]byte(packet[24:])), t.routes6.Load()
 	return t.status.Load().IPv6Disabled || (routed != nil && internet6.Contains(dst) && !routed.Contains(dst))
 }
 
-// Available returns the ErrNoPermission or ErrUnsupported error that Open would return, as far as it can tell without changing
-// the host.
+// Available returns the ErrNoPermission or ErrUnsupported error that Open would return, as far as it can tell without
+// changing the host.
 func Available() error {
 	if err := checkPermission(); err != nil {
 		return err
@@ -290,7 +299,8 @@ func hasNetAdmin() bool {
 func checkPermission() error {
 	f, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
 	if errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENODEV) || errors.Is(err, unix.ENXIO) {
-		return fmt.Errorf("%w: %w (kernel module tun not loaded, or device not given to this container)", ErrNoPermission, err)
+		return fmt.Errorf("%w: %w (kernel module tun not loaded, or device not given to this container)",
+			ErrNoPermission, err)
 	}
 	if err != nil {
 		return err
@@ -302,8 +312,8 @@ func checkPermission() error {
 	return nil
 }
 
-// explainPermission wraps ErrNoPermission around err if the kernel denied an operation. It leaves other permission errors, such
-// as those for the state directory, unchanged.
+// explainPermission wraps ErrNoPermission around err if the kernel denied an operation. It leaves other permission
+// errors, such as those for the state directory, unchanged.
 func explainPermission(err error) error {
 	var file *fs.PathError
 	if errors.As(err, &file) && !strings.HasPrefix(file.Path, "/dev/") && !strings.HasPrefix(file.Path, "/proc/") {

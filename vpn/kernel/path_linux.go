@@ -21,9 +21,9 @@ const (
 	maxSourceTry  = 16 // pool addresses to try when looking for a free source
 )
 
-// Paths returns paths along which the caller can send echo requests to verify that the host forwards device packets. Routed
-// networks and sources without NAT are omitted, because their replies may go to another gateway. Paths must be called in the
-// same network namespace as Open.
+// Paths returns paths along which the caller can send echo requests to verify that the host forwards device packets.
+// Routed networks and sources without NAT are omitted, because their replies may go to another gateway. Paths must be
+// called in the same network namespace as Open.
 func (t *Dataplane) Paths(q PathQuery) ([]Path, error) {
 	c, _ := t.applied()
 	n, names, err := readOthers(c.Name)
@@ -57,8 +57,8 @@ func (t *Dataplane) Paths(q PathQuery) ([]Path, error) {
 	return l.all, nil
 }
 
-// ProbeSource returns a pool address from which to probe a destination, or the zero Addr if it finds none. taken reports
-// whether a device has an address. ProbeSource must be called in the same network namespace as Open.
+// ProbeSource returns a pool address from which to probe a destination, or the zero Addr if it finds none. taken
+// reports whether a device has an address. ProbeSource must be called in the same network namespace as Open.
 func (t *Dataplane) ProbeSource(to netip.Addr, taken func(netip.Addr) bool) netip.Addr {
 	c, _ := t.applied()
 	for _, own := range c.Addresses {
@@ -79,11 +79,12 @@ type pathList struct {
 	all     []Path
 }
 
-// add appends a path to the given address and reports whether it did. It skips duplicates, and addresses for which a device's
-// packet would not leave the host through NAT.
+// add appends a path to the given address and reports whether it did. It skips duplicates, and addresses for which a
+// device's packet would not leave the host through NAT.
 func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 	c, from := l.config, l.sources[to.Is4()]
-	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) && !withinAny(to, c.Outside)
+	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) &&
+		!withinAny(to, c.Outside)
 	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel || withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT) ||
 		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
 		return false
@@ -114,7 +115,9 @@ func (l *pathList) addSubnet(s subnet, neighbours []netip.Addr) {
 		other = other.Next()
 	}
 	if from := l.sources[other.Is4()]; from.IsValid() && s.address.Contains(other) && !routeOf(other).own {
-		l.all = append(l.all, Path{Kind: ToSubnet, From: from, To: other, Interface: s.name, Subnet: s.address.Masked(), Own: s.address.Addr()})
+		l.all = append(l.all, Path{
+			Kind: ToSubnet, From: from, To: other, Interface: s.name, Subnet: s.address.Masked(), Own: s.address.Addr(),
+		})
 	}
 }
 
@@ -140,9 +143,9 @@ func hostSubnets(tunnel string) (all []subnet, err error) {
 	return all, err
 }
 
-// freeSource returns an unused address near the start of the given pool, or the zero Addr if it finds none. The result is
-// usually the network address, which is never assigned to a device. With IPv6, and with IPv4 before Linux 5.14, the kernel
-// reserves the network address for the host, so a later address is used.
+// freeSource returns an unused address near the start of the given pool, or the zero Addr if it finds none. The result
+// is usually the network address, which is never assigned to a device. With IPv6, and with IPv4 before Linux 5.14, the
+// kernel reserves the network address for the host, so a later address is used.
 func freeSource(own netip.Prefix, outside []netip.Prefix, taken func(netip.Addr) bool) netip.Addr {
 	a := own.Masked().Addr()
 	if a.Is6() {
@@ -167,8 +170,8 @@ type route struct {
 // routeOf returns the route of a packet that the host sends.
 func routeOf(to netip.Addr) route { return lookUpRoute(to, netip.Addr{}, "") }
 
-// lookUpRoute is like `ip route get TO from FROM iif IN`. The source address may be zero. The input interface is "" for a
-// locally generated packet.
+// lookUpRoute is like `ip route get TO from FROM iif IN`. The source address may be zero. The input interface is "" for
+// a locally generated packet.
 func lookUpRoute(to, from netip.Addr, in string) route {
 	found, err := netlink.RouteGetWithOptions(to.AsSlice(), &netlink.RouteGetOptions{SrcAddr: from.AsSlice(), Iif: in})
 	if err != nil || len(found) == 0 {
@@ -193,8 +196,8 @@ func (r route) String() string {
 	return "are routed to " + r.name
 }
 
-// Explain returns the reason why the host's interfaces, routes or conntrack would drop the packets of a path or their replies,
-// or "" if it finds none. It sends nothing and does not read the firewall.
+// Explain returns the reason why the host's interfaces, routes or conntrack would drop the packets of a path or their
+// replies, or "" if it finds none. It sends nothing and does not read the firewall.
 func (t *Dataplane) Explain(p Path) string {
 	tunnel := t.Status().Interface
 	in := p.Interface
@@ -243,7 +246,10 @@ func hostSections(h Status) []section {
 	}
 	return append(all,
 		section{"the gateway's nft table", h.describeTable},
-		section{"forward chains, and the gateway's rules in them", func() ([]string, error) { return nft.DescribeFirewall(h.Interface) }})
+		section{
+			"forward chains, and the gateway's rules in them",
+			func() ([]string, error) { return nft.DescribeFirewall(h.Interface) },
+		})
 }
 
 func describeRoutes() (lines []string, err error) {

@@ -29,7 +29,8 @@ func (c Config) recordPath() string {
 // hostConfig returns what belongs to the gateway on its host. c.Name is the actual name of the interface.
 func (c Config) hostConfig() host.Config {
 	return host.Config{
-		Interface: c.Name, Table: tableOf(c.Name), Shared: nft.GatewayPrefix, Record: c.recordPath(), LockWait: c.lockWait, Log: c.Log,
+		Interface: c.Name, Table: tableOf(c.Name), Shared: nft.GatewayPrefix, Record: c.recordPath(),
+		LockWait: c.lockWait, Log: c.Log,
 		Rules: slices.Concat(c.bypassRules(unix.AF_INET), c.bypassRules(unix.AF_INET6)),
 	}
 }
@@ -55,7 +56,8 @@ func (c Config) plan(s host.State) host.Plan {
 		Optional:    []host.Part{host.PartPolicy, host.PartFirewall}, // few devices need the bypass, and Status reports the firewall
 		Lasting:     c.lasting(s, links),
 	}
-	// The bypass copies the host's routes to the branches. If a route replaces the pool's route, the kernel reports only the new route.
+	// The bypass copies the host's routes to the branches. If a route replaces the pool's route, the kernel reports
+	// only the new route.
 	p.Watched = slices.Concat(c.Networks.Branches, c.Masquerade, c.Addresses)
 	for _, source := range c.Masquerade {
 		p.Translated = append(p.Translated, subtract(source.Masked(), c.Outside)...)
@@ -65,7 +67,9 @@ func (c Config) plan(s host.State) host.Plan {
 	p.Table = newTable(c.Name, c.rules(s.ChangesFor(p), links, flowLimitsFor(conntrackSize)))
 	for dst, source := range c.routes() {
 		// The host's own route wins over a branch, and does not fail the whole setup.
-		p.Routes = append(p.Routes, host.Route{Route: prefixRoute(dst, source, s.Index), Yields: withinAny(dst.Addr(), c.Networks.Branches)})
+		p.Routes = append(p.Routes, host.Route{
+			Route: prefixRoute(dst, source, s.Index), Yields: withinAny(dst.Addr(), c.Networks.Branches),
+		})
 	}
 	c.planAnnouncement(&p, s)
 	c.planBypass(&p, s)
@@ -81,15 +85,17 @@ func (c Config) rules(changes []host.Change, links hostLinks, limits flowLimits)
 	if !c.noLabels {
 		l = replyRules()
 	}
-	l = slices.Concat(l, transitRules(c.Forwarding, changes, links), guestRules(links), otherExitRules(c.Networks, links), tunnelRules(c))
+	l = slices.Concat(l, transitRules(c.Forwarding, changes, links), guestRules(links),
+		otherExitRules(c.Networks, links), tunnelRules(c))
 	if !c.noFlowLimits {
 		l = append(l, flowRules(c, limits)...)
 	}
 	return l
 }
 
-// sysctls enables forwarding for the host, and for the interface, which has its own IPv4 setting. Forwarding that the host itself
-// had enabled at Open is never undone, even if it is off right now: a firewall script may have disabled it only briefly.
+// sysctls enables forwarding for the host, and for the interface, which has its own IPv4 setting. Forwarding that the
+// host itself had enabled at Open is never undone, even if it is off right now: a firewall script may have disabled it
+// only briefly.
 func (c Config) sysctls(s host.State) (values map[string]string, unrecorded []string) {
 	own := host.LinkKey("ipv4", c.Name, "forwarding")
 	values = map[string]string{}
@@ -102,8 +108,9 @@ func (c Config) sysctls(s host.State) (values map[string]string, unrecorded []st
 	return values, append([]string{own}, s.Forwarded...)
 }
 
-// lasting returns what stays when the gateway stops: the NAT of open connections, and forwarding that guest bridges now depend on.
-// Such bridges would otherwise stay cut off: their manager, such as Docker, found forwarding enabled and would not enable it again.
+// lasting returns what stays when the gateway stops: the NAT of open connections, and forwarding that guest bridges now
+// depend on. Such bridges would otherwise stay cut off: their manager, such as Docker, found forwarding enabled and
+// would not enable it again.
 func (c Config) lasting(s host.State, links hostLinks) host.Lasting {
 	l := host.Lasting{Table: connectionsTable, While: conntrack.Table{}.HasTranslated}
 	for _, g := range links.guests {
@@ -113,8 +120,8 @@ func (c Config) lasting(s host.State, links hostLinks) host.Lasting {
 	return l
 }
 
-// routes returns the destinations that are routed to the interface. Each maps to the source address that the gateway uses for
-// that destination, or to the zero Addr if there is no such address.
+// routes returns the destinations that are routed to the interface. Each maps to the source address that the gateway
+// uses for that destination, or to the zero Addr if there is no such address.
 func (c Config) routes() map[netip.Prefix]netip.Addr {
 	all := map[netip.Prefix]netip.Addr{}
 	for _, p := range slices.Concat(c.Networks.tunnelled(), c.Masquerade) {
@@ -137,14 +144,15 @@ func (c Config) routes() map[netip.Prefix]netip.Addr {
 	return all
 }
 
-// metric6 is the metric of IPv6 routes to the interface. It is below those of FRR (20) and BIRD (32), which may have learned the same
-// prefix from another gateway. IPv4 routes have the metric 0.
+// metric6 is the metric of IPv6 routes to the interface. It is below those of FRR (20) and BIRD (32), which may have
+// learned the same prefix from another gateway. IPv4 routes have the metric 0.
 const metric6 = 16
 
 // prefixRoute imitates the kernel's own route for the prefix of an address.
 func prefixRoute(dst netip.Prefix, source netip.Addr, link int) netlink.Route {
 	r := netlink.Route{
-		Dst: netipx.PrefixIPNet(dst), Table: unix.RT_TABLE_MAIN, Type: unix.RTN_UNICAST, LinkIndex: link, Protocol: unix.RTPROT_KERNEL,
+		Dst: netipx.PrefixIPNet(dst), Table: unix.RT_TABLE_MAIN, Type: unix.RTN_UNICAST, LinkIndex: link,
+		Protocol: unix.RTPROT_KERNEL,
 	}
 	if dst.Addr().Is4() {
 		r.Scope, r.Src = netlink.SCOPE_LINK, source.AsSlice()
@@ -157,8 +165,8 @@ func prefixRoute(dst netip.Prefix, source netip.Addr, link int) netlink.Route {
 // announcedMetric keeps the routes of planAnnouncement apart from the routes that carry the traffic.
 const announcedMetric = 4096
 
-// planAnnouncement adds what Networks.Shared and Networks.Announce ask for. Routing daemons ignore the plan's other routes, whose
-// protocol is "kernel".
+// planAnnouncement adds what Networks.Shared and Networks.Announce ask for. Routing daemons ignore the plan's other
+// routes, whose protocol is "kernel".
 func (c Config) planAnnouncement(p *host.Plan, s host.State) {
 	if c.Networks.Announce != AnnounceNever {
 		// FRR derives a route from an address's prefix, and would prefer that route to the announced one.
@@ -183,17 +191,19 @@ func (c Config) planAnnouncement(p *host.Plan, s host.State) {
 	}
 }
 
-// A branch's router may send from an address inside the branch's networks, which are routed into the tunnel. The bypass keeps
-// the gateway's WireGuard datagrams to such an address out of the tunnel. It consists of policy rules for the WireGuard port and
-// a separate routing table. That table routes each branch as the main table would without the tunnel.
+// A branch's router may send from an address inside the branch's networks, which are routed into the tunnel. The bypass
+// keeps the gateway's WireGuard datagrams to such an address out of the tunnel. It consists of policy rules for the
+// WireGuard port and a separate routing table. That table routes each branch as the main table would without the
+// tunnel.
 //
 //	32764: from all oif gatemesh0 ipproto udp sport 51820 lookup main
 //	32765: from all iif lo ipproto udp sport 51820 lookup 1735248492
 //
-// The first rule serves a device behind a branch. Its datagrams arrive through the tunnel interface, and replies are bound to
-// that interface. The second rule selects the bypass table. It matches on the port rather than on a firewall mark, so that it
-// also applies when the reverse path filter checks datagrams from outside. Linux passes ports to that filter only if some rule
-// without "iif lo" matches on ports, and the first rule is such a rule (see docs/design/decisions.md).
+// The first rule serves a device behind a branch. Its datagrams arrive through the tunnel interface, and replies are
+// bound to that interface. The second rule selects the bypass table. It matches on the port rather than on a firewall
+// mark, so that it also applies when the reverse path filter checks datagrams from outside. Linux passes ports to that
+// filter only if some rule without "iif lo" matches on ports, and the first rule is such a rule (see
+// docs/design/decisions.md).
 //
 // A host without branches gets no rule, because any custom policy rule slows down all route lookups.
 const (
@@ -213,8 +223,9 @@ func (c Config) planBypass(p *host.Plan, s host.State) {
 		return
 	}
 	if len(nft.IPv4.Select(branches)) > 0 {
-		// A strict filter would drop datagrams for the WireGuard port that arrive through a branch's tunnel: it would look up their
-		// source in the bypass table, and so expect them on another interface. The engine already checks source addresses.
+		// A strict filter would drop datagrams for the WireGuard port that arrive through a branch's tunnel: it would
+		// look up their source in the bypass table, and so expect them on another interface. The engine already checks
+		// source addresses.
 		p.Rules, p.LoosePathFilter = c.bypassRules(unix.AF_INET), true
 	}
 	if len(nft.IPv6.Select(branches)) > 0 {
@@ -237,8 +248,8 @@ func (c Config) bypassRules(family int) []host.PolicyRule {
 	}
 }
 
-// bypassRoutes returns, by destination, the routes that the main table would use for the branches if there were no tunnel. A
-// branch is omitted if the host has no route to it except through the tunnel.
+// bypassRoutes returns, by destination, the routes that the main table would use for the branches if there were no
+// tunnel. A branch is omitted if the host has no route to it except through the tunnel.
 func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) map[netip.Prefix]netlink.Route {
 	main := new(prefixmap.Map[*netlink.Route])
 	for i, r := range routes {
@@ -270,13 +281,15 @@ func bypassRoutes(routes []netlink.Route, tunnel int, branches []netip.Prefix) m
 // copyRoute returns a route to dst with the next hops of r, without the kernel's state flags.
 func copyRoute(dst netip.Prefix, r *netlink.Route) netlink.Route {
 	c := netlink.Route{
-		Dst: netipx.PrefixIPNet(dst), Type: unix.RTN_UNICAST, Priority: bypassMetric, Protocol: unix.RTPROT_STATIC, Scope: r.Scope, Src: r.Src, MTU: r.MTU,
+		Dst: netipx.PrefixIPNet(dst), Type: unix.RTN_UNICAST, Priority: bypassMetric, Protocol: unix.RTPROT_STATIC,
+		Scope: r.Scope, Src: r.Src, MTU: r.MTU,
 		LinkIndex: r.LinkIndex, Gw: r.Gw, Via: r.Via, Flags: r.Flags & unix.RTNH_F_ONLINK,
 	}
 	for _, hop := range r.MultiPath {
 		if hop.Flags&unix.RTNH_F_DEAD == 0 {
 			c.MultiPath = append(c.MultiPath, &netlink.NexthopInfo{
-				LinkIndex: hop.LinkIndex, Hops: hop.Hops, Gw: hop.Gw, Via: hop.Via, Flags: hop.Flags & unix.RTNH_F_ONLINK,
+				LinkIndex: hop.LinkIndex, Hops: hop.Hops, Gw: hop.Gw, Via: hop.Via,
+				Flags: hop.Flags & unix.RTNH_F_ONLINK,
 			})
 		}
 	}

@@ -62,7 +62,8 @@ var chains = []nftables.Chain{
 	forwardChain,
 	nft.BaseChain("output", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle),
 	// The first NAT rule that matches decides. A NAT address must come before a router's own masquerade rule.
-	nft.BaseChain("nat_address", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, new(*nftables.ChainPriorityNATSource-1)),
+	nft.BaseChain("nat_address", nftables.ChainTypeNAT, nftables.ChainHookPostrouting,
+		new(*nftables.ChainPriorityNATSource-1)),
 	postroutingChain,
 	replyChain,
 	{Name: "admit"},   // first packets of flows from the tunnel
@@ -73,9 +74,12 @@ var chains = []nftables.Chain{
 
 // The chains that the table of open connections has too.
 var (
-	forwardChain     = nft.BaseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, nftables.ChainPriorityMangle)
-	postroutingChain = nft.BaseChain("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
-	replyChain       = nftables.Chain{Name: "translated"} // packets of translated flows that neither come from a tunnel nor go into one
+	forwardChain = nft.BaseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward,
+		nftables.ChainPriorityMangle)
+	postroutingChain = nft.BaseChain("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting,
+		nftables.ChainPriorityNATSource)
+	// packets of translated flows that neither come from a tunnel nor go into one
+	replyChain = nftables.Chain{Name: "translated"}
 )
 
 // tunnelRules returns the rules for the packets and addresses of devices.
@@ -84,16 +88,18 @@ func tunnelRules(c Config) (l nft.Rules) {
 		// "rt mtu" is the smaller route MTU of the two directions, minus the headers. The kernel never raises an MSS.
 		l.Add("forward", "clamp MSS", direction.Match(nft.Is, c.Name), nft.TCPSyn, nft.ClampToRoute)
 	}
-	// Drop IPv6 packets into the tunnel that an unprivileged local program sends from a foreign address. With IP_FREEBIND, such a
-	// program can use any IPv6 source address, including an address in a routed network.
-	l.Add("output", "forged by a local user", nft.IPv6.Any(), nft.OutLink.Match(nft.Is, c.Name), nft.NotOfRoot, nft.Source.Local(nft.IsNot), nft.Counter, nft.Drop)
+	// Drop IPv6 packets into the tunnel that an unprivileged local program sends from a foreign address. With
+	// IP_FREEBIND, such a program can use any IPv6 source address, including an address in a routed network.
+	l.Add("output", "forged by a local user", nft.IPv6.Any(), nft.OutLink.Match(nft.Is, c.Name), nft.NotOfRoot,
+		nft.Source.Local(nft.IsNot), nft.Counter, nft.Drop)
 	for _, f := range nft.Families {
 		l = slices.Concat(l, nameServerRules(c, f), addressRules(c, f), natRules(c, f), natAddressRules(c, f))
 	}
 	return l
 }
 
-// addressRules returns anti-spoofing rules for both sides of the interface, and rules that exempt routed networks from connection tracking.
+// addressRules returns anti-spoofing rules for both sides of the interface, and rules that exempt routed networks from
+// connection tracking.
 func addressRules(c Config, f nft.Family) (l nft.Rules) {
 	routed := c.Networks.Routed
 	fromTunnel, notFromTunnel, notFromHost := nft.InLink.Match(nft.Is, c.Name), nft.InLink.Match(nft.IsNot, c.Name), nft.InLink.Match(nft.IsNot, "lo")
@@ -102,22 +108,27 @@ func addressRules(c Config, f nft.Family) (l nft.Rules) {
 	for _, p := range c.Addresses {
 		own = append(own, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
 	}
-	l.Add("prerouting", "sources of the host", fromTunnel, f.In(nft.Source, slices.Concat(c.Networks.Kept, c.Outside)), nft.Drop)
-	l.Add("prerouting", "to routed networks", fromTunnel, f.In(nft.Destination, routed), nft.Destination.Local(nft.IsNot), nft.Notrack)
+	l.Add("prerouting", "sources of the host",
+		fromTunnel, f.In(nft.Source, slices.Concat(c.Networks.Kept, c.Outside)), nft.Drop)
+	l.Add("prerouting", "to routed networks", fromTunnel, f.In(nft.Destination, routed),
+		nft.Destination.Local(nft.IsNot), nft.Notrack)
 	l.Add("prerouting", "from routed networks", f.In(nft.Source, routed), nft.Destination.RoutedTo(c.Name), nft.Notrack)
 	l.Add("prerouting", "own address as source", f.In(nft.Source, own), notFromTunnel, notFromHost, nft.Drop)
-	l.Add("prerouting", "own address from outside", f.In(nft.Destination, own), notFromTunnel, notFromHost, f.NotIn(nft.Source, routed), nft.Jump("inner"))
-	// Treat a packet from outside as spoofed if the host routes its source into the tunnel. A route lookup has two advantages over
-	// matching the prefixes alone. An address within the prefixes still passes if the host routes it elsewhere, and the rule stops
-	// matching once the interface is deleted.
-	l.Add("prerouting", "device as source", inner, notFromTunnel, notFromHost, nft.Source.RoutedTo(c.Name), nft.Jump("spoofed"))
+	l.Add("prerouting", "own address from outside",
+		f.In(nft.Destination, own), notFromTunnel, notFromHost, f.NotIn(nft.Source, routed), nft.Jump("inner"))
+	// Treat a packet from outside as spoofed if the host routes its source into the tunnel. A route lookup has two
+	// advantages over matching the prefixes alone. An address within the prefixes still passes if the host routes it
+	// elsewhere, and the rule stops matching once the interface is deleted.
+	l.Add("prerouting", "device as source", inner, notFromTunnel, notFromHost, nft.Source.RoutedTo(c.Name),
+		nft.Jump("spoofed"))
 
-	// Let ICMP errors for the host pass, because path MTU discovery needs them. They can look spoofed: a provider's routers may have
-	// addresses in 100.64.0.0/10, like devices.
+	// Let ICMP errors for the host pass, because path MTU discovery needs them. They can look spoofed: a provider's
+	// routers may have addresses in 100.64.0.0/10, like devices.
 	l.Add("spoofed", "errors of routers", f.ICMPErrors, nft.Destination.Local(nft.Is), nft.Return)
-	// Accept WireGuard datagrams from branch routers. WireGuard authenticates them, and the bypass rules keep the replies out of
-	// the tunnel.
-	l.Add("spoofed", "routers of branches", f.In(nft.Source, c.Networks.tunnelled()), nft.UDPTo(c.Port), nft.Destination.Local(nft.Is), nft.Return)
+	// Accept WireGuard datagrams from branch routers. WireGuard authenticates them, and the bypass rules keep the
+	// replies out of the tunnel.
+	l.Add("spoofed", "routers of branches",
+		f.In(nft.Source, c.Networks.tunnelled()), nft.UDPTo(c.Port), nft.Destination.Local(nft.Is), nft.Return)
 	l.Add("spoofed", "forged", f.Any(), nft.Counter, nft.Drop)
 	l.Add("inner", "not for neighbours", f.Any(), nft.Counter, nft.Drop)
 	return l
@@ -141,9 +152,10 @@ func nameServerRules(c Config, f nft.Family) (l nft.Rules) {
 	return l
 }
 
-// otherExitRules returns the rules that accept device packets which another exit has sent into a routed network. These packets
-// arrive from outside the tunnel with a device's source address, so they look spoofed. The rules apply on interfaces that have
-// an address in such a network, to both local and forwarded packets. They must precede the rules from tunnelRules.
+// otherExitRules returns the rules that accept device packets which another exit has sent into a routed network. These
+// packets arrive from outside the tunnel with a device's source address, so they look spoofed. The rules apply on
+// interfaces that have an address in such a network, to both local and forwarded packets. They must precede the rules
+// from tunnelRules.
 func otherExitRules(n Networks, h hostLinks) (l nft.Rules) {
 	routed := slices.Concat(n.Routed, n.RoutedByOthers)
 	var names []string
@@ -159,8 +171,8 @@ func otherExitRules(n Networks, h hostLinks) (l nft.Rules) {
 	return l
 }
 
-// natRules returns the source NAT rules for devices. It also returns a rule that drops packets that belong to no tracked flow,
-// because NAT would not translate them.
+// natRules returns the source NAT rules for devices. It also returns a rule that drops packets that belong to no
+// tracked flow, because NAT would not translate them.
 func natRules(c Config, f nft.Family) (l nft.Rules) {
 	var translated []netip.Prefix
 	for _, p := range slices.Concat(c.Masquerade, c.Networks.tunnelled()) {
@@ -171,9 +183,11 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 	// A FIN of an unknown flow comes from a device that has migrated to this gateway. Without a reset, the device would
 	// retransmit the FIN for minutes.
 	l.Add("forward", "FIN of an unknown flow", fromTunnel, leaving, nft.CtInvalid, sources, nft.TCPFin, nft.RejectAsTCP)
-	l.Add("forward", "no NAT possible", fromTunnel, leaving, nft.CtNoFlow, sources, f.NotIn(nft.Destination, c.Networks.Routed), nft.Drop)
-	// Only flows from the tunnel get the label. The table of a killed gateway also translates the flows of another tunnel with the
-	// same pool, and replyRules must not drop their replies. Before Linux 5.5, postrouting cannot match the input interface.
+	l.Add("forward", "no NAT possible", fromTunnel, leaving, nft.CtNoFlow, sources,
+		f.NotIn(nft.Destination, c.Networks.Routed), nft.Drop)
+	// Only flows from the tunnel get the label. The table of a killed gateway also translates the flows of another
+	// tunnel with the same pool, and replyRules must not drop their replies. Before Linux 5.5, postrouting cannot match
+	// the input interface.
 	if !c.noLabels {
 		l.Add("forward", "label", fromTunnel, nft.CtUnconfirmed, leaving, sources, nft.SetLabel(conntrack.Translated))
 	}
@@ -188,7 +202,8 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 		reserved, ordinary := f.SNAT(n.Address, conntrack.ReservedPorts), f.SNAT(n.Address, conntrack.OrdinaryPorts)
 		translate("nat_address", "reserved port", to, nft.TCPSource.In(low), reserved)
 		// Below 512 are the fixed ports of NTP and NetBIOS, which many devices use at once. No server checks them.
-		translate("nat_address", "reserved port", to, nft.UDPSource.In(conntrack.PortRange{First: 512, Last: low.Last}), reserved)
+		translate("nat_address", "reserved port", to, nft.UDPSource.In(conntrack.PortRange{First: 512, Last: low.Last}),
+			reserved)
 		translate("nat_address", "NAT address", to, nft.IsTCP, ordinary)
 		translate("nat_address", "NAT address", to, nft.IsUDP, ordinary)
 	}
@@ -196,8 +211,8 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 	return l
 }
 
-// natAddressRules drop the packets for a NAT address whose mapping has not been copied here yet. The host would answer such a
-// segment with a reset, and such a datagram would take the port away from its flow.
+// natAddressRules drop the packets for a NAT address whose mapping has not been copied here yet. The host would answer
+// such a segment with a reset, and such a datagram would take the port away from its flow.
 //
 // Datagrams for reserved ports pass, because they cannot be told from the first datagram for a service of the host.
 func natAddressRules(c Config, f nft.Family) (l nft.Rules) {
@@ -226,16 +241,16 @@ const (
 // flowLimits holds the maximum number of tracked flows per address, and per branch and address family.
 type flowLimits struct{ address, branch int }
 
-// flowLimitsFor returns the limits for a conntrack table of the given size. A device gets at most half of the table, counting
-// both address families. A size of 0 is unknown.
+// flowLimitsFor returns the limits for a conntrack table of the given size. A device gets at most half of the table,
+// counting both address families. A size of 0 is unknown.
 func flowLimitsFor(size int) flowLimits {
 	size = cmp.Or(size, math.MaxInt)
 	return flowLimits{min(maxKernelFlows, size/4), min(maxBranchFlows, size/4)}
 }
 
-// DroppedFlows returns the number of packets from the named interface that were dropped because they would have opened a flow
-// beyond the flow limits. The count restarts whenever the interface's nft table is written. DroppedFlows returns 0 if the table
-// cannot be read.
+// DroppedFlows returns the number of packets from the named interface that were dropped because they would have opened
+// a flow beyond the flow limits. The count restarts whenever the interface's nft table is written. DroppedFlows returns
+// 0 if the table cannot be read.
 func DroppedFlows(name string) (packets uint64) { return nft.Counted(tableOf(name), "admit") }
 
 // flowSet returns the set in which the kernel counts the flows of each address.
@@ -250,25 +265,29 @@ func rateSet(f nft.Family) nft.Set {
 	return s
 }
 
-// tooFast matches new flows above a rate of limit/4 per second, with a burst of limit flows. The rate is limited because "ct
-// count" walks the list of a source's flows for each new flow. A source at its flow limit could otherwise delay the packets of
-// all devices.
+// tooFast matches new flows above a rate of limit/4 per second, with a burst of limit flows. The rate is limited
+// because "ct count" walks the list of a source's flows for each new flow. A source at its flow limit could otherwise
+// delay the packets of all devices.
 func tooFast(limit int) nft.Term {
 	return nft.FasterThan(max(min(limit, maxKernelFlows)/4, 1), limit)
 }
 
-// flowRules returns the rules that enforce the flow limits by dropping the first packet of each excess flow from the tunnel. The
-// rules recognize a first packet by its unconfirmed conntrack entry. They do not use "ct state new", which would also match later
-// packets of an admitted flow until that flow receives a reply.
+// flowRules returns the rules that enforce the flow limits by dropping the first packet of each excess flow from the
+// tunnel. The rules recognize a first packet by its unconfirmed conntrack entry. They do not use "ct state new", which
+// would also match later packets of an admitted flow until that flow receives a reply.
 func flowRules(c Config, limits flowLimits) (l nft.Rules) {
 	l.Add("flows", "first packets", nft.InLink.Match(nft.Is, c.Name), nft.CtUnconfirmed, nft.Jump("admit"))
 	for _, f := range nft.Families {
 		for _, networks := range c.Networks.ByDevice {
-			l.Add("admit", "rate of a branch", f.In(nft.Source, networks), tooFast(limits.branch), nft.Counter, nft.Drop)
-			l.Add("admit", "limit of a branch", f.In(nft.Source, networks), nft.FlowsOver(limits.branch), nft.Counter, nft.Drop)
+			l.Add("admit", "rate of a branch", f.In(nft.Source, networks), tooFast(limits.branch), nft.Counter,
+				nft.Drop)
+			l.Add("admit", "limit of a branch", f.In(nft.Source, networks), nft.FlowsOver(limits.branch), nft.Counter,
+				nft.Drop)
 		}
-		// Keep branches out of the per-address set: a branch could fill it, and then no other address could start a flow.
-		l.Add("admit", "within the limit of a branch", f.In(nft.Source, slices.Concat(c.Networks.ByDevice...)), nft.Accept)
+		// Keep branches out of the per-address set: a branch could fill it, and then no other address could start a
+		// flow.
+		l.Add("admit", "within the limit of a branch",
+			f.In(nft.Source, slices.Concat(c.Networks.ByDevice...)), nft.Accept)
 		l.Add("admit", "rate of an address", f.PerSource(rateSet(f), tooFast(limits.address)), nft.Counter, nft.Drop)
 		l.Add("admit", "within the limit", f.PerSource(flowSet(f), nft.FlowsUpTo(limits.address)), nft.Accept)
 	}

@@ -19,8 +19,8 @@ import (
 	"gatemesh/vpn/stacklink"
 )
 
-// A stream needs a buffer of its rate times its round trip time, but thousands of such buffers do not fit into memory. So each
-// direction of a connection has a small base size, and borrows the rest from a pool as it copies data.
+// A stream needs a buffer of its rate times its round trip time, but thousands of such buffers do not fit into memory.
+// So each direction of a connection has a small base size, and borrows the rest from a pool as it copies data.
 const (
 	bufferUnit  = 32 << 10  // bytes that are borrowed at a time
 	maxPool     = 128 << 20 // bytes
@@ -43,8 +43,9 @@ type bufferSizes struct {
 }
 
 var (
-	sendSizes    = bufferSizes{base: 8 << 10, initial: 72 << 10, most: maxSendBuffer}
-	receiveSizes = bufferSizes{base: 16 << 10, initial: 144 << 10, most: 8 << 20} // the stack offers half of it as the window
+	sendSizes = bufferSizes{base: 8 << 10, initial: 72 << 10, most: maxSendBuffer}
+	// the stack offers half of it as the window
+	receiveSizes = bufferSizes{base: 16 << 10, initial: 144 << 10, most: 8 << 20}
 )
 
 // bufferPool bounds the total size of the stack's TCP buffers, and shares it among devices.
@@ -72,8 +73,8 @@ func (p *bufferPool) open(device netip.Addr, sizes bufferSizes, queue tcpQueue) 
 	return b
 }
 
-// reclaim shrinks each buffer to what its traffic since the previous call justifies. It does nothing if that call was less than
-// reclaimInterval ago.
+// reclaim shrinks each buffer to what its traffic since the previous call justifies. It does nothing if that call was
+// less than reclaimInterval ago.
 func (p *bufferPool) reclaim(now time.Time) {
 	var buffers []*tcpBuffer
 	p.mu.Lock()
@@ -97,7 +98,8 @@ type tcpQueue interface {
 	resize(size int) bool
 	// useful returns the size in bytes above which the connection would not be faster at present.
 	useful() int
-	// resizeHost sets the size of the kernel's buffer for the same direction, which turns off the kernel's automatic tuning.
+	// resizeHost sets the size of the kernel's buffer for the same direction, which turns off the kernel's automatic
+	// tuning.
 	resizeHost(size int)
 }
 
@@ -131,8 +133,8 @@ func (b *tcpBuffer) copySize(units int) int {
 
 // beginCopy grows or shrinks the queue before data is copied, and returns how many bytes to copy at most.
 //
-// A buffer grows only while it holds less than the room that its device has left, and shrinks if it holds more than twice as much.
-// Busy connections thus converge to similar sizes, and leave room for a new connection.
+// A buffer grows only while it holds less than the room that its device has left, and shrinks if it holds more than
+// twice as much. Busy connections thus converge to similar sizes, and leave room for a new connection.
 func (b *tcpBuffer) beginCopy() int {
 	b.mu.Lock()
 	held, room := len(b.units), b.pool.units.room(b.device)
@@ -211,7 +213,8 @@ type sendQueue struct {
 // resize keeps the new size even if the content exceeds it, so that the queue drains.
 func (q *sendQueue) resize(size int) bool {
 	options := q.endpoint.SocketOptions()
-	for again := true; again; again = options.GetSendBufferSize() != int64(size) { // a concurrent ACK may restore the old size
+	// a concurrent ACK may restore the old size
+	for again := true; again; again = options.GetSendBufferSize() != int64(size) {
 		options.SetSendBufferSize(int64(size), true)
 	}
 	// After CloseWrite, an endpoint counts as writable whatever it holds.
@@ -232,7 +235,8 @@ func (q *sendQueue) resizeHost(size int) {
 	}
 }
 
-// finAcknowledged reports whether an endpoint has nothing more to send, because its FIN was acknowledged or it has failed.
+// finAcknowledged reports whether an endpoint has nothing more to send, because its FIN was acknowledged or it has
+// failed.
 func finAcknowledged(e tcpip.Endpoint) bool {
 	switch tcp.EndpointState(e.State()) {
 	case tcp.StateFinWait2, tcp.StateTimeWait, tcp.StateClose, tcp.StateError:
@@ -248,16 +252,16 @@ type receiveQueue struct {
 	used     *atomicbitops.Int64 // the bytes that the endpoint holds, including segments that are out of order
 }
 
-// newReceiveQueue reads a private field, because the stack has no option that counts the segments that are out of order.
-// If an update of gVisor changes the name or the type of the field, every test with a TCP connection panics.
+// newReceiveQueue reads a private field, because the stack has no option that counts the segments that are out of
+// order. If an update of gVisor changes the name or the type of the field, every test with a TCP connection panics.
 func newReceiveQueue(e tcpip.Endpoint, host net.Conn) *receiveQueue {
 	field := reflect.ValueOf(e).Elem().FieldByName("rcvMemUsed")
 	used := reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Interface()
 	return &receiveQueue{endpoint: e, host: host, used: used.(*atomicbitops.Int64)}
 }
 
-// resize keeps the old size if the content nearly fills the new size. The stack would otherwise drop the retransmission that the
-// segments out of order are waiting for, and the connection would hang.
+// resize keeps the old size if the content nearly fills the new size. The stack would otherwise drop the retransmission
+// that the segments out of order are waiting for, and the connection would hang.
 func (q *receiveQueue) resize(size int) bool {
 	options := q.endpoint.SocketOptions()
 	old := options.GetReceiveBufferSize()

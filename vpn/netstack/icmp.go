@@ -21,7 +21,9 @@ type icmpError struct {
 }
 
 func hostUnreachable(from netip.Addr) icmpError {
-	return icmpError{from: from, kind: packet.ByFamily[uint8](from, 3, 1), code: packet.ByFamily[uint8](from, 1, packet.NoRoute6)}
+	return icmpError{
+		from: from, kind: packet.ByFamily[uint8](from, 3, 1), code: packet.ByFamily[uint8](from, 1, packet.NoRoute6),
+	}
 }
 
 func portUnreachable(from netip.Addr) icmpError {
@@ -35,14 +37,16 @@ func timeExceeded(from netip.Addr) icmpError {
 // message builds the ICMP error message for a packet from src to dst, reconstructing the quoted IP header.
 func (p icmpError) message(src, dst netip.Addr, protocol uint8, about []byte) []byte {
 	ip := packet.ByFamily(src, packet.IPv4Header, packet.IPv6Header)
-	quoted := about[:min(len(about), packet.ByFamily(src, packet.MaxErrorSize4, packet.MaxErrorSize6)-2*ip-packet.ICMPHeader)]
+	quoted := about[:min(len(about),
+		packet.ByFamily(src, packet.MaxErrorSize4, packet.MaxErrorSize6)-2*ip-packet.ICMPHeader)]
 	b := append(make([]byte, packet.ICMPHeader+ip, packet.ICMPHeader+ip+len(quoted)), quoted...)
 	b[0], b[1] = p.kind, p.code
 	be.PutUint32(b[4:], p.mtu)
 	if src.Is4() {
 		h := header.IPv4(b[packet.ICMPHeader:])
 		h.Encode(&header.IPv4Fields{
-			TotalLength: uint16(ip + len(about)), TTL: 1, Protocol: protocol, SrcAddr: toStack(src), DstAddr: toStack(dst),
+			TotalLength: uint16(ip + len(about)), TTL: 1, Protocol: protocol, SrcAddr: toStack(src),
+			DstAddr: toStack(dst),
 		})
 		h.SetChecksum(^h.CalculateChecksum())
 	} else {

@@ -36,14 +36,14 @@ var (
 	errNoRoute = errors.New("no route")
 )
 
-// socket is a host socket for UDP or ICMP echo. For UDP, data is the payload. For echo, data is the whole ICMP message and peers
-// have port 0.
+// socket is a host socket for UDP or ICMP echo. For UDP, data is the payload. For echo, data is the whole ICMP message
+// and peers have port 0.
 type socket interface {
-	// send sends data without blocking. It may modify data but does not retain it. If send returns errNoRoute, the caller should
-	// send the device an ICMP error.
+	// send sends data without blocking. It may modify data but does not retain it. If send returns errNoRoute, the
+	// caller should send the device an ICMP error.
 	send(data []byte, to netip.AddrPort, ttl uint8) error
-	// receive calls deliver for each message until the socket is closed or fails. deliver may modify the data but must not
-	// retain it.
+	// receive calls deliver for each message until the socket is closed or fails. deliver may modify the data but must
+	// not retain it.
 	receive(deliver func(inboundMessage))
 	// close closes the socket. It may be called more than once, and may be called from the deliver callback.
 	close()
@@ -56,16 +56,17 @@ type inboundMessage struct {
 	icmpError icmpError
 }
 
-// translator is a NAT for the UDP datagrams or echo requests of devices, like Linux's masquerade. Each device port maps to one
-// host socket, and only peers that the device has sent to may reply. In RFC 4787 terms, this is endpoint-independent mapping
-// with address and port-dependent filtering, so STUN and hole punching work. Unlike Linux, translator does not preserve the
-// source port, because devices could then occupy the ports of the host's services.
+// translator is a NAT for the UDP datagrams or echo requests of devices, like Linux's masquerade. Each device port maps
+// to one host socket, and only peers that the device has sent to may reply. In RFC 4787 terms, this is
+// endpoint-independent mapping with address and port-dependent filtering, so STUN and hole punching work. Unlike Linux,
+// translator does not preserve the source port, because devices could then occupy the ports of the host's services.
 type translator struct {
 	echo           bool
 	open           func(first netip.AddrPort) (socket, error)
 	toDevice       toDeviceFunc
 	sockets, flows *Quota
-	sent           func(device, peer netip.AddrPort, s socket) // is called after a packet was sent, once in reportInterval for each flow; may be nil
+	// is called after a packet was sent, once in reportInterval for each flow; may be nil
+	sent func(device, peer netip.AddrPort, s socket)
 
 	wg       sync.WaitGroup // one goroutine for each mapping
 	mu       sync.Mutex     // guards the fields below, and the flows of mappings
@@ -76,8 +77,12 @@ type translator struct {
 // toDeviceFunc sends an IP payload to a device. It does not block or retain message.
 type toDeviceFunc func(src, dst netip.Addr, protocol uint8, message []byte)
 
-func newTranslator(open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *Quota) *translator {
-	return &translator{open: open, toDevice: toDevice, sockets: sockets, flows: flows, mappings: map[netip.AddrPort]*mapping{}}
+func newTranslator(
+	open func(netip.AddrPort) (socket, error), toDevice toDeviceFunc, sockets, flows *Quota,
+) *translator {
+	return &translator{
+		open: open, toDevice: toDevice, sockets: sockets, flows: flows, mappings: map[netip.AddrPort]*mapping{},
+	}
 }
 
 // mapping is a NAT mapping: the host socket for one device port or echo identifier.
@@ -109,8 +114,8 @@ func (f *natFlow) expired(peer netip.AddrPort, now time.Time) bool {
 	return now.Sub(f.last) >= idle
 }
 
-// forward sends a device's data to a peer. It may modify data but does not retain it. It returns errQuota, errNoRoute or a
-// socket error.
+// forward sends a device's data to a peer. It may modify data but does not retain it. It returns errQuota, errNoRoute
+// or a socket error.
 func (n *translator) forward(device, peer netip.AddrPort, data []byte, ttl uint8) error {
 	m, report, err := n.outbound(device, peer)
 	if err == nil {
@@ -199,7 +204,8 @@ func (n *translator) inbound(m *mapping, a inboundMessage) {
 	if failed {
 		n.report(m.device, a.peer, a.data, a.icmpError)
 	} else {
-		n.toDevice(a.peer.Addr(), m.device.Addr(), n.protocol(a.peer), n.message(a.peer, m.device, m.device.Port(), a.data))
+		n.toDevice(a.peer.Addr(), m.device.Addr(), n.protocol(a.peer),
+			n.message(a.peer, m.device, m.device.Port(), a.data))
 	}
 	if done { // free the flow at once, because DNS resolvers use a new port for each query
 		n.drop(m, func(p netip.AddrPort, f *natFlow) bool { return p == a.peer && f.pending <= 0 })
@@ -227,7 +233,8 @@ func (n *translator) addRelated(m *mapping, peer netip.AddrPort, now time.Time) 
 // report sends a device an ICMP error about data that it sent.
 func (n *translator) report(device, peer netip.AddrPort, data []byte, p icmpError) {
 	about := n.message(device, peer, device.Port(), data)
-	n.toDevice(p.from, device.Addr(), packet.ICMPOf(p.from), p.message(device.Addr(), peer.Addr(), n.protocol(peer), about))
+	n.toDevice(p.from, device.Addr(), packet.ICMPOf(p.from),
+		p.message(device.Addr(), peer.Addr(), n.protocol(peer), about))
 }
 
 func (n *translator) protocol(peer netip.AddrPort) uint8 {
@@ -308,7 +315,8 @@ func CheckEcho() error {
 	return err
 }
 
-// handleUDP handles a reassembled UDP datagram from a device. If it returns false, the stack replies "port unreachable".
+// handleUDP handles a reassembled UDP datagram from a device. If it returns false, the stack replies "port
+// unreachable".
 func (u *Stack) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
 	device := netip.AddrPortFrom(fromStack(id.RemoteAddress), id.RemotePort)
 	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
@@ -330,8 +338,8 @@ func (u *Stack) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffer) b
 	return true
 }
 
-// handleEcho handles a reassembled ICMP message from a device. It returns false for the gateway's addresses, so that the stack
-// itself answers their echo requests.
+// handleEcho handles a reassembled ICMP message from a device. It returns false for the gateway's addresses, so that
+// the stack itself answers their echo requests.
 func (u *Stack) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
 	src, peer := fromStack(id.RemoteAddress), netip.AddrPortFrom(fromStack(id.LocalAddress), 0)
 	if slices.Contains(*u.own.Load(), peer.Addr()) {
@@ -382,7 +390,8 @@ func (u *Stack) toDevice(src, dst netip.Addr, protocol uint8, message []byte) {
 	})
 	defer p.DecRef()
 	// The packet is dropped if the queue is full.
-	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()}, p)
+	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()},
+		p)
 }
 
 const (
@@ -393,9 +402,9 @@ const (
 // datagrams pools buffers of the maximum datagram size. A socket takes a buffer only when it is readable.
 var datagrams = sync.Pool{New: func() any { return new([1 << 16]byte) }}
 
-// portableSocket is the UDP socket for systems other than Linux. These systems report ICMP errors only to connected sockets, so
-// the socket stays connected while it has a single peer, which is the common case. When a second peer is added, the socket is
-// reopened unconnected on the same port.
+// portableSocket is the UDP socket for systems other than Linux. These systems report ICMP errors only to connected
+// sockets, so the socket stays connected while it has a single peer, which is the common case. When a second peer is
+// added, the socket is reopened unconnected on the same port.
 type portableSocket struct {
 	mu     sync.Mutex // guards the fields below
 	conn   *net.UDPConn
@@ -449,7 +458,8 @@ func (s *portableSocket) send(data []byte, to netip.AddrPort, _ uint8) (err erro
 func (s *portableSocket) disconnect() error {
 	network, port := packet.ByFamily(s.only.Addr(), "udp4", "udp6"), s.conn.LocalAddr().(*net.UDPAddr).Port
 	s.conn.Close()
-	c, err := (&net.ListenConfig{Control: controlUDP}).ListenPacket(context.Background(), network, fmt.Sprintf(":%d", port))
+	c, err := (&net.ListenConfig{Control: controlUDP}).ListenPacket(context.Background(), network,
+		fmt.Sprintf(":%d", port))
 	if err != nil {
 		s.closed = true
 		return err

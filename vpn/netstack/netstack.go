@@ -1,5 +1,5 @@
-// Package netstack is the gateway's data plane without privileges, on any system. It uses gVisor's TCP/IP stack towards the
-// devices, and ordinary sockets for TCP, UDP and ICMP echo towards the host's networks.
+// Package netstack is the gateway's data plane without privileges, on any system. It uses gVisor's TCP/IP stack towards
+// the devices, and ordinary sockets for TCP, UDP and ICMP echo towards the host's networks.
 package netstack
 
 import (
@@ -33,8 +33,8 @@ import (
 	"gatemesh/vpn/tun"
 )
 
-// Limits on the host resources that devices can use, in total and per source address. Socket quotas shrink to fit the process's
-// file descriptor limit, and the number of connections shrinks to fit Config.Memory.
+// Limits on the host resources that devices can use, in total and per source address. Socket quotas shrink to fit the
+// process's file descriptor limit, and the number of connections shrinks to fit Config.Memory.
 const (
 	maxConns, connsEach       = 4096, 256     // TCP connections; each needs a socket and two buffers
 	maxDials, dialsEach       = 1024, 64      // pending TCP dials; excess SYNs are dropped and retransmitted
@@ -54,40 +54,41 @@ type Config struct {
 	// Addresses are the gateway's own inner addresses. They answer echo requests and refuse connections.
 	Addresses []netip.Addr
 
-	// Dial connects to a device's destination, with network "tcp". Connections should implement CloseWrite and SetLinger like
-	// *net.TCPConn. Without CloseWrite, EOF in one direction closes both directions. If Dial is nil, a net.Dialer is used.
+	// Dial connects to a device's destination, with network "tcp". Connections should implement CloseWrite and
+	// SetLinger like *net.TCPConn. Without CloseWrite, EOF in one direction closes both directions. If Dial is nil, a
+	// net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	// Routed reports whether Dial has a route to an IPv6 address, like [HostRoutes]. It must not block. Results are cached for
-	// up to a second. If nil, all addresses count as routed.
+	// Routed reports whether Dial has a route to an IPv6 address, like [HostRoutes]. It must not block. Results are
+	// cached for up to a second. If nil, all addresses count as routed.
 	Routed func(netip.Addr) bool
 
-	// Guards reports whether the access rules forbid src to reach dst. It is called only for link-local and NAT64-translated
-	// IPv4 destinations. For echo requests, protocol is 1. Guards must not block. If it is nil, link-local destinations are
-	// denied and translated destinations are allowed.
+	// Guards reports whether the access rules forbid src to reach dst. It is called only for link-local and
+	// NAT64-translated IPv4 destinations. For echo requests, protocol is 1. Guards must not block. If it is nil,
+	// link-local destinations are denied and translated destinations are allowed.
 	Guards func(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
 
-	// Branch returns the name of the branch that a source address is behind, or "". The hosts of one branch get at most half of
-	// the connections and flows. It must not block. If nil, there are no branches.
+	// Branch returns the name of the branch that a source address is behind, or "". The hosts of one branch get at most
+	// half of the connections and flows. It must not block. If nil, there are no branches.
 	Branch func(netip.Addr) string
 
-	// Memory is the process's memory limit in bytes. It bounds the number of TCP connections and the total size of their
-	// buffers. 0 means no limit.
+	// Memory is the process's memory limit in bytes. It bounds the number of TCP connections and the total size of
+	// their buffers. 0 means no limit.
 	Memory int64
 
-	// Log receives failed connections at level Debug, one warning if the host permits no echo requests, and at most one warning
-	// an hour while connections are refused at their limit. nil: none.
+	// Log receives failed connections at level Debug, one warning if the host permits no echo requests, and at most one
+	// warning an hour while connections are refused at their limit. nil: none.
 	Log *slog.Logger
 }
 
-// Stack is a tun.Device that needs no privileges. It terminates each TCP connection of a device in gVisor's TCP/IP stack and
-// proxies it over a host socket.
+// Stack is a tun.Device that needs no privileges. It terminates each TCP connection of a device in gVisor's TCP/IP
+// stack and proxies it over a host socket.
 //
 //	device ─► gateway ─► Write ─► stack ─► proxiedConn ─► Dial ─► host's network
 //	device ◄─ gateway ◄─ Read ◄── stack ◄─ proxiedConn ◄───────── host's network
 //
-// The stack reassembles UDP datagrams and echo requests, which then leave through host sockets (see translator). Other protocols
-// get "protocol unreachable". The host's network cannot initiate connections to devices.
+// The stack reassembles UDP datagrams and echo requests, which then leave through host sockets (see translator). Other
+// protocols get "protocol unreachable". The host's network cannot initiate connections to devices.
 //
 // Write never blocks and may be called concurrently. Only one goroutine at a time may call Read.
 type Stack struct {
@@ -202,13 +203,16 @@ func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
 
-// configure sets up the stack so that it accepts packets for any destination address and can send from any source address.
+// configure sets up the stack so that it accepts packets for any destination address and can send from any source
+// address.
 func (u *Stack) configure() (err error) {
 	if u.link, err = stacklink.Attach(u.stack, u.mtu); err != nil {
 		return err
 	}
 	send := tcpip.TCPSendBufferSizeRangeOption{Min: sendSizes.base, Default: sendSizes.base, Max: sendSizes.most}
-	receive := tcpip.TCPReceiveBufferSizeRangeOption{Min: receiveSizes.base, Default: receiveSizes.base, Max: receiveSizes.most}
+	receive := tcpip.TCPReceiveBufferSizeRangeOption{
+		Min: receiveSizes.base, Default: receiveSizes.base, Max: receiveSizes.most,
+	}
 	for _, option := range []tcpip.SettableTransportProtocolOption{&send, &receive} {
 		if err := u.stack.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
 			return fmt.Errorf("set TCP option %T: %s", option, err)
@@ -242,8 +246,8 @@ func (u *Stack) Write(bufs [][]byte, offset int) (int, error) {
 	return len(bufs), nil
 }
 
-// ResetConnections resets all TCP connections on both sides, and refuses further connections. It returns the number of connections,
-// and does not wait: the resets for the devices come from Read.
+// ResetConnections resets all TCP connections on both sides, and refuses further connections. It returns the number of
+// connections, and does not wait: the resets for the devices come from Read.
 func (u *Stack) ResetConnections() int {
 	defer u.endConns()
 	return u.conns.inUse()
@@ -280,8 +284,8 @@ func (u *Stack) SetAddresses(addresses []netip.Addr) error {
 	return nil
 }
 
-// Close closes all connections and flows, and waits for their goroutines. It also unblocks Read. Close may be called more than
-// once.
+// Close closes all connections and flows, and waits for their goroutines. It also unblocks Read. Close may be called
+// more than once.
 func (u *Stack) Close() error {
 	u.mu.Lock()
 	first := !u.closed
@@ -304,7 +308,8 @@ func (u *Stack) Close() error {
 // Stats returns the current counters. It is safe for concurrent use.
 func (u *Stack) Stats() Stats {
 	return Stats{
-		Open: u.conns.inUse(), Flows: u.udp.flows.inUse(), Dialed: u.dialed.Load(), Refused: u.refused.Load(), Failed: u.failed.Load(),
+		Open: u.conns.inUse(), Flows: u.udp.flows.inUse(), Dialed: u.dialed.Load(), Refused: u.refused.Load(),
+		Failed: u.failed.Load(),
 	}
 }
 
@@ -336,9 +341,9 @@ func toStack(a netip.Addr) tcpip.Address { return tcpip.AddrFromSlice(a.AsSlice(
 // nat64 is the well-known NAT64 prefix (RFC 6052 §2.1).
 var nat64 = netip.MustParsePrefix("64:ff9b::/96")
 
-// permits reports whether a packet may leave through the host. The gateway's filter has already accepted the packet, but two
-// kinds of destination are checked again. The first is a link-local address, where a mistake would expose the host's
-// credentials. The second is the IPv4 address embedded in a NAT64 address.
+// permits reports whether a packet may leave through the host. The gateway's filter has already accepted the packet,
+// but two kinds of destination are checked again. The first is a link-local address, where a mistake would expose the
+// host's credentials. The second is the IPv4 address embedded in a NAT64 address.
 func (u *Stack) permits(protocol uint8, src netip.Addr, dst netip.AddrPort) bool {
 	if !packet.Answerable(src) || !forwardable(dst.Addr(), *u.own.Load()) {
 		return false
@@ -354,8 +359,8 @@ func (u *Stack) permits(protocol uint8, src netip.Addr, dst netip.AddrPort) bool
 	return !u.guards(protocol, src, dst)
 }
 
-// forwardable reports whether any access rule could let devices reach dst through the host. It is false for loopback in any
-// notation, multicast and broadcast, the gateway's tunnel addresses, and link-local IPv6.
+// forwardable reports whether any access rule could let devices reach dst through the host. It is false for loopback in
+// any notation, multicast and broadcast, the gateway's tunnel addresses, and link-local IPv6.
 func forwardable(dst netip.Addr, own []netip.Addr) bool {
 	switch {
 	case !dst.IsValid(), !packet.Answerable(dst), slices.Contains(own, dst):
@@ -372,9 +377,9 @@ func forwardable(dst netip.Addr, own []netip.Addr) bool {
 
 func embedded(a netip.Addr) netip.Addr { return netip.AddrFrom4([4]byte(a.AsSlice()[12:])) }
 
-// Refuses reports whether the packet, which must be valid IPv6, is a TCP SYN or ICMPv6 message for an address without a route. It
-// returns false for UDP. A UDP packet needs no route lookup here, because the device gets an ICMP error anyway when the host socket
-// finds no route.
+// Refuses reports whether the packet, which must be valid IPv6, is a TCP SYN or ICMPv6 message for an address without a
+// route. It returns false for UDP. A UDP packet needs no route lookup here, because the device gets an ICMP error
+// anyway when the host socket finds no route.
 func (u *Stack) Refuses(packet []byte) bool {
 	ip, segment := header.IPv6(packet), header.TCP(packet[header.IPv6MinimumSize:])
 	syn := ip.NextHeader() == uint8(header.TCPProtocolNumber) && len(segment) >= header.TCPMinimumSize &&

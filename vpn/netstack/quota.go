@@ -5,10 +5,10 @@ import (
 	"sync"
 )
 
-// Quota shares a scarce resource, such as sockets, among source addresses. Once more than a quarter of the units are in use, the
-// per-address limit shrinks in proportion to the free units, so that a few addresses cannot take everything. A branch can have any
-// number of addresses, so each branch is limited too. A branch gets another unit only while it holds fewer units than are still
-// free.
+// Quota shares a scarce resource, such as sockets, among source addresses. Once more than a quarter of the units are in
+// use, the per-address limit shrinks in proportion to the free units, so that a few addresses cannot take everything. A
+// branch can have any number of addresses, so each branch is limited too. A branch gets another unit only while it
+// holds fewer units than are still free.
 type Quota struct {
 	all, each int                     // total and per-address limits
 	branchOf  func(netip.Addr) string // see Config.Branch
@@ -44,8 +44,8 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 	}
 }
 
-// room returns how far src is below its tightest limit, in units. The result is negative if the limit has fallen below what src
-// holds.
+// room returns how far src is below its tightest limit, in units. The result is negative if the limit has fallen below
+// what src holds.
 func (q *Quota) room(src netip.Addr) int {
 	branch := q.branchOf(src)
 	q.mu.Lock()
@@ -80,8 +80,8 @@ func (q *Quota) inUse() int {
 	return q.used
 }
 
-// fitDescriptors scales down socket quotas so that a quarter of the process's file descriptors remain for the store and the
-// mesh.
+// fitDescriptors scales down socket quotas so that a quarter of the process's file descriptors remain for the store and
+// the mesh.
 func fitDescriptors(descriptors int, sockets ...*Quota) {
 	wanted, room := 0, descriptors/4*3
 	for _, q := range sockets {

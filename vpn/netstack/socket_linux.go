@@ -32,8 +32,8 @@ func setTTL(fd int, family netip.Addr, ttl uint8) error {
 	return unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS, int(ttl))
 }
 
-// readICMPError reads one entry from a socket's error queue, with results like readUnix. The control message holds a struct
-// sock_extended_err and the address of the error's sender (ip(7), IP_RECVERR):
+// readICMPError reads one entry from a socket's error queue, with results like readUnix. The control message holds a
+// struct sock_extended_err and the address of the error's sender (ip(7), IP_RECVERR):
 //
 //	errno 4 │ origin 1 │ type 1 │ code 1 │ 1 │ info 4 │ data 4 │ sockaddr_in or sockaddr_in6
 func readICMPError(fd int, b []byte) (inboundMessage, bool) {

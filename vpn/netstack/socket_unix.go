@@ -21,8 +21,8 @@ var noRouteErrors = []error{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EHOSTDOWN,
 
 func isRefusal(err error) bool { return errors.Is(err, unix.ECONNREFUSED) }
 
-// forbidBroadcast clears SO_BROADCAST, which package net sets on every UDP socket. A broadcast would reach the host's own
-// services.
+// forbidBroadcast clears SO_BROADCAST, which package net sets on every UDP socket. A broadcast would reach the host's
+// own services.
 func forbidBroadcast(fd uintptr) error {
 	return unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_BROADCAST, 0)
 }
@@ -52,7 +52,8 @@ func descriptorLimit() int {
 	return int(min(limit.Cur, math.MaxInt32))
 }
 
-// unixSocket is an unconnected datagram socket for any protocol. On Linux it preserves the TTL and receives ICMP errors.
+// unixSocket is an unconnected datagram socket for any protocol. On Linux it preserves the TTL and receives ICMP
+// errors.
 type unixSocket struct {
 	file *os.File
 	raw  syscall.RawConn
@@ -135,8 +136,8 @@ func (s *unixSocket) receive(deliver func(inboundMessage)) {
 	}
 }
 
-// readUnix reads a datagram or an ICMP error. It returns false if nothing is queued. If the returned message has no peer, the
-// caller must ignore it.
+// readUnix reads a datagram or an ICMP error. It returns false if nothing is queued. If the returned message has no
+// peer, the caller must ignore it.
 func readUnix(fd int, b []byte) (inboundMessage, bool) {
 	n, from, err := unix.Recvfrom(fd, b, 0)
 	if err == nil {

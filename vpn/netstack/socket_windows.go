@@ -16,7 +16,9 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-var noRouteErrors = []error{windows.WSAENETUNREACH, windows.WSAEHOSTUNREACH, windows.WSAEADDRNOTAVAIL, windows.WSAEAFNOSUPPORT}
+var noRouteErrors = []error{
+	windows.WSAENETUNREACH, windows.WSAEHOSTUNREACH, windows.WSAEADDRNOTAVAIL, windows.WSAEAFNOSUPPORT,
+}
 
 func isRefusal(err error) bool {
 	return errors.Is(err, windows.WSAECONNRESET) || errors.Is(err, windows.ERROR_PORT_UNREACHABLE)
@@ -24,25 +26,26 @@ func isRefusal(err error) bool {
 
 func openUDP(first netip.AddrPort) (socket, error) { return openPortable(first) }
 
-// forbidBroadcast clears SO_BROADCAST, which package net sets on every UDP socket. A broadcast would reach the host's own
-// services.
+// forbidBroadcast clears SO_BROADCAST, which package net sets on every UDP socket. A broadcast would reach the host's
+// own services.
 func forbidBroadcast(fd uintptr) error {
 	return windows.SetsockoptInt(windows.Handle(fd), windows.SOL_SOCKET, windows.SO_BROADCAST, 0)
 }
 
-// reportRefusals makes reads on the socket fail after an ICMP "port unreachable" arrives. Package net turns this reporting off.
-// Unless it is turned on again, devices time out instead of getting the error.
+// reportRefusals makes reads on the socket fail after an ICMP "port unreachable" arrives. Package net turns this
+// reporting off. Unless it is turned on again, devices time out instead of getting the error.
 func reportRefusals(c syscall.Conn) {
 	if raw, err := c.SyscallConn(); err == nil {
 		_ = raw.Control(func(fd uintptr) {
 			on, returned := uint32(1), uint32(0)
-			_ = windows.WSAIoctl(windows.Handle(fd), windows.SIO_UDP_CONNRESET, (*byte)(unsafe.Pointer(&on)), 4, nil, 0, &returned, nil, 0)
+			_ = windows.WSAIoctl(windows.Handle(fd), windows.SIO_UDP_CONNRESET, (*byte)(unsafe.Pointer(&on)), 4, nil, 0,
+				&returned, nil, 0)
 		})
 	}
 }
 
-// awaitReadable blocks until the socket is readable, or returns the socket's pending error. raw.Read peeks at the next datagram
-// between two calls of its callback.
+// awaitReadable blocks until the socket is readable, or returns the socket's pending error. raw.Read peeks at the next
+// datagram between two calls of its callback.
 func awaitReadable(raw syscall.RawConn) error {
 	calls := 0
 	err := raw.Read(func(uintptr) bool { calls++; return calls > 1 })
@@ -84,7 +87,9 @@ func openEcho(netip.AddrPort) (socket, error) {
 	if err := errors.Join(icmpSendEcho2.Find(), icmp6SendEcho2.Find()); err != nil {
 		return nil, fmt.Errorf("%w: %w", errNoEcho, err)
 	}
-	return &echoSocket{pending: make(chan struct{}, echoesPending), replies: make(chan inboundMessage), closed: make(chan struct{})}, nil
+	return &echoSocket{
+		pending: make(chan struct{}, echoesPending), replies: make(chan inboundMessage), closed: make(chan struct{}),
+	}, nil
 }
 
 func (s *echoSocket) send(data []byte, to netip.AddrPort, _ uint8) error {
@@ -133,7 +138,8 @@ func sendEcho(dst netip.Addr, payload []byte) ([]byte, bool) {
 		n, _, _ := icmp6SendEcho2.Call(handle, 0, 0, 0, uintptr(unsafe.Pointer(&from)), uintptr(unsafe.Pointer(&to)),
 			uintptr(data), uintptr(len(payload)), 0, uintptr(buffer), uintptr(len(reply)), echoTimeout)
 		// ICMPV6_ECHO_REPLY: port 2 │ flow 4 │ address 16 │ scope 4 │ 2 │ status 4 │ round trip 4 │ payload
-		return reply[36 : 36+len(payload)], uint32(n) > 0 && binary.LittleEndian.Uint32(reply[28:]) == 0 && [16]byte(reply[6:]) == dst.As16()
+		return reply[36 : 36+len(payload)], uint32(n) > 0 && binary.LittleEndian.Uint32(reply[28:]) == 0 &&
+			[16]byte(reply[6:]) == dst.As16()
 	}
 	n, _, _ := icmpSendEcho2.Call(handle, 0, 0, 0, uintptr(binary.LittleEndian.Uint32(dst.AsSlice())),
 		uintptr(data), uintptr(len(payload)), 0, uintptr(buffer), uintptr(len(reply)), echoTimeout)

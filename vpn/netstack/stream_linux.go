@@ -23,8 +23,8 @@ type streamReader struct {
 	full bool // the last Read filled its buffer
 }
 
-// await blocks until the socket is readable, or returns the socket's pending error. After a Read that filled its buffer, await
-// returns at once, because more data is probably waiting.
+// await blocks until the socket is readable, or returns the socket's pending error. After a Read that filled its
+// buffer, await returns at once, because more data is probably waiting.
 func (s *streamReader) await() error {
 	if s.full {
 		return nil
@@ -43,7 +43,9 @@ func (s *streamReader) await() error {
 // Read returns 0 and no error if no data is waiting. b must not be empty.
 func (s *streamReader) Read(b []byte) (n int, err error) {
 	var errno syscall.Errno
-	err = s.raw.Control(func(fd uintptr) { n, errno = poll.Call(unix.SYS_READ, fd, unsafe.Pointer(&b[0]), uintptr(len(b)), 0) })
+	err = s.raw.Control(func(fd uintptr) {
+		n, errno = poll.Call(unix.SYS_READ, fd, unsafe.Pointer(&b[0]), uintptr(len(b)), 0)
+	})
 	s.full = n == len(b)
 	switch {
 	case err != nil || errno == unix.EAGAIN:

@@ -20,9 +20,9 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// handleSYN handles a device's SYN. It either refuses the SYN with an RST or dials the destination. The handshake with the
-// device completes only after the dial succeeds, so the device sees the same result as without a gateway. The stack calls
-// handleSYN in a new goroutine.
+// handleSYN handles a device's SYN. It either refuses the SYN with an RST or dials the destination. The handshake with
+// the device completes only after the dial succeeds, so the device sees the same result as without a gateway. The stack
+// calls handleSYN in a new goroutine.
 func (u *Stack) handleSYN(r *tcp.ForwarderRequest) {
 	id := r.ID()
 	device := fromStack(id.RemoteAddress)
@@ -51,7 +51,8 @@ func (u *Stack) handleSYN(r *tcp.ForwarderRequest) {
 	defer u.sources.CompareAndDelete(ends, source) // a new connection may have the same ends by then
 	up := u.buffers.open(device, receiveSizes, newReceiveQueue(c.endpoint, c.host))
 	defer up.close()
-	down := u.buffers.open(device, sendSizes, &sendQueue{endpoint: c.endpoint, host: c.host, mtu: u.mtu, closed: c.closing})
+	down := u.buffers.open(device, sendSizes,
+		&sendQueue{endpoint: c.endpoint, host: c.host, mtu: u.mtu, closed: c.closing})
 	defer down.close()
 	c.run(u.connCtx, u.connIdle, up, down)
 }
@@ -61,9 +62,9 @@ type hostEnds struct{ from, to string }
 
 func endsOf(from, to fmt.Stringer) hostEnds { return hostEnds{from.String(), to.String()} }
 
-// DeviceBehind returns the address of the device for which the stack has opened the host's TCP connection from one address to
-// another. A server on this host otherwise sees all devices at the host's own address. The result is valid from before the
-// connection carries data until it is closed. ok is false for any other connection.
+// DeviceBehind returns the address of the device for which the stack has opened the host's TCP connection from one
+// address to another. A server on this host otherwise sees all devices at the host's own address. The result is valid
+// from before the connection carries data until it is closed. ok is false for any other connection.
 func (u *Stack) DeviceBehind(from, to netip.AddrPort) (device netip.AddrPort, ok bool) {
 	found, _ := u.sources.Load(endsOf(from, to))
 	device, ok = found.(netip.AddrPort)
@@ -88,14 +89,17 @@ func (u *Stack) connect(r *tcp.ForwarderRequest, destination netip.AddrPort) (c 
 		reset(host)
 		return c, fmt.Errorf("device went away: %s", failure)
 	}
-	return proxiedConn{device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, events: &queue, host: host, closing: new(atomic.Bool)}, nil
+	return proxiedConn{
+		device: gonet.NewTCPConn(&queue, endpoint), endpoint: endpoint, events: &queue, host: host,
+		closing: new(atomic.Bool),
+	}, nil
 }
 
 const connLimitHint = "one device gets only a share of the limit; if the limit is below 4096, raise the memory limit or `ulimit -Hn` " +
 	"and restart the gateway"
 
-// reserve takes one unit each from the connection and dial quotas, and increments u.wg. It returns the functions that release
-// the units, or nil functions if a limit is reached.
+// reserve takes one unit each from the connection and dial quotas, and increments u.wg. It returns the functions that
+// release the units, or nil functions if a limit is reached.
 func (u *Stack) reserve(device netip.Addr) (release, endDial func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -108,7 +112,8 @@ func (u *Stack) reserve(device netip.Addr) (release, endDial func()) {
 	if release = u.conns.Take(device); release == nil {
 		endDial()
 		u.warnOfLimit.Do(func() {
-			u.log.Warn("too many TCP connections through the userspace data plane", "device", device, "open", u.conns.inUse(),
+			u.log.Warn("too many TCP connections through the userspace data plane",
+				"device", device, "open", u.conns.inUse(),
 				"limit", u.conns.all, "hint", connLimitHint)
 		})
 		return nil, nil
@@ -126,8 +131,8 @@ type proxiedConn struct {
 	closing  *atomic.Bool // set when the last data for the device has been written
 }
 
-// run copies data in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF is passed
-// on to the other side as a FIN. In all other cases both connections are reset.
+// run copies data in both directions until both reach EOF, either fails, the idle timeout expires, or ctx is done. EOF
+// is passed on to the other side as a FIN. In all other cases both connections are reset.
 func (c proxiedConn) run(ctx context.Context, idle time.Duration, up, down *tcpBuffer) {
 	defer c.device.Close()
 	defer context.AfterFunc(ctx, c.abort)()
@@ -156,7 +161,8 @@ func (c proxiedConn) run(ctx context.Context, idle time.Duration, up, down *tcpB
 	_ = g.Wait() // always nil
 	c.host.Close()
 
-	// The connection counts against the limits while the stack holds data for the device. Not every change of state has an event.
+	// The connection counts against the limits while the stack holds data for the device. Not every change of state has
+	// an event.
 	for !finAcknowledged(c.endpoint) {
 		select {
 		case <-changed:
@@ -172,8 +178,8 @@ func (c proxiedConn) finish(dst net.Conn, err error) {
 	}
 }
 
-// hostReader returns a reader of host, and a function that blocks until host is probably readable. If host is not a socket, the
-// function returns at once.
+// hostReader returns a reader of host, and a function that blocks until host is probably readable. If host is not a
+// socket, the function returns at once.
 func hostReader(host net.Conn) (r io.Reader, await func() error) {
 	if socket, ok := host.(syscall.Conn); ok {
 		if raw, err := socket.SyscallConn(); err == nil {
@@ -183,8 +189,8 @@ func hostReader(host net.Conn) (r io.Reader, await func() error) {
 	return host, func() error { return nil }
 }
 
-// copyData copies from src until EOF, and calls alive after each read that returns data. It calls await before each read, so that
-// an idle connection holds no copy buffer.
+// copyData copies from src until EOF, and calls alive after each read that returns data. It calls await before each
+// read, so that an idle connection holds no copy buffer.
 func copyData(dst io.Writer, src io.Reader, await func() error, b *tcpBuffer, alive func()) error {
 	for {
 		if err := await(); err != nil {

@@ -36,7 +36,8 @@ type flow struct {
 	foreign   atomic.Bool              // a ring has received a packet that it cannot handle; see frame.foreign
 	lastID    atomic.Uint32            // IPv4 identification of the last datagram
 
-	inbound *inbound // nil until conntrack has supplied the translation; only for the goroutine of Run, like the field below
+	// nil until conntrack has supplied the translation; only for the goroutine of Run, like the field below
+	inbound *inbound
 	lease   leaseState
 }
 
@@ -119,9 +120,9 @@ func (t *flowTable) tookKernel(f *flow, id *flowID, direction int, now time.Dura
 	raise(&f.noticed)
 }
 
-// count counts a packet of a flow that is not in the table, and queues the flow at its minPackets-th packet. Short flows thus allocate
-// nothing. A counter holds 16 bits of its flow's hash, the period, and the count. The packets of other flows with the same counter
-// count down, so that the busiest flow wins. Concurrent calls may lose a count.
+// count counts a packet of a flow that is not in the table, and queues the flow at its minPackets-th packet. Short
+// flows thus allocate nothing. A counter holds 16 bits of its flow's hash, the period, and the count. The packets of
+// other flows with the same counter count down, so that the busiest flow wins. Concurrent calls may lose a count.
 func (t *flowTable) count(id *flowID, now time.Duration) {
 	const countBits, periodBits = 0xff, 0xff00
 	hash := t.hash(&id.tuple)
@@ -153,8 +154,8 @@ func (t *flowTable) nextWaiting() (id flowID, ok bool) {
 	}
 }
 
-// index is a hash table that one goroutine writes, and that any goroutine reads without a lock. Unlike sync.Map, it finds a value
-// with two reads of memory.
+// index is a hash table that one goroutine writes, and that any goroutine reads without a lock. Unlike sync.Map, it
+// finds a value with two reads of memory.
 type index[T any] [maxFlows]atomic.Pointer[node[T]]
 
 type node[T any] struct {

@@ -59,7 +59,8 @@ func (t *tuple) tracked() conntrack.Tuple {
 		src, dst = netip.AddrFrom4([4]byte(t.src[:])), netip.AddrFrom4([4]byte(t.dst[:]))
 	}
 	return conntrack.Tuple{
-		Protocol: uint8(t.protocol), Src: netip.AddrPortFrom(src, be.Uint16(t.ports[:])), Dst: netip.AddrPortFrom(dst, be.Uint16(t.ports[2:])),
+		Protocol: uint8(t.protocol), Src: netip.AddrPortFrom(src, be.Uint16(t.ports[:])),
+		Dst: netip.AddrPortFrom(dst, be.Uint16(t.ports[2:])),
 	}
 }
 
@@ -95,8 +96,8 @@ func (t *tuple) checksumOffset() int {
 	return 6
 }
 
-// class holds the fields of an IP header that must not change during a lease: the hop limit in the low byte, and the DSCP in the
-// high byte.
+// class holds the fields of an IP header that must not change during a lease: the hop limit in the low byte, and the
+// DSCP in the high byte.
 type class uint16
 
 // header describes an ordinary TCP segment or UDP datagram.
@@ -108,9 +109,9 @@ type header struct {
 	length  int // of the packet, according to its IP header
 }
 
-// parse reads the headers at the start of p. It returns false for a packet that only the kernel may handle: one that has IP options,
-// extension headers, inconsistent lengths, or TCP flags that change the connection, and for a fragment. The caller compares h.length
-// with the bytes that it has. The function parseInKernel makes the same decisions.
+// parse reads the headers at the start of p. It returns false for a packet that only the kernel may handle: one that
+// has IP options, extension headers, inconsistent lengths, or TCP flags that change the connection, and for a fragment.
+// The caller compares h.length with the bytes that it has. The function parseInKernel makes the same decisions.
 func (h *header) parse(p []byte) bool {
 	switch {
 	case len(p) >= packet.IPv4Header && p[0] == 0x45 && be.Uint16(p[6:])&0x3fff == 0:
@@ -138,7 +139,8 @@ func (h *header) parse(p []byte) bool {
 	return h.headers <= h.length
 }
 
-// intact verifies the checksums of packet p. If trusted is set, the transport checksum has been verified or is yet to be computed.
+// intact verifies the checksums of packet p. If trusted is set, the transport checksum has been verified or is yet to
+// be computed.
 func (h *header) intact(p []byte, trusted bool) bool {
 	if h.version == 4 && packet.Sum(p[:packet.IPv4Header], 0) != 0xffff {
 		return false
@@ -166,10 +168,13 @@ type translation struct {
 }
 
 func newTranslation(from, to tuple) translation {
-	return translation{to, add(^from.addressSum(), to.addressSum()), add(^packet.Sum(from.ports[:], 0), packet.Sum(to.ports[:], 0))}
+	return translation{
+		to, add(^from.addressSum(), to.addressSum()), add(^packet.Sum(from.ports[:], 0), packet.Sum(to.ports[:], 0)),
+	}
 }
 
-// apply translates packet p and decrements its hop limit. partial says that the transport checksum covers only the pseudo header.
+// apply translates packet p and decrements its hop limit. partial says that the transport checksum covers only the
+// pseudo header.
 func (t *translation) apply(p []byte, h *header, partial bool) {
 	t.to.put(p)
 	if h.version == 4 {
@@ -198,7 +203,8 @@ type frame struct {
 	foreign bool   // the vnet header describes a packet inside this one, as when a local guest sends through a tunnel
 }
 
-// parse reads a vnet header, an Ethernet header and an IP packet. It returns false if the packet is damaged or not ordinary.
+// parse reads a vnet header, an Ethernet header and an IP packet. It returns false if the packet is damaged or not
+// ordinary.
 func (f *frame) parse(b []byte) bool {
 	if len(b) < frameHeaders || !f.header.parse(b[frameHeaders:]) || f.length > len(b)-frameHeaders {
 		return false
@@ -206,7 +212,8 @@ func (f *frame) parse(b []byte) bool {
 	f.packet, f.segment, f.partial = b[frameHeaders:][:f.length], 0, b[vnetFlags]&unix.VIRTIO_NET_HDR_F_NEEDS_CSUM != 0
 	trusted := f.partial || b[vnetFlags]&unix.VIRTIO_NET_HDR_F_DATA_VALID != 0
 	f.foreign = f.partial &&
-		(int(le.Uint16(b[vnetChecksumStart:])) != ethernetHeader+f.ip || int(le.Uint16(b[vnetChecksumOffset:])) != f.checksumOffset())
+		(int(le.Uint16(b[vnetChecksumStart:])) != ethernetHeader+f.ip ||
+			int(le.Uint16(b[vnetChecksumOffset:])) != f.checksumOffset())
 	if kind := b[vnetGSOType] &^ unix.VIRTIO_NET_HDR_GSO_ECN; kind != unix.VIRTIO_NET_HDR_GSO_NONE {
 		f.segment = int(le.Uint16(b[vnetGSOSize:]))
 		f.foreign = f.foreign || kind != f.gsoType() || f.segment == 0 || !trusted
@@ -224,7 +231,8 @@ func (h *header) gsoType() byte {
 	return unix.VIRTIO_NET_HDR_GSO_TCPV6
 }
 
-// asFromTUN returns the packet after a vnet header, as a TUN queue would deliver it. b is the argument of parse, and is overwritten.
+// asFromTUN returns the packet after a vnet header, as a TUN queue would deliver it. b is the argument of parse, and is
+// overwritten.
 func (f *frame) asFromTUN(b []byte) []byte {
 	b = b[ethernetHeader:][:packet.VnetSize+f.length]
 	clear(b[:packet.VnetSize])
@@ -263,8 +271,8 @@ func newEnvelope(t tuple, start [4]byte, c class) envelope {
 // size returns the length of the IP packet for a message.
 func (e *envelope) size(message []byte) int { return int(e.ip) + packet.UDPHeader + len(message) }
 
-// wrap writes the packet for a message to p, whose length must be e.size(message). It leaves the UDP checksum partial. id is the
-// IPv4 identification.
+// wrap writes the packet for a message to p, whose length must be e.size(message). It leaves the UDP checksum partial.
+// id is the IPv4 identification.
 func (e *envelope) wrap(p, message []byte, id uint16) {
 	ip := int(e.ip)
 	copy(p[copy(p, e.headers[:ip+packet.UDPHeader]):], message)

@@ -28,7 +28,8 @@ var (
 	errNoCompat = errors.New("a 32-bit program cannot read the IPsec policies of this 64-bit kernel")
 )
 
-// cardTypes lists the kinds of Ethernet interface whose flows are offloaded. A "device" is a physical or paravirtual card.
+// cardTypes lists the kinds of Ethernet interface whose flows are offloaded. A "device" is a physical or paravirtual
+// card.
 var cardTypes = []string{"device", "veth", "vlan", "bond", "bridge", "macvlan"}
 
 type mac = [6]byte
@@ -112,8 +113,8 @@ type change struct {
 // lookInterval is the time between two looks for rules whose changes are not reported.
 const lookInterval = 500 * time.Millisecond
 
-// changes returns what has changed since the last call. tunnel is the name of the TUN interface, with a new pointer for a new
-// interface.
+// changes returns what has changed since the last call. tunnel is the name of the TUN interface, with a new pointer for
+// a new interface.
 func (h *host) changes(tunnel *string, now time.Duration) (c change) {
 	c.survey = tunnel != h.tunnelName || (h.ipsec != nil && h.ipsec.Changed()) || (h.retry != 0 && now >= h.retry)
 	h.network.Drain(func(e netmon.Event) {
@@ -198,7 +199,9 @@ func (h *host) readInterfaces() error {
 	if err != nil {
 		return fmt.Errorf("read the interfaces: %w", err)
 	}
-	i := slices.IndexFunc(links, func(l netlink.Link) bool { return h.tunnelName != nil && l.Attrs().Name == *h.tunnelName })
+	i := slices.IndexFunc(links, func(l netlink.Link) bool {
+		return h.tunnelName != nil && l.Attrs().Name == *h.tunnelName
+	})
 	if i < 0 {
 		return errNoTunnel
 	}
@@ -226,7 +229,8 @@ func (h *host) readInterfaces() error {
 	return nil
 }
 
-// checkQueues returns an error if traffic control is configured on the TUN interface. The kernel's default queues have no handle.
+// checkQueues returns an error if traffic control is configured on the TUN interface. The kernel's default queues have
+// no handle.
 func checkQueues(tunnel netlink.Link) error {
 	queues, err := netlink.QdiscList(tunnel)
 	if err != nil {
@@ -234,13 +238,15 @@ func checkQueues(tunnel netlink.Link) error {
 	}
 	for _, q := range queues {
 		if q.Attrs().Handle != 0 {
-			return fmt.Errorf("%s has the qdisc %s, which offloaded packets would bypass", tunnel.Attrs().Name, q.Type())
+			return fmt.Errorf("%s has the qdisc %s, which offloaded packets would bypass",
+				tunnel.Attrs().Name, q.Type())
 		}
 	}
 	return nil
 }
 
-// checkIPsec returns an error if there is an IPsec policy. The witness cannot tell a decrypted packet from a forged plain one.
+// checkIPsec returns an error if there is an IPsec policy. The witness cannot tell a decrypted packet from a forged
+// plain one.
 func (h *host) checkIPsec() error {
 	if h.ipsec == nil {
 		return nil
@@ -283,7 +289,8 @@ func isAttached(l link.Link) bool {
 	return err == nil && info.TCX() != nil && info.TCX().Ifindex != 0
 }
 
-// unreportedRules names the firewall rules of the host whose changes the kernel does not report. It returns "" if there are none.
+// unreportedRules names the firewall rules of the host whose changes the kernel does not report. It returns "" if there
+// are none.
 func unreportedRules() string {
 	switch {
 	case mayHaveTables("ip_tables"), mayHaveTables("ip6_tables"):
@@ -300,7 +307,8 @@ func mayHaveTables(module string) bool {
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
 		return len(names) > 0
 	}
-	tables, err := os.ReadDir("/sys/module/" + module + "/holders") // only root may read the names, but each table is a module
+	// only root may read the names, but each table is a module
+	tables, err := os.ReadDir("/sys/module/" + module + "/holders")
 	return err != nil || len(tables) > 0
 }
 

@@ -26,12 +26,14 @@ const (
 	maxPause  = time.Second   // between the checks of a flow whose packets keep going through the kernel
 	idleAfter = Lease * 3 / 2 // time without a packet through the kernel after which a flow is retired
 
-	settleTime = 10 * time.Millisecond  // a packet that is seen this soon after a change may have passed the former rules
+	// a packet that is seen this soon after a change may have passed the former rules
+	settleTime = 10 * time.Millisecond
 	lingerTime = 500 * time.Millisecond // time for the rings to deliver the packets of a retired flow
 
 	// minTimeout is the least lifetime of a conntrack entry that is safe with Lease.
 	minTimeout = idleAfter + Lease
-	// maxIPv6Datagram is the largest outer IPv6 packet that is offloaded. Only the socket knows the path MTU, and can fragment.
+	// maxIPv6Datagram is the largest outer IPv6 packet that is offloaded. Only the socket knows the path MTU, and can
+	// fragment.
 	maxIPv6Datagram = 1280
 )
 
@@ -134,7 +136,8 @@ func (c *change) affects(f *flow) bool {
 	if c.all || (c.routes == nil && c.macs == nil) || f.inbound == nil {
 		return c.all
 	}
-	if c.macs != nil && (f.lease.out == 0 || slices.Contains(c.macs, f.lease.nextHop)) { // without a lease, a sighting may have any address
+	// without a lease, a sighting may have any address
+	if c.macs != nil && (f.lease.out == 0 || slices.Contains(c.macs, f.lease.nextHop)) {
 		return true
 	}
 	return c.routes != nil && slices.ContainsFunc(f.addresses(), c.routes.Contains)
@@ -155,7 +158,8 @@ func (l *leases) addWaiting() {
 		}
 		room := maxFlows
 		if !id.outer {
-			room = maxFlows / 4 * 3 // a device can have any number of inner flows, but they must not crowd out the outer flows
+			// a device can have any number of inner flows, but they must not crowd out the outer flows
+			room = maxFlows / 4 * 3
 		}
 		if l.host.obstacle != nil || len(l.flows)+len(l.retired) >= room || l.table.find(&id) != nil {
 			continue
@@ -168,8 +172,8 @@ func (l *leases) addWaiting() {
 	}
 }
 
-// checkAll checks the flows whose packets have gone through the kernel, and retires the idle flows. It returns the number of flows
-// with a lease.
+// checkAll checks the flows whose packets have gone through the kernel, and retires the idle flows. It returns the
+// number of flows with a lease.
 func (l *leases) checkAll() (leased int) {
 	now, checks := now(), 0
 	l.retireIf(func(f *flow) bool {
@@ -237,8 +241,8 @@ func (l *leases) check(f *flow) bool {
 	return l.prolong(f)
 }
 
-// watch takes the translation of a flow from conntrack, and has the programs watch the flow's packets. It does nothing unless the
-// flow is established and ordinary.
+// watch takes the translation of a flow from conntrack, and has the programs watch the flow's packets. It does nothing
+// unless the flow is established and ordinary.
 func (l *leases) watch(f *flow) {
 	id := f.id.tracked()
 	entry, ok := l.tracker.Find(id)
@@ -263,8 +267,9 @@ func isGlobal(t conntrack.Tuple) bool {
 	return t.Src.Addr().IsGlobalUnicast() && t.Dst.Addr().IsGlobalUnicast()
 }
 
-// addEntries adds a flow to the maps. It fails if another flow has one of the tuples, as when the host routes a flow back into the
-// tunnel. The gate comes first, so that the gate has seen the sender of each packet that the witness records.
+// addEntries adds a flow to the maps. It fails if another flow has one of the tuples, as when the host routes a flow
+// back into the tunnel. The gate comes first, so that the gate has seen the sender of each packet that the witness
+// records.
 func (l *leases) addEntries(id flowID, wire tuple) bool {
 	gates, sightings := l.programs.gates, l.programs.sightings
 	if gates.put(wire, gate{}, ebpf.UpdateNoExist) != nil {
@@ -286,7 +291,8 @@ func (l *leases) removeEntries(id flowID, wire tuple) {
 	l.programs.sightings.remove(wire.reversed())
 }
 
-// prolong makes up for the packets that conntrack does not see. It returns false if the entry is no longer that of the flow.
+// prolong makes up for the packets that conntrack does not see. It returns false if the entry is no longer that of the
+// flow.
 func (l *leases) prolong(f *flow) bool {
 	entry, ok := l.tracker.Find(f.id.tracked())
 	return ok && tupleOf(entry.Reply) == f.inbound.wire && l.tracker.Prolong(entry, Lease) == nil
@@ -297,7 +303,8 @@ func (s *sighting) counts(f *flow) bool {
 	return s.at > f.lease.watched+settleTime && s.at <= now()+settleTime && s.mixed == 0
 }
 
-// engineSide returns the interface at which the kernel exchanges the packets of f with the engine, as a sighting names it.
+// engineSide returns the interface at which the kernel exchanges the packets of f with the engine, as a sighting names
+// it.
 func (l *leases) engineSide(f *flow) uint32 {
 	if f.id.outer {
 		return 0
@@ -305,8 +312,8 @@ func (l *leases) engineSide(f *flow) uint32 {
 	return l.host.tunnel
 }
 
-// before returns the class that a packet of f had before the kernel handled it, unless a rule has changed the class. In that case the
-// lease covers only packets that already have the rule's class.
+// before returns the class that a packet of f had before the kernel handled it, unless a rule has changed the class. In
+// that case the lease covers only packets that already have the rule's class.
 func (c class) before(f *flow) (_ class, ok bool) {
 	if f.id.outer {
 		return c, true
@@ -338,8 +345,9 @@ func (l *leases) leaseOutbound(f *flow, length time.Duration) {
 	f.outbound.Store(lease)
 }
 
-// leaseInbound has the gate divert packets like the last that the kernel has delivered to the engine. It returns false if the flow
-// must start again because frames have come from several senders: it is then unknown whose frames the kernel accepts.
+// leaseInbound has the gate divert packets like the last that the kernel has delivered to the engine. It returns false
+// if the flow must start again because frames have come from several senders: it is then unknown whose frames the
+// kernel accepts.
 func (l *leases) leaseInbound(f *flow, length time.Duration) bool {
 	s := l.programs.sightings.get(f.id.reversed())
 	g := l.programs.gates.get(f.inbound.wire) // read second, so that it knows the sender of the sighting
@@ -364,8 +372,8 @@ func (l *leases) leaseInbound(f *flow, length time.Duration) bool {
 	return l.programs.gates.put(f.inbound.wire, g, ebpf.UpdateExist) == nil
 }
 
-// confirmDelivery keeps a flow under check until a ring has received one of its packets. If diverted packets do not arrive, a filter
-// of the card objects to their type or their mark, and the flow's arriving packets stay in the kernel.
+// confirmDelivery keeps a flow under check until a ring has received one of its packets. If diverted packets do not
+// arrive, a filter of the card objects to their type or their mark, and the flow's arriving packets stay in the kernel.
 func (l *leases) confirmDelivery(f *flow, diverted bool) {
 	if f.delivered.Load() || now() >= f.lease.in {
 		return
@@ -412,8 +420,8 @@ func (l *leases) retireIf(ends func(*flow) bool) {
 	})
 }
 
-// forgetRetired forgets up to n flows that were retired by the given time. Their conntrack entries get the lifetime that the last
-// offloaded packet would have given them.
+// forgetRetired forgets up to n flows that were retired by the given time. Their conntrack entries get the lifetime
+// that the last offloaded packet would have given them.
 func (l *leases) forgetRetired(by time.Duration, n int) {
 	for ; n > 0 && len(l.retired) > 0 && l.retired[0].lease.retired <= by; n-- {
 		f := l.retired[0]

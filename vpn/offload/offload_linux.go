@@ -39,8 +39,8 @@ type Offload struct {
 
 var _ vpn.Offload = (*Offload)(nil)
 
-// Open prepares flow offload in the calling thread's network namespace. It needs Linux 6.6, CAP_BPF, CAP_NET_ADMIN and CAP_NET_RAW.
-// The error says what is missing. Pass the Offload and its Bind to the engine, and call Run.
+// Open prepares flow offload in the calling thread's network namespace. It needs Linux 6.6, CAP_BPF, CAP_NET_ADMIN and
+// CAP_NET_RAW. The error says what is missing. Pass the Offload and its Bind to the engine, and call Run.
 func Open(log *slog.Logger) (*Offload, error) { return open(log, tun.MaxQueues()) }
 
 func open(log *slog.Logger, shards int) (*Offload, error) {
@@ -74,7 +74,9 @@ func (o *Offload) openParts(log *slog.Logger, shards int) (err error) {
 	}
 	o.closers = append(o.closers, h)
 	o.leases = &leases{table: o.flows, programs: o.programs, tracker: tracker, host: h, log: log}
-	o.bind = &bind{Bind: udp.New(shards).(*udp.Bind), o: o, senders: sync.Pool{New: func() any { return o.newSender() }}}
+	o.bind = &bind{
+		Bind: udp.New(shards).(*udp.Bind), o: o, senders: sync.Pool{New: func() any { return o.newSender() }},
+	}
 	return nil
 }
 
@@ -139,8 +141,8 @@ const (
 	idleTick = 250 * time.Millisecond // while there are no flows
 )
 
-// Run grants and ends leases until ctx is done, and then returns all flows to the kernel. It must run in the same network namespace
-// as Open, and only once.
+// Run grants and ends leases until ctx is done, and then returns all flows to the kernel. It must run in the same
+// network namespace as Open, and only once.
 func (o *Offload) Run(ctx context.Context) {
 	defer o.leases.stop()
 	for pause := tick; loop.Sleep(ctx, pause) == nil; {

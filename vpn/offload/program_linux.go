@@ -15,12 +15,14 @@ import (
 	"gatemesh/vpn/packet"
 )
 
-// The programs are written in cilium/ebpf's assembler, so that building needs no C compiler. They assume a little-endian machine.
+// The programs are written in cilium/ebpf's assembler, so that building needs no C compiler. They assume a
+// little-endian machine.
 
 // gate is the entry of an arriving tuple in the gate's map. Run writes the lease, and the gate program writes the rest.
 type gate struct {
-	until    time.Duration // end of the lease; 0: none
-	sender   uint64        // source address and type from the Ethernet header of the first frame; 0: no frame has arrived
+	until time.Duration // end of the lease; 0: none
+	// source address and type from the Ethernet header of the first frame; 0: no frame has arrived
+	sender   uint64
 	card     uint32
 	size     uint32 // of the largest IP packet
 	class    class
@@ -43,8 +45,8 @@ type sighting struct {
 	_              [4]byte
 }
 
-// sizeMemory is how long a sighting keeps its size without another packet that large. It is longer than a lease, so that a flow with
-// packets of many sizes need not show each size again for each lease.
+// sizeMemory is how long a sighting keeps its size without another packet that large. It is longer than a lease, so
+// that a flow with packets of many sizes need not show each size again for each lease.
 const sizeMemory = 50 * time.Second
 
 // programs holds the eBPF programs and their maps.
@@ -61,7 +63,8 @@ var (
 	errOldKernel = errors.New("the kernel is older than 6.6, or lacks eBPF or tcx")
 )
 
-// loadPrograms loads the programs and checks that they can be attached. The gate gives the mark to the packets that it diverts.
+// loadPrograms loads the programs and checks that they can be attached. The gate gives the mark to the packets that it
+// diverts.
 func loadPrograms(mark uint32) (*programs, error) {
 	p := new(programs)
 	err := p.load(mark)
@@ -78,10 +81,13 @@ func loadPrograms(mark uint32) (*programs, error) {
 	return nil, errors.Join(err, p.Close())
 }
 
-// probeTCX checks that a program can be attached. An older kernel would refuse the real programs with an error that hides its age.
+// probeTCX checks that a program can be attached. An older kernel would refuse the real programs with an error that
+// hides its age.
 func probeTCX() error {
 	const loopback, next = 1, -1 // TCX_NEXT
-	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, next), asm.Return()}})
+	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{
+		Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, next), asm.Return()},
+	})
 	if err != nil {
 		return err
 	}
@@ -150,7 +156,8 @@ const (
 	socketFamily = 4
 )
 
-// The stack of the programs. The IP header is placed so that the transport header has the same position for both IP versions.
+// The stack of the programs. The IP header is placed so that the transport header has the same position for both IP
+// versions.
 const (
 	stackTransport = -16
 	stackIPv4      = stackTransport - packet.IPv4Header
@@ -178,8 +185,9 @@ const (
 // tcpPrefix is how many bytes of the transport header the programs need: up to TCP's flags.
 const tcpPrefix = 14
 
-// gateProgram diverts an arriving packet that has a lease. It marks the packet and gives it the type PACKET_OTHERHOST. The card's
-// other programs, tc filters and netdev chains still see the packet. The IP stack then drops it, and a ring takes it by its mark.
+// gateProgram diverts an arriving packet that has a lease. It marks the packet and gives it the type PACKET_OTHERHOST.
+// The card's other programs, tc filters and netdev chains still see the packet. The IP stack then drops it, and a ring
+// takes it by its mark.
 func gateProgram(gates int, mark uint32) asm.Instructions {
 	var g gate
 	return slices.Concat(
@@ -236,8 +244,8 @@ func gateProgram(gates int, mark uint32) asm.Instructions {
 	)
 }
 
-// witnessProgram records a packet that has passed the host's rules, if the map has an entry for the packet's tuple. It changes no
-// packet. It ignores the packets of packet sockets, so that offloaded packets cannot renew their own lease.
+// witnessProgram records a packet that has passed the host's rules, if the map has an entry for the packet's tuple. It
+// changes no packet. It ignores the packets of packet sockets, so that offloaded packets cannot renew their own lease.
 func witnessProgram(sightings int, atSocket bool) asm.Instructions {
 	var s sighting
 	output := asm.LoadMem(asm.R2, regPacket, skbInterface, asm.Word)
@@ -252,7 +260,9 @@ func witnessProgram(sightings int, atSocket bool) asm.Instructions {
 			asm.LoadMem(asm.R2, asm.R2, socketFamily, asm.Word),
 			asm.JEq.Imm(asm.R2, unix.AF_PACKET, "end"),
 		},
-		parseInKernel(func(to int16, n int32) asm.Instructions { return loadLayer(asm.RFP, to, unix.BPF_HDR_START_NET, n) }),
+		parseInKernel(func(to int16, n int32) asm.Instructions {
+			return loadLayer(asm.RFP, to, unix.BPF_HDR_START_NET, n)
+		}),
 		lookUp(sightings),
 		asm.Instructions{
 			output,
@@ -290,8 +300,8 @@ func witnessProgram(sightings int, atSocket bool) asm.Instructions {
 	)
 }
 
-// parseInKernel is header.parse as eBPF. It sets the tuple on the stack, regSize, regClass and regLength, or jumps to "end". load
-// returns the code that copies the first n bytes of the IP packet to the stack.
+// parseInKernel is header.parse as eBPF. It sets the tuple on the stack, regSize, regClass and regLength, or jumps to
+// "end". load returns the code that copies the first n bytes of the IP packet to the stack.
 func parseInKernel(load loadFunc) asm.Instructions {
 	code := asm.Instructions{
 		asm.LoadMem(asm.R2, regPacket, skbHasVLAN, asm.Word).WithSymbol("parse"),
@@ -428,8 +438,8 @@ func loadFrame(to int16, offset, n int32) asm.Instructions {
 	}
 }
 
-// loadHeaders copies an IP header of the given length and what follows it to the stack, or jumps to "end". Of a UDP datagram, only
-// the header may be readable.
+// loadHeaders copies an IP header of the given length and what follows it to the stack, or jumps to "end". Of a UDP
+// datagram, only the header may be readable.
 func loadHeaders(load loadFunc, to int16, ip int32) asm.Instructions {
 	loaded := fmt.Sprint("loaded ", ip)
 	return slices.Concat(
@@ -440,7 +450,8 @@ func loadHeaders(load loadFunc, to int16, ip int32) asm.Instructions {
 	)
 }
 
-// loadLayer is like a loadFunc, from the start of a layer's header to an offset from base. It reads only what the kernel has parsed.
+// loadLayer is like a loadFunc, from the start of a layer's header to an offset from base. It reads only what the
+// kernel has parsed.
 func loadLayer(base asm.Register, to int16, layer, n int32) asm.Instructions {
 	return asm.Instructions{
 		asm.Mov.Reg(asm.R1, regPacket),

@@ -30,8 +30,8 @@ const (
 	largeBacklog = 3 << 20 // bytes of waiting packets from which a ring is congested
 )
 
-// slotsFor returns the number of slots of each ring. A ring of 4 MB bridges 10 ms in which its goroutine does not run. Many rings
-// share the packets, so each can be smaller.
+// slotsFor returns the number of slots of each ring. A ring of 4 MB bridges 10 ms in which its goroutine does not run.
+// Many rings share the packets, so each can be smaller.
 func slotsFor(shards int) int {
 	if shards > 8 {
 		return 512
@@ -47,8 +47,8 @@ type fanout struct {
 	id       uint16 // chosen by the kernel; 0 is a valid ID
 }
 
-// join makes a socket receive. A socket for one protocol gets a packet after the ingress hooks, whereas a socket for ETH_P_ALL would
-// get it before the gate.
+// join makes a socket receive. A socket for one protocol gets a packet after the ingress hooks, whereas a socket for
+// ETH_P_ALL would get it before the gate.
 func (g *fanout) join(fd int) error {
 	if err := unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: bits.ReverseBytes16(g.protocol)}); err != nil || g.size == 1 {
 		return err
@@ -65,8 +65,8 @@ func (g *fanout) join(fd int) error {
 	return err
 }
 
-// ring receives the packets that the gate has diverted, from all cards. It is a packet socket with a TPACKET_V2 ring, and implements
-// vpn.Ring.
+// ring receives the packets that the gate has diverted, from all cards. It is a packet socket with a TPACKET_V2 ring,
+// and implements vpn.Ring.
 type ring struct {
 	flows  *flowTable
 	fd     int
@@ -232,7 +232,9 @@ func (r *ring) take(b []byte) {
 		raise(&in.flow.foreign)
 	case in.outer:
 		payload := f.packet[f.headers:]
-		r.datagrams = append(r.datagrams, udp.Segments{Buffer: payload, N: len(payload), Size: cmp.Or(f.segment, len(payload), 1), From: in.from})
+		r.datagrams = append(r.datagrams, udp.Segments{
+			Buffer: payload, N: len(payload), Size: cmp.Or(f.segment, len(payload), 1), From: in.from,
+		})
 	default:
 		in.translation.apply(f.packet, &f.header, f.partial)
 		r.packets = append(r.packets, f.asFromTUN(b))
@@ -245,7 +247,8 @@ func (r *ring) Congested() bool { return r.congested }
 // drops returns the number of packets that were lost since the ring was opened.
 func (r *ring) drops() uint64 {
 	_ = r.raw.Control(func(fd uintptr) {
-		if s, err := unix.GetsockoptTpacketStats(int(fd), unix.SOL_PACKET, unix.PACKET_STATISTICS); err == nil { // resets the kernel's count
+		// resets the kernel's count
+		if s, err := unix.GetsockoptTpacketStats(int(fd), unix.SOL_PACKET, unix.PACKET_STATISTICS); err == nil {
 			r.dropped.Add(uint64(s.Drops))
 		}
 	})

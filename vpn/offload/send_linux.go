@@ -22,7 +22,8 @@ import (
 	"gatemesh/vpn/udp"
 )
 
-// sendSocket is a packet socket that sends through any card. Its frames pass the card's netdev chains, tc filters and queue.
+// sendSocket is a packet socket that sends through any card. Its frames pass the card's netdev chains, tc filters and
+// queue.
 type sendSocket struct {
 	file          *os.File
 	raw           syscall.RawConn
@@ -75,7 +76,8 @@ func newSender(socket *sendSocket) *sender {
 		m.Name, m.Namelen, m.Iov = (*byte)(unsafe.Pointer(&s.names[i])), unix.SizeofSockaddrLinklayer, &s.vectors[i]
 	}
 	s.sendmmsg = func(fd uintptr) {
-		n, errno := poll.Call(unix.SYS_SENDMMSG, fd, unsafe.Pointer(&s.messages[s.next]), uintptr(s.n-s.next), unix.MSG_DONTWAIT)
+		n, errno := poll.Call(unix.SYS_SENDMMSG, fd, unsafe.Pointer(&s.messages[s.next]), uintptr(s.n-s.next),
+			unix.MSG_DONTWAIT)
 		if errno == 0 {
 			s.next += n
 			s.socket.sent.Add(uint64(n))
@@ -89,7 +91,8 @@ func (s *sender) fits(size int) bool {
 	return s.n < maxBatch && s.used+frameHeaders+size <= len(s.buffer)
 }
 
-// add adds a frame, and returns the room for its IP packet, which must fit. The offsets in vnet count from the IP header.
+// add adds a frame, and returns the room for its IP packet, which must fit. The offsets in vnet count from the IP
+// header.
 func (s *sender) add(lease *outbound, vnet *[packet.VnetSize]byte, size int) []byte {
 	b := s.buffer[s.used:][:frameHeaders+size]
 	*(*[packet.VnetSize]byte)(b), *(*[ethernetHeader]byte)(b[packet.VnetSize:]) = *vnet, lease.ethernet
@@ -99,7 +102,9 @@ func (s *sender) add(lease *outbound, vnet *[packet.VnetSize]byte, size int) []b
 	if vnet[vnetGSOType] != 0 {
 		le.PutUint16(b[vnetHeaders:], le.Uint16(vnet[vnetHeaders:])+ethernetHeader)
 	}
-	s.names[s.n] = unix.RawSockaddrLinklayer{Family: unix.AF_PACKET, Ifindex: lease.card, Protocol: le.Uint16(lease.ethernet[12:])}
+	s.names[s.n] = unix.RawSockaddrLinklayer{
+		Family: unix.AF_PACKET, Ifindex: lease.card, Protocol: le.Uint16(lease.ethernet[12:]),
+	}
 	s.vectors[s.n].Base = &b[0]
 	s.vectors[s.n].SetLen(len(b))
 	s.messages[s.n].SetIovlen(1)
@@ -232,7 +237,8 @@ func (b *bind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 		return nil, 0, err
 	}
 	if err := b.SetOption(unix.SO_ATTACH_BPF, b.o.programs.socketWitness.FD()); err != nil {
-		b.o.leases.log.Warn("arriving WireGuard datagrams cannot be offloaded", "error", fmt.Errorf("attach a socket filter: %w", err))
+		b.o.leases.log.Warn("arriving WireGuard datagrams cannot be offloaded",
+			"error", fmt.Errorf("attach a socket filter: %w", err))
 	}
 	b.port.Store(uint32(port))
 	b.setDeadline(time.Time{})
@@ -262,7 +268,8 @@ func (b *bind) flowOf(endpoint conn.Endpoint) (id flowID, ok bool) {
 	return flowID{tupleOf(conntrack.Tuple{Protocol: packet.ProtocolUDP, Src: local, Dst: e.AddrPort}), true}, true
 }
 
-// Send implements conn.Bind. Several messages go through the socket, where segmentation offload makes them share the cost.
+// Send implements conn.Bind. Several messages go through the socket, where segmentation offload makes them share the
+// cost.
 func (b *bind) Send(messages [][]byte, to conn.Endpoint) error {
 	if len(messages) == 1 {
 		s := b.senders.Get().(*sender)
@@ -300,8 +307,8 @@ func (b *bind) SendBatch(datagrams []udp.Datagram) int {
 	return s.reset()
 }
 
-// collect adds a datagram to s if it is a transport message that a lease covers. Other messages never begin a flow, because they
-// may answer a forged source.
+// collect adds a datagram to s if it is a transport message that a lease covers. Other messages never begin a flow,
+// because they may answer a forged source.
 func (b *bind) collect(s *sender, d udp.Datagram, now time.Duration) bool {
 	id, ok := b.flowOf(d.To)
 	if !ok || len(d.Message) < 4 || le.Uint32(d.Message) != transportMessage {
@@ -312,7 +319,8 @@ func (b *bind) collect(s *sender, d udp.Datagram, now time.Duration) bool {
 		if lease := f.outbound.Load(); lease != nil && now < lease.until {
 			if size := lease.envelope.size(d.Message); size <= lease.size && s.fits(size) {
 				vnet := [packet.VnetSize]byte{
-					vnetFlags: unix.VIRTIO_NET_HDR_F_NEEDS_CSUM, vnetChecksumStart: lease.envelope.ip, vnetChecksumOffset: byte(id.checksumOffset()),
+					vnetFlags: unix.VIRTIO_NET_HDR_F_NEEDS_CSUM, vnetChecksumStart: lease.envelope.ip,
+					vnetChecksumOffset: byte(id.checksumOffset()),
 				}
 				lease.envelope.wrap(s.add(lease, &vnet, size), d.Message, uint16(f.lastID.Add(1)))
 				return true

@@ -4,8 +4,8 @@ package packet
 
 import "golang.org/x/sys/cpu"
 
-// copySum copies src to dst and computes the checksum of src in the same pass. The result equals sum(src, 0) after both are
-// folded. dst must be large enough and must not overlap src.
+// copySum copies src to dst and computes the checksum of src in the same pass. The result equals sum(src, 0) after both
+// are folded. dst must be large enough and must not overlap src.
 func copySum(dst, src []byte) uint64 {
 	var acc uint64
 	if n := len(src) &^ 31; n > 0 && cpu.X86.HasAVX2 {

@@ -11,13 +11,13 @@ const (
 	MaxErrorSize6 = 1280 // size limit of an ICMPv6 error packet (RFC 4443 §2.4)
 )
 
-// NoRoute6 is the code of the ICMPv6 error "no route to destination" (RFC 4443 §3.1). It is sent for every unreachable address,
-// because gVisor's TCP ignores the code "address unreachable" and keeps connecting.
+// NoRoute6 is the code of the ICMPv6 error "no route to destination" (RFC 4443 §3.1). It is sent for every unreachable
+// address, because gVisor's TCP ignores the code "address unreachable" and keeps connecting.
 const NoRoute6 = 0
 
-// Unreachable builds the ICMP error "host unreachable" (RFC 792) or [NoRoute6] for an IP packet. It
-// returns a new slice in which the error packet starts at offset, or nil if no error may be sent (RFC 1122 §3.2.2, RFC 4443
-// §2.4). The error's source is the unreachable address, because the kernel drops incoming packets whose source is one of the
+// Unreachable builds the ICMP error "host unreachable" (RFC 792) or [NoRoute6] for an IP packet. It returns a new slice
+// in which the error packet starts at offset, or nil if no error may be sent (RFC 1122 §3.2.2, RFC 4443 §2.4). The
+// error's source is the unreachable address, because the kernel drops incoming packets whose source is one of the
 // host's own addresses.
 func Unreachable(packet []byte, offset int) []byte {
 	packet, src, dst, ok := ParseIP(packet)
@@ -30,9 +30,9 @@ func Unreachable(packet []byte, offset int) []byte {
 	return unreachable6(packet, offset)
 }
 
-// TooBig builds the ICMP error "fragmentation needed" (RFC 1191) or "packet too big" (RFC 4443 §3.2) for a packet that exceeds
-// mtu bytes. It returns nil in three cases: [Unreachable] would return nil, the packet is IPv4 without the DF flag, or the
-// packet is IPv6 and mtu is below the IPv6 minimum.
+// TooBig builds the ICMP error "fragmentation needed" (RFC 1191) or "packet too big" (RFC 4443 §3.2) for a packet that
+// exceeds mtu bytes. It returns nil in three cases: [Unreachable] would return nil, the packet is IPv4 without the DF
+// flag, or the packet is IPv6 and mtu is below the IPv6 minimum.
 func TooBig(packet []byte, mtu int) []byte {
 	const dontFragment = 0x40
 	_, dst, src, ok := ParseIP(packet) // swapped, because the error travels in the opposite direction
@@ -52,7 +52,8 @@ func TooBig(packet []byte, mtu int) []byte {
 
 // Answerable reports whether an address belongs to a single host, so that ICMP errors may be sent to and about it.
 func Answerable(a netip.Addr) bool {
-	return !a.IsUnspecified() && !a.IsMulticast() && !a.IsLoopback() && a != netip.AddrFrom4([4]byte{255, 255, 255, 255})
+	return !a.IsUnspecified() && !a.IsMulticast() && !a.IsLoopback() &&
+		a != netip.AddrFrom4([4]byte{255, 255, 255, 255})
 }
 
 func unreachable4(packet []byte, offset int) []byte {
@@ -78,8 +79,8 @@ func unreachable4(packet []byte, offset int) []byte {
 	return b
 }
 
-// isError4 reports whether an ICMP type is unknown or an error: destination unreachable, source quench, redirect, time exceeded
-// or parameter problem.
+// isError4 reports whether an ICMP type is unknown or an error: destination unreachable, source quench, redirect, time
+// exceeded or parameter problem.
 func isError4(kind byte) bool {
 	switch kind {
 	case 3, 4, 5, 11, 12:
@@ -108,8 +109,8 @@ func unreachable6(packet []byte, offset int) []byte {
 	return b
 }
 
-// answerable6 reports whether an ICMPv6 error may be sent for a packet, skipping its extension headers. It returns false for
-// ICMPv6 errors, redirects, non-first fragments and packets with truncated headers.
+// answerable6 reports whether an ICMPv6 error may be sent for a packet, skipping its extension headers. It returns
+// false for ICMPv6 errors, redirects, non-first fragments and packets with truncated headers.
 func answerable6(packet []byte) bool {
 	next, at := packet[6], IPv6Header
 	for {
@@ -148,8 +149,8 @@ const (
 	packetTooBig        = 2
 )
 
-// ToNoRoute6 changes the code of an ICMPv6 error "destination unreachable" to [NoRoute6], unless the error is about a port. It
-// leaves all other packets as they are.
+// ToNoRoute6 changes the code of an ICMPv6 error "destination unreachable" to [NoRoute6], unless the error is about a
+// port. It leaves all other packets as they are.
 func ToNoRoute6(packet []byte) {
 	icmp, src := icmpIn(packet)
 	if icmp == nil || src.Is4() || icmp[0] != unreachableType6 || icmp[1] == portUnreachable6 {
@@ -159,9 +160,9 @@ func ToNoRoute6(packet []byte) {
 	SetICMPChecksum(src, netip.AddrFrom16([16]byte(packet[24:])), icmp)
 }
 
-// EchoRequest returns a new slice in which an ICMP echo request starts at offset. size includes the IP header and must be at
-// least 48. An IPv4 packet has the DF flag set. id fills the identifier and sequence number fields. src and dst must be of the
-// same family.
+// EchoRequest returns a new slice in which an ICMP echo request starts at offset. size includes the IP header and must
+// be at least 48. An IPv4 packet has the DF flag set. id fills the identifier and sequence number fields. src and dst
+// must be of the same family.
 func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
 	const dontFragment = 0x40
 	b := make([]byte, offset+size)
@@ -172,8 +173,8 @@ func EchoRequest(src, dst netip.Addr, id uint32, size, offset int) []byte {
 	return b
 }
 
-// EchoResponse parses a response to an [EchoRequest]. For an echo reply, mtu is 0. For an ICMP error that reports the request as
-// too big, mtu is the reported limit in bytes. For any other input, ok is false.
+// EchoResponse parses a response to an [EchoRequest]. For an echo reply, mtu is 0. For an ICMP error that reports the
+// request as too big, mtu is the reported limit in bytes. For any other input, ok is false.
 func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 	icmp, src := icmpIn(packet)
 	switch {
@@ -191,8 +192,8 @@ func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 	return be.Uint32(request[4:]), mtu, true
 }
 
-// icmpIn returns the ICMP message and the source address of a packet, which may be truncated. It returns nil if the ICMP header
-// is incomplete, if the packet has IP options or extension headers, or if it is not the first fragment.
+// icmpIn returns the ICMP message and the source address of a packet, which may be truncated. It returns nil if the
+// ICMP header is incomplete, if the packet has IP options or extension headers, or if it is not the first fragment.
 func icmpIn(packet []byte) (icmp []byte, src netip.Addr) {
 	switch {
 	case len(packet) >= IPv4Header+ICMPHeader && packet[0] == 0x45 && packet[9] == ProtocolICMP && be.Uint16(packet[6:])&0x1fff == 0:
@@ -233,8 +234,8 @@ func SetICMPChecksum(src, dst netip.Addr, message []byte) {
 	be.PutUint16(message[icmpChecksum:], ^MessageSum(src, dst, ICMPOf(dst), message))
 }
 
-// MessageSum returns the ones' complement sum of a message and, except for ICMPv4, its pseudo header. It is 0xffff for an intact
-// message.
+// MessageSum returns the ones' complement sum of a message and, except for ICMPv4, its pseudo header. It is 0xffff for
+// an intact message.
 func MessageSum(src, dst netip.Addr, protocol uint8, message []byte) uint16 {
 	if protocol == ProtocolICMP {
 		return checksumWord(message)

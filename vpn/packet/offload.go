@@ -1,7 +1,7 @@
 package packet
 
-// Splitter segments a super-packet read from a queue (GSO) and computes all checksums, as the kernel would (tcp_gso_segment,
-// __udp_gso_segment, inet_gso_segment). It retains the packet until the next Begin.
+// Splitter segments a super-packet read from a queue (GSO) and computes all checksums, as the kernel would
+// (tcp_gso_segment, __udp_gso_segment, inet_gso_segment). It retains the packet until the next Begin.
 type Splitter struct {
 	packet   []byte   // the headers, or the whole of a single packet
 	payload  []byte   // the payload that follows
@@ -50,8 +50,8 @@ func (s *Splitter) Count() int {
 // IsTCP reports whether the packet of the last Begin is a TCP super-packet.
 func (s *Splitter) IsTCP() bool { return s.protocol == ProtocolTCP }
 
-// finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. The rest argument is the sum of the data
-// that follows b in the packet.
+// finishChecksum replaces the pseudo header sum at b[field:] with the final checksum. The rest argument is the sum of
+// the data that follows b in the packet.
 func finishChecksum(b []byte, field int, rest uint64) {
 	c := ^fold(sum(b, rest))
 	if c == 0 && field == udpChecksum {
@@ -189,13 +189,13 @@ func (s *Splitter) Next(b []byte) {
 // be16 byte-swaps n, because the sum function works on little-endian words.
 func be16(n int) uint16 { return uint16(n)<<8 | uint16(n)>>8 }
 
-// Coalescer merges a batch of packets into super-packets (GRO) without copying: it builds headers and lists of payload slices.
-// It merges a packet only if the kernel's segmentation restores it exactly, with two exceptions:
+// Coalescer merges a batch of packets into super-packets (GRO) without copying: it builds headers and lists of payload
+// slices. It merges a packet only if the kernel's segmentation restores it exactly, with two exceptions:
 //
-//   - IPv4 packets with DF that all have the same identification come out with ascending IDs. Receivers must not depend on the ID
-//     (RFC 6864 §4.1).
-//   - The checksums of TCP and UDP are recomputed without being verified, as in the Linux kernel's WireGuard. The packet is
-//     authentic, so only errors from the device's own network are hidden.
+//   - IPv4 packets with DF that all have the same identification come out with ascending IDs. Receivers must not depend
+//     on the ID (RFC 6864 §4.1).
+//   - The checksums of TCP and UDP are recomputed without being verified, as in the Linux kernel's WireGuard. The
+//     packet is authentic, so only errors from the device's own network are hidden.
 //
 // Packets of a flow stay in order.
 type Coalescer struct {
@@ -278,8 +278,8 @@ func flowSlot(p []byte, ip int) uint64 {
 	return h * 0x9e3779b97f4a7c15 >> (64 - 6)
 }
 
-// describe parses p into s and reports whether p can be merged. Even if p cannot be merged, describe sets s.ip if the ports may
-// directly follow the IP header, so that the caller can still identify p's flow.
+// describe parses p into s and reports whether p can be merged. Even if p cannot be merged, describe sets s.ip if the
+// ports may directly follow the IP header, so that the caller can still identify p's flow.
 func (s *Super) describe(p []byte) bool {
 	switch {
 	case len(p) < IPv4Header+UDPHeader:
@@ -322,8 +322,8 @@ func (s *Super) describe(p []byte) bool {
 	return s.gso > 0
 }
 
-// join appends packet p to s if they can be merged, and reports whether it did. The first argument is the result of parsing p
-// with describe.
+// join appends packet p to s if they can be merged, and reports whether it did. The first argument is the result of
+// parsing p with describe.
 func (s *Super) join(in *Super, p []byte) bool {
 	first := s.pieces[0]
 	n := len(s.pieces)
@@ -356,7 +356,8 @@ func (s *Super) join(in *Super, p []byte) bool {
 	return true
 }
 
-// sameNetwork reports whether a and b have the same addresses, ports and other IP header fields that a super-packet shares.
+// sameNetwork reports whether a and b have the same addresses, ports and other IP header fields that a super-packet
+// shares.
 func sameNetwork(a, b []byte, ip int) bool {
 	if ip == IPv4Header {
 		return a[1] == b[1] && a[6] == b[6] && [2]byte(a[8:]) == [2]byte(b[8:]) && [12]byte(a[12:]) == [12]byte(b[12:])
@@ -364,8 +365,8 @@ func sameNetwork(a, b []byte, ip int) bool {
 	return [4]byte(a) == [4]byte(b) && string(a[6:44]) == string(b[6:44])
 }
 
-// Pieces returns the first packet, followed by the payloads of the others. The caller may replace the first piece by a copy of its
-// headers, to keep Finish from modifying the packet.
+// Pieces returns the first packet, followed by the payloads of the others. The caller may replace the first piece by a
+// copy of its headers, to keep Finish from modifying the packet.
 func (s *Super) Pieces() [][]byte { return s.pieces }
 
 // IsTCP reports whether s consists of TCP segments that could be merged, even if there is only one.
@@ -380,7 +381,8 @@ func (s *Super) Finish(header *[VnetSize]byte) { s.finish().put(header) }
 // HidesBadChecksum reports whether p is a TCP segment that a Coalescer accepts, and has a wrong checksum.
 func HidesBadChecksum(p []byte) bool {
 	var s Super
-	return s.describe(p) && s.IsTCP() && fold(sum(p[s.ip:], pseudoSum(addressesOf(p), ProtocolTCP, len(p)-s.ip))) != 0xffff
+	return s.describe(p) && s.IsTCP() &&
+		fold(sum(p[s.ip:], pseudoSum(addressesOf(p), ProtocolTCP, len(p)-s.ip))) != 0xffff
 }
 
 func (s *Super) finish() (h vnetHeader) {

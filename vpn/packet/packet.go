@@ -1,7 +1,7 @@
 // Package packet parses, builds and rewrites IP packets. It does no I/O.
 //
-// A super-packet (GSO/GRO) of up to 64 KB holds many packets of one flow. [Coalescer] builds super-packets, and [Splitter]
-// segments them.
+// A super-packet (GSO/GRO) of up to 64 KB holds many packets of one flow. [Coalescer] builds super-packets, and
+// [Splitter] segments them.
 package packet
 
 import (
@@ -17,13 +17,13 @@ var (
 	be = binary.BigEndian
 )
 
-// Layout of the header that precedes each packet on a TUN with IFF_VNET_HDR: struct virtio_net_hdr (linux/virtio_net.h), little
-// endian on all supported machines.
+// Layout of the header that precedes each packet on a TUN with IFF_VNET_HDR: struct virtio_net_hdr
+// (linux/virtio_net.h), little endian on all supported machines.
 //
 //	flags 1 │ gsoType 1 │ length of headers 2 │ gsoSize 2 │ checksum start 2 │ checksum offset 2
 //
-// A packet with a gsoType is a super-packet: one set of headers followed by the payloads of many packets, each gsoSize bytes
-// long except the last.
+// A packet with a gsoType is a super-packet: one set of headers followed by the payloads of many packets, each gsoSize
+// bytes long except the last.
 const (
 	VnetSize = 10
 
@@ -86,8 +86,8 @@ const (
 	IPv6Header = 40
 )
 
-// ParseIP returns the IP packet at the start of b, without trailing bytes, and its source and destination. ok is false if b
-// holds no valid packet, or the packet has IPv4-mapped IPv6 addresses, which could be mistaken for IPv4 addresses.
+// ParseIP returns the IP packet at the start of b, without trailing bytes, and its source and destination. ok is false
+// if b holds no valid packet, or the packet has IPv4-mapped IPv6 addresses, which could be mistaken for IPv4 addresses.
 func ParseIP(b []byte) (packet []byte, src, dst netip.Addr, ok bool) {
 	if len(b) < IPv4Header {
 		return nil, src, dst, false
@@ -113,8 +113,8 @@ func ParseIP(b []byte) (packet []byte, src, dst netip.Addr, ok bool) {
 	return nil, src, dst, false
 }
 
-// sum adds b, as little-endian 16-bit words, to the ones' complement sum acc (RFC 1071). If data is summed in several calls,
-// only the last slice may have an odd length.
+// sum adds b, as little-endian 16-bit words, to the ones' complement sum acc (RFC 1071). If data is summed in several
+// calls, only the last slice may have an odd length.
 func sum(b []byte, acc uint64) uint64 {
 	var carry uint64
 	for len(b) >= 64 {
@@ -153,13 +153,14 @@ func fold(acc uint64) uint16 {
 	return uint16(acc>>16 + acc)
 }
 
-// Sum adds b, as big-endian 16-bit words, to a ones' complement sum (RFC 1071). A checksum is the complement of the result.
+// Sum adds b, as big-endian 16-bit words, to a ones' complement sum (RFC 1071). A checksum is the complement of the
+// result.
 func Sum(b []byte, initial uint16) uint16 {
 	return bits.ReverseBytes16(fold(sum(b, uint64(bits.ReverseBytes16(initial)))))
 }
 
-// pseudoSum returns the pseudo header sum for n bytes of TCP or UDP (RFC 9293 §3.1, RFC 8200 §8.1). addresses is the source
-// address followed by the destination address.
+// pseudoSum returns the pseudo header sum for n bytes of TCP or UDP (RFC 9293 §3.1, RFC 8200 §8.1). addresses is the
+// source address followed by the destination address.
 func pseudoSum(addresses []byte, protocol byte, n int) uint64 {
 	var tail [4]byte
 	tail[1] = protocol
@@ -167,7 +168,8 @@ func pseudoSum(addresses []byte, protocol byte, n int) uint64 {
 	return sum(tail[:], sum(addresses, 0))
 }
 
-// DecrementTTL decrements the TTL or hop limit of a packet that ParseIP accepts, and reports whether it may be forwarded.
+// DecrementTTL decrements the TTL or hop limit of a packet that ParseIP accepts, and reports whether it may be
+// forwarded.
 func DecrementTTL(packet []byte) bool {
 	if packet[0]>>4 == 6 {
 		packet[7] = max(packet[7], 1) - 1
@@ -182,8 +184,8 @@ func DecrementTTL(packet []byte) bool {
 	return true
 }
 
-// ClampMSS lowers the maximum segment size of a TCP SYN (RFC 9293 §3.7.1) to fit mtu bytes. packet must be valid for ParseIP.
-// Other packets, and SYNs after IPv6 extension headers, are left unchanged.
+// ClampMSS lowers the maximum segment size of a TCP SYN (RFC 9293 §3.7.1) to fit mtu bytes. packet must be valid for
+// ParseIP. Other packets, and SYNs after IPv6 extension headers, are left unchanged.
 func ClampMSS(packet []byte, mtu int) {
 	start, protocol, most := IPv6Header, packet[6], mtu-IPv6Header-tcpHeader
 	if packet[0]>>4 == 4 {
@@ -256,8 +258,8 @@ func (m Mappings) translate(b []byte, fromLAN bool) {
 	}
 }
 
-// rewrite translates the source or destination address of a packet, which may be truncated, and updates the checksums. It
-// returns the packet's protocol and payload, as upperLayer does.
+// rewrite translates the source or destination address of a packet, which may be truncated, and updates the checksums.
+// It returns the packet's protocol and payload, as upperLayer does.
 func (m Mappings) rewrite(packet []byte, source, fromLAN bool) (protocol byte, payload []byte) {
 	is4, at, size := packet[0]>>4 == 4, 8, 16
 	if is4 {
@@ -305,8 +307,8 @@ func (m Mappings) replace(address []byte, fromLAN bool) {
 	}
 }
 
-// upperLayer returns a packet's transport protocol and the payload that follows its IP headers. The payload is nil for a
-// fragment other than the first.
+// upperLayer returns a packet's transport protocol and the payload that follows its IP headers. The payload is nil for
+// a fragment other than the first.
 func upperLayer(packet []byte) (protocol byte, payload []byte) {
 	if packet[0]>>4 == 4 {
 		n := int(packet[0]&15) * 4
@@ -332,8 +334,8 @@ func upperLayer(packet []byte) (protocol byte, payload []byte) {
 
 const protocolDCCP, protocolUDPLite = 33, 136
 
-// pseudoChecksumAt returns the offset of the checksum in a protocol's header. It returns 0 if that checksum does not cover the
-// IP addresses.
+// pseudoChecksumAt returns the offset of the checksum in a protocol's header. It returns 0 if that checksum does not
+// cover the IP addresses.
 func pseudoChecksumAt(protocol byte, is4 bool) int {
 	switch {
 	case protocol == ProtocolTCP:

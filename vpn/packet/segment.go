@@ -5,8 +5,8 @@ import (
 	"net/netip"
 )
 
-// Reset builds the TCP reset that answers a segment of a connection that no longer exists (RFC 9293 §3.10.7.1). It returns nil
-// unless the IP packet is a TCP segment with ACK and without RST.
+// Reset builds the TCP reset that answers a segment of a connection that no longer exists (RFC 9293 §3.10.7.1). It
+// returns nil unless the IP packet is a TCP segment with ACK and without RST.
 func Reset(packet []byte) []byte {
 	packet, src, dst, ok := ParseIP(packet)
 	if !ok {
@@ -20,8 +20,8 @@ func Reset(packet []byte) []byte {
 	return emptySegment(from, to, be.Uint32(tcp[8:]), tcpRST, 0)
 }
 
-// Tickle builds an IP packet with an empty TCP segment that has the ACK flag. If seq is outside the receiver's window, the
-// receiver answers with an ACK (RFC 9293 §3.10.7.4). src and dst must be of the same family.
+// Tickle builds an IP packet with an empty TCP segment that has the ACK flag. If seq is outside the receiver's window,
+// the receiver answers with an ACK (RFC 9293 §3.10.7.4). src and dst must be of the same family.
 func Tickle(src, dst netip.AddrPort, seq uint32) []byte {
 	return emptySegment(src, dst, seq, tcpACK, 1024)
 }
@@ -49,7 +49,8 @@ func Answer(packet []byte) (from netip.AddrPort, id uint32, ok bool) {
 	return from, 0, false
 }
 
-// Datagram builds an IP packet with a UDP datagram. src and dst must be of the same family, and the packet must fit 65,535 bytes.
+// Datagram builds an IP packet with a UDP datagram. src and dst must be of the same family, and the packet must fit
+// 65,535 bytes.
 func Datagram(src, dst netip.AddrPort, payload []byte) []byte {
 	const header = 8
 	b := make([]byte, ByFamily(src.Addr(), IPv4Header, IPv6Header)+header+len(payload))
@@ -85,7 +86,8 @@ func emptySegment(src, dst netip.AddrPort, seq uint32, flags byte, window uint16
 	return b
 }
 
-// putHeader writes the IP header of a packet that fills b, which must be zero, and returns the payload. Only IPv4 has flags.
+// putHeader writes the IP header of a packet that fills b, which must be zero, and returns the payload. Only IPv4 has
+// flags.
 func putHeader(b []byte, src, dst netip.Addr, protocol, flags byte) (payload []byte) {
 	const hopLimit = 64
 	if src.Is4() {

@@ -7,8 +7,8 @@ import (
 	"unsafe"
 )
 
-// maxUnpolled is how long Call keeps using RawSyscall after the network poller last woke a Reader. Leaving the runtime's sysmon
-// thread asleep for this long delays nothing, because sysmon would not poll the network any sooner.
+// maxUnpolled is how long Call keeps using RawSyscall after the network poller last woke a Reader. Leaving the
+// runtime's sysmon thread asleep for this long delays nothing, because sysmon would not poll the network any sooner.
 const maxUnpolled = 10 * time.Millisecond
 
 var (
@@ -25,9 +25,10 @@ func notePolled(now time.Duration) {
 
 // Call makes a system call that does not block, such as writev(fd, p, n), and repeats it after EINTR.
 //
-// Call prefers RawSyscall, because an ordinary system call wakes the runtime's sysmon thread. That thread then runs every 20 µs and
-// doubles a gateway's wake-ups. However, if the network poller has not woken a Reader within maxUnpolled, the process is busy and
-// needs sysmon to preempt goroutines and poll the network. Call then makes an ordinary system call.
+// Call prefers RawSyscall, because an ordinary system call wakes the runtime's sysmon thread. That thread then runs
+// every 20 µs and doubles a gateway's wake-ups. However, if the network poller has not woken a Reader within
+// maxUnpolled, the process is busy and needs sysmon to preempt goroutines and poll the network. Call then makes an
+// ordinary system call.
 func Call(trap, fd uintptr, p unsafe.Pointer, n, flags uintptr) (int, syscall.Errno) {
 	for {
 		var result uintptr
@@ -43,6 +44,7 @@ func Call(trap, fd uintptr, p unsafe.Pointer, n, flags uintptr) (int, syscall.Er
 	}
 }
 
-// WakeMonitor wakes the sysmon thread by making an ordinary system call. A goroutine must call WakeMonitor if it computes for a
-// long time after Call has used RawSyscall. Otherwise nothing preempts the goroutine or polls the network.
+// WakeMonitor wakes the sysmon thread by making an ordinary system call. A goroutine must call WakeMonitor if it
+// computes for a long time after Call has used RawSyscall. Otherwise nothing preempts the goroutine or polls the
+// network.
 func WakeMonitor() { syscall.Syscall(syscall.SYS_GETPID, 0, 0, 0) }

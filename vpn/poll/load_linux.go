@@ -11,7 +11,8 @@ import (
 )
 
 const (
-	loadPeriod = 50 * time.Millisecond // minimum length of a measurement; the CPU time of other threads may lag by a scheduler tick
+	// minimum length of a measurement; the CPU time of other threads may lag by a scheduler tick
+	loadPeriod = 50 * time.Millisecond
 
 	// Shares of the available CPU time, in percent. The gap between them allows for the time that naps save.
 	busyFrom  = 60
@@ -39,8 +40,8 @@ func (l *load) isBusy(now time.Duration) bool {
 	return l.busy.Load()
 }
 
-// measure ends the current measurement, unless another reader has just done so. used is the CPU time of the process so far. Called
-// with mu held.
+// measure ends the current measurement, unless another reader has just done so. used is the CPU time of the process so
+// far. Called with mu held.
 func (l *load) measure(now, used time.Duration, processors int) {
 	period := now - time.Duration(l.began.Load())
 	if period < loadPeriod {
@@ -52,7 +53,8 @@ func (l *load) measure(now, used time.Duration, processors int) {
 	l.used = used
 }
 
-// cpuTime returns the CPU time of the process, or 0 if the system refuses the call. It does not wake the sysmon thread; see Call.
+// cpuTime returns the CPU time of the process, or 0 if the system refuses the call. It does not wake the sysmon thread;
+// see Call.
 func cpuTime() time.Duration {
 	var t unix.Timespec
 	_, _, _ = unix.RawSyscall(unix.SYS_CLOCK_GETTIME, unix.CLOCK_PROCESS_CPUTIME_ID, uintptr(unsafe.Pointer(&t)), 0)

@@ -6,8 +6,8 @@ import (
 	"unsafe"
 )
 
-// ReadFunc reads once from a descriptor, with Call. It returns how many packets and bytes it got; packets that the kernel
-// has merged count as one. ok is false after EAGAIN.
+// ReadFunc reads once from a descriptor, with Call. It returns how many packets and bytes it got; packets that the
+// kernel has merged count as one. ok is false after EAGAIN.
 type ReadFunc func(fd uintptr) (packets, bytes int, ok bool)
 
 // Reader reads one descriptor. It belongs to one goroutine.
@@ -40,9 +40,9 @@ func (r *Reader) try(fd uintptr) bool {
 	return ok
 }
 
-// wait is the callback for RawConn.Read. If there is no data, it returns false so that the goroutine waits in the network poller. It
-// also returns false after a nap (see pacer) instead of reading again, so that the poller gets to run. The napping thread is usually
-// the thread that polls, so no other descriptor was polled during the nap.
+// wait is the callback for RawConn.Read. If there is no data, it returns false so that the goroutine waits in the
+// network poller. It also returns false after a nap (see pacer) instead of reading again, so that the poller gets to
+// run. The napping thread is usually the thread that polls, so no other descriptor was polled during the nap.
 func (r *Reader) wait(fd uintptr) bool {
 	if r.waiting {
 		now := time.Since(start)
@@ -71,12 +71,12 @@ const (
 	maxPatience = 1024 // maximum backoff, in rounds
 )
 
-// pacer decides whether a reader that found no data sleeps briefly (naps) before it waits, so that the next packets are read as a
-// batch. The pacer measures a fixed number of wake-ups at a time, called a round. It starts the naps after a round in which packets
-// arrived at short intervals, but each wake-up read only a few of them. The naps continue as long as they produce batches and the
-// stream keeps its rate. If the sender waits for replies, naps slow the stream down. The pacer then backs off, and each such failure
-// makes the backoff four times as long. The zero value is ready to use. A Reader uses its pacer only while the process is short of CPU
-// time; see load.
+// pacer decides whether a reader that found no data sleeps briefly (naps) before it waits, so that the next packets are
+// read as a batch. The pacer measures a fixed number of wake-ups at a time, called a round. It starts the naps after a
+// round in which packets arrived at short intervals, but each wake-up read only a few of them. The naps continue as
+// long as they produce batches and the stream keeps its rate. If the sender waits for replies, naps slow the stream
+// down. The pacer then backs off, and each such failure makes the backoff four times as long. The zero value is ready
+// to use. A Reader uses its pacer only while the process is short of CPU time; see load.
 type pacer struct {
 	wokeAt time.Duration
 	bytes  int // bytes read since wokeAt
@@ -128,7 +128,7 @@ func (p *pacer) endRound(spacing time.Duration) {
 	}
 }
 
-// naps reports whether to nap before the next wait. Now and then it skips a nap. During the naps, another thread may have taken over
-// polling the network, and each packet would wake that thread needlessly. Skipping a nap lets the reader's goroutine move to that
-// thread.
+// naps reports whether to nap before the next wait. Now and then it skips a nap. During the naps, another thread may
+// have taken over polling the network, and each packet would wake that thread needlessly. Skipping a nap lets the
+// reader's goroutine move to that thread.
 func (p *pacer) naps() bool { return p.spacing > 0 && p.bytes < bulk && p.wakes%(roundLength/2) != 0 }

@@ -1,6 +1,8 @@
-// Package stacklink connects gVisor's TCP/IP stack to a tunnel, for the gateway's userspace data plane and for the client's proxy.
+// Package stacklink connects gVisor's TCP/IP stack to a tunnel, for the gateway's userspace data plane and for the
+// client's proxy.
 //
-// The stack's cost is per packet, so TCP passes it as super-packets of up to 64 KB. Data is copied once in each direction.
+// The stack's cost is per packet, so TCP passes it as super-packets of up to 64 KB. Data is copied once in each
+// direction.
 //
 //	Write ─► Coalescer ─ headers, payload ─► stack
 //	Read  ◄─ Splitter  ◄─ endpoint ◄──────── stack
@@ -40,8 +42,8 @@ const (
 	minSegmentCost = 512 // bytes; see queueCost
 )
 
-// Link is the tunnel's end of a stack's only interface. Only one goroutine at a time may call Read. The other methods may be called
-// concurrently.
+// Link is the tunnel's end of a stack's only interface. Only one goroutine at a time may call Read. The other methods
+// may be called concurrently.
 type Link struct {
 	endpoint *endpoint
 	ip4, ip6 stack.NetworkEndpoint // receive the packets from the tunnel
@@ -49,15 +51,16 @@ type Link struct {
 	reorder  reorderFilter
 }
 
-// Attach gives s an interface with default routes and an MTU in bytes, and chooses how TCP reacts to loss. s must have IPv4, IPv6 and TCP.
+// Attach gives s an interface with default routes and an MTU in bytes, and chooses how TCP reacts to loss. s must have
+// IPv4, IPv6 and TCP.
 func Attach(s *stack.Stack, mtu int) (*Link, error) {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
 	// RACK is off. After reordering, it overlooks a loss inside the last super-packet in flight.
 	// reorderFilter does its work for late packets.
 	recovery := tcpip.TCPRecovery(0)
-	// The stack only relays data, so it cannot know whether a response will follow. A sender that uses Nagle's algorithm would wait
-	// 40 ms for a delayed ACK.
+	// The stack only relays data, so it cannot know whether a response will follow. A sender that uses Nagle's
+	// algorithm would wait 40 ms for a delayed ACK.
 	delayedACK := tcpip.TCPDelayedACKEnabled(false)
 	for _, option := range []tcpip.SettableTransportProtocolOption{&sack, &cubic, &recovery, &delayedACK} {
 		if err := s.SetTransportProtocolOption(tcp.ProtocolNumber, option); err != nil {
@@ -73,7 +76,9 @@ func Attach(s *stack.Stack, mtu int) (*Link, error) {
 	}
 	l.ip4, _ = s.GetNetworkEndpoint(NIC, ipv4.ProtocolNumber) // fails only for an unknown interface
 	l.ip6, _ = s.GetNetworkEndpoint(NIC, ipv6.ProtocolNumber)
-	s.SetRouteTable([]tcpip.Route{{Destination: header.IPv4EmptySubnet, NIC: NIC}, {Destination: header.IPv6EmptySubnet, NIC: NIC}})
+	s.SetRouteTable([]tcpip.Route{
+		{Destination: header.IPv4EmptySubnet, NIC: NIC}, {Destination: header.IPv6EmptySubnet, NIC: NIC},
+	})
 	return l, nil
 }
 
@@ -106,8 +111,8 @@ func (l *endpoint) WritePackets(packets stack.PacketBufferList) (n int, err tcpi
 	return n, err
 }
 
-// queueCost returns how many bytes p counts against linkBytes. Small segments count as minSegmentCost each. Otherwise a device
-// with a tiny MSS could queue millions of segments, and the packets of all other devices would wait behind them.
+// queueCost returns how many bytes p counts against linkBytes. Small segments count as minSegmentCost each. Otherwise a
+// device with a tiny MSS could queue millions of segments, and the packets of all other devices would wait behind them.
 func queueCost(p *stack.PacketBuffer) int64 {
 	return int64(max(p.Size(), (segmentsOf(p)-1)*minSegmentCost))
 }
@@ -128,7 +133,8 @@ type linkReader struct {
 	headers  [header.TCPTotalHeaderMaximumSize]byte
 }
 
-// Read waits for packets for the tunnel. They fit the MTU and have complete checksums. It returns os.ErrClosed after Close.
+// Read waits for packets for the tunnel. They fit the MTU and have complete checksums. It returns os.ErrClosed after
+// Close.
 func (l *Link) Read(bufs [][]byte, sizes []int, offset int) (n int, err error) {
 	r := &l.reader
 	for ; n < len(bufs); n++ {
@@ -144,7 +150,8 @@ func (l *Link) Read(bufs [][]byte, sizes []int, offset int) (n int, err error) {
 			}
 			l.endpoint.queued.Add(-queueCost(p))
 			r.begin(p, l.MTU())
-			if n > 0 && n+segmentsOf(p) > len(bufs) { // keep the segments together, so that one system call can send them
+			// keep the segments together, so that one system call can send them
+			if n > 0 && n+segmentsOf(p) > len(bufs) {
 				break
 			}
 		}
@@ -189,7 +196,8 @@ func (r *linkReader) next(b []byte) (n int) {
 
 var coalescers = sync.Pool{New: func() any { return new(packet.Coalescer) }}
 
-// Write copies packets from the tunnel into the stack, and merges consecutive TCP segments. It drops invalid IP packets, and never blocks.
+// Write copies packets from the tunnel into the stack, and merges consecutive TCP segments. It drops invalid IP
+// packets, and never blocks.
 func (l *Link) Write(bufs [][]byte, offset int) {
 	c := coalescers.Get().(*packet.Coalescer)
 	defer coalescers.Put(c)
@@ -209,11 +217,13 @@ func (l *Link) Write(bufs [][]byte, offset int) {
 	}
 }
 
-// corrupted reports whether p is a TCP segment that the coalescer accepts, has passed a router, and has a wrong checksum.
+// corrupted reports whether p is a TCP segment that the coalescer accepts, has passed a router, and has a wrong
+// checksum.
 //
-// The tunnel authenticates a packet only from its other end on. A segment that the peer has created itself needs no checksum. But
-// a segment that the peer has forwarded may have been damaged before, and nobody else can notice, because the connection ends
-// here. Such a segment no longer has one of the usual initial TTLs, even if the peer has translated the source address.
+// The tunnel authenticates a packet only from its other end on. A segment that the peer has created itself needs no
+// checksum. But a segment that the peer has forwarded may have been damaged before, and nobody else can notice, because
+// the connection ends here. Such a segment no longer has one of the usual initial TTLs, even if the peer has translated
+// the source address.
 func corrupted(p []byte) bool {
 	ttl := p[8]
 	if p[0]>>4 == 6 {
@@ -225,8 +235,8 @@ func corrupted(p []byte) bool {
 // inject copies one packet into the stack, which verifies its checksums.
 func (l *Link) inject(ip []byte) { l.deliver(buffer.MakeWithData(ip), ip[0]>>4 == 4, false) }
 
-// injectSuper passes merged TCP segments to the stack, which does not verify their checksums. The headers get a buffer of their
-// own, because the stack copies the buffer that holds the headers several times.
+// injectSuper passes merged TCP segments to the stack, which does not verify their checksums. The headers get a buffer
+// of their own, because the stack copies the buffer that holds the headers several times.
 func (l *Link) injectSuper(s *packet.Super) {
 	pieces := s.Pieces()
 	first := pieces[0]
@@ -243,7 +253,8 @@ func (l *Link) injectSuper(s *packet.Super) {
 	l.deliver(whole, first[0]>>4 == 4, true)
 }
 
-// deliver takes ownership of packet. It bypasses the endpoint, which could declare checksums valid only for all packets or for none.
+// deliver takes ownership of packet. It bypasses the endpoint, which could declare checksums valid only for all packets
+// or for none.
 func (l *Link) deliver(packet buffer.Buffer, is4, validChecksums bool) {
 	p := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: packet})
 	defer p.DecRef()

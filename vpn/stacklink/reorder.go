@@ -22,9 +22,10 @@ const (
 
 // reorderFilter keeps the stack from taking a late packet for a lost one.
 //
-// A receiver reports a gap in its data with duplicate ACKs. After the third, the stack retransmits and shrinks its congestion window,
-// and it never undoes that. So the filter holds these ACKs for up to a quarter of the round trip, the reordering window of RFC 8985, and
-// drops them if the gap closes meanwhile. Where the filter cannot hold on, it delivers the ACKs, and the gap counts as a loss.
+// A receiver reports a gap in its data with duplicate ACKs. After the third, the stack retransmits and shrinks its
+// congestion window, and it never undoes that. So the filter holds these ACKs for up to a quarter of the round trip,
+// the reordering window of RFC 8985, and drops them if the gap closes meanwhile. Where the filter cannot hold on, it
+// delivers the ACKs, and the gap counts as a loss.
 type reorderFilter struct {
 	clock   tcpip.Clock
 	deliver func(ip []byte)                                  // passes a held ACK to the stack
@@ -57,7 +58,9 @@ func (f *reorderFilter) holds(ip []byte) bool {
 		return false
 	}
 	at := seqnum.Value(segment.AckNumber())
-	missing := slices.ContainsFunc(segment.ParsedOptions().SACKBlocks, func(b header.SACKBlock) bool { return at.LessThan(b.Start) })
+	missing := slices.ContainsFunc(segment.ParsedOptions().SACKBlocks, func(b header.SACKBlock) bool {
+		return at.LessThan(b.Start)
+	})
 	s := f.shard(id)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -133,8 +136,8 @@ func (s *reorderShard) forget(id stack.TransportEndpointID, g *gap) {
 	delete(s.gaps, id)
 }
 
-// reorderWindow returns how long the ACKs of a TCP connection may be held, or 0 if there is no such connection. The window ends
-// before the retransmission timeout, which on a steady line is little more than a round trip.
+// reorderWindow returns how long the ACKs of a TCP connection may be held, or 0 if there is no such connection. The
+// window ends before the retransmission timeout, which on a steady line is little more than a round trip.
 func reorderWindow(s *stack.Stack, id stack.TransportEndpointID) time.Duration {
 	network := header.IPv6ProtocolNumber
 	if id.LocalAddress.Len() == header.IPv4AddressSize {
@@ -147,7 +150,8 @@ func reorderWindow(s *stack.Stack, id stack.TransportEndpointID) time.Duration {
 	return max(0, min(info.RTT/4, (info.RTO-info.RTT)/2))
 }
 
-// parseTCP returns the TCP segment in a valid IP packet. It returns nil for another protocol, a fragment or a malformed segment.
+// parseTCP returns the TCP segment in a valid IP packet. It returns nil for another protocol, a fragment or a malformed
+// segment.
 func parseTCP(ip []byte) (id stack.TransportEndpointID, segment header.TCP) {
 	if v4 := header.IPv4(ip); v4.IsValid(len(ip)) && v4.TransportProtocol() == header.TCPProtocolNumber && !v4.More() && v4.FragmentOffset() == 0 {
 		id.RemoteAddress, id.LocalAddress, segment = v4.SourceAddress(), v4.DestinationAddress(), v4.Payload()

@@ -25,8 +25,8 @@ type Device struct {
 	g      errgroup.Group // runs forwardEvents and the monitor
 }
 
-// Create creates an interface in the calling thread's network namespace. The interface is down. A %d in the name is replaced by
-// the first free number. mtu is in bytes.
+// Create creates an interface in the calling thread's network namespace. The interface is down. A %d in the name is
+// replaced by the first free number. mtu is in bytes.
 func Create(name string, mtu int, log *slog.Logger) (*Device, error) {
 	first, queues, err := create(name, mtu)
 	if err != nil {
@@ -54,7 +54,8 @@ func (t *Device) prepare(mtu int, log *slog.Logger) error {
 		return fmt.Errorf("set MTU of %s: %w", name, err)
 	}
 	if err := netlink.LinkSetTxQLen(link, queueLength); err != nil {
-		log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets", "interface", name, "error", err)
+		log.Warn("the queue of the interface stays short: a flood towards one device may cost others packets",
+			"interface", name, "error", err)
 	}
 	if t.links, err = netmon.Subscribe(netmon.Links); err != nil {
 		return err
@@ -85,8 +86,8 @@ func (t *Device) forwardEvents() error {
 	return nil
 }
 
-// closeTUN closes a device of wireguard-go. If a link changes at that moment, the device's netlink listener may exit before Close
-// signals it. Close then reports the listener's closed pipe, although it has closed the device.
+// closeTUN closes a device of wireguard-go. If a link changes at that moment, the device's netlink listener may exit
+// before Close signals it. Close then reports the listener's closed pipe, although it has closed the device.
 func closeTUN(device wgtun.Device) error {
 	if err := device.Close(); !errors.Is(err, os.ErrClosed) {
 		return err
@@ -94,9 +95,10 @@ func closeTUN(device wgtun.Device) error {
 	return nil
 }
 
-// onLink sends an event when the interface goes up or down. It replaces wireguard-go's check, which tests the interface with an
-// empty write. That check does not work with offloads, because the kernel then rejects the write before it looks at the interface
-// state. If the state is unknown, onLink reports the interface as down, so that the caller reopens it.
+// onLink sends an event when the interface goes up or down. It replaces wireguard-go's check, which tests the interface
+// with an empty write. That check does not work with offloads, because the kernel then rejects the write before it
+// looks at the interface state. If the state is unknown, onLink reports the interface as down, so that the caller
+// reopens it.
 func (t *Device) onLink(e netmon.Event) {
 	if e.Lost {
 		link, err := netlink.LinkByIndex(t.index)
@@ -117,8 +119,8 @@ func (t *Device) sendEvent(e wgtun.Event) {
 	}
 }
 
-// Overruns returns the number of packets that the kernel has dropped because the gateway did not read the interface fast enough.
-// It returns 0 if the counter cannot be read.
+// Overruns returns the number of packets that the kernel has dropped because the gateway did not read the interface
+// fast enough. It returns 0 if the counter cannot be read.
 func (t *Device) Overruns() uint64 {
 	link, err := netlink.LinkByIndex(t.index)
 	if err != nil || link.Attrs().Statistics == nil {

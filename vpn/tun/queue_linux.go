@@ -22,27 +22,28 @@ const (
 	udpOffloads = unix.TUN_F_USO4 | unix.TUN_F_USO6 // since Linux 6.2
 )
 
-// queueLength is how many packets each queue holds. During a flood, the default of 500 fills up within a few milliseconds without
-// a read, and then the packets of all devices are lost.
+// queueLength is how many packets each queue holds. During a flood, the default of 500 fills up within a few
+// milliseconds without a read, and then the packets of all devices are lost.
 const queueLength = 4096
 
-// queueSet holds the queues of an interface. Once a packet of a flow has been written to a queue, the kernel delivers that
-// flow's packets to the same queue. Other packets may arrive on any queue.
+// queueSet holds the queues of an interface. Once a packet of a flow has been written to a queue, the kernel delivers
+// that flow's packets to the same queue. Other packets may arrive on any queue.
 type queueSet struct {
 	mu    sync.Mutex // guards the fields below
 	spare []int      // descriptors opened in this network namespace, not attached to the interface yet
 	files []*os.File // all queues except the first, which belongs to the tun.Device
 }
 
-// create creates a TUN interface. The returned device is the interface's first queue. No further queues are available on some
-// kernels, or if the interface already existed.
+// create creates a TUN interface. The returned device is the interface's first queue. No further queues are available
+// on some kernels, or if the interface already existed.
 func create(name string, mtu int) (wgtun.Device, *queueSet, error) {
 	q := new(queueSet)
 	fd, err := unix.Open(cloneDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 	if err != nil {
 		return nil, nil, err
 	}
-	// Without IFF_TUN_EXCL, fd could be attached to another gateway's existing interface instead of creating a new interface.
+	// Without IFF_TUN_EXCL, fd could be attached to another gateway's existing interface instead of creating a new
+	// interface.
 	if err = attachQueue(fd, name, queueFlags|unix.IFF_TUN_EXCL); err == nil {
 		err = takeOwnership(fd)
 	}
@@ -65,9 +66,9 @@ func create(name string, mtu int) (wgtun.Device, *queueSet, error) {
 	return device, q, nil
 }
 
-// takeOwnership restricts the new interface to the current user. If an interface has no owner, some kernels let anyone who can
-// open cloneDevice attach a queue, and so read and write device packets. If another process has already attached a queue,
-// takeOwnership deletes the interface.
+// takeOwnership restricts the new interface to the current user. If an interface has no owner, some kernels let anyone
+// who can open cloneDevice attach a queue, and so read and write device packets. If another process has already
+// attached a queue, takeOwnership deletes the interface.
 func takeOwnership(fd int) error {
 	if err := unix.IoctlSetInt(fd, unix.TUNSETOWNER, os.Geteuid()); err != nil {
 		return err
@@ -152,7 +153,8 @@ func (t *Device) Queues(n int) (queues []Queue, udp bool) {
 func hasVnet(f *os.File) (is bool) {
 	control(f, func(fd int) {
 		request, err := unix.NewIfreq("")
-		is = err == nil && unix.IoctlIfreq(fd, unix.TUNGETIFF, request) == nil && request.Uint16()&unix.IFF_VNET_HDR != 0
+		is = err == nil && unix.IoctlIfreq(fd, unix.TUNGETIFF, request) == nil &&
+			request.Uint16()&unix.IFF_VNET_HDR != 0
 	})
 	return is
 }

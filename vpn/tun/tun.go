@@ -1,5 +1,5 @@
-// Package tun is the gateway's TUN device. On Linux, a [Device] is a [MultiQueue]: it exchanges super-packets of up to 64 KB
-// over several queues. Package kernel makes the host forward the device's packets.
+// Package tun is the gateway's TUN device. On Linux, a [Device] is a [MultiQueue]: it exchanges super-packets of up to
+// 64 KB over several queues. Package kernel makes the host forward the device's packets.
 package tun
 
 import (
@@ -17,15 +17,16 @@ const DefaultMTU = 1420
 // MultiQueue is a tun.Device with several parallel queues, which carry super-packets prefixed with vnet headers.
 type MultiQueue interface {
 	wgtun.Device
-	// Queues opens up to n queues and reports whether they accept UDP super-packets. It must be called only once. If it returns
-	// any queues, the caller must use them instead of the device's Read and Write. Closing the device closes the queues.
+	// Queues opens up to n queues and reports whether they accept UDP super-packets. It must be called only once. If it
+	// returns any queues, the caller must use them instead of the device's Read and Write. Closing the device closes
+	// the queues.
 	Queues(n int) (queues []Queue, udp bool)
 }
 
 // Queue is one queue of a MultiQueue.
 type Queue interface {
-	// ReadSuper reads a vnet header and a packet into b and returns their total length. If wait is false it returns 0 instead of
-	// blocking. Only one goroutine may call it. After Close it returns os.ErrClosed.
+	// ReadSuper reads a vnet header and a packet into b and returns their total length. If wait is false it returns 0
+	// instead of blocking. Only one goroutine may call it. After Close it returns os.ErrClosed.
 	ReadSuper(b []byte, wait bool) (int, error)
 	// Writer returns a function that writes a vnet header and the pieces of a packet, for use by one goroutine.
 	Writer() func(header *[packet.VnetSize]byte, pieces [][]byte) error
@@ -39,12 +40,14 @@ type BufferedQueue interface {
 
 const (
 	kernelQueues = 256 // the most that Linux attaches to an interface (MAX_TAP_QUEUES)
-	// memoryPerQueue is how many bytes of the process's memory limit allow one queue. The goroutines that serve a queue and its sockets
-	// have buffers of up to 2 MiB, and a container may have little memory on a host with many processors.
+	// memoryPerQueue is how many bytes of the process's memory limit allow one queue. The goroutines that serve a queue
+	// and its sockets have buffers of up to 2 MiB, and a container may have little memory on a host with many
+	// processors.
 	memoryPerQueue = 16 << 20
 )
 
-// MaxQueues returns the maximum number of queues per interface: one per processor, unless the process's memory limit is too low.
+// MaxQueues returns the maximum number of queues per interface: one per processor, unless the process's memory limit is
+// too low.
 func MaxQueues() int { return queuesFor(runtime.GOMAXPROCS(0), debug.SetMemoryLimit(-1)) }
 
 func queuesFor(processors int, memoryLimit int64) int {
@@ -70,8 +73,8 @@ func NewBatchWriter(q Queue, udp bool) *BatchWriter {
 	return w
 }
 
-// Write writes IP packets, each starting at offset in its buffer, and may modify their headers. It continues after errors and
-// returns the last one.
+// Write writes IP packets, each starting at offset in its buffer, and may modify their headers. It continues after
+// errors and returns the last one.
 func (w *BatchWriter) Write(packets [][]byte, offset int) (err error) {
 	for _, p := range packets {
 		w.merger.Add(p[offset:])

@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// smallBuffer is the size up to which a receive buffer is congested only when it is half full. A larger buffer is congested at half
-// this size, and keeps the rest for the times when the reader does not run.
+// smallBuffer is the size up to which a receive buffer is congested only when it is half full. A larger buffer is
+// congested at half this size, and keeps the rest for the times when the reader does not run.
 const smallBuffer = 6 << 20
 
 // backlog tracks how full a socket's receive buffer is.
@@ -21,7 +21,8 @@ func (b *backlog) update(fd uintptr, full bool) {
 	}
 	var info [unix.SK_MEMINFO_RCVBUF + 1]uint32
 	size := uint32(unsafe.Sizeof(info))
-	_, _, errno := unix.RawSyscall6(unix.SYS_GETSOCKOPT, fd, unix.SOL_SOCKET, unix.SO_MEMINFO, uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
+	_, _, errno := unix.RawSyscall6(unix.SYS_GETSOCKOPT, fd, unix.SOL_SOCKET, unix.SO_MEMINFO,
+		uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
 	b.congested = errno == 0 && info[unix.SK_MEMINFO_RMEM_ALLOC] > min(info[unix.SK_MEMINFO_RCVBUF], smallBuffer)/2
 }
 

@@ -170,7 +170,8 @@ func (r *receiver) endpoint(e *Endpoint) conn.Endpoint {
 
 // copyOut returns a conn.ReceiveFunc for callers that cannot use Segments. One goroutine may call it at a time.
 func (r *receiver) copyOut() conn.ReceiveFunc {
-	var batch, rest, left []Segments // "rest" is a copy of "batch"; "left" is the part of "rest" that has not been returned yet
+	// "rest" is a copy of "batch"; "left" is the part of "rest" that has not been returned yet
+	var batch, rest, left []Segments
 	return func(buffers [][]byte, sizes []int, endpoints []conn.Endpoint) (n int, err error) {
 		if batch == nil {
 			batch, rest = NewSegments(), make([]Segments, maxBuffers)

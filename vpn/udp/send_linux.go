@@ -86,8 +86,8 @@ func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
 	return nil
 }
 
-// equalSizes returns how many leading messages one UDP_SEGMENT call can send: all must have the same size, except that the last
-// may be shorter.
+// equalSizes returns how many leading messages one UDP_SEGMENT call can send: all must have the same size, except that
+// the last may be shorter.
 func equalSizes(messages [][]byte) int {
 	size, total := len(messages[0]), 0
 	for i, m := range messages {

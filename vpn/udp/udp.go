@@ -6,22 +6,22 @@ import "golang.zx2c4.com/wireguard/conn"
 // SegmentBind is a conn.Bind that can also return datagrams as the kernel has merged them (UDP_GRO), without copying.
 type SegmentBind interface {
 	conn.Bind
-	// SegmentSockets returns sockets to use instead of the receive functions from Open. Call it once after Open. Each shard has
-	// one socket per address family; those of shard i start at index i*families.
+	// SegmentSockets returns sockets to use instead of the receive functions from Open. Call it once after Open. Each
+	// shard has one socket per address family; those of shard i start at index i*families.
 	SegmentSockets() (sockets []Socket, families int)
 }
 
 // BatchBind is a conn.Bind that can send datagrams to different endpoints with one system call.
 type BatchBind interface {
-	// SendBatch sends up to MaxDatagrams leading datagrams and returns their number. It stops at a datagram that fails or would
-	// block, and may stop earlier. Pass the next datagram to Send, which waits and reports errors.
+	// SendBatch sends up to MaxDatagrams leading datagrams and returns their number. It stops at a datagram that fails
+	// or would block, and may stop earlier. Pass the next datagram to Send, which waits and reports errors.
 	SendBatch([]Datagram) int
 }
 
 // InterfaceBind is a conn.Bind that lets the caller choose the outgoing interface.
 type InterfaceBind interface {
-	// SendThrough is like Send, through the interface with the given index; 0: the routes decide. The kernel chooses the source address,
-	// wherever the endpoint's datagrams have arrived.
+	// SendThrough is like Send, through the interface with the given index; 0: the routes decide. The kernel chooses
+	// the source address, wherever the endpoint's datagrams have arrived.
 	SendThrough(messages [][]byte, to conn.Endpoint, index int) error
 }
 
@@ -34,12 +34,13 @@ type Datagram struct {
 // MaxDatagrams is how many datagrams SendBatch sends at most.
 const MaxDatagrams = 32
 
-// Socket is read by one goroutine. Its batches come from NewSegments or NewBatch. An implementation may ignore the entries that
-// NewBatch leaves without a buffer.
+// Socket is read by one goroutine. Its batches come from NewSegments or NewBatch. An implementation may ignore the
+// entries that NewBatch leaves without a buffer.
 type Socket interface {
 	// Receive fills buffers and returns how many it filled. It returns the same errors as a conn.ReceiveFunc.
 	Receive([]Segments) (int, error)
-	// Congested reports whether the last Receive left so many datagrams waiting that the socket's buffer may soon overflow.
+	// Congested reports whether the last Receive left so many datagrams waiting that the socket's buffer may soon
+	// overflow.
 	Congested() bool
 }
 
@@ -58,9 +59,9 @@ const (
 	unmerged   = 1500    // room for a usual datagram that is not merged
 )
 
-// NewBatch returns the buffers of NewSegments, followed by Segments without a buffer. While more unmerged datagrams are waiting,
-// Receive reads them into the unused rest of the buffers, and sets Buffer of the following Segments. That makes long batches without
-// a large buffer for each datagram.
+// NewBatch returns the buffers of NewSegments, followed by Segments without a buffer. While more unmerged datagrams are
+// waiting, Receive reads them into the unused rest of the buffers, and sets Buffer of the following Segments. That
+// makes long batches without a large buffer for each datagram.
 func NewBatch() []Segments {
 	return append(NewSegments(), make([]Segments, (maxReads-1)*maxBuffers)...)
 }

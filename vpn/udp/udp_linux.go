@@ -46,7 +46,8 @@ func (b *Bind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
 		return nil, 0, conn.ErrBindAlreadyOpen
 	}
 	s, actual, err := b.listen(port)
-	for tries := 0; port == 0 && errors.Is(err, unix.EADDRINUSE) && tries < 100; tries++ { // the port was free in one family only
+	// the port was free in one family only
+	for tries := 0; port == 0 && errors.Is(err, unix.EADDRINUSE) && tries < 100; tries++ {
 		s, actual, err = b.listen(port)
 	}
 	if err != nil {
@@ -99,8 +100,8 @@ func (s *socketSet) close() (err error) {
 	return err
 }
 
-// openSocket opens the i-th of n sockets on a port. The first socket is bound without SO_REUSEPORT, so that binding fails if the
-// port is in use, even if it is used by another gateway of the same user.
+// openSocket opens the i-th of n sockets on a port. The first socket is bound without SO_REUSEPORT, so that binding
+// fails if the port is in use, even if it is used by another gateway of the same user.
 func openSocket(network string, port uint16, i, n int) (*socket, error) {
 	listener := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
 		if e := c.Control(func(fd uintptr) { err = setOptions(int(fd), network, i > 0) }); e != nil {
@@ -135,8 +136,8 @@ func setOptions(fd int, network string, reuse bool) error {
 	for _, option := range []int{unix.SO_RCVBUF, unix.SO_SNDBUF, unix.SO_RCVBUFFORCE, unix.SO_SNDBUFFORCE} {
 		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer)
 	}
-	// UDP_GRO has bugs before Linux 5.12. That is also the first version in which getsockopt supports the option, so this call
-	// serves as a version check.
+	// UDP_GRO has bugs before Linux 5.12. That is also the first version in which getsockopt supports the option, so
+	// this call serves as a version check.
 	if _, err := unix.GetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO); err == nil {
 		_ = unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO, 1)
 	}
@@ -146,9 +147,9 @@ func setOptions(fd int, network string, reuse bool) error {
 		}
 	}
 	if network == "udp4" {
-		// Where ICMP is filtered, a datagram with the DF bit that exceeds the path MTU is lost silently. So DF is cleared to let
-		// routers fragment, as in Linux's WireGuard (drivers/net/wireguard/socket.c, send4). With IPv6 only the sender can
-		// fragment, and it already does.
+		// Where ICMP is filtered, a datagram with the DF bit that exceeds the path MTU is lost silently. So DF is
+		// cleared to let routers fragment, as in Linux's WireGuard (drivers/net/wireguard/socket.c, send4). With IPv6
+		// only the sender can fragment, and it already does.
 		return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_PKTINFO, 1),
 			unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT))
 	}
@@ -181,9 +182,9 @@ func (b *Bind) SegmentSockets() (sockets []Socket, families int) {
 	return sockets, max(1, len(sockets)/b.shards)
 }
 
-// Send implements conn.Bind for any number of messages. Consecutive messages of the same size are sent as one datagram that the
-// kernel or the network card splits. If the card cannot split it (EIO), messages are sent one by one from then on, and Send
-// returns conn.ErrUDPGSODisabled once.
+// Send implements conn.Bind for any number of messages. Consecutive messages of the same size are sent as one datagram
+// that the kernel or the network card splits. If the card cannot split it (EIO), messages are sent one by one from then
+// on, and Send returns conn.ErrUDPGSODisabled once.
 func (b *Bind) Send(messages [][]byte, to conn.Endpoint) error {
 	ep, ok := to.(*Endpoint)
 	if !ok {
@@ -216,8 +217,8 @@ func (b *Bind) send(messages [][]byte, ep *Endpoint) error {
 	return sendSegmented(&socket.segment, func(segment bool) error { return socket.send(messages, ep, segment) })
 }
 
-// socketFor returns a socket of the endpoint's address family. Answers leave through the socket at which the endpoint's datagrams
-// arrive, so that shards do not share a socket, even if all devices use the same port.
+// socketFor returns a socket of the endpoint's address family. Answers leave through the socket at which the endpoint's
+// datagrams arrive, so that shards do not share a socket, even if all devices use the same port.
 func (b *Bind) socketFor(ep *Endpoint) (*socket, error) {
 	s := b.open.Load()
 	if s == nil {
@@ -277,8 +278,8 @@ func (b *Bind) ParseEndpoint(s string) (conn.Endpoint, error) {
 	return &Endpoint{AddrPort: netip.AddrPortFrom(a.Addr().Unmap(), a.Port()), shard: a.Port()}, nil
 }
 
-// Endpoint is a remote address plus the local address at which its datagrams arrived, which is the source of replies. It is
-// immutable, so it may be shared.
+// Endpoint is a remote address plus the local address at which its datagrams arrived, which is the source of replies.
+// It is immutable, so it may be shared.
 type Endpoint struct {
 	netip.AddrPort
 	src   netip.Addr // invalid: the kernel chooses; unspecified: it chooses an address of iface
@@ -286,7 +287,8 @@ type Endpoint struct {
 	shard uint16     // of the receiving socket; any number if the endpoint was parsed
 }
 
-// NewEndpoint returns the endpoint of datagrams that have arrived for a local address, at the interface with the given index.
+// NewEndpoint returns the endpoint of datagrams that have arrived for a local address, at the interface with the given
+// index.
 func NewEndpoint(remote netip.AddrPort, local netip.Addr, index int) *Endpoint {
 	return &Endpoint{AddrPort: remote, src: local, iface: int32(index), shard: remote.Port()}
 }

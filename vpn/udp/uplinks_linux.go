@@ -14,13 +14,14 @@ import (
 	"gatemesh/internal/netmon"
 )
 
-// uplinks decides through which interface a reply leaves. Usually the host's routes do, so that replies follow a default route that
-// moves, and the path may be asymmetric. A reply is bound to an interface in three cases:
+// uplinks decides through which interface a reply leaves. Usually the host's routes do, so that replies follow a
+// default route that moves, and the path may be asymmetric. A reply is bound to an interface in three cases:
 //
-//   - The datagram has arrived through a tunnel of this host. The routes may lead around the tunnel, to keep it out of itself.
+//   - The datagram has arrived through a tunnel of this host. The routes may lead around the tunnel, to keep it out of
+//     itself.
 //   - The datagram has arrived in a VRF, whose routes apply only to bound datagrams.
-//   - Several interfaces have a default route, and the datagram has arrived at one of them, for that interface's own address. The
-//     provider or the VPN at another interface would drop the reply as forged.
+//   - Several interfaces have a default route, and the datagram has arrived at one of them, for that interface's own
+//     address. The provider or the VPN at another interface would drop the reply as forged.
 type uplinks struct {
 	current atomic.Pointer[bindings]
 	monitor *netmon.Monitor // nil if the system cannot report changes
@@ -101,25 +102,26 @@ func readBindings() *bindings {
 	return b
 }
 
-// defaultLinks returns the interfaces that have a carrier and a default route in the main table. A tunnel's default route may also
-// be in another table, or split into parts.
+// defaultLinks returns the interfaces that have a carrier and a default route in the main table. A tunnel's default
+// route may also be in another table, or split into parts.
 func defaultLinks(family int, tunnels map[int]bool) map[int]bool {
 	links := map[int]bool{}
-	_ = netlink.RouteListFilteredIter(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, func(r netlink.Route) bool {
-		var bits int
-		if r.Dst != nil {
-			bits, _ = r.Dst.Mask.Size()
-		}
-		if r.Type != unix.RTN_UNICAST || bits > netmon.DefaultBits {
-			return true
-		}
-		for _, hop := range append(r.MultiPath, &netlink.NexthopInfo{LinkIndex: r.LinkIndex, Flags: r.Flags}) {
-			isDefault := tunnels[hop.LinkIndex] || (bits == 0 && r.Table == unix.RT_TABLE_MAIN)
-			if isDefault && hop.LinkIndex != 0 && hop.Flags&(unix.RTNH_F_DEAD|unix.RTNH_F_LINKDOWN) == 0 {
-				links[hop.LinkIndex] = true
+	_ = netlink.RouteListFilteredIter(family, &netlink.Route{Table: unix.RT_TABLE_UNSPEC},
+		netlink.RT_FILTER_TABLE, func(r netlink.Route) bool {
+			var bits int
+			if r.Dst != nil {
+				bits, _ = r.Dst.Mask.Size()
 			}
-		}
-		return true
-	})
+			if r.Type != unix.RTN_UNICAST || bits > netmon.DefaultBits {
+				return true
+			}
+			for _, hop := range append(r.MultiPath, &netlink.NexthopInfo{LinkIndex: r.LinkIndex, Flags: r.Flags}) {
+				isDefault := tunnels[hop.LinkIndex] || (bits == 0 && r.Table == unix.RT_TABLE_MAIN)
+				if isDefault && hop.LinkIndex != 0 && hop.Flags&(unix.RTNH_F_DEAD|unix.RTNH_F_LINKDOWN) == 0 {
+					links[hop.LinkIndex] = true
+				}
+			}
+			return true
+		})
 	return links
 }

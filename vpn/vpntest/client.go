@@ -49,7 +49,8 @@ const (
 	Follows         Roaming = iota // accepts the message and sends to its source from then on, as the protocol says
 	FixedEndpoint                  // accepts the message but keeps its endpoint: Xray, Tailscale's fork
 	ConnectedSocket                // never receives the message, and can send only to its endpoint
-	HostRoutes                     // like Follows, but can send only to the endpoints in its file: a router whose default route is the tunnel
+	// like Follows, but can send only to the endpoints in its file: a router whose default route is the tunnel
+	HostRoutes
 )
 
 // Client is a device that runs stock wireguard-go, the reference client against which the gateway is tested.
@@ -73,7 +74,8 @@ func NewKey() (private, public [32]byte) {
 	return [32]byte(k.Bytes()), [32]byte(k.PublicKey().Bytes())
 }
 
-// NewClient starts a client, which stops when the test ends or Close is called. In a synctest bubble, call Close inside the bubble.
+// NewClient starts a client, which stops when the test ends or Close is called. In a synctest bubble, call Close inside
+// the bubble.
 func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	tb.Helper()
 	if cfg.Log == nil {
@@ -90,8 +92,8 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	}
 	c := &Client{TUN: NewTUN(cfg.MTU), cfg: cfg, waiting: make(map[uint16]chan struct{})}
 	c.TUN.Handle(c.handle)
-	// Discard the TUN's first event, which would bring the device up concurrently with IpcSet. wireguard-go considers itself
-	// up before its bind is open, so the first initiation could be lost, delaying the handshake by 5 s.
+	// Discard the TUN's first event, which would bring the device up concurrently with IpcSet. wireguard-go considers
+	// itself up before its bind is open, so the first initiation could be lost, delaying the handshake by 5 s.
 	<-c.TUN.events
 	c.Device = device.NewDevice(c.TUN, cfg.Bind, cfg.Log)
 	tb.Cleanup(c.Close)
@@ -113,7 +115,8 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 
 func (cfg *ClientConfig) text() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "private_key=%x\nlisten_port=%d\nreplace_peers=true\npublic_key=%x\n", cfg.PrivateKey, cfg.Port, cfg.PeerKey)
+	fmt.Fprintf(&b, "private_key=%x\nlisten_port=%d\nreplace_peers=true\npublic_key=%x\n",
+		cfg.PrivateKey, cfg.Port, cfg.PeerKey)
 	if cfg.PresharedKey != [32]byte{} {
 		fmt.Fprintf(&b, "preshared_key=%x\n", cfg.PresharedKey)
 	}
@@ -125,7 +128,8 @@ func (cfg *ClientConfig) text() string {
 	}
 	fmt.Fprintf(&b, "persistent_keepalive_interval=%d\n", cfg.Keepalive)
 	for _, s := range cfg.Spares {
-		fmt.Fprintf(&b, "public_key=%x\npreshared_key=%x\nendpoint=%v\npersistent_keepalive_interval=25\n", s.Key, cfg.PresharedKey, s.Endpoint)
+		fmt.Fprintf(&b, "public_key=%x\npreshared_key=%x\nendpoint=%v\npersistent_keepalive_interval=25\n",
+			s.Key, cfg.PresharedKey, s.Endpoint)
 	}
 	return b.String()
 }
@@ -262,8 +266,8 @@ func (c *Client) SetEndpoint(tb testing.TB, to netip.AddrPort) {
 	}
 }
 
-// SyncConf does what `wg syncconf` does with an unchanged file: the client keeps its keys, and returns to the configured endpoint.
-// It also gets a new port, unless the file sets the port.
+// SyncConf does what `wg syncconf` does with an unchanged file: the client keeps its keys, and returns to the
+// configured endpoint. It also gets a new port, unless the file sets the port.
 func (c *Client) SyncConf(tb testing.TB) {
 	tb.Helper()
 	c.SetEndpoint(tb, c.cfg.Endpoint)

@@ -16,16 +16,17 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// Flood is an attacker on real sockets. It sends forged initiations to a WireGuard endpoint, at a rate that does not depend on
-// the replies.
+// Flood is an attacker on real sockets. It sends forged initiations to a WireGuard endpoint, at a rate that does not
+// depend on the replies.
 type Flood struct {
-	Target        netip.AddrPort // the gateway
-	Gateway       [32]byte       // its public key
-	Rate          int            // initiations per second
-	Sources       []netip.Addr   // addresses of this host to send from in turn, e.g. of 127.0.0.0/8; empty: the system chooses
-	Ports         int            // sockets per source; 0: 1
-	Keys          [][32]byte     // public keys of enrolled devices to name; empty: unknown keys
-	AnswerCookies bool           // send mac2 after a cookie reply, as a real device does
+	Target  netip.AddrPort // the gateway
+	Gateway [32]byte       // its public key
+	Rate    int            // initiations per second
+	// addresses of this host to send from in turn, e.g. of 127.0.0.0/8; empty: the system chooses
+	Sources       []netip.Addr
+	Ports         int        // sockets per source; 0: 1
+	Keys          [][32]byte // public keys of enrolled devices to name; empty: unknown keys
+	AnswerCookies bool       // send mac2 after a cookie reply, as a real device does
 
 	Started func() `json:"-"` // called when sending begins; may be nil
 }

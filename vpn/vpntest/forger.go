@@ -10,9 +10,10 @@ import (
 	"golang.zx2c4.com/wireguard/device"
 )
 
-// Forger makes handshake initiations like an attacker who knows only the public key of the gateways and perhaps those of
-// devices. Until the gateway requires cookies, a forged initiation costs it as much as a genuine one. It costs the attacker
-// almost nothing: a new initiation needs only a new sender index and a new mac1. A Forger is not safe for concurrent use.
+// Forger makes handshake initiations like an attacker who knows only the public key of the gateways and perhaps those
+// of devices. Until the gateway requires cookies, a forged initiation costs it as much as a genuine one. It costs the
+// attacker almost nothing: a new initiation needs only a new sender index and a new mac1. A Forger is not safe for
+// concurrent use.
 type Forger struct {
 	mac1Key, cookieKey [32]byte
 	prepared           [][]byte

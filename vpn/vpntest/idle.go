@@ -39,8 +39,8 @@ func (d *IdleDevice) AddPeer(private [32]byte, public, endpoint string) error {
 	return err
 }
 
-// SetFirstRekey makes the device rekey with its present peers that long after the boot, and every IdleRekey from then on. The time
-// must be a multiple of IdleKeepalive; 0 stands for IdleRekey.
+// SetFirstRekey makes the device rekey with its present peers that long after the boot, and every IdleRekey from then
+// on. The time must be a multiple of IdleKeepalive; 0 stands for IdleRekey.
 func (d IdleDevice) SetFirstRekey(after time.Duration) {
 	for _, p := range d {
 		p.rekeyAt = after

@@ -71,7 +71,8 @@ func NewInternet(seed uint64) *Internet {
 	}
 }
 
-// LimitSize drops datagrams between two hosts, in both directions, if their payload exceeds size bytes. 0 removes the limit.
+// LimitSize drops datagrams between two hosts, in both directions, if their payload exceeds size bytes. 0 removes the
+// limit.
 func (n *Internet) LimitSize(a, b netip.Addr, size int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -157,8 +158,8 @@ func (n *Internet) send(host netip.Addr, from, to netip.AddrPort, payload []byte
 	}
 	for i := range copies {
 		d := Datagram{From: from, To: to, Payload: slices.Clone(payload)}
-		// Delay a duplicate slightly, so that it does not arrive together with the original. If two workers of wireguard-go handled
-		// the same response at once, they would create the same session twice.
+		// Delay a duplicate slightly, so that it does not arrive together with the original. If two workers of
+		// wireguard-go handled the same response at once, they would create the same session twice.
 		delay := n.faults.Latency + time.Duration(i)*time.Millisecond
 		if n.faults.Site.Contains(host) && n.faults.Site.Contains(to.Addr()) {
 			delay += time.Millisecond - n.faults.Latency

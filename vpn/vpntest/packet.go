@@ -30,8 +30,8 @@ func EchoRequest(src, dst netip.Addr, id, seq uint16, payload []byte) []byte {
 	return Packet(src, dst, protocol, append(icmp, payload...))
 }
 
-// EchoReply returns the reply to an echo request, or nil if packet is not an echo request to one of the addresses. If no
-// address is given, any destination matches.
+// EchoReply returns the reply to an echo request, or nil if packet is not an echo request to one of the addresses. If
+// no address is given, any destination matches.
 func EchoReply(packet []byte, addrs ...netip.Addr) []byte {
 	src, dst, protocol, icmp, ok := Parse(packet)
 	kind, known := echo[protocol]

@@ -10,10 +10,11 @@ type NAT string
 
 // Kinds of routers.
 const (
-	// PortKept keeps a socket's port, and accepts datagrams from the addresses and ports that the socket has sent to. From
-	// outside, a firewall without NAT looks the same.
+	// PortKept keeps a socket's port, and accepts datagrams from the addresses and ports that the socket has sent to.
+	// From outside, a firewall without NAT looks the same.
 	PortKept NAT = "port kept"
-	// Symmetric uses a different public port for each destination, and accepts only that destination's datagrams on the port.
+	// Symmetric uses a different public port for each destination, and accepts only that destination's datagrams on the
+	// port.
 	Symmetric NAT = "symmetric"
 	// FullCone keeps a socket's port, and accepts datagrams from anywhere once the socket has sent one.
 	FullCone NAT = "full cone"
@@ -24,9 +25,9 @@ const (
 	firstMappedPort = 1024
 )
 
-// A Router is a NAT between the Internet and all sockets of one host. The host's address is the router's public address, so
-// two Binds on that host are like two devices in one home. A mapping expires after 30 s without outgoing traffic. Taps see
-// datagrams with their public addresses, including datagrams that the router then drops.
+// A Router is a NAT between the Internet and all sockets of one host. The host's address is the router's public
+// address, so two Binds on that host are like two devices in one home. A mapping expires after 30 s without outgoing
+// traffic. Taps see datagrams with their public addresses, including datagrams that the router then drops.
 type Router struct {
 	net  *Internet // its mu guards the fields below
 	kind NAT

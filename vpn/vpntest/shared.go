@@ -7,7 +7,8 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// Lend gives a host an additional address for the given duration; 0 removes the address. Several hosts may have the same address.
+// Lend gives a host an additional address for the given duration; 0 removes the address. Several hosts may have the
+// same address.
 func (n *Internet) Lend(addr, host netip.Addr, d time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -25,8 +26,8 @@ func (n *Internet) has(addr, host netip.Addr) bool {
 	return time.Now().Before(n.lent[[2]netip.Addr{addr, host}])
 }
 
-// Announce directs the datagrams for an address from Lend to the given host, as gratuitous ARP does. It returns false if the
-// host is down.
+// Announce directs the datagrams for an address from Lend to the given host, as gratuitous ARP does. It returns false
+// if the host is down.
 func (n *Internet) Announce(addr, host netip.Addr) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -56,8 +56,9 @@ func NewEchoTUN(mtu int, addrs ...netip.Addr) *TUN {
 	return t
 }
 
-// Handle sets the function that receives each packet written to the TUN from now on, and returns the previous function. The packet
-// belongs to fn, which may call Inject. If fn is nil, which is the default, packets go to the Packets channel.
+// Handle sets the function that receives each packet written to the TUN from now on, and returns the previous function.
+// The packet belongs to fn, which may call Inject. If fn is nil, which is the default, packets go to the Packets
+// channel.
 func (t *TUN) Handle(fn func(packet []byte)) (before func([]byte)) {
 	var next *func([]byte)
 	if fn != nil {
@@ -69,8 +70,8 @@ func (t *TUN) Handle(fn func(packet []byte)) (before func([]byte)) {
 	return before
 }
 
-// Inject queues a packet for the TUN's Read method, as if it came from the network. It never blocks and reports whether there was
-// room. The packet must not change afterwards.
+// Inject queues a packet for the TUN's Read method, as if it came from the network. It never blocks and reports whether
+// there was room. The packet must not change afterwards.
 func (t *TUN) Inject(packet []byte) bool {
 	select {
 	case <-t.closed:

@@ -11,15 +11,16 @@ import (
 const (
 	maxQueued = 8 // maximum number of messages that wait for the connection
 
-	// minDropped is the size in bytes of the smallest datagram that is dropped for its delay. Handshakes, keystrokes and TCP's
-	// acknowledgements are smaller, and their loss would slow down no sender.
+	// minDropped is the size in bytes of the smallest datagram that is dropped for its delay. Handshakes, keystrokes
+	// and TCP's acknowledgements are smaller, and their loss would slow down no sender.
 	minDropped = 512
 )
 
 // Queue holds the datagrams that wait for one connection. It can be filled before the connection is open.
 //
-// A TCP sender in the tunnel speeds up until a packet is lost, and the WebSocket loses none. So the queue drops datagrams once they
-// have to wait. Otherwise one transfer would fill the queue, and delay all other flows of the device.
+// A TCP sender in the tunnel speeds up until a packet is lost, and the WebSocket loses none. So the queue drops
+// datagrams once they have to wait. Otherwise one transfer would fill the queue, and delay all other flows of the
+// device.
 type Queue struct {
 	filled chan struct{} // capacity 1
 
@@ -36,7 +37,8 @@ type message struct {
 // NewQueue returns an empty queue.
 func NewQueue() *Queue { return &Queue{filled: make(chan struct{}, 1)} }
 
-// Send copies datagrams into the queue. It never blocks: like a router, it drops datagrams when the queue is full (512 KiB).
+// Send copies datagrams into the queue. It never blocks: like a router, it drops datagrams when the queue is full (512
+// KiB).
 func (q *Queue) Send(datagrams [][]byte) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -57,7 +59,8 @@ func (q *Queue) Send(datagrams [][]byte) {
 	}
 }
 
-// take removes and returns the oldest message, or nil. The message lacks the datagrams that were dropped for their delay.
+// take removes and returns the oldest message, or nil. The message lacks the datagrams that were dropped for their
+// delay.
 func (q *Queue) take() []byte {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -88,8 +91,9 @@ const (
 	codelInterval = 100 * time.Millisecond // how long a longer delay may last; a usual round trip
 )
 
-// codel decides when a queue drops, by the control law of CoDel (RFC 8289). Drops begin when the delay has exceeded codelTarget for
-// codelInterval, and become more frequent until the delay falls below codelTarget. Unlike CoDel, it then forgets their frequency.
+// codel decides when a queue drops, by the control law of CoDel (RFC 8289). Drops begin when the delay has exceeded
+// codelTarget for codelInterval, and become more frequent until the delay falls below codelTarget. Unlike CoDel, it
+// then forgets their frequency.
 type codel struct {
 	next  time.Time // of the next drop; zero while the delay is below codelTarget
 	count int       // drops since the delay was below codelTarget

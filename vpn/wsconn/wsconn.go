@@ -1,8 +1,8 @@
-// Package wsconn carries datagrams over a WebSocket (RFC 6455), for networks that block UDP. It implements both client and
-// server.
+// Package wsconn carries datagrams over a WebSocket (RFC 6455), for networks that block UDP. It implements both client
+// and server.
 //
-// A binary message holds one or more whole datagrams. Each datagram is preceded by its length, as two big-endian bytes. See
-// docs/client-networks.md#where-udp-is-blocked.
+// A binary message holds one or more whole datagrams. Each datagram is preceded by its length, as two big-endian bytes.
+// See docs/client-networks.md#where-udp-is-blocked.
 package wsconn
 
 import (
@@ -27,7 +27,8 @@ const (
 	maxMessage = 1<<16 - 1 // bytes; a buffer has one spare byte, to detect longer messages
 	maxHeader  = 16 << 10  // limit of the server's response header, in bytes
 
-	// maxDatagrams bounds the memory that the datagrams of one message take. No more fit, because those of WireGuard have at least 32 bytes.
+	// maxDatagrams bounds the memory that the datagrams of one message take. No more fit, because those of WireGuard
+	// have at least 32 bytes.
 	maxDatagrams = 2048
 )
 
@@ -63,7 +64,8 @@ type Conn struct {
 	tcp    *net.TCPConn // under the WebSocket; nil if there is none
 }
 
-// Accept upgrades an HTTP request, which has arrived on c, to a WebSocket. On error, it has already written the response.
+// Accept upgrades an HTTP request, which has arrived on c, to a WebSocket. On error, it has already written the
+// response.
 func Accept(w http.ResponseWriter, r *http.Request, c net.Conn) (*Conn, error) {
 	socket, err := websocket.Accept(w, r, nil)
 	if err != nil {
@@ -84,8 +86,8 @@ func tcpUnder(c net.Conn) *net.TCPConn {
 	}
 }
 
-// Upgrade opens the WebSocket on c, a new TLS connection to host (HOST:PORT). It follows no redirects. ctx applies only to the
-// upgrade. On error, c is closed.
+// Upgrade opens the WebSocket on c, a new TLS connection to host (HOST:PORT). It follows no redirects. ctx applies only
+// to the upgrade. On error, c is closed.
 func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	cork := &corkedConn{Conn: c}
 	client := &http.Client{
@@ -101,18 +103,20 @@ func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 	}
 	_ = c.Close() // err is more informative
 	if answer != nil && answer.StatusCode != http.StatusSwitchingProtocols {
-		return nil, fmt.Errorf("the server is not a gateway: it answers %d %s", answer.StatusCode, http.StatusText(answer.StatusCode))
+		return nil, fmt.Errorf("the server is not a gateway: it answers %d %s",
+			answer.StatusCode, http.StatusText(answer.StatusCode))
 	}
 	return nil, err
 }
 
-// Run sends the datagrams from q, and calls the function receive with the datagrams of each incoming message. That function may
-// overwrite the datagrams, but must not retain them. When the connection fails or ctx is done, Run closes the connection and
-// returns an error.
+// Run sends the datagrams from q, and calls the function receive with the datagrams of each incoming message. That
+// function may overwrite the datagrams, but must not retain them. When the connection fails or ctx is done, Run closes
+// the connection and returns an error.
 func (c *Conn) Run(ctx context.Context, q *Queue, receive func(datagrams [][]byte)) error {
 	c.socket.SetReadLimit(-1) // Conn.read enforces the limit
 	group, ctx := errgroup.WithContext(ctx)
-	calls := context.WithoutCancel(ctx) // closing the socket unblocks calls; a cancellable context would allocate per call
+	// closing the socket unblocks calls; a cancellable context would allocate per call
+	calls := context.WithoutCancel(ctx)
 	group.Go(func() error {
 		<-ctx.Done()
 		if c.tcp != nil { // first, or TLS would wait 5 s for a stalled connection to take its closing alert
@@ -138,7 +142,8 @@ func (c *Conn) Run(ctx context.Context, q *Queue, receive func(datagrams [][]byt
 	return group.Wait()
 }
 
-// drain sends messages until q is empty. Datagrams stay in q, where they can be dropped, until the kernel has room for them.
+// drain sends messages until q is empty. Datagrams stay in q, where they can be dropped, until the kernel has room for
+// them.
 func (c *Conn) drain(ctx context.Context, q *Queue, awaitRoom func()) error {
 	for m := q.take(); m != nil; m = q.take() {
 		if err := c.write(ctx, m); err != nil {
@@ -196,8 +201,8 @@ func (c *Conn) write(ctx context.Context, m []byte) error {
 	return c.cork.together(send)
 }
 
-// corkedConn can coalesce writes. A WebSocket client masks and writes 4 KiB at a time, and each piece would cost a TLS record
-// and a system call.
+// corkedConn can coalesce writes. A WebSocket client masks and writes 4 KiB at a time, and each piece would cost a TLS
+// record and a system call.
 type corkedConn struct {
 	net.Conn
 

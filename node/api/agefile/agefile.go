@@ -1,4 +1,5 @@
-// Package agefile encrypts and decrypts backup files with age (age-encryption.org), and explains failures in plain terms.
+// Package agefile encrypts and decrypts backup files with age (age-encryption.org), and explains failures in plain
+// terms.
 package agefile
 
 import (
@@ -14,8 +15,8 @@ import (
 	"gatemesh/internal/memory"
 )
 
-// These errors are wrapped by Decrypt. The caller is expected to print the file name before the message of any error from
-// Decrypt.
+// These errors are wrapped by Decrypt. The caller is expected to print the file name before the message of any error
+// from Decrypt.
 var (
 	ErrMalformed     = errors.New("not an age file, or truncated or modified")
 	ErrForRecipients = errors.New("is encrypted for recipients, not with a passphrase")
@@ -47,8 +48,8 @@ func PassphraseRecipient(passphrase string) (age.Recipient, error) {
 	return r, nil
 }
 
-// Encrypt is like [age.Encrypt], but derives the key of a [PassphraseRecipient] within the memory budget. If there is not enough
-// memory, it writes nothing and returns a *fault.Error.
+// Encrypt is like [age.Encrypt], but derives the key of a [PassphraseRecipient] within the memory budget. If there is
+// not enough memory, it writes nothing and returns a *fault.Error.
 func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted io.WriteCloser, err error) {
 	var size int64
 	if _, ok := to[0].(*age.ScryptRecipient); ok { // age allows no other recipient beside a passphrase
@@ -59,7 +60,8 @@ func Encrypt(ctx context.Context, w io.Writer, to ...age.Recipient) (encrypted i
 		return err
 	})
 	if _, short := errors.AsType[*memory.ShortageError](err); short {
-		return nil, fault.Errorf(fault.Unavailable, "use `gatemesh backup --recipient KEY FILE`, which needs little memory, or raise the memory limit",
+		return nil, fault.Errorf(fault.Unavailable,
+			"use `gatemesh backup --recipient KEY FILE`, which needs little memory, or raise the memory limit",
 			"cannot encrypt with a passphrase: %v", err)
 	}
 	return encrypted, err
@@ -89,10 +91,12 @@ func (id budgetedIdentity) Unwrap(stanzas []*age.Stanza) (key []byte, err error)
 	return key, err
 }
 
-// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. A passphrase's work factor may be at most
-// maxWorkFactor, which must not exceed [MaxWorkFactor]. Errors are of type *fault.Error, unless ctx has ended. An error from the reader
-// names the chunk that failed authentication.
-func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identity, maxWorkFactor int) (*io.SectionReader, error) {
+// Decrypt returns a reader for the plaintext of f. length is the size of f in bytes. A passphrase's work factor may be
+// at most maxWorkFactor, which must not exceed [MaxWorkFactor]. Errors are of type *fault.Error, unless ctx has ended.
+// An error from the reader names the chunk that failed authentication.
+func Decrypt(
+	ctx context.Context, f io.ReaderAt, length int64, ids []age.Identity, maxWorkFactor int,
+) (*io.SectionReader, error) {
 	var budgeted []age.Identity
 	for _, id := range ids {
 		budgeted = append(budgeted, budgetedIdentity{id, ctx, maxWorkFactor})
@@ -109,7 +113,8 @@ func Decrypt(ctx context.Context, f io.ReaderAt, length int64, ids []age.Identit
 	case errors.As(err, &mismatch):
 		return nil, explainMismatch(mismatch, ids)
 	case errors.Is(err, ErrTooMuchWork):
-		return nil, fault.Hintf("decrypt it with `age`, and encrypt it again with the default work factor", "%w", ErrTooMuchWork)
+		return nil, fault.Hintf("decrypt it with `age`, and encrypt it again with the default work factor",
+			"%w", ErrTooMuchWork)
 	case err != nil:
 		return nil, fault.Hintf("nothing was restored; use another copy of this backup",
 			"%w: %w", ErrMalformed, err)

@@ -27,8 +27,8 @@ type WebService interface {
 
 // Authenticator identifies the sender of an HTTPS request.
 type Authenticator interface {
-	// Authenticate returns the holder of a login token or API token, or an error with the code Unauthenticated. It is called for
-	// every request, again once the body has been read, and every recheckInterval during a stream.
+	// Authenticate returns the holder of a login token or API token, or an error with the code Unauthenticated. It is
+	// called for every request, again once the body has been read, and every recheckInterval during a stream.
 	Authenticate(ctx context.Context, token string) (api.Caller, error)
 }
 
@@ -55,13 +55,19 @@ const (
 // recheckInterval is how often a long request is authenticated again, so that a revocation ends it.
 const recheckInterval = 500 * time.Millisecond
 
-// RemoteHandler is like [Handler], but for HTTPS. It serves each operation only to the operation's [api.Audience]. The identify
-// function adds the caller's identity to the request's context, for use by other packages.
-func RemoteHandler(s WebService, identify func(context.Context, api.Caller) context.Context, log *slog.Logger) http.Handler {
-	mux := &Router{service: s, log: log, guard: func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) }}
+// RemoteHandler is like [Handler], but for HTTPS. It serves each operation only to the operation's [api.Audience]. The
+// identify function adds the caller's identity to the request's context, for use by other packages.
+func RemoteHandler(
+	s WebService, identify func(context.Context, api.Caller) context.Context, log *slog.Logger,
+) http.Handler {
+	mux := &Router{
+		service: s, log: log,
+		guard: func(op *api.Operation, h http.Handler) http.Handler { return authorize(op, h, s, identify) },
+	}
 	s.Routes(mux)
 	mux.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		Refuse(w, fault.Errorf(fault.NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway, "the gateway has no such operation"))
+		Refuse(w, fault.Errorf(fault.NotFound, "/api/v1/openapi.json lists the operations; "+olderGateway,
+			"the gateway has no such operation"))
 	})
 	return &mux.mux
 }
@@ -81,9 +87,11 @@ func cookie(r *http.Request, name string) string {
 	return ""
 }
 
-// authorize passes a request to next if its caller is in the operation's audience. It cancels a stream when the caller loses
-// access.
-func authorize(op *api.Operation, next http.Handler, a Authenticator, identify func(context.Context, api.Caller) context.Context) http.Handler {
+// authorize passes a request to next if its caller is in the operation's audience. It cancels a stream when the caller
+// loses access.
+func authorize(
+	op *api.Operation, next http.Handler, a Authenticator, identify func(context.Context, api.Caller) context.Context,
+) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		check := func() (api.Caller, error) {
 			if op.Audience == api.Anybody {
@@ -119,9 +127,9 @@ func authorize(op *api.Operation, next http.Handler, a Authenticator, identify f
 	})
 }
 
-// recheckedBody is a request body that authorizes the caller again at EOF, and returns an error if access was revoked. Otherwise a
-// caller could start a request, delay the body, and complete the request after losing access. A check at EOF is early enough,
-// because every operation reads the whole body before it acts.
+// recheckedBody is a request body that authorizes the caller again at EOF, and returns an error if access was revoked.
+// Otherwise a caller could start a request, delay the body, and complete the request after losing access. A check at
+// EOF is early enough, because every operation reads the whole body before it acts.
 type recheckedBody struct {
 	io.ReadCloser
 	check func() (api.Caller, error)
@@ -151,16 +159,18 @@ func cancelWhen(ctx context.Context, cancel func(), revoked func() bool) {
 func forbidden(op *api.Operation, role string) error {
 	may := slices.DeleteFunc(slices.Clone(api.Roles), func(r string) bool { return !op.Audience.Has(r) })
 	if len(may) == 0 {
-		return fault.Errorf(fault.Forbidden, "run the command on the gateway's machine", "this cannot be done over the network")
+		return fault.Errorf(fault.Forbidden, "run the command on the gateway's machine",
+			"this cannot be done over the network")
 	}
-	return fault.Errorf(fault.Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this", role)
+	return fault.Errorf(fault.Forbidden, "it needs the role "+strings.Join(may, " or "), "the role %s may not do this",
+		role)
 }
 
 // Logins authenticates people. A login's token is kept in an HttpOnly cookie.
 type Logins interface {
 	// Login checks the password of a local user, or else of a person in the LDAP directory. Its errors have the codes
-	// Unauthenticated, NeedsCode, Forbidden (none of the person's groups has a role), TooMany and Unavailable (the directory is
-	// unavailable).
+	// Unauthenticated, NeedsCode, Forbidden (none of the person's groups has a role), TooMany and Unavailable (the
+	// directory is unavailable).
 	Login(ctx context.Context, c api.Credentials) (api.NewLogin, error)
 	// LoginWithCode redeems the code of a setup link, a login link or an invitation.
 	LoginWithCode(ctx context.Context, c api.LinkCode) (api.NewLogin, error)
@@ -175,8 +185,8 @@ type OpenIDLogins interface {
 	ConfirmLogin(ctx context.Context, c api.OneTimeCode) (browser string, err error)
 }
 
-// setCookie sets a cookie with the given lifetime; a negative lifetime deletes it. SameSite=Lax cookies are also sent on the
-// redirect from the provider.
+// setCookie sets a cookie with the given lifetime; a negative lifetime deletes it. SameSite=Lax cookies are also sent
+// on the redirect from the provider.
 func setCookie(w http.ResponseWriter, name, value string, life time.Duration, site http.SameSite) {
 	http.SetCookie(w, &http.Cookie{
 		Name: name, Value: value, Path: "/", MaxAge: int(life.Seconds()), Secure: true, HttpOnly: true, SameSite: site,
@@ -217,19 +227,22 @@ func ServeLogins(mux *Router, s Logins) {
 		c.Browser = cookie(r, browserCookie)
 		return s.Login(r.Context(), c)
 	})
-	serveLogin(mux, api.LogInWithCode, func(r *http.Request, c api.LinkCode) (api.NewLogin, error) { return s.LoginWithCode(r.Context(), c) })
+	serveLogin(mux, api.LogInWithCode, func(r *http.Request, c api.LinkCode) (api.NewLogin, error) {
+		return s.LoginWithCode(r.Context(), c)
+	})
 	mux.add(api.LogOut.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		c := api.CallerOf(r.Context())
 		if c.Method == api.ByAPIToken {
-			return fault.Errorf(fault.Invalid, "revoke it with `gatemesh api-token revoke`", "an API token cannot log out")
+			return fault.Errorf(fault.Invalid, "revoke it with `gatemesh api-token revoke`",
+				"an API token cannot log out")
 		}
 		setCookie(w, LoginCookie, "", -time.Second, http.SameSiteStrictMode)
 		return replyWith(w, api.None(nil), s.RevokeLogin(r.Context(), c.Login))
 	})
 }
 
-// RefusalCookie passes the detail and hint of a failed OpenID login to the page, encoded like a URL query. A URL parameter is not
-// used, because anybody could then craft a link that puts their own text on the page.
+// RefusalCookie passes the detail and hint of a failed OpenID login to the page, encoded like a URL query. A URL
+// parameter is not used, because anybody could then craft a link that puts their own text on the page.
 const RefusalCookie = "__Host-gatemesh-refusal"
 
 func serveConfirmLogin(mux *Router, s OpenIDLogins) {
@@ -256,7 +269,9 @@ func ServeOpenID(mux *Router, s OpenIDLogins) {
 				e = fault.Errorf(fault.Internal, "see the gateway's log", "the gateway could not answer")
 			}
 			why := url.Values{"detail": {e.Message}, "hint": {e.Hint}}.Encode()
-			http.SetCookie(w, &http.Cookie{Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode})
+			http.SetCookie(w, &http.Cookie{
+				Name: RefusalCookie, Value: why, Path: "/", MaxAge: 60, Secure: true, SameSite: http.SameSiteLaxMode,
+			})
 		}
 		http.Redirect(w, r, pageURL(r.Context())+"/", http.StatusSeeOther)
 		return nil

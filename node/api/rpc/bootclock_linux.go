@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// bootClock returns the name of the boot clock and the time since boot. All processes that share the clock get the same name.
-// The name is "" if the clock is unavailable.
+// bootClock returns the name of the boot clock and the time since boot. All processes that share the clock get the same
+// name. The name is "" if the clock is unavailable.
 func bootClock() (name string, now time.Duration) {
 	var t unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &t) != nil {

@@ -40,8 +40,8 @@ type Client struct {
 	base  string // URL prefix before /v1/
 	token string // API token; "": the gateway is on this machine
 	http  http.Client
-	// OnStored, if not nil, is called after each change with the number of gateways that have stored it. Set it before the
-	// first request.
+	// OnStored, if not nil, is called after each change with the number of gateways that have stored it. Set it before
+	// the first request.
 	OnStored func(Stored)
 }
 
@@ -49,7 +49,9 @@ type Client struct {
 // path. It connects with the first request.
 func NewClient(path string) *Client {
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return private.Dial(ctx, path) }
-	return &Client{where: path, base: "http://gatemesh", http: http.Client{Transport: &http.Transport{DialContext: dial}}}
+	return &Client{
+		where: path, base: "http://gatemesh", http: http.Client{Transport: &http.Transport{DialContext: dial}},
+	}
 }
 
 // Close drops idle connections.
@@ -78,8 +80,8 @@ func encodeRequest(op *api.Operation, ref string, in any) (path string, body []b
 	return path, body, nil
 }
 
-// call sends an operation's request and returns the response if it is successful. The caller must close the body. If the
-// connection breaks, call retries once, unless the input is a file.
+// call sends an operation's request and returns the response if it is successful. The caller must close the body. If
+// the connection breaks, call retries once, unless the input is a file.
 func (c *Client) call(ctx context.Context, op *api.Operation, ref string, in any) (*http.Response, error) {
 	if file, ok := in.(io.Reader); ok {
 		return c.send(ctx, op.Method, op.Path, file)
@@ -89,7 +91,8 @@ func (c *Client) call(ctx context.Context, op *api.Operation, ref string, in any
 		return nil, err
 	}
 	key := rand.Text()
-	if len(body) > api.DefaultMaxBody { // too large for the response cache, so send no idempotency key; a repeat is harmless
+	// too large for the response cache, so send no idempotency key; a repeat is harmless
+	if len(body) > api.DefaultMaxBody {
 		key = ""
 	}
 	resp, err := c.roundTrip(ctx, op.Method, path, key, bytes.NewReader(body))
@@ -156,7 +159,8 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 	return nil, e
 }
 
-// Exchange is [api.Op.Call] without types: it sends the input in, and stores the response in the value that out points to.
+// Exchange is [api.Op.Call] without types: it sends the input in, and stores the response in the value that out points
+// to.
 func (c *Client) Exchange(ctx context.Context, op *api.Operation, ref string, in, out any) error {
 	ctx, cancel := withTimeout(ctx, op)
 	defer cancel()
@@ -177,7 +181,8 @@ func answer(resp *http.Response, out any) error {
 	if err != nil {
 		return fmt.Errorf("answer of the gateway: %w", err)
 	}
-	if bytes.Contains(body, []byte(`\n`)) || bytes.Contains(body, []byte(`\u000`)) { // in JSON, a line feed in a string is always escaped
+	// in JSON, a line feed in a string is always escaped
+	if bytes.Contains(body, []byte(`\n`)) || bytes.Contains(body, []byte(`\u000`)) {
 		joinLines(out)
 	}
 	return nil
@@ -207,8 +212,8 @@ func (c *Client) explain(err error) error {
 // Trust says which certificates a client accepts. The zero value uses the system's CAs.
 type Trust struct {
 	Authorities *x509.CertPool
-	// Fingerprint is the SHA-256 hash of the gateway's certificate or of the CA's certificate. It may also be the hash of the
-	// public key in either certificate. If Fingerprint is set, the host name is not verified.
+	// Fingerprint is the SHA-256 hash of the gateway's certificate or of the CA's certificate. It may also be the hash
+	// of the public key in either certificate. If Fingerprint is set, the host name is not verified.
 	Fingerprint []byte
 }
 
@@ -226,24 +231,29 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	}
 	u, err := url.Parse(server)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || u.Fragment != "" || u.RawQuery != "" {
-		return nil, fault.Hintf("give the address of its web page, such as https://gateway.example.org:7443", "the server's address is malformed")
+		return nil, fault.Hintf("give the address of its web page, such as https://gateway.example.org:7443",
+			"the server's address is malformed")
 	}
 	config := &tls.Config{RootCAs: trust.Authorities}
 	if trust.Fingerprint != nil {
 		config.InsecureSkipVerify = true // VerifyConnection checks the pin instead
-		config.VerifyConnection = func(s tls.ConnectionState) error { return verifyPinned(s.PeerCertificates, trust.Fingerprint) }
+		config.VerifyConnection = func(s tls.ConnectionState) error {
+			return verifyPinned(s.PeerCertificates, trust.Fingerprint)
+		}
 	}
 	where := "https://" + u.Host + strings.TrimRight(u.EscapedPath(), "/")
 	return &Client{where: where, base: where + "/api", token: token, http: http.Client{
-		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: 10 * time.Second},
+		Transport: &http.Transport{
+			Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: 10 * time.Second,
+		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}, nil
 }
 
 var errFingerprint = errors.New("its certificate has a different fingerprint")
 
-// verifyPinned accepts a chain if the leaf certificate matches the fingerprint, or if the leaf is signed by a certificate in the
-// chain that matches.
+// verifyPinned accepts a chain if the leaf certificate matches the fingerprint, or if the leaf is signed by a
+// certificate in the chain that matches.
 func verifyPinned(chain []*x509.Certificate, fingerprint []byte) error {
 	roots, others := x509.NewCertPool(), x509.NewCertPool()
 	for i, c := range chain {
@@ -273,27 +283,31 @@ func (c *Client) explainRemote(err error) error {
 	}
 	const fingerprint = "`gatemesh status` at the gateway shows the fingerprint for --trust"
 	if errors.Is(err, errFingerprint) {
-		return fault.Hintf(fingerprint+"; the fingerprint changes after an eviction", "the server at %s is not trusted: %w", c.where, err)
+		return fault.Hintf(fingerprint+"; the fingerprint changes after an eviction",
+			"the server at %s is not trusted: %w", c.where, err)
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
 		hint := fingerprint + "; or " + export
 		if name, ok := errors.AsType[x509.HostnameError](e.Err); ok {
-			hint = "if the server has the cluster's own certificate: at a gateway, add " + name.Host + " to the names in `gatemesh cluster set admin-names`, and then " + export
+			hint = "if the server has the cluster's own certificate: at a gateway, add " + name.Host +
+				" to the names in `gatemesh cluster set admin-names`, and then " + export
 		} else if invalid, ok := errors.AsType[x509.CertificateInvalidError](e.Err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
 			hint = "the cluster's names or addresses have changed: at a gateway, " + export
 		}
 		return fault.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}
 	if dialing(err) != nil {
-		return fault.Hintf("check the address and the port, 7443 by default, or try another gateway", "no gateway answers at %s: %w", c.where, err)
+		return fault.Hintf("check the address and the port, 7443 by default, or try another gateway",
+			"no gateway answers at %s: %w", c.where, err)
 	}
 	return fmt.Errorf("request to the gateway at %s: %w", c.where, err)
 }
 
-// joinLines applies OneLine to all strings in the decoded response that p points to, except in fields tagged `multiline:"true"`.
-// The strings may come from other gateways, which must not be able to inject lines into a command's output. The output writer
-// cannot prevent that, because it cannot distinguish injected line feeds from the command's own.
+// joinLines applies OneLine to all strings in the decoded response that p points to, except in fields tagged
+// `multiline:"true"`. The strings may come from other gateways, which must not be able to inject lines into a command's
+// output. The output writer cannot prevent that, because it cannot distinguish injected line feeds from the command's
+// own.
 func joinLines(p any) { joinLinesIn(reflect.ValueOf(p)) }
 
 func joinLinesIn(v reflect.Value) {
@@ -326,7 +340,8 @@ func joinLinesIn(v reflect.Value) {
 	}
 }
 
-// withJoinedLines applies joinLinesIn to a copy of v and returns the copy. It is for values that cannot be changed in place.
+// withJoinedLines applies joinLinesIn to a copy of v and returns the copy. It is for values that cannot be changed in
+// place.
 func withJoinedLines(v reflect.Value) reflect.Value {
 	out := reflect.New(v.Type()).Elem()
 	out.Set(v)

@@ -1,8 +1,8 @@
 // Package rpc carries the operations of package api as JSON over HTTP.
 //
-// A gateway registers a function for each operation with [Serve] or one of its variants. [Handler] serves these functions on the
-// control socket, and [RemoteHandler] over HTTPS, where it authenticates the caller and checks the role. A [Client] is the other
-// end: pass it to [api.Op.Call].
+// A gateway registers a function for each operation with [Serve] or one of its variants. [Handler] serves these
+// functions on the control socket, and [RemoteHandler] over HTTPS, where it authenticates the caller and checks the
+// role. A [Client] is the other end: pass it to [api.Op.Call].
 //
 // Read the files in this order:
 //

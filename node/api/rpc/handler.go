@@ -26,8 +26,8 @@ type Adviser interface {
 	FlagAdvice() api.FlagAdvice
 }
 
-// decodingOverhead estimates the memory that decoding takes, as a multiple of the body's size. The decoder's buffer grows by
-// doubling, and the decoded value comes on top.
+// decodingOverhead estimates the memory that decoding takes, as a multiple of the body's size. The decoder's buffer
+// grows by doubling, and the decoded value comes on top.
 const decodingOverhead = 5
 
 // Service implements the operations.
@@ -42,9 +42,9 @@ type Starter interface {
 	Started() error
 }
 
-// Handler serves s as JSON over HTTP under /v1/. It is meant for the control socket, and performs no authorization. If s is also
-// an [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not started if the client
-// has stopped waiting for it.
+// Handler serves s as JSON over HTTP under /v1/. It is meant for the control socket, and performs no authorization. If
+// s is also an [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not
+// started if the client has stopped waiting for it.
 func Handler(s Service, log *slog.Logger) http.Handler {
 	mux := &Router{service: s, log: log}
 	s.Routes(mux)
@@ -120,8 +120,8 @@ func readInput(op *api.Operation, w http.ResponseWriter, r *http.Request) (in an
 	return in, readBody(w, r, api.DefaultMaxBody, new(api.None))
 }
 
-// readBody decodes a body of at most limit bytes into the value that in points to. Its errors quote no value, since any may be a
-// secret.
+// readBody decodes a body of at most limit bytes into the value that in points to. Its errors quote no value, since any
+// may be a secret.
 func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err error) {
 	if err := memory.Check(r.Context(), decodingOverhead*min(r.ContentLength, limit)); err != nil {
 		return fmt.Errorf("request of %d bytes: %w", r.ContentLength, err)
@@ -145,7 +145,8 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64, in any) (err 
 		return fault.Errorf(fault.Invalid, "", "request: it is longer than %d bytes", large.Limit)
 	case errors.As(err, &syntax):
 		return fault.Errorf(fault.Invalid, "", "request: it is not JSON, from byte %d", syntax.Offset)
-	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)): // malformed base64 comes as a type error
+	// malformed base64 comes as a type error
+	case errors.As(err, &mismatch) && !errors.As(err, new(base64.CorruptInputError)):
 		return fault.Errorf(fault.Invalid, "", "request: the value of %.100q has the wrong type", mismatch.Field)
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
 		return fault.Errorf(fault.Invalid, "", "request: its JSON is missing or incomplete")
@@ -190,8 +191,9 @@ func replyWith(w http.ResponseWriter, v any, err error) error {
 	return nil
 }
 
-// IdempotencyHeader carries a client-chosen key for a change. A client that gets no response retries with the same key: the
-// request is executed once, and the retry gets the first response. Different requests with the same key are independent.
+// IdempotencyHeader carries a client-chosen key for a change. A client that gets no response retries with the same key:
+// the request is executed once, and the retry gets the first response. Different requests with the same key are
+// independent.
 const IdempotencyHeader = "Idempotency-Key"
 
 // maxIdempotencyKey bounds the key, in bytes.
@@ -210,7 +212,8 @@ type AnswerCache interface {
 
 type requestKey struct{}
 
-// RequestOf returns the hash of the request that ctx belongs to. It returns false if the request has no idempotency key.
+// RequestOf returns the hash of the request that ctx belongs to. It returns false if the request has no idempotency
+// key.
 func RequestOf(ctx context.Context) (Request, bool) {
 	r, ok := ctx.Value(requestKey{}).(Request)
 	return r, ok
@@ -225,7 +228,8 @@ func idempotent(next http.Handler, m AnswerCache, log *slog.Logger) http.Handler
 			return
 		}
 		if len(key) > maxIdempotencyKey {
-			Refuse(w, fault.Errorf(fault.Invalid, "", "%s has %d bytes; the maximum is %d", IdempotencyHeader, len(key), maxIdempotencyKey))
+			Refuse(w, fault.Errorf(fault.Invalid, "", "%s has %d bytes; the maximum is %d",
+				IdempotencyHeader, len(key), maxIdempotencyKey))
 			return
 		}
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, api.DefaultMaxBody))
@@ -295,17 +299,17 @@ func requestID(key, method, path string, body []byte) Request {
 	return Request(h.Sum(nil)[:16])
 }
 
-// Stored reports how far a change has been replicated. The field On is the number of members that have stored the change, and
-// the field Of is the total number of members.
+// Stored reports how far a change has been replicated. The field On is the number of members that have stored the
+// change, and the field Of is the total number of members.
 type Stored struct{ On, Of int }
 
-// Writes is implemented by a [Service] that knows how many gateways have stored its changes. Responses to changes then have a
-// header such as "Gatemesh-Stored: 2/3".
+// Writes is implemented by a [Service] that knows how many gateways have stored its changes. Responses to changes then
+// have a header such as "Gatemesh-Stored: 2/3".
 type Writes interface {
 	// Position returns a comparable value that differs after every change.
 	Position() any
-	// Stored waits up to 300 ms for one other gateway to store the recent changes. The parameter before is an earlier result of
-	// Position. The second result is false if nothing has changed since that position.
+	// Stored waits up to 300 ms for one other gateway to store the recent changes. The parameter before is an earlier
+	// result of Position. The second result is false if nothing has changed since that position.
 	Stored(ctx context.Context, before any) (Stored, bool)
 }
 
@@ -344,17 +348,19 @@ func parseStored(h http.Header) (s Stored, ok bool) {
 	return s, err == nil && n == 2
 }
 
-// A request may wait a long time in the backlog of a frozen gateway, or for the disk. Meanwhile the client gives up and makes
-// other changes at other gateways. If the request ran later, it would count as the newest change and overwrite the client's
-// other changes. Therefore a change is not started after the client has disconnected or the deadline has passed.
+// A request may wait a long time in the backlog of a frozen gateway, or for the disk. Meanwhile the client gives up and
+// makes other changes at other gateways. If the request ran later, it would count as the newest change and overwrite
+// the client's other changes. Therefore a change is not started after the client has disconnected or the deadline has
+// passed.
 
-// deadlineHeader holds the name of a boot clock and the client's deadline on that clock, in nanoseconds. Unlike the wall clock,
-// the boot clock cannot be set, and unlike the monotonic clock it runs while the host sleeps.
+// deadlineHeader holds the name of a boot clock and the client's deadline on that clock, in nanoseconds. Unlike the
+// wall clock, the boot clock cannot be set, and unlike the monotonic clock it runs while the host sleeps.
 const deadlineHeader = "Gatemesh-Deadline"
 
 var (
 	errCallerGone = fault.Errorf(fault.Unavailable, "repeat it", "the request was dropped: the client has disconnected")
-	errTooLate    = fault.Errorf(fault.Unavailable, "repeat it", "the request was dropped: its deadline passed before the gateway could start it")
+	errTooLate    = fault.Errorf(fault.Unavailable, "repeat it",
+		"the request was dropped: its deadline passed before the gateway could start it")
 )
 
 // setDeadline sets deadlineHeader from the deadline of the request's context.
@@ -365,8 +371,8 @@ func setDeadline(r *http.Request) {
 	}
 }
 
-// pastDeadline reports whether the deadline in a deadlineHeader has passed. It returns false if the deadline refers to a
-// different clock, as happens over a forwarded socket.
+// pastDeadline reports whether the deadline in a deadlineHeader has passed. It returns false if the deadline refers to
+// a different clock, as happens over a forwarded socket.
 func pastDeadline(header string) bool {
 	var theirs string
 	var at time.Duration
@@ -382,9 +388,9 @@ func WithConn(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, connKey{}, c)
 }
 
-// callerContext is a context that is cancelled when the caller no longer waits for the response. Its Err method polls the socket
-// itself. Package http also detects a closed connection, but in a separate goroutine. When a frozen process resumes, the handler may
-// run before that goroutine does.
+// callerContext is a context that is cancelled when the caller no longer waits for the response. Its Err method polls
+// the socket itself. Package http also detects a closed connection, but in a separate goroutine. When a frozen process
+// resumes, the handler may run before that goroutine does.
 type callerContext struct {
 	context.Context
 	cancel   context.CancelCauseFunc

@@ -22,7 +22,8 @@ import (
 // TotalHeader holds the total number of matching items, across all pages.
 const TotalHeader = "Gatemesh-Total"
 
-// ServePage is like [Serve], for a function that applies the [api.Page] itself and also returns the total number of matches.
+// ServePage is like [Serve], for a function that applies the [api.Page] itself and also returns the total number of
+// matches.
 func ServePage[Q, T any](mux *Router, o api.Op[Q, []T], f func(context.Context, Q) ([]T, int, error)) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		q, err := readInput(o.Operation, w, r)
@@ -46,8 +47,8 @@ func replyPage(w http.ResponseWriter, page any, total int, err error) error {
 	return replyWith(w, page, nil)
 }
 
-// selectPage searches the string fields of the items, sorts the matches by the field with the given JSON name, and returns one
-// page. The items and the page are slices of the same type.
+// selectPage searches the string fields of the items, sorts the matches by the field with the given JSON name, and
+// returns one page. The items and the page are slices of the same type.
 func selectPage(items any, p api.Page) (page any, total int, err error) {
 	all := reflect.ValueOf(items)
 	fields, words := reflect.VisibleFields(all.Type().Elem()), strings.Fields(strings.ToLower(p.Search))
@@ -66,10 +67,13 @@ func selectPage(items any, p api.Page) (page any, total int, err error) {
 		}
 		i := slices.Index(names, name)
 		if i < 0 {
-			return nil, 0, fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(names, ", "), "this list cannot be sorted by %.40q", name)
+			return nil, 0, fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(names, ", "),
+				"this list cannot be sorted by %.40q", name)
 		}
 		at, compare := sortable[i].Index, comparer(sortable[i].Type)
-		slices.SortStableFunc(matches, func(a, b reflect.Value) int { return compare(a.FieldByIndex(at), b.FieldByIndex(at)) })
+		slices.SortStableFunc(matches, func(a, b reflect.Value) int {
+			return compare(a.FieldByIndex(at), b.FieldByIndex(at))
+		})
 		if descending {
 			slices.Reverse(matches)
 		}
@@ -108,7 +112,8 @@ func comparer(t reflect.Type) func(a, b reflect.Value) int {
 // maxParameter bounds a value in a query, in bytes.
 const maxParameter = 8 << 10
 
-// decodeQuery fills the fields with the tag "query" in the struct that q points to: strings, booleans, times and counts.
+// decodeQuery fills the fields with the tag "query" in the struct that q points to: strings, booleans, times and
+// counts.
 func decodeQuery(values url.Values, q any) (err error) {
 	v := reflect.ValueOf(q).Elem()
 	for _, f := range reflect.VisibleFields(v.Type()) {
@@ -159,8 +164,8 @@ func encodeQuery(q any) string {
 	return values.Encode()
 }
 
-// ServeEdit is like [Serve], for a change that may have an expectQuery. The read function returns the object's current state.
-// Concurrent edits at different gateways are not detected here, and become a [api.Conflict].
+// ServeEdit is like [Serve], for a change that may have an expectQuery. The read function returns the object's current
+// state. Concurrent edits at different gateways are not detected here, and become a [api.Conflict].
 func ServeEdit[In, Out, Thing any](mux *Router, o api.Op[In, Out], edit func(context.Context, string, In) (Out, error),
 	read func(context.Context, string) (Thing, error),
 ) {
@@ -195,17 +200,19 @@ func (m *Router) serveEdit(op *api.Operation, edit untypedHandler, read func(con
 
 // mayOmit reports whether the JSON encoding of t omits field when it is empty.
 func mayOmit(t reflect.Type, field string) bool {
-	return t.Kind() == reflect.Struct && slices.ContainsFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool {
-		return strings.HasPrefix(f.Tag.Get("json"), field+",omit")
-	})
+	return t.Kind() == reflect.Struct &&
+		slices.ContainsFunc(reflect.VisibleFields(t), func(f reflect.StructField) bool {
+			return strings.HasPrefix(f.Tag.Get("json"), field+",omit")
+		})
 }
 
-// compareFields compares the fields in the JSON object expect with the same fields of thing. It returns an error with the code
-// Stale if any differ. An omitted field counts as null.
+// compareFields compares the fields in the JSON object expect with the same fields of thing. It returns an error with
+// the code Stale if any differ. An omitted field counts as null.
 func compareFields(expect string, thing any) error {
 	var want, have map[string]any
 	if len(expect) > maxParameter || json.Unmarshal([]byte(expect), &want) != nil {
-		return fault.Errorf(fault.Invalid, `give a JSON object such as {"name":"laptop"}`, "the parameter expect is malformed")
+		return fault.Errorf(fault.Invalid, `give a JSON object such as {"name":"laptop"}`,
+			"the parameter expect is malformed")
 	}
 	b, err := json.Marshal(thing)
 	if err != nil {
@@ -214,7 +221,8 @@ func compareFields(expect string, thing any) error {
 	if err := json.Unmarshal(b, &have); err != nil {
 		return err
 	}
-	stale := fault.Errorf(fault.Stale, "look at the new value, then repeat your change if it is still right", "somebody else has changed it meanwhile")
+	stale := fault.Errorf(fault.Stale, "look at the new value, then repeat your change if it is still right",
+		"somebody else has changed it meanwhile")
 	for _, field := range slices.Sorted(maps.Keys(want)) {
 		current, known := have[field]
 		if !known && !mayOmit(reflect.TypeOf(thing), field) {

@@ -55,7 +55,8 @@ func (m *Router) serveDownload(o *api.Operation, f func(ctx context.Context, in 
 		}
 		w.Header().Set("Content-Type", "application/octet-stream")
 		out := &startedWriter{w: w}
-		if err = f(r.Context(), in, out); err != nil && out.started { // abort, or the client would take the response as complete
+		// abort, or the client would take the response as complete
+		if err = f(r.Context(), in, out); err != nil && out.started {
 			m.log.Error("request", "route", o.String(), "err", err)
 			panic(http.ErrAbortHandler)
 		}
@@ -102,8 +103,8 @@ func Subscribe[T any](ctx context.Context, c *Client, o api.Stream[T], f func(T)
 	}
 }
 
-// ServeStream registers a handler that streams values as JSON. The handler sends server-sent events if the client accepts them, and
-// otherwise one value per line.
+// ServeStream registers a handler that streams values as JSON. The handler sends server-sent events if the client
+// accepts them, and otherwise one value per line.
 func ServeStream[T any](mux *Router, o api.Stream[T], stream func(context.Context, func(T) error) error) {
 	mux.add(o.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		contentType, format := "application/x-ndjson", "%s\n"

@@ -60,8 +60,10 @@ type routerPeer struct {
 // newRouter returns the content of the file that consists of f and the backup gateways of e.
 func newRouter(e api.FileContents, f File) router {
 	r := router{
-		name: plain(e.Device.Name), publicKey: plain(e.Device.ID), privateKey: f.Interface.Get("PrivateKey"), presharedKey: plain(e.PresharedKey),
-		addresses: parsePrefixes(f.Interface.Get("Address")), mtu: plain(cmp.Or(f.Interface.Get("MTU"), "1420")), keepalive: e.Keepalive,
+		name: plain(e.Device.Name), publicKey: plain(e.Device.ID), privateKey: f.Interface.Get("PrivateKey"),
+		presharedKey: plain(e.PresharedKey),
+		addresses:    parsePrefixes(f.Interface.Get("Address")), mtu: plain(cmp.Or(f.Interface.Get("MTU"), "1420")),
+		keepalive: e.Keepalive,
 	}
 	if r.privateKey != api.KeyPlaceholder {
 		r.privateKey = plain(r.privateKey)
@@ -153,12 +155,14 @@ func (r router) uci() string {
 	list("network.gatemesh.dns_search", r.domains)
 	for i, p := range r.peers {
 		name := fmt.Sprint("network.gatemesh_peer", i)
-		section(name, "wireguard_gatemesh", "description", p.name, "public_key", p.publicKey, "preshared_key", r.presharedKey,
+		section(name, "wireguard_gatemesh", "description", p.name, "public_key", p.publicKey, "preshared_key",
+			r.presharedKey,
 			"endpoint_host", p.host, "endpoint_port", p.port, "persistent_keepalive", strconv.Itoa(r.keepalive))
 		s.lineIf(i == 0, "set %s.route_allowed_ips='1'", name)
 		list(name+".allowed_ips", wgconf.List(Join(p.allowedIPs, false)))
 	}
-	section("firewall.gatemesh", "zone", "name", "gatemesh", "input", "REJECT", "output", "ACCEPT", "forward", "REJECT", "mtu_fix", "1")
+	section("firewall.gatemesh", "zone", "name", "gatemesh", "input", "REJECT", "output", "ACCEPT", "forward", "REJECT",
+		"mtu_fix", "1")
 	list("firewall.gatemesh.network", []string{"gatemesh"})
 	s.lineIf(len(r.lans) == 0, "set firewall.gatemesh.masq='1'") // the gateways accept only the device's own addresses
 	s.lineIf(len(r.lans) == 0 && r.hasIPv6(), "set firewall.gatemesh.masq6='1'")
@@ -171,8 +175,8 @@ func (r router) uci() string {
 	return s.String()
 }
 
-// routerOS returns the commands for MikroTik's RouterOS 7, which adds no routes by itself. A default route goes into a table that
-// only the LAN uses, so that the tunnel's own datagrams keep the uplink.
+// routerOS returns the commands for MikroTik's RouterOS 7, which adds no routes by itself. A default route goes into a
+// table that only the LAN uses, so that the tunnel's own datagrams keep the uplink.
 func (r router) routerOS() string {
 	s := r.begin("RouterOS 7", "Paste this into a terminal. It replaces an earlier gatemesh tunnel.")
 	s.line(`:if ([:len [/interface wireguard find name=gatemesh]] = 0) do={/interface wireguard add name=gatemesh}`)
@@ -188,7 +192,8 @@ func (r router) routerOS() string {
 			psk = ` preshared-key="` + r.presharedKey + `"`
 		}
 		s.line(`/interface wireguard peers add interface=gatemesh comment="%s" public-key="%s"%s endpoint-address=%s endpoint-port=%s allowed-address=%s persistent-keepalive=%ds`,
-			p.name, p.publicKey, psk, p.host, p.port, strings.ReplaceAll(Join(p.allowedIPs, false), " ", ""), r.keepalive)
+			p.name, p.publicKey, psk, p.host, p.port, strings.ReplaceAll(Join(p.allowedIPs, false), " ", ""),
+			r.keepalive)
 	}
 	menu := map[bool]string{true: "ip", false: "ipv6"}
 	for _, a := range r.addresses {
@@ -207,16 +212,19 @@ func (r router) routerOS() string {
 		if p.Bits() == 0 {
 			table = "gatemesh"
 		}
-		s.line("/%s route add dst-address=%s gateway=gatemesh routing-table=%s comment=gatemesh", menu[p.Addr().Is4()], p, table)
+		s.line("/%s route add dst-address=%s gateway=gatemesh routing-table=%s comment=gatemesh",
+			menu[p.Addr().Is4()], p, table)
 	}
-	s.lineIf(len(r.resolvers) > 0, "# To use the cluster's resolvers: /ip dns set servers=%s", strings.Join(r.resolvers, ","))
+	s.lineIf(len(r.resolvers) > 0, "# To use the cluster's resolvers: /ip dns set servers=%s",
+		strings.Join(r.resolvers, ","))
 	return s.String()
 }
 
-// opnsense returns the values for the forms of OPNsense, under their labels. Its routes make no exception for the tunnel's own
-// datagrams, so a default route needs a gateway and a firewall rule instead.
+// opnsense returns the values for the forms of OPNsense, under their labels. Its routes make no exception for the
+// tunnel's own datagrams, so a default route needs a gateway and a firewall rule instead.
 func (r router) opnsense() string {
-	s := r.begin("OPNsense", "Enter these values in the web interface. Delete the peers of an earlier gatemesh tunnel first.")
+	s := r.begin("OPNsense",
+		"Enter these values in the web interface. Delete the peers of an earlier gatemesh tunnel first.")
 	field := func(label, value string) { s.lineIf(value != "", "  %-20s%s", label+":", value) }
 	s.line("\nVPN > WireGuard > Instances > Add (advanced mode)")
 	field("Name", "gatemesh")
@@ -242,7 +250,8 @@ func (r router) opnsense() string {
 	s.line("\nTick \"Enable WireGuard\" and apply. Under Interfaces > Assignments, add and enable the new device as GATEMESH.")
 	s.lineIf(!r.hasDefaultRoute(), "OPNsense adds the routes to the allowed IPs by itself.")
 	s.lineIf(r.hasDefaultRoute(), "Under System > Gateways, add a far gateway on GATEMESH without monitoring, and choose it in the LAN's firewall rule.")
-	s.lineIf(len(r.lans) > 0, "Under Firewall > Rules > GATEMESH, pass traffic to %s. Add no outbound NAT.", Join(r.lans, false))
+	s.lineIf(len(r.lans) > 0, "Under Firewall > Rules > GATEMESH, pass traffic to %s. Add no outbound NAT.",
+		Join(r.lans, false))
 	s.lineIf(len(r.lans) == 0, "Under Firewall > NAT > Outbound, translate the LAN to the address of GATEMESH.")
 	return s.String()
 }

@@ -1,5 +1,5 @@
-// Package wgquick reads and writes a device's configuration file, in the format of wg-quick(8) and the WireGuard apps. For
-// some routers it writes their own formats.
+// Package wgquick reads and writes a device's configuration file, in the format of wg-quick(8) and the WireGuard apps.
+// For some routers it writes their own formats.
 package wgquick
 
 import (
@@ -95,8 +95,8 @@ func (s Section) withDefault(key, value string) Section {
 
 func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 
-// Parse parses a device's configuration file. Backup peers are dropped, and of a router's own format only the private key is
-// kept. Errors never quote the input, since any line may hold a secret.
+// Parse parses a device's configuration file. Backup peers are dropped, and of a router's own format only the private
+// key is kept. Errors never quote the input, since any line may hold a secret.
 func Parse(text string) (f File, err error) {
 	if f, ok := parseRouter(text); ok {
 		return f, nil
@@ -131,9 +131,10 @@ func Parse(text string) (f File, err error) {
 	return f, errors.New("it has several peers with AllowedIPs, but only one (the cluster) is supported")
 }
 
-// Text returns a device's configuration file for the kind of client e.For. The addresses and the peers' keys and endpoints come
-// from e. The parameter old is the device's previous file. Its other settings are kept, except for those that are
-// derived from networks. If the previous file has no private key, a comment marks where the user must add the key.
+// Text returns a device's configuration file for the kind of client e.For. The addresses and the peers' keys and
+// endpoints come from e. The parameter old is the device's previous file. Its other settings are kept, except for those
+// that are derived from networks. If the previous file has no private key, a comment marks where the user must add the
+// key.
 func Text(e api.FileContents, old File) string {
 	kind, f := clientkind.Of(e.For), renewed(e, old)
 	if write := routerFormats[kind.Format]; write != nil {
@@ -141,7 +142,8 @@ func Text(e api.FileContents, old File) string {
 	}
 	advice := branchAdvice(e.Device.Networks)
 	if l := e.Device.Login; l != nil && l.URL != "" {
-		advice += loginComment + "this device is locked until its owner logs in. Switch the tunnel on, and open " + oneLine(l.URL) + "\n"
+		advice += loginComment +
+			"this device is locked until its owner logs in. Switch the tunnel on, and open " + oneLine(l.URL) + "\n"
 	}
 	if e.DefaultDNS && !old.hasChosenDNS() && f.Interface.Get("DNS") != "" {
 		advice += dnsComment + f.Interface.Get("DNS") + "\n"
@@ -174,7 +176,8 @@ func renewed(e api.FileContents, old File) File {
 		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
 	}
 	dns := slices.DeleteFunc(slices.Clone(e.DNS), func(s string) bool { return e.IPv4Only && strings.Contains(s, ":") })
-	if kept := parsePrefixes(old.Peer.Get("AllowedIPs")); e.DefaultDNS && !RoutesEverything(kept) { // somebody has narrowed them
+	// somebody has narrowed them
+	if kept := parsePrefixes(old.Peer.Get("AllowedIPs")); e.DefaultDNS && !RoutesEverything(kept) {
 		dns = nil
 	}
 	if !old.hasChosenDNS() {
@@ -222,8 +225,8 @@ func Compact(text string) string {
 	return strings.Join(lines, "\n")
 }
 
-// branchAdvice returns comments that describe the setup that a branch router needs besides the configuration file. They are
-// comments because PostUp lines would work only with wg-quick.
+// branchAdvice returns comments that describe the setup that a branch router needs besides the configuration file. They
+// are comments because PostUp lines would work only with wg-quick.
 func branchAdvice(networks []api.BranchNetwork) string {
 	if len(networks) == 0 {
 		return ""
@@ -251,8 +254,8 @@ func withRoute(peer Section, address string) Section {
 // Template returns [api.FileContents.Text].
 func Template(e api.FileContents) string { return Text(e, WithKey(api.KeyPlaceholder)) }
 
-// oneLine escapes non-printable characters. Names and endpoints are replicated without validation, so an evicted gateway could
-// have planted a line break and a PostUp line, which wg-quick runs as root.
+// oneLine escapes non-printable characters. Names and endpoints are replicated without validation, so an evicted
+// gateway could have planted a line break and a PostUp line, which wg-quick runs as root.
 func oneLine(s string) string {
 	quoted := strconv.Quote(s)
 	return quoted[1 : len(quoted)-1]

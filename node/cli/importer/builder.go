@@ -36,8 +36,8 @@ type builder struct {
 	scripted bool              // true if a hook changes keys or peers in a way that only the running server shows
 }
 
-// peer is a peer as configured on the old server. Name and Note are not sanitised yet. Addresses and Networks are derived later
-// from the allowed field.
+// peer is a peer as configured on the old server. Name and Note are not sanitised yet. Addresses and Networks are
+// derived later from the allowed field.
 type peer struct {
 	api.WireGuardPeer
 	where        string         // FILE:LINE, or a file and its record
@@ -47,12 +47,15 @@ type peer struct {
 }
 
 func newBuilder(path string, opts Options) *builder {
-	return &builder{opts: opts, path: fileName(path), byKey: map[string]*peer{}, holders: holders{}, contents: map[string][]byte{}}
+	return &builder{
+		opts: opts, path: fileName(path), byKey: map[string]*peer{}, holders: holders{}, contents: map[string][]byte{},
+	}
 }
 
 // refusef returns the error for input that cannot be imported.
 func refusef(where, hint, format string, args ...any) *fault.Error {
-	return fault.Errorf(fault.Invalid, printable.Text(hint), "%s: %s", printable.Text(where), sanitize(fmt.Sprintf(format, args...)))
+	return fault.Errorf(fault.Invalid, printable.Text(hint), "%s: %s", printable.Text(where),
+		sanitize(fmt.Sprintf(format, args...)))
 }
 
 func (b *builder) warnf(where, format string, args ...any) {
@@ -102,7 +105,8 @@ func (b *builder) readFile(path string) ([]byte, error) {
 		return nil, unreadable(name, err)
 	}
 	if len(data) > maxFile {
-		return nil, refusef(name, hintServerFile, "larger than %d MiB, too large for a server's configuration", maxFile>>20)
+		return nil, refusef(name, hintServerFile, "larger than %d MiB, too large for a server's configuration",
+			maxFile>>20)
 	}
 	b.contents[path], b.Files = data, append(b.Files, name)
 	return data, nil
@@ -152,9 +156,9 @@ func (b *builder) setPrivateKey(where, text string) error {
 	return nil
 }
 
-// add validates a peer's keys and endpoint, and adds the peer the way wg does. If the public key is already known, the existing
-// peer is updated. If another peer has one of the allowed IPs, that allowed IP moves to the new peer. A disabled peer never
-// takes a key or an allowed IP from an enabled peer.
+// add validates a peer's keys and endpoint, and adds the peer the way wg does. If the public key is already known, the
+// existing peer is updated. If another peer has one of the allowed IPs, that allowed IP moves to the new peer. A
+// disabled peer never takes a key or an allowed IP from an enabled peer.
 func (b *builder) add(p peer) error {
 	key, err := parseKey(p.where, "the public key", p.PublicKey)
 	if err == nil && p.PresharedKey != "" {
@@ -202,8 +206,8 @@ const (
 	warnDisabledKey = "%s is left out: it is disabled, and %s has the same key"
 )
 
-// merge updates p from a later [Peer] section that has the same public key. The later section's allowed IPs always replace those of
-// p. For other settings, p keeps its value if the later section has none.
+// merge updates p from a later [Peer] section that has the same public key. The later section's allowed IPs always
+// replace those of p. For other settings, p keeps its value if the later section has none.
 func (p *peer) merge(later peer) {
 	p.allowed = later.allowed
 	p.Name, p.Note = cmp.Or(p.Name, later.Name), cmp.Or(p.Note, later.Note)
@@ -263,7 +267,8 @@ func (b *builder) finishSecrets() error {
 			return err
 		}
 		if public != "" && public != b.Server.PublicKey {
-			return refusef(b.path, "`wg show INTERFACE private-key` prints the server's key", "the given private key is not this server's")
+			return refusef(b.path, "`wg show INTERFACE private-key` prints the server's key",
+				"the given private key is not this server's")
 		}
 	}
 	if b.Server.PrivateKey != "" {
@@ -310,10 +315,12 @@ func (b *builder) claim(p *peer) {
 		switch holder := b.holders[prefix]; {
 		case holder == nil || holder == p:
 		case p.Disabled:
-			b.warnf(p.where, "%s is disabled and is imported without %s, because %s has the same allowed IP", p, prefix, holder)
+			b.warnf(p.where, "%s is disabled and is imported without %s, because %s has the same allowed IP",
+				p, prefix, holder)
 			continue
 		default:
-			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, the last one gets it", holder, prefix, p)
+			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, the last one gets it",
+				holder, prefix, p)
 		}
 		b.holders[prefix] = p
 	}
@@ -357,8 +364,8 @@ func (b *builder) assignAddresses() {
 	}
 }
 
-// claimHostBits handles allowed IPs that have host bits: a peer with the allowed IP 10.8.0.2/24 is also assigned the address
-// 10.8.0.2. This mistake is common, since it works as long as there is only one peer.
+// claimHostBits handles allowed IPs that have host bits: a peer with the allowed IP 10.8.0.2/24 is also assigned the
+// address 10.8.0.2. This mistake is common, since it works as long as there is only one peer.
 func (b *builder) claimHostBits(p *peer) {
 	for _, prefix := range b.holders.of(p) {
 		addr := single(prefix.Addr())
@@ -370,8 +377,8 @@ func (b *builder) claimHostBits(p *peer) {
 	}
 }
 
-// divide splits a peer's allowed IPs into its own addresses and the networks behind it. A single address outside the server's
-// networks counts as the peer's own if the peer has no other address of that IP version.
+// divide splits a peer's allowed IPs into its own addresses and the networks behind it. A single address outside the
+// server's networks counts as the peer's own if the peer has no other address of that IP version.
 func divide(allowed, server []netip.Prefix) (addrs []netip.Addr, networks []netip.Prefix) {
 	inside := func(p netip.Prefix) bool { return p.IsSingleIP() && usable(p.Addr()) && contains(server, p.Addr()) }
 	has := map[int]bool{} // keyed by address length in bits
@@ -444,9 +451,9 @@ func (b *builder) guessAddresses(clients []netip.Addr) (own []netip.Prefix) {
 	return own
 }
 
-// enclose guesses the network prefix of an address. For IPv6 it is /64. For IPv4 it starts at /24 and is widened to cover the
-// clients, but not beyond /16. Without that limit, one outlying client could pull networks into the tunnel that the old server
-// never routed.
+// enclose guesses the network prefix of an address. For IPv6 it is /64. For IPv4 it starts at /24 and is widened to
+// cover the clients, but not beyond /16. Without that limit, one outlying client could pull networks into the tunnel
+// that the old server never routed.
 func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 	if a.Is6() {
 		return netip.PrefixFrom(a, 64)
@@ -460,8 +467,8 @@ func enclose(a netip.Addr, clients []netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(a, bits)
 }
 
-// compare checks b against a second description of the same server. It warns about the differences, and copies the secrets that
-// only the second description has.
+// compare checks b against a second description of the same server. It warns about the differences, and copies the
+// secrets that only the second description has.
 func (b *builder) compare(other *builder) {
 	ours, theirs := &b.Server, other.Server
 	if differ(ours.PublicKey, theirs.PublicKey) {
@@ -470,7 +477,8 @@ func (b *builder) compare(other *builder) {
 		ours.PrivateKey, ours.PublicKey = theirs.PrivateKey, theirs.PublicKey
 	}
 	if differ(ours.Port, theirs.Port) {
-		b.warnf(other.path, "the server has port %d in this file, but port %d is imported", theirs.Port, cmp.Or(b.opts.Port, ours.Port))
+		b.warnf(other.path, "the server has port %d in this file, but port %d is imported",
+			theirs.Port, cmp.Or(b.opts.Port, ours.Port))
 	}
 	for _, q := range other.peers {
 		if b.byKey[q.PublicKey] == nil && !q.Disabled {
@@ -501,7 +509,8 @@ func (b *builder) comparePeer(p, q *peer, allowed []netip.Prefix) {
 		return
 	}
 	if p.PresharedKey != q.PresharedKey && q.lacksPSK == "" {
-		b.warnf(q.where, "%s has a different preshared key here: the client can connect only if it uses the key from %s", p, p.where)
+		b.warnf(q.where,
+			"%s has a different preshared key here: the client can connect only if it uses the key from %s", p, p.where)
 	}
 	if ours := b.holders.sorted(p); !slices.Equal(ours, allowed) {
 		b.warnf(q.where, "%s has the allowed IPs %v here, but %v are imported", p, allowed, ours)
@@ -518,8 +527,8 @@ func (h holders) sorted(p *peer) []netip.Prefix {
 	return held
 }
 
-// applyRunning reads the running server's configuration from path, and adds what the server's files lack: keys, port, peers and
-// the peers' last endpoints.
+// applyRunning reads the running server's configuration from path, and adds what the server's files lack: keys, port,
+// peers and the peers' last endpoints.
 func (b *builder) applyRunning(path string) error {
 	running, err := b.parseConf(path)
 	if err != nil {
@@ -530,9 +539,11 @@ func (b *builder) applyRunning(path string) error {
 	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
 	if differ(b.Server.PublicKey, running.Server.PublicKey) || (b.Server.PublicKey == "" && len(b.peers) > 0 && !shared) {
-		return refusef(running.path, "run `wg showconf` for the interface that you are importing", "this is not the same server as %s", b.path)
+		return refusef(running.path, "run `wg showconf` for the interface that you are importing",
+			"this is not the same server as %s", b.path)
 	}
-	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" }) // SaveConfig is in Hooks only if it is true
+	// SaveConfig is in Hooks only if it is true
+	saves := slices.ContainsFunc(b.Hooks, func(h Hook) bool { return h.Key == "SaveConfig" })
 	if b.scripted || saves {
 		b.yieldTo(running)
 	}
@@ -547,10 +558,12 @@ func (b *builder) applyRunning(path string) error {
 			continue
 		}
 		if p.PresharedKey == "" && p.lacksPSK == "" && q.PresharedKey != "" {
-			b.warnf(q.where, "%s gets the preshared key that the running server uses, though the server's files lack that key", p)
+			b.warnf(q.where,
+				"%s gets the preshared key that the running server uses, though the server's files lack that key", p)
 			p.PresharedKey = q.PresharedKey
 		}
-		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" { // never replace a host name: its address may change
+		// never replace a host name: its address may change
+		if _, err := netip.ParseAddrPort(p.Endpoint); err == nil || p.Endpoint == "" {
 			p.Endpoint = cmp.Or(q.Endpoint, p.Endpoint)
 		}
 	}
@@ -558,15 +571,16 @@ func (b *builder) applyRunning(path string) error {
 	return nil
 }
 
-// yieldTo replaces the peers' allowed IPs, preshared keys and keepalives with the running server's values. It disables the peers
-// that the running server does not have.
+// yieldTo replaces the peers' allowed IPs, preshared keys and keepalives with the running server's values. It disables
+// the peers that the running server does not have.
 func (b *builder) yieldTo(running *builder) {
 	clear(b.holders)
 	for _, p := range b.peers {
 		if q := running.byKey[p.PublicKey]; q != nil {
 			p.allowed, p.PresharedKey, p.Keepalive = q.allowed, q.PresharedKey, q.Keepalive
 		} else if !p.Disabled {
-			b.warnf(p.where, "%s is imported as disabled: the running server lacks it, perhaps because of a hook or `wg set`", p)
+			b.warnf(p.where,
+				"%s is imported as disabled: the running server lacks it, perhaps because of a hook or `wg set`", p)
 			p.Disabled = true
 		}
 		if !p.Disabled {

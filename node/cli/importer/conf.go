@@ -61,7 +61,8 @@ var quickKeys = []string{"Address", "MTU", "DNS", "Table", "PreUp", "PostUp", "P
 func (b *builder) interfaceLine(where string, s *section, l wgconf.Line) (err error) {
 	name, rest := l.Setting()
 	i := slices.IndexFunc(quickKeys, func(key string) bool { return wgconf.Lower(key) == name })
-	if i >= 0 && wgconf.Lower(s.heading.Code) == "[interface]" { // unlike wg, wg-quick does not ignore blanks in a heading
+	// unlike wg, wg-quick does not ignore blanks in a heading
+	if i >= 0 && wgconf.Lower(s.heading.Code) == "[interface]" {
 		return b.quickSetting(where, quickKeys[i], rest)
 	}
 	switch key, value := l.CompactSetting(); key {
@@ -94,7 +95,8 @@ func (b *builder) quickSetting(where, key, value string) error {
 				return err
 			}
 			if len(b.Server.Addresses) >= maxAddresses {
-				return refusef(where, "import a copy with only the addresses that the clients use", "the server has more than %d addresses", maxAddresses)
+				return refusef(where, "import a copy with only the addresses that the clients use",
+					"the server has more than %d addresses", maxAddresses)
 			}
 			b.Server.Addresses = append(b.Server.Addresses, p)
 		}
@@ -164,13 +166,14 @@ var (
 	firstWord  = regexp.MustCompile(`^(?:(\[[\w -]{1,21}\])|([\pL\pZ_-]{1,21}?)\s*=)`)
 )
 
-// unknownLine returns the error for an unrecognised line. It quotes only the name of the setting or section, since the rest may
-// be secret.
+// unknownLine returns the error for an unrecognised line. It quotes only the name of the setting or section, since the
+// rest may be secret.
 func unknownLine(where string, l wgconf.Line, place string) error {
 	m := firstWord.FindStringSubmatch(l.Code)
 	switch key, _ := l.CompactSetting(); {
 	case amneziaKey.MatchString(key):
-		return refusef(where, "its clients do not speak WireGuard, and need new configuration files: `gatemesh device add`",
+		return refusef(where,
+			"its clients do not speak WireGuard, and need new configuration files: `gatemesh device add`",
 			"%s is a setting of AmneziaWG", strings.ToUpper(key[:1])+key[1:len(key)-1])
 	case m == nil:
 		return refusef(where, hintLikeWG, "unknown line %s", place)
@@ -202,9 +205,11 @@ type section struct {
 func checkText(file, text string) error {
 	switch head := text[:min(2, len(text))]; {
 	case strings.HasPrefix(text, "\ufeff"):
-		return refusef(lineOf(file, 1), "save it as UTF-8 without a byte order mark", "the file begins with a byte order mark, which wg refuses")
+		return refusef(lineOf(file, 1), "save it as UTF-8 without a byte order mark",
+			"the file begins with a byte order mark, which wg refuses")
 	case head == "\xff\xfe" || head == "\xfe\xff" || head == "[\x00" || head == "#\x00":
-		return refusef(lineOf(file, 1), "convert it: iconv -f UTF-16 -t UTF-8", "the file is in UTF-16, which wg refuses")
+		return refusef(lineOf(file, 1), "convert it: iconv -f UTF-16 -t UTF-8",
+			"the file is in UTF-16, which wg refuses")
 	case strings.Contains(text, "\x00"):
 		before, _, _ := strings.Cut(text, "\x00")
 		return refusef(lineOf(file, 1+strings.Count(before, "\n")), hintServerFile, "this is not text")
@@ -219,7 +224,8 @@ func splitLines(file, text string) (lines []wgconf.Line, err error) {
 	lines = make([]wgconf.Line, 0, min(maxLines, 1+strings.Count(text, "\n")))
 	for l := range wgconf.Lines(text) {
 		if len(lines) == maxLines || len(l.Code)+len(l.Comment) > maxLine {
-			return nil, refusef(lineOf(file, l.Number), hintServerFile, "too many or too long lines for a server's configuration")
+			return nil, refusef(lineOf(file, l.Number), hintServerFile,
+				"too many or too long lines for a server's configuration")
 		}
 		lines = append(lines, l)
 	}
@@ -262,7 +268,8 @@ func splitSections(file, text string) (sections []*section, err error) {
 				live = last
 			}
 		case !disabled && live == nil:
-			return nil, refusef(lineOf(file, l.Number), hintServerFile, "a WireGuard configuration begins with [Interface], not with this line")
+			return nil, refusef(lineOf(file, l.Number), hintServerFile,
+				"a WireGuard configuration begins with [Interface], not with this line")
 		case !disabled:
 			live.add(l, comments)
 		case last != nil && last.disabled && slices.Contains(peerKeys, key):
@@ -305,9 +312,10 @@ var (
 	endsPeer  = regexp.MustCompile(`^(### end |# END_PEER |[#\s]*(?i:AllowedIPs)\s*=)`)
 )
 
-// assignComments assigns each comment between two sections to the adjacent section. Comments that touch both sections, with no empty
-// line in between, normally go to the next section. The exception is a file that puts each name below its peer: there they go to the
-// previous section. Such a file is recognized by a first peer without a name above it, and a last peer with a name below it.
+// assignComments assigns each comment between two sections to the adjacent section. Comments that touch both sections,
+// with no empty line in between, normally go to the next section. The exception is a file that puts each name below its
+// peer: there they go to the previous section. Such a file is recognized by a first peer without a name above it, and a
+// last peer with a name below it.
 func assignComments(sections []*section, end []wgconf.Line) {
 	named := func(comments []string) bool { name, _ := nameInComments(comments); return name != "" }
 	first := slices.IndexFunc(sections, func(s *section) bool { return s.isPeer })
@@ -322,7 +330,8 @@ func assignComments(sections []*section, end []wgconf.Line) {
 			previous = previous[:i]
 		}
 		above := commentsOf(lastParagraph(s.above[len(previous):]))
-		if s.heading.Spaced && named(s.below) { // the comment above is a heading for several peers, not this peer's name
+		// the comment above is a heading for several peers, not this peer's name
+		if s.heading.Spaced && named(s.below) {
 			above = nil
 		}
 		s.comments = slices.Concat([]string{s.heading.Comment}, s.below, above, s.beside, commentsOf(end))
@@ -338,8 +347,9 @@ func firstParagraph(lines []wgconf.Line) []wgconf.Line {
 	return lines
 }
 
-// lastParagraph returns the last block of lines. A block starts after an empty line, after an installer's end-of-peer marker, or at
-// an installer's start-of-peer marker. The lines before that block are assumed to be left over from a deleted peer.
+// lastParagraph returns the last block of lines. A block starts after an empty line, after an installer's end-of-peer
+// marker, or at an installer's start-of-peer marker. The lines before that block are assumed to be left over from a
+// deleted peer.
 func lastParagraph(lines []wgconf.Line) []wgconf.Line {
 	for i, l := range slices.Backward(lines) {
 		if endsPeer.MatchString(l.Comment) {

@@ -25,8 +25,8 @@ var (
 	negation = regexp.MustCompile(` ! (-\S+)`)
 )
 
-// normalForm returns a command in canonical form: short options in a fixed order, "!=" before a negated value, %i for the
-// interface, and POOL for a prefix that covers one of the server's networks.
+// normalForm returns a command in canonical form: short options in a fixed order, "!=" before a negated value, %i for
+// the interface, and POOL for a prefix that covers one of the server's networks.
 func (b *builder) normalForm(words []string) string {
 	words = append([]string{path.Base(words[0])}, words[1:]...)
 	if strings.HasPrefix(words[0], "ip") && strings.Contains(words[0], "tables") {
@@ -85,8 +85,8 @@ func compileAll(patterns ...string) (all []*regexp.Regexp) {
 	return all
 }
 
-// sortOptions puts the options of a firewall rule into the order that the patterns in this package expect. It returns any other
-// command unchanged.
+// sortOptions puts the options of a firewall rule into the order that the patterns in this package expect. It returns
+// any other command unchanged.
 func sortOptions(command string) string {
 	head := strings.TrimSpace(ruleHead.FindString(command))
 	if head == "" {
@@ -110,7 +110,8 @@ var (
 	allIPv6 = netip.MustParsePrefix("::/0")
 )
 
-// masquerade records NAT that the server's software sets up without a hook. The parameters are those of [api.FirewallRule].
+// masquerade records NAT that the server's software sets up without a hook. The parameters are those of
+// [api.FirewallRule].
 func (b *builder) masquerade(from netip.Prefix, out string) {
 	b.Server.NATRules = append(b.Server.NATRules, api.FirewallRule{From: from, Out: sanitize(shorten(out, maxWord))})
 }
@@ -120,8 +121,8 @@ const maxWord = 100
 
 var translates = regexp.MustCompile(`(?i)masquerade|\b(snat|snpt|netmap)\b`)
 
-// noteFirewall records what an explained hook does to the clients' packets. It takes the hook's command as written, and in normal
-// form.
+// noteFirewall records what an explained hook does to the clients' packets. It takes the hook's command as written, and
+// in normal form.
 func (b *builder) noteFirewall(h *Hook, written, command string) {
 	s := &b.Server
 	rules := parseRules(written, command)
@@ -148,7 +149,9 @@ var notToTunnel = regexp.MustCompile(` != (%i|POOL)`)
 // appliesToClients reports whether the rules of a command also select packets from other hosts into the tunnel.
 func (b *builder) appliesToClients(rules []api.FirewallRule, command string) bool {
 	return !notToTunnel.MatchString(command) && slices.ContainsFunc(rules, func(r api.FirewallRule) bool {
-		onlyClients := slices.ContainsFunc(b.Server.Addresses, func(own netip.Prefix) bool { return own.Masked() == r.From })
+		onlyClients := slices.ContainsFunc(b.Server.Addresses, func(own netip.Prefix) bool {
+			return own.Masked() == r.From
+		})
 		return r.Transit && !onlyClients && r.Matches(b.Interface)
 	})
 }
@@ -163,12 +166,13 @@ var (
 	natAddress   = regexp.MustCompile(` (?:-j SNAT --to\S*|snat(?: ip6?)? to) (\S+)$`)
 )
 
-// parseRules returns a firewall command's rule for each IP version to which the command applies. It takes the command as written,
-// and in normal form. It disregards the options that [api.FirewallRule] cannot describe.
+// parseRules returns a firewall command's rule for each IP version to which the command applies. It takes the command
+// as written, and in normal form. It disregards the options that [api.FirewallRule] cannot describe.
 func parseRules(written, command string) (rules []api.FirewallRule) {
 	rule := api.FirewallRule{Transit: !inTunnel.MatchString(command)}
 	switch out := outOption.FindAllStringSubmatch(command, -1); {
-	case len(out) > 1 || strings.HasPrefix(command, "firewall-cmd"): // firewalld masquerades on the interfaces of a zone
+	// firewalld masquerades on the interfaces of a zone
+	case len(out) > 1 || strings.HasPrefix(command, "firewall-cmd"):
 		rule.Out = api.UnknownInterface
 	case len(out) == 1 && strings.Contains(out[0][2], computed):
 		rule.Out = api.UnknownInterface
@@ -184,8 +188,8 @@ func parseRules(written, command string) (rules []api.FirewallRule) {
 	return rules
 }
 
-// sources returns the source prefix of a firewall command. If the command has none, sources returns all addresses of the IP
-// versions to which the command applies.
+// sources returns the source prefix of a firewall command. If the command has none, sources returns all addresses of
+// the IP versions to which the command applies.
 func sources(written, command string) []netip.Prefix {
 	if m := sourceOption.FindStringSubmatch(written); m != nil {
 		if p, err := netip.ParsePrefix(m[1]); err == nil {

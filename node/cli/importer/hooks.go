@@ -43,8 +43,8 @@ const (
 // Urgent reports whether clients may reach more than before because the hook is not run.
 func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknown }
 
-// hook records a wg-quick setting in Result.Hooks. A command line such as PostUp adds one Hook per command. The settings Table,
-// FwMark, DNS and SaveConfig add a single Hook.
+// hook records a wg-quick setting in Result.Hooks. A command line such as PostUp adds one Hook per command. The
+// settings Table, FwMark, DNS and SaveConfig add a single Hook.
 func (b *builder) hook(where, key, value string) {
 	h := Hook{Where: printable.Text(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
 	switch setting := key + "=" + wgconf.Lower(value); {
@@ -72,7 +72,8 @@ const (
 	maxCommand = 300   // maximum bytes of a command to show
 )
 
-// explainHooks sets the effect and the gatemesh equivalent of each command. The server's interface and addresses must be known.
+// explainHooks sets the effect and the gatemesh equivalent of each command. The server's interface and addresses must
+// be known.
 func (b *builder) explainHooks() {
 	for i := range b.Hooks {
 		h := &b.Hooks[i]
@@ -98,7 +99,8 @@ func MarkOpening(hooks []Hook, kind api.RuleKind) []Hook {
 	return hooks
 }
 
-// noSecrets matches the commands whose arguments are safe to show. Other commands' arguments may be passwords or tokens.
+// noSecrets matches the commands whose arguments are safe to show. Other commands' arguments may be passwords or
+// tokens.
 var noSecrets = regexp.MustCompile(`^(\S*/)?((ip6?tables\S*|nft|ufw|firewall-cmd|sysctl|systemctl|tc|wg|ip( -[46])? [alnr]\w*) |echo \d > /proc/|(ba)?sh /\S+$)`)
 
 func (h *Hook) explain(effect Effect, here string) {
@@ -140,8 +142,8 @@ var (
 	forwards     = regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toOther + `)*` + accept)
 )
 
-// explanations holds patterns that are tried in order on a command's normal form. A pattern that classifies a command as harmless
-// must match the whole command, because any option outside the match might restrict what clients can reach.
+// explanations holds patterns that are tried in order on a command's normal form. A pattern that classifies a command
+// as harmless must match the whole command, because any option outside the match might restrict what clients can reach.
 var explanations = []struct {
 	pattern *regexp.Regexp
 	effect  Effect
@@ -161,13 +163,23 @@ var explanations = []struct {
 		regexp.MustCompile(`^sysctl( -[qw]+)*( net.ipv[46].(ip_forward|conf.\S+.(forwarding|proxy_arp))=1)+$|^echo 1 > /proc/sys/net/\S+/proxy_arp$`), Manual,
 		"gatemesh does not switch proxy ARP on: put the setting into /etc/sysctl.d",
 	},
-	{regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades, hereNAT},
-	{regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`), Masquerades, hereNAT},
 	{
-		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat( ip6?)? to) \S+$`), Masquerades,
+		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j MASQUERADE|masquerade)$`), Masquerades,
+		hereNAT,
+	},
+	{
+		regexp.MustCompile(`^firewall-cmd (--zone[= ]\S+ )?(--add-masquerade|--add-rich-rule=rule family=ipv[46] source address= POOL masquerade)$`),
+		Masquerades, hereNAT,
+	},
+	{
+		regexp.MustCompile(inNAT + `(` + fromTunnel + `|` + toOther + `)* (-j SNAT --to\S*|snat( ip6?)? to) \S+$`),
+		Masquerades,
 		"gatemesh masquerades by itself, but to the address of the outgoing interface",
 	},
-	{natToClients, Manual, "gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for gatemesh0"},
+	{
+		natToClients, Manual,
+		"gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for gatemesh0",
+	},
 	{
 		regexp.MustCompile(firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
 		"gatemesh does not forward ports: put this rule into the host's firewall, for gatemesh0",
@@ -176,8 +188,14 @@ var explanations = []struct {
 		regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
 		"this rule applies NAT to only some packets; gatemesh masquerades all traffic from devices, so devices may reach more than before",
 	},
-	{regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered, "gatemesh clamps the TCP MSS to the tunnel's MTU by itself"},
-	{regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toTunnel + `)+` + accept), Manual, "for traffic between clients; " + hereFirewall},
+	{
+		regexp.MustCompile(`^iptables .* -j TCPMSS --clamp-mss-to-pmtu$`), Covered,
+		"gatemesh clamps the TCP MSS to the tunnel's MTU by itself",
+	},
+	{
+		regexp.MustCompile(inForward + `(` + fromTunnel + `)+(` + toTunnel + `)+` + accept), Manual,
+		"for traffic between clients; " + hereFirewall,
+	},
 	{forwards, Manual, hereFirewall},
 	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
 	{
@@ -189,13 +207,26 @@ var explanations = []struct {
 		"this rule lets only some packets through, but --open-firewall lets all through: do not use that flag, and put this rule into each gateway's firewall, for gatemesh0",
 	},
 	{
-		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule + `(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,
+		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule +
+			`(?i:input)) .*(-j ACCEPT|accept)$|^ufw allow |^firewall-cmd (--zone[= ]\S+ )?--add-port[= ]\S+$`), Manual,
 		"gatemesh opens no ports, not even with --open-firewall: if the host's firewall needs this rule, make it permanent there",
 	},
-	{regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts, "the zone controls what clients may reach: add gatemesh0 to it on each gateway"},
-	{regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual, "needed only if you keep rules in this table or chain"},
-	{regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered, "gatemesh routes the devices' addresses by itself"},
-	{regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual, "gatemesh routes the networks in a client's AllowedIPs by itself; any other network needs `gatemesh device set NAME --networks`"},
+	{
+		regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts,
+		"the zone controls what clients may reach: add gatemesh0 to it on each gateway",
+	},
+	{
+		regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual,
+		"needed only if you keep rules in this table or chain",
+	},
+	{
+		regexp.MustCompile(`^ip( -[46])? route (add|replace) POOL dev %i$`), Covered,
+		"gatemesh routes the devices' addresses by itself",
+	},
+	{
+		regexp.MustCompile(`^ip( -[46])? route (add|replace) \S+( via \S+)? dev %i$`), Manual,
+		"gatemesh routes the networks in a client's AllowedIPs by itself; any other network needs `gatemesh device set NAME --networks`",
+	},
 }
 
 var undoes = regexp.MustCompile(`^(iptables (-t \w+ )?-[DFX]|(nft|ufw( route)?|ip( -[46])? \w+|tc \w+) (del|delete|flush)|firewall-cmd .*--remove|sysctl .*(forward\w*|proxy_arp)=0|echo 0 > /proc/sys/net)\b`)
@@ -217,8 +248,8 @@ var (
 	addsAddress   = regexp.MustCompile(`^(?:\S*/)?ip (?:-[46] )?a\w* add (\S+) dev (\S+)$`)
 )
 
-// followHooks applies the PostUp commands that add keys, peers or addresses, by reading the files that the commands name. If the
-// files do not show a command's outcome, followHooks fails unless Options.Running is set.
+// followHooks applies the PostUp commands that add keys, peers or addresses, by reading the files that the commands
+// name. If the files do not show a command's outcome, followHooks fails unless Options.Running is set.
 func (b *builder) followHooks() error {
 	for i, h := range b.Hooks {
 		if h.Key != "PostUp" && (h.Key != "PreUp" || (len(h.words) == 5 && h.words[3] == "private-key")) {
@@ -238,10 +269,12 @@ func (b *builder) followHooks() error {
 		case followed:
 			b.Hooks[i].explain(Covered, "its settings are imported")
 		case b.opts.Running == "":
-			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and its outcome cannot be determined from the files", h.Key, m[1])
+			return refusef(h.Where, hintRunning, "%s runs `wg %s`, and its outcome cannot be determined from the files",
+				h.Key, m[1])
 		default:
 			b.scripted = true
-			b.Hooks[i].explain(Manual, "keys and peers are imported from the running server; gatemesh does not run this hook")
+			b.Hooks[i].explain(Manual,
+				"keys and peers are imported from the running server; gatemesh does not run this hook")
 		}
 	}
 	if len(b.Hooks) > maxHooks {
@@ -250,8 +283,8 @@ func (b *builder) followHooks() error {
 	return nil
 }
 
-// followWG applies a `wg addconf` command, or the key options of a `wg set` command. It skips PreUp hooks, because the effect of
-// these commands in PreUp depends on the wg-quick version.
+// followWG applies a `wg addconf` command, or the key options of a `wg set` command. It skips PreUp hooks, because the
+// effect of these commands in PreUp depends on the wg-quick version.
 func (b *builder) followWG(h Hook) (followed bool, err error) {
 	w := h.words
 	switch {
@@ -302,8 +335,8 @@ func (b *builder) followSet(where string, args []string) (followed bool, err err
 	return true, nil
 }
 
-// locate returns the local path of a file that a hook names, or "". Paths in /etc/wireguard resolve to the imported directory,
-// since this host's own /etc/wireguard may hold another server's keys.
+// locate returns the local path of a file that a hook names, or "". Paths in /etc/wireguard resolve to the imported
+// directory, since this host's own /etc/wireguard may hold another server's keys.
 func (b *builder) locate(file string) string {
 	file = path.Clean(strings.ReplaceAll(file, "%i", b.Interface))
 	if rest, ok := strings.CutPrefix(file, "/etc/wireguard/"); ok && isRegular(b.path) {
@@ -320,8 +353,8 @@ func isRegular(path string) bool {
 	return err == nil && info.Mode().IsRegular()
 }
 
-// readIfThere reads path only if it is a regular file. It is for files that the administrator did not name, so it must not block
-// on a pipe.
+// readIfThere reads path only if it is a regular file. It is for files that the administrator did not name, so it must
+// not block on a pipe.
 func (b *builder) readIfThere(path string) (text string, ok bool) {
 	if !isRegular(path) {
 		return "", false
@@ -347,8 +380,8 @@ func parseShell(script string) *syntax.File {
 	return file
 }
 
-// shellCommands returns the words of each command in a script, including conditional commands. An output redirection is appended
-// as ">" and the file name.
+// shellCommands returns the words of each command in a script, including conditional commands. An output redirection is
+// appended as ">" and the file name.
 func shellCommands(script string) (commands [][]string) {
 	file := parseShell(script)
 	if file == nil {
@@ -382,7 +415,8 @@ func commandWords(stmt *syntax.Stmt) (words []string) {
 			words = append(words, ">", file)
 		}
 	}
-	if len(words) > 1 && words[0] == "sudo" && !strings.Contains(words[1], "=") { // keep sudo before VAR=value, which may be secret
+	// keep sudo before VAR=value, which may be secret
+	if len(words) > 1 && words[0] == "sudo" && !strings.Contains(words[1], "=") {
 		return words[1:]
 	}
 	return words

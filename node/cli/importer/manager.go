@@ -17,8 +17,8 @@ import (
 	"gatemesh/node/cli/importer/sqlite"
 )
 
-// manager reads a server that is run by management software, which keeps a SQLite or JSON database and may generate a .conf file
-// from it.
+// manager reads a server that is run by management software, which keeps a SQLite or JSON database and may generate a
+// .conf file from it.
 type manager struct {
 	*builder
 	database string   // path of the database file, or of wireguard-ui's directory
@@ -44,7 +44,8 @@ func readManager(b *builder, path string) (found bool, err error) {
 			return false, nil
 		}
 		m.conf, confErr = b.parseConf(path)
-		if m.conf == nil || m.conf.Server.PublicKey == "" || len(m.conf.Server.Addresses) == 0 { // not written by a manager
+		// not written by a manager
+		if m.conf == nil || m.conf.Server.PublicKey == "" || len(m.conf.Server.Addresses) == 0 {
 			return false, nil
 		}
 	}
@@ -69,7 +70,8 @@ func readManager(b *builder, path string) (found bool, err error) {
 // refuseNeighbours returns an error if a .conf file in dir describes a different server than the database does.
 func (m *manager) refuseNeighbours(dir string) error {
 	if m.conf != nil && !m.ownConf() {
-		return refusef(dir, "give the path of the file that the server uses", "%s and %s have different keys for %s", m.database, m.conf.path, m.Interface)
+		return refusef(dir, "give the path of the file that the server uses", "%s and %s have different keys for %s",
+			m.database, m.conf.path, m.Interface)
 	}
 	names, _, err := m.confsIn(dir)
 	if err == nil && m.opts.Interface == "" {
@@ -82,8 +84,8 @@ func (m *manager) refuseNeighbours(dir string) error {
 	return err
 }
 
-// findDatabase returns the database in a manager's directory, or "". wg-easy.db takes precedence, since an upgraded wg-easy
-// leaves its old wg0.json behind.
+// findDatabase returns the database in a manager's directory, or "". wg-easy.db takes precedence, since an upgraded
+// wg-easy leaves its old wg0.json behind.
 func findDatabase(dir string) string {
 	if keys := firstFile(dir, "db/server/keypair.json", "server/keypair.json"); keys != "" {
 		return filepath.Dir(filepath.Dir(keys))
@@ -99,7 +101,8 @@ func (m *manager) readDatabase() error {
 	ext := filepath.Ext(m.database)
 	namedSQLite := ext == ".db" || strings.HasPrefix(ext, ".sqlite")
 	if info, err := os.Stat(m.database); err == nil && namedSQLite && info.Size() > maxFile {
-		return refusef(m.database, "import a copy without the tables of logs, after VACUUM; or "+hintShowconf, "larger than %d MiB", maxFile>>20)
+		return refusef(m.database, "import a copy without the tables of logs, after VACUUM; or "+hintShowconf,
+			"larger than %d MiB", maxFile>>20)
 	}
 	data, err := m.readFile(m.database)
 	switch {
@@ -124,8 +127,8 @@ func (m *manager) unknownDatabase() error {
 
 var amneziaLine = regexp.MustCompile(`(?mi)^(Jc|S1|H1) *=`)
 
-// chooseInterface returns the index of the interface to import, given the names and public keys of all interfaces. It also finds
-// that interface's .conf file. A reader must call chooseInterface before it modifies the builder.
+// chooseInterface returns the index of the interface to import, given the names and public keys of all interfaces. It
+// also finds that interface's .conf file. A reader must call chooseInterface before it modifies the builder.
 func (m *manager) chooseInterface(kind string, names, keys []string) (int, error) {
 	if m.viaConf {
 		for i, key := range keys {
@@ -159,8 +162,8 @@ func (m *manager) ownConf() bool {
 	return m.conf != nil && m.conf.Server.PublicKey == m.Server.PublicKey
 }
 
-// crossCheck warns where the .conf file disagrees with the database. If the database lacks its write-ahead log, the database may be
-// outdated. The server's .conf file must then exist, and any disagreement is an error.
+// crossCheck warns where the .conf file disagrees with the database. If the database lacks its write-ahead log, the
+// database may be outdated. The server's .conf file must then exist, and any disagreement is an error.
 func (m *manager) crossCheck() error {
 	earlier, where := m.Warnings, fileName(m.database)
 	m.Warnings = nil
@@ -195,7 +198,8 @@ func (b *builder) readJSON(path string, v any) error {
 	}
 	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		r.where = line(wrong.Offset)
-		r.refusef("%s has the wrong type", cmp.Or(shorten(sanitize(wrong.Field), 100), "the content")) // the path includes the keys of maps
+		// the path includes the keys of maps
+		r.refusef("%s has the wrong type", cmp.Or(shorten(sanitize(wrong.Field), 100), "the content"))
 	} else if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
 		r.where = line(syntax.Offset)
 	}
@@ -246,9 +250,9 @@ func (m *manager) openSQLite() (*sqlite.DB, error) {
 	return db, nil
 }
 
-// snapshot returns a consistent copy of a database and its write-ahead log. It reads the files repeatedly until two consecutive
-// reads are equal. It does not use SQLite's locks, which would block a running manager and need an extra file next to the
-// database.
+// snapshot returns a consistent copy of a database and its write-ahead log. It reads the files repeatedly until two
+// consecutive reads are equal. It does not use SQLite's locks, which would block a running manager and need an extra
+// file next to the database.
 func snapshot(path string, read func(path string) ([]byte, error)) (file, log []byte, err error) {
 	var last [][]byte
 	for try := range 20 {
@@ -278,8 +282,8 @@ func readIfPresent(path string) ([]byte, error) {
 	return peek(path)
 }
 
-// rows returns the rows of a table, and records an error if a required column is missing. Callers should require only the columns
-// that decide who may connect, because the other columns vary between versions of a manager.
+// rows returns the rows of a table, and records an error if a required column is missing. Callers should require only
+// the columns that decide who may connect, because the other columns vary between versions of a manager.
 func (r *record) rows(db *sqlite.DB, table string, required ...string) []sqlite.Row {
 	rows, err := db.Rows(table, required...)
 	if err != nil {

@@ -29,7 +29,8 @@ func (b *builder) assumePort(where, variable string) {
 	}
 }
 
-// readWGEasy14 reads wg0.json. The port and the hooks are set in wg-easy's environment, so they appear only in its .conf file.
+// readWGEasy14 reads wg0.json. The port and the hooks are set in wg-easy's environment, so they appear only in its
+// .conf file.
 func (m *manager) readWGEasy14() error {
 	var file struct {
 		Server  struct{ PrivateKey, PublicKey, Address string }
@@ -75,8 +76,10 @@ func (m *manager) readWGEasy14() error {
 
 func (m *manager) readWGEasy15(db *sqlite.DB) error {
 	all := m.record(fileName(m.database))
-	interfaces := all.rows(db, "interfaces_table", "name", "private_key", "public_key", "port", "ipv4_cidr", "ipv6_cidr")
-	clients := all.rows(db, "clients_table", "public_key", "pre_shared_key", "ipv4_address", "ipv6_address", "server_allowed_ips", "enabled", "expires_at")
+	interfaces := all.rows(db, "interfaces_table", "name", "private_key", "public_key", "port", "ipv4_cidr",
+		"ipv6_cidr")
+	clients := all.rows(db, "clients_table", "public_key", "pre_shared_key", "ipv4_address", "ipv6_address",
+		"server_allowed_ips", "enabled", "expires_at")
 	configs, hooks := all.rows(db, "user_configs_table"), all.rows(db, "hooks_table")
 	if all.err != nil {
 		return all.err
@@ -89,7 +92,8 @@ func (m *manager) readWGEasy15(db *sqlite.DB) error {
 	for _, row := range groupBy(configs, "id")[m.Interface] {
 		r := m.rowRecord("user_configs_table", row)
 		m.setPublic(row.Get("host"), row.Get("port"))
-		m.Server.Defaults = r.client(r.jsonList(row.Get("default_dns")), row.Get("default_mtu"), r.jsonList(row.Get("default_allowed_ips"))...)
+		m.Server.Defaults = r.client(r.jsonList(row.Get("default_dns")), row.Get("default_mtu"),
+			r.jsonList(row.Get("default_allowed_ips"))...)
 		all.check(r.err)
 	}
 	for _, row := range clients {
@@ -125,8 +129,8 @@ func hasIPv6(prefixes []netip.Prefix) bool {
 	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Addr().Is6() })
 }
 
-// wgEasyClient adds a client. It ignores persistent_keepalive, which applies only to the client's configuration: the server
-// sends no keepalives.
+// wgEasyClient adds a client. It ignores persistent_keepalive, which applies only to the client's configuration: the
+// server sends no keepalives.
 func (m *manager) wgEasyClient(row sqlite.Row) error {
 	r := m.rowRecord("clients_table", row)
 	own := []string{row.Get("ipv4_address")}
@@ -144,7 +148,8 @@ func (m *manager) wgEasyClient(row sqlite.Row) error {
 func (m *manager) readWGPortal(db *sqlite.DB) error {
 	all := m.record(fileName(m.database))
 	interfaces := all.rows(db, "interfaces", "identifier", "private_key", "public_key", "listen_port", "type")
-	peers := all.rows(db, "peers", "identifier", "interface_identifier", "public_key", "preshared_key", "extra_allowed_ips_str", "disabled", "expires_at")
+	peers := all.rows(db, "peers", "identifier", "interface_identifier",
+		"public_key", "preshared_key", "extra_allowed_ips_str", "disabled", "expires_at")
 	own := groupBy(all.rows(db, "interface_addresses", "interface_identifier", "cidr_cidr"), "interface_identifier")
 	addresses := groupBy(all.rows(db, "peer_addresses", "peer_identifier", "cidr_cidr"), "peer_identifier")
 	if all.err != nil {
@@ -159,7 +164,8 @@ func (m *manager) readWGPortal(db *sqlite.DB) error {
 		return err
 	}
 	if isClient(interfaces[i]) {
-		return refusef(all.where, "import the server that this interface connects to", "the interface %s is a client, not a server", m.Interface)
+		return refusef(all.where, "import the server that this interface connects to",
+			"the interface %s is a client, not a server", m.Interface)
 	}
 	if err := m.portalInterface(interfaces[i], column(own[m.Interface], "cidr_cidr")); err != nil {
 		return err
@@ -195,8 +201,8 @@ func (m *manager) portalInterface(row sqlite.Row, addresses []string) error {
 	return r.err
 }
 
-// portalPeer adds a wg-portal peer. The row's endpoint, keepalive and allowed IPs normally describe the peer's own configuration
-// file, not the server's entry for the peer. The exception is a peer that is itself a server.
+// portalPeer adds a wg-portal peer. The row's endpoint, keepalive and allowed IPs normally describe the peer's own
+// configuration file, not the server's entry for the peer. The exception is a peer that is itself a server.
 func (m *manager) portalPeer(row sqlite.Row, addresses []string) error {
 	r := m.rowRecord("peers", row)
 	var p peer
@@ -241,8 +247,8 @@ func (r *record) portalSecret(value string) (key, lacks string) {
 	return key, ""
 }
 
-// portalDecrypt decrypts wg-portal's AES-256-CBC. The key is the passphrase, truncated or padded with "0" to 32 bytes; its first
-// half is the IV. There is no authentication, so a wrong passphrase yields garbage.
+// portalDecrypt decrypts wg-portal's AES-256-CBC. The key is the passphrase, truncated or padded with "0" to 32 bytes;
+// its first half is the IV. There is no authentication, so a wrong passphrase yields garbage.
 func portalDecrypt(sealed, passphrase string) string {
 	data, err := base64.StdEncoding.DecodeString(sealed)
 	if err != nil || len(data)%aes.BlockSize != 0 {
@@ -371,7 +377,8 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	engine, file := accessStorage(config)
 	if isPortal {
 		engine, file = config.get("database.type").text(), config.get("database.dsn").text()
-		if text := config.get("database.encryption_passphrase").text(); !strings.Contains(text, "${") { // skip a variable reference
+		// skip a variable reference
+		if text := config.get("database.encryption_passphrase").text(); !strings.Contains(text, "${") {
 			b.opts.Passphrase = cmp.Or(b.opts.Passphrase, text)
 		}
 	}
@@ -381,7 +388,8 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	file, _, _ = strings.Cut(cmp.Or(file, "sqlite.db"), "?")
 	name := filepath.Base(file) // the configured path is usually valid only inside a container
 	if m.database = cmp.Or(firstFile(dir, file, name, "data/"+name, "../data/"+name), firstFile("/", file), findDatabase(dir)); m.database == "" {
-		return true, refusef(path, "copy the database into the same directory as this file", "the database of the clients was not found")
+		return true, refusef(path, "copy the database into the same directory as this file",
+			"the database of the clients was not found")
 	}
 	db, err := m.openSQLite()
 	if err == nil && isPortal {
@@ -400,13 +408,18 @@ func accessStorage(config yamlNode) (engine, file string) {
 	return engine, file
 }
 
-// checkEngine rejects every database engine except SQLite. The error never quotes the input, since a DSN contains the password.
+// checkEngine rejects every database engine except SQLite. The error never quotes the input, since a DSN contains the
+// password.
 func checkEngine(where, engine string) error {
 	if engine == "" || strings.HasPrefix(engine, "sqlite") {
 		return nil
 	}
-	names := map[string]string{"postgres": "PostgreSQL", "postgresql": "PostgreSQL", "mysql": "MySQL", "mssql": "SQL Server", "memory": "memory"}
-	return refusef(where, hintShowconf, "the clients are kept in %s, but only SQLite is read", cmp.Or(names[engine], "another kind of database"))
+	names := map[string]string{
+		"postgres": "PostgreSQL", "postgresql": "PostgreSQL", "mysql": "MySQL", "mssql": "SQL Server",
+		"memory": "memory",
+	}
+	return refusef(where, hintShowconf, "the clients are kept in %s, but only SQLite is read",
+		cmp.Or(names[engine], "another kind of database"))
 }
 
 // findAccessConfig returns the config.yaml next to the database or next to its "data" directory, or "".
@@ -418,7 +431,8 @@ func (m *manager) findAccessConfig() string {
 	return firstFile(dir, "config.yaml")
 }
 
-// accessSetting returns a setting; a list is joined with commas. As in wg-access-server, the file overrides the environment.
+// accessSetting returns a setting; a list is joined with commas. As in wg-access-server, the file overrides the
+// environment.
 func accessSetting(config yamlNode, key, variable string) string {
 	return cmp.Or(config.get(key).text(), os.Getenv(variable))
 }
@@ -433,7 +447,9 @@ func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 	server := m.record(cmp.Or(configPath, all.where))
 	engine, _ := accessStorage(config)
 	all.check(checkEngine(server.where, engine)) // the SQLite file may predate a move to another engine
-	_, err := m.choose(server.where, []string{cmp.Or(accessSetting(config, "wireguard.interface", "WG_WIREGUARD_INTERFACE"), m.opts.Interface, "wg0")})
+	_, err := m.choose(server.where, []string{
+		cmp.Or(accessSetting(config, "wireguard.interface", "WG_WIREGUARD_INTERFACE"), m.opts.Interface, "wg0"),
+	})
 	all.check(err)
 	rows := all.rows(db, "devices", "owner", "public_key", "address")
 	if all.err != nil {
@@ -445,7 +461,8 @@ func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 		p := peer{allowed: r.allowed(row.Get("address"))}
 		p.Name, p.Note = row.Get("name"), joinNote(cmp.Or(row.Get("owner_name"), row.Get("owner")), row.Get("owner_email"))
 		p.PublicKey, p.PresharedKey, p.Created = row.Get("public_key"), row.Get("preshared_key"), parseTime(row.Get("created_at"))
-		if seen, err := netip.ParseAddrPort(row.Get("endpoint")); err == nil { // ignore an invalid endpoint: the column is only a statistic
+		// ignore an invalid endpoint: the column is only a statistic
+		if seen, err := netip.ParseAddrPort(row.Get("endpoint")); err == nil {
 			p.Endpoint = seen.String()
 		}
 		if err := r.add(p); err != nil {
@@ -454,7 +471,8 @@ func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 	}
 	m.accessInterface(server, config)
 	m.accessNetwork(server, accessSetting(config, "vpn.cidr", "WG_VPN_CIDR"), netip.MustParsePrefix("10.44.0.0/24"))
-	m.accessNetwork(server, accessSetting(config, "vpn.cidrv6", "WG_VPN_CIDRV6"), netip.MustParsePrefix("fd48:4c4:7aa9::/64"))
+	m.accessNetwork(server, accessSetting(config, "vpn.cidrv6", "WG_VPN_CIDRV6"),
+		netip.MustParsePrefix("fd48:4c4:7aa9::/64"))
 	m.accessClients(server, config)
 	return server.err
 }
@@ -463,7 +481,8 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 	if key := accessSetting(config, "wireguard.privateKey", "WG_WIREGUARD_PRIVATE_KEY"); key != "" {
 		r.check(m.setPrivateKey(r.where, key))
 	} else {
-		m.miss(PrivateKey, refusef(r.where, hintPrivateKey, "the server's private key is neither in config.yaml nor in WG_WIREGUARD_PRIVATE_KEY"))
+		m.miss(PrivateKey, refusef(r.where, hintPrivateKey,
+			"the server's private key is neither in config.yaml nor in WG_WIREGUARD_PRIVATE_KEY"))
 	}
 	m.Server.MTU = r.mtu(accessSetting(config, "wireguard.mtu", "WG_WIREGUARD_MTU"))
 	if m.Server.Port = r.number("the port", accessSetting(config, "wireguard.port", "WG_WIREGUARD_PORT")); m.Server.Port == 0 {
@@ -482,10 +501,10 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 	}
 }
 
-// accessNetwork adds the server's network for one IP version, as given by the parameter setting. The value "0" means that there is
-// no such network. If the value is empty, the server used either its default network (the parameter usual) or a network set in its
-// environment. accessNetwork then assumes the default network if it contains all clients, and otherwise guesses the network from the
-// clients' addresses.
+// accessNetwork adds the server's network for one IP version, as given by the parameter setting. The value "0" means
+// that there is no such network. If the value is empty, the server used either its default network (the parameter
+// usual) or a network set in its environment. accessNetwork then assumes the default network if it contains all
+// clients, and otherwise guesses the network from the clients' addresses.
 func (m *manager) accessNetwork(r *record, setting string, usual netip.Prefix) {
 	var clients []netip.Addr
 	for prefix := range m.holders {
@@ -514,7 +533,8 @@ func (m *manager) accessClients(r *record, config yamlNode) {
 	}
 	search := accessSetting(config, "clientConfig.dnsSearchDomain", "WG_CLIENTCONFIG_DNS_SEARCH_DOMAIN")
 	routes := accessSetting(config, "vpn.allowedIPs", "WG_VPN_ALLOWED_IPS")
-	m.Server.Defaults = r.client([]string{dns, search}, accessSetting(config, "clientConfig.mtu", "WG_CLIENTCONFIG_MTU"), routes)
+	m.Server.Defaults = r.client([]string{dns, search},
+		accessSetting(config, "clientConfig.mtu", "WG_CLIENTCONFIG_MTU"), routes)
 	if list := wgconf.List(routes); len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || (hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0"))) {
 		r.restriction("vpn.allowedIPs", routes)
 	}

@@ -65,8 +65,8 @@ func (b *builder) netplanTunnels(tree configTree) (map[string][]yamlNode, error)
 	return tunnels, err
 }
 
-// addTunnel applies a tunnel's definition from one file. Lists are appended to the lists from earlier files. Other values
-// replace the earlier values.
+// addTunnel applies a tunnel's definition from one file. Lists are appended to the lists from earlier files. Other
+// values replace the earlier values.
 func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 	for key, value := range tunnel.entries {
 		r := b.record(value.where())
@@ -103,8 +103,8 @@ func (b *builder) addTunnel(tree configTree, tunnel yamlNode) error {
 	return nil
 }
 
-// netplanKey returns a key that is given either inline or as a file path. A leading slash alone does not identify a path,
-// because one in 64 base64 keys starts with a slash.
+// netplanKey returns a key that is given either inline or as a file path. A leading slash alone does not identify a
+// path, because one in 64 base64 keys starts with a slash.
 func (b *builder) netplanKey(tree configTree, text string) (key, lacks string) {
 	if strings.HasPrefix(text, "/") && !strings.HasSuffix(text, "=") {
 		return b.keyFile(tree, text)
@@ -129,7 +129,8 @@ func (b *builder) addNetplanPeer(tree configTree, n yamlNode) error {
 func onlyKeys(n yamlNode, known ...string) error {
 	for key, value := range n.entries {
 		if !slices.Contains(known, key) {
-			return refusef(value.where(), "netplan knows "+strings.Join(known, ", "), "unknown setting %s of a peer", quote(key))
+			return refusef(value.where(), "netplan knows "+strings.Join(known, ", "), "unknown setting %s of a peer",
+				quote(key))
 		}
 	}
 	return nil
@@ -191,8 +192,8 @@ func (b *builder) readYAML(path string) (yamlNode, error) {
 	return yamlNode{document.Content[0], r.where}, nil
 }
 
-// expandAliases replaces aliases with their values. The left argument is the remaining byte budget. expandAliases returns false
-// if the expansion exceeds that budget or maxYAMLDepth.
+// expandAliases replaces aliases with their values. The left argument is the remaining byte budget. expandAliases
+// returns false if the expansion exceeds that budget or maxYAMLDepth.
 func expandAliases(n *yaml.Node, depth int, left *int) bool {
 	if *left -= 1 + len(n.Value) + len(n.HeadComment) + len(n.LineComment); *left < 0 || depth > maxYAMLDepth {
 		return false
@@ -238,8 +239,8 @@ func (n yamlNode) get(path string) yamlNode {
 	return n
 }
 
-// text returns a scalar, the comma-separated items of a sequence, or the first key of a mapping (netplan's form for an address
-// with options).
+// text returns a scalar, the comma-separated items of a sequence, or the first key of a mapping (netplan's form for an
+// address with options).
 func (n yamlNode) text() string {
 	switch {
 	case n.Node == nil || n.Tag == "!!null":

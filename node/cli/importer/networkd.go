@@ -12,11 +12,12 @@ import (
 )
 
 var networkdDirs = []string{
-	"/etc/systemd/network", "/run/systemd/network", "/usr/local/lib/systemd/network", "/usr/lib/systemd/network", "/lib/systemd/network",
+	"/etc/systemd/network", "/run/systemd/network", "/usr/local/lib/systemd/network", "/usr/lib/systemd/network",
+	"/lib/systemd/network",
 }
 
-// readNetworkd reads a systemd-networkd interface. The path names the interface's .netdev file. It may also name a .network file
-// or a directory, if that identifies a single interface.
+// readNetworkd reads a systemd-networkd interface. The path names the interface's .netdev file. It may also name a
+// .network file or a directory, if that identifies a single interface.
 func readNetworkd(b *builder, path string) (found bool, err error) {
 	dir, named := dirAndFile(path)
 	if unit := strings.TrimSuffix(filepath.Clean(dir), ".d"); filepath.Ext(unit) == ".netdev" { // a drop-in
@@ -109,8 +110,8 @@ func (r *record) networkdPort(text string) uint16 {
 	return r.number("the port", text)
 }
 
-// networkdKey returns a key, which may be given as a file, as a systemd credential or inline. If the key is unavailable, the
-// second result gives the reason.
+// networkdKey returns a key, which may be given as a file, as a systemd credential or inline. If the key is
+// unavailable, the second result gives the reason.
 func (r *record) networkdKey(tree configTree, unit ini, section, name string) (key, lacks string) {
 	if file := r.at(unit.last(section, name+"File")); file != "" {
 		return r.b.keyFile(tree, file)
@@ -147,8 +148,8 @@ func (b *builder) addNetworkdPeer(tree configTree, s iniSection) error {
 	return b.addAsNetworkd(p)
 }
 
-// addAsNetworkd adds a peer with networkd's precedence: if two peers have the same key or allowed IP, the first peer wins. This
-// is the opposite of wg, because networkd passes peers to the kernel in reverse order.
+// addAsNetworkd adds a peer with networkd's precedence: if two peers have the same key or allowed IP, the first peer
+// wins. This is the opposite of wg, because networkd passes peers to the kernel in reverse order.
 func (b *builder) addAsNetworkd(p peer) error {
 	if p.Disabled {
 		return b.add(p)
@@ -160,7 +161,8 @@ func (b *builder) addAsNetworkd(p peer) error {
 	p.allowed = slices.DeleteFunc(slices.Clone(p.allowed), func(prefix netip.Prefix) bool {
 		first := b.holders[prefix.Masked()]
 		if first != nil {
-			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, networkd gives it to the first", &p, prefix.Masked(), first)
+			b.warnf(p.where, "%s loses %s to %s: if two peers list an allowed IP, networkd gives it to the first",
+				&p, prefix.Masked(), first)
 		}
 		return first != nil
 	})
@@ -207,9 +209,12 @@ func sinceReset(list []iniSetting) []iniSetting {
 	return list
 }
 
-// unitMatches reports whether [Match] selects the named WireGuard interface. Conditions on the host are assumed to hold.
+// unitMatches reports whether [Match] selects the named WireGuard interface. Conditions on the host are assumed to
+// hold.
 func unitMatches(unit ini, name string) (matches bool) {
-	properties := map[string]string{"Name": name, "Type": "wireguard", "Kind": "wireguard", "Driver": "wireguard", "MACAddress": "", "Path": ""}
+	properties := map[string]string{
+		"Name": name, "Type": "wireguard", "Kind": "wireguard", "Driver": "wireguard", "MACAddress": "", "Path": "",
+	}
 	for key, value := range properties {
 		wanted, found := false, false
 		for _, s := range sinceReset(unit.all("Match", key)) {
@@ -230,8 +235,8 @@ func unitMatches(unit ini, name string) (matches bool) {
 	return matches
 }
 
-// iniSection is a section of a networkd or NetworkManager file. Unlike in wg's files, case and blanks are significant, and
-// comments must be on their own lines.
+// iniSection is a section of a networkd or NetworkManager file. Unlike in wg's files, case and blanks are significant,
+// and comments must be on their own lines.
 type iniSection struct {
 	*section
 	file, name string
@@ -269,8 +274,8 @@ func (f ini) all(name, key string) (found []iniSetting) {
 	return found
 }
 
-// last returns the last setting of key in the named sections, which is the one in effect. It returns the zero value if there is
-// none.
+// last returns the last setting of key in the named sections, which is the one in effect. It returns the zero value if
+// there is none.
 func (f ini) last(name, key string) (last iniSetting) {
 	if all := f.all(name, key); len(all) > 0 {
 		last = all[len(all)-1]
@@ -303,13 +308,17 @@ func (b *builder) readINI(path string) (f ini, err error) {
 		case isPeer || (!disabled && l.Code[0] == '[' && strings.HasSuffix(l.Code, "]")):
 			name := l.Code[1 : len(l.Code)-1]
 			isPeer = isPeer || strings.HasPrefix(name, nmPeerPrefix)
-			last = &section{heading: wgconf.Line{Number: l.Number, Spaced: l.Spaced}, isPeer: isPeer, disabled: disabled, above: comments}
+			last = &section{
+				heading: wgconf.Line{Number: l.Number, Spaced: l.Spaced}, isPeer: isPeer, disabled: disabled,
+				above: comments,
+			}
 			sections, f = append(sections, last), append(f, iniSection{last, fileName(path), name})
 			if !disabled {
 				live = last
 			}
 		case !disabled && (live == nil || l.Code[0] == '[' || !strings.Contains(l.Code, "=")):
-			return nil, refusef(lineOf(fileName(path), l.Number), "correct it, or "+hintShowconf, "unknown line: neither a [section] nor a setting in one")
+			return nil, refusef(lineOf(fileName(path), l.Number), "correct it, or "+hintShowconf,
+				"unknown line: neither a [section] nor a setting in one")
 		case !disabled:
 			live.add(l, comments)
 		case last != nil && last.disabled && networkdPeerSetting.MatchString(l.Code):
@@ -324,7 +333,8 @@ func (b *builder) readINI(path string) (f ini, err error) {
 	return f, err
 }
 
-// readINILines returns the lines of a file, each either code or a comment. A trailing backslash continues a line of code.
+// readINILines returns the lines of a file, each either code or a comment. A trailing backslash continues a line of
+// code.
 func (b *builder) readINILines(path string) (lines []wgconf.Line, err error) {
 	data, err := b.readFile(path)
 	if err != nil {

@@ -39,7 +39,8 @@ func readNetworkManager(b *builder, path string) (found bool, err error) {
 		}
 		name := cmp.Or(c.last("connection", "interface-name").value, c.last("connection", "id").value)
 		if taken[name] && name == cmp.Or(b.opts.Interface, name) {
-			return true, refusef(path, "give the path of the active connection's file", "%s has several connections, among them %s", name, filepath.Base(file))
+			return true, refusef(path, "give the path of the active connection's file",
+				"%s has several connections, among them %s", name, filepath.Base(file))
 		}
 		names, connections, taken[name] = append(names, name), append(connections, c), true
 	}
@@ -94,7 +95,8 @@ func (r *record) addNMAddresses(s iniSection) {
 	for setting := range s.settings {
 		if nmAddress.MatchString(setting.key) {
 			value := r.at(setting)
-			r.addAddresses(value[:strings.IndexAny(value+",", ",;")]) // the address may be followed by a gateway address
+			// the address may be followed by a gateway address
+			r.addAddresses(value[:strings.IndexAny(value+",", ",;")])
 		}
 	}
 }

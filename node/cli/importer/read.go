@@ -1,8 +1,8 @@
-// Package importer reads the configuration of an existing WireGuard server, and of its management software, from disk. It
-// changes nothing, runs no hooks and resolves no names.
+// Package importer reads the configuration of an existing WireGuard server, and of its management software, from disk.
+// It changes nothing, runs no hooks and resolves no names.
 //
-// Each kind of server has a reader, which passes what it finds to a builder. The builder applies the rules common to all kinds,
-// such as which of two peers gets a duplicate address, and how peers are named.
+// Each kind of server has a reader, which passes what it finds to a builder. The builder applies the rules common to
+// all kinds, such as which of two peers gets a duplicate address, and how peers are named.
 package importer
 
 import (
@@ -32,7 +32,8 @@ type Options struct {
 	Stdin      io.Reader      // input that is read if the path is "-"
 }
 
-// Result is the imported server, with notes for its administrator. Only the keys in Server are secret; all text is printable.
+// Result is the imported server, with notes for its administrator. Only the keys in Server are secret; all text is
+// printable.
 type Result struct {
 	Server    api.WireGuardServer
 	Interface string   // such as "wg0"; "" if unknown
@@ -66,14 +67,14 @@ type Missing struct {
 	Err    *fault.Error // the error to refuse the import with
 }
 
-// managers lists the readers for servers whose configuration is more than a plain .conf file. Each reader reports whether it
-// recognises the path, which may be a file or a directory.
+// managers lists the readers for servers whose configuration is more than a plain .conf file. Each reader reports
+// whether it recognises the path, which may be a file or a directory.
 var managers = []func(b *builder, path string) (found bool, err error){
 	readManagerConfig, readManager, readNetworkd, readNetworkManager, readNetplan,
 }
 
-// Read reads the server at path, which is one of its files, their directory, a pipe, or "-". Errors name the line or record, and
-// never quote a secret.
+// Read reads the server at path, which is one of its files, their directory, a pipe, or "-". Errors name the line or
+// record, and never quote a secret.
 func Read(path string, opts Options) (Result, error) {
 	b := newBuilder(path, opts)
 	if err := b.read(path); err != nil {
@@ -122,8 +123,8 @@ func dirAndFile(path string) (dir, file string) {
 	return filepath.Dir(path), filepath.Base(path)
 }
 
-// filesIn returns the files in dirs that have the suffix, sorted by name. A file in an earlier directory masks files with the
-// same name in later ones, even if it is a link to /dev/null.
+// filesIn returns the files in dirs that have the suffix, sorted by name. A file in an earlier directory masks files
+// with the same name in later ones, even if it is a link to /dev/null.
 func filesIn(dirs []string, suffix string) (files []string, err error) {
 	paths := map[string]string{}
 	for _, dir := range slices.Backward(dirs) {
@@ -172,7 +173,8 @@ func (b *builder) readText(path string) (string, error) {
 	return text, checkText(fileName(path), text)
 }
 
-// configTree is the search path of networkd or netplan: on this host, on a mounted disk, or in a single copied directory.
+// configTree is the search path of networkd or netplan: on this host, on a mounted disk, or in a single copied
+// directory.
 type configTree struct {
 	root   string            // "" for a copied directory
 	dirs   []string          // in order of precedence
@@ -194,9 +196,9 @@ func newConfigTree(dir string, usual []string) configTree {
 	return configTree{dirs: []string{dir}, copies: map[string]string{}}
 }
 
-// findCopy finds the copy of a file in a copied directory. The parameter path is the file's original location. findCopy tries the
-// suffixes of that path, longest first, and skips a file that it has already returned for another path. It returns "" if there is no
-// copy.
+// findCopy finds the copy of a file in a copied directory. The parameter path is the file's original location. findCopy
+// tries the suffixes of that path, longest first, and skips a file that it has already returned for another path. It
+// returns "" if there is no copy.
 func (t configTree) findCopy(path string) string {
 	for rest := path; rest != ""; _, rest, _ = strings.Cut(rest, "/") {
 		if file := firstFile(t.dirs[0], rest); file != "" && !differ(t.copies[file], path) {
@@ -207,8 +209,8 @@ func (t configTree) findCopy(path string) string {
 	return ""
 }
 
-// keyFile returns the key in a file. If the key is unavailable, the second result gives the reason. For a copied directory,
-// keyFile never reads this host's own key files, which may belong to another server.
+// keyFile returns the key in a file. If the key is unavailable, the second result gives the reason. For a copied
+// directory, keyFile never reads this host's own key files, which may belong to another server.
 func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 	path = filepath.ToSlash(filepath.Clean("/" + shorten(path, 4096)))
 	file, problem := filepath.Join(tree.root, path), "cannot be read"
@@ -232,8 +234,8 @@ func (b *builder) keyFile(tree configTree, path string) (key, lacks string) {
 // onlyBase64 matches a damaged key that was mistaken for a path.
 var onlyBase64 = regexp.MustCompile(`^[A-Za-z0-9+/=]{36,}$`)
 
-// setPrivateKey sets the server's private key. If the parameter key is empty, the private key is recorded as missing, and the
-// parameter lacks gives the reason. setPrivateKey does nothing if both parameters are empty.
+// setPrivateKey sets the server's private key. If the parameter key is empty, the private key is recorded as missing,
+// and the parameter lacks gives the reason. setPrivateKey does nothing if both parameters are empty.
 func (r *record) setPrivateKey(key, lacks string) {
 	if key != "" {
 		r.check(r.b.setPrivateKey(r.where, key))

@@ -23,8 +23,8 @@ import (
 
 const zeroKey = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
 
-// parseKey decodes a key as strictly as wg does, so that equal keys have equal text. The what argument names the key in the
-// error message.
+// parseKey decodes a key as strictly as wg does, so that equal keys have equal text. The what argument names the key in
+// the error message.
 func parseKey(where, what, text string) ([]byte, error) {
 	key, err := base64.StdEncoding.Strict().DecodeString(text)
 	if err != nil || len(key) != 32 || len(text) != len(zeroKey) {
@@ -38,10 +38,11 @@ func publicKey(private []byte) string {
 	return base64.StdEncoding.EncodeToString(public)
 }
 
-// hasLowOrder reports whether public is a low-order point, such as an all-zero placeholder. No handshake can succeed with such a
-// key.
+// hasLowOrder reports whether public is a low-order point, such as an all-zero placeholder. No handshake can succeed
+// with such a key.
 func hasLowOrder(public []byte) bool {
-	if last := public[31] & 0x7f; last != 0 && last != 0x57 && last != 0x7f { // all low-order points end in one of these
+	// all low-order points end in one of these
+	if last := public[31] & 0x7f; last != 0 && last != 0x57 && last != 0x7f {
 		return false
 	}
 	_, err := curve25519.X25519(public, public)
@@ -57,12 +58,14 @@ func parsePrefix(where, text string) (netip.Prefix, error) {
 		bits, err = strconv.ParseUint(mask, 10, 8)
 	}
 	if err != nil || addr.Zone() != "" || int(bits) > addr.BitLen() {
-		return netip.Prefix{}, refusef(where, "write it like 10.8.0.2/32 or fd00::2/128", "%s is not an address or network", quote(text))
+		return netip.Prefix{}, refusef(where, "write it like 10.8.0.2/32 or fd00::2/128",
+			"%s is not an address or network", quote(text))
 	}
 	return netip.PrefixFrom(addr, int(bits)), nil
 }
 
-// withoutNetmask converts /255.255.255.0 to /24. ip(8) accepts both for an interface; wg accepts only the latter for a peer.
+// withoutNetmask converts /255.255.255.0 to /24. ip(8) accepts both for an interface; wg accepts only the latter for a
+// peer.
 func withoutNetmask(text string) string {
 	host, mask, _ := strings.Cut(text, "/")
 	if ones, bits := net.IPMask(net.ParseIP(mask).To4()).Size(); bits != 0 {
@@ -75,7 +78,8 @@ func withoutNetmask(text string) string {
 func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Prefix, err error) {
 	texts := wgconf.List(strings.Join(lists, ","))
 	if b.nAllowed += len(texts); b.nAllowed > maxAllowed {
-		return nil, refusef(where, "import a copy without the long lists", "there are more than %d allowed IPs", maxAllowed)
+		return nil, refusef(where, "import a copy without the long lists", "there are more than %d allowed IPs",
+			maxAllowed)
 	}
 	for _, text := range texts {
 		p, err := parsePrefix(where, text)
@@ -93,14 +97,16 @@ func (b *builder) allowedIPs(where string, lists ...string) (allowed []netip.Pre
 func parsePort(where, text string) (uint16, error) {
 	port, err := strconv.ParseUint(strings.TrimPrefix(text, "+"), 10, 16)
 	if err != nil {
-		return 0, refusef(where, "write a number up to 65535; `wg show` prints the one in use", "%s is not a port", quote(text))
+		return 0, refusef(where, "write a number up to 65535; `wg show` prints the one in use",
+			"%s is not a port", quote(text))
 	}
 	return uint16(port), nil
 }
 
 var hostName = regexp.MustCompile(`^\w[\w.-]*$`)
 
-// parseEndpoint returns HOST:PORT in canonical form, or "" for port 0. Like wg, it accepts IPv6 addresses without brackets.
+// parseEndpoint returns HOST:PORT in canonical form, or "" for port 0. Like wg, it accepts IPv6 addresses without
+// brackets.
 func parseEndpoint(where, text string) (string, error) {
 	colon := strings.LastIndexByte(text, ':')
 	host := text[:max(colon, 0)]
@@ -109,7 +115,8 @@ func parseEndpoint(where, text string) (string, error) {
 	}
 	addr, err := netip.ParseAddr(host)
 	if len(host) > 254 || (err != nil && !hostName.MatchString(host)) || (addr.Zone() != "" && !hostName.MatchString(addr.Zone())) {
-		return "", refusef(where, "write it like 192.0.2.1:51820 or [2001:db8::1]:51820", "the endpoint %s is not HOST:PORT", quote(text))
+		return "", refusef(where, "write it like 192.0.2.1:51820 or [2001:db8::1]:51820",
+			"the endpoint %s is not HOST:PORT", quote(text))
 	}
 	port, err := parsePort(where, text[colon+1:])
 	return hostPort(host, port), err
@@ -161,7 +168,8 @@ const (
 var (
 	notInName = regexp.MustCompile(`-*(?:[^\w.-]+-*)+`)
 	// Unicode normalisation does not decompose these letters.
-	plainLetters = strings.NewReplacer("ß", "ss", "æ", "ae", "Æ", "Ae", "œ", "oe", "Œ", "Oe", "ø", "o", "Ø", "O", "ł", "l", "Ł", "L", "đ", "d", "Đ", "D", "ı", "i")
+	plainLetters = strings.NewReplacer("ß", "ss", "æ", "ae", "Æ", "Ae", "œ", "oe", "Œ", "Oe", "ø", "o", "Ø", "O", "ł",
+		"l", "Ł", "L", "đ", "d", "Đ", "D", "ı", "i")
 )
 
 // deviceName returns the valid device name closest to text, or "".
@@ -191,9 +199,9 @@ func (p *peer) String() string {
 	return deviceName("peer-" + p.PublicKey[:min(8, len(p.PublicKey))])
 }
 
-// assignNames makes all peer names valid and unique. If it changes a name, it keeps the original in the peer's note. When names
-// collide, an enabled peer takes precedence over a disabled one. The other peer gets a numeric suffix, chosen so that the result
-// is not another peer's name.
+// assignNames makes all peer names valid and unique. If it changes a name, it keeps the original in the peer's note.
+// When names collide, an enabled peer takes precedence over a disabled one. The other peer gets a numeric suffix,
+// chosen so that the result is not another peer's name.
 func assignNames(peers []*peer) {
 	names, owners := make([]string, len(peers)), map[string]*peer{}
 	for i, p := range peers {
@@ -227,9 +235,9 @@ var (
 	wordy = regexp.MustCompile(`[\pL\pN]`)
 )
 
-// nameInComments extracts a peer's name and note from its comment lines. An explicitly labelled name is preferred. Otherwise the
-// name is the first remark, up to a comma or semicolon. The note holds all remarks, or is empty if they consist of just the
-// name.
+// nameInComments extracts a peer's name and note from its comment lines. An explicitly labelled name is preferred.
+// Otherwise the name is the first remark, up to a comma or semicolon. The note holds all remarks, or is empty if they
+// consist of just the name.
 func nameInComments(lines []string) (name, note string) {
 	var remarks []string
 	for _, line := range lines {
@@ -289,8 +297,8 @@ func (r *record) keepalive(text string) uint16 {
 	return r.number("the keepalive", text)
 }
 
-// parseTime parses the time formats that JavaScript, SQLite and SQLite drivers write. A time without a zone is in UTC. It
-// returns the zero time for any other text.
+// parseTime parses the time formats that JavaScript, SQLite and SQLite drivers write. A time without a zone is in UTC.
+// It returns the zero time for any other text.
 func parseTime(text string) time.Time {
 	words := strings.SplitN(text, " ", 4) // time.Time.String has more fields after the offset
 	text = strings.Join(words[:min(3, len(words))], " ")
@@ -359,8 +367,8 @@ func (b *builder) setPublicAddress(text string) {
 	b.setPublic(host, port)
 }
 
-// client returns those client settings that differ from the server's defaults. An invalid setting is dropped with a warning. It is
-// not an error, because the server works without these settings.
+// client returns those client settings that differ from the server's defaults. An invalid setting is dropped with a
+// warning. It is not an error, because the server works without these settings.
 func (r *record) client(dns []string, mtu string, routes ...string) (c api.ClientSettings) {
 	lines, defaults := r.b.record(r.where), r.b.Server.Defaults
 	if dns = wgconf.List(sanitize(strings.Join(dns, ","))); len(dns) > 0 && !slices.Equal(dns, defaults.DNS) {
@@ -376,13 +384,14 @@ func (r *record) client(dns []string, mtu string, routes ...string) (c api.Clien
 		c.AllowedIPs = nil
 	}
 	if lines.err != nil {
-		r.b.warnf(r.where, "a setting for client configurations is left out%s", strings.TrimPrefix(lines.err.Error(), r.where))
+		r.b.warnf(r.where, "a setting for client configurations is left out%s",
+			strings.TrimPrefix(lines.err.Error(), r.where))
 	}
 	return c
 }
 
-// hooks records wg-quick's four hooks and its Table setting. The get function returns the value of a column in the manager's
-// database.
+// hooks records wg-quick's four hooks and its Table setting. The get function returns the value of a column in the
+// manager's database.
 func (r *record) hooks(get func(name string) string) {
 	for _, h := range [][2]string{{"Table", "routing_table"}, {"PreUp", "pre_up"}, {"PostUp", "post_up"}, {"PreDown", "pre_down"}, {"PostDown", "post_down"}} {
 		r.b.hook(r.where, h[0], get(h[1]))

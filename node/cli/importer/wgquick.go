@@ -53,15 +53,16 @@ func (b *builder) refuseClient() error {
 	return nil
 }
 
-// serverOfClient detects whether b holds a client's configuration instead of a server's. If so, it returns the peer that is the
-// server; otherwise it returns nil.
+// serverOfClient detects whether b holds a client's configuration instead of a server's. If so, it returns the peer
+// that is the server; otherwise it returns nil.
 //
-// A configuration is a client's if every peer has an endpoint and the file has no listen port. A file with a listen port is also a
-// client's if it has a single peer, that peer has an endpoint, and the peer's allowed IPs look like a server's.
+// A configuration is a client's if every peer has an endpoint and the file has no listen port. A file with a listen
+// port is also a client's if it has a single peer, that peer has an endpoint, and the peer's allowed IPs look like a
+// server's.
 //
-// Allowed IPs look like a server's if they include a default route, cover the client's own address, or include the first address of
-// the client's network. The last two tests do not apply if the file's own address is that first address. In a file without an
-// Address line, it is enough that the allowed IPs include no single address.
+// Allowed IPs look like a server's if they include a default route, cover the client's own address, or include the
+// first address of the client's network. The last two tests do not apply if the file's own address is that first
+// address. In a file without an Address line, it is enough that the allowed IPs include no single address.
 func (b *builder) serverOfClient() *peer {
 	routed := slices.DeleteFunc(slices.Clone(b.peers), func(p *peer) bool { return p.Disabled || len(p.allowed) == 0 })
 	if len(routed) == 0 || slices.ContainsFunc(routed, func(p *peer) bool { return p.Endpoint == "" }) {
@@ -93,7 +94,8 @@ func (b *builder) findConf(dir string) (string, error) {
 		return "", err
 	}
 	if len(servers) == 0 && len(clients) > 0 {
-		return "", refusef(dir, hintServerFile, "there are only client configuration files, such as %s.conf", clients[0])
+		return "", refusef(dir, hintServerFile, "there are only client configuration files, such as %s.conf",
+			clients[0])
 	}
 	if _, err := b.choose(dir, servers); err != nil {
 		return "", err
@@ -101,8 +103,8 @@ func (b *builder) findConf(dir string) (string, error) {
 	return filepath.Join(dir, b.Interface+".conf"), nil
 }
 
-// confsIn returns the names of the server and client interfaces in dir. An invalid file is listed as a server. If it were skipped,
-// another file might silently be imported in its place.
+// confsIn returns the names of the server and client interfaces in dir. An invalid file is listed as a server. If it
+// were skipped, another file might silently be imported in its place.
 func (b *builder) confsIn(dir string) (servers, clients []string, err error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -156,7 +158,8 @@ func (b *builder) readInstaller(text string) {
 		}
 		b.Server.Kind = w.kind
 		if w.database != "" {
-			b.warnf(b.path, "%s omits disabled clients and expiry dates from this file: to keep them, import its %s", w.kind, w.database)
+			b.warnf(b.path, "%s omits disabled clients and expiry dates from this file: to keep them, import its %s",
+				w.kind, w.database)
 		}
 		break
 	}
@@ -172,7 +175,8 @@ func (b *builder) readInstaller(text string) {
 	b.readLinuxserver()
 }
 
-// readBeside returns the content of the first of the named files that exists, or "". The names are relative to the .conf file.
+// readBeside returns the content of the first of the named files that exists, or "". The names are relative to the
+// .conf file.
 func (b *builder) readBeside(names ...string) string {
 	if !isRegular(b.path) {
 		return ""
@@ -224,8 +228,8 @@ func (b *builder) readLinuxserver() {
 	}
 }
 
-// setPublic records the public endpoint that clients send to; the port defaults to the server's. An invalid value only causes a
-// warning, since existing clients do not depend on it.
+// setPublic records the public endpoint that clients send to; the port defaults to the server's. An invalid value only
+// causes a warning, since existing clients do not depend on it.
 func (b *builder) setPublic(host, port string) {
 	if host == "" {
 		return

@@ -125,8 +125,8 @@ func writeFile(path string, content []byte, mode fs.FileMode) error {
 	return err
 }
 
-// New returns the installer for this host. It returns a *fault.Error if the user is not root, or the host has no supported
-// service manager.
+// New returns the installer for this host. It returns a *fault.Error if the user is not root, or the host has no
+// supported service manager.
 func New() (*Installer, error) {
 	if os.Geteuid() != 0 {
 		return nil, fault.Hintf("run this with sudo", "this user cannot manage services")
@@ -141,11 +141,12 @@ func New() (*Installer, error) {
 	case h.exists("/run/systemd/system"): // see sd_booted(3)
 		return newSystemd(h), nil
 	}
-	return nil, fault.Hintf("have this host's service manager run `gatemesh up`", "neither systemd nor launchd runs on this host")
+	return nil, fault.Hintf("have this host's service manager run `gatemesh up`",
+		"neither systemd nor launchd runs on this host")
 }
 
-// These paths must match the launch daemon's plist. The daemon runs as root, so the program is not in /usr/local/bin, which an
-// ordinary user may own.
+// These paths must match the launch daemon's plist. The daemon runs as root, so the program is not in /usr/local/bin,
+// which an ordinary user may own.
 const (
 	daemonTarget   = "system/gatemesh"
 	daemonFile     = "/Library/LaunchDaemons/gatemesh.plist"
@@ -157,7 +158,10 @@ const (
 type launchd struct{ host }
 
 func newLaunchd(h host) *Installer {
-	return &Installer{Data: h.root + unixData, Settings: daemonSettings, LogHint: daemonLog + " has its messages", manager: launchd{h}}
+	return &Installer{
+		Data: h.root + unixData, Settings: daemonSettings, LogHint: daemonLog + " has its messages",
+		manager: launchd{h},
+	}
 }
 
 func (d launchd) state(ctx context.Context) (State, error) {

@@ -1,7 +1,7 @@
 // Package installer installs the gateway as a systemd, launchd or Windows service.
 //
-// The flags are stored in a file that only the administrator can read, since they may contain a cluster key or a join token. A
-// failed installation is rolled back.
+// The flags are stored in a file that only the administrator can read, since they may contain a cluster key or a join
+// token. A failed installation is rolled back.
 package installer
 
 import (
@@ -50,8 +50,9 @@ type manager interface {
 
 // updater is a manager that can change an installed service.
 type updater interface {
-	// update adds s to the settings, replaces the program, and restarts the service, which is in the given state. If nothing changes, a
-	// running service keeps running. For each step update appends a rollback function to the undo list.
+	// update adds s to the settings, replaces the program, and restarts the service, which is in the given state. If
+	// nothing changes, a running service keeps running. For each step update appends a rollback function to the undo
+	// list.
 	update(ctx context.Context, s Settings, state State, undo *undoList) error
 }
 
@@ -65,8 +66,8 @@ type undoList []func(context.Context) error
 
 func (u *undoList) add(f func(context.Context) error) { *u = append(*u, f) }
 
-// run calls the rollback functions in reverse order. It stops at the first error: if the gateway could not be stopped, its files
-// must not be removed.
+// run calls the rollback functions in reverse order. It stops at the first error: if the gateway could not be stopped,
+// its files must not be removed.
 func (u undoList) run(ctx context.Context) error {
 	for _, f := range slices.Backward(u) {
 		if err := f(ctx); err != nil {
@@ -76,8 +77,8 @@ func (u undoList) run(ctx context.Context) error {
 	return nil
 }
 
-// removeIfNew adds a rollback step that removes dir. It adds no step if dir already exists. At rollback, dir is kept if the data
-// directory holds a gateway identity.
+// removeIfNew adds a rollback step that removes dir. It adds no step if dir already exists. At rollback, dir is kept if
+// the data directory holds a gateway identity.
 func (u *undoList) removeIfNew(dir, data string) {
 	if _, err := os.Lstat(dir); !errors.Is(err, fs.ErrNotExist) {
 		return
@@ -90,8 +91,8 @@ func (u *undoList) removeIfNew(dir, data string) {
 	})
 }
 
-// hasIdentity reports whether a data directory holds a gateway's identity key. It returns true if it cannot tell. Such a directory
-// must be kept, because a cluster may have admitted the key.
+// hasIdentity reports whether a data directory holds a gateway's identity key. It returns true if it cannot tell. Such
+// a directory must be kept, because a cluster may have admitted the key.
 func hasIdentity(data string) bool {
 	_, err := os.Lstat(filepath.Join(data, datadir.IdentityFile))
 	return !errors.Is(err, fs.ErrNotExist)
@@ -100,7 +101,8 @@ func hasIdentity(data string) bool {
 // State returns the state of the service.
 func (in *Installer) State(ctx context.Context) (State, error) { return in.manager.state(ctx) }
 
-// RunsIn reports whether the service runs, and has the data directory dir. Otherwise a gateway in dir was started by hand.
+// RunsIn reports whether the service runs, and has the data directory dir. Otherwise a gateway in dir was started by
+// hand.
 func (in *Installer) RunsIn(ctx context.Context, dir string) bool {
 	own, err1 := os.Stat(in.Data)
 	asked, err2 := os.Stat(dir)
@@ -108,8 +110,8 @@ func (in *Installer) RunsIn(ctx context.Context, dir string) bool {
 	return errors.Join(err1, err2, err3) == nil && os.SameFile(own, asked) && state == Running
 }
 
-// StartsAtBoot reports whether the service starts at boot. Only systemd is asked; with another service manager, or if systemd
-// does not answer, known is false.
+// StartsAtBoot reports whether the service starts at boot. Only systemd is asked; with another service manager, or if
+// systemd does not answer, known is false.
 func (in *Installer) StartsAtBoot(ctx context.Context) (starts, known bool) {
 	m, ok := in.manager.(enabler)
 	if !ok {
@@ -119,12 +121,12 @@ func (in *Installer) StartsAtBoot(ctx context.Context) (starts, known bool) {
 	return starts, err == nil
 }
 
-// Install copies this program, creates the service and starts it. It then calls await, which must wait for the gateway and
-// return nil once the gateway has started. On error, Install removes the service and its files. It also removes the data
-// directory, unless that directory existed before or holds an identity.
+// Install copies this program, creates the service and starts it. It then calls await, which must wait for the gateway
+// and return nil once the gateway has started. On error, Install removes the service and its files. It also removes the
+// data directory, unless that directory existed before or holds an identity.
 //
-// If systemd has the service already, Install updates the service, and on error puts the former program and settings back. Other
-// service managers refuse a second installation.
+// If systemd has the service already, Install updates the service, and on error puts the former program and settings
+// back. Other service managers refuse a second installation.
 func (in *Installer) Install(ctx context.Context, s Settings, await func(context.Context) error) error {
 	switch state, err := in.State(ctx); {
 	case err != nil:
@@ -153,7 +155,8 @@ func (in *Installer) Install(ctx context.Context, s Settings, await func(context
 func (in *Installer) update(ctx context.Context, s Settings, state State, await func(context.Context) error) error {
 	m, ok := in.manager.(updater)
 	if !ok {
-		return fault.Hintf("to change a flag, edit "+in.Settings+" and restart the service", "the service is installed already, and %s", state)
+		return fault.Hintf("to change a flag, edit "+in.Settings+" and restart the service",
+			"the service is installed already, and %s", state)
 	}
 	var undo undoList
 	err := m.update(ctx, s, state, &undo)

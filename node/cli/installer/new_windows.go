@@ -16,7 +16,9 @@ import (
 )
 
 // WindowsService is the gateway's service.
-var WindowsService = winservice.Service{Name: "gatemesh", DisplayName: "gatemesh gateway", Description: "A gateway of a gatemesh cluster."}
+var WindowsService = winservice.Service{
+	Name: "gatemesh", DisplayName: "gatemesh gateway", Description: "A gateway of a gatemesh cluster.",
+}
 
 // New returns the installer for this host. It returns a *fault.Error unless the process is elevated.
 func New() (*Installer, error) {
@@ -28,7 +30,10 @@ func New() (*Installer, error) {
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, fmt.Errorf("find the service's directories: %w", err)
 	}
-	m := windowsManager{data: filepath.Join(programData, WindowsService.Name), settings: filepath.Join(dir, "settings", "gatemesh.toml")}
+	m := windowsManager{
+		data:     filepath.Join(programData, WindowsService.Name),
+		settings: filepath.Join(dir, "settings", "gatemesh.toml"),
+	}
 	return &Installer{Data: m.data, Settings: m.settings, LogHint: WindowsService.LogHint(), manager: m}, nil
 }
 

@@ -43,7 +43,8 @@ func newSystemd(h host) *Installer {
 	return &Installer{Data: h.root + unixData, Settings: unitSettings, LogHint: systemdLogHint, manager: systemd{h}}
 }
 
-// StartCommand returns the command that starts the service, or "" if this host has no unit for it. It needs no privileges.
+// StartCommand returns the command that starts the service, or "" if this host has no unit for it. It needs no
+// privileges.
 func StartCommand() string {
 	if !(systemd{}).hasUnit() {
 		return ""
@@ -54,7 +55,8 @@ func StartCommand() string {
 // hasUnit reports whether the unit is where a package or an installation puts it.
 func (d systemd) hasUnit() bool { return d.exists(unitFile) || d.packaged() }
 
-var errForeignUnit = fault.Hintf("`systemctl cat gatemesh` names its file", "%s was not installed by `gatemesh service install`", unitName)
+var errForeignUnit = fault.Hintf("`systemctl cat gatemesh` names its file",
+	"%s was not installed by `gatemesh service install`", unitName)
 
 // packaged reports whether the unit, the program and the user come from a package. The installer then only writes the
 // settings and enables the unit.
@@ -172,7 +174,8 @@ func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 			return err
 		}
 		undo.add(func(ctx context.Context) error {
-			if !existed && hasIdentity(d.root+unixData) { // keep the user: it owns the kept data, so its UID must not be reused
+			// keep the user: it owns the kept data, so its UID must not be reused
+			if !existed && hasIdentity(d.root+unixData) {
 				return nil
 			}
 			return d.step("userdel", unitUser)(ctx)
@@ -189,9 +192,9 @@ func (d systemd) addUser(ctx context.Context, undo *undoList) error {
 	return d.restoreFlagsAtUndo(undo)
 }
 
-// restoreFlagsAtUndo adds a rollback step that restores the saved flags file to its current content. This prevents a privilege
-// escalation. The unit's user can modify the file, and a flag in the file can name a command. After a rollback, the directory's
-// former owner, such as root, may start the gateway again and would then run that command.
+// restoreFlagsAtUndo adds a rollback step that restores the saved flags file to its current content. This prevents a
+// privilege escalation. The unit's user can modify the file, and a flag in the file can name a command. After a
+// rollback, the directory's former owner, such as root, may start the gateway again and would then run that command.
 func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
 	dir, err := os.OpenRoot(d.root + unixData) // does not follow links out of the directory
 	if err != nil {
@@ -216,7 +219,8 @@ func (d systemd) restoreFlagsAtUndo(undo *undoList) error {
 // explain replaces a start error with the last error that the gateway wrote to the journal.
 func (d systemd) explain(ctx context.Context, since time.Time, err error) error {
 	_, _ = d.run(ctx, "journalctl", "--sync") // best effort; falls back to err
-	out, _ := d.run(ctx, "journalctl", "--unit", unitName, "--output=cat", "--lines=50", fmt.Sprintf("--since=@%d", since.Unix()))
+	out, _ := d.run(ctx, "journalctl", "--unit", unitName, "--output=cat", "--lines=50",
+		fmt.Sprintf("--since=@%d", since.Unix()))
 	reason, hint := "", ""
 	for line := range strings.Lines(out) {
 		if text, ok := strings.CutPrefix(strings.TrimSpace(line), "gatemesh: "); ok {
@@ -249,9 +253,9 @@ func (d systemd) uninstall(ctx context.Context) error {
 
 const joinTokenPrefix = "gmt1-"
 
-// environmentFile returns the text of old with the settings as environment variables, quoted for EnvironmentFile (see systemd.exec(5)).
-// It keeps the other lines of old, except for those that lead to another cluster: a new key ends a former join token, and a new join
-// token ends the former key and the flags for creating a cluster.
+// environmentFile returns the text of old with the settings as environment variables, quoted for EnvironmentFile (see
+// systemd.exec(5)). It keeps the other lines of old, except for those that lead to another cluster: a new key ends a
+// former join token, and a new join token ends the former key and the flags for creating a cluster.
 func environmentFile(old string, s Settings) string {
 	quote := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "`", "\\`", `$`, `\$`)
 	assignment := func(name string) string {

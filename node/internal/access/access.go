@@ -1,5 +1,6 @@
-// Package access authenticates callers of the HTTPS API: people with a login, programs with an API token, and holders of a setup
-// link or an invitation. Each caller has a random secret, of which the cluster stores only a hash, as a [cluster.Grant].
+// Package access authenticates callers of the HTTPS API: people with a login, programs with an API token, and holders
+// of a setup link or an invitation. Each caller has a random secret, of which the cluster stores only a hash, as a
+// [cluster.Grant].
 package access
 
 import (
@@ -29,8 +30,8 @@ type Config struct {
 	Store *cluster.Store
 	// Keys returns secrets that all members share and that no evicted gateway knows.
 	Keys func() ([][32]byte, error)
-	// AwaitReplication waits briefly for local writes to replicate to the connected gateways, since the next request may go to any of
-	// them.
+	// AwaitReplication waits briefly for local writes to replicate to the connected gateways, since the next request
+	// may go to any of them.
 	AwaitReplication func(context.Context)
 	// TokenParent returns the parent of a join token.
 	TokenParent func(cluster.Token) cluster.Parent
@@ -139,8 +140,8 @@ func (m *Manager) intSetting(setting string) (int, error) {
 	return strconv.Atoi(m.store.AdminSetting(setting))
 }
 
-// lifetime validates a TTL from the API and converts it to a duration. If seconds is 0, it returns the default, which the
-// parameter "usual" holds.
+// lifetime validates a TTL from the API and converts it to a duration. If seconds is 0, it returns the default, which
+// the parameter "usual" holds.
 func lifetime(seconds int, usual, most time.Duration) (time.Duration, error) {
 	if seconds == 0 {
 		return usual, nil
@@ -163,8 +164,8 @@ func creator(ctx context.Context) string {
 // minRef is the length of the shortest ID prefix that selects a grant.
 const minRef = 6
 
-// find returns the grant named ref, or else the grant whose ID starts with ref. The parameter "lists" is the CLI command that
-// error hints suggest.
+// find returns the grant named ref, or else the grant whose ID starts with ref. The parameter "lists" is the CLI
+// command that error hints suggest.
 func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	var named, numbered []cluster.Grant
 	for _, g := range all {
@@ -184,7 +185,8 @@ func find(all []cluster.Grant, ref, what, lists string) (cluster.Grant, error) {
 	case 1:
 		return named[0], nil
 	}
-	return cluster.Grant{}, fault.Errorf(fault.Ambiguous, "use its id; "+lists+" shows it", "%q matches %d %ss", ref, len(named), what)
+	return cluster.Grant{}, fault.Errorf(fault.Ambiguous, "use its id; "+lists+" shows it", "%q matches %d %ss", ref,
+		len(named), what)
 }
 
 const (
@@ -231,8 +233,9 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 // recordedCaller returns the caller as a login records it, without any check.
 func recordedCaller(g cluster.Grant) api.Caller {
 	return api.Caller{
-		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(), Expires: g.Expires,
-		ByLink: g.Details[detailByLink] != "",
+		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(),
+		Expires: g.Expires,
+		ByLink:  g.Details[detailByLink] != "",
 	}
 }
 
@@ -243,7 +246,8 @@ func (m *Manager) callerOf(g cluster.Grant) (api.Caller, error) {
 	case m.expired(g):
 		return c, fault.Errorf(fault.Unauthenticated, logInAgain, "your login has expired")
 	case g.Void:
-		return c, fault.Errorf(fault.Unauthenticated, logInAgain, "all logins have ended, because a gateway was evicted")
+		return c, fault.Errorf(fault.Unauthenticated, logInAgain,
+			"all logins have ended, because a gateway was evicted")
 	case g.Method == api.ByPassword:
 		u, err := m.store.User(g.Name)
 		if err != nil || u.Disabled {
@@ -286,8 +290,8 @@ func orEnded(err error) error {
 	return errEnded
 }
 
-// tokenHolder authenticates an API token. A login expires when another gateway stays unreachable (see contactLimit). A token does
-// not, because a program cannot log in again.
+// tokenHolder authenticates an API token. A login expires when another gateway stays unreachable (see contactLimit). A
+// token does not, because a program cannot log in again.
 func (m *Manager) tokenHolder(id model.GrantID) (api.Caller, error) {
 	g, err := m.store.Grant(cluster.GrantAPIToken, id)
 	switch {
@@ -296,24 +300,28 @@ func (m *Manager) tokenHolder(id model.GrantID) (api.Caller, error) {
 	case err != nil:
 		return api.Caller{}, err
 	case g.Void:
-		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is suspended, because a gateway was evicted")
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken,
+			"the API token is suspended, because a gateway was evicted")
 	case m.expired(g):
 		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token has expired")
 	}
 	role, err := m.roleOf(g)
 	if why, suspended := errors.AsType[suspension](err); suspended {
-		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is suspended, because %s", why)
+		return api.Caller{}, fault.Errorf(fault.Unauthenticated, makeToken, "the API token is suspended, because %s",
+			why)
 	} else if err != nil {
 		return api.Caller{}, err
 	}
-	return api.Caller{ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires}, nil
+	return api.Caller{
+		ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires,
+	}, nil
 }
 
-// contactLimit is how long a gateway keeps accepting a login after it has lost contact with another member. The limit exists because
-// that member may have revoked the login, and this gateway would not know.
+// contactLimit is how long a gateway keeps accepting a login after it has lost contact with another member. The limit
+// exists because that member may have revoked the login, and this gateway would not know.
 //
-// Logins created after contact was lost are exempt. If the member is really cut off, it does not know those logins, so it cannot
-// revoke them. If it still replicates through a third gateway, its revocations arrive that way.
+// Logins created after contact was lost are exempt. If the member is really cut off, it does not know those logins, so
+// it cannot revoke them. If it still replicates through a third gateway, its revocations arrive that way.
 const contactLimit = 10 * time.Minute
 
 // contacts tracks which members are unreachable from this gateway.
@@ -323,8 +331,8 @@ type contacts struct {
 	unheard map[gateway.ID]time.Time // when contact was lost; has an entry for every other member, even a reachable one
 }
 
-// OnContact must be called with heard set to true when this gateway has caught up with gateway n, and with heard set to false
-// when n becomes unreachable.
+// OnContact must be called with heard set to true when this gateway has caught up with gateway n, and with heard set to
+// false when n becomes unreachable.
 func (m *Manager) OnContact(n gateway.ID, heard bool) {
 	c := &m.contacts
 	c.mu.Lock()
@@ -353,8 +361,8 @@ func (m *Manager) followMembers() {
 	c.unheard = unheard
 }
 
-// unreachableAfter reports whether a login with the given creation time has exceeded contactLimit. That is the case if some member
-// became unreachable after the login was created, and has stayed unreachable for at least contactLimit.
+// unreachableAfter reports whether a login with the given creation time has exceeded contactLimit. That is the case if
+// some member became unreachable after the login was created, and has stayed unreachable for at least contactLimit.
 func (c *contacts) unreachableAfter(made, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -366,8 +374,8 @@ func (c *contacts) unreachableAfter(made, now time.Time) bool {
 	return false
 }
 
-// reachesMajority reports whether this gateway and the members that it can reach are more than half of the cluster. On a tie,
-// the half with the lowest gateway ID wins, so at most one side of a partition is the majority.
+// reachesMajority reports whether this gateway and the members that it can reach are more than half of the cluster. On
+// a tie, the half with the lowest gateway ID wins, so at most one side of a partition is the majority.
 func (c *contacts) reachesMajority(self gateway.ID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

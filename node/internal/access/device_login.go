@@ -14,24 +14,26 @@ import (
 )
 
 // A device login unlocks one device that needs a login of its owner. It is a grant of its own, because its lifetime is
-// independent of the login to the page. Nobody knows its secret. Only an explicit request of the owner creates one, so a login
-// for another purpose never unlocks a stolen key.
+// independent of the login to the page. Nobody knows its secret. Only an explicit request of the owner creates one, so
+// a login for another purpose never unlocks a stolen key.
 
 const (
 	// freshLogin is how long after the person has authenticated a login can create device logins.
 	freshLogin = 5 * time.Minute
-	// providerMaxAge is the age of an OpenID provider's session from which the provider is asked to authenticate the person
-	// again. It is shorter than freshLogin, so that the person has time to select a device.
+	// providerMaxAge is the age of an OpenID provider's session from which the provider is asked to authenticate the
+	// person again. It is shorter than freshLogin, so that the person has time to select a device.
 	providerMaxAge = time.Minute
 
-	// detailAuthenticated is the key in a login's Details for the time at which the OpenID provider authenticated the person.
+	// detailAuthenticated is the key in a login's Details for the time at which the OpenID provider authenticated the
+	// person.
 	detailAuthenticated = "authenticated"
 )
 
 // freshLoginOf returns the caller's login, or a *fault.Error if that login cannot create device logins.
 func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 	if c.Method != api.ByPassword && c.Method != api.ByLDAP && c.Method != api.ByOIDC {
-		return cluster.Grant{}, fault.Errorf(fault.Forbidden, "log in on the web page", "only a person's own login can connect a device")
+		return cluster.Grant{}, fault.Errorf(fault.Forbidden, "log in on the web page",
+			"only a person's own login can connect a device")
 	}
 	if c.TOTPMissing {
 		return cluster.Grant{}, c.CodeError()
@@ -44,14 +46,17 @@ func (m *Manager) freshLoginOf(c api.Caller) (cluster.Grant, error) {
 	return g, m.checkFresh(g, "connecting a device")
 }
 
-// checkFresh returns a *fault.Error unless the person has authenticated recently. The action is the subject of the message.
+// checkFresh returns a *fault.Error unless the person has authenticated recently. The action is the subject of the
+// message.
 func (m *Manager) checkFresh(login cluster.Grant, action string) error {
 	now := m.cfg.Now()
 	if now.Sub(login.Created).Abs() > freshLogin {
-		return fault.Errorf(fault.Unauthenticated, logInAgain, "%s needs a login from the last %.0f minutes", action, freshLogin.Minutes())
+		return fault.Errorf(fault.Unauthenticated, logInAgain, "%s needs a login from the last %.0f minutes",
+			action, freshLogin.Minutes())
 	}
 	if at, err := time.Parse(time.RFC3339, login.Details[detailAuthenticated]); err == nil && now.Sub(at) > freshLogin {
-		return fault.Errorf(fault.Unauthenticated, "log in again; if that does not help, first log out at the OpenID provider",
+		return fault.Errorf(fault.Unauthenticated,
+			"log in again; if that does not help, first log out at the OpenID provider",
 			"the OpenID provider has not authenticated you in the last %.0f minutes", freshLogin.Minutes())
 	}
 	return nil
@@ -63,9 +68,9 @@ func (m *Manager) IsFresh(c api.Caller) bool {
 	return err == nil
 }
 
-// CheckRecentLogin returns a *fault.Error if the caller's login is too old to add a device of their own. While any device needs a
-// login, that takes a login that could unlock a device. Otherwise the thief of a locked laptop could use its browser to add a device
-// that needs no login.
+// CheckRecentLogin returns a *fault.Error if the caller's login is too old to add a device of their own. While any
+// device needs a login, that takes a login that could unlock a device. Otherwise the thief of a locked laptop could use
+// its browser to add a device that needs no login.
 func (m *Manager) CheckRecentLogin(c api.Caller) error {
 	if p, err := m.store.LoginPolicy(); err != nil || len(p.Requirements) == 0 {
 		return err
@@ -88,8 +93,9 @@ func (m *Manager) LogInDevice(ctx context.Context, d model.Device, lifetime time
 		return err
 	}
 	g := cluster.Grant{
-		Kind: cluster.GrantDeviceLogin, ID: cluster.GrantIDOf(newSecret("")), Name: page.Name, Method: page.Method, Person: page.Person,
-		From: c.Address.String(), Created: m.cfg.Now().UTC().Truncate(time.Second), GrantState: page.GrantState,
+		Kind: cluster.GrantDeviceLogin, ID: cluster.GrantIDOf(newSecret("")), Name: page.Name, Method: page.Method,
+		Person: page.Person,
+		From:   c.Address.String(), Created: m.cfg.Now().UTC().Truncate(time.Second), GrantState: page.GrantState,
 		Details: map[string]string{cluster.DetailDeviceKey: model.KeyString(d.Key), cluster.DetailDeviceName: d.Name},
 	}
 	g.Expires = g.Created.Add(lifetime)
@@ -151,8 +157,9 @@ func (m *Manager) allLogins() ([]cluster.Grant, error) {
 	return all, errors.Join(err1, err2)
 }
 
-// DeviceLogins returns the device logins that are valid, the oldest first. Unlike a page login, a device login stays valid while
-// another gateway is unreachable. Otherwise the failure of one gateway would disconnect devices at all gateways.
+// DeviceLogins returns the device logins that are valid, the oldest first. Unlike a page login, a device login stays
+// valid while another gateway is unreachable. Otherwise the failure of one gateway would disconnect devices at all
+// gateways.
 func (m *Manager) DeviceLogins() (valid []cluster.DeviceLogin, err error) {
 	all, err := m.store.Grants(cluster.GrantDeviceLogin)
 	for _, g := range all {
@@ -161,7 +168,9 @@ func (m *Manager) DeviceLogins() (valid []cluster.DeviceLogin, err error) {
 			return nil, err
 		}
 		if key, malformed := model.ParseKey(g.Details[cluster.DetailDeviceKey]); err == nil && malformed == nil && !c.TOTPMissing {
-			valid = append(valid, cluster.DeviceLogin{ID: g.ID, Device: key, OwnerID: c.ID, Created: g.Created, Expires: g.Expires})
+			valid = append(valid, cluster.DeviceLogin{
+				ID: g.ID, Device: key, OwnerID: c.ID, Created: g.Created, Expires: g.Expires,
+			})
 		}
 	}
 	return valid, err
@@ -175,8 +184,8 @@ func loginDetails(p directory.Person) map[string]string {
 	return map[string]string{detailAuthenticated: p.Authenticated.UTC().Format(time.RFC3339)}
 }
 
-// maxProviderAge returns [directory.OpenID.MaxAge] for a new login. While any device needs a login, or any role needs one-time
-// codes, an old session at the provider must not be enough.
+// maxProviderAge returns [directory.OpenID.MaxAge] for a new login. While any device needs a login, or any role needs
+// one-time codes, an old session at the provider must not be enough.
 func (m *Manager) maxProviderAge() time.Duration {
 	p, err := m.store.LoginPolicy()
 	roles := m.store.AdminSetting(model.SettingTOTPRoles)

@@ -43,8 +43,8 @@ func (m *Manager) usableDirectory() api.Directory {
 	return d
 }
 
-// CompleteDirectory fills the empty secrets of d from the stored settings where that is allowed. It returns a *fault.Error if the
-// result is invalid.
+// CompleteDirectory fills the empty secrets of d from the stored settings where that is allowed. It returns a
+// *fault.Error if the result is invalid.
 func (m *Manager) CompleteDirectory(d api.Directory) (api.Directory, error) {
 	d = directory.KeepSecrets(d, m.usableDirectory())
 	return d, directory.Validate(d)
@@ -63,10 +63,13 @@ func (m *Manager) SetDirectory(ctx context.Context, d api.Directory) error {
 	if err != nil {
 		return err
 	}
-	return m.store.SetOpaqueSettings(ctx, map[string]cluster.OpaqueSetting{model.SettingLDAP: ldap, model.SettingOIDC: oidc})
+	return m.store.SetOpaqueSettings(ctx, map[string]cluster.OpaqueSetting{
+		model.SettingLDAP: ldap, model.SettingOIDC: oidc,
+	})
 }
 
-// encodeDirectory encodes settings for the store. The summary lists the highest roles first, because it may be truncated.
+// encodeDirectory encodes settings for the store. The summary lists the highest roles first, because it may be
+// truncated.
 func encodeDirectory(settings any, server string, groups map[string]string) (cluster.OpaqueSetting, error) {
 	summary := []string{server}
 	for _, role := range api.Roles {
@@ -88,8 +91,9 @@ type server interface {
 	Source() string
 	Probe(context.Context) error
 	Recheck(ctx context.Context, handle string) (directory.Person, error)
-	// VerifyRefusal checks whether a negative answer about a person can be trusted, and returns nil if so. The parameter "found"
-	// tells which answer the directory gave: false if the person does not exist, true if the person exists but has no role.
+	// VerifyRefusal checks whether a negative answer about a person can be trusted, and returns nil if so. The
+	// parameter "found" tells which answer the directory gave: false if the person does not exist, true if the person
+	// exists but has no role.
 	VerifyRefusal(ctx context.Context, found bool) error
 }
 
@@ -131,7 +135,8 @@ type faults struct {
 	ofOwners map[string][]api.Check // warnings from the last recheck round, by method
 }
 
-// noteFault records the result of a directory request. Any result other than a directory.Fault clears the recorded fault.
+// noteFault records the result of a directory request. Any result other than a directory.Fault clears the recorded
+// fault.
 func (m *Manager) noteFault(ctx context.Context, method string, err error) {
 	if ctx.Err() != nil { // the caller has cancelled
 		return
@@ -150,11 +155,13 @@ func (m *Manager) noteFault(ctx context.Context, method string, err error) {
 func (m *Manager) onDirectoryChange(setting string) {
 	m.faults.mu.Lock()
 	defer m.faults.mu.Unlock()
-	maps.DeleteFunc(m.faults.byMethod, func(method string, _ *directory.Fault) bool { return directorySettings[method] == setting })
+	maps.DeleteFunc(m.faults.byMethod, func(method string, _ *directory.Fault) bool {
+		return directorySettings[method] == setting
+	})
 }
 
-// CheckDirectories returns a warning for each directory whose accounts cannot log in at this gateway, or that has unconfirmed
-// owners. It contacts no server.
+// CheckDirectories returns a warning for each directory whose accounts cannot log in at this gateway, or that has
+// unconfirmed owners. It contacts no server.
 func (m *Manager) CheckDirectories() (checks []api.Check) {
 	for _, method := range slices.Sorted(maps.Keys(directorySettings)) {
 		m.faults.mu.Lock()
@@ -164,24 +171,29 @@ func (m *Manager) CheckDirectories() (checks []api.Check) {
 		if stored := m.store.OpaqueSetting(directorySettings[method]); stored.Suspended {
 			text := fmt.Sprintf("the directory's settings are ignored, because they predate an eviction or a replacement of all keys, "+
 				"and a thief may have written them (%s); directory users cannot log in, and their accounts are not rechecked", stored.Summary)
-			checks = append(checks, problem.Directory.About(method, text, "use `gatemesh directory` to enter the settings again or to remove them"))
+			checks = append(checks, problem.Directory.About(method, text,
+				"use `gatemesh directory` to enter the settings again or to remove them"))
 		} else if failure != nil {
-			checks = append(checks, problem.Directory.About(method, failure.Summary+"; directory users cannot log in at this gateway, and their accounts are not rechecked",
+			checks = append(checks, problem.Directory.About(method,
+				failure.Summary+"; directory users cannot log in at this gateway, and their accounts are not rechecked",
 				"local users can log in; `gatemesh directory test` shows details"))
 		}
 	}
 	return checks
 }
 
-// CheckSeparateCodes warns if both directories give a role that requires one-time codes. A person has separate codes for each directory.
-// So if one password works at both, its thief can set up codes at the directory that the person does not use.
+// CheckSeparateCodes warns if both directories give a role that requires one-time codes. A person has separate codes
+// for each directory. So if one password works at both, its thief can set up codes at the directory that the person
+// does not use.
 func (m *Manager) CheckSeparateCodes() (checks []api.Check) {
 	d, _ := m.Directory() // damaged settings admit nobody
 	if d.LDAP == nil || d.OIDC == nil {
 		return nil
 	}
 	for _, role := range api.Roles {
-		gives := func(groups map[string]string) bool { return slices.Contains(slices.Collect(maps.Values(groups)), role) }
+		gives := func(groups map[string]string) bool {
+			return slices.Contains(slices.Collect(maps.Values(groups)), role)
+		}
 		if m.store.RequiresTOTP(role) && gives(d.LDAP.Groups) && gives(d.OIDC.Groups) {
 			checks = append(checks, problem.SeparateCodes.About(role,
 				fmt.Sprintf("LDAP and OpenID both give the role %s; if they share passwords, a person's one-time codes protect only one of the two logins", role),
@@ -194,12 +206,14 @@ func (m *Manager) CheckSeparateCodes() (checks []api.Check) {
 // uncheckedLogin is the lifetime of a login that cannot be rechecked with its directory.
 const uncheckedLogin = time.Hour
 
-// directoryStatus is what a directory last reported about a person. It is stored as JSON in the Secret of the person's login.
+// directoryStatus is what a directory last reported about a person. It is stored as JSON in the Secret of the person's
+// login.
 type directoryStatus struct {
 	Source string   `json:"source"`
 	Groups []string `json:"groups"`
 	Handle string   `json:"handle"`
-	// AllGroups is directory.Person.AllGroups, limited by boundedGroups. An owner's record has the list in its own field instead.
+	// AllGroups is directory.Person.AllGroups, limited by boundedGroups. An owner's record has the list in its own
+	// field instead.
 	AllGroups []string `json:"all_groups,omitempty"`
 	// Failures counts the rounds that ended with directory.ErrUnconfirmed since the last successful recheck.
 	Failures int `json:"failures,omitempty"`
@@ -224,17 +238,20 @@ func (m *Manager) directoryRole(d api.Directory, g cluster.Grant) string {
 	return ""
 }
 
-// codesOf returns the state of the one-time codes of a person in a directory who is logging in. It refuses a person whose codes are stale.
+// codesOf returns the state of the one-time codes of a person in a directory who is logging in. It refuses a person
+// whose codes are stale.
 func (m *Manager) codesOf(method string, p directory.Person) (cluster.Codes, error) {
 	codes, err := m.store.Codes(cluster.Account{Name: printable.Text(p.Name), Person: cluster.PersonID(method, p.ID)})
 	if err == nil && codes.Stale {
-		err = fault.Errorf(fault.Forbidden, "ask an administrator to run `gatemesh user reset-totp "+method+"/"+codes.Name+"`, then set them up again",
+		err = fault.Errorf(fault.Forbidden,
+			"ask an administrator to run `gatemesh user reset-totp "+method+"/"+codes.Name+"`, then set them up again",
 			"your one-time codes are older than the last eviction, so the evicted gateway may know their secret")
 	}
 	return codes, err
 }
 
-// admit creates a login for a person authenticated by a directory. If the person has one-time codes, the login awaits one.
+// admit creates a login for a person authenticated by a directory. If the person has one-time codes, the login awaits
+// one.
 func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p directory.Person) (api.NewLogin, error) {
 	codes, err := m.codesOf(method, p)
 	if err != nil {
@@ -246,10 +263,14 @@ func (m *Manager) admit(ctx context.Context, d api.Directory, method string, p d
 	return m.storeDirectoryLogin(ctx, d, method, p, codes.Seal)
 }
 
-func (m *Manager) storeDirectoryLogin(ctx context.Context, d api.Directory, method string, p directory.Person, seal string) (l api.NewLogin, err error) {
+func (m *Manager) storeDirectoryLogin(
+	ctx context.Context, d api.Directory, method string, p directory.Person, seal string,
+) (l api.NewLogin, err error) {
 	from, roles := m.serverOf(d, method)
 	g := cluster.Grant{Method: method, Person: p.ID, Name: p.Name, Details: loginDetails(p)}
-	status := directoryStatus{Source: from.Source(), Groups: p.Groups, Handle: p.Handle, AllGroups: m.boundedGroups(method, p.AllGroups)}
+	status := directoryStatus{
+		Source: from.Source(), Groups: p.Groups, Handle: p.Handle, AllGroups: m.boundedGroups(method, p.AllGroups),
+	}
 	g.Role, g.Seal, g.Secret = directory.Role(roles, p.Groups), seal, status.encode()
 	if p.Handle == "" {
 		l, err = m.storeLogin(ctx, g, newSecret(loginPrefix), uncheckedLogin)
@@ -262,7 +283,9 @@ func (m *Manager) storeDirectoryLogin(ctx context.Context, d api.Directory, meth
 	return l, m.renewOwner(ctx, l.Caller)
 }
 
-func (m *Manager) logInByLDAP(ctx context.Context, d api.Directory, who attempt, c api.Credentials) (api.NewLogin, error) {
+func (m *Manager) logInByLDAP(
+	ctx context.Context, d api.Directory, who attempt, c api.Credentials,
+) (api.NewLogin, error) {
 	var p directory.Person
 	err := m.limits.try(ctx, who, m.limits.directory, func() (err error) {
 		p, err = m.askLDAP(ctx, m.LDAP(*d.LDAP), who, c)
@@ -281,12 +304,15 @@ func (m *Manager) logInByLDAP(ctx context.Context, d api.Directory, who attempt,
 	return m.storeDirectoryLogin(ctx, d, api.ByLDAP, p, codes.Seal)
 }
 
-// askLDAP checks a password with the LDAP server. Failures are counted per LDAP entry, in addition to the usual count per typed
-// name. Otherwise a client could get more attempts by varying the spelling of a name, and so make the server lock the account.
-func (m *Manager) askLDAP(ctx context.Context, l directory.LDAP, who attempt, c api.Credentials) (directory.Person, error) {
+// askLDAP checks a password with the LDAP server. Failures are counted per LDAP entry, in addition to the usual count
+// per typed name. Otherwise a client could get more attempts by varying the spelling of a name, and so make the server
+// lock the account.
+func (m *Manager) askLDAP(
+	ctx context.Context, l directory.LDAP, who attempt, c api.Credentials,
+) (directory.Person, error) {
 	var counted string
-	// Ignore cancellation, so that a client cannot avoid the failure count by disconnecting after the server has seen the
-	// password.
+	// Ignore cancellation, so that a client cannot avoid the failure count by disconnecting after the server has seen
+	// the password.
 	p, err := l.Login(context.WithoutCancel(ctx), c.Name, c.Password, func(id string) bool {
 		for _, source := range []string{who.browser, who.host} {
 			if source != "" && m.limits.entries.Begin(source+" "+id, m.cfg.Now()) == 0 {
@@ -338,8 +364,8 @@ func (m *Manager) BeginOpenID(ctx context.Context) (start api.OpenIDStart, err e
 	return start, err
 }
 
-// FinishOpenID implements [rpc.OpenIDLogins]. If the provider fails, the failure is logged but not recorded with noteFault, because
-// anybody can cause such a failure with a forged callback.
+// FinishOpenID implements [rpc.OpenIDLogins]. If the provider fails, the failure is logged but not recorded with
+// noteFault, because anybody can cause such a failure with a forged callback.
 func (m *Manager) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (api.NewLogin, error) {
 	var p directory.Person
 	d, err := m.askProvider(ctx, func(o directory.OpenID) (err error) {

@@ -26,16 +26,16 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// Only one gateway queries the directory in each round, because a provider may treat a refresh token that is used twice as
-// stolen, and revoke it.
+// Only one gateway queries the directory in each round, because a provider may treat a refresh token that is used twice
+// as stolen, and revoke it.
 const (
 	recheckEvery = 5 * time.Minute
 	recheckFor   = 4 * time.Minute // leaves time to replicate new tokens before the next round
 	maxFailures  = 3               // this many rounds with directory.ErrUnconfirmed count as a refusal
 )
 
-// RunRechecks periodically rechecks directory accounts, until ctx is done. It revokes the logins and disables the devices of
-// people that the directory no longer accepts, and updates the groups of the others.
+// RunRechecks periodically rechecks directory accounts, until ctx is done. It revokes the logins and disables the
+// devices of people that the directory no longer accepts, and updates the groups of the others.
 func (m *Manager) RunRechecks(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "directory"})
 	for {
@@ -79,9 +79,9 @@ type recheckRound struct {
 	grace  int    // the grace period of owners, in rounds
 }
 
-// recheckDirectory runs one round against one directory. Every gateway probes the directory and updates its warnings. Only the
-// gateway chosen for the round rechecks people. It skips the recheck if its store is read-only, because a recheck may yield a new
-// refresh token, which must be stored.
+// recheckDirectory runs one round against one directory. Every gateway probes the directory and updates its warnings.
+// Only the gateway chosen for the round rechecks people. It skips the recheck if its store is read-only, because a
+// recheck may yield a new refresh token, which must be stored.
 func (m *Manager) recheckDirectory(ctx context.Context, r recheckRound) error {
 	hours, err := m.intSetting(model.SettingOwnerGraceHours)
 	if err != nil {
@@ -119,8 +119,8 @@ func (m *Manager) recheckers() []gateway.ID {
 	return all
 }
 
-// rechecker chooses the gateway that rechecks people in a round, by rendezvous hashing. The choice varies by round, so that a
-// gateway that cannot reach the directory does not block rechecks forever.
+// rechecker chooses the gateway that rechecks people in a round, by rendezvous hashing. The choice varies by round, so
+// that a gateway that cannot reach the directory does not block rechecks forever.
 func rechecker(gateways []gateway.ID, round time.Time) gateway.ID {
 	weight := func(n gateway.ID) []byte {
 		sum := sha256.Sum256(fmt.Append(nil, n, round.Unix()))
@@ -134,9 +134,10 @@ type recheckQuery struct {
 	method, person, name string
 	login                model.GrantID // may no longer exist, if the query is only for an owner
 	directoryStatus      directoryStatus
-	verify               bool        // a refusal may disable an owner
-	isolated             bool        // if set, a refusal is taken as proof that the owner has left; see isolatedRefusals
-	devices              []model.Key // the owner's devices
+	verify               bool // a refusal may disable an owner
+	// if set, a refusal is taken as proof that the owner has left; see isolatedRefusals
+	isolated bool
+	devices  []model.Key // the owner's devices
 }
 
 // recheckQueries returns the queries of a round, one per directory reference.
@@ -154,7 +155,9 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 	byLogin := map[model.GrantID]recheckQuery{}
 	for _, g := range logins {
 		if s := directoryStatusOf(g); s.Handle != "" && m.mayAsk(r, g.Created) {
-			byLogin[g.ID] = recheckQuery{method: g.Method, person: g.Person, name: g.Name, login: g.ID, directoryStatus: s}
+			byLogin[g.ID] = recheckQuery{
+				method: g.Method, person: g.Person, name: g.Name, login: g.ID, directoryStatus: s,
+			}
 		}
 	}
 	owners, resources, err := m.ownersOf(r.method)
@@ -164,7 +167,9 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 		id, _ := cluster.ParseGrantID(s.Login)
 		q, loggedIn := byLogin[id]
 		if !loggedIn {
-			q = recheckQuery{method: o.Method, person: o.Person, name: o.Name, login: id, directoryStatus: s.directoryStatus}
+			q = recheckQuery{
+				method: o.Method, person: o.Person, name: o.Name, login: id, directoryStatus: s.directoryStatus,
+			}
 		}
 		switch h, holds := resources[o.ID]; {
 		case !m.mayAsk(r, s.LoggedIn):
@@ -181,21 +186,23 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 	return slices.Collect(maps.Values(byLogin)), err
 }
 
-// mayAsk reports whether this gateway may recheck a login that was created at the given time. The answer is false only for OpenID,
-// on the minority side of a partition, for a login from before the partition. Both sides have the refresh token of such a login, and
-// the provider would revoke the token if both used it. So only the majority side uses that token.
+// mayAsk reports whether this gateway may recheck a login that was created at the given time. The answer is false only
+// for OpenID, on the minority side of a partition, for a login from before the partition. Both sides have the refresh
+// token of such a login, and the provider would revoke the token if both used it. So only the majority side uses that
+// token.
 func (m *Manager) mayAsk(r recheckRound, loggedIn time.Time) bool {
 	othersHaveIt := m.contacts.unreachableAfter(loggedIn, m.cfg.Now().Add(contactLimit))
 	return r.method != api.ByOIDC || !othersHaveIt || m.contacts.reachesMajority(m.cfg.Self)
 }
 
-// canAsk reports whether s can be rechecked with the directory. A refresh token is sent only to the provider that issued it.
+// canAsk reports whether s can be rechecked with the directory. A refresh token is sent only to the provider that
+// issued it.
 func (r recheckRound) canAsk(s directoryStatus) bool {
 	return r.server != nil && s.Handle != "" && (r.method != api.ByOIDC || s.Source == r.source)
 }
 
-// askAll runs the queries of a round and returns the first error. It starts no further query once the round has lasted for
-// recheckFor.
+// askAll runs the queries of a round and returns the first error. It starts no further query once the round has lasted
+// for recheckFor.
 func (m *Manager) askAll(ctx context.Context, r recheckRound) error {
 	all, err := m.recheckQueries(ctx, r)
 	if err != nil {
@@ -222,8 +229,8 @@ const (
 	denied      // explicit refusal: also disables the owner at once
 )
 
-// evaluate turns a directory's response into the new directory status and a result. The result is never denied; only Manager.ask
-// decides on a denial.
+// evaluate turns a directory's response into the new directory status and a result. The result is never denied; only
+// Manager.ask decides on a denial.
 func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (directoryStatus, recheckResult) {
 	s := q.directoryStatus
 	s.Handle = cmp.Or(p.Handle, s.Handle)
@@ -246,8 +253,8 @@ func (r recheckRound) evaluate(q recheckQuery, p directory.Person, err error) (d
 	return s, confirmed
 }
 
-// ask runs one query and applies the result to the login and the owner. It returns a store error or the directory's fault, if
-// any.
+// ask runs one query and applies the result to the login and the owner. It returns a store error or the directory's
+// fault, if any.
 func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error {
 	if !r.canAsk(q.directoryStatus) {
 		return m.recordAnswer(ctx, r, q, q.directoryStatus, unconfirmed)
@@ -280,7 +287,9 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error
 }
 
 // updateLogin applies a recheck result to the login, if the login still exists.
-func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult) error {
+func (m *Manager) updateLogin(
+	ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult,
+) error {
 	g, err := m.store.Grant(cluster.GrantLogin, q.login)
 	switch {
 	case err != nil || directoryStatusOf(g).Source != r.source:
@@ -299,8 +308,8 @@ func (m *Manager) updateLogin(ctx context.Context, r recheckRound, q recheckQuer
 	return err
 }
 
-// RevokeRoleless deletes the logins that have no role under the current settings. Authentication already rejects these logins,
-// but they would become valid again if the old settings were restored.
+// RevokeRoleless deletes the logins that have no role under the current settings. Authentication already rejects these
+// logins, but they would become valid again if the old settings were restored.
 func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	d, err := m.Directory()
 	if err != nil {
@@ -327,11 +336,11 @@ func (m *Manager) RevokeRoleless(ctx context.Context) error {
 	return err
 }
 
-// An owner that the directory explicitly denies is disabled at once. An owner that the directory merely fails to confirm is disabled
-// only after a grace period (see [model.SettingOwnerGraceHours]). The grace period exists because a refused refresh token does not
-// prove that the person has left. The token may have been revoked, it may be an old one restored from a backup, or its replacement
-// may have been in a response that was lost. A refused token counts as a denial only if few other owners are refused at the same
-// time; see isolatedRefusals.
+// An owner that the directory explicitly denies is disabled at once. An owner that the directory merely fails to
+// confirm is disabled only after a grace period (see [model.SettingOwnerGraceHours]). The grace period exists because a
+// refused refresh token does not prove that the person has left. The token may have been revoked, it may be an old one
+// restored from a backup, or its replacement may have been in a response that was lost. A refused token counts as a
+// denial only if few other owners are refused at the same time; see isolatedRefusals.
 //
 // The grace period is counted in recheck rounds, not in wall time, so it pauses while the directory is unreachable.
 const (
@@ -341,27 +350,28 @@ const (
 	retentionRounds = int(tokenRetention / recheckEvery)
 )
 
-// ownerState is what a directory last reported about an owner. It is stored as JSON in the Secret of the owner's record.
+// ownerState is what a directory last reported about an owner. It is stored as JSON in the Secret of the owner's
+// record.
 type ownerState struct {
 	directoryStatus
-	// Login is the ID of the login from which the status was copied. A refresh token must be used only once, so while that login
-	// exists, a single recheck covers both the login and the owner.
+	// Login is the ID of the login from which the status was copied. A refresh token must be used only once, so while
+	// that login exists, a single recheck covers both the login and the owner.
 	Login    string    `json:"login"`
 	LoggedIn time.Time `json:"logged_in"`
-	// Unconfirmed counts the rounds in which the directory did not confirm the person. A confirmation or a login resets the
-	// count.
+	// Unconfirmed counts the rounds in which the directory did not confirm the person. A confirmation or a login resets
+	// the count.
 	Unconfirmed int `json:"unconfirmed,omitempty"`
-	// Issued is when the OpenID provider last issued or accepted the refresh token. It is zero if a later response from the
-	// provider may have been lost.
+	// Issued is when the OpenID provider last issued or accepted the refresh token. It is zero if a later response from
+	// the provider may have been lost.
 	Issued time.Time `json:"issued,omitzero"`
 }
 
-// isolatedRefusals returns the IDs of the owners whose next refusal counts as a denial. These are the owners whose token was valid
-// within the last hour and has since been refused twice.
+// isolatedRefusals returns the IDs of the owners whose next refusal counts as a denial. These are the owners whose
+// token was valid within the last hour and has since been refused twice.
 //
-// Refusals can also come from a fault of the provider. Such a fault affects many owners, and waiting for two refusals gives it time
-// to show. So if more than two owners and more than a tenth of all owners were refused recently, isolatedRefusals assumes a fault
-// and returns nil.
+// Refusals can also come from a fault of the provider. Such a fault affects many owners, and waiting for two refusals
+// gives it time to show. So if more than two owners and more than a tenth of all owners were refused recently,
+// isolatedRefusals assumes a fault and returns nil.
 func isolatedRefusals(owners []cluster.Owner, now time.Time) []string {
 	var ids []string
 	recent := 0
@@ -408,8 +418,8 @@ func (m *Manager) copyToOwner(ctx context.Context, login string) error {
 	})
 }
 
-// registerOwner is called before the caller gets a device, an invitation or a token. It creates an owner record for a directory
-// account, so that the account is still rechecked after the login has expired.
+// registerOwner is called before the caller gets a device, an invitation or a token. It creates an owner record for a
+// directory account, so that the account is still rechecked after the login has expired.
 func (m *Manager) registerOwner(ctx context.Context) error {
 	c := api.CallerOf(ctx)
 	if directorySettings[c.Method] == "" {
@@ -417,7 +427,8 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 	}
 	o, err := m.store.Owner(c.ID)
 	if o.Disabled {
-		return fault.Errorf(fault.Forbidden, "log out, and log in again", "the directory has not confirmed your account")
+		return fault.Errorf(fault.Forbidden, "log out, and log in again",
+			"the directory has not confirmed your account")
 	}
 	if err != nil || o.ID != "" { // keep an existing record: the caller's login may be older
 		return err
@@ -425,8 +436,8 @@ func (m *Manager) registerOwner(ctx context.Context) error {
 	return m.copyToOwner(ctx, c.Login)
 }
 
-// renewOwner is called after a directory has accepted a login. It re-enables the devices that were disabled along with the
-// person.
+// renewOwner is called after a directory has accepted a login. It re-enables the devices that were disabled along with
+// the person.
 func (m *Manager) renewOwner(ctx context.Context, c api.Caller) error {
 	keys := m.DevicesOf(c.ID)
 	if o, err := m.store.Owner(c.ID); err != nil || (o.ID == "" && len(keys) == 0) {
@@ -463,8 +474,8 @@ func (m *Manager) adoptLatestLogins(ctx context.Context, logins []cluster.Grant)
 	return nil
 }
 
-// after returns the owner's state following a round with result v, and whether the owner is disabled in that state. The grace
-// period is given in rounds.
+// after returns the owner's state following a round with result v, and whether the owner is disabled in that state. The
+// grace period is given in rounds.
 func (s ownerState) after(v recheckResult, disabled bool, grace int) (ownerState, bool) {
 	switch {
 	case v == undecided:
@@ -479,9 +490,11 @@ func (s ownerState) after(v recheckResult, disabled bool, grace int) (ownerState
 	return s, disabled || v == denied || s.Unconfirmed > grace
 }
 
-// recordAnswer stores a recheck result in the owner's record, provided that the record still refers to the rechecked login, and
-// enables or disables the owner's devices to match.
-func (m *Manager) recordAnswer(ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult) error {
+// recordAnswer stores a recheck result in the owner's record, provided that the record still refers to the rechecked
+// login, and enables or disables the owner's devices to match.
+func (m *Manager) recordAnswer(
+	ctx context.Context, r recheckRound, q recheckQuery, next directoryStatus, v recheckResult,
+) error {
 	was, err := m.store.Owner(cluster.PersonID(q.method, q.person))
 	if err != nil || ownerStateOf(was).Login != q.login.String() {
 		return err
@@ -527,7 +540,8 @@ func (m *Manager) ownersOf(method string) ([]cluster.Owner, map[string]OwnedReso
 	return owners, resources, err
 }
 
-// ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login that predates an eviction.
+// ownersWithExposedTokens returns the names of the owners whose refresh token comes from a login that predates an
+// eviction.
 func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	evictions := m.store.Evictions()
 	owners, err := m.store.Owners()
@@ -541,11 +555,14 @@ func (m *Manager) ownersWithExposedTokens() (names []string, err error) {
 	return names, err
 }
 
-// ownerWarnings returns a warning if any owners are in their grace period, and another warning if this gateway is not allowed to
-// recheck owners.
+// ownerWarnings returns a warning if any owners are in their grace period, and another warning if this gateway is not
+// allowed to recheck owners.
 func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) {
 	owners, resources, err := m.ownersOf(r.method)
-	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { _, holds := resources[o.ID]; return o.Disabled || !holds })
+	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool {
+		_, holds := resources[o.ID]
+		return o.Disabled || !holds
+	})
 	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.reachesMajority(m.cfg.Self) {
 		checks = append(checks, problem.Directory.About(r.method, "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
 			"bring the other gateways back, or remove them with `gatemesh gateway remove NAME`"))
@@ -559,7 +576,9 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	if len(left) == 0 {
 		return checks, err
 	}
-	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int { return cmp.Or(left[a]-left[b], strings.Compare(a, b)) })
+	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int {
+		return cmp.Or(left[a]-left[b], strings.Compare(a, b))
+	})
 	return append(checks, problem.Directory.About(r.method, "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: "+someNames(names),
 		fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
 			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1))), err

@@ -14,13 +14,14 @@ import (
 	"gatemesh/node/api"
 )
 
-// ConfigEnrolKeys returns the enrol keys for a configuration document, sorted by name, or nil if there are none. Of several keys
-// with one name, which concurrent requests can create, it returns the oldest.
+// ConfigEnrolKeys returns the enrol keys for a configuration document, sorted by name, or nil if there are none. Of
+// several keys with one name, which concurrent requests can create, it returns the oldest.
 func (m *Manager) ConfigEnrolKeys() (out []api.ConfigEnrolKey, err error) {
 	all, err := m.store.Grants(cluster.GrantEnrolKey)
 	for _, g := range all {
 		out = append(out, api.ConfigEnrolKey{
-			Name: g.Name, Expires: g.Expires.Format(time.RFC3339), Uses: &g.Enrol.Uses, Tags: append([]string{}, g.Enrol.Tags.List()...),
+			Name: g.Name, Expires: g.Expires.Format(time.RFC3339), Uses: &g.Enrol.Uses,
+			Tags:    append([]string{}, g.Enrol.Tags.List()...),
 			Approve: &g.Enrol.Approve, Ephemeral: &g.Enrol.Ephemeral, Stateless: &g.Enrol.Stateless,
 		})
 	}
@@ -58,7 +59,8 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 		id := cluster.GrantIDOf(w.Secret)
 		if w.Secret != "" {
 			if other, taken := nameOf[id]; taken && other != w.Name {
-				return plan, fault.Errorf(fault.Invalid, "give each key its own secret", "enrol key %.70q has the secret of %.70q", w.Name, other)
+				return plan, fault.Errorf(fault.Invalid, "give each key its own secret",
+					"enrol key %.70q has the secret of %.70q", w.Name, other)
 			}
 			nameOf[id] = w.Name
 		}
@@ -79,8 +81,8 @@ func (m *Manager) PlanEnrolKeys(want []api.ConfigEnrolKey, merge bool) (plan Enr
 	return plan, m.store.TryEnrolKeys(plan.EnrolKeyEdits)
 }
 
-// planEnrolKey adds the changes for one key to the plan. The parameter "named" holds the existing keys with its name, oldest
-// first.
+// planEnrolKey adds the changes for one key to the plan. The parameter "named" holds the existing keys with its name,
+// oldest first.
 func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named []cluster.Grant) error {
 	id := cluster.GrantIDOf(w.Secret)
 	matches := func(g cluster.Grant) bool { return w.Secret == "" || g.ID == id }
@@ -90,7 +92,8 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 		old = named[max(kept, 0)]
 	}
 	base := old
-	if kept < 0 && old.Void { // an evicted gateway may have written the terms, so a replacement inherits only the restriction
+	// an evicted gateway may have written the terms, so a replacement inherits only the restriction
+	if kept < 0 && old.Void {
 		base.Expires, base.Enrol = time.Time{}, cluster.EnrolTerms{Uses: 1, Approve: old.Enrol.Approve}
 	}
 	g, err := m.withConfig(base, w)
@@ -109,9 +112,11 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 		plan.Change = append(plan.Change, g)
 	case kept >= 0:
 		if m.enrolKey(old).State == api.TokenSuspended {
-			plan.Warnings = append(plan.Warnings, fmt.Sprintf("enrol key %s is suspended; give it a new secret", w.Name))
+			plan.Warnings = append(plan.Warnings,
+				fmt.Sprintf("enrol key %s is suspended; give it a new secret", w.Name))
 		}
-	case len(named) == 0 && w.Expires != "" && m.expired(g): // the file may outlast the key, which is deleted after grantRetention
+	// the file may outlast the key, which is deleted after grantRetention
+	case len(named) == 0 && w.Expires != "" && m.expired(g):
 		plan.Warnings = append(plan.Warnings, fmt.Sprintf("enrol key %.70q has expired, and is not added", w.Name))
 		return nil
 	default:
@@ -119,7 +124,9 @@ func (m *Manager) planEnrolKey(plan *EnrolKeyPlan, w api.ConfigEnrolKey, named [
 			return err
 		}
 		created := m.cfg.Now().UTC().Truncate(time.Millisecond)
-		plan.Add = append(plan.Add, cluster.Grant{Kind: g.Kind, ID: id, Name: g.Name, Created: created, Expires: g.Expires, Enrol: g.Enrol})
+		plan.Add = append(plan.Add, cluster.Grant{
+			Kind: g.Kind, ID: id, Name: g.Name, Created: created, Expires: g.Expires, Enrol: g.Enrol,
+		})
 	}
 	replaced := slices.DeleteFunc(slices.Clone(named), matches)
 	for _, g := range replaced {
@@ -141,13 +148,15 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 	if c.Expires != "" {
 		at, err := time.Parse(time.RFC3339, c.Expires)
 		if err != nil || at.After(m.cfg.Now().Add(maxEnrolKeyLife)) {
-			return g, fault.Errorf(fault.Invalid, "write a date within 10 years, such as 2030-12-31", "its expiry is not valid")
+			return g, fault.Errorf(fault.Invalid, "write a date within 10 years, such as 2030-12-31",
+				"its expiry is not valid")
 		}
 		g.Expires = at.UTC().Truncate(time.Second)
 	}
 	if c.Uses != nil {
 		if g.Enrol.Uses = *c.Uses; *c.Uses < 1 || *c.Uses > api.MaxEnrolUses {
-			return g, fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "it cannot have %d uses", *c.Uses)
+			return g, fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses),
+				"it cannot have %d uses", *c.Uses)
 		}
 	}
 	if c.Approve != nil {
@@ -165,8 +174,8 @@ func (m *Manager) withConfig(g cluster.Grant, c api.ConfigEnrolKey) (_ cluster.G
 	return g, err
 }
 
-// enrolSecret matches the secrets that a document may choose. The shortest is as long as the result of newSecret, because a
-// key's ID is a fast hash of the secret and is not kept secret. The longest is the limit of clients.
+// enrolSecret matches the secrets that a document may choose. The shortest is as long as the result of newSecret,
+// because a key's ID is a fast hash of the secret and is not kept secret. The longest is the limit of clients.
 var enrolSecret = regexp.MustCompile(`^[!-~]{26,64}$`)
 
 func (m *Manager) checkNewEnrolKey(g cluster.Grant, secret string) error {
@@ -177,7 +186,8 @@ func (m *Manager) checkNewEnrolKey(g cluster.Grant, secret string) error {
 	case !enrolSecret.MatchString(secret):
 		return fault.Errorf(fault.Invalid, hint, "its secret must have 26 to 64 ASCII characters, without spaces")
 	case m.expired(g):
-		return fault.Errorf(fault.Invalid, "write a date, such as expires = 2030-12-31", "a new key needs an expiry in the future")
+		return fault.Errorf(fault.Invalid, "write a date, such as expires = 2030-12-31",
+			"a new key needs an expiry in the future")
 	}
 	return nil
 }
@@ -203,10 +213,12 @@ func (m *Manager) EnrolKeyWithSecret(ref, secret string) (key api.EnrolKey, err 
 		return key, err
 	}
 	if g.ID != cluster.GrantIDOf(secret) {
-		return key, fault.Errorf(fault.Invalid, "give the secret that the configuration file names", "that is not the secret of enrol key %s", g.Name)
+		return key, fault.Errorf(fault.Invalid, "give the secret that the configuration file names",
+			"that is not the secret of enrol key %s", g.Name)
 	}
 	if key = m.enrolKey(g); key.State != api.TokenOpen {
-		return key, fault.Errorf(fault.Invalid, "`gatemesh enrol-key list` shows its uses and expiry", "enrol key %s is %s", g.Name, key.State)
+		return key, fault.Errorf(fault.Invalid, "`gatemesh enrol-key list` shows its uses and expiry",
+			"enrol key %s is %s", g.Name, key.State)
 	}
 	return key, nil
 }

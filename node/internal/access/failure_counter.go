@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// hostOf returns the key under which attempts from an address are counted: the address, or its /64 if it is global IPv6.
+// hostOf returns the key under which attempts from an address are counted: the address, or its /64 if it is global
+// IPv6.
 func hostOf(from netip.Addr) string {
 	from = from.Unmap().WithZone("")
 	if from.Is6() && !from.IsLinkLocalUnicast() && !from.IsPrivate() && !from.IsLoopback() {
@@ -18,8 +19,8 @@ func hostOf(from netip.Addr) string {
 	return from.String()
 }
 
-// FailureCounter counts attempts to guess a secret, by source. An attempt counts as a failure as soon as it begins, so that
-// concurrent attempts cannot bypass the limit.
+// FailureCounter counts attempts to guess a secret, by source. An attempt counts as a failure as soon as it begins, so
+// that concurrent attempts cannot bypass the limit.
 type FailureCounter struct {
 	Limit   int           // number of consecutive failures that lock a source out; 0 means no limit
 	Lockout time.Duration // length of a lockout, counted from the last failure; failures also expire after this time
@@ -50,7 +51,8 @@ func (c *FailureCounter) Begin(source string, now time.Time) time.Duration {
 	return c.beginWithin(c.Limit, source, now)
 }
 
-// beginWithin is like Begin with a lower limit. That limit then applies to all attempts of the source, until its failures expire.
+// beginWithin is like Begin with a lower limit. That limit then applies to all attempts of the source, until its
+// failures expire.
 func (c *FailureCounter) beginWithin(limit int, source string, now time.Time) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()

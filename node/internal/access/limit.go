@@ -20,10 +20,10 @@ import (
 	"gatemesh/internal/fault"
 )
 
-// Wrong passwords lock out the client that sent them, never the account; otherwise anybody could lock an administrator out. A client
-// is normally identified by its address. A browser in which the person has logged in before is identified by a cookie instead
-// (OWASP's device cookie). That browser can thus log in even if it shares its address with an attacker. A queue bounds the total
-// rate of attempts, and gives priority to the clients with the fewest attempts.
+// Wrong passwords lock out the client that sent them, never the account; otherwise anybody could lock an administrator
+// out. A client is normally identified by its address. A browser in which the person has logged in before is identified
+// by a cookie instead (OWASP's device cookie). That browser can thus log in even if it shares its address with an
+// attacker. A queue bounds the total rate of attempts, and gives priority to the clients with the fewest attempts.
 const (
 	maxNameFailures = 5  // per name, from one address or one browser
 	maxHostFailures = 30 // per address, for all names; a whole office may share an address
@@ -60,15 +60,19 @@ type lane struct {
 func newLimits(now func() time.Time) *limits {
 	local := &FailureCounter{Lockout: lockout}
 	return &limits{
-		now:       now,
-		hashes:    &lane{queue{free: 1, rest: restAfterHash}, local, maxNameFailures, maxHostFailures},
-		joins:     &lane{queue{free: 1, rest: restAfterJoin}, local, maxJoinNameFailures, maxJoinHostFailures},
-		directory: &lane{queue{free: directorySlots, rest: restAfterDirectory}, &FailureCounter{Lockout: lockout}, maxNameFailures, maxHostFailures},
-		provider:  &queue{free: directorySlots, rest: restAfterDirectory},
-		entries:   FailureCounter{Limit: maxNameFailures, Lockout: lockout},
-		arrivals:  FailureCounter{Lockout: lockout},
-		names:     FailureCounter{Limit: maxNameFailures, Lockout: lockout},
-		codes:     FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},
+		now:    now,
+		hashes: &lane{queue{free: 1, rest: restAfterHash}, local, maxNameFailures, maxHostFailures},
+		joins:  &lane{queue{free: 1, rest: restAfterJoin}, local, maxJoinNameFailures, maxJoinHostFailures},
+		directory: &lane{
+			queue{free: directorySlots, rest: restAfterDirectory},
+			&FailureCounter{Lockout: lockout}, maxNameFailures,
+			maxHostFailures,
+		},
+		provider: &queue{free: directorySlots, rest: restAfterDirectory},
+		entries:  FailureCounter{Limit: maxNameFailures, Lockout: lockout},
+		arrivals: FailureCounter{Lockout: lockout},
+		names:    FailureCounter{Limit: maxNameFailures, Lockout: lockout},
+		codes:    FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},
 	}
 }
 
@@ -81,9 +85,9 @@ func restAfterHash(took time.Duration) time.Duration {
 	return restOnCores(took, min(4, runtime.GOMAXPROCS(0)))
 }
 
-// restOnCores returns how long to pause after work that ran on the given number of cores, so that the average load is half a core.
-// The pause is at most one second. On an overloaded machine the work appears to take much longer, and an unlimited pause would make
-// logins impossible.
+// restOnCores returns how long to pause after work that ran on the given number of cores, so that the average load is
+// half a core. The pause is at most one second. On an overloaded machine the work appears to take much longer, and an
+// unlimited pause would make logins impossible.
 func restOnCores(took time.Duration, cores int) time.Duration {
 	return min(took*time.Duration(2*cores-1), time.Second)
 }
@@ -91,8 +95,8 @@ func restOnCores(took time.Duration, cores int) time.Duration {
 // restAfterDirectory pads each request to 250 ms, which keeps guessing slow even with a fast server.
 func restAfterDirectory(took time.Duration) time.Duration { return 250*time.Millisecond - took }
 
-// rank counts an attempt, regardless of its outcome, and returns a function that computes the attempt's queue priority. The
-// lowest value is served first.
+// rank counts an attempt, regardless of its outcome, and returns a function that computes the attempt's queue priority.
+// The lowest value is served first.
 func (l *limits) rank(a attempt) func() int {
 	source, lead := a.host, 0
 	if a.browser != "" {
@@ -102,11 +106,12 @@ func (l *limits) rank(a attempt) func() int {
 	return func() int { return l.arrivals.Failures(source, l.now()) - lead }
 }
 
-// try runs the check function through the queue, unless the source is locked out. If check returns errWrongPassword, that counts
-// as a failure of the source.
+// try runs the check function through the queue, unless the source is locked out. If check returns errWrongPassword,
+// that counts as a failure of the source.
 func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error) error {
 	now, name := l.now(), a.browser
-	if a.browser == "" || l.names.Begin(name, now) > 0 { // no cookie, or it is locked out (maybe stolen): count by address
+	// no cookie, or it is locked out (maybe stolen): count by address
+	if a.browser == "" || l.names.Begin(name, now) > 0 {
 		a.browser, name = "", a.host+" "+strings.ToLower(a.name)
 	}
 	rank := l.rank(a)
@@ -135,12 +140,13 @@ func (l *limits) try(ctx context.Context, a attempt, q *lane, check func() error
 }
 
 func lockedError(d time.Duration) error {
-	return fault.Errorf(fault.TooMany, "wait, use a browser in which you have logged in before, or log in at another gateway",
+	return fault.Errorf(fault.TooMany,
+		"wait, use a browser in which you have logged in before, or log in at another gateway",
 		"too many wrong passwords came from your address; it is locked for another %s", Minutes(d))
 }
 
-// markBrowser returns a cookie that proves that the named person has logged in, or "" if no key is available. id is the local
-// user's ID, if any. After an OpenID login, id is the Caller.ID, and name is empty.
+// markBrowser returns a cookie that proves that the named person has logged in, or "" if no key is available. id is the
+// local user's ID, if any. After an OpenID login, id is the Caller.ID, and name is empty.
 func (m *Manager) markBrowser(name, id string) string {
 	keys, err := m.cfg.Keys()
 	if err != nil {
@@ -177,8 +183,8 @@ const (
 var errBusy = fault.Errorf(fault.TooMany, "try again; a browser in which you have logged in before is served first",
 	"the gateway is busy checking other passwords")
 
-// queue is a priority queue for a few slots of expensive work. Ranks are evaluated only when a slot becomes free or the queue is
-// full, so a source that keeps trying loses priority while it waits.
+// queue is a priority queue for a few slots of expensive work. Ranks are evaluated only when a slot becomes free or the
+// queue is full, so a source that keeps trying loses priority while it waits.
 type queue struct {
 	rest func(took time.Duration) time.Duration // pause before a slot is reused
 
@@ -262,8 +268,9 @@ func (q *queue) remove(w *waiter) bool {
 	return len(q.waiting) < n
 }
 
-// Every write is replicated and stays in the audit log for months, so each gateway rate-limits the writes that need no special role.
-// Logging out and removing a device are never refused: each undoes an earlier write, which was already rate-limited.
+// Every write is replicated and stays in the audit log for months, so each gateway rate-limits the writes that need no
+// special role. Logging out and removing a device are never refused: each undoes an earlier write, which was already
+// rate-limited.
 const (
 	writeBurst    = 60
 	writeInterval = time.Minute // time between writes once the burst is used up
@@ -281,8 +288,8 @@ type writeLimits struct {
 	buckets map[[2]string]*rate.Limiter
 }
 
-// take counts one write by a person, who is identified by an [api.Caller.ID]. If the person's budget is used up, it returns an
-// *fault.Error with the code TooMany.
+// take counts one write by a person, who is identified by an [api.Caller.ID]. If the person's budget is used up, it
+// returns an *fault.Error with the code TooMany.
 func (w *writeLimits) take(person, kind string, now time.Time) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

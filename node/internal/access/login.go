@@ -15,8 +15,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// When one of these limits is exceeded, the oldest login is revoked. Refusing the new login instead would let anybody with a
-// password lock others out.
+// When one of these limits is exceeded, the oldest login is revoked. Refusing the new login instead would let anybody
+// with a password lock others out.
 const (
 	maxPersonLogins = 10
 	maxLogins       = 5000
@@ -31,7 +31,9 @@ func (m *Manager) logIn(ctx context.Context, g cluster.Grant) (api.NewLogin, err
 	return m.storeLogin(ctx, g, newSecret(loginPrefix), time.Duration(hours)*time.Hour)
 }
 
-func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string, ttl time.Duration) (api.NewLogin, error) {
+func (m *Manager) storeLogin(
+	ctx context.Context, g cluster.Grant, token string, ttl time.Duration,
+) (api.NewLogin, error) {
 	g.Kind, g.Name, g.From = cluster.GrantLogin, printable.Text(g.Name), api.CallerOf(ctx).Address.String()
 	if err := m.writes.take(cluster.PersonID(g.Method, g.Person), loginWrites, m.cfg.Now()); err != nil {
 		return api.NewLogin{}, err
@@ -41,7 +43,8 @@ func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string,
 	m.granting.Lock()
 	all, err := m.store.Grants(cluster.GrantLogin)
 	if old := displaced(all, g); err == nil && len(old) > 0 {
-		err = m.store.RevokeGrants(cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "too many logins"}), g.Kind, old...)
+		err = m.store.RevokeGrants(cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "too many logins"}),
+			g.Kind, old...)
 	}
 	if err == nil {
 		err = m.grant(ctx, &g, token, ttl)
@@ -58,11 +61,13 @@ func (m *Manager) storeLogin(ctx context.Context, g cluster.Grant, token string,
 
 // actAs returns a context that attributes audit log entries to a caller who is logging in.
 func actAs(ctx context.Context, name, method string) context.Context {
-	return cluster.WithActor(ctx, cluster.Actor{Name: name, Source: method + " from " + api.CallerOf(ctx).Address.String()})
+	return cluster.WithActor(ctx, cluster.Actor{
+		Name: name, Source: method + " from " + api.CallerOf(ctx).Address.String(),
+	})
 }
 
-// displaced returns the logins that must be revoked to make room for a new login. The existing logins must be sorted oldest
-// first.
+// displaced returns the logins that must be revoked to make room for a new login. The existing logins must be sorted
+// oldest first.
 func displaced(all []cluster.Grant, next cluster.Grant) (ids []model.GrantID) {
 	own, total := 1, 1
 	for _, g := range slices.Backward(all) {
@@ -118,7 +123,8 @@ func (m *Manager) ListLogins(context.Context) ([]api.Login, error) {
 			return nil, err
 		}
 		out = append(out, api.Login{
-			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Credential(), Address: g.From, Device: g.Details[cluster.DetailDeviceName],
+			ID: c.Login, Name: c.Name, Role: c.Role, Method: c.Credential(), Address: g.From,
+			Device:  g.Details[cluster.DetailDeviceName],
 			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		})
 	}
@@ -190,18 +196,21 @@ func (m *Manager) Login(ctx context.Context, c api.Credentials) (l api.NewLogin,
 	if err == nil {
 		l.Browser = m.markBrowser(c.Name, u.ID)
 	} else if !errors.Is(err, errNoCode) {
-		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err) // an unknown name is not logged, since it may be a password
+		// an unknown name is not logged, since it may be a password
+		m.cfg.Warn("login refused", "user", u.Name, "from", who.host, "err", err)
 	}
 	return l, err
 }
 
-// logInUser logs in a local user. It takes the same time for the zero User, so timing does not reveal which names exist.
+// logInUser logs in a local user. It takes the same time for the zero User, so timing does not reveal which names
+// exist.
 func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c api.Credentials) (api.NewLogin, error) {
 	if err := m.checkPassword(ctx, who, u, c.Password); err != nil {
 		return api.NewLogin{}, err
 	}
 	if u.Disabled {
-		return api.NewLogin{}, fault.Errorf(fault.Forbidden, "an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
+		return api.NewLogin{}, fault.Errorf(fault.Forbidden,
+			"an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
 	}
 	if u.Stale { // a stale password may be known to an evicted gateway, which could log in and read the new cluster key
 		return api.NewLogin{}, fault.Errorf(fault.Forbidden, "ask an administrator to set a new password, or set one yourself on a gateway with `gatemesh user password "+u.Name+"`",
@@ -219,7 +228,9 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 // storeUserLogin stores a login for a local user who has been authenticated. details may be nil.
 func (m *Manager) storeUserLogin(ctx context.Context, u cluster.User, details map[string]string) (api.NewLogin, error) {
 	state := cluster.GrantState{Role: u.Role, Seal: u.Seal}
-	return m.logIn(ctx, cluster.Grant{Method: api.ByPassword, Person: u.ID, Name: u.Name, Details: details, GrantState: state})
+	return m.logIn(ctx, cluster.Grant{
+		Method: api.ByPassword, Person: u.ID, Name: u.Name, Details: details, GrantState: state,
+	})
 }
 
 func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User, password string) error {
@@ -272,7 +283,8 @@ func (m *Manager) changeSelf(ctx context.Context, own cluster.Account, change cl
 	return nil
 }
 
-// ChangeOwnPassword implements [api.ChangeOwnPassword]. The caller must have checked that the new password is acceptable.
+// ChangeOwnPassword implements [api.ChangeOwnPassword]. The caller must have checked that the new password is
+// acceptable.
 func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
 	u, err := m.confirmSelf(ctx, c.Old)
 	if err != nil {
@@ -289,7 +301,8 @@ func (m *Manager) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) e
 	return m.changeSelf(ctx, cluster.Account{Name: u.Name}, cluster.UserChange{Verifier: &hash})
 }
 
-// setup holds the setup link or, once the link is redeemed, the resulting login. Both exist only in this gateway's memory.
+// setup holds the setup link or, once the link is redeemed, the resulting login. Both exist only in this gateway's
+// memory.
 type setup struct {
 	mu      sync.Mutex    // guards the fields below
 	id      model.GrantID // hash of the link's code or of the login's token
@@ -314,8 +327,8 @@ func (m *Manager) needsSetup() (bool, error) {
 	return err == nil && !m.hasAdminGroup(d), err
 }
 
-// endSetupIfDone permanently invalidates the setup link and the setup login if an administrator exists. It reports whether the
-// link or the login is still valid.
+// endSetupIfDone permanently invalidates the setup link and the setup login if an administrator exists. It reports
+// whether the link or the login is still valid.
 func (m *Manager) endSetupIfDone() (valid bool) {
 	s := &m.setup
 	s.mu.Lock()
@@ -354,7 +367,8 @@ func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin
 	token := newSecret(loginPrefix)
 	if !m.endSetupIfDone() || !m.setup.spend(cluster.GrantIDOf(code), cluster.GrantIDOf(token), m.setupEnd()) {
 		return api.NewLogin{}, fault.Errorf(fault.Unauthenticated,
-			"log in, or run `gatemesh user setup-link` on the gateway's machine for a new link", "the link was used before, or has expired")
+			"log in, or run `gatemesh user setup-link` on the gateway's machine for a new link",
+			"the link was used before, or has expired")
 	}
 	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "use", "setup link"); err != nil {
 		return api.NewLogin{}, err
@@ -383,7 +397,10 @@ func (m *Manager) setupCaller(id model.GrantID) (api.Caller, bool) {
 	if !is || !m.endSetupIfDone() {
 		return api.Caller{}, false
 	}
-	return api.Caller{ID: id.String(), Name: "setup", Role: api.RoleAdmin, Method: api.BySetupLink, Login: id.String(), Expires: expires}, true
+	return api.Caller{
+		ID: id.String(), Name: "setup", Role: api.RoleAdmin, Method: api.BySetupLink, Login: id.String(),
+		Expires: expires,
+	}, true
 }
 
 // logOut invalidates the setup login if ref is that login's ID. It reports whether ref matched.

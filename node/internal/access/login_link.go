@@ -29,7 +29,8 @@ func (m *Manager) CreateLoginLink(ctx context.Context, name, origin string) (api
 		return api.Link{}, err
 	}
 	if !mayUseLoginLink(u) {
-		return api.Link{}, fault.Errorf(fault.Invalid, "see `gatemesh user enable` and `gatemesh user password`", "%s is disabled, or needs a new password", u.Name)
+		return api.Link{}, fault.Errorf(fault.Invalid, "see `gatemesh user enable` and `gatemesh user password`",
+			"%s is disabled, or needs a new password", u.Name)
 	}
 	if err := m.store.RecordAudit(ctx, "add", "login link for "+u.Name); err != nil {
 		return api.Link{}, err
@@ -43,10 +44,12 @@ func (m *Manager) CreateLoginLink(ctx context.Context, name, origin string) (api
 
 func mayUseLoginLink(u cluster.User) bool { return !u.Disabled && !u.Stale }
 
-// spendLoginLink creates the same login as the user's password would. Whatever ends the user's logins also voids the link.
+// spendLoginLink creates the same login as the user's password would. Whatever ends the user's logins also voids the
+// link.
 func (m *Manager) spendLoginLink(ctx context.Context, code string) (api.NewLogin, error) {
 	errSpent := fault.Errorf(fault.Unauthenticated,
-		"log in, or run `gatemesh user login-link NAME` on the gateway's machine for a new link", "the link was used before, or has expired")
+		"log in, or run `gatemesh user login-link NAME` on the gateway's machine for a new link",
+		"the link was used before, or has expired")
 	linked, ok := m.loginLink.spend(cluster.GrantIDOf(code), m.cfg.Now())
 	if !ok {
 		return api.NewLogin{}, errSpent

@@ -52,9 +52,9 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	return own, err
 }
 
-// AddOwnDevice checks the caller's request and passes the resulting device to the add function. It does nothing if the caller
-// already has that device. Each gateway enforces the device limit on its own, so concurrent requests to several gateways may
-// exceed the limit by one device per gateway.
+// AddOwnDevice checks the caller's request and passes the resulting device to the add function. It does nothing if the
+// caller already has that device. Each gateway enforces the device limit on its own, so concurrent requests to several
+// gateways may exceed the limit by one device per gateway.
 func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add func(api.NewDevice) error) error {
 	c := api.CallerOf(ctx)
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
@@ -80,9 +80,11 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 	case own.Limit == 0:
 		return fault.Errorf(fault.Forbidden, "ask an administrator for a device", "you may not add devices of your own")
 	case len(own.Devices) >= own.Limit:
-		return fault.Errorf(fault.Forbidden, "remove one that you no longer use", "you have reached your limit of devices: %d", own.Limit)
+		return fault.Errorf(fault.Forbidden, "remove one that you no longer use",
+			"you have reached your limit of devices: %d", own.Limit)
 	case !ownName.MatchString(want.Name):
-		return fault.Errorf(fault.Invalid, "use letters, digits and '-', 24 at most, such as laptop", "%.64q cannot be the name of a device", want.Name)
+		return fault.Errorf(fault.Invalid, "use letters, digits and '-', 24 at most, such as laptop",
+			"%.64q cannot be the name of a device", want.Name)
 	}
 	if err := m.CheckRecentLogin(c); err != nil {
 		return err
@@ -91,22 +93,25 @@ func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add f
 		return err
 	}
 	name := namePrefix(c.Name) + want.Name
-	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID { // the name is taken by another person's device, or by one that the help desk added
+	// the name is taken by another person's device, or by one that the help desk added
+	if d, err := m.store.FindDevice(name); err == nil && d.OwnerID != c.ID {
 		name += "_" + c.ID[:6]
 	}
 	owner := api.Details{Owner: &api.Owner{ID: c.ID, Name: c.Name}}
 	return add(api.NewDevice{Name: name, PublicKey: want.PublicKey, Details: owner})
 }
 
-// addInvited adds the device and then records it in the invitation. A crash between the two steps leaves the invitation unused, but
-// still allows no second device: the invitation fixes the device's name, and the first device already has that name.
+// addInvited adds the device and then records it in the invitation. A crash between the two steps leaves the invitation
+// unused, but still allows no second device: the invitation fixes the device's name, and the first device already has
+// that name.
 func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDevice) error) error {
 	i, err := m.invitationOf(api.CallerOf(ctx))
 	if err != nil {
 		return err
 	}
 	if i.Added != "" {
-		return fault.Errorf(fault.Forbidden, "ask the sender for a new invitation", "the invitation was for one device, which has already been added")
+		return fault.Errorf(fault.Forbidden, "ask the sender for a new invitation",
+			"the invitation was for one device, which has already been added")
 	}
 	details, err := api.DetailsOf(i.Details)
 	if err == nil {
@@ -115,12 +120,15 @@ func (m *Manager) addInvited(ctx context.Context, key string, add func(api.NewDe
 	if err != nil {
 		return err
 	}
-	return m.store.ChangeGrant(context.WithoutCancel(ctx), i.Kind, i.ID, func(s *cluster.GrantState) error { s.Added = key; return nil })
+	return m.store.ChangeGrant(context.WithoutCancel(ctx), i.Kind, i.ID, func(s *cluster.GrantState) error {
+		s.Added = key
+		return nil
+	})
 }
 
 var (
-	// ownName matches the device names that a person may choose. Dots are excluded, so that the full name cannot fall under
-	// another person's prefix.
+	// ownName matches the device names that a person may choose. Dots are excluded, so that the full name cannot fall
+	// under another person's prefix.
 	ownName   = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9-]{0,22}[A-Za-z0-9])?$`)
 	notInName = regexp.MustCompile(`[^a-z0-9.]+`)
 )
@@ -140,14 +148,16 @@ func (m *Manager) DevicesOf(id string) []model.Key {
 	return m.store.DevicesWhere(func(d *model.DeviceRecord) bool { return d.OwnerID == id && id != "" })
 }
 
-// The gateway that disables an owner also disables the owner's devices that it knows of. Every gateway handles the remaining
-// cases in the background: devices that were restored or added concurrently elsewhere, and work that a crash interrupted.
+// The gateway that disables an owner also disables the owner's devices that it knows of. Every gateway handles the
+// remaining cases in the background: devices that were restored or added concurrently elsewhere, and work that a crash
+// interrupted.
 const (
 	offboardDelay = 500 * time.Millisecond // gives the disabling gateway's writes time to arrive, and batches changes
 	offboardRetry = 10 * time.Second
 )
 
-// OwnedResources lists what a person owns beyond their logins. All of it stops working when the person is disabled or removed.
+// OwnedResources lists what a person owns beyond their logins. All of it stops working when the person is disabled or
+// removed.
 type OwnedResources struct {
 	Devices     []model.Key
 	Invitations []model.GrantID   // created by the person, and still usable to add a device
@@ -156,8 +166,8 @@ type OwnedResources struct {
 	JoinTokens  []cluster.TokenID // created by the person, and still usable to join
 }
 
-// Of returns the resources that a [cluster.Change] must update when their owner, who has the given ID, is disabled, enabled or
-// removed.
+// Of returns the resources that a [cluster.Change] must update when their owner, who has the given ID, is disabled,
+// enabled or removed.
 func (r OwnedResources) Of(owner string) cluster.Owned {
 	return cluster.Owned{Owner: owner, Devices: r.Devices, Invitations: r.Invitations, JoinTokens: r.JoinTokens}
 }
@@ -220,8 +230,9 @@ func (m *Manager) addJoinTokens(all map[string]OwnedResources) error {
 	return err
 }
 
-// ApplyOwnerState updates a person's devices to match the person's state. If the person is disabled or removed, it disables the
-// devices and revokes the invitations and join tokens. Otherwise it re-enables the devices that were disabled for that reason.
+// ApplyOwnerState updates a person's devices to match the person's state. If the person is disabled or removed, it
+// disables the devices and revokes the invitations and join tokens. Otherwise it re-enables the devices that were
+// disabled for that reason.
 func (m *Manager) ApplyOwnerState(ctx context.Context, id string) error {
 	o, err := m.store.Owner(id)
 	if err != nil {
@@ -237,8 +248,8 @@ func (m *Manager) ApplyOwnerState(ctx context.Context, id string) error {
 	return m.store.SetOwnedDevices(ctx, all[id].Devices)
 }
 
-// offboard disables the devices and revokes the invitations and join tokens of a disabled owner. It writes nothing if that is
-// done already.
+// offboard disables the devices and revokes the invitations and join tokens of a disabled owner. It writes nothing if
+// that is done already.
 func (m *Manager) offboard(ctx context.Context, h OwnedResources) error {
 	keys, err := m.enabledDevices(h.Devices)
 	if err == nil {
@@ -270,11 +281,12 @@ func (m *Manager) enabledDevices(keys []model.Key) (enabled []model.Key, err err
 	return enabled, nil
 }
 
-// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx is done.
+// RunOffboarding disables the devices and revokes the invitations and join tokens of disabled owners, until ctx is
+// done.
 //
-// It re-enables an owner's devices only when it sees that owner change from disabled to enabled. In that case this gateway may have
-// disabled the devices based on stale data. It does not re-enable the devices of every enabled owner: a gateway that lags behind
-// still sees a disabled owner as enabled, and would undo the work of the other gateways.
+// It re-enables an owner's devices only when it sees that owner change from disabled to enabled. In that case this
+// gateway may have disabled the devices based on stale data. It does not re-enable the devices of every enabled owner:
+// a gateway that lags behind still sees a disabled owner as enabled, and would undo the work of the other gateways.
 func (m *Manager) RunOffboarding(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "disabled owner"})
 	disabled := map[string]bool{}
@@ -293,8 +305,8 @@ func (m *Manager) RunOffboarding(ctx context.Context) error {
 	return nil
 }
 
-// offboardAll runs one offboarding pass. The map holds the IDs of the owners that were seen as disabled; the caller must keep it
-// between passes.
+// offboardAll runs one offboarding pass. The map holds the IDs of the owners that were seen as disabled; the caller
+// must keep it between passes.
 func (m *Manager) offboardAll(ctx context.Context, disabled map[string]bool) error {
 	owners, err := m.store.Owners()
 	owners = slices.DeleteFunc(owners, func(o cluster.Owner) bool { return !o.Disabled && !disabled[o.ID] })

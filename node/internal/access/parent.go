@@ -13,11 +13,12 @@ import (
 	"gatemesh/node/internal/directory"
 )
 
-// API tokens, invitations, enrol keys and join tokens each name their [cluster.Parent]. Such a grant works only while the whole
-// chain of its parents works, and has no more rights than any of them. The chain is evaluated at each use. No write is needed to
-// end a grant, so the rule also covers a grant that another gateway created concurrently.
+// API tokens, invitations, enrol keys and join tokens each name their [cluster.Parent]. Such a grant works only while
+// the whole chain of its parents works, and has no more rights than any of them. The chain is evaluated at each use. No
+// write is needed to end a grant, so the rule also covers a grant that another gateway created concurrently.
 
-// maxChain is the maximum number of API tokens above a grant. It also bounds the evaluation of a cycle in replicated data.
+// maxChain is the maximum number of API tokens above a grant. It also bounds the evaluation of a cycle in replicated
+// data.
 const maxChain = 8
 
 // suspension says why a grant does not work. The text continues a sentence after "because".
@@ -50,13 +51,15 @@ func (m *Manager) setParent(ctx context.Context, g *cluster.Grant) (err error) {
 	}
 	_, err = m.roleOf(*g)
 	if why, ok := errors.AsType[suspension](err); ok {
-		return fault.Errorf(fault.Forbidden, "create it as a person, or at a gateway's control socket", "the %s would not work, because %s", g.Kind, why)
+		return fault.Errorf(fault.Forbidden, "create it as a person, or at a gateway's control socket",
+			"the %s would not work, because %s", g.Kind, why)
 	}
 	return err
 }
 
-// roleOf returns the role with which an API token, an invitation or an enrol key acts now. If the chain of parents leaves no role
-// that could have created the grant, the error is a suspension. roleOf does not check the state of the grant itself.
+// roleOf returns the role with which an API token, an invitation or an enrol key acts now. If the chain of parents
+// leaves no role that could have created the grant, the error is a suspension. roleOf does not check the state of the
+// grant itself.
 func (m *Manager) roleOf(g cluster.Grant) (string, error) {
 	role, err := m.limitRole(g.Role, g.Parent)
 	if err == nil && role == api.RoleViewer && g.Kind != cluster.GrantAPIToken {
@@ -112,8 +115,8 @@ func (m *Manager) limitRole(role string, parent cluster.Parent) (string, error) 
 	return lesserRole(role, limit), nil
 }
 
-// lesserRole returns the role of a grant that has only the rights that both roles have, or "" if there is no such role. Neither of
-// operator and viewer includes the other, and no grant acts with the role user.
+// lesserRole returns the role of a grant that has only the rights that both roles have, or "" if there is no such role.
+// Neither of operator and viewer includes the other, and no grant acts with the role user.
 func lesserRole(a, b string) string {
 	if a == api.RoleAdmin {
 		a, b = b, a
@@ -140,8 +143,8 @@ func (m *Manager) IsAdministrator(person string) (bool, error) {
 	return role == api.RoleAdmin, err
 }
 
-// ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups that the
-// directory last reported.
+// ownerRole returns a person's current role, or "" for none. For a directory account, the role follows from the groups
+// that the directory last reported.
 func (m *Manager) ownerRole(o cluster.Owner) (string, error) {
 	if o.Method == cluster.MethodPassword {
 		u, err := m.store.User(o.Name)

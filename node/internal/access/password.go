@@ -14,9 +14,9 @@ import (
 )
 
 // Passwords are stored as Argon2id in the text form of its reference implementation,
-// $argon2id$v=19$m=19456,t=10,p=4$SALT$HASH. Hashes are replicated, so the smallest gateway must be able to check them. The memory
-// is that of OWASP's recommendation (19 MiB, 2 passes). Five times the passes make the product of memory and passes about that
-// of the second recommendation of RFC 9106, section 4 (64 MiB, 3 passes).
+// $argon2id$v=19$m=19456,t=10,p=4$SALT$HASH. Hashes are replicated, so the smallest gateway must be able to check them.
+// The memory is that of OWASP's recommendation (19 MiB, 2 passes). Five times the passes make the product of memory and
+// passes about that of the second recommendation of RFC 9106, section 4 (64 MiB, 3 passes).
 const (
 	argonTime    = 10
 	argonThreads = 4
@@ -71,8 +71,8 @@ func (v verifier) matches(ctx context.Context, password string) (bool, error) {
 	return err == nil && len(v.hash) > 0 && subtle.ConstantTimeCompare(got, v.hash) == 1, err
 }
 
-// CheckPassword reports whether password matches hash, a result of HashPassword. If hash is empty or malformed, CheckPassword
-// returns false after the same time that a real check takes.
+// CheckPassword reports whether password matches hash, a result of HashPassword. If hash is empty or malformed,
+// CheckPassword returns false after the same time that a real check takes.
 func CheckPassword(ctx context.Context, hash, password string) (ok bool, err error) {
 	err = inHashSlot(ctx, func() (err error) {
 		ok, err = verifierOrDummy(hash).matches(ctx, password)

@@ -12,7 +12,8 @@ import (
 	"gatemesh/node/internal/directory"
 )
 
-// People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are logged in.
+// People returns the people that rules can name: those of [cluster.Store.People], and the people in a directory who are
+// logged in.
 func (m *Manager) People() (model.People, error) {
 	people, err := m.store.People()
 	if err != nil {
@@ -26,16 +27,18 @@ func (m *Manager) People() (model.People, error) {
 	for _, g := range slices.Backward(logins) { // the latest login first
 		id := cluster.PersonID(g.Method, g.Person)
 		if _, known := people[id]; !known && m.isDirectoryLogin(d, g) {
-			people[id] = cluster.Owner{ID: id, Method: g.Method, Name: g.Name, Groups: directoryStatusOf(g).AllGroups}.AsPerson()
+			people[id] = cluster.Owner{
+				ID: id, Method: g.Method, Name: g.Name, Groups: directoryStatusOf(g).AllGroups,
+			}.AsPerson()
 		}
 	}
 	return people, nil
 }
 
-// RegisterAssignedOwners is called after devices were assigned to the people with the given IDs, which may repeat or be "". For each
-// person in a directory who has no owner record, it creates the record from their latest login. Otherwise a person who logs out before
-// the next round would never be rechecked. A person who is not logged in gets no record. Errors are only logged, because the next round
-// tries again.
+// RegisterAssignedOwners is called after devices were assigned to the people with the given IDs, which may repeat or be
+// "". For each person in a directory who has no owner record, it creates the record from their latest login. Otherwise
+// a person who logs out before the next round would never be rechecked. A person who is not logged in gets no record.
+// Errors are only logged, because the next round tries again.
 func (m *Manager) RegisterAssignedOwners(ctx context.Context, ids ...string) {
 	unregistered := map[string]bool{}
 	for _, id := range ids {
@@ -86,8 +89,8 @@ func (m *Manager) RoleGroups() (groups []string) {
 // maxGroupBytes limits the total length of the directory groups that are stored for one person.
 const maxGroupBytes = 8 << 10
 
-// boundedGroups returns as many of a person's directory groups as fit into maxGroupBytes, sorted. Groups that rules or login
-// requirements name come first.
+// boundedGroups returns as many of a person's directory groups as fit into maxGroupBytes, sorted. Groups that rules or
+// login requirements name come first.
 func (m *Manager) boundedGroups(method string, groups []string) []string {
 	if all := fitting(groups); len(all) == len(groups) {
 		return all
@@ -123,8 +126,8 @@ func fitting(groups []string) []string {
 	return groups
 }
 
-// groupsAfter returns an owner's groups following a round with result v. Unlike devices, groups have no grace period: otherwise a
-// person could keep a group after leaving it, by revoking their own refresh token.
+// groupsAfter returns an owner's groups following a round with result v. Unlike devices, groups have no grace period:
+// otherwise a person could keep a group after leaving it, by revoking their own refresh token.
 func (s ownerState) groupsAfter(v recheckResult, before []string, now time.Time) []string {
 	switch {
 	case v == confirmed:

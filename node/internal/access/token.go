@@ -35,7 +35,8 @@ func (m *Manager) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (out ap
 	return api.MintedAPIToken{APIToken: m.apiToken(g), Secret: secret}, nil
 }
 
-// CheckAPITokenMakers warns about API tokens that are suspended because of their parents. Programs may still depend on them.
+// CheckAPITokenMakers warns about API tokens that are suspended because of their parents. Programs may still depend on
+// them.
 func (m *Manager) CheckAPITokenMakers() []api.Check {
 	all, _ := m.store.Grants(cluster.GrantAPIToken) // other checks report store errors
 	var names []string
@@ -52,9 +53,11 @@ func (m *Manager) CheckAPITokenMakers() []api.Check {
 		"revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed")}
 }
 
-// grantNamed stores a grant whose parent is the caller, unless there are too many of its kind or an open grant has the same name.
-// Any other grant with that name is replaced. The new grant expires no later than the caller's API token.
-func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration, most int, what string) error {
+// grantNamed stores a grant whose parent is the caller, unless there are too many of its kind or an open grant has the
+// same name. Any other grant with that name is replaced. The new grant expires no later than the caller's API token.
+func (m *Manager) grantNamed(
+	ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration, most int, what string,
+) error {
 	if err := m.setParent(ctx, g); err != nil {
 		return err
 	}
@@ -70,7 +73,8 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 	}
 	switch i := slices.IndexFunc(all, func(o cluster.Grant) bool { return o.Name == g.Name }); {
 	case i >= 0 && m.isOpen(all[i]):
-		return fault.Errorf(fault.Exists, "choose another name, or revoke the existing one first", "there is an %s %q already", what, g.Name)
+		return fault.Errorf(fault.Exists, "choose another name, or revoke the existing one first",
+			"there is an %s %q already", what, g.Name)
 	case i >= 0:
 		if err := m.store.RevokeGrants(ctx, g.Kind, all[i].ID); err != nil {
 			return err
@@ -81,13 +85,14 @@ func (m *Manager) grantNamed(ctx context.Context, g *cluster.Grant, secret strin
 	return m.grant(ctx, g, secret, ttl)
 }
 
-// isOpen reports whether the secret of an API token, an invitation or an enrol key can still be used, if its parents allow it.
+// isOpen reports whether the secret of an API token, an invitation or an enrol key can still be used, if its parents
+// allow it.
 func (m *Manager) isOpen(g cluster.Grant) bool {
 	return !g.Void && !m.expired(g) && g.SpentBy == "" && (g.Kind != cluster.GrantEnrolKey || g.Used < g.Enrol.Uses)
 }
 
-// EndedByEviction returns three sorted lists of names: the API tokens that evictions have invalidated, the unused invitations
-// that evictions have invalidated, and the people whose OpenID refresh token was stored before an eviction.
+// EndedByEviction returns three sorted lists of names: the API tokens that evictions have invalidated, the unused
+// invitations that evictions have invalidated, and the people whose OpenID refresh token was stored before an eviction.
 func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err error) {
 	names := func(kind cluster.GrantKind, counts func(cluster.Grant) bool) []string {
 		all, failed := m.store.Grants(kind)
@@ -105,7 +110,9 @@ func (m *Manager) EndedByEviction() (tokens, invitations, people []string, err e
 	}
 	unused := func(g cluster.Grant) bool { return !m.expired(g) && g.SpentBy == "" }
 	tokens, invitations = names(cluster.GrantAPIToken, unused), names(cluster.GrantInvitation, unused)
-	people = names(cluster.GrantLogin, func(g cluster.Grant) bool { return g.Method == api.ByOIDC && directoryStatusOf(g).Handle != "" })
+	people = names(cluster.GrantLogin, func(g cluster.Grant) bool {
+		return g.Method == api.ByOIDC && directoryStatusOf(g).Handle != ""
+	})
 	if err != nil {
 		return nil, nil, nil, err
 	}
@@ -161,7 +168,8 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out ap
 		return out, "", err
 	}
 	if k.Uses < 0 || k.Uses > api.MaxEnrolUses {
-		return out, "", fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses), "a key cannot have %d uses", k.Uses)
+		return out, "", fault.Errorf(fault.Invalid, fmt.Sprint("choose from 1 to ", api.MaxEnrolUses),
+			"a key cannot have %d uses", k.Uses)
 	}
 	tags, err := model.Tags("").With(k.Tags, nil)
 	if err != nil {
@@ -170,7 +178,9 @@ func (m *Manager) CreateEnrolKey(ctx context.Context, k api.NewEnrolKey) (out ap
 	secret = newSecret("")
 	g := cluster.Grant{
 		Kind: cluster.GrantEnrolKey, Name: cmp.Or(k.Name, "key-"+cluster.GrantIDOf(secret).String()[:8]),
-		Enrol: cluster.EnrolTerms{Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, Stateless: k.Stateless},
+		Enrol: cluster.EnrolTerms{
+			Uses: cmp.Or(k.Uses, 1), Tags: tags, Approve: k.Approve, Ephemeral: k.Ephemeral, Stateless: k.Stateless,
+		},
 	}
 	if err := m.grantNamed(ctx, &g, secret, ttl, maxEnrolKeys, "enrol key"); err != nil {
 		return out, "", err
@@ -194,8 +204,8 @@ func (m *Manager) RevokeEnrolKey(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantEnrolKey, ref, "enrol key", "`gatemesh enrol-key list`")
 }
 
-// CheckEnrolKey returns the role with which an enrol key adds devices. It returns the errors of [cluster.Grant.CheckEnrolment], and
-// also ErrRevoked if the key's parents may no longer add devices.
+// CheckEnrolKey returns the role with which an enrol key adds devices. It returns the errors of
+// [cluster.Grant.CheckEnrolment], and also ErrRevoked if the key's parents may no longer add devices.
 func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
 	role, err = m.roleOf(g)
 	if _, suspended := errors.AsType[suspension](err); suspended {
@@ -209,7 +219,8 @@ func (m *Manager) CheckEnrolKey(g cluster.Grant) (role string, err error) {
 
 func (m *Manager) enrolKey(g cluster.Grant) api.EnrolKey {
 	k := api.EnrolKey{
-		ID: g.ID.String(), Name: g.Name, State: api.TokenOpen, Uses: g.Enrol.Uses, Spent: g.Used, Tags: g.Enrol.Tags.List(),
+		ID: g.ID.String(), Name: g.Name, State: api.TokenOpen, Uses: g.Enrol.Uses, Spent: g.Used,
+		Tags:    g.Enrol.Tags.List(),
 		Approve: g.Enrol.Approve, Ephemeral: g.Enrol.Ephemeral, Stateless: g.Enrol.Stateless,
 		CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 	}
@@ -263,7 +274,8 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 			continue
 		}
 		i := api.Invitation{
-			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From, Created: g.Created.Truncate(time.Second), Expires: g.Expires,
+			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From,
+			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		}
 		_, i.Owner = model.SplitOwner(g.Details[model.DetailOwner])
 		i.Tags = append([]string{}, model.Tags(g.Details[model.DetailTags]).List()...)
@@ -275,13 +287,15 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 	return out, err
 }
 
-// RevokeInvitation implements [api.RevokeInvitation]. If the invitation has been redeemed, the resulting login ends too.
+// RevokeInvitation implements [api.RevokeInvitation]. If the invitation has been redeemed, the resulting login ends
+// too.
 func (m *Manager) RevokeInvitation(ctx context.Context, ref string) error {
 	return m.revoke(ctx, cluster.GrantInvitation, ref, "invitation", "`gatemesh device invitations`")
 }
 
-// spendInvitation redeems an invitation for a login, and records the login in the invitation. If two gateways redeem the same
-// invitation concurrently, one write wins everywhere. The losing login becomes invalid once the gateways have synchronised.
+// spendInvitation redeems an invitation for a login, and records the login in the invitation. If two gateways redeem
+// the same invitation concurrently, one write wins everywhere. The losing login becomes invalid once the gateways have
+// synchronised.
 func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogin, error) {
 	i, err := m.store.Grant(cluster.GrantInvitation, cluster.GrantIDOf(code))
 	if errors.Is(err, model.ErrNotFound) || (err == nil && !m.isOpen(i)) {
@@ -306,12 +320,15 @@ func (m *Manager) spendInvitation(ctx context.Context, code string) (api.NewLogi
 	} else if err != nil {
 		return api.NewLogin{}, err
 	}
-	g := cluster.Grant{Method: api.ByInvitation, Person: i.ID.String(), Name: i.Name, GrantState: cluster.GrantState{Role: api.RoleUser}}
+	g := cluster.Grant{
+		Method: api.ByInvitation, Person: i.ID.String(), Name: i.Name,
+		GrantState: cluster.GrantState{Role: api.RoleUser},
+	}
 	return m.storeLogin(ctx, g, token, invitedTime)
 }
 
-// inviterRole returns the role with which an invitation adds its device. The holder has no account, and is not told why an
-// invitation is suspended.
+// inviterRole returns the role with which an invitation adds its device. The holder has no account, and is not told why
+// an invitation is suspended.
 func (m *Manager) inviterRole(invitation cluster.Grant) (string, error) {
 	role, err := m.roleOf(invitation)
 	if _, suspended := errors.AsType[suspension](err); suspended {

@@ -24,8 +24,9 @@ const (
 	codeStep  = 30 // seconds
 	goodSteps = 1  // steps by which a code may be early or late
 	farSteps  = 21 // largest offset, in steps, that is reported as clock skew (10 minutes)
-	// Too many wrong codes lock the user out from every address. Strangers cannot cause a lockout, because a code is checked only
-	// after a correct password. Wrong codes from browsers in which the user has logged in before are counted separately.
+	// Too many wrong codes lock the user out from every address. Strangers cannot cause a lockout, because a code is
+	// checked only after a correct password. Wrong codes from browsers in which the user has logged in before are
+	// counted separately.
 	maxCodeFailures = 5
 	codeLockout     = 15 * time.Minute
 )
@@ -39,7 +40,8 @@ var (
 
 func stepAt(t time.Time) uint64 { return uint64(max(t.Unix()/codeStep, farSteps)) }
 
-// matchCode returns the time step nearest to now that matches code, or 0. The error is nil only if the code is valid now.
+// matchCode returns the time step nearest to now that matches code, or 0. The error is nil only if the code is valid
+// now.
 func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 	code, present := strings.ReplaceAll(code, " ", ""), stepAt(now)
 	for off := range uint64(farSteps + 1) {
@@ -63,8 +65,8 @@ func matchCode(secret, code string, now time.Time) (step uint64, err error) {
 	return 0, errWrongCode
 }
 
-// checkCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct password. It
-// returns nil if the user needs no code. A refusal is a *fault.Error with the code NeedsCode or TooMany.
+// checkCode verifies and consumes a one-time code or recovery code. The user must already have entered the correct
+// password. It returns nil if the user needs no code. A refusal is a *fault.Error with the code NeedsCode or TooMany.
 func (m *Manager) checkCode(ctx context.Context, u cluster.Codes, code string, knownBrowser bool) error {
 	if u.TOTP == "" {
 		return nil
@@ -74,7 +76,8 @@ func (m *Manager) checkCode(ctx context.Context, u cluster.Codes, code string, k
 	}
 	now, source := m.cfg.Now(), fmt.Sprint(u.Seal, knownBrowser)
 	if locked := m.limits.codes.Begin(source, now); locked > 0 {
-		return fault.Errorf(fault.TooMany, "if you did not enter those codes, somebody knows your password: have your password changed",
+		return fault.Errorf(fault.TooMany,
+			"if you did not enter those codes, somebody knows your password: have your password changed",
 			"too many wrong one-time codes; try again in %s", Minutes(locked))
 	}
 	err := m.spendCode(ctx, u, code, now)
@@ -89,7 +92,8 @@ func (m *Manager) spendCode(ctx context.Context, u cluster.Codes, code string, n
 		return m.useRecoveryCode(ctx, u.Account, hash)
 	}
 	step, refusal := matchCode(u.TOTP, code, now)
-	if step+goodSteps >= stepAt(now) { // also consume a code refused as too early: a guesser could resend it once it is valid
+	// also consume a code refused as too early: a guesser could resend it once it is valid
+	if step+goodSteps >= stepAt(now) {
 		if err := m.useCode(ctx, u.Account, step); err != nil {
 			return err
 		}
@@ -117,8 +121,8 @@ func (m *Manager) ownCodes(ctx context.Context) (cluster.Codes, error) {
 	return u.Codes(), err
 }
 
-// confirmForCodes is like ownCodes, but also authenticates the caller again. A local user gives their password. The cluster cannot
-// check the password of every directory, so a person in a directory needs a recent login instead.
+// confirmForCodes is like ownCodes, but also authenticates the caller again. A local user gives their password. The
+// cluster cannot check the password of every directory, so a person in a directory needs a recent login instead.
 func (m *Manager) confirmForCodes(ctx context.Context, password string) (cluster.Codes, error) {
 	c := api.CallerOf(ctx)
 	if directorySettings[c.Method] == "" {
@@ -139,18 +143,19 @@ func (m *Manager) confirmForCodes(ctx context.Context, password string) (cluster
 	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
 		return cluster.Codes{}, err
 	}
-	if err := m.registerOwner(ctx); err != nil { // so that an administrator can find the person, to switch the codes off
+	// so that an administrator can find the person, to switch the codes off
+	if err := m.registerOwner(ctx); err != nil {
 		return cluster.Codes{}, err
 	}
 	return m.ownCodes(ctx)
 }
 
-// awaitsCode precedes the Seal of a login that is good only for ConfirmLogin. An OpenID login begins in that state if the person has
-// one-time codes, because the redirect from the provider cannot carry a code.
+// awaitsCode precedes the Seal of a login that is good only for ConfirmLogin. An OpenID login begins in that state if
+// the person has one-time codes, because the redirect from the provider cannot carry a code.
 const awaitsCode = "awaits code "
 
-// applyCodes completes the caller of a login, given the login's seal and the account's codes. It returns errEnded if the codes
-// have changed since the login.
+// applyCodes completes the caller of a login, given the login's seal and the account's codes. It returns errEnded if
+// the codes have changed since the login.
 func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) error {
 	awaits := seal == awaitsCode+codes.Seal
 	if seal != codes.Seal && !awaits {
@@ -161,7 +166,8 @@ func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) er
 	return nil
 }
 
-// ConfirmLogin implements [rpc.OpenIDLogins]. A browser becomes known only here, because the provider's login alone proves too little.
+// ConfirmLogin implements [rpc.OpenIDLogins]. A browser becomes known only here, because the provider's login alone
+// proves too little.
 func (m *Manager) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (browser string, err error) {
 	c := api.CallerOf(ctx)
 	if !c.TOTP || !c.TOTPMissing {
@@ -208,7 +214,8 @@ var totpSecret = regexp.MustCompile(`^[A-Z2-7]{32}$`)
 // SetTOTP implements [api.SetTOTP]. It ends the user's other logins.
 func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCodes, error) {
 	if c.Secret != "" && !totpSecret.MatchString(c.Secret) {
-		return api.RecoveryCodes{}, fault.Errorf(fault.Invalid, "POST /api/v1/me/totp generates one", "that is not a secret for one-time codes")
+		return api.RecoveryCodes{}, fault.Errorf(fault.Invalid, "POST /api/v1/me/totp generates one",
+			"that is not a secret for one-time codes")
 	}
 	u, err := m.confirmForCodes(ctx, c.Password)
 	if err != nil {
@@ -221,7 +228,8 @@ func (m *Manager) SetTOTP(ctx context.Context, c api.TOTPChange) (api.RecoveryCo
 	case c.Secret == "":
 		err = m.checkCode(ctx, u, c.Code, true)
 	case u.TOTP != "":
-		err = fault.Errorf(fault.Exists, "first disable one-time codes, with a code from the old authenticator app", "you have one-time codes already")
+		err = fault.Errorf(fault.Exists, "first disable one-time codes, with a code from the old authenticator app",
+			"you have one-time codes already")
 	default:
 		step, err = matchCode(c.Secret, c.Code, m.cfg.Now())
 		recovery, change.RecoveryCodes = newRecoveryCodes()
@@ -246,11 +254,12 @@ func keepLogin(err error) error {
 	return err
 }
 
-// A recovery code can be used once in place of a one-time code. It has 16 base32 characters; with 80 random bits it needs no
-// slow hash.
+// A recovery code can be used once in place of a one-time code. It has 16 base32 characters; with 80 random bits it
+// needs no slow hash.
 const recoveryCodeLength = 16
 
-var errWrongRecoveryCode = fault.Errorf(fault.NeedsCode, "each code works once; an administrator can generate new ones: `gatemesh user recovery-codes NAME`",
+var errWrongRecoveryCode = fault.Errorf(fault.NeedsCode,
+	"each code works once; an administrator can generate new ones: `gatemesh user recovery-codes NAME`",
 	"the recovery code is wrong, or was used before")
 
 // newRecoveryCodes returns codes for the user, and their hashes for the store.
@@ -264,7 +273,8 @@ func newRecoveryCodes() (codes api.RecoveryCodes, hashes [][]byte) {
 	return codes, hashes
 }
 
-// hashRecoveryCode hashes a code, ignoring case, spaces and hyphens. ok is false if the length is wrong for a recovery code.
+// hashRecoveryCode hashes a code, ignoring case, spaces and hyphens. ok is false if the length is wrong for a recovery
+// code.
 func hashRecoveryCode(typed string) (hash []byte, ok bool) {
 	code := strings.NewReplacer("-", "", " ", "").Replace(strings.ToLower(typed))
 	sum := sha256.Sum256([]byte("gatemesh recovery code v1\x00" + code))
@@ -297,7 +307,8 @@ func (m *Manager) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 
 func (m *Manager) renewRecoveryCodes(ctx context.Context, u cluster.Codes) (api.RecoveryCodes, error) {
 	if u.TOTP == "" {
-		return api.RecoveryCodes{}, fault.Errorf(fault.Invalid, "the user must first enable one-time codes on the web page", "%s has no one-time codes", u.Name)
+		return api.RecoveryCodes{}, fault.Errorf(fault.Invalid,
+			"the user must first enable one-time codes on the web page", "%s has no one-time codes", u.Name)
 	}
 	codes, hashes := newRecoveryCodes()
 	if err := m.store.ChangeAccount(ctx, u.Account, cluster.UserChange{RecoveryCodes: hashes}); err != nil {

@@ -19,17 +19,19 @@ import (
 	"gatemesh/docs"
 )
 
-// docFiles returns the rendered documentation by URL path. It renders on first use, so unread documentation costs no memory.
+// docFiles returns the rendered documentation by URL path. It renders on first use, so unread documentation costs no
+// memory.
 var docFiles = sync.OnceValue(func() map[string]pageFile { return renderDocs(docs.Files) })
 
 // assetTypes are the content types of the files that are served unchanged, by file extension.
 var assetTypes = map[string]string{
-	".gif": "image/gif", ".jpeg": "image/jpeg", ".jpg": "image/jpeg", ".png": "image/png", ".svg": "image/svg+xml", ".webp": "image/webp",
+	".gif": "image/gif", ".jpeg": "image/jpeg", ".jpg": "image/jpeg", ".png": "image/png", ".svg": "image/svg+xml",
+	".webp": "image/webp",
 	".json": "application/json",
 }
 
-// renderDocs returns the assets of fsys, and an HTML page for each Markdown file. A page keeps its file's name, so that the links
-// between the files work unchanged. A directory shows its README.md. HTML in the files is omitted.
+// renderDocs returns the assets of fsys, and an HTML page for each Markdown file. A page keeps its file's name, so that
+// the links between the files work unchanged. A directory shows its README.md. HTML in the files is omitted.
 func renderDocs(fsys fs.FS) map[string]pageFile {
 	names := map[string]string{} // the file for each URL path
 
@@ -63,7 +65,8 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 		_ = markdown.Renderer().Render(&body, source, tree) // writing to memory cannot fail
 		// Markdown requires a header row even if it is empty, but an empty header confuses screen readers.
 		// A wide table scrolls, so it must be focusable for people who use a keyboard.
-		accessible := strings.NewReplacer("<th></th>", "<td></td>", "<table>", `<table tabindex="0">`).Replace(body.String())
+		accessible := strings.NewReplacer("<th></th>", "<td></td>", "<table>",
+			`<table tabindex="0">`).Replace(body.String())
 		page := docPage(name, source, []byte(accessible))
 		files[at] = newPageFile(page, "text/html; charset=utf-8")
 	}
@@ -85,8 +88,8 @@ func unlinkMissing(node ast.Node, isMissing func(link []byte) bool) {
 	}
 }
 
-// docPage returns a whole HTML page for the rendered body of a Markdown file. The file's first line is the title. The page's URLs
-// are relative, because a reverse proxy may add a path.
+// docPage returns a whole HTML page for the rendered body of a Markdown file. The file's first line is the title. The
+// page's URLs are relative, because a reverse proxy may add a path.
 func docPage(name string, source, body []byte) []byte {
 	first, _, _ := bytes.Cut(source, []byte("\n"))
 	title := strings.ReplaceAll(strings.Trim(string(first), "# \r"), "`", "")

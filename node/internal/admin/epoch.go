@@ -8,7 +8,8 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// pinEpoch keeps a request that was authenticated before an eviction from reading what the cluster has written since, such as new keys.
+// pinEpoch keeps a request that was authenticated before an eviction from reading what the cluster has written since,
+// such as new keys.
 func pinEpoch(next http.Handler, pin func(context.Context) (context.Context, func() error)) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, check := pin(r.Context())
@@ -16,8 +17,8 @@ func pinEpoch(next http.Handler, pin func(context.Context) (context.Context, fun
 	})
 }
 
-// checkedWriter calls a check before each write. If the check fails, its error replaces a response that has not begun. Any other
-// response is cut short.
+// checkedWriter calls a check before each write. If the check fails, its error replaces a response that has not begun.
+// Any other response is cut short.
 type checkedWriter struct {
 	http.ResponseWriter
 	check  func() error

@@ -17,11 +17,13 @@ import (
 
 const schemaPrefix = "#/components/schemas/"
 
-// describe returns the OpenAPI 3.1 document of the operations. The schemas are generated from the operations' Go types. Each
-// operation has the extension x-roles, which lists the roles that may call it. The role "anybody" means that no login is needed.
+// describe returns the OpenAPI 3.1 document of the operations. The schemas are generated from the operations' Go types.
+// Each operation has the extension x-roles, which lists the roles that may call it. The role "anybody" means that no
+// login is needed.
 func describe(version string) ([]byte, error) {
 	schemas := huma.NewMapRegistry(schemaPrefix, huma.DefaultSchemaNamer)
-	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]()) // a plain string, because the address may be IPv4 or IPv6
+	// a plain string, because the address may be IPv4 or IPv6
+	schemas.RegisterTypeAlias(reflect.TypeFor[netip.Addr](), reflect.TypeFor[string]())
 	doc := &huma.OpenAPI{
 		OpenAPI: "3.1.0",
 		Info:    &huma.Info{Title: "gatemesh", Version: version},
@@ -49,10 +51,12 @@ func describe(version string) ([]byte, error) {
 var notInID = regexp.MustCompile(`[^a-z0-9]+`)
 
 func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation {
-	id := strings.Trim(notInID.ReplaceAllString(strings.ToLower(op.Method)+strings.TrimPrefix(op.Path, "/v1"), "-"), "-")
+	id := strings.Trim(notInID.ReplaceAllString(strings.ToLower(op.Method)+strings.TrimPrefix(op.Path, "/v1"), "-"),
+		"-")
 	roles := slices.DeleteFunc(slices.Clone(api.Roles), func(r string) bool { return !op.Audience.Has(r) })
 	out := &huma.Operation{
-		OperationID: id, Method: op.Method, Path: op.Path, Summary: op.Summary, Tags: []string{strings.Split(op.Path, "/")[2]},
+		OperationID: id, Method: op.Method, Path: op.Path, Summary: op.Summary,
+		Tags:       []string{strings.Split(op.Path, "/")[2]},
 		Parameters: parameters(op, schemas),
 		Security:   []map[string][]string{{"token": {}}, {"login": {}}},
 		Responses: map[string]*huma.Response{"default": {Description: "refused: RFC 9457", Content: map[string]*huma.MediaType{
@@ -77,7 +81,12 @@ func describeOperation(op *api.Operation, schemas huma.Registry) *huma.Operation
 		done.Content = map[string]*huma.MediaType{"text/event-stream": item, "application/x-ndjson": item}
 	}
 	if op.Paged {
-		done.Headers = map[string]*huma.Param{rpc.TotalHeader: {Description: "total number of matching items on all pages", Schema: &huma.Schema{Type: huma.TypeInteger}}}
+		done.Headers = map[string]*huma.Param{
+			rpc.TotalHeader: {
+				Description: "total number of matching items on all pages",
+				Schema:      &huma.Schema{Type: huma.TypeInteger},
+			},
+		}
 	}
 	out.Responses["200"] = done
 	return out
@@ -105,7 +114,9 @@ func parameters(op *api.Operation, schemas huma.Registry) (all []*huma.Param) {
 	}
 	for _, f := range op.Query {
 		name := f.Tag.Get("query")
-		all = append(all, &huma.Param{Name: name, In: "query", Description: paramDescriptions[name], Schema: schemas.Schema(f.Type, true, "")})
+		all = append(all, &huma.Param{
+			Name: name, In: "query", Description: paramDescriptions[name], Schema: schemas.Schema(f.Type, true, ""),
+		})
 	}
 	return all
 }
@@ -120,8 +131,8 @@ func content(t reflect.Type, schemas huma.Registry) map[string]*huma.MediaType {
 	return map[string]*huma.MediaType{"application/json": {Schema: schemas.Schema(t, true, "")}}
 }
 
-// allowZeroValues makes an object's schema match encoding/json: any field may be missing, and a map or a reference to another
-// object may be null. It also allows the fields that later versions may add.
+// allowZeroValues makes an object's schema match encoding/json: any field may be missing, and a map or a reference to
+// another object may be null. It also allows the fields that later versions may add.
 func allowZeroValues(s *huma.Schema) {
 	s.Required, s.AdditionalProperties = nil, nil
 	for _, name := range slices.Collect(maps.Keys(s.Properties)) {

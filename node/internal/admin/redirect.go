@@ -11,8 +11,8 @@ import (
 	"strings"
 )
 
-// redirectingListener is for a TLS server. It sends a browser that speaks plain HTTP to the same address with https, because people
-// type an address without its scheme.
+// redirectingListener is for a TLS server. It sends a browser that speaks plain HTTP to the same address with https,
+// because people type an address without its scheme.
 type redirectingListener struct{ net.Listener }
 
 func (l redirectingListener) Accept() (net.Conn, error) {
@@ -30,7 +30,8 @@ type redirectingConn struct {
 
 var errPlainHTTP = errors.New("the client has sent plain HTTP")
 
-// Read answers a plain GET, and then fails. The deadline of the TLS handshake limits that. No TLS record begins with 'G'.
+// Read answers a plain GET, and then fails. The deadline of the TLS handshake limits that. No TLS record begins with
+// 'G'.
 func (c *redirectingConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	if c.begun || n == 0 {
@@ -39,12 +40,13 @@ func (c *redirectingConn) Read(p []byte) (int, error) {
 	if c.begun = true; p[0] != 'G' {
 		return n, err
 	}
-	_, _ = io.WriteString(c.Conn, plainResponse(io.MultiReader(bytes.NewReader(p[:n]), c.Conn))) // fails only if the client has disconnected
+	// fails only if the client has disconnected
+	_, _ = io.WriteString(c.Conn, plainResponse(io.MultiReader(bytes.NewReader(p[:n]), c.Conn)))
 	return 0, errPlainHTTP
 }
 
-// plainResponse reads a request, and returns the whole response. It refuses what a misconfigured program sends: a redirect would hide
-// that an API token travels unencrypted, and would send a reverse proxy's clients in a circle.
+// plainResponse reads a request, and returns the whole response. It refuses what a misconfigured program sends: a
+// redirect would hide that an API token travels unencrypted, and would send a reverse proxy's clients in a circle.
 func plainResponse(from io.Reader) string {
 	const refusal = "HTTP/1.0 400 Bad Request\r\n\r\nThis port serves only HTTPS.\n"
 	r, err := http.ReadRequest(bufio.NewReader(io.LimitReader(from, maxHeader)))

@@ -82,7 +82,8 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 		return fmt.Errorf("admin port: %w", err)
 	case <-ctx.Done():
 	}
-	grace, cancel := context.WithTimeout(stopping, time.Second) // if a request has stopped the gateway, it still gets its response
+	// if a request has stopped the gateway, it still gets its response
+	grace, cancel := context.WithTimeout(stopping, time.Second)
 	defer cancel()
 	_ = srv.Shutdown(grace) // fails if requests take longer
 	if err := <-served; !errors.Is(err, http.ErrServerClosed) {
@@ -140,7 +141,8 @@ func Handler(cfg Config) http.Handler {
 
 	sameOrigin := http.NewCrossOriginProtection()
 	sameOrigin.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		rpc.Refuse(w, fault.Errorf(fault.Forbidden, "use the gateway's own page", "the request comes from another site"))
+		rpc.Refuse(w,
+			fault.Errorf(fault.Forbidden, "use the gateway's own page", "the request comes from another site"))
 	}))
 	if u := cfg.Proxy.URL; u != nil { // the proxy may send another Host
 		_ = sameOrigin.AddTrustedOrigin("https://" + u.Host) // fails only without a host
@@ -166,8 +168,8 @@ func Handler(cfg Config) http.Handler {
 // maxConnections limits the memory and file descriptors that clients of the admin port can consume.
 const maxConnections = 512
 
-// fairListener keeps at most maxConnections connections open. At the limit, it finds the host with the most connections and
-// closes that host's oldest connection. One host's idle connections therefore cannot lock other hosts out.
+// fairListener keeps at most maxConnections connections open. At the limit, it finds the host with the most connections
+// and closes that host's oldest connection. One host's idle connections therefore cannot lock other hosts out.
 type fairListener struct {
 	net.Listener
 	mu     sync.Mutex                   // guards the fields below
@@ -217,7 +219,8 @@ func (l *fairListener) add(c *fairConn) (victim *fairConn) {
 	return victim
 }
 
-// maxHTTP2 limits the connections that speak HTTP/2. Each may hold many requests in memory, and an HTTP/1 connection only one.
+// maxHTTP2 limits the connections that speak HTTP/2. Each may hold many requests in memory, and an HTTP/1 connection
+// only one.
 const maxHTTP2 = 32
 
 // limitHTTP2 returns a copy of config that offers HTTP/2 only while at most maxHTTP2 connections are open. It replaces
@@ -252,12 +255,13 @@ func (c *fairConn) Close() error {
 // plainTimeout is the write and idle timeout of a plain HTTP port.
 const plainTimeout = time.Minute
 
-// ServePlain serves routes on l without TLS or authentication until ctx ends, and closes l. routes maps [http.ServeMux] patterns
-// to handlers.
+// ServePlain serves routes on l without TLS or authentication until ctx ends, and closes l. routes maps [http.ServeMux]
+// patterns to handlers.
 func ServePlain(ctx context.Context, l net.Listener, routes map[string]http.Handler, log *slog.Logger) error {
 	srv := &http.Server{
-		Handler: newMux(routes), ReadTimeout: headerTimeout, WriteTimeout: plainTimeout, IdleTimeout: plainTimeout, MaxHeaderBytes: maxHeader,
-		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug),
+		Handler: newMux(routes), ReadTimeout: headerTimeout, WriteTimeout: plainTimeout, IdleTimeout: plainTimeout,
+		MaxHeaderBytes: maxHeader,
+		ErrorLog:       slog.NewLogLogger(log.Handler(), slog.LevelDebug),
 	}
 	defer srv.Close()
 	defer context.AfterFunc(ctx, func() { srv.Close() })()
@@ -278,18 +282,18 @@ func newMux(routes map[string]http.Handler) *http.ServeMux {
 
 // Proxy describes the proxies in front of the admin port. The zero value means no proxy.
 type Proxy struct {
-	// URL is the page's public URL: https, a host, and a path without a trailing slash. If it is nil, the request's host is
-	// used.
+	// URL is the page's public URL: https, a host, and a path without a trailing slash. If it is nil, the request's
+	// host is used.
 	URL *url.URL
 	// Trusted lists the addresses whose X-Forwarded-For header is trusted. No other forwarding header is read.
 	Trusted []netip.Prefix
-	// DeviceBehind returns the device for which this gateway's userspace data plane has opened a connection, if it has. It may be
-	// nil.
+	// DeviceBehind returns the device for which this gateway's userspace data plane has opened a connection, if it has.
+	// It may be nil.
 	DeviceBehind func(from, to netip.AddrPort) (device netip.AddrPort, ok bool)
 }
 
-// unwrap returns a handler that restores the real client address of each request. The handler also strips the path of p.URL from
-// the request path, unless the proxy has already done so.
+// unwrap returns a handler that restores the real client address of each request. The handler also strips the path of
+// p.URL from the request path, unless the proxy has already done so.
 func (p Proxy) unwrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, handler := r.Context(), next
@@ -306,14 +310,15 @@ func (p Proxy) unwrap(next http.Handler) http.Handler {
 		r = r.WithContext(ctx)
 		if peer, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 			peer = p.source(ctx, peer)
-			r.RemoteAddr = netip.AddrPortFrom(p.client(peer.Addr(), r.Header.Values("X-Forwarded-For")), peer.Port()).String()
+			r.RemoteAddr = netip.AddrPortFrom(p.client(peer.Addr(), r.Header.Values("X-Forwarded-For")),
+				peer.Port()).String()
 		}
 		handler.ServeHTTP(w, r)
 	})
 }
 
-// source returns the device behind the connection of a request, or else the connection's remote address (peer). It must precede
-// the check for trusted proxies, which may include this host's own address.
+// source returns the device behind the connection of a request, or else the connection's remote address (peer). It must
+// precede the check for trusted proxies, which may include this host's own address.
 func (p Proxy) source(ctx context.Context, peer netip.AddrPort) netip.AddrPort {
 	if local, ok := ctx.Value(http.LocalAddrContextKey).(net.Addr); ok && p.DeviceBehind != nil {
 		to, _ := netip.ParseAddrPort(local.String())
@@ -324,9 +329,9 @@ func (p Proxy) source(ctx context.Context, peer netip.AddrPort) netip.AddrPort {
 	return peer
 }
 
-// client returns the address of the real client, given the connection's remote address (peer) and the X-Forwarded-For header.
-// Each proxy appends the address from which it received the request. So the header is read backwards, for as long as the entries
-// were added by trusted proxies. The client may have forged the earlier entries.
+// client returns the address of the real client, given the connection's remote address (peer) and the X-Forwarded-For
+// header. Each proxy appends the address from which it received the request. So the header is read backwards, for as
+// long as the entries were added by trusted proxies. The client may have forged the earlier entries.
 func (p Proxy) client(peer netip.Addr, forwardedFor []string) netip.Addr {
 	for list := strings.Join(forwardedFor, ","); p.trusts(peer); {
 		comma := strings.LastIndexByte(list, ',')
@@ -363,7 +368,10 @@ func newPageFile(plain []byte, contentType string) pageFile {
 	z := gzip.NewWriter(&compressed)
 	_, _ = z.Write(plain) // writing to memory cannot fail
 	_ = z.Close()
-	return pageFile{plain: plain, gzip: compressed.Bytes(), etag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)), contentType: contentType}
+	return pageFile{
+		plain: plain, gzip: compressed.Bytes(), etag: fmt.Sprintf(`W/"%.12x"`, sha256.Sum256(plain)),
+		contentType: contentType,
+	}
 }
 
 // pageFiles returns the page's files by URL path. It loads them on first use, so an unused page costs no memory.

@@ -1,5 +1,5 @@
-// Package clientkind is the table of the kinds of stock WireGuard client: what each can do, and what its file looks like. Files,
-// steering, the verdict, the web page and docs/kinds.md all read this table.
+// Package clientkind is the table of the kinds of stock WireGuard client: what each can do, and what its file looks
+// like. Files, steering, the verdict, the web page and docs/kinds.md all read this table.
 package clientkind
 
 import (
@@ -25,11 +25,12 @@ type Format int
 
 // The values of Format.
 const (
-	WGQuick  Format = iota // wg-quick(8). Each backup peer has an unused address as AllowedIPs, and the cluster's peer is last.
-	App                    // like WGQuick, but backup peers have no AllowedIPs, so that the QR code is smaller
-	UCI                    // commands for OpenWrt's shell
-	RouterOS               // commands for MikroTik's terminal
-	OPNsense               // values for the forms of OPNsense
+	// wg-quick(8). Each backup peer has an unused address as AllowedIPs, and the cluster's peer is last.
+	WGQuick  Format = iota
+	App             // like WGQuick, but backup peers have no AllowedIPs, so that the QR code is smaller
+	UCI             // commands for OpenWrt's shell
+	RouterOS        // commands for MikroTik's terminal
+	OPNsense        // values for the forms of OPNsense
 )
 
 // Evidence says how the behaviour of a kind is known.
@@ -80,8 +81,14 @@ var All = []Kind{
 		Name: "networkmanager", Title: "Linux with NetworkManager", Evidence: Imitated,
 		Note: "`nmcli connection import type wireguard file NAME.conf`",
 	},
-	{Name: "netplan", Title: "Linux with netplan", Evidence: Imitated, Note: "Copy the values of every peer into the YAML file."},
-	{Name: "networkd", Title: "Linux with systemd-networkd", Evidence: Imitated, Note: "Copy each `[Peer]` as a `[WireGuardPeer]`."},
+	{
+		Name: "netplan", Title: "Linux with netplan", Evidence: Imitated,
+		Note: "Copy the values of every peer into the YAML file.",
+	},
+	{
+		Name: "networkd", Title: "Linux with systemd-networkd", Evidence: Imitated,
+		Note: "Copy each `[Peer]` as a `[WireGuardPeer]`.",
+	},
 	{Name: "openwrt", Title: "OpenWrt", Format: UCI, Evidence: Imitated},
 	{Name: "mikrotik", Title: "MikroTik RouterOS 7", Roaming: Unverified, Format: RouterOS, Evidence: Documented},
 	{Name: "opnsense", Title: "OPNsense", Format: OPNsense, Evidence: Documented},
@@ -93,7 +100,10 @@ var All = []Kind{
 		Name: "gluetun", Title: "gluetun", Roaming: Never, OnePeer: true, Evidence: Imitated,
 		Note: "Its firewall admits only the endpoint, which must be an IP address.",
 	},
-	{Name: "xray", Title: "Xray", Roaming: Never, OnePeer: true, Evidence: Run, Note: "Copy the values into the JSON file."},
+	{
+		Name: "xray", Title: "Xray", Roaming: Never, OnePeer: true, Evidence: Run,
+		Note: "Copy the values into the JSON file.",
+	},
 	{
 		Name: Other, Title: "Another client", Evidence: Run, RunsWGQuick: true,
 		Note: "The default. Treated as wg-quick until the device fails to follow a gateway.",
@@ -129,8 +139,8 @@ func Check(name string) error {
 // Pins reports whether the client keeps the Endpoint in its file, but roams if the file has none.
 func (k Kind) Pins() bool { return k.Roaming == PinsEndpoint || k.Roaming == PinsEachChange }
 
-// OmitsEndpoint reports whether the cluster's peer has no Endpoint in a file with or without backup peers. The device then never
-// begins the first handshake: it contacts its backup peers, and a gateway initiates.
+// OmitsEndpoint reports whether the cluster's peer has no Endpoint in a file with or without backup peers. The device
+// then never begins the first handshake: it contacts its backup peers, and a gateway initiates.
 func (k Kind) OmitsEndpoint(hasBackups bool) bool { return k.Pins() && hasBackups }
 
 // KeepsEndpoint reports whether a device with such a file sends only to the file's Endpoint, whichever gateway answers.

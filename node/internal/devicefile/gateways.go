@@ -35,7 +35,9 @@ func NewGateways(members []model.Gateway, alive func(gateway.ID) bool) (all Gate
 		shared := slices.ContainsFunc(members, func(o model.Gateway) bool {
 			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
 		})
-		all = append(all, Gateway{Gateway: g, Alive: alive(g.Node), IP: ip, Distinct: valid && !shared && g.HasGatewayKey()})
+		all = append(all, Gateway{
+			Gateway: g, Alive: alive(g.Node), IP: ip, Distinct: valid && !shared && g.HasGatewayKey(),
+		})
 	}
 	return all
 }
@@ -70,27 +72,29 @@ func (all Gateways) ByEndpoint(endpoint string) (found Gateway) {
 	return found
 }
 
-// OmitsEndpoint reports whether a file has no endpoint for the cluster. The device then reaches only its backup gateways, and not a
-// gateway that has taken the address of a backup gateway, because that gateway has another key.
+// OmitsEndpoint reports whether a file has no endpoint for the cluster. The device then reaches only its backup
+// gateways, and not a gateway that has taken the address of a backup gateway, because that gateway has another key.
 func OmitsEndpoint(f model.DeviceFile) bool {
 	return clientkind.Of(f.Kind).OmitsEndpoint(len(f.Backups) > 0)
 }
 
-// NamesMember reports whether a file refers to any member of the cluster. Dead members count too, because this gateway may be cut
-// off and then sees live members as dead.
+// NamesMember reports whether a file refers to any member of the cluster. Dead members count too, because this gateway
+// may be cut off and then sees live members as dead.
 func (all Gateways) NamesMember(f model.DeviceFile) bool {
 	atEndpoint := !all.ByNode(f.Gateway).Node.IsZero() || !all.ByEndpoint(f.Endpoint).Node.IsZero()
 	return (atEndpoint && !OmitsEndpoint(f)) ||
 		slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return !all.ByNode(b.Node).Node.IsZero() })
 }
 
-// Endpoint returns the main endpoint for the file that replaces f, and the gateway to which that endpoint belongs. If f's endpoint
-// belongs to a live gateway, the result is that gateway's current address. If it belongs to no gateway, it is returned unchanged. A
-// result of "" means that f's endpoint is no longer usable, and the caller must choose a new one.
+// Endpoint returns the main endpoint for the file that replaces f, and the gateway to which that endpoint belongs. If
+// f's endpoint belongs to a live gateway, the result is that gateway's current address. If it belongs to no gateway, it
+// is returned unchanged. A result of "" means that f's endpoint is no longer usable, and the caller must choose a new
+// one.
 func (all Gateways) Endpoint(f model.DeviceFile) (string, gateway.ID) {
 	switch g := all.ByNode(f.Gateway); {
 	case f.Gateway.IsZero():
-		if at := all.ByEndpoint(f.Endpoint); !at.Unresolved { // an unresolved name stays as given, and is not tied to a gateway
+		// an unresolved name stays as given, and is not tied to a gateway
+		if at := all.ByEndpoint(f.Endpoint); !at.Unresolved {
 			f.Gateway = at.Node
 		}
 	case g.Alive && !g.Unresolved:
@@ -114,16 +118,16 @@ func Reachable(ip netip.Addr, f model.DeviceFile) bool {
 	return !ip.Is6() || !f.IPv4Only
 }
 
-// usesBackups reports whether a device with file f can use backup gateways. A client that pins its endpoint can use them only if the
-// file omits the endpoint. That is safe only if backup peers can stand for the endpoint, so not for a virtual address, a load balancer
-// or a port forward.
+// usesBackups reports whether a device with file f can use backup gateways. A client that pins its endpoint can use
+// them only if the file omits the endpoint. That is safe only if backup peers can stand for the endpoint, so not for a
+// virtual address, a load balancer or a port forward.
 func (all Gateways) usesBackups(f model.DeviceFile) bool {
 	kind, g := clientkind.Of(f.Kind), all.ByNode(f.Gateway)
 	return !f.NoBackups && !kind.OnePeer && (!kind.Pins() || f.AtPublicName || (g.Distinct && !g.Ephemeral))
 }
 
-// candidates returns the possible backup gateways for file f. Their addresses have the same IP version as f's endpoint, because
-// wireguard-go corrupts IPv6 addresses when it also sends over IPv4.
+// candidates returns the possible backup gateways for file f. Their addresses have the same IP version as f's endpoint,
+// because wireguard-go corrupts IPv6 addresses when it also sends over IPv4.
 func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) {
 	if !all.usesBackups(f) {
 		return nil
@@ -143,9 +147,9 @@ func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) 
 
 // Backups chooses a file's backup gateways. If there is only one gateway, the file has none.
 //
-// The first choice is the gateway of the main endpoint. After the device has moved away, its main peer no longer sends to that
-// gateway, so only a backup peer keeps the NAT mapping open. The next choices are the device's successors, preferably live ones and
-// from more than one site.
+// The first choice is the gateway of the main endpoint. After the device has moved away, its main peer no longer sends
+// to that gateway, so only a backup peer keeps the NAT mapping open. The next choices are the device's successors,
+// preferably live ones and from more than one site.
 func (all Gateways) Backups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	ranked := placement.Successors(device, gateway.ID{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) || (len(ranked) == 1 && clientkind.Of(f.Kind).Pins()) {
@@ -206,11 +210,11 @@ func (all Gateways) Problem(f model.DeviceFile) string {
 	return ""
 }
 
-// Strands reports whether a file names only gateways that are not running. It returns false for an endpoint that belongs to no
-// single gateway, such as a virtual address.
+// Strands reports whether a file names only gateways that are not running. It returns false for an endpoint that
+// belongs to no single gateway, such as a virtual address.
 //
-// For a gatemesh client, the gateways that it has learned take the place of the file. Any member counts then, because the client
-// keeps trying a gateway that is down.
+// For a gatemesh client, the gateways that it has learned take the place of the file. Any member counts then, because
+// the client keeps trying a gateway that is down.
 func (all Gateways) Strands(f model.DeviceFile) bool {
 	if c := f.Client; c != nil {
 		known := func(g Gateway) bool { return slices.Contains(c.Endpoints, model.HashEndpoint(g.Public)) }
@@ -221,8 +225,8 @@ func (all Gateways) Strands(f model.DeviceFile) bool {
 	return (endpointIsDead || OmitsEndpoint(f)) && !slices.ContainsFunc(f.Backups, lives)
 }
 
-// HasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has given up.
-// port is the cluster's gateway-port.
+// HasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has
+// given up. port is the cluster's gateway-port.
 func (all Gateways) HasOldPort(f model.DeviceFile, names model.DNS, port uint16) bool {
 	host, inFile, err := membership.SplitPort(f.Endpoint)
 	if err != nil || f.OtherPort || !all.ByEndpoint(f.Endpoint).Node.IsZero() {
@@ -251,9 +255,9 @@ func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
 	return verdict.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
 }
 
-// ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is kept while it
-// is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients when this gateway is cut
-// off: it then sees all other gateways as dead, and would otherwise drop them all.
+// ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is
+// kept while it is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients
+// when this gateway is cut off: it then sees all other gateways as dead, and would otherwise drop them all.
 func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	dead := func(b model.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
 	if !all.ByNode(f.Gateway).Alive {
@@ -287,9 +291,9 @@ func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen 
 	return chosen
 }
 
-// VirtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the public
-// address is not an address of the gateway's host. Devices then come through a router, and cannot be assumed to reach the virtual
-// addresses.
+// VirtualEndpoints returns the gateway's virtual addresses, each with the gateway's public port. It returns nil if the
+// public address is not an address of the gateway's host. Devices then come through a router, and cannot be assumed to
+// reach the virtual addresses.
 func (g Gateway) VirtualEndpoints() (all []string) {
 	public, err := netip.ParseAddrPort(g.Public)
 	if err != nil || !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool { return a.Addr() == g.IP }) {

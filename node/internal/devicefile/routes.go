@@ -20,9 +20,9 @@ type Routes struct {
 	Ranges   model.Ranges   // address ranges of the pool and the networks
 	Gateways []netip.Addr   // the addresses that devices send to
 
-	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch prefix is added
-	// to it, oldest first. A file stores the sum from the time when it was written. Finding that value among the partial sums shows
-	// which branches were added since.
+	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch
+	// prefix is added to it, oldest first. A file stores the sum from the time when it was written. Finding that value
+	// among the partial sums shows which branches were added since.
 	hash     uint64
 	branches []netip.Prefix // oldest first; omits those covered by an older route
 	earlier  map[uint64]int // maps each past value of the hash field to len(branches) at that time
@@ -49,8 +49,8 @@ func (r *Routes) AddBranches(prefixes []netip.Prefix) {
 	r.Networks = append(r.Networks, r.branches...)
 }
 
-// chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own argument
-// lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
+// chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own
+// argument lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
 func (r Routes) chosen(f model.DeviceFile, own []model.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
 	case f.AllowCluster || len(f.AllowedIPs) > 0:
@@ -63,9 +63,9 @@ func (r Routes) chosen(f model.DeviceFile, own []model.BranchNetwork) (prefixes 
 
 // allowedIPs returns the AllowedIPs of a file; empty means all destinations.
 //
-// A default route is never split. wg-quick, NetworkManager and OpenWrt treat a default route specially: local routes take priority
-// over it, and the tunnel's own datagrams bypass it. wg-quick does neither for the parts of a split route. Datagrams for a gateway
-// that joins later would then be routed into the tunnel itself.
+// A default route is never split. wg-quick, NetworkManager and OpenWrt treat a default route specially: local routes
+// take priority over it, and the tunnel's own datagrams bypass it. wg-quick does neither for the parts of a split
+// route. Datagrams for a gateway that joins later would then be routed into the tunnel itself.
 func (r Routes) allowedIPs(f model.DeviceFile, own []model.BranchNetwork) []netip.Prefix {
 	chosen, withCluster := r.chosen(f, own)
 	if !withCluster && len(own) == 0 {
@@ -91,8 +91,8 @@ func (r Routes) allowedIPs(f model.DeviceFile, own []model.BranchNetwork) []neti
 	return left
 }
 
-// Omitted returns what a file that follows the networks does not route: the networks behind the device, and the addresses that
-// devices send to.
+// Omitted returns what a file that follows the networks does not route: the networks behind the device, and the
+// addresses that devices send to.
 func (r Routes) Omitted(f model.DeviceFile, own []model.BranchNetwork) *netipx.IPSet {
 	var outside netipx.IPSetBuilder
 	unusable := func(p netip.Prefix) bool { // an import may have left branch prefixes that lie within the pool
@@ -123,7 +123,8 @@ func (r Routes) Local(own []model.BranchNetwork) (all []netip.Prefix) {
 	return append(all, r.Ranges.Remaining(unmapped)...)
 }
 
-// behind returns all prefixes of the hosts behind a device: their LAN prefixes and, for a mapped LAN, its prefix in the cluster.
+// behind returns all prefixes of the hosts behind a device: their LAN prefixes and, for a mapped LAN, its prefix in the
+// cluster.
 func (r Routes) behind(own []model.BranchNetwork) []netip.Prefix {
 	mapped := slices.DeleteFunc(slices.Clone(own), func(n model.BranchNetwork) bool { return !n.LAN.IsValid() })
 	return append(r.Local(own), r.Ranges.Remaining(model.BranchPrefixesOf(mapped))...)
@@ -157,8 +158,9 @@ func (r Routes) SettingMark(f model.DeviceFile) uint64 {
 	return hashPrefixes(r.Setting)
 }
 
-// WithSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the present value, the
-// empty value, and the present value without the entries that contain the address. If none fits, it returns r and false.
+// WithSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the
+// present value, the empty value, and the present value without the entries that contain the address. If none fits, it
+// returns r and false.
 func (r Routes) WithSettingOf(f model.DeviceFile, a netip.Addr) (Routes, bool) {
 	empty, without := r, r
 	empty.Setting, empty.SettingCluster = nil, false
@@ -176,8 +178,8 @@ func (r Routes) ownHash(own []model.BranchNetwork) uint64 {
 	return hashPrefixes(r.behind(own))
 }
 
-// Outdated reports whether a new file would have different routes because networks have changed. A newly added branch makes the file
-// outdated only if the device needs a route to it.
+// Outdated reports whether a new file would have different routes because networks have changed. A newly added branch
+// makes the file outdated only if the device needs a route to it.
 func (r Routes) Outdated(f model.DeviceFile, own []model.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
 	if f.Client != nil { // a gatemesh client updates its configuration itself
 		return false
@@ -196,14 +198,14 @@ func (r Routes) Outdated(f model.DeviceFile, own []model.BranchNetwork, needs fu
 	if len(own) == 0 || f.Endpoint == "" {
 		return false
 	}
-	// The file has no hash of its routes: it was written before the device became a branch, or by another server. It is outdated if
-	// it routes the device's own networks into the tunnel.
+	// The file has no hash of its routes: it was written before the device became a branch, or by another server. It is
+	// outdated if it routes the device's own networks into the tunnel.
 	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(r.behind(own), p.Overlaps) }
 	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
 }
 
-// Lacks reports whether a file has no route to an address, although a new file would have one. known is false if the networks have
-// changed in a way that does not tell.
+// Lacks reports whether a file has no route to an address, although a new file would have one. known is false if the
+// networks have changed in a way that does not tell.
 func (r Routes) Lacks(f model.DeviceFile, own []model.BranchNetwork, a netip.Addr) (lacks, known bool) {
 	contains := func(p netip.Prefix) bool { return p.Contains(a) }
 	none := func(netip.Prefix) bool { return false }
@@ -230,8 +232,9 @@ func hashPrefixes(prefixes []netip.Prefix) uint64 {
 	return binary.BigEndian.Uint64(sum[:]) | 1
 }
 
-// WithinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes.
-// A client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a wide route to its LAN.
+// WithinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes. A
+// client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a
+// wide route to its LAN.
 func (r Routes) WithinWider(routes []netip.Prefix) (all []netip.Prefix) {
 	for _, p := range slices.Concat(r.Pool, r.Networks) {
 		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {

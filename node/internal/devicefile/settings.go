@@ -41,11 +41,13 @@ func WithOptions(f model.DeviceFile, o api.FileOptions) (model.DeviceFile, error
 	if o.Endpoint != nil {
 		f.Endpoint, f.Gateway = *o.Endpoint, gateway.ID{}
 		if _, ok := ParseEndpoint(f.Endpoint); !ok && f.Endpoint != "" {
-			return f, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820", "--endpoint %.80q is not HOST:PORT", f.Endpoint)
+			return f, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820",
+				"--endpoint %.80q is not HOST:PORT", f.Endpoint)
 		}
 	}
 	if err := (api.FileOptions{AllowedIPs: f.AllowedIPs, MTU: &f.MTU, IPv4Only: &f.IPv4Only}).Check(); err != nil {
-		return f, fault.Errorf(fault.Invalid, "the options of the device's previous file apply unless you override them", "%v", err)
+		return f, fault.Errorf(fault.Invalid,
+			"the options of the device's previous file apply unless you override them", "%v", err)
 	}
 	return f, nil
 }
@@ -61,8 +63,8 @@ type Settings struct {
 	Closed   bool         // the rules deny networks and the internet by default
 }
 
-// FileContents returns the file contents shared by all devices with the same options and networks. Cluster settings fill in unset
-// options.
+// FileContents returns the file contents shared by all devices with the same options and networks. Cluster settings
+// fill in unset options.
 func (s Settings) FileContents(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
 	if len(own) > 0 {
 		f.DNS = cmp.Or(f.DNS, "none") // a branch gets no DNS line by default: wg-quick fails on one without resolvconf
@@ -83,15 +85,15 @@ func (s Settings) FileContents(f model.DeviceFile, own []model.BranchNetwork) ap
 	return e
 }
 
-// lacksResolver reports whether a file routes everything through the tunnel although nobody has chosen its resolvers. The device's
-// own resolver is then often out of reach, as on a mobile network.
+// lacksResolver reports whether a file routes everything through the tunnel although nobody has chosen its resolvers.
+// The device's own resolver is then often out of reach, as on a mobile network.
 func (s Settings) lacksResolver(f model.DeviceFile, own []model.BranchNetwork) bool {
 	chosen := f.DNS != "" || s.DNS != "" || s.Names.Inside
 	return !chosen && len(own) == 0 && wgquick.RoutesEverything(s.Routes.allowedIPs(f, own))
 }
 
-// OffersResolver reports whether the settings call for [model.DeviceFile.DefaultDNS]. While the rules are closed they do not,
-// because the gateways may refuse the device's queries.
+// OffersResolver reports whether the settings call for [model.DeviceFile.DefaultDNS]. While the rules are closed they
+// do not, because the gateways may refuse the device's queries.
 func (s Settings) OffersResolver(f model.DeviceFile, own []model.BranchNetwork) bool {
 	return s.Names.Forward && !s.Closed && s.innerIPv4().IsValid() && s.lacksResolver(f, own)
 }
@@ -104,8 +106,8 @@ func (s Settings) innerIPv4() netip.Addr {
 	return netip.Addr{}
 }
 
-// Mark returns the value for [model.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file f uses
-// them. It returns 0 if f uses neither.
+// Mark returns the value for [model.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file
+// f uses them. It returns 0 if f uses neither.
 func (s Settings) Mark(f model.DeviceFile, own []model.BranchNetwork) uint64 {
 	var used string
 	if f.DNS == "" && len(own) == 0 {
@@ -124,8 +126,9 @@ func (s Settings) Mark(f model.DeviceFile, own []model.BranchNetwork) uint64 {
 	return h.Sum64() | 1
 }
 
-// Outdated reports whether a new file would have a different DNS or MTU line. It returns false for files that the cluster did
-// not generate, and for a file that merely lacks the default resolver, which depends on the gateway that writes the file.
+// Outdated reports whether a new file would have a different DNS or MTU line. It returns false for files that the
+// cluster did not generate, and for a file that merely lacks the default resolver, which depends on the gateway that
+// writes the file.
 func (s Settings) Outdated(f model.DeviceFile, own []model.BranchNetwork) bool {
 	if f.Client != nil || f.Imported || f.Endpoint == "" {
 		return false
@@ -138,7 +141,9 @@ func BackupsOf(f model.DeviceFile, gateways []model.Gateway) (all []api.BackupGa
 	for _, b := range f.Backups {
 		for _, g := range gateways {
 			if g.Node == b.Node {
-				all = append(all, api.BackupGateway{Name: g.Name, PublicKey: model.KeyString(g.WireGuard), Endpoint: b.Endpoint})
+				all = append(all, api.BackupGateway{
+					Name: g.Name, PublicKey: model.KeyString(g.WireGuard), Endpoint: b.Endpoint,
+				})
 			}
 		}
 	}
@@ -153,13 +158,14 @@ func PublicEndpointOf(d model.DNS) string {
 	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort)))
 }
 
-// withResolver returns e with the cluster's name servers and a search domain added. The inner argument lists the gateways'
-// addresses inside the tunnel. For each IP version, withResolver picks the first of these addresses that e routes into the
-// tunnel. If e routes none of them, it picks the first address and adds a route to it.
+// withResolver returns e with the cluster's name servers and a search domain added. The inner argument lists the
+// gateways' addresses inside the tunnel. For each IP version, withResolver picks the first of these addresses that e
+// routes into the tunnel. If e routes none of them, it picks the first address and adds a route to it.
 func withResolver(e api.FileContents, inner []netip.Addr, domain string) api.FileContents {
 	var chosen []netip.Addr
 	for _, a := range inner {
-		routed := len(e.AllowedIPs) == 0 || slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
+		routed := len(e.AllowedIPs) == 0 ||
+			slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
 		if routed && (a.Is4() || !e.IPv4Only) && !slices.ContainsFunc(chosen, func(b netip.Addr) bool { return b.Is4() == a.Is4() }) {
 			chosen = append(chosen, a)
 		}
@@ -182,7 +188,8 @@ func (s Settings) DNSNotes(f model.DeviceFile, own []model.BranchNetwork) []api.
 			return nil
 		}
 		return []api.Check{{
-			Name: api.NoteResolvconf, Result: api.OK, Text: "wg-quick needs the program resolvconf for the file's DNS line",
+			Name: api.NoteResolvconf, Result: api.OK,
+			Text: "wg-quick needs the program resolvconf for the file's DNS line",
 			Hint: "if the device has no resolvconf, install the package openresolv there, or delete that line",
 		}}
 	}

@@ -1,5 +1,5 @@
-// Package directory authenticates people and looks up their groups in a company directory: an LDAP server, an Active Directory
-// controller, or an OpenID Connect provider. It stores nothing.
+// Package directory authenticates people and looks up their groups in a company directory: an LDAP server, an Active
+// Directory controller, or an OpenID Connect provider. It stores nothing.
 package directory
 
 import (
@@ -41,10 +41,11 @@ type Person struct {
 	Name string
 	// Groups lists the configured groups that the person is a member of, sorted, without api.EveryGroup.
 	Groups []string
-	// AllGroups lists the person's groups for use in rules, including groups without a role. It is sorted. LDAP groups are
-	// spelled as by NormalDN.
+	// AllGroups lists the person's groups for use in rules, including groups without a role. It is sorted. LDAP groups
+	// are spelled as by NormalDN.
 	AllGroups []string
-	// Handle is the directory reference that Recheck needs, or "" if the person cannot be rechecked. For OpenID it is a secret.
+	// Handle is the directory reference that Recheck needs, or "" if the person cannot be rechecked. For OpenID it is a
+	// secret.
 	Handle string
 	// Authenticated is when an OpenID provider last authenticated the person. It is zero if the provider does not say.
 	Authenticated time.Time
@@ -52,8 +53,8 @@ type Person struct {
 	groupsSent string // for messages: all groups that an OpenID provider sent, even those without a role
 }
 
-// Role returns the highest role of a person who is in the given groups, or "" if there is none. The roles map assigns a role to
-// each group; its entry for api.EveryGroup applies to everybody.
+// Role returns the highest role of a person who is in the given groups, or "" if there is none. The roles map assigns a
+// role to each group; its entry for api.EveryGroup applies to everybody.
 func Role(roles map[string]string, groups []string) string {
 	for _, role := range api.Roles {
 		if roles[api.EveryGroup] == role || slices.ContainsFunc(groups, func(g string) bool { return roles[g] == role }) {
@@ -64,24 +65,26 @@ func Role(roles map[string]string, groups []string) string {
 }
 
 var (
-	// ErrWrongPassword covers the failures that unauthenticated clients must not be able to tell apart: a wrong password, an
-	// unknown name, a locked account. The wrapping error gives the reason, for the log.
+	// ErrWrongPassword covers the failures that unauthenticated clients must not be able to tell apart: a wrong
+	// password, an unknown name, a locked account. The wrapping error gives the reason, for the log.
 	ErrWrongPassword = errors.New("wrong name or password")
 	// ErrNotAsked is an ErrWrongPassword that is returned without contacting the server.
 	ErrNotAsked = fmt.Errorf("%w: no password, or a control character in the name", ErrWrongPassword)
-	// ErrGone means that the directory no longer accepts a Person.Handle. VerifyRefusal determines whether the person has left.
+	// ErrGone means that the directory no longer accepts a Person.Handle. VerifyRefusal determines whether the person
+	// has left.
 	ErrGone = errors.New("removed or disabled in the directory")
-	// ErrUnconfirmed means that a provider fails for one person but otherwise works. The failure may be temporary, but some
-	// providers respond this way for a deleted account.
+	// ErrUnconfirmed means that a provider fails for one person but otherwise works. The failure may be temporary, but
+	// some providers respond this way for a deleted account.
 	ErrUnconfirmed = errors.New("the provider does not confirm the person")
 )
 
 func noRole(name string) error {
-	return fault.Errorf(fault.Forbidden, "ask an administrator to add you to a group with access", "%q is in no group that may use this VPN", name)
+	return fault.Errorf(fault.Forbidden, "ask an administrator to add you to a group with access",
+		"%q is in no group that may use this VPN", name)
 }
 
-// Fault is the error for a directory that cannot be used. Its text is meant for administrators. API clients receive the error
-// from Unwrap instead, which contains no addresses and no text from the server.
+// Fault is the error for a directory that cannot be used. Its text is meant for administrators. API clients receive the
+// error from Unwrap instead, which contains no addresses and no text from the server.
 type Fault struct {
 	Summary string // such as "the LDAP server cannot be reached"
 	Detail  string
@@ -91,7 +94,8 @@ type Fault struct {
 func (f *Fault) Error() string { return f.Summary + ": " + f.Detail }
 
 func (f *Fault) Unwrap() error {
-	return fault.Errorf(fault.Unavailable, "local users can still log in; an administrator can run `gatemesh directory test` for details", "%s", f.Summary)
+	return fault.Errorf(fault.Unavailable,
+		"local users can still log in; an administrator can run `gatemesh directory test` for details", "%s", f.Summary)
 }
 
 // explain converts any server error to a Fault. server is the name used in messages, such as "the LDAP server".
@@ -103,23 +107,32 @@ func explain(server string, err error) *Fault {
 		detail, hint := explainCertificate(bad.UnverifiedCertificates[0], bad.Err)
 		return &Fault{"the certificate of " + server + " is not trusted", printable.Line(detail, maxText), hint}
 	}
-	if closed, ok := errors.AsType[*fault.Error](err); ok && closed.Code == fault.Forbidden { // refused by outbound.Dialer
+	// refused by outbound.Dialer
+	if closed, ok := errors.AsType[*fault.Error](err); ok && closed.Code == fault.Forbidden {
 		return &Fault{server + " cannot be reached", closed.Message, closed.Hint}
 	}
 	detail := printable.Line(err.Error(), maxText)
 	if strings.Contains(detail, "x509: negative serial number") { // crypto/tls reports this error only as text
 		return &Fault{
 			"the certificate of " + server + " is not trusted",
-			"its serial number is negative, as can happen in Samba's self-signed certificate", "install another certificate on the server",
+			"its serial number is negative, as can happen in Samba's self-signed certificate",
+			"install another certificate on the server",
 		}
 	}
 	if slow, ok := errors.AsType[net.Error](err); ok && slow.Timeout() {
-		return &Fault{server + " does not answer in time", detail, "check the server, and the firewalls between the server and this gateway"}
+		return &Fault{
+			server + " does not answer in time", detail,
+			"check the server, and the firewalls between the server and this gateway",
+		}
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
-		return &Fault{server + " cannot be reached", detail, "check the server's address, and that the server is running"}
+		return &Fault{
+			server + " cannot be reached", detail, "check the server's address, and that the server is running",
+		}
 	}
-	return &Fault{server + " gives no usable answer", detail, "check the server's log, and the scheme and port in its URL"}
+	return &Fault{
+		server + " gives no usable answer", detail, "check the server's log, and the scheme and port in its URL",
+	}
 }
 
 func explainCertificate(c *x509.Certificate, err error) (detail, hint string) {
@@ -177,7 +190,8 @@ const (
 	maxCA     = 16 << 10 // bytes
 )
 
-// Validate checks the syntax of settings. Its errors have the code Invalid, and never quote a URL, which may contain a password.
+// Validate checks the syntax of settings. Its errors have the code Invalid, and never quote a URL, which may contain a
+// password.
 func Validate(d api.Directory) error {
 	if d.LDAP != nil {
 		if err := validateLDAP(*d.LDAP); err != nil {
@@ -197,19 +211,23 @@ func validateLDAP(s api.LDAP) error {
 	u, ok := parseURL(s.URL)
 	switch {
 	case !ok || (u.Scheme != "ldap" && u.Scheme != "ldaps") || strings.Trim(u.Path, "/") != "":
-		return fault.Errorf(fault.Invalid, "write ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS", "the LDAP server's URL is not valid")
+		return fault.Errorf(fault.Invalid, "write ldaps://HOST[:PORT], or ldap://HOST[:PORT] for StartTLS",
+			"the LDAP server's URL is not valid")
 	case s.BindDN == "":
 		return fault.Errorf(fault.Invalid, "name an account that may read people and groups", "the bind DN is missing")
 	case s.BindPassword == "":
-		return fault.Errorf(fault.Invalid, "the stored password is reused only if URL, CA and bind DN are unchanged", "the bind password is missing")
+		return fault.Errorf(fault.Invalid, "the stored password is reused only if URL, CA and bind DN are unchanged",
+			"the bind password is missing")
 	case !isDN(s.BaseDN):
 		return fault.Errorf(fault.Invalid, "write it like dc=example,dc=com", "the base DN %q is not valid", s.BaseDN)
 	case s.Filter != "" && !isFilter(s.Filter):
-		return fault.Errorf(fault.Invalid, "write it like (&(objectClass=person)(mail={name}))", "the filter %q is not valid", s.Filter)
+		return fault.Errorf(fault.Invalid, "write it like (&(objectClass=person)(mail={name}))",
+			"the filter %q is not valid", s.Filter)
 	}
 	for _, group := range slices.Sorted(maps.Keys(s.Groups)) {
 		if group != api.EveryGroup && !isDN(group) {
-			return fault.Errorf(fault.Invalid, "write it like cn=vpn,ou=groups,dc=example,dc=com", "the group %q is not a valid DN", group)
+			return fault.Errorf(fault.Invalid, "write it like cn=vpn,ou=groups,dc=example,dc=com",
+				"the group %q is not a valid DN", group)
 		}
 	}
 	return nil
@@ -220,8 +238,8 @@ func isDN(text string) bool {
 	return err == nil && len(dn.RDNs) > 0
 }
 
-// isFilter reports whether filter is valid and contains the name placeholder. The placeholder must not be next to "*", or follow
-// ":=" or "~=", because a recheck replaces the placeholder with the wildcard "*".
+// isFilter reports whether filter is valid and contains the name placeholder. The placeholder must not be next to "*",
+// or follow ":=" or "~=", because a recheck replaces the placeholder with the wildcard "*".
 func isFilter(filter string) bool {
 	_, err := ldap.CompileFilter(strings.ReplaceAll(filter, placeholder, "*"))
 	return err == nil && strings.Contains(filter, placeholder) && !slices.ContainsFunc(
@@ -239,15 +257,20 @@ func validateOIDC(s api.OIDC) error {
 	u, ok := parseURL(s.Issuer)
 	switch {
 	case !ok || (u.Scheme != "https" && !isLoopbackHTTP(u)):
-		return fault.Errorf(fault.Invalid, "write https://HOST[/PATH]; http:// is for loopback only", "the issuer's URL is not valid")
+		return fault.Errorf(fault.Invalid, "write https://HOST[/PATH]; http:// is for loopback only",
+			"the issuer's URL is not valid")
 	case s.Name == "" || s.Name != printable.Line(s.Name, maxName):
-		return fault.Errorf(fault.Invalid, "give a name of up to 64 characters to show on the login page", "the provider's name is missing or not valid")
+		return fault.Errorf(fault.Invalid, "give a name of up to 64 characters to show on the login page",
+			"the provider's name is missing or not valid")
 	case slices.ContainsFunc(s.Scopes, func(scope string) bool { return !scopeToken.MatchString(scope) }):
-		return fault.Errorf(fault.Invalid, "write them like profile,email,groups,offline_access", "a scope is not valid")
+		return fault.Errorf(fault.Invalid, "write them like profile,email,groups,offline_access",
+			"a scope is not valid")
 	case s.ClientID == "":
-		return fault.Errorf(fault.Invalid, "register gatemesh at the provider as a web application", "the client ID is missing")
+		return fault.Errorf(fault.Invalid, "register gatemesh at the provider as a web application",
+			"the client ID is missing")
 	case s.ClientSecret == "":
-		return fault.Errorf(fault.Invalid, "the stored secret is reused only if issuer, CA and client ID are unchanged", "the client secret is missing")
+		return fault.Errorf(fault.Invalid, "the stored secret is reused only if issuer, CA and client ID are unchanged",
+			"the client secret is missing")
 	}
 	return nil
 }
@@ -273,9 +296,11 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	case strings.Contains(ca, "PRIVATE KEY"):
 		return fault.Errorf(fault.Invalid, "give only the certificate", "the CA has a private key in it")
 	case ca != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(ca)):
-		return fault.Errorf(fault.Invalid, "a PEM certificate begins with -----BEGIN CERTIFICATE-----", "the CA is not a PEM certificate")
+		return fault.Errorf(fault.Invalid, "a PEM certificate begins with -----BEGIN CERTIFICATE-----",
+			"the CA is not a PEM certificate")
 	case len(groups) == 0 || len(groups) > maxGroups:
-		return fault.Errorf(fault.Invalid, "to give a role to everybody, use the group *", "1 to %d groups must have a role", maxGroups)
+		return fault.Errorf(fault.Invalid, "to give a role to everybody, use the group *",
+			"1 to %d groups must have a role", maxGroups)
 	}
 	for _, name := range names {
 		if name == "" || !slices.Contains(api.Roles, groups[name]) {
@@ -286,8 +311,8 @@ func validateCommon(ca string, groups map[string]string, fields ...string) error
 	return nil
 }
 
-// KeepSecrets fills the empty secrets of d from the stored settings, but only if the server and account are unchanged. Otherwise
-// an administrator could obtain a stored secret by pointing the settings at their own server.
+// KeepSecrets fills the empty secrets of d from the stored settings, but only if the server and account are unchanged.
+// Otherwise an administrator could obtain a stored secret by pointing the settings at their own server.
 func KeepSecrets(d, stored api.Directory) api.Directory {
 	if l, old := d.LDAP, stored.LDAP; l != nil && old != nil && l.BindPassword == "" && l.SameAccount(*old) {
 		d.LDAP = new(*l)

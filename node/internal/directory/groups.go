@@ -25,7 +25,8 @@ func NormalDN(text string) (string, bool) {
 	return dn.String(), true
 }
 
-// lowerCase is like unicode.ToLower, but keeps U+0130, a capital I with a dot. Directories distinguish that letter from "i".
+// lowerCase is like unicode.ToLower, but keeps U+0130, a capital I with a dot. Directories distinguish that letter from
+// "i".
 func lowerCase(r rune) rune {
 	if r == '\u0130' {
 		return r
@@ -33,7 +34,8 @@ func lowerCase(r rune) rune {
 	return unicode.ToLower(r)
 }
 
-// ShortName returns the first value of a DN, such as "ops" for cn=ops,dc=example,dc=com. Other text is returned unchanged.
+// ShortName returns the first value of a DN, such as "ops" for cn=ops,dc=example,dc=com. Other text is returned
+// unchanged.
 func ShortName(text string) string {
 	if dn, err := ldap.ParseDN(text); err == nil && len(dn.RDNs) > 0 && len(dn.RDNs[0].Attributes) > 0 {
 		return printable.Line(dn.RDNs[0].Attributes[0].Value, maxField)
@@ -49,16 +51,18 @@ func normalDNs(groups []string) []string {
 	return usableGroups(groups)
 }
 
-// usableGroups sorts names, and drops duplicates and the names that are empty, too long or not printable. It modifies its
-// argument.
+// usableGroups sorts names, and drops duplicates and the names that are empty, too long or not printable. It modifies
+// its argument.
 func usableGroups(names []string) []string {
-	names = slices.DeleteFunc(names, func(name string) bool { return name == "" || name != printable.Line(name, maxField) })
+	names = slices.DeleteFunc(names, func(name string) bool {
+		return name == "" || name != printable.Line(name, maxField)
+	})
 	slices.Sort(names)
 	return slices.Compact(names)
 }
 
-// groupsBySID returns the DNs of the Active Directory groups with the given SIDs. It searches the whole domain of the person e,
-// because groups are often outside the base DN.
+// groupsBySID returns the DNs of the Active Directory groups with the given SIDs. It searches the whole domain of the
+// person e, because groups are often outside the base DN.
 func (l LDAP) groupsBySID(c *ldap.Conn, e *entry, sids []string) (groups []string, err error) {
 	for some := range slices.Chunk(sids, 200) { // stays below the server's limit of 1,000 results
 		var filter strings.Builder
@@ -66,10 +70,12 @@ func (l LDAP) groupsBySID(c *ldap.Conn, e *entry, sids []string) (groups []strin
 			filter.WriteString("(objectSid=" + ldap.EscapeFilter(sid) + ")")
 		}
 		found, err := c.Search(&ldap.SearchRequest{
-			BaseDN: cmp.Or(domainOf(e.DN), l.BaseDN), Scope: ldap.ScopeWholeSubtree, Filter: "(|" + filter.String() + ")",
+			BaseDN: cmp.Or(domainOf(e.DN), l.BaseDN), Scope: ldap.ScopeWholeSubtree,
+			Filter:     "(|" + filter.String() + ")",
 			Attributes: []string{"1.1"}, // no attributes
 		})
-		if ldap.IsErrorAnyOf(err, ldap.LDAPResultNoSuchObject, ldap.LDAPResultReferral) { // the service account cannot see the domain
+		// the service account cannot see the domain
+		if ldap.IsErrorAnyOf(err, ldap.LDAPResultNoSuchObject, ldap.LDAPResultReferral) {
 			return nil, nil
 		} else if err != nil {
 			return nil, err

@@ -28,8 +28,8 @@ import (
 	"gatemesh/node/internal/network/outbound"
 )
 
-// LDAP is a client for an LDAP server; its settings must be valid. Each call opens its own connections and takes at most five
-// seconds.
+// LDAP is a client for an LDAP server; its settings must be valid. Each call opens its own connections and takes at
+// most five seconds.
 type LDAP struct {
 	api.LDAP
 	Dialer outbound.Dialer
@@ -42,14 +42,16 @@ const (
 		"(&(uid={name})(|(nsUniqueId=*)(entryUUID=*))))"
 )
 
-// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
+// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash
+// changes.
 func (l LDAP) Source() string { return digest(api.ByLDAP, l.URL, l.BaseDN, l.Filter) }
 
-// Login checks a password. Before sending the password to the server, Login calls mayTry with the person's ID. It passes the ID
-// and not the name because several spellings of a name match one entry, and the server counts their failures together.
+// Login checks a password. Before sending the password to the server, Login calls mayTry with the person's ID. It
+// passes the ID and not the name because several spellings of a name match one entry, and the server counts their
+// failures together.
 //
-// The error is [ErrWrongPassword], a [Fault], or an error with the code Forbidden. Forbidden is returned only if the password
-// was correct.
+// The error is [ErrWrongPassword], a [Fault], or an error with the code Forbidden. Forbidden is returned only if the
+// password was correct.
 func (l LDAP) Login(ctx context.Context, name, password string, mayTry func(id string) bool) (Person, error) {
 	if password == "" { // the server would accept it as an anonymous bind
 		return Person{}, ErrNotAsked
@@ -122,11 +124,12 @@ func (l LDAP) Recheck(ctx context.Context, handle string) (Person, error) {
 	return p, nil
 }
 
-// VerifyRefusal checks that a person's refusal was not caused by wrong settings or by missing permissions of the service account. It
-// returns a [Fault] if either may be the cause. It always checks that the filter matches at least one person.
+// VerifyRefusal checks that a person's refusal was not caused by wrong settings or by missing permissions of the
+// service account. It returns a [Fault] if either may be the cause. It always checks that the filter matches at least
+// one person.
 //
-// The parameter found is true if the refused person exists but has no role. VerifyRefusal then also checks that every configured
-// group exists and that group memberships are readable.
+// The parameter found is true if the refused person exists but has no role. VerifyRefusal then also checks that every
+// configured group exists and that group memberships are readable.
 func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	const hint = "check the settings and the bind account's read permissions"
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -142,7 +145,10 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 	if e, err := l.find(c, anybody); err != nil && !errors.Is(err, errSeveral) {
 		return ldapFault(ctx, err)
 	} else if err == nil && e == nil {
-		return &Fault{ldapServer + " returns no user entries", "no entry below the base DN matches " + printable.Line(anybody, maxText), hint}
+		return &Fault{
+			ldapServer + " returns no user entries",
+			"no entry below the base DN matches " + printable.Line(anybody, maxText), hint,
+		}
 	}
 	for group := range l.Groups {
 		if !found || group == api.EveryGroup {
@@ -151,7 +157,9 @@ func (l LDAP) VerifyRefusal(ctx context.Context, found bool) error {
 		if e, err := read(c, group, "1.1"); err != nil { // no attributes
 			return ldapFault(ctx, err)
 		} else if e == nil {
-			return &Fault{ldapServer + " does not have one of the configured groups", printable.Line(group, maxText), hint}
+			return &Fault{
+				ldapServer + " does not have one of the configured groups", printable.Line(group, maxText), hint,
+			}
 		}
 	}
 	return nil
@@ -169,8 +177,8 @@ func (l LDAP) byName(name string) string {
 	return l.filter(ldap.EscapeFilter(strings.TrimSpace(name)))
 }
 
-// dummyBind refuses a login with ErrWrongPassword and the given reason. It first binds with a random DN, so that the refusal takes
-// about as long as one for a wrong password.
+// dummyBind refuses a login with ErrWrongPassword and the given reason. It first binds with a random DN, so that the
+// refusal takes about as long as one for a wrong password.
 func (l LDAP) dummyBind(ctx context.Context, why string) error {
 	if f, ok := errors.AsType[*Fault](l.bind(ctx, "cn="+rand.Text()+","+l.BaseDN, rand.Text())); ok {
 		return f
@@ -178,15 +186,16 @@ func (l LDAP) dummyBind(ctx context.Context, why string) error {
 	return fmt.Errorf("%w: %s", ErrWrongPassword, why)
 }
 
-// bind checks a password. It uses a separate connection, because after a failed bind the identity of a connection depends on the
-// server implementation.
+// bind checks a password. It uses a separate connection, because after a failed bind the identity of a connection
+// depends on the server implementation.
 func (l LDAP) bind(ctx context.Context, dn, password string) error {
 	c, err := l.dial(ctx)
 	if err != nil {
 		return ldapFault(ctx, err)
 	}
 	defer c.Close()
-	answer, err := c.SimpleBind(ldap.NewSimpleBindRequest(dn, password, []ldap.Control{ldap.NewControlBeheraPasswordPolicy()}))
+	answer, err := c.SimpleBind(ldap.NewSimpleBindRequest(dn, password,
+		[]ldap.Control{ldap.NewControlBeheraPasswordPolicy()}))
 	if answer == nil || ldap.IsErrorAnyOf(err, ldap.ErrorNetwork, ldap.LDAPResultBusy, ldap.LDAPResultUnavailable) {
 		return ldapFault(ctx, err)
 	}
@@ -196,8 +205,10 @@ func (l LDAP) bind(ctx context.Context, dn, password string) error {
 // refusals maps Active Directory error codes to errors. It holds only the codes that the server returns after a correct
 // password. The server returns code 775 (account locked) to anybody, so that code is treated as ErrWrongPassword.
 var refusals = map[string]*fault.Error{
-	"530": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account may not log in at this time"),
-	"531": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account may log in at certain computers only"),
+	"530": fault.Errorf(fault.Forbidden, "ask your account's administrator",
+		"your account may not log in at this time"),
+	"531": fault.Errorf(fault.Forbidden, "ask your account's administrator",
+		"your account may log in at certain computers only"),
 	"532": fault.Errorf(fault.Forbidden, "change it, then log in again", "your password has expired"),
 	"533": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account is disabled"),
 	"701": fault.Errorf(fault.Forbidden, "ask your account's administrator", "your account has expired"),
@@ -206,8 +217,8 @@ var refusals = map[string]*fault.Error{
 
 var reasonInText = regexp.MustCompile(`, data ([0-9a-f]+),`)
 
-// bindError converts a bind response to an error, or nil. OpenLDAP accepts a bind whose password must be changed, and reports
-// that in a control.
+// bindError converts a bind response to an error, or nil. OpenLDAP accepts a bind whose password must be changed, and
+// reports that in a control.
 func bindError(controls []ldap.Control, err error) error {
 	if policy, ok := ldap.FindControl(controls, ldap.ControlTypeBeheraPasswordPolicy).(*ldap.ControlBeheraPasswordPolicy); ok {
 		switch {
@@ -271,8 +282,8 @@ func init() { ber.MaxNestingDepth = 16 }
 // startTLSRequest is message 1 with the extended request of RFC 4511, section 4.14.1.
 const startTLSRequest = "\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037"
 
-// startTLS sends the StartTLS request. It does not use go-ldap's StartTLS method, which would also run the handshake and turn
-// certificate errors into plain text.
+// startTLS sends the StartTLS request. It does not use go-ldap's StartTLS method, which would also run the handshake
+// and turn certificate errors into plain text.
 func startTLS(c io.ReadWriter) error {
 	if _, err := io.WriteString(c, startTLSRequest); err != nil {
 		return err
@@ -306,8 +317,8 @@ func (l LDAP) connect(ctx context.Context) (*ldap.Conn, error) {
 	return c, err
 }
 
-// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error instead, because err then only says that the
-// connection was closed.
+// ldapFault converts err to a Fault. If ctx is done, it reports ctx's error instead, because err then only says that
+// the connection was closed.
 func ldapFault(ctx context.Context, err error) *Fault {
 	if ctx.Err() != nil {
 		err = ctx.Err()
@@ -318,8 +329,8 @@ func ldapFault(ctx context.Context, err error) *Fault {
 // errSeveral means that more than one entry matches.
 var errSeveral = errors.New("several entries match")
 
-// searchOne returns the single matching entry, or nil if none matches. The size limit is enforced in the client, as Samba
-// ignores it.
+// searchOne returns the single matching entry, or nil if none matches. The size limit is enforced in the client, as
+// Samba ignores it.
 func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes ...string) (*ldap.Entry, error) {
 	found, err := c.Search(&ldap.SearchRequest{
 		BaseDN: base, Scope: scope, Filter: filter, Attributes: attributes, SizeLimit: 1, EnforceSizeLimit: true,
@@ -379,8 +390,8 @@ func (e *entry) get(attribute string) string { return e.GetEqualFoldAttributeVal
 // Prefixes of Person.Handle for Active Directory and 389 Directory Server.
 const guidPrefix, nsPrefix = "guid:", "ns:"
 
-// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, because 389 Directory Server may add entryUUID later
-// or hide it from readers.
+// handle returns the entry's stable ID. It prefers nsUniqueId to entryUUID, because 389 Directory Server may add
+// entryUUID later or hide it from readers.
 func (e *entry) handle() string {
 	if guid := e.GetEqualFoldRawAttributeValue("objectGUID"); len(guid) > 0 {
 		return guidPrefix + hex.EncodeToString(guid)
@@ -404,12 +415,13 @@ func handleFilter(handle string) string {
 
 func (e *entry) id() string { return digest(api.ByLDAP, e.handle()) }
 
-// disabled reports whether the account is disabled or has expired. A lockout after wrong passwords does not count, since anybody
-// can cause one.
+// disabled reports whether the account is disabled or has expired. A lockout after wrong passwords does not count,
+// since anybody can cause one.
 func (e *entry) disabled(now time.Time) bool {
 	const (
-		accountDisable = 2           // bit of userAccountControl
-		unixEpoch      = 11644473600 // seconds from 1601 to 1970; accountExpires counts 100 ns since 1601, and 0 means never
+		accountDisable = 2 // bit of userAccountControl
+		// seconds from 1601 to 1970; accountExpires counts 100 ns since 1601, and 0 means never
+		unixEpoch = 11644473600
 	)
 	flags, _ := strconv.ParseInt(e.get("userAccountControl"), 10, 64)
 	expires, _ := strconv.ParseInt(e.get("accountExpires"), 10, 64)
@@ -419,10 +431,12 @@ func (e *entry) disabled(now time.Time) bool {
 		strings.EqualFold(e.get("nsAccountLock"), "true") // 389 Directory Server, FreeIPA
 }
 
-// person converts an entry to a Person. Groups are read from the person's entry, because a group's member list may still contain
-// the DN of a deleted person, and that DN can be reused.
+// person converts an entry to a Person. Groups are read from the person's entry, because a group's member list may
+// still contain the DN of a deleted person, and that DN can be reused.
 func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
-	p := Person{ID: e.id(), Name: firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN), Handle: e.handle()}
+	p := Person{
+		ID: e.id(), Name: firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN), Handle: e.handle(),
+	}
 	sids, err := securityGroups(c, e)
 	if err != nil {
 		return Person{}, err
@@ -452,9 +466,9 @@ func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
 	return p, nil
 }
 
-// securityGroups returns the SIDs of a person's Active Directory groups. The result includes nested groups and the primary
-// group. The alternatives are incomplete: memberOf omits nested groups, and the "in chain" matching rule omits the primary
-// group.
+// securityGroups returns the SIDs of a person's Active Directory groups. The result includes nested groups and the
+// primary group. The alternatives are incomplete: memberOf omits nested groups, and the "in chain" matching rule omits
+// the primary group.
 func securityGroups(c *ldap.Conn, e *entry) ([]string, error) {
 	if !strings.HasPrefix(e.handle(), guidPrefix) {
 		return nil, nil
@@ -486,7 +500,9 @@ func (l LDAP) Test(ctx context.Context, name string) []api.Check {
 		case err != nil:
 			checks = append(checks, ldapFault(ctx, err).Check(check))
 		case e == nil:
-			checks = append(checks, api.Check{Name: check, Result: api.Fail, Text: "the server has no " + dn, Hint: hint})
+			checks = append(checks, api.Check{
+				Name: check, Result: api.Fail, Text: "the server has no " + dn, Hint: hint,
+			})
 		default:
 			checks = append(checks, passed(check, "%s exists", dn))
 		}
@@ -504,7 +520,8 @@ func (l LDAP) Test(ctx context.Context, name string) []api.Check {
 	return checks
 }
 
-// testPeople checks that somebody could log in: the filter matches an entry, and the bind account can read its ID and groups.
+// testPeople checks that somebody could log in: the filter matches an entry, and the bind account can read its ID and
+// groups.
 func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 	const check = "ldap people"
 	e, err := l.anybody(c, l.filter("*"))
@@ -518,7 +535,8 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 		}
 	case e.handle() == "":
 		return errNoHandle.Check(check)
-	case l.Groups[api.EveryGroup] != "" || strings.HasPrefix(e.handle(), guidPrefix): // memberOf lacks nested and primary groups
+	// memberOf lacks nested and primary groups
+	case l.Groups[api.EveryGroup] != "" || strings.HasPrefix(e.handle(), guidPrefix):
 		return passed(check, "the filter finds people, such as %s", printable.Line(e.DN, maxText))
 	}
 	var groups strings.Builder
@@ -529,17 +547,20 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 		return ldapFault(ctx, err).Check(check)
 	} else if e == nil || e.get("memberOf") == "" {
 		return api.Check{
-			Name: check, Result: api.Fail, Text: "no person's memberOf attribute lists a group that has a role, so nobody can log in",
+			Name: check, Result: api.Fail,
+			Text: "no person's memberOf attribute lists a group that has a role, so nobody can log in",
 			Hint: "add a member to such a group; OpenLDAP needs the memberof overlay, and 389 Directory Server needs the MemberOf plugin",
 		}
 	}
 	return passed(check, "at least one person has a role, such as %s", printable.Line(e.DN, maxText))
 }
 
-// anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own entry.
+// anybody returns a matching entry, or nil. It skips the bind account, which may have permission to read only its own
+// entry.
 func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
 	found, err := c.Search(&ldap.SearchRequest{
-		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2, EnforceSizeLimit: true,
+		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2,
+		EnforceSizeLimit: true,
 	})
 	if err != nil && !exceedsSizeLimit(err) {
 		return nil, err
@@ -555,12 +576,15 @@ func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
 func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Check {
 	const check = "ldap person"
 	say := func(result, hint, format string, args ...any) api.Check {
-		return api.Check{Name: check, Result: result, Text: printable.Line(fmt.Sprintf(format, args...), 4*maxText), Hint: hint}
+		return api.Check{
+			Name: check, Result: result, Text: printable.Line(fmt.Sprintf(format, args...), 4*maxText), Hint: hint,
+		}
 	}
 	e, err := l.find(c, l.byName(name))
 	switch {
 	case errors.Is(err, errSeveral):
-		return say(api.Fail, "narrow the filter or the base DN", "several entries match %q, so none of them can log in", name)
+		return say(api.Fail, "narrow the filter or the base DN", "several entries match %q, so none of them can log in",
+			name)
 	case err != nil:
 		return ldapFault(ctx, err).Check(check)
 	case e == nil:
@@ -574,8 +598,10 @@ func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Che
 	}
 	role := Role(l.Groups, p.Groups)
 	if role == "" {
-		return say(api.Warn, "give a role to one of the person's groups; OpenLDAP needs the memberof overlay", "%s has no role; memberOf: %s",
+		return say(api.Warn, "give a role to one of the person's groups; OpenLDAP needs the memberof overlay",
+			"%s has no role; memberOf: %s",
 			e.DN, cmp.Or(strings.Join(e.GetEqualFoldAttributeValues("memberOf"), "; "), "none"))
 	}
-	return say(api.OK, "", "%s has the role %s, through the group %s", e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
+	return say(api.OK, "", "%s has the role %s, through the group %s",
+		e.DN, role, cmp.Or(strings.Join(p.Groups, "; "), api.EveryGroup))
 }

@@ -23,9 +23,9 @@ import (
 	"gatemesh/node/internal/network/outbound"
 )
 
-// OpenID is a client for an OpenID provider, using the authorization code flow with PKCE. Its settings must be valid. Nothing is
-// cached, so a signing key is trusted only while the provider publishes it. Recheck takes at most 30 seconds, and every other
-// call at most five.
+// OpenID is a client for an OpenID provider, using the authorization code flow with PKCE. Its settings must be valid.
+// Nothing is cached, so a signing key is trusted only while the provider publishes it. Recheck takes at most 30
+// seconds, and every other call at most five.
 type OpenID struct {
 	api.OIDC
 	Dialer outbound.Dialer
@@ -35,21 +35,22 @@ type OpenID struct {
 // maxRefreshToken bounds Person.Handle, in bytes.
 const maxRefreshToken = 8 << 10
 
-// refreshTimeout limits a token refresh. It is long because the provider may consume the old refresh token even if the request times
-// out, and the new token is then lost.
+// refreshTimeout limits a token refresh. It is long because the provider may consume the old refresh token even if the
+// request times out, and the new token is then lost.
 const refreshTimeout = 30 * time.Second
 
-// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash changes.
+// Source returns a hash of the settings that determine people's identities. A login becomes invalid when the hash
+// changes.
 func (o OpenID) Source() string { return digest(api.ByOIDC, o.Issuer, o.ClientID, o.GroupsClaim) }
 
-// derive derives the state, nonce or PKCE verifier of a login from secret. The result does not reveal the secret, and is
-// specific to this provider.
+// derive derives the state, nonce or PKCE verifier of a login from secret. The result does not reveal the secret, and
+// is specific to this provider.
 func (o OpenID) derive(purpose, secret string) string {
 	return digest(purpose, "1", secret, o.Source()) + digest(purpose, "2", secret, o.Source())
 }
 
-// Begin starts a login and returns the URL to redirect the browser to. origin is the gateway's origin as the browser sees it.
-// The error is a [Fault].
+// Begin starts a login and returns the URL to redirect the browser to. origin is the gateway's origin as the browser
+// sees it. The error is a [Fault].
 func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, error) {
 	ctx, cancel := o.limit(ctx, timeout)
 	defer cancel()
@@ -58,7 +59,9 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 		return api.OpenIDStart{}, err
 	}
 	secret := rand.Text()
-	options := []oauth2.AuthCodeOption{oidc.Nonce(o.derive("nonce", secret)), oauth2.S256ChallengeOption(o.derive("verifier", secret))}
+	options := []oauth2.AuthCodeOption{
+		oidc.Nonce(o.derive("nonce", secret)), oauth2.S256ChallengeOption(o.derive("verifier", secret)),
+	}
 	if slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
 		options = append(options, oauth2.SetAuthURLParam("prompt", "consent")) // OpenID Connect Core 1.0, section 11
 	}
@@ -68,7 +71,8 @@ func (o OpenID) Begin(ctx context.Context, origin string) (api.OpenIDStart, erro
 	return api.OpenIDStart{URL: p.client.AuthCodeURL(o.derive("state", secret), options...), Secret: secret}, nil
 }
 
-var errStale = fault.Errorf(fault.Unauthenticated, "log in again", "this login has taken too long, or was started in another browser")
+var errStale = fault.Errorf(fault.Unauthenticated, "log in again",
+	"this login has taken too long, or was started in another browser")
 
 // Finish handles the provider's callback and returns the authenticated person. The error is a [Fault], or has the code
 // Unauthenticated or Forbidden.
@@ -77,10 +81,12 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 	case back.Secret == "" || subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
 		return Person{}, errStale
 	case back.Error == "access_denied":
-		return Person{}, fault.Errorf(fault.Forbidden, "try again, or ask your account's administrator", "%s has denied you access", o.Name)
+		return Person{}, fault.Errorf(fault.Forbidden, "try again, or ask your account's administrator",
+			"%s has denied you access", o.Name)
 	case back.Error != "" || back.Code == "":
 		return Person{}, &Fault{
-			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error), "check the client's settings at the provider",
+			openIDProvider + " has refused the request", fmt.Sprintf("error %.64q", back.Error),
+			"check the client's settings at the provider",
 		}
 	}
 	ctx, cancel := o.limit(ctx, timeout)
@@ -100,7 +106,8 @@ func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallba
 		return Person{}, o.fault(err)
 	}
 	if Role(o.Groups, person.Groups) == "" {
-		return Person{}, fault.Errorf(fault.Forbidden, "ask an administrator to add you to a group with access, or to check `gatemesh directory oidc --scope`",
+		return Person{}, fault.Errorf(fault.Forbidden,
+			"ask an administrator to add you to a group with access, or to check `gatemesh directory oidc --scope`",
 			"%q is in no group that may use this VPN; %s", person.Name, person.groupsSent)
 	}
 	return person, nil
@@ -112,9 +119,9 @@ func (o OpenID) Probe(ctx context.Context) error {
 	return err
 }
 
-// Recheck looks up the current state of a person. The handle argument is the person's refresh token. The error is [ErrGone],
-// [ErrUnconfirmed] or a [Fault]. The call may consume the token. If the result has a Handle, the caller must use it as the new
-// token, even if Recheck also returns an error.
+// Recheck looks up the current state of a person. The handle argument is the person's refresh token. The error is
+// [ErrGone], [ErrUnconfirmed] or a [Fault]. The call may consume the token. If the result has a Handle, the caller must
+// use it as the new token, even if Recheck also returns an error.
 func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	ctx, cancel := o.limit(ctx, refreshTimeout)
 	defer cancel()
@@ -129,7 +136,8 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	if refusesToken(err) {
 		return Person{}, ErrGone
 	}
-	if failsForToken(err) { // retry with a random token: if the provider refuses it normally, only this person is affected
+	// retry with a random token: if the provider refuses it normally, only this person is affected
+	if failsForToken(err) {
 		if _, control := refresh(rand.Text()); refusesToken(control) {
 			return Person{}, ErrUnconfirmed
 		}
@@ -148,8 +156,8 @@ func (o OpenID) Recheck(ctx context.Context, handle string) (Person, error) {
 	return person, nil
 }
 
-// VerifyRefusal returns nil for a person who was found but has no role. Otherwise it returns [ErrUnconfirmed], because a refused
-// token does not prove that the person has left.
+// VerifyRefusal returns nil for a person who was found but has no role. Otherwise it returns [ErrUnconfirmed], because
+// a refused token does not prove that the person has left.
 func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
 	if found {
 		return nil
@@ -159,12 +167,13 @@ func (OpenID) VerifyRefusal(_ context.Context, found bool) error {
 
 var errUserInfoRefused = errors.New("the provider refused the UserInfo request")
 
-// refusedStatus matches go-oidc's error for a refused user info request. The error is untyped and starts with the HTTP status.
+// refusedStatus matches go-oidc's error for a refused user info request. The error is untyped and starts with the HTTP
+// status.
 var refusedStatus = regexp.MustCompile(`^40[134] `)
 
-// person builds a Person from a token response. It verifies the ID token, and requests the user info if the ID token lacks the
-// groups or the name. An empty nonce means a token refresh, where the ID token is optional. The result's Handle is set even on
-// error.
+// person builds a Person from a token response. It verifies the ID token, and requests the user info if the ID token
+// lacks the groups or the name. An empty nonce means a token refresh, where the ID token is optional. The result's
+// Handle is set even on error.
 func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, nonce string) (Person, error) {
 	if len(token.RefreshToken) > maxRefreshToken {
 		return Person{}, fmt.Errorf("the refresh token is too long: %d bytes", len(token.RefreshToken))
@@ -212,7 +221,8 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	}
 	person.groupsSent = fmt.Sprintf("the provider has sent no claim %q", o.claim())
 	if known {
-		person.groupsSent = "the provider has sent the groups: " + cmp.Or(printable.Line(strings.Join(groups, ", "), maxText), "none")
+		person.groupsSent = "the provider has sent the groups: " +
+			cmp.Or(printable.Line(strings.Join(groups, ", "), maxText), "none")
 	}
 	person.AllGroups = usableGroups(slices.Clone(groups))
 	groups = slices.DeleteFunc(groups, func(g string) bool { return g == api.EveryGroup || o.Groups[g] == "" })
@@ -234,17 +244,20 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 	checks := []api.Check{passed("oidc", "%s answers; it must allow the redirect URI %s%s",
 		o.Issuer, cmp.Or(origin, "https://GATEWAY:PORT"), api.OpenIDCallbackPath)}
 	checks = append(checks, passed("oidc scopes", "logins request %s", strings.Join(p.client.Scopes, " ")))
-	// Test the client's credentials by redeeming a random code. A provider verifies the client before the code, so invalid_grant
-	// means that the credentials were accepted.
+	// Test the client's credentials by redeeming a random code. A provider verifies the client before the code, so
+	// invalid_grant means that the credentials were accepted.
 	p.client.RedirectURL = cmp.Or(origin, "https://localhost") + api.OpenIDCallbackPath
 	_, err = p.client.Exchange(ctx, rand.Text(), oauth2.VerifierOption(oauth2.GenerateVerifier()))
 	switch code := oauthError(err); {
 	case err == nil || code == "invalid_grant":
-		checks = append(checks, passed("oidc client", "the provider does not reject the client %s or its secret in a test request", o.ClientID))
+		checks = append(checks, passed("oidc client",
+			"the provider does not reject the client %s or its secret in a test request", o.ClientID))
 	case code == "" || refusesClient(code):
 		checks = append(checks, o.fault(err).Check("oidc client"))
 	default:
-		checks = append(checks, api.Check{Name: "oidc client", Result: api.Warn, Text: o.fault(err).Detail, Hint: "try a login"})
+		checks = append(checks, api.Check{
+			Name: "oidc client", Result: api.Warn, Text: o.fault(err).Detail, Hint: "try a login",
+		})
 	}
 	if !slices.Contains(p.client.Scopes, oidc.ScopeOfflineAccess) {
 		checks = append(checks, api.Check{
@@ -269,7 +282,8 @@ func (o OpenID) limit(ctx context.Context, d time.Duration) (context.Context, co
 	ctx, cancel := context.WithTimeout(ctx, d)
 	return oidc.ClientContext(ctx, &http.Client{
 		Transport: limitedTransport{ctx, &http.Transport{
-			Proxy: o.Dialer.Proxy, DialContext: o.Dialer.DialContext, TLSClientConfig: trust(o.CA), DisableKeepAlives: true,
+			Proxy: o.Dialer.Proxy, DialContext: o.Dialer.DialContext, TLSClientConfig: trust(o.CA),
+			DisableKeepAlives:      true,
 			MaxResponseHeaderBytes: 64 << 10, TLSHandshakeTimeout: timeout,
 		}},
 		// Following a redirect could leak the client secret.
@@ -277,8 +291,8 @@ func (o OpenID) limit(ctx context.Context, d time.Duration) (context.Context, co
 	}), cancel
 }
 
-// limitedTransport limits the response size and binds requests to ctx, because go-oidc fetches keys with a context that is never
-// cancelled.
+// limitedTransport limits the response size and binds requests to ctx, because go-oidc fetches keys with a context that
+// is never cancelled.
 type limitedTransport struct {
 	ctx  context.Context
 	next http.RoundTripper
@@ -303,8 +317,9 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 		return nil, o.fault(err)
 	}
 	p := &provider{found, oauth2.Config{
-		ClientID: o.ClientID, ClientSecret: o.ClientSecret, Endpoint: found.Endpoint(), RedirectURL: origin + api.OpenIDCallbackPath,
-		Scopes: o.scopes(offer.Scopes),
+		ClientID: o.ClientID, ClientSecret: o.ClientSecret, Endpoint: found.Endpoint(),
+		RedirectURL: origin + api.OpenIDCallbackPath,
+		Scopes:      o.scopes(offer.Scopes),
 	}}
 	endpoints := []string{p.client.Endpoint.AuthURL, p.client.Endpoint.TokenURL, offer.Keys}
 	if info := found.UserInfoEndpoint(); info != "" {
@@ -328,7 +343,9 @@ func (o OpenID) scopes(listed []string) []string {
 	wanted := o.Scopes
 	if len(wanted) == 0 {
 		// Some providers reject unknown scopes. If a provider lists no scopes, request the standard ones.
-		wanted = slices.DeleteFunc([]string{oidc.ScopeProfile, oidc.ScopeEmail, oidc.ScopeOfflineAccess, o.claim()}, func(scope string) bool {
+		wanted = slices.DeleteFunc([]string{
+			oidc.ScopeProfile, oidc.ScopeEmail, oidc.ScopeOfflineAccess, o.claim(),
+		}, func(scope string) bool {
 			return !slices.Contains(listed, scope) && (listed != nil || scope == o.claim())
 		})
 	}
@@ -353,41 +370,53 @@ func refusesClient(code string) bool {
 	return code == "invalid_client" || code == "unauthorized_client"
 }
 
-// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, specifies invalid_grant, but
-// providers also use other codes. So every code is treated as a refusal, unless it concerns the client or the provider's own state.
+// refusesToken reports whether the token endpoint has refused a refresh token. RFC 6749, section 5.2, specifies
+// invalid_grant, but providers also use other codes. So every code is treated as a refusal, unless it concerns the
+// client or the provider's own state.
 func refusesToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
 	if !ok || refused.Response.StatusCode > http.StatusForbidden || refusesClient(refused.ErrorCode) {
 		return false
 	}
-	if refused.Response.StatusCode == http.StatusUnauthorized && refused.ErrorCode != "invalid_grant" { // 401 is about the client
+	// 401 is about the client
+	if refused.Response.StatusCode == http.StatusUnauthorized && refused.ErrorCode != "invalid_grant" {
 		return false
 	}
-	return !slices.Contains([]string{"", "unsupported_grant_type", "server_error", "temporarily_unavailable", "slow_down"}, refused.ErrorCode)
+	return !slices.Contains([]string{
+		"", "unsupported_grant_type", "server_error", "temporarily_unavailable", "slow_down",
+	}, refused.ErrorCode)
 }
 
-// failsForToken reports whether err is a token endpoint error that the refresh token may have caused. Overload and proxy errors
-// do not count.
+// failsForToken reports whether err is a token endpoint error that the refresh token may have caused. Overload and
+// proxy errors do not count.
 func failsForToken(err error) bool {
 	refused, ok := errors.AsType[*oauth2.RetrieveError](err)
-	return ok && refused.Response.StatusCode <= http.StatusInternalServerError && refused.Response.StatusCode != http.StatusTooManyRequests
+	return ok && refused.Response.StatusCode <= http.StatusInternalServerError &&
+		refused.Response.StatusCode != http.StatusTooManyRequests
 }
 
 func (o OpenID) fault(err error) *Fault {
-	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok { // its text may quote the request, including secrets
+	// its text may quote the request, including secrets
+	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		err = fmt.Errorf("the token endpoint answers %d %.64q", refused.Response.StatusCode, refused.ErrorCode)
 		if refusesClient(refused.ErrorCode) {
-			return &Fault{openIDProvider + " refuses the gateway's own account", err.Error(), "check client ID and client secret"}
+			return &Fault{
+				openIDProvider + " refuses the gateway's own account", err.Error(), "check client ID and client secret",
+			}
 		}
 	}
 	if other, ok := errors.AsType[*oidc.IssuerMismatchError](err); ok {
 		return &Fault{
-			openIDProvider + " does not match the configured issuer", fmt.Sprintf("it reports the issuer %.200q, not %q", other.Discovered, o.Issuer),
+			openIDProvider + " does not match the configured issuer",
+			fmt.Sprintf("it reports the issuer %.200q, not %q", other.Discovered, o.Issuer),
 			"the issuer must match exactly, including any trailing slash",
 		}
 	}
 	if late, ok := errors.AsType[*oidc.TokenExpiredError](err); ok {
-		return &Fault{"the clocks of the gateway and " + openIDProvider + " differ", late.Error(), "synchronise both clocks with NTP"}
+		return &Fault{
+			"the clocks of the gateway and " + openIDProvider + " differ", late.Error(),
+			"synchronise both clocks with NTP",
+		}
 	}
 	return explain(openIDProvider, err)
 }
@@ -400,8 +429,8 @@ func (c claims) text(name string) string {
 	return s
 }
 
-// name returns the person's name. It prefers a verified email address, because some providers let people choose the other names
-// freely.
+// name returns the person's name. It prefers a verified email address, because some providers let people choose the
+// other names freely.
 func (c claims) name() string {
 	if c["email_verified"] == true && c.text("email") != "" {
 		return c.text("email")
@@ -409,8 +438,8 @@ func (c claims) name() string {
 	return firstName(c.text("preferred_username"), c.text("email"))
 }
 
-// list returns the strings in a claim, and whether the claim exists. A dotted name such as realm_access.roles selects a nested
-// claim.
+// list returns the strings in a claim, and whether the claim exists. A dotted name such as realm_access.roles selects a
+// nested claim.
 func (c claims) list(name string) (values []string, known bool) {
 	switch v := c[name].(type) {
 	case string:

@@ -1,7 +1,7 @@
 // Package expiry ends the access of devices at their expiry times.
 //
-// Each gateway judges by its own clock. When a device expires, the engine is asked to look the device up again. The lookup
-// fails, and the engine erases the device's session, standby copy and backup peer state.
+// Each gateway judges by its own clock. When a device expires, the engine is asked to look the device up again. The
+// lookup fails, and the engine erases the device's session, standby copy and backup peer state.
 package expiry
 
 import (
@@ -76,7 +76,8 @@ func (g expiryGroup) String() string {
 	case g.count == 1:
 		return fmt.Sprintf("device %s expires at %s", name, at)
 	}
-	return fmt.Sprintf("%d devices expire within %.0f days, starting with %s at %s", g.count, api.ExpiryWarning.Hours()/24, name, at)
+	return fmt.Sprintf("%d devices expire within %.0f days, starting with %s at %s",
+		g.count, api.ExpiryWarning.Hours()/24, name, at)
 }
 
 // Config is what a Tracker needs. All fields are required.
@@ -126,8 +127,8 @@ func (x *Tracker) set(k model.Key, d model.Device) {
 	}
 }
 
-// advance returns the devices that have expired since the last call, and how long to wait before the next call. Expiries earlier
-// than the started argument are not reported as events.
+// advance returns the devices that have expired since the last call, and how long to wait before the next call.
+// Expiries earlier than the started argument are not reported as events.
 func (x *Tracker) advance(now, started time.Time) (ended []model.Key, wait time.Duration) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -159,7 +160,8 @@ func (x *Tracker) advance(now, started time.Time) (ended []model.Key, wait time.
 	return ended, x.next.Sub(now)
 }
 
-// followClock lowers the stages if a date in the future has been corrected. A small step back readmits no device. x.mu is held.
+// followClock lowers the stages if a date in the future has been corrected. A small step back readmits no device. x.mu
+// is held.
 func (x *Tracker) followClock(now time.Time) {
 	if x.last.Sub(now) <= cluster.MaxDateStep {
 		if now.After(x.last) {
@@ -200,16 +202,16 @@ func (x *Tracker) HasExpired(k model.Key, expires time.Time) bool {
 	return !x.cfg.Now().Before(expires) || (e.stage == expired && e.at.Equal(expires))
 }
 
-// Expiring returns a one-line summary of the enabled devices that expire within [api.ExpiryWarning], or "" if there are none. It
-// does not read the store.
+// Expiring returns a one-line summary of the enabled devices that expire within [api.ExpiryWarning], or "" if there are
+// none. It does not read the store.
 func (x *Tracker) Expiring() string {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.soon.String()
 }
 
-// Run calls disconnect with the devices that have just expired, and publishes events, until ctx ends. It fails if the store cannot
-// be read.
+// Run calls disconnect with the devices that have just expired, and publishes events, until ctx ends. It fails if the
+// store cannot be read.
 func (x *Tracker) Run(ctx context.Context, disconnect func(...model.Key)) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return x.watch(ctx, disconnect) })

@@ -28,8 +28,8 @@ const MaxJoinAddresses = 32
 
 type lookupFunc = func(ctx context.Context, network, host string) ([]netip.Addr, error)
 
-// resolveMembers returns the members that token names or, if token is nil, the addresses in list. It may return some members together
-// with an error.
+// resolveMembers returns the members that token names or, if token is nil, the addresses in list. It may return some
+// members together with an error.
 func (m *Manager) resolveMembers(ctx context.Context, token *JoinToken, list string) (targets []joinTarget, err error) {
 	if token == nil {
 		addrs, err := m.resolveList(ctx, list)
@@ -55,8 +55,8 @@ func (m *Manager) resolveMembers(ctx context.Context, token *JoinToken, list str
 	return targets, err
 }
 
-// resolveList resolves a comma-separated list of host[:port] and returns the distinct addresses and the first error. For a
-// malformed entry it returns a *fault.Error and no addresses.
+// resolveList resolves a comma-separated list of host[:port] and returns the distinct addresses and the first error.
+// For a malformed entry it returns a *fault.Error and no addresses.
 func (m *Manager) resolveList(ctx context.Context, list string) (all []netip.AddrPort, first error) {
 	for target := range strings.SplitSeq(list, ",") {
 		addrs, err := resolveWith(ctx, m.cfg.Resolve, strings.TrimSpace(target), MaxJoinAddresses)
@@ -102,7 +102,8 @@ func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit in
 	}
 	var out []netip.AddrPort
 	for _, ip := range ips {
-		// Skip non-unicast addresses. Resolvers answer 0.0.0.0 for a blocked name, and dialing 0.0.0.0 would reach this host.
+		// Skip non-unicast addresses. Resolvers answer 0.0.0.0 for a blocked name, and dialing 0.0.0.0 would reach this
+		// host.
 		if ip = ip.Unmap(); len(out) < limit && (ip.IsGlobalUnicast() || ip.IsLinkLocalUnicast() || ip.IsLoopback()) {
 			out = append(out, netip.AddrPortFrom(ip, uint16(port)))
 		}

@@ -39,7 +39,8 @@ const (
 func (m *Manager) InspectGateway(ctx context.Context, a api.AdoptionTarget) (out api.AdoptionCandidate, err error) {
 	_, err = m.contactCandidate(ctx, a, func(_ netip.AddrPort, id gateway.ID, info adoptionInfo) ([]byte, error) {
 		out = api.AdoptionCandidate{
-			Fingerprint: id.String(), Name: info.Name, Version: info.Version, Cluster: ClusterName([16]byte(info.Cluster)),
+			Fingerprint: id.String(), Name: info.Name, Version: info.Version,
+			Cluster: ClusterName([16]byte(info.Cluster)),
 			Devices: info.Devices, Gateways: info.Gateways, Connected: info.Connected,
 		}
 		return nil, m.checkOtherCluster(info)
@@ -47,24 +48,30 @@ func (m *Manager) InspectGateway(ctx context.Context, a api.AdoptionTarget) (out
 	return out, adoptError(a.Address, err)
 }
 
-// AddGateway adopts a running gateway of another cluster. It sends that gateway a join token, with which the gateway leaves its
-// cluster and joins this cluster.
-func (m *Manager) AddGateway(ctx context.Context, a api.AdoptionTarget, parent cluster.Parent) (out api.AddedGateway, err error) {
+// AddGateway adopts a running gateway of another cluster. It sends that gateway a join token, with which the gateway
+// leaves its cluster and joins this cluster.
+func (m *Manager) AddGateway(
+	ctx context.Context, a api.AdoptionTarget, parent cluster.Parent,
+) (out api.AddedGateway, err error) {
 	if a.Fingerprint == "" {
-		return out, fault.Errorf(fault.Invalid, "inspect the gateway first to get its fingerprint", "no fingerprint is given")
+		return out, fault.Errorf(fault.Invalid, "inspect the gateway first to get its fingerprint",
+			"no fingerprint is given")
 	}
 	var id gateway.ID // the gateway's ID after the adoption
 	var token IssuedToken
-	answer, err := m.contactCandidate(ctx, a, func(at netip.AddrPort, _ gateway.ID, info adoptionInfo) (_ []byte, err error) {
-		if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(ctx, at)); err != nil {
-			return nil, err
-		}
-		out.Name, id = info.Name, gateway.IDOf(info.Key)
-		if token, err = m.issueTokenFor(ctx, info.Key, parent, "gateway add "+a.Address); err != nil {
-			return nil, err
-		}
-		return cbor.Marshal(adoptionOffer{Token: token.Secret.String(), Devices: info.Devices, Force: a.Force, By: m.name})
-	})
+	answer, err := m.contactCandidate(ctx,
+		a, func(at netip.AddrPort, _ gateway.ID, info adoptionInfo) (_ []byte, err error) {
+			if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(ctx, at)); err != nil {
+				return nil, err
+			}
+			out.Name, id = info.Name, gateway.IDOf(info.Key)
+			if token, err = m.issueTokenFor(ctx, info.Key, parent, "gateway add "+a.Address); err != nil {
+				return nil, err
+			}
+			return cbor.Marshal(adoptionOffer{
+				Token: token.Secret.String(), Devices: info.Devices, Force: a.Force, By: m.name,
+			})
+		})
 	if err != nil {
 		var refused *mesh.RefusedError
 		if token.ID != (cluster.TokenID{}) && errors.As(err, &refused) { // other errors may hide an accepted offer
@@ -97,7 +104,8 @@ func (m *Manager) contactCandidate(
 	if a.Fingerprint != "" {
 		id, err := gateway.ParseID(a.Fingerprint)
 		if err != nil {
-			return nil, fault.Errorf(fault.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` shows it", "that is not a fingerprint")
+			return nil, fault.Errorf(fault.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` shows it",
+				"that is not a fingerprint")
 		}
 		cfg.Gateway = id
 	}
@@ -148,9 +156,12 @@ func (m *Manager) checkWouldAdmit(ctx context.Context, at netip.AddrPort) error 
 }
 
 // issueTokenFor creates a join token that only the gateway with this key can use.
-func (m *Manager) issueTokenFor(ctx context.Context, key ed25519.PublicKey, parent cluster.Parent, label string) (IssuedToken, error) {
+func (m *Manager) issueTokenFor(
+	ctx context.Context, key ed25519.PublicKey, parent cluster.Parent, label string,
+) (IssuedToken, error) {
 	id := gateway.IDOf(key)
-	return m.IssueToken(ctx, api.NewJoinToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, parent, &id)
+	return m.IssueToken(ctx,
+		api.NewJoinToken{TTL: int(boundTokenTTL.Seconds()), Uses: 1, Label: label[:min(len(label), 255)]}, parent, &id)
 }
 
 // waitAdmitted waits until a gateway is a member. It returns false if that takes too long.
@@ -183,9 +194,11 @@ func adoptError(where string, err error) error {
 		return fault.Errorf(fault.Invalid, "run `gatemesh gateway adoption-code` at that gateway to see the code",
 			"wrong adoption code for the gateway at %s", where)
 	case errors.Is(err, mesh.ErrNotMember):
-		return fault.Errorf(fault.Unavailable, "try again when `gatemesh status` works on that gateway", "the gateway at %s cannot be adopted", where)
+		return fault.Errorf(fault.Unavailable, "try again when `gatemesh status` works on that gateway",
+			"the gateway at %s cannot be adopted", where)
 	case errors.As(err, &other):
-		return fault.Errorf(fault.Invalid, "inspect the gateway again; somebody may be intercepting the connection", "%v", other)
+		return fault.Errorf(fault.Invalid, "inspect the gateway again; somebody may be intercepting the connection",
+			"%v", other)
 	}
 	return fault.Errorf(fault.Unavailable,
 		"use the gateway's mesh address, TCP port "+mesh.DefaultListen[1:]+" by default; if the connection broke off, "+
@@ -292,7 +305,8 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 	}
 	if code == "" {
 		return [32]byte{}, &mesh.RefusedError{
-			Reason: "that gateway has not shown an adoption code yet", Hint: "run `gatemesh gateway adoption-code` there",
+			Reason: "that gateway has not shown an adoption code yet",
+			Hint:   "run `gatemesh gateway adoption-code` there",
 		}
 	}
 	if wait := h.failures.Begin(from.Unmap().String(), h.m.cfg.Now()); wait > 0 {
@@ -362,7 +376,8 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	}
 	code, err := readAdoptionCode(h.m.cfg.Data)
 	if err != nil || code == "" || code.secret() != secret {
-		return refuse("run `gatemesh gateway adoption-code` at that gateway to see the new code", "the adoption code was renewed meanwhile")
+		return refuse("run `gatemesh gateway adoption-code` at that gateway to see the new code",
+			"the adoption code was renewed meanwhile")
 	}
 	info := h.info()
 	token, err := ParseJoinToken(o.Token)
@@ -392,8 +407,8 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	return token, nil
 }
 
-// AdoptionCode returns the code with which another cluster can adopt this gateway. It generates a new code if there is none or
-// if renew is set. The result renewed reports whether the code is new.
+// AdoptionCode returns the code with which another cluster can adopt this gateway. It generates a new code if there is
+// none or if renew is set. The result renewed reports whether the code is new.
 func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err error) {
 	code, err = readAdoptionCode(m.cfg.Data)
 	if renew || (err == nil && code == "") {
@@ -403,8 +418,8 @@ func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err
 	return code, false, err
 }
 
-// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` shows it. It has 100 random
-// bits and cannot be chosen.
+// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` shows it. It has
+// 100 random bits and cannot be chosen.
 type AdoptionCode string // adoptionCodeLen base32 characters
 
 // ErrAdoptionCode is returned for a text that is not an adoption code.
@@ -435,8 +450,8 @@ func (c AdoptionCode) String() string {
 	return adoptionCodePrefix + strings.Join(groups, "-")
 }
 
-// ParseAdoptionCode parses the output of [AdoptionCode.String]. It ignores letter case, surrounding white space and the dashes
-// between the groups.
+// ParseAdoptionCode parses the output of [AdoptionCode.String]. It ignores letter case, surrounding white space and the
+// dashes between the groups.
 func ParseAdoptionCode(s string) (AdoptionCode, error) {
 	if len(s) > maxAdoptionCodeText {
 		return "", ErrAdoptionCode
@@ -474,7 +489,8 @@ func readAdoptionCode(dir string) (AdoptionCode, error) {
 	}
 	c, err := ParseAdoptionCode(string(b))
 	if err != nil {
-		return "", fault.Errorf(fault.Unavailable, "`gatemesh gateway adoption-code --renew` makes a new one", "%s does not contain an adoption code",
+		return "", fault.Errorf(fault.Unavailable, "`gatemesh gateway adoption-code --renew` makes a new one",
+			"%s does not contain an adoption code",
 			filepath.Join(dir, datadir.AdoptionFile))
 	}
 	return c, nil

@@ -18,13 +18,14 @@ import (
 	"gatemesh/mesh"
 )
 
-// Gateways that start together with the same key, --join and --bootstrap-expect elect one gateway to create the cluster.
-// Each gateway is a candidate, and answers a join request with its ID and "not a member". The candidate with the lowest
-// ID creates the cluster. It waits until a candidate has answered at every --join address, because a silent address may
-// belong to a member of an existing cluster.
+// Gateways that start together with the same key, --join and --bootstrap-expect elect one gateway to create the
+// cluster. Each gateway is a candidate, and answers a join request with its ID and "not a member". The candidate with
+// the lowest ID creates the cluster. It waits until a candidate has answered at every --join address, because a silent
+// address may belong to a member of an existing cluster.
 //
-// Candidates may get different DNS answers: A may know of B while B does not know of A. If A has the lower ID, both would create a
-// cluster. So when B receives a join request from a lower ID, B does not create the cluster for the next yieldTime.
+// Candidates may get different DNS answers: A may know of B while B does not know of A. If A has the lower ID, both
+// would create a cluster. So when B receives a join request from a lower ID, B does not create the cluster for the next
+// yieldTime.
 const (
 	maxRound  = 2 * joinTimeout // a gateway cannot win the election with a round of requests that took longer
 	yieldTime = 3 * maxRound
@@ -61,8 +62,8 @@ func (c *candidacy) win(candidates []gateway.ID) bool {
 	return c.won
 }
 
-// elect is the election of a candidate: it returns nil if this gateway creates the cluster after round r, and otherwise the reason
-// against that.
+// elect is the election of a candidate: it returns nil if this gateway creates the cluster after round r, and otherwise
+// the reason against that.
 func (c *candidacy) elect(r round) error {
 	var candidates []gateway.ID   // includes this gateway if an address leads to it
 	var otherKey []netip.AddrPort // addresses of gateways with another cluster key
@@ -88,21 +89,23 @@ func (c *candidacy) elect(r round) error {
 	case !slices.Contains(candidates, c.self):
 		return errors.New("the --join addresses do not include this gateway yet")
 	case len(candidates) < c.expect:
-		return fmt.Errorf("--join finds %d of the %d gateways that --bootstrap-expect requires", len(candidates), c.expect)
+		return fmt.Errorf("--join finds %d of the %d gateways that --bootstrap-expect requires",
+			len(candidates), c.expect)
 	case time.Since(r.began) >= maxRound || !c.win(candidates):
 		return errors.New("the gateway with the lowest ID has not created the cluster yet")
 	}
 	return nil
 }
 
-// bootstrap is [Manager.enter] for a candidate, which answers the other candidates meanwhile. The mesh port is free again when
-// bootstrap returns.
+// bootstrap is [Manager.enter] for a candidate, which answers the other candidates meanwhile. The mesh port is free
+// again when bootstrap returns.
 func (m *Manager) bootstrap(ctx context.Context, e entry) (joinTarget, error) {
 	c, key := &candidacy{self: m.self, expect: m.cfg.BootstrapExpect}, *m.cfg.Key
 	e.election = c.elect
 	cfg := mesh.Config{
-		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network, SingleGateway: true,
-		Accept: c.answer, Log: m.log.With("component", "mesh"),
+		Key: m.cfg.Identity, Name: m.name, Version: m.cfg.Version, Listen: m.cfg.Listen, Network: m.cfg.Network,
+		SingleGateway: true,
+		Accept:        c.answer, Log: m.log.With("component", "mesh"),
 		Admit: func(ed25519.PublicKey, []byte) error { return errors.New("this gateway is not in a cluster yet") },
 		Secrets: func(kind string, _ []byte) ([][32]byte, error) {
 			if kind != mesh.CredentialKey {

@@ -14,8 +14,8 @@ import (
 var errCopy = cluster.ReadOnlyReason("make the change at another gateway; `gatemesh gateway reset` makes this host a new gateway",
 	"this host runs a copy of another gateway and refuses changes")
 
-// CopyOf reports whether members have refused this process because another process has this gateway's identity, and where that
-// process ran. A copy is silenced for as long as it runs.
+// CopyOf reports whether members have refused this process because another process has this gateway's identity, and
+// where that process ran. A copy is silenced for as long as it runs.
 func (m *Manager) CopyOf() (original netip.AddrPort, isCopy bool) {
 	if at := m.original.Load(); at != nil {
 		return *at, true
@@ -29,8 +29,8 @@ func (m *Manager) becomeCopy(original netip.AddrPort) {
 	m.log.Error("this gateway already runs on another host; this copy serves no devices", "original", original)
 }
 
-// CheckCopies reports the copies of other gateways that this gateway refuses, and whether it is a copy itself. The subject of a
-// problem is the ID of the copied gateway.
+// CheckCopies reports the copies of other gateways that this gateway refuses, and whether it is a copy itself. The
+// subject of a problem is the ID of the copied gateway.
 func (m *Manager) CheckCopies() (all []api.Check) {
 	if original, isCopy := m.CopyOf(); isCopy {
 		return []api.Check{describeCopies(m.self.String(), m.Self().Name, original, []string{m.mesh.Addr().String()})}
@@ -54,9 +54,11 @@ func describeCopies(id, name string, original netip.AddrPort, copies []string) a
 	at := api.NameFew(copies)
 	evict := fmt.Sprintf("if a host is not yours, run `gatemesh gateway evict %s` at another gateway", name)
 	if !original.IsValid() {
-		return problem.GatewayCopied.About(id, fmt.Sprintf("%s is not connected, and a refused copy of it runs at %s", name, at),
+		return problem.GatewayCopied.About(id,
+			fmt.Sprintf("%s is not connected, and a refused copy of it runs at %s", name, at),
 			"the copy takes the gateway's place within a minute, unless you stop the copy; "+evict)
 	}
-	return problem.GatewayCopied.About(id, fmt.Sprintf("%s runs on more than one host: at %s, and as a refused copy at %s", name, original, at),
+	return problem.GatewayCopied.About(id,
+		fmt.Sprintf("%s runs on more than one host: at %s, and as a refused copy at %s", name, original, at),
 		fmt.Sprintf("to keep the first host, run `gatemesh gateway reset` at %s; to keep the copy, stop the first host; %s", at, evict))
 }

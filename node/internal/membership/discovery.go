@@ -23,8 +23,8 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 )
 
-// discoveryConfig returns the configuration for LAN discovery under a cluster key. port is this gateway's mesh port; 0 means the
-// configured port.
+// discoveryConfig returns the configuration for LAN discovery under a cluster key. port is this gateway's mesh port; 0
+// means the configured port.
 func (m *Manager) discoveryConfig(key ClusterKey, port uint16) (discovery.Config, error) {
 	if port == 0 {
 		var err error
@@ -61,7 +61,8 @@ func (m *Manager) announce(ctx context.Context) error {
 	return nil
 }
 
-// announceUnder announces this gateway until ctx ends. A failure is only logged, because other gateways can still use --join.
+// announceUnder announces this gateway until ctx ends. A failure is only logged, because other gateways can still use
+// --join.
 func (m *Manager) announceUnder(ctx context.Context, key ClusterKey) {
 	cfg, err := m.discoveryConfig(key, m.mesh.Addrs().Local.Port())
 	if err == nil {
@@ -86,13 +87,15 @@ func sameKeys(a, b [][32]byte) bool {
 }
 
 const (
-	lanScan   = 750 * time.Millisecond // long enough for two queries
-	mergeWait = 10 * time.Second       // delay before the first merge, so that new devices can arrive from other members
+	lanScan = 750 * time.Millisecond // long enough for two queries
+	// delay before the first merge, so that new devices can arrive from other members
+	mergeWait = 10 * time.Second
 )
 
 // scanPause returns the pause between two LAN scans. The parameter since is the time since the most recent of these
 // events: the start, a change of the host's addresses, or the loss of a member. Every gateway answers every scan, so
-// scans are frequent only while they are likely to help, and the more gateways there are, the more rarely each scans otherwise.
+// scans are frequent only while they are likely to help, and the more gateways there are, the more rarely each scans
+// otherwise.
 func scanPause(searching bool, since time.Duration, gateways int) time.Duration {
 	switch {
 	case searching && since < 10*time.Second:
@@ -115,8 +118,8 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		}
 		unlinked := m.unlinkedMembers()
 		for _, g := range seen {
-			// Recognise a member by either of two IDs. The cluster ID also finds recently admitted members. The gateway ID also
-			// finds members that missed a key rotation.
+			// Recognise a member by either of two IDs. The cluster ID also finds recently admitted members. The gateway
+			// ID also finds members that missed a key rotation.
 			if m.inThisCluster(g) || slices.Contains(unlinked, g.ID) {
 				m.mesh.SeenAt(g.ID, g.Addr)
 			}
@@ -126,8 +129,8 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 		if (alone || time.Since(began) > mergeWait) && m.mergeIntoOlder(ctx) {
 			return nil
 		}
-		// Keep searching if this gateway was given a key but created its own cluster. It may have found no member only because the
-		// network was not up yet.
+		// Keep searching if this gateway was given a key but created its own cluster. It may have found no member only
+		// because the network was not up yet.
 		mayMerge := m.cfg.Key != nil && m.cluster.Created && m.store.CountDevices() == 0
 		searching := len(unlinked) > 0 || mayMerge || len(m.duplicates.list(time.Now())) > 0
 		select {
@@ -169,9 +172,10 @@ func (m *Manager) unlinkedMembers() []gateway.ID {
 	})
 }
 
-// Two gateways that could not reach each other at their first start may have created two clusters with the same key. Such clusters
-// are called duplicates. A newcomer with the key could end up in either cluster, so members scan the LAN for duplicates. If the
-// younger cluster has no devices, its gateways join the older cluster. Otherwise an administrator has to decide.
+// Two gateways that could not reach each other at their first start may have created two clusters with the same key.
+// Such clusters are called duplicates. A newcomer with the key could end up in either cluster, so members scan the LAN
+// for duplicates. If the younger cluster has no devices, its gateways join the older cluster. Otherwise an
+// administrator has to decide.
 const (
 	duplicateExpiry = 5 * time.Minute // how long a duplicate is remembered after it was last seen
 	maxDuplicates   = 16
@@ -188,7 +192,8 @@ type duplicateCluster struct {
 	lastSeen time.Time
 }
 
-// olderThan reports whether x is older than the given cluster. The ID breaks ties, so that the members of both clusters agree.
+// olderThan reports whether x is older than the given cluster. The ID breaks ties, so that the members of both clusters
+// agree.
 func (x duplicateCluster) olderThan(created time.Time, id [8]byte) bool {
 	if c := x.created.Compare(created.Truncate(time.Second)); c != 0 { // announcements have whole seconds
 		return c < 0
@@ -202,8 +207,8 @@ type duplicateClusters struct {
 	all map[[8]byte]duplicateCluster
 }
 
-// observe records a gateway that was seen on the LAN, and reports whether the gateway belongs to a previously unknown duplicate.
-// The parameter own is the ID of this cluster.
+// observe records a gateway that was seen on the LAN, and reports whether the gateway belongs to a previously unknown
+// duplicate. The parameter own is the ID of this cluster.
 func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.Time) bool {
 	if !g.Ours || !g.Member || g.Cluster == [8]byte(own[:8]) {
 		return false
@@ -226,8 +231,8 @@ func (t *duplicateClusters) observe(g discovery.Gateway, own [16]byte, now time.
 	return !known
 }
 
-// forgetAt deletes the duplicate that was last seen at the given address. It is called when the gateway at that address has left
-// the duplicate cluster.
+// forgetAt deletes the duplicate that was last seen at the given address. It is called when the gateway at that address
+// has left the duplicate cluster.
 func (t *duplicateClusters) forgetAt(a netip.AddrPort) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -303,8 +308,8 @@ func (m *Manager) Duplicates() (out []api.DuplicateCluster) {
 	return out
 }
 
-// mergeIntoOlder moves this gateway to an older duplicate cluster if this cluster has no devices. It schedules a reset, stops
-// the gateway and returns true. The old data is kept.
+// mergeIntoOlder moves this gateway to an older duplicate cluster if this cluster has no devices. It schedules a reset,
+// stops the gateway and returns true. The old data is kept.
 func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 	all := m.duplicates.list(time.Now())
 	if len(all) == 0 || m.store.CountDevices() > 0 || m.store.Refusal() != nil {
@@ -344,7 +349,8 @@ func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 		m.log.Error("cannot join the older cluster with the same key", "err", err)
 		return false
 	}
-	m.log.Warn("joining an older cluster with the same key, because the current cluster has no devices", "cluster", name,
+	m.log.Warn("joining an older cluster with the same key, because the current cluster has no devices",
+		"cluster", name,
 		"at", oldest.member.Addr, "saved", saved)
 	m.cfg.Stop()
 	return true
@@ -358,8 +364,8 @@ const (
 	redialMax = 16 * time.Second
 )
 
-// redialMembers runs until ctx is done. While a member has no direct link, it dials addresses that the mesh does not know: the
-// --join addresses and the member's public address.
+// redialMembers runs until ctx is done. While a member has no direct link, it dials addresses that the mesh does not
+// know: the --join addresses and the member's public address.
 func (m *Manager) redialMembers(ctx context.Context) error {
 	for pause := redialMin; loop.Sleep(ctx, pause) == nil; {
 		if missing := m.withoutDirectLink(); len(missing) > 0 {
@@ -390,13 +396,14 @@ func (m *Manager) withoutDirectLink() []gateway.ID {
 // dialJoinAddresses resolves --join again: after a restart of all gateways only DNS may know their new addresses.
 func (m *Manager) dialJoinAddresses(ctx context.Context) {
 	if m.cfg.Join != "" {
-		addrs, _ := m.resolveList(ctx, m.cfg.Join) // ignore errors: the DNS name of a removed gateway may no longer exist
+		// ignore errors: the DNS name of a removed gateway may no longer exist
+		addrs, _ := m.resolveList(ctx, m.cfg.Join)
 		m.mesh.Connect(addrs)
 	}
 }
 
-// dialPublicAddresses dials each member's mesh port at the host given in that member's --public flag. Behind 1:1 NAT, as in
-// clouds, a gateway knows only its private address but is reachable only at its public host.
+// dialPublicAddresses dials each member's mesh port at the host given in that member's --public flag. Behind 1:1 NAT,
+// as in clouds, a gateway knows only its private address but is reachable only at its public host.
 func (m *Manager) dialPublicAddresses(ctx context.Context, members []gateway.ID) {
 	var lookups errgroup.Group
 	lookups.SetLimit(maxResolved)

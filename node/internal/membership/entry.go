@@ -38,7 +38,8 @@ const (
 	joinStagger    = 500 * time.Millisecond // delay before the next member is tried in parallel
 	maxStagger     = 4 * time.Second        // maximum delay before the last member is tried
 
-	// maxLoggedFailures limits the log lines of one entry. Network errors contain varying ports, so deduplication is not enough.
+	// maxLoggedFailures limits the log lines of one entry. Network errors contain varying ports, so deduplication is
+	// not enough.
 	maxLoggedFailures = 64
 )
 
@@ -48,8 +49,8 @@ type entry struct {
 	members func(context.Context) ([]joinTarget, error)
 	// ask sends the requests, and returns the result of [Manager.askMembers], or why no request was sent.
 	ask func(context.Context, []joinTarget) ([]error, error)
-	// election is called after a round in which no member has admitted the gateway. It returns nil if the gateway goes on without
-	// a member, and otherwise the reason against that. If election is nil, the gateway needs a member.
+	// election is called after a round in which no member has admitted the gateway. It returns nil if the gateway goes
+	// on without a member, and otherwise the reason against that. If election is nil, the gateway needs a member.
 	election func(round) error
 
 	token    *JoinToken    // the token that ask proves; nil for the cluster key
@@ -58,8 +59,8 @@ type entry struct {
 	hint     string        // logged with failures
 }
 
-// enter asks members in rounds until one admits the gateway, and returns that member. It returns the zero joinTarget if the gateway
-// has won e.election.
+// enter asks members in rounds until one admits the gateway, and returns that member. It returns the zero joinTarget if
+// the gateway has won e.election.
 func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
 	backoff, logged := loop.Backoff{Min: joinRetryPause, Max: max(joinRetryPause, e.maxPause)}, map[string]bool{}
 	for pause := backoff.Min; ; pause = backoff.Next(pause) {
@@ -108,7 +109,8 @@ func (e entry) evaluate(r round, now time.Time) error {
 	}
 	err := r.failure(e.token)
 	if e.token != nil && severityOf(err) == temporary && now.After(e.token.expires().Add(maxClockSkew)) {
-		return fault.Hintf(newTokenHint, "the join token has expired at %s, and no gateway answers: %v", e.token.expires().Format(time.RFC3339), err)
+		return fault.Hintf(newTokenHint, "the join token has expired at %s, and no gateway answers: %v",
+			e.token.expires().Format(time.RFC3339), err)
 	}
 	return err
 }
@@ -159,7 +161,8 @@ func (s joinSecret) credential(to joinTarget) mesh.Credential {
 	return mesh.Credential{Secret: *s.key, Fingerprint: fingerprint}
 }
 
-// stored returns the form in which the data directory records a join. address has the syntax of --join; a token names its own members.
+// stored returns the form in which the data directory records a join. address has the syntax of --join; a token names
+// its own members.
 func (s joinSecret) stored(address string) datadir.Target {
 	if s.token != nil {
 		return datadir.Target{Token: s.token.String()}
@@ -173,13 +176,13 @@ type joinRequest struct {
 	secret   joinSecret
 	// store receives the cluster's data. If store is nil, the data is discarded, and the admission alone is a success.
 	store *cluster.Store
-	// check may refuse a member's cluster. chosen is called for the one member whose data is accepted, before any data is stored.
-	// Both may be nil.
+	// check may refuse a member's cluster. chosen is called for the one member whose data is accepted, before any data
+	// is stored. Both may be nil.
 	check, chosen func(clusterID []byte) error
 }
 
-// askMembers sends a request to several members and returns the result for each; the result is nil for the member that admitted the
-// key. Only one member's data is accepted, so that a store never mixes two clusters.
+// askMembers sends a request to several members and returns the result for each; the result is nil for the member that
+// admitted the key. Only one member's data is accepted, so that a store never mixes two clusters.
 func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joinTarget) []error {
 	var taken atomic.Bool
 	return staggered(ctx, targets, func(ctx context.Context, i int) error {
@@ -187,13 +190,15 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 		defer cancel()
 		limit := joinTimeout
 		if req.store == nil {
-			limit *= 2 // longer than the member takes to decide: an admission that this gateway misses would never be used
+			// longer than the member takes to decide: an admission that this gateway misses would never be used
+			limit *= 2
 		}
 		timeout := time.AfterFunc(limit, cancel)
 		defer timeout.Stop()
 		cfg := mesh.JoinConfig{
-			Key: req.identity, Credential: req.secret.credential(targets[i]), Name: m.Self().Name, Version: m.cfg.Version,
-			Now: m.cfg.Now, Format: cluster.Format, Ephemeral: m.cfg.Ephemeral,
+			Key: req.identity, Credential: req.secret.credential(targets[i]), Name: m.Self().Name,
+			Version: m.cfg.Version,
+			Now:     m.cfg.Now, Format: cluster.Format, Ephemeral: m.cfg.Ephemeral,
 			Network: m.cfg.Network, Log: m.log.With("component", "mesh"),
 		}
 		if req.store != nil {
@@ -244,8 +249,8 @@ func (s durableStore) Merge(part []byte) (bool, error) {
 	return behind, err
 }
 
-// staggered calls contact concurrently with the index of each target, each call somewhat later than the previous call, and returns the
-// results. The first success cancels the other calls.
+// staggered calls contact concurrently with the index of each target, each call somewhat later than the previous call,
+// and returns the results. The first success cancels the other calls.
 func staggered(ctx context.Context, targets []joinTarget, contact func(ctx context.Context, i int) error) []error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -271,8 +276,8 @@ func staggered(ctx context.Context, targets []joinTarget, contact func(ctx conte
 	return results
 }
 
-// identify returns the first of targets that answers, with its ID, or else the zero joinTarget. It also returns the result for each
-// target. It sends no secret.
+// identify returns the first of targets that answers, with its ID, or else the zero joinTarget. It also returns the
+// result for each target. It sends no secret.
 func (m *Manager) identify(ctx context.Context, targets []joinTarget) (joinTarget, []error) {
 	ids := make([]gateway.ID, len(targets))
 	results := staggered(ctx, targets, func(ctx context.Context, i int) (err error) {
@@ -300,7 +305,8 @@ func (m *Manager) firstToAnswer(ctx context.Context, token *JoinToken, address s
 	err := round{targets: targets, results: results, err: unresolved}.failure(token)
 	switch {
 	case token != nil:
-		return found, fault.Errorf(fault.Unavailable, meshPortHint, "none of the gateways in the join token answers: %v", err)
+		return found, fault.Errorf(fault.Unavailable, meshPortHint,
+			"none of the gateways in the join token answers: %v", err)
 	case severityOf(err) == final: // the address is malformed
 		return found, err
 	}

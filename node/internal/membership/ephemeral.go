@@ -11,15 +11,16 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. But it may be running behind a
-// network split, and a removal loses the changes that only it has. A refused connection proves nothing: a firewall may have rejected
-// it. So a removal needs a majority, which at most one side of a split has. Without a majority the gateway is only marked as presumed
-// dead, until it returns or cluster.DefaultMaxAbsence has passed. docs/design/membership.md has the argument.
+// An ephemeral gateway that is killed cannot leave its cluster, so the other gateways remove it. But it may be running
+// behind a network split, and a removal loses the changes that only it has. A refused connection proves nothing: a
+// firewall may have rejected it. So a removal needs a majority, which at most one side of a split has. Without a
+// majority the gateway is only marked as presumed dead, until it returns or cluster.DefaultMaxAbsence has passed.
+// docs/design/membership.md has the argument.
 const (
 	ephemeralTimeout = 10 * time.Minute
 	ephemeralCheck   = time.Minute
-	// voterLead is for how long before a failure a member must have been connected to vote for a removal. It exceeds the time by which
-	// two gateways may differ in noticing a split.
+	// voterLead is for how long before a failure a member must have been connected to vote for a removal. It exceeds
+	// the time by which two gateways may differ in noticing a split.
 	voterLead = time.Minute
 )
 
@@ -30,8 +31,8 @@ type memberState struct {
 	alive bool
 	since time.Duration // for how long it has been alive, or absent, without interruption
 	known time.Duration // for how long this gateway has known it as a member
-	// lost is set if it is absent and was in sync with this process until then, so that both gateways knew the same members. settled
-	// is set if that link had lasted for ephemeralTimeout, so that both also knew the same marks.
+	// lost is set if it is absent and was in sync with this process until then, so that both gateways knew the same
+	// members. settled is set if that link had lasted for ephemeralTimeout, so that both also knew the same marks.
 	lost, settled bool
 	wasLinked     bool // to this process, at any time
 
@@ -70,9 +71,9 @@ func fateOf(n memberState, members []memberState) fate {
 	return keep
 }
 
-// hasMajority reports whether the members that have stayed connected since before n failed outnumber the absent members. A member that
-// has come back since counts as absent, because it may have been on n's side. Newer members do not count, nor does a member that n,
-// too, knew as presumed dead.
+// hasMajority reports whether the members that have stayed connected since before n failed outnumber the absent
+// members. A member that has come back since counts as absent, because it may have been on n's side. Newer members do
+// not count, nor does a member that n, too, knew as presumed dead.
 func hasMajority(n memberState, members []memberState) bool {
 	stayed, absent := 0, 0
 	for _, m := range members {
@@ -123,7 +124,9 @@ func (h *memberHistory) observe(p peers.Contact, marked bool, now time.Time) {
 
 // state returns the fields of a memberState that follow from the history.
 func (h *memberHistory) state(now time.Time) memberState {
-	endedAfter := func(check time.Time) bool { return !h.alive && h.since.Sub(check) <= ephemeralCheck+ephemeralCheck/4 }
+	endedAfter := func(check time.Time) bool {
+		return !h.alive && h.since.Sub(check) <= ephemeralCheck+ephemeralCheck/4
+	}
 	return memberState{
 		alive: h.alive, since: now.Sub(h.since), known: now.Sub(h.first),
 		lost: endedAfter(h.syncedAt), settled: endedAfter(h.settledAt), wasLinked: h.wasLinked,

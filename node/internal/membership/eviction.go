@@ -25,9 +25,9 @@ import (
 // A refusal names its cause: an epoch or a removal, and the gateway W that issued it. If our store lists W as a member,
 // one refusal is enough, because the store would accept the epoch itself from W. So two gateways that were excluded
 // together both stop, even though they are still connected to each other. Any other refusal is believed only if the
-// refusing members outnumber the connected members. A member that has missed one of our epochs may be in a thief's hands.
-// Its refusal is ignored, unless it names an epoch that our chain could accept. A gateway that has proven its lineage counts
-// as a member.
+// refusing members outnumber the connected members. A member that has missed one of our epochs may be in a thief's
+// hands. Its refusal is ignored, unless it names an epoch that our chain could accept. A gateway that has proven its
+// lineage counts as a member.
 
 const (
 	// evictionGrace is how long a gateway must appear to be evicted before it exits. It serves no devices meanwhile.
@@ -41,8 +41,8 @@ const (
 const rejoinHint = "its identity is permanently blocked: to use this machine again, start it with an empty data directory " +
 	"and a new key or join token"
 
-// errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would replicate its
-// changes.
+// errEvicted is the store's read-only reason while this gateway appears to be evicted, because no member would
+// replicate its changes.
 var errEvicted = cluster.ReadOnlyReason("make the change at another gateway",
 	"this gateway was evicted from its cluster and refuses changes")
 
@@ -68,8 +68,8 @@ func newEvictionWatch() *evictionWatch {
 	return &evictionWatch{changed: make(chan struct{}, 1), refusals: map[gateway.ID]refusal{}}
 }
 
-// evaluateRefusals reports whether any recent refusal is trusted, and whether a trusted refusal reports an eviction. A refusal
-// is trusted if its cause is credible, or if the refusals outnumber the connected members.
+// evaluateRefusals reports whether any recent refusal is trusted, and whether a trusted refusal reports an eviction. A
+// refusal is trusted if its cause is credible, or if the refusals outnumber the connected members.
 func evaluateRefusals(refusals map[gateway.ID]refusal, connected int, credible func(cause []byte) bool, now time.Time,
 ) (silenced, evicted bool) {
 	var recent []refusal
@@ -88,9 +88,10 @@ func evaluateRefusals(refusals map[gateway.ID]refusal, connected int, credible f
 
 // cause is the explanation of a refusal. It names epochs by the first bytes of their IDs.
 type cause struct {
-	by      gateway.ID // the gateway that issued the epoch or wrote the removal; zero: unknown
-	epoch   shortID    // zero for a removal
-	follows []shortID  // the refusing member's newest offline signing epochs, and its newest renewals that it has entered
+	by    gateway.ID // the gateway that issued the epoch or wrote the removal; zero: unknown
+	epoch shortID    // zero for a removal
+	// the refusing member's newest offline signing epochs, and its newest renewals that it has entered
+	follows []shortID
 }
 
 type shortID [8]byte
@@ -122,7 +123,9 @@ func decodeCause(b []byte) (c cause) {
 
 // misses reports whether the refusing member lacks one of the given epochs.
 func (c cause) misses(all []*epoch.Epoch) bool {
-	return slices.ContainsFunc(all, func(e *epoch.Epoch) bool { return len(e.Parents) > 0 && !slices.Contains(c.follows, short(e)) })
+	return slices.ContainsFunc(all, func(e *epoch.Epoch) bool {
+		return len(e.Parents) > 0 && !slices.Contains(c.follows, short(e))
+	})
 }
 
 // ExclusionCause implements [mesh.Config.ExclusionCause].
@@ -143,11 +146,11 @@ func (m *Manager) ExclusionCause(peer gateway.ID) []byte {
 	return c.encode()
 }
 
-// isCredible reports whether the cause of a refusal can be trusted. The cause must be an epoch or a removal that a member has issued,
-// and that is missing from our store.
+// isCredible reports whether the cause of a refusal can be trusted. The cause must be an epoch or a removal that a
+// member has issued, and that is missing from our store.
 //
-// If our store already has that epoch, the refusal adds no information, and our store decides whether this gateway is a member.
-// The refusing member may be the outdated one: it may not know yet that this gateway was admitted again.
+// If our store already has that epoch, the refusal adds no information, and our store decides whether this gateway is a
+// member. The refusing member may be the outdated one: it may not know yet that this gateway was admitted again.
 func (m *Manager) isCredible(b []byte) bool {
 	c := decodeCause(b)
 	st := m.store.Epochs()
@@ -158,7 +161,8 @@ func (m *Manager) isCredible(b []byte) bool {
 		return !c.misses(st.Chain.Renewals())
 	}
 	offline := slices.DeleteFunc(st.Chain.SigningEpochs(), func(e *epoch.Epoch) bool { return !e.Offline })
-	return !c.misses(offline) && !slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return short(e) == c.epoch })
+	return !c.misses(offline) &&
+		!slices.ContainsFunc(st.Chain.All(), func(e *epoch.Epoch) bool { return short(e) == c.epoch })
 }
 
 // isMember reports whether a gateway is admitted, or has proven its membership in another way.
@@ -167,8 +171,8 @@ func (m *Manager) isMember(id gateway.ID) bool {
 	return admitted || m.store.Expects(id)
 }
 
-// Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not send to
-// devices or take over devices.
+// Silenced reports whether this gateway appears to be evicted or suspended, or is a copy. A silenced gateway must not
+// send to devices or take over devices.
 func (m *Manager) Silenced() bool { return m.eviction.silenced.Load() }
 
 // OnMeshEvent handles a mesh event. It does not block.
@@ -252,7 +256,8 @@ func (m *Manager) evaluateEviction() (evicted bool) {
 	return silenced && evicted
 }
 
-// dropUnfounded removes the refusals of gateways that are no longer members, and of members that have missed one of our epochs.
+// dropUnfounded removes the refusals of gateways that are no longer members, and of members that have missed one of our
+// epochs.
 func (m *Manager) dropUnfounded(refusals map[gateway.ID]refusal) {
 	for id, r := range refusals {
 		st := m.store.Epochs()

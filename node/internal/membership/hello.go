@@ -8,9 +8,10 @@ import (
 	"gatemesh/mesh"
 )
 
-// Gateways exchange epochs before they admit each other. A member that has missed an eviction learns of it this way, even if a thief has
-// made it believe that no other gateway is a member. A hello has only the hash of the chain. A gateway with another chain asks for the
-// epochs that it lacks, page by page. Each page is stored by itself, which is as if the sender had no later epochs.
+// Gateways exchange epochs before they admit each other. A member that has missed an eviction learns of it this way,
+// even if a thief has made it believe that no other gateway is a member. A hello has only the hash of the chain. A
+// gateway with another chain asks for the epochs that it lacks, page by page. Each page is stored by itself, which is
+// as if the sender had no later epochs.
 
 // HelloData implements [mesh.Config.HelloData].
 func (m *Manager) HelloData() []byte {

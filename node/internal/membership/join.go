@@ -16,8 +16,8 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// joinOrCreate returns this gateway's cluster and the addresses of the members that it has reached. If the gateway is in no
-// cluster, it joins or creates one.
+// joinOrCreate returns this gateway's cluster and the addresses of the members that it has reached. If the gateway is
+// in no cluster, it joins or creates one.
 //
 //	is a member already ───────────────────────────────► that cluster, unless it is alone: see rejoinAtStart
 //	--join gmt1-… ──► its members ─────────────────────► joined
@@ -29,7 +29,8 @@ import (
 //	            └───► none, and this gateway is first ─► created
 //	nothing ───────────────────────────────────────────► created
 //
-// A gateway that has been a member and has lost its store only joins. An empty cluster in its place would hide the loss.
+// A gateway that has been a member and has lost its store only joins. An empty cluster in its place would hide the
+// loss.
 func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.AddrPort, err error) {
 	if err := m.checkEvicted(); err != nil {
 		return c, nil, err
@@ -76,8 +77,8 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	return c, []netip.AddrPort{member.addr}, err
 }
 
-// joinAsNewcomer joins the cluster that the flags name, and returns the member that has admitted this gateway. It returns the zero
-// joinTarget if this gateway is to create the cluster.
+// joinAsNewcomer joins the cluster that the flags name, and returns the member that has admitted this gateway. It
+// returns the zero joinTarget if this gateway is to create the cluster.
 func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
 	e := entry{members: m.joinTargets, ask: m.askForCluster, token: m.cfg.Token, giveUp: mismatch, hint: portHint}
 	mayCreate := m.cfg.Dir.State().Member.IsZero()
@@ -111,8 +112,10 @@ func (m *Manager) joinAsNewcomer(ctx context.Context) (joinTarget, error) {
 const LostStoreHint = "start with --key and --join to copy the data from another gateway; " +
 	"if there is none, restore a backup into an empty data directory, or start with an empty one"
 
-// ErrLostStore means that the gateway has been a member, that its store is empty, and that no flag names a cluster to join.
-var ErrLostStore = fault.Hintf("put the store back, or "+LostStoreHint, "this gateway has been a member of a cluster, but its store is gone")
+// ErrLostStore means that the gateway has been a member, that its store is empty, and that no flag names a cluster to
+// join.
+var ErrLostStore = fault.Hintf("put the store back, or "+LostStoreHint,
+	"this gateway has been a member of a cluster, but its store is gone")
 
 const portHint = "members listen on TCP port 7946 unless --join specifies another"
 
@@ -129,8 +132,8 @@ func (m *Manager) joinTargets(ctx context.Context) ([]joinTarget, error) {
 // flagSecret returns the secret from the flags, or from the join that is being resumed.
 func (m *Manager) flagSecret() joinSecret { return joinSecret{m.cfg.Key, m.cfg.Token} }
 
-// membersOnLAN returns the members that announce themselves under the cluster key. If there are only other newcomers with an unused
-// key, it returns neither a member nor an error at exactly one of them.
+// membersOnLAN returns the members that announce themselves under the cluster key. If there are only other newcomers
+// with an unused key, it returns neither a member nor an error at exactly one of them.
 func (m *Manager) membersOnLAN(ctx context.Context) ([]joinTarget, error) {
 	if _, off := m.cfg.LAN.(discovery.Empty); off && m.cfg.KeyInUse {
 		return nil, fault.Hintf(joinHint, "multicast DNS is off, so the cluster with this key cannot be found")
@@ -190,7 +193,8 @@ func (m *Manager) checkFlags(c Cluster) error {
 		return fmt.Errorf("read pool: %w", err)
 	}
 	p := m.cfg.Pool
-	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps) // p may be missing from the pool because an import replaced it
+	// p may be missing from the pool because an import replaced it
+	replaced := slices.ContainsFunc(pool.Imported, p.Overlaps)
 	if p.IsValid() && !replaced && !slices.Contains(pool.Prefixes, p.Masked()) {
 		return fault.Hintf("omit --pool; to change the cluster's pool, run `gatemesh cluster set pool PREFIX`",
 			"the pool of this cluster is %s, not %s", c.Pool, p)
@@ -208,7 +212,8 @@ func (m *Manager) createCluster(ctx context.Context) (Cluster, error) {
 		key = *m.cfg.Key
 	}
 	if err := m.cfg.CheckPool(pool); err != nil {
-		return Cluster{}, fault.Hintf("create the cluster with another --pool, or run with --dataplane userspace", "%w", err)
+		return Cluster{}, fault.Hintf("create the cluster with another --pool, or run with --dataplane userspace",
+			"%w", err)
 	}
 	m.cluster = newCluster(pool)
 	err := m.admit(ctx, cluster.Admission{Key: m.publicKey(), Name: m.name, Ephemeral: m.cfg.Ephemeral})
@@ -230,7 +235,8 @@ func (m *Manager) firstPool() netip.Prefix {
 	switch err := m.cfg.CheckPool(sharedAddresses); {
 	case err == nil:
 	case m.cfg.CheckPool(second) == nil:
-		m.log.Info("this host uses 100.64.0.0/10, so a different range was chosen for the pool", "pool", secondPool, "reason", err)
+		m.log.Info("this host uses 100.64.0.0/10, so a different range was chosen for the pool",
+			"pool", secondPool, "reason", err)
 		return second
 	default:
 		m.log.Warn("the pool is within 100.64.0.0/10, which this host also uses; if Tailscale runs here, create the cluster with another --pool",
@@ -239,20 +245,22 @@ func (m *Manager) firstPool() netip.Prefix {
 	return netip.MustParsePrefix(DefaultPool)
 }
 
-// The data directory records a join until the join is finished. Otherwise a gateway that is stopped during a join would create
-// its own cluster from the data received so far.
+// The data directory records a join until the join is finished. Otherwise a gateway that is stopped during a join would
+// create its own cluster from the data received so far.
 
 var errPartialJoin = fault.Hintf("start with the same --join or --key to finish the join, or use another --data directory",
 	"the data directory holds part of a cluster from an interrupted join")
 
-// recordJoin records the current join in the data directory. clusterID names the cluster whose data the store holds or is about to
-// receive; it is "" if there is none.
+// recordJoin records the current join in the data directory. clusterID names the cluster whose data the store holds or
+// is about to receive; it is "" if there is none.
 func (m *Manager) recordJoin(clusterID string) error {
-	return m.cfg.Dir.Apply(datadir.BeginJoin(datadir.Join{Target: m.flagSecret().stored(m.cfg.Join), Cluster: clusterID}))
+	return m.cfg.Dir.Apply(datadir.BeginJoin(datadir.Join{
+		Target: m.flagSecret().stored(m.cfg.Join), Cluster: clusterID,
+	}))
 }
 
-// partialCluster returns the hex ID of the cluster whose data an interrupted join has left in the store, or "". A store that cannot be
-// read counts as not empty.
+// partialCluster returns the hex ID of the cluster whose data an interrupted join has left in the store, or "". A store
+// that cannot be read counts as not empty.
 func (m *Manager) partialCluster() string {
 	j := m.cfg.Dir.State().Join
 	if empty, err := m.store.IsEmpty(); j == nil || (empty && err == nil) {
@@ -261,8 +269,8 @@ func (m *Manager) partialCluster() string {
 	return j.Cluster
 }
 
-// resumeJoin continues an unfinished join unless the flags name a different join. It refuses a different join if the store holds
-// partial data from the unfinished join.
+// resumeJoin continues an unfinished join unless the flags name a different join. It refuses a different join if the
+// store holds partial data from the unfinished join.
 func (m *Manager) resumeJoin() error {
 	j := m.cfg.Dir.State().Join
 	if j == nil {
@@ -329,9 +337,10 @@ func (m *Manager) checkNothingReceived() error {
 // clusterIDText formats a cluster ID for [datadir.Join].
 func clusterIDText(id []byte) string { return fmt.Sprintf("%x", id) }
 
-// checkSameCluster returns errPartialJoin if the store holds partial data of one cluster, and the member being joined is in another
-// cluster. The cluster key does not rule this out, because two clusters may have the same key. The parameter partial is the ID of
-// the cluster in the store. The parameter id is the member's cluster ID, or empty if the member sent none.
+// checkSameCluster returns errPartialJoin if the store holds partial data of one cluster, and the member being joined
+// is in another cluster. The cluster key does not rule this out, because two clusters may have the same key. The
+// parameter partial is the ID of the cluster in the store. The parameter id is the member's cluster ID, or empty if the
+// member sent none.
 func checkSameCluster(partial string, id []byte) error {
 	if partial == "" || len(id) == 0 || clusterIDText(id) == partial {
 		return nil
@@ -354,8 +363,8 @@ func (m *Manager) storeIsEmpty() bool {
 	return st.Chain.IsZero() && !settings && m.store.CountDevices() == 0
 }
 
-// A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it has any
-// data of the new cluster. Until that data arrives, the join can be reverted by restoring the old data.
+// A gateway that is adopted, rejoins another cluster or merges into an older duplicate leaves its old cluster before it
+// has any data of the new cluster. Until that data arrives, the join can be reverted by restoring the old data.
 
 // revertibleTokenTimeout limits a revertible join that uses a token. The token's own expiry is no useful limit, because
 // it may be weeks away. The timeout is long enough for the short-lived tokens of an adoption or a login.
@@ -378,8 +387,8 @@ func (m *Manager) limitRevertibleJoin(ctx context.Context) (context.Context, con
 	return context.WithTimeout(ctx, duplicateJoinTimeout)
 }
 
-// revertJoin schedules a reset that restores the old data, and returns ErrReset. If the join is not revertible, or data of the
-// new cluster is already stored, it returns the given error unchanged.
+// revertJoin schedules a reset that restores the old data, and returns ErrReset. If the join is not revertible, or data
+// of the new cluster is already stored, it returns the given error unchanged.
 func (m *Manager) revertJoin(cause error) error {
 	if !joinIsRevertible(m.cfg.Dir) || !m.storeIsEmpty() {
 		return cause
@@ -406,13 +415,14 @@ func (m *Manager) CheckReverted() []api.Check {
 		"try again; if `gatemesh gateway list` in the other cluster shows this gateway, remove it there")}
 }
 
-// checkFlagsOrWarn is like checkFlags, but only logs a warning if the gateway was adopted, because the flags may then refer to
-// its old cluster.
+// checkFlagsOrWarn is like checkFlags, but only logs a warning if the gateway was adopted, because the flags may then
+// refer to its old cluster.
 func (m *Manager) checkFlagsOrWarn(c Cluster) error {
 	err := m.checkFlags(c)
 	if err == nil || m.cfg.Dir.State().Adopted == "" {
 		return err
 	}
-	m.log.Warn("ignoring a flag that refers to another cluster: this gateway was adopted by its current cluster", "err", err)
+	m.log.Warn("ignoring a flag that refers to another cluster: this gateway was adopted by its current cluster",
+		"err", err)
 	return nil
 }

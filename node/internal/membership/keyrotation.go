@@ -15,19 +15,21 @@ import (
 	"gatemesh/node/api"
 )
 
-// The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. There is no leader:
-// each member performs its own steps when they are due (cluster.NextRotationStep), and records which keys it accepts and uses. A
-// member that was offline receives the current keys over its links, which depend on neither key.
+// The gossip key and the cluster key can be rotated while the cluster runs. The valid keys are in the store. There is
+// no leader: each member performs its own steps when they are due (cluster.NextRotationStep), and records which keys it
+// accepts and uses. A member that was offline receives the current keys over its links, which depend on neither key.
 
-// keyCheckInterval is how often the keys are checked when nothing has changed. The periodic check helps, for example, when the
-// member responsible for the next step does not perform it.
+// keyCheckInterval is how often the keys are checked when nothing has changed. The periodic check helps, for example,
+// when the member responsible for the next step does not perform it.
 const keyCheckInterval = 10 * time.Second
 
 // errNoKey means that no cluster key is valid. The members generate a new key as soon as they notice.
-var errNoKey = fault.Errorf(fault.Unavailable, "try again in a minute, or create a key with `gatemesh key rotate cluster`",
+var errNoKey = fault.Errorf(fault.Unavailable,
+	"try again in a minute, or create a key with `gatemesh key rotate cluster`",
 	"no cluster key is valid")
 
-// clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as errNoKey.
+// clusterKeys returns the valid cluster keys, the newest first. It returns at least one key, or an error such as
+// errNoKey.
 func (m *Manager) clusterKeys() ([][32]byte, error) {
 	r := m.store.Keyring()
 	keys := secretsOf(r.ClusterKeys())
@@ -54,8 +56,8 @@ func secretsOf(keys []cluster.SharedKey) [][32]byte {
 	return out
 }
 
-// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning. So does any
-// key if there are other members, because they may have made that key while this gateway was away.
+// checkKeyFlag returns an error if --key never was a key of this cluster. A replaced key only causes a warning. So does
+// any key if there are other members, because they may have made that key while this gateway was away.
 func (m *Manager) checkKeyFlag() error {
 	if m.cfg.Key == nil {
 		return nil
@@ -96,8 +98,8 @@ func (m *Manager) GossipKeys() ([][32]byte, error) {
 	return inUseFirst(keys, r.Status[m.self][cluster.GossipKey].Uses), nil
 }
 
-// inUseFirst returns the secrets of keys, newest first, except that the key with the given ID is moved to the front. If there is
-// no such key, the oldest key is moved to the front instead. The list of keys must not be empty.
+// inUseFirst returns the secrets of keys, newest first, except that the key with the given ID is moved to the front. If
+// there is no such key, the oldest key is moved to the front instead. The list of keys must not be empty.
 func inUseFirst(keys []cluster.SharedKey, id cluster.KeyID) [][32]byte {
 	out := secretsOf(keys)
 	i := slices.IndexFunc(keys, func(k cluster.SharedKey) bool { return k.ID == id })
@@ -131,9 +133,9 @@ func (m *Manager) rotateKeys(ctx context.Context) error {
 	}
 }
 
-// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member that began the
-// rotation, or the member with the lowest ID. The parameter late is true if the assigned member has already had time to act. In that
-// case any member may perform the step.
+// rotateStep performs the next rotation step for each kind of key. Some steps are assigned to one member: the member
+// that began the rotation, or the member with the lowest ID. The parameter late is true if the assigned member has
+// already had time to act. In that case any member may perform the step.
 func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 	members := slices.DeleteFunc(m.Members(), m.PresumedDead) // links need none of these keys, so nobody is locked out
 	if !slices.Contains(members, m.self) {
@@ -156,7 +158,8 @@ func (m *Manager) rotateStep(ctx context.Context, late bool) error {
 		if _, err := m.store.ReplaceUnsafeKeys(ctx); err != nil {
 			return fmt.Errorf("generate new keys: %w", err)
 		}
-		m.log.Warn("replacing keys that an evicted gateway may know", "kinds", kinds, "without", m.absent(members, alive))
+		m.log.Warn("replacing keys that an evicted gateway may know",
+			"kinds", kinds, "without", m.absent(members, alive))
 		r = m.store.Keyring()
 	}
 	if !r.Rotated() {

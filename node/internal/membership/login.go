@@ -20,16 +20,19 @@ const boundTokenTTL = 10 * time.Minute
 // needsCode is the refusal reason that makes a newcomer prompt for a one-time code and log in again.
 const needsCode = "the user needs a one-time code"
 
-// AcceptLogin implements [mesh.Config.Login]: it returns a join token for a newcomer that has an administrator's password.
+// AcceptLogin implements [mesh.Config.Login]: it returns a join token for a newcomer that has an administrator's
+// password.
 func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, password, code string) ([]byte, error) {
 	ctx, sameEpoch := m.store.PinEpoch(ctx)
 	from := c.Addr.Addr()
-	parent, err := m.cfg.Authorize(ctx, from, api.Credentials{Name: user, Password: password, Code: code}, func() error {
-		_, err := m.checkJoinRules(ctx, c)
-		return err
-	})
+	parent, err := m.cfg.Authorize(ctx, from,
+		api.Credentials{Name: user, Password: password, Code: code}, func() error {
+			_, err := m.checkJoinRules(ctx, c)
+			return err
+		})
 	if err != nil {
-		m.unauthenticated.Warn("login of a new gateway refused", "from", c.Addr, "gateway", c.Name, "err", err) // the name may be a password
+		// the name may be a password
+		m.unauthenticated.Warn("login of a new gateway refused", "from", c.Addr, "gateway", c.Name, "err", err)
 		return nil, loginRefusal(err, code)
 	}
 	log := m.log.With("from", c.Addr, "gateway", c.Name, "user", user)
@@ -46,7 +49,8 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	return []byte(token.Secret.String()), nil
 }
 
-// loginRefusal returns what a newcomer may learn about an error of Config.Authorize. code is the one-time code that it has sent.
+// loginRefusal returns what a newcomer may learn about an error of Config.Authorize. code is the one-time code that it
+// has sent.
 func loginRefusal(err error, code string) *mesh.RefusedError {
 	if refused, ok := errors.AsType[*mesh.RefusedError](err); ok {
 		return refused
@@ -54,25 +58,30 @@ func loginRefusal(err error, code string) *mesh.RefusedError {
 	known, ok := errors.AsType[*fault.Error](err)
 	switch {
 	case !ok || known.Code == fault.Unavailable: // the state of the disk or the memory is not for a newcomer
-		return &mesh.RefusedError{Reason: "the login could not be checked", Hint: "try again in a minute; the log of that gateway says why"}
+		return &mesh.RefusedError{
+			Reason: "the login could not be checked", Hint: "try again in a minute; the log of that gateway says why",
+		}
 	case known.Code == fault.NeedsCode && code == "":
-		return &mesh.RefusedError{Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create`"}
+		return &mesh.RefusedError{
+			Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create`",
+		}
 	}
 	return &mesh.RefusedError{Reason: known.Message, Hint: known.Hint}
 }
 
-// Login holds the prompts with which a newcomer asks its operator for credentials. The functions are called at most once, in
-// this order.
+// Login holds the prompts with which a newcomer asks its operator for credentials. The functions are called at most
+// once, in this order.
 type Login struct {
 	User string
-	// Trust returns an error if the member's fingerprint is not trusted. The password is sent only after Trust has succeeded.
+	// Trust returns an error if the member's fingerprint is not trusted. The password is sent only after Trust has
+	// succeeded.
 	Trust    func(where netip.AddrPort, fingerprint string) error
 	Password func() (string, error)
 	Code     func() (string, error) // only called if the user has one-time codes; may be nil
 }
 
-// loginForToken logs in at a member and stores the resulting join token in m.cfg.Token. A token from an earlier start is reused
-// while it is valid.
+// loginForToken logs in at a member and stores the resulting join token in m.cfg.Token. A token from an earlier start
+// is reused while it is valid.
 func (m *Manager) loginForToken(ctx context.Context) error {
 	if m.cfg.Login == nil || (m.cfg.Token != nil && m.cfg.Now().Before(m.cfg.Token.expires())) {
 		return nil
@@ -102,9 +111,11 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 	return m.recordJoin(m.partialCluster())
 }
 
-// login exchanges an administrator's password for a join token that admits identity. The password is sent only to the gateway with the
-// member's ID.
-func (m *Manager) login(ctx context.Context, identity ed25519.PrivateKey, member joinTarget, c api.Credentials) (*JoinToken, error) {
+// login exchanges an administrator's password for a join token that admits identity. The password is sent only to the
+// gateway with the member's ID.
+func (m *Manager) login(
+	ctx context.Context, identity ed25519.PrivateKey, member joinTarget, c api.Credentials,
+) (*JoinToken, error) {
 	text, err := mesh.Login(ctx, mesh.LoginConfig{
 		Key: identity, Member: member.id, Name: m.Self().Name, Version: m.cfg.Version, Network: m.cfg.Network,
 		User: c.Name, Password: c.Password, Code: c.Code,

@@ -1,5 +1,5 @@
-// Package membership joins a gateway to a cluster, admits other gateways, rotates the cluster's keys, and ends the gateway's
-// membership.
+// Package membership joins a gateway to a cluster, admits other gateways, rotates the cluster's keys, and ends the
+// gateway's membership.
 //
 //	                 token, key, login, or a member on the LAN
 //	empty directory ───────────────────────────────────────────► member ──► evicted (ends)
@@ -8,11 +8,12 @@
 //	      │                                                         │ adopted by another cluster, or
 //	      └──── old data is kept in before-TIME in the directory ◄──┘ merged into an older duplicate
 //
-// A member is a gateway whose admission is in the replicated store, written by another member ([Manager.Accept]). There is no
-// leader: every member admits newcomers, and every member performs its steps of a key rotation when they are due. Only the uses
-// of a join token are counted in one place, at the gateway that issued the token.
+// A member is a gateway whose admission is in the replicated store, written by another member ([Manager.Accept]). There
+// is no leader: every member admits newcomers, and every member performs its steps of a key rotation when they are due.
+// Only the uses of a join token are counted in one place, at the gateway that issued the token.
 //
-// entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an adoption.
+// entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an
+// adoption.
 package membership
 
 import (
@@ -70,21 +71,23 @@ type Config struct {
 	Login *Login       // credentials for obtaining a token from the member named in Join
 	Pool  netip.Prefix // the address pool of a new cluster; if zero, firstPool chooses it
 
-	// BootstrapExpect lets the gateways listed in Join create the cluster. They do so once this many of them answer and none is
-	// a member yet. Zero disables bootstrapping.
+	// BootstrapExpect lets the gateways listed in Join create the cluster. They do so once this many of them answer and
+	// none is a member yet. Zero disables bootstrapping.
 	BootstrapExpect int
 	// Replace is the name or ID of a dead gateway whose place this gateway takes, or "".
 	Replace string
 	// Ephemeral marks a gateway whose data directory is not persistent.
 	Ephemeral bool
-	// Resolve looks up the host names in Join, in join-hosts and in the public addresses of members, as [net.Resolver.LookupNetIP]
-	// does. It may block.
+	// Resolve looks up the host names in Join, in join-hosts and in the public addresses of members, as
+	// [net.Resolver.LookupNetIP] does. It may block.
 	Resolve lookupFunc
 
-	// Flags holds the gateway's command-line settings. A zero field was not given, except for Capacity, which is required.
+	// Flags holds the gateway's command-line settings. A zero field was not given, except for Capacity, which is
+	// required.
 	Flags Advertised
 
-	// Authorize checks the credentials of a user who logs in to add a gateway, as [access.Manager.AuthorizeJoin] does. It may block.
+	// Authorize checks the credentials of a user who logs in to add a gateway, as [access.Manager.AuthorizeJoin] does.
+	// It may block.
 	Authorize func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error)
 	// CheckParent returns nil if a join token with this parent works, as [access.Manager.CheckJoinToken] does.
 	CheckParent func(cluster.Parent) error
@@ -103,13 +106,13 @@ type Config struct {
 	Stop func()
 }
 
-// DefaultPool is the pool of inner IPv4 addresses for a new cluster. It is the first quarter of 100.64.0.0/10. The pool avoids the
-// second half of that range, where clouds run package mirrors and metadata services. It is large so that the two sides of a
-// partition are unlikely to assign the same address.
+// DefaultPool is the pool of inner IPv4 addresses for a new cluster. It is the first quarter of 100.64.0.0/10. The pool
+// avoids the second half of that range, where clouds run package mirrors and metadata services. It is large so that the
+// two sides of a partition are unlikely to assign the same address.
 const DefaultPool = "100.64.0.0/12"
 
-// secondPool replaces DefaultPool on a host that already uses 100.64.0.0/10. Such a host may run Tailscale, which drops packets from
-// that whole range unless they arrive on Tailscale's own interface.
+// secondPool replaces DefaultPool on a host that already uses 100.64.0.0/10. Such a host may run Tailscale, which drops
+// packets from that whole range unless they arrive on Tailscale's own interface.
 const secondPool = "10.71.0.0/16"
 
 // DefaultCapacity is the default maximum number of devices that a gateway serves.
@@ -136,7 +139,8 @@ type Manager struct {
 	publishLater bool                       // the entry could not be written because the disk was full
 
 	meshPublic atomic.Pointer[lookup] // never nil
-	published  addresses              // the addresses last written to the store entry; used by Start, then by watchOwnAddress
+	// the addresses last written to the store entry; used by Start, then by watchOwnAddress
+	published addresses
 
 	admitMu         sync.Mutex // held while the members are counted and one is added
 	pending         pendingAdmissions
@@ -145,7 +149,8 @@ type Manager struct {
 	eviction   *evictionWatch
 	original   atomic.Pointer[netip.AddrPort] // see CopyOf; nil unless this process is a copy
 	duplicates duplicateClusters
-	otherKeyAt atomic.Pointer[netip.AddrPort] // see CheckRestored; nil until a gateway has refused the backup's cluster key
+	// see CheckRestored; nil until a gateway has refused the backup's cluster key
+	otherKeyAt atomic.Pointer[netip.AddrPort]
 
 	resetMu sync.Mutex // held while a reset is scheduled
 
@@ -168,7 +173,8 @@ func New(cfg Config) *Manager {
 		cfg: cfg, store: cfg.Store, log: cfg.Log, self: gateway.IDOf(cfg.Identity.Public().(ed25519.PublicKey)),
 		started:         cfg.Now(),
 		unauthenticated: mesh.NewLimitedLog(cfg.Log), eviction: newEvictionWatch(),
-		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1), entryChanged: make(chan struct{}, 1),
+		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1),
+		entryChanged:   make(chan struct{}, 1),
 		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
 		expected: make(chan struct{}, 1),
 	}
@@ -178,8 +184,8 @@ func New(cfg Config) *Manager {
 
 func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public().(ed25519.PublicKey) }
 
-// Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block for as
-// long as no member answers. A *fault.Error has a hint for the user.
+// Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block
+// for as long as no member answers. A *fault.Error has a hint for the user.
 func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	m.chooseName()
 	var err error
@@ -191,8 +197,8 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	return m.cluster, nil
 }
 
-// Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and before
-// OnChange. devicePort is the UDP port at which devices reach the gateway.
+// Start attaches the manager to the mesh and publishes this gateway's entry. It must be called before the mesh runs and
+// before OnChange. devicePort is the UDP port at which devices reach the gateway.
 func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) error {
 	m.mesh, m.devicePort = to, devicePort
 	keys, err := m.GossipKeys()
@@ -213,8 +219,8 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 	return err
 }
 
-// Run runs the manager's background tasks until ctx ends. It returns an error if the gateway must stop, for example because it
-// was evicted.
+// Run runs the manager's background tasks until ctx ends. It returns an error if the gateway must stop, for example
+// because it was evicted.
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
@@ -271,11 +277,12 @@ func (m *Manager) KnownAddresses() []netip.AddrPort {
 	return out
 }
 
-// Cluster holds the identity of a cluster. It is fixed when the cluster is created, replicated like any setting, and known only
-// to members. Keys that can be rotated are not part of it, see keyrotation.go.
+// Cluster holds the identity of a cluster. It is fixed when the cluster is created, replicated like any setting, and
+// known only to members. Keys that can be rotated are not part of it, see keyrotation.go.
 type Cluster struct {
-	ID   [16]byte
-	Pool netip.Prefix // the pool for new devices at this start; the only field that can change, see [cluster.Store.Pool]
+	ID [16]byte
+	// the pool for new devices at this start; the only field that can change, see [cluster.Store.Pool]
+	Pool netip.Prefix
 	ULA  netip.Prefix // inner IPv6 addresses of devices
 
 	Created, Joined bool // whether the gateway created or joined the cluster at this start
@@ -327,8 +334,8 @@ func (c *Cluster) checkSame(id []byte) error {
 	return nil
 }
 
-// LoadCluster reads the cluster that self is a member of. ok is false if self is in no cluster, or if a join was interrupted. A
-// gateway whose admission is suspended is still a member.
+// LoadCluster reads the cluster that self is a member of. ok is false if self is in no cluster, or if a join was
+// interrupted. A gateway whose admission is suspended is still a member.
 func LoadCluster(store *cluster.Store, self gateway.ID) (c Cluster, ok bool, err error) {
 	a, _ := store.Admitted(self)
 	if a.Key == nil {
@@ -377,8 +384,8 @@ type ClusterKey [32]byte
 // ErrKey is returned for a text that is not a cluster key.
 var ErrKey = errors.New("not a cluster key")
 
-// A key has two text forms, which differ only in the prefix. A running cluster shows its key with keyPrefix, so a gateway that is
-// given that form knows that the cluster exists.
+// A key has two text forms, which differ only in the prefix. A running cluster shows its key with keyPrefix, so a
+// gateway that is given that form knows that the cluster exists.
 const (
 	keyPrefix       = "gmk1-"
 	unusedKeyPrefix = "gmn1-"
@@ -407,7 +414,8 @@ func IsUnusedKey(s string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(s)), unusedKeyPrefix)
 }
 
-// ParseClusterKey parses the output of [ClusterKey.String] or [ClusterKey.Unused]. It ignores letter case and surrounding white space.
+// ParseClusterKey parses the output of [ClusterKey.String] or [ClusterKey.Unused]. It ignores letter case and
+// surrounding white space.
 func ParseClusterKey(s string) (k ClusterKey, err error) {
 	s = strings.ToLower(strings.TrimSpace(s))
 	text, ok := strings.CutPrefix(s, keyPrefix)

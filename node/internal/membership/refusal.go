@@ -17,8 +17,8 @@ type severity int
 
 const (
 	temporary severity = iota // a member is unreachable, busy or not ready
-	// mismatch is another key, version, cluster or gateway. The answer may be unauthenticated, and so counts only if it comes
-	// from an address that the operator has named.
+	// mismatch is another key, version, cluster or gateway. The answer may be unauthenticated, and so counts only if it
+	// comes from an address that the operator has named.
 	mismatch
 	final // an authenticated member refuses by policy, or the gateway's own flags or files are at fault
 	never // no failure is this severe
@@ -51,8 +51,8 @@ type round struct {
 	err     error   // why some or all members were not asked
 }
 
-// failure returns the most severe error of a round in which no member has admitted the gateway; of equally severe errors, that
-// of the first member. token is nil for the cluster key.
+// failure returns the most severe error of a round in which no member has admitted the gateway; of equally severe
+// errors, that of the first member. token is nil for the cluster key.
 func (r round) failure(token *JoinToken) error {
 	isExpected := func(err error) bool { return !errors.Is(err, mesh.ErrWrongMember) }
 	if len(r.results) > 0 && !slices.ContainsFunc(r.results, isExpected) {
@@ -78,14 +78,15 @@ func (r round) failure(token *JoinToken) error {
 
 var errNoMember = errors.New("no member of the cluster was found")
 
-// explainRefusal adds a hint and a severity to the error of a request to the member at the given address. A wrong secret gets the code
-// fault.Invalid, because fault.Unauthenticated would suggest a failed login at this gateway.
+// explainRefusal adds a hint and a severity to the error of a request to the member at the given address. A wrong
+// secret gets the code fault.Invalid, because fault.Unauthenticated would suggest a failed login at this gateway.
 func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
 	switch {
 	case errors.As(err, &refused):
-		e := fault.Errorf(fault.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"), "the gateway at %s refuses: %s", at, refused.Reason)
+		e := fault.Errorf(fault.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"),
+			"the gateway at %s refuses: %s", at, refused.Reason)
 		switch {
 		case refused.Final:
 			return gradedError{e, final}
@@ -97,12 +98,20 @@ func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 		}
 		return gradedError{e, temporary}
 	case errors.Is(err, mesh.ErrWrongKey) && token != nil:
-		return gradedError{fault.Errorf(fault.Invalid, newTokenHint, "the join token is for another cluster, not the one at %s", at), mismatch}
+		return gradedError{
+			fault.Errorf(fault.Invalid, newTokenHint, "the join token is for another cluster, not the one at %s", at),
+			mismatch,
+		}
 	case errors.Is(err, mesh.ErrWrongKey):
-		return gradedError{fault.Errorf(fault.Invalid, "use the key that `gatemesh key show` prints at a member of that cluster",
+		return gradedError{fault.Errorf(fault.Invalid,
+			"use the key that `gatemesh key show` prints at a member of that cluster",
 			"the cluster at %s has another key", at), mismatch}
 	case errors.As(err, &other):
-		return gradedError{fault.Errorf(fault.Invalid, "somebody may be intercepting the connection; the password was not sent", "%v", other), mismatch}
+		return gradedError{
+			fault.Errorf(fault.Invalid, "somebody may be intercepting the connection; the password was not sent",
+				"%v", other),
+			mismatch,
+		}
 	case errors.Is(err, errPartialJoin):
 		return gradedError{err, mismatch}
 	}

@@ -18,11 +18,11 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 )
 
-// In a rejoin, a gateway that has just created its own cluster leaves it for another cluster. The gateway first schedules
-// the reset. While still running, it then asks a member of the other cluster to admit its next key. If the member
-// refuses, the operator sees the refusal and the reset can be cancelled. Otherwise the gateway restarts and joins as an
-// existing member. The reset comes first because it saves the next key to disk. If the admission came first, a crash
-// could lose that key and leave the other cluster with a member that never starts.
+// In a rejoin, a gateway that has just created its own cluster leaves it for another cluster. The gateway first
+// schedules the reset. While still running, it then asks a member of the other cluster to admit its next key. If the
+// member refuses, the operator sees the refusal and the reset can be cancelled. Otherwise the gateway restarts and
+// joins as an existing member. The reset comes first because it saves the next key to disk. If the admission came
+// first, a crash could lose that key and leave the other cluster with a member that never starts.
 
 // nextGateway is what this gateway becomes after a rejoin.
 type nextGateway struct {
@@ -58,7 +58,8 @@ func (m *Manager) askForNext(ctx context.Context, next nextGateway, targets []jo
 	}
 	token := next.secret.token
 	reset := datadir.Reset{
-		Seed: next.seed, Target: next.secret.stored(strings.Join(addrs, ",")), Standby: next.standby || (token != nil && token.Standby),
+		Seed: next.seed, Target: next.secret.stored(strings.Join(addrs, ",")),
+		Standby: next.standby || (token != nil && token.Standby),
 	}
 	saved, err := m.scheduleReset(reset, func() error { return m.checkNothingToLose(ctx) })
 	if err != nil {
@@ -66,7 +67,8 @@ func (m *Manager) askForNext(ctx context.Context, next nextGateway, targets []jo
 	}
 	results := m.askMembers(ctx, joinRequest{identity: next.identity, secret: next.secret}, targets)
 	if i := slices.Index(results, nil); i >= 0 {
-		m.log.Warn("this gateway is alone and has no devices: it leaves its cluster and joins another", "at", targets[i].addr,
+		m.log.Warn("this gateway is alone and has no devices: it leaves its cluster and joins another",
+			"at", targets[i].addr,
 			"by", cluster.ActorOf(ctx).Name, "saved", saved)
 	} else if err := m.cancelReset(); err != nil {
 		m.cfg.Stop() // after the restart, the refused join reverts the reset
@@ -75,8 +77,8 @@ func (m *Manager) askForNext(ctx context.Context, next nextGateway, targets []jo
 	return results, nil
 }
 
-// Rejoin implements [api.JoinCluster]. If the result has Accepted set, the caller must stop the gateway. Otherwise nothing has
-// changed.
+// Rejoin implements [api.JoinCluster]. If the result has Accepted set, the caller must stop the gateway. Otherwise
+// nothing has changed.
 func (m *Manager) Rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 	if err := checkJoin(j); err != nil {
 		return api.Joining{}, err
@@ -115,7 +117,8 @@ func (m *Manager) rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 		if next.secret.token, err = m.login(ctx, next.identity, member, api.Credentials{Name: j.User, Password: j.Password, Code: j.Code}); err != nil {
 			return api.Joining{}, err
 		}
-		if member, err = m.findMember(ctx, next.secret, ""); err != nil { // after the restart only the token's addresses are known
+		// after the restart only the token's addresses are known
+		if member, err = m.findMember(ctx, next.secret, ""); err != nil {
 			return api.Joining{}, err
 		}
 	}
@@ -133,12 +136,14 @@ func checkJoin(j api.Join) error {
 	byLogin := j.Address != "" && j.Token == "" && j.Key == ""
 	switch {
 	case !byToken && !byKey && !byLogin:
-		return fault.Errorf(fault.Invalid, "give one of these: a join token, the cluster key, or an address with a user and a password",
+		return fault.Errorf(fault.Invalid,
+			"give one of these: a join token, the cluster key, or an address with a user and a password",
 			"the request must specify exactly one join method")
 	case len(j.Address) > 260 || api.HideSecrets(j.Address) != j.Address: // a DNS lookup would leak the secret
 		return fault.Errorf(fault.Invalid, addressHint, "the address is not HOST or HOST:PORT")
 	case j.Fingerprint != "" && (j.User == "" || j.Password == "" || len(j.User) > 64 || len(j.Password) > 256 || len(j.Code) > 16):
-		return fault.Errorf(fault.Invalid, "give the credentials of an administrator of the other cluster", "user, password or code is missing or too long")
+		return fault.Errorf(fault.Invalid, "give the credentials of an administrator of the other cluster",
+			"user, password or code is missing or too long")
 	}
 	return nil
 }
@@ -165,14 +170,16 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 	case j.Token != "":
 		token, err := ParseJoinToken(j.Token)
 		if err != nil {
-			return joinSecret{}, fault.Errorf(fault.Invalid, "copy the whole join token that `gatemesh token create` prints: gmt1-…",
+			return joinSecret{}, fault.Errorf(fault.Invalid,
+				"copy the whole join token that `gatemesh token create` prints: gmt1-…",
 				"that is not a join token, or mistyped")
 		}
 		return joinSecret{token: &token}, nil
 	case j.Key != "":
 		key, err := ParseClusterKey(j.Key)
 		if err != nil {
-			return joinSecret{}, fault.Errorf(fault.Invalid, "copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
+			return joinSecret{}, fault.Errorf(fault.Invalid,
+				"copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
 				"that is not a cluster key, or mistyped")
 		}
 		return joinSecret{key: &key}, nil
@@ -180,17 +187,20 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 	return joinSecret{}, nil
 }
 
-// findMember returns a gateway of another cluster that answers: one that the token names, one at address, or one on the LAN.
+// findMember returns a gateway of another cluster that answers: one that the token names, one at address, or one on the
+// LAN.
 func (m *Manager) findMember(ctx context.Context, s joinSecret, address string) (joinTarget, error) {
 	if s.token != nil && string(s.token.Cluster) == string(m.cluster.ID[:]) {
-		return joinTarget{}, fault.Errorf(fault.Invalid, "create a join token in the other cluster", "the join token is for this gateway's own cluster")
+		return joinTarget{}, fault.Errorf(fault.Invalid, "create a join token in the other cluster",
+			"the join token is for this gateway's own cluster")
 	}
 	if s.key != nil && address == "" {
 		return m.otherClusterOnLAN(ctx, *s.key)
 	}
 	member, err := m.firstToAnswer(ctx, s.token, address)
 	if err == nil && member.id == m.self {
-		err = fault.Errorf(fault.Invalid, "give the address of a gateway in the other cluster", "that is the address of this gateway")
+		err = fault.Errorf(fault.Invalid, "give the address of a gateway in the other cluster",
+			"that is the address of this gateway")
 	}
 	return member, err
 }
@@ -214,17 +224,18 @@ func (m *Manager) otherClusterOnLAN(ctx context.Context, key ClusterKey) (joinTa
 	if found, _ := m.identify(ctx, targets); found.addr.IsValid() {
 		return found, nil
 	}
-	return joinTarget{}, fault.Errorf(fault.Unavailable, "check the key, or "+addressHint, "no other cluster with that key answers on this LAN")
+	return joinTarget{}, fault.Errorf(fault.Unavailable, "check the key, or "+addressHint,
+		"no other cluster with that key answers on this LAN")
 }
 
-// rejoinAtStart moves this gateway to the cluster that --join or --key names, provided that the gateway is alone in its current
-// cluster c and has no devices. This case arises when the service was started before it was configured. rejoinAtStart returns
-// ErrRejoined or ErrStartAnew if the gateway must restart, and nil if the gateway stays in c. The old data is kept, as in
-// Rejoin.
+// rejoinAtStart moves this gateway to the cluster that --join or --key names, provided that the gateway is alone in its
+// current cluster c and has no devices. This case arises when the service was started before it was configured.
+// rejoinAtStart returns ErrRejoined or ErrStartAnew if the gateway must restart, and nil if the gateway stays in c. The
+// old data is kept, as in Rejoin.
 //
-// If an administrator has configured the current cluster, there are two more conditions: the key or token must belong to
-// another cluster, and that cluster must first admit the gateway. An adopted gateway never leaves, because its flags may
-// refer to its former cluster.
+// If an administrator has configured the current cluster, there are two more conditions: the key or token must belong
+// to another cluster, and that cluster must first admit the gateway. An adopted gateway never leaves, because its flags
+// may refer to its former cluster.
 func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	token, key := m.cfg.Token, m.cfg.Key
 	if (token == nil && key == nil) || (token != nil && string(token.Cluster) == string(c.ID[:])) ||
@@ -237,7 +248,8 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	}
 	foreign := token != nil || keyErr != nil
 	names := m.store.GatewayNames()
-	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard, model.SettingPool, settingULA)
+	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard,
+		model.SettingPool, settingULA)
 	switch {
 	case err != nil:
 		return fmt.Errorf("read the configuration: %w", err)
@@ -254,9 +266,9 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 // ErrRejoined is an [ErrReset] that means that the cluster named by --join has admitted the gateway.
 var ErrRejoined = fmt.Errorf("%w to follow --join", ErrReset)
 
-// rejoinMember asks a member that --join names to admit this gateway's next key. The parameter foreign is true if the credential
-// belongs to another cluster. If foreign is false, --join may name this gateway's own cluster, so rejoinMember tries only once
-// and ignores a failure.
+// rejoinMember asks a member that --join names to admit this gateway's next key. The parameter foreign is true if the
+// credential belongs to another cluster. If foreign is false, --join may name this gateway's own cluster, so
+// rejoinMember tries only once and ignores a failure.
 func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) error {
 	e := m.rejoinEntry(newNextGateway(m.flagSecret()), m.joinTargets)
 	switch {
@@ -281,12 +293,12 @@ func (m *Manager) rejoinMember(ctx context.Context, foreign, configured bool) er
 	return m.restartWithKey() // as a candidate of --bootstrap-expect: the other gateways may be waiting for this one
 }
 
-// ownKeyTimeout limits the attempt to rejoin if --key is the key of the gateway's current cluster. The attempt delays the gateway's
-// start.
+// ownKeyTimeout limits the attempt to rejoin if --key is the key of the gateway's current cluster. The attempt delays
+// the gateway's start.
 const ownKeyTimeout = 5 * time.Second
 
-// ErrStartAnew means that the gateway has given up its cluster. The caller must reopen the same data directory with the same
-// flags.
+// ErrStartAnew means that the gateway has given up its cluster. The caller must reopen the same data directory with the
+// same flags.
 var ErrStartAnew = errors.New("the gateway restarts with a new identity")
 
 // restartWithKey makes the gateway restart as if its data directory were empty.
@@ -295,6 +307,7 @@ func (m *Manager) restartWithKey() error {
 	if err != nil {
 		return err
 	}
-	m.log.Warn("this gateway is alone and not configured: leaving its cluster to join the one given by --key", "saved", saved)
+	m.log.Warn("this gateway is alone and not configured: leaving its cluster to join the one given by --key",
+		"saved", saved)
 	return ErrStartAnew
 }

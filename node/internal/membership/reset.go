@@ -13,8 +13,8 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 )
 
-// ErrReset means that the gateway has given up its cluster. The caller must reopen the same data directory, without any cluster
-// flags.
+// ErrReset means that the gateway has given up its cluster. The caller must reopen the same data directory, without any
+// cluster flags.
 var ErrReset = errors.New("the gateway was reset")
 
 // ErrLeft means that the gateway has left its cluster and should stay stopped. At its next start it is a new gateway.
@@ -23,8 +23,8 @@ var ErrLeft = errors.New("the gateway has left its cluster")
 // Phase returns the membership phase of the data directory.
 func (m *Manager) Phase() datadir.Phase { return m.cfg.Dir.State().Phase() }
 
-// Outcome reports what to do after the gateway was stopped. It returns ErrReset, ErrLeft, or nil if the gateway is still a
-// member.
+// Outcome reports what to do after the gateway was stopped. It returns ErrReset, ErrLeft, or nil if the gateway is
+// still a member.
 func (m *Manager) Outcome() error {
 	switch r := m.cfg.Dir.State().Reset; {
 	case r == nil:
@@ -35,16 +35,16 @@ func (m *Manager) Outcome() error {
 	return ErrReset
 }
 
-// Reset permanently removes this gateway from its cluster and returns the directory to which its old data will be moved. The
-// caller must then stop the gateway. Even if the process exits before that, the next start completes the reset. The reset of a
-// copy does not end the membership, which stays with the original.
+// Reset permanently removes this gateway from its cluster and returns the directory to which its old data will be
+// moved. The caller must then stop the gateway. Even if the process exits before that, the next start completes the
+// reset. The reset of a copy does not end the membership, which stays with the original.
 func (m *Manager) Reset(ctx context.Context) (saved string, err error) { return m.leave(ctx, "") }
 
 // savedAtStop is the directory that holds an ephemeral gateway's data from before its last stop.
 const savedAtStop = "before-last-stop"
 
-// ResetAtStop is Reset for an ephemeral gateway whose changes have been replicated to another gateway. The saved data replaces
-// the data saved at the previous stop.
+// ResetAtStop is Reset for an ephemeral gateway whose changes have been replicated to another gateway. The saved data
+// replaces the data saved at the previous stop.
 func (m *Manager) ResetAtStop(ctx context.Context) error {
 	if err := os.RemoveAll(filepath.Join(m.cfg.Data, savedAtStop)); err != nil {
 		return fmt.Errorf("remove the data saved at the previous stop: %w", err)
@@ -58,7 +58,8 @@ func (m *Manager) leave(ctx context.Context, name string) (saved string, err err
 	if saved, err = m.scheduleReset(datadir.Reset{Saved: name}, nil); err != nil {
 		return "", err
 	}
-	// If no other gateway can hear of the departure, recording it would only make the saved data unusable, which may be the last copy.
+	// If no other gateway can hear of the departure, recording it would only make the saved data unusable, which may be
+	// the last copy.
 	if _, isCopy := m.CopyOf(); isCopy || m.othersAlive() == 0 {
 		return saved, nil
 	}
@@ -72,11 +73,12 @@ func (m *Manager) leave(ctx context.Context, name string) (saved string, err err
 var errLeaving = cluster.ReadOnlyReason("make the change at another gateway",
 	"this gateway is leaving its cluster and refuses changes")
 
-// scheduleReset records a reset for the next start to perform, because a reset needs the store to be closed. It returns the
-// directory for the old data, which is r.Saved or, if that is empty, a generated name. The caller must then stop the gateway.
-// Only one reset can be scheduled. If r.Seed is empty, the next identity is generated here.
+// scheduleReset records a reset for the next start to perform, because a reset needs the store to be closed. It returns
+// the directory for the old data, which is r.Saved or, if that is empty, a generated name. The caller must then stop
+// the gateway. Only one reset can be scheduled. If r.Seed is empty, the next identity is generated here.
 //
-// If check is not nil, it is called after the store has become read-only. If check returns an error, nothing is scheduled.
+// If check is not nil, it is called after the store has become read-only. If check returns an error, nothing is
+// scheduled.
 func (m *Manager) scheduleReset(r datadir.Reset, check func() error) (saved string, err error) {
 	busy := fault.Errorf(fault.Unavailable, "wait until it has left", "the gateway is leaving its cluster already")
 	if !m.resetMu.TryLock() {

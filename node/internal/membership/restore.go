@@ -35,14 +35,15 @@ func (m *Manager) checkRestoreComplete() error {
 	return nil
 }
 
-// readmitAfterRestore runs after this gateway was restored from a backup. If the cluster has other members, it asks one of them
-// to admit this gateway again. The gateway proves the cluster key like a newcomer and receives the changes made since the
-// backup. Until it is admitted, the gateway serves devices alone.
+// readmitAfterRestore runs after this gateway was restored from a backup. If the cluster has other members, it asks one
+// of them to admit this gateway again. The gateway proves the cluster key like a newcomer and receives the changes made
+// since the backup. Until it is admitted, the gateway serves devices alone.
 func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	if m.cfg.Dir.State().Restored == "" {
 		return nil
 	}
-	addrs, ids := m.KnownAddresses(), m.unlinkedMembers() // read now: gateways that join here later are unknown to the old cluster
+	// read now: gateways that join here later are unknown to the old cluster
+	addrs, ids := m.KnownAddresses(), m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(addrs))
 	isMember := func(n gateway.ID) bool { return !m.store.Departed(n) }
 	member, err := m.enter(ctx, entry{
@@ -65,13 +66,14 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 	return m.cfg.Dir.Apply(datadir.FinishRestore)
 }
 
-// CheckNotRestored returns an error if this gateway's data is that of a backup, and a member other than the given one may have newer
-// data. A renewal would then replace the newer data, revocations included.
+// CheckNotRestored returns an error if this gateway's data is that of a backup, and a member other than the given one
+// may have newer data. A renewal would then replace the newer data, revocations included.
 func (m *Manager) CheckNotRestored(except gateway.ID) error {
 	if m.cfg.Dir.State().Restored == "" || !slices.ContainsFunc(m.unlinkedMembers(), func(n gateway.ID) bool { return n != except }) {
 		return nil
 	}
-	return fault.Errorf(fault.Unavailable, "run this at another member; if all others are gone, first run `gatemesh gateway remove` for each",
+	return fault.Errorf(fault.Unavailable,
+		"run this at another member; if all others are gone, first run `gatemesh gateway remove` for each",
 		"this gateway was restored from a backup and has reached no member yet, so its old data would replace theirs")
 }
 
@@ -92,7 +94,9 @@ func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) (
 	if err != nil {
 		return nil, err
 	}
-	req := joinRequest{identity: m.cfg.Identity, secret: joinSecret{key: &key}, store: m.store, check: m.cluster.checkSame}
+	req := joinRequest{
+		identity: m.cfg.Identity, secret: joinSecret{key: &key}, store: m.store, check: m.cluster.checkSame,
+	}
 	results := m.askMembers(ctx, req, targets)
 	if i := slices.IndexFunc(results, func(err error) bool { return errors.Is(err, mesh.ErrWrongKey) }); i >= 0 {
 		m.otherKeyAt.Store(&targets[i].addr)
@@ -103,14 +107,17 @@ func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) (
 // JoinAgainHint is the advice for a gateway that its cluster does not take back.
 const JoinAgainHint = "run `gatemesh gateway reset` here, and start this gateway with the current cluster key or a join token"
 
-// CheckRestored reports a restored gateway whose backup is older than the cluster's keys. A refusal of the key is not authenticated, so
-// the problem has no effect on the gateway.
+// CheckRestored reports a restored gateway whose backup is older than the cluster's keys. A refusal of the key is not
+// authenticated, so the problem has no effect on the gateway.
 func (m *Manager) CheckRestored() []api.Check {
 	if m.Phase() != datadir.Restored {
 		return nil
 	}
 	if m.store.CheckEntered() != nil {
-		return []api.Check{problem.BackupOutdated.New("the cluster has replaced all keys since this gateway's backup was made", JoinAgainHint)}
+		return []api.Check{
+			problem.BackupOutdated.New("the cluster has replaced all keys since this gateway's backup was made",
+				JoinAgainHint),
+		}
 	}
 	if at := m.otherKeyAt.Load(); at != nil {
 		return []api.Check{problem.BackupOutdated.New(fmt.Sprintf("the gateway at %s refuses the cluster key of this gateway's backup", at),
@@ -119,12 +126,12 @@ func (m *Manager) CheckRestored() []api.Check {
 	return nil
 }
 
-// In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead gateway,
-// which is removed. It cannot take over the gateway key, which no other gateway and no backup has.
+// In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead
+// gateway, which is removed. It cannot take over the gateway key, which no other gateway and no backup has.
 
 const (
-	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to find the
-	// other members.
+	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to
+	// find the other members.
 	replaceWait = 10 * time.Second
 	replacePoll = 250 * time.Millisecond
 )
@@ -167,13 +174,14 @@ func findOther(store *cluster.Store, self gateway.ID, ref string) (model.Gateway
 		for _, other := range all {
 			names = append(names, api.OneLine(other.Name))
 		}
-		return g, fault.Errorf(fault.NotFound, "the gateways are: "+strings.Join(names, ", "), "there is no gateway %q to replace", ref)
+		return g, fault.Errorf(fault.NotFound, "the gateways are: "+strings.Join(names, ", "),
+			"there is no gateway %q to replace", ref)
 	}
 	return g, err
 }
 
-// Replace makes this gateway (self), which must be stopped, replace the member whose name or ID is ref. It returns that member's
-// name.
+// Replace makes this gateway (self), which must be stopped, replace the member whose name or ID is ref. It returns that
+// member's name.
 func Replace(ctx context.Context, store *cluster.Store, self gateway.ID, ref string) (string, error) {
 	old, err := findOther(store, self, ref)
 	if err != nil {
@@ -182,8 +190,8 @@ func Replace(ctx context.Context, store *cluster.Store, self gateway.ID, ref str
 	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
 }
 
-// FormerOnHost returns the name of another member that had the given host name or one of the given addresses. It returns ""
-// unless exactly one member matches.
+// FormerOnHost returns the name of another member that had the given host name or one of the given addresses. It
+// returns "" unless exactly one member matches.
 func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs []netip.Addr) string {
 	all := otherMembers(store, self)
 	all = slices.DeleteFunc(all, func(g model.Gateway) bool {
@@ -197,9 +205,10 @@ func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs 
 	return all[0].Name
 }
 
-// ReplaceAtStart makes this gateway replace the member that Config.Replace names, unless that member turns out to be running. It
-// acts only if the gateway joined the cluster during this start, because the --replace flag may remain in a service's settings.
-// A failure is logged, and the gateway keeps running. Without Config.Replace, it only logs a member that seems to need replacing.
+// ReplaceAtStart makes this gateway replace the member that Config.Replace names, unless that member turns out to be
+// running. It acts only if the gateway joined the cluster during this start, because the --replace flag may remain in a
+// service's settings. A failure is logged, and the gateway keeps running. Without Config.Replace, it only logs a member
+// that seems to need replacing.
 func (m *Manager) ReplaceAtStart(ctx context.Context) {
 	if m.cfg.Replace == "" {
 		m.suggestReplace(ctx)
@@ -228,8 +237,8 @@ func (m *Manager) ReplaceAtStart(ctx context.Context) {
 
 var replaceActor = cluster.Actor{Name: "up --replace"}
 
-// confirmDead returns nil if this gateway has no link to a member for replaceWait, but is linked to others. Gossip does not count: it
-// goes on reporting a dead gateway for a while.
+// confirmDead returns nil if this gateway has no link to a member for replaceWait, but is linked to others. Gossip does
+// not count: it goes on reporting a dead gateway for a while.
 func (m *Manager) confirmDead(ctx context.Context, id gateway.ID) error {
 	for end := time.Now().Add(replaceWait); time.Now().Before(end); {
 		if err := loop.Sleep(ctx, replacePoll); err != nil {
@@ -245,8 +254,9 @@ func (m *Manager) confirmDead(ctx context.Context, id gateway.ID) error {
 	return nil
 }
 
-// suggestReplace logs a dead member that had the name or address of this newcomer. The newcomer is then probably that gateway, rebuilt.
-// It is not replaced unasked, because hosts at different sites may share a name and a private address.
+// suggestReplace logs a dead member that had the name or address of this newcomer. The newcomer is then probably that
+// gateway, rebuilt. It is not replaced unasked, because hosts at different sites may share a name and a private
+// address.
 func (m *Manager) suggestReplace(ctx context.Context) {
 	if !m.cluster.Joined {
 		return
@@ -255,15 +265,16 @@ func (m *Manager) suggestReplace(ctx context.Context) {
 	for _, g := range others {
 		alike := g.Name == cmp.Or(m.cfg.Flags.Name, m.defaultName()) || slices.Contains(g.Mesh, m.mesh.Addr())
 		if alike && !g.Ephemeral && m.confirmDead(ctx, g.Node) == nil {
-			m.log.Warn("a member with this gateway's name or address is down, and its networks stay with it", "gateway", g.Name,
+			m.log.Warn("a member with this gateway's name or address is down, and its networks stay with it",
+				"gateway", g.Name,
 				"hint", "if this host replaces it, run `gatemesh gateway reset --force` here, and join again with `--replace "+g.Name+"`")
 			return
 		}
 	}
 }
 
-// replaceLostKey handles a store that belongs to another key than this gateway's. If Config.Replace names the store's gateway, this
-// gateway takes its place, and goes on like a gateway that was restored from a backup.
+// replaceLostKey handles a store that belongs to another key than this gateway's. If Config.Replace names the store's
+// gateway, this gateway takes its place, and goes on like a gateway that was restored from a backup.
 func (m *Manager) replaceLostKey(ctx context.Context) error {
 	s := m.cfg.Dir.State()
 	filling := s.Join != nil || (s.Restored != "" && s.Member.IsZero())
@@ -284,7 +295,8 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	case !ok:
 		return errPartialJoin
 	case !s.Member.IsZero() && old.Node != s.Member:
-		return fault.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s", s.Member, old.Node)
+		return fault.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s",
+			s.Member, old.Node)
 	}
 	if err := m.store.CheckEntered(); err != nil {
 		return fault.Hintf("start with an empty data directory, the cluster key or a join token, and --replace "+m.cfg.Replace,
@@ -297,13 +309,16 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	if err := m.cfg.Dir.Apply(datadir.BeginRestore(m.cfg.Now()), datadir.FinishJoin(m.self)); err != nil {
 		return err
 	}
-	m.log.Warn("this gateway has a new key, and takes the place of its former identity", "gateway", old.Name, "id", old.Node)
+	m.log.Warn("this gateway has a new key, and takes the place of its former identity",
+		"gateway", old.Name, "id", old.Node)
 	return m.store.ReplaceGateway(ctx, old.Node, inherit)
 }
 
-// AdmitSelf makes the holder of identity a member of the cluster whose data is in the store. Other members accept it only after it
-// has proven the cluster key to one of them.
-func AdmitSelf(ctx context.Context, store *cluster.Store, identity ed25519.PrivateKey, name string, now time.Time) error {
+// AdmitSelf makes the holder of identity a member of the cluster whose data is in the store. Other members accept it
+// only after it has proven the cluster key to one of them.
+func AdmitSelf(
+	ctx context.Context, store *cluster.Store, identity ed25519.PrivateKey, name string, now time.Time,
+) error {
 	public := identity.Public().(ed25519.PublicKey)
 	err := store.Admit(ctx, cluster.Admission{Key: public, Name: name, Sponsor: gateway.IDOf(public), At: now})
 	if err != nil {

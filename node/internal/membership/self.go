@@ -35,8 +35,8 @@ type Advertised struct {
 	Site     string `json:"site,omitempty"`
 }
 
-// lastApplied holds the flags of the last start, and the values that the gateway itself last wrote. mergeThreeWay uses it
-// to detect what has changed since. It is stored in the gateway's entry.
+// lastApplied holds the flags of the last start, and the values that the gateway itself last wrote. mergeThreeWay uses
+// it to detect what has changed since. It is stored in the gateway's entry.
 type lastApplied struct {
 	Flags Advertised `json:"asked"` // zero fields were not given
 	Wrote Advertised `json:"wrote"`
@@ -50,17 +50,19 @@ func (l lastApplied) String() string {
 	return string(text)
 }
 
-// mergeThreeWay chooses the value of each setting at startup, like kubectl apply. If a flag has changed since the last start, the
-// flag wins. Otherwise, if an administrator has changed the setting since the last start, the administrator's value wins.
+// mergeThreeWay chooses the value of each setting at startup, like kubectl apply. If a flag has changed since the last
+// start, the flag wins. Otherwise, if an administrator has changed the setting since the last start, the
+// administrator's value wins.
 //
-// The parameter own holds the flags with defaults filled in, and the parameter stored holds the entry in the store. mergeThreeWay
-// returns the values to write and the base for the next merge.
+// The parameter own holds the flags with defaults filled in, and the parameter stored holds the entry in the store.
+// mergeThreeWay returns the values to write and the base for the next merge.
 func mergeThreeWay(flags, own, stored Advertised, last lastApplied) (merged Advertised, now lastApplied) {
 	now = last
 	now.Flags = flags
 	merged.Name = mergeField(flags.Name, last.Flags.Name, own.Name, stored.Name, &now.Wrote.Name)
 	merged.Public = mergeField(flags.Public, last.Flags.Public, own.Public, stored.Public, &now.Wrote.Public)
-	merged.Capacity = mergeField(flags.Capacity, last.Flags.Capacity, own.Capacity, stored.Capacity, &now.Wrote.Capacity)
+	merged.Capacity = mergeField(flags.Capacity, last.Flags.Capacity, own.Capacity, stored.Capacity,
+		&now.Wrote.Capacity)
 	merged.Standby = mergeField(flags.Standby, last.Flags.Standby, own.Standby, stored.Standby, &now.Wrote.Standby)
 	merged.Site = mergeField(flags.Site, last.Flags.Site, own.Site, stored.Site, &now.Wrote.Site)
 	return merged, now
@@ -93,7 +95,8 @@ func lastAppliedBy(g model.Gateway) (t lastApplied) {
 	return t
 }
 
-// keptOf returns what a reset must keep of a gateway's entry: a name and a public address that do not follow from the flags or the host.
+// keptOf returns what a reset must keep of a gateway's entry: a name and a public address that do not follow from the
+// flags or the host.
 func keptOf(g model.Gateway, hostname string) (k datadir.Kept) {
 	last := lastAppliedBy(g)
 	if g.Name != cmp.Or(last.Flags.Name, hostname) {
@@ -105,8 +108,8 @@ func keptOf(g model.Gateway, hostname string) (k datadir.Kept) {
 	return k
 }
 
-// mergeBase returns the arguments stored and last of mergeThreeWay for a gateway's own entry. Until that entry is written for the
-// first time, the settings kept from before a reset count as an administrator's changes.
+// mergeBase returns the arguments stored and last of mergeThreeWay for a gateway's own entry. Until that entry is
+// written for the first time, the settings kept from before a reset count as an administrator's changes.
 func mergeBase(g model.Gateway, kept datadir.Kept) (stored Advertised, last lastApplied) {
 	if g.Applied != "" {
 		return advertisedBy(g), lastAppliedBy(g)
@@ -117,7 +120,8 @@ func mergeBase(g model.Gateway, kept datadir.Kept) (stored Advertised, last last
 	return stored, last
 }
 
-// kept returns the settings from before the last reset, with the name replaced by the given name, which may have a suffix.
+// kept returns the settings from before the last reset, with the name replaced by the given name, which may have a
+// suffix.
 func (m *Manager) kept(name string) datadir.Kept {
 	k := m.cfg.Dir.State().Kept
 	if k.Name.Value != "" {
@@ -196,7 +200,8 @@ func (m *Manager) applyOwnEntry() error {
 	if is.Standby {
 		role = "standby"
 	}
-	m.log.Info("settings of this gateway changed", "name", is.Name, "public", is.Public, "capacity", is.Capacity, "role", role,
+	m.log.Info("settings of this gateway changed",
+		"name", is.Name, "public", is.Public, "capacity", is.Capacity, "role", role,
 		"site", is.Site)
 	if is.Standby != was.Standby {
 		m.cfg.RoleChanged()
@@ -220,8 +225,8 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 	}
 }
 
-// reclaimOwnEntry publishes this gateway's entry again if another process with its identity has written it. It then pauses, because
-// that process may do the same until members refuse it.
+// reclaimOwnEntry publishes this gateway's entry again if another process with its identity has written it. It then
+// pauses, because that process may do the same until members refuse it.
 func (m *Manager) reclaimOwnEntry(ctx context.Context) {
 	if g, err := m.store.Gateway(m.self); err != nil || g.Started.Unix() == m.started.Unix() || m.store.Refusal() != nil {
 		return
@@ -232,8 +237,8 @@ func (m *Manager) reclaimOwnEntry(ctx context.Context) {
 	_ = loop.Sleep(ctx, roomCheckInterval) // the caller notices the end of ctx
 }
 
-// followRename makes the preferences follow a change of --name. It does nothing before the first sync: the preferences are one
-// value, so a write from an outdated store would undo the edits that were made while this gateway was stopped.
+// followRename makes the preferences follow a change of --name. It does nothing before the first sync: the preferences
+// are one value, so a write from an outdated store would undo the edits that were made while this gateway was stopped.
 func (m *Manager) followRename(ctx context.Context) error {
 	own, err := m.store.Gateway(m.self)
 	if errors.Is(err, model.ErrNotFound) {
@@ -253,9 +258,9 @@ func (m *Manager) followRename(ctx context.Context) error {
 	})
 }
 
-// chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's later
-// change to it. The second choice is the previous name. The last choice is the default name, with a suffix if another member
-// already has that name.
+// chooseName sets the gateway's name for this start. The first choice is the name from the flag, or an administrator's
+// later change to it. The second choice is the previous name. The last choice is the default name, with a suffix if
+// another member already has that name.
 func (m *Manager) chooseName() {
 	gateways := m.store.Gateways()
 	name := m.defaultName()
@@ -298,7 +303,8 @@ func Hostname() string {
 
 // InvalidInName reports whether r is forbidden in a gateway name.
 func InvalidInName(r rune) bool {
-	return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' || r == '.')
+	return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' ||
+		r == '.')
 }
 
 const (
@@ -312,8 +318,8 @@ func (m *Manager) OnAddrsChanged() {
 	loop.Wake(m.scanDue)
 }
 
-// watchOwnAddress rewrites this gateway's store entry when its addresses change, so that other gateways and new devices find it.
-// It logs when an address problem starts and ends.
+// watchOwnAddress rewrites this gateway's store entry when its addresses change, so that other gateways and new devices
+// find it. It logs when an address problem starts and ends.
 func (m *Manager) watchOwnAddress(ctx context.Context) error {
 	for logged := ""; ; {
 		switch c := m.CheckAddress()[0]; {
@@ -357,8 +363,8 @@ func (m *Manager) publishAddresses(ctx context.Context) error {
 	return nil
 }
 
-// publicAddress returns the default endpoint for devices: --public if set, else the host of --mesh-public, else this host's
-// address. An administrator can override it in the store.
+// publicAddress returns the default endpoint for devices: --public if set, else the host of --mesh-public, else this
+// host's address. An administrator can override it in the store.
 func (m *Manager) publicAddress() string {
 	if m.cfg.Flags.Public != "" {
 		return m.cfg.Flags.Public
@@ -377,8 +383,8 @@ func (m *Manager) PublicIsGiven() bool {
 // sharedAddresses is the carrier-grade NAT range (RFC 6598), which clouds and container networks also use.
 var sharedAddresses = netip.MustParsePrefix("100.64.0.0/10")
 
-// PrivateEndpoint returns the endpoint for devices if it was detected automatically and is a private address. Otherwise it
-// returns "".
+// PrivateEndpoint returns the endpoint for devices if it was detected automatically and is a private address. Otherwise
+// it returns "".
 func (m *Manager) PrivateEndpoint() string {
 	public := m.Self().Public
 	at, err := netip.ParseAddrPort(public)
@@ -392,15 +398,18 @@ func (m *Manager) PrivateEndpoint() string {
 // CheckAddress checks whether the gateway has a usable address to advertise. It returns one result, and does no I/O.
 func (m *Manager) CheckAddress() []api.Check {
 	own := m.mesh.Addrs()
-	c := problem.GatewayAddress.New("", "bring the host's network up; the gateway detects the new address automatically")
+	c := problem.GatewayAddress.New("",
+		"bring the host's network up; the gateway detects the new address automatically")
 	switch at := own.Local.Addr(); {
 	case own.Missing && own.Fixed:
 		c.Text = fmt.Sprintf("this host no longer has %s, the address of --mesh", at)
-		c.Hint = fmt.Sprintf("restore the address, or restart with --mesh :%d to use the host's current address", own.Local.Port())
+		c.Hint = fmt.Sprintf("restore the address, or restart with --mesh :%d to use the host's current address",
+			own.Local.Port())
 	case own.Missing:
 		c.Text = "this host has no address that other machines can reach"
 	case m.meshPublic.Load().failed:
-		c.Text = fmt.Sprintf("--mesh-public %s resolves to no usable address; advertising %s", m.cfg.MeshPublic, m.mesh.Addr())
+		c.Text = fmt.Sprintf("--mesh-public %s resolves to no usable address; advertising %s",
+			m.cfg.MeshPublic, m.mesh.Addr())
 		c.Hint = "check that name and this host's resolver; the gateway keeps retrying"
 	case at.IsLinkLocalUnicast() && !own.Fixed:
 		c.Text = fmt.Sprintf("this host has only the link-local address %s, which nobody beyond its LAN can reach", at)
@@ -416,11 +425,12 @@ type lookup struct {
 	failed bool           // the last lookup failed
 }
 
-// MeshPublic returns the resolved address of Config.MeshPublic, or zero if there is none. It implements [mesh.Config.Advertise].
+// MeshPublic returns the resolved address of Config.MeshPublic, or zero if there is none. It implements
+// [mesh.Config.Advertise].
 func (m *Manager) MeshPublic() netip.AddrPort { return m.meshPublic.Load().addr }
 
-// resolveMeshPublic resolves Config.MeshPublic. It keeps the current address if the answer still contains that address, or if
-// the answer has no usable address.
+// resolveMeshPublic resolves Config.MeshPublic. It keeps the current address if the answer still contains that address,
+// or if the answer has no usable address.
 func (m *Manager) resolveMeshPublic(ctx context.Context) {
 	if m.cfg.MeshPublic == "" {
 		return
@@ -435,8 +445,8 @@ func (m *Manager) resolveMeshPublic(ctx context.Context) {
 	loop.Wake(m.addressChanged)
 }
 
-// watchMeshPublic resolves the name in Config.MeshPublic periodically, because routers with a port forward often have a dynamic
-// address.
+// watchMeshPublic resolves the name in Config.MeshPublic periodically, because routers with a port forward often have a
+// dynamic address.
 func (m *Manager) watchMeshPublic(ctx context.Context) error {
 	if _, err := netip.ParseAddrPort(m.cfg.MeshPublic); err == nil || m.cfg.MeshPublic == "" {
 		return nil
@@ -456,7 +466,8 @@ func (m *Manager) watchMeshPublic(ctx context.Context) error {
 // CheckName returns a *fault.Error if name is not a valid gateway name. "" is invalid.
 func CheckName(name string) error {
 	if name == "" || len(name) > maxName || strings.ContainsFunc(name, InvalidInName) {
-		return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "%q is not a valid gateway name", name)
+		return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most",
+			"%q is not a valid gateway name", name)
 	}
 	return nil
 }
@@ -465,7 +476,8 @@ func CheckName(name string) error {
 func CheckPublic(address string) error {
 	host, _, err := SplitPort(address)
 	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) {
-		return fault.Errorf(fault.Invalid, "give the host and port that devices connect to", "public address %q is not HOST:PORT", address)
+		return fault.Errorf(fault.Invalid, "give the host and port that devices connect to",
+			"public address %q is not HOST:PORT", address)
 	}
 	return nil
 }

@@ -27,9 +27,9 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// The text form of a join token is gmt1-, then base32 of the payload, its MAC and a four-byte checksum. The MAC key is derived
-// from the cluster key, so every member can verify a token without storing it. To use a token, a newcomer sends the payload and
-// proves that it knows the MAC.
+// The text form of a join token is gmt1-, then base32 of the payload, its MAC and a four-byte checksum. The MAC key is
+// derived from the cluster key, so every member can verify a token without storing it. To use a token, a newcomer sends
+// the payload and proves that it knows the MAC.
 const (
 	tokenPrefix       = "gmt1-"
 	tokenMACSize      = sha256.Size
@@ -56,15 +56,17 @@ type JoinToken struct {
 
 // tokenPayload is the content of a token. The MAC protects every field.
 type tokenPayload struct {
-	Cluster []byte        `cbor:"1,keyasint"`           // 16 bytes
-	ID      []byte        `cbor:"2,keyasint"`           // 16 bytes, a cluster.TokenID
-	Key     []byte        `cbor:"3,keyasint"`           // name of the cluster key used for the MAC, see keyName
-	Expires int64         `cbor:"4,keyasint"`           // Unix seconds
-	Uses    int           `cbor:"5,keyasint"`           // number of uses allowed when the token was issued
-	Standby bool          `cbor:"6,keyasint,omitempty"` // the newcomer becomes a standby gateway
-	Host    string        `cbor:"7,keyasint,omitempty"` // the prefix from which the token may be used; "" means anywhere
-	Members []tokenMember `cbor:"8,keyasint"`           // where to join; the first is the issuer
-	For     []byte        `cbor:"9,keyasint,omitempty"` // the only gateway.ID that may use the token, 16 bytes; empty means any gateway
+	Cluster []byte `cbor:"1,keyasint"`           // 16 bytes
+	ID      []byte `cbor:"2,keyasint"`           // 16 bytes, a cluster.TokenID
+	Key     []byte `cbor:"3,keyasint"`           // name of the cluster key used for the MAC, see keyName
+	Expires int64  `cbor:"4,keyasint"`           // Unix seconds
+	Uses    int    `cbor:"5,keyasint"`           // number of uses allowed when the token was issued
+	Standby bool   `cbor:"6,keyasint,omitempty"` // the newcomer becomes a standby gateway
+	// the prefix from which the token may be used; "" means anywhere
+	Host    string        `cbor:"7,keyasint,omitempty"`
+	Members []tokenMember `cbor:"8,keyasint"` // where to join; the first is the issuer
+	// the only gateway.ID that may use the token, 16 bytes; empty means any gateway
+	For []byte `cbor:"9,keyasint,omitempty"`
 }
 
 // tokenMember is a member and its mesh address.
@@ -87,7 +89,8 @@ func parseTokenPayload(b []byte) (c tokenPayload, err error) {
 	}
 	for _, p := range c.Members {
 		host, port, e := SplitPort(p.Addr)
-		ok = ok && len(p.Node) == len(gateway.ID{}) && len(p.Addr) <= maxMemberAddr && e == nil && host != "" && port != 0 &&
+		ok = ok && len(p.Node) == len(gateway.ID{}) && len(p.Addr) <= maxMemberAddr && e == nil && host != "" &&
+			port != 0 &&
 			!strings.ContainsFunc(p.Addr, func(r rune) bool { return r <= ' ' || r > '~' })
 	}
 	if !ok {
@@ -139,7 +142,8 @@ func derive(key ClusterKey, label string, size int) []byte {
 	return b
 }
 
-// Credential returns the token as a credential for the member with this fingerprint, or for any member if fingerprint is nil.
+// Credential returns the token as a credential for the member with this fingerprint, or for any member if fingerprint
+// is nil.
 func (t JoinToken) Credential(fingerprint []byte) mesh.Credential {
 	return mesh.Credential{Kind: mesh.CredentialToken, ID: t.encoded, Secret: t.secret, Fingerprint: fingerprint}
 }
@@ -156,8 +160,8 @@ func IsJoinToken(s string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(s)), tokenPrefix)
 }
 
-// ParseJoinToken parses the output of [JoinToken.String]. It ignores letter case and surrounding white space. Only a member can
-// tell whether the token is valid.
+// ParseJoinToken parses the output of [JoinToken.String]. It ignores letter case and surrounding white space. Only a
+// member can tell whether the token is valid.
 func ParseJoinToken(s string) (t JoinToken, err error) {
 	s = strings.TrimSpace(s)
 	if len(s) > maxTokenText {
@@ -196,8 +200,9 @@ const (
 	newTokenHint    = "create another one with `gatemesh token create` at a member"
 
 	tokenCleanupInterval = time.Hour
-	keepOwnTokens        = 7 * day  // how long this gateway's own tokens are kept after they expire
-	keepOtherTokens      = 14 * day // the same for other gateways' tokens; longer, because the issuer normally deletes them first
+	keepOwnTokens        = 7 * day // how long this gateway's own tokens are kept after they expire
+	// the same for other gateways' tokens; longer, because the issuer normally deletes them first
+	keepOtherTokens = 14 * day
 )
 
 // tokenTerms is what the store keeps of a join token in cluster.Token.Purpose:
@@ -229,8 +234,8 @@ func (t tokenTerms) String() string {
 	return strings.Join(words, " ")
 }
 
-// parseTokenTerms parses a Token.Purpose and ignores unknown words from newer versions. ok is false if s does not describe a
-// join token.
+// parseTokenTerms parses a Token.Purpose and ignores unknown words from newer versions. ok is false if s does not
+// describe a join token.
 func parseTokenTerms(s string) (t tokenTerms, ok bool) {
 	words := strings.Fields(s)
 	if len(words) < 2 || words[0] != tokenPurpose {
@@ -264,10 +269,12 @@ type IssuedToken struct {
 	Secret JoinToken
 }
 
-// IssueToken creates a join token. If the parameter only is not nil, the token is valid for that gateway alone. Zero fields in
-// the request get defaults, and invalid fields cause a *fault.Error. The token works only while Config.CheckParent
-// accepts its parent.
-func (m *Manager) IssueToken(ctx context.Context, want api.NewJoinToken, parent cluster.Parent, only *gateway.ID) (out IssuedToken, err error) {
+// IssueToken creates a join token. If the parameter only is not nil, the token is valid for that gateway alone. Zero
+// fields in the request get defaults, and invalid fields cause a *fault.Error. The token works only while
+// Config.CheckParent accepts its parent.
+func (m *Manager) IssueToken(
+	ctx context.Context, want api.NewJoinToken, parent cluster.Parent, only *gateway.ID,
+) (out IssuedToken, err error) {
 	if err := checkNewToken(&want); err != nil {
 		return out, err
 	}
@@ -308,7 +315,8 @@ func checkNewToken(t *api.NewJoinToken) error {
 	case len(t.Label) > 255:
 		return fault.Errorf(fault.Invalid, "make it shorter", "the label has %d bytes; 255 are allowed", len(t.Label))
 	case len(t.Address) > maxTokenMembers/2:
-		return fault.Errorf(fault.Invalid, "give fewer addresses", "%d addresses are too many for a join token", len(t.Address))
+		return fault.Errorf(fault.Invalid, "give fewer addresses", "%d addresses are too many for a join token",
+			len(t.Address))
 	}
 	if t.Host != "" {
 		p, err := model.ParseHost(t.Host)
@@ -327,15 +335,16 @@ func checkNewToken(t *api.NewJoinToken) error {
 		_, notIP := netip.ParseAddr(host)
 		bad := host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) || len(a) > maxMemberAddr-8
 		if err != nil || bad || port == 0 {
-			return fault.Errorf(fault.Invalid, "give --address HOST or HOST:PORT", "%q is not an address of this gateway", a)
+			return fault.Errorf(fault.Invalid, "give --address HOST or HOST:PORT",
+				"%q is not an address of this gateway", a)
 		}
 		t.Address[i] = net.JoinHostPort(host, text)
 	}
 	return nil
 }
 
-// tokenMembers lists the addresses at which a newcomer may join: the given addresses of this gateway, its mesh addresses and its
-// public host, and the addresses of some other members.
+// tokenMembers lists the addresses at which a newcomer may join: the given addresses of this gateway, its mesh
+// addresses and its public host, and the addresses of some other members.
 func (m *Manager) tokenMembers(given []string) []tokenMember {
 	var out []tokenMember
 	add := func(node gateway.ID, addr string) {
@@ -368,15 +377,17 @@ func (m *Manager) tokenMembers(given []string) []tokenMember {
 	return out
 }
 
-// DescribeToken converts a stored token for display. names maps gateway IDs to names. ok is false if t is not a join token.
+// DescribeToken converts a stored token for display. names maps gateway IDs to names. ok is false if t is not a join
+// token.
 func (m *Manager) DescribeToken(t cluster.Token, names map[gateway.ID]string) (out api.JoinToken, ok bool) {
 	terms, ok := parseTokenTerms(t.Purpose)
 	if !ok {
 		return out, false
 	}
 	out = api.JoinToken{
-		ID: t.ID.String(), Label: t.Note, Gateway: cmp.Or(names[t.Issuer], t.Issuer.String()), Issuer: t.Issuer.String(),
-		Uses: t.Uses, Spent: t.Spent, UsedBy: []string{}, Host: terms.host, Standby: terms.standby,
+		ID: t.ID.String(), Label: t.Note, Gateway: cmp.Or(names[t.Issuer], t.Issuer.String()),
+		Issuer: t.Issuer.String(),
+		Uses:   t.Uses, Spent: t.Spent, UsedBy: []string{}, Host: terms.host, Standby: terms.standby,
 		Created: t.Minted, Expires: t.Expires,
 	}
 	for _, by := range t.UsedBy {

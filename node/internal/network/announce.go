@@ -14,17 +14,17 @@ import (
 	"gatemesh/vpn/kernel"
 )
 
-// A gateway speaks no routing protocol. While it is ready, it keeps the shared public address and marked routes on its interface, and
-// the host's routing daemon announces them. They vanish with the interface if the process ends. The address also expires if the
-// process freezes.
+// A gateway speaks no routing protocol. While it is ready, it keeps the shared public address and marked routes on its
+// interface, and the host's routing daemon announces them. They vanish with the interface if the process ends. The
+// address also expires if the process freezes.
 
 const (
 	leaseTime     = 2 * time.Second // as for a virtual address
 	leaseInterval = 250 * time.Millisecond
 )
 
-// announcement is the state that Host.Run and Host.Announce share. Announce takes no lock, because an update of the host may last
-// longer than a lease.
+// announcement is the state that Host.Run and Host.Announce share. Announce takes no lock, because an update of the
+// host may last longer than a lease.
 type announcement struct {
 	changed chan struct{}              // capacity 1; signals a new value of current
 	current atomic.Pointer[announcing] // nil before the first plan
@@ -46,7 +46,8 @@ func (a *announcement) follow(k *kernel.Dataplane, n kernel.Networks) {
 	}
 }
 
-// addAnnounced adds what the settings load-balancer and return-routes ask for. ready says whether routes are to be announced now.
+// addAnnounced adds what the settings load-balancer and return-routes ask for. ready says whether routes are to be
+// announced now.
 func (p *hostPlan) addAnnounced(own model.Gateway, balancer, returns string, ready bool) {
 	if balancer == model.BalancerAnnounced {
 		p.Shared, _ = own.AnnouncedAddress() // CheckAnnounced reports the error
@@ -60,8 +61,8 @@ func (p *hostPlan) addAnnounced(own model.Gateway, balancer, returns string, rea
 	}
 }
 
-// Announce keeps the shared address and the announced routes in line with the gateway's state, until ctx ends. It sleeps while the
-// settings ask for neither.
+// Announce keeps the shared address and the announced routes in line with the gateway's state, until ctx ends. It
+// sleeps while the settings ask for neither.
 func (h *Host) Announce(ctx context.Context) error {
 	a := &h.announcement
 	var leased announcing
@@ -71,7 +72,8 @@ func (h *Host) Announce(ctx context.Context) error {
 			tick = time.After(leaseInterval)
 		}
 		devices, replies := h.attracts()
-		if a.routes.Swap(replies) != replies { // even if want.routes is false: Run may be making a plan with the old value
+		// even if want.routes is false: Run may be making a plan with the old value
+		if a.routes.Swap(replies) != replies {
 			loop.Wake(h.changed)
 		}
 		if !devices {
@@ -100,7 +102,8 @@ func (h *Host) lease(was, want announcing) {
 	h.announcement.failure.Store(failure)
 }
 
-// CheckAnnounced reports why this gateway cannot offer its public address to a routing daemon, if the settings ask for that.
+// CheckAnnounced reports why this gateway cannot offer its public address to a routing daemon, if the settings ask for
+// that.
 func (h *Host) CheckAnnounced() []api.Check {
 	if c := h.announcement.failure.Load(); c != nil {
 		return []api.Check{*c}
@@ -121,7 +124,8 @@ func (h *Host) CheckAnnounced() []api.Check {
 		return nil
 	}
 	if _, err := own.AnnouncedAddress(); err != nil {
-		return []api.Check{problem.NotAnnounced.New(fmt.Sprintf("the public address %s cannot be announced: %v", own.Public, err),
+		return []api.Check{problem.NotAnnounced.New(fmt.Sprintf("the public address %s cannot be announced: %v",
+			own.Public, err),
 			"run the gateway as root, and make the shared IP address its public address; do not assign that address to the host yourself")}
 	}
 	return nil

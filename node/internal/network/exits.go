@@ -32,8 +32,8 @@ type ExitsConfig struct {
 	Sources *probe.SourceProber
 	Log     *slog.Logger
 
-	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the address, in
-	// the order of takeover. It must not block.
+	// Holders returns the gateway that holds a virtual address, or zero, and the other live gateways that can hold the
+	// address, in the order of takeover. It must not block.
 	Holders func(netip.Addr) (holder gateway.ID, next []gateway.ID)
 }
 
@@ -63,8 +63,8 @@ func NewExits(cfg ExitsConfig) *Exits {
 	}
 }
 
-// Attach installs the initial routes by calling set, which is [vpn.Engine.SetExits]. setNAT is [natsync.Syncer.Set]. Call Attach before
-// the engine and the mesh run.
+// Attach installs the initial routes by calling set, which is [vpn.Engine.SetExits]. setNAT is [natsync.Syncer.Set].
+// Call Attach before the engine and the mesh run.
 func (x *Exits) Attach(set func(vpn.Exits), setNAT func([]natsync.Address)) error {
 	x.set, x.setNAT = set, setNAT
 	loop.Follow(x.cfg.Store.Subscribe, probe.ChangesNetworks, x.changed)
@@ -94,7 +94,8 @@ func (x *Exits) Run(ctx context.Context) error {
 	}
 }
 
-// Update recomputes the engine's exits. Call it when the result of ExitsConfig.Holders, or the state of a probe, has changed.
+// Update recomputes the engine's exits. Call it when the result of ExitsConfig.Holders, or the state of a probe, has
+// changed.
 func (x *Exits) Update() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -117,8 +118,8 @@ func (x *Exits) read() error {
 	return nil
 }
 
-// Report records this gateway's fitness, and returns the fields of a heartbeat that concern exits. The result must not be modified.
-// A gateway that is cut off is used as an exit only for networks that no other gateway reaches.
+// Report records this gateway's fitness, and returns the fields of a heartbeat that concern exits. The result must not
+// be modified. A gateway that is cut off is used as an exit only for networks that no other gateway reaches.
 func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -126,7 +127,8 @@ func (x *Exits) Report(f peers.Fitness, cutOff bool) peers.Probes {
 	if f == x.own.Fitness && cutOff == x.own.CutOff {
 		return x.own
 	}
-	if x.own.Fitness == peers.Unfit && f != peers.Unfit { // give all gateways as much time to return as after this gateway's start
+	// give all gateways as much time to return as after this gateway's start
+	if x.own.Fitness == peers.Unfit && f != peers.Unfit {
 		x.started = time.Now()
 		clear(x.waits)
 	}
@@ -154,7 +156,8 @@ func (x *Exits) followView() {
 			x.updateDeadline(was, is)
 			changed = true
 		}
-		changed = changed || !maps.Equal(a.Networks, b.Networks) || (was.SteadyRTT != is.SteadyRTT && x.offersNetwork(is.ID))
+		changed = changed || !maps.Equal(a.Networks, b.Networks) ||
+			(was.SteadyRTT != is.SteadyRTT && x.offersNetwork(is.ID))
 	}
 	x.view = view
 	if changed {
@@ -167,11 +170,13 @@ func (x *Exits) gateway(id gateway.ID) peers.Gateway {
 	if id != x.cfg.Self {
 		return x.view.Of(id)
 	}
-	return peers.Gateway{Contact: peers.Contact{ID: id, Presence: peers.Up}, Report: peers.Report{Probes: x.own}, Reported: x.started}
+	return peers.Gateway{
+		Contact: peers.Contact{ID: id, Presence: peers.Up}, Report: peers.Report{Probes: x.own}, Reported: x.started,
+	}
 }
 
-// deadlines returns how long flows wait for a gateway that does not carry them. A gateway that has not been heard since this
-// process started may be restarting too. The caller holds x.mu.
+// deadlines returns how long flows wait for a gateway that does not carry them. A gateway that has not been heard since
+// this process started may be restarting too. The caller holds x.mu.
 func (x *Exits) deadlines(id gateway.ID) deadlines {
 	if d, ok := x.waits[id]; ok {
 		return d
@@ -215,12 +220,15 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 	}
 	for id, g := range x.gateways {
 		d := x.deadlines(id)
-		e := vpn.Exit{State: exitState(x.gateway(id), d, now), Heir: x.heirOf(g), Distant: isDistant(x.gateways[x.cfg.Self], g)}
+		e := vpn.Exit{
+			State: exitState(x.gateway(id), d, now), Heir: x.heirOf(g), Distant: isDistant(x.gateways[x.cfg.Self], g),
+		}
 		if g.CanRoute() {
 			e.NoNAT = g.NoNAT
 		}
 		switch at := d.next(now); {
-		case e.State == vpn.ExitLost && x.own.Fitness == peers.Unfit: // this gateway may be the one that is cut off, as when the LAN's switch restarts
+		// this gateway may be the one that is cut off, as when the LAN's switch restarts
+		case e.State == vpn.ExitLost && x.own.Fitness == peers.Unfit:
 			e.State = vpn.ExitAway
 		case (e.State == vpn.ExitAway || e.State == vpn.ExitRestarting) && (nextLoss.IsZero() || at.Before(nextLoss)):
 			nextLoss = at
@@ -230,8 +238,8 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 	return all, nextLoss
 }
 
-// heirOf returns another gateway that holds a virtual address of g and can forward inbound flows, or zero. While g has failed and
-// the address has not moved yet, the heir is the next holder. The caller holds x.mu.
+// heirOf returns another gateway that holds a virtual address of g and can forward inbound flows, or zero. While g has
+// failed and the address has not moved yet, the heir is the next holder. The caller holds x.mu.
 func (x *Exits) heirOf(g model.Gateway) gateway.ID {
 	for _, a := range g.Virtual {
 		holder, next := x.cfg.Holders(a)
@@ -245,8 +253,8 @@ func (x *Exits) heirOf(g model.Gateway) gateway.ID {
 	return gateway.ID{}
 }
 
-// isDistant reports whether the private addresses outside the networks may mean other hosts at gateway g than at this gateway. Sites
-// decide that if there are any, and otherwise the private IPv4 subnets of the two hosts.
+// isDistant reports whether the private addresses outside the networks may mean other hosts at gateway g than at this
+// gateway. Sites decide that if there are any, and otherwise the private IPv4 subnets of the two hosts.
 func isDistant(self, g model.Gateway) bool {
 	if self.Site != "" || g.Site != "" {
 		return self.Site != g.Site
@@ -294,8 +302,9 @@ func (x *Exits) ownNATAddresses() (all []natsync.Address) {
 	return all
 }
 
-// holders returns the gateways that hold or can hold each NAT address of a network, best first. It omits an address that none of the
-// network's gateways has as a virtual address any more, so that those gateways masquerade instead. The caller holds x.mu.
+// holders returns the gateways that hold or can hold each NAT address of a network, best first. It omits an address
+// that none of the network's gateways has as a virtual address any more, so that those gateways masquerade instead. The
+// caller holds x.mu.
 func (x *Exits) holders(n model.Network) map[netip.Addr][]gateway.ID {
 	all := map[netip.Addr][]gateway.ID{}
 	for _, a := range n.NAT {
@@ -307,9 +316,9 @@ func (x *Exits) holders(n model.Network) map[netip.Addr][]gateway.ID {
 	return all
 }
 
-// NATRole reports whether an address is the NAT address of a network, and whether another gateway should hold the address. That
-// is so if this gateway is no longer among the network's exits, as after a failed probe, or if it cannot translate to the address.
-// See also shouldLeave.
+// NATRole reports whether an address is the NAT address of a network, and whether another gateway should hold the
+// address. That is so if this gateway is no longer among the network's exits, as after a failed probe, or if it cannot
+// translate to the address. See also shouldLeave.
 func (x *Exits) NATRole(a netip.Addr) (isNAT, unsuited bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -333,15 +342,18 @@ func (x *Exits) candidates(n model.Network) []candidate {
 			distance = 1
 		}
 		all[i] = candidate{
-			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness, reachability: probe.ReachabilityOf(peer.Report.Probes, n.Name),
-			distance: distance, rtt: peer.SteadyRTT, mesh: g.Mesh, masquerades: (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
-			source: probe.SourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
+			node: id, alive: peer.HasReport(), fitness: peer.Report.Fitness,
+			reachability: probe.ReachabilityOf(peer.Report.Probes, n.Name),
+			distance:     distance, rtt: peer.SteadyRTT, mesh: g.Mesh,
+			masquerades: (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
+			source:      probe.SourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
 		}
 	}
 	return all
 }
 
-// Describe returns the health of a network's gateways as seen from here, in the order of Via. It leaves their names empty.
+// Describe returns the health of a network's gateways as seen from here, in the order of Via. It leaves their names
+// empty.
 func (x *Exits) Describe(n model.Network) []api.Exit {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -384,12 +396,13 @@ type candidate struct {
 	rtt          time.Duration
 	mesh         []netip.AddrPort
 
-	masquerades bool // the network is routed or has a NAT address, but the gateway now runs in userspace and so masquerades
+	// the network is routed or has a NAT address, but the gateway now runs in userspace and so masquerades
+	masquerades bool
 }
 
-// orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if another
-// candidate's probe succeeds. If all probes fail, the candidates are kept, because the network may work although its probe target is
-// down.
+// orderExits returns the candidates that may carry flows, best first. A candidate whose probe fails is dropped only if
+// another candidate's probe succeeds. If all probes fail, the candidates are kept, because the network may work
+// although its probe target is down.
 func orderExits(all []candidate) []candidate {
 	exits := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return c.fitness == peers.Unfit })
 	if slices.ContainsFunc(exits, func(c candidate) bool { return c.reachability == peers.ProbeAnswered }) {
@@ -432,12 +445,12 @@ func (c candidate) health() string {
 	return api.ExitHealthy
 }
 
-// routesOf returns the engine's routes to a network. If exit A has its own address in the network, that address is routed only to A.
-// If a packet for that address went through exit B, A would receive the packet from the LAN but send the reply into the tunnel.
-// rp_filter forbids such asymmetric routes.
+// routesOf returns the engine's routes to a network. If exit A has its own address in the network, that address is
+// routed only to A. If a packet for that address went through exit B, A would receive the packet from the LAN but send
+// the reply into the tunnel. rp_filter forbids such asymmetric routes.
 //
-// The holders map has the gateways that can use each NAT address of the network, best first. Those gateways replace the exits for
-// the address's IP version.
+// The holders map has the gateways that can use each NAT address of the network, best first. Those gateways replace the
+// exits for the address's IP version.
 func routesOf(n model.Network, exits []candidate, holders map[netip.Addr][]gateway.ID) (routes []vpn.Network) {
 	mode := vpn.Masqueraded
 	if n.Routed {
@@ -469,10 +482,12 @@ func routesOf(n model.Network, exits []candidate, holders map[netip.Addr][]gatew
 	return routes
 }
 
-// How long flows wait for a gateway. Waiting saves the connections if the gateway returns, and delays their reset if it does not.
+// How long flows wait for a gateway. Waiting saves the connections if the gateway returns, and delays their reset if it
+// does not.
 const (
-	restartWait = 15 * time.Second // the process has exited but its host responds, so the kernel still has the NAT mappings
-	silenceWait = 3 * time.Second  // the gateway may be frozen or powered off
+	// the process has exited but its host responds, so the kernel still has the NAT mappings
+	restartWait = 15 * time.Second
+	silenceWait = 3 * time.Second // the gateway may be frozen or powered off
 
 	// newFlowWait is how long even new flows wait after an orderly stop, so that a restart changes no device's address.
 	newFlowWait = 5 * time.Second
@@ -495,8 +510,8 @@ func (d deadlines) next(now time.Time) time.Time {
 // carries reports whether a gateway forwards the flows that are pinned to it.
 func carries(g peers.Gateway) bool { return g.Report.Fitness != peers.Unfit && !g.Report.CutOff }
 
-// exitState returns the state of a gateway. The flows of a gateway that is cut off do not wait, because its probe has already failed
-// for seconds.
+// exitState returns the state of a gateway. The flows of a gateway that is cut off do not wait, because its probe has
+// already failed for seconds.
 func exitState(g peers.Gateway, d deadlines, now time.Time) vpn.ExitState {
 	switch {
 	case carries(g) && g.Report.Fitness == peers.Closed:
@@ -513,8 +528,8 @@ func exitState(g peers.Gateway, d deadlines, now time.Time) vpn.ExitState {
 	return vpn.ExitAway
 }
 
-// nextDeadlines returns how long flows wait for a gateway, after the gateway has changed. inKernel is false if the gateway's process
-// holds its NAT mappings.
+// nextDeadlines returns how long flows wait for a gateway, after the gateway has changed. inKernel is false if the
+// gateway's process holds its NAT mappings.
 func nextDeadlines(d deadlines, was, is peers.Gateway, inKernel bool, now time.Time) deadlines {
 	next := d
 	if carries(is) {

@@ -28,8 +28,9 @@ const (
 	hostPause    = 100 * time.Millisecond // minimum time between updates, to batch branch additions
 )
 
-// Host maintains the kernel's routes and NAT rules. Branch networks are routed into the tunnel, except for addresses that the
-// host itself uses, and routed networks are exempt from masquerading. Without a kernel TUN device it does nothing.
+// Host maintains the kernel's routes and NAT rules. Branch networks are routed into the tunnel, except for addresses
+// that the host itself uses, and routed networks are exempt from masquerading. Without a kernel TUN device it does
+// nothing.
 type Host struct {
 	self    gateway.ID
 	store   *cluster.Store
@@ -47,12 +48,13 @@ type Host struct {
 	applied bool // plan has been applied to kernel
 }
 
-// NewHost returns a Host, which is idle until Attach is called. attracts reports whether routers should send this gateway the
-// datagrams of devices, and the packets of routed networks. It must not block.
+// NewHost returns a Host, which is idle until Attach is called. attracts reports whether routers should send this
+// gateway the datagrams of devices, and the packets of routed networks. It must not block.
 func NewHost(self gateway.ID, store *cluster.Store, attracts func() (devices, replies bool), log *slog.Logger) *Host {
 	h := &Host{self: self, store: store, attracts: attracts, log: log, changed: make(chan struct{}, 1)}
 	h.announcement.changed = make(chan struct{}, 1)
-	loop.Follow(store.Subscribe, func(r cluster.Ref) bool { return probe.ChangesNetworks(r) || r.Kind == "setting" }, h.changed)
+	loop.Follow(store.Subscribe, func(r cluster.Ref) bool { return probe.ChangesNetworks(r) || r.Kind == "setting" },
+		h.changed)
 	return h
 }
 
@@ -67,8 +69,8 @@ func (h *Host) Attach(k *kernel.Dataplane) {
 	loop.Wake(h.changed)
 }
 
-// SetNameServer redirects the DNS queries of networks to a server, and returns when the kernel has the change. Check reports any
-// problem.
+// SetNameServer redirects the DNS queries of networks to a server, and returns when the kernel has the change. Check
+// reports any problem.
 func (h *Host) SetNameServer(s kernel.NameServer) {
 	h.mu.Lock()
 	same := h.names.Equal(s)
@@ -97,8 +99,9 @@ func (h *Host) Run(ctx context.Context) error {
 	}
 }
 
-// update brings the kernel in line with the store and the host. If the "starting" flag is set, the host's open connections to branch
-// addresses do not count as uses by the host. Those connections went through the tunnel of the previous process.
+// update brings the kernel in line with the store and the host. If the "starting" flag is set, the host's open
+// connections to branch addresses do not count as uses by the host. Those connections went through the tunnel of the
+// previous process.
 func (h *Host) update(starting bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -176,15 +179,15 @@ type clash struct {
 	use     kernel.Use
 }
 
-// planBranches decides which branch addresses are routed into the tunnel. It excludes the addresses that the host itself uses, with
-// two limits.
+// planBranches decides which branch addresses are routed into the tunnel. It excludes the addresses that the host
+// itself uses, with two limits.
 //
-// A host route via a router causes an exclusion only if it is at least as specific as the branch's prefix. The branch overrides a
-// wider route, just as it overrides the default route. It also overrides a learned route to exactly its network, which is what other
-// gateways announce.
+// A host route via a router causes an exclusion only if it is at least as specific as the branch's prefix. The branch
+// overrides a wider route, just as it overrides the default route. It also overrides a learned route to exactly its
+// network, which is what other gateways announce.
 //
-// The remote address of an open connection is excluded only if the connection is older than the branch's route, and only until the
-// connection closes. Newer connections already run through the tunnel.
+// The remote address of an open connection is excluded only if the connection is older than the branch's route, and
+// only until the connection closes. Newer connections already run through the tunnel.
 func planBranches(branches []cluster.Branch, use kernel.HostUse, was hostPlan) (plan hostPlan) {
 	var routed prefixmap.Set
 	for _, p := range was.Branches {
@@ -224,8 +227,8 @@ func claimedBits(b cluster.Branch, part netip.Prefix) (bits int) {
 }
 
 // addRouted adds the routed networks to the plan: to p.Routed if this gateway carries their traffic, and otherwise to
-// p.RoutedByOthers. A gateway carries the traffic of the networks for which it is an exit. It carries that of all routed networks if
-// it may be the next hop of their return routes, as with a virtual address.
+// p.RoutedByOthers. A gateway carries the traffic of the networks for which it is an exit. It carries that of all
+// routed networks if it may be the next hop of their return routes, as with a virtual address.
 func (p *hostPlan) addRouted(networks []model.Network, self gateway.ID, isNextHop bool) {
 	for _, n := range networks {
 		switch {

@@ -22,8 +22,8 @@ type OwnersConfig struct {
 	Set    func(...vpn.Owner) // the engine's SetOwners
 }
 
-// Owners sets the engine's routes to devices that other gateways serve. It caches the prefixes of all devices that have an
-// owner, so that a failover needs no store reads.
+// Owners sets the engine's routes to devices that other gateways serve. It caches the prefixes of all devices that have
+// an owner, so that a failover needs no store reads.
 type Owners struct {
 	cfg     OwnersConfig
 	changed chan struct{} // capacity 1
@@ -48,7 +48,8 @@ func NewOwners(cfg OwnersConfig) *Owners {
 	return &Owners{cfg: cfg, changed: make(chan struct{}, 1), devices: map[model.Key]*ownedDevice{}}
 }
 
-// SetRoutable sets the other gateways that have a trunk. Devices at any other gateway are unreachable. It retains the slice.
+// SetRoutable sets the other gateways that have a trunk. Devices at any other gateway are unreachable. It retains the
+// slice.
 func (o *Owners) SetRoutable(gateways []gateway.ID) {
 	slices.SortFunc(gateways, func(a, b gateway.ID) int { return slices.Compare(a[:], b[:]) })
 	o.mu.Lock()
@@ -143,8 +144,9 @@ func (o *Owners) read(keys []model.Key) {
 	o.apply(c)
 }
 
-// keepShared restores a removed route if another device still has the same prefix. For example, a prefix moves from device A to
-// device B, and B's change is read first. When A's change is read later, removing A's route would also remove B's route.
+// keepShared restores a removed route if another device still has the same prefix. For example, a prefix moves from
+// device A to device B, and B's change is read first. When A's change is read later, removing A's route would also
+// remove B's route.
 func (o *Owners) keepShared(c *routeChanges) {
 	removed := map[netip.Prefix]bool{}
 	for _, r := range c.removed {
@@ -159,9 +161,9 @@ func (o *Owners) keepShared(c *routeChanges) {
 	}
 }
 
-// route points a device's route at the device's owner. If the device has moved to this gateway, its old route is kept. Until the
-// local session exists, the old route prevents ICMP errors to senders. Afterwards the route is harmless, because the local session
-// takes precedence.
+// route points a device's route at the device's owner. If the device has moved to this gateway, its old route is kept.
+// Until the local session exists, the old route prevents ICMP errors to senders. Afterwards the route is harmless,
+// because the local session takes precedence.
 func (o *Owners) route(c *routeChanges, d *ownedDevice) {
 	switch {
 	case d.owner == o.cfg.Self || d.prefixes == nil:

@@ -1,4 +1,5 @@
-// Package network maintains the engine's routes. Each component tracks one source of state, independently of the others:
+// Package network maintains the engine's routes. Each component tracks one source of state, independently of the
+// others:
 //
 //	the view of the gateways ─► Trunks ─► which gateways have a tunnel to this one
 //	the session table        ─► Owners ─► which of them serves a device
@@ -32,8 +33,9 @@ import (
 )
 
 const (
-	// downGrace is how long packets for the devices of a dead gateway are dropped without an ICMP error. During this time the
-	// successors take over the devices. An ICMP error would needlessly abort connections that are being opened.
+	// downGrace is how long packets for the devices of a dead gateway are dropped without an ICMP error. During this
+	// time the successors take over the devices. An ICMP error would needlessly abort connections that are being
+	// opened.
 	downGrace = 5 * time.Second
 
 	resolveInterval = time.Minute // minimum time between lookups of a gateway's public name
@@ -54,8 +56,8 @@ type TrunksConfig struct {
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 	// Routable receives the gateways to which packets can be routed. It must not block.
 	Routable func([]gateway.ID)
-	// IsCopy reports whether another process has this gateway's key. A copy has no trunks, because they would displace those of
-	// the original. IsCopy must not block.
+	// IsCopy reports whether another process has this gateway's key. A copy has no trunks, because they would displace
+	// those of the original. IsCopy must not block.
 	IsCopy func() bool
 }
 
@@ -177,7 +179,8 @@ func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id gateway.ID) *t
 	return &trunkEnd{meshFallback: d, stop: stop}
 }
 
-// apply sets the engine's trunks. It returns a channel that fires when the next downGrace ends, or nil if none is running.
+// apply sets the engine's trunks. It returns a channel that fires when the next downGrace ends, or nil if none is
+// running.
 func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 	var trunks []vpn.Trunk
 	var routable []gateway.ID
@@ -207,8 +210,8 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 	return time.After(wait)
 }
 
-// trunkAddrs returns the candidate addresses of a gateway's WireGuard port: that port on the gateway's mesh address, and the
-// gateway's public address.
+// trunkAddrs returns the candidate addresses of a gateway's WireGuard port: that port on the gateway's mesh address,
+// and the gateway's public address.
 func trunkAddrs(reported netip.AddrPort, public string) (addrs []netip.AddrPort) {
 	if reported.IsValid() {
 		addrs = append(addrs, reported)
@@ -259,12 +262,12 @@ func (t *Trunks) resolve(ctx context.Context, id gateway.ID) (addrs []netip.Addr
 	return addrs, err
 }
 
-// kindFallback is the mesh call that carries packets while the trunk to a gateway is down. Each packet has a 2-byte length
-// prefix.
+// kindFallback is the mesh call that carries packets while the trunk to a gateway is down. Each packet has a 2-byte
+// length prefix.
 const kindFallback mesh.Message[[]byte] = "trunk-fallback"
 
-// Packets share the mesh connection with heartbeats and must not delay them. So only one batch is in flight at a time, and its
-// size adapts to the delay that it causes, as in LEDBAT (RFC 6817).
+// Packets share the mesh connection with heartbeats and must not delay them. So only one batch is in flight at a time,
+// and its size adapts to the delay that it causes, as in LEDBAT (RFC 6817).
 const (
 	fallbackQueue     = 128 << 10 // bytes queued; further packets are dropped
 	minBatch          = 4 << 10   // bytes

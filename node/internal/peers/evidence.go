@@ -16,11 +16,12 @@ type Evidence interface {
 	update(g *Gateway, now time.Time)
 }
 
-// leftMemory is how long a view keeps a gateway that has left. Its rows in the session table, and the timestamps from its clock,
-// outlast its membership.
+// leftMemory is how long a view keeps a gateway that has left. Its rows in the session table, and the timestamps from
+// its clock, outlast its membership.
 const leftMemory = time.Hour
 
-// After returns the view that follows from evidence that arrives at the given time. It reads no clock, and does not modify v.
+// After returns the view that follows from evidence that arrives at the given time. It reads no clock, and does not
+// modify v.
 func (v View) After(now time.Time, e Evidence) View {
 	g := v.Of(e.about())
 	e.update(&g, now)
@@ -116,7 +117,8 @@ func (g *Gateway) movePort(port uint16) {
 func contactOf(m mesh.Member) Contact {
 	return Contact{
 		ID: m.ID, Name: m.Name, Addr: m.Addr, Presence: presenceOf(m), Since: m.Since,
-		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched, gossiped: loadOfTags(m.Tags),
+		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched,
+		gossiped: loadOfTags(m.Tags),
 	}
 }
 
@@ -171,7 +173,8 @@ func (e Replied) update(g *Gateway, now time.Time) {
 	}
 }
 
-// Measured is the result of probing a gateway's WireGuard port with packets of several sizes. See [Port] for the fields.
+// Measured is the result of probing a gateway's WireGuard port with packets of several sizes. See [Port] for the
+// fields.
 type Measured struct {
 	ID      gateway.ID
 	MTU     int
@@ -193,8 +196,8 @@ func steadyRTT(was, measured time.Duration) time.Duration {
 // skewWindow is the time over which a gateway's clock is observed: 32 heartbeats.
 const skewWindow = 6400 * time.Millisecond
 
-// clockSkew estimates how far a gateway's wall clock is ahead of ours. A delayed heartbeat can only make the clock look behind, so
-// the estimate is the maximum over the last two windows.
+// clockSkew estimates how far a gateway's wall clock is ahead of ours. A delayed heartbeat can only make the clock look
+// behind, so the estimate is the maximum over the last two windows.
 type clockSkew struct {
 	began            time.Time // start of this window; zero: no observation yet
 	newest, previous time.Duration

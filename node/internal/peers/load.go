@@ -5,16 +5,16 @@ import (
 	"time"
 )
 
-// Load is a gateway's role and load. It travels both in the heartbeats and, except for Arriving, in the gateway's gossip tags. It
-// only ranks the gateways that accept devices.
+// Load is a gateway's role and load. It travels both in the heartbeats and, except for Arriving, in the gateway's
+// gossip tags. It only ranks the gateways that accept devices.
 type Load struct {
 	Sessions int  `cbor:"1,keyasint"`            // number of confirmed sessions
 	Capacity int  `cbor:"2,keyasint"`            // maximum number of sessions
 	Standby  bool `cbor:"8,keyasint,omitempty"`  // it takes devices only while no active gateway has room
 	Arriving int  `cbor:"11,keyasint,omitempty"` // number of handshakes in progress
 
-	// Version counts how often the process has changed Sessions, Capacity or Standby, so that a late message can be recognised
-	// without a clock. 0 means that the load is unknown.
+	// Version counts how often the process has changed Sessions, Capacity or Standby, so that a late message can be
+	// recognised without a clock. 0 means that the load is unknown.
 	Version uint64 `cbor:"26,keyasint,omitempty"`
 
 	At time.Time `cbor:"-"` // when the load was last known to hold, on the receiver's clock
@@ -54,7 +54,8 @@ func (l Load) Tags() map[string]string {
 		role = roleStandby
 	}
 	return map[string]string{
-		tagRole: role, tagSessions: strconv.Itoa(l.Sessions), tagCapacity: strconv.Itoa(l.Capacity), tagVersion: strconv.FormatUint(l.Version, 10),
+		tagRole: role, tagSessions: strconv.Itoa(l.Sessions), tagCapacity: strconv.Itoa(l.Capacity),
+		tagVersion: strconv.FormatUint(l.Version, 10),
 	}
 }
 

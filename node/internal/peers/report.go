@@ -19,10 +19,12 @@ type Report struct {
 	Load
 	Probes
 
-	Serving     bool   `cbor:"3,keyasint"`            // it is able to serve devices, apart from capacity and draining
-	Draining    bool   `cbor:"4,keyasint"`            // it takes no new devices
-	Stopping    bool   `cbor:"5,keyasint,omitempty"`  // its process is exiting or its data plane has failed, so it cannot be a proxy
-	Incarnation uint64 `cbor:"6,keyasint,omitempty"`  // identifies the engine instance to which session copies are bound; 0 if it accepts no copies
+	Serving  bool `cbor:"3,keyasint"` // it is able to serve devices, apart from capacity and draining
+	Draining bool `cbor:"4,keyasint"` // it takes no new devices
+	// its process is exiting or its data plane has failed, so it cannot be a proxy
+	Stopping bool `cbor:"5,keyasint,omitempty"`
+	// identifies the engine instance to which session copies are bound; 0 if it accepts no copies
+	Incarnation uint64 `cbor:"6,keyasint,omitempty"`
 	ReadOnly    bool   `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
 	Full        bool   `cbor:"9,keyasint,omitempty"`  // it has no room; unlike Sessions, this changes rarely
 	Clock       int64  `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
@@ -46,12 +48,16 @@ type Probes struct {
 	Fitness Fitness `cbor:"12,keyasint,omitempty"`
 	CutOff  bool    `cbor:"19,keyasint,omitempty"` // it has evacuated its devices, because Uplink or Forwarding fails
 
-	Uplink     Probe            `cbor:"20,keyasint,omitzero"`  // the probe that an administrator has set for the gateway
-	Forwarding Probe            `cbor:"21,keyasint,omitzero"`  // pings through the host; has no State unless the host is known to forward
-	Networks   map[uint32]Probe `cbor:"22,keyasint,omitempty"` // the probes that are not answered, by a hash of the network's name
+	// the probe that an administrator has set for the gateway
+	Uplink Probe `cbor:"20,keyasint,omitzero"`
+	// pings through the host; has no State unless the host is known to forward
+	Forwarding Probe `cbor:"21,keyasint,omitzero"`
+	// the probes that are not answered, by a hash of the network's name
+	Networks map[uint32]Probe `cbor:"22,keyasint,omitempty"`
 
 	Addresses []netip.Addr `cbor:"24,keyasint,omitempty"` // the host's addresses, for its neighbours to probe
-	Passing   []uint32     `cbor:"25,keyasint,omitempty"` // checksums of the subnets that answer the pings of Forwarding
+	// checksums of the subnets that answer the pings of Forwarding
+	Passing []uint32 `cbor:"25,keyasint,omitempty"`
 }
 
 // Bounds of a report.

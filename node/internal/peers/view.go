@@ -1,14 +1,14 @@
 // Package peers answers one question for all other packages: how is that gateway?
 //
-// The answer is a [View], an immutable value. The mesh, the engine and the probes supply [Evidence], [View.After] computes the next
-// view, and a [Tracker] publishes it:
+// The answer is a [View], an immutable value. The mesh, the engine and the probes supply [Evidence], [View.After]
+// computes the next view, and a [Tracker] publishes it:
 //
 //	mesh: gossip, links and heartbeats ────────┐
 //	engine: answers at the WireGuard port ─────┼─► View.After ─► Tracker ─► session, network, membership, service
 //	probe.Paths: the MTU toward that port ───┘
 //
-// The mesh supplies its evidence before it queues the event. So the handler of a mesh event sees a view that includes the event,
-// and perhaps later events too.
+// The mesh supplies its evidence before it queues the event. So the handler of a mesh event sees a view that includes
+// the event, and perhaps later events too.
 package peers
 
 import (
@@ -35,15 +35,17 @@ type Presence uint8
 
 // The values of Presence.
 const (
-	Absent     Presence = iota // never linked to this process
-	Discovered                 // never linked to this process, but gossip says that it runs. Gossip is not authenticated, and lags
-	Syncing                    // linked; this gateway has not merged its state yet
-	Up                         // linked and synced
-	Redialing                  // its link has closed, and the failure detector has not declared it down
-	Silent                     // down without a word: it is dead, or cut off and still serves devices
-	Refused                    // down, and its host refuses connections: the process has ended, or a firewall rejects them
-	Stopped                    // down after a goodbye
-	Left                       // no longer a member
+	Absent Presence = iota // never linked to this process
+	// never linked to this process, but gossip says that it runs. Gossip is not authenticated, and lags
+	Discovered
+	Syncing   // linked; this gateway has not merged its state yet
+	Up        // linked and synced
+	Redialing // its link has closed, and the failure detector has not declared it down
+	Silent    // down without a word: it is dead, or cut off and still serves devices
+	// down, and its host refuses connections: the process has ended, or a firewall rejects them
+	Refused
+	Stopped // down after a goodbye
+	Left    // no longer a member
 )
 
 // Linked reports whether there is a link to the gateway.
@@ -58,7 +60,8 @@ func (p Presence) Down() bool { return p >= Silent }
 // Exited reports whether the gateway's process seems to have ended.
 func (p Presence) Exited() bool { return p >= Refused }
 
-// Contact is what the mesh knows about a gateway. Its times, like all times of a View, are on this gateway's monotonic clock.
+// Contact is what the mesh knows about a gateway. Its times, like all times of a View, are on this gateway's monotonic
+// clock.
 type Contact struct {
 	ID   gateway.ID
 	Name string
@@ -90,8 +93,9 @@ const replyLife = time.Second
 type Port struct {
 	Addr     netip.AddrPort // from its last link and report, and kept while it is down; zero if it has never reported
 	Answered time.Time      // when the port last answered a probe at Addr
-	MTU      int            // the largest packet that reaches the port, in bytes; 0 if full-size packets do, or if unknown
-	Blocked  bool           // the last measurements of the MTU got no answer at any size
+	// the largest packet that reaches the port, in bytes; 0 if full-size packets do, or if unknown
+	MTU     int
+	Blocked bool // the last measurements of the MTU got no answer at any size
 
 	reply vpn.Liveness // to the liveness request that was sent at the time asked
 	asked time.Time
@@ -100,7 +104,8 @@ type Port struct {
 // Answers reports whether probes get through in both directions. The answers are not authenticated.
 func (p Port) Answers(now time.Time) bool { return now.Sub(p.Answered) < vpn.ProbeTimeout }
 
-// Says returns the gateway's reply to a recent liveness request. The reply came through the trunk, so it is authenticated.
+// Says returns the gateway's reply to a recent liveness request. The reply came through the trunk, so it is
+// authenticated.
 func (p Port) Says(now time.Time) vpn.Liveness {
 	if now.Sub(p.asked) > replyLife {
 		return vpn.NoReply
@@ -113,19 +118,20 @@ type Gateway struct {
 	Contact
 	Port Port
 
-	// Load comes from its last heartbeat, or from gossip if that has brought a later version since. The next heartbeat overrules
-	// gossip, which anybody with a gossip key can forge. So Load ranks gateways, while Report decides whether a gateway takes devices,
-	// and the order of successors. Load is zero while the gateway is down.
+	// Load comes from its last heartbeat, or from gossip if that has brought a later version since. The next heartbeat
+	// overrules gossip, which anybody with a gossip key can forge. So Load ranks gateways, while Report decides whether
+	// a gateway takes devices, and the order of successors. Load is zero while the gateway is down.
 	Load Load
 
-	// Report is its last heartbeat. Its maps and slices are read-only. While the gateway is down, only Incarnation and Overflow
-	// remain.
+	// Report is its last heartbeat. Its maps and slices are read-only. While the gateway is down, only Incarnation and
+	// Overflow remain.
 	Report     Report
 	Reported   time.Time // when Report arrived; zero unless the gateway is alive and has sent a heartbeat
 	Steered    uint64    // how many devices that this gateway steered to it have confirmed their keys, as of Report
 	TakesSince time.Time // since when it has accepted devices without interruption; zero if it accepts none
 
-	Missed    bool          // it went down without a goodbye and has not synced since, so it may have made keys that are unknown here
+	// it went down without a goodbye and has not synced since, so it may have made keys that are unknown here
+	Missed    bool
 	SteadyRTT time.Duration // RTT without jitter, for ranking; 0 unless Reported
 	Lead      time.Duration // how far its wall clock was ahead at its last heartbeat; kept while it is down
 	clock     clockSkew
@@ -138,19 +144,21 @@ func (g Gateway) HasReport() bool { return !g.Reported.IsZero() }
 // Takes reports whether the gateway is alive and accepts devices. It may be full.
 func (g Gateway) Takes() bool { return !g.TakesSince.IsZero() }
 
-// Unreachable reports whether the gateway is down but may still serve devices. A firewall that rejects connections looks like an
-// exit, until the gateway replies to a liveness request.
+// Unreachable reports whether the gateway is down but may still serve devices. A firewall that rejects connections
+// looks like an exit, until the gateway replies to a liveness request.
 func (g Gateway) Unreachable(now time.Time) bool {
 	return g.Presence == Silent || (g.Presence == Refused && g.Port.Says(now) != vpn.NoReply)
 }
 
-// CanProxy reports whether this gateway and g reach each other's WireGuard port, so that either can be the other's proxy.
+// CanProxy reports whether this gateway and g reach each other's WireGuard port, so that either can be the other's
+// proxy.
 func (g Gateway) CanProxy(now time.Time) bool { return g.HasReport() && g.Port.Answers(now) }
 
 // ClockOffset returns how far the gateway's wall clock is ahead of ours. It is known only while the gateway is alive.
 func (g Gateway) ClockOffset() (offset time.Duration, known bool) { return g.clock.offset() }
 
-// View is what this gateway knows about all other gateways at one moment. It is immutable. The zero value knows no gateway.
+// View is what this gateway knows about all other gateways at one moment. It is immutable. The zero value knows no
+// gateway.
 type View struct {
 	gateways []*Gateway // ordered by ID; views share the entries that have not changed
 }
@@ -199,8 +207,8 @@ func (v View) Any(is func(Gateway) bool) bool {
 // maxClock bounds the wall clock that a report can claim. It is in the year 4199, so that a stamp can hold it.
 var maxClock = time.UnixMilli(1 << 46)
 
-// Clocks returns what the wall clocks of the live gateways show at the given moment, going by their last reports. The caller owns
-// the slice.
+// Clocks returns what the wall clocks of the live gateways show at the given moment, going by their last reports. The
+// caller owns the slice.
 func (v View) Clocks(now time.Time) (all []time.Time) {
 	for _, g := range v.gateways {
 		if clock := time.UnixMicro(g.Report.Clock); g.HasReport() && g.Report.Clock > 0 && clock.Before(maxClock) {
@@ -222,8 +230,8 @@ func (v View) Changes(earlier View) iter.Seq2[Gateway, Gateway] {
 	}
 }
 
-// Tracker holds the current view. Its methods take no lock, so the packet path and the heartbeat may call them. The zero value is
-// ready to use.
+// Tracker holds the current view. Its methods take no lock, so the packet path and the heartbeat may call them. The
+// zero value is ready to use.
 type Tracker struct {
 	Now func() time.Time // the wall clock, to which the other gateways' clocks are compared; nil means time.Now
 

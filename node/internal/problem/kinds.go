@@ -33,8 +33,9 @@ var (
 		Summary: "a gateway is drained and serves no devices",
 	})
 	GatewayExcluded = declare(Kind{
-		Code: "gateway-excluded", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "cluster", AlertAfter: 5 * time.Minute,
-		Summary: "the cluster does not let a gateway serve devices",
+		Code: "gateway-excluded", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "cluster",
+		AlertAfter: 5 * time.Minute,
+		Summary:    "the cluster does not let a gateway serve devices",
 	})
 	GatewayCopied = declare(Kind{
 		Code: "gateway-copied", Scope: Gateway, Critical: true, Category: "cluster",
@@ -181,8 +182,9 @@ var (
 		Summary: "a host's firewall blocks the packets of devices",
 	})
 	RoutesFail = declare(Kind{
-		Code: "routes-fail", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 5 * time.Minute,
-		Summary: "a gateway cannot set its host's routes",
+		Code: "routes-fail", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels",
+		AlertAfter: 5 * time.Minute,
+		Summary:    "a gateway cannot set its host's routes",
 	})
 	HostRoutes = declare(Kind{
 		Code: "host-routes", Scope: Gateway, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 5 * time.Minute,
@@ -249,8 +251,9 @@ var (
 		Summary: "a network has lost a gateway, or its probe fails",
 	})
 	DNSFails = declare(Kind{
-		Code: "dns-fails", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels", AlertAfter: 2 * time.Minute,
-		Summary: "devices cannot resolve DNS names",
+		Code: "dns-fails", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels",
+		AlertAfter: 2 * time.Minute,
+		Summary:    "devices cannot resolve DNS names",
 	})
 	DNSResolver = declare(Kind{
 		Code: "dns-resolver", Scope: Gateway, Probed: true, Category: "tunnels",
@@ -310,7 +313,8 @@ var (
 	})
 	EnrolKeysEnd = declare(Kind{
 		Code: "enrol-keys-end", Scope: Cluster, Category: "expiry", AlertAfter: time.Minute,
-		Summary: "an enrol key that devices use expires soon, or is nearly used up by ephemeral devices", Threshold: Threshold{7, 365, "days"},
+		Summary:   "an enrol key that devices use expires soon, or is nearly used up by ephemeral devices",
+		Threshold: Threshold{7, 365, "days"},
 	})
 	DevicesSilent = declare(Kind{
 		Code: "devices-silent", Scope: Cluster, Critical: true, Category: "tunnels", Follows: true,
@@ -341,15 +345,17 @@ var (
 		Summary: "configuration files have a port that the gateways no longer use, or will not use after a restart",
 	})
 	DeviceWithoutAddress = declare(Kind{
-		Code: "device-without-address", Scope: Cluster, Devices: true, Critical: true, Category: "tunnels", AlertAfter: time.Minute,
-		Summary: "a device has lost its address to another device, and has not been given a new one",
+		Code: "device-without-address", Scope: Cluster, Devices: true, Critical: true, Category: "tunnels",
+		AlertAfter: time.Minute,
+		Summary:    "a device has lost its address to another device, and has not been given a new one",
 	})
 	PoolNearlyFull = declare(Kind{
 		Code: "pool-nearly-full", Scope: Cluster, Category: "tunnels", AlertAfter: 5 * time.Minute,
 		Summary: "few addresses are left for new devices", Threshold: Threshold{90, 100, "% used"},
 	})
 	DevicesDependent = declare(Kind{
-		Code: "devices-dependent", Scope: Cluster, Category: "tunnels", AlertAfter: time.Hour, Quiet: true, Follows: true,
+		Code: "devices-dependent", Scope: Cluster, Category: "tunnels", AlertAfter: time.Hour, Quiet: true,
+		Follows: true,
 		Summary: "devices depend on one gateway",
 	})
 	DevicesExpire = declare(Kind{
@@ -369,7 +375,8 @@ var (
 		Summary: "exchanges of changes with a gateway kept failing, and began to work again in the last 5 minutes",
 	})
 	RevocationPending = declare(Kind{
-		Code: "revocation-pending", Scope: Gateway, Category: "replication", AlertAfter: 15 * time.Minute, Follows: true,
+		Code: "revocation-pending", Scope: Gateway, Category: "replication", AlertAfter: 15 * time.Minute,
+		Follows: true,
 		Summary: "a gateway that is not connected lacks a revocation",
 	})
 	Conflict = declare(Kind{

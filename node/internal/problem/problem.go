@@ -1,8 +1,8 @@
-// Package problem has the one table of what is wrong. Status, doctor, the web page, alerts, /healthz, the metrics and the failover
-// verdict all filter this table.
+// Package problem has the one table of what is wrong. Status, doctor, the web page, alerts, /healthz, the metrics and
+// the failover verdict all filter this table.
 //
-// To add a problem, declare its [Kind] in kinds.go, and return [Kind.New] from a check. A check is a function that returns
-// []api.Check; a new check is registered with [Table.Watch]. Then regenerate docs/problems.md:
+// To add a problem, declare its [Kind] in kinds.go, and return [Kind.New] from a check. A check is a function that
+// returns []api.Check; a new check is registered with [Table.Watch]. Then regenerate docs/problems.md:
 //
 //	go test ./node/internal/problem -update
 package problem
@@ -19,9 +19,11 @@ import (
 type Scope int
 
 const (
-	// Gateway is the scope of a problem that one gateway has. That gateway replicates the problem, and raises the alert.
+	// Gateway is the scope of a problem that one gateway has. That gateway replicates the problem, and raises the
+	// alert.
 	Gateway Scope = iota
-	// Cluster is the scope of a problem that each gateway finds for itself in the replicated state. One gateway raises the alert.
+	// Cluster is the scope of a problem that each gateway finds for itself in the replicated state. One gateway raises
+	// the alert.
 	Cluster
 )
 
@@ -29,7 +31,8 @@ const (
 type Effect int
 
 const (
-	// HarmsDevices means that devices would suffer at this gateway, although it accepts them. So a failover to it is not safe.
+	// HarmsDevices means that devices would suffer at this gateway, although it accepts them. So a failover to it is
+	// not safe.
 	HarmsDevices Effect = 1 << iota
 	// Unhealthy makes /healthz fail.
 	Unhealthy
@@ -37,7 +40,8 @@ const (
 
 // A Kind is a kind of problem, with the defaults of its alert rule.
 type Kind struct {
-	Code     string // stable; also the name of the alert rule, of the component of /healthz, and the label in the metrics
+	// stable; also the name of the alert rule, of the component of /healthz, and the label in the metrics
+	Code     string
 	Summary  string // fixed text without names or addresses, which anybody may read
 	Scope    Scope
 	Critical bool // doctor fails, and the alert is critical; otherwise both only warn
@@ -72,7 +76,8 @@ func declare(k Kind) *Kind {
 // Kinds returns all kinds, in the order of their declaration.
 func Kinds() []*Kind { return slices.Clone(kinds) }
 
-// KindOf returns the kind of a problem. It returns the zero Kind for a check that has passed, and for a code of another version.
+// KindOf returns the kind of a problem. It returns the zero Kind for a check that has passed, and for a code of another
+// version.
 func KindOf(c api.Check) *Kind {
 	if k := byCode[c.Name]; k != nil && c.Result != api.OK {
 		return k
@@ -83,7 +88,8 @@ func KindOf(c api.Check) *Kind {
 // New returns a problem of this kind. text is one line, and hint says what to do.
 func (k *Kind) New(text, hint string) api.Check { return k.About("", text, hint) }
 
-// About is like New, for a kind that can affect several things, such as networks or devices. Each subject gets its own alert.
+// About is like New, for a kind that can affect several things, such as networks or devices. Each subject gets its own
+// alert.
 func (k *Kind) About(subject, text, hint string) api.Check {
 	c := api.Check{Name: k.Code, Subject: subject, Result: api.Warn, Text: text, Hint: hint}
 	if k.Critical {
@@ -110,7 +116,9 @@ func Passed(name, format string, args ...any) api.Check {
 
 // Failed returns the result of a check that could not be made.
 func Failed(name string, err error) []api.Check {
-	return []api.Check{CheckFailed.About(name, fmt.Sprintf("cannot check %s: %v", name, err), "the gateway's log may say more")}
+	return []api.Check{
+		CheckFailed.About(name, fmt.Sprintf("cannot check %s: %v", name, err), "the gateway's log may say more"),
+	}
 }
 
 // Severity returns api.SeverityCritical or api.SeverityWarning.
@@ -121,11 +129,12 @@ func Severity(critical bool) string {
 	return api.SeverityWarning
 }
 
-// PrivateEndpoint returns the check for [api.Status.PrivateEndpoint]. It is a problem only in a container, where a private
-// endpoint is probably wrong.
+// PrivateEndpoint returns the check for [api.Status.PrivateEndpoint]. It is a problem only in a container, where a
+// private endpoint is probably wrong.
 func PrivateEndpoint(endpoint string, container bool) api.Check {
 	if container {
-		return PublicUnreachable.New("the endpoint "+endpoint+" is a private address, and the gateway runs in a container",
+		return PublicUnreachable.New("the endpoint "+endpoint+
+			" is a private address, and the gateway runs in a container",
 			"set GATEMESH_PUBLIC to the HOST:PORT at which devices reach the published UDP port")
 	}
 	return Passed("endpoint", "the endpoint %s is a private address; for devices outside that network run `gatemesh gateway set NAME --public HOST:PORT`", endpoint)

@@ -22,14 +22,16 @@ import (
 const State = "problems"
 
 const (
-	textAge     = time.Minute      // how long other gateways keep the old text of a problem, since many texts contain counters
+	// how long other gateways keep the old text of a problem, since many texts contain counters
+	textAge     = time.Minute
 	costlyAge   = 10 * time.Minute // how long a Background read reuses the result of a costly check
 	probedAge   = 5 * time.Minute  // how long the results of doctor's probes stay in the table
 	recentAge   = time.Second      // see Table.Recent
 	refreshWait = 250 * time.Millisecond
 )
 
-// Limits of the problems of one gateway. They keep the lists readable, and the replicated value below the limit of a [mesh.Board].
+// Limits of the problems of one gateway. They keep the lists readable, and the replicated value below the limit of a
+// [mesh.Board].
 const (
 	maxOfKind = 8
 	maxRows   = 128
@@ -37,7 +39,8 @@ const (
 	maxText   = 800 // bytes of a text or hint
 )
 
-// A Check returns the problems that it finds now, and optionally what it has found in order (see [Passed]). It sends no probes.
+// A Check returns the problems that it finds now, and optionally what it has found in order (see [Passed]). It sends no
+// probes.
 type Check func() []api.Check
 
 // A Depth says which checks a read runs.
@@ -61,8 +64,8 @@ type Config struct {
 	Advice   api.FlagAdvice // completes the hints of the problems that this gateway finds
 }
 
-// Table holds the problems of all gateways. It finds those of this gateway and of the cluster by running checks, and gets those of
-// other gateways by replication. It is safe for concurrent use.
+// Table holds the problems of all gateways. It finds those of this gateway and of the cluster by running checks, and
+// gets those of other gateways by replication. It is safe for concurrent use.
 type Table struct {
 	cfg   Config
 	board *mesh.Board[rows]
@@ -105,8 +108,8 @@ func New(cfg Config) *Table {
 // Board returns the state that the mesh must replicate under the name [State].
 func (t *Table) Board() mesh.State { return t.board }
 
-// Watch adds checks. Those of scope Gateway run every few seconds, one at a time. Those of scope Cluster run only when the table is
-// read, possibly concurrently.
+// Watch adds checks. Those of scope Gateway run every few seconds, one at a time. Those of scope Cluster run only when
+// the table is read, possibly concurrently.
 func (t *Table) Watch(scope Scope, checks ...Check) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -148,7 +151,8 @@ func (t *Table) Run(ctx context.Context) error {
 // Wake makes Run call Refresh. It does not block.
 func (t *Table) Wake() { loop.Wake(t.wake) }
 
-// Refresh runs the checks of scope Gateway, publishes their problems, and returns their results, which the caller must not modify.
+// Refresh runs the checks of scope Gateway, publishes their problems, and returns their results, which the caller must
+// not modify.
 func (t *Table) Refresh() []api.Check {
 	t.refreshing.Lock()
 	defer t.refreshing.Unlock()
@@ -165,7 +169,8 @@ func (t *Table) Refresh() []api.Check {
 	return found
 }
 
-// publish replicates this gateway's problems at once if one has begun or ended, and after textAge if only texts have changed.
+// publish replicates this gateway's problems at once if one has begun or ended, and after textAge if only texts have
+// changed.
 func (t *Table) publish(found []api.Check) {
 	own := rows(slices.DeleteFunc(Only(found), func(c api.Check) bool { return KindOf(c).Scope != Gateway }))
 	slices.SortStableFunc(own, BySeverity)
@@ -181,8 +186,8 @@ func (t *Table) publish(found []api.Check) {
 	}
 }
 
-// Checks runs checks, and returns all results for this gateway and the cluster, including those that have passed. The caller owns
-// the slice.
+// Checks runs checks, and returns all results for this gateway and the cluster, including those that have passed. The
+// caller owns the slice.
 func (t *Table) Checks(depth Depth) []api.Check {
 	own := slices.Clone(t.Refresh())
 	if depth == Own {
@@ -201,8 +206,8 @@ func (t *Table) Checks(depth Depth) []api.Check {
 	return append(own, normalize(t.advise(append(run(checks), costs...)))...)
 }
 
-// Recent returns this gateway's problems as of at most a second ago, so that frequent calls are cheap. If the checks are stuck, or
-// Run is not running, it returns the last result after a quarter of a second.
+// Recent returns this gateway's problems as of at most a second ago, so that frequent calls are cheap. If the checks
+// are stuck, or Run is not running, it returns the last result after a quarter of a second.
 func (t *Table) Recent(ctx context.Context) []api.Check {
 	t.mu.Lock()
 	_, recent := t.own.youngerThan(recentAge)
@@ -217,8 +222,9 @@ func (t *Table) Recent(ctx context.Context) []api.Check {
 	return Only(t.own.checks)
 }
 
-// Peers returns the problems of the other gateways, which the caller must not modify. A gateway is missing from the map if its
-// problems are unknown: it is not linked, its problems have not arrived over the present link, or they are invalid.
+// Peers returns the problems of the other gateways, which the caller must not modify. A gateway is missing from the map
+// if its problems are unknown: it is not linked, its problems have not arrived over the present link, or they are
+// invalid.
 func (t *Table) Peers() map[gateway.ID][]api.Check {
 	all := map[gateway.ID][]api.Check{}
 	for g := range t.cfg.Peers.View().All() {
@@ -255,8 +261,9 @@ func (t *Table) advise(checks []api.Check) []api.Check {
 	return checks
 }
 
-// normalize bounds the results of checks. It replaces the problems of one kind beyond maxOfKind by their count, as when a power cut
-// has set back the clocks of a whole site. A problem without a declared kind becomes CheckFailed, so that it still has an alert rule.
+// normalize bounds the results of checks. It replaces the problems of one kind beyond maxOfKind by their count, as when
+// a power cut has set back the clocks of a whole site. A problem without a declared kind becomes CheckFailed, so that
+// it still has an alert rule.
 func normalize(checks []api.Check) (all []api.Check) {
 	count, summary := map[*Kind]int{}, map[*Kind]int{}
 	for _, c := range checks {

@@ -32,11 +32,12 @@ type Grant struct {
 	Rule   int // index in Compiled.Rules, if Reason is filter.ByRule
 }
 
-// Range is a prefix without the longer prefixes inside it that belong to another Range. The filter treats all addresses of a
-// Range alike.
+// Range is a prefix without the longer prefixes inside it that belong to another Range. The filter treats all addresses
+// of a Range alike.
 type Range struct {
 	Prefix netip.Prefix
-	// Owner is the device, network, gateways or internet that the prefix belongs to. For any other prefix it selects the prefix.
+	// Owner is the device, network, gateways or internet that the prefix belongs to. For any other prefix it selects
+	// the prefix.
 	Owner model.Selector
 	Key   model.Key // set if Owner is a device
 	Local bool      // a private range, or a public link of a gateway; it is not part of the internet around it
@@ -83,13 +84,15 @@ const (
 // ErrTooMuchAccess means that an access list would be too long.
 var ErrTooMuchAccess = errors.New("the list is too long")
 
-// Access asks the filter what the subject can reach or, if inbound is set, who can reach the subject. The subject must pass
-// CheckSubject, and a device is identified by its name. The devices argument lists all devices, with at least their keys, names
-// and addresses.
+// Access asks the filter what the subject can reach or, if inbound is set, who can reach the subject. The subject must
+// pass CheckSubject, and a device is identified by its name. The devices argument lists all devices, with at least
+// their keys, names and addresses.
 //
-// The result is in the order of addresses, and has only flows from or to devices. A range without a name, such as a host that a
-// rule names, is omitted if it has the same open ports as the range around it.
-func (c *Compiled) Access(ctx context.Context, subject model.Selector, inbound bool, devices []model.Device) (all []Access, err error) {
+// The result is in the order of addresses, and has only flows from or to devices. A range without a name, such as a
+// host that a rule names, is omitted if it has the same open ports as the range around it.
+func (c *Compiled) Access(
+	ctx context.Context, subject model.Selector, inbound bool, devices []model.Device,
+) (all []Access, err error) {
 	ranges, openings := c.ranges(subject, devices), c.filter.Openings()
 	between := func(own, peer *Range) Access {
 		if inbound {
@@ -123,7 +126,8 @@ func (c *Compiled) Access(ctx context.Context, subject model.Selector, inbound b
 
 var protocolNames = map[uint8]string{filter.ICMP: "icmp", filter.TCP: "tcp", filter.UDP: "udp"}
 
-// accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the filter.
+// accessOf returns the open ports between two ranges. There are none if no packet between the ranges would pass the
+// filter.
 func (c *Compiled) accessOf(from, to *Range, openings func(src, dst netip.Addr) []filter.Opening) Access {
 	a, src, dst := Access{From: from, To: to}, from.sample, to.sample
 	sameDevice := from.Owner.Kind == model.SelectDevice && from.Key == to.Key
@@ -191,7 +195,8 @@ func (c *Compiled) ranges(subject model.Selector, devices []model.Device) []*Ran
 		}
 	}
 	add(anonymous, c.Outside)
-	add(Range{Owner: anonymous.Owner, Local: true}, slices.Concat(private, slices.DeleteFunc(slices.Clone(c.Links), func(p netip.Prefix) bool { return p.Addr().IsPrivate() })))
+	add(Range{Owner: anonymous.Owner, Local: true}, slices.Concat(private,
+		slices.DeleteFunc(slices.Clone(c.Links), func(p netip.Prefix) bool { return p.Addr().IsPrivate() })))
 	add(of(model.SelectInternet, ""), public)
 	for name, prefixes := range c.Networks {
 		add(of(model.SelectNetwork, name), prefixes)

@@ -84,7 +84,9 @@ func MissingEnd(c *Compiled, end model.Selector) string {
 
 // DestinationText returns the address and port of a tested flow, as a rule would write them.
 func DestinationText(o Outcome) string {
-	return model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(o.To, o.To.BitLen()), Ports: []model.Ports{o.Port}}.String()
+	return model.Selector{
+		Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(o.To, o.To.BitLen()), Ports: []model.Ports{o.Port},
+	}.String()
 }
 
 // ReasonText says why a tested flow is allowed or denied.

@@ -1,4 +1,5 @@
-// Package rules turns the cluster's access rules into the engine's packet filter, and answers questions about the rules.
+// Package rules turns the cluster's access rules into the engine's packet filter, and answers questions about the
+// rules.
 //
 // Read the files in this order:
 //

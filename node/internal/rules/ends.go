@@ -11,7 +11,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// Ends parses the ends (source and destination) of rules, and binds device names to the devices that currently have them.
+// Ends parses the ends (source and destination) of rules, and binds device names to the devices that currently have
+// them.
 type Ends struct {
 	Compiled *Compiled
 	Find     func(name string) (model.Device, error) // finds a device by name; its errors are API errors
@@ -54,7 +55,8 @@ func (e *Ends) ofRule(fromText, toText string) (from, to model.Selector, err err
 		return from, to, err
 	}
 	if len(from.Ports) > 0 {
-		return from, to, fault.Errorf(fault.Invalid, "put ports in --to; replies are allowed automatically", "from %q: only the destination can have ports", fromText)
+		return from, to, fault.Errorf(fault.Invalid, "put ports in --to; replies are allowed automatically",
+			"from %q: only the destination can have ports", fromText)
 	}
 	to, err = e.Parse("to", toText)
 	return from, to, err
@@ -69,7 +71,8 @@ func (e *Ends) OfFlow(fromText, toText string) (from, to model.Selector, err err
 		return from, to, err
 	}
 	if err := CheckFlow(from, to); err != nil {
-		return from, to, fault.Errorf(fault.Invalid, "write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
+		return from, to, fault.Errorf(fault.Invalid,
+			"write it like --from anna --to 10.99.0.5:443, [fd00::5]:udp/53 or printer:icmp",
 			"from %s to %s: %v", fromText, toText, err)
 	}
 	return from, to, nil
@@ -81,12 +84,14 @@ func (e *Ends) CheckExists(end model.Selector, orForce string) error {
 	case e.Compiled.Exists(end):
 	case end.Kind == model.SelectTag:
 		hint := fmt.Sprintf("assign it to a device with `gatemesh device set NAME --tag %s`%s", end.Name, orForce)
-		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, e.Compiled.Tags(), hint), "no device has the tag %q", end.Name)
+		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, e.Compiled.Tags(), hint),
+			"no device has the tag %q", end.Name)
 	case end.Kind == model.SelectGroup:
 		return e.checkGroup(end, orForce)
 	case end.Kind == model.SelectNetwork:
 		names := slices.Sorted(maps.Keys(e.Compiled.Networks))
-		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"), "no network is called %q", end.Name)
+		return fault.Errorf(fault.NotFound, api.DidYouMean(end.Name, names, "`gatemesh network list` lists them"),
+			"no network is called %q", end.Name)
 	}
 	return nil
 }

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// maxLoginSkew is how far in the future a device login may have been created. It limits the time by which a gateway with a
-	// fast clock can extend a login at the other gateways.
+	// maxLoginSkew is how far in the future a device login may have been created. It limits the time by which a gateway
+	// with a fast clock can extend a login at the other gateways.
 	maxLoginSkew = 5 * time.Minute
 	// loginPoll is the longest wait for the end of a login. Timers do not follow steps of the wall clock.
 	loginPoll = 500 * time.Millisecond
@@ -33,9 +33,9 @@ type LoginState struct {
 // Locked reports whether the device has no login.
 func (s LoginState) Locked() bool { return s.Until.IsZero() }
 
-// needingLogin returns the devices to which a requirement's selector applies. Unlike in a rule, a group includes its disabled
-// members, and a directory's group includes the owners without a known group. Otherwise a device would be unlocked when its
-// owner loses access.
+// needingLogin returns the devices to which a requirement's selector applies. Unlike in a rule, a group includes its
+// disabled members, and a directory's group includes the owners without a known group. Otherwise a device would be
+// unlocked when its owner loses access.
 func (s State) needingLogin(devices model.Selector, x selection) (keys []model.Key) {
 	if devices.Kind != model.SelectGroup {
 		return x.keys(devices)
@@ -56,8 +56,8 @@ func (c *Compiled) NeedingLogin(r model.LoginRequirement) []model.Key {
 	return c.needingLogin(r.Devices, c.selected)
 }
 
-// loginStates returns the state at s.Now of each device that needs a login. It also returns the next time at which a state may
-// change by itself, or the zero time.
+// loginStates returns the state at s.Now of each device that needs a login. It also returns the next time at which a
+// state may change by itself, or the zero time.
 func (s State) loginStates(x selection) (states map[model.Key]LoginState, next time.Time) {
 	states = map[model.Key]LoginState{}
 	for _, r := range s.LoginPolicy.Requirements {
@@ -69,7 +69,8 @@ func (s State) loginStates(x selection) (states map[model.Key]LoginState, next t
 	}
 	for _, l := range s.DeviceLogins {
 		state, required := states[l.Device]
-		begin, end := l.Created.Add(-maxLoginSkew), l.Created.Add(state.Lifetime) // a shortened lifetime applies at once
+		// a shortened lifetime applies at once
+		begin, end := l.Created.Add(-maxLoginSkew), l.Created.Add(state.Lifetime)
 		if l.Expires.Before(end) {
 			end = l.Expires
 		}
@@ -108,8 +109,8 @@ func (s State) addLogin(p *filter.Policy, x selection, states map[model.Key]Logi
 	}
 }
 
-// addPages sets l.Pages, l.InnerPage and l.NamedPage. These ports are open regardless of the rules, so only members that serve the page count.
-// If a gateway could not open its admin port, another program may be listening there.
+// addPages sets l.Pages, l.InnerPage and l.NamedPage. These ports are open regardless of the rules, so only members
+// that serve the page count. If a gateway could not open its admin port, another program may be listening there.
 func (l *Layout) addPages(members []model.Gateway, self gateway.ID, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
 		for _, a := range addresses {
@@ -152,7 +153,8 @@ func IsRemoteURL(admin string) bool {
 	return u.Hostname() != "" && u.Hostname() != "localhost" && !a.IsLoopback()
 }
 
-// readLogins updates the login policy, the device logins and the time in s. It reports whether a login state may have changed.
+// readLogins updates the login policy, the device logins and the time in s. It reports whether a login state may have
+// changed.
 func (r *Enforcer) readLogins(s *State, stale staleRules) (differs bool, err error) {
 	s.Now = r.cfg.Now()
 	differs = r.current.loginChangeDue(s.Now)
@@ -175,8 +177,8 @@ func (c *Compiled) loginChangeDue(now time.Time) bool {
 	return !c.loginChange.IsZero() && !now.Before(c.loginChange)
 }
 
-// loginTimer returns a channel that fires no later than when a login state changes by itself. It returns nil if no such change is
-// ahead, or if the last update has failed, because all traffic is dropped then.
+// loginTimer returns a channel that fires no later than when a login state changes by itself. It returns nil if no such
+// change is ahead, or if the last update has failed, because all traffic is dropped then.
 func (r *Enforcer) loginTimer(failed bool) <-chan time.Time {
 	at := r.Latest().loginChange
 	if at.IsZero() || failed {
@@ -185,11 +187,13 @@ func (r *Enforcer) loginTimer(failed bool) <-chan time.Time {
 	return time.After(min(at.Sub(r.cfg.Now()), loginPoll))
 }
 
-// Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an update.
+// Latest returns the rules of the last successful update. Unlike Current, it neither reads the store nor waits for an
+// update.
 func (r *Enforcer) Latest() *Compiled { return r.latest.Load() }
 
-// Include makes sure that the filter knows a device as it is stored, if logins are required. Call it before the device gets a
-// session. Run updates the filter only after a pause, and until then a new device would be allowed what needs a login.
+// Include makes sure that the filter knows a device as it is stored, if logins are required. Call it before the device
+// gets a session. Run updates the filter only after a pause, and until then a new device would be allowed what needs a
+// login.
 func (r *Enforcer) Include(key model.Key) {
 	latest := r.Latest()
 	if len(latest.LoginPolicy.Requirements) == 0 {
@@ -198,7 +202,8 @@ func (r *Enforcer) Include(key model.Key) {
 	if d, err := r.cfg.Store.Device(key); err != nil || selectableOf(d).equal(latest.Selectable[key]) {
 		return
 	}
-	r.onChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(key)}}) // the store may not have reported the change yet
+	// the store may not have reported the change yet
+	r.onChange([]cluster.Ref{{Kind: "device", ID: model.KeyString(key)}})
 
 	_, _ = r.Current() // after an error the filter denies everything, and Run reports the error
 }

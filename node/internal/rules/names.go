@@ -8,7 +8,8 @@ import (
 	"gatemesh/vpn/filter"
 )
 
-// Reaches reports whether the rules let an address open any flow to a device's address. A locked device counts as unlocked.
+// Reaches reports whether the rules let an address open any flow to a device's address. A locked device counts as
+// unlocked.
 func (c *Compiled) Reaches(from, device netip.Addr) bool { return c.filter.Reaches(from, device) }
 
 // AllowsUDP reports whether the rules allow a new UDP flow.
@@ -16,8 +17,8 @@ func (c *Compiled) AllowsUDP(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.UDP, to.Port()).Allowed
 }
 
-// InboundSources returns sorted prefixes that contain every address outside the tunnel for which [Compiled.Reaches] can be
-// true. They may contain further addresses, and do not depend on which devices exist.
+// InboundSources returns sorted prefixes that contain every address outside the tunnel for which [Compiled.Reaches] can
+// be true. They may contain further addresses, and do not depend on which devices exist.
 func (c *Compiled) InboundSources() (all []netip.Prefix) {
 	if c.Defaults.Networks != model.Deny {
 		all = slices.Clone(c.inbound(c.selected))

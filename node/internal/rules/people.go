@@ -25,7 +25,10 @@ func DescribeGroup(id string) api.Group {
 	if source == model.SourceLDAP {
 		name = directory.ShortName(name)
 	}
-	return api.Group{ID: id, Name: name, Source: cmp.Or(source, model.SourceLocal), Selector: model.Selector{Kind: model.SelectGroup, Name: id}.String()}
+	return api.Group{
+		ID: id, Name: name, Source: cmp.Or(source, model.SourceLocal),
+		Selector: model.Selector{Kind: model.SelectGroup, Name: id}.String(),
+	}
 }
 
 // FindPerson returns the one person that NAME or SOURCE/NAME refers to. Its errors are API errors.
@@ -39,7 +42,8 @@ func FindPerson(people model.People, name string) (model.Person, error) {
 		names = append(names, people.Selector(p).String())
 	}
 	if len(found) > 1 {
-		return model.Person{}, fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(names), "several people are called %.70q", name)
+		return model.Person{}, fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(names),
+			"several people are called %.70q", name)
 	}
 	for _, p := range people {
 		names = append(names, p.Name)
@@ -49,8 +53,8 @@ func FindPerson(people model.People, name string) (model.Person, error) {
 	return model.Person{}, fault.Errorf(fault.NotFound, hint, "no person is called %.70q", name)
 }
 
-// FindGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to. An unknown name without a source is
-// taken for a local group. The errors are API errors.
+// FindGroup returns the qualified name of the group that NAME or SOURCE/NAME refers to. An unknown name without a
+// source is taken for a local group. The errors are API errors.
 func FindGroup(groups []api.Group, text string) (id string, err error) {
 	source, name := model.SplitSource(text)
 	dn, isDN := directory.NormalDN(name)
@@ -60,7 +64,8 @@ func FindGroup(groups []api.Group, text string) (id string, err error) {
 	var found []api.Group
 	var selectors []string
 	for _, g := range groups {
-		same := g.Name == name || (g.Source == model.SourceLDAP && (strings.EqualFold(g.Name, name) || (isDN && g.ID == model.Qualify(g.Source, dn))))
+		same := g.Name == name || (g.Source == model.SourceLDAP &&
+			(strings.EqualFold(g.Name, name) || (isDN && g.ID == model.Qualify(g.Source, dn))))
 		if same && (source == "" || g.Source == source) {
 			found, selectors = append(found, g), append(selectors, g.Selector)
 		}
@@ -69,7 +74,8 @@ func FindGroup(groups []api.Group, text string) (id string, err error) {
 	case len(found) == 1:
 		return found[0].ID, nil
 	case len(found) > 1:
-		return "", fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(selectors), "several groups are called %.70q", text)
+		return "", fault.Errorf(fault.Ambiguous, "choose one of "+api.NameFew(selectors),
+			"several groups are called %.70q", text)
 	case source == model.SourceOIDC:
 		return text, nil
 	}
@@ -86,10 +92,12 @@ func UnknownGroup(groups []api.Group, text, orForce string) error {
 		names[i] = g.Name
 	}
 	hint := "add a user to the group; for a directory's group, have a member log in, or write group:ldap/DN or group:oidc/NAME" + orForce
-	return fault.Errorf(fault.NotFound, api.DidYouMean(text, names, hint), "no known person is in the group %.200q", text)
+	return fault.Errorf(fault.NotFound, api.DidYouMean(text, names, hint), "no known person is in the group %.200q",
+		text)
 }
 
-// bindPeople resolves a user selector to one person and a group selector to one source, so that no namesake gets their access.
+// bindPeople resolves a user selector to one person and a group selector to one source, so that no namesake gets their
+// access.
 func (e *Ends) bindPeople(end model.Selector) (model.Selector, error) {
 	if end.Person != "" {
 		return end, nil
@@ -107,9 +115,9 @@ func (e *Ends) bindPeople(end model.Selector) (model.Selector, error) {
 	return end, err
 }
 
-// Exported returns a rule for a configuration document. Such a document may be applied after a person or group has gone, and
-// must then not select a namesake. So local names have their source, and people in a directory, who may choose their name, have
-// their ID.
+// Exported returns a rule for a configuration document. Such a document may be applied after a person or group has
+// gone, and must then not select a namesake. So local names have their source, and people in a directory, who may
+// choose their name, have their ID.
 func Exported(c *Compiled, r model.Rule) api.NewRule {
 	text := func(end model.Selector) string {
 		if end.Kind != model.SelectUser && end.Kind != model.SelectGroup {

@@ -101,11 +101,13 @@ func (p *Plan) findIDs(refs []string) (all []string, err error) {
 		other := func(id string) bool { return len(ref) < MinID || !strings.HasPrefix(id, ref) }
 		switch found := slices.DeleteFunc(slices.Clone(ids), other); len(found) {
 		case 0:
-			return nil, fault.Errorf(fault.NotFound, "`gatemesh rule list` lists them", "no rule or expectation has the id %.40q", ref)
+			return nil, fault.Errorf(fault.NotFound, "`gatemesh rule list` lists them",
+				"no rule or expectation has the id %.40q", ref)
 		case 1:
 			all = append(all, found[0])
 		default:
-			return nil, fault.Errorf(fault.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s", ref, api.NameFew(found))
+			return nil, fault.Errorf(fault.Ambiguous, "use a longer prefix of the id", "%q is ambiguous: %s",
+				ref, api.NameFew(found))
 		}
 	}
 	return all, nil
@@ -145,14 +147,16 @@ func (p *Plan) SetDisabled(refs []string, disabled bool) error {
 	return err
 }
 
-// CheckLimits enforces the maximum numbers of rules and expectations. After a partition the rulebook may already exceed a limit.
-// In that case, changes that do not enlarge it are still allowed.
+// CheckLimits enforces the maximum numbers of rules and expectations. After a partition the rulebook may already exceed
+// a limit. In that case, changes that do not enlarge it are still allowed.
 func (p *Plan) CheckLimits() error {
 	switch was, is := p.Compiled.Rulebook, p.Compiled.With(p.Change); {
 	case len(is.Rules) > max(model.MaxRules, len(was.Rules)):
-		return fault.Errorf(fault.Invalid, "combine rules by using tags and port lists", "a cluster has at most %d rules", model.MaxRules)
+		return fault.Errorf(fault.Invalid, "combine rules by using tags and port lists",
+			"a cluster has at most %d rules", model.MaxRules)
 	case len(is.Expectations) > max(model.MaxExpectations, len(was.Expectations)):
-		return fault.Errorf(fault.Invalid, "use a tag to cover several devices", "a cluster has at most %d expectations", model.MaxExpectations)
+		return fault.Errorf(fault.Invalid, "use a tag to cover several devices",
+			"a cluster has at most %d expectations", model.MaxExpectations)
 	}
 	return nil
 }
@@ -178,7 +182,8 @@ func CheckBreaches(before, after *Compiled) error {
 	if !slices.ContainsFunc(before.Expectations, func(old model.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
 		return fault.Errorf(fault.Invalid, "change the rules first", "%s", BreachText(after, "does not hold", broken))
 	}
-	return fault.Errorf(fault.Invalid, fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:ShortID]),
+	return fault.Errorf(fault.Invalid,
+		fmt.Sprintf("nothing was changed; if this is intended, first run `gatemesh rule remove %s`", e.ID[:ShortID]),
 		"%s", BreachText(after, "would break", broken))
 }
 
@@ -186,8 +191,11 @@ func CheckBreaches(before, after *Compiled) error {
 func WithWrittenDevices(state State, devices []model.Device) State {
 	devices = slices.Clone(devices)
 	for i, d := range devices {
-		if len(d.Addresses) == 0 && (d.Tags != "" || d.OwnerID != "") && len(state.Pool) > 0 { // predict the address that it will get
-			a, _ := cluster.Allocate(state.Pool[0], d.Key, func(a netip.Addr) bool { return slices.Contains(state.Inner, a) })
+		// predict the address that it will get
+		if len(d.Addresses) == 0 && (d.Tags != "" || d.OwnerID != "") && len(state.Pool) > 0 {
+			a, _ := cluster.Allocate(state.Pool[0], d.Key, func(a netip.Addr) bool {
+				return slices.Contains(state.Inner, a)
+			})
 			devices[i].Addresses = []netip.Addr{a}
 		}
 		if d.Networks != nil {
@@ -198,8 +206,8 @@ func WithWrittenDevices(state State, devices []model.Device) State {
 	return state
 }
 
-// CheckUnnamed returns an error if a rule refers to any of the networks that are to be removed. Expectations are not checked,
-// because they cannot refer to networks.
+// CheckUnnamed returns an error if a rule refers to any of the networks that are to be removed. Expectations are not
+// checked, because they cannot refer to networks.
 func CheckUnnamed(c *Compiled, rules []model.Rule, networks ...string) error {
 	for _, name := range networks {
 		var naming []string
@@ -210,7 +218,8 @@ func CheckUnnamed(c *Compiled, rules []model.Rule, networks ...string) error {
 			}
 		}
 		if len(naming) > 0 {
-			return fault.Errorf(fault.Invalid, "remove them first, or add --force: they then match nothing", "network %q is used by %s", name, api.NameFew(naming))
+			return fault.Errorf(fault.Invalid, "remove them first, or add --force: they then match nothing",
+				"network %q is used by %s", name, api.NameFew(naming))
 		}
 	}
 	return nil

@@ -38,7 +38,8 @@ type Selectable struct {
 }
 
 func (d Selectable) equal(o Selectable) bool {
-	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && d.OwnerID == o.OwnerID && slices.Equal(d.Addresses, o.Addresses)
+	return d.Name == o.Name && d.RuleID == o.RuleID && d.Tags == o.Tags && d.OwnerID == o.OwnerID &&
+		slices.Equal(d.Addresses, o.Addresses)
 }
 
 // selectableOf returns the zero value for a device that no rule can select.
@@ -49,8 +50,8 @@ func selectableOf(d model.Device) Selectable {
 	return Selectable{d.Name, d.RuleID, d.Tags, d.Addresses, d.OwnerID}
 }
 
-// WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only its key
-// set.
+// WithDevices returns the state with devices updated, and whether it differs from s. Pass a deleted device with only
+// its key set.
 func (s State) WithDevices(devices ...model.Device) (_ State, differs bool) {
 	for _, d := range devices {
 		is := selectableOf(d)
@@ -128,7 +129,8 @@ type Layout struct {
 func (l Layout) equal(o Layout) bool {
 	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
 		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links) &&
-		slices.Equal(l.Further, o.Further) && slices.Equal(l.Pages, o.Pages) && l.InnerPage == o.InnerPage && l.NamedPage == o.NamedPage
+		slices.Equal(l.Further, o.Further) && slices.Equal(l.Pages, o.Pages) && l.InnerPage == o.InnerPage &&
+		l.NamedPage == o.NamedPage
 }
 
 // OwnHost describes this gateway's host, including details that other gateways do not know.
@@ -141,8 +143,9 @@ type OwnHost struct {
 	InnerAdminPort uint16 // port of the web page at the addresses inside the tunnel; 0: it is not served there
 }
 
-// HostWith returns an OwnHost with Addresses and Links computed from the given interface addresses and on-link routes. Routes
-// that contain no address of the host come last in Links, because a neighbour can add such routes by router advertisements.
+// HostWith returns an OwnHost with Addresses and Links computed from the given interface addresses and on-link routes.
+// Routes that contain no address of the host come last in Links, because a neighbour can add such routes by router
+// advertisements.
 func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	for _, p := range addresses {
 		h.Addresses = append(h.Addresses, p.Addr())
@@ -151,7 +154,8 @@ func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	for i, p := range slices.Concat(addresses, routes) {
 		var rank int
 		switch {
-		case !mayBeLink(p), p.Addr().IsPrivate() && p.IsSingleIP(): // skip private single addresses: they have no broadcast address
+		// skip private single addresses: they have no broadcast address
+		case !mayBeLink(p), p.Addr().IsPrivate() && p.IsSingleIP():
 			continue
 		case i < len(addresses) && !p.Addr().IsPrivate():
 			rank = 0
@@ -175,8 +179,8 @@ func HostWith(addresses, routes []netip.Prefix) (h OwnHost) {
 	return h
 }
 
-// mayBeLink reports whether a prefix is routable, and no wider than /8 for IPv4 or /32 for IPv6. A wider prefix is a default
-// route, part of one, or forged.
+// mayBeLink reports whether a prefix is routable, and no wider than /8 for IPv4 or /32 for IPv6. A wider prefix is a
+// default route, part of one, or forged.
 func mayBeLink(p netip.Prefix) bool {
 	return p.Addr().IsGlobalUnicast() && p.Bits() >= p.Addr().BitLen()/4
 }
@@ -186,9 +190,9 @@ func sortedPrefixes(all []netip.Prefix) []netip.Prefix {
 	return slices.Compact(all)
 }
 
-// sharedAddresses returns the addresses on which a host receives packets although they are not assigned to the host. For an IPv4
-// link, these are the all-ones and the older all-zeros broadcast addresses (RFC 1122 §3.3.6). For an IPv6 link, it is the
-// subnet-router anycast address (RFC 4291 §2.6.1).
+// sharedAddresses returns the addresses on which a host receives packets although they are not assigned to the host.
+// For an IPv4 link, these are the all-ones and the older all-zeros broadcast addresses (RFC 1122 §3.3.6). For an IPv6
+// link, it is the subnet-router anycast address (RFC 4291 §2.6.1).
 func sharedAddresses(links []netip.Prefix) (all []netip.Addr) {
 	for _, p := range links {
 		if p.Addr().BitLen()-p.Bits() < 2 { // RFC 3021, RFC 6164
@@ -213,8 +217,8 @@ func layoutOf(pool cluster.Pool, gateways []model.Gateway, own OwnHost) Layout {
 		inner, _ := pool.Local(p)
 		l.Inner = append(l.Inner, inner...)
 	}
-	// A host's further addresses go into Layout.Further, but not into Layout.Gateways. They may be private, and at another site the
-	// same private address may belong to a different host.
+	// A host's further addresses go into Layout.Further, but not into Layout.Gateways. They may be private, and at
+	// another site the same private address may belong to a different host.
 	add := func(addresses, further []netip.Addr, links []netip.Prefix, ports []uint16) {
 		for _, a := range slices.Concat(addresses, l.Inner) {
 			if a = a.Unmap().WithZone(""); a.IsGlobalUnicast() {
@@ -245,11 +249,14 @@ const maxPublished = 64
 
 // publishedLinks returns the on-link prefixes of a host that other gateways take into account.
 func publishedLinks(links []netip.Prefix, pool cluster.Pool) []netip.Prefix {
-	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool { return !mayBeLink(p) || slices.Contains(pool.All(), p) })
+	links = slices.DeleteFunc(slices.Clone(links), func(p netip.Prefix) bool {
+		return !mayBeLink(p) || slices.Contains(pool.All(), p)
+	})
 	return links[:min(len(links), maxPublished)]
 }
 
-// furtherAddresses returns the host's routable addresses that are not already known from the gateway's entry or the pool.
+// furtherAddresses returns the host's routable addresses that are not already known from the gateway's entry or the
+// pool.
 func furtherAddresses(g model.Gateway, host []netip.Addr, pool cluster.Pool) (further []netip.Addr) {
 	known, _ := listensAt(g)
 	for _, p := range pool.All() {
@@ -303,7 +310,9 @@ type selection struct {
 }
 
 func (s State) selection() selection {
-	x := selection{byTag: map[string][]model.Key{}, byRuleID: map[string][]model.Key{}, branches: map[model.Key][]netip.Prefix{}}
+	x := selection{
+		byTag: map[string][]model.Key{}, byRuleID: map[string][]model.Key{}, branches: map[model.Key][]netip.Prefix{},
+	}
 	x.ranges = model.NewRanges(s.Pool, allPrefixes(s.Networks), allPrefixes(s.Branches), allPrefixes(s.Reserved))
 	for key, prefixes := range s.Branches {
 		x.branches[key] = x.ranges.Remaining(prefixes)
@@ -380,10 +389,13 @@ func (s State) policy(x selection) (p filter.Policy, origins []int) {
 	return p, origins
 }
 
-var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
+var everywhere = []netip.Prefix{
+	netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0),
+}
 
-// inbound returns the source prefixes that may connect to devices under the default policy for networks. These are the routed
-// networks. If no defaults are set, as after an import, every source is allowed, as it was on the imported server.
+// inbound returns the source prefixes that may connect to devices under the default policy for networks. These are the
+// routed networks. If no defaults are set, as after an import, every source is allowed, as it was on the imported
+// server.
 func (s State) inbound(x selection) []netip.Prefix {
 	if s.Unset() {
 		return everywhere
@@ -431,11 +443,13 @@ func (s State) set(end model.Selector, x selection) (set filter.Set) {
 
 func (s State) internet() filter.Set {
 	except := appendSingles(slices.Clone(s.Links), slices.Concat(s.Gateways, s.Further))
-	return filter.Set{Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), model.IsDefaultRoute)...)}
+	return filter.Set{
+		Internet: true, Except: append(except, slices.DeleteFunc(allPrefixes(s.Networks), model.IsDefaultRoute)...),
+	}
 }
 
-// networkSet returns the addresses of a network. A default route stands only for the internet addresses of its IP version. It
-// therefore does not open private ranges that no network lists.
+// networkSet returns the addresses of a network. A default route stands only for the internet addresses of its IP
+// version. It therefore does not open private ranges that no network lists.
 func (s State) networkSet(prefixes []netip.Prefix, x selection) (set filter.Set) {
 	if slices.ContainsFunc(prefixes, model.IsDefaultRoute) {
 		set = s.internet()
@@ -465,10 +479,10 @@ func filterPorts(ports []model.Ports) (all []filter.Ports) {
 	return all
 }
 
-// named returns the ports that a rule with the given destination opens although they are normally closed, and reports whether there
-// are any. Two kinds of destination are normally closed, and a rule must name them explicitly. A link-local address is opened only
-// by a link-local prefix. A guarded port, such as a gateway's mesh or admin port, is opened only by its exact number, together with
-// a selector for the gateways or for a single address.
+// named returns the ports that a rule with the given destination opens although they are normally closed, and reports
+// whether there are any. Two kinds of destination are normally closed, and a rule must name them explicitly. A
+// link-local address is opened only by a link-local prefix. A guarded port, such as a gateway's mesh or admin port, is
+// opened only by its exact number, together with a selector for the gateways or for a single address.
 func (s State) named(to model.Selector) (ports []filter.Ports, ok bool) {
 	var guarded []uint16
 	for _, at := range s.guarded() {
@@ -491,7 +505,8 @@ func (s State) named(to model.Selector) (ports []filter.Ports, ok bool) {
 	return ports, len(ports) > 0
 }
 
-// withoutPorts removes the given ports from the TCP and UDP ranges. An empty list of ranges stands for all of TCP, UDP and ICMP.
+// withoutPorts removes the given ports from the TCP and UDP ranges. An empty list of ranges stands for all of TCP, UDP
+// and ICMP.
 func withoutPorts(ranges []filter.Ports, ports []uint16) []filter.Ports {
 	if len(ranges) == 0 {
 		for _, protocol := range []uint8{filter.ICMP, filter.TCP, filter.UDP} {

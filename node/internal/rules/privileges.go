@@ -11,10 +11,10 @@ import (
 	"gatemesh/node/api"
 )
 
-// Only administrators write rules, so no other role may obtain or steer a device that the rules privilege. One rule ensures that:
-// below administrator, a device can be written only if the role could have made it, both as it was and as it will be. Disabling and
-// removing are always allowed. The store applies this rule to each transaction (see [cluster.Author]), so an operation needs no
-// check of its own, and a new operation or field is covered from the start.
+// Only administrators write rules, so no other role may obtain or steer a device that the rules privilege. One rule
+// ensures that: below administrator, a device can be written only if the role could have made it, both as it was and as
+// it will be. Disabling and removing are always allowed. The store applies this rule to each transaction (see
+// [cluster.Author]), so an operation needs no check of its own, and a new operation or field is covered from the start.
 
 // Rights are the rights with which a request writes devices.
 type Rights struct {
@@ -95,7 +95,8 @@ func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 		return err
 	case len(tags) > 0:
 		reason = "it may not assign the tag " + tags[0]
-		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`", model.SettingTagRoles, tags[0], p.Role)
+		hint = fmt.Sprintf("ask an administrator to do it, or to run `gatemesh cluster set %s %s=%s`",
+			model.SettingTagRoles, tags[0], p.Role)
 	case len(d.Networks) > 0: // such a network attracts other devices' traffic
 		reason = "it may not set the networks behind a device"
 	case p.Named.devices[d.RuleIDOrNew()]: // an import or an old backup can bring a device back without its RuleID
@@ -116,10 +117,10 @@ func (p *Privileges) mayAssign(tag string) bool {
 	return p.Role == api.RoleOperator && !p.Named.tags[tag]
 }
 
-// ownerPrivilege returns why the role may not make a device for the owner with the given ID, or "" if it may. The ID "" means no
-// owner. Any rule with a group counts, because the person may join that group later, and a directory does not ask an administrator
-// first. An administrator's device is privileged even without a rule: its resolver and routes decide where the administrator's
-// password goes.
+// ownerPrivilege returns why the role may not make a device for the owner with the given ID, or "" if it may. The ID ""
+// means no owner. Any rule with a group counts, because the person may join that group later, and a directory does not
+// ask an administrator first. An administrator's device is privileged even without a rule: its resolver and routes
+// decide where the administrator's password goes.
 func (p *Privileges) ownerPrivilege(id string) (reason string, err error) {
 	switch {
 	case id != "" && id == p.Owner:
@@ -137,21 +138,25 @@ func (p *Privileges) ownerPrivilege(id string) (reason string, err error) {
 	return "it may not choose an administrator as the owner", nil
 }
 
-// mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for it.
+// mayKeepLogin returns an error if a change could lift a device's login requirement, or let another person log in for
+// it.
 func (p *Privileges) mayKeepLogin(was, is model.Device) error {
 	const hint = "it needs the role admin"
 	for _, r := range p.Compiled.LoginPolicy.Requirements {
 		if tag := r.Devices.Name; r.Devices.Kind == model.SelectTag && was.Tags.Has(tag) && !is.Tags.Has(tag) {
-			return fault.Errorf(fault.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login", p.Role, tag)
+			return fault.Errorf(fault.Forbidden, hint, "the role %s may not remove the tag %s, which requires a login",
+				p.Role, tag)
 		}
 	}
 	if _, required := p.Compiled.Login(was.Key); required && is.OwnerID != was.OwnerID {
-		return fault.Errorf(fault.Forbidden, hint, "the role %s may not change the owner of %s, which needs its owner's login", p.Role, was.Name)
+		return fault.Errorf(fault.Forbidden, hint,
+			"the role %s may not change the owner of %s, which needs its owner's login", p.Role, was.Name)
 	}
 	return nil
 }
 
-// PlannedDevice returns the fields of a new device by which rules select it. Invalid details are left out; the write reports them.
+// PlannedDevice returns the fields of a new device by which rules select it. Invalid details are left out; the write
+// reports them.
 func PlannedDevice(w cluster.DesiredDevice) model.Device {
 	details, _ := model.NormalDetails(w.Details)
 	d := model.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
@@ -159,8 +164,8 @@ func PlannedDevice(w cluster.DesiredDevice) model.Device {
 	return d
 }
 
-// NameTrust decides whether a name may stand for the device that has it, in a change that gives the device access. Otherwise
-// whoever takes a name would get what was meant for another device.
+// NameTrust decides whether a name may stand for the device that has it, in a change that gives the device access.
+// Otherwise whoever takes a name would get what was meant for another device.
 type NameTrust struct {
 	Least  model.NameSource  // the least trusted NameSource that is accepted
 	Named  NamedEnds         // an administrator has accepted the devices that rules name already
@@ -180,8 +185,8 @@ func (t NameTrust) Check(d model.Device) error {
 		"the name %s was chosen by %s, not by an administrator", d.Name, by)
 }
 
-// TrustOfDocument returns the NameTrust for a configuration document. A document is applied again and again without review, so it
-// accepts only the names that an administrator has given.
+// TrustOfDocument returns the NameTrust for a configuration document. A document is applied again and again without
+// review, so it accepts only the names that an administrator has given.
 func TrustOfDocument(c *Compiled, document api.Config) NameTrust {
 	t := NameTrust{Least: cluster.NamedByAdmin, Named: EndsOf(c.Rules), listed: map[string]string{}}
 	for _, d := range document.Devices {

@@ -22,9 +22,10 @@ import (
 )
 
 const (
-	rulesPause        = 25 * time.Millisecond // minimum time between updates, to batch device changes
-	maxRulesPause     = 8 * rulesPause        // the pause after a slow update is longer, up to this limit
-	rulesHostInterval = loop.Period           // between reads of the host's addresses, and between retries after an error
+	rulesPause    = 25 * time.Millisecond // minimum time between updates, to batch device changes
+	maxRulesPause = 8 * rulesPause        // the pause after a slow update is longer, up to this limit
+	// between reads of the host's addresses, and between retries after an error
+	rulesHostInterval = loop.Period
 )
 
 // Config configures an Enforcer. All fields are required.
@@ -35,13 +36,14 @@ type Config struct {
 	Host      func() (OwnHost, error)              // may be slow: it reads all routes
 	Log       *slog.Logger
 
-	Now           func() time.Time                      // the wall clock
-	DeviceLogins  func() ([]cluster.DeviceLogin, error) // returns the valid device logins, in a stable order
-	LoginsChanged func()                                // is called after the login state of a device has changed; must not block
+	Now          func() time.Time                      // the wall clock
+	DeviceLogins func() ([]cluster.DeviceLogin, error) // returns the valid device logins, in a stable order
+	// is called after the login state of a device has changed; must not block
+	LoginsChanged func()
 }
 
-// Enforcer keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices in
-// memory, and reads only what has changed.
+// Enforcer keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices
+// in memory, and reads only what has changed.
 type Enforcer struct {
 	cfg             Config
 	wakeup, askHost chan struct{} // capacity 1
@@ -155,9 +157,9 @@ func (r *Enforcer) followChanges(ctx context.Context) {
 	}
 }
 
-// publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry. The other gateways
-// need them for their own filters, because devices can reach those addresses through any gateway. A failure is not logged: a
-// read-only store reports its own state, and the next tick retries.
+// publishAddresses writes the host's additional addresses and on-link prefixes to this gateway's store entry. The other
+// gateways need them for their own filters, because devices can reach those addresses through any gateway. A failure is
+// not logged: a read-only store reports its own state, and the next tick retries.
 func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 	r.updating.Lock()
 	gateways, host := r.gateways, r.host
@@ -176,8 +178,8 @@ func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 	return false
 }
 
-// followHost reads the host's addresses periodically and when a gateway's entry changes. It runs in its own goroutine and reads
-// without a lock, so that it never delays a revocation. On error the previous result stays in effect.
+// followHost reads the host's addresses periodically and when a gateway's entry changes. It runs in its own goroutine
+// and reads without a lock, so that it never delays a revocation. On error the previous result stays in effect.
 func (r *Enforcer) followHost(ctx context.Context) {
 	for loop.Wait(ctx, r.askHost, loop.After(rulesHostInterval)) {
 		if host, err := r.cfg.Host(); err == nil && r.setHost(host) {
@@ -195,8 +197,8 @@ func (r *Enforcer) setHost(is OwnHost) (changed bool) {
 		!slices.Equal(is.Ports, was.Ports) || !slices.Equal(is.Outside, was.Outside)
 }
 
-// Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules, except
-// that it denies all flows while the store is outdated or unreadable.
+// Current applies all changes that the store has acknowledged and returns the rules. The engine enforces these rules,
+// except that it denies all flows while the store is outdated or unreadable.
 func (r *Enforcer) Current() (*Compiled, error) {
 	r.updating.Lock()
 	defer r.updating.Unlock()
@@ -216,8 +218,8 @@ func (r *Enforcer) SetOutdated(is bool) {
 	}
 }
 
-// update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The caller holds
-// r.updating.
+// update sets the engine's filter if the rules have changed. If always is true, it sets the filter regardless. The
+// caller holds r.updating.
 func (r *Enforcer) update(always bool) (*Compiled, error) {
 	stale := r.swapStale(staleRules{})
 	state, differs, err := r.read(r.current.State, stale)
@@ -243,7 +245,8 @@ func (r *Enforcer) update(always bool) (*Compiled, error) {
 	return r.current, nil
 }
 
-// denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been disabled.
+// denyAll installs a filter that denies everything, even the gateway's own services, because any device may have been
+// disabled.
 func (r *Enforcer) denyAll() {
 	closed := model.Rulebook{Defaults: model.Defaults{Devices: model.Deny, Networks: model.Deny}}
 	s := State{Rulebook: closed, Branches: r.current.Branches, Layout: r.current.Layout}
@@ -300,7 +303,8 @@ func (r *Enforcer) read(s State, stale staleRules) (_ State, differs bool, err e
 	return s, differs || stale.all || stale.rulebook || stale.networks, err
 }
 
-// readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and go.
+// readLayout returns the current layout. It always rereads the pool, whose prefixes in use change as devices come and
+// go.
 func (r *Enforcer) readLayout(gateways bool) (l Layout, err error) {
 	if gateways {
 		r.gateways = r.cfg.Store.Gateways()
@@ -362,7 +366,8 @@ func (s State) Compile() *Compiled {
 // Tags returns the tags in use, sorted.
 func (c *Compiled) Tags() []string { return slices.Sorted(maps.Keys(c.selected.byTag)) }
 
-// Selected returns the keys of the devices that a device, tag, user or group selector selects, in no order. The slice is shared.
+// Selected returns the keys of the devices that a device, tag, user or group selector selects, in no order. The slice
+// is shared.
 func (c *Compiled) Selected(s model.Selector) []model.Key { return c.selected.keys(s) }
 
 // Exists reports whether the device, tag, person, group or network that a selector names exists.
@@ -384,9 +389,9 @@ func (c *Compiled) Exists(s model.Selector) bool {
 	}
 }
 
-// Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because another device
-// may now have the name. The same holds for a person. A local group is shown with its source once people in a directory own
-// devices, because the directory may have a group of the same name.
+// Text formats a selector for display. A device is shown by its current name; a deleted device by its ID, because
+// another device may now have the name. The same holds for a person. A local group is shown with its source once people
+// in a directory own devices, because the directory may have a group of the same name.
 func (c *Compiled) Text(s model.Selector) string {
 	if keys := c.selected.keys(s); s.Kind == model.SelectDevice && len(keys) > 0 {
 		s.Name, s.Device = c.Selectable[keys[0]].Name, ""
@@ -429,8 +434,9 @@ func CheckFlow(from, to model.Selector) error {
 	return nil
 }
 
-// Test evaluates the flows between two selectors. It uses the devices' own addresses, not the networks behind the devices. It
-// returns one Outcome for each IP version and decision. The result is empty if there are no flows or CheckFlow fails.
+// Test evaluates the flows between two selectors. It uses the devices' own addresses, not the networks behind the
+// devices. It returns one Outcome for each IP version and decision. The result is empty if there are no flows or
+// CheckFlow fails.
 func (c *Compiled) Test(from, to model.Selector) []Outcome {
 	if CheckFlow(from, to) != nil {
 		return nil
@@ -454,7 +460,9 @@ func (c *Compiled) Test(from, to model.Selector) []Outcome {
 				}
 				continue
 			}
-			o := Outcome{From: src, To: dst, Port: port, Allowed: d.Allowed || d.Locked, Locked: d.Locked, Reason: d.Reason}
+			o := Outcome{
+				From: src, To: dst, Port: port, Allowed: d.Allowed || d.Locked, Locked: d.Locked, Reason: d.Reason,
+			}
 			if d.Reason == filter.ByRule {
 				o.Rule = c.Rules[c.origins[d.Rule]]
 			}
@@ -483,8 +491,9 @@ func (c *Compiled) Allows(from netip.Addr, to netip.AddrPort) bool {
 // publicResolver stands for any resolver on the internet. Nothing is sent to it.
 var publicResolver = netip.MustParseAddr("203.0.113.53") // RFC 5737
 
-// AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. Queries can carry data, so a lock is
-// ignored only if a login may need to look up a name: that of the page, or of a destination such as an OpenID provider.
+// AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. Queries can carry data, so
+// a lock is ignored only if a login may need to look up a name: that of the page, or of a destination such as an OpenID
+// provider.
 func (c *Compiled) AllowsPublicDNS(from netip.Addr) bool {
 	d := c.filter.Explain(from, publicResolver, filter.UDP, 53)
 	loginNeedsNames := c.Layout.NamedPage || len(c.LoginPolicy.Destinations) > 0
@@ -566,7 +575,8 @@ func (c *Compiled) Effect(r model.Rule) Effect {
 	return AllowedAnyway
 }
 
-// isRouted reports whether all addresses of a selector are within a routed network, and the selector is not a gateway's address.
+// isRouted reports whether all addresses of a selector are within a routed network, and the selector is not a gateway's
+// address.
 func (c *Compiled) isRouted(s model.Selector) bool {
 	if s.Kind == model.SelectNetwork {
 		return len(c.Routed[s.Name]) > 0
@@ -574,7 +584,9 @@ func (c *Compiled) isRouted(s model.Selector) bool {
 	if s.Prefix.IsSingleIP() && slices.Contains(c.unrouted(), s.Prefix.Addr()) {
 		return false
 	}
-	return slices.ContainsFunc(c.inbound(c.selected), func(p netip.Prefix) bool { return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits() })
+	return slices.ContainsFunc(c.inbound(c.selected), func(p netip.Prefix) bool {
+		return p.Overlaps(s.Prefix) && p.Bits() <= s.Prefix.Bits()
+	})
 }
 
 // sides reports whether a selector may match device addresses, and whether it may match other addresses.

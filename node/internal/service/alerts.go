@@ -48,7 +48,9 @@ func (s *Service) ChangeReceiver(ctx context.Context, name string, c api.Receive
 			return api.Receiver{}, err
 		}
 	}
-	err := s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.ChangeReceiver(ctx, name, c) })
+	err := s.doOnce(ctx, func(ctx context.Context) error {
+		return s.running.Load().Alerts.ChangeReceiver(ctx, name, c)
+	})
 	if err != nil {
 		return api.Receiver{}, err
 	}
@@ -89,8 +91,8 @@ func (s *Service) RemoveSilence(ctx context.Context, id string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
 }
 
-// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too: the evicted
-// gateway may have removed them itself, and their secrets may still be valid.
+// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too: the
+// evicted gateway may have removed them itself, and their secrets may still be valid.
 func (s *Service) receiverExposure() []api.Exposure {
 	for setting := range s.store.AlertSettings() {
 		if strings.HasPrefix(setting, alert.ReceiverPrefix) {

@@ -27,13 +27,14 @@ var Actor = cluster.Actor{Name: "gateway"}
 
 // audit records a request that does not modify the store. A failure is logged and does not fail the request.
 func (s *Service) audit(ctx context.Context, action, object string) {
-	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) { // the store logs ErrReadOnly itself
+	// the store logs ErrReadOnly itself
+	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
 		s.log.Error("write audit", "action", action, "object", object, "err", err)
 	}
 }
 
-// trimLoop deletes the audit records that are older than the setting audit-days, and the removed devices that can no longer be
-// restored, until ctx ends.
+// trimLoop deletes the audit records that are older than the setting audit-days, and the removed devices that can no
+// longer be restored, until ctx ends.
 func (s *Service) trimLoop(ctx context.Context) error {
 	for loop.Sleep(ctx, auditTrimPeriod) == nil {
 		days, err := strconv.Atoi(s.store.AdminSetting(model.SettingAuditDays))
@@ -104,7 +105,8 @@ func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
 	out := api.AuditReport{Records: records, Faults: []api.AuditFault{}}
 	for _, f := range faults {
 		out.Faults = append(out.Faults, api.AuditFault{
-			Gateway: gatewayName(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq, Reason: f.Reason,
+			Gateway: gatewayName(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq,
+			Reason: f.Reason,
 		})
 	}
 	return out, nil

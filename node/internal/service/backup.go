@@ -60,7 +60,8 @@ func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, erro
 func checkOwnBackup(b cluster.Backup, own membership.Cluster, err error) error {
 	if err == nil && b.Cluster != own.ID {
 		err = fault.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
-			"the backup is from cluster %s, but this gateway is in %s", membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
+			"the backup is from cluster %s, but this gateway is in %s",
+			membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
 	}
 	return backupError(err)
 }
@@ -112,7 +113,8 @@ func ExplainBackup(err error) error {
 		return fault.Hintf("restore it with --data into an empty directory, and copy what you need with `gatemesh config export`",
 			"the backup is of another epoch: a gateway was evicted, or all keys were replaced, in between")
 	case errors.Is(err, cluster.ErrOldBackup):
-		return fault.Hintf("nothing was restored; use the build that made it, or make a new backup with this version", "%w", err)
+		return fault.Hintf("nothing was restored; use the build that made it, or make a new backup with this version",
+			"%w", err)
 	case !errors.As(err, &bad):
 		return err
 	case bad.Newer:
@@ -129,10 +131,14 @@ func CheckBackup(r io.Reader) (api.Restored, error) {
 
 // BackupSummary returns the API summary of a backup.
 func BackupSummary(b cluster.Backup) api.Restored {
-	return api.Restored{Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells, Devices: b.Devices}
+	return api.Restored{
+		Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells,
+		Devices: b.Devices,
+	}
 }
 
-var errNoPassphrase = fault.Errorf(fault.Invalid, "a backup contains all secrets of the cluster, so it needs a passphrase", "the passphrase is empty")
+var errNoPassphrase = fault.Errorf(fault.Invalid,
+	"a backup contains all secrets of the cluster, so it needs a passphrase", "the passphrase is empty")
 
 // EncryptedBackup implements [api.EncryptedBackup].
 func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Writer) error {
@@ -174,7 +180,8 @@ func decryptBackup(ctx context.Context, file []byte, passphrase string) (*io.Sec
 	if err != nil {
 		return nil, errNoPassphrase
 	}
-	plain, err := agefile.Decrypt(ctx, bytes.NewReader(file), int64(len(file)), []age.Identity{id}, agefile.AgeWorkFactor)
+	plain, err := agefile.Decrypt(ctx, bytes.NewReader(file), int64(len(file)), []age.Identity{id},
+		agefile.AgeWorkFactor)
 	return plain, decryptError(err)
 }
 
@@ -184,11 +191,13 @@ func decryptError(err error) error {
 	case errors.As(err, new(*memory.ShortageError)):
 		return fault.Errorf(fault.Unavailable, fault.From(err).Hint, "the file %v", err)
 	case errors.Is(err, agefile.ErrForRecipients):
-		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`", "the file %v", err)
+		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`",
+			"the file %v", err)
 	case errors.Is(err, agefile.ErrTooMuchWork):
 		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
 	case errors.Is(err, agefile.ErrMalformed): // age's error quotes the file, which may hold a secret
-		return fault.Errorf(fault.Invalid, "choose a file that `gatemesh backup` or this page has made", "the file is not a backup, or it is damaged")
+		return fault.Errorf(fault.Invalid, "choose a file that `gatemesh backup` or this page has made",
+			"the file is not a backup, or it is damaged")
 	}
 	return backupError(err)
 }

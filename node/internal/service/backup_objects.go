@@ -41,7 +41,8 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 		return out, restoreError(missing.Devices, err)
 	}
 	if out.Objects = describeObjects(missing); !q.DryRun {
-		s.audit(ctx, "restore", fmt.Sprintf("chosen objects (%d) from the backup of %s", len(out.Objects), b.Made.Format(time.RFC3339)))
+		s.audit(ctx, "restore",
+			fmt.Sprintf("chosen objects (%d) from the backup of %s", len(out.Objects), b.Made.Format(time.RFC3339)))
 		s.log.Info("objects restored from a backup", "made", b.Made, "objects", len(out.Objects))
 	}
 	return out, nil
@@ -49,7 +50,9 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 
 // addObjects writes the objects as one change, with the checks of a configuration document.
 func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.MissingObjects) error {
-	c := cluster.Change{Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: model.RuleChange{Put: m.Rules}}
+	c := cluster.Change{
+		Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: model.RuleChange{Put: m.Rules},
+	}
 	gateways := s.store.Gateways()
 	list, err := s.rules()
 	if err != nil {
@@ -82,11 +85,14 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 			details = append(details, "enrolled again as "+d.EnrolledAs)
 		}
 		all = append(all, api.BackupObject{
-			Kind: api.ObjectDevice, ID: model.KeyString(d.Key), Name: d.Name, Details: strings.Join(details, ", "), Disabled: !d.Enabled,
+			Kind: api.ObjectDevice, ID: model.KeyString(d.Key), Name: d.Name, Details: strings.Join(details, ", "),
+			Disabled: !d.Enabled,
 		})
 	}
 	for _, n := range m.Networks {
-		all = append(all, api.BackupObject{Kind: api.ObjectNetwork, ID: n.Name, Name: n.Name, Details: strings.Trim(fmt.Sprint(n.Prefixes), "[]")})
+		all = append(all, api.BackupObject{
+			Kind: api.ObjectNetwork, ID: n.Name, Name: n.Name, Details: strings.Trim(fmt.Sprint(n.Prefixes), "[]"),
+		})
 	}
 	for _, r := range m.Rules {
 		r.From.Device, r.To.Device, r.From.Person, r.To.Person = "", "", "", "" // print the names
@@ -94,7 +100,9 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 		if r.Expect != "" {
 			details = fmt.Sprintf("expect %s %s", r.Expect, details)
 		}
-		all = append(all, api.BackupObject{Kind: api.ObjectRule, ID: r.ID, Name: r.ID[:rules.ShortID], Details: details, Disabled: r.Disabled})
+		all = append(all, api.BackupObject{
+			Kind: api.ObjectRule, ID: r.ID, Name: r.ID[:rules.ShortID], Details: details, Disabled: r.Disabled,
+		})
 	}
 	return all
 }
@@ -142,15 +150,21 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 		}
 	}
 	if len(c.patterns) > api.MaxPatterns {
-		return m, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
+		return m, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags",
+			api.MaxPatterns)
 	}
 	m.Devices = slices.DeleteFunc(m.Devices, func(d cluster.RemovedDevice) bool {
 		return !c.has(api.ObjectDevice, model.KeyString(d.Key), d.Name, d.Tags)
 	})
-	m.Networks = slices.DeleteFunc(m.Networks, func(n model.Network) bool { return !c.has(api.ObjectNetwork, n.Name, n.Name, "") })
-	m.Rules = slices.DeleteFunc(m.Rules, func(r model.Rule) bool { return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "") })
+	m.Networks = slices.DeleteFunc(m.Networks, func(n model.Network) bool {
+		return !c.has(api.ObjectNetwork, n.Name, n.Name, "")
+	})
+	m.Rules = slices.DeleteFunc(m.Rules, func(r model.Rule) bool {
+		return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "")
+	})
 	if i := slices.IndexFunc(entries, func(entry string) bool { return !c.used[entry] }); i >= 0 {
-		return m, fault.Errorf(fault.NotFound, "nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
+		return m, fault.Errorf(fault.NotFound,
+			"nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
 			"%.70q matches nothing that the backup has and the cluster lacks", entries[i])
 	}
 	return m, nil

@@ -23,8 +23,9 @@ const maxEnrolments = 256
 
 var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 
-// ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every gateway builds
-// the same result, except that a gateway without a working resolver omits the default resolver. It is not safe for concurrent use.
+// ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every
+// gateway builds the same result, except that a gateway without a working resolver omits the default resolver. It is
+// not safe for concurrent use.
 type ClientConfigs struct {
 	service    *Service
 	settings   clientSettings
@@ -112,8 +113,8 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	return true, nil
 }
 
-// For returns the configuration and backup gateways of device d, whose last configuration file is f. It does not read the store.
-// The configuration's slices are read-only.
+// For returns the configuration and backup gateways of device d, whose last configuration file is f. It does not read
+// the store. The configuration's slices are read-only.
 func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config, []model.BackupGateway) {
 	s := &c.settings
 	f.Kind = "" // the limits of a stock client do not apply
@@ -129,12 +130,15 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	f.DefaultDNS = !foreign && !s.noResolver
 	e := c.enrolment(f, d.Networks)
 	config := control.Config{
-		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups), Preferred: s.balancers.For(d.Tags),
-		Routes: e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
+		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups),
+		Preferred: s.balancers.For(d.Tags),
+		Routes:    e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
 		Networks: s.Routes.Local(d.Networks), Login: c.loginOf(d), Internal: s.Routes.WithinWider(e.AllowedIPs),
 		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.encoded, Chain: s.epochs.id,
 	}
-	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool { return control.Covers(config.Networks, p) })
+	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool {
+		return control.Covers(config.Networks, p)
+	})
 	for _, n := range d.Networks {
 		if !model.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
 			config.Claimed = append(config.Claimed, n.Local())
@@ -161,17 +165,19 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	return config, backups
 }
 
-// enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and MTU of the result
-// are valid.
+// enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and
+// MTU of the result are valid.
 func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
-	options := fmt.Sprintf("%q %q %v %v %v %v %d %v", f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
+	options := fmt.Sprintf("%q %q %v %v %v %v %d %v",
+		f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
 	e, ok := c.enrolments[options]
 	if ok {
 		return e
 	}
 	e = c.settings.FileContents(f, own)
 	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
-	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 { // same default as in a configuration file
+	// same default as in a configuration file
+	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 {
 		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)
 	}
 	if len(c.enrolments) < maxEnrolments {
@@ -180,10 +186,12 @@ func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork)
 	return e
 }
 
-// gatewaysFor lists the endpoints at which a device can reach the cluster. The endpoint in the device's file comes first, unless
-// it is a gateway's own endpoint. It is followed by the running gateways in successor order, the virtual addresses, the public
-// name, and the dead backup gateways.
-func (s *clientSettings) gatewaysFor(device model.Key, f model.DeviceFile, backups []model.BackupGateway) (all []control.Gateway) {
+// gatewaysFor lists the endpoints at which a device can reach the cluster. The endpoint in the device's file comes
+// first, unless it is a gateway's own endpoint. It is followed by the running gateways in successor order, the virtual
+// addresses, the public name, and the dead backup gateways.
+func (s *clientSettings) gatewaysFor(
+	device model.Key, f model.DeviceFile, backups []model.BackupGateway,
+) (all []control.Gateway) {
 	add := func(g control.Gateway) {
 		if !g.Valid() { // retry without the TCP address, which is optional
 			g.TCP = ""
@@ -204,14 +212,18 @@ func (s *clientSettings) gatewaysFor(device model.Key, f model.DeviceFile, backu
 	var shared []string
 	for _, g := range s.Gateways {
 		if g.Alive {
-			running = append(running, placement.Candidate{Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby})
+			running = append(running, placement.Candidate{
+				Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby,
+			})
 			shared = append(shared, g.VirtualEndpoints()...)
 		}
 	}
 	for _, n := range placement.Successors(device, gateway.ID{}, running) {
 		g := s.Gateways.ByNode(n)
 		backup := slices.ContainsFunc(backups, func(b model.BackupGateway) bool { return b.Node == n })
-		add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint()})
+		add(control.Gateway{
+			Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint(),
+		})
 	}
 	for _, endpoint := range append(shared, devicefile.PublicEndpointOf(s.Names)) {
 		addShared(endpoint)

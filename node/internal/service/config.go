@@ -52,7 +52,10 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 		return out, err
 	}
 	for _, d := range s.store.Devices() {
-		c := api.ConfigDevice{Name: d.Name, Key: model.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled), Details: apiDetails(d.Texts())}
+		c := api.ConfigDevice{
+			Name: d.Name, Key: model.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled),
+			Details: apiDetails(d.Texts()),
+		}
 		c.AddDisabled = !d.Enabled && !d.Disabled
 		if d.Enrolment.Identity != "" {
 			c.Identity = model.KeyString(d.ID)
@@ -70,8 +73,8 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	return out, err
 }
 
-// exportedEnabled returns the field "enabled" for a configuration document. It omits true, so that applying the document does not
-// enable what has been disabled since the export.
+// exportedEnabled returns the field "enabled" for a configuration document. It omits true, so that applying the
+// document does not enable what has been disabled since the export.
 func exportedEnabled(enabled bool) *bool {
 	if enabled {
 		return nil
@@ -89,7 +92,8 @@ func (s *Service) ApplyConfig(ctx context.Context, a api.ConfigApply) (out api.C
 		return out, err
 	}
 	p, err := s.writeConfig(ctx, a, hashes)
-	s.cfg.Access.RegisterAssignedOwners(ctx, p.owners...) // also after an error, because a large change may have been written in part
+	// also after an error, because a large change may have been written in part
+	s.cfg.Access.RegisterAssignedOwners(ctx, p.owners...)
 	if err != nil {
 		return out, err
 	}
@@ -111,7 +115,9 @@ type configPlan struct {
 
 // writeConfig plans the change for a document, and writes it unless the request is a dry run. The hashes come from
 // hashPasswords. Each lock is taken before its section is planned, because the plan depends on what exists.
-func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map[string]string) (p configPlan, err error) {
+func (s *Service) writeConfig(
+	ctx context.Context, a api.ConfigApply, hashes map[string]string,
+) (p configPlan, err error) {
 	a.Config.Devices = s.withOwnKeys(a.Config.Devices)
 	if a.Config.Users != nil {
 		s.demoting.Lock()
@@ -167,7 +173,9 @@ func (s *Service) writeConfig(ctx context.Context, a api.ConfigApply, hashes map
 }
 
 // planDevicesAndNetworks returns the plan for a document's settings, networks and devices, which depend on each other.
-func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply, users *userPlan, people peopleFunc) (p configPlan, err error) {
+func (s *Service) planDevicesAndNetworks(
+	ctx context.Context, a api.ConfigApply, users *userPlan, people peopleFunc,
+) (p configPlan, err error) {
 	settings, changes, err := s.changedSettings(ctx, a.Config.Settings, people)
 	if err != nil {
 		return p, err
@@ -191,7 +199,8 @@ func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply,
 	if err != nil {
 		return p, err
 	}
-	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch) // without Force, the write checks the branches again
+	// without Force, the write checks the branches again
+	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch)
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
 	p.Changes, p.Warnings = append(append([]api.ConfigChange{}, changes...), networks.changes...), append(s.portWarnings(settings), owned.warnings...)
 	var removed []string
@@ -204,8 +213,11 @@ func (s *Service) planDevicesAndNetworks(ctx context.Context, a api.ConfigApply,
 	return p, checkRemovals(a, "devices", removed)
 }
 
-// addRules adds a document's rules to p, and checks all of p against the expectations. The caller must hold s.changingRules.
-func (s *Service) addRules(ctx context.Context, p *configPlan, a api.ConfigApply, users *userPlan, people peopleFunc) error {
+// addRules adds a document's rules to p, and checks all of p against the expectations. The caller must hold
+// s.changingRules.
+func (s *Service) addRules(
+	ctx context.Context, p *configPlan, a api.ConfigApply, users *userPlan, people peopleFunc,
+) error {
 	list, err := s.planConfigRules(a, p.change.Devices, people)
 	if err != nil {
 		return err
@@ -234,7 +246,9 @@ func checkRemovals(a api.ConfigApply, what string, names []string) error {
 }
 
 // changedSettings returns the settings in want that differ from the cluster's, and a description of each change.
-func (s *Service) changedSettings(ctx context.Context, want map[string]string, people peopleFunc) (map[string][]byte, []api.ConfigChange, error) {
+func (s *Service) changedSettings(
+	ctx context.Context, want map[string]string, people peopleFunc,
+) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
 	want, err := s.withLoginGroups(want, people)
@@ -248,7 +262,8 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 			for _, x := range model.AdminSettings {
 				names = append(names, x.Name)
 			}
-			return nil, nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "), "there is no setting %q", name)
+			return nil, nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "),
+				"there is no setting %q", name)
 		}
 		if err := setting.Check(want[name]); err != nil {
 			return nil, nil, fault.Errorf(fault.Invalid, "", "setting %q %v", name, err)
@@ -277,9 +292,11 @@ func (s *Service) changedSettings(ctx context.Context, want map[string]string, p
 	return settings, changes, nil
 }
 
-// changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given settings
-// have been applied.
-func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, people peopleFunc) ([]cluster.DeviceEdit, error) {
+// changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given
+// settings have been applied.
+func (s *Service) changedDevices(
+	a api.ConfigApply, settings map[string][]byte, people peopleFunc,
+) ([]cluster.DeviceEdit, error) {
 	if a.Config.Devices == nil {
 		return nil, nil
 	}
@@ -328,13 +345,17 @@ func (s *Service) changedDevices(a api.ConfigApply, settings map[string][]byte, 
 }
 
 func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact}
+	d = cluster.DesiredDevice{
+		Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact,
+	}
 	d.Networks = convertNetworks[model.BranchNetwork](w.Networks)
 	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
-		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24", w.Name, cluster.MaxNetworks)
+		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24",
+			w.Name, cluster.MaxNetworks)
 	}
 	if w.Key == "" {
-		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone", "device %q has no key", w.Name)
+		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone",
+			"device %q has no key", w.Name)
 	}
 	if d.Key, err = model.ParseKey(w.Key); err != nil {
 		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
@@ -358,7 +379,8 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 		return d, nil
 	}
 	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
-		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints", "device %q: the preshared key is not valid", w.Name)
+		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
+			"device %q: the preshared key is not valid", w.Name)
 	}
 	return d, nil
 }
@@ -398,8 +420,10 @@ func configError(err error) error {
 	var exists *cluster.ExistsError
 	switch {
 	case errors.As(err, &exists) && exists.Field != "user":
-		return fault.Errorf(fault.Invalid, "names and keys are unique", "%s %s is in the file twice", exists.Field, exists.Value)
-	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, model.ErrNotFound): // added, changed or removed since the plan
+		return fault.Errorf(fault.Invalid, "names and keys are unique", "%s %s is in the file twice",
+			exists.Field, exists.Value)
+	// added, changed or removed since the plan
+	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, model.ErrNotFound):
 		return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
 	return deviceError("", err)
@@ -474,15 +498,15 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	return out, nil
 }
 
-// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is empty if the
-// host can, and otherwise holds the reason.
+// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is empty
+// if the host can, and otherwise holds the reason.
 const kindPool mesh.Method[[]byte, []byte] = "pool"
 
 // poolWait is the timeout for replies to kindPool.
 const poolWait = 2 * time.Second
 
-// checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply is skipped. If its host has a
-// collision, that gateway reports the collision later, when the new pool reaches it.
+// checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply is skipped. If its
+// host has a collision, that gateway reports the collision later, when the new pool reaches it.
 func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
 	r := s.running.Load()
 	refusal := func(gateway string, answer []byte) error {

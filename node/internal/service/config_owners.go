@@ -45,8 +45,8 @@ type ownedPlan struct {
 	warnings []string
 }
 
-// planOwned makes the devices of a document follow their owners. The device of a disabled owner stays disabled whatever the
-// document says. Otherwise applying the document a second time would change the device again.
+// planOwned makes the devices of a document follow their owners. The device of a disabled owner stays disabled whatever
+// the document says. Otherwise applying the document a second time would change the device again.
 func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p ownedPlan, err error) {
 	owners, err := s.store.Owners()
 	if err != nil {
@@ -84,7 +84,9 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 		p.edits = append(p.edits, e)
 	}
 	if len(held) > 0 {
-		p.warnings = []string{"these devices stay disabled, because their owners are disabled or removed: " + api.NameFew(held)}
+		p.warnings = []string{
+			"these devices stay disabled, because their owners are disabled or removed: " + api.NameFew(held),
+		}
 	}
 	if len(pending) > 0 {
 		p.warnings = append(p.warnings, "these devices await `gatemesh device approve`: "+api.NameFew(pending))
@@ -95,7 +97,8 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 	return p, err
 }
 
-// ownedAfter returns what each owner in gains owns after the device edits of p. The map gains holds each owner's edited devices.
+// ownedAfter returns what each owner in gains owns after the device edits of p. The map gains holds each owner's edited
+// devices.
 func (s *Service) ownedAfter(p ownedPlan, gains map[string][]model.Device) (all []cluster.Owned, err error) {
 	resources, err := s.cfg.Access.OwnedResources()
 	isEdited := map[model.Key]bool{}
@@ -133,7 +136,8 @@ func (s *Service) checkCallersDevice(ctx context.Context, p ownedPlan) error {
 		disconnects := p.disabled[d.OwnerID]
 		if i := slices.IndexFunc(p.edits, func(e cluster.DeviceEdit) bool { return e.Old != nil && e.Old.Key == d.Key }); i >= 0 {
 			is := p.edits[i].New
-			disconnects = is == nil || is.ChangesEnabled(&d.Device) || p.disabled[rules.OwnerAfter(d.Device, is.Details)] ||
+			disconnects = is == nil || is.ChangesEnabled(&d.Device) ||
+				p.disabled[rules.OwnerAfter(d.Device, is.Details)] ||
 				is.Key != d.Key || (is.PresharedKey != nil && *is.PresharedKey != d.PresharedKey)
 		}
 		if disconnects {

@@ -14,7 +14,8 @@ import (
 	"gatemesh/node/internal/rules"
 )
 
-// withOwnKeys returns a copy of the wanted devices in which each existing device that makes its own keys has its present keys.
+// withOwnKeys returns a copy of the wanted devices in which each existing device that makes its own keys has its
+// present keys.
 func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
 	if !slices.ContainsFunc(want, func(w api.ConfigDevice) bool { return w.Identity != "" }) {
 		return want
@@ -34,7 +35,8 @@ func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
 	return want
 }
 
-// withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the same names.
+// withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the
+// same names.
 func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.NameTrust) ([]api.ConfigDevice, error) {
 	byName := map[string][]model.Device{}
 	for _, d := range have {
@@ -58,8 +60,8 @@ func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.N
 	return want, nil
 }
 
-// withoutRemovals drops the device removals from a plan, so that those devices stay. It fails if another edit gives the name or an
-// address of such a device to a different device.
+// withoutRemovals drops the device removals from a plan, so that those devices stay. It fails if another edit gives the
+// name or an address of such a device to a different device.
 func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 	names, addresses := map[string]bool{}, map[netip.Addr]string{}
 	for ; len(edits) > 0 && edits[0].New == nil; edits = edits[1:] {
@@ -71,7 +73,8 @@ func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
 	}
 	for _, e := range edits {
 		if names[e.New.Name] {
-			return nil, fault.Errorf(fault.Exists, "rename one of them", "the name %q is already used by a device that is not in the file", e.New.Name)
+			return nil, fault.Errorf(fault.Exists, "rename one of them",
+				"the name %q is already used by a device that is not in the file", e.New.Name)
 		}
 		for _, a := range e.New.Addresses {
 			if other, ok := addresses[a]; ok {
@@ -111,7 +114,8 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 	for i, want := range a.Config.Networks {
 		same := func(n api.NewNetwork) bool { return n.Name == want.Name }
 		if slices.ContainsFunc(a.Config.Networks[:i], same) {
-			return plan, fault.Errorf(fault.Invalid, "names are unique", "network %.70q is in the file twice", want.Name)
+			return plan, fault.Errorf(fault.Invalid, "names are unique", "network %.70q is in the file twice",
+				want.Name)
 		}
 		n, err := parseNetwork(want, gateways)
 		if err != nil {
@@ -144,10 +148,13 @@ func (s *Service) planNetworks(a api.ConfigApply) (plan networkPlan, err error) 
 	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))
 }
 
-// checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it accepts a
-// change that makes a remaining branch unusable.
-func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool) error {
-	pool, _ := model.ParsePool(string(settings[model.SettingPool])) // an unchanged pool yields the zero prefix, which covers nothing
+// checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it
+// accepts a change that makes a remaining branch unusable.
+func (s *Service) checkTogether(
+	networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool,
+) error {
+	// an unchanged pool yields the zero prefix, which covers nothing
+	pool, _ := model.ParsePool(string(settings[model.SettingPool]))
 	for _, n := range networks.Put {
 		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return model.Covers(pool, p) }); i >= 0 {
 			return fault.Errorf(fault.Invalid, "ranges must not overlap: choose another range",
@@ -160,7 +167,8 @@ func (s *Service) checkTogether(networks cluster.NetworkEdits, edits []cluster.D
 
 // changesBranch reports whether an edit removes a branch or changes its networks.
 func changesBranch(e cluster.DeviceEdit) bool {
-	return e.Old != nil && len(e.Old.Networks) > 0 && (e.New == nil || (e.New.Networks != nil && !slices.Equal(e.New.Networks, e.Old.Networks)))
+	return e.Old != nil && len(e.Old.Networks) > 0 &&
+		(e.New == nil || (e.New.Networks != nil && !slices.Equal(e.New.Networks, e.Old.Networks)))
 }
 
 func changedFields(was, is api.NewNetwork) (fields []string) {
@@ -193,10 +201,12 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	return out, nil
 }
 
-// planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The document
-// may name tags and networks that do not exist, because exported rules can do so too. The plan always includes the document's
-// defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
-func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit, people peopleFunc) (*rules.Plan, error) {
+// planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The
+// document may name tags and networks that do not exist, because exported rules can do so too. The plan always includes
+// the document's defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
+func (s *Service) planConfigRules(
+	a api.ConfigApply, edits []cluster.DeviceEdit, people peopleFunc,
+) (*rules.Plan, error) {
 	c, err := s.rules()
 	if err != nil {
 		return nil, err
@@ -207,7 +217,8 @@ func (s *Service) planConfigRules(a api.ConfigApply, edits []cluster.DeviceEdit,
 		return p, nil
 	}
 	if n := model.MaxRules + model.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
-		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations", model.MaxRules, model.MaxExpectations)
+		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations",
+			model.MaxRules, model.MaxExpectations)
 	}
 	p.Find, p.People = findAfter(edits, s.deviceCalled), people
 	if err := p.SetDefaults(want.Defaults); err != nil {
@@ -255,7 +266,8 @@ func findAfter(edits []cluster.DeviceEdit, find func(string) (model.Device, erro
 		case ok:
 			return d, nil
 		case freed[name]:
-			return d, fault.Errorf(fault.Invalid, "change that rule, too", "a rule names device %q, which the file removes or renames", name)
+			return d, fault.Errorf(fault.Invalid, "change that rule, too",
+				"a rule names device %q, which the file removes or renames", name)
 		}
 		return find(name)
 	}
@@ -268,7 +280,8 @@ func edited(e cluster.DeviceEdit) (d model.Device) {
 		d = *e.Old
 	}
 	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {
-		return e.New.Exact || slices.ContainsFunc(e.New.Addresses, func(b netip.Addr) bool { return a.Is4() == b.Is4() })
+		return e.New.Exact ||
+			slices.ContainsFunc(e.New.Addresses, func(b netip.Addr) bool { return a.Is4() == b.Is4() })
 	})
 	d.Key, d.Name, d.Addresses = e.New.Key, e.New.Name, append(kept, e.New.Addresses...)
 	if e.New.Networks != nil {
@@ -282,7 +295,9 @@ func edited(e cluster.DeviceEdit) (d model.Device) {
 }
 
 // simulateConfig returns a function that applies the network edits, device edits and rule plan to a RuleState.
-func simulateConfig(networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rules.Plan) func(rules.State) rules.State {
+func simulateConfig(
+	networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rules.Plan,
+) func(rules.State) rules.State {
 	var devices []model.Device
 	for _, e := range edits {
 		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {

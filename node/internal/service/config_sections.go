@@ -30,7 +30,8 @@ func checkSections(c api.Config) error {
 
 func checkSection[T any](noun string, all []T, name func(T) string) error {
 	if len(all) > maxSection {
-		return fault.Errorf(fault.Invalid, "split it, and apply the parts with --merge", "the file has more than %d %ss", maxSection, noun)
+		return fault.Errorf(fault.Invalid, "split it, and apply the parts with --merge",
+			"the file has more than %d %ss", maxSection, noun)
 	}
 	seen := map[string]bool{}
 	for _, x := range all {
@@ -114,8 +115,8 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
 }
 
-// withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name of a
-// directory's group would otherwise mean a local group, and no device would need a login.
+// withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name
+// of a directory's group would otherwise mean a local group, and no device would need a login.
 func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc) (map[string]string, error) {
 	want, _ := model.ParseLoginRequirements(settings[model.SettingRequireLogin]) // the caller reports invalid text
 	if len(want) == 0 {
@@ -155,8 +156,8 @@ func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err er
 	return id, err
 }
 
-// exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their source, as
-// in Exported.
+// exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their
+// source, as in Exported.
 func exportedLoginRequirements(stored string) string {
 	all, err := model.ParseLoginRequirements(stored)
 	if err != nil {

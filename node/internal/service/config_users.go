@@ -20,13 +20,15 @@ import (
 func (s *Service) configUsers() (out []api.ConfigUser, err error) {
 	all, err := s.store.Users()
 	for _, u := range all {
-		out = append(out, api.ConfigUser{Name: u.Name, Role: u.Role, Enabled: exportedEnabled(!u.Disabled), Groups: append([]string{}, u.Groups...)})
+		out = append(out, api.ConfigUser{
+			Name: u.Name, Role: u.Role, Enabled: exportedEnabled(!u.Disabled), Groups: append([]string{}, u.Groups...),
+		})
 	}
 	return out, err
 }
 
-// hashPasswords returns the hashes of a document's passwords, by user name. A password that the user already has yields the
-// stored hash. Each password takes a tenth of a second or more, so no lock should be held.
+// hashPasswords returns the hashes of a document's passwords, by user name. A password that the user already has yields
+// the stored hash. Each password takes a tenth of a second or more, so no lock should be held.
 func (s *Service) hashPasswords(ctx context.Context, a api.ConfigApply) (map[string]string, error) {
 	have, err := s.usersByName()
 	if err != nil {
@@ -50,8 +52,8 @@ func (s *Service) usersByName() (map[string]cluster.User, error) {
 	return byName, err
 }
 
-// passwordHash returns the hash that w asks for, or "" if w leaves the password unchanged. The parameter "old" is zero for a new
-// user. In a dry run, a placeholder stands for a new hash.
+// passwordHash returns the hash that w asks for, or "" if w leaves the password unchanged. The parameter "old" is zero
+// for a new user. In a dry run, a placeholder stands for a new hash.
 func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRun bool) (string, error) {
 	password := cmp.Or(w.Password, w.InitialPassword)
 	switch {
@@ -121,7 +123,8 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 			return err
 		}
 		if hash == "" {
-			return fault.Errorf(fault.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`, "a new user needs a password")
+			return fault.Errorf(fault.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`,
+				"a new user needs a password")
 		}
 		old, w.Role, change.What = cluster.User{Name: w.Name, ID: edit.ID}, cmp.Or(w.Role, api.RoleUser), api.Added
 	} else if w.InitialPassword != "" { // the user may have been added since hashPasswords
@@ -134,12 +137,14 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 	}
 	if w.Enabled != nil && *w.Enabled == old.Disabled {
 		is.Disabled, edit.Disabled = !*w.Enabled, new(!*w.Enabled)
-		change.Fields = append(change.Fields, api.FieldChangeText("enabled", strconv.FormatBool(!old.Disabled), strconv.FormatBool(*w.Enabled)))
+		change.Fields = append(change.Fields,
+			api.FieldChangeText("enabled", strconv.FormatBool(!old.Disabled), strconv.FormatBool(*w.Enabled)))
 	}
 	if w.Groups != nil && err == nil {
 		if is.Groups, err = model.NormalGroups(w.Groups); !slices.Equal(is.Groups, old.Groups) {
 			edit.Groups = w.Groups
-			change.Fields = append(change.Fields, api.FieldChangeText("groups", strings.Join(old.Groups, ","), strings.Join(is.Groups, ",")))
+			change.Fields = append(change.Fields,
+				api.FieldChangeText("groups", strings.Join(old.Groups, ","), strings.Join(is.Groups, ",")))
 		}
 	}
 	if hash != "" && hash != old.Verifier {
@@ -152,8 +157,8 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 	return err
 }
 
-// people returns a copy of all in which the local users are as after the edits. A user disabled by the edits still counts as
-// enabled, so that an expectation cannot prevent the disabling, as in ChangeUser.
+// people returns a copy of all in which the local users are as after the edits. A user disabled by the edits still
+// counts as enabled, so that an expectation cannot prevent the disabling, as in ChangeUser.
 func (p *userPlan) people(all model.People) model.People {
 	if len(p.edits) == 0 {
 		return all
@@ -172,15 +177,16 @@ func (p *userPlan) people(all model.People) model.People {
 	return out
 }
 
-// checkAdmins refuses a plan that takes away the last administrator, or the caller's own access. Force allows both, except that
-// the last administrator can be taken away only on the control socket, as in checkNotLastAdmin.
+// checkAdmins refuses a plan that takes away the last administrator, or the caller's own access. Force allows both,
+// except that the last administrator can be taken away only on the control socket, as in checkNotLastAdmin.
 func (s *Service) checkAdmins(ctx context.Context, p *userPlan, force bool) (err error) {
 	caller := api.CallerOf(ctx)
 	hasAdmin := func(all map[string]cluster.User) bool {
 		return slices.ContainsFunc(slices.Collect(maps.Values(all)), access.IsAdmin)
 	}
 	if hasAdmin(p.before) && !hasAdmin(p.after) && (!force || caller.Role != "") {
-		return fault.Errorf(fault.Invalid, "keep an enabled user with the role admin, or add --force on a gateway's machine",
+		return fault.Errorf(fault.Invalid,
+			"keep an enabled user with the role admin, or add --force on a gateway's machine",
 			"this change would remove, disable or demote the last administrator")
 	}
 	author := caller.ID

@@ -47,7 +47,8 @@ func newConflictIndex(all []cluster.Conflict) conflictIndex {
 	return x
 }
 
-// indexConflicts returns the conflict index. It is cached until the store changes, because building it scans all device names.
+// indexConflicts returns the conflict index. It is cached until the store changes, because building it scans all device
+// names.
 func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 	return s.conflicts.get(ctx, s.changes.read(), day, func() (conflictIndex, error) {
 		all, err := s.store.Conflicts()
@@ -55,11 +56,13 @@ func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 	})
 }
 
-// checkConflicts reports each conflict until an administrator has resolved it. Every `device add` changes the devices and requests
-// the status, so a change of devices alone does not end the time for which the result is cached.
+// checkConflicts reports each conflict until an administrator has resolved it. Every `device add` changes the devices
+// and requests the status, so a change of devices alone does not end the time for which the result is cached.
 func (s *Service) checkConflicts() []api.Check {
 	ctx := context.Background()
-	x, err := s.reportedConflicts.get(ctx, s.changes.read().other, 0, func() (conflictIndex, error) { return s.indexConflicts(ctx) })
+	x, err := s.reportedConflicts.get(ctx, s.changes.read().other, 0, func() (conflictIndex, error) {
+		return s.indexConflicts(ctx)
+	})
 	if err != nil {
 		return problem.Failed("conflicts", err)
 	}
@@ -69,12 +72,14 @@ func (s *Service) checkConflicts() []api.Check {
 			continue
 		}
 		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect", c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
-		all = append(all, problem.Conflict.About(c.ID, text, "`gatemesh cluster conflicts` shows both changes, and lets you choose"))
+		all = append(all,
+			problem.Conflict.About(c.ID, text, "`gatemesh cluster conflicts` shows both changes, and lets you choose"))
 	}
 	return all
 }
 
-// checkDropped reports the dropped revocations as one problem, and the other dropped changes as another. There may be thousands.
+// checkDropped reports the dropped revocations as one problem, and the other dropped changes as another. There may be
+// thousands.
 func checkDropped(conflicts []cluster.Conflict) (found []api.Check) {
 	const hint = "`gatemesh cluster conflicts` lists them; apply those that you recognise, and dismiss the others, which may be forged"
 	var revocations, others []string
@@ -93,7 +98,8 @@ func checkDropped(conflicts []cluster.Conflict) (found []api.Check) {
 	}
 	if len(others) > 0 {
 		found = append(found, problem.Conflict.About(string(cluster.Dropped), fmt.Sprintf(
-			"changes were dropped when the keys were replaced, and are not in effect (%d): %s", len(others), api.NameFew(others)), hint))
+			"changes were dropped when the keys were replaced, and are not in effect (%d): %s",
+			len(others), api.NameFew(others)), hint))
 	}
 	return found
 }
@@ -101,7 +107,8 @@ func checkDropped(conflicts []cluster.Conflict) (found []api.Check) {
 // ResolveConflict implements [api.ResolveConflict].
 func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resolution) (api.Conflict, error) {
 	if r.Take != api.TakeWinner && r.Take != api.TakeOther {
-		return api.Conflict{}, fault.Errorf(fault.Invalid, "choose winner or other", "%q is not a valid choice for a conflict", r.Take)
+		return api.Conflict{}, fault.Errorf(fault.Invalid, "choose winner or other",
+			"%q is not a valid choice for a conflict", r.Take)
 	}
 	names := s.store.GatewayNames()
 	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
@@ -109,20 +116,24 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 	var exists *cluster.ExistsError
 	switch {
 	case errors.As(err, &exists):
-		return api.Conflict{}, fault.Errorf(fault.Exists, "rename that device first, or keep the current value (the winner)", "%v", err)
+		return api.Conflict{}, fault.Errorf(fault.Exists,
+			"rename that device first, or keep the current value (the winner)", "%v", err)
 	case errors.Is(err, model.ErrNotFound):
-		return api.Conflict{}, fault.Errorf(fault.NotFound, "`gatemesh cluster conflicts` lists them", "no conflict has an id that begins with %q", id)
+		return api.Conflict{}, fault.Errorf(fault.NotFound, "`gatemesh cluster conflicts` lists them",
+			"no conflict has an id that begins with %q", id)
 	case err != nil:
 		return api.Conflict{}, deviceError(id, err)
 	}
-	s.log.Info("conflict resolved", "id", c.ID, "kind", c.Ref.Kind, "object", c.Ref.ID, "field", c.Field, "take", r.Take)
+	s.log.Info("conflict resolved", "id", c.ID, "kind", c.Ref.Kind, "object", c.Ref.ID, "field", c.Field,
+		"take", r.Take)
 	return conflict(c, names), nil
 }
 
 // conflict converts a conflict to its API form, omitting secret values.
 func conflict(c cluster.Conflict, names map[gateway.ID]string) api.Conflict {
 	return api.Conflict{
-		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID), Field: c.Field, IDs: c.IDs,
+		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID),
+		Field: c.Field, IDs: c.IDs,
 		Stands: side(c.Stands, names), Other: side(c.Other, names), Changes: c.Changes, Revokes: c.Revokes,
 	}
 }
@@ -153,7 +164,8 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 		}
 		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), gatewayName(c.By, names))
 		out = append(out, api.Address{
-			Address: c.Address.String(), Device: c.Name, ID: model.KeyString(c.Device), Keeps: c.Keeps, Contested: true, Why: why,
+			Address: c.Address.String(), Device: c.Name, ID: model.KeyString(c.Device), Keeps: c.Keeps, Contested: true,
+			Why: why,
 		})
 	}
 	for _, d := range s.store.Devices() {
@@ -162,7 +174,8 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 				continue
 			}
 			out = append(out, api.Address{
-				Address: a.String(), Device: d.Name, ID: model.KeyString(d.Key), Keeps: true, Why: "no other device has it",
+				Address: a.String(), Device: d.Name, ID: model.KeyString(d.Key), Keeps: true,
+				Why: "no other device has it",
 			})
 		}
 	}

@@ -71,14 +71,16 @@ func (s *Service) onConnections(_ context.Context, _ gateway.ID, q connectionQue
 	return uint32(engine.ConnectionsAt(q.Exit)), nil
 }
 
-// checkModes returns an error if a gateway of a network cannot route the network, or cannot translate to its NAT addresses.
+// checkModes returns an error if a gateway of a network cannot route the network, or cannot translate to its NAT
+// addresses.
 func checkModes(n model.Network, gateways []model.Gateway) error {
 	for _, id := range n.Via {
 		switch g := gatewayOf(id, gateways); {
 		case g.CanRoute():
 		case n.Routed:
 			return fault.Errorf(fault.Invalid, "use --masquerade, or start that gateway as root with --dataplane tun",
-				"network %q cannot be routed via gateway %s, which runs in userspace and can only masquerade", n.Name, g.Name)
+				"network %q cannot be routed via gateway %s, which runs in userspace and can only masquerade",
+				n.Name, g.Name)
 		case len(n.NAT) > 0:
 			return fault.Errorf(fault.Invalid, "start that gateway as root with --dataplane tun",
 				"network %q cannot have a NAT address via gateway %s, which runs in userspace", n.Name, g.Name)
@@ -92,8 +94,8 @@ func checkModes(n model.Network, gateways []model.Gateway) error {
 	return nil
 }
 
-// checkNATAddress accepts only a virtual address of all the network's gateways. Each of them has made sure at its start that no
-// other host uses the address. The store refuses an address outside the network.
+// checkNATAddress accepts only a virtual address of all the network's gateways. Each of them has made sure at its start
+// that no other host uses the address. The store refuses an address outside the network.
 func checkNATAddress(n model.Network, a netip.Addr, gateways []model.Gateway) error {
 	i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 	if i < 0 || n.Routed {
@@ -101,11 +103,13 @@ func checkNATAddress(n model.Network, a netip.Addr, gateways []model.Gateway) er
 	}
 	for _, g := range gateways {
 		if g.HasAddress(a) && !slices.Contains(g.Virtual, a) {
-			return fault.Errorf(fault.Invalid, "choose a free address in "+n.Prefixes[i].String(), "NAT address %s is taken by gateway %s", a, g.Name)
+			return fault.Errorf(fault.Invalid, "choose a free address in "+n.Prefixes[i].String(),
+				"NAT address %s is taken by gateway %s", a, g.Name)
 		}
 	}
 	if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
-		return fault.Errorf(fault.Invalid, "if the address is free, restart "+api.Listed(lacking)+" with --virtual-address "+a.String()+"/LENGTH",
+		return fault.Errorf(fault.Invalid,
+			"if the address is free, restart "+api.Listed(lacking)+" with --virtual-address "+a.String()+"/LENGTH",
 			"NAT address %s is not a virtual address of %s", a, api.Listed(lacking))
 	}
 	return nil

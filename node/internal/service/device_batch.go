@@ -59,8 +59,9 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 
 // AddDevices implements [api.AddDevices].
 func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
-	// Process one batch at a time. Otherwise a retry could arrive while its first attempt is still adding devices, and be refused.
-	// The client would then discard the configuration files of devices that the first attempt goes on to add.
+	// Process one batch at a time. Otherwise a retry could arrive while its first attempt is still adding devices, and
+	// be refused. The client would then discard the configuration files of devices that the first attempt goes on to
+	// add.
 	select {
 	case s.adding <- struct{}{}:
 		defer func() { <-s.adding }()
@@ -98,7 +99,8 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		return nil, err
 	}
 	if file.Endpoint == "" {
-		return nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint", "no gateway has a valid endpoint")
+		return nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint",
+			"no gateway has a valid endpoint")
 	}
 	if _, err := model.NormalDetails(b.Details.Texts()); err != nil {
 		return nil, deviceError("", err)
@@ -111,7 +113,8 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
 	for i, d := range b.Devices {
 		if first, ok := seen[d.Name]; ok {
-			return nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two", "%s: %.64q repeats %s", d.Where, d.Name, first)
+			return nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two",
+				"%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
 		w, err := parseBatchDevice(d, b.Details)
 		w.File = file
@@ -141,7 +144,8 @@ func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDev
 	texts := common.Texts()
 	maps.Copy(texts, d.Texts())
 	w, err := parseDesired(api.ConfigDevice{
-		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled), PresharedKey: &d.PresharedKey,
+		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled),
+		PresharedKey: &d.PresharedKey,
 	})
 	if err == nil {
 		w.Details, err = model.NormalDetails(texts)
@@ -168,7 +172,8 @@ func batchError(b api.DeviceBatch, err error) error {
 	if errors.Is(err, cluster.ErrPoolFull) {
 		e.Message = fmt.Sprintf("the pool has room for only %d of %d devices", refused.Index, len(b.Devices))
 	}
-	return fault.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s", b.Devices[refused.Index].Where, e.Message)
+	return fault.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s",
+		b.Devices[refused.Index].Where, e.Message)
 }
 
 // SetDetails implements [api.SetDetails].
@@ -189,8 +194,8 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	for i, d := range selected {
 		confirms := c.Name != nil && d.NamedBy != cluster.NamedByAdmin
 		out.Devices[i].Unchanged = !confirms && !alters(change, d)
-		// Enabling and approving need privileges, so they skip the devices that they cannot change. Other changes are written even to
-		// unchanged devices, because the write may override a concurrent change at another gateway.
+		// Enabling and approving need privileges, so they skip the devices that they cannot change. Other changes are
+		// written even to unchanged devices, because the write may override a concurrent change at another gateway.
 		if !lifts(change) || !out.Devices[i].Unchanged || (change.Enabled != nil && !d.Enabled) {
 			devices = append(devices, d)
 		}
@@ -201,11 +206,14 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 }
 
 // parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
-func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices []model.Device) (cluster.DeviceChange, error) {
+func (s *Service) parseChange(
+	ctx context.Context, c api.DetailChange, devices []model.Device,
+) (cluster.DeviceChange, error) {
 	details, err := model.NormalDetails(c.Texts())
 	change := cluster.DeviceChange{
-		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag, ResetClock: c.ResetClock,
-		Networks: convertNetworks[model.BranchNetwork](c.Networks),
+		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag,
+		ResetClock: c.ResetClock,
+		Networks:   convertNetworks[model.BranchNetwork](c.Networks),
 	}
 	expires, notATime := time.Parse(time.RFC3339, details[model.DetailExpires])
 	endsAccess := (change.Enabled != nil && !*change.Enabled) || (notATime == nil && !expires.After(s.cfg.Now()))
@@ -215,9 +223,11 @@ func (s *Service) parseChange(ctx context.Context, c api.DetailChange, devices [
 	case c.Networks != nil && len(devices) > 1:
 		return change, fault.Errorf(fault.Invalid, "select a single device", "a network can be behind only one device")
 	case c.Name != nil && len(devices) > 1:
-		return change, fault.Errorf(fault.Invalid, "select a single device", "%d devices cannot have the same name", len(devices))
+		return change, fault.Errorf(fault.Invalid, "select a single device", "%d devices cannot have the same name",
+			len(devices))
 	case c.Approve && len(devices) == 1 && !d.Enabled && !d.Enrolment.Pending:
-		return change, fault.Errorf(fault.Invalid, "`gatemesh device enable` lets it connect again", "%s does not await approval: it is disabled", d.Name)
+		return change, fault.Errorf(fault.Invalid, "`gatemesh device enable` lets it connect again",
+			"%s does not await approval: it is disabled", d.Name)
 	case len(devices) == 1 && d.Enrolment.Pending && lifts(change) && !c.Approve:
 		return change, errAwaitsApproval(d)
 	case endsAccess && !c.Force:
@@ -235,7 +245,8 @@ func lifts(c cluster.DeviceChange) bool { return c.Approve || (c.Enabled != nil 
 
 // isEmpty reports whether change c has no field set.
 func isEmpty(c cluster.DeviceChange) bool {
-	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 && !c.ResetClock && !c.Approve
+	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 &&
+		!c.ResetClock && !c.Approve
 }
 
 // alters reports whether change c, whose details must be normalized, makes a difference to device d.
@@ -264,8 +275,8 @@ func selectionError(err error) error {
 	return deviceError("", err)
 }
 
-// changeDevices applies change c to the devices in one transaction. It refuses the change if
-// it would break an expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
+// changeDevices applies change c to the devices in one transaction. It refuses the change if it would break an
+// expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
 func (s *Service) changeDevices(
 	ctx context.Context, w cluster.Writer, devices []model.Device, c cluster.DeviceChange, force bool,
 ) (err error) {

@@ -61,16 +61,16 @@ func newPresharedKey(none bool) *model.Key {
 	return k
 }
 
-// planFile returns the next configuration file of a device. The parameter old is the device's previous public key, and the
-// parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
+// planFile returns the next configuration file of a device. The parameter old is the device's previous public key, and
+// the parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
 func (s *Service) planFile(old, key model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, error) {
 	f, gateways, err := s.planCommonFile(old, o, own)
 	f.Backups = gateways.Backups(key, f)
 	return f, err
 }
 
-// planClientFile is planFile for a new device with the gatemesh client. That client tolerates a host name that does not resolve, and
-// may well resolve a name that the gateways cannot.
+// planClientFile is planFile for a new device with the gatemesh client. That client tolerates a host name that does not
+// resolve, and may well resolve a name that the gateways cannot.
 func (s *Service) planClientFile(key model.Key) (model.DeviceFile, error) {
 	settings, err := s.fileSettings()
 	if err != nil {
@@ -83,7 +83,9 @@ func (s *Service) planClientFile(key model.Key) (model.DeviceFile, error) {
 }
 
 // planCommonFile is planFile without the choice of backup gateways, which differs per device.
-func (s *Service) planCommonFile(old model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, devicefile.Gateways, error) {
+func (s *Service) planCommonFile(
+	old model.Key, o api.FileOptions, own []model.BranchNetwork,
+) (model.DeviceFile, devicefile.Gateways, error) {
 	settings, err := s.fileSettings()
 	if err != nil {
 		return model.DeviceFile{}, nil, err
@@ -92,7 +94,8 @@ func (s *Service) planCommonFile(old model.Key, o api.FileOptions, own []model.B
 	return f, settings.Gateways, err
 }
 
-// planFileWith is planCommonFile with the given settings. It chooses no endpoint for which the function unusable returns true.
+// planFileWith is planCommonFile with the given settings. It chooses no endpoint for which the function unusable
+// returns true.
 func (s *Service) planFileWith(
 	settings devicefile.Settings, unusable func(endpoint string) bool, old model.Key, o api.FileOptions, own []model.BranchNetwork,
 ) (model.DeviceFile, error) {
@@ -156,8 +159,8 @@ func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 	return e, nil
 }
 
-// renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names the
-// addresses of all gateways, so it is not for the role user.
+// renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names
+// the addresses of all gateways, so it is not for the role user.
 func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 	e, err := s.enrolment(d)
 	if err != nil || !e.FollowsNetworks {
@@ -185,7 +188,10 @@ func (s *Service) fileSettings() (devicefile.Settings, error) {
 		return devicefile.Settings{}, err
 	}
 	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
-	return devicefile.Settings{Gateways: gateways, Routes: routes, DNS: dns, MTU: mtu, Names: names, Inner: pool.InnerAddresses(), Closed: s.store.Defaults().Networks == model.Deny}, nil
+	return devicefile.Settings{
+		Gateways: gateways, Routes: routes, DNS: dns, MTU: mtu, Names: names, Inner: pool.InnerAddresses(),
+		Closed: s.store.Defaults().Networks == model.Deny,
+	}, nil
 }
 
 // fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
@@ -198,7 +204,8 @@ func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceV
 	}
 	add(problem != "", problem)
 	add(v.Gateways.Strands(*d.File), api.FileStranded)
-	add(v.Routes.Outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }), api.FileOldRoutes)
+	add(v.Routes.Outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }),
+		api.FileOldRoutes)
 	add(v.Outdated(*d.File, d.Networks), api.FileOldSettings)
 	add(s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
 	return all
@@ -213,7 +220,9 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 		}
 	}
 	if f.Endpoint != "" {
-		d.File = &api.DeviceFile{For: clientkind.Of(f.Kind).Name, Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups}
+		d.File = &api.DeviceFile{
+			For: clientkind.Of(f.Kind).Name, Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups,
+		}
 		if devicefile.OmitsEndpoint(*f) {
 			d.File.Endpoint = ""
 		}
@@ -223,8 +232,8 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 	}
 }
 
-// fileGateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not appear in the
-// file of a stock WireGuard client.
+// fileGateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not
+// appear in the file of a stock WireGuard client.
 func (s *Service) fileGateways() devicefile.Gateways {
 	all := s.clientGateways()
 	for i, g := range all {
@@ -252,8 +261,8 @@ func (s *Service) publicEndpoint() string {
 	return devicefile.PublicEndpointOf(s.store.DNS(nil))
 }
 
-// wg-quick rejects a whole file if one endpoint does not resolve. So each gateway looks up the host names that it would write
-// into configuration files, and omits those that do not exist.
+// wg-quick rejects a whole file if one endpoint does not resolve. So each gateway looks up the host names that it would
+// write into configuration files, and omits those that do not exist.
 
 const (
 	lookupPeriod  = time.Minute
@@ -302,7 +311,8 @@ func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
 		return nil
 	}
 	if unknown, _ := s.lookUp(ctx, name); unknown {
-		return fault.Errorf(fault.Invalid, "check the spelling, or create the DNS record first", "host name %s does not resolve", name)
+		return fault.Errorf(fault.Invalid, "check the spelling, or create the DNS record first",
+			"host name %s does not resolve", name)
 	}
 	s.hostNames.unknown.Delete(name)
 	return nil
@@ -358,10 +368,12 @@ func (s *Service) checkHostNames() (all []api.Check) {
 	return all
 }
 
-// newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It tries the
-// cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns a *fault.Error if
-// all of them are unusable, because their names do not resolve.
-func (s *Service) newEndpoint(r *Running, gateways devicefile.Gateways, unusable func(endpoint string) bool) (string, gateway.ID, error) {
+// newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It
+// tries the cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns
+// a *fault.Error if all of them are unusable, because their names do not resolve.
+func (s *Service) newEndpoint(
+	r *Running, gateways devicefile.Gateways, unusable func(endpoint string) bool,
+) (string, gateway.ID, error) {
 	public := s.publicEndpoint()
 	if public != "" && !unusable(public) {
 		return public, gateway.ID{}, nil
@@ -380,9 +392,11 @@ func (s *Service) newEndpoint(r *Running, gateways devicefile.Gateways, unusable
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
 }
 
-// fileNotes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's name, or "NAME"
-// for several devices.
-func (s *Service) fileNotes(settings devicefile.Settings, f model.DeviceFile, own []model.BranchNetwork, name string) []api.Check {
+// fileNotes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's
+// name, or "NAME" for several devices.
+func (s *Service) fileNotes(
+	settings devicefile.Settings, f model.DeviceFile, own []model.BranchNetwork, name string,
+) []api.Check {
 	notes := settings.DNSNotes(f, own)
 	entry := settings.Gateways.EntryOf(f)
 	if g := settings.Gateways.ByEndpoint(f.Endpoint); !g.Node.IsZero() {
@@ -395,8 +409,8 @@ func (s *Service) fileNotes(settings devicefile.Settings, f model.DeviceFile, ow
 	return notes
 }
 
-// clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added, which are
-// included in the result.
+// clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added,
+// which are included in the result.
 func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Prefix) (r devicefile.Routes, err error) {
 	pool, err := s.store.PoolInUse()
 	if err != nil {

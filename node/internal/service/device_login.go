@@ -37,7 +37,9 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 }
 
 func describeRequirement(c *rules.Compiled, r model.LoginRequirement) api.LoginRequirement {
-	out := api.LoginRequirement{Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: rules.MissingEnd(c, r.Devices)}
+	out := api.LoginRequirement{
+		Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: rules.MissingEnd(c, r.Devices),
+	}
 	var ownerless []string
 	for _, key := range c.NeedingLogin(r) {
 		out.Selected++
@@ -66,7 +68,9 @@ func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementCha
 			state.LoginPolicy.Requirements = state.LoginPolicy.Requirements.With(r)
 			return state
 		}
-		return s.keepingExpectations(ctx, want.Force, simulate, func() error { return deviceError("", s.store.SetLoginRequirement(ctx, r)) })
+		return s.keepingExpectations(ctx, want.Force, simulate, func() error {
+			return deviceError("", s.store.SetLoginRequirement(ctx, r))
+		})
 	})
 	if err != nil {
 		return api.LoginPolicy{}, err
@@ -83,7 +87,8 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 	ends, existing := s.ruleEnds(c), c.LoginPolicy.Requirements
 	devices, err := model.ParseSelector(want.Devices)
 	if err != nil || (devices.Kind != model.SelectTag && devices.Kind != model.SelectGroup) {
-		return r, fault.Errorf(fault.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group", want.Devices)
+		return r, fault.Errorf(fault.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group",
+			want.Devices)
 	}
 	written := devices.Name
 	if existing.Index(devices) < 0 { // resolve the short name of a directory group
@@ -93,7 +98,8 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 	}
 	exists := existing.Index(devices) >= 0
 	if want.Lifetime == 0 && !exists {
-		return r, fault.Errorf(fault.NotFound, "`gatemesh rule login list` lists the requirements", "no login is required for %s", devices)
+		return r, fault.Errorf(fault.NotFound, "`gatemesh rule login list` lists the requirements",
+			"no login is required for %s", devices)
 	} else if want.Lifetime == 0 {
 		return model.LoginRequirement{Devices: devices}, nil
 	}
@@ -110,7 +116,8 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 		}
 	}
 	if described := describeRequirement(c, r); described.Ownerless > 0 {
-		return r, fault.Errorf(fault.Invalid, "give them an owner first, or add --force to lock them", "%s", described.Problem)
+		return r, fault.Errorf(fault.Invalid, "give them an owner first, or add --force to lock them",
+			"%s", described.Problem)
 	}
 	if err := ends.CheckExists(devices, ", or add --force"); err != nil {
 		return r, err
@@ -136,8 +143,9 @@ func (s *Service) loginURL(c *rules.Compiled) string {
 	return chooseLoginURL(gateways, s.self, inner)
 }
 
-// chooseLoginURL prefers a host name at the admin port, because a trusted certificate works only under that name. The next choice is
-// the address inside the tunnel, which survives a failover. inner is zero if the page is not served there, or is behind a reverse proxy.
+// chooseLoginURL prefers a host name at the admin port, because a trusted certificate works only under that name. The
+// next choice is the address inside the tunnel, which survives a failover. inner is zero if the page is not served
+// there, or is behind a reverse proxy.
 func chooseLoginURL(gateways []model.Gateway, self gateway.ID, inner netip.AddrPort) (chosen string) {
 	for _, g := range gateways {
 		page := cmp.Or(g.AdminURL, g.Admin)
@@ -180,7 +188,8 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 	return all
 }
 
-// deviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be nil.
+// deviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be
+// nil.
 func deviceLogin(c *rules.Compiled, key model.Key) *api.DeviceLogin {
 	if c == nil {
 		return nil
@@ -235,22 +244,25 @@ func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList
 	}
 }
 
-// comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because outside the
-// tunnel another host may have the same address as the device.
+// comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because
+// outside the tunnel another host may have the same address as the device.
 func comesFrom(c *rules.Compiled, caller api.Caller, d model.Device) bool {
 	return slices.Contains(d.Addresses, caller.Address) && slices.Contains(c.Inner, caller.Local.Addr().Unmap())
 }
 
-// findOwnDevice returns the caller's device with the given name or key. Another person's device gets the same error as a device
-// that does not exist.
+// findOwnDevice returns the caller's device with the given name or key. Another person's device gets the same error as
+// a device that does not exist.
 func (s *Service) findOwnDevice(ctx context.Context, ref string) (model.Device, error) {
 	own, err := s.cfg.Access.OwnDevices(ctx)
 	if err != nil {
 		return model.Device{}, err
 	}
-	i := slices.IndexFunc(own.Devices, func(d model.Device) bool { return d.Name == ref || model.KeyString(d.Key) == ref })
+	i := slices.IndexFunc(own.Devices, func(d model.Device) bool {
+		return d.Name == ref || model.KeyString(d.Key) == ref
+	})
 	if i < 0 {
-		return model.Device{}, fault.Errorf(fault.NotFound, "use its whole name, or its id", "no device of yours is called %q", ref)
+		return model.Device{}, fault.Errorf(fault.NotFound, "use its whole name, or its id",
+			"no device of yours is called %q", ref)
 	}
 	return own.Devices[i], nil
 }
@@ -298,7 +310,8 @@ type clientLogins struct {
 	changed []model.Key     // see ClientConfigs.ChangedLogins
 }
 
-// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay as they are.
+// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay
+// as they are.
 func (c *ClientConfigs) refreshLogins() (page string, err error) {
 	rules, err := c.service.rules()
 	if err != nil {

@@ -52,7 +52,8 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	}
 	owner, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
 	if !connected {
-		return api.Ping{}, fault.Errorf(fault.Invalid, "its history shows when it was last connected", "%s is not connected", d.Name)
+		return api.Ping{}, fault.Errorf(fault.Invalid, "its history shows when it was last connected",
+			"%s is not connected", d.Name)
 	}
 	ctx, cancel := context.WithTimeout(ctx, api.PingTimeout)
 	defer cancel()
@@ -64,7 +65,8 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	}
 	names := s.store.GatewayNames()
 	if err != nil {
-		return api.Ping{}, fault.Errorf(fault.Unavailable, "try again", "%s could not ping %s: %s", gatewayName(owner, names), d.Name, printable.Text(err.Error()))
+		return api.Ping{}, fault.Errorf(fault.Unavailable, "try again", "%s could not ping %s: %s",
+			gatewayName(owner, names), d.Name, printable.Text(err.Error()))
 	}
 	return result.describe(d.Name, gatewayName(owner, names)), nil
 }
@@ -89,14 +91,17 @@ func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingRe
 	if !from.IsValid() {
 		return pingResult{}, errors.New("the device has no address in the pool")
 	}
-	result := ping(ctx, engine.Session(k).MTU, func(ctx context.Context, size int) bool { return engine.EchoDevice(ctx, k, from, to, size) })
+	result := ping(ctx, engine.Session(k).MTU, func(ctx context.Context, size int) bool {
+		return engine.EchoDevice(ctx, k, from, to, size)
+	})
 	if owner, _ := s.cfg.SessionStats.ConnectedAt(k); owner != s.self || result.MTU == 0 {
 		return pingResult{}, errors.New("the device has moved or disconnected")
 	}
 	return result, context.Cause(ctx)
 }
 
-// pingAddresses returns the first address of a device that is in the pool, and the gateways' address in the same prefix.
+// pingAddresses returns the first address of a device that is in the pool, and the gateways' address in the same
+// prefix.
 func pingAddresses(pool cluster.Pool, device []netip.Addr) (from, to netip.Addr) {
 	for _, a := range device {
 		for _, prefix := range pool.All() {
@@ -108,8 +113,8 @@ func pingAddresses(pool cluster.Pool, device []netip.Addr) (from, to netip.Addr)
 	return from, to
 }
 
-// ping sends small pings, and then finds the largest size up to mtu that gets a reply. The function echo sends one ping, and
-// reports whether the reply arrives before its context ends.
+// ping sends small pings, and then finds the largest size up to mtu that gets a reply. The function echo sends one
+// ping, and reports whether the reply arrives before its context ends.
 func ping(ctx context.Context, mtu int, echo func(context.Context, int) bool) pingResult {
 	r := pingResult{MTU: uint16(mtu)}
 	var mu sync.Mutex // guards r during a round
@@ -139,7 +144,9 @@ func ping(ctx context.Context, mtu int, echo func(context.Context, int) bool) pi
 	for i := 0; i < 2*sizeTries && int(r.Largest) < mtu; i++ {
 		sizes := []int{mtu, mtu} // the full size gets many tries, so that loss is not mistaken for a small MTU
 		if i >= sizeTries {
-			sizes = append(sizes, slices.DeleteFunc(slices.Clone(pingSizes), func(n int) bool { return n >= mtu || n <= int(r.Largest) })...)
+			sizes = append(sizes, slices.DeleteFunc(slices.Clone(pingSizes), func(n int) bool {
+				return n >= mtu || n <= int(r.Largest)
+			})...)
 		}
 		round(wait, sizes...)
 	}
@@ -148,7 +155,10 @@ func ping(ctx context.Context, mtu int, echo func(context.Context, int) bool) pi
 
 // describe returns the API form of r.
 func (r pingResult) describe(device, gateway string) api.Ping {
-	p := api.Ping{Device: device, Gateway: gateway, Sent: smallPings, RoundTrips: []float64{}, MTU: int(r.MTU), Largest: int(r.Largest)}
+	p := api.Ping{
+		Device: device, Gateway: gateway, Sent: smallPings, RoundTrips: []float64{}, MTU: int(r.MTU),
+		Largest: int(r.Largest),
+	}
 	for _, d := range slices.Sorted(slices.Values(r.RoundTrips)) {
 		p.RoundTrips = append(p.RoundTrips, api.Milliseconds(d))
 	}
@@ -159,7 +169,8 @@ func (r pingResult) describe(device, gateway string) api.Ping {
 		p.Hint = "it may be off; its firewall may drop pings, as Windows does by default; or its file may not route the pool"
 	case p.Largest < p.MTU && lost < smallPings/2:
 		p.Finding = fmt.Sprintf("packets of %d bytes pass, but packets of %d bytes do not", p.Largest, p.MTU)
-		p.Hint = fmt.Sprintf("lower its MTU with `gatemesh device file %s --update FILE --mtu %d`, and load that file", device, p.Largest)
+		p.Hint = fmt.Sprintf("lower its MTU with `gatemesh device file %s --update FILE --mtu %d`, and load that file",
+			device, p.Largest)
 		if p.Largest < minMTU {
 			p.Hint = "check the device's line: it drops packets that every IPv6 path must carry"
 		}

@@ -64,9 +64,11 @@ func (s *Service) checkRemoval(ctx context.Context, devices []model.Device) erro
 		if breach, ok := errors.AsType[*fault.Error](rules.CheckBreaches(before, after)); ok {
 			return fault.Errorf(fault.Invalid, hint, "%s", breach.Message)
 		}
-		for _, e := range before.Expectations { // without flows an expectation is not broken, but no longer tests anything
+		// without flows an expectation is not broken, but no longer tests anything
+		for _, e := range before.Expectations {
 			if e.Expect == model.Allow && len(after.Test(e.From, e.To)) == 0 && len(before.Test(e.From, e.To)) > 0 {
-				return fault.Errorf(fault.Invalid, hint, "%s would break: its source or destination would no longer exist", rules.Text(before, e))
+				return fault.Errorf(fault.Invalid, hint,
+					"%s would break: its source or destination would no longer exist", rules.Text(before, e))
 			}
 		}
 	}
@@ -103,8 +105,10 @@ func (s *Service) ListRemovedDevices(context.Context) ([]api.RemovedDevice, erro
 	out := make([]api.RemovedDevice, len(all))
 	for i, d := range all {
 		out[i] = api.RemovedDevice{
-			Name: d.Name, ID: model.KeyString(d.Key), Addresses: addressTexts(d.Device), Tags: append([]string{}, d.Tags.List()...),
-			Owner: d.Owner, Note: d.Note, Enabled: d.Enabled, Removed: d.Removed, RemovedBy: d.RemovedBy, EnrolledAs: d.EnrolledAs,
+			Name: d.Name, ID: model.KeyString(d.Key), Addresses: addressTexts(d.Device),
+			Tags:  append([]string{}, d.Tags.List()...),
+			Owner: d.Owner, Note: d.Note, Enabled: d.Enabled, Removed: d.Removed, RemovedBy: d.RemovedBy,
+			EnrolledAs: d.EnrolledAs,
 		}
 		if !d.Expires.IsZero() {
 			out[i].Expires = new(d.Expires)
@@ -167,8 +171,8 @@ func notRemoved(ref string) error {
 	return fault.Errorf(fault.NotFound, hintRemoved, "no removed device is called %.64q", ref)
 }
 
-// selectRemoved returns the devices that a request selects, sorted by name. On success there is at least one. The argument "all" has
-// the latest removal first.
+// selectRemoved returns the devices that a request selects, sorted by name. On success there is at least one. The
+// argument "all" has the latest removal first.
 func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]cluster.RemovedDevice, error) {
 	if len(r.Devices) == 0 {
 		return nil, fault.Errorf(fault.Invalid, "give names, patterns or tag:NAME", "no device is selected")
@@ -209,7 +213,8 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 		}
 	}
 	if len(selected) == 0 {
-		return nil, fault.Errorf(fault.NotFound, "nothing was changed; widen the selection", "no removed device matches")
+		return nil, fault.Errorf(fault.NotFound, "nothing was changed; widen the selection",
+			"no removed device matches")
 	} else if err := checkOneRemoval(matched); err != nil && r.Since.IsZero() {
 		return nil, err
 	}
@@ -217,7 +222,8 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 	return selected, nil
 }
 
-// checkOneRemoval returns an error unless all devices were removed within an hour of the first device, which is the latest.
+// checkOneRemoval returns an error unless all devices were removed within an hour of the first device, which is the
+// latest.
 func checkOneRemoval(devices []cluster.RemovedDevice) error {
 	var earlier []string
 	for _, d := range devices {
@@ -229,8 +235,10 @@ func checkOneRemoval(devices []cluster.RemovedDevice) error {
 		return nil
 	}
 	since := devices[len(devices)-len(earlier)-1].Removed.Truncate(time.Second).Format(time.RFC3339)
-	return fault.Errorf(fault.Ambiguous, "nothing was changed; add `--since "+since+"` to leave those out, or `--since 30d` to restore all",
-		"the selection also has devices of an earlier removal, which may have been deliberate: %s", api.NameFew(earlier))
+	return fault.Errorf(fault.Ambiguous, "nothing was changed; add `--since "+since+
+		"` to leave those out, or `--since 30d` to restore all",
+		"the selection also has devices of an earlier removal, which may have been deliberate: %s",
+		api.NameFew(earlier))
 }
 
 // restoreError is like deviceError, for a write that restores the given devices.
@@ -248,7 +256,8 @@ func restoreError(devices []cluster.RemovedDevice, err error) error {
 			"cannot restore %s: another device has its %s now", name, exists.Field)
 	}
 	if address, ok := errors.AsType[*cluster.AddressError](err); ok {
-		return fault.Errorf(fault.Exists, hint+"first free the address, or make a new device with `gatemesh device add`",
+		return fault.Errorf(fault.Exists,
+			hint+"first free the address, or make a new device with `gatemesh device add`",
 			"cannot restore %s: its address %s %s", name, address.Address, address.Reason)
 	}
 	if errors.Is(err, model.ErrNotFound) {

@@ -19,14 +19,17 @@ import (
 	"gatemesh/vpn/agent/control"
 )
 
-// AnswerDevice returns a device's state. A device with unknown keys is first recognized by its identity, or else enrolled. A
-// device whose clock has gone back has it reset. The request is unauthenticated, except that [control.DeviceHandler] has verified an
-// identity's signature. The from argument is the sender's address, for the audit log.
+// AnswerDevice returns a device's state. A device with unknown keys is first recognized by its identity, or else
+// enrolled. A device whose clock has gone back has it reset. The request is unauthenticated, except that
+// [control.DeviceHandler] has verified an identity's signature. The from argument is the sender's address, for the
+// audit log.
 func (s *Service) AnswerDevice(ctx context.Context, from string, r control.DeviceRequest) control.DeviceAnswer {
 	answer, err := s.answerDevice(ctx, from, r)
 	for cause, state := range map[error]control.DeviceState{
-		model.ErrNotFound: control.KeyUnknown, cluster.ErrRevoked: control.KeyEnded, cluster.ErrExpired: control.KeyExpired,
-		cluster.ErrSpent: control.KeyUsedUp, model.ErrInvalidKey: control.DeviceRefused, errEnrolmentRefused: control.DeviceRefused,
+		model.ErrNotFound: control.KeyUnknown, cluster.ErrRevoked: control.KeyEnded,
+		cluster.ErrExpired: control.KeyExpired,
+		cluster.ErrSpent:   control.KeyUsedUp, model.ErrInvalidKey: control.DeviceRefused,
+		errEnrolmentRefused:     control.DeviceRefused,
 		cluster.ErrNotStateless: control.DeviceRefused, errTooOften: control.DeviceThrottled,
 	} {
 		if errors.Is(err, cause) {
@@ -45,7 +48,9 @@ func (s *Service) AnswerDevice(ctx context.Context, from string, r control.Devic
 // errEnrolmentRefused indicates that a valid enrol key cannot add a device. The reason is logged, not sent.
 var errEnrolmentRefused = errors.New("enrolment refused")
 
-func (s *Service) answerDevice(ctx context.Context, from string, r control.DeviceRequest) (control.DeviceAnswer, error) {
+func (s *Service) answerDevice(
+	ctx context.Context, from string, r control.DeviceRequest,
+) (control.DeviceAnswer, error) {
 	if _, err := s.started(); err != nil {
 		return control.DeviceAnswer{}, err
 	}
@@ -75,7 +80,9 @@ func (s *Service) answerDevice(ctx context.Context, from string, r control.Devic
 }
 
 // answerApplicant answers a request with unknown keys and an enrol key.
-func (s *Service) answerApplicant(ctx context.Context, from string, r control.DeviceRequest) (control.DeviceAnswer, error) {
+func (s *Service) answerApplicant(
+	ctx context.Context, from string, r control.DeviceRequest,
+) (control.DeviceAnswer, error) {
 	a := cluster.Applicant{Key: r.PublicKey, PresharedKey: r.Enrol.PresharedKey}
 	if i := r.Enrol.Identity; i != nil {
 		a.Identity = cluster.Identity{Source: string(i.Source), ID: i.ID()}
@@ -103,8 +110,8 @@ func (s *Service) answerApplicant(ctx context.Context, from string, r control.De
 	return answer, err
 }
 
-// readmit gives the applicant's keys to the device that has the applicant's identity, and waits briefly for replication. It returns the
-// device's state, and changes nothing unless that is DeviceActive.
+// readmit gives the applicant's keys to the device that has the applicant's identity, and waits briefly for
+// replication. It returns the device's state, and changes nothing unless that is DeviceActive.
 func (s *Service) readmit(
 	ctx context.Context, from string, r control.DeviceRequest, a cluster.Applicant, d cluster.KnownDevice,
 ) (control.DeviceState, error) {
@@ -121,7 +128,8 @@ func (s *Service) readmit(
 	if state := s.stateOf(d.Device); state != control.DeviceActive {
 		return state, nil
 	}
-	if _, connected := s.cfg.SessionStats.ConnectedAt(d.Key); connected && d.HadKey { // the applicant is older than the connected machine
+	// the applicant is older than the connected machine
+	if _, connected := s.cfg.SessionStats.ConnectedAt(d.Key); connected && d.HadKey {
 		s.cfg.ReportTwin(d.Key, from)
 		return control.DeviceTwin, nil
 	}
@@ -139,9 +147,9 @@ func (s *Service) readmit(
 	return control.DeviceActive, nil
 }
 
-// checkStatelessKey checks the enrol key with which a machine's identifiers stand for a device. A key that the device has used before
-// works until it is revoked, because an image outlasts the key's expiry and evictions. Any other key must be valid, except that it needs
-// no use left, and its creator must still be an administrator.
+// checkStatelessKey checks the enrol key with which a machine's identifiers stand for a device. A key that the device
+// has used before works until it is revoked, because an image outlasts the key's expiry and evictions. Any other key
+// must be valid, except that it needs no use left, and its creator must still be an administrator.
 func (s *Service) checkStatelessKey(id model.GrantID, d cluster.KnownDevice) error {
 	g, err := s.store.Grant(cluster.GrantEnrolKey, id)
 	if err != nil {
@@ -159,9 +167,11 @@ func (s *Service) checkStatelessKey(id model.GrantID, d cluster.KnownDevice) err
 	return nil
 }
 
-// asRefusal wraps errEnrolmentRefused around an error of a write that no other gateway would do either. The subject is for the log.
+// asRefusal wraps errEnrolmentRefused around an error of a write that no other gateway would do either. The subject is
+// for the log.
 func asRefusal(err error, subject string) error {
-	if errors.Is(err, cluster.ErrBlocked) || errors.Is(err, cluster.ErrSharedKey) { // these may end, so the device tries again
+	// these may end, so the device tries again
+	if errors.Is(err, cluster.ErrBlocked) || errors.Is(err, cluster.ErrSharedKey) {
 		return err
 	}
 	_, taken := errors.AsType[*cluster.ExistsError](err)
@@ -171,8 +181,8 @@ func asRefusal(err error, subject string) error {
 	return err
 }
 
-// provenDevice returns the device named in a request. The second result is true if the device exists and the sender knows its
-// preshared key.
+// provenDevice returns the device named in a request. The second result is true if the device exists and the sender
+// knows its preshared key.
 func (s *Service) provenDevice(r control.DeviceRequest) (d model.Device, proven bool, err error) {
 	d, err = s.store.Device(r.PublicKey)
 	if errors.Is(err, model.ErrNotFound) {
@@ -201,7 +211,9 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	}
 	report := r.Enrol.Report
 	applicant.File = f
-	applicant.Client = model.Client{Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups}
+	applicant.Client = model.Client{
+		Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups,
+	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
 	ctx = withRights(ctx, rules.Rights{Role: role})
 	var d model.Device
@@ -255,10 +267,12 @@ func (s *Service) stateOf(d model.Device) control.DeviceState {
 	return control.DeviceActive
 }
 
-// clockTolerance is how far a device's clock may be behind its last handshake without a reset. Such a device soon connects anyway.
+// clockTolerance is how far a device's clock may be behind its last handshake without a reset. Such a device soon
+// connects anyway.
 const clockTolerance = 2 * time.Second
 
-// resetClock resets the clock of a device if the device's handshakes would be taken for replays, and reports whether it has done so.
+// resetClock resets the clock of a device if the device's handshakes would be taken for replays, and reports whether it
+// has done so.
 func (s *Service) resetClock(ctx context.Context, from string, d model.Device, clock time.Time) (bool, error) {
 	known, allowed := s.sessions.Lookup(d.Key)
 	if !allowed || known.Received == (vpn.Timestamp{}) || !clock.Add(clockTolerance).Before(vpn.TimeOf(known.Received)) {
@@ -280,7 +294,8 @@ func asDevice(ctx context.Context, d model.Device, from string) context.Context 
 	return cluster.WithActor(ctx, cluster.Actor{Name: "device " + d.Name, Source: from})
 }
 
-// Each boot of a device may cause a write, which all gateways replicate and audit. These limits apply to each device at each gateway.
+// Each boot of a device may cause a write, which all gateways replicate and audit. These limits apply to each device at
+// each gateway.
 const (
 	deviceWriteBurst    = 16
 	deviceWriteInterval = time.Minute
@@ -304,7 +319,9 @@ func (w *deviceWrites) take(d model.Device) error {
 	}
 	if time.Since(w.pruned) >= deviceWriteInterval {
 		w.pruned = time.Now()
-		maps.DeleteFunc(w.buckets, func(_ model.DeviceID, b *rate.Limiter) bool { return b.Tokens() >= deviceWriteBurst })
+		maps.DeleteFunc(w.buckets, func(_ model.DeviceID, b *rate.Limiter) bool {
+			return b.Tokens() >= deviceWriteBurst
+		})
 	}
 	if w.buckets[d.ID] == nil {
 		w.buckets[d.ID] = rate.NewLimiter(rate.Every(deviceWriteInterval), deviceWriteBurst)

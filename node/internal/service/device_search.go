@@ -33,7 +33,9 @@ func (s *Service) SearchDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 }
 
 // findDevices returns the devices that match q on all pages, in the order of q.
-func (s *Service) findDevices(ctx context.Context, q api.DeviceQuery) (found []*model.DeviceRecord, v deviceView, err error) {
+func (s *Service) findDevices(
+	ctx context.Context, q api.DeviceQuery,
+) (found []*model.DeviceRecord, v deviceView, err error) {
 	words := strings.Fields(strings.ToLower(q.Search))
 	order, descending := strings.CutPrefix(q.Sort, "-")
 	if err := checkQuery(q, words, order); err != nil {
@@ -83,16 +85,20 @@ func (s *Service) gatewayFilter(
 		}
 	}
 	return func(d *model.DeviceRecord) bool {
-		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) && (q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
+		return (q.Gateway == "" || v.names[connected[d.Key].Owner] == q.Gateway) &&
+			(q.Site == "" || sites[connected[d.Key].Owner] == q.Site)
 	}
 }
 
 // seenFilter returns a predicate for the fields Seen and NotSeen of q.
-func (s *Service) seenFilter(q api.DeviceQuery, connected map[model.Key]placement.Session) (func(*model.DeviceRecord) bool, error) {
+func (s *Service) seenFilter(
+	q api.DeviceQuery, connected map[model.Key]placement.Session,
+) (func(*model.DeviceRecord) bool, error) {
 	seen, ok1 := rpc.ParseSpan(cmp.Or(q.Seen, "0"))
 	notSeen, ok2 := rpc.ParseSpan(cmp.Or(q.NotSeen, "0"))
 	if !ok1 || !ok2 {
-		return nil, fault.Errorf(fault.Invalid, "give a duration such as 12h or 30d", "the time since devices were last seen is malformed")
+		return nil, fault.Errorf(fault.Invalid, "give a duration such as 12h or 30d",
+			"the time since devices were last seen is malformed")
 	}
 	now := s.cfg.Now()
 	within := func(d *model.DeviceRecord, span time.Duration) bool {
@@ -109,17 +115,19 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 	case len(words) > maxSearchWords:
 		return fault.Errorf(fault.Invalid, "use fewer words", "a search has at most %d words", maxSearchWords)
 	case q.State != "" && !slices.Contains(api.DeviceStates, q.State):
-		return fault.Errorf(fault.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "), "devices have no state %.40q", q.State)
+		return fault.Errorf(fault.Invalid, "use one of "+strings.Join(api.DeviceStates, ", "),
+			"devices have no state %.40q", q.State)
 	case order != "" && !slices.Contains(api.DeviceSorts, order):
-		return fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "), "devices cannot be sorted by %.40q", order)
+		return fault.Errorf(fault.Invalid, "sort by one of "+strings.Join(api.DeviceSorts, ", "),
+			"devices cannot be sorted by %.40q", order)
 	case q.Offset < 0 || q.Limit < 0:
 		return fault.Errorf(fault.Invalid, "use 0 or a positive number", "offset or limit is negative")
 	}
 	return nil
 }
 
-// matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a prefix of
-// the key, or as a pattern (see [api.IsPattern]).
+// matches reports whether the device matches all lower-case words. A word matches as a substring (see contains), as a
+// prefix of the key, or as a pattern (see [api.IsPattern]).
 func matches(d *model.DeviceRecord, words []string) bool {
 	for _, w := range words {
 		if api.IsPattern(w) && len(w) <= maxPattern && matchesPattern(w, strings.ToLower(d.Name), d.Tags) {
@@ -132,13 +140,15 @@ func matches(d *model.DeviceRecord, words []string) bool {
 	return true
 }
 
-// contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks, or is an
-// address in one of its networks.
+// contains reports whether a word, in lower case, is in the device's name, note, owner, tags, addresses or networks, or
+// is an address in one of its networks.
 func contains(d *model.DeviceRecord, word string) bool {
 	has := func(s string) bool { return strings.Contains(strings.ToLower(s), word) }
 	return has(d.Name) || has(d.Note) || has(d.Owner) || has(string(d.Tags)) ||
 		slices.ContainsFunc(d.Addresses, func(a netip.Addr) bool { return has(a.String()) }) ||
-		slices.ContainsFunc(d.Networks, func(p model.BranchNetwork) bool { return has(p.String()) || isBehind(p, word) })
+		slices.ContainsFunc(d.Networks, func(p model.BranchNetwork) bool {
+			return has(p.String()) || isBehind(p, word)
+		})
 }
 
 func isBehind(n model.BranchNetwork, word string) bool {
@@ -150,7 +160,10 @@ func isBehind(n model.BranchNetwork, word string) bool {
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[model.Key]placement.Session,
 ) (func(*model.DeviceRecord) bool, error) {
-	isConnected := func(d *model.DeviceRecord) bool { _, ok := connected[d.Key]; return ok && !isSilent(d.Key, v.silent) }
+	isConnected := func(d *model.DeviceRecord) bool {
+		_, ok := connected[d.Key]
+		return ok && !isSilent(d.Key, v.silent)
+	}
 	switch state {
 	case "":
 		return func(*model.DeviceRecord) bool { return true }, nil
@@ -189,24 +202,33 @@ func (s *Service) stateFilter(
 		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {
 			return true
 		}
-		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) && (d.ExpiredAt(soon) || len(s.fileProblems(d, v.Gateways.Problem(*d.File), &v)) > 0)
+		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) &&
+			(d.ExpiredAt(soon) || len(s.fileProblems(d, v.Gateways.Problem(*d.File), &v)) > 0)
 	}, err
 }
 
-// sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by name.
-// Devices that have no value for the sort field come last in both directions.
+// sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by
+// name. Devices that have no value for the sort field come last in both directions.
 func (s *Service) sortDevices(
 	ctx context.Context, devices []*model.DeviceRecord, order string, descending bool, v deviceView, connected map[model.Key]placement.Session,
 ) error {
 	switch order {
 	case "address":
-		sortBy(devices, descending, netip.Addr.Compare, func(d *model.DeviceRecord) netip.Addr { return cmp.Or(d.Addresses...) })
+		sortBy(devices, descending, netip.Addr.Compare, func(d *model.DeviceRecord) netip.Addr {
+			return cmp.Or(d.Addresses...)
+		})
 	case "gateway":
-		sortBy(devices, descending, strings.Compare, func(d *model.DeviceRecord) string { return v.names[connected[d.Key].Owner] })
+		sortBy(devices, descending, strings.Compare, func(d *model.DeviceRecord) string {
+			return v.names[connected[d.Key].Owner]
+		})
 	case "last_handshake":
-		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastHandshake(d.Key).Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 {
+			return max(s.cfg.SessionStats.LastHandshake(d.Key).Unix(), 0)
+		})
 	case "last_seen":
-		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 { return max(s.cfg.SessionStats.LastSeen(d.Key, v.stats).Unix(), 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 {
+			return max(s.cfg.SessionStats.LastSeen(d.Key, v.stats).Unix(), 0)
+		})
 	case "traffic":
 		traffic, err := s.trafficOfAll(ctx, v.stats)
 		if err != nil {
@@ -216,11 +238,17 @@ func (s *Service) sortDevices(
 	case "rate":
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) uint64 { return v.stats.Rate(d.Key) })
 	case "loss":
-		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 { return v.stats.Quality(d.Key).Loss })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 {
+			return v.stats.Quality(d.Key).Loss
+		})
 	case "round_trip":
-		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 { return v.stats.Quality(d.Key).RoundTrip })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 {
+			return v.stats.Quality(d.Key).RoundTrip
+		})
 	case "expires":
-		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 { return max(d.Expires.Unix()+1, 0) })
+		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 {
+			return max(d.Expires.Unix()+1, 0)
+		})
 	default:
 		if descending {
 			slices.Reverse(devices)
@@ -229,8 +257,11 @@ func (s *Service) sortDevices(
 	return nil
 }
 
-// sortBy sorts devices by the result of the key function, which it calls once per device. Devices with a zero result come last.
-func sortBy[K comparable](devices []*model.DeviceRecord, descending bool, compare func(a, b K) int, key func(*model.DeviceRecord) K) {
+// sortBy sorts devices by the result of the key function, which it calls once per device. Devices with a zero result
+// come last.
+func sortBy[K comparable](
+	devices []*model.DeviceRecord, descending bool, compare func(a, b K) int, key func(*model.DeviceRecord) K,
+) {
 	type keyed struct {
 		key K
 		was int

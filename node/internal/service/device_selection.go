@@ -24,17 +24,19 @@ const maxPattern = 256
 // selectDevices returns the devices of a selection, sorted by name. On success there is at least one.
 func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]model.Device, error) {
 	if len(sel.Devices) == 0 && (sel.Devices != nil || !narrows(sel.Filter)) {
-		return nil, fault.Errorf(fault.Invalid, "give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
+		return nil, fault.Errorf(fault.Invalid,
+			"give names, patterns, tag:NAME or a filter; the pattern * selects all devices", "no device is selected")
 	}
 	resolve := func(refs []string) (map[model.Key]bool, error) {
-		return resolveRefs(refs, s.store.Devices(), "device", "`gatemesh device list` lists them", func(ref string) (model.Key, error) {
-			if key, err := model.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
-				_, err = s.store.DeviceRecord(key)
-				return key, deviceError(ref, err)
-			}
-			d, err := s.store.FindDevice(ref)
-			return d.Key, deviceError(ref, err)
-		})
+		return resolveRefs(refs, s.store.Devices(), "device",
+			"`gatemesh device list` lists them", func(ref string) (model.Key, error) {
+				if key, err := model.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
+					_, err = s.store.DeviceRecord(key)
+					return key, deviceError(ref, err)
+				}
+				d, err := s.store.FindDevice(ref)
+				return d.Key, deviceError(ref, err)
+			})
 	}
 	named, err := resolve(sel.Devices)
 	if err != nil {
@@ -67,13 +69,14 @@ func narrows(q *api.DeviceQuery) bool {
 	return q != nil && (strings.TrimSpace(q.Search) != "" || *q != api.DeviceQuery{Page: q.Page})
 }
 
-// resolveRefs returns the keys of the devices that refs select. Patterns are matched against all, and the find function looks up
-// the other entries. The noun and the hint are for the error about a pattern that matches nothing.
+// resolveRefs returns the keys of the devices that refs select. Patterns are matched against all, and the find function
+// looks up the other entries. The noun and the hint are for the error about a pattern that matches nothing.
 func resolveRefs(
 	refs []string, all []*model.DeviceRecord, noun, hint string, find func(ref string) (model.Key, error),
 ) (map[model.Key]bool, error) {
 	if len(refs) > api.MaxBatch {
-		return nil, fault.Errorf(fault.Invalid, "use a pattern or a tag", "%d names; give at most %d at once", len(refs), api.MaxBatch)
+		return nil, fault.Errorf(fault.Invalid, "use a pattern or a tag", "%d names; give at most %d at once",
+			len(refs), api.MaxBatch)
 	}
 	keys, patterns := map[model.Key]bool{}, 0
 	for _, ref := range refs {
@@ -86,10 +89,12 @@ func resolveRefs(
 			continue
 		}
 		if patterns++; patterns > api.MaxPatterns {
-			return nil, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags", api.MaxPatterns)
+			return nil, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags",
+				api.MaxPatterns)
 		}
 		if _, err := path.Match(ref, ""); err != nil || len(ref) > maxPattern {
-			return nil, fault.Errorf(fault.Invalid, "write it like till-*, till-0? or till-[1-5]", "%.70q is not a valid pattern", ref)
+			return nil, fault.Errorf(fault.Invalid, "write it like till-*, till-0? or till-[1-5]",
+				"%.70q is not a valid pattern", ref)
 		}
 		found := false
 		for _, d := range all {
@@ -122,8 +127,8 @@ func (s *Service) affected(devices []model.Device, dryRun bool) api.Affected {
 	return out
 }
 
-// unlessRepeated returns the error of a selection, or nil if the request has already been executed. The first attempt may have
-// renamed, removed or restored the devices, so that the selection no longer matches.
+// unlessRepeated returns the error of a selection, or nil if the request has already been executed. The first attempt
+// may have renamed, removed or restored the devices, so that the selection no longer matches.
 func (s *Service) unlessRepeated(ctx context.Context, err error) error {
 	return s.doOnce(ctx, func(context.Context) error { return err })
 }
@@ -136,14 +141,17 @@ func (s *Service) writer(dryRun bool) cluster.Writer {
 	return s.store.Writer
 }
 
-// checkCallerStays returns an error if the caller's request has come through the tunnel of one of the devices, which are about to
-// lose their access.
+// checkCallerStays returns an error if the caller's request has come through the tunnel of one of the devices, which
+// are about to lose their access.
 func checkCallerStays(ctx context.Context, devices []model.Device, hint string) error {
 	from := api.CallerOf(ctx).Address
 	for _, d := range devices {
-		behind := slices.ContainsFunc(model.BranchPrefixesOf(d.Networks), func(p netip.Prefix) bool { return p.Contains(from) })
+		behind := slices.ContainsFunc(model.BranchPrefixesOf(d.Networks), func(p netip.Prefix) bool {
+			return p.Contains(from)
+		})
 		if behind || slices.Contains(d.Addresses, from) {
-			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach this gateway through the tunnel of %s", d.Name)
+			return fault.Errorf(fault.Invalid, hint,
+				"this change would lock you out: you reach this gateway through the tunnel of %s", d.Name)
 		}
 	}
 	return nil
@@ -161,7 +169,9 @@ type progress struct {
 func (s *Service) trackProgress(ctx context.Context, total int) (_ context.Context, end func()) {
 	login, p := api.CallerOf(ctx).Login, &progress{total: total}
 	s.progress.Store(login, p)
-	return cluster.WithProgress(ctx, func(done int) { p.done.Store(int64(done)) }), func() { s.progress.CompareAndDelete(login, p) }
+	return cluster.WithProgress(ctx, func(done int) {
+		p.done.Store(int64(done))
+	}), func() { s.progress.CompareAndDelete(login, p) }
 }
 
 // ShowProgress implements [api.ShowProgress].
@@ -264,5 +274,7 @@ func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
 		}
 	}
 	byName := func(a, b api.Facet) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Value, b.Value)) }
-	return api.DeviceFacets{Tags: slices.SortedFunc(maps.Values(tags), byName), Owners: slices.SortedFunc(maps.Values(owners), byName)}, nil
+	return api.DeviceFacets{
+		Tags: slices.SortedFunc(maps.Values(tags), byName), Owners: slices.SortedFunc(maps.Values(owners), byName),
+	}, nil
 }

@@ -23,9 +23,14 @@ func (s *Service) checkSilence() (all []api.Check) {
 			all = append(all, outageProblem(o, names))
 		}
 	}
-	offline := slices.DeleteFunc(s.cfg.Silence.Watched(), func(d *model.DeviceRecord) bool { return report.Offline[d.Key].IsZero() })
-	// The table lists only the first problems of a kind. In this order, a further failure displaces none that has an alert.
-	slices.SortStableFunc(offline, func(a, b *model.DeviceRecord) int { return report.Offline[a.Key].Compare(report.Offline[b.Key]) })
+	offline := slices.DeleteFunc(s.cfg.Silence.Watched(), func(d *model.DeviceRecord) bool {
+		return report.Offline[d.Key].IsZero()
+	})
+	// The table lists only the first problems of a kind. In this order, a further failure displaces none that has an
+	// alert.
+	slices.SortStableFunc(offline, func(a, b *model.DeviceRecord) int {
+		return report.Offline[a.Key].Compare(report.Offline[b.Key])
+	})
 	for _, d := range offline {
 		what := "device " + d.Name
 		if len(d.Networks) > 0 {
@@ -66,7 +71,8 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 	if o.Shared.Network.IsValid() {
 		shared = append(shared, "the source network "+o.Shared.Network.String())
 	}
-	text := fmt.Sprintf("%d of %d connected devices%s fell silent together at %s", len(o.Devices), o.Of, scope, timeText(o.At))
+	text := fmt.Sprintf("%d of %d connected devices%s fell silent together at %s",
+		len(o.Devices), o.Of, scope, timeText(o.At))
 	if len(shared) > 0 {
 		text += "; they share " + strings.Join(shared, " and ")
 	}

@@ -24,8 +24,8 @@ func (s *Service) addTotals(ctx context.Context, list []api.Device, stats device
 	}
 }
 
-// totals returns the traffic of devices in the last totalsPeriod. The history may get small amounts only after minutes, so they are
-// taken from stats. It gets larger amounts within seconds, and may have them already.
+// totals returns the traffic of devices in the last totalsPeriod. The history may get small amounts only after minutes,
+// so they are taken from stats. It gets larger amounts within seconds, and may have them already.
 func (s *Service) totals(ctx context.Context, list []model.Key, stats devices.Stats) []history.Total {
 	all := s.cfg.History.Totals(ctx, list, s.cfg.Now().Add(-totalsPeriod))
 	for i, t := range all {
@@ -35,8 +35,8 @@ func (s *Service) totals(ctx context.Context, list []model.Key, stats devices.St
 	return all
 }
 
-// trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds old. The map
-// is shared.
+// trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds
+// old. The map is shared.
 func (s *Service) trafficOfAll(ctx context.Context, stats devices.Stats) (map[model.Key]uint64, error) {
 	return s.traffic.get(ctx, nil, 0, func() (map[model.Key]uint64, error) {
 		all := map[model.Key]uint64{}
@@ -51,9 +51,11 @@ func (s *Service) deviceKeys() []model.Key {
 	return s.store.DevicesWhere(func(*model.DeviceRecord) bool { return true })
 }
 
-// busiestDevices returns History.Busiest for a query. Such queries read all devices' rows, so they run one at a time. On error it
-// also returns what it could read.
-func (s *Service) busiestDevices(ctx context.Context, want api.HistoryQuery, q history.Query) ([]api.DeviceTraffic, error) {
+// busiestDevices returns History.Busiest for a query. Such queries read all devices' rows, so they run one at a time.
+// On error it also returns what it could read.
+func (s *Service) busiestDevices(
+	ctx context.Context, want api.HistoryQuery, q history.Query,
+) ([]api.DeviceTraffic, error) {
 	return s.busiest.get(ctx, want, 0, func() (all []api.DeviceTraffic, err error) {
 		totals, err := s.cfg.History.Busiest(ctx, q, s.deviceKeys(), want.Top)
 		for _, t := range totals {

@@ -68,7 +68,8 @@ const maxDiagnosticTransitions = 2000
 
 // deviceTransition is a transition in the diagnostics.
 type deviceTransition struct {
-	Device string `json:"device"` // its name, or the key of a removed device; the scrubber recognizes the field by its JSON name
+	// its name, or the key of a removed device; the scrubber recognizes the field by its JSON name
+	Device string `json:"device"`
 	api.Transition
 }
 
@@ -81,7 +82,9 @@ func (s *Service) lastTransitions(context.Context) ([]deviceTransition, error) {
 		if d, err := s.store.DeviceRecord(t.Device); err == nil {
 			device = d.Name
 		}
-		all = append(all, deviceTransition{device, t.Describe(func(id gateway.ID) string { return gatewayName(id, names) })})
+		all = append(all, deviceTransition{
+			device, t.Describe(func(id gateway.ID) string { return gatewayName(id, names) }),
+		})
 	}
 	return all, nil
 }

@@ -60,14 +60,16 @@ type deviceView struct {
 	stats     devices.Stats
 	silent    devices.SilenceReport
 	conflicts map[model.Key][]string
-	peers     func(*model.Device, netip.Prefix) bool // reports whether the rules allow traffic between a device and a branch prefix
+	// reports whether the rules allow traffic between a device and a branch prefix
+	peers func(*model.Device, netip.Prefix) bool
 }
 
 func (s *Service) deviceView(stats devices.Stats, conflicts conflictIndex) (deviceView, error) {
 	names := s.store.GatewayNames()
 	settings, err := s.fileSettings()
 	keys := s.store.WireGuardKeys()
-	peers := func(*model.Device, netip.Prefix) bool { return true } // fallback, so that listing works if the rules cannot be read
+	// fallback, so that listing works if the rules cannot be read
+	peers := func(*model.Device, netip.Prefix) bool { return true }
 	if rules, err := s.rules(); err == nil {
 		peers = rules.Peers()
 	}
@@ -94,7 +96,8 @@ func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v dev
 		addBranch(o, s.store.Branch(d.Key))
 		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
 			o.SilentSince, o.Problems = new(since.UTC().Truncate(time.Second)), append(o.Problems, mark)
-			if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) { // the session has ended, and only its handshake is stored
+			// the session has ended, and only its handshake is stored
+			if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) {
 				o.LastSeen = o.SilentSince
 			}
 		}
@@ -148,11 +151,14 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // a retry: the device is already renamed
 		d, err = s.store.FindDevice(*c.Name)
 	}
-	change := cluster.DeviceChange{Details: c.Texts(), Networks: convertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock}
+	change := cluster.DeviceChange{
+		Details: c.Texts(), Networks: convertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock,
+	}
 	if c.Name != nil && *c.Name != d.Name {
 		change.Name = c.Name
 	}
-	if c.Enabled != nil && !(*c.Enabled && d.Enabled) { // a device that is refused for another reason can still be disabled
+	// a device that is refused for another reason can still be disabled
+	if c.Enabled != nil && !(*c.Enabled && d.Enabled) {
 		change.Enabled = c.Enabled
 	}
 	if lifts(change) && d.Enrolment.Pending {
@@ -180,7 +186,8 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	}
 	former := d.Key
 	if err == nil {
-		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == model.Key{}) // a device without a preshared key gets none, because its client may not support one
+		// a device without a preshared key gets none, because its client may not support one
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == model.Key{})
 		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
@@ -194,11 +201,13 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	return s.renewedEnrolment(d)
 }
 
-// parseDeviceKey parses the public key for a device. The error does not quote the text, which may be a mistyped private key.
+// parseDeviceKey parses the public key for a device. The error does not quote the text, which may be a mistyped private
+// key.
 func (s *Service) parseDeviceKey(text string) (model.Key, error) {
 	k, err := model.ParseKey(text)
 	if err != nil {
-		return k, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints", "the key is not a WireGuard public key")
+		return k, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
+			"the key is not a WireGuard public key")
 	}
 	return k, s.ownKeys().check(k)
 }
@@ -218,12 +227,13 @@ func (s *Service) ownKeys() (own ownKeys) {
 	return own
 }
 
-// check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are easily copied by
-// mistake.
+// check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are
+// easily copied by mistake.
 func (own ownKeys) check(key model.Key) error {
 	key[31] &= 0x7f // X25519 ignores this bit
 	if slices.Contains(own, key) {
-		return fault.Errorf(fault.Invalid, "give the device's own public key, not that of a peer in its file", "the key belongs to the cluster or one of its gateways")
+		return fault.Errorf(fault.Invalid, "give the device's own public key, not that of a peer in its file",
+			"the key belongs to the cluster or one of its gateways")
 	}
 	return nil
 }
@@ -251,11 +261,14 @@ func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devi
 	}
 	if down, up := s.store.SpeedLimits(&d.Details); down.Speed+up.Speed > 0 {
 		out.Limits = &api.SpeedLimits{
-			Download: api.SpeedLimit{Bits: uint64(down.Speed), Tag: down.Tag}, Upload: api.SpeedLimit{Bits: uint64(up.Speed), Tag: up.Tag},
+			Download: api.SpeedLimit{Bits: uint64(down.Speed), Tag: down.Tag},
+			Upload:   api.SpeedLimit{Bits: uint64(up.Speed), Tag: up.Tag},
 		}
 	}
 	if e := d.Enrolment; e != (model.Enrolment{}) {
-		out.Enrolment = &api.DeviceEnrolment{Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity}
+		out.Enrolment = &api.DeviceEnrolment{
+			Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity,
+		}
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
 		out.Problems = append(out.Problems, api.ExpiresSoon)
@@ -278,8 +291,8 @@ func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devi
 	return out
 }
 
-// storeError gives a store error a code and a hint. noun is the kind of entity, list the command that lists such entities, and ref the
-// entity's name in the request. Unrecognized errors and nil are returned unchanged.
+// storeError gives a store error a code and a hint. noun is the kind of entity, list the command that lists such
+// entities, and ref the entity's name in the request. Unrecognized errors and nil are returned unchanged.
 func storeError(noun, list, ref string, err error) error {
 	switch {
 	case errors.Is(err, model.ErrNotFound):

@@ -136,15 +136,17 @@ func (s *Service) lastEvents(ctx context.Context) ([]api.HistoryEvent, error) {
 	return h.Events, err
 }
 
-// lastAlerts returns the alerts that are firing or were resolved in the last day, with the changed alert rules, the receivers
-// and the silences.
+// lastAlerts returns the alerts that are firing or were resolved in the last day, with the changed alert rules, the
+// receivers and the silences.
 func (s *Service) lastAlerts(ctx context.Context) (map[string]any, error) {
 	alerts, alertsErr := s.ListAlerts(ctx, api.AlertQuery{All: true})
 	rules, rulesErr := s.ListAlertRules(ctx)
 	receivers, receiversErr := s.ListReceivers(ctx)
 	silences, silencesErr := s.ListSilences(ctx)
 	return map[string]any{
-		"alerts":    slices.DeleteFunc(alerts, func(a api.ClusterAlert) bool { return a.Resolved != nil && s.cfg.Now().Sub(*a.Resolved) > day }),
+		"alerts": slices.DeleteFunc(alerts, func(a api.ClusterAlert) bool {
+			return a.Resolved != nil && s.cfg.Now().Sub(*a.Resolved) > day
+		}),
 		"rules":     slices.DeleteFunc(rules, func(r api.AlertRule) bool { return !r.Changed }),
 		"receivers": receivers, "silences": silences,
 	}, errors.Join(alertsErr, rulesErr, receiversErr, silencesErr)
@@ -161,11 +163,13 @@ func (s *Service) describeHost(context.Context) (diagnostics.Text, error) {
 // knownWords returns the secrets and names to redact from this gateway's diagnostics.
 func (s *Service) knownWords(context.Context) (k diagnostics.Known, err error) {
 	k.Secrets, k.Public = slices.Clone(s.cfg.Diagnostics.Secrets), []string{s.ownName()}
-	err = errors.Join(s.knownKeys(&k), s.knownPeople(&k), s.knownDevices(&k), s.knownFormer(&k), s.knownPlaces(&k), s.knownReceivers(&k))
+	err = errors.Join(s.knownKeys(&k), s.knownPeople(&k), s.knownDevices(&k), s.knownFormer(&k), s.knownPlaces(&k),
+		s.knownReceivers(&k))
 	return k, err
 }
 
-// knownKeys adds the cluster's keys. Preshared keys are too numerous to search for, and are recognized by their format instead.
+// knownKeys adds the cluster's keys. Preshared keys are too numerous to search for, and are recognized by their format
+// instead.
 func (s *Service) knownKeys(k *diagnostics.Known) error {
 	ring := s.store.Keyring()
 	for _, key := range slices.Concat(ring.Keys, ring.Undeleted) {
@@ -270,7 +274,8 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 		knownServer(k, r.URL)
 		if u, err := url.Parse(r.URL); err == nil {
 			k.Secrets = append(k.Secrets, u.RequestURI())
-			if last := path.Base(u.Path); strings.Trim(last, "abcdefghijklmnopqrstuvwxyz") != "" { // skip plain words such as "alerts"
+			// skip plain words such as "alerts"
+			if last := path.Base(u.Path); strings.Trim(last, "abcdefghijklmnopqrstuvwxyz") != "" {
 				k.Secrets = append(k.Secrets, last)
 			}
 			for _, values := range u.Query() {
@@ -281,8 +286,8 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 	return nil
 }
 
-// knownHosts adds to k each host name that has no dot, because such names cannot be recognized by their format. Each of hosts
-// has the form HOST[:PORT].
+// knownHosts adds to k each host name that has no dot, because such names cannot be recognized by their format. Each of
+// hosts has the form HOST[:PORT].
 func knownHosts(k *diagnostics.Known, hosts ...string) {
 	for _, h := range hosts {
 		if name, _, _ := strings.Cut(h, ":"); name != "" && !strings.Contains(name, ".") && strings.Count(h, ":") < 2 {

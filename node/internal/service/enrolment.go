@@ -29,8 +29,10 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	if err := s.checkAhead(ctx, "add", model.Device{Name: "devices with this key", Details: model.Details{Tags: tags}}); err != nil {
 		return out, err
 	}
-	if role := api.CallerOf(ctx).Role; want.Stateless && !rules.IsUnlimited(role) { // the key's holder can pose as existing devices
-		return out, fault.Errorf(fault.Forbidden, "it needs the role admin", "the role %s may not create a stateless enrol key", role)
+	// the key's holder can pose as existing devices
+	if role := api.CallerOf(ctx).Role; want.Stateless && !rules.IsUnlimited(role) {
+		return out, fault.Errorf(fault.Forbidden, "it needs the role admin",
+			"the role %s may not create a stateless enrol key", role)
 	}
 	key, err := s.enrolKeyFor(want.Addresses)
 	if err != nil {
@@ -50,7 +52,10 @@ func (s *Service) enrolKeyFor(addresses []string) (key control.EnrolKey, err err
 	if err != nil {
 		return key, err
 	}
-	key = control.EnrolKey{Cluster: [8]byte(s.running.Load().Cluster.ID[:8]), Pin: deviceport.PinOf(current.Secret), WireGuard: current.Public}
+	key = control.EnrolKey{
+		Cluster: [8]byte(s.running.Load().Cluster.ID[:8]), Pin: deviceport.PinOf(current.Secret),
+		WireGuard: current.Public,
+	}
 	heads := chain.Heads()
 	for _, id := range heads[:min(len(heads), control.MaxEnrolEpochs)] {
 		key.Epochs = append(key.Epochs, id)
@@ -73,7 +78,9 @@ func (s *Service) currentKeyAndChain() (cluster.KeyPair, epoch.Chain, error) {
 func (s *Service) KeySource() (control.KeySource, error) {
 	current, chain, err := s.currentKeyAndChain()
 	c := s.clientChainOf(chain)
-	keys := control.Keys{Epochs: c.encoded, Chain: c.id, ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret)}
+	keys := control.Keys{
+		Epochs: c.encoded, Chain: c.id, ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret),
+	}
 	return control.KeySource{Keys: keys, Private: current.Secret, EpochIDs: c.epochIDs}, err
 }
 
@@ -89,7 +96,8 @@ func (s *Service) checkStatelessKeys() []api.Check {
 			names = append(names, g.Name)
 		}
 	}
-	return problem.StatelessKeysExposed.If(names != nil, "put a new stateless key into the image, then run `gatemesh enrol-key revoke NAME`",
+	return problem.StatelessKeysExposed.If(names != nil,
+		"put a new stateless key into the image, then run `gatemesh enrol-key revoke NAME`",
 		"stateless enrol keys that a thief may know still admit their machines: %s", api.NameFew(names))
 }
 
@@ -106,26 +114,30 @@ func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
 // enrolAddresses returns the addresses for a new enrol key.
 func (s *Service) enrolAddresses(given []string) ([]string, error) {
 	if len(given) > control.MaxEnrolAddresses {
-		return nil, fault.Errorf(fault.Invalid, "use the address of a load balancer instead", "an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
+		return nil, fault.Errorf(fault.Invalid, "use the address of a load balancer instead",
+			"an enrol key holds at most %d addresses", control.MaxEnrolAddresses)
 	}
 	for _, address := range given {
 		if !validTCPEndpoint(address) {
-			return nil, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820", "--address %.80q is not HOST:PORT", address)
+			return nil, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820",
+				"--address %.80q is not HOST:PORT", address)
 		}
 	}
 	gateways := s.fileGateways()
 	public := s.publicEndpoint()
 	all := listEnrolAddresses(gateways, given, public)
 	if len(all) == 0 {
-		return nil, fault.Errorf(fault.Unavailable, "start a gateway with --tcp auto, or give its address with --address",
+		return nil, fault.Errorf(fault.Unavailable,
+			"start a gateway with --tcp auto, or give its address with --address",
 			"no gateway has a TCP address at which devices could enrol")
 	}
 	return all, nil
 }
 
-// listEnrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's public name (if
-// any), the running gateways and the stopped gateways. All devices try the addresses in this order, so most enrol at the same gateway.
-// That matters because only concurrent enrolments at different gateways can exceed an enrol key's limit.
+// listEnrolAddresses lists the addresses at which devices can enrol. The given addresses come first, then the cluster's
+// public name (if any), the running gateways and the stopped gateways. All devices try the addresses in this order, so
+// most enrol at the same gateway. That matters because only concurrent enrolments at different gateways can exceed an
+// enrol key's limit.
 func listEnrolAddresses(all devicefile.Gateways, given []string, public string) (addresses []string) {
 	candidates := slices.Clone(given)
 	publicHost, _, _ := net.SplitHostPort(public) // "" for none
@@ -155,8 +167,8 @@ func validTCPEndpoint(address string) bool {
 }
 
 const (
-	// ephemeralLife is how long an ephemeral device is kept after its last session. While a gateway is unreachable, the device
-	// may be connected there, so ephemeralLifeInDoubt applies instead.
+	// ephemeralLife is how long an ephemeral device is kept after its last session. While a gateway is unreachable, the
+	// device may be connected there, so ephemeralLifeInDoubt applies instead.
 	ephemeralLife        = 30 * time.Minute
 	ephemeralLifeInDoubt = 24 * time.Hour
 	ephemeralCheck       = time.Minute
@@ -169,8 +181,8 @@ type ephemeralWatch struct {
 	gatewayMissed time.Time               // last time that any gateway was unreachable
 }
 
-// enrolledLoop gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway runs the
-// loop with the same result. The loop sleeps as long as no device changes and there are no ephemeral devices.
+// enrolledLoop gives enrolled devices unique names and removes expired ephemeral devices, until ctx ends. Every gateway
+// runs the loop with the same result. The loop sleeps as long as no device changes and there are no ephemeral devices.
 func (s *Service) enrolledLoop(ctx context.Context) error {
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "gateway", Source: "enrolled device"})
 	changed := loop.NewPending[model.Key]()
@@ -201,9 +213,9 @@ func (s *Service) enrolledLoop(ctx context.Context) error {
 	}
 }
 
-// reviewDevice does three things for a changed device. If this gateway enrolled the device, but a concurrent enrolment at another
-// gateway replaced it, reviewDevice gives the use back to the enrol key. It makes the device's name unique. And it keeps the device
-// in the lastSeen map exactly while the device is subject to removal as an ephemeral device.
+// reviewDevice does three things for a changed device. If this gateway enrolled the device, but a concurrent enrolment
+// at another gateway replaced it, reviewDevice gives the use back to the enrol key. It makes the device's name unique.
+// And it keeps the device in the lastSeen map exactly while the device is subject to removal as an ephemeral device.
 func (s *Service) reviewDevice(ctx context.Context, k model.Key, lastSeen map[model.Key]time.Time) error {
 	d, err := s.store.Device(k)
 	if errors.Is(err, model.ErrNotFound) {
@@ -223,8 +235,8 @@ func (s *Service) reviewDevice(ctx context.Context, k model.Key, lastSeen map[mo
 		}
 	}
 	_, known := lastSeen[k]
-	// An ephemeral device that is disabled, has an expiry or was changed is never removed. Its client could otherwise enrol again, and so
-	// escape a restriction.
+	// An ephemeral device that is disabled, has an expiry or was changed is never removed. Its client could otherwise
+	// enrol again, and so escape a restriction.
 	if !d.Enrolment.Ephemeral || !d.Enabled || !d.Expires.IsZero() || d.ChangedSinceEnrolment() {
 		delete(lastSeen, k)
 	} else if !known {
@@ -253,9 +265,12 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 	return nil
 }
 
-// observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle time accumulates
-// only while a majority of the gateways is alive. Otherwise this gateway may be cut off, and the devices may be connected elsewhere.
-func (w *ephemeralWatch) observe(now time.Time, gateways devicefile.Gateways, connected func(model.Key) bool) (remove []model.Key) {
+// observe records which gateways are alive and which devices are connected, and returns the devices to remove. Idle
+// time accumulates only while a majority of the gateways is alive. Otherwise this gateway may be cut off, and the
+// devices may be connected elsewhere.
+func (w *ephemeralWatch) observe(
+	now time.Time, gateways devicefile.Gateways, connected func(model.Key) bool,
+) (remove []model.Key) {
 	alive := 0
 	for _, g := range gateways {
 		if g.Alive {

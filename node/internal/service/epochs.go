@@ -36,11 +36,13 @@ func (s *Service) DraftEpoch(ctx context.Context, _ string, c api.EpochChange) (
 	}
 	signing := s.signing()
 	return api.EpochDraft{
-		Proposal: hex.EncodeToString(proposal.Encode()), Nonce: hex.EncodeToString(nonce[:]), OfflineKeys: signing.OfflineKeys,
+		Proposal: hex.EncodeToString(proposal.Encode()), Nonce: hex.EncodeToString(nonce[:]),
+		OfflineKeys: signing.OfflineKeys,
 	}, nil
 }
 
-// epochRequest checks a change, and returns it in the store's form. It first waits until this gateway has entered the newest epoch.
+// epochRequest checks a change, and returns it in the store's form. It first waits until this gateway has entered the
+// newest epoch.
 func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce string, signatures []string,
 ) (r cluster.EpochRequest, err error) {
 	for end := time.Now().Add(entryWait); time.Now().Before(end); {
@@ -54,12 +56,14 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 		return r, fault.Errorf(fault.Invalid, "give the earliest time at which the gateway may have been stolen",
 			"%s is in the future", c.Since.UTC().Format(time.RFC3339))
 	case (c.Evict == "") != slices.Contains([]string{api.KeyAll, api.KeyWireGuard, api.KeySigning}, c.Keys):
-		return r, fault.Errorf(fault.Invalid, "name a gateway to evict, or the keys all, wireguard or signing", "there is no such change")
+		return r, fault.Errorf(fault.Invalid, "name a gateway to evict, or the keys all, wireguard or signing",
+			"there is no such change")
 	case (c.Keys == api.KeySigning) != (len(c.OfflineKeys) > 0), len(c.OfflineKeys) > epoch.MaxSigners:
 		return r, fault.Errorf(fault.Invalid, "use `gatemesh key rotate signing --out FILE --spare FILE`",
 			"the signing key, and no other, is replaced by 1 to %d offline keys", epoch.MaxSigners)
 	case !c.Since.IsZero() && c.Evict == "" && !r.Renew:
-		return r, fault.Errorf(fault.Invalid, "omit --since", "only an eviction and the replacement of all keys take the time of a theft")
+		return r, fault.Errorf(fault.Invalid, "omit --since",
+			"only an eviction and the replacement of all keys take the time of a theft")
 	}
 	for _, text := range c.OfflineKeys {
 		r.Offline = append(r.Offline, epoch.Key{})
@@ -73,7 +77,8 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 		err = errors.Join(err, decodeHex(r.Nonce[:], nonce))
 	}
 	if err != nil {
-		return r, fault.Errorf(fault.Invalid, "use Ed25519 keys in hex, each signature with its public key in front, and the nonce of the draft",
+		return r, fault.Errorf(fault.Invalid,
+			"use Ed25519 keys in hex, each signature with its public key in front, and the nonce of the draft",
 			"a signing key, a signature or the nonce is malformed")
 	}
 	if c.Evict != "" {
@@ -88,14 +93,15 @@ func (s *Service) epochRequest(ctx context.Context, c api.EpochChange, nonce str
 	return r, err
 }
 
-// checkInSync returns the members that stay, and that may have changes or epochs that this gateway lacks. A renewal drops such changes
-// unless their authors send them again, and two offline keys split the cluster for good. So both are refused, unless skip names all those
-// members. An eviction is urgent, and never waits.
+// checkInSync returns the members that stay, and that may have changes or epochs that this gateway lacks. A renewal
+// drops such changes unless their authors send them again, and two offline keys split the cluster for good. So both are
+// refused, unless skip names all those members. An eviction is urgent, and never waits.
 func (s *Service) checkInSync(ctx context.Context, r cluster.EpochRequest, skip []string) ([]gateway.ID, error) {
 	waits := r.Renew || len(r.Offline) > 0
 	switch {
 	case !waits && len(skip) > 0:
-		return nil, fault.Errorf(fault.Invalid, "omit --force", "this change does not wait for gateways, so there are none to skip")
+		return nil, fault.Errorf(fault.Invalid, "omit --force",
+			"this change does not wait for gateways, so there are none to skip")
 	case r.WireGuard:
 		return nil, nil
 	}
@@ -115,7 +121,9 @@ func (s *Service) checkInSync(ctx context.Context, r cluster.EpochRequest, skip 
 	if behind := replicas.CatchUp(ctx, awaited); len(behind) > 0 {
 		return nil, errNotInSync(r, gatewayNames(behind, s.store.GatewayNames()))
 	}
-	return replicas.NotInSync(slices.DeleteFunc(staying, func(n gateway.ID) bool { return slices.Contains(awaited, n) })), nil
+	return replicas.NotInSync(slices.DeleteFunc(staying, func(n gateway.ID) bool {
+		return slices.Contains(awaited, n)
+	})), nil
 }
 
 func errNotInSync(r cluster.EpochRequest, names []string) error {
@@ -201,15 +209,18 @@ func (s *Service) checkEpochs() (found []api.Check) {
 		return problem.Failed("epochs", err)
 	}
 	names := s.store.GatewayNames()
-	if len(st.Awaited) > 0 && s.membership.Phase() != datadir.Restored { // a restored gateway reports problem.BackupOutdated
+	// a restored gateway reports problem.BackupOutdated
+	if len(st.Awaited) > 0 && s.membership.Phase() != datadir.Restored {
 		e := st.Awaited[0]
 		found = append(found, problem.EpochAwaited.New(
-			fmt.Sprintf("this gateway waits for the data of epoch %s, which %s has begun", e.ID, gatewayName(e.IssuerID(), names)),
+			fmt.Sprintf("this gateway waits for the data of epoch %s, which %s has begun",
+				e.ID, gatewayName(e.IssuerID(), names)),
 			"connect a gateway that has entered that epoch; only if none is left, run `gatemesh key rotate all` here"))
 	}
 	if full := st.Chain.PercentFull(); full >= 50 {
 		found = append(found, problem.EpochChainLong.New(
-			fmt.Sprintf("the chain of %d epochs is %d %% full; rotations are refused from 75 %% on", len(st.Chain.All()), full),
+			fmt.Sprintf("the chain of %d epochs is %d %% full; rotations are refused from 75 %% on",
+				len(st.Chain.All()), full),
 			"find out what replaces keys so often with `gatemesh audit`, and see \"The length of the chain\" in docs/keys.md"))
 	}
 	if len(ignored) > 0 {

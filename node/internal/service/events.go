@@ -23,8 +23,8 @@ const maxQueuedEvents = 1024
 
 // Events broadcasts events to all listeners; see [Service.Monitor].
 type Events struct {
-	// Keep, if not nil, receives every published event, even without listeners. It must be set before the first event and must
-	// not block.
+	// Keep, if not nil, receives every published event, even without listeners. It must be set before the first event
+	// and must not block.
 	Keep func(api.Event)
 
 	now       func() time.Time
@@ -54,8 +54,8 @@ func (e *Events) Close() { close(e.closed) }
 // Wanted reports whether there are listeners. If not, callers can skip building an event.
 func (e *Events) Wanted() bool { return e.count.Load() > 0 }
 
-// Publish timestamps an event and sends it to all listeners without blocking. Gateway and device IDs are resolved to names when
-// the event is read.
+// Publish timestamps an event and sends it to all listeners without blocking. Gateway and device IDs are resolved to
+// names when the event is read.
 func (e *Events) Publish(event api.Event) {
 	if e.Keep != nil {
 		e.Keep(event)
@@ -91,7 +91,8 @@ func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 	e.Publish(api.Event{Kind: kind, Gateway: event.Member.Name, GatewayID: event.Member.ID.String()})
 }
 
-// PublishChanges publishes store changes made by any gateway. completeEvent fills in the details when the event is read.
+// PublishChanges publishes store changes made by any gateway. completeEvent fills in the details when the event is
+// read.
 func (e *Events) PublishChanges(refs []cluster.Ref) {
 	if !e.Wanted() {
 		return
@@ -171,8 +172,8 @@ func (s *Service) Monitor(ctx context.Context, f func(api.Event) error) error {
 	}
 }
 
-// completeEvent fills in names and change details from the store. A removed gateway or device gets no name. It returns false if
-// the event should be skipped.
+// completeEvent fills in names and change details from the store. A removed gateway or device gets no name. It returns
+// false if the event should be skipped.
 func (s *Service) completeEvent(e *api.Event) (ok bool) {
 	if k, err := model.ParseKey(e.DeviceID); err == nil && e.Device == "" {
 		if d, err := s.store.Device(k); err == nil {
@@ -282,7 +283,9 @@ type watched struct {
 
 func (s *Service) watched() watched {
 	living := s.sessions.Gateways()
-	w := watched{storeVersion: s.changes.read(), members: s.gatewayVersion(living), turnover: s.sessions.Table().Turnover()}
+	w := watched{
+		storeVersion: s.changes.read(), members: s.gatewayVersion(living), turnover: s.sessions.Table().Turnover(),
+	}
 	for _, g := range living {
 		w.connected += g.Sessions
 	}

@@ -15,8 +15,8 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// isStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may still be connected,
-// at a gateway to which it has roamed.
+// isStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may
+// still be connected, at a gateway to which it has roamed.
 func (s *Service) isStranded(d *model.DeviceRecord, gateways devicefile.Gateways) bool {
 	return d.Enabled && gateways.Strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
 }
@@ -27,18 +27,21 @@ type faultyDevices struct {
 	some atomic.Bool // the last result was not empty, so device changes may shorten it
 }
 
-// of returns the result of find, which must not be modified. It calls find again only if state has changed, or if devices has changed
-// while the result is not empty.
+// of returns the result of find, which must not be modified. It calls find again only if state has changed, or if
+// devices has changed while the result is not empty.
 func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) []model.Key {
 	if !c.some.Load() {
 		devices = 0
 	}
-	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]model.Key, error) { return find(), nil })
+	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]model.Key, error) {
+		return find(), nil
+	})
 	c.some.Store(len(keys) > 0)
 	return keys
 }
 
-// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another problem.
+// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another
+// problem.
 func (s *Service) checkStranded() []api.Check {
 	n := 0
 	for _, k := range s.stranded.of(s.gatewayVersion(s.sessions.Gateways()), s.changes.read().devices, s.findStranded) {
@@ -47,7 +50,8 @@ func (s *Service) checkStranded() []api.Check {
 		}
 	}
 	return problem.DevicesStranded.If(n > 0, strandedHint,
-		"%s cannot connect any more: %s a former gateway but no running one", api.CountDevices(n), api.ByNumber(n, "it knows", "they know"))
+		"%s cannot connect any more: %s a former gateway but no running one",
+		api.CountDevices(n), api.ByNumber(n, "it knows", "they know"))
 }
 
 const strandedHint = "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`, " +
@@ -74,7 +78,8 @@ func (s *Service) usesFile(d *model.DeviceRecord) bool {
 	return d.Enabled && d.File.Client == nil && !s.cfg.Expiry.Expired(d.Device)
 }
 
-// checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway restarts.
+// checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway
+// restarts.
 func (s *Service) checkFilePorts() []api.Check {
 	port := s.store.GatewayPort()
 	version, running := s.changes.read(), s.running.Load().Engine.Port()
@@ -143,9 +148,9 @@ func (s *Service) heldBy(n gateway.ID) []string {
 	return held
 }
 
-// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the public
-// address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An address that an
-// administrator configured is not replaced.
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the
+// public address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An
+// address that an administrator configured is not replaced.
 func (s *Service) defaultEndpoint(r *Running) (string, gateway.ID) {
 	public := s.membership.Self().Public
 	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())

@@ -27,7 +27,8 @@ const defaultFlows = 100
 func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows, error) {
 	if role := api.CallerOf(ctx).Role; role != "" { // "": the control socket
 		if !s.store.MayReadFlowLog(role) {
-			return api.Flows{}, fault.Errorf(fault.Forbidden, "an administrator can open it with the setting flow-log-roles",
+			return api.Flows{}, fault.Errorf(fault.Forbidden,
+				"an administrator can open it with the setting flow-log-roles",
 				"the role %s may not read the flow log", role)
 		}
 	}
@@ -41,7 +42,8 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	}
 	gateways := s.awaitedGateways()
 	on := s.store.AdminSetting(model.SettingFlowLog)
-	s.audit(ctx, "search", "flow log") // without the query, because roles that may not read the flow log may read the audit log
+	// without the query, because roles that may not read the flow log may read the audit log
+	s.audit(ctx, "search", "flow log")
 
 	type found struct {
 		flowlog.Record
@@ -75,7 +77,8 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	if out.On || len(all) > 0 {
 		out.Warnings = append(out.Warnings, s.formerFlowWarnings(want)...)
 		if dead := s.presumedDead(); len(dead) > 0 {
-			out.Warnings = append(out.Warnings, "the flows recorded at gateways that are presumed dead are missing: "+api.NameFew(dead))
+			out.Warnings = append(out.Warnings,
+				"the flows recorded at gateways that are presumed dead are missing: "+api.NameFew(dead))
 		}
 	}
 	return out, nil
@@ -98,7 +101,9 @@ func (s *Service) formerFlowWarnings(want api.FlowQuery) []string {
 }
 
 // askForFlows searches at all gateways at once, and returns the answers that arrive in time.
-func (s *Service) askForFlows(ctx context.Context, r *Running, gateways []model.Gateway, q flowlog.Query) map[gateway.ID]*flowlog.Answer {
+func (s *Service) askForFlows(
+	ctx context.Context, r *Running, gateways []model.Gateway, q flowlog.Query,
+) map[gateway.ID]*flowlog.Answer {
 	ctx, cancel := context.WithTimeout(ctx, api.FlowTimeout)
 	defer cancel()
 	type result struct {
@@ -145,7 +150,8 @@ func (s *Service) onFlows(ctx context.Context, _ gateway.ID, q flowlog.Query) (f
 	return s.running.Load().FlowLog.Search(ctx, q)
 }
 
-// flowQuery validates a query. The result asks for one more record than wanted, which shows whether there is a next page.
+// flowQuery validates a query. The result asks for one more record than wanted, which shows whether there is a next
+// page.
 func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
 	const addressHint = "write 192.0.2.7, 192.0.2.7:443, [2001:db8::7]:443, 192.0.2.0/24 or :443"
 	milliseconds := func(t time.Time) int64 {
@@ -168,13 +174,16 @@ func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
 	case !toOK:
 		return q, fault.Errorf(fault.Invalid, addressHint, "the destination %.80q is not an address", want.To)
 	case !afterOK && want.After != "":
-		return q, fault.Errorf(fault.Invalid, "use the field next of the previous page", "%.80q is not a position in the flow log", want.After)
+		return q, fault.Errorf(fault.Invalid, "use the field next of the previous page",
+			"%.80q is not a position in the flow log", want.After)
 	case want.Limit < 0 || want.Limit > api.MaxFlows:
-		return q, fault.Errorf(fault.Invalid, fmt.Sprintf("ask for at most %d flows at a time", api.MaxFlows), "cannot list %d flows", want.Limit)
+		return q, fault.Errorf(fault.Invalid, fmt.Sprintf("ask for at most %d flows at a time", api.MaxFlows),
+			"cannot list %d flows", want.Limit)
 	case q.Until != 0 && q.Since > q.Until:
 		return q, fault.Errorf(fault.Invalid, "use an earlier start time", "the start time is after the end time")
 	case len(want.Device) > 256 || len(want.Person) > 256 || strings.ToValidUTF8(want.Device+" "+want.Person, "") != want.Device+" "+want.Person:
-		return q, fault.Errorf(fault.Invalid, "check the name", "the name of the device or person is too long, or is not UTF-8")
+		return q, fault.Errorf(fault.Invalid, "check the name",
+			"the name of the device or person is too long, or is not UTF-8")
 	}
 	if want.Device != "" {
 		if d, err := s.store.FindDevice(want.Device); err == nil { // a removed device is found by its name alone

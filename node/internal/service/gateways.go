@@ -201,11 +201,13 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 func (s *Service) checkChange(g model.Gateway, c api.GatewayChange) error {
 	if c.Name != nil {
 		if *c.Name == "" {
-			return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most", "a gateway's name cannot be empty")
+			return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most",
+				"a gateway's name cannot be empty")
 		}
 		for _, other := range s.store.Gateways() {
 			if other.Node != g.Node && !other.Left && other.Name == *c.Name {
-				return fault.Errorf(fault.Exists, "choose another name, or rename that gateway first", "gateway %s is called %q already",
+				return fault.Errorf(fault.Exists, "choose another name, or rename that gateway first",
+					"gateway %s is called %q already",
 					other.Node, other.Name)
 			}
 		}
@@ -293,7 +295,8 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 	case !it.Serving && (it.ProbeState == api.ProbeFailing || it.ProbeState == api.ProbeRecovering):
 		return fmt.Sprintf("the probe of %s has failed", it.Name), "run `gatemesh doctor` on that gateway"
 	case !it.Serving:
-		return fmt.Sprintf("the data plane of %s does not work", it.Name), "check that gateway's log, and run `gatemesh doctor` there"
+		return fmt.Sprintf("the data plane of %s does not work",
+			it.Name), "check that gateway's log, and run `gatemesh doctor` there"
 	}
 	return "", ""
 }
@@ -302,14 +305,15 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 func parseProbe(s string) (netip.AddrPort, error) {
 	to := cluster.ParseProbe(s)
 	if !to.IsValid() && s != "" {
-		return to, fault.Errorf(fault.Invalid, "give an address to ping (10.99.0.5), or an address and a TCP port (10.99.0.5:443, [fd99::5]:443)",
+		return to, fault.Errorf(fault.Invalid,
+			"give an address to ping (10.99.0.5), or an address and a TCP port (10.99.0.5:443, [fd99::5]:443)",
 			"probe %.60q is not an address", s)
 	}
 	return to, nil
 }
 
-// parseGatewayProbe is like parseProbe, but also checks that the address can be probed. A network's probe needs no such check, because
-// it must lie within the network's prefixes. It returns the zero value if s is nil.
+// parseGatewayProbe is like parseProbe, but also checks that the address can be probed. A network's probe needs no such
+// check, because it must lie within the network's prefixes. It returns the zero value if s is nil.
 func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	if s == nil || *s == "" {
 		return netip.AddrPort{}, nil
@@ -317,13 +321,14 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	to, err := parseProbe(*s)
 	a := to.Addr().Unmap()
 	if err == nil && (to.Addr().Zone() != "" || (!a.IsGlobalUnicast() && !a.IsLoopback() && !(a.Is4() && a.IsLinkLocalUnicast()))) {
-		err = fault.Errorf(fault.Invalid, "choose a host that devices need, or the router in front of it", "%.60q cannot be probed", *s)
+		err = fault.Errorf(fault.Invalid, "choose a host that devices need, or the router in front of it",
+			"%.60q cannot be probed", *s)
 	}
 	return netip.AddrPortFrom(a, to.Port()), err
 }
 
-// waitForProbe waits until gateway g has run its configured probe, so that a typo is visible immediately. It does not wait for a
-// gateway that is down.
+// waitForProbe waits until gateway g has run its configured probe, so that a typo is visible immediately. It does not
+// wait for a gateway that is down.
 func (s *Service) waitForProbe(ctx context.Context, r *Running, g model.Gateway) {
 	for end := time.Now().Add(probe.SettleTime); r.Uplink.State(g) == api.ProbeUnknown && time.Now().Before(end); {
 		if (g.Node != s.self && !s.peers.Of(g.Node).Alive()) || loop.Sleep(ctx, reportPoll) != nil {
@@ -353,7 +358,8 @@ type drainReply struct {
 // Drain implements [api.DrainGateway].
 func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
 	if (d.Undo && d.CloseExit) || (d.GraceSeconds > 0 && !d.CloseExit) {
-		return api.Drained{}, fault.Errorf(fault.Invalid, "omit one of the fields", "close_exit excludes undo, and grace_seconds needs close_exit")
+		return api.Drained{}, fault.Errorf(fault.Invalid, "omit one of the fields",
+			"close_exit excludes undo, and grace_seconds needs close_exit")
 	}
 	r := s.running.Load()
 	if d.Gateway != "" {
@@ -368,7 +374,8 @@ func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
 	return s.drainSelf(ctx, d)
 }
 
-// drainSelf drains this gateway or undoes the drain. It waits for the result until ctx ends; the drain continues regardless.
+// drainSelf drains this gateway or undoes the drain. It waits for the result until ctx ends; the drain continues
+// regardless.
 func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, error) {
 	audit := func(action string) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditWait)
@@ -403,7 +410,8 @@ func drainPeer(ctx context.Context, peers *mesh.Mesh, g model.Gateway, d api.Dra
 	case err != nil:
 		return api.Drained{}, fault.Errorf(fault.Unavailable, look, "no result from gateway %s: %.200v", g.Name, err)
 	case reply.Refusal != nil:
-		return api.Drained{}, fault.Errorf(fault.Unavailable, reply.Refusal.Hint, "gateway %s: %.200s", g.Name, reply.Refusal.Message)
+		return api.Drained{}, fault.Errorf(fault.Unavailable, reply.Refusal.Hint, "gateway %s: %.200s", g.Name,
+			reply.Refusal.Message)
 	}
 	return reply.Drained, nil
 }

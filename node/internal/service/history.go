@@ -34,7 +34,9 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 		return api.History{}, err
 	}
 	names, members := s.membersEver()
-	out := api.History{Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Sessions: []api.SessionRecord{}}
+	out := api.History{
+		Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Sessions: []api.SessionRecord{},
+	}
 	if out.Device, err = s.historySubject(want.Of, names, &q); err != nil {
 		return api.History{}, err
 	}
@@ -83,9 +85,9 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	return out, nil
 }
 
-// adjustUnfinished turns averages over a whole interval into averages over the elapsed part. During the first minute it uses the
-// current numbers instead: gateways record their devices only every 15 s, and by their own clocks, so an average would show a dip
-// or a peak that never happened.
+// adjustUnfinished turns averages over a whole interval into averages over the elapsed part. During the first minute it
+// uses the current numbers instead: gateways record their devices only every 15 s, and by their own clocks, so an
+// average would show a dip or a peak that never happened.
 func (s *Service) adjustUnfinished(devices map[gateway.ID]float64, elapsed, interval time.Duration) {
 	if elapsed >= time.Minute {
 		for id := range devices {
@@ -119,20 +121,26 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 	}
 	switch {
 	case span <= 0:
-		return q, fault.Errorf(fault.Invalid, "use an earlier start time", "the start time %s is not before the end time", q.Since.Format(time.RFC3339))
+		return q, fault.Errorf(fault.Invalid, "use an earlier start time",
+			"the start time %s is not before the end time", q.Since.Format(time.RFC3339))
 	case q.Since.Unix() < 0 || span > 20*365*day:
-		return q, fault.Errorf(fault.Invalid, "use a later start time", "no history goes back to %s", q.Since.Format(time.DateOnly))
+		return q, fault.Errorf(fault.Invalid, "use a later start time", "no history goes back to %s",
+			q.Since.Format(time.DateOnly))
 	case want.Step < 0 || want.Step > int(365*day/time.Second) || q.Step%history.FineInterval != 0:
-		return q, fault.Errorf(fault.Invalid, "use a multiple of 5 minutes, up to a year", "a step of %d s is not valid", want.Step)
+		return q, fault.Errorf(fault.Invalid, "use a multiple of 5 minutes, up to a year",
+			"a step of %d s is not valid", want.Step)
 	case want.Top < 0 || want.Top > api.MaxBusiest:
-		return q, fault.Errorf(fault.Invalid, fmt.Sprintf("ask for at most %d devices", api.MaxBusiest), "cannot list the %d busiest devices", want.Top)
+		return q, fault.Errorf(fault.Invalid, fmt.Sprintf("ask for at most %d devices", api.MaxBusiest),
+			"cannot list the %d busiest devices", want.Top)
 	case span/q.Step > maxHistorySteps:
-		return q, fault.Errorf(fault.Invalid, "use a longer step or a shorter time range", "that would be more than %d steps", maxHistorySteps)
+		return q, fault.Errorf(fault.Invalid, "use a longer step or a shorter time range",
+			"that would be more than %d steps", maxHistorySteps)
 	}
 	return q, nil
 }
 
-// membersEver returns the names of all current and former gateways in the store, and their join, eviction and removal events.
+// membersEver returns the names of all current and former gateways in the store, and their join, eviction and removal
+// events.
 func (s *Service) membersEver() (names map[gateway.ID]string, events []history.Incident) {
 	gateways := s.store.Gateways()
 	admissions := s.store.Admissions()
@@ -140,7 +148,9 @@ func (s *Service) membersEver() (names map[gateway.ID]string, events []history.I
 	removals := s.store.Removals()
 	names = map[gateway.ID]string{}
 	add := func(kind string, at time.Time, n gateway.ID, by ...gateway.ID) {
-		events = append(events, history.Incident{Event: history.Event{Time: at.UnixMilli(), Kind: kind, Gateway: n}, By: by})
+		events = append(events, history.Incident{
+			Event: history.Event{Time: at.UnixMilli(), Kind: kind, Gateway: n}, By: by,
+		})
 	}
 	for _, a := range admissions {
 		names[gateway.IDOf(a.Key)] = a.Name
@@ -159,7 +169,8 @@ func (s *Service) membersEver() (names map[gateway.ID]string, events []history.I
 	return names, events
 }
 
-// namer returns a function that looks up a gateway's name in names. A gateway that was reset gets its name from the history.
+// namer returns a function that looks up a gateway's name in names. A gateway that was reset gets its name from the
+// history.
 func (s *Service) namer(names map[gateway.ID]string) func(gateway.ID) string {
 	former := sync.OnceValue(s.cfg.History.Names)
 	return func(n gateway.ID) string {
@@ -170,8 +181,8 @@ func (s *Service) namer(names map[gateway.ID]string) func(gateway.ID) string {
 	}
 }
 
-// historySubject looks up the named device or gateway and stores it in q. For a device it also returns the name. Removed devices
-// and gateways have a history too. A removed device is found by its key.
+// historySubject looks up the named device or gateway and stores it in q. For a device it also returns the name.
+// Removed devices and gateways have a history too. A removed device is found by its key.
 func (s *Service) historySubject(of string, names map[gateway.ID]string, q *history.Query) (device string, err error) {
 	if of == "" {
 		return "", nil
@@ -198,7 +209,8 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	}
 	switch {
 	case noDevice == nil && noGateway == nil:
-		return "", fault.Errorf(fault.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref), "%q is the name of both a device and a gateway", ref)
+		return "", fault.Errorf(fault.Ambiguous, fmt.Sprintf("use device/%s or gateway/%[1]s", ref),
+			"%q is the name of both a device and a gateway", ref)
 	case noDevice == nil:
 		q.Device = &d.Key
 		return d.Name, nil
@@ -211,17 +223,23 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 		return "", gatewayError(ref, noGateway)
 	}
 	slices.Sort(words)
-	return "", fault.Errorf(fault.NotFound, api.DidYouMean(ref, words, "`gatemesh device list` and `gatemesh gateway list` list them"),
+	return "", fault.Errorf(fault.NotFound,
+		api.DidYouMean(ref, words, "`gatemesh device list` and `gatemesh gateway list` list them"),
 		"no device or gateway is called %.80q", of)
 }
 
 // sessionRecords returns the session records that overlap the query's time range. The second result holds the last
 // maxHistoryRows of those records, in API form.
-func (s *Service) sessionRecords(q history.Query, all []history.SessionRecord, name func(gateway.ID) string) (some []history.SessionRecord, out []api.SessionRecord) {
+func (s *Service) sessionRecords(
+	q history.Query, all []history.SessionRecord, name func(gateway.ID) string,
+) (some []history.SessionRecord, out []api.SessionRecord) {
 	out = []api.SessionRecord{}
 	owner, connected := s.cfg.SessionStats.ConnectedAt(*q.Device)
 	for i, st := range all {
-		told := api.SessionRecord{Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause, MTU: st.MTU, Proxied: st.Proxied}
+		told := api.SessionRecord{
+			Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause, MTU: st.MTU,
+			Proxied: st.Proxied,
+		}
 		if st.Endpoint.IsValid() {
 			told.Endpoint = vpn.AddrText(st.Endpoint)
 		}
@@ -245,8 +263,8 @@ func (s *Service) connectedAt(gateway gateway.ID) (n int) {
 	return n
 }
 
-// namedShares returns the API form of shares, rounded to one decimal. It adds up gateways that have the same name, such as a
-// gateway and its replacement.
+// namedShares returns the API form of shares, rounded to one decimal. It adds up gateways that have the same name, such
+// as a gateway and its replacement.
 func namedShares(shares history.Shares, name func(gateway.ID) string) api.Shares {
 	named := func(byID map[gateway.ID]float64) map[string]float64 {
 		out := make(map[string]float64, len(byID))
@@ -258,8 +276,8 @@ func namedShares(shares history.Shares, name func(gateway.ID) string) api.Shares
 	return api.Shares{Devices: named(shares.Devices), Traffic: named(shares.Traffic)}
 }
 
-// eventTemplates holds the text of each event kind, and whether such an event can explain an outage. In a text, the placeholder
-// BY stands for the gateways that recorded the event.
+// eventTemplates holds the text of each event kind, and whether such an event can explain an outage. In a text, the
+// placeholder BY stands for the gateways that recorded the event.
 var eventTemplates = map[string]struct {
 	text    string
 	trouble bool
@@ -292,7 +310,9 @@ var eventTemplates = map[string]struct {
 
 // describeIncident formats an incident. Its text may come from any gateway, so it is sanitized.
 func describeIncident(e history.Incident, name func(gateway.ID) string) api.HistoryEvent {
-	out := api.HistoryEvent{Time: time.UnixMilli(e.Time).UTC(), Kind: printable.Text(e.Kind), Devices: e.Devices, By: []string{}}
+	out := api.HistoryEvent{
+		Time: time.UnixMilli(e.Time).UTC(), Kind: printable.Text(e.Kind), Devices: e.Devices, By: []string{},
+	}
 	if !e.Gateway.IsZero() {
 		out.Gateway = name(e.Gateway)
 	}
@@ -301,8 +321,10 @@ func describeIncident(e history.Incident, name func(gateway.ID) string) api.Hist
 	}
 	slices.Sort(out.By)
 	s := eventTemplates[e.Kind]
-	text := strings.NewReplacer("GATEWAY", out.Gateway, "BY", api.Listed(out.By), "DEVICES", api.CountDevices(e.Devices)).Replace(s.text)
-	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) { // prefix the gateway's name, because an alert's text says only "this gateway"
+	text := strings.NewReplacer("GATEWAY", out.Gateway, "BY", api.Listed(out.By), "DEVICES",
+		api.CountDevices(e.Devices)).Replace(s.text)
+	// prefix the gateway's name, because an alert's text says only "this gateway"
+	if s.text == "" && !slices.Contains(strings.Fields(e.Text), out.Gateway) {
 		text = out.Gateway
 	}
 	if e.Kind == api.EventCutOff {
@@ -310,7 +332,8 @@ func describeIncident(e history.Incident, name func(gateway.ID) string) api.Hist
 	}
 	if e.Gap > 0 {
 		out.Gap = milliseconds(e.Gap)
-		text += fmt.Sprintf(", at most %v after its last heartbeat", max(e.Gap.Round(time.Millisecond), time.Millisecond))
+		text += fmt.Sprintf(", at most %v after its last heartbeat",
+			max(e.Gap.Round(time.Millisecond), time.Millisecond))
 	}
 	if text != "" && e.Text != "" {
 		text += ": "
@@ -325,7 +348,8 @@ func period(from, to time.Time) string {
 	if from.YearDay() != to.YearDay() {
 		layout = time.DateTime
 	}
-	return fmt.Sprintf("from %s to %s UTC (%v)", from.Format(layout), to.Format(layout), to.Sub(from).Round(100*time.Millisecond))
+	return fmt.Sprintf("from %s to %s UTC (%v)",
+		from.Format(layout), to.Format(layout), to.Sub(from).Round(100*time.Millisecond))
 }
 
 // markEmergencies marks the drains that were forced by a fault rather than requested for maintenance.

@@ -109,7 +109,8 @@ func (s *Service) planImport(q api.Import, userspace string) (cluster.Import, ap
 func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old OldServer) error {
 	last := s.store.ImportState()
 	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
-		return fault.Errorf(fault.Exists, "`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
+		return fault.Errorf(fault.Exists,
+			"`gatemesh device list` shows its clients, and `gatemesh device add` adds further ones",
 			"this server has been imported already")
 	}
 	if err := s.store.CheckImport(im); err != nil {
@@ -123,10 +124,12 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old O
 	return r.CheckImport(port, im.Pool, old)
 }
 
-// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the server
-// routed. It also gets the server's public address, unless an address was configured for the gateway. If capacity is 0, the
-// gateway's capacity is unchanged.
-func (s *Service) install(ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int) error {
+// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the
+// server routed. It also gets the server's public address, unless an address was configured for the gateway. If
+// capacity is 0, the gateway's capacity is unchanged.
+func (s *Service) install(
+	ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int,
+) error {
 	if _, valid := devicefile.ParseEndpoint(public); !valid || s.cfg.KnowsPublic {
 		public = ""
 	}
@@ -153,13 +156,15 @@ func importError(err error) error {
 	var full *cluster.ReadOnlyError
 	switch {
 	case errors.As(err, &full): // replace the error's usual hint: an import does not resume automatically
-		return fault.Errorf(fault.Unavailable, "free space on the volume of the data directory, then repeat the import", "%v", err)
+		return fault.Errorf(fault.Unavailable, "free space on the volume of the data directory, then repeat the import",
+			"%v", err)
 	case errors.As(err, &devices):
 		return fault.Errorf(fault.Exists, "remove them first, or "+newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrRetiredKey):
 		return fault.Errorf(fault.Invalid, newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrDevicesChanged):
-		return fault.Errorf(fault.Unavailable, "remove the devices that were added during the import, then repeat the import", "%v", err)
+		return fault.Errorf(fault.Unavailable,
+			"remove the devices that were added during the import, then repeat the import", "%v", err)
 	}
 	return err
 }
@@ -191,8 +196,9 @@ type OldServer struct {
 	Port      uint16
 }
 
-// OldServerOf returns what a server holds on this host, given [api.ImportPlan.ServerInterface]. A container's interface is not
-// visible, and the container may be published at any port. So a server in a container is assumed to hold the imported port.
+// OldServerOf returns what a server holds on this host, given [api.ImportPlan.ServerInterface]. A container's interface
+// is not visible, and the container may be published at any port. So a server in a container is assumed to hold the
+// imported port.
 func OldServerOf(server *api.WireGuardServer, running string) OldServer {
 	switch {
 	case running != "":
@@ -203,8 +209,8 @@ func OldServerOf(server *api.WireGuardServer, running string) OldServer {
 	return OldServer{}
 }
 
-// serverInterface returns the name of the interface on which the server runs, or "". A name alone is no evidence, since wg0 may
-// be another server. If the server's address was guessed, only the name and the network agree.
+// serverInterface returns the name of the interface on which the server runs, or "". A name alone is no evidence, since
+// wg0 may be another server. If the server's address was guessed, only the name and the network agree.
 func serverInterface(server *api.WireGuardServer, interfaces []kernel.Interface) (name string) {
 	for _, i := range interfaces {
 		if !i.WireGuard {
@@ -222,8 +228,8 @@ func serverInterface(server *api.WireGuardServer, interfaces []kernel.Interface)
 	return name
 }
 
-// importPlanner converts a WireGuard server to a cluster.Import. An unsupported value is an error if a client needs it in order
-// to connect. If the value affects only future configuration files, it is dropped with a warning.
+// importPlanner converts a WireGuard server to a cluster.Import. An unsupported value is an error if a client needs it
+// in order to connect. If the value affects only future configuration files, it is dropped with a warning.
 type importPlanner struct {
 	im       cluster.Import
 	warnings []string
@@ -234,8 +240,8 @@ func (p *importPlanner) warnf(format string, args ...any) {
 	p.warnings = append(p.warnings, fmt.Sprintf(format, args...))
 }
 
-// PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's proxy ARP.
-// Errors are of type *fault.Error.
+// PlanImport plans the import of a server into a cluster with the given pool. It reads no state except this host's
+// proxy ARP. Errors are of type *fault.Error.
 func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Import, api.ImportPlan, error) {
 	server := &q.Server
 	p := importPlanner{im: cluster.Import{Settings: map[string][]byte{}}, dryRun: q.DryRun}
@@ -272,7 +278,9 @@ func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Impor
 			p.warnf("%v: it is kept, but not routed (if two devices have the same prefix, `gatemesh status` will show which device is affected)", b.Unusable[0])
 		}
 	}
-	plan := api.ImportPlan{Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...)}
+	plan := api.ImportPlan{
+		Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...),
+	}
 	if slices.Contains(p.im.Pool.Imported, p.im.Pool.ULA) {
 		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
 	}
@@ -344,7 +352,8 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 // planDevice converts a peer to a device. endpoint is the endpoint in the peer's configuration file, or "" if unknown.
 func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
-		Name: peer.Name, Exact: true, Networks: model.Unmapped(peer.Networks), Enabled: !peer.Disabled, Created: peer.Created,
+		Name: peer.Name, Exact: true, Networks: model.Unmapped(peer.Networks), Enabled: !peer.Disabled,
+		Created:      peer.Created,
 		PresharedKey: new(model.Key), Details: p.planDetails(peer), File: p.planFile(peer, endpoint),
 	}
 	if d.Key, err = model.ParseKey(peer.PublicKey); err != nil {
@@ -380,7 +389,9 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 	if epoch := time.Unix(0, 0); !want.Expires.IsZero() && want.Expires.Before(epoch) {
 		want.Expires = epoch
 	}
-	texts := map[string]string{model.DetailNote: "", model.DetailExpires: "", model.DetailCallAt: "", model.DetailKeepalive: ""}
+	texts := map[string]string{
+		model.DetailNote: "", model.DetailExpires: "", model.DetailCallAt: "", model.DetailKeepalive: "",
+	}
 	for name, text := range want.Texts() {
 		if _, err := model.NormalDetails(map[string]string{name: text}); err != nil && name != model.DetailExpires {
 			p.warnf("%s is imported without its %s: %v", peer.Name, name, err)
@@ -398,7 +409,9 @@ func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) model
 		f.Endpoint = endpoint
 	}
 	c := &peer.Client
-	with, err := devicefile.WithOptions(f, api.FileOptions{AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ","))})
+	with, err := devicefile.WithOptions(f, api.FileOptions{
+		AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ",")),
+	})
 	if err != nil {
 		p.warnf("a new file for %s will have the cluster's DNS, MTU and routes instead of the client's previous settings: %v", peer.Name, err)
 		return f
@@ -424,7 +437,8 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 		case err != nil || p != p.Masked() || p.Addr().Is4In6():
 			return nil, fault.Errorf(fault.Invalid, hint, "%.60q is not a prefix without host bits", s)
 		case len(all) == maxNoNAT:
-			return nil, fault.Errorf(fault.Invalid, "give wider prefixes", "a gateway exempts at most %d prefixes from NAT", maxNoNAT)
+			return nil, fault.Errorf(fault.Invalid, "give wider prefixes",
+				"a gateway exempts at most %d prefixes from NAT", maxNoNAT)
 		}
 		all = append(all, p)
 	}
@@ -434,12 +448,13 @@ func parseNoNAT(text *string) (all []netip.Prefix, err error) {
 // linkFunc is the type of [kernel.LinkAround].
 type linkFunc func(netip.Prefix) (kernel.Link, error)
 
-// routedByServer returns the imported prefixes that should be exempt from NAT. A prefix qualifies if the server evidently routed
-// it without NAT, and if replies to it will still reach this host. All other prefixes are masqueraded, which works in any
-// network.
+// routedByServer returns the imported prefixes that should be exempt from NAT. A prefix qualifies if the server
+// evidently routed it without NAT, and if replies to it will still reach this host. All other prefixes are masqueraded,
+// which works in any network.
 //
-// An IPv4 prefix does not qualify merely because it is public: many servers use a public prefix that they do not own. An on-link IPv6
-// prefix does not qualify either. It needs an NDP proxy, which is set up by hooks that gatemesh does not run.
+// An IPv4 prefix does not qualify merely because it is public: many servers use a public prefix that they do not own.
+// An on-link IPv6 prefix does not qualify either. It needs an NDP proxy, which is set up by hooks that gatemesh does
+// not run.
 func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around linkFunc) []netip.Prefix {
 	return slices.DeleteFunc(append([]netip.Prefix{}, imported...), func(p netip.Prefix) bool {
 		link, err := around(p)
@@ -451,7 +466,8 @@ func routedByServer(server *api.WireGuardServer, imported []netip.Prefix, around
 	})
 }
 
-// checkNoNAT warns if this gateway masquerades prefixes that are exempt from NAT, or if replies to them cannot reach it.
+// checkNoNAT warns if this gateway masquerades prefixes that are exempt from NAT, or if replies to them cannot reach
+// it.
 func (s *Service) checkNoNAT() []api.Check {
 	own, err := s.store.Gateway(s.self)
 	if errors.Is(err, model.ErrNotFound) || (err == nil && len(own.NoNAT) == 0) {

@@ -15,8 +15,8 @@ import (
 	"gatemesh/vpn/kernel"
 )
 
-// A gateway masquerades all packets of devices, on all interfaces. A server's firewall rules usually name interfaces, so the
-// effect of an import depends on the host. The functions in this file compare the two. They are pure.
+// A gateway masquerades all packets of devices, on all interfaces. A server's firewall rules usually name interfaces,
+// so the effect of an import depends on the host. The functions in this file compare the two. They are pure.
 
 // ipVersion is an IP version, as the prefix of all its addresses.
 type ipVersion struct{ all netip.Prefix }
@@ -38,7 +38,8 @@ func (v ipVersion) rules(all []api.FirewallRule) []api.FirewallRule {
 	return slices.DeleteFunc(slices.Clone(all), func(r api.FirewallRule) bool { return !v.all.Overlaps(r.From) })
 }
 
-// interfaces returns the interfaces that have routes of this IP version, with only the routes and addresses of this version.
+// interfaces returns the interfaces that have routes of this IP version, with only the routes and addresses of this
+// version.
 func (v ipVersion) interfaces(all []kernel.Interface) (found []kernel.Interface) {
 	for _, i := range all {
 		if i.Addresses, i.Routes = v.prefixes(i.Addresses), v.prefixes(i.Routes); len(i.Routes) > 0 {
@@ -70,15 +71,19 @@ type firewallComparison struct {
 	changes  []api.ImportChange
 }
 
-// compareFirewall compares the server's firewall rules with what a gateway does on this host. It returns routed networks for the
-// interfaces on which the server evidently had no NAT, and describes these networks and all remaining differences. The gateway does
-// not masquerade the sources in noNAT.
-func compareFirewall(server *api.WireGuardServer, pool cluster.Pool, noNAT []netip.Prefix, host ImportHost) ([]model.Network, []api.ImportChange) {
+// compareFirewall compares the server's firewall rules with what a gateway does on this host. It returns routed
+// networks for the interfaces on which the server evidently had no NAT, and describes these networks and all remaining
+// differences. The gateway does not masquerade the sources in noNAT.
+func compareFirewall(
+	server *api.WireGuardServer, pool cluster.Pool, noNAT []netip.Prefix, host ImportHost,
+) ([]model.Network, []api.ImportChange) {
 	if host.Userspace != "" {
 		noNAT = nil
 	}
 	running := serverInterface(server, host.Interfaces)
-	host.Interfaces = slices.DeleteFunc(slices.Clone(host.Interfaces), func(i kernel.Interface) bool { return i.Name == running })
+	host.Interfaces = slices.DeleteFunc(slices.Clone(host.Interfaces), func(i kernel.Interface) bool {
+		return i.Name == running
+	})
 	c := firewallComparison{server: server, pool: pool, noNAT: noNAT, host: host, changes: []api.ImportChange{}}
 	c.clients = without(clientPrefixes(server), noNAT)
 
@@ -146,8 +151,8 @@ func sourcesOf(rules []api.FirewallRule) (all []netip.Prefix) {
 	return all
 }
 
-// leavingContainer translates the rules of a server in a container to the host. A rule for the container's only interface applies
-// to all packets that leave the container, whichever interface of the host they take.
+// leavingContainer translates the rules of a server in a container to the host. A rule for the container's only
+// interface applies to all packets that leave the container, whichever interface of the host they take.
 func leavingContainer(rules []api.FirewallRule) []api.FirewallRule {
 	rules = slices.Clone(rules)
 	for i, r := range rules {
@@ -180,11 +185,13 @@ func (c *firewallComparison) compareSources(rules []api.FirewallRule) {
 	}
 	if len(unknown) > 0 {
 		c.add("", "Gateways masquerade (NAT) all clients, on all interfaces; gatemesh cannot tell whether the server's hooks did the same. "+
-			"To turn NAT off, run %s, and put any NAT rules that you need into the host's firewall.", c.noNATCommand(unknown))
+			"To turn NAT off, run %s, and put any NAT rules that you need into the host's firewall.",
+			c.noNATCommand(unknown))
 	}
 }
 
-// noNATCommand returns the command that exempts the given clients from NAT, in backquotes. It names whole prefixes of the pool.
+// noNATCommand returns the command that exempts the given clients from NAT, in backquotes. It names whole prefixes of
+// the pool.
 func (c *firewallComparison) noNATCommand(clients []netip.Prefix) string {
 	all := slices.Concat(c.noNAT, clients)
 	for _, p := range c.pool.Imported {
@@ -231,7 +238,8 @@ func (c *firewallComparison) compareNAT(v ipVersion, rules []api.FirewallRule) {
 	if missing := c.missingInterfaces(rules); len(missing) > 0 {
 		c.add(api.NATRules, "The server's NAT rules name %s, which gatemesh does not find on this host, so gatemesh cannot tell where the "+
 			"server had no NAT. Gateways masquerade on all interfaces, so a network without a route to the clients becomes reachable. "+
-			"To turn NAT off towards a network, run `gatemesh network add LAN PREFIX --via NAME --routed`.", api.NameFew(missing))
+			"To turn NAT off towards a network, run `gatemesh network add LAN PREFIX --via NAME --routed`.",
+			api.NameFew(missing))
 		return
 	}
 	interfaces := v.interfaces(c.host.Interfaces)
@@ -243,7 +251,8 @@ func (c *firewallComparison) compareNAT(v ipVersion, rules []api.FirewallRule) {
 		network := c.networkBehind(i, interfaces)
 		switch {
 		case len(here) > 0 || isUplink(i) || i.Omitted || c.server.NATToClients || cluster.CheckNetwork(network) != nil:
-			c.reportOpened(i.Name, "run "+c.noNATCommand(translated)+", and put the server's NAT rules into the host's firewall")
+			c.reportOpened(i.Name,
+				"run "+c.noNATCommand(translated)+", and put the server's NAT rules into the host's firewall")
 		case !c.isEvident(v, rules):
 			c.reportOpened(i.Name, fmt.Sprintf("run `gatemesh network add %s %s --via NAME --routed`",
 				network.Name+versionSuffix(v), prefixArgument(network.Prefixes)))
@@ -261,8 +270,9 @@ func versionSuffix(v ipVersion) string {
 	return ""
 }
 
-// isEvident reports whether the import may add routed networks by itself. The rules must be all the NAT that the server's files set
-// up, and must name this host's interfaces. The gateway must be able to route, and the administrator's own networks take precedence.
+// isEvident reports whether the import may add routed networks by itself. The rules must be all the NAT that the
+// server's files set up, and must name this host's interfaces. The gateway must be able to route, and the
+// administrator's own networks take precedence.
 func (c *firewallComparison) isEvident(v ipVersion, rules []api.FirewallRule) bool {
 	guessed := slices.ContainsFunc(rules, func(r api.FirewallRule) bool { return r.Out == api.UnknownInterface })
 	return !guessed && !c.hasUnknownNAT(v) && !c.server.Container &&
@@ -278,8 +288,8 @@ func (c *firewallComparison) reportOpened(name, remedy string) {
 		name, remedy)
 }
 
-// networkBehind returns a routed network with the destinations that the host reaches through one of its interfaces. The network may
-// be invalid.
+// networkBehind returns a routed network with the destinations that the host reaches through one of its interfaces. The
+// network may be invalid.
 func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.Interface) model.Network {
 	var elsewhere []netip.Prefix
 	for _, i := range all {
@@ -293,17 +303,22 @@ func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.In
 		if slices.ContainsFunc(tunnelled, func(p netip.Prefix) bool { return model.Covers(p, route) }) {
 			continue
 		}
-		narrower := slices.DeleteFunc(slices.Clone(elsewhere), func(p netip.Prefix) bool { return !model.Covers(route, p) })
+		narrower := slices.DeleteFunc(slices.Clone(elsewhere), func(p netip.Prefix) bool {
+			return !model.Covers(route, p)
+		})
 		prefixes = append(prefixes, without([]netip.Prefix{route}, narrower)...)
 	}
-	return model.Network{Name: own.Name, Prefixes: without(prefixes, nil), Via: []gateway.ID{c.host.Gateway}, Routed: true}
+	return model.Network{
+		Name: own.Name, Prefixes: without(prefixes, nil), Via: []gateway.ID{c.host.Gateway}, Routed: true,
+	}
 }
 
 func (c *firewallComparison) describeNetworks() {
 	for _, n := range c.networks {
 		c.add(api.ForwardRules, "The server's NAT rules did not cover %[1]s, so the import adds the routed network %[2]s: hosts there still see the "+
 			"clients' addresses, need a route back, and may connect to clients. A closed firewall must accept `ct state untracked` "+
-			"for that network. If the host's firewall applied NAT there, run `gatemesh network remove %[2]s`.", prefixArgument(n.Prefixes), n.Name)
+			"for that network. If the host's firewall applied NAT there, run `gatemesh network remove %[2]s`.",
+			prefixArgument(n.Prefixes), n.Name)
 	}
 }
 
@@ -334,7 +349,8 @@ func (c *firewallComparison) compareTransit(v ipVersion, rules []api.FirewallRul
 	}
 	if len(names) > 0 {
 		c.add("", "The server's NAT rules also applied to packets from %s, and gateways apply NAT only to clients. "+
-			"If hosts there use this host as their router, put a NAT rule for them into the host's firewall.", api.NameFew(names))
+			"If hosts there use this host as their router, put a NAT rule for them into the host's firewall.",
+			api.NameFew(names))
 	}
 }
 
@@ -351,6 +367,7 @@ func (c *firewallComparison) compareForwarding(v ipVersion, rules []api.Firewall
 	}
 	if len(names) > 0 {
 		c.add(api.ForwardRules, "The server's hooks did not accept packets from clients to %s, but --open-firewall does. If the host's "+
-			"firewall blocks forwarding, do not use that flag: put the hooks' rules into the firewall, for gatemesh0.", api.NameFew(names))
+			"firewall blocks forwarding, do not use that flag: put the hooks' rules into the firewall, for gatemesh0.",
+			api.NameFew(names))
 	}
 }

@@ -32,13 +32,14 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 		return api.Link{}, err
 	}
 	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
-	file, _, _ := s.planCommonFile(model.Key{}, api.FileOptions{}, nil) // without an endpoint there is nothing to warn of
+	// without an endpoint there is nothing to warn of
+	file, _, _ := s.planCommonFile(model.Key{}, api.FileOptions{}, nil)
 	link.Warnings = invitationWarnings(d, origin, file.Endpoint, policy)
 	return link, deviceError(i.Device, err)
 }
 
-// invitationWarnings returns why an invitation for device d may fail. The invitation leads to the page at origin, and the device's file
-// has the given endpoint.
+// invitationWarnings returns why an invitation for device d may fail. The invitation leads to the page at origin, and
+// the device's file has the given endpoint.
 func invitationWarnings(d model.Device, origin, endpoint string, policy model.LoginPolicy) (all []api.LinkWarning) {
 	if page, err := url.Parse(origin); err == nil && isPrivateHost(page.Hostname()) {
 		all = append(all, api.LinkWarning{
@@ -55,7 +56,8 @@ func invitationWarnings(d model.Device, origin, endpoint string, policy model.Lo
 	for _, r := range policy.Requirements {
 		if d.OwnerID == "" && r.Devices.Kind == model.SelectTag && d.Tags.Has(r.Devices.Name) {
 			all = append(all, api.LinkWarning{
-				Text: "the device will stay locked: " + r.Devices.String() + " requires a login, and the device has no owner",
+				Text: "the device will stay locked: " + r.Devices.String() +
+					" requires a login, and the device has no owner",
 				Hint: "revoke the invitation, and create it with an owner",
 			})
 		}
@@ -66,14 +68,16 @@ func invitationWarnings(d model.Device, origin, endpoint string, policy model.Lo
 // carrierNAT is the shared address space of RFC 6598, which is also the default pool.
 var carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
 
-// isPrivateHost reports whether an address or a name has a meaning only inside some network. It does not resolve the name.
+// isPrivateHost reports whether an address or a name has a meaning only inside some network. It does not resolve the
+// name.
 func isPrivateHost(host string) bool {
 	if a, err := netip.ParseAddr(host); err == nil {
 		return !a.IsGlobalUnicast() || a.IsPrivate() || carrierNAT.Contains(a.Unmap())
 	}
 	name := strings.ToLower(strings.TrimSuffix(host, "."))
-	return !strings.Contains(name, ".") || slices.ContainsFunc([]string{".local", ".localhost", ".internal", ".lan", ".home.arpa"},
-		func(domain string) bool { return strings.HasSuffix(name, domain) })
+	return !strings.Contains(name, ".") ||
+		slices.ContainsFunc([]string{".local", ".localhost", ".internal", ".lan", ".home.arpa"},
+			func(domain string) bool { return strings.HasSuffix(name, domain) })
 }
 
 // ListInvitations implements [api.ListInvitations].

@@ -29,7 +29,9 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 		t := cluster.NextRotationStep(&r, kind, s.self, members, online)
 		status := api.KeyStatus{Kind: string(kind), Rotating: len(t.Accept) > 1, WaitingFor: []api.KeyWait{}}
 		for _, m := range t.WaitsFor {
-			status.WaitingFor = append(status.WaitingFor, api.KeyWait{Name: names[m], ID: m.String(), Online: online(m)})
+			status.WaitingFor = append(status.WaitingFor, api.KeyWait{
+				Name: names[m], ID: m.String(), Online: online(m),
+			})
 		}
 		out.Status = append(out.Status, status)
 		state := api.KeyNew
@@ -48,7 +50,9 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 	return out, nil
 }
 
-func showKey(k cluster.SharedKey, state string, r *cluster.Keyring, members []gateway.ID, names map[gateway.ID]string) api.Key {
+func showKey(
+	k cluster.SharedKey, state string, r *cluster.Keyring, members []gateway.ID, names map[gateway.ID]string,
+) api.Key {
 	out := api.Key{
 		Kind: string(k.Kind), ID: k.ID.String(), State: state, Of: len(members), Urgent: k.Urgent, Skipped: []string{},
 	}
@@ -78,10 +82,12 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 		return s.rotateByEpoch(ctx, kind, q)
 	}
 	if !slices.Contains(cluster.KeyKinds, k) {
-		return api.KeyRing{}, fault.Errorf(fault.Invalid, "use gossip, cluster, wireguard, signing or all", "there are no keys of kind %q", kind)
+		return api.KeyRing{}, fault.Errorf(fault.Invalid, "use gossip, cluster, wireguard, signing or all",
+			"there are no keys of kind %q", kind)
 	}
 	if len(q.OfflineKeys)+len(q.Signatures)+len(q.Nonce) > 0 || !q.Since.IsZero() {
-		return api.KeyRing{}, fault.Errorf(fault.Invalid, "use only --force", "replacing the %s key begins no epoch", kind)
+		return api.KeyRing{}, fault.Errorf(fault.Invalid, "use only --force", "replacing the %s key begins no epoch",
+			kind)
 	}
 	skip, err := s.findSkipped(q.Skip)
 	if err != nil {
@@ -95,7 +101,8 @@ func (s *Service) RotateKey(ctx context.Context, kind string, q api.Rotation) (a
 	}
 	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
 		hint := "wait for the gateways that `gatemesh key status` names, or skip them with --force"
-		return api.KeyRing{}, fault.Errorf(fault.Unavailable, hint, "%d %s keys are valid already", cluster.MaxKeys, kind)
+		return api.KeyRing{}, fault.Errorf(fault.Unavailable, hint, "%d %s keys are valid already",
+			cluster.MaxKeys, kind)
 	}
 	if err != nil {
 		return api.KeyRing{}, epochError(err)
@@ -126,7 +133,8 @@ func (s *Service) findSkipped(refs []string) (skip []gateway.ID, err error) {
 
 const renewFilesHint = "renew the files with `gatemesh device file NAME --update FILE` and load them on the devices"
 
-var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one", "no WireGuard key is valid")
+var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one",
+	"no WireGuard key is valid")
 
 // currentKey returns the public key that new files get.
 func (s *Service) currentKey() (model.Key, error) {
@@ -168,9 +176,9 @@ func (s *Service) wireGuardKeys() []api.Key {
 	return out
 }
 
-// oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now. If a
-// configuration file with a newer key has been written for the device, the device needs that key too, because it may still load the
-// file.
+// oldKeysOf returns the indexes of the old WireGuard keys that a device needs. A device needs the key that it uses now.
+// If a configuration file with a newer key has been written for the device, the device needs that key too, because it
+// may still load the file.
 func oldKeysOf(f model.DeviceFile, keys cluster.WireGuardKeys) []int {
 	inUse, written := keys.Needed(&f), keys.Index(f.ClusterKey)
 	needed := []int{inUse}
@@ -190,7 +198,8 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
-		return nil, fault.Errorf(fault.Unavailable, renewFilesHint+"; --force locks the devices out until they have new files",
+		return nil, fault.Errorf(fault.Unavailable,
+			renewFilesHint+"; --force locks the devices out until they have new files",
 			"devices that still need the old key (%d): %s", len(devices), api.NameFew(devices))
 	case len(offline) > 0:
 		return nil, fault.Errorf(fault.Unavailable, "wait for them, or use --force",
@@ -220,7 +229,8 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 	case ref == api.KeyWireGuard:
 		return keys[1:], nil
 	case i < 0: // do not quote ref: it may be a secret
-		return nil, fault.Errorf(fault.NotFound, "use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
+		return nil, fault.Errorf(fault.NotFound,
+			"use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
 			"no WireGuard key has that ID")
 	case i == 0:
 		return nil, fault.Errorf(fault.Invalid, rotate, "%s is the current WireGuard key", ref)
@@ -234,7 +244,10 @@ func (s *Service) checkWireGuardKeys() []api.Check {
 	case len(keys) == 0:
 		return []api.Check{problem.NoWireGuardKey.New(errNoWireGuardKey.Message, errNoWireGuardKey.Hint)}
 	case len(keys) > 1 && keys[0].Exposed:
-		return []api.Check{problem.OldKeys.New("an evicted gateway may know the current WireGuard key", "replace it with `gatemesh key rotate wireguard`")}
+		return []api.Check{
+			problem.OldKeys.New("an evicted gateway may know the current WireGuard key",
+				"replace it with `gatemesh key rotate wireguard`"),
+		}
 	case len(keys) > 1:
 		return []api.Check{problem.OldKeys.New(describeOldKeys(keys[1:]))}
 	}
@@ -254,8 +267,9 @@ func describeOldKeys(old []api.Key) (text, hint string) {
 		renewFilesHint + ", then run `gatemesh key retire wireguard`"
 }
 
-// wireGuardExposure reports whether an evicted gateway knows a WireGuard private key of the cluster that is still valid. x tells
-// the administrator what remains to be done. files names the devices whose configuration files still need an exposed key.
+// wireGuardExposure reports whether an evicted gateway knows a WireGuard private key of the cluster that is still
+// valid. x tells the administrator what remains to be done. files names the devices whose configuration files still
+// need an exposed key.
 func (s *Service) wireGuardExposure() (x api.Exposure, files []string) {
 	keys := s.wireGuardKeys()
 	exposed := slices.DeleteFunc(slices.Clone(keys), func(k api.Key) bool { return !k.Exposed })

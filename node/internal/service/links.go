@@ -65,7 +65,8 @@ func (s *Service) ListLinks(ctx context.Context) ([]api.GatewayLink, error) {
 	return links, nil
 }
 
-// askLinks queries the connected gateways for their links. For each gateway it returns a function that yields the reply.
+// askLinks queries the connected gateways for their links. For each gateway it returns a function that yields the
+// reply.
 func (s *Service) askLinks(ctx context.Context, r *Running) map[gateway.ID]func() linkReport {
 	answers := map[gateway.ID]func() linkReport{}
 	for m := range s.peers.View().All() {

@@ -63,8 +63,8 @@ func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
 }
 
-// doOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same request
-// already made that write.
+// doOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same
+// request already made that write.
 func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
 	if r, ok := rpc.RequestOf(ctx); ok {
 		if done, err := s.store.IsRepeated(cluster.IdempotencyKey(r)); err != nil || done {
@@ -93,8 +93,8 @@ func (s *Service) CreateLoginLink(ctx context.Context, name string) (api.Link, e
 	return link, userError(name, err)
 }
 
-// pageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and otherwise this
-// gateway's admin URL.
+// pageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and
+// otherwise this gateway's admin URL.
 func (s *Service) pageOrigin(ctx context.Context) (string, error) {
 	if origin := api.CallerOf(ctx).Origin; origin != "" {
 		return origin, nil
@@ -197,11 +197,13 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	d.Note = ""
 	e, err := s.enrolment(d)
-	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf }) // the others are for staff
+	// the others are for staff
+	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf })
 	return e, err
 }
 
-// RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does not exist.
+// RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does
+// not exist.
 func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error {
 		d, err := s.findOwnDevice(ctx, ref)
@@ -210,7 +212,8 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 		}
 		err = s.store.RemoveOwnDevice(ctx, d.Key, s.cfg.Now())
 		if errors.Is(err, cluster.ErrRestricted) {
-			return fault.Errorf(fault.Forbidden, "the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
+			return fault.Errorf(fault.Forbidden,
+				"the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
 		}
 		return deviceError(ref, err)
 	})
@@ -254,9 +257,11 @@ func (s *Service) TestDirectory(ctx context.Context, t api.DirectoryTest) ([]api
 	case err != nil:
 		return nil, err
 	case d == api.Directory{}:
-		return nil, fault.Errorf(fault.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` configures one", "there is no directory to test")
+		return nil, fault.Errorf(fault.Invalid, "`gatemesh directory ldap` or `gatemesh directory oidc` configures one",
+			"there is no directory to test")
 	case t.Person != "" && d.LDAP == nil:
-		return nil, fault.Errorf(fault.Invalid, "to test a person's OpenID account, have the person log in", "looking up a person requires an LDAP directory")
+		return nil, fault.Errorf(fault.Invalid, "to test a person's OpenID account, have the person log in",
+			"looking up a person requires an LDAP directory")
 	case len(t.Person) > maxPassword:
 		return nil, fault.Errorf(fault.Invalid, "", "the person's name is too long")
 	}
@@ -286,8 +291,8 @@ func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (ap
 	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
 }
 
-// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too: the evicted gateway may
-// have removed them itself, and their secrets may still be valid.
+// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too: the
+// evicted gateway may have removed them itself, and their secrets may still be valid.
 func (s *Service) directoryExposure() (all []api.Exposure) {
 	for _, x := range []struct{ setting, what, remedy string }{
 		{

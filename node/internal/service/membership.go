@@ -121,7 +121,8 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	}
 	switch len(found) {
 	case 0:
-		return id, fault.Errorf(fault.NotFound, "`gatemesh token list` lists them", "no join token has an id that begins with %q", ref)
+		return id, fault.Errorf(fault.NotFound, "`gatemesh token list` lists them",
+			"no join token has an id that begins with %q", ref)
 	case 1:
 		return id, nil
 	}
@@ -134,15 +135,16 @@ const (
 	stopNotice  = 500 * time.Millisecond // time to wait for heartbeats from gateways that are stopping at the same time
 )
 
-// ResetGateway implements [api.ResetGateway]. The reset is written to disk before the other gateways are notified. If the
-// process exits between these steps, the gateway still starts as a new gateway next time. The other gateways then report the old
-// gateway as missing until it is removed.
+// ResetGateway implements [api.ResetGateway]. The reset is written to disk before the other gateways are notified. If
+// the process exits between these steps, the gateway still starts as a new gateway next time. The other gateways then
+// report the old gateway as missing until it is removed.
 func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetDone, err error) {
 	r := s.running.Load()
 	others := len(s.peers.View().Where(peers.Gateway.Alive))
 	original, isCopy := s.membership.CopyOf()
 	if others > 0 && !q.Force && !isCopy {
-		return out, fault.Errorf(fault.Unavailable, "add --force; this gateway's devices then move to the other gateways first",
+		return out, fault.Errorf(fault.Unavailable,
+			"add --force; this gateway's devices then move to the other gateways first",
 			"%d other gateways are connected", others)
 	}
 	if !isCopy {
@@ -171,7 +173,8 @@ func (s *Service) ResetGateway(ctx context.Context, q api.Reset) (out api.ResetD
 	if !isCopy {
 		out.Notified = s.leaveMesh(ctx, r, others)
 	}
-	s.log.Warn("this gateway left its cluster and stops", "cluster", out.Cluster, "notified", out.Notified, "saved", out.Saved)
+	s.log.Warn("this gateway left its cluster and stops",
+		"cluster", out.Cluster, "notified", out.Notified, "saved", out.Saved)
 	time.AfterFunc(answerGrace, s.cfg.Stop)
 	return out, nil
 }
@@ -193,15 +196,16 @@ func (s *Service) checkCopied() []api.Check {
 // original, so the administrator may regard this host as the copy.
 func (s *Service) refuseIfCopied() error {
 	if found := s.checkCopied(); len(found) > 0 {
-		return fault.Errorf(fault.Unavailable, "reset or stop the other host first; to keep the other host, stop this gateway",
+		return fault.Errorf(fault.Unavailable,
+			"reset or stop the other host first; to keep the other host, stop this gateway",
 			"this would end the membership of both hosts: %s", found[0].Text)
 	}
 	return nil
 }
 
-// LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway leaves only if another gateway that
-// keeps running has all of its changes. Otherwise it stays a member, because its data directory may hold the only copy of those
-// changes.
+// LeaveAtStop ends the membership of an ephemeral gateway that is stopping. The gateway leaves only if another gateway
+// that keeps running has all of its changes. Otherwise it stays a member, because its data directory may hold the only
+// copy of those changes.
 func (s *Service) LeaveAtStop(ctx context.Context) {
 	r, err := s.started()
 	if err != nil || s.store.Refusal() != nil || s.refuseIfCopied() != nil || loop.Sleep(ctx, stopNotice) != nil {
@@ -234,8 +238,8 @@ func (s *Service) JoinCluster(ctx context.Context, j api.Join) (api.Joining, err
 	return out, err
 }
 
-// leaveMesh waits up to leaveWait for the last writes to replicate to all other gateways, then leaves the mesh. It returns the
-// number of gateways that have the writes.
+// leaveMesh waits up to leaveWait for the last writes to replicate to all other gateways, then leaves the mesh. It
+// returns the number of gateways that have the writes.
 func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told int) {
 	told = s.awaitCopies(ctx, r, others)
 	if err := r.Mesh.Leave(ctx); err != nil {
@@ -244,8 +248,8 @@ func (s *Service) leaveMesh(ctx context.Context, r *Running, others int) (told i
 	return told
 }
 
-// awaitCopies waits up to leaveWait for this gateway's last writes to reach the wanted number of other gateways. It returns the
-// number of gateways that have the writes.
+// awaitCopies waits up to leaveWait for this gateway's last writes to reach the wanted number of other gateways. It
+// returns the number of gateways that have the writes.
 func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
 	mark := s.store.Mark()
 	for end := time.Now().Add(leaveWait); ; {

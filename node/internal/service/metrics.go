@@ -27,14 +27,14 @@ func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) 
 	return err
 }
 
-// SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 % of a core
-// (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
+// SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 %
+// of a core (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
 func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
 	return s.metrics.get(ctx, nil, 0, func() ([]byte, error) { return s.scrape(ctx, api.MetricsQuery{}) })
 }
 
-// scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a slow
-// reader blocks no other caller.
+// scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a
+// slow reader blocks no other caller.
 func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
@@ -56,7 +56,8 @@ func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error
 	return metrics.Encode(m, q.Format)
 }
 
-// snapshot collects the metrics. It reads all devices or queries other gateways only as often as [problem.Background] allows.
+// snapshot collects the metrics. It reads all devices or queries other gateways only as often as [problem.Background]
+// allows.
 func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	own := s.membership.Self()
 	m := &metrics.Snapshot{
@@ -121,8 +122,8 @@ func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []m
 	return all, err
 }
 
-// distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would fail a
-// scrape.
+// distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would
+// fail a scrape.
 func distinctNames(gateways []model.Gateway) map[gateway.ID]string {
 	names, uses := map[gateway.ID]string{}, map[string]int{}
 	for _, g := range gateways {

@@ -44,7 +44,9 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 		err = checkModes(n, gateways)
 	}
 	if err == nil {
-		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []model.Network{n}}, func() error { return s.store.AddNetwork(ctx, n) })
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []model.Network{n}}, func() error {
+			return s.store.AddNetwork(ctx, n)
+		})
 	}
 	if err != nil {
 		return api.Network{}, networkError(want.Name, err)
@@ -87,7 +89,9 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 		err = rules.CheckUnnamed(c, c.Rules, name)
 	}
 	if err == nil {
-		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error { return s.store.RemoveNetwork(ctx, name, force) })
+		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error {
+			return s.store.RemoveNetwork(ctx, name, force)
+		})
 	}
 	if err != nil {
 		return networkError(name, err)
@@ -112,7 +116,8 @@ func parseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network,
 		switch {
 		case text == "none" && len(want.NATAddresses) == 1:
 		case err != nil || a.Zone() != "":
-			return n, fault.Errorf(fault.Invalid, "write it like 10.99.0.250, without a prefix length", "%.60q is not a NAT address", text)
+			return n, fault.Errorf(fault.Invalid, "write it like 10.99.0.250, without a prefix length",
+				"%.60q is not a NAT address", text)
 		default:
 			n.NAT = append(n.NAT, a)
 		}
@@ -163,10 +168,14 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 	if returns != model.ReturnStatic { // there is no route to add, or its next hop is not known
 		devices = nil
 	}
-	ipv6Default := slices.ContainsFunc(networks, func(n model.Network) bool { return slices.Contains(n.Prefixes, defaultRoutes[1]) })
+	ipv6Default := slices.ContainsFunc(networks, func(n model.Network) bool {
+		return slices.Contains(n.Prefixes, defaultRoutes[1])
+	})
 	all := make([]api.Network, len(networks))
 	for i, n := range networks {
-		d := api.Network{NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices)}
+		d := api.Network{
+			NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices),
+		}
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
 		}
@@ -192,7 +201,8 @@ func lanRoutes(n model.Network, gateways []model.Gateway, devices []netip.Prefix
 			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 		})
 	}
-	hops := slices.Concat(within(virtual), virtual, within(own)) // any virtual address may do: the network may be behind a router
+	// any virtual address may do: the network may be behind a router
+	hops := slices.Concat(within(virtual), virtual, within(own))
 	routes := []api.LANRoute{}
 	for _, to := range devices {
 		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
@@ -207,8 +217,8 @@ func lanRoutes(n model.Network, gateways []model.Gateway, devices []netip.Prefix
 	return routes
 }
 
-// networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are left to other
-// checks. The ipv6Default argument says whether any network contains ::/0.
+// networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are
+// left to other checks. The ipv6Default argument says whether any network contains ::/0.
 func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(k *problem.Kind, hint, format string, args ...any) {
@@ -217,24 +227,30 @@ func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.
 	}
 	set := "`gatemesh network set " + n.Name
 	for _, o := range n.Shadowed {
-		add(problem.NetworkUnreachable, "change it with "+set+" --prefixes`, or remove it", "has the prefix %s, which has no effect: it overlaps %s (%s)",
+		add(problem.NetworkUnreachable, "change it with "+set+" --prefixes`, or remove it",
+			"has the prefix %s, which has no effect: it overlaps %s (%s)",
 			o.Prefix, o.With, o.Other)
 	}
 	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
-		add(problem.NetworkDegraded, "add ::/0 with "+set+" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
+		add(problem.NetworkDegraded, "add ::/0 with "+set+
+			" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
 			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
 	}
 	if len(exits) == 0 {
-		add(problem.NetworkUnreachable, "choose other gateways with "+set+" --via`", "is unreachable: its gateways have left the cluster")
+		add(problem.NetworkUnreachable, "choose other gateways with "+set+" --via`",
+			"is unreachable: its gateways have left the cluster")
 	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
-		add(problem.NetworkUnreachable, "start one of them, or choose others with "+set+" --via`", "is unreachable: none of its gateways forwards traffic")
+		add(problem.NetworkUnreachable, "start one of them, or choose others with "+set+" --via`",
+			"is unreachable: none of its gateways forwards traffic")
 	}
 	for _, e := range exits {
 		switch {
-		case e.Health == api.ExitProbeFails && !n.Probe.IsValid(): // the failing probe is the gateway's uplink probe, which has its own check
+		// the failing probe is the gateway's uplink probe, which has its own check
+		case e.Health == api.ExitProbeFails && !n.Probe.IsValid():
 		case e.Health == api.ExitProbeFails && e.Rank > 0:
 			add(problem.NetworkDegraded, "check the probed host, or choose another with "+set+" --probe`",
-				"does not answer any gateway's probe, so no gateway is excluded: %s", cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+				"does not answer any gateway's probe, so no gateway is excluded: %s",
+				cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
 			return all
 		case e.Health == api.ExitProbeFails:
 			add(problem.NetworkDegraded, "check the path from that gateway to "+n.Probe.Addr().String(),
@@ -244,7 +260,8 @@ func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.
 			if n.Routed {
 				mode = "is routed"
 			}
-			add(problem.NetworkDegraded, "start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
+			add(problem.NetworkDegraded,
+				"start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
 				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
 		}
 	}
@@ -288,7 +305,8 @@ func sourceProblems(n model.Network, exits []api.Exit) (all []api.Check) {
 	return all
 }
 
-// natProblems reports the gateways of a network that have been started without the virtual address that is its NAT address.
+// natProblems reports the gateways of a network that have been started without the virtual address that is its NAT
+// address.
 func natProblems(n model.Network, gateways []model.Gateway) (all []api.Check) {
 	for _, a := range n.NAT {
 		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
@@ -316,7 +334,9 @@ func (s *Service) checkNetworks() []api.Check {
 }
 
 func trunkOf(s vpn.TrunkStats) api.Trunk {
-	t := api.Trunk{State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped}
+	t := api.Trunk{
+		State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped,
+	}
 	if s.Direct {
 		t.State = api.TrunkDirect
 	} else if s.Up {

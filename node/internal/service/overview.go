@@ -18,8 +18,8 @@ import (
 	"gatemesh/node/internal/session/core"
 )
 
-// overviewAge is how long an overview is cached. The cache is invalidated sooner if the gateways change, or if anything in the
-// store other than devices changes.
+// overviewAge is how long an overview is cached. The cache is invalidated sooner if the gateways change, or if anything
+// in the store other than devices changes.
 const overviewAge = time.Second
 
 // Overview implements [api.ShowOverview]. The slices in the result are shared, and the caller must not modify them.
@@ -28,10 +28,14 @@ func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
 	living := s.sessions.Gateways()
 	others := s.cfg.Problems.Peers()
 	state := [...]any{s.gatewayVersion(living), s.changes.read().other, len(others)}
-	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) { return s.newOverview(ctx, r, living, others) })
+	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) {
+		return s.newOverview(ctx, r, living, others)
+	})
 }
 
-func (s *Service) newOverview(ctx context.Context, r *Running, living []session.Gateway, others map[gateway.ID][]api.Check) (o api.Overview, err error) {
+func (s *Service) newOverview(
+	ctx context.Context, r *Running, living []session.Gateway, others map[gateway.ID][]api.Check,
+) (o api.Overview, err error) {
 	if o.Status, err = s.Status(ctx); err != nil {
 		return o, err
 	}
@@ -101,7 +105,8 @@ func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) 
 	return text
 }
 
-// absentGateways returns the missing members, sorted by name. It omits a gateway that has gone down since living was listed.
+// absentGateways returns the missing members, sorted by name. It omits a gateway that has gone down since living was
+// listed.
 func (s *Service) absentGateways(living []session.Gateway) []peers.Gateway {
 	missing := s.missingMembers(s.peers.View())
 	missing = slices.DeleteFunc(missing, func(g peers.Gateway) bool {
@@ -117,7 +122,8 @@ func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
 	names := s.store.DNS(nil)
 	returns := s.store.AdminSetting(model.SettingReturnRoutes)
 	in := verdict.Infrastructure{
-		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked(), ReturnRoutesMove: returns != model.ReturnStatic,
+		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.peers.View().Linked(),
+		ReturnRoutesMove: returns != model.ReturnStatic,
 	}
 	for _, g := range gateways {
 		in.Gateways = append(in.Gateways, verdict.Member{Gateway: g.Gateway, Alive: g.Alive})
@@ -140,8 +146,8 @@ type deviceNeeds struct {
 	dependent map[model.Key]bool
 }
 
-// deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until it expires
-// or the gateways change.
+// deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until
+// it expires or the gateways change.
 func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
 	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
 		d := deviceNeeds{dependent: map[model.Key]bool{}}
@@ -158,8 +164,8 @@ func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (de
 }
 
 const (
-	// The time between two samples is the gateway's uptime divided by loadResolution, within these bounds. So a plot since the
-	// start is detailed from the first seconds on.
+	// The time between two samples is the gateway's uptime divided by loadResolution, within these bounds. So a plot
+	// since the start is detailed from the first seconds on.
 	minLoadPeriod, maxLoadPeriod = time.Second, time.Minute
 	loadResolution               = 30
 	// maxLoadSamples bounds the samples of a day, of which the first 30 minutes have about 150.
@@ -192,7 +198,9 @@ func (m meter) next(living []session.Gateway) meter {
 			was.Sessions = g.Sessions
 			out[g.Node] = was
 		default:
-			out[g.Node] = reading{g, uint64(float64(g.Rx-was.Rx) / dt.Seconds()), uint64(float64(g.Tx-was.Tx) / dt.Seconds()), true}
+			out[g.Node] = reading{
+				g, uint64(float64(g.Rx-was.Rx) / dt.Seconds()), uint64(float64(g.Tx-was.Tx) / dt.Seconds()), true,
+			}
 		}
 	}
 	return out
@@ -249,9 +257,12 @@ func (h *loadHistory) record(now time.Time, living []session.Gateway) {
 	h.samples = append(h.samples[max(0, len(h.samples)-maxLoadSamples):], sample)
 }
 
-// run records samples until ctx ends. The function observe returns the live gateways, and whether these are all members. Just
-// after the start a missing member may not have reported yet, so run then records no sample, which would look like an outage.
-func (h *loadHistory) run(ctx context.Context, now func() time.Time, observe func() (living []session.Gateway, all bool)) {
+// run records samples until ctx ends. The function observe returns the live gateways, and whether these are all
+// members. Just after the start a missing member may not have reported yet, so run then records no sample, which would
+// look like an outage.
+func (h *loadHistory) run(
+	ctx context.Context, now func() time.Time, observe func() (living []session.Gateway, all bool),
+) {
 	for started := time.Now(); ; {
 		living, all := observe()
 		uptime := time.Since(started)
@@ -264,14 +275,16 @@ func (h *loadHistory) run(ctx context.Context, now func() time.Time, observe fun
 	}
 }
 
-// downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the last. A
-// gateway's share is unknown only if it is unknown in the whole group.
+// downsample returns at most limit samples. Each is the mean of a group of consecutive samples, with the time of the
+// last. A gateway's share is unknown only if it is unknown in the whole group.
 func downsample(samples []loadSample, limit int) (out []loadSample) {
 	for some := range slices.Chunk(samples, max(1, (len(samples)+limit-1)/limit)) {
 		var sum api.LoadSample
 		n, shares := len(some), history.NewShares()
 		for _, s := range some {
-			sum = api.LoadSample{Time: s.Time, Sessions: sum.Sessions + s.Sessions, Rx: sum.Rx + s.Rx, Tx: sum.Tx + s.Tx}
+			sum = api.LoadSample{
+				Time: s.Time, Sessions: sum.Sessions + s.Sessions, Rx: sum.Rx + s.Rx, Tx: sum.Tx + s.Tx,
+			}
 			for id, devices := range s.shares.Devices {
 				shares.Devices[id] += devices / float64(n)
 			}
@@ -279,7 +292,9 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 				shares.Traffic[id] += traffic / float64(n)
 			}
 		}
-		mean := api.LoadSample{Time: sum.Time, Sessions: (sum.Sessions + n/2) / n, Rx: sum.Rx / uint64(n), Tx: sum.Tx / uint64(n)}
+		mean := api.LoadSample{
+			Time: sum.Time, Sessions: (sum.Sessions + n/2) / n, Rx: sum.Rx / uint64(n), Tx: sum.Tx / uint64(n),
+		}
 		out = append(out, loadSample{mean, shares})
 	}
 	return out

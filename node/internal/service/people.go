@@ -41,7 +41,9 @@ func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
 		}
 		all = append(all, person)
 	}
-	slices.SortFunc(all, func(a, b api.Person) int { return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID)) })
+	slices.SortFunc(all, func(a, b api.Person) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID))
+	})
 	return all, nil
 }
 
@@ -54,7 +56,8 @@ func (s *Service) describePerson(people model.People, p model.Person, devices in
 	}
 	slices.Sort(groups)
 	return api.Person{
-		ID: p.ID, Name: p.Name, Source: p.Source, Selector: people.Selector(p).String(), Groups: groups, Disabled: p.Disabled, Devices: devices,
+		ID: p.ID, Name: p.Name, Source: p.Source, Selector: people.Selector(p).String(), Groups: groups,
+		Disabled: p.Disabled, Devices: devices,
 		TOTP: codes.TOTP != "",
 	}, err
 }
@@ -77,7 +80,9 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	if out.Person, err = s.describePerson(people, p, len(keys)); err != nil {
 		return out, err
 	}
-	out.Rules = rules.Describe(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r model.Rule) bool { return !r.From.Selects(p) && !r.To.Selects(p) }))
+	out.Rules = rules.Describe(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r model.Rule) bool {
+		return !r.From.Selects(p) && !r.To.Selects(p)
+	}))
 	if p.Source == model.SourceLocal {
 		u, err := s.showUser(p.Name)
 		if err != nil {
@@ -96,7 +101,8 @@ func accountOf(p model.Person) cluster.Account {
 	return cluster.Account{Name: p.Name, Person: p.ID}
 }
 
-// resetCodesOf switches off the one-time codes of the person that ref names. Only the ID and the name of the result are set.
+// resetCodesOf switches off the one-time codes of the person that ref names. Only the ID and the name of the result are
+// set.
 func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error) {
 	people, err := s.cfg.Access.People()
 	if err != nil {
@@ -133,8 +139,8 @@ func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
 	return s.groups(people), nil
 }
 
-// groups returns the groups that have a member among people or a role, or that a rule or a login requirement names. They are
-// sorted by name.
+// groups returns the groups that have a member among people or a role, or that a rule or a login requirement names.
+// They are sorted by name.
 func (s *Service) groups(people model.People) []api.Group {
 	members := map[string]int{}
 	known := s.cfg.Access.RoleGroups()

@@ -47,8 +47,8 @@ func (s *Service) memberGateways(ctx context.Context) ([]api.Gateway, error) {
 	return slices.DeleteFunc(all, func(g api.Gateway) bool { return g.Admitted == nil }), err
 }
 
-// describePreference resolves a preference to its gateways. If the preference has no effect, the result's Problem field says
-// why.
+// describePreference resolves a preference to its gateways. If the preference has no effect, the result's Problem field
+// says why.
 func describePreference(p model.Preference, gateways []api.Gateway) api.Preference {
 	out := api.Preference{Tag: p.Tag, Prefer: p.Target(), Gateways: []string{}}
 	var problems []string
@@ -123,7 +123,8 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 	}
 	p, err := model.NewPreference(tag, want.Prefer)
 	if err != nil {
-		return api.Policy{}, fault.Errorf(fault.Invalid, "write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
+		return api.Policy{}, fault.Errorf(fault.Invalid,
+			"write `gatemesh gateway policy prefer GATEWAY --tag TAG`, or site:SITE for GATEWAY", "%v", err)
 	}
 	if !want.Force {
 		if err := checkPreferred(p, members); err != nil {
@@ -155,10 +156,12 @@ func checkPreferred(p model.Preference, members []model.Gateway) error {
 		site := model.Preference{Site: g.Site}.Target()
 		targets = append(targets, site)
 		if g.Site == p.Gateway {
-			return fault.Errorf(fault.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q", p.Gateway)
+			return fault.Errorf(fault.NotFound, fmt.Sprintf("did you mean %q?", site), "no gateway is called %q",
+				p.Gateway)
 		}
 	}
-	hint := api.DidYouMean(p.Target(), targets, "`gatemesh gateway list` lists them; use --force for a gateway that does not exist yet")
+	hint := api.DidYouMean(p.Target(), targets,
+		"`gatemesh gateway list` lists them; use --force for a gateway that does not exist yet")
 	return fault.Errorf(fault.NotFound, hint, "%s", describePreference(p, nil).Problem)
 }
 
@@ -181,14 +184,17 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 		}
 		return slices.DeleteFunc(all, func(p model.Preference) bool { return p.Tag == tag })
 	})
-	if err == nil && tags != nil && !slices.Contains(tags, tag) { // tags is nil if this is a retry of a completed request
+	// tags is nil if this is a retry of a completed request
+	if err == nil && tags != nil && !slices.Contains(tags, tag) {
 		hint := api.DidYouMean(tag, tags, "`gatemesh gateway policy show` lists them")
 		return p, fault.Errorf(fault.NotFound, hint, "the tag %.40q has no preference", tag)
 	}
 	return p, err
 }
 
-func (s *Service) editPreferences(ctx context.Context, edit func(model.Preferences) model.Preferences) (api.Policy, error) {
+func (s *Service) editPreferences(
+	ctx context.Context, edit func(model.Preferences) model.Preferences,
+) (api.Policy, error) {
 	if err := done(s.store.EditPreferences(once(ctx), edit)); err != nil {
 		return api.Policy{}, deviceError("", err)
 	}

@@ -45,7 +45,8 @@ func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
 	}, nil
 }
 
-// authorOf is the function for [cluster.Store.SetAuthors]. If the privileges cannot be read, devices can only be disabled and removed.
+// authorOf is the function for [cluster.Store.SetAuthors]. If the privileges cannot be read, devices can only be
+// disabled and removed.
 func (s *Service) authorOf(ctx context.Context) cluster.Author {
 	switch p, err := s.privilegesOf(ctx); {
 	case err != nil:
@@ -56,8 +57,8 @@ func (s *Service) authorOf(ctx context.Context) cluster.Author {
 	return cluster.Author{}
 }
 
-// checkAhead returns the error with which the store would refuse a later write of the devices. It is for requests that write no
-// device themselves, but prepare such a write.
+// checkAhead returns the error with which the store would refuse a later write of the devices. It is for requests that
+// write no device themselves, but prepare such a write.
 func (s *Service) checkAhead(ctx context.Context, action string, devices ...model.Device) error {
 	p, err := s.privilegesOf(ctx)
 	for i := 0; err == nil && i < len(devices); i++ {

@@ -14,8 +14,10 @@ import (
 
 // watch registers the checks that need the service's own state. Each is in the file of its subject.
 func (s *Service) watch() {
-	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied, s.checkEpochs)
-	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy, s.checkPolicy, s.checkStranded,
+	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied,
+		s.checkEpochs)
+	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy,
+		s.checkPolicy, s.checkStranded,
 		s.checkFilePorts, s.checkConflicts, s.checkSilence)
 	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
 	s.cfg.Problems.WatchCostly(s.checkStatelessKeys)
@@ -38,14 +40,16 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 		return nil, err
 	}
 	if receivers, err := r.Alerts.Receivers(); err == nil && len(receivers) == 0 {
-		probed = append(probed, problem.Passed("alerts", "no alert receiver is configured; add one with `gatemesh alert receiver add`"))
+		probed = append(probed,
+			problem.Passed("alerts", "no alert receiver is configured; add one with `gatemesh alert receiver add`"))
 	}
 	if endpoint := s.privateEndpoint(); endpoint != "" {
 		probed = append(probed, problem.PrivateEndpoint(endpoint, s.cfg.Container))
 	}
 	s.cfg.Problems.SetProbed(probed)
 	all := s.cfg.Problems.Checks(problem.Fresh)
-	for _, theirs := range s.cfg.Problems.Peers() { // the gateways share the balancer, but only a device's owner sees its symptom
+	// the gateways share the balancer, but only a device's owner sees its symptom
+	for _, theirs := range s.cfg.Problems.Peers() {
 		if i := slices.IndexFunc(theirs, problem.BalancerFlows.Is); i >= 0 && !slices.ContainsFunc(all, problem.BalancerFlows.Is) {
 			all = append(all, theirs[i])
 		}
@@ -99,8 +103,8 @@ func unknownProblems(name string) api.Check {
 		"wait until it has synced with this gateway; if that takes more than a few seconds, see `gatemesh cluster sync`")
 }
 
-// allProblems returns the problems in a gateway's status and those of its peers, critical ones first. A problem that every gateway
-// reports is listed once, for the whole cluster.
+// allProblems returns the problems in a gateway's status and those of its peers, critical ones first. A problem that
+// every gateway reports is listed once, for the whole cluster.
 func allProblems(st api.Status, others map[gateway.ID][]api.Check, name func(gateway.ID) string) []api.GatewayProblem {
 	everywhere := func(c api.Check) bool {
 		for _, theirs := range others {

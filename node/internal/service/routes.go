@@ -107,7 +107,9 @@ func (s *Service) networkRoutes(r *rpc.Router) {
 
 func (s *Service) accountRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ShowLoginMethods, noInput(s.LoginMethods))
-	rpc.Serve(r, api.ShowCaller, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) { return api.CallerOf(ctx), nil })
+	rpc.Serve(r, api.ShowCaller, func(ctx context.Context, _ string, _ api.None) (api.Caller, error) {
+		return api.CallerOf(ctx), nil
+	})
 	rpc.ServeLogins(r, s)
 	rpc.ServeOpenID(r, s)
 	rpc.Serve(r, api.ListUsers, noInput(s.ListUsers))
@@ -132,9 +134,10 @@ func (s *Service) accountRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ListAPITokens, noInput(s.ListAPITokens))
 	rpc.Serve(r, api.RevokeAPIToken, actionByRef(s.RevokeAPIToken))
 	rpc.Serve(r, api.ShowDirectory, noInput(s.Directory))
-	rpc.ServeEdit(r, api.SetDirectory, byInput(s.SetDirectory), func(ctx context.Context, _ string) (api.Directory, error) {
-		return s.Directory(ctx)
-	})
+	rpc.ServeEdit(r, api.SetDirectory,
+		byInput(s.SetDirectory), func(ctx context.Context, _ string) (api.Directory, error) {
+			return s.Directory(ctx)
+		})
 	rpc.Serve(r, api.TestDirectory, byInput(s.TestDirectory))
 	rpc.Serve(r, api.SetupLink, noInput(s.SetupLink))
 	rpc.Serve(r, api.JoinCluster, byInput(s.JoinCluster))
@@ -143,9 +146,10 @@ func (s *Service) accountRoutes(r *rpc.Router) {
 
 func (s *Service) configRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ListSettings, noInput(s.ListSettings))
-	rpc.ServeEdit(r, api.ChangeSettings, byInput(s.ChangeSettings), func(ctx context.Context, _ string) (map[string]string, error) {
-		return s.settingValues(ctx)
-	})
+	rpc.ServeEdit(r, api.ChangeSettings,
+		byInput(s.ChangeSettings), func(ctx context.Context, _ string) (map[string]string, error) {
+			return s.settingValues(ctx)
+		})
 	rpc.Serve(r, api.ExportConfig, withSecrets(s.Config))
 	rpc.Serve(r, api.ApplyConfig, byInput(s.ApplyConfig))
 	rpc.Serve(r, api.ShowGatewayConfig, withSecrets(s.GatewayConfig))
@@ -153,7 +157,9 @@ func (s *Service) configRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ResolveConflict, s.ResolveConflict)
 	rpc.Serve(r, api.SyncStatus, noInput(s.SyncStatus))
 	rpc.Serve(r, api.Resync, byRef(s.Resync))
-	rpc.ServeDownload(r, api.Backup, func(ctx context.Context, _ api.None, w io.Writer) error { return s.Backup(ctx, w) })
+	rpc.ServeDownload(r, api.Backup, func(ctx context.Context, _ api.None, w io.Writer) error {
+		return s.Backup(ctx, w)
+	})
 	rpc.Serve(r, api.Restore, byInput(s.Restore))
 	rpc.Serve(r, api.RestoreObjects, byInput(s.RestoreObjects))
 	rpc.ServeDownload(r, api.EncryptedBackup, s.EncryptedBackup)

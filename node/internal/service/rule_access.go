@@ -66,8 +66,8 @@ func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (model.Sel
 	return subject, ends.CheckExists(subject, "")
 }
 
-// describeAccess returns one entry for all ranges of the same two owners that have the same ports and reasons. Devices come
-// last, sorted by name.
+// describeAccess returns one entry for all ranges of the same two owners that have the same ports and reasons. Devices
+// come last, sorted by name.
 func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[model.Key]bool) []api.Access {
 	type identity struct{ from, to, ports, why string }
 	type entry struct {
@@ -91,7 +91,10 @@ func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[model.Ke
 		e := known[id]
 		if e == nil {
 			e = &entry{
-				Access:  api.Access{From: id.from, To: id.to, Ports: id.ports, Why: why, Inactive: inactive[a.From.Key] || inactive[a.To.Key]},
+				Access: api.Access{
+					From: id.from, To: id.to, Ports: id.ports, Why: why,
+					Inactive: inactive[a.From.Key] || inactive[a.To.Key],
+				},
 				devices: b2i(a.From.Owner.Kind == model.SelectDevice) + b2i(a.To.Owner.Kind == model.SelectDevice),
 			}
 			known[id], entries = e, append(entries, e)

@@ -33,7 +33,10 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 	if err != nil {
 		return api.Rulebook{}, err
 	}
-	b := api.Rulebook{Defaults: rules.DescribeDefaults(c.Defaults), Rules: rules.Describe(c, c.Rules), Expectations: rules.Describe(c, c.Expectations)}
+	b := api.Rulebook{
+		Defaults: rules.DescribeDefaults(c.Defaults), Rules: rules.Describe(c, c.Rules),
+		Expectations: rules.Describe(c, c.Expectations),
+	}
 	b.Tags = c.Tags()
 	for _, id := range c.Unreadable {
 		b.Rules = append(b.Rules, api.Rule{ID: id, Problem: "this version cannot read it, so it allows nothing"})
@@ -52,7 +55,10 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	if err != nil {
 		return out, err
 	}
-	p := rules.Plan{Ends: s.ruleEnds(c), AnyTag: want.Force, Trust: rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)}}
+	p := rules.Plan{
+		Ends: s.ruleEnds(c), AnyTag: want.Force,
+		Trust: rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)},
+	}
 	if err := p.AddChange(want); err != nil {
 		return out, err
 	}
@@ -88,9 +94,11 @@ func (s *Service) checkRules() []api.Check {
 	switch {
 	case len(all) > 0:
 	case c.Unset():
-		all = append(all, problem.Passed("rules", "no defaults are set: devices reach each other and all networks; %s", hintSetDefault))
+		all = append(all, problem.Passed("rules", "no defaults are set: devices reach each other and all networks; %s",
+			hintSetDefault))
 	default:
-		all = append(all, problem.Passed("rules", "between devices: %s; with networks: %s; rules: %d; expectations, which all hold: %d",
+		all = append(all, problem.Passed("rules",
+			"between devices: %s; with networks: %s; rules: %d; expectations, which all hold: %d",
 			c.Devices, c.Defaults.Networks, len(c.Rules), len(c.Expectations)))
 	}
 	return all
@@ -110,7 +118,8 @@ func (s *Service) deviceCalled(name string) (model.Device, error) {
 	d, err := s.store.FindDevice(name)
 	switch {
 	case errors.As(err, new(*cluster.AmbiguousError)):
-		return d, fault.Errorf(fault.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`", "several devices are called %q", name)
+		return d, fault.Errorf(fault.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`",
+			"several devices are called %q", name)
 	case err == nil && d.Name == name, err != nil && !errors.Is(err, model.ErrNotFound):
 		return d, err
 	}
@@ -123,7 +132,8 @@ func (s *Service) deviceCalled(name string) (model.Device, error) {
 	for _, d := range devices {
 		names = append(names, d.Name)
 	}
-	names = append(names, "devices", "gateways", "internet") // never suggest "any": it resembles many names and allows everything
+	// never suggest "any": it resembles many names and allows everything
+	names = append(names, "devices", "gateways", "internet")
 	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
 	for _, kind := range []model.SelectorKind{model.SelectGroup, model.SelectTag, model.SelectNetwork} {
 		if other := (model.Selector{Kind: kind, Name: name}); c.Exists(other) {
@@ -133,8 +143,8 @@ func (s *Service) deviceCalled(name string) (model.Device, error) {
 	return d, fault.Errorf(fault.NotFound, hint, "no device is called %q", name)
 }
 
-// withGatewayAddress replaces a leading gateway name in a destination with the gateway's mesh address, unless a device has the
-// same name.
+// withGatewayAddress replaces a leading gateway name in a destination with the gateway's mesh address, unless a device
+// has the same name.
 func (s *Service) withGatewayAddress(to string) string {
 	name, port, _ := strings.Cut(to, ":")
 	if d, err := s.store.FindDevice(name); err == nil && d.Name == name {
@@ -170,12 +180,14 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	if err := ends.CheckExists(from, ""); err != nil {
 		return v, err
 	}
-	if state, differs := c.WithDevices(ends.Named...); differs { // no rule names the added devices, so the verdicts stay the same
+	// no rule names the added devices, so the verdicts stay the same
+	if state, differs := c.WithDevices(ends.Named...); differs {
 		c = state.Compile()
 	}
 	outcomes := c.Test(from, to)
 	if len(outcomes) == 0 {
-		return v, fault.Errorf(fault.Invalid, "choose a source and a destination with addresses of the same IP version", "there is no flow from %s to %s", t.From, t.To)
+		return v, fault.Errorf(fault.Invalid, "choose a source and a destination with addresses of the same IP version",
+			"there is no flow from %s to %s", t.From, t.To)
 	}
 	var remark string
 	for _, d := range ends.Named {
@@ -186,20 +198,22 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	v.Allowed = true
 	for _, o := range outcomes {
 		if !c.IsDevice(o.From) && !c.IsDevice(o.To) {
-			return v, fault.Errorf(fault.Invalid, "only flows from or to devices are filtered", "neither %s nor %s is a device's address", o.From, o.To)
+			return v, fault.Errorf(fault.Invalid, "only flows from or to devices are filtered",
+				"neither %s nor %s is a device's address", o.From, o.To)
 		}
 		v.Allowed = v.Allowed && o.Allowed
 		v.Flows = append(v.Flows, api.FlowVerdict{
-			From: o.From.String(), To: rules.DestinationText(o), Allowed: o.Allowed, Why: rules.ReasonText(c, o) + remark, Rule: o.Rule.ID, Alike: o.Alike,
+			From: o.From.String(), To: rules.DestinationText(o), Allowed: o.Allowed,
+			Why: rules.ReasonText(c, o) + remark, Rule: o.Rule.ID, Alike: o.Alike,
 		})
 	}
 	return v, nil
 }
 
-// keepingExpectations checks a change and then calls the write function. The simulate function applies the change to a RuleState
-// for the check. The change is refused if it breaks an expectation. Unless force is set, it is also refused if it locks the
-// caller out. The check sees only the local replica. Breaches caused by concurrent changes at other gateways are reported by
-// checkRules.
+// keepingExpectations checks a change and then calls the write function. The simulate function applies the change to a
+// RuleState for the check. The change is refused if it breaks an expectation. Unless force is set, it is also refused
+// if it locks the caller out. The check sees only the local replica. Breaches caused by concurrent changes at other
+// gateways are reported by checkRules.
 func (s *Service) keepingExpectations(
 	ctx context.Context, force bool, simulate func(rules.State) rules.State, write func() error,
 ) error {
@@ -224,8 +238,8 @@ func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
 	}
 }
 
-// checkExpectations performs the check described at keepingExpectations. The caller must hold s.changingRules until it has
-// written the change.
+// checkExpectations performs the check described at keepingExpectations. The caller must hold s.changingRules until it
+// has written the change.
 func (s *Service) checkExpectations(ctx context.Context, force bool, simulate func(rules.State) rules.State) error {
 	before, err := s.rules()
 	if err != nil {
@@ -238,7 +252,8 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 		if err := rules.CheckBreaches(before, after); err != nil {
 			return err
 		}
-		if inTunnel && !after.Allows(caller.Address, caller.Local) { // check now: after the write, no response would reach the caller
+		// check now: after the write, no response would reach the caller
+		if inTunnel && !after.Allows(caller.Address, caller.Local) {
 			hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %s`, or add --force",
 				caller.Address, withPort(caller.Local.Addr(), fmt.Sprint("tcp/", caller.Local.Port())))
 			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
@@ -247,14 +262,16 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 	return nil
 }
 
-// changingDevices calls keepingExpectations for a write that changes devices. The devices argument holds their state after the
-// write. A device without addresses is treated as new. A nil Networks field means that the device's networks are unchanged.
+// changingDevices calls keepingExpectations for a write that changes devices. The devices argument holds their state
+// after the write. A device without addresses is treated as new. A nil Networks field means that the device's networks
+// are unchanged.
 func (s *Service) changingDevices(ctx context.Context, force bool, devices []model.Device, write func() error) error {
-	return s.keepingExpectations(ctx, force, func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }, write)
+	return s.keepingExpectations(ctx, force,
+		func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }, write)
 }
 
-// addingDevices calls changingDevices for new devices. It skips the check if the devices have no tags, owner or networks, because
-// no rule can select such devices. Unless w is a dry run, it then registers the owners.
+// addingDevices calls changingDevices for new devices. It skips the check if the devices have no tags, owner or
+// networks, because no rule can select such devices. Unless w is a dry run, it then registers the owners.
 func (s *Service) addingDevices(
 	ctx context.Context, w cluster.Writer, want []cluster.DesiredDevice, write func() error,
 ) error {
@@ -277,5 +294,6 @@ func (s *Service) addingDevices(
 
 // changingNetworks calls keepingExpectations for a write that makes the given network edits.
 func (s *Service) changingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
-	return s.keepingExpectations(ctx, true, func(state rules.State) rules.State { return state.WithNetworks(edits) }, write)
+	return s.keepingExpectations(ctx, true, func(state rules.State) rules.State { return state.WithNetworks(edits) },
+		write)
 }

@@ -1,5 +1,5 @@
-// Package service implements [rpc.Service], the administration API. A request reads or writes the store, or calls another
-// component of the gateway. Nothing here decides how devices are served.
+// Package service implements [rpc.Service], the administration API. A request reads or writes the store, or calls
+// another component of the gateway. Nothing here decides how devices are served.
 package service
 
 import (
@@ -62,7 +62,8 @@ type Config struct {
 	Problems     *problem.Table
 	Outbound     outbound.Dialer // validates server addresses before they are stored
 
-	ReportTwin func(device model.Key, from string) // reports that the machine at an address has the identity of a connected device
+	// reports that the machine at an address has the identity of a connected device
+	ReportTwin func(device model.Key, from string)
 
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
 
@@ -128,20 +129,23 @@ type Service struct {
 	log        *slog.Logger
 	limitedLog *mesh.LimitedLog // rate-limited, for messages that devices can trigger
 
-	enrolledHere sync.Map // maps a device's model.Key to the model.GrantID of its enrol key, if this process counted the use
+	// maps a device's model.Key to the model.GrantID of its enrol key, if this process counted the use
+	enrolledHere sync.Map
 
-	running        atomic.Pointer[Running]     // nil until Start
-	clientChain    atomic.Pointer[clientChain] // see clientChainOf
-	waiting        atomic.Pointer[fault.Error] // see SetWaiting
-	resetting      sync.Mutex                  // held while this gateway leaves its cluster, and until it stops
-	demoting       sync.Mutex                  // held while counting the administrators and then demoting one of them
-	adding         chan struct{}               // lock (capacity 1), held during AddDevices and Import
-	changingRules  chan struct{}               // lock (capacity 1), held while a change is checked against the expectations and then written
-	listingAccess  chan struct{}               // lock (capacity 1), held while an access list is computed, to bound memory and CPU
-	pinging        chan struct{}               // semaphore: one element for each device that is being pinged
-	scraping       chan struct{}               // lock (capacity 1), held while metrics are gathered
-	searchingFlows chan struct{}               // capacity 1: held during a search of the flow log
-	auditSize      atomic.Int64                // see AuditSize
+	running     atomic.Pointer[Running]     // nil until Start
+	clientChain atomic.Pointer[clientChain] // see clientChainOf
+	waiting     atomic.Pointer[fault.Error] // see SetWaiting
+	resetting   sync.Mutex                  // held while this gateway leaves its cluster, and until it stops
+	demoting    sync.Mutex                  // held while counting the administrators and then demoting one of them
+	adding      chan struct{}               // lock (capacity 1), held during AddDevices and Import
+	// lock (capacity 1), held while a change is checked against the expectations and then written
+	changingRules chan struct{}
+	// lock (capacity 1), held while an access list is computed, to bound memory and CPU
+	listingAccess  chan struct{}
+	pinging        chan struct{} // semaphore: one element for each device that is being pinged
+	scraping       chan struct{} // lock (capacity 1), held while metrics are gathered
+	searchingFlows chan struct{} // capacity 1: held during a search of the flow log
+	auditSize      atomic.Int64  // see AuditSize
 	logins         loginCounts
 	deviceWrites   deviceWrites
 	collector      *diagnostics.Collector
@@ -168,7 +172,8 @@ var _ rpc.Starter = (*Service)(nil)
 // New returns a Service, which can accept requests immediately.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, membership: cfg.Membership, sessions: cfg.Sessions, log: cfg.Log,
+		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, membership: cfg.Membership,
+		sessions: cfg.Sessions, log: cfg.Log,
 		adding: make(chan struct{}, 1), changingRules: make(chan struct{}, 1),
 		listingAccess: make(chan struct{}, 1), pinging: make(chan struct{}, maxPinged),
 		scraping: make(chan struct{}, 1), limitedLog: mesh.NewLimitedLog(cfg.Log),
@@ -199,8 +204,8 @@ func (s *Service) Start(r Running) {
 	kindLinks.Handle(r.Mesh, s.onLinks)
 }
 
-// Run trims the audit log, samples the cluster's load, resolves public names and maintains enrolled devices, until ctx ends.
-// Start must have been called.
+// Run trims the audit log, samples the cluster's load, resolves public names and maintains enrolled devices, until ctx
+// ends. Start must have been called.
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.trimLoop(ctx) })
@@ -210,12 +215,12 @@ func (s *Service) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// SetWaiting makes requests fail with the given error, which says what the gateway's startup is waiting for. A nil error clears
-// it.
+// SetWaiting makes requests fail with the given error, which says what the gateway's startup is waiting for. A nil
+// error clears it.
 func (s *Service) SetWaiting(why *fault.Error) { s.waiting.Store(why) }
 
-// Started implements [rpc.Starter]. It returns an error until Start has been called, which keeps most operation handlers from running
-// too early.
+// Started implements [rpc.Starter]. It returns an error until Start has been called, which keeps most operation
+// handlers from running too early.
 func (s *Service) Started() error {
 	_, err := s.started()
 	return err
@@ -249,9 +254,11 @@ type cached[T any] struct {
 	expires time.Time
 }
 
-// get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls compute.
-// The state argument must be comparable. Errors are not cached. The caller must not modify the result.
-func (c *cached[T]) get(ctx context.Context, state any, maxAge time.Duration, compute func() (T, error)) (value T, err error) {
+// get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls
+// compute. The state argument must be comparable. Errors are not cached. The caller must not modify the result.
+func (c *cached[T]) get(
+	ctx context.Context, state any, maxAge time.Duration, compute func() (T, error),
+) (value T, err error) {
 	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
 	select {
 	case c.turn <- struct{}{}:
@@ -279,8 +286,8 @@ const (
 	pollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
 )
 
-// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does not block
-// them. The zero value is an empty cache.
+// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does
+// not block them. The zero value is an empty cache.
 type polled[T any] struct {
 	mu    sync.Mutex // guards the fields below
 	value T
@@ -289,7 +296,8 @@ type polled[T any] struct {
 	fresh bool          // the value field holds a usable reply
 }
 
-// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in time.
+// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in
+// time.
 func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -343,8 +351,8 @@ func (s *Service) CachedAnswer(_ context.Context, r rpc.Request) ([]byte, error)
 	return s.store.SavedAnswer(cluster.IdempotencyKey(r))
 }
 
-// CacheAnswer implements [rpc.AnswerCache]. A response is not saved if it is too large or the disk is full; the request still
-// executes only once.
+// CacheAnswer implements [rpc.AnswerCache]. A response is not saved if it is too large or the disk is full; the request
+// still executes only once.
 func (s *Service) CacheAnswer(ctx context.Context, r rpc.Request, answer []byte) error {
 	err := s.store.SaveAnswer(ctx, cluster.IdempotencyKey(r), answer)
 	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrTooLarge) {
@@ -353,8 +361,8 @@ func (s *Service) CacheAnswer(ctx context.Context, r rpc.Request, answer []byte)
 	return err
 }
 
-// once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if the
-// request is repeated.
+// once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if
+// the request is repeated.
 func once(ctx context.Context) context.Context {
 	if r, ok := rpc.RequestOf(ctx); ok {
 		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
@@ -362,8 +370,9 @@ func once(ctx context.Context) context.Context {
 	return ctx
 }
 
-// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or removed
-// the device. If the device is not found and the request has already been executed, findOnce returns cluster.ErrRepeated.
+// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or
+// removed the device. If the device is not found and the request has already been executed, findOnce returns
+// cluster.ErrRepeated.
 func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error) {
 	d, err := s.store.FindDevice(ref)
 	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, model.ErrNotFound) {

@@ -32,7 +32,8 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
 		PublicKey: model.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
-		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{}, Admin: r.Admin(),
+		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{},
+		Admin:    r.Admin(),
 		Problems: problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
 	}
 	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
@@ -112,7 +113,9 @@ func (s *Service) presumedDead() []string {
 
 // awaitedGateways returns the current gateways that are not presumed dead.
 func (s *Service) awaitedGateways() []model.Gateway {
-	return slices.DeleteFunc(s.store.CurrentGateways(), func(g model.Gateway) bool { return s.membership.PresumedDead(g.Node) })
+	return slices.DeleteFunc(s.store.CurrentGateways(), func(g model.Gateway) bool {
+		return s.membership.PresumedDead(g.Node)
+	})
 }
 
 // ClusterKey implements [api.ShowClusterKey].
@@ -167,11 +170,13 @@ func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) 
 		return api.Resynced{}, gatewayError(ref, err)
 	}
 	if g.Node == s.self {
-		return api.Resynced{}, fault.Errorf(fault.Invalid, "choose another gateway; `gatemesh gateway list` shows them", "%s is this gateway itself", g.Name)
+		return api.Resynced{}, fault.Errorf(fault.Invalid, "choose another gateway; `gatemesh gateway list` shows them",
+			"%s is this gateway itself", g.Name)
 	}
 	done, err := r.Replication.Repair(ctx, g.Node)
 	if err != nil {
-		return api.Resynced{}, fault.Errorf(fault.Unavailable, "check with `gatemesh cluster sync` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
+		return api.Resynced{}, fault.Errorf(fault.Unavailable,
+			"check with `gatemesh cluster sync` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
 	}
 	return done, nil
 }

@@ -74,7 +74,9 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	if !t.owner.IsZero() && outcome.Allowed && !outcome.Locked {
 		probe = t.probeStep(ctx)
 	}
-	out := api.Trace{Steps: []api.Check{device, t.loginStep(outcome), t.fileStep(), name, rule, exit, probe}, Denied: t.denials(ctx)}
+	out := api.Trace{
+		Steps: []api.Check{device, t.loginStep(outcome), t.fileStep(), name, rule, exit, probe}, Denied: t.denials(ctx),
+	}
 	for i, name := range []string{"device", "login", "file", "dns", "rule", "exit", "probe"} {
 		out.Steps[i].Name = name
 	}
@@ -130,7 +132,8 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, model.ErrNotFound) {
 		removed, _ := s.store.RemovedDevices() // only for the message
 		if i := slices.IndexFunc(removed, func(r cluster.RemovedDevice) bool { return r.Name == ref }); i >= 0 {
-			return d, fault.Errorf(fault.NotFound, "`gatemesh device restore --list` shows who removed the device", "%s was removed at %s", ref, timeText(removed[i].Removed))
+			return d, fault.Errorf(fault.NotFound, "`gatemesh device restore --list` shows who removed the device",
+				"%s was removed at %s", ref, timeText(removed[i].Removed))
 		}
 	}
 	if err != nil {
@@ -165,7 +168,8 @@ func parseDestination(text string) (host string, port model.Ports, err error) {
 			return m[1] + m[2], end.Ports[0], nil
 		}
 	}
-	return "", port, fault.Errorf(fault.Invalid, "write it like intranet.example.org:443, 10.99.0.5:udp/53, [fd00::5]:22 or printer",
+	return "", port, fault.Errorf(fault.Invalid,
+		"write it like intranet.example.org:443, 10.99.0.5:udp/53, [fd00::5]:22 or printer",
 		"%.80q is not a host with a port", text)
 }
 
@@ -186,19 +190,24 @@ func deviceStep(d tracedDevice) api.Check {
 		return traceStep(api.Fail, "run `gatemesh device reset-clock "+d.Name+"`",
 			"%s is locked out, because its clock went back", d.Name)
 	case has(api.UsedTwice):
-		return traceStep(api.Fail, "give each machine its own file", "the key of %s is used on two machines, which disconnect each other", d.Name)
+		return traceStep(api.Fail, "give each machine its own file",
+			"the key of %s is used on two machines, which disconnect each other", d.Name)
 	case has(api.FileMisread):
-		return traceStep(api.Fail, api.MisreadHint(d.Name), "%s has misread its file, and sends its traffic to a backup peer", d.Name)
+		return traceStep(api.Fail, api.MisreadHint(d.Name),
+			"%s has misread its file, and sends its traffic to a backup peer", d.Name)
 	case d.Gateway == "" && (has(api.FileStranded) || has(api.FileRetiredKey) || has(api.FileOldEndpoint)):
 		return traceStep(api.Fail, renewHint(d.Name), "%s is not connected: %s", d.Name, strings.Join(d.Problems, ", "))
 	case d.SilentSince != nil:
 		return traceStep(api.Fail, check, "%s was last heard at %s", d.Name, timeText(*d.SilentSince))
 	case d.Gateway == "" && d.LastHandshake == nil:
-		return traceStep(api.Fail, "check that it has its file, and that its network lets UDP pass", "%s is not connected, and no handshake is known", d.Name)
+		return traceStep(api.Fail, "check that it has its file, and that its network lets UDP pass",
+			"%s is not connected, and no handshake is known", d.Name)
 	case d.Gateway == "":
-		return traceStep(api.Fail, check, "%s is not connected; its last handshake was at %s", d.Name, timeText(*d.LastHandshake))
+		return traceStep(api.Fail, check, "%s is not connected; its last handshake was at %s",
+			d.Name, timeText(*d.LastHandshake))
 	case d.Silent:
-		return traceStep(api.Warn, check, "%s has a session at %s, but has sent nothing for half a minute or more", d.Name, d.Gateway)
+		return traceStep(api.Warn, check, "%s has a session at %s, but has sent nothing for half a minute or more",
+			d.Name, d.Gateway)
 	}
 	return traceStep(api.OK, "", "%s is connected to %s from %s", d.Name, d.Gateway, d.Endpoint)
 }
@@ -212,15 +221,18 @@ func (t *tracer) loginStep(o rules.Outcome) api.Check {
 	case o.Allowed && !o.Locked:
 		return traceStep(api.OK, "", "%s is locked, but this destination needs no login", d.Name)
 	case d.OwnerID == "":
-		return traceStep(api.Fail, "give it an owner with `gatemesh device set "+d.Name+" --owner PERSON`", "%s is locked, and has no owner who could log in", d.Name)
+		return traceStep(api.Fail, "give it an owner with `gatemesh device set "+d.Name+" --owner PERSON`",
+			"%s is locked, and has no owner who could log in", d.Name)
 	}
 	page := t.loginURL(t.rules)
-	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"), "%s is locked until %s logs in", t.source.Name, t.source.Owner)
+	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"),
+		"%s is locked until %s logs in", t.source.Name, t.source.Owner)
 }
 
 func (t *tracer) fileStep() api.Check {
 	if c := t.source.Client; c != nil && c.Degraded != "" {
-		return traceStep(api.Fail, "see the client's status on the device", "the client of %s reports: %s", t.source.Name, c.Degraded)
+		return traceStep(api.Fail, "see the client's status on the device", "the client of %s reports: %s",
+			t.source.Name, c.Degraded)
 	}
 	if !t.to.IsValid() {
 		return notResolved
@@ -236,7 +248,8 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 	routes := func(s devicefile.Settings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
 	hint := renewHint(d.Name)
 	if !routes(t.files) {
-		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file", d.Name)
+		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file",
+			d.Name)
 	}
 	written, known := t.files, true
 	if d.Client == nil { // a gatemesh client follows the setting
@@ -244,7 +257,8 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 	}
 	switch {
 	case d.foreignFile() && (d.Client == nil || len(allowedIPs(t.files)) == 0):
-		return traceStep(api.Warn, fmt.Sprintf("check that its AllowedIPs contain %s", a), "the file of %s was written by another program", d.Name)
+		return traceStep(api.Warn, fmt.Sprintf("check that its AllowedIPs contain %s", a),
+			"the file of %s was written by another program", d.Name)
 	case a.Is6() && d.file.IPv4Only:
 		return traceStep(api.Fail, "use an IPv4 address", "the file of %s is for IPv4 only", d.Name)
 	case !known:
@@ -257,7 +271,8 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 	case lacks:
 		return traceStep(api.Fail, hint, "the file of %s has no route to %s, whose network was added later", d.Name, a)
 	case !known:
-		return traceStep(api.Warn, hint, "the file of %s was written before the networks changed, and may have no route to %s", d.Name, a)
+		return traceStep(api.Warn, hint,
+			"the file of %s was written before the networks changed, and may have no route to %s", d.Name, a)
 	}
 	return traceStep(api.OK, "", "the last file of %s routes %s into the tunnel", d.Name, a)
 }
@@ -280,7 +295,8 @@ func (t *tracer) sourceFor(to netip.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
-// choose sets both addresses of the flow, with the first destination that the source has an address for. It prefers IPv4.
+// choose sets both addresses of the flow, with the first destination that the source has an address for. It prefers
+// IPv4.
 func (t *tracer) choose(destinations ...netip.Addr) {
 	for _, to := range slices.SortedStableFunc(slices.Values(destinations), func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() }) {
 		if from := t.sourceFor(to); from.IsValid() && (!t.from.IsValid() || from == t.from) {
@@ -302,7 +318,8 @@ func (t *tracer) resolve(ctx context.Context) api.Check {
 		return step
 	}
 	if t.choose(found...); !t.to.IsValid() {
-		return traceStep(api.Fail, "use the other IP version", "the source and %s have no addresses of the same IP version", t.host)
+		return traceStep(api.Fail, "use the other IP version",
+			"the source and %s have no addresses of the same IP version", t.host)
 	}
 	return step
 }
@@ -331,15 +348,18 @@ func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check
 		switch {
 		case err == nil && t.files.Outdated(t.source.file, t.source.stored.Networks):
 			return found, traceStep(api.Warn, renewHint(t.source.Name),
-				"%s resolves %s to %s, but the file of %s is older than the DNS settings", resolver, t.host, found[0], t.source.Name)
+				"%s resolves %s to %s, but the file of %s is older than the DNS settings",
+				resolver, t.host, found[0], t.source.Name)
 		case err == nil:
 			return found, traceStep(api.OK, "", "%s resolves %s to %s", resolver, t.host, found[0])
 		case errors.Is(err, errNotSent):
 			return nil, traceStep(api.Warn, "try again", "%v", err)
 		case errors.Is(err, dns.ErrNoAddress):
-			return nil, traceStep(api.Fail, "check the name's spelling, and the resolver's zones", "the resolver %s knows no address of %s", resolver, t.host)
+			return nil, traceStep(api.Fail, "check the name's spelling, and the resolver's zones",
+				"the resolver %s knows no address of %s", resolver, t.host)
 		}
-		step = cmp.Or(step, traceStep(api.Fail, "check the resolver, and the rules for its port udp/53", "the resolver %s fails: %v", resolver, err))
+		step = cmp.Or(step, traceStep(api.Fail, "check the resolver, and the rules for its port udp/53",
+			"the resolver %s fails: %v", resolver, err))
 	}
 	return nil, step
 }
@@ -413,7 +433,8 @@ func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
 	case !o.Allowed && t.to.IsLoopback():
 		return traceStep(api.Fail, "choose another destination", "denied %s", rules.OutcomeText(t.rules, o)), o
 	case !o.Allowed:
-		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`", t.source.Name, rules.DestinationText(o))
+		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`",
+			t.source.Name, rules.DestinationText(o))
 		return traceStep(api.Fail, hint, "denied %s", rules.OutcomeText(t.rules, o)), o
 	}
 	return traceStep(api.OK, "", "allowed %s", rules.OutcomeText(t.rules, o)), o
@@ -452,7 +473,8 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 			result = api.Warn
 		}
 	}
-	return traceStep(result, hint, "%s is in the network %s, whose exits are %s", t.to, n.Name, cmp.Or(strings.Join(states, ", "), "all gone"))
+	return traceStep(result, hint, "%s is in the network %s, whose exits are %s",
+		t.to, n.Name, cmp.Or(strings.Join(states, ", "), "all gone"))
 }
 
 // networkAt returns the network with the longest prefix that contains an address, or the zero Network.
@@ -496,10 +518,13 @@ var probeFailures = map[vpn.TraceOutcome]string{
 var protocolNumbers = map[string]uint8{"tcp": filter.TCP, "udp": filter.UDP, "icmp": filter.ICMP}
 
 func (t *tracer) probeStep(ctx context.Context) api.Check {
-	flow := vpn.Flow{From: t.from, To: netip.AddrPortFrom(t.to, t.port.First), Protocol: protocolNumbers[t.port.Protocol]}
+	flow := vpn.Flow{
+		From: t.from, To: netip.AddrPortFrom(t.to, t.port.First), Protocol: protocolNumbers[t.port.Protocol],
+	}
 	r, err := t.probeAs(ctx, t.owner, traceCall{Device: t.source.stored.Key, Flow: flow})
 	if err != nil {
-		return traceStep(api.Warn, "try again at that gateway", "%s has sent no probe: %v", gatewayName(t.owner, t.names), err)
+		return traceStep(api.Warn, "try again at that gateway", "%s has sent no probe: %v",
+			gatewayName(t.owner, t.names), err)
 	}
 	what := rules.DestinationText(rules.Outcome{To: t.to, Port: t.port})
 	via := gatewayName(cmp.Or(r.Next, t.owner), t.names)
@@ -507,22 +532,27 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 	case vpn.TraceAnswered:
 		return traceStep(api.OK, "", "%s answers through %s in %v", what, via, r.RoundTrip.Round(10*time.Microsecond))
 	case vpn.TraceRefused: // a userspace exit resets the connection after any error
-		return traceStep(api.Fail, "check that the host is up, and that the service listens on that port", "%s refuses the connection through %s", what, via)
+		return traceStep(api.Fail, "check that the host is up, and that the service listens on that port",
+			"%s refuses the connection through %s", what, via)
 	case vpn.TraceUnreachable:
 		return traceStep(api.Fail, "check that the host is up, that the service runs, and the firewalls on the way",
 			"%s is unreachable through %s, as %s reports", what, via, r.Replier)
 	case vpn.TraceNoSession, vpn.TraceBusy:
 		return traceStep(api.Warn, "try again", "no probe was sent: %s", probeFailures[r.Outcome])
 	case vpn.TraceDenied, vpn.TraceNoRoute:
-		return traceStep(api.Fail, "see the steps above, and `gatemesh status`", "no probe was sent to %s: %s", what, probeFailures[r.Outcome])
+		return traceStep(api.Fail, "see the steps above, and `gatemesh status`", "no probe was sent to %s: %s",
+			what, probeFailures[r.Outcome])
 	}
 	if flow.Protocol == filter.UDP {
-		return traceStep(api.Warn, "try a TCP port, or icmp", "%s does not answer through %s; most UDP services ignore an empty datagram", what, via)
+		return traceStep(api.Warn, "try a TCP port, or icmp",
+			"%s does not answer through %s; most UDP services ignore an empty datagram", what, via)
 	}
-	return traceStep(api.Fail, "check that the host is up, its firewall, and its route back", "%s does not answer through %s within 3 s", what, via)
+	return traceStep(api.Fail, "check that the host is up, its firewall, and its route back",
+		"%s does not answer through %s within 3 s", what, via)
 }
 
-// denials returns the source's denied flows. The list is empty if its gateway does not answer, which the probe then reports.
+// denials returns the source's denied flows. The list is empty if its gateway does not answer, which the probe then
+// reports.
 func (t *tracer) denials(ctx context.Context) []api.Denial {
 	all := []api.Denial{}
 	if t.owner.IsZero() {

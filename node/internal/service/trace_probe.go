@@ -33,7 +33,8 @@ type traceCall struct {
 // Valid reports whether the engine can build the packet. [mesh.Decode] calls it.
 func (c *traceCall) Valid() bool {
 	f := c.Flow
-	return isPlain(f.From) && isPlain(f.To.Addr()) && f.From.Is4() == f.To.Addr().Is4() && len(c.Payload) <= maxTracePayload &&
+	return isPlain(f.From) && isPlain(f.To.Addr()) && f.From.Is4() == f.To.Addr().Is4() &&
+		len(c.Payload) <= maxTracePayload &&
 		(f.Protocol == filter.TCP || f.Protocol == filter.UDP || f.Protocol == filter.ICMP)
 }
 

@@ -49,8 +49,9 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 		required := s.store.RequiresTOTP(u.Role)
 		out = append(out, api.User{
 			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
-			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices, Invitations: len(h.Invitations),
-			APITokens: append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
+			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices,
+			Invitations: len(h.Invitations),
+			APITokens:   append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
 			ID: ownerID(u), Groups: append([]string{}, u.Groups...),
 		})
 	}
@@ -131,8 +132,8 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	return s.showUser(name)
 }
 
-// changeGroups writes a change that includes groups. It refuses groups that would break an expectation or, unless force is set,
-// lock the caller out.
+// changeGroups writes a change that includes groups. It refuses groups that would break an expectation or, unless force
+// is set, lock the caller out.
 func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserChange, force bool) error {
 	u, err := s.store.User(name)
 	if err != nil {
@@ -140,10 +141,13 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 	}
 	for _, group := range c.Leave {
 		if !slices.Contains(u.Groups, group) { // a mistyped name must not look like a revocation
-			return fault.Errorf(fault.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"), "%s is not in the local group %.70q", name, group)
+			return fault.Errorf(fault.NotFound, api.DidYouMean(group, u.Groups, "nothing was changed"),
+				"%s is not in the local group %.70q", name, group)
 		}
 	}
-	after := model.Person{ID: ownerID(u), Source: model.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled)}
+	after := model.Person{
+		ID: ownerID(u), Source: model.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled),
+	}
 	if after.Groups, err = c.Apply(u.Groups); err != nil {
 		return err
 	}
@@ -157,13 +161,14 @@ func (s *Service) RenewRecoveryCodes(ctx context.Context, name string) (api.Reco
 	return codes, userError(name, err)
 }
 
-// checkNotLastAdmin prevents a web or API user from removing the last administrator. Only local administrators are counted, not
-// directory users, because their server may be down. s.demoting must be held.
+// checkNotLastAdmin prevents a web or API user from removing the last administrator. Only local administrators are
+// counted, not directory users, because their server may be down. s.demoting must be held.
 func (s *Service) checkNotLastAdmin(ctx context.Context, name string) error {
 	users, err := s.store.Users()
 	admins := slices.DeleteFunc(users, func(u cluster.User) bool { return !access.IsAdmin(u) })
 	if api.CallerOf(ctx).Role != "" && len(admins) == 1 && admins[0].Name == name {
-		return fault.Errorf(fault.Invalid, "add another administrator first, or run the command on a gateway's machine", "%s is the last administrator", name)
+		return fault.Errorf(fault.Invalid, "add another administrator first, or run the command on a gateway's machine",
+			"%s is the last administrator", name)
 	}
 	return err
 }
@@ -207,7 +212,8 @@ func (s *Service) newPassword(ctx context.Context, password string) (string, err
 
 func checkPassword(password string) error {
 	if len(password) < minPassword || len(password) > maxPassword || !utf8.ValidString(password) {
-		return fault.Errorf(fault.Invalid, "use 10 to 256 bytes; a sentence makes a good password", "the password is too short, too long or not UTF-8")
+		return fault.Errorf(fault.Invalid, "use 10 to 256 bytes; a sentence makes a good password",
+			"the password is too short, too long or not UTF-8")
 	}
 	return nil
 }

@@ -24,14 +24,14 @@ const (
 	// Devices that have only roamed cause roamingBurst saves at once, and then one per roamingInterval.
 	roamingInterval = time.Minute
 	roamingBurst    = 3
-	// rowLife is how long the session table keeps rows that are no longer updated. They are kept because their timestamps
-	// protect against replays.
+	// rowLife is how long the session table keeps rows that are no longer updated. They are kept because their
+	// timestamps protect against replays.
 	rowLife        = 7 * 24 * time.Hour
 	expireInterval = time.Minute
 )
 
-// contactLoop saves each device's route, and the greatest TAI64N timestamp that any gateway has received from the device, so that
-// old initiations are still refused after all gateways restart. It also expires session table rows.
+// contactLoop saves each device's route, and the greatest TAI64N timestamp that any gateway has received from the
+// device, so that old initiations are still refused after all gateways restart. It also expires session table rows.
 func (m *Manager) contactLoop(ctx context.Context) error {
 	tick, expire := loop.After(contactInterval), loop.After(expireInterval)
 	roaming := rate.NewLimiter(rate.Every(roamingInterval), roamingBurst)
@@ -74,8 +74,8 @@ func (m *Manager) saveContacts(ctx context.Context, contacts map[model.Key]model
 	return err
 }
 
-// Reconnect starts the handshakes with the devices that were connected before this gateway started, and of which no running gateway
-// knows. Run must be running.
+// Reconnect starts the handshakes with the devices that were connected before this gateway started, and of which no
+// running gateway knows. Run must be running.
 func (m *Manager) Reconnect(ctx context.Context) {
 	routes, err := m.store.LastRoutes()
 	if err != nil {

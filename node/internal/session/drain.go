@@ -24,8 +24,8 @@ const (
 	balancerTimeout = 30 * time.Second
 	// balancerQuiet is the time without any datagram after which the balancer is assumed to have removed this gateway.
 	balancerQuiet = 2 * time.Second
-	// flowQuiet is the time without a datagram after which one device's flow is assumed to have moved. It exceeds the 25 s
-	// keepalive and is below balancerTimeout.
+	// flowQuiet is the time without a datagram after which one device's flow is assumed to have moved. It exceeds the
+	// 25 s keepalive and is below balancerTimeout.
 	flowQuiet = 27 * time.Second
 )
 
@@ -40,9 +40,9 @@ func (m *Manager) CheckDrain() error {
 	return nil
 }
 
-// Drain stops this gateway from accepting new devices and transfers its devices to other gateways. It returns when all have moved
-// or progress stalls, with the number of devices that have moved and the devices that are left. The gateway stays drained until
-// Undrain.
+// Drain stops this gateway from accepting new devices and transfers its devices to other gateways. It returns when all
+// have moved or progress stalls, with the number of devices that have moved and the devices that are left. The gateway
+// stays drained until Undrain.
 func (m *Manager) Drain(ctx context.Context) (moved int, left []model.Key) {
 	had, _ := m.remainingDevices()
 	left = m.drain(ctx, drainStall)
@@ -51,8 +51,8 @@ func (m *Manager) Drain(ctx context.Context) (moved int, left []model.Key) {
 	}), left
 }
 
-// CloseExit makes devices choose other exits than this gateway for their new flows, until Undrain. After the grace period, so do the
-// open flows other than TCP. A further call can shorten the grace period, but not extend it.
+// CloseExit makes devices choose other exits than this gateway for their new flows, until Undrain. After the grace
+// period, so do the open flows other than TCP. A further call can shorten the grace period, but not extend it.
 func (m *Manager) CloseExit(grace time.Duration) {
 	ends := time.Now().Add(grace)
 	if was, closing := m.ClosingExit(); !closing || ends.Before(was) {
@@ -69,7 +69,8 @@ func (m *Manager) ClosingExit() (graceEnds time.Time, closing bool) {
 	return time.Time{}, false
 }
 
-// Evacuate is like Drain, for a gateway that leaves the cluster. It returns how many devices have moved and how many are left.
+// Evacuate is like Drain, for a gateway that leaves the cluster. It returns how many devices have moved and how many
+// are left.
 func (m *Manager) Evacuate(ctx context.Context) (moved, left int) {
 	had, _ := m.remainingDevices()
 	left = len(m.drain(ctx, drainStall))
@@ -86,12 +87,14 @@ func (m *Manager) Undrain() (devices int) {
 	return len(had)
 }
 
-// Shutdown transfers all devices to other gateways before the process exits, and saves their contacts. It returns the devices
-// that are left. It takes at most about 10 s, or 35 s behind a load balancer. Run must still be running.
+// Shutdown transfers all devices to other gateways before the process exits, and saves their contacts. It returns the
+// devices that are left. It takes at most about 10 s, or 35 s behind a load balancer. Run must still be running.
 func (m *Manager) Shutdown(ctx context.Context) (left []model.Key) {
-	// Stay longer if this gateway proxies a device whose owner normally must not send to it directly. When the proxy stops, that
-	// owner switches to the direct path anyway, but only with its next review of the channels.
-	awaitsDirect := inspect(m, func(c *core.Core) bool { return slices.ContainsFunc(c.Proxied(m.engine.Channels()), c.NeedsProxy) })
+	// Stay longer if this gateway proxies a device whose owner normally must not send to it directly. When the proxy
+	// stops, that owner switches to the direct path anyway, but only with its next review of the channels.
+	awaitsDirect := inspect(m, func(c *core.Core) bool {
+		return slices.ContainsFunc(c.Proxied(m.engine.Channels()), c.NeedsProxy)
+	})
 	linger := stopLinger
 	if awaitsDirect {
 		linger += core.ChannelReview
@@ -108,8 +111,8 @@ func (m *Manager) Shutdown(ctx context.Context) (left []model.Key) {
 	return left
 }
 
-// drain waits until the core has transferred all devices and a load balancer, if any, has moved their flows. It returns the
-// remaining devices.
+// drain waits until the core has transferred all devices and a load balancer, if any, has moved their flows. It returns
+// the remaining devices.
 func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.Key) {
 	deadline := time.Now().Add(balancerTimeout)
 	m.Set(Draining, true) // /readyz fails from now on
@@ -128,13 +131,15 @@ func (m *Manager) drain(ctx context.Context, stall time.Duration) (left []model.
 	}
 	if ctx.Err() == nil {
 		m.log.Info("drained", "left", len(left))
-		m.cfg.Publish(api.Event{Kind: api.EventDrained, GatewayID: m.self.String(), Count: len(left), Text: "devices left"})
+		m.cfg.Publish(api.Event{
+			Kind: api.EventDrained, GatewayID: m.self.String(), Count: len(left), Text: "devices left",
+		})
 	}
 	return left
 }
 
-// waitForTransfers waits until every device has been heard by its new gateway. It gives up if the number of remaining devices
-// does not fall within the stall timeout, if no other gateway reaches them, or if there is no successor.
+// waitForTransfers waits until every device has been heard by its new gateway. It gives up if the number of remaining
+// devices does not fall within the stall timeout, if no other gateway reaches them, or if there is no successor.
 func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 	tick := time.Tick(drainPoll)
 	for fewest, since := -1, time.Now(); ; {
@@ -161,7 +166,8 @@ func (m *Manager) remainingDevices() (devices []model.Key, kept int) {
 	return devices, kept
 }
 
-// waitRelieved waits, for at most core.ReliefTimeout, until this gateway holds no virtual address that another gateway could take.
+// waitRelieved waits, for at most core.ReliefTimeout, until this gateway holds no virtual address that another gateway
+// could take.
 func (m *Manager) waitRelieved(ctx context.Context) {
 	m.cfg.Virtual.Wake()
 	for end := time.Now().Add(core.ReliefTimeout); m.cfg.Virtual.Relievable() && time.Now().Before(end); {
@@ -171,11 +177,12 @@ func (m *Manager) waitRelieved(ctx context.Context) {
 	}
 }
 
-// waitForBalancer waits until the balancer has moved all flows to other gateways, or until the deadline. It reports whether
-// datagrams have stopped arriving. An idle device's move becomes visible only with its next keepalive, and never if the device
-// is switched off.
+// waitForBalancer waits until the balancer has moved all flows to other gateways, or until the deadline. It reports
+// whether datagrams have stopped arriving. An idle device's move becomes visible only with its next keepalive, and
+// never if the device is switched off.
 func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceased bool) {
-	m.log.Info("waiting for the load balancer to stop sending to this gateway", "limit", time.Until(deadline).Round(time.Second))
+	m.log.Info("waiting for the load balancer to stop sending to this gateway",
+		"limit", time.Until(deadline).Round(time.Second))
 	proxies := func(c *core.Core) bool {
 		return slices.ContainsFunc(c.Proxied(m.engine.Channels()), func(row placement.Session) bool {
 			o := c.Outlook(row)

@@ -16,7 +16,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// Lookup is the engine's [vpn.LookupFunc]. It returns a device that may connect, with its timestamps for replay protection.
+// Lookup is the engine's [vpn.LookupFunc]. It returns a device that may connect, with its timestamps for replay
+// protection.
 func (m *Manager) Lookup(k vpn.Key) (vpn.Device, bool) {
 	a, err := m.store.Access(k)
 	if err != nil {
@@ -193,8 +194,8 @@ func (u unopened) bypass(k model.Key, r vpn.Route) vpn.Route {
 	return r
 }
 
-// openChannels applies the effects of type [core.OpenChannel]. It batches the requests to the proxies, so that thousands of
-// takeovers need only a few messages.
+// openChannels applies the effects of type [core.OpenChannel]. It batches the requests to the proxies, so that
+// thousands of takeovers need only a few messages.
 func (m *Manager) openChannels(effects []core.Effect) (failed unopened) {
 	var requests map[gateway.ID]channelBatch
 	for _, e := range effects {
@@ -213,7 +214,8 @@ func (m *Manager) openChannels(effects []core.Effect) (failed unopened) {
 	}
 	for proxy, all := range requests {
 		for batch := range slices.Chunk(all, maxChannelRequests) {
-			_ = kindChannels.Send(m.mesh, proxy, batch) // if the request is lost, the device's next message comes over the mesh
+			// if the request is lost, the device's next message comes over the mesh
+			_ = kindChannels.Send(m.mesh, proxy, batch)
 		}
 	}
 	return failed
@@ -251,10 +253,13 @@ func (m *Manager) watchSources(hosts []netip.Addr) {
 
 // portLoop is the schedule of the messages that test the other gateways' WireGuard ports. The answers go into the view.
 //
-//   - A probe goes to each live gateway when the engine finds one due. Its answer decides whether the gateway can be a proxy.
-//   - A liveness request goes through the trunk to each gateway in m.toAsk. Its reply is authenticated, and can stop a takeover.
+//   - A probe goes to each live gateway when the engine finds one due. Its answer decides whether the gateway can be a
+//     proxy.
+//   - A liveness request goes through the trunk to each gateway in m.toAsk. Its reply is authenticated, and can stop a
+//     takeover.
 //
-// Each heartbeat of this gateway wakes the loop, which is a separate goroutine so that heartbeats never block on a socket.
+// Each heartbeat of this gateway wakes the loop, which is a separate goroutine so that heartbeats never block on a
+// socket.
 func (m *Manager) portLoop(ctx context.Context) error {
 	for loop.Wait(ctx, m.toAsk.C, nil) {
 		for _, id := range m.toAsk.Take() {

@@ -92,12 +92,12 @@ func (f *forwarder) forward(k model.Key, packet []byte, send func(gateway.ID, mo
 	}
 }
 
-// Forward is the engine's [vpn.ForwardFunc]. It handles packets for devices to which this gateway no longer sends. It does not
-// block.
+// Forward is the engine's [vpn.ForwardFunc]. It handles packets for devices to which this gateway no longer sends. It
+// does not block.
 func (m *Manager) Forward(k vpn.Key, packet []byte) { m.forwarder.forward(k, packet, m.sendPacket) }
 
-// sendPacket sends a packet to the gateway that serves the packet's device. Like a router, it drops the packet if the queue is
-// full.
+// sendPacket sends a packet to the gateway that serves the packet's device. Like a router, it drops the packet if the
+// queue is full.
 func (m *Manager) sendPacket(to gateway.ID, k model.Key, packet []byte) {
 	b := append(make([]byte, 0, len(k)+len(packet)), k[:]...)
 	_ = kindPacket.Send(m.mesh, to, append(b, packet...))

@@ -14,8 +14,8 @@ import (
 	"gatemesh/node/internal/session/core"
 )
 
-// Heartbeat returns the payload of a heartbeat and renews the send lease (see [core.Fence]). The mesh calls it for every heartbeat. In
-// single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
+// Heartbeat returns the payload of a heartbeat and renews the send lease (see [core.Fence]). The mesh calls it for
+// every heartbeat. In single-gateway mode, that happens only every few seconds and after refreshHeartbeat.
 func (m *Manager) Heartbeat() []byte {
 	if m.heartbeat.wall.Step(m.cfg.Now(), time.Now()) > core.MinClockStep {
 		m.OnRestore(snapshot.WallClock)
@@ -28,10 +28,13 @@ func (m *Manager) Heartbeat() []byte {
 	traffic := m.engine.Stats()
 	address, _ := m.publicAddress()
 	r := peers.Report{
-		Load:    m.spreadLoad(peers.Load{Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving()}),
+		Load: m.spreadLoad(peers.Load{
+			Sessions: sessions, Capacity: capacity, Standby: standby, Arriving: m.arriving(),
+		}),
 		Probes:  m.cfg.Probes(fenced),
 		Serving: m.Ready(), Draining: m.Has(Draining), Stopping: m.Has(closing), Full: m.Has(full),
-		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly, Clock: m.cfg.Now().UnixMicro(),
+		Incarnation: m.engine.Incarnation(), Port: m.engine.Port(), ReadOnly: m.store.Room().ReadOnly,
+		Clock:   m.cfg.Now().UnixMicro(),
 		Address: address, Virtual: m.cfg.Virtual.Heartbeat(), Overflow: placement.Overflow(m.heartbeat.overflow.Load()),
 		Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 	}
@@ -69,7 +72,8 @@ func (h *heartbeatState) steeredBy(peer gateway.ID) *atomic.Uint64 {
 // arriving returns the number of handshakes that are queued or unconfirmed at this gateway.
 func (m *Manager) arriving() int { return int(m.heartbeat.pending.Load()) + m.engine.Waiting() }
 
-// spreadLoad gives this gateway's load its version, passes a changed load to gossip, and returns the load for the heartbeat.
+// spreadLoad gives this gateway's load its version, passes a changed load to gossip, and returns the load for the
+// heartbeat.
 func (m *Manager) spreadLoad(load peers.Load) peers.Load {
 	load = load.Following(m.heartbeat.sent.load)
 	if load.Version != m.heartbeat.sent.load.Version {
@@ -82,8 +86,8 @@ func (m *Manager) spreadLoad(load peers.Load) peers.Load {
 	return load
 }
 
-// SteeredBy is the callback for [mesh.Config.Counter]. It returns how many of the devices that a peer has steered to this gateway
-// have confirmed their keys since this gateway started.
+// SteeredBy is the callback for [mesh.Config.Counter]. It returns how many of the devices that a peer has steered to
+// this gateway have confirmed their keys since this gateway started.
 func (m *Manager) SteeredBy(peer gateway.ID) uint64 {
 	if m.cfg.GossipLoadOnly {
 		return 0
@@ -91,14 +95,15 @@ func (m *Manager) SteeredBy(peer gateway.ID) uint64 {
 	return m.heartbeat.steeredBy(peer).Load()
 }
 
-// A gateway that carries at least busyTraffic bytes in trafficInterval reports its byte counters to all peers at that interval.
+// A gateway that carries at least busyTraffic bytes in trafficInterval reports its byte counters to all peers at that
+// interval.
 const (
 	trafficInterval = time.Second
 	busyTraffic     = 32 << 10
 )
 
-// sentReport decides which reports must reach all peers, including those that do not watch this gateway. Only Manager.Heartbeat
-// uses it.
+// sentReport decides which reports must reach all peers, including those that do not watch this gateway. Only
+// Manager.Heartbeat uses it.
 type sentReport struct {
 	last    peers.Report // without the fields that change by themselves
 	load    peers.Load   // the last load that gossip was given
@@ -124,16 +129,16 @@ func (s *sentReport) isOutdatedBy(r peers.Report, now time.Time) (outdated bool)
 // singleGateway reports whether the mesh is in single-gateway mode. It returns false before Attach.
 func (m *Manager) singleGateway() bool { return m.mesh != nil && m.mesh.IsSingleGateway() }
 
-// refreshHeartbeat triggers a heartbeat in single-gateway mode, so that a state change takes effect without a delay of seconds.
-// It does not block.
+// refreshHeartbeat triggers a heartbeat in single-gateway mode, so that a state change takes effect without a delay of
+// seconds. It does not block.
 func (m *Manager) refreshHeartbeat() {
 	if m.singleGateway() {
 		m.mesh.HeartbeatNow()
 	}
 }
 
-// catchUpAfterSleep advances the engine's clock after a host suspend, before new keys are created. Otherwise, in single-gateway
-// mode, the next heartbeat would add the suspended time to the age of the new keys.
+// catchUpAfterSleep advances the engine's clock after a host suspend, before new keys are created. Otherwise, in
+// single-gateway mode, the next heartbeat would add the suspended time to the age of the new keys.
 func (m *Manager) catchUpAfterSleep() {
 	if m.singleGateway() && m.gate.hasSlept(time.Now()) {
 		m.mesh.HeartbeatNow()
@@ -141,9 +146,9 @@ func (m *Manager) catchUpAfterSleep() {
 	}
 }
 
-// isFull reports whether a gateway has no room. Once full, a gateway stays full until 5% of its capacity is free. This margin avoids
-// frequent changes between full and not full. Each change makes the other gateways recompute their devices' successors and copy the
-// sessions again.
+// isFull reports whether a gateway has no room. Once full, a gateway stays full until 5% of its capacity is free. This
+// margin avoids frequent changes between full and not full. Each change makes the other gateways recompute their
+// devices' successors and copy the sessions again.
 func isFull(was bool, sessions, capacity int) bool {
 	if was {
 		return sessions > capacity-max(1, capacity/20)
@@ -192,9 +197,9 @@ func (m *Manager) livePeers() (alive []gateway.ID) {
 	return alive
 }
 
-// OnRestore reacts to a sign that this process was restored from a snapshot of its memory, or that its host was suspended. The
-// process may then have used its counters already, and other gateways may have taken its devices. So all keys are replaced, and
-// nothing is sent to a device until the peers have synced. OnRestore does not wait for the core.
+// OnRestore reacts to a sign that this process was restored from a snapshot of its memory, or that its host was
+// suspended. The process may then have used its counters already, and other gateways may have taken its devices. So all
+// keys are replaced, and nothing is sent to a device until the peers have synced. OnRestore does not wait for the core.
 func (m *Manager) OnRestore(sign snapshot.Sign) {
 	if alive := m.livePeers(); len(alive) > 0 {
 		m.gate.mu.Lock()
@@ -265,13 +270,13 @@ func (l *sendGate) lastHeartbeat() time.Time {
 	return l.fence.Last()
 }
 
-// minSleep is the smallest difference between the wall and monotonic clocks that counts as a host suspend. Clock slewing causes
-// a far smaller difference between two heartbeats.
+// minSleep is the smallest difference between the wall and monotonic clocks that counts as a host suspend. Clock
+// slewing causes a far smaller difference between two heartbeats.
 const minSleep = time.Second
 
-// slept estimates how long the host was suspended, or frozen by its hypervisor, from the time elapsed on both clocks. It
-// is used only where the function suspended is not available. The estimate mistakes a forward step of the wall clock for
-// a suspend, and keys then expire early.
+// slept estimates how long the host was suspended, or frozen by its hypervisor, from the time elapsed on both clocks.
+// It is used only where the function suspended is not available. The estimate mistakes a forward step of the wall clock
+// for a suspend, and keys then expire early.
 func slept(monotonic, wall time.Duration) time.Duration {
 	if d := wall - monotonic; d > minSleep {
 		return d
@@ -279,8 +284,8 @@ func slept(monotonic, wall time.Duration) time.Duration {
 	return 0
 }
 
-// monotonicAndWall returns the time between two moments, by the monotonic clock and by the wall clock. Both results are zero if
-// the first moment is the zero time.
+// monotonicAndWall returns the time between two moments, by the monotonic clock and by the wall clock. Both results are
+// zero if the first moment is the zero time.
 func monotonicAndWall(from, to time.Time) (monotonic, wall time.Duration) {
 	if from.IsZero() {
 		return 0, 0

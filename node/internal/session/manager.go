@@ -1,15 +1,15 @@
 // Package session keeps every device served by exactly one gateway.
 //
-// Package core makes all decisions. This package is its driver: it turns the callbacks of the engine, the messages of the mesh and
-// the passing of time into the core's inputs, and applies the core's effects.
+// Package core makes all decisions. This package is its driver: it turns the callbacks of the engine, the messages of
+// the mesh and the passing of time into the core's inputs, and applies the core's effects.
 //
 //	engine ─┐               ┌─► engine   engine.go
 //	mesh ───┼─► core.Step ──┼─► mesh     message.go, transfer.go
 //	timer ──┘               └─► Config.Report
 //
-// One mutex orders the steps and their effects. The packet path (Lookup, Forward, OnWanted, OnUnknown), the fence and the heartbeat
-// never take that mutex. It is taken before the locks of the engine, the store and the [vip.Keeper], so nothing that holds one of
-// those may step or inspect the core.
+// One mutex orders the steps and their effects. The packet path (Lookup, Forward, OnWanted, OnUnknown), the fence and
+// the heartbeat never take that mutex. It is taken before the locks of the engine, the store and the [vip.Keeper], so
+// nothing that holds one of those may step or inspect the core.
 package session
 
 import (
@@ -48,31 +48,34 @@ type Config struct {
 
 	Virtual *vip.Keeper // its claims are sent in the heartbeats
 
-	Offer        func() (capacity int, standby bool)            // this gateway's session limit and role
-	Silenced     func() bool                                    // whether this gateway must neither send to devices nor take any over
-	Publish      func(api.Event)                                // must not block
-	Report       func(core.Report)                              // must not block, or call the Manager
-	Expired      func(device model.Key, expires time.Time) bool // whether a device with that expiry time is refused
-	TookOver     func([]model.Key)                              // called with the devices whose sessions this gateway continues; must not block
-	EventsWanted func() bool                                    // false: there are no subscribers, so events can be skipped
+	Offer func() (capacity int, standby bool) // this gateway's session limit and role
+	// whether this gateway must neither send to devices nor take any over
+	Silenced func() bool
+	Publish  func(api.Event)                                // must not block
+	Report   func(core.Report)                              // must not block, or call the Manager
+	Expired  func(device model.Key, expires time.Time) bool // whether a device with that expiry time is refused
+	// called with the devices whose sessions this gateway continues; must not block
+	TookOver func([]model.Key)
+	// false: there are no subscribers, so events can be skipped
+	EventsWanted func() bool
 
-	// Probes returns the results of this gateway's probes, for a heartbeat. The fenced argument is true if no datagram may be sent
-	// now. It must not block.
+	// Probes returns the results of this gateway's probes, for a heartbeat. The fenced argument is true if no datagram
+	// may be sent now. It must not block.
 	Probes func(fenced bool) peers.Probes
 
 	GossipLoadOnly bool // for tests: no message on a link carries the load
 
 	// IsLocal reports whether an address is assigned to this host.
 	IsLocal func(netip.Addr) bool
-	// Probe reports whether this host can receive from the network that leads to the given device addresses. It returns true if
-	// it cannot tell.
+	// Probe reports whether this host can receive from the network that leads to the given device addresses. It returns
+	// true if it cannot tell.
 	Probe func(ctx context.Context, toward []netip.Addr) bool
 	// Resolve is [net.Resolver.LookupNetIP], for the endpoints of devices.
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
-// Manager runs the core of one gateway. Create it with New, register its callbacks with the engine and the mesh, then call Attach
-// and Run.
+// Manager runs the core of one gateway. Create it with New, register its callbacks with the engine and the mesh, then
+// call Attach and Run.
 type Manager struct {
 	cfg   Config
 	self  gateway.ID
@@ -116,7 +119,8 @@ func New(cfg Config) *Manager {
 	m := &Manager{
 		cfg: cfg, self: cfg.Self, store: cfg.Store, peers: cfg.Peers, log: cfg.Log,
 		table: placement.NewTable(cfg.Self, cfg.Store.Stamp(), cfg.Log.With("component", "sessions")),
-		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(), keysRetired: wake(),
+		beat:  wake(), changed: wake(), synced: wake(), rowWritten: wake(), newSuccessors: wake(), jobsReady: wake(),
+		keysRetired:    wake(),
 		addrsChanged:   wake(),
 		misrouted:      make(chan core.Input, misroutedQueueSize),
 		changedDevices: loop.NewPending[model.Key](),
@@ -140,8 +144,8 @@ func New(cfg Config) *Manager {
 // Table returns the session table, for the mesh to replicate.
 func (m *Manager) Table() *placement.Table { return m.table }
 
-// Attach connects the Manager to the engine and the mesh. It must be called before any of the three runs. New cannot take them,
-// because their configurations need the Manager's methods.
+// Attach connects the Manager to the engine and the mesh. It must be called before any of the three runs. New cannot
+// take them, because their configurations need the Manager's methods.
 func (m *Manager) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	m.engine, m.mesh = engine, network
 	m.refreshSettings() // an input may reach the core before settingsLoop has run
@@ -282,7 +286,9 @@ func (m *Manager) world() core.World {
 	own.Capacity, own.Standby = m.cfg.Offer()
 	own.Address, own.Source = m.publicAddress()
 	own.Relievable = own.Evacuates() && m.cfg.Virtual.Relievable()
-	return core.World{Wall: m.store.Now(), Own: own, Peers: m.peers.View(), Virtual: m.cfg.Virtual.All(), Settings: m.settings.Load()}
+	return core.World{
+		Wall: m.store.Now(), Own: own, Peers: m.peers.View(), Virtual: m.cfg.Virtual.All(), Settings: m.settings.Load(),
+	}
 }
 
 func (m *Manager) readers() core.Readers {
@@ -320,16 +326,23 @@ func (m *Manager) report(r core.Report) {
 	switch r := r.(type) {
 	case core.Steered:
 		if r.Outcome == core.PassedOn {
-			m.cfg.Publish(api.Event{Kind: api.EventSteered, GatewayID: r.To.String(), DeviceID: model.KeyString(r.Device)})
+			m.cfg.Publish(api.Event{
+				Kind: api.EventSteered, GatewayID: r.To.String(), DeviceID: model.KeyString(r.Device),
+			})
 		}
 	case core.Confirmed:
-		m.cfg.Publish(api.Event{Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: model.KeyString(r.Device)})
+		m.cfg.Publish(api.Event{
+			Kind: api.EventConnected, GatewayID: m.self.String(), DeviceID: model.KeyString(r.Device),
+		})
 	case core.TakenOver:
-		m.cfg.Publish(api.Event{Kind: api.EventTakenOver, GatewayID: r.Sessions[0].Owner.String(), Count: len(r.Sessions)})
+		m.cfg.Publish(api.Event{
+			Kind: api.EventTakenOver, GatewayID: r.Sessions[0].Owner.String(), Count: len(r.Sessions),
+		})
 	}
 }
 
-// Changed must be called when the result of Config.Offer, Config.Silenced or Config.Virtual.All has changed. It does not block.
+// Changed must be called when the result of Config.Offer, Config.Silenced or Config.Virtual.All has changed. It does
+// not block.
 func (m *Manager) Changed() { loop.Wake(m.changed) }
 
 // DevicesChanged must be called with the devices that have changed in the store. It does not block.
@@ -338,8 +351,8 @@ func (m *Manager) DevicesChanged(devices []model.Key) { m.changedDevices.Add(dev
 // OnAddrsChanged must be called when the addresses of the host have changed. It does not block.
 func (m *Manager) OnAddrsChanged() { loop.Wake(m.addrsChanged) }
 
-// lostAddresses returns the addresses at which devices have reached this gateway, and that the host no longer has. The zero
-// Addr is among them if the socket does not tell where a device sends to.
+// lostAddresses returns the addresses at which devices have reached this gateway, and that the host no longer has. The
+// zero Addr is among them if the socket does not tell where a device sends to.
 func (m *Manager) lostAddresses() []netip.Addr {
 	var used []netip.Addr
 	for row := range m.table.Owned() {

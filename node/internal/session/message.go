@@ -18,16 +18,20 @@ import (
 
 // The messages between the gateways' cores.
 const (
-	kindInitiation       mesh.Message[steeredInitiation]      = "initiation"
-	kindDatagram         mesh.Message[datagram]               = "datagram"
-	kindChannels         mesh.Message[channelBatch]           = "channels"          // from an owner to a proxy
-	kindDial             mesh.Message[[]byte]                 = "call-device"       // the device's key
-	kindPaths            mesh.Method[pathReport, pathReport]  = "paths"             // the reply is for Restarted
-	kindTransfer         mesh.Method[transferRequest, []bool] = "handover"          // the reply says which exports were accepted
+	kindInitiation mesh.Message[steeredInitiation]     = "initiation"
+	kindDatagram   mesh.Message[datagram]              = "datagram"
+	kindChannels   mesh.Message[channelBatch]          = "channels"    // from an owner to a proxy
+	kindDial       mesh.Message[[]byte]                = "call-device" // the device's key
+	kindPaths      mesh.Method[pathReport, pathReport] = "paths"       // the reply is for Restarted
+	// the reply says which exports were accepted
+	kindTransfer         mesh.Method[transferRequest, []bool] = "handover"
 	kindKeepaliveRequest mesh.Message[keepaliveRequest]       = "keepalive-request" // to the owner of devices
-	kindPacket           mesh.Message[[]byte]                 = "packet"            // to the successor of a device: the device's key, then a packet
-	kindMinCounters      mesh.Message[[]byte]                 = "floors"            // a chunk from vpn.Engine.MinCounters
-	kindFlows            mesh.Message[[]byte]                 = "flows"             // a chunk from vpn.Engine.ExportFlows
+	// to the successor of a device: the device's key, then a packet
+	kindPacket mesh.Message[[]byte] = "packet"
+	// a chunk from vpn.Engine.MinCounters
+	kindMinCounters mesh.Message[[]byte] = "floors"
+	// a chunk from vpn.Engine.ExportFlows
+	kindFlows mesh.Message[[]byte] = "flows"
 )
 
 func (m *Manager) handleMessages() {
@@ -43,8 +47,8 @@ func (m *Manager) handleMessages() {
 	kindFlows.Handle(m.mesh, func(_ gateway.ID, chunk []byte) error { return m.engine.ImportFlows(chunk) })
 }
 
-// applyToMesh applies an effect, and returns its result if there is one at once. A message is lost if the link's queue is full, as
-// in a router; the device's next message usually causes another. m.mu is held.
+// applyToMesh applies an effect, and returns its result if there is one at once. A message is lost if the link's queue
+// is full, as in a router; the device's next message usually causes another. m.mu is held.
 func (m *Manager) applyToMesh(e core.MeshEffect) core.Input {
 	switch e := e.(type) {
 	case core.SendInitiation:
@@ -67,7 +71,10 @@ func (m *Manager) applyToMesh(e core.MeshEffect) core.Input {
 	case core.Copy:
 		m.startJob(func(ctx context.Context) { m.step(core.Copied{Copy: e, Taken: m.copySessions(ctx, e)}) })
 	case core.CopyFlows:
-		m.startJob(func(ctx context.Context) { m.copyFlows(ctx, e.To, e.Devices...); m.step(core.FlowsCopied(e.To.Node)) })
+		m.startJob(func(ctx context.Context) {
+			m.copyFlows(ctx, e.To, e.Devices...)
+			m.step(core.FlowsCopied(e.To.Node))
+		})
 	case core.Transfer:
 		return m.startTransfer(e)
 	default:
@@ -76,8 +83,8 @@ func (m *Manager) applyToMesh(e core.MeshEffect) core.Input {
 	return nil
 }
 
-// steeredInitiation is an initiation that one gateway forwards to another. The receiver returns it if it cannot respond, because
-// it is full or does not know the device yet. It contains a handshake secret, and must not be logged.
+// steeredInitiation is an initiation that one gateway forwards to another. The receiver returns it if it cannot
+// respond, because it is full or does not know the device yet. It contains a handshake secret, and must not be logged.
 type steeredInitiation struct {
 	From       netip.AddrPort `cbor:"1,keyasint"`
 	Initiation []byte         `cbor:"2,keyasint"` // opened; see vpn.OpenedInitiationSize
@@ -90,17 +97,21 @@ type steeredInitiation struct {
 }
 
 func (i *steeredInitiation) Valid() bool {
-	return len(i.Initiation) == vpn.OpenedInitiationSize && i.Initiation[0] == 1 && i.From.IsValid() && i.From.Port() != 0 &&
+	return len(i.Initiation) == vpn.OpenedInitiationSize && i.Initiation[0] == 1 && i.From.IsValid() &&
+		i.From.Port() != 0 &&
 		i.Load >= 0 && i.Load <= peers.MaxLoad
 }
 
 // sendInitiation sends an initiation, with this gateway's load, to another gateway. It does not block.
 func (m *Manager) sendInitiation(e core.SendInitiation) error {
 	i := steeredInitiation{
-		From: e.From.Addr, Local: e.From.Local, Initiation: e.Message, Device: e.Device, Returned: e.Returned, Backlog: m.engine.HasBacklog(),
+		From: e.From.Addr, Local: e.From.Local, Initiation: e.Message, Device: e.Device, Returned: e.Returned,
+		Backlog: m.engine.HasBacklog(),
 	}
 	if e.Proxy {
-		i.Channel = m.openChannel(vpn.Channel{Device: e.Device, Addr: i.From, Local: i.Local, Partner: e.To, AtProxy: true}, 0)
+		i.Channel = m.openChannel(vpn.Channel{
+			Device: e.Device, Addr: i.From, Local: i.Local, Partner: e.To, AtProxy: true,
+		}, 0)
 	}
 	if !m.cfg.GossipLoadOnly {
 		i.Load = m.engine.Count() + m.arriving()
@@ -114,8 +125,10 @@ func (m *Manager) onInitiation(from gateway.ID, i steeredInitiation) error {
 		m.engine.DeferBackupPeers()
 	}
 	m.step(core.SteeredInitiation{
-		Initiation: core.Initiation{Device: i.Device, From: vpn.Route{Addr: i.From, Local: i.Local}, Message: i.Initiation},
-		Sender:     from, Returned: i.Returned, Channel: i.Channel, Load: i.Load,
+		Initiation: core.Initiation{
+			Device: i.Device, From: vpn.Route{Addr: i.From, Local: i.Local}, Message: i.Initiation,
+		},
+		Sender: from, Returned: i.Returned, Channel: i.Channel, Load: i.Load,
 	})
 	return nil
 }
@@ -134,12 +147,15 @@ func (d *datagram) Valid() bool {
 // onDatagram decrypts a transport message that a device sent to another gateway.
 func (m *Manager) onDatagram(from gateway.ID, d datagram) error {
 	m.engine.InjectTransport(d.Message, d.From, func(k vpn.Key) vpn.Route {
-		route, _ := m.step(core.HeardThrough{Device: k, From: vpn.Route{Addr: d.From, Local: d.Local, Proxy: from}}).(core.UseRoute)
+		route, _ := m.step(core.HeardThrough{
+			Device: k, From: vpn.Route{Addr: d.From, Local: d.Local, Proxy: from},
+		}).(core.UseRoute)
 		return vpn.Route(route)
 	})
 	index := binary.LittleEndian.Uint32(d.Message[4:])
 	if own, ok := m.table.ByIndex(index); ok && own.Owner == m.self && index != own.Index && index != own.Previous {
-		m.offer(core.Misrouted{Index: index, From: vpn.Route{Addr: d.From}}) // the device uses keys from another gateway's row
+		// the device uses keys from another gateway's row
+		m.offer(core.Misrouted{Index: index, From: vpn.Route{Addr: d.From}})
 	}
 	return nil
 }
@@ -168,7 +184,8 @@ func zoneless(addr netip.AddrPort, local netip.Addr) bool {
 
 func (m *Manager) onChannels(from gateway.ID, requests channelBatch) error {
 	for _, r := range requests {
-		m.openChannel(vpn.Channel{Device: r.Device, Addr: r.Addr, Local: r.Local, Partner: from, AtProxy: true}, r.Number)
+		m.openChannel(vpn.Channel{Device: r.Device, Addr: r.Addr, Local: r.Local, Partner: from, AtProxy: true},
+			r.Number)
 	}
 	return nil
 }
@@ -228,9 +245,10 @@ const (
 )
 
 type pathReport struct {
-	Paths     []core.Path `cbor:"1,keyasint,omitempty"`
-	First     bool        `cbor:"2,keyasint,omitempty"` // this report replaces all earlier reports from the sender
-	Restarted bool        `cbor:"3,keyasint,omitempty"` // only with First; the sender requests its mappings from before its restart
+	Paths []core.Path `cbor:"1,keyasint,omitempty"`
+	First bool        `cbor:"2,keyasint,omitempty"` // this report replaces all earlier reports from the sender
+	// only with First; the sender requests its mappings from before its restart
+	Restarted bool `cbor:"3,keyasint,omitempty"`
 }
 
 func (r *pathReport) Valid() bool {
@@ -243,7 +261,9 @@ func (m *Manager) reportPaths(ctx context.Context, e core.ReportPaths) core.Path
 	result := core.PathsReported{To: e.To}
 	for paths, first := e.Paths, e.First; first || len(paths) > 0; first = false {
 		n := min(len(paths), reportSize)
-		reply, err := kindPaths.Call(ctx, m.mesh, e.To, pathReport{Paths: paths[:n], First: first, Restarted: first && e.Restarted})
+		reply, err := kindPaths.Call(ctx, m.mesh, e.To, pathReport{
+			Paths: paths[:n], First: first, Restarted: first && e.Restarted,
+		})
 		if result.Failed = err != nil; result.Failed {
 			m.log.Debug("cannot report NAT mappings", "to", e.To, "err", err)
 			break

@@ -25,7 +25,8 @@ const (
 func isLocalName(name string) bool {
 	name = strings.ToLower(strings.TrimSuffix(name, "."))
 	under := func(domain string) bool { return strings.HasSuffix(name, domain) }
-	return !strings.Contains(name, ".") || slices.ContainsFunc([]string{".local", ".lan", ".internal", ".home.arpa"}, under)
+	return !strings.Contains(name, ".") ||
+		slices.ContainsFunc([]string{".local", ".lan", ".internal", ".home.arpa"}, under)
 }
 
 // publicAddress is what a gateway has found out about its own public address.
@@ -45,13 +46,14 @@ type publicFacts struct {
 	nat        string // the value of [model.SettingGatewayNAT]
 }
 
-// isGlobalHost reports whether a gateway's mesh address is a global IPv4 address of its host. A global IPv6 address says nothing
-// about a NAT for IPv4.
+// isGlobalHost reports whether a gateway's mesh address is a global IPv4 address of its host. A global IPv6 address
+// says nothing about a NAT for IPv4.
 func isGlobalHost(mesh netip.Addr, isLocal func(netip.Addr) bool) bool {
 	return mesh.Is4() && !core.IsPrivate(mesh) && isLocal(mesh)
 }
 
-// classify determines the kind of the public address. If a name has several addresses, one of this gateway's own is preferred.
+// classify determines the kind of the public address. If a name has several addresses, one of this gateway's own is
+// preferred.
 func (f publicFacts) classify() (p publicAddress) {
 	addrs := slices.DeleteFunc(slices.Clone(f.addrs), func(a netip.Addr) bool { return !a.Is4() || a.IsLoopback() })
 	var a netip.Addr
@@ -62,14 +64,16 @@ func (f publicFacts) classify() (p publicAddress) {
 	global, own := a.IsValid() && !core.IsPrivate(a), i >= 0
 	switch {
 	case f.name == "" && !a.IsValid():
-	case !a.IsValid() && f.globalHost && !isLocalName(f.name): // for example, /etc/hosts maps the host's own name to 127.0.1.1
+	// for example, /etc/hosts maps the host's own name to 127.0.1.1
+	case !a.IsValid() && f.globalHost && !isLocalName(f.name):
 	case global && slices.Contains(f.virtual, a):
 		if !f.globalHost { // a gateway that does not hold the virtual address sends from its own address
 			p.kind = core.TranslatedAddress
 		}
 	case global && own:
 		p.source = a
-	case global, f.name != "" && !isLocalName(f.name) && f.nat != model.NATAbsent: // the name may resolve differently outside
+	// the name may resolve differently outside
+	case global, f.name != "" && !isLocalName(f.name) && f.nat != model.NATAbsent:
 		p.kind = core.TranslatedAddress
 	case own, !a.IsValid():
 		p.kind = core.PrivateAddress
@@ -130,7 +134,8 @@ func (m *Manager) publicLoop(ctx context.Context) error {
 func (m *Manager) lookUp(ctx context.Context, name string) (addrs []netip.Addr) {
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
-	found, _ := m.cfg.Resolve(ctx, "ip", name) // ignore the error: the status command warns of a name that does not exist
+	// ignore the error: the status command warns of a name that does not exist
+	found, _ := m.cfg.Resolve(ctx, "ip", name)
 	for _, a := range found {
 		addrs = append(addrs, a.Unmap())
 	}

@@ -31,8 +31,8 @@ func (m *Manager) Transitions(devices ...model.Key) []core.Transition {
 // Loads returns the loads of all live gateways, with this gateway's last.
 func (m *Manager) Loads() []placement.Load { return inspect(m, (*core.Core).Loads) }
 
-// Served counts the devices that this gateway serves. Unlike the engine's count, it omits devices that another gateway may also
-// count: those that were taken over and have not responded, and all devices while this gateway is isolated.
+// Served counts the devices that this gateway serves. Unlike the engine's count, it omits devices that another gateway
+// may also count: those that were taken over and have not responded, and all devices while this gateway is isolated.
 func (m *Manager) Served() int {
 	if m.Has(Isolated) {
 		return 0
@@ -40,8 +40,8 @@ func (m *Manager) Served() int {
 	return inspect(m, func(c *core.Core) int { return max(m.engine.Count()-c.Unconfirmed(), 0) })
 }
 
-// Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including this
-// gateway. It does not block.
+// Outnumbered reports whether the gateways that have just become unreachable outnumber those on this side, including
+// this gateway. It does not block.
 func (m *Manager) Outnumbered() bool { return core.Outnumbered(m.self, m.peers.View(), time.Now()) }
 
 // EntryOf returns the gateway that the row's device sends to. It does not block.
@@ -93,7 +93,9 @@ func (m *Manager) Gateways() []Gateway {
 	}}
 	for _, g := range m.peers.View().Where(peers.Gateway.HasReport) {
 		r := g.Report
-		all = append(all, Gateway{g.ID, r.Host, g.Takes(), g.Load.Sessions, g.Load.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported})
+		all = append(all, Gateway{
+			g.ID, r.Host, g.Takes(), g.Load.Sessions, g.Load.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported,
+		})
 	}
 	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	return all

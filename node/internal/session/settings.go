@@ -13,7 +13,8 @@ import (
 	"gatemesh/node/internal/session/core"
 )
 
-// settingsLoop keeps the core's settings in sync with the store, so that handshakes and failovers need not read the database.
+// settingsLoop keeps the core's settings in sync with the store, so that handshakes and failovers need not read the
+// database.
 func (m *Manager) settingsLoop(ctx context.Context) error {
 	stale := make(chan struct{}, 1)
 	loop.Follow(m.store.Subscribe, func(r cluster.Ref) bool {

@@ -11,31 +11,39 @@ import (
 	"gatemesh/node/internal/vip"
 )
 
-// Condition is a bit that describes a deviation from normal service. Several conditions can hold at once, and each is cleared
-// independently. State reports the most important one.
+// Condition is a bit that describes a deviation from normal service. Several conditions can hold at once, and each is
+// cleared independently. State reports the most important one.
 type Condition uint32
 
 const (
-	Starting      Condition = 1 << iota // the gateway does not know yet which gateway serves which device
-	DataplaneDown                       // the TUN device or socket has failed; the gateway keeps its devices but accepts no new ones
-	DataplaneLost                       // DataplaneDown has lasted so long that the devices move to other gateways
-	HostBroken                          // the host cannot be configured to forward; devices move to other gateways
-	UplinkDown                          // this gateway's probes fail while another gateway's succeed; devices move to other gateways
-	Surplus                             // this gateway was admitted beyond the max-instances limit; devices move to other gateways
-	Outdated                            // a full disk made the gateway miss changes, perhaps revocations; devices move to other gateways
-	Draining                            // the gateway accepts no new devices and moves its devices to other gateways
-	Stopping                            // the process is exiting, so the gateway takes no device back
-	Isolated                            // the gateway hears no device and cannot reach other gateways, so it sends nothing
+	Starting Condition = 1 << iota // the gateway does not know yet which gateway serves which device
+	// the TUN device or socket has failed; the gateway keeps its devices but accepts no new ones
+	DataplaneDown
+	DataplaneLost // DataplaneDown has lasted so long that the devices move to other gateways
+	HostBroken    // the host cannot be configured to forward; devices move to other gateways
+	// this gateway's probes fail while another gateway's succeed; devices move to other gateways
+	UplinkDown
+	// this gateway was admitted beyond the max-instances limit; devices move to other gateways
+	Surplus
+	// a full disk made the gateway miss changes, perhaps revocations; devices move to other gateways
+	Outdated
+	Draining // the gateway accepts no new devices and moves its devices to other gateways
+	Stopping // the process is exiting, so the gateway takes no device back
+	// the gateway hears no device and cannot reach other gateways, so it sends nothing
+	Isolated
 
 	full // see isFull
 
-	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining            // all devices move to other gateways
-	unready    = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated // the gateway accepts no devices
-	closing    = Stopping | DataplaneLost                                                           // the gateway cannot even stay on as a proxy
+	// all devices move to other gateways
+	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining
+	// the gateway accepts no devices
+	unready = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated
+	// the gateway cannot even stay on as a proxy
+	closing = Stopping | DataplaneLost
 )
 
-// own returns the part of the core's view of this gateway that follows from the conditions. It ignores Isolated, which the core
-// decides itself.
+// own returns the part of the core's view of this gateway that follows from the conditions. It ignores Isolated, which
+// the core decides itself.
 func (c Condition) own() core.Own {
 	own := core.Own{Starting: c&Starting != 0, Full: c&full != 0}
 	switch {
@@ -59,8 +67,8 @@ func (c Condition) own() core.Own {
 	return own
 }
 
-// State is a gateway's service state. It is not stored, but derived from the conditions, the role, and whether other members
-// refuse the gateway.
+// State is a gateway's service state. It is not stored, but derived from the conditions, the role, and whether other
+// members refuse the gateway.
 //
 //	             synced                role
 //	starting ──────────────► active ◄────────► standby
@@ -73,8 +81,9 @@ type State string
 
 // The states, in order of precedence.
 const (
-	StateStopping    State = "stopping"    // moves its devices to other gateways, then ends
-	StateSilenced    State = "silenced"    // sends nothing, because more members refuse its connections than accept them
+	StateStopping State = "stopping" // moves its devices to other gateways, then ends
+	// sends nothing, because more members refuse its connections than accept them
+	StateSilenced    State = "silenced"
 	StateStarting    State = "starting"    // until it has synced with a peer, or found none
 	StateUnavailable State = "unavailable" // serves no devices, for the reason that NotReady returns
 	StateDraining    State = "draining"    // until it is undrained
@@ -192,8 +201,8 @@ const (
 	whileDrained  = "drained"
 )
 
-// SetFault sets the condition c if the given explanation is not empty, and clears c otherwise. The explanation appears in
-// events. Unlike the result of NotReady, the explanation is not public, so it may contain internal details.
+// SetFault sets the condition c if the given explanation is not empty, and clears c otherwise. The explanation appears
+// in events. Unlike the result of NotReady, the explanation is not public, so it may contain internal details.
 func (m *Manager) SetFault(c Condition, why string) (changed bool) {
 	a := &m.announcements
 	a.mu.Lock()
@@ -204,7 +213,8 @@ func (m *Manager) SetFault(c Condition, why string) (changed bool) {
 	return m.Set(c, why != "")
 }
 
-// announce publishes an event when this gateway stops accepting devices, when the reason changes, or when it accepts them again.
+// announce publishes an event when this gateway stops accepting devices, when the reason changes, or when it accepts
+// them again.
 func (m *Manager) announce() {
 	a := &m.announcements
 	a.mu.Lock()
@@ -214,7 +224,10 @@ func (m *Manager) announce() {
 	if reason == was || m.Has(Stopping) {
 		return
 	}
-	e := api.Event{Kind: api.EventReady, GatewayID: m.self.String(), Isolation: cause == Isolated || (reason == "" && a.lastCause == Isolated)}
+	e := api.Event{
+		Kind: api.EventReady, GatewayID: m.self.String(),
+		Isolation: cause == Isolated || (reason == "" && a.lastCause == Isolated),
+	}
 	a.last, a.lastCause = reason, cause
 	switch {
 	case reason == whileStarting || reason == whileDrained:
@@ -245,7 +258,10 @@ func (m *Manager) unready() (reason string, cause Condition) {
 // Fitness returns how fit this gateway is to hold the virtual addresses that devices send to. It does not block.
 func (m *Manager) Fitness() vip.Fitness {
 	p := m.partition.Load()
-	s := vip.Fitness{Priority: vip.Active, Split: p.Split, Yields: p.InMinority, Unsure: p.Outnumbered || p.HoldsBack, Isolated: p.Isolated}
+	s := vip.Fitness{
+		Priority: vip.Active, Split: p.Split, Yields: p.InMinority, Unsure: p.Outnumbered || p.HoldsBack,
+		Isolated: p.Isolated,
+	}
 	switch _, standby := m.cfg.Offer(); {
 	case m.Has(Starting) || m.cfg.Silenced():
 		s.Priority = vip.Unfit
@@ -263,15 +279,17 @@ func (m *Manager) OnOwnClaims() {
 	m.mesh.HeartbeatNow()
 }
 
-// Attracts reports whether routers should send this gateway the datagrams for an announced address, and the packets of routed
-// networks. A draining gateway is spared the datagrams, unless no other gateway would take them. It still gets the packets, because it
-// may be the exit of open connections.
+// Attracts reports whether routers should send this gateway the datagrams for an announced address, and the packets of
+// routed networks. A draining gateway is spared the datagrams, unless no other gateway would take them. It still gets
+// the packets, because it may be the exit of open connections.
 func (m *Manager) Attracts() (devices, replies bool) {
 	own := m.BalancerOf(m.self)
 	relieves := func(s core.Successor) bool { return own.Address != "" && m.BalancerOf(s.Node) == own }
 	if m.cfg.Silenced() {
 		return false, false
 	}
-	devices = !m.Has(unready&^Isolated) && (!m.Has(Draining) || !slices.ContainsFunc(core.LinkedSuccessors(m.peers.View()), relieves)) // see HealthState
+	// see HealthState
+	devices = !m.Has(unready&^Isolated) &&
+		(!m.Has(Draining) || !slices.ContainsFunc(core.LinkedSuccessors(m.peers.View()), relieves))
 	return devices, !m.Has(Starting | DataplaneDown | HostBroken | Isolated)
 }

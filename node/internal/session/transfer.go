@@ -25,12 +25,14 @@ const (
 
 // transferRequest carries sessions that the receiver should keep as copies or, if Final is set, take over now.
 type transferRequest struct {
-	Final   bool       `cbor:"1,keyasint,omitempty"` // the sender has stopped sending to the devices: take them over now
-	Exports [][]byte   `cbor:"2,keyasint"`           // made by vpn.Engine.Export
-	Epochs  []uint64   `cbor:"3,keyasint,omitempty"` // if Final, the epoch of the sender's row for each export; the row itself may arrive later
-	Routes  []rowRoute `cbor:"4,keyasint,omitempty"` // the route in the sender's row for each export
-	Spread  bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
-	Flows   []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Engine.ExportFlows
+	// the sender has stopped sending to the devices: take them over now
+	Final   bool     `cbor:"1,keyasint,omitempty"`
+	Exports [][]byte `cbor:"2,keyasint"` // made by vpn.Engine.Export
+	// if Final, the epoch of the sender's row for each export; the row itself may arrive later
+	Epochs []uint64   `cbor:"3,keyasint,omitempty"`
+	Routes []rowRoute `cbor:"4,keyasint,omitempty"` // the route in the sender's row for each export
+	Spread bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
+	Flows  []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Engine.ExportFlows
 
 	Stopping bool `cbor:"7,keyasint,omitempty"` // see peers.Report
 }
@@ -54,7 +56,8 @@ func (m *Manager) requestTransfer(ctx context.Context, to gateway.ID, r transfer
 	return taken, err
 }
 
-// copySessions sends standby copies, and returns the devices whose copies the successor has taken. It stops at the first failed RPC.
+// copySessions sends standby copies, and returns the devices whose copies the successor has taken. It stops at the
+// first failed RPC.
 func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []model.Key) {
 	for keys := e.Devices; len(keys) > 0; {
 		var batch []model.Key
@@ -69,7 +72,8 @@ func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []model
 		}
 		taken, err := m.requestTransfer(ctx, e.To.Node, transferRequest{Exports: exports})
 		if err != nil {
-			m.log.Debug("session keys not copied to the successor", "successor", e.To.Node, "devices", len(batch), "err", err)
+			m.log.Debug("session keys not copied to the successor",
+				"successor", e.To.Node, "devices", len(batch), "err", err)
 			break
 		}
 		copied = appendTaken(copied, batch, taken)
@@ -91,7 +95,8 @@ func (m *Manager) startTransfer(e core.Transfer) (skipped core.NotExported) {
 	request := transferRequest{Final: true, Spread: e.Spread, Stopping: m.Has(closing)}
 	var paused []model.Key
 	for _, s := range e.Sessions {
-		m.forwarder.hold(s.Device) // must come first, because the engine diverts packets as soon as the session is exported
+		// must come first, because the engine diverts packets as soon as the session is exported
+		m.forwarder.hold(s.Device)
 		b, err := m.engine.Export(s.Device, e.To.Incarnation, true)
 		if err != nil {
 			skipped = append(skipped, s.Device)
@@ -104,7 +109,9 @@ func (m *Manager) startTransfer(e core.Transfer) (skipped core.NotExported) {
 	return skipped
 }
 
-func (m *Manager) finishTransfer(ctx context.Context, to core.Successor, paused []model.Key, request transferRequest) core.TransferEnded {
+func (m *Manager) finishTransfer(
+	ctx context.Context, to core.Successor, paused []model.Key, request transferRequest,
+) core.TransferEnded {
 	if len(paused) == 0 {
 		return core.TransferEnded{To: to.Node}
 	}
@@ -178,14 +185,15 @@ const (
 	minCounterChunk    = mesh.MaxMessage - 1<<10
 )
 
-// counterLoop sends each successor the current minimum message counters. The successor must reject messages with lower counters as
-// replays.
+// counterLoop sends each successor the current minimum message counters. The successor must reject messages with lower
+// counters as replays.
 func (m *Manager) counterLoop(ctx context.Context) error {
 	for range loop.Receive(ctx, time.Tick(minCounterInterval)) {
 		for _, to := range core.Successors(m.peers.View()) {
 			m.engine.MinCounters(to.Incarnation, minCounterChunk, func(chunk []byte) {
 				if err := kindMinCounters.Send(m.mesh, to.Node, chunk); err != nil {
-					m.log.Debug("counters not sent to the successor", "successor", to.Node, "err", err) // the next copy includes them
+					// the next copy includes them
+					m.log.Debug("counters not sent to the successor", "successor", to.Node, "err", err)
 				}
 			})
 		}
@@ -198,8 +206,8 @@ const (
 	finalFlowChunk = mesh.MaxMessage / 8 // leaves room for the exports in a transfer
 )
 
-// The pause between two rounds of flow copies. A connection that is younger than the pause may not survive a crash of its owner.
-// The pause grows with the number of successors, which bounds the rate of calls in a large cluster.
+// The pause between two rounds of flow copies. A connection that is younger than the pause may not survive a crash of
+// its owner. The pause grows with the number of successors, which bounds the rate of calls in a large cluster.
 const (
 	minFlowPause     = 100 * time.Millisecond
 	maxFlowPause     = time.Second
@@ -240,8 +248,8 @@ func (m *Manager) flowLoop(ctx context.Context) error {
 	}
 }
 
-// copyFlows sends a successor the flows that it lacks. It covers the given devices or, if none are given, all devices whose
-// sessions were copied to it.
+// copyFlows sends a successor the flows that it lacks. It covers the given devices or, if none are given, all devices
+// whose sessions were copied to it.
 func (m *Manager) copyFlows(ctx context.Context, to core.Successor, devices ...model.Key) {
 	err := m.engine.ExportFlows(to.Incarnation, flowChunk, func(chunk []byte) error {
 		ctx, cancel := context.WithTimeout(ctx, core.TransferTimeout)
@@ -249,16 +257,18 @@ func (m *Manager) copyFlows(ctx context.Context, to core.Successor, devices ...m
 		return kindFlows.Call(ctx, m.mesh, to.Node, chunk)
 	}, devices...)
 	if err != nil {
-		m.log.Debug("flows not copied to the successor", "successor", to.Node, "err", err) // the flows remain due and are retried
+		// the flows remain due and are retried
+		m.log.Debug("flows not copied to the successor", "successor", to.Node, "err", err)
 	}
 }
 
-// lastFlows returns at most one chunk with the devices' flows that have changed since copyFlows. It returns nil if there are
-// none.
+// lastFlows returns at most one chunk with the devices' flows that have changed since copyFlows. It returns nil if
+// there are none.
 func (m *Manager) lastFlows(to core.Successor, devices []model.Key) (first []byte) {
 	_ = m.engine.ExportFlows(to.Incarnation, finalFlowChunk, func(chunk []byte) error {
 		if first != nil {
-			return mesh.ErrTooLong // one chunk only, as the devices are paused; a lost flow returns with its next packet
+			// one chunk only, as the devices are paused; a lost flow returns with its next packet
+			return mesh.ErrTooLong
 		}
 		first = slices.Clone(chunk)
 		return nil

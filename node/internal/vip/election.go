@@ -14,8 +14,8 @@ import (
 // MaxAddresses bounds the virtual addresses of one gateway.
 const MaxAddresses = 8
 
-// Priority orders the gateways that can hold an address. A gateway with a higher priority preempts the holder only if the
-// holder's priority is Leaving.
+// Priority orders the gateways that can hold an address. A gateway with a higher priority preempts the holder only if
+// the holder's priority is Leaving.
 type Priority uint8
 
 const (
@@ -30,7 +30,8 @@ type Claim struct {
 	Addr     netip.Addr `cbor:"1,keyasint"`
 	Priority Priority   `cbor:"2,keyasint,omitempty"`
 	Holds    bool       `cbor:"3,keyasint,omitempty"`
-	Term     uint32     `cbor:"4,keyasint,omitempty"` // the last term in which the gateway was the holder; each takeover starts a higher term
+	// the last term in which the gateway was the holder; each takeover starts a higher term
+	Term uint32 `cbor:"4,keyasint,omitempty"`
 }
 
 // ValidClaims reports whether the claims of a heartbeat are within bounds.
@@ -56,9 +57,9 @@ func (s Status) Equal(o Status) bool {
 // claims holds the live gateways' claims to one address.
 type claims map[gateway.ID]Claim
 
-// status computes the holder and its successors. If two gateways hold the address, the one with the higher term wins, because it
-// announced the address last. The order of successors does not depend on the address, so addresses shared by the same gateways
-// move together.
+// status computes the holder and its successors. If two gateways hold the address, the one with the higher term wins,
+// because it announced the address last. The order of successors does not depend on the address, so addresses shared by
+// the same gateways move together.
 func (all claims) status(addr netip.Addr) Status {
 	s := Status{Addr: addr}
 	for n, c := range all {
@@ -82,8 +83,9 @@ func (all claims) status(addr netip.Addr) Status {
 const Lifetime = 2 * time.Second
 
 const (
-	leftover       = Lifetime + time.Second // after this time, a former holder's kernel has surely dropped the address
-	repeatInterval = 150 * time.Millisecond // minimum time between renewals, probes or announcements; allows one per heartbeat
+	leftover = Lifetime + time.Second // after this time, a former holder's kernel has surely dropped the address
+	// minimum time between renewals, probes or announcements; allows one per heartbeat
+	repeatInterval = 150 * time.Millisecond
 	probeWait      = 50 * time.Millisecond  // time to wait for an objection to the first probe
 	splitWait      = 150 * time.Millisecond // replaces probeWait if the holder may be alive but busy
 	objectionTime  = 700 * time.Millisecond // how long an objection is valid; covers three more probes
@@ -94,13 +96,15 @@ const (
 	doubtTime      = 150 * time.Millisecond // how long a gateway only listens after a stall
 	meshFirst      = 350 * time.Millisecond // how long two holders wait for heartbeats to resolve the conflict
 	lingerTime     = time.Second            // how long a former holder keeps the address for packets in flight
-	neededTime     = 10 * time.Second       // how long an unanswered request for the address is remembered; devices retry after 5 s
+	// how long an unanswered request for the address is remembered; devices retry after 5 s
+	neededTime = 10 * time.Second
 )
 
 // Fitness describes how fit a gateway is to hold addresses.
 //
-// The election ignores Unsure and Isolated if this gateway sees an unanswered request for the address (by ARP or neighbour
-// discovery). Seeing the request proves that this gateway can receive, and the missing answer proves that the address has no holder.
+// The election ignores Unsure and Isolated if this gateway sees an unanswered request for the address (by ARP or
+// neighbour discovery). Seeing the request proves that this gateway can receive, and the missing answer proves that the
+// address has no holder.
 type Fitness struct {
 	Priority Priority
 	Split    bool // another gateway is unreachable and may still be running
@@ -191,8 +195,8 @@ func (e *election) hear(f Frame, now time.Time) {
 	}
 }
 
-// step advances the election and returns the actions to perform. It is called after each heartbeat, frame and change of the
-// claims. While the hurried method returns true, it is also called every hurriedStep.
+// step advances the election and returns the actions to perform. It is called after each heartbeat, frame and change of
+// the claims. While the hurried method returns true, it is also called every hurriedStep.
 func (e *election) step(v view, now time.Time) (do actions) {
 	if now.Sub(e.stepped) > stallGap || now.Sub(v.heartbeat) > stallGap {
 		e.doubt, e.probing = now.Add(doubtTime), time.Time{}
@@ -220,7 +224,8 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		e.own.Holds, e.linger = false, now.Add(lingerTime)
 	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, v.Fitness, now):
 		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
-		do.probe = true // hosts may still send here, and another holder that does not know that must announce the address again
+		// hosts may still send here, and another holder that does not know that must announce the address again
+		do.probe = true
 	case now.Before(e.doubt):
 	default: // retake the address if another gateway held it meanwhile: hosts may still send there
 		do.taken = !contested && (e.contested || term > e.own.Term)
@@ -235,8 +240,8 @@ func (e *election) step(v view, now time.Time) (do actions) {
 	return e.withPeriodic(do, v.Fitness, now)
 }
 
-// isWanted reports whether another gateway tries to take the address, or holds it and patrols. A single probe does not count,
-// because a gateway also probes when it starts.
+// isWanted reports whether another gateway tries to take the address, or holds it and patrols. A single probe does not
+// count, because a gateway also probes when it starts.
 func (e *election) isWanted(now time.Time) bool {
 	return e.prober.within(2*patrolInterval, now) && e.prober.span() >= repeatInterval
 }
@@ -261,11 +266,11 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 	return !v.Unsure && now.Sub(e.probing) >= wait && !objects(e.rival) && !objects(e.foreign)
 }
 
-// outranked reports whether frames show another holder to which this gateway must yield. The claimed argument says whether
-// heartbeats show another holder.
+// outranked reports whether frames show another holder to which this gateway must yield. The claimed argument says
+// whether heartbeats show another holder.
 //
-// The holder with the lower MAC wins. A rival that goes on announcing although it has lost does not hear this gateway. Then a gateway on
-// the minority side yields too, or its announcements would draw the devices away from the majority.
+// The holder with the lower MAC wins. A rival that goes on announcing although it has lost does not hear this gateway.
+// Then a gateway on the minority side yields too, or its announcements would draw the devices away from the majority.
 func (e *election) outranked(claimed bool, f Fitness, now time.Time) bool {
 	if now.Before(e.doubt) {
 		return e.rival.within(doubtTime, now)

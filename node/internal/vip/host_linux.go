@@ -38,7 +38,8 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 		return Link{}, err
 	}
 	if len(card.HardwareAddr) != len(MAC{}) {
-		return Link{}, fault.Hintf("choose an address on the LAN", "virtual address %s: %s is not an Ethernet interface", addr, card.Name)
+		return Link{}, fault.Hintf("choose an address on the LAN",
+			"virtual address %s: %s is not an Ethernet interface", addr, card.Name)
 	}
 	h, s := systemHost{card.Name, addr}, &systemSegment{name: card.Name, addr: addr, source: source}
 	conn, err := s.open(card)
@@ -46,7 +47,8 @@ func openSystem(address netip.Prefix, routed bool) (Link, error) {
 		err = errors.Join(conn.Close(), h.Remove())
 	}
 	if errors.Is(err, os.ErrPermission) {
-		return Link{}, fault.Hintf("run as root, or with CAP_NET_ADMIN and CAP_NET_RAW", "no permission to hold virtual address %s", addr)
+		return Link{}, fault.Hintf("run as root, or with CAP_NET_ADMIN and CAP_NET_RAW",
+			"no permission to hold virtual address %s", addr)
 	} else if err != nil {
 		return Link{}, fmt.Errorf("virtual address %s: %w", addr, err)
 	}
@@ -73,8 +75,8 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 		}
 	}
 	if index == 0 && routed {
-		// Look up a neighbouring address, because the address itself is routed locally if an earlier process has left it
-		// assigned.
+		// Look up a neighbouring address, because the address itself is routed locally if an earlier process has left
+		// it assigned.
 		if routes, _ := netlink.RouteGet(address.Addr().Prev().AsSlice()); len(routes) > 0 {
 			index = routes[0].LinkIndex
 			source, _ = netip.AddrFromSlice(routes[0].Src)
@@ -126,8 +128,8 @@ func (h systemHost) Remove() error {
 	return nil
 }
 
-// change adds or deletes the address. The address is set up so that the kernel does not choose it as a source address. An IPv4
-// address has no subnet, and an IPv6 address is marked deprecated (RFC 6724 section 5, rule 3).
+// change adds or deletes the address. The address is set up so that the kernel does not choose it as a source address.
+// An IPv4 address has no subnet, and an IPv6 address is marked deprecated (RFC 6724 section 5, rule 3).
 func (h systemHost) change(do func(netlink.Link, *netlink.Addr) error) error {
 	link, err := netlink.LinkByName(h.name)
 	if err != nil {
@@ -153,8 +155,8 @@ type systemSegment struct {
 	conn         atomic.Pointer[packet.Conn] // nil unless Listen runs
 }
 
-// open returns a packet socket, filtered to the ARP or neighbour discovery packets that mention the last four bytes of the
-// address.
+// open returns a packet socket, filtered to the ARP or neighbour discovery packets that mention the last four bytes of
+// the address.
 func (s *systemSegment) open(card *net.Interface) (*packet.Conn, error) {
 	const arpSender, arpTarget, ndpTargetEnd = 14, 24, 60 // offsets
 	protocol, offsets := unix.ETH_P_ARP, []uint32{arpSender, arpTarget}
@@ -179,7 +181,9 @@ func (s *systemSegment) Listen(ctx context.Context, hear func(Frame)) error {
 	if err != nil {
 		return err
 	}
-	i := slices.IndexFunc(cards, func(c net.Interface) bool { return c.Name == s.name && len(c.HardwareAddr) == len(MAC{}) })
+	i := slices.IndexFunc(cards, func(c net.Interface) bool {
+		return c.Name == s.name && len(c.HardwareAddr) == len(MAC{})
+	})
 	if i < 0 {
 		return errors.New("the interface is gone")
 	}

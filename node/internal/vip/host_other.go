@@ -10,7 +10,8 @@ import (
 )
 
 func openSystem(netip.Prefix, bool) (Link, error) {
-	return Link{}, fault.Hintf("omit --virtual-address; backup gateways work on every system", "virtual addresses need Linux")
+	return Link{}, fault.Hintf("omit --virtual-address; backup gateways work on every system",
+		"virtual addresses need Linux")
 }
 
 func killWithChildren(*exec.Cmd) {}

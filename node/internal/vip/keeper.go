@@ -1,8 +1,8 @@
 // Package vip keeps each virtual IP address assigned to exactly one gateway of its network segment, the holder.
 //
-// Heartbeats carry a [Claim] for each address that a gateway holds or can hold. From the claims, every gateway computes the same
-// holder and the same order of successors ([Status]). If heartbeats do not arrive, ARP or neighbour discovery decides ([Frame]):
-// a gateway probes before it takes an address, and a running holder responds with an announcement.
+// Heartbeats carry a [Claim] for each address that a gateway holds or can hold. From the claims, every gateway computes
+// the same holder and the same order of successors ([Status]). If heartbeats do not arrive, ARP or neighbour discovery
+// decides ([Frame]): a gateway probes before it takes an address, and a running holder responds with an announcement.
 //
 //	      first in line, and no holder is known            nobody objects
 //	idle ───────────────────────────────────────► probing ───────────────► holding ◄──┐ nobody objects
@@ -10,7 +10,8 @@
 //	 │                                                                      │   └► in doubt, after a stall
 //	 └──────────────────── another one holds it, or this one is unfit ──────┘
 //
-// The kernel keeps responding for an address even if the process is killed or stopped, so the address has a limited [Lifetime].
+// The kernel keeps responding for an address even if the process is killed or stopped, so the address has a limited
+// [Lifetime].
 package vip
 
 import (
@@ -48,8 +49,8 @@ type Config struct {
 	StatusChanged func() // called when the result of All has changed
 }
 
-// Keeper runs the elections for this gateway's virtual addresses, and tracks the holders of all virtual addresses in the
-// cluster.
+// Keeper runs the elections for this gateway's virtual addresses, and tracks the holders of all virtual addresses in
+// the cluster.
 type Keeper struct {
 	cfg       Config
 	addresses []*address
@@ -68,13 +69,14 @@ func New(cfg Config) *Keeper {
 	k := &Keeper{cfg: cfg, claims: map[netip.Addr]claims{}}
 	k.status.Store(new([]Status))
 	for _, p := range cfg.Addresses {
-		k.addresses = append(k.addresses, &address{addr: p.Addr(), wakeup: make(chan struct{}, 1), frames: make(chan Frame, frameQueue)})
+		k.addresses = append(k.addresses,
+			&address{addr: p.Addr(), wakeup: make(chan struct{}, 1), frames: make(chan Frame, frameQueue)})
 	}
 	return k
 }
 
-// Prepare checks that this host can hold its addresses and that no foreign host uses them. It takes up to 3 s. Its errors carry
-// a hint.
+// Prepare checks that this host can hold its addresses and that no foreign host uses them. It takes up to 3 s. Its
+// errors carry a hint.
 func (k *Keeper) Prepare(ctx context.Context) error {
 	if k.routed() {
 		if _, err := exec.LookPath(k.cfg.Hook[0]); err != nil {
@@ -93,8 +95,8 @@ func (k *Keeper) Prepare(ctx context.Context) error {
 	return g.Wait()
 }
 
-// routed reports whether a hook moves the addresses through a cloud provider. A cloud's router replies for every address, so its
-// replies are ignored.
+// routed reports whether a hook moves the addresses through a cloud provider. A cloud's router replies for every
+// address, so its replies are ignored.
 func (k *Keeper) routed() bool { return len(k.cfg.Hook) > 0 }
 
 // Run runs the elections until ctx ends. Then it removes the addresses from the host and returns nil.
@@ -128,8 +130,8 @@ func (k *Keeper) Wake() {
 	}
 }
 
-// SetClaims records the claims from another gateway's heartbeat, which must be valid. Pass an empty list if the gateway is down.
-// It does not block.
+// SetClaims records the claims from another gateway's heartbeat, which must be valid. Pass an empty list if the gateway
+// is down. It does not block.
 func (k *Keeper) SetClaims(from gateway.ID, list []Claim) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -189,8 +191,8 @@ func (k *Keeper) view(addr netip.Addr) view {
 	return v
 }
 
-// All returns the virtual addresses of the live gateways in ascending order. The caller must not modify the result. All takes no
-// lock, and returns nil for a nil Keeper.
+// All returns the virtual addresses of the live gateways in ascending order. The caller must not modify the result. All
+// takes no lock, and returns nil for a nil Keeper.
 func (k *Keeper) All() []Status {
 	if k == nil {
 		return nil
@@ -221,7 +223,8 @@ func (k *Keeper) Problem(addr netip.Addr) *fault.Error {
 	return nil
 }
 
-// Relievable reports whether this gateway holds an address that another gateway would take over if this one were Leaving.
+// Relievable reports whether this gateway holds an address that another gateway would take over if this one were
+// Leaving.
 func (k *Keeper) Relievable() bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -388,7 +391,8 @@ func (a *address) diagnose(now time.Time) *fault.Error {
 		return foreignError(a.addr, e.foreign.from)
 	case !e.probing.IsZero() && now.Sub(e.probing) > leftover && e.rival.within(objectionTime, now):
 		return fault.Hintf("see `gatemesh gateway list`; two clusters cannot share an address",
-			"virtual address %s is held by another gateway (MAC %s), which is not connected to this gateway", a.addr, e.rival.from)
+			"virtual address %s is held by another gateway (MAC %s), which is not connected to this gateway",
+			a.addr, e.rival.from)
 	}
 	return nil
 }

@@ -44,15 +44,15 @@ type Segment interface {
 	Send(Kind) error
 }
 
-// OpenFunc returns the Link for an address. If routed is set, a cloud provider routes the address to the host, so it need not be
-// within an interface's prefix.
+// OpenFunc returns the Link for an address. If routed is set, a cloud provider routes the address to the host, so it
+// need not be within an interface's prefix.
 type OpenFunc func(address netip.Prefix, routed bool) (Link, error)
 
-// checkFree returns an error if a host other than a gateway uses the address. It probes the address, and returns nil after three
-// unanswered probes or an announcement from a gateway.
+// checkFree returns an error if a host other than a gateway uses the address. It probes the address, and returns nil
+// after three unanswered probes or an announcement from a gateway.
 //
-// An ordinary reply does not prove a conflict at once, because the kernel of a dead gateway keeps replying until the address
-// expires. So checkFree fails only if the replies continue beyond that time.
+// An ordinary reply does not prove a conflict at once, because the kernel of a dead gateway keeps replying until the
+// address expires. So checkFree fails only if the replies continue beyond that time.
 func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
 	const interval = 2 * probeWait
 	ctx, stop := context.WithCancel(ctx)
@@ -111,10 +111,11 @@ type Frame struct {
 type Kind uint8
 
 const (
-	Probe        Kind = iota + 1 // a gateway asks who has the address (RFC 5227 section 2.1.1)
-	Announcement                 // a running holder announces the address (RFC 5227 section 2.3, RFC 4861 section 7.2.6)
-	Question                     // a host resolves the address
-	Answer                       // a kernel replies that it has the address
+	Probe Kind = iota + 1 // a gateway asks who has the address (RFC 5227 section 2.1.1)
+	// a running holder announces the address (RFC 5227 section 2.3, RFC 4861 section 7.2.6)
+	Announcement
+	Question // a host resolves the address
+	Answer   // a kernel replies that it has the address
 )
 
 // packetOf returns a Probe or an Announcement, and where to send it. source is the host's own address on the segment.
@@ -164,9 +165,9 @@ func arpKind(p header.ARP, addr netip.Addr) Kind {
 	return 0
 }
 
-// ndpMark is a nonce option (RFC 3971 section 5.3.2) that distinguishes the messages of gateways from those of kernels. A
-// duplicate address detection probe would need no mark, but is unsafe: a dead holder's kernel would multicast its reply,
-// and all hosts would send to the dead holder again.
+// ndpMark is a nonce option (RFC 3971 section 5.3.2) that distinguishes the messages of gateways from those of kernels.
+// A duplicate address detection probe would need no mark, but is unsafe: a dead holder's kernel would multicast its
+// reply, and all hosts would send to the dead holder again.
 var ndpMark = header.NDPNonceOption("gmesh1")
 
 func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
@@ -191,19 +192,22 @@ func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
 	}
 	icmp.SetChecksum(header.ICMPv6Checksum(header.ICMPv6ChecksumParams{Header: icmp, Src: src, Dst: dst}))
 	p.Encode(&header.IPv6Fields{
-		PayloadLength: size, TransportProtocol: header.ICMPv6ProtocolNumber, HopLimit: header.NDPHopLimit, SrcAddr: src, DstAddr: dst,
+		PayloadLength: size, TransportProtocol: header.ICMPv6ProtocolNumber, HopLimit: header.NDPHopLimit, SrcAddr: src,
+		DstAddr: dst,
 	})
 	return p, MAC([]byte(header.EthernetAddressFromMulticastIPv6Address(dst)))
 }
 
-// ndpKind classifies a neighbour discovery packet. The hop limit proves that no router has forwarded it (RFC 4861 section 7.1).
+// ndpKind classifies a neighbour discovery packet. The hop limit proves that no router has forwarded it (RFC 4861
+// section 7.1).
 func ndpKind(p header.IPv6, addr netip.Addr) Kind {
 	if !p.IsValid(len(p)) || p.NextHeader() != uint8(header.ICMPv6ProtocolNumber) || p.HopLimit() != header.NDPHopLimit ||
 		p.PayloadLength() < header.ICMPv6NeighborSolicitMinimumSize {
 		return 0
 	}
 	icmp := header.ICMPv6(p.Payload())
-	if header.NDPNeighborSolicit(icmp.MessageBody()).TargetAddress().As16() != addr.As16() { // same offset in advertisements
+	// same offset in advertisements
+	if header.NDPNeighborSolicit(icmp.MessageBody()).TargetAddress().As16() != addr.As16() {
 		return 0
 	}
 	switch marked := bytes.HasSuffix(icmp, ndpMark); {

@@ -27,8 +27,8 @@ const (
 	maxFrame    = 65536
 )
 
-// Record records the IPv4 packets for which the keep function returns true, until the test ends. The function is called from a
-// single goroutine. Each packet has a complete IPv4 header, and is valid only during the call.
+// Record records the IPv4 packets for which the keep function returns true, until the test ends. The function is called
+// from a single goroutine. Each packet has a complete IPv4 header, and is valid only during the call.
 func (n *Node) Record(network int, keep func(packet []byte) bool) *Recording {
 	n.lab.tb.Helper()
 	iface := internetName
@@ -70,7 +70,8 @@ func (r *Recording) Packets() [][]byte {
 	return slices.Clone(r.packets)
 }
 
-// RecordMessages records the WireGuard messages of one type that arrive from the internet at the given port of the node.
+// RecordMessages records the WireGuard messages of one type that arrive from the internet at the given port of the
+// node.
 func (n *Node) RecordMessages(port uint16, kind int) *Recording {
 	n.lab.tb.Helper()
 	return n.Record(Internet, func(packet []byte) bool {
@@ -97,8 +98,8 @@ func (h *Host) RecordEchoes() *Recording {
 	})
 }
 
-// Echo parses an echo request of a [Pinger]. It returns the packet's source address and the first 8 bytes of its payload. NAT does
-// not change these bytes, so they identify the request.
+// Echo parses an echo request of a [Pinger]. It returns the packet's source address and the first 8 bytes of its
+// payload. NAT does not change these bytes, so they identify the request.
 func Echo(packet []byte) (from netip.Addr, question [8]byte, ok bool) {
 	const request = 8
 	if len(packet) < echoSize || packet[0] != 0x45 || packet[9] != unix.IPPROTO_ICMP || packet[20] != request {

@@ -11,8 +11,8 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 )
 
-// bind is the socket of a [Device]. It handles one message at a time, because the batch buffers of wireguard-go's StdNetBind would
-// cost megabytes per device.
+// bind is the socket of a [Device]. It handles one message at a time, because the batch buffers of wireguard-go's
+// StdNetBind would cost megabytes per device.
 type bind struct {
 	node   *Node
 	delay  time.Duration  // of what is sent
@@ -92,8 +92,8 @@ func (b *bind) Send(bufs [][]byte, ep conn.Endpoint) error {
 	return nil
 }
 
-// sendOldest sends the oldest delayed datagram. Every delay timer calls it, so the datagrams stay in order even if the timers fire
-// out of order.
+// sendOldest sends the oldest delayed datagram. Every delay timer calls it, so the datagrams stay in order even if the
+// timers fire out of order.
 func (b *bind) sendOldest() {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -68,14 +68,14 @@ var buildGatemesh = sync.OnceValues(func() (string, error) {
 	return build("gatemesh", ".")
 })
 
-// buildNext builds a gatemesh that simulates the next version. That program speaks one more protocol version, and knows a kind of
-// data that the current version does not.
+// buildNext builds a gatemesh that simulates the next version. That program speaks one more protocol version, and knows
+// a kind of data that the current version does not.
 var buildNext = sync.OnceValues(func() (string, error) {
 	return build("gatemesh-next", "-tags", "nextversion", ".")
 })
 
-// EarlierBuild returns the path of an earlier gatemesh. The name is the path of a program, or else a commit of this repository in any
-// form that Git accepts. EarlierBuild builds that commit without touching the working tree.
+// EarlierBuild returns the path of an earlier gatemesh. The name is the path of a program, or else a commit of this
+// repository in any form that Git accepts. EarlierBuild builds that commit without touching the working tree.
 func EarlierBuild(name string) (string, error) {
 	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() {
 		return filepath.Abs(name)
@@ -93,8 +93,8 @@ func EarlierBuild(name string) (string, error) {
 	})
 }
 
-// build builds a package of the main module or of a dependency, and returns the program's path. The program is kept in the user's
-// cache directory, so that the next test run in this working tree can reuse it.
+// build builds a package of the main module or of a dependency, and returns the program's path. The program is kept in
+// the user's cache directory, so that the next test run in this working tree can reuse it.
 func build(name string, args ...string) (string, error) { return buildIn(".", name, args...) }
 
 // buildIn is like build, but for the module in the given directory of the working tree.
@@ -106,7 +106,8 @@ func buildIn(module, name string, args ...string) (string, error) {
 	})
 }
 
-// buildWith is like build, but runs the given command. That gets the root of the working tree, and the path for the program.
+// buildWith is like build, but runs the given command. That gets the root of the working tree, and the path for the
+// program.
 func buildWith(name string, command func(root, path string) *exec.Cmd) (string, error) {
 	mod, err := exec.Command("go", "env", "GOMOD").Output()
 	root := filepath.Dir(strings.TrimSpace(string(mod)))

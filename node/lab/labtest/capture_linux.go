@@ -20,8 +20,8 @@ const (
 	Data       = 4
 )
 
-// Counts holds the number of frames for each WireGuard message type; index 0 is not used. With segmentation offload, one frame may
-// carry several Data messages.
+// Counts holds the number of frames for each WireGuard message type; index 0 is not used. With segmentation offload,
+// one frame may carry several Data messages.
 type Counts [Data + 1]int
 
 // A Flow is one direction of the traffic between the captured node and a peer.
@@ -42,8 +42,8 @@ type Capture struct {
 	done chan struct{} // closed when the reader has ended
 }
 
-// Capture counts the WireGuard messages from and to one UDP port of the node, on the node's internet interface. It runs until the
-// test ends.
+// Capture counts the WireGuard messages from and to one UDP port of the node, on the node's internet interface. It runs
+// until the test ends.
 func (n *Node) Capture(port uint16) *Capture {
 	n.lab.tb.Helper()
 	c := &Capture{node: n, port: port, flows: make(map[Flow]Counts), done: make(chan struct{})}
@@ -118,9 +118,9 @@ func (c *Capture) run() {
 	}
 }
 
-// classify returns the flow and the type of the WireGuard message in an IPv4 packet. ok is false unless the packet is from or to the
-// given UDP port of the node. The packet may be truncated, be a first fragment, or have IP options. It may also be malformed,
-// because the kernel has not checked it.
+// classify returns the flow and the type of the WireGuard message in an IPv4 packet. ok is false unless the packet is
+// from or to the given UDP port of the node. The packet may be truncated, be a first fragment, or have IP options. It
+// may also be malformed, because the kernel has not checked it.
 func classify(packet []byte, node netip.Addr, port uint16) (flow Flow, kind int, ok bool) {
 	if len(packet) < 20 || packet[0]>>4 != 4 || packet[9] != unix.IPPROTO_UDP {
 		return Flow{}, 0, false
@@ -167,8 +167,8 @@ func (c *Capture) Total() (sum Counts) {
 	return sum
 }
 
-// Missed returns the number of frames that the capture has dropped since the last call, because they arrived too fast. The counts
-// are exact as long as Missed returns zero.
+// Missed returns the number of frames that the capture has dropped since the last call, because they arrived too fast.
+// The counts are exact as long as Missed returns zero.
 func (c *Capture) Missed() (n uint32) {
 	c.node.lab.tb.Helper()
 	raw, err := c.file.SyscallConn()

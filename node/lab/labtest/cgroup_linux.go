@@ -28,11 +28,14 @@ var cgroupVersions = []cgroupFiles{
 		"/sys/fs/cgroup/memory", regexp.MustCompile(`(?m)^\d+:memory:(.*)$`),
 		"memory.limit_in_bytes", "memory.swappiness", "memory.max_usage_in_bytes", "memory.oom_control",
 	},
-	{"/sys/fs/cgroup", regexp.MustCompile(`(?m)^0::(.*)$`), "memory.max", "memory.swap.max", "memory.peak", "memory.events"},
+	{
+		"/sys/fs/cgroup", regexp.MustCompile(`(?m)^0::(.*)$`), "memory.max", "memory.swap.max", "memory.peak",
+		"memory.events",
+	},
 }
 
-// Cgroup creates a child of the test's cgroup, with a memory limit in bytes, and removes the child when the test ends. It skips the
-// test if no such child can be created.
+// Cgroup creates a child of the test's cgroup, with a memory limit in bytes, and removes the child when the test ends.
+// It skips the test if no such child can be created.
 func (l *Lab) Cgroup(limit int64) *Cgroup {
 	l.tb.Helper()
 	own, _ := os.ReadFile("/proc/self/cgroup")
@@ -41,7 +44,9 @@ func (l *Lab) Cgroup(limit int64) *Cgroup {
 		l.tb.Skip("needs cgroups")
 	}
 	files := cgroupVersions[version]
-	c := &Cgroup{filepath.Join(files.mount, string(files.membership.FindSubmatch(own)[1]), "gatemesh-lab-"+rand.Text()), files}
+	c := &Cgroup{
+		filepath.Join(files.mount, string(files.membership.FindSubmatch(own)[1]), "gatemesh-lab-"+rand.Text()), files,
+	}
 	if err := os.Mkdir(c.dir, 0o755); err != nil {
 		l.tb.Skipf("needs a cgroup of its own: %v", err)
 	}
@@ -66,7 +71,8 @@ func (c *Cgroup) Wrap(args ...string) []string {
 	return append([]string{"sh", "-ec", `echo $$ >"$0/cgroup.procs"; exec "$@"`, c.dir}, args...)
 }
 
-// Peak returns the most bytes that the cgroup has used, including the page cache, or 0 if the kernel does not report that.
+// Peak returns the most bytes that the cgroup has used, including the page cache, or 0 if the kernel does not report
+// that.
 func (c *Cgroup) Peak() int64 {
 	text, _ := os.ReadFile(filepath.Join(c.dir, c.files.peak))
 	n, _ := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64)

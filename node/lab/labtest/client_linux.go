@@ -38,8 +38,8 @@ type Stocked struct {
 	up   bool
 }
 
-// Client creates a node on the internet that runs wireguard-go, at the version in go.mod. The client sends nothing before
-// [Stocked.Up].
+// Client creates a node on the internet that runs wireguard-go, at the version in go.mod. The client sends nothing
+// before [Stocked.Up].
 func (l *Lab) Client(name string, conf Config) *Client {
 	l.tb.Helper()
 	return l.ClientOf(Module, name, conf)
@@ -63,8 +63,8 @@ func (l *Lab) clientNode(name string) *Node {
 	return node
 }
 
-// Stock starts a stock WireGuard on the node, with its interface down. The configuration is applied only by [Stocked.Up], because
-// wireguard-go sends keepalives as soon as it has peers, even while its interface is down.
+// Stock starts a stock WireGuard on the node, with its interface down. The configuration is applied only by
+// [Stocked.Up], because wireguard-go sends keepalives as soon as it has peers, even while its interface is down.
 func (n *Node) Stock(build Stock, conf Config) *Stocked {
 	n.lab.tb.Helper()
 	path, err := build.Path()
@@ -101,8 +101,8 @@ func listens(socket string) bool {
 	return true
 }
 
-// disableKernelTraffic stops the kernel from sending its own packets through the tunnel. It turns off the link-local address and
-// multicast reports.
+// disableKernelTraffic stops the kernel from sending its own packets through the tunnel. It turns off the link-local
+// address and multicast reports.
 func (n *Node) disableKernelTraffic(link netlink.Link) error {
 	const none = 1 // IN6_ADDR_GEN_MODE_NONE
 	if err := n.nl.LinkSetIP6AddrGenMode(link, none); err != nil {
@@ -114,9 +114,9 @@ func (n *Node) disableKernelTraffic(link netlink.Link) error {
 	return nil
 }
 
-// Configure replaces the configuration, as a user does when setting up a device again. It discards keys and sessions, and sets the
-// new addresses and routes. A client with a keepalive starts a handshake immediately. If the interface is down, the configuration is
-// applied when the interface comes up.
+// Configure replaces the configuration, as a user does when setting up a device again. It discards keys and sessions,
+// and sets the new addresses and routes. A client with a keepalive starts a handshake immediately. If the interface is
+// down, the configuration is applied when the interface comes up.
 func (s *Stocked) Configure(conf Config) {
 	s.node.lab.tb.Helper()
 	if err := s.TryConfigure(conf); err != nil {
@@ -157,8 +157,9 @@ func (s *Stocked) setAddresses() error {
 	return err
 }
 
-// setRoutes routes the peers' allowed IPs into the tunnel. A default route into the tunnel replaces the node's own default route.
-// This creates no routing loop: the lab's internet is directly connected, so the encrypted packets do not use the default route.
+// setRoutes routes the peers' allowed IPs into the tunnel. A default route into the tunnel replaces the node's own
+// default route. This creates no routing loop: the lab's internet is directly connected, so the encrypted packets do
+// not use the default route.
 func (s *Stocked) setRoutes() error {
 	for _, p := range s.Config.Peers {
 		for _, dst := range p.AllowedIPs {
@@ -209,7 +210,8 @@ type PeerState struct {
 	Rx, Tx        uint64         // bytes of datagrams
 }
 
-// TryPeers returns the state of the peers, in the order in which `wg show` lists them. It may be called from any goroutine.
+// TryPeers returns the state of the peers, in the order in which `wg show` lists them. It may be called from any
+// goroutine.
 func (s *Stocked) TryPeers() ([]PeerState, error) {
 	out, err := s.node.Try("", "wg", "show", s.Interface, "dump")
 	if err != nil {
@@ -238,8 +240,8 @@ func (s *Stocked) Endpoint() netip.AddrPort {
 	return s.Peer().Endpoint
 }
 
-// parseDump parses the output of `wg show INTERFACE dump`: one line for the interface, then one line per peer. Fields are separated
-// by tabs.
+// parseDump parses the output of `wg show INTERFACE dump`: one line for the interface, then one line per peer. Fields
+// are separated by tabs.
 func parseDump(text string) (peers []PeerState, err error) {
 	for i, line := range strings.Split(strings.TrimSpace(text), "\n") {
 		if i == 0 {

@@ -195,8 +195,8 @@ func (c Config) WithoutSpares() Config {
 	return c
 }
 
-// Quiet returns a configuration with which the client sends nothing until the test makes it send. It removes the keepalives. It also
-// removes the IPv6 addresses, because IPv6 sends packets whenever an interface comes up.
+// Quiet returns a configuration with which the client sends nothing until the test makes it send. It removes the
+// keepalives. It also removes the IPv6 addresses, because IPv6 sends packets whenever an interface comes up.
 func (c Config) Quiet() Config {
 	addrs := c.Addresses
 	c.Addresses = nil

@@ -25,7 +25,8 @@ const (
 	Trickle  Pattern = "trickle"  // like Download, but so slowly that a lab can have many
 	Idle     Pattern = "idle"     // silent until it is checked; then the client sends first
 	Push     Pattern = "push"     // silent until it is checked; then the server sends first
-	Call     Pattern = "call"     // UDP in both directions; the server accepts only the address from which the call began
+	// UDP in both directions; the server accepts only the address from which the call began
+	Call Pattern = "call"
 )
 
 // Patterns lists all patterns but Trickle.
@@ -68,7 +69,8 @@ func (n *Node) ServeConnections() *ConnectionServer {
 // identify passes an accepted connection to the call of Open that has dialed it.
 func (s *ConnectionServer) identify(conn net.Conn) {
 	var number uint64
-	err := errors.Join(conn.SetDeadline(time.Now().Add(stopLimit)), binary.Read(conn, binary.BigEndian, &number), conn.SetDeadline(time.Time{}))
+	err := errors.Join(conn.SetDeadline(time.Now().Add(stopLimit)), binary.Read(conn, binary.BigEndian, &number),
+		conn.SetDeadline(time.Time{}))
 	if accepted, ok := s.waiting.LoadAndDelete(number); ok && err == nil {
 		accepted.(chan net.Conn) <- conn
 	} else {
@@ -102,8 +104,8 @@ const (
 	atCallee
 )
 
-// Open opens a connection from a node to an address of the server, within limit. The caller must close it. Open may be called from
-// any goroutine.
+// Open opens a connection from a node to an address of the server, within limit. The caller must close it. Open may be
+// called from any goroutine.
 func (s *ConnectionServer) Open(from *Node, to netip.Addr, p Pattern, limit time.Duration) (*Connection, error) {
 	c := &Connection{Name: fmt.Sprintf("%s to %v, %s", from.Name, to, p), Pattern: p, closed: make(chan struct{})}
 	open := s.openTCP
@@ -162,7 +164,8 @@ func (s *ConnectionServer) openCall(c *Connection, from *Node, to netip.Addr, de
 	}
 	c.server = callee
 	talk := func(conn *net.UDPConn, peer netip.AddrPort) {
-		c.wg.Go(func() { c.repeat(sendInterval, func() { _, _ = conn.WriteToUDPAddrPort(make([]byte, 160), peer) }) }) // a loss shows as a stall
+		// a loss shows as a stall
+		c.wg.Go(func() { c.repeat(sendInterval, func() { _, _ = conn.WriteToUDPAddrPort(make([]byte, 160), peer) }) })
 	}
 	listen := func(conn *net.UDPConn, peer netip.AddrPort, side int) {
 		c.wg.Go(func() {
@@ -274,8 +277,8 @@ type Outcome struct {
 	Stall time.Duration // the longest wait for data; for a connection that was silent, the wait for the answer
 }
 
-// Probe makes a silent connection speak. The returned function reports the outcome so far, and whether that is final: the connection
-// has ended, or has carried data that was sent after the call of Probe.
+// Probe makes a silent connection speak. The returned function reports the outcome so far, and whether that is final:
+// the connection has ended, or has carried data that was sent after the call of Probe.
 func (c *Connection) Probe() (outcome func() (o Outcome, final bool)) {
 	c.mu.Lock()
 	began, sent := time.Now(), c.sent
@@ -307,8 +310,8 @@ type Prober interface {
 	Probe() (outcome func() (o Outcome, final bool))
 }
 
-// Check probes connections, and returns their outcomes in the same order. A connection that has neither carried data nor ended
-// within limit hangs.
+// Check probes connections, and returns their outcomes in the same order. A connection that has neither carried data
+// nor ended within limit hangs.
 func Check[P Prober](connections []P, limit time.Duration) []Outcome {
 	var pending []func() (Outcome, bool)
 	for i, c := range connections {
@@ -327,8 +330,8 @@ func Check[P Prober](connections []P, limit time.Duration) []Outcome {
 	return outcomes
 }
 
-// ReceivedFrom returns the bytes that the node's open TCP connections to an address have received. It may be called from any
-// goroutine.
+// ReceivedFrom returns the bytes that the node's open TCP connections to an address have received. It may be called
+// from any goroutine.
 func (n *Node) ReceivedFrom(peer netip.AddrPort) (total uint64, err error) {
 	family := uint8(syscall.AF_INET6)
 	if peer.Addr().Is4() {

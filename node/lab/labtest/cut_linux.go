@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// Cut drops all traffic between the nodes in a and the nodes in b, in both directions and on both networks. It replaces any earlier
-// cut. The switch drops the packets silently, so the nodes get no error.
+// Cut drops all traffic between the nodes in a and the nodes in b, in both directions and on both networks. It replaces
+// any earlier cut. The switch drops the packets silently, so the nodes get no error.
 func (l *Lab) Cut(a, b []*Node) {
 	l.tb.Helper()
 	l.cut(between(a, b) + between(b, a))
@@ -18,12 +18,13 @@ func (l *Lab) CutOneWay(a, b []*Node) {
 	l.cut(between(a, b))
 }
 
-// DropFramesAbove makes the switch silently drop frames to and from the given nodes that are longer than size bytes. The size
-// includes the Ethernet header.
+// DropFramesAbove makes the switch silently drop frames to and from the given nodes that are longer than size bytes.
+// The size includes the Ethernet header.
 func (l *Lab) DropFramesAbove(size int, nodes []*Node) {
 	l.tb.Helper()
 	for _, n := range nodes {
-		n.Run("ip", "link", "set", internetName, "gso_max_segs", "1") // with offload, the switch would pass oversized TCP frames
+		// with offload, the switch would pass oversized TCP frames
+		n.Run("ip", "link", "set", internetName, "gso_max_segs", "1")
 		l.sw.Run("ip", "link", "set", n.port, "mtu", fmt.Sprint(size-14))
 	}
 }

@@ -16,8 +16,9 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 )
 
-// A Device is a wireguard-go client that runs inside the test process. Its socket is on a node, and its TUN device is in memory, so
-// a lab can have hundreds of Devices. A Device generates its own pings, and counts the packets that come out of the tunnel.
+// A Device is a wireguard-go client that runs inside the test process. Its socket is on a node, and its TUN device is
+// in memory, so a lab can have hundreds of Devices. A Device generates its own pings, and counts the packets that come
+// out of the tunnel.
 type Device struct {
 	*Node
 	Config Config
@@ -89,8 +90,8 @@ func (d *Device) Endpoint() netip.AddrPort {
 	return addr
 }
 
-// LastHandshake returns the time of the client's last handshake with the cluster, in whole seconds. It returns the Unix epoch if
-// there was none.
+// LastHandshake returns the time of the client's last handshake with the cluster, in whole seconds. It returns the Unix
+// epoch if there was none.
 func (d *Device) LastHandshake() time.Time {
 	seconds, _ := strconv.ParseInt(d.peerField("last_handshake_time_sec"), 10, 64)
 	return time.Unix(seconds, 0)

@@ -11,8 +11,8 @@ import (
 // Durations are measured times, in any order.
 type Durations []time.Duration
 
-// P returns the q-quantile (0 < q ≤ 1) by the nearest-rank method. P(1) is the maximum, and P(.5) is the lower median. P returns
-// zero if d is empty.
+// P returns the q-quantile (0 < q ≤ 1) by the nearest-rank method. P(1) is the maximum, and P(.5) is the lower median.
+// P returns zero if d is empty.
 func (d Durations) P(q float64) time.Duration {
 	if len(d) == 0 {
 		return 0

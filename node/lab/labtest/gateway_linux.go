@@ -29,8 +29,8 @@ type Gateway struct {
 	Data    string // its data directory
 	Process *Process
 
-	// Capabilities lists the only capabilities that a non-root gateway gets, such as "net_admin". They are granted as systemd would
-	// grant them.
+	// Capabilities lists the only capabilities that a non-root gateway gets, such as "net_admin". They are granted as
+	// systemd would grant them.
 	Capabilities []string
 
 	uid    int // 0: root
@@ -77,8 +77,8 @@ func (n *Node) gatewayOf(path, name string, uid int) *Gateway {
 	return g
 }
 
-// Update selects the program for the gateway's next start: the simulated next version (see buildNext) if next is true, and otherwise
-// the current version.
+// Update selects the program for the gateway's next start: the simulated next version (see buildNext) if next is true,
+// and otherwise the current version.
 func (g *Gateway) Update(next bool) {
 	g.lab.tb.Helper()
 	program := buildGatemesh
@@ -98,8 +98,8 @@ func (g *Gateway) Use(program string) { g.binary = program }
 // Program returns the path of the program that the gateway runs.
 func (g *Gateway) Program() string { return g.binary }
 
-// OwnBootID gives the gateway its own boot ID, beginning with its next start, so that its node counts as a separate host. By default
-// all gateways see the same boot ID, and conclude that they share one host.
+// OwnBootID gives the gateway its own boot ID, beginning with its next start, so that its node counts as a separate
+// host. By default all gateways see the same boot ID, and conclude that they share one host.
 func (g *Gateway) OwnBootID() {
 	g.lab.tb.Helper()
 	const random = "/proc/sys/kernel/random/"
@@ -134,16 +134,20 @@ func (g *Gateway) Start(flags ...string) {
 	if g.uid != 0 {
 		// A change of user clears the parent death signal, so it is set again.
 		id := strconv.Itoa(g.uid)
-		args = []string{"setpriv", "--reuid=" + id, "--regid=" + id, "--clear-groups", "--no-new-privs", "--pdeathsig=KILL"}
+		args = []string{
+			"setpriv", "--reuid=" + id, "--regid=" + id, "--clear-groups", "--no-new-privs", "--pdeathsig=KILL",
+		}
 	}
 	if len(g.Capabilities) > 0 {
 		caps := "-all,+" + strings.Join(g.Capabilities, ",+")
-		udev := `mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 && exec "$@"` // some machines keep it to root
+		// some machines keep it to root
+		udev := `mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 && exec "$@"`
 		args = slices.Concat([]string{"unshare", "-m", "sh", "-c", udev, "sh"}, args,
 			[]string{"--bounding-set=" + caps, "--inh-caps=" + caps, "--ambient-caps=" + caps})
 	}
 	args = append(args, g.binary, "up", "--data", g.Data)
-	g.Process = g.Node.Start("gatemesh-"+g.Name, append(g.env(), offloadEnv()...), slices.Concat(g.wrapper, args, flags)...)
+	g.Process = g.Node.Start("gatemesh-"+g.Name, append(g.env(), offloadEnv()...),
+		slices.Concat(g.wrapper, args, flags)...)
 	g.lab.tb.Cleanup(g.countOffloaded) // before the process is ended
 }
 
@@ -167,8 +171,8 @@ func (g *Gateway) Ready() bool {
 	return g.Process != nil && strings.Contains(g.Process.Log()[g.mark:], readyLine)
 }
 
-// WaitReady waits until the gateway accepts devices, and returns how long it waited. After ReadyLimit it fails the test and prints
-// the gateway's goroutine stacks.
+// WaitReady waits until the gateway accepts devices, and returns how long it waited. After ReadyLimit it fails the test
+// and prints the gateway's goroutine stacks.
 func (g *Gateway) WaitReady() time.Duration {
 	g.lab.tb.Helper()
 	took, done := poll(ReadyLimit, func() bool { return g.Ready() || g.Process.Ended() })
@@ -213,8 +217,8 @@ func (g *Gateway) Resume() (at time.Time) {
 // Socket is where the gateway takes commands.
 func (g *Gateway) Socket() string { return filepath.Join(g.Data, "gatemesh.sock") }
 
-// TryCLI runs a gatemesh command against the gateway and returns its stdout. If the command fails, the error includes its stderr.
-// TryCLI may be called from any goroutine.
+// TryCLI runs a gatemesh command against the gateway and returns its stdout. If the command fails, the error includes
+// its stderr. TryCLI may be called from any goroutine.
 func (g *Gateway) TryCLI(args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), runLimit)
 	defer cancel()

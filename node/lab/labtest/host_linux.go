@@ -122,14 +122,18 @@ type Stream struct {
 	Retransmits int     // TCP segments sent again
 }
 
-// Stream runs iperf3 over TCP from the node to a host for the duration d (whole seconds, at least one). By default it sends as fast
-// as possible. The flags are passed to iperf3(1): for example, "-R" reverses the direction, and "-b", "100M" sets a rate.
+// Stream runs iperf3 over TCP from the node to a host for the duration d (whole seconds, at least one). By default it
+// sends as fast as possible. The flags are passed to iperf3(1): for example, "-R" reverses the direction, and "-b",
+// "100M" sets a rate.
 func (n *Node) Stream(host *Host, d time.Duration, flags ...string) (s Stream, err error) {
 	n.lab.tb.Helper()
 	port := host.listenForStream()
 	ctx, cancel := context.WithTimeout(context.Background(), d+runLimit)
 	defer cancel()
-	args := []string{"iperf3", "-J", "-c", cmp.Or(host.inner, host.LAN).String(), "-p", port, "-t", strconv.Itoa(max(1, int(d.Seconds())))}
+	args := []string{
+		"iperf3", "-J", "-c", cmp.Or(host.inner, host.LAN).String(), "-p", port, "-t",
+		strconv.Itoa(max(1, int(d.Seconds()))),
+	}
 	out, err := output(n.Command(ctx, append(args, flags...)...), "")
 	var report struct {
 		Error string
@@ -152,8 +156,8 @@ func (n *Node) Stream(host *Host, d time.Duration, flags ...string) (s Stream, e
 	return Stream{report.End.Received.Bytes, report.End.Received.BitsPerSecond, report.End.Sent.Retransmits}, nil
 }
 
-// listenForStream starts an iperf3 server for a single stream. A long-running server is not used, because it refuses clients for a
-// moment after each stream.
+// listenForStream starts an iperf3 server for a single stream. A long-running server is not used, because it refuses
+// clients for a moment after each stream.
 func (h *Host) listenForStream() (port string) {
 	h.lab.tb.Helper()
 	h.streams++
@@ -166,8 +170,9 @@ func (h *Host) listenForStream() (port string) {
 	return port
 }
 
-// SendToEcho sends data to an echo server over one TCP connection, at about rate bytes per second, for the duration d. It returns
-// the number of bytes that came back. Five seconds without a reply is an error. SendToEcho may be called from any goroutine.
+// SendToEcho sends data to an echo server over one TCP connection, at about rate bytes per second, for the duration d.
+// It returns the number of bytes that came back. Five seconds without a reply is an error. SendToEcho may be called
+// from any goroutine.
 func (n *Node) SendToEcho(addr netip.AddrPort, d time.Duration, rate int) (back uint64, err error) {
 	const limit, step = 5 * time.Second, 20 * time.Millisecond
 	conn, err := n.Dial(addr, limit)
@@ -194,8 +199,8 @@ func (n *Node) SendToEcho(addr netip.AddrPort, d time.Duration, rate int) (back 
 	return back, nil
 }
 
-// PingAll routes the targets through the given router, and sends an ICMP echo request to each target every interval, until stop is
-// called.
+// PingAll routes the targets through the given router, and sends an ICMP echo request to each target every interval,
+// until stop is called.
 func (h *Host) PingAll(router netip.Addr, targets []netip.Addr, interval time.Duration) (stop func()) {
 	h.lab.tb.Helper()
 	for _, t := range targets {

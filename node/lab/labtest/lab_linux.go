@@ -29,8 +29,8 @@ var (
 	steady = flag.Duration("lab.steady", 0, "let the tests of false deaths and false warnings run so long, under load")
 )
 
-// SkipUnlessLong is like [testenv.SkipUnlessLong], with two exceptions. It never skips the tests listed in the parameter except, or
-// their subtests. It skips no test if a -lab.* flag is on the command line.
+// SkipUnlessLong is like [testenv.SkipUnlessLong], with two exceptions. It never skips the tests listed in the
+// parameter except, or their subtests. It skips no test if a -lab.* flag is on the command line.
 func SkipUnlessLong(tb testing.TB, reason string, except ...func(*testing.T)) {
 	tb.Helper()
 	name, _, _ := strings.Cut(tb.Name(), "/")
@@ -74,9 +74,9 @@ const (
 // tools lists the programs that the lab needs besides gatemesh and the stock client.
 var tools = []string{"go", "ip", "iperf3", "nft", "nsenter", "ping", "setpriv", "unshare", "wg"}
 
-// A Lab is one set of networks and the machines on them. Everything in it is removed when its test ends. Unless documented
-// otherwise, the methods of a Lab and of the objects that it creates must be called from that test's goroutine, and not from a
-// subtest.
+// A Lab is one set of networks and the machines on them. Everything in it is removed when its test ends. Unless
+// documented otherwise, the methods of a Lab and of the objects that it creates must be called from that test's
+// goroutine, and not from a subtest.
 type Lab struct {
 	tb      testing.TB
 	dir     string      // data directories and logs
@@ -89,8 +89,8 @@ type Lab struct {
 	offloaded map[*Process]uint64 // packets of each gateway with a TUN interface; see -lab.offload
 }
 
-// labs counts the labs of this process. The counter interfaces numbers the TUN devices. Their names must be unique on the whole
-// machine, because wg finds a client's control socket by the interface name.
+// labs counts the labs of this process. The counter interfaces numbers the TUN devices. Their names must be unique on
+// the whole machine, because wg finds a client's control socket by the interface name.
 var labs, interfaces atomic.Int64
 
 // New creates a lab with networks but no machines yet. It fails the test if this machine cannot run a lab.
@@ -141,8 +141,8 @@ func missing() error {
 	return nil
 }
 
-// Must asserts a property that must hold on any machine, such as a safety property, a count, or that a device reconnects. It logs
-// the statement, and fails the test if ok is false.
+// Must asserts a property that must hold on any machine, such as a safety property, a count, or that a device
+// reconnects. It logs the statement, and fails the test if ok is false.
 func (l *Lab) Must(ok bool, format string, args ...any) {
 	l.tb.Helper()
 	statement := fmt.Sprintf(format, args...)
@@ -153,16 +153,18 @@ func (l *Lab) Must(ok bool, format string, args ...any) {
 	l.tb.Logf("must: %s", statement)
 }
 
-// Variables that name the files to which Measure appends each missed target, and Report each figure. The fields of a line are separated
-// by tabs: the package's directory, the name of the test, the file and line of the call, and the statement.
+// Variables that name the files to which Measure appends each missed target, and Report each figure. The fields of a
+// line are separated by tabs: the package's directory, the name of the test, the file and line of the call, and the
+// statement.
 const (
 	missesVariable  = "GATEMESH_LAB_MISSES"
 	figuresVariable = "GATEMESH_LAB_FIGURES"
 )
 
-// Measure logs a promise to users beside its target, such as the time of a failover or a bound on memory. A miss does not fail the
-// test, because such figures depend on the machine and its load. .ci/full repeats the test instead, and fails if three runs miss the
-// same target. Use [Lab.Must] for a count, and [Lab.Eventually] to assert that the measured event happens at all.
+// Measure logs a promise to users beside its target, such as the time of a failover or a bound on memory. A miss does
+// not fail the test, because such figures depend on the machine and its load. .ci/full repeats the test instead, and
+// fails if three runs miss the same target. Use [Lab.Must] for a count, and [Lab.Eventually] to assert that the
+// measured event happens at all.
 func (l *Lab) Measure(met bool, format string, args ...any) {
 	l.tb.Helper()
 	statement := fmt.Sprintf(format, args...)
@@ -172,8 +174,8 @@ func (l *Lab) Measure(met bool, format string, args ...any) {
 	}
 }
 
-// Report logs a throughput or a cost in CPU time beside its target. Such a figure says as much about the machine as about the program,
-// so a miss fails nothing. .ci/full lists all these figures at its end.
+// Report logs a throughput or a cost in CPU time beside its target. Such a figure says as much about the machine as
+// about the program, so a miss fails nothing. .ci/full lists all these figures at its end.
 func (l *Lab) Report(met bool, format string, args ...any) {
 	l.tb.Helper()
 	statement := outcomeText(met) + ": " + fmt.Sprintf(format, args...)
@@ -188,7 +190,8 @@ func outcomeText(met bool) string {
 	return "MISSED"
 }
 
-// record appends a statement of Measure or Report to the file that an environment variable names, if the variable is set.
+// record appends a statement of Measure or Report to the file that an environment variable names, if the variable is
+// set.
 func (l *Lab) record(variable, statement string) {
 	l.tb.Helper()
 	path := os.Getenv(variable)
@@ -217,9 +220,9 @@ func appendStatement(path, test, call, statement string) error {
 // pollEvery is how often Eventually asks.
 const pollEvery = 10 * time.Millisecond
 
-// Eventually polls the function ok until it returns true, and returns how long that took. If limit passes first, the test fails, and
-// the parameter what describes the failure. The limit only keeps the test from hanging. Use [Lab.Measure] to compare a duration with
-// a target.
+// Eventually polls the function ok until it returns true, and returns how long that took. If limit passes first, the
+// test fails, and the parameter what describes the failure. The limit only keeps the test from hanging. Use
+// [Lab.Measure] to compare a duration with a target.
 func (l *Lab) Eventually(limit time.Duration, what string, ok func() bool) time.Duration {
 	l.tb.Helper()
 	took, done := poll(limit, ok)
@@ -260,8 +263,8 @@ func (l *Lab) Observe(d time.Duration) {
 	}
 }
 
-// owner returns a name for this process that is unique until the machine reboots. The name combines the process ID with the start
-// time, because process IDs are reused.
+// owner returns a name for this process that is unique until the machine reboots. The name combines the process ID with
+// the start time, because process IDs are reused.
 var owner = sync.OnceValue(func() string {
 	start, err := startTime(os.Getpid())
 	if err != nil {
@@ -272,9 +275,9 @@ var owner = sync.OnceValue(func() string {
 
 func base36(n int64) string { return strconv.FormatInt(n, 36) }
 
-// alive reports whether the process that created the named namespace, directory or client socket is still running. Namespaces and
-// directories are named by a prefix, the process ID, the start time and a suffix. Socket names lack the start time. A name that
-// cannot be parsed does not belong to a lab, and counts as alive.
+// alive reports whether the process that created the named namespace, directory or client socket is still running.
+// Namespaces and directories are named by a prefix, the process ID, the start time and a suffix. Socket names lack the
+// start time. A name that cannot be parsed does not belong to a lab, and counts as alive.
 func alive(name string) bool {
 	if rest, ok := strings.CutPrefix(name, ifacePrefix); ok {
 		pid, _, _ := strings.Cut(rest, "-")
@@ -295,8 +298,8 @@ func alive(name string) bool {
 	return err == nil && now == start
 }
 
-// sweep removes the namespaces, sockets and directories that dead test processes have left behind. It runs once per process. No
-// programs need to be killed, because they died with their test process.
+// sweep removes the namespaces, sockets and directories that dead test processes have left behind. It runs once per
+// process. No programs need to be killed, because they died with their test process.
 var sweep = sync.OnceFunc(sweepNow)
 
 func sweepNow() {
@@ -308,7 +311,8 @@ func sweepNow() {
 	for dir, remove := range remove {
 		entries, _ := os.ReadDir(dir) // a directory that is not there holds nothing
 		for _, e := range entries {
-			if (dir == socketDir || strings.HasPrefix(e.Name(), namePrefix)) && !alive(e.Name()) { // /tmp/gm-old is not ours
+			// /tmp/gm-old is not ours
+			if (dir == socketDir || strings.HasPrefix(e.Name(), namePrefix)) && !alive(e.Name()) {
 				_ = remove(e.Name()) // another process may sweep at the same time
 			}
 		}

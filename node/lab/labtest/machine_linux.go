@@ -20,21 +20,28 @@ type Machine struct {
 	outside *Node
 }
 
-// Machine boots the kernel of the given release with the n-th address of each network, and needs what [Home.Kernel] needs. model is
-// QEMU's name of the network cards, such as virtio-net-pci. If tagged is set, one card carries both networks as VLANs.
+// Machine boots the kernel of the given release with the n-th address of each network, and needs what [Home.Kernel]
+// needs. model is QEMU's name of the network cards, such as virtio-net-pci. If tagged is set, one card carries both
+// networks as VLANs.
 func (l *Lab) Machine(name string, n int, release, model string, tagged bool) *Machine {
 	l.tb.Helper()
 	program, err := buildGatemesh()
 	if err != nil {
 		l.tb.Fatalf("gatemesh: %v", err)
 	}
-	m := &Machine{Addr: address(Internet, n).Addr(), LAN: address(LAN, n).Addr(), outside: l.Node(name, Internet|LAN, MaxGateways-n)}
+	m := &Machine{
+		Addr: address(Internet, n).Addr(), LAN: address(LAN, n).Addr(),
+		outside: l.Node(name, Internet|LAN, MaxGateways-n),
+	}
 	env := []string{
-		"RELEASE=" + release, "DIR=" + filepath.Join(l.dir, name+"-machine"), "PROGRAM=" + program, "MODEL=" + model, fmt.Sprint("TAGGED=", tagged),
-		"INTERNET=" + address(Internet, n).String(), "LAN=" + address(LAN, n).String(), "OUTSIDE=" + address(LAN, MaxGateways-n).String(),
+		"RELEASE=" + release, "DIR=" + filepath.Join(l.dir, name+"-machine"), "PROGRAM=" + program, "MODEL=" + model,
+		fmt.Sprint("TAGGED=", tagged),
+		"INTERNET=" + address(Internet, n).String(), "LAN=" + address(LAN, n).String(),
+		"OUTSIDE=" + address(LAN, MaxGateways-n).String(),
 	}
 	p := m.outside.Start("qemu", env, "sh", "-euc", machineScript)
-	l.Eventually(2*bootLimit, name+": the kernel has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "machine ready") })
+	l.Eventually(2*bootLimit, name+
+		": the kernel has booted", func() bool { return p.Ended() || strings.Contains(p.Log(), "machine ready") })
 	if p.Ended() {
 		l.tb.Fatalf("%s: the machine has ended:\n%s", name, p.Log())
 	}

@@ -71,8 +71,8 @@ func (l *Lab) Node(name string, networks, n int) *Node {
 func (l *Lab) addNode(name string) *Node {
 	l.tb.Helper()
 	n := &Node{Name: name, lab: l, ns: l.ns + name, fd: netns.None()}
-	// Use ip(8) instead of netns.NewNamed, because ip(8) makes the mounts shared. Otherwise another mount namespace on the machine
-	// could keep this network namespace alive.
+	// Use ip(8) instead of netns.NewNamed, because ip(8) makes the mounts shared. Otherwise another mount namespace on
+	// the machine could keep this network namespace alive.
 	if out, err := exec.Command("ip", "netns", "add", n.ns).CombinedOutput(); err != nil {
 		l.tb.Fatalf("make namespace: %v: %s", err, out)
 	}
@@ -109,8 +109,8 @@ func (l *Lab) addSwitch() {
 	for network, name := range map[int]string{Internet: "internet", LAN: "lan"} {
 		bridge := &netlink.Bridge{LinkAttrs: netlink.NewLinkAttrs(), MulticastSnooping: &snooping}
 		bridge.Name = name
-		// Give the bridge a fixed MAC address. By default a bridge uses the lowest MAC address of its ports. Adding a node could
-		// then change the address, and the router would stop responding.
+		// Give the bridge a fixed MAC address. By default a bridge uses the lowest MAC address of its ports. Adding a
+		// node could then change the address, and the router would stop responding.
 		bridge.HardwareAddr = net.HardwareAddr{0x02, 0, 0, 0, 0, byte(network)}
 		err := l.sw.nl.LinkAdd(bridge)
 		if err == nil {
@@ -142,8 +142,8 @@ func (l *Lab) plug(n *Node, network int, name string, addr netip.Prefix) error {
 	if err := l.sw.nl.LinkAdd(veth); err != nil {
 		return fmt.Errorf("make veth: %w", err)
 	}
-	// Disable IPv6 on the port, because packets that the port itself sends would bypass Loss. The error is ignored, because a kernel
-	// without IPv6 lacks the setting.
+	// Disable IPv6 on the port, because packets that the port itself sends would bypass Loss. The error is ignored,
+	// because a kernel without IPv6 lacks the setting.
 	_ = l.sw.Sysctl("net/ipv6/conf/"+veth.Name+"/disable_ipv6", "1")
 	if err := l.sw.nl.LinkSetUp(veth); err != nil {
 		return fmt.Errorf("set up port: %w", err)
@@ -159,7 +159,8 @@ func (n *Node) up(name string) error {
 	return n.nl.LinkSetUp(link)
 }
 
-// AddAddress adds an address to an interface. The address is usable immediately, because duplicate address detection is skipped.
+// AddAddress adds an address to an interface. The address is usable immediately, because duplicate address detection is
+// skipped.
 func (n *Node) AddAddress(iface string, addr netip.Prefix) error {
 	link, err := n.nl.LinkByName(iface)
 	if err != nil {
@@ -195,8 +196,8 @@ func (n *Node) routeVia(gateway netip.Addr) error {
 	return nil
 }
 
-// Command returns a command that runs on the node, with only PATH in its environment. The command is killed when the test process
-// dies.
+// Command returns a command that runs on the node, with only PATH in its environment. The command is killed when the
+// test process dies.
 func (n *Node) Command(ctx context.Context, args ...string) *exec.Cmd {
 	args = append([]string{"--net=" + filepath.Join(netnsDir, n.ns), "--"}, args...)
 	cmd := exec.CommandContext(ctx, "nsenter", args...)
@@ -206,8 +207,8 @@ func (n *Node) Command(ctx context.Context, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// Try runs a command on the node for at most 30 s, and returns its stdout. If the command fails, the error includes its stderr. Try
-// may be called from any goroutine.
+// Try runs a command on the node for at most 30 s, and returns its stdout. If the command fails, the error includes its
+// stderr. Try may be called from any goroutine.
 func (n *Node) Try(stdin string, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), runLimit)
 	defer cancel()
@@ -229,13 +230,14 @@ func output(cmd *exec.Cmd, stdin string) (string, error) {
 	var stdout, stderr bytes.Buffer
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(stdin), &stdout, &stderr
 	if err := cmd.Run(); err != nil {
-		return stdout.String(), fmt.Errorf("run %s: %w: %s", filepath.Base(cmd.Path), err, bytes.TrimSpace(stderr.Bytes()))
+		return stdout.String(), fmt.Errorf("run %s: %w: %s", filepath.Base(cmd.Path), err,
+			bytes.TrimSpace(stderr.Bytes()))
 	}
 	return stdout.String(), nil
 }
 
-// inside calls fn on a thread that is in the node's namespace. Sockets that fn opens stay in that namespace. Goroutines that fn
-// starts run outside it.
+// inside calls fn on a thread that is in the node's namespace. Sockets that fn opens stay in that namespace. Goroutines
+// that fn starts run outside it.
 func (n *Node) inside(fn func() error) error {
 	runtime.LockOSThread()
 	home, err := netns.Get()
@@ -250,8 +252,9 @@ func (n *Node) inside(fn func() error) error {
 	}
 	err = fn()
 	if back := netns.Set(home); back != nil {
-		// The thread is stuck in the node's namespace, so panic. Unlocking the thread would let other goroutines run in that
-		// namespace. Letting the thread exit would send the parent death signal to the processes that it has started.
+		// The thread is stuck in the node's namespace, so panic. Unlocking the thread would let other goroutines run in
+		// that namespace. Letting the thread exit would send the parent death signal to the processes that it has
+		// started.
 		panic("labtest: leave namespace: " + back.Error())
 	}
 	runtime.UnlockOSThread()
@@ -295,8 +298,8 @@ func (n *Node) Sysctl(name, value string) error {
 	})
 }
 
-// Loss drops the given percentages of the packets to the node and from the node, on both networks. The switch drops the packets
-// silently. Loss(100, 100) cuts the node off, and Loss(0, 0) ends the loss.
+// Loss drops the given percentages of the packets to the node and from the node, on both networks. The switch drops the
+// packets silently. Loss(100, 100) cuts the node off, and Loss(0, 0) ends the loss.
 func (n *Node) Loss(to, from int) {
 	n.lab.tb.Helper()
 	rules := fmt.Sprintf(`
@@ -324,8 +327,8 @@ func dropping(percent int) string {
 	}
 }
 
-// BlockPorts drops the node's incoming and outgoing TCP and UDP packets whose source or destination port is one of the given ports.
-// A call without ports removes the block.
+// BlockPorts drops the node's incoming and outgoing TCP and UDP packets whose source or destination port is one of the
+// given ports. A call without ports removes the block.
 func (n *Node) BlockPorts(ports ...uint16) {
 	n.lab.tb.Helper()
 	rules := "table inet silence {}\ndelete table inet silence\n"

@@ -22,8 +22,8 @@ func offloadEnv() []string {
 	return []string{"GATEMESH_FLOW_OFFLOAD=true"}
 }
 
-// countOffloaded records the offloaded packets of a gateway that is about to end. It fails the test if a root gateway with a TUN
-// interface has no flow offload.
+// countOffloaded records the offloaded packets of a gateway that is about to end. It fails the test if a root gateway
+// with a TUN interface has no flow offload.
 func (g *Gateway) countOffloaded() {
 	var s StatusInfo
 	if !*offload || g.Process.Ended() || g.TryJSON(&s, "status") != nil || s.FlowOffload == nil || s.Dataplane != "tun" {
@@ -38,8 +38,8 @@ func (g *Gateway) countOffloaded() {
 	g.lab.offloaded[g.Process] = s.FlowOffload.Received + s.FlowOffload.Sent
 }
 
-// logOffloaded logs how much a lab has shown about flow offload. A lab of short flows offloads nothing. The packets of killed gateways
-// are not counted.
+// logOffloaded logs how much a lab has shown about flow offload. A lab of short flows offloads nothing. The packets of
+// killed gateways are not counted.
 func (l *Lab) logOffloaded() {
 	var packets uint64
 	for _, n := range l.offloaded {

@@ -27,8 +27,8 @@ func (n *Node) Ping(target netip.Addr, interval time.Duration) *Ping {
 	return &Ping{n, interval, n.Start(name, nil, "ping", "-n", "-D", "-O", "-i", seconds, target.String())}
 }
 
-// PingOnce sends one echo request and returns the round-trip time. It returns an error if no reply arrives within limit. It may be
-// called from any goroutine.
+// PingOnce sends one echo request and returns the round-trip time. It returns an error if no reply arrives within
+// limit. It may be called from any goroutine.
 func (n *Node) PingOnce(target netip.Addr, limit time.Duration) (time.Duration, error) {
 	seconds := strconv.FormatFloat(limit.Seconds(), 'f', 3, 64)
 	out, err := n.Try("", "ping", "-n", "-D", "-c", "1", "-W", seconds, target.String())
@@ -82,11 +82,12 @@ var (
 // pingGrace is the time allowed for outstanding replies to arrive when a ping is stopped.
 const pingGrace = 250 * time.Millisecond
 
-// parsePing parses the output of `ping -D -O -i interval`. The output must cover at most 65535 requests, because sequence numbers
-// are assumed to be unique. Unknown lines, such as an incomplete last line, are skipped.
+// parsePing parses the output of `ping -D -O -i interval`. The output must cover at most 65535 requests, because
+// sequence numbers are assumed to be unique. Unknown lines, such as an incomplete last line, are skipped.
 //
-// ping prints "no answer yet" for a request that is still unanswered when the next request is sent. Such a request counts as lost
-// unless its reply arrives later. A request that was sent less than [pingGrace] before the end of the output never counts as lost.
+// ping prints "no answer yet" for a request that is still unanswered when the next request is sent. Such a request
+// counts as lost unless its reply arrives later. A request that was sent less than [pingGrace] before the end of the
+// output never counts as lost.
 func parsePing(text string, interval time.Duration) (log PingLog) {
 	answered := make(map[int]bool)
 	type request struct {
@@ -154,9 +155,9 @@ func (l PingLog) LostSince(t time.Time) (n int) {
 	return n
 }
 
-// Gap returns the longest interval between two consecutive replies. It considers only intervals that overlap the period between the
-// times from and until. The result back reports whether any reply arrived after the period began. If none did, the gap is the time
-// between the last reply and the end of the period.
+// Gap returns the longest interval between two consecutive replies. It considers only intervals that overlap the period
+// between the times from and until. The result back reports whether any reply arrived after the period began. If none
+// did, the gap is the time between the last reply and the end of the period.
 func (l PingLog) Gap(from, until time.Time) (gap time.Duration, back bool) {
 	var last time.Time
 	for _, r := range l.Replies {

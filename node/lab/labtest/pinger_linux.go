@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// A Pinger sends echo requests through the tunnel of a [Device], or UDP datagrams to an echo server (see [Node.PingUDP]).
+// A Pinger sends echo requests through the tunnel of a [Device], or UDP datagrams to an echo server (see
+// [Node.PingUDP]).
 type Pinger struct {
 	lab      *Lab
 	send     func(seq uint32)
@@ -41,7 +42,9 @@ func (d *Device) Ping(target netip.Addr, interval time.Duration) *Pinger {
 }
 
 func (l *Lab) newPinger(target netip.Addr, interval time.Duration, send func(seq uint32)) *Pinger {
-	return &Pinger{lab: l, send: send, target: target, interval: interval, stop: make(chan struct{}), done: make(chan struct{})}
+	return &Pinger{
+		lab: l, send: send, target: target, interval: interval, stop: make(chan struct{}), done: make(chan struct{}),
+	}
 }
 
 func (p *Pinger) run() {
@@ -64,8 +67,8 @@ func (p *Pinger) run() {
 	}
 }
 
-// Stop stops the pinger, waits [pingGrace] for outstanding replies, and returns the results. To stop many pingers without adding up
-// these waits, call Stop from a separate goroutine for each.
+// Stop stops the pinger, waits [pingGrace] for outstanding replies, and returns the results. To stop many pingers
+// without adding up these waits, call Stop from a separate goroutine for each.
 func (p *Pinger) Stop() PingLog {
 	close(p.stop)
 	<-p.done
@@ -103,8 +106,8 @@ func (p *Pinger) Answered(t time.Time) (n int) {
 	return n
 }
 
-// Layout of a Pinger's echo packets: a 20-byte IPv4 header, an 8-byte ICMP header, and a payload. The payload begins with a 32-bit
-// sequence number and the sender's address.
+// Layout of a Pinger's echo packets: a 20-byte IPv4 header, an 8-byte ICMP header, and a payload. The payload begins
+// with a 32-bit sequence number and the sender's address.
 const (
 	echoSize    = 84
 	echoPayload = 28

@@ -20,14 +20,14 @@ const (
 	tickRate  = 100              // USER_HZ: clock ticks per second in /proc/PID/stat
 )
 
-// child returns the attributes for every process that the lab starts. The process gets its own process group, and is killed when the
-// test process dies.
+// child returns the attributes for every process that the lab starts. The process gets its own process group, and is
+// killed when the test process dies.
 func child() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
 
-// A Process is a program that runs on a node until it is stopped or the test ends. Its output goes to a file, so the program never
-// blocks on a reader that has stalled.
+// A Process is a program that runs on a node until it is stopped or the test ends. Its output goes to a file, so the
+// program never blocks on a reader that has stalled.
 type Process struct {
 	Name string
 
@@ -39,8 +39,8 @@ type Process struct {
 	wanted bool // to have ended
 }
 
-// Start starts a program on the node. Its environment holds only PATH and the variables in env. The test fails if the program exits
-// before the lab stops it.
+// Start starts a program on the node. Its environment holds only PATH and the variables in env. The test fails if the
+// program exits before the lab stops it.
 func (n *Node) Start(name string, env []string, args ...string) *Process {
 	n.lab.tb.Helper()
 	p := &Process{
@@ -74,7 +74,8 @@ func (p *Process) wait() {
 	close(p.done)
 }
 
-// close kills the process at the end of the test. If the test has failed, it prints the last lines of the process's log.
+// close kills the process at the end of the test. If the test has failed, it prints the last lines of the process's
+// log.
 func (p *Process) close() {
 	if !p.wanted && p.Ended() {
 		p.lab.tb.Errorf("%s ended by itself: %v", p.Name, p.err)
@@ -106,8 +107,8 @@ func (p *Process) Signal(sig syscall.Signal) {
 	}
 }
 
-// Kill kills the process with SIGKILL, even if it is frozen, and returns the time just before the signal. It does nothing if the
-// process has already exited.
+// Kill kills the process with SIGKILL, even if it is frozen, and returns the time just before the signal. It does
+// nothing if the process has already exited.
 func (p *Process) Kill() (at time.Time) {
 	p.wanted = true
 	at = time.Now()

@@ -18,15 +18,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A Target is the destination of a probe. For the protocol "icmp", the port is only a marker in the payload of the echo request.
+// A Target is the destination of a probe. For the protocol "icmp", the port is only a marker in the payload of the echo
+// request.
 type Target struct {
 	Protocol string // "tcp", "udp" or "icmp"
 	netip.AddrPort
 }
 
-// Probe reports whether a target responds before ctx ends. A response is an accepted connection, a returned datagram or an echo
-// reply. Probe sends a single packet, apart from TCP retransmissions. It calls the sending function once, when that packet is sent.
-// Probe may be called from any goroutine.
+// Probe reports whether a target responds before ctx ends. A response is an accepted connection, a returned datagram or
+// an echo reply. Probe sends a single packet, apart from TCP retransmissions. It calls the sending function once, when
+// that packet is sent. Probe may be called from any goroutine.
 func (n *Node) Probe(ctx context.Context, to Target, sending func()) (answered bool, err error) {
 	sending = sync.OnceFunc(sending)
 	defer sending()
@@ -91,7 +92,8 @@ func (n *Node) Answer(at Target) (io.Closer, error) {
 	return conn, nil
 }
 
-// Arrivals records the probes that have reached nodes, whether or not they were answered. The zero value is ready for use.
+// Arrivals records the probes that have reached nodes, whether or not they were answered. The zero value is ready for
+// use.
 type Arrivals struct {
 	mu   sync.Mutex // guards seen
 	seen map[Target]bool
@@ -111,8 +113,9 @@ func (a *Arrivals) Forget() {
 	clear(a.seen)
 }
 
-// Watch records the probes that arrive for the given addresses of a node, until the test ends. It sees the packets on every
-// interface, before any firewall. Watch also allows ICMP sockets on the node, so that the node can send ICMP probes.
+// Watch records the probes that arrive for the given addresses of a node, until the test ends. It sees the packets on
+// every interface, before any firewall. Watch also allows ICMP sockets on the node, so that the node can send ICMP
+// probes.
 func (a *Arrivals) Watch(n *Node, addresses ...netip.Addr) {
 	n.lab.tb.Helper()
 	var fd int
@@ -181,8 +184,8 @@ func targetOf(packet []byte) (_ Target, ok bool) {
 	return Target{}, false
 }
 
-// Senders records the source addresses of all IP packets that pass an interface of the node, in either direction, until the test
-// ends. The returned function lists the addresses seen so far.
+// Senders records the source addresses of all IP packets that pass an interface of the node, in either direction, until
+// the test ends. The returned function lists the addresses seen so far.
 func (n *Node) Senders(iface string) func() []netip.Addr {
 	n.lab.tb.Helper()
 	socket, seen := n.packetSocket(iface), map[netip.Addr]bool{}

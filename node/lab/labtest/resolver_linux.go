@@ -6,17 +6,17 @@ import (
 	"path/filepath"
 )
 
-// mountResolver is a script that replaces /etc/resolv.conf, and must run in its own mount namespace. $0 is a directory that is
-// mounted over /run. The script also handles an /etc/resolv.conf that is a link into /run.
+// mountResolver is a script that replaces /etc/resolv.conf, and must run in its own mount namespace. $0 is a directory
+// that is mounted over /run. The script also handles an /etc/resolv.conf that is a link into /run.
 const mountResolver = `mount -n --bind "$0" /run
 conf=$(readlink -m /etc/resolv.conf)
 case $conf in /run/*) mkdir -p "${conf%/*}"; touch "$conf"; esac
 mount -n --bind /run/resolv.conf "$conf"
 exec "$@"`
 
-// NameServers sets the name servers that the gateway sees. The parameter direct is the server in /etc/resolv.conf, and behindStub is
-// the upstream server of systemd-resolved; "" means none. The machine's real files are not changed. The first call takes effect at
-// the gateway's next start, and later calls take effect immediately.
+// NameServers sets the name servers that the gateway sees. The parameter direct is the server in /etc/resolv.conf, and
+// behindStub is the upstream server of systemd-resolved; "" means none. The machine's real files are not changed. The
+// first call takes effect at the gateway's next start, and later calls take effect immediately.
 func (g *Gateway) NameServers(direct, behindStub string) {
 	g.lab.tb.Helper()
 	run := g.Data + "-run"

@@ -8,7 +8,8 @@ import (
 	"github.com/vishvananda/netlink"
 )
 
-// Router is the kind of NAT or firewall between a home and the internet. Every kind forgets a UDP flow that has been idle for 30 s.
+// Router is the kind of NAT or firewall between a home and the internet. Every kind forgets a UDP flow that has been
+// idle for 30 s.
 type Router string
 
 // Kinds of routers (RFC 4787, sections 4.1 and 5).
@@ -19,8 +20,9 @@ const (
 	Carrier   Router = "carrier"   // PortKept behind Symmetric
 	FullCone  Router = "full cone" // keeps the port and lets everybody in
 	Firewall  Router = "firewall"  // on the device itself: filters like PortKept, translates nothing
-	// OpenInput is like PortKept, but the router has no firewall for itself. An unsolicited datagram therefore creates a flow to the
-	// router. That flow occupies the port, so the device's packets to the same sender get a different port.
+	// OpenInput is like PortKept, but the router has no firewall for itself. An unsolicited datagram therefore creates
+	// a flow to the router. That flow occupies the port, so the device's packets to the same sender get a different
+	// port.
 	OpenInput Router = "open input"
 )
 
@@ -62,7 +64,8 @@ func (l *Lab) Home(name string, kind Router) *Home {
 	case Symmetric:
 		err = h.addRouter(homeRouter, randomPort+dropUnasked)
 	case Carrier:
-		err = errors.Join(h.addRouter(carrierRouter, randomPort+dropUnasked), h.addRouter(homeRouter, keepPort+dropUnasked))
+		err = errors.Join(h.addRouter(carrierRouter, randomPort+dropUnasked),
+			h.addRouter(homeRouter, keepPort+dropUnasked))
 	case FullCone:
 		err = h.addRouter(homeRouter, keepPort+letAllIn)
 	case Firewall:
@@ -94,8 +97,8 @@ func (h *Home) addRouter(addr netip.Prefix, chains string) (err error) {
 	return err
 }
 
-// routeFor creates a machine whose only link leads to n, and makes n its router. The parameter addr is the address of n on that
-// link.
+// routeFor creates a machine whose only link leads to n, and makes n its router. The parameter addr is the address of n
+// on that link.
 func (n *Node) routeFor(name string, addr netip.Prefix) (*Node, error) {
 	inside := n.lab.addNode(name)
 	veth := netlink.NewVeth(netlink.NewLinkAttrs())

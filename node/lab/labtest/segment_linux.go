@@ -32,7 +32,8 @@ func (l *Lab) Segment(name string, prefixes ...netip.Prefix) *Segment {
 // Plug connects a node, and returns its addresses: the n-th of each prefix.
 func (s *Segment) Plug(node *Node, n int) (addresses []netip.Addr) {
 	s.lab.tb.Helper()
-	err := node.Sysctl("net/ipv6/conf/default/accept_dad", "0") // DAD would delay the link-local address, and so neighbour discovery
+	// DAD would delay the link-local address, and so neighbour discovery
+	err := node.Sysctl("net/ipv6/conf/default/accept_dad", "0")
 	for i, p := range s.prefixes {
 		a := p.Addr()
 		for range n {

@@ -79,8 +79,8 @@ func (n *Node) PingUDP(echo netip.AddrPort, interval time.Duration) *Pinger {
 	return p
 }
 
-// PingUDPAnew is like PingUDP, but begins a new flow after three requests without a reply. So it measures the tunnel, and not
-// how long an open flow waits for the return of its exit.
+// PingUDPAnew is like PingUDP, but begins a new flow after three requests without a reply. So it measures the tunnel,
+// and not how long an open flow waits for the return of its exit.
 func (n *Node) PingUDPAnew(echo netip.AddrPort, interval time.Duration) (p *Pinger) {
 	var conn *net.UDPConn
 	var readers sync.WaitGroup

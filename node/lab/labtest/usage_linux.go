@@ -22,7 +22,8 @@ type Resources struct {
 	Goroutines, Files float64 // Files counts open descriptors
 }
 
-// Resources reads the gateway's metrics and its data directory. It needs no symbols, so it works with a released program.
+// Resources reads the gateway's metrics and its data directory. It needs no symbols, so it works with a released
+// program.
 func (g *Gateway) Resources() (r Resources, err error) {
 	metrics, err := g.TryCLI("gateway", "metrics")
 	if err != nil {
@@ -50,7 +51,8 @@ func (g *Gateway) Resources() (r Resources, err error) {
 	return r, err
 }
 
-// Footprint holds the resource usage of a process, more precisely than [Usage]. Threads that have exited are not included.
+// Footprint holds the resource usage of a process, more precisely than [Usage]. Threads that have exited are not
+// included.
 type Footprint struct {
 	CPU              time.Duration
 	Switches         int64 // of context, voluntary or not
@@ -101,8 +103,9 @@ func (p *Process) Files() int {
 	return len(entries)
 }
 
-// Dropped returns the number of frames that the kernel has dropped since boot because a CPU's backlog queue was full. All labs and
-// other traffic on the machine share these queues. So packet loss cannot be blamed on a gateway if this number has grown meanwhile.
+// Dropped returns the number of frames that the kernel has dropped since boot because a CPU's backlog queue was full.
+// All labs and other traffic on the machine share these queues. So packet loss cannot be blamed on a gateway if this
+// number has grown meanwhile.
 func Dropped() (n uint64) {
 	text, err := os.ReadFile("/proc/net/softnet_stat") // a line of hexadecimal fields for each processor
 	if err != nil {
@@ -122,8 +125,8 @@ func (g *Gateway) TraceHeap() { g.wrapper = append(g.wrapper, "env", "GODEBUG=gc
 
 var heapInTrace = regexp.MustCompile(`\d+->\d+->(\d+) MB`)
 
-// LiveHeap returns the bytes that were in use after the gateway's last garbage collection, with a resolution of 1 MiB. A collection
-// runs at least every two minutes.
+// LiveHeap returns the bytes that were in use after the gateway's last garbage collection, with a resolution of 1 MiB.
+// A collection runs at least every two minutes.
 func (g *Gateway) LiveHeap() int {
 	g.lab.tb.Helper()
 	found := heapInTrace.FindAllStringSubmatch(g.Process.Log(), -1)

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// RecordAll records the IPv4 TCP and UDP packets from or to a port, on the node's interface to the given network. It runs until the
-// test ends.
+// RecordAll records the IPv4 TCP and UDP packets from or to a port, on the node's interface to the given network. It
+// runs until the test ends.
 func (n *Node) RecordAll(network int, port uint16) *Recording {
 	n.lab.tb.Helper()
 	return n.Record(network, func(packet []byte) bool {
@@ -23,8 +23,9 @@ func (n *Node) RecordAll(network int, port uint16) *Recording {
 	})
 }
 
-// Streams returns the data that each TCP connection sent to the given port, in the order in which the connections were opened. A
-// connection whose SYN was not recorded is omitted. If a segment is missing, the connection's data ends before that segment.
+// Streams returns the data that each TCP connection sent to the given port, in the order in which the connections were
+// opened. A connection whose SYN was not recorded is omitted. If a segment is missing, the connection's data ends
+// before that segment.
 func (r *Recording) Streams(port uint16) (all [][]byte) {
 	type key struct {
 		from netip.Addr
@@ -60,7 +61,8 @@ func (r *Recording) Streams(port uint16) (all [][]byte) {
 	return all
 }
 
-// ListenSilently listens on a TCP port of the node until the test ends. It never sends data to the clients that connect.
+// ListenSilently listens on a TCP port of the node until the test ends. It never sends data to the clients that
+// connect.
 func (n *Node) ListenSilently(port uint16) {
 	n.lab.tb.Helper()
 	l, err := n.Listen(netip.AddrPortFrom(netip.IPv4Unspecified(), port))
@@ -88,7 +90,8 @@ func (n *Node) ListenSilently(port uint16) {
 	})
 }
 
-// Multicast sends datagrams to a multicast group on the LAN. The source port is the group's port, which must be free on the node.
+// Multicast sends datagrams to a multicast group on the LAN. The source port is the group's port, which must be free on
+// the node.
 func (n *Node) Multicast(group netip.AddrPort, messages [][]byte) {
 	n.lab.tb.Helper()
 	err := n.inside(func() error {

@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// Xray starts Xray-core on the node with a WireGuard outbound, and returns a local address and the process. Datagrams sent to that address go
-// through the tunnel to target. Xray sends nothing before the first such datagram.
+// Xray starts Xray-core on the node with a WireGuard outbound, and returns a local address and the process. Datagrams
+// sent to that address go through the tunnel to target. Xray sends nothing before the first such datagram.
 func (n *Node) Xray(conf Config, target netip.AddrPort) (netip.AddrPort, *Process) {
 	n.lab.tb.Helper()
 	program, err := buildXray()

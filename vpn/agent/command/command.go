@@ -42,28 +42,41 @@ const defaultProxy = "127.0.0.1:1080"
 // keyVariable is the environment variable with an enrol key or file:PATH. It is used if there is no argument.
 const keyVariable = "GATEMESH_ENROL_KEY"
 
-// New returns the `connect` command. version is the program version that the client reports to the cluster. The command's errors
-// may be of type [*UsageError] or [*fault.Error].
+// New returns the `connect` command. version is the program version that the client reports to the cluster. The
+// command's errors may be of type [*UsageError] or [*fault.Error].
 func New(version string) *cli.Command {
 	return withService(&cli.Command{
 		Name:      "connect",
 		Usage:     "connect this device to a cluster, and keep it connected",
 		ArgsUsage: "[KEY|FILE]",
 		Description: "KEY is an enrol key from `gatemesh enrol-key create`, with which the device adds itself. Give it as file:PATH or in\n" +
-			"$" + keyVariable + ", since other users can read a command line. FILE is a device's file from `gatemesh device add`.\n" +
+			"$" + keyVariable +
+			", since other users can read a command line. FILE is a device's file from `gatemesh device add`.\n" +
 			"Either is needed at the first start only: from then on the client gets updates of gateways, routes, DNS and key from the cluster.\n" +
 			"As root or administrator it creates a network interface. Otherwise it offers a SOCKS5 and HTTP proxy on loopback.",
 		Flags: []cli.Flag{
 			stateFlag(),
-			&cli.StringFlag{Name: "prefer", Usage: "`HOST:PORT` balancer to try first, or gateway to be served by; saved for later starts; none clears it"},
-			&cli.BoolFlag{Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device"},
-			&cli.BoolFlag{Name: "same-device", Usage: "keep the enrolled device although its hardware has changed; needed only once"},
 			&cli.StringFlag{
-				Name: "tpm", Usage: "`PATH` of the TPM by which the cluster recognizes this machine, or none", EnvVars: []string{"GATEMESH_CONNECT_TPM"},
+				Name:  "prefer",
+				Usage: "`HOST:PORT` balancer to try first, or gateway to be served by; saved for later starts; none clears it",
+			},
+			&cli.BoolFlag{
+				Name: "replace", Usage: "use KEY or FILE even if the state directory belongs to another device",
+			},
+			&cli.BoolFlag{
+				Name:  "same-device",
+				Usage: "keep the enrolled device although its hardware has changed; needed only once",
+			},
+			&cli.StringFlag{
+				Name: "tpm", Usage: "`PATH` of the TPM by which the cluster recognizes this machine, or none",
+				EnvVars:     []string{"GATEMESH_CONNECT_TPM"},
 				DefaultText: string(identity.DefaultTPM) + " if this user may open it",
 			},
 			&cli.StringFlag{Name: "interface", Usage: "`NAME` of the network interface", Value: host.DefaultName},
-			&cli.StringFlag{Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy at this address instead of creating an interface", Value: defaultProxy},
+			&cli.StringFlag{
+				Name: "proxy", Usage: "`[ADDRESS:]PORT` run the proxy at this address instead of creating an interface",
+				Value: defaultProxy,
+			},
 			&cli.StringSliceFlag{
 				Name: "forward", Aliases: []string{"L"},
 				Usage: "`[ADDRESS:]PORT:HOST:PORT` forward a local TCP port through the tunnel instead of creating an interface; repeatable",
@@ -84,7 +97,8 @@ func New(version string) *cli.Command {
 
 func stateFlag() cli.Flag {
 	return &cli.StringFlag{
-		Name: "state", Usage: "`DIR` holds the device's key and configuration", EnvVars: []string{"GATEMESH_CONNECT_STATE"},
+		Name: "state", Usage: "`DIR` holds the device's key and configuration",
+		EnvVars:     []string{"GATEMESH_CONNECT_STATE"},
 		DefaultText: systemStateText + ", otherwise in the user's home",
 	}
 }
@@ -108,7 +122,8 @@ func stateDir(c *cli.Context) (string, error) {
 	return dir, nil
 }
 
-// defaultState returns the system's state directory for root, and otherwise the user's (XDG base directory specification).
+// defaultState returns the system's state directory for root, and otherwise the user's (XDG base directory
+// specification).
 func defaultState() (string, error) {
 	if dir, err := systemState(); dir != "" || err != nil {
 		return dir, err
@@ -128,9 +143,9 @@ func defaultState() (string, error) {
 	return filepath.Join(home, ".local", "state", stateName), err
 }
 
-// gcPercent overrides the default GOGC to save physical memory. The garbage collector lets garbage grow in proportion to the live
-// heap. Here most of the live heap is packet buffers that are never touched, and so use no physical memory. With the default,
-// garbage would grow to the size of those buffers, and garbage does use physical memory.
+// gcPercent overrides the default GOGC to save physical memory. The garbage collector lets garbage grow in proportion
+// to the live heap. Here most of the live heap is packet buffers that are never touched, and so use no physical memory.
+// With the default, garbage would grow to the size of those buffers, and garbage does use physical memory.
 const gcPercent = 10
 
 func connect(c *cli.Context, version string) error {
@@ -174,7 +189,9 @@ func connect(c *cli.Context, version string) error {
 		log.Warn("the client ignores some settings of the file", "settings", strings.Join(f.Ignored, ", "))
 	}
 	hostname, _ := os.Hostname() // the hostname is optional
-	options := agent.Options{Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname}}
+	options := agent.Options{
+		Log: log, Report: control.Report{Version: version, OS: runtime.GOOS + "/" + runtime.GOARCH, Hostname: hostname},
+	}
 	if changes.File != nil && isVolatile(dir) {
 		options.Report.FileKey = changes.File.ClusterKey()
 	}
@@ -206,8 +223,8 @@ func connect(c *cli.Context, version string) error {
 	return group.Wait()
 }
 
-// findTPM returns the TPM that the flag --tpm selects, or nil. A TPM that exists but fails is returned too, because the machine would be
-// another device without it.
+// findTPM returns the TPM that the flag --tpm selects, or nil. A TPM that exists but fails is returned too, because the
+// machine would be another device without it.
 func findTPM(flag string) agent.Signer {
 	if flag == "none" {
 		return nil
@@ -251,8 +268,8 @@ func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
 	return o, nil
 }
 
-// readSource sets o.Key or o.File from source. source is either an enrol key or a path, with an optional "file:" prefix. The
-// file at that path holds an enrol key or a device configuration.
+// readSource sets o.Key or o.File from source. source is either an enrol key or a path, with an optional "file:"
+// prefix. The file at that path holds an enrol key or a device configuration.
 func readSource(source string, o *agent.OpenOptions) (err error) {
 	const hint = "at a gateway, `gatemesh enrol-key create` prints an enrol key (gme1-…), and `gatemesh device add NAME` a device's file"
 	path, text := strings.TrimPrefix(source, "file:"), []byte(source)
@@ -305,9 +322,11 @@ func readProxyFlags(c *cli.Context) (config proxy.Config, err error) {
 	return config, nil
 }
 
-// openNetwork opens a TUN interface if the system allows it and no proxy flag is set, and otherwise the proxy. A kill switch rules out
-// that fallback. openNetwork fills in o and returns the function that runs the network.
-func openNetwork(c *cli.Context, config proxy.Config, killSwitch bool, o *agent.Options) (func(context.Context) error, error) {
+// openNetwork opens a TUN interface if the system allows it and no proxy flag is set, and otherwise the proxy. A kill
+// switch rules out that fallback. openNetwork fills in o and returns the function that runs the network.
+func openNetwork(
+	c *cli.Context, config proxy.Config, killSwitch bool, o *agent.Options,
+) (func(context.Context) error, error) {
 	if !wantsProxy(c) {
 		h, err := host.Open(host.Config{Name: c.String("interface"), Log: o.Log})
 		if err == nil {
@@ -338,7 +357,8 @@ func openNetwork(c *cli.Context, config proxy.Config, killSwitch bool, o *agent.
 	return p.Run, nil
 }
 
-// ErrNotConnected makes `status` exit with status 1. It is not printed, because the command has already printed the reason.
+// ErrNotConnected makes `status` exit with status 1. It is not printed, because the command has already printed the
+// reason.
 var ErrNotConnected = errors.New("not connected")
 
 func status(c *cli.Context, dir string) error {

@@ -28,9 +28,14 @@ func killSwitchCommand() *cli.Command {
 			return usagef("kill-switch needs one of the commands open, remove and apply")
 		},
 		Subcommands: []*cli.Command{{
-			Name:   "open",
-			Usage:  "let traffic leave outside the tunnel until a gateway answers, to pass a captive portal",
-			Flags:  []cli.Flag{stateFlag(), &cli.DurationFlag{Name: "for", Usage: "`DURATION` after which it closes in any case", Value: 5 * time.Minute}},
+			Name:  "open",
+			Usage: "let traffic leave outside the tunnel until a gateway answers, to pass a captive portal",
+			Flags: []cli.Flag{
+				stateFlag(),
+				&cli.DurationFlag{
+					Name: "for", Usage: "`DURATION` after which it closes in any case", Value: 5 * time.Minute,
+				},
+			},
 			Action: withState(openKillSwitch),
 		}, {
 			Name:   "remove",
@@ -38,8 +43,9 @@ func killSwitchCommand() *cli.Command {
 			Flags:  []cli.Flag{stateFlag()},
 			Action: withState(removeKillSwitch),
 		}, {
-			Name:   "apply",
-			Usage:  "install the kill switch if the cluster or $" + killSwitchVariable + " has set it; run at boot, before the network starts",
+			Name: "apply",
+			Usage: "install the kill switch if the cluster or $" + killSwitchVariable +
+				" has set it; run at boot, before the network starts",
 			Flags:  []cli.Flag{stateFlag()},
 			Action: withState(applyKillSwitch),
 		}},

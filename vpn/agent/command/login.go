@@ -37,7 +37,8 @@ func linkOpener(c *cli.Context) func(link string) error {
 		return nil
 	}
 	return func(link string) error {
-		cmd := exec.CommandContext(context.WithoutCancel(c.Context), opener[0], append(opener[1:], link)...) // the browser outlives the client
+		// the browser outlives the client
+		cmd := exec.CommandContext(context.WithoutCancel(c.Context), opener[0], append(opener[1:], link)...)
 		if err := cmd.Start(); err != nil {
 			return fmt.Errorf("start %s: %w", opener[0], err)
 		}
@@ -46,8 +47,8 @@ func linkOpener(c *cli.Context) func(link string) error {
 	}
 }
 
-// browserCommand returns the command to which a link is appended to open it, or nil if there is no desktop. It never starts a
-// browser as root: under sudo, the command runs as the user who called sudo.
+// browserCommand returns the command to which a link is appended to open it, or nil if there is no desktop. It never
+// starts a browser as root: under sudo, the command runs as the user who called sudo.
 func browserCommand(goos string, euid int, getenv func(string) string) []string {
 	command := []string{"xdg-open"}
 	switch {
@@ -69,7 +70,9 @@ func browserCommand(goos string, euid int, getenv func(string) string) []string 
 	}
 	dir := fmt.Sprintf("/run/user/%d", uid)
 	if goos == "linux" { // sudo has removed these variables
-		command = append([]string{"env", "XDG_RUNTIME_DIR=" + dir, "DBUS_SESSION_BUS_ADDRESS=unix:path=" + dir + "/bus"}, command...)
+		command = append([]string{
+			"env", "XDG_RUNTIME_DIR=" + dir, "DBUS_SESSION_BUS_ADDRESS=unix:path=" + dir + "/bus",
+		}, command...)
 	}
 	return append([]string{"sudo", "-n", "-H", "-u", fmt.Sprintf("#%d", uid), "--"}, command...)
 }

@@ -13,13 +13,15 @@ import (
 )
 
 const (
-	// readyLimit is how long the units that are ordered after the client wait for the tunnel. A device without a network must still boot.
-	// The limit is below TimeoutStartSec of gatemesh-connect.service, at which systemd would kill the client.
+	// readyLimit is how long the units that are ordered after the client wait for the tunnel. A device without a
+	// network must still boot. The limit is below TimeoutStartSec of gatemesh-connect.service, at which systemd would
+	// kill the client.
 	readyLimit = 30 * time.Second
 	readyPoll  = 200 * time.Millisecond
 )
 
-// reportReadiness tells systemd when the client has started (sd_notify(3)). It does nothing unless systemd waits for that.
+// reportReadiness tells systemd when the client has started (sd_notify(3)). It does nothing unless systemd waits for
+// that.
 func reportReadiness(ctx context.Context, status func(context.Context) agent.Status, log *slog.Logger) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return
@@ -39,8 +41,8 @@ func reportReadiness(ctx context.Context, status func(context.Context) agent.Sta
 	notify(daemon.SdNotifyReady + "\nSTATUS=") // no status, because nothing would keep it true
 }
 
-// awaitTunnel reports whether the tunnel works within readyLimit. It calls the function waiting with each new reason why it does not.
-// It does not wait for a login, which may need the desktop that is ordered after the client.
+// awaitTunnel reports whether the tunnel works within readyLimit. It calls the function waiting with each new reason
+// why it does not. It does not wait for a login, which may need the desktop that is ordered after the client.
 func awaitTunnel(ctx context.Context, status func(context.Context) agent.Status, waiting func(reason string)) bool {
 	ctx, cancel := context.WithTimeout(ctx, readyLimit)
 	defer cancel()

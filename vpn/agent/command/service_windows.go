@@ -21,7 +21,8 @@ import (
 const systemStateText = `%ProgramFiles%\` + stateName + `\state for administrators`
 
 var service = winservice.Service{
-	Name: stateName, DisplayName: "gatemesh client", Description: "Keeps this device connected to its gatemesh cluster.",
+	Name: stateName, DisplayName: "gatemesh client",
+	Description: "Keeps this device connected to its gatemesh cluster.",
 }
 
 // systemState returns the default state directory of the service and of administrators, and "" for other users.
@@ -45,9 +46,11 @@ func withService(connect *cli.Command) *cli.Command {
 		Name: "install-service", Usage: "run the client as a Windows service, now and at every boot",
 		ArgsUsage: connect.ArgsUsage, Flags: installFlags, Action: installService,
 	}, &cli.Command{
-		Name: "remove-service", Usage: "stop and remove the Windows service; the device's state stays", Action: removeService,
+		Name: "remove-service", Usage: "stop and remove the Windows service; the device's state stays",
+		Action: removeService,
 	})
-	connect.Flags = append(connect.Flags, &cli.BoolFlag{Name: "service", Usage: "run under the service manager; install-service sets this"})
+	connect.Flags = append(connect.Flags,
+		&cli.BoolFlag{Name: "service", Usage: "run under the service manager; install-service sets this"})
 	run := connect.Action
 	connect.Action = func(c *cli.Context) error {
 		if !c.Bool("service") {
@@ -77,9 +80,9 @@ func asService(c *cli.Context, run cli.ActionFunc) func(context.Context, io.Writ
 	}
 }
 
-// installService installs the Windows service. It saves the enrol key or configuration file in the state directory, because
-// every user can read a service's command line. Only the default state directory is allowed: any other directory might have been
-// created by another user, who could read or replace the state.
+// installService installs the Windows service. It saves the enrol key or configuration file in the state directory,
+// because every user can read a service's command line. Only the default state directory is allowed: any other
+// directory might have been created by another user, who could read or replace the state.
 func installService(c *cli.Context) error {
 	if c.String("state") != "" { // --state may precede the subcommand or come from the environment
 		return usagef("the service uses only the default state directory: omit --state, and unset GATEMESH_CONNECT_STATE")
@@ -108,7 +111,8 @@ func installService(c *cli.Context) error {
 	}
 	store, err := agent.OpenStore(dir, changes)
 	if advice, ok := errors.AsType[*fault.Error](err); ok {
-		advice.Hint = strings.Replace(advice.Hint, "add --replace", "first run the client once with --replace (without install-service)", 1)
+		advice.Hint = strings.Replace(advice.Hint, "add --replace",
+			"first run the client once with --replace (without install-service)", 1)
 		advice.Hint = strings.TrimSuffix(advice.Hint, ", or name another directory with --state")
 	}
 	if err != nil {
@@ -122,7 +126,8 @@ func installService(c *cli.Context) error {
 	if err := service.Create(c.Context, program, serviceArguments(c, dir)...); err != nil {
 		return fault.Hintf(service.LogHint(), "%w", err)
 	}
-	_, err = fmt.Fprintf(c.App.Writer, "The service %s has started. `status` tells whether it is connected.\n", service.Name)
+	_, err = fmt.Fprintf(c.App.Writer, "The service %s has started. `status` tells whether it is connected.\n",
+		service.Name)
 	return err
 }
 
@@ -133,7 +138,8 @@ func serviceArguments(c *cli.Context, dir string) (args []string) {
 	}
 	args = append(args, "--service", "--state", dir)
 	if !wantsProxy(c) {
-		args = append(args, "--interface", c.String("interface")) // explicit, so that a failure does not fall back to the proxy
+		// explicit, so that a failure does not fall back to the proxy
+		args = append(args, "--interface", c.String("interface"))
 	}
 	if c.IsSet("proxy") {
 		args = append(args, "--proxy", c.String("proxy"))
@@ -159,6 +165,7 @@ func removeService(c *cli.Context) error {
 	case err != nil:
 		return fault.Hintf(service.LogHint(), "%w", err)
 	}
-	_, err := fmt.Fprintf(c.App.Writer, "The service %s is removed. The copy of the program and the device's state stay.\n", service.Name)
+	_, err := fmt.Fprintf(c.App.Writer,
+		"The service %s is removed. The copy of the program and the device's state stay.\n", service.Name)
 	return err
 }

@@ -2,7 +2,8 @@ package command
 
 import "golang.org/x/sys/unix"
 
-// isVolatile reports whether a directory is in memory or on an overlay, and so probably loses its changes at the next boot.
+// isVolatile reports whether a directory is in memory or on an overlay, and so probably loses its changes at the next
+// boot.
 func isVolatile(dir string) bool {
 	var fs unix.Statfs_t
 	if unix.Statfs(dir, &fs) != nil {

@@ -10,13 +10,13 @@ import (
 	"gatemesh/internal/epoch"
 )
 
-// The chain of epochs is the same for all devices, and may take megabytes. So a Config or Keys only identifies the gateway's chain, and
-// the client gets the bytes that it lacks. A new epoch appends to the encoding of a chain. If the client's chain is no prefix of the
-// gateway's, as after concurrent epochs, the client gets the whole chain. Either way the caller sees the gateway's whole chain or an
-// error, and must verify that chain.
+// The chain of epochs is the same for all devices, and may take megabytes. So a Config or Keys only identifies the
+// gateway's chain, and the client gets the bytes that it lacks. A new epoch appends to the encoding of a chain. If the
+// client's chain is no prefix of the gateway's, as after concurrent epochs, the client gets the whole chain. Either way
+// the caller sees the gateway's whole chain or an error, and must verify that chain.
 //
-// At the device port, the bytes follow the CBOR of the answer. So all connections send from the same copy of the chain, and a client
-// can continue after an answer that was cut short.
+// At the device port, the bytes follow the CBOR of the answer. So all connections send from the same copy of the chain,
+// and a client can continue after an answer that was cut short.
 
 // ChainID identifies an encoded chain. The zero ChainID is that of the empty chain.
 type ChainID struct {
@@ -37,7 +37,8 @@ var errOtherChain = errors.New("the gateway's epochs do not match their checksum
 
 // IncompleteChainError says that an answer of a device port has ended within the chain.
 type IncompleteChainError struct {
-	// Prefix is the beginning of the gateway's chain, unverified. A request that names it as the client's chain gets the rest.
+	// Prefix is the beginning of the gateway's chain, unverified. A request that names it as the client's chain gets
+	// the rest.
 	Prefix []byte
 }
 
@@ -68,8 +69,8 @@ func (id ChainID) sharedWith(chain []byte, theirs ChainID) uint32 {
 	return 0
 }
 
-// complete returns the chain with this ID, given a chain with the same first bytes, their number, and the bytes that follow. The result
-// may alias have. The error is an *IncompleteChainError if bytes are missing.
+// complete returns the chain with this ID, given a chain with the same first bytes, their number, and the bytes that
+// follow. The result may alias have. The error is an *IncompleteChainError if bytes are missing.
 func (id ChainID) complete(have []byte, shared uint32, suffix []byte) ([]byte, error) {
 	if id.Size > epoch.MaxSize || int64(shared) > int64(len(have)) {
 		return nil, errOtherChain
@@ -87,7 +88,8 @@ func (id ChainID) complete(have []byte, shared uint32, suffix []byte) ([]byte, e
 // chainPage is the number of bytes of a chain after which a fetch keeps its progress.
 const chainPage = 64 * chunkSize
 
-// fetchChain returns the gateway's chain. It continues where an interrupted call has stopped, if the chain is still the same.
+// fetchChain returns the gateway's chain. It continues where an interrupted call has stopped, if the chain is still the
+// same.
 func (c *Client) fetchChain(ctx context.Context, config Config, have []byte) ([]byte, error) {
 	id := config.Chain
 	chain := have[:min(len(have), int(id.Size))]

@@ -52,14 +52,14 @@ type answer struct {
 	size int // size of the IP packet in bytes
 }
 
-// NewClient returns a client. Until the first Fetch, the gateway considers the client's configuration outdated and sends a few
-// push messages.
+// NewClient returns a client. Until the first Fetch, the gateway considers the client's configuration outdated and
+// sends a few push messages.
 func NewClient(cfg ClientConfig) *Client {
 	return &Client{cfg: cfg, lastID: rand.Uint32(), waiting: map[uint32]chan answer{}}
 }
 
-// Receive must be called with every decrypted IP packet. It reports whether the packet came from the server's address. If so,
-// the caller must not pass the packet to the host. Receive never blocks and does not retain the packet.
+// Receive must be called with every decrypted IP packet. It reports whether the packet came from the server's address.
+// If so, the caller must not pass the packet to the host. Receive never blocks and does not retain the packet.
 func (c *Client) Receive(packet []byte) bool {
 	if src, _ := addresses(packet); src != server4 && src != server6 {
 		return false
@@ -86,8 +86,8 @@ func (c *Client) send(m message, size int) {
 	c.cfg.Send(m.appendPacket(nil, c.cfg.Source, serverFor(c.cfg.Source), size))
 }
 
-// exchange sends a request, padded to size, and waits for the response. retry is the initial retransmission timeout; 0 disables
-// retransmission.
+// exchange sends a request, padded to size, and waits for the response. retry is the initial retransmission timeout; 0
+// disables retransmission.
 func (c *Client) exchange(ctx context.Context, m message, size int, retry time.Duration) (answer, error) {
 	answers := make(chan answer, 1)
 	c.mu.Lock()
@@ -127,8 +127,8 @@ type Pong struct {
 	RTT     time.Duration
 }
 
-// Ping sends one ping and waits for the pong until ctx is done. The ping and the pong are padded to IP packets of size bytes.
-// size must not exceed MaxPacket, and 0 means no padding. The error may wrap the cause of ctx, or ErrProtocol.
+// Ping sends one ping and waits for the pong until ctx is done. The ping and the pong are padded to IP packets of size
+// bytes. size must not exceed MaxPacket, and 0 means no padding. The error may wrap the cause of ctx, or ErrProtocol.
 func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	if size > MaxPacket {
 		return Pong{}, fmt.Errorf("a ping has at most %d bytes, not %d", MaxPacket, size)
@@ -144,9 +144,10 @@ func (c *Client) Ping(ctx context.Context, size int) (Pong, error) {
 	return Pong{Gateway: string(a.body), Version: a.version, RTT: time.Since(start)}, nil
 }
 
-// Fetch sends the Report with the given values of Assigned and Degraded, and returns the device's validated Config. It retransmits lost
-// requests and restarts if the Config changes during the transfer. It gives up when ctx is done. The error may wrap the cause of ctx,
-// or ErrProtocol. The parameter epochs is the client's chain, whose bytes need not be fetched again; the result may alias it.
+// Fetch sends the Report with the given values of Assigned and Degraded, and returns the device's validated Config. It
+// retransmits lost requests and restarts if the Config changes during the transfer. It gives up when ctx is done. The
+// error may wrap the cause of ctx, or ErrProtocol. The parameter epochs is the client's chain, whose bytes need not be
+// fetched again; the result may alias it.
 func (c *Client) Fetch(ctx context.Context, assigned, degraded string, epochs []byte) (Config, error) {
 	report := c.cfg.Report
 	report.Assigned, report.Degraded = assigned, degraded
@@ -162,7 +163,8 @@ func (c *Client) Fetch(ctx context.Context, assigned, degraded string, epochs []
 	return config, nil
 }
 
-// fetchConfig fetches the first chunk, which carries the version and total size, then the other chunks, and then the chain.
+// fetchConfig fetches the first chunk, which carries the version and total size, then the other chunks, and then the
+// chain.
 func (c *Client) fetchConfig(ctx context.Context, report Report, epochs []byte) (Config, error) {
 	first, err := c.fetchChunk(ctx, 0, report.encode())
 	if err != nil {
@@ -181,7 +183,8 @@ func (c *Client) fetchConfig(ctx context.Context, report Report, epochs []byte) 
 	return config, err
 }
 
-// fetchRange fills data with the bytes from a position on. The error is errChanged if the gateway has another version of the Config.
+// fetchRange fills data with the bytes from a position on. The error is errChanged if the gateway has another version
+// of the Config.
 func (c *Client) fetchRange(ctx context.Context, version uint64, position int, data []byte) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(fetchWindow)
@@ -194,7 +197,8 @@ func (c *Client) fetchRange(ctx context.Context, version uint64, position int, d
 			if err == nil && a.version != version {
 				return errChanged
 			}
-			copy(data[offset:min(offset+chunkSize, len(data))], a.body) // a chunk of the wrong size fails the hash check
+			// a chunk of the wrong size fails the hash check
+			copy(data[offset:min(offset+chunkSize, len(data))], a.body)
 			return err
 		})
 	}

@@ -35,44 +35,54 @@ type Config struct {
 	Name       string         `cbor:"1,keyasint"` // the device's name
 	ClusterKey [32]byte       `cbor:"2,keyasint"` // the cluster's current WireGuard public key
 	Addresses  []netip.Prefix `cbor:"3,keyasint"`
-	Gateways   []Gateway      `cbor:"4,keyasint,omitempty"`  // running gateways first, in a stable per-device order; gateways with Down set come last
-	Preferred  string         `cbor:"5,keyasint,omitempty"`  // HOST:PORT of the load balancer configured for a tag, or ""
-	Routes     []netip.Prefix `cbor:"6,keyasint,omitempty"`  // all routes, including default routes
-	DNS        []netip.Addr   `cbor:"7,keyasint,omitempty"`  // if empty, the device keeps its own resolver
-	Domains    []string       `cbor:"8,keyasint,omitempty"`  // search domains; a "~" prefix marks a routing-only domain
-	InsideDNS  bool           `cbor:"9,keyasint,omitempty"`  // the DNS field lists the cluster's own DNS server
-	MTU        int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
-	Networks   []netip.Prefix `cbor:"11,keyasint,omitempty"` // networks behind this device, if it is a branch router
-	Keep       Keep           `cbor:"12,keyasint"`
-	Pin        Pin            `cbor:"13,keyasint"`           // identifies the device port's TLS key that belongs to ClusterKey
-	Claimed    []netip.Prefix `cbor:"14,keyasint,omitempty"` // like Networks, but without cutting out other branches' more specific prefixes
-	Login      Login          `cbor:"15,keyasint,omitzero"`
-	Epochs     []byte         `cbor:"-"`                             // the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
-	Chain      ChainID        `cbor:"16,keyasint,omitzero" json:"-"` // of Epochs, which travel separately; see chain.go
-	Internal   []netip.Prefix `cbor:"20,keyasint,omitempty"`         // the networks within wider Routes, and the pool within a default route
-	KillSwitch bool           `cbor:"21,keyasint,omitempty"`         // traffic for Routes must never leave outside the tunnel
+	// running gateways first, in a stable per-device order; gateways with Down set come last
+	Gateways []Gateway `cbor:"4,keyasint,omitempty"`
+	// HOST:PORT of the load balancer configured for a tag, or ""
+	Preferred string         `cbor:"5,keyasint,omitempty"`
+	Routes    []netip.Prefix `cbor:"6,keyasint,omitempty"`  // all routes, including default routes
+	DNS       []netip.Addr   `cbor:"7,keyasint,omitempty"`  // if empty, the device keeps its own resolver
+	Domains   []string       `cbor:"8,keyasint,omitempty"`  // search domains; a "~" prefix marks a routing-only domain
+	InsideDNS bool           `cbor:"9,keyasint,omitempty"`  // the DNS field lists the cluster's own DNS server
+	MTU       int            `cbor:"10,keyasint,omitempty"` // in bytes; 0: the client chooses
+	Networks  []netip.Prefix `cbor:"11,keyasint,omitempty"` // networks behind this device, if it is a branch router
+	Keep      Keep           `cbor:"12,keyasint"`
+	// identifies the device port's TLS key that belongs to ClusterKey
+	Pin Pin `cbor:"13,keyasint"`
+	// like Networks, but without cutting out other branches' more specific prefixes
+	Claimed []netip.Prefix `cbor:"14,keyasint,omitempty"`
+	Login   Login          `cbor:"15,keyasint,omitzero"`
+	// the cluster's signed chain, which vouches for a new ClusterKey; see package epoch
+	Epochs []byte  `cbor:"-"`
+	Chain  ChainID `cbor:"16,keyasint,omitzero" json:"-"` // of Epochs, which travel separately; see chain.go
+	// the networks within wider Routes, and the pool within a default route
+	Internal []netip.Prefix `cbor:"20,keyasint,omitempty"`
+	// traffic for Routes must never leave outside the tunnel
+	KillSwitch bool `cbor:"21,keyasint,omitempty"`
 }
 
 // Covers reports whether one of the routes contains all of p.
 func Covers(routes []netip.Prefix, p netip.Prefix) bool {
-	return slices.ContainsFunc(routes, func(r netip.Prefix) bool { return r.Bits() <= p.Bits() && r.Contains(p.Addr()) })
+	return slices.ContainsFunc(routes, func(r netip.Prefix) bool {
+		return r.Bits() <= p.Bits() && r.Contains(p.Addr())
+	})
 }
 
-// MaxFormer is the number of endpoints that a client remembers after they leave Config.Gateways. A gateway leaves the list when it
-// stops running. The client still needs its endpoint, because after an outage that gateway may be the first to restart.
+// MaxFormer is the number of endpoints that a client remembers after they leave Config.Gateways. A gateway leaves the
+// list when it stops running. The client still needs its endpoint, because after an outage that gateway may be the
+// first to restart.
 const MaxFormer = 8
 
-// Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is selected if two
-// conditions hold: the file was not written by the cluster, and the cluster has no value for the setting. For routes and MTU, the
-// client falls back to the value in Config if the file has no value.
+// Keep selects the settings that the client takes from its configuration file instead of from Config. A setting is
+// selected if two conditions hold: the file was not written by the cluster, and the cluster has no value for the
+// setting. For routes and MTU, the client falls back to the value in Config if the file has no value.
 type Keep struct {
 	Routes bool `cbor:"1,keyasint,omitempty"`
 	DNS    bool `cbor:"2,keyasint,omitempty"` // also applies to Config.Domains
 	MTU    bool `cbor:"3,keyasint,omitempty"`
 }
 
-// Gateway is an endpoint of the cluster. Some endpoints, such as a virtual address or the public name, belong to no single
-// gateway. For these, Name equals Endpoint and PublicKey is zero.
+// Gateway is an endpoint of the cluster. Some endpoints, such as a virtual address or the public name, belong to no
+// single gateway. For these, Name equals Endpoint and PublicKey is zero.
 type Gateway struct {
 	Name      string   `cbor:"1,keyasint"`
 	Endpoint  string   `cbor:"2,keyasint"`           // HOST:PORT
@@ -107,11 +117,13 @@ func (g Gateway) Valid() bool {
 		(!g.Backup || g.PublicKey != [32]byte{})
 }
 
-// Validate returns an error unless a client can apply c. The strings in a valid Config are safe to print and to write into
-// resolv.conf or WireGuard's configuration. Validate does not check the version.
+// Validate returns an error unless a client can apply c. The strings in a valid Config are safe to print and to write
+// into resolv.conf or WireGuard's configuration. Validate does not check the version.
 func (c Config) Validate() error {
 	invalidPrefix := func(p netip.Prefix) bool { return !p.IsValid() || !validAddr(p.Addr()) }
-	invalidList := func(all []netip.Prefix) bool { return len(all) > maxItems || slices.ContainsFunc(all, invalidPrefix) }
+	invalidList := func(all []netip.Prefix) bool {
+		return len(all) > maxItems || slices.ContainsFunc(all, invalidPrefix)
+	}
 	invalidDomain := func(s string) bool { return len(s) > maxName || !domain.MatchString(s) }
 	var part string
 	switch {
@@ -145,8 +157,8 @@ func (c Config) Validate() error {
 	return fmt.Errorf("configuration has invalid %s", part)
 }
 
-// Encoded is a serialized Config, ready to be served by a gateway. A gateway that serves the zero Encoded answers pings with
-// version 0 and ignores chunk requests.
+// Encoded is a serialized Config, ready to be served by a gateway. A gateway that serves the zero Encoded answers pings
+// with version 0 and ignores chunk requests.
 type Encoded struct {
 	version uint64
 	data    []byte
@@ -202,16 +214,17 @@ const (
 
 var reportLimits = []int{maxReportField, maxReportField, maxReportField, maxReportField, maxDegraded, maxFileKey}
 
-// Report describes a client to the gateway. The client truncates Degraded to 230 bytes, FileKey to 8 and the other fields to 64,
-// and drops unprintable characters.
+// Report describes a client to the gateway. The client truncates Degraded to 230 bytes, FileKey to 8 and the other
+// fields to 64, and drops unprintable characters.
 type Report struct {
 	Version, OS, Hostname string
-	// Assigned is the name of the only gateway to which the client's preferred endpoint leads, or "". Client.Fetch sets it.
+	// Assigned is the name of the only gateway to which the client's preferred endpoint leads, or "". Client.Fetch sets
+	// it.
 	Assigned string `cbor:",omitempty"`
 	// Degraded says why the device's programs cannot use the tunnel, or is "". Client.Fetch sets it.
 	Degraded string `cbor:",omitempty"`
-	// FileKey is the beginning of the cluster's key in the device's file, in base64, if the device starts from that file again at each
-	// boot. A file has no epochs, so the device needs that key, whichever it uses now.
+	// FileKey is the beginning of the cluster's key in the device's file, in base64, if the device starts from that
+	// file again at each boot. A file has no epochs, so the device needs that key, whichever it uses now.
 	FileKey string `cbor:",omitempty"`
 }
 

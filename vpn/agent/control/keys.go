@@ -14,9 +14,10 @@ import (
 	"github.com/fxamacker/cbor/v2"
 )
 
-// A key request asks a device port for the cluster's current public keys. It needs no pin, so a client can send it after all keys
-// that it knows have been retired. The server is therefore unauthenticated, and the request contains no secret and does not name the
-// device. The answer authenticates itself: the signed chain vouches for the WireGuard key, and the WireGuard key for the pin.
+// A key request asks a device port for the cluster's current public keys. It needs no pin, so a client can send it
+// after all keys that it knows have been retired. The server is therefore unauthenticated, and the request contains no
+// secret and does not name the device. The answer authenticates itself: the signed chain vouches for the WireGuard key,
+// and the WireGuard key for the pin.
 
 // KeysPattern is the route of KeysHandler, for an [http.ServeMux].
 const KeysPattern = http.MethodPost + " " + keysPath
@@ -44,12 +45,14 @@ type keysAnswer struct {
 	Shared uint32   `cbor:"6,keyasint,omitempty"` // the bytes of Epochs that the client has; the rest follows the CBOR
 }
 
-// epochProof proves that the sender knows the ID of an epoch. The chain names the cluster's gateways, so strangers do not get it.
+// epochProof proves that the sender knows the ID of an epoch. The chain names the cluster's gateways, so strangers do
+// not get it.
 func epochProof(epoch, binding [32]byte) [32]byte {
 	return authenticate(epoch[:], "gatemesh key request v1", binding[:])
 }
 
-// epochHint names an epoch without disclosing its ID. With it, a gateway checks one proof instead of one for each epoch.
+// epochHint names an epoch without disclosing its ID. With it, a gateway checks one proof instead of one for each
+// epoch.
 type epochHint [16]byte
 
 func hintOf(epoch [32]byte) epochHint {
@@ -63,8 +66,8 @@ type EpochIndex map[epochHint][32]byte
 // Add adds the ID of an epoch.
 func (x EpochIndex) Add(epoch [32]byte) { x[hintOf(epoch)] = epoch }
 
-// proof proves that the holder of the private WireGuard key has named the pin. One argument is that key or its public half, and the
-// other belongs to the client's ephemeral key.
+// proof proves that the holder of the private WireGuard key has named the pin. One argument is that key or its public
+// half, and the other belongs to the client's ephemeral key.
 func (k Keys) proof(privateKey, publicKey [32]byte) ([32]byte, bool) {
 	shared, ok := sharedSecret(privateKey, publicKey)
 	return authenticate(shared, "gatemesh keys v1", k.ClusterKey[:], k.Pin[:]), ok
@@ -113,9 +116,10 @@ func (s KeySource) answer(request []byte, binding [32]byte) (portAnswer, bool) {
 	return portAnswer{message, s.Epochs[shared:]}, ok
 }
 
-// AskKeys sends a key request on a connection whose handshake is complete. The connection cannot be reused. The argument epoch is the
-// ID of any epoch of the cluster. AskKeys checks that the pin comes from a holder of the returned ClusterKey. The caller must check
-// that the chain vouches for that key. The parameter epochs and the error are as for AskDevice.
+// AskKeys sends a key request on a connection whose handshake is complete. The connection cannot be reused. The
+// argument epoch is the ID of any epoch of the cluster. AskKeys checks that the pin comes from a holder of the returned
+// ClusterKey. The caller must check that the chain vouches for that key. The parameter epochs and the error are as for
+// AskDevice.
 func AskKeys(conn *tls.Conn, epoch [32]byte, epochs []byte) (Keys, error) {
 	binding, err := Binding(conn.ConnectionState())
 	if err != nil {
@@ -124,7 +128,9 @@ func AskKeys(conn *tls.Conn, epoch [32]byte, epochs []byte) (Keys, error) {
 	var ephemeral [32]byte
 	_, _ = rand.Read(ephemeral[:]) // never fails
 	request := keysRequest{publicKeyOf(ephemeral), epochProof(epoch, binding), ChainIDOf(epochs), hintOf(epoch)}
-	return exchange(conn, keysPath, request, func(body []byte) (Keys, error) { return parseKeys(body, ephemeral, epochs) })
+	return exchange(conn, keysPath, request, func(body []byte) (Keys, error) {
+		return parseKeys(body, ephemeral, epochs)
+	})
 }
 
 func parseKeys(b []byte, ephemeral [32]byte, epochs []byte) (Keys, error) {
@@ -162,8 +168,8 @@ func publicKeyOf(privateKey [32]byte) [32]byte {
 	return [32]byte(private.PublicKey().Bytes())
 }
 
-// sharedSecret returns the X25519 shared secret. It returns false for a low-order public key, whose shared secret is predictable
-// (RFC 7748, section 6.1).
+// sharedSecret returns the X25519 shared secret. It returns false for a low-order public key, whose shared secret is
+// predictable (RFC 7748, section 6.1).
 func sharedSecret(privateKey, publicKey [32]byte) ([]byte, bool) {
 	private, _ := ecdh.X25519().NewPrivateKey(privateKey[:]) // any 32 bytes are a key
 	public, _ := ecdh.X25519().NewPublicKey(publicKey[:])

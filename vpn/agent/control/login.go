@@ -4,9 +4,10 @@ import "regexp"
 
 // Login says whether a device needs a login of its owner. In the zero value it needs none.
 type Login struct {
-	Lifetime int64  `cbor:"1,keyasint,omitempty"` // of one login, in seconds
-	Until    int64  `cbor:"2,keyasint,omitempty"` // Unix time at which the current login ends; 0: there is none
-	Link     string `cbor:"3,keyasint,omitempty"` // where the owner logs in; may differ between gateways; "" if no gateway serves the page
+	Lifetime int64 `cbor:"1,keyasint,omitempty"` // of one login, in seconds
+	Until    int64 `cbor:"2,keyasint,omitempty"` // Unix time at which the current login ends; 0: there is none
+	// where the owner logs in; may differ between gateways; "" if no gateway serves the page
+	Link string `cbor:"3,keyasint,omitempty"`
 }
 
 // Locked reports whether the tunnel leads only to the page.

@@ -1,8 +1,9 @@
-// Package control implements the protocol with which a client fetches its configuration from the cluster: UDP datagrams inside
-// the tunnel, sent to a fixed address that the serving gateway answers itself. See docs/reference/client-protocol.md.
+// Package control implements the protocol with which a client fetches its configuration from the cluster: UDP datagrams
+// inside the tunnel, sent to a fixed address that the serving gateway answers itself. See
+// docs/reference/client-protocol.md.
 //
-// WireGuard authenticates and encrypts the datagrams, and gateways drop packets that spoof the server's address. [Client] is the
-// device's side; [Request] and [Encoded] are the gateway's. Both sides exchange whole IP packets.
+// WireGuard authenticates and encrypts the datagrams, and gateways drop packets that spoof the server's address.
+// [Client] is the device's side; [Request] and [Encoded] are the gateway's. Both sides exchange whole IP packets.
 package control
 
 import (
@@ -19,8 +20,8 @@ const Protocol = 1
 // cannot send requests through the tunnel.
 const Port = 820
 
-// The server's addresses are link-local, so no pool or network can contain them. Hosts never autoconfigure an address in
-// 169.254.255.0/24 (RFC 3927 §2.1).
+// The server's addresses are link-local, so no pool or network can contain them. Hosts never autoconfigure an address
+// in 169.254.255.0/24 (RFC 3927 §2.1).
 var (
 	server4 = netip.MustParseAddr("169.254.255.109")
 	server6 = netip.MustParseAddr("fe80::6761:7465:6d65:7368")
@@ -29,7 +30,8 @@ var (
 // ServerAddrs returns the IPv4 and the IPv6 address of the server. They are the same in every cluster.
 func ServerAddrs() [2]netip.Addr { return [2]netip.Addr{server4, server6} }
 
-// ServerPrefixes returns ServerAddrs as prefixes. A client adds them to its peer's allowed IPs, never to the host's routes.
+// ServerPrefixes returns ServerAddrs as prefixes. A client adds them to its peer's allowed IPs, never to the host's
+// routes.
 func ServerPrefixes() []netip.Prefix {
 	return []netip.Prefix{netip.PrefixFrom(server4, 32), netip.PrefixFrom(server6, 128)}
 }
@@ -59,7 +61,8 @@ const (
 	// chunkSize keeps a chunk within the smallest MTU, 576 bytes (RFC 791), in both IP families.
 	chunkSize = 576 - ipv6Header - udpHeader - headerSize
 
-	// chainPosition is the position of the first byte of Config.Epochs. The positions below it are those of the encoded Config.
+	// chainPosition is the position of the first byte of Config.Epochs. The positions below it are those of the encoded
+	// Config.
 	chainPosition = 1 << 30
 
 	// MaxPacket is the size of the largest IP packet of the protocol, in bytes.
@@ -80,7 +83,8 @@ type message struct {
 	body     []byte
 }
 
-// parseMessage parses a message; the body aliases b. For another protocol version it parses only the first three fields.
+// parseMessage parses a message; the body aliases b. For another protocol version it parses only the first three
+// fields.
 func parseMessage(b []byte) (m message, ok bool) {
 	if len(b) < 6 {
 		return m, false
@@ -139,18 +143,19 @@ func addresses(packet []byte) (src, dst netip.Addr) {
 	return src, dst
 }
 
-// parsePacket returns the message in a packet, and the packet's size. The caller must first call addresses to check that the packet
-// has an IP header.
+// parsePacket returns the message in a packet, and the packet's size. The caller must first call addresses to check
+// that the packet has an IP header.
 //
-// The headers must look like those that putHeaders writes: no options, extension headers or fragments, and the maximum hop limit.
-// Forwarding lowers the hop limit, so this check rejects packets from hosts behind the device, even if the device masquerades them.
-// Checksums are ignored, because WireGuard has authenticated the packet.
+// The headers must look like those that putHeaders writes: no options, extension headers or fragments, and the maximum
+// hop limit. Forwarding lowers the hop limit, so this check rejects packets from hosts behind the device, even if the
+// device masquerades them. Checksums are ignored, because WireGuard has authenticated the packet.
 func parsePacket(packet []byte) (m message, size int, ok bool) {
 	header := ipv6Header
 	if packet[0]>>4 == 4 {
 		const fragmentBits = 0x3fff
 		header, size = ipv4Header, int(be.Uint16(packet[2:]))
-		ok = packet[0]&0xf == ipv4Header/4 && be.Uint16(packet[6:])&fragmentBits == 0 && packet[8] == hopLimit && packet[9] == protocolUDP
+		ok = packet[0]&0xf == ipv4Header/4 && be.Uint16(packet[6:])&fragmentBits == 0 && packet[8] == hopLimit &&
+			packet[9] == protocolUDP
 	} else {
 		size, ok = ipv6Header+int(be.Uint16(packet[4:])), packet[6] == protocolUDP && packet[7] == hopLimit
 	}
@@ -165,8 +170,8 @@ func parsePacket(packet []byte) (m message, size int, ok bool) {
 	return m, size, ok
 }
 
-// putHeaders writes the IP and UDP headers (RFC 791, RFC 8200, RFC 768). packet must hold the payload, preceded by zeroed
-// headers.
+// putHeaders writes the IP and UDP headers (RFC 791, RFC 8200, RFC 768). packet must hold the payload, preceded by
+// zeroed headers.
 func putHeaders(packet []byte, src, dst netip.Addr) {
 	udp := packet[headersOf(src)-udpHeader:]
 	var both []byte // source and destination address
@@ -197,7 +202,8 @@ func sum(b []byte) (s uint32) {
 	return s
 }
 
-// checksum folds a sum into an internet checksum (RFC 1071). The result is never 0, because in UDP 0 means "no checksum".
+// checksum folds a sum into an internet checksum (RFC 1071). The result is never 0, because in UDP 0 means "no
+// checksum".
 func checksum(s uint32) uint16 {
 	return ^uint16(s % 0xffff)
 }
@@ -240,8 +246,8 @@ func ParseRequest(packet []byte) (Request, bool) {
 	return r, ok
 }
 
-// AppendAnswer appends the response to request r to b, as an IP packet. If there is no response, it returns b unchanged. gateway
-// is this gateway's name, and config is the device's configuration.
+// AppendAnswer appends the response to request r to b, as an IP packet. If there is no response, it returns b
+// unchanged. gateway is this gateway's name, and config is the device's configuration.
 func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 	m, size := message{kind: r.kind, id: r.id, version: config.version}, 0
 	switch r.kind {
@@ -261,8 +267,8 @@ func (r Request) AppendAnswer(b []byte, gateway string, config Encoded) []byte {
 	return m.appendPacket(b, serverFor(r.Source), r.Source, size)
 }
 
-// Push returns an IP packet that announces the current Config version to the client with the given address. Version 0 forces a
-// fetch, which makes the client send its Report. The client acknowledges a push with a ping.
+// Push returns an IP packet that announces the current Config version to the client with the given address. Version 0
+// forces a fetch, which makes the client send its Report. The client acknowledges a push with a ping.
 func Push(to netip.Addr, version uint64) []byte {
 	return message{kind: kindPush, version: version}.appendPacket(nil, serverFor(to), to, 0)
 }

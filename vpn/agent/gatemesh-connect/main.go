@@ -61,7 +61,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 1
 }
 
-// parse parses args and returns the context of the selected command or subcommand, even on error. Flags may follow the argument.
+// parse parses args and returns the context of the selected command or subcommand, even on error. Flags may follow the
+// argument.
 func parse(app *cli.App, cmd *cli.Command, args []string, parent *cli.Context) (*cli.Context, error) {
 	flags := flag.NewFlagSet(cmd.Name, flag.ContinueOnError)
 	flags.SetOutput(io.Discard)
@@ -102,6 +103,7 @@ func printHelp(w io.Writer, cmd *cli.Command, version string) {
 	}
 	fmt.Fprint(w, "\nFlags:\n")
 	for _, f := range cmd.Flags {
-		fmt.Fprintf(w, "  --%-11s %s\n", f.Names()[0], strings.ReplaceAll(f.(cli.DocGenerationFlag).GetUsage(), "`", ""))
+		fmt.Fprintf(w, "  --%-11s %s\n", f.Names()[0],
+			strings.ReplaceAll(f.(cli.DocGenerationFlag).GetUsage(), "`", ""))
 	}
 }

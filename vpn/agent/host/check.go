@@ -31,7 +31,8 @@ func checkHidden(s Settings, local []netip.Prefix) error {
 	return nil
 }
 
-// checkRouted returns an error if the settings have name servers, but the plan uses none. A branch router may have them in its own network.
+// checkRouted returns an error if the settings have name servers, but the plan uses none. A branch router may have them
+// in its own network.
 func checkRouted(s Settings, p dnsPlan) error {
 	if len(p.servers) == 0 && len(s.DNS) > 0 && !containsAddr(s.Networks, s.DNS[0]) {
 		return fmt.Errorf("no route of the tunnel leads to its name servers %v", s.DNS)
@@ -79,7 +80,8 @@ func query(ctx context.Context, servers []netip.Addr, name string) error {
 	failure, answer := errors.New("do not answer"), make([]byte, 1500)
 	for range queryTries {
 		for _, server := range servers {
-			_, _ = conn.WriteToUDPAddrPort(question, netip.AddrPortFrom(server, 53)) // an error is the same as no answer
+			// an error is the same as no answer
+			_, _ = conn.WriteToUDPAddrPort(question, netip.AddrPortFrom(server, 53))
 		}
 		for err = conn.SetReadDeadline(time.Now().Add(queryWait)); err == nil; {
 			n, from, failed := conn.ReadFromUDPAddrPort(answer)

@@ -17,9 +17,9 @@ const maxLookups = 256
 // Changed returns a channel that receives a value when the result of Check may have changed without a call of Apply.
 func (h *Host) Changed() <-chan struct{} { return h.changed }
 
-// Check returns nil if the host's programs can use the last settings: the kernel routes their packets into the tunnel, and their
-// queries are answered. Otherwise the error names the cause. Check first repairs the DNS settings. It takes up to 6 s if name servers
-// are silent.
+// Check returns nil if the host's programs can use the last settings: the kernel routes their packets into the tunnel,
+// and their queries are answered. Otherwise the error names the cause. Check first repairs the DNS settings. It takes
+// up to 6 s if name servers are silent.
 func (h *Host) Check(ctx context.Context) error {
 	h.mu.Lock()
 	failed := h.fault != nil // Run retries; a second attempt could take 10 s
@@ -34,7 +34,8 @@ func (h *Host) Check(ctx context.Context) error {
 		return fault
 	}
 	s := settings.effective(state)
-	routes := planRoutes(s, localPrefixes(s, networkOf(state.Network, h.name), h.dns.outsideServers(), strictReversePath(state.Sysctls)))
+	routes := planRoutes(s,
+		localPrefixes(s, networkOf(state.Network, h.name), h.dns.outsideServers(), strictReversePath(state.Sysctls)))
 	if err := checkHidden(s, routes.local()); err != nil {
 		return err
 	}
@@ -69,7 +70,8 @@ func (p routePlan) sample(route netip.Prefix) (netip.Addr, bool) {
 	return netip.Addr{}, false
 }
 
-// lookUpRoute asks the kernel where a program's packet to an address goes. An error's text continues a sentence about that traffic.
+// lookUpRoute asks the kernel where a program's packet to an address goes. An error's text continues a sentence about
+// that traffic.
 func lookUpRoute(a netip.Addr, tunnel int, links map[int]string) error {
 	found, err := netlink.RouteGet(a.AsSlice())
 	switch {
@@ -78,12 +80,14 @@ func lookUpRoute(a netip.Addr, tunnel int, links map[int]string) error {
 	case len(found) == 0:
 		return fmt.Errorf("has no route: %w", unix.ENETUNREACH)
 	case found[0].LinkIndex != tunnel && found[0].Type != unix.RTN_LOCAL:
-		return fmt.Errorf("leaves through %s instead of the tunnel; see `ip rule` for another VPN", links[found[0].LinkIndex])
+		return fmt.Errorf("leaves through %s instead of the tunnel; see `ip rule` for another VPN",
+			links[found[0].LinkIndex])
 	}
 	return nil
 }
 
-// checkResolver returns an error unless the first server of resolv.conf is one of the plan's, or a local resolver that answers.
+// checkResolver returns an error unless the first server of resolv.conf is one of the plan's, or a local resolver that
+// answers.
 func (p dnsPlan) checkResolver(ctx context.Context) error {
 	content, err := readResolvConf()
 	if err != nil || len(p.servers) == 0 {

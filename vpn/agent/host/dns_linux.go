@@ -26,8 +26,9 @@ const (
 	resolvConf         = "/etc/resolv.conf"
 	resolvedUplinkConf = "/run/systemd/resolve/resolv.conf"
 	resolvedLinks      = "/run/systemd/resolve/netif" // has a file for each link with settings; its format is private
-	resolvconfRecord   = "tun99.gatemesh"             // Debian's resolvconf sorts tun* records first; openresolv does so for tun[0-9]*
-	dnsTimeout         = 10 * time.Second
+	// Debian's resolvconf sorts tun* records first; openresolv does so for tun[0-9]*
+	resolvconfRecord = "tun99.gatemesh"
+	dnsTimeout       = 10 * time.Second
 )
 
 // nameService installs the tunnel's name servers through the host's DNS manager.
@@ -83,12 +84,13 @@ func (d *nameService) readLink() string {
 	if d.manager != managerResolved {
 		return ""
 	}
-	content, _ := os.ReadFile(filepath.Join(resolvedLinks, strconv.Itoa(d.linkIndex))) // missing if the settings are lost
+	// missing if the settings are lost
+	content, _ := os.ReadFile(filepath.Join(resolvedLinks, strconv.Itoa(d.linkIndex)))
 	return string(content)
 }
 
-// remove undoes the DNS changes made by this process or by a crashed client. systemd-resolved needs no cleanup, because it
-// discards the settings of a deleted link.
+// remove undoes the DNS changes made by this process or by a crashed client. systemd-resolved needs no cleanup, because
+// it discards the settings of a deleted link.
 func (d *nameService) remove() error {
 	managers := []dnsManager{managerFile, managerResolvconf}
 	if d.manager == managerResolvconf {
@@ -101,8 +103,8 @@ func (d *nameService) remove() error {
 			continue
 		}
 		err := d.install(manager, dnsPlan{})
-		// Ignore the error from resolvconf unless it is the manager in use. Some versions of resolvconf fail when the record to
-		// delete does not exist, despite -f.
+		// Ignore the error from resolvconf unless it is the manager in use. Some versions of resolvconf fail when the
+		// record to delete does not exist, despite -f.
 		if manager == managerFile || manager == d.manager {
 			errs = append(errs, err)
 		}
@@ -110,7 +112,8 @@ func (d *nameService) remove() error {
 	return errors.Join(errs...)
 }
 
-// install applies plan through a manager. An empty plan removes the installed plan, unless another running client owns it.
+// install applies plan through a manager. An empty plan removes the installed plan, unless another running client owns
+// it.
 func (d *nameService) install(manager dnsManager, plan dnsPlan) (err error) {
 	switch manager {
 	case "":
@@ -143,9 +146,9 @@ func (d *nameService) unlock() {
 	}
 }
 
-// findOutsideServers records the name servers that the host would use without the tunnel. If the host uses systemd-resolved's
-// stub resolver, the stub's upstream servers are recorded instead. The stub's own queries carry no fwmark and would enter the
-// tunnel.
+// findOutsideServers records the name servers that the host would use without the tunnel. If the host uses
+// systemd-resolved's stub resolver, the stub's upstream servers are recorded instead. The stub's own queries carry no
+// fwmark and would enter the tunnel.
 func (d *nameService) findOutsideServers() {
 	content, _ := readResolvConf() // apply reports the error
 	servers := nameServers(withoutTunnel(content))
@@ -153,7 +156,9 @@ func (d *nameService) findOutsideServers() {
 		uplink, _ := os.ReadFile(resolvedUplinkConf) // on error, the stub is used
 		servers = nameServers(string(uplink))
 	}
-	others := slices.DeleteFunc(slices.Clone(servers), func(a netip.Addr) bool { return slices.Contains(d.plan.servers, a) })
+	others := slices.DeleteFunc(slices.Clone(servers), func(a netip.Addr) bool {
+		return slices.Contains(d.plan.servers, a)
+	})
 	if d.manager != managerFile && len(others) > 0 { // if others is empty, the host's own servers are also the tunnel's
 		servers = others
 	}
@@ -165,9 +170,9 @@ func (d *nameService) outsideServers() []netip.Addr {
 	return *d.outside.Load()
 }
 
-// resolvedRuns reports whether systemd-resolved runs in this network namespace and responds on D-Bus. It also connects to the stub
-// resolver, because D-Bus alone could reach the systemd-resolved of another namespace. In that namespace, the tunnel's interface
-// index would refer to a different link.
+// resolvedRuns reports whether systemd-resolved runs in this network namespace and responds on D-Bus. It also connects
+// to the stub resolver, because D-Bus alone could reach the systemd-resolved of another namespace. In that namespace,
+// the tunnel's interface index would refer to a different link.
 func resolvedRuns() bool {
 	conn, err := net.DialTimeout("tcp", netip.AddrPortFrom(resolvedStub, 53).String(), time.Second)
 	if err != nil {
@@ -185,7 +190,8 @@ func callResolved(method string, args ...any) error {
 		return fmt.Errorf("connect to the system bus: %w", err)
 	}
 	defer bus.Close()
-	return bus.Object("org.freedesktop.resolve1", "/org/freedesktop/resolve1").CallWithContext(ctx, method, 0, args...).Err
+	return bus.Object("org.freedesktop.resolve1", "/org/freedesktop/resolve1").CallWithContext(ctx, method, 0,
+		args...).Err
 }
 
 // configureResolved sets the link's DNS through org.freedesktop.resolve1(5).
@@ -211,8 +217,8 @@ func configureResolved(linkIndex int, plan dnsPlan) error {
 	if plan.allNames {
 		domains = append(domains, resolvedDomain{".", true})
 	}
-	// The host's settings are meant for public servers: the tunnel encrypts the queries anyway, and private zones are not signed. An
-	// old systemd-resolved lacks these methods.
+	// The host's settings are meant for public servers: the tunnel encrypts the queries anyway, and private zones are
+	// not signed. An old systemd-resolved lacks these methods.
 	_ = callResolved(manager+"SetLinkDNSSEC", link, "no")
 	_ = callResolved(manager+"SetLinkDNSOverTLS", link, "no")
 	return errors.Join(
@@ -237,8 +243,8 @@ func hasResolvconf() bool {
 	return err == nil
 }
 
-// runResolvconf adds or deletes the tunnel's resolvconf record. It never marks the record as exclusive (-x). Only openresolv
-// supports that flag, and it would hide the name servers that are needed to find a gateway.
+// runResolvconf adds or deletes the tunnel's resolvconf record. It never marks the record as exclusive (-x). Only
+// openresolv supports that flag, and it would hide the name servers that are needed to find a gateway.
 func runResolvconf(plan dnsPlan) error {
 	ctx, cancel := context.WithTimeout(context.Background(), dnsTimeout)
 	defer cancel()
@@ -271,8 +277,8 @@ func editResolvConf(plan dnsPlan) error {
 		return err
 	}
 	if path, err := filepath.EvalSymlinks(resolvConf); err == nil {
-		// Replace the file if possible. In a container the file is a mount point and cannot be replaced; only then is it overwritten
-		// in place. After any other error, such as a full disk, overwriting could leave the file empty.
+		// Replace the file if possible. In a container the file is a mount point and cannot be replaced; only then is
+		// it overwritten in place. After any other error, such as a full disk, overwriting could leave the file empty.
 		err := replaceFile(path, edited)
 		if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.EROFS) {
 			return err
@@ -290,8 +296,9 @@ func replaceFile(path, content string) error {
 	if err != nil {
 		return err
 	}
-	temporary := filepath.Join(filepath.Dir(path), ".resolv.conf.gatemesh") // a fixed name keeps the text of an error constant
-	_ = os.Remove(temporary)                                                // usually there is none
+	// a fixed name keeps the text of an error constant
+	temporary := filepath.Join(filepath.Dir(path), ".resolv.conf.gatemesh")
+	_ = os.Remove(temporary) // usually there is none
 	f, err := os.OpenFile(temporary, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
@@ -326,9 +333,9 @@ func chooseManager(content string, resolvedRuns, hasResolvconf bool) dnsManager 
 	return managerFile
 }
 
-// These markers let the client undo its edits to resolv.conf without any other state. The client adds its lines between two
-// comments, and disables existing lines with a prefix. If another program replaces the file, the new file has no markers, so
-// undoing leaves it unchanged.
+// These markers let the client undo its edits to resolv.conf without any other state. The client adds its lines between
+// two comments, and disables existing lines with a prefix. If another program replaces the file, the new file has no
+// markers, so undoing leaves it unchanged.
 const (
 	blockBegin     = "# begin of lines added by gatemesh\n"
 	blockEnd       = "# end of lines added by gatemesh\n"

@@ -2,9 +2,9 @@
 // branch router on Linux, forwarding. That needs CAP_NET_ADMIN on Linux, root on macOS, and an administrator and
 // wintun.dll on Windows. [Settings], [Watch] and [NewResolver] work everywhere.
 //
-// The package stores nothing in the client's state directory. Each change to the host either disappears with the interface, or
-// is stored together with the information needed to undo it. [Open] can therefore clean up after a crash even if the client's
-// state is lost.
+// The package stores nothing in the client's state directory. Each change to the host either disappears with the
+// interface, or is stored together with the information needed to undo it. [Open] can therefore clean up after a crash
+// even if the client's state is lost.
 package host
 
 import (
@@ -20,8 +20,8 @@ import (
 	"sync/atomic"
 )
 
-// DefaultName is the default name of the TUN interface. macOS allows only names of the form utunN, so on macOS DefaultName
-// selects the first free utunN.
+// DefaultName is the default name of the TUN interface. macOS allows only names of the form utunN, so on macOS
+// DefaultName selects the first free utunN.
 const DefaultName = "gmconnect0"
 
 // DefaultMTU is the tunnel's default MTU in bytes.
@@ -58,20 +58,21 @@ type Settings struct {
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
 
-	// KillSwitch drops what would leave outside the tunnel: the packets for Routes, or all packets if there is a default route or no
-	// route. That lasts beyond the process, until settings without KillSwitch are applied, or until [RemoveKillSwitch].
+	// KillSwitch drops what would leave outside the tunnel: the packets for Routes, or all packets if there is a
+	// default route or no route. That lasts beyond the process, until settings without KillSwitch are applied, or until
+	// [RemoveKillSwitch].
 	KillSwitch bool
 
-	// Domains are search domains. As in systemd, "~example.org" is a routing-only domain and "~." matches all names. Normally all
-	// queries go to the tunnel's name servers. Split DNS is used instead if three conditions hold: some domain starts with "~",
-	// Routes has no default route, and the system supports split DNS.
+	// Domains are search domains. As in systemd, "~example.org" is a routing-only domain and "~." matches all names.
+	// Normally all queries go to the tunnel's name servers. Split DNS is used instead if three conditions hold: some
+	// domain starts with "~", Routes has no default route, and the system supports split DNS.
 	Domains []string
 }
 
 var validDomain = regexp.MustCompile(`^(~\.|~?[\w-]+(\.[\w-]+)*\.?)$`)
 
-// Normalize returns a copy of the settings with the default MTU filled in, masked prefixes, addresses of full length, and
-// no IPv6 address if the MTU is too small for IPv6. It returns an error for a value that no system could apply.
+// Normalize returns a copy of the settings with the default MTU filled in, masked prefixes, addresses of full length,
+// and no IPv6 address if the MTU is too small for IPv6. It returns an error for a value that no system could apply.
 func (s Settings) Normalize() (Settings, error) {
 	if s.MTU == 0 {
 		s.MTU = DefaultMTU
@@ -111,8 +112,8 @@ func SearchDomains(domains []string) []string {
 	return slices.DeleteFunc(slices.Clone(domains), func(d string) bool { return strings.HasPrefix(d, "~") })
 }
 
-// IsDefault reports whether a route is a default route, or one of the few parts into which VPNs split one, such as 128.0.0.0/1 or
-// 2000::/3.
+// IsDefault reports whether a route is a default route, or one of the few parts into which VPNs split one, such as
+// 128.0.0.0/1 or 2000::/3.
 func IsDefault(route netip.Prefix) bool { return route.Bits() <= defaultBits }
 
 const defaultBits = 3
@@ -153,8 +154,8 @@ type warnings struct {
 
 func newWarnings(log *slog.Logger) warnings { return warnings{log, map[string]string{}} }
 
-// warn logs a warning while a condition holds, but does not repeat the same message with the same value. A call with holds set to
-// false logs nothing, and lets the message be logged again later.
+// warn logs a warning while a condition holds, but does not repeat the same message with the same value. A call with
+// holds set to false logs nothing, and lets the message be logged again later.
 func (w warnings) warn(message string, holds bool, key string, value any) {
 	if !holds {
 		delete(w.details, message)
@@ -191,26 +192,28 @@ type hostRoute struct {
 	metric int
 }
 
-// Minimum prefix lengths for a subnet to count as directly attached. Without these limits, a DHCP server or router advertisement
-// could announce one short prefix and make half of the internet bypass the tunnel.
+// Minimum prefix lengths for a subnet to count as directly attached. Without these limits, a DHCP server or router
+// advertisement could announce one short prefix and make half of the internet bypass the tunnel.
 const (
 	shortestIPv4Subnet = 8
 	shortestIPv6Subnet = 48
 )
 
-// attached reports whether r is an on-link route that contains an address of its link. Other on-link routes are not trusted,
-// because DHCP option 121 and router advertisements can declare any prefix on-link.
+// attached reports whether r is an on-link route that contains an address of its link. Other on-link routes are not
+// trusted, because DHCP option 121 and router advertisements can declare any prefix on-link.
 func (n network) attached(r hostRoute) bool {
 	shortest := shortestIPv6Subnet
 	if r.to.Addr().Is4() {
 		shortest = shortestIPv4Subnet
 	}
-	return !r.via.IsValid() && r.to.Bits() >= shortest && slices.ContainsFunc(n.addresses[r.link], func(a hostAddress) bool {
-		return r.to.Contains(a.Addr())
-	})
+	return !r.via.IsValid() && r.to.Bits() >= shortest &&
+		slices.ContainsFunc(n.addresses[r.link], func(a hostAddress) bool {
+			return r.to.Contains(a.Addr())
+		})
 }
 
-// privateBlocks are the address blocks from which offices and homes alike take their networks (RFC 1918, 6598 and 4193).
+// privateBlocks are the address blocks from which offices and homes alike take their networks (RFC 1918, 6598 and
+// 4193).
 var privateBlocks = []netip.Prefix{
 	netip.MustParsePrefix("10.0.0.0/8"),
 	netip.MustParsePrefix("100.64.0.0/10"),
@@ -219,8 +222,8 @@ var privateBlocks = []netip.Prefix{
 	netip.MustParsePrefix("fd00::/8"),
 }
 
-// claims returns a route that says that all of a local prefix belongs to the office. A default route or a whole private block says
-// no such thing about the subnets in it.
+// claims returns a route that says that all of a local prefix belongs to the office. A default route or a whole private
+// block says no such thing about the subnets in it.
 func (s Settings) claims(local netip.Prefix) (netip.Prefix, bool) {
 	if slices.ContainsFunc(s.Networks, local.Overlaps) {
 		return netip.Prefix{}, false
@@ -257,7 +260,8 @@ func anyCovers(outer []netip.Prefix, inner netip.Prefix) bool {
 	return slices.ContainsFunc(outer, func(p netip.Prefix) bool { return covers(p, inner) })
 }
 
-// describe lists the usable addresses and the routes of all links. It skips the link whose name is in the ignore parameter.
+// describe lists the usable addresses and the routes of all links. It skips the link whose name is in the ignore
+// parameter.
 func (n network) describe(ignore string) (lines []string) {
 	for name, addresses := range n.addresses {
 		for _, a := range addresses {
@@ -286,10 +290,12 @@ type dnsPlan struct {
 // planDNS returns the DNS plan for s. It uses only servers that are reached through the tunnel, and so none within the
 // prefixes in local: such an address may belong to an untrusted host.
 //
-// As with wg-quick, search domains do not limit which queries go to the tunnel's servers, because these servers may also serve
-// other internal zones. Only a domain with the "~" prefix enables split DNS.
+// As with wg-quick, search domains do not limit which queries go to the tunnel's servers, because these servers may
+// also serve other internal zones. Only a domain with the "~" prefix enables split DNS.
 func planDNS(s Settings, local []netip.Prefix) dnsPlan {
-	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool { return !s.Reaches(a) || containsAddr(local, a) })
+	servers := slices.DeleteFunc(slices.Clone(s.DNS), func(a netip.Addr) bool {
+		return !s.Reaches(a) || containsAddr(local, a)
+	})
 	if len(servers) == 0 {
 		return dnsPlan{}
 	}
@@ -300,8 +306,8 @@ func planDNS(s Settings, local []netip.Prefix) dnsPlan {
 	return dnsPlan{servers: servers, domains: domains, allNames: exclusive || !split, exclusive: exclusive}
 }
 
-// scutilScript returns the macOS scutil(8) commands that install the plan or remove an earlier plan. Search domains are stored
-// under a separate key, because SupplementalMatchDomainsNoSearch applies to all domains of a key.
+// scutilScript returns the macOS scutil(8) commands that install the plan or remove an earlier plan. Search domains are
+// stored under a separate key, because SupplementalMatchDomainsNoSearch applies to all domains of a key.
 func (p dnsPlan) scutilScript() string {
 	var matchOnly []string
 	for _, domain := range p.domains {
@@ -338,10 +344,12 @@ func scutilServers(output string) (servers []netip.Addr) {
 	return servers
 }
 
-// NewResolver returns a resolver that queries the given name servers instead of the system's. It calls the servers function for
-// each query, and moves to the next server when one does not respond. If the list is empty, it queries the system's server. All
-// connections are opened with dial, which must return a net.PacketConn for the network "udp".
-func NewResolver(servers func() []netip.Addr, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error)) *net.Resolver {
+// NewResolver returns a resolver that queries the given name servers instead of the system's. It calls the servers
+// function for each query, and moves to the next server when one does not respond. If the list is empty, it queries the
+// system's server. All connections are opened with dial, which must return a net.PacketConn for the network "udp".
+func NewResolver(
+	servers func() []netip.Addr, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error),
+) *net.Resolver {
 	var current atomic.Uint32
 	return &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
 		turn := current.Load()

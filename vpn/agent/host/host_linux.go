@@ -48,8 +48,8 @@ type Host struct {
 	killSwitchErr error // result of keepKillSwitch
 }
 
-// Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until Apply. Errors
-// wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
+// Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until
+// Apply. Errors wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
 func Open(c Config) (*Host, error) {
 	h := &Host{name: cmp.Or(c.Name, DefaultName), log: cmp.Or(c.Log, slog.New(slog.DiscardHandler))}
 	h.warnings, h.changed = newWarnings(h.log), make(chan struct{}, 1)
@@ -87,7 +87,9 @@ func (h *Host) createLink() (err error) {
 	link, err := netlink.LinkByName(h.name)
 	if err == nil {
 		h.dns.linkIndex = link.Attrs().Index
-		h.host, err = host.Open(host.Config{Interface: h.name, Table: tableName, Rules: policyRules, Record: h.record(), Log: h.log}, nil)
+		h.host, err = host.Open(host.Config{
+			Interface: h.name, Table: tableName, Rules: policyRules, Record: h.record(), Log: h.log,
+		}, nil)
 	}
 	if errors.Is(err, host.ErrInUse) {
 		err = fmt.Errorf("%w: %w", ErrInUse, err)
@@ -136,12 +138,14 @@ func dialMarked(ctx context.Context, network string, to netip.AddrPort) (net.Con
 }
 
 func markSocket(_, _ string, c syscall.RawConn) (err error) {
-	failure := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MARK, socketMark) })
+	failure := c.Control(func(fd uintptr) {
+		err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MARK, socketMark)
+	})
 	return errors.Join(failure, err)
 }
 
-// Apply updates the host to match s without interrupting connections. If s is invalid, nothing is changed. If one step fails,
-// Apply still performs the other steps, and Run retries later. After Close, Apply returns os.ErrClosed.
+// Apply updates the host to match s without interrupting connections. If s is invalid, nothing is changed. If one step
+// fails, Apply still performs the other steps, and Run retries later. After Close, Apply returns os.ErrClosed.
 func (h *Host) Apply(s Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -159,8 +163,8 @@ func (h *Host) Apply(s Settings) error {
 	return h.fault
 }
 
-// Run repairs the settings when other programs change the host, and checks resolv.conf every 3 s. It logs failures and retries. It
-// returns nil when ctx is done.
+// Run repairs the settings when other programs change the host, and checks resolv.conf every 3 s. It logs failures and
+// retries. It returns nil when ctx is done.
 func (h *Host) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error {
@@ -199,16 +203,18 @@ func (h *Host) checked() {
 	}
 }
 
-// follow sets up DNS for the routes that are in place, and warns of what the plan leaves out. It returns the error of the plan
-// together with that of DNS.
+// follow sets up DNS for the routes that are in place, and warns of what the plan leaves out. It returns the error of
+// the plan together with that of DNS.
 func (h *Host) follow(r host.Result, failure error) error {
 	if r.State.Index == 0 { // the host could not be read
 		return failure
 	}
 	s, n := h.settings.effective(r.State), networkOf(r.State.Network, h.name)
 	_, missing := planBranch(s.Networks, s.Claimed, n)
-	h.warn("a network of this branch router is not reachable on any interface; its traffic is dropped", len(missing) > 0, "networks", missing)
-	h.warn("cannot save the host's kernel settings in "+runDir, h.noRecord != nil && len(r.Changes) > 0, "error", h.noRecord)
+	h.warn("a network of this branch router is not reachable on any interface; its traffic is dropped",
+		len(missing) > 0, "networks", missing)
+	h.warn("cannot save the host's kernel settings in "+runDir, h.noRecord != nil && len(r.Changes) > 0, "error",
+		h.noRecord)
 	firewallErr := r.Errors[host.PartTable]
 	if firewallErr == nil {
 		firewallErr = r.Errors[host.PartSysctls]
@@ -223,7 +229,8 @@ func (h *Host) follow(r host.Result, failure error) error {
 		s.Routes = nil
 	}
 	omitted := slices.DeleteFunc(slices.Clone(s.Routes), func(p netip.Prefix) bool { return !anyCovers(s.Networks, p) })
-	h.warn("routes within the networks of this branch router stay outside the tunnel", len(omitted) > 0, "routes", omitted)
+	h.warn("routes within the networks of this branch router stay outside the tunnel",
+		len(omitted) > 0, "routes", omitted)
 	dns := planDNS(s, s.Networks)
 	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
 	before := h.dns.outsideServers()
@@ -247,12 +254,13 @@ func (h *Host) Close() error {
 	return err
 }
 
-// settleTime is how long to wait for further netlink messages that belong to the same change, such as an address and its routes.
+// settleTime is how long to wait for further netlink messages that belong to the same change, such as an address and
+// its routes.
 const settleTime = 20 * time.Millisecond
 
-// Watch calls the changed function whenever the host's addresses or main-table routes change. It returns nil when ctx is done.
-// Lease renewals are not reported, nor are the routes that [host.ReadNetwork] leaves out, nor changes to the interface whose name is
-// in the ignore parameter. Watch needs no privileges.
+// Watch calls the changed function whenever the host's addresses or main-table routes change. It returns nil when ctx
+// is done. Lease renewals are not reported, nor are the routes that [host.ReadNetwork] leaves out, nor changes to the
+// interface whose name is in the ignore parameter. Watch needs no privileges.
 func Watch(ctx context.Context, ignore string, changed func()) error {
 	monitor, err := netmon.Subscribe(netmon.Network)
 	if err != nil {
@@ -295,8 +303,8 @@ const runDir = "/run/gatemesh-host"
 var errDNSInUse = errors.New("a client in another network namespace has set this host's name servers; " +
 	"stop that client, or give this namespace its own resolv.conf (see ip-netns(8))")
 
-// lockDNS locks a DNS manager's configuration, which network namespaces share. The only error is errDNSInUse. If runDir is not
-// writable, it returns a nil file and takes no lock.
+// lockDNS locks a DNS manager's configuration, which network namespaces share. The only error is errDNSInUse. If runDir
+// is not writable, it returns a nil file and takes no lock.
 func lockDNS(manager dnsManager) (*os.File, error) {
 	name := string(manager)
 	if manager == managerFile {
@@ -311,12 +319,13 @@ func lockDNS(manager dnsManager) (*os.File, error) {
 	return file, nil
 }
 
-// resolvConfID identifies this mount namespace's resolv.conf. It uses the file's inode if the file is a mount point. Otherwise
-// it uses the directory's inode, because editing replaces the file.
+// resolvConfID identifies this mount namespace's resolv.conf. It uses the file's inode if the file is a mount point.
+// Otherwise it uses the directory's inode, because editing replaces the file.
 func resolvConfID() string {
 	var s unix.Statx_t
 	if err := unix.Statx(unix.AT_FDCWD, resolvConf, 0, unix.STATX_INO, &s); err != nil || s.Attributes&unix.STATX_ATTR_MOUNT_ROOT == 0 {
-		_ = unix.Statx(unix.AT_FDCWD, filepath.Dir(resolvConf), 0, unix.STATX_INO, &s) // on error, all files get the same ID
+		// on error, all files get the same ID
+		_ = unix.Statx(unix.AT_FDCWD, filepath.Dir(resolvConf), 0, unix.STATX_INO, &s)
 	}
 	return fmt.Sprintf("%d-%d-%d", s.Dev_major, s.Dev_minor, s.Ino)
 }

@@ -15,8 +15,8 @@ import (
 // Host manages the TUN interface and the client's changes to the host. Its methods may be called concurrently.
 type Host struct{ *sharedHost }
 
-// Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until Apply. Errors
-// wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
+// Open creates the TUN interface and cleans up after a crashed client. The interface has no address or route until
+// Apply. Errors wrap ErrNoPermission, ErrUnsupported or ErrInUse where applicable.
 func Open(c Config) (*Host, error) {
 	name := cmp.Or(c.Name, DefaultName)
 	s, err := openSystem(name)
@@ -26,8 +26,8 @@ func Open(c Config) (*Host, error) {
 	return &Host{newSharedHost(s, c.Log)}, nil
 }
 
-// Watch calls the changed function whenever the host's addresses or routes change. It polls once a second, and returns nil when
-// ctx is done. It skips the interface whose name is in the ignore parameter.
+// Watch calls the changed function whenever the host's addresses or routes change. It polls once a second, and returns
+// nil when ctx is done. It skips the interface whose name is in the ignore parameter.
 func Watch(ctx context.Context, ignore string, changed func()) error {
 	ticker := time.Tick(time.Second)
 	last, _ := readNetwork() // may fail early in boot; the first successful read then counts as a change
@@ -41,7 +41,8 @@ func Watch(ctx context.Context, ignore string, changed func()) error {
 	return nil
 }
 
-// Uplinks returns one uplink, at which the host's routes decide. It skips the interface whose name is in the ignore parameter.
+// Uplinks returns one uplink, at which the host's routes decide. It skips the interface whose name is in the ignore
+// parameter.
 func Uplinks(ignore string, _ uint32) []Uplink {
 	n, _ := readNetwork() // without routes, no address is sent through NAT64
 	n.routes = slices.DeleteFunc(n.routes, func(r hostRoute) bool { return r.link == ignore })

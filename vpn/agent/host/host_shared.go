@@ -23,8 +23,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// system is a TUN interface on Windows or macOS, with the functions that configure it. Addresses and routes disappear with the
-// interface. Only nameServers is called concurrently.
+// system is a TUN interface on Windows or macOS, with the functions that configure it. Addresses and routes disappear
+// with the interface. Only nameServers is called concurrently.
 type system struct {
 	name   string
 	device tun.Device
@@ -38,9 +38,9 @@ type system struct {
 	unlock      func()              // lets another client start
 }
 
-// sharedHost implements Host for Windows and macOS, where the tunnel shares the host's routing table and sockets have no fwmark.
-// Before the client sends to an address, that address is excluded from the tunnel's routes. sharedHost builds on all systems for
-// testing.
+// sharedHost implements Host for Windows and macOS, where the tunnel shares the host's routing table and sockets have
+// no fwmark. Before the client sends to an address, that address is excluded from the tunnel's routes. sharedHost
+// builds on all systems for testing.
 type sharedHost struct {
 	system   system
 	resolver *net.Resolver
@@ -60,7 +60,9 @@ type sharedHost struct {
 }
 
 func newSharedHost(s system, log *slog.Logger) *sharedHost {
-	h := &sharedHost{system: s, routes: map[netip.Prefix]bool{}, warnings: newWarnings(cmp.Or(log, slog.New(slog.DiscardHandler)))}
+	h := &sharedHost{
+		system: s, routes: map[netip.Prefix]bool{}, warnings: newWarnings(cmp.Or(log, slog.New(slog.DiscardHandler))),
+	}
 	h.changed = make(chan struct{}, 1)
 	h.resolver = NewResolver(s.nameServers, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
 		_ = h.keepOutside(&h.lookups, to.Addr()) // on error the query goes through the tunnel, which may work
@@ -125,8 +127,8 @@ func (c outsideConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// keepOutside adds an address to the given set and excludes the address from the tunnel's routes. It returns an error if a
-// tunnel route still covers the address, because a WireGuard datagram sent there would loop back into the tunnel.
+// keepOutside adds an address to the given set and excludes the address from the tunnel's routes. It returns an error
+// if a tunnel route still covers the address, because a WireGuard datagram sent there would loop back into the tunnel.
 func (h *sharedHost) keepOutside(set *recentSet, a netip.Addr) error {
 	if a = a.Unmap().WithZone(""); set.refresh(a) {
 		return nil
@@ -156,8 +158,8 @@ func (h *sharedHost) routed(a netip.Addr) bool {
 	return false
 }
 
-// Apply updates the host to match s without interrupting connections. If s is invalid, nothing is changed. If applying fails,
-// Run retries later. After Close, Apply returns os.ErrClosed.
+// Apply updates the host to match s without interrupting connections. If s is invalid, nothing is changed. If applying
+// fails, Run retries later. After Close, Apply returns os.ErrClosed.
 func (h *sharedHost) Apply(s Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -176,8 +178,8 @@ func (h *sharedHost) Apply(s Settings) error {
 // Changed returns a channel that receives a value when the result of Check may have changed without a call of Apply.
 func (h *sharedHost) Changed() <-chan struct{} { return h.changed }
 
-// Check returns nil if the last settings are in place, no attached subnet hides a part of them, and a name server of the tunnel
-// answers. Otherwise the error names the cause. Check takes up to 3 s if the name servers are silent.
+// Check returns nil if the last settings are in place, no attached subnet hides a part of them, and a name server of
+// the tunnel answers. Otherwise the error names the cause. Check takes up to 3 s if the name servers are silent.
 func (h *sharedHost) Check(ctx context.Context) error {
 	h.mu.Lock()
 	dns, fault := h.dns, h.fault
@@ -233,15 +235,19 @@ func (h *sharedHost) reconcile() error {
 		}
 	}
 	subnets, local := planSharedLocal(s, others)
-	h.warn("the client sets up forwarding for a branch router only on Linux", len(s.Networks) > 0, "networks", s.Networks)
+	h.warn("the client sets up forwarding for a branch router only on Linux",
+		len(s.Networks) > 0, "networks", s.Networks)
 
 	// Do not exclude a name server that the tunnel also uses, or all programs would query it outside the tunnel.
-	lookups := slices.DeleteFunc(h.lookups.prefixes(), func(p netip.Prefix) bool { return slices.Contains(s.DNS, p.Addr()) })
+	lookups := slices.DeleteFunc(h.lookups.prefixes(), func(p netip.Prefix) bool {
+		return slices.Contains(s.DNS, p.Addr())
+	})
 	excluded := slices.Concat(local, h.gateways.prefixes(), lookups)
 	dns := planDNS(s, excluded)
 	h.lacking = checkHidden(s, subnets)
 	if len(dns.servers) == 0 && slices.ContainsFunc(s.DNS, s.Reaches) {
-		h.lacking = fmt.Errorf("the tunnel's name servers %v have addresses of the local network or of a gateway", s.DNS)
+		h.lacking = fmt.Errorf("the tunnel's name servers %v have addresses of the local network or of a gateway",
+			s.DNS)
 	}
 	if s.KillSwitch {
 		h.lacking = ErrNoKillSwitch
@@ -250,13 +256,14 @@ func (h *sharedHost) reconcile() error {
 	return errors.Join(h.applyRoutes(s, planSharedRoutes(s.Routes, excluded), present), h.applyDNS(dns))
 }
 
-// applyLink sets the MTU and addresses, and returns the addresses that are in place. IPv6 may be disabled on the host, so an
-// IPv6 error is only a warning if the device also has an IPv4 address.
+// applyLink sets the MTU and addresses, and returns the addresses that are in place. IPv6 may be disabled on the host,
+// so an IPv6 error is only a warning if the device also has an IPv4 address.
 func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Prefix, err error) {
 	missing := func(p netip.Prefix) bool {
 		return !slices.ContainsFunc(have, func(a hostAddress) bool { return a.Addr() == p.Addr() })
 	}
-	if s.MTU != h.mtu || slices.ContainsFunc(s.Addresses, missing) { // Windows keeps an MTU per IP family, and a family may appear late
+	// Windows keeps an MTU per IP family, and a family may appear late
+	if s.MTU != h.mtu || slices.ContainsFunc(s.Addresses, missing) {
 		if err := h.system.setMTU(s.MTU); err != nil {
 			return nil, fmt.Errorf("set MTU %d: %w", s.MTU, err)
 		}
@@ -288,8 +295,8 @@ func (h *sharedHost) applyLink(s Settings, have []hostAddress) (set []netip.Pref
 	return set, nil
 }
 
-// applyRoutes adds new routes before deleting old routes, so that traffic covered by both never bypasses the tunnel. The argument
-// "present" holds the interface's current routes, including routes that the system added.
+// applyRoutes adds new routes before deleting old routes, so that traffic covered by both never bypasses the tunnel.
+// The argument "present" holds the interface's current routes, including routes that the system added.
 func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[netip.Prefix]bool) error {
 	var failure, familyErr error
 	wanted := map[netip.Prefix]bool{}
@@ -309,7 +316,8 @@ func (h *sharedHost) applyRoutes(s Settings, plan []netip.Prefix, present map[ne
 			familyErr = err
 		}
 	}
-	h.warn("cannot block the routes of an IP version that the tunnel does not carry", familyErr != nil, "error", familyErr)
+	h.warn("cannot block the routes of an IP version that the tunnel does not carry",
+		familyErr != nil, "error", familyErr)
 	for to := range h.routes {
 		if wanted[to] {
 			continue
@@ -355,8 +363,8 @@ func (h *sharedHost) Close() error {
 // hostScoped are IPv4 destinations that never leave the host (RFC 1122, section 3.2.1.3).
 var hostScoped = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/8"), netip.MustParsePrefix("127.0.0.0/8")}
 
-// planSharedLocal returns the attached subnets, and the prefixes that stay outside the tunnel. These are a branch router's networks,
-// and the subnets without the longer routes within them.
+// planSharedLocal returns the attached subnets, and the prefixes that stay outside the tunnel. These are a branch
+// router's networks, and the subnets without the longer routes within them.
 func planSharedLocal(s Settings, n network) (subnets, local []netip.Prefix) {
 	local = slices.Clone(s.Networks)
 	for _, r := range n.routes {
@@ -376,11 +384,12 @@ func planSharedLocal(s Settings, n network) (subnets, local []netip.Prefix) {
 	return subnets, local
 }
 
-// planSharedRoutes returns the routes that the tunnel adds to the host's routing table. The result is the smallest list of
-// prefixes that covers the given routes minus the excluded prefixes.
+// planSharedRoutes returns the routes that the tunnel adds to the host's routing table. The result is the smallest list
+// of prefixes that covers the given routes minus the excluded prefixes.
 //
-// Traffic to the excluded prefixes follows the host's own routes. The client therefore needs no routes on other interfaces,
-// where a network change could invalidate them or a crash could leave them behind. The result never contains a default route.
+// Traffic to the excluded prefixes follows the host's own routes. The client therefore needs no routes on other
+// interfaces, where a network change could invalidate them or a crash could leave them behind. The result never
+// contains a default route.
 func planSharedRoutes(routes, excluded []netip.Prefix) []netip.Prefix {
 	var b netipx.IPSetBuilder
 	for _, p := range routes {
@@ -397,7 +406,8 @@ const (
 	// recentTime is how long an address stays outside the tunnel after the client has last sent to it. That is several
 	// times the interval of the client's keepalives and pings.
 	recentTime = 2 * time.Minute
-	// maxRecent is the maximum size of a recentSet. Excluding one address takes up to 32 routes for IPv4, or 128 for IPv6.
+	// maxRecent is the maximum size of a recentSet. Excluding one address takes up to 32 routes for IPv4, or 128 for
+	// IPv6.
 	maxRecent = 64
 )
 
@@ -409,7 +419,8 @@ type recentSet struct {
 	pending netip.Addr // address whose routes are being changed, or zero
 }
 
-// refresh updates the time at which the address was last used. It reports whether the address is in the set and is not pending.
+// refresh updates the time at which the address was last used. It reports whether the address is in the set and is not
+// pending.
 func (r *recentSet) refresh(a netip.Addr) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -14,11 +14,12 @@ import (
 	"gatemesh/vpn/host/nft"
 )
 
-// tableName is the client's nft table. Only one client can run per network namespace, because this table and routeTable are shared.
+// tableName is the client's nft table. Only one client can run per network namespace, because this table and routeTable
+// are shared.
 const tableName = "gmconnect"
 
-// One policy rule per IP family makes the kernel look up all packets without socketMark in routeTable, before it tries the main
-// table.
+// One policy rule per IP family makes the kernel look up all packets without socketMark in routeTable, before it tries
+// the main table.
 const (
 	routeTable   = 0x676d63 // "gmc"
 	socketMark   = 0x676d63
@@ -65,8 +66,8 @@ func (s Settings) plan(state host.State, ownServers []netip.Addr) host.Plan {
 		p.Routes = append(p.Routes, host.Route{Route: r})
 	}
 	if p.Sysctls[srcValidMark] != "" && slices.Contains(s.Routes, netip.PrefixFrom(netip.IPv4Unspecified(), 0)) {
-		// With a default route through the tunnel but unmarked replies, the kernel would drop the gateway's replies, and the host
-		// would have no network at all.
+		// With a default route through the tunnel but unmarked replies, the kernel would drop the gateway's replies,
+		// and the host would have no network at all.
 		p.RoutesNeed = srcValidMark
 	} else if len(s.Networks) == 0 { // only branch routers require nftables
 		p.Optional = []host.Part{host.PartTable, host.PartSysctls}
@@ -80,9 +81,9 @@ type branchLink struct {
 	link    string
 }
 
-// planBranch returns the interfaces that lead to each network, and the networks to which no interface leads. A route that is
-// wider than the network is used only if it is an attached subnet or lies within a claimed prefix. Other wide routes, such as
-// the default route, are assumed to lead to the uplink.
+// planBranch returns the interfaces that lead to each network, and the networks to which no interface leads. A route
+// that is wider than the network is used only if it is an attached subnet or lies within a claimed prefix. Other wide
+// routes, such as the default route, are assumed to lead to the uplink.
 func planBranch(networks, claimed []netip.Prefix, n network) (links []branchLink, missing []netip.Prefix) {
 	for _, network := range networks {
 		var names []string
@@ -103,8 +104,9 @@ func planBranch(networks, claimed []netip.Prefix, n network) (links []branchLink
 	return links, missing
 }
 
-// planSysctls returns the settings that the tunnel needs, given the current values. IPv4 forwarding depends on the incoming
-// interface, so it is enabled only for the tunnel and the branch's links. IPv6 forwarding has one global setting.
+// planSysctls returns the settings that the tunnel needs, given the current values. IPv4 forwarding depends on the
+// incoming interface, so it is enabled only for the tunnel and the branch's links. IPv6 forwarding has one global
+// setting.
 func planSysctls(current map[string]string, tunnel string, branch []branchLink) map[string]string {
 	want := map[string]string{}
 	for _, b := range branch {
@@ -139,29 +141,36 @@ var chains = []nftables.Chain{
 // planTable returns the client's nft table. changes are the kernel settings that the client has changed.
 func planTable(tunnel string, s Settings, branch []branchLink, n network, changes []host.Change) nft.Table {
 	var l nft.Rules
-	// Copy the mark of WireGuard's own packets to their replies. For an unmarked reply, the reverse path filter would find the route
-	// through the tunnel, and would drop the reply because it arrived on another interface.
+	// Copy the mark of WireGuard's own packets to their replies. For an unmarked reply, the reverse path filter would
+	// find the route through the tunnel, and would drop the reply because it arrived on another interface.
 	l.Add("output", "remember the mark", nft.MarkFlow(socketMark))
 	l.Add("prerouting", "mark replies", nft.MarkPacket(socketMark))
 	for _, f := range nft.Families {
-		l.Add("prerouting", "tunnel address from outside", nft.InLink.Match(nft.IsNot, tunnel), nft.InLink.Match(nft.IsNot, "lo"),
+		l.Add("prerouting", "tunnel address from outside",
+			nft.InLink.Match(nft.IsNot, tunnel), nft.InLink.Match(nft.IsNot, "lo"),
 			f.In(nft.Destination, s.Addresses), nft.Counter, nft.Drop)
 	}
 	if len(branch) == 0 {
 		n.bridges = nil // no rule would drop their frames
 	}
-	return nft.Table{Chains: chains, Rules: slices.Concat(l, guestRules(tunnel, s, n.guests), tunnelRules(tunnel, branch), transitRules(n.bridges, changes))}
+	return nft.Table{
+		Chains: chains,
+		Rules: slices.Concat(l, guestRules(tunnel, s, n.guests), tunnelRules(tunnel, branch),
+			transitRules(n.bridges, changes)),
+	}
 }
 
-// guestRules let the host's containers ask the tunnel's name servers, which they find in their copy of the host's resolv.conf. The
-// container engine translates their addresses.
+// guestRules let the host's containers ask the tunnel's name servers, which they find in their copy of the host's
+// resolv.conf. The container engine translates their addresses.
 func guestRules(tunnel string, s Settings, guests []string) (l nft.Rules) {
 	servers := hostPrefixes(planDNS(s, s.Networks).servers)
 	for _, f := range nft.Families {
 		for _, port := range []nft.Term{nft.UDPTo(53), nft.TCPTo(53)} {
-			l.Add("forward", "query of a container", nft.InLink.In(guests), toLink(tunnel), f.In(nft.Destination, servers), port, nft.Accept)
+			l.Add("forward", "query of a container",
+				nft.InLink.In(guests), toLink(tunnel), f.In(nft.Destination, servers), port, nft.Accept)
 		}
-		l.Add("forward", "answer to a container", fromLink(tunnel), nft.OutLink.In(guests), f.In(nft.Source, servers), nft.CtEstablished, nft.Accept)
+		l.Add("forward", "answer to a container",
+			fromLink(tunnel), nft.OutLink.In(guests), f.In(nft.Source, servers), nft.CtEstablished, nft.Accept)
 	}
 	return l
 }
@@ -169,18 +178,19 @@ func guestRules(tunnel string, s Settings, guests []string) (l nft.Rules) {
 func fromLink(name string) nft.Term { return nft.InLink.Match(nft.Is, name) }
 func toLink(name string) nft.Term   { return nft.OutLink.Match(nft.Is, name) }
 
-// tunnelRules permit forwarding between the tunnel and the branch's networks, and drop all other packets that are forwarded from or
-// to the tunnel.
+// tunnelRules permit forwarding between the tunnel and the branch's networks, and drop all other packets that are
+// forwarded from or to the tunnel.
 //
-// There is deliberately no rule that accepts established connections. If the branch's link went down, such a rule would let
-// their packets leave by the default route.
+// There is deliberately no rule that accepts established connections. If the branch's link went down, such a rule would
+// let their packets leave by the default route.
 func tunnelRules(tunnel string, branch []branchLink) (l nft.Rules) {
 	l.Add("forward", "clamp MSS", fromLink(tunnel), nft.TCPSyn, nft.ClampToRoute)
 	l.Add("forward", "clamp MSS", toLink(tunnel), nft.TCPSyn, nft.ClampToRoute)
 	for _, b := range branch {
 		network := []netip.Prefix{b.network}
 		for _, f := range nft.Families {
-			l.Add("forward", "to the branch", fromLink(tunnel), toLink(b.link), f.In(nft.Destination, network), nft.Accept)
+			l.Add("forward", "to the branch", fromLink(tunnel), toLink(b.link), f.In(nft.Destination, network),
+				nft.Accept)
 			l.Add("forward", "from the branch", fromLink(b.link), toLink(tunnel), f.In(nft.Source, network), nft.Accept)
 		}
 	}
@@ -189,8 +199,8 @@ func tunnelRules(tunnel string, branch []branchLink) (l nft.Rules) {
 	return l
 }
 
-// transitRules drop the packets that the host forwards only because of the changes. They leave the packets of a gateway on the same
-// host to the gateway's table.
+// transitRules drop the packets that the host forwards only because of the changes. They leave the packets of a gateway
+// on the same host to the gateway's table.
 func transitRules(bridges []string, changes []host.Change) (l nft.Rules) {
 	noGateway := nft.OutsideGroup(nft.GatewayGroup)
 	for _, name := range bridges { // with br_netfilter, bridged frames pass the forward hook too
@@ -210,14 +220,17 @@ func transitRules(bridges []string, changes []host.Change) (l nft.Rules) {
 	return l
 }
 
-// networkOf converts the host's links, addresses and main table. It skips the interface whose name is in the ignore parameter.
+// networkOf converts the host's links, addresses and main table. It skips the interface whose name is in the ignore
+// parameter.
 func networkOf(from host.Network, ignore string) network {
 	n := newNetwork()
 	n.links, n.bridges = from.Names(), from.Bridges()
 	maps.DeleteFunc(n.links, func(_ int, name string) bool { return name == ignore })
 	for _, a := range from.Addresses {
 		if name, ok := n.links[a.LinkIndex]; ok {
-			n.addresses[name] = append(n.addresses[name], hostAddress{host.PrefixOf(a.IPNet), a.Flags&unix.IFA_F_TENTATIVE != 0})
+			n.addresses[name] = append(n.addresses[name], hostAddress{
+				host.PrefixOf(a.IPNet), a.Flags&unix.IFA_F_TENTATIVE != 0,
+			})
 		}
 	}
 	for _, r := range from.Routes {

@@ -11,16 +11,19 @@ import (
 	"gatemesh/vpn/host"
 )
 
-// localPrefixes returns the destinations that the host reaches outside the tunnel. ownServers are the host's own name servers, and
-// strict is the result of strictReversePath.
+// localPrefixes returns the destinations that the host reaches outside the tunnel. ownServers are the host's own name
+// servers, and strict is the result of strictReversePath.
 //
-// These destinations are a branch router's networks and the attached subnets. A subnet whose addresses the office uses too is left
-// out, unless the host's containers are in it. The host keeps only the neighbours that it cannot do without: its name servers while
-// the tunnel does not resolve all names, and its routers if the reverse path filter would drop their ARP requests.
+// These destinations are a branch router's networks and the attached subnets. A subnet whose addresses the office uses
+// too is left out, unless the host's containers are in it. The host keeps only the neighbours that it cannot do
+// without: its name servers while the tunnel does not resolve all names, and its routers if the reverse path filter
+// would drop their ARP requests.
 func localPrefixes(s Settings, n network, ownServers []netip.Addr, strict bool) []netip.Prefix {
 	var neighbours []netip.Addr
 	if !planDNS(s, s.Networks).allNames {
-		neighbours = slices.DeleteFunc(slices.Clone(ownServers), func(a netip.Addr) bool { return slices.Contains(s.DNS, a) })
+		neighbours = slices.DeleteFunc(slices.Clone(ownServers), func(a netip.Addr) bool {
+			return slices.Contains(s.DNS, a)
+		})
 	}
 	for _, r := range n.routes {
 		if strict && r.to.Bits() == 0 && r.via.Is4() {
@@ -35,7 +38,9 @@ func localPrefixes(s Settings, n network, ownServers []netip.Addr, strict bool) 
 		if _, claimed := s.claims(r.to); !claimed || slices.Contains(n.guests, r.link) {
 			local = append(local, r.to)
 		}
-		local = append(local, hostPrefixes(slices.DeleteFunc(slices.Clone(neighbours), func(a netip.Addr) bool { return !r.to.Contains(a) }))...)
+		local = append(local, hostPrefixes(slices.DeleteFunc(slices.Clone(neighbours), func(a netip.Addr) bool {
+			return !r.to.Contains(a)
+		}))...)
 	}
 	return masked(local)
 }
@@ -45,9 +50,10 @@ type routePlan map[netip.Prefix]int
 
 // planRoutes returns the tunnel's routing table, without the routes that lie within a network of the branch router.
 //
-// A local prefix inside a tunnel route becomes a throw route, which continues the lookup in the main table. So the longest prefix
-// wins. Each name server has a route of its own, so that no subnet hides it. If the device has no address of a route's IP family, the
-// route gets the type "unreachable", so that its traffic does not leak outside the tunnel.
+// A local prefix inside a tunnel route becomes a throw route, which continues the lookup in the main table. So the
+// longest prefix wins. Each name server has a route of its own, so that no subnet hides it. If the device has no
+// address of a route's IP family, the route gets the type "unreachable", so that its traffic does not leak outside the
+// tunnel.
 func planRoutes(s Settings, local []netip.Prefix) routePlan {
 	plan := routePlan{}
 	for _, route := range slices.Concat(s.Routes, hostPrefixes(planDNS(s, s.Networks).servers)) {
@@ -88,13 +94,15 @@ func (p routePlan) local() (all []netip.Prefix) {
 	return masked(all)
 }
 
-// planRivals adapts the tunnel's table to other VPNs, whose policy rules come before the tunnel's. It returns further rules.
+// planRivals adapts the tunnel's table to other VPNs, whose policy rules come before the tunnel's. It returns further
+// rules.
 //
-// If another VPN would take the office's traffic, a rule ahead of that VPN's looks up the tunnel's routes, without a default route.
-// The rule exists only while it is needed: wg-quick puts its own rules ahead of all others, and needs room there.
+// If another VPN would take the office's traffic, a rule ahead of that VPN's looks up the tunnel's routes, without a
+// default route. The rule exists only while it is needed: wg-quick puts its own rules ahead of all others, and needs
+// room there.
 //
-// If the other VPN has a default route too, and keeps its own packets out by a mark, the tunnel's default route is withdrawn. That
-// route would only get these packets, and each VPN would send through the other.
+// If the other VPN has a default route too, and keeps its own packets out by a mark, the tunnel's default route is
+// withdrawn. That route would only get these packets, and each VPN would send through the other.
 func planRivals(routes routePlan, state host.State) (rules []host.PolicyRule) {
 	for _, own := range policyRules {
 		first := own
@@ -122,8 +130,8 @@ func planRivals(routes routePlan, state host.State) (rules []host.PolicyRule) {
 	return rules
 }
 
-// isRival reports whether a rule of another program applies to the packets of ordinary programs. A rule for certain packets is somebody's
-// deliberate exception.
+// isRival reports whether a rule of another program applies to the packets of ordinary programs. A rule for certain
+// packets is somebody's deliberate exception.
 func isRival(r netlink.Rule) bool {
 	return r.Table != routeTable && r.Table != unix.RT_TABLE_LOCAL && (r.Mark == 0 || r.Invert) &&
 		r.Src == nil && r.Dst == nil && r.IifName+r.OifName == "" && r.IPProto == 0 && r.UIDRange == nil

@@ -101,7 +101,8 @@ func (u utun) setAddress(p netip.Prefix, wanted bool) error {
 func (u utun) setRoute(to netip.Prefix, wanted bool) error {
 	mask, _ := netip.AddrFromSlice(net.CIDRMask(to.Bits(), to.Addr().BitLen()))
 	message := route.RouteMessage{Type: unix.RTM_DELETE, Flags: unix.RTF_UP | unix.RTF_STATIC, Seq: 1, Addrs: []route.Addr{
-		unix.RTAX_DST: toRouteAddr(to.Addr()), unix.RTAX_GATEWAY: &route.LinkAddr{Index: u.Index}, unix.RTAX_NETMASK: toRouteAddr(mask),
+		unix.RTAX_DST: toRouteAddr(to.Addr()), unix.RTAX_GATEWAY: &route.LinkAddr{Index: u.Index},
+		unix.RTAX_NETMASK: toRouteAddr(mask),
 	}}
 	if wanted {
 		message.Type = unix.RTM_ADD
@@ -137,8 +138,8 @@ func fromRouteAddr(a route.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
-// readNetwork reads the running links and their routes. It omits the single-host routes that the kernel creates as cache
-// entries.
+// readNetwork reads the running links and their routes. It omits the single-host routes that the kernel creates as
+// cache entries.
 func readNetwork() (network, error) {
 	n, err := readLinks()
 	if err != nil {
@@ -173,8 +174,8 @@ func readNetwork() (network, error) {
 	return n, nil
 }
 
-// setDNS writes the plan to the macOS dynamic store, which is cleared at reboot. The output of scutil is checked, because scutil
-// reports failures only by printing them.
+// setDNS writes the plan to the macOS dynamic store, which is cleared at reboot. The output of scutil is checked,
+// because scutil reports failures only by printing them.
 func setDNS(plan dnsPlan) error {
 	output, err := runProgram(plan.scutilScript(), "/usr/sbin/scutil")
 	if failure := strings.TrimSpace(strings.ReplaceAll(output, "No such key", "")); failure != "" {
@@ -185,6 +186,7 @@ func setDNS(plan dnsPlan) error {
 
 // hostNameServers returns the name servers of the primary network service.
 func hostNameServers() []netip.Addr {
-	output, _ := runProgram("show State:/Network/Global/DNS\n", "/usr/sbin/scutil") // on error, the servers in resolv.conf are used
+	// on error, the servers in resolv.conf are used
+	output, _ := runProgram("show State:/Network/Global/DNS\n", "/usr/sbin/scutil")
 	return scutilServers(output)
 }

@@ -18,15 +18,18 @@ import (
 const DriverFile = "wintun.dll"
 
 // adapterGUID is fixed, so that Windows does not create a new network profile at each start.
-var adapterGUID = windows.GUID{Data1: 0x676d6301, Data2: 0x5c1e, Data3: 0x4b7a, Data4: [8]byte{0x9d, 0x42, 0x1f, 0x83, 0xa6, 0x0b, 0xe5, 0x77}}
+var adapterGUID = windows.GUID{
+	Data1: 0x676d6301, Data2: 0x5c1e, Data3: 0x4b7a, Data4: [8]byte{0x9d, 0x42, 0x1f, 0x83, 0xa6, 0x0b, 0xe5, 0x77},
+}
 
-// ipv4NextHop is a dummy next hop for the tunnel. Without a next hop, Windows would treat the last address of each route as a
-// broadcast address. Wintun has no link layer, so no host needs to have this address.
+// ipv4NextHop is a dummy next hop for the tunnel. Without a next hop, Windows would treat the last address of each
+// route as a broadcast address. Wintun has no link layer, so no host needs to have this address.
 var ipv4NextHop = netip.MustParseAddr("169.254.255.109")
 
 // CheckDriver checks that DriverFile can be loaded. Its error wraps ErrUnsupported and says where to get the file.
 func CheckDriver() error {
-	library, err := windows.LoadLibraryEx(DriverFile, 0, windows.LOAD_LIBRARY_SEARCH_APPLICATION_DIR|windows.LOAD_LIBRARY_SEARCH_SYSTEM32)
+	library, err := windows.LoadLibraryEx(DriverFile, 0,
+		windows.LOAD_LIBRARY_SEARCH_APPLICATION_DIR|windows.LOAD_LIBRARY_SEARCH_SYSTEM32)
 	if err != nil {
 		return fmt.Errorf("%w without %s: get the file for this processor from https://www.wintun.net, and put it beside this program",
 			ErrUnsupported, DriverFile)
@@ -63,8 +66,8 @@ func openSystem(name string) (system, error) {
 	}, nil
 }
 
-// openLock opens the lock file exclusively. The lock is a file because only administrators can create or open it, whereas any
-// user could hold a named mutex.
+// openLock opens the lock file exclusively. The lock is a file because only administrators can create or open it,
+// whereas any user could hold a named mutex.
 func openLock() (windows.Handle, error) {
 	programFiles, err := windows.KnownFolderPath(windows.FOLDERID_ProgramFiles, 0)
 	if err != nil {
@@ -85,7 +88,8 @@ func openLock() (windows.Handle, error) {
 	attributes := windows.SecurityAttributes{SecurityDescriptor: descriptor}
 	attributes.Length = uint32(unsafe.Sizeof(attributes))
 	const noSharing = 0
-	return windows.CreateFile(path, windows.GENERIC_WRITE, noSharing, &attributes, windows.OPEN_ALWAYS, windows.FILE_ATTRIBUTE_NORMAL, 0)
+	return windows.CreateFile(path, windows.GENERIC_WRITE, noSharing, &attributes, windows.OPEN_ALWAYS,
+		windows.FILE_ATTRIBUTE_NORMAL, 0)
 }
 
 // setMTU sets the MTU. It also gives the interface the lowest metric, so that Windows queries its name servers first.
@@ -100,7 +104,8 @@ func (a adapter) setMTU(mtu int) error {
 		row.ManagedAddressConfigurationSupported, row.OtherStatefulConfigurationSupported = false, false
 		return row.Set()
 	}
-	if err := set(windows.AF_INET6, max(mtu, minIPv6MTU)); err != nil && !errors.Is(err, windows.ERROR_NOT_FOUND) { // IPv6 may be off
+	// IPv6 may be off
+	if err := set(windows.AF_INET6, max(mtu, minIPv6MTU)); err != nil && !errors.Is(err, windows.ERROR_NOT_FOUND) {
 		return err
 	}
 	return set(windows.AF_INET, mtu)
@@ -137,7 +142,8 @@ func (a adapter) setDNS(plan dnsPlan) error {
 
 // hostNameServers returns the name servers of the other interfaces that are up and have a router.
 func (a adapter) hostNameServers() (servers []netip.Addr) {
-	links, _ := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagIncludeGateways) // on error, the system's resolver is used
+	// on error, the system's resolver is used
+	links, _ := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagIncludeGateways)
 	for _, link := range links {
 		if link.LUID == a.luid || link.OperStatus != winipcfg.IfOperStatusUp || link.FirstGatewayAddress == nil {
 			continue
@@ -152,13 +158,15 @@ func (a adapter) hostNameServers() (servers []netip.Addr) {
 	return servers
 }
 
-// siteLocal contains the placeholder name servers that Windows lists for an interface without DNS (deprecated by RFC 3879).
+// siteLocal contains the placeholder name servers that Windows lists for an interface without DNS (deprecated by RFC
+// 3879).
 var siteLocal = netip.MustParsePrefix("fec0::/10")
 
 // readNetwork reads the links that are up, with their addresses and routes.
 func readNetwork() (network, error) {
 	n, names := newNetwork(), map[winipcfg.LUID]string{}
-	links, err := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC, winipcfg.GAAFlagSkipAnycast|winipcfg.GAAFlagSkipMulticast|winipcfg.GAAFlagSkipDNSServer)
+	links, err := winipcfg.GetAdaptersAddresses(windows.AF_UNSPEC,
+		winipcfg.GAAFlagSkipAnycast|winipcfg.GAAFlagSkipMulticast|winipcfg.GAAFlagSkipDNSServer)
 	if err != nil {
 		return n, fmt.Errorf("list interfaces: %w", err)
 	}
@@ -170,7 +178,9 @@ func readNetwork() (network, error) {
 		names[link.LUID] = name
 		for a := link.FirstUnicastAddress; a != nil; a = a.Next {
 			ip, _ := netipx.FromStdIP(a.Address.IP())
-			address := hostAddress{netip.PrefixFrom(ip, int(a.OnLinkPrefixLength)), a.DadState == windows.IpDadStateTentative}
+			address := hostAddress{
+				netip.PrefixFrom(ip, int(a.OnLinkPrefixLength)), a.DadState == windows.IpDadStateTentative,
+			}
 			n.addresses[name] = append(n.addresses[name], address)
 		}
 	}

@@ -18,11 +18,13 @@ import (
 // forwarderFiles are the patterns of the files that name the host's name servers, or the servers behind a local cache.
 var forwarderFiles = []string{
 	resolvConf, resolvedUplinkConf, "/run/NetworkManager/no-stub-resolv.conf", "/run/dnsmasq/resolv.conf",
-	"/etc/resolv.dnsmasq*", "/etc/dnsmasq-resolv.conf", "/etc/dnsmasq.conf", "/etc/dnsmasq.d/*", "/etc/unbound/unbound.conf.d/*.conf",
+	"/etc/resolv.dnsmasq*", "/etc/dnsmasq-resolv.conf", "/etc/dnsmasq.conf", "/etc/dnsmasq.d/*",
+	"/etc/unbound/unbound.conf.d/*.conf",
 }
 
-// Uplinks returns the host's uplinks. The first is the uplink at which the host's routes decide. Uplinks skips the interface whose
-// name is in the ignore parameter. The uplinks' sockets get the given SO_MARK, unless it is 0; that alone needs privileges.
+// Uplinks returns the host's uplinks. The first is the uplink at which the host's routes decide. Uplinks skips the
+// interface whose name is in the ignore parameter. The uplinks' sockets get the given SO_MARK, unless it is 0; that
+// alone needs privileges.
 func Uplinks(ignore string, mark uint32) []Uplink {
 	read, _ := host.ReadNetwork() // fails while the network changes, and the change causes another call
 	all := networkOf(read, ignore).uplinks()

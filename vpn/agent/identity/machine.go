@@ -1,5 +1,5 @@
-// Package identity computes the key by which a cluster recognizes a machine that has lost its state: in the machine's TPM, or from
-// the machine's identifiers. A machine has another key for each cluster.
+// Package identity computes the key by which a cluster recognizes a machine that has lost its state: in the machine's
+// TPM, or from the machine's identifiers. A machine has another key for each cluster.
 //
 // The derivations must never change. Otherwise every machine would become a new device.
 package identity
@@ -46,19 +46,21 @@ func (m Machine) Sign(_ context.Context, cluster [8]byte, digest [32]byte) (*con
 // deriveKey derives the private key by rejection sampling (FIPS 186-5, A.2.2). One candidate in 2^32 is rejected.
 func deriveKey(identifier string, cluster [8]byte) *ecdsa.PrivateKey {
 	for attempt := 0; ; attempt++ {
-		scalar, _ := hkdf.Key(sha256.New, []byte(identifier), cluster[:], fmt.Sprint("gatemesh identity v1 ", attempt), 32) // the length is valid
+		// the length is valid
+		scalar, _ := hkdf.Key(sha256.New, []byte(identifier), cluster[:], fmt.Sprint("gatemesh identity v1 ", attempt),
+			32)
 		if key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), scalar); err == nil {
 			return key
 		}
 	}
 }
 
-// identifier returns the first identifier that a machine has, or "". It prefers what the
-// firmware provides, because network adapters appear in varying order during a boot. The machine-id comes last: a read-only image
-// has the same machine-id on all machines, or a new one at each boot.
+// identifier returns the first identifier that a machine has, or "". It prefers what the firmware provides, because
+// network adapters appear in varying order during a boot. The machine-id comes last: a read-only image has the same
+// machine-id on all machines, or a new one at each boot.
 //
-// The error says that the firmware's identifier exists but cannot be read, as without root. Taking the next identifier would make the
-// machine another device.
+// The error says that the firmware's identifier exists but cannot be read, as without root. Taking the next identifier
+// would make the machine another device.
 func identifier(root fs.FS) (string, error) {
 	var failure error
 	read := func(name string) string {
@@ -83,8 +85,9 @@ func identifier(root fs.FS) (string, error) {
 	return "", failure
 }
 
-// isPlaceholder reports whether an identifier is missing, or is a value that firmware has before the manufacturer sets a real one.
-// SMBIOS defines all zeros and all ones (DSP0134, section 7.2.1). Many boards have the other value, in either byte order.
+// isPlaceholder reports whether an identifier is missing, or is a value that firmware has before the manufacturer sets
+// a real one. SMBIOS defines all zeros and all ones (DSP0134, section 7.2.1). Many boards have the other value, in
+// either byte order.
 func isPlaceholder(id string) bool {
 	return strings.Trim(id, "0-") == "" || strings.Trim(id, "f-") == "" || strings.HasSuffix(id, "-0006-000700080009")
 }
@@ -106,7 +109,8 @@ func compareAdapters(a, b Adapter) int {
 	return -1
 }
 
-// Adapters lists the network adapters of a Linux machine that have their permanent address, except virtual and USB adapters.
+// Adapters lists the network adapters of a Linux machine that have their permanent address, except virtual and USB
+// adapters.
 func Adapters(root fs.FS) (all []Adapter) {
 	read := func(name string) string {
 		text, _ := fs.ReadFile(root, name) // the adapter may have gone

@@ -24,15 +24,17 @@ const DefaultTPM TPM = "/dev/tpmrm0"
 // socketTimeout limits the use of a TPM behind a socket. The kernel limits each command to a TPM device.
 const socketTimeout = 5 * time.Second
 
-// TPM is an identity whose key is a primary key of a TPM 2.0. The value is the path of a device, or of the unix socket of a software
-// TPM. The key is in the owner hierarchy, which must have no password. So clearing the TPM ends the identity. Nothing is stored in the TPM.
+// TPM is an identity whose key is a primary key of a TPM 2.0. The value is the path of a device, or of the unix socket
+// of a software TPM. The key is in the owner hierarchy, which must have no password. So clearing the TPM ends the
+// identity. Nothing is stored in the TPM.
 type TPM string
 
 // driverWait is how long HasDefaultTPM waits for the driver of a TPM that the firmware lists.
 const driverWait = 3 * time.Second
 
-// HasDefaultTPM reports whether DefaultTPM exists below a root directory, and this process may open it. At boot the driver may still be
-// loading, so HasDefaultTPM waits up to 3 s if the firmware lists a TPM 2.0 (TCG ACPI Specification, table TPM2).
+// HasDefaultTPM reports whether DefaultTPM exists below a root directory, and this process may open it. At boot the
+// driver may still be loading, so HasDefaultTPM waits up to 3 s if the firmware lists a TPM 2.0 (TCG ACPI
+// Specification, table TPM2).
 func HasDefaultTPM(root fs.FS) bool {
 	_, unlisted := fs.Stat(root, "sys/firmware/acpi/tables/TPM2")
 	for start := time.Now(); ; time.Sleep(driverWait / 30) {
@@ -104,8 +106,8 @@ func (t TPM) open(ctx context.Context) (io.ReadWriteCloser, error) {
 	return conn, nil
 }
 
-// template describes the key. A TPM derives a primary key from its seed and from every field of the template (TPM 2.0 Library, part 1,
-// "Primary Keys").
+// template describes the key. A TPM derives a primary key from its seed and from every field of the template (TPM 2.0
+// Library, part 1, "Primary Keys").
 func template(cluster [8]byte) tpm2.TPMTPublic {
 	return tpm2.TPMTPublic{
 		Type: tpm2.TPMAlgECC, NameAlg: tpm2.TPMAlgSHA256,
@@ -121,7 +123,8 @@ func template(cluster [8]byte) tpm2.TPMTPublic {
 			},
 		}),
 		Unique: tpm2.NewTPMUPublicID(tpm2.TPMAlgECC, &tpm2.TPMSECCPoint{
-			X: tpm2.TPM2BECCParameter{Buffer: []byte("gatemesh identity v1")}, Y: tpm2.TPM2BECCParameter{Buffer: cluster[:]},
+			X: tpm2.TPM2BECCParameter{Buffer: []byte("gatemesh identity v1")},
+			Y: tpm2.TPM2BECCParameter{Buffer: cluster[:]},
 		}),
 	}
 }

@@ -17,8 +17,8 @@ const (
 	httpIdleTimeout = time.Minute
 )
 
-// newHTTPServer returns the HTTP proxy, which serves CONNECT (RFC 9110, section 9.3.6) and requests in absolute form (RFC 9112,
-// section 3.2.2). A web page cannot make a browser send either form.
+// newHTTPServer returns the HTTP proxy, which serves CONNECT (RFC 9110, section 9.3.6) and requests in absolute form
+// (RFC 9112, section 3.2.2). A web page cannot make a browser send either form.
 func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
 	errorLog := slog.NewLogLogger(p.log.Handler(), slog.LevelDebug)
 	plain := &httputil.ReverseProxy{
@@ -36,7 +36,8 @@ func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
 			case r.URL.Scheme == "http" && r.URL.Host != "":
 				plain.ServeHTTP(w, r)
 			default:
-				http.Error(w, fmt.Sprintf("gatemesh: this is a proxy; try curl --proxy http://%s URL", p.Addr()), http.StatusBadRequest)
+				http.Error(w, fmt.Sprintf("gatemesh: this is a proxy; try curl --proxy http://%s URL", p.Addr()),
+					http.StatusBadRequest)
 			}
 		}),
 		BaseContext:       func(net.Listener) context.Context { return ctx },
@@ -50,8 +51,8 @@ func (p *Proxy) newHTTPServer(ctx context.Context) *http.Server {
 // plainTransport makes one connection for each request, so that each is checked against the current routes.
 type plainTransport struct{ proxy *Proxy }
 
-// RoundTrip dials the server itself instead of letting http.Transport dial. The dial thus ends while the client still holds one of
-// the maxConns connection slots. A dial started by http.Transport could outlive the request.
+// RoundTrip dials the server itself instead of letting http.Transport dial. The dial thus ends while the client still
+// holds one of the maxConns connection slots. A dial started by http.Transport could outlive the request.
 func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	to, err := parseTarget(net.JoinHostPort(r.URL.Hostname(), cmp.Or(r.URL.Port(), "80")))
 	if err != nil {
@@ -74,7 +75,8 @@ func (t plainTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response, err
 }
 
-// serveConnect serves a CONNECT request. It does not use the request's context, which is canceled when the client half-closes.
+// serveConnect serves a CONNECT request. It does not use the request's context, which is canceled when the client
+// half-closes.
 func (p *Proxy) serveConnect(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 	to, err := parseTarget(r.URL.Host)
 	if err != nil {

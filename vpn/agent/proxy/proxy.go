@@ -36,7 +36,8 @@ const (
 
 // Config configures [New].
 type Config struct {
-	Listen   netip.AddrPort // loopback address of the SOCKS5 and HTTP proxy; port 0 picks a free port; the zero value disables the proxy
+	// loopback address of the SOCKS5 and HTTP proxy; port 0 picks a free port; the zero value disables the proxy
+	Listen   netip.AddrPort
 	Forwards []Forward
 	Log      *slog.Logger // nil: no log
 }
@@ -59,8 +60,8 @@ type Proxy struct {
 	cancel context.CancelFunc
 }
 
-// New returns a Proxy that listens on all configured ports. On error, no port stays open. The caller must call Run to serve
-// connections. Connections fail until Apply has been called.
+// New returns a Proxy that listens on all configured ports. On error, no port stays open. The caller must call Run to
+// serve connections. Connections fail until Apply has been called.
 func New(c Config) (*Proxy, error) {
 	stack, err := newNetStack()
 	if err != nil {
@@ -123,8 +124,8 @@ func (p *Proxy) Addr() netip.AddrPort {
 	return netip.MustParseAddrPort(p.listener.Addr().String())
 }
 
-// Apply sets addresses, routes, DNS and MTU, and ignores Networks. Open connections survive unless their source address is
-// removed. Invalid settings change nothing. It returns os.ErrClosed after Close.
+// Apply sets addresses, routes, DNS and MTU, and ignores Networks. Open connections survive unless their source address
+// is removed. Invalid settings change nothing. It returns os.ErrClosed after Close.
 func (p *Proxy) Apply(s host.Settings) error {
 	s, err := s.Normalize()
 	if err != nil {
@@ -136,7 +137,8 @@ func (p *Proxy) Apply(s host.Settings) error {
 		return err
 	}
 	if old := p.settings.Swap(&s); len(s.Networks) > 0 && len(old.Networks) == 0 {
-		p.log.Warn("the proxy cannot route the networks behind this device; that needs root on Linux", "networks", s.Networks)
+		p.log.Warn("the proxy cannot route the networks behind this device; that needs root on Linux",
+			"networks", s.Networks)
 	}
 	return nil
 }
@@ -249,8 +251,8 @@ type Forward struct {
 
 var forwardSyntax = regexp.MustCompile(`^(?:(\[[^\]]+\]|[^:]+):)?(\d+):((?:\[[^\]]+\]|[^:]+):\d+)$`)
 
-// ParseForward reads [ADDRESS:]PORT:HOST:PORT, as ssh -L does. IPv6 addresses are in brackets. ADDRESS must be a loopback
-// address or "localhost", and is 127.0.0.1 if it is left out.
+// ParseForward reads [ADDRESS:]PORT:HOST:PORT, as ssh -L does. IPv6 addresses are in brackets. ADDRESS must be a
+// loopback address or "localhost", and is 127.0.0.1 if it is left out.
 func ParseForward(s string) (Forward, error) {
 	m := forwardSyntax.FindStringSubmatch(s)
 	if m == nil {
@@ -274,7 +276,8 @@ func ParseListen(s string) (netip.AddrPort, error) {
 	}
 	address, err := netip.ParseAddrPort(full)
 	if err != nil {
-		return netip.AddrPort{}, fmt.Errorf("invalid listen address %.80q: want [ADDRESS:]PORT, such as 127.0.0.1:1080", s)
+		return netip.AddrPort{}, fmt.Errorf("invalid listen address %.80q: want [ADDRESS:]PORT, such as 127.0.0.1:1080",
+			s)
 	}
 	return address, checkLoopback(address)
 }
@@ -345,8 +348,8 @@ func (c *clientConn) reset() {
 	_ = c.Close()
 }
 
-// refuse sends a final response and then discards the client's unread data. Closing with unread data would cause a TCP reset,
-// which can overtake the response. Errors are ignored, because they mean that the client has disconnected.
+// refuse sends a final response and then discards the client's unread data. Closing with unread data would cause a TCP
+// reset, which can overtake the response. Errors are ignored, because they mean that the client has disconnected.
 func (c *clientConn) refuse(answer []byte) {
 	_ = c.SetDeadline(time.Now().Add(time.Second))
 	_, _ = c.Write(answer)

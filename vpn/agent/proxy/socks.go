@@ -73,8 +73,8 @@ func socksReplyFor(err error) socksReply {
 	return replyHostUnreachable
 }
 
-// readSOCKSRequest negotiates the authentication method and reads a CONNECT request. It reads at most 519 bytes, and never reads
-// past the end of the request.
+// readSOCKSRequest negotiates the authentication method and reads a CONNECT request. It reads at most 519 bytes, and
+// never reads past the end of the request.
 func readSOCKSRequest(conn io.ReadWriter) (target, error) {
 	r := fieldReader{from: conn}
 	version, methods := r.byte(), r.bytes(int(r.byte()))
@@ -115,8 +115,8 @@ func readSOCKSRequest(conn io.ReadWriter) (target, error) {
 	return to, nil
 }
 
-// fieldReader reads fields of known length. It stores the first error in err. All fields read after an error are filled with
-// zeros.
+// fieldReader reads fields of known length. It stores the first error in err. All fields read after an error are filled
+// with zeros.
 type fieldReader struct {
 	from io.Reader
 	err  error

@@ -29,7 +29,8 @@ import (
 // batchSize is the number of segments of a full super-packet at the usual MTU, rounded up.
 const batchSize = 64
 
-// netStack is gVisor's TCP/IP stack as a tun.Device. Unlike wireguard-go's netstack, it can change its addresses and MTU.
+// netStack is gVisor's TCP/IP stack as a tun.Device. Unlike wireguard-go's netstack, it can change its addresses and
+// MTU.
 type netStack struct {
 	stack  *stack.Stack
 	link   *stacklink.Link
@@ -79,7 +80,8 @@ func (s *netStack) configure(addresses []netip.Prefix, mtu int) error {
 	}
 	for _, p := range s.addresses {
 		if !slices.Contains(addresses, p) {
-			_ = s.stack.RemoveAddress(stacklink.NIC, tcpip.AddrFromSlice(p.Addr().AsSlice())) // fails only if it is gone
+			// fails only if it is gone
+			_ = s.stack.RemoveAddress(stacklink.NIC, tcpip.AddrFromSlice(p.Addr().AsSlice()))
 		}
 	}
 	s.addresses = slices.Clone(addresses)
@@ -118,7 +120,8 @@ func (s *netStack) dial(ctx context.Context, network string, to netip.AddrPort) 
 	server := serverConn{TCPConn: conn}
 	if local, ok := conn.LocalAddr().(*net.TCPAddr); ok { // gonet does not reveal its endpoint
 		server.endpoint = s.stack.FindTransportEndpoint(protocol, tcp.ProtocolNumber, stack.TransportEndpointID{
-			LocalAddress: tcpip.AddrFromSlice(local.IP), LocalPort: uint16(local.Port), RemoteAddress: full.Addr, RemotePort: full.Port,
+			LocalAddress: tcpip.AddrFromSlice(local.IP), LocalPort: uint16(local.Port), RemoteAddress: full.Addr,
+			RemotePort: full.Port,
 		}, stacklink.NIC)
 	}
 	return server, nil
@@ -186,7 +189,8 @@ var (
 	errNoAnswer  = errors.New("no answer through the tunnel")
 )
 
-// dial connects to a target, only through the tunnel. It logs failures, because SOCKS replies cannot carry an explanation.
+// dial connects to a target, only through the tunnel. It logs failures, because SOCKS replies cannot carry an
+// explanation.
 func (p *Proxy) dial(ctx context.Context, to target) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -264,8 +268,8 @@ func searchList(name string, domains []string) (names []string) {
 	return append(names, name+".")
 }
 
-// reachable returns the addresses that are routed through the tunnel, or errNotRouted. IPv4 comes first, because gateways more
-// often lack an IPv6 uplink.
+// reachable returns the addresses that are routed through the tunnel, or errNotRouted. IPv4 comes first, because
+// gateways more often lack an IPv6 uplink.
 func reachable(s host.Settings, addresses []netip.Addr) (routed []netip.Addr, err error) {
 	for _, a := range addresses {
 		if a = a.Unmap(); a.IsGlobalUnicast() && s.Reaches(a) {

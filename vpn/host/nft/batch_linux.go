@@ -22,9 +22,10 @@ const (
 
 // batch is an nftables transaction on one inet table: the kernel applies all of its messages or none.
 //
-// batch is used instead of nftables.Conn (v0.3.0), which has three problems. Conn silently truncates element lists at 64 KiB. It
-// requests two replies per rule, which for a large table overflow the socket after the commit. It also marks anonymous sets as
-// big-endian, so nft prints interface names wrongly. The library is still used to encode the expressions.
+// batch is used instead of nftables.Conn (v0.3.0), which has three problems. Conn silently truncates element lists at
+// 64 KiB. It requests two replies per rule, which for a large table overflow the socket after the commit. It also marks
+// anonymous sets as big-endian, so nft prints interface names wrongly. The library is still used to encode the
+// expressions.
 type batch struct {
 	table    string
 	messages []netlink.Message
@@ -55,7 +56,9 @@ func nest(a *attributes, kind uint16, encode func(*attributes)) {
 }
 
 func (b *batch) addTable() {
-	b.add(unix.NFT_MSG_NEWTABLE, netlink.Create, func(a *attributes) { a.Bytes(tableUserdata, commentData("managed by gatemesh")) })
+	b.add(unix.NFT_MSG_NEWTABLE, netlink.Create, func(a *attributes) {
+		a.Bytes(tableUserdata, commentData("managed by gatemesh"))
+	})
 }
 
 // deleteTable deletes the table if it exists.
@@ -102,7 +105,10 @@ func (b *batch) addSet(s Set) (id uint32) {
 
 // addLookup adds the anonymous set of a lookup, and returns the expression that searches the set.
 func (b *batch) addLookup(l *lookup) expr.Any {
-	head := Set{Name: anonymousSet, KeyType: l.keyType, Flags: unix.NFT_SET_ANONYMOUS | unix.NFT_SET_CONSTANT, Size: len(l.elements)}
+	head := Set{
+		Name: anonymousSet, KeyType: l.keyType, Flags: unix.NFT_SET_ANONYMOUS | unix.NFT_SET_CONSTANT,
+		Size: len(l.elements),
+	}
 	if l.intervals {
 		head.Flags |= unix.NFT_SET_INTERVAL
 	}
@@ -148,7 +154,9 @@ func (b *batch) addRule(r Rule) {
 		a.Bytes(unix.NFTA_RULE_USERDATA, commentData(r.comment))
 		nest(a, unix.NFTA_RULE_EXPRESSIONS, func(a *attributes) {
 			for _, e := range exprs {
-				a.Do(netlink.Nested|unix.NFTA_LIST_ELEM, func() ([]byte, error) { return expr.Marshal(unix.NFPROTO_INET, e) })
+				a.Do(netlink.Nested|unix.NFTA_LIST_ELEM, func() ([]byte, error) {
+					return expr.Marshal(unix.NFPROTO_INET, e)
+				})
 			}
 		})
 	})
@@ -157,7 +165,8 @@ func (b *batch) addRule(r Rule) {
 // commit applies the batch. If the kernel refuses any part, nothing has changed.
 func (b *batch) commit() error { return b.send(batchMark(unix.NFNL_MSG_BATCH_END)) }
 
-// check does a dry run and returns the error that commit would return. The kernel rolls back a batch without an end marker.
+// check does a dry run and returns the error that commit would return. The kernel rolls back a batch without an end
+// marker.
 func (b *batch) check() error { return b.send() }
 
 func batchMark(kind netlink.HeaderType) netlink.Message {
@@ -167,8 +176,8 @@ func batchMark(kind netlink.HeaderType) netlink.Message {
 	}
 }
 
-// send sends the batch and requests an ACK for the last message only. The kernel replies after the transaction and sends all
-// errors before that ACK (nfnetlink_rcv_batch), so the first reply is the result.
+// send sends the batch and requests an ACK for the last message only. The kernel replies after the transaction and
+// sends all errors before that ACK (nfnetlink_rcv_batch), so the first reply is the result.
 func (b *batch) send(end ...netlink.Message) error {
 	if b.err != nil {
 		return b.err

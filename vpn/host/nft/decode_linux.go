@@ -10,9 +10,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Rules and sets are read here, and not by nftables.Conn (v0.3.0), because other programs write them too. Conn fails a whole
-// chain for one expression that it cannot decode, such as `ct original`, and a whole set for a key type that it does not know.
-// It also omits unknown expressions without a trace. The library still decodes the expressions that a trace evaluates.
+// Rules and sets are read here, and not by nftables.Conn (v0.3.0), because other programs write them too. Conn fails a
+// whole chain for one expression that it cannot decode, such as `ct original`, and a whole set for a key type that it
+// does not know. It also omits unknown expressions without a trace. The library still decodes the expressions that a
+// trace evaluates.
 
 type decoder = netlink.AttributeDecoder
 
@@ -27,9 +28,11 @@ type element struct {
 	verdict     *expr.Verdict // nil unless the set is a verdict map
 }
 
-// get requests the objects with a name in a table, and calls each for every attribute list of the reply. In all requests for
-// rules, sets and elements, attribute 1 is the table, and attribute 2 the chain or set.
-func get(conn *netlink.Conn, kind netlink.HeaderType, flags netlink.HeaderFlags, of objectName, each func(*decoder)) error {
+// get requests the objects with a name in a table, and calls each for every attribute list of the reply. In all
+// requests for rules, sets and elements, attribute 1 is the table, and attribute 2 the chain or set.
+func get(
+	conn *netlink.Conn, kind netlink.HeaderType, flags netlink.HeaderFlags, of objectName, each func(*decoder),
+) error {
 	const headerSize = 4 // struct nfgenmsg
 	a := netlink.NewAttributeEncoder()
 	a.String(unix.NFTA_RULE_TABLE, of.table)
@@ -72,8 +75,8 @@ func eachNested(d *decoder, visit func(*decoder)) {
 	})
 }
 
-// readRules returns the rules of a chain, or none if the chain does not exist. The rules can be evaluated and deleted, but must
-// never be written back, because their expressions are incomplete.
+// readRules returns the rules of a chain, or none if the chain does not exist. The rules can be evaluated and deleted,
+// but must never be written back, because their expressions are incomplete.
 func readRules(conn *netlink.Conn, chain objectName) (rules []*nftables.Rule, err error) {
 	table := &nftables.Table{Family: chain.family, Name: chain.table}
 	err = get(conn, unix.NFT_MSG_GETRULE, netlink.Dump, chain, func(d *decoder) {
@@ -100,7 +103,8 @@ func readRules(conn *netlink.Conn, chain objectName) (rules []*nftables.Rule, er
 	return rules, nil
 }
 
-// decodeExpression decodes the current attribute of d. It returns nil for a statement that has no effect on the verdict.
+// decodeExpression decodes the current attribute of d. It returns nil for a statement that has no effect on the
+// verdict.
 func decodeExpression(family nftables.TableFamily, d *decoder) expr.Any {
 	var name string
 	var data []byte

@@ -15,13 +15,15 @@ import (
 // GatewayPrefix starts the names of the gateways' tables, which are no part of the host's firewall.
 const GatewayPrefix = "gatemesh"
 
-// GatewayGroup is the link group of all gateway interfaces. Rules match this group to leave the packets of other gateways on the same
-// host to those gateways' tables.
+// GatewayGroup is the link group of all gateway interfaces. Rules match this group to leave the packets of other
+// gateways on the same host to those gateways' tables.
 const GatewayGroup = 0x676d
 
-// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that drop all TCP connections of one of the pools
-// from the tunnel to all uplinks of that pool. routed asks about flows that conntrack does not track.
-func BlockingChains(tunnel Port, pools []netip.Prefix, uplinks func(pool netip.Prefix) []Port, routed bool) (chains []string, err error) {
+// BlockingChains returns the host firewall's chains, such as "ip filter FORWARD", that drop all TCP connections of one
+// of the pools from the tunnel to all uplinks of that pool. routed asks about flows that conntrack does not track.
+func BlockingChains(
+	tunnel Port, pools []netip.Prefix, uplinks func(pool netip.Prefix) []Port, routed bool,
+) (chains []string, err error) {
 	s, err := openRuleset()
 	if err != nil {
 		return nil, err
@@ -93,15 +95,16 @@ func directions(tunnel Port) []probe {
 	}
 }
 
-// openChain ensures that base chain c has the accept rule for p's direction if any pool needs the rule, and removes the rule
-// otherwise. The rule is placed after specific drop rules and before the catch-all drop. openChain reports whether the chain was
-// blocking the traffic.
+// openChain ensures that base chain c has the accept rule for p's direction if any pool needs the rule, and removes the
+// rule otherwise. The rule is placed after specific drop rules and before the catch-all drop. openChain reports whether
+// the chain was blocking the traffic.
 //
-// Chains that c jumps to are never changed. Such a chain may also be used for input traffic, or by rules that drop packets on
-// purpose, and an accept rule there would let those packets through too.
+// Chains that c jumps to are never changed. Such a chain may also be used for input traffic, or by rules that drop
+// packets on purpose, and an accept rule there would let those packets through too.
 func (s *ruleset) openChain(c *nftables.Chain, p probe, pools []netip.Prefix) (opened bool, err error) {
 	rules, comment := s.rules(c.Table, c.Name), p.comment()
-	end, closedAt := 0, map[int][]probe{} // the accept rule covers all pools, so it must come after each pool's own rules
+	// the accept rule covers all pools, so it must come after each pool's own rules
+	end, closedAt := 0, map[int][]probe{}
 	for _, p.devices = range pools {
 		if all, at := s.drops(c, p, true); all {
 			end, closedAt[at] = max(end, at), append(closedAt[at], p)
@@ -160,8 +163,8 @@ func (p probe) comment() string {
 	return "gatemesh: from " + p.tunnel.Name
 }
 
-// accept adds the accept rule for p's direction to chain c. The last parameter is the handle of the rule in front of which it is
-// inserted. A handle of 0 appends the rule.
+// accept adds the accept rule for p's direction to chain c. The last parameter is the handle of the rule in front of
+// which it is inserted. A handle of 0 appends the rule.
 func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	name, comment := p.tunnel.Name, p.comment()
 	if err := s.remove(c, comment); err != nil { // it may exist at the wrong position
@@ -187,9 +190,9 @@ func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	return s.commit(c)
 }
 
-// inState returns a conntrack match. If p.routed is set, it matches untracked packets; otherwise it matches established and
-// related packets. For a chain managed by iptables-nft, the result is an xt match. A native `ct state` match would make iptables
-// reject the whole table, which breaks Docker and ufw.
+// inState returns a conntrack match. If p.routed is set, it matches untracked packets; otherwise it matches established
+// and related packets. For a chain managed by iptables-nft, the result is an xt match. A native `ct state` match would
+// make iptables reject the whole table, which breaks Docker and ufw.
 func inState(c *nftables.Chain, p probe) []expr.Any {
 	related := expr.CtStateBitRELATED
 	if p.routed {
@@ -202,7 +205,9 @@ func inState(c *nftables.Chain, p probe) []expr.Any {
 	}
 	return []expr.Any{
 		&expr.Ct{Key: expr.CtKeySTATE, Register: 1},
-		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(p.state() | related), Xor: native32(0)},
+		&expr.Bitwise{
+			SourceRegister: 1, DestRegister: 1, Len: 4, Mask: native32(p.state() | related), Xor: native32(0),
+		},
 		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: native32(0)},
 	}
 }
@@ -233,7 +238,8 @@ func (s *ruleset) commit(c *nftables.Chain) error {
 	return nil
 }
 
-// DescribeFirewall lists the host's forward chains, and the accept rules that [Opening.Open] has added for an interface.
+// DescribeFirewall lists the host's forward chains, and the accept rules that [Opening.Open] has added for an
+// interface.
 func DescribeFirewall(name string) (lines []string, err error) {
 	s, err := openRuleset()
 	if err != nil {

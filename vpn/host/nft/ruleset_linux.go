@@ -20,11 +20,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// rulesetTimeout limits the lifetime of a ruleset, because the library may wait forever for replies to a rejected batch.
+// rulesetTimeout limits the lifetime of a ruleset, because the library may wait forever for replies to a rejected
+// batch.
 const rulesetTimeout = 5 * time.Second
 
-// ruleset reads the host's nftables lazily over netlink and caches each part. Unlike `nft --json`, this needs no subprocess and
-// shows the parameters of iptables-nft matches.
+// ruleset reads the host's nftables lazily over netlink and caches each part. Unlike `nft --json`, this needs no
+// subprocess and shows the parameters of iptables-nft matches.
 type ruleset struct {
 	conn   *nftables.Conn
 	socket *netlink.Conn // the socket of conn
@@ -120,8 +121,8 @@ func chainName(c *nftables.Chain) string {
 
 func commentData(text string) []byte { return userdata.AppendString(nil, userdata.TypeComment, text) }
 
-// hasComment reports whether a rule has the given comment, in the format of nft or iptables-restore. It searches the rule's user
-// data without decoding it, because other programs store arbitrary bytes there.
+// hasComment reports whether a rule has the given comment, in the format of nft or iptables-restore. It searches the
+// rule's user data without decoding it, because other programs store arbitrary bytes there.
 func hasComment(r *nftables.Rule, text string) bool {
 	for _, e := range r.Exprs {
 		if m, ok := e.(*expr.Match); ok {
@@ -133,8 +134,8 @@ func hasComment(r *nftables.Rule, text string) bool {
 	return bytes.Contains(r.UserData, commentData(text))
 }
 
-// probe is a symbolic packet for simulating firewall rules. Only some of its fields are known, and it stands for all forwarded
-// device packets that agree with those fields.
+// probe is a symbolic packet for simulating firewall rules. Only some of its fields are known, and it stands for all
+// forwarded device packets that agree with those fields.
 type probe struct {
 	devices  netip.Prefix
 	tunnel   Port // the gateway's interface
@@ -166,8 +167,8 @@ func (m match) invertedIf(invert bool) match {
 	return m
 }
 
-// registers models the registers of an nftables rule. The `known` field is a mask of the bits whose value is known. Unknown bits
-// are 0 in the `value` field.
+// registers models the registers of an nftables rule. The `known` field is a mask of the bits whose value is known.
+// Unknown bits are 0 in the `value` field.
 type registers struct{ value, known [80]byte }
 
 // offsetOf returns a register's byte offset. Numbers below 8 are 16-byte registers, which alias the 4-byte registers.
@@ -178,8 +179,8 @@ func offsetOf(register uint32) int {
 	return int(register-unix.NFT_REG32_00)*4 + 16
 }
 
-// put stores value at the given offset and marks all later bytes as unknown. The `known` argument is a mask of the known bits in
-// value; nil means that all bits are known.
+// put stores value at the given offset and marks all later bytes as unknown. The `known` argument is a mask of the
+// known bits in value; nil means that all bits are known.
 func (b *registers) put(at int, value, known []byte) {
 	if known == nil {
 		known = bytes.Repeat([]byte{0xff}, len(value))
@@ -317,8 +318,8 @@ func (p probe) family() nftables.TableFamily {
 	return nftables.TableFamilyIPv6
 }
 
-// xtState returns the probe's conntrack state bit in iptables' encoding. It differs from probe.state only for untracked packets
-// (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
+// xtState returns the probe's conntrack state bit in iptables' encoding. It differs from probe.state only for untracked
+// packets (xt_conntrack.h XT_CONNTRACK_STATE_UNTRACKED).
 func (p probe) xtState() uint32 {
 	if p.routed {
 		return 1 << 8
@@ -379,9 +380,9 @@ type trace struct {
 	chains  map[string]outcomes // cached results of visited chains
 }
 
-// drops reports whether a base chain drops all packets of a probe. The second result is the index of the first rule that no
-// packet gets past. It equals the number of rules if packets reach the chain's policy, and is -1 for a chain of another IP
-// family. If `general` is true, rules that match only some of the packets are ignored.
+// drops reports whether a base chain drops all packets of a probe. The second result is the index of the first rule
+// that no packet gets past. It equals the number of rules if packets reach the chain's policy, and is -1 for a chain of
+// another IP family. If `general` is true, rules that match only some of the packets are ignored.
 func (s *ruleset) drops(c *nftables.Chain, p probe, general bool) (all bool, at int) {
 	if f := c.Table.Family; f != nftables.TableFamilyINet && f != p.family() {
 		return false, -1

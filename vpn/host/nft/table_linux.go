@@ -23,7 +23,9 @@ type Table struct {
 }
 
 // BaseChain returns a chain with a hook, whose policy is accept.
-func BaseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority) nftables.Chain {
+func BaseChain(
+	name string, kind nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority,
+) nftables.Chain {
 	return nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: priority}
 }
 
@@ -50,8 +52,8 @@ func (r Rule) String() string { return fmt.Sprintf("%s %s comment %q", r.chain, 
 // Rules are the rules of all chains of a table.
 type Rules []Rule
 
-// Add appends a rule, unless one of the terms matches against an empty set. The rule's comment consists of the purpose argument
-// and a hash of the rule's text.
+// Add appends a rule, unless one of the terms matches against an empty set. The rule's comment consists of the purpose
+// argument and a hash of the rule's text.
 func (l *Rules) Add(chain, purpose string, terms ...Term) {
 	var texts []string
 	for _, t := range terms {
@@ -77,7 +79,8 @@ func (l Rules) textsByComment() map[string]string {
 func (t Table) Install() error {
 	switch err := t.replacement().commit(); {
 	case errors.Is(err, unix.ENOENT):
-		return fmt.Errorf("write nft table %s: %w (the kernel may lack a module, such as nft_fib_inet or nft_masq)", t.Name, err)
+		return fmt.Errorf("write nft table %s: %w (the kernel may lack a module, such as nft_fib_inet or nft_masq)",
+			t.Name, err)
 	case errors.Is(err, unix.EMSGSIZE):
 		return fmt.Errorf("write nft table %s: %w (raise net.core.wmem_max on the host)", t.Name, err)
 	case err != nil:
@@ -118,7 +121,8 @@ func Remove(name string) error {
 	return nil
 }
 
-// InPlace reports whether the kernel's table is active and has exactly these rules. Rules are compared by their comments.
+// InPlace reports whether the kernel's table is active and has exactly these rules. Rules are compared by their
+// comments.
 func (t Table) InPlace() bool {
 	s, err := openRuleset()
 	if err != nil {
@@ -143,7 +147,8 @@ func (t Table) InPlace() bool {
 	return true
 }
 
-// Comments returns an entry for each table whose name has the prefix, with the comments of the rules in one chain of that table.
+// Comments returns an entry for each table whose name has the prefix, with the comments of the rules in one chain of
+// that table.
 func Comments(prefix, chain string) (map[string][]string, error) {
 	s, err := openRuleset()
 	if err != nil {
@@ -190,7 +195,8 @@ func Counted(table, chain string) (packets uint64) {
 	return packets
 }
 
-// Describe returns the chains and rules that the kernel has under the name of t. It can show only the rules that t has too.
+// Describe returns the chains and rules that the kernel has under the name of t. It can show only the rules that t has
+// too.
 func (t Table) Describe() (lines []string, err error) {
 	s, err := openRuleset()
 	if err != nil {

@@ -17,9 +17,9 @@ import (
 	"gatemesh/vpn/conntrack"
 )
 
-// Term is a match or a statement in an nft rule. The exprs field is what the kernel receives. The text field is the equivalent
-// in nft syntax, used for hashes and diagnostics. TestTableEqualsItsText checks that the two agree. The zero term is a match
-// against an empty set.
+// Term is a match or a statement in an nft rule. The exprs field is what the kernel receives. The text field is the
+// equivalent in nft syntax, used for hashes and diagnostics. TestTableEqualsItsText checks that the two agree. The zero
+// term is a match against an empty set.
 type Term struct {
 	text   string
 	family byte // NFPROTO_IPV4 or NFPROTO_IPV6 if the term matches only that family
@@ -74,17 +74,22 @@ var (
 
 	// TCPWithoutBareSyn must follow a term that matches only TCP.
 	TCPWithoutBareSyn = newTerm("tcp flags & (syn | ack) != syn",
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 13, Len: 1}, keepBits([]byte{0x12}), IsNot.compare([]byte{0x02}))
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 13, Len: 1},
+		keepBits([]byte{0x12}), IsNot.compare([]byte{0x02}))
 
-	CtInvalid      = ctBits("ct state invalid", expr.CtKeySTATE, expr.CtStateBitINVALID, IsNot)
-	CtNoFlow       = ctBits("ct state invalid,untracked", expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitUNTRACKED, IsNot)
-	CtEstablished  = ctBits("ct state established,related", expr.CtKeySTATE, expr.CtStateBitESTABLISHED|expr.CtStateBitRELATED, IsNot)
+	CtInvalid = ctBits("ct state invalid", expr.CtKeySTATE, expr.CtStateBitINVALID, IsNot)
+	CtNoFlow  = ctBits("ct state invalid,untracked",
+		expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitUNTRACKED, IsNot)
+	CtEstablished = ctBits("ct state established,related",
+		expr.CtKeySTATE, expr.CtStateBitESTABLISHED|expr.CtStateBitRELATED, IsNot)
 	CtNewOrInvalid = ctBits("ct state invalid,new", expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitNEW, IsNot)
-	CtOriginal     = newTerm("ct direction original", &expr.Ct{Key: expr.CtKeyDIRECTION, Register: 1}, Is.compare([]byte{0}))
-	CtDNAT         = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, IsNot)
-	CtUnconfirmed  = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, Is)
+	CtOriginal     = newTerm("ct direction original",
+		&expr.Ct{Key: expr.CtKeyDIRECTION, Register: 1}, Is.compare([]byte{0}))
+	CtDNAT        = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, IsNot)
+	CtUnconfirmed = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, Is)
 
-	// NeighbourDiscovery matches the messages that IPv6 needs on a link (RFC 4861), with the multicast reports that they depend on.
+	// NeighbourDiscovery matches the messages that IPv6 needs on a link (RFC 4861), with the multicast reports that
+	// they depend on.
 	NeighbourDiscovery = icmpTypes("icmpv6 type { 131, 133, 134, 135, 136, 143 }",
 		unix.NFPROTO_IPV6, unix.IPPROTO_ICMPV6, nftables.TypeICMP6Type, 131, 133, 134, 135, 136, 143)
 
@@ -94,7 +99,8 @@ var (
 // OutsideGroup matches forwarded packets of which neither interface is in a link group.
 func OutsideGroup(group uint32) Term {
 	return newTerm(fmt.Sprintf("iifgroup != %d oifgroup != %[1]d", group),
-		loadMeta(expr.MetaKeyIIFGROUP), IsNot.compare(native32(group)), loadMeta(expr.MetaKeyOIFGROUP), IsNot.compare(native32(group)))
+		loadMeta(expr.MetaKeyIIFGROUP), IsNot.compare(native32(group)), loadMeta(expr.MetaKeyOIFGROUP),
+		IsNot.compare(native32(group)))
 }
 
 // Relation is the comparison operator of a match, in nft syntax.
@@ -116,7 +122,9 @@ func (r Relation) compare(value []byte) expr.Any {
 func loadMeta(key expr.MetaKey) expr.Any { return &expr.Meta{Key: key, Register: 1} }
 
 func keepBits(mask []byte) expr.Any {
-	return &expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: uint32(len(mask)), Mask: mask, Xor: make([]byte, len(mask))}
+	return &expr.Bitwise{
+		SourceRegister: 1, DestRegister: 1, Len: uint32(len(mask)), Mask: mask, Xor: make([]byte, len(mask)),
+	}
 }
 
 // loadTransportByte loads a byte of a protocol's header. Packets of other protocols do not match.
@@ -130,7 +138,8 @@ func loadTransportByte(protocol byte, offset uint32) []expr.Any {
 func tcpFlagWithoutReset(name string, flag byte) Term {
 	const flagsOffset, rst = 13, 0x04
 	return newTerm(fmt.Sprintf("tcp flags & (%s | rst) == %[1]s", name),
-		append(loadTransportByte(unix.IPPROTO_TCP, flagsOffset), keepBits([]byte{flag | rst}), Is.compare([]byte{flag}))...)
+		append(loadTransportByte(unix.IPPROTO_TCP, flagsOffset), keepBits([]byte{flag | rst}),
+			Is.compare([]byte{flag}))...)
 }
 
 // UDPTo matches datagrams for a port. It returns the zero term for port 0.
@@ -186,7 +195,10 @@ func (f Family) SNAT(a netip.Addr, ports conntrack.PortRange) Term {
 		&expr.Immediate{Register: 1, Data: a.AsSlice()},
 		&expr.Immediate{Register: 2, Data: portBytes(ports.First)},
 		&expr.Immediate{Register: 3, Data: portBytes(ports.Last)},
-		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.number), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3, Specified: true})
+		&expr.NAT{
+			Type: expr.NATTypeSourceNAT, Family: uint32(f.number), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3,
+			Specified: true,
+		})
 }
 
 // DNAT translates the destination address and port. It must follow a term that matches only TCP or only UDP.
@@ -206,11 +218,12 @@ func HasLabel(l conntrack.Label) Term {
 // SetLabel adds a conntrack label to the packet's flow.
 func SetLabel(l conntrack.Label) Term {
 	return newTerm(fmt.Sprintf("ct label set %d", l),
-		&expr.Immediate{Register: 1, Data: l.Bits()}, &expr.Ct{Key: expr.CtKeyLABELS, Register: 1, SourceRegister: true})
+		&expr.Immediate{Register: 1, Data: l.Bits()},
+		&expr.Ct{Key: expr.CtKeyLABELS, Register: 1, SourceRegister: true})
 }
 
-// ctBits returns a term that tests bits of a flow's conntrack state or status. The term masks the value with the given bits, and
-// compares the result with zero. The last argument is the comparison operator.
+// ctBits returns a term that tests bits of a flow's conntrack state or status. The term masks the value with the given
+// bits, and compares the result with zero. The last argument is the comparison operator.
 func ctBits(text string, key expr.CtKey, bits uint32, toZero Relation) Term {
 	return newTerm(text, &expr.Ct{Key: key, Register: 1}, keepBits(native32(bits)), toZero.compare(native32(0)))
 }
@@ -241,8 +254,8 @@ func (f LinkField) Match(r Relation, name string) Term {
 	return newTerm(f.name+string(r)+quoted(name), loadMeta(f.key), r.compare(paddedName(name)))
 }
 
-// In returns a term that matches any of the interface names. Names that are not a ValidName are omitted, because nft could
-// not load a saved ruleset that contains them.
+// In returns a term that matches any of the interface names. Names that are not a ValidName are omitted, because nft
+// could not load a saved ruleset that contains them.
 func (f LinkField) In(names []string) Term {
 	var texts []string
 	set := &lookup{keyType: nftables.TypeIFName}
@@ -279,7 +292,8 @@ func WithinOneOf(names []string) Term {
 	}
 }
 
-// ValidName reports whether an interface name is safe in nft syntax and in paths below /proc/sys. It is stricter than the kernel.
+// ValidName reports whether an interface name is safe in nft syntax and in paths below /proc/sys. It is stricter than
+// the kernel.
 func ValidName(name string) bool { return validName.MatchString(name) }
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_.-]*$`)
@@ -306,20 +320,22 @@ const (
 // Local matches if the address belongs to the host. With the relation IsNot, it matches all other addresses.
 func (a AddressField) Local(r Relation) Term {
 	return newTerm(fmt.Sprintf("fib %s type%slocal", a, r),
-		&expr.Fib{Register: 1, FlagSADDR: a == Source, FlagDADDR: a == Destination, ResultADDRTYPE: true}, r.compare(native32(unix.RTN_LOCAL)))
+		&expr.Fib{Register: 1, FlagSADDR: a == Source, FlagDADDR: a == Destination, ResultADDRTYPE: true},
+		r.compare(native32(unix.RTN_LOCAL)))
 }
 
 // RoutedTo matches if the host routes the address to the named interface.
 func (a AddressField) RoutedTo(name string) Term {
 	return newTerm(fmt.Sprintf("fib %s oifname %s", a, quoted(name)),
-		&expr.Fib{Register: 1, FlagSADDR: a == Source, FlagDADDR: a == Destination, ResultOIFNAME: true}, Is.compare(paddedName(name)))
+		&expr.Fib{Register: 1, FlagSADDR: a == Source, FlagDADDR: a == Destination, ResultOIFNAME: true},
+		Is.compare(paddedName(name)))
 }
 
 // Any returns a term that matches all packets of the family.
 func (f Family) Any() Term { return Term{text: "meta nfproto " + f.Name, family: f.number} }
 
-// In returns a term that matches packets whose address is within one of the prefixes. It returns the zero term if no prefix
-// belongs to the family.
+// In returns a term that matches packets whose address is within one of the prefixes. It returns the zero term if no
+// prefix belongs to the family.
 func (f Family) In(a AddressField, prefixes []netip.Prefix) Term {
 	return f.matchAddress(a, Is, prefixes)
 }
@@ -344,11 +360,16 @@ func (f Family) matchAddress(a AddressField, r Relation, prefixes []netip.Prefix
 	}
 	merged, err := builder.IPSet()
 	load := f.loadAddress(a)
-	t := Term{text: fmt.Sprintf("%s %s%s%s", f.header, a, r, braced(texts)), family: f.number, exprs: []expr.Any{load}, err: err}
+	t := Term{
+		text: fmt.Sprintf("%s %s%s%s", f.header, a, r, braced(texts)), family: f.number, exprs: []expr.Any{load},
+		err: err,
+	}
 	switch p := prefixes[0].Masked(); {
 	case err != nil:
 	case len(prefixes) > 1:
-		t.lookup = &lookup{keyType: f.AddressType, intervals: true, elements: intervalElements(merged.Ranges()), invert: r == IsNot}
+		t.lookup = &lookup{
+			keyType: f.AddressType, intervals: true, elements: intervalElements(merged.Ranges()), invert: r == IsNot,
+		}
 	case p.Bits() > 0 && p.Bits()%8 == 0:
 		load.Len = uint32(p.Bits() / 8)
 		t.exprs = append(t.exprs, r.compare(p.Addr().AsSlice()[:load.Len]))
@@ -359,14 +380,17 @@ func (f Family) matchAddress(a AddressField, r Relation, prefixes []netip.Prefix
 }
 
 func (f Family) loadAddress(a AddressField) *expr.Payload {
-	load := &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: f.sourceOffset, Len: f.AddressType.Bytes}
+	load := &expr.Payload{
+		DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: f.sourceOffset, Len: f.AddressType.Bytes,
+	}
 	if a == Destination {
 		load.Offset += load.Len
 	}
 	return load
 }
 
-// intervalElements returns the start and the exclusive end of each range. The ranges must be ascending and not adjacent.
+// intervalElements returns the start and the exclusive end of each range. The ranges must be ascending and not
+// adjacent.
 func intervalElements(ranges []netipx.IPRange) (elements []nftables.SetElement) {
 	if first := ranges[0].From(); !first.IsUnspecified() { // the gap before the first range
 		elements = append(elements, nftables.SetElement{Key: make([]byte, first.BitLen()/8), IntervalEnd: true})
@@ -395,12 +419,14 @@ type Family struct {
 // The families.
 var (
 	IPv4 = Family{
-		Name: "ipv4", Is: netip.Addr.Is4, AddressType: nftables.TypeIPAddr, number: unix.NFPROTO_IPV4, header: "ip", sourceOffset: 12,
+		Name: "ipv4", Is: netip.Addr.Is4, AddressType: nftables.TypeIPAddr, number: unix.NFPROTO_IPV4, header: "ip",
+		sourceOffset: 12,
 		ICMPErrors: icmpTypes("icmp type { destination-unreachable, time-exceeded }",
 			unix.NFPROTO_IPV4, unix.IPPROTO_ICMP, nftables.TypeICMPType, 3, 11),
 	}
 	IPv6 = Family{
-		Name: "ipv6", Is: netip.Addr.Is6, AddressType: nftables.TypeIP6Addr, number: unix.NFPROTO_IPV6, header: "ip6", sourceOffset: 8,
+		Name: "ipv6", Is: netip.Addr.Is6, AddressType: nftables.TypeIP6Addr, number: unix.NFPROTO_IPV6, header: "ip6",
+		sourceOffset: 8,
 		ICMPErrors: icmpTypes("icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
 			unix.NFPROTO_IPV6, unix.IPPROTO_ICMPV6, nftables.TypeICMP6Type, 1, 2, 3),
 	}
@@ -415,7 +441,9 @@ func (f Family) Select(all []netip.Prefix) []netip.Prefix {
 // FasterThan matches the packets above a rate in packets per second, after a burst.
 func FasterThan(rate, burst int) Term {
 	return newTerm(fmt.Sprintf("limit rate over %d/second burst %d packets", rate, burst),
-		&expr.Limit{Type: expr.LimitTypePkts, Over: true, Rate: uint64(rate), Unit: expr.LimitTimeSecond, Burst: uint32(burst)})
+		&expr.Limit{
+			Type: expr.LimitTypePkts, Over: true, Rate: uint64(rate), Unit: expr.LimitTimeSecond, Burst: uint32(burst),
+		})
 }
 
 // FlowsUpTo counts the packet's flow, and matches while the count is within the limit.
@@ -425,11 +453,12 @@ func FlowsUpTo(limit int) Term {
 
 // FlowsOver is the opposite of FlowsUpTo.
 func FlowsOver(limit int) Term {
-	return newTerm(fmt.Sprintf("ct count over %d", limit), &expr.Connlimit{Count: uint32(limit), Flags: expr.NFT_CONNLIMIT_F_INV})
+	return newTerm(fmt.Sprintf("ct count over %d", limit),
+		&expr.Connlimit{Count: uint32(limit), Flags: expr.NFT_CONNLIMIT_F_INV})
 }
 
-// PerSource applies the limit term to each source address separately, keeping the state in set s. If s has a timeout, each
-// packet renews the timeout of its address.
+// PerSource applies the limit term to each source address separately, keeping the state in set s. If s has a timeout,
+// each packet renews the timeout of its address.
 func (f Family) PerSource(s Set, limit Term) Term {
 	verb, operation := "add", uint32(unix.NFT_DYNSET_OP_ADD)
 	if s.Timeout > 0 {
@@ -437,7 +466,10 @@ func (f Family) PerSource(s Set, limit Term) Term {
 	}
 	return Term{
 		text: fmt.Sprintf("%s @%s { %s saddr %s }", verb, s.Name, f.header, limit.text), family: f.number,
-		exprs: []expr.Any{f.loadAddress(Source), &expr.Dynset{SrcRegKey: 1, SetName: s.Name, Operation: operation, Exprs: limit.exprs}},
+		exprs: []expr.Any{
+			f.loadAddress(Source),
+			&expr.Dynset{SrcRegKey: 1, SetName: s.Name, Operation: operation, Exprs: limit.exprs},
+		},
 	}
 }
 
@@ -448,7 +480,8 @@ func HasMark(mark uint32) Term {
 
 // MarkFlow copies a packet's mark to its flow, if the packet has this mark.
 func MarkFlow(mark uint32) Term {
-	return newTerm(fmt.Sprintf("meta mark %#x ct mark set meta mark", mark), loadMeta(expr.MetaKeyMARK), Is.compare(native32(mark)),
+	return newTerm(fmt.Sprintf("meta mark %#x ct mark set meta mark", mark), loadMeta(expr.MetaKeyMARK),
+		Is.compare(native32(mark)),
 		loadMeta(expr.MetaKeyMARK), &expr.Ct{Key: expr.CtKeyMARK, Register: 1, SourceRegister: true})
 }
 

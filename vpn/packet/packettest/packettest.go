@@ -101,7 +101,8 @@ func (s Shape) Build() []byte {
 		copy(ip[12:], []byte{10, 1, 0, 9, 10, 2, 0, s.AddressOffset})
 		addresses = ip[12:20]
 	}
-	sum := ^checksum.Checksum(transport, checksum.Checksum(addresses, checksum.Combine(uint16(s.Protocol), uint16(len(transport)))))
+	sum := ^checksum.Checksum(transport,
+		checksum.Checksum(addresses, checksum.Combine(uint16(s.Protocol), uint16(len(transport)))))
 	if sum == 0 && s.Protocol != TCP {
 		sum = 0xffff
 	}

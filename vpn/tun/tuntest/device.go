@@ -47,7 +47,9 @@ func NewDevice(t testing.TB, dev wgtun.Device, mtu int, capture func(bool, []byt
 				ipv4.NewProtocolWithOptions(ipv4.Options{AllowExternalLoopbackTraffic: true}),
 				ipv6.NewProtocolWithOptions(ipv6.Options{AllowExternalLoopbackTraffic: true}),
 			},
-			TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6},
+			TransportProtocols: []stack.TransportProtocolFactory{
+				tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6,
+			},
 		}),
 	}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
@@ -64,7 +66,9 @@ func NewDevice(t testing.TB, dev wgtun.Device, mtu int, capture func(bool, []byt
 			t.Fatal(err)
 		}
 	}
-	d.Stack.SetRouteTable([]tcpip.Route{{Destination: header.IPv4EmptySubnet, NIC: 1}, {Destination: header.IPv6EmptySubnet, NIC: 1}})
+	d.Stack.SetRouteTable([]tcpip.Route{
+		{Destination: header.IPv4EmptySubnet, NIC: 1}, {Destination: header.IPv6EmptySubnet, NIC: 1},
+	})
 	d.wg.Go(d.send)
 	d.wg.Go(d.receive)
 	return d
@@ -145,7 +149,8 @@ func (d *Device) DialWithin(to netip.AddrPort, limit time.Duration) (*gonet.TCPC
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	protocol, _ := NetworkOf(to.Addr())
-	return gonet.DialContextTCP(ctx, d.Stack, tcpip.FullAddress{NIC: 1, Addr: tcpip.AddrFromSlice(to.Addr().AsSlice()), Port: to.Port()}, protocol)
+	return gonet.DialContextTCP(ctx, d.Stack,
+		tcpip.FullAddress{NIC: 1, Addr: tcpip.AddrFromSlice(to.Addr().AsSlice()), Port: to.Port()}, protocol)
 }
 
 // RandomBytes returns the same n bytes each time.

@@ -1,5 +1,5 @@
-// Package sqlite reads whole tables from an in-memory SQLite database file and its write-ahead log. It does no file I/O, and
-// limits the time and memory that reading may take.
+// Package sqlite reads whole tables from an in-memory SQLite database file and its write-ahead log. It does no file
+// I/O, and limits the time and memory that reading may take.
 package sqlite
 
 import (
@@ -30,8 +30,9 @@ var defaultLimits = limits{rows: 1 << 17, value: 1 << 20, result: 64 << 20, memo
 
 // DB is a read-only database, as of its last commit.
 type DB struct {
-	// LacksLog is true if the database is in WAL mode and no commit was found in a write-ahead log. This means either that the
-	// database was closed cleanly, or that it was copied without its latest changes. The two cases cannot be told apart.
+	// LacksLog is true if the database is in WAL mode and no commit was found in a write-ahead log. This means either
+	// that the database was closed cleanly, or that it was copied without its latest changes. The two cases cannot be
+	// told apart.
 	LacksLog bool
 
 	files  files
@@ -42,7 +43,8 @@ type DB struct {
 // Row is a row of a table.
 type Row struct{ columns, values []string }
 
-// Get returns a column's value as text, or "" for NULL or an unknown column. name is a lower-case column name or "rowid".
+// Get returns a column's value as text, or "" for NULL or an unknown column. name is a lower-case column name or
+// "rowid".
 func (r Row) Get(name string) string {
 	if i := slices.Index(r.columns, name); i >= 0 {
 		return r.values[i]
@@ -60,8 +62,8 @@ func Unfinished(journal []byte) bool {
 
 var errDamaged = errors.New("a page of the database is damaged or missing")
 
-// Open reads the list of tables. log is the content of NAME-wal, or nil. Errors of this package never quote the content of
-// either file.
+// Open reads the list of tables. log is the content of NAME-wal, or nil. Errors of this package never quote the content
+// of either file.
 func Open(file, log []byte) (*DB, error) {
 	if !Is(file) || len(file) < 100 {
 		return nil, errors.New("not an SQLite database")
@@ -95,7 +97,8 @@ func (db *DB) Rows(table string, required ...string) (rows []Row, err error) {
 		return nil, fmt.Errorf("%s is not a plain table", table)
 	}
 	err = db.connect(func(c *sqlite3.Conn) error {
-		rows, err = db.query(c, "SELECT rowid AS rowid, * FROM "+sqlite3.QuoteIdentifier(table)+" ORDER BY 1", required...)
+		rows, err = db.query(c, "SELECT rowid AS rowid, * FROM "+sqlite3.QuoteIdentifier(table)+" ORDER BY 1",
+			required...)
 		return err
 	})
 	if err != nil {

@@ -33,8 +33,8 @@ const (
 	clockMargin = 30 * day // extra validity before and after the period
 )
 
-// The CA is valid from 1970 to 2100, which covers any time that a gateway's clock may show. The CA must not expire, because it is
-// replaced only when a gateway is evicted.
+// The CA is valid from 1970 to 2100, which covers any time that a gateway's clock may show. The CA must not expire,
+// because it is replaced only when a gateway is evicted.
 var (
 	authorityBegins = time.Unix(0, 0)
 	authorityEnds   = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
@@ -69,9 +69,10 @@ func newAuthority(secret []byte, names []string) (a authority, err error) {
 	return a, err
 }
 
-// constrain sets the CA's name constraints to names, which must be sorted. In X.509 a permitted name also covers its subdomains, so
-// constrain excludes the subdomains explicitly. That is impossible if names has both a name and its subdomain, such as example.com and
-// vpn.example.com. The parent name is then not permitted and is returned in left, unless a wildcard (*.NAME) covers it.
+// constrain sets the CA's name constraints to names, which must be sorted. In X.509 a permitted name also covers its
+// subdomains, so constrain excludes the subdomains explicitly. That is impossible if names has both a name and its
+// subdomain, such as example.com and vpn.example.com. The parent name is then not permitted and is returned in left,
+// unless a wildcard (*.NAME) covers it.
 func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	c.PermittedDNSDomainsCritical = true
 	// A name type without a constraint would be unrestricted. RFC 2606 reserves the domain "invalid".
@@ -100,8 +101,8 @@ func constrain(c *x509.Certificate, names []string) (permitted, left []string) {
 	return permitted, left
 }
 
-// issue returns a gateway's certificate, followed by the CA certificate. The from argument is the start of the certificate's
-// period.
+// issue returns a gateway's certificate, followed by the CA certificate. The from argument is the start of the
+// certificate's period.
 func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) (*tls.Certificate, error) {
 	public, err := key.PublicKey.Bytes()
 	if err != nil {
@@ -144,7 +145,8 @@ func (a authority) describe() api.Authority {
 	}
 }
 
-// periodAt returns the start of the certificate period that contains now. The parameter first is the start of the first period.
+// periodAt returns the start of the certificate period that contains now. The parameter first is the start of the first
+// period.
 func periodAt(now, first time.Time) time.Time {
 	first = first.Truncate(time.Second)
 	from := first.Add(now.Sub(first) / period * period)
@@ -167,7 +169,8 @@ func deriveKey(secret []byte, purpose string) (*ecdsa.PrivateKey, error) {
 	}
 }
 
-// serial derives a serial number from a certificate's content. Firefox rejects two different certificates with the same number.
+// serial derives a serial number from a certificate's content. Firefox rejects two different certificates with the same
+// number.
 func serial(content ...any) *big.Int {
 	sum := sha256.Sum256(fmt.Appendln(nil, content...))
 	return new(big.Int).SetBytes(sum[:16])
@@ -178,8 +181,8 @@ func fingerprint(der []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// loopback lists the loopback names. They are safe to permit, and they ensure that every CA has constraints for DNS names, IPv4
-// and IPv6.
+// loopback lists the loopback names. They are safe to permit, and they ensure that every CA has constraints for DNS
+// names, IPv4 and IPv6.
 var loopback = []string{"localhost", "127.0.0.1", "::1"}
 
 // names holds the host names and addresses of a cluster. Each list is sorted.
@@ -189,8 +192,8 @@ type names struct {
 	all    []string
 }
 
-// readNames returns the host names and addresses of the cluster. The own argument describes this gateway, and may be newer than
-// its entry in the store.
+// readNames returns the host names and addresses of the cluster. The own argument describes this gateway, and may be
+// newer than its entry in the store.
 func readNames(store *cluster.Store, own model.Gateway) (n names, err error) {
 	gateways := store.Gateways()
 	members := store.Admissions()

@@ -57,19 +57,23 @@ func (f Files) load(now time.Time) (*tls.Certificate, error) {
 	cert, err := tls.X509KeyPair(chain, key)
 	switch {
 	case !bytes.Contains(chain, []byte("-----BEGIN CERTIFICATE-----")):
-		return nil, fault.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no certificate", f.Cert)
+		return nil, fault.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key",
+			"%s holds no certificate", f.Cert)
 	case !bytes.Contains(key, []byte("PRIVATE KEY-----")):
-		return nil, fault.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key", "%s holds no private key", f.Key)
+		return nil, fault.Hintf("--admin-cert takes the certificate in PEM, --admin-key its key",
+			"%s holds no private key", f.Key)
 	case err != nil && bytes.Contains(key, []byte("ENCRYPTED")):
 		return nil, fault.Hintf("`openssl pkey` removes the passphrase", "the key in %s has a passphrase", f.Key)
 	case err != nil && strings.Contains(err.Error(), "does not match"): // crypto/tls has no error value for this
 		return nil, fault.Hintf("use the key that the certificate was issued for, and put the certificate before its chain",
 			"the certificate in %s does not match the key in %s", f.Cert, f.Key)
 	case err != nil:
-		return nil, fault.Hintf("copy both files again", "%s and %s are not a valid certificate and key: %w", f.Cert, f.Key, err)
+		return nil, fault.Hintf("copy both files again", "%s and %s are not a valid certificate and key: %w",
+			f.Cert, f.Key, err)
 	case now.After(cert.Leaf.NotAfter):
 		return nil, fault.Hintf("renew it, or use the cluster's own certificate with --admin-cert none",
-			"the certificate in %s expired on %s; this host's time is %s", f.Cert, dateOf(cert.Leaf.NotAfter), dateOf(now))
+			"the certificate in %s expired on %s; this host's time is %s",
+			f.Cert, dateOf(cert.Leaf.NotAfter), dateOf(now))
 	}
 	return &cert, nil
 }
@@ -133,7 +137,8 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 	case left < 0:
 		c = problem.CertificateExpired.New("the certificate of the web page expired on "+dateOf(leaf.NotAfter), hint)
 	case now.Before(leaf.NotBefore):
-		c = warning("check this host's clock", "the certificate of the web page is not valid before %s", dateOf(leaf.NotBefore))
+		c = warning("check this host's clock", "the certificate of the web page is not valid before %s",
+			dateOf(leaf.NotBefore))
 	case left < min(30*day, lifetime(leaf)/4): // ACME clients renew when a third of the lifetime is left
 		c = warning(hint, "the certificate of the web page expires on %s", dateOf(leaf.NotAfter))
 	case is.failure != nil:
@@ -149,9 +154,9 @@ func (f *fromFiles) problems(now time.Time) []api.Check {
 
 func lifetime(c *x509.Certificate) time.Duration { return c.NotAfter.Sub(c.NotBefore) }
 
-// hostIn chooses a host name for the certificate leaf. It returns the first entry of hosts for which the certificate is valid.
-// If there is none, it returns the certificate's first DNS name, or hosts[0] if the certificate has no DNS names or has a
-// wildcard. (The other names in a wildcard certificate usually belong to the company's web site.)
+// hostIn chooses a host name for the certificate leaf. It returns the first entry of hosts for which the certificate is
+// valid. If there is none, it returns the certificate's first DNS name, or hosts[0] if the certificate has no DNS names
+// or has a wildcard. (The other names in a wildcard certificate usually belong to the company's web site.)
 func hostIn(leaf *x509.Certificate, hosts []string) string {
 	if i := slices.IndexFunc(hosts, func(h string) bool { return leaf.VerifyHostname(h) == nil }); i >= 0 {
 		return hosts[i]
@@ -167,9 +172,9 @@ const orderTimeout = 3 * time.Minute
 // orderBackoff is the pause between orders. Let's Encrypt allows five failures an hour.
 var orderBackoff = loop.Backoff{Min: 2 * time.Minute, Max: time.Hour}
 
-// fromACME obtains and renews a certificate for one domain (RFC 8555), and answers the challenge on the admin port (RFC 8737).
-// Package autocert is unsuitable: it cannot be stopped, places orders during handshakes, and does not report why an order
-// failed.
+// fromACME obtains and renews a certificate for one domain (RFC 8555), and answers the challenge on the admin port (RFC
+// 8737). Package autocert is unsuitable: it cannot be stopped, places orders during handshakes, and does not report why
+// an order failed.
 type fromACME struct {
 	domain string
 	client *acme.Client
@@ -191,9 +196,10 @@ func newACME(cfg Config) (*fromACME, error) {
 	directory := cmp.Or(cfg.Directory, acme.LetsEncryptURL)
 	client := &http.Client{Transport: outbound.LimitResponses(http.DefaultTransport, maxACMEResponse)}
 	a := &fromACME{
-		domain: cfg.Domain, client: &acme.Client{Key: account, DirectoryURL: directory, UserAgent: "gatemesh", HTTPClient: client},
-		file: filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
-		now:  cfg.Now, log: cfg.Log,
+		domain: cfg.Domain,
+		client: &acme.Client{Key: account, DirectoryURL: directory, UserAgent: "gatemesh", HTTPClient: client},
+		file:   filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
+		now:    cfg.Now, log: cfg.Log,
 	}
 	cert, _ := Files{a.file, a.file}.load(a.now()) // a missing, damaged or expired certificate is ordered again
 	a.is.Store(&externalCert{cert: cert})
@@ -214,7 +220,8 @@ func (a *fromACME) run(ctx context.Context) {
 		wait := orderBackoff.Min
 		if c := a.certificate(); c == nil || c.Leaf.NotAfter.Sub(a.now()) < lifetime(c.Leaf)/3 {
 			a.renew(ctx)
-			wait, orders = orderBackoff.Doubled(orders), orders+1 // back off even after a success: with a wrong clock, renewal always seems due
+			// back off even after a success: with a wrong clock, renewal always seems due
+			wait, orders = orderBackoff.Doubled(orders), orders+1
 		} else {
 			orders = 0
 		}
@@ -237,7 +244,8 @@ func (a *fromACME) renew(ctx context.Context) {
 		err = cert.Leaf.VerifyHostname(a.domain)
 	}
 	if err == nil && a.now().After(cert.Leaf.NotAfter) {
-		err = fmt.Errorf("the new certificate expired on %s; this host's time is %s", dateOf(cert.Leaf.NotAfter), dateOf(a.now()))
+		err = fmt.Errorf("the new certificate expired on %s; this host's time is %s",
+			dateOf(cert.Leaf.NotAfter), dateOf(a.now()))
 	}
 	switch {
 	case err == nil:
@@ -273,7 +281,8 @@ func (a *fromACME) order(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	request, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{DNSNames: []string{a.domain}}, key)
+	request, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{DNSNames: []string{a.domain}},
+		key)
 	if err != nil {
 		return nil, err
 	}
@@ -319,7 +328,8 @@ func (a *fromACME) problems() []api.Check {
 	}
 	text := "the web page uses the cluster's own certificate, because no ACME certificate could be obtained for " + a.domain
 	if cert != nil {
-		text = fmt.Sprintf("the certificate for %s expires on %s and was not renewed", a.domain, dateOf(cert.Leaf.NotAfter))
+		text = fmt.Sprintf("the certificate for %s expires on %s and was not renewed",
+			a.domain, dateOf(cert.Leaf.NotAfter))
 	}
 	hint := fmt.Sprintf("TCP port 443 of %s must be forwarded to this gateway's admin port; the gateway retries within an hour", a.domain)
 	return []api.Check{warning(hint, "%s: %s", text, printable.Line(is.failure.Error(), 400))}

@@ -1,13 +1,15 @@
-// Package certificate provides the certificates of a gateway's admin port: from the cluster's own authority, from files,
-// or by ACME.
+// Package certificate provides the certificates of a gateway's admin port: from the cluster's own authority, from
+// files, or by ACME.
 //
-// The store holds only a secret for the CA. The CA certificate is derived from that secret and the names that the gateways have
-// published. A gateway's certificates are derived from the CA, the gateway's identity and the date. Signatures are
-// deterministic, so all gateways present the same CA without coordination, and a restart or a full disk changes no fingerprint.
+// The store holds only a secret for the CA. The CA certificate is derived from that secret and the names that the
+// gateways have published. A gateway's certificates are derived from the CA, the gateway's identity and the date.
+// Signatures are deterministic, so all gateways present the same CA without coordination, and a restart or a full disk
+// changes no fingerprint.
 //
-// When the names change, the CA certificate changes but keeps its key and subject, so an older CA certificate still verifies the names
-// that it lists. Each name that can be added or removed independently gets its own certificate. The reason is that clients reject a
-// whole certificate if any of its names violates the constraints of the CA certificate that they trust.
+// When the names change, the CA certificate changes but keeps its key and subject, so an older CA certificate still
+// verifies the names that it lists. Each name that can be added or removed independently gets its own certificate. The
+// reason is that clients reject a whole certificate if any of its names violates the constraints of the CA certificate
+// that they trust.
 package certificate
 
 import (
@@ -48,8 +50,8 @@ type Config struct {
 	Directory string // ACME directory URL; "" means Let's Encrypt
 }
 
-// Keeper manages the certificates of one gateway. The caller must call Update successfully once before using any other method
-// except URL. Update must not be called concurrently with itself; the other methods are safe for concurrent use.
+// Keeper manages the certificates of one gateway. The caller must call Update successfully once before using any other
+// method except URL. Update must not be called concurrently with itself; the other methods are safe for concurrent use.
 type Keeper struct {
 	cfg    Config
 	issued atomic.Pointer[issued]
@@ -78,16 +80,16 @@ func New(cfg Config) (k *Keeper, err error) {
 	return k, err
 }
 
-// Run obtains and renews the ACME certificate until ctx is done. While Run is running, the caller must run a server with
-// [Keeper.TLS], which answers the ACME challenges.
+// Run obtains and renews the ACME certificate until ctx is done. While Run is running, the caller must run a server
+// with [Keeper.TLS], which answers the ACME challenges.
 func (k *Keeper) Run(ctx context.Context) {
 	if k.acme != nil {
 		k.acme.run(ctx)
 	}
 }
 
-// URL returns the URL of the admin port at host, using a name that the certificate covers. The own argument describes this
-// gateway.
+// URL returns the URL of the admin port at host, using a name that the certificate covers. The own argument describes
+// this gateway.
 func (k *Keeper) URL(host string, port uint16, own model.Gateway) string {
 	switch {
 	case k.acme != nil:
@@ -100,8 +102,8 @@ func (k *Keeper) URL(host string, port uint16, own model.Gateway) string {
 	return u.String()
 }
 
-// Update refreshes the certificates from the store, the files and the clock. The own argument describes this gateway. On error
-// the previous certificates stay in use.
+// Update refreshes the certificates from the store, the files and the clock. The own argument describes this gateway.
+// On error the previous certificates stay in use.
 func (k *Keeper) Update(ctx context.Context, own model.Gateway) error {
 	if k.files != nil {
 		k.files.reload(k.cfg.Now())
@@ -133,8 +135,8 @@ func (is *issued) issue(identity ed25519.PrivateKey, n names, from time.Time) er
 	if err != nil {
 		return err
 	}
-	// All of the gateway's own addresses share one certificate: SNI cannot carry an IP address, and behind NAT the connection
-	// does not show which address the client used.
+	// All of the gateway's own addresses share one certificate: SNI cannot carry an IP address, and behind NAT the
+	// connection does not show which address the client used.
 	var main []string
 	is.single = map[string]*tls.Certificate{}
 	for _, name := range sorted(n.own, n.shared) {
@@ -193,18 +195,22 @@ func (k *Keeper) choose(host string) (*tls.Certificate, string) {
 // Describe returns details of the certificate that is served to a client that opens the given URL.
 func (k *Keeper) Describe(address string) *api.AdminPort {
 	cert, issuer := k.choose(hostOf(address))
-	p := &api.AdminPort{URL: address, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter}
+	p := &api.AdminPort{
+		URL: address, Issuer: issuer, Fingerprint: fingerprint(cert.Leaf.Raw), Expires: cert.Leaf.NotAfter,
+	}
 	if issuer == api.IssuerCluster {
 		p.Authority = fingerprint(k.issued.Load().authority.cert.RawSubjectPublicKeyInfo)
 	}
 	return p
 }
 
-// Authority returns the cluster's certificate authority. It fails if the cluster has none yet and this gateway cannot create it.
+// Authority returns the cluster's certificate authority. It fails if the cluster has none yet and this gateway cannot
+// create it.
 func (k *Keeper) Authority() (api.Authority, error) {
 	is := k.issued.Load()
 	if is.stopgap != nil {
-		return api.Authority{}, fault.Errorf(fault.Unavailable, "ask another gateway", "cannot create the cluster's certificate authority: %v", is.stopgap)
+		return api.Authority{}, fault.Errorf(fault.Unavailable, "ask another gateway",
+			"cannot create the cluster's certificate authority: %v", is.stopgap)
 	}
 	return is.authority.describe(), nil
 }

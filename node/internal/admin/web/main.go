@@ -92,7 +92,8 @@ func kindTable() string {
 	return string(text)
 }
 
-// compress returns content in the Brotli format (RFC 7932). The best compression is too slow for a gateway to do at run time.
+// compress returns content in the Brotli format (RFC 7932). The best compression is too slow for a gateway to do at run
+// time.
 func compress(content []byte) []byte {
 	var b bytes.Buffer
 	w := brotli.NewWriterLevel(&b, brotli.BestCompression)

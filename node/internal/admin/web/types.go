@@ -19,8 +19,9 @@ import (
 // declaration matches the name and the pattern in the declaration of an operation.
 var declaration = regexp.MustCompile(`(\w+) += (?:op|list|stream|download)\[.*?\]\("([A-Z]+ /v1/[^"]*)"`)
 
-// operationNames returns the page's name for each operation, by pattern. The name is that of the operation's variable in node/api,
-// with a lower-case first letter. It is read from the source, because reflection cannot see variable names.
+// operationNames returns the page's name for each operation, by pattern. The name is that of the operation's variable
+// in node/api, with a lower-case first letter. It is read from the source, because reflection cannot see variable
+// names.
 func operationNames() (map[string]string, error) {
 	names := map[string]string{}
 	files, _ := filepath.Glob("../../../api/*.go") // the pattern is valid
@@ -61,7 +62,8 @@ func typeScript(names map[string]string) string {
 		if op.Out != nil && op.Out != reflect.TypeFor[api.None]() {
 			out = strings.TrimSuffix(all.name(op.Out), " | null")
 		}
-		lines = append(lines, fmt.Sprintf("  %s: { args: [%s]; out: %s }\n", names[op.String()], all.arguments(op), out))
+		lines = append(lines,
+			fmt.Sprintf("  %s: { args: [%s]; out: %s }\n", names[op.String()], all.arguments(op), out))
 	}
 	slices.Sort(lines)
 	all["Operations"] = strings.Join(lines, "")
@@ -76,8 +78,8 @@ func typeScript(names map[string]string) string {
 // declarations holds the fields of structs by their name.
 type declarations map[string]string
 
-// arguments returns the TypeScript parameters that follow an operation's name in a call: ref, body and query. Parameters that the
-// operation does not have are omitted.
+// arguments returns the TypeScript parameters that follow an operation's name in a call: ref, body and query.
+// Parameters that the operation does not have are omitted.
 func (d declarations) arguments(op *api.Operation) string {
 	var args, query []string
 	if op.HasRef {

@@ -8,13 +8,13 @@
 //	ursula  vpn-users      user
 //	nora    canteen        none
 //
-// By default, a test is skipped if its server is not installed, or if it uses ActiveDirectory or OpenID, which are slow. With
-// GATEMESH_TEST=long nothing is skipped. On Debian that needs root and:
+// By default, a test is skipped if its server is not installed, or if it uses ActiveDirectory or OpenID, which are
+// slow. With GATEMESH_TEST=long nothing is skipped. On Debian that needs root and:
 //
 //	apt-get install --no-install-recommends slapd samba samba-ad-provision samba-dsdb-modules samba-vfs-modules nodejs npm
 //
-// Start servers outside of a synctest bubble. They can then be used inside the bubble, because their certificates are also valid at
-// its fake date.
+// Start servers outside of a synctest bubble. They can then be used inside the bubble, because their certificates are
+// also valid at its fake date.
 package directorytest
 
 import (

@@ -49,12 +49,14 @@ func ActiveDirectory(t testing.TB) *LDAPServer {
 	s := &LDAPServer{StartTLS: "ldap://" + ip, ip: ip, admin: "Administrator@lab.test"}
 	s.prepare(t, ip, "636")
 	s.start(t, "bash", "ad.sh", ip, "--option=tls cafile=",
-		"--option=tls certfile="+filepath.Join(s.dir, "cert.pem"), "--option=tls keyfile="+filepath.Join(s.dir, "key.pem"))
+		"--option=tls certfile="+filepath.Join(s.dir, "cert.pem"),
+		"--option=tls keyfile="+filepath.Join(s.dir, "key.pem"))
 	s.populate(t)
 	return s
 }
 
-// UseOwnCertificate restarts Samba with the certificate that Samba generates, and puts that certificate's CA into Settings.
+// UseOwnCertificate restarts Samba with the certificate that Samba generates, and puts that certificate's CA into
+// Settings.
 func (s *LDAPServer) UseOwnCertificate(t testing.TB) {
 	t.Helper()
 	s.start(t, "bash", "ad.sh", s.ip)
@@ -119,7 +121,9 @@ func (s *LDAPServer) add(t testing.TB, name string, attributes map[string][]stri
 func (s *LDAPServer) AddPerson(t testing.TB, name, password string) {
 	t.Helper()
 	if s.ip == "" {
-		s.add(t, name, map[string][]string{"objectClass": {"inetOrgPerson"}, "uid": {name}, "sn": {"Lab"}, "userPassword": {password}})
+		s.add(t, name, map[string][]string{
+			"objectClass": {"inetOrgPerson"}, "uid": {name}, "sn": {"Lab"}, "userPassword": {password},
+		})
 		return
 	}
 	quoted, err := unicode.UTF16(unicode.LittleEndian, unicode.IgnoreBOM).NewEncoder().String(`"` + password + `"`)
@@ -153,7 +157,8 @@ func (s *LDAPServer) Set(t testing.TB, dn, attribute string, values ...string) {
 // ExpirePassword makes a password older than the server allows.
 func (s *LDAPServer) ExpirePassword(t testing.TB, name string) {
 	t.Helper()
-	if s.ip != "" { // Samba refuses to set a date over LDAP; the script edits the database with an LDAP control that permits it
+	// Samba refuses to set a date over LDAP; the script edits the database with an LDAP control that permits it
+	if s.ip != "" {
 		const script = `import sys, samba.auth, samba.param, samba.samdb
 conf = samba.param.LoadParm()
 conf.load("etc/smb.conf")
@@ -170,7 +175,8 @@ samba.samdb.SamDB("private/sam.ldb", lp=conf, session_info=samba.auth.system_ses
 	s.Set(t, "cn=policy,dc=lab,dc=test", "pwdMaxAge", "86400")
 	c := s.Admin(t)
 	defer c.Close()
-	r := ldap.NewModifyRequest(DN(name), []ldap.Control{ldap.NewControlString("1.3.6.1.4.1.4203.666.5.12", true, "")}) // relax rules
+	// relax rules
+	r := ldap.NewModifyRequest(DN(name), []ldap.Control{ldap.NewControlString("1.3.6.1.4.1.4203.666.5.12", true, "")})
 	r.Replace("pwdChangedTime", []string{"20120101000000Z"})
 	check(t, c.Modify(r))
 }

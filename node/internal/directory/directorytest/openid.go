@@ -38,7 +38,8 @@ func OpenID(t testing.TB, origins ...string) *Provider {
 	}
 	p.dir, p.addr = t.TempDir(), "127.0.0.1:"+port
 	p.Settings = api.OIDC{
-		Name: "Lab", Issuer: "http://" + p.addr, ClientID: "gatemesh", ClientSecret: "Cl1ent.secret", Groups: map[string]string{},
+		Name: "Lab", Issuer: "http://" + p.addr, ClientID: "gatemesh", ClientSecret: "Cl1ent.secret",
+		Groups: map[string]string{},
 	}
 	for _, person := range people {
 		p.SetGroups(t, person.name, person.group)
@@ -94,7 +95,8 @@ func (p *Provider) SetGroups(t testing.TB, name string, groups ...string) {
 	check(t, os.Rename(filepath.Join(p.dir, "people.new"), filepath.Join(p.dir, "people.json")))
 }
 
-// Visit logs the named person in at the provider, as a new browser would, and returns the callback that the gateway receives.
+// Visit logs the named person in at the provider, as a new browser would, and returns the callback that the gateway
+// receives.
 func (p *Provider) Visit(t testing.TB, start api.OpenIDStart, name string) api.OpenIDCallback {
 	t.Helper()
 	jar, err := cookiejar.New(nil)

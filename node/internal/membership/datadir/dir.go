@@ -10,7 +10,8 @@
 //	adoption-code  code with which another cluster may adopt this gateway
 //
 // The store records whether the gateway is in a cluster. A [State] records operations that must be completed first, and
-// conditions that prevent the gateway from starting. A State is in one [Phase], and each [Transition] is one durable step:
+// conditions that prevent the gateway from starting. A State is in one [Phase], and each [Transition] is one durable
+// step:
 //
 //	         BeginJoin                FinishJoin
 //	stable ─────────────► joining ────────────────► stable, as a member
@@ -21,9 +22,9 @@
 //	         Evict
 //	any ────────────────► evicted                   does not start again before ForgetEviction
 //
-// Several phases can be pending at once, such as a reset that was recorded during a join. The order of precedence is resetting,
-// evicted, restored, joining; the other phases stay pending. A reset moves them into a separate directory, together with the
-// gateway's other old data.
+// Several phases can be pending at once, such as a reset that was recorded during a join. The order of precedence is
+// resetting, evicted, restored, joining; the other phases stay pending. A reset moves them into a separate directory,
+// together with the gateway's other old data.
 package datadir
 
 import (
@@ -54,8 +55,8 @@ const (
 	stateVersion = 2
 )
 
-// ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote version 1 into
-// state.json, or no version.
+// ErrOlderBuild means that a build from before the first release wrote the data directory. Such builds wrote version 1
+// into state.json, or no version.
 var ErrOlderBuild = errors.New("written by an older build of gatemesh, whose data this version cannot read")
 
 // ErrNewerVersion means that state.json has a newer version than this program supports.
@@ -112,9 +113,9 @@ func (c contents) loss() (l Loss) {
 	return l
 }
 
-// Check returns what a data directory has lost, and the ID of the member that it belongs to, or zero if that is unknown. It returns an
-// error, such as [ErrOlderBuild], if this version cannot use the directory. The directory may be missing. Check changes nothing and
-// needs no lock.
+// Check returns what a data directory has lost, and the ID of the member that it belongs to, or zero if that is
+// unknown. It returns an error, such as [ErrOlderBuild], if this version cannot use the directory. The directory may be
+// missing. Check changes nothing and needs no lock.
 func Check(path string) (Loss, gateway.ID, error) {
 	// Read in the reverse order of creation, so that another process's first start does not look like a loss.
 	s, err := readState(path)
@@ -148,8 +149,8 @@ func readID(dir string) (gateway.ID, error) {
 	return gateway.IDOf(ed25519.NewKeyFromSeed(seed).Public().(ed25519.PublicKey)), nil
 }
 
-// Create creates a data directory and its state, unless state.json exists. Call it before the key and the store are created. A key that
-// exists already counts as that of a member.
+// Create creates a data directory and its state, unless state.json exists. Call it before the key and the store are
+// created. A key that exists already counts as that of a member.
 func Create(path string) error {
 	file := filepath.Join(path, stateFile)
 	if err := private.MakeDir(path); err != nil || exists(file) {
@@ -169,8 +170,8 @@ func Create(path string) error {
 	return err
 }
 
-// DiscardIdentity renames the gateway's key file, if there is one, so that [Identity] creates a new key. It overwrites no key that
-// was discarded earlier.
+// DiscardIdentity renames the gateway's key file, if there is one, so that [Identity] creates a new key. It overwrites
+// no key that was discarded earlier.
 func DiscardIdentity(dir string) error {
 	path := filepath.Join(dir, IdentityFile)
 	if err := os.Rename(path, filepath.Join(dir, freeName(dir, IdentityFile+".discarded"))); !errors.Is(err, fs.ErrNotExist) {
@@ -240,7 +241,8 @@ func (d *Dir) State() State {
 	return d.state
 }
 
-// Apply performs transitions as one step. The new state is durable when Apply returns; after an error the state is unchanged.
+// Apply performs transitions as one step. The new state is durable when Apply returns; after an error the state is
+// unchanged.
 func (d *Dir) Apply(transitions ...Transition) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -283,8 +285,8 @@ const (
 	AdoptionFile = "adoption-code" // code with which another cluster may adopt the gateway
 )
 
-// Identity reads the gateway's key from a data directory, or creates the key at the first start. Reading and creating may both
-// fail with an [fs.PathError].
+// Identity reads the gateway's key from a data directory, or creates the key at the first start. Reading and creating
+// may both fail with an [fs.PathError].
 func Identity(dir string) (ed25519.PrivateKey, error) {
 	path := filepath.Join(dir, IdentityFile)
 	b, ok, err := readSmall(path)
@@ -324,8 +326,8 @@ func parseSeed(text string) ([]byte, error) {
 	return seed, nil
 }
 
-// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device configuration files hold the public
-// key, so the derivation must never change.
+// GatewayKey derives the gateway's own WireGuard key from its identity (RFC 5869). Device configuration files hold the
+// public key, so the derivation must never change.
 func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
 	secret, err := hkdf.Key(sha256.New, identity.Seed(), nil, "gatemesh gateway key v1", len(private))
 	if err != nil {
@@ -338,17 +340,18 @@ func GatewayKey(identity ed25519.PrivateKey) (private, public [32]byte) {
 	return [32]byte(secret), [32]byte(k.PublicKey().Bytes())
 }
 
-// lockInfoFile is the file that names the process that has the store open. A second process uses it for its error message. The
-// file is only informational; the store has its own lock.
+// lockInfoFile is the file that names the process that has the store open. A second process uses it for its error
+// message. The file is only informational; the store has its own lock.
 const lockInfoFile = "running"
 
 // WriteLockInfo records that this process, the gateway called name, has the store open.
 func WriteLockInfo(dir, name string) error {
-	return os.WriteFile(filepath.Join(dir, lockInfoFile), fmt.Appendf(nil, "gateway %s, process %d\n", name, os.Getpid()), 0o600)
+	return os.WriteFile(filepath.Join(dir, lockInfoFile),
+		fmt.Appendf(nil, "gateway %s, process %d\n", name, os.Getpid()), 0o600)
 }
 
-// LockInfo returns the line that WriteLockInfo wrote, at most 200 bytes. If that line is not available, it returns "another
-// process".
+// LockInfo returns the line that WriteLockInfo wrote, at most 200 bytes. If that line is not available, it returns
+// "another process".
 func LockInfo(dir string) string {
 	b, _, err := readSmall(filepath.Join(dir, lockInfoFile))
 	line, _, _ := strings.Cut(string(b), "\n")

@@ -13,25 +13,27 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// State is a gateway's persistent membership state. The zero value means that nothing is pending. The values behind its pointers
-// must not be modified; a [Transition] replaces them.
+// State is a gateway's persistent membership state. The zero value means that nothing is pending. The values behind its
+// pointers must not be modified; a [Transition] replaces them.
 type State struct {
-	// Member is the ID with which the gateway has been a member of a cluster, or zero. It tells a lost store or key from a first start.
+	// Member is the ID with which the gateway has been a member of a cluster, or zero. It tells a lost store or key
+	// from a first start.
 	Member gateway.ID `json:"member,omitzero"`
 	// Kept holds the settings that the gateway had before its last reset.
 	Kept Kept `json:"kept,omitzero"`
 
 	Reset    *Reset    `json:"reset,omitempty"`
 	Eviction *Eviction `json:"eviction,omitempty"`
-	// Restored is when the gateway was restored from a backup, in RFC 3339. It is cleared when a member of the cluster has
-	// admitted the gateway again.
+	// Restored is when the gateway was restored from a backup, in RFC 3339. It is cleared when a member of the cluster
+	// has admitted the gateway again.
 	Restored string `json:"restored,omitempty"`
 	Join     *Join  `json:"join,omitempty"`
-	// Adopted names the directory with the gateway's data from before an adoption, or is "" if the gateway was not adopted. The
-	// flags of an adopted gateway may refer to its old cluster.
+	// Adopted names the directory with the gateway's data from before an adoption, or is "" if the gateway was not
+	// adopted. The flags of an adopted gateway may refer to its old cluster.
 	Adopted string `json:"adopted,omitempty"`
 	Merge   Merge  `json:"merge,omitzero"`
-	// Standby makes the gateway join its cluster as a standby. It is ignored once the gateway has an entry in the store.
+	// Standby makes the gateway join its cluster as a standby. It is ignored once the gateway has an entry in the
+	// store.
 	Standby  bool     `json:"standby,omitempty"`
 	Reverted Reverted `json:"reverted,omitzero"`
 }
@@ -74,8 +76,8 @@ type Override struct {
 	Flag  string `json:"flag,omitempty"` // "" if the flag was not given
 }
 
-// Reset describes a reset to perform at the next start. Afterwards the gateway joins Target, or is in no cluster if Target is
-// zero.
+// Reset describes a reset to perform at the next start. Afterwards the gateway joins Target, or is in no cluster if
+// Target is zero.
 type Reset struct {
 	Saved string `json:"saved"`          // subdirectory of the data directory for the old data
 	Seed  string `json:"seed,omitempty"` // the seed of the next identity key, from [NewSeed]
@@ -243,10 +245,10 @@ func isName(s string) bool {
 	return s != "" && s != "." && s != ".." && !strings.ContainsAny(s, `/\`) && len(s) <= 255
 }
 
-// The store cannot be moved while the gateway runs. So a gateway that gives up its cluster records a [Reset] and stops. The
-// reset is performed at the end of that process if the gateway stays stopped, and otherwise first thing at the next start. The old data
-// is moved into a subdirectory that is itself a data directory. `gatemesh up --data` can start that directory, unless the gateway has
-// told other members that it leaves.
+// The store cannot be moved while the gateway runs. So a gateway that gives up its cluster records a [Reset] and stops.
+// The reset is performed at the end of that process if the gateway stays stopped, and otherwise first thing at the next
+// start. The old data is moved into a subdirectory that is itself a data directory. `gatemesh up --data` can start that
+// directory, unless the gateway has told other members that it leaves.
 
 // SavedName returns an unused directory name for Reset.Saved.
 func (d *Dir) SavedName(now time.Time) string {
@@ -262,8 +264,8 @@ func freeName(dir, name string) string {
 	return free
 }
 
-// FinishReset performs the pending reset, if any. The store must be closed. Every step is idempotent, so FinishReset can be
-// called again after an error or a crash.
+// FinishReset performs the pending reset, if any. The store must be closed. Every step is idempotent, so FinishReset
+// can be called again after an error or a crash.
 func (d *Dir) FinishReset() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -281,7 +283,8 @@ func (d *Dir) FinishReset() error {
 	return nil
 }
 
-// replace moves the gateway's old data into the directory named by saved, and sets up the data directory for a new gateway.
+// replace moves the gateway's old data into the directory named by saved, and sets up the data directory for a new
+// gateway.
 func (d *Dir) replace(r Reset, saved string) error {
 	if _, err := parseSeed(r.Seed); err != nil {
 		return fmt.Errorf("next identity: %w", err)
@@ -314,8 +317,8 @@ func (d *Dir) replace(r Reset, saved string) error {
 	return d.set(d.state.afterReset())
 }
 
-// checkSaved returns an error if the directory named by saved was started as a gateway before the reset had filled it. That gateway may
-// still be running, and would write into the old store.
+// checkSaved returns an error if the directory named by saved was started as a gateway before the reset had filled it.
+// That gateway may still be running, and would write into the old store.
 func (d *Dir) checkSaved(r Reset, saved string) error {
 	ours, _, err1 := readSmall(filepath.Join(d.path, IdentityFile))
 	theirs, taken, err2 := readSmall(filepath.Join(saved, IdentityFile))
@@ -391,12 +394,13 @@ func copyOnce(from, to string) error {
 }
 
 // moveStore moves a directory. If the destination exists, an earlier attempt has already moved the directory. In that
-// case the source normally holds only data created since that attempt. It is the real data, though, if the destination was started as a
-// gateway too early, so moveStore keeps it under another name.
+// case the source normally holds only data created since that attempt. It is the real data, though, if the destination
+// was started as a gateway too early, so moveStore keeps it under another name.
 func moveStore(from, to string) error {
 	if !exists(from) {
 		return nil
 	}
 	to = filepath.Join(filepath.Dir(to), freeName(filepath.Dir(to), filepath.Base(to)))
-	return errors.Join(os.Rename(from, to), atomicfile.SyncDir(filepath.Dir(to)), atomicfile.SyncDir(filepath.Dir(from)))
+	return errors.Join(os.Rename(from, to), atomicfile.SyncDir(filepath.Dir(to)),
+		atomicfile.SyncDir(filepath.Dir(from)))
 }

@@ -24,8 +24,8 @@ func (m *Monitor) onDigest(context.Context, gateway.ID, struct{}) ([]byte, error
 	return m.cfg.Store.Digest(), nil
 }
 
-// NotInSync returns those of the given gateways that may have changes or epochs that this gateway lacks. It goes by the last digest on
-// each link, which may be seconds old, and does not block.
+// NotInSync returns those of the given gateways that may have changes or epochs that this gateway lacks. It goes by the
+// last digest on each link, which may be seconds old, and does not block.
 func (m *Monitor) NotInSync(gateways []gateway.ID) []gateway.ID {
 	current := map[gateway.ID]bool{}
 	for _, p := range m.cfg.Mesh.Progress(State) {
@@ -34,8 +34,8 @@ func (m *Monitor) NotInSync(gateways []gateway.ID) []gateway.ID {
 	return slices.DeleteFunc(slices.Clone(gateways), func(n gateway.ID) bool { return current[n] })
 }
 
-// CatchUp asks the given gateways what they have now, and waits up to 3 s until this gateway has that, too. It returns the gateways for
-// which it has not seen that happen.
+// CatchUp asks the given gateways what they have now, and waits up to 3 s until this gateway has that, too. It returns
+// the gateways for which it has not seen that happen.
 func (m *Monitor) CatchUp(ctx context.Context, gateways []gateway.ID) (notInSync []gateway.ID) {
 	ctx, cancel := context.WithTimeout(ctx, catchUpWait)
 	defer cancel()

@@ -15,7 +15,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// kindDifferences is the call that returns the objects with changes that the caller lacks. The request is the caller's digest.
+// kindDifferences is the call that returns the objects with changes that the caller lacks. The request is the caller's
+// digest.
 const kindDifferences mesh.Method[[]byte, differences] = "differences"
 
 const differencesWait = 2 * time.Second
@@ -27,7 +28,8 @@ type differences struct {
 }
 
 func (d *differences) Valid() bool {
-	return len(d.First) <= min(d.Total, api.MaxSyncObjects) && !slices.ContainsFunc(d.First, func(x cluster.Difference) bool { return !x.Valid() })
+	return len(d.First) <= min(d.Total, api.MaxSyncObjects) &&
+		!slices.ContainsFunc(d.First, func(x cluster.Difference) bool { return !x.Valid() })
 }
 
 // lackedBy returns the objects with changes that this gateway has, and a replica with the given digest lacks.
@@ -40,7 +42,8 @@ func (m *Monitor) onDifferences(_ context.Context, _ gateway.ID, digest []byte) 
 	return m.lackedBy(digest)
 }
 
-// NameObjects sets the fields Lacks and Has of the peers that Status has returned. It asks the connected peers that are ahead.
+// NameObjects sets the fields Lacks and Has of the peers that Status has returned. It asks the connected peers that are
+// ahead.
 func (m *Monitor) NameObjects(ctx context.Context, peers []api.SyncPeer) (err error) {
 	names := m.cfg.Store.GatewayNames()
 	ctx, cancel := context.WithTimeout(ctx, differencesWait)
@@ -54,7 +57,8 @@ func (m *Monitor) NameObjects(ctx context.Context, peers []api.SyncPeer) (err er
 		p := &peers[i]
 		if p.Linked && p.Ahead > 0 {
 			g.Go(func() error {
-				if d, err := kindDifferences.Call(ctx, m.cfg.Mesh, id, m.cfg.Store.Digest()); err == nil { // else Has stays nil
+				// else Has stays nil
+				if d, err := kindDifferences.Call(ctx, m.cfg.Mesh, id, m.cfg.Store.Digest()); err == nil {
 					p.Has = d.describe(names)
 				}
 				return nil
@@ -75,7 +79,8 @@ func (d differences) describe(names map[gateway.ID]string) *api.SyncObjects {
 	out := &api.SyncObjects{Objects: []api.SyncObject{}, Total: d.Total}
 	for _, x := range d.First {
 		out.Objects = append(out.Objects, api.SyncObject{
-			Kind: x.Kind, Name: x.Name, Change: x.Change, Fields: x.Fields, Revokes: x.Revokes, Gateway: cmp.Or(names[x.By], x.By.String()), At: second(x.At),
+			Kind: x.Kind, Name: x.Name, Change: x.Change, Fields: x.Fields, Revokes: x.Revokes,
+			Gateway: cmp.Or(names[x.By], x.By.String()), At: second(x.At),
 		})
 	}
 	return out

@@ -15,8 +15,8 @@ const (
 	lagLimit     = 30 * time.Second // a gateway that is behind for longer is reported
 	failureLimit = 3                // consecutive failed exchanges that are reported
 
-	// repairedNotice is how long a repaired exchange is reported. It outlasts the alert about the failure, which is resolved a
-	// minute or two after the repair.
+	// repairedNotice is how long a repaired exchange is reported. It outlasts the alert about the failure, which is
+	// resolved a minute or two after the repair.
 	repairedNotice = 5 * time.Minute
 
 	// A member's digest (the summary of the changes that it has) may be 7.5 s old, because it is not sent after every
@@ -83,9 +83,9 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 // behindTooLong reports whether the peer has been behind for longer than lagLimit.
 func (l *lag) behindTooLong(now time.Time) bool { return l.behind && now.Sub(l.since) > lagLimit }
 
-// updateRevocations updates the number of overdue revocations that the peer lacks. It must be called after update. The parameter
-// ours is this gateway's current digest. The function missing takes a current or earlier digest of this gateway, and returns how
-// many of the revocations covered by that digest the peer lacks.
+// updateRevocations updates the number of overdue revocations that the peer lacks. It must be called after update. The
+// parameter ours is this gateway's current digest. The function missing takes a current or earlier digest of this
+// gateway, and returns how many of the revocations covered by that digest the peer lacks.
 func (l *lag) updateRevocations(missing func(upTo []byte) int, ours []byte, now time.Time) {
 	lacks := 0
 	if l.behind {
@@ -119,8 +119,8 @@ func (l *lag) keepsFailing() bool {
 	return l.linked && !l.inSync && l.failures-l.oldFailures >= failureLimit
 }
 
-// hasDiverged reports whether the peer has the same version vector but different data, for too long to be explained by an
-// exchange in progress.
+// hasDiverged reports whether the peer has the same version vector but different data, for too long to be explained by
+// an exchange in progress.
 func (l *lag) hasDiverged(ours []byte, now time.Time) bool {
 	return l.linked && !l.inSync && !l.lastSeen.IsZero() && now.Sub(l.since) > lagLimit &&
 		cluster.SameVector(l.digest, ours)
@@ -186,7 +186,9 @@ func (l *lag) findings(peer gateway.ID, ours []byte, now time.Time) (all []Findi
 		all = append(all, Finding{peer, Divergence, "its data differs although it has received the same changes"})
 	}
 	if !l.broken && !l.repaired.IsZero() && now.Sub(l.repaired) < repairedNotice {
-		all = append(all, Finding{peer, Repaired, "changes could not be exchanged with it for a while; it is in sync again"})
+		all = append(all, Finding{
+			peer, Repaired, "changes could not be exchanged with it for a while; it is in sync again",
+		})
 	}
 	return all
 }

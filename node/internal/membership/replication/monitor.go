@@ -1,6 +1,6 @@
-// Package replication monitors how far the other gateways have replicated the cluster's configuration. It reports lags, repairs
-// differences that normal replication does not remove, and acknowledges tombstones so that they can be deleted once all gateways
-// have them.
+// Package replication monitors how far the other gateways have replicated the cluster's configuration. It reports lags,
+// repairs differences that normal replication does not remove, and acknowledges tombstones so that they can be deleted
+// once all gateways have them.
 package replication
 
 import (
@@ -98,7 +98,8 @@ func (m *Monitor) find() (all []Finding) {
 	return all
 }
 
-// Findings returns the findings of the last measurement, without reading the store. The caller must not modify the slice.
+// Findings returns the findings of the last measurement, without reading the store. The caller must not modify the
+// slice.
 func (m *Monitor) Findings() []Finding {
 	if found := m.findings.Load(); found != nil {
 		return *found
@@ -126,8 +127,8 @@ func (m *Monitor) measure() map[gateway.ID]lag {
 	return m.lags.update(others, m.cfg.Mesh.Progress(State), m.cfg.Store.Digest(), isBehind, revocations, time.Now())
 }
 
-// acknowledge periodically deletes the records of departed gateways, and records which tombstones this gateway has. A tombstone is
-// purged once all members have it.
+// acknowledge periodically deletes the records of departed gateways, and records which tombstones this gateway has. A
+// tombstone is purged once all members have it.
 func (m *Monitor) acknowledge(ctx context.Context) {
 	for {
 		period := min(acknowledgeInterval, m.cfg.Horizon/10)
@@ -160,8 +161,8 @@ func (m *Monitor) Applied(mark cluster.Mark) bool {
 	return !slices.ContainsFunc(m.cfg.Mesh.Progress(State), func(p mesh.Progress) bool { return !mark.In(p.Digest) })
 }
 
-// followOutdated calls Config.Outdated when the store begins to refuse changes from other gateways, and when the store has
-// caught up.
+// followOutdated calls Config.Outdated when the store begins to refuse changes from other gateways, and when the store
+// has caught up.
 func (m *Monitor) followOutdated(ctx context.Context) {
 	for {
 		var again <-chan time.Time
@@ -173,7 +174,8 @@ func (m *Monitor) followOutdated(ctx context.Context) {
 		}
 		if !m.cfg.Store.Room().ReadOnly {
 			limited, cancel := context.WithTimeout(ctx, lagLimit)
-			_ = m.cfg.Mesh.Resync(limited) // ignore errors, so that a silent peer cannot keep this gateway out of service
+			// ignore errors, so that a silent peer cannot keep this gateway out of service
+			_ = m.cfg.Mesh.Resync(limited)
 			cancel()
 			m.cfg.Store.CaughtUp()
 		}
@@ -195,7 +197,8 @@ func (m *Monitor) Peers(names map[gateway.ID]string) (all []api.SyncPeer, err er
 	all = []api.SyncPeer{}
 	for node, l := range m.measure() {
 		p := api.SyncPeer{
-			Name: names[node], ID: node.String(), Linked: l.linked, InSync: l.inSync, Failed: l.failures, Since: second(l.since),
+			Name: names[node], ID: node.String(), Linked: l.linked, InSync: l.inSync, Failed: l.failures,
+			Since:       second(l.since),
 			Revocations: l.revocations,
 		}
 		if !l.lastSeen.IsZero() {
@@ -215,12 +218,13 @@ func (m *Monitor) Peers(names map[gateway.ID]string) (all []api.SyncPeer, err er
 
 func second(t time.Time) time.Time { return t.UTC().Truncate(time.Second) }
 
-// Kinds of calls that repair replicas with the same changes but different data. The initiator compares the hashes of all
-// buckets, fetches the cells of the buckets that differ, and then asks the peer to do the same.
+// Kinds of calls that repair replicas with the same changes but different data. The initiator compares the hashes of
+// all buckets, fetches the cells of the buckets that differ, and then asks the peer to do the same.
 const (
 	kindBuckets mesh.Method[struct{}, []uint64] = "buckets" // returns the hashes of all buckets
 	kindPage    mesh.Method[pageRequest, page]  = "page"    // returns the cells of some buckets, page by page
-	kindRepair  mesh.Method[struct{}, int]      = "repair"  // makes the receiver fetch the differing cells from the caller
+	// makes the receiver fetch the differing cells from the caller
+	kindRepair mesh.Method[struct{}, int] = "repair"
 )
 
 const (
@@ -258,13 +262,14 @@ func (m *Monitor) Repair(ctx context.Context, peer gateway.ID) (r api.Resynced, 
 	}
 	r.Sent, err = kindRepair.Call(ctx, m.cfg.Mesh, peer, struct{}{})
 	if err == nil && (r.Buckets > 0 || r.Sent > 0) {
-		m.cfg.Log.Warn("replica mismatch repaired", "peer", peer, "buckets", r.Buckets, "received", r.Received, "sent", r.Sent)
+		m.cfg.Log.Warn("replica mismatch repaired",
+			"peer", peer, "buckets", r.Buckets, "received", r.Received, "sent", r.Sent)
 	}
 	return r, err
 }
 
-// fetch merges the peer's cells from the buckets that differ. It returns the number of differing buckets and the number of
-// entities that changed locally.
+// fetch merges the peer's cells from the buckets that differ. It returns the number of differing buckets and the number
+// of entities that changed locally.
 func (m *Monitor) fetch(ctx context.Context, peer gateway.ID) (differ, changed int, err error) {
 	if !m.repairing.TryLock() {
 		return 0, 0, errRunning

@@ -14,8 +14,8 @@ import (
 	"gatemesh/node/internal/monitor/alert/notify"
 )
 
-// ConfigReceivers returns the receivers for a configuration document, sorted by name and without secrets, or nil if there are
-// none. A suspended receiver has only its name.
+// ConfigReceivers returns the receivers for a configuration document, sorted by name and without secrets, or nil if
+// there are none. A suspended receiver has only its name.
 func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
 	s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 	for _, r := range s.receivers {
@@ -40,7 +40,8 @@ func (m *Manager) ConfigReceivers() (all []api.ConfigReceiver, err error) {
 	return all, nil
 }
 
-// hasSecretURL reports whether a receiver's URL has more than the scheme and the host, which [notify.Server] shows anyway.
+// hasSecretURL reports whether a receiver's URL has more than the scheme and the host, which [notify.Server] shows
+// anyway.
 func hasSecretURL(r api.NewReceiver) bool {
 	u, err := url.Parse(r.URL)
 	return err != nil || (r.URL != "" && strings.TrimSuffix(r.URL, "/") != u.Scheme+"://"+u.Host)
@@ -62,9 +63,11 @@ func (m *Manager) LockSettings() (unlock func()) {
 	}
 }
 
-// PlanReceivers returns the changes that produce the wanted receivers. It removes the other receivers unless merge is set. It
-// calls checkURL for each new URL.
-func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL func(string) error) (ReceiverPlan, error) {
+// PlanReceivers returns the changes that produce the wanted receivers. It removes the other receivers unless merge is
+// set. It calls checkURL for each new URL.
+func (m *Manager) PlanReceivers(
+	want []api.ConfigReceiver, merge bool, checkURL func(string) error,
+) (ReceiverPlan, error) {
 	plan := ReceiverPlan{Settings: map[string]cluster.OpaqueSetting{}}
 	s := readSettings(m.cfg.Store, m.cfg.PresumedDead)
 	count := len(s.receivers)
@@ -112,7 +115,8 @@ func (m *Manager) PlanReceivers(want []api.ConfigReceiver, merge bool, checkURL 
 		}
 	}
 	if count > max(maxReceivers, len(s.receivers)) {
-		return plan, fault.Errorf(fault.Invalid, "to reach more destinations, forward alerts through an Alertmanager", "a cluster has at most %d receivers", maxReceivers)
+		return plan, fault.Errorf(fault.Invalid, "to reach more destinations, forward alerts through an Alertmanager",
+			"a cluster has at most %d receivers", maxReceivers)
 	}
 	return plan, nil
 }
@@ -136,15 +140,17 @@ func withConfig(r api.NewReceiver, c api.ConfigReceiver) api.NewReceiver {
 	return r
 }
 
-// checkKeptSecret refuses a change that could send a stored secret to somebody else. Another path on the same host may belong to
-// another customer, and a new CA can vouch for any server.
+// checkKeptSecret refuses a change that could send a stored secret to somebody else. Another path on the same host may
+// belong to another customer, and a new CA can vouch for any server.
 func checkKeptSecret(was, is api.NewReceiver, c api.ConfigReceiver) error {
 	sameServer := was.Kind == is.Kind && was.URL == is.URL && was.CA == is.CA
 	switch {
 	case was.Secret != "" && c.Secret == nil && (!sameServer || was.User != is.User):
-		return fault.Errorf(fault.Invalid, `give the secret again, or remove it with secret = ""`, "its stored secret is for another server or user")
+		return fault.Errorf(fault.Invalid, `give the secret again, or remove it with secret = ""`,
+			"its stored secret is for another server or user")
 	case hasSecretURL(was) && c.URL == nil && !sameServer:
-		return fault.Errorf(fault.Invalid, "give the URL again", "its stored URL may contain a secret, and is not used with another kind or CA")
+		return fault.Errorf(fault.Invalid, "give the URL again",
+			"its stored URL may contain a secret, and is not used with another kind or CA")
 	}
 	return nil
 }

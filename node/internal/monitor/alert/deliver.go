@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// gatherTime is how long a message is delayed. The delay lets related alerts be grouped, and lets other gateways take over
-	// the devices of a dead gateway first.
+	// gatherTime is how long a message is delayed. The delay lets related alerts be grouped, and lets other gateways
+	// take over the devices of a dead gateway first.
 	gatherTime = time.Second
-	// rankStep staggers the senders: the gateway of rank n (see Manager.rank) waits n*rankStep longer than the first gateway. One
-	// step is long enough for the previous gateway's attempt to succeed or time out. The extra second keeps the next gateway from
-	// sending at the same moment as the previous gateway's first retry.
+	// rankStep staggers the senders: the gateway of rank n (see Manager.rank) waits n*rankStep longer than the first
+	// gateway. One step is long enough for the previous gateway's attempt to succeed or time out. The extra second
+	// keeps the next gateway from sending at the same moment as the previous gateway's first retry.
 	rankStep   = notify.Timeout + firstRetry + time.Second
 	firstRetry = 2 * time.Second // doubles with each retry
 	lastRetry  = 15 * time.Minute
@@ -55,8 +55,8 @@ type item struct {
 	failures   int
 }
 
-// pendingFor returns the notification about an alert that must still be sent to a receiver. The "firing" notification is sent
-// first, even if the alert is already resolved.
+// pendingFor returns the notification about an alert that must still be sent to a receiver. The "firing" notification
+// is sent first, even if the alert is already resolved.
 func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notification, ok bool) {
 	t, known := e.Deliveries[r.key]
 	switch {
@@ -77,7 +77,8 @@ func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notificatio
 	return notification{id: e.id}, m.settings.silencing(e, now) == "" && (cause == nil || !r.takes(cause))
 }
 
-// dispatch starts sending the messages that are due. Each receiver gets one message at a time, independently of the others.
+// dispatch starts sending the messages that are due. Each receiver gets one message at a time, independently of the
+// others.
 func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *alarmClock) {
 	for _, x := range m.settings.silences {
 		next.reached(next.now.Add(x.Until.Sub(m.cfg.Now())))
@@ -135,15 +136,16 @@ func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
 			continue
 		}
 		group := slices.DeleteFunc(all, func(e *entry) bool {
-			return byAlert[e].resolved != n.resolved || e.Key.Rule != first.Key.Rule || e.Deliveries[r.key] != first.Deliveries[r.key]
+			return byAlert[e].resolved != n.resolved || e.Key.Rule != first.Key.Rule ||
+				e.Deliveries[r.key] != first.Deliveries[r.key]
 		})
 		return group[:min(len(group), maxGroup)]
 	}
 	return nil
 }
 
-// toRefresh returns the firing alerts to resend to an Alertmanager. Every gateway resends them, like each Prometheus of an HA
-// pair.
+// toRefresh returns the firing alerts to resend to an Alertmanager. Every gateway resends them, like each Prometheus of
+// an HA pair.
 func (m *Manager) toRefresh(r receiver, o *outbox, next *alarmClock) []*entry {
 	all := m.notificationLog.sorted(func(e *entry) bool { return e.fires() && e.Deliveries[r.key] != delivery{} })
 	if len(all) == 0 || o.refreshed.IsZero() {
@@ -157,15 +159,17 @@ func (m *Manager) toRefresh(r receiver, o *outbox, next *alarmClock) []*entry {
 }
 
 func (m *Manager) newMessage(id string) notify.Message {
-	return notify.Message{ID: id, Status: notify.Firing, Cluster: m.cfg.Cluster, Sender: m.ownName(), Time: m.cfg.Now().UTC()}
+	return notify.Message{
+		ID: id, Status: notify.Firing, Cluster: m.cfg.Cluster, Sender: m.ownName(), Time: m.cfg.Now().UTC(),
+	}
 }
 
 func (m *Manager) ownName() string {
 	return cmp.Or(m.settings.members[m.cfg.Self], m.cfg.Self.String())
 }
 
-// messages returns the messages for a group of alerts, and the delivery state after sending them. Normally there is one message.
-// If the sides of a partition sent "firing" under different IDs, there is one "resolved" message for each ID.
+// messages returns the messages for a group of alerts, and the delivery state after sending them. Normally there is one
+// message. If the sides of a partition sent "firing" under different IDs, there is one "resolved" message for each ID.
 func (m *Manager) messages(r receiver, group []*entry) (all []notify.Message, heard delivery) {
 	t, known := group[0].Deliveries[r.key]
 	heard = delivery{Messages: group[0].id}
@@ -176,7 +180,9 @@ func (m *Manager) messages(r receiver, group []*entry) (all []notify.Message, he
 		msg := m.newMessage(id)
 		if heard.Resolved {
 			msg.Status = notify.Resolved
-			msg.Open = len(m.notificationLog.sorted(func(e *entry) bool { return e.fires() && slices.Contains(e.Deliveries[r.key].ids(), id) }))
+			msg.Open = len(m.notificationLog.sorted(func(e *entry) bool {
+				return e.fires() && slices.Contains(e.Deliveries[r.key].ids(), id)
+			}))
 		}
 		for _, e := range group {
 			a := m.describe(e)
@@ -259,7 +265,8 @@ func (m *Manager) Checks() (all []api.Check) {
 	}
 	for _, r := range m.settings.receivers {
 		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
-			all = append(all, problem.ReceiverFailing.About(r.Name, fmt.Sprintf("receiver %q gets no alerts: %v", r.Name, o.failure),
+			all = append(all, problem.ReceiverFailing.About(r.Name,
+				fmt.Sprintf("receiver %q gets no alerts: %v", r.Name, o.failure),
 				fmt.Sprintf("%s; then run `gatemesh alert test %s`", o.failure.Hint, r.Name)))
 		}
 	}
@@ -284,7 +291,8 @@ func (m *Manager) Test(ctx context.Context, name string) ([]api.Check, error) {
 	firing := m.newMessage("test-" + strings.ToLower(rand.Text()[:11]))
 	m.mu.Unlock()
 	a := api.ClusterAlert{
-		ID: firing.ID, Rule: "test", Category: "cluster", Severity: warning, Since: firing.Time, Text: "this is a test; nothing is wrong",
+		ID: firing.ID, Rule: "test", Category: "cluster", Severity: warning, Since: firing.Time,
+		Text: "this is a test; nothing is wrong",
 	}
 	resolved := firing
 	firing.Alerts, a.Resolved = []api.ClusterAlert{a}, &firing.Time
@@ -327,7 +335,8 @@ func (m *Manager) test(ctx context.Context, r receiver, firing, resolved notify.
 	for _, p := range m.peers {
 		p.reached = append(p.reached, r.key)
 	}
-	text := fmt.Sprintf("%s has sent a test alert and its resolution to %s", firing.Sender, notify.Server(r.NewReceiver))
+	text := fmt.Sprintf("%s has sent a test alert and its resolution to %s",
+		firing.Sender, notify.Server(r.NewReceiver))
 	if r.Kind == api.ToSyslog {
 		text += "; syslog does not confirm delivery, so check on the server that they arrived"
 	}

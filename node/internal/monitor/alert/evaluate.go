@@ -17,14 +17,15 @@ import (
 
 const (
 	pollPeriod = 30 * time.Second
-	// clearTime is how long a check must pass before its alert is resolved. A restarted process needs about that long to detect
-	// its problems again.
+	// clearTime is how long a check must pass before its alert is resolved. A restarted process needs about that long
+	// to detect its problems again.
 	clearTime = time.Minute
-	// causeWindow limits which problems are treated as consequences of a gateway's death. The problem must begin within causeWindow
-	// after the death. Once the gateway has been back for causeWindow, the problem is no longer a consequence.
+	// causeWindow limits which problems are treated as consequences of a gateway's death. The problem must begin within
+	// causeWindow after the death. Once the gateway has been back for causeWindow, the problem is no longer a
+	// consequence.
 	causeWindow = 3 * time.Minute
-	// goodbyeWindow is the maximum delay between two observations of the same gateway stop: one peer receives the goodbye
-	// message, and another peer detects a timeout.
+	// goodbyeWindow is the maximum delay between two observations of the same gateway stop: one peer receives the
+	// goodbye message, and another peer detects a timeout.
 	goodbyeWindow = 3 * time.Second
 )
 
@@ -84,8 +85,8 @@ func (m *Manager) pollWithin(d time.Duration) {
 	}
 }
 
-// faultsOf returns the problems that the checks of gateway self have found and whose rules are on. It merges problems with the same
-// key. It omits missing gateways, which evaluate judges from events.
+// faultsOf returns the problems that the checks of gateway self have found and whose rules are on. It merges problems
+// with the same key. It omits missing gateways, which evaluate judges from events.
 func faultsOf(all rules, self gateway.ID, checks []api.Check) map[key]finding {
 	found := map[key]finding{}
 	for _, c := range checks {
@@ -120,7 +121,8 @@ func (m *Manager) problems() map[key]finding {
 		switch p := m.peers[id]; {
 		case id == m.cfg.Self:
 		case m.notificationLog.firing(down) != nil:
-			delete(m.deaths, id) // the alert exists; a leftover record would raise it again if another gateway resolves it first
+			// the alert exists; a leftover record would raise it again if another gateway resolves it first
+			delete(m.deaths, id)
 			if p == nil || !p.answered {
 				found[down] = finding{}
 			}
@@ -128,10 +130,13 @@ func (m *Manager) problems() map[key]finding {
 			delete(m.deaths, id)
 		case died && m.settings.rules.named(ruleDown).Enabled:
 			found[down] = finding{
-				"gateway " + name + " is down: it has died, or is cut off", "check its host and the network; " + remove, d.run, d.at,
+				"gateway " + name + " is down: it has died, or is cut off", "check its host and the network; " + remove,
+				d.run, d.at,
 			}
 		default:
-			found[absent] = finding{text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove}
+			found[absent] = finding{
+				text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove,
+			}
 		}
 	}
 	return found
@@ -173,8 +178,8 @@ func (m *Manager) evaluate(next *alarmClock) {
 	m.gone = gone
 }
 
-// departed reports whether a gateway is a former member, or presumed dead. Absence from the member list does not prove that,
-// because the store may not know a new member yet.
+// departed reports whether a gateway is a former member, or presumed dead. Absence from the member list does not prove
+// that, because the store may not know a new member yet.
 func (m *Manager) departed(id gateway.ID) bool {
 	if _, member := m.settings.members[id]; member || id.IsZero() {
 		return false
@@ -182,8 +187,8 @@ func (m *Manager) departed(id gateway.ID) bool {
 	return m.cfg.Store.Departed(id) || m.cfg.PresumedDead(id)
 }
 
-// othersHave reports whether another gateway has just raised an alert for the same kind of problem on that gateway's own host. If
-// so, the alerts of both gateways can share one message.
+// othersHave reports whether another gateway has just raised an alert for the same kind of problem on that gateway's
+// own host. If so, the alerts of both gateways can share one message.
 func (m *Manager) othersHave(k key) bool {
 	if k.isGone() || k.Gateway.IsZero() {
 		return false
@@ -196,9 +201,9 @@ func (m *Manager) othersHave(k key) bool {
 	return false
 }
 
-// decides reports whether this gateway is responsible for resolving an alert. An alert about a missing gateway is resolved by the
-// gateway that raised it, as long as that gateway is connected. For example, A cannot reach C, but B can. If B resolved A's alert, A
-// would raise it again.
+// decides reports whether this gateway is responsible for resolving an alert. An alert about a missing gateway is
+// resolved by the gateway that raised it, as long as that gateway is connected. For example, A cannot reach C, but B
+// can. If B resolved A's alert, A would raise it again.
 func (m *Manager) decides(e *entry, r rule) bool {
 	switch {
 	case !e.Key.isGone() && e.Key.Gateway.IsZero():
@@ -227,13 +232,15 @@ func (m *Manager) resolveDelay(e *entry, r rule) (d time.Duration) {
 
 func (m *Manager) raise(k key, r rule, p finding) {
 	details := raised{
-		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run, Category: r.Category,
+		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run,
+		Category: r.Category,
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
 	}
 	episode := m.notificationLog.nextEpisode(k, details)
 	if k.Rule == ruleDown && m.wasCutOff(k.Gateway) {
-		// The larger side of the partition reports every gateway of this side as down, so it has probably used this episode. With a
-		// shared ID, a restart of the gateway would resolve that alert too, although the partition lasts.
+		// The larger side of the partition reports every gateway of this side as down, so it has probably used this
+		// episode. With a shared ID, a restart of the gateway would resolve that alert too, although the partition
+		// lasts.
 		episode++
 	}
 	e, _ := m.notificationLog.merge(entry{Key: k, Episode: episode, Raised: details})
@@ -247,8 +254,9 @@ func (m *Manager) raise(k key, r rule, p finding) {
 	m.changed(e)
 }
 
-// neverDied reports whether a gateway that is reported down is still running as the same process. During a partition, one side may
-// raise "down" alerts that it cannot deliver. After the partition heals, this check keeps those false alerts from being sent.
+// neverDied reports whether a gateway that is reported down is still running as the same process. During a partition,
+// one side may raise "down" alerts that it cannot deliver. After the partition heals, this check keeps those false
+// alerts from being sent.
 func (m *Manager) neverDied(e *entry) bool {
 	run := m.run
 	if p := m.peers[e.Key.Gateway]; p != nil {
@@ -257,9 +265,9 @@ func (m *Manager) neverDied(e *entry) bool {
 	return e.Raised.Run != 0 && e.Raised.Run == run
 }
 
-// wasStopped reports whether a gateway that is reported down actually stopped in an orderly way: this gateway received its
-// goodbye message at about the time of the alert. The gateway that raised the alert missed the goodbye because its link had just
-// broken.
+// wasStopped reports whether a gateway that is reported down actually stopped in an orderly way: this gateway received
+// its goodbye message at about the time of the alert. The gateway that raised the alert missed the goodbye because its
+// link had just broken.
 func (m *Manager) wasStopped(e *entry) bool {
 	g, heard := m.goodbyes[e.Key.Gateway]
 	return heard && e.Key.Rule == ruleDown && e.Raised.Run == g.run && e.since().Sub(g.at).Abs() < goodbyeWindow
@@ -273,9 +281,10 @@ func (m *Manager) resolve(e *entry) {
 	m.changed(e)
 }
 
-// follows reports whether problem k, which began at the given time, may be a consequence of a gateway's death. A consequence gets no
-// message of its own. So a critical problem counts as a consequence only if the message about the death will mention the problem.
-// That requires that the problem began within gatherTime of the death, and that the alert about the death is not silenced.
+// follows reports whether problem k, which began at the given time, may be a consequence of a gateway's death. A
+// consequence gets no message of its own. So a critical problem counts as a consequence only if the message about the
+// death will mention the problem. That requires that the problem began within gatherTime of the death, and that the
+// alert about the death is not silenced.
 func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	r, after := m.settings.rules.named(k.Rule), since.Sub(cause.since())
 	if r.Severity == critical && (after >= gatherTime || m.settings.silencing(cause, m.cfg.Now()) != "") {
@@ -284,8 +293,9 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 	return cause.Key.Rule == ruleDown && r.follows && after > -time.Second && after < causeWindow
 }
 
-// causeOf returns the earliest "down" alert of which e is a consequence, or nil. It skips a "down" alert if the gateway in fact
-// stopped in an orderly way (see wasStopped). Such an alert may never be sent, so its consequences must be sent as separate alerts.
+// causeOf returns the earliest "down" alert of which e is a consequence, or nil. It skips a "down" alert if the gateway
+// in fact stopped in an orderly way (see wasStopped). Such an alert may never be sent, so its consequences must be sent
+// as separate alerts.
 func (m *Manager) causeOf(e *entry) (cause *entry) {
 	for id := range m.settings.members {
 		c := m.notificationLog.latest[key{Rule: ruleDown, Gateway: id}]
@@ -326,8 +336,8 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 	return a
 }
 
-// addTakeovers adds to the details of firing alerts about dead gateways how many devices were taken over. It reads the history from
-// disk, so the caller must not hold m.mu.
+// addTakeovers adds to the details of firing alerts about dead gateways how many devices were taken over. It reads the
+// history from disk, so the caller must not hold m.mu.
 func (m *Manager) addTakeovers(alerts []api.ClusterAlert) {
 	moves := sync.OnceValue(func() []api.Migration { return m.cfg.Moves(m.current().members) })
 	for i := range alerts {
@@ -345,15 +355,16 @@ func (m *Manager) addTakeovers(alerts []api.ClusterAlert) {
 	}
 }
 
-// A gateway is outnumbered if the peers that it has lost at once outnumber the peers that it can still reach. Such a gateway cannot
-// know whether the lost peers are dead or it is cut off. It raises one alert about itself, and no alerts about those peers or the
-// consequences of their absence.
+// A gateway is outnumbered if the peers that it has lost at once outnumber the peers that it can still reach. Such a
+// gateway cannot know whether the lost peers are dead or it is cut off. It raises one alert about itself, and no alerts
+// about those peers or the consequences of their absence.
 
-// rejoinTime is how long the remaining links get to reconnect once a gateway is no longer outnumbered. Peers still missing after
-// that count as down.
+// rejoinTime is how long the remaining links get to reconnect once a gateway is no longer outnumbered. Peers still
+// missing after that count as down.
 const rejoinTime = 6 * time.Second
 
-// unreached returns the names of the gateways that became unreachable while this gateway was outnumbered, and still are.
+// unreached returns the names of the gateways that became unreachable while this gateway was outnumbered, and still
+// are.
 func (m *Manager) unreached() (names []string, since time.Time) {
 	for id, d := range m.deaths {
 		name, member := m.settings.members[id]
@@ -368,8 +379,8 @@ func (m *Manager) unreached() (names []string, since time.Time) {
 	return names, since
 }
 
-// evaluateCutOff adds a problem to found if this gateway is cut off. It reports whether this gateway's view of the cluster is
-// unreliable.
+// evaluateCutOff adds a problem to found if this gateway is cut off. It reports whether this gateway's view of the
+// cluster is unreliable.
 func (m *Manager) evaluateCutOff(found map[key]finding, next *alarmClock) (doubt bool) {
 	k, living := key{Rule: ruleCutOff, Gateway: m.cfg.Self}, len(m.living())
 	names, since := m.unreached()
@@ -388,15 +399,16 @@ func (m *Manager) evaluateCutOff(found map[key]finding, next *alarmClock) (doubt
 	return m.cutOff || !next.reached(m.doubtEnds)
 }
 
-// wasCutOff reports whether a peer that has just died was on the smaller side of a partition. If this gateway has restarted during
-// the partition, only the peer's own alert shows that.
+// wasCutOff reports whether a peer that has just died was on the smaller side of a partition. If this gateway has
+// restarted during the partition, only the peer's own alert shows that.
 func (m *Manager) wasCutOff(id gateway.ID) bool {
 	return m.cutOff || m.notificationLog.firing(key{Rule: ruleCutOff, Gateway: id}) != nil
 }
 
 func (m *Manager) cutOffProblem(unreached []string) api.Check {
 	return problem.GatewayCutOff.New(
-		fmt.Sprintf("gateway %s cannot reach %s: either it is cut off, or those gateways have all failed", m.ownName(), strings.Join(unreached, ", ")),
+		fmt.Sprintf("gateway %s cannot reach %s: either it is cut off, or those gateways have all failed",
+			m.ownName(), strings.Join(unreached, ", ")),
 		"run `gatemesh status` at one of those gateways; check the network, and firewalls for the mesh port")
 }
 
@@ -408,8 +420,8 @@ func (m *Manager) onRefused(id gateway.ID) {
 	}
 }
 
-// withdraw runs instead of evaluate while the cluster refuses this gateway. It resolves this gateway's cut-off alert, because no
-// other gateway would resolve that alert.
+// withdraw runs instead of evaluate while the cluster refuses this gateway. It resolves this gateway's cut-off alert,
+// because no other gateway would resolve that alert.
 func (m *Manager) withdraw() {
 	clear(m.deaths)
 	if e := m.notificationLog.firing(key{Rule: ruleCutOff, Gateway: m.cfg.Self}); e != nil {

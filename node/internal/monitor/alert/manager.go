@@ -1,9 +1,9 @@
 // Package alert turns persistent problems into alerts, and notifies each receiver once of each alert.
 //
-// Every gateway keeps the whole notification log, in memory and in a file, and sends its changes to the other gateways. The log
-// is not in the store, because alerts must work while the store is read-only. Each gateway raises and resolves alerts for its
-// own problems. The live gateway with the lowest ID handles cluster-wide problems, and also sends the messages. Every other
-// gateway waits, and sends a message only if the log still does not show it as delivered.
+// Every gateway keeps the whole notification log, in memory and in a file, and sends its changes to the other gateways.
+// The log is not in the store, because alerts must work while the store is read-only. Each gateway raises and resolves
+// alerts for its own problems. The live gateway with the lowest ID handles cluster-wide problems, and also sends the
+// messages. Every other gateway waits, and sends a message only if the log still does not show it as delivered.
 package alert
 
 import (
@@ -40,9 +40,11 @@ type Config struct {
 	Send    func(context.Context, api.NewReceiver, notify.Message) error
 	Publish func(api.Event)
 
-	// Silenced reports whether the cluster refuses this gateway. A refused gateway raises no alerts, and sends only resolutions.
+	// Silenced reports whether the cluster refuses this gateway. A refused gateway raises no alerts, and sends only
+	// resolutions.
 	Silenced func() bool
-	// PresumedDead reports whether a gateway is marked as presumed dead, and is not alive. One problem names all such gateways.
+	// PresumedDead reports whether a gateway is marked as presumed dead, and is not alive. One problem names all such
+	// gateways.
 	PresumedDead func(gateway.ID) bool
 	// Checks is [problem.Table.Checks]. It may call the Manager.
 	Checks func(problem.Depth) []api.Check
@@ -68,14 +70,15 @@ type Manager struct {
 	goodbyes        map[gateway.ID]goodbye // the last one received from each gateway
 	started         time.Time              // when Run began, or the process last woke from a stall
 	cutOff          bool                   // as of the last pass, see evaluateCutOff
-	doubtEnds       time.Time              // when this gateway trusts its view of the cluster again after being outnumbered
-	nextPoll        time.Time
-	polled          map[key]finding      // as of the last poll
-	shared          bool                 // the last poll included cluster-wide checks
-	waiting         map[key]finding      // problems without an alert
-	gone            map[string]time.Time // when the problem of each firing alert disappeared, by alert ID
-	outboxes        map[string]*outbox   // by receiver
-	counts          Stats
+	// when this gateway trusts its view of the cluster again after being outnumbered
+	doubtEnds time.Time
+	nextPoll  time.Time
+	polled    map[key]finding      // as of the last poll
+	shared    bool                 // the last poll included cluster-wide checks
+	waiting   map[key]finding      // problems without an alert
+	gone      map[string]time.Time // when the problem of each firing alert disappeared, by alert ID
+	outboxes  map[string]*outbox   // by receiver
+	counts    Stats
 }
 
 // New loads the notification log. An unreadable log counts as empty, since the other gateways have copies.
@@ -84,7 +87,8 @@ func New(cfg Config) *Manager {
 		cfg: cfg, run: rand.Uint64() | 1,
 		wakeup: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
 		settings: &settings{rules: catalogue}, notificationLog: newNotificationLog(cfg.Cluster),
-		peers: map[gateway.ID]*peer{}, deaths: map[gateway.ID]death{}, gone: map[string]time.Time{}, outboxes: map[string]*outbox{},
+		peers: map[gateway.ID]*peer{}, deaths: map[gateway.ID]death{}, gone: map[string]time.Time{},
+		outboxes: map[string]*outbox{},
 		goodbyes: map[gateway.ID]goodbye{},
 	}
 	m.stale.Store(true)
@@ -151,8 +155,8 @@ func (c *alarmClock) reached(t time.Time) bool {
 // startWait bounds how long a starting gateway waits for the notification logs of its peers.
 const startWait = 3 * time.Second
 
-// informed reports whether the notification log is complete enough to act on. After this gateway has been away, its log lacks
-// the deliveries that other gateways made meanwhile.
+// informed reports whether the notification log is complete enough to act on. After this gateway has been away, its log
+// lacks the deliveries that other gateways made meanwhile.
 func (m *Manager) informed(next *alarmClock) bool {
 	for id := range m.settings.members {
 		if p := m.peers[id]; id != m.cfg.Self && (p == nil || !p.heard) {

@@ -53,8 +53,8 @@ type entry struct {
 	Episode  uint64 `cbor:"2,keyasint"`
 	Raised   raised `cbor:"3,keyasint"`
 	Resolved int64  `cbor:"4,keyasint,omitempty"` // Unix milliseconds; 0: firing
-	// Moot is set if the alert no longer needs to be sent to receivers that have not heard of it. That is the case if the alert was
-	// resolved while it was suppressed, or if the gateway that it reports as down never died.
+	// Moot is set if the alert no longer needs to be sent to receivers that have not heard of it. That is the case if
+	// the alert was resolved while it was suppressed, or if the gateway that it reports as down never died.
 	Moot       bool                `cbor:"5,keyasint,omitempty"`
 	Deliveries map[string]delivery `cbor:"6,keyasint,omitempty"` // by receiver key
 
@@ -75,7 +75,8 @@ type raised struct {
 
 // delivery records what a receiver has been sent about an alert.
 type delivery struct {
-	Messages string `cbor:"1,keyasint"`           // IDs of the "firing" messages, sorted and space-separated; several only after a partition
+	// IDs of the "firing" messages, sorted and space-separated; several only after a partition
+	Messages string `cbor:"1,keyasint"`
 	Resolved bool   `cbor:"2,keyasint,omitempty"` // a resolution was sent for every ID in Messages
 }
 
@@ -109,7 +110,8 @@ func (e *entry) markDelivered(receiver string, t delivery) bool {
 func (e *entry) public() api.ClusterAlert {
 	r := e.Raised
 	a := api.ClusterAlert{
-		ID: e.id, Rule: e.Key.Rule, Category: r.Category, Severity: r.Severity, Gateway: r.Name, Text: r.Text, Hint: r.Hint, Since: e.since(),
+		ID: e.id, Rule: e.Key.Rule, Category: r.Category, Severity: r.Severity, Gateway: r.Name, Text: r.Text,
+		Hint: r.Hint, Since: e.since(),
 		Subject: e.Key.Thing,
 	}
 	if !e.Key.Gateway.IsZero() {
@@ -126,13 +128,15 @@ var (
 	validMessages = regexp.MustCompile(`^\w{1,16}( \w{1,16}){0,3}$`)
 )
 
-// valid checks an entry that comes from a peer or from the file. It reports whether the entry is within the limits and its texts
-// are safe to put in a header or print on a terminal.
+// valid checks an entry that comes from a peer or from the file. It reports whether the entry is within the limits and
+// its texts are safe to put in a header or print on a terminal.
 func (e *entry) valid() bool {
 	const year9999 = 253402300799999
 	r := e.Raised
-	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) && slices.Contains(api.Severities, r.Severity) &&
-		r.Since > 0 && e.Resolved >= 0 && max(r.Since, e.Resolved) < year9999 && e.Episode < 1<<62 && len(e.Deliveries) <= maxDeliveries
+	ok := validName.MatchString(e.Key.Rule) && validName.MatchString(r.Category) &&
+		slices.Contains(api.Severities, r.Severity) &&
+		r.Since > 0 && e.Resolved >= 0 && max(r.Since, e.Resolved) < year9999 && e.Episode < 1<<62 &&
+		len(e.Deliveries) <= maxDeliveries
 	for _, text := range []string{e.Key.Thing, r.Name, r.Text, r.Hint} {
 		ok = ok && text == printable.Line(text, maxText)
 	}
@@ -170,9 +174,10 @@ func (l *notificationLog) firing(k key) *entry {
 	return nil
 }
 
-// nextEpisode returns the number of the next episode (occurrence) of a problem. Gateways that raise the same problem concurrently
-// get the same number, and so the same alert ID; Manager.raise makes one exception. If the log has no earlier episode of the problem,
-// the number is derived from the day on which the problem began. A fixed first number could repeat the ID of a pruned alert.
+// nextEpisode returns the number of the next episode (occurrence) of a problem. Gateways that raise the same problem
+// concurrently get the same number, and so the same alert ID; Manager.raise makes one exception. If the log has no
+// earlier episode of the problem, the number is derived from the day on which the problem began. A fixed first number
+// could repeat the ID of a pruned alert.
 func (l *notificationLog) nextEpisode(k key, r raised) uint64 {
 	if last := l.latest[k]; last != nil {
 		return last.Episode + 1
@@ -180,8 +185,8 @@ func (l *notificationLog) nextEpisode(k key, r raised) uint64 {
 	return uint64(r.Since/day.Milliseconds()) << 20
 }
 
-// merge merges a replica of an entry into the log. It returns the log's own entry and reports whether that entry changed. If the
-// log is full, it returns nil.
+// merge merges a replica of an entry into the log. It returns the log's own entry and reports whether that entry
+// changed. If the log is full, it returns nil.
 func (l *notificationLog) merge(in entry) (e *entry, changed bool) {
 	id := l.idOf(in.Key, in.Episode)
 	if e = l.entries[id]; e == nil {
@@ -226,8 +231,8 @@ func compareEntries(a, b *entry) int {
 	return cmp.Or(cmp.Compare(a.Raised.Since, b.Raised.Since), cmp.Compare(a.id, b.id))
 }
 
-// prune deletes resolved alerts that are too old or exceed keptResolved. The last episode of a problem is kept for at least two
-// days, even beyond keptResolved. If it were deleted sooner, nextEpisode could use its episode number again.
+// prune deletes resolved alerts that are too old or exceed keptResolved. The last episode of a problem is kept for at
+// least two days, even beyond keptResolved. If it were deleted sooner, nextEpisode could use its episode number again.
 func (l *notificationLog) prune(now time.Time) {
 	resolved := l.sorted(func(e *entry) bool { return !e.fires() })
 	for i, e := range resolved {
@@ -289,8 +294,8 @@ type peer struct {
 	retry   time.Time
 }
 
-// OnPeer handles a mesh event. The draining flag means that the peer was draining. The doubtful flag means that this gateway,
-// rather than the peer, may be cut off. OnPeer may block during a pass of Run.
+// OnPeer handles a mesh event. The draining flag means that the peer was draining. The doubtful flag means that this
+// gateway, rather than the peer, may be cut off. OnPeer may block during a pass of Run.
 func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 	if e.Kind == mesh.Heartbeat {
 		return
@@ -321,7 +326,8 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 			}
 			m.pollWithin(gatherTime / 2) // to detect the consequences
 		}
-		for _, e := range m.notificationLog.entries { // resend recent entries: the lost peer may not have sent its changes to all
+		// resend recent entries: the lost peer may not have sent its changes to all
+		for _, e := range m.notificationLog.entries {
 			if e.fires() || m.cfg.Now().Sub(time.UnixMilli(e.Resolved)) < time.Minute {
 				m.changed(e)
 			}
@@ -348,8 +354,8 @@ func (m *Manager) living() []gateway.ID {
 	return all
 }
 
-// rank returns this gateway's position among the live gateways, sorted by ID. The parameter but names a gateway to leave out of that
-// list. If that is this gateway, rank returns -1.
+// rank returns this gateway's position among the live gateways, sorted by ID. The parameter but names a gateway to
+// leave out of that list. If that is this gateway, rank returns -1.
 func (m *Manager) rank(but gateway.ID) int {
 	all := slices.DeleteFunc(m.living(), func(id gateway.ID) bool { return id == but })
 	slices.SortFunc(all, compareNodes)
@@ -436,8 +442,8 @@ func (m *Manager) merge(in entry) {
 		return
 	}
 	loop.Wake(m.unsaved)
-	// Another gateway has already raised the alert, so delete the local record of the death. Otherwise this gateway could raise the
-	// alert again: if it has just started, it may evaluate the death only after the alert was resolved.
+	// Another gateway has already raised the alert, so delete the local record of the death. Otherwise this gateway
+	// could raise the alert again: if it has just started, it may evaluate the death only after the alert was resolved.
 	if e.Key.Rule == ruleDown && ((known == nil && e.fires()) || e.Raised.Run == m.deaths[e.Key.Gateway].run) {
 		delete(m.deaths, e.Key.Gateway)
 	}

@@ -9,7 +9,8 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// The rules that this package treats specially. It detects the problems of the first three itself, without waiting for a poll.
+// The rules that this package treats specially. It detects the problems of the first three itself, without waiting for
+// a poll.
 var (
 	ruleDown     = problem.GatewayDown.Code
 	ruleCutOff   = problem.GatewayCutOff.Code
@@ -36,8 +37,10 @@ const warning, critical = api.SeverityWarning, api.SeverityCritical
 var catalogue = func() (all []rule) {
 	for _, k := range problem.Kinds() {
 		all = append(all, rule{limit: k.Threshold.Max, follows: k.Follows, AlertRule: api.AlertRule{
-			Name: k.Code, Category: k.Category, Meaning: k.Summary, Enabled: !k.Quiet, Severity: problem.Severity(k.Critical),
-			Wait: int(k.AlertAfter / time.Second), Settle: defaultSettle, Threshold: k.Threshold.Default, Unit: k.Threshold.Unit,
+			Name: k.Code, Category: k.Category, Meaning: k.Summary, Enabled: !k.Quiet,
+			Severity: problem.Severity(k.Critical),
+			Wait:     int(k.AlertAfter / time.Second), Settle: defaultSettle, Threshold: k.Threshold.Default,
+			Unit: k.Threshold.Unit,
 		}})
 	}
 	return all
@@ -46,7 +49,8 @@ var catalogue = func() (all []rule) {
 // rules is the catalogue with the administrator's changes.
 type rules []rule
 
-// named returns the rule with the given name. It returns the zero rule for an unknown name, such as a rule from a later version.
+// named returns the rule with the given name. It returns the zero rule for an unknown name, such as a rule from a later
+// version.
 func (all rules) named(name string) rule {
 	if i := slices.IndexFunc(all, func(r rule) bool { return r.Name == name }); i >= 0 {
 		return all[i]
@@ -65,11 +69,14 @@ func (r rule) with(c api.AlertRuleChange) (rule, error) {
 	r.Changed = r.AlertRule != rules(catalogue).named(r.Name).AlertRule
 	switch {
 	case min(r.Wait, r.Settle) < 0 || max(r.Wait, r.Settle) > maxWait:
-		return r, fault.Errorf(fault.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range", r.Name)
+		return r, fault.Errorf(fault.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range",
+			r.Name)
 	case c.Threshold != nil && r.Unit == "":
-		return r, fault.Errorf(fault.Invalid, "`gatemesh alert rule list` shows which rules have a threshold", "rule %s has no threshold", r.Name)
+		return r, fault.Errorf(fault.Invalid, "`gatemesh alert rule list` shows which rules have a threshold",
+			"rule %s has no threshold", r.Name)
 	case c.Threshold != nil && (r.Threshold < 1 || r.Threshold > r.limit):
-		return r, fault.Errorf(fault.Invalid, "", "the threshold of rule %s is a number from 1 to %d (%s)", r.Name, r.limit, r.Unit)
+		return r, fault.Errorf(fault.Invalid, "", "the threshold of rule %s is a number from 1 to %d (%s)",
+			r.Name, r.limit, r.Unit)
 	}
 	return r, oneOf("severity", r.Severity, api.Severities, "use warning or critical")
 }

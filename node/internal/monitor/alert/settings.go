@@ -38,10 +38,12 @@ type receiver struct {
 	key string // key in the notification log; a re-added receiver with the same name gets a new key
 }
 
-// takes reports whether an alert is for this receiver. An alert about a failing receiver goes only to the other receivers.
+// takes reports whether an alert is for this receiver. An alert about a failing receiver goes only to the other
+// receivers.
 func (r receiver) takes(e *entry) bool {
 	return (len(r.Categories) == 0 || slices.Contains(r.Categories, e.Raised.Category)) &&
-		(r.Severity != critical || e.Raised.Severity == critical) && (e.Key.Rule != ruleReceiver || e.Key.Thing != r.Name)
+		(r.Severity != critical || e.Raised.Severity == critical) &&
+		(e.Key.Rule != ruleReceiver || e.Key.Thing != r.Name)
 }
 
 func (r receiver) public() api.Receiver {
@@ -54,10 +56,12 @@ func (r receiver) public() api.Receiver {
 
 // summary describes a receiver for the audit log, without secrets.
 func (r receiver) summary() string {
-	return strings.Join(slices.Concat([]string{r.Kind, notify.Server(r.NewReceiver)}, r.To, r.Categories, strings.Fields(r.Severity)), " ")
+	return strings.Join(slices.Concat([]string{r.Kind, notify.Server(r.NewReceiver)}, r.To, r.Categories,
+		strings.Fields(r.Severity)), " ")
 }
 
-// with returns the receiver after a change. The receiver keeps its key, so it is still told when its firing alerts are resolved.
+// with returns the receiver after a change. The receiver keeps its key, so it is still told when its firing alerts are
+// resolved.
 func (r receiver) with(c api.ReceiverChange) (receiver, error) {
 	was := r.NewReceiver
 	for field, value := range map[*string]*string{
@@ -74,16 +78,18 @@ func (r receiver) with(c api.ReceiverChange) (receiver, error) {
 	return r, checkKeptSecrets(was, c)
 }
 
-// checkKeptSecrets returns an error if a change could send a stored secret to somebody else. Another path on the same host may
-// belong to another customer, and a new CA can vouch for any server. The new URL is not compared with the stored URL, because
-// the result would confirm a guess of the stored URL.
+// checkKeptSecrets returns an error if a change could send a stored secret to somebody else. Another path on the same
+// host may belong to another customer, and a new CA can vouch for any server. The new URL is not compared with the
+// stored URL, because the result would confirm a guess of the stored URL.
 func checkKeptSecrets(was api.NewReceiver, c api.ReceiverChange) error {
 	newCA := c.CA != nil && *c.CA != was.CA // removing the CA makes all CAs of the host trusted
 	switch {
 	case was.Secret != "" && c.Secret == nil && (c.URL != nil || newCA):
-		return fault.Errorf(fault.Invalid, "enter the password, key or token again", "the stored secret is not used with a new URL or certificate authority")
+		return fault.Errorf(fault.Invalid, "enter the password, key or token again",
+			"the stored secret is not used with a new URL or certificate authority")
 	case newCA && c.URL == nil && hasSecretURL(was):
-		return fault.Errorf(fault.Invalid, "enter the URL again", "the stored URL may contain a secret, so it is not used with a new certificate authority")
+		return fault.Errorf(fault.Invalid, "enter the URL again",
+			"the stored URL may contain a secret, so it is not used with a new certificate authority")
 	}
 	return nil
 }
@@ -148,8 +154,8 @@ func readSettings(store *cluster.Store, presumedDead func(gateway.ID) bool) *set
 	return s
 }
 
-// change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f returns goes to
-// the audit log.
+// change writes the setting that f returns. If f returns a nil value, the setting is removed. The summary that f
+// returns goes to the audit log.
 func (m *Manager) change(ctx context.Context, f func(*settings) (setting, summary string, value any, err error)) error {
 	return m.changeAll(ctx, func(s *settings) (map[string]cluster.OpaqueSetting, error) {
 		setting, summary, value, err := f(s)
@@ -191,8 +197,8 @@ func (m *Manager) Threshold(k *problem.Kind) (int, bool) {
 	return r.Threshold, r.Enabled
 }
 
-// ChangeRule implements [api.ChangeAlertRule]. Only the fields that differ from the defaults are stored, so the other fields
-// follow the defaults of later versions.
+// ChangeRule implements [api.ChangeAlertRule]. Only the fields that differ from the defaults are stored, so the other
+// fields follow the defaults of later versions.
 func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleChange) (api.AlertRule, error) {
 	var r rule
 	err := m.changeAll(ctx, func(s *settings) (_ map[string]cluster.OpaqueSetting, err error) {
@@ -205,19 +211,21 @@ func (m *Manager) ChangeRule(ctx context.Context, name string, c api.AlertRuleCh
 		}
 		r, err = was.with(c)
 		return ruleSettings(name, api.AlertRuleChange{
-			Enabled: unless(r.Enabled, usual.Enabled), Severity: unless(r.Severity, usual.Severity), Wait: unless(r.Wait, usual.Wait),
+			Enabled: unless(r.Enabled, usual.Enabled), Severity: unless(r.Severity, usual.Severity),
+			Wait:   unless(r.Wait, usual.Wait),
 			Settle: unless(r.Settle, usual.Settle), Threshold: unless(r.Threshold, usual.Threshold),
 		}), err
 	})
 	return r.AlertRule, err
 }
 
-// ruleSettings returns a setting for each field of a rule, so that concurrent changes of different fields all stay. Each value is an
-// api.AlertRuleChange of one field, or empty if that field is nil.
+// ruleSettings returns a setting for each field of a rule, so that concurrent changes of different fields all stay.
+// Each value is an api.AlertRuleChange of one field, or empty if that field is nil.
 func ruleSettings(name string, c api.AlertRuleChange) map[string]cluster.OpaqueSetting {
 	all := map[string]cluster.OpaqueSetting{}
 	for field, part := range map[string]api.AlertRuleChange{
-		"enabled": {Enabled: c.Enabled}, "severity": {Severity: c.Severity}, "wait": {Wait: c.Wait}, "settle": {Settle: c.Settle},
+		"enabled": {Enabled: c.Enabled}, "severity": {Severity: c.Severity}, "wait": {Wait: c.Wait},
+		"settle":    {Settle: c.Settle},
 		"threshold": {Threshold: c.Threshold},
 	} {
 		var d cluster.OpaqueSetting
@@ -254,7 +262,9 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 		all = append(all, shown)
 	}
 	for _, name := range s.suspended {
-		all = append(all, api.Receiver{Name: name, Problem: "it was configured by an evicted gateway or a newer gatemesh version"})
+		all = append(all, api.Receiver{
+			Name: name, Problem: "it was configured by an evicted gateway or a newer gatemesh version",
+		})
 	}
 	return all, nil
 }
@@ -267,7 +277,8 @@ func (m *Manager) SyslogReceiver(name string) (api.NewReceiver, error) {
 			return r.NewReceiver, nil
 		}
 	}
-	return api.NewReceiver{}, fault.Errorf(fault.NotFound, "add the receiver with `gatemesh alert`, or change the setting flow-log-syslog",
+	return api.NewReceiver{}, fault.Errorf(fault.NotFound,
+		"add the receiver with `gatemesh alert`, or change the setting flow-log-syslog",
 		"no syslog receiver is called %.80q", name)
 }
 
@@ -277,7 +288,8 @@ func checkCategory(name string) error {
 
 func checkReceiver(r api.NewReceiver) error {
 	if !validName.MatchString(r.Name) {
-		return fault.Errorf(fault.Invalid, "use letters, digits, '-' and '_', 40 at most", "that is not a valid receiver name")
+		return fault.Errorf(fault.Invalid, "use letters, digits, '-' and '_', 40 at most",
+			"that is not a valid receiver name")
 	}
 	for _, c := range r.Categories {
 		if err := checkCategory(c); err != nil {
@@ -299,7 +311,8 @@ func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 		switch {
 		case err != nil:
 		case slices.ContainsFunc(s.receivers, func(o receiver) bool { return o.Name == n.Name }):
-			err = fault.Errorf(fault.Exists, "remove it first, or choose another name", "receiver %q exists already", n.Name)
+			err = fault.Errorf(fault.Exists, "remove it first, or choose another name", "receiver %q exists already",
+				n.Name)
 		case len(s.receivers) >= maxReceivers:
 			err = fault.Errorf(fault.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
 		}
@@ -313,7 +326,8 @@ func (m *Manager) ChangeReceiver(ctx context.Context, name string, c api.Receive
 		i := slices.IndexFunc(s.receivers, func(r receiver) bool { return r.Name == name })
 		switch {
 		case slices.Contains(s.suspended, name): // saving it would make an evicted gateway's receiver trusted
-			return "", "", nil, fault.Errorf(fault.Invalid, "remove it, and add it again", "receiver %q is suspended", name)
+			return "", "", nil, fault.Errorf(fault.Invalid, "remove it, and add it again", "receiver %q is suspended",
+				name)
 		case i < 0:
 			return "", "", nil, s.noReceiver(name)
 		}
@@ -362,15 +376,17 @@ func (m *Manager) Silences() ([]api.Silence, error) {
 }
 
 func (s *settings) lasting(now time.Time) []api.Silence {
-	return slices.DeleteFunc(append([]api.Silence{}, s.silences...), func(x api.Silence) bool { return !now.Before(x.Until) })
+	return slices.DeleteFunc(append([]api.Silence{},
+		s.silences...), func(x api.Silence) bool { return !now.Before(x.Until) })
 }
 
-// AddSilence implements [api.AddSilence]. The ID is derived from what is silenced, so that expired silences do not pile up in
-// the store.
+// AddSilence implements [api.AddSilence]. The ID is derived from what is silenced, so that expired silences do not pile
+// up in the store.
 func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silence, err error) {
 	err = m.change(ctx, func(s *settings) (_, _ string, _ any, err error) {
 		x, err = s.newSilence(n, m.cfg.Now())
-		summary := x.Rule + " " + x.Category + " " + x.Gateway + " until " + x.Until.Format(time.RFC3339) + " " + x.Comment
+		summary := x.Rule + " " + x.Category + " " + x.Gateway + " until " +
+			x.Until.Format(time.RFC3339) + " " + x.Comment
 		return silencePrefix + x.ID, printable.Line(summary, maxText), x, err
 	})
 	return x, err
@@ -378,7 +394,8 @@ func (m *Manager) AddSilence(ctx context.Context, n api.NewSilence) (x api.Silen
 
 func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, err error) {
 	if n.Seconds < 1 || n.Seconds > int(maxSilence.Seconds()) {
-		return x, fault.Errorf(fault.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`", "a silence must last between 1 second and 90 days")
+		return x, fault.Errorf(fault.Invalid, "to disable a rule, use `gatemesh alert rule set NAME --off`",
+			"a silence must last between 1 second and 90 days")
 	}
 	if n.Rule != "" {
 		if err := checkRule(n.Rule); err != nil {
@@ -394,7 +411,8 @@ func (s *settings) newSilence(n api.NewSilence, now time.Time) (x api.Silence, e
 		return x, fault.Errorf(fault.Invalid, "leave out --category", "rule %s belongs to the category %s", n.Rule, is)
 	}
 	x = api.Silence{
-		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second), Comment: printable.Line(n.Comment, 200),
+		Rule: n.Rule, Category: n.Category, Until: now.Add(seconds(n.Seconds)).UTC().Truncate(time.Second),
+		Comment: printable.Line(n.Comment, 200),
 	}
 	for id, name := range s.members {
 		if n.Gateway == name || n.Gateway == id.String() {

@@ -75,7 +75,8 @@ func (s *symptoms) expire(now time.Time) {
 	s.refusals, s.alternation = shrunk(s.refusals), shrunk(s.alternation)
 }
 
-// shrunk returns a fresh copy of m if m has few entries, and otherwise m. Go maps do not release memory after deletions.
+// shrunk returns a fresh copy of m if m has few entries, and otherwise m. Go maps do not release memory after
+// deletions.
 func shrunk[K comparable, V any](m map[K]V) map[K]V {
 	const few = 512
 	if len(m) > few {
@@ -94,7 +95,8 @@ type AlarmConfig struct {
 	Log     *slog.Logger
 }
 
-// AlarmMonitor watches for the symptoms, and holds the alarms of the whole cluster. Create it with New, then call Attach and Run.
+// AlarmMonitor watches for the symptoms, and holds the alarms of the whole cluster. Create it with New, then call
+// Attach and Run.
 type AlarmMonitor struct {
 	cfg      AlarmConfig
 	engine   *vpn.Engine
@@ -106,7 +108,8 @@ type AlarmMonitor struct {
 // NewAlarmMonitor returns an AlarmMonitor without alarms.
 func NewAlarmMonitor(cfg AlarmConfig) *AlarmMonitor {
 	return &AlarmMonitor{cfg: cfg, symptoms: symptoms{
-		refusals: map[model.Key]refusals{}, alternation: map[model.Key]alternation{}, portChanges: map[model.Key]portChange{},
+		refusals: map[model.Key]refusals{}, alternation: map[model.Key]alternation{},
+		portChanges: map[model.Key]portChange{},
 	}}
 }
 
@@ -158,7 +161,8 @@ type alarms struct {
 
 // OnStale is the engine's [vpn.StaleFunc].
 func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
-	if clock.Equal(vpn.TimeOf(d.Received)) { // a duplicate: `gatemesh connect` sends each initiation to several gateways
+	// a duplicate: `gatemesh connect` sends each initiation to several gateways
+	if clock.Equal(vpn.TimeOf(d.Received)) {
 		return
 	}
 	m.symptoms.mu.Lock()
@@ -169,7 +173,9 @@ func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
 	if !lockedOut {
 		return
 	}
-	a := Alarm{Device: d.Key, Problem: api.ClockWentBack, Received: model.Received{Reset: d.ClockReset, Timestamp: d.Received}}
+	a := Alarm{
+		Device: d.Key, Problem: api.ClockWentBack, Received: model.Received{Reset: d.ClockReset, Timestamp: d.Received},
+	}
 	if row, owned := m.cfg.Table.Owner(d.Key); owned && row.Owner != m.cfg.Self && m.cfg.Peers.Of(row.Owner).Alive() {
 		m.sendAlarm(row.Owner, kindLockout, a)
 		return
@@ -177,16 +183,17 @@ func (m *AlarmMonitor) OnStale(d vpn.Device, clock time.Time) {
 	m.announceIfSilent(a)
 }
 
-// announceIfSilent announces the alarm unless the device was heard recently. This keeps replayed initiations from raising an
-// alarm for a connected device.
+// announceIfSilent announces the alarm unless the device was heard recently. This keeps replayed initiations from
+// raising an alarm for a connected device.
 func (m *AlarmMonitor) announceIfSilent(a Alarm) {
 	if m.engine.Activity(a.Device).Silence > lockoutSilence {
 		m.announceAlarm(a)
 	}
 }
 
-// watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The third address
-// change raises the alarm. Only the owner in that row announces it, because the other gateways may have missed a row.
+// watchAlternation examines each confirmed row, from any gateway, to detect two machines that use the same key. The
+// third address change raises the alarm. Only the owner in that row announces it, because the other gateways may have
+// missed a row.
 func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 	m.symptoms.mu.Lock()
 	t := m.symptoms.alternation[row.Device]
@@ -200,7 +207,8 @@ func (m *AlarmMonitor) watchAlternation(row placement.Session) {
 	}
 }
 
-// ReportTwin announces that a second machine has the identity of a connected device. The argument from is that machine's IP:PORT.
+// ReportTwin announces that a second machine has the identity of a connected device. The argument from is that
+// machine's IP:PORT.
 func (m *AlarmMonitor) ReportTwin(device model.Key, from string) {
 	row, _ := m.cfg.Table.Owner(device)
 	other, _ := netip.ParseAddrPort(from)               // a TCP address
@@ -279,7 +287,9 @@ func (m *AlarmMonitor) Alarms() []Alarm {
 	m.endAlarms()
 	m.alarms.mu.Lock()
 	defer m.alarms.mu.Unlock()
-	return slices.SortedStableFunc(slices.Values(m.alarms.raised), func(a, b Alarm) int { return cmp.Compare(a.Name, b.Name) })
+	return slices.SortedStableFunc(slices.Values(m.alarms.raised), func(a, b Alarm) int {
+		return cmp.Compare(a.Name, b.Name)
+	})
 }
 
 const (
@@ -289,15 +299,16 @@ const (
 	retryJitter     = time.Second      // allowed variation of the network delay
 )
 
-// refusals tracks a device's initiations that were refused for their timestamps, to tell a locked-out device from a replay attack. A
-// locked-out device retries every few seconds, and its timestamps advance at the rate of our clock. Replayed initiations look
-// different: their timestamps repeat, or are minutes apart like those of a healthy device.
+// refusals tracks a device's initiations that were refused for their timestamps, to tell a locked-out device from a
+// replay attack. A locked-out device retries every few seconds, and its timestamps advance at the rate of our clock.
+// Replayed initiations look different: their timestamps repeat, or are minutes apart like those of a healthy device.
 type refusals struct {
 	n         int
 	at, clock time.Time // our time and the device's timestamp at the last counted refusal
 }
 
-// observe records a refusal and reports whether the device seems to be locked out. It returns true at most once per minRetryGap.
+// observe records a refusal and reports whether the device seems to be locked out. It returns true at most once per
+// minRetryGap.
 func (r *refusals) observe(clock, now time.Time) bool {
 	gap := now.Sub(r.at)
 	switch {
@@ -310,9 +321,10 @@ func (r *refusals) observe(clock, now time.Time) bool {
 	return r.n >= lockoutRefusals
 }
 
-// alternationWindow is the time within which three address changes, each with new keys, show that two machines use the same private
-// key. Only one of two such machines gets replies. After 15 s without a reply, the other machine starts a handshake and takes the
-// session, and so on. A single device that roams does not look like this, because it changes its address without a handshake.
+// alternationWindow is the time within which three address changes, each with new keys, show that two machines use the
+// same private key. Only one of two such machines gets replies. After 15 s without a reply, the other machine starts a
+// handshake and takes the session, and so on. A single device that roams does not look like this, because it changes
+// its address without a handshake.
 const alternationWindow = time.Minute
 
 // alternation tracks the addresses from which a device confirms new keys.
@@ -324,7 +336,8 @@ type alternation struct {
 	changes     [3]time.Time // times of the switches between last and other, newest first
 }
 
-// observe records a confirmed row, and reports whether it is the third switch between two addresses within alternationWindow.
+// observe records a confirmed row, and reports whether it is the third switch between two addresses within
+// alternationWindow.
 func (t *alternation) observe(row placement.Session, now time.Time) bool {
 	if row.Index == t.index {
 		return false
@@ -343,8 +356,8 @@ func (t *alternation) observe(row placement.Session, now time.Time) bool {
 	return now.Sub(t.changes[2]) <= alternationWindow
 }
 
-// If a balancer's flow timeout is shorter than the keepalive interval, each keepalive starts a new flow and arrives from a new
-// source port. From the expiry of a flow until the next keepalive, the device is unreachable.
+// If a balancer's flow timeout is shorter than the keepalive interval, each keepalive starts a new flow and arrives
+// from a new source port. From the expiry of a flow until the next keepalive, the device is unreachable.
 const (
 	forgottenAfter = 2               // consecutive port changes that indicate an expired flow
 	forgottenFor   = 2 * time.Minute // how long ForgottenFlows includes a device after its last port change
@@ -375,8 +388,8 @@ func (s *symptoms) forgetPort(k model.Key) {
 	delete(s.portChanges, k)
 }
 
-// ForgottenFlows counts this gateway's devices whose keepalives each come from a new source port. It also returns the source
-// addresses, sorted.
+// ForgottenFlows counts this gateway's devices whose keepalives each come from a new source port. It also returns the
+// source addresses, sorted.
 func (m *AlarmMonitor) ForgottenFlows() (devices int, sources []netip.Addr) {
 	s := &m.symptoms
 	s.mu.Lock()

@@ -16,15 +16,17 @@ import (
 	"gatemesh/node/internal/session/core"
 )
 
-// Each gateway counts the devices that it takes over, because no other gateway knows the timing. It passes the counts to
-// CollectorConfig.Migrated. The history keeps them, and spreads them to the other gateways.
+// Each gateway counts the devices that it takes over, because no other gateway knows the timing. It passes the counts
+// to CollectorConfig.Migrated. The history keeps them, and spreads them to the other gateways.
 
 // reportPause is the minimum time between two reports of one migration.
 const reportPause = 500 * time.Millisecond
 
-// migrationWindow is the time within which devices that leave a gateway for the same cause count as one migration. The window
-// for api.MoveSpread is long because a standby gateway returns its devices gradually.
-var migrationWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute}
+// migrationWindow is the time within which devices that leave a gateway for the same cause count as one migration. The
+// window for api.MoveSpread is long because a standby gateway returns its devices gradually.
+var migrationWindow = map[string]time.Duration{
+	api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute,
+}
 
 // Migration counts the devices that moved from one gateway to this gateway for one cause.
 type Migration struct {
@@ -32,8 +34,9 @@ type Migration struct {
 	Cause   string
 	Time    int64 // when the first device moved, in milliseconds since 1970
 	Devices int
-	Gap     time.Duration // longest time between the source gateway's last heartbeat and a device being served; 0 if unknown
-	Version uint64        // grows with each change
+	// longest time between the source gateway's last heartbeat and a device being served; 0 if unknown
+	Gap     time.Duration
+	Version uint64 // grows with each change
 
 	heard   time.Time // the source gateway's last heartbeat, by the monotonic clock; zero if unknown
 	tallied bool      // Counters includes at least one device of this migration
@@ -83,8 +86,8 @@ func (t *migrationTracker) onMeshEvent(e mesh.Event) {
 }
 
 // begin records that this gateway takes over sessions. The continued argument lists the devices that keep their keys.
-// These devices are added to Migration.Devices at once, because an idle device may stay silent for a long time. The other
-// devices are added when they respond.
+// These devices are added to Migration.Devices at once, because an idle device may stay silent for a long time. The
+// other devices are added when they respond.
 func (t *migrationTracker) begin(cause string, sessions []placement.Session, continued []model.Key) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -118,7 +121,8 @@ func (t *migrationTracker) count(k model.Key, served bool) {
 		return
 	case !served:
 		p.Devices--
-	case t.now().UnixMilli()-p.Time > 2*migrationWindow[p.Cause].Milliseconds(): // too late: this is an ordinary reconnect
+	// too late: this is an ordinary reconnect
+	case t.now().UnixMilli()-p.Time > 2*migrationWindow[p.Cause].Milliseconds():
 		return
 	default:
 		p.Devices++
@@ -137,8 +141,9 @@ func (t *migrationTracker) count(k model.Key, served bool) {
 	loop.Wake(t.wakeup)
 }
 
-// confirmed records that a device has responded to this gateway. The two methods below record the other outcomes: "failed" that the
-// device will never respond, and "withdrawn" that its claim was withdrawn although it may still respond.
+// confirmed records that a device has responded to this gateway. The two methods below record the other outcomes:
+// "failed" that the device will never respond, and "withdrawn" that its claim was withdrawn although it may still
+// respond.
 func (t *migrationTracker) confirmed(k model.Key) { t.settle(k, true, true) }
 func (t *migrationTracker) failed(k model.Key)    { t.settle(k, false, true) }
 func (t *migrationTracker) withdrawn(k model.Key) { t.settle(k, false, false) }
@@ -206,11 +211,13 @@ func (c *Collector) Run(ctx context.Context) error {
 	return nil
 }
 
-// GapBounds are the upper bounds of the buckets of [Counters.Gaps]. A failover with copied keys takes 0.6 s; a lost handshake
-// adds 5 s.
+// GapBounds are the upper bounds of the buckets of [Counters.Gaps]. A failover with copied keys takes 0.6 s; a lost
+// handshake adds 5 s.
 var GapBounds = [...]time.Duration{
-	100 * time.Millisecond, 250 * time.Millisecond, 500 * time.Millisecond, 650 * time.Millisecond, 800 * time.Millisecond,
-	time.Second, 1500 * time.Millisecond, 2 * time.Second, 3 * time.Second, 6 * time.Second, 16 * time.Second, 30 * time.Second,
+	100 * time.Millisecond, 250 * time.Millisecond, 500 * time.Millisecond, 650 * time.Millisecond,
+	800 * time.Millisecond,
+	time.Second, 1500 * time.Millisecond, 2 * time.Second, 3 * time.Second, 6 * time.Second, 16 * time.Second,
+	30 * time.Second,
 }
 
 // Counters holds this gateway's event counts since New. They never decrease.
@@ -225,8 +232,9 @@ type Counters struct {
 	Taken     map[string]uint64     // devices taken over and served, by api.Migration.Cause
 	Abandoned uint64                // devices whose takeover was abandoned
 
-	// Gaps is a cumulative histogram, with the buckets GapBounds, of each device's failover time: from the last heartbeat of the
-	// failed gateway until this gateway served the device. GapCount and GapSum also include times above all bounds.
+	// Gaps is a cumulative histogram, with the buckets GapBounds, of each device's failover time: from the last
+	// heartbeat of the failed gateway until this gateway served the device. GapCount and GapSum also include times
+	// above all bounds.
 	Gaps     [len(GapBounds)]uint64
 	GapCount uint64
 	GapSum   time.Duration
@@ -251,7 +259,8 @@ func (c *counters) add(field *uint64) {
 
 func (c *counters) steered(outcome core.SteeringOutcome) {
 	c.add([...]*uint64{
-		core.AnsweredHere: &c.AnsweredHere, core.PassedOn: &c.PassedOn, core.NotPassedOn: &c.NotPassedOn, core.Returned: &c.Returned,
+		core.AnsweredHere: &c.AnsweredHere, core.PassedOn: &c.PassedOn, core.NotPassedOn: &c.NotPassedOn,
+		core.Returned: &c.Returned,
 	}[outcome])
 }
 

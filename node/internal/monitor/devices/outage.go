@@ -11,17 +11,19 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// An outage differs from the end of a working day in its speed. The devices of a group have an outage if all of these hold:
+// An outage differs from the end of a working day in its speed. The devices of a group have an outage if all of these
+// hold:
 //
 //   - Enough devices were last heard within one burstTime.
 //   - They are at least burstShare times as many as the devices that were heard later.
-//   - They outnumber the devices that fell silent in the leadTime before. So the last people to leave an office are no outage.
+//   - They outnumber the devices that fell silent in the leadTime before. So the last people to leave an office are no
+//     outage.
 const (
 	burstTime  = recordAfter // devices that are cut off at one instant were last heard within this time
 	burstShare = 4
 	leadTime   = 10 * time.Minute
-	// networkFactor multiplies the least size of an outage in one source network. A cluster has many of those, and few devices
-	// often leave together.
+	// networkFactor multiplies the least size of an outage in one source network. A cluster has many of those, and few
+	// devices often leave together.
 	networkFactor = 2
 	// outageLife ends an outage whose devices never return.
 	outageLife = 24 * time.Hour
@@ -100,7 +102,8 @@ func (f *finder) find(all []sighting, least int, now time.Time) {
 	}
 	maps.DeleteFunc(groups, func(_ OutageGroup, members []*sighting) bool { return len(members) < least })
 	var found []Outage
-	for _, g := range slices.SortedFunc(maps.Keys(groups), OutageGroup.compare) { // the cluster, sites, gateways, networks
+	// the cluster, sites, gateways, networks
+	for _, g := range slices.SortedFunc(maps.Keys(groups), OutageGroup.compare) {
 		need := least
 		if g.Network.IsValid() {
 			need *= networkFactor
@@ -113,8 +116,8 @@ func (f *finder) find(all []sighting, least int, now time.Time) {
 	f.outages, f.searched = found, now
 }
 
-// isCurrent reports whether a burst is new, or was an outage at the last search. An old burst must not become an outage merely because
-// the other devices of its group have moved to another gateway or network.
+// isCurrent reports whether a burst is new, or was an outage at the last search. An old burst must not become an outage
+// merely because the other devices of its group have moved to another gateway or network.
 func (f *finder) isCurrent(g OutageGroup, at time.Time) bool {
 	return at.After(f.searched.Add(-2*reportAfter)) || slices.ContainsFunc(f.outages, func(o Outage) bool {
 		return o.At.Sub(at).Abs() <= burstTime && (o.Group == g || o.Group == OutageGroup{})

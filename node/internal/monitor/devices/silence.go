@@ -18,7 +18,8 @@ import (
 )
 
 const (
-	// recordAfter exceeds the longest pause of an idle device: the gateway's keepalive after 10 s postpones the device's by 25 s.
+	// recordAfter exceeds the longest pause of an idle device: the gateway's keepalive after 10 s postpones the
+	// device's by 25 s.
 	recordAfter = 37 * time.Second
 	// reportAfter tolerates one lost keepalive. Alerts poll every 30 s, and so are sent within 90 s.
 	reportAfter = 52 * time.Second
@@ -49,9 +50,10 @@ type SilenceMonitor struct {
 	cfg     SilenceConfig
 	changed chan struct{} // capacity 1: devices have changed
 
-	mu      sync.Mutex              // guards the fields below, whose values are replaced but never modified
-	watched []*model.DeviceRecord   // see Watched
-	absent  map[model.Key]time.Time // since when no live gateway serves a device that is always on, by the monotonic clock
+	mu      sync.Mutex            // guards the fields below, whose values are replaced but never modified
+	watched []*model.DeviceRecord // see Watched
+	// since when no live gateway serves a device that is always on, by the monotonic clock
+	absent map[model.Key]time.Time
 
 	searching sync.Mutex // guards the fields below
 	finder    finder
@@ -80,12 +82,13 @@ func (m *SilenceMonitor) Run(ctx context.Context, engine SilenceEngine) error {
 	return nil
 }
 
-// record writes the silences of this gateway's devices to the session table, and returns them for the next call. It starts a handshake
-// with each silent device that is always on, because that device may merely send no keepalives.
+// record writes the silences of this gateway's devices to the session table, and returns them for the next call. It
+// starts a handshake with each silent device that is always on, because that device may merely send no keepalives.
 func (m *SilenceMonitor) record(engine SilenceEngine, before map[vpn.Key]time.Duration) map[vpn.Key]time.Duration {
 	silent, now := engine.Silences(recordAfter), m.cfg.Store.Now()
 	for k := range before {
-		if _, still := silent[k]; !still && engine.Activity(k).Silence < recordAfter { // otherwise the session has ended
+		// otherwise the session has ended
+		if _, still := silent[k]; !still && engine.Activity(k).Silence < recordAfter {
 			m.cfg.Table.SetSilent(k, time.Time{})
 		}
 	}
@@ -101,7 +104,8 @@ func (m *SilenceMonitor) record(engine SilenceEngine, before map[vpn.Key]time.Du
 	return silent
 }
 
-// noteAbsences finds the devices that are always on and that no live gateway serves. No gateway records the silence of such a device.
+// noteAbsences finds the devices that are always on and that no live gateway serves. No gateway records the silence of
+// such a device.
 func (m *SilenceMonitor) noteAbsences() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -133,8 +137,8 @@ func (m *SilenceMonitor) serves(row placement.Session) bool {
 	return !row.Released && (row.Owner == m.cfg.Self || m.cfg.Peers.Of(row.Owner).Alive())
 }
 
-// Watched returns the branches and the devices that are always on, as of a few seconds ago, unless they are disabled or expired. They
-// are sorted by name. The caller owns the slice.
+// Watched returns the branches and the devices that are always on, as of a few seconds ago, unless they are disabled or
+// expired. They are sorted by name. The caller owns the slice.
 func (m *SilenceMonitor) Watched() []*model.DeviceRecord {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -144,7 +148,8 @@ func (m *SilenceMonitor) Watched() []*model.DeviceRecord {
 // SilenceReport says which devices are missing. Its contents are shared, and must not be modified.
 type SilenceReport struct {
 	Outages []Outage
-	// Offline holds when each device that is always on, but offline, was last heard. It omits devices that have never connected.
+	// Offline holds when each device that is always on, but offline, was last heard. It omits devices that have never
+	// connected.
 	Offline map[model.Key]time.Time
 }
 
@@ -182,7 +187,8 @@ func (m *SilenceMonitor) Report() SilenceReport {
 	return r
 }
 
-// Outages returns the present outages, which must not be modified. The search reads every device, so its result is cached.
+// Outages returns the present outages, which must not be modified. The search reads every device, so its result is
+// cached.
 func (m *SilenceMonitor) Outages() []Outage {
 	m.searching.Lock()
 	defer m.searching.Unlock()
@@ -207,7 +213,9 @@ func (m *SilenceMonitor) sightings() (all []sighting) {
 		if d.Keepalive != 0 && !d.IsAlwaysOn() { // the gateway's keepalives may keep the device from sending its own
 			continue
 		}
-		all = append(all, sighting{d.Key, row.Silent, OutageGroup{Gateway: row.Entry(), Network: sourceNetwork(row.Endpoint.Addr())}})
+		all = append(all, sighting{
+			d.Key, row.Silent, OutageGroup{Gateway: row.Entry(), Network: sourceNetwork(row.Endpoint.Addr())},
+		})
 	}
 	if !slices.ContainsFunc(all, func(s sighting) bool { return !s.silent.IsZero() }) {
 		return nil

@@ -36,7 +36,8 @@ type CollectorConfig struct {
 	Log      *slog.Logger
 }
 
-// Collector gathers the statistics. Create it with New, pass it the core's reports and the mesh's events, and call Attach and Run.
+// Collector gathers the statistics. Create it with New, pass it the core's reports and the mesh's events, and call
+// Attach and Run.
 type Collector struct {
 	cfg    CollectorConfig
 	table  *placement.Table
@@ -57,8 +58,8 @@ func (c *Collector) Attach(engine *vpn.Engine, network *mesh.Mesh) {
 	kindTransitions.Handle(network, c.onTransitionsRequest)
 }
 
-// kindSessionStats requests a page of sessionStats, sorted by device key. The request is a list of keys, and the page starts
-// after the first key. Any further keys restrict the result to those devices.
+// kindSessionStats requests a page of sessionStats, sorted by device key. The request is a list of keys, and the page
+// starts after the first key. Any further keys restrict the result to those devices.
 const kindSessionStats mesh.Method[[]byte, []sessionStats] = "sessions"
 
 const (
@@ -81,11 +82,12 @@ type sessionStats struct {
 	Silent    bool           `cbor:"7,keyasint,omitempty"` // not heard for core.SilentAfter
 	RxRate    uint64         `cbor:"8,keyasint,omitempty"` // bytes per second
 	TxRate    uint64         `cbor:"9,keyasint,omitempty"`
-	Heard     int64          `cbor:"10,keyasint,omitempty"` // time of the last message, in seconds since 1970; 0: unknown
-	Expected  uint64         `cbor:"11,keyasint,omitempty"` // see vpn.Quality
-	Lost      uint64         `cbor:"12,keyasint,omitempty"`
-	RoundTrip time.Duration  `cbor:"13,keyasint,omitempty"`
-	MTU       uint16         `cbor:"14,keyasint,omitempty"`
+	// time of the last message, in seconds since 1970; 0: unknown
+	Heard     int64         `cbor:"10,keyasint,omitempty"`
+	Expected  uint64        `cbor:"11,keyasint,omitempty"` // see vpn.Quality
+	Lost      uint64        `cbor:"12,keyasint,omitempty"`
+	RoundTrip time.Duration `cbor:"13,keyasint,omitempty"`
+	MTU       uint16        `cbor:"14,keyasint,omitempty"`
 
 	gateway gateway.ID // the gateway that reported it
 }
@@ -110,7 +112,8 @@ func (s Stats) Quality(k model.Key) api.Quality {
 // Unrecorded returns the bytes from and to a device that its gateway has not yet passed to the history.
 func (s Stats) Unrecorded(k model.Key) (rx, tx uint64) { return s.sessions[k].Rx, s.sessions[k].Tx }
 
-// Silent reports whether a device's gateway has answered, and whether that gateway has not heard the device for [core.SilentAfter].
+// Silent reports whether a device's gateway has answered, and whether that gateway has not heard the device for
+// [core.SilentAfter].
 func (s Stats) Silent(k model.Key) (silent, known bool) {
 	is, known := s.sessions[k]
 	return is.Silent, known
@@ -119,8 +122,8 @@ func (s Stats) Silent(k model.Key) (silent, known bool) {
 // HasAlarm reports whether a device has Problems.
 func (s Stats) HasAlarm(k model.Key) bool { return len(s.problems[k]) > 0 }
 
-// Reuse returns Stats that combine the traffic counters of an older snapshot with this gateway's current state. It queries no
-// other gateway.
+// Reuse returns Stats that combine the traffic counters of an older snapshot with this gateway's current state. It
+// queries no other gateway.
 func (c *Collector) Reuse(old Stats) Stats {
 	return Stats{sessions: old.sessions, problems: c.problems(), reused: true}
 }
@@ -150,16 +153,18 @@ func (c *Collector) ConnectedAt(k model.Key) (gateway gateway.ID, ok bool) {
 	return row.Owner, owned && c.IsConnected(row, c.cfg.Store.Now())
 }
 
-// LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that the session
-// table no longer has, it returns [cluster.Store.LastSeen].
+// LastHandshake returns the time of a device's last handshake, whether or not it is still connected. For a device that
+// the session table no longer has, it returns [cluster.Store.LastSeen].
 func (c *Collector) LastHandshake(k model.Key) time.Time {
-	if row, ok := c.table.Latest(k); ok && row.Endpoint.IsValid() { // a row without an endpoint may record an unanswered initiation
+	// a row without an endpoint may record an unanswered initiation
+	if row, ok := c.table.Latest(k); ok && row.Endpoint.IsValid() {
 		return row.Handshake
 	}
 	return c.cfg.Store.LastSeen(k)
 }
 
-// LastSeen returns the time of a device's last message if stats has the device's session, and otherwise its LastHandshake.
+// LastSeen returns the time of a device's last message if stats has the device's session, and otherwise its
+// LastHandshake.
 func (c *Collector) LastSeen(k model.Key, stats Stats) time.Time {
 	last := c.LastHandshake(k)
 	if heard := stats.sessions[k].Heard; heard > max(last.Unix(), 0) && heard < year10000/1000 {
@@ -168,7 +173,8 @@ func (c *Collector) LastSeen(k model.Key, stats Stats) time.Time {
 	return last
 }
 
-// IsConnected reports whether the row's device has usable keys at the given time of the store's clock, and a route that works.
+// IsConnected reports whether the row's device has usable keys at the given time of the store's clock, and a route that
+// works.
 func (c *Collector) IsConnected(row placement.Session, now time.Time) bool {
 	return HasKeys(row, now) && c.routeLives(row)
 }
@@ -227,8 +233,8 @@ func (c *Collector) Device(k model.Key, stats Stats) Session {
 	return d
 }
 
-// Stats queries all gateways for their sessions, or only for those of the given devices. It omits gateways that do not respond
-// within a second.
+// Stats queries all gateways for their sessions, or only for those of the given devices. It omits gateways that do not
+// respond within a second.
 func (c *Collector) Stats(ctx context.Context, devices ...model.Key) Stats {
 	members := c.cfg.Peers.View().Linked()
 	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k model.Key) bool { _, owned := c.table.Owner(k); return owned }) {
@@ -258,8 +264,11 @@ func (c *Collector) Stats(ctx context.Context, devices ...model.Key) Stats {
 	return stats
 }
 
-// askAll asks gateways concurrently, for up to statsTimeout. It returns the answer and the error of each, in the order of members.
-func askAll[T any](ctx context.Context, members []peers.Gateway, ask func(context.Context, gateway.ID) (T, error)) ([]T, []error) {
+// askAll asks gateways concurrently, for up to statsTimeout. It returns the answer and the error of each, in the order
+// of members.
+func askAll[T any](
+	ctx context.Context, members []peers.Gateway, ask func(context.Context, gateway.ID) (T, error),
+) ([]T, []error) {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
 	answers, errs := make([]T, len(members)), make([]error, len(members))
@@ -267,7 +276,8 @@ func askAll[T any](ctx context.Context, members []peers.Gateway, ask func(contex
 	for i, member := range members {
 		g.Go(func() error {
 			answers[i], errs[i] = ask(ctx, member.ID)
-			if errors.Is(errs[i], mesh.ErrNotLinked) && loop.Sleep(ctx, relinkWait) == nil { // the link may just have been replaced
+			// the link may just have been replaced
+			if errors.Is(errs[i], mesh.ErrNotLinked) && loop.Sleep(ctx, relinkWait) == nil {
 				answers[i], errs[i] = ask(ctx, member.ID)
 			}
 			return nil
@@ -278,7 +288,9 @@ func askAll[T any](ctx context.Context, members []peers.Gateway, ask func(contex
 }
 
 // requestStats fetches all pages of session statistics from one gateway.
-func (c *Collector) requestStats(ctx context.Context, id gateway.ID, devices []model.Key) (all []sessionStats, err error) {
+func (c *Collector) requestStats(
+	ctx context.Context, id gateway.ID, devices []model.Key,
+) (all []sessionStats, err error) {
 	var after [32]byte
 	for {
 		request := slices.Clone(after[:])
@@ -332,8 +344,10 @@ func (c *Collector) ownSessionStats(devices []model.Key) []sessionStats {
 			continue
 		}
 		stats := sessionStats{
-			Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.UntakenRx, Tx: s.UntakenTx, RxRate: s.RxRate, TxRate: s.TxRate,
-			Since: max(s.Since.Unix(), 0), Silent: c.engine.Activity(s.Device).Silence > core.SilentAfter, gateway: c.cfg.Self,
+			Device: s.Device, Endpoint: s.Endpoint, Handshake: s.Handshake, Rx: s.UntakenRx, Tx: s.UntakenTx,
+			RxRate: s.RxRate, TxRate: s.TxRate,
+			Since: max(s.Since.Unix(), 0), Silent: c.engine.Activity(s.Device).Silence > core.SilentAfter,
+			gateway:  c.cfg.Self,
 			Expected: s.Quality.Expected, Lost: s.Quality.Lost, RoundTrip: s.Quality.RoundTrip, MTU: uint16(s.MTU),
 		}
 		if s.LastMessage != vpn.Never {

@@ -24,8 +24,8 @@ const (
 	maxText        = 200                                            // bytes of a phase or a reason
 )
 
-// Transition is a [core.Transition] as gateways exchange it. The phase and the reason are texts, so that a gateway can show those
-// of any other version.
+// Transition is a [core.Transition] as gateways exchange it. The phase and the reason are texts, so that a gateway can
+// show those of any other version.
 type Transition struct {
 	Device  model.Key  `cbor:"1,keyasint"`
 	Time    int64      `cbor:"2,keyasint"` // milliseconds since 1970
@@ -40,7 +40,9 @@ type Transition struct {
 
 // Describe returns the API form of t. The name function maps a gateway's ID to its name.
 func (t Transition) Describe(name func(gateway.ID) string) api.Transition {
-	out := api.Transition{Time: time.UnixMilli(t.Time).UTC(), Gateway: name(t.gateway), Phase: t.Phase, Repeats: t.Repeats}
+	out := api.Transition{
+		Time: time.UnixMilli(t.Time).UTC(), Gateway: name(t.gateway), Phase: t.Phase, Repeats: t.Repeats,
+	}
 	other := "another gateway"
 	if !t.Other.IsZero() {
 		other = name(t.Other)
@@ -62,7 +64,8 @@ type transitionList []Transition
 // Valid reports whether the list is within the size limit, and safe to encode as JSON and to print on a terminal.
 func (l *transitionList) Valid() bool {
 	return len(*l) <= maxTransitions && !slices.ContainsFunc(*l, func(t Transition) bool {
-		return t.Time < 0 || t.Time >= year10000 || t.Repeats < 0 || t.Repeats >= math.MaxInt32 || !isText(t.Phase) || !isText(t.Reason)
+		return t.Time < 0 || t.Time >= year10000 || t.Repeats < 0 || t.Repeats >= math.MaxInt32 || !isText(t.Phase) ||
+			!isText(t.Reason)
 	})
 }
 
@@ -70,10 +73,12 @@ func isText(s string) bool {
 	return len(s) <= maxText && printable.Is(s)
 }
 
-// Transitions queries all linked gateways for the transitions of 1 to [api.MaxTransitionDevices] devices. It returns the
-// transitions oldest first, by each gateway's own clock, and the gateways that gave a valid answer within a second, including this
-// gateway. The caller owns the results.
-func (c *Collector) Transitions(ctx context.Context, devices []model.Key) (all []Transition, answered map[gateway.ID]bool) {
+// Transitions queries all linked gateways for the transitions of 1 to [api.MaxTransitionDevices] devices. It returns
+// the transitions oldest first, by each gateway's own clock, and the gateways that gave a valid answer within a second,
+// including this gateway. The caller owns the results.
+func (c *Collector) Transitions(
+	ctx context.Context, devices []model.Key,
+) (all []Transition, answered map[gateway.ID]bool) {
 	members := c.cfg.Peers.View().Linked()
 	answers, errs := askAll(ctx, members, func(ctx context.Context, id gateway.ID) (transitionList, error) {
 		return kindTransitions.Call(ctx, c.mesh, id, devices)
@@ -90,7 +95,9 @@ func (c *Collector) Transitions(ctx context.Context, devices []model.Key) (all [
 			all = append(all, t)
 		}
 	}
-	slices.SortStableFunc(all, func(a, b Transition) int { return cmp.Or(cmp.Compare(a.Time, b.Time), a.gateway.Compare(b.gateway)) })
+	slices.SortStableFunc(all, func(a, b Transition) int {
+		return cmp.Or(cmp.Compare(a.Time, b.Time), a.gateway.Compare(b.gateway))
+	})
 	return all, answered
 }
 
@@ -105,7 +112,9 @@ func newest(all []core.Transition, n int) []core.Transition {
 	return all[max(0, len(all)-n):]
 }
 
-func (c *Collector) onTransitionsRequest(_ context.Context, _ gateway.ID, devices transitionRequest) (transitionList, error) {
+func (c *Collector) onTransitionsRequest(
+	_ context.Context, _ gateway.ID, devices transitionRequest,
+) (transitionList, error) {
 	return c.export(c.cfg.Sessions.Transitions(devices...)), nil
 }
 

@@ -1,9 +1,9 @@
 // Package diagnostics builds one archive about all gateways that is safe to attach to a public bug report.
 //
-// Two defences keep secrets out. First, only allowlisted data is read: the [Part]s that the caller names, and [Log] values under
-// known keys. Second, all text passes through a scrubber on the gateway that it comes from, because only that gateway knows its
-// own secrets. The scrubbers of one archive share a random key, so that a name gets the same pseudonym on every gateway. The key
-// is discarded afterwards.
+// Two defences keep secrets out. First, only allowlisted data is read: the [Part]s that the caller names, and [Log]
+// values under known keys. Second, all text passes through a scrubber on the gateway that it comes from, because only
+// that gateway knows its own secrets. The scrubbers of one archive share a random key, so that a name gets the same
+// pseudonym on every gateway. The key is discarded afterwards.
 package diagnostics
 
 import (
@@ -32,8 +32,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// Kind is the mesh call that fetches one piece of a gateway's report. It carries a Request. The response has pieceSize bytes;
-// only the last piece is shorter.
+// Kind is the mesh call that fetches one piece of a gateway's report. It carries a Request. The response has pieceSize
+// bytes; only the last piece is shorter.
 const Kind mesh.Method[Request, []byte] = "diagnostics"
 
 // Request asks for a piece of a report.
@@ -84,11 +84,12 @@ type offered struct {
 // New returns a Collector.
 func New(cfg Config) *Collector { return &Collector{cfg: cfg, offered: map[gateway.ID]*offered{}} }
 
-// Collect returns an archive of the gateways' reports, noting any gateway that did not report. Only one collection runs at a
-// time.
+// Collect returns an archive of the gateways' reports, noting any gateway that did not report. Only one collection runs
+// at a time.
 func (c *Collector) Collect(ctx context.Context, gateways []Gateway, keepNames bool) (api.Archive, error) {
 	if !c.collecting.TryLock() {
-		return api.Archive{}, fault.Errorf(fault.TooMany, "try again in a minute", "this gateway is collecting diagnostics already")
+		return api.Archive{}, fault.Errorf(fault.TooMany, "try again in a minute",
+			"this gateway is collecting diagnostics already")
 	}
 	defer c.collecting.Unlock()
 	o := options{KeepNames: keepNames}
@@ -137,8 +138,8 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 	return nil, errReport
 }
 
-// Handle serves calls of Kind. It keeps one report for each requesting gateway, until that gateway has fetched the whole report
-// or has given up.
+// Handle serves calls of Kind. It keeps one report for each requesting gateway, until that gateway has fetched the
+// whole report or has given up.
 func (c *Collector) Handle(ctx context.Context, from gateway.ID, q Request) ([]byte, error) {
 	if q.Offset == 0 {
 		if err := c.offer(ctx, from, q.options); err != nil {
@@ -212,8 +213,9 @@ type reportFile struct {
 	Problem string `json:"problem"` // why Content is missing or incomplete
 }
 
-// begin starts the read function in the background. The returned function waits for the result, or until ctx ends. A read that is
-// stuck is abandoned, so that a gateway that hangs still delivers a report. The report of such a gateway is the most useful one.
+// begin starts the read function in the background. The returned function waits for the result, or until ctx ends. A
+// read that is stuck is abandoned, so that a gateway that hangs still delivers a report. The report of such a gateway
+// is the most useful one.
 func begin[T any](ctx context.Context, read func(context.Context) (T, error)) func() (T, error) {
 	var value T
 	var err error
@@ -261,8 +263,9 @@ func (c *Collector) report(ctx context.Context, o options) ([]byte, error) {
 	return b.Bytes(), err
 }
 
-// file returns one file of a report, with its secrets and names redacted. If the list of secrets and names could not be loaded
-// (s.blind), all texts in the file are hidden. Goroutine stacks are the exception, because they need no redaction.
+// file returns one file of a report, with its secrets and names redacted. If the list of secrets and names could not be
+// loaded (s.blind), all texts in the file are hidden. Goroutine stacks are the exception, because they need no
+// redaction.
 func (s *scrubber) file(name string, content any, err error) reportFile {
 	f := reportFile{Name: name}
 	if err == nil {
@@ -275,7 +278,8 @@ func (s *scrubber) file(name string, content any, err error) reportFile {
 	case err != nil:
 		f.Problem = s.text(err.Error())
 	case e.dropped > 0:
-		f.Problem = fmt.Sprintf("%d lines were dropped to save space; they belong to the most frequent messages", e.dropped)
+		f.Problem = fmt.Sprintf("%d lines were dropped to save space; they belong to the most frequent messages",
+			e.dropped)
 	}
 	if len(f.Content) > maxFile {
 		f.Problem = fmt.Sprintf("truncated to the last %d of %d bytes", maxFile, len(f.Content))
@@ -289,8 +293,8 @@ var (
 	fileName  = regexp.MustCompile(`^[a-z][a-z0-9-]{0,31}\.[a-z]{1,8}$`)
 )
 
-// decodeReport decodes a report. It ensures that the file names are safe to use as paths, and that the problem texts are
-// safe to print on a terminal.
+// decodeReport decodes a report. It ensures that the file names are safe to use as paths, and that the problem texts
+// are safe to print on a terminal.
 func decodeReport(report []byte) (files []reportFile, err error) {
 	r, err := gzip.NewReader(bytes.NewReader(report))
 	if err != nil {
@@ -342,7 +346,9 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 	}
 	taken := map[string]bool{"readme.txt": true}
 	for _, r := range results {
-		g := api.ArchivedGateway{Name: cmp.Or(unfitForPath.ReplaceAllString(r.gateway, "_"), "_"), Files: []api.ArchivedFile{}}
+		g := api.ArchivedGateway{
+			Name: cmp.Or(unfitForPath.ReplaceAllString(r.gateway, "_"), "_"), Files: []api.ArchivedFile{},
+		}
 		for taken[strings.ToLower(g.Name)] { // after a partition two gateways can have one name
 			g.Name += "_"
 		}
@@ -365,7 +371,8 @@ func pack(results []result, now time.Time, keepNames bool) (api.Archive, error) 
 		}
 		a.Gateways = append(a.Gateways, g)
 	}
-	readme := fmt.Sprintf("Diagnostics of a gatemesh cluster, made %s. All times in logs are UTC.\n\n%s", a.Made.Format(time.RFC3339), a.Listing())
+	readme := fmt.Sprintf("Diagnostics of a gatemesh cluster, made %s. All times in logs are UTC.\n\n%s",
+		a.Made.Format(time.RFC3339), a.Listing())
 	if err := add("README.txt", readme); err != nil {
 		return a, fmt.Errorf("write archive: %w", err)
 	}

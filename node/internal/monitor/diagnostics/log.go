@@ -19,9 +19,9 @@ const (
 	lineOverhead, attrOverhead = 96, 40 // memory used by the structs themselves
 )
 
-// Log keeps the last hour of log lines in memory, at level Info and above. Lines are grouped by their message. When the Log is
-// full, it drops the oldest line of the largest group, so that a flood of one message displaces only its own lines. The Log uses
-// no timer.
+// Log keeps the last hour of log lines in memory, at level Info and above. Lines are grouped by their message. When the
+// Log is full, it drops the oldest line of the largest group, so that a flood of one message displaces only its own
+// lines. The Log uses no timer.
 type Log struct {
 	now func() time.Time
 

@@ -63,7 +63,8 @@ func newScrubber(o options, known Known) *scrubber {
 			forms = append(forms, encodings(secret)...)
 		}
 	}
-	slices.SortFunc(forms, func(a, b string) int { return cmp.Compare(len(b), len(a)) }) // longest first: one may be a prefix of another
+	// longest first: one may be a prefix of another
+	slices.SortFunc(forms, func(a, b string) int { return cmp.Compare(len(b), len(a)) })
 	for _, f := range forms {
 		pairs = append(pairs, f, "[secret]")
 	}
@@ -86,7 +87,8 @@ func encodings(secret string) []string {
 	all := []string{secret, inHex, strings.ToUpper(inHex), quoted[1 : len(quoted)-1], url.QueryEscape(secret)}
 	for _, e := range []*base64.Encoding{base64.RawStdEncoding, base64.RawURLEncoding} {
 		all = append(all, e.EncodeToString([]byte(secret)))
-		for before := range 3 { // in a longer base64 string (HTTP basic authentication), the secret has three possible alignments
+		// in a longer base64 string (HTTP basic authentication), the secret has three possible alignments
+		for before := range 3 {
 			b := append(make([]byte, before), secret...)
 			all = append(all, e.EncodeToString(b)[(before*8+5)/6:len(b)*8/6])
 		}
@@ -109,13 +111,15 @@ var (
 	// keyLike matches key-length data: base64, base32, hex with or without colons, Go's format for byte slices, or PEM.
 	keyLike = regexp.MustCompile(`(?s)-----BEGIN .*|[\w+/-]{40,}=*|(?:[[:xdigit:]]{2}:){15,}[[:xdigit:]]{2}|\[(?:\d{1,3} ){15,}\d{1,3}\]`)
 
-	home  = regexp.MustCompile(`(/home/|[/\\]Users[/\\])([^/\\\s]+)`)
-	ipv4  = regexp.MustCompile(`\d{1,3}(?:\.\d{1,3}){3}`)
-	ipv6  = regexp.MustCompile(strings.ReplaceAll(`(?:G(?::G)*)?::(?:G(?::G)*)?|G(?::G){7,}`, "G", `[[:xdigit:]]{1,4}`))
-	word  = regexp.MustCompile(`[\pL\pN_](?:[\pL\pN_.@+-]*[\pL\pN_])?`)
-	host  = regexp.MustCompile(`\.(?:\pL{2,}|xn--[\w-]+)$`)
-	byMAC = regexp.MustCompile(`^(?:en|wl|ww)x[[:xdigit:]]{12}`)                           // an interface name with a MAC address, as systemd gives USB adapters
-	file  = regexp.MustCompile(`^[\w-]+\.(?:go|key|sock|json|pem|crt|conf|vlog|sst|mem)$`) // none of these extensions is a top-level domain
+	home = regexp.MustCompile(`(/home/|[/\\]Users[/\\])([^/\\\s]+)`)
+	ipv4 = regexp.MustCompile(`\d{1,3}(?:\.\d{1,3}){3}`)
+	ipv6 = regexp.MustCompile(strings.ReplaceAll(`(?:G(?::G)*)?::(?:G(?::G)*)?|G(?::G){7,}`, "G", `[[:xdigit:]]{1,4}`))
+	word = regexp.MustCompile(`[\pL\pN_](?:[\pL\pN_.@+-]*[\pL\pN_])?`)
+	host = regexp.MustCompile(`\.(?:\pL{2,}|xn--[\w-]+)$`)
+	// an interface name with a MAC address, as systemd gives USB adapters
+	byMAC = regexp.MustCompile(`^(?:en|wl|ww)x[[:xdigit:]]{12}`)
+	// none of these extensions is a top-level domain
+	file = regexp.MustCompile(`^[\w-]+\.(?:go|key|sock|json|pem|crt|conf|vlog|sst|mem)$`)
 )
 
 // text removes secrets from text and, unless keepNames is set, replaces names with pseudonyms.
@@ -134,8 +138,8 @@ func (s *scrubber) text(text string) string {
 	return word.ReplaceAllStringFunc(ipv6.ReplaceAllStringFunc(text, s.address), s.word)
 }
 
-// withoutSecrets hides known secrets and anything that could be an unknown secret. It hides every part of a URL except the
-// server. It also hides quoted text, because errors quote their input, and that input may be a misplaced password.
+// withoutSecrets hides known secrets and anything that could be an unknown secret. It hides every part of a URL except
+// the server. It also hides quoted text, because errors quote their input, and that input may be a misplaced password.
 func (s *scrubber) withoutSecrets(text string) string {
 	text = api.HideSecrets(s.secrets.Replace(text))
 	if !utf8.ValidString(text) || strings.ContainsFunc(text, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }) {
@@ -151,7 +155,8 @@ func (s *scrubber) withoutSecrets(text string) string {
 	text = link.ReplaceAllStringFunc(text, func(u string) string {
 		m := link.FindStringSubmatch(u)
 		switch {
-		case strings.Contains(u, "@"): // hide the server too: part of a password with a slash would be parsed as the server
+		// hide the server too: part of a password with a slash would be parsed as the server
+		case strings.Contains(u, "@"):
 			return m[1] + "…"
 		case len(m[3]) > 1:
 			return m[1] + m[2] + "/…"
@@ -165,7 +170,8 @@ func isAddress(text string) bool {
 	_, notAddr := netip.ParseAddr(text)
 	_, notAddrPort := netip.ParseAddrPort(text)
 	_, notPrefix := netip.ParsePrefix(text)
-	return (notAddr == nil || notAddrPort == nil || notPrefix == nil) && !strings.Contains(text, "%") // a zone may be any text
+	// a zone may be any text
+	return (notAddr == nil || notAddrPort == nil || notPrefix == nil) && !strings.Contains(text, "%")
 }
 
 // word replaces a known name, an e-mail address, a host name or a public IPv4 address.
@@ -183,15 +189,16 @@ func (s *scrubber) word(w string) string {
 	return ipv4.ReplaceAllStringFunc(w, s.address)
 }
 
-// everywhere lists address ranges that are not private but reveal nothing about a site. They are the shared range of RFC 6598, the
-// base addresses of the routes 128.0.0.0/1 and 8000::/1 that VPNs use, and the IPv6 prefix for embedded IPv4 addresses. An embedded
-// IPv4 address is checked separately.
+// everywhere lists address ranges that are not private but reveal nothing about a site. They are the shared range of
+// RFC 6598, the base addresses of the routes 128.0.0.0/1 and 8000::/1 that VPNs use, and the IPv6 prefix for embedded
+// IPv4 addresses. An embedded IPv4 address is checked separately.
 var everywhere = []netip.Prefix{
 	netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("128.0.0.0/32"), netip.MustParsePrefix("8000::/128"),
 	netip.MustParsePrefix("::/96"),
 }
 
-// address replaces an IP address with a pseudonym if the address is public or contains a MAC address (RFC 4291, appendix A).
+// address replaces an IP address with a pseudonym if the address is public or contains a MAC address (RFC 4291,
+// appendix A).
 func (s *scrubber) address(text string) string {
 	a, err := netip.ParseAddr(text)
 	in := func(p netip.Prefix) bool { return p.Contains(a) }
@@ -249,8 +256,8 @@ func (s *scrubber) render(content any) (string, error) {
 	return b.String(), nil
 }
 
-// Both patterns have three capture groups: the text before a string value, the key within that text, and the string value
-// itself.
+// Both patterns have three capture groups: the text before a string value, the key within that text, and the string
+// value itself.
 var (
 	jsonString  = regexp.MustCompile(`(?m)^( *(?:"([\w-]+)": )?)("(?:[^"\\]|\\.)*")`)
 	metricLabel = regexp.MustCompile(`([{,](\w+)=)("(?:[^"\\]|\\.)*")`)
@@ -310,14 +317,15 @@ func (s *scrubber) logValue(a attr) string {
 		return a.value
 	case slices.Contains(logTexts, a.key):
 		return s.text(a.value)
-	case slices.Contains(logNames, a.key), a.key == "user" && s.names[strings.ToLower(a.value)]: // an unknown user name may be a mistyped password
+	// an unknown user name may be a mistyped password
+	case slices.Contains(logNames, a.key), a.key == "user" && s.names[strings.ToLower(a.value)]:
 		return s.name(a.value)
 	}
 	return s.pseudonym("hidden", a.value)
 }
 
-// learnDevices adds the device names in a log to the known names. The log may mention devices that have since been removed, and
-// whose names the scrubber would otherwise not know.
+// learnDevices adds the device names in a log to the known names. The log may mention devices that have since been
+// removed, and whose names the scrubber would otherwise not know.
 func (s *scrubber) learnDevices(e excerpt) {
 	for _, l := range e.lines {
 		for _, a := range l.attrs {

@@ -19,16 +19,19 @@ const ownersWait = 300 * time.Millisecond
 // checkDevices reports devices that expire soon, are locked out, are used twice, or misread their files.
 func (d *Doctor) checkDevices() []api.Check {
 	expiring := d.cfg.Expiry.Expiring()
-	all := problem.DevicesExpire.If(expiring != "", "see `gatemesh device list`, and renew with `gatemesh device set NAME --expires 90d`", "%s", expiring)
+	all := problem.DevicesExpire.If(expiring != "",
+		"see `gatemesh device list`, and renew with `gatemesh device set NAME --expires 90d`", "%s", expiring)
 	for _, a := range d.cfg.Alarms.Alarms() {
 		switch a.Problem {
 		case api.ClockWentBack:
 			all = append(all, problem.DeviceLockedOut.About(a.Name,
-				fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays", a.Name),
+				fmt.Sprintf("device %s is locked out: its clock went back, so its handshakes look like replays",
+					a.Name),
 				fmt.Sprintf("`gatemesh device reset-clock %s` lets it connect again", a.Name)))
 		case api.FileMisread:
 			all = append(all, problem.DeviceMisreadsFile.About(a.Name,
-				fmt.Sprintf("device %s has misread its file: it sends traffic to a backup peer, which drops it", a.Name), api.MisreadHint(a.Name)))
+				fmt.Sprintf("device %s has misread its file: it sends traffic to a backup peer, which drops it",
+					a.Name), api.MisreadHint(a.Name)))
 		default:
 			all = append(all, d.usedTwice(a))
 		}
@@ -41,7 +44,8 @@ func (d *Doctor) usedTwice(a devices.Alarm) api.Check {
 	if a.Addresses[1].Port() == 0 {
 		second = a.Addresses[1].Addr().String()
 	}
-	text := fmt.Sprintf("device %s is used at two addresses at once: %s and %s", a.Name, vpn.AddrText(a.Addresses[0]), second)
+	text := fmt.Sprintf("device %s is used at two addresses at once: %s and %s",
+		a.Name, vpn.AddrText(a.Addresses[0]), second)
 	hint := "give each machine its own file with `gatemesh device add`; if one of the machines is not yours, run `gatemesh device rekey %s`"
 	if device, err := d.cfg.Store.Device(a.Device); err == nil && device.Enrolment.Identity != "" {
 		hint = "two machines have the same TPM or serial number; if one of the machines is not yours, run `gatemesh device disable %s`"
@@ -71,11 +75,12 @@ func (d *Doctor) checkPool(percent int) []api.Check {
 			}
 		}
 	}
-	return problem.PoolNearlyFull.If(isFull(used), largerPoolHint, "devices have %d of the %d addresses in the pool %s", used, size, prefix)
+	return problem.PoolNearlyFull.If(isFull(used), largerPoolHint, "devices have %d of the %d addresses in the pool %s",
+		used, size, prefix)
 }
 
-// checkAddresses reports the devices that were given an address which another gateway had given to another device. Such a device
-// gets a new address within seconds, unless the pool is full.
+// checkAddresses reports the devices that were given an address which another gateway had given to another device. Such
+// a device gets a new address within seconds, unless the pool is full.
 func (d *Doctor) checkAddresses() (all []api.Check) {
 	claims, err := d.cfg.Store.AddressConflicts()
 	if err != nil {
@@ -84,8 +89,10 @@ func (d *Doctor) checkAddresses() (all []api.Check) {
 	for _, c := range claims {
 		if !c.Keeps {
 			all = append(all, problem.DeviceWithoutAddress.About(c.Name,
-				fmt.Sprintf("device %s has lost its address %s to another device, and has no new address yet", c.Name, c.Address),
-				fmt.Sprintf("if the pool is full, %s; then give the device a new file with `gatemesh device file %s`", largerPoolHint, c.Name)))
+				fmt.Sprintf("device %s has lost its address %s to another device, and has no new address yet",
+					c.Name, c.Address),
+				fmt.Sprintf("if the pool is full, %s; then give the device a new file with `gatemesh device file %s`",
+					largerPoolHint, c.Name)))
 		}
 	}
 	return all
@@ -96,7 +103,8 @@ func (d *Doctor) checkBranches() (all []api.Check) {
 	for _, b := range d.cfg.Store.Branches() {
 		if len(b.Unusable) > 0 {
 			all = append(all, problem.Branches.About(b.Name, b.Unusable[0].Error()+", and is not routed",
-				fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`", b.Name)))
+				fmt.Sprintf("remove the conflict, or change the network with `gatemesh device set %s --networks LIST`",
+					b.Name)))
 		}
 	}
 	return all
@@ -108,8 +116,8 @@ type dependents struct {
 	expires            time.Time
 }
 
-// checkDependents warns of devices that would be cut off if one gateway failed. Counting them reads every session, and each `device
-// add` requests the status, so the count is cached (see [loop.CacheTTL]).
+// checkDependents warns of devices that would be cut off if one gateway failed. Counting them reads every session, and
+// each `device add` requests the status, so the count is cached (see [loop.CacheTTL]).
 func (d *Doctor) checkDependents() []api.Check {
 	count := d.dependents.Load()
 	if begin := time.Now(); count == nil || !begin.Before(count.expires) {

@@ -1,5 +1,5 @@
-// Package doctor has the checks that belong to no single component, and the probes of `gatemesh doctor`. Their results go into the
-// table of problems.
+// Package doctor has the checks that belong to no single component, and the probes of `gatemesh doctor`. Their results
+// go into the table of problems.
 package doctor
 
 import (
@@ -82,7 +82,8 @@ type Doctor struct {
 func New(cfg Config) *Doctor {
 	d := &Doctor{cfg: cfg}
 	d.logins.add(0)
-	cfg.Problems.Watch(problem.Gateway, func() []api.Check { return []api.Check{CheckDirectory(cfg.Data)} }, d.checkDisk, d.checkState)
+	cfg.Problems.Watch(problem.Gateway, func() []api.Check { return []api.Check{CheckDirectory(cfg.Data)} },
+		d.checkDisk, d.checkState)
 	return d
 }
 
@@ -91,10 +92,13 @@ func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
 	d.engine, d.mesh, d.parts = engine, links, parts
 	kindReach.Handle(links, d.onReach)
 	kindMalformed.Handle(links, d.onMalformed)
-	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkCorrection, d.checkRelays, d.checkRefusals, d.checkProxies,
+	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkCorrection, d.checkRelays,
+		d.checkRefusals, d.checkProxies,
 		d.checkReplicas, d.checkDuplicates, d.checkVirtual, d.checkBalancer, d.checkFlows,
-		d.beyond(problem.CPU, d.checkCPU), d.beyond(problem.DiskLow, d.checkSpace), d.beyond(problem.FailedLogins, d.checkFailedLogins))
-	d.cfg.Problems.Watch(problem.Cluster, d.checkVersions, d.checkSuspended, d.checkDevices, d.checkBranches, d.checkAddresses,
+		d.beyond(problem.CPU, d.checkCPU), d.beyond(problem.DiskLow, d.checkSpace),
+		d.beyond(problem.FailedLogins, d.checkFailedLogins))
+	d.cfg.Problems.Watch(problem.Cluster, d.checkVersions, d.checkSuspended, d.checkDevices, d.checkBranches,
+		d.checkAddresses,
 		d.beyond(problem.Capacity, d.checkCapacity), d.beyond(problem.PoolNearlyFull, d.checkPool),
 		d.beyond(problem.APITokensExpire, d.checkAPITokens), d.beyond(problem.EnrolKeysEnd, d.checkEnrolKeys),
 		d.beyond(problem.AuditLarge, d.checkAuditSize), d.checkKeyCount, d.checkStarts, d.checkExitNames)
@@ -109,7 +113,8 @@ func (d *Doctor) Probe(ctx context.Context) []api.Check {
 	g.Go(func() error { paths = d.parts.Paths.Probe(ctx); return nil })
 	lan := d.probeLAN(ctx)
 	_ = g.Wait() // no error is returned
-	return slices.Concat(names, paths, d.probeReach(ctx), lan, checkMTU(d.mesh.Addrs().Local.Addr(), d.parts.MTU), checkCipher())
+	return slices.Concat(names, paths, d.probeReach(ctx), lan, checkMTU(d.mesh.Addrs().Local.Addr(), d.parts.MTU),
+		checkCipher())
 }
 
 func (d *Doctor) checkDisk() []api.Check {
@@ -119,7 +124,8 @@ func (d *Doctor) checkDisk() []api.Check {
 		if d.cfg.Store.Outdated() {
 			effect += ", and no devices are served: the changes from other gateways no longer fit in memory"
 		}
-		text := fmt.Sprintf("the disk is nearly full: %d MB free, %d MB needed; %s", room.Free/1e6, (room.Needed+1e6-1)/1e6, effect)
+		text := fmt.Sprintf("the disk is nearly full: %d MB free, %d MB needed; %s",
+			room.Free/1e6, (room.Needed+1e6-1)/1e6, effect)
 		return []api.Check{problem.DiskFull.New(text, "free space on the volume of "+d.cfg.Data)}
 	case room.Free == 0:
 		return []api.Check{problem.Passed("disk", "changes are accepted")}
@@ -128,19 +134,25 @@ func (d *Doctor) checkDisk() []api.Check {
 	}
 }
 
-// checkState reports why this gateway serves no devices. A broken host, a failed probe and a full disk have their own checks.
+// checkState reports why this gateway serves no devices. A broken host, a failed probe and a full disk have their own
+// checks.
 func (d *Doctor) checkState() []api.Check {
 	has := d.cfg.Sessions.Has
 	return slices.Concat(
-		problem.GatewayStarting.If(has(session.Starting), "wait a moment", "the gateway is starting and serves no devices yet"),
+		problem.GatewayStarting.If(has(session.Starting), "wait a moment",
+			"the gateway is starting and serves no devices yet"),
 		problem.GatewayDrained.If(has(session.Draining) && !has(session.Stopping),
-			"`gatemesh drain --undo` there lets it serve devices again", "the gateway is drained and serves no devices"),
-		problem.GatewayExcluded.If(d.cfg.Membership.Silenced(), d.exclusionHint(), "members of the cluster refuse this gateway"),
+			"`gatemesh drain --undo` there lets it serve devices again",
+			"the gateway is drained and serves no devices"),
+		problem.GatewayExcluded.If(d.cfg.Membership.Silenced(), d.exclusionHint(),
+			"members of the cluster refuse this gateway"),
 		problem.GatewayExcluded.If(has(session.Surplus) && !d.cfg.Membership.Silenced(),
 			"remove a gateway, or raise the limit with `gatemesh cluster set max-instances NUMBER`",
 			"the cluster has more gateways than max-instances allows, and this gateway was admitted last"),
-		problem.DataplaneDown.If(has(session.DataplaneDown), "the gateway's log says why; it retries by itself", "the data plane failed; no devices are served"),
-		problem.GatewayIsolated.If(has(session.Isolated), "check this host's cable, switch and firewall; the gateway resumes automatically",
+		problem.DataplaneDown.If(has(session.DataplaneDown), "the gateway's log says why; it retries by itself",
+			"the data plane failed; no devices are served"),
+		problem.GatewayIsolated.If(has(session.Isolated),
+			"check this host's cable, switch and firewall; the gateway resumes automatically",
 			"this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the other gateways"),
 	)
 }
@@ -150,7 +162,10 @@ func (d *Doctor) checkPorts() []api.Check {
 	if d.cfg.Sessions.Has(session.DataplaneDown | session.Starting | session.Draining) {
 		return nil
 	}
-	return []api.Check{problem.Passed("ports", "UDP %d serves devices (%s), %s serves gateways", d.engine.Port(), d.parts.Dataplane, d.mesh.Addr())}
+	return []api.Check{
+		problem.Passed("ports", "UDP %d serves devices (%s), %s serves gateways",
+			d.engine.Port(), d.parts.Dataplane, d.mesh.Addr()),
+	}
 }
 
 // checkVirtual reports whether each virtual address works and would survive its holder's failure.

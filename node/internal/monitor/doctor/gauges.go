@@ -85,7 +85,8 @@ func (d *Doctor) checkCPU(percent int) []api.Check {
 	oldest := d.cpu.add(now)
 	busy := now.percentSince(oldest.value)
 	return problem.CPU.If(busy >= percent && time.Since(oldest.at) >= windowLength,
-		"use `top` to find the busy process; if it is the gateway, add another gateway", "the host's processors are %d %% busy", busy)
+		"use `top` to find the busy process; if it is the gateway, add another gateway",
+		"the host's processors are %d %% busy", busy)
 }
 
 func (d *Doctor) checkSpace(megabytes int) []api.Check {
@@ -98,7 +99,8 @@ func (d *Doctor) checkFailedLogins(limit int) []api.Check {
 	total := d.parts.FailedLogins()
 	failed := total - d.logins.add(total).value
 	return problem.FailedLogins.If(failed >= uint64(limit),
-		"the gateway's log lists the source addresses; block their access to the admin port", "%d logins have failed within 10 minutes", failed)
+		"the gateway's log lists the source addresses; block their access to the admin port",
+		"%d logins have failed within 10 minutes", failed)
 }
 
 func (d *Doctor) checkCapacity(percent int) []api.Check {
@@ -120,7 +122,8 @@ func (d *Doctor) checkAPITokens(days int) (all []api.Check) {
 	soon := time.Duration(days) * 24 * time.Hour
 	for _, t := range tokens {
 		if t.State == api.TokenOpen && t.Expires.Sub(d.cfg.Now()) < soon && t.Expires.Sub(t.Created) > 2*soon {
-			all = append(all, problem.APITokensExpire.About(t.Name, fmt.Sprintf("API token %q expires at %s", t.Name, api.ExpiryText(t.Expires)),
+			all = append(all, problem.APITokensExpire.About(t.Name,
+				fmt.Sprintf("API token %q expires at %s", t.Name, api.ExpiryText(t.Expires)),
 				"create a new API token with `gatemesh api-token create`, then revoke the old one"))
 		}
 	}

@@ -43,7 +43,8 @@ func CheckDirectory(dir string) api.Check {
 			return problem.DataExposed.New(fmt.Sprintf("others may write to %s (mode %#o)", path, info.Mode().Perm()),
 				"chmod 700 "+path)
 		case name != "." && info.Mode().Perm()&0o077 != 0:
-			return problem.DataExposed.New(fmt.Sprintf("others may read %s (mode %#o)", path, info.Mode().Perm()), "chmod go= "+path)
+			return problem.DataExposed.New(fmt.Sprintf("others may read %s (mode %#o)", path, info.Mode().Perm()),
+				"chmod go= "+path)
 		}
 	}
 	return c
@@ -68,8 +69,8 @@ func multicastInterfaces() (up []net.Interface) {
 	return up
 }
 
-// CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If useTUN is true, it checks
-// for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
+// CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If useTUN is true,
+// it checks for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
 func CheckHost(useTUN, openFirewall bool) []api.Check {
 	all := append(checkMTU(netip.Addr{}, tun.DefaultMTU), checkCipher()...)
 	if !useTUN {
@@ -96,7 +97,8 @@ func (d *Doctor) checkHost() []api.Check {
 	return slices.Concat([]api.Check{CheckForwarding(h)}, firewall, checkStateful(h), checkBypass(h), flows)
 }
 
-// checkCipher warns if an x86-64 processor lacks an extension that x/crypto's assembly code for ChaCha20-Poly1305 needs.
+// checkCipher warns if an x86-64 processor lacks an extension that x/crypto's assembly code for ChaCha20-Poly1305
+// needs.
 func checkCipher() []api.Check {
 	var missing []string
 	for name, has := range map[string]bool{"AVX2": cpu.X86.HasAVX2, "BMI2": cpu.X86.HasBMI2, "SSSE3": cpu.X86.HasSSSE3} {
@@ -133,7 +135,8 @@ func checkBypass(h kernel.Status) []api.Check {
 func checkUserspace(echo error) api.Check {
 	c := problem.Passed("forwarding", "not needed: the userspace data plane carries TCP, UDP and ping itself")
 	if echo != nil {
-		c = problem.NoPing.New("the userspace data plane carries TCP and UDP, but no ping: "+echo.Error(), netstack.EchoHint)
+		c = problem.NoPing.New("the userspace data plane carries TCP and UDP, but no ping: "+echo.Error(),
+			netstack.EchoHint)
 	}
 	return c
 }
@@ -152,7 +155,8 @@ func CheckForwarding(h kernel.Status) api.Check {
 		c.Text = "switched on for IPv4 and IPv6; this host has no IPv6 route to the internet, so devices get \"unreachable\" there"
 	}
 	if len(h.TunnelOnly) > 0 {
-		c.Text += "; the host does not forward other " + strings.Join(h.TunnelOnly, " and ") + " traffic (see --forwarding)"
+		c.Text += "; the host does not forward other " + strings.Join(h.TunnelOnly, " and ") +
+			" traffic (see --forwarding)"
 	}
 	return c
 }
@@ -186,8 +190,8 @@ func CheckFirewall(h kernel.Status) api.Check {
 	return c
 }
 
-// checkMTU warns if the MTU of the interface with the given address is too small for the tunnel. The zero address matches any
-// interface. Probes cannot detect this problem, because the host fragments its own datagrams.
+// checkMTU warns if the MTU of the interface with the given address is too small for the tunnel. The zero address
+// matches any interface. Probes cannot detect this problem, because the host fragments its own datagrams.
 func checkMTU(at netip.Addr, mtu int) []api.Check {
 	for _, i := range multicastInterfaces() {
 		addrs, _ := i.Addrs() // on error, no address matches
@@ -198,13 +202,15 @@ func checkMTU(at netip.Addr, mtu int) []api.Check {
 		}
 		if mine && i.MTU < mtu+tunnelOverhead {
 			return []api.Check{problem.InterfaceMTU.New(fmt.Sprintf("%s has an MTU of %d; tunnel packets of %d bytes need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
-				fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise the MTU of %s", i.MTU-tunnelOverhead, i.Name))}
+				fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise the MTU of %s",
+					i.MTU-tunnelOverhead, i.Name))}
 		}
 	}
 	return nil
 }
 
-// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed networks.
+// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed
+// networks.
 func checkStateful(h kernel.Status) []api.Check {
 	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
 		return nil

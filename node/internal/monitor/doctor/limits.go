@@ -27,8 +27,9 @@ func (d *Doctor) checkEnrolKeys(days int) (all []api.Check) {
 	return all
 }
 
-// enrolKeyEnding says how an enrol key that devices have used is about to end, or returns "". Short-lived keys are meant to expire, and
-// most keys to be used up. But ephemeral devices enrol again and again, so their key is also reported after its end.
+// enrolKeyEnding says how an enrol key that devices have used is about to end, or returns "". Short-lived keys are
+// meant to expire, and most keys to be used up. But ephemeral devices enrol again and again, so their key is also
+// reported after its end.
 func enrolKeyEnding(k api.EnrolKey, soon time.Duration, now time.Time) string {
 	if k.Spent == 0 || k.State == api.TokenSuspended || (k.State != api.TokenOpen && !k.Ephemeral) {
 		return ""
@@ -40,7 +41,8 @@ func enrolKeyEnding(k api.EnrolKey, soon time.Duration, now time.Time) string {
 	case lasting && k.Expires.Sub(now) < soon:
 		return "expires at " + api.ExpiryText(k.Expires)
 	case k.Ephemeral && k.State != api.TokenExpired && k.Uses >= 10 && 10*k.Spent >= 9*k.Uses:
-		return fmt.Sprintf("has spent %d of its %d uses, and each return of an ephemeral device spends one", k.Spent, k.Uses)
+		return fmt.Sprintf("has spent %d of its %d uses, and each return of an ephemeral device spends one",
+			k.Spent, k.Uses)
 	}
 	return ""
 }
@@ -63,11 +65,14 @@ func (d *Doctor) checkStarts() []api.Check {
 	const many = 100_000
 	n := d.cfg.Store.CountRuns()
 	return problem.StartsMany.If(n > many, "if a gateway restarts in a loop, stop that gateway",
-		"gateways have started %d times; each start adds to every later join, and none can join after %d", n, cluster.MaxRuns)
+		"gateways have started %d times; each start adds to every later join, and none can join after %d",
+		n, cluster.MaxRuns)
 }
 
 func (d *Doctor) checkExitNames() (all []api.Check) {
-	members := slices.DeleteFunc(d.cfg.Store.Members(), func(g model.Gateway) bool { return d.cfg.Membership.PresumedDead(g.Node) })
+	members := slices.DeleteFunc(d.cfg.Store.Members(), func(g model.Gateway) bool {
+		return d.cfg.Membership.PresumedDead(g.Node)
+	})
 	for _, pair := range sameExits(members) {
 		all = append(all, problem.GatewayIDsCollide.About(pair[1].Name,
 			fmt.Sprintf("the IDs of %s and %s begin alike, so connections at one of them do not survive a move of their device",

@@ -18,15 +18,15 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// kindReach is the mesh call that makes a peer connect to the mesh address in the request and probe the caller's public address.
-// The reply is the connection error, or empty on success.
+// kindReach is the mesh call that makes a peer connect to the mesh address in the request and probe the caller's public
+// address. The reply is the connection error, or empty on success.
 const kindReach mesh.Method[netip.AddrPort, []byte] = "reach"
 
 // kindMalformed asks a peer how many malformed datagrams its engine has counted.
 const kindMalformed mesh.Method[struct{}, uint64] = "malformed"
 
-// probes is the number of datagrams that a peer sends to the public address. They are deliberately malformed, so that their arrival
-// shows in the engine's counter of malformed datagrams.
+// probes is the number of datagrams that a peer sends to the public address. They are deliberately malformed, so that
+// their arrival shows in the engine's counter of malformed datagrams.
 const probes = 3
 
 const (
@@ -66,7 +66,8 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 	case asked == 0:
 	case hiddenOnLoopback(d.mesh.Addr(), peers):
 		c = problem.MeshBlocked.New(fmt.Sprintf("gateways on other machines cannot reach %s", d.mesh.Addr()),
-			fmt.Sprintf("unless all gateways run on this machine, bring its network up and start with --mesh :%d", d.mesh.Addr().Port()))
+			fmt.Sprintf("unless all gateways run on this machine, bring its network up and start with --mesh :%d",
+				d.mesh.Addr().Port()))
 	case len(failed) == 0:
 		c.Text = fmt.Sprintf("%s can connect to %s", otherGateways(asked), d.mesh.Addr())
 	default:
@@ -81,14 +82,16 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 	return []api.Check{c, d.probePublic(ctx, asked, arrived)}
 }
 
-// hiddenOnLoopback reports whether a gateway advertises a loopback address to a peer that may run on another machine. That peer would
-// connect to its own host. Gateways that share a machine have different ports on loopback, and need no open mesh port.
+// hiddenOnLoopback reports whether a gateway advertises a loopback address to a peer that may run on another machine.
+// That peer would connect to its own host. Gateways that share a machine have different ports on loopback, and need no
+// open mesh port.
 func hiddenOnLoopback(own netip.AddrPort, peers []netip.AddrPort) bool {
-	return own.Addr().IsLoopback() && slices.ContainsFunc(peers, func(a netip.AddrPort) bool { return !a.Addr().IsLoopback() || a == own })
+	return own.Addr().IsLoopback() &&
+		slices.ContainsFunc(peers, func(a netip.AddrPort) bool { return !a.Addr().IsLoopback() || a == own })
 }
 
-// probePublic reports whether the probes of the queried peers arrived at the WireGuard port. The asked argument is the number of
-// those peers. The arrived argument is the function that countProbes returned.
+// probePublic reports whether the probes of the queried peers arrived at the WireGuard port. The asked argument is the
+// number of those peers. The arrived argument is the function that countProbes returned.
 func (d *Doctor) probePublic(ctx context.Context, asked int, arrived func() uint64) api.Check {
 	public := d.cfg.Membership.Self().Public
 	c := problem.Passed("public", "there is no other gateway to probe %s", public)
@@ -100,7 +103,8 @@ func (d *Doctor) probePublic(ctx context.Context, asked int, arrived func() uint
 		return c
 	}
 	if d.cfg.Sessions.BalancerOf(d.cfg.Self).Announced.IsValid() {
-		return problem.Passed("public", "%s is not probed: every gateway has that address, so a probe would not pass the routers", public)
+		return problem.Passed("public",
+			"%s is not probed: every gateway has that address, so a probe would not pass the routers", public)
 	}
 	came := func() int {
 		return int(min(arrived(), uint64(asked*probes))) / probes
@@ -132,8 +136,8 @@ func (d *Doctor) probe(ctx context.Context, public string) {
 	}
 }
 
-// onReach tries to connect to the requesting peer's mesh port. It accepts only the peer's known addresses, so that a peer cannot
-// use this gateway for port scans.
+// onReach tries to connect to the requesting peer's mesh port. It accepts only the peer's known addresses, so that a
+// peer cannot use this gateway for port scans.
 func (d *Doctor) onReach(ctx context.Context, from gateway.ID, at netip.AddrPort) ([]byte, error) {
 	known := d.cfg.Peers.Of(from).Addr == at
 	g, err := d.cfg.Store.Gateway(from)
@@ -158,8 +162,9 @@ func (d *Doctor) onReach(ctx context.Context, from gateway.ID, at netip.AddrPort
 	return nil, c.Close()
 }
 
-// countProbes returns a function that counts the malformed datagrams received at this gateway's public address since countProbes
-// was called. The count includes all gateways behind the same load balancer, because any of them may receive a probe.
+// countProbes returns a function that counts the malformed datagrams received at this gateway's public address since
+// countProbes was called. The count includes all gateways behind the same load balancer, because any of them may
+// receive a probe.
 func (d *Doctor) countProbes(ctx context.Context) func() uint64 {
 	before := d.malformedCounts(ctx)
 	return func() (arrived uint64) {
@@ -172,8 +177,8 @@ func (d *Doctor) countProbes(ctx context.Context) func() uint64 {
 	}
 }
 
-// malformedCounts returns the number of malformed datagrams that each gateway has received. It covers this gateway, and the
-// gateways behind the same load balancer that answer in time.
+// malformedCounts returns the number of malformed datagrams that each gateway has received. It covers this gateway, and
+// the gateways behind the same load balancer that answer in time.
 func (d *Doctor) malformedCounts(ctx context.Context) map[gateway.ID]uint64 {
 	counts := map[gateway.ID]uint64{d.cfg.Self: d.engine.Stats().Malformed}
 	own := d.cfg.Sessions.BalancerOf(d.cfg.Self)
@@ -219,7 +224,8 @@ func (d *Doctor) probeLAN(ctx context.Context) []api.Check {
 			foreign[g.Addr] = true
 		case g.ID == d.cfg.Self:
 		case admitted:
-			others[g.ID] = fmt.Sprintf("%s at %s", a.Name, g.Addr) // counted once, even if it is seen on several interfaces
+			// counted once, even if it is seen on several interfaces
+			others[g.ID] = fmt.Sprintf("%s at %s", a.Name, g.Addr)
 		case g.Member && !slices.Contains(duplicates, g.Addr.String()):
 			duplicates = append(duplicates, g.Addr.String())
 		}
@@ -230,7 +236,8 @@ func (d *Doctor) probeLAN(ctx context.Context) []api.Check {
 			delete(others, m.ID)
 		}
 	}
-	unlinked := problem.MeshBlocked.If(len(others) > 0, "open that port, TCP and UDP, in the firewalls between the gateways",
+	unlinked := problem.MeshBlocked.If(len(others) > 0,
+		"open that port, TCP and UDP, in the firewalls between the gateways",
 		"running and discovered on the LAN, but not connected: %s", api.NameFew(slices.Sorted(maps.Values(others))))
 	if len(d.cfg.Membership.Duplicates()) > 0 { // checkDuplicates reports them
 		duplicates = nil
@@ -238,8 +245,8 @@ func (d *Doctor) probeLAN(ctx context.Context) []api.Check {
 	return slices.Concat([]api.Check{multicast}, unlinked, duplicateCluster(duplicates))
 }
 
-// checkMulticast judges a scan of the LAN, which has seen the given numbers of other gateways. Only an answer from another host shows
-// that multicast passes.
+// checkMulticast judges a scan of the LAN, which has seen the given numbers of other gateways. Only an answer from
+// another host shows that multicast passes.
 func checkMulticast(seen []discovery.Gateway, self gateway.ID, where string, members, foreign int) api.Check {
 	own := map[netip.Addr]bool{}
 	for _, g := range seen {
@@ -252,7 +259,9 @@ func checkMulticast(seen []discovery.Gateway, self gateway.ID, where string, mem
 		return problem.MulticastFails.New("this gateway's own announcement is not received on "+where,
 			"UDP port 5353 may be closed here; start new gateways with --join")
 	case !slices.ContainsFunc(seen, func(g discovery.Gateway) bool { return !own[g.Addr.Addr()] }):
-		return problem.Passed("mdns", "announced on %s; not tested, because no other host answers: new gateways may need --join", where)
+		return problem.Passed("mdns",
+			"announced on %s; not tested, because no other host answers: new gateways may need --join", where)
 	}
-	return problem.Passed("multicast", "announced on %s; gateways seen from this cluster: %d, from other clusters: %d", where, members, foreign)
+	return problem.Passed("multicast", "announced on %s; gateways seen from this cluster: %d, from other clusters: %d",
+		where, members, foreign)
 }

@@ -61,8 +61,8 @@ func ignoreMissing(err error) error {
 func (f *files) size() int64         { return f.segmentsSize + f.journalSize }
 func (f *files) journalPath() string { return filepath.Join(f.dir, journalName) }
 
-// store appends final records to a segment. A process never continues the segment of an earlier process, which may end in an
-// incomplete frame.
+// store appends final records to a segment. A process never continues the segment of an earlier process, which may end
+// in an incomplete frame.
 func (f *files) store(frames []byte, now time.Time) error {
 	now = now.UTC().Truncate(time.Millisecond)
 	flag := 0
@@ -78,7 +78,8 @@ func (f *files) store(frames []byte, now time.Time) error {
 	return nil
 }
 
-// appendFile appends b to a file, which it creates if necessary. After a failed write it removes the part that was written.
+// appendFile appends b to a file, which it creates if necessary. After a failed write it removes the part that was
+// written.
 func appendFile(path string, b []byte, flag int) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
@@ -124,8 +125,8 @@ func (f *files) replaceJournal(frames []byte) (err error) {
 	return err
 }
 
-// abandoned returns final records for the flows that an earlier process has left in the journal. That process rewrote the journal
-// in each checkpointPeriod, so it has ended within that time after its last write.
+// abandoned returns final records for the flows that an earlier process has left in the journal. That process rewrote
+// the journal in each checkpointPeriod, so it has ended within that time after its last write.
 func (f *files) abandoned(now time.Time) (all []Record, err error) {
 	atomicfile.RemoveLeftovers(f.journalPath())
 	b, err := os.ReadFile(f.journalPath())
@@ -148,7 +149,8 @@ func (f *files) abandoned(now time.Time) (all []Record, err error) {
 	return all, ignoreMissing(err)
 }
 
-// prune deletes the segments that were completed before oldest, and then the oldest segments until the log has at most limit bytes.
+// prune deletes the segments that were completed before oldest, and then the oldest segments until the log has at most
+// limit bytes.
 func (f *files) prune(oldest time.Time, limit int64) error {
 	all, err := listSegments(f.dir)
 	f.segmentsSize = 0

@@ -1,11 +1,12 @@
-// Package flowlog records which device connected to which address, and which source address and port the destination saw.
+// Package flowlog records which device connected to which address, and which source address and port the destination
+// saw.
 //
 //	engine ─► table ─► pass, each second ─┬─► journal    open flows, for a crash
 //	                     ▲                ├─► segments   flows that have ended
 //	        names, rule, translation      └─► syslog
 //
-// The packet path only updates the table in memory, so a slow or full disk delays no packet. Each gateway keeps its own records,
-// and a search asks all gateways. docs/design/flow-log.md has the reasons.
+// The packet path only updates the table in memory, so a slow or full disk delays no packet. Each gateway keeps its own
+// records, and a search asks all gateways. docs/design/flow-log.md has the reasons.
 package flowlog
 
 import (
@@ -35,7 +36,8 @@ const (
 	checkpointPeriod = 5 * time.Minute // between two rewrites of the journal, which renew the counters of open flows
 	prunePeriod      = time.Hour
 	reportFor        = time.Hour // how long the loss of a record is a problem
-	maxLookups       = 2         // passes that ask for a translation; at the first, the kernel may not have seen the flow yet
+	// passes that ask for a translation; at the first, the kernel may not have seen the flow yet
+	maxLookups = 2
 )
 
 var errDiskFull = errors.New("the disk is nearly full")
@@ -62,9 +64,10 @@ type Config struct {
 	Spare    func() int64  // the bytes that may still be written to the volume; may be negative
 	Name     func() string // of this gateway
 
-	Identify  func(netip.Addr) Identity
-	Grant     func(from netip.Addr, to netip.AddrPort, protocol uint8) string // what allows a new flow; "": nothing
-	Translate func([]conntrack.Mapping) error                                 // see conntrack.Table.Translate, and Log.Translated
+	Identify func(netip.Addr) Identity
+	Grant    func(from netip.Addr, to netip.AddrPort, protocol uint8) string // what allows a new flow; "": nothing
+	// see conntrack.Table.Translate, and Log.Translated
+	Translate func([]conntrack.Mapping) error
 	Send      func(ctx context.Context, receiver string, lines []string) error
 
 	Now func() time.Time // the wall clock
@@ -112,7 +115,10 @@ type entry struct {
 
 // New returns a log that does nothing before Run.
 func New(cfg Config) *Log {
-	l := &Log{cfg: cfg, files: files{dir: cfg.Dir}, changed: make(chan struct{}, 1), open: map[*flow]Record{}, earliest: map[string]segmentStart{}}
+	l := &Log{
+		cfg: cfg, files: files{dir: cfg.Dir}, changed: make(chan struct{}, 1), open: map[*flow]Record{},
+		earliest: map[string]segmentStart{},
+	}
 	l.export = exporter{cfg: &l.cfg, wake: make(chan struct{}, 1)}
 	return l
 }
@@ -120,8 +126,8 @@ func New(cfg Config) *Log {
 // SettingsChanged signals that the result of Config.Settings may have changed. It does not block.
 func (l *Log) SettingsChanged() { loop.Wake(l.changed) }
 
-// Translated tells the log the source that an open flow has outside the gateway, for a data plane that Config.Translate cannot ask.
-// It does not block, and calls source only for a flow that the log follows and that has no translation yet.
+// Translated tells the log the source that an open flow has outside the gateway, for a data plane that Config.Translate
+// cannot ask. It does not block, and calls source only for a flow that the log follows and that has no translation yet.
 func (l *Log) Translated(protocol uint8, device, remote netip.AddrPort, source func() netip.AddrPort) {
 	if f := l.table.untranslated(keyOf(protocol, device, remote)); f != nil {
 		l.table.translate(f, source())
@@ -203,8 +209,11 @@ func framesOf(all []Record) (frames []byte) {
 // pass records the flows that have begun, changed or ended. If the log is off, all flows end.
 func (l *Log) pass() {
 	now, clock := l.cfg.Now(), l.cfg.Engine.Clock()
-	rewrite := !l.settings.On || now.Sub(l.checkpoint).Abs() >= checkpointPeriod || l.files.journalSize > 2*l.checkpointSize+segmentBytes
-	samples := l.table.sweep(clock, !l.settings.On, func(f *flow) bool { return f.isDue() || (rewrite && f.record != nil) })
+	rewrite := !l.settings.On || now.Sub(l.checkpoint).Abs() >= checkpointPeriod ||
+		l.files.journalSize > 2*l.checkpointSize+segmentBytes
+	samples := l.table.sweep(clock, !l.settings.On, func(f *flow) bool {
+		return f.isDue() || (rewrite && f.record != nil)
+	})
 	samples = l.describe(samples, now, clock)
 	l.lookUp(samples)
 
@@ -221,7 +230,9 @@ func (l *Log) pass() {
 		switch {
 		case s.over:
 			if final = append(final, *r); s.journaled && !rewrite {
-				done := Record{Position: r.Position, State: stored, From: End{Addr: r.From.Addr}, To: End{Addr: r.To.Addr}}
+				done := Record{
+					Position: r.Position, State: stored, From: End{Addr: r.From.Addr}, To: End{Addr: r.To.Addr},
+				}
 				journal = done.appendTo(journal)
 			}
 		case rewrite || !s.journaled || r.State != was.State || r.Translated != was.Translated:
@@ -250,11 +261,13 @@ func (f *flow) isDue() bool {
 	if f.record == nil {
 		return f.tried != f.packets[0]+f.packets[1]
 	}
-	return f.lookups < maxLookups || f.isClosed() != (f.record.State == Ended) || (f.translated.IsValid() && f.translated != f.record.Translated)
+	return f.lookups < maxLookups || f.isClosed() != (f.record.State == Ended) ||
+		(f.translated.IsValid() && f.translated != f.record.Translated)
 }
 
-// describe gives new flows a record, and returns the samples that have one. Until the device has sent, only a flow that the rules allow
-// towards the device gets a record: an exit also counts packets that are unsolicited, or that the device's gateway drops.
+// describe gives new flows a record, and returns the samples that have one. Until the device has sent, only a flow that
+// the rules allow towards the device gets a record: an exit also counts packets that are unsolicited, or that the
+// device's gateway drops.
 func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []sample {
 	known := map[netip.Addr]Identity{}
 	endOf := func(a netip.AddrPort) End {
@@ -282,7 +295,8 @@ func (l *Log) describe(samples []sample, now time.Time, clock time.Duration) []s
 	return described
 }
 
-// orient returns the direction in which a flow began, and what allows the flow. The first packet seen may have been a reply.
+// orient returns the direction in which a flow began, and what allows the flow. The first packet seen may have been a
+// reply.
 func (l *Log) orient(s *sample) (from filter.Direction, rule string) {
 	grant := func(d filter.Direction) string { return l.cfg.Grant(s.end(d).Addr(), s.end(d^1), uint8(s.protocol)) }
 	from = s.seen.opener
@@ -446,11 +460,13 @@ func (l *Log) gaps() (all []api.Check) {
 		all = append(all, problem.FlowLog.New(fmt.Sprintf("the flow log has stopped: %v; %s", l.failure, dropped),
 			"free space on the volume of "+l.cfg.Dir+", or lower the setting flow-log-mb; traffic is not affected"))
 	case l.cfg.Now().Sub(l.lastDrop) < reportFor:
-		all = append(all, problem.FlowLog.New(fmt.Sprintf("the flow log dropped records until %s UTC; %s", l.lastDrop.UTC().Format(time.TimeOnly), dropped),
+		all = append(all, problem.FlowLog.New(fmt.Sprintf("the flow log dropped records until %s UTC; %s",
+			l.lastDrop.UTC().Format(time.TimeOnly), dropped),
 			"the disk was full, or there were too many open flows; `gatemesh history flows --since 1m` shows who has many flows"))
 	}
 	if l.untranslate != nil {
-		all = append(all, problem.FlowLog.About("translation", fmt.Sprintf("the flow log lacks translated addresses: %v", l.untranslate),
+		all = append(all, problem.FlowLog.About("translation",
+			fmt.Sprintf("the flow log lacks translated addresses: %v", l.untranslate),
 			"load the kernel module nf_conntrack_netlink"))
 	}
 	return all

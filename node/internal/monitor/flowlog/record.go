@@ -79,13 +79,16 @@ const (
 func (r *Record) Flow(gateway string) api.Flow {
 	end := func(e End) api.FlowEnd {
 		return api.FlowEnd{
-			Address: e.Addr.Addr(), Port: e.Addr.Port(), Device: printable.Text(e.Device), Person: printable.Text(e.Person), Packets: e.Packets, Bytes: e.Bytes,
+			Address: e.Addr.Addr(), Port: e.Addr.Port(), Device: printable.Text(e.Device),
+			Person: printable.Text(e.Person), Packets: e.Packets, Bytes: e.Bytes,
 		}
 	}
 	f := api.Flow{
-		ID: r.Position.String(), Gateway: gateway, Start: time.UnixMilli(r.Start).UTC(), End: time.UnixMilli(r.End).UTC(),
+		ID: r.Position.String(), Gateway: gateway, Start: time.UnixMilli(r.Start).UTC(),
+		End:      time.UnixMilli(r.End).UTC(),
 		State:    [...]string{api.FlowOpen, api.FlowEnded, api.FlowInterrupted, api.FlowEnded, api.FlowEnded}[r.State],
-		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To), Rule: printable.Text(r.Rule),
+		Protocol: cmp.Or(protocolNames[r.Protocol], strconv.Itoa(int(r.Protocol))), From: end(r.From), To: end(r.To),
+		Rule: printable.Text(r.Rule),
 	}
 	if r.Translated.IsValid() {
 		f.Translated = r.Translated.String()
@@ -95,7 +98,8 @@ func (r *Record) Flow(gateway string) api.Flow {
 
 var protocolNames = map[uint8]string{filter.TCP: "tcp", filter.UDP: "udp", filter.ICMP: "icmp"}
 
-// Files and the answers of gateways are sequences of frames. The format is not CBOR, because a search decodes millions of records.
+// Files and the answers of gateways are sequences of frames. The format is not CBOR, because a search decodes millions
+// of records.
 //
 //	frame    size of the record 2 │ CRC-32C of the record 4 │ record
 //	record   start │ end │ ID 8 │ state 1 │ protocol 1 │ end │ end │ translated address │ rule
@@ -147,9 +151,9 @@ func appendText(b []byte, s string) []byte {
 
 func clip(s string) string { return s[:min(len(s), maxText)] }
 
-// records yields the records in a sequence of frames. A yielded record is valid until the next is yielded, and its texts share the
-// memory of one copy of b. An incomplete last frame, which a crash or a concurrent write leaves, ends the sequence without an
-// error. A damaged frame ends it with errDamaged.
+// records yields the records in a sequence of frames. A yielded record is valid until the next is yielded, and its
+// texts share the memory of one copy of b. An incomplete last frame, which a crash or a concurrent write leaves, ends
+// the sequence without an error. A damaged frame ends it with errDamaged.
 func records(b []byte) iter.Seq2[*Record, error] {
 	return func(yield func(*Record, error) bool) {
 		var r Record

@@ -38,7 +38,8 @@ type Address struct {
 	Port   uint16       `cbor:"2,keyasint"`
 }
 
-// ParseAddress reads an address or a prefix, with or without ":PORT", or only ":PORT". An IPv6 address with a port is in brackets.
+// ParseAddress reads an address or a prefix, with or without ":PORT", or only ":PORT". An IPv6 address with a port is
+// in brackets.
 func ParseAddress(text string) (a Address, ok bool) {
 	if a.Prefix, ok = parsePrefix(text); ok {
 		return a, true
@@ -56,7 +57,8 @@ func ParseAddress(text string) (a Address, ok bool) {
 func parsePrefix(text string) (netip.Prefix, bool) {
 	text = strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
 	if a, err := netip.ParseAddr(text); err == nil {
-		return netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen()), true // servers with one socket for both versions log mapped addresses
+		// servers with one socket for both versions log mapped addresses
+		return netip.PrefixFrom(a.Unmap(), a.Unmap().BitLen()), true
 	}
 	p, err := netip.ParsePrefix(text)
 	return p, err == nil || text == ""
@@ -68,7 +70,8 @@ func (a *Address) matches(b netip.AddrPort) bool {
 
 func (q *Query) matches(r *Record) bool {
 	isDevice := func(e *End) bool { return e.Device == q.Device || (q.DeviceID != 0 && e.DeviceID == q.DeviceID) }
-	return r.End >= q.Since && (q.Until == 0 || r.Start <= q.Until) && (q.After == Position{} || q.After.Compare(r.Position) < 0) &&
+	return r.End >= q.Since && (q.Until == 0 || r.Start <= q.Until) &&
+		(q.After == Position{} || q.After.Compare(r.Position) < 0) &&
 		q.To.matches(r.To.Addr) && (q.From.matches(r.From.Addr) || q.From.matches(r.Translated)) &&
 		(q.Device == "" || isDevice(&r.From) || isDevice(&r.To)) &&
 		(q.Person == "" || strings.EqualFold(r.From.Person, q.Person) || strings.EqualFold(r.To.Person, q.Person))
@@ -101,8 +104,8 @@ func (a *Answer) Records() (all []Record) {
 	return all
 }
 
-// Search returns the first q.Limit records of this gateway that match, including open flows. The only error is that of ctx. Search
-// may be called at any time from any goroutine.
+// Search returns the first q.Limit records of this gateway that match, including open flows. The only error is that of
+// ctx. Search may be called at any time from any goroutine.
 func (l *Log) Search(ctx context.Context, q Query) (a Answer, err error) {
 	found := selection{limit: q.Limit, kept: map[Position]Record{}}
 	l.searchOpen(&q, &found) // first, so that a flow that ends meanwhile is found in a segment
@@ -128,7 +131,8 @@ func (l *Log) Search(ctx context.Context, q Query) (a Answer, err error) {
 		a.Warnings = append(a.Warnings, "the flow log goes back only to "+utc(segments[0].begun.UnixMilli())+" UTC")
 	}
 	if found.dropped > 0 {
-		a.Warnings = append(a.Warnings, fmt.Sprintf("records dropped between %s and %s UTC: %d", utc(found.gapStart), utc(found.gapEnd), found.dropped))
+		a.Warnings = append(a.Warnings, fmt.Sprintf("records dropped between %s and %s UTC: %d",
+			utc(found.gapStart), utc(found.gapEnd), found.dropped))
 	}
 	for _, c := range l.gaps() {
 		a.Warnings = append(a.Warnings, c.Text)

@@ -123,7 +123,8 @@ func (e *exporter) send(ctx context.Context) (int, error) {
 func syslogLine(f api.Flow, now time.Time) string {
 	const daemonInfo = 3<<3 | 6
 	text, _ := json.Marshal(f) // all times are valid
-	return fmt.Sprintf("<%d>1 %s %s gatemesh - flow - %s", daemonInfo, now.UTC().Format("2006-01-02T15:04:05.000Z"), f.Gateway, text)
+	return fmt.Sprintf("<%d>1 %s %s gatemesh - flow - %s",
+		daemonInfo, now.UTC().Format("2006-01-02T15:04:05.000Z"), f.Gateway, text)
 }
 
 func (e *exporter) check() []api.Check {
@@ -138,5 +139,8 @@ func (e *exporter) check() []api.Check {
 	} else if e.cfg.Now().Sub(e.lastDrop) >= reportFor {
 		return nil
 	}
-	return []api.Check{problem.FlowLog.About("syslog", fmt.Sprintf("%s; records given up since the gateway started: %d", text, e.unsent.Load()), hint)}
+	return []api.Check{
+		problem.FlowLog.About("syslog",
+			fmt.Sprintf("%s; records given up since the gateway started: %d", text, e.unsent.Load()), hint),
+	}
 }

@@ -18,8 +18,10 @@ const (
 
 // The times of silence after which a flow has ended.
 const (
-	closedIdle      = 5 * time.Second             // both ends have closed the connection; late segments still belong to it
-	shortIdle       = 30 * time.Second            // the shortest life of a NAT mapping, after which the flow may get another port
+	// both ends have closed the connection; late segments still belong to it
+	closedIdle = 5 * time.Second
+	// the shortest life of a NAT mapping, after which the flow may get another port
+	shortIdle       = 30 * time.Second
 	establishedIdle = 2*time.Hour + 4*time.Minute // RFC 5382 REQ-5
 )
 
@@ -42,7 +44,8 @@ func (k *key) end(d filter.Direction) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom16(k.remote).Unmap(), k.remotePort)
 }
 
-// meter is what the packet path knows about a flow. Its arrays are indexed by filter.Direction, and its times are on the engine's clock.
+// meter is what the packet path knows about a flow. Its arrays are indexed by filter.Direction, and its times are on
+// the engine's clock.
 type meter struct {
 	first, last    time.Duration
 	packets, bytes [2]uint64
@@ -54,7 +57,8 @@ type meter struct {
 
 func (m *meter) isClosed() bool { return m.closed[0] && m.closed[1] }
 
-// yields reports whether a SYN begins another connection with the same ports, instead of repeating the SYN of this connection.
+// yields reports whether a SYN begins another connection with the same ports, instead of repeating the SYN of this
+// connection.
 func (m *meter) yields(now time.Duration) bool {
 	return m.closed[0] || m.closed[1] || (m.packets[0] > 0 && m.packets[1] > 0 && now-m.last >= closedIdle)
 }
@@ -131,8 +135,8 @@ func (t *table) count(p *filter.Packet, d filter.Direction, packets, bytes int, 
 	f.spoke = f.spoke || (d == filter.FromDevice && (p.SYN || !p.Closes()))
 }
 
-// opener guesses from the first packet seen in which direction a flow began. In the middle of a connection, the server is taken
-// to be the end with the lower port.
+// opener guesses from the first packet seen in which direction a flow began. In the middle of a connection, the server
+// is taken to be the end with the lower port.
 func opener(p *filter.Packet, d filter.Direction) filter.Direction {
 	if p.Protocol == filter.TCP && !p.Starts() && (p.SYN || p.SrcPort < p.DstPort) {
 		return d ^ 1
@@ -178,8 +182,8 @@ func (t *table) translate(f *flow, source netip.AddrPort) {
 	f.translated = source
 }
 
-// sweep removes the flows that have ended, or all flows if clear is set. It returns these flows, and the flows for which due
-// returns true. due is called with the shard's lock held.
+// sweep removes the flows that have ended, or all flows if clear is set. It returns these flows, and the flows for
+// which due returns true. due is called with the shard's lock held.
 func (t *table) sweep(now time.Duration, clear bool, due func(*flow) bool) (all []sample) {
 	for i := range t.shards {
 		s := &t.shards[i]

@@ -1,5 +1,5 @@
-// Package health reports a gateway's health to load balancers, orchestrators and systemd. The endpoints are unauthenticated, so
-// responses are cheap and contain no names, addresses or paths.
+// Package health reports a gateway's health to load balancers, orchestrators and systemd. The endpoints are
+// unauthenticated, so responses are cheap and contain no names, addresses or paths.
 //
 //	/livez     whether its loops run; if not, only a restart helps
 //	/readyz    whether new devices may be sent to it
@@ -30,8 +30,8 @@ import (
 type Gateway interface {
 	// Live is [Liveness.Live].
 	Live(context.Context) bool
-	// State returns the gateway's role, which is one of Roles. The reason says why the gateway accepts no devices; it is "" if
-	// the gateway accepts devices.
+	// State returns the gateway's role, which is one of Roles. The reason says why the gateway accepts no devices; it
+	// is "" if the gateway accepts devices.
 	State() (role, reason string)
 	// Components returns a slice that belongs to the caller.
 	Components(context.Context) []Component
@@ -76,8 +76,8 @@ func Routes(g Gateway) map[string]http.Handler {
 
 type handlers struct{ Gateway }
 
-// state returns the result of Gateway.State. If the gateway is stuck, that result may be stale, so state returns the role
-// "unavailable" instead.
+// state returns the result of Gateway.State. If the gateway is stuck, that result may be stale, so state returns the
+// role "unavailable" instead.
 func (h handlers) state(ctx context.Context) (role, reason string) {
 	if !h.Live(ctx) {
 		return "unavailable", stuck
@@ -156,8 +156,9 @@ func reply(w http.ResponseWriter, r *http.Request, a answer, text string) {
 }
 
 const (
-	// stuckAfter is how long a ping may take before the loops count as stuck. The wait is divided into steps of stuckStep, each with
-	// its own timer. If the process is suspended, the suspension therefore uses up only one step, however long it lasts.
+	// stuckAfter is how long a ping may take before the loops count as stuck. The wait is divided into steps of
+	// stuckStep, each with its own timer. If the process is suspended, the suspension therefore uses up only one step,
+	// however long it lasts.
 	stuckAfter = 10 * time.Second
 	stuckStep  = time.Second
 	liveFor    = time.Second // how long a successful ping is cached
@@ -188,8 +189,8 @@ func (l *Liveness) Watch(ping func()) {
 	l.ping = ping
 }
 
-// Live reports whether the loops are running. The first call after they get stuck blocks for stuckAfter; later calls return
-// false at once. It also returns false if ctx ends first.
+// Live reports whether the loops are running. The first call after they get stuck blocks for stuckAfter; later calls
+// return false at once. It also returns false if ctx ends first.
 func (l *Liveness) Live(ctx context.Context) bool {
 	r := l.currentRound()
 	if r == nil {
@@ -224,21 +225,24 @@ func (l *Liveness) currentRound() *round {
 			case <-time.After(stuckStep):
 			}
 		}
-		l.log.Error("gateway is stuck", "for", stuckAfter, "hint", "SIGQUIT stops it and prints a stack dump; please report that")
+		l.log.Error("gateway is stuck", "for", stuckAfter,
+			"hint", "SIGQUIT stops it and prints a stack dump; please report that")
 	}()
 	l.round = r
 	return r
 }
 
 const (
-	// readyAnyway is the time after which READY=1 is sent even if the gateway is still waiting for its cluster or network.
-	// Otherwise the gateway would delay the boot, and systemd would kill it after 90 s.
+	// readyAnyway is the time after which READY=1 is sent even if the gateway is still waiting for its cluster or
+	// network. Otherwise the gateway would delay the boot, and systemd would kill it after 90 s.
 	readyAnyway    = 30 * time.Second
 	statusInterval = 10 * time.Second // maximum time between status checks
-	stopTime       = 60 * time.Second // for the drain, which may wait 30 s for a load balancer, and for closing the store
+	// for the drain, which may wait 30 s for a load balancer, and for closing the store
+	stopTime = 60 * time.Second
 )
 
-// Systemd implements sd_notify(3) for the process, across in-process restarts of the gateway. Create it with NewSystemd.
+// Systemd implements sd_notify(3) for the process, across in-process restarts of the gateway. Create it with
+// NewSystemd.
 type Systemd struct {
 	log     *slog.Logger
 	gateway atomic.Pointer[Gateway] // nil: the first gateway is still being opened
@@ -262,9 +266,9 @@ func (s *Systemd) Changed() {
 	loop.Wake(s.changed)
 }
 
-// Run sends notifications to systemd until ctx ends. The caller must end ctx only when the process is exiting, because systemd
-// ignores READY=1 after STOPPING=1. An in-process restart is therefore reported only as a status. Without NOTIFY_SOCKET, Run
-// returns at once.
+// Run sends notifications to systemd until ctx ends. The caller must end ctx only when the process is exiting, because
+// systemd ignores READY=1 after STOPPING=1. An in-process restart is therefore reported only as a status. Without
+// NOTIFY_SOCKET, Run returns at once.
 func (s *Systemd) Run(ctx context.Context) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return

@@ -19,8 +19,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// maxHeadRows is the number of rows in the head that triggers a compaction. If the compaction cannot write and the head grows to
-// twice this size, new rows from other gateways are dropped.
+// maxHeadRows is the number of rows in the head that triggers a compaction. If the compaction cannot write and the head
+// grows to twice this size, new rows from other gateways are dropped.
 const maxHeadRows = 100_000
 
 // Limits says how much history is kept.
@@ -43,8 +43,8 @@ func (r retention) intervals(d day) int {
 	return fineIntervals
 }
 
-// archive is this gateway's copy of the history: the day files on disk, and the head, which holds rows not yet compacted into
-// them.
+// archive is this gateway's copy of the history: the day files on disk, and the head, which holds rows not yet
+// compacted into them.
 type archive struct {
 	dir  string
 	self gateway.ID
@@ -57,8 +57,8 @@ type archive struct {
 	journal  journal
 }
 
-// openArchive opens the archive in dir, which need not exist. It removes files left by a crash, and also malformed day files,
-// since other gateways have copies of those. The archive is usable even if there is an error.
+// openArchive opens the archive in dir, which need not exist. It removes files left by a crash, and also malformed day
+// files, since other gateways have copies of those. The archive is usable even if there is an error.
 func openArchive(dir string, self gateway.ID) (*archive, error) {
 	a := &archive{
 		dir: dir, self: self, dayFiles: map[dayFileID]summary{}, head: map[dayFileID]map[series]row{},
@@ -155,7 +155,9 @@ func (a *archive) compact(keep retention) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for id, rows := range a.head {
-		src := source{fineIntervals, slices.Collect(maps.Keys(rows)), func(s series) (row, error) { return rows[s], nil }}
+		src := source{
+			fineIntervals, slices.Collect(maps.Keys(rows)), func(s series) (row, error) { return rows[s], nil },
+		}
 		if err := a.rewrite(id, keep, src); err != nil {
 			return err
 		}
@@ -176,7 +178,8 @@ func (a *archive) absorb(id dayFileID, keep retention, b *dayFile) error {
 	return a.rewrite(id, keep, src)
 }
 
-// rewrite merges sources into a day file. A damaged file counts as empty, and is fetched again later. The caller holds a.mu.
+// rewrite merges sources into a day file. A damaged file counts as empty, and is fetched again later. The caller holds
+// a.mu.
 func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error {
 	if err := os.MkdirAll(a.dir, 0o700); err != nil {
 		return err
@@ -202,8 +205,8 @@ func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error
 	return err
 }
 
-// prune removes the expired day files. It then removes the oldest remaining files until the archive fits its size limit. It returns
-// how many files it removed before they had expired.
+// prune removes the expired day files. It then removes the oldest remaining files until the archive fits its size
+// limit. It returns how many files it removed before they had expired.
 func (a *archive) prune(keep retention) (early int, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -274,8 +277,8 @@ type dayRow struct {
 	row
 }
 
-// read returns the rows of a series, oldest first, for one gateway or, if gateway is zero, for all. It skips unreadable rows and
-// returns the first error.
+// read returns the rows of a series, oldest first, for one gateway or, if gateway is zero, for all. It skips unreadable
+// rows and returns the first error.
 func (a *archive) read(s series, gateway gateway.ID, first, last day) (rows []dayRow, err error) {
 	a.mu.RLock()
 	ids := a.within(gateway, first, last)
@@ -305,7 +308,8 @@ func (a *archive) ownInterval(d day, interval int) map[series]total {
 	defer a.mu.RUnlock()
 	id, all := dayFileID{Day: d, Gateway: a.self}, map[series]total{}
 	note := func(s series, r row) {
-		if rx, tx := r.point(interval); rx+tx > all[s].rx+all[s].tx { // of two records of an interval, the later has more
+		// of two records of an interval, the later has more
+		if rx, tx := r.point(interval); rx+tx > all[s].rx+all[s].tx {
 			all[s] = total{rx, tx, r.quality(interval)}
 		}
 	}
@@ -332,9 +336,9 @@ func (a *archive) close() error {
 	return a.journal.close()
 }
 
-// journal holds this gateway's records until they are in a day file. The file is not fsynced, so it survives only a process
-// crash. After a machine crash, other gateways still have copies of the records. Each frame consists of a length (4 bytes), a
-// CRC-32C (4 bytes), and records.
+// journal holds this gateway's records until they are in a day file. The file is not fsynced, so it survives only a
+// process crash. After a machine crash, other gateways still have copies of the records. Each frame consists of a
+// length (4 bytes), a CRC-32C (4 bytes), and records.
 type journal struct {
 	path string
 	file *os.File // nil until the first write

@@ -18,7 +18,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A day file is written sequentially and only ever replaced as a whole. Reading one device takes a binary search of the index:
+// A day file is written sequentially and only ever replaced as a whole. Reading one device takes a binary search of the
+// index:
 //
 //	rows      CBOR, by series
 //	index     for each row: series (8 bytes), where the row ends (4)
@@ -87,7 +88,9 @@ func openDayFile(file io.ReaderAt, size int64) (*dayFile, error) {
 	if indexSize > size-trailerSize || (s.Intervals != fineIntervals && s.Intervals != coarseIntervals) || binary.BigEndian.Uint16(t[6:]) != dayFileFormat {
 		return nil, errMalformed
 	}
-	return &dayFile{s, file, io.NewSectionReader(file, size-trailerSize-indexSize, indexSize), int(indexSize / entrySize)}, nil
+	return &dayFile{
+		s, file, io.NewSectionReader(file, size-trailerSize-indexSize, indexSize), int(indexSize / entrySize),
+	}, nil
 }
 
 func (b *dayFile) entry(i int) (s series, end int64, err error) {

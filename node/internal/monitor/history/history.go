@@ -7,12 +7,12 @@
 //	events ─────────────┼─► other gateways      at once; they fetch whole day files if they miss any
 //	other gateways ─────┴─► head ─► files       in memory; compacted into day files every hour
 //
-// A day file holds one UTC day of one gateway, with a row for each device and one for the gateway. Everything in a row only
-// grows: the bytes of an interval, the end of a session record, the set of events. Merging takes the maximum, so rows form a
-// CRDT, and a record may arrive twice, late, or through a third gateway.
+// A day file holds one UTC day of one gateway, with a row for each device and one for the gateway. Everything in a row
+// only grows: the bytes of an interval, the end of a session record, the set of events. Merging takes the maximum, so
+// rows form a CRDT, and a record may arrive twice, late, or through a third gateway.
 //
-// The history is kept outside the store because it is large, can afford to lose its last seconds, and must be deleted first when
-// the disk fills.
+// The history is kept outside the store because it is large, can afford to lose its last seconds, and must be deleted
+// first when the disk fills.
 package history
 
 import (
@@ -51,8 +51,8 @@ type Config struct {
 	Self   gateway.ID
 	Dir    string // created on the first write
 	Limits func() Limits
-	// Spare returns how many bytes may still be written to the volume. If the result is negative, the history frees that many
-	// bytes.
+	// Spare returns how many bytes may still be written to the volume. If the result is negative, the history frees
+	// that many bytes.
 	Spare func() int64
 	View  func() peers.View
 	Now   func() time.Time // the wall clock
@@ -67,8 +67,8 @@ type Mesh interface {
 	mesh.Caller
 }
 
-// History records and replicates the history, and answers queries about it. Create it with New, connect it to the mesh with
-// Handle and OnMeshEvent, then call Attach and Run. A failing disk never stops Run; Check reports the problem.
+// History records and replicates the history, and answers queries about it. Create it with New, connect it to the mesh
+// with Handle and OnMeshEvent, then call Attach and Run. A failing disk never stops Run; Check reports the problem.
 type History struct {
 	cfg     Config
 	archive *archive
@@ -97,13 +97,15 @@ func New(cfg Config) *History {
 	}
 	return &History{
 		cfg: cfg, archive: a, recorder: recorder{stored: a.ownInterval},
-		events: make(chan record, maxQueued), outbox: make(chan []byte, maxQueued), inbox: make(chan received, maxQueued),
+		events: make(chan record, maxQueued), outbox: make(chan []byte, maxQueued),
+		inbox:  make(chan received, maxQueued),
 		wakeup: make(chan struct{}, 1), tidyDue: make(chan struct{}, 1),
 		copies: copies{wakeup: make(chan struct{}, 1), due: map[gateway.ID]int{}},
 	}
 }
 
-// Attach connects the History to the engine and the mesh. It must be called before the History, the engine or the mesh runs.
+// Attach connects the History to the engine and the mesh. It must be called before the History, the engine or the mesh
+// runs.
 func (h *History) Attach(engine Engine, peers Mesh) {
 	h.recorder.engine, h.mesh = engine, peers
 	h.pass(false)
@@ -125,8 +127,8 @@ func (h *History) Run(ctx context.Context) error {
 // Close closes the journal.
 func (h *History) Close() error { return h.archive.close() }
 
-// Record records an event without blocking. If e.Time is zero, the current time is used. The event replaces an earlier event
-// that has the same Time, Kind, Gateway and Text but a lower Version.
+// Record records an event without blocking. If e.Time is zero, the current time is used. The event replaces an earlier
+// event that has the same Time, Kind, Gateway and Text but a lower Version.
 func (h *History) Record(e Event) { h.recordIn(gatewaySeries, e) }
 
 // Rekeyed records that a device has a new key, so that it keeps its history.
@@ -146,7 +148,8 @@ func (h *History) recordIn(s series, e Event) {
 	loop.Wake(h.wakeup)
 }
 
-// Flush records all of the engine's counts before the gateway stops, and waits briefly for the other gateways to receive them.
+// Flush records all of the engine's counts before the gateway stops, and waits briefly for the other gateways to
+// receive them.
 func (h *History) Flush(ctx context.Context) {
 	h.pass(true)
 	for message := range waiting(h.outbox) {
@@ -156,7 +159,8 @@ func (h *History) Flush(ctx context.Context) {
 	defer cancel()
 	var calls sync.WaitGroup
 	for _, m := range h.cfg.View().Linked() {
-		calls.Go(func() { _ = kindRecords.Call(ctx, h.mesh, m.ID, nil) }) // queued last, so a reply means that the records arrived
+		// queued last, so a reply means that the records arrived
+		calls.Go(func() { _ = kindRecords.Call(ctx, h.mesh, m.ID, nil) })
 	}
 	calls.Wait()
 }
@@ -216,7 +220,8 @@ func (h *History) takeQueued() {
 
 // write adds this gateway's records to the head, the journal and the outbox.
 func (h *History) write(records []record) {
-	records = slices.DeleteFunc(records, func(r record) bool { return !r.valid() }) // a wildly wrong clock would corrupt the day file
+	// a wildly wrong clock would corrupt the day file
+	records = slices.DeleteFunc(records, func(r record) bool { return !r.valid() })
 	h.archive.add(h.cfg.Self, records)
 	var message []byte
 	for i, r := range records {
@@ -257,7 +262,8 @@ func (h *History) tidyLoop(ctx context.Context) error {
 			}
 		}
 		h.prune()
-		if h.failure.Load() != nil && loop.Sleep(ctx, retryPeriod/4) != nil { // else a full head would cause nonstop retries
+		// else a full head would cause nonstop retries
+		if h.failure.Load() != nil && loop.Sleep(ctx, retryPeriod/4) != nil {
 			return nil
 		}
 	}
@@ -276,7 +282,8 @@ func (h *History) prune() {
 		h.report(err)
 	}
 	if early > 0 && keep.bytes < h.cfg.Limits().Bytes && h.cfg.Now().Unix()-h.shed.Swap(h.cfg.Now().Unix()) > int64(time.Hour.Seconds()) {
-		h.cfg.Log.Warn("disk space is low: deleting the oldest history here; other gateways keep theirs", "dir", h.cfg.Dir)
+		h.cfg.Log.Warn("disk space is low: deleting the oldest history here; other gateways keep theirs",
+			"dir", h.cfg.Dir)
 	}
 	if diskFull := h.cfg.Spare() < 0; h.diskFull.Swap(diskFull) && !diskFull {
 		h.fetchFromAll()
@@ -337,9 +344,9 @@ func waiting[T any](c <-chan T) func(yield func(T) bool) {
 	}
 }
 
-// The gateway records traffic in frequent passes, because unrecorded traffic is lost if the gateway is killed. A pass records only
-// the busiest devices, so that its cost does not grow with the number of devices or with the traffic. The remaining devices are
-// recorded at the end of each interval.
+// The gateway records traffic in frequent passes, because unrecorded traffic is lost if the gateway is killed. A pass
+// records only the busiest devices, so that its cost does not grow with the number of devices or with the traffic. The
+// remaining devices are recorded at the end of each interval.
 const (
 	busyPeriod      = 250 * time.Millisecond // until no pass has recorded a device for idlePeriod
 	idlePeriod      = 2 * time.Second
@@ -363,11 +370,14 @@ type total struct {
 
 func (t total) plus(o total) total {
 	a, b := t.quality, o.quality
-	return total{t.rx + o.rx, t.tx + o.tx, vpn.Quality{Expected: a.Expected + b.Expected, Lost: a.Lost + b.Lost, RoundTrip: max(a.RoundTrip, b.RoundTrip)}}
+	return total{
+		t.rx + o.rx, t.tx + o.tx,
+		vpn.Quality{Expected: a.Expected + b.Expected, Lost: a.Lost + b.Lost, RoundTrip: max(a.RoundTrip, b.RoundTrip)},
+	}
 }
 
-// recorder turns the engine's counters into records. Each record holds the running total of its interval, so it replaces the
-// earlier records for that interval.
+// recorder turns the engine's counters into records. Each record holds the running total of its interval, so it
+// replaces the earlier records for that interval.
 type recorder struct {
 	engine Engine
 	stored func(d day, interval int) map[series]total
@@ -381,8 +391,8 @@ type recorder struct {
 	noted            time.Time     // when the "connected" field was last added to totals, by the monotonic clock
 }
 
-// pass returns the records that are due at the given time. If the "all" flag is set, it returns every record that has changed.
-// The busy result reports whether a device was recorded within idlePeriod.
+// pass returns the records that are due at the given time. If the "all" flag is set, it returns every record that has
+// changed. The busy result reports whether a device was recorded within idlePeriod.
 func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	interval := now.Truncate(FineInterval)
 	if r.totals == nil {
@@ -396,7 +406,8 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	if all {
 		least = 1
 	}
-	r.connected += time.Duration(r.engine.Count()) * min(time.Since(r.passed), 2*idlePeriod) // a stalled gateway serves nobody
+	// a stalled gateway serves nobody
+	r.connected += time.Duration(r.engine.Count()) * min(time.Since(r.passed), 2*idlePeriod)
 	r.carried, r.passed = stats.RxBytes+stats.TxBytes, time.Now()
 
 	var sum total
@@ -404,7 +415,12 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 		rec := r.add(seriesOf(u.Device), total{u.RxBytes, u.TxBytes, u.Quality})
 		if !u.Since.IsZero() {
 			from, at := max(u.Since.UnixMilli(), 0), netip.AddrPortFrom(u.Endpoint.Addr().WithZone(""), u.Endpoint.Port())
-			rec.Row.Sessions = []storedSession{{From: from, Until: max(from, u.Heard.UnixMilli()), Endpoint: at, MTU: uint16(u.MTU), Proxied: u.Proxied}}
+			rec.Row.Sessions = []storedSession{
+				{
+					From: from, Until: max(from, u.Heard.UnixMilli()), Endpoint: at, MTU: uint16(u.MTU),
+					Proxied: u.Proxied,
+				},
+			}
 		}
 		records, sum = append(records, rec), sum.plus(total{rx: u.RxBytes, tx: u.TxBytes})
 	}
@@ -418,7 +434,8 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	if !interval.Equal(r.interval) {
 		r.begin(interval)
 	}
-	if r.totals[connectedSeries].tx == 0 { // once per interval, so that an idle gateway differs from a gateway that is down
+	// once per interval, so that an idle gateway differs from a gateway that is down
+	if r.totals[connectedSeries].tx == 0 {
 		records = append(records, r.add(connectedSeries, total{tx: 1}))
 	}
 	return records, time.Since(r.lastUsage) < idlePeriod

@@ -57,9 +57,13 @@ func (h *History) Read(q Query) (Answer, error) {
 	if q.Device != nil {
 		var keys []series
 		traffic, keys, unread = h.readDevice(*q.Device, first)
-		a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool { return e.Device != 0 && !slices.Contains(keys, series(e.Device)) })
+		a.Events = slices.DeleteFunc(a.Events, func(e Incident) bool {
+			return e.Device != 0 && !slices.Contains(keys, series(e.Device))
+		})
 		a.Sessions = joinSessions(traffic, a.Events)
-		a.Sessions = slices.DeleteFunc(a.Sessions, func(s SessionRecord) bool { return s.Until.Add(sessionSlack).Before(q.Since) || s.From.After(q.Until) })
+		a.Sessions = slices.DeleteFunc(a.Sessions, func(s SessionRecord) bool {
+			return s.Until.Add(sessionSlack).Before(q.Since) || s.From.After(q.Until)
+		})
 		a.Events = append(concerning(a.Events, a.Sessions), joinEvents(traffic)...)
 		slices.SortStableFunc(a.Events, func(a, b Incident) int { return cmp.Compare(a.Time, b.Time) })
 	} else {
@@ -85,8 +89,8 @@ func (h *History) Read(q Query) (Answer, error) {
 	return a, err
 }
 
-// readDevice returns a device's rows, starting at the given day. It includes the rows stored under the device's former keys, and
-// returns the series of all keys.
+// readDevice returns a device's rows, starting at the given day. It includes the rows stored under the device's former
+// keys, and returns the series of all keys.
 func (h *History) readDevice(k model.Key, first day) (rows []dayRow, keys []series, err error) {
 	keys = []series{seriesOf(k)}
 	for i := 0; i < min(len(keys), maxKeys); i++ {
@@ -144,13 +148,14 @@ func sumIntervals(q Query, traffic, connected []dayRow) ([]api.TrafficInterval, 
 	return intervals, shares
 }
 
-// LastRun returns the approximate time of this gateway's last record, and whether the run that wrote the record ended with a
-// clean stop. The time is zero if there is no history.
+// LastRun returns the approximate time of this gateway's last record, and whether the run that wrote the record ended
+// with a clean stop. The time is zero if there is no history.
 func (h *History) LastRun() (alive time.Time, stopped bool) {
 	rows, _ := h.archive.read(gatewaySeries, h.cfg.Self, 0, dayOf(h.cfg.Now())+1) // damaged files are skipped
 	var last int64
 	for _, r := range rows {
-		last = r.Day.start().Add(time.Duration(max(r.end()-1, 0)) * (dayLength / time.Duration(r.intervals))).UnixMilli()
+		last = r.Day.start().Add(time.Duration(max(r.end()-1,
+			0)) * (dayLength / time.Duration(r.intervals))).UnixMilli()
 		for _, e := range r.Events {
 			last = max(last, e.Time)
 			if e.Gateway == h.cfg.Self && (e.Kind == api.EventStarted || e.Kind == api.EventRecovered || e.Kind == api.EventStopped) {
@@ -206,18 +211,21 @@ func (h *History) Moves(name func(gateway.ID) string) []api.Migration {
 
 // Each gateway records its own view. The functions below merge those views into one timeline.
 
-// sameEvent is the time window within which records from different gateways count as one event. It allows for clock skew.
+// sameEvent is the time window within which records from different gateways count as one event. It allows for clock
+// skew.
 const sameEvent = 10 * time.Second
 
 // moveWindow is the window within which devices that leave a gateway for the same cause count as one migration.
-var moveWindow = map[string]time.Duration{api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute}
+var moveWindow = map[string]time.Duration{
+	api.MoveFailover: 30 * time.Second, api.MoveDrain: 30 * time.Second, api.MoveSpread: 3 * time.Minute,
+}
 
-// sessionSlack is how long a session may have continued after the Until time of its record. Until can lag because an idle device is
-// recorded only once per interval.
+// sessionSlack is how long a session may have continued after the Until time of its record. Until can lag because an
+// idle device is recorded only once per interval.
 const sessionSlack = FineInterval + time.Minute
 
-// Incident is an event merged from the records of all gateways. Its Devices field is the sum over those records, and its Gap
-// field is the maximum.
+// Incident is an event merged from the records of all gateways. Its Devices field is the sum over those records, and
+// its Gap field is the maximum.
 type Incident struct {
 	Event
 	By    []gateway.ID // the gateways that recorded it; for a migration, those that took the devices
@@ -269,7 +277,8 @@ type SessionRecord struct {
 	Proxied     bool           // the last path had a proxy
 }
 
-// joinSessions returns the session records in a device's rows, sorted by From. It takes the causes of migrations from events.
+// joinSessions returns the session records in a device's rows, sorted by From. It takes the causes of migrations from
+// events.
 func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 	var all []SessionRecord
 	for _, r := range rows {
@@ -283,7 +292,10 @@ func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 	slices.SortFunc(all, func(a, b SessionRecord) int {
 		return cmp.Or(a.From.Compare(b.From), slices.Compare(a.Gateway[:], b.Gateway[:]), b.Until.Compare(a.Until))
 	})
-	all = slices.CompactFunc(all, func(a, b SessionRecord) bool { return a.From.Equal(b.From) && a.Gateway == b.Gateway }) // duplicates from sessions that span midnight
+	// duplicates from sessions that span midnight
+	all = slices.CompactFunc(all, func(a, b SessionRecord) bool {
+		return a.From.Equal(b.From) && a.Gateway == b.Gateway
+	})
 	moves := slices.DeleteFunc(slices.Clone(events), func(e Incident) bool { return moveWindow[e.Kind] == 0 })
 	for i := 1; i < len(all); i++ {
 		was, is := &all[i-1], &all[i]
@@ -299,10 +311,12 @@ func joinSessions(rows []dayRow, events []Incident) []SessionRecord {
 	return all
 }
 
-// moveBetween returns the latest migration that could have taken a device from one session record to the next. moves is sorted
-// by Time.
+// moveBetween returns the latest migration that could have taken a device from one session record to the next. moves is
+// sorted by Time.
 func moveBetween(was, is SessionRecord, moves []Incident) (Incident, bool) {
-	n, _ := slices.BinarySearchFunc(moves, is.From.Add(time.Second).UnixMilli(), func(e Incident, t int64) int { return cmp.Compare(e.Time, t) })
+	n, _ := slices.BinarySearchFunc(moves, is.From.Add(time.Second).UnixMilli(), func(e Incident, t int64) int {
+		return cmp.Compare(e.Time, t)
+	})
 	for _, e := range slices.Backward(moves[:n]) {
 		at := time.UnixMilli(e.Time)
 		if is.From.Sub(at) > 2*moveWindow[api.MoveSpread] {
@@ -316,8 +330,8 @@ func moveBetween(was, is SessionRecord, moves []Incident) (Incident, bool) {
 	return Incident{}, false
 }
 
-// concerning returns the incidents that affect a device. These are the cluster-wide incidents, and the incidents of a gateway
-// during the time when that gateway served the device.
+// concerning returns the incidents that affect a device. These are the cluster-wide incidents, and the incidents of a
+// gateway during the time when that gateway served the device.
 func concerning(events []Incident, sessions []SessionRecord) (some []Incident) {
 	for _, e := range events {
 		at := time.UnixMilli(e.Time)
@@ -328,7 +342,9 @@ func concerning(events []Incident, sessions []SessionRecord) (some []Incident) {
 			}
 			return sessions[i].Gateway == e.Gateway && !at.Before(sessions[i].From) && !at.After(end)
 		}
-		n, _ := slices.BinarySearchFunc(sessions, at, func(s SessionRecord, t time.Time) int { return cmp.Or(s.From.Compare(t), -1) })
+		n, _ := slices.BinarySearchFunc(sessions, at, func(s SessionRecord, t time.Time) int {
+			return cmp.Or(s.From.Compare(t), -1)
+		})
 		if e.Gateway.IsZero() || (n > 0 && during(n-1)) || (n > 1 && during(n-2)) {
 			some = append(some, e)
 		}
@@ -336,9 +352,9 @@ func concerning(events []Incident, sessions []SessionRecord) (some []Incident) {
 	return some
 }
 
-// A partition leaves misleading records. Suppose that gateway A is cut off from B and C. Then B and C record that A has failed,
-// although A is still running. Meanwhile A records B and C as unreachable. These records of A prove that A was alive, so the
-// functions below report a cut-off instead of a failure.
+// A partition leaves misleading records. Suppose that gateway A is cut off from B and C. Then B and C record that A has
+// failed, although A is still running. Meanwhile A records B and C as unreachable. These records of A prove that A was
+// alive, so the functions below report a cut-off instead of a failure.
 
 // joinCutOffs replaces all events of a healed partition with one incident for each gateway of the minority side. Device
 // migrations are kept. The input must be sorted by Time, and each incident in it must have exactly one gateway in By.
@@ -369,9 +385,9 @@ func from(all []Incident, time int64) int {
 	return i
 }
 
-// cutOffAt returns the cut-off incident that starts with all[i], if there is one. Let A be the gateway that recorded all[i]. A was
-// cut off if another gateway B recorded A as failed at about the same time, and A later reconnected to B without a restart of A or
-// B.
+// cutOffAt returns the cut-off incident that starts with all[i], if there is one. Let A be the gateway that recorded
+// all[i]. A was cut off if another gateway B recorded A as failed at about the same time, and A later reconnected to B
+// without a restart of A or B.
 func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	began, id := all[i].Time, all[i].By[0]
 	cut = Incident{Event: Event{Time: began, Kind: api.EventCutOff, Gateway: id}}
@@ -397,8 +413,8 @@ func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	return cut, false
 }
 
-// markReplaced marks the events that a cut-off incident replaces. These are the loss and the return of each link between the two
-// sides, and any other events that report the same cut-off.
+// markReplaced marks the events that a cut-off incident replaces. These are the loss and the return of each link
+// between the two sides, and any other events that report the same cut-off.
 func markReplaced(all []Incident, replaced []bool, cut Incident) {
 	type link struct{ from, to gateway.ID }
 	lost, back := map[link]bool{}, map[link]bool{}

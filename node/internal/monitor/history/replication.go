@@ -17,9 +17,10 @@ import (
 
 // Mesh message kinds. Versions without a history ignore them.
 const (
-	kindRecords mesh.Message[[]byte]             = "history"       // message: the sender's own records
-	kindList    mesh.Method[dayFileID, []listed] = "history-list"  // call: lists the day files before a dayFileID, newest first
-	kindRead    mesh.Method[readRequest, []byte] = "history-block" // call: a readRequest for one piece of a day file
+	kindRecords mesh.Message[[]byte] = "history" // message: the sender's own records
+	// call: lists the day files before a dayFileID, newest first
+	kindList mesh.Method[dayFileID, []listed] = "history-list"
+	kindRead mesh.Method[readRequest, []byte] = "history-block" // call: a readRequest for one piece of a day file
 )
 
 // The history shares the mesh connection with heartbeats, so it is transferred in small pieces.
@@ -137,7 +138,8 @@ func (h *History) onRecords(from gateway.ID, payload []byte) error {
 func (h *History) onList(_ context.Context, _ gateway.ID, before dayFileID) ([]listed, error) {
 	if connects := h.copies.connects.Load(); connects != h.copies.compacted.Load() {
 		h.compact()
-		h.copies.compacted.Store(connects) // only now, or a concurrent call would list day files that lack the head's rows
+		// only now, or a concurrent call would list day files that lack the head's rows
+		h.copies.compacted.Store(connects)
 	}
 	return h.archive.list(before), nil
 }
@@ -201,9 +203,9 @@ func (h *History) fetchLoop(ctx context.Context) error {
 	}
 }
 
-// fetch downloads the peer's day files that differ from the local copies, newest first, and merges them. The peer also has copies of
-// files that third gateways recorded. If such a gateway is connected, its files are skipped here and fetched from it directly. If
-// one file fails, the remaining files are still fetched.
+// fetch downloads the peer's day files that differ from the local copies, newest first, and merges them. The peer also
+// has copies of files that third gateways recorded. If such a gateway is connected, its files are skipped here and
+// fetched from it directly. If one file fails, the remaining files are still fetched.
 func (h *History) fetch(ctx context.Context, from gateway.ID) (failed error) {
 	third := map[gateway.ID]bool{}
 	for _, m := range h.cfg.View().Linked() {
@@ -236,13 +238,14 @@ func (h *History) fetch(ctx context.Context, from gateway.ID) (failed error) {
 	}
 }
 
-// wants reports whether a peer's day file is worth fetching: the file may hold new data, and would not be pruned at once for
-// lack of space.
+// wants reports whether a peer's day file is worth fetching: the file may hold new data, and would not be pruned at
+// once for lack of space.
 func (a *archive) wants(l listed, keep retention) bool {
 	a.mu.RLock()
 	defer a.mu.RUnlock()
 	own, have := a.dayFiles[l.ID]
-	if own == l.Summary || (have && own.Intervals != l.Summary.Intervals) || l.Summary.Size > maxDayFile { // different resolution: wait until both are downsampled
+	// different resolution: wait until both are downsampled
+	if own == l.Summary || (have && own.Intervals != l.Summary.Intervals) || l.Summary.Size > maxDayFile {
 		return false
 	}
 	need := a.journal.size + l.Summary.Size
@@ -274,7 +277,9 @@ func (h *History) fetchDayFile(ctx context.Context, from gateway.ID, l listed) e
 	return h.archive.absorb(l.ID, h.retention(), b)
 }
 
-func call[Req, Resp any](ctx context.Context, c mesh.Caller, to gateway.ID, method mesh.Method[Req, Resp], request Req) (Resp, error) {
+func call[Req, Resp any](
+	ctx context.Context, c mesh.Caller, to gateway.ID, method mesh.Method[Req, Resp], request Req,
+) (Resp, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return method.Call(ctx, c, to, request)

@@ -40,8 +40,9 @@ const (
 type series uint64
 
 const (
-	gatewaySeries   series = 0 // the gateway's total traffic, and its events
-	connectedSeries series = 1 // rx counts connected device-seconds, which can be summed over gateways; tx is 1 if the gateway ran
+	gatewaySeries series = 0 // the gateway's total traffic, and its events
+	// rx counts connected device-seconds, which can be summed over gateways; tx is 1 if the gateway ran
+	connectedSeries series = 1
 )
 
 func seriesOf(k model.Key) series {
@@ -84,7 +85,8 @@ type Event struct {
 	Gap     time.Duration `cbor:"6,keyasint,omitempty"` // see api.Migration
 	Version uint64        `cbor:"7,keyasint,omitempty"` // grows when Devices or Gap change
 	Former  uint64        `cbor:"8,keyasint,omitempty"` // for a rekeyed device: the series of its old key
-	Name    string        `cbor:"9,keyasint,omitempty"` // for a start: the gateway's name, which may outlive its store entry
+	// for a start: the gateway's name, which may outlive its store entry
+	Name string `cbor:"9,keyasint,omitempty"`
 
 	Isolation bool `cbor:"10,keyasint,omitempty"` // see api.Event
 
@@ -99,7 +101,8 @@ func (e Event) About(device model.Key) Event {
 
 // compareEvents orders events. Two versions of the same event compare equal.
 func compareEvents(a, b Event) int {
-	return cmp.Or(cmp.Compare(a.Time, b.Time), strings.Compare(a.Kind, b.Kind), slices.Compare(a.Gateway[:], b.Gateway[:]),
+	return cmp.Or(cmp.Compare(a.Time, b.Time), strings.Compare(a.Kind, b.Kind),
+		slices.Compare(a.Gateway[:], b.Gateway[:]),
 		strings.Compare(a.Text, b.Text), cmp.Compare(a.Former, b.Former), strings.Compare(a.Name, b.Name))
 }
 
@@ -119,7 +122,8 @@ func pointRow(interval int, rx, tx uint64) row {
 	return row{First: interval, Points: binary.BigEndian.AppendUint16(b, uint16(amountOf(tx)))}
 }
 
-// rowOf returns the row of one interval. Its Line has the expected messages, the lost messages and the longest round trip.
+// rowOf returns the row of one interval. Its Line has the expected messages, the lost messages and the longest round
+// trip.
 func rowOf(interval int, t total) row {
 	r := pointRow(interval, t.rx, t.tx)
 	if q := t.quality; q != (vpn.Quality{}) {
@@ -138,7 +142,10 @@ func (r row) quality(interval int) vpn.Quality {
 	at := func(i int) uint64 {
 		return amount(binary.BigEndian.Uint16(r.Line[(interval-r.First)*lineSize+2*i:])).value()
 	}
-	return vpn.Quality{Expected: at(0), Lost: at(1), RoundTrip: time.Duration(min(at(2), uint64(time.Hour/roundTripUnit))) * roundTripUnit}
+	return vpn.Quality{
+		Expected: at(0), Lost: at(1),
+		RoundTrip: time.Duration(min(at(2), uint64(time.Hour/roundTripUnit))) * roundTripUnit,
+	}
 }
 
 // end returns the interval after the last point.
@@ -158,10 +165,12 @@ func (r row) merge(o row) row {
 		Sessions: union(r.Sessions, o.Sessions, maxSessions,
 			func(a, b storedSession) int { return cmp.Compare(a.From, b.From) },
 			func(a, b storedSession) int {
-				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint), cmp.Compare(a.MTU, b.MTU), compareBools(a.Proxied, b.Proxied))
+				return cmp.Or(cmp.Compare(a.Until, b.Until), a.Endpoint.Compare(b.Endpoint), cmp.Compare(a.MTU, b.MTU),
+					compareBools(a.Proxied, b.Proxied))
 			}),
 		Events: union(r.Events, o.Events, maxEvents, compareEvents, func(a, b Event) int {
-			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices), cmp.Compare(a.Gap, b.Gap),
+			return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Devices, b.Devices),
+				cmp.Compare(a.Gap, b.Gap),
 				compareBools(a.Isolation, b.Isolation))
 		}),
 	}
@@ -197,8 +206,8 @@ func maxAmounts(a []byte, atA int, b []byte, atB int) []byte {
 	return out
 }
 
-// union merges two sorted lists and keeps the last elements, at most limit of them. Of two elements that the order function finds
-// equal, union keeps only the one that the version function ranks higher.
+// union merges two sorted lists and keeps the last elements, at most limit of them. Of two elements that the order
+// function finds equal, union keeps only the one that the version function ranks higher.
 func union[T any](a, b []T, limit int, order, version func(T, T) int) []T {
 	switch {
 	case len(a) == 0:

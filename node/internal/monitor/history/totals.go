@@ -23,8 +23,8 @@ type Total struct {
 	Rx, Tx uint64    // bytes from and to the device
 }
 
-// Totals returns the traffic of each device since the start of the interval that contains the given time, in the order of devices. It
-// skips what cannot be read; Read reports such errors.
+// Totals returns the traffic of each device since the start of the interval that contains the given time, in the order
+// of devices. It skips what cannot be read; Read reports such errors.
 func (h *History) Totals(ctx context.Context, devices []model.Key, since time.Time) []Total {
 	h.takeQueued()
 	q, totals, index := Query{Since: since, Until: h.cfg.Now().Add(FineInterval)}, make([]Total, len(devices)), map[series]int{}
@@ -48,8 +48,8 @@ func (h *History) Totals(ctx context.Context, devices []model.Key, since time.Ti
 	return totals
 }
 
-// Busiest returns the n devices with the most traffic in the period of q, the busiest first. If q has a gateway, only the traffic
-// at that gateway counts. On error it also returns what it could read. It reads all rows of the period.
+// Busiest returns the n devices with the most traffic in the period of q, the busiest first. If q has a gateway, only
+// the traffic at that gateway counts. On error it also returns what it could read. It reads all rows of the period.
 func (h *History) Busiest(ctx context.Context, q Query, devices []model.Key, n int) ([]Total, error) {
 	h.takeQueued()
 	sums, next, keys := map[series]total{}, map[series]series{}, make(map[series]model.Key, len(devices))
@@ -94,8 +94,8 @@ func (r dayRow) sum(q Query) (t total) {
 	return t
 }
 
-// scan calls f for the rows of the wanted series in the days of q, or for all rows if wanted is nil. A row may be empty. It skips
-// unreadable rows and returns the first error.
+// scan calls f for the rows of the wanted series in the days of q, or for all rows if wanted is nil. A row may be
+// empty. It skips unreadable rows and returns the first error.
 func (a *archive) scan(ctx context.Context, q Query, wanted []series, f func(series, dayRow)) (err error) {
 	a.mu.RLock()
 	ids := a.within(gateway.ID{}, dayOf(q.Since), dayOf(q.Until))

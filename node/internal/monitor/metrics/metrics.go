@@ -1,5 +1,5 @@
-// Package metrics exports a gateway's counters in the Prometheus format. It keeps no state and does nothing between scrapes:
-// each component keeps its own counters, and a [Snapshot] collects their values.
+// Package metrics exports a gateway's counters in the Prometheus format. It keeps no state and does nothing between
+// scrapes: each component keeps its own counters, and a [Snapshot] collects their values.
 package metrics
 
 import (
@@ -190,10 +190,13 @@ type Device struct {
 }
 
 func (out sink) gateway(s *Snapshot) {
-	out.gauge("build_info", "Always 1; the labels describe the program.", "version", "goversion")(1, s.Version, runtime.Version())
-	out.gauge("gateway_info", "Always 1; the labels describe this gateway.", "gateway", "id", "mesh", "site", "dataplane")(
+	out.gauge("build_info", "Always 1; the labels describe the program.", "version", "goversion")(1, s.Version,
+		runtime.Version())
+	out.gauge("gateway_info", "Always 1; the labels describe this gateway.",
+		"gateway", "id", "mesh", "site", "dataplane")(
 		1, s.Name, s.ID, s.Cluster, s.Site, s.Dataplane)
-	state := out.gauge("state", "1 for the current state of this gateway. The gateway takes new devices while active or standby.", "state")
+	state := out.gauge("state",
+		"1 for the current state of this gateway. The gateway takes new devices while active or standby.", "state")
 	for _, name := range health.Roles {
 		state(bit(name == string(s.State)), name)
 	}
@@ -206,7 +209,8 @@ func (out sink) gateway(s *Snapshot) {
 		holds(bit(held), address)
 	}
 	if !s.Certificate.IsZero() {
-		out.gauge("certificate_expiry_timestamp_seconds", "When the certificate of the admin port expires.")(timestamp(s.Certificate))
+		out.gauge("certificate_expiry_timestamp_seconds",
+			"When the certificate of the admin port expires.")(timestamp(s.Certificate))
 	}
 	out.countBy("logins_total", "Login attempts at this gateway.", "outcome", s.Logins)
 
@@ -218,18 +222,20 @@ func (out sink) gateway(s *Snapshot) {
 
 	out.gauge("flow_log_open_flows", "Open flows that the flow log follows.")(float64(s.FlowLog.Open))
 	out.gauge("flow_log_size_bytes", "Disk space used by the flow log.")(float64(s.FlowLog.Size))
-	out.countBy("flow_log_records_total", "Records of the flow log: written to disk, dropped, or given up unsent to syslog.", "outcome",
+	out.countBy("flow_log_records_total",
+		"Records of the flow log: written to disk, dropped, or given up unsent to syslog.", "outcome",
 		map[string]uint64{"written": s.FlowLog.Written, "dropped": s.FlowLog.Dropped, "unsent": s.FlowLog.Unsent})
 }
 
-// problems emits the number of problems of each kind. A problem's text would be a bad label, because it contains device names and
-// changing numbers.
+// problems emits the number of problems of each kind. A problem's text would be a bad label, because it contains device
+// names and changing numbers.
 func (out sink) problems(checks []api.Check) {
 	counts := map[*problem.Kind]float64{}
 	for _, c := range checks {
 		counts[problem.KindOf(c)]++
 	}
-	add := out.gauge("problems", "Number of problems of this gateway and of the cluster; run gatemesh status for details.", "code", "severity")
+	add := out.gauge("problems",
+		"Number of problems of this gateway and of the cluster; run gatemesh status for details.", "code", "severity")
 	for _, k := range problem.Kinds() {
 		add(counts[k], k.Code, problem.Severity(k.Critical))
 	}
@@ -237,7 +243,8 @@ func (out sink) problems(checks []api.Check) {
 
 func (out sink) store(s Store) {
 	out.gauge("configured_devices", "Devices of the cluster, connected or not.")(float64(s.Devices))
-	out.gauge("wireguard_keys", "WireGuard keys of the cluster. More than 1: an old key is still accepted.")(float64(s.WireGuardKeys))
+	out.gauge("wireguard_keys",
+		"WireGuard keys of the cluster. More than 1: an old key is still accepted.")(float64(s.WireGuardKeys))
 	out.gauge("store_size_bytes", "Disk space used by the store, including its reserve.")(float64(s.Size))
 	out.gauge("history_size_bytes", "Disk space used by the history.")(float64(s.HistorySize))
 	out.count("store_commits_total", "Commits to disk; each holds one or more local or replicated changes.", s.Commits)
@@ -250,8 +257,10 @@ func (out sink) store(s Store) {
 
 func (out sink) networks(all []api.Network) {
 	gateways := out.gauge("network_gateways", "Gateways that offer the network.", "network")
-	healthy := out.gauge("network_healthy_gateways", "Gateways of the network that are up, accept new flows and have no failing probe.", "network")
-	reachable := out.gauge("network_reachable", "1 if this gateway can route to the network through some gateway, healthy or not.", "network")
+	healthy := out.gauge("network_healthy_gateways",
+		"Gateways of the network that are up, accept new flows and have no failing probe.", "network")
+	reachable := out.gauge("network_reachable",
+		"1 if this gateway can route to the network through some gateway, healthy or not.", "network")
 	for _, n := range all {
 		well := 0.0
 		for _, e := range n.Exits {
@@ -282,73 +291,97 @@ func (out sink) engine(s vpn.Stats) {
 	out.countBy("proxied_messages_total", "Messages that this gateway passed on as a proxy.", "to", map[string]uint64{
 		"owner": s.PassedToOwners, "device": s.PassedToDevices,
 	})
-	out.countBy("io_errors_total", "Failed operations on the UDP socket and the TUN interface.", "operation", map[string]uint64{
-		"udp_receive": s.ReceiveErrors, "udp_send": s.SendErrors, "tun_read": s.ReadErrors, "tun_write": s.WriteErrors,
-	})
+	out.countBy("io_errors_total", "Failed operations on the UDP socket and the TUN interface.",
+		"operation", map[string]uint64{
+			"udp_receive": s.ReceiveErrors, "udp_send": s.SendErrors, "tun_read": s.ReadErrors,
+			"tun_write": s.WriteErrors,
+		})
 }
 
 func (out sink) packets(s vpn.Stats) {
-	out.count("received_packets_total", "Authenticated transport messages from devices, including keepalives.", s.RxPackets)
+	out.count("received_packets_total", "Authenticated transport messages from devices, including keepalives.",
+		s.RxPackets)
 	out.count("received_bytes_total", "Size of the messages from devices, without UDP and IP headers.", s.RxBytes)
 	out.count("sent_packets_total", "Transport messages to devices, including keepalives.", s.TxPackets)
 	out.count("sent_bytes_total", "Size of the messages to devices, without UDP and IP headers.", s.TxBytes)
-	out.countBy("dropped_packets_total", "Dropped datagrams and packets, except handshakes, which are counted by outcome.", "reason",
+	out.countBy("dropped_packets_total",
+		"Dropped datagrams and packets, except handshakes, which are counted by outcome.", "reason",
 		map[string]uint64{
-			"malformed": s.Malformed, "unknown_session": s.UnknownIndex, "proxied_in_vain": s.PassedInVain, "expired_keys": s.Expired,
-			"forged": s.Forged, "replayed": s.Replayed, "not_ip": s.BadPacket, "wrong_source": s.BadSource, "denied": s.Denied,
-			"no_session": s.NoSession, "waiting_for_keys": s.Overflow, "fenced": s.Fenced, "other_owner": s.Paused, "overload": s.Throttled,
+			"malformed": s.Malformed, "unknown_session": s.UnknownIndex, "proxied_in_vain": s.PassedInVain,
+			"expired_keys": s.Expired,
+			"forged":       s.Forged, "replayed": s.Replayed, "not_ip": s.BadPacket, "wrong_source": s.BadSource,
+			"denied":     s.Denied,
+			"no_session": s.NoSession, "waiting_for_keys": s.Overflow, "fenced": s.Fenced, "other_owner": s.Paused,
+			"overload":    s.Throttled,
 			"speed_limit": s.Limited,
 		})
-	out.count("forwarded_packets_total", "Packets forwarded to a device's new gateway just after a transfer.", s.Forwarded)
+	out.count("forwarded_packets_total", "Packets forwarded to a device's new gateway just after a transfer.",
+		s.Forwarded)
 	out.count("unreachable_errors_total", "ICMP errors about packets for an address without a session.", s.Unreachable)
 	out.count("ignored_strays_total", "Messages for an unknown session that were dropped by the rate limit, without a search for the session's gateway.", s.UnknownIndexDropped)
-	out.count("helped_packets_total", "Transport messages that a saturated CPU core passed to another core for encryption or decryption.", s.Helped)
+	out.count("helped_packets_total",
+		"Transport messages that a saturated CPU core passed to another core for encryption or decryption.", s.Helped)
 	out.count("lock_waits_total", "Times that a core waited for a session key in use by another core.", s.LockWaits)
-	out.count("pinhole_keepalives_total", "Keepalives from devices that use this gateway as a backup gateway.", s.BackupPeerKeepalives)
+	out.count("pinhole_keepalives_total", "Keepalives from devices that use this gateway as a backup gateway.",
+		s.BackupPeerKeepalives)
 }
 
 func (out sink) handshakes(s vpn.Stats) {
 	out.countBy("handshakes_total", "Handshakes, by how they ended at this gateway.", "outcome", map[string]uint64{
 		"confirmed": s.Confirmed, "passed_on": s.InitiationsSteered, "given_up": s.GivenUp,
-		"unknown_device": s.UnknownDevice, "old_timestamp": s.StaleTimestamp, "wrong_gateway_key": s.BadMAC, "invalid": s.BadHandshake,
+		"unknown_device": s.UnknownDevice, "old_timestamp": s.StaleTimestamp, "wrong_gateway_key": s.BadMAC,
+		"invalid":      s.BadHandshake,
 		"too_frequent": s.TooFrequent, "needs_cookie": s.BadCookie, "replaced": s.Replaced, "queue_full": s.QueueFull,
 		"not_started": s.RequestsDropped,
 	})
-	out.countBy("handshake_messages_received_total", "Received handshake messages that were addressed to this cluster.", "type", map[string]uint64{
-		"initiation": s.InitiationsReceived, "response": s.ResponsesReceived, "cookie": s.CookiesReceived,
-	})
-	out.countBy("handshake_messages_sent_total", "Handshake messages that this gateway sent.", "type", map[string]uint64{
-		"initiation": s.InitiationsSent, "response": s.ResponsesSent, "cookie": s.CookiesSent, "pinhole_response": s.BackupPeerResponses,
-	})
+	out.countBy("handshake_messages_received_total", "Received handshake messages that were addressed to this cluster.",
+		"type", map[string]uint64{
+			"initiation": s.InitiationsReceived, "response": s.ResponsesReceived, "cookie": s.CookiesReceived,
+		})
+	out.countBy("handshake_messages_sent_total", "Handshake messages that this gateway sent.",
+		"type", map[string]uint64{
+			"initiation": s.InitiationsSent, "response": s.ResponsesSent, "cookie": s.CookiesSent,
+			"pinhole_response": s.BackupPeerResponses,
+		})
 	out.count("withheld_cookies_total", "Cookie replies that were not sent because there were too many.", s.CookiesHeld)
-	out.counter("under_load_seconds_total", "Time during which handshake load was so high that unknown addresses needed a cookie.")(s.UnderLoad.Seconds())
+	out.counter("under_load_seconds_total",
+		"Time during which handshake load was so high that unknown addresses needed a cookie.")(s.UnderLoad.Seconds())
 }
 
 func (out sink) sessions(c devices.Counters) {
-	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.", "decision", map[string]uint64{
-		"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
-	})
-	out.count("steering_returns_total", "Handshake initiations that were forwarded to another gateway and returned unanswered.", c.Returned)
-	out.count("failovers_total", "Gateway failures after which this gateway took over devices.", c.Failovers)
-	out.countBy("taken_devices_total", "Devices that this gateway took over: by failover, or handed over by their gateway.", "cause",
-		map[string]uint64{
-			api.MoveFailover: c.Taken[api.MoveFailover], api.MoveDrain: c.Taken[api.MoveDrain], api.MoveSpread: c.Taken[api.MoveSpread],
+	out.countBy("steering_decisions_total", "Handshake initiations from devices, by steering decision.",
+		"decision", map[string]uint64{
+			"here": c.AnsweredHere, "passed_on": c.PassedOn, "not_passed_on": c.NotPassedOn,
 		})
-	out.count("abandoned_takeovers_total", "Takeovers abandoned because the device did not answer or its gateway came back.", c.Abandoned)
+	out.count("steering_returns_total",
+		"Handshake initiations that were forwarded to another gateway and returned unanswered.", c.Returned)
+	out.count("failovers_total", "Gateway failures after which this gateway took over devices.", c.Failovers)
+	out.countBy("taken_devices_total",
+		"Devices that this gateway took over: by failover, or handed over by their gateway.", "cause",
+		map[string]uint64{
+			api.MoveFailover: c.Taken[api.MoveFailover], api.MoveDrain: c.Taken[api.MoveDrain],
+			api.MoveSpread: c.Taken[api.MoveSpread],
+		})
+	out.count("abandoned_takeovers_total",
+		"Takeovers abandoned because the device did not answer or its gateway came back.", c.Abandoned)
 
 	buckets := map[float64]uint64{}
 	for i, bound := range devices.GapBounds {
 		buckets[bound.Seconds()] = c.Gaps[i]
 	}
-	gap := describe("failover_gap_seconds", "Time from a failed gateway's last heartbeat until this gateway served the device, per device.")
+	gap := describe("failover_gap_seconds",
+		"Time from a failed gateway's last heartbeat until this gateway served the device, per device.")
 	out <- prometheus.MustNewConstHistogram(gap, c.GapCount, c.GapSum.Seconds(), buckets)
 }
 
 func (out sink) devices(all []Device) {
 	var (
-		received  = out.counter("device_received_bytes_total", "Bytes received from the device during its session at this gateway.", "device", "key")
-		sent      = out.counter("device_sent_bytes_total", "Bytes sent to the device during its session at this gateway.", "device", "key")
-		handshake = out.gauge("device_handshake_timestamp_seconds", "Time of the device's last handshake.", "device", "key")
+		received = out.counter("device_received_bytes_total",
+			"Bytes received from the device during its session at this gateway.", "device", "key")
+		sent = out.counter("device_sent_bytes_total",
+			"Bytes sent to the device during its session at this gateway.", "device", "key")
+		handshake = out.gauge("device_handshake_timestamp_seconds", "Time of the device's last handshake.",
+			"device", "key")
 	)
 	for _, d := range all {
 		received(float64(d.RxBytes), d.Name, d.Key)
@@ -365,16 +398,22 @@ func (out sink) peers(all []Peer) {
 		losses  = out.counter("peer_losses_total", "Times that the other gateway died, stopped or was cut off.", "peer")
 		relayed = out.gauge("peer_relayed", "1 if the connection runs through a third gateway.", "peer")
 		rtt     = out.gauge("peer_round_trip_seconds", "Smoothed round-trip time of the mesh connection.", "peer")
-		clock   = out.gauge("peer_clock_offset_seconds", "How far the other gateway's clock is ahead of this gateway's clock.", "peer")
+		clock   = out.gauge("peer_clock_offset_seconds",
+			"How far the other gateway's clock is ahead of this gateway's clock.", "peer")
 
-		lacks = out.gauge("replication_missing_cells", "Changed fields that the other gateway has not yet confirmed receiving, counted up to 10,000.", "peer")
-		lag   = out.gauge("replication_lag_seconds", "Time for which the other gateway has been behind in replication. It may take up to 8 s to confirm a change.", "peer")
+		lacks = out.gauge("replication_missing_cells",
+			"Changed fields that the other gateway has not yet confirmed receiving, counted up to 10,000.", "peer")
+		lag = out.gauge("replication_lag_seconds", "Time for which the other gateway has been behind in replication. It may take up to 8 s to confirm a change.", "peer")
 
-		direct   = out.gauge("trunk_direct", "1 if packets for the other gateway travel by WireGuard, 0 if by the mesh fallback.", "peer")
-		received = out.counter("trunk_received_bytes_total", "Bytes of device traffic received from the other gateway.", "peer")
+		direct = out.gauge("trunk_direct",
+			"1 if packets for the other gateway travel by WireGuard, 0 if by the mesh fallback.", "peer")
+		received = out.counter("trunk_received_bytes_total", "Bytes of device traffic received from the other gateway.",
+			"peer")
 		sent     = out.counter("trunk_sent_bytes_total", "Bytes of device traffic sent to the other gateway.", "peer")
-		fallback = out.counter("trunk_detour_bytes_total", "Bytes sent to the other gateway by the mesh fallback.", "peer")
-		dropped  = out.counter("trunk_dropped_packets_total", "Packets for the other gateway that were dropped.", "peer")
+		fallback = out.counter("trunk_detour_bytes_total", "Bytes sent to the other gateway by the mesh fallback.",
+			"peer")
+		dropped = out.counter("trunk_dropped_packets_total", "Packets for the other gateway that were dropped.",
+			"peer")
 	)
 	for _, p := range all {
 		up(bit(p.Up), p.Name)

@@ -38,8 +38,8 @@ func NewAssessor(self gateway.ID, store Store, sessions *session.Manager, stats 
 	return &Assessor{self, store, sessions, stats}
 }
 
-// assessment describes, for the administrator, what happens to a device if one gateway fails. Assessments such as byProxy
-// and byPath say how the device stays connected. The other assessments say why the device may be cut off.
+// assessment describes, for the administrator, what happens to a device if one gateway fails. Assessments such as
+// byProxy and byPath say how the device stays connected. The other assessments say why the device may be cut off.
 type assessment struct{ outcome, reason, hint string }
 
 const newFileHint = "give the device a file that lists backup gateways (`gatemesh device file NAME`), and allow UDP to those gateways;" +
@@ -51,18 +51,27 @@ const movingAddressHint = "give two gateways a --virtual-address, and use that a
 const HealthCheckHint = "use a load balancer that checks /readyz, then run `gatemesh cluster set load-balancer health-checked`"
 
 var (
-	byProxy    = assessment{api.Survives, "the device keeps sending to the same gateway", ""}
-	byVirtual  = assessment{api.Survives, "another gateway takes the virtual address", ""}
-	byRoaming  = assessment{api.Survives, "the device has switched to another gateway before", ""}
-	byClient   = assessment{api.Survives, "the device uses the gatemesh client over TCP, and that client reconnects to another gateway", ""}
-	byPath     = assessment{api.Likely, "the device reaches a backup gateway, and its kind of client can switch gateways", ""}
-	untried    = assessment{api.Uncertain, "the device reaches no backup gateway; a device behind a NAT cannot fail over without one", newFileHint}
+	byProxy   = assessment{api.Survives, "the device keeps sending to the same gateway", ""}
+	byVirtual = assessment{api.Survives, "another gateway takes the virtual address", ""}
+	byRoaming = assessment{api.Survives, "the device has switched to another gateway before", ""}
+	byClient  = assessment{
+		api.Survives, "the device uses the gatemesh client over TCP, and that client reconnects to another gateway", "",
+	}
+	byPath = assessment{
+		api.Likely, "the device reaches a backup gateway, and its kind of client can switch gateways", "",
+	}
+	untried = assessment{
+		api.Uncertain, "the device reaches no backup gateway; a device behind a NAT cannot fail over without one",
+		newFileHint,
+	}
 	missedPath = assessment{
 		api.Uncertain, "the device did not switch to a backup gateway, perhaps because of a stale NAT mapping",
 		"check again in a minute",
 	}
 	noPath    = assessment{api.CutOff, "other gateways cannot reach the device, as is usual behind a NAT", newFileHint}
-	noGateway = assessment{api.CutOff, "no other gateway takes devices", "start another gateway, or see `gatemesh gateway list`"}
+	noGateway = assessment{
+		api.CutOff, "no other gateway takes devices", "start another gateway, or see `gatemesh gateway list`",
+	}
 	noRoaming = assessment{api.CutOff, "the device's client sends only to the endpoint in its file", movingAddressHint}
 
 	// These assessments follow from the kind of client.
@@ -74,26 +83,45 @@ var (
 		api.Uncertain, "after a change of network, the iOS app sends only to the gateway that it used at that moment",
 		movingAddressHint + "; if the device is an Android phone, `gatemesh device file NAME --for android` is enough",
 	}
-	unverified = assessment{api.Uncertain, "the device reaches a backup gateway, but its kind of client is not known to switch gateways", movingAddressHint}
+	unverified = assessment{
+		api.Uncertain, "the device reaches a backup gateway, but its kind of client is not known to switch gateways",
+		movingAddressHint,
+	}
 
-	byBalancer    = assessment{api.Survives, "the load balancer moves the device when the gateway fails the health check", ""}
-	byRouters     = assessment{api.Survives, "the routers move the device when the gateway's host withdraws the address", ""}
-	noHealthCheck = assessment{api.CutOff, "a load balancer without a health check keeps sending to a gateway whose host is down", HealthCheckHint}
-	noBackend     = assessment{api.CutOff, "no other gateway behind the load balancer takes devices", "start another gateway, or see `gatemesh gateway list`"}
+	byBalancer = assessment{
+		api.Survives, "the load balancer moves the device when the gateway fails the health check", "",
+	}
+	byRouters = assessment{
+		api.Survives, "the routers move the device when the gateway's host withdraws the address", "",
+	}
+	noHealthCheck = assessment{
+		api.CutOff, "a load balancer without a health check keeps sending to a gateway whose host is down",
+		HealthCheckHint,
+	}
+	noBackend = assessment{
+		api.CutOff, "no other gateway behind the load balancer takes devices",
+		"start another gateway, or see `gatemesh gateway list`",
+	}
 
-	// These assessments explain why a drain could not move a device. For notNamed and behindNAT, see allowsDirect in package core.
+	// These assessments explain why a drain could not move a device. For notNamed and behindNAT, see allowsDirect in
+	// package core.
 	notMoved = assessment{
 		api.CutOff, "the load balancer has not moved the device to another gateway",
 		"take this gateway out of the load balancer, or have the balancer check /readyz and move existing flows",
 	}
-	noAnswer = assessment{api.Uncertain, "the device has not answered another gateway", "the device may be offline; the move is retried until the session's keys expire"}
+	noAnswer = assessment{
+		api.Uncertain, "the device has not answered another gateway",
+		"the device may be offline; the move is retried until the session's keys expire",
+	}
 	notNamed = assessment{
-		api.Uncertain, "the device's file names no other gateway; the device is asked to switch only when this gateway stops",
+		api.Uncertain,
+		"the device's file names no other gateway; the device is asked to switch only when this gateway stops",
 		"give the device a file that lists backup gateways (`gatemesh device file NAME`); if every device can reach every gateway," +
 			" run `gatemesh cluster set steering-addresses any`",
 	}
 	behindNAT = assessment{
-		api.Uncertain, "the other gateways are behind a NAT or have private addresses; a device that switched to one could lose its connection when it changes networks",
+		api.Uncertain,
+		"the other gateways are behind a NAT or have private addresses; a device that switched to one could lose its connection when it changes networks",
 		"give each gateway a public address that the device can reach from every network it uses, and give the device a file that lists backup gateways" +
 			" (`gatemesh device file NAME`); if each gateway has a global address through a 1:1 NAT that preserves ports, running `gatemesh cluster set gateway-nat one-to-one`" +
 			" may be enough; if the gateways' public names resolve to their own LAN addresses, use `gatemesh cluster set gateway-nat absent`",
@@ -154,15 +182,16 @@ func (f failoverOptions) assessment() assessment {
 	return untried
 }
 
-// failoverOptionsOf returns the options that the row's device has after a failure. It reads only replicated state, so all gateways
-// get the same result.
+// failoverOptionsOf returns the options that the row's device has after a failure. It reads only replicated state, so
+// all gateways get the same result.
 func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook, o outage) failoverOptions {
 	survives := func(id gateway.ID) bool { return o.spares(outlook.Entry, id) }
 	file := a.store.DeviceFile(row.Device)
 	f := failoverOptions{
 		kind: clientkind.Of(file.Kind), backups: len(file.Backups) > 0,
-		gateway: !row.Proxy.IsZero() && survives(row.Owner), virtual: slices.ContainsFunc(outlook.Virtual.Next, survives),
-		tcp: vpn.IsStream(row.Endpoint), roaming: row.Roaming, balancer: outlook.Balancer,
+		gateway: !row.Proxy.IsZero() && survives(row.Owner),
+		virtual: slices.ContainsFunc(outlook.Virtual.Next, survives),
+		tcp:     vpn.IsStream(row.Endpoint), roaming: row.Roaming, balancer: outlook.Balancer,
 	}
 	for _, id := range o.takers {
 		if survives(id) {
@@ -173,8 +202,8 @@ func (a *Assessor) failoverOptionsOf(row placement.Session, outlook core.Outlook
 	return f
 }
 
-// UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but lacks a
-// NAT mapping for a live backup gateway in f. A firewall that blocks the backup peer has the same effect.
+// UsesOlderFile reports whether a device seems not to have loaded its renewed configuration file f: it is active, but
+// lacks a NAT mapping for a live backup gateway in f. A firewall that blocks the backup peer has the same effect.
 func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices.Stats) bool {
 	if !f.Renewed || f.Client != nil {
 		return false
@@ -185,11 +214,13 @@ func (a *Assessor) UsesOlderFile(k model.Key, f *model.DeviceFile, stats devices
 		return false
 	}
 	open := a.sessions.Outlook(row).Mappings
-	return slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return a.stats.Lives(b.Node) && !slices.Contains(open, b.Node) })
+	return slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool {
+		return a.stats.Lives(b.Node) && !slices.Contains(open, b.Node)
+	})
 }
 
-// Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no owner. The
-// name function maps a gateway's ID to its name.
+// Reach describes how a device is connected and how failures would affect it. It returns nil if the device has no
+// owner. The name function maps a gateway's ID to its name.
 func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID) string) *api.Reach {
 	row, owned := a.sessions.Table().Owner(k)
 	if !owned {
@@ -210,7 +241,9 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 		if next.IsZero() {
 			p = noGateway
 		}
-		f := api.Failure{Gateway: name(dead), Down: !a.stats.Lives(dead), Outcome: p.outcome, Reason: p.reason, Hint: p.hint}
+		f := api.Failure{
+			Gateway: name(dead), Down: !a.stats.Lives(dead), Outcome: p.outcome, Reason: p.reason, Hint: p.hint,
+		}
 		if p.outcome != api.CutOff {
 			f.Successor = name(next)
 		}
@@ -234,7 +267,8 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 	return r
 }
 
-// successor returns the gateway that would take over the row's device, other than the given gateway. It returns zero if there is none.
+// successor returns the gateway that would take over the row's device, other than the given gateway. It returns zero if
+// there is none.
 func (a *Assessor) successor(row placement.Session, but gateway.ID) gateway.ID {
 	for _, p := range a.sessions.Prospects(row) {
 		if p.ID != row.Owner && p.ID != but {
@@ -280,6 +314,7 @@ func (a *Assessor) LeftBehind(devices []model.Key) (all []api.LeftBehind) {
 func (a *Assessor) LogLeftBehind(log *slog.Logger, devices []model.Key) {
 	const maxNames = 20
 	for _, l := range a.LeftBehind(devices) {
-		log.Warn("devices left behind", "count", len(l.Devices), "devices", l.Devices[:min(len(l.Devices), maxNames)], "reason", l.Reason)
+		log.Warn("devices left behind",
+			"count", len(l.Devices), "devices", l.Devices[:min(len(l.Devices), maxNames)], "reason", l.Reason)
 	}
 }

@@ -13,9 +13,11 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// assessConnections says what the failure of one host would do to open connections. hosts are the live hosts. problemsOf returns
-// the problems of a live gateway.
-func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway.ID) []api.Check) api.ConnectionVerdict {
+// assessConnections says what the failure of one host would do to open connections. hosts are the live hosts.
+// problemsOf returns the problems of a live gateway.
+func (in Infrastructure) assessConnections(
+	hosts []host, problemsOf func(gateway.ID) []api.Check,
+) api.ConnectionVerdict {
 	v := api.ConnectionVerdict{Protected: []string{}}
 	var defaults []netip.Prefix
 	for _, n := range in.Networks {
@@ -24,7 +26,9 @@ func (in Infrastructure) assessConnections(hosts []host, problemsOf func(gateway
 			continue
 		}
 		v.Protected = append(v.Protected, n.Name)
-		defaults = append(defaults, slices.DeleteFunc(slices.Clone(n.Prefixes), func(p netip.Prefix) bool { return !model.IsDefaultRoute(p) })...)
+		defaults = append(defaults, slices.DeleteFunc(slices.Clone(n.Prefixes), func(p netip.Prefix) bool {
+			return !model.IsDefaultRoute(p)
+		})...)
 	}
 	if len(in.Networks) == 0 {
 		v.Hint = in.stepToFirstNetwork()
@@ -78,14 +82,16 @@ func (in Infrastructure) stepToFirstNetwork() string {
 	return "run " + command + " with a virtual address on the servers' LAN; the gateways have " + api.NameFew(held)
 }
 
-// stepToProtect returns what to do so that the connections to a network survive the failure of any one host, or "" if they do.
+// stepToProtect returns what to do so that the connections to a network survive the failure of any one host, or "" if
+// they do.
 func (in Infrastructure) stepToProtect(n Network, hosts []host, problemsOf func(gateway.ID) []api.Check) string {
 	inKernel := slices.DeleteFunc(n.providers(), func(id gateway.ID) bool { return !in.member(id).CanRoute() })
 	onOneHost := func(ids []gateway.ID) bool {
 		return len(ids) == 0 || slices.ContainsFunc(hosts, need{providers: ids}.failsWithout)
 	}
 	if onOneHost(inKernel) {
-		return fmt.Sprintf("network %q needs working gateways on two hosts; see `gatemesh network show %s`", n.Name, n.Name)
+		return fmt.Sprintf("network %q needs working gateways on two hosts; see `gatemesh network show %s`",
+			n.Name, n.Name)
 	}
 	if n.Routed {
 		if !onOneHost(slices.DeleteFunc(inKernel, func(id gateway.ID) bool { return !in.canBecomeNextHop(n, in.member(id)) })) {
@@ -132,7 +138,8 @@ func (in Infrastructure) stepToNATAddress(n Network, p netip.Prefix) string {
 			return "run " + command(v.Addr.String())
 		}
 	}
-	return fmt.Sprintf("start the network's gateways with a free address in %s as --virtual-address, then run %s", p, command("ADDRESS"))
+	return fmt.Sprintf("start the network's gateways with a free address in %s as --virtual-address, then run %s",
+		p, command("ADDRESS"))
 }
 
 // holdersOf returns the live gateways that hold a virtual address or can hold it.

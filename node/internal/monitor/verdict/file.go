@@ -21,12 +21,16 @@ var (
 		api.CutOff, "the cluster has only one gateway",
 		"add a gateway (`gatemesh token create`), then renew the file (`gatemesh device file NAME`)",
 	}
-	aloneAtVirtual = assessment{api.CutOff, alone.reason, "add a gateway with the same --virtual-address (`gatemesh token create`)"}
-	noBackups      = assessment{api.Uncertain, "the file lists no backup gateway, which a device behind a NAT needs", newFileHint}
+	aloneAtVirtual = assessment{
+		api.CutOff, alone.reason, "add a gateway with the same --virtual-address (`gatemesh token create`)",
+	}
+	noBackups = assessment{
+		api.Uncertain, "the file lists no backup gateway, which a device behind a NAT needs", newFileHint,
+	}
 )
 
-// OfNewFile returns a warning, and true, if a device with this file will not or may not fail over. NAME in the warning's hint
-// stands for the device's name.
+// OfNewFile returns a warning, and true, if a device with this file will not or may not fail over. NAME in the
+// warning's hint stands for the device's name.
 func OfNewFile(f model.DeviceFile, e Entry) (api.Check, bool) {
 	backups := len(f.Backups) > 0
 	p := failoverOptions{
@@ -47,5 +51,8 @@ func OfNewFile(f model.DeviceFile, e Entry) (api.Check, bool) {
 	if !atRisk {
 		return api.Check{}, false
 	}
-	return api.Check{Name: api.NoteFailover, Result: api.Warn, Text: "the device " + verb + " not fail over: " + p.reason, Hint: p.hint}, true
+	return api.Check{
+		Name: api.NoteFailover, Result: api.Warn, Text: "the device " + verb + " not fail over: " + p.reason,
+		Hint: p.hint,
+	}, true
 }

@@ -23,7 +23,8 @@ type Infrastructure struct {
 	Names    model.DNS
 	Linked   []peers.Gateway
 
-	ReturnRoutesMove bool // the administrator has declared that the return routes follow the live gateways; see model.SettingReturnRoutes
+	// the administrator has declared that the return routes follow the live gateways; see model.SettingReturnRoutes
+	ReturnRoutesMove bool
 }
 
 // Member is a member of the cluster.
@@ -48,7 +49,8 @@ type Network struct {
 
 // needs returns each part of the infrastructure with the gateways that provide it.
 func (in Infrastructure) needs() []need {
-	return slices.Concat(in.networkNeeds(), in.resolverNeeds(), in.publicNameNeeds(), in.virtualNeeds(), in.relayNeeds())
+	return slices.Concat(in.networkNeeds(), in.resolverNeeds(), in.publicNameNeeds(), in.virtualNeeds(),
+		in.relayNeeds())
 }
 
 // living returns the IDs of the live gateways that match.
@@ -61,8 +63,8 @@ func (in Infrastructure) living(match func(Member) bool) (nodes []gateway.ID) {
 	return nodes
 }
 
-// providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed network, is
-// included only if there is no healthy exit.
+// providers returns the exits that carry the network. An exit that has missed probes, or would masquerade a routed
+// network, is included only if there is no healthy exit.
 func (n Network) providers() []gateway.ID {
 	var healthy, used []gateway.ID
 	for i, e := range n.Exits {
@@ -82,22 +84,24 @@ func (n Network) providers() []gateway.ID {
 // networkNeeds returns one need for each network, provided by the network's exits.
 //
 // A routed network also depends on the next hop of its return route. Unless that next hop can move, it is one
-// particular exit. The cluster cannot see the LAN's routes to tell which exit it is, so networkNeeds adds an uncertain need for each
-// exit.
+// particular exit. The cluster cannot see the LAN's routes to tell which exit it is, so networkNeeds adds an uncertain
+// need for each exit.
 func (in Infrastructure) networkNeeds() (all []need) {
 	for _, n := range in.Networks {
 		providers := n.providers()
 		all = append(all, need{
 			subject: fmt.Sprintf("network %q", n.Name), providers: providers,
-			hint: fmt.Sprintf("the network needs working gateways on two hosts; see `gatemesh network show %s`", n.Name),
+			hint: fmt.Sprintf("the network needs working gateways on two hosts; see `gatemesh network show %s`",
+				n.Name),
 		})
 		if !n.Routed || slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return in.canBecomeNextHop(n, in.member(id)) }) {
 			continue
 		}
 		for _, exit := range providers {
 			all = append(all, need{
-				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []gateway.ID{exit}, uncertain: true,
-				hint: "start the network's gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop" + otherNextHops,
+				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []gateway.ID{exit},
+				uncertain: true,
+				hint:      "start the network's gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop" + otherNextHops,
 			})
 		}
 	}
@@ -106,16 +110,18 @@ func (in Infrastructure) networkNeeds() (all []need) {
 
 const otherNextHops = "; with BGP, OSPF or keepalived, change the setting " + model.SettingReturnRoutes + " instead"
 
-// canBecomeNextHop reports whether the return route of the routed network n can move to an exit. Unless the administrator has declared
-// so, the exit needs a virtual address. If n is on one of the exit's links, the address must be on that link. If n is beyond a router,
-// the address may be in any named network, or on a link that overlaps one. The purpose of these conditions is to rule out a public
-// virtual address, which serves devices on the internet.
+// canBecomeNextHop reports whether the return route of the routed network n can move to an exit. Unless the
+// administrator has declared so, the exit needs a virtual address. If n is on one of the exit's links, the address must
+// be on that link. If n is beyond a router, the address may be in any named network, or on a link that overlaps one.
+// The purpose of these conditions is to rule out a public virtual address, which serves devices on the internet.
 func (in Infrastructure) canBecomeNextHop(n Network, exit Member) bool {
 	if in.ReturnRoutesMove {
 		return true
 	}
 	linksOf := func(n Network) []netip.Prefix {
-		return slices.DeleteFunc(slices.Clone(exit.Links), func(link netip.Prefix) bool { return !slices.ContainsFunc(n.Prefixes, link.Overlaps) })
+		return slices.DeleteFunc(slices.Clone(exit.Links), func(link netip.Prefix) bool {
+			return !slices.ContainsFunc(n.Prefixes, link.Overlaps)
+		})
 	}
 	inside := linksOf(n)
 	if len(inside) == 0 {
@@ -125,7 +131,9 @@ func (in Infrastructure) canBecomeNextHop(n Network, exit Member) bool {
 			}
 		}
 	}
-	return slices.ContainsFunc(inside, func(p netip.Prefix) bool { return slices.ContainsFunc(exit.Virtual, p.Contains) })
+	return slices.ContainsFunc(inside, func(p netip.Prefix) bool {
+		return slices.ContainsFunc(exit.Virtual, p.Contains)
+	})
 }
 
 // resolverNeeds returns a need for each domain whose resolvers all depend on gateways.
@@ -149,8 +157,8 @@ func (in Infrastructure) resolverNeeds() (all []need) {
 	return all
 }
 
-// providersOf returns the live gateways that address a depends on. These are the gateways whose host has the address, or else
-// the exits of the network that contains it. The second result is false if neither case applies.
+// providersOf returns the live gateways that address a depends on. These are the gateways whose host has the address,
+// or else the exits of the network that contains it. The second result is false if neither case applies.
 func (in Infrastructure) providersOf(a netip.Addr) (nodes []gateway.ID, depends bool) {
 	has := func(g Member) bool { return g.HasAddress(a) }
 	if !a.IsLoopback() && slices.ContainsFunc(in.Gateways, has) {
@@ -164,8 +172,8 @@ func (in Infrastructure) providersOf(a netip.Addr) (nodes []gateway.ID, depends 
 	return nil, false
 }
 
-// publicNameNeeds returns the needs of the cluster's public name: its name servers, and the gateways that it can resolve to. It
-// returns nil if no gateway runs with --dns, because the name is then served externally.
+// publicNameNeeds returns the needs of the cluster's public name: its name servers, and the gateways that it can
+// resolve to. It returns nil if no gateway runs with --dns, because the name is then served externally.
 func (in Infrastructure) publicNameNeeds() []need {
 	answers := func(g Member) bool { return g.DNS != "" }
 	if in.Names.PublicName == "" || !slices.ContainsFunc(in.Gateways, answers) {
@@ -201,8 +209,8 @@ func (in Infrastructure) virtualNeeds() (all []need) {
 	return all
 }
 
-// relayNeeds returns a need for each relayed connection of this gateway. The needs are uncertain, because another gateway might
-// be able to relay.
+// relayNeeds returns a need for each relayed connection of this gateway. The needs are uncertain, because another
+// gateway might be able to relay.
 func (in Infrastructure) relayNeeds() (all []need) {
 	for _, m := range in.Linked {
 		if relay := m.Relay; !relay.IsZero() {

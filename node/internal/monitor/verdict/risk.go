@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to learn of
-	// them.
+	// pathsWithin is the time that a newly connected device needs to open its NAT mappings, and for all gateways to
+	// learn of them.
 	pathsWithin = 3 * time.Second
 	// maxAsked limits the number of devices of which the owners are asked whether they are switched off.
 	maxAsked = 512
@@ -53,8 +53,9 @@ type risk int
 
 const (
 	noRisk risk = iota
-	// riskIfActive is for a device that has a live backup gateway but no NAT mapping. Either a firewall blocks the mapping, or the
-	// device has not loaded its new file, or the device has just been switched off. Only its owner knows whether it is silent.
+	// riskIfActive is for a device that has a live backup gateway but no NAT mapping. Either a firewall blocks the
+	// mapping, or the device has not loaded its new file, or the device has just been switched off. Only its owner
+	// knows whether it is silent.
 	riskIfActive
 	atRisk
 )
@@ -65,8 +66,8 @@ func (r risk) applies(k model.Key, stats devices.Stats) bool {
 	return r == atRisk || (r == riskIfActive && !silent)
 }
 
-// riskOf returns what an outage would do to the row's device, and whether that deserves a warning. The assessment noGateway gets
-// none, because the verdict on the whole cluster covers it.
+// riskOf returns what an outage would do to the row's device, and whether that deserves a warning. The assessment
+// noGateway gets none, because the verdict on the whole cluster covers it.
 func (a *Assessor) riskOf(row placement.Session, outlook core.Outlook, o outage) (assessment, risk) {
 	p := a.failoverOptionsOf(row, outlook, o).assessment()
 	switch {
@@ -82,7 +83,9 @@ func (a *Assessor) riskOf(row placement.Session, outlook core.Outlook, o outage)
 
 func (a *Assessor) hasLiveBackup(k model.Key) bool {
 	f := a.store.DeviceFile(k)
-	return slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return b.Node != f.Gateway && a.stats.Lives(b.Node) })
+	return slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool {
+		return b.Node != f.Gateway && a.stats.Lives(b.Node)
+	})
 }
 
 // Dependency is a group of devices that the same failure would or might cut off.
@@ -93,8 +96,8 @@ type Dependency struct {
 	Hint      string // advice for the administrator
 }
 
-// dependencies returns the devices that are at risk in an outage, among the rows that match. It waits for their owners for at most
-// a second, or until ctx ends.
+// dependencies returns the devices that are at risk in an outage, among the rows that match. It waits for their owners
+// for at most a second, or until ctx ends.
 func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placement.Session) bool) (all []Dependency) {
 	add := func(k model.Key, entry gateway.ID, p assessment) {
 		d := Dependency{Gateway: entry, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
@@ -126,12 +129,13 @@ func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placem
 			}
 		}
 	}
-	slices.SortFunc(all, func(d, e Dependency) int { return cmp.Compare(e.Hint, d.Hint) }) // the same order at all gateways
+	// the same order at all gateways
+	slices.SortFunc(all, func(d, e Dependency) int { return cmp.Compare(e.Hint, d.Hint) })
 	return all
 }
 
-// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. living must be the
-// result of [session.Manager.Gateways]. ctx bounds the queries of other gateways.
+// HostDependencies returns the connected devices that depend on one host, although other hosts accept devices. living
+// must be the result of [session.Manager.Gateways]. ctx bounds the queries of other gateways.
 func (a *Assessor) HostDependencies(ctx context.Context, living []session.Gateway) []Dependency {
 	o, now := outage{hosts: map[gateway.ID]uint64{}}, a.store.Now()
 	for _, g := range living {
@@ -146,8 +150,8 @@ func (a *Assessor) HostDependencies(ctx context.Context, living []session.Gatewa
 	})
 }
 
-// Dependents counts the devices with keys that the failure of one gateway would cut off, certainly or possibly. ctx bounds the
-// queries of other gateways.
+// Dependents counts the devices with keys that the failure of one gateway would cut off, certainly or possibly. ctx
+// bounds the queries of other gateways.
 func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 	now := a.store.Now()
 	for _, d := range a.dependencies(ctx, a.gatewayOutage(), func(row placement.Session) bool { return devices.HasKeys(row, now) }) {

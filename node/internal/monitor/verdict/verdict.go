@@ -1,7 +1,7 @@
 // Package verdict tells an administrator what the failure of a gateway would do.
 //
-// An [Assessor] answers that for each device, and explains why a drain has left devices behind. [Assess] answers, without I/O,
-// whether the cluster can lose any one gateway.
+// An [Assessor] answers that for each device, and explains why a drain has left devices behind. [Assess] answers,
+// without I/O, whether the cluster can lose any one gateway.
 package verdict
 
 import (
@@ -29,7 +29,8 @@ type Cluster struct {
 
 	GatewayName func(gateway.ID) string
 	DeviceName  func(model.Key) string
-	// ProblemsOf returns the problems of a live gateway. If they are unknown, it returns one of the kind problem.GatewayUnknown.
+	// ProblemsOf returns the problems of a live gateway. If they are unknown, it returns one of the kind
+	// problem.GatewayUnknown.
 	ProblemsOf func(gateway.ID) []api.Check
 }
 
@@ -77,8 +78,8 @@ type host struct {
 	unknown        api.Check          // says that the problems of one gateway are unknown; zero if all are known
 }
 
-// A need is something that works as long as at least one of the gateways that provide it is alive. It is either a part of the
-// infrastructure, such as a network, or the connections of some devices.
+// A need is something that works as long as at least one of the gateways that provide it is alive. It is either a part
+// of the infrastructure, such as a network, or the connections of some devices.
 type need struct {
 	providers []gateway.ID // the live gateways that provide the need; empty if the need has already failed
 	uncertain bool         // the need might still be met without the providers
@@ -91,7 +92,8 @@ type need struct {
 
 // failsWithout reports whether the need is currently met and all its providers are on h.
 func (n need) failsWithout(h host) bool {
-	return len(n.providers) > 0 && !slices.ContainsFunc(n.providers, func(p gateway.ID) bool { return !slices.Contains(h.nodes, p) })
+	return len(n.providers) > 0 &&
+		!slices.ContainsFunc(n.providers, func(p gateway.ID) bool { return !slices.Contains(h.nodes, p) })
 }
 
 // evaluation answers the question "can the cluster lose any one gateway?".
@@ -186,11 +188,14 @@ func (m situation) without(index int) hostFailure {
 		d.because = fmt.Sprintf("%s if %s failed", d.because, dead)
 	case h.devices > 0 && rest.defect.Gateway != "":
 		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` there")
-		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s", dead, rest.defect.Gateway, rest.defect.Text)
+		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s",
+			dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
-		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed", accepting, api.CountDevices(load), rest.capacity, dead)
-		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`", load-rest.capacity)
+		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed",
+			accepting, api.CountDevices(load), rest.capacity, dead)
+		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`",
+			load-rest.capacity)
 	case rest.unknown.Text != "":
 		d.outcome, d.because, d.hint = unconfirmed, rest.unknown.Text, rest.unknown.Hint
 	default:
@@ -216,7 +221,8 @@ func explainFit(remaining []string, load, capacity int) string {
 func explainOutage(gateways []string, dead string, idle []string) (because, hint string) {
 	switch {
 	case len(idle) > 0:
-		return fmt.Sprintf("no gateway would accept devices if %s failed: %s %s drained or not ready", dead, api.Listed(idle), api.ByNumber(len(idle), "is", "are")),
+		return fmt.Sprintf("no gateway would accept devices if %s failed: %s %s drained or not ready",
+				dead, api.Listed(idle), api.ByNumber(len(idle), "is", "are")),
 			"run `gatemesh status` on those gateways to see why; to cancel a drain, run `gatemesh drain --undo`"
 	case len(gateways) > 1:
 		return api.Listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"

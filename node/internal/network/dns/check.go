@@ -53,11 +53,13 @@ func (s *Server) CheckSettings(changes map[string][]byte) error {
 func checkResolver(r model.Resolver, d model.DNS, inner []netip.Addr, gateways []model.Gateway) error {
 	const hint = "use a resolver outside the cluster; if none is set, each gateway uses its host's resolver"
 	if r.Addr.Port() == port && slices.Contains(inner, r.Addr.Addr()) {
-		return fault.Errorf(fault.Invalid, hint, "resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
+		return fault.Errorf(fault.Invalid, hint,
+			"resolver %s is the cluster's own name server in the tunnel, which would cause a loop", r)
 	}
 	for _, g := range gateways {
 		if listensAt(g, r.Addr) && (d.PublicName == "" || r.Domain != d.PublicName) {
-			return fault.Errorf(fault.Invalid, hint, "resolver %s is gateway %s, which answers for the cluster's public name only", r, g.Name)
+			return fault.Errorf(fault.Invalid, hint,
+				"resolver %s is gateway %s, which answers for the cluster's public name only", r, g.Name)
 		}
 	}
 	return nil
@@ -82,10 +84,13 @@ func LeadsTo(d model.DNS, g model.Gateway) bool { return leftOut(g, d) == nil }
 func leftOut(g model.Gateway, d model.DNS) *fault.Error {
 	switch _, name, port := publicHost(g); {
 	case name != "" && within(name, d.PublicName+"."):
-		return fault.Errorf(fault.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+" --public ADDRESS:PORT`",
-			"%s cannot resolve to gateway %s, because that gateway uses the same name as its public address", d.PublicName, g.Name)
+		return fault.Errorf(fault.Invalid, "give the gateway its own address with `gatemesh gateway set "+g.Name+
+			" --public ADDRESS:PORT`",
+			"%s cannot resolve to gateway %s, because that gateway uses the same name as its public address",
+			d.PublicName, g.Name)
 	case port != d.PublicPort:
-		return fault.Errorf(fault.Invalid, "DNS records carry no port: use the same port on all gateways, and give it as `--public-name NAME:PORT`",
+		return fault.Errorf(fault.Invalid,
+			"DNS records carry no port: use the same port on all gateways, and give it as `--public-name NAME:PORT`",
 			"%s:%d cannot point to gateway %s, whose public port is %d", d.PublicName, d.PublicPort, g.Name, port)
 	}
 	return nil
@@ -97,12 +102,14 @@ func (s *Server) Check() (all []api.Check) {
 	if v.Inside {
 		resolvers := v.forwarder.all()
 		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
-			all = append(all, problem.DNSFails.New("this host has no resolver in "+s.host.path+"; devices cannot look up names outside the cluster",
+			all = append(all, problem.DNSFails.New("this host has no resolver in "+s.host.path+
+				"; devices cannot look up names outside the cluster",
 				"set resolvers with `gatemesh dns set --resolvers`"))
 		}
 		for _, r := range resolvers {
 			if r.health().loops {
-				all = append(all, problem.DNSFails.New(r.String()+" passes queries back to the cluster, which causes a loop", loopHint))
+				all = append(all, problem.DNSFails.New(r.String()+
+					" passes queries back to the cluster, which causes a loop", loopHint))
 			}
 		}
 	}
@@ -122,7 +129,8 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 	}
 	if v.PublicName == "" {
 		if s.cfg.Outside != nil {
-			warn("--dns is set, but the cluster has no public name", "use `gatemesh dns set --public-name NAME`, or start with --dns none")
+			warn("--dns is set, but the cluster has no public name",
+				"use `gatemesh dns set --public-name NAME`, or start with --dns none")
 		}
 		return all
 	}
@@ -147,8 +155,8 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 	return all
 }
 
-// Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to Check. It
-// returns nil with default settings, because the host then needs no resolver.
+// Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to
+// Check. It returns nil with default settings, because the host then needs no resolver.
 func (s *Server) Probe(ctx context.Context) []api.Check {
 	if v := s.view.Load(); v.Inside || (v.Forward && len(v.Resolvers) > 0) {
 		return v.probeResolvers(ctx)
@@ -185,7 +193,8 @@ func (v *view) probeResolvers(ctx context.Context) []api.Check {
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Name == "" })
 }
 
-// checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero Check.
+// checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero
+// Check.
 func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 	if !v.Inside || v.Domain == model.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
 		return api.Check{}

@@ -28,11 +28,11 @@ const (
 	forwardWait = 4 * time.Second  // timeout for all resolvers together; stub resolvers give up after 5 s
 	healthLife  = 30 * time.Second // how long a resolver's failure is remembered
 
-	// After deadAfter consecutive failures, a resolver counts as dead until healthLife has passed. One query makes at most two
-	// attempts, so one query alone cannot mark a resolver dead.
+	// After deadAfter consecutive failures, a resolver counts as dead until healthLife has passed. One query makes at
+	// most two attempts, so one query alone cannot mark a resolver dead.
 	//
-	// Queries still try a dead resolver, but only once and with the shorter timeout deadWait. The resolver may in fact work, and
-	// have failed only on names that are slow to resolve.
+	// Queries still try a dead resolver, but only once and with the shorter timeout deadWait. The resolver may in fact
+	// work, and have failed only on names that are slow to resolve.
 	deadAfter = 3
 	deadWait  = 500 * time.Millisecond
 
@@ -41,8 +41,8 @@ const (
 	maxCachedLife = 300  // maximum time that an answer is cached, in seconds
 )
 
-// forwarder forwards queries to resolvers. Identical questions share one upstream query. This also stops forwarding loops: a
-// question that comes back joins the pending query instead of being forwarded again.
+// forwarder forwards queries to resolvers. Identical questions share one upstream query. This also stops forwarding
+// loops: a question that comes back joins the pending query instead of being forwarded again.
 type forwarder struct {
 	chosen   []*resolver        // configured for the cluster
 	host     func() []*resolver // used for names that no configured resolver covers
@@ -58,7 +58,9 @@ type forwarder struct {
 }
 
 func (s *Server) newForwarder(chosen []model.Resolver) *forwarder {
-	f := &forwarder{host: s.host.get, exchange: s.exchange, limits: s.limits, log: s.cfg.Log, cache: map[question]cachedAnswer{}}
+	f := &forwarder{
+		host: s.host.get, exchange: s.exchange, limits: s.limits, log: s.cfg.Log, cache: map[question]cachedAnswer{},
+	}
 	for _, r := range chosen {
 		f.chosen = append(f.chosen, &resolver{domain: r.Domain + ".", addr: r.Addr})
 	}
@@ -139,7 +141,8 @@ func lifetime(m *dns.Msg) time.Duration {
 
 var errBusy = errors.New("too many queries are waiting for a resolver")
 
-// forward returns a resolver's answer, which is read only, or nil if all resolvers have failed. The only error is errBusy.
+// forward returns a resolver's answer, which is read only, or nil if all resolvers have failed. The only error is
+// errBusy.
 func (f *forwarder) forward(ctx context.Context, from netip.Addr, q question) (*dns.Msg, error) {
 	key := q.name + string([]byte{byte(q.kind >> 8), byte(q.kind), bit(q.dnssec), bit(q.unchecked)})
 	answer, err, _ := f.asking.Do(key, func() (any, error) {
@@ -207,8 +210,8 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	return m, err
 }
 
-// resolversFor returns the configured resolvers whose domain is the longest match for the given name. If no domain matches, it
-// returns the host's resolvers. The name is never sent to any other resolver.
+// resolversFor returns the configured resolvers whose domain is the longest match for the given name. If no domain
+// matches, it returns the host's resolvers. The name is never sent to any other resolver.
 func (f *forwarder) resolversFor(name string) (best []*resolver) {
 	for _, r := range f.chosen {
 		switch {
@@ -256,7 +259,8 @@ func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
 		return copies
 	}
 	m.Rcode, m.Answer, m.Ns, m.Extra = answer.Rcode, aged(answer.Answer), aged(answer.Ns), append(aged(answer.Extra), m.Extra...)
-	m.AuthenticatedData = answer.AuthenticatedData && (r.AuthenticatedData || r.question().dnssec) // RFC 6840, section 5.8
+	// RFC 6840, section 5.8
+	m.AuthenticatedData = answer.AuthenticatedData && (r.AuthenticatedData || r.question().dnssec)
 	return m
 }
 
@@ -302,7 +306,8 @@ func (r *resolver) update(change func(*health)) (was health) {
 	return was
 }
 
-// byHealth returns a copy of the resolver list in which recently failed resolvers come last, ordered by time of failure.
+// byHealth returns a copy of the resolver list in which recently failed resolvers come last, ordered by time of
+// failure.
 func byHealth(all []*resolver, now time.Time) []*resolver {
 	failed := func(r *resolver) time.Time {
 		if at := r.health().failed; now.Sub(at) < healthLife {
@@ -313,9 +318,9 @@ func byHealth(all []*resolver, now time.Time) []*resolver {
 	return slices.SortedStableFunc(slices.Values(all), func(a, b *resolver) int { return failed(a).Compare(failed(b)) })
 }
 
-// To detect a loop, a resolver is queried for the name RANDOM.gatemesh-loop within the resolver's domain. Only a gateway's inside
-// server answers that name, so an answer proves that the resolver forwards queries back to the cluster. A marker in ordinary queries
-// would not work, because stub resolvers drop options that they do not recognize.
+// To detect a loop, a resolver is queried for the name RANDOM.gatemesh-loop within the resolver's domain. Only a
+// gateway's inside server answers that name, so an answer proves that the resolver forwards queries back to the
+// cluster. A marker in ordinary queries would not work, because stub resolvers drop options that they do not recognize.
 const (
 	probeLabel = "gatemesh-loop"
 	probeWait  = 500 * time.Millisecond // timeout for a probe sent during a device's query
@@ -333,7 +338,8 @@ func answerProbe(r *request) *dns.Msg {
 	return m
 }
 
-// loops reports whether a resolver forwards queries back to the cluster. It sends a probe unless there is a recent result.
+// loops reports whether a resolver forwards queries back to the cluster. It sends a probe unless there is a recent
+// result.
 func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
 	due := false
 	r.update(func(h *health) {
@@ -361,7 +367,8 @@ func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error
 		return ok && slices.Equal(txt.Txt, []string{probeLabel})
 	})
 	if was := r.update(func(h *health) { h.probed, h.loops = time.Now(), loops }); loops && !was.loops {
-		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, so it is skipped", "resolver", r.addr, "hint", loopHint)
+		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, so it is skipped",
+			"resolver", r.addr, "hint", loopHint)
 	}
 	return m.Rcode, nil
 }
@@ -406,8 +413,8 @@ func (h *hostResolvers) get() []*resolver {
 	return all
 }
 
-// kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and port, a
-// space, and the query; the response is the resolver's answer.
+// kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and
+// port, a space, and the query; the response is the resolver's answer.
 const kindQuery mesh.Method[[]byte, []byte] = "dns"
 
 // exchange queries a resolver, directly or through another gateway.
@@ -429,9 +436,9 @@ func (s *Server) exchange(ctx context.Context, r *resolver, q question) (m *dns.
 	return m, nil
 }
 
-// tryExits calls send with each gateway that offers a resolver's network until a call succeeds, or with this gateway if the
-// resolver is in no network. If this gateway offers the network, it is tried first. The other gateways are tried next, because this
-// host may have lost its link to the network.
+// tryExits calls send with each gateway that offers a resolver's network until a call succeeds, or with this gateway if
+// the resolver is in no network. If this gateway offers the network, it is tried first. The other gateways are tried
+// next, because this host may have lost its link to the network.
 func (s *Server) tryExits(ctx context.Context, r *resolver, send func(exit gateway.ID) error) (err error) {
 	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
 	if r.ofHost || len(via) == 0 {
@@ -455,7 +462,8 @@ func meshRequest(to netip.AddrPort, message []byte) []byte {
 	return append([]byte(to.String()+" "), message...)
 }
 
-// parseMeshRequest is the inverse of meshRequest. The request is nil unless it is for a resolver that is configured for the cluster.
+// parseMeshRequest is the inverse of meshRequest. The request is nil unless it is for a resolver that is configured for
+// the cluster.
 func (s *Server) parseMeshRequest(payload []byte) (to netip.AddrPort, r *request) {
 	address, message, _ := strings.Cut(string(payload), " ")
 	to, _ = netip.ParseAddrPort(address)
@@ -516,7 +524,9 @@ func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question
 }
 
 // roundTrip sends one query, and waits for its answer.
-func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPort, query *dns.Msg) (m *dns.Msg, err error) {
+func (s *Server) roundTrip(
+	ctx context.Context, network string, at netip.AddrPort, query *dns.Msg,
+) (m *dns.Msg, err error) {
 	b, err := query.Pack()
 	if err != nil {
 		return nil, err
@@ -528,9 +538,11 @@ func (s *Server) roundTrip(ctx context.Context, network string, at netip.AddrPor
 	return m, err
 }
 
-// send sends a message, and reads until accept, which may keep its argument, returns true. It uses a new socket, so that a forger
-// must guess the port as well as the ID (RFC 5452, section 9).
-func (s *Server) send(ctx context.Context, network string, at netip.AddrPort, b []byte, accept func([]byte) bool) error {
+// send sends a message, and reads until accept, which may keep its argument, returns true. It uses a new socket, so
+// that a forger must guess the port as well as the ID (RFC 5452, section 9).
+func (s *Server) send(
+	ctx context.Context, network string, at netip.AddrPort, b []byte, accept func([]byte) bool,
+) error {
 	c, err := s.cfg.Dial(ctx, network, at.String())
 	if err != nil {
 		return err
@@ -562,8 +574,8 @@ func readDatagram(c net.Conn) ([]byte, error) {
 	return b[:n], err
 }
 
-// answerTo parses b and returns the message if it answers the given query, or else nil. A truncated message need not parse
-// completely.
+// answerTo parses b and returns the message if it answers the given query, or else nil. A truncated message need not
+// parse completely.
 func answerTo(query *dns.Msg, b []byte) *dns.Msg {
 	m, q := new(dns.Msg), query.Question[0]
 	if err := m.Unpack(b); (err != nil && !m.Truncated) || !m.Response || m.Id != query.Id {

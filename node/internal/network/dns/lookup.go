@@ -11,8 +11,8 @@ import (
 // ErrNoAddress means that a name does not exist, or has no address of the family that was asked for.
 var ErrNoAddress = errors.New("no such name")
 
-// Lookup asks for the IPv4 or IPv6 addresses of a name, as a device would. The exchange function sends a query and returns the answer;
-// Lookup returns its errors unchanged. The result is not empty unless there is an error.
+// Lookup asks for the IPv4 or IPv6 addresses of a name, as a device would. The exchange function sends a query and
+// returns the answer; Lookup returns its errors unchanged. The result is not empty unless there is an error.
 func Lookup(name string, ipv6 bool, exchange func(query []byte) ([]byte, error)) (addresses []netip.Addr, err error) {
 	kind := dns.TypeA
 	if ipv6 {

@@ -32,8 +32,8 @@ type request struct {
 	update []byte // the whole message if it is an update of the PTR record of name, which only the inside server takes
 }
 
-// parse parses a query. It returns nil for responses and for messages shorter than a header, which get no answer. It does not
-// retain b.
+// parse parses a query. It returns nil for responses and for messages shorter than a header, which get no answer. It
+// does not retain b.
 func parse(b []byte) *request {
 	if len(b) < headerSize || b[2]&responseBit != 0 {
 		return nil
@@ -59,8 +59,8 @@ func parse(b []byte) *request {
 	return r
 }
 
-// isPlainQuery reports whether the message b, which has at least a header, declares one question and no record except that of
-// EDNS (RFC 6891, section 6.1.2). No other record of a query is ever parsed.
+// isPlainQuery reports whether the message b, which has at least a header, declares one question and no record except
+// that of EDNS (RFC 6891, section 6.1.2). No other record of a query is ever parsed.
 func isPlainQuery(b []byte) bool {
 	if counts := [8]byte(b[4:]); counts != [8]byte{1: 1, 7: 1} {
 		return counts == [8]byte{1: 1}
@@ -70,8 +70,8 @@ func isPlainQuery(b []byte) bool {
 	return err == nil && end <= len(b) && bytes.HasPrefix(b[end:], []byte{0, 0, byte(dns.TypeOPT)})
 }
 
-// hasQuestion reports whether the request has one complete question. The check is needed because Unpack accepts a message that
-// is cut off within its question.
+// hasQuestion reports whether the request has one complete question. The check is needed because Unpack accepts a
+// message that is cut off within its question.
 func (r *request) hasQuestion() bool { return len(r.Question) == 1 && r.Question[0].Qclass != 0 }
 
 // reply returns a response without records. It preserves the question's case, which resolvers check to detect forgery.
@@ -84,8 +84,8 @@ func (r *request) reply(code int) *dns.Msg {
 	return m
 }
 
-// authoritative returns the answer for a name in the given zone. The caller must pass all records of that name. If there are no
-// records, the answer is NXDOMAIN.
+// authoritative returns the answer for a name in the given zone. The caller must pass all records of that name. If
+// there are no records, the answer is NXDOMAIN.
 func (r *request) authoritative(zone string, records []dns.RR) *dns.Msg {
 	m := r.reply(dns.RcodeSuccess)
 	m.Authoritative = true
@@ -125,7 +125,10 @@ func addressRecords(name string, addresses []netip.Addr) []dns.RR {
 
 // soa returns a minimal SOA record. Its serial and intervals are unused, because there are no zone transfers.
 func soa(zone string) dns.RR {
-	return &dns.SOA{Hdr: headerOf(zone, dns.TypeSOA), Ns: zone, Mbox: soaMailbox, Serial: 1, Refresh: 3600, Retry: 600, Expire: 86400, Minttl: ttl}
+	return &dns.SOA{
+		Hdr: headerOf(zone, dns.TypeSOA), Ns: zone, Mbox: soaMailbox, Serial: 1, Refresh: 3600, Retry: 600,
+		Expire: 86400, Minttl: ttl,
+	}
 }
 
 // datagramSize returns the largest UDP response that the sender accepts, in bytes.
@@ -136,7 +139,8 @@ func (r *request) datagramSize() int {
 	return min(max(int(r.edns.UDPSize()), dns.MinMsgSize), maxDatagram)
 }
 
-// pack encodes m in at most limit bytes; limit must fit a header. If m is too long, pack drops the records and sets the TC bit.
+// pack encodes m in at most limit bytes; limit must fit a header. If m is too long, pack drops the records and sets the
+// TC bit.
 func pack(m *dns.Msg, limit int) []byte {
 	b, err := m.Pack()
 	if err == nil && len(b) <= limit {
@@ -170,9 +174,9 @@ type datagram struct {
 	payload  []byte
 }
 
-// parsePacket returns the protocol of an IP packet and, for UDP, the datagram. The protocol is 0 for malformed packets and for
-// fragments; a query fits any MTU, so it is never fragmented. Checksums are not verified, because WireGuard has authenticated
-// the packet.
+// parsePacket returns the protocol of an IP packet and, for UDP, the datagram. The protocol is 0 for malformed packets
+// and for fragments; a query fits any MTU, so it is never fragmented. Checksums are not verified, because WireGuard has
+// authenticated the packet.
 func parsePacket(b []byte) (protocol tcpip.TransportProtocolNumber, d datagram) {
 	var ip header.Network
 	switch v4, v6 := header.IPv4(b), header.IPv6(b); {
@@ -229,12 +233,14 @@ func (d datagram) appendTo(b []byte) []byte {
 		ip.SetChecksum(^ip.CalculateChecksum())
 	} else {
 		header.IPv6(add(header.IPv6MinimumSize)).Encode(&header.IPv6Fields{
-			PayloadLength: length, TransportProtocol: header.UDPProtocolNumber, HopLimit: hopLimit, SrcAddr: src, DstAddr: dst,
+			PayloadLength: length, TransportProtocol: header.UDPProtocolNumber, HopLimit: hopLimit, SrcAddr: src,
+			DstAddr: dst,
 		})
 	}
 	udp := header.UDP(add(header.UDPMinimumSize))
 	udp.Encode(&header.UDPFields{SrcPort: d.from.Port(), DstPort: d.to.Port(), Length: length})
-	sum := udp.CalculateChecksum(checksum.Checksum(d.payload, header.PseudoHeaderChecksum(header.UDPProtocolNumber, src, dst, length)))
+	sum := udp.CalculateChecksum(checksum.Checksum(d.payload,
+		header.PseudoHeaderChecksum(header.UDPProtocolNumber, src, dst, length)))
 	if sum != 0xffff { // 0 would mean no checksum
 		sum = ^sum
 	}

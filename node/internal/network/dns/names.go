@@ -16,8 +16,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// label converts a device or gateway name to a single DNS label. Dots are replaced; otherwise a user could impersonate a name
-// such as www.example.org below the search domain.
+// label converts a device or gateway name to a single DNS label. Dots are replaced; otherwise a user could impersonate
+// a name such as www.example.org below the search domain.
 func label(name string) string {
 	return strings.Map(func(r rune) rune {
 		if (r >= 'a' && r <= 'z') || (r >= '0' && r <= '9') {
@@ -27,8 +27,8 @@ func label(name string) string {
 	}, strings.ToLower(name[:min(len(name), model.MaxName)]))
 }
 
-// reserved lists the labels that operating systems look up to find a proxy, a router or the local host. A device gets such a label only
-// from an administrator.
+// reserved lists the labels that operating systems look up to find a proxy, a router or the local host. A device gets
+// such a label only from an administrator.
 var reserved = []string{"wpad", "isatap", "autodiscover", "autoconfig", "localhost"}
 
 // host is a device or a gateway.
@@ -143,8 +143,8 @@ func (x *hosts) named(label string) *host {
 	return nil
 }
 
-// at returns the label of the host with address a. It returns "" if there is no such host, or if another host has won that
-// label.
+// at returns the label of the host with address a. It returns "" if there is no such host, or if another host has won
+// that label.
 func (x *hosts) at(a netip.Addr) string {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -163,8 +163,8 @@ func (x *hosts) haveSameHost(a, b netip.Addr) bool {
 	return slices.ContainsFunc(x.byAddress[a], func(h *host) bool { return slices.Contains(h.addresses, b) })
 }
 
-// insideZone holds the names for which the inside server is authoritative. The domain name itself resolves to the inside server,
-// unless the domain is shared with a configured resolver.
+// insideZone holds the names for which the inside server is authoritative. The domain name itself resolves to the
+// inside server, unless the domain is shared with a configured resolver.
 type insideZone struct {
 	domain string
 	public string // the cluster's public name, excluded even if within domain; "": none
@@ -205,8 +205,9 @@ func (z *insideZone) isShared(name string) bool {
 	return slices.ContainsFunc(z.shared, func(domain string) bool { return within(name, domain) })
 }
 
-// hostNamed returns the host for a name within the domain, or nil. Where the domain is shared with a configured resolver, it
-// returns only hosts that an administrator has named, because another device could impersonate one of the company's servers.
+// hostNamed returns the host for a name within the domain, or nil. Where the domain is shared with a configured
+// resolver, it returns only hosts that an administrator has named, because another device could impersonate one of the
+// company's servers.
 func (z *insideZone) hostNamed(name string) *host {
 	h := z.hosts.named(strings.TrimSuffix(name, "."+z.domain))
 	if h == nil || (h.rank > adminRank && z.isShared(name)) || (z.hides != nil && z.hides(h)) {
@@ -222,7 +223,8 @@ func (z *insideZone) answer(r *request) *dns.Msg {
 	case r.name == z.public, z.isShared(r.name) && z.hostNamed(r.name) == nil:
 		return nil
 	case r.name == z.domain:
-		return r.authoritative(z.domain, append(addressRecords(asked, z.inner), soa(asked), &dns.NS{Hdr: r.owner(dns.TypeNS), Ns: z.domain}))
+		return r.authoritative(z.domain,
+			append(addressRecords(asked, z.inner), soa(asked), &dns.NS{Hdr: r.owner(dns.TypeNS), Ns: z.domain}))
 	case within(r.name, z.domain):
 		h := z.hostNamed(r.name)
 		if h == nil {

@@ -23,21 +23,23 @@ import (
 )
 
 const (
-	// networkPort is where the server for networks listens. The kernel redirects port 53 there. A socket at port 53 itself would
-	// keep a resolver on the host from binding the wildcard address, or fail because of that resolver.
+	// networkPort is where the server for networks listens. The kernel redirects port 53 there. A socket at port 53
+	// itself would keep a resolver on the host from binding the wildcard address, or fail because of that resolver.
 	networkPort = 7953
 
-	// maxAmplification limits an answer over UDP to a multiple of its query, whose source may be forged (as in RFC 9000 §8.1).
+	// maxAmplification limits an answer over UDP to a multiple of its query, whose source may be forged (as in RFC 9000
+	// §8.1).
 	maxAmplification = 3
 
 	listenRetry = 5 * time.Second
 )
 
-// NetworkConfig configures the server for networks: it answers the hosts behind gateways, and the gateway's own host, at the
-// gateways' addresses in the tunnel. It has only the cluster's own names, and never forwards. All fields are required.
+// NetworkConfig configures the server for networks: it answers the hosts behind gateways, and the gateway's own host,
+// at the gateways' addresses in the tunnel. It has only the cluster's own names, and never forwards. All fields are
+// required.
 type NetworkConfig struct {
-	// Sources returns prefixes that contain all addresses outside the tunnel that may connect to a device. The result reflects
-	// every change that the store has acknowledged.
+	// Sources returns prefixes that contain all addresses outside the tunnel that may connect to a device. The result
+	// reflects every change that the store has acknowledged.
 	Sources func() ([]netip.Prefix, error)
 	// Redirect has the kernel pass queries to the sockets. The zero value ends that.
 	Redirect func(kernel.NameServer)
@@ -85,7 +87,8 @@ func (s *Server) networkLoop(ctx context.Context) error {
 		var c *api.Check
 		if err != nil {
 			c = new(problem.DNSNetworks.New("networks cannot look up devices' names at this gateway: "+err.Error(),
-				fmt.Sprintf("if another program uses port %d, move it to another port; the gateway retries", networkPort)))
+				fmt.Sprintf("if another program uses port %d, move it to another port; the gateway retries",
+					networkPort)))
 		}
 		n.problem.Store(c)
 		if !loop.Wait(ctx, n.wakeup, retry) {
@@ -94,8 +97,9 @@ func (s *Server) networkLoop(ctx context.Context) error {
 	}
 }
 
-// updateSockets opens and closes sockets, and redirects queries only to those that are open, so that no other program gets them.
-// It is no error, but incomplete, if the host lacks an address: the interface may not have it yet, or IPv6 is disabled.
+// updateSockets opens and closes sockets, and redirects queries only to those that are open, so that no other program
+// gets them. It is no error, but incomplete, if the host lacks an address: the interface may not have it yet, or IPv6
+// is disabled.
 func (s *Server) updateSockets(ctx context.Context) (complete bool, err error) {
 	n, v := &s.networks, s.view.Load()
 	var sources []netip.Prefix
@@ -172,8 +176,8 @@ func (s *Server) serveNetworkUDP(ctx context.Context, c net.PacketConn) {
 	}
 }
 
-// answerNetwork answers a host outside the tunnel. A device that the host may not connect to has no name. The reverse zones are
-// answered even if they have a configured resolver, so that this resolver can forward them here.
+// answerNetwork answers a host outside the tunnel. A device that the host may not connect to has no name. The reverse
+// zones are answered even if they have a configured resolver, so that this resolver can forward them here.
 func (s *Server) answerNetwork(_ context.Context, from netip.Addr, r *request) *dns.Msg {
 	v, rules, sources := s.view.Load(), s.cfg.Rules(), s.networks.sources.Load()
 	isSource := sources != nil && slices.ContainsFunc(*sources, func(p netip.Prefix) bool { return p.Contains(from) })

@@ -72,14 +72,15 @@ func (s *Server) publicZone() *publicZone {
 		}
 	}
 	if z.addresses = rankAddresses(s.cfg.Loads(), addresses); len(z.addresses) == 0 {
-		z.addresses = own[:min(len(own), 1)] // fall back to this gateway: wg rejects a file whose endpoint does not resolve
+		// fall back to this gateway: wg rejects a file whose endpoint does not resolve
+		z.addresses = own[:min(len(own), 1)]
 	}
 	o.zone, o.of, o.made = z, v, time.Now()
 	return z
 }
 
-// lookupLoop resolves the public addresses of gateways that are given as host names. The public name must be answered with IP
-// addresses: it is the apex of its zone, and an apex cannot be a CNAME.
+// lookupLoop resolves the public addresses of gateways that are given as host names. The public name must be answered
+// with IP addresses: it is the apex of its zone, and an apex cannot be a CNAME.
 func (s *Server) lookupLoop(ctx context.Context) error {
 	for {
 		o, v := &s.outside, s.view.Load()
@@ -141,8 +142,8 @@ type nameServer struct {
 	glue netip.Addr // zero: the name is outside the zone
 }
 
-// publicHost returns the address or name, and the port, at which devices reach a gateway. A name is lower case and ends in a
-// dot.
+// publicHost returns the address or name, and the port, at which devices reach a gateway. A name is lower case and ends
+// in a dot.
 func publicHost(g model.Gateway) (a netip.Addr, name string, port uint16) {
 	host, text, _ := net.SplitHostPort(g.Public)
 	n, _ := strconv.ParseUint(text, 10, 16)
@@ -155,16 +156,16 @@ func publicHost(g model.Gateway) (a netip.Addr, name string, port uint16) {
 	return a, name, uint16(n)
 }
 
-// nameServers returns the name servers of a zone. Each is named after its address, so that the parent zone's records stay valid
-// when a gateway is renamed or replaced, and gateway names are not disclosed.
+// nameServers returns the name servers of a zone. Each is named after its address, so that the parent zone's records
+// stay valid when a gateway is renamed or replaced, and gateway names are not disclosed.
 func nameServers(zone string, gateways []model.Gateway) (all []nameServer) {
 	for _, g := range gateways {
 		if g.DNS == "" {
 			continue
 		}
 		a, name, _ := publicHost(g)
-		// Prefer the DNS listen address to the gateway's public address. The exception is a private listen address on a gateway
-		// whose public address is not private: that listen address is assumed to be behind NAT.
+		// Prefer the DNS listen address to the gateway's public address. The exception is a private listen address on a
+		// gateway whose public address is not private: that listen address is assumed to be behind NAT.
 		if at, _ := netip.ParseAddrPort(g.DNS); at.Addr().IsGlobalUnicast() && (!at.Addr().IsPrivate() || a.IsPrivate()) {
 			a = at.Addr()
 		}
@@ -179,9 +180,9 @@ func nameServers(zone string, gateways []model.Gateway) (all []nameServer) {
 	return all
 }
 
-// rankAddresses returns the addresses of the gateways that should get devices, least loaded first, with ties in random order. If
-// no gateway is healthy, it uses all live gateways. The addresses map must omit the gateways that the public name cannot resolve
-// to.
+// rankAddresses returns the addresses of the gateways that should get devices, least loaded first, with ties in random
+// order. If no gateway is healthy, it uses all live gateways. The addresses map must omit the gateways that the public
+// name cannot resolve to.
 func rankAddresses(loads []placement.Load, addresses map[gateway.ID][]netip.Addr) (best []netip.Addr) {
 	const active, standby, unhealthy = 0, 1, 2
 	class := func(l placement.Load) int {
@@ -235,7 +236,8 @@ func (z *publicZone) answer(r *request) *dns.Msg {
 	}
 	m := r.authoritative(z.name, records)
 	if r.kind == dns.TypeA || r.kind == dns.TypeAAAA {
-		m.Answer = m.Answer[:min(len(m.Answer), 1)] // send only the best address, because resolvers would shuffle a list
+		// send only the best address, because resolvers would shuffle a list
+		m.Answer = m.Answer[:min(len(m.Answer), 1)]
 	}
 	m.Extra = append(glue, m.Extra...)
 	return m
@@ -251,8 +253,8 @@ func (s nameServer) address(name string) dns.RR {
 	return rr
 }
 
-// answerDatagram returns the answer to a UDP query, or nil. The source address may be forged, so the answer is limited to 1.5
-// times the query's size. If a negative answer is too large, its SOA record is dropped first.
+// answerDatagram returns the answer to a UDP query, or nil. The source address may be forged, so the answer is limited
+// to 1.5 times the query's size. If a negative answer is too large, its SOA record is dropped first.
 func (z *publicZone) answerDatagram(query []byte) []byte {
 	r := parse(query)
 	if r == nil {
@@ -281,7 +283,8 @@ type udpConn interface {
 	SetReadBuffer(bytes int) error
 }
 
-// serveUDP answers queries until ctx ends, and then closes c. Other read errors affect only one datagram and are ignored.
+// serveUDP answers queries until ctx ends, and then closes c. Other read errors affect only one datagram and are
+// ignored.
 func (s *Server) serveUDP(ctx context.Context, c net.PacketConn) {
 	context.AfterFunc(ctx, func() { c.Close() })
 	if u, ok := c.(udpConn); ok && runtime.GOOS == "linux" {
@@ -351,8 +354,8 @@ func (m *meter) busy(queries int, now time.Time) bool {
 	return m.many
 }
 
-// asSource takes the control message of a received query and returns the control message for the answer. The result sets the
-// answer's source address to the query's destination address. It may be nil.
+// asSource takes the control message of a received query and returns the control message for the answer. The result
+// sets the answer's source address to the query's destination address. It may be nil.
 func asSource(control []byte) []byte {
 	var v4 ipv4.ControlMessage
 	var v6 ipv6.ControlMessage

@@ -1,5 +1,5 @@
-// Package dns implements a gateway's name servers: the inside server for devices in the tunnel, the server for networks, and the
-// outside server for the cluster's public name.
+// Package dns implements a gateway's name servers: the inside server for devices in the tunnel, the server for
+// networks, and the outside server for the cluster's public name.
 //
 //	device ─► engine ─► query ─┬─ UDP ───────────┬─► inside ─┬─ hosts: devices and gateways, from memory
 //	                           └─ TCP: tcpStack ─┘           └─ forwarder ─► resolvers, or the gateway that reaches them
@@ -8,10 +8,11 @@
 //
 //	anybody ─► --dns, UDP and TCP ─► publicZone: the healthy gateways, and nothing else
 //
-// By default the inside server only forwards: it has no hosts, and answers only devices that may query resolvers on the internet.
+// By default the inside server only forwards: it has no hosts, and answers only devices that may query resolvers on the
+// internet.
 //
-// The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does not
-// compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
+// The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does
+// not compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
 package dns
 
 import (
@@ -71,10 +72,12 @@ type Config struct {
 	Rules    func() Rules            // must not block
 	Loads    func() []placement.Load // returns the loads of all live gateways
 	Resolve  func(ctx context.Context, network, host string) ([]netip.Addr, error)
-	Dial     func(ctx context.Context, network, address string) (net.Conn, error) // dials resolvers; nil means net.Dialer
-	Log      *slog.Logger
+	// dials resolvers; nil means net.Dialer
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
+	Log  *slog.Logger
 
-	// MayForward reports whether a device's address gets answers while the inside server only forwards. It must not block.
+	// MayForward reports whether a device's address gets answers while the inside server only forwards. It must not
+	// block.
 	MayForward func(from netip.Addr) bool
 	// Changed is called when the result of [Server.ResolversFail] has changed.
 	Changed func()
@@ -256,7 +259,9 @@ func (s *Server) readView() error {
 	if v.networks, err = store.Networks(); err != nil {
 		return err
 	}
-	v.inside = insideZone{domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS)}
+	v.inside = insideZone{
+		domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS),
+	}
 	v.inside.delegated = reverseDomains(v.DNS)
 	if v.PublicName != "" {
 		v.inside.public = v.PublicName + "."
@@ -281,7 +286,8 @@ func (s *Server) readView() error {
 	return nil
 }
 
-// readHosts sets the hosts of a new view. Devices are taken from the old view if it has them, and otherwise from the store.
+// readHosts sets the hosts of a new view. Devices are taken from the old view if it has them, and otherwise from the
+// store.
 func (s *Server) readHosts(v, old *view) error {
 	all := old.inside.hosts
 	if all == nil {
@@ -344,7 +350,8 @@ func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.
 	return r.forwarded(m, 0)
 }
 
-// passOn returns the encoded response to a request that answerAtOnce has left open. The answer to a query has at most limit bytes.
+// passOn returns the encoded response to a request that answerAtOnce has left open. The answer to a query has at most
+// limit bytes.
 func (s *Server) passOn(ctx context.Context, from netip.Addr, r *request, limit int) []byte {
 	if r.update != nil {
 		return s.relayUpdate(ctx, from, r)

@@ -47,7 +47,10 @@ func packed(answer func(context.Context, netip.Addr, *request) *dns.Msg) answerF
 }
 
 // serveTCP serves the connections of l until ctx ends, and then closes l.
-func serveTCP(ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, branchOf func(netip.Addr) string, answer answerFunc) {
+func serveTCP(
+	ctx context.Context, l net.Listener, source func(netip.Addr) netip.Addr, branchOf func(netip.Addr) string,
+	answer answerFunc,
+) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer l.Close() // also if ctx has ended before the call, so that the port is free on return
@@ -158,7 +161,9 @@ func newTCPStack(clock tcpip.Clock) (*tcpStack, error) {
 		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol},
 		Clock:              clock,
 	})}
-	t.stack.SetRouteTable([]tcpip.Route{{Destination: header.IPv4EmptySubnet, NIC: nic}, {Destination: header.IPv6EmptySubnet, NIC: nic}})
+	t.stack.SetRouteTable([]tcpip.Route{
+		{Destination: header.IPv4EmptySubnet, NIC: nic}, {Destination: header.IPv6EmptySubnet, NIC: nic},
+	})
 	set := func(o tcpip.SettableTransportProtocolOption) tcpip.Error {
 		return t.stack.SetTransportProtocolOption(tcp.ProtocolNumber, o)
 	}

@@ -15,14 +15,15 @@ import (
 	"gatemesh/mesh"
 )
 
-// A device may send the update of its PTR record (RFC 2136) to its name server instead of the zone's primary server. If the
-// reverse zone has a configured resolver, the update is relayed there. Both messages pass unchanged, so signatures stay valid.
+// A device may send the update of its PTR record (RFC 2136) to its name server instead of the zone's primary server. If
+// the reverse zone has a configured resolver, the update is relayed there. Both messages pass unchanged, so signatures
+// stay valid.
 //
-// The resolver sees a gateway's address, which it may trust more than the device's. So a device can change only the records of
-// its own addresses, and only if the rules let it reach the resolver.
+// The resolver sees a gateway's address, which it may trust more than the device's. So a device can change only the
+// records of its own addresses, and only if the rules let it reach the resolver.
 
-// parseUpdate reads the update b, which has at least a header, into r. It leaves r as it is unless all prerequisites and changes
-// are about the PTR record of one name. The data of records is never parsed.
+// parseUpdate reads the update b, which has at least a header, into r. It leaves r as it is unless all prerequisites
+// and changes are about the PTR record of one name. The data of records is never parsed.
 func (r *request) parseUpdate(b []byte) {
 	const questionFields, recordFields = 4, 10 // bytes after the name
 	be := binary.BigEndian

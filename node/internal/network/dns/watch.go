@@ -19,9 +19,9 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// Nobody has asked for the inside server while it only forwards, so it must do no harm on a host without a working resolver. Such a
-// gateway names no resolver in new files, passes the queries of devices with older files to other gateways, and reports a problem
-// only once a query has failed.
+// Nobody has asked for the inside server while it only forwards, so it must do no harm on a host without a working
+// resolver. Such a gateway names no resolver in new files, passes the queries of devices with older files to other
+// gateways, and reports a problem only once a query has failed.
 
 const (
 	retestPeriod = 30 * time.Second // after a failed test or a failed query
@@ -52,8 +52,8 @@ func (f *forwarder) fails() bool {
 	return last != nil && !last.works
 }
 
-// test probes the default resolvers, for at most attemptWait, and reports whether one of them works. A refusal counts as an answer,
-// because a resolver may serve only certain domains.
+// test probes the default resolvers, for at most attemptWait, and reports whether one of them works. A refusal counts
+// as an answer, because a resolver may serve only certain domains.
 func (f *forwarder) test(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, attemptWait)
 	defer cancel()
@@ -86,8 +86,8 @@ func (f *forwarder) retest(ctx context.Context) bool {
 	return works.(bool)
 }
 
-// ResolversWork reports whether the inside server only forwards, and this gateway has seen a default resolver answer. If the
-// resolvers are untested, it tests them, which takes up to 2 s.
+// ResolversWork reports whether the inside server only forwards, and this gateway has seen a default resolver answer.
+// If the resolvers are untested, it tests them, which takes up to 2 s.
 func (s *Server) ResolversWork() bool {
 	_ = s.catchUp() // followLoop reports the error
 	v := s.view.Load()
@@ -152,7 +152,9 @@ func (s *Server) forwardElsewhere(ctx context.Context, v *view, r *request) *dns
 	}
 	ctx, cancel := context.WithTimeout(ctx, forwardWait)
 	defer cancel()
-	others := slices.DeleteFunc(slices.Clone(s.cfg.Loads()), func(l placement.Load) bool { return l.Node == s.cfg.Self })
+	others := slices.DeleteFunc(slices.Clone(s.cfg.Loads()), func(l placement.Load) bool {
+		return l.Node == s.cfg.Self
+	})
 	slices.SortFunc(others, func(a, b placement.Load) int { return bytes.Compare(a.Node[:], b.Node[:]) })
 	first := s.watch.first.Load()
 	for i := range uint32(min(len(others), maxAsked)) {

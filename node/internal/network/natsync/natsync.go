@@ -1,5 +1,5 @@
-// Package natsync copies the kernel's NAT mappings from the gateway that holds a NAT address to the gateways that can take the
-// address over, so that connections survive the move. See docs/design/connections.md.
+// Package natsync copies the kernel's NAT mappings from the gateway that holds a NAT address to the gateways that can
+// take the address over, so that connections survive the move. See docs/design/connections.md.
 package natsync
 
 import (
@@ -25,8 +25,8 @@ import (
 	"gatemesh/vpn/conntrack"
 )
 
-// Changes share the mesh connection with heartbeats. So each peer has one call in flight at a time, and both the size and the rate
-// of the calls are bounded: at most 1.5 MB/s, or 25,000 changes a second.
+// Changes share the mesh connection with heartbeats. So each peer has one call in flight at a time, and both the size
+// and the rate of the calls are bounded: at most 1.5 MB/s, or 25,000 changes a second.
 const (
 	natBatch   = 256 // changes per call
 	natPause   = 10 * time.Millisecond
@@ -58,8 +58,9 @@ type Address struct {
 	Peers   []gateway.ID // the other live gateways that hold the address or can hold it
 }
 
-// Syncer copies the mappings of NAT addresses into the kernels of all gateways that can hold the address, as they arise. Nothing
-// is left to copy when the holder fails. A copy expires unless the holder sends it again, so a lost message leaves nothing behind.
+// Syncer copies the mappings of NAT addresses into the kernels of all gateways that can hold the address, as they
+// arise. Nothing is left to copy when the holder fails. A copy expires unless the holder sends it again, so a lost
+// message leaves nothing behind.
 type Syncer struct {
 	cfg     Config
 	changed chan struct{} // capacity 1: the addresses or their state have changed
@@ -173,8 +174,8 @@ func (s *Syncer) watch(ctx context.Context, addresses []netip.Addr) {
 	}
 }
 
-// onChange queues a change for the peers. A gateway that does not hold the address still reports new mappings, which packets in
-// flight create after a handover. It reports no ends, because those are the timeouts of its copies.
+// onChange queues a change for the peers. A gateway that does not hold the address still reports new mappings, which
+// packets in flight create after a handover. It reports no ends, because those are the timeouts of its copies.
 func (s *Syncer) onChange(c conntrack.Change) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -225,8 +226,8 @@ func (s *Syncer) dumpAddress(a Address, takeOver bool) {
 	}
 }
 
-// send sends a peer's queue until ctx ends. The next dump makes up for a failed call. Failures are reported once they have lasted for
-// natRefresh, because calls also fail just before a peer is declared down.
+// send sends a peer's queue until ctx ends. The next dump makes up for a failed call. Failures are reported once they
+// have lasted for natRefresh, because calls also fail just before a peer is declared down.
 func (s *Syncer) send(ctx context.Context, to gateway.ID, q *natQueue) {
 	var failingSince time.Time
 	for loop.Wait(ctx, q.wake, nil) {
@@ -252,8 +253,8 @@ func (s *Syncer) send(ctx context.Context, to gateway.ID, q *natQueue) {
 	}
 }
 
-// OnMappings handles [KindMappings]. It fails if this gateway does not know a NAT address yet, so that the holder sends the mappings
-// again. A failure of the kernel is reported by Check instead, because sending again would not help.
+// OnMappings handles [KindMappings]. It fails if this gateway does not know a NAT address yet, so that the holder sends
+// the mappings again. A failure of the kernel is reported by Check instead, because sending again would not help.
 func (s *Syncer) OnMappings(_ gateway.ID, payload []byte) error {
 	changes, err := decodeChanges(payload)
 	if err != nil {
@@ -303,7 +304,9 @@ func (s *Syncer) Check() []api.Check {
 		} else if step == stepSend {
 			hint = "check that gateway's log and its connection to this gateway"
 		}
-		return []api.Check{problem.NATNotCopied.New("open connections may not survive a failover: "+f.err.Error(), hint)}
+		return []api.Check{
+			problem.NATNotCopied.New("open connections may not survive a failover: "+f.err.Error(), hint),
+		}
 	}
 	return nil
 }
@@ -340,7 +343,8 @@ func (q *natQueue) put(c conntrack.Change) bool {
 	return true
 }
 
-// putDump queues a dump. A dump that is partly sent is finished first, or frequent dumps would never reach their last mappings.
+// putDump queues a dump. A dump that is partly sent is finished first, or frequent dumps would never reach their last
+// mappings.
 func (q *natQueue) putDump(address netip.Addr, all []conntrack.Mapping) {
 	for i := 1; i < len(q.dumps); i++ {
 		if q.dumps[i].address == address {
@@ -352,7 +356,8 @@ func (q *natQueue) putDump(address netip.Addr, all []conntrack.Mapping) {
 	loop.Wake(q.wake)
 }
 
-// take removes and returns up to n changes. A quarter of them is reserved for dumps, so that copies are renewed under any load.
+// take removes and returns up to n changes. A quarter of them is reserved for dumps, so that copies are renewed under
+// any load.
 func (q *natQueue) take(n int) (batch []conntrack.Change) {
 	if len(q.dumps) > 0 {
 		d := &q.dumps[0]
@@ -413,7 +418,9 @@ func decodeChanges(b []byte) (changes []conntrack.Change, err error) {
 			field := b[2+i*addrPortSize:]
 			return netip.AddrPortFrom(netip.AddrFrom16([16]byte(field)).Unmap(), binary.BigEndian.Uint16(field[16:]))
 		}
-		c := conntrack.Change{Mapping: conntrack.Mapping{Protocol: b[1], Device: at(0), NAT: at(1), Remote: at(2)}, Ended: b[0] == 1}
+		c := conntrack.Change{
+			Mapping: conntrack.Mapping{Protocol: b[1], Device: at(0), NAT: at(1), Remote: at(2)}, Ended: b[0] == 1,
+		}
 		if !c.Valid() || b[0] > 1 {
 			return nil, mesh.ErrMalformed
 		}

@@ -1,6 +1,7 @@
-// Package outbound guards connections to servers that administrators configure through the API: alert receivers, LDAP servers,
-// OpenID providers, resolvers and probe targets. A cluster administrator need not be an administrator of the host, so the host's
-// loopback services and the cloud metadata service are refused (server-side request forgery, CWE-918).
+// Package outbound guards connections to servers that administrators configure through the API: alert receivers, LDAP
+// servers, OpenID providers, resolvers and probe targets. A cluster administrator need not be an administrator of the
+// host, so the host's loopback services and the cloud metadata service are refused (server-side request forgery,
+// CWE-918).
 //
 // [LimitConn] and [LimitResponses] bound what is read from a server.
 package outbound
@@ -24,8 +25,8 @@ type Dialer struct {
 	AllowLocal bool // loopback, link-local and metadata addresses may be reached
 }
 
-// DialContext is [net.Dialer.DialContext]. For a refused address the error wraps a *fault.Error with the code Forbidden. The
-// HTTP proxy of the process's environment is never refused.
+// DialContext is [net.Dialer.DialContext]. For a refused address the error wraps a *fault.Error with the code
+// Forbidden. The HTTP proxy of the process's environment is never refused.
 func (d Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	var dialer net.Dialer
 	if !isProxy(address) {
@@ -40,8 +41,8 @@ func (d Dialer) DialContext(ctx context.Context, network, address string) (net.C
 	return dialer.DialContext(ctx, network, address)
 }
 
-// Proxy is [http.ProxyFromEnvironment], but refuses a URL with a local address. Host names are resolved by the proxy and not
-// checked.
+// Proxy is [http.ProxyFromEnvironment], but refuses a URL with a local address. Host names are resolved by the proxy
+// and not checked.
 func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
 	if err := d.CheckURL(r.URL.String()); err != nil {
 		return nil, err
@@ -49,8 +50,8 @@ func (d Dialer) Proxy(r *http.Request) (*url.URL, error) {
 	return http.ProxyFromEnvironment(r)
 }
 
-// CheckURL returns a *fault.Error if the host of a URL is a local address or "localhost". It does not resolve names or validate
-// the URL.
+// CheckURL returns a *fault.Error if the host of a URL is a local address or "localhost". It does not resolve names or
+// validate the URL.
 func (d Dialer) CheckURL(text string) error {
 	var host string
 	if u, err := url.Parse(text); err == nil {
@@ -65,7 +66,8 @@ func (d Dialer) CheckURL(text string) error {
 	return nil
 }
 
-// CheckProbe returns a *fault.Error for a TCP probe of a local address. Port 0 stands for ICMP echo, which reaches no service.
+// CheckProbe returns a *fault.Error for a TCP probe of a local address. Port 0 stands for ICMP echo, which reaches no
+// service.
 func (d Dialer) CheckProbe(to netip.AddrPort) error {
 	if to.Port() == 0 {
 		return nil
@@ -73,8 +75,8 @@ func (d Dialer) CheckProbe(to netip.AddrPort) error {
 	return d.check(to.Addr())
 }
 
-// CheckResolver returns a *fault.Error for a resolver at a local address. Port 53 is exempt: host and cloud resolvers listen
-// there, and gateways use them by default.
+// CheckResolver returns a *fault.Error for a resolver at a local address. Port 53 is exempt: host and cloud resolvers
+// listen there, and gateways use them by default.
 func (d Dialer) CheckResolver(at netip.AddrPort) error {
 	if at.Port() == 53 {
 		return nil
@@ -84,7 +86,8 @@ func (d Dialer) CheckResolver(at netip.AddrPort) error {
 
 func (d Dialer) check(a netip.Addr) error {
 	a = a.Unmap().WithZone("")
-	local := a.IsLoopback() || a.IsUnspecified() || a.IsMulticast() || filter.IsLinkLocal(netip.PrefixFrom(a, a.BitLen()))
+	local := a.IsLoopback() || a.IsUnspecified() || a.IsMulticast() ||
+		filter.IsLinkLocal(netip.PrefixFrom(a, a.BitLen()))
 	if !local || d.AllowLocal {
 		return nil
 	}
@@ -96,7 +99,8 @@ func (d Dialer) check(a netip.Addr) error {
 func isProxy(address string) bool {
 	defaultPorts := map[string]string{"http": "80", "https": "443", "socks5": "1080", "socks5h": "1080"}
 	for _, scheme := range []string{"http", "https"} {
-		u, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: scheme, Host: "server.invalid"}}) // nil after an error
+		// nil after an error
+		u, _ := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: scheme, Host: "server.invalid"}})
 		if u != nil && address == net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), defaultPorts[u.Scheme])) {
 			return true
 		}

@@ -11,11 +11,13 @@ import (
 )
 
 const (
-	// witnessFor is how long two things must hold together before this gateway evacuates its devices: its own probes fail, and
-	// another gateway's probes succeed. A fault that spreads to all gateways within this time therefore moves no devices.
+	// witnessFor is how long two things must hold together before this gateway evacuates its devices: its own probes
+	// fail, and another gateway's probes succeed. A fault that spreads to all gateways within this time therefore moves
+	// no devices.
 	witnessFor = 900 * time.Millisecond
-	// recoverFor is how long a probe must succeed after a failure before the gateway counts as healthy again. When a target comes
-	// back, the gateways may notice at different times. No devices move as long as all of them notice within recoverFor.
+	// recoverFor is how long a probe must succeed after a failure before the gateway counts as healthy again. When a
+	// target comes back, the gateways may notice at different times. No devices move as long as all of them notice
+	// within recoverFor.
 	recoverFor = 10 * time.Second
 
 	maxHold    = 32 * recoverFor
@@ -31,8 +33,8 @@ const (
 	causes // the number of causes
 )
 
-// Evacuation decides whether this gateway leaves its devices to other gateways. It does so while the probes of [Uplink] or [Paths]
-// fail here and succeed at another gateway.
+// Evacuation decides whether this gateway leaves its devices to other gateways. It does so while the probes of [Uplink]
+// or [Paths] fail here and succeed at another gateway.
 type Evacuation struct {
 	away func(why string)
 	log  *slog.Logger
@@ -42,8 +44,8 @@ type Evacuation struct {
 	reasons [causes]string // "" unless the state is away
 }
 
-// NewEvacuation returns an Evacuation that calls away with the reason for moving the devices, and with "" when no reason is left.
-// away must not block.
+// NewEvacuation returns an Evacuation that calls away with the reason for moving the devices, and with "" when no
+// reason is left. away must not block.
 func NewEvacuation(away func(why string), log *slog.Logger) *Evacuation {
 	return &Evacuation{away: away, log: log}
 }
@@ -55,8 +57,8 @@ func (e *Evacuation) state(c cause) evacuationState {
 	return e.states[c]
 }
 
-// decide starts or ends the evacuation for one cause, and reports whether that cause now keeps the devices away. why describes
-// the failure.
+// decide starts or ends the evacuation for one cause, and reports whether that cause now keeps the devices away. why
+// describes the failure.
 func (e *Evacuation) decide(c cause, own History, others []witness, why string) (away bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -120,8 +122,8 @@ type evacuationState struct {
 	returned time.Time     // when the last evacuation ended; zero if there was none
 }
 
-// next returns the next evacuation state. A gateway evacuates only if another gateway's probe succeeds while its own probe fails. It
-// stays evacuated only while another gateway is healthy.
+// next returns the next evacuation state. A gateway evacuates only if another gateway's probe succeeds while its own
+// probe fails. It stays evacuated only while another gateway is healthy.
 func (s evacuationState) next(own History, others []witness, now time.Time) evacuationState {
 	relieves := func(w witness) bool { return w.well() && !w.full && w.saw(own) }
 	switch {

@@ -23,12 +23,14 @@ const (
 	attemptInterval  = 500 * time.Millisecond
 	maxTimerDelay    = 250 * time.Millisecond // a timer that fires later than this means that the process was stalled
 	roundsToConfirm  = 2                      // consecutive rounds without a full-size reply before a failure counts
-	maxSkipped       = 3                      // consecutive inconclusive rounds after which an earlier reply is no longer reported
-	minLinkMTU       = 1024                   // in bytes; if only smaller packets pass, the link is assumed to be congested
+	// consecutive inconclusive rounds after which an earlier reply is no longer reported
+	maxSkipped = 3
+	// in bytes; if only smaller packets pass, the link is assumed to be congested
+	minLinkMTU = 1024
 )
 
-// linkSizes are the packet sizes to try on a link that loses full-size packets. They are multiples of 16, because WireGuard pads
-// to that.
+// linkSizes are the packet sizes to try on a link that loses full-size packets. They are multiples of 16, because
+// WireGuard pads to that.
 var linkSizes = []int{1408, 1376, 1344, 1312, 1280, 1248, 1216, 1152, minLinkMTU, vpn.MinEchoSize}
 
 // prober probes one path once.
@@ -46,8 +48,8 @@ type sample struct {
 	late    bool // the gateway was overloaded, so replies may have been missed
 }
 
-// run sends one full-size echo. If that times out, it retries, and adds the smallest echo. It tries the sizes in between only after
-// a reply, so that a dead path costs little. Late replies count until the last attempt ends.
+// run sends one full-size echo. If that times out, it retries, and adds the smallest echo. It tries the sizes in
+// between only after a reply, so that a dead path costs little. Late replies count until the last attempt ends.
 func (p prober) run(ctx context.Context) (s sample) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
@@ -93,8 +95,8 @@ func (p prober) run(ctx context.Context) (s sample) {
 	return s
 }
 
-// sizes returns the echo sizes of an attempt, given the largest answered size so far. The largest comes first, because a full queue
-// drops the end of a burst.
+// sizes returns the echo sizes of an attempt, given the largest answered size so far. The largest comes first, because
+// a full queue drops the end of a burst.
 func (p prober) sizes(attempt, answered int) []int {
 	if attempt == 0 {
 		return []int{p.full}
@@ -145,7 +147,8 @@ func (p path) isLink() bool { return !p.gateway.IsZero() }
 func (p path) after(s sample, full int, began time.Time) path {
 	was := p.pathState
 	p.pathState = pathState{
-		probed: began, size: s.size, control: s.control, proven: was.proven || s.size > 0, fitted: was.fitted || s.size == full,
+		probed: began, size: s.size, control: s.control, proven: was.proven || s.size > 0,
+		fitted: was.fitted || s.size == full,
 	}
 	p.via, p.network = was.via, was.network
 	if s.size > 0 || !was.proven {
@@ -174,8 +177,8 @@ func (p path) isDown() bool { return p.empty >= roundsToConfirm }
 // isBlocked reports whether the last round showed that this host drops device packets but not its own.
 func (p path) isBlocked() bool { return p.empty > 0 && (p.control || p.Kind == kernel.ToInner) }
 
-// isDiverted reports whether the host has lost the link on which a remembered address answered. A probe of that address would
-// now take another route, usually the default route, and an unrelated host might answer.
+// isDiverted reports whether the host has lost the link on which a remembered address answered. A probe of that address
+// would now take another route, usually the default route, and an unrelated host might answer.
 func (p path) isDiverted() bool { return p.isRemembered && p.Interface != p.via && !p.Subnet.IsValid() }
 
 // passes reports whether p leads through the host and its last round was answered.
@@ -189,20 +192,23 @@ func (p path) isFull(mtu int) bool { return p.size == mtu && p.skipped < maxSkip
 
 // isDue reports whether to probe p in this round. Addresses that have never answered are probed less often.
 func (p path) isDue(now time.Time) bool {
-	return p.proven || !p.isDown() || p.cause != "" || p.firewall != "" || now.Sub(p.probed) > silentInterval-loop.Period/2
+	return p.proven || !p.isDown() || p.cause != "" || p.firewall != "" ||
+		now.Sub(p.probed) > silentInterval-loop.Period/2
 }
 
-// A gateway with more than maxLinksAtOnce working links probes only linksPerRound of them in a round, so that the full-size
-// echoes do not grow with the cluster.
+// A gateway with more than maxLinksAtOnce working links probes only linksPerRound of them in a round, so that the
+// full-size echoes do not grow with the cluster.
 const (
 	maxLinksAtOnce = 3
 	linksPerRound  = 2
 )
 
-// restingLinks returns the gateways whose links skip this round. Those are the most recently probed of the links that passed
-// their last probe.
+// restingLinks returns the gateways whose links skip this round. Those are the most recently probed of the links that
+// passed their last probe.
 func restingLinks(paths []path) map[gateway.ID]bool {
-	working := slices.DeleteFunc(slices.Clone(paths), func(p path) bool { return !p.isLink() || !p.fitted || p.misses+p.skipped > 0 })
+	working := slices.DeleteFunc(slices.Clone(paths), func(p path) bool {
+		return !p.isLink() || !p.fitted || p.misses+p.skipped > 0
+	})
 	if len(working) <= maxLinksAtOnce {
 		return nil
 	}
@@ -214,8 +220,8 @@ func restingLinks(paths []path) map[gateway.ID]bool {
 	return resting
 }
 
-// remembered returns the addresses that answered earlier and must still be probed, even if the host has since lost the interface
-// or route that led to them.
+// remembered returns the addresses that answered earlier and must still be probed, even if the host has since lost the
+// interface or route that led to them.
 func remembered(was []path, neighbours []netip.Addr, now time.Time) (all []netip.Addr) {
 	for _, p := range was {
 		if p.proven && ((p.Kind == kernel.ToNeighbour && slices.Contains(neighbours, p.To)) ||
@@ -246,8 +252,8 @@ func inherit(paths, was []path) []path {
 	return paths
 }
 
-// blockingChain returns a chain of the host's firewall that forwards no TCP connection along p, or "". Such a path fails even if
-// the chain forwards pings, as ufw does.
+// blockingChain returns a chain of the host's firewall that forwards no TCP connection along p, or "". Such a path
+// fails even if the chain forwards pings, as ufw does.
 func (p path) blockingChain(host kernel.Status) string {
 	chains := host.Blocking6
 	if p.To.Is4() {
@@ -259,8 +265,8 @@ func (p path) blockingChain(host kernel.Status) string {
 	return chains[0]
 }
 
-// explained returns a failed path with its cause filled in, if the host's configuration reveals one. It skips addresses that
-// have never answered any ping, unless the firewall blocks IPv4.
+// explained returns a failed path with its cause filled in, if the host's configuration reveals one. It skips addresses
+// that have never answered any ping, unless the firewall blocks IPv4.
 func (p path) explained(explain func(kernel.Path) string) path {
 	if p.firewall != "" && (p.proven || p.control || p.To.Is4()) {
 		p.cause, p.certain = "chain "+p.firewall+" of the host's firewall drops them", true
@@ -282,8 +288,9 @@ type finding uint8
 const (
 	harmless   finding = iota
 	unanswered         // answered earlier, but now even the host's own ping gets no reply; the fault may be anywhere
-	filtered           // dropped by this host, perhaps on purpose (the path never passed, other paths pass, or only ICMP may be filtered)
-	broken             // this host does not forward device packets, and its configuration shows why
+	// dropped by this host, perhaps on purpose (the path never passed, other paths pass, or only ICMP may be filtered)
+	filtered
+	broken // this host does not forward device packets, and its configuration shows why
 )
 
 // findingOf classifies p, given all paths.
@@ -299,17 +306,21 @@ func findingOf(p path, all []path) finding {
 		return broken
 	case p.isBlocked() && (p.proven || (!sibling && !isVouchedFor(p, all))):
 		return filtered
-	case p.proven && ((p.Kind == kernel.ToRouter && !p.isRemembered) || (p.Kind != kernel.ToHost && !sibling)): // kernel.ToHost has its own check
+	// kernel.ToHost has its own check
+	case p.proven && ((p.Kind == kernel.ToRouter && !p.isRemembered) || (p.Kind != kernel.ToHost && !sibling)):
 		return unanswered
 	}
 	return harmless
 }
 
-// isVouchedFor reports whether the failure of path p may be intended. That requires a configured probe target that answers in the
-// same IP family as p. The answer proves that the host forwards device traffic in general, so a firewall may be blocking only p.
+// isVouchedFor reports whether the failure of path p may be intended. That requires a configured probe target that
+// answers in the same IP family as p. The answer proves that the host forwards device traffic in general, so a firewall
+// may be blocking only p.
 func isVouchedFor(p path, all []path) bool {
 	return p.Kind != kernel.ToInner && p.cause == "" &&
-		slices.ContainsFunc(all, func(q path) bool { return q.Kind == kernel.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4() })
+		slices.ContainsFunc(all, func(q path) bool {
+			return q.Kind == kernel.ToHost && q.size > 0 && q.To.Is4() == p.To.Is4()
+		})
 }
 
 // pathAssessment is the conclusion about the host from one round.
@@ -321,12 +332,15 @@ type pathAssessment struct {
 	vouches bool        // healthy enough that an evacuated peer may stay evacuated; true if passing is not empty
 }
 
-// assessPaths summarizes a round. A faulty peer uses the result to decide whether to evacuate its devices. To start an evacuation,
-// the peer needs this gateway's v.passing. To stay evacuated, it needs only v.vouches, which is the weaker condition.
+// assessPaths summarizes a round. A faulty peer uses the result to decide whether to evacuate its devices. To start an
+// evacuation, the peer needs this gateway's v.passing. To stay evacuated, it needs only v.vouches, which is the weaker
+// condition.
 //
 // An unanswered path clears v.passing. It also clears v.vouches, but only if the host is confirmed to forward nothing.
 func assessPaths(all []path) (v pathAssessment) {
-	forwards := slices.ContainsFunc(all, func(p path) bool { return !p.isLink() && p.Kind != kernel.ToInner && p.proven && !p.isDown() })
+	forwards := slices.ContainsFunc(all, func(p path) bool {
+		return !p.isLink() && p.Kind != kernel.ToInner && p.proven && !p.isDown()
+	})
 	doubted, unfit := false, false
 	for _, p := range all {
 		switch findingOf(p, all) {
@@ -336,8 +350,8 @@ func assessPaths(all []path) (v pathAssessment) {
 		case filtered:
 			unfit = true
 		case unanswered:
-			// An unanswered neighbour alone does not clear v.passing. The neighbour may be a faulty gateway, which can evacuate its
-			// devices only if this gateway reports passing networks.
+			// An unanswered neighbour alone does not clear v.passing. The neighbour may be a faulty gateway, which can
+			// evacuate its devices only if this gateway reports passing networks.
 			doubted, unfit = doubted || p.Kind != kernel.ToNeighbour, unfit || !forwards
 		case harmless:
 			if p.passes() && !slices.Contains(v.passing, p.network) {
@@ -352,9 +366,9 @@ func assessPaths(all []path) (v pathAssessment) {
 	return v
 }
 
-// isOutage reports whether a broken path counts as a failure of the whole gateway. It does if the gateway has evacuated its devices
-// (the "away" flag), or if the host forwards on no path. In other cases the gateway may still be useful, because its devices may not
-// need the broken path.
+// isOutage reports whether a broken path counts as a failure of the whole gateway. It does if the gateway has evacuated
+// its devices (the "away" flag), or if the host forwards on no path. In other cases the gateway may still be useful,
+// because its devices may not need the broken path.
 func isOutage(all []path, away bool) bool { return away || !slices.ContainsFunc(all, path.isForwarded) }
 
 // String describes the destination of the path.
@@ -390,8 +404,8 @@ func (p path) problem() string {
 	return fmt.Sprintf("%v has stopped answering pings, both from devices and from this host", p)
 }
 
-// checkPaths reports confirmed results. It returns one check for each interface and kind of problem. If there is no problem, it
-// lists the paths that passed.
+// checkPaths reports confirmed results. It returns one check for each interface and kind of problem. If there is no
+// problem, it lists the paths that passed.
 func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.Check) {
 	var passed []string
 	reported := map[string]bool{}
@@ -409,7 +423,8 @@ func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.C
 		checks = append(checks, problem.GatewayRecovering.New(fmt.Sprintf("probes through this host succeed again; this gateway takes devices again once no probe has failed for %v", evacuation.hold),
 			"wait; the delay doubles each time the probes fail again soon after a recovery"))
 	case len(checks) == 0 && len(passed) > 0:
-		checks = append(checks, problem.Passed("path", "a device's ping of %d bytes is answered by %s", mtu, strings.Join(passed, ", ")))
+		checks = append(checks,
+			problem.Passed("path", "a device's ping of %d bytes is answered by %s", mtu, strings.Join(passed, ", ")))
 	}
 	return append(checks, checkLinks(all, mtu)...)
 }
@@ -419,7 +434,8 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 	switch {
 	case p.isLink():
 		return c, false
-	case p.mtu != 0 && p.size > 0 && (p.fitted || (p.Kind != kernel.ToRouter && p.Kind != kernel.ToHost)): // some hosts ignore large pings
+	// some hosts ignore large pings
+	case p.mtu != 0 && p.size > 0 && (p.fitted || (p.Kind != kernel.ToRouter && p.Kind != kernel.ToHost)):
 		return problem.PathMTU.New(fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu),
 			"give all interfaces and switches of that link the same MTU"), true
 	case !p.isDown() || f == harmless:
@@ -446,7 +462,8 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 	return c, true
 }
 
-// checkLinks reports the packet size that passes to other gateways. Links that are down are left to the problem proxy-blocked.
+// checkLinks reports the packet size that passes to other gateways. Links that are down are left to the problem
+// proxy-blocked.
 func checkLinks(all []path, mtu int) []api.Check {
 	var fit, narrow []string
 	least := mtu
@@ -467,13 +484,15 @@ func checkLinks(all []path, mtu int) []api.Check {
 			"segments, and other large packets take the mesh connection", mtu, strings.Join(narrow, ", "), least),
 			fmt.Sprintf("raise the MTU of that link; if devices use it too, give them `MTU = %d`", least))}
 	case len(fit) > 0:
-		return []api.Check{problem.Passed("MTU", "packets of %d bytes pass to and from %s", mtu, strings.Join(fit, ", "))}
+		return []api.Check{
+			problem.Passed("MTU", "packets of %d bytes pass to and from %s", mtu, strings.Join(fit, ", ")),
+		}
 	}
 	return nil
 }
 
-// checkUnprobed reports the host's subnets in which no address is known to answer pings. For these subnets, only the routes can
-// be examined.
+// checkUnprobed reports the host's subnets in which no address is known to answer pings. For these subnets, only the
+// routes can be examined.
 func checkUnprobed(all []path, subnets []kernel.Path, explain func(kernel.Path) string) (checks []api.Check) {
 	var names []string
 	for _, s := range subnets {
@@ -490,7 +509,8 @@ func checkUnprobed(all []path, subnets []kernel.Path, explain func(kernel.Path) 
 		}
 		names = append(names, name)
 		if why := explain(s); why != "" {
-			checks = append(checks, problem.PathDoubtful.New(fmt.Sprintf("devices cannot reach the network on %s: %s", s.Interface, why),
+			checks = append(checks, problem.PathDoubtful.New(fmt.Sprintf("devices cannot reach the network on %s: %s",
+				s.Interface, why),
 				"fix this, unless devices are not meant to reach that network"))
 		}
 	}

@@ -53,17 +53,18 @@ type PathsConfig struct {
 	Log    *slog.Logger
 
 	// Kernel returns nil if the data plane is in userspace or known to be broken.
-	Kernel      func() (PathKernel, kernel.Status)
-	HostChanged func() bool                                 // reports whether the host may have changed since the last call
+	Kernel func() (PathKernel, kernel.Status)
+	// reports whether the host may have changed since the last call
+	HostChanged func() bool
 	Ping        func(context.Context, netip.AddrPort) error // pings from the host itself; see [Send]
 	Evacuation  *Evacuation
 }
 
-// Paths probes the routes of device traffic with full-size packets. There are three kinds of probe: into the host and back, through
-// the host to its routers and neighbours, and to the WireGuard ports of other gateways.
+// Paths probes the routes of device traffic with full-size packets. There are three kinds of probe: into the host and
+// back, through the host to its routers and neighbours, and to the WireGuard ports of other gateways.
 //
-// Paths lowers the MTU of trunks as needed. If this host drops device packets while another gateway's host forwards them, Paths
-// evacuates the devices, which moves them to other gateways.
+// Paths lowers the MTU of trunks as needed. If this host drops device packets while another gateway's host forwards
+// them, Paths evacuates the devices, which moves them to other gateways.
 type Paths struct {
 	cfg   PathsConfig
 	stale atomic.Bool                // the store has changed
@@ -123,8 +124,8 @@ func (p *Paths) isAboutToFail() bool {
 	return p.history.misses > 0 && p.history.misses < uplinkMisses
 }
 
-// Probe probes all paths now, so that Check is up to date. It takes several seconds if a path fails. It returns additional
-// checks that Check does not report.
+// Probe probes all paths now, so that Check is up to date. It takes several seconds if a path fails. It returns
+// additional checks that Check does not report.
 func (p *Paths) Probe(ctx context.Context) []api.Check {
 	settled := false
 	for i := 0; i < maxFreshRounds && !settled; i++ {
@@ -144,8 +145,8 @@ func (p *Paths) Probe(ctx context.Context) []api.Check {
 	return all
 }
 
-// round probes the paths that are due and acts on the results. If the "all" flag is set, it probes every path. It returns true
-// if no result awaits confirmation.
+// round probes the paths that are due and acts on the results. If the "all" flag is set, it probes every path. It
+// returns true if no result awaits confirmation.
 func (p *Paths) round(ctx context.Context, all bool) (settled bool) {
 	select {
 	case p.turn <- struct{}{}:
@@ -244,7 +245,8 @@ func (p *Paths) plan(kernel PathKernel) []path {
 	}
 	stale := p.stale.Swap(false) || kernel != p.planned.kernel || !maps.EqualFunc(alive, p.planned.peers, slices.Equal)
 	if kernel != nil { // replan after a missed probe too: a device may have taken the probe's source address
-		stale = p.cfg.HostChanged() || stale || slices.ContainsFunc(was, func(q path) bool { return q.proven && q.misses > 0 })
+		stale = p.cfg.HostChanged() || stale ||
+			slices.ContainsFunc(was, func(q path) bool { return q.proven && q.misses > 0 })
 	}
 	if !stale {
 		return was
@@ -263,7 +265,9 @@ func (p *Paths) plan(kernel PathKernel) []path {
 }
 
 // findPaths returns the paths to probe, with their previous state, and the subnets of the host.
-func (p *Paths) findPaths(plane PathKernel, alive map[gateway.ID][]netip.Addr, was []path) (paths []path, subnets []kernel.Path, err error) {
+func (p *Paths) findPaths(
+	plane PathKernel, alive map[gateway.ID][]netip.Addr, was []path,
+) (paths []path, subnets []kernel.Path, err error) {
 	gateways := p.cfg.Store.Gateways()
 	// Only the first neighbours are probed. Start after this gateway, or all gateways would probe the same neighbours.
 	if own := slices.IndexFunc(gateways, func(g model.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
@@ -333,8 +337,8 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	if p.history.misses == uplinkMisses && conclusive {
 		p.cfg.Log.Error("this host does not forward the packets of devices", "problem", v.fault)
 	}
-	// Only a peer that was alive for the whole round can start an evacuation. A peer that came up later may have probed after a fault
-	// common to both gateways had ended.
+	// Only a peer that was alive for the whole round can start an evacuation. A peer that came up later may have probed
+	// after a fault common to both gateways had ended.
 	p.decide(func(g peers.Gateway) bool {
 		_, wasAlive := p.planned.peers[g.ID]
 		lost := func(id networkID) bool { return v.local || slices.Contains(v.lost, id) }
@@ -342,7 +346,8 @@ func (p *Paths) apply(paths []path, began time.Time, conclusive bool) {
 	})
 }
 
-// applyLinks passes the results for the other gateways' WireGuard ports to the view and the engine. The caller holds p.mu.
+// applyLinks passes the results for the other gateways' WireGuard ports to the view and the engine. The caller holds
+// p.mu.
 func (p *Paths) applyLinks() {
 	for g := range p.cfg.Peers.View().All() {
 		found := peers.Measured{ID: g.ID}
@@ -355,7 +360,8 @@ func (p *Paths) applyLinks() {
 		p.cfg.Peers.Apply(found)
 		p.cfg.Engine.SetLinkMTU(g.ID, found.MTU)
 		if found.MTU != 0 && found.MTU != g.Port.MTU {
-			p.cfg.Log.Warn("link to a gateway loses large packets; MTU of the trunk lowered", "gateway", g.Name, "mtu", found.MTU)
+			p.cfg.Log.Warn("link to a gateway loses large packets; MTU of the trunk lowered",
+				"gateway", g.Name, "mtu", found.MTU)
 		}
 	}
 }
@@ -369,9 +375,9 @@ func (p *Paths) OnPeers() {
 	}
 }
 
-// decide starts or ends an evacuation. To start one, the witnesses are the gateways that satisfy showsLocalFault: they reach a
-// network that is lost here, or any network if the firewall blocks IPv4. During an evacuation, all gateways are witnesses. The
-// caller holds p.mu.
+// decide starts or ends an evacuation. To start one, the witnesses are the gateways that satisfy showsLocalFault: they
+// reach a network that is lost here, or any network if the firewall blocks IPv4. During an evacuation, all gateways are
+// witnesses. The caller holds p.mu.
 func (p *Paths) decide(showsLocalFault func(peers.Gateway) bool) {
 	var others []witness
 	away := p.cfg.Evacuation.state(byPaths).away

@@ -104,8 +104,8 @@ func (p *PoolProber) Probe(ctx context.Context, from netip.Addr, to netip.AddrPo
 
 func tagOf(g gateway.ID) uint16 { return binary.BigEndian.Uint16(g[:]) }
 
-// Take implements [vpn.Config.Undelivered]. If the packet answers the probe of an exit, Take tells that exit, and resets
-// the probe's TCP connection.
+// Take implements [vpn.Config.Undelivered]. If the packet answers the probe of an exit, Take tells that exit, and
+// resets the probe's TCP connection.
 func (p *PoolProber) Take(b []byte) (taken bool) {
 	exits := *p.exits.Load()
 	if len(exits) == 0 {

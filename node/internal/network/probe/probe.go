@@ -37,8 +37,8 @@ type Config struct {
 	OnNetwork func() // called when the state of a network's probe has changed
 }
 
-// Prober probes the targets that an administrator has set: this gateway's uplink, and the networks that it offers. [Uplink] and
-// [network.Exits] act on the results.
+// Prober probes the targets that an administrator has set: this gateway's uplink, and the networks that it offers.
+// [Uplink] and [network.Exits] act on the results.
 type Prober struct {
 	cfg     Config
 	changed chan struct{} // capacity 1: the store has changed
@@ -92,7 +92,8 @@ func (p *Prober) Run(ctx context.Context) error {
 
 func (p *Prober) readTargets() (targets []target, err error) {
 	own, err := p.cfg.Store.Gateway(p.cfg.Self)
-	if err != nil && !errors.Is(err, model.ErrNotFound) { // the entry is missing if the disk has been full since the gateway joined
+	// the entry is missing if the disk has been full since the gateway joined
+	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return nil, err
 	}
 	if own.Probe.IsValid() {
@@ -107,7 +108,8 @@ func (p *Prober) readTargets() (targets []target, err error) {
 	return targets, err
 }
 
-// follow starts and stops probes. A new address has no history, so that correcting a wrong address takes effect at once.
+// follow starts and stops probes. A new address has no history, so that correcting a wrong address takes effect at
+// once.
 func (p *Prober) follow(ctx context.Context, loops *sync.WaitGroup, targets []target) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -194,16 +196,18 @@ func (p *Prober) OfNetwork(n model.Network) Result {
 type probeRules struct {
 	interval time.Duration // between probes; also the probe timeout
 
-	missesToDoubt, missesToFail, answersToTrust int           // consecutive results that change the state
-	recoverFor                                  time.Duration // how long the state stays doubtful after a failure, at least
+	missesToDoubt, missesToFail, answersToTrust int // consecutive results that change the state
+	// how long the state stays doubtful after a failure, at least
+	recoverFor time.Duration
 }
 
 var (
 	// uplinkRules also judge the rounds of [Paths].
 	uplinkRules = probeRules{uplinkInterval, uplinkMisses, uplinkMisses, 1, recoverFor}
 
-	// With networkRules, flows do not move when the probe's target itself dies or returns. Gateways probe at different moments, so
-	// they do not notice such a change together. But all of them become doubtful before the first one completes the transition.
+	// With networkRules, flows do not move when the probe's target itself dies or returns. Gateways probe at different
+	// moments, so they do not notice such a change together. But all of them become doubtful before the first one
+	// completes the transition.
 	networkRules = probeRules{interval: time.Second, missesToDoubt: 2, missesToFail: 4, answersToTrust: 3}
 )
 
@@ -244,7 +248,8 @@ func (h History) after(rules probeRules, answered bool, began time.Time) History
 	return h
 }
 
-// answeredFor reports whether the last probe succeeded, and at least d has passed since the probe was last in the failing state.
+// answeredFor reports whether the last probe succeeded, and at least d has passed since the probe was last in the
+// failing state.
 func (h History) answeredFor(d time.Duration) bool {
 	return h.answers > 0 && h.last.Sub(h.back) >= d
 }
@@ -262,7 +267,8 @@ func (h History) report(now time.Time) peers.Probe {
 	return r
 }
 
-// Send returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request instead.
+// Send returns nil if the target accepts a TCP connection before ctx ends. For port 0 it sends an ICMP echo request
+// instead.
 func Send(ctx context.Context, to netip.AddrPort) error { return SendFrom(ctx, netip.Addr{}, to) }
 
 // SendFrom is like [Send], from one of the host's addresses. If from is zero, the system chooses the address.
@@ -313,8 +319,8 @@ func ping(ctx context.Context, from, to netip.Addr) error {
 	return err
 }
 
-// listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also returns the
-// destination as the address type that the socket expects.
+// listenICMP opens an unprivileged ICMP socket (macOS; Linux within ping_group_range), or else a raw socket. It also
+// returns the destination as the address type that the socket expects.
 func listenICMP(from, to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
 	datagram, raw, local := "udp4", "ip4:icmp", "0.0.0.0"
 	if to.Is6() {
@@ -332,7 +338,8 @@ func listenICMP(from, to netip.Addr) (*icmp.PacketConn, net.Addr, error) {
 
 // ChangesNetworks reports whether Store.Networks or Store.Gateways may differ after a change.
 func ChangesNetworks(r cluster.Ref) bool {
-	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" || r.Kind == "admission" ||
+	return r.Kind == cluster.KindNetwork || r.Kind == cluster.KindBranch || r.Kind == "gateway" ||
+		r.Kind == "admission" ||
 		r == cluster.Ref{Kind: "setting", ID: model.SettingPool}
 }
 
@@ -343,8 +350,8 @@ func NameHash(name string) uint32 {
 	return h.Sum32()
 }
 
-// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network without a
-// probe counts as answered.
+// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network
+// without a probe counts as answered.
 func ReachabilityOf(r peers.Probes, network string) peers.ProbeState {
 	switch state := r.Networks[NameHash(network)].State; {
 	case r.Fitness == peers.Unfit || r.CutOff:

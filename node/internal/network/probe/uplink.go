@@ -20,8 +20,8 @@ const (
 	uplinkInterval = 500 * time.Millisecond // between probes; also the probe timeout
 	uplinkMisses   = 3                      // consecutive misses after which the probe is failing
 
-	// missesToReport is the number of missed probes after which a gateway that still has its devices reports the failing probe. The
-	// number is higher than uplinkMisses, so that an evacuation has time to start first.
+	// missesToReport is the number of missed probes after which a gateway that still has its devices reports the
+	// failing probe. The number is higher than uplinkMisses, so that an evacuation has time to start first.
 	missesToReport = uplinkMisses + 3
 )
 
@@ -38,8 +38,8 @@ type UplinkConfig struct {
 	Log        *slog.Logger
 }
 
-// Uplink acts on the probe of the network behind this gateway. It evacuates the devices while its probe fails and another gateway's
-// probe succeeds. Without a configured probe it does nothing.
+// Uplink acts on the probe of the network behind this gateway. It evacuates the devices while its probe fails and
+// another gateway's probe succeeds. Without a configured probe it does nothing.
 type Uplink struct {
 	cfg         UplinkConfig
 	decided     chan struct{} // closed after the first decision, or if there is no probe
@@ -100,7 +100,8 @@ func (u *Uplink) decide() {
 	case away:
 		u.reported = false // no separate recovery event: the end of the evacuation has its own
 	case own.misses >= missesToReport && !u.reported:
-		u.cfg.Log.Warn("probe fails, but no healthier gateway is available; devices stay here", "probe", cluster.ProbeText(u.to), "err", u.Err)
+		u.cfg.Log.Warn("probe fails, but no healthier gateway is available; devices stay here",
+			"probe", cluster.ProbeText(u.to), "err", u.Err)
 		u.reportFailing(true, u.failure()+"; "+staysBecause)
 	case own.State == peers.ProbeAnswered && u.reported:
 		u.cfg.Log.Info("probe is answered again", "probe", cluster.ProbeText(u.to))
@@ -118,8 +119,8 @@ func (u *Uplink) failure() string {
 	return fmt.Sprintf("its probe of %s fails (%v)", cluster.ProbeText(u.to), u.Err)
 }
 
-// reportFailing publishes an event when the probe starts or stops failing while this gateway keeps its devices. The caller must
-// hold u.mu.
+// reportFailing publishes an event when the probe starts or stops failing while this gateway keeps its devices. The
+// caller must hold u.mu.
 func (u *Uplink) reportFailing(fails bool, text string) {
 	if u.reported != fails {
 		u.reported = fails
@@ -169,7 +170,8 @@ func (u *Uplink) Check() []api.Check {
 		c.Text += staysBecause
 	case away:
 		c = problem.GatewayRecovering.New(
-			fmt.Sprintf("%s answers again; this gateway takes devices once the probe has succeeded for %v", to, evacuation.hold),
+			fmt.Sprintf("%s answers again; this gateway takes devices once the probe has succeeded for %v",
+				to, evacuation.hold),
 			"wait; the delay doubles each time the probe fails again soon after a recovery")
 	default:
 		c = problem.Passed("probe", "%s answers", to)

@@ -47,19 +47,21 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 		c.notePresence(d, presence{})
 	case row.Owner == c.self && hasMoved(was.Addr(), e.Endpoint.Addr(), row.Endpoint.Addr(), silent):
 		c.notePresence(d, presence{moved: true})
-	case changed && d.unanswered && d.phase.sends() && usable: // the initiations go to a mapping that the NAT has forgotten
+	// the initiations go to a mapping that the NAT has forgotten
+	case changed && d.unanswered && d.phase.sends() && usable:
 		c.handshake(d, AtBackupPeer, direct)
 	case silent:
 		c.suspectReload(d, row)
 	}
 }
 
-// suspectReload notes a presence for one of this gateway's devices, if the endpoint in the device's file may be dead. A reload of the
-// file, as by `wg syncconf`, restores that endpoint without a handshake. Only the backup peers are heard from then on, and from a new
-// port unless the file sets one. So the signs of a reload are a silent session, and a NAT mapping that changes its port.
+// suspectReload notes a presence for one of this gateway's devices, if the endpoint in the device's file may be dead. A
+// reload of the file, as by `wg syncconf`, restores that endpoint without a handshake. Only the backup peers are heard
+// from then on, and from a new port unless the file sets one. So the signs of a reload are a silent session, and a NAT
+// mapping that changes its port.
 //
-// A healthy device shows these signs too. So unless the endpoint is known to belong to a dead gateway, the handshake must not be able
-// to teach the device an unsafe address.
+// A healthy device shows these signs too. So unless the endpoint is known to belong to a dead gateway, the handshake
+// must not be able to teach the device an unsafe address.
 func (c *Core) suspectReload(d *device, row placement.Session) {
 	f := c.fileOf(d.key)
 	if f.Client != nil || c.lives(f.Gateway) || c.isVirtual(endpointIn(f)) {
@@ -71,12 +73,12 @@ func (c *Core) suspectReload(d *device, row placement.Session) {
 	}
 }
 
-// hasMoved reports whether a device has changed networks while its session still has the old address. The arguments "was" and "is"
-// are the previous and the current address of the device's backup peer.
+// hasMoved reports whether a device has changed networks while its session still has the old address. The arguments
+// "was" and "is" are the previous and the current address of the device's backup peer.
 //
-// Two conditions must hold. First, the current address differs from the session's address, within the same IP version. That alone
-// also happens behind a balancer. So second, the backup peer's address has changed or, if it had no previous address, the session is
-// silent.
+// Two conditions must hold. First, the current address differs from the session's address, within the same IP version.
+// That alone also happens behind a balancer. So second, the backup peer's address has changed or, if it had no previous
+// address, the session is silent.
 func hasMoved(was, is, session netip.Addr, silent bool) bool {
 	return (was.IsValid() || silent) && was != is && is != session && is.BitLen() == session.BitLen()
 }
@@ -92,9 +94,10 @@ func (c *Core) backupRoute(d *device) (to vpn.Route, ok bool) {
 	return c.directTo(row, at), open && c.maySendDirectly(c.self, row)
 }
 
-// answerAtBackupPeer sends a handshake response a second time, to the backup peer's NAT mapping, if the first copy went to a
-// different address. Either address may fail. Behind a symmetric NAT, the initiation's source address is open only to the gateway
-// that received the initiation. And the NAT mapping is stale if the device has rebooted since opening it.
+// answerAtBackupPeer sends a handshake response a second time, to the backup peer's NAT mapping, if the first copy went
+// to a different address. Either address may fail. Behind a symmetric NAT, the initiation's source address is open only
+// to the gateway that received the initiation. And the NAT mapping is stale if the device has rebooted since opening
+// it.
 func (c *Core) answerAtBackupPeer(d *device, answered netip.AddrPort) {
 	if c.addressOf(d.key, answered) == answered || vpn.IsStream(answered) {
 		return
@@ -107,9 +110,10 @@ func (c *Core) answerAtBackupPeer(d *device, answered netip.AddrPort) {
 // maxGuesses bounds the initiations that one keepalive with an unknown index causes.
 const maxGuesses = 4
 
-// guessBackupPeers identifies the senders of keepalives with an unknown index. They come from devices that moved while this gateway
-// restarted. It starts a handshake with each device that could have sent a keepalive: a device that has no NAT mapping here, and
-// that another gateway sees at the keepalive's IP address. A wrong guess is harmless, because only the right device can respond.
+// guessBackupPeers identifies the senders of keepalives with an unknown index. They come from devices that moved while
+// this gateway restarted. It starts a handshake with each device that could have sent a keepalive: a device that has no
+// NAT mapping here, and that another gateway sees at the keepalive's IP address. A wrong guess is harmless, because
+// only the right device can respond.
 func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 	byHost, guesses := map[netip.Addr][]netip.AddrPort{}, map[netip.AddrPort]int{}
 	for _, at := range from {
@@ -138,10 +142,10 @@ func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 	}
 }
 
-// A device whose configured gateway is dead still reaches its backup gateways. Exactly one backup gateway must then initiate a
-// handshake with the device, because a client keeps only one handshake in progress. Gateways see different loads and could
-// disagree, so an arbiter chooses the initiator. The arbiter is the device's owner if that is alive, and otherwise the
-// highest-ranked gateway with a NAT mapping.
+// A device whose configured gateway is dead still reaches its backup gateways. Exactly one backup gateway must then
+// initiate a handshake with the device, because a client keeps only one handshake in progress. Gateways see different
+// loads and could disagree, so an arbiter chooses the initiator. The arbiter is the device's owner if that is alive,
+// and otherwise the highest-ranked gateway with a NAT mapping.
 
 // presence is a message from a backup peer which shows that a device is online and may be unserved.
 type presence struct {
@@ -160,7 +164,8 @@ func (c *Core) notePresence(d *device, n presence) {
 	c.setDeviceTimer(d, timerPresence, presenceWait)
 }
 
-// decidePresence arranges a handshake with a device that has contacted a backup gateway, if no gateway serves the device.
+// decidePresence arranges a handshake with a device that has contacted a backup gateway, if no gateway serves the
+// device.
 func (c *Core) decidePresence(d *device) {
 	n, row := d.presence, c.rowOf(d.key)
 	if d.presence = nil; c.arbiter(d, row) != c.self {
@@ -175,7 +180,8 @@ func (c *Core) decidePresence(d *device) {
 	}
 }
 
-// arbiter returns the gateway that decides which gateway initiates a handshake with the row's device, or zero if there is none.
+// arbiter returns the gateway that decides which gateway initiates a handshake with the row's device, or zero if there
+// is none.
 func (c *Core) arbiter(d *device, row placement.Session) gateway.ID {
 	if c.lives(row.Owner) {
 		return row.Owner
@@ -187,8 +193,9 @@ func (c *Core) arbiter(d *device, row placement.Session) gateway.ID {
 	return cmp.Or(placement.Successors(d.key, row.Owner, open)...)
 }
 
-// presenceFacts is what the arbiter knows when it decides whether a presence calls for a handshake with the device. When a device
-// boots, its backup peers send initiations to the backup gateways, and its main peer sends one to the configured endpoint.
+// presenceFacts is what the arbiter knows when it decides whether a presence calls for a handshake with the device.
+// When a device boots, its backup peers send initiations to the backup gateways, and its main peer sends one to the
+// configured endpoint.
 type presenceFacts struct {
 	age        time.Duration // time since the presence arrived
 	booted     bool
@@ -225,7 +232,8 @@ func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFac
 		f.answered = vpn.TimeOf(received.Timestamp).After(time.UnixMilli(n.boot).Add(-sameBoot))
 		f.held = p.holdsBackRequester(row.Owner)
 	}
-	rejoins := p.state == rejoining && row.Owner == c.self // this gateway may be about to learn that others have taken over
+	// this gateway may be about to learn that others have taken over
+	rejoins := p.state == rejoining && row.Owner == c.self
 	f.held = f.held || rejoins || c.world.Own.Starting || c.world.Own.Silenced
 	doubt := f.booted || (n.reloaded && !c.underWay(d))
 	if n.moved {
@@ -237,8 +245,8 @@ func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFac
 	return f
 }
 
-// awaitsLastPath reports whether a device should return to its last gateway but has no NAT mapping for it yet. A waking client
-// opens its mappings one by one.
+// awaitsLastPath reports whether a device should return to its last gateway but has no NAT mapping for it yet. A waking
+// client opens its mappings one by one.
 func (c *Core) awaitsLastPath(d *device, row placement.Session) bool {
 	last := c.lastGateway(d.key)
 	if last.IsZero() || !c.fileNames(d.key, last) {
@@ -257,8 +265,8 @@ func (c *Core) initiatorChoice(row placement.Session, gateways []gateway.ID) (pl
 	return criteria, within(func(n gateway.ID) bool { return slices.Contains(gateways, n) }, append(c.peerLoads(), own))
 }
 
-// arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise the gateway
-// that the policy chooses.
+// arrangeDial makes a gateway with a NAT mapping initiate a handshake with the device: its owner if possible, otherwise
+// the gateway that the policy chooses.
 func (c *Core) arrangeDial(d *device, row placement.Session) {
 	if row.Owner == c.self && d.paths.has(c.self) && c.takes() {
 		c.dialMapping(d.key, c.self)
@@ -267,8 +275,8 @@ func (c *Core) arrangeDial(d *device, row placement.Session) {
 	}
 }
 
-// requestDial asks a gateway, possibly this one, to initiate a handshake with a device. If the request is lost, the backup peer's
-// next message causes another.
+// requestDial asks a gateway, possibly this one, to initiate a handshake with a device. If the request is lost, the
+// backup peer's next message causes another.
 func (c *Core) requestDial(initiator gateway.ID, k model.Key) {
 	if initiator == c.self {
 		c.dialMapping(k, c.self)

@@ -1,6 +1,7 @@
-// Package core decides which gateway serves a device. It is a state machine in the style of etcd's raft: [Core.Step] takes the
-// time and one [Input], and returns [Effect] values for its caller to apply. The package starts no goroutine, reads no clock and
-// does no I/O, so package session and the simulator in the tests run the same code. docs/design/failover.md explains the protocol.
+// Package core decides which gateway serves a device. It is a state machine in the style of etcd's raft: [Core.Step]
+// takes the time and one [Input], and returns [Effect] values for its caller to apply. The package starts no goroutine,
+// reads no clock and does no I/O, so package session and the simulator in the tests run the same code.
+// docs/design/failover.md explains the protocol.
 //
 //	phase.go      the phases of a device, and the rows and engine events that change them: start here
 //	steering.go   which gateway answers a handshake     failover.go   a gateway has died
@@ -27,8 +28,8 @@ import (
 // Config is what a Core needs. All fields are required.
 type Config struct {
 	Self gateway.ID
-	// Table is the Core's replicated state, as the log is raft's. Only the Core writes this gateway's rows. The caller replicates
-	// the table, and passes the rows of other gateways in as [RemoteRow].
+	// Table is the Core's replicated state, as the log is raft's. Only the Core writes this gateway's rows. The caller
+	// replicates the table, and passes the rows of other gateways in as [RemoteRow].
 	Table *placement.Table
 	Read  Readers
 	Peers int    // number of other gateways in the store
@@ -36,10 +37,11 @@ type Config struct {
 	Log   *slog.Logger
 }
 
-// Readers look up facts that are too many, or change too often, to be part of a [World]. Like the reads of raft's Storage, they
-// change nothing and return at once. They do not reflect the effects of the current step.
+// Readers look up facts that are too many, or change too often, to be part of a [World]. Like the reads of raft's
+// Storage, they change nothing and return at once. They do not reflect the effects of the current step.
 type Readers struct {
-	// Device returns a device's read-only record, or nil if the device is not enrolled, and whether the device may connect.
+	// Device returns a device's read-only record, or nil if the device is not enrolled, and whether the device may
+	// connect.
 	Device   func(model.Key) (record *model.DeviceRecord, allowed bool)
 	Activity func(model.Key) vpn.Activity
 	Traffic  func() Traffic
@@ -122,8 +124,8 @@ func New(cfg Config, now time.Time) *Core {
 	return c
 }
 
-// Step applies an input, appends the resulting effects to out, and returns the extended slice. The caller must apply the effects
-// in order before the next step. The time is on the monotonic clock of [peers.View], and must not go back.
+// Step applies an input, appends the resulting effects to out, and returns the extended slice. The caller must apply
+// the effects in order before the next step. The time is on the monotonic clock of [peers.View], and must not go back.
 //
 // A nil input only updates the time and the World, for the methods that report the Core's state.
 func (c *Core) Step(now time.Time, w World, in Input, out []Effect) []Effect {
@@ -168,7 +170,8 @@ func (c *Core) review() {
 	if holdersChanged {
 		c.setTimer(timerHoldersMoved, 0)
 	}
-	if holdersChanged && c.partition.anyUnreachable { // responses may have gone to the former holder, so the re-handshakes start over
+	// responses may have gone to the former holder, so the re-handshakes start over
+	if holdersChanged && c.partition.anyUnreachable {
 		c.partition.changed = c.now
 	}
 	if holdersChanged || w.Own.Silenced != was.own.Silenced {

@@ -12,8 +12,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// device is all that this gateway knows about a device, apart from the rows in the session table. Every gateway has a record of
-// each device with a NAT mapping, so the state that few devices have is behind pointers, which are nil for the others.
+// device is all that this gateway knows about a device, apart from the rows in the session table. Every gateway has a
+// record of each device with a NAT mapping, so the state that few devices have is behind pointers, which are nil for
+// the others.
 type device struct {
 	key     model.Key
 	phase   Phase
@@ -25,10 +26,11 @@ type device struct {
 	endpoint    netip.AddrPort // see Core.byEndpoint
 	imported    bool           // the device was taken over, and has not rekeyed since
 	unconfirmed bool           // the device was taken over with its keys, and has not been heard since
-	foreignKeys bool           // the device was taken over, but may have newer keys from another gateway; see displaceKeys
-	dropped     bool           // the engine was told to drop the session, and has not reported its end
-	unanswered  bool           // the last initiation has had no response so far
-	proxied     bool           // this gateway's row has a proxy
+	// the device was taken over, but may have newer keys from another gateway; see displaceKeys
+	foreignKeys bool
+	dropped     bool // the engine was told to drop the session, and has not reported its end
+	unanswered  bool // the last initiation has had no response so far
+	proxied     bool // this gateway's row has a proxy
 	standby     standbyCopy
 	invited     *vpn.Route // the route before the takeover, until the device is first heard here
 	move        *move
@@ -132,7 +134,9 @@ func (c *Core) tidy() {
 	recovering := c.rehandshakes.wanted(&c.partition.partition, c.now)
 	c.all = slices.DeleteFunc(c.all, func(d *device) bool {
 		d.decision = d.lastDecision(c.now)
-		d.history = slices.DeleteFunc(d.history, func(t transition) bool { return c.world.Wall.Sub(time.UnixMilli(t.at)) > historyLife })
+		d.history = slices.DeleteFunc(d.history, func(t transition) bool {
+			return c.world.Wall.Sub(time.UnixMilli(t.at)) > historyLife
+		})
 		if !recovering {
 			d.silence = nil
 		}
@@ -148,7 +152,8 @@ func (c *Core) tidy() {
 }
 
 func (d *device) isIdle() bool {
-	return d.phase == None && d.queues == 0 && len(d.timers)+len(d.history)+len(d.paths.open) == 0 && d.decision == nil && d.dial == nil
+	return d.phase == None && d.queues == 0 && len(d.timers)+len(d.history)+len(d.paths.open) == 0 &&
+		d.decision == nil && d.dial == nil
 }
 
 // The bits of device.queues.

@@ -13,8 +13,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// While no gateway serves a device that has a configured endpoint, one gateway initiates handshakes to that endpoint, because the
-// device may not know any gateway's address. All gateways compute the same schedule and initiator without exchanging messages.
+// While no gateway serves a device that has a configured endpoint, one gateway initiates handshakes to that endpoint,
+// because the device may not know any gateway's address. All gateways compute the same schedule and initiator without
+// exchanging messages.
 const (
 	dialBatch  = 50 // handshakes per round
 	quickDials = 3  // first attempts, dialRetry apart; later ones need a keepalive or a packet
@@ -52,8 +53,8 @@ func (t *dialTarget) due() (time.Time, bool) {
 	return t.checked.Add(slowDialRetry), t.persistent
 }
 
-// check reports whether to initiate a handshake with a device that is due. The served argument says whether the device's owner
-// is alive.
+// check reports whether to initiate a handshake with a device that is due. The served argument says whether the
+// device's owner is alive.
 func (t *dialTarget) check(owned, served bool, now time.Time) bool {
 	t.checked, t.wanted = now, false
 	switch {
@@ -148,7 +149,9 @@ func (c *Core) dialRound() {
 // mayDial reports whether this gateway may initiate handshakes with devices that no gateway serves.
 func (c *Core) mayDial() bool {
 	c.observeAgain()
-	electing := slices.ContainsFunc(c.world.Virtual, func(v vip.Status) bool { return v.Holder.IsZero() && len(v.Next) > 0 })
+	electing := slices.ContainsFunc(c.world.Virtual, func(v vip.Status) bool {
+		return v.Holder.IsZero() && len(v.Next) > 0
+	})
 	return c.ready() && !c.world.Own.Silenced && !electing && !c.partition.mustYield && c.partition.state != yielding
 }
 
@@ -162,9 +165,10 @@ func (c *Core) initiators() (all []gateway.ID) {
 	return all
 }
 
-// chooseInitiator returns the candidate that the device's router is most likely to admit. The first choice is the gateway in the
-// device's configuration file, and the second is the holder of a virtual address. The fallback is the first candidate: the oldest
-// member, which usually runs where an imported WireGuard server ran. It returns zero if there are no candidates.
+// chooseInitiator returns the candidate that the device's router is most likely to admit. The first choice is the
+// gateway in the device's configuration file, and the second is the holder of a virtual address. The fallback is the
+// first candidate: the oldest member, which usually runs where an imported WireGuard server ran. It returns zero if
+// there are no candidates.
 func chooseInitiator(candidates []gateway.ID, virtual []vip.Status, configured gateway.ID) gateway.ID {
 	if slices.Contains(candidates, configured) {
 		return configured
@@ -177,11 +181,13 @@ func chooseInitiator(candidates []gateway.ID, virtual []vip.Status, configured g
 	return cmp.Or(candidates...)
 }
 
-// checkDialTarget makes an attempt to reach a device, if one is needed and this gateway is the initiator. It reports whether it did.
+// checkDialTarget makes an attempt to reach a device, if one is needed and this gateway is the initiator. It reports
+// whether it did.
 func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
 	row, owned := c.table.Owner(d.key)
 	t, served := d.dial, owned && (c.lives(row.Owner) || c.partition.replies(row.Owner))
-	t.ours = chooseInitiator(candidates, c.world.Virtual, c.fileOf(d.key).Gateway) == c.self && (!served || row.Owner == c.self)
+	t.ours = chooseInitiator(candidates, c.world.Virtual, c.fileOf(d.key).Gateway) == c.self &&
+		(!served || row.Owner == c.self)
 	_, allowed := c.read.Device(d.key)
 	dials := t.check(owned, served, c.now) && t.ours && allowed
 	c.watchDialTarget(d)
@@ -197,8 +203,8 @@ func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
 	return true
 }
 
-// followName looks up the host name of a device that does not respond to this gateway, which is its owner or a successor. It
-// reports whether it did. A successor stops when the engine stops retrying.
+// followName looks up the host name of a device that does not respond to this gateway, which is its owner or a
+// successor. It reports whether it did. A successor stops when the engine stops retrying.
 func (c *Core) followName(d *device) bool {
 	t := d.dial
 	t.before, _ = c.table.Owner(d.key)
@@ -229,14 +235,16 @@ func (c *Core) onResolved(in Resolved) {
 	}
 }
 
-// retryLastAddress resumes the retransmissions to a device's last address, because the new address of its name may be wrong.
+// retryLastAddress resumes the retransmissions to a device's last address, because the new address of its name may be
+// wrong.
 func (c *Core) retryLastAddress(d *device) {
 	if d.dial != nil && c.stillSilent(d) {
 		c.handshake(d, LastAddress, c.routeTo(c.rowOf(d.key), false))
 	}
 }
 
-// stillSilent reports whether this gateway is still trying to reach a device, and has not heard it since its name was looked up.
+// stillSilent reports whether this gateway is still trying to reach a device, and has not heard it since its name was
+// looked up.
 func (c *Core) stillSilent(d *device) bool {
 	row, owned := c.table.Owner(d.key)
 	return owned && d.phase.tries() && (row.Owner == c.self || !c.lives(row.Owner)) &&
@@ -255,8 +263,8 @@ func (c *Core) dialUnserved(d *device, why Reason, route vpn.Route) {
 func (c *Core) dialRoute(addrs []netip.AddrPort, attempt int) vpn.Route {
 	route := vpn.Route{Addr: addrs[attempt%len(addrs)]}
 	for _, v := range c.world.Virtual {
-		// Every third attempt uses the host's own address as its source, because the virtual address may belong to another
-		// network.
+		// Every third attempt uses the host's own address as its source, because the virtual address may belong to
+		// another network.
 		if v.Holder == c.self && v.Addr.Is4() == route.Addr.Addr().Is4() && attempt%3 != 2 {
 			route.Local = cmp.Or(route.Local, v.Addr)
 		}

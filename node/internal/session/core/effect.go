@@ -10,8 +10,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// Effect is something that the caller of [Core.Step] must do. Each effect is of one of four kinds: [EngineEffect], [MeshEffect],
-// [Answer] or [Report]. The slices in an effect are read-only.
+// Effect is something that the caller of [Core.Step] must do. Each effect is of one of four kinds: [EngineEffect],
+// [MeshEffect], [Answer] or [Report]. The slices in an effect are read-only.
 type Effect any
 
 // EngineEffect is a call of the WireGuard engine or the host. Most are named after a method of [vpn.Engine].
@@ -47,7 +47,8 @@ type (
 	}
 	// Inject answers an initiation that has come over the mesh.
 	Inject Initiation
-	// Decrypt handles a [Misrouted] message. If Route is not zero and the message is authentic, Route becomes the device's route.
+	// Decrypt handles a [Misrouted] message. If Route is not zero and the message is authentic, Route becomes the
+	// device's route.
 	Decrypt struct {
 		Message []byte
 		From    netip.AddrPort
@@ -60,12 +61,14 @@ type (
 		reason   Reason
 		sessions []placement.Session // the previous owners' rows, also of the devices without imports
 	}
-	// Forward passes the packets for a transferred device to its successor, beginning with those that [Transfer] has buffered.
+	// Forward passes the packets for a transferred device to its successor, beginning with those that [Transfer] has
+	// buffered.
 	Forward struct {
 		Device model.Key
 		To     gateway.ID
 	}
-	// EndForward ends the buffering and forwarding for a device. If Deliver is set, the buffered packets are sent to the device.
+	// EndForward ends the buffering and forwarding for a device. If Deliver is set, the buffered packets are sent to
+	// the device.
 	EndForward struct {
 		Device  model.Key
 		Deliver bool
@@ -80,13 +83,14 @@ type DeviceRoute struct {
 
 // Effects on a device's route.
 type (
-	// OpenChannel opens the owner's end of a proxy channel. If Number is 0, the proxy is asked to open the other end. All channels
-	// of a step should be opened before the step's other effects, so that the requests can be batched.
+	// OpenChannel opens the owner's end of a proxy channel. If Number is 0, the proxy is asked to open the other end.
+	// All channels of a step should be opened before the step's other effects, so that the requests can be batched.
 	OpenChannel struct {
 		Channel vpn.Channel
 		Number  uint32
 	}
-	// ReviewChannels keeps the channels open that [Core.UsesChannel], of the listed devices or, if the list is empty, of all.
+	// ReviewChannels keeps the channels open that [Core.UsesChannel], of the listed devices or, if the list is empty,
+	// of all.
 	ReviewChannels []model.Key
 	// Reroute switches a device to another route.
 	Reroute DeviceRoute
@@ -106,7 +110,8 @@ type (
 
 // Effects on the whole gateway.
 type (
-	// Partition is this gateway's conclusion about the other gateways. It is emitted when it changes, and starts as zero.
+	// Partition is this gateway's conclusion about the other gateways. It is emitted when it changes, and starts as
+	// zero.
 	Partition struct {
 		Split       bool // a gateway is unreachable, and may still be running
 		InMinority  bool // the unreachable side is larger, or equally large and has the lowest ID
@@ -128,17 +133,20 @@ type (
 
 		silent bool // the device has a session, but does not respond at its last address
 	}
-	// DialTarget asks for one [Wanted] when a packet for a device is dropped. Without addresses, it withdraws that request.
+	// DialTarget asks for one [Wanted] when a packet for a device is dropped. Without addresses, it withdraws that
+	// request.
 	DialTarget struct {
 		Device    model.Key
 		Addresses []netip.Addr
 		Initiator bool // this gateway would initiate the handshake
 	}
-	// WatchSources starts or ends the inputs of type [UnknownSource]: only sources with these IP addresses are of interest.
+	// WatchSources starts or ends the inputs of type [UnknownSource]: only sources with these IP addresses are of
+	// interest.
 	WatchSources []netip.Addr
 	// SuccessorsChanged says that the devices may have other successors now.
 	SuccessorsChanged struct{}
-	// CountSteered says that a device has confirmed a handshake that this gateway had steered here. Heartbeats carry the count.
+	// CountSteered says that a device has confirmed a handshake that this gateway had steered here. Heartbeats carry
+	// the count.
 	CountSteered gateway.ID
 )
 
@@ -155,8 +163,8 @@ func (p Partition) Liveness(ready bool) vpn.Liveness {
 
 // Messages to other gateways.
 type (
-	// SendInitiation passes an initiation on, or returns it. If Proxy is set, a proxy channel for the response is opened first.
-	// The result of a failure is [NotSent], unless Returned is set.
+	// SendInitiation passes an initiation on, or returns it. If Proxy is set, a proxy channel for the response is
+	// opened first. The result of a failure is [NotSent], unless Returned is set.
 	SendInitiation struct {
 		Initiation
 		To       gateway.ID
@@ -173,10 +181,11 @@ type (
 		To      Successor
 		Devices []model.Key
 	}
-	// CopyFlows sends the flows of devices to the gateway that is about to get the devices. Its result is [FlowsCopied].
+	// CopyFlows sends the flows of devices to the gateway that is about to get the devices. Its result is
+	// [FlowsCopied].
 	CopyFlows Copy
-	// Transfer buffers the packets for devices, pauses and exports their sessions, and asks a successor to take the sessions over.
-	// Its results are [NotExported], if any device is left out, and then [TransferEnded].
+	// Transfer buffers the packets for devices, pauses and exports their sessions, and asks a successor to take the
+	// sessions over. Its results are [NotExported], if any device is left out, and then [TransferEnded].
 	Transfer struct {
 		To       Successor
 		Sessions []TransferredSession
@@ -237,7 +246,8 @@ type (
 		Sessions  []placement.Session // the previous owners' rows; not empty
 		Continued []model.Key         // the devices that keep their keys
 	}
-	// Kept is the previous owner's row of a device that has responded in a peer test, and stays here as part of a failover.
+	// Kept is the previous owner's row of a device that has responded in a peer test, and stays here as part of a
+	// failover.
 	Kept placement.Session
 	// Withdrawn says that the claim on a device was withdrawn. The device may still respond.
 	Withdrawn model.Key
@@ -249,7 +259,8 @@ type (
 		Source  netip.Addr
 		RxBytes uint64 // of its session so far
 	}
-	// FileMisread says that a device has sent traffic to a backup gateway, which its configuration file does not ask for.
+	// FileMisread says that a device has sent traffic to a backup gateway, which its configuration file does not ask
+	// for.
 	FileMisread model.Key
 )
 

@@ -23,9 +23,10 @@ type failover struct {
 
 // takeover is the plan to take a device over, unless another gateway does so first.
 type takeover struct {
-	row   placement.Session // of the gateway that is down
-	delay time.Duration     // for this gateway's rank among the successors; it starts again whenever the takeover is held back
-	due   bool              // the delay has passed
+	row placement.Session // of the gateway that is down
+	// for this gateway's rank among the successors; it starts again whenever the takeover is held back
+	delay time.Duration
+	due   bool // the delay has passed
 }
 
 // onPeerEvent reacts to an event of the mesh.
@@ -65,8 +66,8 @@ func (c *Core) planFailoverSoon(dead gateway.ID) {
 	c.setTimer(timerFailover, 0)
 }
 
-// reviewFailover does all that depends on the partition state. It runs when that state changes, and repeatedly while a takeover or
-// a re-handshake may become due.
+// reviewFailover does all that depends on the partition state. It runs when that state changes, and repeatedly while a
+// takeover or a re-handshake may become due.
 func (c *Core) reviewFailover() {
 	if c.world.Own.Silenced {
 		c.reviewed.own.Silenced = true // so that review notices the end, even if it has missed the beginning
@@ -74,7 +75,8 @@ func (c *Core) reviewFailover() {
 	}
 	f, p := &c.failover, &c.partition
 	c.observe()
-	if f.state == rejoining && p.mayClaim() { // the plans date from the split, when each side had its own first successors
+	// the plans date from the split, when each side had its own first successors
+	if f.state == rejoining && p.mayClaim() {
 		f.down = append(f.down, p.unreachable...)
 	}
 	down := f.down
@@ -98,8 +100,8 @@ func (c *Core) reviewFailover() {
 	}
 }
 
-// planFailover plans the takeover of each device of a dead gateway: at once if this gateway is the device's first successor,
-// otherwise later by its rank.
+// planFailover plans the takeover of each device of a dead gateway: at once if this gateway is the device's first
+// successor, otherwise later by its rank.
 func (c *Core) planFailover(dead gateway.ID) {
 	for _, d := range c.failover.planned.devices {
 		if d.takeover != nil && d.takeover.row.Owner == dead && c.rowOf(d.key).Owner == dead {
@@ -123,9 +125,9 @@ func (c *Core) planFailover(dead gateway.ID) {
 	}
 }
 
-// takeOverAnswered takes over the devices whose last initiation this gateway has passed to a dead gateway, with no newer row since.
-// The dead gateway may have responded, and died before its row was replicated. Such a device would keep sending there, and no other
-// gateway knows its address.
+// takeOverAnswered takes over the devices whose last initiation this gateway has passed to a dead gateway, with no
+// newer row since. The dead gateway may have responded, and died before its row was replicated. Such a device would
+// keep sending there, and no other gateway knows its address.
 func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 	if c.world.Peers.Of(dead).Alive() || c.partition.muted || c.partition.replies(dead) { // that gateway may be alive
 		return nil
@@ -150,7 +152,8 @@ func (c *Core) cancelTakeover(d *device) {
 	c.stop(&d.timers, timerTakeover)
 }
 
-// reviewTakeovers runs the timer of each planned takeover that is not held back, and reports whether any takeover is planned.
+// reviewTakeovers runs the timer of each planned takeover that is not held back, and reports whether any takeover is
+// planned.
 func (c *Core) reviewTakeovers() (planned bool) {
 	for _, d := range c.failover.planned.takeAll() {
 		if d.takeover == nil {
@@ -166,11 +169,13 @@ func (c *Core) reviewTakeovers() (planned bool) {
 	return len(c.failover.planned.devices) > 0
 }
 
-// holdsBack reports whether the takeover of the row's device must wait, because the row's owner may still serve the device.
+// holdsBack reports whether the takeover of the row's device must wait, because the row's owner may still serve the
+// device.
 func (c *Core) holdsBack(row placement.Session) bool {
 	p := &c.partition
 	held := p.holdsBack(row.Owner)
-	if held && c.entryOf(row) == c.self && c.mayNeedEntry(row) { // the owner reaches the device only through this gateway
+	// the owner reaches the device only through this gateway
+	if held && c.entryOf(row) == c.self && c.mayNeedEntry(row) {
 		held = p.holdsBackRequester(row.Owner)
 	}
 	return held || c.world.Own.Silenced || c.awaitsHolder(row)
@@ -196,11 +201,12 @@ func (c *Core) takeOverDue() {
 	c.takeOver(rows, OwnerDown)
 }
 
-// takeOver makes this gateway the owner of the rows' devices. Sessions whose keys it holds continue without a handshake, and are
-// claimed in one write. For each other device it starts a handshake, and the device is confirmed only if that succeeds.
+// takeOver makes this gateway the owner of the rows' devices. Sessions whose keys it holds continue without a
+// handshake, and are claimed in one write. For each other device it starts a handshake, and the device is confirmed
+// only if that succeeds.
 //
-// Any reason other than OwnerDown means that the owner has just transferred the sessions. The routes in the given rows are then
-// newer than those in the table.
+// Any reason other than OwnerDown means that the owner has just transferred the sessions. The routes in the given rows
+// are then newer than those in the table.
 func (c *Core) takeOver(rows []placement.Session, why Reason) {
 	if len(rows) == 0 {
 		return
@@ -288,8 +294,9 @@ func (c *Core) cancelFailover(back gateway.ID) {
 	}
 }
 
-// prolongClaim extends the claim on a device that has sent an initiation, to give the device time to confirm the response.
-// Otherwise the previous owner could take the device back, and this gateway would drop the keys that the device is about to use.
+// prolongClaim extends the claim on a device that has sent an initiation, to give the device time to confirm the
+// response. Otherwise the previous owner could take the device back, and this gateway would drop the keys that the
+// device is about to use.
 func (c *Core) prolongClaim(d *device) {
 	if t := d.timers.find(timerClaim); t != nil && t.at.Before(c.now.Add(confirmTimeout)) {
 		c.setDeviceTimer(d, timerClaim, confirmTimeout)
@@ -298,16 +305,16 @@ func (c *Core) prolongClaim(d *device) {
 
 // onClaimTimeout gives back a device that has not responded to the first handshake after its takeover.
 //
-// The claim stays if the device cannot respond until a load balancer has moved its flow. No other gateway could reach the device
-// either, and the gateway that gets the flow needs the claim to know where to forward the datagrams.
+// The claim stays if the device cannot respond until a load balancer has moved its flow. No other gateway could reach
+// the device either, and the gateway that gets the flow needs the claim to know where to forward the datagrams.
 func (c *Core) onClaimTimeout(d *device) {
 	if own := c.own(d); !c.isBalanced(own) || c.lives(own.Entry()) {
 		c.giveBack(d, NoAnswer)
 	}
 }
 
-// giveBack withdraws a claim, so that the previous owner or the next successor can try. This gateway keeps sending initiations
-// until some gateway reaches the device.
+// giveBack withdraws a claim, so that the previous owner or the next successor can try. This gateway keeps sending
+// initiations until some gateway reaches the device.
 func (c *Core) giveBack(d *device, why Reason) {
 	c.endClaim(d)
 	if d.phase.sends() {
@@ -322,8 +329,8 @@ func (c *Core) endClaim(d *device) {
 	c.stop(&d.timers, timerClaim)
 }
 
-// abandonTakeovers ends all takeovers that no device has answered. Otherwise the pending handshakes would draw the devices away
-// from other gateways as soon as the network is back.
+// abandonTakeovers ends all takeovers that no device has answered. Otherwise the pending handshakes would draw the
+// devices away from other gateways as soon as the network is back.
 func (c *Core) abandonTakeovers() {
 	for _, d := range c.all {
 		if d.unconfirmed {
@@ -345,7 +352,8 @@ func (c *Core) onPartitionState(was partitionState) {
 			"hint", "check the firewalls for the mesh port")
 		c.abandonTakeovers()
 		c.planAgain()
-	case p.state == connected && was == testingPeers: // the plans may rely on successors that have since become unreachable
+	// the plans may rely on successors that have since become unreachable
+	case p.state == connected && was == testingPeers:
 		c.planAgain()
 	case p.state == isolated:
 		c.log.Warn("isolated: this gateway reaches no device and few or no gateways; leaving the devices to the other gateways",
@@ -357,8 +365,8 @@ func (c *Core) onPartitionState(was partitionState) {
 	}
 }
 
-// testReceiving tests whether this gateway can receive from devices. It uses handshakes, because stock clients respond to nothing
-// else.
+// testReceiving tests whether this gateway can receive from devices. It uses handshakes, because stock clients respond
+// to nothing else.
 func (c *Core) testReceiving() {
 	for _, row := range c.sample(c.table.OwnedBy(c.self)) {
 		c.handshake(c.device(row.Device), TestsReceiving, vpn.Route{})
@@ -372,8 +380,8 @@ func (c *Core) planAgain() {
 	}
 }
 
-// Unconfirmed returns the number of sessions in the engine that another gateway may count too: devices that were taken over and
-// have not responded.
+// Unconfirmed returns the number of sessions in the engine that another gateway may count too: devices that were taken
+// over and have not responded.
 func (c *Core) Unconfirmed() (n int) {
 	for _, d := range c.all {
 		if d.unconfirmed || (d.phase == Initiating && c.read.Activity(d.key).Confirmed) {

@@ -6,9 +6,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Fence computes the deadline for sending datagrams to devices. A gateway sends only within FenceLease of its last heartbeat. Other
-// gateways take over after a longer silence, so the gateway has stopped sending by then. A Fence is not part of a [Core], because
-// a heartbeat must never wait for a step. The zero value is ready to use.
+// Fence computes the deadline for sending datagrams to devices. A gateway sends only within FenceLease of its last
+// heartbeat. Other gateways take over after a longer silence, so the gateway has stopped sending by then. A Fence is
+// not part of a [Core], because a heartbeat must never wait for a step. The zero value is ready to use.
 //
 //	  heartbeat in time
 //	 ┌───┐
@@ -24,8 +24,8 @@ type Fence struct {
 	resync  time.Time               // deadline for the waiting peers to sync
 }
 
-// Heartbeat records a heartbeat, given the current time and the live peers. It returns the deadline for sending datagrams, or
-// the zero time if none may be sent.
+// Heartbeat records a heartbeat, given the current time and the live peers. It returns the deadline for sending
+// datagrams, or the zero time if none may be sent.
 func (f *Fence) Heartbeat(now time.Time, alive []gateway.ID) (until time.Time) {
 	switch gap := now.Sub(f.last); {
 	case f.last.IsZero() || len(alive) == 0:
@@ -42,8 +42,8 @@ func (f *Fence) Heartbeat(now time.Time, alive []gateway.ID) (until time.Time) {
 	return now.Add(FenceLease)
 }
 
-// Interrupt closes the fence as a long gap does, until the live peers have synced. It is for a gap that the monotonic clock does not
-// show, because the host was suspended or restored from a snapshot. The caller must make the peers sync.
+// Interrupt closes the fence as a long gap does, until the live peers have synced. It is for a gap that the monotonic
+// clock does not show, because the host was suspended or restored from a snapshot. The caller must make the peers sync.
 func (f *Fence) Interrupt(now time.Time, alive []gateway.ID) {
 	if len(alive) == 0 {
 		return

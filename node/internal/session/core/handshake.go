@@ -42,8 +42,8 @@ func modeOf(why Reason) HandshakeMode {
 	}
 }
 
-// handshake is the only function that starts a handshake with a device. It claims nothing: the device is confirmed if it responds.
-// The route is ignored by the modes that use the route of the session.
+// handshake is the only function that starts a handshake with a device. It claims nothing: the device is confirmed if
+// it responds. The route is ignored by the modes that use the route of the session.
 func (c *Core) handshake(d *device, why Reason, route vpn.Route) {
 	if _, allowed := c.read.Device(d.key); !allowed { // the engine would refuse, and report no end of the attempt
 		return
@@ -60,8 +60,8 @@ func (c *Core) handshake(d *device, why Reason, route vpn.Route) {
 	c.emit(h)
 }
 
-// lead returns how far the most advanced peer clock is ahead of ours. It includes the clocks of dead peers, but not those
-// beyond maxLead: one of the two dates is wrong then, and neither gateway uses that date for its timestamps.
+// lead returns how far the most advanced peer clock is ahead of ours. It includes the clocks of dead peers, but not
+// those beyond maxLead: one of the two dates is wrong then, and neither gateway uses that date for its timestamps.
 func (c *Core) lead() (lead time.Duration) {
 	for g := range c.world.Peers.All() {
 		if g.Lead <= maxLead {
@@ -71,13 +71,13 @@ func (c *Core) lead() (lead time.Duration) {
 	return lead
 }
 
-// While a gateway is unreachable, and shortly after, an owner starts a new handshake (a re-handshake) with each of its silent
-// devices. Suppose that gateway B is cut off from owner A, claims A's device, and dies before A learns of the claim. A stock client
-// would keep sending to B forever; A's re-handshake brings the device back. A also sends re-handshakes, less often, if B seems to
-// have exited, because a firewall that rejects connections looks like an exit.
+// While a gateway is unreachable, and shortly after, an owner starts a new handshake (a re-handshake) with each of its
+// silent devices. Suppose that gateway B is cut off from owner A, claims A's device, and dies before A learns of the
+// claim. A stock client would keep sending to B forever; A's re-handshake brings the device back. A also sends
+// re-handshakes, less often, if B seems to have exited, because a firewall that rejects connections looks like an exit.
 const (
-	// quickRehandshakes is the number of attempts without backoff. One is not enough: the other gateway may initiate again, and
-	// old keys last until the second handshake.
+	// quickRehandshakes is the number of attempts without backoff. One is not enough: the other gateway may initiate
+	// again, and old keys last until the second handshake.
 	quickRehandshakes = 3
 	rehandshakeBatch  = 200 // maximum handshakes per rehandshakeInterval
 )
@@ -92,9 +92,9 @@ func (c *Core) rehandshake(d *device, why Reason) {
 
 // rehandshakeSilent starts the re-handshakes that are due.
 //
-// Idle devices may sleep if the only gateways that are missing have said goodbye. Such a gateway has made no claim that is unknown
-// here, so one handshake since its stop proves that the device is here. That does not hold for a device that may be configured for
-// the stopped gateway, because the device sends there again when it reboots.
+// Idle devices may sleep if the only gateways that are missing have said goodbye. Such a gateway has made no claim that
+// is unknown here, so one handshake since its stop proves that the device is here. That does not hold for a device that
+// may be configured for the stopped gateway, because the device sends there again when it reboots.
 func (c *Core) rehandshakeSilent() {
 	p, r := &c.partition.partition, &c.rehandshakes
 	due := r.due(p, c.silences, c.now)
@@ -116,8 +116,8 @@ func (c *Core) silences(yield func(*device, time.Duration) bool) {
 	}
 }
 
-// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier attempts.
-// The minority side waits much longer, but still tries eventually, because the other side may have died.
+// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier
+// attempts. The minority side waits much longer, but still tries eventually, because the other side may have died.
 func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
 	switch {
 	case inMinority:
@@ -146,28 +146,31 @@ type silence struct {
 	stayed   bool      // the device still sent here by itself after stayTime, so it gets no minority backoff
 }
 
-// wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does not show.
+// wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does
+// not show.
 func (r *rehandshakes) wanted(p *partition, now time.Time) bool {
 	return p.anyUnreachable || r.recent(p, now)
 }
 
-// recent reports whether the failure is so recent that even idle devices get re-handshakes. After that period, only a busy device
-// that goes silent gets one.
+// recent reports whether the failure is so recent that even idle devices get re-handshakes. After that period, only a
+// busy device that goes silent gets one.
 //
-// Re-handshakes with busy devices must continue for as long as a gateway is unreachable, because that gateway may repeat its
-// peerTest forever. The test takes one device. If the owner does not take the device back, the testing gateway concludes that the
-// owner is dead and takes all devices.
+// Re-handshakes with busy devices must continue for as long as a gateway is unreachable, because that gateway may
+// repeat its peerTest forever. The test takes one device. If the owner does not take the device back, the testing
+// gateway concludes that the owner is dead and takes all devices.
 func (r *rehandshakes) recent(p *partition, now time.Time) bool {
 	return r.urgent(p, now) || now.Sub(p.failed) < rehandshakeEnd
 }
 
-// urgent reports whether the re-handshakes are caused by an unreachable gateway, rather than by a gateway that has exited.
+// urgent reports whether the re-handshakes are caused by an unreachable gateway, rather than by a gateway that has
+// exited.
 func (r *rehandshakes) urgent(p *partition, now time.Time) bool {
 	age := now.Sub(p.changed)
 	return age < rehandshakeLinger || (age < rehandshakeEnd && (p.anyUnreachable || r.backlog))
 }
 
-// due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active come first.
+// due returns the devices that need a re-handshake now, given how long each has been silent. The most recently active
+// come first.
 func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Duration], now time.Time) (due []*device) {
 	if !r.wanted(p, now) {
 		r.ended = now
@@ -179,7 +182,8 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 	r.last = now
 	overdue, urgent, recent := map[*device]time.Duration{}, r.urgent(p, now), r.recent(p, now)
 	for d, silent := range silences {
-		// The engine ignores a re-handshake right after another, so even a backoff that starts over keeps this distance.
+		// The engine ignores a re-handshake right after another, so even a backoff that starts over keeps this
+		// distance.
 		if silent < rehandshakeSilence || (d.silence != nil && now.Sub(d.silence.at) < rehandshakeSilence) {
 			continue
 		}
@@ -204,7 +208,8 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 	return due[:n]
 }
 
-// update records that the device has been silent for the given time, and reports whether it gets the backoff of the minority side.
+// update records that the device has been silent for the given time, and reports whether it gets the backoff of the
+// minority side.
 func (s *silence) update(p *partition, silent time.Duration, now time.Time) (inMinority bool) {
 	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(p.changed) > stayTime)
 	inMinority = p.inMinority && !s.stayed && !(p.passed && s.at.IsZero())
@@ -218,12 +223,14 @@ func (s *silence) update(p *partition, silent time.Duration, now time.Time) (inM
 	return inMinority
 }
 
-// Suppose that gateway B wrongly claims a non-roaming device from its owner A. The client keeps sending to A, but it also accepts
-// B's messages, which have higher counters. From then on the client rejects A's messages as replays, so A needs new keys. The usual
-// trigger for a re-handshake is a silent device, but A still hears this device. The next two functions detect the case otherwise.
+// Suppose that gateway B wrongly claims a non-roaming device from its owner A. The client keeps sending to A, but it
+// also accepts B's messages, which have higher counters. From then on the client rejects A's messages as replays, so A
+// needs new keys. The usual trigger for a re-handshake is a silent device, but A still hears this device. The next two
+// functions detect the case otherwise.
 
-// onUnknownResponse schedules a re-handshake with the device at the given address, which has responded to an initiation that this
-// gateway never sent. So another gateway has claimed the device during a partition, and the device has sent its response here.
+// onUnknownResponse schedules a re-handshake with the device at the given address, which has responded to an initiation
+// that this gateway never sent. So another gateway has claimed the device during a partition, and the device has sent
+// its response here.
 func (c *Core) onUnknownResponse(from netip.AddrPort) {
 	if d := c.byEndpoint[from]; d != nil {
 		c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
@@ -232,9 +239,9 @@ func (c *Core) onUnknownResponse(from netip.AddrPort) {
 
 // recoverDevices runs when a gateway B is back that may have taken this gateway for dead.
 //
-// B may have sent initiations to this gateway's devices. An initiation alone makes a stock client roam to B, which lacks its keys.
-// A keepalive brings the client back, which would otherwise take 15 s. B may also have claimed a device with the same keys, and
-// then withdrawn the claim. Such a device needs new keys.
+// B may have sent initiations to this gateway's devices. An initiation alone makes a stock client roam to B, which
+// lacks its keys. A keepalive brings the client back, which would otherwise take 15 s. B may also have claimed a device
+// with the same keys, and then withdrawn the claim. Such a device needs new keys.
 func (c *Core) recoverDevices() {
 	for _, row := range c.table.OwnedBy(c.self) {
 		d := c.device(row.Device)
@@ -246,14 +253,16 @@ func (c *Core) recoverDevices() {
 	}
 }
 
-// onAddressesLost moves devices from the lost addresses of this gateway to its new address. No gateway takes them over if the
-// mesh uses another address. A keepalive is enough, because the engine lets the kernel replace a source address that it refuses.
+// onAddressesLost moves devices from the lost addresses of this gateway to its new address. No gateway takes them over
+// if the mesh uses another address. A keepalive is enough, because the engine lets the kernel replace a source address
+// that it refuses.
 //
 // A virtual address and a load balancer lead to another gateway instead, so their devices must keep their endpoint.
 func (c *Core) onAddressesLost(lost []netip.Addr) {
 	var requests []RequestKeepalive // one for each owner, because a link queues only so many messages
 	byDevice := func(a, b placement.Session) int { return slices.Compare(a.Device[:], b.Device[:]) }
-	for _, row := range slices.SortedFunc(c.table.Owned(), byDevice) { // the order of the effects must not depend on chance
+	// the order of the effects must not depend on chance
+	for _, row := range slices.SortedFunc(c.table.Owned(), byDevice) {
 		switch d := c.peek(row.Device); {
 		case row.Entry() != c.self || !slices.Contains(lost, row.Local):
 		case c.isVirtual(row.Local) || c.isBalanced(row) || vpn.IsStream(row.Endpoint):

@@ -170,8 +170,8 @@ func (c *Core) record(d *device, why Reason, other gateway.ID) {
 // maxLatestDevices bounds the work of Transitions, during which no input is handled.
 const maxLatestDevices = 2000
 
-// Transitions returns the transitions of the last day, of the given devices or, if none is given, of the 2,000 devices with the
-// latest transitions. The transitions of each device are in order. The caller owns the slice.
+// Transitions returns the transitions of the last day, of the given devices or, if none is given, of the 2,000 devices
+// with the latest transitions. The transitions of each device are in order. The caller owns the slice.
 func (c *Core) Transitions(keys ...model.Key) (all []Transition) {
 	if len(keys) == 0 {
 		changed := slices.DeleteFunc(slices.Clone(c.all), func(d *device) bool { return len(d.history) == 0 })
@@ -182,7 +182,9 @@ func (c *Core) Transitions(keys ...model.Key) (all []Transition) {
 	}
 	for _, k := range keys {
 		for _, t := range c.peek(k).history {
-			all = append(all, Transition{k, time.UnixMilli(t.at).UTC(), t.phase, t.reason, t.other.Value(), int(t.repeats)})
+			all = append(all, Transition{
+				k, time.UnixMilli(t.at).UTC(), t.phase, t.reason, t.other.Value(), int(t.repeats),
+			})
 		}
 	}
 	return all

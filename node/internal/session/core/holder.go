@@ -5,12 +5,12 @@ import (
 	"gatemesh/vpn"
 )
 
-// A device does not notice when the virtual address that it sends to moves, so its owner must reply through the new holder. A
-// draining former holder can still send from the address for a second, so no packets are lost meanwhile.
+// A device does not notice when the virtual address that it sends to moves, so its owner must reply through the new
+// holder. A draining former holder can still send from the address for a second, so no packets are lost meanwhile.
 
-// awaitsHolder reports whether the takeover of an unreachable gateway's device must wait until the device's virtual address has
-// moved. As long as the address has not moved, only the mesh may be cut, and the owner may still be serving the device. A claim
-// would then interrupt that working session when the partition heals.
+// awaitsHolder reports whether the takeover of an unreachable gateway's device must wait until the device's virtual
+// address has moved. As long as the address has not moved, only the mesh may be cut, and the owner may still be serving
+// the device. A claim would then interrupt that working session when the partition heals.
 func (c *Core) awaitsHolder(row placement.Session) bool {
 	v := c.virtualOf(row)
 	if !v.Holder.IsZero() || len(v.Next) == 0 || c.partition.outnumbered || !c.partition.isUnreachable(row.Owner) {
@@ -19,18 +19,19 @@ func (c *Core) awaitsHolder(row placement.Session) bool {
 	return row.Roaming.IgnoresPaths() || len(c.liveMappings(c.peek(row.Device))) == 0
 }
 
-// awaitsHolderReview reports whether rerouting should be left to reviewHolders. That is the case if a datagram has come on the given
-// route only because a virtual address has moved, and the old route still works. Rerouting now would send replies along the new
-// route before its proxy channel is open.
+// awaitsHolderReview reports whether rerouting should be left to reviewHolders. That is the case if a datagram has come
+// on the given route only because a virtual address has moved, and the old route still works. Rerouting now would send
+// replies along the new route before its proxy channel is open.
 func (c *Core) awaitsHolderReview(own placement.Session, r vpn.Route) bool {
-	return c.isVirtual(own.Local) && r.Local == own.Local && r.Addr == own.Endpoint && r.Proxy != own.Entry() && c.lives(own.Entry())
+	return c.isVirtual(own.Local) && r.Local == own.Local && r.Addr == own.Endpoint && r.Proxy != own.Entry() &&
+		c.lives(own.Entry())
 }
 
-// reviewHolders changes the routes that lead through former holders of virtual addresses. It runs when an address has moved, again
-// when the new proxy channels are open, and then regularly.
+// reviewHolders changes the routes that lead through former holders of virtual addresses. It runs when an address has
+// moved, again when the new proxy channels are open, and then regularly.
 //
-// The first time, it only opens the new channel of a device whose old route still works. That route then changes with the device's
-// first datagram through the new channel.
+// The first time, it only opens the new channel of a device whose old route still works. That route then changes with
+// the device's first datagram through the new channel.
 func (c *Core) reviewHolders(stage timerKind) {
 	if len(c.world.Virtual) == 0 {
 		return
@@ -63,7 +64,8 @@ func (c *Core) followHolder(d *device, early bool) {
 	}
 }
 
-// redialThroughHolder repeats the handshake with a device that was taken over without keys before its virtual address moved.
+// redialThroughHolder repeats the handshake with a device that was taken over without keys before its virtual address
+// moved.
 func (c *Core) redialThroughHolder(d *device, early bool) {
 	switch row, _ := c.table.Latest(d.key); {
 	case c.entryOf(row) == row.Entry():

@@ -46,7 +46,8 @@ func (in Started) step(c *Core)        { c.startReconnection(in.Routes) }
 type (
 	// SessionEvent is an event of a device's session.
 	SessionEvent vpn.Event
-	// Initiation is an authentic handshake initiation. The answer is [Respond], or none if the initiation goes to another gateway.
+	// Initiation is an authentic handshake initiation. The answer is [Respond], or none if the initiation goes to
+	// another gateway.
 	Initiation struct {
 		Device  model.Key
 		From    vpn.Route
@@ -56,7 +57,8 @@ type (
 	BackupPeerEvent vpn.BackupPeerEvent
 	// UnknownBackupPeers lists the sources of keepalives that may be meant for this gateway's previous process.
 	UnknownBackupPeers []netip.AddrPort
-	// UnknownSource is the source of a message that may be meant for a gateway that formerly had this gateway's address.
+	// UnknownSource is the source of a message that may be meant for a gateway that formerly had this gateway's
+	// address.
 	UnknownSource netip.AddrPort
 	// UnknownResponse is the source of a response to an initiation that this gateway has not sent.
 	UnknownResponse netip.AddrPort
@@ -66,8 +68,8 @@ type (
 		From    vpn.Route
 		Message []byte // the Core only passes it on; nil if another gateway has forwarded the message
 	}
-	// HeardThrough says that another gateway, From.Proxy, has forwarded an authentic message over the mesh. The answer is
-	// [UseRoute], or none if the device's route stays.
+	// HeardThrough says that another gateway, From.Proxy, has forwarded an authentic message over the mesh. The answer
+	// is [UseRoute], or none if the device's route stays.
 	HeardThrough struct {
 		Device model.Key
 		From   vpn.Route
@@ -95,7 +97,8 @@ type (
 		Silence  time.Duration // age of the gateway's last heartbeat
 		Returned bool          // see [mesh.Event]
 	}
-	// RemoteRow is a row that has become the highest-ranking row of its device in a merge; see [placement.Table.Subscribe].
+	// RemoteRow is a row that has become the highest-ranking row of its device in a merge; see
+	// [placement.Table.Subscribe].
 	RemoteRow placement.Session
 	// SteeredInitiation is what another gateway has sent for a [SendInitiation].
 	SteeredInitiation struct {
@@ -105,7 +108,8 @@ type (
 		Channel  uint32 // the number of the proxy channel that the sender has opened; 0: none
 		Load     int    // the sender's sessions plus its handshakes in progress; 0: unknown
 	}
-	// Handover is what another gateway has sent for a [Transfer]. The engine has imported the sessions. The answer is [Refused].
+	// Handover is what another gateway has sent for a [Transfer]. The engine has imported the sessions. The answer is
+	// [Refused].
 	Handover struct {
 		Sender   gateway.ID
 		Sessions []TransferredSession

@@ -2,8 +2,9 @@ package core
 
 import "time"
 
-// partitionState is what a gateway concludes when other gateways stop responding: they may be dead, or this gateway may be cut
-// off or unable to receive. A device roams on any authentic message, so a wrong claim takes it away from a healthy gateway.
+// partitionState is what a gateway concludes when other gateways stop responding: they may be dead, or this gateway may
+// be cut off or unable to receive. A device roams on any authentic message, so a wrong claim takes it away from a
+// healthy gateway.
 //
 //	           hears no peer, or in minority       a device or the network answers
 //	connected ──────────────────────────► listening ─────────────────────────────► trying; if outnumbered: testingPeers
@@ -15,7 +16,8 @@ import "time"
 //	                                      │   ▼ the other side replies, or has taken a device back
 //	                                      yielding
 //
-// A gateway that is in the majority again goes from rejoining straight to connected, if the remaining gateways stay silent.
+// A gateway that is in the majority again goes from rejoining straight to connected, if the remaining gateways stay
+// silent.
 type partitionState uint8
 
 const (
@@ -29,7 +31,8 @@ const (
 )
 
 const (
-	maxRetries  = 3 // retry limit for a gateway that may be unable to receive; the last retry is well before rehandshakeEnd
+	// retry limit for a gateway that may be unable to receive; the last retry is well before rehandshakeEnd
+	maxRetries  = 3
 	steadyCount = 5 // observations after which traffic counts as steady
 )
 
@@ -77,7 +80,8 @@ func (i *isolation) observe(s observation, now time.Time) {
 	i.initiated = i.initiated || s.initiated
 	i.woken = (i.woken && !s.moreUnreachable) || (i.muted && s.device)
 	next := i.next(s, now)
-	if i.hadToYield && !s.mustYield && next != connected && next != rejoining { // the other side has stopped replying: start over
+	// the other side has stopped replying: start over
+	if i.hadToYield && !s.mustYield && next != connected && next != rejoining {
 		*i = isolation{state: listening, since: now, passed: true}
 		return
 	}
@@ -145,9 +149,10 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 	return i.state
 }
 
-// afterListening returns the state that follows the listening state. It uses device traffic to tell whether the silent peers are
-// dead or only cut off. If they were alive and in the majority, they would take over this gateway's devices at once, and the traffic
-// here would stop together with the heartbeats. So traffic that continues means that the peers are dead.
+// afterListening returns the state that follows the listening state. It uses device traffic to tell whether the silent
+// peers are dead or only cut off. If they were alive and in the majority, they would take over this gateway's devices
+// at once, and the traffic here would stop together with the heartbeats. So traffic that continues means that the peers
+// are dead.
 func (i *isolation) afterListening(s observation, now time.Time) partitionState {
 	age := now.Sub(i.since)
 	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < listenTime
@@ -193,8 +198,8 @@ func (i *isolation) networkWorks(s observation) bool {
 	return s.hearsPeer || !s.network.Before(i.since)
 }
 
-// mayRetry reports whether the next attempt is due. A gateway that has heard a device knows that it can receive, so it retries
-// without limit.
+// mayRetry reports whether the next attempt is due. A gateway that has heard a device knows that it can receive, so it
+// retries without limit.
 func (i *isolation) mayRetry(now time.Time) bool {
 	return (i.takenBack || i.retries <= maxRetries) && now.After(i.retry)
 }

@@ -19,11 +19,13 @@ const maxDevices = 1 << 20
 // Path is the NAT mapping of a device's backup peer: the address at which one gateway sees the device.
 type Path struct {
 	Device   model.Key      `cbor:"1,keyasint"`
-	Endpoint netip.AddrPort `cbor:"2,keyasint"`           // invalid if the mapping has closed
-	Boot     int64          `cbor:"3,keyasint,omitempty"` // when the backup peer restarted, in Unix milliseconds by its clock; 0: it has not
+	Endpoint netip.AddrPort `cbor:"2,keyasint"` // invalid if the mapping has closed
+	// when the backup peer restarted, in Unix milliseconds by its clock; 0: it has not
+	Boot int64 `cbor:"3,keyasint,omitempty"`
 }
 
-// path is a Path within a device's record. Every gateway stores the mappings of all gateways, so it is packed into 32 bytes.
+// path is a Path within a device's record. Every gateway stores the mappings of all gateways, so it is packed into 32
+// bytes.
 type path struct {
 	gateway unique.Handle[gateway.ID]
 	ip      [16]byte
@@ -67,7 +69,8 @@ func (p *paths) gateways() (all []gateway.ID) {
 	return all
 }
 
-// set records the address at which a gateway sees the device, and reports whether it changed. An invalid address removes the mapping.
+// set records the address at which a gateway sees the device, and reports whether it changed. An invalid address
+// removes the mapping.
 func (p *paths) set(n gateway.ID, at netip.AddrPort, now time.Time) (changed bool) {
 	switch i := p.index(n); {
 	case i >= 0 && p.open[i].addr() == at, i < 0 && !at.IsValid():
@@ -86,8 +89,9 @@ func (p *paths) set(n gateway.ID, at netip.AddrPort, now time.Time) (changed boo
 	return true
 }
 
-// follow records the address at which the entry gateway sees the device. If the change shows that the mapping of gateway self is
-// stale, follow removes that mapping and returns true. Addresses seen by different entry gateways are not compared.
+// follow records the address at which the entry gateway sees the device. If the change shows that the mapping of
+// gateway self is stale, follow removes that mapping and returns true. Addresses seen by different entry gateways are
+// not compared.
 func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (left bool) {
 	if len(p.open) == 0 || !at.IsValid() {
 		return false
@@ -97,11 +101,12 @@ func (p *paths) follow(entry gateway.ID, at netip.AddrPort, self gateway.ID) (le
 	if i < 0 || was == is || was.gateway != is.gateway {
 		return false
 	}
-	return p.open[i].ip == was.ip && (is.ip != was.ip || p.open[i].port == was.port) && p.set(self, netip.AddrPort{}, time.Time{})
+	return p.open[i].ip == was.ip && (is.ip != was.ip || p.open[i].port == was.port) &&
+		p.set(self, netip.AddrPort{}, time.Time{})
 }
 
-// setPath records the address at which a gateway sees a device, and reports whether it changed. An invalid address removes the
-// mapping.
+// setPath records the address at which a gateway sees a device, and reports whether it changed. An invalid address
+// removes the mapping.
 func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bool) {
 	if c.devices[k] == nil && (!at.IsValid() || len(c.devices) >= maxDevices) {
 		return false
@@ -131,12 +136,13 @@ func (c *Core) setPath(k model.Key, n gateway.ID, at netip.AddrPort) (changed bo
 	return true
 }
 
-// closeLeftPath removes this gateway's NAT mapping for a device if the owner's row shows that the device has moved. The backup
-// peer reveals its new address only with its next keepalive; until then the row's endpoint is the better guess.
+// closeLeftPath removes this gateway's NAT mapping for a device if the owner's row shows that the device has moved. The
+// backup peer reveals its new address only with its next keepalive; until then the row's endpoint is the better guess.
 func (c *Core) closeLeftPath(d *device, row placement.Session) {
 	was, _ := d.paths.address(c.self)
 	if d.paths.follow(row.Entry(), row.Endpoint, c.self) {
-		c.emit(CloseBackupPeer{Device: d.key, Endpoint: was}) // otherwise a late event for the last keepalive would reopen the mapping
+		// otherwise a late event for the last keepalive would reopen the mapping
+		c.emit(CloseBackupPeer{Device: d.key, Endpoint: was})
 		c.reportChange(d.key, 0)
 	}
 }
@@ -151,8 +157,8 @@ func (c *Core) pathsOf(n gateway.ID) (all []Path) {
 	return all
 }
 
-// pathReports is what must still be reported to a peer. Each gateway reports all its NAT mappings on a new link, and after that only
-// changes. Keepalives and rekeys do not change a mapping, so they cause no report.
+// pathReports is what must still be reported to a peer. Each gateway reports all its NAT mappings on a new link, and
+// after that only changes. Keepalives and rekeys do not change a mapping, so they cause no report.
 type pathReports struct {
 	wanted   bool // the peer is alive
 	all      bool
@@ -200,7 +206,9 @@ func (c *Core) reportPaths(p *peer) {
 	if !backlog.all && len(backlog.changed) == 0 {
 		return
 	}
-	r := ReportPaths{To: p.id, First: backlog.all, Restarted: backlog.all && c.now.Sub(c.partition.started) < formerPathLife}
+	r := ReportPaths{
+		To: p.id, First: backlog.all, Restarted: backlog.all && c.now.Sub(c.partition.started) < formerPathLife,
+	}
 	if backlog.all {
 		r.Paths = c.pathsOf(c.self)
 	}
@@ -214,9 +222,9 @@ func (c *Core) reportPaths(p *peer) {
 
 func compareKeys(a, b model.Key) int { return bytes.Compare(a[:], b[:]) }
 
-// onPathsReported ends a report. It restores the NAT mappings of this gateway's previous process, except where the engine already
-// has a newer mapping. A mapping that a renewed file lacks counts only if the device responds there. The device has probably loaded
-// the file, and each restart would otherwise extend the life of a dead mapping.
+// onPathsReported ends a report. It restores the NAT mappings of this gateway's previous process, except where the
+// engine already has a newer mapping. A mapping that a renewed file lacks counts only if the device responds there. The
+// device has probably loaded the file, and each restart would otherwise extend the life of a dead mapping.
 func (c *Core) onPathsReported(in PathsReported) {
 	p, pause := c.peer(in.To), reportPause
 	p.reports.inFlight = false
@@ -257,8 +265,8 @@ func (c *Core) onPathReport(r PathReport) {
 	}
 }
 
-// expirePaths removes the NAT mappings of a gateway that has stayed down. For this gateway, it removes the restored mappings that
-// no device has confirmed.
+// expirePaths removes the NAT mappings of a gateway that has stayed down. For this gateway, it removes the restored
+// mappings that no device has confirmed.
 func (c *Core) expirePaths(n gateway.ID) {
 	for _, p := range c.pathsOf(n) {
 		if n != c.self || !c.read.Activity(p.Device).HasBackupPeer {

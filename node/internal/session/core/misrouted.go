@@ -36,16 +36,18 @@ func (c *Core) routeMisrouted(in Misrouted) {
 		c.takeOver([]placement.Session{owner}, OwnerDown)
 		c.emit(Decrypt{in.Message, from, in.From})
 	case c.isBalanced(owner) && from == owner.Endpoint && c.mayReact(c.device(owner.Device), 0):
-		owner.Proxy, owner.Local = c.self, in.From.Local // act as the entry gateway, or the handshake would not reach the device
+		// act as the entry gateway, or the handshake would not reach the device
+		owner.Proxy, owner.Local = c.self, in.From.Local
 		c.takeOver([]placement.Session{owner}, OwnerDown)
 	}
 }
 
-// rehandshakeAt starts a handshake with this gateway's device at the given address, from which a message has come with keys that
-// are in no row.
+// rehandshakeAt starts a handshake with this gateway's device at the given address, from which a message has come with
+// keys that are in no row.
 //
-// That happens only after a takeover or during a partition. The device first negotiates keys with a gateway B that this gateway
-// cannot reach. A delayed message from this gateway then makes the device roam back. The device now sends here, but with B's keys.
+// That happens only after a takeover or during a partition. The device first negotiates keys with a gateway B that this
+// gateway cannot reach. A delayed message from this gateway then makes the device roam back. The device now sends here,
+// but with B's keys.
 func (c *Core) rehandshakeAt(from netip.AddrPort) {
 	d := c.byEndpoint[from]
 	if d == nil || (!d.imported && !c.world.Peers.Any(func(g peers.Gateway) bool { return g.Missed })) {
@@ -69,21 +71,24 @@ func (c *Core) onForeignKeys(d *device, own placement.Session) {
 	c.handshake(d, ForeignKeys, c.routeTo(own, false))
 }
 
-// displaceKeys starts a second handshake after that of onForeignKeys, if a gateway is unreachable. A gateway that may itself be cut
-// off does not, so that the majority keeps the device.
+// displaceKeys starts a second handshake after that of onForeignKeys, if a gateway is unreachable. A gateway that may
+// itself be cut off does not, so that the majority keeps the device.
 //
-// A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former owner still makes the
-// device roam back to that gateway, which lacks the new keys. The second handshake makes the client erase the former owner's keys.
+// A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former owner still
+// makes the device roam back to that gateway, which lacks the new keys. The second handshake makes the client erase the
+// former owner's keys.
 func (c *Core) displaceKeys(d *device) {
 	if p := &c.partition; d.phase.sends() && p.anyUnreachable && !p.doubts() {
 		c.handshake(d, DisplacesKeys, c.routeTo(c.own(d), false))
 	}
 }
 
-// mayReact limits the reactions to misrouted messages (onForeignKeys, or a takeover) to one per device per misroutedInterval.
+// mayReact limits the reactions to misrouted messages (onForeignKeys, or a takeover) to one per device per
+// misroutedInterval.
 //
-// If another gateway may still serve the device, the caller must pass a nonzero pause. The first message then only starts the
-// pause, and a message after the pause causes the handshake. The first message may have been in flight while the device rekeyed.
+// If another gateway may still serve the device, the caller must pass a nonzero pause. The first message then only
+// starts the pause, and a message after the pause causes the handshake. The first message may have been in flight while
+// the device rekeyed.
 func (c *Core) mayReact(d *device, pause time.Duration) bool {
 	r := d.repairing()
 	age := c.now.Sub(r.misrouted)

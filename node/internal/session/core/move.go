@@ -9,8 +9,9 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// Live gateways move devices among themselves in rounds. Each round asks wantedOwner about the devices that may have to move, and
-// transfers them. The next round begins when all transfers have ended, and tries the devices again that were refused or came back.
+// Live gateways move devices among themselves in rounds. Each round asks wantedOwner about the devices that may have to
+// move, and transfers them. The next round begins when all transfers have ended, and tries the devices again that were
+// refused or came back.
 
 // moves is the schedule of the rounds.
 type moves struct {
@@ -36,8 +37,8 @@ type move struct {
 	attempts  []attempt
 }
 
-// attempt is a transfer for the sake of a preference or of the load. If the device comes back, the attempt is not repeated for
-// returnAgain, unless the other gateway restarts.
+// attempt is a transfer for the sake of a preference or of the load. If the device comes back, the attempt is not
+// repeated for returnAgain, unless the other gateway restarts.
 type attempt struct {
 	to          gateway.ID
 	takes, made time.Time // when the gateway began to accept devices, and when it took the device
@@ -108,9 +109,9 @@ type round struct {
 	balanced map[*device]Successor // the plan of rebalancing
 }
 
-// wantedOwner is the only function that decides whether a device of this gateway should be served by another live gateway. It
-// returns that gateway, or zero if the device stays. The first rule that applies decides. (For a device that has no owner yet,
-// see responder; for one whose owner is dead, see successors.)
+// wantedOwner is the only function that decides whether a device of this gateway should be served by another live
+// gateway. It returns that gateway, or zero if the device stays. The first rule that applies decides. (For a device
+// that has no owner yet, see responder; for one whose owner is dead, see successors.)
 func (c *Core) wantedOwner(d *device, own placement.Session, r *round) (Successor, Reason) {
 	switch {
 	case c.mustKeep(d):
@@ -144,8 +145,8 @@ func withRoom(to Successor, room map[gateway.ID]int) Successor {
 	return to
 }
 
-// bestOf returns the candidate that is most likely to reach a device. It prefers candidates that have not just failed to reach the
-// device, and among these the candidates that need no proxy.
+// bestOf returns the candidate that is most likely to reach a device. It prefers candidates that have not just failed
+// to reach the device, and among these the candidates that need no proxy.
 func (c *Core) bestOf(d *device, own placement.Session, candidates []Successor) Successor {
 	entry := c.firstSuccessor(own)
 	untried := func(n gateway.ID) bool { return d.move == nil || !slices.Contains(d.move.missed, n) }
@@ -158,10 +159,13 @@ func (c *Core) bestOf(d *device, own placement.Session, candidates []Successor) 
 	return c.firstOf(own, candidates)
 }
 
-// newRound returns a round with the room of the other gateways. For preferences, this gateway uses only a share of each gateway's
-// room, because other gateways may give devices to the same gateway concurrently.
+// newRound returns a round with the room of the other gateways. For preferences, this gateway uses only a share of each
+// gateway's room, because other gateways may give devices to the same gateway concurrently.
 func (c *Core) newRound(balanced map[*device]Successor) *round {
-	r := &round{linked: LinkedSuccessors(c.world.Peers), standby: map[gateway.ID]int{}, prefer: map[gateway.ID]int{}, balanced: balanced}
+	r := &round{
+		linked: LinkedSuccessors(c.world.Peers), standby: map[gateway.ID]int{}, prefer: map[gateway.ID]int{},
+		balanced: balanced,
+	}
 	for _, s := range r.linked {
 		g, wait := c.world.Peers.Of(s.Node), newcomerAfter
 		room := g.Load.Capacity - g.Load.Sessions
@@ -225,8 +229,8 @@ func (c *Core) endRound() {
 	}
 }
 
-// awaitsRelief reports whether an evacuation must wait for another gateway to take this gateway's virtual addresses. If so, it
-// schedules the next round.
+// awaitsRelief reports whether an evacuation must wait for another gateway to take this gateway's virtual addresses. If
+// so, it schedules the next round.
 func (c *Core) awaitsRelief() bool {
 	m := &c.moves
 	if c.world.Own.Relievable && m.reliefEnd.IsZero() {
@@ -243,8 +247,8 @@ func (c *Core) awaitsRelief() bool {
 	return false
 }
 
-// keepNonRoaming reports whether a device must stay here because the successor can reach it neither directly nor through this
-// gateway. If so, it suspends the device's transfers for keepUnreachable.
+// keepNonRoaming reports whether a device must stay here because the successor can reach it neither directly nor
+// through this gateway. If so, it suspends the device's transfers for keepUnreachable.
 func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) bool {
 	follows := (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
 	if follows || c.entryOf(own) != c.self || c.canProxy(to) || c.world.Own.stopping() {
@@ -254,8 +258,9 @@ func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) b
 	return true
 }
 
-// Remaining returns the devices that this gateway serves, proxies, or has transferred without a confirmation so far. The number
-// "kept" says how many of these devices no other gateway reaches. The argument is the result of [Core.Proxied].
+// Remaining returns the devices that this gateway serves, proxies, or has transferred without a confirmation so far.
+// The number "kept" says how many of these devices no other gateway reaches. The argument is the result of
+// [Core.Proxied].
 func (c *Core) Remaining(proxied []placement.Session) (devices []model.Key, kept int) {
 	for _, row := range proxied {
 		if !c.peek(row.Device).phase.leaves() {
@@ -282,8 +287,8 @@ func (c *Core) HasLeft(k model.Key) bool {
 	return owned && row.Owner != c.self && row.Proxy != c.self && !c.peek(k).phase.leaves()
 }
 
-// NeedsProxy reports whether the row's owner normally must not send to the device directly. When the proxy stops, the owner does so
-// anyway, within ChannelReview.
+// NeedsProxy reports whether the row's owner normally must not send to the device directly. When the proxy stops, the
+// owner does so anyway, within ChannelReview.
 func (c *Core) NeedsProxy(row placement.Session) bool {
 	return !c.isBalanced(row) && !c.maySendDirectly(row.Owner, row)
 }

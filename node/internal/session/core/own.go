@@ -6,7 +6,8 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// Own is the state of this gateway, as far as the Core does not decide it. The zero value is a gateway in normal service.
+// Own is the state of this gateway, as far as the Core does not decide it. The zero value is a gateway in normal
+// service.
 type Own struct {
 	Sessions, Capacity int
 	Standby            bool

@@ -11,26 +11,30 @@ import (
 	"gatemesh/vpn"
 )
 
-// sides compares the two sides of a possible partition. This side is this gateway and the peers that it hears. The other side is
-// the unreachable gateways, which have stopped responding but may still be running. The comparison is not a quorum: each side
-// serves any device that contacts it. It only keeps the sides from fighting over devices that reach both.
+// sides compares the two sides of a possible partition. This side is this gateway and the peers that it hears. The
+// other side is the unreachable gateways, which have stopped responding but may still be running. The comparison is not
+// a quorum: each side serves any device that contacts it. It only keeps the sides from fighting over devices that reach
+// both.
 type sides struct {
 	anyUnreachable bool
 	hearsPeer      bool
 	outnumbered    bool // the other side is larger
 	inMinority     bool // the other side is larger, or equally large and has the lowest ID
-	mustYield      bool // inMinority, and a gateway there replies that it takes over, or replies and has a lower ID than all here
-	overtaken      bool // a gateway of the other side has answered a liveness request with vpn.TakingOver
+	// inMinority, and a gateway there replies that it takes over, or replies and has a lower ID than all here
+	mustYield bool
+	overtaken bool // a gateway of the other side has answered a liveness request with vpn.TakingOver
 }
 
-// doubts reports whether this gateway must send liveness requests to the unreachable gateways before it takes over their devices. It
-// must if it is on the minority side or hears no peer.
+// doubts reports whether this gateway must send liveness requests to the unreachable gateways before it takes over
+// their devices. It must if it is on the minority side or hears no peer.
 func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
 
 // sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were
 // unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced. The
 // gateways in dead are on neither side.
-func sidesOf(self gateway.ID, view peers.View, before, dead []gateway.ID, now time.Time) (s sides, unreachable []gateway.ID) {
+func sidesOf(
+	self gateway.ID, view peers.View, before, dead []gateway.ID, now time.Time,
+) (s sides, unreachable []gateway.ID) {
 	var last time.Time
 	for g := range view.All() {
 		unsynced := g.Alive() && g.Presence != peers.Up
@@ -55,7 +59,8 @@ func sidesOf(self gateway.ID, view peers.View, before, dead []gateway.ID, now ti
 	}
 	s = sides{anyUnreachable: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
 	lowest := slices.MinFunc(here, gateway.ID.Compare)
-	s.inMinority = s.outnumbered || (len(there) == len(here) && slices.MinFunc(there, gateway.ID.Compare).Compare(lowest) < 0)
+	s.inMinority = s.outnumbered ||
+		(len(there) == len(here) && slices.MinFunc(there, gateway.ID.Compare).Compare(lowest) < 0)
 	for _, id := range there {
 		says := view.Of(id).Port.Says(now)
 		s.overtaken = s.overtaken || says == vpn.TakingOver
@@ -66,8 +71,8 @@ func sidesOf(self gateway.ID, view peers.View, before, dead []gateway.ID, now ti
 
 func isHeard(g peers.Gateway, now time.Time) bool { return g.Linked() && g.Silence(now) < heardWithin }
 
-// silentPeers returns the peers that have stopped responding but are not yet declared failed. It returns nil if any peer is
-// still heard.
+// silentPeers returns the peers that have stopped responding but are not yet declared failed. It returns nil if any
+// peer is still heard.
 func silentPeers(view peers.View, now time.Time) (silent []gateway.ID) {
 	for g := range view.All() {
 		if isHeard(g, now) {
@@ -84,16 +89,17 @@ type partition struct {
 	isolation
 	sides
 	unreachable []gateway.ID
-	replying    []gateway.ID   // unreachable gateways that have replied to a liveness request
-	dead        []gateway.ID   // unreachable gateways that are presumed dead; see presumeDead
-	toAsk       []gateway.ID   // gateways to send liveness requests to
-	asking      time.Time      // start of the period in which requests are sent every askInterval; zero outside such a period
-	peerTest    peerTestResult // result for the next observation
-	changed     time.Time      // when the unreachable or replying list last changed
-	failed      time.Time      // latest failure or stop among the gateways that are still down; zero: none is down
-	vanished    time.Time      // like failed, but without the gateways that said goodbye
-	network     time.Time      // see observation
-	nonRoaming  bool           // see observation
+	replying    []gateway.ID // unreachable gateways that have replied to a liveness request
+	dead        []gateway.ID // unreachable gateways that are presumed dead; see presumeDead
+	toAsk       []gateway.ID // gateways to send liveness requests to
+	// start of the period in which requests are sent every askInterval; zero outside such a period
+	asking     time.Time
+	peerTest   peerTestResult // result for the next observation
+	changed    time.Time      // when the unreachable or replying list last changed
+	failed     time.Time      // latest failure or stop among the gateways that are still down; zero: none is down
+	vanished   time.Time      // like failed, but without the gateways that said goodbye
+	network    time.Time      // see observation
+	nonRoaming bool           // see observation
 
 	started time.Time // start of this process
 	peers   int       // number of other gateways in the store at that time
@@ -106,7 +112,10 @@ func (p *partition) observe(self gateway.ID, view peers.View, device, initiated 
 	wait := replyTime(view)
 	p.presumeDead(view, wait, now)
 	p.sides, p.unreachable = sidesOf(self, view, before, p.dead, now)
-	s := observation{sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming, peerTest: p.peerTest}
+	s := observation{
+		sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming,
+		peerTest: p.peerTest,
+	}
 	p.peerTest, p.replying = peerTestOpen, nil
 	for g := range view.All() {
 		if p.needsReplies() && g.Port.Says(now) != vpn.NoReply && p.isUnreachable(g.ID) {
@@ -114,8 +123,12 @@ func (p *partition) observe(self gateway.ID, view peers.View, device, initiated 
 		}
 	}
 	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= wait
-	s.moreUnreachable = slices.ContainsFunc(p.unreachable, func(id gateway.ID) bool { return !slices.Contains(before, id) })
-	s.fewerUnreachable = slices.ContainsFunc(before, func(id gateway.ID) bool { return !slices.Contains(p.unreachable, id) })
+	s.moreUnreachable = slices.ContainsFunc(p.unreachable, func(id gateway.ID) bool {
+		return !slices.Contains(before, id)
+	})
+	s.fewerUnreachable = slices.ContainsFunc(before, func(id gateway.ID) bool {
+		return !slices.Contains(p.unreachable, id)
+	})
 	if s.moreUnreachable || s.fewerUnreachable || len(p.replying) != len(wasReplying) {
 		p.changed = now
 	}
@@ -139,9 +152,10 @@ func replyTime(view peers.View) time.Duration {
 // needsReplies reports whether the takeovers depend on the replies of the unreachable gateways.
 func (p *partition) needsReplies() bool { return p.doubts() || p.state == rejoining }
 
-// presumeDead updates p.dead. Gateways that fail at about the same time count as one side, but some of them may be dead. Then both
-// sides can be in the minority, and each would leave the devices to the other. The replies show that: gateways reply, but none is
-// taking over. The gateways that do not reply are then presumed dead, until they reply or link.
+// presumeDead updates p.dead. Gateways that fail at about the same time count as one side, but some of them may be
+// dead. Then both sides can be in the minority, and each would leave the devices to the other. The replies show that:
+// gateways reply, but none is taking over. The gateways that do not reply are then presumed dead, until they reply or
+// link.
 func (p *partition) presumeDead(view peers.View, wait time.Duration, now time.Time) {
 	if p.inMinority && !p.overtaken && len(p.replying) > 0 && now.Sub(p.changed) >= askInterval+wait {
 		p.dead = slices.Clone(p.unreachable)
@@ -181,8 +195,8 @@ func latest(a, b time.Time) time.Time {
 	return a
 }
 
-// planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts sending requests
-// before any peer is declared unreachable.
+// planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts sending
+// requests before any peer is declared unreachable.
 func (p *partition) planAsking(silent []gateway.ID, now time.Time) {
 	p.toAsk = silent
 	if p.needsReplies() || len(p.dead) > 0 {
@@ -212,17 +226,19 @@ func (p *partition) holdsBack(owner gateway.ID) bool {
 	return p.muted || p.replies(owner) || (!p.mayClaim() && p.isUnreachable(owner))
 }
 
-// holdsBackRequester is like holdsBack, for a device that explicitly contacts this gateway. Such a device is taken over even if
-// the other side is alive.
+// holdsBackRequester is like holdsBack, for a device that explicitly contacts this gateway. Such a device is taken over
+// even if the other side is alive.
 func (p *partition) holdsBackRequester(owner gateway.ID) bool {
 	return p.muted || (p.holdsBack(owner) && !p.othersLive())
 }
 
-// mayLockOut reports whether a takeover with copied keys could cut the row's device off from a live owner. The device sends to a virtual
-// address, which the larger side may have taken without this gateway hearing of it. The higher counters would then make the device refuse
-// the owner's messages, and the owner would not notice. A handshake is safe: it takes the device only if the response arrives here.
+// mayLockOut reports whether a takeover with copied keys could cut the row's device off from a live owner. The device
+// sends to a virtual address, which the larger side may have taken without this gateway hearing of it. The higher
+// counters would then make the device refuse the owner's messages, and the owner would not notice. A handshake is safe:
+// it takes the device only if the response arrives here.
 func (c *Core) mayLockOut(row placement.Session) bool {
-	return c.partition.outnumbered && c.partition.isUnreachable(row.Owner) && c.isVirtual(row.Local) && !c.isBalanced(row)
+	return c.partition.outnumbered && c.partition.isUnreachable(row.Owner) && c.isVirtual(row.Local) &&
+		!c.isBalanced(row)
 }
 
 // partitionWatch is a partition with the state that is needed to keep the partition up to date.
@@ -308,9 +324,9 @@ func (c *Core) sample(rows []placement.Session) []placement.Session {
 	return rows[:n]
 }
 
-// noteInitiation records an Initiating event, in a cluster with a load balancer. An unanswered initiation is a sign that this
-// gateway cannot receive. For a device behind a balancer that conclusion would be wrong, because the balancer may send the response
-// to an unreachable gateway. So only initiations to devices without a balancer are recorded.
+// noteInitiation records an Initiating event, in a cluster with a load balancer. An unanswered initiation is a sign
+// that this gateway cannot receive. For a device behind a balancer that conclusion would be wrong, because the balancer
+// may send the response to an unreachable gateway. So only initiations to devices without a balancer are recorded.
 func (c *Core) noteInitiation(e vpn.Event) {
 	row := placement.Session{Device: e.Device, Owner: c.self, Endpoint: e.Endpoint, Local: e.Local, Proxy: e.Proxy}
 	if len(c.world.Settings.Balancers) > 0 && !c.isBalanced(row) {
@@ -318,10 +334,11 @@ func (c *Core) noteInitiation(e vpn.Event) {
 	}
 }
 
-// noteNonRoaming records whether this gateway owns a device that may not roam, as input for the next observations. A device whose
-// proxy is unreachable does not count, because that proxy takes the device over.
+// noteNonRoaming records whether this gateway owns a device that may not roam, as input for the next observations. A
+// device whose proxy is unreachable does not count, because that proxy takes the device over.
 //
-// The check scans all of this gateway's rows, so it is skipped in the states in which this gateway may take over devices.
+// The check scans all of this gateway's rows, so it is skipped in the states in which this gateway may take over
+// devices.
 func (c *Core) noteNonRoaming() {
 	p := &c.partition
 	p.nonRoaming = !p.mayClaim() && slices.ContainsFunc(c.table.OwnedBy(c.self), func(row placement.Session) bool {
@@ -329,16 +346,17 @@ func (c *Core) noteNonRoaming() {
 	})
 }
 
-// heardBackupPeer records a message from a backup peer as evidence about a partition. If the device has just booted, the message
-// counts like an initiation from the device. A keepalive counts only like a successful network probe: it shows that this gateway can
-// receive. It does not show that the other gateways are dead, because backup peers send keepalives no matter which gateway serves
-// the device.
+// heardBackupPeer records a message from a backup peer as evidence about a partition. If the device has just booted,
+// the message counts like an initiation from the device. A keepalive counts only like a successful network probe: it
+// shows that this gateway can receive. It does not show that the other gateways are dead, because backup peers send
+// keepalives no matter which gateway serves the device.
 func (w *partitionWatch) heardBackupPeer(booted bool, now time.Time) {
 	w.deviceHeard = w.deviceHeard || booted
 	w.network = latest(w.network, now.Add(-vpn.BackupPeerDelay))
 }
 
-// Outnumbered reports whether the gateways that have just become unreachable outnumber those on the side of gateway self.
+// Outnumbered reports whether the gateways that have just become unreachable outnumber those on the side of gateway
+// self.
 func Outnumbered(self gateway.ID, view peers.View, now time.Time) bool {
 	s, _ := sidesOf(self, view, nil, nil, now)
 	return s.outnumbered

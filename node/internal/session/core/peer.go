@@ -91,8 +91,8 @@ func (c *Core) peerTakes(id gateway.ID) bool { return c.world.Peers.Of(id).Takes
 // canProxy reports whether this gateway and another can be each other's proxy.
 func (c *Core) canProxy(id gateway.ID) bool { return c.world.Peers.Of(id).CanProxy(c.now) }
 
-// proxiesWell is like canProxy, but also requires that the link carries full-size packets. A link with a smaller MTU is a last
-// resort.
+// proxiesWell is like canProxy, but also requires that the link carries full-size packets. A link with a smaller MTU is
+// a last resort.
 func (c *Core) proxiesWell(id gateway.ID) bool {
 	g := c.world.Peers.Of(id)
 	return g.CanProxy(c.now) && g.Port.MTU == 0
@@ -144,7 +144,8 @@ func LinkedSuccessors(view peers.View) []Successor {
 	return slices.DeleteFunc(Successors(view), func(s Successor) bool { return !view.Of(s.Node).Linked() })
 }
 
-// successors returns the candidates in the order in which they take over the row's device. All gateways compute the same order.
+// successors returns the candidates in the order in which they take over the row's device. All gateways compute the
+// same order.
 func (c *Core) successors(row placement.Session, candidates []placement.Candidate) []gateway.ID {
 	ranked, entry := placement.Successors(row.Device, row.Owner, candidates), c.firstSuccessor(row)
 	open := c.peek(row.Device).paths.has
@@ -175,7 +176,8 @@ func (c *Core) overflowOf(n gateway.ID) placement.Overflow {
 	return c.world.Peers.Of(n).Report.Overflow
 }
 
-// loadEstimate extrapolates a peer's load, by counting the devices that this gateway has steered to the peer since its report.
+// loadEstimate extrapolates a peer's load, by counting the devices that this gateway has steered to the peer since its
+// report.
 type loadEstimate struct {
 	placement.PeerLoad
 	since time.Time  // when the peer came up; the estimate starts over when this changes
@@ -211,8 +213,8 @@ func (c *Core) countSteered(id gateway.ID) {
 	}
 }
 
-// updateLoads runs with each heartbeat. It stands in for the heartbeats that unwatched peers have omitted because their reports
-// have not changed, and computes this gateway's next Overflow.
+// updateLoads runs with each heartbeat. It stands in for the heartbeats that unwatched peers have omitted because their
+// reports have not changed, and computes this gateway's next Overflow.
 func (c *Core) updateLoads() {
 	for g := range c.world.Peers.All() {
 		if g.Unwatched && g.HasReport() {
@@ -239,12 +241,14 @@ func (c *Core) peerLoads() []placement.Load {
 	return all
 }
 
-// ownLoad returns this gateway's load for placement. It omits queued initiations, although the loads of peers include them. This
-// makes a gateway prefer itself when the queues are equal. Otherwise such gateways would forward initiations to each other, which
-// would double the cost of a handshake.
+// ownLoad returns this gateway's load for placement. It omits queued initiations, although the loads of peers include
+// them. This makes a gateway prefer itself when the queues are equal. Otherwise such gateways would forward initiations
+// to each other, which would double the cost of a handshake.
 func (c *Core) ownLoad() placement.Load {
 	own := &c.world.Own
-	return placement.Load{Node: c.self, Sessions: own.Sessions, Capacity: own.Capacity, Standby: own.Standby, Draining: !c.takes()}
+	return placement.Load{
+		Node: c.self, Sessions: own.Sessions, Capacity: own.Capacity, Standby: own.Standby, Draining: !c.takes(),
+	}
 }
 
 // Loads returns the loads of all live gateways, with this gateway's last. The caller owns the slice.

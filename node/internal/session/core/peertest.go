@@ -10,13 +10,13 @@ import (
 	"gatemesh/vpn"
 )
 
-// A peer test lets an outnumbered gateway A find out whether gateway B is dead, when B does not reply to liveness requests. A starts
-// a handshake with one of B's devices, which moves the device to A. If B is alive, B notices the silence and takes the device back
-// by a re-handshake.
+// A peer test lets an outnumbered gateway A find out whether gateway B is dead, when B does not reply to liveness
+// requests. A starts a handshake with one of B's devices, which moves the device to A. If B is alive, B notices the
+// silence and takes the device back by a re-handshake.
 //
-// To see whether that has happened, A sends a second initiation (a recheck), with a timestamp just after that of its first. A client
-// ignores an initiation that is older than the last one it accepted, and B's initiation would be newer. So the device responds to
-// the recheck only if B has not taken it back.
+// To see whether that has happened, A sends a second initiation (a recheck), with a timestamp just after that of its
+// first. A client ignores an initiation that is older than the last one it accepted, and B's initiation would be newer.
+// So the device responds to the recheck only if B has not taken it back.
 const (
 	peerTestGrowth = 3 // factor by which each attempt enlarges the set of devices, because some are switched off
 	recheckCount   = 3 // attempts of the second initiation
@@ -78,8 +78,8 @@ func (c *Core) runPeerTest() {
 	c.observe()
 }
 
-// newPeerTest returns a test over the devices of unreachable gateways. It sorts them by how likely they are to respond, then by
-// this gateway's rank as their successor.
+// newPeerTest returns a test over the devices of unreachable gateways. It sorts them by how likely they are to respond,
+// then by this gateway's rank as their successor.
 func (c *Core) newPeerTest() *peerTest {
 	type choice struct {
 		takeover
@@ -100,7 +100,9 @@ func (c *Core) newPeerTest() *peerTest {
 		choices = append(choices, next)
 	}
 	c.rnd.Shuffle(len(choices), func(i, j int) { choices[i], choices[j] = choices[j], choices[i] })
-	slices.SortStableFunc(choices, func(a, b choice) int { return cmp.Or(cmp.Compare(a.doubt, b.doubt), cmp.Compare(a.delay, b.delay)) })
+	slices.SortStableFunc(choices, func(a, b choice) int {
+		return cmp.Or(cmp.Compare(a.doubt, b.doubt), cmp.Compare(a.delay, b.delay))
+	})
 	t := &peerTest{began: c.now, dialsOwn: p.retries == 0}
 	for _, next := range choices {
 		t.waiting = append(t.waiting, next.row)
@@ -151,7 +153,8 @@ func (c *Core) findTestDevice(t *peerTest) peerTestResult {
 	case timedOut:
 		return peerTestUnanswered
 	case !c.now.Before(t.next):
-		if t.dialsOwn && !t.confirming && c.now.Sub(t.began) >= tryTime/2 { // the other gateways' devices may all be switched off
+		// the other gateways' devices may all be switched off
+		if t.dialsOwn && !t.confirming && c.now.Sub(t.began) >= tryTime/2 {
 			c.testReceiving()
 			t.dialsOwn = false
 		}
@@ -171,8 +174,8 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 	step := max(peerTestStep, 2*h.answered.Sub(h.sent)) // each initiation cancels the handshake of the previous one
 	switch rechecking := c.now.Sub(t.began); {
 	case !h.atPeer.IsZero():
-		// A linked peer now owns the device. Wait before passing the test: the peer may have taken the device for a test of its own,
-		// and it withdraws its row if that test fails.
+		// A linked peer now owns the device. Wait before passing the test: the peer may have taken the device for a
+		// test of its own, and it withdraws its row if that test fails.
 		if c.now.Sub(h.atPeer) > peerTestStay+(2*recheckCount+1)*step {
 			return peerTestPassed
 		}
@@ -187,8 +190,9 @@ func (c *Core) recheckTestDevice(t *peerTest) peerTestResult {
 	return peerTestOpen
 }
 
-// endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the failover.
-// Silent devices are left to their owners, unless links have returned: an owner that has seen this gateway's row has no session left.
+// endTestHandshakes ends the given handshakes. If keep is true, devices that have responded stay here as part of the
+// failover. Silent devices are left to their owners, unless links have returned: an owner that has seen this gateway's
+// row has no session left.
 func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
 	linksReturned := c.partition.state == rejoining || c.partition.state == connected
 	for _, h := range handshakes {

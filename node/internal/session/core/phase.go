@@ -12,10 +12,11 @@ import (
 
 // Phase is this gateway's relation to a device.
 //
-// A takeover has two steps. Gateway B first claims the device from its owner A, which permits B to send. B confirms the device only
-// when it hears the device. That can take long, because stock clients do not respond to B's keepalive. In between, A stops sending
-// but keeps receiving. If B dies or does not reach the device, A needs new keys to send again, because B may already have used
-// higher message counters. If two gateways claim a device at once, the gateway whose row has the lower (Epoch, Owner) yields.
+// A takeover has two steps. Gateway B first claims the device from its owner A, which permits B to send. B confirms the
+// device only when it hears the device. That can take long, because stock clients do not respond to B's keepalive. In
+// between, A stops sending but keeps receiving. If B dies or does not reach the device, A needs new keys to send again,
+// because B may already have used higher message counters. If two gateways claim a device at once, the gateway whose
+// row has the lower (Epoch, Owner) yields.
 type Phase uint8
 
 // The values of Phase. docs/design/failover.md has a diagram.
@@ -38,7 +39,8 @@ func (p Phase) sends() bool  { return p == Claimed || p == Active }
 func (p Phase) tries() bool  { return p == Initiating || p.sends() }
 func (p Phase) leaves() bool { return p == Transferring || p == Transferred }
 
-// enter is the only function that changes the phase of a device. The other gateway is the one that the reason refers to, or zero.
+// enter is the only function that changes the phase of a device. The other gateway is the one that the reason refers
+// to, or zero.
 func (c *Core) enter(d *device, next Phase, why Reason, other gateway.ID) {
 	if d.phase.leaves() && !next.leaves() {
 		c.emit(EndForward{Device: d.key, Deliver: why == TransferRefused})
@@ -69,7 +71,8 @@ func (c *Core) onRemoteRow(row placement.Session) {
 		}
 		c.applyRow(d)
 	}
-	// The row of a gateway that is down here has come through a third gateway. Either it is late, or that gateway is about to link.
+	// The row of a gateway that is down here has come through a third gateway. Either it is late, or that gateway is
+	// about to link.
 	if row.Owner != c.self && !row.Released && c.world.Peers.Of(row.Owner).Down() {
 		if p := c.peer(row.Owner); !p.timers.running(timerRecheck) {
 			c.setPeerTimer(p, timerRecheck, reconnectGrace)
@@ -82,7 +85,8 @@ func (c *Core) applyRow(d *device) {
 	row, known := c.table.Latest(d.key)
 	foreign := known && row.Owner != c.self && !row.Released
 	switch {
-	case d.phase == Initiating && row.Owner == c.self && !row.Released: // the claim that this gateway was taking over is gone
+	// the claim that this gateway was taking over is gone
+	case d.phase == Initiating && row.Owner == c.self && !row.Released:
 		c.reclaim(d, GivenBack, gateway.ID{})
 	case d.phase == None, !foreign && d.phase.tries():
 	case !foreign: // the other gateway's row is released or gone
@@ -103,7 +107,8 @@ func (c *Core) applyRow(d *device) {
 
 // drop ends a device's session. This gateway's row is released when the engine reports the end.
 func (c *Core) drop(d *device, why Reason, other gateway.ID) {
-	if row, owned := c.table.Owner(d.key); owned && d.phase == Transferring { // the successor's row has overtaken its reply
+	// the successor's row has overtaken its reply
+	if row, owned := c.table.Owner(d.key); owned && d.phase == Transferring {
 		c.emit(Forward{d.key, row.Owner})
 	}
 	c.enter(d, None, why, other)
@@ -111,8 +116,8 @@ func (c *Core) drop(d *device, why Reason, other gateway.ID) {
 	d.dropped = true
 }
 
-// reclaim claims a device that another gateway has had, and replaces all its keys by a handshake. A stopping gateway has no time
-// for that, and resumes instead.
+// reclaim claims a device that another gateway has had, and replaces all its keys by a handshake. A stopping gateway
+// has no time for that, and resumes instead.
 func (c *Core) reclaim(d *device, why Reason, other gateway.ID) {
 	if c.world.Own.stopping() {
 		c.resume(d, why, other)
@@ -135,7 +140,8 @@ func (c *Core) claimAgain(d *device, why Reason, other gateway.ID) (own placemen
 		c.drop(d, why, other)
 		return own, false
 	}
-	if at := c.read.Activity(d.key).Route; at.Addr.IsValid() && (at.Addr != own.Endpoint || at.Proxy != own.Proxy) { // it has changed during the pause
+	// it has changed during the pause
+	if at := c.read.Activity(d.key).Route; at.Addr.IsValid() && (at.Addr != own.Endpoint || at.Proxy != own.Proxy) {
 		own.Endpoint, own.Local, own.Proxy = at.Addr, at.Local, at.Proxy
 	}
 	c.enter(d, d.sendingPhase(), why, other)
@@ -170,7 +176,8 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 		c.onStillHeard(d)
 	case vpn.Ended:
 		// A handshake or a takeover has begun since the Drop, or a takeover since the expiry.
-		superseded := (e.Dropped && d.dropped && d.phase != None) || (d.phase == Claimed && c.read.Activity(d.key).Confirmed)
+		superseded := (e.Dropped && d.dropped && d.phase != None) ||
+			(d.phase == Claimed && c.read.Activity(d.key).Confirmed)
 		if d.dropped = false; !superseded || d.phase == Initiating {
 			c.table.Put(row)
 		}
@@ -180,13 +187,14 @@ func (c *Core) onSessionEvent(e vpn.Event) {
 	}
 }
 
-// rowAfter returns this gateway's row of a device after an event. The "own" argument is the last row that this gateway wrote, and
-// "ours" says whether that row owns the device.
+// rowAfter returns this gateway's row of a device after an event. The "own" argument is the last row that this gateway
+// wrote, and "ours" says whether that row owns the device.
 //
-// A gateway that neither owns the device nor has keys for it writes a released row. Such a row only preserves the device's
-// timestamps for replay protection.
+// A gateway that neither owns the device nor has keys for it writes a released row. Such a row only preserves the
+// device's timestamps for replay protection.
 func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) placement.Session {
-	live := own.Device == e.Device && !own.Released // this gateway has keys, even if another gateway has claimed the device
+	// this gateway has keys, even if another gateway has claimed the device
+	live := own.Device == e.Device && !own.Released
 	row := own
 	row.Device, row.Owner = e.Device, self
 	row.MergeReceived(model.Received{Reset: e.ClockReset, Timestamp: e.Received})
@@ -216,14 +224,15 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 	return row
 }
 
-// onConfirmed makes this gateway the owner of a device that has sent a message under this gateway's keys. The "owner" argument is
-// the row that owned the device until now, or zero.
+// onConfirmed makes this gateway the owner of a device that has sent a message under this gateway's keys. The "owner"
+// argument is the row that owned the device until now, or zero.
 func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
 	d.imported, d.dropped, d.unanswered = e.Imported, false, false
-	// If another gateway has claimed the device since the import, the message proves nothing, because it may be older than that
-	// claim. The imported keys are also unsafe for sending, because the other gateway may have used higher counters.
+	// If another gateway has claimed the device since the import, the message proves nothing, because it may be older
+	// than that claim. The imported keys are also unsafe for sending, because the other gateway may have used higher
+	// counters.
 	if e.Imported && (d.phase == Passive || d.phase.leaves()) {
 		return
 	}
@@ -281,8 +290,9 @@ func (c *Core) onInitiating(d *device, e vpn.Event, session netip.AddrPort) {
 
 // onEnded forgets a session that the engine has ended. The "owned" flag says whether this gateway was still the owner.
 //
-// If the engine has dropped a session that this gateway owns, onEnded starts a new handshake. That happens when two gateways confirm
-// the device at the same time and both drop it. Without the handshake, no gateway would serve the device.
+// If the engine has dropped a session that this gateway owns, onEnded starts a new handshake. That happens when two
+// gateways confirm the device at the same time and both drop it. Without the handshake, no gateway would serve the
+// device.
 func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	_, allowed := c.read.Device(d.key)
 	why := Expired
@@ -305,8 +315,8 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 
 // onStillHeard reacts to a device that sends to this gateway although another gateway has claimed it.
 //
-// This gateway normally takes the device back, because the device's NAT may block all other gateways. It does not if it is stopping,
-// or remains the device's proxy.
+// This gateway normally takes the device back, because the device's NAT may block all other gateways. It does not if it
+// is stopping, or remains the device's proxy.
 func (c *Core) onStillHeard(d *device) {
 	own := &c.world.Own
 	switch {

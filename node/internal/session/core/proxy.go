@@ -12,8 +12,9 @@ import (
 	"gatemesh/vpn"
 )
 
-// A proxy opens a proxy channel with each initiation that it forwards. An owner opens a channel when it takes a device over, or
-// when it receives from the device through another gateway. Both ends keep the channel as long as the session's row refers to it.
+// A proxy opens a proxy channel with each initiation that it forwards. An owner opens a channel when it takes a device
+// over, or when it receives from the device through another gateway. Both ends keep the channel as long as the
+// session's row refers to it.
 
 // zoneless reports whether a route has no IPv6 zone. Zones are host-specific and cannot be stored in a row.
 func zoneless(r vpn.Route) bool { return r.Addr.Addr().Zone() == "" && r.Local.Zone() == "" }
@@ -43,8 +44,8 @@ func (c *Core) withDirect(k model.Key, r vpn.Route, at netip.AddrPort) vpn.Route
 	return r
 }
 
-// addressOf returns this gateway's NAT mapping for a device. Without a mapping it returns the given address, at which another
-// gateway saw the device. The two differ behind a symmetric NAT, which uses a different port for each gateway.
+// addressOf returns this gateway's NAT mapping for a device. Without a mapping it returns the given address, at which
+// another gateway saw the device. The two differ behind a symmetric NAT, which uses a different port for each gateway.
 func (c *Core) addressOf(k model.Key, seen netip.AddrPort) netip.AddrPort {
 	if own, open := c.peek(k).paths.address(c.self); open {
 		return own
@@ -52,8 +53,8 @@ func (c *Core) addressOf(k model.Key, seen netip.AddrPort) netip.AddrPort {
 	return seen
 }
 
-// openRoute opens the owner's end of the route's proxy channel, and reports whether that is possible. The number is 0 unless the
-// proxy has opened its end.
+// openRoute opens the owner's end of the route's proxy channel, and reports whether that is possible. The number is 0
+// unless the proxy has opened its end.
 func (c *Core) openRoute(k model.Key, r vpn.Route, number uint32) bool {
 	if !r.Addr.IsValid() || !zoneless(r) || !c.world.Peers.Of(r.Proxy).Port.Addr.IsValid() {
 		return false
@@ -62,8 +63,9 @@ func (c *Core) openRoute(k model.Key, r vpn.Route, number uint32) bool {
 	return true
 }
 
-// routeTo returns the route for a takeover of the row's device, or for a handshake with the device. If a proxy may be needed, the
-// route tries both the proxy and the direct path. The transferred argument is true if the row's owner is handing the device over.
+// routeTo returns the route for a takeover of the row's device, or for a handshake with the device. If a proxy may be
+// needed, the route tries both the proxy and the direct path. The transferred argument is true if the row's owner is
+// handing the device over.
 func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
 	entry := c.entryOf(row)
 	if entry == c.self || (c.sharesAddress(row) && !c.lives(entry)) {
@@ -75,7 +77,8 @@ func (c *Core) routeTo(row placement.Session, transferred bool) vpn.Route {
 	}
 	direct, allowed := c.addressOf(row.Device, row.Endpoint), c.maySendDirectly(c.self, row)
 	wanted := transferred || c.isVirtual(row.Local) || entry != row.Owner || c.nonRoaming(row) || !allowed
-	if !wanted || (c.lives(entry) && !c.canProxy(entry)) || !c.openRoute(row.Device, r, 0) { // a dead entry gateway may come back
+	// a dead entry gateway may come back
+	if !wanted || (c.lives(entry) && !c.canProxy(entry)) || !c.openRoute(row.Device, r, 0) {
 		return c.directTo(row, direct)
 	}
 	if allowed {
@@ -99,13 +102,14 @@ func (c *Core) answerRoute(in SteeredInitiation) vpn.Route {
 	return c.withDirect(in.Device, r, r.Addr)
 }
 
-// routeThrough makes a gateway the proxy of a device, after that gateway has forwarded an authentic message over the mesh. That
-// happens when the device has a new port, or its proxy has restarted.
+// routeThrough makes a gateway the proxy of a device, after that gateway has forwarded an authentic message over the
+// mesh. That happens when the device has a new port, or its proxy has restarted.
 func (c *Core) routeThrough(k model.Key, r vpn.Route) {
 	d := c.peek(k)
 	own, _ := c.table.Own(k)
 	balanced := c.isBalanced(rowBy(k, r)) // a balancer has closed the old route
-	late := c.entryOf(own) == c.self && !own.Claimed && !own.Released && c.world.Wall.Sub(own.Handshake) < lateMessageTime
+	late := c.entryOf(own) == c.self && !own.Claimed && !own.Released &&
+		c.world.Wall.Sub(own.Handshake) < lateMessageTime
 	usable := balanced || (!late && !c.awaitsHolderReview(own, r) && c.canProxy(r.Proxy))
 	if !d.phase.tries() || !usable || !c.openRoute(k, r, 0) {
 		return
@@ -116,13 +120,14 @@ func (c *Core) routeThrough(k model.Key, r vpn.Route) {
 	c.emit(UseRoute(r))
 }
 
-// maxSpareChannels keeps the channels of expectResponseAnywhere within the engine's limit for one device. The channels of two
-// initiations can be open at the same time.
+// maxSpareChannels keeps the channels of expectResponseAnywhere within the engine's limit for one device. The channels
+// of two initiations can be open at the same time.
 const maxSpareChannels = 3
 
-// expectResponseAnywhere makes other gateways proxies for the response to a repeated initiation, if the response may go to any
-// gateway: routers may have moved the device's flow to an announced address, or the client may have pinned a gateway at a change of
-// network. The initiations would then arrive and the responses get lost, and each initiation would postpone the device's own handshake.
+// expectResponseAnywhere makes other gateways proxies for the response to a repeated initiation, if the response may go
+// to any gateway: routers may have moved the device's flow to an announced address, or the client may have pinned a
+// gateway at a change of network. The initiations would then arrive and the responses get lost, and each initiation
+// would postpone the device's own handshake.
 func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 	row := rowBy(d.key, vpn.Route{Addr: e.Endpoint, Local: e.Local})
 	shared := c.sharesAddress(row)
@@ -171,7 +176,8 @@ func (c *Core) UsesChannel(channel vpn.Channel) bool {
 	return channel == c.channelOf(own) && (!own.Released || c.peek(channel.Device).phase == Initiating)
 }
 
-// Proxied returns the rows of the other gateways' sessions that use one of the given channels. The caller owns the slice.
+// Proxied returns the rows of the other gateways' sessions that use one of the given channels. The caller owns the
+// slice.
 func (c *Core) Proxied(channels []vpn.Channel) (rows []placement.Session) {
 	for _, channel := range channels {
 		if row, owned := c.table.Owner(channel.Device); owned && channel.AtProxy && channel == c.channelOf(row) {
@@ -209,8 +215,8 @@ func (c *Core) reviewProxies() {
 	}
 }
 
-// reviewProxied repairs the route of a device whose row at this gateway has a proxy. The fresh argument is true if the proxy may
-// have lost the channel's state.
+// reviewProxied repairs the route of a device whose row at this gateway has a proxy. The fresh argument is true if the
+// proxy may have lost the channel's state.
 func (c *Core) reviewProxied(d *device, own placement.Session, fresh bool) {
 	switch {
 	case fresh && (own.Released || own.Claimed): // the device could not respond to a takeover while its proxy was down
@@ -221,7 +227,8 @@ func (c *Core) reviewProxied(d *device, own placement.Session, fresh bool) {
 		c.searchNext(d, own)
 	case c.mustLeaveProxy(own), c.mustJoinEntry(own):
 		c.unsettle(d, 0)
-	case c.lives(own.Proxy) && c.losesEntry(own) && !own.Released && !c.isBalanced(own): // a stopping proxy waits for this attempt
+	// a stopping proxy waits for this attempt
+	case c.lives(own.Proxy) && c.losesEntry(own) && !own.Released && !c.isBalanced(own):
 		c.tryDirect(own, own.Endpoint, vpn.DirectTrial)
 	}
 }
@@ -231,8 +238,9 @@ func (c *Core) tryDirect(row placement.Session, seen netip.AddrPort, period time
 	c.emit(TryDirect{row.Device, c.directTo(row, c.addressOf(row.Device, seen)), period})
 }
 
-// resumeProxy reopens the channel of a device whose proxy has returned. While the proxy was away, this gateway has sent to the
-// device directly. The device may thus have learned an address that it cannot use, so it gets a message through the proxy alone.
+// resumeProxy reopens the channel of a device whose proxy has returned. While the proxy was away, this gateway has sent
+// to the device directly. The device may thus have learned an address that it cannot use, so it gets a message through
+// the proxy alone.
 func (c *Core) resumeProxy(d *device, own placement.Session) {
 	r := through(own.Proxy, own)
 	if !c.openRoute(d.key, r, 0) || c.isBalanced(own) || c.maySendDirectly(c.self, own) {
@@ -251,8 +259,9 @@ func (c *Core) redial(d *device, why Reason, row placement.Session) {
 	}
 }
 
-// dialThroughEntry starts a handshake with a device that was taken over from its entry gateway and has never responded here, when
-// that gateway has restarted. The device probably still sends to the entry gateway, or cannot send to any other.
+// dialThroughEntry starts a handshake with a device that was taken over from its entry gateway and has never responded
+// here, when that gateway has restarted. The device probably still sends to the entry gateway, or cannot send to any
+// other.
 func (c *Core) dialThroughEntry(d *device) {
 	if !d.proxied && c.own(d).Roaming != placement.Follows {
 		c.redial(d, ProxyReturned, rowBy(d.key, *d.invited))
@@ -278,13 +287,15 @@ func (c *Core) onProxyDown(dead gateway.ID) {
 	}
 }
 
-// awaitsTransfer reports whether a device is about to be transferred away from its proxy. A new handshake would prevent that.
+// awaitsTransfer reports whether a device is about to be transferred away from its proxy. A new handshake would prevent
+// that.
 func (c *Core) awaitsTransfer(d *device, own placement.Session) bool {
 	return !c.mustKeep(d) && !own.Released && c.mustLeaveProxy(own)
 }
 
-// searchNext takes the next step of the search for a device whose proxy is dead. Each gateway with a NAT mapping initiates a
-// handshake in turn, beginning with this gateway. The device's Roaming state is ignored, because it may be out of date.
+// searchNext takes the next step of the search for a device whose proxy is dead. Each gateway with a NAT mapping
+// initiates a handshake in turn, beginning with this gateway. The device's Roaming state is ignored, because it may be
+// out of date.
 func (c *Core) searchNext(d *device, own placement.Session) {
 	c.observeAgain()
 	if c.partition.holdsBack(own.Proxy) || c.isBalanced(own) { // an unreachable proxy may be serving the device itself
@@ -305,7 +316,8 @@ func (d *device) endSearch() {
 	}
 }
 
-// hasOtherPath reports whether a proxied device could do without its proxy by moving to a third gateway that accepts devices.
+// hasOtherPath reports whether a proxied device could do without its proxy by moving to a third gateway that accepts
+// devices.
 func (c *Core) hasOtherPath(row placement.Session) bool {
 	return !c.nonRoaming(row) && slices.ContainsFunc(c.peek(row.Device).paths.gateways(), func(n gateway.ID) bool {
 		return n != row.Owner && n != row.Proxy && c.peerTakes(n) && c.maySendDirectly(n, row)
@@ -314,11 +326,12 @@ func (c *Core) hasOtherPath(row placement.Session) bool {
 
 // mustLeaveProxy reports whether a device should be transferred because its proxy drains or is dead.
 func (c *Core) mustLeaveProxy(row placement.Session) bool {
-	return !row.Proxy.IsZero() && !row.Claimed && c.entryOf(row) == row.Proxy && !c.peerTakes(row.Proxy) && c.hasOtherPath(row)
+	return !row.Proxy.IsZero() && !row.Claimed && c.entryOf(row) == row.Proxy && !c.peerTakes(row.Proxy) &&
+		c.hasOtherPath(row)
 }
 
-// mustJoinEntry reports whether a device should be transferred to its entry gateway. That is the case if the entry gateway cannot
-// act as a proxy, or cannot proxy full-size packets.
+// mustJoinEntry reports whether a device should be transferred to its entry gateway. That is the case if the entry
+// gateway cannot act as a proxy, or cannot proxy full-size packets.
 func (c *Core) mustJoinEntry(row placement.Session) bool {
 	entry := c.entryOf(row)
 	return entry != c.self && c.peerTakes(entry) && !c.proxiesWell(entry)
@@ -348,7 +361,8 @@ func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 		return placement.RoamingUnknown
 	case !row.Proxy.IsZero():
 		return c.learnProxied(d, row, last, known)
-	case invited && !(e.Local.IsValid() && e.Local == last.Local): // same local address: a virtual address moved, not the device
+	// same local address: a virtual address moved, not the device
+	case invited && !(e.Local.IsValid() && e.Local == last.Local):
 		return known.After(true, c.hasBackupPeer(d.key, c.self))
 	case known == placement.Missed: // without a proxy, confirmMiss cannot test the mapping
 		return placement.RoamingUnknown
@@ -358,14 +372,15 @@ func (c *Core) learnRoute(d *device, e vpn.Event) placement.Roaming {
 
 // learnProxied is the part of learnRoute for a device that was heard through a proxy, on the route of the given row.
 func (c *Core) learnProxied(d *device, row, last placement.Session, known placement.Roaming) placement.Roaming {
-	if c.world.Own.Evacuates() && c.virtualOf(last).Holder == row.Proxy { // the address moved first; the device did not fail to roam
+	// the address moved first; the device did not fail to roam
+	if c.world.Own.Evacuates() && c.virtualOf(last).Holder == row.Proxy {
 		return known
 	}
 	if !c.maySendDirectly(c.self, row) { // the direct path is not tried
 		return known
 	}
-	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has changed
-	// since that attempt, send just one keepalive.
+	// Try the direct path again, because the last attempt may have failed only through a lost datagram. If nothing has
+	// changed since that attempt, send just one keepalive.
 	open, served := d.paths.has(c.self), last.Owner == c.self && !last.Released
 	at, period := row.Endpoint, vpn.DirectTrial
 	if served && last.Proxy.IsZero() && !vpn.IsStream(last.Endpoint) {
@@ -377,17 +392,18 @@ func (c *Core) learnProxied(d *device, row, last placement.Session, known placem
 	if period > 0 { // a late reply through the proxy would make the device roam back
 		c.repeatKeepalive(d)
 	}
-	// Ignore a NAT mapping that the latest configuration file does not list. The mapping may be left over from the previous file,
-	// because it stays open for minutes. A failure to follow that mapping does not show that the client is non-roaming.
+	// Ignore a NAT mapping that the latest configuration file does not list. The mapping may be left over from the
+	// previous file, because it stays open for minutes. A failure to follow that mapping does not show that the client
+	// is non-roaming.
 	return known.After(false, open && c.fileNames(d.key, c.self))
 }
 
-// confirmMiss decides whether a device in state placement.Missed is really non-roaming. It is called for each keepalive that a
-// backup peer sends from its known address.
+// confirmMiss decides whether a device in state placement.Missed is really non-roaming. It is called for each keepalive
+// that a backup peer sends from its known address.
 //
-// The first attempt to reach the device directly may have failed only because the NAT mapping had expired. The keepalive may just
-// have reopened the mapping on the same port, so the first keepalive starts a second attempt. If the device still uses its proxy
-// after that attempt, it is marked placement.Fixed.
+// The first attempt to reach the device directly may have failed only because the NAT mapping had expired. The
+// keepalive may just have reopened the mapping on the same port, so the first keepalive starts a second attempt. If the
+// device still uses its proxy after that attempt, it is marked placement.Fixed.
 func (c *Core) confirmMiss(d *device, row placement.Session) {
 	to, usable := c.backupRoute(d)
 	if row.Owner != c.self || row.Claimed || row.Proxy.IsZero() || !usable {

@@ -15,8 +15,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// This file says which gateways can reach a device, and how. Its functions change nothing. They depend only on replicated state,
-// so that all gateways get the same results.
+// This file says which gateways can reach a device, and how. Its functions change nothing. They depend only on
+// replicated state, so that all gateways get the same results.
 
 // noFile stands in for the file of a device that has just been removed.
 var noFile model.DeviceFile
@@ -29,7 +29,8 @@ func (c *Core) fileOf(k model.Key) *model.DeviceFile {
 	return &noFile
 }
 
-// endpointIn returns the IP address of a file's endpoint. The result is invalid if the endpoint is a host name or unknown.
+// endpointIn returns the IP address of a file's endpoint. The result is invalid if the endpoint is a host name or
+// unknown.
 func endpointIn(f *model.DeviceFile) netip.Addr {
 	at, _ := netip.ParseAddrPort(f.Endpoint)
 	return at.Addr()
@@ -40,7 +41,8 @@ func (c *Core) fileNames(k model.Key, n gateway.ID) bool {
 	return slices.ContainsFunc(c.fileOf(k).Backups, func(b model.BackupGateway) bool { return b.Node == n })
 }
 
-// hasBackupPeer reports whether a device has a NAT mapping for a gateway, or will open one according to its configuration file.
+// hasBackupPeer reports whether a device has a NAT mapping for a gateway, or will open one according to its
+// configuration file.
 func (c *Core) hasBackupPeer(k model.Key, n gateway.ID) bool {
 	return c.peek(k).paths.has(n) || c.fileNames(k, n)
 }
@@ -50,12 +52,12 @@ func (c *Core) liveMappings(d *device) []gateway.ID {
 	return slices.DeleteFunc(d.paths.gateways(), func(n gateway.ID) bool { return !c.lives(n) })
 }
 
-// trustedMappings returns the gateways to which the row's device is expected to roam. Normally these are all gateways that have a
-// NAT mapping for the device.
+// trustedMappings returns the gateways to which the row's device is expected to roam. Normally these are all gateways
+// that have a NAT mapping for the device.
 //
-// It returns nil in two cases. In the first, the device has failed to roam although it had a mapping. In the second, the device is
-// in state Filtered and has a mapping that its latest configuration file does not list. learnRoute ignores such mappings, so it
-// records Filtered even if the device failed to roam despite one.
+// It returns nil in two cases. In the first, the device has failed to roam although it had a mapping. In the second,
+// the device is in state Filtered and has a mapping that its latest configuration file does not list. learnRoute
+// ignores such mappings, so it records Filtered even if the device failed to roam despite one.
 func (c *Core) trustedMappings(row placement.Session) []gateway.ID {
 	open := c.peek(row.Device).paths.gateways()
 	unnamed := func(n gateway.ID) bool { return n != row.Entry() && c.lives(n) && !c.fileNames(row.Device, n) }
@@ -65,18 +67,19 @@ func (c *Core) trustedMappings(row placement.Session) []gateway.ID {
 	return open
 }
 
-// reaches reports whether a gateway is known to reach the row's device. Other gateways may reach the device too, because most
-// devices on a LAN need no NAT mapping.
+// reaches reports whether a gateway is known to reach the row's device. Other gateways may reach the device too,
+// because most devices on a LAN need no NAT mapping.
 func (c *Core) reaches(n gateway.ID, row placement.Session) bool {
 	return n == c.firstSuccessor(row) || (!row.Roaming.IgnoresPaths() && c.peek(row.Device).paths.has(n))
 }
 
-// nonRoaming reports whether the row's device is known to accept replies only from the address that it sends to. If the cause is the
-// device's NAT, the device counts as non-roaming only until one of its backup peers opens a mapping. Devices on TCP or behind a load
-// balancer are always non-roaming, because they hear only the gateway that has their connection or flow. So are the kinds of
-// client that keep their endpoint.
+// nonRoaming reports whether the row's device is known to accept replies only from the address that it sends to. If the
+// cause is the device's NAT, the device counts as non-roaming only until one of its backup peers opens a mapping.
+// Devices on TCP or behind a load balancer are always non-roaming, because they hear only the gateway that has their
+// connection or flow. So are the kinds of client that keep their endpoint.
 func (c *Core) nonRoaming(row placement.Session) bool {
-	return vpn.IsStream(row.Endpoint) || c.isBalanced(row) || row.Roaming.IgnoresPaths() || c.keepsEndpoint(row.Device) ||
+	return vpn.IsStream(row.Endpoint) || c.isBalanced(row) || row.Roaming.IgnoresPaths() ||
+		c.keepsEndpoint(row.Device) ||
 		(row.Roaming == placement.Filtered && len(c.peek(row.Device).paths.open) == 0)
 }
 
@@ -86,17 +89,18 @@ func (c *Core) keepsEndpoint(k model.Key) bool {
 	return clientkind.Of(f.Kind).KeepsEndpoint(len(f.Backups) > 0)
 }
 
-// mayNeedEntry reports whether the row's device may be unable to use any gateway but its entry gateway: it is non-roaming, or it has
-// one peer and has never been asked to follow another gateway.
+// mayNeedEntry reports whether the row's device may be unable to use any gateway but its entry gateway: it is
+// non-roaming, or it has one peer and has never been asked to follow another gateway.
 func (c *Core) mayNeedEntry(row placement.Session) bool {
 	f := c.fileOf(row.Device)
 	onePeer := (len(f.Backups) == 0 || f.Renewed) && len(c.peek(row.Device).paths.open) == 0
 	return c.nonRoaming(row) || (onePeer && row.Roaming != placement.Follows)
 }
 
-// latestAt returns the latest row of a device, updated with the entry gateway and the local address at which an initiation has
-// arrived, on which nonRoaming depends. The row keeps its endpoint, with two exceptions in which the initiation's source address
-// replaces it: either address is a TCP connection, or the cluster has a load balancer and exactly one address is loopback.
+// latestAt returns the latest row of a device, updated with the entry gateway and the local address at which an
+// initiation has arrived, on which nonRoaming depends. The row keeps its endpoint, with two exceptions in which the
+// initiation's source address replaces it: either address is a TCP connection, or the cluster has a load balancer and
+// exactly one address is loopback.
 func (c *Core) latestAt(k model.Key, from netip.AddrPort, entry gateway.ID, local netip.Addr) placement.Session {
 	last, _ := c.table.Latest(k)
 	last.Device, last.Proxy, last.Local = k, entry, local
@@ -107,7 +111,8 @@ func (c *Core) latestAt(k model.Key, from netip.AddrPort, entry gateway.ID, loca
 	return last
 }
 
-// virtualOf returns the status of the address that the row's device sends to. It is zero unless that address is virtual.
+// virtualOf returns the status of the address that the row's device sends to. It is zero unless that address is
+// virtual.
 func virtualOf(row placement.Session, all []vip.Status) vip.Status {
 	for _, s := range all {
 		if s.Addr == row.Local {
@@ -130,12 +135,12 @@ func EntryOf(row placement.Session, virtual []vip.Status) gateway.ID {
 
 func (c *Core) entryOf(row placement.Session) gateway.ID { return EntryOf(row, c.world.Virtual) }
 
-// firstSuccessor returns the gateway that the row's device will send to once its owner is gone. For a device that sends to a virtual
-// address, this is the holder or the next holder, so the result is the same before and after the address moves. For any other
-// device, firstSuccessor returns the current entry gateway, which may be the owner itself.
+// firstSuccessor returns the gateway that the row's device will send to once its owner is gone. For a device that sends
+// to a virtual address, this is the holder or the next holder, so the result is the same before and after the address
+// moves. For any other device, firstSuccessor returns the current entry gateway, which may be the owner itself.
 //
-// It also returns the owner for a device that sends to a virtual address at its owner but has NAT mappings for other gateways. Such
-// devices can then be spread over those gateways, instead of all going to the next holder.
+// It also returns the owner for a device that sends to a virtual address at its owner but has NAT mappings for other
+// gateways. Such devices can then be spread over those gateways, instead of all going to the next holder.
 func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 	other := func(n gateway.ID) bool { return !n.IsZero() && n != row.Owner }
 	switch v := c.virtualOf(row); {
@@ -149,8 +154,8 @@ func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 	return row.Entry()
 }
 
-// losesEntry reports whether the entry gateway of the row's device is dead, is stopping or has lost its data plane, and no other
-// gateway will take over its address.
+// losesEntry reports whether the entry gateway of the row's device is dead, is stopping or has lost its data plane, and
+// no other gateway will take over its address.
 func (c *Core) losesEntry(row placement.Session) bool {
 	entry := c.entryOf(row)
 	if g := c.world.Peers.Of(entry); (entry == c.self && c.world.Own.Lifecycle == Running) || (g.Alive() && !g.Report.Stopping) {
@@ -159,16 +164,16 @@ func (c *Core) losesEntry(row placement.Session) bool {
 	return len(c.virtualOf(row).Next) == 0
 }
 
-// Gateways that share a public address are behind a load balancer if the cluster's setting says so. The balancer decides which
-// gateway receives a device's datagrams, so replies must go through that gateway. A direct reply would be dropped, or would make
-// the device bypass the balancer permanently.
+// Gateways that share a public address are behind a load balancer if the cluster's setting says so. The balancer
+// decides which gateway receives a device's datagrams, so replies must go through that gateway. A direct reply would be
+// dropped, or would make the device bypass the balancer permanently.
 //
-// Routers to which the gateways announce the address count as a balancer, too. But every gateway can send from that address, so a
-// device's owner need not wait until the routers have moved the device's flow.
+// Routers to which the gateways announce the address count as a balancer, too. But every gateway can send from that
+// address, so a device's owner need not wait until the routers have moved the device's flow.
 
-// balancerOf returns the balancer that the row's device depends on, if any. Two kinds of device bypass the balancer. A device with
-// a NAT mapping reaches a backup gateway directly. A device with a loopback source address uses a tunnel that ends on the gateway's
-// host. For an announced address, the row itself shows whether the device sends there.
+// balancerOf returns the balancer that the row's device depends on, if any. Two kinds of device bypass the balancer. A
+// device with a NAT mapping reaches a backup gateway directly. A device with a loopback source address uses a tunnel
+// that ends on the gateway's host. For an announced address, the row itself shows whether the device sends there.
 func (c *Core) balancerOf(row placement.Session) Balancer {
 	settings := c.world.Settings
 	if len(settings.Balancers) == 0 || vpn.IsStream(row.Endpoint) || row.Endpoint.Addr().IsLoopback() || c.isVirtual(row.Local) {
@@ -189,8 +194,8 @@ func (c *Core) balancerOf(row placement.Session) Balancer {
 	return b
 }
 
-// sendsTo reports whether a device with the configuration file f sends to a balancer. The "preferred" argument is the device's
-// entry in [model.SettingClientBalancers].
+// sendsTo reports whether a device with the configuration file f sends to a balancer. The "preferred" argument is the
+// device's entry in [model.SettingClientBalancers].
 func sendsTo(b Balancer, f *model.DeviceFile, preferred, publicName string) bool {
 	if f.Client != nil && preferred != "" {
 		return preferred == b.Address
@@ -203,10 +208,12 @@ func sendsTo(b Balancer, f *model.DeviceFile, preferred, publicName string) bool
 // isBalanced reports whether the row's device depends on a load balancer.
 func (c *Core) isBalanced(row placement.Session) bool { return c.balancerOf(row).Address != "" }
 
-// mayBeBalanced reports whether the datagrams of the row's device may come from a load balancer, even if no setting says so: their
-// source is the endpoint in the device's file, or is in the gateways' own network. Any other source is the device's own router.
+// mayBeBalanced reports whether the datagrams of the row's device may come from a load balancer, even if no setting
+// says so: their source is the endpoint in the device's file, or is in the gateways' own network. Any other source is
+// the device's own router.
 func (c *Core) mayBeBalanced(row placement.Session) bool {
-	return c.isBalanced(row) || row.Endpoint.Addr() == endpointIn(c.fileOf(row.Device)) || IsPrivate(row.Endpoint.Addr())
+	return c.isBalanced(row) || row.Endpoint.Addr() == endpointIn(c.fileOf(row.Device)) ||
+		IsPrivate(row.Endpoint.Addr())
 }
 
 // sharesAddress reports whether the row's device sends to an address that this gateway can send from, too.
@@ -214,20 +221,22 @@ func (c *Core) sharesAddress(row placement.Session) bool {
 	return row.Local.IsValid() && row.Local == c.world.Settings.Balancers[c.self].Announced
 }
 
-// A client keeps the source of the last authentic message as its endpoint, even after it changes networks. So if gateway B sends
-// directly to a device whose entry gateway is A, the device uses B's address from then on. That is safe only on two conditions, and
-// otherwise B must send through A as a proxy. Core.allowsDirect decides.
+// A client keeps the source of the last authentic message as its endpoint, even after it changes networks. So if
+// gateway B sends directly to a device whose entry gateway is A, the device uses B's address from then on. That is safe
+// only on two conditions, and otherwise B must send through A as a proxy. Core.allowsDirect decides.
 //
-//   - The device's file names B's address. A device may have a route or a firewall rule for no other address, and it never returns
-//     to the endpoint in its file, even if that endpoint is a virtual address that survives B.
-//   - B's address is reachable from every network from which the device's configured endpoint is reachable. Only IPv4 is considered,
-//     because IPv6 is rarely translated.
+//   - The device's file names B's address. A device may have a route or a firewall rule for no other address, and it
+//     never returns to the endpoint in its file, even if that endpoint is a virtual address that survives B.
+//   - B's address is reachable from every network from which the device's configured endpoint is reachable. Only IPv4
+//     is considered, because IPv6 is rarely translated.
 
 // The properties of a gateway's public address.
 const (
-	PrivateAddress    peers.AddressKind = 1 << iota // the address works only within one network
-	TranslatedAddress                               // belongs to a NAT or balancer; new outgoing flows may use another source
-	OneToOneNAT                                     // with TranslatedAddress: new flows to the internet use the public address
+	PrivateAddress peers.AddressKind = 1 << iota // the address works only within one network
+	// belongs to a NAT or balancer; new outgoing flows may use another source
+	TranslatedAddress
+	// with TranslatedAddress: new flows to the internet use the public address
+	OneToOneNAT
 )
 
 // carrierNAT is the shared address space of RFC 6598.
@@ -261,10 +270,10 @@ func (c *Core) addressKindOf(n gateway.ID) peers.AddressKind {
 	return c.world.Peers.Of(n).Report.Address
 }
 
-// hasPrivateEndpoint reports whether the row's device sends to a private address. It uses the first of three sources that applies.
-// The first is the row's local address, if that is private and the entry gateway is alive and has a global public address on its own
-// host. The second is the endpoint in the device's configuration file, if that is an IPv4 address. The last is what is known about
-// the entry gateway's addresses.
+// hasPrivateEndpoint reports whether the row's device sends to a private address. It uses the first of three sources
+// that applies. The first is the row's local address, if that is private and the entry gateway is alive and has a
+// global public address on its own host. The second is the endpoint in the device's configuration file, if that is an
+// IPv4 address. The last is what is known about the entry gateway's addresses.
 func (c *Core) hasPrivateEndpoint(row placement.Session) bool {
 	entry := c.entryOf(row)
 	kind := c.addressKindOf(entry)
@@ -275,23 +284,26 @@ func (c *Core) hasPrivateEndpoint(row placement.Session) bool {
 	return seen || kind&PrivateAddress != 0
 }
 
-// addressWorks reports whether the address from which gateway n sends to the row's device works wherever the device's endpoint does.
+// addressWorks reports whether the address from which gateway n sends to the row's device works wherever the device's
+// endpoint does.
 func (c *Core) addressWorks(n gateway.ID, row placement.Session, hasMapping bool) bool {
 	kind, source := c.addressKindOf(n), row.Endpoint.Addr()
-	return kind == 0 || !source.Is4() || addressWorks(kind, position{c.hasPrivateEndpoint(row), IsPrivate(source), hasMapping})
+	return kind == 0 || !source.Is4() ||
+		addressWorks(kind, position{c.hasPrivateEndpoint(row), IsPrivate(source), hasMapping})
 }
 
-// mayLearn reports whether a device can be relied on to use the address of gateway n. A NAT mapping shows that the file in use names
-// the gateway. A renewed file proves nothing, because the device may not have loaded the file yet. Our own client can use any
-// gateway, and finds another by itself.
+// mayLearn reports whether a device can be relied on to use the address of gateway n. A NAT mapping shows that the file
+// in use names the gateway. A renewed file proves nothing, because the device may not have loaded the file yet. Our own
+// client can use any gateway, and finds another by itself.
 func (c *Core) mayLearn(k model.Key, n gateway.ID) bool {
 	f, g := c.fileOf(k), model.BackupGateway{Node: n, Endpoint: c.world.Settings.Members[n].Public}
-	named := !f.Renewed && (slices.Contains(f.Backups, g) || g == model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
+	named := !f.Renewed &&
+		(slices.Contains(f.Backups, g) || g == model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
 	return (named || c.peek(k).paths.has(n) || c.world.Settings.AnyAddress || f.Client != nil) && !c.keepsEndpoint(k)
 }
 
-// allowsDirect reports whether gateway n may send to the row's device without a proxy, so that the device learns the gateway's
-// address. Any gateway may do so if the device is losing its entry gateway.
+// allowsDirect reports whether gateway n may send to the row's device without a proxy, so that the device learns the
+// gateway's address. Any gateway may do so if the device is losing its entry gateway.
 func (c *Core) allowsDirect(n gateway.ID, row placement.Session, hasMapping bool) bool {
 	return (c.mayLearn(row.Device, n) && c.addressWorks(n, row, hasMapping)) || c.losesEntry(row)
 }
@@ -334,8 +346,8 @@ type Prospect struct {
 	AddressWorks bool // its address works wherever the device's endpoint does, even without a NAT mapping
 }
 
-// Prospects returns the gateways that accept devices, in the order in which they would take over the row's device. The row's owner
-// comes last. The caller owns the slice.
+// Prospects returns the gateways that accept devices, in the order in which they would take over the row's device. The
+// row's owner comes last. The caller owns the slice.
 func (c *Core) Prospects(row placement.Session) (all []Prospect) {
 	candidates := c.servingCandidates()
 	ranked := c.successors(row, candidates)

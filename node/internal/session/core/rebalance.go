@@ -9,10 +9,10 @@ import (
 	"gatemesh/vpn"
 )
 
-// Steering places a device only when the device connects, and a device with a keepalive never reconnects. A gateway that joins
-// or returns would therefore stay idle. So each gateway compares the loads, and transfers its surplus as in a drain. A moved
-// device keeps its exits, and reaches them over a trunk. So idle devices move first, and once the loads are even, devices move
-// towards their exits.
+// Steering places a device only when the device connects, and a device with a keepalive never reconnects. A gateway
+// that joins or returns would therefore stay idle. So each gateway compares the loads, and transfers its surplus as in
+// a drain. A moved device keeps its exits, and reaches them over a trunk. So idle devices move first, and once the
+// loads are even, devices move towards their exits.
 
 // rebalanceTarget is a gateway to which rebalancing may transfer devices.
 type rebalanceTarget struct {
@@ -46,8 +46,8 @@ func (c *Core) rebalance() {
 	}
 }
 
-// rebalanceTargets returns the gateways that may get devices now, and the gateways that have not accepted devices for long
-// enough yet. A gateway without a direct trunk is in neither list.
+// rebalanceTargets returns the gateways that may get devices now, and the gateways that have not accepted devices for
+// long enough yet. A gateway without a direct trunk is in neither list.
 func (c *Core) rebalanceTargets(linked []Successor) (targets []rebalanceTarget, awaited []gateway.ID) {
 	for _, s := range linked {
 		if s.Standby || !c.read.DirectTrunk(s.Node) {
@@ -78,10 +78,12 @@ func (c *Core) isNewcomer(n gateway.ID, running time.Duration) bool {
 		admitted.After(c.world.Settings.admitted(c.self)) && c.world.Wall.Sub(admitted) < running+newcomerStart
 }
 
-// planRebalancing returns the moves of one round. Devices of other sites return to their sites first. Then the gateways of this
-// gateway's site, or all gateways if it has no site, even out their loads. If nothing is left to even out, the result
-// evening is false, and the moves lead to the devices' exits.
-func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, exact bool) (moves []placement.Transfer, evening bool) {
+// planRebalancing returns the moves of one round. Devices of other sites return to their sites first. Then the gateways
+// of this gateway's site, or all gateways if it has no site, even out their loads. If nothing is left to even out, the
+// result evening is false, and the moves lead to the devices' exits.
+func (c *Core) planRebalancing(
+	targets []rebalanceTarget, awaited []gateway.ID, exact bool,
+) (moves []placement.Transfer, evening bool) {
 	settings, own := c.world.Settings, &c.world.Own
 	if !settings.Rebalance || len(targets) == 0 || own.Evacuates() || own.Silenced || !c.ready() {
 		return nil, false
@@ -91,7 +93,8 @@ func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, 
 	}
 	b := placement.Balance{Self: c.self, Loads: c.Loads(), Policy: settings.Policy, Exact: exact}
 	for i, l := range b.Loads {
-		b.Loads[i].Sessions = c.table.Count(l.Node) // unlike the heartbeats, the table never counts a moving device twice
+		// unlike the heartbeats, the table never counts a moving device twice
+		b.Loads[i].Sessions = c.table.Count(l.Node)
 	}
 	site := func(n gateway.ID) string { return settings.Members[n].Site }
 	abroad := slices.DeleteFunc(slices.Clone(targets), func(to rebalanceTarget) bool {
@@ -113,7 +116,8 @@ func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, 
 	}
 	switch {
 	case len(b.Owed()) > 0:
-		return b.Plan(c.possibleMoves(targets, permitted), func(n gateway.ID) bool { return slices.Contains(awaited, n) }), true
+		return b.Plan(c.possibleMoves(targets,
+			permitted), func(n gateway.ID) bool { return slices.Contains(awaited, n) }), true
 	case exact || len(awaited) > 0: // other gateways may still be evening out
 		return nil, false
 	}
@@ -122,7 +126,9 @@ func (c *Core) planRebalancing(targets []rebalanceTarget, awaited []gateway.ID, 
 }
 
 // movesToExits is like possibleMoves, for the moves that lead a device to one of its exits.
-func (c *Core) movesToExits(targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool) (moves []placement.Transfer) {
+func (c *Core) movesToExits(
+	targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
+) (moves []placement.Transfer) {
 	for d := range c.sending() {
 		flows := c.read.Flows(d.key)
 		if len(flows) == 0 || flows[c.self] > 0 { // the usual case
@@ -141,8 +147,11 @@ func (c *Core) movesToExits(targets []rebalanceTarget, wanted func(placement.Ses
 	return moves
 }
 
-// possibleMoves returns the harmless moves of this gateway's devices to the targets, as far as the function "wanted" accepts them.
-func (c *Core) possibleMoves(targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool) (moves []placement.Transfer) {
+// possibleMoves returns the harmless moves of this gateway's devices to the targets, as far as the function "wanted"
+// accepts them.
+func (c *Core) possibleMoves(
+	targets []rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
+) (moves []placement.Transfer) {
 	if len(targets) == 0 {
 		return nil
 	}
@@ -163,15 +172,20 @@ func (c *Core) possibleMoves(targets []rebalanceTarget, wanted func(placement.Se
 	return moves
 }
 
-// possibleMove returns the move of a device to a target, without its flows. ok is false unless the move is wanted and harmless.
-func (c *Core) possibleMove(d *device, to rebalanceTarget, wanted func(placement.Session, gateway.ID) bool) (move placement.Transfer, ok bool) {
+// possibleMove returns the move of a device to a target, without its flows. ok is false unless the move is wanted and
+// harmless.
+func (c *Core) possibleMove(
+	d *device, to rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
+) (move placement.Transfer, ok bool) {
 	row := c.own(d)
 	if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) || !row.Since.Before(to.settled) || !wanted(row, to.Node) {
 		return move, false
 	}
 	route, ok := c.reachOf(d, row, to).route()
 	a := c.read.Activity(d.key)
-	return placement.Transfer{Device: d.key, To: to.Node, Route: route, Traffic: a.RxBytes + a.TxBytes}, ok && a.Confirmed
+	return placement.Transfer{
+		Device: d.key, To: to.Node, Route: route, Traffic: a.RxBytes + a.TxBytes,
+	}, ok && a.Confirmed
 }
 
 // targetReach is what a device's owner knows about how a target could reach the device.
@@ -184,26 +198,31 @@ type targetReach struct {
 	unnamed    bool // the target's address would work, but the device's file does not name the address
 	hasMapping bool // the device holds a NAT mapping open for the target
 	onePeer    bool // the device holds no NAT mapping open at all
-	elsewhere  bool // the device holds NAT mappings open for other gateways, and its address is not private, so it is probably behind a NAT
-	unopened   bool // the device's file names the target as a backup gateway, but the device has opened no NAT mapping at all
-	newcomer   bool
-	proxied    bool // see rebalanceTarget
+	// the device holds NAT mappings open for other gateways, and its address is not private, so it is probably behind a
+	// NAT
+	elsewhere bool
+	// the device's file names the target as a backup gateway, but the device has opened no NAT mapping at all
+	unopened bool
+	newcomer bool
+	proxied  bool // see rebalanceTarget
 }
 
 func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) targetReach {
 	mapped := len(d.paths.open) > 0
 	return targetReach{
-		roaming: row.Roaming, isEntry: c.entryOf(row) == to.Node, balanced: c.isBalanced(row), nonRoaming: c.nonRoaming(row),
-		allowed: c.maySendDirectly(to.Node, row), hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
+		roaming: row.Roaming, isEntry: c.entryOf(row) == to.Node, balanced: c.isBalanced(row),
+		nonRoaming: c.nonRoaming(row),
+		allowed:    c.maySendDirectly(to.Node, row), hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
 		elsewhere: mapped && !IsPrivate(row.Endpoint.Addr()), unopened: !mapped && c.fileNames(d.key, to.Node),
 		unnamed: !c.mayLearn(d.key, to.Node) && c.addressWorks(to.Node, row, false), onePeer: !mapped,
 		newcomer: to.newcomer, proxied: to.proxied,
 	}
 }
 
-// route returns how the target would reach the device, and false if the device must not move to the target. A move relies on a
-// proxy only where the target could get no devices otherwise: behind a load balancer, for devices with one peer, and for a
-// newcomer, which no configuration file names yet. A device that its backup peers protect does not trade that protection for a proxy.
+// route returns how the target would reach the device, and false if the device must not move to the target. A move
+// relies on a proxy only where the target could get no devices otherwise: behind a load balancer, for devices with one
+// peer, and for a newcomer, which no configuration file names yet. A device that its backup peers protect does not
+// trade that protection for a proxy.
 func (r targetReach) route() (route placement.Route, ok bool) {
 	switch {
 	case r.isEntry, r.allowed && !r.nonRoaming && (r.hasMapping || r.roaming == placement.Follows):

@@ -13,12 +13,13 @@ import (
 	"gatemesh/vpn"
 )
 
-// The session table is lost when all gateways stop. A running device then keeps using its old keys for 15 s, and keeps sending to
-// its last gateway, which may never return. So every gateway stores the route of each connected device, and initiates handshakes on
-// these routes when it starts. A backup file includes the devices' endpoints for the same purpose.
+// The session table is lost when all gateways stop. A running device then keeps using its old keys for 15 s, and keeps
+// sending to its last gateway, which may never return. So every gateway stores the route of each connected device, and
+// initiates handshakes on these routes when it starts. A backup file includes the devices' endpoints for the same
+// purpose.
 const (
-	// A device gets quickReconnects initiations, dialRetry apart, and then slowReconnects, slowDialRetry apart. The later ones are
-	// for a site whose uplink takes longer to boot than its gateway.
+	// A device gets quickReconnects initiations, dialRetry apart, and then slowReconnects, slowDialRetry apart. The
+	// later ones are for a site whose uplink takes longer to boot than its gateway.
 	quickReconnects = 10
 	slowReconnects  = 10
 
@@ -26,14 +27,16 @@ const (
 	maxCandidatePorts = 16                 // per IP address
 )
 
-// reconnection contacts the devices that were connected before this gateway started, and of which no running gateway knows. Each
-// attempt has up to three stages: it asks the absent gateways whether they are running, tests that with one device, and sends.
+// reconnection contacts the devices that were connected before this gateway started, and of which no running gateway
+// knows. Each attempt has up to three stages: it asks the absent gateways whether they are running, tests that with one
+// device, and sends.
 type reconnection struct {
 	routes  map[model.Key]model.LastRoute // of the devices that are still to be contacted
 	ports   candidatePorts
 	end     time.Time // in case this gateway never may dial
 	attempt int
-	trusted bool // a peer test has shown that no absent gateway serves the devices, or the routes come from a backup file
+	// a peer test has shown that no absent gateway serves the devices, or the routes come from a backup file
+	trusted bool
 
 	asking time.Time           // the end of the first stage; zero outside that stage
 	test   *peerTest           // nil outside the second stage
@@ -81,23 +84,26 @@ func (c *Core) endAttempt(r *reconnection) {
 	}
 }
 
-// mustContact reports whether a device is still to be contacted. A device with an endpoint in the session table is not: it is
-// connected, or its successors are contacting it, or its session has ended meanwhile. The exception is a device that lost its session
-// for lack of this gateway. The other gateways' attempts may have left that device with an endpoint that it cannot use.
+// mustContact reports whether a device is still to be contacted. A device with an endpoint in the session table is not:
+// it is connected, or its successors are contacting it, or its session has ended meanwhile. The exception is a device
+// that lost its session for lack of this gateway. The other gateways' attempts may have left that device with an
+// endpoint that it cannot use.
 func (c *Core) mustContact(r *reconnection, k model.Key) bool {
 	row, _ := c.table.Latest(k)
-	lost := row.Released && (row.Withdrawn() || row.Proxy == c.self) && c.world.Wall.Sub(row.Handshake) > vpn.RejectAfterTime
+	lost := row.Released && (row.Withdrawn() || row.Proxy == c.self) &&
+		c.world.Wall.Sub(row.Handshake) > vpn.RejectAfterTime
 	if row.Endpoint.IsValid() && !lost {
 		r.ports.exclude(row.Endpoint)
 		return false
 	}
 	_, allowed := c.read.Device(k)
 	route := r.routes[k]
-	return allowed && route.Endpoint.IsValid() && !vpn.IsStream(route.Endpoint) && c.world.Wall.Sub(route.Handshake) < connectionLife
+	return allowed && route.Endpoint.IsValid() && !vpn.IsStream(route.Endpoint) &&
+		c.world.Wall.Sub(route.Handshake) < connectionLife
 }
 
-// askAbsent sends liveness requests to the gateways that have not synced with this gateway. If one of them replies that it serves
-// devices, the attempt ends, because it would take devices from that gateway.
+// askAbsent sends liveness requests to the gateways that have not synced with this gateway. If one of them replies that
+// it serves devices, the attempt ends, because it would take devices from that gateway.
 func (c *Core) askAbsent(r *reconnection) {
 	var absent []gateway.ID
 	serving := false
@@ -137,7 +143,8 @@ func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
 			continue
 		case last.Entry.IsZero():
 			route = c.dialRoute([]netip.AddrPort{r.ports.target(last.Endpoint, r.attempt, c.rnd.IntN)}, r.attempt)
-		case c.isBalanced(row): // if the balancer has dropped the flow, an initiation would lead the device past the balancer
+		// if the balancer has dropped the flow, an initiation would lead the device past the balancer
+		case c.isBalanced(row):
 			continue
 		case c.reconnectInitiator(row, candidates, r.attempt) != c.self:
 			continue
@@ -146,13 +153,14 @@ func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
 		}
 		rows = append(rows, placement.Session{Device: k, Owner: c.self, Endpoint: route.Addr, Local: route.Local})
 	}
-	c.rnd.Shuffle(len(rows), func(i, j int) { rows[i], rows[j] = rows[j], rows[i] }) // each peer test tries other devices
+	// each peer test tries other devices
+	c.rnd.Shuffle(len(rows), func(i, j int) { rows[i], rows[j] = rows[j], rows[i] })
 	return rows
 }
 
-// reconnectInitiator returns the candidate that contacts the row's device in the given attempt, or zero if no candidate can. The
-// device's router is most likely to admit the entry gateway, and next the backup gateways. From the third attempt on the
-// candidates take turns, because their stored routes may differ.
+// reconnectInitiator returns the candidate that contacts the row's device in the given attempt, or zero if no candidate
+// can. The device's router is most likely to admit the entry gateway, and next the backup gateways. From the third
+// attempt on the candidates take turns, because their stored routes may differ.
 func (c *Core) reconnectInitiator(row placement.Session, candidates []placement.Candidate, attempt int) gateway.ID {
 	entry, ranked := c.entryOf(row), placement.Successors(row.Device, gateway.ID{}, candidates)
 	ranked = slices.DeleteFunc(ranked, func(n gateway.ID) bool { return n != entry && !c.maySendDirectly(n, row) })
@@ -164,8 +172,9 @@ func (c *Core) reconnectInitiator(row placement.Session, candidates []placement.
 	return ranked[max(attempt-1, 0)%len(ranked)]
 }
 
-// newAbsenceTest returns a peer test with the devices of an attempt. It tries a few devices of other gateways first, because a device
-// that no other gateway can reach would stay in any case. But this gateway's own devices are more likely to respond.
+// newAbsenceTest returns a peer test with the devices of an attempt. It tries a few devices of other gateways first,
+// because a device that no other gateway can reach would stay in any case. But this gateway's own devices are more
+// likely to respond.
 func (c *Core) newAbsenceTest(r *reconnection) *peerTest {
 	var own, foreign []placement.Session
 	for _, row := range r.rows {
@@ -206,8 +215,9 @@ func (c *Core) startContact(r *reconnection) {
 	c.contact(r)
 }
 
-// contact sends one initiation to each of the next devices. It ends the attempt if the devices' own initiations are queued, as after a
-// power cut. Those would otherwise get half of the CPU time, and expire. The attempt still counts, so that the gateways' turns stay in step.
+// contact sends one initiation to each of the next devices. It ends the attempt if the devices' own initiations are
+// queued, as after a power cut. Those would otherwise get half of the CPU time, and expire. The attempt still counts,
+// so that the gateways' turns stay in step.
 func (c *Core) contact(r *reconnection) {
 	if own := &c.world.Own; own.Evacuates() || own.Full || !c.ready() || c.read.Backlog() {
 		r.rows = nil
@@ -231,10 +241,10 @@ func (c *Core) onUnknownSource(from netip.AddrPort) {
 	}
 }
 
-// candidatePorts helps a restored gateway reach devices behind a symmetric NAT (RFC 4787, section 4.1). For such a device, the port
-// in the backup file is open only to the device's last gateway. But the device's backup peer still sends to this gateway, and its
-// source port is open to this gateway. candidatePorts collects those source ports. The messages cannot be authenticated, so a port
-// is collected only if the backup file contains the sender's IP address.
+// candidatePorts helps a restored gateway reach devices behind a symmetric NAT (RFC 4787, section 4.1). For such a
+// device, the port in the backup file is open only to the device's last gateway. But the device's backup peer still
+// sends to this gateway, and its source port is open to this gateway. candidatePorts collects those source ports. The
+// messages cannot be authenticated, so a port is collected only if the backup file contains the sender's IP address.
 type candidatePorts struct {
 	byIP  map[netip.Addr][]uint16
 	known map[netip.AddrPort]bool // addresses that are in the backup, or in use by a device that has reconnected
@@ -266,10 +276,11 @@ func (s *candidatePorts) exclude(at netip.AddrPort) {
 	}
 }
 
-// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be forged, so the
-// attempts 0, 2, 6, 10 and so on use the port from the backup file. That leaves the attempts 4 and 5 to the collected ports: keepalives
-// are 25 s apart, so the last ports arrive just before these attempts. dialRoute changes the source address on every third attempt.
-// Because the two periods differ, each port is tried from each source address.
+// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be
+// forged, so the attempts 0, 2, 6, 10 and so on use the port from the backup file. That leaves the attempts 4 and 5 to
+// the collected ports: keepalives are 25 s apart, so the last ports arrive just before these attempts. dialRoute
+// changes the source address on every third attempt. Because the two periods differ, each port is tried from each
+// source address.
 func (s *candidatePorts) target(last netip.AddrPort, attempt int, random func(n int) int) netip.AddrPort {
 	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt > 0 && attempt%4 != 2 {
 		return netip.AddrPortFrom(last.Addr(), ports[random(len(ports))])

@@ -8,8 +8,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A session is copied to its successor when it gets new keys, and when its successor changes because a gateway joins, leaves, fills
-// up or drains. One Copy is in flight per successor, so a slow successor does not delay the others.
+// A session is copied to its successor when it gets new keys, and when its successor changes because a gateway joins,
+// leaves, fills up or drains. One Copy is in flight per successor, so a slow successor does not delay the others.
 const (
 	copyTries = 4    // maximum attempts per successor and keypair
 	copyBurst = 64   // rounds of copies that need not wait for copyPace
@@ -31,8 +31,9 @@ type standbyCopy struct {
 	tries       uint8      // failed attempts in a row
 }
 
-// redirect records that the session, or its flows, may have been exported to a gateway. Even if that export never arrives, the engine
-// sends later changes of the flows and counters only there. A copy at any other gateway therefore goes stale, and no longer counts.
+// redirect records that the session, or its flows, may have been exported to a gateway. Even if that export never
+// arrives, the engine sends later changes of the flows and counters only there. A copy at any other gateway therefore
+// goes stale, and no longer counts.
 func (s *standbyCopy) redirect(to Successor) {
 	if s.holder != to.Node || s.incarnation != to.Incarnation {
 		s.holder = gateway.ID{}
@@ -42,14 +43,15 @@ func (s *standbyCopy) redirect(to Successor) {
 	}
 }
 
-// reviewCopy makes sure that a device's successor gets its keys. It does not hasten a copy that has a timer, unless the timer is the
-// backoff for a former successor.
+// reviewCopy makes sure that a device's successor gets its keys. It does not hasten a copy that has a timer, unless the
+// timer is the backoff for a former successor.
 func (c *Core) reviewCopy(d *device) {
 	if d.standby.tries > 0 && c.firstOf(c.own(d), Successors(c.world.Peers)).Incarnation != d.standby.failedAt {
 		d.standby.tries = 0
 		c.stop(&d.timers, timerCopy)
 	}
-	if len(c.reviewed.successors) == 0 || d.timers.running(timerCopy) { // all devices are reviewed when a successor appears
+	// all devices are reviewed when a successor appears
+	if len(c.reviewed.successors) == 0 || d.timers.running(timerCopy) {
 		return
 	}
 	c.copies.queue.add(d)

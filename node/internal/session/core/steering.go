@@ -38,9 +38,10 @@ const (
 // decision records the gateway to which a device's last initiation was steered.
 type decision struct {
 	target gateway.ID
-	epoch  uint64         // epoch of the device's row at the time of the decision; a greater epoch shows that the target responded
-	from   netip.AddrPort // source address of the last initiation
-	at     time.Time      // time of the last initiation
+	// epoch of the device's row at the time of the decision; a greater epoch shows that the target responded
+	epoch uint64
+	from  netip.AddrPort // source address of the last initiation
+	at    time.Time      // time of the last initiation
 }
 
 // lastDecision returns the decision that still applies, or nil.
@@ -51,8 +52,8 @@ func (d *device) lastDecision(now time.Time) *decision {
 	return d.decision
 }
 
-// underWay reports whether an initiation from the device has just arrived here. This gateway should then not initiate a handshake
-// itself, because that would cancel the device's handshake.
+// underWay reports whether an initiation from the device has just arrived here. This gateway should then not initiate a
+// handshake itself, because that would cancel the device's handshake.
 func (c *Core) underWay(d *device) bool {
 	return d.decision != nil && c.now.Sub(d.decision.at) < retryGap
 }
@@ -73,7 +74,8 @@ func (c *Core) steer(in Initiation) {
 	c.emit(SendInitiation{Initiation: in, To: target, Proxy: c.canProxy(target) && zoneless(in.From)})
 }
 
-// responder returns the gateway that responds to an initiation, and remembers the decision. The first matching rule applies:
+// responder returns the gateway that responds to an initiation, and remembers the decision. The first matching rule
+// applies:
 //
 //	transferred, successor accepts devices ──────────► the successor
 //	owned by this gateway, need not move to active ──► here
@@ -87,7 +89,8 @@ func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
 	last := c.latestAt(d.key, from.Addr, c.self, from.Local)
 	accepts := func(n gateway.ID) bool {
 		return c.peerTakes(n) && (c.canProxy(n) ||
-			(!c.nonRoaming(last) && (c.mayAnswerDirectly(n, last, from.Addr) || !placement.ActiveHasRoom(c.ownLoad(), nil))))
+			(!c.nonRoaming(last) &&
+				(c.mayAnswerDirectly(n, last, from.Addr) || !placement.ActiveHasRoom(c.ownLoad(), nil))))
 	}
 	if d.phase == Transferred && accepts(d.move.to) {
 		return d.move.to
@@ -130,7 +133,8 @@ func (c *Core) onNotSent(in NotSent) {
 	c.emit(Steered{in.Device, c.self, NotPassedOn})
 }
 
-// onSteered responds to an initiation that another gateway has passed on or returned, or returns the initiation to that gateway.
+// onSteered responds to an initiation that another gateway has passed on or returned, or returns the initiation to that
+// gateway.
 func (c *Core) onSteered(in SteeredInitiation) {
 	if e := c.estimate(c.world.Peers.Of(in.Sender)); e != nil && in.Load > 0 {
 		e.SetTotal(c.now, in.Load)
@@ -194,9 +198,9 @@ func (c *Core) shouldMoveToActive(owner gateway.ID) bool {
 	return placement.ActiveHasRoom(c.ownLoad(), c.peerLoads())
 }
 
-// placeReachably is like place, but also checks that the chosen gateway can reach the device. If the chosen gateway may need this
-// gateway as a proxy, and proxying is impossible or not worthwhile, the device stays here. It takes the device's latest row and the
-// source address of the device's initiation.
+// placeReachably is like place, but also checks that the chosen gateway can reach the device. If the chosen gateway may
+// need this gateway as a proxy, and proxying is impossible or not worthwhile, the device stays here. It takes the
+// device's latest row and the source address of the device's initiation.
 func (c *Core) placeReachably(d *device, last placement.Session, from netip.AddrPort) gateway.ID {
 	own := c.ownLoad()
 	own.Sessions += c.steering.pending
@@ -212,7 +216,8 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 		worth := func(l placement.Load) bool { return l.Node == target && (wanted || placement.WorthProxying(own, l)) }
 		here = !c.proxiesWell(target) || !slices.ContainsFunc(c.peerLoads(), worth)
 	case !c.proxiesWell(target) && placement.ActiveHasRoom(own, nil):
-		here = !c.mayAnswerDirectly(target, last, from) || (last.RoamingAt(from) != placement.Follows && !c.hasBackupPeer(d.key, target))
+		here = !c.mayAnswerDirectly(target, last, from) ||
+			(last.RoamingAt(from) != placement.Follows && !c.hasBackupPeer(d.key, target))
 	}
 	if here {
 		return c.self
@@ -220,8 +225,9 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 	return target
 }
 
-// place chooses the gateway for a new device according to the policy. It prefers gateways for which the device has a NAT mapping.
-// On a first connection the mappings are still opening, so place also prefers the backup gateways in the device's file.
+// place chooses the gateway for a new device according to the policy. It prefers gateways for which the device has a
+// NAT mapping. On a first connection the mappings are still opening, so place also prefers the backup gateways in the
+// device's file.
 func (c *Core) place(d *device, own placement.Load) (target gateway.ID, here bool) {
 	open := c.liveMappings(d)
 	if len(open) == 0 || c.now.Sub(d.paths.since) < settleTime {
@@ -234,15 +240,18 @@ func (c *Core) place(d *device, own placement.Load) (target gateway.ID, here boo
 		}
 	}
 	reaches := func(n gateway.ID) bool { return len(open) == 0 || slices.Contains(open, n) }
-	criteria := c.criteria(d.key, c.self, func(n gateway.ID) bool { return n == c.self || reaches(n) || c.proxiesWell(n) })
+	criteria := c.criteria(d.key, c.self, func(n gateway.ID) bool {
+		return n == c.self || reaches(n) || c.proxiesWell(n)
+	})
 	if len(open) > 0 {
 		criteria.Reaches = reaches
 	}
 	return c.steering.placer.Place(criteria, own, c.peerLoads(), c.rnd)
 }
 
-// criteria returns the placement criteria for a device that contacts the given entry gateway. The device's preference ranks first,
-// then the entry gateway's site, then the policy. The preference and the site select only among the gateways in the "usable" group.
+// criteria returns the placement criteria for a device that contacts the given entry gateway. The device's preference
+// ranks first, then the entry gateway's site, then the policy. The preference and the site select only among the
+// gateways in the "usable" group.
 func (c *Core) criteria(k model.Key, entry gateway.ID, usable placement.Group) placement.Criteria {
 	w := placement.Criteria{Policy: c.world.Settings.Policy, Last: c.lastGateway(k)}
 	for _, in := range []placement.Group{c.preferred(k), c.world.Settings.siteOf(entry)} {
@@ -267,8 +276,8 @@ func (c *Core) preferred(k model.Key) placement.Group {
 	return func(n gateway.ID) bool { return preference.Includes(settings.Members[n]) }
 }
 
-// lastGateway returns the gateway at which a device's last session ended. It returns zero if there is none, or if the device's last
-// handshake is too long ago.
+// lastGateway returns the gateway at which a device's last session ended. It returns zero if there is none, or if the
+// device's last handshake is too long ago.
 func (c *Core) lastGateway(k model.Key) gateway.ID {
 	row, _ := c.table.Latest(k)
 	age := c.world.Wall.Sub(row.Handshake)
@@ -281,21 +290,21 @@ func (c *Core) lastGateway(k model.Key) gateway.ID {
 	return row.Owner
 }
 
-// comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site. This
-// gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
+// comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site.
+// This gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
 func (c *Core) comesHome(k model.Key, owner gateway.ID) bool {
 	site := c.world.Settings.siteOf(c.self)
 	return site != nil && !site(owner) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
 }
 
-// homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file, or else the
-// gateway at which the device connected, or else the device's last owner.
+// homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file,
+// or else the gateway at which the device connected, or else the device's last owner.
 func (c *Core) homeOf(row placement.Session) gateway.ID {
 	return cmp.Or(c.fileOf(row.Device).Gateway, row.Home, row.Owner)
 }
 
-// learnHome returns the Home of a device that has confirmed keys here. The "last" argument is the device's latest row. The home
-// changes only if the device itself starts a new session.
+// learnHome returns the Home of a device that has confirmed keys here. The "last" argument is the device's latest row.
+// The home changes only if the device itself starts a new session.
 func (c *Core) learnHome(d *device, e vpn.Event, last placement.Session) gateway.ID {
 	switch served := last.Owner == c.self && !last.Released; {
 	case served || d.steeredBy.IsZero() || e.Initiator || e.Imported:

@@ -46,7 +46,8 @@ const (
 	timerTidy
 )
 
-// tickBatch bounds the timers of one Tick, so that other inputs get their turn during the takeover of thousands of devices.
+// tickBatch bounds the timers of one Tick, so that other inputs get their turn during the takeover of thousands of
+// devices.
 const tickBatch = 256
 
 // tick runs the timers that are due.

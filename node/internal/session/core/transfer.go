@@ -18,7 +18,8 @@ import (
 //	A ◄── reply ─── B    A is Transferred, and forwards the packets to B. Without a reply, A resumes
 //	A ◄── row ───── B    B has heard the device, so A drops the session
 //
-// If the device keeps sending to A, see onStillHeard. If B dies, see takeBackFrom. If the device's proxy dies, see onProxyDown.
+// If the device keeps sending to A, see onStillHeard. If B dies, see takeBackFrom. If the device's proxy dies, see
+// onProxyDown.
 
 // transferSize is the number of sessions per Transfer. Their devices are paused until the reply.
 const transferSize = 64
@@ -55,14 +56,17 @@ func (c *Core) startTransfers(successors []Successor) {
 	}
 }
 
-var moveMessages = map[Reason]string{Preferred: "moving devices to a gateway that they prefer", Rebalanced: "moving devices to balance the load"}
+var moveMessages = map[Reason]string{
+	Preferred: "moving devices to a gateway that they prefer", Rebalanced: "moving devices to balance the load",
+}
 
 // nextBatch begins the next batch of a transfer, or ends the transfer.
 func (c *Core) nextBatch(p *peer) {
 	t, own := p.transfer, &c.world.Own
 	n := min(len(t.waiting), transferSize)
 	if t.batch, t.waiting = t.waiting[:n], t.waiting[n:]; n > 0 {
-		undone := (t.batch[0].why == Evacuation && !own.Evacuates()) || (t.batch[0].why == LeavesStandby && !own.Standby)
+		undone := (t.batch[0].why == Evacuation && !own.Evacuates()) ||
+			(t.batch[0].why == LeavesStandby && !own.Standby)
 		if !undone {
 			e := CopyFlows{To: t.to}
 			for _, d := range t.batch {
@@ -96,7 +100,8 @@ func (c *Core) transferBatch(p *peer) {
 	c.emit(e)
 }
 
-// onNotExported keeps the devices whose sessions the engine could not export, usually because of a handshake in progress.
+// onNotExported keeps the devices whose sessions the engine could not export, usually because of a handshake in
+// progress.
 func (c *Core) onNotExported(keys []model.Key) {
 	for _, k := range keys {
 		d := c.device(k)
@@ -105,8 +110,8 @@ func (c *Core) onNotExported(keys []model.Key) {
 	}
 }
 
-// onTransferEnded forwards the packets of the devices that the successor has taken, and resumes serving the others. If the
-// successor did take a device whose transfer was not acknowledged, its claim will arrive later.
+// onTransferEnded forwards the packets of the devices that the successor has taken, and resumes serving the others. If
+// the successor did take a device whose transfer was not acknowledged, its claim will arrive later.
 func (c *Core) onTransferEnded(in TransferEnded) {
 	p := c.peer(in.To)
 	for _, d := range p.transfer.batch {
@@ -139,12 +144,15 @@ func (c *Core) onTransferEnded(in TransferEnded) {
 
 func (c *Core) noteAttempt(d *device, to gateway.ID) {
 	m := d.moving()
-	m.attempts = slices.DeleteFunc(m.attempts, func(a attempt) bool { return a.to == to || c.now.Sub(a.made) >= returnAgain })
+	m.attempts = slices.DeleteFunc(m.attempts, func(a attempt) bool {
+		return a.to == to || c.now.Sub(a.made) >= returnAgain
+	})
 	m.attempts = append(m.attempts, attempt{to, c.world.Peers.Of(to).TakesSince, c.now})
 }
 
-// endLinger lets go of a session that was kept after its transfer. Suppose that owner A transfers a device to the device's proxy B.
-// B confirms the device at once, but datagrams that B forwarded earlier are still on their way to A, which needs the session for them.
+// endLinger lets go of a session that was kept after its transfer. Suppose that owner A transfers a device to the
+// device's proxy B. B confirms the device at once, but datagrams that B forwarded earlier are still on their way to A,
+// which needs the session for them.
 func (c *Core) endLinger(d *device) {
 	d.move.lingers = false
 	if row, _ := c.table.Latest(d.key); row.Owner != c.self { // otherwise the claim has not arrived yet
@@ -152,8 +160,8 @@ func (c *Core) endLinger(d *device) {
 	}
 }
 
-// onHandover takes over the sessions that another gateway has transferred. It refuses a device that this gateway, or a live third
-// gateway, owns.
+// onHandover takes over the sessions that another gateway has transferred. It refuses a device that this gateway, or a
+// live third gateway, owns.
 func (c *Core) onHandover(in Handover) {
 	var rows []placement.Session
 	var refused Refused
@@ -177,8 +185,8 @@ func (c *Core) onHandover(in Handover) {
 	}
 }
 
-// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway, or to an address that its proxy has
-// lost. If the device has roamed since a transfer, it also starts a handshake at the new address.
+// onKeepaliveRequest sends a keepalive to a device that still sends to its previous gateway, or to an address that its
+// proxy has lost. If the device has roamed since a transfer, it also starts a handshake at the new address.
 func (c *Core) onKeepaliveRequest(in KeepaliveRequest) {
 	d, at := c.peek(in.Device), in.Route
 	if !d.phase.sends() {
@@ -208,8 +216,8 @@ func (c *Core) takeBackFrom(dead gateway.ID) {
 	}
 }
 
-// noteMiss records that a device's successor did not reach it. An evacuation tries the next successor that is known to reach the
-// device. If none is left, the device is kept for keepUnreachable.
+// noteMiss records that a device's successor did not reach it. An evacuation tries the next successor that is known to
+// reach the device. If none is left, the device is kept for keepUnreachable.
 func (c *Core) noteMiss(d *device) {
 	m, own := d.move, c.own(d)
 	m.missed = append(m.missed, m.to)
@@ -219,13 +227,14 @@ func (c *Core) noteMiss(d *device) {
 	}
 }
 
-// becomesProxy reports whether this gateway should proxy a transferred device that still sends here, instead of taking it back. An
-// evacuation or a standby first tries the other successors with a NAT mapping.
+// becomesProxy reports whether this gateway should proxy a transferred device that still sends here, instead of taking
+// it back. An evacuation or a standby first tries the other successors with a NAT mapping.
 func (c *Core) becomesProxy(d *device) bool {
 	row := c.rowOf(d.key)
 	untried := func(n gateway.ID) bool {
 		return n != d.move.to && c.peerTakes(n) && !slices.Contains(d.move.missed, n) && c.maySendDirectly(n, row)
 	}
 	triesOthers := c.world.Own.Evacuates() || c.world.Own.Standby
-	return row.Proxy == c.self && (!triesOthers || c.nonRoaming(row) || !slices.ContainsFunc(d.paths.gateways(), untried))
+	return row.Proxy == c.self &&
+		(!triesOthers || c.nonRoaming(row) || !slices.ContainsFunc(d.paths.gateways(), untried))
 }

@@ -1,5 +1,6 @@
-// Package deviceport implements a gateway's TCP port for devices that run our client: HTTP/1.1 over TLS 1.3, open only while
-// Config.Wanted returns true. It serves the handlers registered with Handle, never the admin API. See docs/reference/client-protocol.md.
+// Package deviceport implements a gateway's TCP port for devices that run our client: HTTP/1.1 over TLS 1.3, open only
+// while Config.Wanted returns true. It serves the handlers registered with Handle, never the admin API. See
+// docs/reference/client-protocol.md.
 //
 // The TLS keys are derived from the cluster's WireGuard keys. So all gateways share the TLS keys. An eviction creates a
 // new WireGuard key, and with it a TLS key that the evicted gateway lacks. Retiring a WireGuard key invalidates the pin
@@ -78,8 +79,8 @@ func New(cfg Config) *Port {
 	return p
 }
 
-// Handle registers a handler for an [http.ServeMux] pattern, without authentication. Request bodies are limited to 16 KiB. The
-// request's context is canceled when the port closes, and the handler must then return.
+// Handle registers a handler for an [http.ServeMux] pattern, without authentication. Request bodies are limited to 16
+// KiB. The request's context is canceled when the port closes, and the handler must then return.
 func (p *Port) Handle(pattern string, h http.Handler) { p.mux.Handle(pattern, h) }
 
 // Changed notifies the Port that the results of Wanted or Secrets may have changed. It does not block.
@@ -121,7 +122,8 @@ func (p *Port) refresh() (bool, error) {
 	return true, p.loadKeys()
 }
 
-// serve keeps the port open until it is no longer wanted, ctx ends or an error occurs. It waits for all handlers to return.
+// serve keeps the port open until it is no longer wanted, ctx ends or an error occurs. It waits for all handlers to
+// return.
 func (p *Port) serve(ctx context.Context) error {
 	l, err := p.cfg.Listen()
 	if err != nil {
@@ -151,8 +153,8 @@ func (p *Port) serve(ctx context.Context) error {
 	return err
 }
 
-// tlsConfig returns the port's TLS configuration. It accepts any key exchange, so that reverse proxies can connect. A client that
-// sends secrets must itself insist on X25519MLKEM768.
+// tlsConfig returns the port's TLS configuration. It accepts any key exchange, so that reverse proxies can connect. A
+// client that sends secrets must itself insist on X25519MLKEM768.
 func (p *Port) tlsConfig() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS13, GetCertificate: p.certificate, SessionTicketsDisabled: true}
 }
@@ -187,7 +189,8 @@ func tlsKey(secret [32]byte) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed(seed)
 }
 
-// PinOf returns the hash of the TLS key that is derived from a private WireGuard key of the cluster. Clients pin this hash.
+// PinOf returns the hash of the TLS key that is derived from a private WireGuard key of the cluster. Clients pin this
+// hash.
 func PinOf(secret [32]byte) control.Pin {
 	info, _ := x509.MarshalPKIXPublicKey(tlsKey(secret).Public()) // an Ed25519 key always encodes
 	return sha256.Sum256(info)
@@ -197,7 +200,8 @@ func PinOf(secret [32]byte) control.Pin {
 func newCertificate(secret [32]byte) (*tls.Certificate, error) {
 	key := tlsKey(secret)
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), NotBefore: time.Unix(0, 0), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
+		SerialNumber: big.NewInt(1), NotBefore: time.Unix(0, 0),
+		NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
 	template.Subject.CommonName = "gatemesh"
@@ -259,17 +263,17 @@ func (p *Port) Pin() control.Pin {
 const (
 	maxUnauthenticated = 1024 // maximum number open at once
 
-	// Connections are rate limited, because each costs a TLS handshake. Each source address is hashed to a slot, which has a small
-	// limit. The number of slots is fixed, which bounds the total rate. A source that has exhausted its slot can still use a shared
-	// limit, because many devices may be behind one address. A flood from n other sources hits a given device's slot with a
-	// probability of at most n/sourceSlots.
+	// Connections are rate limited, because each costs a TLS handshake. Each source address is hashed to a slot, which
+	// has a small limit. The number of slots is fixed, which bounds the total rate. A source that has exhausted its
+	// slot can still use a shared limit, because many devices may be behind one address. A flood from n other sources
+	// hits a given device's slot with a probability of at most n/sourceSlots.
 	sourceRate, sourceBurst = 1, 8 // connections per second, and burst size
 	sharedRate, sharedBurst = 200, 1024
 	sourceSlots             = 1024 // rate limiters, assigned to sources by a keyed hash
 )
 
-// listener limits unauthenticated connections. At the limit it closes the oldest connection of the source that has the most, so
-// that idle connections cannot lock out other clients.
+// listener limits unauthenticated connections. At the limit it closes the oldest connection of the source that has the
+// most, so that idle connections cannot lock out other clients.
 type listener struct {
 	net.Listener
 	seed    maphash.Seed
@@ -291,11 +295,13 @@ type conn struct {
 
 func limit(l net.Listener) *listener {
 	return &listener{
-		Listener: l, seed: maphash.MakeSeed(), shared: rate.NewLimiter(sharedRate, sharedBurst), unauthenticated: map[netip.Prefix][]*conn{},
+		Listener: l, seed: maphash.MakeSeed(), shared: rate.NewLimiter(sharedRate, sharedBurst),
+		unauthenticated: map[netip.Prefix][]*conn{},
 	}
 }
 
-// source returns the remote IPv4 address of c, or the /64 of its IPv6 address, because one host can use any address in a /64.
+// source returns the remote IPv4 address of c, or the /64 of its IPv6 address, because one host can use any address in
+// a /64.
 func (c *conn) source() netip.Prefix {
 	p, _ := c.from.Addr().Prefix(min(c.from.Addr().BitLen(), 64)) // the length is valid
 	return p
@@ -372,7 +378,8 @@ func (c *conn) Close() error {
 // TunnelPattern is where TunnelHandler is served.
 const TunnelPattern = "GET " + wsconn.Path
 
-// tunnelReview is the interval at which a WebSocket is checked for a session. It is closed if two checks in a row find none.
+// tunnelReview is the interval at which a WebSocket is checked for a session. It is closed if two checks in a row find
+// none.
 const tunnelReview = 5 * time.Second
 
 var errUnused = errors.New("no session uses the connection")
@@ -386,8 +393,9 @@ type Stream interface {
 	Close()
 }
 
-// TunnelHandler returns a handler for a Port that serves WireGuard over WebSocket. It calls open for each connection, with a
-// non-blocking function that queues datagrams for the device. A connection counts as unauthenticated while no session uses it.
+// TunnelHandler returns a handler for a Port that serves WireGuard over WebSocket. It calls open for each connection,
+// with a non-blocking function that queues datagrams for the device. A connection counts as unauthenticated while no
+// session uses it.
 func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte)) Stream) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c := r.Context().Value(connKey{}).(*conn)
@@ -404,7 +412,8 @@ func TunnelHandler(open func(source netip.AddrPort, send func(datagrams [][]byte
 			admitted := false
 			return socket.Run(ctx, queue, func(datagrams [][]byte) {
 				stream.Receive(datagrams)
-				if !admitted && stream.InUse() { // exempt the connection from the limit at once, or a flood could evict it before the next check
+				// exempt the connection from the limit at once, or a flood could evict it before the next check
+				if !admitted && stream.InUse() {
 					admitted = true
 					c.setUnauthenticated(false)
 				}

@@ -21,13 +21,14 @@ const (
 	saveBurst    = 8           // burst of store writes, which all gateways must replicate
 	saveInterval = time.Minute // minimum time between store writes after the burst
 
-	maxPushes       = 9 // pushes per version, spread over 16 s; after that, the client learns the version from its next ping
+	// pushes per version, spread over 16 s; after that, the client learns the version from its next ping
+	maxPushes       = 9
 	pushInterval    = 400 * time.Millisecond
 	maxPushInterval = 8 * pushInterval
 
-	// maxSilent is the number of handshakes and takeovers without a request after which a device is treated as a stock client again.
-	// Handshakes less than countInterval apart count once, because a move can cause several between two pings. Our client never
-	// reaches maxSilent, because it pings at least once in countInterval.
+	// maxSilent is the number of handshakes and takeovers without a request after which a device is treated as a stock
+	// client again. Handshakes less than countInterval apart count once, because a move can cause several between two
+	// pings. Our client never reaches maxSilent, because it pings at least once in countInterval.
 	maxSilent     = 3
 	countInterval = time.Minute
 )
@@ -71,9 +72,9 @@ const (
 	fromDevice
 )
 
-// senderOf classifies the source address of a request. Any pool address counts as the device's own. The reason is that a device's
-// address can change, for example after a conflict, and the client keeps using the old address until it learns the new one. A branch
-// is the exception, because a host behind the branch could forge a pool address.
+// senderOf classifies the source address of a request. Any pool address counts as the device's own. The reason is that
+// a device's address can change, for example after a conflict, and the client keeps using the old address until it
+// learns the new one. A branch is the exception, because a host behind the branch could forge a pool address.
 func (c *client) senderOf(source netip.Addr, pool []netip.Prefix) sender {
 	switch {
 	case slices.Contains(c.device.Addresses, source):
@@ -97,14 +98,16 @@ func (c *client) allows(r control.Request, now time.Time) bool {
 func (c *client) setReport(r *control.Report) {
 	saved := c.file.Client
 	if r != nil && saved != nil && *r == (control.Report{
-		Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned, Degraded: saved.Degraded, FileKey: saved.FileKey,
+		Version: saved.Version, OS: saved.OS, Hostname: saved.Hostname, Assigned: saved.Assigned,
+		Degraded: saved.Degraded, FileKey: saved.FileKey,
 	}) {
 		r = nil
 	}
 	c.report = r
 }
 
-// versionToPush returns the configuration's version, or 0 if the client has not reported yet. Pushing 0 requests a report.
+// versionToPush returns the configuration's version, or 0 if the client has not reported yet. Pushing 0 requests a
+// report.
 func (c *client) versionToPush() uint64 {
 	if c.report == nil && c.file.Client == nil {
 		return 0
@@ -141,8 +144,9 @@ func (c *client) onServing(now time.Time) {
 	}
 }
 
-// record returns the client record to store, and whether it differs from the stored one. The record is nil if the device
-// no longer runs our client. Until the client has acknowledged the current configuration, the result is (nil, false).
+// record returns the client record to store, and whether it differs from the stored one. The record is nil if the
+// device no longer runs our client. Until the client has acknowledged the current configuration, the result is (nil,
+// false).
 func (c *client) record() (_ *model.Client, unsaved bool) {
 	var r model.Client
 	switch {
@@ -152,8 +156,9 @@ func (c *client) record() (_ *model.Client, unsaved bool) {
 		return nil, false
 	case c.report != nil:
 		r = model.Client{
-			Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned, Degraded: c.report.Degraded,
-			FileKey: c.report.FileKey,
+			Version: c.report.Version, OS: c.report.OS, Hostname: c.report.Hostname, Assigned: c.report.Assigned,
+			Degraded: c.report.Degraded,
+			FileKey:  c.report.FileKey,
 		}
 	default:
 		r = *c.file.Client
@@ -162,9 +167,9 @@ func (c *client) record() (_ *model.Client, unsaved bool) {
 	return &r, !r.Equal(c.file.Client)
 }
 
-// knownEndpoints returns [model.Client.Endpoints] for a client that has the given configuration, and had the given record, which may
-// be nil. A client remembers gateways that have left its list. The result therefore changes only with a new endpoint, and a gateway
-// that stops or restarts causes no write for each client.
+// knownEndpoints returns [model.Client.Endpoints] for a client that has the given configuration, and had the given
+// record, which may be nil. A client remembers gateways that have left its list. The result therefore changes only with
+// a new endpoint, and a gateway that stops or restarts causes no write for each client.
 func knownEndpoints(config control.Config, before *model.Client) []model.EndpointHash {
 	shared := func(g control.Gateway) bool { return g.Name == g.Endpoint }
 	if config.Preferred != "" || len(config.Gateways) > model.MaxClientEndpoints || slices.ContainsFunc(config.Gateways, shared) {
@@ -180,6 +185,8 @@ func knownEndpoints(config control.Config, before *model.Client) []model.Endpoin
 	if !slices.ContainsFunc(listed, func(h model.EndpointHash) bool { return !slices.Contains(known, h) }) {
 		return known
 	}
-	former := slices.DeleteFunc(slices.Clone(known), func(h model.EndpointHash) bool { return slices.Contains(listed, h) })
+	former := slices.DeleteFunc(slices.Clone(known), func(h model.EndpointHash) bool {
+		return slices.Contains(listed, h)
+	})
 	return append(listed, former[:min(len(former), control.MaxFormer, model.MaxClientEndpoints-len(listed))]...)
 }

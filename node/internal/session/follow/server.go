@@ -1,6 +1,6 @@
-// Package follow implements the gateway side of the protocol that keeps clients' configurations up to date (vpn/agent/control,
-// docs/reference/client-protocol.md). It caches the configuration of each client that this gateway serves, answers requests from the
-// cache, pushes changes, and stores what clients report.
+// Package follow implements the gateway side of the protocol that keeps clients' configurations up to date
+// (vpn/agent/control, docs/reference/client-protocol.md). It caches the configuration of each client that this gateway
+// serves, answers requests from the cache, pushes changes, and stores what clients report.
 package follow
 
 import (
@@ -65,14 +65,15 @@ type Server struct {
 // New returns a Server. Subscribe OnChange to the store, and register Answer and OnEvent with the engine.
 func New(cfg Config) *Server {
 	return &Server{
-		cfg: cfg, arrived: make(chan struct{}, 1), changed: make(chan struct{}, 1), unsaved: make(chan struct{}, 1), stale: true,
+		cfg: cfg, arrived: make(chan struct{}, 1), changed: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
+		stale:   true,
 		clients: map[model.Key]*client{}, unread: map[model.Key]*client{},
 		pushing: map[model.Key]*client{}, saving: map[model.Key]*client{},
 	}
 }
 
-// Answer is the engine's [vpn.ControlFunc]. It never reads the store: a device's first requests are queued until Run has read
-// its record.
+// Answer is the engine's [vpn.ControlFunc]. It never reads the store: a device's first requests are queued until Run
+// has read its record.
 func (s *Server) Answer(k vpn.Key, answer, packet []byte) []byte {
 	r, ok := control.ParseRequest(packet)
 	if !ok {
@@ -139,8 +140,8 @@ func (s *Server) schedule(c *client) {
 	}
 }
 
-// Serving notifies the Server that this gateway has completed a handshake with the devices, or has taken them over. It schedules
-// pushes to the devices that are recorded as running our client.
+// Serving notifies the Server that this gateway has completed a handshake with the devices, or has taken them over. It
+// schedules pushes to the devices that are recorded as running our client.
 func (s *Server) Serving(devices ...model.Key) {
 	for _, k := range devices {
 		if a, err := s.cfg.Store.Access(k); err != nil || !a.HasClient {
@@ -276,8 +277,8 @@ func (s *Server) hasNewClient() bool {
 	return false
 }
 
-// update rebuilds the configurations that may have changed. If reading the shared settings fails, it continues with the previous
-// ones, so that pings are still answered.
+// update rebuilds the configurations that may have changed. If reading the shared settings fails, it continues with the
+// previous ones, so that pings are still answered.
 func (s *Server) update(engine Engine) (err error) {
 	s.mu.Lock()
 	refresh := s.stale && len(s.clients) > 0
@@ -356,7 +357,8 @@ func (s *Server) build(c *client, d *model.Device, f model.DeviceFile, engine En
 	config, backups := s.cfg.Configs.For(*d, f)
 	encoded, err := control.Encode(config)
 	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
-		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration", "device", d.Name, "err", err)
+		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration",
+			"device", d.Name, "err", err)
 	}
 	for _, packet := range s.install(c, d, f, encoded, backups, knownEndpoints(config, f.Client)) {
 		engine.Deliver(c.key, packet)
@@ -413,9 +415,11 @@ func (s *Server) push(engine Engine) (next time.Time) {
 	}
 	s.mu.Unlock()
 	for _, p := range due {
-		if !engine.Deliver(p.key, control.Push(p.to, p.version)) { // its session may have ended before the client was added
+		// its session may have ended before the client was added
+		if !engine.Deliver(p.key, control.Push(p.to, p.version)) {
 			s.mu.Lock()
-			if c := s.clients[p.key]; c != nil && !c.heard { // if the client has sent a request, its session is only paused
+			// if the client has sent a request, its session is only paused
+			if c := s.clients[p.key]; c != nil && !c.heard {
 				s.forget(p.key)
 			}
 			s.mu.Unlock()

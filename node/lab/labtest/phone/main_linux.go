@@ -1,10 +1,11 @@
-// Phone imitates the official WireGuard apps for Android and iOS: it is wireguard-go, except that a peer keeps the endpoint that it
-// was created with.
+// Phone imitates the official WireGuard apps for Android and iOS: it is wireguard-go, except that a peer keeps the
+// endpoint that it was created with.
 //
 //	phone -f INTERFACE
 //
-// SIGUSR1 does what the iOS app does at each change of network: every peer keeps its endpoint of that moment, and the socket is
-// opened again. The sources are api-android.go of wireguard-android, and WireGuardAdapter.swift of wireguard-apple.
+// SIGUSR1 does what the iOS app does at each change of network: every peer keeps its endpoint of that moment, and the
+// socket is opened again. The sources are api-android.go of wireguard-android, and WireGuardAdapter.swift of
+// wireguard-apple.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Package notify sends one message to one receiver by e-mail, HTTP or syslog. It is stateless and does not retry. Its errors
-// include a hint. They never reveal the receiver's secret, and of the receiver's URL they show only the host.
+// Package notify sends one message to one receiver by e-mail, HTTP or syslog. It is stateless and does not retry. Its
+// errors include a hint. They never reveal the receiver's secret, and of the receiver's URL they show only the host.
 package notify
 
 import (
@@ -36,8 +36,8 @@ type Sender struct {
 	Outbound outbound.Dialer
 }
 
-// Send sends a message, and returns nil if the receiver has accepted it. For syslog, nil means only that the receiver has not
-// refused the message.
+// Send sends a message, and returns nil if the receiver has accepted it. For syslog, nil means only that the receiver
+// has not refused the message.
 func (s Sender) Send(ctx context.Context, r api.NewReceiver, m Message) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -128,8 +128,9 @@ type Message struct {
 	Cluster string             `json:"cluster"`
 	Sender  string             `json:"sender"` // name of the gateway
 	Time    time.Time          `json:"time"`
-	Alerts  []api.ClusterAlert `json:"alerts"`              // at least one
-	Open    int                `json:"remaining,omitempty"` // in a Resolved message: how many alerts of the Firing message still fire
+	Alerts  []api.ClusterAlert `json:"alerts"` // at least one
+	// in a Resolved message: how many alerts of the Firing message still fire
+	Open int `json:"remaining,omitempty"`
 }
 
 // severity returns the alerts' severity, or "info" if they are resolved.
@@ -171,7 +172,8 @@ func (m Message) body(limit int) string {
 	for _, a := range m.Alerts {
 		when := "since " + a.Since.UTC().Format(time.DateTime) + " UTC"
 		if m.Status == Resolved {
-			lines = append(lines, fmt.Sprintf("Resolved after %v: %s (%s)", a.Resolved.Sub(a.Since).Round(time.Second), Summary(a), when))
+			lines = append(lines,
+				fmt.Sprintf("Resolved after %v: %s (%s)", a.Resolved.Sub(a.Since).Round(time.Second), Summary(a), when))
 			continue
 		}
 		lines = append(lines, fmt.Sprintf("%s (%s)", Summary(a), when))
@@ -205,7 +207,9 @@ var defaultURLs = map[string]string{
 	api.ToOpsgenie:  "https://api.opsgenie.com",
 }
 
-var defaultPorts = map[string]string{"smtp": "587", "smtps": "465", "smtp+plain": "25", "udp": "514", "tcp": "514", "tls": "6514"}
+var defaultPorts = map[string]string{
+	"smtp": "587", "smtps": "465", "smtp+plain": "25", "udp": "514", "tcp": "514", "tls": "6514",
+}
 
 // schemes returns the URL schemes for a kind of receiver, the usual one first.
 func schemes(kind string) []string {

@@ -43,11 +43,14 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 		}
 		return c, nil
 	}
-	options := []mail.Option{mail.WithDialContextFunc(dial), mail.WithTLSConfig(tlsConfig(r, u)), mail.WithoutRset(), mail.WithoutNoop()}
+	options := []mail.Option{
+		mail.WithDialContextFunc(dial), mail.WithTLSConfig(tlsConfig(r, u)), mail.WithoutRset(), mail.WithoutNoop(),
+	}
 	if u.Scheme != "smtp" {
 		options = append(options, mail.WithTLSPolicy(mail.NoTLS))
 	}
-	if r.User != "" { // go-mail's auto-detection mistakes our smtps for plain text, so name the methods; Check ensures TLS
+	// go-mail's auto-detection mistakes our smtps for plain text, so name the methods; Check ensures TLS
+	if r.User != "" {
 		options = append(options, mail.WithUsername(r.User), mail.WithPassword(r.Secret),
 			mail.WithOpportunisticSMTPAuth(mail.SMTPAuthPlain, mail.SMTPAuthLogin))
 	}
@@ -61,8 +64,8 @@ func (s Sender) mail(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 	return nil
 }
 
-// newMail builds the e-mail for m. The Message-ID is derived from the alert, so it is the same whichever gateway sends the
-// e-mail. A resolution is sent as a reply to the firing e-mail (RFC 5322 section 3.6.4).
+// newMail builds the e-mail for m. The Message-ID is derived from the alert, so it is the same whichever gateway sends
+// the e-mail. A resolution is sent as a reply to the firing e-mail (RFC 5322 section 3.6.4).
 func newMail(r api.NewReceiver, m Message) (*mail.Msg, error) {
 	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
 	msg.Subject(m.title(160))
@@ -92,13 +95,16 @@ func explainMail(err error) error {
 	}
 	switch text := err.Error(); {
 	case code == 530: // RFC 4954 section 6
-		return fault.Hintf("add the receiver with smtp://, --user and --secret", "the server requires a login or TLS: %w", err)
+		return fault.Hintf("add the receiver with smtp://, --user and --secret",
+			"the server requires a login or TLS: %w", err)
 	case strings.Contains(text, "SMTP AUTH"):
 		return fault.Hintf("check --user and --secret", "the server refuses the login: %w", err)
 	case strings.Contains(text, "does not support STARTTLS"):
-		return fault.Hintf("use smtps://, or smtp+plain:// inside a network that you trust", "the server offers no STARTTLS")
+		return fault.Hintf("use smtps://, or smtp+plain:// inside a network that you trust",
+			"the server offers no STARTTLS")
 	case code != 0:
-		return fault.Hintf("check --from and --to, and whether the server relays for the gateways", "the server refuses the mail: %w", err)
+		return fault.Hintf("check --from and --to, and whether the server relays for the gateways",
+			"the server refuses the mail: %w", err)
 	}
 	return err
 }
@@ -109,8 +115,8 @@ const maxSyslog = 2048
 // A syslog sender waits for a refusal for refusalWait plus a few round trips, and at most for maxRefusalWait.
 const refusalWait, maxRefusalWait = 300 * time.Millisecond, 3 * time.Second
 
-// SendSyslog sends RFC 5424 messages to a syslog receiver, over one connection. nil means only that the receiver has not refused
-// them. After an error, some of the messages may have arrived.
+// SendSyslog sends RFC 5424 messages to a syslog receiver, over one connection. nil means only that the receiver has
+// not refused them. After an error, some of the messages may have arrived.
 func (s Sender) SendSyslog(ctx context.Context, r api.NewReceiver, lines []string) error {
 	u, err := parseURL(r)
 	if err != nil {
@@ -157,9 +163,10 @@ func (s Sender) syslog(ctx context.Context, r api.NewReceiver, u *url.URL, lines
 	return awaitRefusal(c, u.Scheme, wait)
 }
 
-// awaitRefusal returns nil if the server neither answers nor closes the connection within the given time. The wait is needed
-// because syslog has no acknowledgement, and a write succeeds before a refusal arrives. For example, TLS 1.3 rejects a client
-// certificate after the client's handshake has ended (RFC 8446 section 4.4.2.4), and a closed UDP port answers by ICMP.
+// awaitRefusal returns nil if the server neither answers nor closes the connection within the given time. The wait is
+// needed because syslog has no acknowledgement, and a write succeeds before a refusal arrives. For example, TLS 1.3
+// rejects a client certificate after the client's handshake has ended (RFC 8446 section 4.4.2.4), and a closed UDP port
+// answers by ICMP.
 func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
 	if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
 		return err
@@ -172,7 +179,8 @@ func awaitRefusal(c net.Conn, scheme string, wait time.Duration) error {
 		return fault.Errorf(fault.Unavailable, "if the port expects TLS, use tls://; otherwise try the other --framing",
 			"the server replied or closed the connection, so it did not accept the message")
 	case err == nil:
-		return fault.Errorf(fault.Unavailable, "check the port", "the server sent a reply, so it is not a syslog server")
+		return fault.Errorf(fault.Unavailable, "check the port",
+			"the server sent a reply, so it is not a syslog server")
 	case scheme == "tls":
 		return fault.Errorf(fault.Unavailable, "use --cert and --key to give a client certificate that the server trusts; otherwise try the other --framing",
 			"the server refuses the message: %v", err)
@@ -189,13 +197,14 @@ func syslogLine(m Message) string {
 		texts = append(texts, Summary(a))
 	}
 	line := fmt.Sprintf("<%d>1 %s %s gatemesh - %s - alert=%s status=%s rule=%s cluster=%s: %s",
-		daemon|level, m.Time.UTC().Format("2006-01-02T15:04:05.000Z"), m.Sender, m.Status, m.ID, m.Status, m.Alerts[0].Rule, m.Cluster,
+		daemon|level, m.Time.UTC().Format("2006-01-02T15:04:05.000Z"), m.Sender, m.Status, m.ID, m.Status,
+		m.Alerts[0].Rule, m.Cluster,
 		printable.Line(strings.Join(append(texts, m.Alerts[0].Details...), "; "), maxSyslog))
 	return strings.ToValidUTF8(line[:min(len(line), maxSyslog)], "")
 }
 
-// Refresh is how often a firing alert must be resent to an Alertmanager. An alert that is not resent expires after five of these
-// intervals.
+// Refresh is how often a firing alert must be resent to an Alertmanager. An alert that is not resent expires after five
+// of these intervals.
 const Refresh = time.Minute
 
 func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) error {
@@ -241,7 +250,10 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 	var body []byte
 	switch r.Kind {
 	case api.ToSlack: // escape the text; otherwise "<!channel>" would notify everybody
-		payload = object{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace(m.title(200) + "\n" + m.body(3000))}
+		payload = object{
+			"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">",
+				"&gt;").Replace(m.title(200) + "\n" + m.body(3000)),
+		}
 	case api.ToDiscord:
 		payload = object{"content": m.title(200) + "\n" + m.body(1790), "allowed_mentions": object{"parse": []string{}}}
 	case api.ToTeams:
@@ -249,7 +261,8 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 	case api.ToNtfy:
 		header.Set("Content-Type", "text/plain; charset=utf-8")
 		header.Set("Title", mime.BEncoding.Encode("UTF-8", m.title(200)))
-		header.Set("Priority", map[string]string{api.SeverityCritical: "5", api.SeverityWarning: "4", "info": "2"}[m.severity()])
+		header.Set("Priority",
+			map[string]string{api.SeverityCritical: "5", api.SeverityWarning: "4", "info": "2"}[m.severity()])
 		body = []byte(m.body(2000))
 	case api.ToPagerDuty:
 		payload, r.Secret = pagerDuty(m, r.Secret), ""
@@ -301,8 +314,14 @@ func teams(m Message) object {
 			blocks = append(blocks, object{"type": "TextBlock", "text": line, "wrap": true})
 		}
 	}
-	card := object{"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.2", "body": blocks}
-	return object{"type": "message", "attachments": []object{{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}}}
+	card := object{
+		"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.2",
+		"body": blocks,
+	}
+	return object{
+		"type":        "message",
+		"attachments": []object{{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}},
+	}
 }
 
 // pagerDuty follows the Events API v2.
@@ -328,15 +347,19 @@ func opsgenie(u *url.URL, m Message) (*url.URL, object) {
 		return u, object{"source": source}
 	}
 	return u, object{
-		"alias": m.ID, "message": m.title(130), "description": m.body(15000), "source": source, "tags": []string{m.Alerts[0].Category},
+		"alias": m.ID, "message": m.title(130), "description": m.body(15000), "source": source,
+		"tags":     []string{m.Alerts[0].Category},
 		"priority": map[string]string{api.SeverityCritical: "P1", api.SeverityWarning: "P3"}[m.severity()],
 	}
 }
 
-// alertmanager follows the Alertmanager API v2. Labels identify an alert there, so they hold only values that never change.
+// alertmanager follows the Alertmanager API v2. Labels identify an alert there, so they hold only values that never
+// change.
 func alertmanager(m Message) (all []object) {
 	for _, a := range m.Alerts {
-		labels := object{"alertname": a.Rule, "alert_id": a.ID, "cluster": m.Cluster, "category": a.Category, "severity": a.Severity}
+		labels := object{
+			"alertname": a.Rule, "alert_id": a.ID, "cluster": m.Cluster, "category": a.Category, "severity": a.Severity,
+		}
 		if a.Gateway != "" {
 			labels["gateway"] = a.Gateway
 		}
