@@ -64,7 +64,8 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 		switch d.device, err = d.openTUN(); {
 		case err == nil:
 			return d, nil
-		case cfg.Dataplane == DataplaneTUN || (!errors.Is(err, kernel.ErrNoPermission) && !errors.Is(err, kernel.ErrUnsupported)):
+		case cfg.Dataplane == DataplaneTUN ||
+			(!errors.Is(err, kernel.ErrNoPermission) && !errors.Is(err, kernel.ErrUnsupported)):
 			return nil, explainTUN(err, cfg.Container)
 		case kernel.Privileged():
 			cfg.Log.Warn("no TUN device; using the userspace data plane", "err", err)

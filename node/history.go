@@ -43,7 +43,8 @@ func (n *Node) openHistory() {
 	n.events.Keep = n.history.onEvent
 	limits := []string{model.SettingHistoryDays, model.SettingHistoryDetailDays, model.SettingHistoryMB}
 	n.store.Subscribe(func(refs []cluster.Ref) {
-		if slices.ContainsFunc(refs, func(r cluster.Ref) bool { return r.Kind == "setting" && slices.Contains(limits, r.ID) }) {
+		isLimit := func(r cluster.Ref) bool { return r.Kind == "setting" && slices.Contains(limits, r.ID) }
+		if slices.ContainsFunc(refs, isLimit) {
 			n.history.LimitsChanged()
 		}
 	})
@@ -134,7 +135,8 @@ func (c *eventRecorder) onEvent(e api.Event) {
 		}
 	case api.EventRotated: // every gateway reports it; record it as one event
 		e.GatewayID = ""
-	case api.EventReady, api.EventUnready, api.EventProbe, api.EventDraining, api.EventLeft, api.EventExpired, api.EventFiring, api.EventAlertResolved:
+	case api.EventReady, api.EventUnready, api.EventProbe, api.EventDraining,
+		api.EventLeft, api.EventExpired, api.EventFiring, api.EventAlertResolved:
 	default:
 		return
 	}

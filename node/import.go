@@ -149,7 +149,9 @@ func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) err
 func checkServerPort(cfg *Config, port uint16, share hostShare) error {
 	own, _ := cfg.listenPort(cmp.Or(port, share.port, DefaultPort))
 	if port != 0 && own != port {
-		hint := fmt.Sprintf("start this gateway with --listen :%d; or, if a router forwards the server's port to port %d, import with --port %[2]d", port, own)
+		hint := fmt.Sprintf(
+			"start this gateway with --listen :%d; or, if a router forwards the server's port to port %d, import with --port %[2]d",
+			port, own)
 		return fault.Errorf(fault.Invalid, hint, "the server listens on port %d, but this gateway has --listen %s",
 			port, cfg.Listen)
 	}
@@ -244,8 +246,9 @@ func (n *Node) checkRestart(running setup) []api.Check {
 	if wanted == running {
 		return nil
 	}
-	return []api.Check{problem.RestartNeeded.New(fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",
-		running.port, running.mtu, wanted.port, wanted.mtu),
+	return []api.Check{problem.RestartNeeded.New(
+		fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",
+			running.port, running.mtu, wanted.port, wanted.mtu),
 		fmt.Sprintf("make sure that port %d is free, and restart this gateway", wanted.port))}
 }
 

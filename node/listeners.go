@@ -144,7 +144,8 @@ func (c *Config) validateHealth() error {
 		return nil
 	}
 	host, port, err := membership.SplitPort(c.Health)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
+	_, notAddr := netip.ParseAddr(host)
+	if err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
 		return fault.Hintf("use --health :8080, --health ADDRESS:PORT or --health none",
 			"health address %.80q is not [ADDR]:PORT", c.Health)
 	}
@@ -268,7 +269,9 @@ func (c *Config) validateDNS() error {
 		return fault.Hintf("use --dns ADDRESS:53, --dns :53 or --dns none", "DNS address %.80q is not [ADDRESS]:PORT",
 			c.DNS)
 	case hasAddr(c.Virtual, a):
-		return fault.Hintf(fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port), "%s is a virtual address", a)
+		return fault.Hintf(
+			fmt.Sprintf("use --dns :%d, which also answers on the virtual address while this gateway holds it", port),
+			"%s is a virtual address", a)
 	}
 	c.DNS = net.JoinHostPort(host, fmt.Sprint(port))
 	return nil
@@ -345,7 +348,8 @@ func (c *Config) validateTCP() error {
 		return nil
 	}
 	host, port, err := membership.SplitPort(c.TCP)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
+	_, notAddr := netip.ParseAddr(host)
+	if err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
 		return fault.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off",
 			"TCP address %.80q is not [ADDR]:PORT", c.TCP)
 	}
@@ -449,7 +453,8 @@ func (p *devicePort) secrets() (secrets [][32]byte) {
 func (p *devicePort) check() []api.Check {
 	switch s := p.State(); {
 	case s.Err != nil:
-		return []api.Check{problem.TCPPort.New(fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
+		return []api.Check{problem.TCPPort.New(
+			fmt.Sprintf("clients cannot enrol here, or connect where UDP is blocked: %v", s.Err),
 			"the gateway keeps retrying; start it with --tcp and another port, or with --tcp off")}
 	case s.Open:
 		return []api.Check{problem.Passed("tcp", "listening for clients at TCP %s", p.address)}

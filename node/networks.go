@@ -82,7 +82,8 @@ func (n *Node) reportProbes(fenced bool) peers.Probes {
 		fitness = peers.Closing
 	case closing:
 		fitness = peers.Closed
-	case fenced || n.sessions.Has(session.Starting|session.DataplaneDown|session.Draining|session.Stopping|session.UplinkDown):
+	case fenced ||
+		n.sessions.Has(session.Starting|session.DataplaneDown|session.Draining|session.Stopping|session.UplinkDown):
 		fitness = peers.Reluctant
 	}
 	r := n.exits.Report(fitness, n.sessions.Has(session.UplinkDown))

@@ -324,7 +324,9 @@ func (n *Node) newMembership() {
 		},
 		CheckPool: n.checkFirstPool, Peers: n.peers,
 		// These callbacks are not called before Run.
-		Authorize: func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error) {
+		Authorize: func(
+			ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error,
+		) (cluster.Parent, error) {
 			return n.access.AuthorizeJoin(ctx, from, c, permitted)
 		},
 		CheckParent:     func(p cluster.Parent) error { return n.access.CheckJoinToken(p) },

@@ -95,7 +95,8 @@ func (r *poolRouter) readHost(prefixes []netip.Prefix) (h hostUses, err error) {
 		})...)
 	}
 	if len(h.peers) > maxPeers {
-		r.log.Warn("this host has connections to too many addresses within the pool: some of those addresses become unreachable", "peers", nameUses(h.peers[maxPeers:]))
+		r.log.Warn("this host has connections to too many addresses within the pool: some of those addresses become unreachable",
+			"peers", nameUses(h.peers[maxPeers:]))
 		h.peers = h.peers[:maxPeers]
 	}
 	return h, nil
@@ -356,7 +357,8 @@ func planPool(pool cluster.Pool, routed []netip.Prefix, uses []kernel.Use) (plan
 	seen := map[netip.Prefix]bool{}
 	for _, u := range uses {
 		covered := func(p netip.Prefix) bool { return u.Prefix.Overlaps(p) && u.Prefix.Bits() <= p.Bits() }
-		if !seen[u.Prefix] && slices.ContainsFunc(plan.routed, u.Prefix.Overlaps) && !slices.ContainsFunc(plan.routed, covered) {
+		if !seen[u.Prefix] && slices.ContainsFunc(plan.routed, u.Prefix.Overlaps) &&
+			!slices.ContainsFunc(plan.routed, covered) {
 			plan.outside, seen[u.Prefix] = append(plan.outside, u), true
 		}
 	}

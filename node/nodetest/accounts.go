@@ -19,7 +19,8 @@ import (
 // that text.
 func WantAuthenticated(t *testing.T, g *Gateway, secret, orSays string) {
 	t.Helper()
-	if _, err := g.Authenticate(t.Context(), secret); (orSays == "" && err != nil) || (orSays != "" && !Refused(err, orSays)) {
+	_, err := g.Authenticate(t.Context(), secret)
+	if (orSays == "" && err != nil) || (orSays != "" && !Refused(err, orSays)) {
 		t.Errorf("%s: %v, want %q", g.Name, err, orSays)
 	}
 }
@@ -32,7 +33,8 @@ func WithAnna(t *testing.T, test func(t *testing.T, w *World, a, b *Gateway, l a
 		a.Start()
 		b.Start()
 		w.WaitReady(15*time.Second, a, b)
-		if _, err := a.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
+		anna := api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}
+		if _, err := a.AddUser(t.Context(), anna); err != nil {
 			t.Fatal(err)
 		}
 		test(t, w, a, b, AnnaAt(t, a))

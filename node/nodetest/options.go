@@ -47,7 +47,8 @@ func AsWritten(d *Device, c *vpntest.ClientConfig) {
 	if at, err := netip.ParseAddrPort(d.file.Endpoint); err == nil {
 		c.Endpoint = at
 	}
-	if last := strings.LastIndex(d.file.Text, "[Peer]"); last >= 0 && !strings.Contains(d.file.Text[last:], "Endpoint") {
+	last := strings.LastIndex(d.file.Text, "[Peer]")
+	if last >= 0 && !strings.Contains(d.file.Text[last:], "Endpoint") {
 		c.Endpoint = netip.AddrPort{}
 	}
 	switch d.file.For {

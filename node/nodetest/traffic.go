@@ -58,7 +58,8 @@ func DatagramTo(d *Device, from netip.Addr) []byte {
 // AllowLAN lets LANAddr connect to devices.
 func AllowLAN(t *testing.T, at *Gateway) {
 	t.Helper()
-	if _, err := at.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: LANAddr.String(), To: "devices"}}}); err != nil {
+	change := api.RuleChange{Add: []api.NewRule{{From: LANAddr.String(), To: "devices"}}}
+	if _, err := at.ChangeRules(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
 	time.Sleep(300 * time.Millisecond)

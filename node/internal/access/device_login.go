@@ -167,7 +167,8 @@ func (m *Manager) DeviceLogins() (valid []cluster.DeviceLogin, err error) {
 		if _, ended := errors.AsType[*fault.Error](err); err != nil && !ended {
 			return nil, err
 		}
-		if key, malformed := model.ParseKey(g.Details[cluster.DetailDeviceKey]); err == nil && malformed == nil && !c.TOTPMissing {
+		key, malformed := model.ParseKey(g.Details[cluster.DetailDeviceKey])
+		if err == nil && malformed == nil && !c.TOTPMissing {
 			valid = append(valid, cluster.DeviceLogin{
 				ID: g.ID, Device: key, OwnerID: c.ID, Created: g.Created, Expires: g.Expires,
 			})

@@ -176,7 +176,8 @@ func (m *Manager) recheckQueries(ctx context.Context, r recheckRound) ([]recheck
 		case holds || loggedIn:
 			q.verify, q.isolated, q.devices = !o.Disabled, slices.Contains(isolated, o.ID), h.Devices
 			byLogin[id] = q
-		case s.Handle != "" && r.method == api.ByOIDC && m.store.EarliestNow().Sub(s.LoggedIn) >= tokenRetention && err == nil:
+		case s.Handle != "" && r.method == api.ByOIDC &&
+			m.store.EarliestNow().Sub(s.LoggedIn) >= tokenRetention && err == nil:
 			q.directoryStatus.Handle = "" // drop a refresh token that is no longer needed
 			err = m.recordAnswer(ctx, r, q, q.directoryStatus, undecided)
 		case len(o.Groups) > 0 && err == nil: // the person is not rechecked, so the groups would become stale
@@ -274,7 +275,8 @@ func (m *Manager) ask(ctx context.Context, r recheckRound, q recheckQuery) error
 			err = failure
 		}
 	}
-	if v == unconfirmed && q.verify && next.Source == r.source && (q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
+	if v == unconfirmed && q.verify && next.Source == r.source &&
+		(q.isolated || r.server.VerifyRefusal(ctx, found) == nil) {
 		v = denied
 	}
 	if failure := m.recordAnswer(storing, r, q, next, v); err == nil {
@@ -564,7 +566,8 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 		return o.Disabled || !holds
 	})
 	if r.method == api.ByOIDC && len(owners) > 0 && !m.contacts.reachesMajority(m.cfg.Self) {
-		checks = append(checks, problem.Directory.About(r.method, "this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
+		checks = append(checks, problem.Directory.About(r.method,
+			"this gateway cannot reach a majority of the gateways, so it does not recheck device owners with the OpenID provider",
 			"bring the other gateways back, or remove them with `gatemesh gateway remove NAME`"))
 	}
 	left := map[string]int{} // remaining rounds, by name
@@ -579,7 +582,8 @@ func (m *Manager) ownerWarnings(r recheckRound) (checks []api.Check, err error) 
 	names := slices.SortedFunc(maps.Keys(left), func(a, b string) int {
 		return cmp.Or(left[a]-left[b], strings.Compare(a, b))
 	})
-	return append(checks, problem.Directory.About(r.method, "the directory does not confirm these people, so they count as in no group, and their devices will be disabled: "+someNames(names),
+	return append(checks, problem.Directory.About(r.method,
+		"the directory does not confirm these people, so they count as in no group, and their devices will be disabled: "+someNames(names),
 		fmt.Sprintf("the first devices are disabled within %d h; run `gatemesh directory test`, and have these people log in again; if they have left, "+
 			"`gatemesh device disable` disables a device at once", left[names[0]]/roundsPerHour+1))), err
 }

@@ -247,7 +247,8 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 func (m *Manager) self(ctx context.Context) (cluster.User, error) {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByPassword {
-		return cluster.User{}, fault.Errorf(fault.Invalid, "directory accounts are managed in the directory (LDAP or OpenID)", "the cluster stores no password for your account")
+		return cluster.User{}, fault.Errorf(fault.Invalid, "directory accounts are managed in the directory (LDAP or OpenID)",
+			"the cluster stores no password for your account")
 	}
 	u, err := m.store.User(c.Name)
 	if err != nil || cluster.PersonID(c.Method, u.ID) != c.ID {

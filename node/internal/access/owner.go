@@ -221,7 +221,8 @@ func (m *Manager) addJoinTokens(all map[string]OwnedResources) error {
 	const leeway = 2 * time.Minute // covers clock skew, and the minute for which the issuer accepts an expired token
 	tokens, err := m.store.Tokens()
 	for _, t := range tokens {
-		if maker := m.cfg.TokenParent(t).Person; maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
+		maker := m.cfg.TokenParent(t).Person
+		if maker != "" && !t.Revoked && t.Spent < t.Uses && m.cfg.Now().Before(t.Expires.Add(leeway)) {
 			h := all[maker]
 			h.JoinTokens = append(h.JoinTokens, t.ID)
 			all[maker] = h

@@ -49,7 +49,8 @@ func (m *Manager) CheckAPITokenMakers() []api.Check {
 	if len(names) == 0 {
 		return nil
 	}
-	return []api.Check{problem.APITokensSuspended.New("these API tokens are suspended, because their creators are revoked, demoted, disabled or removed: "+someNames(names),
+	return []api.Check{problem.APITokensSuspended.New(
+		"these API tokens are suspended, because their creators are revoked, demoted, disabled or removed: "+someNames(names),
 		"revoke them with `gatemesh api-token revoke NAME`, and create new ones for the programs that are still needed")}
 }
 

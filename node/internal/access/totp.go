@@ -162,7 +162,9 @@ func (m *Manager) applyCodes(c *api.Caller, seal string, codes cluster.Codes) er
 		return errEnded
 	}
 	required := m.store.RequiresTOTP(c.Role)
-	c.TOTP, c.TOTPMissing, c.RecoveryCodes = codes.TOTP != "", awaits || (required && codes.TOTP == ""), codes.RecoveryCodes
+	c.TOTP = codes.TOTP != ""
+	c.TOTPMissing = awaits || (required && codes.TOTP == "")
+	c.RecoveryCodes = codes.RecoveryCodes
 	return nil
 }
 

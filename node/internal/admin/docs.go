@@ -47,7 +47,9 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 	markdown := goldmark.New(
 		goldmark.WithParserOptions(parser.WithAutoHeadingID()),
 		// The default method uses style attributes, which the content security policy forbids.
-		goldmark.WithExtensions(extension.NewTable(extension.WithTableCellAlignMethod(extension.TableCellAlignAttribute))),
+		goldmark.WithExtensions(
+			extension.NewTable(extension.WithTableCellAlignMethod(extension.TableCellAlignAttribute)),
+		),
 	)
 	files := map[string]pageFile{}
 	for at, name := range names {

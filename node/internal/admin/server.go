@@ -72,7 +72,8 @@ func Serve(ctx context.Context, l net.Listener, cfg Config) error {
 			SendPingTimeout: 30 * time.Second, WriteByteTimeout: 30 * time.Second,
 		},
 		BaseContext: func(net.Listener) context.Context { return stopping },
-		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug), // mostly browsers that distrust the certificate
+		// Mostly browsers that distrust the certificate.
+		ErrorLog: slog.NewLogLogger(cfg.Log.Handler(), slog.LevelDebug),
 	}
 	defer srv.Close() // closes the remaining connections, even if the listener has failed
 	served := make(chan error, 1)

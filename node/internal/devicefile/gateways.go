@@ -152,13 +152,15 @@ func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) 
 // preferably live ones and from more than one site.
 func (all Gateways) Backups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	ranked := placement.Successors(device, gateway.ID{}, all.candidates(f))
-	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) || (len(ranked) == 1 && clientkind.Of(f.Kind).Pins()) {
+	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) ||
+		(len(ranked) == 1 && clientkind.Of(f.Kind).Pins()) {
 		return nil
 	}
 	placement.Prefer(ranked, func(n gateway.ID) bool { return all.ByNode(n).Alive })
 	placement.Prefer(ranked, func(n gateway.ID) bool { return n == f.Gateway })
 	site := func(n gateway.ID) string { return all.ByNode(n).Site }
-	for _, n := range placement.Backups(ranked, model.MaxBackups, site, func(n gateway.ID) bool { return all.ByNode(n).Alive }) {
+	alive := func(n gateway.ID) bool { return all.ByNode(n).Alive }
+	for _, n := range placement.Backups(ranked, model.MaxBackups, site, alive) {
 		chosen = append(chosen, model.BackupGateway{Node: n, Endpoint: all.ByNode(n).Public})
 	}
 	return chosen
@@ -171,7 +173,8 @@ func (all Gateways) namesOneSite(f model.DeviceFile) bool {
 		return false
 	}
 	site := all.ByNode(f.Backups[0].Node).Site
-	if site == "" || slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return all.ByNode(b.Node).Site != site }) {
+	if site == "" ||
+		slices.ContainsFunc(f.Backups, func(b model.BackupGateway) bool { return all.ByNode(b.Node).Site != site }) {
 		return false
 	}
 	return slices.ContainsFunc(all.candidates(f), func(c placement.Candidate) bool {
@@ -284,7 +287,8 @@ func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen 
 	}
 	for _, c := range candidates { // the assigned gateway needs a NAT mapping, so that the device can return there
 		g := all.ByNode(c.Node)
-		if b := (model.BackupGateway{Node: g.Node, Endpoint: g.Public}); g.Alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
+		b := model.BackupGateway{Node: g.Node, Endpoint: g.Public}
+		if g.Alive && g.Name == f.Client.Assigned && !slices.Contains(chosen, b) {
 			chosen = append([]model.BackupGateway{b}, chosen[:min(len(chosen), model.MaxBackups-1)]...)
 		}
 	}

@@ -209,14 +209,16 @@ func (r Routes) Outdated(f model.DeviceFile, own []model.BranchNetwork, needs fu
 func (r Routes) Lacks(f model.DeviceFile, own []model.BranchNetwork, a netip.Addr) (lacks, known bool) {
 	contains := func(p netip.Prefix) bool { return p.Contains(a) }
 	none := func(netip.Prefix) bool { return false }
-	if chosen, _ := r.chosen(f, own); !r.Outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.Pool), contains) {
+	chosen, _ := r.chosen(f, own)
+	if !r.Outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.Pool), contains) {
 		return false, true
 	}
 	if !r.Outdated(f, own, none) { // only branches were added
 		return true, true
 	}
 	before := r
-	before.Networks, before.branches = slices.DeleteFunc(slices.Clone(r.Networks[:len(r.Networks)-len(r.branches)]), contains), nil
+	before.Networks = slices.DeleteFunc(slices.Clone(r.Networks[:len(r.Networks)-len(r.branches)]), contains)
+	before.branches = nil
 	before.AddBranches(r.branches)
 	lacks = !before.Outdated(f, own, none)
 	return lacks, lacks
@@ -237,7 +239,8 @@ func hashPrefixes(prefixes []netip.Prefix) uint64 {
 // wide route to its LAN.
 func (r Routes) WithinWider(routes []netip.Prefix) (all []netip.Prefix) {
 	for _, p := range slices.Concat(r.Pool, r.Networks) {
-		if slices.ContainsFunc(routes, func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }) {
+		covers := func(route netip.Prefix) bool { return route.Bits() < p.Bits() && route.Contains(p.Addr()) }
+		if slices.ContainsFunc(routes, covers) {
 			all = append(all, p)
 		}
 	}

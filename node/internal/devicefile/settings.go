@@ -22,7 +22,9 @@ const deviceKeepalive = 25
 
 // WithOptions returns f with the options in o applied. It returns a *fault.Error if no device could use the result.
 func WithOptions(f model.DeviceFile, o api.FileOptions) (model.DeviceFile, error) {
-	f.MTU, f.IPv4Only, f.NoBackups = *cmp.Or(o.MTU, &f.MTU), *cmp.Or(o.IPv4Only, &f.IPv4Only), *cmp.Or(o.NoBackups, &f.NoBackups)
+	f.MTU = *cmp.Or(o.MTU, &f.MTU)
+	f.IPv4Only = *cmp.Or(o.IPv4Only, &f.IPv4Only)
+	f.NoBackups = *cmp.Or(o.NoBackups, &f.NoBackups)
 	if o.For != nil {
 		if err := clientkind.Check(*o.For); err != nil {
 			return f, fault.Errorf(fault.Invalid, "", "%v", err)
@@ -166,7 +168,8 @@ func withResolver(e api.FileContents, inner []netip.Addr, domain string) api.Fil
 	for _, a := range inner {
 		routed := len(e.AllowedIPs) == 0 ||
 			slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
-		if routed && (a.Is4() || !e.IPv4Only) && !slices.ContainsFunc(chosen, func(b netip.Addr) bool { return b.Is4() == a.Is4() }) {
+		if routed && (a.Is4() || !e.IPv4Only) &&
+			!slices.ContainsFunc(chosen, func(b netip.Addr) bool { return b.Is4() == a.Is4() }) {
 			chosen = append(chosen, a)
 		}
 	}
@@ -197,7 +200,8 @@ func (s Settings) DNSNotes(f model.DeviceFile, own []model.BranchNetwork) []api.
 	if !s.Names.Forward || !s.lacksResolver(f, own) {
 		return nil
 	}
-	why, hint := "no resolver answers this gateway", "set resolvers with `gatemesh dns set --resolvers`, and renew the file"
+	why := "no resolver answers this gateway"
+	hint := "set resolvers with `gatemesh dns set --resolvers`, and renew the file"
 	if s.Closed {
 		why, hint = "the rules deny the internet by default", "run `gatemesh dns set --inside on`, and renew the file"
 	}

@@ -57,7 +57,8 @@ type Person struct {
 // role to each group; its entry for api.EveryGroup applies to everybody.
 func Role(roles map[string]string, groups []string) string {
 	for _, role := range api.Roles {
-		if roles[api.EveryGroup] == role || slices.ContainsFunc(groups, func(g string) bool { return roles[g] == role }) {
+		if roles[api.EveryGroup] == role ||
+			slices.ContainsFunc(groups, func(g string) bool { return roles[g] == role }) {
 			return role
 		}
 	}
@@ -251,7 +252,8 @@ func isFilter(filter string) bool {
 var scopeToken = regexp.MustCompile(`^[!#-\[\]-~]+$`)
 
 func validateOIDC(s api.OIDC) error {
-	if err := validateCommon(s.CA, s.Groups, s.Issuer, s.ClientID, s.ClientSecret, s.GroupsClaim, strings.Join(s.Scopes, " ")); err != nil {
+	scopes := strings.Join(s.Scopes, " ")
+	if err := validateCommon(s.CA, s.Groups, s.Issuer, s.ClientID, s.ClientSecret, s.GroupsClaim, scopes); err != nil {
 		return err
 	}
 	u, ok := parseURL(s.Issuer)

@@ -220,7 +220,8 @@ var reasonInText = regexp.MustCompile(`, data ([0-9a-f]+),`)
 // bindError converts a bind response to an error, or nil. OpenLDAP accepts a bind whose password must be changed, and
 // reports that in a control.
 func bindError(controls []ldap.Control, err error) error {
-	if policy, ok := ldap.FindControl(controls, ldap.ControlTypeBeheraPasswordPolicy).(*ldap.ControlBeheraPasswordPolicy); ok {
+	policy, ok := ldap.FindControl(controls, ldap.ControlTypeBeheraPasswordPolicy).(*ldap.ControlBeheraPasswordPolicy)
+	if ok {
 		switch {
 		case policy.Error == ldap.BeheraPasswordExpired || policy.Grace >= 0:
 			return refusals["532"]

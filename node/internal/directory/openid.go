@@ -78,7 +78,8 @@ var errStale = fault.Errorf(fault.Unauthenticated, "log in again",
 // Unauthenticated or Forbidden.
 func (o OpenID) Finish(ctx context.Context, origin string, back api.OpenIDCallback) (Person, error) {
 	switch {
-	case back.Secret == "" || subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
+	case back.Secret == "" ||
+		subtle.ConstantTimeCompare([]byte(back.State), []byte(o.derive("state", back.Secret))) != 1:
 		return Person{}, errStale
 	case back.Error == "access_denied":
 		return Person{}, fault.Errorf(fault.Forbidden, "try again, or ask your account's administrator",
@@ -326,7 +327,8 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 		endpoints = append(endpoints, info)
 	}
 	for _, endpoint := range endpoints {
-		if u, err := url.Parse(endpoint); err != nil || (u.Scheme != "https" && !(isLoopbackHTTP(u) && strings.HasPrefix(o.Issuer, "http:"))) {
+		u, err := url.Parse(endpoint)
+		if err != nil || (u.Scheme != "https" && !(isLoopbackHTTP(u) && strings.HasPrefix(o.Issuer, "http:"))) {
 			return nil, o.fault(fmt.Errorf("its endpoint %q is not https", endpoint))
 		}
 	}

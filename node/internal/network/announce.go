@@ -111,7 +111,8 @@ func (h *Host) CheckAnnounced() []api.Check {
 	if now := h.announcement.current.Load(); now != nil && now.address.IsValid() {
 		if link := now.kernel.Status().SharedOn; link != "" {
 			return []api.Check{problem.NotAnnounced.New(
-				fmt.Sprintf("the shared address %s is also on interface %s, so it may stay announced when this gateway fails", now.address, link),
+				fmt.Sprintf("the shared address %s is also on interface %s, so it may stay announced when this gateway fails",
+					now.address, link),
 				"remove the address from that interface; the gateway adds the address while it is ready")}
 		}
 	}

@@ -290,7 +290,8 @@ func unlessAnswered(s peers.ProbeState) peers.ProbeState {
 func (x *Exits) ownNATAddresses() (all []natsync.Address) {
 	own := x.gateways[x.cfg.Self]
 	for _, a := range own.Virtual {
-		if !own.CanRoute() || !slices.ContainsFunc(x.networks, func(n model.Network) bool { return slices.Contains(n.NAT, a) }) {
+		if !own.CanRoute() ||
+			!slices.ContainsFunc(x.networks, func(n model.Network) bool { return slices.Contains(n.NAT, a) }) {
 			continue
 		}
 		holder, next := x.cfg.Holders(a)
@@ -367,10 +368,12 @@ func (x *Exits) Describe(n model.Network) []api.Exit {
 			ID: c.node.String(), Health: c.health(),
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
-		if err := x.cfg.Prober.OfNetwork(n).Err; err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
+		err := x.cfg.Prober.OfNetwork(n).Err
+		if err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
 			out[i].Problem = err.Error()
 		}
-		if err := x.cfg.Sources.OfNetwork(n).Err; err != nil && c.node == x.cfg.Self && out[i].Health == api.ExitDropped {
+		err = x.cfg.Sources.OfNetwork(n).Err
+		if err != nil && c.node == x.cfg.Self && out[i].Health == api.ExitDropped {
 			out[i].Problem = err.Error()
 		}
 	}
@@ -534,7 +537,8 @@ func nextDeadlines(d deadlines, was, is peers.Gateway, inKernel bool, now time.T
 	next := d
 	if carries(is) {
 		next.fresh = time.Time{}
-	} else if is.Presence == peers.Stopped && was.Report.Fitness >= peers.Reluctant { // a closing exit expects no new flows
+	} else if is.Presence == peers.Stopped && was.Report.Fitness >= peers.Reluctant {
+		// A closing exit expects no new flows.
 		next.fresh = now.Add(newFlowWait)
 	}
 	wentDown := is.Down() && !was.Down()

@@ -102,7 +102,8 @@ func (t *Trunks) OnPeers() {
 	defer t.mu.Unlock()
 	view := t.cfg.Peers.View()
 	for was, is := range view.Changes(t.view) {
-		if was.Alive() != is.Alive() || was.Port.Addr != is.Port.Addr || was.Report.Incarnation != is.Report.Incarnation {
+		if was.Alive() != is.Alive() || was.Port.Addr != is.Port.Addr ||
+			was.Report.Incarnation != is.Report.Incarnation {
 			loop.Wake(t.changed)
 		}
 	}

@@ -30,7 +30,8 @@ func (l Load) valid() bool {
 // Following returns l with its Version, given the previous load of the same process.
 func (l Load) Following(previous Load) Load {
 	l.Version = previous.Version
-	if l.Version == 0 || l.Sessions != previous.Sessions || l.Capacity != previous.Capacity || l.Standby != previous.Standby {
+	if l.Version == 0 || l.Sessions != previous.Sessions ||
+		l.Capacity != previous.Capacity || l.Standby != previous.Standby {
 		l.Version++
 	}
 	return l

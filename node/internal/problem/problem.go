@@ -137,5 +137,7 @@ func PrivateEndpoint(endpoint string, container bool) api.Check {
 			" is a private address, and the gateway runs in a container",
 			"set GATEMESH_PUBLIC to the HOST:PORT at which devices reach the published UDP port")
 	}
-	return Passed("endpoint", "the endpoint %s is a private address; for devices outside that network run `gatemesh gateway set NAME --public HOST:PORT`", endpoint)
+	return Passed("endpoint",
+		"the endpoint %s is a private address; for devices outside that network run `gatemesh gateway set NAME --public HOST:PORT`",
+		endpoint)
 }

@@ -304,7 +304,10 @@ func (r *rows) Valid() bool {
 }
 
 func bounded(c api.Check) api.Check {
-	c.Name, c.Subject, c.Text, c.Hint = line(c.Name, maxName), line(c.Subject, maxName), line(c.Text, maxText), line(c.Hint, maxText)
+	c.Name = line(c.Name, maxName)
+	c.Subject = line(c.Subject, maxName)
+	c.Text = line(c.Text, maxText)
+	c.Hint = line(c.Hint, maxText)
 	return c
 }
 

@@ -113,7 +113,8 @@ func (c *Compiled) Access(
 			switch {
 			case len(a.Ports) == 0:
 			case peer.isAnonymous() && peer.parent.listed() && !peer.Local && a.samePorts(between(own, peer.parent)):
-			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject) && a.samePorts(between(own.parent, peer)):
+			case own.parent.listed() && own.isAnonymous() && own.parent.belongsTo(subject) &&
+				a.samePorts(between(own.parent, peer)):
 			case len(all) == maxAccess:
 				return nil, ErrTooMuchAccess
 			default:

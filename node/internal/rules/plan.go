@@ -79,7 +79,8 @@ func (p *Plan) Add(rules []api.NewRule) error {
 			return errDisabledExpectation
 		}
 		for _, end := range []model.Selector{from, to} {
-			if ((end.Kind == model.SelectTag || end.Kind == model.SelectGroup) && !p.AnyTag) || (end.Kind == model.SelectNetwork && !p.AnyNetwork) {
+			if ((end.Kind == model.SelectTag || end.Kind == model.SelectGroup) && !p.AnyTag) ||
+				(end.Kind == model.SelectNetwork && !p.AnyNetwork) {
 				if err := p.CheckExists(end, ", or add --force"); err != nil {
 					return err
 				}
@@ -179,7 +180,8 @@ func CheckBreaches(before, after *Compiled) error {
 		return nil
 	}
 	e := broken[0].Expectation
-	if !slices.ContainsFunc(before.Expectations, func(old model.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }) {
+	unchanged := func(old model.Rule) bool { return old.ID == e.ID && old.Expect == e.Expect }
+	if !slices.ContainsFunc(before.Expectations, unchanged) {
 		return fault.Errorf(fault.Invalid, "change the rules first", "%s", BreachText(after, "does not hold", broken))
 	}
 	return fault.Errorf(fault.Invalid,

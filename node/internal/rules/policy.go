@@ -381,9 +381,11 @@ func (s State) policy(x selection) (p filter.Policy, origins []int) {
 			continue
 		}
 		from, to := set(r.From), set(r.To)
-		p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: filterPorts(r.To.Ports)}), append(origins, i)
+		p.Rules = append(p.Rules, filter.Rule{From: from, To: to, Ports: filterPorts(r.To.Ports)})
+		origins = append(origins, i)
 		if ports, ok := s.named(r.To); ok {
-			p.Rules, origins = append(p.Rules, filter.Rule{From: from, To: to, Ports: ports, Names: true}), append(origins, i)
+			p.Rules = append(p.Rules, filter.Rule{From: from, To: to, Ports: ports, Names: true})
+			origins = append(origins, i)
 		}
 	}
 	return p, origins

@@ -171,7 +171,9 @@ func (r *Enforcer) publishAddresses(ctx context.Context) (done bool) {
 		pool, err := r.cfg.Store.PoolInUse()
 		further, links := furtherAddresses(g, host.Addresses, pool), publishedLinks(host.Links, pool)
 		if err == nil && (!slices.Equal(further, g.Further) || !slices.Equal(links, g.Links)) {
-			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *model.Gateway) { stored.Further, stored.Links = further, links })
+			err = r.cfg.Store.EditGateway(ctx, g.Node, func(stored *model.Gateway) {
+				stored.Further, stored.Links = further, links
+			})
 		}
 		return err == nil
 	}
@@ -424,7 +426,8 @@ type Outcome struct {
 func CheckFlow(from, to model.Selector) error {
 	single := func(s model.Selector) bool { return s.Kind == model.SelectDevice || s.Prefix.IsSingleIP() }
 	switch {
-	case !single(from) && from.Kind != model.SelectTag && from.Kind != model.SelectUser && from.Kind != model.SelectGroup:
+	case !single(from) && from.Kind != model.SelectTag &&
+		from.Kind != model.SelectUser && from.Kind != model.SelectGroup:
 		return errors.New("the source must be a device, a tag, a user, a group or one address")
 	case !single(to):
 		return errors.New("the destination must be a device or one address")
@@ -542,7 +545,8 @@ type Breach struct {
 func (c *Compiled) breaches() (all []Breach) {
 	for _, e := range c.Expectations {
 		outcomes := c.Test(e.From, e.To)
-		if i := slices.IndexFunc(outcomes, func(o Outcome) bool { return o.Allowed != (e.Expect == model.Allow) }); i >= 0 {
+		breaks := func(o Outcome) bool { return o.Allowed != (e.Expect == model.Allow) }
+		if i := slices.IndexFunc(outcomes, breaks); i >= 0 {
 			all = append(all, Breach{e, outcomes[i]})
 		}
 	}

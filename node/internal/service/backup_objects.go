@@ -124,7 +124,8 @@ type objectChoice struct {
 func (c objectChoice) has(kind, id, name string, tags model.Tags) (found bool) {
 	matching := []string{kind + ":" + id, kind + ":" + name}
 	for _, p := range c.patterns {
-		if pattern, ok := strings.CutPrefix(p, kind+":"); (ok || p == "*" || strings.HasPrefix(p, "tag:")) && matchesPattern(pattern, name, tags) {
+		pattern, ok := strings.CutPrefix(p, kind+":")
+		if (ok || p == "*" || strings.HasPrefix(p, "tag:")) && matchesPattern(pattern, name, tags) {
 			matching = append(matching, p)
 		}
 	}
@@ -142,8 +143,10 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 	for _, entry := range entries {
 		kind, _, _ := strings.Cut(entry, ":")
 		_, malformed := path.Match(entry, "")
-		if malformed != nil || len(entry) > maxPattern || !slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectRule}, kind) {
-			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *", "%.70q selects no kind of object", entry)
+		if malformed != nil || len(entry) > maxPattern ||
+			!slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectRule}, kind) {
+			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *",
+				"%.70q selects no kind of object", entry)
 		}
 		if c.used[entry] = false; api.IsPattern(entry) {
 			c.patterns = append(c.patterns, entry)

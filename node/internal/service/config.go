@@ -137,7 +137,9 @@ func (s *Service) writeConfig(
 	if p, err = s.planDevicesAndNetworks(ctx, a, users, people); err != nil {
 		return p, err
 	}
-	p.change.Users, p.Changes, p.Warnings = users.edits, append(p.Changes, users.changes...), append(p.Warnings, users.warnings...)
+	p.change.Users = users.edits
+	p.Changes = append(p.Changes, users.changes...)
+	p.Warnings = append(p.Warnings, users.warnings...)
 	unlock, err := s.lockRules(ctx)
 	if err != nil {
 		return p, err
@@ -202,7 +204,8 @@ func (s *Service) planDevicesAndNetworks(
 	// without Force, the write checks the branches again
 	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch)
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
-	p.Changes, p.Warnings = append(append([]api.ConfigChange{}, changes...), networks.changes...), append(s.portWarnings(settings), owned.warnings...)
+	p.Changes = append(append([]api.ConfigChange{}, changes...), networks.changes...)
+	p.Warnings = append(s.portWarnings(settings), owned.warnings...)
 	var removed []string
 	for _, e := range edits {
 		p.Changes = append(p.Changes, describeEdit(e))
@@ -227,7 +230,8 @@ func (s *Service) addRules(
 	if err := checkRemovals(a, "rules", removed); err != nil {
 		return err
 	}
-	if err := rules.CheckUnnamed(list.Compiled, list.Compiled.With(list.Change).Rules, p.change.Networks.Remove...); err != nil && !a.Force && !a.DryRun {
+	err = rules.CheckUnnamed(list.Compiled, list.Compiled.With(list.Change).Rules, p.change.Networks.Remove...)
+	if err != nil && !a.Force && !a.DryRun {
 		return err
 	}
 	simulate := simulateConfig(p.change.Networks, p.change.Devices, list)

@@ -67,7 +67,8 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 	for _, e := range edits {
 		if e.New != nil {
 			d := edited(e)
-			if e.Old != nil && e.New.Enabled && e.New.ChangesEnabled(e.Old) && (p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
+			if e.Old != nil && e.New.Enabled && e.New.ChangesEnabled(e.Old) &&
+				(p.disabled[d.OwnerID] || e.Old.Enrolment.Pending) {
 				if e.New.KeepState = true; p.disabled[d.OwnerID] {
 					held = append(held, d.Name)
 				} else {
@@ -134,7 +135,8 @@ func (s *Service) checkCallersDevice(ctx context.Context, p ownedPlan) error {
 			continue
 		}
 		disconnects := p.disabled[d.OwnerID]
-		if i := slices.IndexFunc(p.edits, func(e cluster.DeviceEdit) bool { return e.Old != nil && e.Old.Key == d.Key }); i >= 0 {
+		editsDevice := func(e cluster.DeviceEdit) bool { return e.Old != nil && e.Old.Key == d.Key }
+		if i := slices.IndexFunc(p.edits, editsDevice); i >= 0 {
 			is := p.edits[i].New
 			disconnects = is == nil || is.ChangesEnabled(&d.Device) ||
 				p.disabled[rules.OwnerAfter(d.Device, is.Details)] ||

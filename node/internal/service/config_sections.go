@@ -82,7 +82,9 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a api.ConfigA
 	if err != nil {
 		return configError(err)
 	}
-	p.change.EnrolKeys, p.Changes, p.Warnings = plan.EnrolKeyEdits, append(p.Changes, plan.Changes...), append(p.Warnings, plan.Warnings...)
+	p.change.EnrolKeys = plan.EnrolKeyEdits
+	p.Changes = append(p.Changes, plan.Changes...)
+	p.Warnings = append(p.Warnings, plan.Warnings...)
 	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken {
 		for _, g := range plan.Add {
 			p.Warnings = append(p.Warnings, fmt.Sprintf("enrol key %s works only as long as the API token %s, which expires on %s",

@@ -117,7 +117,8 @@ func (s *Service) planUsers(a api.ConfigApply, hashes map[string]string) (*userP
 
 // planUser adds the edit for one user to the plan, if the user differs. The parameter "old" is zero for a new user.
 func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash string) (err error) {
-	edit, change := cluster.UserEdit{Name: w.Name, ID: old.ID}, api.ConfigChange{What: api.Changed, Object: "user " + w.Name}
+	edit := cluster.UserEdit{Name: w.Name, ID: old.ID}
+	change := api.ConfigChange{What: api.Changed, Object: "user " + w.Name}
 	if old.ID == "" {
 		if edit, err = s.store.PlanNewUser(w.Name); err != nil {
 			return err

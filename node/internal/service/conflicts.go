@@ -71,7 +71,8 @@ func (s *Service) checkConflicts() []api.Check {
 		if c.Reason == cluster.Dropped {
 			continue
 		}
-		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect", c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
+		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect",
+			c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
 		all = append(all,
 			problem.Conflict.About(c.ID, text, "`gatemesh cluster conflicts` shows both changes, and lets you choose"))
 	}

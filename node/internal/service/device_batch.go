@@ -49,7 +49,8 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 		if len(d.Networks) > 0 {
 			plan.Branches[d.Name] = settings.FileContents(want[i].File, want[i].Networks)
 		}
-		plan.Batch.Devices, plan.Backups = append(plan.Batch.Devices, d), append(plan.Backups, devicefile.BackupsOf(want[i].File, gateways))
+		plan.Batch.Devices = append(plan.Batch.Devices, d)
+		plan.Backups = append(plan.Backups, devicefile.BackupsOf(want[i].File, gateways))
 		if b.Texts {
 			plan.Texts = append(plan.Texts, wgquick.Template(plan.FileContents(i)))
 		}

@@ -97,7 +97,8 @@ func (s *Service) planCommonFile(
 // planFileWith is planCommonFile with the given settings. It chooses no endpoint for which the function unusable
 // returns true.
 func (s *Service) planFileWith(
-	settings devicefile.Settings, unusable func(endpoint string) bool, old model.Key, o api.FileOptions, own []model.BranchNetwork,
+	settings devicefile.Settings, unusable func(endpoint string) bool,
+	old model.Key, o api.FileOptions, own []model.BranchNetwork,
 ) (model.DeviceFile, error) {
 	r := s.running.Load()
 	current, err := s.currentKey()
@@ -120,7 +121,8 @@ func (s *Service) planFileWith(
 		_, port, _ := membership.SplitPort(wanted) // WithOptions has checked it
 		f.OtherPort = port != r.Engine.Port()
 	}
-	f.OtherPort, f.AtPublicName = f.OtherPort && f.Endpoint == wanted, f.Endpoint == devicefile.PublicEndpointOf(settings.Names)
+	f.OtherPort = f.OtherPort && f.Endpoint == wanted
+	f.AtPublicName = f.Endpoint == devicefile.PublicEndpointOf(settings.Names)
 	var coming []netip.Prefix
 	if s.store.Branch(old).Key != old { // the device is being added
 		coming = model.BranchPrefixesOf(own)
@@ -361,7 +363,8 @@ func (s *Service) checkHostNames() (all []api.Check) {
 			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
 	}
 	for _, g := range cluster.WithoutLeft(s.store.Gateways()) {
-		warn(g.Public, g.Name, fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
+		warn(g.Public, g.Name,
+			fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
 	}
 	public := s.publicEndpoint()
 	warn(public, "the cluster", "add the records that `gatemesh dns show` prints to your zone")

@@ -275,13 +275,15 @@ const clockTolerance = 2 * time.Second
 // has done so.
 func (s *Service) resetClock(ctx context.Context, from string, d model.Device, clock time.Time) (bool, error) {
 	known, allowed := s.sessions.Lookup(d.Key)
-	if !allowed || known.Received == (vpn.Timestamp{}) || !clock.Add(clockTolerance).Before(vpn.TimeOf(known.Received)) {
+	if !allowed || known.Received == (vpn.Timestamp{}) ||
+		!clock.Add(clockTolerance).Before(vpn.TimeOf(known.Received)) {
 		return false, nil
 	}
 	if err := s.deviceWrites.take(d); err != nil {
 		return false, err
 	}
-	if err := s.store.ChangeDevices(asDevice(ctx, d, from), []model.Key{d.Key}, cluster.DeviceChange{ResetClock: true}); err != nil {
+	reset := cluster.DeviceChange{ResetClock: true}
+	if err := s.store.ChangeDevices(asDevice(ctx, d, from), []model.Key{d.Key}, reset); err != nil {
 		return false, fmt.Errorf("reset the clock of %s: %w", d.Name, err)
 	}
 	s.log.Info("device clock reset", "device", d.Name, "clock", clock.UTC())

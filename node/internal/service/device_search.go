@@ -67,7 +67,8 @@ func (s *Service) findDevices(
 	}
 	for _, d := range s.store.Devices() {
 		owned := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
-		if owned && (q.Tag == "" || d.Tags.Has(q.Tag)) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
+		if owned && (q.Tag == "" || d.Tags.Has(q.Tag)) && matches(d, words) &&
+			atGateway(d) && inState(d) && wasSeen(d) {
 			found = append(found, d)
 		}
 	}
@@ -196,7 +197,8 @@ func (s *Service) stateFilter(
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
 	return func(d *model.DeviceRecord) bool {
-		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || isSilent(d.Key, v.silent) || v.keys.Needed(d.File) != 0 {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) ||
+			isSilent(d.Key, v.silent) || v.keys.Needed(d.File) != 0 {
 			return true
 		}
 		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {
@@ -210,7 +212,8 @@ func (s *Service) stateFilter(
 // sortDevices stably sorts devices by order, which is one of [api.DeviceSorts]. The devices must already be sorted by
 // name. Devices that have no value for the sort field come last in both directions.
 func (s *Service) sortDevices(
-	ctx context.Context, devices []*model.DeviceRecord, order string, descending bool, v deviceView, connected map[model.Key]placement.Session,
+	ctx context.Context, devices []*model.DeviceRecord, order string, descending bool, v deviceView,
+	connected map[model.Key]placement.Session,
 ) error {
 	switch order {
 	case "address":

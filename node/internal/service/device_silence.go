@@ -50,7 +50,8 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 	switch g := o.Group; {
 	case g.Network.IsValid():
 		subject, scope = g.Network.String(), " from "+g.Network.String()
-		o.Shared.Network, hint = devices.OutageGroup{}.Network, "check the power, firewall and internet connection at that location"
+		o.Shared.Network = devices.OutageGroup{}.Network
+		hint = "check the power, firewall and internet connection at that location"
 	case !g.Gateway.IsZero():
 		subject = gatewayName(g.Gateway, names)
 		scope, o.Shared.Gateway, hint = " at gateway "+subject, gateway.ID{}, hint+subject

@@ -300,7 +300,9 @@ func storeError(noun, list, ref string, err error) error {
 	case fault.CodeOf(err) != "":
 		return fault.From(err)
 	case errors.Is(err, cluster.ErrForged):
-		return fault.Errorf(fault.Invalid, "evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again", "%v", err)
+		return fault.Errorf(fault.Invalid,
+			"evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again",
+			"%v", err)
 	case errors.Is(err, cluster.ErrTooLarge):
 		return fault.Errorf(fault.Invalid, "make it smaller", "%v", err)
 	}

@@ -256,7 +256,9 @@ func (s *Service) knownPlaces(k *diagnostics.Known) error {
 	for _, n := range networks {
 		k.Public = append(k.Public, n.Name)
 	}
-	for _, name := range []string{model.SettingAdminNames, model.SettingDeviceDNS, model.SettingDNSDomain, model.SettingDNSResolvers} {
+	for _, name := range []string{
+		model.SettingAdminNames, model.SettingDeviceDNS, model.SettingDNSDomain, model.SettingDNSResolvers,
+	} {
 		value, _ := s.store.Setting(name)
 		knownHosts(k, strings.FieldsFunc(string(value), func(r rune) bool { return strings.ContainsRune(", =", r) })...)
 	}

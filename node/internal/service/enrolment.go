@@ -26,7 +26,8 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	if err != nil {
 		return out, deviceError("", err)
 	}
-	if err := s.checkAhead(ctx, "add", model.Device{Name: "devices with this key", Details: model.Details{Tags: tags}}); err != nil {
+	sample := model.Device{Name: "devices with this key", Details: model.Details{Tags: tags}}
+	if err := s.checkAhead(ctx, "add", sample); err != nil {
 		return out, err
 	}
 	// the key's holder can pose as existing devices

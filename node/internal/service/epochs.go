@@ -225,11 +225,13 @@ func (s *Service) checkEpochs() (found []api.Check) {
 	}
 	if len(ignored) > 0 {
 		x := ignored[0]
-		found = append(found, problem.EpochSplit.New(fmt.Sprintf("the cluster is split: another gateway follows epoch %s of %s, which is %v",
-			x.ID, gatewayName(x.IssuerID(), names), x.Reason), splitHint))
+		found = append(found, problem.EpochSplit.New(
+			fmt.Sprintf("the cluster is split: another gateway follows epoch %s of %s, which is %v",
+				x.ID, gatewayName(x.IssuerID(), names), x.Reason), splitHint))
 	} else if e := st.Chain.Disputed(); e != nil {
-		found = append(found, problem.EpochSplit.New(fmt.Sprintf("the cluster is split: this gateway follows epoch %s of %s, which is %v",
-			e.ID, gatewayName(e.IssuerID(), names), e.Reason), splitHint))
+		found = append(found, problem.EpochSplit.New(
+			fmt.Sprintf("the cluster is split: this gateway follows epoch %s of %s, which is %v",
+				e.ID, gatewayName(e.IssuerID(), names), e.Reason), splitHint))
 	}
 	return found
 }

@@ -45,7 +45,8 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 		return g.Node, fault.Errorf(fault.Exists, "`gatemesh gateway evicted` shows what to review",
 			"%s was evicted on %s", cmp.Or(v.Name, ref), v.At.Format(time.RFC3339))
 	}
-	if n, malformed := gateway.ParseID(ref); malformed == nil && errors.Is(err, model.ErrNotFound) && s.store.Departed(n) {
+	n, malformed := gateway.ParseID(ref)
+	if malformed == nil && errors.Is(err, model.ErrNotFound) && s.store.Departed(n) {
 		return n, nil // only the ID of a forgotten gateway is left
 	}
 	if err == nil && g.Node == s.self {
@@ -101,7 +102,8 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	wireGuard, files := s.wireGuardExposure()
 	e := api.Eviction{
 		Name: v.Name, Epoch: v.Epoch.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
-		Written: written(review.Written, names), Late: written(review.Late, names), Groups: append([]string{}, review.Groups...),
+		Written: written(review.Written, names), Late: written(review.Late, names),
+		Groups:  append([]string{}, review.Groups...),
 		Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files, Dropped: written(review.Dropped, names), MoreDropped: review.MoreDropped,
 	}
@@ -132,7 +134,8 @@ func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.Wri
 	out := make([]api.WrittenRecord, len(all))
 	for i, w := range all {
 		out[i] = api.WrittenRecord{
-			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields, Gateway: gatewayName(w.By, names), At: w.At.Truncate(time.Second),
+			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields,
+			Gateway: gatewayName(w.By, names), At: w.At.Truncate(time.Second),
 		}
 	}
 	return out
@@ -173,8 +176,14 @@ func exposedSecrets(wireGuard api.Exposure) []api.Exposure {
 			Remedy: "the old passwords are refused: run `gatemesh user password NAME` for each user; directory users must change their passwords in the directory",
 		},
 		{What: "logins, API tokens, invitations and enrol keys", Remedy: "all revoked", Done: true},
-		{What: "secrets of one-time codes", Remedy: "run `gatemesh user reset-totp NAME` for each user; the user must then enable one-time codes again"},
-		{What: "preshared keys of the devices", Remedy: "run `gatemesh device rekey` for each device, or set new preshared keys with `gatemesh config apply` before you renew the files"},
+		{
+			What:   "secrets of one-time codes",
+			Remedy: "run `gatemesh user reset-totp NAME` for each user; the user must then enable one-time codes again",
+		},
+		{
+			What:   "preshared keys of the devices",
+			Remedy: "run `gatemesh device rekey` for each device, or set new preshared keys with `gatemesh config apply` before you renew the files",
+		},
 		{
 			What:   "an administrator's rights, at any gateway",
 			Remedy: "look for devices, rules, users and receivers that you do not know in `gatemesh audit list --since TIME`",
@@ -250,7 +259,8 @@ const minGatewayID = 6
 // RemoveGateway implements [api.RemoveGateway].
 func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGateway, error) {
 	if s.sessions.Has(session.Starting) {
-		return api.RemovedGateway{}, fault.Errorf(fault.Unavailable, "try again in a moment", "this gateway does not know yet which other gateways are running")
+		return api.RemovedGateway{}, fault.Errorf(fault.Unavailable, "try again in a moment",
+			"this gateway does not know yet which other gateways are running")
 	}
 	g, err := s.findGone(ref)
 	if err == nil {
@@ -269,7 +279,9 @@ func (s *Service) findGone(ref string) (model.Gateway, error) {
 	all := s.store.AdmittedGateways()
 	removed := s.store.Removals()
 	all = slices.DeleteFunc(all, func(g model.Gateway) bool { _, ok := removed[g.Node]; return ok })
-	gone := slices.DeleteFunc(slices.Clone(all), func(g model.Gateway) bool { return g.Node == s.self || s.peers.Of(g.Node).Alive() })
+	gone := slices.DeleteFunc(slices.Clone(all), func(g model.Gateway) bool {
+		return g.Node == s.self || s.peers.Of(g.Node).Alive()
+	})
 	if g, err := cluster.MatchGateway(gone, ref); !errors.Is(err, model.ErrNotFound) {
 		return g, err
 	}

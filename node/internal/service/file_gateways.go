@@ -66,7 +66,9 @@ func (s *Service) findStranded() (keys []model.Key) {
 		return nil
 	}
 	for _, d := range s.store.Devices() {
-		if f := d.File; s.isStranded(d, gateways) && (f.Client != nil || (gateways.Problem(*f) == api.FileNamesFormer && !gateways.NamesMember(*f))) {
+		f := d.File
+		if s.isStranded(d, gateways) &&
+			(f.Client != nil || (gateways.Problem(*f) == api.FileNamesFormer && !gateways.NamesMember(*f))) {
 			keys = append(keys, d.Key)
 		}
 	}

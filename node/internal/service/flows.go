@@ -50,7 +50,8 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 		gateway string
 	}
 	var all []found
-	out, names := api.Flows{On: on == "on", Flows: []api.Flow{}, Missing: []string{}, Warnings: []string{}}, distinctNames(gateways)
+	out := api.Flows{On: on == "on", Flows: []api.Flow{}, Missing: []string{}, Warnings: []string{}}
+	names := distinctNames(gateways)
 	answers := s.askForFlows(ctx, r, gateways, q)
 	for _, g := range gateways {
 		a, name := answers[g.Node], names[g.Node]
@@ -181,7 +182,8 @@ func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
 			"cannot list %d flows", want.Limit)
 	case q.Until != 0 && q.Since > q.Until:
 		return q, fault.Errorf(fault.Invalid, "use an earlier start time", "the start time is after the end time")
-	case len(want.Device) > 256 || len(want.Person) > 256 || strings.ToValidUTF8(want.Device+" "+want.Person, "") != want.Device+" "+want.Person:
+	case len(want.Device) > 256 || len(want.Person) > 256 ||
+		strings.ToValidUTF8(want.Device+" "+want.Person, "") != want.Device+" "+want.Person:
 		return q, fault.Errorf(fault.Invalid, "check the name",
 			"the name of the device or person is too long, or is not UTF-8")
 	}

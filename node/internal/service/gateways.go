@@ -320,7 +320,8 @@ func parseGatewayProbe(s *string) (netip.AddrPort, error) {
 	}
 	to, err := parseProbe(*s)
 	a := to.Addr().Unmap()
-	if err == nil && (to.Addr().Zone() != "" || (!a.IsGlobalUnicast() && !a.IsLoopback() && !(a.Is4() && a.IsLinkLocalUnicast()))) {
+	if err == nil &&
+		(to.Addr().Zone() != "" || (!a.IsGlobalUnicast() && !a.IsLoopback() && !(a.Is4() && a.IsLinkLocalUnicast()))) {
 		err = fault.Errorf(fault.Invalid, "choose a host that devices need, or the router in front of it",
 			"%.60q cannot be probed", *s)
 	}

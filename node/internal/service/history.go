@@ -58,7 +58,9 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	}
 	name := s.namer(names)
 	for _, e := range members {
-		if at := time.UnixMilli(e.Time); q.Device == nil && (q.Gateway.IsZero() || q.Gateway == e.Gateway) && !at.Before(q.Since) && !at.After(q.Until) {
+		at := time.UnixMilli(e.Time)
+		if q.Device == nil && (q.Gateway.IsZero() || q.Gateway == e.Gateway) &&
+			!at.Before(q.Since) && !at.After(q.Until) {
 			a.Events = append(a.Events, e)
 		}
 	}
@@ -203,7 +205,8 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	}
 	if !onlyDevice {
 		// Search the evicted gateways last, because a replacement gateway reuses the old gateway's name.
-		if g, noGateway = cluster.MatchGateway(s.store.AdmittedGateways(), ref); errors.Is(noGateway, model.ErrNotFound) {
+		g, noGateway = cluster.MatchGateway(s.store.AdmittedGateways(), ref)
+		if errors.Is(noGateway, model.ErrNotFound) {
 			g, noGateway = cluster.MatchGateway(all, ref)
 		}
 	}

@@ -175,7 +175,8 @@ func (s *Service) checkImported() []api.Check {
 	if last.Done || last == (cluster.ImportState{}) {
 		return nil
 	}
-	return []api.Check{problem.Import.New("the import of a server has not finished, so its clients cannot reach anything",
+	return []api.Check{problem.Import.New(
+		"the import of a server has not finished, so its clients cannot reach anything",
 		"if it was interrupted, run `gatemesh import` with the same server again")}
 }
 
@@ -220,7 +221,8 @@ func serverInterface(server *api.WireGuardServer, interfaces []kernel.Interface)
 			if slices.ContainsFunc(i.Addresses, func(p netip.Prefix) bool { return p.Addr() == own.Addr() }) {
 				return i.Name
 			}
-			if (server.Interface == "" || server.Interface == i.Name) && slices.ContainsFunc(i.Addresses, own.Overlaps) {
+			if (server.Interface == "" || server.Interface == i.Name) &&
+				slices.ContainsFunc(i.Addresses, own.Overlaps) {
 				name = i.Name
 			}
 		}
@@ -488,7 +490,8 @@ func (s *Service) checkNoNAT() []api.Check {
 func evaluateNoNAT(g model.Gateway, pool []netip.Prefix, kernel bool, around linkFunc) []api.Check {
 	masquerade := fmt.Sprintf("masquerade with `gatemesh gateway set %s --no-nat none`", g.Name)
 	if !kernel {
-		return []api.Check{problem.HostRoutes.New("this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",
+		return []api.Check{problem.HostRoutes.New(
+			"this gateway has --no-nat, but without a TUN interface all connections leave with the gateway's address",
 			"run it as root, or "+masquerade)}
 	}
 	for _, p := range pool {
@@ -496,7 +499,8 @@ func evaluateNoNAT(g model.Gateway, pool []netip.Prefix, kernel bool, around lin
 			continue
 		}
 		if link, _ := around(p); link.Name != "" && !link.ProxyARP {
-			return []api.Check{problem.HostRoutes.New(fmt.Sprintf("%s is not masqueraded and is within the network on %s, but this host does not answer ARP for those addresses", p, link.Name),
+			return []api.Check{problem.HostRoutes.New(
+				fmt.Sprintf("%s is not masqueraded and is within the network on %s, but this host does not answer ARP for those addresses", p, link.Name),
 				fmt.Sprintf("set net/ipv4/conf/%s/proxy_arp=1, also in /etc/sysctl.d; or %s", link.Name, masquerade))}
 		}
 	}

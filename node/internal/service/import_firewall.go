@@ -111,7 +111,8 @@ func compareFirewall(
 
 // add records a change, unless the other IP version has the same change.
 func (c *firewallComparison) add(opens api.RuleKind, format string, args ...any) {
-	if change := (api.ImportChange{Text: fmt.Sprintf(format, args...), Opens: opens}); !slices.Contains(c.changes, change) {
+	change := api.ImportChange{Text: fmt.Sprintf(format, args...), Opens: opens}
+	if !slices.Contains(c.changes, change) {
 		c.changes = append(c.changes, change)
 	}
 }
@@ -220,7 +221,8 @@ func (c *firewallComparison) missingInterfaces(rules []api.FirewallRule) (names 
 	for _, r := range rules {
 		r.Except = false
 		exists := slices.ContainsFunc(c.host.Interfaces, func(i kernel.Interface) bool { return r.Matches(i.Name) })
-		if name := fmt.Sprintf("%.40s", r.Out); !exists && r.Out != "" && r.Out != api.UnknownInterface && !slices.Contains(names, name) {
+		name := fmt.Sprintf("%.40s", r.Out)
+		if !exists && r.Out != "" && r.Out != api.UnknownInterface && !slices.Contains(names, name) {
 			names = append(names, name)
 		}
 	}

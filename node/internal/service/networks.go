@@ -63,7 +63,8 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
 		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
 		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
-		if *n, err = parseNetwork(want, gateways); err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
+		*n, err = parseNetwork(want, gateways)
+		if err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
 			return err
 		}
 		return checkModes(*n, gateways)
@@ -205,7 +206,8 @@ func lanRoutes(n model.Network, gateways []model.Gateway, devices []netip.Prefix
 	hops := slices.Concat(within(virtual), virtual, within(own))
 	routes := []api.LANRoute{}
 	for _, to := range devices {
-		if !n.Routed || !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
+		if !n.Routed ||
+			!slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
 			continue
 		}
 		route := api.LANRoute{To: to}
@@ -287,8 +289,9 @@ func sourceProblems(n model.Network, exits []api.Exit) (all []api.Check) {
 			source = "its NAT address " + n.ProbedNAT().String()
 		}
 		if len(gateways) > 0 {
-			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q answers the probe of %s, but not from %s; %s",
-				n.Name, api.Listed(gateways), source, consequence), hint))
+			all = append(all, problem.NetworkDegraded.About(n.Name,
+				fmt.Sprintf("network %q answers the probe of %s, but not from %s; %s",
+					n.Name, api.Listed(gateways), source, consequence), hint))
 		}
 	}
 	if !n.Routed {
@@ -310,8 +313,11 @@ func sourceProblems(n model.Network, exits []api.Exit) (all []api.Check) {
 func natProblems(n model.Network, gateways []model.Gateway) (all []api.Check) {
 	for _, a := range n.NAT {
 		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
-			all = append(all, problem.NetworkDegraded.About(n.Name, fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s", n.Name, a, api.Listed(lacking)),
-				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`", api.Listed(lacking), n.Name)))
+			all = append(all, problem.NetworkDegraded.About(n.Name,
+				fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s",
+					n.Name, a, api.Listed(lacking)),
+				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`",
+					api.Listed(lacking), n.Name)))
 		}
 	}
 	return all
@@ -358,6 +364,7 @@ func (s *Service) checkTrunks() []api.Check {
 	if len(names) == 0 {
 		return nil
 	}
-	return []api.Check{problem.TrunkFallback.New(fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
+	return []api.Check{problem.TrunkFallback.New(
+		fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
 		"allow UDP to the --listen port, at the mesh address or the --public address of either gateway")}
 }

@@ -216,7 +216,9 @@ func (s *Service) checkPolicy() (all []api.Check) {
 	for _, p := range policy.Preferences {
 		text := fmt.Sprintf("devices with the tag %s prefer %s, but %s", p.Tag, p.Prefer, p.Problem)
 		if len(p.Gateways) == 0 {
-			warn(text, fmt.Sprintf("choose another gateway with `gatemesh gateway policy prefer GATEWAY --tag %s`, or remove the preference with `gatemesh gateway policy remove --tag %[1]s`", p.Tag))
+			warn(text,
+				fmt.Sprintf("choose another gateway with `gatemesh gateway policy prefer GATEWAY --tag %s`, or remove the preference with `gatemesh gateway policy remove --tag %[1]s`",
+					p.Tag))
 		} else if p.Problem != "" {
 			warn(text, "other gateways serve these devices in the meantime")
 		}

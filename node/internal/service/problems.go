@@ -50,7 +50,8 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	all := s.cfg.Problems.Checks(problem.Fresh)
 	// the gateways share the balancer, but only a device's owner sees its symptom
 	for _, theirs := range s.cfg.Problems.Peers() {
-		if i := slices.IndexFunc(theirs, problem.BalancerFlows.Is); i >= 0 && !slices.ContainsFunc(all, problem.BalancerFlows.Is) {
+		i := slices.IndexFunc(theirs, problem.BalancerFlows.Is)
+		if i >= 0 && !slices.ContainsFunc(all, problem.BalancerFlows.Is) {
 			all = append(all, theirs[i])
 		}
 	}
@@ -86,7 +87,8 @@ func (s *Service) checkGateways() (all []api.Check) {
 
 // absentProblem returns the problem of an absent gateway. self is the name of the reporting gateway.
 func absentProblem(g peers.Gateway, self string) api.Check {
-	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s", g.Name)
+	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s",
+		g.Name)
 	switch {
 	case g.Presence == peers.Refused:
 		return problem.GatewayDown.About(g.Name, g.Name+" is not running", "start it; "+remove)

@@ -84,7 +84,8 @@ func (s *Service) checkRules() []api.Check {
 	}
 	var all []api.Check
 	if n := len(c.Unreadable); n > 0 {
-		all = append(all, problem.AccessRules.New(fmt.Sprintf("rules that allow nothing because this version cannot read them: %d", n),
+		all = append(all, problem.AccessRules.New(
+			fmt.Sprintf("rules that allow nothing because this version cannot read them: %d", n),
 			"update this gateway, or see `gatemesh rule list`"))
 	}
 	if broken := c.Broken(); len(broken) > 0 {
@@ -256,7 +257,8 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 		if inTunnel && !after.Allows(caller.Address, caller.Local) {
 			hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %s`, or add --force",
 				caller.Address, withPort(caller.Local.Addr(), fmt.Sprint("tcp/", caller.Local.Port())))
-			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s", caller.Local, caller.Address)
+			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s",
+				caller.Local, caller.Address)
 		}
 	}
 	return nil

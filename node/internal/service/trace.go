@@ -146,7 +146,8 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 
 // deviceAt returns the device that has an address, or the branch that the address is behind.
 func (s *Service) deviceAt(a netip.Addr) (model.Key, bool) {
-	if keys := s.store.DevicesWhere(func(d *model.DeviceRecord) bool { return slices.Contains(d.Addresses, a) }); len(keys) > 0 {
+	hasAddress := func(d *model.DeviceRecord) bool { return slices.Contains(d.Addresses, a) }
+	if keys := s.store.DevicesWhere(hasAddress); len(keys) > 0 {
 		return keys[0], true
 	}
 	return s.store.BranchAt(a)
@@ -164,7 +165,8 @@ func parseDestination(text string) (host string, port model.Ports, err error) {
 			m[4] = "tcp/" + m[3]
 		}
 		a, _ := netip.ParseAddr(m[1])
-		if end, err := model.ParseSelector("any:" + cmp.Or(m[4], "icmp")); err == nil && len(end.Ports) == 1 && (m[1] == "" || isPlain(a)) {
+		end, err := model.ParseSelector("any:" + cmp.Or(m[4], "icmp"))
+		if err == nil && len(end.Ports) == 1 && (m[1] == "" || isPlain(a)) {
 			return m[1] + m[2], end.Ports[0], nil
 		}
 	}
@@ -298,7 +300,8 @@ func (t *tracer) sourceFor(to netip.Addr) netip.Addr {
 // choose sets both addresses of the flow, with the first destination that the source has an address for. It prefers
 // IPv4.
 func (t *tracer) choose(destinations ...netip.Addr) {
-	for _, to := range slices.SortedStableFunc(slices.Values(destinations), func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() }) {
+	byFamily := func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() }
+	for _, to := range slices.SortedStableFunc(slices.Values(destinations), byFamily) {
 		if from := t.sourceFor(to); from.IsValid() && (!t.from.IsValid() || from == t.from) {
 			t.from, t.to = from, to
 			return
@@ -399,7 +402,8 @@ func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 	result, why := api.Fail, t.source.Name+" has no resolver in the tunnel"
 	hint := "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
 	if t.source.foreignFile() {
-		result, why, hint = api.Warn, "the resolver of "+t.source.Name+" is not known", "look the name up on the device, and trace the address"
+		result, why = api.Warn, "the resolver of "+t.source.Name+" is not known"
+		hint = "look the name up on the device, and trace the address"
 	}
 	found, _ := t.cfg.Resolve(ctx, "ip", t.host) // the text of the error would name the host's resolver
 	if len(found) == 0 {
@@ -570,7 +574,8 @@ func (t *tracer) denials(ctx context.Context) []api.Denial {
 					port.Last = math.MaxUint16 // as a rule's icmp
 				}
 				o := t.decide(d.From, d.To.Addr(), port)
-				out.To, out.Why = rules.DestinationText(rules.Outcome{To: d.To.Addr(), Port: port}), rules.ReasonText(t.rules, o)
+				out.To = rules.DestinationText(rules.Outcome{To: d.To.Addr(), Port: port})
+				out.Why = rules.ReasonText(t.rules, o)
 				if o.Allowed && !o.Locked {
 					out.Why = "a new flow would be allowed now"
 				}

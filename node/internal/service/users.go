@@ -95,7 +95,8 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
 	if c.ResetTOTP {
 		change.TOTP = new(string)
-		if _, err := s.store.User(name); errors.Is(err, model.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
+		_, err := s.store.User(name)
+		if errors.Is(err, model.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
 			return s.resetCodesOf(ctx, name)
 		}
 	}

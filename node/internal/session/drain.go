@@ -148,7 +148,8 @@ func (m *Manager) waitForTransfers(ctx context.Context, stall time.Duration) {
 		if fewest < 0 || left < fewest {
 			fewest, since = left, time.Now()
 		}
-		if left == kept || !m.Has(Draining) || time.Since(since) >= stall || len(core.LinkedSuccessors(m.peers.View())) == 0 {
+		if left == kept || !m.Has(Draining) || time.Since(since) >= stall ||
+			len(core.LinkedSuccessors(m.peers.View())) == 0 {
 			return
 		}
 		if !loop.Wait(ctx, nil, tick) {
@@ -190,7 +191,8 @@ func (m *Manager) waitForBalancer(ctx context.Context, deadline time.Time) (ceas
 		})
 	}
 	tick := time.Tick(balancerPoll)
-	for count, last := m.datagramsFromDevices(), time.Now(); m.Has(Draining) && len(core.LinkedSuccessors(m.peers.View())) > 0; {
+	count, last := m.datagramsFromDevices(), time.Now()
+	for m.Has(Draining) && len(core.LinkedSuccessors(m.peers.View())) > 0 {
 		if now := m.datagramsFromDevices(); now != count {
 			count, last = now, time.Now()
 		}

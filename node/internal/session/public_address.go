@@ -101,7 +101,8 @@ type ownPublic struct {
 }
 
 func (o *ownPublic) setRecord(r publicRecord) {
-	if old := o.record.Swap(&r); old == nil || old.endpoint != r.endpoint || old.nat != r.nat || !slices.Equal(old.virtual, r.virtual) {
+	old := o.record.Swap(&r)
+	if old == nil || old.endpoint != r.endpoint || old.nat != r.nat || !slices.Equal(old.virtual, r.virtual) {
 		loop.Wake(o.wakeup)
 	}
 }

@@ -91,7 +91,8 @@ func findBalancers(members []model.Gateway, setting string) map[gateway.ID]core.
 		if setting == model.BalancerAnnounced {
 			b.Announced, err = g.AnnouncedAddress()
 		}
-		if public, _ := netip.ParseAddrPort(g.Public); err == nil && g.Public != "" && !slices.Contains(g.Virtual, public.Addr()) {
+		public, _ := netip.ParseAddrPort(g.Public)
+		if err == nil && g.Public != "" && !slices.Contains(g.Virtual, public.Addr()) {
 			sharing[b] = append(sharing[b], g.Node)
 		}
 	}

@@ -222,7 +222,8 @@ func (e *election) step(v view, now time.Time) (do actions) {
 		do.taken = e.mayTake(s, v, now)
 	case s.Holder != e.self && e.own.Priority == Leaving:
 		e.own.Holds, e.linger = false, now.Add(lingerTime)
-	case s.Holder != e.self, e.own.Priority == Unfit, now.Sub(e.renewed) > Lifetime, e.outranked(claimed, v.Fitness, now):
+	case s.Holder != e.self, e.own.Priority == Unfit,
+		now.Sub(e.renewed) > Lifetime, e.outranked(claimed, v.Fitness, now):
 		e.own.Holds, e.linger, e.overslept = false, now, now.Before(e.doubt)
 		// hosts may still send here, and another holder that does not know that must announce the address again
 		do.probe = true

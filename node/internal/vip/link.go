@@ -201,8 +201,8 @@ func ndpPacket(kind Kind, addr, source netip.Addr, from MAC) ([]byte, MAC) {
 // ndpKind classifies a neighbour discovery packet. The hop limit proves that no router has forwarded it (RFC 4861
 // section 7.1).
 func ndpKind(p header.IPv6, addr netip.Addr) Kind {
-	if !p.IsValid(len(p)) || p.NextHeader() != uint8(header.ICMPv6ProtocolNumber) || p.HopLimit() != header.NDPHopLimit ||
-		p.PayloadLength() < header.ICMPv6NeighborSolicitMinimumSize {
+	if !p.IsValid(len(p)) || p.NextHeader() != uint8(header.ICMPv6ProtocolNumber) ||
+		p.HopLimit() != header.NDPHopLimit || p.PayloadLength() < header.ICMPv6NeighborSolicitMinimumSize {
 		return 0
 	}
 	icmp := header.ICMPv6(p.Payload())

@@ -110,8 +110,9 @@ func (a authority) issue(key *ecdsa.PrivateKey, names []string, from time.Time) 
 	}
 	template := &x509.Certificate{
 		SerialNumber: serial(a.cert.RawSubjectPublicKeyInfo, public, names, from.Unix()),
-		Subject:      pkix.Name{CommonName: "gatemesh gateway"}, // not a host name, which OpenSSL would check against the constraints
-		NotBefore:    from.Add(-clockMargin), NotAfter: from.Add(period + clockMargin - time.Second),
+		// Not a host name, which OpenSSL would check against the constraints.
+		Subject:   pkix.Name{CommonName: "gatemesh gateway"},
+		NotBefore: from.Add(-clockMargin), NotAfter: from.Add(period + clockMargin - time.Second),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		BasicConstraintsValid: true,
 	}

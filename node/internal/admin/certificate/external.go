@@ -116,7 +116,8 @@ func (f *fromFiles) start(now time.Time) error {
 func (f *fromFiles) reload(now time.Time) {
 	cert, err := f.load(now)
 	was := f.is.Load()
-	if err == nil && now.Before(cert.Leaf.NotBefore) && !cert.Leaf.Equal(was.cert.Leaf) && now.Before(was.cert.Leaf.NotAfter) {
+	if err == nil && now.Before(cert.Leaf.NotBefore) &&
+		!cert.Leaf.Equal(was.cert.Leaf) && now.Before(was.cert.Leaf.NotAfter) {
 		err = fmt.Errorf("the certificate in %s is not valid before %s", f.Cert, dateOf(cert.Leaf.NotBefore))
 	}
 	if err != nil {
@@ -161,7 +162,8 @@ func hostIn(leaf *x509.Certificate, hosts []string) string {
 	if i := slices.IndexFunc(hosts, func(h string) bool { return leaf.VerifyHostname(h) == nil }); i >= 0 {
 		return hosts[i]
 	}
-	if len(leaf.DNSNames) == 0 || slices.ContainsFunc(leaf.DNSNames, func(n string) bool { return strings.Contains(n, "*") }) {
+	if len(leaf.DNSNames) == 0 ||
+		slices.ContainsFunc(leaf.DNSNames, func(n string) bool { return strings.Contains(n, "*") }) {
 		return hosts[0]
 	}
 	return leaf.DNSNames[0]
@@ -262,7 +264,8 @@ func (a *fromACME) renew(ctx context.Context) {
 
 // order returns a new key and its certificate chain, in PEM.
 func (a *fromACME) order(ctx context.Context) ([]byte, error) {
-	if _, err := a.client.Register(ctx, &acme.Account{}, acme.AcceptTOS); err != nil && !errors.Is(err, acme.ErrAccountAlreadyExists) {
+	_, err := a.client.Register(ctx, &acme.Account{}, acme.AcceptTOS)
+	if err != nil && !errors.Is(err, acme.ErrAccountAlreadyExists) {
 		return nil, fmt.Errorf("register: %w", err)
 	}
 	order, err := a.client.AuthorizeOrder(ctx, acme.DomainIDs(a.domain))
@@ -331,6 +334,7 @@ func (a *fromACME) problems() []api.Check {
 		text = fmt.Sprintf("the certificate for %s expires on %s and was not renewed",
 			a.domain, dateOf(cert.Leaf.NotAfter))
 	}
-	hint := fmt.Sprintf("TCP port 443 of %s must be forwarded to this gateway's admin port; the gateway retries within an hour", a.domain)
+	hint := fmt.Sprintf("TCP port 443 of %s must be forwarded to this gateway's admin port; the gateway retries within an hour",
+		a.domain)
 	return []api.Check{warning(hint, "%s: %s", text, printable.Line(is.failure.Error(), 400))}
 }

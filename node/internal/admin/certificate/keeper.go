@@ -110,7 +110,8 @@ func (k *Keeper) Update(ctx context.Context, own model.Gateway) error {
 	}
 	key, err := k.cfg.Store.AuthorityKey(ctx)
 	is := &issued{}
-	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrNotMember) || errors.Is(err, cluster.ErrAwaitingEpoch) {
+	if errors.Is(err, cluster.ErrReadOnly) || errors.Is(err, cluster.ErrNotMember) ||
+		errors.Is(err, cluster.ErrAwaitingEpoch) {
 		is.stopgap, key = err, cluster.SharedKey{Secret: [32]byte(k.cfg.Identity.Seed()), Made: authorityBegins}
 	} else if err != nil {
 		return fmt.Errorf("read authority's key: %w", err)

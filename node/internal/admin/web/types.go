@@ -102,7 +102,8 @@ func (d declarations) name(t reflect.Type) string {
 	switch k := t.Kind(); {
 	case k == reflect.Pointer:
 		return d.name(t.Elem()) + " | null"
-	case k == reflect.String || t == reflect.TypeFor[[]byte]() || t.Implements(reflect.TypeFor[encoding.TextMarshaler]()):
+	case k == reflect.String || t == reflect.TypeFor[[]byte]() ||
+		t.Implements(reflect.TypeFor[encoding.TextMarshaler]()):
 		return "string"
 	case k == reflect.Bool:
 		return "boolean"

@@ -156,5 +156,6 @@ func Certificate(t testing.TB, ip string) (certificate, key []byte) {
 	check(t, err)
 	private, err := x509.MarshalPKCS8PrivateKey(k)
 	check(t, err)
-	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private})
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private})
 }

@@ -164,7 +164,11 @@ func changedFields(was, is api.NewReceiver) (fields []string) {
 		{"framing", was.Framing, is.Framing},
 		{"from", was.From, is.From},
 		{"to", strings.Join(was.To, ","), strings.Join(is.To, ",")},
-		{"categories", cmp.Or(strings.Join(was.Categories, ","), "all"), cmp.Or(strings.Join(is.Categories, ","), "all")},
+		{
+			"categories",
+			cmp.Or(strings.Join(was.Categories, ","), "all"),
+			cmp.Or(strings.Join(is.Categories, ","), "all"),
+		},
 		{"severity", cmp.Or(was.Severity, warning), cmp.Or(is.Severity, warning)},
 	} {
 		if f[1] != f[2] {

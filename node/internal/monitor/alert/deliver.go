@@ -66,7 +66,8 @@ func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notificatio
 		return notification{e.id, true}, !e.fires()
 	case m.cfg.Silenced():
 		return n, false
-	case !r.takes(e) || len(e.Deliveries) >= maxDeliveries || (!e.fires() && (e.Moot || e.Resolved < r.Added.UnixMilli())):
+	case !r.takes(e) || len(e.Deliveries) >= maxDeliveries ||
+		(!e.fires() && (e.Moot || e.Resolved < r.Added.UnixMilli())):
 		return n, false
 	case r.Name == history:
 		return notification{id: e.id}, true
@@ -84,7 +85,8 @@ func (m *Manager) dispatch(ctx context.Context, tasks *sync.WaitGroup, next *ala
 		next.reached(next.now.Add(x.Until.Sub(m.cfg.Now())))
 	}
 	outboxes := map[string]*outbox{}
-	for _, r := range append([]receiver{{NewReceiver: api.NewReceiver{Name: history}, key: history}}, m.settings.receivers...) {
+	toHistory := receiver{NewReceiver: api.NewReceiver{Name: history}, key: history}
+	for _, r := range append([]receiver{toHistory}, m.settings.receivers...) {
 		o := cmp.Or(m.outboxes[r.key], &outbox{})
 		outboxes[r.key] = o
 		group := m.nextGroup(r, o, next)
@@ -271,7 +273,8 @@ func (m *Manager) Checks() (all []api.Check) {
 		}
 	}
 	for _, name := range m.settings.suspended {
-		all = append(all, problem.ReceiverFailing.About(name, fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
+		all = append(all, problem.ReceiverFailing.About(name,
+			fmt.Sprintf("receiver %q gets no alerts: it was configured by an evicted gateway or a newer gatemesh version", name),
 			"add the receiver again, or remove it with `gatemesh alert receiver remove "+name+"`"))
 	}
 	return all

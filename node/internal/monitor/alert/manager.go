@@ -99,7 +99,8 @@ func New(cfg Config) *Manager {
 
 func (m *Manager) onChange(refs []cluster.Ref) {
 	if slices.ContainsFunc(refs, func(r cluster.Ref) bool {
-		return r.Kind == "admission" || r.Kind == "gateway" || (r.Kind == "setting" && strings.HasPrefix(r.ID, cluster.AlertPrefix))
+		return r.Kind == "admission" || r.Kind == "gateway" ||
+			(r.Kind == "setting" && strings.HasPrefix(r.ID, cluster.AlertPrefix))
 	}) {
 		m.stale.Store(true)
 		loop.Wake(m.wakeup)

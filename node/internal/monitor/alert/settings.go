@@ -143,8 +143,10 @@ func readSettings(store *cluster.Store, presumedDead func(gateway.ID) bool) *set
 		switch name, isReceiver := strings.CutPrefix(setting, ReceiverPrefix); {
 		case strings.HasPrefix(setting, silencePrefix) && json.Unmarshal(stored[setting].Settings, &silence) == nil:
 			s.silences = append(s.silences, silence)
-		case !isReceiver || !validName.MatchString(name) || (stored[setting].Settings == nil && !stored[setting].Suspended):
-		case json.Unmarshal(stored[setting].Settings, &r) == nil && r.Name == name && checkReceiver(r.NewReceiver) == nil:
+		case !isReceiver || !validName.MatchString(name) ||
+			(stored[setting].Settings == nil && !stored[setting].Suspended):
+		case json.Unmarshal(stored[setting].Settings, &r) == nil &&
+			r.Name == name && checkReceiver(r.NewReceiver) == nil:
 			r.key = digest(r.Name, fmt.Sprint(r.Added.UnixMilli()))
 			s.receivers = append(s.receivers, r)
 		default:
@@ -253,7 +255,8 @@ func (m *Manager) Receivers() ([]api.Receiver, error) {
 	all := []api.Receiver{}
 	for _, r := range s.receivers {
 		shown := r.public()
-		for _, e := range m.notificationLog.sorted(func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }) {
+		aboutReceiver := func(e *entry) bool { return e.fires() && e.Key.Rule == ruleReceiver && e.Key.Thing == r.Name }
+		for _, e := range m.notificationLog.sorted(aboutReceiver) {
 			shown.Problem = notify.Summary(e.public())
 		}
 		if o := m.outboxes[r.key]; o != nil && o.failure != nil {
@@ -314,7 +317,8 @@ func (m *Manager) AddReceiver(ctx context.Context, n api.NewReceiver) error {
 			err = fault.Errorf(fault.Exists, "remove it first, or choose another name", "receiver %q exists already",
 				n.Name)
 		case len(s.receivers) >= maxReceivers:
-			err = fault.Errorf(fault.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager", "there are %d receivers already", maxReceivers)
+			err = fault.Errorf(fault.Invalid, "remove one; to reach more destinations, forward alerts through an Alertmanager",
+				"there are %d receivers already", maxReceivers)
 		}
 		return ReceiverPrefix + n.Name, r.summary(), r, err
 	})
@@ -362,7 +366,8 @@ func (m *Manager) RemoveReceiver(ctx context.Context, name string) error {
 func (s *settings) silencing(e *entry, now time.Time) string {
 	fits := func(want, is string) bool { return want == "" || want == is }
 	for _, x := range s.silences {
-		if now.Before(x.Until) && fits(x.Rule, e.Key.Rule) && fits(x.Category, e.Raised.Category) && fits(x.GatewayID, e.Key.Gateway.String()) {
+		if now.Before(x.Until) && fits(x.Rule, e.Key.Rule) && fits(x.Category, e.Raised.Category) &&
+			fits(x.GatewayID, e.Key.Gateway.String()) {
 			return x.ID
 		}
 	}

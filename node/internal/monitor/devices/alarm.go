@@ -376,7 +376,8 @@ func (s *symptoms) notePort(e core.PortChanged, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	next := portChange{source: e.Source, at: now, rxBytes: e.RxBytes}
-	if last, ok := s.portChanges[e.Device]; ok && now.Sub(last.at) < forgottenFor && e.RxBytes-last.rxBytes <= keepaliveBytes {
+	last, ok := s.portChanges[e.Device]
+	if ok && now.Sub(last.at) < forgottenFor && e.RxBytes-last.rxBytes <= keepaliveBytes {
 		next.inARow = last.inARow + 1
 	}
 	s.portChanges[e.Device] = next

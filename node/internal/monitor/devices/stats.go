@@ -237,7 +237,8 @@ func (c *Collector) Device(k model.Key, stats Stats) Session {
 // respond within a second.
 func (c *Collector) Stats(ctx context.Context, devices ...model.Key) Stats {
 	members := c.cfg.Peers.View().Linked()
-	if len(devices) > 0 && !slices.ContainsFunc(devices, func(k model.Key) bool { _, owned := c.table.Owner(k); return owned }) {
+	isOwned := func(k model.Key) bool { _, owned := c.table.Owner(k); return owned }
+	if len(devices) > 0 && !slices.ContainsFunc(devices, isOwned) {
 		members = nil // none of them is connected
 	}
 	answers, errs := askAll(ctx, members, func(ctx context.Context, id gateway.ID) ([]sessionStats, error) {

@@ -306,7 +306,8 @@ func decodeReport(report []byte) (files []reportFile, err error) {
 	}
 	for seen := map[string]bool{}; d.More(); {
 		var f reportFile
-		if len(files) == maxFiles || d.Decode(&f) != nil || !fileName.MatchString(f.Name) || seen[f.Name] || len(f.Content) > maxFile {
+		if len(files) == maxFiles || d.Decode(&f) != nil || !fileName.MatchString(f.Name) ||
+			seen[f.Name] || len(f.Content) > maxFile {
 			return nil, errReport
 		}
 		f.Problem = printable.Text(shorten(f.Problem))

@@ -142,12 +142,14 @@ func (s *scrubber) text(text string) string {
 // the server. It also hides quoted text, because errors quote their input, and that input may be a misplaced password.
 func (s *scrubber) withoutSecrets(text string) string {
 	text = api.HideSecrets(s.secrets.Replace(text))
-	if !utf8.ValidString(text) || strings.ContainsFunc(text, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }) {
+	isControl := func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }
+	if !utf8.ValidString(text) || strings.ContainsFunc(text, isControl) {
 		return s.pseudonym("bytes", text)
 	}
 	text = quotation.ReplaceAllStringFunc(text, func(quoted string) string {
 		inner := strings.Trim(quoted, `"`)
-		if lower := strings.ToLower(inner); s.public[lower] || s.names[lower] || isAddress(inner) || link.FindString(inner) == inner {
+		lower := strings.ToLower(inner)
+		if s.public[lower] || s.names[lower] || isAddress(inner) || link.FindString(inner) == inner {
 			return quoted
 		}
 		return `"` + s.pseudonym("hidden", inner) + `"`

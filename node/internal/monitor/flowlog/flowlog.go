@@ -316,11 +316,13 @@ func (l *Log) lookUp(samples []sample) {
 		r := s.record
 		switch {
 		case s.lookups == maxLookups:
-		case r.Translated.IsValid(), s.from != filter.FromDevice, r.To.DeviceID != 0, r.Protocol != filter.TCP && r.Protocol != filter.UDP:
+		case r.Translated.IsValid(), s.from != filter.FromDevice, r.To.DeviceID != 0,
+			r.Protocol != filter.TCP && r.Protocol != filter.UDP:
 			s.lookups = maxLookups
 		default:
 			s.lookups++
-			asked, flows = append(asked, r), append(flows, conntrack.Mapping{Protocol: r.Protocol, Device: r.From.Addr, Remote: r.To.Addr})
+			asked = append(asked, r)
+			flows = append(flows, conntrack.Mapping{Protocol: r.Protocol, Device: r.From.Addr, Remote: r.To.Addr})
 		}
 	}
 	if len(flows) == 0 {
@@ -339,7 +341,10 @@ func (l *Log) lookUp(samples []sample) {
 
 // update copies a meter into the record of its flow. now and clock are the same moment.
 func (r *Record) update(from filter.Direction, m *meter, now time.Time, clock time.Duration) {
-	r.From.Packets, r.From.Bytes, r.To.Packets, r.To.Bytes = m.packets[from], m.bytes[from], m.packets[from^1], m.bytes[from^1]
+	r.From.Packets = m.packets[from]
+	r.From.Bytes = m.bytes[from]
+	r.To.Packets = m.packets[from^1]
+	r.To.Bytes = m.bytes[from^1]
 	r.Translated = cmp.Or(m.translated, r.Translated)
 	if r.State, r.End = Open, max(r.Start, now.UnixMilli()); m.isClosed() {
 		r.finish(false, m, now, clock)
@@ -359,7 +364,8 @@ func (l *Log) write(final []Record, journal []byte, rewrite bool, now time.Time)
 		l.drop(n, now.Add(-passPeriod).UnixMilli(), now)
 	}
 	err := l.store(final, now) // before the journal forgets these flows
-	if before > 0 && (l.gap.From.Packets == before || !l.settings.On) && l.cfg.Spare() > 0 && l.files.store(l.gap.appendTo(nil), now) == nil {
+	if before > 0 && (l.gap.From.Packets == before || !l.settings.On) &&
+		l.cfg.Spare() > 0 && l.files.store(l.gap.appendTo(nil), now) == nil {
 		l.gap = Record{}
 	}
 	unjournaled := l.storeRecovered(now)

@@ -190,7 +190,10 @@ func (d *decoder) record(r *Record) bool {
 	}
 	for _, e := range [...]*End{&r.From, &r.To} {
 		const unlimited = 1<<64 - 1
-		e.Addr, e.Packets, e.Bytes, e.DeviceID = d.address(), d.number(unlimited), d.number(unlimited), d.number(unlimited)
+		e.Addr = d.address()
+		e.Packets = d.number(unlimited)
+		e.Bytes = d.number(unlimited)
+		e.DeviceID = d.number(unlimited)
 		e.Device, e.Person = d.string(), d.string()
 	}
 	r.Translated, r.Rule = d.address(), d.string()

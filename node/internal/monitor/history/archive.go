@@ -262,7 +262,8 @@ func (a *archive) scrub(ctx context.Context) {
 			return
 		}
 		a.mu.Lock()
-		if err := a.withDayFile(id, func(b *dayFile) error { _, err := b.source(); return err }); errors.Is(err, errMalformed) || errors.Is(err, fs.ErrNotExist) {
+		err := a.withDayFile(id, func(b *dayFile) error { _, err := b.source(); return err })
+		if errors.Is(err, errMalformed) || errors.Is(err, fs.ErrNotExist) {
 			_ = os.Remove(a.path(id)) // on failure the next write replaces it
 			a.note(id, summary{})
 		}
@@ -362,7 +363,8 @@ func (j *journal) read() (all []record, err error) {
 	b, err := io.ReadAll(io.LimitReader(f, 4*maxJournal))
 	for len(b) > frameHeader {
 		n := frameHeader + int64(binary.BigEndian.Uint32(b))
-		if n == frameHeader || n > int64(len(b)) || crc32.Checksum(b[frameHeader:n], castagnoli) != binary.BigEndian.Uint32(b[4:]) {
+		if n == frameHeader || n > int64(len(b)) ||
+			crc32.Checksum(b[frameHeader:n], castagnoli) != binary.BigEndian.Uint32(b[4:]) {
 			break
 		}
 		records, _ := decodeRecords(b[frameHeader:n]) // yields no records if a later version wrote the frame

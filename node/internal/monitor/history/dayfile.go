@@ -85,7 +85,8 @@ func openDayFile(file io.ReaderAt, size int64) (*dayFile, error) {
 	}
 	s := summary{Size: size, Intervals: int(binary.BigEndian.Uint16(t[4:])), Sum: binary.BigEndian.Uint32(t[8:])}
 	indexSize := int64(binary.BigEndian.Uint32(t[:])) * entrySize
-	if indexSize > size-trailerSize || (s.Intervals != fineIntervals && s.Intervals != coarseIntervals) || binary.BigEndian.Uint16(t[6:]) != dayFileFormat {
+	if indexSize > size-trailerSize || (s.Intervals != fineIntervals && s.Intervals != coarseIntervals) ||
+		binary.BigEndian.Uint16(t[6:]) != dayFileFormat {
 		return nil, errMalformed
 	}
 	return &dayFile{

@@ -189,7 +189,8 @@ func (h *History) recordLoop(ctx context.Context) error {
 		now := h.cfg.Now()
 		timer.Reset(min(period, now.Truncate(FineInterval).Add(FineInterval).Sub(now)))
 		used, full := h.archive.usage()
-		if spare := h.cfg.Spare(); (full && !h.diskFull.Load()) || (spare < 0 && used > 0) || (spare < 0) != h.diskFull.Load() {
+		spare := h.cfg.Spare()
+		if (full && !h.diskFull.Load()) || (spare < 0 && used > 0) || (spare < 0) != h.diskFull.Load() {
 			loop.Wake(h.tidyDue)
 		}
 	}
@@ -281,7 +282,8 @@ func (h *History) prune() {
 	if err != nil {
 		h.report(err)
 	}
-	if early > 0 && keep.bytes < h.cfg.Limits().Bytes && h.cfg.Now().Unix()-h.shed.Swap(h.cfg.Now().Unix()) > int64(time.Hour.Seconds()) {
+	if early > 0 && keep.bytes < h.cfg.Limits().Bytes &&
+		h.cfg.Now().Unix()-h.shed.Swap(h.cfg.Now().Unix()) > int64(time.Hour.Seconds()) {
 		h.cfg.Log.Warn("disk space is low: deleting the oldest history here; other gateways keep theirs",
 			"dir", h.cfg.Dir)
 	}
@@ -321,7 +323,8 @@ func (h *History) Check() []api.Check {
 	case h.cfg.Now().Unix()-h.shed.Load() < int64(dayLength.Seconds()) && h.cfg.Spare() < h.Size()/10:
 		c.Text = "disk space is low, so this gateway deletes its oldest history"
 	case failure != nil:
-		c.Text, c.Hint = fmt.Sprintf("the history cannot be written: %v", *failure), "check "+h.cfg.Dir+"; it is safe to delete"
+		c.Text = fmt.Sprintf("the history cannot be written: %v", *failure)
+		c.Hint = "check " + h.cfg.Dir + "; it is safe to delete"
 	default:
 		return nil
 	}
@@ -414,7 +417,8 @@ func (r *recorder) pass(now time.Time, all bool) (records []record, busy bool) {
 	for _, u := range r.engine.TakeUsage(least) {
 		rec := r.add(seriesOf(u.Device), total{u.RxBytes, u.TxBytes, u.Quality})
 		if !u.Since.IsZero() {
-			from, at := max(u.Since.UnixMilli(), 0), netip.AddrPortFrom(u.Endpoint.Addr().WithZone(""), u.Endpoint.Port())
+			from := max(u.Since.UnixMilli(), 0)
+			at := netip.AddrPortFrom(u.Endpoint.Addr().WithZone(""), u.Endpoint.Port())
 			rec.Row.Sessions = []storedSession{
 				{
 					From: from, Until: max(from, u.Heard.UnixMilli()), Endpoint: at, MTU: uint16(u.MTU),

@@ -48,7 +48,8 @@ func (h *History) Read(q Query) (Answer, error) {
 	first, last := dayOf(q.Since.Truncate(q.Step)), dayOf(q.Until.Truncate(q.Step).Add(q.Step-1))
 	gateways, err := h.archive.read(gatewaySeries, gateway.ID{}, first, last)
 	a := Answer{Step: q.Step, Events: joinEvents(gateways)}
-	if q.Step%CoarseInterval != 0 && slices.ContainsFunc(gateways, func(r dayRow) bool { return r.intervals == coarseIntervals }) {
+	isCoarse := func(r dayRow) bool { return r.intervals == coarseIntervals }
+	if q.Step%CoarseInterval != 0 && slices.ContainsFunc(gateways, isCoarse) {
 		q.Step = q.Step.Truncate(CoarseInterval) + CoarseInterval
 		return h.Read(q)
 	}
@@ -123,7 +124,8 @@ func sumIntervals(q Query, traffic, connected []dayRow) ([]api.TrafficInterval, 
 			offset, length := r.Day.start().Sub(begin), dayLength/time.Duration(r.intervals)
 			for interval := r.First; interval < r.end(); interval++ {
 				rx, tx := r.point(interval) // both are zero where the gateway has recorded nothing
-				if at := offset + time.Duration(interval)*length; rx+tx > 0 && at >= 0 && int64(at/q.Step) < int64(len(intervals)) {
+				at := offset + time.Duration(interval)*length
+				if rx+tx > 0 && at >= 0 && int64(at/q.Step) < int64(len(intervals)) {
 					add(int(at/q.Step), r.Gateway, total{rx, tx, r.quality(interval)})
 				}
 			}
@@ -158,7 +160,8 @@ func (h *History) LastRun() (alive time.Time, stopped bool) {
 			0)) * (dayLength / time.Duration(r.intervals))).UnixMilli()
 		for _, e := range r.Events {
 			last = max(last, e.Time)
-			if e.Gateway == h.cfg.Self && (e.Kind == api.EventStarted || e.Kind == api.EventRecovered || e.Kind == api.EventStopped) {
+			if e.Gateway == h.cfg.Self &&
+				(e.Kind == api.EventStarted || e.Kind == api.EventRecovered || e.Kind == api.EventStopped) {
 				stopped = e.Kind == api.EventStopped
 			}
 		}
@@ -257,7 +260,8 @@ func joinEvents(rows []dayRow) []Incident {
 			s.text = "" // gateways may describe the failure differently
 		}
 		i, ok := last[s]
-		if !ok || e.Kind == api.EventCutOff || e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() || slices.Contains(joined[i].By, e.By[0]) {
+		if !ok || e.Kind == api.EventCutOff || e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() ||
+			slices.Contains(joined[i].By, e.By[0]) {
 			last[s], joined = len(joined), append(joined, e)
 			continue
 		}
@@ -391,7 +395,8 @@ func from(all []Incident, time int64) int {
 func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 	began, id := all[i].Time, all[i].By[0]
 	cut = Incident{Event: Event{Time: began, Kind: api.EventCutOff, Gateway: id}}
-	for j := from(all, began-sameEvent.Milliseconds()); j < len(all) && all[j].Time <= began+sameEvent.Milliseconds(); j++ {
+	margin := sameEvent.Milliseconds()
+	for j := from(all, began-margin); j < len(all) && all[j].Time <= began+margin; j++ {
 		e := all[j]
 		if !replaced[j] && e.Kind == api.EventFailed && e.Gateway == id && !slices.Contains(cut.By, e.By[0]) {
 			cut.By = append(cut.By, e.By[0])
@@ -418,11 +423,13 @@ func cutOffAt(all []Incident, replaced []bool, i int) (cut Incident, ok bool) {
 func markReplaced(all []Incident, replaced []bool, cut Incident) {
 	type link struct{ from, to gateway.ID }
 	lost, back := map[link]bool{}, map[link]bool{}
-	for i := from(all, cut.Time-sameEvent.Milliseconds()); i < len(all) && all[i].Time <= cut.Until+2*sameEvent.Milliseconds(); i++ {
+	margin := sameEvent.Milliseconds()
+	for i := from(all, cut.Time-margin); i < len(all) && all[i].Time <= cut.Until+2*margin; i++ {
 		e := all[i]
 		l, about := link{e.By[0], e.Gateway}, e.Gateway == cut.Gateway
 		switch {
-		case replaced[i] || (back[l] && l.from != l.to && e.Kind != api.EventFiring && e.Kind != api.EventAlertResolved):
+		case replaced[i] ||
+			(back[l] && l.from != l.to && e.Kind != api.EventFiring && e.Kind != api.EventAlertResolved):
 		case e.Kind == api.EventFailed && about, e.Kind == api.EventUnreachable && l.from == cut.Gateway:
 			if e.Time <= cut.Time+sameEvent.Milliseconds() {
 				replaced[i], lost[l] = true, true

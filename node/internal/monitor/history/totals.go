@@ -27,7 +27,9 @@ type Total struct {
 // of devices. It skips what cannot be read; Read reports such errors.
 func (h *History) Totals(ctx context.Context, devices []model.Key, since time.Time) []Total {
 	h.takeQueued()
-	q, totals, index := Query{Since: since, Until: h.cfg.Now().Add(FineInterval)}, make([]Total, len(devices)), map[series]int{}
+	q := Query{Since: since, Until: h.cfg.Now().Add(FineInterval)}
+	totals := make([]Total, len(devices))
+	index := map[series]int{}
 	for i, k := range devices {
 		totals[i].Device, index[seriesOf(k)] = k, i
 	}
@@ -54,7 +56,8 @@ func (h *History) Busiest(ctx context.Context, q Query, devices []model.Key, n i
 	h.takeQueued()
 	sums, next, keys := map[series]total{}, map[series]series{}, make(map[series]model.Key, len(devices))
 	err := h.archive.scan(ctx, q, nil, func(s series, r dayRow) {
-		if more := r.sum(q); s > connectedSeries && more.rx+more.tx > 0 && (q.Gateway.IsZero() || q.Gateway == r.Gateway) {
+		more := r.sum(q)
+		if s > connectedSeries && more.rx+more.tx > 0 && (q.Gateway.IsZero() || q.Gateway == r.Gateway) {
 			sums[s] = sums[s].plus(more)
 		}
 		for _, e := range r.Events {

@@ -202,7 +202,8 @@ func (out sink) gateway(s *Snapshot) {
 	}
 	out.gauge("connected_devices", "Devices that have a session with this gateway.")(float64(s.Connected))
 	out.gauge("capacity_devices", "Maximum number of devices that this gateway serves.")(float64(s.Capacity))
-	out.gauge("dependent_devices", "Connected devices in the cluster that are known to lose their connection if one gateway fails.")(float64(s.Dependent))
+	out.gauge("dependent_devices",
+		"Connected devices in the cluster that are known to lose their connection if one gateway fails.")(float64(s.Dependent))
 
 	holds := out.gauge("virtual_address_held", "1 if this gateway holds the virtual address.", "address")
 	for address, held := range s.Virtual {
@@ -318,7 +319,9 @@ func (out sink) packets(s vpn.Stats) {
 	out.count("forwarded_packets_total", "Packets forwarded to a device's new gateway just after a transfer.",
 		s.Forwarded)
 	out.count("unreachable_errors_total", "ICMP errors about packets for an address without a session.", s.Unreachable)
-	out.count("ignored_strays_total", "Messages for an unknown session that were dropped by the rate limit, without a search for the session's gateway.", s.UnknownIndexDropped)
+	out.count("ignored_strays_total",
+		"Messages for an unknown session that were dropped by the rate limit, without a search for the session's gateway.",
+		s.UnknownIndexDropped)
 	out.count("helped_packets_total",
 		"Transport messages that a saturated CPU core passed to another core for encryption or decryption.", s.Helped)
 	out.count("lock_waits_total", "Times that a core waited for a session key in use by another core.", s.LockWaits)
@@ -403,7 +406,9 @@ func (out sink) peers(all []Peer) {
 
 		lacks = out.gauge("replication_missing_cells",
 			"Changed fields that the other gateway has not yet confirmed receiving, counted up to 10,000.", "peer")
-		lag = out.gauge("replication_lag_seconds", "Time for which the other gateway has been behind in replication. It may take up to 8 s to confirm a change.", "peer")
+		lag = out.gauge("replication_lag_seconds",
+			"Time for which the other gateway has been behind in replication. It may take up to 8 s to confirm a change.",
+			"peer")
 
 		direct = out.gauge("trunk_direct",
 			"1 if packets for the other gateway travel by WireGuard, 0 if by the mesh fallback.", "peer")

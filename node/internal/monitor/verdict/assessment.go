@@ -260,7 +260,8 @@ func (a *Assessor) Reach(k model.Key, stats devices.Stats, name func(gateway.ID)
 		direct.Proxy = gateway.ID{}
 		withoutProxy = a.successor(direct, row.Proxy)
 	}
-	r.Proxy, r.Failures = name(row.Proxy), []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
+	r.Proxy = name(row.Proxy)
+	r.Failures = []api.Failure{failure(row.Owner, successor, byProxy), failure(row.Proxy, withoutProxy, p)}
 	if r.Failures[1].Down { // with the proxy down, the owner's failure changes nothing
 		r.Failures = r.Failures[1:]
 	}
@@ -291,19 +292,22 @@ func (a *Assessor) LeftBehind(devices []model.Key) (all []api.LeftBehind) {
 		works := func(p core.Prospect) bool { return p.AddressWorks }
 		if row.Proxy == a.self && balanced {
 			p = notMoved
-		} else if p.outcome != api.CutOff && mustFollow && len(candidates) > 0 && !slices.ContainsFunc(candidates, direct) {
+		} else if p.outcome != api.CutOff && mustFollow && len(candidates) > 0 &&
+			!slices.ContainsFunc(candidates, direct) {
 			p = behindNAT
 			if slices.ContainsFunc(candidates, works) {
 				p = notNamed
 			}
-		} else if (p.outcome != api.CutOff && p != missedPath && p != pinnedByChange) || (p == noGateway && len(candidates) > 0) {
+		} else if (p.outcome != api.CutOff && p != missedPath && p != pinnedByChange) ||
+			(p == noGateway && len(candidates) > 0) {
 			// If there is a candidate, noGateway only means that the sole successor is still trying.
 			p = noAnswer
 		}
 		d, _ := a.store.Device(k) // the device may just have been removed
 		names[p] = append(names[p], cmp.Or(d.Name, model.KeyString(k)))
 	}
-	for _, p := range slices.SortedFunc(maps.Keys(names), func(p, q assessment) int { return cmp.Compare(p.reason, q.reason) }) {
+	byReason := func(p, q assessment) int { return cmp.Compare(p.reason, q.reason) }
+	for _, p := range slices.SortedFunc(maps.Keys(names), byReason) {
 		slices.Sort(names[p])
 		all = append(all, api.LeftBehind{Devices: names[p], Reason: p.reason, Hint: p.hint})
 	}

@@ -94,10 +94,12 @@ func (in Infrastructure) stepToProtect(n Network, hosts []host, problemsOf func(
 			n.Name, n.Name)
 	}
 	if n.Routed {
-		if !onOneHost(slices.DeleteFunc(inKernel, func(id gateway.ID) bool { return !in.canBecomeNextHop(n, in.member(id)) })) {
+		cannotBeNextHop := func(id gateway.ID) bool { return !in.canBecomeNextHop(n, in.member(id)) }
+		if !onOneHost(slices.DeleteFunc(inKernel, cannotBeNextHop)) {
 			return ""
 		}
-		return fmt.Sprintf("start the gateways of network %q with the same --virtual-address, and make that address the LAN's next hop", n.Name) + otherNextHops
+		return fmt.Sprintf("start the gateways of network %q with the same --virtual-address, and make that address the LAN's next hop",
+			n.Name) + otherNextHops
 	}
 	for _, p := range n.Prefixes {
 		i := slices.IndexFunc(n.NAT, func(a netip.Addr) bool { return a.Is4() == p.Addr().Is4() })
@@ -134,7 +136,8 @@ func (in Infrastructure) stepToNATAddress(n Network, p netip.Prefix) string {
 	for _, v := range in.Virtual {
 		lacks := func(id gateway.ID) bool { return !slices.Contains(in.member(id).Virtual, v.Addr) }
 		inside := func(q netip.Prefix) bool { return q.Contains(v.Addr) }
-		if v.Addr.Is4() == p.Addr().Is4() && slices.ContainsFunc(n.Prefixes, inside) && !slices.ContainsFunc(n.Via, lacks) {
+		if v.Addr.Is4() == p.Addr().Is4() && slices.ContainsFunc(n.Prefixes, inside) &&
+			!slices.ContainsFunc(n.Via, lacks) {
 			return "run " + command(v.Addr.String())
 		}
 	}

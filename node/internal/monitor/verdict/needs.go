@@ -94,7 +94,8 @@ func (in Infrastructure) networkNeeds() (all []need) {
 			hint: fmt.Sprintf("the network needs working gateways on two hosts; see `gatemesh network show %s`",
 				n.Name),
 		})
-		if !n.Routed || slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return in.canBecomeNextHop(n, in.member(id)) }) {
+		if !n.Routed ||
+			slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return in.canBecomeNextHop(n, in.member(id)) }) {
 			continue
 		}
 		for _, exit := range providers {
@@ -144,7 +145,8 @@ func (in Infrastructure) resolverNeeds() (all []need) {
 	providers, independent := map[string][]gateway.ID{}, map[string]bool{}
 	for _, r := range in.Names.Resolvers {
 		nodes, depends := in.providersOf(r.Addr.Addr())
-		providers[r.Domain], independent[r.Domain] = append(providers[r.Domain], nodes...), independent[r.Domain] || !depends
+		providers[r.Domain] = append(providers[r.Domain], nodes...)
+		independent[r.Domain] = independent[r.Domain] || !depends
 	}
 	for _, domain := range slices.Sorted(maps.Keys(providers)) {
 		if !independent[domain] {

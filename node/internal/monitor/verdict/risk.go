@@ -154,7 +154,8 @@ func (a *Assessor) HostDependencies(ctx context.Context, living []session.Gatewa
 // bounds the queries of other gateways.
 func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 	now := a.store.Now()
-	for _, d := range a.dependencies(ctx, a.gatewayOutage(), func(row placement.Session) bool { return devices.HasKeys(row, now) }) {
+	hasKeys := func(row placement.Session) bool { return devices.HasKeys(row, now) }
+	for _, d := range a.dependencies(ctx, a.gatewayOutage(), hasKeys) {
 		if d.Uncertain {
 			uncertain += len(d.Devices)
 		} else {
@@ -168,7 +169,8 @@ func (a *Assessor) Dependents(ctx context.Context) (certain, uncertain int) {
 func (a *Assessor) CertainDependents() (n int) {
 	o, now := a.gatewayOutage(), a.store.Now()
 	for row := range a.sessions.Table().Owned() {
-		if p, r := a.riskOf(row, a.sessions.Outlook(row), o); r == atRisk && p.outcome == api.CutOff && devices.HasKeys(row, now) {
+		p, r := a.riskOf(row, a.sessions.Outlook(row), o)
+		if r == atRisk && p.outcome == api.CutOff && devices.HasKeys(row, now) {
 			n++
 		}
 	}

@@ -148,13 +148,15 @@ func assess(m situation) evaluation {
 			unseen = append(unseen, g.Name)
 		}
 	}
-	if i := slices.IndexFunc(m.needs, func(n need) bool { return len(n.providers) == 0 }); i >= 0 && worst.outcome < endsService {
+	i := slices.IndexFunc(m.needs, func(n need) bool { return len(n.providers) == 0 })
+	if i >= 0 && worst.outcome < endsService {
 		v.yes, v.unknown, v.because, v.hint = false, false, m.needs[i].subject+" is unreachable now", m.needs[i].hint
 	}
 	switch {
 	case len(unseen) > 0:
 		v.yes, v.unknown = false, false
-		v.because = fmt.Sprintf("%s cannot see %s, which may have failed or may be serving devices across a network split", m.self, api.Listed(unseen))
+		v.because = fmt.Sprintf("%s cannot see %s, which may have failed or may be serving devices across a network split",
+			m.self, api.Listed(unseen))
 		v.hint = "check the hosts and the network between them; remove a gateway that is gone for good with `gatemesh gateway remove NAME`"
 	case len(stopped) > 0:
 		v.because += fmt.Sprintf("; %s %s down already", api.Listed(stopped), api.ByNumber(len(stopped), "is", "are"))
@@ -170,7 +172,9 @@ func (m situation) without(index int) hostFailure {
 	h, rest := m.hosts[index], host{}
 	for _, o := range slices.Delete(slices.Clone(m.hosts), index, index+1) {
 		rest.gateways, rest.accepting = append(rest.gateways, o.gateways...), append(rest.accepting, o.accepting...)
-		rest.capacity, rest.load, rest.defect = rest.capacity+o.capacity, rest.load+o.load, cmp.Or(rest.defect, o.defect)
+		rest.capacity += o.capacity
+		rest.load += o.load
+		rest.defect = cmp.Or(rest.defect, o.defect)
 		rest.unknown = cmp.Or(rest.unknown, o.unknown)
 	}
 	slices.Sort(rest.accepting)
@@ -227,7 +231,8 @@ func explainOutage(gateways []string, dead string, idle []string) (because, hint
 	case len(gateways) > 1:
 		return api.Listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"
 	}
-	return dead + " is the only running gateway", "start a second gateway on another machine; `gatemesh token create` prints the command"
+	return dead + " is the only running gateway",
+		"start a second gateway on another machine; `gatemesh token create` prints the command"
 }
 
 // damage summarizes the failed needs. The hint applies to the first effect listed.
@@ -274,7 +279,9 @@ func hostsOf(living []session.Gateway, name func(gateway.ID) string, problemsOf 
 		h := byID[g.Host]
 		h.nodes, h.gateways, h.devices = append(h.nodes, g.Node), append(h.gateways, name(g.Node)), h.devices+g.Sessions
 		if g.Takes {
-			h.accepting, h.capacity, h.load = append(h.accepting, name(g.Node)), h.capacity+g.Capacity, h.load+g.Sessions
+			h.accepting = append(h.accepting, name(g.Node))
+			h.capacity += g.Capacity
+			h.load += g.Sessions
 		}
 		for _, c := range problemsOf(g.Node) {
 			switch {

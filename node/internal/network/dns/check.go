@@ -182,7 +182,8 @@ func (v *view) probeResolvers(ctx context.Context) []api.Check {
 			case r.health().loops:
 				return
 			case code != dns.RcodeSuccess && code != dns.RcodeNameError:
-				c.Text, c.Hint = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code]), "configure the resolver to accept queries from the gateways' addresses"
+				c.Text = fmt.Sprintf("%s answers %s", r, dns.RcodeToString[code])
+				c.Hint = "configure the resolver to accept queries from the gateways' addresses"
 			default:
 				c = problem.Passed("dns", "%s answers", r)
 			}
@@ -206,8 +207,10 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 	for _, r := range byHealth(v.forwarder.resolversFor(v.inside.domain), time.Now()) {
 		m, err := v.forwarder.exchange(ctx, r, question{name: v.inside.domain, kind: dns.TypeSOA})
 		if err == nil && slices.ContainsFunc(m.Answer, isForeignZone) {
-			return problem.DNSResolver.New(fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
-				fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)", v.Domain, model.Resolver{Domain: v.Domain, Addr: r.addr}))
+			return problem.DNSResolver.New(
+				fmt.Sprintf("%s has a zone %s, but devices cannot look up names in that zone, because the gateways answer for the same domain themselves", r, v.Domain),
+				fmt.Sprintf("use `gatemesh dns set --domain vpn.%s`, or add %s to --resolvers (devices that belong to a person then have no DNS names)",
+					v.Domain, model.Resolver{Domain: v.Domain, Addr: r.addr}))
 		}
 	}
 	return api.Check{}

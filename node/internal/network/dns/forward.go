@@ -203,7 +203,8 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	r.update(func(h *health) {
 		if err == nil {
 			h.failed, h.failures = time.Time{}, 0
-		} else if !dead && !began.Before(h.failed) { // count overlapping attempts once, and do not prolong the dead state
+		} else if !dead && !began.Before(h.failed) {
+			// Count overlapping attempts once, and do not prolong the dead state.
 			h.failed, h.failures = time.Now(), min(h.failures+1, deadAfter)
 		}
 	})
@@ -258,7 +259,10 @@ func (r *request) forwarded(answer *dns.Msg, age time.Duration) *dns.Msg {
 		}
 		return copies
 	}
-	m.Rcode, m.Answer, m.Ns, m.Extra = answer.Rcode, aged(answer.Answer), aged(answer.Ns), append(aged(answer.Extra), m.Extra...)
+	m.Rcode = answer.Rcode
+	m.Answer = aged(answer.Answer)
+	m.Ns = aged(answer.Ns)
+	m.Extra = append(aged(answer.Extra), m.Extra...)
 	// RFC 6840, section 5.8
 	m.AuthenticatedData = answer.AuthenticatedData && (r.AuthenticatedData || r.question().dnssec)
 	return m

@@ -166,7 +166,8 @@ func nameServers(zone string, gateways []model.Gateway) (all []nameServer) {
 		a, name, _ := publicHost(g)
 		// Prefer the DNS listen address to the gateway's public address. The exception is a private listen address on a
 		// gateway whose public address is not private: that listen address is assumed to be behind NAT.
-		if at, _ := netip.ParseAddrPort(g.DNS); at.Addr().IsGlobalUnicast() && (!at.Addr().IsPrivate() || a.IsPrivate()) {
+		at, _ := netip.ParseAddrPort(g.DNS)
+		if at.Addr().IsGlobalUnicast() && (!at.Addr().IsPrivate() || a.IsPrivate()) {
 			a = at.Addr()
 		}
 		s := nameServer{name: name}

@@ -266,7 +266,8 @@ func (s *Server) readView() error {
 	if v.PublicName != "" {
 		v.inside.public = v.PublicName + "."
 	}
-	if v.forwarder = old.forwarder; v.forwarder == nil || v.Answers() != old.Answers() || !slices.Equal(v.Resolvers, old.Resolvers) {
+	v.forwarder = old.forwarder
+	if v.forwarder == nil || v.Answers() != old.Answers() || !slices.Equal(v.Resolvers, old.Resolvers) {
 		v.forwarder = s.newForwarder(v.Resolvers)
 	}
 	var answered []netip.Addr

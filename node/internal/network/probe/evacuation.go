@@ -96,7 +96,8 @@ func witnessOf(g peers.Gateway, p peers.Probe) witness {
 	w := witness{takes: g.Takes(), full: g.Report.Full, state: p.State}
 	if !p.Missed {
 		made := g.Reported.Add(-g.RTT / 2)
-		w.first, w.last = made.Add(-time.Duration(p.First)*time.Millisecond), made.Add(-time.Duration(p.Last)*time.Millisecond)
+		w.first = made.Add(-time.Duration(p.First) * time.Millisecond)
+		w.last = made.Add(-time.Duration(p.Last) * time.Millisecond)
 	}
 	return w
 }

@@ -420,7 +420,8 @@ func checkPaths(all []path, mtu int, evacuation evacuationState) (checks []api.C
 	}
 	switch {
 	case evacuation.away && !slices.ContainsFunc(checks, problem.PathFails.Is):
-		checks = append(checks, problem.GatewayRecovering.New(fmt.Sprintf("probes through this host succeed again; this gateway takes devices again once no probe has failed for %v", evacuation.hold),
+		checks = append(checks, problem.GatewayRecovering.New(
+			fmt.Sprintf("probes through this host succeed again; this gateway takes devices again once no probe has failed for %v", evacuation.hold),
 			"wait; the delay doubles each time the probes fail again soon after a recovery"))
 	case len(checks) == 0 && len(passed) > 0:
 		checks = append(checks,
@@ -436,7 +437,8 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 		return c, false
 	// some hosts ignore large pings
 	case p.mtu != 0 && p.size > 0 && (p.fitted || (p.Kind != kernel.ToRouter && p.Kind != kernel.ToHost)):
-		return problem.PathMTU.New(fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu),
+		return problem.PathMTU.New(
+			fmt.Sprintf("small pings are answered by %v, but those of %d bytes are lost without an ICMP error", p, mtu),
 			"give all interfaces and switches of that link the same MTU"), true
 	case !p.isDown() || f == harmless:
 		return c, false
@@ -455,7 +457,8 @@ func checkPath(p path, f finding, mtu int, outage, away bool) (c api.Check, ok b
 			c.Text += "; this gateway leaves its devices to other gateways"
 		}
 	case filtered:
-		c.Hint = fmt.Sprintf("see `nft list ruleset` and `ip rule`; if the filtering is intended, let ICMP echo pass from %s, the source of these probes", p.From)
+		c.Hint = fmt.Sprintf("see `nft list ruleset` and `ip rule`; if the filtering is intended, let ICMP echo pass from %s, the source of these probes",
+			p.From)
 	default:
 		c.Hint = "check that host, and the cable and switch on " + p.via
 	}
@@ -480,8 +483,9 @@ func checkLinks(all []path, mtu int) []api.Check {
 	slices.Sort(narrow)
 	switch {
 	case len(narrow) > 0:
-		return []api.Check{problem.PathMTU.New(fmt.Sprintf("packets of %d bytes are lost on the way to or from %s, but packets of %d bytes pass; trunks carry smaller TCP "+
-			"segments, and other large packets take the mesh connection", mtu, strings.Join(narrow, ", "), least),
+		return []api.Check{problem.PathMTU.New(
+			fmt.Sprintf("packets of %d bytes are lost on the way to or from %s, but packets of %d bytes pass; trunks carry smaller TCP "+
+				"segments, and other large packets take the mesh connection", mtu, strings.Join(narrow, ", "), least),
 			fmt.Sprintf("raise the MTU of that link; if devices use it too, give them `MTU = %d`", least))}
 	case len(fit) > 0:
 		return []api.Check{

@@ -136,7 +136,8 @@ func (p *Paths) Probe(ctx context.Context) []api.Check {
 	p.mu.Unlock()
 	var all []api.Check
 	if !settled {
-		all = append(all, problem.PathDoubtful.New("probes are lost intermittently, or while this gateway is overloaded",
+		all = append(all, problem.PathDoubtful.New(
+			"probes are lost intermittently, or while this gateway is overloaded",
 			"run this again; check the host's load, and `ip -s link` for drops"))
 	}
 	if kernel, _ := p.cfg.Kernel(); kernel != nil {
@@ -270,7 +271,8 @@ func (p *Paths) findPaths(
 ) (paths []path, subnets []kernel.Path, err error) {
 	gateways := p.cfg.Store.Gateways()
 	// Only the first neighbours are probed. Start after this gateway, or all gateways would probe the same neighbours.
-	if own := slices.IndexFunc(gateways, func(g model.Gateway) bool { return g.Node == p.cfg.Self }); own > 0 && len(alive) > maxLinksAtOnce {
+	own := slices.IndexFunc(gateways, func(g model.Gateway) bool { return g.Node == p.cfg.Self })
+	if own > 0 && len(alive) > maxLinksAtOnce {
 		gateways = slices.Concat(gateways[own:], gateways[:own])
 	}
 	query, names := kernel.PathQuery{Taken: TakenIn(p.cfg.Store)}, map[netip.Addr]string{}

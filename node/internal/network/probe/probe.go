@@ -309,7 +309,8 @@ func ping(ctx context.Context, from, to netip.Addr) error {
 	for b = make([]byte, 256); err == nil; {
 		var n int
 		n, _, err = c.ReadFrom(b)
-		if m, bad := icmp.ParseMessage(reply.Protocol(), b[:n]); bad == nil && m.Type == reply && bytes.HasSuffix(b[:n], nonce) {
+		m, bad := icmp.ParseMessage(reply.Protocol(), b[:n])
+		if bad == nil && m.Type == reply && bytes.HasSuffix(b[:n], nonce) {
 			return nil
 		}
 	}

@@ -135,7 +135,8 @@ func (c *Core) guessBackupPeers(from []netip.AddrPort) {
 	for _, row := range rows {
 		near := byHost[row.Endpoint.Addr()]
 		at := near[max(0, slices.Index(near, row.Endpoint))]
-		if !c.read.Activity(row.Device).HasBackupPeer && guesses[at] < maxGuesses && c.hasBackupPeer(row.Device, c.self) {
+		if !c.read.Activity(row.Device).HasBackupPeer &&
+			guesses[at] < maxGuesses && c.hasBackupPeer(row.Device, c.self) {
 			guesses[at]++
 			c.emit(ResumeBackupPeer{Device: row.Device, Endpoint: at})
 		}

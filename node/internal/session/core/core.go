@@ -161,7 +161,8 @@ func (c *Core) review() {
 	was, w := c.reviewed, &c.world
 	c.reviewed = reviewed{w.Own, w.Settings, w.Virtual, Successors(w.Peers), c.steering.overflow}
 	holdersChanged := !slices.EqualFunc(w.Virtual, was.virtual, vip.Status.Equal)
-	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow || !slices.Equal(c.reviewed.successors, was.successors) {
+	if holdersChanged || w.Settings != was.settings || c.reviewed.overflow != was.overflow ||
+		!slices.Equal(c.reviewed.successors, was.successors) {
 		c.emit(SuccessorsChanged{})
 		for d := range c.sending() {
 			c.reviewCopy(d)

@@ -227,7 +227,9 @@ func (c *Core) onResolved(in Resolved) {
 	case d.dial == nil:
 	case !in.silent:
 		c.dialUnserved(d, Unserved, route)
-	case slices.ContainsFunc(in.Addrs, func(at netip.AddrPort) bool { return at.Addr() == d.dial.before.Endpoint.Addr() }):
+	case slices.ContainsFunc(in.Addrs, func(at netip.AddrPort) bool {
+		return at.Addr() == d.dial.before.Endpoint.Addr()
+	}):
 		// The engine keeps trying the last address.
 	case c.stillSilent(d):
 		c.handshake(d, NewAddress, route)

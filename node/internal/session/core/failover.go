@@ -218,7 +218,8 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		if entry := c.entryOf(row); entry != c.self {
 			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
 		}
-		if _, allowed := c.read.Device(d.key); !allowed || !c.read.Activity(d.key).HasImport || (why == OwnerDown && c.mayLockOut(row)) {
+		_, allowed := c.read.Device(d.key)
+		if !allowed || !c.read.Activity(d.key).HasImport || (why == OwnerDown && c.mayLockOut(row)) {
 			if allowed && !d.phase.tries() {
 				c.enter(d, Initiating, why, row.Owner)
 			}

@@ -101,7 +101,8 @@ func (c *Core) rehandshakeSilent() {
 	onlyGoodbyes := !p.anyUnreachable && !r.urgent(p, c.now) && c.now.Sub(p.vanished) >= rehandshakeEnd
 	for _, d := range due {
 		a := c.read.Activity(d.key)
-		if !onlyGoodbyes || a.Silence <= idleAfter || a.KeyAge > c.now.Sub(p.failed) || !c.lives(c.fileOf(d.key).Gateway) {
+		if !onlyGoodbyes || a.Silence <= idleAfter || a.KeyAge > c.now.Sub(p.failed) ||
+			!c.lives(c.fileOf(d.key).Gateway) {
 			c.rehandshake(d, WentSilent)
 		}
 	}

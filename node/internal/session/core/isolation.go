@@ -134,7 +134,8 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 			return listening
 		}
 	case isolated:
-		if s.device || (s.mustYield && s.nonRoaming) || (!s.mustYield && ((s.hearsPeer && !s.outnumbered) || (i.networkWorks(s) && i.mayRetry(now)))) {
+		if s.device || (s.mustYield && s.nonRoaming) ||
+			(!s.mustYield && ((s.hearsPeer && !s.outnumbered) || (i.networkWorks(s) && i.mayRetry(now)))) {
 			return rejoining
 		}
 	case rejoining:

@@ -222,7 +222,8 @@ func (c *Core) endRound() {
 	switch own := &c.world.Own; {
 	case c.moves.again:
 		c.planRound(0)
-	case (own.Evacuates() || own.Standby) && slices.ContainsFunc(c.all, func(d *device) bool { return d.phase != None }):
+	case (own.Evacuates() || own.Standby) &&
+		slices.ContainsFunc(c.all, func(d *device) bool { return d.phase != None }):
 		c.planRound(roundPause)
 	case len(c.moves.unsettled.devices) > 0:
 		c.planRound(rebalanceInterval)

@@ -53,7 +53,8 @@ func sidesOf(
 		switch isUnreachable := slices.Contains(unreachable, g.ID); {
 		case !isUnreachable && isHeard(g, now):
 			here = append(here, g.ID)
-		case g.Alive(), g.Presence == peers.Discovered, isUnreachable && last.Sub(g.Since) < sameSplit && !slices.Contains(dead, g.ID):
+		case g.Alive(), g.Presence == peers.Discovered,
+			isUnreachable && last.Sub(g.Since) < sameSplit && !slices.Contains(dead, g.ID):
 			there = append(there, g.ID)
 		}
 	}

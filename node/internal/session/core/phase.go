@@ -304,7 +304,8 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	c.endClaim(d)
 	c.stop(&d.timers, timerCopy)
 	c.stop(&d.timers, timerLookup)
-	d.imported, d.foreignKeys, d.proxied, d.unanswered, d.standby, d.invited = false, false, false, false, standbyCopy{}, nil
+	d.imported, d.foreignKeys, d.proxied, d.unanswered = false, false, false, false
+	d.standby, d.invited = standbyCopy{}, nil
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))

@@ -196,7 +196,8 @@ func (c *Core) reviewProxies() {
 	for g := range c.world.Peers.All() {
 		p, was := c.peer(g.ID), c.peer(g.ID).proxies
 		p.proxies = Successor{}
-		if i := slices.IndexFunc(successors, func(s Successor) bool { return s.Node == g.ID }); i >= 0 && g.CanProxy(c.now) {
+		i := slices.IndexFunc(successors, func(s Successor) bool { return s.Node == g.ID })
+		if i >= 0 && g.CanProxy(c.now) {
 			if p.proxies = successors[i]; p.proxies != was {
 				fresh = append(fresh, g.ID)
 			}

@@ -145,7 +145,8 @@ func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 	other := func(n gateway.ID) bool { return !n.IsZero() && n != row.Owner }
 	switch v := c.virtualOf(row); {
 	case !v.Addr.IsValid():
-	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() && slices.ContainsFunc(c.liveMappings(c.peek(row.Device)), other):
+	case row.Proxy.IsZero() && !row.Roaming.IgnoresPaths() &&
+		slices.ContainsFunc(c.liveMappings(c.peek(row.Device)), other):
 	case other(v.Holder):
 		return v.Holder
 	case len(v.Next) > 0:
@@ -158,7 +159,8 @@ func (c *Core) firstSuccessor(row placement.Session) gateway.ID {
 // no other gateway will take over its address.
 func (c *Core) losesEntry(row placement.Session) bool {
 	entry := c.entryOf(row)
-	if g := c.world.Peers.Of(entry); (entry == c.self && c.world.Own.Lifecycle == Running) || (g.Alive() && !g.Report.Stopping) {
+	g := c.world.Peers.Of(entry)
+	if (entry == c.self && c.world.Own.Lifecycle == Running) || (g.Alive() && !g.Report.Stopping) {
 		return false
 	}
 	return len(c.virtualOf(row).Next) == 0
@@ -176,7 +178,8 @@ func (c *Core) losesEntry(row placement.Session) bool {
 // that ends on the gateway's host. For an announced address, the row itself shows whether the device sends there.
 func (c *Core) balancerOf(row placement.Session) Balancer {
 	settings := c.world.Settings
-	if len(settings.Balancers) == 0 || vpn.IsStream(row.Endpoint) || row.Endpoint.Addr().IsLoopback() || c.isVirtual(row.Local) {
+	if len(settings.Balancers) == 0 || vpn.IsStream(row.Endpoint) ||
+		row.Endpoint.Addr().IsLoopback() || c.isVirtual(row.Local) {
 		return Balancer{}
 	}
 	b := settings.Balancers[row.Entry()]

@@ -178,7 +178,8 @@ func (c *Core) possibleMove(
 	d *device, to rebalanceTarget, wanted func(placement.Session, gateway.ID) bool,
 ) (move placement.Transfer, ok bool) {
 	row := c.own(d)
-	if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) || !row.Since.Before(to.settled) || !wanted(row, to.Node) {
+	if row.Claimed || c.mustKeep(d) || c.attempted(d, to.Node) ||
+		!row.Since.Before(to.settled) || !wanted(row, to.Node) {
 		return move, false
 	}
 	route, ok := c.reachOf(d, row, to).route()

@@ -264,7 +264,8 @@ func newCandidatePorts(routes map[model.Key]model.LastRoute) candidatePorts {
 // add plans to add rules and expectations.
 func (s *candidatePorts) add(from netip.AddrPort) {
 	ports, wanted := s.byIP[from.Addr()]
-	if wanted && !s.known[from] && from.Port() != 0 && len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {
+	if wanted && !s.known[from] && from.Port() != 0 &&
+		len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {
 		s.byIP[from.Addr()] = append(ports, from.Port())
 	}
 }

@@ -107,7 +107,9 @@ func (c *Core) onCopied(in Copied) {
 			c.reviewCopy(d)           // also, a NAT mapping may have opened meanwhile
 			continue
 		}
-		d.standby.sentTo, d.standby.failedAt, d.standby.tries = gateway.ID{}, in.To.Incarnation, (d.standby.tries+1)%copyTries
+		d.standby.sentTo = gateway.ID{}
+		d.standby.failedAt = in.To.Incarnation
+		d.standby.tries = (d.standby.tries + 1) % copyTries
 		if d.standby.tries > 0 {
 			c.setDeviceTimer(d, timerCopy, copyRetry*time.Duration(1<<(d.standby.tries-1)))
 			c.reviewCopy(d) // the successor may have changed meanwhile

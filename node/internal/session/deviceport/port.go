@@ -177,7 +177,8 @@ func (p *Port) newServer(ctx context.Context, handlers *sync.RWMutex) *http.Serv
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
 			return context.WithValue(ctx, connKey{}, c.(*tls.Conn).NetConn())
 		},
-		ErrorLog: slog.NewLogLogger(p.cfg.Log.Handler(), slog.LevelDebug), // failed TLS handshakes of unauthenticated clients
+		// Failed TLS handshakes of unauthenticated clients.
+		ErrorLog: slog.NewLogLogger(p.cfg.Log.Handler(), slog.LevelDebug),
 	}
 	server.SetKeepAlivesEnabled(false)
 	return server
@@ -345,7 +346,8 @@ func (c *conn) setUnauthenticated(anonymous bool) {
 		}
 	case !anonymous && i >= 0:
 		l.count--
-		if l.unauthenticated[source] = slices.Delete(l.unauthenticated[source], i, i+1); len(l.unauthenticated[source]) == 0 {
+		l.unauthenticated[source] = slices.Delete(l.unauthenticated[source], i, i+1)
+		if len(l.unauthenticated[source]) == 0 {
 			delete(l.unauthenticated, source)
 		}
 	}

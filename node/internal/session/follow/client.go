@@ -172,7 +172,8 @@ func (c *client) record() (_ *model.Client, unsaved bool) {
 // a new endpoint, and a gateway that stops or restarts causes no write for each client.
 func knownEndpoints(config control.Config, before *model.Client) []model.EndpointHash {
 	shared := func(g control.Gateway) bool { return g.Name == g.Endpoint }
-	if config.Preferred != "" || len(config.Gateways) > model.MaxClientEndpoints || slices.ContainsFunc(config.Gateways, shared) {
+	if config.Preferred != "" || len(config.Gateways) > model.MaxClientEndpoints ||
+		slices.ContainsFunc(config.Gateways, shared) {
 		return nil
 	}
 	var known, listed []model.EndpointHash

@@ -367,7 +367,8 @@ func (s *Server) build(c *client, d *model.Device, f model.DeviceFile, engine En
 
 // install is the part of build that needs the lock. It returns the answers.
 func (s *Server) install(
-	c *client, d *model.Device, f model.DeviceFile, config control.Encoded, backups []model.BackupGateway, endpoints []model.EndpointHash,
+	c *client, d *model.Device, f model.DeviceFile, config control.Encoded,
+	backups []model.BackupGateway, endpoints []model.EndpointHash,
 ) (answers [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -448,7 +449,8 @@ func (s *Server) saveLoop(ctx context.Context) {
 		if postponed {
 			retry = time.After(retryDelay)
 		}
-		if err := s.cfg.Store.SetClients(ctx, records); err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
+		err := s.cfg.Store.SetClients(ctx, records)
+		if err != nil && ctx.Err() == nil && !errors.Is(err, cluster.ErrReadOnly) {
 			s.cfg.Log.Warn("cannot record what clients have reported", "err", err)
 		}
 	}

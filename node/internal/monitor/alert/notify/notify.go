@@ -98,7 +98,8 @@ func explain(err error, r api.NewReceiver, u *url.URL) *fault.Error {
 		hint = e.Hint
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		text, hint = "its certificate is not trusted: "+e.Err.Error(), "use a host name that the server's certificate lists, or give the server's CA certificate with --ca"
+		text = "its certificate is not trusted: " + e.Err.Error()
+		hint = "use a host name that the server's certificate lists, or give the server's CA certificate with --ca"
 	}
 	switch {
 	case errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded):
