@@ -337,6 +337,7 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 			largest = max(largest, g.Capacity)
 		}
 	}
+	isTarget := func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }
 	without := ""
 	switch takesOne := cfg.Kind == Failover || cfg.Kind == Drain; {
 	case len(serving) == 0:
@@ -344,7 +345,7 @@ func checkRoom(cfg Config, gateways []api.Gateway) error {
 	case takesOne && len(serving) == 1:
 		return fault.Hintf(list, "%s needs two gateways that accept devices, and only %s does",
 			cfg.Kind, serving[0].Name)
-	case takesOne && !slices.ContainsFunc(serving, func(g api.Gateway) bool { return cfg.Target == "" || g.Name == cfg.Target }):
+	case takesOne && !slices.ContainsFunc(serving, isTarget):
 		return fault.Hintf("--target takes one of "+names(serving), "no gateway called %.64q accepts devices",
 			cfg.Target)
 	case takesOne:

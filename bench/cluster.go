@@ -169,7 +169,8 @@ func (c *caller) awaitCopies(ctx context.Context) error {
 	return c.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) error {
 		for began := time.Now(); ; {
 			sync, err := api.SyncStatus.Call(ctx, s, "", nil)
-			if err != nil || !slices.ContainsFunc(sync.Peers, func(p api.SyncPeer) bool { return p.Linked && p.Behind > 0 }) {
+			isBehind := func(p api.SyncPeer) bool { return p.Linked && p.Behind > 0 }
+			if err != nil || !slices.ContainsFunc(sync.Peers, isBehind) {
 				return err
 			}
 			time.Sleep(min(time.Since(began)/10, 100*time.Millisecond)) // back off: polling also loads the gateway
@@ -352,7 +353,11 @@ func (ps *processes) startAll(ctx context.Context, setup Setup) error {
 			continue
 		}
 		var key api.ClusterKey
-		if err := ps.await(ctx, p, func(s *rpc.Client) bool { key, _ = api.ShowClusterKey.Call(ctx, s, "", nil); return key.Key != "" }); err != nil {
+		hasKey := func(s *rpc.Client) bool {
+			key, _ = api.ShowClusterKey.Call(ctx, s, "", nil)
+			return key.Key != ""
+		}
+		if err := ps.await(ctx, p, hasKey); err != nil {
 			return err
 		}
 		env = append(slices.Clip(env), "GATEMESH_KEY="+key.Key, "GATEMESH_JOIN="+p.mesh)
@@ -485,7 +490,8 @@ func (w *logTail) reason() string {
 // gateways that were killed.
 func Tethered(ctx context.Context, tether io.Reader, data string, gateway func(context.Context) error) error {
 	dir := filepath.Dir(data)
-	if _, err := os.Lstat(filepath.Join(dir, dirMarker)); err != nil || !strings.HasPrefix(filepath.Base(dir), dirPrefix) || data != filepath.Clean(data) {
+	_, err := os.Lstat(filepath.Join(dir, dirMarker))
+	if err != nil || !strings.HasPrefix(filepath.Base(dir), dirPrefix) || data != filepath.Clean(data) {
 		return fmt.Errorf("%q is not in the temporary directory of a benchmark run", data)
 	}
 	signal.Ignore(syscall.SIGPIPE) // the log is also a pipe to the run

@@ -130,7 +130,9 @@ func (f *fleet) configure(ctx context.Context, files []file, target netip.Addr) 
 			}
 			at, err := net.ResolveUDPAddr("udp", p.Endpoint)
 			if err != nil {
-				return fault.Hintf("--endpoint and --no-backup-gateways change the gateway addresses in the devices' configurations", "find a gateway: %w", err)
+				return fault.Hintf(
+					"--endpoint and --no-backup-gateways change the gateway addresses in the devices' configurations",
+					"find a gateway: %w", err)
 			}
 			endpoints[p.Endpoint] = netip.AddrPortFrom(at.AddrPort().Addr().Unmap(), at.AddrPort().Port())
 		}
@@ -210,15 +212,18 @@ func (f *fleet) ping(d *fleetDevice, packet []byte) []byte {
 
 // receive counts a packet if it is the first reply to one of the device's pings.
 func (f *fleet) receive(d *fleetDevice, packet []byte) {
-	if len(packet) < pingHead || packet[0] != 0x45 || header.IPv4(packet).TransportProtocol() != header.ICMPv4ProtocolNumber ||
+	if len(packet) < pingHead || packet[0] != 0x45 ||
+		header.IPv4(packet).TransportProtocol() != header.ICMPv4ProtocolNumber ||
 		header.ICMPv4(packet[header.IPv4MinimumSize:]).Type() != header.ICMPv4EchoReply {
 		return
 	}
 	now := f.now()
-	number, sent := binary.BigEndian.Uint64(packet[pingData:]), time.Duration(binary.BigEndian.Uint64(packet[pingData+8:]))
+	number := binary.BigEndian.Uint64(packet[pingData:])
+	sent := time.Duration(binary.BigEndian.Uint64(packet[pingData+8:]))
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if number == 0 || number > d.sent.Load() || sent <= 0 || sent > now || !d.seen.ValidateCounter(number, math.MaxUint64) {
+	plausible := number != 0 && number <= d.sent.Load() && sent > 0 && sent <= now
+	if !plausible || !d.seen.ValidateCounter(number, math.MaxUint64) {
 		return
 	}
 	if d.served == 0 {

@@ -108,7 +108,8 @@ func (r *run) end(ctx context.Context) {
 	r.Progress.show(func() string { return "collecting the results" })
 	m, res, after := &r.meter, &r.result, r.usage(context.WithoutCancel(ctx))
 	elapsed := m.ended.Sub(m.began)
-	res.Kind, res.Started, res.Seconds, res.Devices = r.Kind, m.began.Truncate(time.Second), elapsed.Seconds(), r.Devices
+	res.Kind, res.Devices = r.Kind, r.Devices
+	res.Started, res.Seconds = m.began.Truncate(time.Second), elapsed.Seconds()
 	res.Own, res.Version = r.cluster.own != nil, r.cluster.status.Version
 	res.Generator = Generator{
 		System: runtime.GOOS + "/" + runtime.GOARCH, Cores: runtime.GOMAXPROCS(0),
@@ -247,7 +248,8 @@ func (h *histogram) summary(key, label string) Distribution {
 	defer h.mu.Unlock()
 	d.Count, d.Min, d.Max, d.Histogram = h.count, milliseconds(h.min), milliseconds(h.max), []Bin{}
 	// Use the finest scale that fits on a screen. All steps are bucket boundaries.
-	for _, steps := range [][]time.Duration{{10, 12, 15, 20, 25, 30, 40, 50, 60, 80}, {10, 15, 20, 30, 50, 70}, {10, 20, 50}} {
+	scales := [][]time.Duration{{10, 12, 15, 20, 25, 30, 40, 50, 60, 80}, {10, 15, 20, 30, 50, 70}, {10, 20, 50}}
+	for _, steps := range scales {
 		if d.Histogram = h.bins(steps); len(d.Histogram) <= 12 {
 			break
 		}

@@ -67,7 +67,9 @@ func (r *run) checkFailover(o outage, gateways []api.Gateway) error {
 	case gateways[i].State == api.Left, gateways[i].State == api.Stopped:
 		return fault.Hintf(again, "no failover was measured: gateway %s has shut down gracefully", o.gateway)
 	case gateways[i].State == api.Alive:
-		r.result.Notes = append(r.result.Notes, fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, no failover was measured.", o.gateway))
+		note := fmt.Sprintf("Gateway %s is up again. Unless it was killed and has restarted, no failover was measured.",
+			o.gateway)
+		r.result.Notes = append(r.result.Notes, note)
 	}
 	return nil
 }
@@ -306,7 +308,8 @@ func (o *outage) sortDevices(devices []*fleetDevice, owners map[string]string, s
 			h.add(max(seen.gap, o.stopped-seen.heard))
 		}
 	}
-	o.gaps, o.others = gaps.summary("gap", "longest gap, devices of "+o.gateway), others.summary("gap_others", "longest gap, other devices")
+	o.gaps = gaps.summary("gap", "longest gap, devices of "+o.gateway)
+	o.others = others.summary("gap_others", "longest gap, other devices")
 }
 
 func (r *run) reportOutage(o outage, interval time.Duration) {
@@ -317,7 +320,9 @@ func (r *run) reportOutage(o outage, interval time.Duration) {
 	o.pings.report(res)
 	res.Times = Distributions{o.gaps, o.others, o.pings.roundTrips.summary("round_trip", "round trip")}
 	res.Timeline = r.timeline("answers per second", &o.pings.answers, o.stopped)
-	res.Notes = append(res.Notes, fmt.Sprintf("A gap is the time between two answers to a device, so a gap of %s (--interval) means no interruption.", span(interval)))
+	res.Notes = append(res.Notes, fmt.Sprintf(
+		"A gap is the time between two answers to a device, so a gap of %s (--interval) means no interruption.",
+		span(interval)))
 }
 
 // checkRecovery returns an error if any device was without service at the end.

@@ -375,7 +375,8 @@ func (p *page) printf(format string, args ...any) {
 func (r *Result) HTML() string {
 	var p page
 	p.WriteString(pageHead)
-	p.printf("<title>gatemesh bench %s</title>\n<header><p>gatemesh bench %[1]s</p><h1>%s</h1><p>%s, at %s.</p></header>\n",
+	p.printf(
+		"<title>gatemesh bench %s</title>\n<header><p>gatemesh bench %[1]s</p><h1>%s</h1><p>%s, at %s.</p></header>\n",
 		r.Kind, r.Summary, r.Title, r.place())
 	if r.Failure != "" {
 		p.printf("<p class=fail>This run failed: %s.</p>\n", r.Failure)

@@ -126,7 +126,8 @@ func (f *fleet) initiationSpan() time.Duration {
 // whyNobody returns an error that explains why no device is served although the gateways are running.
 func (f *fleet) whyNobody() error {
 	if slices.ContainsFunc(f.devices, func(d *fleetDevice) bool { return d.Stats().Handshakes > 0 }) {
-		return fault.Hintf("set --ping to the gateways' tunnel address; after an import, that is the old server's tunnel address",
+		return fault.Hintf(
+			"set --ping to the gateways' tunnel address; after an import, that is the old server's tunnel address",
 			"the devices have connected, but %s does not answer their pings", f.target)
 	}
 	const hint = "allow UDP to that port in all firewalls on the path, or specify another address of the gateway with --endpoint"

@@ -57,7 +57,8 @@ func (l *lab) toServer(g *gateway, f flow, seconds int, add func(string, float64
 		return err
 	}
 	defer server.stop()
-	if err = l.until(server, "iperf3 listens", func() bool { return strings.Contains(server.text(), "Server listening") }); err == nil {
+	listens := func() bool { return strings.Contains(server.text(), "Server listening") }
+	if err = l.until(server, "iperf3 listens", listens); err == nil {
 		err = l.flow(g, f, seconds, add)
 	}
 	if err != nil {

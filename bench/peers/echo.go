@@ -45,7 +45,9 @@ func (l *lab) compare(c candidate, paths comparison, n line, o options, add func
 			}
 		}
 		if err := l.onPath(c, p, n, func(g *gateway, _ *process) error {
-			return errors.Join(l.echoBeside(g, flow{"up", ""}, o.seconds, record), l.echoBeside(g, flow{"down", "-R"}, o.seconds, record))
+			up := l.echoBeside(g, flow{"up", ""}, o.seconds, record)
+			down := l.echoBeside(g, flow{"down", "-R"}, o.seconds, record)
+			return errors.Join(up, down)
 		}); err != nil {
 			return err
 		}
@@ -98,7 +100,8 @@ func (l *lab) connectEcho() (client, server net.Conn, err error) {
 	ctx, cancel := context.WithTimeout(l.ctx, readyLimit)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { listener.Close() })()
-	if client, err = inNamespace(clientNS, func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "tcp4", echoAddr) }); err != nil {
+	dial := func() (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "tcp4", echoAddr) }
+	if client, err = inNamespace(clientNS, dial); err != nil {
 		return nil, nil, err
 	}
 	if server, err = listener.Accept(); err != nil {

@@ -153,7 +153,8 @@ func pingAll(devices []connectedDevice, inner netip.Addr, length time.Duration) 
 		for n := range count * len(devices) {
 			time.Sleep(time.Until(begin.Add(time.Duration(n) * interactiveGap / time.Duration(len(devices)))))
 			d, sent := devices[n%len(devices)], binary.BigEndian.AppendUint64(nil, uint64(time.Now().UnixNano()))
-			if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, vpntest.EchoRequest(d.Address, inner, 1, uint16(n), sent)), d.To); err != nil {
+			ping := vpntest.EchoRequest(d.Address, inner, 1, uint16(n), sent)
+			if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, ping), d.To); err != nil {
 				return err
 			}
 		}
@@ -173,8 +174,12 @@ func (d connectedDevice) replies(begin time.Time, count int, length time.Duratio
 			continue
 		}
 		packet, _ := d.session.Open(buf[:n])
-		if _, _, _, icmp, ok := vpntest.Parse(packet); ok && len(icmp) == 8+8 && int64(binary.BigEndian.Uint64(icmp[8:])) >= begin.UnixNano() {
-			waits = append(waits, time.Since(time.Unix(0, int64(binary.BigEndian.Uint64(icmp[8:])))).Seconds())
+		_, _, _, icmp, ok := vpntest.Parse(packet)
+		if !ok || len(icmp) != 8+8 {
+			continue
+		}
+		if sent := int64(binary.BigEndian.Uint64(icmp[8:])); sent >= begin.UnixNano() {
+			waits = append(waits, time.Since(time.Unix(0, sent)).Seconds())
 		}
 	}
 	if errors.Is(err, os.ErrDeadlineExceeded) {

@@ -126,7 +126,8 @@ func (l *lab) connect(g *gateway, d device) error {
 	if _, err := l.wireguard(clientNS, clientTUN, "wireguard-go", -1); err != nil {
 		return fmt.Errorf("client: %w", err)
 	}
-	conf := fmt.Sprintf("[Interface]\nPrivateKey = %s\nListenPort = %d\n[Peer]\nPublicKey = %s\nEndpoint = %s\nAllowedIPs = %s/32\n",
+	conf := fmt.Sprintf(
+		"[Interface]\nPrivateKey = %s\nListenPort = %d\n[Peer]\nPublicKey = %s\nEndpoint = %s\nAllowedIPs = %s/32\n",
 		text(d.private), clientPort, text(g.public), outerOf(0), g.inner)
 	if err := l.setUp(clientNS, clientTUN, conf, netip.PrefixFrom(g.address, 32)); err != nil {
 		return err
@@ -191,7 +192,8 @@ func (l *lab) enrol(data string, devices []device, file func(i int) api.FileOpti
 	for i, d := range devices {
 		group.Go(func() (err error) {
 			files[i], err = api.AddDevice.Call(ctx, client, "", api.NewDevice{
-				Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public), File: file(i), NoPresharedKey: true, // as at the other servers
+				Name: fmt.Sprintf("d%d", i), PublicKey: text(d.public), File: file(i),
+				NoPresharedKey: true, // as at the other servers
 			})
 			return err
 		})

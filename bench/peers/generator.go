@@ -171,7 +171,8 @@ func (d *connectedDevice) keepalive() error {
 // exchange sends a packet to the server and an answer back.
 func (d *connectedDevice) exchange(server *net.UDPConn) (err error) {
 	const size = 200
-	if _, err := d.conn.WriteToUDPAddrPort(d.session.Seal(nil, udpPacket(d.inner, serverAddr, size)), d.To); err != nil {
+	sealed := d.session.Seal(nil, udpPacket(d.inner, serverAddr, size))
+	if _, err := d.conn.WriteToUDPAddrPort(sealed, d.To); err != nil {
 		return err
 	}
 	var payload []byte
@@ -243,7 +244,8 @@ func (g *generator) run(load fleetLoad) (got outcome, err error) {
 		}
 		lastSent, err = time.Now(), errors.Join(err, g.link.flush())
 	}
-	for last := -1; err == nil && last != got.Delivered && got.Delivered < got.Sent && time.Since(lastSent) < time.Second; {
+	last := -1
+	for err == nil && last != got.Delivered && got.Delivered < got.Sent && time.Since(lastSent) < time.Second {
 		time.Sleep(drainTime)
 		var total int
 		total, err = g.received()

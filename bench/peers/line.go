@@ -117,7 +117,10 @@ func (l *lab) startLine(n line) (stop func() error, err error) {
 		return group.Wait()
 	}
 	gateway := outerOf(0).Addr().String()
-	for _, e := range []struct{ ns, own, other string }{{clientNS, clientOuter, gateway}, {gatewayNS, gateway, clientOuter}} {
+	for _, e := range []struct{ ns, own, other string }{
+		{clientNS, clientOuter, gateway},
+		{gatewayNS, gateway, clientOuter},
+	} {
 		end, err := inNamespace(e.ns, func() (*os.File, error) { return openTUN(n == line{millis: n.millis}) })
 		if err == nil {
 			ends = append(ends, end)

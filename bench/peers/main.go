@@ -181,7 +181,8 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 		}
 	}
 	for _, cut := range powerCuts {
-		if c.name != "fork" && (slices.Contains(strings.Split(o.parts, ","), "powercut") || strings.Contains(o.parts, cut.name)) {
+		chosen := slices.Contains(strings.Split(o.parts, ","), "powercut") || strings.Contains(o.parts, cut.name)
+		if c.name != "fork" && chosen {
 			if err := l.powerCut(c, cut, slices.Max(o.devices), add); err != nil {
 				r.failed(c.name, round, fmt.Errorf("%s: %w", cut.name, err))
 			}

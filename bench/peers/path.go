@@ -45,7 +45,9 @@ func (l *lab) onPath(c candidate, p path, n line, measure func(g *gateway, clien
 		defer func() { err = errors.Join(err, stop()) }()
 	}
 	if p.blockUDP {
-		rule := fmt.Sprintf("table ip block { chain output { type filter hook output priority 0; udp dport %d drop; }; }\n", gatewayPort)
+		rule := fmt.Sprintf(
+			"table ip block { chain output { type filter hook output priority 0; udp dport %d drop; }; }\n",
+			gatewayPort)
 		if _, err := l.in(clientNS, rule, "nft", "-f", "-"); err != nil {
 			return err
 		}

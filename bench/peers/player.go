@@ -235,7 +235,8 @@ func (p player) connect(
 			if index == main && ping == nil {
 				return retryAfter, nil
 			}
-		case m[0] == 4 && session != nil && n == vpntest.SealedSize(len(ping)) && binary.LittleEndian.Uint32(m[4:]) == main:
+		case m[0] == 4 && session != nil && n == vpntest.SealedSize(len(ping)) &&
+			binary.LittleEndian.Uint32(m[4:]) == main:
 			took = min(took, time.Since(begin))
 		}
 		if err != nil {
