@@ -162,7 +162,10 @@ func decodeAuditRecord(id, value []byte) (AuditRecord, error) {
 	r.Hash = [32]byte(value[:32])
 	body := value[32:]
 	var w wireAudit
-	if auditHash(id, body) != r.Hash || decoder.Unmarshal(body, &w) != nil || len(w.Before) != len(r.Before) || len(w.Changes) > maxAuditChanges {
+	if auditHash(id, body) != r.Hash || decoder.Unmarshal(body, &w) != nil {
+		return r, errAuditRecord
+	}
+	if len(w.Before) != len(r.Before) || len(w.Changes) > maxAuditChanges {
 		return r, errAuditRecord
 	}
 	for _, s := range []string{w.Actor, w.Source, w.Action, w.Object, w.Level} {
@@ -311,7 +314,10 @@ func fieldChanges(r ref, was, is *entity) (all []FieldChange) {
 	slices.Sort(fields)
 	for _, f := range slices.Compact(fields) {
 		a, b := auditedCell(was, f), auditedCell(is, f)
-		if f == "" || hasFlag(r, f, unaudited) || a == b || (a != nil && b != nil && string(a.Value) == string(b.Value)) {
+		if f == "" || hasFlag(r, f, unaudited) {
+			continue
+		}
+		if a == b || (a != nil && b != nil && string(a.Value) == string(b.Value)) {
 			continue
 		}
 		all = append(all, FieldChange{f, auditText(r, a), auditText(r, b)})

@@ -310,7 +310,8 @@ func (t *tx) cut(rs []AuditRecord, now time.Time) error {
 		if err := t.Write(at, cell{Field: fieldCut, Rank: r.Seq, Value: r.Hash[:]}); err != nil {
 			return err
 		}
-		if err := t.Write(at, cell{Field: fieldCutDate, Rank: r.Seq, Value: binary.AppendVarint(nil, now.UnixMilli())}); err != nil {
+		date := binary.AppendVarint(nil, now.UnixMilli())
+		if err := t.Write(at, cell{Field: fieldCutDate, Rank: r.Seq, Value: date}); err != nil {
 			return err
 		}
 	}

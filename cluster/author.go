@@ -93,12 +93,13 @@ func (a Author) runs(transaction step) step {
 
 // check calls MayWrite for a device that exists after a transaction.
 func (a Author) check(r ref, was, is *entity, restored bool) error {
+	doesMoreThanDisable := func(c cell) bool { return wrote(was, is, c.Field) && !disables(is, &c) }
 	switch {
 	case a.MayWrite == nil:
 		return nil
 	case !was.Alive():
 		return a.MayWrite(model.Device{}, claimedDevice(r, is))
-	case !enabled(is) && !slices.ContainsFunc(is.Cells, func(c cell) bool { return wrote(was, is, c.Field) && !disables(is, &c) }):
+	case !enabled(is) && !slices.ContainsFunc(is.Cells, doesMoreThanDisable):
 		return nil
 	case onlyLowersLimits(was, is):
 		return nil

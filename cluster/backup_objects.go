@@ -28,7 +28,8 @@ func (s *Store) MissingObjects(backup io.Reader) (b Backup, missing MissingObjec
 	b, err = ReadBackup(backup, func(part []byte) error {
 		cells, err := crdt.DecodeCells(part)
 		for _, c := range cells {
-			if isDevice(c.Ref) || slices.Contains([]string{KindNetwork, model.KindRule, model.KindExpectation}, c.Ref.Kind()) {
+			if isDevice(c.Ref) ||
+				slices.Contains([]string{KindNetwork, model.KindRule, model.KindExpectation}, c.Ref.Kind()) {
 				saved[c.Ref] = cmp.Or(saved[c.Ref], &entity{})
 				saved[c.Ref].Merge(c.Cell)
 			}

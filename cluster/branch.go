@@ -168,7 +168,8 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 		b := Branch{Key: c.key, Name: c.name}
 		for _, n := range c.networks {
 			network := n.Prefix.Masked()
-			switch reason, holder := cmp.Or(obstacleTo(network, obstacles), unfitMapping(n, c.networks, obstacles)), holders[network]; {
+			reason := cmp.Or(obstacleTo(network, obstacles), unfitMapping(n, c.networks, obstacles))
+			switch holder := holders[network]; {
 			case reason != "":
 				b.Unusable = append(b.Unusable, &BranchError{c.name, network, reason})
 			case holder == nil:
@@ -181,7 +182,9 @@ func settleBranches(claims []branchClaim, obstacles []obstacle) *branchTable {
 					&BranchError{c.name, network, fmt.Sprintf("is also behind device %q", holder.name)})
 			}
 		}
-		t.all, t.prefixes, t.reserved = append(t.all, b), append(t.prefixes, b.Prefixes...), append(t.reserved, b.Reserved()...)
+		t.all = append(t.all, b)
+		t.prefixes = append(t.prefixes, b.Prefixes...)
+		t.reserved = append(t.reserved, b.Reserved()...)
 	}
 	t.route(obstacles)
 	slices.SortFunc(t.all, func(a, b Branch) int {
@@ -378,8 +381,12 @@ func (s *Store) settleBranches() (changed []model.Key, err error) {
 	was := s.branches.table.Swap(is)
 	for _, b := range slices.Concat(was.all, is.all) {
 		old, now := was.byKey[b.Key], is.byKey[b.Key]
-		if old.Name != now.Name || !slices.Equal(old.Prefixes, now.Prefixes) || !slices.Equal(old.Networks, now.Networks) ||
-			!slices.Equal(old.Mapped, now.Mapped) || !slices.Equal(old.Reserved(), now.Reserved()) {
+		same := old.Name == now.Name &&
+			slices.Equal(old.Prefixes, now.Prefixes) &&
+			slices.Equal(old.Networks, now.Networks) &&
+			slices.Equal(old.Mapped, now.Mapped) &&
+			slices.Equal(old.Reserved(), now.Reserved())
+		if !same {
 			changed = append(changed, b.Key)
 		}
 	}

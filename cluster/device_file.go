@@ -33,7 +33,10 @@ func fileEndpoints(f model.DeviceFile) string {
 // decodeDeviceFile decodes fieldFile. It returns the zero value if b is empty or malformed.
 func decodeDeviceFile(b []byte) (f model.DeviceFile) {
 	invalid := func(p netip.Prefix) bool { return !p.IsValid() }
-	if decoder.Unmarshal(b, &f) != nil || len(f.Backups) > model.MaxBackups || slices.ContainsFunc(f.AllowedIPs, invalid) {
+	if decoder.Unmarshal(b, &f) != nil {
+		return model.DeviceFile{}
+	}
+	if len(f.Backups) > model.MaxBackups || slices.ContainsFunc(f.AllowedIPs, invalid) {
 		return model.DeviceFile{}
 	}
 	return f
@@ -91,8 +94,13 @@ func decodeClient(b []byte) *model.Client {
 		return nil
 	}
 	c := new(model.Client)
-	if decoder.Unmarshal(b, c) != nil || len(c.Backups) > model.MaxBackups || len(c.Endpoints) > model.MaxClientEndpoints ||
-		new(model.Details).ParseNote(c.Version+c.OS+c.Hostname+c.Assigned+c.Degraded+c.FileKey) != nil {
+	if decoder.Unmarshal(b, c) != nil {
+		return nil
+	}
+	if len(c.Backups) > model.MaxBackups || len(c.Endpoints) > model.MaxClientEndpoints {
+		return nil
+	}
+	if new(model.Details).ParseNote(c.Version+c.OS+c.Hostname+c.Assigned+c.Degraded+c.FileKey) != nil {
 		return nil
 	}
 	return c

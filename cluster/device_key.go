@@ -292,7 +292,8 @@ func (s *Store) findKeys(text string) (keys []model.Key, err error) {
 		it := txn.NewIterator(crdt.Prefixed(crdt.KeyAt(atKey, head)))
 		defer it.Close()
 		for it.Rewind(); it.Valid() && len(keys) < 16; it.Next() {
-			if k := it.Item().Key()[1:]; len(k) == len(model.Key{}) && strings.HasPrefix(model.KeyString(model.Key(k)), text) {
+			k := it.Item().Key()[1:]
+			if len(k) == len(model.Key{}) && strings.HasPrefix(model.KeyString(model.Key(k)), text) {
 				keys = append(keys, model.Key(k))
 			}
 		}

@@ -72,7 +72,10 @@ const maxRemoved = 1 << 47
 // decodeRemoval reads a removal record. ok is false if the record is deleted or malformed.
 func decodeRemoval(e *entity) (state deviceState, ok bool) {
 	c := e.Get(fieldValue)
-	if !e.Alive() || !isWritable(e) || c == nil || c.Generation != e.Generation() || decoder.Unmarshal(c.Value, &state) != nil {
+	if !e.Alive() || !isWritable(e) || c == nil || c.Generation != e.Generation() {
+		return deviceState{}, false
+	}
+	if decoder.Unmarshal(c.Value, &state) != nil {
 		return deviceState{}, false
 	}
 	if !state.isValid() || state.Removed <= 0 || state.Removed > maxRemoved {
@@ -271,7 +274,8 @@ func (s deviceState) setsAfterRestore(e *entity) map[string][]string {
 	sets, tags, restrictions := map[string][]string{}, e.Elements(model.DetailTags), restrictionSets
 	switch {
 	case e.Alive(): // the enrolment may have overwritten a suspended tag
-		tags, restrictions = filter(s.elements(model.DetailTags), func(tag string) bool { return e.Has(model.DetailTags, tag) }), restrictions[:2]
+		tags = filter(s.elements(model.DetailTags), func(tag string) bool { return e.Has(model.DetailTags, tag) })
+		restrictions = restrictions[:2]
 	case s.Removed == 0:
 		tags = s.elements(model.DetailTags)
 		fallthrough
@@ -351,7 +355,8 @@ func (t *tx) checkRestore(d RemovedDevice, renamed map[model.Key]bool) error {
 	if err != nil {
 		return err
 	}
-	if state, _ := decodeRemoval(record); state.Removed != d.state.Removed || (e.Alive() && !d.state.hasEnrolledAgain(e)) {
+	state, _ := decodeRemoval(record)
+	if state.Removed != d.state.Removed || (e.Alive() && !d.state.hasEnrolledAgain(e)) {
 		return model.ErrNotFound
 	}
 	if i := slices.IndexFunc(holders, func(k model.Key) bool { return !renamed[k] && k != d.Key }); i >= 0 {
@@ -422,7 +427,8 @@ func (t *tx) restoreDevice(d RemovedDevice) (err error) {
 // stay.
 func (t *tx) restoreOnto(r ref, s deviceState) error {
 	fields := map[string][]byte{}
-	for _, name := range slices.Concat(model.DetailNames, addressFields(t.Stored(r)), []string{fieldCreated, fieldNetworks, fieldRuleID}) {
+	others := []string{fieldCreated, fieldNetworks, fieldRuleID}
+	for _, name := range slices.Concat(model.DetailNames, addressFields(t.Stored(r)), others) {
 		if !slices.Contains(families[:], name) { // the device keeps its address if s has none
 			fields[name] = s.Fields[name]
 		}

@@ -55,8 +55,11 @@ type deviceTable struct {
 // loadDevices fills the table and the claims of branches when the store is opened.
 func (s *Store) loadDevices(txn snapshot) error {
 	x := &s.devices
-	x.byKey, x.received, x.lastSeen = map[model.Key]*model.DeviceRecord{}, map[model.Key]model.Received{}, map[model.Key]int64{}
-	x.rekeyed, x.sharedKeys = map[model.DeviceID]model.Key{}, map[model.Key][]*model.DeviceRecord{}
+	x.byKey = map[model.Key]*model.DeviceRecord{}
+	x.received = map[model.Key]model.Received{}
+	x.lastSeen = map[model.Key]int64{}
+	x.rekeyed = map[model.DeviceID]model.Key{}
+	x.sharedKeys = map[model.Key][]*model.DeviceRecord{}
 	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
 		s.noteBranchClaims(s.updateDevices(nil, []crdt.ChangedEntity{{Ref: r, Entity: e}}))
 		return nil
@@ -77,7 +80,8 @@ func (s *Store) loadDevices(txn snapshot) error {
 	if err != nil {
 		return err
 	}
-	x.downloadLimits, x.uploadLimits = tagLimitsOf(model.SettingDownloadLimits, down), tagLimitsOf(model.SettingUploadLimits, up)
+	x.downloadLimits = tagLimitsOf(model.SettingDownloadLimits, down)
+	x.uploadLimits = tagLimitsOf(model.SettingUploadLimits, up)
 
 	it := txn.NewIterator(crdt.Prefixed([]byte{atTimestamp}))
 	defer it.Close()

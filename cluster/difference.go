@@ -102,7 +102,8 @@ func differenceOf(txn snapshot, r ref, fields []string) (Difference, error) {
 		if c == nil {
 			continue
 		}
-		d.Fields, d.Revokes = append(d.Fields, changeLabel(r, e, field)), d.Revokes || (hasFlag(r, field, revokes) && isRevocation(r, e, c))
+		d.Fields = append(d.Fields, changeLabel(r, e, field))
+		d.Revokes = d.Revokes || (hasFlag(r, field, revokes) && isRevocation(r, e, c))
 		if !c.Stamp.WallTime().Before(d.At) {
 			d.By, d.At = c.Stamp.Replica.Node(), c.Stamp.WallTime()
 		}

@@ -21,7 +21,8 @@ func (s *Store) DNS(changes map[string][]byte) (d model.DNS) {
 	}
 	domain, _ := model.ParseDomain(value(model.SettingDNSDomain))
 	mode := cmp.Or(value(model.SettingDNS), model.DNSForward)
-	d.Inside, d.Forward, d.Domain = mode == model.DNSOn, mode == model.DNSForward, cmp.Or(domain, model.DefaultDNSDomain)
+	d.Inside, d.Forward = mode == model.DNSOn, mode == model.DNSForward
+	d.Domain = cmp.Or(domain, model.DefaultDNSDomain)
 	d.Resolvers, _ = model.ParseResolvers(value(model.SettingDNSResolvers))
 	d.PublicName, d.PublicPort, _ = model.ParsePublicName(value(model.SettingDNSPublicName))
 	port, _ := model.ParsePort(value(model.SettingGatewayPort))

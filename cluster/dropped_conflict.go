@@ -147,7 +147,8 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 			continue
 		}
 		if len(c.Changes) == 0 {
-			c.order, c.Other = x.Stamp, ConflictSide{Node: x.Stamp.Replica.Node(), At: x.Stamp.WallTime(), Omitted: d.Omitted}
+			c.order = x.Stamp
+			c.Other = ConflictSide{Node: x.Stamp.Replica.Node(), At: x.Stamp.WallTime(), Omitted: d.Omitted}
 		}
 		c.Changes, labels = append(c.Changes, lines...), append(labels, shortLine(labelOf(r, x.Field)))
 		// A creation revokes access only if it replaces an existing entity, and an edit other than a block only if
@@ -160,7 +161,9 @@ func (d *droppedRecord) describe(c *Conflict, e *entity, cells []cell) {
 	if len(c.Changes) == 0 {
 		return
 	}
-	c.Ref, c.Name, c.Other.Text = currentRef(r, e, after), shortLine(cmp.Or(titleOf(r, e), titleOf(r, after))), brief(c.Changes[0])
+	c.Ref = currentRef(r, e, after)
+	c.Name = shortLine(cmp.Or(titleOf(r, e), titleOf(r, after)))
+	c.Other.Text = brief(c.Changes[0])
 	c.Changes = slices.Compact(c.Changes)
 	if cells[0].Field != existence && r.Kind() != kindAdmission {
 		c.Field = strings.Join(slices.Compact(labels), " ")

@@ -105,7 +105,9 @@ func (t *tx) putTerms(r ref, g Grant) error {
 // applyChanges completes the terms of a grant with what putTerms has written.
 func (w *wireTerms) applyChanges(e *entity) {
 	w.Expires, w.Enrol.Uses = leastOf(e, fieldExpiries, w.Expires), int(leastOf(e, fieldUseLimits, int64(w.Enrol.Uses)))
-	w.Enrol.Approve, w.Enrol.Ephemeral, w.Enrol.Tags = e.Elements(fieldApproval) != nil, len(e.Value(fieldEphemeral)) > 0, tagsOf(e)
+	w.Enrol.Tags = tagsOf(e)
+	w.Enrol.Approve = e.Elements(fieldApproval) != nil
+	w.Enrol.Ephemeral = len(e.Value(fieldEphemeral)) > 0
 	w.Enrol.Stateless = len(e.Value(fieldStateless)) > 0
 }
 

@@ -127,7 +127,8 @@ func (t *tx) undoSome(e *epoch.Epoch, self gateway.ID) error {
 		return err
 	}
 	for _, c := range suspect[:min(len(suspect), undoBatch)] { // in the cell's own generation, which may be forged
-		if err := t.Write(c.Ref, cell{Field: c.Cell.Field, Generation: c.Cell.Generation, Value: undoneBy(e.ID)}); err != nil {
+		undo := cell{Field: c.Cell.Field, Generation: c.Cell.Generation, Value: undoneBy(e.ID)}
+		if err := t.Write(c.Ref, undo); err != nil {
 			return err
 		}
 	}

@@ -283,7 +283,8 @@ func decodeSharedKey(id []byte, e *entity) (k SharedKey, gone, ok bool) {
 	if c.Rank > 0 {
 		return k, true, true
 	}
-	if len(w.Secret) != len(k.Secret) || len(w.By) != len(gateway.ID{}) || w.Generation == 0 || w.Generation > maxGeneration {
+	if len(w.Secret) != len(k.Secret) || len(w.By) != len(gateway.ID{}) ||
+		w.Generation == 0 || w.Generation > maxGeneration {
 		return k, false, false
 	}
 	k.Secret, k.By = [32]byte(w.Secret), gateway.ID(w.By)

@@ -54,12 +54,16 @@ func membershipUnder(epochs crdt.Epochs, forgotten map[gateway.ID]gateway.ID, s 
 		}
 	}
 	return v, crdt.EachIn(s, kindAdmission, func(id []byte, e *entity) error {
-		if len(id) != len(gateway.ID{}) || v.evicted[gateway.ID(id)] != nil || v.expects(gateway.ID(id)) || v.isForgotten(gateway.ID(id)) {
+		if len(id) != len(gateway.ID{}) {
+			return nil
+		}
+		n := gateway.ID(id)
+		if v.evicted[n] != nil || v.expects(n) || v.isForgotten(n) {
 			return nil
 		}
 		for i := range e.Cells {
 			if isRemoval(&e.Cells[i]) || isFinalDeletion(id, &e.Cells[i]) {
-				v.removed[gateway.ID(id)] = e.Cells[i].Stamp
+				v.removed[n] = e.Cells[i].Stamp
 			}
 		}
 		return nil
@@ -228,7 +232,8 @@ func (s *Store) ExclusionOf(n gateway.ID) (x Exclusion, ok bool) {
 	}
 	a, _ := decodeAdmission(n[:], c.entity(admissionRef(n)))
 	by := c.evicted[n]
-	if i := slices.IndexFunc(c.renewals, func(r *epoch.Epoch) bool { return !r.Lists(n) }); by == nil && i >= 0 && !c.lists(n, a.marks) {
+	i := slices.IndexFunc(c.renewals, func(r *epoch.Epoch) bool { return !r.Lists(n) })
+	if by == nil && i >= 0 && !c.lists(n, a.marks) {
 		by = c.renewals[i]
 	}
 	if c.evicted[n] == nil && c.isForgotten(n) {

@@ -98,7 +98,8 @@ func (s *Store) Networks() ([]model.Network, error) {
 		return nil, err
 	}
 	var gateways []model.Gateway
-	if slices.ContainsFunc(all, func(n model.Network) bool { return slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute) }) {
+	hasDefaultRoute := func(n model.Network) bool { return slices.ContainsFunc(n.Prefixes, model.IsDefaultRoute) }
+	if slices.ContainsFunc(all, hasDefaultRoute) {
 		gateways = c.gateways()
 	}
 	route(all, pool, s.branches.table.Load(), gateways)

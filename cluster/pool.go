@@ -316,7 +316,8 @@ func (p *Pool) makeRoom(
 		return fallback, nil
 	}
 	network := networkAround(private)
-	if clients := filter(filter(peers, family), isPrivate); len(clients) > 0 && !slices.ContainsFunc(clients, network.Contains) {
+	clients := filter(filter(peers, family), isPrivate)
+	if len(clients) > 0 && !slices.ContainsFunc(clients, network.Contains) {
 		network = networkAround(clients) // the server's address may be part of a LAN
 	}
 	p.Imported = append(slices.DeleteFunc(p.Imported, network.Overlaps), network)

@@ -51,7 +51,8 @@ func (s *Store) Review(x Eviction, since time.Time) (r Review, err error) {
 		if err != nil {
 			return err
 		}
-		if r.Written, err = writesBy(txn, x.Node, nil, func(c *cell) bool { return !c.Stamp.WallTime().Before(since) }); err != nil {
+		isRecent := func(c *cell) bool { return !c.Stamp.WallTime().Before(since) }
+		if r.Written, err = writesBy(txn, x.Node, nil, isRecent); err != nil {
 			return err
 		}
 		for _, c := range details.Cells {

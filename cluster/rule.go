@@ -85,7 +85,8 @@ func (s *Store) Rulebook() (b model.Rulebook, err error) {
 
 // decodeRule decodes a rule. It rejects a rule with an unknown field, because the field might restrict the rule.
 func decodeRule(kind string, id []byte, e *entity) (model.Rule, bool) {
-	if slices.ContainsFunc(e.Cells, func(c cell) bool { return kinds[kind].field(c.Field).name != crdt.BaseField(c.Field) }) {
+	isUnknown := func(c cell) bool { return kinds[kind].field(c.Field).name != crdt.BaseField(c.Field) }
+	if slices.ContainsFunc(e.Cells, isUnknown) {
 		return model.Rule{}, false
 	}
 	a, b, _ := strings.Cut(string(e.Value(fieldEnds)), " ")

@@ -32,10 +32,12 @@ var _ = declare(kind{
 // settingFlags returns whether a setting is public, and whether it affects access rights. Settings that are not public
 // count as secrets.
 func settingFlags(name string) (flags crdt.Flags) {
-	if _, ok := model.FindAdminSetting(name); ok || name == settingULA || name == model.SettingImport || isDefault(name) {
+	_, isAdminSetting := model.FindAdminSetting(name)
+	if isAdminSetting || name == settingULA || name == model.SettingImport || isDefault(name) {
 		flags |= public
 	}
-	if isDefault(name) || isLoginDirectory(name) || name == model.SettingTagRoles || name == model.SettingTOTPRoles || name == model.SettingFlowLogRoles || isLoginPolicy(name) {
+	listsRoles := name == model.SettingTagRoles || name == model.SettingTOTPRoles || name == model.SettingFlowLogRoles
+	if isDefault(name) || isLoginDirectory(name) || listsRoles || isLoginPolicy(name) {
 		flags |= revokes
 	}
 	return flags

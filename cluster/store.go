@@ -122,8 +122,8 @@ func compareRefs(a, b Ref) int {
 	return cmp.Or(strings.Compare(a.Kind, b.Kind), strings.Compare(a.ID, b.ID))
 }
 
-// Store is the replicated configuration on disk. Its methods are safe for concurrent use. Reads return committed data. Writes
-// complete only while Run is running.
+// Store is the replicated configuration on disk. Its methods are safe for concurrent use. Reads return committed data.
+// Writes complete only while Run is running.
 //
 // Gateways, admissions, settings, networks and keys are read from memory, even after Close; see snapshot.go.
 type Store struct {
@@ -175,11 +175,20 @@ func Open(cfg Config) (_ *Store, err error) {
 	s.branches.claims = map[model.Key]branchClaim{}
 	s.config.Store(new(configSnapshot).with(nil, nil, crdt.Epochs{}))
 	s.Store, err = crdt.Open(cfg, crdt.Schema{
-		Kinds: replicationRules(), MayWrite: s.mayWrite, Members: s.admittedNodes, Departed: s.Departed,
-		EpochsChanged: s.epochsChanged, Entered: s.entered,
-		Dropped: keepDropped, Reading: s.catchUpConfig,
-		OwnWritesLost: s.adapt(s.voidTokens), Finish: s.adapt(s.updateIndexes), Committed: s.remember, Changed: s.publish,
-		Maintain: s.maintain, NextMaintenance: s.addressConflicts.wait,
+		Kinds:           replicationRules(),
+		MayWrite:        s.mayWrite,
+		Members:         s.admittedNodes,
+		Departed:        s.Departed,
+		EpochsChanged:   s.epochsChanged,
+		Entered:         s.entered,
+		Dropped:         keepDropped,
+		Reading:         s.catchUpConfig,
+		OwnWritesLost:   s.adapt(s.voidTokens),
+		Finish:          s.adapt(s.updateIndexes),
+		Committed:       s.remember,
+		Changed:         s.publish,
+		Maintain:        s.maintain,
+		NextMaintenance: s.addressConflicts.wait,
 	})
 	if err != nil {
 		return nil, err
@@ -324,17 +333,17 @@ func (s *Store) updateAlways(ctx context.Context, run func(*tx) error) error {
 	})
 }
 
-// Subscribe registers fn to be called after each commit of local or merged changes, before the write returns. The callback
-// receives the changed entities, sorted, in a slice that all subscribers share. It runs in the committer, so it may read the
-// store but must not block or write.
+// Subscribe registers fn to be called after each commit of local or merged changes, before the write returns. The
+// callback receives the changed entities, sorted, in a slice that all subscribers share. It runs in the committer, so
+// it may read the store but must not block or write.
 func (s *Store) Subscribe(fn func([]Ref)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.subscribers = append(s.subscribers[:len(s.subscribers):len(s.subscribers)], fn)
 }
 
-// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log and the named initial
-// settings. Deleted entities count until their tombstones are purged.
+// IsConfigured reports whether the store holds anything besides members, keys, logins, the audit log and the named
+// initial settings. Deleted entities count until their tombstones are purged.
 func (s *Store) IsConfigured(initial ...string) (configured bool, err error) {
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachEntity(txn, nil, func(r ref, _ *entity) error {
@@ -379,14 +388,14 @@ func must[T any](v T, err error) T {
 // The acknowledgements of tombstones, which package crdt writes.
 var _ = declare(kind{name: crdt.KindAck, flags: unaudited | unreviewed, automatic: true})
 
-// ReadOnlyReason returns the error of a store that is read-only because this gateway is leaving or was evicted, as opposed to a full
-// disk. The error wraps ErrReadOnly.
+// ReadOnlyReason returns the error of a store that is read-only because this gateway is leaving or was evicted, as
+// opposed to a full disk. The error wraps ErrReadOnly.
 func ReadOnlyReason(hint, message string) *fault.Error {
 	return fault.New(fault.Unavailable, hint, message, ErrReadOnly)
 }
 
-// SetReadOnly makes the store refuse changes with the error e, unless the store is already read-only. Changes that have already
-// run are still made durable. Store.Leave and Store.Merge keep working. SetReadOnly does not block.
+// SetReadOnly makes the store refuse changes with the error e, unless the store is already read-only. Changes that have
+// already run are still made durable. Store.Leave and Store.Merge keep working. SetReadOnly does not block.
 func (s *Store) SetReadOnly(e *fault.Error) { s.readOnlyReason.CompareAndSwap(nil, e) }
 
 // ReplaceReadOnlyReason makes the store refuse changes with e, even if it is read-only already.
@@ -405,8 +414,8 @@ func (s *Store) unlessReadOnly(run func(*tx) error) func(*tx) error {
 	}
 }
 
-// Refusal returns the [ReadOnlyReason] or *ReadOnlyError with which a write would fail now, nil if there is none. It reads
-// nothing from disk.
+// Refusal returns the [ReadOnlyReason] or *ReadOnlyError with which a write would fail now, nil if there is none. It
+// reads nothing from disk.
 func (s *Store) Refusal() error {
 	if e := s.readOnlyReason.Load(); e != nil {
 		return e

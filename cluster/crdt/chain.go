@@ -160,7 +160,8 @@ const (
 func (p *packer) sendEpochs(all wireEpochs) error {
 	size, offset := max(p.limit-secretsSize, minPage), 0
 	for ; len(all.Chain)-offset > size; offset += size {
-		if err := p.send(wirePart{Epochs: &wireEpochs{Chain: all.Chain[offset:][:size], Offset: uint64(offset), More: true}}); err != nil {
+		page := &wireEpochs{Chain: all.Chain[offset:][:size], Offset: uint64(offset), More: true}
+		if err := p.send(wirePart{Epochs: page}); err != nil {
 			return err
 		}
 		p.index = 0

@@ -71,7 +71,8 @@ func decodePlaced(all []wireCells) ([]PlacedCell, error) {
 			return nil, err
 		}
 		count, size = count+n, size+bytes
-		if n == 0 || count > maxPartCells || len(w.Kind) == 0 || len(w.Kind) > maxKind || len(w.ID) == 0 || len(w.ID) > MaxID {
+		validRef := len(w.Kind) > 0 && len(w.Kind) <= maxKind && len(w.ID) > 0 && len(w.ID) <= MaxID
+		if n == 0 || count > maxPartCells || !validRef {
 			return nil, fmt.Errorf("%w: cells out of bounds", ErrInvalidPart)
 		}
 	}

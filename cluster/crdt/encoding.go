@@ -60,7 +60,8 @@ func decodeCell(raw []byte) (Cell, error) {
 	c.Field = string(s.sized(maxField))
 	c.Value = s.sized(MaxValue)
 	switch {
-	case s.failed, len(supersedes)%stampSize != 0, c.Seq == 0, c.Stamp.Time >= MaxCount, c.Field == "" && c.Generation == 0:
+	case s.failed, len(supersedes)%stampSize != 0,
+		c.Seq == 0, c.Stamp.Time >= MaxCount, c.Field == "" && c.Generation == 0:
 		return Cell{}, fmt.Errorf("%w: cell out of bounds", ErrInvalidPart)
 	}
 	for b := range slices.Chunk(supersedes, stampSize) {

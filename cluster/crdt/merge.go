@@ -191,9 +191,11 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 			continue
 		}
 		s.clock.see(r.Cell.Stamp.Time)
-		if known, err := t.isCovered(&r.Cell); err != nil {
+		known, err := t.isCovered(&r.Cell)
+		if err != nil {
 			return false, err
-		} else if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart skipped these
+		}
+		if known && !p.repair && !(kind.revives(&r.Cell) && s.fullSync.isRestored()) { // RestorePart skipped these
 			continue // stored, superseded, or deleted and purged
 		}
 		if err := t.applyReceived(r.Ref, r.Cell); err != nil {
@@ -502,7 +504,8 @@ func (t *Tx) rewrite(cells []PlacedCell) error {
 		if t.written > maxTransaction/2 {
 			return nil
 		}
-		if err := t.Write(old.Ref, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value, Suspended: c.Suspended}); err != nil {
+		again := Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank, Value: c.Value, Suspended: c.Suspended}
+		if err := t.Write(old.Ref, again); err != nil {
 			return err
 		}
 	}

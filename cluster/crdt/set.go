@@ -66,7 +66,8 @@ func (e *Entity) Additions(set string) iter.Seq[*Cell] {
 	return func(yield func(*Cell) bool) {
 		for i := range e.Cells {
 			c := &e.Cells[i]
-			if strings.HasPrefix(c.Field, set) && strings.HasPrefix(c.Field[len(set):], setMark) && c.IsAddition() && !yield(c) {
+			inSet := strings.HasPrefix(c.Field, set) && strings.HasPrefix(c.Field[len(set):], setMark)
+			if inSet && c.IsAddition() && !yield(c) {
 				return
 			}
 		}
@@ -187,7 +188,8 @@ func (t *Tx) removeIf(r Ref, set string, match func(*Cell) bool) error {
 		if !match(c) {
 			continue
 		}
-		if err := t.Write(r, Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank + removalStep, Value: c.Value}); err != nil {
+		removal := Cell{Field: c.Field, Generation: c.Generation, Rank: c.Rank + removalStep, Value: c.Value}
+		if err := t.Write(r, removal); err != nil {
 			return err
 		}
 	}
@@ -200,7 +202,8 @@ func (t *Tx) removeLasting(r Ref, e *Entity, suspend bool) error {
 		if !c.IsLasting() || !c.IsAddition() {
 			continue
 		}
-		if err := t.Write(r, Cell{Field: c.Field, Rank: c.Rank + deletionStep, Value: c.Value, Suspended: suspend}); err != nil {
+		removal := Cell{Field: c.Field, Rank: c.Rank + deletionStep, Value: c.Value, Suspended: suspend}
+		if err := t.Write(r, removal); err != nil {
 			return err
 		}
 	}

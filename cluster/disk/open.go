@@ -151,8 +151,9 @@ func options(dir string, log *slog.Logger) badger.Options {
 		WithValueLogFileSize(16 << 20).
 		WithCompression(badgeroptions.None).
 		WithBlockCacheSize(0).
-		WithNumCompactors(0).       // see compactor
-		WithBaseLevelSize(1 << 40). // level 0 is merged straight into the last level, so a compaction writes each entry once
+		WithNumCompactors(0). // see compactor
+		// Level 0 is merged straight into the last level, so a compaction writes each entry once.
+		WithBaseLevelSize(1 << 40).
 		WithNumLevelZeroTables(maxNewTables).
 		WithNumLevelZeroTablesStall(stallTables).
 		WithDetectConflicts(false).

@@ -105,7 +105,9 @@ func ParseDNS(s string) ([]string, error) {
 		return nil, fmt.Errorf("too many resolvers and search domains: %d, the limit is %d", len(all), maxDNS)
 	}
 	for _, f := range all {
-		if a, err := netip.ParseAddr(f); (err != nil || a.Zone() != "") && (len(f) > 253 || !searchDomain.MatchString(f)) {
+		a, err := netip.ParseAddr(f)
+		isAddress := err == nil && a.Zone() == ""
+		if !isAddress && (len(f) > 253 || !searchDomain.MatchString(f)) {
 			return nil, fmt.Errorf("%.80q is neither an address nor a search domain", f)
 		}
 	}
@@ -206,7 +208,8 @@ func ParseBalancers(s string) (all Balancers, err error) {
 	for _, entry := range entries {
 		tag, endpoint, _ := strings.Cut(entry, "=")
 		_, notIP := netip.ParseAddrPort(endpoint)
-		if new(Details).parseEndpoint(endpoint) != nil || strings.Contains(endpoint, "%") || (endpoint[0] == '[' && notIP != nil) {
+		if new(Details).parseEndpoint(endpoint) != nil || strings.Contains(endpoint, "%") ||
+			(endpoint[0] == '[' && notIP != nil) {
 			return nil, fmt.Errorf("%.80q is not TAG=HOST:PORT", entry)
 		}
 		if err := CheckTag(tag); err != nil {

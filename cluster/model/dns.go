@@ -99,7 +99,8 @@ func ParsePublicName(s string) (name string, port uint16, err error) {
 		port, err = ParsePort(text)
 	}
 	if err != nil || !strings.Contains(name, ".") {
-		return "", 0, errors.New("use a name such as vpn.example.org, with :PORT unless devices use the cluster's gateway-port")
+		return "", 0, errors.New(
+			"use a name such as vpn.example.org, with :PORT unless devices use the cluster's gateway-port")
 	}
 	return name, port, nil
 }

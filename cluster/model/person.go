@@ -27,7 +27,8 @@ func Qualify(source, name string) string {
 
 // SplitSource splits SOURCE/NAME. The source is "" if text does not begin with one.
 func SplitSource(text string) (source, name string) {
-	if source, name, ok := strings.Cut(text, "/"); ok && (source == SourceLocal || source == SourceLDAP || source == SourceOIDC) {
+	source, name, ok := strings.Cut(text, "/")
+	if ok && (source == SourceLocal || source == SourceLDAP || source == SourceOIDC) {
 		return source, name
 	}
 	return "", text

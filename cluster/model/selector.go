@@ -202,7 +202,10 @@ func (s Selector) String() string {
 		text += ":" + s.Name
 		if s.Device != "" {
 			text += "@" + s.Device
-		} else if bare, err := ParseSelector(s.Name + ":tcp"); err == nil && bare.Kind == SelectDevice && bare.Name == s.Name && bare.Ports != nil {
+			break
+		}
+		bare, err := ParseSelector(s.Name + ":tcp")
+		if err == nil && bare.Kind == SelectDevice && bare.Name == s.Name && bare.Ports != nil {
 			text = s.Name
 		}
 	case SelectTag, SelectNetwork:
@@ -211,7 +214,8 @@ func (s Selector) String() string {
 		name := nameEscaper.Replace(s.Name)
 		if s.Person != "" {
 			name += "@" + s.Person
-		} else if at := strings.LastIndex(name, "@"); at >= 0 && IsRuleID(name[at+1:]) { // must not be read as another person's ID
+		} else if at := strings.LastIndex(name, "@"); at >= 0 && IsRuleID(name[at+1:]) {
+			// must not be read as another person's ID
 			name = name[:at] + "%40" + name[at+1:]
 		}
 		text += ":" + name

@@ -156,7 +156,8 @@ var AdminSettings = []AdminSetting{
 		parses(ParseResolvers),
 	},
 	{
-		SettingDownloadLimits, "", "none", "speed limit towards each device with a tag, in bits per second: TAG=20M, …",
+		SettingDownloadLimits, "", "none",
+		"speed limit towards each device with a tag, in bits per second: TAG=20M, …",
 		atMost(maxTagLimits, tagLimitEntries),
 	},
 	{

@@ -74,7 +74,8 @@ func Choose(own Load, peers []Load, rnd *rand.Rand) (target gateway.ID, here boo
 	}
 	away := full || (own.Standby && !standby)
 	if own.Sessions < drawTwoBelow || away {
-		if second := draw(peers, own.Node, best, standby, rnd); second >= 0 && peers[second].share() < peers[best].share() {
+		second := draw(peers, own.Node, best, standby, rnd)
+		if second >= 0 && peers[second].share() < peers[best].share() {
 			best = second
 		}
 	}
