@@ -74,7 +74,9 @@ func newChain(g *graph) Chain {
 		return found
 	}
 	renewals := g.where((*Epoch).Renews)
-	c.heads, c.renewals, c.signing = latest(g.where(func(*Epoch) bool { return true })), latest(renewals), latest(g.signing)
+	c.heads = latest(g.where(func(*Epoch) bool { return true }))
+	c.renewals = latest(renewals)
+	c.signing = latest(g.signing)
 	c.wireGuard = latest(g.where(func(e *Epoch) bool { return e.WireGuard != Key{} }))
 	c.renewalCount, c.hash, c.checksum = len(renewals), Hash(hash.Sum(nil)), Hash(checksum.Sum(nil))
 	c.disputed = sync.OnceValue(c.findDisputed)

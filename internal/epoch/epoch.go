@@ -112,7 +112,8 @@ func (t *Proposal) IssuerID() gateway.ID { return gateway.IDOf(t.Issuer[:]) }
 
 func (t *Proposal) valid() bool {
 	switch {
-	case len(t.Parents) > maxParents, len(t.Members) > maxMembers, len(t.Evicts) > maxMembers, len(t.Signers) > MaxSigners:
+	case len(t.Parents) > maxParents, len(t.Members) > maxMembers,
+		len(t.Evicts) > maxMembers, len(t.Signers) > MaxSigners:
 		return false
 	case t.Offline && len(t.Signers) == 0:
 		return false

@@ -63,7 +63,8 @@ func adoptDir(dir string, descriptor *windows.SECURITY_DESCRIPTOR) error {
 			return err
 		}
 		const protectedList = windows.DACL_SECURITY_INFORMATION | windows.PROTECTED_DACL_SECURITY_INFORMATION
-		if err := windows.SetNamedSecurityInfo(dir, windows.SE_FILE_OBJECT, protectedList, nil, nil, list, nil); err != nil {
+		if err := windows.SetNamedSecurityInfo(dir, windows.SE_FILE_OBJECT, protectedList,
+			nil, nil, list, nil); err != nil {
 			return err
 		}
 	}
