@@ -56,7 +56,10 @@ var csvColumns = []string{
 // apostrophe is itself escaped, so that the escaping can be reversed.
 const cellStart, formulaStart = `(^|[;\t\r\n])`, `([ "]*[-=+@'－＝＋＠])`
 
-var formula, escapedFormula = regexp.MustCompile(cellStart + formulaStart), regexp.MustCompile(cellStart + "'" + formulaStart)
+var (
+	formula        = regexp.MustCompile(cellStart + formulaStart)
+	escapedFormula = regexp.MustCompile(cellStart + "'" + formulaStart)
+)
 
 // WriteDeviceCSV writes devices as CSV (RFC 4180) with a header line. It writes no secret, and no cell that a
 // spreadsheet would evaluate. The owner is taken from the embedded Details.
@@ -107,7 +110,8 @@ func ReadDeviceCSV(r io.Reader, file string) ([]BatchDevice, error) {
 	for len(all) <= MaxBatch {
 		row, err := lines.Read()
 		if malformed, ok := errors.AsType[*csv.ParseError](err); ok {
-			return nil, fault.Errorf(fault.Invalid, "no device was added; give each line as many cells as the header, and put quotes around a cell that has a comma",
+			return nil, fault.Errorf(fault.Invalid,
+				"no device was added; give each line as many cells as the header, and put quotes around a cell that has a comma",
 				"%s:%d: %v", file, malformed.StartLine, malformed.Err)
 		} else if err != nil { // io.EOF
 			break

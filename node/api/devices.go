@@ -149,7 +149,8 @@ func (n *BranchNetwork) UnmarshalText(text []byte) error {
 	prefix, err1 := netip.ParsePrefix(first)
 	lan, err2 := netip.ParsePrefix(second)
 	if err1 != nil || (mapped && err2 != nil) {
-		return fmt.Errorf("%.100q is not a prefix such as 10.20.0.0/16, or a mapping such as 10.77.5.0/24=192.168.1.0/24", text)
+		return fmt.Errorf(
+			"%.100q is not a prefix such as 10.20.0.0/16, or a mapping such as 10.77.5.0/24=192.168.1.0/24", text)
 	}
 	*n = BranchNetwork{prefix, lan}
 	return nil
@@ -233,7 +234,8 @@ func (p DevicePlan) FileContents(i int) FileContents {
 	if own, ok := p.Branches[d.Name]; ok {
 		e = own
 	}
-	e.Device, e.Backups = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks}, p.Backups[i]
+	e.Device = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks}
+	e.Backups = p.Backups[i]
 	e.PresharedKey = d.PresharedKey
 	return e
 }

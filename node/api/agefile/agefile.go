@@ -76,7 +76,8 @@ type budgetedIdentity struct {
 
 func (id budgetedIdentity) Unwrap(stanzas []*age.Stanza) (key []byte, err error) {
 	var size int64
-	if _, ok := id.Identity.(*age.ScryptIdentity); ok && len(stanzas) == 1 && stanzas[0].Type == scrypt && len(stanzas[0].Args) == 2 {
+	_, isPassphrase := id.Identity.(*age.ScryptIdentity)
+	if isPassphrase && len(stanzas) == 1 && stanzas[0].Type == scrypt && len(stanzas[0].Args) == 2 {
 		n, _ := strconv.Atoi(stanzas[0].Args[1]) // age refuses a malformed number
 		if n > id.maxWorkFactor {
 			return nil, ErrTooMuchWork
@@ -108,7 +109,8 @@ func Decrypt(
 	case err != nil && ctx.Err() != nil:
 		return nil, context.Cause(ctx)
 	case errors.As(err, &shortage):
-		return nil, fault.Hintf("raise the memory limit, or decrypt the file with `age` on a larger machine and encrypt it again for a recipient",
+		return nil, fault.Hintf(
+			"raise the memory limit, or decrypt the file with `age` on a larger machine and encrypt it again for a recipient",
 			"%w here: %w", ErrTooMuchWork, shortage)
 	case errors.As(err, &mismatch):
 		return nil, explainMismatch(mismatch, ids)

@@ -289,10 +289,11 @@ func (c *Client) explainRemote(err error) error {
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
 		hint := fingerprint + "; or " + export
+		invalid, isInvalid := errors.AsType[x509.CertificateInvalidError](e.Err)
 		if name, ok := errors.AsType[x509.HostnameError](e.Err); ok {
 			hint = "if the server has the cluster's own certificate: at a gateway, add " + name.Host +
 				" to the names in `gatemesh cluster set admin-names`, and then " + export
-		} else if invalid, ok := errors.AsType[x509.CertificateInvalidError](e.Err); ok && invalid.Reason == x509.CANotAuthorizedForThisName {
+		} else if isInvalid && invalid.Reason == x509.CANotAuthorizedForThisName {
 			hint = "the cluster's names or addresses have changed: at a gateway, " + export
 		}
 		return fault.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
@@ -332,7 +333,9 @@ func joinLinesIn(v reflect.Value) {
 		}
 	case reflect.Struct:
 		for i := range v.NumField() {
-			if f := v.Type().Field(i); (f.IsExported() || (f.Anonymous && f.Type.Kind() == reflect.Struct)) && f.Tag.Get("multiline") == "" {
+			f := v.Type().Field(i)
+			reachable := f.IsExported() || (f.Anonymous && f.Type.Kind() == reflect.Struct)
+			if reachable && f.Tag.Get("multiline") == "" {
 				joinLinesIn(v.Field(i))
 			}
 		}

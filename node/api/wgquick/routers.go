@@ -127,13 +127,15 @@ func (r router) begin(product, instruction string) *script {
 	s.line("%s%s: %s\n# %s", routerComment, product, r.name, instruction)
 	s.lineIf(len(r.lans) > 0, "%sthis device is the router for %s.", branchComment, Join(r.lans, false))
 	s.lineIf(r.privateKey == "", "%s%s", keyComment, r.publicKey)
-	s.lineIf(r.privateKey == "", "# An earlier gatemesh tunnel keeps its private key. If the tunnel is new, set that key on the router afterwards.")
+	s.lineIf(r.privateKey == "",
+		"# An earlier gatemesh tunnel keeps its private key. If the tunnel is new, set that key on the router afterwards.")
 	return s
 }
 
 // uci returns the commands for OpenWrt. Its protocol handler adds a host route to each peer's endpoint by itself.
 func (r router) uci() string {
-	s := r.begin("OpenWrt", "Install the package wireguard-tools, then paste this into a root shell. It replaces an earlier gatemesh tunnel.")
+	s := r.begin("OpenWrt",
+		"Install the package wireguard-tools, then paste this into a root shell. It replaces an earlier gatemesh tunnel.")
 	s.line("while uci -q delete 'network.@wireguard_gatemesh[0]'; do :; done")
 	s.line("for o in addresses dns dns_search; do uci -q delete network.gatemesh.$o; done")
 	s.line("for o in gatemesh gatemesh_out gatemesh_in; do uci -q delete firewall.$o; done")
@@ -183,7 +185,9 @@ func (r router) routerOS() string {
 	s.line("/interface wireguard set [find name=gatemesh] mtu=%s", r.mtu)
 	s.lineIf(r.privateKey != "", `/interface wireguard set [find name=gatemesh] private-key="%s"`, r.privateKey)
 	s.line("/interface wireguard peers remove [find interface=gatemesh]")
-	for _, menu := range []string{"ip address", "ipv6 address", "ip route", "ipv6 route", "routing rule", "ip firewall nat", "ipv6 firewall nat"} {
+	for _, menu := range []string{
+		"ip address", "ipv6 address", "ip route", "ipv6 route", "routing rule", "ip firewall nat", "ipv6 firewall nat",
+	} {
 		s.line("/%s remove [find comment=gatemesh]", menu)
 	}
 	for _, p := range r.peers {
@@ -199,7 +203,9 @@ func (r router) routerOS() string {
 	for _, a := range r.addresses {
 		s.lineIf(a.Addr().Is4(), "/ip address add address=%s interface=gatemesh comment=gatemesh", a)
 		s.lineIf(a.Addr().Is6(), "/ipv6 address add address=%s advertise=no interface=gatemesh comment=gatemesh", a)
-		s.lineIf(len(r.lans) == 0, "/%s firewall nat add chain=srcnat out-interface=gatemesh action=masquerade comment=gatemesh", menu[a.Addr().Is4()])
+		s.lineIf(len(r.lans) == 0,
+			"/%s firewall nat add chain=srcnat out-interface=gatemesh action=masquerade comment=gatemesh",
+			menu[a.Addr().Is4()])
 	}
 	if r.hasDefaultRoute() {
 		s.line(`# The default route applies to what arrives on the interface "bridge". Change that name if your LAN has another.`)
@@ -249,7 +255,8 @@ func (r router) opnsense() string {
 	}
 	s.line("\nTick \"Enable WireGuard\" and apply. Under Interfaces > Assignments, add and enable the new device as GATEMESH.")
 	s.lineIf(!r.hasDefaultRoute(), "OPNsense adds the routes to the allowed IPs by itself.")
-	s.lineIf(r.hasDefaultRoute(), "Under System > Gateways, add a far gateway on GATEMESH without monitoring, and choose it in the LAN's firewall rule.")
+	s.lineIf(r.hasDefaultRoute(),
+		"Under System > Gateways, add a far gateway on GATEMESH without monitoring, and choose it in the LAN's firewall rule.")
 	s.lineIf(len(r.lans) > 0, "Under Firewall > Rules > GATEMESH, pass traffic to %s. Add no outbound NAT.",
 		Join(r.lans, false))
 	s.lineIf(len(r.lans) == 0, "Under Firewall > NAT > Outbound, translate the LAN to the address of GATEMESH.")

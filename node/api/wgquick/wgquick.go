@@ -111,7 +111,8 @@ func Parse(text string) (f File, err error) {
 			f.branch = true
 		case begins(dnsComment):
 			f.defaultDNS = strings.TrimPrefix(line, dnsComment)
-		case line == "" || begins(wgconf.TitleComment) || begins(keyComment) || begins(loginComment) || begins(wgconf.BackupComment):
+		case line == "", begins(wgconf.TitleComment), begins(keyComment), begins(loginComment),
+			begins(wgconf.BackupComment):
 		case key == "[interface]":
 			current = &f.Interface
 		case key == "[peer]":
@@ -121,7 +122,8 @@ func Parse(text string) (f File, err error) {
 			*current = append(*current, line)
 		}
 	}
-	switch peers = slices.DeleteFunc(peers, func(p *Section) bool { return wgconf.IsBackup(p.Get("AllowedIPs")) }); len(peers) {
+	peers = slices.DeleteFunc(peers, func(p *Section) bool { return wgconf.IsBackup(p.Get("AllowedIPs")) })
+	switch len(peers) {
 	case 0:
 		return f, errors.New("it has no [Peer] with AllowedIPs")
 	case 1:
