@@ -143,7 +143,8 @@ func (e *Engine) watchBackupPeers(ctx context.Context) error {
 		case <-sweep:
 			sweep = nil
 			e.backupPeers.expire(e.now())
-			if unknownSources := e.backupPeers.takeUnknownSources(); len(unknownSources) > 0 && e.cfg.UnknownBackupPeers != nil {
+			unknownSources := e.backupPeers.takeUnknownSources()
+			if len(unknownSources) > 0 && e.cfg.UnknownBackupPeers != nil {
 				e.cfg.UnknownBackupPeers(unknownSources)
 			}
 			for k, addr := range e.backupPeers.nextFormer(e.now()) {

@@ -54,7 +54,8 @@ func (e *Engine) initiateToCandidate(p *peer, from *endpoint) {
 	known := p.candidate
 	if known == nil {
 		p.candidateAttempts = 0
-	} else if age < candidateInterval<<(p.candidateAttempts-1) || (age < candidateRetry && known.route() == from.route()) {
+	} else if age < candidateInterval<<(p.candidateAttempts-1) ||
+		(age < candidateRetry && known.route() == from.route()) {
 		if p.candidateAttempts == maxCandidateAttempts {
 			p.candidate = from // for the next retransmission
 		}

@@ -241,7 +241,9 @@ func (e *Engine) withoutSource(ep *endpoint) conn.Endpoint {
 
 // sourceRefused reports whether the kernel may have refused a message because of its source address.
 func sourceRefused(err error) bool {
-	for _, refusal := range [...]error{syscall.EINVAL, syscall.ENODEV, syscall.EADDRNOTAVAIL, syscall.ENETUNREACH, syscall.EHOSTUNREACH} {
+	for _, refusal := range [...]error{
+		syscall.EINVAL, syscall.ENODEV, syscall.EADDRNOTAVAIL, syscall.ENETUNREACH, syscall.EHOSTUNREACH,
+	} {
 		if errors.Is(err, refusal) {
 			return true
 		}

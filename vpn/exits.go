@@ -219,7 +219,8 @@ func (t *exitTable) exitOfFlow(n *network, pin filter.Pin, protocol uint8) exit 
 		n = &t.elsewhere // the network's route may lead to any gateway
 	}
 	e := t.pinned(n, pin.Exit)
-	if e.state == ExitClosed && protocol != filter.TCP && !pin.Inbound && len(n.exits) > 0 && n.exits[0].state == ExitUp {
+	if e.state == ExitClosed && protocol != filter.TCP && !pin.Inbound &&
+		len(n.exits) > 0 && n.exits[0].state == ExitUp {
 		e.state = ExitLost
 	}
 	return e

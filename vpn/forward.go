@@ -318,7 +318,8 @@ func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Durati
 	b := r.answers[len(r.answers):][:headerSize]
 	if to == toControl {
 		b = r.engine.cfg.Control(from.key, b, packet)
-	} else if query := r.engine.routes.resolver.Load().query; query != nil { // nil if the resolver was disabled meanwhile
+	} else if query := r.engine.routes.resolver.Load().query; query != nil {
+		// query is nil if the resolver was disabled meanwhile
 		b = query(b, packet)
 	}
 	n := len(b) - headerSize

@@ -58,7 +58,8 @@ func (e *Engine) pinInbound(to *peer, by *trunk, p *filter.Packet, now time.Dura
 	}
 	if was := to.flows.PinOf(p, filter.ToDevice, now); was.Exit != 0 && was.Exit != pin.Exit && !p.Starts() {
 		ex := t.pinned(&t.elsewhere, was.Exit)
-		if by != nil && ex.state != ExitLost && ex.heir != pin.Exit && now-time.Duration(to.arrived.Load()) < relayTime {
+		if by != nil && ex.state != ExitLost && ex.heir != pin.Exit &&
+			now-time.Duration(to.arrived.Load()) < relayTime {
 			return
 		}
 		// the host has just learned any other flow

@@ -35,7 +35,8 @@ func (t *transmitter) sendOrCollect(p *peer, kp *keypair, bytes int, now time.Du
 		t.engine.sendData(t.stripe, p, kp, t.out, bytes, true, now)
 		return
 	}
-	o.datagrams, o.entries = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.Endpoint}), append(o.entries, outboxEntry{p, kp, to})
+	o.datagrams = append(o.datagrams, udp.Datagram{Message: t.out[0], To: to.Endpoint})
+	o.entries = append(o.entries, outboxEntry{p, kp, to})
 	if len(o.entries) == udp.MaxDatagrams {
 		t.flushOutbox(now)
 	}

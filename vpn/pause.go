@@ -154,7 +154,8 @@ func (e *Engine) Deliver(k Key, pkt []byte) bool {
 // the device opened during the transfer leaves at that gateway, so DeliverFrom pins the connection there.
 func (e *Engine) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
-	if p := e.peer(k); p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !e.routes.policy.Load().IsDevice(parsed.Src) {
+	p := e.peer(k)
+	if p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !e.routes.policy.Load().IsDevice(parsed.Src) {
 		if p.flows.PinOf(&parsed, filter.ToDevice, e.now()).Exit == 0 {
 			e.routes.exits.Load().pinToSender(&p.flows, &parsed, from, e.now())
 		}

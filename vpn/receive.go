@@ -256,7 +256,9 @@ func (r *receiver) heardDevice(now time.Duration) {
 			e.schedule.at(p, at)
 		}
 	}
-	if current := p.current.Load(); current != nil && current.initiator && now-current.created > rekeyOnReceive && !p.rekeyRequested.Swap(true) {
+	current := p.current.Load()
+	if current != nil && current.initiator && now-current.created > rekeyOnReceive &&
+		!p.rekeyRequested.Swap(true) {
 		e.requestHandshake(p, now)
 	}
 }
@@ -367,7 +369,8 @@ func (e *Engine) reportUnknownResponse(m []byte, from conn.Endpoint) {
 	if e.cfg.UnknownResponse == nil || messageType(m) != typeResponse {
 		return
 	}
-	if addr := addrPort(from); e.identities.addressed(m) && e.unknownIndices.allow(addr, e.behindBalancer.Load(), e.now()) {
+	addr := addrPort(from)
+	if e.identities.addressed(m) && e.unknownIndices.allow(addr, e.behindBalancer.Load(), e.now()) {
 		e.cfg.UnknownResponse(addr)
 	}
 }

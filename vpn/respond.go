@@ -328,7 +328,8 @@ func (e *Engine) endpointChanged(kp *keypair, from *endpoint, injected bool) {
 func (e *Engine) roam(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if old := p.endpoint.Load(); p.target != nil && old != nil && old.addr != from.addr && !p.target.leadsTo(from.addr) {
+	old := p.endpoint.Load()
+	if p.target != nil && old != nil && old.addr != from.addr && !p.target.leadsTo(from.addr) {
 		p.target = nil
 		p.sentHandshake.Store(0)
 		defer e.requestHandshake(p, e.now())

@@ -127,7 +127,8 @@ func (a *allowedIPs) remove(p *peer, prefixes []netip.Prefix) {
 // canonical returns the valid prefixes, masked and with IPv4-mapped prefixes converted to IPv4. It returns its argument
 // if nothing changes.
 func canonical(prefixes []netip.Prefix) []netip.Prefix {
-	if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() || p != p.Masked() }) {
+	isIrregular := func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() || p != p.Masked() }
+	if !slices.ContainsFunc(prefixes, isIrregular) {
 		return prefixes
 	}
 	out := make([]netip.Prefix, 0, len(prefixes))

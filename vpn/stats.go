@@ -205,7 +205,8 @@ func (e *Engine) peersWithUsage(least uint64) (peers []*peer) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	for _, p := range e.peers {
-		if taken := p.takenRx.Load() + p.takenTx.Load(); taken == 0 || p.rxBytes.Load()+p.txBytes.Load()-taken >= least {
+		taken := p.takenRx.Load() + p.takenTx.Load()
+		if taken == 0 || p.rxBytes.Load()+p.txBytes.Load()-taken >= least {
 			peers = append(peers, p)
 		}
 	}

@@ -80,7 +80,9 @@ func due(t *atomic.Int64, now time.Duration) bool {
 
 // next is the earliest deadline; 0: no timer runs.
 func (t *timers) next() (at time.Duration) {
-	for _, timer := range [...]*atomic.Int64{&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held, &t.repeat, &t.persistent} {
+	for _, timer := range [...]*atomic.Int64{
+		&t.keepalive, &t.handshake, &t.retransmit, &t.erase, &t.renew, &t.held, &t.repeat, &t.persistent,
+	} {
 		at = earliest(at, time.Duration(timer.Load()))
 	}
 	return at
@@ -326,7 +328,8 @@ func (e *Engine) expire(p *peer, now time.Duration) (forget bool) {
 // Called with p.mu held.
 func (e *Engine) clearSource(p *peer) {
 	old := p.endpoint.Load()
-	if old == nil || !old.src.IsValid() || old.via != nil || e.behindBalancer.Load() || (e.cfg.Virtual != nil && e.cfg.Virtual(old.src)) {
+	if old == nil || !old.src.IsValid() || old.via != nil || e.behindBalancer.Load() ||
+		(e.cfg.Virtual != nil && e.cfg.Virtual(old.src)) {
 		return
 	}
 	if ep, err := e.parseEndpoint(old.addr); err == nil {

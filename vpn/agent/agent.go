@@ -318,7 +318,8 @@ func (a *Agent) setConnected(pong control.Pong, clusterKey key) {
 		a.outdated.raise() // there are no backup peers on a fallback path
 	}
 	state := a.store.State()
-	if moved || before.reason != "" || clusterKey != state.WorkingKey || before.saveErr != nil || state.Enrolment.Barred {
+	if moved || before.reason != "" || clusterKey != state.WorkingKey ||
+		before.saveErr != nil || state.Enrolment.Barred {
 		a.save(func(s *State) {
 			s.use(endpoint, pong.Gateway)
 			s.markConnected(a.options.Now())
@@ -419,7 +420,9 @@ func (a *Agent) Status(ctx context.Context) Status {
 		r := a.newRace(ctx)
 		r.pingEvery(a.pingGap(), 4)
 		if pong := r.finish(); pong != nil {
-			status.State, status.Gateway, status.RoundTripMS = Connected, pong.Gateway, float64(pong.RTT.Microseconds())/1000
+			status.State = Connected
+			status.Gateway = pong.Gateway
+			status.RoundTripMS = float64(pong.RTT.Microseconds()) / 1000
 			status.Endpoint, status.Transport = a.tcp.describe(a.tunnel.clusterPeer().endpoint)
 			status.Uplink = a.uplink().Name
 		} else {

@@ -330,7 +330,8 @@ func (a *Agent) askGateways(ctx context.Context, addresses []string) (control.De
 	if refusal.State == "" {
 		return refusal, key{}, mostInformative(failures)
 	}
-	if i := slices.IndexFunc(failures, func(err error) bool { return errors.Is(err, errPortBusy) || isIncomplete(err) }); i >= 0 {
+	isBusyOrIncomplete := func(err error) bool { return errors.Is(err, errPortBusy) || isIncomplete(err) }
+	if i := slices.IndexFunc(failures, isBusyOrIncomplete); i >= 0 {
 		return refusal, key{}, failures[i]
 	}
 	return refusal, key{}, nil
@@ -372,7 +373,8 @@ func (a *Agent) ask(ctx context.Context, c portConnection, address string) (cont
 func (a *Agent) connectToPort(ctx context.Context, config *tls.Config, address string) (net.Conn, error) {
 	var attempts []dialFunc
 	all := a.readUplinks(a.uplink().pass)
-	for _, u := range rotate(all, max(0, slices.IndexFunc(all, func(u *uplink) bool { return u.Name == a.uplink().Name }))) {
+	inUse := slices.IndexFunc(all, func(u *uplink) bool { return u.Name == a.uplink().Name })
+	for _, u := range rotate(all, max(0, inUse)) {
 		attempts = append(attempts, func(ctx context.Context) (net.Conn, error) {
 			return u.connectToPort(ctx, config, address)
 		})
@@ -399,7 +401,8 @@ func (u *uplink) connectToPort(ctx context.Context, config *tls.Config, address 
 	}
 	_ = raw.Close() // err takes precedence
 	_, notTLS := errors.AsType[tls.RecordHeaderError](err)
-	if alert, ok := errors.AsType[*net.OpError](err); (ok && alert.Op == "remote error") || notTLS || errors.Is(err, control.ErrOtherServer) {
+	alert, ok := errors.AsType[*net.OpError](err)
+	if (ok && alert.Op == "remote error") || notTLS || errors.Is(err, control.ErrOtherServer) {
 		return nil, errOtherServer
 	}
 	return nil, errPortBusy

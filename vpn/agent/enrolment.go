@@ -216,7 +216,9 @@ func (o OpenOptions) reenrolledState(saved, unanswered State) State {
 	current := saved.Enrolment.Key
 	current.Addresses = saved.portAddresses()
 	state := o.newDeviceState(current, saved, unanswered)
-	state.Ports, state.Config.ClusterKey, state.Config.Epochs = saved.Ports, saved.Config.ClusterKey, saved.Config.Epochs
+	state.Ports = saved.Ports
+	state.Config.ClusterKey = saved.Config.ClusterKey
+	state.Config.Epochs = saved.Config.Epochs
 	return state
 }
 
@@ -232,7 +234,8 @@ func (o OpenOptions) newDeviceState(enrolKey control.EnrolKey, saved, unanswered
 	}
 	s.Enrolment.Used = saved.used()
 	before := unanswered.Enrolment
-	if !before.exists() || before.Key.Cluster != enrolKey.Cluster || before.Machine.differs(o.Machine) || s.PrivateKey == saved.PrivateKey {
+	if !before.exists() || before.Key.Cluster != enrolKey.Cluster || before.Machine.differs(o.Machine) ||
+		s.PrivateKey == saved.PrivateKey {
 		_, _ = rand.Read(s.PrivateKey[:]) // never fails
 		_, _ = rand.Read(s.PresharedKey[:])
 	}

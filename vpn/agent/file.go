@@ -55,10 +55,12 @@ func ParseFile(text []byte) (File, error) {
 	set := func(string, string) error { return errors.New("expected [Interface]") }
 	peerName := ""
 	for line := range wgconf.Lines(wgconf.Normalize(string(text))) {
-		if name, ok := strings.CutPrefix(line.Comment, wgconf.TitleComment); ok && line.Code == "" && printable.Is(name) {
+		name, ok := strings.CutPrefix(line.Comment, wgconf.TitleComment)
+		if ok && line.Code == "" && printable.Is(name) {
 			f.state.Config.Name = name
 		}
-		if name, ok := strings.CutPrefix(line.Comment, wgconf.BackupComment); ok && line.Code == "" && printable.Is(name) {
+		name, ok = strings.CutPrefix(line.Comment, wgconf.BackupComment)
+		if ok && line.Code == "" && printable.Is(name) {
 			peerName = name
 		}
 		switch name, value := line.Setting(); name {
@@ -166,7 +168,8 @@ func (f *File) addPeers(peers []*filePeer) error {
 	if cluster.endpoint == "" { // as in the file of a phone
 		cluster.endpoint = s.Config.Gateways[0].Endpoint
 	}
-	s.PresharedKey, s.Keepalive, s.FileEndpoint, s.Last = cluster.presharedKey, cluster.keepalive, cluster.endpoint, cluster.endpoint
+	s.PresharedKey, s.Keepalive = cluster.presharedKey, cluster.keepalive
+	s.FileEndpoint, s.Last = cluster.endpoint, cluster.endpoint
 	s.WorkingKey, s.Config.ClusterKey = cluster.publicKey, cluster.publicKey
 	for _, p := range cluster.allowedIPs {
 		s.Config.Routes = append(s.Config.Routes, p.Masked())
@@ -183,7 +186,8 @@ func (f *File) addPeers(peers []*filePeer) error {
 func CheckEndpoint(s string) error {
 	host, portText, err := net.SplitHostPort(s)
 	port, _ := parseNumber(portText)
-	if _, notAddr := netip.ParseAddr(host); err != nil || port == 0 || (notAddr != nil && !isHostName(host)) || !printable.Is(s) {
+	_, notAddr := netip.ParseAddr(host)
+	if err != nil || port == 0 || (notAddr != nil && !isHostName(host)) || !printable.Is(s) {
 		return errors.New("expected HOST:PORT")
 	}
 	return nil

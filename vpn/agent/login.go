@@ -31,7 +31,8 @@ func (s *Status) addLogin(l control.Login) {
 	if !l.Locked() {
 		s.Login.Until = new(time.Unix(l.Until, 0))
 	} else if s.State == Connected {
-		s.State, s.Reason = LoginRequired, "the tunnel leads only to the login page until the device's owner has logged in"
+		s.State = LoginRequired
+		s.Reason = "the tunnel leads only to the login page until the device's owner has logged in"
 	}
 }
 

@@ -308,7 +308,8 @@ func (a *Agent) leaveFallback(ctx context.Context) {
 			loop.Wait(ctx, a.transportChanged, nil)
 			continue
 		}
-		for wait := a.returns.firstWait(time.Now()); loop.Sleep(ctx, wait) == nil && a.onFallback(); wait = backoff.Next(wait) {
+		wait := a.returns.firstWait(time.Now())
+		for ; loop.Sleep(ctx, wait) == nil && a.onFallback(); wait = backoff.Next(wait) {
 			if u, addr := a.probeUDP(ctx); u != nil {
 				a.returns.last = time.Now()
 				a.udp.current.Store(u)

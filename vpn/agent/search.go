@@ -384,7 +384,8 @@ func (s *State) gatewayAt(addrs []netip.AddrPort) string {
 	var found []control.Gateway
 	for _, g := range s.Config.Gateways {
 		own := s.addressesOf(g.Endpoint)
-		if g.Name != g.Endpoint && slices.ContainsFunc(addrs, func(a netip.AddrPort) bool { return slices.Contains(own, a) }) {
+		isOwn := func(a netip.AddrPort) bool { return slices.Contains(own, a) }
+		if g.Name != g.Endpoint && slices.ContainsFunc(addrs, isOwn) {
 			found = append(found, g)
 		}
 	}
@@ -482,7 +483,8 @@ func (s *State) use(addr netip.AddrPort, name string) {
 	}
 	gateways := s.Config.Gateways
 	for _, matches := range []func(control.Gateway) bool{
-		func(g control.Gateway) bool { return g.Endpoint == addr.String() }, // an exact match wins over a DNS name shared by all gateways
+		// an exact match wins over a DNS name shared by all gateways
+		func(g control.Gateway) bool { return g.Endpoint == addr.String() },
 		func(g control.Gateway) bool { return slices.Contains(s.addressesOf(g.Endpoint), addr) },
 		func(g control.Gateway) bool { return g.Name == name },
 	} {

@@ -133,7 +133,8 @@ func (s *State) validate() error {
 		return errors.New("it has no endpoint")
 	case c.MTU != 0 && (c.MTU < 576 || c.MTU > 65535):
 		return errors.New("its MTU is not between 576 and 65535")
-	case slices.Contains(slices.Concat(c.Addresses, c.Routes, c.Internal, c.Networks, c.Claimed, file.Routes), netip.Prefix{}),
+	case slices.Contains(slices.Concat(c.Addresses, c.Routes, c.Internal, c.Networks, c.Claimed, file.Routes),
+		netip.Prefix{}),
 		slices.Contains(slices.Concat(c.DNS, file.DNS), netip.Addr{}):
 		return errors.New("it has an empty address")
 	}

@@ -33,7 +33,9 @@ func (Table) Watch(ctx context.Context, addresses []netip.Addr, visit func(Chang
 	if readSetting("nf_conntrack_events", 1) == 0 {
 		return errors.New("watch connections: net.netfilter.nf_conntrack_events is 0")
 	}
-	const groups = 1<<(unix.NFNLGRP_CONNTRACK_NEW-1) | 1<<(unix.NFNLGRP_CONNTRACK_UPDATE-1) | 1<<(unix.NFNLGRP_CONNTRACK_DESTROY-1)
+	const groups = 1<<(unix.NFNLGRP_CONNTRACK_NEW-1) |
+		1<<(unix.NFNLGRP_CONNTRACK_UPDATE-1) |
+		1<<(unix.NFNLGRP_CONNTRACK_DESTROY-1)
 	events, err := dial(groups)
 	if err != nil {
 		return err

@@ -64,7 +64,8 @@ func (t *Tracker) Close() error { return errors.Join(t.requests.Close(), t.event
 func (t *Tracker) Find(k Tuple) (Flow, bool) {
 	asked := tuple{k.Protocol, k.Src, k.Dst}
 	e, err := t.requests.get(asked)
-	if err != nil || e.zoned || e.helped || e.status&(statusSeenReply|statusSeqAdjust|statusFlowtable) != statusSeenReply ||
+	if err != nil || e.zoned || e.helped ||
+		e.status&(statusSeenReply|statusSeqAdjust|statusFlowtable) != statusSeenReply ||
 		(k.Protocol == TCP && e.tcpState != tcpEstablished) {
 		return Flow{}, false
 	}
@@ -79,7 +80,8 @@ func (t *Tracker) Find(k Tuple) (Flow, bool) {
 func (t *Tracker) Touch(f Flow) error { return t.update(f, nil) }
 
 func (t *Tracker) update(f Flow, more func(*encoder)) error {
-	if _, err := t.requests.request(netlink.Header{Type: msgNew, Flags: netlink.Acknowledge}, ctaTupleOrig, f.original, more); err != nil {
+	header := netlink.Header{Type: msgNew, Flags: netlink.Acknowledge}
+	if _, err := t.requests.request(header, ctaTupleOrig, f.original, more); err != nil {
 		return fmt.Errorf("update a tracked connection: %w", err)
 	}
 	return nil

@@ -229,7 +229,8 @@ func (f *Filter) decideSpecial(src *class, dst end, protocol uint8, to port) (d 
 	default:
 		return d, false
 	}
-	if rule := firstCommon(f.naming.used, src.from.words, dst.to.words, f.rulesFor(protocol, to), f.naming.words); rule >= 0 {
+	rule := firstCommon(f.naming.used, src.from.words, dst.to.words, f.rulesFor(protocol, to), f.naming.words)
+	if rule >= 0 {
 		return Decision{Allowed: true, Reason: ByRule, Rule: rule}, true
 	}
 	return d, true

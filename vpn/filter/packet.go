@@ -139,7 +139,8 @@ func (p *Packet) parseIPv6(b []byte) []byte {
 			n += 8 * int(b[1])
 		}
 		// What follows a fragment header can be overwritten by another fragment, so the chain must end there.
-		if n > len(b) || next == routingHeader || i == maxExtensions || p.flags&firstFragment != 0 || p.kind != opening {
+		if n > len(b) || next == routingHeader || i == maxExtensions ||
+			p.flags&firstFragment != 0 || p.kind != opening {
 			p.kind = misleading
 			return nil
 		}

@@ -96,7 +96,8 @@ func (n *Network) readRoutes() (routes []netlink.Route, err error) {
 			routes = append(routes, r)
 			return true
 		})
-	n.Omitted.IPv4, n.Omitted.IPv6 = counts[netlink.FAMILY_V4] > maxRemoteRoutes, counts[netlink.FAMILY_V6] > maxRemoteRoutes
+	n.Omitted.IPv4 = counts[netlink.FAMILY_V4] > maxRemoteRoutes
+	n.Omitted.IPv6 = counts[netlink.FAMILY_V6] > maxRemoteRoutes
 	return slices.DeleteFunc(routes, func(r netlink.Route) bool { return isOmitted(n.Omitted, r) }), err
 }
 

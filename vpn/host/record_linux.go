@@ -203,7 +203,9 @@ const savedChain = "saved"
 
 // withSaved returns a copy of t that has the name, and lists the changes.
 func withSaved(t nft.Table, name string, changes []Change) nft.Table {
-	t.Name, t.Chains, t.Rules = name, append(slices.Clip(t.Chains), nftables.Chain{Name: savedChain}), slices.Clip(t.Rules)
+	t.Name = name
+	t.Chains = append(slices.Clip(t.Chains), nftables.Chain{Name: savedChain})
+	t.Rules = slices.Clip(t.Rules)
 	for _, c := range changes {
 		// nft could not load a saved ruleset with a quote
 		if text, _ := c.MarshalText(); !bytes.Contains(text, []byte(`"`)) {
@@ -226,7 +228,8 @@ func readSaved(prefix string) (map[string][]Change, error) {
 func parseSaved(comments []string) (changes []Change) {
 	for _, comment := range comments {
 		var c Change
-		if words := strings.Fields(comment); len(words) > 1 && words[0] == bootID() && c.UnmarshalText([]byte(words[1])) == nil {
+		words := strings.Fields(comment)
+		if len(words) > 1 && words[0] == bootID() && c.UnmarshalText([]byte(words[1])) == nil {
 			changes = append(changes, c)
 		}
 	}

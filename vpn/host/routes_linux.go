@@ -134,7 +134,8 @@ func suppressingRules(owned []PolicyRule, p Plan, have []netlink.Rule) []PolicyR
 			Family: h.Family, Priority: h.Priority, Table: h.Table, NotMark: h.Mark, Suppress: h.SuppressPrefixlen,
 		}
 		sameTable := func(o PolicyRule) bool { return o.Table == r.Table }
-		if r.Suppress > 0 && isOwnersTable(r.Table) && slices.ContainsFunc(owned, sameTable) && !slices.Contains(all, r) {
+		if r.Suppress > 0 && isOwnersTable(r.Table) && slices.ContainsFunc(owned, sameTable) &&
+			!slices.Contains(all, r) {
 			all = append(all, r)
 		}
 	}
@@ -231,7 +232,8 @@ func diffRoutes(table int, p, last Plan, s State) (missing []Route, stale []netl
 		case wanted: // will be replaced
 		case !shared:
 			stale = append(stale, netlink.Route{Table: table, Dst: r.Dst, Type: r.Type, Scope: r.Scope})
-		case planned || (table == unix.RT_TABLE_MAIN && r.Protocol == unix.RTPROT_KERNEL && slices.ContainsFunc(p.Addresses, isSource)):
+		case planned || (table == unix.RT_TABLE_MAIN && r.Protocol == unix.RTPROT_KERNEL &&
+			slices.ContainsFunc(p.Addresses, isSource)):
 			stale = append(stale, r)
 		}
 	}

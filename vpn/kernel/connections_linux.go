@@ -47,7 +47,8 @@ func Clean(stateDir string, log *slog.Logger) error {
 		return nil
 	}
 	c := Config{StateDir: stateDir, Log: log}
-	if err := host.Clean(host.Config{Shared: nft.GatewayPrefix, Record: c.recordPath(), Log: log}, c.plan, conntrack.Table{}.DeleteTranslated); err != nil {
+	config := host.Config{Shared: nft.GatewayPrefix, Record: c.recordPath(), Log: log}
+	if err := host.Clean(config, c.plan, conntrack.Table{}.DeleteTranslated); err != nil {
 		return fmt.Errorf("clean up after a stopped gateway: %w", err)
 	}
 	return nil

@@ -62,7 +62,8 @@ func routers(f nft.Family, changes []host.Change) (names []string) {
 	for _, c := range changes {
 		family, link, setting := host.SplitKey(c.Key)
 		// In IPv6, the per-interface "forwarding" setting does not enable forwarding.
-		if family == f.Name && link != "default" && (setting == "force_forwarding" || (setting == "forwarding" && family == "ipv4")) {
+		enables := setting == "force_forwarding" || (setting == "forwarding" && family == "ipv4")
+		if family == f.Name && link != "default" && enables {
 			names = append(names, link)
 		}
 	}

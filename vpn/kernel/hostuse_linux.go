@@ -156,7 +156,8 @@ func Interfaces() (all []Interface, err error) {
 	addresses, routes := n.Global(), routesByLink(n.Routes)
 	for _, l := range n.Links {
 		a := l.Attrs()
-		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Group == nft.GatewayGroup || guestBridge.MatchString(a.Name) {
+		isUp := a.Flags&(net.FlagUp|net.FlagLoopback) == net.FlagUp
+		if !isUp || a.Group == nft.GatewayGroup || guestBridge.MatchString(a.Name) {
 			continue
 		}
 		all = append(all, Interface{
@@ -199,7 +200,8 @@ func LinkAround(p netip.Prefix) (Link, error) {
 	subnets, err := hostSubnets("")
 	for _, s := range subnets {
 		i, err := net.InterfaceByName(s.name)
-		if err != nil || i.Flags&net.FlagBroadcast == 0 || s.address.Bits() > p.Bits() || !s.address.Contains(p.Addr()) {
+		if err != nil || i.Flags&net.FlagBroadcast == 0 ||
+			s.address.Bits() > p.Bits() || !s.address.Contains(p.Addr()) {
 			continue
 		}
 		all, _ := host.ReadSysctl("net/ipv4/conf/all/proxy_arp")
@@ -224,7 +226,8 @@ func Peers(within netip.Prefix) (all []Use, err error) {
 			}
 			for _, s := range sockets {
 				peer := s.ID.Destination
-				if s.State == netlink.TCP_ESTABLISHED && netipx.PrefixIPNet(within).Contains(peer) && !peer.Equal(s.ID.Source) {
+				if s.State == netlink.TCP_ESTABLISHED &&
+					netipx.PrefixIPNet(within).Contains(peer) && !peer.Equal(s.ID.Source) {
 					all = appendUse(all, "connected peer", peer)
 				}
 			}

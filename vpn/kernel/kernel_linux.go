@@ -240,7 +240,8 @@ func blockingChains(n host.Network, name string, pools []netip.Prefix, routed bo
 func holderOf(a netip.Addr, n host.Network) string {
 	addresses := n.Global()
 	for _, l := range n.Links {
-		if host.TableOf(l) == "" && slices.ContainsFunc(addresses[l.Attrs().Index], func(p netip.Prefix) bool { return p.Addr() == a }) {
+		isAddress := func(p netip.Prefix) bool { return p.Addr() == a }
+		if host.TableOf(l) == "" && slices.ContainsFunc(addresses[l.Attrs().Index], isAddress) {
 			return l.Attrs().Name
 		}
 	}

@@ -85,12 +85,14 @@ func (l *pathList) add(kind PathKind, to netip.Addr, name string) bool {
 	c, from := l.config, l.sources[to.Is4()]
 	inTunnel := withinAny(to, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())) &&
 		!withinAny(to, c.Outside)
-	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel || withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT) ||
+	if !from.IsValid() || !to.IsGlobalUnicast() || inTunnel ||
+		withinAny(to, c.Networks.Routed) || withinAny(from, c.Networks.NoNAT) ||
 		slices.ContainsFunc(l.all, func(p Path) bool { return p.To == to && p.Kind != ToSubnet }) || routeOf(to).own {
 		return false
 	}
 	p := Path{Kind: kind, From: from, To: to, Interface: name}
-	if i := slices.IndexFunc(l.subnets, func(s subnet) bool { return s.name == name && s.address.Contains(to) }); i >= 0 {
+	onSubnet := func(s subnet) bool { return s.name == name && s.address.Contains(to) }
+	if i := slices.IndexFunc(l.subnets, onSubnet); i >= 0 {
 		p.Subnet = l.subnets[i].address.Masked()
 	}
 	l.all = append(l.all, p)
@@ -133,7 +135,8 @@ func hostSubnets(tunnel string) (all []subnet, err error) {
 	addresses := n.Global()
 	for _, l := range n.Links {
 		a := l.Attrs()
-		if a.Flags&(net.FlagUp|net.FlagLoopback) != net.FlagUp || a.Name == tunnel || a.Group == nft.GatewayGroup || guestBridge.MatchString(a.Name) {
+		isUp := a.Flags&(net.FlagUp|net.FlagLoopback) == net.FlagUp
+		if !isUp || a.Name == tunnel || a.Group == nft.GatewayGroup || guestBridge.MatchString(a.Name) {
 			continue
 		}
 		for _, p := range addresses[a.Index] {
@@ -179,7 +182,8 @@ func lookUpRoute(to, from netip.Addr, in string) route {
 	}
 	r := route{table: found[0].Table}
 	r.own = slices.Contains([]int{unix.RTN_LOCAL, unix.RTN_BROADCAST, unix.RTN_ANYCAST}, found[0].Type)
-	if link, err := netlink.LinkByIndex(found[0].LinkIndex); err == nil && (r.own || found[0].Type == unix.RTN_UNICAST) {
+	link, err := netlink.LinkByIndex(found[0].LinkIndex)
+	if err == nil && (r.own || found[0].Type == unix.RTN_UNICAST) {
 		r.name = link.Attrs().Name
 	}
 	return r

@@ -51,10 +51,12 @@ func (c Config) plan(s host.State) host.Plan {
 		MTU: c.MTU, Group: nft.GatewayGroup,
 		NoLinkLocal: true, // no host would receive the solicitations sent from that address
 		Addresses:   c.Addresses,
-		Translated:  c.Networks.tunnelled(), // without Networks.Kept: a stateful firewall needs the conntrack entries of those hosts
-		Guarded:     c.Forwarding != ForwardAll,
-		Optional:    []host.Part{host.PartPolicy, host.PartFirewall}, // few devices need the bypass, and Status reports the firewall
-		Lasting:     c.lasting(s, links),
+		// without Networks.Kept: a stateful firewall needs the conntrack entries of those hosts
+		Translated: c.Networks.tunnelled(),
+		Guarded:    c.Forwarding != ForwardAll,
+		// few devices need the bypass, and Status reports the firewall
+		Optional: []host.Part{host.PartPolicy, host.PartFirewall},
+		Lasting:  c.lasting(s, links),
 	}
 	// The bypass copies the host's routes to the branches. If a route replaces the pool's route, the kernel reports
 	// only the new route.
@@ -126,7 +128,8 @@ func (c Config) routes() map[netip.Prefix]netip.Addr {
 	all := map[netip.Prefix]netip.Addr{}
 	for _, p := range slices.Concat(c.Networks.tunnelled(), c.Masquerade) {
 		var source netip.Addr // use our tunnel address: the host's default source is not in a device's allowed IPs
-		if i := slices.IndexFunc(c.Addresses, func(a netip.Prefix) bool { return a.Addr().Is4() == p.Addr().Is4() }); i >= 0 {
+		sameFamily := func(a netip.Prefix) bool { return a.Addr().Is4() == p.Addr().Is4() }
+		if i := slices.IndexFunc(c.Addresses, sameFamily); i >= 0 {
 			source = c.Addresses[i].Addr()
 		}
 		for _, dst := range subtract(p.Masked(), c.Outside) {

@@ -43,7 +43,8 @@ func checkNftables() error {
 // checkRules installs rules in a dry run. The error wraps ErrUnsupported if the kernel lacks an nftables feature.
 func checkRules(rules nft.Rules) error {
 	switch err := newTable("check", rules).Check(); {
-	case errors.Is(err, unix.EPROTONOSUPPORT), errors.Is(err, unix.EOPNOTSUPP), errors.Is(err, unix.EAFNOSUPPORT), errors.Is(err, unix.ENOENT):
+	case errors.Is(err, unix.EPROTONOSUPPORT), errors.Is(err, unix.EOPNOTSUPP),
+		errors.Is(err, unix.EAFNOSUPPORT), errors.Is(err, unix.ENOENT):
 		return fmt.Errorf("%w: the kernel is older than 5.2 or lacks a module of nftables, such as nf_tables, nft_chain_nat, "+
 			"nft_masq, nft_fib_inet or nft_reject_inet: %w", ErrUnsupported, err)
 	case err != nil:
@@ -55,7 +56,8 @@ func checkRules(rules nft.Rules) error {
 // chains lists the chains of the gateway's nft table.
 var chains = []nftables.Chain{
 	nft.BaseChain("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw),
-	nft.BaseChain("flows", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle), // after connection tracking
+	// after connection tracking
+	nft.BaseChain("flows", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityMangle),
 	nft.BaseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityMangle),
 	nft.BaseChain("queries", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest),
 	nft.BaseChain("own_queries", nftables.ChainTypeNAT, nftables.ChainHookOutput, nftables.ChainPriorityNATDest),
@@ -102,7 +104,9 @@ func tunnelRules(c Config) (l nft.Rules) {
 // connection tracking.
 func addressRules(c Config, f nft.Family) (l nft.Rules) {
 	routed := c.Networks.Routed
-	fromTunnel, notFromTunnel, notFromHost := nft.InLink.Match(nft.Is, c.Name), nft.InLink.Match(nft.IsNot, c.Name), nft.InLink.Match(nft.IsNot, "lo")
+	fromTunnel := nft.InLink.Match(nft.Is, c.Name)
+	notFromTunnel := nft.InLink.Match(nft.IsNot, c.Name)
+	notFromHost := nft.InLink.Match(nft.IsNot, "lo")
 	inner := f.In(nft.Source, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled()))
 	var own []netip.Prefix
 	for _, p := range c.Addresses {
@@ -139,7 +143,8 @@ func nameServerRules(c Config, f nft.Family) (l nft.Rules) {
 	const dnsPort = 53
 	server := c.Networks.NameServer
 	for _, a := range server.Addresses {
-		to, from := f.In(nft.Destination, []netip.Prefix{netip.PrefixFrom(a, a.BitLen())}), f.In(nft.Source, server.Sources)
+		to := f.In(nft.Destination, []netip.Prefix{netip.PrefixFrom(a, a.BitLen())})
+		from := f.In(nft.Source, server.Sources)
 		redirect := f.DNAT(netip.AddrPortFrom(a, server.Port))
 		for _, toPort := range []func(uint16) nft.Term{nft.UDPTo, nft.TCPTo} {
 			l.Add("inner", "DNS", to, from, toPort(dnsPort), nft.Return)

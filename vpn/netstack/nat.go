@@ -349,7 +349,8 @@ func (u *Stack) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) 
 	defer view.Release()
 	message := view.AsSlice()
 	if len(message) >= packet.ICMPHeader && message[0] == packet.EchoRequestOf(src) && message[1] == 0 &&
-		packet.MessageSum(src, peer.Addr(), packet.ICMPOf(src), message) == 0xffff && u.permits(packet.ProtocolICMP, src, peer) {
+		packet.MessageSum(src, peer.Addr(), packet.ICMPOf(src), message) == 0xffff &&
+		u.permits(packet.ProtocolICMP, src, peer) {
 		u.forward(u.echo, netip.AddrPortFrom(src, be.Uint16(message[packet.EchoID:])), peer, message, p)
 	}
 	return true

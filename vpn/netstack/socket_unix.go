@@ -212,7 +212,8 @@ func (s *echoSocket) receive(deliver func(inboundMessage)) {
 				return
 			}
 		}
-		if len(a.data) >= packet.ICMPHeader && a.data[0] == want && (!s.shared || be.Uint16(a.data[packet.EchoID:]) == s.id) {
+		if len(a.data) >= packet.ICMPHeader && a.data[0] == want &&
+			(!s.shared || be.Uint16(a.data[packet.EchoID:]) == s.id) {
 			a.peer = netip.AddrPortFrom(peer, 0)
 			deliver(a)
 		}

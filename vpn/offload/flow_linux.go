@@ -126,7 +126,8 @@ func (t *flowTable) tookKernel(f *flow, id *flowID, direction int, now time.Dura
 func (t *flowTable) count(id *flowID, now time.Duration) {
 	const countBits, periodBits = 0xff, 0xff00
 	hash := t.hash(&id.tuple)
-	counter, own := &t.counters[hash%uint64(len(t.counters))], uint32(hash>>48)<<16|uint32(now/countPeriod)<<8&periodBits
+	counter := &t.counters[hash%uint64(len(t.counters))]
+	own := uint32(hash>>48)<<16 | uint32(now/countPeriod)<<8&periodBits
 	switch c := counter.Load(); {
 	case c&periodBits != own&periodBits || c&countBits == 0:
 		counter.Store(own + 1)

@@ -120,7 +120,9 @@ func (h *header) parse(p []byte) bool {
 		h.ip, h.length, h.class = packet.IPv4Header, int(be.Uint16(p[2:])), class(p[1]&dscpBits)<<8|class(p[8])
 	case len(p) >= packet.IPv6Header && p[0]>>4 == 6:
 		h.tuple = tuple{protocol: uint16(p[6]), version: 6, src: [16]byte(p[8:]), dst: [16]byte(p[24:])}
-		h.ip, h.length, h.class = packet.IPv6Header, packet.IPv6Header+int(be.Uint16(p[4:])), class(be.Uint16(p)>>4&dscpBits)<<8|class(p[7])
+		h.ip = packet.IPv6Header
+		h.length = packet.IPv6Header + int(be.Uint16(p[4:]))
+		h.class = class(be.Uint16(p)>>4&dscpBits)<<8 | class(p[7])
 	default:
 		return false
 	}
@@ -130,7 +132,8 @@ func (h *header) parse(p []byte) bool {
 			return false
 		}
 		h.headers = h.ip + packet.UDPHeader
-	case h.protocol == packet.ProtocolTCP && len(t) >= tcpHeader && t[12]>>4 >= tcpHeader/4 && t[13]&tcpDecisive == tcpACK:
+	case h.protocol == packet.ProtocolTCP && len(t) >= tcpHeader &&
+		t[12]>>4 >= tcpHeader/4 && t[13]&tcpDecisive == tcpACK:
 		h.headers = h.ip + int(t[12]>>4)*4
 	default:
 		return false

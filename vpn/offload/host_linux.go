@@ -218,7 +218,8 @@ func (h *host) readInterfaces() error {
 	h.tunnel, h.cards = uint32(links[i].Attrs().Index), map[uint32]card{}
 	for _, l := range links {
 		a := l.Attrs()
-		if addressed[a.Index] && a.Flags&net.FlagUp != 0 && a.MasterIndex == 0 && a.EncapType == "ether" && len(a.HardwareAddr) == len(mac{}) &&
+		if addressed[a.Index] && a.Flags&net.FlagUp != 0 && a.MasterIndex == 0 &&
+			a.EncapType == "ether" && len(a.HardwareAddr) == len(mac{}) &&
 			slices.Contains(cardTypes, l.Type()) {
 			h.cards[uint32(a.Index)] = card{a.Name, mac(a.HardwareAddr)}
 		}

@@ -330,7 +330,8 @@ func (l *leases) leaseOutbound(f *flow, length time.Duration) {
 	}
 	card, isCard := l.host.cards[s.out]
 	class, ok := s.class.before(f)
-	if !ok || !isCard || s.in != l.engineSide(f) || s.mark|s.priority != 0 || mac(s.ethernet[6:]) != card.mac || be.Uint16(s.ethernet[12:]) != wire.etherType() {
+	if !ok || !isCard || s.in != l.engineSide(f) || s.mark|s.priority != 0 ||
+		mac(s.ethernet[6:]) != card.mac || be.Uint16(s.ethernet[12:]) != wire.etherType() {
 		f.outbound.Store(nil)
 		f.lease.out = min(f.lease.out, now())
 		return

@@ -50,7 +50,8 @@ type fanout struct {
 // join makes a socket receive. A socket for one protocol gets a packet after the ingress hooks, whereas a socket for
 // ETH_P_ALL would get it before the gate.
 func (g *fanout) join(fd int) error {
-	if err := unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: bits.ReverseBytes16(g.protocol)}); err != nil || g.size == 1 {
+	err := unix.Bind(fd, &unix.SockaddrLinklayer{Protocol: bits.ReverseBytes16(g.protocol)})
+	if err != nil || g.size == 1 {
 		return err
 	}
 	mode := unix.PACKET_FANOUT_HASH

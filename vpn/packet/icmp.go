@@ -59,7 +59,8 @@ func Answerable(a netip.Addr) bool {
 func unreachable4(packet []byte, offset int) []byte {
 	header := int(packet[0]&15) * 4
 	laterFragment := be.Uint16(packet[6:])&0x1fff != 0
-	if header < IPv4Header || header >= len(packet) || laterFragment || (packet[9] == ProtocolICMP && isError4(packet[header])) {
+	if header < IPv4Header || header >= len(packet) || laterFragment ||
+		(packet[9] == ProtocolICMP && isError4(packet[header])) {
 		return nil
 	}
 	const quote = IPv4Header + 8 // offset of the quoted packet
@@ -182,7 +183,8 @@ func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 		return 0, 0, false
 	case icmp[0] == EchoReplyOf(src):
 		return be.Uint32(icmp[4:]), 0, true
-	case src.Is4() && icmp[0] == unreachableType4 && icmp[1] == fragmentationNeeded, src.Is6() && icmp[0] == packetTooBig:
+	case src.Is4() && icmp[0] == unreachableType4 && icmp[1] == fragmentationNeeded,
+		src.Is6() && icmp[0] == packetTooBig:
 		mtu = int(be.Uint16(icmp[6:]))
 	}
 	request, _ := icmpIn(icmp[ICMPHeader:])
@@ -196,7 +198,8 @@ func EchoResponse(packet []byte) (id uint32, mtu int, ok bool) {
 // ICMP header is incomplete, if the packet has IP options or extension headers, or if it is not the first fragment.
 func icmpIn(packet []byte) (icmp []byte, src netip.Addr) {
 	switch {
-	case len(packet) >= IPv4Header+ICMPHeader && packet[0] == 0x45 && packet[9] == ProtocolICMP && be.Uint16(packet[6:])&0x1fff == 0:
+	case len(packet) >= IPv4Header+ICMPHeader && packet[0] == 0x45 && packet[9] == ProtocolICMP &&
+		be.Uint16(packet[6:])&0x1fff == 0:
 		return packet[IPv4Header:], netip.AddrFrom4([4]byte(packet[12:]))
 	case len(packet) >= IPv6Header+ICMPHeader && packet[0]>>4 == 6 && packet[6] == ProtocolICMPv6:
 		return packet[IPv6Header:], netip.AddrFrom16([16]byte(packet[8:]))

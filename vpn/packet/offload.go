@@ -290,7 +290,8 @@ func (s *Super) describe(p []byte) bool {
 		if int(be.Uint16(p[2:])) != len(p) || p[6]&^0x40 != 0 || fold(sum(p[:IPv4Header], 0)) != 1<<16-1 {
 			return false
 		}
-	case p[0]>>4 == 6 && len(p) >= IPv6Header+UDPHeader && (p[6] == ProtocolTCP || p[6] == ProtocolUDP) && int(be.Uint16(p[4:])) == len(p)-IPv6Header:
+	case p[0]>>4 == 6 && len(p) >= IPv6Header+UDPHeader && (p[6] == ProtocolTCP || p[6] == ProtocolUDP) &&
+		int(be.Uint16(p[4:])) == len(p)-IPv6Header:
 		s.ip, s.protocol = IPv6Header, p[6]
 	default:
 		return false

@@ -153,12 +153,15 @@ func reorderWindow(s *stack.Stack, id stack.TransportEndpointID) time.Duration {
 // parseTCP returns the TCP segment in a valid IP packet. It returns nil for another protocol, a fragment or a malformed
 // segment.
 func parseTCP(ip []byte) (id stack.TransportEndpointID, segment header.TCP) {
-	if v4 := header.IPv4(ip); v4.IsValid(len(ip)) && v4.TransportProtocol() == header.TCPProtocolNumber && !v4.More() && v4.FragmentOffset() == 0 {
+	v4 := header.IPv4(ip)
+	if v4.IsValid(len(ip)) && v4.TransportProtocol() == header.TCPProtocolNumber &&
+		!v4.More() && v4.FragmentOffset() == 0 {
 		id.RemoteAddress, id.LocalAddress, segment = v4.SourceAddress(), v4.DestinationAddress(), v4.Payload()
 	} else if v6 := header.IPv6(ip); v6.IsValid(len(ip)) && v6.NextHeader() == uint8(header.TCPProtocolNumber) {
 		id.RemoteAddress, id.LocalAddress, segment = v6.SourceAddress(), v6.DestinationAddress(), v6.Payload()
 	}
-	if len(segment) < header.TCPMinimumSize || segment.DataOffset() < header.TCPMinimumSize || int(segment.DataOffset()) > len(segment) {
+	if len(segment) < header.TCPMinimumSize || segment.DataOffset() < header.TCPMinimumSize ||
+		int(segment.DataOffset()) > len(segment) {
 		return id, nil
 	}
 	id.RemotePort, id.LocalPort = segment.SourcePort(), segment.DestinationPort()

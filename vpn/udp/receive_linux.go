@@ -160,7 +160,8 @@ func networkPort(p *uint16) uint16 { return binary.BigEndian.Uint16((*[2]byte)(u
 // endpoint returns an endpoint equal to e, from the cache if possible.
 func (r *receiver) endpoint(e *Endpoint) conn.Endpoint {
 	a := e.Addr().As16()
-	h := (binary.LittleEndian.Uint64(a[8:]) ^ binary.LittleEndian.Uint64(a[:])<<1 ^ uint64(e.Port())<<16) * 0x9e3779b97f4a7c15 >> (64 - endpointBits)
+	mixed := binary.LittleEndian.Uint64(a[8:]) ^ binary.LittleEndian.Uint64(a[:])<<1 ^ uint64(e.Port())<<16
+	h := mixed * 0x9e3779b97f4a7c15 >> (64 - endpointBits)
 	if r.endpoints[h] == nil || *r.endpoints[h] != *e {
 		made := *e
 		r.endpoints[h] = &made

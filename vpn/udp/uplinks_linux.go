@@ -68,7 +68,8 @@ func (u *uplinks) close() {
 // interfaceFor returns the index of the interface for datagrams to an endpoint, or 0 if the routes decide.
 func (u *uplinks) interfaceFor(to *Endpoint) int32 {
 	b := u.current.Load()
-	if to.src.IsUnspecified() || slices.Contains(b.always, to.iface) || to.src.IsLinkLocalUnicast() || (to.iface != 0 && b.bySource[to.src] == to.iface) {
+	if to.src.IsUnspecified() || slices.Contains(b.always, to.iface) || to.src.IsLinkLocalUnicast() ||
+		(to.iface != 0 && b.bySource[to.src] == to.iface) {
 		return to.iface
 	}
 	return 0
@@ -80,7 +81,8 @@ func readBindings() *bindings {
 	links, _ := netlink.LinkList()
 	tunnels, vrfs := map[int]bool{}, map[int]bool{}
 	for _, l := range links {
-		tunnels[l.Attrs().Index], vrfs[l.Attrs().Index] = l.Type() == "tuntap" || l.Type() == "wireguard", l.Type() == "vrf"
+		tunnels[l.Attrs().Index] = l.Type() == "tuntap" || l.Type() == "wireguard"
+		vrfs[l.Attrs().Index] = l.Type() == "vrf"
 	}
 	for _, l := range links {
 		if a := l.Attrs(); tunnels[a.Index] || vrfs[a.Index] || vrfs[a.MasterIndex] {

@@ -261,7 +261,9 @@ func (c *Client) PeerOf(tb testing.TB, key [32]byte) (s PeerState) {
 // SetEndpoint points the client at another gateway.
 func (c *Client) SetEndpoint(tb testing.TB, to netip.AddrPort) {
 	tb.Helper()
-	if err := c.Device.IpcSet("public_key=" + hex.EncodeToString(c.cfg.PeerKey[:]) + "\nupdate_only=true\nendpoint=" + to.String() + "\n"); err != nil {
+	settings := "public_key=" + hex.EncodeToString(c.cfg.PeerKey[:]) +
+		"\nupdate_only=true\nendpoint=" + to.String() + "\n"
+	if err := c.Device.IpcSet(settings); err != nil {
 		tb.Fatalf("configure client: %v", err)
 	}
 }

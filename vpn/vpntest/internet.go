@@ -146,7 +146,8 @@ func (n *Internet) send(host netip.Addr, from, to netip.AddrPort, payload []byte
 	for _, tap := range n.taps {
 		tap(Datagram{From: from, To: to, Payload: slices.Clone(payload)})
 	}
-	if at := n.hostOf(to.Addr()); n.cut[[2]netip.Addr{host, at}] || n.down[host] || n.down[at] || n.deaf[at] || n.chance(n.faults.Loss) {
+	at := n.hostOf(to.Addr())
+	if n.cut[[2]netip.Addr{host, at}] || n.down[host] || n.down[at] || n.deaf[at] || n.chance(n.faults.Loss) {
 		return
 	}
 	if mtu := n.mtu[[2]netip.Addr{host, n.hostOf(to.Addr())}]; mtu != 0 && len(payload) > mtu {

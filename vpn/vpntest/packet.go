@@ -89,13 +89,15 @@ func Parse(packet []byte) (src, dst netip.Addr, protocol byte, payload []byte, o
 		if n < 20 || n > len(packet) {
 			return src, dst, 0, nil, false
 		}
-		return netip.AddrFrom4([4]byte(packet[12:16])), netip.AddrFrom4([4]byte(packet[16:20])), packet[9], packet[20:n], true
+		from, to := netip.AddrFrom4([4]byte(packet[12:16])), netip.AddrFrom4([4]byte(packet[16:20]))
+		return from, to, packet[9], packet[20:n], true
 	case len(packet) >= 40 && packet[0]>>4 == 6:
 		n := 40 + int(binary.BigEndian.Uint16(packet[4:]))
 		if n > len(packet) {
 			return src, dst, 0, nil, false
 		}
-		return netip.AddrFrom16([16]byte(packet[8:24])), netip.AddrFrom16([16]byte(packet[24:40])), packet[6], packet[40:n], true
+		from, to := netip.AddrFrom16([16]byte(packet[8:24])), netip.AddrFrom16([16]byte(packet[24:40]))
+		return from, to, packet[6], packet[40:n], true
 	}
 	return src, dst, 0, nil, false
 }

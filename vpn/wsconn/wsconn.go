@@ -97,7 +97,8 @@ func Upgrade(ctx context.Context, c net.Conn, host string) (*Conn, error) {
 		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
-	socket, answer, err := websocket.Dial(ctx, "wss://"+host+Path, &websocket.DialOptions{HTTPClient: client}) //nolint:bodyclose // Dial closes it
+	options := &websocket.DialOptions{HTTPClient: client}
+	socket, answer, err := websocket.Dial(ctx, "wss://"+host+Path, options) //nolint:bodyclose // Dial closes it
 	if err == nil {
 		return &Conn{socket, cork, tcpUnder(c)}, nil
 	}

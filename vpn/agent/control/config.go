@@ -189,7 +189,9 @@ func versionOf(data []byte) uint64 {
 }
 
 // decoder skips unknown fields, so fields can be added without a new protocol version.
-var decoder, _ = cbor.DecOptions{MaxArrayElements: maxItems, MaxMapPairs: 64, MaxNestedLevels: 8}.DecMode() // the options are valid
+var decoder, _ = cbor.DecOptions{
+	MaxArrayElements: maxItems, MaxMapPairs: 64, MaxNestedLevels: 8,
+}.DecMode() // the options are valid
 
 func (e Encoded) decode() (Config, error) {
 	if versionOf(e.data) != e.version {

@@ -331,8 +331,9 @@ func ParseEnrolKey(text string) (EnrolKey, error) {
 		return EnrolKey{}, ErrEnrolKey
 	}
 	var k EnrolKey
-	if decoder.Unmarshal(b[:n], &k) != nil || k.Secret == "" || len(k.Secret) > maxSecret || len(k.Addresses) == 0 || len(k.Epochs) > MaxEnrolEpochs ||
-		len(k.Addresses) > MaxEnrolAddresses || slices.ContainsFunc(k.Addresses, func(a string) bool { return !validEndpoint(a) }) {
+	if decoder.Unmarshal(b[:n], &k) != nil || k.Secret == "" || len(k.Secret) > maxSecret ||
+		len(k.Addresses) == 0 || len(k.Epochs) > MaxEnrolEpochs || len(k.Addresses) > MaxEnrolAddresses ||
+		slices.ContainsFunc(k.Addresses, func(a string) bool { return !validEndpoint(a) }) {
 		return EnrolKey{}, ErrEnrolKey
 	}
 	return k, nil

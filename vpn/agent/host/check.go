@@ -87,7 +87,8 @@ func query(ctx context.Context, servers []netip.Addr, name string) error {
 			n, from, failed := conn.ReadFromUDPAddrPort(answer)
 			header, malformed := new(dnsmessage.Parser).Start(answer[:max(n, 0)])
 			switch err = failed; {
-			case err != nil || malformed != nil || header.ID != id || !header.Response || !slices.Contains(servers, from.Addr().Unmap()):
+			case err != nil || malformed != nil || header.ID != id || !header.Response ||
+				!slices.Contains(servers, from.Addr().Unmap()):
 			case header.RCode == dnsmessage.RCodeSuccess || header.RCode == dnsmessage.RCodeNameError:
 				return nil
 			default:

@@ -229,7 +229,8 @@ func (s Settings) claims(local netip.Prefix) (netip.Prefix, bool) {
 		return netip.Prefix{}, false
 	}
 	for _, r := range s.Routes {
-		if covers(r, local) && (r == local || (!IsDefault(r) && !slices.ContainsFunc(privateBlocks, func(b netip.Prefix) bool { return covers(r, b) }))) {
+		coversBlock := func(b netip.Prefix) bool { return covers(r, b) }
+		if covers(r, local) && (r == local || (!IsDefault(r) && !slices.ContainsFunc(privateBlocks, coversBlock))) {
 			return r, true
 		}
 	}

@@ -323,7 +323,8 @@ func lockDNS(manager dnsManager) (*os.File, error) {
 // Otherwise it uses the directory's inode, because editing replaces the file.
 func resolvConfID() string {
 	var s unix.Statx_t
-	if err := unix.Statx(unix.AT_FDCWD, resolvConf, 0, unix.STATX_INO, &s); err != nil || s.Attributes&unix.STATX_ATTR_MOUNT_ROOT == 0 {
+	err := unix.Statx(unix.AT_FDCWD, resolvConf, 0, unix.STATX_INO, &s)
+	if err != nil || s.Attributes&unix.STATX_ATTR_MOUNT_ROOT == 0 {
 		// on error, all files get the same ID
 		_ = unix.Statx(unix.AT_FDCWD, filepath.Dir(resolvConf), 0, unix.STATX_INO, &s)
 	}

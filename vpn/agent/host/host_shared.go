@@ -64,10 +64,11 @@ func newSharedHost(s system, log *slog.Logger) *sharedHost {
 		system: s, routes: map[netip.Prefix]bool{}, warnings: newWarnings(cmp.Or(log, slog.New(slog.DiscardHandler))),
 	}
 	h.changed = make(chan struct{}, 1)
-	h.resolver = NewResolver(s.nameServers, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
-		_ = h.keepOutside(&h.lookups, to.Addr()) // on error the query goes through the tunnel, which may work
-		return new(net.Dialer).DialContext(ctx, network, to.String())
-	})
+	h.resolver = NewResolver(s.nameServers,
+		func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
+			_ = h.keepOutside(&h.lookups, to.Addr()) // on error the query goes through the tunnel, which may work
+			return new(net.Dialer).DialContext(ctx, network, to.String())
+		})
 	err := h.applyDNS(dnsPlan{})
 	h.warn("cannot undo all changes of an earlier run", err != nil, "error", err)
 	return h

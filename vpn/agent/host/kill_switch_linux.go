@@ -67,7 +67,8 @@ func planKillSwitch(s Settings, tunnel string, n network) nft.Table {
 func (h *Host) keepKillSwitch() {
 	var err error
 	if h.settings.KillSwitch {
-		if table := planKillSwitch(*h.settings, h.name, networkOf(h.host.Result().State.Network, h.name)); !table.InPlace() {
+		table := planKillSwitch(*h.settings, h.name, networkOf(h.host.Result().State.Network, h.name))
+		if !table.InPlace() {
 			err = table.Install()
 		}
 	} else if tables, _ := nft.Comments(killSwitchTable, ""); len(tables) > 0 { // the kernel may lack nftables
@@ -84,7 +85,8 @@ func checkKillSwitch(s Settings, routes routePlan, ownServers []netip.Addr) erro
 	usable := func(a netip.Addr) bool {
 		return a.IsLoopback() || routes.kindOf(a) == unix.RTN_UNICAST || !containsAddr(s.blocked(), a.WithZone(""))
 	}
-	if !s.KillSwitch || planDNS(s, s.Networks).allNames || len(ownServers) == 0 || slices.ContainsFunc(ownServers, usable) {
+	if !s.KillSwitch || planDNS(s, s.Networks).allNames || len(ownServers) == 0 ||
+		slices.ContainsFunc(ownServers, usable) {
 		return nil
 	}
 	return fmt.Errorf("the kill switch blocks the host's name servers %v; give the device a name server in the tunnel",

@@ -113,7 +113,8 @@ func planSysctls(current map[string]string, tunnel string, branch []branchLink) 
 		if b.network.Addr().Is6() {
 			want[ipv6Forwarding] = "1"
 		} else {
-			want[host.LinkKey("ipv4", b.link, "forwarding")], want[host.LinkKey("ipv4", tunnel, "forwarding")] = "1", "1"
+			want[host.LinkKey("ipv4", b.link, "forwarding")] = "1"
+			want[host.LinkKey("ipv4", tunnel, "forwarding")] = "1"
 		}
 	}
 	if strictReversePath(current) {
@@ -235,7 +236,8 @@ func networkOf(from host.Network, ignore string) network {
 	}
 	for _, r := range from.Routes {
 		to, hops := host.PrefixOf(r.Dst), r.MultiPath
-		if r.Table != unix.RT_TABLE_MAIN || r.Type != unix.RTN_UNICAST || !to.IsValid() || (to.Addr().Is6() && to.Addr().IsLinkLocalUnicast()) {
+		linkLocal := to.Addr().Is6() && to.Addr().IsLinkLocalUnicast()
+		if r.Table != unix.RT_TABLE_MAIN || r.Type != unix.RTN_UNICAST || !to.IsValid() || linkLocal {
 			continue
 		}
 		if len(hops) == 0 {

@@ -112,7 +112,8 @@ func planRivals(routes routePlan, state host.State) (rules []host.PolicyRule) {
 			}
 			for _, r := range state.Routes {
 				to := host.PrefixOf(r.Dst)
-				if r.Table != rule.Table || r.Family != rule.Family || r.Type == unix.RTN_THROW || to.Bits() <= rule.SuppressPrefixlen {
+				if r.Table != rule.Table || r.Family != rule.Family || r.Type == unix.RTN_THROW ||
+					to.Bits() <= rule.SuppressPrefixlen {
 					continue
 				}
 				if to.Bits() == 0 && rule.Invert {

@@ -100,10 +100,13 @@ func (u utun) setAddress(p netip.Prefix, wanted bool) error {
 // setRoute adds or deletes a route through a route(4) socket.
 func (u utun) setRoute(to netip.Prefix, wanted bool) error {
 	mask, _ := netip.AddrFromSlice(net.CIDRMask(to.Bits(), to.Addr().BitLen()))
-	message := route.RouteMessage{Type: unix.RTM_DELETE, Flags: unix.RTF_UP | unix.RTF_STATIC, Seq: 1, Addrs: []route.Addr{
-		unix.RTAX_DST: toRouteAddr(to.Addr()), unix.RTAX_GATEWAY: &route.LinkAddr{Index: u.Index},
-		unix.RTAX_NETMASK: toRouteAddr(mask),
-	}}
+	message := route.RouteMessage{
+		Type: unix.RTM_DELETE, Flags: unix.RTF_UP | unix.RTF_STATIC, Seq: 1,
+		Addrs: []route.Addr{
+			unix.RTAX_DST: toRouteAddr(to.Addr()), unix.RTAX_GATEWAY: &route.LinkAddr{Index: u.Index},
+			unix.RTAX_NETMASK: toRouteAddr(mask),
+		},
+	}
 	if wanted {
 		message.Type = unix.RTM_ADD
 	}

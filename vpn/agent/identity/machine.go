@@ -121,7 +121,8 @@ func Adapters(root fs.FS) (all []Adapter) {
 		adapter := path.Dir(path.Dir(bus))
 		target, _ := fs.ReadLink(root, bus)
 		const permanent = "0" // NET_ADDR_PERM
-		if mac := read(adapter + "/address"); mac != "" && path.Base(target) != "usb" && read(adapter+"/addr_assign_type") == permanent {
+		mac := read(adapter + "/address")
+		if mac != "" && path.Base(target) != "usb" && read(adapter+"/addr_assign_type") == permanent {
 			all = append(all, Adapter{mac, strings.Contains(read(adapter+"/uevent"), "DEVTYPE=wlan")})
 		}
 	}

@@ -256,7 +256,8 @@ var forwardSyntax = regexp.MustCompile(`^(?:(\[[^\]]+\]|[^:]+):)?(\d+):((?:\[[^\
 func ParseForward(s string) (Forward, error) {
 	m := forwardSyntax.FindStringSubmatch(s)
 	if m == nil {
-		return Forward{}, fmt.Errorf("invalid port forward %.80q: want [ADDRESS:]PORT:HOST:PORT, such as 8080:intranet:80", s)
+		return Forward{}, fmt.Errorf(
+			"invalid port forward %.80q: want [ADDRESS:]PORT:HOST:PORT, such as 8080:intranet:80", s)
 	}
 	listen, err := ParseListen(m[1] + ":" + m[2])
 	if err == nil {

@@ -177,11 +177,12 @@ func (s *ruleset) accept(c *nftables.Chain, p probe, before uint64) error {
 	if p.reply || p.routed {
 		state = inState(c, p)
 	}
-	r := &nftables.Rule{Table: c.Table, Chain: c, Position: before, UserData: commentData(comment), Exprs: slices.Concat(
+	exprs := slices.Concat(
 		[]expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Register: 1, Data: append([]byte(name), 0)}},
 		state,
 		[]expr.Any{&expr.Counter{}, &expr.Verdict{Kind: expr.VerdictAccept}},
-	)}
+	)
+	r := &nftables.Rule{Table: c.Table, Chain: c, Position: before, UserData: commentData(comment), Exprs: exprs}
 	if before == 0 {
 		s.conn.AddRule(r)
 	} else {

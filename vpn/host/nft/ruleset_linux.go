@@ -66,7 +66,8 @@ func (s *ruleset) forwardChains() []*nftables.Chain {
 	s.fail("chains", err)
 	return slices.DeleteFunc(chains, func(c *nftables.Chain) bool {
 		isGateway := c.Table.Family == nftables.TableFamilyINet && strings.HasPrefix(c.Table.Name, GatewayPrefix)
-		if familyNames[c.Table.Family] == "" || isGateway || c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
+		if familyNames[c.Table.Family] == "" || isGateway ||
+			c.Hooknum == nil || *c.Hooknum != *nftables.ChainHookForward {
 			return true
 		}
 		table, err := s.conn.ListTableOfFamily(c.Table.Name, c.Table.Family)

@@ -261,7 +261,8 @@ func (f LinkField) In(names []string) Term {
 	set := &lookup{keyType: nftables.TypeIFName}
 	for _, name := range names {
 		if ValidName(name) {
-			texts, set.elements = append(texts, quoted(name)), append(set.elements, nftables.SetElement{Key: paddedName(name)})
+			texts = append(texts, quoted(name))
+			set.elements = append(set.elements, nftables.SetElement{Key: paddedName(name)})
 		}
 	}
 	switch len(texts) {
