@@ -41,16 +41,19 @@ func alertCommand() *cli.Command {
 			derive(api.RemoveSilence, cli.Command{Name: "unsilence", Usage: "end a silence", ArgsUsage: "ID"}, nil,
 				nil),
 			receiverCommand(),
-			{Name: "rule", Usage: "show and change the rules that turn problems into alerts", Subcommands: []*cli.Command{
-				derive(api.ListAlertRules, cli.Command{Name: "list", Usage: "list the rules"}, nil, alertRuleTable),
-				derive(api.ChangeAlertRule, cli.Command{
-					Name: "set", Usage: "change a rule", ArgsUsage: "NAME",
-					Flags: []cli.Flag{
-						&cli.BoolFlag{Name: "on", Usage: "enable the rule"},
-						&cli.BoolFlag{Name: "off", Usage: "disable the rule and resolve its firing alerts"},
-					},
-				}, readOnOff, printAlertRule),
-			}},
+			{
+				Name: "rule", Usage: "show and change the rules that turn problems into alerts",
+				Subcommands: []*cli.Command{
+					derive(api.ListAlertRules, cli.Command{Name: "list", Usage: "list the rules"}, nil, alertRuleTable),
+					derive(api.ChangeAlertRule, cli.Command{
+						Name: "set", Usage: "change a rule", ArgsUsage: "NAME",
+						Flags: []cli.Flag{
+							&cli.BoolFlag{Name: "on", Usage: "enable the rule"},
+							&cli.BoolFlag{Name: "off", Usage: "disable the rule and resolve its firing alerts"},
+						},
+					}, readOnOff, printAlertRule),
+				},
+			},
 		},
 	}
 }

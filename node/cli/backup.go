@@ -239,7 +239,8 @@ func restoreObjects(c *cli.Context, plain io.Reader) error {
 				count(len(r.Objects), "object"), localTime(r.Made))
 			return printObjects(c.App.Writer, r.Objects)
 		}
-		if slices.ContainsFunc(r.Objects, func(o api.BackupObject) bool { return o.Disabled && o.Kind == api.ObjectDevice }) {
+		isDisabledDevice := func(o api.BackupObject) bool { return o.Disabled && o.Kind == api.ObjectDevice }
+		if slices.ContainsFunc(r.Objects, isDisabledDevice) {
 			defer fmt.Fprintln(c.App.ErrWriter,
 				"hint: disabled devices connect only after `gatemesh device enable NAME`")
 		}

@@ -55,12 +55,16 @@ func benchCommand() *cli.Command {
 				Action:      withArg(benchClean),
 				Description: "RUN is the name that the run printed, such as bench-abcdef. The names of the run's devices begin with it.",
 			},
-			{Name: benchGateway, Usage: "run one of a benchmark's own gateways", Hidden: true, Flags: upCommand().Flags, Action: func(c *cli.Context) error {
-				return bench.Tethered(c.Context, os.Stdin, c.String("data"), func(ctx context.Context) error {
-					c.Context = ctx
-					return up(c)
-				})
-			}},
+			{
+				Name: benchGateway, Usage: "run one of a benchmark's own gateways", Hidden: true,
+				Flags: upCommand().Flags,
+				Action: func(c *cli.Context) error {
+					return bench.Tethered(c.Context, os.Stdin, c.String("data"), func(ctx context.Context) error {
+						c.Context = ctx
+						return up(c)
+					})
+				},
+			},
 		},
 	}
 }

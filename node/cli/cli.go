@@ -159,7 +159,9 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 		category string
 		commands []*cli.Command
 	}{
-		{"Start", []*cli.Command{demoCommand(), underServiceManager(upCommand()), serviceCommand(), importCommand(), command.New(Version())}},
+		{"Start", []*cli.Command{
+			demoCommand(), underServiceManager(upCommand()), serviceCommand(), importCommand(), command.New(Version()),
+		}},
 		{"Configure", []*cli.Command{
 			deviceCommand(), enrolKeyCommand(), gatewayCommand(), tokenCommand(), keyCommand(), networkCommand(),
 			ruleCommand(), userCommand(),
@@ -169,7 +171,9 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 			statusCommand(), doctorCommand(), monitorCommand(), historyCommand(), alertCommand(), drainCommand(),
 			backupCommand(), restoreCommand(),
 		}},
-		{otherCommands, []*cli.Command{apiTokenCommand(), auditCommand(), benchCommand(), directoryCommand(), dnsCommand(), versionCommand()}},
+		{otherCommands, []*cli.Command{
+			apiTokenCommand(), auditCommand(), benchCommand(), directoryCommand(), dnsCommand(), versionCommand(),
+		}},
 	} {
 		for _, c := range group.commands {
 			c.Category = group.category

@@ -76,7 +76,8 @@ func nounsAt(l commandLine, last string) []string {
 	}
 	first, _, _ := strings.Cut(cmd.ArgsUsage, " ")
 	switch {
-	case len(l.words) > 0 && !strings.HasSuffix(first, "..."), slices.Contains([]string{"add", "restore", "invite"}, cmd.Name):
+	case len(l.words) > 0 && !strings.HasSuffix(first, "..."),
+		slices.Contains([]string{"add", "restore", "invite"}, cmd.Name):
 	case strings.Contains(first, "DEVICE|GATEWAY"):
 		return []string{"device", "gateway"}
 	case strings.Contains(first, "GATEWAY"):

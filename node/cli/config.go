@@ -194,7 +194,9 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 			return cfg, fmt.Errorf("%s:%d: %s is neither text nor a number", where, lineOf(b, name), name)
 		}
 	}
-	cfg.Networks, cfg.EnrolKeys, cfg.Devices = sectionFor[api.NewNetwork](f.Networks), sectionFor[api.ConfigEnrolKey](f.EnrolKeys), sectionFor[api.ConfigDevice](f.Devices)
+	cfg.Networks = sectionFor[api.NewNetwork](f.Networks)
+	cfg.EnrolKeys = sectionFor[api.ConfigEnrolKey](f.EnrolKeys)
+	cfg.Devices = sectionFor[api.ConfigDevice](f.Devices)
 	for _, t := range f.Networks {
 		cfg.Networks = append(cfg.Networks, api.NewNetwork(t))
 	}

@@ -38,7 +38,8 @@ func schemaCommand() *cli.Command {
 // configSchema returns the JSON Schema of [configFile]. It uses draft 7, which editors for TOML support.
 func configSchema() *huma.Schema {
 	s := typeSchema(reflect.TypeFor[configFile]())
-	s.Title, s.Extensions = "gatemesh configuration", map[string]any{"$schema": "http://json-schema.org/draft-07/schema#"}
+	s.Title = "gatemesh configuration"
+	s.Extensions = map[string]any{"$schema": "http://json-schema.org/draft-07/schema#"}
 	s.Properties["format"].Enum = []any{float64(configFormat)}
 	settings := s.Properties["settings"]
 	for _, x := range node.Settings() {

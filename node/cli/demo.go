@@ -65,7 +65,10 @@ func readKeys(terminal io.Reader, keys chan<- byte, quit func()) {
 	const ctrlC, ctrlD = 3, 4
 	defer quit()
 	for key := make([]byte, 1); ; {
-		if _, err := io.ReadFull(terminal, key); err != nil || key[0] == bench.KeyQuit || key[0] == ctrlC || key[0] == ctrlD {
+		if _, err := io.ReadFull(terminal, key); err != nil {
+			return
+		}
+		if key[0] == bench.KeyQuit || key[0] == ctrlC || key[0] == ctrlD {
 			return
 		}
 		select {

@@ -383,7 +383,8 @@ func resumeBatch(c *cli.Context, dir batchDir) error {
 	}
 	for _, d := range b.Devices {
 		text, _ := os.ReadFile(dir.file(d))
-		if f, err := wgquick.Parse(string(text)); err != nil || (!f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey)) {
+		f, err := wgquick.Parse(string(text))
+		if err != nil || (!f.HasKeyOf(d.PublicKey) && !wgquick.AsksForKeyOf(string(text), d.PublicKey)) {
 			return fault.Hintf("restore the file, or delete "+dir.journal()+" to abandon the run",
 				"%q is missing or has another key", dir.file(d))
 		}
@@ -404,7 +405,8 @@ func finishBatch(c *cli.Context, s *rpc.Client, b api.DeviceBatch, dir batchDir,
 	}
 	warnOfAddress(c, s, common.Endpoint)
 	printNotes(c, common.Notes)
-	if i := slices.IndexFunc(b.Devices, func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }); i >= 0 {
+	hasLongName := func(d api.BatchDevice) bool { return len(d.Name) > maxInterfaceName }
+	if i := slices.IndexFunc(b.Devices, hasLongName); i >= 0 {
 		warnOfFileName(c, b.Devices[i].Name)
 	}
 	var added []addedDevice

@@ -119,7 +119,8 @@ func rekeyInto(c *cli.Context, s *rpc.Client, d api.AffectedDevice, options api.
 	if err != nil {
 		return err
 	}
-	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{{Name: filepath.Base(path)}}); err != nil {
+	empty := []atomicfile.File{{Name: filepath.Base(path)}}
+	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), empty); err != nil {
 		return err
 	}
 	e, err := api.RekeyDevice.Call(c.Context, s, d.ID, api.NewKey{

@@ -216,7 +216,8 @@ func directoryRemove(c *cli.Context, kind string) error {
 		return usagef("specify ldap or oidc")
 	}
 	if !c.Bool(yesFlag.Name) {
-		if err := confirm(c, "The directory's users will be logged out and cannot log in again; their devices are kept. Remove the directory?", "--yes"); err != nil {
+		const question = "The directory's users will be logged out and cannot log in again; their devices are kept. Remove the directory?"
+		if err := confirm(c, question, "--yes"); err != nil {
 			return err
 		}
 	}

@@ -178,7 +178,8 @@ func state(g api.Gateway) string {
 	switch {
 	case g.State == api.Alive && g.Draining:
 		return "draining"
-	case g.State == api.Alive && !g.Serving && (g.ProbeState == api.ProbeFailing || g.ProbeState == api.ProbeRecovering):
+	case g.State == api.Alive && !g.Serving &&
+		(g.ProbeState == api.ProbeFailing || g.ProbeState == api.ProbeRecovering):
 		return "unavailable"
 	case g.State == api.Alive && g.ReadOnly:
 		return "read-only"

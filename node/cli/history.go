@@ -203,7 +203,8 @@ func printTraffic(w io.Writer, h api.History) error {
 			lossText(line), roundTripText(line.RoundTrip), bar))
 	}
 	rows = append(rows, row("total", "", bytesText(h.Rx), bytesText(h.Tx), "", "", ""))
-	if err := printTable(w, row("traffic from", "mean devices", "upload", "download", "loss", "round trip", ""), rows); err != nil {
+	heading := row("traffic from", "mean devices", "upload", "download", "loss", "round trip", "")
+	if err := printTable(w, heading, rows); err != nil {
 		return err
 	}
 	_, err := fmt.Fprintln(w)

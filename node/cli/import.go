@@ -60,7 +60,8 @@ func importFlags(category string) (all []cli.Flag) {
 		all = append(all,
 			&cli.StringFlag{Name: f[0], Category: category, Usage: "`" + f[1] + "` " + f[2], EnvVars: variable(f[0])})
 	}
-	key, phrase := importKey.newFlag("the server's key, if its files lack it"), importPassphrase.newFlag("passphrase of an encrypted database")
+	key := importKey.newFlag("the server's key, if its files lack it")
+	phrase := importPassphrase.newFlag("passphrase of an encrypted database")
 	key.Category, phrase.Category = category, category
 	return append(all, key, phrase)
 }
@@ -324,7 +325,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	}
 	var askServer []string
 	for _, p := range r.Server.Peers {
-		if slices.ContainsFunc(p.Client.DNS, isServer) || (len(p.Client.DNS) == 0 && slices.ContainsFunc(r.Server.Defaults.DNS, isServer)) {
+		if slices.ContainsFunc(p.Client.DNS, isServer) ||
+			(len(p.Client.DNS) == 0 && slices.ContainsFunc(r.Server.Defaults.DNS, isServer)) {
 			askServer = append(askServer, p.Name)
 		}
 	}

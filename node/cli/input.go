@@ -46,7 +46,8 @@ func inContainer() bool {
 // and have hints of their own.
 func lacksHostFile(err error, path []*cli.Command) bool {
 	_, isSocket := errors.AsType[*net.OpError](err)
-	if !inContainer() || isSocket || errors.Is(err, errWriteSigningKey) || len(path) == 0 || slices.Contains([]string{"up", "connect", "service"}, path[0].Name) {
+	if !inContainer() || isSocket || errors.Is(err, errWriteSigningKey) || len(path) == 0 ||
+		slices.Contains([]string{"up", "connect", "service"}, path[0].Name) {
 		return false
 	}
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)

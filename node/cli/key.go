@@ -147,7 +147,8 @@ func readRotation(c *cli.Context, r *api.Rotation) (err error) {
 	case epochless && c.IsSet(signingKeyFlag.Name):
 		return usagef("replacing the %s key needs no --signing-key", kind)
 	}
-	if r.Signatures, r.Nonce, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since, Skip: r.Skip}); err != nil || kind != api.KeyAll {
+	r.Signatures, r.Nonce, err = signChange(c, api.EpochChange{Keys: kind, Since: r.Since, Skip: r.Skip})
+	if err != nil || kind != api.KeyAll {
 		return err
 	}
 	return confirmArg(c, "All passwords, API tokens, enrol keys and invitations will be revoked, and every device will need a new configuration. Replace %s keys?")

@@ -73,7 +73,8 @@ func gatewayAdd(c *cli.Context, where string) error {
 				"%d other gateways are connected to it", found.Connected)
 		}
 		if !c.Bool("yes") {
-			if err := confirm(c, "Replace that gateway's devices and settings with this cluster's?", "--yes"); err != nil {
+			const question = "Replace that gateway's devices and settings with this cluster's?"
+			if err := confirm(c, question, "--yes"); err != nil {
 				return err
 			}
 		}
@@ -243,7 +244,8 @@ func evictCommand() *cli.Command {
 		if e.Since.IsZero() {
 			question = "Without --since every other gateway gets the new keys, including any that an attacker has added. " + question
 		}
-		if e.Signatures, e.Nonce, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since}); err != nil {
+		e.Signatures, e.Nonce, err = signChange(c, api.EpochChange{Evict: c.Args().First(), Since: e.Since})
+		if err != nil {
 			return err
 		}
 		return confirmArg(c, question)
@@ -279,7 +281,8 @@ func printEviction(w io.Writer, e api.Eviction) error {
 	for _, x := range e.Exposed {
 		fmt.Fprintf(w, "  %s: %s\n", x.What, x.Remedy)
 	}
-	if err := printFilesToRenew(w, thief+" can still pose as the cluster to these devices, and then read their traffic.", e.Files); err != nil {
+	warning := thief + " can still pose as the cluster to these devices, and then read their traffic."
+	if err := printFilesToRenew(w, warning, e.Files); err != nil {
 		return err
 	}
 	for _, x := range []struct {
@@ -312,7 +315,8 @@ func printReview(w io.Writer, e api.Eviction, renewal string) error {
 	if err := printWritten(w, "Review these recent changes made by the evicted gateway", e.Written); err != nil {
 		return err
 	}
-	if err := printWritten(w, "Review these changes, made at gateways that had not heard of "+renewal+" yet", e.Late); err != nil {
+	heading := "Review these changes, made at gateways that had not heard of " + renewal + " yet"
+	if err := printWritten(w, heading, e.Late); err != nil {
 		return err
 	}
 	err := printWritten(w, "These changes were dropped; apply or dismiss each with `gatemesh cluster conflicts`",

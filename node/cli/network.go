@@ -282,7 +282,8 @@ func dnsText(d api.DNS) string {
 	var servers []string
 	otherPort := false
 	for _, s := range d.Servers {
-		servers, otherPort = append(servers, s.Gateway+" at "+s.Listen), otherPort || !strings.HasSuffix(s.Listen, ":53")
+		servers = append(servers, s.Gateway+" at "+s.Listen)
+		otherPort = otherPort || !strings.HasSuffix(s.Listen, ":53")
 	}
 	if len(servers) > 0 {
 		row("answered by", strings.Join(servers, ", "))

@@ -63,7 +63,8 @@ func printLoginPolicy(o *output, p api.LoginPolicy) error {
 	for i, r := range p.Requirements {
 		rows[i] = table.Row{r.Devices, lifetimeText(r.Lifetime), r.Selected, r.Locked, dash(r.Problem)}
 	}
-	if err := printTable(o.stdout, table.Row{"devices", "login lasts", "selected", "locked", "problem"}, rows); err != nil {
+	heading := table.Row{"devices", "login lasts", "selected", "locked", "problem"}
+	if err := printTable(o.stdout, heading, rows); err != nil {
 		return err
 	}
 	if p.URL != "" {

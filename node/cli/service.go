@@ -149,7 +149,9 @@ func serviceInstall(c *cli.Context) error {
 		}
 	}
 	if n := settings["bootstrap-expect"]; n != "" {
-		fmt.Fprintf(c.App.ErrWriter, "note: a new cluster starts when %s gateways run, so install the others now; this command waits up to %v\n", n, serviceWait)
+		fmt.Fprintf(c.App.ErrWriter,
+			"note: a new cluster starts when %s gateways run, so install the others now; this command waits up to %v\n",
+			n, serviceWait)
 	}
 	gateway, err := installAndAwait(c.Context, installedService{in}, settings, in.LogHint)
 	if err != nil {
@@ -161,11 +163,15 @@ func serviceInstall(c *cli.Context) error {
 
 // installedText reports a successful installation, given the state of the gateway.
 func installedText(in *installer.Installer, gateway string) string {
-	text := fmt.Sprintf("The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n", gateway, in.Settings, in.Data)
+	text := fmt.Sprintf(
+		"The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n",
+		gateway, in.Settings, in.Data)
 	if strings.HasPrefix(gateway, gatewayStarting) {
 		text += "The gateway keeps trying in the background; you need not repeat this command.\n"
 	}
-	return text + fmt.Sprintf("`%[1]sgatemesh status` shows the cluster, `%[1]sgatemesh user setup-link` opens the web page, and %[2]s.\n", asAdministrator, in.LogHint)
+	return text + fmt.Sprintf(
+		"`%[1]sgatemesh status` shows the cluster, `%[1]sgatemesh user setup-link` opens the web page, and %[2]s.\n",
+		asAdministrator, in.LogHint)
 }
 
 // gatewayService is the system service and its gateway.
@@ -287,7 +293,8 @@ func serviceStatus(c *cli.Context) error {
 	if silent != nil {
 		gateway = "does not answer"
 	}
-	fields, service := map[string]any{"service": state, "gateway": gateway, "settings": in.Settings, "data": in.Data}, string(state)
+	fields := map[string]any{"service": state, "gateway": gateway, "settings": in.Settings, "data": in.Data}
+	service := string(state)
 	if starts, known := in.StartsAtBoot(c.Context); known && state != installer.NotInstalled {
 		fields["starts_at_boot"] = starts
 		if starts {

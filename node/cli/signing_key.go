@@ -102,7 +102,8 @@ func checkDraft(draft api.EpochDraft, change api.EpochChange) (epoch.Proposal, e
 		signers = append(signers, hex.EncodeToString(k[:]))
 	}
 	evicts := change.Evict != ""
-	if !slices.Equal(signers, change.OfflineKeys) || proposal.Offline != (len(signers) > 0) || len(proposal.Evicts) > 1 ||
+	if !slices.Equal(signers, change.OfflineKeys) || proposal.Offline != (len(signers) > 0) ||
+		len(proposal.Evicts) > 1 ||
 		(len(proposal.Evicts) == 1) != evicts || proposal.Renews() != (evicts || change.Keys == api.KeyAll) ||
 		(change.Keys == api.KeySigning && proposal.WireGuard != epoch.Key{}) {
 		return proposal, errors.New("the gateway's draft is not the change that you asked for")

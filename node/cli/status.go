@@ -195,7 +195,9 @@ func warnOfAddress(c *cli.Context, s *rpc.Client, endpoints ...string) {
 	}
 	for _, p := range st.Problems {
 		if problem.GatewayAddress.Is(p) {
-			fmt.Fprintf(c.App.ErrWriter, "warning: the address in this output may not be reachable from other machines: %s\nhint: %s\n", p.Text, p.Hint)
+			fmt.Fprintf(c.App.ErrWriter,
+				"warning: the address in this output may not be reachable from other machines: %s\nhint: %s\n",
+				p.Text, p.Hint)
 		}
 	}
 }
@@ -390,7 +392,8 @@ func diagnostics(c *cli.Context) error {
 		_, err = unescaped(c.App.Writer).Write(content)
 		return err
 	}
-	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{{Name: filepath.Base(path), Content: content}}); err != nil {
+	file := atomicfile.File{Name: filepath.Base(path), Content: content}
+	if err := atomicfile.CreateAll(c.Context, filepath.Dir(path), []atomicfile.File{file}); err != nil {
 		return err
 	}
 	fmt.Fprintf(c.App.ErrWriter, "wrote %s (zip, %s)\n", path, bytesText(uint64(len(content))))

@@ -143,7 +143,8 @@ func printConflicts(o *output, all []api.Conflict) error {
 		if c.Revokes {
 			warning = " (may have revoked access)"
 		}
-		if err := o.printf("%s  %.8s  %s %s%s: %s\n", title, c.ID, c.Kind, c.Name, warning, strings.Join(c.Changes, "; ")); err != nil {
+		details := strings.Join(c.Changes, "; ")
+		if err := o.printf("%s  %.8s  %s %s%s: %s\n", title, c.ID, c.Kind, c.Name, warning, details); err != nil {
 			return err
 		}
 		title = ""

@@ -100,7 +100,8 @@ func readJoin(s string, cfg *node.Config) error {
 				text = word
 			}
 		}
-	} else if strings.HasPrefix(s, "gmk1-") || membership.IsUnusedKey(s) { // as a host name, the key would be logged and sent to DNS
+	} else if strings.HasPrefix(s, "gmk1-") || membership.IsUnusedKey(s) {
+		// as a host name, the key would be logged and sent to DNS
 		return fault.Hintf("give it with --key", "--join is a cluster key, not an address or a join token")
 	} else if !membership.IsJoinToken(s) {
 		if api.HideSecrets(s) != s {

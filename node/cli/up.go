@@ -178,7 +178,8 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 
 // upConfig converts the settings of `gatemesh up` to a node.Config.
 func upConfig(given upSettings, data string) (cfg node.Config, err error) {
-	if cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true"); err != nil {
+	cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true")
+	if err != nil {
 		return cfg, err
 	}
 	for _, f := range cfg.Flags() {
@@ -198,7 +199,8 @@ func upConfig(given upSettings, data string) (cfg node.Config, err error) {
 		cfg.MDNS, cfg.Demo = node.MDNSOff, true
 	}
 	// Config represents "off" and the default ACME URL as an empty field.
-	for field, zero := range map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt} {
+	zeros := map[*string]string{&cfg.Health: "off", &cfg.Admin: "off", &cfg.AdminACME: node.LetsEncrypt}
+	for field, zero := range zeros {
 		if *field == zero {
 			*field = ""
 		}

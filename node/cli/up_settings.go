@@ -99,7 +99,8 @@ func (s upSettings) flagValue(flag string) string {
 	}
 	// urfave/cli reports an empty environment variable as a flag set to false; treat that flag as unset. Count is 0
 	// unless the flag is on the command line.
-	if f, ok := findFlag(s.c.Command.Flags, flag).(*cli.BoolFlag); ok && s.c.Count(flag) == 0 && os.Getenv(firstOf(f.EnvVars)) == "" {
+	f, ok := findFlag(s.c.Command.Flags, flag).(*cli.BoolFlag)
+	if ok && s.c.Count(flag) == 0 && os.Getenv(firstOf(f.EnvVars)) == "" {
 		return ""
 	}
 	if list, ok := s.c.Value(flag).(cli.StringSlice); ok {

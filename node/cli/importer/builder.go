@@ -370,7 +370,8 @@ func (b *builder) claimHostBits(p *peer) {
 	for _, prefix := range b.holders.of(p) {
 		addr := single(prefix.Addr())
 		holder := b.holders[addr]
-		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) && (holder == nil || (holder.Disabled && !p.Disabled)) {
+		if prefix != prefix.Masked() && contains(b.Server.Addresses, prefix.Addr()) &&
+			(holder == nil || (holder.Disabled && !p.Disabled)) {
 			p.allowed = append(p.allowed, addr)
 			b.holders[addr] = p
 		}
@@ -538,7 +539,8 @@ func (b *builder) applyRunning(path string) error {
 		b.Server.PrivateKey, b.Server.PublicKey, b.Server.Port = "", "", 0
 	}
 	shared := slices.ContainsFunc(running.peers, func(q *peer) bool { return b.byKey[q.PublicKey] != nil })
-	if differ(b.Server.PublicKey, running.Server.PublicKey) || (b.Server.PublicKey == "" && len(b.peers) > 0 && !shared) {
+	noPeerInCommon := b.Server.PublicKey == "" && len(b.peers) > 0 && !shared
+	if differ(b.Server.PublicKey, running.Server.PublicKey) || noPeerInCommon {
 		return refusef(running.path, "run `wg showconf` for the interface that you are importing",
 			"this is not the same server as %s", b.path)
 	}

@@ -326,7 +326,8 @@ func assignComments(sections []*section, end []wgconf.Line) {
 		if len(previous) == len(s.above) && !s.heading.Spaced && !namesTrail {
 			previous = nil
 		}
-		if i := slices.IndexFunc(previous, func(l wgconf.Line) bool { return opensPeer.MatchString(l.Comment) }); i >= 0 {
+		opens := func(l wgconf.Line) bool { return opensPeer.MatchString(l.Comment) }
+		if i := slices.IndexFunc(previous, opens); i >= 0 {
 			previous = previous[:i]
 		}
 		above := commentsOf(lastParagraph(s.above[len(previous):]))

@@ -160,10 +160,11 @@ var (
 	onlyIPv4     = regexp.MustCompile(`\biptables|\brule ip |\bip [sd]addr\b|\bipv4\b|--add-masquerade`)
 	onlyIPv6     = regexp.MustCompile(`\bip6tables|\brule ip6 |\bip6 [sd]addr\b|\bipv6\b`)
 	nftFamily    = regexp.MustCompile(`^nft (?:add|insert) rule (\S+)`) // the family is ip if a table comes first
-	sourceOption = regexp.MustCompile(`(?: -s | --source[= ]| --src[= ]| saddr | from | address=)"?([[:xdigit:].:]+/\d+)`)
-	outOption    = regexp.MustCompile(` (?:-o|oifname|out on)( !=)? ([^%!\s]\S*)`)
-	inTunnel     = regexp.MustCompile(` (-i|iifname|in on) %i`)
-	natAddress   = regexp.MustCompile(` (?:-j SNAT --to\S*|snat(?: ip6?)? to) (\S+)$`)
+	sourceOption = regexp.MustCompile(
+		`(?: -s | --source[= ]| --src[= ]| saddr | from | address=)"?([[:xdigit:].:]+/\d+)`)
+	outOption  = regexp.MustCompile(` (?:-o|oifname|out on)( !=)? ([^%!\s]\S*)`)
+	inTunnel   = regexp.MustCompile(` (-i|iifname|in on) %i`)
+	natAddress = regexp.MustCompile(` (?:-j SNAT --to\S*|snat(?: ip6?)? to) (\S+)$`)
 )
 
 // parseRules returns a firewall command's rule for each IP version to which the command applies. It takes the command

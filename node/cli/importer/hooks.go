@@ -48,7 +48,8 @@ func (h Hook) Urgent() bool { return h.Effect == Restricts || h.Effect == Unknow
 func (b *builder) hook(where, key, value string) {
 	h := Hook{Where: printable.Text(where), Key: key, Command: shorten(sanitize(value), maxCommand), Effect: Manual}
 	switch setting := key + "=" + wgconf.Lower(value); {
-	case value == "" || len(b.Hooks) > maxHooks || slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
+	case value == "" || len(b.Hooks) > maxHooks ||
+		slices.Contains([]string{"Table=auto", "Table=main", "FwMark=off", "FwMark=0", "SaveConfig=false"}, setting):
 		return
 	case key == "Table":
 		h.Here = "gatemesh routes the devices' addresses in the main table, and in no other"
@@ -93,7 +94,8 @@ func MarkOpening(hooks []Hook, kind api.RuleKind) []Hook {
 	hooks = slices.Clone(hooks)
 	for i, h := range hooks {
 		if kind != "" && h.kind == kind {
-			hooks[i].Effect, hooks[i].Here = Restricts, "this rule may not apply to all of this host's interfaces; see the changes below"
+			hooks[i].Effect = Restricts
+			hooks[i].Here = "this rule may not apply to all of this host's interfaces; see the changes below"
 		}
 	}
 	return hooks
@@ -256,10 +258,11 @@ func (b *builder) followHooks() error {
 			continue // a missing private key is reported elsewhere
 		}
 		command := strings.Join(h.words, " ")
-		if m := addsAddress.FindStringSubmatch(command); m != nil && b.isInterface(m[2]) && b.quickSetting(h.Where, "Address", m[1]) == nil {
+		m := addsAddress.FindStringSubmatch(command)
+		if m != nil && b.isInterface(m[2]) && b.quickSetting(h.Where, "Address", m[1]) == nil {
 			b.Hooks[i].explain(Covered, "the address is imported")
 		}
-		m := changesServer.FindStringSubmatch(command)
+		m = changesServer.FindStringSubmatch(command)
 		if m == nil {
 			continue
 		}
@@ -342,7 +345,8 @@ func (b *builder) locate(file string) string {
 	if rest, ok := strings.CutPrefix(file, "/etc/wireguard/"); ok && isRegular(b.path) {
 		return filepath.Join(filepath.Dir(b.path), rest)
 	}
-	if !path.IsAbs(file) || !isRegular(b.path) || strings.HasPrefix(file, "/dev/") || strings.HasPrefix(file, "/proc/") {
+	isSpecial := strings.HasPrefix(file, "/dev/") || strings.HasPrefix(file, "/proc/")
+	if !path.IsAbs(file) || !isRegular(b.path) || isSpecial {
 		return ""
 	}
 	return file
@@ -411,7 +415,9 @@ func commandWords(stmt *syntax.Stmt) (words []string) {
 		words = append(words, literal(arg.Parts))
 	}
 	for _, r := range stmt.Redirs {
-		if file := literal(r.Word.Parts); slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.RdrAll}, r.Op) && file != "/dev/null" {
+		file := literal(r.Word.Parts)
+		writes := slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.RdrAll}, r.Op)
+		if writes && file != "/dev/null" {
 			words = append(words, ">", file)
 		}
 	}

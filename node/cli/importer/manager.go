@@ -272,7 +272,9 @@ func snapshot(path string, read func(path string) ([]byte, error)) (file, log []
 			time.Sleep(100 * time.Millisecond)
 		}
 	}
-	return nil, nil, refusef(path, "stop the program that uses the database; if that program crashed, start and stop it once", "the database has an unfinished transaction")
+	return nil, nil, refusef(path,
+		"stop the program that uses the database; if that program crashed, start and stop it once",
+		"the database has an unfinished transaction")
 }
 
 func readIfPresent(path string) ([]byte, error) {

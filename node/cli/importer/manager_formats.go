@@ -156,7 +156,8 @@ func (m *manager) readWGPortal(db *sqlite.DB) error {
 		return all.err
 	}
 	isClient := func(row sqlite.Row) bool { return row.Get("type") == "client" }
-	if servers := slices.DeleteFunc(slices.Clone(interfaces), isClient); len(servers) > 0 && m.opts.Interface == "" && !m.viaConf {
+	servers := slices.DeleteFunc(slices.Clone(interfaces), isClient)
+	if len(servers) > 0 && m.opts.Interface == "" && !m.viaConf {
 		interfaces = servers
 	}
 	i, err := m.chooseInterface("wg-portal", column(interfaces, "identifier"), column(interfaces, "public_key"))
@@ -387,7 +388,9 @@ func readManagerConfig(b *builder, path string) (found bool, err error) {
 	}
 	file, _, _ = strings.Cut(cmp.Or(file, "sqlite.db"), "?")
 	name := filepath.Base(file) // the configured path is usually valid only inside a container
-	if m.database = cmp.Or(firstFile(dir, file, name, "data/"+name, "../data/"+name), firstFile("/", file), findDatabase(dir)); m.database == "" {
+	m.database = cmp.Or(firstFile(dir, file, name, "data/"+name, "../data/"+name),
+		firstFile("/", file), findDatabase(dir))
+	if m.database == "" {
 		return true, refusef(path, "copy the database into the same directory as this file",
 			"the database of the clients was not found")
 	}
@@ -459,8 +462,11 @@ func (m *manager) readAccessServer(db *sqlite.DB, configPath string) error {
 	for _, row := range rows {
 		r := m.rowRecord("devices", row)
 		p := peer{allowed: r.allowed(row.Get("address"))}
-		p.Name, p.Note = row.Get("name"), joinNote(cmp.Or(row.Get("owner_name"), row.Get("owner")), row.Get("owner_email"))
-		p.PublicKey, p.PresharedKey, p.Created = row.Get("public_key"), row.Get("preshared_key"), parseTime(row.Get("created_at"))
+		p.Name = row.Get("name")
+		p.Note = joinNote(cmp.Or(row.Get("owner_name"), row.Get("owner")), row.Get("owner_email"))
+		p.PublicKey = row.Get("public_key")
+		p.PresharedKey = row.Get("preshared_key")
+		p.Created = parseTime(row.Get("created_at"))
 		// ignore an invalid endpoint: the column is only a statistic
 		if seen, err := netip.ParseAddrPort(row.Get("endpoint")); err == nil {
 			p.Endpoint = seen.String()
@@ -485,7 +491,8 @@ func (m *manager) accessInterface(r *record, config yamlNode) {
 			"the server's private key is neither in config.yaml nor in WG_WIREGUARD_PRIVATE_KEY"))
 	}
 	m.Server.MTU = r.mtu(accessSetting(config, "wireguard.mtu", "WG_WIREGUARD_MTU"))
-	if m.Server.Port = r.number("the port", accessSetting(config, "wireguard.port", "WG_WIREGUARD_PORT")); m.Server.Port == 0 {
+	m.Server.Port = r.number("the port", accessSetting(config, "wireguard.port", "WG_WIREGUARD_PORT"))
+	if m.Server.Port == 0 {
 		m.assumePort(r.where, "WG_WIREGUARD_PORT")
 	}
 	host := accessSetting(config, "externalHost", "WG_EXTERNAL_HOST")
@@ -535,7 +542,9 @@ func (m *manager) accessClients(r *record, config yamlNode) {
 	routes := accessSetting(config, "vpn.allowedIPs", "WG_VPN_ALLOWED_IPS")
 	m.Server.Defaults = r.client([]string{dns, search},
 		accessSetting(config, "clientConfig.mtu", "WG_CLIENTCONFIG_MTU"), routes)
-	if list := wgconf.List(routes); len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || (hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0"))) {
+	list := wgconf.List(routes)
+	omitsIPv6 := hasIPv6(m.Server.Addresses) && !slices.Contains(list, "::/0")
+	if len(list) > 0 && (!slices.Contains(list, "0.0.0.0/0") || omitsIPv6) {
 		r.restriction("vpn.allowedIPs", routes)
 	}
 }

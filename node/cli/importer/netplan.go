@@ -118,7 +118,9 @@ func (b *builder) addNetplanPeer(tree configTree, n yamlNode) error {
 	r.check(onlyKeys(n.get("keys"), "public", "shared"))
 	p := peer{where: r.where, allowed: r.allowed(n.get("allowed-ips").text())}
 	p.Name, p.Note = nameInComments(yamlComments(n.Node))
-	p.PublicKey, p.Endpoint, p.Keepalive = n.get("keys.public").text(), n.get("endpoint").text(), r.keepalive(n.get("keepalive").text())
+	p.PublicKey = n.get("keys.public").text()
+	p.Endpoint = n.get("endpoint").text()
+	p.Keepalive = r.keepalive(n.get("keepalive").text())
 	p.PresharedKey, p.lacksPSK = b.netplanKey(tree, n.get("keys.shared").text())
 	if r.err != nil {
 		return r.err

@@ -38,7 +38,8 @@ func readNetworkd(b *builder, path string) (found bool, err error) {
 		if err != nil {
 			return true, err
 		}
-		if name := unit.last("NetDev", "Name").value; unit.last("NetDev", "Kind").value == "wireguard" && !slices.Contains(names, name) {
+		name := unit.last("NetDev", "Name").value
+		if unit.last("NetDev", "Kind").value == "wireguard" && !slices.Contains(names, name) {
 			names, paths = append(names, name), append(paths, file)
 		}
 	}
@@ -291,7 +292,8 @@ func (r *record) at(s iniSetting) string {
 	return s.value
 }
 
-var networkdPeerSetting = regexp.MustCompile(`^((Public|Preshared)Key(File)?|AllowedIPs|Endpoint|PersistentKeepalive|RouteTable|RouteMetric)\s*=`)
+var networkdPeerSetting = regexp.MustCompile(
+	`^((Public|Preshared)Key(File)?|AllowedIPs|Endpoint|PersistentKeepalive|RouteTable|RouteMetric)\s*=`)
 
 // readINI returns the sections of a file, including [WireGuardPeer] sections that are commented out.
 func (b *builder) readINI(path string) (f ini, err error) {
@@ -352,7 +354,8 @@ func (b *builder) readINILines(path string) (lines []wgconf.Line, err error) {
 			begun = append(begun, strings.TrimSuffix(text, `\`))
 		}
 		if begun != nil && (!continues || i+1 == len(split) || split[i+1].Spaced) {
-			lines, begun = append(lines, wgconf.Line{Number: l.Number, Code: strings.Join(begun, " "), Spaced: l.Spaced}), nil
+			lines = append(lines, wgconf.Line{Number: l.Number, Code: strings.Join(begun, " "), Spaced: l.Spaced})
+			begun = nil
 		}
 	}
 	return lines, err

@@ -85,7 +85,9 @@ func (b *builder) addConnection(file string, c ini) error {
 		case isPeer && s == groups[s.name][0]:
 			r.check(b.addNMPeer(groups[s.name]))
 		case isPeer:
-			b.warnf(s.where(), "this section has the key of %s: they are merged into one peer, and later settings override earlier ones", groups[s.name][0].where())
+			b.warnf(s.where(),
+				"this section has the key of %s: they are merged into one peer, and later settings override earlier ones",
+				groups[s.name][0].where())
 		}
 	}
 	return r.err

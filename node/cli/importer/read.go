@@ -139,7 +139,8 @@ func filesIn(dirs []string, suffix string) (files []string, err error) {
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(paths)) {
-		if info, err := os.Stat(paths[name]); errors.Is(err, fs.ErrPermission) || (err == nil && info.Mode().IsRegular()) {
+		info, err := os.Stat(paths[name])
+		if errors.Is(err, fs.ErrPermission) || (err == nil && info.Mode().IsRegular()) {
 			files = append(files, paths[name])
 		}
 	}

@@ -114,7 +114,8 @@ func parseEndpoint(where, text string) (string, error) {
 		host = host[1 : len(host)-1]
 	}
 	addr, err := netip.ParseAddr(host)
-	if len(host) > 254 || (err != nil && !hostName.MatchString(host)) || (addr.Zone() != "" && !hostName.MatchString(addr.Zone())) {
+	if len(host) > 254 || (err != nil && !hostName.MatchString(host)) ||
+		(addr.Zone() != "" && !hostName.MatchString(addr.Zone())) {
 		return "", refusef(where, "write it like 192.0.2.1:51820 or [2001:db8::1]:51820",
 			"the endpoint %s is not HOST:PORT", quote(text))
 	}
@@ -168,8 +169,9 @@ const (
 var (
 	notInName = regexp.MustCompile(`-*(?:[^\w.-]+-*)+`)
 	// Unicode normalisation does not decompose these letters.
-	plainLetters = strings.NewReplacer("ß", "ss", "æ", "ae", "Æ", "Ae", "œ", "oe", "Œ", "Oe", "ø", "o", "Ø", "O", "ł",
-		"l", "Ł", "L", "đ", "d", "Đ", "D", "ı", "i")
+	plainLetters = strings.NewReplacer(
+		"ß", "ss", "æ", "ae", "Æ", "Ae", "œ", "oe", "Œ", "Oe", "ø", "o", "Ø", "O",
+		"ł", "l", "Ł", "L", "đ", "d", "Đ", "D", "ı", "i")
 )
 
 // deviceName returns the valid device name closest to text, or "".
@@ -302,7 +304,10 @@ func (r *record) keepalive(text string) uint16 {
 func parseTime(text string) time.Time {
 	words := strings.SplitN(text, " ", 4) // time.Time.String has more fields after the offset
 	text = strings.Join(words[:min(3, len(words))], " ")
-	for _, layout := range []string{time.RFC3339, time.DateTime + "Z07:00", time.DateTime, time.DateTime + " -0700", time.DateOnly} {
+	layouts := []string{
+		time.RFC3339, time.DateTime + "Z07:00", time.DateTime, time.DateTime + " -0700", time.DateOnly,
+	}
+	for _, layout := range layouts {
 		if t, err := time.Parse(layout, text); err == nil && t.UTC().Year() >= 1 && t.UTC().Year() <= 9999 {
 			return t.UTC().Truncate(time.Second)
 		}
@@ -393,7 +398,13 @@ func (r *record) client(dns []string, mtu string, routes ...string) (c api.Clien
 // hooks records wg-quick's four hooks and its Table setting. The get function returns the value of a column in the
 // manager's database.
 func (r *record) hooks(get func(name string) string) {
-	for _, h := range [][2]string{{"Table", "routing_table"}, {"PreUp", "pre_up"}, {"PostUp", "post_up"}, {"PreDown", "pre_down"}, {"PostDown", "post_down"}} {
+	for _, h := range [][2]string{
+		{"Table", "routing_table"},
+		{"PreUp", "pre_up"},
+		{"PostUp", "post_up"},
+		{"PreDown", "pre_down"},
+		{"PostDown", "post_down"},
+	} {
 		r.b.hook(r.where, h[0], get(h[1]))
 	}
 }

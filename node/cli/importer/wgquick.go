@@ -221,7 +221,8 @@ func (b *builder) readAngristan() {
 }
 
 func (b *builder) readLinuxserver() {
-	if v := shellVariables(b.readBeside(".donoteditthisfile", "../.donoteditthisfile")); b.Interface == "wg0" && v["ORIG_SERVERURL"] != "" {
+	v := shellVariables(b.readBeside(".donoteditthisfile", "../.donoteditthisfile"))
+	if b.Interface == "wg0" && v["ORIG_SERVERURL"] != "" {
 		b.Server.Kind = "linuxserver"
 		b.setPublic(v["ORIG_SERVERURL"], v["ORIG_SERVERPORT"])
 		b.setDefaults(v["ORIG_PEERDNS"], v["ORIG_ALLOWEDIPS"])

@@ -172,7 +172,8 @@ func (d launchd) state(ctx context.Context) (State, error) {
 	switch {
 	case strings.Contains(out, "\tpid = "):
 		return Running, nil
-	case strings.Contains(out, "last exit code = ") && !strings.Contains(out, "last exit code = 0") && !strings.Contains(out, "never exited"):
+	case strings.Contains(out, "last exit code = ") && !strings.Contains(out, "last exit code = 0") &&
+		!strings.Contains(out, "never exited"):
 		return Failed, nil
 	}
 	return Stopped, nil

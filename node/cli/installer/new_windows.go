@@ -81,7 +81,8 @@ func (m windowsManager) install(ctx context.Context, s Settings, undo *undoList)
 		}
 		return nil
 	})
-	if err := WindowsService.Create(ctx, program, "up", "--service", "--data", m.data, "--config", m.settings); err != nil {
+	args := []string{"up", "--service", "--data", m.data, "--config", m.settings}
+	if err := WindowsService.Create(ctx, program, args...); err != nil {
 		return fault.Hintf(WindowsService.LogHint(), "%w", err)
 	}
 	return nil

@@ -73,7 +73,8 @@ func Open(file, log []byte) (*DB, error) {
 	}
 	db := &DB{files: files{"db": file, "db-wal": log}, limits: defaultLimits}
 	return db, db.connect(func(c *sqlite3.Conn) (err error) {
-		if db.schema, err = db.query(c, "SELECT lower(name) AS name, rootpage FROM sqlite_schema WHERE type IN ('table', 'view')"); err != nil {
+		const query = "SELECT lower(name) AS name, rootpage FROM sqlite_schema WHERE type IN ('table', 'view')"
+		if db.schema, err = db.query(c, query); err != nil {
 			return err
 		}
 		committed, _, err := c.WALCheckpoint("main", sqlite3.CHECKPOINT_PASSIVE) // -1 unless in WAL mode
@@ -131,7 +132,8 @@ func (db *DB) connect(f func(*sqlite3.Conn) error) (err error) {
 	c.SetInterrupt(ctx)
 	c.Limit(sqlite3.LIMIT_LENGTH, db.limits.value)
 	// The exclusive locking mode lets SQLite read the write-ahead log without shared memory.
-	if err := c.Exec("PRAGMA locking_mode=EXCLUSIVE; PRAGMA trusted_schema=OFF; PRAGMA cell_size_check=ON"); err != nil {
+	const pragmas = "PRAGMA locking_mode=EXCLUSIVE; PRAGMA trusted_schema=OFF; PRAGMA cell_size_check=ON"
+	if err := c.Exec(pragmas); err != nil {
 		return err
 	}
 	return f(c)
