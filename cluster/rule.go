@@ -299,9 +299,9 @@ func (x *ruleIndex) note(id []byte, e *entity) {
 	if e == nil || !e.Alive() {
 		return
 	}
-	r, _ := decodeRule(model.KindRule, id, e)
-	for _, end := range []model.Selector{r.From, r.To} {
-		if end.Kind == model.SelectPrefix {
+	from, to, _ := strings.Cut(string(e.Value(fieldEnds)), " ")
+	for _, text := range []string{from, to} { // also of a rule that only a newer version understands
+		if end, err := model.ParseSelector(text); err == nil && end.Kind == model.SelectPrefix {
 			x.byRule[string(id)] = append(x.byRule[string(id)], end.Prefix)
 		}
 	}

@@ -27,11 +27,11 @@ func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
 // ShowNetwork implements [api.ShowNetwork].
 func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, error) {
 	all, err := s.ListNetworks(ctx)
+	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil // the list is complete even after an error
+	}
 	if err != nil {
 		return api.Network{}, err
-	}
-	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
-		return all[i], nil
 	}
 	return api.Network{}, networkError(name, model.ErrNotFound)
 }

@@ -118,18 +118,16 @@ func (c contents) loss() (l Loss) {
 // missing. Check changes nothing and needs no lock.
 func Check(path string) (Loss, gateway.ID, error) {
 	// Read in the reverse order of creation, so that another process's first start does not look like a loss.
-	s, err := readState(path)
-	if err != nil {
-		return 0, gateway.ID{}, err
-	}
+	files, err := os.ReadDir(filepath.Join(path, StoreDir))
+	c := contents{store: len(files) > 0 || (err != nil && !errors.Is(err, fs.ErrNotExist))}
 	id, err := readID(path)
 	if err != nil {
 		return 0, gateway.ID{}, err
 	}
-	files, err := os.ReadDir(filepath.Join(path, StoreDir))
-	c := contents{
-		store: len(files) > 0 || (err != nil && !errors.Is(err, fs.ErrNotExist)),
-		state: exists(filepath.Join(path, stateFile)),
+	c.state = exists(filepath.Join(path, stateFile))
+	s, err := readState(path)
+	if err != nil {
+		return 0, gateway.ID{}, err
 	}
 	c.member = !s.Member.IsZero() && s.Reset == nil
 	c.key = !id.IsZero() && (!c.member || id == s.Member)
