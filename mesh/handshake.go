@@ -199,9 +199,9 @@ func parseRefusal(body []byte) error {
 	return e
 }
 
-// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 to 3 were never
+// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 to 4 were never
 // released.
-const protoMin = 4
+const protoMin = 5
 
 // Protocol returns the range of protocol versions that this program supports.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }

@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 4
+const protoMax = 5

@@ -18,8 +18,8 @@ func TestCommonVersion(t *testing.T) {
 		{protoMin, protoMax, protoMax, true, ""},
 		{protoMin, protoMax + 3, protoMax, true, ""},
 		{0, protoMin, protoMin, true, ""},
-		{protoMax + 1, protoMax + 2, 0, false, "too new: you support protocol version 5 to 6, the other side 4"},
-		{3, 3, 0, false, "too old: you support protocol version 3, the other side 4"},
+		{protoMax + 1, protoMax + 2, 0, false, "too new: you support protocol version 6 to 7, the other side 5"},
+		{4, 4, 0, false, "too old: you support protocol version 4, the other side 5"},
 	} {
 		version, ok := commonVersion(x.oldest, x.newest)
 		if ok != x.ok || (ok && version != x.version) {
