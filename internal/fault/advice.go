@@ -15,10 +15,15 @@ type Part struct {
 	// Flag is a flag without its dashes, such as "force". It belongs to the command that has failed, or to `gatemesh
 	// up`.
 	Flag string `json:"flag,omitempty"`
+	// Elsewhere says that the command is to be run at another gateway.
+	Elsewhere bool `json:"elsewhere,omitempty"`
 }
 
 // notation matches a span in backquotes, or a flag outside of such a span.
 var notation = regexp.MustCompile("`[^`]*`|\\B--[a-z][a-z0-9-]*")
+
+// otherHost matches the words after a command that send the reader to another gateway.
+var otherHost = regexp.MustCompile("^[^;`]*\\b(there|on it|at (a|an|another|that|the))\\b")
 
 // Split returns the parts of a hint, or nil if the hint advises no action. A command of another program is text.
 func Split(hint string) []Part {
@@ -30,6 +35,7 @@ func Split(hint string) []Part {
 			action.Flag = flag
 		} else if words, ok := strings.CutPrefix(action.Text, "`gatemesh "); ok {
 			action.Command = strings.Fields(strings.TrimSuffix(words, "`"))
+			action.Elsewhere = otherHost.MatchString(hint[at[1]:])
 		} else {
 			continue
 		}

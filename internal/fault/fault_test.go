@@ -10,6 +10,8 @@ import (
 
 func TestSplit(t *testing.T) {
 	for hint, want := range map[string][]Part{
+		"`gatemesh drain` there": {{Text: "`gatemesh drain`", Command: []string{"drain"}, Elsewhere: true}, {Text: " there"}},
+
 		"":                            nil,
 		"try again":                   nil,
 		"rename a--b":                 nil,

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/fault"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -32,12 +33,12 @@ type gradedError struct {
 
 func (e gradedError) Unwrap() error { return e.error }
 
-// severityOf returns the severity of a gradedError. Of other errors, a *fault.Error is final.
+// severityOf returns the severity of a gradedError. Of other errors, a *fault.Error is final, except a full disk.
 func severityOf(err error) severity {
 	if graded, ok := errors.AsType[gradedError](err); ok {
 		return graded.severity
 	}
-	if _, ok := errors.AsType[*fault.Error](err); ok {
+	if _, ok := errors.AsType[*fault.Error](err); ok && !errors.Is(err, cluster.ErrReadOnly) {
 		return final
 	}
 	return temporary

@@ -99,7 +99,7 @@ func (w spaceCheckedWriter) Write(b []byte) (int, error) {
 // backupError converts an error about an unusable backup to an API error.
 func backupError(err error) error {
 	var hint *fault.Error
-	if err = ExplainBackup(err); errors.As(err, &hint) {
+	if err = ExplainBackup(err); errors.As(err, &hint) && hint.Code != fault.Unavailable {
 		return &fault.Error{Code: fault.Invalid, Message: err.Error(), Hint: hint.Hint}
 	}
 	return err

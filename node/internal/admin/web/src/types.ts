@@ -1606,6 +1606,7 @@ export interface Part {
   text: string
   command?: Array<string> | null
   flag?: string
+  elsewhere?: boolean
 }
 
 export interface Passphrase {

@@ -60,14 +60,14 @@ const withCode = (text: string) => text.split("`").map((piece, i) => (i % 2 ? <c
 export const Said = ({ text }: { text: string }) => <>{withCode(sentence(text))}</>
 
 /** Shows a command as a link to the place that does the same, and a flag as its field or button, if the page has one. */
-function Action({ part: { text, command, flag }, force }: { part: Part; force?: string }) {
+function Action({ part: { text, command, flag, elsewhere }, force }: { part: Part; force?: string }) {
   if (flag == "force" && force) return <>the confirmation “{force}”</>
   if (flag) return fields[flag] ? <>“{fields[flag]}”</> : <code>{text}</code>
   const place = command && placeOf(command)
   if (!place) return <>{withCode(text)}</>
   return (
     <>
-      {place.href ? <a href={place.href}>{place.path}</a> : <b>{place.path}</b>}
+      {place.href && !elsewhere ? <a href={place.href}>{place.path}</a> : <b>{place.path}</b>}
       {place.args && ` (${place.args})`}
     </>
   )
