@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"crypto/ed25519"
 	"crypto/sha256"
 	"encoding/binary"
@@ -79,6 +78,15 @@ func (l lineage) sponsor(i int) ed25519.PublicKey {
 		return l.first
 	}
 	return l.statements[i-1].key
+}
+
+// sponsors returns the ID of each statement's sponsor.
+func (l lineage) sponsors() []gateway.ID {
+	all := make([]gateway.ID, len(l.statements))
+	for i := range all {
+		all[i] = gateway.IDOf(l.sponsor(i))
+	}
+	return all
 }
 
 // message returns what the signature of statement i covers.
@@ -177,20 +185,22 @@ func (c *configSnapshot) standingOf(n gateway.ID) standing {
 	return standingUnknown
 }
 
-// fromAnchor returns the end of a lineage that begins at the anchor, and the anchor's standing. The anchor is the latest sponsor that
-// the store knows at all, so a lineage cannot lead around an exclusion. Without an anchor the standing is standingUnknown.
-func (c *configSnapshot) fromAnchor(l lineage) (lineage, standing) {
-	for i := range slices.Backward(l.statements) {
-		if is := c.standingOf(gateway.IDOf(l.sponsor(i))); is != standingUnknown {
-			return lineage{l.renewals, l.sponsor(i), l.statements[i:]}, is
+// anchor returns the index of the latest sponsor that the store knows at all, and that sponsor's standing. So a lineage cannot lead
+// around an exclusion. Without an anchor the standing is standingUnknown.
+func (c *configSnapshot) anchor(sponsors []gateway.ID) (int, standing) {
+	for i, n := range slices.Backward(sponsors) {
+		if is := c.standingOf(n); is != standingUnknown {
+			return i, is
 		}
 	}
-	return l, standingUnknown
+	return 0, standingUnknown
 }
 
-// checkLineage is AcceptLineage without its effect.
-func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Admission, error) {
-	invalid := func(why string) (Admission, error) { return Admission{}, fmt.Errorf("%w: %s", ErrInvalidLineage, why) }
+// checkLineage is AcceptLineage without its effect. It also returns the verified sponsors, from the anchor on.
+func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Admission, []gateway.ID, error) {
+	invalid := func(why string) (Admission, []gateway.ID, error) {
+		return Admission{}, nil, fmt.Errorf("%w: %s", ErrInvalidLineage, why)
+	}
 	l, ok := decodeLineage(encoded)
 	if !ok {
 		return invalid("the lineage is missing or malformed")
@@ -202,7 +212,9 @@ func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Ad
 	if c.standingOf(gateway.IDOf(key)) != standingUnknown {
 		return invalid("the store knows the gateway")
 	}
-	l, anchor := c.fromAnchor(l)
+	sponsors := l.sponsors()
+	i, anchor := c.anchor(sponsors)
+	l = lineage{l.renewals, l.sponsor(i), l.statements[i:]}
 	var refusal error
 	switch {
 	case anchor == standingUnknown:
@@ -220,8 +232,8 @@ func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Ad
 	if !l.signed() {
 		return invalid("wrong signature")
 	}
-	sponsor := gateway.IDOf(l.sponsor(len(l.statements) - 1))
-	return Admission{Key: slices.Clone(key), Sponsor: sponsor, At: time.UnixMilli(last.at).UTC()}, refusal
+	a := Admission{Key: slices.Clone(key), Sponsor: sponsors[len(sponsors)-1], At: time.UnixMilli(last.at).UTC()}
+	return a, sponsors[i:], refusal
 }
 
 // AcceptLineage returns no error if a result of [Store.Lineage] proves that the holder of key is a member, although the store lacks its
@@ -231,107 +243,10 @@ func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Ad
 // that the gateway's sponsor has signed, without a name.
 func (s *Store) AcceptLineage(key ed25519.PublicKey, lineage []byte) (Admission, error) {
 	c := s.config.Load()
-	a, err := c.checkLineage(key, lineage)
+	a, sponsors, err := c.checkLineage(key, lineage)
 	if err != nil {
 		return a, err
 	}
-	if e, _ := s.expectationOf(c, gateway.IDOf(key)); !e.caughtUp {
-		s.expect(&c.membership, gateway.IDOf(key))
-	}
+	s.expect(&c.membership, gateway.IDOf(key), sponsors)
 	return a, nil
-}
-
-// CatchUpTime is how long a store that awaits no renewal expects a gateway.
-const CatchUpTime = 10 * time.Minute
-
-// An expectation lets a gateway connect while its admission is on the way. The gateway's data arrives in any order, so the departure of
-// the anchor may come first, and the lineage then proves nothing any more.
-type expectation struct {
-	chain    epoch.Hash
-	awaited  int // number of awaited renewals
-	since    time.Time
-	caughtUp bool // the gateway has sent all its data, but not its admission
-}
-
-// current reports whether the store has neither learned of an epoch nor entered a renewal since e began.
-func (e expectation) current(v *membership) bool {
-	return e.awaited == len(v.awaited) && e.chain == v.Chain.Hash()
-}
-
-func (e expectation) expired() bool { return e.awaited == 0 && time.Since(e.since) >= CatchUpTime }
-
-// expect begins an expectation in the state v, and drops those that have expired.
-func (s *Store) expect(v *membership, n gateway.ID) {
-	for other, e := range s.expected.Range {
-		if e.(expectation).expired() {
-			s.expected.CompareAndDelete(other, e)
-		}
-	}
-	s.expected.Store(n, expectation{chain: v.Chain.Hash(), awaited: len(v.awaited), since: time.Now()})
-}
-
-// expectationOf returns the zero expectation unless there is a current one.
-func (s *Store) expectationOf(c *configSnapshot, n gateway.ID) (expectation, bool) {
-	stored, _ := s.expected.Load(n)
-	if e, ok := stored.(expectation); ok && e.current(&c.membership) {
-		return e, true
-	}
-	return expectation{}, false
-}
-
-// Expects reports whether gateway n must be accepted as a member, even without an admission. That is so in two cases:
-//
-//   - This gateway awaits the data of a renewal, and all renewals in force list n.
-//   - AcceptLineage, Expect or ExpectUnknown has accepted n. That ends with the next epoch, with the wait for a renewal, and with the
-//     process. Outside such a wait it also ends once the store has a record of n, with SyncedWith, and after CatchUpTime.
-func (s *Store) Expects(n gateway.ID) bool {
-	c := s.config.Load()
-	if c.expects(n) {
-		return true
-	}
-	e, ok := s.expectationOf(c, n)
-	return ok && !e.caughtUp && !e.expired() && c.standingOf(n) == standingUnknown
-}
-
-// SyncedWith tells the store that gateway n has sent all its data. It reports whether that has ended the expectation of n, whose lineage
-// is then checked against the store at each use.
-func (s *Store) SyncedWith(n gateway.ID) (ended bool) {
-	c := s.config.Load()
-	e, ok := s.expectationOf(c, n)
-	if !ok || e.awaited > 0 {
-		return false
-	}
-	e.caughtUp = true
-	s.expected.Store(n, e)
-	return c.standingOf(n) == standingUnknown
-}
-
-// Expect lets this gateway take the awaited data from gateway n, which has joined after the renewal. The caller vouches for n. The
-// result is false if the gateway awaits nothing. The error may be ErrEvicted or ErrEpochChanged.
-func (s *Store) Expect(ctx context.Context, n gateway.ID) (awaiting bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		if err := checkPin(ctx, txn); err != nil {
-			return err
-		}
-		if awaiting = len(v.awaited) > 0; awaiting && v.evicted[n] != nil {
-			return ErrEvicted
-		} else if awaiting {
-			s.expect(v, n)
-		}
-		return nil
-	})
-	return awaiting, err
-}
-
-// ExpectUnknown has the effect of a valid lineage of gateway n, for which the caller vouches. The result is false if the store has a
-// record of n. The error may be ErrEpochChanged.
-func (s *Store) ExpectUnknown(ctx context.Context, n gateway.ID) (expected bool, err error) {
-	err = s.viewMembership(func(txn snapshot, v *membership) error {
-		if err := checkPin(ctx, txn); err != nil {
-			return err
-		}
-		s.expect(v, n)
-		return nil
-	})
-	return err == nil && s.Expects(n), err
 }

@@ -116,7 +116,7 @@ func TestAcceptLineage(t *testing.T) {
 		{"suspended", signLineage(now, theMember, theSuspended), invalid, nil},
 	} {
 		for s, want := range map[*Store]error{v: tc.want, awaiting: tc.awaiting} {
-			s.expected.Clear()
+			clear(s.expected.all)
 			key := tc.lineage.statements[len(tc.lineage.statements)-1].key
 			a, err := s.AcceptLineage(key, tc.lineage.encode())
 			if !errors.Is(err, want) || (a.Key == nil) != (want == invalid) || s.Expects(gateway.IDOf(key)) != (want == nil) {
@@ -180,7 +180,13 @@ func TestExpectationEnds(t *testing.T) {
 				t.Error("the end is not reported")
 			}
 		},
-		"time": func(*testing.T, *Store, *Store) { time.Sleep(CatchUpTime) },
+		"in sync with a member": func(t *testing.T, v, member *Store) {
+			if !v.SyncedWith(member.node) {
+				t.Error("the end is not reported")
+			}
+		},
+		"own removal of the anchor": func(t *testing.T, v, _ *Store) { check(t, v.RemoveGateway(t.Context(), memberNode(2))) },
+		"time":                      func(*testing.T, *Store, *Store) { time.Sleep(CatchUpTime) },
 		"removal": func(t *testing.T, v, _ *Store) {
 			check(t, v.Admit(t.Context(), memberAdmission(20)))
 			check(t, v.RemoveGateway(t.Context(), peer))
@@ -197,7 +203,8 @@ func TestExpectationEnds(t *testing.T) {
 				v := c.all[0]
 				l := signLineage(renewalsOf(v), 2, 21, 20)
 				check(t, presents(v, l))
-				check(t, v.RemoveGateway(t.Context(), memberNode(2)))
+				check(t, c.all[1].RemoveGateway(t.Context(), memberNode(2)))
+				converge(t, v, c.all[1])
 				if !v.Expects(peer) {
 					t.Fatal("the anchor's removal has ended the catch-up")
 				}
@@ -212,14 +219,54 @@ func TestExpectationEnds(t *testing.T) {
 
 // A gateway that has sent all its data without its admission stays only as long as its anchor does.
 func TestLineageAfterCatchUp(t *testing.T) {
-	v := newCrew(t, 2).all[0]
+	c := newCrew(t, 3)
+	v := c.all[0]
 	l := signLineage(renewalsOf(v), 1, 20)
 	check(t, presents(v, l))
 	v.SyncedWith(memberNode(20))
 	check(t, presents(v, l))
-	check(t, v.RemoveGateway(t.Context(), memberNode(1)))
+	check(t, c.all[2].RemoveGateway(t.Context(), memberNode(1)))
+	converge(t, v, c.all[2])
 	if err := presents(v, l); err == nil || v.Expects(memberNode(20)) {
 		t.Errorf("still expected; the lineage: %v", err)
+	}
+}
+
+func TestNextExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v, began := newCrew(t, 2).all[0], time.Now()
+		for i := range 2 {
+			check(t, presents(v, signLineage(renewalsOf(v), 1, 20+i)))
+			time.Sleep(time.Minute)
+		}
+		at := began
+		for _, want := range []time.Time{began.Add(CatchUpTime), began.Add(CatchUpTime + time.Minute), {}} {
+			if at = v.NextExpiry(at); !at.Equal(want) {
+				t.Errorf("%v, want %v", at, want)
+			}
+		}
+	})
+}
+
+// The expectations of a wait never expire. They are limited, and freed after the wait.
+func TestExpectationsAreBounded(t *testing.T) {
+	c := newCrew(t, 3)
+	member, v := c.all[0], c.all[1]
+	check(t, member.Evict(t.Context(), memberNode(2)))
+	tell(t, v, member)
+	for i := range maxExpectations + 1 {
+		check(t, presents(v, signLineage(renewalsOf(v), 0, 100+i)))
+	}
+	if n := len(v.expected.all); n != maxExpectations {
+		t.Errorf("%d expectations", n)
+	}
+	if must(v.Expect(t.Context(), memberNode(20))); !v.Expects(memberNode(20)) {
+		t.Error("no room for the gateway that an administrator names")
+	}
+	converge(t, member, v)
+	check(t, presents(v, signLineage(renewalsOf(v), 0, 21)))
+	if n := len(v.expected.all); n != 1 {
+		t.Errorf("%d expectations after the wait", n)
 	}
 }
 

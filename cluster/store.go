@@ -136,7 +136,7 @@ type Store struct {
 	random io.Reader
 
 	identity ed25519.PrivateKey
-	expected sync.Map            // by gateway.ID, an expectation
+	expected expectations
 	draftKey func() epoch.Secret // random, and the same for the life of the Store; see seedOf
 
 	confirmed    atomic.Bool // tokens may be used, see ConfirmTokens

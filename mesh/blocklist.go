@@ -186,7 +186,13 @@ func (m *Mesh) checkAdmitted(l *link) error {
 // anybody else could make that claim falsely.
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 	var no *RefusedError
-	if !errors.As(err, &no) || (!no.code.excludes() && no.code != refusedCopy) {
+	if !errors.As(err, &no) {
+		return err
+	}
+	if no.code == refusedAdmission || no.code == refusedSuspended {
+		m.markUnknownTo(peer)
+	}
+	if !no.code.excludes() && no.code != refusedCopy {
 		return err
 	}
 	if m.cfg.Admit == nil || m.cfg.Admit(peer, no.voucher) != nil {
@@ -236,9 +242,24 @@ func (r Refusal) Departed() bool { return r.code.excludes() && !r.Suspended() }
 func (m *Mesh) isUnknownTo(peer gateway.ID) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return slices.ContainsFunc(m.refusals, func(r Refusal) bool {
-		return r.ID == peer && !r.ByUs && (r.Unknown() || r.Suspended()) && time.Since(r.At) < time.Hour
-	})
+	p := m.peers[peer]
+	return p != nil && p.needsVoucher()
+}
+
+// needsVoucher is isUnknownTo for a caller that holds Mesh.mu.
+func (p *peer) needsVoucher() bool { return time.Since(p.unknownAt) < time.Hour }
+
+// markUnknownTo records a member's refusal for isUnknownTo. The list of refusals cannot serve for that, because strangers can flush
+// the list.
+func (m *Mesh) markUnknownTo(key ed25519.PublicKey) {
+	if m.cfg.Admit != nil && m.cfg.Admit(key, nil) != nil {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if p := m.peers[gateway.IDOf(key)]; p != nil {
+		p.unknownAt = time.Now()
+	}
 }
 
 // recordRefusal remembers err if it is a refusal worth showing.

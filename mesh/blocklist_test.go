@@ -149,15 +149,11 @@ func vouching(c *mesh.Config) {
 	c.AnswerHello = func(question []byte) []byte { return question }
 }
 
-// needsVoucher makes a gateway admit a peer once the peer has answered a question and presented a long voucher.
+// needsVoucher makes a gateway admit a peer once the peer has presented a long voucher.
 func needsVoucher(c *mesh.Config) {
-	var told, proven atomic.Bool
-	c.OnHelloData = func(_ gateway.ID, _ []byte, ask mesh.Ask) {
-		answer, _ := ask([]byte("more"))
-		told.Store(string(answer) == "more")
-	}
+	var proven atomic.Bool
 	c.Admit = func(_ ed25519.PublicKey, voucher []byte) error {
-		if told.Load() && len(voucher) == 54<<10 {
+		if len(voucher) == 54<<10 {
 			proven.Store(true)
 		}
 		if !proven.Load() {
@@ -167,13 +163,19 @@ func needsVoucher(c *mesh.Config) {
 	}
 }
 
-// A long voucher reaches the gateway that needs it, whichever side dials, and also with a refusal.
+// A long voucher reaches the gateway that needs it, whichever side dials, and also with a refusal, which has no hello data.
 func TestLongVoucher(t *testing.T) {
 	for _, how := range []string{"dials", "is dialed", "is refused"} {
 		t.Run(how, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				net, began := meshtest.NewNetwork(1), time.Now()
-				away := start(t, net, "away", 1, needsVoucher)
+				away := start(t, net, "away", 1, needsVoucher, func(c *mesh.Config) {
+					c.OnHelloData = func(_ gateway.ID, _ []byte, ask mesh.Ask) {
+						if answer, err := ask([]byte("more")); how == "is refused" || (err == nil && string(answer) != "more") {
+							t.Errorf("hello data, and the answer %q", answer)
+						}
+					}
+				})
 				member := start(t, net, "member", 2, vouching, func(c *mesh.Config) {
 					c.GossipKey = [32]byte{9} // so that only one side learns the other's address
 					if how == "is refused" {

@@ -63,7 +63,7 @@ func FuzzUnauthenticatedFrames(f *testing.F) {
 	})))
 	f.Add(body(encode(kindRefuse, refusal{
 		Code: refusedPolicy, Text: "because", Hint: "do this", Cause: []byte("cause"),
-		Original: netip.MustParseAddrPort("192.0.2.1:7946"), Voucher: []byte("v"), HelloData: []byte("h"),
+		Original: netip.MustParseAddrPort("192.0.2.1:7946"), Voucher: []byte("v"),
 	})))
 	f.Add(body(encode(kindProof, joinHello{ProtoMin: 1, ProtoMax: 1, Name: "n", Version: "v", Proof: make([]byte, 32)})))
 	f.Add(body(encode(kindProof, joinHello{

@@ -164,11 +164,7 @@ func (m *Mesh) exchangeHellos(w *wire, ours hello) (hello, time.Duration, error)
 		return hello{}, 0, fmt.Errorf("read hello: %w", err)
 	}
 	if k == kindRefuse {
-		err := parseRefusal(body)
-		if no, ok := errors.AsType[*RefusedError](err); ok {
-			m.takeHelloData(w, no.helloData)
-		}
-		return hello{}, 0, m.onRefusal(w.key, err)
+		return hello{}, 0, m.onRefusal(w.key, parseRefusal(body))
 	}
 	if k != kindHello {
 		return hello{}, 0, fmt.Errorf("%w: kind %d instead of a hello", errFrame, k)
@@ -201,24 +197,10 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 		r.Original = m.linkTo(id).processAddr()
 	}
 	if code.excludes() && theirs.WantsVoucher {
-		m.refuseWithVoucher(w, r)
-	} else {
-		w.refuseWith(r)
+		r.Voucher = m.cfg.Voucher(id, true)
 	}
+	w.refuseWith(r)
 	return e
-}
-
-// refuseWithVoucher refuses a dialer that does not know this gateway, and gives it the means to believe the refusal: the voucher, the hello
-// data, and answers to its questions. It closes the connection.
-func (m *Mesh) refuseWithVoucher(w *wire, r refusal) {
-	r.Voucher = m.cfg.Voucher(gateway.IDOf(w.key), true)
-	if m.cfg.HelloData != nil {
-		r.HelloData = m.cfg.HelloData()
-	}
-	if err := w.write(handshakeTimeout, encode(kindRefuse, r)); err == nil {
-		_, _, _, _ = m.readDecision(w, time.Now()) // ends when the dialer closes the connection
-	}
-	w.finish()
 }
 
 // checkHello returns 0 if the sender of a hello may have a link, or the reason for refusing it.

@@ -146,9 +146,9 @@ type refusal struct {
 
 	Original netip.AddrPort `cbor:"5,keyasint,omitzero"` // for refusedCopy, see Copy
 
-	// An exclusion has these fields of a hello if the dialer wants a voucher, because it would not believe the refusal otherwise.
-	Voucher   []byte `cbor:"6,keyasint,omitempty"`
-	HelloData []byte `cbor:"7,keyasint,omitempty"`
+	// An exclusion has a voucher if the dialer wants one, because the dialer would not believe the refusal otherwise. A refusal has no
+	// hello data: the dialer may have reached a copy of the cluster that was restored from a backup.
+	Voucher []byte `cbor:"6,keyasint,omitempty"`
 }
 
 // excludes reports whether the reason says that the refused gateway has left, or was evicted, removed or suspended.
@@ -167,8 +167,8 @@ type RefusedError struct {
 	cause []byte
 	byUs  bool
 
-	original           netip.AddrPort
-	voucher, helloData []byte
+	original netip.AddrPort
+	voucher  []byte
 }
 
 // Error implements error.
@@ -184,12 +184,12 @@ func parseRefusal(body []byte) error {
 		return err
 	}
 	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason || r.Original.Addr().Zone() != "" ||
-		len(r.Voucher) > maxVoucher || len(r.HelloData) > MaxHelloData {
+		len(r.Voucher) > maxVoucher {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
 	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint) // they may be unauthenticated, and may be printed to a terminal
 	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
-	e.voucher, e.helloData = r.Voucher, r.HelloData
+	e.voucher = r.Voucher
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
 		e.Reason = r.Text

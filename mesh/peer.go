@@ -253,6 +253,7 @@ type peer struct {
 	redialNow   bool      // dial it even though a dial is in progress
 	redialNowAt time.Time
 	refusedAt   time.Time // when one side refused the other
+	unknownAt   time.Time // when it last refused this gateway for a reason that a voucher may remove
 	backoff     time.Duration
 	nextDial    time.Time // when to dial it again
 	hostRefused bool      // since the last link closed, the peer's host has refused a TCP connection from us or our relay

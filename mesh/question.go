@@ -16,8 +16,7 @@ import (
 //	answer   ───────────────►      any number of times
 //	         ◄───── hello, open or refusal
 //
-// Only a gateway that has sent its hello answers, or one that has refused an excluded gateway (see refuseWithVoucher). So
-// a stranger that dials this gateway gets no answer.
+// Only a gateway that has sent its hello answers. So a stranger that dials this gateway gets no answer.
 
 // MaxHelloAnswer limits a result of Config.AnswerHello, in bytes.
 const MaxHelloAnswer = 64 << 10

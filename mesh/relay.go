@@ -213,7 +213,8 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 			gone = append(gone, id)
 		}
 		names := func(c *peer) bool { return c.link.neighbors.has(id) }
-		if p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked && !slices.ContainsFunc(directPeers, names) {
+		if p.key == nil && len(p.addrs) == 0 && p.gossip == gossipUnknown && !p.dialLocked && !p.needsVoucher() &&
+			!slices.ContainsFunc(directPeers, names) {
 			delete(m.peers, id) // the peer was known only from a relay's neighbor list
 		}
 	}

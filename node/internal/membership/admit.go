@@ -19,6 +19,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
 )
 
 // maxClockSkew is the maximum difference between a newcomer's clock and ours. With a greater skew, the newcomer's changes would
@@ -35,6 +36,9 @@ func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 	}
 	signed, err := m.store.AcceptLineage(key, lineage)
 	if err == nil {
+		if member, ok := m.syncedMember(); ok {
+			m.store.SyncedWith(member) // this gateway has nothing to catch up on
+		}
 		loop.Wake(m.expected)
 		return nil
 	}
@@ -59,6 +63,16 @@ func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 	return fmt.Errorf("not admitted: %w", err)
 }
 
+// syncedMember returns an admitted gateway with which this gateway is in sync.
+func (m *Manager) syncedMember() (id gateway.ID, ok bool) {
+	for g := range m.cfg.Peers.View().All() {
+		if _, admitted := m.store.Admitted(g.ID); admitted && g.Presence == peers.Up {
+			return g.ID, true
+		}
+	}
+	return id, false
+}
+
 // Voucher implements [mesh.Config.Voucher]. Only a present or former member gets more of the lineage than this gateway's own statement.
 func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
 	if a, _ := m.store.Admitted(peer); wanted && (a.Key != nil || m.store.Departed(peer)) {
@@ -67,12 +81,9 @@ func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
 	return m.store.Lineage(1)
 }
 
-// AdmitRefused lets a gateway connect that this gateway has recently refused as unknown, and reports whether there is such a gateway.
-// The caller vouches for that gateway. Nothing is written, because the gateway brings its own admission along.
-func (m *Manager) AdmitRefused(ctx context.Context, id gateway.ID) (found bool, err error) {
-	if !slices.ContainsFunc(m.mesh.Refusals(), func(r mesh.Refusal) bool { return r.ID == id && r.ByUs && r.Unknown() }) {
-		return false, nil
-	}
+// AdmitUnknown lets a gateway connect of which the store has no record, and reports whether id is such a gateway. The caller vouches for
+// that gateway. Nothing is written, because the gateway brings its own admission along.
+func (m *Manager) AdmitUnknown(ctx context.Context, id gateway.ID) (found bool, err error) {
 	if found, err = m.store.ExpectUnknown(ctx, id); found {
 		loop.Wake(m.expected)
 		m.mesh.Recheck()
@@ -80,10 +91,15 @@ func (m *Manager) AdmitRefused(ctx context.Context, id gateway.ID) (found bool, 
 	return found, err
 }
 
-// recheckExpected checks the links again when the store has ceased to expect a gateway, until ctx ends.
+// recheckExpected checks the links again whenever an expectation of the store has expired, until ctx ends.
 func (m *Manager) recheckExpected(ctx context.Context) error {
-	for loop.Wait(ctx, m.expected, nil) && loop.Sleep(ctx, cluster.CatchUpTime) == nil {
-		m.mesh.Recheck()
+	for loop.Wait(ctx, m.expected, nil) {
+		for at := m.store.NextExpiry(time.Now()); !at.IsZero(); at = m.store.NextExpiry(at) {
+			if loop.Sleep(ctx, time.Until(at)) != nil {
+				return nil
+			}
+			m.mesh.Recheck()
+		}
 	}
 	return nil
 }

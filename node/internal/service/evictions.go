@@ -210,7 +210,7 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 		}
 	}
 	if err != nil && malformed == nil {
-		switch found, err := s.membership.AdmitRefused(ctx, id); {
+		switch found, err := s.membership.AdmitUnknown(ctx, id); {
 		case err != nil:
 			return api.Readmitted{}, gatewayError(ref, err)
 		case found:

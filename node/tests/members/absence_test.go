@@ -142,13 +142,9 @@ func TestAbsentMemberIsDialed(t *testing.T) {
 	})
 }
 
-// A gateway that was excluded while it was away believes a member that it has never seen, and stops.
+// A gateway that was removed while it was away believes a member that it has never seen, and stops.
 func TestAbsentMemberStaysOut(t *testing.T) {
-	inPools(t, []string{
-		"off replace replace remove replace",
-		"off replace replace evict replace replace",
-		"off replace remove renew replace replace",
-	}, func(t *testing.T, p *pool, script string) {
+	inPools(t, []string{"off replace replace remove replace"}, func(t *testing.T, p *pool, script string) {
 		p.run(script)
 		p.Enrol(p.last, "later")
 		p.away.Start(p.through(p.last))
@@ -161,6 +157,105 @@ func TestAbsentMemberStaysOut(t *testing.T) {
 	})
 }
 
+// A refusal brings no epochs, so a gateway that has missed a renewal cannot verify the refusing member. It names the command.
+func TestEvictedAbsentMemberNamesTheCommand(t *testing.T) {
+	inPools(t, []string{
+		"off replace evict replace",
+		"off evict replace",
+		"off replace remove renew replace replace",
+	}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.Enrol(p.last, "later")
+		p.away.Start(p.through(p.last))
+		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway reset`")
+		if n := p.away.Store().CountDevices(); n != 1 || !p.last.Ready(1) {
+			t.Errorf("the excluded gateway has %d devices; the member's status: %+v", n, nodetest.Status(t, p.last))
+		}
+	})
+}
+
+// A backup is restored for a drill, and all keys are replaced there. The original gateway dials the drill's gateways,
+// which refuse it as removed.
+func TestDrillLeavesTheOriginalAlone(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := &pool{World: nodetest.New(t, 1300), t: t, hosts: 2, off: true}
+		original, drill := p.Gateway(1, "original"), p.Gateway(2, "drill")
+		original.Start()
+		p.WaitReady(10*time.Second, original)
+		p.Enrol(original, "laptop")
+		var backup bytes.Buffer
+		nodetest.NoError(t, original.Backup(t.Context(), &backup))
+		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: drill.Dir(), Replace: "original"}, &backup))
+		drill.Start()
+		p.WaitReady(10*time.Second, drill)
+		nodetest.Must(drill.RotateKey(t.Context(), api.KeyAll, api.Rotation{}))
+		second := p.join(drill)
+		original.Stop()
+		original.Start(func(cfg *node.Config) { cfg.Join = drill.Addr.String() + "," + second.Addr.String() })
+		time.Sleep(15 * time.Second)
+		s := nodetest.Status(t, original)
+		refused := slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "mesh-refused" })
+		if n := len(original.Store().Epochs().Chain.All()); n != 1 || !s.Ready || !refused {
+			t.Errorf("%d epochs, status %+v", n, s)
+		}
+	})
+}
+
+// A gateway that is in sync with a member accepts a lineage only as long as the anchor is a member.
+func TestLineageEndsWithItsAnchor(t *testing.T) {
+	inPools(t, []string{"off"}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		x := p.join(p.last)
+		a, _ := x.Store().Admitted(nodetest.IDOf(x))
+		x.Disconnect()
+		p.last.Disconnect()
+		p.away.Start()
+		p.WaitReady(10*time.Second, p.away)
+		other := p.join(p.away)
+		verifier := p.away.Node.Components().Membership
+		nodetest.NoError(t, verifier.Admit(a.Key, x.Store().Lineage(1)))
+		nodetest.Must(other.RemoveGateway(t.Context(), "g2"))
+		time.Sleep(time.Second)
+		if verifier.Admit(a.Key, x.Store().Lineage(1)) == nil {
+			t.Error("admitted after the removal of the anchor")
+		}
+	})
+}
+
+// Two gateways that were away together are in sync with each other, and still catch up.
+func TestAbsentPairRejoins(t *testing.T) {
+	inPools(t, []string{"off replace replace"}, func(t *testing.T, p *pool, script string) {
+		second := p.Gateway(9, "second")
+		second.Start(p.through(p.away))
+		p.WaitReady(20*time.Second, p.away, p.last, second)
+		second.Stop()
+		p.run(script)
+		p.Enrol(p.last, "later")
+		p.last.Disconnect()
+		p.away.Start()
+		second.Start()
+		p.WaitReady(20*time.Second, p.away, second)
+		p.last.Reconnect()
+		p.WaitReady(time.Minute, p.away, p.last, second)
+		p.Wait("one state", 10*time.Second, func() bool { return second.Store().CountDevices() == 2 })
+	})
+}
+
+// A member that has missed a renewal admits a gateway with the old cluster key. That member's list of gateways proves nothing.
+func TestHintWarnsOfReplacedKeys(t *testing.T) {
+	inPools(t, []string{"off renew"}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.last.Disconnect()
+		p.away.Start()
+		p.WaitReady(10*time.Second, p.away)
+		p.join(p.away)
+		p.away.Disconnect()
+		p.last.Reconnect()
+		p.waitHint(p.last, "mesh-refused", "may be a thief's")
+	})
+}
+
 // A gateway that has removed its former peer cannot tell that peer's successors from a thief. It stays ready, and names the command.
 func TestAbsentMemberNamesTheCommand(t *testing.T) {
 	inPools(t, []string{"off replace replace"}, func(t *testing.T, p *pool, script string) {
@@ -170,9 +265,6 @@ func TestAbsentMemberNamesTheCommand(t *testing.T) {
 		p.WaitReady(10*time.Second, p.away)
 		nodetest.Must(p.away.RemoveGateway(t.Context(), "g2"))
 		id := nodetest.IDOf(p.last).String()
-		if _, err := p.away.ReadmitGateway(t.Context(), id); !nodetest.Refused(err, "no suspended gateway") {
-			t.Errorf("admitted a gateway that was never seen: %v", err)
-		}
 		p.last.Reconnect()
 		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway admit "+id+"` here")
 		p.waitHint(p.last, "mesh-refused", "`gatemesh gateway admit "+id+"` there")
@@ -180,6 +272,21 @@ func TestAbsentMemberNamesTheCommand(t *testing.T) {
 			t.Error("a refusal has made a gateway unready")
 		}
 		nodetest.Must(p.away.ReadmitGateway(t.Context(), id))
+		p.wantRejoined()
+	})
+}
+
+// Strangers can flush the list of refusals, so the command needs no entry there.
+func TestAdmitNeedsNoRefusal(t *testing.T) {
+	inPools(t, []string{"off replace replace"}, func(t *testing.T, p *pool, script string) {
+		p.run(script)
+		p.last.Disconnect()
+		p.away.Start()
+		p.WaitReady(10*time.Second, p.away)
+		nodetest.Must(p.away.RemoveGateway(t.Context(), "g2"))
+		_, err := p.away.ReadmitGateway(t.Context(), nodetest.IDOf(p.last).String())
+		nodetest.NoError(t, err)
+		p.last.Reconnect()
 		p.wantRejoined()
 	})
 }

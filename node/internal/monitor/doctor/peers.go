@@ -48,14 +48,18 @@ func (d *Doctor) refusalHint(r mesh.Refusal) string {
 	_, member := d.cfg.Store.Admitted(r.ID)
 	restored := d.cfg.Membership.Phase() == datadir.Restored
 	cutOff := len(d.cfg.Store.Admissions()) > 1 && len(d.cfg.Peers.View().Linked()) == 0
+	pending := slices.ContainsFunc(d.cfg.Membership.Pending(), func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == r.ID })
 	switch {
 	case strings.Contains(r.Reason, "version"):
 		return "update the older of the two gateways"
 	case r.ByUs && r.Suspended():
 		return "that gateway is suspended, because it was admitted by a gateway that is no longer a member; if it is yours: `gatemesh gateway admit " + r.ID.String() + "`"
+	case r.ByUs && r.Unknown() && pending:
+		return fmt.Sprintf("that gateway was admitted under keys that have been replaced, and may be a thief's; only if you have "+
+			"set up the gateway with this ID yourself, run `gatemesh gateway admit %s` here", r.ID)
 	case r.ByUs && r.Unknown():
-		return fmt.Sprintf("this gateway may have missed that gateway's admission; only if `gatemesh gateway list -v` at another member "+
-			"shows this ID, run `gatemesh gateway admit %s` here", r.ID)
+		return fmt.Sprintf("this gateway may have missed that gateway's admission; only if that gateway is yours, and "+
+			"`gatemesh gateway list -v` at another member shows this ID, run `gatemesh gateway admit %s` here", r.ID)
 	case !r.ByUs && !restored && (r.Suspended() || (r.Unknown() && member)):
 		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` there", d.cfg.Self)
 	case !r.ByUs && cutOff && (r.Unknown() || r.Suspended() || r.Departed()):
