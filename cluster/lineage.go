@@ -13,16 +13,16 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// A lineage proves a gateway's membership to a member that lacks the gateway's admission. It is a sequence of statements, each signed by
-// the gateway that the previous statement admits. docs/design/absence.md has the reasons.
+// A lineage proves a gateway's membership to a member that lacks the gateway's admission. It is a sequence of
+// statements, each signed by the gateway that the previous statement admits. docs/design/absence.md has the reasons.
 //
 // A lineage has fixed offsets, so it has exactly one encoding:
 //
 //	renewals  first sponsor's key  then for each statement:  newcomer's key  time  signature
 //	16        32                                             32              8     64
 //
-// "renewals" is the hash of the renewals that were in force at each sponsor. The time is in Unix milliseconds, big-endian. An admission
-// stores its statement as a lineage of length one.
+// "renewals" is the hash of the renewals that were in force at each sponsor. The time is in Unix milliseconds,
+// big-endian. An admission stores its statement as a lineage of length one.
 type lineage struct {
 	renewals   renewalsHash
 	first      ed25519.PublicKey
@@ -66,7 +66,9 @@ func (v *membership) renewalsHash() renewalsHash {
 }
 
 // signAdmission returns the lineage of length one in which the sponsor admits the newcomer.
-func signAdmission(sponsor ed25519.PrivateKey, renewals renewalsHash, newcomer ed25519.PublicKey, at time.Time) lineage {
+func signAdmission(
+	sponsor ed25519.PrivateKey, renewals renewalsHash, newcomer ed25519.PublicKey, at time.Time,
+) lineage {
 	l := lineage{renewals, sponsor.Public().(ed25519.PublicKey), []statement{{key: newcomer, at: at.UnixMilli()}}}
 	l.statements[0].signature = ed25519.Sign(sponsor, l.message(0))
 	return l
@@ -129,8 +131,8 @@ func decodeLineage(b []byte) (l lineage, ok bool) {
 	return l, true
 }
 
-// Lineage returns the last statements of this gateway's lineage, at most limit and at most MaxLineage. It returns nil if the gateway
-// has admitted itself.
+// Lineage returns the last statements of this gateway's lineage, at most limit and at most MaxLineage. It returns nil
+// if the gateway has admitted itself.
 func (s *Store) Lineage(limit int) []byte {
 	c := s.config.Load()
 	var l lineage
@@ -164,7 +166,8 @@ const (
 	standingInactive          // suspended, or has left
 )
 
-// standingOf ignores the cells while a renewal is awaited: they may be a thief's, or a part of the base whose marks cannot be checked yet.
+// standingOf ignores the cells while a renewal is awaited: they may be a thief's, or a part of the base whose marks
+// cannot be checked yet.
 func (c *configSnapshot) standingOf(n gateway.ID) standing {
 	_, removed := c.removed[n]
 	a, admitted := c.admissions()[n]
@@ -185,8 +188,8 @@ func (c *configSnapshot) standingOf(n gateway.ID) standing {
 	return standingUnknown
 }
 
-// anchor returns the index of the latest sponsor that the store knows at all, and that sponsor's standing. So a lineage cannot lead
-// around an exclusion. Without an anchor the standing is standingUnknown.
+// anchor returns the index of the latest sponsor that the store knows at all, and that sponsor's standing. So a lineage
+// cannot lead around an exclusion. Without an anchor the standing is standingUnknown.
 func (c *configSnapshot) anchor(sponsors []gateway.ID) (int, standing) {
 	for i, n := range slices.Backward(sponsors) {
 		if is := c.standingOf(n); is != standingUnknown {
@@ -236,11 +239,12 @@ func (c *configSnapshot) checkLineage(key ed25519.PublicKey, encoded []byte) (Ad
 	return a, sponsors[i:], refusal
 }
 
-// AcceptLineage returns no error if a result of [Store.Lineage] proves that the holder of key is a member, although the store lacks its
-// admission. The store then expects that gateway, see [Store.Expects]. The lineage may come from anybody.
+// AcceptLineage returns no error if a result of [Store.Lineage] proves that the holder of key is a member, although the
+// store lacks its admission. The store then expects that gateway, see [Store.Expects]. The lineage may come from
+// anybody.
 //
-// The error is ErrSponsorExcluded or ErrOtherRenewals, or wraps ErrInvalidLineage. Except in the last case, the result is the admission
-// that the gateway's sponsor has signed, without a name.
+// The error is ErrSponsorExcluded or ErrOtherRenewals, or wraps ErrInvalidLineage. Except in the last case, the result
+// is the admission that the gateway's sponsor has signed, without a name.
 func (s *Store) AcceptLineage(key ed25519.PublicKey, lineage []byte) (Admission, error) {
 	c := s.config.Load()
 	a, sponsors, err := c.checkLineage(key, lineage)

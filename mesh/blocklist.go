@@ -14,9 +14,9 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Config.Admit returns these errors for former members. ErrEvicted is permanent; after ErrSuspended the gateway may be admitted
-// again. ErrRemoved wraps ErrEvicted and means that the gateway was removed as dead, not as compromised. ErrLeft is permanent,
-// too, and means that a process with the gateway's key has left the cluster.
+// Config.Admit returns these errors for former members. ErrEvicted is permanent; after ErrSuspended the gateway may be
+// admitted again. ErrRemoved wraps ErrEvicted and means that the gateway was removed as dead, not as compromised.
+// ErrLeft is permanent, too, and means that a process with the gateway's key has left the cluster.
 var (
 	ErrRemoved   = fmt.Errorf("%w: %s", ErrEvicted, refusedRemoved)
 	ErrEvicted   = errors.New("evicted")
@@ -39,10 +39,10 @@ func reasonOf(err error) reason {
 	return refusedAdmission
 }
 
-// Block disconnects the given members and refuses them from now on. Each blocked member is sent the reason, is removed from
-// gossip and is no longer dialed. It is reported as Left, even if it was Down. Data received from it but not yet merged is
-// discarded. Each call replaces the previous list, so a member that is no longer listed may reconnect. Block does not wait and
-// may be called before Run.
+// Block disconnects the given members and refuses them from now on. Each blocked member is sent the reason, is removed
+// from gossip and is no longer dialed. It is reported as Left, even if it was Down. Data received from it but not yet
+// merged is discarded. Each call replaces the previous list, so a member that is no longer listed may reconnect. Block
+// does not wait and may be called before Run.
 func (m *Mesh) Block(ids ...gateway.ID) {
 	listed := make(map[gateway.ID]bool, len(ids))
 	for _, id := range ids {
@@ -75,9 +75,10 @@ func (m *Mesh) Block(ids ...gateway.ID) {
 	m.pruneBlocked()
 }
 
-// Recheck calls Config.Admit again for every linked peer. Links to evicted and suspended peers are closed at once. Links to
-// peers that Admit refuses for another reason are closed after leaveGrace. A disconnected peer is reported as Down and may
-// reconnect. Recheck also redials the peers whose last link attempt was refused. It blocks only while Admit runs.
+// Recheck calls Config.Admit again for every linked peer. Links to evicted and suspended peers are closed at once.
+// Links to peers that Admit refuses for another reason are closed after leaveGrace. A disconnected peer is reported as
+// Down and may reconnect. Recheck also redials the peers whose last link attempt was refused. It blocks only while
+// Admit runs.
 func (m *Mesh) Recheck() {
 	m.mu.Lock()
 	m.rechecks++
@@ -93,8 +94,8 @@ func (m *Mesh) Recheck() {
 	}
 }
 
-// leaveGrace is how long the link to a peer that has left the cluster stays open, so that the peer can see its last changes
-// acknowledged. The peer receives no data meanwhile, see checkAdmitted.
+// leaveGrace is how long the link to a peer that has left the cluster stays open, so that the peer can see its last
+// changes acknowledged. The peer receives no data meanwhile, see checkAdmitted.
 const leaveGrace = 10 * time.Second
 
 // recheckLink closes l if its peer is no longer admitted.
@@ -169,8 +170,8 @@ func (m *Mesh) exclusionCause(peer gateway.ID, why reason) []byte {
 	return m.cfg.ExclusionCause(peer)
 }
 
-// checkAdmitted returns an error if the peer of l would not be admitted now. Such a peer receives neither state data nor answers
-// to calls.
+// checkAdmitted returns an error if the peer of l would not be admitted now. Such a peer receives neither state data
+// nor answers to calls.
 func (m *Mesh) checkAdmitted(l *link) error {
 	if m.cfg.Admit == nil {
 		return nil
@@ -181,9 +182,9 @@ func (m *Mesh) checkAdmitted(l *link) error {
 	return nil
 }
 
-// onRefusal handles a result of parseRefusal from a peer that has proven its key, and returns that result. If the refusal says that this gateway
-// is excluded or a copy, onRefusal also queues a RefusedByPeer or Copied event. It does so only if the peer is a member, because
-// anybody else could make that claim falsely.
+// onRefusal handles a result of parseRefusal from a peer that has proven its key, and returns that result. If the
+// refusal says that this gateway is excluded or a copy, onRefusal also queues a RefusedByPeer or Copied event. It does
+// so only if the peer is a member, because anybody else could make that claim falsely.
 func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 	var no *RefusedError
 	if !errors.As(err, &no) {
@@ -207,8 +208,9 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 	if m.cfg.Events != nil && len(m.events) < maxEvents {
 		member := Member{ID: gateway.IDOf(peer), Key: peer}
 		m.events = append(m.events, Event{
-			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended, Removed: no.code == refusedRemoved || no.code == refusedLeft,
-			Left: no.code == refusedLeft, Cause: no.cause,
+			Kind: RefusedByPeer, Member: member, Evicted: no.code != refusedSuspended,
+			Removed: no.code == refusedRemoved || no.code == refusedLeft,
+			Left:    no.code == refusedLeft, Cause: no.cause,
 		})
 		loop.Wake(m.eventsReady)
 	}
@@ -238,7 +240,8 @@ func (r Refusal) Suspended() bool { return r.code == refusedSuspended }
 // Departed reports whether the refusing side holds that the other side has left, or was removed or evicted.
 func (r Refusal) Departed() bool { return r.code.excludes() && !r.Suspended() }
 
-// isUnknownTo reports whether a peer has refused this gateway within the last hour, for a reason that a voucher may remove.
+// isUnknownTo reports whether a peer has refused this gateway within the last hour, for a reason that a voucher may
+// remove.
 func (m *Mesh) isUnknownTo(peer gateway.ID) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -249,8 +252,8 @@ func (m *Mesh) isUnknownTo(peer gateway.ID) bool {
 // needsVoucher is isUnknownTo for a caller that holds Mesh.mu.
 func (p *peer) needsVoucher() bool { return time.Since(p.unknownAt) < time.Hour }
 
-// markUnknownTo records a member's refusal for isUnknownTo. The list of refusals cannot serve for that, because strangers can flush
-// the list.
+// markUnknownTo records a member's refusal for isUnknownTo. The list of refusals cannot serve for that, because
+// strangers can flush the list.
 func (m *Mesh) markUnknownTo(key ed25519.PublicKey) {
 	if m.cfg.Admit != nil && m.cfg.Admit(key, nil) != nil {
 		return
@@ -276,9 +279,12 @@ func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bo
 func (m *Mesh) addRefusal(next Refusal) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.refusals = slices.DeleteFunc(m.refusals, func(r Refusal) bool { return r.Addr.Addr() == next.Addr.Addr() && r.ID == next.ID })
+	m.refusals = slices.DeleteFunc(m.refusals, func(r Refusal) bool {
+		return r.Addr.Addr() == next.Addr.Addr() && r.ID == next.ID
+	})
 	if len(m.refusals) == maxRefusals {
-		oldest := max(0, slices.IndexFunc(m.refusals, func(r Refusal) bool { return !r.isCopy })) // strangers must not hide a copy
+		// strangers must not hide a copy
+		oldest := max(0, slices.IndexFunc(m.refusals, func(r Refusal) bool { return !r.isCopy }))
 		m.refusals = slices.Delete(m.refusals, oldest, oldest+1)
 	}
 	m.refusals = append(m.refusals, next)

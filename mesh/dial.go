@@ -28,8 +28,8 @@ func isConnRefused(err error) bool {
 		(errors.As(err, &errno) && (errno == 10061 || errno == 10054))
 }
 
-// dialLink dials the address, establishes a link and returns the ID of the remote gateway. It returns no error if that gateway
-// is already linked, or if a preferred link replaces the new link.
+// dialLink dials the address, establishes a link and returns the ID of the remote gateway. It returns no error if that
+// gateway is already linked, or if a preferred link replaces the new link.
 func (m *Mesh) dialLink(ctx context.Context, a netip.AddrPort, timeout time.Duration) (gateway.ID, error) {
 	m.mu.Lock()
 	m.dialing[a]++
@@ -188,7 +188,8 @@ func (m *Mesh) refuse(w *wire, theirs hello, code reason) error {
 	text := ""
 	if _, ok := commonVersion(theirs.ProtoMin, theirs.ProtoMax); !ok && code == refusedVersion {
 		text = versionMismatch(theirs.ProtoMin, theirs.ProtoMax)
-		e.Reason += fmt.Sprintf(": the peer supports protocol version %s, this gateway %s", versionRange(theirs.ProtoMin, theirs.ProtoMax),
+		e.Reason += fmt.Sprintf(": the peer supports protocol version %s, this gateway %s",
+			versionRange(theirs.ProtoMin, theirs.ProtoMax),
 			versionRange(protoMin, protoMax))
 	}
 	id := gateway.IDOf(w.key)
@@ -255,7 +256,8 @@ func (l *link) dialBulk(ctx context.Context) error {
 	return l.bulk(w)
 }
 
-// dialExtra opens an additional connection for a link that this gateway dialed, over the same route as the control connection.
+// dialExtra opens an additional connection for a link that this gateway dialed, over the same route as the control
+// connection.
 func (l *link) dialExtra(ctx context.Context, c class) (w *wire, err error) {
 	if l.isDirect() {
 		w, err = l.mesh.dialWire(ctx, l.addr, dialTimeout)
@@ -307,8 +309,8 @@ const (
 // dialBackoff is the pause before a peer is dialed again.
 var dialBackoff = loop.Backoff{Min: 500 * time.Millisecond, Max: 5 * time.Second}
 
-// Connect dials addrs now and keeps redialing them, like the addresses of Config.KnownAddrs. It does not block and may be called
-// before Run. If many calls are pending, further calls are dropped.
+// Connect dials addrs now and keeps redialing them, like the addresses of Config.KnownAddrs. It does not block and may
+// be called before Run. If many calls are pending, further calls are dropped.
 func (m *Mesh) Connect(addrs []netip.AddrPort) {
 	select {
 	case m.connects <- slices.Clone(addrs):
@@ -316,9 +318,9 @@ func (m *Mesh) Connect(addrs []netip.AddrPort) {
 	}
 }
 
-// SeenAt tells the mesh that gateway id may be listening at the given address. The mesh dials the address once, unless it
-// already has a direct link to that gateway. A wrong address is harmless, because links are authenticated. SeenAt does not
-// block.
+// SeenAt tells the mesh that gateway id may be listening at the given address. The mesh dials the address once, unless
+// it already has a direct link to that gateway. A wrong address is harmless, because links are authenticated. SeenAt
+// does not block.
 func (m *Mesh) SeenAt(id gateway.ID, a netip.AddrPort) {
 	if id == m.self.id || m.isBlocked(id) || m.linkTo(id).isDirect() {
 		return
@@ -334,8 +336,8 @@ func (m *Mesh) SeenAt(id gateway.ID, a netip.AddrPort) {
 	}
 }
 
-// redial keeps trying to link all members. It redials known peers with backoff, and periodically dials one random known address
-// that belongs to no linked peer.
+// redial keeps trying to link all members. It redials known peers with backoff, and periodically dials one random known
+// address that belongs to no linked peer.
 func (m *Mesh) redial(ctx context.Context) error {
 	rejoin, first := time.Now(), true
 	dialed := map[netip.AddrPort]int{} // dials so far, by address
@@ -419,14 +421,15 @@ func (m *Mesh) dialPeers(ctx context.Context, now time.Time) time.Time {
 	return next
 }
 
-// wantsLink reports whether p needs a direct link but has none. A peer that went down is redialed forever. The caller holds
-// Mesh.mu.
+// wantsLink reports whether p needs a direct link but has none. A peer that went down is redialed forever. The caller
+// holds Mesh.mu.
 func (p *peer) wantsLink() bool {
 	return !p.link.isDirect() && !p.left && len(p.addrs) > 0 && (p.up || p.down || p.gossip == gossipAlive)
 }
 
-// redialSchedule returns the TCP timeout and the mean pause between dials, given how long a peer has been down. At first the peer is
-// dialed often. After a short network partition, that restores the links before each side has taken over the other side's devices.
+// redialSchedule returns the TCP timeout and the mean pause between dials, given how long a peer has been down. At
+// first the peer is dialed often. After a short network partition, that restores the links before each side has taken
+// over the other side's devices.
 func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 	switch {
 	case absent < 30*time.Second:
@@ -439,8 +442,8 @@ func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 	return dialTimeout, dialBackoff.Max
 }
 
-// dialPeer dials the addresses of p, staggered, until p answers or all dials have failed. If p was up, the dial tests whether p
-// is still alive after its link broke.
+// dialPeer dials the addresses of p, staggered, until p answers or all dials have failed. If p was up, the dial tests
+// whether p is still alive after its link broke.
 func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	now := time.Now()
 	m.mu.Lock()
@@ -482,8 +485,8 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	loop.Wake(m.dialDue)
 }
 
-// scheduleDial schedules the next dial of p after about pause, or with exponential backoff if pause is 0. The caller holds
-// Mesh.mu.
+// scheduleDial schedules the next dial of p after about pause, or with exponential backoff if pause is 0. The caller
+// holds Mesh.mu.
 func (p *peer) scheduleDial(pause time.Duration) {
 	if p.link.isDirect() || p.redialNow {
 		return
@@ -503,8 +506,8 @@ type dialResult struct {
 	err  error
 }
 
-// dialStaggered starts a dial to each address, addrStagger apart, without waiting for earlier dials to finish. It delivers one
-// result per address. Calling stop prevents further dials from starting.
+// dialStaggered starts a dial to each address, addrStagger apart, without waiting for earlier dials to finish. It
+// delivers one result per address. Calling stop prevents further dials from starting.
 func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeout time.Duration) (
 	results <-chan dialResult, stop context.CancelFunc,
 ) {
@@ -523,10 +526,11 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 	return all, stop
 }
 
-// redialSoon is called after a sign of life from p. It schedules a prompt dial, even if another dial is in progress. The caller
-// holds m.mu.
+// redialSoon is called after a sign of life from p. It schedules a prompt dial, even if another dial is in progress.
+// The caller holds m.mu.
 func (m *Mesh) redialSoon(p *peer, now time.Time) {
-	if !p.down || !p.wantsLink() || now.Sub(p.redialNowAt) < redialSoonInterval || now.Sub(p.refusedAt) < dialBackoff.Max {
+	if !p.down || !p.wantsLink() || now.Sub(p.redialNowAt) < redialSoonInterval ||
+		now.Sub(p.refusedAt) < dialBackoff.Max {
 		return
 	}
 	p.redialNow, p.redialNowAt, p.nextDial = true, now, now.Add(mrand.N(redialSpread))
@@ -536,8 +540,8 @@ func (m *Mesh) redialSoon(p *peer, now time.Time) {
 	loop.Wake(m.dialDue)
 }
 
-// onDatagram is called with the source address of each datagram of the cluster. The address is not authenticated, so it is used
-// only to trigger a dial.
+// onDatagram is called with the source address of each datagram of the cluster. The address is not authenticated, so it
+// is used only to trigger a dial.
 func (m *Mesh) onDatagram(a netip.AddrPort) {
 	m.EndSingleGateway()
 	m.mu.Lock()
@@ -562,8 +566,8 @@ func (m *Mesh) readKnownAddrs() []netip.AddrPort {
 	return list
 }
 
-// dialKnownAddrs dials known addresses that belong to no linked peer. If the parameter all is true, it dials every such address.
-// Otherwise it picks one at random from the addresses that were dialed least often.
+// dialKnownAddrs dials known addresses that belong to no linked peer. If the parameter all is true, it dials every such
+// address. Otherwise it picks one at random from the addresses that were dialed least often.
 func (m *Mesh) dialKnownAddrs(ctx context.Context, seeds []netip.AddrPort, dialed map[netip.AddrPort]int, all bool) {
 	addrs := append(slices.Clone(seeds), m.readKnownAddrs()...)
 	m.mu.Lock()

@@ -159,7 +159,8 @@ func (o supersededTimeout) ReconnectTimeout(member *serf.Member, timeout time.Du
 	o.m.mu.Lock()
 	defer o.m.mu.Unlock()
 	p := o.m.peers[id]
-	if id == o.m.self.id || (p != nil && (p.gossip == gossipAlive || p.link != nil) && p.gossipBoot != 0 && p.gossipBoot != boot) {
+	if id == o.m.self.id ||
+		(p != nil && (p.gossip == gossipAlive || p.link != nil) && p.gossipBoot != 0 && p.gossipBoot != boot) {
 		return time.Minute
 	}
 	return timeout

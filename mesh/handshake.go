@@ -29,26 +29,29 @@ const (
 	classCallBack class = 4 // a relayConn that the accepting side requested
 )
 
-// hello is the first frame in each direction on every connection of a link. At that point TLS has proven the sender's key, but
-// not its membership.
+// hello is the first frame in each direction on every connection of a link. At that point TLS has proven the sender's
+// key, but not its membership.
 type hello struct {
-	Cluster   []byte         `cbor:"1,keyasint"` // 16 bytes
-	ProtoMin  uint           `cbor:"2,keyasint"`
-	ProtoMax  uint           `cbor:"3,keyasint"`
-	Version   string         `cbor:"4,keyasint,omitempty"`
-	Name      string         `cbor:"5,keyasint,omitempty"`
-	Voucher   []byte         `cbor:"6,keyasint,omitempty"`
-	Class     class          `cbor:"7,keyasint"`
-	Addr      netip.AddrPort `cbor:"8,keyasint"`            // where the sender listens
-	Boot      uint64         `cbor:"9,keyasint"`            // boot number of the sender's process
-	Started   int64          `cbor:"14,keyasint,omitempty"` // orders the processes that have the sender's key, see copies.go
-	Copy      bool           `cbor:"15,keyasint,omitempty"` // a member has refused the sender as a copy
-	Link      []byte         `cbor:"10,keyasint"`           // link ID: 16 random bytes chosen by the dialer; the same on the control and bulk connections
-	States    []string       `cbor:"11,keyasint,omitempty"` // names of the sender's states
-	Gossip    uint64         `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
-	HelloData []byte         `cbor:"13,keyasint,omitempty"` // only on the control connection
+	Cluster  []byte         `cbor:"1,keyasint"` // 16 bytes
+	ProtoMin uint           `cbor:"2,keyasint"`
+	ProtoMax uint           `cbor:"3,keyasint"`
+	Version  string         `cbor:"4,keyasint,omitempty"`
+	Name     string         `cbor:"5,keyasint,omitempty"`
+	Voucher  []byte         `cbor:"6,keyasint,omitempty"`
+	Class    class          `cbor:"7,keyasint"`
+	Addr     netip.AddrPort `cbor:"8,keyasint"` // where the sender listens
+	Boot     uint64         `cbor:"9,keyasint"` // boot number of the sender's process
+	// orders the processes that have the sender's key, see copies.go
+	Started int64 `cbor:"14,keyasint,omitempty"`
+	Copy    bool  `cbor:"15,keyasint,omitempty"` // a member has refused the sender as a copy
+	// link ID: 16 random bytes chosen by the dialer; the same on the control and bulk connections
+	Link      []byte   `cbor:"10,keyasint"`
+	States    []string `cbor:"11,keyasint,omitempty"` // names of the sender's states
+	Gossip    uint64   `cbor:"12,keyasint,omitempty"` // boot number in the sender's serf name; 0 if equal to Boot
+	HelloData []byte   `cbor:"13,keyasint,omitempty"` // only on the control connection
 
-	WantsVoucher bool `cbor:"20,keyasint,omitempty"` // the sender is the dialer, and does not admit the receiver without a voucher
+	// the sender is the dialer, and does not admit the receiver without a voucher
+	WantsVoucher bool `cbor:"20,keyasint,omitempty"`
 }
 
 // gossip returns the boot number in the sender's serf name.
@@ -64,7 +67,8 @@ func parseHello(body []byte) (hello, error) {
 	if err := decode(body, &h); err != nil {
 		return hello{}, err
 	}
-	ok := len(h.Cluster) == 16 && len(h.Link) == 16 && len(h.Voucher) <= maxVoucher && len(h.HelloData) <= MaxHelloData &&
+	ok := len(h.Cluster) == 16 && len(h.Link) == 16 && len(h.Voucher) <= maxVoucher &&
+		len(h.HelloData) <= MaxHelloData &&
 		len(h.Name) <= maxNameLen && len(h.Version) <= maxNameLen && len(h.States) <= maxNames &&
 		h.ProtoMin <= h.ProtoMax && h.Addr.Addr().Zone() == ""
 	for _, s := range h.States {
@@ -146,8 +150,8 @@ type refusal struct {
 
 	Original netip.AddrPort `cbor:"5,keyasint,omitzero"` // for refusedCopy, see Copy
 
-	// An exclusion has a voucher if the dialer wants one, because the dialer would not believe the refusal otherwise. A refusal has no
-	// hello data: the dialer may have reached a copy of the cluster that was restored from a backup.
+	// An exclusion has a voucher if the dialer wants one, because the dialer would not believe the refusal otherwise. A
+	// refusal has no hello data: the dialer may have reached a copy of the cluster that was restored from a backup.
 	Voucher []byte `cbor:"6,keyasint,omitempty"`
 }
 
@@ -156,8 +160,8 @@ func (r reason) excludes() bool {
 	return r == refusedEvicted || r == refusedRemoved || r == refusedLeft || r == refusedSuspended
 }
 
-// RefusedError means that the other gateway refused this gateway. If Config.Secrets, Config.Accept, Config.Login or an Adoptee
-// returns a RefusedError, its Reason and Hint are sent unchanged.
+// RefusedError means that the other gateway refused this gateway. If Config.Secrets, Config.Accept, Config.Login or an
+// Adoptee returns a RefusedError, its Reason and Hint are sent unchanged.
 type RefusedError struct {
 	Reason string // human-readable, at most 256 bytes
 	Hint   string // what to do about it, at most 256 bytes; may be empty
@@ -183,11 +187,12 @@ func parseRefusal(body []byte) error {
 	if err := decode(body, &r); err != nil {
 		return err
 	}
-	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason || r.Original.Addr().Zone() != "" ||
-		len(r.Voucher) > maxVoucher {
+	if len(r.Text) > maxReason || len(r.Hint) > maxReason || len(r.Cause) > maxReason ||
+		r.Original.Addr().Zone() != "" || len(r.Voucher) > maxVoucher {
 		return fmt.Errorf("%w: refusal out of bounds", errFrame)
 	}
-	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint) // they may be unauthenticated, and may be printed to a terminal
+	// they may be unauthenticated, and may be printed to a terminal
+	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint)
 	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
 	e.voucher = r.Voucher
 	switch {
@@ -199,15 +204,15 @@ func parseRefusal(body []byte) error {
 	return e
 }
 
-// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 to 4 were never
-// released.
+// protoMin and protoMax are the oldest and newest protocol versions that this program supports. Versions 1 to 4 were
+// never released.
 const protoMin = 5
 
 // Protocol returns the range of protocol versions that this program supports.
 func Protocol() (oldest, newest uint) { return protoMin, protoMax }
 
-// commonVersion returns the newest protocol version that both this program and a peer support. The parameters are the peer's
-// oldest and newest versions.
+// commonVersion returns the newest protocol version that both this program and a peer support. The parameters are the
+// peer's oldest and newest versions.
 func commonVersion(oldest, newest uint) (version uint, ok bool) {
 	return min(newest, protoMax), oldest <= protoMax && newest >= protoMin
 }
@@ -271,11 +276,12 @@ func (i identity) public() ed25519.PublicKey { return i.key.Public().(ed25519.Pu
 // config returns the TLS configuration for either side.
 func (i identity) config(protos ...string) *tls.Config {
 	return &tls.Config{
-		Certificates:           []tls.Certificate{i.cert},
-		MinVersion:             tls.VersionTLS13,
-		NextProtos:             protos,
-		ClientAuth:             tls.RequireAnyClientCert,
-		InsecureSkipVerify:     true, // there is no CA; VerifyConnection checks the key type, and Config.Admit checks membership
+		Certificates: []tls.Certificate{i.cert},
+		MinVersion:   tls.VersionTLS13,
+		NextProtos:   protos,
+		ClientAuth:   tls.RequireAnyClientCert,
+		// There is no CA; VerifyConnection checks the key type, and Config.Admit checks membership.
+		InsecureSkipVerify:     true,
 		SessionTicketsDisabled: true,
 		VerifyConnection: func(s tls.ConnectionState) error {
 			_, err := peerKey(s)

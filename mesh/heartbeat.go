@@ -357,7 +357,8 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	if err := decode(body, &b); err != nil {
 		return err
 	}
-	if len(b.Payload) > maxHeartbeat || len(b.Late) > ringWatched*len(gateway.ID{}) || len(b.Late)%len(gateway.ID{}) != 0 {
+	if len(b.Payload) > maxHeartbeat || len(b.Late) > ringWatched*len(gateway.ID{}) ||
+		len(b.Late)%len(gateway.ID{}) != 0 {
 		return errFrame
 	}
 	now := time.Now()

@@ -91,8 +91,8 @@ func parseJoinHello(body []byte) (joinHello, error) {
 	if err := decode(body, &h); err != nil {
 		return joinHello{}, err
 	}
-	if len(h.Name) > maxNameLen || len(h.Version) > maxNameLen || len(h.Proof) != sha256.Size || h.ProtoMin > h.ProtoMax ||
-		len(h.Kind) > maxNameLen || len(h.ID) > maxCredential {
+	if len(h.Name) > maxNameLen || len(h.Version) > maxNameLen || len(h.Proof) != sha256.Size ||
+		h.ProtoMin > h.ProtoMax || len(h.Kind) > maxNameLen || len(h.ID) > maxCredential {
 		return joinHello{}, fmt.Errorf("%w: proof out of bounds", errFrame)
 	}
 	return h, nil

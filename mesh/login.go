@@ -54,7 +54,8 @@ func parseLoginBody(body []byte) (loginBody, error) {
 	if err := decode(body, &l); err != nil {
 		return loginBody{}, err
 	}
-	if len(l.Name) > maxNameLen || len(l.Version) > maxNameLen || len(l.User) > maxUser || len(l.Password) > maxPassword ||
+	if len(l.Name) > maxNameLen || len(l.Version) > maxNameLen ||
+		len(l.User) > maxUser || len(l.Password) > maxPassword ||
 		len(l.Code) > maxCode || l.ProtoMin > l.ProtoMax {
 		return loginBody{}, fmt.Errorf("%w: login out of bounds", errFrame)
 	}

@@ -310,7 +310,8 @@ func chooseAddr(current netip.Addr, host []netip.Prefix, toMembers []netip.Addr)
 	switch {
 	case len(good) == 0, current.IsGlobalUnicast() && !good[0].Addr().IsGlobalUnicast():
 		return current // the current address may come back
-	case indexAddr(host, current) >= 0 && slices.ContainsFunc(good, func(p netip.Prefix) bool { return p.Contains(current) }):
+	case indexAddr(host, current) >= 0 &&
+		slices.ContainsFunc(good, func(p netip.Prefix) bool { return p.Contains(current) }):
 		return current
 	}
 	return good[0].Addr()

@@ -21,7 +21,8 @@ const (
 	Failed Status = 2 // neither linked nor considered alive
 )
 
-// Left is both a Status (the member has announced that it leaves the cluster) and the EventKind that reports this status.
+// Left is both a Status (the member has announced that it leaves the cluster) and the EventKind that reports this
+// status.
 const Left = 3
 
 // String returns alive, failed or left.
@@ -44,48 +45,53 @@ type Member struct {
 	Name, Version string
 	Addr          netip.AddrPort // its advertised listen address
 	Status        Status
-	Linked        bool          // a link to it is up
-	Relay         gateway.ID    // the member that relays the link; zero if the link is direct or absent
-	Exited        bool          // the member is Failed and known not to run: it said goodbye, or its host refuses connections
-	Stopped       bool          // the member exited with a goodbye and did not crash
-	Protocol      uint          // version of the protocol on the link; 0 without a link
-	Synced        bool          // we have merged all state that the member had when the link came up
-	RTT           time.Duration // smoothed; 0 if not measured
-	Heartbeat     []byte        // payload of its last heartbeat; read-only
-	HeartbeatAge  time.Duration // time since that heartbeat, or since a later one that its watchers presumably got; 0 if Unwatched
-	Heard         time.Time     // the time from which HeartbeatAge counts; zero if Unwatched, or before the first heartbeat
-	Counter       uint64        // what its Config.Counter returned for this gateway, as of that heartbeat
-	Unwatched     bool          // other gateways watch it; its last heartbeat is valid until the next one, however old it is
-	Since         time.Time     // when Status last changed
+	Linked        bool       // a link to it is up
+	Relay         gateway.ID // the member that relays the link; zero if the link is direct or absent
+	// the member is Failed and known not to run: it said goodbye, or its host refuses connections
+	Exited    bool
+	Stopped   bool          // the member exited with a goodbye and did not crash
+	Protocol  uint          // version of the protocol on the link; 0 without a link
+	Synced    bool          // we have merged all state that the member had when the link came up
+	RTT       time.Duration // smoothed; 0 if not measured
+	Heartbeat []byte        // payload of its last heartbeat; read-only
+	// time since that heartbeat, or since a later one that its watchers presumably got; 0 if Unwatched
+	HeartbeatAge time.Duration
+	// the time from which HeartbeatAge counts; zero if Unwatched, or before the first heartbeat
+	Heard   time.Time
+	Counter uint64 // what its Config.Counter returned for this gateway, as of that heartbeat
+	// other gateways watch it; its last heartbeat is valid until the next one, however old it is
+	Unwatched bool
+	Since     time.Time // when Status last changed
 
-	// Tags is what gossip says that the member has passed to SetTags; read-only, and nil if unknown. Gossip does not authenticate its
-	// sender: whoever has a gossip key can forge the tags.
+	// Tags is what gossip says that the member has passed to SetTags; read-only, and nil if unknown. Gossip does not
+	// authenticate its sender: whoever has a gossip key can forge the tags.
 	Tags map[string]string
 }
 
 // EventKind is the kind of an Event.
 type EventKind uint8
 
-// The values of EventKind. The third value, [Left], is declared separately. The first event for a member is Up, and two Up
-// events are always separated by Down or Left.
+// The values of EventKind. The third value, [Left], is declared separately. The first event for a member is Up, and two
+// Up events are always separated by Down or Left.
 const (
 	Up        EventKind = 1 // a link to the member was authenticated
 	Down      EventKind = 2 // the failure detector declared the member dead, or the member announced its shutdown
 	Heartbeat EventKind = 4 // a heartbeat with a payload arrived
 	Synced    EventKind = 5 // every state was exchanged completely over a new link
-	// Stalled means that this process was suspended for more than a second. All links are closed and reestablished, so every
-	// peer gets another Synced event, or a Down event.
+	// Stalled means that this process was suspended for more than a second. All links are closed and reestablished, so
+	// every peer gets another Synced event, or a Down event.
 	Stalled EventKind = 6
-	// RefusedByPeer means that a member refuses this gateway, because its membership has ended or is suspended until it is
-	// admitted again.
+	// RefusedByPeer means that a member refuses this gateway, because its membership has ended or is suspended until it
+	// is admitted again.
 	RefusedByPeer EventKind = 7
-	// Restored means that a member has received heartbeats that this process has not sent yet. So this process was restored from
-	// a snapshot of its memory. The event is also sent if a member has met a clone of this process.
+	// Restored means that a member has received heartbeats that this process has not sent yet. So this process was
+	// restored from a snapshot of its memory. The event is also sent if a member has met a clone of this process.
 	Restored EventKind = 10
-	// Copied means that a member refuses this process, because another process with the same key still runs. This Mesh has no
-	// links from then on.
+	// Copied means that a member refuses this process, because another process with the same key still runs. This Mesh
+	// has no links from then on.
 	Copied EventKind = 11
-	// OriginalGone follows Copied if members have said for a minute that they are not linked to the other process. A new Mesh would be accepted.
+	// OriginalGone follows Copied if members have said for a minute that they are not linked to the other process. A
+	// new Mesh would be accepted.
 	OriginalGone EventKind = 12
 
 	// Only Config.Observe receives the following kinds.
@@ -137,8 +143,8 @@ type Event struct {
 	Cause    []byte         // for RefusedByPeer: what the peer's Config.ExclusionCause returned; may be nil
 }
 
-// maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped, and all peers are watched so that
-// their next heartbeats make up for the loss.
+// maxEvents bounds the event queue. When the queue is full, Heartbeat events are dropped, and all peers are watched so
+// that their next heartbeats make up for the loss.
 const maxEvents = 4096
 
 // queueEvent queues an event about p. The caller holds m.mu.
@@ -163,8 +169,8 @@ func (m *Mesh) observe(k EventKind, p *peer) {
 	}
 }
 
-// observeAll passes all members to Config.Observe. The heartbeat loop calls it, so a change that is not urgent needs no call of
-// observe.
+// observeAll passes all members to Config.Observe. The heartbeat loop calls it, so a change that is not urgent needs no
+// call of observe.
 func (m *Mesh) observeAll() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -256,7 +262,8 @@ type peer struct {
 	unknownAt   time.Time // when it last refused this gateway for a reason that a voucher may remove
 	backoff     time.Duration
 	nextDial    time.Time // when to dial it again
-	hostRefused bool      // since the last link closed, the peer's host has refused a TCP connection from us or our relay
+	// since the last link closed, the peer's host has refused a TCP connection from us or our relay
+	hostRefused bool
 
 	via          gateway.ID // the relay of the last link; zero if that link was direct
 	relayAt      time.Time  // when to dial it through a relay; zero if no relay is available or needed
@@ -289,7 +296,8 @@ func (p *peer) member(now time.Time) Member {
 	p.updateStatus(now)
 	m := Member{
 		ID: p.id, Key: p.key, Name: p.name, Version: p.version, Addr: p.addr,
-		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat, Since: p.since,
+		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat,
+		Since: p.since,
 	}
 	m.Exited = p.down && (p.exited || p.hostRefused)
 	m.Stopped = p.down && p.exited && p.stopped
@@ -310,8 +318,8 @@ func (p *peer) member(now time.Time) Member {
 	return m
 }
 
-// addAddr adds an address of p. The caller sets first if p was just reached at this address, which moves the address to the
-// front of the list.
+// addAddr adds an address of p. The caller sets first if p was just reached at this address, which moves the address to
+// the front of the list.
 func (p *peer) addAddr(a netip.AddrPort, first bool) {
 	if !a.IsValid() || a.Port() == 0 || a.Addr().IsUnspecified() {
 		return
@@ -358,8 +366,9 @@ func (m *Mesh) isPeerAddr(a netip.Addr) bool {
 	return false
 }
 
-// installLink makes l the current link to its peer. The parameter ours is the hello that this gateway sent on l. installLink
-// returns false if the existing link is preferred, or if this gateway is leaving or a copy; the caller must then close l.
+// installLink makes l the current link to its peer. The parameter ours is the hello that this gateway sent on l.
+// installLink returns false if the existing link is preferred, or if this gateway is leaving or a copy; the caller must
+// then close l.
 func (m *Mesh) installLink(l *link, ours hello) bool {
 	m.EndSingleGateway()
 	<-m.singleMode.firstHeartbeat // Config.Heartbeat must see the end of single-gateway mode before a link starts
@@ -391,7 +400,8 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	if l.dialer == m.self.id {
 		p.addAddr(l.addr, true)
 		p.listenAddr = l.addr
-	} else if l.addr.Addr() == l.hello.Addr.Addr() { // the peer dialed from the address that it advertises, so it listens there
+	} else if l.addr.Addr() == l.hello.Addr.Addr() {
+		// The peer dialed from the address that it advertises, so it listens there.
 		p.listenAddr = l.hello.Addr
 	}
 	p.addAddr(l.hello.Addr, false)
@@ -424,8 +434,8 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	return true
 }
 
-// endIfOutdated closes a new link if the peer's membership or this gateway's address changed during the handshake. Recheck and
-// changeAddr miss such a link, because it was not installed yet.
+// endIfOutdated closes a new link if the peer's membership or this gateway's address changed during the handshake.
+// Recheck and changeAddr miss such a link, because it was not installed yet.
 func (m *Mesh) endIfOutdated(l *link, ours hello) {
 	m.recheckLink(l)
 	if _, boot := m.currentAddr(); boot != ours.Gossip {
@@ -433,9 +443,9 @@ func (m *Mesh) endIfOutdated(l *link, ours hello) {
 	}
 }
 
-// yieldsTo reports whether a new link over w replaces the working link l. Both ends must reach the same decision. A direct link
-// wins over a relayed link. Otherwise the link whose dialer has the lower ID wins. If both links have the same dialer, the newer
-// link wins, because a gateway redials only after it has lost the first link.
+// yieldsTo reports whether a new link over w replaces the working link l. Both ends must reach the same decision. A
+// direct link wins over a relayed link. Otherwise the link whose dialer has the lower ID wins. If both links have the
+// same dialer, the newer link wins, because a gateway redials only after it has lost the first link.
 func (l *link) yieldsTo(w *wire, dialer gateway.ID) bool {
 	if direct := w.via == nil; direct != l.isDirect() {
 		return direct
@@ -443,7 +453,8 @@ func (l *link) yieldsTo(w *wire, dialer gateway.ID) bool {
 	return dialer.Compare(l.dialer) <= 0
 }
 
-// onLinkClosed is called when a link has closed. A peer that was up is redialed at once to find out whether it is alive.
+// onLinkClosed is called when a link has closed. A peer that was up is redialed at once to find out whether it is
+// alive.
 func (m *Mesh) onLinkClosed(l *link) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -462,7 +473,8 @@ func (m *Mesh) onLinkClosed(l *link) {
 	}
 }
 
-// setGone marks a peer that is up as Down or Left. It returns the peer's link, which the caller must close after releasing m.mu.
+// setGone marks a peer that is up as Down or Left. It returns the peer's link, which the caller must close after
+// releasing m.mu.
 func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	l := p.link
 	if !p.up {
@@ -479,8 +491,8 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	return l
 }
 
-// markGone records that a peer has exited. It does nothing unless l is the peer's current link; pass nil for a peer without a
-// link. The caller must not hold m.mu.
+// markGone records that a peer has exited. It does nothing unless l is the peer's current link; pass nil for a peer
+// without a link. The caller must not hold m.mu.
 func (m *Mesh) markGone(id gateway.ID, l *link, k EventKind, why string) {
 	m.mu.Lock()
 	p := m.peers[id]

@@ -8,8 +8,8 @@ import (
 	"gatemesh/internal/gateway"
 )
 
-// The receiver of a hello may have to learn more from the sender before it can decide about the sender. It then asks questions, and the
-// sender answers them while it waits for the decision:
+// The receiver of a hello may have to learn more from the sender before it can decide about the sender. It then asks
+// questions, and the sender answers them while it waits for the decision:
 //
 //	hello    ───────────────►
 //	         ◄───── question
@@ -26,7 +26,8 @@ const questionTime = 30 * time.Second
 
 var errTooManyQuestions = errors.New("the questions about the hello take too long")
 
-// Ask sends a question of at most MaxHelloData bytes to the sender of a hello, and returns the result of its Config.AnswerHello.
+// Ask sends a question of at most MaxHelloData bytes to the sender of a hello, and returns the result of its
+// Config.AnswerHello.
 type Ask func(question []byte) (answer []byte, err error)
 
 // question is the body of kindQuestion and kindReply.
@@ -45,7 +46,8 @@ func parseQuestion(body []byte, limit int) ([]byte, error) {
 	return q.Data, nil
 }
 
-// takeHelloData passes the hello data of the other side to Config.OnHelloData. It closes the connection if a question fails.
+// takeHelloData passes the hello data of the other side to Config.OnHelloData. It closes the connection if a question
+// fails.
 func (m *Mesh) takeHelloData(w *wire, data []byte) {
 	if m.cfg.OnHelloData == nil || len(data) == 0 {
 		return
@@ -84,8 +86,8 @@ func (w *wire) ask(q []byte) ([]byte, error) {
 	return parseQuestion(body, MaxHelloAnswer)
 }
 
-// readDecision answers the questions about this gateway's hello, and returns the first other frame. It also returns the time until the
-// first frame of any kind.
+// readDecision answers the questions about this gateway's hello, and returns the first other frame. It also returns the
+// time until the first frame of any kind.
 func (m *Mesh) readDecision(w *wire, sent time.Time) (k kind, body []byte, rtt time.Duration, err error) {
 	k, body, err = w.read(helloLimit, handshakeTimeout)
 	for rtt = time.Since(sent); err == nil && k == kindQuestion && m.cfg.AnswerHello != nil; {

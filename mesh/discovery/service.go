@@ -120,7 +120,8 @@ func parseAnnouncements(message []byte, zone string) (found []announcement) {
 		return nil
 	}
 	r := recordSet{map[string]dns.SRVResource{}, map[string][]byte{}, map[string]netip.Addr{}}
-	if r.read(&p, p.AnswerHeader, p.SkipAnswer) != nil || p.SkipAllAuthorities() != nil || r.read(&p, p.AdditionalHeader, p.SkipAdditional) != nil {
+	if r.read(&p, p.AnswerHeader, p.SkipAnswer) != nil || p.SkipAllAuthorities() != nil ||
+		r.read(&p, p.AdditionalHeader, p.SkipAdditional) != nil {
 		return nil
 	}
 	for name, srv := range r.services {
