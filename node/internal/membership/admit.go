@@ -22,8 +22,8 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// maxClockSkew is the maximum difference between a newcomer's clock and ours. With a greater skew, the newcomer's changes would
-// win over later changes of other gateways, or lose against earlier ones.
+// maxClockSkew is the maximum difference between a newcomer's clock and ours. With a greater skew, the newcomer's
+// changes would win over later changes of other gateways, or lose against earlier ones.
 const maxClockSkew = time.Minute
 
 // Admit implements [mesh.Config.Admit]. It returns nil if the holder of key is a member, and otherwise the reason for
@@ -73,7 +73,8 @@ func (m *Manager) syncedMember() (id gateway.ID, ok bool) {
 	return id, false
 }
 
-// Voucher implements [mesh.Config.Voucher]. Only a present or former member gets more of the lineage than this gateway's own statement.
+// Voucher implements [mesh.Config.Voucher]. Only a present or former member gets more of the lineage than this
+// gateway's own statement.
 func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
 	if a, _ := m.store.Admitted(peer); wanted && (a.Key != nil || m.store.Departed(peer)) {
 		return m.store.Lineage(cluster.MaxLineage)
@@ -81,8 +82,8 @@ func (m *Manager) Voucher(peer gateway.ID, wanted bool) []byte {
 	return m.store.Lineage(1)
 }
 
-// AdmitUnknown lets a gateway connect of which the store has no record, and reports whether id is such a gateway. The caller vouches for
-// that gateway. Nothing is written, because the gateway brings its own admission along.
+// AdmitUnknown lets a gateway connect of which the store has no record, and reports whether id is such a gateway. The
+// caller vouches for that gateway. Nothing is written, because the gateway brings its own admission along.
 func (m *Manager) AdmitUnknown(ctx context.Context, id gateway.ID) (found bool, err error) {
 	if found, err = m.store.ExpectUnknown(ctx, id); found {
 		loop.Wake(m.expected)
@@ -104,9 +105,9 @@ func (m *Manager) recheckExpected(ctx context.Context) error {
 	return nil
 }
 
-// Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit it, and
-// returns the cluster ID. An existing member is accepted regardless of the rules, so that it can finish an interrupted join. A
-// refusal is a *mesh.RefusedError.
+// Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit
+// it, and returns the cluster ID. An existing member is accepted regardless of the rules, so that it can finish an
+// interrupted join. A refusal is a *mesh.RefusedError.
 func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if c.Key.Equal(m.publicKey()) {
 		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
@@ -121,7 +122,9 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 		return nil
 	}
 	if m.store.Departed(id) {
-		return &mesh.RefusedError{Reason: "this gateway was evicted from the cluster, was removed or has left it", Hint: rejoinHint}
+		return &mesh.RefusedError{
+			Reason: "this gateway was evicted from the cluster, was removed or has left it", Hint: rejoinHint,
+		}
 	}
 	limit, err := m.checkJoinRules(ctx, c)
 	if err != nil {
@@ -144,7 +147,8 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 	if !slices.Contains(valid, c.Secret) {
 		return errors.New("the cluster key was replaced during the join")
 	}
-	if err := m.admit(ctx, cluster.Admission{Key: c.Key, Name: c.Name, Limit: limit, Ephemeral: c.Ephemeral}); err != nil {
+	admission := cluster.Admission{Key: c.Key, Name: c.Name, Limit: limit, Ephemeral: c.Ephemeral}
+	if err := m.admit(ctx, admission); err != nil {
 		return fmt.Errorf("record admission: %w", err)
 	}
 	m.log.Info("gateway admitted", "gateway", c.Name, "id", id, "addr", c.Addr, "by", c.Kind)
@@ -157,8 +161,8 @@ func (m *Manager) admit(ctx context.Context, a cluster.Admission) error {
 	return m.store.Admit(ctx, a)
 }
 
-// checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances setting, or 0 if there is no
-// limit.
+// checkJoinRules applies the cluster's rules to a newcomer. It returns the current max-instances setting, or 0 if there
+// is no limit.
 func (m *Manager) checkJoinRules(ctx context.Context, c mesh.Newcomer) (limit int, err error) {
 	rules, err := m.joinRules()
 	if err != nil {
@@ -168,13 +172,15 @@ func (m *Manager) checkJoinRules(ctx context.Context, c mesh.Newcomer) (limit in
 	switch gap := c.Time.Sub(now); {
 	case !c.Time.IsZero() && gap.Abs() > maxClockSkew:
 		return 0, &mesh.RefusedError{
-			Reason: fmt.Sprintf("the clocks differ by %v: it is %s at the joining gateway and %s at %s", gap.Abs().Round(time.Second),
+			Reason: fmt.Sprintf("the clocks differ by %v: it is %s at the joining gateway and %s at %s",
+				gap.Abs().Round(time.Second),
 				c.Time.Format(time.RFC3339), now.Format(time.RFC3339), m.name),
 			Hint: "correct the wrong clock, preferably with NTP",
 		}
 	case !rules.open:
 		return 0, &mesh.RefusedError{
-			Reason: "joins are switched off in this cluster", Hint: "allow them with `gatemesh cluster set joins on` at a member",
+			Reason: "joins are switched off in this cluster",
+			Hint:   "allow them with `gatemesh cluster set joins on` at a member",
 		}
 	}
 	if err := m.checkHost(ctx, rules.hosts, c.Addr.Addr().Unmap()); err != nil {
@@ -183,13 +189,15 @@ func (m *Manager) checkJoinRules(ctx context.Context, c mesh.Newcomer) (limit in
 	return rules.limit, m.checkInstanceLimit(rules.limit)
 }
 
-// hostLookupTimeout bounds the lookups of the names in join-hosts. It leaves time to record the admission before the join times out.
+// hostLookupTimeout bounds the lookups of the names in join-hosts. It leaves time to record the admission before the
+// join times out.
 const hostLookupTimeout = 6 * time.Second
 
-// checkHost refuses a newcomer's address unless hosts is empty or includes the address. Names are looked up now. A name that does
-// not resolve admits nobody.
+// checkHost refuses a newcomer's address unless hosts is empty or includes the address. Names are looked up now. A name
+// that does not resolve admits nobody.
 func (m *Manager) checkHost(ctx context.Context, hosts model.Hosts, from netip.Addr) error {
-	if len(hosts.Prefixes)+len(hosts.Names) == 0 || slices.ContainsFunc(hosts.Prefixes, func(p netip.Prefix) bool { return p.Contains(from) }) {
+	if len(hosts.Prefixes)+len(hosts.Names) == 0 ||
+		slices.ContainsFunc(hosts.Prefixes, func(p netip.Prefix) bool { return p.Contains(from) }) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hostLookupTimeout)
@@ -232,7 +240,8 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 		return nil
 	}
 	if m.cfg.Starting != nil && m.cfg.Starting() {
-		return errors.New("the member has just started and does not know yet how many gateways are running") // not a RefusedError, so the newcomer retries
+		// not a RefusedError, so the newcomer retries
+		return errors.New("the member has just started and does not know yet how many gateways are running")
 	}
 	view, running := m.cfg.Peers.View(), 0
 	var joined time.Time
@@ -242,9 +251,10 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	for _, a := range all {
 		g := view.Of(gateway.IDOf(a.Key))
 		wasLinked := g.Alive() || g.Down()
-		// A member that this gateway was never linked to may be starting. Assume so only if the member was admitted after this
-		// gateway, because an earlier member may have run and stopped before this gateway joined. A member that this gateway
-		// admitted is certainly later. For other members, compare the admission times, although they come from different clocks.
+		// A member that this gateway was never linked to may be starting. Assume so only if the member was admitted
+		// after this gateway, because an earlier member may have run and stopped before this gateway joined. A member
+		// that this gateway admitted is certainly later. For other members, compare the admission times, although they
+		// come from different clocks.
 		later := a.Sponsor == m.self || !a.At.Before(joined)
 		starting := !wasLinked && later && m.cfg.Now().Sub(a.At) < startGrace
 		if g.ID == m.self || g.Linked() || starting {
@@ -279,8 +289,8 @@ func (m *Manager) joinRules() (r joinRules, err error) {
 	return r, err
 }
 
-// Secrets implements [mesh.Config.Secrets]: it returns the valid secrets for a newcomer's credential. Unauthenticated clients
-// can trigger the call.
+// Secrets implements [mesh.Config.Secrets]: it returns the valid secrets for a newcomer's credential. Unauthenticated
+// clients can trigger the call.
 func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
 	switch kind {
 	case mesh.CredentialKey:
@@ -332,9 +342,9 @@ func (m *Manager) tokenSecrets(payload []byte) ([][32]byte, error) {
 // maxPending limits the number of remembered gateways that wait for approval.
 const maxPending = 64
 
-// pendingAdmissions lists gateways that wait for approval. Such a gateway is not in the store, and the admission statement that it
-// presented was rejected. A statement is rejected if its signer was evicted or removed, or had entered other renewals than
-// this gateway. The zero value is an empty list.
+// pendingAdmissions lists gateways that wait for approval. Such a gateway is not in the store, and the admission
+// statement that it presented was rejected. A statement is rejected if its signer was evicted or removed, or had
+// entered other renewals than this gateway. The zero value is an empty list.
 type pendingAdmissions struct {
 	mu  sync.Mutex // guards all
 	all []cluster.Admission
@@ -353,8 +363,8 @@ func (w *pendingAdmissions) add(a cluster.Admission) {
 	w.all = append(w.all, a)
 }
 
-// Pending returns the gateways that an eviction has suspended, from the store and from pendingAdmissions. They are not members
-// until Approve admits them again.
+// Pending returns the gateways that an eviction has suspended, from the store and from pendingAdmissions. They are not
+// members until Approve admits them again.
 func (m *Manager) Pending() []cluster.Admission {
 	all := m.store.Suspended()
 	m.pending.mu.Lock()
@@ -432,13 +442,15 @@ func (m *Manager) validateAndRedeem(ctx context.Context, newcomer gateway.ID, c 
 		return err
 	}
 	if _, ok := m.store.Admitted(payload.issuer()); !ok {
-		return &mesh.RefusedError{Reason: "the gateway that issued the join token is no longer a member", Hint: newTokenHint}
+		return &mesh.RefusedError{
+			Reason: "the gateway that issued the join token is no longer a member", Hint: newTokenHint,
+		}
 	}
 	return m.redeemAtIssuer(ctx, payload.issuer(), token, newcomer)
 }
 
-// checkNotEnded returns a *mesh.RefusedError if this gateway knows that a token was revoked, or that its parent may no longer add
-// gateways. It returns nil for an unknown token, which the issuer refuses.
+// checkNotEnded returns a *mesh.RefusedError if this gateway knows that a token was revoked, or that its parent may no
+// longer add gateways. It returns nil for an unknown token, which the issuer refuses.
 func (m *Manager) checkNotEnded(id cluster.TokenID) error {
 	switch t, err := m.store.Token(id); {
 	case errors.Is(err, model.ErrNotFound):
@@ -448,7 +460,9 @@ func (m *Manager) checkNotEnded(id cluster.TokenID) error {
 	case t.Revoked:
 		return redeemRefusal(cluster.ErrRevoked)
 	case m.cfg.CheckParent(TokenParent(t)) != nil:
-		return &mesh.RefusedError{Reason: "the join token is suspended: its creator may no longer add gateways", Hint: newTokenHint}
+		return &mesh.RefusedError{
+			Reason: "the join token is suspended: its creator may no longer add gateways", Hint: newTokenHint,
+		}
 	}
 	return nil
 }
@@ -489,8 +503,9 @@ func (m *Manager) onRedeem(ctx context.Context, _ gateway.ID, r redeemRequest) (
 	return redeemReply{}, err
 }
 
-// isCurrent reports whether this gateway is the only member, or has synced with another member since its start. Only then may it
-// count uses of its own tokens: its disk may have been restored to an older state, in which some uses are missing.
+// isCurrent reports whether this gateway is the only member, or has synced with another member since its start. Only
+// then may it count uses of its own tokens: its disk may have been restored to an older state, in which some uses are
+// missing.
 func (m *Manager) isCurrent() bool {
 	if m.store.TokensConfirmed() {
 		return true
@@ -517,8 +532,8 @@ func (m *Manager) WarnUnconfirmedTokens() {
 	}
 }
 
-// redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits up to confirmWait for the
-// first sync.
+// redeemLocally counts a use of a token that this gateway has issued. Just after the start it waits up to confirmWait
+// for the first sync.
 func (m *Manager) redeemLocally(ctx context.Context, id cluster.TokenID, by gateway.ID) error {
 	if m.isCurrent() {
 		m.store.ConfirmTokens()

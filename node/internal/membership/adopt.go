@@ -131,7 +131,8 @@ func (m *Manager) contactCandidate(
 		})
 		var refused *mesh.RefusedError
 		var other *mesh.WrongGatewayError
-		if err == nil || answered || errors.Is(err, mesh.ErrWrongCode) || errors.As(err, &refused) || errors.As(err, &other) {
+		if err == nil || answered || errors.Is(err, mesh.ErrWrongCode) ||
+			errors.As(err, &refused) || errors.As(err, &other) {
 			return answer, err
 		}
 	}
@@ -389,8 +390,8 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	case string(token.Cluster) == string(info.Cluster):
 		return refuse("", "it is already in this cluster")
 	case info.Connected > 0 && !o.Force:
-		return refuse("remove that gateway from its cluster first, or use --force to leave the other gateways running without it", "%d other gateways are connected to it",
-			info.Connected)
+		return refuse("remove that gateway from its cluster first, or use --force to leave the other gateways running without it",
+			"%d other gateways are connected to it", info.Connected)
 	}
 	if err := o.checkDeviceLoss(info.Devices); err != nil {
 		return JoinToken{}, err

@@ -98,7 +98,8 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 		return err
 	}
 	token, err := m.login(ctx, m.cfg.Identity, member, c)
-	if refused, ok := errors.AsType[*fault.Error](err); ok && refused.Code == fault.NeedsCode && m.cfg.Login.Code != nil {
+	refused, ok := errors.AsType[*fault.Error](err)
+	if ok && refused.Code == fault.NeedsCode && m.cfg.Login.Code != nil {
 		if c.Code, err = m.cfg.Login.Code(); err != nil {
 			return err
 		}

@@ -88,7 +88,9 @@ type Config struct {
 
 	// Authorize checks the credentials of a user who logs in to add a gateway, as [access.Manager.AuthorizeJoin] does.
 	// It may block.
-	Authorize func(ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error) (cluster.Parent, error)
+	Authorize func(
+		ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error,
+	) (cluster.Parent, error)
 	// CheckParent returns nil if a join token with this parent works, as [access.Manager.CheckJoinToken] does.
 	CheckParent func(cluster.Parent) error
 	// CheckPool returns an error if this host cannot use a prefix as the pool of a new cluster.

@@ -114,7 +114,8 @@ func (m *Manager) rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 		if member.id, err = gateway.ParseID(j.Fingerprint); err != nil {
 			return api.Joining{}, fault.Errorf(fault.Invalid, "it is 32 hex digits", "that is not a fingerprint")
 		}
-		if next.secret.token, err = m.login(ctx, next.identity, member, api.Credentials{Name: j.User, Password: j.Password, Code: j.Code}); err != nil {
+		credentials := api.Credentials{Name: j.User, Password: j.Password, Code: j.Code}
+		if next.secret.token, err = m.login(ctx, next.identity, member, credentials); err != nil {
 			return api.Joining{}, err
 		}
 		// after the restart only the token's addresses are known
@@ -122,7 +123,8 @@ func (m *Manager) rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 			return api.Joining{}, err
 		}
 	}
-	if _, err := m.enter(ctx, m.rejoinEntry(next, func(context.Context) ([]joinTarget, error) { return []joinTarget{member}, nil })); err != nil {
+	targets := func(context.Context) ([]joinTarget, error) { return []joinTarget{member}, nil }
+	if _, err := m.enter(ctx, m.rejoinEntry(next, targets)); err != nil {
 		return api.Joining{}, err
 	}
 	return api.Joining{Accepted: true, Fingerprint: member.id.String()}, nil
@@ -141,7 +143,8 @@ func checkJoin(j api.Join) error {
 			"the request must specify exactly one join method")
 	case len(j.Address) > 260 || api.HideSecrets(j.Address) != j.Address: // a DNS lookup would leak the secret
 		return fault.Errorf(fault.Invalid, addressHint, "the address is not HOST or HOST:PORT")
-	case j.Fingerprint != "" && (j.User == "" || j.Password == "" || len(j.User) > 64 || len(j.Password) > 256 || len(j.Code) > 16):
+	case j.Fingerprint != "" &&
+		(j.User == "" || j.Password == "" || len(j.User) > 64 || len(j.Password) > 256 || len(j.Code) > 16):
 		return fault.Errorf(fault.Invalid, "give the credentials of an administrator of the other cluster",
 			"user, password or code is missing or too long")
 	}

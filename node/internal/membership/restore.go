@@ -69,7 +69,8 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) error {
 // CheckNotRestored returns an error if this gateway's data is that of a backup, and a member other than the given one
 // may have newer data. A renewal would then replace the newer data, revocations included.
 func (m *Manager) CheckNotRestored(except gateway.ID) error {
-	if m.cfg.Dir.State().Restored == "" || !slices.ContainsFunc(m.unlinkedMembers(), func(n gateway.ID) bool { return n != except }) {
+	if m.cfg.Dir.State().Restored == "" ||
+		!slices.ContainsFunc(m.unlinkedMembers(), func(n gateway.ID) bool { return n != except }) {
 		return nil
 	}
 	return fault.Errorf(fault.Unavailable,
@@ -120,7 +121,8 @@ func (m *Manager) CheckRestored() []api.Check {
 		}
 	}
 	if at := m.otherKeyAt.Load(); at != nil {
-		return []api.Check{problem.BackupOutdated.New(fmt.Sprintf("the gateway at %s refuses the cluster key of this gateway's backup", at),
+		return []api.Check{problem.BackupOutdated.New(
+			fmt.Sprintf("the gateway at %s refuses the cluster key of this gateway's backup", at),
 			"if that gateway is a member of this cluster, "+JoinAgainHint)}
 	}
 	return nil

@@ -158,7 +158,8 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Site: merged.Site, Applied: now.String(), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
 			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
 			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
-			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further, // package node writes these
+			// Package node writes these.
+			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further,
 			Links: g.Links, HealthPort: g.HealthPort, Probe: g.Probe, TCP: g.TCP, AdminURL: g.AdminURL, NoNAT: g.NoNAT,
 		}
 	})
@@ -228,7 +229,8 @@ func (m *Manager) watchOwnEntry(ctx context.Context) error {
 // reclaimOwnEntry publishes this gateway's entry again if another process with its identity has written it. It then
 // pauses, because that process may do the same until members refuse it.
 func (m *Manager) reclaimOwnEntry(ctx context.Context) {
-	if g, err := m.store.Gateway(m.self); err != nil || g.Started.Unix() == m.started.Unix() || m.store.Refusal() != nil {
+	g, err := m.store.Gateway(m.self)
+	if err != nil || g.Started.Unix() == m.started.Unix() || m.store.Refusal() != nil {
 		return
 	}
 	if err := m.publishSelf(ctx); err != nil && ctx.Err() == nil {
@@ -475,7 +477,8 @@ func CheckName(name string) error {
 // CheckPublic returns a *fault.Error if address is not a valid endpoint for devices.
 func CheckPublic(address string) error {
 	host, _, err := SplitPort(address)
-	if _, notIP := netip.ParseAddr(host); err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) {
+	_, notIP := netip.ParseAddr(host)
+	if err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) {
 		return fault.Errorf(fault.Invalid, "give the host and port that devices connect to",
 			"public address %q is not HOST:PORT", address)
 	}

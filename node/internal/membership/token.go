@@ -433,7 +433,8 @@ func (m *Manager) deleteOldTokens(ctx context.Context) error {
 				continue
 			}
 			err := m.store.DropToken(ctx, t.ID)
-			if err != nil && !errors.Is(err, model.ErrNotFound) && !errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
+			if err != nil && !errors.Is(err, model.ErrNotFound) &&
+				!errors.Is(err, cluster.ErrReadOnly) && ctx.Err() == nil {
 				m.log.Error("delete token", "id", t.ID, "err", err)
 			}
 		}

@@ -172,7 +172,8 @@ func Create(path string) error {
 // no key that was discarded earlier.
 func DiscardIdentity(dir string) error {
 	path := filepath.Join(dir, IdentityFile)
-	if err := os.Rename(path, filepath.Join(dir, freeName(dir, IdentityFile+".discarded"))); !errors.Is(err, fs.ErrNotExist) {
+	discarded := filepath.Join(dir, freeName(dir, IdentityFile+".discarded"))
+	if err := os.Rename(path, discarded); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	return nil

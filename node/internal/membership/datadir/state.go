@@ -322,7 +322,8 @@ func (d *Dir) replace(r Reset, saved string) error {
 func (d *Dir) checkSaved(r Reset, saved string) error {
 	ours, _, err1 := readSmall(filepath.Join(d.path, IdentityFile))
 	theirs, taken, err2 := readSmall(filepath.Join(saved, IdentityFile))
-	if err := errors.Join(err1, err2); err != nil || !taken || string(ours) == string(theirs) || strings.TrimSpace(string(ours)) == r.Seed {
+	err := errors.Join(err1, err2)
+	if err != nil || !taken || string(ours) == string(theirs) || strings.TrimSpace(string(ours)) == r.Seed {
 		return err
 	}
 	return fmt.Errorf("%s %w", saved, ErrOtherGateway)

@@ -101,7 +101,8 @@ func (d *Doctor) checkHost() []api.Check {
 // needs.
 func checkCipher() []api.Check {
 	var missing []string
-	for name, has := range map[string]bool{"AVX2": cpu.X86.HasAVX2, "BMI2": cpu.X86.HasBMI2, "SSSE3": cpu.X86.HasSSSE3} {
+	features := map[string]bool{"AVX2": cpu.X86.HasAVX2, "BMI2": cpu.X86.HasBMI2, "SSSE3": cpu.X86.HasSSSE3}
+	for name, has := range features {
 		if !has {
 			missing = append(missing, name)
 		}
@@ -118,7 +119,8 @@ func checkFlows(name string, dropped uint64) []api.Check {
 	if dropped == 0 {
 		return nil
 	}
-	return []api.Check{problem.FlowLimit.New(fmt.Sprintf("devices on %s have reached their limit of flows, or open flows too fast; packets dropped: %d", name, dropped),
+	return []api.Check{problem.FlowLimit.New(
+		fmt.Sprintf("devices on %s have reached their limit of flows, or open flows too fast; packets dropped: %d", name, dropped),
 		"run `conntrack -L` to see which devices opened the flows; if net.netfilter.nf_conntrack_max is below 131072, raise it and restart the gateway")}
 }
 
@@ -201,7 +203,8 @@ func checkMTU(at netip.Addr, mtu int) []api.Check {
 			mine = mine || (err == nil && p.Addr() == at)
 		}
 		if mine && i.MTU < mtu+tunnelOverhead {
-			return []api.Check{problem.InterfaceMTU.New(fmt.Sprintf("%s has an MTU of %d; tunnel packets of %d bytes need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
+			return []api.Check{problem.InterfaceMTU.New(
+				fmt.Sprintf("%s has an MTU of %d; tunnel packets of %d bytes need %d", i.Name, i.MTU, mtu, mtu+tunnelOverhead),
 				fmt.Sprintf("give devices `MTU = %d` in their configuration, or raise the MTU of %s",
 					i.MTU-tunnelOverhead, i.Name))}
 		}

@@ -38,17 +38,21 @@ func (d *Doctor) checkRefusals() (all []api.Check) {
 		if refusal.ByUs {
 			who = "the connection from"
 		}
-		all = append(all, problem.MeshRefused.New(fmt.Sprintf("%s %s: %s", who, refusal.Addr, refusal.Reason), d.refusalHint(refusal)))
+		all = append(all, problem.MeshRefused.New(fmt.Sprintf("%s %s: %s", who, refusal.Addr, refusal.Reason),
+			d.refusalHint(refusal)))
 	}
 	return all
 }
 
-// refusalHint returns the command that ends a refusal. Anybody can cause a refusal, so the hint says what to check first.
+// refusalHint returns the command that ends a refusal. Anybody can cause a refusal, so the hint says what to check
+// first.
 func (d *Doctor) refusalHint(r mesh.Refusal) string {
 	_, member := d.cfg.Store.Admitted(r.ID)
 	restored := d.cfg.Membership.Phase() == datadir.Restored
 	cutOff := len(d.cfg.Store.Admissions()) > 1 && len(d.cfg.Peers.View().Linked()) == 0
-	pending := slices.ContainsFunc(d.cfg.Membership.Pending(), func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == r.ID })
+	pending := slices.ContainsFunc(d.cfg.Membership.Pending(), func(a cluster.Admission) bool {
+		return gateway.IDOf(a.Key) == r.ID
+	})
 	switch {
 	case strings.Contains(r.Reason, "version"):
 		return "update the older of the two gateways"
@@ -61,7 +65,8 @@ func (d *Doctor) refusalHint(r mesh.Refusal) string {
 		return fmt.Sprintf("this gateway may have missed that gateway's admission; only if that gateway is yours, and "+
 			"`gatemesh gateway list -v` at another member shows this ID, run `gatemesh gateway admit %s` here", r.ID)
 	case !r.ByUs && !restored && (r.Suspended() || (r.Unknown() && member)):
-		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` there", d.cfg.Self)
+		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` there",
+			d.cfg.Self)
 	case !r.ByUs && cutOff && (r.Unknown() || r.Suspended() || r.Departed()):
 		return "if that gateway is a member of this cluster and goes on refusing, " + membership.JoinAgainHint
 	}
@@ -143,11 +148,13 @@ func (d *Doctor) checkClocks() []api.Check {
 	if len(behind) > 0 {
 		text = append(text, "behind: "+api.NameFew(behind))
 	}
-	return []api.Check{kind.New(fmt.Sprintf("clocks differ by up to %s; %s", worst.Abs().Round(time.Millisecond), strings.Join(text, "; ")),
+	return []api.Check{kind.New(fmt.Sprintf("clocks differ by up to %s; %s",
+		worst.Abs().Round(time.Millisecond), strings.Join(text, "; ")),
 		"have chrony, ntpd or systemd-timesyncd set the clock of each gateway")}
 }
 
-// correctionShown is for how long a corrected date is a problem. No gateway can tell when the last device has restarted.
+// correctionShown is for how long a corrected date is a problem. No gateway can tell when the last device has
+// restarted.
 const correctionShown = 7 * 24 * time.Hour
 
 // checkCorrection reports that this gateway has sent initiations with timestamps in the future.
@@ -169,11 +176,12 @@ func (d *Doctor) checkVersions() []api.Check {
 		names[i] = a.Name
 	}
 	return problem.Versions.If(true, "update these gateways when convenient",
-		"data format %d is not used yet, because these gateways do not support it: %s", cluster.Format, api.NameFew(names))
+		"data format %d is not used yet, because these gateways do not support it: %s",
+		cluster.Format, api.NameFew(names))
 }
 
-// checkReplicas reports gateways whose data lags or differs. A gateway that is not connected always lags, and is a problem already.
-// It is reported only if it lacks a revocation.
+// checkReplicas reports gateways whose data lags or differs. A gateway that is not connected always lags, and is a
+// problem already. It is reported only if it lacks a revocation.
 func (d *Doctor) checkReplicas() (all []api.Check) {
 	names := d.cfg.Store.GatewayNames()
 	linked := map[gateway.ID]bool{}
@@ -212,7 +220,8 @@ func (d *Doctor) checkDuplicates() []api.Check {
 }
 
 func duplicateCluster(found []string) []api.Check {
-	return problem.DuplicateCluster.If(len(found) > 0, "to merge the clusters, reset the gateways of one cluster and start them with --join",
+	return problem.DuplicateCluster.If(len(found) > 0,
+		"to merge the clusters, reset the gateways of one cluster and start them with --join",
 		"another cluster on this LAN has the same key: %s", api.NameFew(found))
 }
 
@@ -222,25 +231,31 @@ func (d *Doctor) checkBalancer() []api.Check {
 	if b.Address == "" {
 		return d.checkSharedAddress()
 	}
-	c := problem.Passed("balancer", "gateways share %s; the setting %s says that a load balancer there checks /readyz", b.Address, model.SettingLoadBalancer)
+	c := problem.Passed("balancer", "gateways share %s; the setting %s says that a load balancer there checks /readyz",
+		b.Address, model.SettingLoadBalancer)
 	if b.Announced.IsValid() {
-		c.Text = fmt.Sprintf("gateways share %s; the setting %s says that their hosts announce it to routers", b.Address, model.SettingLoadBalancer)
+		c.Text = fmt.Sprintf("gateways share %s; the setting %s says that their hosts announce it to routers",
+			b.Address, model.SettingLoadBalancer)
 	} else if !b.Checked {
-		c = problem.BalancerUnchecked.New(fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
+		c = problem.BalancerUnchecked.New(
+			fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
 			verdict.HealthCheckHint)
 	}
 	return []api.Check{c}
 }
 
-// checkFlows reports a load balancer that forgets the flows of this gateway's devices, whether or not the cluster knows of it.
+// checkFlows reports a load balancer that forgets the flows of this gateway's devices, whether or not the cluster knows
+// of it.
 func (d *Doctor) checkFlows() []api.Check {
 	n, sources := d.cfg.Alarms.ForgottenFlows()
 	var names []string
 	for _, a := range sources {
 		names = append(names, a.String())
 	}
-	return problem.BalancerFlows.If(n > 0, "have it keep UDP flows for longer than the keepalive of 25 s (Traefik: udp.timeout, 3 s by default)",
-		"the load balancer or NAT at %s forgets idle flows, so nothing reaches %s between keepalives", api.NameFew(names), api.CountDevices(n))
+	return problem.BalancerFlows.If(n > 0,
+		"have it keep UDP flows for longer than the keepalive of 25 s (Traefik: udp.timeout, 3 s by default)",
+		"the load balancer or NAT at %s forgets idle flows, so nothing reaches %s between keepalives",
+		api.NameFew(names), api.CountDevices(n))
 }
 
 // checkSharedAddress warns if live gateways are configured with the same public address and no setting explains why.
@@ -259,7 +274,8 @@ func (d *Doctor) checkSharedAddress() []api.Check {
 	}
 	holds := func(g model.Gateway) bool { return slices.Contains(g.Virtual, ip) }
 	isPublicName := strings.EqualFold(strings.TrimSuffix(host, "."), names.PublicName)
-	return problem.BalancerUnchecked.If(!isPublicName && slices.ContainsFunc(gateways, shares) && !slices.ContainsFunc(gateways, holds),
+	return problem.BalancerUnchecked.If(!isPublicName && slices.ContainsFunc(gateways, shares) &&
+		!slices.ContainsFunc(gateways, holds),
 		"run `gatemesh cluster set load-balancer VALUE`: health-checked (a balancer or keepalived that checks /readyz), announced (by BGP or OSPF),"+
 			" unchecked (a balancer without a health check) or absent (no balancer)",
 		"gateways share %s, but no setting says whether that address is a load balancer", public)
@@ -272,7 +288,8 @@ func (d *Doctor) checkProxies() []api.Check {
 	var names []string
 	for _, g := range gateways {
 		p := d.cfg.Peers.Of(g.Node)
-		if p.Report.Serving && g.HasGatewayKey() && time.Since(p.Since) >= vpn.ProbeTimeout && (!p.CanProxy(time.Now()) || p.Port.Blocked) {
+		if p.Report.Serving && g.HasGatewayKey() && time.Since(p.Since) >= vpn.ProbeTimeout &&
+			(!p.CanProxy(time.Now()) || p.Port.Blocked) {
 			names = append(names, g.Name)
 		}
 	}
@@ -283,7 +300,8 @@ func (d *Doctor) checkProxies() []api.Check {
 		"allow UDP between the gateways' mesh addresses on their --listen ports")}
 }
 
-// checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving devices.
+// checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving
+// devices.
 func (d *Doctor) checkSuspended() []api.Check {
 	all := slices.DeleteFunc(d.cfg.Store.Suspended(), func(a cluster.Admission) bool {
 		return gateway.IDOf(a.Key) == d.cfg.Self // reported as problem.GatewayExcluded
@@ -295,6 +313,7 @@ func (d *Doctor) checkSuspended() []api.Check {
 	for _, a := range all {
 		names = append(names, cmp.Or(a.Name, gateway.IDOf(a.Key).String()))
 	}
-	return []api.Check{problem.GatewaysSuspended.New("suspended gateways, which receive no changes: "+api.NameFew(names),
+	return []api.Check{problem.GatewaysSuspended.New(
+		"suspended gateways, which receive no changes: "+api.NameFew(names),
 		"run `gatemesh gateway admit NAME` for each gateway that is yours, and `gatemesh gateway evict NAME` for the rest")}
 }

@@ -109,7 +109,8 @@ func (d *Doctor) probePublic(ctx context.Context, asked int, arrived func() uint
 	came := func() int {
 		return int(min(arrived(), uint64(asked*probes))) / probes
 	}
-	for end := time.Now().Add(probeWait); came() < asked && time.Now().Before(end) && loop.Sleep(ctx, probePoll) == nil; {
+	end := time.Now().Add(probeWait)
+	for came() < asked && time.Now().Before(end) && loop.Sleep(ctx, probePoll) == nil {
 	}
 	reached := came()
 	c.Text = fmt.Sprintf("%s (UDP, devices) is reached by %d of %d gateways asked", public, reached, asked)
@@ -213,7 +214,8 @@ func (d *Doctor) probeLAN(ctx context.Context) []api.Check {
 	}
 	seen, err := d.cfg.Membership.ScanLAN(ctx, lanScan)
 	if err != nil {
-		return problem.MulticastFails.If(true, "new gateways cannot find the cluster with --key alone; start them with --join", "no multicast DNS: %v", err)
+		return problem.MulticastFails.If(true, "new gateways cannot find the cluster with --key alone; start them with --join",
+			"no multicast DNS: %v", err)
 	}
 	others, foreign := map[gateway.ID]string{}, map[netip.AddrPort]bool{}
 	var duplicates []string
