@@ -390,9 +390,10 @@ func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePo
 		Listen: func() (net.Listener, error) { return cmp.Or(n.cfg.Network, mesh.System).Listen(p.address) },
 		Wanted: p.wanted, Secrets: p.secrets, Log: n.log.With("component", "deviceport"),
 	})
-	p.Handle(deviceport.TunnelPattern, deviceport.TunnelHandler(func(source netip.AddrPort, send func([][]byte)) deviceport.Stream {
+	openStream := func(source netip.AddrPort, send func([][]byte)) deviceport.Stream {
 		return engine.OpenStream(source, send)
-	}))
+	}
+	p.Handle(deviceport.TunnelPattern, deviceport.TunnelHandler(openStream))
 	p.Handle(control.DevicePattern, control.DeviceHandler(n.service.AnswerDevice))
 	p.Handle(control.KeysPattern, control.KeysHandler(n.service.KeySource))
 	n.store.Subscribe(p.onChange)

@@ -80,7 +80,8 @@ func (s *Service) ListEvictions(context.Context) ([]api.Eviction, error) {
 	return out, nil
 }
 
-// eviction returns an eviction, or a replacement of all keys, with everything that an administrator should review after it.
+// eviction returns an eviction, or a replacement of all keys, with everything that an administrator should review after
+// it.
 func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	names := s.store.GatewayNames()
 	from := v.At.Add(-reviewPeriod)
@@ -227,7 +228,8 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 	return api.Readmitted{Name: a.Name, ID: gateway.IDOf(a.Key).String()}, nil
 }
 
-// findSuspended returns the gateway whose name or ID is ref. If there is none, it returns the gateway whose ID begins with ref.
+// findSuspended returns the gateway whose name or ID is ref. If there is none, it returns the gateway whose ID begins
+// with ref.
 func findSuspended(all []cluster.Admission, ref string) (cluster.Admission, error) {
 	id := func(a cluster.Admission) string { return gateway.IDOf(a.Key).String() }
 	filter := func(is func(cluster.Admission) bool) []cluster.Admission {
@@ -273,8 +275,8 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g)
 }
 
-// findGone finds a gateway that is not alive. If a running gateway has the same name, such as a replacement, findGone ignores the
-// running one.
+// findGone finds a gateway that is not alive. If a running gateway has the same name, such as a replacement, findGone
+// ignores the running one.
 func (s *Service) findGone(ref string) (model.Gateway, error) {
 	all := s.store.AdmittedGateways()
 	removed := s.store.Removals()

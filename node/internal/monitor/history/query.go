@@ -260,7 +260,8 @@ func joinEvents(rows []dayRow) []Incident {
 			s.text = "" // gateways may describe the failure differently
 		}
 		i, ok := last[s]
-		if !ok || e.Kind == api.EventCutOff || e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() ||
+		if !ok || e.Kind == api.EventCutOff ||
+			e.Time-joined[i].Time > max(sameEvent, moveWindow[e.Kind]).Milliseconds() ||
 			slices.Contains(joined[i].By, e.By[0]) {
 			last[s], joined = len(joined), append(joined, e)
 			continue

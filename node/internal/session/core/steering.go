@@ -209,8 +209,8 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 	arrived.Endpoint = from
 	switch {
 	case here:
-	case c.ready() &&
-		(c.nonRoaming(last) || (!c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)) && c.proxiesWell(target))):
+	case c.ready() && (c.nonRoaming(last) ||
+		(!c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)) && c.proxiesWell(target))):
 		preferred := c.preferred(d.key)
 		returns := target == c.lastGateway(d.key) && c.world.Wall.Sub(last.Handshake) < proxiedConnectionLife
 		wanted := returns || (preferred != nil && preferred(target) && !preferred(c.self))
