@@ -319,14 +319,17 @@ func (t *tx) countDropped(r ref, e *entity, sign int) error {
 // droppedWeight returns how much a record counts towards maxDropped.
 func droppedWeight(e *entity) int { return 1 + len(e.Value(fieldValue))/droppedUnit }
 
-// unsent returns the cells of a record that their authors have not sent again.
+// unsent returns the cells of a record that their authors have not sent again. That includes the tombstones that may
+// have been purged since, because the renewal has made the vector forget what such a tombstone had ended.
 func (d *droppedRecord) unsent(from reader) (all []cell, err error) {
 	for _, c := range d.cells() {
-		head, err := from.Get(crdt.HeadKey(c.Stamp.Replica))
+		stored, err := from.Get(crdt.HeadKey(c.Stamp.Replica))
 		if err != nil {
 			return nil, err
 		}
-		if d.Final || c.Seq > crdt.DecodeHead(head).Seq {
+		head := crdt.DecodeHead(stored)
+		purged := (isDeletion(c) || c.IsRemoval()) && c.Seq <= head.Purged
+		if d.Final || c.Seq > head.Seq || purged {
 			all = append(all, c)
 		}
 	}

@@ -134,6 +134,36 @@ func TestPurgedDeletionsAreListed(t *testing.T) {
 	}
 }
 
+// A removal is listed if its author has purged it before the addition, which the base lacked too, was sent again.
+func TestRemovalPurgedAfterRenewalIsListed(t *testing.T) {
+	ctx, c := t.Context(), newCrew(t, 3)
+	issuer, remover, adder := c.all[0], c.all[1], c.all[2]
+	add(t, issuer, "laptop", testKey(0))
+	c.equal()
+	check(t, adder.ChangeTags(ctx, []model.Key{testKey(0)}, []string{"ops"}, nil))
+	converge(t, remover, adder)
+	check(t, remover.ChangeTags(ctx, []model.Key{testKey(0)}, nil, []string{"ops"}))
+	converge(t, remover, adder)
+	check(t, issuer.BeginEpoch(ctx, EpochRequest{Renew: true}))
+	for range 2 {
+		pull(t, storeState{remover}, storeState{issuer})
+	}
+	c.clock.move(2 * DefaultMaxAbsence / 3)
+	for range 2 {
+		pull(t, storeState{adder}, storeState{issuer})
+	}
+	c.clock.move(2 * DefaultMaxAbsence / 3)
+	c.round(remover)
+	for range 2 { // the second time is a full sync
+		pull(t, storeState{issuer}, storeState{remover})
+		pull(t, storeState{adder}, storeState{remover})
+	}
+	c.equal()
+	if got := droppedList(issuer); got != "device laptop tags: remove ops!" {
+		t.Errorf("listed: %q", got)
+	}
+}
+
 // A dropped departure is listed, whatever is left of it.
 func TestDroppedDeparturesAreListed(t *testing.T) {
 	ctx := t.Context()

@@ -184,7 +184,7 @@ func (g *testGateway) record(c Conflict) droppedRecord {
 }
 
 // reunite ends all faults, and lets the gateways become equal. If the data of a renewal has left with its issuer, a gateway replaces the
-// keys again. The result is false if none can, because each has crashed while it took that data: only a backup helps then.
+// keys again. So does a gateway that knows both branches of a split, which arises when an issuer has departed on the other side. The result is false if none can, because each has crashed while it took that data: only a backup helps then.
 func (w *world) reunite() bool {
 	w.heal(nil)
 	first := w.custody.restart(w)
@@ -194,14 +194,15 @@ func (w *world) reunite() bool {
 		left := w.living()
 		differs := func(g *testGateway) bool { return !bytes.Equal(g.store.Digest(), first.store.Digest()) }
 		awaits := func(g *testGateway) bool { return g.store.CheckEntered() != nil }
+		epochs := func(g *testGateway) int { return len(g.store.Epochs().Chain.All()) }
 		switch {
 		case n < 2:
-		case slices.ContainsFunc(left, awaits):
-			i := slices.IndexFunc(left, func(g *testGateway) bool { return g.isFounder() && !must(crdt.ReadEpochs(g.disk)).Partial() })
-			if i < 0 {
+		case slices.ContainsFunc(left, awaits), slices.ContainsFunc(left, func(g *testGateway) bool { return epochs(g) != epochs(first) }):
+			able := filter(left, func(g *testGateway) bool { return g.isFounder() && !must(crdt.ReadEpochs(g.disk)).Partial() })
+			if len(able) == 0 {
 				return false
 			}
-			w.renew(left[i])
+			w.renew(slices.MaxFunc(able, func(a, b *testGateway) int { return epochs(a) - epochs(b) }))
 		case !slices.ContainsFunc(left, differs):
 			for _, g := range left {
 				sound(reporter{}, g.store)
@@ -268,7 +269,7 @@ func (c *custody) judge(g *testGateway) {
 	}
 	for _, a := range g.w.acked {
 		_, held := c.held[a.Ref][a.Cell.Hash(a.Ref)]
-		accounted := !held
+		accounted := !held || g.w.addsAgain(a)
 		for _, x := range c.held[a.Ref] {
 			isListed := func(l crdt.PlacedCell) bool {
 				purged := l.Cell.Seq == 0 && isDeath(&x) // the record cannot name the write
@@ -281,6 +282,14 @@ func (c *custody) judge(g *testGateway) {
 				a.by.i, a.what, a.Cell.Field, a.Cell.Seq, name(a.Cell.Stamp.Replica))
 		}
 	}
+}
+
+// addsAgain reports whether a cell is a removal whose transaction adds the same element again. Only that addition has an effect.
+func (w *world) addsAgain(a acknowledged) bool {
+	return a.Cell.IsRemoval() && slices.ContainsFunc(w.acked, func(o acknowledged) bool {
+		sameWrite := o.Ref == a.Ref && o.Cell.Stamp.Replica == a.Cell.Stamp.Replica && o.Cell.Seq == a.Cell.Seq
+		return sameWrite && o.Cell.IsAddition() && bytes.Equal(o.Cell.Value, a.Cell.Value)
+	})
 }
 
 // inEffect is like the function inEffect, but allows for the additions that a purged tombstone cannot end: see death.ends, and those
