@@ -26,8 +26,15 @@ type custody struct {
 	held     map[ref]map[uint64]cell // by Cell.Hash
 	resolved []crdt.PlacedCell       // the cells of the dropped writes that an administrator has applied or dismissed
 	deaths   map[uint64]*death       // of all gateways, by Cell.Hash; a vector may cover a tombstone that never arrives
+	stored   map[storedDeath]bool
 	departed map[gateway.ID]bool
 	bases    []crdt.Vector // of the gateways that have replaced the keys
+}
+
+// storedDeath says that a gateway has had a tombstone itself, and not only a vector that covers it.
+type storedDeath struct {
+	*death
+	at *testGateway
 }
 
 func (w *world) renewals() {
@@ -41,6 +48,7 @@ func (w *world) renewals() {
 	w.custody = &custody{
 		staying: w.all[:max(min(2, len(w.all)-1), len(w.all)/2)],
 		held:    map[ref]map[uint64]cell{}, deaths: map[uint64]*death{}, departed: map[gateway.ID]bool{},
+		stored: map[storedDeath]bool{},
 	}
 	w.churn = true
 	w.forgetEarly()
@@ -225,6 +233,9 @@ func (c *custody) examine(g *testGateway) {
 				c.deaths[hash] = &death{PlacedCell: crdt.PlacedCell{Ref: r, Cell: x}, had: map[*testGateway]bool{}, seen: g.heads()}
 				g.w.gone[r] = append(g.w.gone[r], c.deaths[hash])
 			}
+			if isDeath(&x) {
+				c.stored[storedDeath{c.deaths[hash], g}] = true
+			}
 			if stays {
 				c.hold(r, hash, x)
 			}
@@ -269,7 +280,10 @@ func (c *custody) judge(g *testGateway) {
 	}
 	for _, a := range g.w.acked {
 		_, held := c.held[a.Ref][a.Cell.Hash(a.Ref)]
-		accounted := !held || g.w.addsAgain(a)
+		replacedByListed := slices.ContainsFunc(listed, func(l crdt.PlacedCell) bool {
+			return l.Ref == a.Ref && l.Cell.Seq > 0 && replaces(&l.Cell, &a.Cell)
+		})
+		accounted := !held || replacedByListed || g.w.addsAgain(a)
 		for _, x := range c.held[a.Ref] {
 			isListed := func(l crdt.PlacedCell) bool {
 				purged := l.Cell.Seq == 0 && isDeath(&x) // the record cannot name the write
@@ -299,7 +313,9 @@ func (c *custody) inEffect(g *testGateway, r ref, x *cell) bool {
 	if is := inEffect(g.entity(r), x); is || d == nil || d.least == nil || now == nil {
 		return is
 	}
-	missed := slices.ContainsFunc(g.w.all, func(o *testGateway) bool { return o.node == now.Stamp.Replica.Node() && !d.had[o] })
+	missed := slices.ContainsFunc(g.w.all, func(o *testGateway) bool {
+		return o.node == now.Stamp.Replica.Node() && !c.stored[storedDeath{d, o}]
+	})
 	return !d.ends(now) || (missed && slices.ContainsFunc(c.bases, func(v crdt.Vector) bool { return !v.Has(now) }))
 }
 
