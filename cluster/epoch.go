@@ -49,7 +49,7 @@ func epochRef(id epoch.ID) ref { return crdt.RefOf(kindEpoch, id[:]) }
 // Refusals of [Store.BeginEpoch].
 var (
 	ErrNeedsSignature error = fault.Errorf(fault.Invalid,
-		"add --signing-key file:PATH on the command line",
+		"add --signing-key file:PATH",
 		"the cluster's signing key is offline, and this change needs it")
 	ErrWrongSignature error = fault.Errorf(fault.Invalid,
 		"use a key that `gatemesh key status` lists; if the cluster has changed meanwhile, try again",
