@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"testing"
 
@@ -283,7 +284,7 @@ func (c *custody) judge(g *testGateway) {
 		replacedByListed := slices.ContainsFunc(listed, func(l crdt.PlacedCell) bool {
 			return l.Ref == a.Ref && l.Cell.Seq > 0 && replaces(&l.Cell, &a.Cell)
 		})
-		accounted := !held || replacedByListed || g.w.addsAgain(a)
+		accounted := !held || replacedByListed || g.w.addsAgain(a) || c.staysAnyway(a)
 		for _, x := range c.held[a.Ref] {
 			isListed := func(l crdt.PlacedCell) bool {
 				purged := l.Cell.Seq == 0 && isDeath(&x) // the record cannot name the write
@@ -303,6 +304,16 @@ func (w *world) addsAgain(a acknowledged) bool {
 	return a.Cell.IsRemoval() && slices.ContainsFunc(w.acked, func(o acknowledged) bool {
 		sameWrite := o.Ref == a.Ref && o.Cell.Stamp.Replica == a.Cell.Stamp.Replica && o.Cell.Seq == a.Cell.Seq
 		return sameWrite && o.Cell.IsAddition() && bytes.Equal(o.Cell.Value, a.Cell.Value)
+	})
+}
+
+// staysAnyway reports whether a cell removes an element that also has an addition which nobody has removed. That addition wins.
+func (c *custody) staysAnyway(a acknowledged) bool {
+	held := slices.Collect(maps.Values(c.held[a.Ref]))
+	return a.Cell.IsRemoval() && slices.ContainsFunc(held, func(x cell) bool {
+		same := crdt.BaseField(x.Field) == crdt.BaseField(a.Cell.Field) && bytes.Equal(x.Value, a.Cell.Value)
+		removed := slices.ContainsFunc(held, func(o cell) bool { return o.Field == x.Field && o.Rank > x.Rank })
+		return x.IsAddition() && x.Field != a.Cell.Field && same && !removed
 	})
 }
 
