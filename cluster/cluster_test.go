@@ -193,8 +193,8 @@ func converge(t testing.TB, all ...*Store) {
 	for range 10 {
 		for i, a := range all {
 			for j, b := range all {
-				if i != j {
-					pull(t, storeState{a}, storeState{b})
+				if i != j && pull(t, storeState{a}, storeState{b}) {
+					pull(t, storeState{a}, storeState{b}) // like the mesh, ask the same peer for a full sync
 				}
 			}
 		}
