@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v5
         with:
-          go-version: "1.27.3" # another version builds other bytes
+          go-version: "1.27.5" # another version builds other bytes
           cache: false
       - uses: mamba-org/setup-micromamba@v2
         with:
