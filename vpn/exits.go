@@ -365,18 +365,25 @@ func (t *exitTable) keepAlive(flows *filter.Flows, p *filter.Packet, now time.Du
 // all gateways. It is also so for a connection whose SYN left before the device moved here.
 //
 // A flow that is pinned to a third gateway stays there, because the sender may be a former owner that only passes the
-// packet on.
-func (t *exitTable) pinToSender(flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
+// packet on. For the same reason, the answer to a SYN pins its connection to the device's affinity, which the SYN has
+// followed.
+func (t *exitTable) pinToSender(f *policy, flows *filter.Flows, p *filter.Packet, from PartnerID, now time.Duration) {
 	n, name := t.networkOf(p.Src), filter.ExitOf(from)
 	if n.isDeclared() && (!p.SYN || n.mode != Masqueraded) {
 		return
 	}
 	pin := filter.Pin{Exit: name}
-	if was := flows.PinOf(p, filter.ToDevice, now); was.Exit != 0 && !p.Starts() {
-		if was.Exit == name {
+	switch was := flows.PinOf(p, filter.ToDevice, now); {
+	case p.Starts():
+	case was.Exit == name:
+		pin = was
+	case was.Exit != 0:
+		if e := t.pinned(n, was.Exit); e.trunk != nil && e.state != ExitLost {
 			pin = was
-		} else if e := t.pinned(n, was.Exit); e.trunk != nil && e.state != ExitLost {
-			pin = was
+		}
+	case p.SYN && n.id != 0 && !f.IsInner(p.Src):
+		if e := t.pinned(n, flows.Affinity(n.id, now)); e.state == ExitUp {
+			pin.Exit = e.name
 		}
 	}
 	flows.Pin(p, filter.ToDevice, pin, now)

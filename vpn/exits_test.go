@@ -126,6 +126,26 @@ func TestConnectionOpenedDuringATransfer(t *testing.T) {
 	}
 }
 
+// The former gateway has sent the SYN to the device's exit after the export of the flows, and passes the answer on.
+func TestConnectionOpenedAtAnotherExitDuringATransfer(t *testing.T) {
+	former := firstExit
+	for _, exit := range []PartnerID{thisExit, secondExit} {
+		eachNetwork(t, func(r *exitRig) {
+			r.beginAt(exit, tcpPacket(rigDevice, rigServer, 1, 22, flagSYN))
+
+			r.engine.DeliverFrom(former, r.device.key, tcpPacket(rigServer, rigDevice, 22, 2, flagSYN|flagACK))
+			r.want("forwarded", exit, tcpPacket(rigDevice, rigServer, 2, 22, flagACK))
+
+			r.arrive(former, tcpPacket(rigServer, rigDevice, 22, 3, flagSYN|flagACK))
+			r.want("by a trunk", exit, tcpPacket(rigDevice, rigServer, 3, 22, flagACK))
+
+			r.set(exit, Exit{State: ExitClosing})
+			r.arrive(former, tcpPacket(rigServer, rigDevice, 22, 4, flagSYN|flagACK))
+			r.want("the exit takes no new flows", former, tcpPacket(rigDevice, rigServer, 4, 22, flagACK))
+		}, Masqueraded)
+	}
+}
+
 // The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
 func TestRelayedPacketKeepsThePin(t *testing.T) {
 	e, self, exit, former := idle(t), PartnerID{1}, PartnerID{2}, PartnerID{3}

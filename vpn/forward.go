@@ -94,7 +94,7 @@ func (e *Engine) arrives(f *policy, to *peer, by *trunk, p *filter.Packet, d fil
 		e.routes.exits.Load().keepAlive(&to.flows, p, now)
 	}
 	if by != nil {
-		e.routes.exits.Load().pinToSender(&to.flows, p, by.id, now)
+		e.routes.exits.Load().pinToSender(f, &to.flows, p, by.id, now)
 	}
 	return true
 }

@@ -151,13 +151,13 @@ func (e *Engine) Deliver(k Key, pkt []byte) bool {
 }
 
 // DeliverFrom is like Deliver, for a packet from the gateway that has just transferred the device. A connection that
-// the device opened during the transfer leaves at that gateway, so DeliverFrom pins the connection there.
+// the device opened during the transfer has no pin here yet, so DeliverFrom pins the connection.
 func (e *Engine) DeliverFrom(from PartnerID, k Key, packet []byte) bool {
 	var parsed filter.Packet
-	p := e.peer(k)
-	if p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !e.routes.policy.Load().IsDevice(parsed.Src) {
+	p, f := e.peer(k), e.routes.policy.Load()
+	if p != nil && parsed.Parse(packet) > 0 && parsed.SYN && !f.IsDevice(parsed.Src) {
 		if p.flows.PinOf(&parsed, filter.ToDevice, e.now()).Exit == 0 {
-			e.routes.exits.Load().pinToSender(&p.flows, &parsed, from, e.now())
+			e.routes.exits.Load().pinToSender(f, &p.flows, &parsed, from, e.now())
 		}
 	}
 	return e.Deliver(k, packet)
