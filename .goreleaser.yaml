@@ -5,9 +5,9 @@ project_name: gatemesh
 
 before:
   hooks:
-    # A manual page is a short introduction, followed by the program's help from docs/commands.md.
-    - bash -o pipefail -c "sed -n '/^## /,$p' docs/commands.md | cat packaging/man/gatemesh.md - | go run github.com/cpuguy83/go-md2man/v2 | gzip -9n >bin/doc/gatemesh.1.gz"
-    - bash -o pipefail -c "sed -n '/^## connect$/,/^## /{/^## /!p}' docs/commands.md | sed 's/gatemesh connect/gatemesh-connect/' | cat packaging/man/gatemesh-connect.md - | go run github.com/cpuguy83/go-md2man/v2 | gzip -9n >bin/doc/gatemesh-connect.1.gz"
+    # A manual page is a short introduction, followed by the program's help from docs/reference/commands.md.
+    - bash -o pipefail -c "sed -n '/^## /,$p' docs/reference/commands.md | cat packaging/man/gatemesh.md - | go run github.com/cpuguy83/go-md2man/v2 | gzip -9n >bin/doc/gatemesh.1.gz"
+    - bash -o pipefail -c "sed -n '/^## connect$/,/^## /{/^## /!p}' docs/reference/commands.md | sed 's/gatemesh connect/gatemesh-connect/' | cat packaging/man/gatemesh-connect.md - | go run github.com/cpuguy83/go-md2man/v2 | gzip -9n >bin/doc/gatemesh-connect.1.gz"
     - bash -c "gzip -9n <CHANGELOG.md >bin/doc/changelog.gz"
 
 snapshot:

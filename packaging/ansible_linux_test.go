@@ -182,7 +182,8 @@ func mustWork(lab *labtest.Lab, when string, connections []*labtest.Connection) 
 	lab.Must(len(connections) > 0 && len(lost) == 0, "%s: 0 of %d connections are lost (longest pause %v): %v", when, len(connections), stall, lost)
 }
 
-// TestAnsible follows docs/update.md: it installs a cluster, updates it under load, and then tries broken packages.
+// TestAnsible follows docs/how-to/update.md: it installs a cluster, updates it under load, and then tries broken
+// packages.
 func TestAnsible(t *testing.T) {
 	lab := debianLab(t)
 	testenv.NeedPrograms(t, "ansible-playbook", "ssh", "ssh-keygen", "dpkg-deb")
@@ -235,7 +236,7 @@ func TestAnsible(t *testing.T) {
 	s.play("second run", allOK, next)
 	lab.Must(slices.Equal(processes(s.hosts), before), "a second run restarts nothing")
 
-	// The connections that leave at a gateway end with that gateway: see docs/connections.md.
+	// The connections that leave at a gateway end with that gateway: see docs/how-to/connections.md.
 	connections = slices.DeleteFunc(connections, func(c *labtest.Connection) bool { return c.Source == s.hosts[0].LAN })
 	mustHalt := func(what, want, reason, deb string, flags ...string) {
 		output := s.play(what, want, deb, append(flags, impatient...)...)

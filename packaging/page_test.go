@@ -17,7 +17,7 @@ func installPages(t *testing.T) string {
 		"install", "install-client", "install-service", "containers", "containers-one-host", "kubernetes",
 		"autoscaling", "cloud-nat", "load-balancer", "load-balancer-examples", "reverse-proxy",
 	} {
-		page, err := os.ReadFile("../docs/" + name + ".md")
+		page, err := os.ReadFile("../docs/how-to/" + name + ".md")
 		if err != nil {
 			t.Fatal(err)
 		}

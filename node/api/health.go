@@ -182,7 +182,8 @@ const (
 
 // Check is the result of one check. A result other than OK is a problem.
 type Check struct {
-	// Name says what was checked. For a problem of a running gateway, Name is the problem's code; see docs/problems.md.
+	// Name says what was checked. For a problem of a running gateway, Name is the problem's code; see
+	// docs/reference/problems.md.
 	Name string `json:"name"`
 	// what has the problem, such as a network or a device, if there can be several
 	Subject string `json:"subject,omitempty"`

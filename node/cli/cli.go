@@ -8,7 +8,7 @@
 // A command that only calls one API operation is generated from that operation; see derive.
 //
 // Each command's help text is next to its implementation. A flag's Usage begins with the placeholder for its value, in
-// backquotes. docs/commands.md is generated from the help texts: see TestCommandsPage.
+// backquotes. docs/reference/commands.md is generated from the help texts: see TestCommandsPage.
 package cli
 
 import (

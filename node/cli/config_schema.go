@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// schemaFile is the name under which an export refers to the JSON Schema, and under which docs/ has it.
+// schemaFile is the name under which an export refers to the JSON Schema, and under which docs/reference has it.
 const schemaFile = "gatemesh.schema.json"
 
 func schemaCommand() *cli.Command {

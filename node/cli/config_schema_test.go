@@ -13,7 +13,7 @@ import (
 //
 //	go test ./node/cli -run TestSchemaPage -update
 func TestSchemaPage(t *testing.T) {
-	const path = "../../docs/" + schemaFile
+	const path = "../../docs/reference/" + schemaFile
 	var want strings.Builder
 	if status := Main([]string{"gatemesh", "config", "schema"}, &want, &want); status != exitOK {
 		t.Fatalf("status %d: %s", status, &want)

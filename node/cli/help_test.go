@@ -12,13 +12,13 @@ import (
 	"github.com/urfave/cli/v2"
 )
 
-var update = flag.Bool("update", false, "write docs/commands.md")
+var update = flag.Bool("update", false, "write docs/reference/commands.md")
 
-// TestCommandsPage fails if docs/commands.md is not what the program prints. To update the page:
+// TestCommandsPage fails if docs/reference/commands.md is not what the program prints. To update the page:
 //
 //	go test ./node/cli -run TestCommandsPage -update
 func TestCommandsPage(t *testing.T) {
-	const path = "../../docs/commands.md"
+	const path = "../../docs/reference/commands.md"
 	want := commandsPage(newApp(io.Discard, io.Discard))
 	if *update {
 		if err := os.WriteFile(path, []byte(want), 0o644); err != nil {
@@ -31,7 +31,7 @@ func TestCommandsPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	if strings.ReplaceAll(string(is), "\r\n", "\n") != want {
-		t.Error("docs/commands.md is not what the program prints; run: go test ./node/cli -run TestCommandsPage -update")
+		t.Error("docs/reference/commands.md is stale; run: go test ./node/cli -run TestCommandsPage -update")
 	}
 }
 

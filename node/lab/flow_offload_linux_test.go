@@ -159,7 +159,7 @@ func TestLabFlowOffloadKill(t *testing.T) {
 // TestLabFlowOffloadFallback starts gateways with and without the privileges for flow offload.
 func TestLabFlowOffloadFallback(t *testing.T) {
 	var capabilities []string // those of the unit, and then that of the drop-in
-	for _, name := range []string{"packaging/systemd/gatemesh.service", "docs/flow-offload.md"} {
+	for _, name := range []string{"packaging/systemd/gatemesh.service", "docs/how-to/flow-offload.md"} {
 		unit, err := os.ReadFile("../../" + name)
 		if err != nil {
 			t.Fatal(err)

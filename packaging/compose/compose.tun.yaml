@@ -1,5 +1,5 @@
 # Gives the gateway of compose.yaml the TUN data plane. Copy it beside that file as compose.override.yaml, before the first start.
-# The host must forward packets; see "One gateway on each host" in docs/containers.md.
+# The host must forward packets; see "One gateway on each host" in docs/how-to/containers.md.
 services:
   gateway:
     user: "0"

@@ -11,7 +11,7 @@
 // failed search, the client queries that port to learn whether the cluster refuses the device.
 //
 // A [Store] persists the client's state. An [Agent] runs the tunnel between a conn.Bind and a [Network], which package
-// host or package proxy implements. docs/client.md describes the behaviour for users.
+// host or package proxy implements. docs/how-to/client.md describes the behaviour for users.
 package agent
 
 import (

@@ -26,7 +26,7 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-var update = flag.Bool("update", false, "write docs/api.md")
+var update = flag.Bool("update", false, "write docs/reference/api.md")
 
 const testPassword = "a sentence is a good one"
 
@@ -326,7 +326,7 @@ func (d *openAPI) check(g *httpsGateway, op *operation, role, token string, in i
 }
 
 // TestAuthorisation calls every operation of the OpenAPI document with good and bad input, in each role and as nobody.
-// docs/api.md holds who may call what, so that no change to that goes unseen.
+// docs/reference/api.md holds who may call what, so that no change to that goes unseen.
 func TestAuthorisation(t *testing.T) {
 	t.Parallel()
 	g := startHTTPS(t)
@@ -557,7 +557,7 @@ func checkAudit(g *httpsGateway) {
 func checkAPIPage(t *testing.T, all []*operation) {
 	var page bytes.Buffer
 	page.WriteString("# Who may call what\n\n`go test ./node/cli/e2e -run TestAuthorisation -update` writes this page from `/api/v1/openapi.json`, " +
-		"which also has the types.\n[web-page.md](web-page.md#call-the-api) says how to call the API.\n\n" +
+		"which also has the types.\n[web-page.md](../how-to/web-page.md#call-the-api) says how to call the API.\n\n" +
 		"| operation | | admin | operator | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|\n")
 	for _, op := range all {
 		fmt.Fprintf(&page, "| `%s /api%s` | %s |", op.method, op.path, op.Summary)
@@ -567,12 +567,12 @@ func checkAPIPage(t *testing.T, all []*operation) {
 		page.WriteString("\n")
 	}
 	if *update {
-		if err := os.WriteFile("docs/api.md", page.Bytes(), 0o644); err != nil {
+		if err := os.WriteFile("docs/reference/api.md", page.Bytes(), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if old, err := os.ReadFile("docs/api.md"); err != nil || !bytes.Equal(old, page.Bytes()) {
-		t.Errorf("docs/api.md differs from the OpenAPI document; if that is right, run the test with -update (%v)", err)
+	if old, err := os.ReadFile("docs/reference/api.md"); err != nil || !bytes.Equal(old, page.Bytes()) {
+		t.Errorf("docs/reference/api.md differs from the OpenAPI document; if that is right, pass -update (%v)", err)
 	}
 }
 

@@ -17,7 +17,7 @@ func validates(ts *testscript.TestScript, neg bool, args []string) {
 	if len(args) != 1 {
 		ts.Fatalf("usage: validates FILE")
 	}
-	published, err := os.ReadFile("docs/gatemesh.schema.json")
+	published, err := os.ReadFile("docs/reference/gatemesh.schema.json")
 	ts.Check(err)
 	var schema huma.Schema
 	ts.Check(json.Unmarshal(published, &schema))

@@ -57,17 +57,16 @@ func TestDocsLinks(t *testing.T) {
 // TestDocsAreShort fails if a how-to page takes more than five minutes to read, at 180 words a minute.
 func TestDocsAreShort(t *testing.T) {
 	const limit = 900
-	reference := []string{"api.md", "commands.md", "performance.md", "problems.md"}
-	pages, _ := filepath.Glob("docs/*.md") // fails only for a bad pattern
+	pages, _ := filepath.Glob("docs/how-to/*.md") // fails only for a bad pattern
 	if len(pages) == 0 {
-		t.Fatal("docs has no pages")
+		t.Fatal("docs/how-to has no pages")
 	}
 	for _, page := range pages {
 		text, err := os.ReadFile(page)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if n := len(strings.Fields(string(text))); n > limit && !slices.Contains(reference, filepath.Base(page)) {
+		if n := len(strings.Fields(string(text))); n > limit {
 			t.Errorf("%s has %d words, want at most %d: split the page, or move text to docs/reference or docs/design", page, n, limit)
 		}
 	}

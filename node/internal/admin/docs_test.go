@@ -34,7 +34,7 @@ func TestDocsLinks(t *testing.T) {
 			follow(path, string(m[1]))
 		}
 	}
-	follow("/docs/", "gatemesh.schema.json")
+	follow("/docs/", "reference/gatemesh.schema.json")
 	source, err := os.ReadFile("web/src/help.tsx")
 	links := regexp.MustCompile(`"([\w/-]+\.md[^"]*)"`).FindAllSubmatch(source, -1)
 	if err != nil || len(links) == 0 {

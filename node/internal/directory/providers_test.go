@@ -20,7 +20,7 @@ import (
 	"gatemesh/node/api"
 )
 
-// standIn has the answers of a provider in docs/identity-providers.md, besides those that all providers give.
+// standIn has the answers of a provider in docs/how-to/identity-providers.md, besides those that all providers give.
 type standIn struct {
 	scopes              string
 	discovery, id, info claims

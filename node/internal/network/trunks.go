@@ -6,7 +6,7 @@
 //	networks, probes, health ─► Exits  ─► which of them reach a network, nearest first
 //	branches, networks       ─► Host   ─► the kernel's routes and NAT
 //
-// See docs/networks.md for the administrator's view.
+// See docs/how-to/networks.md for the administrator's view.
 package network
 
 import (

@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/api"
 )
 
-var update = flag.Bool("update", false, "rewrite docs/problems.md")
+var update = flag.Bool("update", false, "rewrite docs/reference/problems.md")
 
 func TestKinds(t *testing.T) {
 	code := regexp.MustCompile(`^[a-z]+(-[a-z]+)*$`)
@@ -30,7 +30,7 @@ const pageHead = `# Problems
 
 <!-- Generated from node/internal/problem/kinds.go: go test ./node/internal/problem -update -->
 
-Each problem has a code. ~gatemesh status~, ~gatemesh doctor~, [alerts](alerts.md), [~/healthz~](monitoring.md#health) and the
+Each problem has a code. ~gatemesh status~, ~gatemesh doctor~, [alerts](../how-to/alerts.md), [~/healthz~](../how-to/monitoring.md#health) and the
 metric ~gatemesh_problems~ all use that code. ~status~ and the web page list the problems of all gateways, each with its details and a hint.
 
 * **of**: one *gateway*, or the whole *cluster*.
@@ -64,7 +64,7 @@ func pageRow(k *Kind) string {
 }
 
 func TestProblemsPage(t *testing.T) {
-	const path = "../../../docs/problems.md"
+	const path = "../../../docs/reference/problems.md"
 	all := Kinds()
 	slices.SortFunc(all, func(a, b *Kind) int { return strings.Compare(a.Code, b.Code) })
 	var want strings.Builder
@@ -79,6 +79,6 @@ func TestProblemsPage(t *testing.T) {
 	}
 	is, err := os.ReadFile(path)
 	if err != nil || strings.ReplaceAll(string(is), "\r\n", "\n") != want.String() {
-		t.Errorf("docs/problems.md does not match kinds.go (%v); run: go test ./node/internal/problem -update", err)
+		t.Errorf("docs/reference/problems.md is stale (%v); run: go test ./node/internal/problem -update", err)
 	}
 }

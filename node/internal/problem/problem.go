@@ -2,7 +2,7 @@
 // the failover verdict all filter this table.
 //
 // To add a problem, declare its [Kind] in kinds.go, and return [Kind.New] from a check. A check is a function that
-// returns []api.Check; a new check is registered with [Table.Watch]. Then regenerate docs/problems.md:
+// returns []api.Check; a new check is registered with [Table.Watch]. Then regenerate docs/reference/problems.md:
 //
 //	go test ./node/internal/problem -update
 package problem

@@ -1,4 +1,4 @@
-# See docs/kubernetes.md.
+# See docs/how-to/kubernetes.md.
 
 # The image that was built from the Containerfile, with its tag. Required.
 image: ""

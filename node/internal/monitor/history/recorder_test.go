@@ -29,7 +29,7 @@ func (e *evenEngine) TakeUsage(least uint64) (all []vpn.Usage) {
 	return all
 }
 
-// These are the figures of docs/monitoring.md: what a kill can lose, and what recording costs.
+// These are the figures of docs/how-to/monitoring.md: what a kill can lose, and what recording costs.
 func TestWhatIsNotYetRecorded(t *testing.T) {
 	for devices, limit := range map[int]time.Duration{10: busyPeriod, 200: 3 * time.Second, 10_000: 45 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {

@@ -102,8 +102,9 @@ func TestEveryCounterIsShown(t *testing.T) {
 
 // TestNamedMetricsExist keeps dashboard, rules and guide true.
 func TestNamedMetricsExist(t *testing.T) {
+	const page = "../../../../docs/how-to/monitoring.md"
 	text := encode(t, sample(), "")
-	for _, file := range []string{packaging + "grafana/gatemesh.json", packaging + "prometheus/rules.yml", "../../../../docs/monitoring.md"} {
+	for _, file := range []string{packaging + "grafana/gatemesh.json", packaging + "prometheus/rules.yml", page} {
 		names := regexp.MustCompile(`\b(gatemesh|go)_\w+`).FindAllString(read(t, file), -1)
 		if len(names) == 0 {
 			t.Errorf("%s names no metric", file)
@@ -114,7 +115,7 @@ func TestNamedMetricsExist(t *testing.T) {
 			}
 		}
 	}
-	config, guide := read(t, packaging+"prometheus/prometheus.yml"), read(t, "../../../../docs/monitoring.md")
+	config, guide := read(t, packaging+"prometheus/prometheus.yml"), read(t, page)
 	for line := range strings.Lines(config[strings.Index(config, "rule_files"):]) {
 		if !strings.Contains(guide, strings.TrimSpace(line)) {
 			t.Errorf("the guide lacks a line of the configuration that is tested: %s", line)
