@@ -14,8 +14,7 @@ func installPages(t *testing.T) string {
 	t.Helper()
 	var pages []string
 	for _, name := range []string{
-		"install", "install-client", "install-service", "containers", "containers-one-host", "kubernetes",
-		"autoscaling", "cloud-nat", "load-balancer", "load-balancer-examples", "reverse-proxy",
+		"install", "containers", "containers-one-host", "kubernetes", "autoscaling", "load-balancer", "reverse-proxy",
 	} {
 		page, err := os.ReadFile("../docs/how-to/" + name + ".md")
 		if err != nil {

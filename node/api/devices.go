@@ -273,7 +273,7 @@ const (
 // FileOptions are the options for a device's WireGuard configuration. Nil fields keep their values from the previous
 // configuration.
 type FileOptions struct {
-	For *string `json:"for,omitempty"` // the kind of client, such as "android"; see docs/how-to/kinds.md
+	For *string `json:"for,omitempty"` // the kind of client, such as "android"; see docs/reference/kinds.md
 	// the file is for a QR code: For defaults to "phone", unless the device is a phone already
 	QR         bool           `json:"qr,omitempty"`
 	Endpoint   *string        `json:"endpoint,omitempty"`    // host:port; "" selects the responding gateway's endpoint

@@ -78,17 +78,13 @@ type balancedCluster struct {
 
 func (c *balancedCluster) healthChecked() bool { return c.leaveOut == nil }
 
-// page returns the code blocks under a heading of the pages on load balancers.
+// page returns the code blocks under a heading of the page on load balancers.
 func (c *balancedCluster) page(heading string) (blocks []string) {
-	var pages string
-	for _, name := range []string{"load-balancer.md", "load-balancer-examples.md"} {
-		page, err := os.ReadFile("../../docs/how-to/" + name)
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		pages += string(page)
+	page, err := os.ReadFile("../../docs/how-to/load-balancer.md")
+	if err != nil {
+		c.t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(pages, "# "+heading+"\n")
+	_, section, _ := strings.Cut(string(page), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n#")
 	for paragraph := range strings.SplitSeq(section, "\n\n") {
 		if strings.HasPrefix(paragraph, "    ") {
@@ -96,7 +92,7 @@ func (c *balancedCluster) page(heading string) (blocks []string) {
 		}
 	}
 	if len(blocks) == 0 {
-		c.t.Fatalf("the pages have no code under the heading %q", heading)
+		c.t.Fatalf("the page has no code under the heading %q", heading)
 	}
 	return blocks
 }
@@ -186,7 +182,7 @@ func (c *balancedCluster) startDNAT(masquerade bool) {
 	// Gateways reach out through a NAT, as in a cloud's private subnet. So a direct answer would lead a device away.
 	c.host.Run("nft", `table ip lb { chain pre { type nat hook prerouting priority -100; };
 		chain post { type nat hook postrouting priority 100; oifname eth0 masquerade fully-random; }; }`)
-	// So would a reply that is in flight when its flow is deleted. The rule of docs/how-to/load-balancer.md drops such
+	// So would a reply that is in flight when its flow is deleted. The rule of docs/reference/setups.md drops such
 	// replies. Here it applies for only a second around the deletion, so that it hides no direct answer at other times.
 	c.host.Run("nft", `table ip lb { set removed { type ipv4_addr; timeout 1s; };
 		chain forward { type filter hook forward priority 0; ip saddr @removed udp sport 51820 ct state new drop; }; }`)

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "rewrite the table in docs/how-to/kinds.md")
+var update = flag.Bool("update", false, "rewrite the table in docs/reference/kinds.md")
 
 func TestOfAndCheck(t *testing.T) {
 	for _, k := range All {
@@ -33,9 +33,9 @@ var (
 	}
 )
 
-// TestKindsPage checks the table in docs/how-to/kinds.md. The text around the table is written by hand.
+// TestKindsPage checks the table in docs/reference/kinds.md. The text around the table is written by hand.
 func TestKindsPage(t *testing.T) {
-	const path, begin, end = "../../../docs/how-to/kinds.md", "-update -->\n\n", "\n<!-- End of the generated table. -->"
+	const path, begin, end = "../../../docs/reference/kinds.md", "-update -->\n\n", "\n<!-- End of the generated table. -->"
 	table := "| `--for` | client | file | fails over | tested | note |\n|---|---|---|---|---|---|\n"
 	for _, k := range All {
 		format := formatTexts[k.Format]
@@ -49,12 +49,12 @@ func TestKindsPage(t *testing.T) {
 	is, tail, found := strings.Cut(rest, end)
 	switch {
 	case err != nil || !found:
-		t.Fatalf("docs/how-to/kinds.md has no table: %v", err)
+		t.Fatalf("docs/reference/kinds.md has no table: %v", err)
 	case *update:
 		if err := os.WriteFile(path, []byte(head+begin+table+end+tail), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	case is != table:
-		t.Error("docs/how-to/kinds.md does not match the table; run: go test ./node/internal/clientkind -update")
+		t.Error("docs/reference/kinds.md does not match the table; run: go test ./node/internal/clientkind -update")
 	}
 }

@@ -199,7 +199,7 @@ func (s *Service) signing() api.SigningKey {
 	return out
 }
 
-const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/how-to/theft.md"
+const splitHint = "decide which side is yours, and see \"Epochs that disagree\" in docs/reference/recovery.md"
 
 // checkEpochs reports that this gateway waits for the data of an epoch, or that gateways follow different epochs.
 func (s *Service) checkEpochs() (found []api.Check) {
@@ -222,7 +222,7 @@ func (s *Service) checkEpochs() (found []api.Check) {
 			fmt.Sprintf("the chain of %d epochs is %d %% full; rotations are refused from 75 %% on",
 				len(st.Chain.All()), full),
 			"find out what replaces keys so often with `gatemesh audit`, "+
-				"and see \"The length of the chain\" in docs/how-to/keys.md"))
+				"and see \"The length of the chain\" in docs/reference/recovery.md"))
 	}
 	if len(ignored) > 0 {
 		x := ignored[0]

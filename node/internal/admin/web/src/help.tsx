@@ -19,7 +19,7 @@ const documents: Record<string, string> = {
   people: "how-to/rules.md#people-in-rules",
   removed: "how-to/devices.md#restore-a-removed-device",
   rules: "how-to/rules.md",
-  "rules/access": "how-to/reachability.md#what-can-a-device-reach",
+  "rules/access": "how-to/rules.md#what-can-a-device-reach",
   settings: "reference/commands.md#cluster-set",
   "settings/conflicts": "how-to/troubleshooting.md#network-splits",
   "settings/directory": "how-to/directory.md",
