@@ -2,7 +2,7 @@
 // .goreleaser.yaml.
 package packaging
 
-import _ "embed" // for the variables below
+import "embed"
 
 // SystemdUnit is gatemesh.service.
 //
@@ -18,3 +18,8 @@ var SystemdUser string
 //
 //go:embed launchd/gatemesh.plist
 var LaunchDaemon string
+
+// Completions has the completion script of each shell, as completions/gatemesh.SHELL.
+//
+//go:embed completions
+var Completions embed.FS

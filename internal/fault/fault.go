@@ -13,6 +13,7 @@
 package fault
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 )
@@ -37,8 +38,8 @@ const (
 
 // Error is an error with a one-line message and an optional hint.
 type Error struct {
-	Code    Code         `json:"code"` // "": not known, sent as Internal
-	Message string       `json:"message"`
+	Code    Code         `json:"code"`             // "": not known, sent as Internal
+	Message string       `json:"message"`          // what went wrong, in one line
 	Hint    string       `json:"hint,omitempty"`   // one line, no period
 	Fields  []StaleField `json:"fields,omitempty"` // only with code Stale
 
@@ -50,6 +51,17 @@ func (e *Error) Unwrap() error { return e.cause }
 
 // Advice returns the hint.
 func (e *Error) Advice() string { return e.Hint }
+
+// JSON returns the line that a command prints with --json. Its members are named as in the errors of the API. An
+// unknown code and an empty hint are omitted.
+func (e *Error) JSON() string {
+	line, _ := json.Marshal(struct { // cannot fail for strings
+		Detail string `json:"detail"`
+		Code   Code   `json:"code,omitempty"`
+		Hint   string `json:"hint,omitempty"`
+	}{e.Message, e.Code, e.Hint})
+	return string(line)
+}
 
 // Errorf is like fmt.Errorf, but returns an Error. The hint may be empty.
 func Errorf(code Code, hint, format string, args ...any) *Error {
@@ -102,7 +114,7 @@ func About(subject string, err error) error {
 
 // StaleField is a field that somebody else has changed. Its values are as in JSON.
 type StaleField struct {
-	Field    string `json:"field"`
-	Expected any    `json:"expected"`
-	Current  any    `json:"current"`
+	Field    string `json:"field"`    // the field's name
+	Expected any    `json:"expected"` // the value that the caller has read
+	Current  any    `json:"current"`  // the value now
 }

@@ -64,7 +64,7 @@ func TestParseHelp(t *testing.T) {
 
 func TestMistakesGetTwoLines(t *testing.T) {
 	for in, want := range map[string]string{
-		"g conflicts --json":         "gatemesh: unknown command \"conflicts\"\nhint: did you mean `gatemesh cluster conflicts`?\n",
+		"g conflicts --watch":        "gatemesh: unknown command \"conflicts\"\nhint: did you mean `gatemesh cluster conflicts`?\n",
 		"g user --password=hush add": "gatemesh: unknown flag --password\nhint: see `gatemesh user add --help`\n",
 	} {
 		var out strings.Builder

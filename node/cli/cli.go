@@ -3,7 +3,7 @@
 //
 // Results go to stdout, everything else to stderr. An error is printed as one line, "gatemesh: what went wrong". If a
 // remedy is known, a second line "hint: what to do" follows. The exit status is 0 on success, 1 after an error, and 2
-// after a usage error.
+// after a usage error. With --json, an error is one line of JSON instead.
 //
 // A command that only calls one API operation is generated from that operation; see derive.
 //
@@ -20,6 +20,7 @@ import (
 	"os/signal"
 	"runtime/debug"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 
@@ -52,9 +53,9 @@ func Main(args []string, stdout, stderr io.Writer) int {
 		fmt.Fprint(stdout, completions(app, l.path), nameCompletions(app, l, args[max(len(args)-2, 0)]))
 		return exitOK
 	case l.err != nil: // first: the value of an unknown flag looks like an unknown command
-		return report(stderr, l.err, l.path)
+		return report(stderr, l.err, l)
 	case l.unknown != "":
-		return report(stderr, unknownCommand(app, l), l.path)
+		return report(stderr, unknownCommand(app, l), l)
 	case l.help || len(l.path) == 0 || l.path[len(l.path)-1].Action == nil:
 		fmt.Fprint(stdout, helpText(app, l.path))
 		return exitOK
@@ -70,7 +71,7 @@ func Main(args []string, stdout, stderr io.Writer) int {
 	if err == nil {
 		return exitOK
 	}
-	return report(stderr, err, l.path)
+	return report(stderr, err, l)
 }
 
 // unknownCommand returns the error for a mistyped command.
@@ -86,9 +87,8 @@ func unknownCommand(app *cli.App, l commandLine) error {
 	for i, words := range near {
 		near[i] = "`" + name(l.path) + " " + words + "`"
 	}
-	return &statusError{
-		fault.Hintf("did you mean "+strings.Join(near, " or ")+"?", "unknown command %q", l.unknown), exitUsage,
-	}
+	hint := "did you mean " + strings.Join(near, " or ") + "?"
+	return &statusError{fault.Errorf(fault.Invalid, hint, "unknown command %q", l.unknown), exitUsage}
 }
 
 // usageError is an error in the command line.
@@ -108,38 +108,57 @@ type statusError struct {
 func (e *statusError) Error() string { return e.err.Error() }
 func (e *statusError) Unwrap() error { return e.err }
 
-// report prints the error of the command at path, with a hint if there is one, and returns the exit status.
-func report(stderr io.Writer, err error, path []*cli.Command) int {
+// report prints the error of a command line, with a hint if there is one, and returns the exit status.
+func report(stderr io.Writer, err error, l commandLine) int {
+	e, status := explain(err, l.path)
 	// for these errors, the command has already printed the reason
-	if !errors.Is(err, errDiffers) && !errors.Is(err, errDenied) && !errors.Is(err, command.ErrNotConnected) {
-		fmt.Fprintf(stderr, "gatemesh: %s\n", api.HideSecrets(err.Error()))
+	if errors.Is(err, errDiffers) || errors.Is(err, errDenied) || errors.Is(err, command.ErrNotConnected) {
+		return status
 	}
-	hint, status := "", exitError
-	var refused *fault.Error
-	var usage *usageError
-	var clientUsage *command.UsageError
+	var hints []string
+	if e.Hint != "" {
+		hints = append(hints, e.Hint)
+	}
+	if lacksHostFile(err, l.path) {
+		hints = append(hints, containerFileHint)
+	}
+	if l.json {
+		e.Hint = strings.Join(hints, "; ")
+		fmt.Fprintln(stderr, e.JSON())
+		return status
+	}
+	fmt.Fprintf(stderr, "gatemesh: %s\n", e.Message)
+	for _, hint := range hints {
+		fmt.Fprintf(stderr, "hint: %s\n", hint)
+	}
+	return status
+}
+
+// explain returns the error of the command at path with its code and hint and without secrets, and the exit status.
+func explain(err error, path []*cli.Command) (e *fault.Error, status int) {
+	e, status = fault.From(err), exitError
+	e.Message = api.HideSecrets(e.Message)
 	switch {
 	case errors.Is(err, errEmptyInput):
-		hint = emptyInputHint
-	case errors.As(err, &refused):
-		hint = refused.Hint
+		e.Code, e.Hint = fault.Invalid, emptyInputHint
+	case errors.As(err, new(*fault.Error)): // it has its own hint
 	case errors.Is(err, rpc.ErrNotRunning):
-		hint = notRunningHint(self() + " up")
+		e.Hint = notRunningHint(self() + " up")
 	case errors.Is(err, rpc.ErrNotAllowed):
-		hint = "run this as the gateway's user, with sudo for instance"
-	case errors.As(err, &usage), errors.As(err, &clientUsage):
-		hint, status = "see `"+name(path)+" --help`", exitUsage
+		e.Hint = "run this as the gateway's user, with sudo for instance"
+	case errors.As(err, new(*usageError)), errors.As(err, new(*command.UsageError)):
+		e.Code, e.Hint, status = fault.Invalid, "see `"+name(path)+" --help`", exitUsage
+	}
+	switch {
+	case errors.Is(err, rpc.ErrNotRunning):
+		e.Code = fault.Unavailable
+	case errors.Is(err, rpc.ErrNotAllowed):
+		e.Code = fault.Forbidden
 	}
 	if own, ok := errors.AsType[*statusError](err); ok {
 		status = own.status
 	}
-	if hint != "" {
-		fmt.Fprintf(stderr, "hint: %s\n", hint)
-	}
-	if lacksHostFile(err, path) {
-		fmt.Fprintf(stderr, "hint: %s\n", containerFileHint)
-	}
-	return status
+	return e, status
 }
 
 func newApp(stdout, stderr io.Writer) *cli.App {
@@ -172,7 +191,8 @@ func newApp(stdout, stderr io.Writer) *cli.App {
 			backupCommand(), restoreCommand(),
 		}},
 		{otherCommands, []*cli.Command{
-			apiTokenCommand(), auditCommand(), benchCommand(), directoryCommand(), dnsCommand(), versionCommand(),
+			apiTokenCommand(), auditCommand(), benchCommand(), completionCommand(), directoryCommand(), dnsCommand(),
+			versionCommand(),
 		}},
 	} {
 		for _, c := range group.commands {
@@ -218,6 +238,7 @@ type commandLine struct {
 	path    []*cli.Command // the command, preceded by its parents; empty for the program itself
 	unknown string         // an unknown command name, or ""
 	help    bool           // help was requested
+	json    bool           // --json was given
 	args    []string       // as package cli expects them: flags before other arguments
 	err     error          // set if a flag lacks its value, or an unknown flag precedes the command
 }
@@ -233,11 +254,14 @@ func parse(app *cli.App, args []string) commandLine {
 	for len(rest) > 0 && rest[0] != "--" {
 		word := rest[0]
 		if len(word) > 1 && word[0] == '-' {
-			name, _, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
+			name, value, hasValue := strings.Cut(strings.TrimLeft(word, "-"), "=")
 			switch {
 			case name == "help" || name == "h":
 				l.help, rest = true, rest[1:]
 				continue
+			case name == "json":
+				on, _ := strconv.ParseBool(value) // package flag reports a malformed value
+				l.json = on || !hasValue
 			case name == "version" && len(l.path) == 0:
 				rest = append([]string{"version"}, rest[1:]...)
 				continue

@@ -13,7 +13,25 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
+	"gatemesh/packaging"
 )
+
+func completionCommand() *cli.Command {
+	return &cli.Command{
+		Name: "completion", Usage: "print the completion script for bash, fish or zsh", ArgsUsage: "SHELL",
+		Description: "The packages install these scripts. Without a package, save the script as\n" +
+			"~/.local/share/bash-completion/completions/gatemesh, as ~/.config/fish/completions/gatemesh.fish,\n" +
+			"or for zsh as _gatemesh in a directory of $fpath.",
+		Action: withArg(func(c *cli.Context, shell string) error {
+			script, err := packaging.Completions.ReadFile("completions/gatemesh." + shell)
+			if err != nil {
+				return usagef("unknown shell %.40q; use bash, fish or zsh", shell)
+			}
+			_, err = c.App.Writer.Write(script)
+			return err
+		}),
+	}
+}
 
 // completionFlag makes the program print [completions] instead of running a command. It must be the last argument. The
 // scripts in packaging/completions append it to what has been typed so far.

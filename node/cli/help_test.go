@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -57,12 +58,52 @@ func TestCompletions(t *testing.T) {
 	}
 }
 
+func TestCompletionPrintsThePackagedScripts(t *testing.T) {
+	for _, shell := range []string{"bash", "fish", "zsh"} {
+		want, err := os.ReadFile("../../packaging/completions/gatemesh." + shell)
+		var out strings.Builder
+		status := Main([]string{"gatemesh", "completion", shell}, &out, &out)
+		if err != nil || status != exitOK || out.String() != string(want) {
+			t.Errorf("%s: status %d, %v:\n%s", shell, status, err, &out)
+		}
+	}
+	if status := Main([]string{"gatemesh", "completion", "csh"}, io.Discard, io.Discard); status != exitUsage {
+		t.Errorf("an unknown shell: status %d", status)
+	}
+}
+
+func TestErrorsAsJSON(t *testing.T) {
+	for _, c := range []struct {
+		line, code string // without a code, the error is text
+		status     int
+	}{
+		{"device list --json", "unavailable", exitError},
+		{"device list --json=true", "unavailable", exitError},
+		{"device list --json=false", "", exitError},
+		{"device list --gateway --json", "", exitError},
+		{"version -- --json", "", exitUsage},
+		{"device lisst --json", "invalid", exitUsage},
+		{"device list --no\x7f\u009b\U000e0001 --json", "invalid", exitUsage},
+		{"version gma1-secret --json", "invalid", exitUsage},
+	} {
+		var stdout, stderr strings.Builder
+		status := Main(strings.Fields("gatemesh --socket missing.sock "+c.line), &stdout, &stderr)
+		var e struct{ Detail, Code, Hint string }
+		isJSON := json.Unmarshal([]byte(stderr.String()), &e) == nil && e.Detail != "" && e.Hint != ""
+		leaks := strings.Contains(stderr.String(), "secret")
+		if status != c.status || isJSON != (c.code != "") || e.Code != c.code || stdout.Len() > 0 || leaks {
+			t.Errorf("%q: status %d, stdout %q, stderr %s", c.line, status, &stdout, &stderr)
+		}
+	}
+}
+
 func commandsPage(app *cli.App) string {
 	var b strings.Builder
 	b.WriteString("# Commands\n\n" +
 		"What `gatemesh COMMAND --help` prints, for every command. This page is generated: see `TestCommandsPage`.\n" +
 		"Commands that list something print JSON with `--json`. The exit status is 0, 1 after an error, 2 after a mistake in\n" +
-		"the command line. Errors are one line on stderr, followed by a hint where there is one.\n")
+		"the command line. Errors are one line on stderr, followed by a hint where there is one.\n" +
+		"With `--json`, that line is an object with `detail`, and with `code` and `hint` if they are known.\n")
 	writeHelp(&b, app, nil)
 	for _, c := range app.Commands {
 		fmt.Fprintf(&b, "\n## %s\n", c.Name)

@@ -170,7 +170,7 @@ func TestEmptyVariableIsNotSet(t *testing.T) {
 func TestSudoComesFirst(t *testing.T) {
 	var said strings.Builder
 	err := explainNotRunning(fmt.Errorf("%w: dial unix /home/anna", rpc.ErrNotRunning), "sudo gatemesh service install", true)
-	report(&said, err, nil)
+	report(&said, err, commandLine{})
 	if !errors.Is(err, rpc.ErrNotRunning) || !strings.Contains(said.String(), "for this user\nhint: use sudo") {
 		t.Errorf("without sudo:\n%s", &said)
 	}

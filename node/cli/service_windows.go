@@ -37,7 +37,7 @@ func underServiceManager(up *cli.Command) *cli.Command {
 			err := run(c)
 			if err != nil {
 				var text strings.Builder
-				report(&text, err, nil)
+				report(&text, err, commandLine{})
 				slog.New(slog.NewTextHandler(log, nil)).Error("the gateway has exited", "err", text.String())
 			}
 			return err

@@ -27,7 +27,7 @@ var mayImport = map[string][]string{
 		"bench", "node", "node/api", "node/api/agefile", "node/api/rpc", "node/api/wgquick", "node/cli/importer",
 		"node/cli/installer", "node/internal/clientkind", "node/internal/membership",
 		"node/internal/membership/datadir", "node/internal/monitor/health", "node/internal/problem",
-		"vpn/agent/command",
+		"packaging", "vpn/agent/command",
 	},
 	"node": {
 		"cluster", "cluster/disk", "cluster/model", "mesh", "mesh/discovery", "node/api", "node/api/rpc",

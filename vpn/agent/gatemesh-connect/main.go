@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/signal"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -48,17 +49,22 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 			return 0
 		}
 	}
-	if !errors.Is(err, command.ErrNotConnected) {
-		fmt.Fprintf(stderr, "%s: %v\n", programName, err)
+	if errors.Is(err, command.ErrNotConnected) {
+		return 1
 	}
+	e, status := fault.From(err), 1
 	if _, usage := errors.AsType[*command.UsageError](err); usage || badFlag {
-		fmt.Fprintf(stderr, "hint: see `%s --help`\n", programName)
-		return 2
+		e.Code, e.Hint, status = fault.Invalid, "see `"+programName+" --help`", 2
 	}
-	if advice, ok := errors.AsType[*fault.Error](err); ok {
-		fmt.Fprintf(stderr, "hint: %s\n", advice.Hint)
+	if c.Bool("json") || (badFlag && slices.Contains(args, "--json")) { // parsing ends at a bad flag
+		fmt.Fprintln(stderr, e.JSON())
+		return status
 	}
-	return 1
+	fmt.Fprintf(stderr, "%s: %s\n", programName, e.Message)
+	if e.Hint != "" {
+		fmt.Fprintf(stderr, "hint: %s\n", e.Hint)
+	}
+	return status
 }
 
 // parse parses args and returns the context of the selected command or subcommand, even on error. Flags may follow the

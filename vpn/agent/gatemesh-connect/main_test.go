@@ -45,6 +45,8 @@ func TestCommandLine(t *testing.T) {
 	t.Setenv("GATEMESH_CONNECT_STATE", filepath.Join(dir, "unused"))
 	expect(1, "has no device yet\nhint: ")
 	expect(1, "no client is running", "status")
+	expect(1, `{"detail":"no client is running`, "status", "--json")
+	expect(2, `"code":"invalid"`, "status", "--nonsense", "--json")
 	expect(1, "cannot read the device's file", file+"x")
 	expect(2, "not defined", "--nonsense")
 	expect(2, "not defined", "status", "--nonsense")
