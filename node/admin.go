@@ -38,7 +38,7 @@ import (
 func (n *Node) serveAdmin(ctx context.Context, l net.Listener, certificates *tls.Config) error {
 	return admin.Serve(ctx, l, admin.Config{
 		Service: n.service, TLS: certificates, Identify: withActor, PinEpoch: n.store.PinEpoch,
-		Version: n.cfg.Version, Log: n.log.With("component", "admin"),
+		Log:   n.log.With("component", "admin"),
 		Open:  health.Routes(n.Health()),
 		Proxy: admin.Proxy{URL: n.cfg.adminURL(), Trusted: n.cfg.TrustedProxies, DeviceBehind: n.plane.deviceBehind},
 	})

@@ -7,6 +7,7 @@ import (
 // These operations manage local users, whose passwords the cluster stores.
 var (
 	ListUsers   = list[None, User]("GET /v1/users", admins, "List users")
+	ShowUser    = op[None, User]("GET /v1/users/{ref}", admins, "Show a user")
 	AddUser     = op[NewUser, User]("POST /v1/users", admins, "Add a user")
 	SetPassword = op[Password, None]("PUT /v1/users/{ref}/password", admins, "Set a user's password")
 	// RemoveUser also disables the user's own devices, and revokes the invitations that the user has made.
@@ -15,11 +16,11 @@ var (
 
 // User is a person with a password in the cluster.
 type User struct {
-	ID      string    `json:"id"` // as in Person.ID; a new user with the name of a removed user has another ID
-	Name    string    `json:"name"`
-	Role    string    `json:"role"`
-	Created time.Time `json:"created"`
-	TOTP    bool      `json:"totp"` // a login needs a one-time code, too
+	ID      string    `json:"id"`      // as in Person.ID; a new user with the name of a removed user has another ID
+	Name    string    `json:"name"`    // login name
+	Role    string    `json:"role"`    // one of Roles; "" for a person in a directory
+	Created time.Time `json:"created"` // when the user was added
+	TOTP    bool      `json:"totp"`    // a login needs a one-time code, too
 	// TOTPMissing says that the role requires one-time codes, and the user has not set them up yet.
 	TOTPMissing   bool `json:"totp_missing"`
 	RecoveryCodes int  `json:"recovery_codes"` // number of unused recovery codes
@@ -43,25 +44,27 @@ type User struct {
 
 // NewUser describes a user to add.
 type NewUser struct {
-	Name string `json:"name" arg:"NAME"`
-	// "": RoleUser
+	// login name
+	Name string `json:"name" required:"true" arg:"NAME"`
+	// one of Roles; "": RoleUser
 	Role     string   `json:"role,omitempty" flag:"role ROLE" help:"admin, operator, viewer or user" preset:"user"`
-	Password string   `json:"password"`
+	Password string   `json:"password" required:"true"` // 10 to 256 bytes
 	Groups   []string `json:"groups,omitempty" flag:"group GROUP" help:"local group that the user is in; may be repeated" repeat:"true"`
 }
 
 // Password is a new password.
 type Password struct {
-	Password string `json:"password"`
+	Password string `json:"password" required:"true"` // 10 to 256 bytes
 }
 
-// These operations manage users' access and logins. In a path, {ref} identifies a login by at least the first 6 digits
-// of its ID.
+// These operations manage users' access and logins. In a path, {ref} is a user's name, or at least the first 6 digits
+// of a login's ID.
 var (
 	// ChangeUser changes a user. The change applies to existing logins immediately. With ResetTOTP alone, {ref} may
 	// also name a person in a directory, as for ShowPerson.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
-		"Change a user's role or groups, disable or enable them, or switch their one-time codes off", conditional)
+		"Change a user's role, groups or password, disable or enable them, or switch their one-time codes off",
+		conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
 	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery",
 		admins, "Replace a user's recovery codes")
@@ -70,34 +73,39 @@ var (
 	CreateLoginLink = op[None, Link]("POST /v1/users/{ref}/login-link", socketOnly, "Create a link that logs a user in")
 	// ListLogins returns the valid logins, oldest first.
 	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins", beforeStart)
+	ShowLogin   = op[None, Login]("GET /v1/logins/{ref}", admins, "Show an active login")
 	RevokeLogin = op[None, None]("DELETE /v1/logins/{ref}", admins, "End a login")
 )
 
 // UserChange changes the fields that are set.
 type UserChange struct {
-	Role      *string `json:"role,omitempty" arg:"ROLE"`
-	ResetTOTP bool    `json:"reset_totp,omitempty"` // turn one-time codes off, as after a lost phone
+	Name string `json:"name,omitempty"` // cannot be changed; another value is refused
+	// Password replaces any other password, which ends the user's logins. The current password changes nothing.
+	Password *string `json:"password,omitempty"`
+
+	Role      *string `json:"role,omitempty" arg:"ROLE"` // one of Roles
+	ResetTOTP bool    `json:"reset_totp,omitempty"`      // turn one-time codes off, as after a lost phone
 	// Disabled disables or enables the user. True ends the user's logins and invitations, and disables the user's own
 	// devices. False enables those devices again, except for devices that were also disabled individually.
 	Disabled *bool `json:"disabled,omitempty"`
 	// Groups replace the user's local groups; an empty list removes all. Join and Leave then add and remove single
 	// groups.
 	Groups []string `json:"groups,omitzero"`
-	Join   []string `json:"join,omitempty"`
-	Leave  []string `json:"leave,omitempty"`
+	Join   []string `json:"join,omitempty"`  // local groups to add the user to
+	Leave  []string `json:"leave,omitempty"` // local groups to remove the user from
 	Force  bool     `json:"force,omitempty"` // change the groups even if that locks the caller out
 }
 
 // Login is a person's authenticated browser session, or their login for a device that needs one.
 type Login struct {
-	ID      string    `json:"id"`
-	Name    string    `json:"name"`
-	Role    string    `json:"role"`
-	Method  string    `json:"method"`           // see Caller.Credential
+	ID      string    `json:"id"`               // identifies the login, and is no secret
+	Name    string    `json:"name"`             // the person's name
+	Role    string    `json:"role"`             // one of Roles
+	Method  string    `json:"method"`           // as Caller.Method, or "login link"
 	Address string    `json:"address"`          // client address at login
 	Device  string    `json:"device,omitempty"` // the device that the login unlocks; "" for a browser session
-	Created time.Time `json:"created"`
-	Expires time.Time `json:"expires"`
+	Created time.Time `json:"created"`          // when the person logged in
+	Expires time.Time `json:"expires"`          // when the login ends
 }
 
 // These operations manage API tokens. In a path, {ref} is a token's name or a prefix of its ID.
@@ -105,6 +113,7 @@ var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns all API tokens without their secrets, oldest first.
 	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
+	ShowAPIToken  = op[None, APIToken]("GET /v1/api-tokens/{ref}", admins, "Show an API token, without its secret")
 	// RevokeAPIToken also ends the API tokens, invitations, enrol keys and join tokens that were created with the
 	// token.
 	RevokeAPIToken = op[None, None]("DELETE /v1/api-tokens/{ref}", admins, "Revoke an API token")
@@ -112,21 +121,23 @@ var (
 
 // NewAPIToken describes a token to create.
 type NewAPIToken struct {
-	Name string `json:"name" arg:"NAME"`
-	Role string `json:"role" flag:"role ROLE" help:"role of the API token: admin, operator or viewer" preset:"viewer"`
-	// seconds; 0: 90 days
+	// unique among the API tokens
+	Name string `json:"name" required:"true" arg:"NAME"`
+	// one of RoleAdmin, RoleOperator or RoleViewer
+	Role string `json:"role" required:"true" flag:"role ROLE" help:"role of the API token: admin, operator or viewer" preset:"viewer"`
+	// validity in seconds; 0: 90 days
 	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity; 1m to 87600h (default 2160h, 90 days)" min:"1"`
 }
 
 // APIToken is a token without its secret.
 type APIToken struct {
-	ID        string    `json:"id"`
+	ID        string    `json:"id"` // identifies the token, and is no secret
 	Name      string    `json:"name"`
 	Role      string    `json:"role"`
-	State     string    `json:"state"` // TokenOpen, TokenExpired, or TokenSuspended
-	CreatedBy string    `json:"created_by"`
-	Created   time.Time `json:"created"`
-	Expires   time.Time `json:"expires"`
+	State     string    `json:"state"`      // one of TokenOpen, TokenExpired or TokenSuspended
+	CreatedBy string    `json:"created_by"` // name of its creator
+	Created   time.Time `json:"created"`    // when it was created
+	Expires   time.Time `json:"expires"`    // when it stops working
 }
 
 // MintedAPIToken is a new token with its secret, which is returned only once.
@@ -159,8 +170,8 @@ var (
 
 // PasswordChange holds the current and the new password.
 type PasswordChange struct {
-	Old string `json:"old"`
-	New string `json:"new"`
+	Old string `json:"old" required:"true"` // the current password
+	New string `json:"new" required:"true"` // 10 to 256 bytes
 }
 
 // TOTPSecret is what an authenticator app needs.
@@ -173,28 +184,28 @@ func (TOTPSecret) shownOnce() {}
 
 // TOTPChange switches one-time codes on or off.
 type TOTPChange struct {
-	Password string `json:"password"`
-	Secret   string `json:"secret"` // "": off
+	Password string `json:"password"` // the current password of a local user
+	Secret   string `json:"secret"`   // from NewTOTP; "": off
 	// one-time code for Secret; to switch off: a code for the current secret, or a recovery code
 	Code string `json:"code"`
 }
 
 // OneTimeCode holds a one-time code or a recovery code.
 type OneTimeCode struct {
-	Code    string `json:"code"`
-	Browser string `json:"-"` // as in Credentials
+	Code    string `json:"code" required:"true"` // from the authenticator app, or a recovery code
+	Browser string `json:"-"`                    // as in Credentials
 }
 
 // Confirmation re-authenticates the caller.
 type Confirmation struct {
-	Password string `json:"password"`
-	Code     string `json:"code"` // a one-time code or a recovery code
+	Password string `json:"password"`             // the current password of a local user
+	Code     string `json:"code" required:"true"` // a one-time code or a recovery code
 }
 
 // RecoveryCodes can each be used once instead of a one-time code, as after a lost phone. The cluster stores only their
 // hashes.
 type RecoveryCodes struct {
-	Codes []string `json:"codes"`
+	Codes []string `json:"codes"` // returned only once
 }
 
 func (RecoveryCodes) shownOnce() {}
@@ -202,6 +213,7 @@ func (RecoveryCodes) shownOnce() {}
 // These operations manage the devices of the [Caller], and no other devices.
 var (
 	ListOwnDevices = op[None, OwnDeviceList]("GET /v1/me/devices", people, "List the caller's devices", httpsOnly)
+	ShowOwnDevice  = op[None, Device]("GET /v1/me/devices/{ref}", people, "Show one of the caller's devices", httpsOnly)
 	// AddOwnDevice adds a device, and may prefix the device's name with the caller's name. A caller who logged in with
 	// an invitation can add only one device, whose name is set by the invitation.
 	AddOwnDevice = op[NewOwnDevice, FileContents]("POST /v1/me/devices", people, "Add a device owned by the caller",
@@ -229,9 +241,9 @@ type OwnDeviceList struct {
 
 // NewOwnDevice describes a device to add.
 type NewOwnDevice struct {
-	Name      string  `json:"name"`
-	PublicKey string  `json:"public_key"`
-	For       *string `json:"for,omitempty"` // as in FileOptions
+	Name      string  `json:"name"`                       // the device's name, unless an invitation sets it
+	PublicKey string  `json:"public_key" required:"true"` // as in a NewDevice
+	For       *string `json:"for,omitempty"`              // the kind of client, as in FileOptions
 }
 
 // These operations manage invitations. An invitation is a link that lets a person without an account add one device. In
@@ -240,43 +252,45 @@ var (
 	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations",
 		operators, "Create an invitation link for adding one device")
 	// ListInvitations returns the unused invitations, oldest first.
-	ListInvitations  = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
+	ListInvitations = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
+	ShowInvitation  = op[None, Invitation]("GET /v1/invitations/{ref}", operators,
+		"Show an invitation, without its link")
 	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")
 )
 
 // NewInvitation describes an invitation to create.
 type NewInvitation struct {
-	Device string `json:"device" arg:"NAME"` // name of the device to add
+	Device string `json:"device" required:"true" arg:"NAME"` // name of the device to add
 	Details
-	// seconds; 0: three days
+	// validity of the link in seconds; 0: three days
 	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"`
 }
 
 // Invitation is an invitation without its secret.
 type Invitation struct {
-	ID        string    `json:"id"`
+	ID        string    `json:"id"` // identifies the invitation, and is no secret
 	Device    string    `json:"device"`
-	Owner     string    `json:"owner"` // name of the person who will own the device; "": nobody
-	Tags      []string  `json:"tags"`  // those that the device gets
-	State     string    `json:"state"` // TokenOpen or TokenSuspended
-	CreatedBy string    `json:"created_by"`
-	Created   time.Time `json:"created"`
-	Expires   time.Time `json:"expires"`
+	Owner     string    `json:"owner"`      // name of the person who will own the device; "": nobody
+	Tags      []string  `json:"tags"`       // those that the device gets
+	State     string    `json:"state"`      // one of TokenOpen or TokenSuspended
+	CreatedBy string    `json:"created_by"` // name of its creator
+	Created   time.Time `json:"created"`    // when it was created
+	Expires   time.Time `json:"expires"`    // when the link stops working
 }
 
 // Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers
 // do not send: https://HOST/#/setup/gms1-…, https://HOST/#/login/gmu1-… or https://HOST/#/invite/gmi1-….
 type Link struct {
-	URL     string    `json:"url"`
-	Expires time.Time `json:"expires"`
+	URL     string    `json:"url"`     // a secret, returned only once
+	Expires time.Time `json:"expires"` // when the link stops working
 	// Warnings say why an invitation may not work for its recipient. Other links have none.
 	Warnings []LinkWarning `json:"warnings,omitempty"`
 }
 
 // LinkWarning is an element of Link.Warnings.
 type LinkWarning struct {
-	Text string `json:"text"`
-	Hint string `json:"hint"`
+	Text string `json:"text"` // what may go wrong
+	Hint string `json:"hint"` // what to do about it
 }
 
 func (Link) shownOnce() {}
@@ -297,18 +311,18 @@ var (
 
 // Directory holds the settings of the external user directories.
 type Directory struct {
-	LDAP *LDAP `json:"ldap"` // nil: none
-	OIDC *OIDC `json:"oidc"` // nil: none
+	LDAP *LDAP `json:"ldap"` // the LDAP server; nil: none
+	OIDC *OIDC `json:"oidc"` // the OpenID provider; nil: none
 }
 
 // LDAP is an LDAP server or an Active Directory controller.
 type LDAP struct {
 	// ldaps://HOST[:PORT], or ldap://HOST[:PORT] with StartTLS
-	URL          string `json:"url"`
+	URL          string `json:"url" required:"true"`
 	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": the system's CAs
 	BindDN       string `json:"bind_dn"`                       // service account for searches
-	BindPassword string `json:"bind_password,omitempty"`
-	BaseDN       string `json:"base_dn"`
+	BindPassword string `json:"bind_password,omitempty"`       // of BindDN; never returned
+	BaseDN       string `json:"base_dn"`                       // where searches begin
 	// Filter is the search filter for a person; {name} is replaced with the login name. "" searches by uid,
 	// sAMAccountName or userPrincipalName.
 	Filter string            `json:"filter,omitempty"`
@@ -320,12 +334,13 @@ func (l LDAP) SameAccount(o LDAP) bool { return l.URL == o.URL && l.CA == o.CA &
 
 // OIDC is an OpenID Connect provider.
 type OIDC struct {
-	Name         string `json:"name"` // shown on the login page
-	Issuer       string `json:"issuer"`
+	Name         string `json:"name"`                          // shown on the login page
+	Issuer       string `json:"issuer" required:"true"`        // the provider's URL
 	CA           string `json:"ca,omitempty" multiline:"true"` // PEM; "": the system's CAs
-	ClientID     string `json:"client_id"`
-	ClientSecret string `json:"client_secret,omitempty"`
-	GroupsClaim  string `json:"groups_claim,omitempty"` // name of the claim that lists the groups; "" means "groups"
+	ClientID     string `json:"client_id" required:"true"`     // as registered at the provider
+	ClientSecret string `json:"client_secret,omitempty"`       // of ClientID; never returned
+	// name of the claim that lists the groups; "" means "groups"
+	GroupsClaim string `json:"groups_claim,omitempty"`
 	// Scopes are requested in addition to openid. The default is profile, email, offline_access and the groups claim,
 	// if the provider lists them.
 	Scopes []string          `json:"scopes,omitempty"`

@@ -15,6 +15,7 @@ var (
 // These operations list and drain gateways.
 var (
 	ListGateways = list[None, Gateway]("GET /v1/gateways", staff, "List gateways")
+	ShowGateway  = op[None, Gateway]("GET /v1/gateways/{ref}", staff, "Show a gateway")
 	// DrainGateway moves a gateway's devices to other gateways, or undoes a drain. It returns when all movable devices
 	// have moved.
 	DrainGateway = op[Drain, Drained]("POST /v1/drain", admins, "Move a gateway's devices to others", untimed)
@@ -49,15 +50,15 @@ const UndoTime = 30 * 24 * time.Hour
 
 // RemovedDevice is a removed device as a restore would bring it back.
 type RemovedDevice struct {
-	Name      string     `json:"name"`
-	ID        string     `json:"id"` // public key at the removal
-	Addresses []string   `json:"addresses"`
-	Tags      []string   `json:"tags"`
-	Owner     string     `json:"owner"` // "": none
-	Note      string     `json:"note"`
-	Enabled   bool       `json:"enabled"`
-	Expires   *time.Time `json:"expires"` // nil: never
-	Removed   time.Time  `json:"removed"`
+	Name      string     `json:"name"`       // at the removal
+	ID        string     `json:"id"`         // public key at the removal
+	Addresses []string   `json:"addresses"`  // inside the tunnel
+	Tags      []string   `json:"tags"`       // see Details.Tags
+	Owner     string     `json:"owner"`      // name of its owner; "": none
+	Note      string     `json:"note"`       // see Details.Note
+	Enabled   bool       `json:"enabled"`    // it would not be disabled
+	Expires   *time.Time `json:"expires"`    // when its access ends; nil: never
+	Removed   time.Time  `json:"removed"`    // when it was removed
 	RemovedBy string     `json:"removed_by"` // as in the audit log; "": unknown
 	// EnrolledAs is the present name of a machine that has enrolled again since the removal; "": it has not. A restore
 	// gives that device the name, addresses, tags and restrictions of the removed device.
@@ -72,12 +73,12 @@ type DeviceQuery struct {
 	State   string `query:"state" json:"state,omitempty"`     // one of DeviceStates
 	Gateway string `query:"gateway" json:"gateway,omitempty"` // name of the serving gateway
 	Site    string `query:"site" json:"site,omitempty"`       // site of the serving gateway
-	Tag     string `query:"tag" json:"tag,omitempty"`
-	Owner   string `query:"owner" json:"owner,omitempty"` // a person's ID or name
+	Tag     string `query:"tag" json:"tag,omitempty"`         // a tag that the device has
+	Owner   string `query:"owner" json:"owner,omitempty"`     // a person's ID or name
 	// Seen selects the devices that are connected or had a handshake within a duration, such as 12h or 30d. NotSeen
 	// selects the other devices, including those without any known handshake.
 	Seen    string `query:"seen" json:"seen,omitempty"`
-	NotSeen string `query:"not_seen" json:"not_seen,omitempty"`
+	NotSeen string `query:"not_seen" json:"not_seen,omitempty"` // the opposite of Seen
 }
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected.
@@ -98,7 +99,7 @@ var DeviceSorts = []string{
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.
 type DuplicateCluster struct {
 	Cluster string    `json:"cluster"` // prefix of its ID
-	Created time.Time `json:"created"`
+	Created time.Time `json:"created"` // when that cluster was created
 	Gateway string    `json:"gateway"` // address of the member that was seen last
 	Older   bool      `json:"older"`   // older than this cluster
 }
@@ -113,17 +114,17 @@ type Status struct {
 	State    string `json:"state"`     // starting, active, standby, draining, unavailable, silenced or stopping
 	// why the gateway is in State; "" for active and standby, unless the gateway was restored
 	Reason    string `json:"reason"`
-	Gateways  int    `json:"gateways"`  // live gateways, including this one
-	Devices   int    `json:"devices"`   // all devices, connected or not
-	Sessions  int    `json:"sessions"`  // connected devices of the whole cluster
-	Dataplane string `json:"dataplane"` // "tun" or "userspace"
-	PublicKey string `json:"public_key"`
-	Pool      string `json:"pool"`
-	Version   string `json:"version"`
-	Role      string `json:"role"`     // Active or Standby
-	Site      string `json:"site"`     // this gateway's site; "" if it has none
-	Protocol  string `json:"protocol"` // supported protocol versions: "2", "2-3"
-	Format    int    `json:"format"`   // newest supported data format
+	Gateways  int    `json:"gateways"`   // live gateways, including this one
+	Devices   int    `json:"devices"`    // all devices, connected or not
+	Sessions  int    `json:"sessions"`   // connected devices of the whole cluster
+	Dataplane string `json:"dataplane"`  // "tun" or "userspace"
+	PublicKey string `json:"public_key"` // the cluster's WireGuard key, in base64
+	Pool      string `json:"pool"`       // the prefixes from which devices get addresses
+	Version   string `json:"version"`    // of this gateway's program
+	Role      string `json:"role"`       // one of Active or Standby
+	Site      string `json:"site"`       // this gateway's site; "" if it has none
+	Protocol  string `json:"protocol"`   // supported protocol versions: "2", "2-3"
+	Format    int    `json:"format"`     // newest supported data format
 	// Virtual lists the virtual addresses of the live gateways.
 	Virtual []VirtualAddress `json:"virtual_addresses"`
 	// Failed names the members that are neither alive, Stopped nor PresumedDead.
@@ -153,7 +154,7 @@ type Status struct {
 
 // FlowOffload says whether the packets of established flows bypass the IP stack of a gateway's host.
 type FlowOffload struct {
-	On     bool   `json:"on"`
+	On     bool   `json:"on"`     // flows are being offloaded
 	Reason string `json:"reason"` // why On is false
 	// ShortLeases names the host's rules whose changes the kernel does not report: "iptables-legacy", "ipset" or "".
 	// With such rules, each flow returns to the kernel every second.
@@ -161,8 +162,8 @@ type FlowOffload struct {
 	Interfaces  []string `json:"interfaces"` // whose flows can be offloaded
 	Flows       int      `json:"flows"`      // offloaded now, inside and outside the tunnel
 	Received    uint64   `json:"received"`   // offloaded packets since the start; merged packets count as one
-	Sent        uint64   `json:"sent"`
-	Dropped     uint64   `json:"dropped"` // a queue was full, or the packet was damaged
+	Sent        uint64   `json:"sent"`       // like Received
+	Dropped     uint64   `json:"dropped"`    // a queue was full, or the packet was damaged
 }
 
 // Disk describes the file system of a gateway's data directory.
@@ -174,7 +175,7 @@ type Disk struct {
 
 // ClusterKey is the secret with which gateways join.
 type ClusterKey struct {
-	Key string `json:"key"`
+	Key string `json:"key"` // a secret
 }
 
 // States of a gateway.
@@ -193,36 +194,36 @@ const (
 
 // Gateway is one gateway of the cluster.
 type Gateway struct {
-	Name      string    `json:"name"`
-	ID        string    `json:"id"`
-	State     string    `json:"state"` // Alive, Failed, Stopped, Left, Suspended or PresumedDead
-	Serving   bool      `json:"serving"`
-	Draining  bool      `json:"draining"`
+	Name      string    `json:"name"`      // can be changed
+	ID        string    `json:"id"`        // derived from the gateway's key
+	State     string    `json:"state"`     // one of Alive, …
+	Serving   bool      `json:"serving"`   // it accepts devices
+	Draining  bool      `json:"draining"`  // it moves its devices to other gateways
 	ReadOnly  bool      `json:"read_only"` // its disk is nearly full: it refuses changes
-	Sessions  int       `json:"sessions"`
-	Capacity  int       `json:"capacity"`
+	Sessions  int       `json:"sessions"`  // number of devices that it serves
+	Capacity  int       `json:"capacity"`  // maximum number of devices to serve
 	Public    string    `json:"public"`    // host:port for devices
 	Mesh      string    `json:"mesh"`      // host:port for gateways
 	Admin     string    `json:"admin"`     // URL of its web page; "": it has none
-	Dataplane string    `json:"dataplane"` // "tun" or "userspace"; "": unknown
-	Version   string    `json:"version"`
-	OS        string    `json:"os"`
-	Arch      string    `json:"arch"`
-	Hostname  string    `json:"hostname"`
-	Started   time.Time `json:"started"`
-	Role      string    `json:"role"` // Active or Standby
-	Site      string    `json:"site"` // "": none
+	Dataplane string    `json:"dataplane"` // one of "tun" or "userspace"; "": unknown
+	Version   string    `json:"version"`   // of its program
+	OS        string    `json:"os"`        // such as "linux"
+	Arch      string    `json:"arch"`      // such as "amd64"
+	Hostname  string    `json:"hostname"`  // of its host
+	Started   time.Time `json:"started"`   // when its process started
+	Role      string    `json:"role"`      // one of Active or Standby
+	Site      string    `json:"site"`      // its location; "": none
 
 	// target of the gateway's probe: ADDRESS for ping, ADDRESS:PORT for TCP, or "" for no probe
 	Probe      string `json:"probe"`
-	ProbeState string `json:"probe_state"` // ProbeAnswered and so on; "" without a probe
+	ProbeState string `json:"probe_state"` // one of ProbeUnknown, …; "" without a probe
 
 	NoNAT []netip.Prefix `json:"no_nat"` // source prefixes that the gateway does not masquerade
 
 	Addresses  []string   `json:"addresses"`   // where other gateways may reach it
 	Holds      []string   `json:"holds"`       // virtual addresses that it holds
 	AdmittedBy string     `json:"admitted_by"` // name of the admitting gateway; "" for a non-member
-	Admitted   *time.Time `json:"admitted"`
+	Admitted   *time.Time `json:"admitted"`    // when it became a member
 	// Since is when this entry's gateway entered State, as observed by the responding gateway. In the responding
 	// gateway's own entry, Since is its start time.
 	Since     *time.Time `json:"since"`
@@ -245,9 +246,9 @@ const (
 // Trunk describes the tunnel between the responding gateway and another gateway. The counters start when the responding
 // gateway starts.
 type Trunk struct {
-	State     string `json:"state"` // TrunkDirect, TrunkMesh or TrunkNone
-	RxBytes   uint64 `json:"rx_bytes"`
-	TxBytes   uint64 `json:"tx_bytes"`
+	State     string `json:"state"`      // one of TrunkDirect, …
+	RxBytes   uint64 `json:"rx_bytes"`   // from the other gateway
+	TxBytes   uint64 `json:"tx_bytes"`   // to the other gateway
 	MeshBytes uint64 `json:"mesh_bytes"` // the part of TxBytes sent over the mesh
 	Dropped   uint64 `json:"dropped"`    // number of dropped packets
 }
@@ -261,7 +262,7 @@ type Drain struct {
 	// so change the address that servers see. After GraceSeconds, their open flows other than TCP take another exit
 	// too.
 	CloseExit    bool   `json:"close_exit,omitempty"`
-	GraceSeconds uint32 `json:"grace_seconds,omitempty"`
+	GraceSeconds uint32 `json:"grace_seconds,omitempty"` // see CloseExit
 }
 
 // Drained is the result of a drain.
@@ -279,8 +280,8 @@ type Drained struct {
 // mappings. Connections are established TCP connections, and flows of other protocols that were used in the last
 // minute, except ping and DNS.
 type Connections struct {
-	GatewayID string `json:"gateway_id"`
-	Open      int    `json:"open"`
+	GatewayID string `json:"gateway_id"` // the gateway at which they leave
+	Open      int    `json:"open"`       // number of connections
 	// gateways that did not answer; their devices' connections are missing from Open
 	Unanswered []string `json:"unanswered"`
 }
@@ -288,10 +289,11 @@ type Connections struct {
 // Device is a device and where it is connected.
 type Device struct {
 	Name string `json:"name"`
-	// who chose the name: "administrator", "person" (an operator or the owner) or "device"
+	// who chose the name: one of "administrator", "device" or "person" (an operator or the owner); "" in a plan
 	NamedBy   string          `json:"named_by"`
-	ID        string          `json:"id"` // public key
-	Addresses []string        `json:"addresses"`
+	ID        string          `json:"id"`                 // public key
+	PublicKey string          `json:"public_key"`         // equals ID, under the name that it has in a NewDevice
+	Addresses []string        `json:"addresses"`          // inside the tunnel
 	Networks  []BranchNetwork `json:"networks,omitempty"` // networks behind the device
 	Unrouted  []string        `json:"unrouted,omitempty"` // the Networks that are not routed, each with the reason
 	Gateway   string          `json:"gateway"`            // name of its gateway; "" if not connected
@@ -305,7 +307,7 @@ type Device struct {
 	// received from the device in the last 24 hours, at all gateways; see History
 	RxBytes uint64 `json:"rx_bytes"`
 	TxBytes uint64 `json:"tx_bytes"` // sent to the device, likewise
-	Enabled bool   `json:"enabled"`
+	Enabled bool   `json:"enabled"`  // if false, the device cannot connect
 	// any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted,
 	// DeviceOffline, FellSilent and FileProblems
 	Problems []string `json:"problems"`
@@ -331,7 +333,7 @@ type Device struct {
 	Details
 	Owner   string     `json:"owner"`    // name of the person who owns the device; "" if it has no owner
 	OwnerID string     `json:"owner_id"` // ID of that person
-	Expires *time.Time `json:"expires"`  // nil: never
+	Expires *time.Time `json:"expires"`  // when its access ends; nil: never
 	Expired bool       `json:"expired"`  // an expired device is refused even if it is enabled
 
 	File  *DeviceFile `json:"file"`  // nil if no configuration file was recorded
@@ -375,8 +377,9 @@ func ExpiryText(at time.Time) string { return at.Local().Format("2006-01-02 15:0
 
 // NewDevice describes a device to add.
 type NewDevice struct {
-	Name      string `json:"name"`
-	PublicKey string `json:"public_key"` // base64; the client generates the key pair and keeps the private key
+	Name string `json:"name" required:"true"` // unique among the devices
+	// base64; the client generates the key pair and keeps the private key
+	PublicKey string `json:"public_key" required:"true"`
 	Details
 	Networks []BranchNetwork `json:"networks,omitempty"` // networks behind the device; administrators only
 	File     FileOptions     `json:"file,omitzero"`
@@ -388,18 +391,25 @@ type NewDevice struct {
 
 // NewKey replaces the key of a device, and its preshared key if it has one.
 type NewKey struct {
-	PublicKey      string      `json:"public_key"`
+	PublicKey      string      `json:"public_key" required:"true"` // as in a NewDevice
 	File           FileOptions `json:"file,omitzero"`
 	NoPresharedKey bool        `json:"no_preshared_key,omitempty"` // as in a NewDevice
 }
 
 // DeviceChange changes the fields that are not nil.
 type DeviceChange struct {
-	Name    *string `json:"name,omitempty"`
-	Enabled *bool   `json:"enabled,omitempty"`
+	Name    *string `json:"name,omitempty"`    // renames the device
+	Enabled *bool   `json:"enabled,omitempty"` // false keeps the device from connecting
 	Details
 	// Networks replaces the networks behind the device; an empty list clears them. It is for administrators only.
 	Networks []BranchNetwork `json:"networks,omitzero"`
 	// ResetClock makes all gateways forget the timestamps of the device's handshakes.
 	ResetClock bool `json:"reset_clock,omitempty"`
+	DryRun     bool `json:"dry_run,omitempty"` // make all checks, and return the unchanged device
+
+	// The remaining fields let a change repeat a NewDevice. Other values would need a new file on the device.
+
+	PublicKey      *string     `json:"public_key,omitempty"`       // another key is refused; see RekeyDevice
+	File           FileOptions `json:"file,omitzero"`              // other options are refused; see RenewDeviceFile
+	NoPresharedKey bool        `json:"no_preshared_key,omitempty"` // true is refused if the device has such a key
 }

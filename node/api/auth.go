@@ -20,13 +20,13 @@ const (
 
 // Caller is the sender of a request.
 type Caller struct {
-	ID      string    `json:"id"` // ID of the person or API token; unique even if names are the same
-	Name    string    `json:"name"`
-	Role    string    `json:"role"`   // one of Roles; "": not logged in
-	Method  string    `json:"method"` // ByPassword, …
-	Login   string    `json:"login"`  // ID of the login or API token
-	Expires time.Time `json:"expires"`
-	TOTP    bool      `json:"totp"` // the user has switched one-time codes on
+	ID      string    `json:"id"`      // ID of the person or API token; unique even if names are the same
+	Name    string    `json:"name"`    // of the person or API token
+	Role    string    `json:"role"`    // one of Roles; "": not logged in
+	Method  string    `json:"method"`  // one of ByPassword, …
+	Login   string    `json:"login"`   // ID of the login or API token
+	Expires time.Time `json:"expires"` // when the login or API token ends
+	TOTP    bool      `json:"totp"`    // the user has switched one-time codes on
 	// TOTPMissing says that the login lacks a one-time code. If TOTP is set, the login is good only for ConfirmLogin.
 	// Otherwise the role requires codes and the person has none, and the login is good only for setting them up.
 	TOTPMissing   bool `json:"totp_missing"`
@@ -86,15 +86,15 @@ var (
 // LoginMethods is what the login page offers.
 type LoginMethods struct {
 	Setup bool   `json:"setup"` // the cluster has no administrator yet, and waits for its setup link
-	LDAP  bool   `json:"ldap"`
-	OIDC  string `json:"oidc"` // the provider's display name; "": none
+	LDAP  bool   `json:"ldap"`  // passwords are also checked by an LDAP server
+	OIDC  string `json:"oidc"`  // the provider's display name; "": none
 }
 
 // Credentials are the input of a password login.
 type Credentials struct {
-	Name     string `json:"name"`
-	Password string `json:"password"`
-	Code     string `json:"code,omitempty"` // one-time code (RFC 6238), or a recovery code
+	Name     string `json:"name" required:"true"`     // of a local user, or of a person in LDAP
+	Password string `json:"password" required:"true"` // that person's password
+	Code     string `json:"code,omitempty"`           // one-time code (RFC 6238), or a recovery code
 	// Browser is NewLogin.Browser from an earlier login. A known browser is not locked out by other clients' wrong
 	// passwords.
 	Browser string `json:"-"`
@@ -102,7 +102,7 @@ type Credentials struct {
 
 // LinkCode is the code after the last slash of a [Link].
 type LinkCode struct {
-	Code string `json:"code"`
+	Code string `json:"code" required:"true"` // a secret
 }
 
 // NewLogin is a login with its secrets.
@@ -123,8 +123,8 @@ type OpenIDStart struct {
 
 // OpenIDCallback is the provider's authentication response: OpenID Connect Core 1.0, sections 3.1.2.5 and 3.1.2.6.
 type OpenIDCallback struct {
-	Code   string `query:"code"`
-	State  string `query:"state"`
-	Error  string `query:"error"`
+	Code   string `query:"code"`  // the authorization code
+	State  string `query:"state"` // as in the authentication request
+	Error  string `query:"error"` // why the provider has refused
 	Secret string // OpenIDStart.Secret
 }

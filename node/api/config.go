@@ -33,7 +33,7 @@ var (
 // are equal documents. Applying a nil section leaves that part of the cluster unchanged; an export has no nil section.
 // Within a section, a nil field is omitted, and [ConfigApply] says what happens to it.
 type Config struct {
-	Settings map[string]string `json:"settings"`
+	Settings map[string]string `json:"settings"` // values by name; see ListSettings
 	Networks []ConfigNetwork   `json:"networks,omitzero"`
 	Devices  []ConfigDevice    `json:"devices"`
 	Rules    *ConfigRules      `json:"rules,omitempty"`
@@ -52,8 +52,8 @@ type ConfigRules struct {
 
 // ConfigRule is a [NewRule] in a [Config].
 type ConfigRule struct {
-	From     string  `json:"from"`
-	To       string  `json:"to"`
+	From     string  `json:"from" required:"true"`
+	To       string  `json:"to" required:"true"`
 	Expect   string  `json:"expect,omitempty"`
 	Note     *string `json:"note,omitempty"`
 	Disabled *bool   `json:"disabled,omitempty"` // nil: unchanged, or false for a new rule
@@ -85,7 +85,7 @@ type ConfigDevice struct {
 // ConfigApply is the input of [ApplyConfig].
 type ConfigApply struct {
 	Config Config `json:"config"`
-	DryRun bool   `json:"dry_run"`
+	DryRun bool   `json:"dry_run"` // list the differences, and change nothing
 	// Remove removes the objects that Config's sections omit, and returns omitted fields to their defaults. An omission
 	// that would loosen a protection is refused. Without Remove or Merge, any omission that makes a difference is
 	// refused, but a dry run lists all differences.
@@ -99,8 +99,8 @@ type ConfigApply struct {
 // ConfigCheck is the input of [CheckConfig]. Its fields are as in [ConfigApply].
 type ConfigCheck struct {
 	Config Config `json:"config"`
-	Remove bool   `json:"remove,omitempty"`
-	Merge  bool   `json:"merge,omitempty"`
+	Remove bool   `json:"remove,omitempty"` // see ConfigApply.Remove
+	Merge  bool   `json:"merge,omitempty"`  // see ConfigApply.Merge
 }
 
 // Limits of a ConfigCheck, which are lower than an administrator's. They suffice for about 20,000 devices.
@@ -123,7 +123,7 @@ func (c *ConfigCheck) UnmarshalJSON(b []byte) error {
 	return d.Decode((*plain)(c))
 }
 
-// ConfigApplied lists what was changed, or with DryRun what would be.
+// ConfigApplied lists what was changed, or in a dry run what would be.
 type ConfigApplied struct {
 	Changes []ConfigChange `json:"changes"`
 	// differences that applying the document does not resolve, such as a device that was disabled since the export
@@ -142,8 +142,8 @@ const (
 
 // ConfigChange is one difference.
 type ConfigChange struct {
-	What   string   `json:"what"` // Added, Removed, Changed or Unresolved
-	Object string   `json:"object"`
+	What   string   `json:"what"`             // one of Added, …
+	Object string   `json:"object"`           // kind and name, such as "user anna"
 	Fields []string `json:"fields,omitempty"` // "name: old → new"; no secrets
 }
 
@@ -154,13 +154,13 @@ func FieldChangeText(name, was, is string) string {
 
 // GatewayConfig is the settings for further gateways.
 type GatewayConfig struct {
-	Key       string `json:"key"`  // cluster key; "" unless secrets were asked for
-	Join      string `json:"join"` // host:port of the gateways, this one first, separated by commas
-	Listen    string `json:"listen"`
-	Mesh      string `json:"mesh"`
-	Capacity  int    `json:"capacity"`
-	Dataplane string `json:"dataplane"`
-	Cluster   string `json:"cluster"`
+	Key       string `json:"key"`       // cluster key; "" unless secrets were asked for
+	Join      string `json:"join"`      // host:port of the gateways, this one first, separated by commas
+	Listen    string `json:"listen"`    // value for --listen
+	Mesh      string `json:"mesh"`      // value for --mesh
+	Capacity  int    `json:"capacity"`  // value for --capacity
+	Dataplane string `json:"dataplane"` // value for --dataplane
+	Cluster   string `json:"cluster"`   // cluster ID
 }
 
 // maxConfig is the maximum size of a configuration, in bytes: about 400,000 devices.
@@ -168,24 +168,25 @@ const maxConfig = 128 << 20
 
 // SecretsQuery selects whether the response includes secrets.
 type SecretsQuery struct {
-	Secrets bool `query:"secrets"`
+	Secrets bool `query:"secrets"` // include secrets in the response
 }
 
 // These operations list and change the cluster's settings.
 var (
 	// ListSettings returns all settings, by name.
 	ListSettings = list[None, Setting]("GET /v1/settings", viewers, "List settings")
+	ShowSetting  = op[None, Setting]("GET /v1/settings/{ref}", viewers, "Show a setting")
 	// ChangeSettings changes several settings, all or none of them.
 	ChangeSettings = op[map[string]string, ConfigApplied]("PATCH /v1/settings", admins, "Change settings", conditional)
 )
 
 // Setting is one setting.
 type Setting struct {
-	Name    string `json:"name"`
-	Value   string `json:"value"`
+	Name    string `json:"name"`    // such as "device-mtu"
+	Value   string `json:"value"`   // the value in effect
 	Default string `json:"default"` // used while it is not set
 	Empty   string `json:"empty"`   // the word that stands for the empty value; "" if the setting cannot be empty
-	Meaning string `json:"meaning"`
+	Meaning string `json:"meaning"` // what the setting does
 }
 
 // These operations copy the cluster's configuration. A backup contains the cluster's secrets in the clear: the client
@@ -202,7 +203,7 @@ var (
 // Restored describes a backup and what it changed.
 type Restored struct {
 	Cluster string    `json:"cluster"` // cluster ID
-	Made    time.Time `json:"made"`
+	Made    time.Time `json:"made"`    // when the backup was made
 	Version string    `json:"version"` // version of the program that wrote it
 	Records uint64    `json:"records"` // number of records in the backup
 	Devices uint64    `json:"devices"` // number of devices in the backup
@@ -213,7 +214,7 @@ type Restored struct {
 	// that was replaced by the restored gateway. If no gateway was replaced, FormerOnHost is the name of the gateway
 	// that used to run on this host.
 	Replaced     string `json:"replaced,omitempty"`
-	FormerOnHost string `json:"former_on_host,omitempty"`
+	FormerOnHost string `json:"former_on_host,omitempty"` // see Replaced
 }
 
 // These operations are Backup and Restore for browsers, which cannot encrypt. They use the file format of `gatemesh
@@ -228,14 +229,14 @@ var (
 
 // Passphrase encrypts a backup.
 type Passphrase struct {
-	Passphrase string `json:"passphrase"`
+	Passphrase string `json:"passphrase" required:"true"` // needed again for a restore
 }
 
 // EncryptedRestore is a backup that was encrypted with a passphrase.
 type EncryptedRestore struct {
-	File       []byte `json:"file"`
-	Passphrase string `json:"passphrase"`
-	DryRun     bool   `json:"dry_run"`
+	File       []byte `json:"file" required:"true"`       // the backup
+	Passphrase string `json:"passphrase" required:"true"` // with which the backup was encrypted
+	DryRun     bool   `json:"dry_run"`                    // verify the backup, and change nothing
 }
 
 // RestoreObjects adds chosen devices, networks and rules that a backup of this cluster has and the cluster lacks.
@@ -247,7 +248,7 @@ var RestoreObjects = op[ObjectRestore, RestoredObjects]("POST /v1/restore/object
 
 // ObjectRestore is the input of [RestoreObjects].
 type ObjectRestore struct {
-	File       []byte `json:"file"`
+	File       []byte `json:"file" required:"true"` // the backup
 	Passphrase string `json:"passphrase,omitempty"` // "": the file is not encrypted
 	// Objects selects by KIND:ID, KIND:NAME, KIND:PATTERN, tag:TAG, or * for all. Each entry must match. Without
 	// entries, the response lists all that can be chosen, and nothing is changed.
@@ -271,11 +272,11 @@ const (
 
 // BackupObject is an object as RestoreObjects adds it.
 type BackupObject struct {
-	Kind     string `json:"kind"`
-	ID       string `json:"id"`   // a device's public key, a network's name, or a rule's ID
-	Name     string `json:"name"` // of a rule: the beginning of its ID
-	Details  string `json:"details"`
-	Disabled bool   `json:"disabled"`
+	Kind     string `json:"kind"`     // one of ObjectDevice, …
+	ID       string `json:"id"`       // a device's public key, a network's name, or a rule's ID
+	Name     string `json:"name"`     // of a rule: the beginning of its ID
+	Details  string `json:"details"`  // a summary for people
+	Disabled bool   `json:"disabled"` // the object is restored disabled
 }
 
 // Download is an operation whose response is a file of any size.
@@ -316,8 +317,9 @@ type ImportPlan struct {
 
 // ImportChange describes an effect of an import on the clients' packets.
 type ImportChange struct {
-	Text  string   `json:"text"`
-	Opens RuleKind `json:"opens,omitempty"` // the server's rules without which clients may reach more; "": none
+	Text string `json:"text"` // the effect, for people
+	// the server's rules without which clients may reach more: one of NATRules, …; "": none
+	Opens RuleKind `json:"opens,omitempty"`
 }
 
 // RuleKind names a list of firewall rules in a [WireGuardServer].
@@ -376,7 +378,7 @@ type WireGuardServer struct {
 	// NAT4 and NAT6 report whether the server has NAT that NATRules cannot describe, or a hook that might set up such
 	// NAT.
 	NAT4 bool `json:"nat4,omitempty"`
-	NAT6 bool `json:"nat6,omitempty"`
+	NAT6 bool `json:"nat6,omitempty"` // like NAT4, for IPv6
 	// NATToClients reports whether the server applies source NAT to packets from other hosts into the tunnel.
 	NATToClients bool `json:"nat_to_clients,omitempty"`
 	// ForwardRules are the server's rules that accept forwarded packets from clients.
@@ -407,15 +409,15 @@ type WireGuardPeer struct {
 	Name string `json:"name"` // valid for a device
 	// the peer's name at the server (if different from Name), its owner, and remarks
 	Note         string         `json:"note"`
-	PublicKey    string         `json:"public_key"`    // base64
-	PresharedKey string         `json:"preshared_key"` // base64; "": none
-	Addresses    []netip.Addr   `json:"addresses"`     // its single-address allowed IPs, IPv4 first; may be empty
-	Networks     []netip.Prefix `json:"networks"`      // its other allowed IPs: the networks behind it
-	Endpoint     string         `json:"endpoint"`      // configured or last seen HOST:PORT; "": none
-	Keepalive    uint16         `json:"keepalive"`     // seconds between the server's keepalives; 0: none
-	Disabled     bool           `json:"disabled"`
-	Created      time.Time      `json:"created,omitzero"` // zero: unknown
-	Expires      time.Time      `json:"expires,omitzero"` // zero: never
+	PublicKey    string         `json:"public_key"`       // base64
+	PresharedKey string         `json:"preshared_key"`    // base64; "": none
+	Addresses    []netip.Addr   `json:"addresses"`        // its single-address allowed IPs, IPv4 first; may be empty
+	Networks     []netip.Prefix `json:"networks"`         // its other allowed IPs: the networks behind it
+	Endpoint     string         `json:"endpoint"`         // configured or last seen HOST:PORT; "": none
+	Keepalive    uint16         `json:"keepalive"`        // seconds between the server's keepalives; 0: none
+	Disabled     bool           `json:"disabled"`         // the server refuses the peer
+	Created      time.Time      `json:"created,omitzero"` // when it was added; zero: unknown
+	Expires      time.Time      `json:"expires,omitzero"` // when its access ends; zero: never
 	// the settings in which the peer's configuration differs from the server's defaults
 	Client ClientSettings `json:"client,omitzero"`
 }

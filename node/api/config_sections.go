@@ -20,7 +20,7 @@ type ConfigNetwork struct {
 // ConfigUser is a local user in a [Config]. A new user needs either Password or InitialPassword. An export has neither.
 type ConfigUser struct {
 	Name            string   `json:"name" toml:"name" required:"true"`
-	Role            string   `json:"role,omitempty" toml:"role,omitempty" help:"default: user"`
+	Role            string   `json:"role,omitempty" toml:"role,omitempty" help:"default: user"` // one of Roles
 	Enabled         *bool    `json:"enabled,omitempty" toml:"enabled,omitempty" help:"false ends the user's logins and disables the user's devices"`
 	Groups          []string `json:"groups,omitzero" toml:"groups,omitzero" help:"local groups, which rules select with group:NAME; a group exists while it has a member"`
 	Password        string   `json:"password,omitempty" toml:"password,omitempty" reference:"line" help:"replaces any other password, even one that the user has chosen"`
@@ -30,7 +30,8 @@ type ConfigUser struct {
 // ConfigReceiver is a [NewReceiver] in a [Config]. An empty value clears a field. An export omits Secret, Key,
 // and a URL that has more than a scheme and a host.
 type ConfigReceiver struct {
-	Name        string   `json:"name" toml:"name" required:"true"`
+	Name string `json:"name" toml:"name" required:"true"`
+	// one of ReceiverKinds
 	Kind        *string  `json:"kind,omitempty" toml:"kind,omitempty" help:"required for a new receiver"`
 	URL         *string  `json:"url,omitempty" toml:"url,omitempty" reference:"line" help:"the server's URL; a URL with a path counts as a secret"`
 	User        *string  `json:"user,omitempty" toml:"user,omitempty" help:"user name for logging in to the server"`
@@ -47,10 +48,10 @@ type ConfigReceiver struct {
 
 // ConfigEnrolKey is an enrol key in a [Config]. A new key needs Secret and Expires.
 type ConfigEnrolKey struct {
-	Name string `json:"name" toml:"name" required:"true"`
+	Name string `json:"name" toml:"name" required:"true"` // identifies the key
 	// Secret is never exported, because the cluster stores only its hash. It may also be the whole key, gme1-….
 	Secret    string   `json:"secret,omitempty" toml:"secret,omitempty" reference:"line" help:"26 to 64 random characters; another secret revokes the key and adds a new key"`
-	Expires   string   `json:"expires,omitempty" toml:"expires,omitempty"` // RFC 3339
+	Expires   string   `json:"expires,omitempty" toml:"expires,omitempty"` // when the key stops working, in RFC 3339
 	Uses      *int     `json:"uses,omitempty" toml:"uses,omitempty" help:"number of devices that may enrol, including those that have enrolled; default: 1"`
 	Tags      []string `json:"tags,omitzero" toml:"tags,omitzero" help:"tags for the devices that enrol"`
 	Approve   *bool    `json:"approve,omitempty" toml:"approve,omitempty" help:"each device waits for approval"`
@@ -64,6 +65,6 @@ var PrintEnrolKey = op[EnrolKeySecret, MintedEnrolKey]("POST /v1/enrol-keys/{ref
 
 // EnrolKeySecret is the input of [PrintEnrolKey].
 type EnrolKeySecret struct {
-	Secret    string   `json:"secret"` // as ConfigEnrolKey.Secret
+	Secret    string   `json:"secret" required:"true"` // as ConfigEnrolKey.Secret
 	Addresses []string `json:"addresses,omitempty" flag:"address HOST:PORT" help:"another TCP address to enrol at, such as a balancer; may be repeated" repeat:"true"`
 }

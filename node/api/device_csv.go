@@ -32,14 +32,14 @@ var (
 
 // DeviceExport is the output of [ExportDevices].
 type DeviceExport struct {
-	CSV     string `json:"csv" multiline:"true"`
-	Devices int    `json:"devices"`
+	CSV     string `json:"csv" multiline:"true"` // the file's text
+	Devices int    `json:"devices"`              // number of devices in it
 }
 
 // CSVFile is the input of [ParseDevices].
 type CSVFile struct {
-	Name    string `json:"name"` // for errors and BatchDevice.Where
-	Content []byte `json:"content"`
+	Name    string `json:"name"`                    // for errors and BatchDevice.Where
+	Content []byte `json:"content" required:"true"` // the file
 }
 
 // maxCSV bounds a CSV file, in bytes.

@@ -31,17 +31,17 @@ type LoginPolicy struct {
 // LoginRequirement makes the devices of a tag or group need a login. If several select a device, the shortest lifetime
 // applies.
 type LoginRequirement struct {
-	Devices   string `json:"devices"`  // tag:NAME or group:NAME
-	Lifetime  int    `json:"lifetime"` // of one login, in seconds
-	Selected  int    `json:"selected"` // number of devices
-	Locked    int    `json:"locked"`   // number of selected devices that have no login
-	Ownerless int    `json:"ownerless"`
+	Devices   string `json:"devices"`           // tag:NAME or group:NAME
+	Lifetime  int    `json:"lifetime"`          // of one login, in seconds
+	Selected  int    `json:"selected"`          // number of devices
+	Locked    int    `json:"locked"`            // number of selected devices that have no login
+	Ownerless int    `json:"ownerless"`         // number of selected devices that have no owner
 	Problem   string `json:"problem,omitempty"` // why it has no effect, or why devices cannot be unlocked
 }
 
 // LoginRequirementChange is the input of [RequireLogin].
 type LoginRequirementChange struct {
-	Devices string `json:"devices" arg:"DEVICES"` // tag:NAME or group:NAME
+	Devices string `json:"devices" required:"true" arg:"DEVICES"` // tag:NAME or group:NAME
 	// in seconds; whole minutes up to 30 days. 0 removes the requirement.
 	Lifetime int `json:"lifetime"`
 	// Force accepts a tag or group that does not exist yet, devices that nobody could unlock, and a change that locks

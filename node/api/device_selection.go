@@ -63,13 +63,13 @@ type DevicesToShow struct {
 type DeviceRemoval struct {
 	DeviceSelection
 	DryRun bool `json:"dry_run,omitempty"` // make all checks, and change nothing
-	Force  bool `json:"force,omitempty"`
+	Force  bool `json:"force,omitempty"`   // skip the checks that RemoveDevices names
 }
 
 // DeviceRestoration is the input of [RestoreDevices].
 type DeviceRestoration struct {
-	Devices []string `json:"devices"`          // names, full public keys or patterns
-	Except  []string `json:"except,omitempty"` // devices to leave out, like Devices
+	Devices []string `json:"devices" required:"true"` // names, full public keys or patterns
+	Except  []string `json:"except,omitempty"`        // devices to leave out, like Devices
 	// Since leaves out the devices that were removed earlier. Without Since, patterns may match only devices that were
 	// removed within an hour of each other: an earlier removal may have been deliberate.
 	Since  time.Time `json:"since,omitzero"`
@@ -93,16 +93,16 @@ type Affected struct {
 
 // AffectedDevice is a device in [Affected].
 type AffectedDevice struct {
-	Name      string `json:"name"`
-	ID        string `json:"id"`
+	Name      string `json:"name"`                // the device's name
+	ID        string `json:"id"`                  // public key
 	Unchanged bool   `json:"unchanged,omitempty"` // the request does not alter this device
 	Expired   bool   `json:"expired,omitempty"`   // the device had expired before the request
 }
 
 // Progress says how far a change of many devices is. The zero value means that none is running.
 type Progress struct {
-	Done  int `json:"done"` // devices written; 0 while the change is being checked
-	Total int `json:"total"`
+	Done  int `json:"done"`  // devices written; 0 while the change is being checked
+	Total int `json:"total"` // devices to write
 }
 
 // DeviceFacets lists the tags and owners that devices have, sorted by name.
@@ -113,7 +113,7 @@ type DeviceFacets struct {
 
 // Facet is one value of a filter.
 type Facet struct {
-	Value   string `json:"value"` // as a DeviceQuery takes it
-	Name    string `json:"name"`
-	Devices int    `json:"devices"`
+	Value   string `json:"value"`   // as a DeviceQuery takes it
+	Name    string `json:"name"`    // for display
+	Devices int    `json:"devices"` // number of devices with this value
 }

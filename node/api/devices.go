@@ -56,8 +56,8 @@ func parseOwner(text string) Owner {
 // SpeedLimits are the limits that apply to a device: in each direction the lowest of its own limit and those of its
 // tags.
 type SpeedLimits struct {
-	Download SpeedLimit `json:"download"`
-	Upload   SpeedLimit `json:"upload"`
+	Download SpeedLimit `json:"download"` // towards the device
+	Upload   SpeedLimit `json:"upload"`   // from the device
 }
 
 // SpeedLimit limits the WireGuard messages in one direction.
@@ -195,22 +195,22 @@ type DeviceBatch struct {
 
 // BatchDevice is a device in a [DeviceBatch].
 type BatchDevice struct {
-	Where     string `json:"where"` // prefix for errors, such as "names.txt:7"
-	Name      string `json:"name"`
-	PublicKey string `json:"public_key"`
+	Where     string `json:"where"`                      // prefix for errors, such as "names.txt:7"
+	Name      string `json:"name" required:"true"`       // as in a NewDevice
+	PublicKey string `json:"public_key" required:"true"` // as in a NewDevice
 	// at most one of each IP version; PlanDevices adds the missing ones
 	Addresses    []string `json:"addresses,omitempty"`
 	PresharedKey string   `json:"preshared_key,omitempty"` // set by PlanDevices; a secret
 	// The device's own Details replace those of the batch, except that it gets the tags of both.
 	Details
 	Networks []BranchNetwork `json:"networks,omitempty"` // as in a NewDevice
-	Disabled bool            `json:"disabled,omitempty"`
+	Disabled bool            `json:"disabled,omitempty"` // add the device disabled
 }
 
 // DevicePlan is a batch that is ready to be added, with the data for its configuration files.
 type DevicePlan struct {
 	Batch DeviceBatch `json:"batch"`
-	// the part that all devices share; Device, PresharedKey and Backups are not set
+	// the part that all devices share: without the device, its preshared key and its backup gateways
 	Common  FileContents      `json:"common"`
 	Backups [][]BackupGateway `json:"backup_gateways"` // per device
 	Texts   []string          `json:"texts,omitempty"` // FileContents.Text per device, if DeviceBatch.Texts is set
@@ -234,7 +234,9 @@ func (p DevicePlan) FileContents(i int) FileContents {
 	if own, ok := p.Branches[d.Name]; ok {
 		e = own
 	}
-	e.Device = Device{Name: d.Name, ID: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks}
+	e.Device = Device{
+		Name: d.Name, ID: d.PublicKey, PublicKey: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks,
+	}
 	e.Backups = p.Backups[i]
 	e.PresharedKey = d.PresharedKey
 	return e
@@ -246,9 +248,9 @@ type DetailChange struct {
 	Filter  *DeviceQuery `json:"filter,omitempty"` // as in a DeviceSelection
 	Except  []string     `json:"except,omitempty"` // as in a DeviceSelection
 	Details
-	Tag     []string `json:"tag,omitempty"`   // tags to add to each device
-	Untag   []string `json:"untag,omitempty"` // tags to remove from each device
-	Enabled *bool    `json:"enabled,omitempty"`
+	Tag     []string `json:"tag,omitempty"`     // tags to add to each device
+	Untag   []string `json:"untag,omitempty"`   // tags to remove from each device
+	Enabled *bool    `json:"enabled,omitempty"` // as in a DeviceChange
 	// approve the devices that await approval, which Enabled does not
 	Approve    bool `json:"approve,omitempty"`
 	ResetClock bool `json:"reset_clock,omitempty"` // as in a DeviceChange
@@ -257,7 +259,7 @@ type DetailChange struct {
 	// Name and Networks are the same as in a DeviceChange. They may be set only if exactly one device is selected. An
 	// administrator confirms a name by setting it again; see Device.NamedBy.
 	Name     *string         `json:"name,omitempty"`
-	Networks []BranchNetwork `json:"networks,omitzero"`
+	Networks []BranchNetwork `json:"networks,omitzero"` // see Name
 }
 
 // maxAllowedIPs limits the allowed IPs of a device's configuration, which every gateway stores.
@@ -280,9 +282,9 @@ type FileOptions struct {
 	AllowedIPs []netip.Prefix `json:"allowed_ips,omitempty"` // a new device defaults to the setting device-allowed-ips
 	// comma-separated resolvers and search domains, or "none"; "" selects the setting device-dns
 	DNS       *string `json:"dns,omitempty"`
-	MTU       *int    `json:"mtu,omitempty"` // inside the tunnel, in bytes; 0: the setting device-mtu
-	IPv4Only  *bool   `json:"ipv4_only,omitempty"`
-	NoBackups *bool   `json:"no_backup_gateways,omitempty"`
+	MTU       *int    `json:"mtu,omitempty"`                // inside the tunnel, in bytes; 0: the setting device-mtu
+	IPv4Only  *bool   `json:"ipv4_only,omitempty"`          // leave out IPv6 addresses and destinations
+	NoBackups *bool   `json:"no_backup_gateways,omitempty"` // leave out the backup gateways
 	// AllowCluster adds the address pool to AllowedIPs, along with the networks behind gateways and devices.
 	// AllowCluster and AllowedIPs form one option: if a request sets either field, the previous values of both fields
 	// are discarded.
@@ -353,7 +355,7 @@ const KeyPlaceholder = "<private key>"
 // BackupGateway is an additional peer that carries no traffic. The device's keepalives to it keep a NAT mapping open
 // for that gateway.
 type BackupGateway struct {
-	Name      string `json:"name"`
+	Name      string `json:"name"`       // the gateway's name
 	PublicKey string `json:"public_key"` // the gateway's own key
 	Endpoint  string `json:"endpoint"`   // host:port
 }
@@ -372,9 +374,9 @@ type DeviceFile struct {
 // DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it. Only two
 // of the FileProblems apply to such a device: FileOldKey (until its next connection) and FileRetiredKey.
 type DeviceClient struct {
-	Version  string `json:"version"`
-	OS       string `json:"os"`
-	Hostname string `json:"hostname"`
+	Version  string `json:"version"`  // of the client's program
+	OS       string `json:"os"`       // the device's operating system
+	Hostname string `json:"hostname"` // the device's host name
 	// Degraded says why the device's routes or DNS do not work although its tunnel does. It is set only while the
 	// device is connected.
 	Degraded string `json:"degraded,omitempty"`
@@ -403,8 +405,8 @@ type Transitions struct {
 
 // Transition is a change in one gateway's relation to a device, or a handshake that the gateway has started.
 type Transition struct {
-	Time    time.Time `json:"time"` // by the gateway's own clock; of the last repetition
-	Gateway string    `json:"gateway"`
+	Time    time.Time `json:"time"`    // by the gateway's own clock; of the last repetition
+	Gateway string    `json:"gateway"` // the gateway's name
 	// afterwards: none, initiating, claimed, active, passive, transferring or transferred
 	Phase   string `json:"phase"`
 	Reason  string `json:"reason"`            // for people; the wording may change
@@ -448,6 +450,7 @@ var (
 		operators, "Create a key with which devices add themselves")
 	// ListEnrolKeys returns all keys, the oldest first, without their secrets.
 	ListEnrolKeys = list[None, EnrolKey]("GET /v1/enrol-keys", operators, "List enrol keys")
+	ShowEnrolKey  = op[None, EnrolKey]("GET /v1/enrol-keys/{ref}", operators, "Show an enrol key, without its secret")
 	// RevokeEnrolKey deletes a key. The devices that have enrolled with it stay.
 	RevokeEnrolKey = op[None, None]("DELETE /v1/enrol-keys/{ref}", operators, "Revoke an enrol key")
 )
@@ -458,7 +461,7 @@ const MaxEnrolUses = 1_000_000
 // NewEnrolKey describes an enrol key to create. Zero values are the defaults.
 type NewEnrolKey struct {
 	Name      string   `json:"name,omitempty" flag:"name NAME" help:"name of the key (default derived from its id)"`
-	TTL       int      `json:"ttl,omitempty"` // seconds; default 30 days
+	TTL       int      `json:"ttl,omitempty"` // validity in seconds; default 30 days
 	Uses      int      `json:"uses,omitempty" flag:"uses N" help:"number of devices that may enrol" preset:"1" min:"1"`
 	Tags      []string `json:"tags,omitempty" flag:"tag TAG" help:"tag for the enrolled devices; may be repeated" repeat:"true"`
 	Approve   bool     `json:"approve,omitempty" flag:"approve" help:"each device waits for 'gatemesh device approve'"`
@@ -470,9 +473,9 @@ type NewEnrolKey struct {
 
 // EnrolKey is a key with which devices add themselves.
 type EnrolKey struct {
-	ID    string `json:"id"`
+	ID    string `json:"id"` // identifies the key, and is no secret
 	Name  string `json:"name"`
-	State string `json:"state"` // TokenOpen, TokenUsed, TokenExpired or TokenSuspended
+	State string `json:"state"` // one of TokenOpen, TokenUsed, TokenExpired or TokenSuspended
 	Uses  int    `json:"uses"`  // maximum number of uses
 	// number of uses so far; may exceed Uses after concurrent enrolments at different gateways
 	Spent     int       `json:"spent"`
@@ -480,9 +483,9 @@ type EnrolKey struct {
 	Approve   bool      `json:"approve"`
 	Ephemeral bool      `json:"ephemeral"`
 	Stateless bool      `json:"stateless"`
-	CreatedBy string    `json:"created_by"`
-	Created   time.Time `json:"created"`
-	Expires   time.Time `json:"expires"`
+	CreatedBy string    `json:"created_by"` // name of its creator
+	Created   time.Time `json:"created"`    // when it was created
+	Expires   time.Time `json:"expires"`    // when it stops working
 }
 
 // MintedEnrolKey is a new enrol key with its secret, which is returned only once.

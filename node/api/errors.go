@@ -8,11 +8,11 @@ import (
 
 // ErrorResponse is the wire format of a [fault.Error]: RFC 9457, with code, hint and fields as extensions.
 type ErrorResponse struct {
-	Title  string             `json:"title"`
-	Status int                `json:"status"`
-	Detail string             `json:"detail"`
-	Code   fault.Code         `json:"code"`
-	Hint   string             `json:"hint,omitempty"`
+	Title  string             `json:"title"`          // the text of Status
+	Status int                `json:"status"`         // the HTTP status code
+	Detail string             `json:"detail"`         // what went wrong, in one line
+	Code   fault.Code         `json:"code"`           // one of Invalid, …
+	Hint   string             `json:"hint,omitempty"` // what to do
 	Fields []fault.StaleField `json:"fields,omitempty"`
 }
 

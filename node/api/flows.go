@@ -49,15 +49,15 @@ const (
 
 // Flow is a TCP connection, or the packets of another protocol between two addresses and ports.
 type Flow struct {
-	ID      string    `json:"id"`
+	ID      string    `json:"id"`      // identifies the flow
 	Gateway string    `json:"gateway"` // the gateway that has recorded the flow
-	Start   time.Time `json:"start"`
+	Start   time.Time `json:"start"`   // the first packet
 	// the last packet; for an open or interrupted flow, the time until which it counts as open
 	End      time.Time `json:"end"`
-	State    string    `json:"state"`
+	State    string    `json:"state"`    // one of FlowOpen, …
 	Protocol string    `json:"protocol"` // tcp, udp, icmp or a number
 	From     FlowEnd   `json:"from"`     // the end that began the flow
-	To       FlowEnd   `json:"to"`
+	To       FlowEnd   `json:"to"`       // the other end
 	// Translated is the source address and port that the destination saw. It is "" if the source was not translated, or
 	// if the translation is unknown.
 	Translated string `json:"translated,omitempty"`
@@ -66,8 +66,8 @@ type Flow struct {
 
 // FlowEnd is one end of a flow. Its names are those at the start of the flow.
 type FlowEnd struct {
-	Address netip.Addr `json:"address"`
-	Port    uint16     `json:"port,omitempty"`
+	Address netip.Addr `json:"address"`          // IPv4 or IPv6
+	Port    uint16     `json:"port,omitempty"`   // 0 for a protocol without ports
 	Device  string     `json:"device,omitempty"` // the device with that address, or the branch in front of it
 	Person  string     `json:"person,omitempty"` // the device's owner
 	Packets uint64     `json:"packets"`          // sent by this end

@@ -35,9 +35,9 @@ type Overview struct {
 	Moves       []Migration       `json:"moves"` // the last 20 migrations of the past week, newest first
 	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
 	Problems  []GatewayProblem `json:"problems"`
-	Conflicts int              `json:"conflicts"`
-	Alerts    int              `json:"alerts"` // the number of alerts that fire, including silenced alerts
-	Branches  Presence         `json:"branches"`
+	Conflicts int              `json:"conflicts"` // number of unresolved conflicts
+	Alerts    int              `json:"alerts"`    // the number of alerts that fire, including silenced alerts
+	Branches  Presence         `json:"branches"`  // the devices with networks behind them
 	AlwaysOn  Presence         `json:"always_on"` // the watched devices that are not branches
 	Now       LoadSample       `json:"now"`
 	Traffic   []Traffic        `json:"traffic"` // each live gateway's share of Now
@@ -47,8 +47,8 @@ type Overview struct {
 
 // Presence counts devices that are neither disabled nor expired.
 type Presence struct {
-	Total     int `json:"total"`
-	Connected int `json:"connected"`
+	Total     int `json:"total"`     // connected or not
+	Connected int `json:"connected"` // with a session
 	// with the problem DeviceOffline; the rest have never connected, have only just left, or are not watched
 	Offline int `json:"offline"`
 }
@@ -58,14 +58,14 @@ type Presence struct {
 type ConnectionVerdict struct {
 	Survive   bool     `json:"survive"`   // all connections survive, whatever their destination
 	Protected []string `json:"protected"` // the networks whose connections survive
-	Text      string   `json:"text"`
-	Hint      string   `json:"hint"` // the next step that would protect more connections; "" if there is none
+	Text      string   `json:"text"`      // the verdict, for people
+	Hint      string   `json:"hint"`      // the next step that would protect more connections; "" if there is none
 }
 
 // GatewayLoss is what would happen if one gateway died now.
 type GatewayLoss struct {
-	Gateway string `json:"gateway"`
-	Safe    bool   `json:"safe"`
+	Gateway string `json:"gateway"` // the gateway's name
+	Safe    bool   `json:"safe"`    // the cluster would survive its failure
 	Devices int    `json:"devices"` // devices that would move
 	CutOff  int    `json:"cut_off"` // devices that would or might lose their connection
 	Reason  string `json:"reason"`  // why Safe is false
@@ -73,9 +73,9 @@ type GatewayLoss struct {
 
 // Traffic is what one gateway carries, in bytes per second.
 type Traffic struct {
-	Gateway string `json:"gateway"`
-	Rx      uint64 `json:"rx"` // from devices
-	Tx      uint64 `json:"tx"` // to devices
+	Gateway string `json:"gateway"` // the gateway's name
+	Rx      uint64 `json:"rx"`      // from devices
+	Tx      uint64 `json:"tx"`      // to devices
 }
 
 // Causes of a [Migration].
@@ -88,11 +88,11 @@ const (
 
 // Migration is a group of devices that changed gateways for the same cause.
 type Migration struct {
-	Time    time.Time `json:"time"`
-	Cause   string    `json:"cause"` // MoveFailover, MoveDrain or MoveSpread
-	From    string    `json:"from"`
-	To      []string  `json:"to"`
-	Devices int       `json:"devices"`
+	Time    time.Time `json:"time"`    // when the devices moved
+	Cause   string    `json:"cause"`   // one of MoveFailover, …
+	From    string    `json:"from"`    // name of their former gateway
+	To      []string  `json:"to"`      // names of their new gateways
+	Devices int       `json:"devices"` // number of devices
 	// Gap is the time from a failed gateway's last heartbeat until the last of its devices was served again; nil:
 	// unknown. The gateway may have served devices after that heartbeat, so this is not the gap that a device observes.
 	Gap *float64 `json:"gap_ms"`
@@ -106,10 +106,10 @@ type GatewayProblem struct {
 
 // LoadSample is the load of the whole cluster at one time.
 type LoadSample struct {
-	Time     time.Time `json:"time"`
-	Sessions int       `json:"sessions"`
-	Rx       uint64    `json:"rx"` // bytes per second from devices
-	Tx       uint64    `json:"tx"` // bytes per second to devices
+	Time     time.Time `json:"time"`     // when the sample was taken
+	Sessions int       `json:"sessions"` // number of connected devices
+	Rx       uint64    `json:"rx"`       // bytes per second from devices
+	Tx       uint64    `json:"tx"`       // bytes per second to devices
 
 	ByGateway Shares `json:"by_gateway"` // of the gateways that the responding gateway could reach
 }
@@ -137,12 +137,12 @@ type Reach struct {
 
 // Failure is what would happen to a device if a gateway died now.
 type Failure struct {
-	Gateway   string `json:"gateway"`
+	Gateway   string `json:"gateway"`   // name of the gateway that fails
 	Down      bool   `json:"down"`      // the gateway has already failed
-	Outcome   string `json:"outcome"`   // Survives, Likely, CutOff or Uncertain
+	Outcome   string `json:"outcome"`   // one of Survives, …
 	Successor string `json:"successor"` // gateway that would take over, or try to; "" if the device is cut off
-	Reason    string `json:"reason"`
-	Hint      string `json:"hint"` // how to make the device survive; "" if it does
+	Reason    string `json:"reason"`    // explains Outcome
+	Hint      string `json:"hint"`      // how to make the device survive; "" if it does
 }
 
 // Outcomes of a [Failure].
@@ -159,14 +159,14 @@ type LeftBehind struct {
 	// number of names cut from Devices, if another gateway reports thousands
 	Unnamed int    `json:"unnamed,omitempty"`
 	Reason  string `json:"reason"` // phrased for a single device
-	Hint    string `json:"hint"`
+	Hint    string `json:"hint"`   // what to do
 }
 
 // VirtualAddress is an address that one gateway at a time holds.
 type VirtualAddress struct {
-	Address string   `json:"address"`
-	Holder  string   `json:"holder"` // name of a gateway; "": no connected gateway holds it
-	Next    []string `json:"next"`   // the gateways that would take over the address, in order
+	Address string   `json:"address"` // IPv4 or IPv6
+	Holder  string   `json:"holder"`  // name of a gateway; "": no connected gateway holds it
+	Next    []string `json:"next"`    // the gateways that would take over the address, in order
 }
 
 // Doctor sends probes, and returns the results of all checks of this gateway and of the cluster. It takes a few
@@ -187,7 +187,7 @@ type Check struct {
 	Name string `json:"name"`
 	// what has the problem, such as a network or a device, if there can be several
 	Subject string `json:"subject,omitempty"`
-	Result  string `json:"result"` // OK, Warn or Fail
+	Result  string `json:"result"` // one of OK, Warn, Fail or Skipped; the last only in a Trace
 	Text    string `json:"text"`   // one line
 	Hint    string `json:"hint"`   // what to do; "" for nothing
 }
@@ -203,23 +203,23 @@ type DiagnosticsQuery struct {
 
 // Archive is the diagnostics of a cluster.
 type Archive struct {
-	Made     time.Time         `json:"made"`
+	Made     time.Time         `json:"made"`     // when the archive was made
 	Gateways []ArchivedGateway `json:"gateways"` // the responding gateway first
 	// sentences that explain which data the archive omits and which it contains
 	Privacy []string `json:"privacy"`
-	Zip     []byte   `json:"zip,omitempty"`
+	Zip     []byte   `json:"zip,omitempty"` // the archive itself
 }
 
 // ArchivedGateway is a directory of an [Archive].
 type ArchivedGateway struct {
-	Name    string         `json:"name"`
+	Name    string         `json:"name"`              // of the directory
 	Problem string         `json:"problem,omitempty"` // why it has no files
 	Files   []ArchivedFile `json:"files"`
 }
 
 // ArchivedFile is a file of an [Archive]. An empty file appears only in the listing.
 type ArchivedFile struct {
-	Name    string `json:"name"`
+	Name    string `json:"name"`              // within the gateway's directory
 	Size    int    `json:"size"`              // in bytes
 	Problem string `json:"problem,omitempty"` // why it is empty or incomplete
 }

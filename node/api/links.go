@@ -17,9 +17,9 @@ const (
 // GatewayLink is the connection between two gateways. It has no direction, and each pair of gateways has one
 // GatewayLink.
 type GatewayLink struct {
-	From      string   `json:"from"` // ID of a gateway
-	To        string   `json:"to"`   // ID of the other gateway
-	State     string   `json:"state"`
+	From      string   `json:"from"`          // ID of a gateway
+	To        string   `json:"to"`            // ID of the other gateway
+	State     string   `json:"state"`         // one of LinkDirect, …
 	Relay     string   `json:"relay"`         // ID of the relay; "" unless State is LinkRelayed
 	RoundTrip *float64 `json:"round_trip_ms"` // the larger of the two ends' measurements; nil if there is none
 }

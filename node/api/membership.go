@@ -32,8 +32,8 @@ var (
 
 // RemovedGateway is the result of [RemoveGateway].
 type RemovedGateway struct {
-	Name string `json:"name"`
-	ID   string `json:"id"`
+	Name string `json:"name"` // the gateway's name
+	ID   string `json:"id"`   // the gateway's ID
 }
 
 // GatewayChange changes the fields that are not nil.
@@ -52,7 +52,7 @@ type GatewayChange struct {
 
 // RoleChange is the input of [SetRole].
 type RoleChange struct {
-	Role  string `json:"role"` // Active or Standby
+	Role  string `json:"role" required:"true"` // one of Active or Standby
 	Force bool   `json:"force" flag:"force" help:"change the role even if a check fails; a warning names the problem"`
 }
 
@@ -84,15 +84,15 @@ type AdoptionCodeQuery struct {
 
 // AdoptionCode is the one-time code for adopting a gateway.
 type AdoptionCode struct {
-	Code        string `json:"code"`
+	Code        string `json:"code"`        // a secret
 	Mesh        string `json:"mesh"`        // the gateway's mesh address, host:port
 	Fingerprint string `json:"fingerprint"` // ID of the gateway
 }
 
 // AdoptionTarget names another gateway and the code to adopt it with.
 type AdoptionTarget struct {
-	Address string `json:"address"` // mesh address, host[:port]
-	Code    string `json:"code"`
+	Address string `json:"address" required:"true"` // mesh address, host[:port]
+	Code    string `json:"code" required:"true"`    // from ShowAdoptionCode at that gateway
 	// Fingerprint is the value that InspectGateway returned. AddGateway requires it, and talks only to the gateway with
 	// this fingerprint.
 	Fingerprint string `json:"fingerprint,omitempty"`
@@ -101,18 +101,18 @@ type AdoptionTarget struct {
 
 // AdoptionCandidate describes a gateway that may be adopted.
 type AdoptionCandidate struct {
-	Fingerprint string `json:"fingerprint"`
-	Name        string `json:"name"`
-	Version     string `json:"version"`
-	Cluster     string `json:"cluster"`   // the cluster that it would leave
-	Devices     int    `json:"devices"`   // number of devices in that cluster
-	Gateways    int    `json:"gateways"`  // number of gateways in that cluster, including itself
-	Connected   int    `json:"connected"` // other gateways that are connected to it
+	Fingerprint string `json:"fingerprint"` // the gateway's ID
+	Name        string `json:"name"`        // the gateway's name
+	Version     string `json:"version"`     // of its program
+	Cluster     string `json:"cluster"`     // the cluster that it would leave
+	Devices     int    `json:"devices"`     // number of devices in that cluster
+	Gateways    int    `json:"gateways"`    // number of gateways in that cluster, including itself
+	Connected   int    `json:"connected"`   // other gateways that are connected to it
 }
 
 // AddedGateway is a gateway that was asked to join.
 type AddedGateway struct {
-	Name   string `json:"name"`
+	Name   string `json:"name"`   // the gateway's name
 	ID     string `json:"id"`     // its new ID
 	Saved  string `json:"saved"`  // directory at that gateway with a copy of its old data
 	Joined bool   `json:"joined"` // it has become a member
@@ -137,15 +137,15 @@ type EvictOptions struct {
 	Since time.Time `json:"since,omitzero" flag:"since TIME" help:"earliest time at which the gateway may have been compromised: 2006-01-02, 03:00, or how long ago: 7d"`
 	// Signatures and Nonce are needed if the signing key is offline; see [DraftEpoch].
 	Signatures []string `json:"signatures,omitempty"`
-	Nonce      string   `json:"nonce,omitempty"`
+	Nonce      string   `json:"nonce,omitempty"` // see EpochDraft.Nonce
 }
 
 // Eviction is an evicted gateway, or a replacement of all keys, and what to review after it.
 type Eviction struct {
-	Name   string    `json:"name"`
-	ID     string    `json:"id"` // of the gateway; "" for a replacement of all keys
-	Epoch  string    `json:"epoch"`
-	At     time.Time `json:"at"`
+	Name   string    `json:"name"`   // of the evicted gateway
+	ID     string    `json:"id"`     // of the gateway; "" for a replacement of all keys
+	Epoch  string    `json:"epoch"`  // the epoch that the eviction began
+	At     time.Time `json:"at"`     // when it was performed
 	By     string    `json:"by"`     // name of the gateway that performed the eviction
 	Tokens int       `json:"tokens"` // number of join tokens that it had issued; all are revoked
 	// the evicted gateway's changes of the last 30 days or since Since, newest first
@@ -155,19 +155,18 @@ type Eviction struct {
 	// NotInSync names the members that may have had changes that the gateway in By lacked.
 	NotInSync []string `json:"not_in_sync"`
 	// Dropped lists changes that are not in effect, newest first: a member had them, the gateway in By did not, and
-	// their authors have not sent them again. Each is also a [Conflict]. MoreDropped says that the list is incomplete.
+	// their authors have not sent them again. Each is also a [Conflict].
 	Dropped     []WrittenRecord `json:"dropped"`
-	MoreDropped bool            `json:"more_dropped"`
+	MoreDropped bool            `json:"more_dropped"` // Dropped is incomplete
 	// Groups lists the additions to groups since the time in Since that were undone, as "USER GROUP".
 	Groups []string   `json:"groups"`
 	Since  *time.Time `json:"since"` // see EvictOptions; nil: not given
 	// Suspended lists the gateways that joined after the time in Since, or that the evicting gateway did not know. They
 	// get no keys until they are readmitted.
-	Suspended []JoinedGateway `json:"suspended"`
-	Members   []JoinedGateway `json:"members"` // gateways that have the new keys, most recently joined first
-	// APITokens names the suspended API tokens. Invitations names the devices whose unused invitation was revoked.
-	APITokens   []string `json:"api_tokens"`
-	Invitations []string `json:"invitations"`
+	Suspended   []JoinedGateway `json:"suspended"`
+	Members     []JoinedGateway `json:"members"`     // gateways that have the new keys, most recently joined first
+	APITokens   []string        `json:"api_tokens"`  // names of the suspended API tokens
+	Invitations []string        `json:"invitations"` // names of the devices whose unused invitation was revoked
 	// RefreshTokens names the people whose OpenID refresh token the evicted gateway may have read.
 	RefreshTokens []string   `json:"refresh_tokens"`
 	Exposed       []Exposure `json:"exposed"` // secrets that the evicted gateway may have read
@@ -180,33 +179,33 @@ type Eviction struct {
 
 // WrittenRecord is a record whose last change is to be reviewed after an eviction.
 type WrittenRecord struct {
-	Kind    string    `json:"kind"`
-	Name    string    `json:"name"` // "" if it has none
-	ID      string    `json:"id"`
-	Fields  []string  `json:"fields"`
+	Kind    string    `json:"kind"`    // such as "device"
+	Name    string    `json:"name"`    // "" if it has none
+	ID      string    `json:"id"`      // identifies the record within its kind
+	Fields  []string  `json:"fields"`  // the changed fields
 	Gateway string    `json:"gateway"` // name or ID of the gateway that made the change
 	At      time.Time `json:"at"`      // by that gateway's clock
 }
 
 // JoinedGateway says when a gateway joined the cluster, and which gateway admitted it.
 type JoinedGateway struct {
-	Name    string    `json:"name"`
-	ID      string    `json:"id"`
+	Name    string    `json:"name"`    // the gateway's name
+	ID      string    `json:"id"`      // the gateway's ID
 	Joined  time.Time `json:"joined"`  // as reported by Sponsor
 	Sponsor string    `json:"sponsor"` // name or ID of the gateway that admitted it
 }
 
 // Exposure is a secret that the evicted gateway may have read.
 type Exposure struct {
-	What   string `json:"what"`
-	Remedy string `json:"remedy"`
-	Done   bool   `json:"done"` // the eviction has already replaced the secret
+	What   string `json:"what"`   // describes the secret
+	Remedy string `json:"remedy"` // how to replace it
+	Done   bool   `json:"done"`   // the eviction has already replaced the secret
 }
 
 // Readmitted is a gateway that was suspended and is a member again.
 type Readmitted struct {
-	Name string `json:"name"`
-	ID   string `json:"id"`
+	Name string `json:"name"` // the gateway's name
+	ID   string `json:"id"`   // the gateway's ID
 }
 
 // ResetGateway moves this gateway's devices to others, ends its membership and stops it. The next start makes it a new
@@ -236,13 +235,14 @@ var (
 	CreateToken = op[NewJoinToken, MintedJoinToken]("POST /v1/tokens", admins, "Create a join token")
 	// ListTokens returns all tokens, the oldest first, without their secrets.
 	ListTokens = list[None, JoinToken]("GET /v1/tokens", admins, "List join tokens")
+	ShowToken  = op[None, JoinToken]("GET /v1/tokens/{ref}", admins, "Show a join token, without its secret")
 	// RevokeToken invalidates a token.
 	RevokeToken = op[None, JoinToken]("DELETE /v1/tokens/{ref}", admins, "Revoke a join token")
 )
 
 // NewJoinToken describes a token to create. Zero values are the defaults.
 type NewJoinToken struct {
-	// seconds; default an hour
+	// validity in seconds; default an hour
 	TTL     int      `json:"ttl" flag:"ttl DURATION" help:"validity, for example 24h; 1m to 720h" preset:"1h" min:"1"`
 	Uses    int      `json:"uses" flag:"uses N" help:"number of gateways that may join with the join token" preset:"1" min:"1"`
 	Host    string   `json:"host,omitempty" flag:"host PREFIX" help:"addresses that gateways may join from (default any)"`
@@ -267,18 +267,18 @@ const (
 
 // JoinToken is a join token without its secret.
 type JoinToken struct {
-	ID      string    `json:"id"`
-	State   string    `json:"state"`
+	ID      string    `json:"id"`    // identifies the token, and is no secret
+	State   string    `json:"state"` // one of TokenOpen, …
 	Label   string    `json:"label"`
 	Gateway string    `json:"gateway"` // name of its issuer
 	Issuer  string    `json:"issuer"`  // ID of its issuer
 	Uses    int       `json:"uses"`    // maximum number of uses
-	Spent   int       `json:"spent"`
+	Spent   int       `json:"spent"`   // number of uses so far
 	UsedBy  []string  `json:"used_by"` // names of gateways, or their IDs
 	Host    string    `json:"host"`    // prefix of the addresses that gateways may join from; "" allows any address
 	Standby bool      `json:"standby"`
-	Created time.Time `json:"created"`
-	Expires time.Time `json:"expires"`
+	Created time.Time `json:"created"` // when it was created
+	Expires time.Time `json:"expires"` // when it stops working
 }
 
 // MintedJoinToken is a new token with its secret, which is returned only once.
@@ -291,6 +291,7 @@ type MintedJoinToken struct {
 var (
 	// ShowKeyRing returns the valid keys and the progress of their rotation.
 	ShowKeyRing = op[None, KeyRing]("GET /v1/keys", viewers, "List the cluster's keys, without secrets")
+	ShowKey     = op[None, Key]("GET /v1/keys/{ref}", viewers, "Show a key, without its secret")
 	// RotateKey replaces the keys of a kind.
 	RotateKey = op[Rotation, KeyRing]("POST /v1/keys/{ref}/rotate", admins, "Replace a key")
 	// DraftEpoch returns what an offline key must sign for an eviction or a rotation. It changes nothing. The signature
@@ -342,7 +343,8 @@ type SigningKey struct {
 
 // EpochChange is a change that begins an epoch: an eviction, or a rotation of KeyWireGuard, KeySigning or KeyAll.
 type EpochChange struct {
-	Evict       string    `json:"evict,omitempty"` // name or ID of a gateway
+	Evict string `json:"evict,omitempty"` // name or ID of a gateway
+	// the keys to replace: one of KeyWireGuard, KeySigning or KeyAll
 	Keys        string    `json:"keys,omitempty"`
 	Since       time.Time `json:"since,omitzero"`         // see EvictOptions
 	OfflineKeys []string  `json:"offline_keys,omitempty"` // see Rotation
@@ -358,18 +360,18 @@ type EpochDraft struct {
 
 // Key is one key without its secret.
 type Key struct {
-	Kind    string     `json:"kind"`
-	ID      string     `json:"id"`
-	State   string     `json:"state"` // KeyNew, KeyInUse or KeyOld
-	Made    *time.Time `json:"made"`  // nil: created with the cluster
-	By      string     `json:"by"`    // name of the gateway that made it; "" if Made is nil
-	Held    int        `json:"held"`  // number of gateways that accept it
-	Used    int        `json:"used"`  // number of gateways that use it
-	Of      int        `json:"of"`    // number of members
-	Urgent  bool       `json:"urgent"`
+	Kind    string     `json:"kind"`    // one of KeyGossip, KeyCluster or KeyWireGuard
+	ID      string     `json:"id"`      // identifies the key, and is no secret
+	State   string     `json:"state"`   // one of KeyNew, …
+	Made    *time.Time `json:"made"`    // nil: created with the cluster
+	By      string     `json:"by"`      // name of the gateway that made it; "" if Made is nil
+	Held    int        `json:"held"`    // number of gateways that accept it
+	Used    int        `json:"used"`    // number of gateways that use it
+	Of      int        `json:"of"`      // number of members
+	Urgent  bool       `json:"urgent"`  // an older key has leaked, and is removed without waiting for absent members
 	Skipped []string   `json:"skipped"` // names of gateways that the rotation does not wait for
 
-	// The remaining fields are set only for WireGuard keys. For those keys, the fields Held, Used and Of are 0.
+	// PublicKey, Exposed and Devices are set only for WireGuard keys, whose Held, Used and Of are 0.
 	PublicKey string `json:"public_key,omitempty"`
 	Exposed   bool   `json:"exposed,omitempty"` // an evicted gateway may know it
 	// for an old key, the devices that use the key or may still load a configuration that contains it
@@ -388,15 +390,15 @@ func DevicesOf(keys []Key) []string {
 
 // KeyStatus is the progress of the rotation of one kind.
 type KeyStatus struct {
-	Kind       string    `json:"kind"`
+	Kind       string    `json:"kind"`        // see Key.Kind
 	Rotating   bool      `json:"rotating"`    // more than one key is valid
 	WaitingFor []KeyWait `json:"waiting_for"` // gateways that still need the oldest key
 }
 
 // KeyWait is a gateway that does not use a newer key yet.
 type KeyWait struct {
-	Name   string `json:"name"`
-	ID     string `json:"id"`
+	Name   string `json:"name"`   // the gateway's name
+	ID     string `json:"id"`     // the gateway's ID
 	Online bool   `json:"online"` // it is connected
 }
 
@@ -413,7 +415,7 @@ type Rotation struct {
 	// Signatures and Nonce are needed for KeyWireGuard, KeySigning and KeyAll if the signing key is offline; see
 	// [DraftEpoch].
 	Signatures []string `json:"signatures,omitempty"`
-	Nonce      string   `json:"nonce,omitempty"`
+	Nonce      string   `json:"nonce,omitempty"` // see EpochDraft.Nonce
 }
 
 // Retirement holds the options of [RetireKey].
@@ -440,16 +442,16 @@ const SetupTime = 15 * time.Minute
 // Join identifies the cluster to join. There are three ways. The first sets only Token. The second sets Key, and either
 // sets Address or relies on LAN discovery. The third sets Address, User and Password.
 type Join struct {
-	Token    string `json:"token,omitempty"`
-	Key      string `json:"key,omitempty"`
-	Address  string `json:"address,omitempty"` // host[:port] of a member's mesh
-	User     string `json:"user,omitempty"`
-	Password string `json:"password,omitempty"`
-	Code     string `json:"code,omitempty"` // the user's one-time code
+	Token    string `json:"token,omitempty"`    // a join token
+	Key      string `json:"key,omitempty"`      // the cluster key
+	Address  string `json:"address,omitempty"`  // host[:port] of a member's mesh
+	User     string `json:"user,omitempty"`     // an administrator of the other cluster
+	Password string `json:"password,omitempty"` // of User
+	Code     string `json:"code,omitempty"`     // the user's one-time code
 	// Fingerprint is the ID of the member that may receive the password. If it is empty, the password is not sent, and
 	// the response has the fingerprint to confirm.
 	Fingerprint string `json:"fingerprint,omitempty"`
-	Standby     bool   `json:"standby,omitempty"`
+	Standby     bool   `json:"standby,omitempty"` // join as a standby gateway
 }
 
 // Joining is the answer to a [Join].
@@ -468,7 +470,7 @@ type Authority struct {
 	Certificate string    `json:"certificate" multiline:"true"` // PEM
 	Fingerprint string    `json:"fingerprint"`                  // SHA-256 of its public key (SubjectPublicKeyInfo), hex
 	Names       []string  `json:"names"`                        // the only names and addresses for which it can sign
-	Expires     time.Time `json:"expires"`
+	Expires     time.Time `json:"expires"`                      // when the certificate expires
 }
 
 // Issuers of the certificate of an [AdminPort].
@@ -482,9 +484,9 @@ const (
 type AdminPort struct {
 	URL         string `json:"url"`         // https://HOST:PORT, or the value of --admin-url
 	Proxied     bool   `json:"proxied"`     // URL comes from --admin-url, so browsers see the proxy's certificate
-	Issuer      string `json:"issuer"`      // IssuerCluster, IssuerFile or IssuerACME
+	Issuer      string `json:"issuer"`      // one of IssuerCluster, …
 	Fingerprint string `json:"fingerprint"` // SHA-256 of the gateway's certificate, hex, as browsers show it
 	// the value of Authority.Fingerprint; "" if another CA signed the certificate
 	Authority string    `json:"authority"`
-	Expires   time.Time `json:"expires"`
+	Expires   time.Time `json:"expires"` // when the certificate expires
 }

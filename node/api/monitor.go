@@ -42,14 +42,14 @@ const (
 
 // Event is an event that a gateway has observed.
 type Event struct {
-	Time      time.Time `json:"time"`
-	Kind      string    `json:"kind"`
-	Gateway   string    `json:"gateway,omitempty"` // name of the gateway concerned; "" if there is none
-	GatewayID string    `json:"gateway_id,omitempty"`
-	Device    string    `json:"device,omitempty"` // name of the device concerned; "" if there is none
-	DeviceID  string    `json:"device_id,omitempty"`
-	Count     int       `json:"count,omitempty"` // number of devices, or of dropped events
-	Text      string    `json:"text,omitempty"`  // human-readable details
+	Time      time.Time `json:"time"`                 // when it happened
+	Kind      string    `json:"kind"`                 // such as EventJoined or EventFailed
+	Gateway   string    `json:"gateway,omitempty"`    // name of the gateway concerned; "" if there is none
+	GatewayID string    `json:"gateway_id,omitempty"` // ID of Gateway
+	Device    string    `json:"device,omitempty"`     // name of the device concerned; "" if there is none
+	DeviceID  string    `json:"device_id,omitempty"`  // public key of Device
+	Count     int       `json:"count,omitempty"`      // number of devices, or of dropped events
+	Text      string    `json:"text,omitempty"`       // human-readable details
 	// Isolation marks an alert or a change of readiness whose cause is that the gateway has no contact with the other
 	// gateways.
 	Isolation bool `json:"isolation,omitempty"`
@@ -81,7 +81,7 @@ const (
 
 // ChangedTopics lists the topics that changed since the previous message. A message without topics is a heartbeat.
 type ChangedTopics struct {
-	Topics []string `json:"topics"`
+	Topics []string `json:"topics"` // each one of TopicDevices, …
 }
 
 // Metrics writes the metrics of this gateway only. It writes nothing if it cannot collect them.
@@ -128,26 +128,27 @@ const MaxBusiest = 100
 // DeviceTraffic is the traffic of one device in a period.
 type DeviceTraffic struct {
 	Name string `json:"name"` // "": the device was removed, or has got a new key after the period
-	ID   string `json:"id"`
-	Rx   uint64 `json:"rx"` // bytes from the device
-	Tx   uint64 `json:"tx"` // bytes to the device
+	ID   string `json:"id"`   // public key
+	Rx   uint64 `json:"rx"`   // bytes from the device
+	Tx   uint64 `json:"tx"`   // bytes to the device
 }
 
 // History is what all gateways have recorded of a device, a gateway or the cluster. Its lists are oldest first.
 type History struct {
-	Device  string    `json:"device,omitempty"`
-	Gateway string    `json:"gateway,omitempty"`
-	Since   time.Time `json:"since"`
-	Until   time.Time `json:"until"`
+	Device  string    `json:"device,omitempty"`  // the device's name, in a device's history
+	Gateway string    `json:"gateway,omitempty"` // the gateway's name, in a gateway's history
+	Since   time.Time `json:"since"`             // start of the period
+	Until   time.Time `json:"until"`             // end of the period
 	// for a device: the cluster's events, and those of the gateway serving it at the time
 	Events   []HistoryEvent  `json:"events"`
 	Sessions []SessionRecord `json:"sessions"` // only for a device
 	// number of older events and session records left out, because each list is limited to 1,000
-	Omitted int               `json:"omitted"`
-	Step    int               `json:"step"`    // traffic interval in seconds; whole hours if some data is only hourly
-	Traffic []TrafficInterval `json:"traffic"` // every interval that overlaps the period
-	Rx      uint64            `json:"rx"`      // sum of Traffic
-	Tx      uint64            `json:"tx"`
+	Omitted int `json:"omitted"`
+	// traffic interval in seconds; whole hours if some data is only hourly
+	Step    int               `json:"step"`
+	Traffic []TrafficInterval `json:"traffic"`           // every interval that overlaps the period
+	Rx      uint64            `json:"rx"`                // sum of Traffic
+	Tx      uint64            `json:"tx"`                // like Rx
 	Warning string            `json:"warning,omitempty"` // why something may be missing
 
 	// the devices with the most traffic, the busiest first; not in a device's history
@@ -156,21 +157,21 @@ type History struct {
 
 // HistoryEvent is an event, merged from the records of all gateways.
 type HistoryEvent struct {
-	Time    time.Time `json:"time"`
+	Time    time.Time `json:"time"`              // when it happened
 	Kind    string    `json:"kind"`              // an Event kind, or the cause of a Migration
 	Trouble bool      `json:"trouble"`           // it may have affected users
 	Gateway string    `json:"gateway,omitempty"` // the gateway concerned
 	Text    string    `json:"text"`              // the whole event as a sentence
 	// gateways that recorded it; for a migration, those that took the devices
 	By      []string `json:"by"`
-	Devices int      `json:"devices,omitempty"`
-	Gap     *float64 `json:"gap_ms,omitempty"` // see Migration
+	Devices int      `json:"devices,omitempty"` // number of devices concerned
+	Gap     *float64 `json:"gap_ms,omitempty"`  // see Migration
 }
 
 // SessionRecord is a period in which one gateway served a device.
 type SessionRecord struct {
-	Gateway string    `json:"gateway"`
-	From    time.Time `json:"from"`
+	Gateway string    `json:"gateway"` // the gateway's name
+	From    time.Time `json:"from"`    // start of the period
 	// time of the device's last packet or of its transfer; nil if the device is still served
 	Until    *time.Time `json:"until"`
 	Endpoint string     `json:"endpoint"` // the device's last endpoint
@@ -210,8 +211,9 @@ var (
 
 // AuditQuery selects records. Its zero value selects all.
 type AuditQuery struct {
+	// the earliest time; zero: no limit
 	Since time.Time `query:"since" flag:"since TIME" help:"first time to show: 2006-01-02, 2006-01-02T15:04:05Z, or 24h for the last day"`
-	Until time.Time `query:"until"` // zero: no end
+	Until time.Time `query:"until"` // the latest time; zero: no limit
 	// "security": only security records; else all
 	Level string `query:"level" flag:"level LEVEL" help:"all or security" preset:"all"`
 	// number of newest records; 0: all
@@ -220,16 +222,16 @@ type AuditQuery struct {
 
 // AuditRecord is one change at one gateway. The records of each run of a gateway form a hash chain.
 type AuditRecord struct {
-	Time     time.Time     `json:"time"`
+	Time     time.Time     `json:"time"`    // by the gateway's clock
 	Gateway  string        `json:"gateway"` // its name, or its ID if it has none
 	Origin   string        `json:"origin"`  // id of the gateway
 	Run      string        `json:"run"`     // random ID, new at each start of that gateway
 	Seq      uint64        `json:"seq"`     // sequence number within the run, starting at 1
-	Level    string        `json:"level"`   // "security" or "all"
-	Actor    string        `json:"actor"`
-	Source   string        `json:"source"`
-	Action   string        `json:"action"`
-	Object   string        `json:"object"`
+	Level    string        `json:"level"`   // one of "security" or "all"
+	Actor    string        `json:"actor"`   // who made the change
+	Source   string        `json:"source"`  // how and from where the actor came
+	Action   string        `json:"action"`  // what was done
+	Object   string        `json:"object"`  // to what it was done
 	Changes  []AuditChange `json:"changes,omitempty"`
 	Previous string        `json:"previous"` // hash of the previous record, hex
 	Hash     string        `json:"hash"`     // hex
@@ -237,22 +239,22 @@ type AuditRecord struct {
 
 // AuditChange holds a field's value before and after a change. For a secret it records only that a value was set.
 type AuditChange struct {
-	Field  string `json:"field"`
-	Before string `json:"before"`
-	After  string `json:"after"`
+	Field  string `json:"field"`  // the field's name
+	Before string `json:"before"` // the old value
+	After  string `json:"after"`  // the new value
 }
 
 // AuditReport is the result of a verification.
 type AuditReport struct {
-	Records int          `json:"records"`
+	Records int          `json:"records"` // number of records that were checked
 	Faults  []AuditFault `json:"faults"`
 }
 
 // AuditFault names a record that is missing or was changed.
 type AuditFault struct {
-	Gateway string `json:"gateway"`
-	Origin  string `json:"origin"`
-	Run     string `json:"run"`
-	Seq     uint64 `json:"seq"`
-	Reason  string `json:"reason"`
+	Gateway string `json:"gateway"` // see AuditRecord.Gateway
+	Origin  string `json:"origin"`  // see AuditRecord.Origin
+	Run     string `json:"run"`     // see AuditRecord.Run
+	Seq     uint64 `json:"seq"`     // see AuditRecord.Seq
+	Reason  string `json:"reason"`  // what is wrong
 }

@@ -19,10 +19,10 @@ type NetworkRemoval struct {
 
 // NewNetwork describes a network to add.
 type NewNetwork struct {
-	Name     string         `json:"name" arg:"NAME"`
-	Prefixes []netip.Prefix `json:"prefixes" arg:"PREFIXES"`
+	Name     string         `json:"name" required:"true" arg:"NAME"`         // rules select the network as network:NAME
+	Prefixes []netip.Prefix `json:"prefixes" required:"true" arg:"PREFIXES"` // address ranges, such as 10.1.0.0/16
 	// names or IDs
-	Via []string `json:"via" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
+	Via []string `json:"via" required:"true" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
 	// "": none
 	Probe  string `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"`
 	Routed bool   `json:"routed" flag:"routed" help:"no NAT: the network's hosts see the device's address, and its router needs a return route"`
@@ -55,9 +55,9 @@ const (
 
 // Exit is a gateway that offers a network, as the responding gateway sees it.
 type Exit struct {
-	Gateway string `json:"gateway"`
-	ID      string `json:"id"`
-	Health  string `json:"health"`
+	Gateway string `json:"gateway"` // the gateway's name
+	ID      string `json:"id"`      // the gateway's ID
+	Health  string `json:"health"`  // one of ExitHealthy, …
 	// 1 if the responding gateway's new flows use this exit; 0 if neither new nor existing flows use it
 	Rank    int    `json:"rank"`
 	Problem string `json:"problem,omitempty"` // why the probe failed; known only for the responding gateway
@@ -65,13 +65,15 @@ type Exit struct {
 
 // LANRoute is a route back to devices.
 type LANRoute struct {
-	To netip.Prefix `json:"to"`
+	To netip.Prefix `json:"to"` // addresses of devices, or a network behind a device
 	// next hop: a virtual address, or else a gateway's address; "" if no known address is within the network
 	Via netip.Addr `json:"via"`
 }
 
 // NetworkChange changes the fields of a [NewNetwork] that are not nil.
 type NetworkChange struct {
+	Name string `json:"name,omitempty"` // cannot be changed; another value is refused
+
 	Prefixes *[]netip.Prefix `json:"prefixes,omitempty" flag:"prefixes PREFIXES" help:"the network's prefixes, separated by commas"`
 	Via      *[]string       `json:"via,omitempty" flag:"via GATEWAYS" help:"gateways that reach the network, separated by commas"`
 	Probe    *string         `json:"probe,omitempty" flag:"probe ADDRESS[:PORT]" help:"host in the network that the gateways check by ping, or by TCP with a port; or none" empty:"none"`

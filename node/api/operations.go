@@ -234,5 +234,6 @@ func queryFields(t reflect.Type) []reflect.StructField {
 // expectQuery makes an edit conditional, so that nobody overwrites a change that they have not seen.
 type expectQuery struct {
 	// Expect is a JSON object that holds the fields to be changed, with the values that the caller last read.
+	// If a current value differs, the answer is 409 with both values.
 	Expect string `query:"expect"`
 }

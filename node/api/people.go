@@ -6,6 +6,7 @@ var (
 	// ListGroups returns the groups that have a known member or a role, or that a rule or a login requirement names.
 	// They are sorted by name.
 	ListGroups = list[None, Group]("GET /v1/groups", viewers, "List the groups that rules can name")
+	ShowGroup  = op[None, Group]("GET /v1/groups/{ref}", viewers, "Show a group")
 	// ListPeople returns the local users and the known people in directories, sorted by name.
 	ListPeople = list[None, Person]("GET /v1/people", admins, "List the people that rules can name")
 	// ShowPerson takes a person's ID, NAME or SOURCE/NAME.
@@ -14,9 +15,9 @@ var (
 
 // Person is a local user or a person in a directory.
 type Person struct {
-	ID       string   `json:"id"` // as in Device.OwnerID
-	Name     string   `json:"name"`
-	Source   string   `json:"source"`   // "local", "ldap" or "oidc"
+	ID       string   `json:"id"`       // as in Device.OwnerID
+	Name     string   `json:"name"`     // login name
+	Source   string   `json:"source"`   // one of "local", "ldap" or "oidc"
 	Selector string   `json:"selector"` // names exactly this person in a rule
 	Groups   []string `json:"groups"`   // the Group.Name of each group, sorted
 	Disabled bool     `json:"disabled"` // no rule selects the person's devices by user or group
@@ -39,7 +40,7 @@ type PersonDetails struct {
 type Group struct {
 	ID       string `json:"id"`       // NAME for a local group, ldap/DN or oidc/NAME
 	Name     string `json:"name"`     // for an LDAP group, the first value of its DN; not unique
-	Source   string `json:"source"`   // "local", "ldap" or "oidc"
+	Source   string `json:"source"`   // one of "local", "ldap" or "oidc"
 	Selector string `json:"selector"` // names exactly this group in a rule
 	People   int    `json:"people"`   // number of known members
 }

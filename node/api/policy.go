@@ -2,7 +2,8 @@ package api
 
 // These operations decide which gateway serves a device.
 var (
-	ShowPolicy = op[None, Policy]("GET /v1/policy", staff, "Show how devices are distributed among gateways")
+	ShowPolicy     = op[None, Policy]("GET /v1/policy", staff, "Show how devices are distributed among gateways")
+	ShowPreference = op[None, Preference]("GET /v1/preferences/{ref}", staff, "Show the preference of a tag")
 	// SetPolicy sets how new connections are distributed. Rebalancing follows the policy, too.
 	SetPolicy = op[PolicyChange, Policy]("PUT /v1/policy", admins, "Choose the policy")
 	// Prefer appends a preference for a tag, or updates the tag's existing preference in place.
@@ -14,7 +15,7 @@ var (
 // Policy holds the settings that select a device's gateway. The criteria apply in this order: the device's preference,
 // the site that receives the device's handshake, and the balancing policy.
 type Policy struct {
-	Policy      string       `json:"policy"`      // least-loaded, round-robin or weighted
+	Policy      string       `json:"policy"`      // one of "least-loaded", "round-robin" or "weighted"
 	Preferences []Preference `json:"preferences"` // a device gets the first preference that matches one of its tags
 	Sites       []Site       `json:"sites"`       // by name
 }
@@ -30,18 +31,18 @@ type Preference struct {
 
 // Site is a group of gateways at one location.
 type Site struct {
-	Name     string   `json:"name"`
+	Name     string   `json:"name"`     // as in Gateway.Site
 	Gateways []string `json:"gateways"` // names
 }
 
 // PolicyChange is the input of [SetPolicy].
 type PolicyChange struct {
-	Policy string `json:"policy" arg:"POLICY"`
+	Policy string `json:"policy" required:"true" arg:"POLICY"` // one of "least-loaded", "round-robin" or "weighted"
 }
 
 // NewPreference is the input of [Prefer].
 type NewPreference struct {
-	Prefer string `json:"prefer"` // a gateway's name or ID, or site:SITE
+	Prefer string `json:"prefer" required:"true"` // a gateway's name or ID, or site:SITE
 	// accept the preference even if no device has the tag, or the gateway or site does not exist yet
 	Force bool `json:"force,omitempty"`
 }

@@ -45,7 +45,7 @@ type Quality struct {
 
 // Ping is the result of [PingDevice]. A ping is lost if the request or the reply is lost.
 type Ping struct {
-	Device     string    `json:"device"`
+	Device     string    `json:"device"`         // the device's name
 	Gateway    string    `json:"gateway"`        // the gateway that sent the pings
 	Sent       int       `json:"sent"`           // small pings
 	RoundTrips []float64 `json:"round_trips_ms"` // one for each small ping that was answered, the shortest first

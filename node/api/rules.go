@@ -5,6 +5,7 @@ package api
 // any. A destination may be followed by ports, as in [fd00::5]:tcp/443,8000-8100,udp/53,icmp.
 var (
 	ListRules = op[None, Rulebook]("GET /v1/rules", staff, "List defaults, rules and expectations")
+	ShowRule  = op[None, Rule]("GET /v1/rules/{ref}", staff, "Show a rule or an expectation")
 	// ChangeRules refuses a change after which an expectation no longer holds.
 	ChangeRules = op[RuleChange, RulesChanged]("PATCH /v1/rules", admins, "Change rules, expectations and defaults")
 	// TestRules reports whether this gateway would allow new flows, and why.
@@ -23,8 +24,8 @@ const (
 
 // RuleDefaults say what happens to flows that no rule allows: Allow or Deny.
 type RuleDefaults struct {
-	Devices string `json:"devices,omitempty"` // between devices, and the networks behind them
-	// from devices and their networks to networks behind gateways; if routed, also the reverse
+	Devices string `json:"devices,omitempty"` // between devices, and the networks behind them: one of Allow or Deny
+	// from devices and their networks to networks behind gateways, and back if routed: one of Allow or Deny
 	Networks string `json:"networks,omitempty"`
 }
 
@@ -42,10 +43,10 @@ type Rulebook struct {
 // Expect is set, it describes an expectation instead. An expectation allows nothing, and its From and To fields have
 // the same form as in a [RuleTest].
 type NewRule struct {
-	From   string `json:"from"`
-	To     string `json:"to"`
-	Expect string `json:"expect,omitempty"` // Allow or Deny
-	Note   string `json:"note,omitempty"`
+	From   string `json:"from" required:"true"` // the source, such as tag:sales
+	To     string `json:"to" required:"true"`   // the destination, such as network:office:tcp/443
+	Expect string `json:"expect,omitempty"`     // one of Allow or Deny; "" for a rule
+	Note   string `json:"note,omitempty"`       // for administrators
 
 	// Disabled means that the rule is kept, but allows nothing. It is not for expectations. nil means false.
 	Disabled *bool `json:"disabled,omitempty"`
@@ -56,7 +57,7 @@ func (r NewRule) IsDisabled() bool { return r.Disabled != nil && *r.Disabled }
 
 // Rule is a rule or an expectation.
 type Rule struct {
-	ID string `json:"id"`
+	ID string `json:"id"` // identifies the rule
 	NewRule
 	Problem string `json:"problem,omitempty"` // why the rule has no effect, or why the expectation does not hold
 }
@@ -81,8 +82,8 @@ type RulesChanged struct {
 
 // RuleTest describes flows.
 type RuleTest struct {
-	From string `query:"from"` // a device, a tag or an address
-	To   string `query:"to"`   // a device, a gateway or an address, with :443 for TCP, :udp/53 or :icmp
+	From string `query:"from" required:"true"` // a device, a tag or an address
+	To   string `query:"to" required:"true"`   // a device, a gateway or an address, with :443 for TCP, :udp/53 or :icmp
 }
 
 // RuleVerdict is the answer to a [RuleTest].
@@ -93,12 +94,12 @@ type RuleVerdict struct {
 
 // FlowVerdict is the decision about one flow.
 type FlowVerdict struct {
-	From    string `json:"from"` // address
-	To      string `json:"to"`   // address and port
-	Allowed bool   `json:"allowed"`
-	Why     string `json:"why"`
-	Rule    string `json:"rule"`  // ID of the rule that allows it; "": none
-	Alike   int    `json:"alike"` // number of further flows with the same decision
+	From    string `json:"from"`    // address
+	To      string `json:"to"`      // address and port
+	Allowed bool   `json:"allowed"` // the flow would pass
+	Why     string `json:"why"`     // the reason, for people
+	Rule    string `json:"rule"`    // ID of the rule that allows it; "": none
+	Alike   int    `json:"alike"`   // number of further flows with the same decision
 }
 
 // AccessQuery is the input of [ListAccess]. Exactly one field must be set: to a device's name, network:NAME, an
@@ -115,8 +116,8 @@ type Access struct {
 	From string `json:"from"`
 	// the addresses and prefixes of From that the entry covers, separated by commas
 	FromAddresses string `json:"from_addresses"`
-	To            string `json:"to"` // like From
-	ToAddresses   string `json:"to_addresses"`
+	To            string `json:"to"`           // like From
+	ToAddresses   string `json:"to_addresses"` // like FromAddresses
 	// of TCP, UDP and ICMP: "all", "tcp/443,icmp" or "all except tcp/7443"
 	Ports string   `json:"ports"`
 	Why   []string `json:"why"` // the rules and defaults that allow the flows

@@ -21,9 +21,9 @@ type Sync struct {
 
 // SyncPeer is the replication state of one other gateway.
 type SyncPeer struct {
-	Name   string `json:"name"` // "" if unknown
-	ID     string `json:"id"`
-	Linked bool   `json:"linked"`
+	Name   string `json:"name"`    // the gateway's name; "" if unknown
+	ID     string `json:"id"`      // the gateway's ID
+	Linked bool   `json:"linked"`  // it is connected to this gateway
 	InSync bool   `json:"in_sync"` // it has all changes that this gateway has
 	// number of fields that the peer lacks, according to its last report; at most 10,000
 	Behind int    `json:"behind"`
@@ -56,7 +56,7 @@ type SyncObjects struct {
 type SyncObject struct {
 	Kind    string    `json:"kind"`             // "device", "rule", "setting", …
 	Name    string    `json:"name"`             // the ID if the object has no name
-	Change  string    `json:"change"`           // Added, Removed or Changed
+	Change  string    `json:"change"`           // one of Added, Removed or Changed
 	Fields  []string  `json:"fields,omitempty"` // the changed fields
 	Revokes bool      `json:"revokes"`          // the change may take access away
 	Gateway string    `json:"gateway"`          // where the newest change was made
@@ -74,6 +74,7 @@ type Resynced struct {
 var (
 	// ListConflicts returns all conflicts, oldest first. All gateways return the same.
 	ListConflicts = list[None, Conflict]("GET /v1/conflicts", viewers, "List conflicts")
+	ShowConflict  = op[None, Conflict]("GET /v1/conflicts/{ref}", viewers, "Show a conflict")
 	// ResolveConflict resolves a conflict. The ref is a prefix of its ID, at least 6 digits.
 	ResolveConflict = op[Resolution, Conflict]("POST /v1/conflicts/{ref}/resolve", admins, "Resolve a conflict")
 )
@@ -83,15 +84,15 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
-	ID     string `json:"id"`
+	ID     string `json:"id"`     // the same at all gateways
 	Reason string `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
 	Kind   string `json:"kind"`   // "device", "gateway" or "setting"
 	// a device's public key, a gateway's ID, a setting's name, or the name that several devices share
 	Object string       `json:"object"`
-	Name   string       `json:"name"` // display name of Object
-	Field  string       `json:"field"`
-	Stands ConflictSide `json:"stands"`
-	Other  ConflictSide `json:"other"`
+	Name   string       `json:"name"`          // display name of Object
+	Field  string       `json:"field"`         // the field that both changes have set
+	Stands ConflictSide `json:"stands"`        // the value in effect
+	Other  ConflictSide `json:"other"`         // the value that has lost
 	IDs    []string     `json:"ids,omitempty"` // IDs of the devices, if Reason is "same name"
 	// Changes describes all that TakeOther would change, if Reason is "dropped": an eviction or a replacement of all
 	// keys has dropped a change that its gateway lacked. Such a change may be forged.
@@ -101,7 +102,7 @@ type Conflict struct {
 
 // ConflictSide is one of the two values of a [Conflict].
 type ConflictSide struct {
-	Value   string     `json:"value"`
+	Value   string     `json:"value"`            // as text
 	Secret  bool       `json:"secret,omitempty"` // Value is left out
 	Gateway string     `json:"gateway"`          // name or ID of the gateway that wrote it
 	At      *time.Time `json:"at"`               // by that gateway's clock; nil: nothing was written
@@ -115,16 +116,16 @@ const (
 
 // Resolution says which value to keep.
 type Resolution struct {
-	// TakeWinner or TakeOther
-	Take string `json:"take" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten or dropped value)" preset:"winner"`
+	// one of TakeWinner or TakeOther
+	Take string `json:"take" required:"true" flag:"take SIDE" help:"value to keep: winner (the current value) or other (the overwritten or dropped value)" preset:"winner"`
 }
 
 // Address is an address and a device that has or had it.
 type Address struct {
-	Address   string `json:"address"`
-	Device    string `json:"device"` // name
-	ID        string `json:"id"`     // public key
-	Keeps     bool   `json:"keeps"`
-	Contested bool   `json:"contested"`
-	Why       string `json:"why"`
+	Address   string `json:"address"`   // inside the tunnel
+	Device    string `json:"device"`    // name
+	ID        string `json:"id"`        // public key
+	Keeps     bool   `json:"keeps"`     // the device keeps the address
+	Contested bool   `json:"contested"` // several devices were given the address
+	Why       string `json:"why"`       // explains Keeps
 }

@@ -139,6 +139,8 @@ type schema struct {
 	AnyOf      []*schema
 	Items      *schema
 	Properties map[string]*schema
+	Required   []string
+	Enum       []any
 }
 
 func (op *operation) String() string { return op.method + " " + op.path }
@@ -202,7 +204,7 @@ func (d *openAPI) mismatch(s *schema, v any, at string) (wrong string) {
 	case float64:
 		fits = fits || kind == "number" || kind == "integer"
 	case string:
-		fits = fits || kind == "string"
+		fits = (fits || kind == "string") && (s.Enum == nil || slices.Contains(s.Enum, any(v)))
 	case []any:
 		for i := 0; i < len(v) && kind == "array"; i++ {
 			wrong = cmp.Or(wrong, d.mismatch(s.Items, v[i], at+"[]"))
@@ -213,6 +215,11 @@ func (d *openAPI) mismatch(s *schema, v any, at string) (wrong string) {
 			if p := s.Properties[name]; p != nil {
 				wrong = cmp.Or(wrong, d.mismatch(p, field, at+"."+name))
 			} else if len(s.Properties) > 0 {
+				wrong = at + "." + name
+			}
+		}
+		for _, name := range s.Required {
+			if _, ok := v[name]; !ok {
 				wrong = at + "." + name
 			}
 		}
@@ -325,6 +332,26 @@ func (d *openAPI) check(g *httpsGateway, op *operation, role, token string, in i
 	return resp.StatusCode, body
 }
 
+// checkRequired fails unless a good request fits the document, and is refused without any one of its required fields.
+func (d *openAPI) checkRequired(g *httpsGateway, op *operation, token string, good input) {
+	var fields map[string]any
+	if op.RequestBody.json() == nil || json.Unmarshal([]byte(good.body), &fields) != nil {
+		return
+	}
+	s, _, _ := d.resolve(op.RequestBody.json())
+	if at := d.mismatch(s, fields, "request"); at != "" {
+		g.t.Errorf("%s: %s is not as described", op, at)
+	}
+	for _, name := range s.Required {
+		rest := maps.Clone(fields)
+		delete(rest, name)
+		in := input{what: "without " + name, ref: good.ref, body: marshal(rest)}
+		if status, _ := d.check(g, op, api.RoleAdmin, token, in); status == http.StatusOK {
+			g.t.Errorf("%s succeeds without the required field %s", op, name)
+		}
+	}
+}
+
 // TestAuthorisation calls every operation of the OpenAPI document with good and bad input, in each role and as nobody.
 // docs/reference/api.md holds who may call what, so that no change to that goes unseen.
 func TestAuthorisation(t *testing.T) {
@@ -370,6 +397,9 @@ func TestAuthorisation(t *testing.T) {
 			in, want := good(op)
 			if want == atTheEnd && allowed {
 				continue
+			}
+			if role == api.RoleAdmin && want == http.StatusOK {
+				d.checkRequired(g, op, tokens[role], in)
 			}
 			if status, body := d.check(g, op, role, tokens[role], in); allowed && status != want {
 				t.Errorf("%s as %s: %d, want %d: %.300s", op, role, status, want, body)
@@ -527,6 +557,9 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		k, ok := known[op.String()]
 		if !ok { // the zero values will do
 			k.status = http.StatusOK
+			if op.method == http.MethodGet && strings.HasSuffix(op.path, "{ref}") { // see also TestCollections
+				k.status = http.StatusNotFound
+			}
 			if op.RequestBody != nil {
 				k.body = "{}"
 			}
@@ -554,13 +587,17 @@ func checkAudit(g *httpsGateway) {
 	}
 }
 
+// checkAPIPage compares the table at the end of the page with the operations.
 func checkAPIPage(t *testing.T, all []*operation) {
-	var page bytes.Buffer
-	page.WriteString("# Who may call what\n\n`go test ./node/cli/e2e -run TestAuthorisation -update` writes this page from `/api/v1/openapi.json`, " +
-		"which also has the types.\n[web-page.md](../how-to/web-page.md#call-the-api) says how to call the API.\n\n" +
-		"| operation | | admin | operator | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|\n")
+	const head = "| operation | | admin | operator | viewer | user | anybody |\n|---|---|:-:|:-:|:-:|:-:|:-:|\n"
+	text, err := os.ReadFile("docs/reference/api.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	prose, _, _ := strings.Cut(string(text), head)
+	page := bytes.NewBufferString(prose + head)
 	for _, op := range all {
-		fmt.Fprintf(&page, "| `%s /api%s` | %s |", op.method, op.path, op.Summary)
+		fmt.Fprintf(page, "| `%s /api%s` | %s |", op.method, op.path, op.Summary)
 		for _, role := range append(slices.Clone(api.Roles), "anybody") {
 			page.WriteString(map[bool]string{true: " ✓ |", false: " |"}[slices.Contains(op.Roles, role)])
 		}

@@ -90,7 +90,10 @@ var mayImport = map[string][]string{
 		"docs", "node/api", "node/api/rpc", "+node/internal/directory/directorytest", "+node/lab/labtest",
 		"+vpn/vpntest",
 	},
-	"node/internal/admin/web": {"node/api", "node/internal/clientkind", "+cluster/model"},
+	"node/internal/admin/apidoc": {"node/api", "node/api/rpc"},
+	"node/internal/admin/web": {
+		"node/api", "node/internal/admin/apidoc", "node/internal/clientkind", "+cluster/model",
+	},
 	"node/internal/admin/certificate": {
 		"cluster", "cluster/model", "node/api", "node/internal/network/outbound", "node/internal/problem",
 	},

@@ -42,7 +42,6 @@ type Config struct {
 	Service  rpc.WebService
 	TLS      *tls.Config
 	Identify func(context.Context, api.Caller) context.Context // see rpc.RemoteHandler
-	Version  string                                            // of this program
 	Log      *slog.Logger
 	Open     map[string]http.Handler // handlers that need no login, by pattern
 	Proxy    Proxy
@@ -116,7 +115,6 @@ func Handler(cfg Config) http.Handler {
 	if cfg.PinEpoch != nil {
 		operations = pinEpoch(operations, cfg.PinEpoch)
 	}
-	document := sync.OnceValues(func() ([]byte, error) { return describe(cfg.Version) })
 	mux := newMux(cfg.Open)
 	mux.Handle("/api/", http.StripPrefix("/api", operations))
 	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) { // Prometheus's default path
@@ -125,17 +123,12 @@ func Handler(cfg Config) http.Handler {
 		operations.ServeHTTP(w, r)
 	})
 	mux.HandleFunc("GET /api/v1/openapi.json", func(w http.ResponseWriter, r *http.Request) {
-		var b []byte
-		_, err := cfg.Service.Authenticate(r.Context(), rpc.TokenOf(r))
-		if err == nil {
-			b, err = document()
-		}
-		if err != nil {
+		if _, err := cfg.Service.Authenticate(r.Context(), rpc.TokenOf(r)); err != nil {
 			rpc.Refuse(w, err)
 			return
 		}
 		w.Header().Set("Content-Type", "application/openapi+json")
-		_, _ = w.Write(b) // fails only if the client has disconnected
+		_, _ = w.Write(openAPI) // fails only if the client has disconnected
 	})
 	mux.Handle("/docs/", serveFiles(docFiles))
 	mux.Handle("/", serveFiles(pageFiles))
@@ -356,6 +349,11 @@ func (p Proxy) trusts(a netip.Addr) bool {
 
 //go:embed web/dist
 var dist embed.FS
+
+// openAPI is the OpenAPI document; see package apidoc.
+//
+//go:embed openapi.json
+var openAPI []byte
 
 // pageFile is a file of the page, ready to be sent.
 type pageFile struct {

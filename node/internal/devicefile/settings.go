@@ -6,6 +6,7 @@ import (
 	"hash/fnv"
 	"net"
 	"net/netip"
+	"reflect"
 	"slices"
 	"strconv"
 
@@ -19,6 +20,19 @@ import (
 
 // deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
 const deviceKeepalive = 25
+
+// HasOptions reports whether f has all the options that o sets. The endpoint "" matches any endpoint.
+func HasOptions(f model.DeviceFile, o api.FileOptions) bool {
+	if reflect.ValueOf(o).IsZero() {
+		return true
+	}
+	want, err := WithOptions(f, o)
+	if err != nil || !slices.Equal(want.AllowedIPs, f.AllowedIPs) {
+		return false
+	}
+	want.AllowedIPs, want.Gateway, want.Endpoint = f.AllowedIPs, f.Gateway, cmp.Or(want.Endpoint, f.Endpoint)
+	return reflect.DeepEqual(want, f)
+}
 
 // WithOptions returns f with the options in o applied. It returns a *fault.Error if no device could use the result.
 func WithOptions(f model.DeviceFile, o api.FileOptions) (model.DeviceFile, error) {

@@ -43,6 +43,9 @@ func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Recei
 
 // ChangeReceiver implements [api.ChangeReceiver].
 func (s *Service) ChangeReceiver(ctx context.Context, name string, c api.ReceiverChange) (api.Receiver, error) {
+	if err := checkSameName("receiver", name, c.Name); err != nil {
+		return api.Receiver{}, err
+	}
 	if c.URL != nil {
 		if err := s.cfg.Outbound.CheckURL(*c.URL); err != nil {
 			return api.Receiver{}, err

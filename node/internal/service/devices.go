@@ -151,6 +151,12 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // a retry: the device is already renamed
 		d, err = s.store.FindDevice(*c.Name)
 	}
+	if err != nil {
+		return api.Device{}, deviceError(ref, err)
+	}
+	if err := checkSameFile(d, s.store.DeviceFile(d.Key), c); err != nil {
+		return api.Device{}, err
+	}
 	change := cluster.DeviceChange{
 		Details: c.Texts(), Networks: convertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock,
 	}
@@ -164,13 +170,26 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 	if lifts(change) && d.Enrolment.Pending {
 		return api.Device{}, errAwaitsApproval(d)
 	}
-	if err == nil && !isEmpty(change) { // an empty change also succeeds on a read-only store
-		err = s.changeDevices(ctx, s.store.Writer, []model.Device{d}, change, false)
-	}
-	if err != nil {
-		return api.Device{}, deviceError(ref, err)
+	if !isEmpty(change) { // an empty change also succeeds on a read-only store
+		if err := s.changeDevices(ctx, s.writer(c.DryRun), []model.Device{d}, change, false); err != nil {
+			return api.Device{}, deviceError(ref, err)
+		}
 	}
 	return s.ShowDevice(ctx, model.KeyString(d.Key))
+}
+
+// checkSameFile refuses a change that would take effect only with a new configuration file on the device.
+func checkSameFile(d model.Device, file model.DeviceFile, c api.DeviceChange) error {
+	otherKey := c.PublicKey != nil && *c.PublicKey != model.KeyString(d.Key)
+	if otherKey || (c.NoPresharedKey && d.PresharedKey != model.Key{}) {
+		return fault.Errorf(fault.Invalid, "run `gatemesh device rekey "+d.Name+"`",
+			"the device has other keys, and new keys need a new file")
+	}
+	if !devicefile.HasOptions(file, c.File) {
+		return fault.Errorf(fault.Invalid, "run `gatemesh device file "+d.Name+"`",
+			"the device's file has other options, and new options need a new file")
+	}
+	return nil
 }
 
 // RekeyDevice implements [api.RekeyDevice].
@@ -242,7 +261,7 @@ func (own ownKeys) check(key model.Key) error {
 func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
 	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
-	out.Watched = d.IsAlwaysOn()
+	out.PublicKey, out.Watched = out.ID, d.IsAlwaysOn()
 	v := s.cfg.SessionStats.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent

@@ -143,6 +143,15 @@ func (s *Service) oneGateway(ctx context.Context, id gateway.ID) (api.Gateway, e
 	return api.Gateway{}, gatewayError(id.String(), model.ErrNotFound)
 }
 
+// ShowGateway implements [api.ShowGateway].
+func (s *Service) ShowGateway(ctx context.Context, ref string) (api.Gateway, error) {
+	g, err := s.store.FindGateway(ref)
+	if err != nil {
+		return api.Gateway{}, gatewayError(ref, err)
+	}
+	return s.oneGateway(ctx, g.Node)
+}
+
 // ChangeGateway implements [api.ChangeGateway].
 func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayChange) (api.Gateway, error) {
 	r := s.running.Load()

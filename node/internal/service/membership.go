@@ -52,8 +52,8 @@ func (s *Service) AddGateway(ctx context.Context, a api.AdoptionTarget) (api.Add
 	return s.membership.AddGateway(ctx, a, parent)
 }
 
-// minTokenRef is the shortest ID prefix that identifies a token.
-const minTokenRef = 6
+// minIDPrefix is the least number of digits by which a request can name an ID.
+const minIDPrefix = 6
 
 // CreateToken implements [api.CreateToken].
 func (s *Service) CreateToken(ctx context.Context, want api.NewJoinToken) (out api.MintedJoinToken, err error) {
@@ -115,7 +115,7 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	var found []string
 	for _, t := range all {
 		_, join := s.membership.DescribeToken(t, nil)
-		if join && len(ref) >= minTokenRef && strings.HasPrefix(t.ID.String(), strings.ToLower(ref)) {
+		if join && len(ref) >= minIDPrefix && strings.HasPrefix(t.ID.String(), strings.ToLower(ref)) {
 			id, found = t.ID, append(found, t.ID.String())
 		}
 	}

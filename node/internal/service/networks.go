@@ -57,6 +57,9 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 
 // ChangeNetwork implements [api.ChangeNetwork].
 func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
+	if err := checkSameName("network", name, c.Name); err != nil {
+		return api.Network{}, err
+	}
 	gateways := s.store.Gateways()
 	edit := func(n *model.Network) (err error) {
 		want := definitionOf(*n, gateways)

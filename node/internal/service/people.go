@@ -84,7 +84,7 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 		return !r.From.Selects(p) && !r.To.Selects(p)
 	}))
 	if p.Source == model.SourceLocal {
-		u, err := s.showUser(p.Name)
+		u, err := s.ShowUser(ctx, p.Name)
 		if err != nil {
 			return out, err
 		}

@@ -3,9 +3,7 @@ package service
 import (
 	"context"
 	"io"
-	"slices"
 
-	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 )
@@ -45,12 +43,15 @@ func (s *Service) deviceRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ListAddresses, noInput(s.ListAddresses))
 	rpc.Serve(r, api.CreateInvitation, byInput(s.CreateInvitation))
 	rpc.Serve(r, api.ListInvitations, noInput(s.ListInvitations))
+	rpc.Serve(r, api.ShowInvitation, byRef(s.ShowInvitation))
 	rpc.Serve(r, api.RevokeInvitation, actionByRef(s.RevokeInvitation))
 	rpc.Serve(r, api.CreateEnrolKey, byInput(s.CreateEnrolKey))
 	rpc.Serve(r, api.PrintEnrolKey, s.PrintEnrolKey)
 	rpc.Serve(r, api.ListEnrolKeys, noInput(s.ListEnrolKeys))
+	rpc.Serve(r, api.ShowEnrolKey, byRef(s.ShowEnrolKey))
 	rpc.Serve(r, api.RevokeEnrolKey, actionByRef(s.RevokeEnrolKey))
 	rpc.Serve(r, api.ListOwnDevices, noInput(s.ListOwnDevices))
+	rpc.Serve(r, api.ShowOwnDevice, byRef(s.ShowOwnDevice))
 	rpc.Serve(r, api.AddOwnDevice, byInput(s.AddOwnDevice))
 	rpc.Serve(r, api.RemoveOwnDevice, actionByRef(s.RemoveOwnDevice))
 	rpc.Serve(r, api.LogInDevice, byRef(s.LogInDevice))
@@ -60,11 +61,10 @@ func (s *Service) deviceRoutes(r *rpc.Router) {
 
 func (s *Service) gatewayRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ListGateways, noInput(s.ListGateways))
+	rpc.Serve(r, api.ShowGateway, byRef(s.ShowGateway))
 	rpc.Serve(r, api.DrainGateway, byInput(s.Drain))
 	rpc.Serve(r, api.ShowConnections, byRef(s.Connections))
-	rpc.ServeEdit(r, api.ChangeGateway, s.ChangeGateway, func(ctx context.Context, ref string) (api.Gateway, error) {
-		return s.ChangeGateway(ctx, ref, api.GatewayChange{})
-	})
+	rpc.ServeEdit(r, api.ChangeGateway, s.ChangeGateway, s.ShowGateway)
 	rpc.Serve(r, api.SetRole, s.SetRole)
 	rpc.Serve(r, api.RemoveGateway, byRef(s.RemoveGateway))
 	rpc.Serve(r, api.ShowAdoptionCode, byInput(s.AdoptionCode))
@@ -76,12 +76,15 @@ func (s *Service) gatewayRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ResetGateway, byInput(s.ResetGateway))
 	rpc.Serve(r, api.CreateToken, byInput(s.CreateToken))
 	rpc.Serve(r, api.ListTokens, noInput(s.ListTokens))
+	rpc.Serve(r, api.ShowToken, byRef(s.ShowToken))
 	rpc.Serve(r, api.RevokeToken, byRef(s.RevokeToken))
 	rpc.Serve(r, api.ShowKeyRing, noInput(s.KeyRing))
+	rpc.Serve(r, api.ShowKey, byRef(s.ShowKey))
 	rpc.Serve(r, api.DraftEpoch, s.DraftEpoch)
 	rpc.Serve(r, api.RotateKey, s.RotateKey)
 	rpc.Serve(r, api.RetireKey, s.RetireKey)
 	rpc.Serve(r, api.ShowPolicy, noInput(s.ShowPolicy))
+	rpc.Serve(r, api.ShowPreference, byRef(s.ShowPreference))
 	rpc.Serve(r, api.SetPolicy, byInput(s.SetPolicy))
 	rpc.Serve(r, api.Prefer, s.Prefer)
 	rpc.Serve(r, api.RemovePreference, byRef(s.RemovePreference))
@@ -96,6 +99,7 @@ func (s *Service) networkRoutes(r *rpc.Router) {
 		return nil, s.RemoveNetwork(ctx, name, q.Force)
 	})
 	rpc.Serve(r, api.ListRules, noInput(s.ListRules))
+	rpc.Serve(r, api.ShowRule, byRef(s.ShowRule))
 	rpc.Serve(r, api.ChangeRules, byInput(s.ChangeRules))
 	rpc.Serve(r, api.TestRules, byInput(s.TestRules))
 	rpc.Serve(r, api.TraceDevice, s.TraceDevice)
@@ -113,7 +117,9 @@ func (s *Service) accountRoutes(r *rpc.Router) {
 	rpc.ServeLogins(r, s)
 	rpc.ServeOpenID(r, s)
 	rpc.Serve(r, api.ListUsers, noInput(s.ListUsers))
+	rpc.Serve(r, api.ShowUser, byRef(s.ShowUser))
 	rpc.Serve(r, api.ListGroups, noInput(s.ListGroups))
+	rpc.Serve(r, api.ShowGroup, byRef(s.ShowGroup))
 	rpc.Serve(r, api.ListPeople, noInput(s.ListPeople))
 	rpc.Serve(r, api.ShowPerson, byRef(s.ShowPerson))
 	rpc.Serve(r, api.AddUser, byInput(s.AddUser))
@@ -121,10 +127,11 @@ func (s *Service) accountRoutes(r *rpc.Router) {
 		return nil, s.SetPassword(ctx, name, p)
 	})
 	rpc.Serve(r, api.RemoveUser, actionByRef(s.RemoveUser))
-	rpc.ServeEdit(r, api.ChangeUser, s.ChangeUser, s.userByName)
+	rpc.ServeEdit(r, api.ChangeUser, s.ChangeUser, s.ShowUser)
 	rpc.Serve(r, api.RenewRecoveryCodes, byRef(s.RenewRecoveryCodes))
 	rpc.Serve(r, api.CreateLoginLink, byRef(s.CreateLoginLink))
 	rpc.Serve(r, api.ListLogins, noInput(s.ListLogins))
+	rpc.Serve(r, api.ShowLogin, byRef(s.ShowLogin))
 	rpc.Serve(r, api.RevokeLogin, actionByRef(s.RevokeLogin))
 	rpc.Serve(r, api.ChangeOwnPassword, actionByInput(s.ChangeOwnPassword))
 	rpc.Serve(r, api.NewTOTP, noInput(s.NewTOTP))
@@ -132,6 +139,7 @@ func (s *Service) accountRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.RenewOwnRecoveryCodes, byInput(s.RenewOwnRecoveryCodes))
 	rpc.Serve(r, api.CreateAPIToken, byInput(s.CreateAPIToken))
 	rpc.Serve(r, api.ListAPITokens, noInput(s.ListAPITokens))
+	rpc.Serve(r, api.ShowAPIToken, byRef(s.ShowAPIToken))
 	rpc.Serve(r, api.RevokeAPIToken, actionByRef(s.RevokeAPIToken))
 	rpc.Serve(r, api.ShowDirectory, noInput(s.Directory))
 	rpc.ServeEdit(r, api.SetDirectory,
@@ -146,6 +154,7 @@ func (s *Service) accountRoutes(r *rpc.Router) {
 
 func (s *Service) configRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ListSettings, noInput(s.ListSettings))
+	rpc.Serve(r, api.ShowSetting, byRef(s.ShowSetting))
 	rpc.ServeEdit(r, api.ChangeSettings,
 		byInput(s.ChangeSettings), func(ctx context.Context, _ string) (map[string]string, error) {
 			return s.settingValues(ctx)
@@ -155,6 +164,7 @@ func (s *Service) configRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.CheckConfig, byInput(s.CheckConfig))
 	rpc.Serve(r, api.ShowGatewayConfig, withSecrets(s.GatewayConfig))
 	rpc.Serve(r, api.ListConflicts, noInput(s.ListConflicts))
+	rpc.Serve(r, api.ShowConflict, byRef(s.ShowConflict))
 	rpc.Serve(r, api.ResolveConflict, s.ResolveConflict)
 	rpc.Serve(r, api.SyncStatus, noInput(s.SyncStatus))
 	rpc.Serve(r, api.Resync, byRef(s.Resync))
@@ -181,14 +191,18 @@ func (s *Service) monitorRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ListAudit, byInput(s.ListAudit))
 	rpc.Serve(r, api.VerifyAudit, noInput(s.VerifyAudit))
 	rpc.Serve(r, api.ListAlerts, byInput(s.ListAlerts))
+	rpc.Serve(r, api.ShowAlert, byRef(s.ShowAlert))
 	rpc.Serve(r, api.ListAlertRules, noInput(s.ListAlertRules))
+	rpc.Serve(r, api.ShowAlertRule, byRef(s.ShowAlertRule))
 	rpc.Serve(r, api.ChangeAlertRule, s.ChangeAlertRule)
 	rpc.Serve(r, api.ListReceivers, noInput(s.ListReceivers))
+	rpc.Serve(r, api.ShowReceiver, byRef(s.ShowReceiver))
 	rpc.Serve(r, api.AddReceiver, byInput(s.AddReceiver))
 	rpc.Serve(r, api.ChangeReceiver, s.ChangeReceiver)
 	rpc.Serve(r, api.RemoveReceiver, actionByRef(s.RemoveReceiver))
 	rpc.Serve(r, api.TestReceivers, byInput(s.TestReceivers))
 	rpc.Serve(r, api.ListSilences, noInput(s.ListSilences))
+	rpc.Serve(r, api.ShowSilence, byRef(s.ShowSilence))
 	rpc.Serve(r, api.AddSilence, byInput(s.AddSilence))
 	rpc.Serve(r, api.RemoveSilence, actionByRef(s.RemoveSilence))
 	rpc.ServeMetrics(r, s.Metrics)
@@ -230,14 +244,4 @@ func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) ([]api.D
 	}
 	all, err := s.ListDevices(ctx)
 	return all, len(all), err
-}
-
-func (s *Service) userByName(ctx context.Context, name string) (api.User, error) {
-	all, err := s.ListUsers(ctx)
-	if i := slices.IndexFunc(all, func(u api.User) bool { return u.Name == name }); i >= 0 {
-		return all[i], err
-	} else if err == nil {
-		err = fault.Errorf(fault.NotFound, "`gatemesh user list` lists them", "no user is called %q", name)
-	}
-	return api.User{}, err
 }

@@ -58,7 +58,8 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 	return out, nil
 }
 
-func (s *Service) showUser(name string) (api.User, error) {
+// ShowUser implements [api.ShowUser].
+func (s *Service) ShowUser(_ context.Context, name string) (api.User, error) {
 	u, err := s.store.User(name)
 	if err != nil {
 		return api.User{}, userError(name, err)
@@ -86,15 +87,16 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 		return api.User{}, userError(u.Name, err)
 	}
 	s.log.Info("user added", "user", u.Name, "role", u.Role)
-	return s.showUser(u.Name)
+	return s.ShowUser(ctx, u.Name)
 }
 
 // ChangeUser implements [api.ChangeUser].
 func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange) (api.User, error) {
-	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
-	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
+	change, err := s.planUserChange(ctx, name, c)
+	if err != nil {
+		return api.User{}, userError(name, err)
+	}
 	if c.ResetTOTP {
-		change.TOTP = new(string)
 		_, err := s.store.User(name)
 		if errors.Is(err, model.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
 			return s.resetCodesOf(ctx, name)
@@ -102,7 +104,7 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	}
 	s.demoting.Lock()
 	defer s.demoting.Unlock()
-	err := s.doOnce(ctx, func(ctx context.Context) error {
+	err = s.doOnce(ctx, func(ctx context.Context) error {
 		if c.Role != nil && *c.Role != api.RoleAdmin {
 			if err := access.CheckRole(*c.Role); err != nil {
 				return err
@@ -130,7 +132,33 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	if err != nil {
 		return api.User{}, userError(name, err)
 	}
-	return s.showUser(name)
+	return s.ShowUser(ctx, name)
+}
+
+// planUserChange returns the store's form of a change. It may hash a password, so no lock should be held.
+func (s *Service) planUserChange(ctx context.Context, name string, c api.UserChange) (cluster.UserChange, error) {
+	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
+	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
+	if c.ResetTOTP {
+		change.TOTP = new(string)
+	}
+	if err := checkSameName("user", name, c.Name); err != nil || c.Password == nil {
+		return change, err
+	}
+	if err := checkPassword(*c.Password); err != nil {
+		return change, err
+	}
+	old, err := s.store.User(name)
+	if err != nil {
+		return change, err
+	}
+	// A new hash of the same password would end the user's logins, and revive a password that an eviction has ended.
+	if same, err := access.CheckPassword(ctx, old.Verifier, *c.Password); err != nil || same {
+		return change, err
+	}
+	hash, err := access.HashPassword(ctx, *c.Password)
+	change.Verifier = &hash
+	return change, err
 }
 
 // changeGroups writes a change that includes groups. It refuses groups that would break an expectation or, unless force

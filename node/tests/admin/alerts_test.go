@@ -433,6 +433,7 @@ func TestFailingReceivers(t *testing.T) {
 			})
 			return ok
 		})
+		a.must(at.ShowAlert(a.T.Context(), nodetest.Must(at.ListAlerts(a.T.Context(), api.AlertQuery{}))[0].ID))
 		receivers, _ := at.ListReceivers(a.T.Context())
 		audit, _ := at.ListAudit(a.T.Context(), api.AuditQuery{})
 		if strings.Contains(fmt.Sprint(shown, receivers, audit), hookSecret) || a.Logged(hookSecret) > 0 {
@@ -446,6 +447,9 @@ func TestChangeReceiver(t *testing.T) {
 	withAlerts(t, "keeps the secret at its address", 1, func(a *alerted) {
 		g, ctx := a.Last(), a.T.Context()
 		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("http://moved/" + hookSecret)}))
+		if _, err := g.ChangeReceiver(ctx, "hook", api.ReceiverChange{Kind: api.ToSlack}); err == nil {
+			a.T.Error("another kind was accepted")
+		}
 		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{Severity: new("critical")}))
 		a.must(g.TestReceivers(ctx, api.ReceiverTest{}))
 		a.with(func() {

@@ -120,7 +120,7 @@ func deviceSubject() subject {
 		changes(one, "$name", `{"name":"$name-$side","note":"by $side"}`),
 		changes(one, "$name", `{"call_at":"$side.example.org:1","keepalive":25,"always_on":"yes","reset_clock":true,"download_limit":"20M","upload_limit":"2M"}`),
 		changes(one, "$name", `{"owner":{"id":"`+strings.Repeat("1", 32)+`","name":"$side"},"networks":["$prefix"]}`),
-		changes(one, "$name", `{"tags":["one","two","$side"]}`),
+		changes(one, "$name", `{"tags":["one","two","$side"],"public_key":"$first","file":{},"no_preshared_key":false}`),
 		changes(one, "$name", `{"expires":"2040-01-01T00:00:00Z"}`),
 		changes(many, "", `{"devices":["$name"],"name":"$side-$name","note":"$side","call_at":"$side.example.org:2","keepalive":5,"always_on":"no","download_limit":"5M","upload_limit":"1M"}`),
 		changes(many, "", `{"devices":["$name"],"owner":{"id":"`+strings.Repeat("2", 32)+`","name":"$side"},"networks":["$prefix"],"reset_clock":true}`),
@@ -154,7 +154,7 @@ func userSubject() subject {
 		changes(change, "$name", `{"role":"admin"}`),
 		changes(change, "$name", `{"join":["$side"]}`),
 		changes(change, "$name", `{"groups":["one","$side"]}`),
-		changes(change, "$name", `{"reset_totp":true}`),
+		changes(change, "$name", `{"reset_totp":true,"name":"$name","password":"korrekt pferd"}`),
 		restricts(change, "$name", `{"role":"user"}`, keeps("Role")),
 		restricts(change, "$name", `{"disabled":true}`, keeps("Disabled")),
 		restricts(change, "$name", `{"join":["needs-login"]}`, keeps("Groups/needs-login")),
@@ -174,7 +174,7 @@ func networkSubject() subject {
 	return subject{"network", 100, setUp, []edit{
 		changes(change, "$name", `{"prefixes":["$prefix","fd99:$n::/64"]}`),
 		changes(change, "$name", `{"via":["a","b"]}`),
-		changes(change, "$name", `{"probe":"$host"}`),
+		changes(change, "$name", `{"name":"$name","probe":"$host"}`),
 		lifts(change, "$name", `{"routed":false,"nat_addresses":[]}`), // these gateways have no kernel, so they can do neither
 		restricts(api.RemoveNetwork.Operation, "$name", "", removal),
 	}}

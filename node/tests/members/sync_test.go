@@ -263,6 +263,9 @@ func TestConflictsAfterASplit(t *testing.T) {
 		if _, err := b.ResolveConflict(ctx, same.ID, api.Resolution{Take: api.TakeOther}); !errors.As(err, &refused) || !strings.Contains(refused.Hint, same.IDs[1]) {
 			t.Error(err)
 		}
+		if shown, err := b.ShowConflict(ctx, x.ID[:8]); err != nil || shown.ID != x.ID {
+			t.Errorf("got %+v, %v", shown, err)
+		}
 		if _, err := b.ResolveConflict(ctx, x.ID[:8], api.Resolution{Take: api.TakeOther}); err != nil {
 			t.Fatal(err)
 		}

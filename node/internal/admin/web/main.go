@@ -1,4 +1,5 @@
 // Web builds the page: it writes src/types.ts from the operations of node/api, and bundles src into dist.
+// It also writes the OpenAPI document.
 //
 //	go generate ./node/internal/admin
 package main
@@ -15,6 +16,7 @@ import (
 	"github.com/andybalholm/brotli"
 	esbuild "github.com/evanw/esbuild/pkg/api"
 
+	"gatemesh/node/internal/admin/apidoc"
 	"gatemesh/node/internal/clientkind"
 )
 
@@ -36,7 +38,12 @@ func generate() (map[string][]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	names, err := operationNames()
+	source, err := apidoc.Read("../../../..")
+	if err != nil {
+		return nil, err
+	}
+	names := source.OperationIDs()
+	document, err := source.OpenAPI()
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +70,7 @@ func generate() (map[string][]byte, error) {
 	if faults := append(built.Errors, built.Warnings...); len(faults) > 0 {
 		return nil, errors.New(strings.Join(esbuild.FormatMessages(faults, esbuild.FormatMessagesOptions{}), ""))
 	}
-	files := map[string][]byte{"src/types.ts": []byte(typeScript(names))}
+	files := map[string][]byte{"src/types.ts": []byte(typeScript(names)), "../openapi.json": document}
 	for _, f := range built.OutputFiles {
 		name := "dist/" + filepath.Base(f.Path)
 		files[name] = f.Contents

@@ -6,41 +6,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"os"
-	"path/filepath"
 	"reflect"
-	"regexp"
 	"slices"
 	"strings"
 
 	"gatemesh/node/api"
 )
-
-// declaration matches the name and the pattern in the declaration of an operation.
-var declaration = regexp.MustCompile(`(\w+) += (?:op|list|stream|download)\[.*?\]\("([A-Z]+ /v1/[^"]*)"`)
-
-// operationNames returns the page's name for each operation, by pattern. The name is that of the operation's variable
-// in node/api, with a lower-case first letter. It is read from the source, because reflection cannot see variable
-// names.
-func operationNames() (map[string]string, error) {
-	names := map[string]string{}
-	files, _ := filepath.Glob("../../../api/*.go") // the pattern is valid
-	for _, file := range files {
-		source, err := os.ReadFile(file)
-		if err != nil {
-			return nil, err
-		}
-		for _, m := range declaration.FindAllStringSubmatch(string(source), -1) {
-			names[m[2]] = strings.ToLower(m[1][:1]) + m[1][1:]
-		}
-	}
-	for _, op := range api.All {
-		if names[op.String()] == "" {
-			return nil, fmt.Errorf("found no variable for %s in node/api", op)
-		}
-	}
-	return names, nil
-}
 
 // routeTable returns a JavaScript object with the method and path of each operation, by name.
 func routeTable(names map[string]string) string {

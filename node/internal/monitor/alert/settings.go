@@ -64,6 +64,10 @@ func (r receiver) summary() string {
 // resolved.
 func (r receiver) with(c api.ReceiverChange) (receiver, error) {
 	was := r.NewReceiver
+	if c.Kind != "" && c.Kind != r.Kind {
+		return r, fault.Errorf(fault.Invalid, "remove the receiver, and add it again",
+			"the kind of a receiver cannot be changed")
+	}
 	for field, value := range map[*string]*string{
 		&r.URL: c.URL, &r.User: c.User, &r.Secret: c.Secret, &r.CA: c.CA, &r.Certificate: c.Certificate, &r.Key: c.Key,
 		&r.Framing: c.Framing, &r.From: c.From, &r.Severity: c.Severity,

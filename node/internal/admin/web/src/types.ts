@@ -473,6 +473,7 @@ export interface Device {
   name: string
   named_by: string
   id: string
+  public_key: string
   addresses: Array<string> | null
   networks?: Array<string> | null
   unrouted?: Array<string> | null
@@ -543,6 +544,10 @@ export interface DeviceChange {
   upload_limit?: string | null
   networks?: Array<string> | null
   reset_clock?: boolean
+  dry_run?: boolean
+  public_key?: string | null
+  file?: FileOptions
+  no_preshared_key?: boolean
 }
 
 export interface DeviceClient {
@@ -1292,6 +1297,7 @@ export interface Network {
 }
 
 export interface NetworkChange {
+  name?: string
   prefixes?: Array<string> | null | null
   via?: Array<string> | null | null
   probe?: string | null
@@ -1563,26 +1569,44 @@ export interface Operations {
   setRole: { args: [ref: string, body: Input<RoleChange>]; out: RoleChanged }
   setTOTP: { args: [body: Input<TOTPChange>]; out: RecoveryCodes }
   setupLink: { args: []; out: Link }
+  showAPIToken: { args: [ref: string]; out: APIToken }
   showAdoptionCode: { args: [body: Input<AdoptionCodeQuery>]; out: AdoptionCode }
+  showAlert: { args: [ref: string]; out: ClusterAlert }
+  showAlertRule: { args: [ref: string]; out: AlertRule }
   showAuthority: { args: []; out: Authority }
   showCaller: { args: []; out: Caller }
   showClusterKey: { args: []; out: ClusterKey }
+  showConflict: { args: [ref: string]; out: Conflict }
   showConnections: { args: [ref: string]; out: Connections }
   showDNS: { args: []; out: DNS }
   showDevice: { args: [ref: string, query?: { transitions?: boolean }]; out: Device }
   showDeviceFacets: { args: []; out: DeviceFacets }
   showDirectory: { args: []; out: Directory }
+  showEnrolKey: { args: [ref: string]; out: EnrolKey }
+  showGateway: { args: [ref: string]; out: Gateway }
   showGatewayConfig: { args: [query?: { secrets?: boolean }]; out: GatewayConfig }
+  showGroup: { args: [ref: string]; out: Group }
   showHistory: { args: [query?: { of?: string; since?: string; until?: string; step?: number; top?: number }]; out: History }
+  showInvitation: { args: [ref: string]; out: Invitation }
+  showKey: { args: [ref: string]; out: Key }
   showKeyRing: { args: []; out: KeyRing }
+  showLogin: { args: [ref: string]; out: Login }
   showLoginMethods: { args: []; out: LoginMethods }
   showLoginPolicy: { args: []; out: LoginPolicy }
   showNetwork: { args: [ref: string]; out: Network }
   showOverview: { args: []; out: Overview }
+  showOwnDevice: { args: [ref: string]; out: Device }
   showPerson: { args: [ref: string]; out: PersonDetails }
   showPolicy: { args: []; out: Policy }
+  showPreference: { args: [ref: string]; out: Preference }
   showProgress: { args: []; out: Progress }
+  showReceiver: { args: [ref: string]; out: Receiver }
+  showRule: { args: [ref: string]; out: Rule }
+  showSetting: { args: [ref: string]; out: Setting }
+  showSilence: { args: [ref: string]; out: Silence }
   showStatus: { args: []; out: Status }
+  showToken: { args: [ref: string]; out: JoinToken }
+  showUser: { args: [ref: string]; out: User }
   syncStatus: { args: []; out: Sync }
   testDirectory: { args: [body: Input<DirectoryTest>]; out: Array<Check> }
   testReceivers: { args: [body: Input<ReceiverTest>]; out: Array<Check> }
@@ -1754,6 +1778,8 @@ export interface Receiver {
 }
 
 export interface ReceiverChange {
+  name?: string
+  kind?: string
   url?: string | null
   user?: string | null
   secret?: string | null
@@ -2107,6 +2133,8 @@ export interface User {
 }
 
 export interface UserChange {
+  name?: string
+  password?: string | null
   role?: string | null
   reset_totp?: boolean
   disabled?: boolean | null

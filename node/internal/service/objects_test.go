@@ -1,0 +1,51 @@
+package service_test
+
+import (
+	"bytes"
+	"net/netip"
+	"testing"
+
+	"gatemesh/node/api"
+)
+
+func TestUpdateRefusesFixedFields(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
+		ctx, note := t.Context(), api.Details{Note: new("changed")}
+		s.add("till")
+		before := s.store.Digest()
+		for _, c := range []api.DeviceChange{
+			{PublicKey: new(newPublicKey())},
+			{NoPresharedKey: true},
+			{File: api.FileOptions{MTU: new(1300)}},
+			{File: api.FileOptions{Endpoint: new("192.0.2.1:5")}},
+			{File: api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}},
+		} {
+			c.Details = note
+			wantRefusal(t, errorOf(s.ChangeDevice(ctx, "till", c)), "need a new file")
+		}
+		must(s.ChangeDevice(ctx, "till", api.DeviceChange{Details: note, DryRun: true}))
+		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", api.UserChange{Name: "x", Join: []string{"x"}})), "renamed")
+		wantRefusal(t, errorOf(s.ChangeNetwork(ctx, "lan", api.NetworkChange{Name: "x"})), "renamed")
+		wantRefusal(t, errorOf(s.ChangeReceiver(ctx, "hook", api.ReceiverChange{Name: "x"})), "renamed")
+		if !bytes.Equal(before, s.store.Digest()) {
+			t.Error("the store has changed")
+		}
+	})
+}
+
+func TestOnlyAnotherPasswordEndsLogins(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, login api.NewLogin) {
+		ctx := t.Context()
+		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("")})), "too short")
+		badRole := api.UserChange{Password: new("another password"), Role: new("king")}
+		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", badRole)), "king")
+		must(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("korrekt pferd"), Role: new(api.RoleAdmin)}))
+		noError(t, errorOf(s.Authenticate(ctx, login.Token)))
+
+		must(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("another password"), Groups: []string{"sales"}}))
+		if _, err := s.Authenticate(ctx, login.Token); err == nil {
+			t.Error("the login has outlasted its password")
+		}
+		must(s.Login(ctx, api.Credentials{Name: "anna", Password: "another password"}))
+	})
+}
