@@ -12,7 +12,7 @@ COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /out/gatemesh /usr/local/bin/gatemesh
 COPY --from=build /out/doc /usr/share/doc/gatemesh
 COPY --from=build --chown=65532:65532 /out/data /data
-ENV PATH=/usr/local/bin GATEMESH_DATA=/data container=oci
+ENV PATH=/usr/local/bin GATEMESH_DATA=/data GATEMESH_SUPERVISED=true container=oci
 USER 65532:65532
 VOLUME /data
 EXPOSE 51820/udp 51820/tcp 7946/tcp 7946/udp 7443/tcp

@@ -18,6 +18,12 @@ import (
 // without flags.
 type savedFlags map[string]string
 
+// supervisedEnv is "true" where a supervisor repeats its flags at every start: in the systemd unit and in the image.
+const supervisedEnv = "GATEMESH_SUPERVISED"
+
+// supervisedKey is the entry of savedFlags that lists the flags of the last supervised start.
+const supervisedKey = "supervised"
+
 func loadSavedFlags(dir string) (savedFlags, error) {
 	path := filepath.Join(dir, datadir.FlagsFile)
 	b, err := private.ReadFile(path)

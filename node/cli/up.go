@@ -96,6 +96,7 @@ func up(c *cli.Context) error {
 	if given.saved, err = loadSavedFlags(data); err != nil {
 		return err
 	}
+	given.replaceSupervisedFlags()
 	cfg, err := upConfig(given, data)
 	if err != nil {
 		return err

@@ -109,6 +109,19 @@ func (s upSettings) flagValue(flag string) string {
 	return fmt.Sprint(s.c.Value(flag))
 }
 
+// replaceSupervisedFlags deletes the saved flags of the last supervised start, if this start is supervised too. So a
+// flag ends when the supervisor no longer gives it. Such flags are saved only for `doctor` and for a start by hand.
+func (s upSettings) replaceSupervisedFlags() {
+	if os.Getenv(supervisedEnv) != "true" {
+		return
+	}
+	for name := range strings.FieldsSeq(s.saved[supervisedKey]) {
+		delete(s.saved, name)
+	}
+	given := slices.DeleteFunc(settingKeys(s.c.Command), func(name string) bool { return s.flagValue(name) == "" })
+	s.saved[supervisedKey] = strings.Join(given, " ")
+}
+
 // forThisStart returns a setting given for this start, or "" if there is none. It neither reads nor updates the saved
 // flags.
 func (s upSettings) forThisStart(flag string) string {
