@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -20,49 +21,71 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// kubernetes is a kube-apiserver with its etcd, and nothing that would run pods.
+// kubernetes is a kube-apiserver with its etcd. It runs no pods before startNodes.
 type kubernetes struct {
 	t    *testing.T
+	lab  *labtest.Lab
 	node *labtest.Node
+	dir  string   // the working and home directory of scripts, with a copy of the chart
 	env  []string // for kubectl, helm and gatemesh
 }
 
 func startKubernetes(t *testing.T, lab *labtest.Lab) *kubernetes {
-	dir, node := t.TempDir(), lab.Node("control", labtest.LAN, 90)
-	write := func(name string, content []byte) string {
-		path := filepath.Join(dir, name)
-		if err := os.WriteFile(path, content, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		return path
+	dir, node := t.TempDir(), lab.Node("control", labtest.Internet|labtest.LAN, 90)
+	k := &kubernetes{t: t, lab: lab, node: node, dir: dir}
+	if err := os.CopyFS(filepath.Join(dir, "packaging/helm"), os.DirFS("helm")); err != nil {
+		t.Fatal(err)
 	}
 	signer, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
 	}
-	key := write("signer.pem", pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(signer)}))
+	key := k.write("signer.pem",
+		pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(signer)}))
 	token := rand.Text()
 	node.Start("etcd", nil, "etcd", "--unsafe-no-fsync", "--data-dir", filepath.Join(dir, "etcd"))
 	node.Start("kube-apiserver", nil, "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir="+dir,
-		"--bind-address=127.0.0.1", "--advertise-address="+node.LAN.String(), "--endpoint-reconciler-type=none",
-		"--service-cluster-ip-range=10.96.0.0/24", "--token-auth-file="+write("tokens", []byte(token+",admin,1,system:masters\n")),
+		"--advertise-address="+node.LAN.String(), "--kubelet-preferred-address-types=InternalIP",
+		"--service-cluster-ip-range=10.96.0.0/24",
+		"--token-auth-file="+k.write("tokens", []byte(token+",admin,1,system:masters\n")),
 		"--service-account-key-file="+key, "--service-account-signing-key-file="+key, "--service-account-issuer=https://localhost")
-	config := write("config", fmt.Appendf(nil, `{"apiVersion": "v1", "kind": "Config", "current-context": "c",
-		"clusters": [{"name": "c", "cluster": {"server": "https://127.0.0.1:6443", "certificate-authority": "apiserver.crt"}}],
-		"users": [{"name": "c", "user": {"token": %q}}], "contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}]}`, token))
+	config := k.write("config", fmt.Appendf(nil, `{"apiVersion": "v1", "kind": "Config", "current-context": "c",
+		"clusters": [{"name": "c", "cluster": {"server": "https://%s:6443", "certificate-authority": "apiserver.crt"}}],
+		"users": [{"name": "c", "user": {"token": %q}}],
+		"contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}]}`,
+		node.LAN, token))
 	program := node.Gateway("unused", 0).Program()
-	k := &kubernetes{t, node, []string{"HOME=" + dir, "KUBECONFIG=" + config, "PATH=" + filepath.Dir(program) + ":" + os.Getenv("PATH")}}
-	lab.Eventually(5*time.Minute, "kube-apiserver is ready", func() bool {
-		_, err := k.try("sleep 1; kubectl get --raw /readyz")
-		return err == nil
-	})
+	k.env = []string{"HOME=" + dir, "KUBECONFIG=" + config, "PATH=" + filepath.Dir(program) + ":" + os.Getenv("PATH")}
+	k.await("kubectl get --raw /readyz")
 	return k
 }
 
-// try runs a shell script at the top of the repository.
+// write writes a file for the scripts, and returns its path.
+func (k *kubernetes) write(name string, content []byte) string {
+	k.t.Helper()
+	path := filepath.Join(k.dir, name)
+	if err := os.WriteFile(path, content, 0o600); err != nil {
+		k.t.Fatal(err)
+	}
+	return path
+}
+
+// await repeats a script until it succeeds.
+func (k *kubernetes) await(script string) {
+	k.t.Helper()
+	succeeds := func() bool {
+		_, err := k.try("sleep 1; " + script)
+		return err == nil
+	}
+	if !k.lab.Within(5*time.Minute, succeeds) {
+		k.run(script)
+	}
+}
+
+// try runs a shell script beside the API server.
 func (k *kubernetes) try(script string) (string, error) {
 	cmd := k.node.Command(k.t.Context(), "bash", "-eo", "pipefail", "-c", script)
-	cmd.Dir, cmd.Env = "..", k.env
+	cmd.Dir, cmd.Env = k.dir, k.env
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -104,6 +127,11 @@ func (k *kubernetes) checkValues() {
 		"image=i":                          "set public to the HOST:PORT",
 		"public=h:1":                       "set image to the image",
 		"image=i,public=h:1,replica=2":     "replica",
+
+		"image=i,public=h:1,page.url=https://h:8443,page.ingress.enabled=true,config.file=x": "",
+		"image=i,public=h:1,page.ingress.enabled=true":                                       "set page.url",
+		"image=i,public=h:1,page.service.type=LoadBalancer":                                  "set page.url",
+		"image=i,public=h:1,page.url=http://h":                                               "/page/url",
 	} {
 		out, err := k.try("helm template -n strict vpn packaging/helm/gatemesh --set '" + values +
 			"' | kubectl -n strict create --dry-run=server --warnings-as-errors -f -")
@@ -114,15 +142,56 @@ func (k *kubernetes) checkValues() {
 	}
 }
 
-// TestChart runs the commands of the page against a real kube-apiserver, and the pods that it describes as processes.
+// usualValues has a marker of the form my-… in each value that the chart passes on.
+const usualValues = `
+image: i
+public: h:1
+service: {loadBalancerClass: example.org/my-class}
+page:
+  url: https://my-host
+  tlsSecret: my-certificate
+  service: {type: LoadBalancer, annotations: {a: my-balancer}, loadBalancerSourceRanges: [192.0.2.0/24]}
+  ingress: {enabled: true, className: my-controller, annotations: {a: my-ingress}}
+config: {file: x, secret: my-secret, podLabels: {a: my-job-label}, podAnnotations: {a: my-job-annotation}}
+nodeAffinity:
+  requiredDuringSchedulingIgnoredDuringExecution:
+    nodeSelectorTerms: [{matchExpressions: [{key: my-node, operator: Exists}]}]
+topologySpreadConstraints: [{maxSkew: 1, topologyKey: my-zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {}}]
+priorityClassName: my-priority
+serviceAccountName: my-account
+podLabels: {a: my-label}
+podAnnotations: {a: my-annotation}
+seLinuxOptions: {level: my-level}
+extraEnv: [{name: A, value: my-variable}]
+extraVolumes: [{name: a, configMap: {name: my-volume}}]
+extraVolumeMounts: [{name: a, mountPath: /my-mount}]
+`
+
+// checkUsualValues checks that the server accepts and keeps each of usualValues.
+func (k *kubernetes) checkUsualValues() {
+	out := k.run("helm template -n strict vpn packaging/helm/gatemesh -f " + k.write("usual", []byte(usualValues)) +
+		" | kubectl -n strict create --dry-run=server --warnings-as-errors -o yaml -f -")
+	for _, marker := range regexp.MustCompile(`my-[a-z-]+|192.0.2.0/24`).FindAllString(usualValues, -1) {
+		if !strings.Contains(out, marker) {
+			k.t.Errorf("no object has the value %s", marker)
+		}
+	}
+}
+
+// TestChart gives the chart to a real kube-apiserver, and runs its pods as processes. So it needs no kubelet, and can
+// start many new clusters.
 func TestChart(t *testing.T) {
 	testenv.SkipUnlessLong(t, "it starts a kube-apiserver")
 	testenv.NeedPrograms(t, "etcd", "kube-apiserver", "kubectl", "helm")
-	lab, page := labtest.New(t), pageBlocks(t, "In Kubernetes")
-	install, use, upgradeAndRemove := page[0], page[1], page[2]
+	lab := labtest.New(t)
 	k := startKubernetes(t, lab)
 	k.checkValues()
-	k.run(install)
+	k.checkUsualValues()
+	k.run(`kubectl create namespace gatemesh
+		gatemesh key generate | kubectl -n gatemesh create secret generic gatemesh-key --from-file=key=/dev/stdin
+		helm install -n gatemesh gatemesh packaging/helm/gatemesh --set image=i,public=vpn.example.org:51820`)
+	open := k.run("kubectl -n gatemesh get -o name services,ingresses")
+	lab.Must(open == "service/gatemesh\nservice/gatemesh-mesh\n", "by default nothing leads to the page: %q", open)
 	set := newStatefulSet(t, lab, k)
 
 	var took labtest.Durations
@@ -132,7 +201,7 @@ func TestChart(t *testing.T) {
 	}
 	t.Logf("%d simultaneous starts made one cluster each: %v", len(took), took)
 
-	file := set.exec(use)
+	file := set.pods[0].CLI("device", "add", "laptop")
 	conf, err := labtest.ParseConfig(file)
 	if err != nil || conf.Peers[0].Endpoint != "vpn.example.org:51820" {
 		t.Fatalf("the device's file: %v, endpoints %+v", err, conf.Peers)
@@ -153,7 +222,7 @@ func TestChart(t *testing.T) {
 		t.Errorf("after all pods have moved to new addresses there are %d devices, want 1", len(devices))
 	}
 
-	k.run(upgradeAndRemove)
+	k.run("helm uninstall -n gatemesh gatemesh")
 	if left := k.run("kubectl -n gatemesh get -o name statefulsets,services,poddisruptionbudgets,secrets"); left != "secret/gatemesh-key\n" {
 		t.Errorf("after uninstalling: %s", left)
 	}

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -98,28 +97,28 @@ func newPodmanHost(t *testing.T, lab *labtest.Lab, n int) *podmanHost {
 	return h
 }
 
+// writeBuildStage writes the files of the Containerfile's first stage to the directory "stage" in dir.
+func writeBuildStage(t *testing.T, dir string) {
+	t.Helper()
+	bashIn(t, "..", `CGO_ENABLED=0 go build -trimpath -ldflags='-s -w' -o "$1/out/gatemesh" .
+		mkdir -m 700 "$1/out/data"
+		install -D -m 644 -t "$1/out/doc" LICENSE
+		install -D -m 644 -t "$1/etc/ssl/certs" /etc/ssl/certs/ca-certificates.crt`, filepath.Join(dir, "stage"))
+}
+
 // writeCheckout writes what the page's commands read. There may be no registry, so in the Containerfile a stage that
 // copies a program and certificates from this machine takes the place of the stage that compiles.
 func (h *podmanHost) writeCheckout() {
 	h.t.Helper()
-	build := exec.Command("go", "build", "-trimpath", "-ldflags=-s -w", "-o", filepath.Join(h.dir, "stage/out/gatemesh"), "..")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := build.CombinedOutput(); err != nil {
-		h.t.Fatalf("build the program: %v\n%s", err, out)
-	}
-	const certificates = "/etc/ssl/certs/ca-certificates.crt"
-	containerfile, err1 := os.ReadFile("../Containerfile")
-	roots, err2 := os.ReadFile(certificates)
-	if err := errors.Join(err1, err2, os.Mkdir(filepath.Join(h.dir, "stage/out/data"), 0o700),
-		os.CopyFS(filepath.Join(h.dir, "packaging/compose"), os.DirFS("compose"))); err != nil {
+	writeBuildStage(h.t, h.dir)
+	containerfile, err := os.ReadFile("../Containerfile")
+	if err := errors.Join(err, os.CopyFS(filepath.Join(h.dir, "packaging/compose"), os.DirFS("compose"))); err != nil {
 		h.t.Fatal(err)
 	}
 	_, final, ok := strings.Cut(string(containerfile), "\nFROM scratch\n")
 	if !ok {
 		h.t.Fatal("the Containerfile has no stage FROM scratch")
 	}
-	h.write("stage/out/doc/LICENSE", "")
-	h.write("stage"+certificates, string(roots))
 	h.write("Containerfile", "FROM scratch AS build\nCOPY stage/ /\nFROM scratch\n"+final)
 }
 

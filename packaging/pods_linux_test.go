@@ -255,16 +255,3 @@ func (s *statefulSet) passes(pod *labtest.Gateway, probe struct{ Path, Port stri
 	}
 	return false
 }
-
-// exec runs lines of `kubectl exec` for the first pod, and returns the output of the last line.
-func (s *statefulSet) exec(script string) (out string) {
-	for line := range strings.Lines(script) {
-		command, ok := strings.CutPrefix(strings.TrimPrefix(line, "(umask 077; "), "kubectl -n gatemesh exec "+s.pods[0].Name+" -- gatemesh ")
-		if !ok {
-			s.t.Fatalf("not a command for the first pod: %s", line)
-		}
-		command, _, _ = strings.Cut(command, ">")
-		out = s.pods[0].CLI(strings.Fields(command)...)
-	}
-	return out
-}

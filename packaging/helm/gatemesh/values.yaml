@@ -2,6 +2,7 @@
 
 # The image that was built from the Containerfile, with its tag. Required.
 image: ""
+imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
 replicas: 3
@@ -17,6 +18,41 @@ service:
   port: 51820
   nodePort: null
   annotations: {}
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+
+# The web page and the API.
+page:
+  # https://HOST[:PORT] at which people reach the page, for invitations and OpenID. Without it the page has no Service.
+  url: ""
+  # A Secret of the type kubernetes.io/tls, for the gateways and the Ingress. Without it the gateways use the cluster's
+  # own authority, and the Ingress its controller's default certificate.
+  tlsSecret: ""
+  service:
+    type: ClusterIP # or LoadBalancer, NodePort
+    port: 443
+    nodePort: null
+    annotations: {}
+    loadBalancerClass: ""
+    loadBalancerSourceRanges: []
+  # For the host of `url`. The controller must connect to the pods by HTTPS.
+  ingress:
+    enabled: false
+    className: ""
+    annotations:
+      nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+
+# A Job runs `gatemesh config apply` after each installation, upgrade and rollback.
+config:
+  # The text of the configuration file, as from --set-file config.file=cluster.toml. Without it there is no Job.
+  file: ""
+  # A Secret whose fields the file reads as "file:FIELD". Only the Job mounts it.
+  secret: ""
+  # merge keeps what a section of the file omits. remove removes it, even if it was added on the page.
+  mode: merge
+  # The Job's pod gets neither podLabels nor podAnnotations.
+  podLabels: {}
+  podAnnotations: {}
 
 # If not 0, there is no Service for devices. Each gateway listens at this port of its node, and without `public` device files
 # name the nodes' addresses. Pod Security "baseline" forbids host ports.
@@ -45,8 +81,19 @@ resources:
     memory: 256Mi
 
 nodeSelector: {}
+nodeAffinity: {}
 tolerations: []
+topologySpreadConstraints: []
+priorityClassName: ""
+serviceAccountName: "" # of an existing account; the pods get no token
+podLabels: {}
+podAnnotations: {}
 
-# Further flags of `gatemesh up`. A gateway saves its flags in its volume, so deleting a flag here leaves it in force. Give the
-# value that switches it off, such as --standby=false.
+# Where SELinux is enforced, set a level such as "s0:c123,c456", because the Job shares the first gateway's volume.
+seLinuxOptions: {}
+
+# Further flags of `gatemesh up`, such as --capacity=2000. A flag ends when it is deleted here.
 extraArgs: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

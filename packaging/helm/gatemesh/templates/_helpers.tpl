@@ -22,3 +22,58 @@ topologyKey: kubernetes.io/hostname
 labelSelector:
   matchLabels: {{- include "gatemesh.labels" . | nindent 4 }}
 {{- end }}
+
+{{/* The fields that the pods of the gateways and of the Job share. */}}
+{{- define "gatemesh.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false # their variables would begin with GATEMESH_, like those of flags
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+tolerations: {{ toJson .Values.tolerations }}
+priorityClassName: {{ quote .Values.priorityClassName }}
+serviceAccountName: {{ .Values.serviceAccountName | default "default" | quote }}
+{{- end }}
+
+{{/* The part of a pod's securityContext that gives access to a gateway's data directory. */}}
+{{- define "gatemesh.user" -}}
+{{- $id := ternary 0 65532 (eq .Values.dataplane "tun") -}}
+seccompProfile: { type: RuntimeDefault }
+runAsNonRoot: {{ ne $id 0 }}
+runAsUser: {{ $id }}
+runAsGroup: {{ $id }}
+{{- with .Values.seLinuxOptions }}
+seLinuxOptions: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The fields of a Service that say who reaches it. The argument is `service` or `page.service`. */}}
+{{- define "gatemesh.exposure" -}}
+type: {{ .type }}
+{{- if ne .type "ClusterIP" }}
+externalTrafficPolicy: Local # keeps the addresses of clients
+{{- end }}
+{{- with .loadBalancerClass }}
+loadBalancerClass: {{ quote . }}
+{{- end }}
+{{- with .loadBalancerSourceRanges }}
+loadBalancerSourceRanges: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* A container of the Job, without its name and arguments. */}}
+{{- define "gatemesh.jobContainer" -}}
+image: {{ quote .Values.image }}
+imagePullPolicy: {{ .Values.imagePullPolicy }}
+env:
+  - { name: GATEMESH_DATA, value: /data/gateway }
+resources:
+  requests: { cpu: 10m, memory: 32Mi } # the pod must fit beside the gateway
+  limits: {{ .Values.resources.limits | default dict | toJson }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+terminationMessagePolicy: FallbackToLogsOnError
+volumeMounts:
+  - { name: data, mountPath: /data, readOnly: true }
+  - { name: config, mountPath: /etc/gatemesh, readOnly: true }
+{{- end }}

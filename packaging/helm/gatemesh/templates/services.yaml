@@ -23,8 +23,7 @@ metadata:
   labels: {{- include "gatemesh.labels" . | nindent 4 }}
   annotations: {{ toJson .Values.service.annotations }}
 spec:
-  type: {{ .Values.service.type }}
-  externalTrafficPolicy: Local # keeps the addresses of devices
+  {{- include "gatemesh.exposure" .Values.service | nindent 2 }}
   selector: {{- include "gatemesh.labels" . | nindent 4 }}
   ports:
     {{- range $port, $protocol := dict "wireguard" "UDP" "clients" "TCP" }}

@@ -14,15 +14,15 @@ spec:
     matchLabels: {{- include "gatemesh.labels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "gatemesh.labels" . | nindent 8 }}
+      labels: {{ merge (include "gatemesh.labels" . | fromYaml) .Values.podLabels | toJson }}
+      annotations: {{ toJson .Values.podAnnotations }}
     spec:
       terminationGracePeriodSeconds: 60 # a gateway hands its devices over, and waits for the load balancer
-      automountServiceAccountToken: false
-      enableServiceLinks: false # their variables would begin with GATEMESH_, like those of flags
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      {{- include "gatemesh.pod" . | nindent 6 }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
+      topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       affinity:
+        nodeAffinity: {{ toJson .Values.nodeAffinity }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -33,17 +33,12 @@ spec:
               podAffinityTerm: {{- include "gatemesh.otherGateways" . | nindent 16 }}
           {{- end }}
       securityContext:
-        seccompProfile: { type: RuntimeDefault }
+        {{- include "gatemesh.user" . | nindent 8 }}
         {{- if $tun }}
-        runAsUser: 0
-        runAsGroup: 0
         sysctls:
           - { name: net.ipv4.ip_forward, value: "1" }
           - { name: net.ipv6.conf.all.forwarding, value: "1" }
         {{- else }}
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch # otherwise every start makes the keys readable by the group
         sysctls:
@@ -52,6 +47,7 @@ spec:
       containers:
         - name: gatemesh
           image: {{ required "set image to the image that you have built from the Containerfile" .Values.image | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
           args:
             - up
             - --name=$(POD_NAME)
@@ -63,6 +59,16 @@ spec:
             - --dataplane={{ .Values.dataplane }}
             - --health=:8080
             - --health-metrics={{ .Values.serviceMonitor.enabled }}
+            {{- if $tun }}
+            - --forwarding=tunnel # the pod does not route for its neighbours
+            {{- end }}
+            {{- with .Values.page.url }}
+            - {{ printf "--admin-url=%s" . | quote }}
+            {{- end }}
+            {{- if .Values.page.tlsSecret }}
+            - --admin-cert=/etc/gatemesh/tls/tls.crt
+            - --admin-key=/etc/gatemesh/tls/tls.key
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -78,6 +84,7 @@ spec:
             - name: HOST_IP
               valueFrom:
                 fieldRef: { fieldPath: status.hostIP }
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - { name: wireguard, containerPort: 51820, protocol: UDP{{ with .Values.hostPort }}, hostPort: {{ int . }}{{ end }} }
             - { name: clients, containerPort: 51820, protocol: TCP{{ with .Values.hostPort }}, hostPort: {{ int . }}{{ end }} }
@@ -95,6 +102,9 @@ spec:
             timeoutSeconds: 5
           readinessProbe:
             httpGet: { path: /readyz, port: health }
+            {{- if .Values.hostPort }}
+            initialDelaySeconds: 30 # each device's keepalive reaches this gateway before the next gateway stops
+            {{- end }}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
@@ -111,10 +121,21 @@ spec:
             - { name: data, mountPath: /data }
             {{- if $tun }}
             - { name: tun, mountPath: /dev/net/tun }
+            {{- end }}
+            {{- if .Values.page.tlsSecret }}
+            - { name: tls, mountPath: /etc/gatemesh/tls, readOnly: true }
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
+        {{- if $tun }}
         - name: tun
           hostPath: { path: /dev/net/tun, type: CharDevice }
-            {{- end }}
+        {{- end }}
+        {{- with .Values.page.tlsSecret }}
+        - name: tls
+          secret: { secretName: {{ quote . }}, defaultMode: 0440 }
+        {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
     - metadata:
         name: data
