@@ -50,9 +50,9 @@ type Config struct {
 	// lets the kernel choose the source address again. It keeps a virtual source address, because the kernel would
 	// never choose one. The function must not block; nil: no virtual addresses.
 	Virtual func(netip.Addr) bool
-	// Wanted is called with the destination of a packet that is dropped because the device has no session. It should
-	// return true if a handshake with that device is about to be initiated; no ICMP error is sent in that case. It runs
-	// on the packet path and must not block. A nil function counts as returning false.
+	// Wanted is called with the destination of a packet that is dropped only because the device has no session. It
+	// should return true if a handshake with that device is about to be initiated; no ICMP error is sent in that case.
+	// It runs on the packet path and must not block. A nil function counts as returning false.
 	Wanted func(netip.Addr) bool
 	// Track prepares an exit, which may be this gateway, for flows that began at another exit; see [TrackFunc]. nil:
 	// exits need no preparation.

@@ -394,6 +394,13 @@ func (e *Engine) wanted(pkt []byte) bool {
 	return ok && e.cfg.Wanted != nil && e.cfg.Wanted(dst)
 }
 
+// wantedByHost is like wanted, for a packet from the TUN. Such a packet has not passed the filter yet, and must not
+// cause a handshake if the rules forbid it.
+func (e *Engine) wantedByHost(pkt []byte) bool {
+	var p filter.Packet
+	return p.Parse(pkt) > 0 && e.routes.policy.Load().PassesWithoutFlows(&p) && e.wanted(pkt)
+}
+
 // writeUnreachables writes the errors to the TUN.
 func (t *transmitter) writeUnreachables() {
 	u, e := &t.unreachables, t.engine

@@ -91,6 +91,23 @@ func TestNextHop(t *testing.T) {
 	check("and at the destination", far, "10.0.0.4", "10.0.0.2", 1, hop{})
 }
 
+func TestOnlyAllowedPacketsAskForAHandshake(t *testing.T) {
+	e, asked := idle(t), false
+	discardEdges(e)
+	e.cfg.Wanted = func(netip.Addr) bool { asked = true; return true }
+	for _, hairpin := range []bool{false, true} {
+		e.SetFilter(filter.Compile(openPolicy()), hairpin)
+		for source, allowed := range map[string]bool{"192.0.2.9": true, "198.51.100.9": false} {
+			asked = false
+			pkt := udpPacket(source, "10.0.0.5", 1, 7, 0)
+			(&transmitter{engine: e}).sendBatch([][]byte{withRoom(pkt)}, []int{len(pkt)}, e.now())
+			if asked != allowed {
+				t.Errorf("hairpin %t: a packet from %s asks for a handshake: %t", hairpin, source, asked)
+			}
+		}
+	}
+}
+
 // A device whose AllowedIPs include the gateway's address sends its datagrams through its own tunnel.
 func TestOwnDatagramsDoNotLoop(t *testing.T) {
 	e := idle(t)

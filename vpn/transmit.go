@@ -116,7 +116,7 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 && !t.engine.takeUndelivered(h, b[headerSize:headerSize+n]) {
 				t.engine.countDropped(h)
-				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.engine.wanted(packet) {
+				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.engine.wantedByHost(packet) {
 					t.add(packet, now)
 				}
 			}

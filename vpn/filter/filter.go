@@ -314,6 +314,21 @@ func (f *Filter) Pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	return passes
 }
 
+// PassesWithoutFlows reports whether Pass would let a packet pass to a device that has no flows. It records nothing.
+func (f *Filter) PassesWithoutFlows(p *Packet) bool {
+	if f == nil {
+		return true
+	}
+	if p.kind == misleading || p.kind == icmpError {
+		return false
+	}
+	forth, allowed := f.decideBoth(p, ToDevice)
+	if p.Protocol == TCP && p.kind == following { // see Flows.admitUnknown
+		return allowed != 0 && !forth.guarded()
+	}
+	return forth.Allowed
+}
+
 // Facts is what Evaluate finds out about a packet besides the verdict.
 type Facts struct {
 	WithDevice bool // the packet's other end is a device

@@ -214,6 +214,9 @@ func TestAgainstReference(t *testing.T) {
 				now += rapid.SampledFrom([]time.Duration{0, 0, 0, refreshAfter, 3 * refreshAfter}).Draw(t, "pause")
 				var p Packet
 				p.Parse(f.packet(d, opens))
+				if d == ToDevice && filter.PassesWithoutFlows(&p) != filter.pass(&p, d, new(Flows), now) {
+					t.Fatalf("%+v passes without flows: %v", p, filter.PassesWithoutFlows(&p))
+				}
 				asked := d
 				if d == ToDevice && rapid.Bool().Draw(t, "from a network") {
 					asked = FromNetwork

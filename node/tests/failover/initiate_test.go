@@ -89,7 +89,10 @@ func TestOutgoingHandshakes(t *testing.T) {
 		setCalls(f, "10.1.0.1:7", "")
 		wantSent(f, seen, 2*time.Minute, initiation, 3, f.Last())
 		d := boot(nodetest.OnlyAnswers)
-		tun.Inject(vpntest.EchoRequest(nodetest.Inner, d.Inner, 1, 1, nil))
+		tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 1, nil))
+		wantSent(f, seen, time.Second, initiation, 0, f.Last()) // no rule allows the packet
+		nodetest.AllowLAN(f.T, f.Last())
+		tun.Inject(vpntest.EchoRequest(nodetest.LANAddr, d.Inner, 1, 2, nil))
 		wantSent(f, seen, 50*time.Millisecond, initiation, 1, f.Last())
 		f.RepliesWithin(20*time.Millisecond, d)
 	}, func(c *node.Config) { tun = vpntest.NewEchoTUN(0); c.TUN = tun })
