@@ -251,16 +251,20 @@ func (m *importedFlows) renew(k Key, now time.Duration, create bool) *filter.Flo
 
 // giveTo merges the imported flows into p. The copy is kept until p has keys, because the handshake may fail and the
 // device may stay with its current owner. Called with p.mu held.
-func (m *importedFlows) giveTo(p *peer, now time.Duration) {
+//
+// Tables that two gateways have begun independently, as in a split, cannot be merged. If the device was already served
+// here, p's table has the current flows and stays. Otherwise the copy replaces that table.
+func (m *importedFlows) giveTo(p *peer, wasServed bool, now time.Duration) {
 	m.mu.Lock()
 	c := m.byDevice[p.key]
 	if p.current.Load() != nil {
 		delete(m.byDevice, p.key)
 	}
 	m.mu.Unlock()
-	if c != nil {
-		p.flows.Adopt(&c.Flows, now)
+	if c == nil || (wasServed && p.flows.Conflicts(&c.Flows)) {
+		return
 	}
+	p.flows.Adopt(&c.Flows, now)
 }
 
 // expire removes the copies that were not renewed. It returns the time of the next call, or 0 if no copies remain.

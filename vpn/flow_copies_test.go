@@ -66,7 +66,7 @@ func TestFlowsAreCopiedWhenDue(t *testing.T) {
 			t.Fatal(err)
 		}
 		p := &peer{staticKey: o.device.staticKey}
-		to.importedFlows.giveTo(p, to.now())
+		to.importedFlows.giveTo(p, false, to.now())
 		if got := o.answered(&p.flows, 200); got != want || o.FlowsDue(to.Incarnation()) {
 			t.Errorf("the successor knows %d flows, want %d; still due: %v", got, want, o.FlowsDue(to.Incarnation()))
 		}

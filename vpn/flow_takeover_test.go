@@ -9,14 +9,18 @@ import (
 	"gatemesh/vpn/vpntest"
 )
 
+// replyOnlyGateway returns a gateway that lets only replies pass to devices. Its host answers nothing.
+func replyOnlyGateway(w *world, addr string) *gateway {
+	g := w.gateway(addr)
+	sets := []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.PrefixFrom(inner4, 32)}}}
+	g.SetFilter(filter.Compile(filter.Policy{Sets: sets, Rules: []filter.Rule{{From: 0, To: 1}}}), false)
+	g.tun.Handle(func([]byte) {})
+	return g
+}
+
 func TestFlowsSurviveAHandshakeAtTheSuccessor(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
-		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
-		for _, g := range []*gateway{a, b} {
-			sets := []filter.Set{{Devices: true}, {Prefixes: []netip.Prefix{netip.PrefixFrom(inner4, 32)}}}
-			g.SetFilter(filter.Compile(filter.Policy{Sets: sets, Rules: []filter.Rule{{From: 0, To: 1}}}), false)
-			g.tun.Handle(func([]byte) {})
-		}
+		a, b := replyOnlyGateway(w, "192.0.2.1"), replyOnlyGateway(w, "192.0.2.2")
 		c := w.client(1, a.addr)
 		c.TUN.Inject(vpntest.EchoRequest(c.ip4, inner4, 7, 0, nil))
 		time.Sleep(time.Second)
@@ -32,4 +36,40 @@ func TestFlowsSurviveAHandshakeAtTheSuccessor(t *testing.T) {
 			}
 		}
 	})
+}
+
+// A device moves from a to b without its flows, as in a split, so the two tables have different hash keys. Then one
+// gateway gets the other gateway's flows, and starts a handshake.
+func TestCurrentFlowsWinOverStaleFlows(t *testing.T) {
+	const staleFlow, currentFlow = 7, 8
+	for name, returns := range map[string]bool{"new keys": false, "return to a paused session": true} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T, w *world) {
+				a, b := replyOnlyGateway(w, "192.0.2.1"), replyOnlyGateway(w, "192.0.2.2")
+				c := w.client(1, a.addr)
+				ping := func(id uint16) []byte { return vpntest.EchoRequest(c.ip4, inner4, id, 0, nil) }
+				c.TUN.Inject(ping(staleFlow))
+				time.Sleep(time.Second)
+				a.Pause(c.key)
+				b.takeover(c)
+				time.Sleep(time.Second)
+				c.TUN.Inject(ping(currentFlow))
+				time.Sleep(6 * time.Second)
+
+				from, owner := a, b
+				if returns {
+					from, owner = b, a
+				}
+				if err := from.ExportFlows(owner.Incarnation(), 1000, owner.ImportFlows, c.key); err != nil {
+					t.Fatal(err)
+				}
+				owner.takeover(c)
+				time.Sleep(time.Second)
+				owner.tun.Inject(vpntest.EchoReply(ping(currentFlow)))
+				if time.Sleep(time.Second); c.Received() != 1 {
+					t.Errorf("%d replies of the current flow have arrived, want 1", c.Received())
+				}
+			})
+		})
+	}
 }

@@ -370,7 +370,7 @@ func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*
 	}
 	if q.target != nil {
 		p.target, p.established = q.target, true
-		e.route(p)
+		e.route(p, p.isServed(now))
 	}
 	q.resetAttempts(p)
 	if to = p.destinations(); len(to) == 0 {

@@ -284,6 +284,7 @@ func (e *Engine) confirmKeypair(kp *keypair, from *endpoint) {
 // markConfirmed records that the device has the current keys and is at the given endpoint, and reports Confirmed.
 // Called with p.mu held.
 func (e *Engine) markConfirmed(p *peer, from *endpoint) {
+	wasServed := p.isServed(e.now())
 	e.setEndpoint(p, from)
 	p.timers.complete()
 	p.attempts, p.postponed, p.target, p.candidate = 0, false, nil, nil
@@ -295,7 +296,7 @@ func (e *Engine) markConfirmed(p *peer, from *endpoint) {
 	if p.since.IsZero() {
 		p.since = p.handshake
 	}
-	e.route(p)
+	e.route(p, wasServed)
 	e.count.confirmed.Add(1)
 	current := p.current.Load()
 	current.unreported.Store(true)

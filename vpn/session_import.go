@@ -83,7 +83,7 @@ func (e *Engine) useImport(p *peer, d Device, h *importedSession, to Route) bool
 	p.heard.Store(int64(now))
 	e.schedulePersistent(p, now)
 	p.timers.erase.Store(max(p.timers.erase.Load(), int64(current.created+eraseAfter)))
-	e.route(p)
+	e.route(p, false)
 	if current.imported.Load() {
 		p.handshake = e.cfg.Now().Add(current.created - now)
 		e.scheduleRenewal(p, now)

@@ -248,10 +248,18 @@ func (e *Engine) assignAddresses(p *peer, changed bool) {
 	}
 }
 
-// route routes the device's addresses to p, even if another peer had them. Called with p.mu held.
-func (e *Engine) route(p *peer) {
-	e.importedFlows.giveTo(p, e.now()) // do this first, because packets may arrive as soon as the route exists
-	if p.flows.HasConnections() {      // they may have been lost while the device was elsewhere or out of reach
+// isServed reports whether the device has confirmed its session, and the session has run for at least relayTime since
+// its start or its last pause. Called with p.mu held.
+func (p *peer) isServed(now time.Duration) bool {
+	return !p.since.IsZero() && !p.paused.Load() && now-time.Duration(p.arrived.Load()) >= relayTime
+}
+
+// route routes the device's addresses to p, even if another peer had them. wasServed is false if the device arrives,
+// and true if its session here only gets new keys. Called with p.mu held.
+func (e *Engine) route(p *peer, wasServed bool) {
+	// do this first, because packets may arrive as soon as the route exists
+	e.importedFlows.giveTo(p, wasServed, e.now())
+	if p.flows.HasConnections() { // they may have been lost while the device was elsewhere or out of reach
 		e.tickles.request(func(r *tickleRequest) { r.peers[p] = true })
 	}
 	if !p.routed {

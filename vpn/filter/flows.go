@@ -526,6 +526,12 @@ func sizeOfFlow(b []byte) int {
 	return flowSize
 }
 
+// Conflicts reports whether t and other have different hash keys, so that Adopt would discard the flows of t.
+func (t *Flows) Conflicts(other *Flows) bool {
+	a, b := t.table.Load(), other.table.Load()
+	return a != nil && b != nil && a.key != b.key
+}
+
 // Adopt adds the flows of another Flows to t, like Merge.
 func (t *Flows) Adopt(from *Flows, now time.Duration) {
 	tab := from.table.Load()
