@@ -49,6 +49,7 @@ type testService struct {
 	*service.Service
 	t     *testing.T
 	store *cluster.Store
+	parts *wiring
 }
 
 // host describes the gateway of a testService.
@@ -59,6 +60,9 @@ type host struct {
 	page     bool // it serves the web page
 
 	poolError error // why it cannot route another pool; nil: it can
+
+	now      func() time.Time // the wall clock; nil: time.Now
+	logLevel slog.Level
 }
 
 func servesPage(h *host) { h.page = true }
@@ -103,21 +107,27 @@ type wiring struct {
 	key    ed25519.PrivateKey
 	net    mesh.Network
 	alarms *devices.AlarmMonitor
+
+	storeDir string
 }
 
 func newTestService(t *testing.T, h host) *testService {
-	w := &wiring{t: t, net: meshtest.NewNetwork(1).Host(hostAddr)}
+	if h.now == nil {
+		h.now = time.Now
+	}
+	w := &wiring{t: t, net: meshtest.NewNetwork(1).Host(hostAddr), storeDir: t.TempDir()}
 	w.Config = service.Config{
 		Data: t.TempDir(), Mesh: mesh.DefaultListen, Capacity: membership.DefaultCapacity, Version: "test", Outbound: h.outbound,
-		Started: time.Now(), Now: time.Now, Log: slog.New(slog.NewTextHandler(t.Output(), nil)),
-		Peers: &peers.Tracker{Now: time.Now}, Events: service.NewEvents(time.Now),
+		Started: h.now(), Now: h.now,
+		Log:   slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: h.logLevel})),
+		Peers: &peers.Tracker{Now: h.now}, Events: service.NewEvents(h.now),
 		Resolve: func(context.Context, string, string) ([]netip.Addr, error) { return nil, errors.New("no network") },
 	}
 	noError(t, datadir.Create(w.Data))
 	w.key = must(datadir.Identity(w.Data))
 	w.Self = gateway.IDOf(w.key.Public().(ed25519.PublicKey))
 	w.Store = must(cluster.Open(cluster.Config{
-		Dir: t.TempDir(), Node: w.Self, Identity: w.key, Now: time.Now, Disk: h.disk, Log: w.Log,
+		Dir: w.storeDir, Node: w.Self, Identity: w.key, Now: w.Now, Disk: h.disk, Log: w.Log,
 	}))
 	t.Cleanup(func() { noError(t, w.Store.Close()) })
 	w.run(w.Store.Run)
@@ -128,7 +138,7 @@ func newTestService(t *testing.T, h host) *testService {
 	s.Start(w.Running)
 	w.run(s.Run, w.Access.Run, w.Access.RunOffboarding, w.Rules.Run)
 	w.run(func(ctx context.Context) error { return w.Expiry.Run(ctx, w.Engine.Refresh) })
-	return &testService{s, t, w.Store}
+	return &testService{s, t, w.Store, w}
 }
 
 // run runs loops until the test ends.
@@ -151,20 +161,20 @@ func (w *wiring) newComponents() {
 	self, store, log := w.Self, w.Store, w.Log
 	w.Membership = membership.New(membership.Config{
 		Data: w.Data, Dir: must(datadir.Open(w.Data)), Identity: w.key, Store: store, Listen: mesh.DefaultListen,
-		Network: w.net, Peers: w.Peers, Now: time.Now, Log: log, Publish: w.Events.Publish,
+		Network: w.net, Peers: w.Peers, Now: w.Now, Log: log, Publish: w.Events.Publish,
 		Flags:     membership.Advertised{Name: "a", Capacity: w.Capacity},
 		CheckPool: func(netip.Prefix) error { return nil }, RoleChanged: func() {},
 	})
 	w.Virtual = vip.New(vip.Config{Self: self, Log: log})
-	w.Expiry = expiry.New(expiry.Config{Store: store, Now: time.Now, Publish: w.Events.Publish, Log: log})
+	w.Expiry = expiry.New(expiry.Config{Store: store, Now: w.Now, Publish: w.Events.Publish, Log: log})
 	w.Sessions = session.New(session.Config{
-		Self: self, Store: store, Peers: w.Peers, Virtual: w.Virtual, Now: time.Now, Log: log,
+		Self: self, Store: store, Peers: w.Peers, Virtual: w.Virtual, Now: w.Now, Log: log,
 		Offer: func() (int, bool) { return w.Capacity, false }, Silenced: w.Membership.Silenced, Expired: w.Expiry.HasExpired,
 	})
 	table := w.Sessions.Table()
 	w.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})
 	w.SessionStats = devices.NewCollector(devices.CollectorConfig{
-		Self: self, Store: store, Peers: w.Peers, Sessions: w.Sessions, Alarms: w.alarms.Alarms, Now: time.Now, Log: log,
+		Self: self, Store: store, Peers: w.Peers, Sessions: w.Sessions, Alarms: w.alarms.Alarms, Now: w.Now, Log: log,
 	})
 	w.Silence = devices.NewSilenceMonitor(devices.SilenceConfig{
 		Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired,
@@ -174,10 +184,10 @@ func (w *wiring) newComponents() {
 	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})
 	w.Access = access.New(access.Config{
 		Self: self, Store: store, Keys: w.Membership.GossipKeys, AwaitReplication: func(context.Context) {}, Dialer: w.Outbound,
-		Now: time.Now, Log: log, Warn: log.Warn, TokenParent: membership.TokenParent,
+		Now: w.Now, Log: log, Warn: log.Warn, TokenParent: membership.TokenParent,
 	})
 	w.History = history.New(history.Config{
-		Self: self, View: w.Peers.View, Dir: w.t.TempDir(), Now: time.Now, EarliestNow: store.EarliestNow, Log: log,
+		Self: self, View: w.Peers.View, Dir: w.t.TempDir(), Now: w.Now, EarliestNow: store.EarliestNow, Log: log,
 		Limits: func() history.Limits { return history.Limits{Days: 1, FineDays: 1, Bytes: 1e6} },
 		Spare:  func() int64 { return 1e9 },
 	})
@@ -212,10 +222,10 @@ func (w *wiring) createCluster(h host) {
 	}))
 	w.Alerts = alert.New(alert.Config{
 		PresumedDead: w.Membership.PresumedDead,
-		Self:         w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: time.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
+		Self:         w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: w.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
 	})
 	w.Rules = must(rules.NewEnforcer(rules.Config{
-		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: time.Now, Log: w.Log,
+		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: w.Now, Log: w.Log,
 		Host:         func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },
 		DeviceLogins: w.Access.DeviceLogins, LoginsChanged: func() {},
 	}))
