@@ -86,7 +86,7 @@ var mutations = []mutation{
 	},
 	{
 		name:  "pass a forbidden packet",
-		edits: []sourceEdit{{"vpn/forward.go", "	case !passes:\n", "	case !passes && forDevice:\n"}},
+		edits: []sourceEdit{{"vpn/forward.go", "	case !passes:\n", "	case !passes && facts.WithDevice:\n"}},
 		pkg:   "./vpn", test: "TestForbiddenPacketIsDropped", failure: `forbidden packets have reached the network`,
 	},
 	{
