@@ -23,6 +23,7 @@ var behindGateways = netip.MustParseAddr("172.16.0.1")
 type chartSetup struct {
 	dataplane         string
 	hostPort, ingress bool
+	remove            bool // config.mode is remove, not the default
 }
 
 // A helmRelease is the chart on real kubelets, with an administrator and devices outside. Nothing uses `kubectl exec`.
@@ -43,8 +44,8 @@ func TestKubernetes(t *testing.T) {
 	cgroups, before := needKubelets(t), hostSettings(t)
 	for name, setup := range map[string]chartSetup{
 		"userspace": {dataplane: "userspace"},
-		"tun":       {dataplane: "tun", ingress: true},
-		"hostPort":  {dataplane: "userspace", hostPort: true},
+		"tun":       {dataplane: "tun", ingress: true, remove: true},
+		"hostPort":  {dataplane: "userspace", hostPort: true, remove: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			k := startKubernetes(t, labtest.New(t))
@@ -73,7 +74,10 @@ func (r *helmRelease) logPods() {
 
 func (r *helmRelease) install() {
 	page := sectionBlocks(r.t, "Install the chart", 2)
-	r.values = "dataplane: " + r.dataplane + "\n" + strings.Replace(page[0], "config:", "config:\n  mode: remove", 1)
+	r.values = "dataplane: " + r.dataplane + "\n" + page[0]
+	if r.remove {
+		r.values = strings.Replace(r.values, "config:", "config:\n  mode: remove", 1)
+	}
 	if r.hostPort {
 		r.values = strings.NewReplacer("public: vpn.example.org:51820", "hostPort: 51820",
 			"health-checked", "absent").Replace(r.values)
@@ -289,7 +293,11 @@ func (r *helmRelease) changeRevisions() {
 
 	r.disrupt("roll back", r.nodes, time.Second, func() { r.run(rollBack) })
 	r.awaitGateways(".capacity == 1024")
-	r.awaitOwnDevices("5")
+	if r.remove {
+		r.awaitOwnDevices("5")
+	} else {
+		r.awaitOwnDevices("9")
+	}
 
 	r.write("values.yaml", []byte(strings.Replace(r.values, "load-balancer =", "load-balanser =", 1)))
 	out, err := r.try(upgrade)
