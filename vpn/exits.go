@@ -382,7 +382,7 @@ func (t *exitTable) pinToSender(f *policy, flows *filter.Flows, p *filter.Packet
 			pin = was
 		}
 	case p.SYN && n.id != 0 && !f.IsInner(p.Src):
-		if e := t.pinned(n, flows.Affinity(n.id, now)); e.state == ExitUp {
+		if e := t.pinned(n, flows.Affinity(n.id, now)); e.state == ExitUp && n.mayKeep(e) {
 			pin.Exit = e.name
 		}
 	}

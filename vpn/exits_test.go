@@ -146,6 +146,17 @@ func TestConnectionOpenedAtAnotherExitDuringATransfer(t *testing.T) {
 	}
 }
 
+// The former gateway has not followed an affinity for another location.
+func TestConnectionOpenedAtANewExitDuringATransfer(t *testing.T) {
+	const server = "192.168.1.9"
+	eachNetwork(t, func(r *exitRig) {
+		r.beginAt(secondExit, tcpPacket(rigDevice, server, 1, 22, flagSYN))
+		r.set(secondExit, Exit{State: ExitUp, Distant: true})
+		r.engine.DeliverFrom(firstExit, r.device.key, tcpPacket(server, rigDevice, 22, 2, flagSYN|flagACK))
+		r.want("forwarded", firstExit, tcpPacket(rigDevice, server, 2, 22, flagACK))
+	})
+}
+
 // The device has moved twice. Its exit has not learned of the second move, so the former owner passes a segment on.
 func TestRelayedPacketKeepsThePin(t *testing.T) {
 	e, self, exit, former := idle(t), PartnerID{1}, PartnerID{2}, PartnerID{3}
