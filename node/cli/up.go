@@ -36,7 +36,8 @@ func upCommand() *cli.Command {
 		Usage: "start a gateway",
 		Description: "Without flags it creates a cluster, or rejoins the cluster that it already belongs to. With --key it joins the cluster\n" +
 			"with that key, at --join or on the LAN. With a join token (`gatemesh token create`) it needs no key. Flags are\n" +
-			"saved in the data directory: a restart needs only --data. An empty value, as in --public=, removes a saved flag.",
+			"saved in the data directory: a restart needs only --data. An empty value, as in --public=, removes a saved flag.\n" +
+			"A flag of the systemd service or of a container ends when it is no longer given.",
 		Flags: slices.Concat(gatewayFlags(), []cli.Flag{configFlag}, loginFlags(), []cli.Flag{
 			&cli.StringFlag{
 				Name: importName, Category: importGroup,

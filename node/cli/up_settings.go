@@ -116,9 +116,14 @@ func (s upSettings) replaceSupervisedFlags() {
 		return
 	}
 	for name := range strings.FieldsSeq(s.saved[supervisedKey]) {
+		if s.saved[name] != "" && s.forThisStart(name) == "" {
+			fmt.Fprintf(s.c.App.ErrWriter, "note: --%s is no longer given, and returns to its default\n", name)
+		}
 		delete(s.saved, name)
 	}
-	given := slices.DeleteFunc(settingKeys(s.c.Command), func(name string) bool { return s.flagValue(name) == "" })
+	given := slices.DeleteFunc(settingKeys(s.c.Command), func(name string) bool {
+		return s.flagValue(name) == "" || name == importName // the saved --import records that the import is done
+	})
 	s.saved[supervisedKey] = strings.Join(given, " ")
 }
 
