@@ -63,7 +63,7 @@ var (
 	// ChangeUser changes a user. The change applies to existing logins immediately. With ResetTOTP alone, {ref} may
 	// also name a person in a directory, as for ShowPerson.
 	ChangeUser = op[UserChange, User]("PATCH /v1/users/{ref}", admins,
-		"Change a user's role, groups or password, disable or enable them, or switch their one-time codes off",
+		"Change a user's role or groups, disable or enable them, or switch their one-time codes off",
 		conditional)
 	// RenewRecoveryCodes replaces all recovery codes of a user who has one-time codes.
 	RenewRecoveryCodes = op[None, RecoveryCodes]("POST /v1/users/{ref}/recovery",
@@ -80,7 +80,7 @@ var (
 // UserChange changes the fields that are set.
 type UserChange struct {
 	Name string `json:"name,omitempty"` // cannot be changed; another value is refused
-	// Password replaces any other password, which ends the user's logins. The current password changes nothing.
+	// Password cannot be changed by an update; a value other than the current password is refused.
 	Password *string `json:"password,omitempty"`
 
 	Role      *string `json:"role,omitempty" arg:"ROLE"` // one of Roles

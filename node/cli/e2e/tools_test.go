@@ -114,14 +114,15 @@ func TestToolOpenTofu(t *testing.T) {
 	w.run(true, driftWarning, "tofu plan -no-color")
 
 	key := randomKey()
-	w.env = append(w.env, "TF_VAR_till_key="+key, "TF_VAR_anna_password="+canary)
-	w.apply("1 added, 1 changed, 1 destroyed", "-replace=restapi_object.till")
+	w.env = append(w.env, "TF_VAR_till_key="+key)
+	w.apply("2 added, 0 changed, 2 destroyed", "-replace=restapi_object.till", "-replace=restapi_object.anna")
 	w.wantObject("/devices/till", key)
 	w.wantObject("/users/anna", "operator")
-	w.call(200, "", "POST", "/login", api.Credentials{Name: "anna", Password: canary})
 
-	w.write("main.tf", strings.Replace(w.example("hcl"), `["shop"]`, "[]", 1))
+	omitted := strings.NewReplacer(`["shop"]`, "[]", ", password = var.anna_password", "")
+	w.write("main.tf", omitted.Replace(w.example("hcl")))
 	w.apply("0 added, 3 changed, 0 destroyed")
+	w.call(200, "", "POST", "/login", api.Credentials{Name: "anna", Password: testPassword})
 
 	w.run(true, "3 destroyed", "tofu destroy -auto-approve -no-color")
 	for _, path := range []string{"/networks/office", "/devices/till", "/users/anna"} {

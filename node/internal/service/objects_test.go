@@ -33,19 +33,14 @@ func TestUpdateRefusesFixedFields(t *testing.T) {
 	})
 }
 
-func TestOnlyAnotherPasswordEndsLogins(t *testing.T) {
+func TestUpdateKeepsThePassword(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, login api.NewLogin) {
 		ctx := t.Context()
 		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("")})), "too short")
-		badRole := api.UserChange{Password: new("another password"), Role: new("king")}
-		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", badRole)), "king")
+		other := api.UserChange{Password: new("another password"), Disabled: new(true)}
+		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", other)), "cannot change the password")
 		must(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("korrekt pferd"), Role: new(api.RoleAdmin)}))
 		noError(t, errorOf(s.Authenticate(ctx, login.Token)))
-
-		must(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("another password"), Groups: []string{"sales"}}))
-		if _, err := s.Authenticate(ctx, login.Token); err == nil {
-			t.Error("the login has outlasted its password")
-		}
-		must(s.Login(ctx, api.Credentials{Name: "anna", Password: "another password"}))
+		must(s.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
 	})
 }

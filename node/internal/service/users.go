@@ -92,11 +92,16 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 
 // ChangeUser implements [api.ChangeUser].
 func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange) (api.User, error) {
-	change, err := s.planUserChange(ctx, name, c)
-	if err != nil {
+	if err := checkSameName("user", name, c.Name); err != nil {
+		return api.User{}, err
+	}
+	if err := s.checkSamePassword(ctx, name, c.Password); err != nil {
 		return api.User{}, userError(name, err)
 	}
+	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
+	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
 	if c.ResetTOTP {
+		change.TOTP = new(string)
 		_, err := s.store.User(name)
 		if errors.Is(err, model.ErrNotFound) && c.Role == nil && c.Disabled == nil && change.GroupChange.IsZero() {
 			return s.resetCodesOf(ctx, name)
@@ -104,7 +109,7 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	}
 	s.demoting.Lock()
 	defer s.demoting.Unlock()
-	err = s.doOnce(ctx, func(ctx context.Context) error {
+	err := s.doOnce(ctx, func(ctx context.Context) error {
 		if c.Role != nil && *c.Role != api.RoleAdmin {
 			if err := access.CheckRole(*c.Role); err != nil {
 				return err
@@ -135,30 +140,25 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	return s.ShowUser(ctx, name)
 }
 
-// planUserChange returns the store's form of a change. It may hash a password, so no lock should be held.
-func (s *Service) planUserChange(ctx context.Context, name string, c api.UserChange) (cluster.UserChange, error) {
-	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
-	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
-	if c.ResetTOTP {
-		change.TOTP = new(string)
+// checkSamePassword refuses a password other than the user's current password. A tool sends the first password with
+// each update. Storing that password would make it valid again after it has leaked. No lock should be held, because
+// hashing is slow.
+func (s *Service) checkSamePassword(ctx context.Context, name string, password *string) error {
+	if password == nil {
+		return nil
 	}
-	if err := checkSameName("user", name, c.Name); err != nil || c.Password == nil {
-		return change, err
+	if err := checkPassword(*password); err != nil {
+		return err
 	}
-	if err := checkPassword(*c.Password); err != nil {
-		return change, err
-	}
-	old, err := s.store.User(name)
+	u, err := s.store.User(name)
 	if err != nil {
-		return change, err
+		return err
 	}
-	// A new hash of the same password would end the user's logins, and revive a password that an eviction has ended.
-	if same, err := access.CheckPassword(ctx, old.Verifier, *c.Password); err != nil || same {
-		return change, err
+	if same, err := access.CheckPassword(ctx, u.Verifier, *password); err != nil || same {
+		return err
 	}
-	hash, err := access.HashPassword(ctx, *c.Password)
-	change.Verifier = &hash
-	return change, err
+	return fault.Errorf(fault.Invalid, "omit the password, or set it with PUT /api/v1/users/NAME/password",
+		"an update cannot change the password of %s", name)
 }
 
 // changeGroups writes a change that includes groups. It refuses groups that would break an expectation or, unless force

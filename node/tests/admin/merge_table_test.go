@@ -154,7 +154,7 @@ func userSubject() subject {
 		changes(change, "$name", `{"role":"admin"}`),
 		changes(change, "$name", `{"join":["$side"]}`),
 		changes(change, "$name", `{"groups":["one","$side"]}`),
-		changes(change, "$name", `{"reset_totp":true,"name":"$name","password":"korrekt pferd"}`),
+		changes(change, "$name", `{"reset_totp":true,"name":"$name"}`),
 		restricts(change, "$name", `{"role":"user"}`, keeps("Role")),
 		restricts(change, "$name", `{"disabled":true}`, keeps("Disabled")),
 		restricts(change, "$name", `{"join":["needs-login"]}`, keeps("Groups/needs-login")),
@@ -328,7 +328,8 @@ func TestEveryOperationIsMerged(t *testing.T) {
 		}
 		for _, f := range reflect.VisibleFields(op.In) {
 			name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
-			if !slices.Contains([]string{"", "force", "dry_run", "filter", "except"}, name) && !strings.Contains(body, `"`+name+`":`) {
+			neverStored := []string{"", "force", "dry_run", "filter", "except", "password"}
+			if !slices.Contains(neverStored, name) && !strings.Contains(body, `"`+name+`":`) {
 				t.Errorf("no edit uses the field %s of %s", name, op)
 			}
 		}
