@@ -278,3 +278,15 @@ func TestClosingExitCountsAllProtocols(t *testing.T) {
 		}
 	}, Masqueraded)
 }
+
+func TestQueriesAvoidAnUnreadyExit(t *testing.T) {
+	query := udpPacket(rigDevice, rigServer, 1, 53, 40)
+	eachNetwork(t, func(r *exitRig) {
+		r.beginAt(firstExit, tcpPacket(rigDevice, rigServer, 1, 22, flagSYN))
+		r.set(firstExit, Exit{State: ExitUp, Unready: true})
+		r.want("a query", thisExit, query)
+		r.want("a new connection", firstExit, tcpPacket(rigDevice, rigServer, 2, 22, flagSYN))
+		r.set(firstExit, Exit{State: ExitUp})
+		r.want("a query after the restart", firstExit, query)
+	}, Masqueraded)
+}

@@ -25,8 +25,8 @@ import (
 //	ExitAway        likewise                                    take another exit, but the affinity stays
 //	ExitLost        TCP is reset; other flows take a new exit   take another exit, and the affinity moves
 //
-// Pings and DNS queries follow an affinity, but never wait for an exit, and do not keep an affinity alive. For the
-// flows that a network opens, see inbound.go.
+// Pings and DNS queries follow an affinity, but avoid an exit that is away, starting or stopping. They do not keep an
+// affinity alive. For the flows that a network opens, see inbound.go.
 
 // Exits says at which gateways the flows of devices leave the cluster.
 type Exits struct {
@@ -47,6 +47,7 @@ type Exit struct {
 	Heir  PartnerID      // another gateway that holds a virtual address of the gateway, or is about to; zero: none
 
 	Distant bool // the gateway is at another location than this gateway
+	Unready bool // the gateway is starting or stopping, and may lose packets
 }
 
 // ExitState says which flows a gateway carries.
@@ -128,7 +129,7 @@ type exit struct {
 	noNAT []netip.Prefix
 	heir  filter.Exit // 0: none
 
-	distant bool
+	distant, unready bool
 }
 
 // keepsSource reports whether the exit forwards a device's packets without masquerading them.
@@ -146,7 +147,10 @@ func (e exit) hop() hop {
 func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 	exitOf := func(id PartnerID) exit {
 		g := e.Gateways[id]
-		x := exit{id: id, name: filter.ExitOf(id), state: g.State, noNAT: slices.Clone(g.NoNAT), distant: g.Distant}
+		x := exit{
+			id: id, name: filter.ExitOf(id), state: g.State, noNAT: slices.Clone(g.NoNAT),
+			distant: g.Distant, unready: g.Unready,
+		}
 		if id != e.Self {
 			x.trunk = trunkTo(id)
 		}
@@ -308,7 +312,8 @@ func (t *exitTable) exitForQuery(f *policy, n *network, flows *filter.Flows, p *
 	if name == 0 || name == n.exits[0].name {
 		return n.exits[0]
 	}
-	if e := t.pinned(n, name); e.state.carries() && n.mayKeep(e) && n.needs(e, p.Src) && !f.IsInner(p.Dst) {
+	e := t.pinned(n, name)
+	if e.state.carries() && !e.unready && n.mayKeep(e) && n.needs(e, p.Src) && !f.IsInner(p.Dst) {
 		return e
 	}
 	return n.exits[0]

@@ -156,7 +156,7 @@ func (x *Exits) followView() {
 			x.updateDeadline(was, is)
 			changed = true
 		}
-		changed = changed || !maps.Equal(a.Networks, b.Networks) ||
+		changed = changed || !maps.Equal(a.Networks, b.Networks) || isReady(was) != isReady(is) ||
 			(was.SteadyRTT != is.SteadyRTT && x.offersNetwork(is.ID))
 	}
 	x.view = view
@@ -222,6 +222,7 @@ func (x *Exits) exitStates(now time.Time) (all map[vpn.PartnerID]vpn.Exit, nextL
 		d := x.deadlines(id)
 		e := vpn.Exit{
 			State: exitState(x.gateway(id), d, now), Heir: x.heirOf(g), Distant: isDistant(x.gateways[x.cfg.Self], g),
+			Unready: id != x.cfg.Self && !isReady(x.gateway(id)),
 		}
 		if g.CanRoute() {
 			e.NoNAT = g.NoNAT
@@ -512,6 +513,9 @@ func (d deadlines) next(now time.Time) time.Time {
 
 // carries reports whether a gateway forwards the flows that are pinned to it.
 func carries(g peers.Gateway) bool { return g.Report.Fitness != peers.Unfit && !g.Report.CutOff }
+
+// isReady reports whether another gateway has finished starting, and is not stopping.
+func isReady(g peers.Gateway) bool { return g.Report.Serving && !g.Report.Stopping }
 
 // exitState returns the state of a gateway. The flows of a gateway that is cut off do not wait, because its probe has
 // already failed for seconds.
