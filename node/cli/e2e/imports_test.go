@@ -54,6 +54,7 @@ var mayImport = map[string][]string{
 		"node/internal/peers", "node/internal/problem", "node/internal/rules", "node/internal/session",
 		"node/internal/session/core", "node/internal/session/deviceport", "node/internal/vip", "vpn",
 		"vpn/agent/control", "vpn/filter", "vpn/kernel", "+mesh/meshtest", "+vpn/packet", "+vpn/vpntest",
+		"+cluster/crdt", "+cluster/disk", "+node/internal/monitor/alert/notify",
 	},
 	"node/internal/session": {
 		"cluster", "cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/peers",
