@@ -144,6 +144,7 @@ func TestManyRuns(t *testing.T) {
 		if n := cellsFor(t, b, a); n != 1 || len(a.Digest()) > 300 {
 			t.Errorf("one write takes %d cells and a digest of %d bytes", n, len(a.Digest()))
 		}
+		check(t, b.AcknowledgeTombstones(ctx, 0)) // as a gateway does regularly
 		converge(t, a, b, absent)
 		same(t, a, b, absent)
 		check(t, absent.View(func(txn Snapshot) error {
