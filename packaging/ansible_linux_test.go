@@ -267,7 +267,7 @@ func TestAnsible(t *testing.T) {
 
 	s.hosts[0].root("rm /var/lib/gatemesh/gatemesh.sock")
 	later := repack(t, next, "1.0.4", "")
-	mustHalt("a gateway that does not answer", "gw1 failed", `may not stop: gatemesh: `, later)
+	mustHalt("a gateway that does not answer", "gw1 failed", `may not stop: no gateway is running here`, later)
 	s.play("that gateway, by force", "gw1 changed", later, "--limit", "gw1", "-e", "gatemesh_force=true", "-e", "gatemesh_settle=0")
 	awaitServing(lab, s.hosts)
 	mustWork(lab, "after the forced update", connections)

@@ -42,6 +42,7 @@
       vars:
         # Ansible evaluates every variable that an expression names, even in a branch that is not taken.
         status: "{{ (answer.stdout | from_json) if answer.rc == 0 else {} }}"
+        error: "{{ (answer.stderr | from_json).detail if answer.stderr.startswith('{') else answer.stderr }}"
       block:
         - name: Ask the cluster
           ansible.builtin.command: gatemesh status --json
@@ -58,7 +59,7 @@
       rescue:
         - name: Halt
           ansible.builtin.fail:
-            msg: "the gateway may not stop: {{ status.failover.because if answer.rc == 0 else answer.stderr }}"
+            msg: "the gateway may not stop: {{ status.failover.because if answer.rc == 0 else error }}"
 
     - name: Install the package, which restarts a running gateway
       ansible.builtin.apt: *package
