@@ -28,6 +28,10 @@ import (
 // maxAnswer is the maximum size of a response that a client reads, in bytes.
 const maxAnswer = 256 << 20
 
+// connectTimeout limits the TCP handshake and the TLS handshake with a remote gateway. It is shorter than the timeouts
+// of operations, so that a filtered port is not reported as a request with an unknown outcome.
+const connectTimeout = 10 * time.Second
+
 // ErrNotRunning is returned by a [Client] if no gateway listens on its socket.
 var ErrNotRunning = errors.New("no gateway is running here")
 
@@ -244,7 +248,10 @@ func NewRemoteClient(server, token string, trust Trust) (*Client, error) {
 	where := "https://" + u.Host + strings.TrimRight(u.EscapedPath(), "/")
 	return &Client{where: where, base: where + "/api", token: token, http: http.Client{
 		Transport: &http.Transport{
-			Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, TLSHandshakeTimeout: 10 * time.Second,
+			Proxy:               http.ProxyFromEnvironment,
+			DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
+			TLSClientConfig:     config,
+			TLSHandshakeTimeout: connectTimeout,
 		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}, nil
@@ -299,8 +306,9 @@ func (c *Client) explainRemote(err error) error {
 		return fault.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}
 	if dialing(err) != nil {
-		return fault.Hintf("check the address and the port, 7443 by default, or try another gateway",
-			"no gateway answers at %s: %w", c.where, err)
+		const hint = "check the address and the port, 7443 by default, or try another gateway; " +
+			"through the tunnel, a rule must list that port"
+		return fault.Hintf(hint, "no gateway answers at %s: %w", c.where, err)
 	}
 	return fmt.Errorf("request to the gateway at %s: %w", c.where, err)
 }

@@ -10,11 +10,15 @@ import (
 	"net/http/httptest"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"gatemesh/internal/fault"
+	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 )
 
@@ -75,6 +79,36 @@ func TestCallerGoes(t *testing.T) {
 		ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(WithConn(t.Context(), conn), http.MethodPost, "/", nil))
 	if before != nil || after == nil {
 		t.Errorf("before it went: %v; after: %v", before, after)
+	}
+}
+
+// A port that drops packets has received no request, so the error leaves no doubt about the change.
+func TestFilteredPort(t *testing.T) {
+	testenv.SkipUnlessLong(t, "it waits for connectTimeout")
+	dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
+	config := net.ListenConfig{Control: func(_, _ string, conn syscall.RawConn) error {
+		return conn.Control(func(fd uintptr) {
+			if err := unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll); err != nil {
+				t.Error(err)
+			}
+		})
+	}}
+	config.SetMultipathTCP(false) // such sockets take no filter
+	l, err := config.Listen(t.Context(), "tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	c, err := NewRemoteClient(l.Addr().String(), "token", Trust{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+
+	err = api.RemoveDevice.Do(t.Context(), c, "phone", nil)
+	e, ok := errors.AsType[*fault.Error](err)
+	if !ok || !strings.HasPrefix(e.Message, "no gateway answers at ") || !strings.Contains(e.Hint, "a rule must list") {
+		t.Errorf("%#v", err)
 	}
 }
 
