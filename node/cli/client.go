@@ -135,7 +135,7 @@ func explainNotRunning(err error, start string, needsSudo bool) error {
 }
 
 func notRunningHint(start string) string {
-	return "start it with `" + start + "`, or name its socket with --socket"
+	return "start it with `" + start + "`, or name its socket with --socket; a gateway on another machine needs --server"
 }
 
 // self returns the program's name as invoked, for use in suggested commands.
