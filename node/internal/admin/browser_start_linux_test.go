@@ -100,6 +100,21 @@ func TestBrowserFirstStartWithTwoGateways(t *testing.T) {
 	p.inspect(paris.Public().String(), "DNS = 10.0.0.53", "install the package openresolv")
 }
 
+// A cluster that was set up on the command line is not offered a new start.
+func TestBrowserSetupOfExistingCluster(t *testing.T) {
+	s := newSite(t)
+	berlin := s.gateway("berlin")
+	berlin.AddDevice("till")
+	p := s.person("anna", berlin)
+	p.open(setupLink(t, berlin))
+	p.inspect("This cluster has 1 gateway and 1 device.")
+	if strings.Contains(read[string](p, "document.body.innerText"), "Start a new cluster") {
+		t.Error("the page offers to start a new cluster")
+	}
+	p.click("Continue")
+	p.see("Where do devices reach this gateway?")
+}
+
 func TestBrowserJoin(t *testing.T) {
 	s := newSite(t)
 	berlin, paris := s.gateway("berlin"), s.gateway("paris")

@@ -10,7 +10,7 @@ import { AddGateway } from "./joining"
 import { KindField } from "./kinds"
 import { gateways, useLive, useRead } from "./live"
 import { link } from "./route"
-import type { Gateway } from "./types"
+import type { Gateway, Status } from "./types"
 import { type Children, Entrance, Icon, Loaded, Note } from "./ui"
 
 const steps = { cluster: "Cluster", address: "Address", admin: "Administrator", gateways: "Gateways", device: "First device" }
@@ -75,7 +75,21 @@ const Back = ({ to }: { to: Step }) => (
   </button>
 )
 
+/** A gateway with peers or devices cannot join another cluster, so there is nothing to choose. */
+function ExistingCluster({ status }: { status: Status }) {
+  return (
+    <Frame step="cluster" title="Welcome to gatemesh">
+      <p>
+        This cluster has {count(status.gateways, "gateway")} and {count(status.devices, "device")}. The next steps confirm this
+        gateway's address, and create an administrator.
+      </p>
+      <Form submit="Continue" run={async () => goTo("address")} />
+    </Frame>
+  )
+}
+
 function Cluster() {
+  const status = useRead(urlOf("showStatus")).data
   const [joins, setJoins] = useState(false),
     [by, setBy] = useState("token")
   const [unconfirmed, setUnconfirmed] = useState<{ address: string; fingerprint: string }>()
@@ -87,6 +101,7 @@ function Cluster() {
     if (answer.accepted) goTo("joined")
     else setUnconfirmed({ address, fingerprint: answer.fingerprint })
   }
+  if (status && (status.gateways > 1 || status.devices > 0)) return <ExistingCluster status={status} />
   const confirming = joins && by == "login" && unconfirmed
   return (
     <Frame step="cluster" title="Welcome to gatemesh">
