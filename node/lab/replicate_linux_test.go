@@ -138,8 +138,9 @@ func TestLabManyDevices(t *testing.T) {
 		took, sinceLink := time.Since(healed), time.Since(linked)
 		onMesh, used := meshBytes()-bytesOnMesh, trafficOf(away)-bytes
 		table.Row(fmt.Sprint(n, " devices"), started, joined, fmt.Sprint(rss>>20, " MiB"), took, sinceLink, used, onMesh)
-		// Most of the traffic is for new connections, and their number depends on timing.
-		lab.Must(used < wholeStore/8, "only the changes are sent: %d bytes, the join took %d", used, wholeStore)
+		// Most of the traffic is for new connections, and their number depends on timing. Replication uses only the
+		// mesh's TCP connections. The other bytes are periodic probes and gossip, which grow with the wait.
+		lab.Must(onMesh < wholeStore/8, "only the changes are sent: %d bytes, the join took %d", onMesh, wholeStore)
 		lab.Measure(used < 64<<10, "ten cells take less than 64 KiB: %d bytes", used)
 		lab.Measure(sinceLink < time.Second, "ten cells take less than 1 s: %v", sinceLink)
 	}
