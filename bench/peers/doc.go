@@ -21,8 +21,8 @@
 // the gateway's process, which other load disturbs less than elapsed time. Ratios are computed within a round.
 //
 // To measure handshakes, a child process simulates the devices, each with its own UDP port. In the power cut scenario,
-// the devices connect to three gateways, in pf-g, pf-g2 and pf-g3. That scenario measures the time until a ping is
-// answered, and pins no process to a core.
+// each device also has its own address, and connects to three gateways, in pf-g, pf-g2 and pf-g3. That scenario
+// measures the time until a ping is answered, and pins no process to a core.
 //
 // In the part "fleet", the child process plays 200 devices (see -fleet) and a server, between which the gateway
 // forwards UDP packets with NAT. Each packet belongs to a random device and has a random size, and none is merged. The

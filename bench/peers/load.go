@@ -30,6 +30,7 @@ type job struct {
 
 type playedDevice struct {
 	Private [32]byte
+	From    netip.Addr     // its outer address; the zero value stands for clientOuter
 	To      netip.AddrPort // where it sends its initiation
 	Address netip.Addr     // in the tunnel
 	Backups []backup       // the simulated router admits packets only from these and from To

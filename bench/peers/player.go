@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -21,7 +22,7 @@ import (
 const (
 	window       = 64               // concurrent handshakes: few enough that no gateway regards them as a flood
 	retryAfter   = 5 * time.Second  // how long a stock client waits for a response
-	giveUpAfter  = 4 * retryAfter   // after a power cut, a player retries for this long
+	giveUpAfter  = 8 * retryAfter   // after a power cut, a player retries for this long
 	timestampGap = time.Millisecond // between two initiations of one device
 	connectTime  = 2 * time.Second  // after a power cut, all devices start to connect within this time
 	pingInterval = time.Second
@@ -55,7 +56,8 @@ func preparePhases(j job) (phases []func() (outcome, error), err error) {
 	}
 	players := make([]player, len(j.Devices))
 	for i, d := range j.Devices {
-		conn, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(clientOuter), Port: clientPort + i})
+		from := cmp.Or(d.From, netip.MustParseAddr(clientOuter))
+		conn, err := net.ListenUDP("udp4", &net.UDPAddr{IP: from.AsSlice(), Port: clientPort + i})
 		if err != nil {
 			return nil, fmt.Errorf("open the port of device %d, one of `ulimit -n`: %w", i, err)
 		}

@@ -45,6 +45,9 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	if err != nil {
 		return err
 	}
+	if err := l.spreadAddresses(j.Devices); err != nil {
+		return err
+	}
 	child, err := l.startLoad(j, -1)
 	if err != nil {
 		return err
@@ -60,6 +63,9 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	}
 	slices.Sort(servedAt)
 	slices.Sort(got.Waits)
+	if got.Waits[n*99/100] >= giveUpAfter.Seconds() {
+		return fmt.Errorf("1 %% or more of the devices were not served within %v", giveUpAfter)
+	}
 	add(cut.name+", time until 99 % are served, ms", 1000*servedAt[n*99/100])
 	served, _ := slices.BinarySearch(got.Waits, servedWithin.Seconds())
 	add(cut.name+", served in 2 s, %", 100*float64(served)/float64(n))
@@ -72,6 +78,15 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 		_ = p.cmd.Process.Kill() // a graceful stop would drain, and contact devices that are gone
 	}
 	return nil
+}
+
+// spreadAddresses gives each device an outer address of its own. Under load, wireguard-go answers only 20 handshakes a
+// second from one address.
+func (l *lab) spreadAddresses(devices []playedDevice) error {
+	for i := range devices {
+		devices[i].From = netip.AddrFrom4([4]byte{198, 18, byte(i >> 8), byte(i)})
+	}
+	return l.ip("-n " + clientNS + " route replace local 198.18.0.0/16 dev lo")
 }
 
 func (l *lab) plainJob(c candidate, _ powerCut, devices []device) (job, []*process, error) {
