@@ -303,9 +303,25 @@ func (s *serverSite) prepare() *labtest.Gateway {
 		s.undo = nil
 	}
 	g := s.gws[s.turn%len(s.gws)]
+	if !s.nat { // a device keeps its exit when it moves, so some gateways may be nobody's exit
+		g = s.exitOf(s.clients[s.turn%len(s.clients)])
+	}
 	s.turn++
 	s.gather(g)
 	return g
+}
+
+// exitOf returns the gateway at which a client's new connections leave.
+func (s *serverSite) exitOf(client *labtest.Node) *labtest.Gateway {
+	server := s.servers[0]
+	c, err := server.Open(client, server.addrs[0], labtest.Idle, hangLimit)
+	s.must(err)
+	defer c.Close()
+	i := slices.IndexFunc(s.gws, func(g *labtest.Gateway) bool { return s.leavesAt(c, g) })
+	if i < 0 {
+		s.t.Fatalf("the server sees %v, which is no gateway's address", c.Source)
+	}
+	return s.gws[i]
 }
 
 // settle lets the gateways copy sessions and connections before an event, and conclude their takeovers after it.

@@ -54,6 +54,7 @@ func playPrograms(s *serverSite, events []siteEvent) {
 		for range size(1, 5) {
 			g := s.prepare()
 			programs := w.startPrograms()
+			s.lab.Must(s.exitOf(w.client) == g, "the programs' connections leave at %s", g.Name)
 			names = nil
 			for _, o := range undergo(s, e, g, programs) {
 				names, results[o.Name] = append(names, o.Name), append(results[o.Name], o)
