@@ -21,7 +21,7 @@ import (
 )
 
 // protectionRefusal matches the reasons for which an earlier export may be refused.
-var protectionRefusal = regexp.MustCompile(`loosen a protection .*: (expires of device|routed of network) |` +
+var protectionRefusal = regexp.MustCompile(`loosen a protection .*: ((expires|owner) of device|routed of network) |` +
 	`last administrator|the key of device .* has been replaced|its new key is blocked|` +
 	`has no secret, so it cannot replace|its stored secret is for another`)
 
