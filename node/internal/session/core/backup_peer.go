@@ -39,6 +39,9 @@ func (c *Core) onBackupPeer(e BackupPeerEvent) {
 	} else if row.Roaming == placement.Missed {
 		c.confirmMiss(d, row)
 	}
+	if e.Rekey && c.mayHideReboot(d) {
+		c.setDeviceTimer(d, timerReboot, keepaliveWait)
+	}
 	switch silent := row.Owner == c.self && !c.heardWithin(d.key, SilentAfter); {
 	case booted:
 		c.reportChange(d.key, e.Initiated.UnixMilli())
@@ -197,8 +200,16 @@ func (c *Core) mayBeLate(d *device, p path, wasOpen bool) bool {
 	})
 }
 
-// checkReboot runs when a device with a late backup peer should have sent a keepalive. A device that is still silent
-// has rebooted after all, and cannot reach the endpoint in its file.
+// mayHideReboot reports whether a rekey of this gateway's backup peer may be a reboot after which the device needs help.
+// wireguard-go can repeat its first handshake after RekeyTimeout, and a second boot at that moment looks the same.
+func (c *Core) mayHideReboot(d *device) bool {
+	i := d.paths.index(c.self)
+	justBooted := i >= 0 && d.paths.open[i].bootedSince(c.world.Wall.Add(-2*vpn.RekeyTimeout))
+	return justBooted && d.phase.sends() && !c.connectsUnaided(d)
+}
+
+// checkReboot runs when a device should have sent a keepalive, after a handshake of a backup peer that was taken for a
+// retry. A device that is still silent has rebooted after all, and cannot reach the endpoint in its file.
 func (c *Core) checkReboot(d *device) {
 	if d.phase.sends() && c.read.Activity(d.key).Silence >= keepaliveWait {
 		c.notePresence(d, presence{reloaded: true})
