@@ -20,10 +20,12 @@ import (
 	"gatemesh/node/api"
 )
 
-// protectionRefusal matches the reasons for which an earlier export may be refused.
-var protectionRefusal = regexp.MustCompile(`loosen a protection .*: ((expires|owner) of device|routed of network) |` +
-	`last administrator|the key of device .* has been replaced|its new key is blocked|` +
-	`has no secret, so it cannot replace|its stored secret is for another`)
+// The reasons for which an earlier export may be refused.
+var (
+	omissionRefusal = regexp.MustCompile(`loosen a protection .*: (.*?)(, …)?$`)
+	otherRefusal    = regexp.MustCompile(`last administrator|the key of device .* has been replaced|` +
+		`its new key is blocked|has no secret, so it cannot replace|its stored secret is for another`)
+)
 
 // After any changes, applying an earlier export with Remove restores that export, or is refused for a protection.
 // A diff reports each object that differs, both before and after the apply.
@@ -60,10 +62,10 @@ func checkRevert(s *testService, before, after []manualChange) error {
 		return fmt.Errorf("before the apply: %w", err)
 	}
 	if _, err := s.ApplyConfig(ctx, api.ConfigApply{Config: export, Remove: true}); err != nil {
-		if !protectionRefusal.MatchString(err.Error()) || !bytes.Equal(digest, s.store.Digest()) {
-			return fmt.Errorf("the refusal names no protection, or the store has changed: %w", err)
+		if !bytes.Equal(digest, s.store.Digest()) {
+			return fmt.Errorf("the store has changed despite the refusal: %w", err)
 		}
-		return nil
+		return checkRefusal(err, omittedProtections(export, changed))
 	}
 	reverted := s.exportAfter(nil)
 	if diff, err = s.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true}); err != nil {
@@ -76,6 +78,49 @@ func checkRevert(s *testService, before, after []manualChange) error {
 		return fmt.Errorf("after the apply: %w", err)
 	}
 	return checkRemainder(objectsOf(export), objectsOf(reverted))
+}
+
+// checkRefusal checks that a refusal has a known reason, and names no fields but the omitted protections.
+func checkRefusal(refusal error, omitted []string) error {
+	if otherRefusal.MatchString(refusal.Error()) {
+		return nil
+	}
+	match := omissionRefusal.FindStringSubmatch(refusal.Error())
+	if match == nil {
+		return fmt.Errorf("the refusal names no protection: %w", refusal)
+	}
+	for field := range strings.SplitSeq(match[1], ", ") {
+		if !slices.Contains(omitted, field) {
+			return fmt.Errorf("the export omits only the protections %q: %w", omitted, refusal)
+		}
+	}
+	return nil
+}
+
+// omittedProtections returns the protections of the current configuration that an export omits, as a refusal names them.
+// It covers the fields that manualChanges can set. See docs/reference/config-file.md.
+func omittedProtections(export, current api.Config) (fields []string) {
+	for _, n := range current.Networks {
+		omitsRouted := func(e api.ConfigNetwork) bool { return e.Name == n.Name && e.Routed == nil }
+		if n.Routed != nil && *n.Routed && slices.ContainsFunc(export.Networks, omitsRouted) {
+			fields = append(fields, "routed of network "+n.Name)
+		}
+	}
+	for _, d := range current.Devices {
+		keepsOwner := func(u api.ConfigUser) bool { return u.Name == d.Owner.Name && (u.Enabled == nil || *u.Enabled) }
+		for _, e := range export.Devices {
+			if e.Key != d.Key && e.Name != d.Name {
+				continue
+			}
+			if d.Expires != nil && e.Expires == nil {
+				fields = append(fields, "expires of device "+d.Name)
+			}
+			if d.Owner != nil && e.Owner == nil && !slices.ContainsFunc(export.Users, keepsOwner) {
+				fields = append(fields, "owner of device "+d.Name)
+			}
+		}
+	}
+	return fields
 }
 
 var (
