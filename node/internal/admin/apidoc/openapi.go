@@ -223,8 +223,10 @@ func (s *Source) describeStruct(schema *huma.Schema, t reflect.Type, inRequest b
 	return err
 }
 
-// describeField sets the description and the enum of a field, from the first of the named structs that documents it.
+// describeField completes the schema of a field. The description and the enum come from the first of the named structs
+// that documents the field.
 func (s *Source) describeField(schema *huma.Schema, f reflect.StructField, structs ...string) error {
+	setIntFormat(schema, f.Type)
 	for _, owner := range structs {
 		text := s.comments[owner+"."+f.Name]
 		if text == "" {
@@ -246,6 +248,22 @@ func (s *Source) describeField(schema *huma.Schema, f reflect.StructField, struc
 		return fmt.Errorf("%s.%s needs a comment", structs[0], f.Name)
 	}
 	return nil
+}
+
+// setIntFormat gives the format int64 to an int, or to the ints in a list or a map. huma takes the format from the word
+// size, but the document must not depend on the machine that generates it.
+func setIntFormat(schema *huma.Schema, t reflect.Type) {
+	if t.Kind() == reflect.Pointer {
+		t = t.Elem()
+	}
+	switch element, isMap := schema.AdditionalProperties.(*huma.Schema); {
+	case isMap:
+		setIntFormat(element, t.Elem())
+	case schema.Items != nil:
+		setIntFormat(schema.Items, t.Elem())
+	case schema.Type == huma.TypeInteger && (t.Kind() == reflect.Int || t.Kind() == reflect.Uint):
+		schema.Format = "int64"
+	}
 }
 
 // setEnum limits a string, or the strings in a list or a map, to the values. Without values it does nothing.
