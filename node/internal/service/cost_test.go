@@ -1,3 +1,6 @@
+// With the race detector, sync.Pool drops items at random, so the same call allocates different amounts.
+//go:build !race
+
 package service_test
 
 import (
