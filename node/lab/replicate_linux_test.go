@@ -30,6 +30,11 @@ func TestLabVisible(t *testing.T) {
 	lab := newLab(t)
 	gws := threeGateways(t, lab)
 	clients := apiClients(t, gws)
+	// The first device file waits up to 2 s for the test of the resolvers, which do not answer in the lab.
+	dryRun := api.NewDevice{Name: "first", PublicKey: model.KeyString(deviceKey(0)), DryRun: true}
+	if _, err := api.AddDevice.Call(t.Context(), clients[0], "", dryRun); err != nil {
+		t.Fatal(err)
+	}
 	var acknowledged, visible labtest.Durations
 	for i := range size(20, 500) {
 		name := fmt.Sprint("seen-", i)
