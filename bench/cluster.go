@@ -405,8 +405,7 @@ func (ps *processes) await(ctx context.Context, p *process, ready func(*rpc.Clie
 		return nil
 	}
 	p.kill()
-	return fault.Hintf("try again, or set TMPDIR to a short path with room for its data",
-		"gateway %s did not start: %s", p.name, p.log.reason())
+	return fault.Hintf(p.log.hint(), "gateway %s did not start: %s", p.name, p.log.reason())
 }
 
 func (p *process) hasExited() bool {
@@ -486,6 +485,17 @@ func (w *logTail) reason() string {
 		}
 	}
 	return string(lines[len(lines)-1])
+}
+
+// hint returns the hint that the program exited with, unless the hint names a flag: the user cannot set the flags of a
+// temporary gateway.
+func (w *logTail) hint() string {
+	_, rest, found := strings.Cut(string(w.text), "\nhint: ")
+	hint, _, _ := strings.Cut(rest, "\n")
+	if !found || strings.Contains(hint, "--") {
+		return "try again, or set TMPDIR to a short path with room for its data"
+	}
+	return hint
 }
 
 // Tethered runs a gateway inside a child process that Start has created. The directory data must be inside the

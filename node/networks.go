@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -141,7 +140,8 @@ func (n *Node) readAddresses() (rules.OwnHost, error) {
 	}
 	addresses, err := net.InterfaceAddrs()
 	if err != nil {
-		return rules.OwnHost{}, fmt.Errorf("list the host's addresses: %w", err)
+		return rules.OwnHost{}, fault.Hintf("the access rules need these addresses; in a sandbox, allow netlink sockets",
+			"list the host's addresses: %w", err)
 	}
 	routes, err := kernel.OnLinkRoutes()
 	if err != nil {

@@ -17,12 +17,14 @@ func openUDP(first netip.AddrPort) (socket, error) {
 	return s, nil
 }
 
-// prepareSocket enables the socket's error queue, which readICMPError reads.
-func prepareSocket(fd int, family netip.Addr) error {
+// prepareSocket enables the socket's error queue, which readICMPError reads. Where a sandbox has no such queue, devices
+// get no ICMP errors.
+func prepareSocket(fd int, family netip.Addr) {
 	if family.Is4() {
-		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_RECVERR, 1)
+		_ = unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_RECVERR, 1)
+		return
 	}
-	return unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_RECVERR, 1)
+	_ = unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_RECVERR, 1)
 }
 
 func setTTL(fd int, family netip.Addr, ttl uint8) error {

@@ -10,11 +10,10 @@ import (
 
 func openUDP(first netip.AddrPort) (socket, error) { return openPortable(first) }
 
-func prepareSocket(fd int, _ netip.Addr) error {
+func prepareSocket(fd int, _ netip.Addr) {
 	for _, option := range []int{unix.SO_RCVBUF, unix.SO_SNDBUF} {
 		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer) // best effort
 	}
-	return nil
 }
 
 // setTTL keeps the host's default TTL, because these systems would not report "time exceeded" errors to the socket.

@@ -70,10 +70,11 @@ func openUnix(family netip.Addr, kind, protocol int) (*unixSocket, error) {
 	if err != nil {
 		return nil, routeError(os.NewSyscallError("socket", err))
 	}
-	if err := errors.Join(unix.SetNonblock(fd, true), prepareSocket(fd, family)); err != nil {
+	if err := unix.SetNonblock(fd, true); err != nil {
 		unix.Close(fd)
 		return nil, err
 	}
+	prepareSocket(fd, family)
 	s := &unixSocket{file: os.NewFile(uintptr(fd), "socket")}
 	s.raw, _ = s.file.SyscallConn() // fails only without a file
 	return s, nil

@@ -52,6 +52,9 @@ func newReceiver(s *socket) *receiver {
 // recvmmsg is a poll.ReadFunc.
 func (r *receiver) recvmmsg(fd uintptr) (packets, bytes int, ok bool) {
 	r.n, r.errno = poll.Call(unix.SYS_RECVMMSG, fd, unsafe.Pointer(&r.messages), uintptr(r.want), unix.MSG_DONTWAIT)
+	if r.errno == unix.ENOSYS || r.errno == unix.EPERM { // a sandbox may lack the call, or forbid it
+		r.recvmsg(fd)
+	}
 	if r.errno != 0 {
 		return 0, 0, r.errno != unix.EAGAIN
 	}
@@ -60,6 +63,14 @@ func (r *receiver) recvmmsg(fd uintptr) (packets, bytes int, ok bool) {
 		bytes += int(r.messages[i].n)
 	}
 	return r.n, bytes, true
+}
+
+// recvmsg reads the first message only.
+func (r *receiver) recvmsg(fd uintptr) {
+	m := &r.messages[0]
+	size, errno := poll.Call(unix.SYS_RECVMSG, fd, unsafe.Pointer(&m.Msghdr), unix.MSG_DONTWAIT, 0)
+	m.n = uint32(size)
+	r.n, r.errno = 1, errno
 }
 
 // Receive implements Socket.

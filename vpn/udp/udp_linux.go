@@ -16,7 +16,8 @@ import (
 )
 
 // Bind is a conn.Bind of UDP sockets that avoids the copies and allocations of conn.StdNetBind. It has a socket of each
-// address family per shard. The kernel delivers all datagrams of a device to the same socket (SO_REUSEPORT).
+// address family per shard. The kernel delivers all datagrams of a device to the same socket (SO_REUSEPORT). Where
+// sockets cannot share a port, as under gVisor, the bind has one shard.
 type Bind struct {
 	shards int
 	open   atomic.Pointer[socketSet] // nil: closed
@@ -33,7 +34,7 @@ var (
 	_ conn.Endpoint = (*Endpoint)(nil)
 )
 
-// New returns a closed bind with that many shards.
+// New returns a closed bind with at most that many shards.
 func New(shards int) conn.Bind { return &Bind{shards: shards} }
 
 // socketBuffer is the requested size in each direction. Without CAP_NET_ADMIN the kernel grants at most
@@ -71,19 +72,20 @@ func (b *Bind) listen(port uint16) (*socketSet, uint16, error) {
 		network string
 		sockets *[]*socket
 	}{{"udp4", &s.v4}, {"udp6", &s.v6}} {
-		for i := range b.shards {
-			socket, err := openSocket(family.network, port, i, b.shards)
-			if errors.Is(err, unix.EAFNOSUPPORT) {
-				break
-			}
-			if err != nil {
-				s.close()
-				return nil, 0, err
-			}
-			socket.uplinks, socket.shard = s.uplinks, uint16(i)
-			*family.sockets = append(*family.sockets, socket)
-			port = uint16(socket.conn.LocalAddr().(*net.UDPAddr).Port)
+		sockets, err := openShards(family.network, port, b.shards)
+		if errors.Is(err, unix.EAFNOSUPPORT) {
+			continue
 		}
+		if err != nil {
+			s.close()
+			return nil, 0, err
+		}
+		for i, socket := range sockets {
+			socket.uplinks = s.uplinks
+			socket.shard = uint16(i)
+		}
+		*family.sockets = sockets
+		port = sockets[0].port()
 	}
 	if len(s.v4)+len(s.v6) == 0 {
 		s.close()
@@ -100,61 +102,78 @@ func (s *socketSet) close() (err error) {
 	return err
 }
 
-// openSocket opens the i-th of n sockets on a port. The first socket is bound without SO_REUSEPORT, so that binding
-// fails if the port is in use, even if it is used by another gateway of the same user.
-func openSocket(network string, port uint16, i, n int) (*socket, error) {
-	listener := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
-		if e := c.Control(func(fd uintptr) { err = setOptions(int(fd), network, i > 0) }); e != nil {
-			return e
+// openShards opens between 1 and n sockets on a port. The first socket is bound without SO_REUSEPORT, so that binding
+// fails if the port is in use, even if it is used by another gateway of the same user. The other sockets only add
+// speed. gVisor refuses them, because it ignores SO_REUSEPORT on a socket that is already bound.
+func openShards(network string, port uint16, n int) ([]*socket, error) {
+	first, err := openSocket(network, port, false)
+	if err != nil {
+		return nil, err
+	}
+	if n > 1 {
+		_ = first.raw.Control(func(fd uintptr) { sharePort(int(fd)) }) // fails only after Close
+	}
+	sockets := []*socket{first}
+	for len(sockets) < n {
+		next, err := openSocket(network, first.port(), true)
+		if err != nil {
+			break
 		}
-		return err
+		sockets = append(sockets, next)
+	}
+	return sockets, nil
+}
+
+// sharePort lets other sockets bind the port of fd. A failure shows when they try.
+func sharePort(fd int) { _ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1) }
+
+func openSocket(network string, port uint16, shared bool) (*socket, error) {
+	s := &socket{six: network == "udp6"}
+	s.sends.New = func() any { return newSendCall() }
+	listener := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
+		return c.Control(func(fd uintptr) {
+			s.setOptions(int(fd))
+			if shared {
+				sharePort(int(fd))
+			}
+		})
 	}}
 	packets, err := listener.ListenPacket(context.Background(), network, ":"+strconv.Itoa(int(port)))
 	if err != nil {
 		return nil, err
 	}
-	s := &socket{conn: packets.(*net.UDPConn), six: network == "udp6"}
-	if s.raw, err = s.conn.SyscallConn(); err == nil {
-		err = errors.Join(s.raw.Control(func(fd uintptr) {
-			_, e := unix.GetsockoptInt(int(fd), unix.IPPROTO_UDP, unix.UDP_SEGMENT)
-			s.segment.Store(e == nil)
-			if n > 1 && i == 0 {
-				err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1)
-			}
-		}), err)
-	}
-	if err != nil {
+	s.conn = packets.(*net.UDPConn)
+	if s.raw, err = s.conn.SyscallConn(); err != nil {
 		s.conn.Close()
 		return nil, fmt.Errorf("set up UDP socket: %w", err)
 	}
-	s.sends.New = func() any { return newSendCall() }
 	return s, nil
 }
 
-// setOptions is called before bind. Options that only improve speed may fail.
-func setOptions(fd int, network string, reuse bool) error {
+func (s *socket) port() uint16 { return uint16(s.conn.LocalAddr().(*net.UDPAddr).Port) }
+
+// setOptions is called before bind. The socket works without any of these options, and a sandbox may refuse each.
+// Without PKTINFO the routes choose the source address of replies, as on other systems.
+func (s *socket) setOptions(fd int) {
 	for _, option := range []int{unix.SO_RCVBUF, unix.SO_SNDBUF, unix.SO_RCVBUFFORCE, unix.SO_SNDBUFFORCE} {
 		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, socketBuffer)
 	}
+	_, err := unix.GetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_SEGMENT)
+	s.segment.Store(err == nil)
 	// UDP_GRO has bugs before Linux 5.12. That is also the first version in which getsockopt supports the option, so
 	// this call serves as a version check.
 	if _, err := unix.GetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO); err == nil {
 		_ = unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO, 1)
 	}
-	if reuse {
-		if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1); err != nil {
-			return err
-		}
+	if s.six {
+		_ = unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_RECVPKTINFO, 1)
+		return
 	}
-	if network == "udp4" {
-		// Where ICMP is filtered, a datagram with the DF bit that exceeds the path MTU is lost silently. So DF is
-		// cleared to let routers fragment, as in Linux's WireGuard (drivers/net/wireguard/socket.c, send4). With IPv6
-		// only the sender can fragment, and it already does.
-		return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_PKTINFO, 1),
-			unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT))
-	}
-	return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_RECVPKTINFO, 1),
-		unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_V6ONLY, 1))
+	_ = unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_PKTINFO, 1)
+	// Where ICMP is filtered, a datagram with the DF bit that exceeds the path MTU is lost silently. So DF is cleared
+	// to let routers fragment, as in Linux's WireGuard (drivers/net/wireguard/socket.c, send4). With IPv6 only the
+	// sender can fragment, and it already does.
+	_ = unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT)
 }
 
 // Close implements conn.Bind. A closed bind may be opened again.
@@ -166,12 +185,14 @@ func (b *Bind) Close() error {
 	return s.close()
 }
 
+// SegmentSockets implements SegmentBind.
 func (b *Bind) SegmentSockets() (sockets []Socket, families int) {
 	s := b.open.Load()
 	if s == nil {
 		return nil, 1
 	}
-	for i := range b.shards {
+	shards := max(len(s.v4), len(s.v6))
+	for i := range shards {
 		if i < len(s.v4) {
 			sockets = append(sockets, newReceiver(s.v4[i]))
 		}
@@ -179,7 +200,7 @@ func (b *Bind) SegmentSockets() (sockets []Socket, families int) {
 			sockets = append(sockets, newReceiver(s.v6[i]))
 		}
 	}
-	return sockets, max(1, len(sockets)/b.shards)
+	return sockets, len(sockets) / shards
 }
 
 // Send implements conn.Bind for any number of messages. Consecutive messages of the same size are sent as one datagram
