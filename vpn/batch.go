@@ -36,7 +36,7 @@ func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 	var queues []tun.Queue
 	var mergesUDP bool
 	level := slog.LevelDebug
-	if dev, ok := e.tun().(tun.MultiQueue); ok && !e.cfg.Portable {
+	if dev, ok := e.tun().(tun.MultiQueue); ok {
 		if queues, mergesUDP = dev.Queues(tun.MaxQueues()); !mergesUDP {
 			level = slog.LevelInfo // the kernel is too old
 		}
@@ -53,7 +53,7 @@ func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 	e.startStreams(queues, mergesUDP)
 	var sockets []udp.Socket
 	families := 1
-	if bind, ok := e.cfg.Bind.(udp.SegmentBind); ok && !e.cfg.Portable {
+	if bind, ok := e.cfg.Bind.(udp.SegmentBind); ok {
 		sockets, families = bind.SegmentSockets()
 	}
 	for i, s := range sockets {

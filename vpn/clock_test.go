@@ -101,9 +101,7 @@ func TestLostSourceIsLeftToTheKernel(t *testing.T) {
 		hear()
 		bind.lost = true
 		for range 2 {
-			if e.send(batch(), p.endpoint.Load()); p.endpoint.Load().single.Load() {
-				t.Errorf("%v: batches are taken apart for ever", refusal)
-			}
+			e.send(batch(), p.endpoint.Load())
 		}
 		if len(bind.sent) != 4 || e.count.sendErrors.Load() != 0 {
 			t.Fatalf("%v: %d messages left, %d errors", refusal, len(bind.sent), e.count.sendErrors.Load())

@@ -25,7 +25,6 @@ type Config struct {
 	TUN        wgtun.Device // carries the decrypted packets from and to devices
 	Offload    Offload      // needs its own Bind, and a TUN with queues; nil: none
 	MTU        int          // inside the tunnel, in bytes; 0: 1420
-	Portable   bool         // disable Linux-specific batching, for comparison
 	Lookup     LookupFunc   // required
 	Steer      SteerFunc    // nil: every initiation is answered here
 	// called without locks before an enrolled device is sent a response or initiation; may block; nil: none

@@ -196,14 +196,12 @@ func (e *Engine) sendHeld(p *peer) {
 }
 
 // endpoint wraps a conn.Endpoint and caches the fields that are compared for each packet. All fields except
-// endpoint.single and endpoint.bare are immutable.
+// endpoint.bare are immutable.
 type endpoint struct {
 	conn.Endpoint
 	addr netip.AddrPort
-	src  netip.Addr // our address that the device sends to; invalid: not known
-	// the kernel refused a batch: send messages one by one until the next handshake
-	single atomic.Bool
-	bare   atomic.Pointer[conn.Endpoint] // the endpoint without src, once the kernel has refused src; else nil
+	src  netip.Addr                    // our address that the device sends to; invalid: not known
+	bare atomic.Pointer[conn.Endpoint] // the endpoint without src, once the kernel has refused src; else nil
 
 	via      *channel      // the proxy channel, or nil; if set, addr and src are as the proxy sees them
 	direct   *endpoint     // see Route.Direct; nil: no trial

@@ -11,7 +11,6 @@ import (
 	"runtime"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -104,9 +103,7 @@ func New(cfg Config) (*Engine, error) {
 	if cfg.TUN == nil {
 		return nil, errors.New("no TUN device")
 	}
-	if cfg.Bind == nil && cfg.Portable {
-		cfg.Bind = conn.NewStdNetBind()
-	} else if cfg.Bind == nil {
+	if cfg.Bind == nil {
 		cfg.Bind = udp.New(tun.MaxQueues())
 	}
 	if cfg.MTU == 0 {
@@ -347,17 +344,9 @@ func (e *Engine) sendUnfenced(messages [][]byte, to *endpoint) {
 	var bare conn.Endpoint // nil until the source is refused
 	for len(messages) > 0 {
 		n := min(len(messages), e.batch)
-		if to.single.Load() {
-			n = 1
-		}
 		err := e.write(messages[:n], cmp.Or(bare, to.Endpoint))
-		if n > 1 && tooLarge(err) {
-			to.single.Store(true)
-			continue // resend all: the device drops duplicates as replays
-		}
 		if bare == nil && sourceRefused(err) {
 			if bare = e.withoutSource(to); bare != nil {
-				to.single.Store(false) // the source may have been the reason why a batch was refused
 				continue
 			}
 		}
@@ -366,12 +355,6 @@ func (e *Engine) sendUnfenced(messages [][]byte, to *endpoint) {
 		}
 		messages = messages[n:]
 	}
-}
-
-// tooLarge reports whether the kernel may have refused a batch because its segments exceed the path MTU: segmentation
-// offload does not fragment. The errno depends on the kernel version.
-func tooLarge(err error) bool {
-	return errors.Is(err, syscall.EMSGSIZE) || errors.Is(err, syscall.EINVAL)
 }
 
 func (e *Engine) sendFailed(to *endpoint, err error) {

@@ -55,7 +55,7 @@ func (k *scriptedDevice) initiation(tb testing.TB) *handshakeMessage {
 	return newHandshakeMessage(m[:], &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")})
 }
 
-// kernelBind refuses batches as Linux does when segments exceed the path's MTU.
+// kernelBind refuses batches.
 type kernelBind struct {
 	recorder
 	err   error
@@ -70,28 +70,8 @@ func (b *kernelBind) Send(bufs [][]byte, ep conn.Endpoint) error {
 	return b.recorder.Send(bufs, ep)
 }
 
-func TestBatchBeyondThePathIsSentOneByOne(t *testing.T) {
-	for _, refusal := range []error{syscall.EMSGSIZE, syscall.EINVAL} {
-		e := idle(t)
-		bind := &kernelBind{recorder: recorder{Bind: e.cfg.Bind}, err: refusal}
-		e.cfg.Bind, e.batch = bind, 8
-		p, far := live(t, e, netip.MustParseAddr("10.0.0.9"))
-		messages := [][]byte{sealed(t, p.current.Load(), "one"), sealed(t, p.current.Load(), "two")}
-		for range 2 {
-			if !e.send(messages, p.endpoint.Load()) {
-				t.Fatal("not sent")
-			}
-		}
-		if bind.calls != 1+2+2 || len(bind.sent) != 4 || e.count.sendErrors.Load() != 0 {
-			t.Fatalf("%v: %d calls, %d messages", refusal, bind.calls, len(bind.sent))
-		}
-		for i, want := range []string{"one", "two"} {
-			if plain, v := far.opener.open(bind.sent[i]); v != opened || string(plain) != want {
-				t.Errorf("%q, %v", plain, v)
-			}
-		}
-	}
-	e := idle(t) // what is no matter of size is not tried again
+func TestRefusedBatchIsNotRepeated(t *testing.T) {
+	e := idle(t)
 	bind := &kernelBind{recorder: recorder{Bind: e.cfg.Bind}, err: syscall.ENETUNREACH}
 	e.cfg.Bind, e.batch = bind, 8
 	p, _ := live(t, e, netip.MustParseAddr("10.0.0.9"))

@@ -24,9 +24,6 @@ func TestAnswersLeaveFromWhereTheyWereAsked(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { e.Close() })
-	if _, module := e.cfg.Bind.(*conn.StdNetBind); module {
-		t.Skip("the module's bind forgets the address when the kernel coalesces what comes in")
-	}
 	e.SetSendDeadline(time.Now().Add(time.Hour))
 	done := make(chan error, 1)
 	go func() { done <- e.Run(context.Background()) }()

@@ -8,6 +8,7 @@ package testenv
 import (
 	"flag"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"runtime"
@@ -76,4 +77,14 @@ func NeedPrograms(tb testing.TB, programs ...string) {
 			Missing(tb, "this test needs a program: %v", err)
 		}
 	}
+}
+
+// NeedAddress calls [Missing] unless the host has the IP address. A container may lack ::1, and a Mac has no 127.0.0.2.
+func NeedAddress(tb testing.TB, address string) {
+	tb.Helper()
+	c, err := net.ListenPacket("udp", net.JoinHostPort(address, "0"))
+	if err != nil {
+		Missing(tb, "this test needs the address %s: %v", address, err)
+	}
+	c.Close()
 }

@@ -57,7 +57,8 @@ func newSendCall() *sendCall {
 }
 
 // send sends messages and stops at the first error. If segment is set, runs of equal-sized messages are sent with one
-// UDP_SEGMENT call.
+// UDP_SEGMENT call. Linux refuses such a call if the messages exceed the path MTU, with an errno that depends on its
+// version. The remaining messages are then sent one by one, so that they can be fragmented.
 func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
 	x := s.sends.Get().(*sendCall)
 	defer s.sends.Put(x)
@@ -75,11 +76,15 @@ func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
 			err = s.raw.Write(x.sendmsg)
 		}
 		runtime.KeepAlive(messages)
-		if err == nil && x.errno != 0 {
-			err = os.NewSyscallError("sendmsg", x.errno)
-		}
 		if err != nil {
 			return err
+		}
+		if n > 1 && (x.errno == unix.EMSGSIZE || x.errno == unix.EINVAL) {
+			segment = false
+			continue
+		}
+		if x.errno != 0 {
+			return os.NewSyscallError("sendmsg", x.errno)
 		}
 		messages = messages[n:]
 	}

@@ -6,11 +6,15 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"runtime"
 	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"gatemesh/internal/testenv"
+
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/conn"
 )
@@ -300,4 +304,38 @@ func buffersOf(n int) [][]byte {
 		buffers[i] = make([]byte, 1<<16)
 	}
 	return buffers
+}
+
+// Linux fragments a single datagram, but refuses a batch whose segments exceed the path MTU.
+func TestBatchBeyondThePathMTUArrivesOnce(t *testing.T) {
+	testenv.NeedKernel(t)
+	runtime.LockOSThread() // never unlocked: the thread ends with the test
+	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
+		t.Fatal(err)
+	}
+	loopback := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}
+	if err := errors.Join(netlink.LinkSetMTU(loopback, 1400), netlink.LinkSetUp(loopback)); err != nil {
+		t.Fatal(err)
+	}
+	b, functions, port := openBind(t, 1)
+	got := inbox(t, functions)
+	var messages [][]byte
+	for i, size := range []int{100, 100, 1452, 1452, 1452, 100} {
+		messages = append(messages, bytes.Repeat([]byte{byte(i)}, size))
+	}
+	for _, host := range []string{"127.0.0.1", "::1"} {
+		testenv.NeedAddress(t, host)
+		to := &Endpoint{AddrPort: netip.AddrPortFrom(netip.MustParseAddr(host), port)}
+		if err := b.Send(messages, to); err != nil {
+			t.Fatalf("send to %s: %v", host, err)
+		}
+		for i, want := range messages {
+			if m := next(t, got).payload; m != string(want) {
+				t.Fatalf("%s got message %d with %d bytes, want message %d", host, m[0], len(m), i)
+			}
+		}
+		if s, _ := b.socketFor(to); !s.segment.Load() {
+			t.Errorf("one narrow path to %s has ended the batches of all paths", host)
+		}
+	}
 }
