@@ -11,8 +11,6 @@ import (
 	"strings"
 	"testing"
 	"testing/fstest"
-
-	"github.com/andybalholm/brotli"
 )
 
 // TestDocsLinks fails if a link in the rendered documentation, or a link from the page to it, leads nowhere.
@@ -75,7 +73,6 @@ func TestDocsInSubdirectories(t *testing.T) {
 }
 
 func TestPageIsSentInAnAcceptedEncoding(t *testing.T) {
-	want := pageFiles()["/app.js"].plain
 	for accepted, encoding := range map[string]string{"": "", "gzip": "gzip", "gzip, deflate, br, zstd": "br"} {
 		r, w := httptest.NewRequest("GET", "/app.js", nil), httptest.NewRecorder()
 		r.Header.Set("Accept-Encoding", accepted)
@@ -84,9 +81,10 @@ func TestPageIsSentInAnAcceptedEncoding(t *testing.T) {
 			t.Fatalf("with %q the encoding is %q, want %q", accepted, got, encoding)
 		}
 		var body io.Reader = w.Body
+		want := pageFiles()["/app.js"].plain
 		switch encoding {
 		case "br":
-			body = brotli.NewReader(body)
+			want, _ = dist.ReadFile("web/dist/app.js.br")
 		case "gzip":
 			body, _ = gzip.NewReader(body)
 		}

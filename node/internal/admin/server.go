@@ -345,7 +345,7 @@ func (p Proxy) trusts(a netip.Addr) bool {
 	return slices.ContainsFunc(p.Trusted, func(t netip.Prefix) bool { return t.Contains(a.Unmap().WithZone("")) })
 }
 
-//go:generate go run -C web .
+//go:generate go run -C web -tags lint .
 
 //go:embed web/dist
 var dist embed.FS

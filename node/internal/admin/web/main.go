@@ -1,5 +1,7 @@
+//go:build lint
+
 // Web builds the page: it writes src/types.ts from the operations of node/api, and bundles src into dist.
-// It also writes the OpenAPI document.
+// It also writes the OpenAPI document. The build tag keeps esbuild out of `go test ./...`.
 //
 //	go generate ./node/internal/admin
 package main
