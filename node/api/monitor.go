@@ -2,8 +2,6 @@ package api
 
 import (
 	"time"
-
-	"github.com/prometheus/common/expfmt"
 )
 
 // Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
@@ -93,8 +91,8 @@ const MetricsText = "text/plain; version=0.0.4; charset=utf-8"
 
 // MetricsQuery selects metrics. The zero value selects the metrics with a bounded number of series, as Prometheus text.
 type MetricsQuery struct {
-	Devices bool          `query:"devices"` // add series for each device that this gateway serves
-	Format  expfmt.Format // a media type; over HTTP it is taken from the Accept header
+	Devices bool   `query:"devices"` // add series for each device that this gateway serves
+	Format  string // a media type; over HTTP it is taken from the Accept header
 }
 
 // ShowHistory reads this gateway's copy of the history. Events appear immediately, traffic within five minutes.

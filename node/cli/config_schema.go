@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/danielgtaylor/huma/v2"
 	"github.com/urfave/cli/v2"
 
 	"gatemesh/node"
@@ -35,16 +34,31 @@ func schemaCommand() *cli.Command {
 	}
 }
 
+// jsonSchema has the keywords of JSON Schema that the configuration file needs.
+type jsonSchema struct {
+	Dialect              string                 `json:"$schema,omitempty"`
+	AdditionalProperties *bool                  `json:"additionalProperties,omitempty"`
+	AnyOf                []*jsonSchema          `json:"anyOf,omitempty"`
+	Description          string                 `json:"description,omitempty"`
+	Enum                 []any                  `json:"enum,omitempty"`
+	Items                *jsonSchema            `json:"items,omitempty"`
+	Properties           map[string]*jsonSchema `json:"properties,omitempty"`
+	Required             []string               `json:"required,omitempty"`
+	Title                string                 `json:"title,omitempty"`
+	Type                 string                 `json:"type,omitempty"`
+}
+
 // configSchema returns the JSON Schema of [configFile]. It uses draft 7, which editors for TOML support.
-func configSchema() *huma.Schema {
+func configSchema() *jsonSchema {
 	s := typeSchema(reflect.TypeFor[configFile]())
 	s.Title = "gatemesh configuration"
-	s.Extensions = map[string]any{"$schema": "http://json-schema.org/draft-07/schema#"}
+	s.Dialect = "http://json-schema.org/draft-07/schema#"
 	s.Properties["format"].Enum = []any{float64(configFormat)}
 	settings := s.Properties["settings"]
 	for _, x := range node.Settings() {
-		settings.Properties[x.Name] = &huma.Schema{
-			Description: x.Meaning, AnyOf: []*huma.Schema{{Type: huma.TypeString}, {Type: huma.TypeInteger}},
+		settings.Properties[x.Name] = &jsonSchema{
+			Description: x.Meaning,
+			AnyOf:       []*jsonSchema{{Type: "string"}, {Type: "integer"}},
 		}
 	}
 	verdicts := []string{api.Allow, api.Deny}
@@ -67,33 +81,32 @@ func configSchema() *huma.Schema {
 	return s
 }
 
-// typeSchema returns the schema of a type's TOML form. Package huma cannot derive it, because it reads only the tag
-// "json".
-func typeSchema(t reflect.Type) *huma.Schema {
+// typeSchema returns the schema of a type's TOML form.
+func typeSchema(t reflect.Type) *jsonSchema {
 	if t.Implements(reflect.TypeFor[encoding.TextMarshaler]()) {
-		return &huma.Schema{Type: huma.TypeString}
+		return &jsonSchema{Type: "string"}
 	}
 	switch t.Kind() {
 	case reflect.Pointer:
 		return typeSchema(t.Elem())
 	case reflect.String, reflect.Interface: // an interface holds text or a date, which editors validate as text
-		return &huma.Schema{Type: huma.TypeString}
+		return &jsonSchema{Type: "string"}
 	case reflect.Bool:
-		return &huma.Schema{Type: huma.TypeBoolean}
+		return &jsonSchema{Type: "boolean"}
 	case reflect.Int:
-		return &huma.Schema{Type: huma.TypeInteger}
+		return &jsonSchema{Type: "integer"}
 	case reflect.Slice:
-		return &huma.Schema{Type: huma.TypeArray, Items: typeSchema(t.Elem())}
+		return &jsonSchema{Type: "array", Items: typeSchema(t.Elem())}
 	case reflect.Map: // the caller adds the keys
-		return &huma.Schema{Type: huma.TypeObject, Properties: map[string]*huma.Schema{}, AdditionalProperties: false}
+		return &jsonSchema{Type: "object", Properties: map[string]*jsonSchema{}, AdditionalProperties: new(false)}
 	case reflect.Struct:
 		return tableSchema(t)
 	}
 	panic("cli: no schema for " + t.String())
 }
 
-func tableSchema(t reflect.Type) *huma.Schema {
-	s := &huma.Schema{Type: huma.TypeObject, Properties: map[string]*huma.Schema{}, AdditionalProperties: false}
+func tableSchema(t reflect.Type) *jsonSchema {
+	s := &jsonSchema{Type: "object", Properties: map[string]*jsonSchema{}, AdditionalProperties: new(false)}
 	for _, f := range reflect.VisibleFields(t) {
 		if f.Anonymous {
 			continue
@@ -117,7 +130,7 @@ func tomlKey(f reflect.StructField) string {
 }
 
 // keysOf returns the keys of all tables in a schema, sorted.
-func keysOf(s *huma.Schema) (keys []string) {
+func keysOf(s *jsonSchema) (keys []string) {
 	if s.Items != nil {
 		return keysOf(s.Items)
 	}

@@ -10,8 +10,6 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/prometheus/common/expfmt"
-
 	"gatemesh/node/api"
 )
 
@@ -134,16 +132,19 @@ func ServeStream[T any](mux *Router, o api.Stream[T], stream func(context.Contex
 	})
 }
 
-// ServeMetrics serves [api.Metrics] in the format that the client accepts.
-func ServeMetrics(mux *Router, write func(context.Context, api.MetricsQuery, io.Writer) error) {
+// ServeMetrics serves [api.Metrics] in the format that the client accepts. The function negotiate returns the media
+// type for a request's header.
+func ServeMetrics(
+	mux *Router, negotiate func(http.Header) string, write func(context.Context, api.MetricsQuery, io.Writer) error,
+) {
 	mux.add(api.Metrics.Operation, func(w http.ResponseWriter, r *http.Request) error {
 		var q api.MetricsQuery
 		err := decodeQuery(r.URL.Query(), &q)
 		if err != nil {
 			return err
 		}
-		q.Format = expfmt.NegotiateAccept(r.Header, expfmt.DefaultOpenMetricsAcceptedFormats()...)
-		w.Header().Set("Content-Type", string(q.Format))
+		q.Format = negotiate(r.Header)
+		w.Header().Set("Content-Type", q.Format)
 		out := &startedWriter{w: w}
 		err = write(r.Context(), q, out)
 		if !out.started {

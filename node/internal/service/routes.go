@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
+	"gatemesh/node/internal/monitor/metrics"
 )
 
 // Routes implements [rpc.Service]: it connects each operation to the method that answers it.
@@ -205,7 +206,7 @@ func (s *Service) monitorRoutes(r *rpc.Router) {
 	rpc.Serve(r, api.ShowSilence, byRef(s.ShowSilence))
 	rpc.Serve(r, api.AddSilence, byInput(s.AddSilence))
 	rpc.Serve(r, api.RemoveSilence, actionByRef(s.RemoveSilence))
-	rpc.ServeMetrics(r, s.Metrics)
+	rpc.ServeMetrics(r, metrics.Negotiate, s.Metrics)
 	rpc.Serve(r, api.Diagnostics, byInput(s.Diagnostics))
 }
 

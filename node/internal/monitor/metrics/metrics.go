@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"net/http"
 	"runtime"
 	"slices"
 	"strings"
@@ -32,8 +33,13 @@ var process = sync.OnceValue(func() prometheus.Gatherer {
 	return r
 })
 
+// Negotiate returns the format for [Encode] that a request's header asks for, as a media type.
+func Negotiate(h http.Header) string {
+	return string(expfmt.NegotiateAccept(h, expfmt.DefaultOpenMetricsAcceptedFormats()...))
+}
+
 // Encode returns the metrics of a snapshot and of this process. The format "" is Prometheus text.
-func Encode(s *Snapshot, format expfmt.Format) ([]byte, error) {
+func Encode(s *Snapshot, format string) ([]byte, error) {
 	own := prometheus.NewRegistry()
 	own.MustRegister(collector{s}) // cannot fail for an unchecked collector
 	families, err := own.Gather()
@@ -42,7 +48,7 @@ func Encode(s *Snapshot, format expfmt.Format) ([]byte, error) {
 	}
 	more, _ := process().Gather() // metrics that the system lacks are omitted
 	var b bytes.Buffer
-	enc := expfmt.NewEncoder(&b, cmp.Or(format, expfmt.NewFormat(expfmt.TypeTextPlain)))
+	enc := expfmt.NewEncoder(&b, cmp.Or(expfmt.Format(format), expfmt.NewFormat(expfmt.TypeTextPlain)))
 	for _, f := range append(families, more...) {
 		if err := enc.Encode(f); err != nil {
 			return nil, fmt.Errorf("encode metrics: %w", err)

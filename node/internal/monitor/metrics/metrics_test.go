@@ -39,7 +39,7 @@ func sample() *Snapshot {
 
 func encode(t *testing.T, s *Snapshot, format expfmt.Format) string {
 	t.Helper()
-	b, err := Encode(s, format)
+	b, err := Encode(s, string(format))
 	if err != nil {
 		t.Fatal(err)
 	}
