@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/mdp/qrterminal/v3"
 	"github.com/urfave/cli/v2"
@@ -188,16 +189,36 @@ func printFile(c *cli.Context, name, text string) error {
 // printQR prints text as a QR code, with the least error correction and a narrow margin: backup gateways make the code
 // large.
 func printQR(out, warn io.Writer, text string) error {
-	var code strings.Builder
+	var drawn strings.Builder
 	qrterminal.GenerateWithConfig(text, qrterminal.Config{
-		Level: qrterminal.L, Writer: &code, HalfBlocks: true, QuietZone: 2,
+		Level:      qrterminal.L,
+		Writer:     &drawn,
+		HalfBlocks: true,
+		QuietZone:  2,
 	})
-	_, err := io.WriteString(out, code.String())
-	first, _, _ := strings.Cut(code.String(), "\n")
-	if need, has := len([]rune(first)), terminalWidth(out); has > 0 && has < need {
+	code := drawn.String()
+	first, _, _ := strings.Cut(code, "\n")
+	need := utf8.RuneCountInString(first)
+	has := terminalWidth(out)
+	if has > 0 || isTerminal(out) { // a serial console has no width
+		code = whiteOnBlack(code)
+	}
+	_, err := io.WriteString(unescaped(out), code)
+	if has > 0 && has < need {
 		fmt.Fprintf(warn, "warning: this code needs %d columns, and the terminal has %d\nhint: widen the window, or make the font smaller\n", need, has)
 	}
 	return err
+}
+
+// whiteOnBlack sets the colours of each line of a QR code. The light modules are drawn as text, so a light terminal
+// would show a negative, which the Android app cannot read. The colours are part of the data, so NO_COLOR does not
+// apply.
+func whiteOnBlack(code string) string {
+	var coloured strings.Builder
+	for line := range strings.Lines(code) {
+		coloured.WriteString("\x1b[40;97m" + strings.TrimSuffix(line, "\n") + "\x1b[0m\n")
+	}
+	return coloured.String()
 }
 
 func deviceFile(c *cli.Context, sel api.DeviceSelection) error {

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"io"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -11,6 +13,21 @@ func TestQRWiderThanTerminal(t *testing.T) {
 		err := printQR(&tableBuffer{width: width}, &warning, strings.Repeat("Key = value\n", 50))
 		if err != nil || strings.Contains(warning.String(), "columns") != warns {
 			t.Errorf("%d columns: %q, %v", width, warning.String(), err)
+		}
+	}
+}
+
+func TestQRSetsItsColoursOnlyOnATerminal(t *testing.T) {
+	for width, pattern := range map[int]string{
+		0:  `^([█▀▄ ]+\n)+$`,
+		80: `^(\x1b\[40;97m[█▀▄ ]+\x1b\[0m\n)+$`,
+	} {
+		out := &tableBuffer{width: width}
+		if err := printQR(&escapingWriter{w: out}, io.Discard, "Key = value"); err != nil {
+			t.Fatal(err)
+		}
+		if !regexp.MustCompile(pattern).Match(out.Bytes()) {
+			t.Errorf("%d columns: the code does not match %s: %q", width, pattern, out)
 		}
 	}
 }
