@@ -102,8 +102,12 @@ func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 // connContext implements [http.Server.ConnContext]. It attaches the peer's user and process ID for the audit log.
 func connContext(ctx context.Context, c net.Conn) context.Context {
 	a := cluster.Actor{Name: "unknown", Source: "control socket"}
-	if name, pid, ok := peerOf(c); ok {
-		a = cluster.Actor{Name: name, Source: fmt.Sprintf("control socket, process %d", pid)}
+	name, pid, ok := peerOf(c)
+	if ok {
+		a.Name = name
+	}
+	if pid != 0 {
+		a.Source = fmt.Sprintf("control socket, process %d", pid)
 	}
 	return cluster.WithActor(rpc.WithConn(ctx, c), a)
 }

@@ -1,8 +1,7 @@
-//go:build !linux && !windows
+//go:build unix && !linux && !darwin && !freebsd
 
 package node
 
-import "net"
+import "errors"
 
-// peerOf returns false: peer credentials are not supported on this system.
-func peerOf(net.Conn) (name string, pid int, ok bool) { return "", 0, false }
+func peerCredentials(int) (uid uint32, pid int, err error) { return 0, 0, errors.ErrUnsupported }
