@@ -34,9 +34,13 @@ const (
 	demoTimeout  = 30 * time.Second       // how long to wait for a device that gets no reply
 	demoSettle   = time.Second            // see awaitRecovery
 	demoRefresh  = 200 * time.Millisecond // time between queries for the panel
+	demoPatience = 5 * time.Minute        // for a request; the demo must not fail because the machine is busy
+	// the gateways rebalance to a gateway that has failed once it has run for this long; the demo only announces that
+	demoProbation = 30 * time.Second
 )
 
-// Demo shows a failover in a temporary cluster. It kills a gateway and starts it again, by itself and on request.
+// Demo shows a failover in a temporary cluster. It kills a gateway and starts it again, by itself and on request, and
+// shows how the cluster rebalances.
 type Demo struct {
 	Command  []string      // see Setup
 	Program  string        // how the user calls this program, for hints
@@ -47,9 +51,10 @@ type Demo struct {
 // demoRun holds the state of a running demo.
 type demoRun struct {
 	*run
-	demo    Demo
-	devices []*fleetDevice // the devices that were served at the start
-	page    string         // name of the gateway that the latest link leads to
+	demo      Demo
+	devices   []*fleetDevice // the devices that were served at the start
+	page      string         // name of the gateway that the latest link leads to
+	restarted time.Time      // when a gateway was last started; zero unless the demo waits for the rebalancing
 
 	panelMu sync.Mutex // guards panel
 	panel   panel
@@ -87,6 +92,9 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 	if d.devices, err = d.connectAll(ctx); err != nil {
 		return err
 	}
+	if err := d.introduce(ctx); err != nil { // before the pings take their share of the CPU
+		return err
+	}
 	ctx, stop := context.WithCancel(ctx)
 	var g errgroup.Group
 	defer func() { stop(); _ = g.Wait() }() // the goroutines return no errors
@@ -95,9 +103,6 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 		d.sendPings(ctx, d.devices, math.MaxInt64, float64(demoInterval)/float64(len(d.devices)), demoPingSize)
 		return nil
 	})
-	if err := d.introduce(ctx); err != nil {
-		return err
-	}
 	d.panel = newPanel(d.members, d.owners(ctx, d.devices), d.demo.Keys != nil)
 	if d.Progress.width > 0 {
 		g.Go(func() error { d.refresh(ctx); return nil })
@@ -106,20 +111,16 @@ func (d *demoRun) play(ctx context.Context) (err error) {
 	return d.follow(ctx, script(time.Now(), d.demo.Duration))
 }
 
-// introduce adds an administrator, and prints what is running, the cluster's verdict and the link to the page.
+// introduce adds an administrator, and prints what is running and the link to the page.
 func (d *demoRun) introduce(ctx context.Context) error {
-	var overview api.Overview
-	err := d.api.askAt(ctx, 0, slowAnswer, func(ctx context.Context, s *rpc.Client) (err error) {
-		if overview, err = api.ShowOverview.Call(ctx, s, "", nil); err != nil {
-			return err
-		}
+	err := d.api.askAt(ctx, 0, demoPatience, func(ctx context.Context, s *rpc.Client) error {
 		// nobody learns the password
 		return api.AddUser.Do(ctx, s, "", api.NewUser{Name: demoKind, Role: api.RoleAdmin, Password: rand.Text()})
 	})
 	if err != nil {
 		return fmt.Errorf("prepare the web page: %w", err)
 	}
-	d.Progress.print(introduction(len(d.members), len(d.devices), overview.Because)...)
+	d.Progress.print(introduction(len(d.members), len(d.devices)))
 	if d.Progress.width == 0 { // the output may be a log that others read
 		d.page = d.cluster.servers[0].gateway
 		d.Progress.print(linkCommand(d.demo.Program, d.cluster.servers[0].address)...)
@@ -132,7 +133,7 @@ func (d *demoRun) introduce(ctx context.Context) error {
 func (d *demoRun) printLink(ctx context.Context) error {
 	var link api.Link
 	var status api.Status
-	err := d.api.ask(ctx, slowAnswer, func(ctx context.Context, s *rpc.Client) (err error) {
+	err := d.api.ask(ctx, demoPatience, func(ctx context.Context, s *rpc.Client) (err error) {
 		if link, err = api.CreateLoginLink.Call(ctx, s, demoKind, nil); err == nil {
 			status, err = api.ShowStatus.Call(ctx, s, "", nil)
 		}
@@ -154,7 +155,7 @@ type step struct {
 
 // script returns the steps of a demo. The last step ends the demo.
 func script(began time.Time, duration time.Duration) []step {
-	const killAfter, startAfter = 6 * time.Second, 14 * time.Second
+	const killAfter, startAfter = 6 * time.Second, 12 * time.Second
 	if duration == 0 {
 		duration = MaxDuration
 	}
@@ -169,9 +170,15 @@ func script(began time.Time, duration time.Duration) []step {
 // last step remains.
 func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
 	for err == nil {
-		d.changePanel(func(p *panel) { p.next = steps[0] })
+		d.changePanel(func(p *panel) {
+			p.next = steps[0]
+			p.restarted = d.restarted
+		})
 		var key byte
 		select {
+		case <-time.After(time.Second):
+			d.reportBalance(ctx)
+			continue
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-time.After(time.Until(steps[0].at)):
@@ -181,7 +188,10 @@ func (d *demoRun) follow(ctx context.Context, steps []step) (err error) {
 				steps = steps[len(steps)-1:]
 			}
 		}
-		d.changePanel(func(p *panel) { p.next = step{} })
+		d.changePanel(func(p *panel) {
+			p.next = step{}
+			p.restarted = time.Time{}
+		})
 		switch key {
 		case KeyKill:
 			err = d.killGateway(ctx)
@@ -217,7 +227,7 @@ func (d *demoRun) awaitTarget(ctx context.Context) (target api.Gateway, owners m
 
 // killGateway kills a gateway, and prints what its devices have observed. The only running gateway is never killed.
 func (d *demoRun) killGateway(ctx context.Context) error {
-	if running := slices.DeleteFunc(slices.Clone(d.cluster.own.all), (*process).hasExited); len(running) < 2 {
+	if len(d.running()) < 2 {
 		d.printEvent(fmt.Sprintf("No other gateway could take over. Press %c to start a gateway.", KeyStart))
 		return nil
 	}
@@ -229,6 +239,7 @@ func (d *demoRun) killGateway(ctx context.Context) error {
 		d.printEvent("No gateway was killed, because no other gateway accepts devices.")
 		return nil
 	}
+	d.restarted = time.Time{}
 	d.fleet.resetGaps()
 	d.cluster.own.named(target.Name).kill()
 	gone := d.fleet.now()
@@ -280,8 +291,30 @@ func (d *demoRun) startGateway(ctx context.Context) error {
 		return err
 	}
 	d.changePanel(func(panel *panel) { panel.states[p.name] = api.Alive })
-	d.printEvent(startedLine(p.name))
+	d.printEvent(startedLines(p.name)...)
+	d.restarted = time.Now()
 	return nil
+}
+
+// running returns the names of the gateways whose processes run.
+func (d *demoRun) running() (names []string) {
+	for _, p := range d.cluster.own.all {
+		if !p.hasExited() {
+			names = append(names, p.name)
+		}
+	}
+	return names
+}
+
+// reportBalance prints the gateways' loads when they have become even after a restart.
+func (d *demoRun) reportBalance(ctx context.Context) {
+	if d.restarted.IsZero() {
+		return
+	}
+	if line, even := balanceLine(d.running(), d.owners(ctx, d.devices), len(d.devices)); even {
+		d.printEvent(line)
+		d.restarted = time.Time{}
+	}
 }
 
 func (d *demoRun) printEvent(lines ...string) { d.Progress.print(eventLines(time.Now(), lines)...) }

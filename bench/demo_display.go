@@ -15,10 +15,9 @@ import (
 	"gatemesh/node/api"
 )
 
-func introduction(gateways, devices int, verdict string) []string {
-	title := text.Bold.Sprintf("%s and %s run on this machine.",
+func introduction(gateways, devices int) string {
+	return text.Bold.Sprintf("%s and %s run on this machine.",
 		count(gateways, "real gateway"), count(devices, "simulated WireGuard device"))
-	return append([]string{title}, strings.Split(wrap("Cluster verdict: "+verdict+"."), "\n")...)
 }
 
 func linkLines(link api.Link, port *api.AdminPort) []string {
@@ -61,7 +60,28 @@ func killedLine(gateway string, devices int) string {
 	return text.FgRed.Sprint("Killed ", gateway) + ", which served " + count(devices, "device") + "."
 }
 
-func startedLine(gateway string) string { return "Started " + gateway + " again. It accepts devices." }
+func startedLines(gateway string) []string {
+	return []string{
+		"Started " + gateway + " again. It accepts new devices.",
+		"Connected devices move to " + gateway + " once it has run stably for " + span(demoProbation) + ".",
+	}
+}
+
+// balanceLine describes the loads of the running gateways. The map owners has the gateway of each device. The result
+// even says whether these gateways serve all devices, and no gateway lacks more than one device of its share.
+func balanceLine(gateways []string, owners map[string]string, devices int) (line string, even bool) {
+	var loads []string
+	served := 0
+	for _, name := range gateways {
+		n := servedBy(name, owners)
+		if n < devices/len(gateways)-1 {
+			return "", false
+		}
+		served += n
+		loads = append(loads, fmt.Sprint(name, " serves ", n))
+	}
+	return text.FgGreen.Sprint("Devices rebalanced") + ": " + strings.Join(loads, ", ") + ".", served == devices
+}
 
 // outageLines describes a failover. The maps before and after have the gateway of each device, by device ID.
 func outageLines(o outage, before, after map[string]string) []string {
@@ -105,10 +125,11 @@ type panel struct {
 	gateways []string          // names, in the order of the rows
 	states   map[string]string // by gateway name: stateKilled, stateStarting, or a state of an api.Gateway
 	// by device ID: the gateway that served the device first, and gives the device's dot its colour
-	first    map[string]string
-	owners   map[string]string // by device ID: the gateway that serves the device; "" if none does
-	next     step              // zero while a step is performed
-	keyboard bool
+	first     map[string]string
+	owners    map[string]string // by device ID: the gateway that serves the device; "" if none does
+	next      step              // zero while a step is performed
+	restarted time.Time         // see demoRun; zero while a step is performed
+	keyboard  bool
 }
 
 // replies is what the devices observe at the moment.
@@ -193,10 +214,14 @@ func (p *panel) colour(gateway string) text.Color {
 	return colours[max(0, slices.Index(p.gateways, gateway))%len(colours)]
 }
 
-// countdown announces the next step, or returns "".
+// countdown announces the next step or the rebalancing, or returns "".
 func (p *panel) countdown(now time.Time) string {
-	left := fmt.Sprintf("%.0f s", max(1, math.Ceil(p.next.at.Sub(now).Seconds())))
+	until := func(t time.Time) string { return fmt.Sprintf("%.0f s", max(1, math.Ceil(t.Sub(now).Seconds()))) }
+	left := until(p.next.at)
+	rebalancing := p.restarted.Add(demoProbation)
 	switch {
+	case now.Before(rebalancing) && rebalancing.Before(p.next.at):
+		return "The gateways will rebalance their devices in " + until(rebalancing) + "."
 	case p.next.key == KeyKill:
 		return "A gateway will be killed in " + left + "."
 	case p.next.key == KeyStart:

@@ -91,8 +91,8 @@ type Config struct {
 	Ephemeral bool
 	// Container means that the gateway runs in a container, whose own address is rarely reachable by devices.
 	Container bool
-	// Demo means that the gateway belongs to a temporary cluster on one machine, as in `gatemesh demo`. Only the web
-	// page differs.
+	// Demo means that the gateway belongs to a temporary cluster on one machine, as in `gatemesh demo`. The web page
+	// differs, and a host that cannot send pings is no problem.
 	Demo bool
 	// FlagAdvice completes the hints that ask for another flag.
 	FlagAdvice api.FlagAdvice

@@ -277,7 +277,7 @@ func explainTUN(err error, container bool) error {
 	case errors.Is(err, kernel.ErrNoPermission):
 		return fault.Hintf("run as root, or omit --dataplane", "open TUN device: %w", err)
 	case errors.Is(err, kernel.ErrUnsupported):
-		return fault.Hintf("leave --dataplane out", "open TUN device: %w", err)
+		return fault.Hintf("omit --dataplane", "open TUN device: %w", err)
 	}
 	return fmt.Errorf("open TUN device: %w", err)
 }
@@ -394,13 +394,16 @@ func (d *dataplane) host() (kernel.Status, bool) {
 	return kernel.Status{}, false
 }
 
-// checkEcho returns an error if the userspace data plane cannot send pings. A [Config.TUN] test device needs no host
-// sockets.
-func (d *dataplane) checkEcho() error {
-	if d.cfg.TUN != nil {
+// echoCheck returns doctor.Parts.CheckEcho. The devices of a demo ping only their gateway, and a [Config.TUN] test
+// device needs no host sockets.
+func (d *dataplane) echoCheck() func() error {
+	switch {
+	case d.cfg.Demo:
 		return nil
+	case d.cfg.TUN != nil:
+		return func() error { return nil }
 	}
-	return netstack.CheckEcho()
+	return netstack.CheckEcho
 }
 
 // thisHost returns a string that identifies the machine. It prefers the kernel's boot ID to the host name, because

@@ -263,7 +263,7 @@ func (n *Node) attachMonitoring(s *startup) {
 	n.alerts = n.newAlerts(s.joined, s.mesh)
 	s.flows = n.newFlowLog(s.engine)
 	n.doctor.Attach(s.engine, s.mesh, doctor.Parts{
-		Dataplane: n.plane.kind, MTU: s.setup.mtu, Host: n.plane.host, CheckEcho: n.plane.checkEcho,
+		Dataplane: n.plane.kind, MTU: s.setup.mtu, Host: n.plane.host, CheckEcho: n.plane.echoCheck(),
 		Replication: s.replicas, Paths: n.paths, ProbeDNS: s.dns.Probe, Threshold: n.alerts.Threshold,
 		FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
 		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.service.AuditSize,

@@ -41,7 +41,7 @@ func startDemo(t *testing.T) *terminalDemo {
 	t.Cleanup(func() { _ = os.RemoveAll(d.tmp) })
 	fd, err := unix.Open("/dev/ptmx", unix.O_RDWR|unix.O_NOCTTY|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 	if err != nil {
-		t.Skipf("no pseudo-terminal: %v", err)
+		testenv.Missing(t, "this test needs a pseudo-terminal: %v", err)
 	}
 	d.keyboard = os.NewFile(uintptr(fd), "terminal")
 	t.Cleanup(func() { _ = d.keyboard.Close() })
@@ -129,6 +129,10 @@ func TestDemoInTerminal(t *testing.T) {
 	d.expect(killed[1] + ` killed +0 \r`)
 	d.press("s")
 	d.expect("Started " + killed[1] + " again")
+	d.expect(`will rebalance their devices in \d+ s`)
+	if testenv.Long() {
+		d.expect(`Devices rebalanced: .*` + killed[1] + ` serves (19|2\d)`)
+	}
 
 	d.press("l") // the first link may have died with its gateway
 	link := d.expect(linkLine)

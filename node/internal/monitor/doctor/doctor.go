@@ -52,7 +52,7 @@ type Parts struct {
 	Dataplane   string                       // the data plane in use
 	MTU         int                          // of the data plane, in bytes
 	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
-	CheckEcho   func() error                 // returns an error if the userspace data plane cannot carry ping
+	CheckEcho   func() error                 // says why the userspace data plane cannot carry ping; nil: no check
 	Replication *replication.Monitor
 	Paths       *probe.Paths
 

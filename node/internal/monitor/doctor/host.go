@@ -89,6 +89,9 @@ func CheckHost(useTUN, openFirewall bool) []api.Check {
 // checkHost checks that the host forwards the packets of devices.
 func (d *Doctor) checkHost() []api.Check {
 	h, useTUN := d.parts.Host()
+	if !useTUN && d.parts.CheckEcho == nil {
+		return nil
+	}
 	if !useTUN {
 		return []api.Check{checkUserspace(d.parts.CheckEcho())}
 	}
