@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -22,6 +23,7 @@ import (
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 func TestMain(m *testing.M) {
@@ -88,6 +90,22 @@ func open(t testing.TB, cfg Config) *Store {
 	return s
 }
 
+// fullSizeTests write transactions that only the buffers of a real store hold.
+var fullSizeTests = []string{
+	"TestEvictionAfterManyRuns",
+	"TestFullEntityCanBeRestricted",
+	"TestLargeGroup",
+	"TestOutdated",
+	"TestPipelineSplits",
+}
+
+// hasSmallBuffers reports whether the stores of a test get small buffers. The tests open more than 1,500 stores, and
+// would spend a quarter of their time on clearing memory. Long runs and benchmarks use the real size.
+func hasSmallBuffers(t testing.TB) bool {
+	name, _, _ := strings.Cut(t.Name(), "/")
+	return !testenv.Long() && strings.HasPrefix(name, "Test") && !slices.Contains(fullSizeTests, name)
+}
+
 // start opens a store and runs it until stop, which may be called twice.
 func start(t testing.TB, cfg Config) (s *Store, stop func()) {
 	t.Helper()
@@ -98,6 +116,7 @@ func start(t testing.TB, cfg Config) (s *Store, stop func()) {
 		cfg.Monotonic = cfg.Now // a test that moves the wall clock lets time pass
 	}
 	cfg.Identity = identities()[cfg.Node]
+	cfg.SmallBuffers = hasSmallBuffers(t)
 	s, err := Open(cfg)
 	if err != nil {
 		t.Fatal(err)

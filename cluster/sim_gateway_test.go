@@ -18,6 +18,7 @@ import (
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 // testGateway is one replica of a history: a disk, and a process while it runs.
@@ -112,7 +113,15 @@ func (g *testGateway) now() time.Time { return g.w.now().Add(time.Duration(g.ske
 
 // start opens the store from the disk.
 func (g *testGateway) start() {
-	s, err := Open(Config{Node: g.node, Identity: testSigner(g.i), Now: g.now, Monotonic: g.w.now, Log: quiet, Random: g})
+	s, err := Open(Config{
+		Node:         g.node,
+		Identity:     testSigner(g.i),
+		Now:          g.now,
+		Monotonic:    g.w.now,
+		Log:          quiet,
+		Random:       g,
+		SmallBuffers: !testenv.Long(),
+	})
 	g.w.check(err)
 	hooks(s).SetPartSize(g.w.weather.part)
 	s.departedLimits = cmp.Or(g.w.limits, s.departedLimits)

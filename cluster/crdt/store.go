@@ -61,6 +61,8 @@ type Config struct {
 	Log       *slog.Logger // nil means slog.Default
 	// Disk returns the free and total bytes of the volume that holds Dir; nil means disk.Measure.
 	Disk func(dir string) (free, total uint64, err error)
+	// SmallBuffers is for tests; see [disk.Config].
+	SmallBuffers bool
 
 	Random io.Reader // source of incarnations and keys in tests; nil means crypto/rand
 }
@@ -131,7 +133,7 @@ type Store struct {
 func Open(cfg Config, schema Schema) (*Store, error) {
 	cfg = cfg.WithDefaults()
 	log := cfg.Log
-	db, volume, err := disk.Open(cfg.Dir, cfg.Disk, log)
+	db, volume, err := disk.Open(disk.Config{Dir: cfg.Dir, Measure: cfg.Disk, Log: log, SmallBuffers: cfg.SmallBuffers})
 	if err != nil {
 		return nil, err
 	}

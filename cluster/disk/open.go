@@ -24,18 +24,26 @@ import (
 // closeTimeout limits the wait for Badger's Close, which has no timeout of its own.
 const closeTimeout = 10 * time.Second
 
-// Open opens the database in dir, and creates the directory if it is missing. If dir is empty, everything is kept in
-// memory. The measure function returns the free and total bytes of the volume; nil means [Measure]. Errors:
-// *InUseError, *DamageError, and *ReadOnlyError if the volume is too full to open the database.
-func Open(
-	dir string, measure func(string) (free, total uint64, err error), log *slog.Logger,
-) (*badger.DB, *Volume, error) {
+// Config configures [Open].
+type Config struct {
+	Dir string // created if it is missing; "": everything is kept in memory
+	// Measure returns the free and total bytes of the volume; nil means [Measure].
+	Measure func(dir string) (free, total uint64, err error)
+	Log     *slog.Logger
+	// SmallBuffers is for tests that open many databases, and write less than 300 kB in a transaction.
+	SmallBuffers bool
+}
+
+// Open opens a database. Errors: *InUseError, *DamageError, and *ReadOnlyError if the volume is too full to open the
+// database.
+func Open(cfg Config) (*badger.DB, *Volume, error) {
+	dir := cfg.Dir
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, nil, &DamageError{Dir: dir, Err: err}
 		}
 	}
-	v := newVolume(dir, measure, log)
+	v := newVolume(dir, cfg.Measure, cfg.Log)
 	had := v.ballast()
 	if unlock, ok := lockDir(dir); ok { // if another process has the lock, Badger reports that
 		err := verify(dir)
@@ -50,7 +58,10 @@ func Open(
 			return nil, nil, err
 		}
 	}
-	o := options(dir, log)
+	o := options(dir, cfg.Log)
+	if cfg.SmallBuffers && strconv.IntSize == 64 { // see options for 32 bits
+		o = o.WithMemTableSize(2 << 20).WithBaseTableSize(256 << 10).WithValueThreshold(256 << 10)
+	}
 	if listedNewTables(dir) >= overdueTables {
 		o = o.WithNumCompactors(2) // our compactor starts only after Badger's Open
 	}
@@ -62,7 +73,7 @@ func Open(
 		}
 		return nil, nil, damageError(dir, err)
 	}
-	v.compactor = startCompactor(db, v.spare, log)
+	v.compactor = startCompactor(db, v.spare, cfg.Log)
 	_ = v.Check() // sets the read-only state; later writes report the error
 	return db, v, nil
 }

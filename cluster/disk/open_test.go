@@ -39,7 +39,7 @@ func write(t *testing.T, db *badger.DB, v *Volume, logs int) {
 // TestCompaction checks that the number of new tables stays small, and that overwritten values are dropped.
 func TestCompaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, v, err := Open("", nil, slog.Default())
+		db, v, err := Open(Config{Log: slog.Default()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -66,7 +66,7 @@ func TestCompaction(t *testing.T) {
 // TestCompactionAwaitsTheEndOfABurst checks that tables are not rewritten while more of them follow.
 func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, v, err := Open("", nil, slog.Default())
+		db, v, err := Open(Config{Log: slog.Default()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -89,7 +89,7 @@ func TestCompactionAwaitsTheEndOfABurst(t *testing.T) {
 // TestCompactionIsInProportion checks that a few new tables do not make a larger store rewrite itself.
 func TestCompactionIsInProportion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, v, err := Open("", nil, slog.Default())
+		db, v, err := Open(Config{Log: slog.Default()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -138,7 +138,8 @@ func TestCompactionNeedsRoom(t *testing.T) {
 		crowd(t, dir, manyNewTables-1)
 		var free atomic.Uint64
 		free.Store(9 << 20)
-		db, v, err := Open(dir, func(string) (uint64, uint64, error) { return free.Load(), 32 << 20, nil }, slog.Default())
+		measure := func(string) (uint64, uint64, error) { return free.Load(), 32 << 20, nil }
+		db, v, err := Open(Config{Dir: dir, Measure: measure, Log: slog.Default()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -160,7 +161,8 @@ func TestCompactionDoesNotWaitWithLittleRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		crowd(t, dir, manyNewTables)
-		db, v, err := Open(dir, func(string) (uint64, uint64, error) { return 30 << 20, 32 << 20, nil }, slog.Default())
+		measure := func(string) (uint64, uint64, error) { return 30 << 20, 32 << 20, nil }
+		db, v, err := Open(Config{Dir: dir, Measure: measure, Log: slog.Default()})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -177,7 +179,7 @@ func TestOverdueCompactionAtOpen(t *testing.T) {
 	testenv.SkipUnlessLong(t, "it writes many tables")
 	dir := t.TempDir()
 	crowd(t, dir, overdueTables)
-	db, v, err := Open(dir, nil, slog.Default())
+	db, v, err := Open(Config{Dir: dir, Log: slog.Default()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -193,7 +195,8 @@ func TestOverdueCompactionAtOpen(t *testing.T) {
 func TestCloseTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, delay := t.TempDir(), time.Duration(0)
-		db, v, err := Open(dir, func(string) (uint64, uint64, error) { time.Sleep(delay); return 1 << 30, 1 << 30, nil }, slog.Default())
+		measure := func(string) (uint64, uint64, error) { time.Sleep(delay); return 1 << 30, 1 << 30, nil }
+		db, v, err := Open(Config{Dir: dir, Measure: measure, Log: slog.Default()})
 		if err != nil {
 			t.Fatal(err)
 		}
