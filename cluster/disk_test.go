@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/disk"
+	"gatemesh/internal/testenv"
 )
 
 // fakeDisk is a volume of 200 MB with adjustable free space.
@@ -128,10 +129,13 @@ func TestBallast(t *testing.T) {
 		}
 		return info.Size()
 	}
+	if used := disk.Size(dir); used > 16<<20 {
+		testenv.Missing(t, "this test needs sparse files: an empty store takes %d bytes", used)
+	}
 	const want = uint64(4 << 20) // 2 %
 	hooks(s).GrowBallast()
 	if got := size(); got != int64(want) {
-		t.Skipf("ballast of %d bytes, want %d: this disk gives none", got, want)
+		testenv.Missing(t, "this test needs a disk that allocates ballast: it has %d bytes, want %d", got, want)
 	}
 	stop()
 

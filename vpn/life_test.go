@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 
@@ -274,6 +275,7 @@ func TestRealSockets(t *testing.T) {
 	w := newWorld(t)
 	for _, network := range []string{"127.0.0.1:0", "[::1]:0"} {
 		host := netip.MustParseAddrPort(network).Addr()
+		testenv.NeedAddress(t, host.String())
 		tun := vpntest.NewEchoTUN(0, inner4, inner6)
 		e, err := vpn.New(vpn.Config{PrivateKey: w.private, TUN: tun, Lookup: w.lookup})
 		if err != nil {

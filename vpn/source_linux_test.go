@@ -8,11 +8,13 @@ import (
 
 	"golang.zx2c4.com/wireguard/conn"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/vpn/vpntest"
 )
 
 // A host with several addresses answers from the one that the device has sent to. Otherwise the device would roam.
 func TestAnswersLeaveFromWhereTheyWereAsked(t *testing.T) {
+	testenv.NeedSourceAddresses(t)
 	inner, far := netip.MustParseAddr("10.255.0.1"), netip.MustParseAddr("10.0.0.2")
 	private, public := vpntest.NewKey()
 	device, key := vpntest.NewKey()

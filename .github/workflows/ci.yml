@@ -17,3 +17,17 @@ jobs:
     uses: ./.github/workflows/script.yml
     with:
       command: .ci/run
+
+  # The README's two commands. This job has never been run; see docs/reference/platforms.md.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: go.mod
+      - run: |
+          . .ci/common.sh
+          readme 'go run . demo' --duration 3s
+          readme 'go test ./...'

@@ -15,9 +15,10 @@ import (
 )
 
 func TestChanged(t *testing.T) {
+	testenv.NeedKernel(t)
 	runtime.LockOSThread() // for good: the thread ends with the test
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-		testenv.Missing(t, "this test needs a network namespace: %v", err)
+		t.Fatal(err)
 	}
 	lo, err := netlink.LinkByName("lo")
 	if err != nil {

@@ -1,8 +1,9 @@
 // Package testenv selects between the small and the long form of tests. It imports no other package of this module, and
 // the tests of any package may use it.
 //
-// A plain `go test ./...` runs the small form of every test. With GATEMESH_TEST=long, tests use more seeds, gateways
-// and time, slow tests run too, and a missing program or privilege is a failure instead of a skip.
+// A plain `go test ./...` runs the small form of every test, and skips a test whose prerequisite the machine lacks. With
+// GATEMESH_TEST=strict such a test fails instead. GATEMESH_TEST=long is strict too; tests then use more seeds, gateways
+// and time, and slow tests run.
 package testenv
 
 import (
@@ -18,15 +19,17 @@ import (
 
 const variable = "GATEMESH_TEST"
 
-// Long reports whether GATEMESH_TEST is "long". It panics for any other non-empty value, so that a typo does not
-// silently select a small run.
-func Long() bool {
+// mode returns GATEMESH_TEST. It panics for an unknown value, so that a typo does not silently select a small run.
+func mode() string {
 	value := os.Getenv(variable)
-	if value != "" && value != "long" {
-		panic(fmt.Sprintf("%s=%s: the only value is long", variable, value))
+	if value != "" && value != "strict" && value != "long" {
+		panic(fmt.Sprintf("%s=%s: the values are strict and long", variable, value))
 	}
-	return value == "long"
+	return value
 }
+
+// Long reports whether GATEMESH_TEST is "long".
+func Long() bool { return mode() == "long" }
 
 // Size returns long in a long run, and small otherwise.
 func Size[T any](small, long T) T {
@@ -52,13 +55,20 @@ func SkipUnlessLong(tb testing.TB, reason string) {
 	}
 }
 
-// Missing ends a test whose prerequisite this machine lacks. The test fails in a long run, and is skipped otherwise.
+// Missing ends a test that has probed for a prerequisite in vain. The message names the prerequisite. The test fails in
+// a strict or long run, and is skipped otherwise.
 func Missing(tb testing.TB, format string, args ...any) {
 	tb.Helper()
-	if Long() {
-		tb.Fatalf(format, args...)
+	if mode() != "" {
+		tb.Fatalf("missing: "+format, args...)
 	}
-	tb.Skipf(format, args...)
+	MissingOptional(tb, format, args...)
+}
+
+// MissingOptional is like [Missing] for a feature that a supported kernel may lack, such as a module. It always skips.
+func MissingOptional(tb testing.TB, format string, args ...any) {
+	tb.Helper()
+	tb.Skipf("missing: "+format, args...) // .ci/hosts counts these lines
 }
 
 // NeedRoot calls [Missing] unless the process runs as root.

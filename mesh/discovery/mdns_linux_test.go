@@ -201,7 +201,7 @@ func line(t *testing.T, c <-chan string) string {
 // Real multicast DNS between namespaces: of three gateways that start at once, one creates the
 // cluster. A later one finds it.
 func TestMDNS(t *testing.T) {
-	testenv.NeedRoot(t)
+	testenv.NeedKernel(t)
 	testenv.NeedPrograms(t, "ip")
 	probe := fmt.Sprintf("mlan%d-probe", os.Getpid())
 	if out, err := exec.Command("ip", "netns", "add", probe).CombinedOutput(); err != nil {

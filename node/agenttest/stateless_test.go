@@ -387,9 +387,7 @@ func TestOldImageFollowsTheChain(t *testing.T) {
 
 // The image and the enrol key are from before 1,000 epochs.
 func TestFirstDayClientFollowsALongChain(t *testing.T) {
-	if !testenv.Long() {
-		t.Skip("takes half a minute")
-	}
+	testenv.SkipUnlessLong(t, "it takes half a minute")
 	inFleet(t, 1, func(f *fleet) {
 		g := f.gateways[0]
 		key := f.createKey(api.NewEnrolKey{Uses: 9})

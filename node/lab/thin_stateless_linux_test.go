@@ -43,7 +43,7 @@ func emulated(t *testing.T, clock string) []string {
 	testenv.NeedPrograms(t, qemu)
 	libraries, _ := filepath.Glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 	if len(libraries) == 0 {
-		t.Skip("needs libfaketime")
+		testenv.Missing(t, "this test needs libfaketime")
 	}
 	return []string{"env", "LD_PRELOAD=" + libraries[0], "FAKETIME=" + clock, "DONT_FAKE_MONOTONIC=1", qemu}
 }

@@ -42,7 +42,7 @@ const rules = `table inet test { chain c { type nat hook postrouting priority sr
 
 // newHost moves the test's thread to the new namespace.
 func newHost(t *testing.T) host {
-	testenv.NeedRoot(t)
+	testenv.NeedKernel(t)
 	testenv.NeedPrograms(t, "ip", "nft")
 	t.Parallel()
 	runtime.LockOSThread() // never unlocked: the thread ends with the test, and the namespace with the thread

@@ -411,7 +411,7 @@ const tftpHelper = `table inet tftp {
 func TestHostHelperAdmitsRelatedFlow(t *testing.T) {
 	n, gw, _ := newNATAddressNet(t)
 	if out, err := exec.Command("ip", "netns", "exec", n.gw, "nft", tftpHelper).CombinedOutput(); err != nil {
-		t.Skipf("the kernel has no helper for TFTP: %s", out)
+		testenv.MissingOptional(t, "this test needs the kernel's helper for TFTP: %s", out)
 	}
 	devices := map[string]string{n.near4.addr: "10.101.7.9", n.near6.addr: "fd00:1::9"} // by the server's address
 	servers := map[string]*net.UDPConn{}

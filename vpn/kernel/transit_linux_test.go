@@ -179,7 +179,7 @@ func TestRouterKeepsRouting(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			if _, err := os.Stat("/proc/sys/net/ipv6/conf/all/force_forwarding"); err != nil && strings.Contains(test.before, "force") {
-				t.Skip("needs Linux 6.17")
+				testenv.MissingOptional(t, "this test needs force_forwarding of Linux 6.17")
 			}
 			n := newRouterNet(t, "g1")
 			n.in("sysctl", "-qw", test.before)
@@ -279,7 +279,7 @@ func TestIsolatedGuests(t *testing.T) {
 // With br_netfilter the forward hook also sees what a bridge switches.
 func TestBridgeKeepsSwitching(t *testing.T) {
 	if _, err := os.Stat("/proc/sys/net/bridge/bridge-nf-call-iptables"); err != nil {
-		t.Skip("needs the module br_netfilter")
+		testenv.MissingOptional(t, "this test needs the module br_netfilter")
 	}
 	n := newRouterNet(t, "g1")
 	n.ip([]string{"-n", n.gw}, "link add br0 type bridge nf_call_iptables 1", "link set g0 master br0", "link set g1 master br0", "link set br0 up")

@@ -235,7 +235,7 @@ func TestHelper(t *testing.T) {
 	r := newRig(t)
 	if out, err := exec.Command("nft", `table inet extra { ct helper ftp { type "ftp" protocol tcp; }
 		chain c { type filter hook prerouting priority 0; tcp dport 443 ct helper set "ftp"; }; }`).CombinedOutput(); err != nil {
-		t.Skipf("%v: %s", err, out)
+		testenv.MissingOptional(t, "this test needs the kernel's helper for FTP: %v: %s", err, out)
 	}
 	r.begin(tcp4)
 	r.busy(true, tcp4)

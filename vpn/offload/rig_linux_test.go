@@ -87,7 +87,7 @@ func newRig(t *testing.T) *rig {
 	r.check(unix.Unshare(unix.CLONE_NEWNET))
 	r.pin()
 	if err := probeTCX(); err != nil {
-		testenv.Missing(t, "this test needs tcx: %v", err)
+		testenv.MissingOptional(t, "this test needs tcx: %v", err)
 	}
 	if err := os.WriteFile("/proc/sys/net/ipv6/conf/all/forwarding", []byte("1"), 0); err != nil {
 		testenv.Missing(t, "this test needs IPv6 and a writable /proc/sys: %v", err)

@@ -44,5 +44,5 @@ func TestRingsShareFanoutGroupZero(t *testing.T) {
 			_ = unix.SetsockoptInt(unbound, unix.SOL_PACKET, unix.PACKET_FANOUT, unix.PACKET_FANOUT_FLAG_UNIQUEID<<16)
 		}
 	}
-	t.Skip("the kernel did not assign ID 0")
+	testenv.MissingOptional(t, "this test needs a kernel that assigns the fanout ID 0")
 }

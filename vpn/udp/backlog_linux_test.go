@@ -3,10 +3,19 @@ package udp
 import (
 	"net"
 	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"gatemesh/internal/testenv"
 )
 
 func TestCongestedUntilTheBufferIsHalfEmpty(t *testing.T) {
 	b, _, port := openBind(t, 1)
+	var err error
+	b.open.Load().v4[0].raw.Control(func(fd uintptr) { _, err = unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_MEMINFO) })
+	if err != nil {
+		testenv.Missing(t, "this test needs the socket option SO_MEMINFO: %v", err)
+	}
 	if err := b.open.Load().v4[0].conn.SetReadBuffer(200 << 10); err != nil {
 		t.Fatal(err)
 	}

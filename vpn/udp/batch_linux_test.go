@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"net/netip"
 	"testing"
+
+	"gatemesh/internal/testenv"
 )
 
 func loopback(host string, port uint16) *Endpoint {
@@ -11,6 +13,7 @@ func loopback(host string, port uint16) *Endpoint {
 }
 
 func TestSendBatchStopsAtWhatItCannotSend(t *testing.T) {
+	testenv.NeedSourceAddresses(t)
 	a, _, _ := openBind(t, 2)
 	_, functions1, port1 := openBind(t, 1)
 	_, functions2, port2 := openBind(t, 1)

@@ -31,6 +31,44 @@ func openBind(t *testing.T, shards int) (*Bind, []conn.ReceiveFunc, uint16) {
 	return b, functions, port
 }
 
+// socketsPerFamily returns how many of n sockets can share a port whose first socket has set SO_REUSEPORT after bind.
+func socketsPerFamily(t *testing.T, n int) int {
+	t.Helper()
+	var pair [2]int
+	for i := range pair {
+		fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer unix.Close(fd)
+		pair[i] = fd
+	}
+	if err := unix.Bind(pair[0], new(unix.SockaddrInet4)); err != nil {
+		t.Fatal(err)
+	}
+	bound, err := unix.Getsockname(pair[0])
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, fd := range pair {
+		_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1) // the bind below tells
+	}
+	if unix.Bind(pair[1], bound) != nil {
+		return 1
+	}
+	return n
+}
+
+// hostFamilies returns how many IP versions the kernel has.
+func hostFamilies() int {
+	fd, err := unix.Socket(unix.AF_INET6, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return 1
+	}
+	unix.Close(fd)
+	return 2
+}
+
 // inbox reads all of a bind's functions until it is closed.
 type arrived struct {
 	payload string
@@ -101,6 +139,7 @@ func TestUDPBindCarriesEverySize(t *testing.T) {
 	for _, host := range []string{"127.0.0.1", "::1"} {
 		for _, shards := range []int{1, 3} {
 			t.Run(fmt.Sprint(host, " ", shards), func(t *testing.T) {
+				testenv.NeedAddress(t, host)
 				a, _, _ := openBind(t, shards)
 				b, functions, port := openBind(t, shards)
 				got := inbox(t, functions)
@@ -142,6 +181,7 @@ func TestUDPBindCarriesEverySize(t *testing.T) {
 
 // An answer leaves from the address that the request came to, not from the one that the route would choose.
 func TestUDPBindAnswersFromTheAddressAsked(t *testing.T) {
+	testenv.NeedSourceAddresses(t)
 	b, functions, port := openBind(t, 2)
 	got := inbox(t, functions)
 	c, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
@@ -169,7 +209,7 @@ func TestUDPBindAnswersFromTheAddressAsked(t *testing.T) {
 // A port belongs to one bind, though its own sockets share it.
 func TestUDPBindHasItsPortAlone(t *testing.T) {
 	b, functions, port := openBind(t, 4)
-	if len(functions) != 8 {
+	if len(functions) != hostFamilies()*socketsPerFamily(t, 4) {
 		t.Errorf("%d functions", len(functions))
 	}
 	for _, other := range []conn.Bind{New(4), New(1), conn.NewStdNetBind()} {
@@ -191,7 +231,10 @@ func TestUDPBindHasItsPortAlone(t *testing.T) {
 func TestUDPBindCloses(t *testing.T) {
 	b, functions, port := openBind(t, 2)
 	sockets, families := b.SegmentSockets()
-	if len(sockets) != 4 || families != 2 {
+	if families != hostFamilies() {
+		t.Fatalf("%d families, want %d", families, hostFamilies())
+	}
+	if len(sockets) != families*socketsPerFamily(t, 2) {
 		t.Fatalf("%d sockets of %d families", len(sockets), families)
 	}
 	ended := make(chan error)

@@ -95,7 +95,8 @@ func NewClient(tb testing.TB, cfg ClientConfig) *Client {
 	// Discard the TUN's first event, which would bring the device up concurrently with IpcSet. wireguard-go considers
 	// itself up before its bind is open, so the first initiation could be lost, delaying the handshake by 5 s.
 	<-c.TUN.events
-	c.Device = device.NewDevice(c.TUN, cfg.Bind, cfg.Log)
+	// If wireguard-go recognizes its own bind, it needs notifications of routes, which gVisor refuses.
+	c.Device = device.NewDevice(c.TUN, struct{ conn.Bind }{cfg.Bind}, cfg.Log)
 	tb.Cleanup(c.Close)
 	if cfg.Roaming == FixedEndpoint {
 		c.Device.DisableSomeRoamingForBrokenMobileSemantics()

@@ -3,11 +3,14 @@ package wsconn
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"testing"
 	"time"
+
+	"gatemesh/internal/testenv"
 
 	"golang.org/x/sys/unix"
 )
@@ -79,6 +82,9 @@ func unsentBytes(t *testing.T, c *net.TCPConn) (n int) {
 	raw, err := c.SyscallConn()
 	if err == nil {
 		_ = raw.Control(func(fd uintptr) { n, err = unix.IoctlGetInt(int(fd), unix.SIOCOUTQNSD) })
+	}
+	if errors.Is(err, unix.ENOTTY) {
+		testenv.Missing(t, "this test needs the ioctl SIOCOUTQNSD: %v", err)
 	}
 	if err != nil {
 		t.Fatal(err)

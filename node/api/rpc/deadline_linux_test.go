@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -23,6 +24,9 @@ import (
 )
 
 func TestDeadline(t *testing.T) {
+	if _, err := os.ReadFile("/proc/sys/kernel/random/boot_id"); err != nil {
+		testenv.Missing(t, "this test needs the kernel's boot ID: %v", err)
+	}
 	in := func(d time.Duration) string {
 		ctx, cancel := context.WithTimeout(t.Context(), d)
 		defer cancel()
@@ -53,8 +57,23 @@ func FuzzDeadline(f *testing.F) {
 	})
 }
 
+// needHangUp ends the test unless poll reports a closed peer, which gVisor does not.
+func needHangUp(t *testing.T) {
+	pair, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unix.Close(pair[0])
+	unix.Close(pair[1])
+	polled := []unix.PollFd{{Fd: int32(pair[0]), Events: unix.POLLIN}}
+	if _, err := unix.Poll(polled, 1000); err == nil && polled[0].Revents&unix.POLLHUP == 0 {
+		testenv.Missing(t, "this test needs POLLHUP on unix sockets")
+	}
+}
+
 // A request that waits for the store ends in the moment in which its caller goes, although nobody reads the connection.
 func TestCallerGoes(t *testing.T) {
+	needHangUp(t)
 	l, err := net.Listen("unix", filepath.Join(t.TempDir(), "s"))
 	if err != nil {
 		t.Fatal(err)

@@ -84,6 +84,7 @@ func inNamespace(command ...string) *exec.Cmd {
 //	eventually RE ARGS   run gatemesh with ARGS until its stdout has a match of RE, whatever its exit status
 //	exits STATUS ARGS    run gatemesh with ARGS, and check its exit status
 //	validates FILE       check a configuration file against the published JSON Schema
+//	missing WHAT         end the script, because this machine lacks WHAT; see testenv.Missing
 //	tcp STEP …           open, use and end a connection through a tunnel; see tcpCommand
 //
 // the conditions [root], [netns] (root in a network namespace of its own) and [long] (GATEMESH_TEST=long), and free
@@ -112,6 +113,7 @@ func scriptParams() testscript.Params {
 			}
 			// After the script's processes have ended, which is later than e.Defer.
 			e.T().(testing.TB).Cleanup(func() { _ = os.RemoveAll(short) })
+			e.Values["test"] = e.T()
 			e.Values["tcp"] = new(tunnelledConnection)
 			e.Setenv("D", short)
 			e.Setenv("HOME", short)
@@ -139,6 +141,7 @@ func scriptParams() testscript.Params {
 			"eventually": eventually,
 			"exits":      exits,
 			"validates":  validates,
+			"missing":    missing,
 			"tcp":        tcpCommand,
 		},
 	}
@@ -226,6 +229,13 @@ func eventually(ts *testscript.TestScript, neg bool, args []string) {
 		}
 	}
 	ts.Fatalf("the output has nothing like %s: %s%s", args[0], ts.ReadFile("stdout"), ts.ReadFile("stderr"))
+}
+
+func missing(ts *testscript.TestScript, neg bool, args []string) {
+	if neg || len(args) != 1 {
+		ts.Fatalf("usage: missing WHAT")
+	}
+	testenv.Missing(ts.Value("test").(testing.TB), "this script needs %s", args[0])
 }
 
 func saved(ts *testscript.TestScript, neg bool, args []string) {

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"gatemesh/internal/testenv"
 )
 
 // A Cgroup limits the memory of the processes in it. The processes cannot swap.
@@ -41,14 +43,14 @@ func (l *Lab) Cgroup(limit int64) *Cgroup {
 	own, _ := os.ReadFile("/proc/self/cgroup")
 	version := slices.IndexFunc(cgroupVersions, func(f cgroupFiles) bool { return f.membership.Match(own) })
 	if version < 0 {
-		l.tb.Skip("needs cgroups")
+		testenv.MissingOptional(l.tb, "this test needs cgroups")
 	}
 	files := cgroupVersions[version]
 	c := &Cgroup{
 		filepath.Join(files.mount, string(files.membership.FindSubmatch(own)[1]), "gatemesh-lab-"+rand.Text()), files,
 	}
 	if err := os.Mkdir(c.dir, 0o755); err != nil {
-		l.tb.Skipf("needs a cgroup of its own: %v", err)
+		testenv.MissingOptional(l.tb, "this test needs a cgroup of its own: %v", err)
 	}
 	l.tb.Cleanup(func() {
 		if _, removed := poll(stopLimit, func() bool { return os.Remove(c.dir) == nil }); !removed {
@@ -56,7 +58,7 @@ func (l *Lab) Cgroup(limit int64) *Cgroup {
 		}
 	})
 	if err := c.write(files.limit, limit); err != nil {
-		l.tb.Skipf("needs the memory controller: %v", err)
+		testenv.MissingOptional(l.tb, "this test needs the memory controller: %v", err)
 	}
 	_ = c.write(files.swap, 0) // the file is missing if the kernel does not account for swap
 	return c

@@ -46,7 +46,7 @@ type machine struct {
 // inNamespace repeats the test in a process with fresh network and mount namespaces, and an empty /etc and /run.
 func inNamespace(t *testing.T, test func(m machine)) {
 	if os.Getenv(childVariable) == "" {
-		testenv.NeedRoot(t)
+		testenv.NeedKernel(t)
 		testenv.NeedPrograms(t, "ip")
 		t.Parallel()
 		cmd := exec.Command(os.Args[0], "-test.v", "-test.run=^"+t.Name()+"$")

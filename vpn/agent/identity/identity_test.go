@@ -19,6 +19,7 @@ import (
 	"github.com/google/go-tpm/tpm2"
 	"github.com/google/go-tpm/tpm2/transport"
 
+	"gatemesh/internal/testenv"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -105,9 +106,7 @@ func TestMachineIdentity(t *testing.T) {
 
 // startTPM starts swtpm on a state directory. The function cuts its power.
 func startTPM(t *testing.T, dir string) (TPM, func()) {
-	if _, err := exec.LookPath("swtpm"); err != nil {
-		t.Skip("needs swtpm")
-	}
+	testenv.NeedPrograms(t, "swtpm")
 	socket := filepath.Join(dir, "s")
 	_ = os.Remove(socket)
 	swtpm := exec.Command("swtpm", "socket", "--tpm2", "--tpmstate", "dir="+dir, "--server", "type=unixio,path="+socket, "--flags", "not-need-init,startup-clear")

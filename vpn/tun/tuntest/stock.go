@@ -54,7 +54,8 @@ func NewStockDevice(t *testing.T, dev wgtun.Device, addresses ...netip.Addr) *St
 	if inner, d.client, err = netstack.CreateNetTUN(addresses, nil, 1420); err != nil {
 		t.Fatal(err)
 	}
-	d.Device = device.NewDevice(inner, conn.NewStdNetBind(), device.NewLogger(device.LogLevelSilent, ""))
+	bind := struct{ conn.Bind }{conn.NewStdNetBind()} // see vpntest.NewClient
+	d.Device = device.NewDevice(inner, bind, device.NewLogger(device.LogLevelSilent, ""))
 	if err := d.IpcSet(fmt.Sprintf(
 		"private_key=%s\npublic_key=%s\nendpoint=127.0.0.1:%d\nallowed_ip=0.0.0.0/0\nallowed_ip=::/0\n",
 		hex.EncodeToString(devicePrivate[:]), hex.EncodeToString(gatewayPublic[:]), e.Port(),

@@ -17,6 +17,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/testenv"
 )
 
 func testZone(name string) *publicZone {
@@ -131,9 +132,10 @@ func TestAnswersFromTheAddressAsked(t *testing.T) {
 	go func() { defer close(done); s.serveUDP(t.Context(), socket) }()
 	t.Cleanup(func() { <-done })
 	for _, a := range ips("127.0.0.1", "127.0.0.2", "::1") {
+		testenv.NeedAddress(t, a.String())
 		c, err := net.DialUDP("udp", nil, &net.UDPAddr{IP: a.AsSlice(), Port: socket.LocalAddr().(*net.UDPAddr).Port})
 		if err != nil {
-			t.Skip(err) // the host has no IPv6
+			t.Fatal(err)
 		}
 		defer c.Close()
 		_ = c.SetDeadline(time.Now().Add(10 * time.Second))
