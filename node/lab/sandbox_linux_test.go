@@ -15,29 +15,26 @@ import (
 	"gatemesh/node/lab/labtest"
 )
 
-// sandboxAddress is the address that `runsc do` gives to a sandbox with its own network stack.
+// sandboxAddress is the address that `runsc do` gives to the network namespace of its sandbox.
 const sandboxAddress = "192.168.10.2"
 
 // upAndAddDevice is a script that gets the program and its public address. The sandbox shares no files, so the script
 // prints the device's file.
 const upAndAddDevice = `export HOME=$(mktemp -d)
 "$0" up --public "$1" &
-until "$0" gateway healthcheck; do sleep 1; done
+until "$0" gateway healthcheck 2>/dev/null; do sleep 1; done
 echo "BEGIN$("$0" device add laptop)END"
 wait`
 
-// TestLabSandbox runs `gatemesh up` in gVisor, and lets a stock client fetch a page from the LAN.
+// TestLabSandbox runs `gatemesh up` in gVisor, and lets a stock client fetch a page from the LAN. The sandbox uses
+// the kernel's network stack; .ci/hosts runs gateways on gVisor's own.
 func TestLabSandbox(t *testing.T) {
-	for _, network := range []string{"sandbox", "host"} {
-		for _, uid := range []string{"0", "65534"} {
-			t.Run(fmt.Sprintf("network %s, user %s", network, uid), func(t *testing.T) {
-				fetchThroughSandbox(t, network, uid)
-			})
-		}
+	for _, uid := range []string{"0", "65534"} {
+		t.Run("user "+uid, func(t *testing.T) { fetchThroughSandbox(t, uid) })
 	}
 }
 
-func fetchThroughSandbox(t *testing.T, network, uid string) {
+func fetchThroughSandbox(t *testing.T, uid string) {
 	lab := newLab(t)
 	testenv.NeedPrograms(t, "runsc", "iptables", "curl")
 	g := lab.Gateway("a")
@@ -50,15 +47,14 @@ func fetchThroughSandbox(t *testing.T, network, uid string) {
 	defer listener.Close()
 	go http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, page) }))
 
-	if network == "sandbox" { // runsc masquerades the sandbox at the interface of the default route
-		g.Run("ip", "route", "replace", "default", "via", server.LAN.String())
-		g.Run("iptables", "-t", "nat", "-A", "PREROUTING", "-d", g.Addr.String(), "-j", "DNAT", "--to", sandboxAddress)
-	}
+	// runsc masquerades the sandbox at the interface of the default route
+	g.Run("ip", "route", "replace", "default", "via", server.LAN.String())
+	g.Run("iptables", "-t", "nat", "-A", "PREROUTING", "-d", g.Addr.String(), "-j", "DNAT", "--to", sandboxAddress)
 	// With its own /run and processes, runsc leaves nothing behind when it is killed.
 	sandbox := g.Node.Start("runsc", []string{"TMPDIR=/run"}, "unshare", "--pid", "--kill-child", "--mount-proc",
-		"sh", "-c", `mount -t tmpfs run /run && "$@" 2>&1 | cat`, "sh",
-		"runsc", "--network", network, "--ignore-cgroups", "do", "--cwd", "/",
-		"setpriv", "--reuid", uid, "env", "TMPDIR=/tmp", "sh", "-c", upAndAddDevice, g.Program(), g.Addr.String())
+		"sh", "-c", `mount -t tmpfs run /run && cp "$0" /run/program && "$@" 2>&1 | cat`, g.Program(),
+		"runsc", "--network=host", "--ignore-cgroups", "do", "--cwd", "/",
+		"setpriv", "--reuid", uid, "env", "TMPDIR=/tmp", "sh", "-c", upAndAddDevice, "/run/program", g.Addr.String()+":51820")
 	defer sandbox.Kill()
 	file := regexp.MustCompile(`(?s)BEGIN(.*)END`)
 	lab.Eventually(2*time.Minute, "the gateway adds a device", func() bool { return file.MatchString(sandbox.Log()) })
