@@ -41,7 +41,7 @@ func (w *workspace) example(language string) string {
 		w.t.Fatalf("the page has no example in %s: %v", language, err)
 	}
 	block, _, _ := strings.Cut(rest, "```")
-	return strings.NewReplacer("https://gw1.example.com:7443", w.url, "gw1", "gwa").Replace(block)
+	return strings.NewReplacer("https://192.0.2.1:7443", w.url, "gw1", "gwa").Replace(block)
 }
 
 func (w *workspace) write(name, content string) {
