@@ -218,7 +218,7 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 			c.Hint = known.Hint
 		}
 	}
-	return append(append(all, c), doctor.CheckHost(cfg.triesTUN(), cfg.OpenFirewall)...), nil
+	return append(append(all, c), doctor.CheckHost(cfg.triesTUN(), cfg.OpenFirewall, cfg.firewallPorts(port))...), nil
 }
 
 // existingParent returns dir if it exists, and otherwise its nearest existing ancestor.

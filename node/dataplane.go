@@ -38,6 +38,7 @@ type dataplane struct {
 	routes *network.Host
 	mtu    int          // bytes
 	port   uint16       // UDP port for devices; 0 means any port
+	ports  []string     // see Config.firewallPorts
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the device opened at startup
 
@@ -58,6 +59,7 @@ func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup)
 	if cfg.TUN != nil {
 		return d, nil
 	}
+	d.ports = cfg.firewallPorts(s.port)
 	var err error
 	if cfg.Dataplane != DataplaneUserspace {
 		d.kind = DataplaneTUN
@@ -376,7 +378,7 @@ func (d *dataplane) onHost(h kernel.Status, sessions *session.Manager) {
 	case changed:
 		log.Info("host is configured again; serving devices")
 	}
-	switch c := doctor.CheckFirewall(h); {
+	switch c := doctor.CheckFirewall(h, d.ports); {
 	case (len(h.Blocking) > 0) == (len(was.Blocking) > 0):
 	case len(h.Blocking) > 0:
 		log.Warn("firewall blocks devices", "problem", c.Text, "hint", c.Hint)

@@ -23,6 +23,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/private"
 	"gatemesh/mesh"
+	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/admin"
@@ -371,6 +372,34 @@ func (c *Config) publishedTCP() string {
 	}
 	_, port, _ := membership.SplitPort(c.TCP) // already validated
 	return fmt.Sprintf(":%d", port)
+}
+
+// firewallPorts returns the ports at which other hosts must reach this gateway, such as "51820/udp", given the
+// WireGuard port. The health port is left out, because only a load balancer or a monitor should reach that port.
+func (c *Config) firewallPorts(wireGuard uint16) []string {
+	var ports []string
+	add := func(address string, protocols ...string) {
+		host, port, _ := membership.SplitPort(address) // a listener that is off has no port
+		if port == 0 || host == "localhost" || net.ParseIP(host).IsLoopback() {
+			return
+		}
+		for _, protocol := range protocols {
+			ports = append(ports, fmt.Sprintf("%d/%s", port, protocol))
+		}
+	}
+	devices := fmt.Sprintf(":%d", wireGuard)
+	add(devices, "udp")
+	if c.TCP == TCPAuto {
+		add(devices, "tcp")
+	}
+	add(c.TCP, "tcp")
+	add(c.Mesh, "tcp", "udp")
+	add(c.Admin, "tcp")
+	add(c.DNS, "tcp", "udp")
+	if lan, ok := c.LAN.(discovery.MDNS); ok && !discovery.NeedsJoin(lan) {
+		add(net.JoinHostPort(lan.Host, "5353"), "udp")
+	}
+	return ports
 }
 
 // devicePort is the TCP port for devices, and the state that decides whether it is open.

@@ -267,6 +267,7 @@ func (n *Node) attachMonitoring(s *startup) {
 		Replication: s.replicas, Paths: n.paths, ProbeDNS: s.dns.Probe, Threshold: n.alerts.Threshold,
 		FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
 		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.service.AuditSize,
+		Ports: n.plane.ports,
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
 		n.uplink.Check, n.paths.Check, n.host.Check, n.natSync.Check, s.dns.Check, s.web.check, s.devicePort.check,

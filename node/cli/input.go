@@ -15,10 +15,10 @@ import (
 var errEmptyInput = errors.New("standard input is empty")
 
 const (
-	emptyInputHint = "redirect a file into the command; `podman exec` and `kubectl exec` pass it on only with -i"
+	emptyInputHint = "redirect a file into the command; `docker exec` and `kubectl exec` pass it on only with -i"
 
 	containerFileHint = "a container does not see the host's files: give - or file:/dev/stdin for the file, or --from - in place of --update, " +
-		"and redirect it through `podman exec -i`; see docs/reference/containers.md"
+		"and redirect it through `docker exec -i`; see docs/reference/containers.md"
 )
 
 // requiredInput is standard input for a command that reads it in place of a file. It returns errEmptyInput if there is

@@ -157,17 +157,21 @@ func serviceInstall(c *cli.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprint(c.App.Writer, installedText(in, gateway))
+	st, _ := serviceGatewayStatus(c.Context, in) // a gateway that is still starting has no status
+	_, err = fmt.Fprint(c.App.Writer, installedText(in, gateway, st.Problems))
 	return err
 }
 
-// installedText reports a successful installation, given the state of the gateway.
-func installedText(in *installer.Installer, gateway string) string {
+// installedText reports a successful installation, given the state and the problems of the gateway.
+func installedText(in *installer.Installer, gateway string, problems []api.Check) string {
 	text := fmt.Sprintf(
 		"The service is installed, and starts at every boot.\n\n  gateway   %s\n  settings  %s\n  data      %s\n\n",
 		gateway, in.Settings, in.Data)
 	if strings.HasPrefix(gateway, gatewayStarting) {
 		text += "The gateway keeps trying in the background; you need not repeat this command.\n"
+	}
+	if len(problems) > 0 {
+		text += "The gateway reports these problems:\n\n" + checksText(problems) + "\n"
 	}
 	return text + fmt.Sprintf(
 		"`%[1]sgatemesh status` shows the cluster, `%[1]sgatemesh user setup-link` opens the web page, and %[2]s.\n",
@@ -236,11 +240,16 @@ func startingText(message string) string {
 	return gatewayStarting + ": " + message
 }
 
-// serviceGateway queries the state of the gateway in the service's data directory.
-func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
+// serviceGatewayStatus queries the gateway in the service's data directory.
+func serviceGatewayStatus(ctx context.Context, in *installer.Installer) (api.Status, error) {
 	client := rpc.NewClient(filepath.Join(in.Data, node.SocketName))
 	defer client.Close()
-	st, err := api.ShowStatus.Call(ctx, client, "", nil)
+	return api.ShowStatus.Call(ctx, client, "", nil)
+}
+
+// serviceGateway returns the state of the service's gateway as one line.
+func serviceGateway(ctx context.Context, in *installer.Installer) (string, error) {
+	st, err := serviceGatewayStatus(ctx, in)
 	if refused, ok := errors.AsType[*fault.Error](err); ok && refused.Code == fault.Unavailable {
 		return startingText(refused.Message), nil
 	} else if err != nil {

@@ -174,7 +174,8 @@ func TestSudoComesFirst(t *testing.T) {
 	if !errors.Is(err, rpc.ErrNotRunning) || !strings.Contains(said.String(), "for this user\nhint: use sudo") {
 		t.Errorf("without sudo:\n%s", &said)
 	}
-	if text := installedText(new(installer.Installer), "active"); !strings.Contains(text, "`"+asAdministrator+"gatemesh status`") {
+	text := installedText(new(installer.Installer), "active", nil)
+	if !strings.Contains(text, "`"+asAdministrator+"gatemesh status`") {
 		t.Errorf("after the installation:\n%s", text)
 	}
 }

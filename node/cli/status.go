@@ -59,6 +59,7 @@ const healthcheckTimeout = 5 * time.Second
 func healthcheckCommand() *cli.Command {
 	return &cli.Command{
 		Name: "healthcheck", Usage: "exit with 0 if the gateway accepts devices, and with 1 if not; for containers",
+		Description: "Unlike /readyz, the check also fails while the gateway has the problem firewall-blocks.",
 		Action: withoutArgs(func(c *cli.Context) error {
 			ctx, cancel := context.WithTimeout(c.Context, healthcheckTimeout)
 			defer cancel()
@@ -67,14 +68,26 @@ func healthcheckCommand() *cli.Command {
 				if err != nil {
 					return err
 				}
-				if !st.Ready {
-					return fmt.Errorf("the gateway accepts no devices: %s", stateText(st))
+				if err := checkHealth(st); err != nil {
+					return err
 				}
 				_, err = fmt.Fprintln(c.App.Writer, st.State)
 				return err
 			})
 		}),
 	}
+}
+
+// checkHealth returns an error if the gateway accepts no devices, or if its host's firewall drops their traffic. A
+// gateway behind such a firewall stays ready unless another gateway can take the devices.
+func checkHealth(st api.Status) error {
+	if i := slices.IndexFunc(st.Problems, problem.FirewallBlocks.Is); i >= 0 {
+		return fault.Hintf(st.Problems[i].Hint, "%s", st.Problems[i].Text)
+	}
+	if !st.Ready {
+		return fmt.Errorf("the gateway accepts no devices: %s", stateText(st))
+	}
+	return nil
 }
 
 func statusText(st api.Status, o api.Overview) string {
@@ -307,11 +320,24 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	}
 	value := func(name, def string) string { return cmp.Or(os.Getenv(env(name)[0]), old[name], def) }
 	open, _ := strconv.ParseBool(value("open-firewall", "false")) // `up` refuses anything else
-	checks, err := node.CheckOffline(node.Config{
+	cfg := node.Config{
+		Data:         data,
+		Listen:       value("listen", ""),
+		TCP:          value("tcp", ""),
+		Mesh:         value("mesh", node.DefaultMesh),
+		MDNS:         value("mdns", ""),
+		Dataplane:    value("dataplane", node.DefaultDataplane),
 		OpenFirewall: open,
-		Data:         data, Listen: value("listen", ""), Mesh: value("mesh", node.DefaultMesh),
-		Dataplane: value("dataplane", node.DefaultDataplane), Log: slog.New(slog.DiscardHandler),
-	})
+		Log:          slog.New(slog.DiscardHandler),
+	}
+	if admin := value("admin", node.DefaultAdmin); admin != "off" {
+		cfg.Admin = admin
+		cfg.AdminOptional = value("admin", "") == ""
+	}
+	if dns := value("dns", "none"); dns != "none" {
+		cfg.DNS = dns
+	}
+	checks, err := node.CheckOffline(cfg)
 	if err != nil {
 		return nil, err
 	}

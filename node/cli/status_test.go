@@ -34,3 +34,14 @@ func TestHealthyStatusGivesNoAdvice(t *testing.T) {
 		t.Errorf("got:\n%s", text)
 	}
 }
+
+func TestHealthCheckFailsWhileFirewallBlocks(t *testing.T) {
+	st := api.Status{Ready: true, Problems: []api.Check{problem.CPU.New("the host is busy", "")}}
+	if err := checkHealth(st); err != nil {
+		t.Errorf("with another problem: %v", err)
+	}
+	st.Problems = append(st.Problems, problem.FirewallBlocks.New("the firewall blocks", "open the firewall"))
+	if checkHealth(st) == nil {
+		t.Error("the check passes although the firewall blocks")
+	}
+}

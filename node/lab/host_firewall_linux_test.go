@@ -4,6 +4,7 @@ package lab_test
 
 import (
 	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -22,14 +23,14 @@ type hostService struct {
 	allow   string // the command that makes the firewall forward the traffic of devices; "": it is no firewall
 }
 
+// enableUFW leaves out ufw's kernel settings, because some of them belong to the whole machine.
+const enableUFW = `sed -i 's/^IPT_SYSCTL=.*/IPT_SYSCTL=/' /etc/default/ufw; ufw logging off; ufw --force enable`
+
 var hostServices = []hostService{
 	{
 		program: "ufw",
-		script: `sed -i 's/^IPT_SYSCTL=.*/IPT_SYSCTL=/' /etc/default/ufw # some of those settings belong to the whole machine
-			ufw logging off
-			for port in 51820 7946 7443/tcp 5353/udp; do ufw allow $port; done
-			ufw --force enable`,
-		allow: "ufw route allow in on gatemesh0",
+		script:  enableUFW + "; for port in 51820 7946 7443/tcp 5353/udp; do ufw allow $port; done",
+		allow:   "ufw route allow in on gatemesh0",
 	},
 	{
 		program: "firewalld",
@@ -137,4 +138,23 @@ func TestLabHostFirewallDropsMulticast(t *testing.T) {
 	second.Start("--key", first.Key(), "--join", first.Addr.String())
 	waitOneCluster(lab, []*labtest.Gateway{first, second})
 	lab.Must(!multicastIsOK(t, second), "doctor does not claim that multicast passes")
+}
+
+// TestLabHostFirewallHintForUFW opens a ufw with its default settings only by the command in the gateway's hint.
+func TestLabHostFirewallHintForUFW(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	testenv.NeedPrograms(t, "ufw")
+	g := lab.Gateway("gw1")
+	server := lab.Host("server")
+	run := hostService{program: "ufw", script: enableUFW}.start(lab, g)
+	g.Start("--name", g.Name, "--public", g.Public().String())
+	g.WaitReady()
+	status := g.CLI("status")
+	command := regexp.MustCompile("sudo ufw [^`]*").FindString(status)
+	lab.Must(command != "", "status has a command for ufw:\n%s", status)
+	run(strings.ReplaceAll(command, "sudo ", ""))
+	clients := addClients(t, lab, g, 1)
+	connect(t, lab, clients)
+	waitEcho(lab, clients[0], server.LAN, "after the hint")
 }

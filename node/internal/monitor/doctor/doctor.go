@@ -51,6 +51,7 @@ type Config struct {
 type Parts struct {
 	Dataplane   string                       // the data plane in use
 	MTU         int                          // of the data plane, in bytes
+	Ports       []string                     // see CheckFirewall
 	Host        func() (kernel.Status, bool) // returns false if the data plane is not TUN
 	CheckEcho   func() error                 // says why the userspace data plane cannot carry ping; nil: no check
 	Replication *replication.Monitor
@@ -163,8 +164,8 @@ func (d *Doctor) checkPorts() []api.Check {
 		return nil
 	}
 	return []api.Check{
-		problem.Passed("ports", "UDP %d serves devices (%s), %s serves gateways",
-			d.engine.Port(), d.parts.Dataplane, d.mesh.Addr()),
+		problem.Passed("ports", "listens on UDP %d for devices (%s), and on %s for gateways",
+			d.engine.Port(), d.parts.Dataplane, d.mesh.Addrs().Local),
 	}
 }
 

@@ -71,19 +71,17 @@ func multicastInterfaces() (up []net.Interface) {
 
 // CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If useTUN is true,
 // it checks for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
-func CheckHost(useTUN, openFirewall bool) []api.Check {
+// For ports, see [CheckFirewall].
+func CheckHost(useTUN, openFirewall bool, ports []string) []api.Check {
 	all := append(checkMTU(netip.Addr{}, tun.DefaultMTU), checkCipher()...)
 	if !useTUN {
 		return append(all, checkUserspace(netstack.CheckEcho()))
 	}
-	all = append(all, problem.Passed("forwarding", "will be switched on by the gateway"))
-	if openFirewall {
-		return append(all, problem.Passed("firewall", "will be opened by the gateway"))
-	}
+	all = append(all, problem.Passed("forwarding", "not checked: the gateway will try to switch it on"))
 	h := kernel.Status{Interface: fmt.Sprintf(kernel.DefaultName, 0)}
 	anyPool := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("fd00::/8")}
 	h.Blocking, h.FirewallErr = kernel.BlockingChains(h.Interface, anyPool)
-	return append(all, CheckFirewall(h))
+	return append(all, checkFirewallBeforeStart(h, openFirewall, ports))
 }
 
 // checkHost checks that the host forwards the packets of devices.
@@ -95,7 +93,7 @@ func (d *Doctor) checkHost() []api.Check {
 	if !useTUN {
 		return []api.Check{checkUserspace(d.parts.CheckEcho())}
 	}
-	firewall := problem.Only([]api.Check{CheckFirewall(h)}) // it takes a probe to confirm success
+	firewall := problem.Only([]api.Check{CheckFirewall(h, d.parts.Ports)}) // it takes a probe to confirm success
 	flows := checkFlows(h.Interface, kernel.DroppedFlows(h.Interface))
 	return slices.Concat([]api.Check{CheckForwarding(h)}, firewall, checkStateful(h), checkBypass(h), flows)
 }
@@ -166,35 +164,6 @@ func CheckForwarding(h kernel.Status) api.Check {
 	return c
 }
 
-// CheckFirewall reports whether the host's firewall passes device traffic, with a hint on how to open it.
-func CheckFirewall(h kernel.Status) api.Check {
-	c := problem.Passed("firewall", "no nftables chain blocks devices")
-	if len(h.Blocking) == 0 {
-		if h.FirewallErr != nil {
-			c.Text = "not checked: " + h.FirewallErr.Error()
-		}
-		if h.FirewallErr != nil && h.OpenFirewall {
-			c = problem.FirewallBlocks.New("--open-firewall failed: "+h.FirewallErr.Error(),
-				"accept packets from "+h.Interface+" and the replies yourself, and start with --open-firewall=false")
-		}
-		return c
-	}
-	c = problem.FirewallBlocks.New("the firewall blocks forwarding of device traffic: chain "+api.NameFew(h.Blocking),
-		fmt.Sprintf("accept packets from %s and the replies in that chain", h.Interface))
-	chains := strings.Join(h.Blocking, ", ")
-	if strings.Contains(chains, " firewalld ") {
-		c.Hint = fmt.Sprintf("run `firewall-cmd --permanent --zone=trusted --add-interface=%s && firewall-cmd --reload`", h.Interface)
-	} else if strings.Contains(chains, " filter FORWARD") {
-		c.Hint += fmt.Sprintf(" (Docker: in DOCKER-USER; ufw: `ufw route allow in on %s`)", h.Interface)
-	}
-	if !h.OpenFirewall {
-		c.Hint = "start the gateway with --open-firewall, or " + c.Hint
-	} else if h.FirewallErr != nil {
-		c.Text += "; --open-firewall failed: " + h.FirewallErr.Error()
-	}
-	return c
-}
-
 // checkMTU warns if the MTU of the interface with the given address is too small for the tunnel. The zero address
 // matches any interface. Probes cannot detect this problem, because the host fragments its own datagrams.
 func checkMTU(at netip.Addr, mtu int) []api.Check {
@@ -213,14 +182,4 @@ func checkMTU(at netip.Addr, mtu int) []api.Check {
 		}
 	}
 	return nil
-}
-
-// checkStateful warns if the firewall passes device traffic in general, but drops the traffic to and from routed
-// networks.
-func checkStateful(h kernel.Status) []api.Check {
-	if len(h.Stateful) == 0 || len(h.Blocking) > 0 {
-		return nil
-	}
-	return []api.Check{problem.FirewallBlocks.New("the firewall drops the packets of routed networks, which are not tracked: chain "+api.NameFew(h.Stateful),
-		"start the gateway with --open-firewall, or accept `ct state untracked` from and to "+h.Interface+" in that chain")}
 }

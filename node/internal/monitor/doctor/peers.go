@@ -111,7 +111,7 @@ func otherGateways(n int) string {
 
 // checkClocks compares this gateway's clock with those of the others.
 func (d *Doctor) checkClocks() []api.Check {
-	c := problem.Passed("clock", "there is no other gateway to compare it with")
+	c := problem.Passed("clock", "not checked: there is no other gateway to compare it with")
 	var worst time.Duration
 	var ahead, behind []string
 	compared := 0

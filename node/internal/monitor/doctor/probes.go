@@ -41,7 +41,7 @@ const (
 // probeReach asks the peers whether they can connect to this gateway.
 func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 	arrived := d.countProbes(ctx)
-	c := problem.Passed("reachable", "there is no other gateway to ask")
+	c := problem.Passed("reachable", "not checked: there is no other gateway to ask")
 	ctx, cancel := context.WithTimeout(ctx, reachWait)
 	defer cancel()
 	asked := 0
@@ -94,7 +94,7 @@ func hiddenOnLoopback(own netip.AddrPort, peers []netip.AddrPort) bool {
 // number of those peers. The arrived argument is the function that countProbes returned.
 func (d *Doctor) probePublic(ctx context.Context, asked int, arrived func() uint64) api.Check {
 	public := d.cfg.Membership.Self().Public
-	c := problem.Passed("public", "there is no other gateway to probe %s", public)
+	c := problem.Passed("public", "not checked: there is no other gateway to probe %s", public)
 	if at, err := netip.ParseAddrPort(public); err == nil && at.Addr().IsLoopback() {
 		return problem.PublicUnreachable.New("devices on other machines cannot reach "+public,
 			"set a reachable address with `gatemesh gateway set NAME --public HOST:PORT`")
