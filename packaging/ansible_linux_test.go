@@ -44,7 +44,8 @@ func newAnsibleSite(t *testing.T, lab *labtest.Lab) *ansibleSite {
 	key := bashIn(t, s.dir, "ssh-keygen -q -t ed25519 -N '' -f key; cat key.pub")
 	inventory := "[gateways]\n"
 	for n := 1; n <= 3; n++ {
-		h := bootImage(t, lab, debianImage(t, ansiblePackages), fmt.Sprint("gw", n), labtest.Internet|labtest.LAN, n)
+		image := debianImage(t, debianRelease, ansiblePackages)
+		h := bootImage(t, lab, image, fmt.Sprint("gw", n), labtest.Internet|labtest.LAN, n)
 		h.admin(`mkdir .ssh; echo "$1" >.ssh/authorized_keys`, key)
 		// Gateways with one boot ID conclude that they would fail together.
 		h.root(`cp /proc/sys/kernel/random/uuid /run/boot_id; mkdir /etc/systemd/system/gatemesh.service.d; cd "$_"

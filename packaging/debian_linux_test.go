@@ -26,13 +26,13 @@ const (
 )
 
 // debianImage returns the root directory of a minimal Debian with the packages. The first call on a machine downloads it.
-func debianImage(t *testing.T, packages string) string {
+func debianImage(t *testing.T, release, packages string) string {
 	t.Helper()
-	image := labCache(t, debianRelease+"-"+strings.ReplaceAll(packages, ",", "+"))
+	image := labCache(t, release+"-"+strings.ReplaceAll(packages, ",", "+"))
 	if _, err := os.Stat(image); err != nil {
 		testenv.NeedPrograms(t, "debootstrap")
 		bashIn(t, ".", `rm -rf "$1.part" && unshare --mount debootstrap --variant=minbase --include="$2" "$3" "$1.part" && mv "$1.part" "$1"`,
-			image, packages, debianRelease)
+			image, packages, release)
 	}
 	return image
 }
@@ -48,14 +48,23 @@ func debianLab(t *testing.T) *labtest.Lab {
 // A debianHost is a fresh Debian with systemd as PID 1, on a node of a lab. Its user "admin" may use sudo.
 type debianHost struct {
 	*labtest.Node
-	t   *testing.T
-	pid string // of systemd
+	t      *testing.T
+	pid    string // of systemd
+	cgroup string // the directory of the machine's control group
 }
 
 // bootDebian boots the machine with the n-th address of the networks. It knows gw1 to gw3 by name.
 func bootDebian(t *testing.T, lab *labtest.Lab, name string, networks, n int) *debianHost {
 	t.Helper()
-	return bootImage(t, lab, debianImage(t, debianPackages), name, networks, n)
+	return bootImage(t, lab, debianImage(t, debianRelease, debianPackages), name, networks, n)
+}
+
+// bootDebian13 boots gwN with Debian 13. Docker, podman and firewalld are installed, but not started.
+func bootDebian13(t *testing.T, lab *labtest.Lab, n int) *debianHost {
+	t.Helper()
+	const packages = "systemd,dbus,libpam-systemd,sudo,procps,iptables,nftables,firewalld," +
+		"docker.io,docker-cli,docker-compose,docker-buildx,podman"
+	return bootImage(t, lab, debianImage(t, "trixie", packages), fmt.Sprint("gw", n), labtest.Internet|labtest.LAN, n)
 }
 
 // bootImage is bootDebian for another result of debianImage.
@@ -63,6 +72,7 @@ func bootImage(t *testing.T, lab *labtest.Lab, image, name string, networks, n i
 	t.Helper()
 	h := &debianHost{Node: lab.Node(name, networks, n), t: t}
 	cgroup := strings.TrimSpace(bashIn(t, ".", `mktemp --directory "$(findmnt -nf -t cgroup2 -o TARGET)/gatemesh-test-XXXXXX"`))
+	h.cgroup = cgroup
 	t.Cleanup(func() {
 		lab.Eventually(debianLimit, name+" is gone", func() bool { return removeCgroup(cgroup) == nil })
 	})
@@ -121,6 +131,7 @@ func threeDebians(t *testing.T, lab *labtest.Lab) (hosts []*debianHost) {
 // command returns the command line that runs a script as a user, in the home directory of admin once that exists.
 func (h *debianHost) command(user, script string, args ...string) []string {
 	return append([]string{
+		"sh", "-ec", `echo $$ >"$0/init.scope/cgroup.procs"; exec "$@"`, h.cgroup, // podman looks for its own group
 		"nsenter", "--target", h.pid, "--all", "env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin",
 		"setpriv", "--reuid", user, "--regid", user, "--init-groups", "--reset-env",
 		"bash", "-eo", "pipefail", "-c", "cd /home/admin 2>/dev/null || true\n" + script, "bash",

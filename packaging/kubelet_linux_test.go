@@ -60,7 +60,7 @@ func needKubelets(t *testing.T) (cgroups []string) {
 	return cgroups
 }
 
-// buildImages builds the Containerfile as release.sh does, in two versions, and an image for the pods' sandboxes.
+// buildImages builds the Dockerfile as release.sh does, in two versions, and an image for the pods' sandboxes.
 func (k *kubernetes) buildImages() {
 	writeBuildStage(k.t, k.dir)
 	k.write("policy.json", []byte(`{"default": [{"type": "insecureAcceptAnything"}]}`))
@@ -71,7 +71,7 @@ func (k *kubernetes) buildImages() {
 				--signature-policy "$dir/policy.json" --format docker --label "version=$2" \
 				--tag "docker-archive:$dir/$1$2.tar:registry.example.org/$1:$2" "${@:3}" "$dir/stage"
 		}
-		for version in 1 2; do build gatemesh $version --file Containerfile --build-context build="$dir/stage"; done
+		for version in 1 2; do build gatemesh $version --file Dockerfile --build-context build="$dir/stage"; done
 		cp "$(command -v catatonit)" "$dir/stage"
 		build pause 1 --file "$dir/Pausefile"`, k.dir)
 }

@@ -71,7 +71,7 @@ packages() {
 	version=$(sed 's/.*"version":"\([^"]*\)".*/\1/' dist/metadata.json)
 }
 
-# images builds the last stage of the Containerfile around each program for Linux. That needs no registry and no emulator.
+# images builds the last stage of the Dockerfile around each program for Linux. That needs no registry and no emulator.
 images() {
 	local program arch stage=$work/stage
 	install -D -m 644 "$tools/ssl/cacert.pem" "$stage/etc/ssl/certs/ca-certificates.crt"
@@ -84,7 +84,7 @@ images() {
 			>>"$stage/out/doc/THIRD-PARTY-LICENSES"
 		buildah --root "$work/storage" --runroot "$work/run" --storage-driver vfs build --quiet --isolation chroot \
 			--signature-policy "$tools/etc/containers/policy.json" --format docker --platform "linux/${arch/%arm/arm/v7}" \
-			--timestamp "$committed" --build-context build="$stage" --file Containerfile \
+			--timestamp "$committed" --build-context build="$stage" --file Dockerfile \
 			--label org.opencontainers.image.version="$version" --label org.opencontainers.image.revision="$(git rev-parse HEAD)" \
 			${REPOSITORY:+--label org.opencontainers.image.source="$REPOSITORY"} \
 			--tag "docker-archive:$work/$arch.tar:localhost/gatemesh:latest" "$stage"

@@ -109,13 +109,21 @@ func TestRelease(t *testing.T) {
 		bashIn(t, dist, `sha256sum --check "$1/checksums.txt"`, releaseOf(t, oldVersion))
 	})
 	t.Run("image", func(t *testing.T) {
-		h := newPodmanHost(t, podmanLab(t), 1)
-		h.run("cd " + dist + "\n" + sectionBlocks(t, "Get the image", 2)[0])
-		h.run(sectionBlocks(t, "In a container", 2)[0])
-		h.mustServe("userspace", h.read("laptop.conf"))
-		h.run("podman cp gw:/usr/local/bin/gatemesh .; cmp gatemesh " + filepath.Join(dist, programOf))
-		h.run("podman cp gw:/usr/share/doc/gatemesh/THIRD-PARTY-LICENSES .")
+		withEachEngine(t, func(t *testing.T, e engine) { startRelease(t, e, dist) })
 	})
+}
+
+// startRelease starts a container from the image and the Compose file of a release.
+func startRelease(t *testing.T, e engine, dist string) {
+	h := newContainerHost(t, debianLab(t), e, 1)
+	bashIn(t, dist, `cp gatemesh-image_* compose*.yaml "$1"; cp $2 "$1/released"`, h.dir, programOf)
+	page := readContainersPage(t)
+	for _, block := range []string{page.load, page.prepare, page.start, page.addDevice} {
+		h.run(block)
+	}
+	h.mustServe("userspace", h.read("laptop.conf"))
+	h.run("docker cp gatemesh:/usr/local/bin/gatemesh program; cmp program released")
+	h.run("docker cp gatemesh:/usr/share/doc/gatemesh/THIRD-PARTY-LICENSES .")
 }
 
 // TestAllTargets builds what `just release` builds. Each archive must contain a program for the system that its name says.

@@ -1,5 +1,8 @@
 # Gives the gateway of compose.yaml the TUN data plane. Copy it beside that file as compose.override.yaml, before the first start.
-# The host must forward packets; see "One gateway on each host" in docs/how-to/containers.md.
+# The host must forward packets; see "Use the TUN data plane" in docs/how-to/containers.md.
+#
+# While Docker's FORWARD policy drops the traffic of devices, the container is unhealthy. GATEMESH_OPEN_FIREWALL=true
+# in gatemesh.env lets that traffic pass, also to the unpublished ports of other containers.
 services:
   gateway:
     user: "0"
@@ -8,4 +11,4 @@ services:
     devices: [/dev/net/tun]
     environment:
       GATEMESH_DATAPLANE: tun
-      GATEMESH_FORWARDING: tunnel # "all" if the host must route for others, such as containers on a bridge
+      GATEMESH_FORWARDING: tunnel # "all" if the host must route for others, such as a second VPN

@@ -36,6 +36,10 @@ echo "$name" >etc/hostname
 for unit in systemd-sysctl.service systemd-binfmt.service getty.target timers.target nginx.service; do
 	ln -s /dev/null etc/systemd/system/$unit
 done
+for unit in docker containerd podman netavark firewalld; do # a test starts what it needs
+	rm -f etc/systemd/system/*.wants/$unit*
+done
+rm -f etc/systemd/system/dbus-org.fedoraproject.FirewallD1.service
 
 pivot_root . mnt
 umount -l /mnt

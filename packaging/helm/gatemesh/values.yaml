@@ -1,6 +1,6 @@
 # See docs/how-to/kubernetes.md.
 
-# The image that was built from the Containerfile, with its tag. Required.
+# The image that was built from the Dockerfile, with its tag. Required.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []

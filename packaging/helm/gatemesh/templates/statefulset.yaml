@@ -46,7 +46,7 @@ spec:
         {{- end }}
       containers:
         - name: gatemesh
-          image: {{ required "set image to the image that you have built from the Containerfile" .Values.image | quote }}
+          image: {{ required "set image to the image that you have built from the Dockerfile" .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           args:
             - up
