@@ -376,6 +376,7 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	m.onWatchFields(p, b, now)
 	if measured {
 		p.rtt = smooth(p.rtt, rtt)
+		p.distance.add(rtt, now)
 	}
 	if len(b.Payload) > 0 {
 		m.queueEvent(Heartbeat, p)

@@ -53,6 +53,7 @@ type Member struct {
 	Protocol  uint          // version of the protocol on the link; 0 without a link
 	Synced    bool          // we have merged all state that the member had when the link came up
 	RTT       time.Duration // smoothed; 0 if not measured
+	Distance  time.Duration // the lowest round trip, which load does not raise; 0 if unknown
 	Heartbeat []byte        // payload of its last heartbeat; read-only
 	// time since that heartbeat, or since a later one that its watchers presumably got; 0 if Unwatched
 	HeartbeatAge time.Duration
@@ -245,6 +246,7 @@ type peer struct {
 
 	lastHeard    time.Time // last heartbeat on a link
 	rtt          time.Duration
+	distance     distance
 	heartbeat    []byte
 	heartbeatAt  time.Time
 	heartbeatSeq uint64 // highest Seq from the process with the number in boot
@@ -297,7 +299,8 @@ func (p *peer) member(now time.Time) Member {
 	m := Member{
 		ID: p.id, Key: p.key, Name: p.name, Version: p.version, Addr: p.addr,
 		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat,
-		Since: p.since,
+		Distance: p.distance.estimate,
+		Since:    p.since,
 	}
 	m.Exited = p.down && (p.exited || p.hostRefused)
 	m.Stopped = p.down && p.exited && p.stopped
@@ -396,6 +399,9 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	l.earlierSeq = p.heartbeatSeq // the link does not run yet
 	p.key, p.name, p.version, p.boot = l.key, l.hello.Name, l.hello.Version, l.hello.Boot
 	p.gossipBoot = l.hello.gossip()
+	if p.addr != l.hello.Addr { // the peer may have moved
+		p.distance = distance{}
+	}
 	p.addr, p.listenAddr = l.hello.Addr, netip.AddrPort{}
 	if l.dialer == m.self.id {
 		p.addAddr(l.addr, true)

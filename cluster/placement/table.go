@@ -27,7 +27,7 @@ type Session struct {
 	Endpoint netip.AddrPort // confirmed address of the device, as the entry gateway sees it
 	Proxy    gateway.ID     // gateway that forwards the device's datagrams; zero: it sends to the owner
 	Local    netip.Addr     // entry gateway's address that the device sends to; invalid: unknown
-	// gateway that received the device's first handshake; zero: unknown, or that gateway has no site
+	// gateway that received the device's first handshake; zero: unknown, or the device's file names a gateway
 	Home      gateway.ID
 	Roaming   Roaming
 	Since     time.Time // to the millisecond, like the Handshake field

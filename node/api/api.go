@@ -131,6 +131,8 @@ type Status struct {
 	Failed []string `json:"failed"`
 	// Stopped names the members that shut down cleanly.
 	Stopped []string `json:"stopped"`
+	// Distant names the active gateways that are too far away to share this gateway's load. It is empty with a Site.
+	Distant []string `json:"distant"`
 	// Older names the gateways that do not support Format yet. That format is not used until they are updated.
 	Older []string `json:"older"`
 	// AuthFailures counts packets that did not authenticate in this gateway's sessions since it started.

@@ -103,6 +103,10 @@ func statusText(st api.Status, o api.Overview) string {
 	}
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
+	if len(st.Distant) > 0 {
+		row("balance", "limited by distance: no load is shared with %s; a common --site overrides that",
+			api.NameFew(st.Distant))
+	}
 	switch {
 	case o.CanLoseOne:
 		row("failover", "%s", failoverText(o))

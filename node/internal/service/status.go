@@ -61,6 +61,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		out.Sessions += g.Load.Sessions
 	}
 	out.Virtual = s.virtualAddresses()
+	out.Distant = s.distantGateways()
 	missing := s.missingMembers(view)
 	out.Failed, out.Stopped = []string{}, []string{}
 	for _, g := range missing {
@@ -71,6 +72,17 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		}
 	}
 	return out, nil
+}
+
+// distantGateways returns the value for [api.Status.Distant].
+func (s *Service) distantGateways() []string {
+	distant := []string{}
+	names := s.store.GatewayNames()
+	for _, g := range s.sessions.Distant() {
+		distant = append(distant, gatewayName(g.ID, names))
+	}
+	slices.Sort(distant)
+	return distant
 }
 
 // privateEndpoint returns the value for [api.Status.PrivateEndpoint].

@@ -31,6 +31,9 @@ func (m *Manager) Transitions(devices ...model.Key) []core.Transition {
 // Loads returns the loads of all live gateways, with this gateway's last.
 func (m *Manager) Loads() []placement.Load { return inspect(m, (*core.Core).Loads) }
 
+// Distant is [core.Core.Distant].
+func (m *Manager) Distant() []peers.Gateway { return inspect(m, (*core.Core).Distant) }
+
 // Served counts the devices that this gateway serves. Unlike the engine's count, it omits devices that another gateway
 // may also count: those that were taken over and have not responded, and all devices while this gateway is isolated.
 func (m *Manager) Served() int {

@@ -163,7 +163,7 @@ func randomScript(seed int) []string {
 	}
 	r.gateways, r.addressing = 2+r.IntN(4), r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
 	r.add("cluster seed=%d gateways=%d addressing=%s delay=%s %s", seed, r.gateways, r.addressing, r.pick("1ms", "5ms", "20ms"),
-		r.pick("", "", "", "", "standby=b", "sites=x,y", "addresses=any", "capacity=2"))
+		r.pick("", "", "", "places=0,80,30", "standby=b", "sites=x,y", "addresses=any", "capacity=2"))
 	for range 1 + r.IntN(3) {
 		r.addDevice()
 	}

@@ -39,6 +39,13 @@ const (
 	proxiedConnectionLife = 2 * time.Hour  // applies if the device would need a proxy; TCP's default keepalive time
 )
 
+// Distances, as round trips. The two ends of a line measure slightly different values. Without the margin between the
+// limits, one end could give devices away that the other end returns.
+const (
+	nearWithin = 40 * time.Millisecond // balancing takes a device no further from its home
+	farBeyond  = 45 * time.Millisecond // a device that is further from its home returns, whatever the loads
+)
+
 // Reconnect bursts.
 const (
 	backlogGap  = 500 * time.Millisecond // a lasting backlog shows in the heartbeats within this time
@@ -99,6 +106,8 @@ const (
 	returnAfter = 100 * time.Second
 	// a gateway that has failed gets devices back after this time, so that they do not flap
 	stableAfter = 30 * time.Second
+	// a silent gateway whose process accepts devices again within this time has not failed; see outage
+	briefOutage = 10 * time.Second
 	// a device that did not stay at a gateway is not offered to it again before this time
 	returnAgain = 10 * time.Minute
 

@@ -47,9 +47,10 @@ func (c *Core) onPeerEvent(e PeerEvent) {
 		c.planRound(0)
 		if e.Returned {
 			c.recoverDevices()
+			c.setTimerOnce(timerRebalance, 0)
 		}
 	case mesh.Down, mesh.Left:
-		p.wasDown = true
+		p.outage = p.outage.next(c.world.Peers.Of(e.ID), c.now)
 		c.endReports(p)
 		if e.Silence > heardWithin { // it may have been cut off, so the re-handshakes start over
 			c.partition.changed = c.now

@@ -175,7 +175,10 @@ func (c *Core) newRound(balanced map[*device]Successor) *round {
 		if c.world.Own.Standby {
 			r.standby[s.Node] = room
 		}
-		if c.peer(s.Node).wasDown {
+		switch last := c.peer(s.Node).outage; {
+		case last.wasBrief(g):
+			wait = 0
+		case last.happened():
 			wait = stableAfter
 		}
 		if c.now.Sub(g.TakesSince) >= wait {

@@ -13,9 +13,9 @@ import (
 
 // peer is what this gateway has under way with another gateway. How that gateway is, only World.Peers says.
 type peer struct {
-	id      gateway.ID
-	timers  timers
-	wasDown bool // it has gone down since this gateway started
+	id     gateway.ID
+	timers timers
+	outage outage // the last one since this gateway started
 
 	load    *loadEstimate // nil: it has sent no report
 	proxies Successor     // as of the last review of the proxies; zero if it could not be a proxy then
@@ -24,6 +24,33 @@ type peer struct {
 	toCopy   []*device // devices that wait for the end of that Copy
 	transfer *transfer // nil: none is in flight
 	reports  pathReports
+}
+
+// outage records that a gateway has gone down. The zero value means that it never has.
+type outage struct {
+	began time.Time
+	// of the process that has fallen silent; 0 if the process has ended, or had another outage shortly before
+	incarnation uint64
+}
+
+// next returns the outage of a gateway that has just gone down.
+func (o outage) next(g peers.Gateway, now time.Time) outage {
+	if g.Presence != peers.Silent || now.Sub(o.began) < stableAfter {
+		return outage{began: now}
+	}
+	return outage{began: now, incarnation: g.Report.Incarnation}
+}
+
+func (o outage) happened() bool { return !o.began.IsZero() }
+
+// mayBeBrief reports whether the outage is brief if the gateway accepts devices again at the given time.
+func (o outage) mayBeBrief(end time.Time) bool {
+	return o.incarnation != 0 && end.Sub(o.began) < briefOutage
+}
+
+// wasBrief reports whether the same process is back soon, so that the gateway's own devices need not wait to return.
+func (o outage) wasBrief(g peers.Gateway) bool {
+	return g.Presence == peers.Up && g.Takes() && g.Report.Incarnation == o.incarnation && o.mayBeBrief(g.TakesSince)
 }
 
 // peer returns the record of another gateway, and adds the record if there is none.

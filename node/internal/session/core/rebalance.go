@@ -6,6 +6,7 @@ import (
 
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -22,33 +23,57 @@ type rebalanceTarget struct {
 	proxied  bool // this gateway and the target can be each other's proxy
 }
 
-// rebalance plans the moves that even out the loads, if a plan is due, and runs a round with the plan.
+// rebalance plans the moves of one round, if a plan is due, and runs the round. Devices return to their homes first.
+// Then the loads are evened out.
 func (c *Core) rebalance() {
 	c.setTimer(timerRebalance, rebalanceInterval)
+	urgent := c.world.Peers.Any(func(g peers.Gateway) bool {
+		return g.Linked() && c.peer(g.ID).outage.mayBeBrief(c.now) && c.isAbroad(g.ID)
+	})
+	if urgent {
+		c.setTimer(timerRebalance, roundPause)
+	}
 	m, linked := &c.moves, LinkedSuccessors(c.world.Peers)
 	exact := m.unbalanced || slices.ContainsFunc(linked, func(s Successor) bool {
 		return c.now.Sub(c.world.Peers.Of(s.Node).TakesSince) < rebalanceExactly
 	})
-	if m.inFlight > 0 || c.burst.within(stableAfter, c.now) || (!exact && c.now.Sub(m.rebalanced) < rebalanceReview) {
+	age := c.now.Sub(m.rebalanced)
+	due := age >= rebalanceReview || (exact && age >= rebalanceInterval)
+	if m.inFlight > 0 || c.burst.within(stableAfter, c.now) || !(due || urgent) || !c.mayRebalance() {
 		return
 	}
 	targets, awaited := c.rebalanceTargets(linked)
+	moves := c.planReturns(targets, awaited)
+	switch {
+	case len(moves) > 0:
+		m.unbalanced = true
+	case due:
+		moves, m.unbalanced = c.planBalance(targets, awaited, exact)
+	default:
+		return
+	}
+	m.rebalanced = c.now
 	plan := map[*device]Successor{}
-	moves, evening := c.planRebalancing(targets, awaited, exact)
 	for _, move := range moves {
 		d := c.device(move.Device)
 		plan[d] = linked[slices.IndexFunc(linked, func(s Successor) bool { return s.Node == move.To })]
 		m.unsettled.add(d)
 	}
-	m.rebalanced, m.unbalanced = c.now, evening && len(plan) > 0
 	if len(plan) > 0 {
 		c.moveRound(plan)
 	}
 }
 
+// mayRebalance reports whether this gateway may give devices away. The minority side of a partition may not: the other
+// side may serve these devices by now, and a transfer would take them away.
+func (c *Core) mayRebalance() bool {
+	own := &c.world.Own
+	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.partition.inMinority
+}
+
 // rebalanceTargets returns the gateways that may get devices now, and the gateways that have not accepted devices for
 // long enough yet. A gateway without a direct trunk is in neither list.
-func (c *Core) rebalanceTargets(linked []Successor) (targets []rebalanceTarget, awaited []gateway.ID) {
+func (c *Core) rebalanceTargets(linked []Successor) (targets, awaited []rebalanceTarget) {
 	for _, s := range linked {
 		if s.Standby || !c.read.DirectTrunk(s.Node) {
 			continue
@@ -63,7 +88,7 @@ func (c *Core) rebalanceTargets(linked []Successor) (targets []rebalanceTarget, 
 			}
 		}
 		if running < wait {
-			awaited = append(awaited, s.Node)
+			awaited = append(awaited, to)
 		} else {
 			targets = append(targets, to)
 		}
@@ -74,55 +99,60 @@ func (c *Core) rebalanceTargets(linked []Successor) (targets []rebalanceTarget, 
 // isNewcomer reports whether a gateway that has accepted devices for the given time has just joined.
 func (c *Core) isNewcomer(n gateway.ID, running time.Duration) bool {
 	admitted := c.world.Settings.admitted(n)
-	return running < newcomerFor && !c.peer(n).wasDown &&
+	return running < newcomerFor && !c.peer(n).outage.happened() &&
 		admitted.After(c.world.Settings.admitted(c.self)) && c.world.Wall.Sub(admitted) < running+newcomerStart
 }
 
-// planRebalancing returns the moves of one round. Devices of other sites return to their sites first. Then the gateways
-// of this gateway's site, or all gateways if it has no site, even out their loads. If nothing is left to even out, the
-// result evening is false, and the moves lead to the devices' exits.
-func (c *Core) planRebalancing(
-	targets []rebalanceTarget, awaited []gateway.ID, exact bool,
-) (moves []placement.Transfer, evening bool) {
-	settings, own := c.world.Settings, &c.world.Own
-	if !settings.Rebalance || len(targets) == 0 || own.Evacuates() || own.Silenced || !c.ready() {
-		return nil, false
-	}
-	if c.partition.inMinority { // the other side may serve these devices by now, and a transfer would take them away
-		return nil, false
-	}
-	b := placement.Balance{Self: c.self, Loads: c.Loads(), Policy: settings.Policy, Exact: exact}
+// balance returns the loads of all live gateways for a plan.
+func (c *Core) balance() placement.Balance {
+	b := placement.Balance{Self: c.self, Loads: c.Loads(), Policy: c.world.Settings.Policy}
 	for i, l := range b.Loads {
 		// unlike the heartbeats, the table never counts a moving device twice
 		b.Loads[i].Sessions = c.table.Count(l.Node)
 	}
-	site := func(n gateway.ID) string { return settings.Members[n].Site }
-	abroad := slices.DeleteFunc(slices.Clone(targets), func(to rebalanceTarget) bool {
-		return site(to.Node) == "" || site(to.Node) == site(c.self)
+	return b
+}
+
+// planReturns returns the moves of the devices that belong to another site, or to a far gateway. After a brief outage
+// neither the gateway nor its devices wait for stableAfter.
+func (c *Core) planReturns(targets, awaited []rebalanceTarget) []placement.Transfer {
+	homes := slices.Clone(targets)
+	for _, to := range awaited {
+		if c.peer(to.Node).outage.wasBrief(c.world.Peers.Of(to.Node)) {
+			to.settled = c.world.Wall
+			homes = append(homes, to)
+		}
+	}
+	homes = slices.DeleteFunc(homes, func(to rebalanceTarget) bool { return !c.isAbroad(to.Node) })
+	returns := slices.DeleteFunc(c.possibleMoves(homes, c.belongsAt), func(t placement.Transfer) bool {
+		return t.Route == placement.Proxied
 	})
-	returns := c.possibleMoves(abroad, func(row placement.Session, to gateway.ID) bool {
-		return site(c.homeOf(row)) == site(to) && c.preferred(row.Device) == nil
-	})
-	returns = slices.DeleteFunc(returns, func(t placement.Transfer) bool { return t.Route == placement.Proxied })
-	if moves := b.PlanReturn(returns); len(moves) > 0 {
-		return moves, true
+	if len(returns) == 0 {
+		return nil
 	}
-	if in := settings.siteOf(c.self); in != nil {
-		b.Loads = within(in, b.Loads)
+	return c.balance().PlanReturn(returns)
+}
+
+// planBalance returns the moves that even out the loads within this gateway's site or, without a site, among the near
+// gateways. If nothing is left to even out, the result evening is false, and the moves lead to the devices' exits.
+func (c *Core) planBalance(targets, awaited []rebalanceTarget, exact bool) (moves []placement.Transfer, evening bool) {
+	if len(targets) == 0 {
+		return nil, false
 	}
-	permitted := func(row placement.Session, to gateway.ID) bool {
-		preferred := c.preferred(row.Device)
-		return preferred == nil || preferred(to)
-	}
+	b := c.balance()
+	b.Loads = within(c.sharesLoadWith, b.Loads)
+	b.Exact = exact
 	switch {
 	case len(b.Owed()) > 0:
-		return b.Plan(c.possibleMoves(targets,
-			permitted), func(n gateway.ID) bool { return slices.Contains(awaited, n) }), true
+		moves = b.Plan(c.possibleMoves(targets, c.mayBalanceTo), func(n gateway.ID) bool {
+			return slices.ContainsFunc(awaited, func(to rebalanceTarget) bool { return to.Node == n })
+		})
+		return moves, len(moves) > 0
 	case exact || len(awaited) > 0: // other gateways may still be evening out
 		return nil, false
 	}
 	turn := int(c.world.Wall.Unix() / int64(rebalanceReview/time.Second) % (1 << 30))
-	return b.PlanToExits(c.movesToExits(targets, permitted), turn), false
+	return b.PlanToExits(c.movesToExits(targets, c.mayBalanceTo), turn), false
 }
 
 // movesToExits is like possibleMoves, for the moves that lead a device to one of its exits.

@@ -27,6 +27,7 @@ type host struct {
 	noExit  bool        // it needs another gateway to reach the server that the devices ping
 	process *simGateway // nil: none runs
 
+	place   time.Duration // on a line; the difference between two places is the distance that the mesh reports
 	skew    time.Duration // of its wall clock
 	revoked []bool        // by device: its store has the revocation
 	routes  map[model.Key]model.LastRoute

@@ -216,6 +216,7 @@ func (g *simGateway) sendHeartbeat(to *host) {
 // meshEvent passes an event to the view and, as session.Manager.OnPeer does, to the core.
 func (g *simGateway) meshEvent(kind mesh.EventKind, h *host) {
 	l := &g.links[h.n]
+	l.member.Distance = (g.place - h.place).Abs()
 	g.view = g.view.After(g.now, peers.Observed{Event: mesh.Event{Kind: kind, Member: l.member}, Wall: g.now.Add(g.skew)})
 	if kind == mesh.Changed {
 		return

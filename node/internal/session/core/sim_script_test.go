@@ -19,6 +19,7 @@ import (
 // place of a gateway, "owner" and "entry" name the owner and the entry gateway of d1, and "other" a running gateway that is neither.
 //
 //	cluster gateways=3 seed=1 [addressing=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
+//	        [places=0,1,80]         the gateways lie on a line, at so many milliseconds of round trip
 //	device [kind=android|client|…] [nat=cone|symmetric] [endpoint=a] [backups=b,c] [prefer=c] [idle] [listens=address|name]
 //	       [count=N] [off] [late]   N such devices; "start" leaves them off; backup peers lose their first initiation
 //	       [ping=20ms]              the interval of its pings
@@ -46,6 +47,7 @@ import (
 //	                       such check or the start: handshake messages computed for main peers, all X25519 operations,
 //	                       and devices that have changed their gateway. [batches=N] bounds the batches of rows and of copies
 //	expect D G PHASE       the device has that phase at the gateway, or at one of G1,G2
+//	serves G N             the gateway sends to so many devices
 //	because D G TEXT…      a transition of the device at the gateway has a reason that contains the text
 
 // runScript runs a script until its end or its first failure.
@@ -96,6 +98,8 @@ func (s *sim) command(name string, args []string) {
 	case "wake":
 		d := s.deviceNamed(args[0])
 		d.idle, d.answered, d.outage = false, s.now, 0
+	case "serves":
+		s.checkServes(s.hostNamed(args[0]), number(args[1]))
 	case "atmost":
 		s.checkCounts(args)
 	case "converge":
@@ -173,8 +177,10 @@ func (s *sim) configure(o map[string]string) {
 		Members: map[gateway.ID]model.Gateway{}, Balancers: map[gateway.ID]Balancer{},
 	}
 	sites := strings.Split(o["sites"], ",")
+	places := strings.Split(cmp.Or(o["places"], "0"), ",")
 	for n := range number(o["gateways"]) {
 		s.addHost(o["standby"] == string(rune('a'+n)), sites[n%len(sites)])
+		s.hosts[n].place = duration(places[n%len(places)] + "ms")
 	}
 }
 
@@ -259,6 +265,12 @@ func (s *sim) awaitAll(state string, limit time.Duration, reached func(*simDevic
 	}
 	if len(waiting) > 0 {
 		s.failf("%d devices, such as %s, are not %s after %v, want none", len(waiting), waiting[0].name, state, limit)
+	}
+}
+
+func (s *sim) checkServes(h *host, want int) {
+	if got := len(slices.Collect(h.process.core.sending())); got != want {
+		s.failf("%s serves %d devices, want %d", h.name, got, want)
 	}
 }
 

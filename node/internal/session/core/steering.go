@@ -252,11 +252,11 @@ func (c *Core) place(d *device, own placement.Load) (target gateway.ID, here boo
 }
 
 // criteria returns the placement criteria for a device that contacts the given entry gateway. The device's preference
-// ranks first, then the entry gateway's site, then the policy. The preference and the site select only among the
-// gateways in the "usable" group.
+// ranks first, then the entry gateway's site, then the gateways near the entry gateway, then the policy. All but the
+// policy select only among the gateways in the "usable" group.
 func (c *Core) criteria(k model.Key, entry gateway.ID, usable placement.Group) placement.Criteria {
 	w := placement.Criteria{Policy: c.world.Settings.Policy, Last: c.lastGateway(k)}
-	for _, in := range []placement.Group{c.preferred(k), c.world.Settings.siteOf(entry)} {
+	for _, in := range []placement.Group{c.preferred(k), c.world.Settings.siteOf(entry), c.nearTo(entry)} {
 		if in != nil {
 			w.Groups = append(w.Groups, func(n gateway.ID) bool { return in(n) && usable(n) })
 		}
@@ -292,11 +292,10 @@ func (c *Core) lastGateway(k model.Key) gateway.ID {
 	return row.Owner
 }
 
-// comesHome reports whether a device that initiates a handshake here should move from its owner to this gateway's site.
+// comesHome reports whether a device that initiates a handshake here should leave an owner that is not nearby.
 // This gateway itself must have room. Otherwise the device might hop between remote gateways with each handshake.
 func (c *Core) comesHome(k model.Key, owner gateway.ID) bool {
-	site := c.world.Settings.siteOf(c.self)
-	return site != nil && !site(owner) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
+	return !c.sharesLoadWith(owner) && c.preferred(k) == nil && placement.ActiveHasRoom(c.ownLoad(), nil)
 }
 
 // homeOf returns the gateway that determines a device's site. This is the gateway in the device's configuration file,
@@ -311,7 +310,7 @@ func (c *Core) learnHome(d *device, e vpn.Event, last placement.Session) gateway
 	switch served := last.Owner == c.self && !last.Released; {
 	case served || d.steeredBy.IsZero() || e.Initiator || e.Imported:
 		return last.Home
-	case c.world.Settings.Members[d.steeredBy].Site == "":
+	case !c.fileOf(d.key).Gateway.IsZero(): // see homeOf
 		return gateway.ID{}
 	}
 	return d.steeredBy

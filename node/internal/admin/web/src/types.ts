@@ -2005,6 +2005,7 @@ export interface Status {
   virtual_addresses: Array<VirtualAddress> | null
   failed: Array<string> | null
   stopped: Array<string> | null
+  distant: Array<string> | null
   older: Array<string> | null
   auth_failures: number
   disk: Disk
