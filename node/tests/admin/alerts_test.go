@@ -238,6 +238,23 @@ func TestAlertOnce(t *testing.T) {
 	})
 }
 
+func TestAlertOfBriefOutages(t *testing.T) {
+	t.Parallel()
+	withAlerts(t, "only the third is sent", 3, func(a *alerted) {
+		g := a.Last()
+		var n api.NewNetwork
+		a.OK(json.Unmarshal([]byte(`{"name":"lan","prefixes":["10.99.0.0/24"],"via":["`+g.Name+`"]}`), &n))
+		a.must(g.AddNetwork(a.T.Context(), n))
+		time.Sleep(3 * time.Second)
+		for _, messages := range [][]string{nil, nil, {down(g.Name)}} {
+			g.Disconnect()
+			time.Sleep(2 * time.Second)
+			g.Reconnect()
+			a.want(testenv.Size(15*time.Second, 2*time.Minute), messages...)
+		}
+	})
+}
+
 // During a split the larger side reports a gateway as down, and then the smaller side sees that gateway crash. Neither alert is
 // resolved while its problem lasts.
 func TestAlertOfACrashDuringASplit(t *testing.T) {

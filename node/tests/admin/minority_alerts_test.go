@@ -61,7 +61,8 @@ func TestAlertsOfAMinority(t *testing.T) {
 			it, others := a.Sides(g)
 			block(a.Fleet, it, others)
 			sent := a.want(testenv.Size(10*time.Second, 5*time.Minute), down(g.Name), cutOff(g.Name))
-			if own := sent[1].Alerts[0]; !strings.Contains(own.Text, "cannot reach") || !strings.Contains(fmt.Sprint(own.Details), `"lan"`) {
+			i := slices.IndexFunc(sent, func(m notify.Message) bool { return m.Sender == g.Name })
+			if own := sent[i].Alerts[0]; !strings.Contains(own.Text, "cannot reach") || !strings.Contains(fmt.Sprint(own.Details), `"lan"`) {
 				a.T.Errorf("%+v", own)
 			}
 			a.Heal()
@@ -74,7 +75,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 		a.Net.Cut(a.Sides(g))
 		time.Sleep(2500 * time.Millisecond)
 		a.Heal()
-		a.want(time.Minute, down(g.Name), back(g.Name))
+		a.want(time.Minute)
 		a.wantStory(began, g)
 	})
 	withLongAlerts(t, "the others have lost power, and one comes back", 3, func(a *alerted) {

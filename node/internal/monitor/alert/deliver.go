@@ -23,6 +23,9 @@ const (
 	// gatherTime is how long a message is delayed. The delay lets related alerts be grouped, and lets other gateways
 	// take over the devices of a dead gateway first.
 	gatherTime = time.Second
+	// silenceGrace further delays the message about a gateway that has fallen silent. If only a line has failed for a
+	// moment, the gateway is back by then, and nothing is sent; see Manager.neverDied.
+	silenceGrace = 5 * time.Second
 	// rankStep staggers the senders: the gateway of rank n (see Manager.rank) waits n*rankStep longer than the first
 	// gateway. One step is long enough for the previous gateway's attempt to succeed or time out. The extra second
 	// keeps the next gateway from sending at the same moment as the previous gateway's first retry.
@@ -71,7 +74,7 @@ func (m *Manager) pendingFor(r receiver, e *entry, now time.Time) (n notificatio
 		return n, false
 	case r.Name == history:
 		return notification{id: e.id}, true
-	case m.neverDied(e):
+	case m.neverDied(e) && !m.notificationLog.flaps(e, now):
 		return n, false
 	}
 	cause := m.causeOf(e)
@@ -134,7 +137,11 @@ func (m *Manager) nextGroup(r receiver, o *outbox, next *alarmClock) []*entry {
 	delay := gatherTime + time.Duration(m.rank(gateway.ID{}))*rankStep
 	for _, first := range all {
 		n := byAlert[first]
-		if !next.reached(items[n].due.Add(delay)) || !next.reached(items[n].retry) {
+		due := items[n].due.Add(delay)
+		if first.Raised.Silent && first.fires() && r.Name != history {
+			due = due.Add(silenceGrace)
+		}
+		if !next.reached(due) || !next.reached(items[n].retry) {
 			continue
 		}
 		group := slices.DeleteFunc(all, func(e *entry) bool {

@@ -41,6 +41,7 @@ type death struct {
 	run      uint64
 	at       time.Time
 	doubtful bool // this gateway was outnumbered at the time, and may itself be cut off
+	silent   bool // the process is not known to have ended, so perhaps only a line has failed
 }
 
 // goodbye is the orderly stop of a gateway.
@@ -234,6 +235,7 @@ func (m *Manager) raise(k key, r rule, p finding) {
 	details := raised{
 		Since: max(1, m.cfg.Now().Add(-time.Since(p.first)).UnixMilli()), By: m.cfg.Self, Run: p.run,
 		Category: r.Category,
+		Silent:   k.Rule == ruleDown && m.deaths[k.Gateway].silent,
 		Severity: r.Severity, Name: m.settings.members[k.Gateway], Text: p.text, Hint: p.hint,
 	}
 	episode := m.notificationLog.nextEpisode(k, details)
@@ -297,9 +299,11 @@ func (m *Manager) follows(k key, since time.Time, cause *entry) bool {
 // in fact stopped in an orderly way (see wasStopped). Such an alert may never be sent, so its consequences must be sent
 // as separate alerts.
 func (m *Manager) causeOf(e *entry) (cause *entry) {
-	for id := range m.settings.members {
-		c := m.notificationLog.latest[key{Rule: ruleDown, Gateway: id}]
-		if c == nil || m.wasStopped(c) || (!c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Resolved)) >= causeWindow) {
+	for _, c := range m.notificationLog.entries { // a consequence can still fire when the gateway is down again
+		if _, member := m.settings.members[c.Key.Gateway]; !member || c.Key.Rule != ruleDown {
+			continue
+		}
+		if m.wasStopped(c) || (!c.fires() && m.cfg.Now().Sub(time.UnixMilli(c.Resolved)) >= causeWindow) {
 			continue
 		}
 		if m.follows(e.Key, e.since(), c) && (cause == nil || compareEntries(c, cause) < 0) {
@@ -318,6 +322,9 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 	if (e.Key.Rule != ruleDown && e.Key.Rule != ruleCutOff) || !e.fires() {
 		return a
 	}
+	if e.Key.Rule == ruleDown && m.notificationLog.flaps(e, m.cfg.Now()) {
+		a.Details = append(a.Details, "it was down three times within an hour; the alert lasts until it is stable")
+	}
 	var texts []string
 	for k, p := range m.waiting {
 		held := e.Key == key{Rule: ruleCutOff, Gateway: m.cfg.Self} && m.settings.rules.named(k.Rule).follows
@@ -326,7 +333,10 @@ func (m *Manager) describe(e *entry) api.ClusterAlert {
 		}
 	}
 	for k, o := range m.notificationLog.latest {
-		if o.fires() && m.follows(k, o.since(), e) {
+		if !o.fires() {
+			continue
+		}
+		if cause := m.causeOf(o); m.follows(k, o.since(), e) || (cause != nil && cause.Key == e.Key) {
 			texts = append(texts, o.Raised.Text)
 		}
 	}

@@ -71,6 +71,7 @@ type raised struct {
 	Name     string     `cbor:"6,keyasint,omitempty"` // name of Key.Gateway
 	Text     string     `cbor:"7,keyasint"`
 	Hint     string     `cbor:"8,keyasint,omitempty"`
+	Silent   bool       `cbor:"9,keyasint,omitempty"` // see death.silent
 }
 
 // delivery records what a receiver has been sent about an alert.
@@ -320,7 +321,7 @@ func (m *Manager) OnPeer(e mesh.Event, draining, doubtful bool) {
 			m.goodbyes[id] = goodbye{p.run, m.cfg.Now()}
 		}
 		if p != nil && e.Kind == mesh.Down && !e.Member.Stopped && !draining {
-			m.deaths[id] = death{p.run, time.Now(), doubtful}
+			m.deaths[id] = death{run: p.run, at: time.Now(), doubtful: doubtful, silent: !e.Member.Exited}
 			if doubtful {
 				m.doubtEnds = time.Now().Add(rejoinTime)
 			}
