@@ -149,7 +149,9 @@ type Status struct {
 	// PrivateEndpoint is the endpoint written into device configurations. It is set only if that endpoint is a private
 	// address that was chosen automatically.
 	PrivateEndpoint string `json:"private_endpoint"`
-	Container       bool   `json:"container"` // the gateway runs in a container
+	// DialsOut says that this gateway has no public address, and itself connects to the gateways on the internet.
+	DialsOut  bool `json:"dials_out"`
+	Container bool `json:"container"` // the gateway runs in a container
 
 	FlowOffload *FlowOffload `json:"flow_offload"` // nil: the gateway runs without --flow-offload
 }

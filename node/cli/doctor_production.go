@@ -168,6 +168,8 @@ func (d deployment) checkEndpoint() api.Check {
 		}
 	}
 	switch at, _ := netip.ParseAddrPort(public); {
+	case st.DialsOut:
+		return problem.Passed("endpoint", "this gateway dials out, and needs no public address")
 	case st.PrivateEndpoint != "":
 		return unmet("endpoint", st.PrivateEndpoint+" is a private address that was chosen automatically",
 			hint+"; if all devices are in that network, confirm the address with --public "+st.PrivateEndpoint)

@@ -101,6 +101,9 @@ func statusText(st api.Status, o api.Overview) string {
 	if st.Site != "" {
 		row("site", "%s", st.Site)
 	}
+	if st.DialsOut {
+		row("address", "private; this gateway dials out")
+	}
 	row("state", "%s", stateText(st))
 	row("gateways", "%s", gatewaysText(st))
 	if len(st.Distant) > 0 {

@@ -26,6 +26,7 @@ type Gateway struct {
 	Distinct bool       // has a gateway key and a valid endpoint that no other live gateway shares
 
 	Unresolved bool // its endpoint is a host name that does not exist
+	Private    bool // its endpoint works only within one network
 }
 
 // NewGateways describes the members. The function alive reports whether a member is running.
@@ -126,8 +127,27 @@ func (all Gateways) usesBackups(f model.DeviceFile) bool {
 	return !f.NoBackups && !kind.OnePeer && (!kind.Pins() || f.AtPublicName || (g.Distinct && !g.Ephemeral))
 }
 
+// hasPublicEndpoint reports whether the endpoint of file f and some gateway can be reached from the internet.
+func (all Gateways) hasPublicEndpoint(f model.DeviceFile) bool {
+	ip, _ := ParseEndpoint(f.Endpoint)
+	return !model.IsPrivate(ip) && !all.ByEndpoint(f.Endpoint).Private &&
+		slices.ContainsFunc(all, func(g Gateway) bool { return !g.Private })
+}
+
+// worksLikeEndpoint reports whether a gateway's address works wherever the endpoint of file f does.
+func (all Gateways) worksLikeEndpoint(g Gateway, f model.DeviceFile) bool {
+	return !g.Private || !all.hasPublicEndpoint(f)
+}
+
+// protects reports whether a device with file f can fail over to gateway n, wherever the device is.
+func (all Gateways) protects(n gateway.ID, f model.DeviceFile) bool {
+	g := all.ByNode(n)
+	return g.Alive && all.worksLikeEndpoint(g, f)
+}
+
 // candidates returns the possible backup gateways for file f. Their addresses have the same IP version as f's endpoint,
-// because wireguard-go corrupts IPv6 addresses when it also sends over IPv4.
+// because wireguard-go corrupts IPv6 addresses when it also sends over IPv4. A phone gets no address that works in
+// fewer places than the endpoint: its file omits the endpoint, so the phone would keep that address when it leaves.
 func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) {
 	if !all.usesBackups(f) {
 		return nil
@@ -138,7 +158,8 @@ func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) 
 	}))
 	for _, g := range all {
 		mixed := (g.IP.Is6() && ipv4) || (g.IP.Is4() && first.Is6())
-		if g.Distinct && Reachable(g.IP, f) && !mixed && !g.Ephemeral {
+		strands := g.Private && clientkind.Of(f.Kind).Pins() && all.hasPublicEndpoint(f)
+		if g.Distinct && Reachable(g.IP, f) && !mixed && !strands && !g.Ephemeral {
 			some = append(some, placement.Candidate{Node: g.Node, Capacity: g.Capacity, Standby: g.Standby})
 		}
 	}
@@ -149,7 +170,7 @@ func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) 
 //
 // The first choice is the gateway of the main endpoint. After the device has moved away, its main peer no longer sends
 // to that gateway, so only a backup peer keeps the NAT mapping open. The next choices are the device's successors,
-// preferably live ones and from more than one site.
+// preferably live ones and from more than one site. With a public endpoint, private addresses come last.
 func (all Gateways) Backups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	ranked := placement.Successors(device, gateway.ID{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) ||
@@ -157,10 +178,11 @@ func (all Gateways) Backups(device model.Key, f model.DeviceFile) (chosen []mode
 		return nil
 	}
 	placement.Prefer(ranked, func(n gateway.ID) bool { return all.ByNode(n).Alive })
+	placement.Prefer(ranked, func(n gateway.ID) bool { return all.worksLikeEndpoint(all.ByNode(n), f) })
 	placement.Prefer(ranked, func(n gateway.ID) bool { return n == f.Gateway })
 	site := func(n gateway.ID) string { return all.ByNode(n).Site }
-	alive := func(n gateway.ID) bool { return all.ByNode(n).Alive }
-	for _, n := range placement.Backups(ranked, model.MaxBackups, site, alive) {
+	protects := func(n gateway.ID) bool { return all.protects(n, f) }
+	for _, n := range placement.Backups(ranked, model.MaxBackups, site, protects) {
 		chosen = append(chosen, model.BackupGateway{Node: n, Endpoint: all.ByNode(n).Public})
 	}
 	return chosen
@@ -178,8 +200,7 @@ func (all Gateways) namesOneSite(f model.DeviceFile) bool {
 		return false
 	}
 	return slices.ContainsFunc(all.candidates(f), func(c placement.Candidate) bool {
-		g := all.ByNode(c.Node)
-		return g.Alive && g.Site != site
+		return all.protects(c.Node, f) && all.ByNode(c.Node).Site != site
 	})
 }
 
@@ -199,15 +220,15 @@ func (all Gateways) Problem(f model.DeviceFile) string {
 			return api.FileNamesFormer
 		case g.Public != b.Endpoint:
 			moved = true
-		case g.Alive && g.HasGatewayKey():
+		case all.protects(g.Node, f) && g.HasGatewayKey():
 			living++
 		}
 	}
-	dead := func(c placement.Candidate) bool { return !all.ByNode(c.Node).Alive }
+	useless := func(c placement.Candidate) bool { return !all.protects(c.Node, f) }
 	switch {
 	case moved:
 		return api.FileOldEndpoint
-	case living < 2 && len(slices.DeleteFunc(all.candidates(f), dead)) >= 2, all.namesOneSite(f):
+	case living < 2 && len(slices.DeleteFunc(all.candidates(f), useless)) >= 2, all.namesOneSite(f):
 		return api.FileLacksBackups
 	}
 	return ""
@@ -255,12 +276,19 @@ func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
 		}
 	}
 	foreign := all.ByEndpoint(f.Endpoint).Node.IsZero() && f.Gateway.IsZero() && !f.AtPublicName
-	return verdict.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
+	e := verdict.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
+	for _, g := range all {
+		if !all.worksLikeEndpoint(g, f) {
+			e.Private++
+		}
+	}
+	return e
 }
 
 // ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is
 // kept while it is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients
-// when this gateway is cut off: it then sees all other gateways as dead, and would otherwise drop them all.
+// when this gateway is cut off: it then sees all other gateways as dead, and would otherwise drop them all. With a
+// public endpoint, a private address gives way to a public address, and never replaces one.
 func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	dead := func(b model.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
 	if !all.ByNode(f.Gateway).Alive {
@@ -277,7 +305,13 @@ func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen 
 		}
 	}
 	for _, b := range fresh {
-		switch i := slices.IndexFunc(chosen, dead); {
+		worse := func(old model.BackupGateway) bool {
+			if all.protects(b.Node, f) {
+				return !all.protects(old.Node, f)
+			}
+			return dead(old) && !all.worksLikeEndpoint(all.ByNode(old.Node), f)
+		}
+		switch i := slices.IndexFunc(chosen, worse); {
 		case slices.Contains(chosen, b):
 		case len(chosen) < model.MaxBackups:
 			chosen = append(chosen, b)

@@ -1,6 +1,7 @@
 package devicefile
 
 import (
+	"path"
 	"slices"
 	"strings"
 	"testing"
@@ -132,5 +133,69 @@ func TestBackupGatewaysOutliveASite(t *testing.T) {
 		if f.Backups = f.Backups[:2]; all.Problem(f) != api.FileLacksBackups {
 			t.Fatalf("a file that names one site has the problem %q", all.Problem(f))
 		}
+	}
+}
+
+// withOffices is gatewaysOf, where x, y and z have private addresses. Each of them is at a site of its own.
+func withOffices(words string) Gateways {
+	all := gatewaysOf(words)
+	for i, g := range all {
+		all[i].Site = "cloud"
+		if g.Node[0] >= 'x' {
+			all[i].Private = true
+			all[i].Site = g.Public
+		}
+	}
+	return all
+}
+
+func namesOf(backups []model.BackupGateway) string {
+	var names []byte
+	for _, b := range backups {
+		names = append(names, b.Node[0])
+	}
+	slices.Sort(names)
+	return string(names)
+}
+
+func TestPrivateBackups(t *testing.T) {
+	for _, tt := range []struct {
+		gateways, endpoint, kind string
+		want                     string // a pattern for the sorted names
+	}{
+		{"a b x y z", "a:1", "", "ab[xyz]"},
+		{"a b-dead x y z", "a:1", "", "ab[xyz]"},
+		{"a b c x y z", "a:1", "", "abc"},
+		{"a b x y z", "a:1", "android", "ab"},
+		{"a x", "a:1", "ios", ""},
+		{"a x", "x:1", "ios", "ax"},
+		{"x y z", "x:1", "android", "xyz"},
+		{"x y z", "cluster:1", "android", "xyz"},
+	} {
+		all := withOffices(tt.gateways)
+		f := model.DeviceFile{Endpoint: tt.endpoint, Gateway: all.ByEndpoint(tt.endpoint).Node, Kind: tt.kind}
+		f.AtPublicName = f.Gateway.IsZero()
+		for device := range byte(20) {
+			f.Backups = all.Backups(model.Key{device}, f)
+			if ok, _ := path.Match(tt.want, namesOf(f.Backups)); !ok {
+				t.Fatalf("%+v: backups %q", tt, namesOf(f.Backups))
+			}
+			if problem := all.Problem(f); problem != "" {
+				t.Fatalf("%+v: the new file has the problem %q", tt, problem)
+			}
+		}
+	}
+}
+
+func TestPublicGatewayJoinsOffices(t *testing.T) {
+	f := fileAtA
+	f.Backups = withOffices("a x y").Backups(model.Key{1}, f)
+	all := withOffices("a b x y")
+	if got := all.Problem(f); got != api.FileLacksBackups {
+		t.Errorf("the file has the problem %q, want %q", got, api.FileLacksBackups)
+	}
+	f.Client = &model.Client{Backups: f.Backups}
+	if got := namesOf(all.ClientBackups(model.Key{1}, f)); !strings.HasPrefix(got, "ab") {
+		t.Errorf("a client gets the backups %q, want a and b among them", got)
 	}
 }

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -249,7 +250,11 @@ func (s *Service) fileGateways() devicefile.Gateways {
 // clientGateways returns the current cluster members for gatemesh clients, excluding suspended gateways.
 func (s *Service) clientGateways() devicefile.Gateways {
 	members := s.store.Members()
-	return devicefile.NewGateways(members, func(n gateway.ID) bool { return n == s.self || s.peers.Of(n).Alive() })
+	all := devicefile.NewGateways(members, func(n gateway.ID) bool { return n == s.self || s.peers.Of(n).Alive() })
+	for i, g := range all {
+		all[i].Private = s.sessions.HasPrivateAddress(g.Gateway)
+	}
+	return all
 }
 
 // DNS implements [api.ShowDNS].
@@ -373,7 +378,8 @@ func (s *Service) checkHostNames() (all []api.Check) {
 
 // newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It
 // tries the cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns
-// a *fault.Error if all of them are unusable, because their names do not resolve.
+// a *fault.Error if all of them are unusable, because their names do not resolve. A gateway that dials out
+// prefers the nearest public gateway to a private address that nobody has chosen.
 func (s *Service) newEndpoint(
 	r *Running, gateways devicefile.Gateways, unusable func(endpoint string) bool,
 ) (string, gateway.ID, error) {
@@ -382,6 +388,11 @@ func (s *Service) newEndpoint(
 		return public, gateway.ID{}, nil
 	}
 	own, node := s.defaultEndpoint(r)
+	if own == s.privateEndpoint() && s.sessions.DialsOut(s.self) {
+		if g, ok := s.nearestPublic(gateways); ok {
+			return g.Public, g.Node, nil
+		}
+	}
 	if !unusable(own) {
 		return own, node, nil
 	}
@@ -393,6 +404,19 @@ func (s *Service) newEndpoint(
 	return "", gateway.ID{}, fault.Errorf(fault.Unavailable,
 		"correct it with `gatemesh gateway set NAME --public HOST:PORT`; if only devices can resolve the name, add the name to /etc/hosts on the gateways",
 		"this gateway's public name %s does not resolve, so wg-quick would refuse the file", hostNameOf(own))
+}
+
+// nearestPublic returns the nearest live gateway that has a public address of its own, or false if there is none.
+func (s *Service) nearestPublic(gateways devicefile.Gateways) (devicefile.Gateway, bool) {
+	public := slices.DeleteFunc(slices.Clone(gateways), func(g devicefile.Gateway) bool {
+		return !g.Alive || !g.Distinct || g.Private || g.Ephemeral
+	})
+	if len(public) == 0 {
+		return devicefile.Gateway{}, false
+	}
+	return slices.MinFunc(public, func(a, b devicefile.Gateway) int {
+		return cmp.Compare(s.peers.Of(a.Node).Distance, s.peers.Of(b.Node).Distance)
+	}), true
 }
 
 // fileNotes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's

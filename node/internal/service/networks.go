@@ -360,6 +360,9 @@ func (s *Service) checkTrunks() []api.Check {
 	gateways := s.store.CurrentGateways()
 	var names []string
 	for _, g := range gateways {
+		if s.sessions.BothDialOut(g.Node) {
+			continue
+		}
 		if t := trunkOf(r.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {
 			names = append(names, g.Name)
 		}

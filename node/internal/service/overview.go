@@ -166,7 +166,12 @@ func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
 		ReturnRoutesMove: returns != model.ReturnStatic,
 	}
 	for _, g := range gateways {
-		in.Gateways = append(in.Gateways, verdict.Member{Gateway: g.Gateway, Alive: g.Alive})
+		in.Gateways = append(in.Gateways, verdict.Member{
+			Gateway:    g.Gateway,
+			Alive:      g.Alive,
+			DialsOut:   s.sessions.DialsOut(g.Node),
+			OnInternet: s.sessions.OnInternet(g.Node),
+		})
 	}
 	for _, n := range networks {
 		in.Networks = append(in.Networks, verdict.Network{Network: n, Exits: r.Exits(n)})

@@ -37,6 +37,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		Problems: problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
 	}
 	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
+	out.DialsOut = s.sessions.DialsOut(s.self)
 	out.FlowOffload = r.FlowOffload()
 	state, reason := s.sessions.State()
 	out.Ready, out.NotReady = state == session.StateActive || state == session.StateStandby, reason

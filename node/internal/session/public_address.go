@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
@@ -49,7 +50,7 @@ type publicFacts struct {
 // isGlobalHost reports whether a gateway's mesh address is a global IPv4 address of its host. A global IPv6 address
 // says nothing about a NAT for IPv4.
 func isGlobalHost(mesh netip.Addr, isLocal func(netip.Addr) bool) bool {
-	return mesh.Is4() && !core.IsPrivate(mesh) && isLocal(mesh)
+	return mesh.Is4() && !model.IsPrivate(mesh) && isLocal(mesh)
 }
 
 // classify determines the kind of the public address. If a name has several addresses, one of this gateway's own is
@@ -61,7 +62,7 @@ func (f publicFacts) classify() (p publicAddress) {
 	if len(addrs) > 0 {
 		a = addrs[max(i, 0)]
 	}
-	global, own := a.IsValid() && !core.IsPrivate(a), i >= 0
+	global, own := a.IsValid() && !model.IsPrivate(a), i >= 0
 	switch {
 	case f.name == "" && !a.IsValid():
 	// for example, /etc/hosts maps the host's own name to 127.0.1.1
@@ -153,4 +154,67 @@ func (m *Manager) publicAddress() (kind peers.AddressKind, source netip.Addr) {
 		return p.kind&core.PrivateAddress | core.TranslatedAddress, p.source
 	}
 	return p.kind, p.source
+}
+
+// HasPrivateAddress reports whether a member's public address works only within one network. It does not block.
+func (m *Manager) HasPrivateAddress(member model.Gateway) bool {
+	kind, _ := m.publicAddress()
+	if member.Node != m.self {
+		g := m.peers.Of(member.Node)
+		kind = g.Report.Address
+		if !g.HasReport() {
+			kind = core.PrivateAddress // leaves the decision to the form of the address
+		}
+	}
+	var nat string
+	if r := m.public.record.Load(); r != nil {
+		nat = r.nat
+	}
+	return isPrivateEndpoint(member.Public, kind, nat)
+}
+
+// isPrivateEndpoint reports whether an endpoint is private. A name is private if its gateway reports that kind, and if
+// such a name can be private at all: the report may still be about the gateway's previous address.
+func isPrivateEndpoint(endpoint string, reported peers.AddressKind, nat string) bool {
+	host, _, _ := net.SplitHostPort(endpoint)
+	if a, err := netip.ParseAddr(host); err == nil {
+		return model.IsPrivate(a)
+	}
+	return reported&publicFacts{name: host, nat: nat}.classify().kind&core.PrivateAddress != 0
+}
+
+// DialsOut reports whether a member has only private addresses, while another member has its mesh port on the
+// internet. Such a gateway, as in an office, opens its connections itself, and nobody outside can connect to it.
+// DialsOut does not block.
+func (m *Manager) DialsOut(id gateway.ID) bool {
+	members := m.settings.Load().Members
+	if a := m.meshAddress(id); !model.IsPrivate(a) || a.IsLoopback() || !m.HasPrivateAddress(members[id]) {
+		return false
+	}
+	for other := range members {
+		if m.OnInternet(other) {
+			return true
+		}
+	}
+	return false
+}
+
+// BothDialOut reports whether this gateway and another both dial out, and so are linked through a relay. That is their
+// normal state. Two gateways in the same office have a direct link instead.
+func (m *Manager) BothDialOut(id gateway.ID) bool {
+	return !m.peers.Of(id).Relay.IsZero() && m.DialsOut(m.self) && m.DialsOut(id)
+}
+
+// OnInternet reports whether a gateway advertises a global address for its mesh port. It does not block.
+func (m *Manager) OnInternet(id gateway.ID) bool {
+	a := m.meshAddress(id)
+	return a.IsValid() && !model.IsPrivate(a)
+}
+
+// meshAddress returns the address that a gateway has last advertised; invalid if it is unknown.
+func (m *Manager) meshAddress(id gateway.ID) netip.Addr {
+	if id == m.self && m.mesh != nil {
+		return m.mesh.Addr().Addr().Unmap()
+	}
+	return m.peers.Of(id).Addr.Addr().Unmap()
 }

@@ -69,3 +69,24 @@ func TestIsGlobalHost(t *testing.T) {
 		}
 	}
 }
+
+func TestIsPrivateEndpoint(t *testing.T) {
+	for _, tt := range []struct {
+		endpoint string
+		reported peers.AddressKind
+		nat      string
+		want     bool
+	}{
+		{"100.64.1.1:1", 0, "", true},
+		{"[fd00::1]:1", 0, "", true},
+		{"192.0.2.1:1", core.PrivateAddress, "", false},
+		{"gw.lan:1", core.PrivateAddress, "", true},
+		{"gw.lan:1", 0, "", false},
+		{"gw.example.org:1", core.PrivateAddress, model.NATAbsent, true},
+		{"gw.example.org:1", core.PrivateAddress, "", false},
+	} {
+		if got := isPrivateEndpoint(tt.endpoint, tt.reported, tt.nat); got != tt.want {
+			t.Errorf("%+v: got %t", tt, got)
+		}
+	}
+}

@@ -53,7 +53,7 @@ func (m *Manager) readSettings() error {
 	next.ClientBalancers, _ = model.ParseBalancers(setting(model.SettingClientBalancers)) // checked when it was set
 	nat := setting(model.SettingGatewayNAT)
 	for _, g := range members {
-		next.Members[g.Node] = model.Gateway{Name: g.Name, Site: g.Site, Public: g.Public}
+		next.Members[g.Node] = model.Gateway{Node: g.Node, Name: g.Name, Site: g.Site, Public: g.Public}
 		if g.Node == m.self {
 			m.public.setRecord(publicRecord{g.Public, g.Virtual, nat})
 		}

@@ -91,7 +91,7 @@ func (d *Doctor) checkRelays() []api.Check {
 	}
 	var relayed []string
 	for m := range d.cfg.Peers.View().All() {
-		if m.Relay != (gateway.ID{}) {
+		if !m.Relay.IsZero() && !d.cfg.Sessions.BothDialOut(m.ID) {
 			relayed = append(relayed, fmt.Sprintf("%s at %s (relayed by %s)", name(m.ID), m.Addr, name(m.Relay)))
 		}
 	}
@@ -289,7 +289,7 @@ func (d *Doctor) checkProxies() []api.Check {
 	for _, g := range gateways {
 		p := d.cfg.Peers.Of(g.Node)
 		if p.Report.Serving && g.HasGatewayKey() && time.Since(p.Since) >= vpn.ProbeTimeout &&
-			(!p.CanProxy(time.Now()) || p.Port.Blocked) {
+			(!p.CanProxy(time.Now()) || p.Port.Blocked) && !d.needsNoProxy(g.Node) {
 			names = append(names, g.Name)
 		}
 	}
@@ -298,6 +298,17 @@ func (d *Doctor) checkProxies() []api.Check {
 	}
 	return []api.Check{problem.ProxyBlocked.New(fmt.Sprintf("no answer from the WireGuard port of %s: this gateway forwards a device's traffic there only if the device has backup gateways", strings.Join(names, ", ")),
 		"allow UDP between the gateways' mesh addresses on their --listen ports")}
+}
+
+// needsNoProxy reports whether an office's router lies between this gateway and another. Only their trunk must pass
+// that router, and problem.TrunkFallback reports a trunk that does not.
+func (d *Doctor) needsNoProxy(id gateway.ID) bool {
+	return d.dialsOutTo(d.cfg.Self, id) || d.dialsOutTo(id, d.cfg.Self) || d.cfg.Sessions.BothDialOut(id)
+}
+
+// dialsOutTo reports whether only the first gateway can open a connection between the two.
+func (d *Doctor) dialsOutTo(from, to gateway.ID) bool {
+	return d.cfg.Sessions.OnInternet(to) && d.cfg.Sessions.DialsOut(from)
 }
 
 // checkSuspended warns of suspended gateways. They receive no revocations, and a group of them may keep serving

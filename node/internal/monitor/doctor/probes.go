@@ -51,6 +51,10 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 		if !m.Linked() || m.Relay != (gateway.ID{}) || asked == maxReachAsked { // checkRelays reports relayed peers
 			continue
 		}
+		if d.dialsOutTo(d.cfg.Self, m.ID) {
+			c.Text = "not from the internet: this gateway has no public address, and has connected to " + m.Name
+			continue
+		}
 		peers = append(peers, m.Addr)
 		answer, err := kindReach.Call(ctx, d.mesh, m.ID, d.mesh.Addr())
 		switch {

@@ -10,6 +10,7 @@ import (
 // Entry describes the cluster behind the endpoint of a device's file.
 type Entry struct {
 	Gateways int           // members of the cluster, alive or not
+	Private  int           // members that have a private address, although the endpoint is public
 	Holders  int           // members that have the endpoint as a virtual address
 	Balancer core.Balancer // the load balancer at the endpoint; zero: none
 	Unknown  bool          // the endpoint is no address of the cluster, so it may well move between gateways
@@ -23,6 +24,11 @@ var (
 	}
 	aloneAtVirtual = assessment{
 		api.CutOff, alone.reason, "add a gateway with the same --virtual-address (`gatemesh token create`)",
+	}
+	onlyPrivate = assessment{
+		api.CutOff, "the other gateways have private addresses, which a device cannot reach from outside",
+		"give a second gateway a public address (`gatemesh gateway set GATEWAY --public HOST:PORT`), " +
+			"then renew the file (`gatemesh device file NAME`)",
 	}
 	noBackups = assessment{
 		api.Uncertain, "the file lists no backup gateway, which a device behind a NAT needs", newFileHint,
@@ -42,6 +48,8 @@ func OfNewFile(f model.DeviceFile, e Entry) (api.Check, bool) {
 		p = aloneAtVirtual
 	case p == noGateway:
 		p = alone
+	case e.Private == e.Gateways-1 && !e.Unknown && p.outcome != api.Survives:
+		p = onlyPrivate
 	case p == untried:
 		p = noBackups
 	case e.Unknown && p.outcome == api.CutOff:

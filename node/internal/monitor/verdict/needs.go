@@ -30,7 +30,9 @@ type Infrastructure struct {
 // Member is a member of the cluster.
 type Member struct {
 	model.Gateway
-	Alive bool
+	Alive      bool
+	DialsOut   bool // see session.Manager.DialsOut
+	OnInternet bool // see session.Manager.OnInternet
 }
 
 // member returns the member with the ID, or the zero value.
@@ -212,15 +214,29 @@ func (in Infrastructure) virtualNeeds() (all []need) {
 }
 
 // relayNeeds returns a need for each relayed connection of this gateway. The needs are uncertain, because another
-// gateway might be able to relay.
+// gateway might be able to relay. A gateway that dials out links to every gateway on the internet, or else reports a
+// problem, so each of those can be its relay.
 func (in Infrastructure) relayNeeds() (all []need) {
+	var public []gateway.ID
 	for _, m := range in.Linked {
-		if relay := m.Relay; !relay.IsZero() {
-			all = append(all, need{
-				subject: "gateway " + in.member(m.ID).Name, providers: []gateway.ID{relay}, uncertain: true,
-				hint: "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",
-			})
+		if m.Relay.IsZero() && in.member(m.ID).OnInternet {
+			public = append(public, m.ID)
 		}
+	}
+	for _, m := range in.Linked {
+		if m.Relay.IsZero() {
+			continue
+		}
+		relays := []gateway.ID{m.Relay}
+		if in.member(m.ID).DialsOut {
+			relays = append(relays, public...)
+		}
+		all = append(all, need{
+			subject:   "gateway " + in.member(m.ID).Name,
+			providers: relays,
+			uncertain: true,
+			hint:      "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",
+		})
 	}
 	return all
 }

@@ -183,7 +183,7 @@ func nameServers(zone string, gateways []model.Gateway) (all []nameServer) {
 
 // rankAddresses returns the addresses of the gateways that should get devices, least loaded first, with ties in random
 // order. If no gateway is healthy, it uses all live gateways. The addresses map must omit the gateways that the public
-// name cannot resolve to.
+// name cannot resolve to. A gateway with only private addresses is a last resort.
 func rankAddresses(loads []placement.Load, addresses map[gateway.ID][]netip.Addr) (best []netip.Addr) {
 	const active, standby, unhealthy = 0, 1, 2
 	class := func(l placement.Load) int {
@@ -197,6 +197,12 @@ func rankAddresses(loads []placement.Load, addresses map[gateway.ID][]netip.Addr
 	}
 	share := func(l placement.Load) float64 { return float64(l.Sessions+l.Pending) / float64(max(l.Capacity, 1)) }
 	loads = slices.DeleteFunc(slices.Clone(loads), func(l placement.Load) bool { return len(addresses[l.Node]) == 0 })
+	public := slices.DeleteFunc(slices.Clone(loads), func(l placement.Load) bool {
+		return !slices.ContainsFunc(addresses[l.Node], func(a netip.Addr) bool { return !model.IsPrivate(a) })
+	})
+	if len(public) > 0 {
+		loads = public
+	}
 	rand.Shuffle(len(loads), func(i, j int) { loads[i], loads[j] = loads[j], loads[i] })
 	slices.SortStableFunc(loads, func(a, b placement.Load) int {
 		return cmp.Or(cmp.Compare(class(a), class(b)), cmp.Compare(share(a), share(b)))

@@ -99,6 +99,18 @@ func FuzzOutside(f *testing.F) {
 	f.Fuzz(func(t *testing.T, q []byte) { checkDatagram(t, z, q) })
 }
 
+func TestPublicNameAvoidsIdleOffice(t *testing.T) {
+	cloud := placement.Load{Node: gateway.ID{1}, Sessions: 5, Capacity: 10}
+	office := placement.Load{Node: gateway.ID{2}, Capacity: 10}
+	addresses := map[gateway.ID][]netip.Addr{
+		cloud.Node:  {netip.MustParseAddr("192.0.2.1")},
+		office.Node: {netip.MustParseAddr("192.168.1.3")},
+	}
+	if got := rankAddresses([]placement.Load{cloud, office}, addresses); !slices.Equal(got, addresses[cloud.Node]) {
+		t.Errorf("got %v, want only the public address", got)
+	}
+}
+
 func TestRankAddresses(t *testing.T) {
 	addresses := map[gateway.ID][]netip.Addr{}
 	for i := range byte(4) {

@@ -351,11 +351,15 @@ func (c *Core) awaitsLastPath(d *device, row placement.Session) bool {
 	return !slices.Contains(open, last) && criteria.PrefersLast(loads)
 }
 
-// initiatorChoice returns the placement criteria of a device and the loads of the given gateways.
+// initiatorChoice returns the placement criteria of a device and the loads of the given gateways. The device keeps
+// the initiator's address, so an address that works in fewer places than the endpoint is a last resort.
 func (c *Core) initiatorChoice(row placement.Session, gateways []gateway.ID) (placement.Criteria, []placement.Load) {
 	own := c.ownLoad()
 	own.Pending = c.steering.pending
-	criteria := c.criteria(row.Device, c.homeOf(row), func(gateway.ID) bool { return true })
+	at := position{privateEndpoint: c.hasPrivateEndpoint(row), hasMapping: true}
+	works := func(n gateway.ID) bool { return addressWorks(c.addressKindOf(n), at) }
+	criteria := c.criteria(row.Device, c.homeOf(row), works)
+	criteria.Groups = append(criteria.Groups, works)
 	return criteria, within(func(n gateway.ID) bool { return slices.Contains(gateways, n) }, append(c.peerLoads(), own))
 }
 

@@ -70,7 +70,7 @@ type Settings struct {
 	AnyAddress  bool   // see model.SettingSteeringAddresses
 	Preferences model.Preferences
 
-	Members    map[gateway.ID]model.Gateway // only Name, Site and Public are used
+	Members    map[gateway.ID]model.Gateway // only Node, Name, Site and Public are used
 	Admissions []Admission                  // oldest first
 
 	Balancers       map[gateway.ID]Balancer // of the members that have one

@@ -216,7 +216,7 @@ func (c *Core) isBalanced(row placement.Session) bool { return c.balancerOf(row)
 // the device's own router.
 func (c *Core) mayBeBalanced(row placement.Session) bool {
 	return c.isBalanced(row) || row.Endpoint.Addr() == endpointIn(c.fileOf(row.Device)) ||
-		IsPrivate(row.Endpoint.Addr())
+		model.IsPrivate(row.Endpoint.Addr())
 }
 
 // sharesAddress reports whether the row's device sends to an address that this gateway can send from, too.
@@ -241,14 +241,6 @@ const (
 	// with TranslatedAddress: new flows to the internet use the public address
 	OneToOneNAT
 )
-
-// carrierNAT is the shared address space of RFC 6598.
-var carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
-
-// IsPrivate reports whether an address is not routed on the internet.
-func IsPrivate(a netip.Addr) bool {
-	return a.IsPrivate() || a.IsLoopback() || a.IsLinkLocalUnicast() || carrierNAT.Contains(a)
-}
 
 // position is what a gateway knows of a device when it decides whether to send directly.
 type position struct {
@@ -280,9 +272,9 @@ func (c *Core) addressKindOf(n gateway.ID) peers.AddressKind {
 func (c *Core) hasPrivateEndpoint(row placement.Session) bool {
 	entry := c.entryOf(row)
 	kind := c.addressKindOf(entry)
-	seen := kind == 0 && IsPrivate(row.Local)
+	seen := kind == 0 && model.IsPrivate(row.Local)
 	if configured := endpointIn(c.fileOf(row.Device)); configured.Is4() && (!seen || !c.lives(entry)) {
-		return IsPrivate(configured)
+		return model.IsPrivate(configured)
 	}
 	return seen || kind&PrivateAddress != 0
 }
@@ -292,7 +284,7 @@ func (c *Core) hasPrivateEndpoint(row placement.Session) bool {
 func (c *Core) addressWorks(n gateway.ID, row placement.Session, hasMapping bool) bool {
 	kind, source := c.addressKindOf(n), row.Endpoint.Addr()
 	return kind == 0 || !source.Is4() ||
-		addressWorks(kind, position{c.hasPrivateEndpoint(row), IsPrivate(source), hasMapping})
+		addressWorks(kind, position{c.hasPrivateEndpoint(row), model.IsPrivate(source), hasMapping})
 }
 
 // mayLearn reports whether a device can be relied on to use the address of gateway n. A NAT mapping shows that the file

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
@@ -244,7 +245,7 @@ func (c *Core) reachOf(d *device, row placement.Session, to rebalanceTarget) tar
 		roaming: row.Roaming, isEntry: c.entryOf(row) == to.Node, balanced: c.isBalanced(row),
 		nonRoaming: c.nonRoaming(row),
 		allowed:    c.maySendDirectly(to.Node, row), hasMapping: slices.Contains(c.trustedMappings(row), to.Node),
-		elsewhere: mapped && !IsPrivate(row.Endpoint.Addr()), unopened: !mapped && c.fileNames(d.key, to.Node),
+		elsewhere: mapped && !model.IsPrivate(row.Endpoint.Addr()), unopened: !mapped && c.fileNames(d.key, to.Node),
 		unnamed: !c.mayLearn(d.key, to.Node) && c.addressWorks(to.Node, row, false), onePeer: !mapped,
 		newcomer: to.newcomer, proxied: to.proxied,
 	}

@@ -24,6 +24,7 @@ type host struct {
 	id      gateway.ID
 	addr    netip.Addr
 	standby bool
+	address peers.AddressKind
 	noExit  bool        // it needs another gateway to reach the server that the devices ping
 	process *simGateway // nil: none runs
 
@@ -86,7 +87,7 @@ func (s *sim) start(h *host) {
 	s.runs++
 	g := &simGateway{
 		sim: s, host: h, incarnation: s.runs, table: placement.NewTable(h.id, s.runs, discard), lastBeat: s.now,
-		own:   Own{Capacity: s.capacity, Standby: h.standby, Starting: true},
+		own:   Own{Capacity: s.capacity, Standby: h.standby, Address: h.address, Starting: true},
 		links: make([]simLink, len(s.hosts)), devices: make([]engineDevice, len(s.devices)), forwarding: make([]forwarding, len(s.devices)),
 	}
 	g.virtual = vip.New(vip.Config{Self: h.id, StatusChanged: func() { g.notify(Changed{}) }})

@@ -176,6 +176,7 @@ func (g *simGateway) sendReport() {
 	was := g.report
 	load := peers.Load{Sessions: g.count(), Capacity: g.own.Capacity, Standby: g.own.Standby, Arriving: g.arriving()}
 	r := peers.Report{
+		Address: g.address,
 		Backlog: g.hasBacklog(),
 		Load:    load.Following(was.Load),
 		Serving: g.ready(), Draining: g.own.Duty == Draining, Stopping: g.own.Lifecycle != Running, Full: g.count() >= g.own.Capacity,

@@ -20,6 +20,7 @@ import (
 //
 //	cluster gateways=3 seed=1 [addressing=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
 //	        [places=0,1,80]         the gateways lie on a line, at so many milliseconds of round trip
+//	        [private=c]             that gateway has a private address, which the devices reach all the same
 //	device [kind=android|client|…] [nat=cone|symmetric] [endpoint=a] [backups=b,c] [prefer=c] [idle] [listens=address|name]
 //	       [count=N] [off] [late]   N such devices; "start" leaves them off; backup peers lose their first initiation
 //	       [ping=20ms]              the interval of its pings
@@ -181,6 +182,9 @@ func (s *sim) configure(o map[string]string) {
 	for n := range number(o["gateways"]) {
 		s.addHost(o["standby"] == string(rune('a'+n)), sites[n%len(sites)])
 		s.hosts[n].place = duration(places[n%len(places)] + "ms")
+	}
+	if name := o["private"]; name != "" {
+		s.hostNamed(name).address = PrivateAddress
 	}
 }
 

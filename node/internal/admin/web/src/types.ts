@@ -2014,6 +2014,7 @@ export interface Status {
   admin: AdminPort | null
   earlier_pools: Array<string> | null
   private_endpoint: string
+  dials_out: boolean
   container: boolean
   flow_offload: FlowOffload | null
 }

@@ -1,0 +1,11 @@
+package model
+
+import "net/netip"
+
+// carrierNAT is the shared address space of RFC 6598.
+var carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
+
+// IsPrivate reports whether an address is not routed on the internet.
+func IsPrivate(a netip.Addr) bool {
+	return a.IsPrivate() || a.IsLoopback() || a.IsLinkLocalUnicast() || carrierNAT.Contains(a)
+}
