@@ -97,6 +97,24 @@ func TestSimulatorExhaustively(t *testing.T) {
 	})
 }
 
+// TestSimulatorRacesInASplit splits five gateways, whose sides both reach a device. Each race has a window of a few
+// milliseconds, and so needs many seeds.
+func TestSimulatorRacesInASplit(t *testing.T) {
+	const split = "start; sever a b; sever a c; sever a d; sever e b; sever e c; sever e d"
+	for name, script := range map[string]string{
+		"both sides drop the device of a peer test": "device nat=symmetric endpoint=d backups=d,a; " +
+			split + "; wait 1500ms; heal a; heal e; wait 5s; outage 4s",
+		"a late packet undoes a re-handshake": "device nat=symmetric endpoint=c backups=c,a,b prefer=e ping=20ms; " +
+			split + "; wait 12s; outage 4s",
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, testenv.Size(40, 400), func(seed int) []string {
+				return strings.Split(fmt.Sprintf("cluster gateways=5 delay=20ms seed=%d; %s", seed, script), "; ")
+			})
+		})
+	}
+}
+
 func TestSeedGivesTheSameTrace(t *testing.T) {
 	for seed := range testenv.Size(15, 300) {
 		if a, b := runScript(randomScript(seed), true), runScript(randomScript(seed), true); !slices.Equal(a.trace, b.trace) || a.order != b.order {

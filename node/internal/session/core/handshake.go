@@ -9,6 +9,7 @@ import (
 
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
 	"gatemesh/vpn"
 )
 
@@ -292,6 +293,25 @@ func (c *Core) replaceKeys() {
 	slices.SortStableFunc(devices, func(a, b *device) int { return cmp.Compare(silent[a], silent[b]) })
 	for _, d := range devices {
 		c.handshake(d, Restored, vpn.Route{})
+	}
+}
+
+// guardAgainstRival protects a device that has just been confirmed from the late messages of another gateway. The
+// "owner" argument is the row that owned the device until now, or zero.
+//
+// A late packet makes the device roam back, and keepalives undo that. During a split, the table does not show whether
+// the device comes from the other side. A late initiation even makes the client discard the new keys, which only
+// another handshake repairs. Two gateways may initiate at once when they learn of each other's claims after a split.
+func (c *Core) guardAgainstRival(d *device, owner placement.Session, e vpn.Event) {
+	moved := !owner.Owner.IsZero() && owner.Owner != c.self
+	if moved || (e.Initiator && c.partition.anyUnreachable && !c.partition.inMinority) {
+		c.repeatKeepalive(d)
+	}
+	justReturned := func(g peers.Gateway) bool {
+		return g.Alive() && c.now.Sub(g.Since) < rehandshakeLinger && c.peer(g.ID).outage.happened()
+	}
+	if e.Initiator && owner.Claimed && c.world.Peers.Any(justReturned) {
+		c.setDeviceTimer(d, timerRehandshake, rehandshakeDelay)
 	}
 }
 

@@ -205,3 +205,14 @@ func (c *Core) endTestHandshakes(handshakes []*testHandshake, keep bool) {
 		}
 	}
 }
+
+// isLeftByPeerTest reports whether a device has reverted to this gateway, which has already dropped its session. The
+// row is the device's latest row after a merge. That happens if a split heals during a peer test: this gateway sees
+// that the testing gateway has the device, and the testing gateway then withdraws.
+func (c *Core) isLeftByPeerTest(d *device, row placement.Session) bool {
+	if row.Owner != c.self || !row.Released || row.Withdrawn() || d.phase != None || d.takeover != nil {
+		return false
+	}
+	_, allowed := c.read.Device(d.key)
+	return allowed && !c.world.Own.stopping() && c.rehandshakes.urgent(&c.partition.partition, c.now)
+}

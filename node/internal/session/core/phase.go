@@ -71,6 +71,9 @@ func (c *Core) onRemoteRow(row placement.Session) {
 			c.closeLeftPath(d, row)
 		}
 		c.applyRow(d)
+		if c.isLeftByPeerTest(d, row) {
+			c.reclaim(d, DroppedByBoth, gateway.ID{})
+		}
 	}
 	// The row of a gateway that is down here has come through a third gateway. Either it is late, or that gateway is
 	// about to link.
@@ -252,9 +255,7 @@ func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event)
 	c.confirmPending(d)
 	c.enter(d, Active, confirmation(e), row.Proxy)
 	c.emit(Confirmed(row))
-	if !owner.Owner.IsZero() && owner.Owner != c.self {
-		c.repeatKeepalive(d)
-	}
+	c.guardAgainstRival(d, owner, e)
 	if d.foreignKeys && !e.Imported {
 		d.foreignKeys = false
 		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)

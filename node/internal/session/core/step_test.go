@@ -312,3 +312,47 @@ func TestReconnectionYieldsToABacklog(t *testing.T) {
 		t.Errorf("%d initiations during the backlog, and %d after it; want 0 and 1", during, after)
 	}
 }
+
+// afterSplit returns a core that serves its device, and whose peer has just returned from a split.
+func afterSplit() *loneCore {
+	l := newLoneCore()
+	l.sessionEvent(vpn.Confirmed)
+	l.meshEvent(mesh.Down, mesh.Member{ID: gateway.ID{2}, Status: mesh.Failed})
+	l.pass(100 * time.Millisecond)
+	l.peerServes(gateway.ID{2})
+	l.pass(100 * time.Millisecond)
+	return l
+}
+
+func TestDeviceThatRevertsAfterASplitIsTakenBack(t *testing.T) {
+	l := afterSplit()
+	var changed placement.Session
+	l.table.Subscribe(func(row placement.Session) { changed = row })
+	tester := placement.NewTable(gateway.ID{2}, 1, nil)
+	replicate := func() {
+		for part := range tester.Delta(nil) {
+			must(l.table.Merge(part))
+		}
+		l.input(RemoteRow(changed))
+	}
+	tester.Confirm(placement.Session{Device: loneDevice, Endpoint: loneEndpoint, Handshake: l.clock}, l.stamp()+1)
+	replicate()
+	l.sessionEvent(vpn.Ended)
+	tester.Withdraw(loneDevice)
+	replicate()
+	if got := emitted[Handshake](l); len(got) != 1 {
+		t.Errorf("handshakes: %+v, want one", got)
+	}
+}
+
+func TestHandshakeOfAClaimAfterASplitIsRepeatedOnce(t *testing.T) {
+	l := afterSplit()
+	l.table.Claim([]placement.Session{l.rowOf(loneDevice)}, l.stamp())
+	for range 2 {
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Initiator: true})
+		l.pass(rehandshakeDelay + 100*time.Millisecond)
+	}
+	if got := emitted[Handshake](l); len(got) != 1 {
+		t.Errorf("handshakes: %+v, want one", got)
+	}
+}
