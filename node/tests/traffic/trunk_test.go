@@ -181,8 +181,8 @@ func TestEvictionEndsTrunk(t *testing.T) {
 // smallLink is the largest UDP payload on a link that drops frames above 1400 bytes.
 const smallLink = 1400 - 14 - 20 - 8
 
-// linkMeasured is when gateways have measured a link that has changed.
-const linkMeasured = 7 * time.Second
+// linkMeasured is when gateways have measured a link that has changed. Full-size probes are a minute apart.
+const linkMeasured = time.Minute + 7*time.Second
 
 // wantMTUCheck checks what doctor says of the size of packets.
 func wantMTUCheck(f *nodetest.Fleet, g *nodetest.Gateway, result, text string) {

@@ -26,7 +26,8 @@ const (
 	// consecutive inconclusive rounds after which an earlier reply is no longer reported
 	maxSkipped = 3
 	// in bytes; if only smaller packets pass, the link is assumed to be congested
-	minLinkMTU = 1024
+	minLinkMTU       = 1024
+	fullSizeInterval = time.Minute // between the full-size echoes on a path that works
 )
 
 // linkSizes are the packet sizes to try on a link that loses full-size packets. They are multiples of 16, because
@@ -39,6 +40,7 @@ type prober struct {
 	control func(context.Context) bool // pings the same address from the host itself; nil: not applicable
 	full    int                        // size of a full-size echo, in bytes
 	smaller []int                      // sizes to search, largest first
+	small   bool                       // begin with the smallest echo; see path.needsFullSize
 }
 
 // sample is the result of one prober run.
@@ -46,9 +48,10 @@ type sample struct {
 	size    int  // size of the largest answered echo; 0: none
 	control bool // the control ping was answered
 	late    bool // the gateway was overloaded, so replies may have been missed
+	small   bool // only the smallest echo was sent and answered, and size repeats the last measurement
 }
 
-// run sends one full-size echo. If that times out, it retries, and adds the smallest echo. It tries the sizes in
+// run sends one echo. If that times out, it retries with the full size and the smallest size. It tries the sizes in
 // between only after a reply, so that a dead path costs little. Late replies count until the last attempt ends.
 func (p prober) run(ctx context.Context) (s sample) {
 	var probes sync.WaitGroup
@@ -78,6 +81,9 @@ func (p prober) run(ctx context.Context) (s sample) {
 		for waiting := true; waiting; {
 			select {
 			case size := <-answers:
+				if p.small && attempt == 0 {
+					return sample{size: p.full, small: true}
+				}
 				if search := p.sizesAbove(size); s.size == 0 && size != controlAnswered && len(search) > 0 {
 					send(search)
 					attempts = 2*attempt + 1 // the search may take as long as this reply
@@ -98,6 +104,9 @@ func (p prober) run(ctx context.Context) (s sample) {
 // sizes returns the echo sizes of an attempt, given the largest answered size so far. The largest comes first, because
 // a full queue drops the end of a burst.
 func (p prober) sizes(attempt, answered int) []int {
+	if attempt == 0 && p.small {
+		return []int{vpn.MinEchoSize}
+	}
 	if attempt == 0 {
 		return []int{p.full}
 	}
@@ -126,19 +135,20 @@ type path struct {
 
 // pathState holds the probe results of a path.
 type pathState struct {
-	probed  time.Time // zero: never
-	size    int       // see sample
-	control bool
-	misses  int       // consecutive rounds without a full-size reply
-	empty   int       // consecutive rounds without any reply
-	skipped int       // inconclusive rounds since the last result
-	mtu     int       // confirmed size of the largest packet that passes; 0: full size, or nothing passes
-	proven  bool      // any echo has ever been answered
-	fitted  bool      // a full-size echo has ever been answered
-	via     string    // interface of the last reply, or else of the last probe
-	network networkID // the network that the interface in p.via led to at that time
-	cause   string    // the host configuration that blocks all echoes; "": unknown
-	certain bool      // p.cause is a fault, not the administrator's intent
+	probed   time.Time // zero: never
+	measured time.Time // when a full-size echo last passed; zero after a miss, or a change of the paths
+	size     int       // see sample
+	control  bool
+	misses   int       // consecutive rounds without a full-size reply
+	empty    int       // consecutive rounds without any reply
+	skipped  int       // inconclusive rounds since the last result
+	mtu      int       // confirmed size of the largest packet that passes; 0: full size, or nothing passes
+	proven   bool      // any echo has ever been answered
+	fitted   bool      // a full-size echo has ever been answered
+	via      string    // interface of the last reply, or else of the last probe
+	network  networkID // the network that the interface in p.via led to at that time
+	cause    string    // the host configuration that blocks all echoes; "": unknown
+	certain  bool      // p.cause is a fault, not the administrator's intent
 }
 
 func (p path) isLink() bool { return !p.gateway.IsZero() }
@@ -155,6 +165,10 @@ func (p path) after(s sample, full int, began time.Time) path {
 		p.via, p.network = p.Interface, networkOf(p.Path)
 	}
 	if s.size == full {
+		p.measured = began
+		if s.small {
+			p.measured = was.measured
+		}
 		return p
 	}
 	p.misses, p.mtu = was.misses+1, was.mtu
@@ -164,6 +178,12 @@ func (p path) after(s sample, full int, began time.Time) path {
 		p.mtu = s.size
 	}
 	return p
+}
+
+// needsFullSize reports whether the next probe must have the full size. The parameter linked is when the gateway at the
+// far end came up; zero if p is no link.
+func (p path) needsFullSize(linked, now time.Time) bool {
+	return p.skipped > 0 || !p.measured.After(linked) || now.Sub(p.measured) > fullSizeInterval-loop.Period/2
 }
 
 // isDoubted reports whether the last result differs from what is reported, and awaits confirmation.
@@ -197,7 +217,7 @@ func (p path) isDue(now time.Time) bool {
 }
 
 // A gateway with more than maxLinksAtOnce working links probes only linksPerRound of them in a round, so that the
-// full-size echoes do not grow with the cluster.
+// echoes do not grow with the cluster.
 const (
 	maxLinksAtOnce = 3
 	linksPerRound  = 2
@@ -242,6 +262,7 @@ func inherit(paths, was []path) []path {
 		}
 		old := was[j]
 		p.pathState = old.pathState
+		p.measured = time.Time{}
 		if p.isRemembered {
 			p.Kind = old.Kind
 			if old.isRemembered {

@@ -60,8 +60,9 @@ type PathsConfig struct {
 	Evacuation  *Evacuation
 }
 
-// Paths probes the routes of device traffic with full-size packets. There are three kinds of probe: into the host and
-// back, through the host to its routers and neighbours, and to the WireGuard ports of other gateways.
+// Paths probes the routes of device traffic. There are three kinds of probe: into the host and back, through the host
+// to its routers and neighbours, and to the WireGuard ports of other gateways. Probes are small, but have the full size
+// on a new path, after a miss, and once a minute.
 //
 // Paths lowers the MTU of trunks as needed. If this host drops device packets while another gateway's host forwards
 // them, Paths evacuates the devices, which moves them to other gateways.
@@ -196,7 +197,9 @@ func (p *Paths) sample(ctx context.Context, kernel PathKernel, paths []path, all
 	resting := restingLinks(paths)
 	for i, to := range paths {
 		if all || (to.isDue(time.Now()) && !resting[to.gateway]) {
-			probes.Go(func() { samples[i] = new(p.proberOf(to).run(ctx)) })
+			pr := p.proberOf(to)
+			pr.small = !all && !to.needsFullSize(p.cfg.Peers.Of(to.gateway).Since, time.Now())
+			probes.Go(func() { samples[i] = new(pr.run(ctx)) })
 		}
 	}
 	probes.Wait()

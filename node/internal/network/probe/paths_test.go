@@ -34,7 +34,9 @@ type fakeHost struct {
 	filtered atomic.Pointer[netip.Addr]  // the firewall drops the pings of devices for this address
 	down     atomic.Pointer[string]      // an interface
 	host     atomic.Pointer[kernel.Status]
-	busy     atomic.Bool // the TUN drops other packets
+	busy     atomic.Bool   // the TUN drops other packets
+	steady   atomic.Bool   // the host reports no changes
+	fullSize atomic.Uint64 // such echoes to the router
 
 	neighbour atomic.Pointer[kernel.Path] // a fourth path
 	silent    atomic.Pointer[netip.Addr]  // answers nobody
@@ -45,7 +47,10 @@ func (h *fakeHost) isSilent(a netip.Addr) bool {
 	return silent != nil && *silent == a
 }
 
-func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, _ int) bool {
+func (h *fakeHost) EchoHost(_ context.Context, _, to netip.Addr, size int) bool {
+	if size > vpn.MinEchoSize && to == fakeRouter {
+		h.fullSize.Add(1)
+	}
 	if h.echoes.Add(1); h.overloaded.Load() || h.busy.Load() {
 		h.overruns.Add(1)
 	}
@@ -115,8 +120,9 @@ func newFakeHost(store *cluster.Store, self gateway.ID) *fakeHost {
 	h.host.Store(new(kernel.Status))
 	h.Paths = NewPaths(PathsConfig{
 		Self: self, Store: store, Peers: new(peers.Tracker), Engine: h, MTU: 1420, Log: slog.New(slog.DiscardHandler),
-		Kernel: func() (PathKernel, kernel.Status) { return fakeKernel{h}, *h.host.Load() }, HostChanged: func() bool { return true },
-		Evacuation: NewEvacuation(func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) }, slog.New(slog.DiscardHandler)),
+		Kernel:      func() (PathKernel, kernel.Status) { return fakeKernel{h}, *h.host.Load() },
+		HostChanged: func() bool { return !h.steady.Load() },
+		Evacuation:  NewEvacuation(func(why string) { h.away.Store(why != ""); h.hasLeft.Store(true) }, slog.New(slog.DiscardHandler)),
 		Ping: func(_ context.Context, to netip.AddrPort) error {
 			if h.routerSilent.Load() || h.isSilent(to.Addr()) {
 				return errors.New("no answer")
@@ -153,6 +159,24 @@ func withTwoHosts(t *testing.T, name string, test func(t *testing.T, a, b *fakeH
 			}
 			test(t, hosts[0], hosts[1])
 		})
+	})
+}
+
+func TestProbesAreSmall(t *testing.T) {
+	withTwoHosts(t, "unless there is a reason", func(t *testing.T, a, _ *fakeHost) {
+		a.steady.Store(true)
+		want := func(after time.Duration, n uint64, when string) {
+			t.Helper()
+			time.Sleep(after)
+			if got := a.fullSize.Swap(0); got != n {
+				t.Errorf("%s: %d full-size echoes, want %d", when, got, n)
+			}
+		}
+		want(4*time.Second, 1, "on a new path")
+		want(57*time.Second, 0, "within a minute")
+		want(3*time.Second, 1, "after a minute")
+		a.routerSilent.Store(true)
+		want(2*time.Second+attemptInterval+time.Millisecond, 2, "after a miss")
 	})
 }
 
