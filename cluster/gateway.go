@@ -244,8 +244,11 @@ func WithoutLeft(all []model.Gateway) []model.Gateway {
 // CurrentGateways returns the gateways from which an answer can be expected: the members and the suspended gateways,
 // sorted by name and then by ID. A gateway that never wrote its record gets the name from its admission. The caller
 // owns the result.
-func (s *Store) CurrentGateways() (all []model.Gateway) {
-	c := s.config.Load()
+func (s *Store) CurrentGateways() []model.Gateway {
+	return cloneGateways(s.config.Load().currentGateways())
+}
+
+func (c *configSnapshot) decodeCurrentGateways() (all []model.Gateway) {
 	for n, a := range c.admissions() {
 		all = append(all, c.admittedGateway(n, a.Admission))
 	}

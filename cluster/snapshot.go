@@ -28,14 +28,15 @@ type configSnapshot struct {
 	membership
 
 	// These are decoded at their first use. Their results are shared.
-	gateways      func() []model.Gateway
-	gatewayNames  func() map[gateway.ID]string
-	admissions    func() map[gateway.ID]currentAdmission
-	admitted      func() []Admission
-	networks      func() []model.Network
-	evictions     func() []Eviction
-	keyring       func() Keyring
-	wireGuardKeys func() WireGuardKeys
+	gateways        func() []model.Gateway
+	currentGateways func() []model.Gateway
+	gatewayNames    func() map[gateway.ID]string
+	admissions      func() map[gateway.ID]currentAdmission
+	admitted        func() []Admission
+	networks        func() []model.Network
+	evictions       func() []Eviction
+	keyring         func() Keyring
+	wireGuardKeys   func() WireGuardKeys
 }
 
 // snapshotKinds are the kinds that a configSnapshot has. A change of the epochs counts as a change of an admission; see
@@ -99,6 +100,7 @@ func (c *configSnapshot) with(writes crdt.Overlay, changes []crdt.ChangedEntity,
 	next.membership = must(membershipUnder(epochs, forgotten, next))
 	next.version = must(crdt.ReadNumber(next, metaConfigVersion))
 	next.gateways = sync.OnceValue(next.decodeGateways)
+	next.currentGateways = sync.OnceValue(next.decodeCurrentGateways)
 	next.gatewayNames = sync.OnceValue(next.decodeGatewayNames)
 	next.admissions = sync.OnceValue(next.decodeAdmissions)
 	next.admitted = sync.OnceValue(next.validAdmissions)

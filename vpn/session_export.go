@@ -442,8 +442,9 @@ const minCounterSize = 16 + 8
 // successor's incarnation. MinCounters calls fn with the changes since the last call, in chunks of at most size bytes.
 // The caller must send the chunks over the same kind of connection as exports. fn must not retain a chunk.
 func (e *Engine) MinCounters(to uint64, size int, fn func(chunk []byte)) {
-	chunk := make([]byte, 0, max(size, minCounterSize))
-	for _, m := range e.imports.takeUnreported(to, e.now()) {
+	counters := e.imports.takeUnreported(to, e.now())
+	chunk := make([]byte, 0, min(len(counters)*minCounterSize, max(size, minCounterSize)))
+	for _, m := range counters {
 		if len(chunk)+minCounterSize > cap(chunk) {
 			fn(chunk)
 			chunk = chunk[:0]

@@ -146,6 +146,17 @@ func (s *Store) Missing(digest []byte) (cells int, ahead uint64, err error) {
 	return cells, ahead, err
 }
 
+// IsMissingAny reports whether [Store.Missing] would count a cell. It reads at most one.
+func (s *Store) IsMissingAny(digest []byte) (missing bool, err error) {
+	err = s.View(func(txn Snapshot) error {
+		return s.EachMissing(txn, digest, func(Ref, *Entity, *Cell) bool {
+			missing = true
+			return false
+		})
+	})
+	return missing, err
+}
+
 // SameVector reports whether two digests are of the same epochs and have equal version vectors. Their cells may still
 // differ.
 func SameVector(a, b []byte) bool {

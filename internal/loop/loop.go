@@ -8,8 +8,10 @@ import (
 	"context"
 	"iter"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -99,10 +101,16 @@ func (p *Pending[K]) Take() []K {
 // Period is the polling interval for state that seldom changes and has no change notification.
 const Period = 3 * time.Second
 
+var phase atomic.Int64 // a duration; see RandomizePhase
+
+// RandomizePhase shifts the clock of [Until] by up to [Period], for the whole process. Otherwise all gateways would
+// probe each other at the same instant, and gateways that share a host would delay each other's heartbeats.
+func RandomizePhase() { phase.Store(-int64(rand.N(Period))) }
+
 // Until returns the time to the next multiple of period on the wall clock. The result is more than zero and at most
 // period. Loops that wait this long wake at the same instant, provided that their periods are multiples of [Period].
 func Until(period time.Duration) time.Duration {
-	now := time.Now().Round(0)
+	now := time.Now().Round(0).Add(time.Duration(phase.Load()))
 	return now.Truncate(period).Add(period).Sub(now)
 }
 

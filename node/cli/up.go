@@ -140,6 +140,7 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	defer stop()
 	background.Go(func() { systemd.Run(ctx) })
 	background.Go(func() { loop.ReturnMemory(ctx) })
+	loop.RandomizePhase()
 	if err := memory.SetLimit(ctx); err != nil {
 		// many sandboxes have no cgroup file system
 		cfg.Log.Debug("cannot follow the cgroup's memory limit", "err", err)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"slices"
@@ -87,35 +88,44 @@ func sameKeys(a, b [][32]byte) bool {
 }
 
 const (
-	lanScan = 750 * time.Millisecond // long enough for two queries
+	lanScan     = 750 * time.Millisecond // long enough for two queries
+	lanScanners = 4                      // see scanInTurn
 	// delay before the first merge, so that new devices can arrive from other members
 	mergeWait = 10 * time.Second
 )
 
 // scanPause returns the pause between two LAN scans. The parameter since is the time since the most recent of these
 // events: the start, a change of the host's addresses, or the loss of a member. Every gateway answers every scan, so
-// scans are frequent only while they are likely to help, and the more gateways there are, the more rarely each scans
-// otherwise.
-func scanPause(searching bool, since time.Duration, gateways int) time.Duration {
+// scans are frequent only while they are likely to help.
+func scanPause(searching bool, since time.Duration) time.Duration {
 	switch {
 	case searching && since < 10*time.Second:
 		return 250 * time.Millisecond
 	case searching && since < 10*time.Minute, since < 10*time.Second:
 		return 2 * time.Second
-	case searching:
-		return time.Minute
 	}
-	return max(time.Minute, time.Duration(gateways)*15*time.Second)
+	return time.Minute
+}
+
+// scanInTurn scans the LAN, or leaves the scan to others. Of the gateways that reach each other, about lanScanners scan,
+// because gossip spreads what one of them finds. Each gateway must see a duplicate cluster itself.
+func (m *Manager) scanInTurn(ctx context.Context) []discovery.Gateway {
+	if rand.N(1+m.othersAlive()) >= lanScanners && len(m.duplicates.list(time.Now())) == 0 {
+		_ = loop.Sleep(ctx, lanScan) // the caller checks ctx
+		return nil
+	}
+	seen, err := m.ScanLAN(ctx, lanScan)
+	if err != nil {
+		m.log.Debug("search for gateways on the LAN failed", "err", err)
+	}
+	return seen
 }
 
 // watchLAN scans the LAN for members whose address has changed, and for duplicate clusters.
 func (m *Manager) watchLAN(ctx context.Context) error {
 	began := time.Now()
 	for changed := began; ; {
-		seen, err := m.ScanLAN(ctx, lanScan)
-		if err != nil {
-			m.log.Debug("search for gateways on the LAN failed", "err", err)
-		}
+		seen := m.scanInTurn(ctx)
 		unlinked := m.unlinkedMembers()
 		for _, g := range seen {
 			// Recognise a member by either of two IDs. The cluster ID also finds recently admitted members. The gateway
@@ -138,7 +148,7 @@ func (m *Manager) watchLAN(ctx context.Context) error {
 			return nil
 		case <-m.scanDue:
 			changed = time.Now()
-		case <-time.After(scanPause(searching, time.Since(changed), 1+m.othersAlive())):
+		case <-time.After(scanPause(searching, time.Since(changed))):
 		}
 	}
 }

@@ -31,7 +31,10 @@ func (v View) After(now time.Time, e Evidence) View {
 	} else {
 		next = slices.Insert(next, i, &g)
 	}
-	return View{slices.DeleteFunc(next, func(g *Gateway) bool { return g.isObsolete(now) })}
+	if g.Alive() && now.Sub(v.pruned) < time.Second { // not every heartbeat needs to read all gateways
+		return View{next, v.pruned}
+	}
+	return View{slices.DeleteFunc(next, func(g *Gateway) bool { return g.isObsolete(now) }), now}
 }
 
 func (g *Gateway) isObsolete(now time.Time) bool {

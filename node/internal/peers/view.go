@@ -162,6 +162,7 @@ func (g Gateway) ClockOffset() (offset time.Duration, known bool) { return g.clo
 // gateway.
 type View struct {
 	gateways []*Gateway // ordered by ID; views share the entries that have not changed
+	pruned   time.Time  // when the obsolete gateways were last removed
 }
 
 func (v View) find(id gateway.ID) (int, bool) {

@@ -34,15 +34,17 @@ type lagTable struct {
 
 // lag is the replication progress of one member.
 type lag struct {
-	linked      bool
-	digest      []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
-	saved       []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
-	lastSeen    time.Time // when the last digest arrived
-	failures    uint64    // number of failed exchanges since the link came up
-	oldFailures uint64    // the value of the failures field when the member was last in sync
-	inSync      bool
-	behind      bool      // the member is known to lack changes that this gateway has
-	since       time.Time // when inSync or behind last changed
+	linked       bool
+	digest       []byte    // the member's last digest, kept after it disconnects; nil if none has arrived
+	saved        []byte    // the member's last digest whose changes were all on disk; nil if none has arrived
+	lastSeen     time.Time // when the last digest arrived
+	failures     uint64    // number of failed exchanges since the link came up
+	oldFailures  uint64    // the value of the failures field when the member was last in sync
+	inSync       bool
+	behind       bool      // the member is known to lack changes that this gateway has
+	since        time.Time // when inSync or behind last changed
+	sameVector   bool      // the member has our version vector, but other data
+	differsSince time.Time // when sameVector first held on this link since the member was in sync; else zero
 
 	broken   bool      // exchanges kept failing, and the member has not been in sync since
 	repaired time.Time // when broken was last cleared; zero: never
@@ -68,6 +70,12 @@ func (l *lag) update(p mesh.Progress, linked bool, ours []byte, isBehind func([]
 	l.behind = !l.inSync && !l.lastSeen.IsZero() && isBehind(l.digest)
 	if l.since.IsZero() || wasInSync != l.inSync || wasBehind != l.behind {
 		l.since = now
+	}
+	l.sameVector = linked && !l.inSync && !l.lastSeen.IsZero() && cluster.SameVector(l.digest, ours)
+	if !linked || l.inSync {
+		l.differsSince = time.Time{}
+	} else if l.sameVector && l.differsSince.IsZero() {
+		l.differsSince = now
 	}
 	if l.inSync || l.failures < l.oldFailures {
 		l.oldFailures = l.failures
@@ -120,10 +128,9 @@ func (l *lag) keepsFailing() bool {
 }
 
 // hasDiverged reports whether the peer has the same version vector but different data, for too long to be explained by
-// an exchange in progress.
-func (l *lag) hasDiverged(ours []byte, now time.Time) bool {
-	return l.linked && !l.inSync && !l.lastSeen.IsZero() && now.Sub(l.since) > lagLimit &&
-		cluster.SameVector(l.digest, ours)
+// an exchange in progress. A replica in the middle of a delta looks the same, so a later digest must confirm that.
+func (l *lag) hasDiverged(now time.Time) bool {
+	return l.sameVector && l.lastSeen.After(l.differsSince) && now.Sub(l.differsSince) > lagLimit
 }
 
 // update updates the table from the progress of all members, drops former members, and returns a copy of the table.
@@ -171,8 +178,8 @@ type Finding struct {
 	Text string // calls the peer "it"
 }
 
-// findings returns what is to be reported about the peer now. ours is this gateway's digest.
-func (l *lag) findings(peer gateway.ID, ours []byte, now time.Time) (all []Finding) {
+// findings returns what is to be reported about the peer now.
+func (l *lag) findings(peer gateway.ID, now time.Time) (all []Finding) {
 	if l.behindTooLong(now) {
 		all = append(all, Finding{peer, Lag, "it has been behind for more than " + lagLimit.String()})
 	}
@@ -182,7 +189,7 @@ func (l *lag) findings(peer gateway.ID, ours []byte, now time.Time) (all []Findi
 	if l.keepsFailing() {
 		all = append(all, Finding{peer, Push, "changes cannot be exchanged with it"})
 	}
-	if l.hasDiverged(ours, now) {
+	if l.hasDiverged(now) {
 		all = append(all, Finding{peer, Divergence, "its data differs although it has received the same changes"})
 	}
 	if !l.broken && !l.repaired.IsZero() && now.Sub(l.repaired) < repairedNotice {

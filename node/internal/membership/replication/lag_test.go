@@ -34,7 +34,7 @@ func TestRepairedPushIsReportedForAWhile(t *testing.T) {
 		now = now.Add(step.after)
 		l.update(mesh.Progress{Digest: step.digest, DigestAt: now, FailedDeltas: step.failures}, step.digest != nil, ours, isBehind, now)
 		var got []FindingKind
-		for _, f := range l.findings(gateway.ID{1}, ours, now) {
+		for _, f := range l.findings(gateway.ID{1}, now) {
 			got = append(got, f.Kind)
 		}
 		if !slices.Equal(got, step.want) {

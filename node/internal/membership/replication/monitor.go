@@ -70,10 +70,11 @@ func (m *Monitor) Run(ctx context.Context) error {
 // watch updates the findings, and repairs replicas that have diverged.
 func (m *Monitor) watch(ctx context.Context) {
 	loop.Wait(ctx, m.cfg.Mesh.SingleGatewayEnded(), nil)
-	tick := time.Tick(lagInterval)
 	repaired := map[gateway.ID]time.Time{}
-	for loop.Wait(ctx, nil, tick) {
+	for pause := lagInterval; loop.Sleep(ctx, pause) == nil; {
+		began := time.Now()
 		found := m.find()
+		pause = max(lagInterval, loop.CacheTTL(time.Since(began))) // it reads what each peer lacks
 		m.findings.Store(&found)
 		for _, f := range found {
 			if f.Kind != Divergence || time.Since(repaired[f.Peer]) <= repairPause {
@@ -91,7 +92,7 @@ func (m *Monitor) watch(ctx context.Context) {
 func (m *Monitor) find() (all []Finding) {
 	for peer, l := range m.measure() {
 		if l.linked || !m.cfg.Store.PresumedDead(peer) { // one problem names all that are presumed dead
-			all = append(all, l.findings(peer, m.cfg.Store.Digest(), time.Now())...)
+			all = append(all, l.findings(peer, time.Now())...)
 		}
 	}
 	slices.SortStableFunc(all, func(a, b Finding) int { return a.Peer.Compare(b.Peer) })
@@ -117,8 +118,8 @@ func (m *Monitor) measure() map[gateway.ID]lag {
 		}
 	}
 	isBehind := func(digest []byte) bool {
-		cells, _, err := m.cfg.Store.Missing(digest)
-		return err == nil && cells > 0
+		lacks, _ := m.cfg.Store.IsMissingAny(digest) // a malformed digest fails the exchange, which is reported
+		return lacks
 	}
 	revocations := func(peer gateway.ID, digest, upTo []byte) int {
 		n, _ := m.cfg.Store.MissingRevocations(peer, digest, upTo) // isBehind has already parsed the digest
