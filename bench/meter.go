@@ -48,6 +48,7 @@ type usage struct {
 type gatewayUsage struct {
 	cpu    float64 // seconds
 	memory float64 // resident bytes
+	mesh   float64 // bytes sent
 }
 
 // pace makes n sends, gap nanoseconds apart, and stops early when ctx is done. Each worker goroutine gets its own send
@@ -100,6 +101,7 @@ func (r *run) usage(ctx context.Context) usage {
 			u.gateways[d.gateway] = gatewayUsage{
 				cpu:    metric(text.String(), "process_cpu_seconds_total"),
 				memory: metric(text.String(), "process_resident_memory_bytes"),
+				mesh:   metric(text.String(), "gatemesh_mesh_sent_bytes_total"),
 			}
 		})
 	}
@@ -162,6 +164,9 @@ func (r *run) cost(ctx context.Context) Result {
 		load := Gateway{Name: g.Name, MemoryBefore: r.unloaded.gateways[g.Name].memory, Memory: last.memory}
 		if first.cpu > 0 && last.cpu >= first.cpu { // otherwise the gateway has died or restarted
 			load.CPU = new(math.Round(1000*(last.cpu-first.cpu)) / 1000)
+		}
+		if first.mesh > 0 && last.mesh >= first.mesh {
+			load.MeshSent = new(last.mesh - first.mesh)
 		}
 		res.Gateways = append(res.Gateways, load)
 	}

@@ -110,6 +110,8 @@ type Gateway struct {
 	Before  *int     `json:"devices_before,omitempty"` // the run's devices before the outage
 	Devices *int     `json:"devices,omitempty"`        // the run's devices at the end
 	CPU     *float64 `json:"cpu_s,omitempty"`          // total CPU time during the measurement
+	// TCP and UDP payload that it sent from its mesh port during the measurement
+	MeshSent *float64 `json:"mesh_sent_bytes,omitempty"`
 
 	// Resident bytes before the run has added its devices, and at the end of the measurement; 0: unknown.
 	MemoryBefore float64 `json:"memory_before_bytes,omitempty"`
@@ -228,9 +230,9 @@ func (r *Result) gatewayTable() table {
 	cpu := func(seconds float64) string {
 		return fmt.Sprintf("%.2f s, %.1f %% of a core", seconds, r.coreShare(seconds))
 	}
-	t := table{{"gateway", "devices before", "devices", "CPU", "memory (growth)"}}
+	t := table{{"gateway", "devices before", "devices", "CPU", "memory (growth)", "mesh traffic"}}
 	for _, g := range r.Gateways {
-		row := []string{g.Name, "-", "-", "-", "-"}
+		row := []string{g.Name, "-", "-", "-", "-", "-"}
 		if g.Before != nil {
 			row[1] = fmt.Sprint(*g.Before)
 		}
@@ -246,10 +248,13 @@ func (r *Result) gatewayTable() table {
 				row[4] += fmt.Sprintf(" (%+d)", int(math.Round((g.Memory-g.MemoryBefore)/1e6)))
 			}
 		}
+		if g.MeshSent != nil {
+			row[5] = fmt.Sprintf("%.1f kB/s", *g.MeshSent/max(r.Seconds, 1e-3)/1e3)
+		}
 		t = append(t, row)
 	}
-	t = append(t, []string{"(generator)", "-", "-", cpu(r.Generator.CPU), "-"})
-	for _, column := range []int{4, 2, 1} {
+	t = append(t, []string{"(generator)", "-", "-", cpu(r.Generator.CPU), "-", "-"})
+	for _, column := range []int{5, 4, 2, 1} {
 		if !slices.ContainsFunc(t[1:], func(row []string) bool { return row[column] != "-" }) {
 			for i := range t {
 				t[i] = slices.Delete(t[i], column, column+1)

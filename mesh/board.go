@@ -23,7 +23,7 @@ const (
 	maxPostings = maxDigest/boardHeader - 1 // of other gateways
 )
 
-// A Board is a [State] that holds one value for each gateway. A gateway sets only its own value, and passes on those of
+// A Board is a [Stream] that holds one value for each gateway. A gateway sets only its own value, and repairs those of
 // the others. Nothing is saved: after a restart, a gateway's first value replaces the value of its former process.
 // Values are encoded and validated like the payload of a [Method]; see [Decode]. A Board is safe for concurrent use.
 type Board[T any] struct {
@@ -42,6 +42,10 @@ type posting[T any] struct {
 	valid   bool // encoded could be decoded. An invalid value is passed on all the same, so that the replicas converge.
 }
 
+func (p posting[T]) part(of gateway.ID) []byte {
+	return append(appendBoardHeader(nil, of, p.version), p.encoded...)
+}
+
 // boardVersion orders the values of one gateway.
 type boardVersion struct {
 	count uint64 // at least the time of writing, in Unix milliseconds
@@ -51,6 +55,8 @@ type boardVersion struct {
 func (v boardVersion) after(o boardVersion) bool {
 	return cmp.Or(cmp.Compare(v.count, o.count), cmp.Compare(v.nonce, o.nonce)) > 0
 }
+
+func (v boardVersion) mark() [2]uint64 { return [2]uint64{v.count, uint64(v.nonce)} }
 
 func (v boardVersion) next() boardVersion {
 	return boardVersion{max(v.count+1, uint64(max(0, time.Now().UnixMilli()))), rand.Uint32()}
@@ -142,11 +148,29 @@ func (b *Board[T]) Delta(digest []byte) iter.Seq2[[]byte, error] {
 			}
 		}
 		for id, p := range lacking {
-			if !yield(append(appendBoardHeader(nil, id, p.version), p.encoded...), nil) {
+			if !yield(p.part(id), nil) {
 				return
 			}
 		}
 	}
+}
+
+// Mark implements [Stream].
+func (b *Board[T]) Mark() [2]uint64 {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.postings[b.self].version.mark()
+}
+
+// Since implements [Stream].
+func (b *Board[T]) Since(mark [2]uint64) (parts [][]byte, next [2]uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	own := b.postings[b.self]
+	if own.version.mark() == mark {
+		return nil, mark
+	}
+	return [][]byte{own.part(b.self)}, own.version.mark()
 }
 
 // Merge implements [State]. It fails only for a part without a header: any other error would keep the link from

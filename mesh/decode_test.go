@@ -108,12 +108,14 @@ func FuzzMembersFrames(f *testing.F) {
 	f.Add(body(encode(kindHeartbeat, heartbeat{Seq: 1, Payload: []byte("p"), Echo: 3, Held: 4})))
 	f.Add(body(encode(kindWitnessQuery, witnessQuery{make([]byte, 16)})))
 	f.Add(body(encode(kindWitnessReply, witnessReply{make([]byte, 16), true})))
-	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]gateway.ID{{1}, {2}}), joinIDs([]gateway.ID{{3}})})))
+	f.Add(body(encode(kindNeighbors, neighbors{joinIDs([]gateway.ID{{1}, {2}}), joinIDs([]gateway.ID{{3}}), nil})))
+	f.Add(body(encode(kindReport, syncReport{"config", hashOf(nil), make([]byte, 32), make([]byte, 16)})))
+	f.Add(body(encode(kindReceipt, receipt{"sessions", 2})))
 	f.Add(body(encode(kindCall, message{"kind", []byte("p"), 9})))
 	f.Add(body(encode(kindAnswer, answer{9, outcomeError, []byte("text")})))
 	f.Add(body(encode(kindDigest, digest{Name: "config", Have: []byte("d"), Want: true, Ack: true, Ask: true})))
 	f.Add(body(encode(kindPart, part{"config", []byte("data")})))
-	f.Add(body(encode(kindEnd, end{"config", true})))
+	f.Add(body(encode(kindEnd, end{"config", true, hashOf(nil)})))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		m := &Mesh{peers: map[gateway.ID]*peer{}}
 		l := &link{mesh: m, calls: map[uint64]chan answer{}, out: make(chan []byte, 4)}
@@ -123,6 +125,10 @@ func FuzzMembersFrames(f *testing.F) {
 		_ = l.onAnswer(b)
 		_ = m.onNeighbors(l, b)
 		_, _ = parseRelayTo(b)
+		x := &syncConn{link: l, states: []*stateSync{{replica: newReplica("config", fixedState{})}}}
+		_ = x.onDigest(b)
+		_ = x.onReceipt(b)
+		_ = x.onReport(b)
 		if q, err := parseMessage(b); err == nil && (len(q.Kind) > maxNameLen || len(q.Payload) > MaxMessage) {
 			t.Fatalf("%+v", q)
 		}

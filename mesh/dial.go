@@ -104,9 +104,9 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (gateway
 
 // dialWire opens an authenticated connection to the address.
 func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Duration) (*wire, error) {
-	dialing, cancel := context.WithTimeout(ctx, timeout)
+	dialing, cancel := context.WithTimeout(ctx, timeout+m.health.slack()/4)
 	defer cancel()
-	raw, err := m.cfg.Network.Dial(dialing, a)
+	raw, err := m.port.network.Dial(dialing, a)
 	if err != nil {
 		return nil, fmt.Errorf("dial: %w", err)
 	}
@@ -301,7 +301,7 @@ const (
 	rejoinMin          = 2 * time.Second
 	rejoinMax          = 5 * time.Second
 	singleModeRejoin   = 10 * loop.Period
-	maxDials           = 32
+	maxDials           = 32 // at once
 	maxSeeds           = 64
 	maxAddrs           = 4096 // size limit of the maps keyed by address
 )
@@ -389,37 +389,44 @@ func (m *Mesh) redial(ctx context.Context) error {
 	}
 }
 
-// dialPeers dials all peers that are due and returns when the next peer is due.
-func (m *Mesh) dialPeers(ctx context.Context, now time.Time) time.Time {
-	var next time.Time
+// dialPeers dials the peers that are due, the earliest first, and returns when the next peer is due. Peers that have just
+// lost their links have a limit of their own, because verdicts and the fence wait for those dials.
+func (m *Mesh) dialPeers(ctx context.Context, now time.Time) (next time.Time) {
 	var due []*peer
+	free := map[bool]int{true: maxDials, false: m.health.concurrency()} // by peer.hasLostLink
 	m.mu.Lock()
+	defer m.mu.Unlock()
 	for _, p := range m.peers {
+		free[p.hasLostLink()] -= p.dials
 		if m.leaving || !p.wantsLink() || (p.dials > 0 && (!p.redialNow || p.dials > 1)) {
 			continue
 		}
 		if p.nextDial.IsZero() {
 			p.nextDial = now
 			if m.self.id.Compare(p.id) > 0 {
-				p.nextDial = now.Add(higherIDDelay)
+				p.nextDial = now.Add(higherIDDelay + m.health.slack())
 			}
 		}
-		if p.nextDial.After(now) {
-			if next.IsZero() || p.nextDial.Before(next) {
-				next = p.nextDial
-			}
+		if !p.nextDial.After(now) {
+			due = append(due, p)
+		} else if next.IsZero() || p.nextDial.Before(next) {
+			next = p.nextDial
+		}
+	}
+	slices.SortFunc(due, func(a, b *peer) int { return a.nextDial.Compare(b.nextDial) })
+	for _, p := range due {
+		if free[p.hasLostLink()] <= 0 {
 			continue
 		}
+		free[p.hasLostLink()]--
 		p.dials++
 		p.redialNow = false
-		due = append(due, p)
-	}
-	m.mu.Unlock()
-	for _, p := range due {
 		m.spawn(func() { m.dialPeer(ctx, p) })
 	}
 	return next
 }
+
+func (p *peer) hasLostLink() bool { return p.up && p.link == nil }
 
 // wantsLink reports whether p needs a direct link but has none. A peer that went down is redialed forever. The caller
 // holds Mesh.mu.
@@ -447,7 +454,7 @@ func redialSchedule(absent, rtt time.Duration) (timeout, pause time.Duration) {
 func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 	now := time.Now()
 	m.mu.Lock()
-	addrs, listens, probe, checks := slices.Clone(p.addrs), p.listenAddr, p.up && p.link == nil, m.rechecks
+	addrs, listens, probe, checks := slices.Clone(p.addrs), p.listenAddr, p.hasLostLink(), m.rechecks
 	timeout, pause := dialTimeout, time.Duration(0)
 	switch {
 	case probe:
@@ -613,7 +620,7 @@ func (m *Mesh) isWorthDialing(a netip.AddrPort) bool {
 func (m *Mesh) dialAddr(ctx context.Context, a netip.AddrPort) {
 	a = netip.AddrPortFrom(a.Addr().Unmap(), a.Port())
 	m.mu.Lock()
-	free := m.isWorthDialing(a) && m.dialing[a] == 0 && len(m.dialing) < maxDials
+	free := m.isWorthDialing(a) && m.dialing[a] == 0 && len(m.dialing) < m.health.concurrency()
 	m.mu.Unlock()
 	if free {
 		m.spawn(func() { _, _ = m.dialLink(ctx, a, dialTimeout) })

@@ -21,6 +21,9 @@ func TestEvaluatePeer(t *testing.T) {
 		"all silent at once":       {evidence{silence: 700 * ms, othersSilent: 2}, peerAlive, 300 * ms},
 		"all silent for long":      {evidence{silence: 1000 * ms, othersSilent: 2}, peerDead, 0},
 		"one of two died before":   {evidence{silence: 600 * ms, othersSilent: 1, witnesses: 1}, peerSuspected, witnessTimeout},
+		"many late at once":        {evidence{silence: 700 * ms, late: 4, witnesses: 9}, peerAlive, 300 * ms},
+		"many late for long":       {evidence{silence: 1000 * ms, late: 4, witnesses: 9}, peerSuspected, witnessTimeout},
+		"six witnesses suffice":    {evidence{silence: 601 * ms, witnesses: 99, asked: true, missedBy: 6}, peerDead, 0},
 		"silent, a witness":        {evidence{silence: 600 * ms, witnesses: 1}, peerSuspected, witnessTimeout},
 		"witness is slow":          {evidence{silence: 700 * ms, witnesses: 2, asked: true, waited: 100 * ms, missedBy: 1}, peerAlive, 100 * ms},
 		"witness does not answer":  {evidence{silence: 800 * ms, witnesses: 2, asked: true, waited: 200 * ms, missedBy: 1}, peerDead, 0},
@@ -39,5 +42,19 @@ func TestReplacesLink(t *testing.T) {
 	replacesLink := func(a, b gateway.ID) bool { return (&link{dialer: b, control: &wire{}}).yieldsTo(&wire{}, a) }
 	if low, high := (gateway.ID{1}), (gateway.ID{2}); !replacesLink(low, high) || replacesLink(high, low) || !replacesLink(low, low) {
 		t.Error("the lower dialer is to win, and the newer of two")
+	}
+}
+
+func TestSlackOfPeersCountsOnlyIfShared(t *testing.T) {
+	for want, slacks := range map[time.Duration][]time.Duration{
+		0:               {time.Second},
+		2 * time.Second: {3 * time.Second, time.Second, 2 * time.Second},
+		MaxSlack:        {time.Minute, time.Minute},
+	} {
+		var h localHealth
+		h.followPeers(slacks)
+		if got := h.slack(); got != want {
+			t.Errorf("peers with %v: slack %v, want %v", slacks, got, want)
+		}
 	}
 }

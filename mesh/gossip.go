@@ -342,6 +342,9 @@ func (m *Mesh) recordGossipNode(n gossipNode, member serf.Member) {
 		m.learnAddr(p, member)
 		m.recordTags(n.id, n.boot, member.Tags)
 	}
+	if p.gossip == gossipFailed {
+		p.startWatching(time.Now())
+	}
 	if p.gossip == gossipLeft && !p.up {
 		p.left = true
 	}

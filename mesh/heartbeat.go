@@ -1,7 +1,11 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
+	"math"
+	mrand "math/rand/v2"
+	"slices"
 	"time"
 
 	"gatemesh/internal/gateway"
@@ -17,12 +21,13 @@ type heartbeat struct {
 	Counter uint64 `cbor:"5,keyasint,omitempty"` // see Config.Counter
 	// highest Seq that came from the peer's process on earlier links; only in the first heartbeat
 	Earlier uint64 `cbor:"9,keyasint,omitempty"`
+	Slack   uint8  `cbor:"11,keyasint,omitempty"` // in seconds; see localHealth.ownSlack
 
-	// The following fields are zero unless the sender has more than ringWatched links.
-	View uint32 `cbor:"6,keyasint,omitempty"` // hash of the IDs of the sender and its linked peers; 0 if a peer was just late
-	// concatenated IDs of the ring peers whose heartbeats are late at the sender
-	Late      []byte `cbor:"7,keyasint,omitempty"`
-	Unwatched bool   `cbor:"8,keyasint,omitempty"` // the sender does not need every heartbeat of the receiver
+	// For the following fields, see watch.go.
+	View      uint32 `cbor:"6,keyasint,omitempty"`  // hash of the IDs of the sender and its linked peers
+	Late      []byte `cbor:"7,keyasint,omitempty"`  // concatenated IDs of the peers that the sender reports as late
+	Missing   uint16 `cbor:"10,keyasint,omitempty"` // number of all peers that are overdue at the sender
+	Unwatched bool   `cbor:"8,keyasint,omitempty"`  // the sender does not need every heartbeat of the receiver
 }
 
 // witnessQuery is the body of kindWitnessQuery. It asks the receiver, the witness, whether it still gets heartbeats
@@ -44,6 +49,7 @@ const maxLateness = 50 * time.Millisecond
 // in the loop means that this process was suspended, and says nothing about the peers.
 func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var payload []byte
+	var wait time.Duration
 	last := time.Now()
 	due, interval, singleEnded := last, HeartbeatInterval, m.SingleGatewayEnded()
 	timer := time.NewTimer(0)
@@ -68,6 +74,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		case gap > HeartbeatInterval+maxLateness:
 			m.discountDelay(gap, now)
 		}
+		m.health.record(wait, now.Sub(last))
 		last = now
 		m.mu.Lock()
 		m.lastTick = now
@@ -75,13 +82,13 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		if m.IsSingleGateway() {
 			m.nextPayload() // there are no links, but Config.Heartbeat must still be called
 			interval = loop.Until(loop.Period)
-			timer.Reset(interval)
+			wait = interval
+			timer.Reset(wait)
 			continue
 		}
 		round := !now.Before(due)
 		interval = HeartbeatInterval
 		if round {
-			m.observeAll() // Config.Heartbeat must see the effect of discountDelay
 			payload = m.nextPayload()
 			m.singleMode.beat()
 			due = now.Add(HeartbeatInterval)
@@ -90,7 +97,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		if m.sendHeartbeats(plan, m.heartbeatSeq.Load()+1, payload) {
 			m.heartbeatSeq.Add(1)
 		}
-		wait := min(m.checkPeers(now), again, due.Sub(now))
+		wait = min(m.checkPeers(now), again, due.Sub(now))
 		m.checkUnlinked(ctx, now)
 		m.observeAll()
 		timer.Reset(max(wait, time.Millisecond))
@@ -120,12 +127,15 @@ func (m *Mesh) sendHeartbeats(plan []plannedHeartbeat, seq uint64, payload []byt
 	for _, b := range plan {
 		l := b.link
 		b.Seq, b.Payload, b.Counter = seq, payload, l.sentCounter
+		b.Slack = uint8(m.health.ownSlack().Round(time.Second) / time.Second)
 		if m.cfg.Counter != nil {
 			b.Counter = m.cfg.Counter(l.id)
 		}
-		if b.due || b.Counter != l.sentCounter {
+		if b.due || b.Counter != l.sentCounter || b.Slack != l.sentSlack {
 			l.putHeartbeat(b.heartbeat)
-			l.sentCounter, sent = b.Counter, true
+			l.sentCounter = b.Counter
+			l.sentSlack = b.Slack
+			sent = true
 		}
 	}
 	return sent
@@ -210,20 +220,21 @@ func (m *Mesh) discountDelay(late time.Duration, now time.Time) {
 		if p.lastHeard = p.lastHeard.Add(late); p.lastHeard.After(now) {
 			p.lastHeard = now
 		}
+		m.observe(Changed, p) // before Config.Heartbeat runs
 	}
 }
 
 // checkPeers runs the failure detector on all peers that are up, and returns when to run it again.
 func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	wait := HeartbeatInterval
-	var suspected, gone []gateway.ID
+	var gone []gateway.ID
 	var dead []*link
 	m.mu.Lock()
 	for _, p := range m.peers {
 		if !p.up || p.unwatched || m.leaving { // after our goodbye, even live peers stop sending heartbeats
 			continue
 		}
-		if left := max(suspectAfter(p.rtt)-now.Sub(p.lastHeard), p.spared.Sub(now)); left > 0 {
+		if left := max(suspectAfter(p.rtt)-now.Sub(p.lastHeard), p.spared.Sub(now)) + m.slackFor(p); left > 0 {
 			p.askedAt, wait = time.Time{}, min(wait, left)
 			continue
 		}
@@ -231,8 +242,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 		switch f {
 		case peerAlive:
 		case peerSuspected:
-			p.askedAt, p.replies = now, map[gateway.ID]bool{}
-			suspected = append(suspected, p.id)
+			m.askWitnesses(p, now)
 		case peerLinkBroken:
 			if l := p.link; l != nil {
 				dead = append(dead, l)
@@ -252,35 +262,61 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 	for _, id := range gone {
 		m.log.Info("peer gone", "peer", id, "verdict", Down, "why", "silent")
 	}
-	if len(suspected) > 0 {
-		m.askWitnesses(suspected, now)
-	}
 	return wait
 }
 
-// askWitnesses asks all unsuspected peers whether they still receive heartbeats from the suspected peers.
-func (m *Mesh) askWitnesses(suspected []gateway.ID, now time.Time) {
-	var witnesses []*link
-	m.mu.Lock()
+// slackFor returns the slack of this gateway or of the peer, whichever is greater. A refused connection is no effect of
+// load, so it leaves the peer none. The caller holds m.mu.
+func (m *Mesh) slackFor(p *peer) time.Duration {
+	if p.hostRefused {
+		return 0
+	}
+	return max(m.health.slack(), p.slack)
+}
+
+// askWitnesses asks up to maxWitnesses peers whether they still receive the heartbeats of a suspected peer. The caller
+// holds m.mu.
+func (m *Mesh) askWitnesses(suspect *peer, now time.Time) {
+	var witnesses []*peer
 	for _, p := range m.peers {
-		if p.canWitness(now) {
-			witnesses = append(witnesses, p.link)
+		if p != suspect && p.canWitness(now) {
+			witnesses = append(witnesses, p)
 		}
 	}
-	m.mu.Unlock()
-	for _, id := range suspected {
-		for _, l := range witnesses {
-			if l.id != id {
-				// A witness whose queue is full is skipped.
-				_ = l.put(encode(kindWitnessQuery, witnessQuery{id[:]}))
-			}
-		}
+	// The suspect's watchers precede it in the ring. They know best when it last ran, which the fence relies on.
+	slices.SortFunc(witnesses, func(a, b *peer) int { return b.id.Compare(a.id) })
+	first := max(0, slices.IndexFunc(witnesses, func(p *peer) bool { return p.id.Compare(suspect.id) < 0 }))
+	witnesses = slices.Concat(witnesses[first:], witnesses[:first])
+	others := witnesses[min(ringWatched, len(witnesses)):]
+	mrand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
+	slices.SortStableFunc(others, func(a, b *peer) int {
+		return cmp.Compare(a.witnessRank(suspect, now), b.witnessRank(suspect, now))
+	})
+	suspect.askedAt = now
+	suspect.replies = map[gateway.ID]bool{}
+	for _, p := range atMost(maxWitnesses, witnesses) {
+		_ = p.link.put(encode(kindWitnessQuery, witnessQuery{suspect.id[:]})) // a full queue means no answer
 	}
+}
+
+// witnessRank is the lower the more likely p is to hear a suspected peer, and to say so in time.
+func (p *peer) witnessRank(suspect *peer, now time.Time) int {
+	switch {
+	case suspect.replies[p.id]:
+		return -1
+	case p.rtt >= witnessTimeout:
+		return math.MaxInt
+	case p.isFresh(now):
+		return 2 * p.link.theirs.missing
+	case p.unwatched: // unknown, which is better than to miss a peer
+		return 1
+	}
+	return math.MaxInt
 }
 
 // canWitness reports whether p is linked and not suspected.
 func (p *peer) canWitness(now time.Time) bool {
-	return p.link != nil && (p.unwatched || now.Sub(p.lastHeard) < suspectAfter(p.rtt))
+	return p.link != nil && (p.unwatched || now.Sub(p.lastHeard) < suspectAfter(p.rtt)+p.link.mesh.slackFor(p))
 }
 
 // isFresh reports whether p is linked and has sent a heartbeat recently.
@@ -291,8 +327,11 @@ func (p *peer) isFresh(now time.Time) bool {
 // gatherEvidence collects the input of evaluatePeer. The caller holds m.mu.
 func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 	e := evidence{
-		silence: now.Sub(p.lastHeard), rtt: p.rtt, linked: p.link != nil,
-		asked: !p.askedAt.IsZero(),
+		silence: now.Sub(p.lastHeard) - m.slackFor(p),
+		rtt:     p.rtt,
+		linked:  p.link != nil,
+		late:    m.watch.late,
+		asked:   !p.askedAt.IsZero(),
 	}
 	if e.asked {
 		e.waited = now.Sub(p.askedAt)
@@ -372,6 +411,7 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	p.lastHeard, p.heartbeatAt, p.heartbeat, p.counter = now, now, b.Payload, b.Counter
 	p.presumed, p.spared, l.heard = false, time.Time{}, true
 	p.heartbeatSeq = max(p.heartbeatSeq, b.Seq)
+	p.slack = min(time.Duration(b.Slack)*time.Second, MaxSlack)
 	m.checkEarlier(b.Earlier)
 	m.onWatchFields(p, b, now)
 	if measured {
@@ -398,7 +438,8 @@ const (
 	MinSuspectAfter   = 600 * time.Millisecond // three heartbeats
 	suspectRTTs       = 4
 	freshHeartbeat    = 2 * HeartbeatInterval // a peer with a heartbeat this recent is certainly alive
-	allSilentGrace    = 2 * HeartbeatInterval // extra wait when all peers are silent, because the fault may be local
+	manySilentGrace   = 2 * HeartbeatInterval // extra wait when many or all peers are silent: the fault may be local
+	maxWitnesses      = 2 * ringWatched
 	witnessTimeout    = 200 * time.Millisecond
 	witnessRetry      = 500 * time.Millisecond
 	relinkAfter       = 2 * time.Second // redial if our link is silent but witnesses still reach the peer
@@ -410,7 +451,8 @@ func suspectAfter(rtt time.Duration) time.Duration { return max(MinSuspectAfter,
 
 // evidence is the failure detector's input for one peer that is up.
 type evidence struct {
-	silence      time.Duration // time since the peer's last heartbeat
+	silence      time.Duration // time since the peer's last heartbeat, less Mesh.slackFor
+	late         int           // number of all peers whose heartbeats are late
 	rtt          time.Duration
 	linked       bool
 	asked        bool          // witnesses were asked
@@ -435,8 +477,8 @@ const (
 // other members, the witnesses, before it declares a peer dead.
 func evaluatePeer(e evidence) (peerState, time.Duration) {
 	window := suspectAfter(e.rtt)
-	if e.witnesses == 0 && e.othersSilent > 0 {
-		window += allSilentGrace
+	if (e.witnesses == 0 && e.othersSilent > 0) || e.late >= ringWatched {
+		window += manySilentGrace
 	}
 	switch {
 	case e.silence < window:
@@ -453,7 +495,7 @@ func evaluatePeer(e evidence) (peerState, time.Duration) {
 			return peerSuspected, witnessTimeout
 		}
 		return peerAlive, witnessRetry - e.waited
-	case e.missedBy >= e.witnesses, e.waited >= witnessTimeout:
+	case e.missedBy >= min(e.witnesses, maxWitnesses), e.waited >= witnessTimeout:
 		return peerDead, 0
 	}
 	return peerAlive, witnessTimeout - e.waited

@@ -64,13 +64,15 @@ type link struct {
 	relayConns    atomic.Int32    // number of relay connections that are open or being dialed
 	calledBack    chan *relayConn // unbuffered: passes incoming relay connections to requestRelayConn
 	neighbors     idSet           // members to which the peer can relay; guarded by Mesh.mu
-	sentNeighbors []byte          // the last kindNeighbors sent; guarded by Mesh.mu
+	sentNeighbors neighborList    // what the peer has been told; guarded by Mesh.mu
 
 	unanswered    atomic.Pointer[time.Time] // when data was first sent after the last frame arrived; nil if none was
 	heard         bool                      // a heartbeat has arrived; guarded by Mesh.mu
 	theirs        watchRequest
 	sentUnwatched bool   // of the last heartbeat; used only by runHeartbeats
 	sentCounter   uint64 // likewise
+	sentSlack     uint8  // likewise
+	sentView      uint32 // likewise
 
 	mu         sync.Mutex // guards the fields below
 	closed     bool

@@ -40,7 +40,8 @@
 //	                                                 └ none does, or none there ─► Down
 //
 // In a cluster of more than four gateways, only three peers get every heartbeat of a gateway. These watchers tell all
-// others when a heartbeat is late, and then all gateways exchange all heartbeats for a while. See watch.go.
+// others when a heartbeat is late, and then all gateways watch the late gateway. See watch.go. A gateway that is short
+// of CPU time extends its timeouts; see health.go.
 //
 // [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A
 // member that is down is redialed forever.
@@ -63,6 +64,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 
 	"gatemesh/internal/gateway"
 )
@@ -231,15 +233,17 @@ type Mesh struct {
 	boot          uint64 // boot number of this process, see newBoot
 	port          *port
 	transport     *transport
-	follower      *hostFollower // used by New, then by watchAddr
+	sent          *atomic.Uint64 // see SentBytes
+	follower      *hostFollower  // used by New, then by watchAddr
 	log           *slog.Logger
 	limitedLog    *LimitedLog
 	stateNames    []string // keys of Config.States, sorted
 	handlers      map[string]Handler
-	mergeSlots    map[string]chan struct{} // one semaphore per state; limits concurrent merges
-	leaveRequests chan chan error          // handled by the goroutine that calls serf
-	pruneNames    chan string              // names that serf shall forget
-	keyring       *memberlist.Keyring      // serf's encryption keys
+	replicas      map[string]*replica // by name
+	health        localHealth
+	leaveRequests chan chan error     // handled by the goroutine that calls serf
+	pruneNames    chan string         // names that serf shall forget
+	keyring       *memberlist.Keyring // serf's encryption keys
 	singleMode    *singleMode
 	isCopy        atomic.Bool // see becomeCopy; set with mu held
 
@@ -247,7 +251,6 @@ type Mesh struct {
 	sightings    chan netip.AddrPort   // addresses to dial once
 	dialDue      chan struct{}         // buffered 1: some peer may be due for a dial
 	gossipJoins  chan netip.AddrPort   // addresses for serf's Join
-	merged       chan struct{}         // buffered 1: data from a peer was merged
 	eventsReady  chan struct{}         // buffered 1: events are queued
 	witnessed    chan struct{}         // buffered 1: a witness answered, or a link of this gateway or a peer changed
 	heartbeatSeq atomic.Uint64         // Seq of the last heartbeat
@@ -308,29 +311,32 @@ func New(cfg Config) (*Mesh, error) {
 	if err != nil {
 		return nil, fmt.Errorf("generate process number: %w", err)
 	}
-	p, err := openPort(cfg.Network, cfg.Listen, cfg.Log)
+	sent := new(atomic.Uint64)
+	p, err := openPort(countingNetwork{cfg.Network, sent}, cfg.Listen, cfg.Log)
 	if err != nil {
 		return nil, err
 	}
 	m := &Mesh{
 		cfg: cfg, self: self, boot: boot, gossipBoot: boot, port: p, log: cfg.Log, limitedLog: NewLimitedLog(cfg.Log),
 		stateNames: slices.Sorted(maps.Keys(cfg.States)), handlers: map[string]Handler{},
-		mergeSlots: map[string]chan struct{}{}, leaveRequests: make(chan chan error),
+		replicas: map[string]*replica{}, leaveRequests: make(chan chan error),
 		pruneNames: make(chan string, 64), observed: map[gateway.ID]bool{}, blocked: map[gateway.ID]struct{}{},
 		connects: make(chan []netip.AddrPort, 16), dialDue: make(chan struct{}, 1),
-		gossipJoins: make(chan netip.AddrPort, 64), merged: make(chan struct{}, 1), eventsReady: make(chan struct{}, 1),
+		gossipJoins: make(chan netip.AddrPort, 64), eventsReady: make(chan struct{}, 1),
 		witnessed: make(chan struct{}, 1), addrChanged: make(chan struct{}, 1),
 		beatNow: make(chan struct{}, 1), tagsChanged: make(chan struct{}, 1),
 		sightings: make(chan netip.AddrPort, maxDials), done: make(chan struct{}),
 		peers: map[gateway.ID]*peer{}, gossipNodes: map[string]gossipNode{},
 		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{},
 		singleMode: newSingleMode(cfg.SingleGateway),
+		sent:       sent,
 	}
+	m.watch.early = rate.NewLimiter(rate.Every(earlyReportEvery), earlyReports)
 	m.started = cfg.Started.UnixMicro()
 	m.Handle(kindWhichProcess, m.onWhichProcess)
 	m.Handle(kindCloned, m.onCloned)
 	for _, name := range m.stateNames {
-		m.mergeSlots[name] = make(chan struct{}, maxMerges)
+		m.replicas[name] = newReplica(name, cfg.States[name])
 	}
 	if m.keyring, err = memberlist.NewKeyring(nil, cfg.GossipKey[:]); err != nil {
 		return nil, errors.Join(fmt.Errorf("gossip key: %w", err), p.close())
@@ -373,10 +379,12 @@ func (m *Mesh) Run(ctx context.Context) error {
 	g.Go(func() error { return m.runGossip(inner) })
 	g.Go(func() error { return m.runHeartbeats(inner) })
 	g.Go(func() error { return m.redial(inner) })
-	g.Go(func() error { return m.spreadDigests(inner) })
+	g.Go(func() error { return m.compareReplicas(inner) })
 	g.Go(func() error { return m.watchAddr(inner) })
-	for _, name := range m.stateNames {
-		g.Go(func() error { return m.pushChanges(inner, name) })
+	for _, s := range m.replicas {
+		g.Go(func() error { return m.pushChanges(inner, s) })
+		g.Go(func() error { return m.reportChanges(inner, s) })
+		g.Go(func() error { return m.repairPeers(inner, s) })
 	}
 	g.Go(func() error { return m.transport.receive(inner) })
 	g.Go(func() error {

@@ -291,9 +291,12 @@ const (
 	kindRelayTo kind = 20 // relay: forward the following bytes to this member
 	kindRelayed kind = 21 // relay: the following bytes come from another member
 
-	kindDigest kind = 24 // bulk: digest of a state
-	kindPart   kind = 25 // bulk, join: part of a delta
-	kindEnd    kind = 26 // bulk, join: end of a delta
+	kindDigest  kind = 24 // bulk: digest of a state
+	kindPart    kind = 25 // bulk, join: part of a delta
+	kindEnd     kind = 26 // bulk, join: end of a delta
+	kindChange  kind = 27 // bulk: local changes of a Stream
+	kindReceipt kind = 28 // bulk: answer to kindChange
+	kindReport  kind = 29 // bulk: which members have the sender's changes
 
 	kindProof  kind = 32 // join, adopt: proof of the secret
 	kindAccept kind = 33 // join: result of Config.Accept

@@ -1,7 +1,7 @@
 package mesh
 
 import (
-	"bytes"
+	"slices"
 	"testing"
 	"time"
 
@@ -11,13 +11,22 @@ import (
 func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
 	m, now := &Mesh{peers: map[gateway.ID]*peer{}}, time.Now()
 	add := func(id byte) {
-		m.peers[gateway.ID{id}] = &peer{link: &link{}, lastHeard: now}
+		m.peers[gateway.ID{id}] = &peer{link: &link{mesh: m}, lastHeard: now}
 	}
+	var sent neighborList
+	receiver := &link{mesh: &Mesh{peers: map[gateway.ID]*peer{}}}
 	want := func(when string, heard, refused []gateway.ID) {
 		t.Helper()
 		m.updateNeighbors(now)
-		if frame := encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)}); !bytes.Equal(m.neighbors.frame, frame) {
-			t.Errorf("%s: frame %x, want %x", when, m.neighbors.frame, frame)
+		if err := receiver.mesh.onNeighbors(receiver, body(m.neighbors.frameAfter(sent))); err != nil {
+			t.Fatal(err)
+		}
+		sent = m.neighbors
+		if !slices.Equal(receiver.neighbors, heard) {
+			t.Errorf("%s: the peer has the neighbors %v, want %v", when, receiver.neighbors, heard)
+		}
+		if !slices.Equal(sent.refused, refused) {
+			t.Errorf("%s: refused are %v, want %v", when, sent.refused, refused)
 		}
 	}
 	add(1)

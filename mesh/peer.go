@@ -155,7 +155,7 @@ func (m *Mesh) queueEvent(k EventKind, p *peer) {
 		return
 	}
 	if k == Heartbeat && len(m.events) >= maxEvents {
-		m.watch.allUntil = time.Now().Add(watchAllFor)
+		m.watch.watchAll(time.Now().Add(watchAllFor))
 		return
 	}
 	m.events = append(m.events, Event{Kind: k, Member: p.member(time.Now()), Returned: k == Synced && p.wasDown})
@@ -166,17 +166,23 @@ func (m *Mesh) queueEvent(k EventKind, p *peer) {
 func (m *Mesh) observe(k EventKind, p *peer) {
 	if m.cfg.Observe != nil {
 		m.observed[p.id] = true
+		p.seenUnwatched = p.unwatched
 		m.cfg.Observe(Event{Kind: k, Member: p.member(time.Now())})
 	}
 }
 
-// observeAll passes all members to Config.Observe. The heartbeat loop calls it, so a change that is not urgent needs no
-// call of observe.
+// observeAll passes the members to Config.Observe. The heartbeat loop calls it, so a change that is not urgent needs no
+// call of observe. It omits the members that have stayed unwatched, which change only with an event.
 func (m *Mesh) observeAll() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, p := range m.peers {
-		m.observe(Changed, p)
+		if !p.unwatched || !p.seenUnwatched {
+			m.observe(Changed, p)
+		}
+	}
+	if len(m.observed) == len(m.peers) { // every peer has been observed
+		return
 	}
 	for id := range m.observed {
 		if m.peers[id] == nil {
@@ -247,11 +253,13 @@ type peer struct {
 	lastHeard    time.Time // last heartbeat on a link
 	rtt          time.Duration
 	distance     distance
+	slack        time.Duration // from its last heartbeat
 	heartbeat    []byte
 	heartbeatAt  time.Time
 	heartbeatSeq uint64 // highest Seq from the process with the number in boot
 	counter      uint64
 	peerWatch
+	seenUnwatched bool // Member.Unwatched, as Config.Observe last got it
 
 	askedAt time.Time           // when witnesses were asked; zero if they were not
 	replies map[gateway.ID]bool // the answer of each witness: whether it receives the peer's heartbeats
@@ -469,6 +477,7 @@ func (m *Mesh) onLinkClosed(l *link) {
 		return
 	}
 	p.link, p.synced = nil, false
+	m.repairStreams()
 	p.startWatching(time.Now())
 	p.updateStatus(time.Now())
 	m.observe(Changed, p)
@@ -485,6 +494,9 @@ func (m *Mesh) setGone(p *peer, k EventKind) *link {
 	l := p.link
 	if !p.up {
 		return l
+	}
+	if l != nil && !p.overdue { // otherwise the repair has begun
+		m.repairStreams()
 	}
 	p.up, p.link, p.synced, p.askedAt = false, nil, false, time.Time{}
 	p.down, p.left, p.wasDown = k == Down, k == Left, true

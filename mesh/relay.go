@@ -1,7 +1,6 @@
 package mesh
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -24,10 +23,12 @@ const (
 	relayNewAfter   = higherIDDelay + dialTimeout // for a peer that was never linked
 )
 
-// neighbors is the body of kindNeighbors, which is sent whenever its content changes. Its fields are concatenated IDs.
+// neighbors is the body of kindNeighbors. It says to which members the sender can relay, as a change of what the
+// earlier frames on the link have said. Its fields are concatenated IDs.
 type neighbors struct {
-	Heard   []byte `cbor:"1,keyasint,omitempty"` // the members to which the sender can relay
-	Refused []byte `cbor:"2,keyasint,omitempty"` // see peer.hostRefused
+	Heard   []byte `cbor:"1,keyasint,omitempty"` // the sender can now relay to these members
+	Refused []byte `cbor:"2,keyasint,omitempty"` // all members with peer.hostRefused
+	Lost    []byte `cbor:"3,keyasint,omitempty"` // the sender can no longer relay to these members
 }
 
 func joinIDs(ids []gateway.ID) (b []byte) {
@@ -45,6 +46,9 @@ func (s idSet) has(id gateway.ID) bool {
 	_, found := slices.BinarySearchFunc(s, id, gateway.ID.Compare)
 	return found
 }
+
+// without returns a new set with the IDs that other lacks.
+func (s idSet) without(other idSet) idSet { return slices.DeleteFunc(slices.Clone(s), other.has) }
 
 func splitIDs(b []byte) (idSet, error) {
 	if len(b)%len(gateway.ID{}) != 0 || len(b) > maxPeers*len(gateway.ID{}) {
@@ -77,16 +81,25 @@ func (p *peer) listing(now time.Time) listing {
 	return unlisted
 }
 
-// neighborList is the kindNeighbors that this gateway announces. Mesh.mu guards it.
+// neighborList is what this gateway announces in kindNeighbors. Its sets are replaced, never modified.
 type neighborList struct {
-	frame   []byte
-	size    int       // number of IDs in frame
-	grownAt time.Time // when frame was last replaced only to add members
+	heard, refused idSet
+	version        uint64
+	grownAt        time.Time // when the list was last replaced only to add members
+}
+
+// frameAfter returns the kindNeighbors for a peer that has an earlier list.
+func (n neighborList) frameAfter(earlier neighborList) []byte {
+	return encode(kindNeighbors, neighbors{
+		Heard:   joinIDs(n.heard.without(earlier.heard)),
+		Refused: joinIDs(n.refused),
+		Lost:    joinIDs(earlier.heard.without(n.heard)),
+	})
 }
 
 // updateNeighbors keeps m.neighbors current. A loss is announced at once, because failure detection waits for it.
 // Additions are announced at most once per HeartbeatInterval. Otherwise each of n gateways that start together would
-// send n lists of up to n members to n peers. The caller holds m.mu.
+// send n frames to n peers. The caller holds m.mu.
 func (m *Mesh) updateNeighbors(now time.Time) {
 	list := &m.neighbors
 	kept, grown, newlyRefused := 0, false, false
@@ -101,8 +114,8 @@ func (m *Mesh) updateNeighbors(now time.Time) {
 			newlyRefused = true
 		}
 	}
-	if kept == list.size && !newlyRefused {
-		if !grown || now.Sub(list.grownAt) < HeartbeatInterval {
+	if kept == len(list.heard)+len(list.refused) && !newlyRefused {
+		if !grown || now.Sub(list.grownAt) < HeartbeatInterval+m.health.slack() {
 			return
 		}
 		list.grownAt = now
@@ -115,15 +128,25 @@ func (m *Mesh) updateNeighbors(now time.Time) {
 			refused = append(refused, id)
 		}
 	}
-	list.frame, list.size = encode(kindNeighbors, neighbors{joinIDs(heard), joinIDs(refused)}), len(heard)+len(refused)
+	slices.SortFunc(heard, gateway.ID.Compare)
+	slices.SortFunc(refused, gateway.ID.Compare)
+	list.heard, list.refused = heard, refused
+	list.version++
 }
 
 // sendNeighbors sends kindNeighbors to the peers that do not have the current list. The caller holds m.mu.
 func (m *Mesh) sendNeighbors(directPeers []*peer) {
-	frame := m.neighbors.frame
+	frames := map[uint64][]byte{} // by the version that a peer has
 	for _, p := range directPeers {
-		if l := p.link; bytes.Equal(l.sentNeighbors, frame) || l.put(frame) == nil {
-			l.sentNeighbors = frame
+		sent := &p.link.sentNeighbors
+		if sent.version == m.neighbors.version {
+			continue
+		}
+		if frames[sent.version] == nil {
+			frames[sent.version] = m.neighbors.frameAfter(*sent)
+		}
+		if p.link.put(frames[sent.version]) == nil {
+			*sent = m.neighbors
 		}
 	}
 }
@@ -143,11 +166,20 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	if err != nil {
 		return err
 	}
+	lost, err := splitIDs(n.Lost)
+	if err != nil {
+		return err
+	}
 	heard = slices.DeleteFunc(heard, func(id gateway.ID) bool { return id == m.self.id })
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	l.neighbors = heard
-	for _, id := range heard {
+	all := append(l.neighbors.without(lost), heard.without(l.neighbors)...)
+	if len(all) > maxPeers {
+		return fmt.Errorf("%w: too many neighbors", errFrame)
+	}
+	slices.SortFunc(all, gateway.ID.Compare)
+	l.neighbors = all
+	for _, id := range all {
 		m.peer(id)
 	}
 	for _, id := range refused {
@@ -244,7 +276,12 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, n
 	if p.relayAt.IsZero() {
 		p.relayAt = now.Add(p.relayDelay(m.self.id))
 	}
-	if p.relayDialing || now.Before(p.relayAt) {
+	// A relayed link takes three times the handshakes, and an overloaded gateway may just be slow to link directly.
+	due := p.relayAt
+	if p.via == (gateway.ID{}) {
+		due = due.Add(2 * m.health.slack())
+	}
+	if p.relayDialing || now.Before(due) {
 		return
 	}
 	relays := slices.DeleteFunc(slices.Clone(directPeers), func(c *peer) bool { return !c.canRelayTo(p.id, now) })

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	mrand "math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -17,22 +17,27 @@ import (
 type syncConn struct {
 	link       *link
 	wire       *wire
-	wakeWriter chan struct{} // buffered 1: the writer has work
-	done       chan struct{} // closed when the connection has ended
-	mu         sync.Mutex    // guards the fields of states
-	states     []*stateSync  // one for each state that both sides have
+	wakeWriter chan struct{}    // buffered 1: the writer has work
+	done       chan struct{}    // closed when the connection has ended
+	mu         sync.Mutex       // guards the fields of states
+	states     []*stateSync     // one for each state that both sides have
+	compared   time.Time        // used only by Mesh.compareReplicas
+	retry      <-chan time.Time // used only by the writer; see holdsBack
 }
 
 // bulk synchronizes states over w until the connection ends.
 func (l *link) bulk(w *wire) error {
 	x := &syncConn{link: l, wire: w, wakeWriter: make(chan struct{}, 1), done: make(chan struct{})}
 	for _, name := range l.mesh.stateNames {
-		for _, theirs := range l.hello.States {
-			if theirs == name {
-				x.states = append(x.states, &stateSync{name: name, state: l.mesh.cfg.States[name], ask: true})
-				break
-			}
+		if !slices.Contains(l.hello.States, name) {
+			continue
 		}
+		r := &stateSync{replica: l.mesh.replicas[name]}
+		r.ask = true
+		if r.stream != nil {
+			r.mark = r.stream.Mark() // the first exchange of digests covers the earlier changes
+		}
+		x.states = append(x.states, r)
 	}
 	l.mu.Lock()
 	old := l.sync
@@ -80,6 +85,15 @@ func (x *syncConn) find(name string) *stateSync {
 	return nil
 }
 
+// with calls f for the state called name, if both sides have that state. Unlike update, it does not wake the writer.
+func (x *syncConn) with(name string, f func(*stateSync)) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if r := x.find(name); r != nil {
+		f(r)
+	}
+}
+
 // update calls f for the state called name, or for all states if name is "", and wakes the writer.
 func (x *syncConn) update(name string, f func(*stateSync)) {
 	x.mu.Lock()
@@ -103,8 +117,12 @@ func (x *syncConn) read() error {
 		switch k {
 		case kindDigest:
 			err = x.onDigest(body)
-		case kindPart:
-			err = x.onPart(body)
+		case kindPart, kindChange:
+			err = x.onPart(k, body)
+		case kindReceipt:
+			err = x.onReceipt(body)
+		case kindReport:
+			err = x.onReport(body)
 		case kindEnd:
 			err = x.onEnd(body)
 		case kindRefuse:
@@ -121,11 +139,31 @@ func (x *syncConn) onDigest(body []byte) error {
 	if err != nil {
 		return err
 	}
-	x.update(d.Name, func(r *stateSync) { r.onDigest(d, time.Now()) })
+	r := x.find(d.Name)
+	if r == nil {
+		return nil
+	}
+	ours := r.state.Digest()
+	x.update(r.name, func(r *stateSync) {
+		r.onDigest(d, ours, time.Now())
+		if d.Ack && r.deltaIsOwn {
+			loop.Wake(r.reportDue)
+		}
+	})
 	return nil
 }
 
-func (x *syncConn) onPart(body []byte) error {
+func (x *syncConn) onReceipt(body []byte) error {
+	var got receipt
+	if err := decode(body, &got); err != nil {
+		return err
+	}
+	x.with(got.Name, func(r *stateSync) { r.onReceipt(got.Count, time.Now()) })
+	return nil
+}
+
+// onPart merges a kindPart or a kindChange.
+func (x *syncConn) onPart(k kind, body []byte) error {
 	p, err := parsePart(body)
 	if err != nil {
 		return err
@@ -136,24 +174,33 @@ func (x *syncConn) onPart(body []byte) error {
 	}
 	m := x.link.mesh
 	select {
-	case m.mergeSlots[r.name] <- struct{}{}:
+	case r.mergeSlots <- struct{}{}:
 	case <-x.link.done:
 		return errReplaced
 	}
 	behind, err := r.state.Merge(p.Data)
-	<-m.mergeSlots[r.name]
+	<-r.mergeSlots
 	var passing interface{ Temporary() bool }
 	if err != nil && !(errors.As(err, &passing) && passing.Temporary()) {
 		// Logging is enough: our next digest tells the peer that the part is still missing.
 		m.limitedLog.Warn("cannot merge data from peer", "peer", x.link.id, "state", r.name, "err", err)
 	}
+	loop.Wake(r.repairDue)
+	if k == kindChange {
+		x.update(r.name, func(r *stateSync) {
+			r.received++
+			r.owesReceipt = true
+			r.ask = r.ask || behind
+		})
+		return nil
+	}
+	r.lastPull.Store(new(time.Now()))
 	x.mu.Lock()
 	if err != nil && !r.failed {
 		r.failures++
 	}
 	r.merging, r.behind, r.failed = true, r.behind || behind, r.failed || err != nil
 	x.mu.Unlock()
-	loop.Wake(m.merged)
 	return nil
 }
 
@@ -165,7 +212,9 @@ func (x *syncConn) onEnd(body []byte) error {
 	synced := false
 	x.update(e.Name, func(r *stateSync) {
 		if r.merging {
-			r.merging, r.ack = false, true
+			r.merging = false
+			r.ack = true
+			r.theirHash = e.Hash
 		}
 		whole := !r.behind && !r.failed
 		r.ask = r.ask || r.behind
@@ -209,11 +258,11 @@ func (m *Mesh) onSynced(l *link) {
 
 // deltaStream is a delta that is being sent.
 type deltaStream struct {
-	state  *stateSync
-	next   func() ([]byte, error, bool)
-	stop   func()
-	answer bool
-	parts  int
+	state *stateSync
+	next  func() ([]byte, error, bool)
+	stop  func()
+	end   end
+	parts int
 }
 
 // write sends digests and deltas. Deltas of several states are interleaved part by part, so that a small state does not
@@ -226,12 +275,14 @@ func (x *syncConn) write() error {
 			s.stop()
 		}
 	}()
-	period := time.NewTimer(digestPeriod/2 + mrand.N(digestPeriod))
-	defer period.Stop()
 	pace := rate.NewLimiter(rate.Every(deltaInterval), deltaBurst)
 	for {
 		begun, err := x.beginDeltas()
 		streams = append(streams, begun...)
+		if err != nil {
+			return err
+		}
+		pushed, err := x.sendChanges()
 		if err != nil {
 			return err
 		}
@@ -249,11 +300,12 @@ func (x *syncConn) write() error {
 			}
 			continue
 		}
+		if pushed {
+			time.Sleep(pace.Reserve().Delay())
+		}
 		select {
 		case <-x.wakeWriter:
-		case <-period.C:
-			x.schedulePeriodic()
-			period.Reset(digestPeriod/2 + mrand.N(digestPeriod))
+		case <-x.retry:
 		case <-x.done:
 			return nil
 		case <-x.link.done:
@@ -262,29 +314,25 @@ func (x *syncConn) write() error {
 	}
 }
 
-// schedulePeriodic makes the periodic digests due. A digest grows with the cluster, and so does the number of links. So
-// a large cluster omits a digest that would tell the peer nothing new.
-func (x *syncConn) schedulePeriodic() {
-	large := x.link.mesh.IsLarge()
-	for _, r := range x.states {
-		var ours []byte
-		if large {
-			ours = r.state.Digest()
-		}
-		x.mu.Lock()
-		// while a delta is being merged, our digest is useless to the peer
-		r.periodic = !r.merging && !(large && r.isSettled(ours))
-		x.mu.Unlock()
+// send writes frames, which may be none, in one record.
+func (x *syncConn) send(frames [][]byte) error {
+	if len(frames) == 0 {
+		return nil
 	}
+	if err := x.wire.write(bulkTimeout, frames...); err != nil {
+		return fmt.Errorf("write bulk: %w", err)
+	}
+	return nil
 }
 
-// beginDeltas sends the digests that are due and returns the deltas to send. The caller must stop each returned delta,
-// even if the error is not nil.
-func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
-	var begun []*deltaStream
+// beginDeltas sends the digests, receipts and reports that are due, and returns the deltas to send. The caller must stop
+// each returned delta, even if the error is not nil.
+func (x *syncConn) beginDeltas() (begun []*deltaStream, err error) {
+	var frames [][]byte
 	for _, r := range x.states {
 		x.mu.Lock()
-		busy := r.hasWork()
+		frames = r.appendNotices(frames)
+		busy := r.hasWork() && !x.holdsBack(r, time.Now())
 		x.mu.Unlock()
 		if !busy {
 			continue
@@ -293,38 +341,111 @@ func (x *syncConn) beginDeltas() ([]*deltaStream, error) {
 		if len(ours) > maxDigest {
 			return begun, fmt.Errorf("digest of %s is too long", r.name)
 		}
+		unsaved := r.isUnsaved() // after Digest, so that the flag covers everything in the digest
 		x.mu.Lock()
-		s := r.nextStep(ours, time.Now())
-		x.mu.Unlock()
+		s := r.nextStep(ours)
 		if s.digest {
-			d := digest{Name: r.name, Have: ours, Want: s.want, Ack: s.ack, Ask: s.ask}
-			if state, ok := r.state.(interface{ Unsaved() bool }); ok {
-				// call Unsaved after Digest, so that the flag covers everything in the digest
-				d.Unsaved = state.Unsaved()
-			}
-			x.mu.Lock()
-			r.sentUnsaved = d.Unsaved
-			x.mu.Unlock()
-			if err := x.wire.write(bulkTimeout, encode(kindDigest, d)); err != nil {
-				return begun, fmt.Errorf("write bulk: %w", err)
-			}
+			r.sentUnsaved = unsaved
+			frames = append(frames, encode(kindDigest, s.message(r.name, ours, unsaved)))
 		}
+		x.mu.Unlock()
+		last := end{Name: r.name, Answer: s.end}
 		switch {
 		case s.delta:
+			last.Hash = hashOf(ours)
 			next, stop := iter.Pull2(r.state.Delta(s.from))
-			begun = append(begun, &deltaStream{state: r, next: next, stop: stop, answer: s.end})
+			begun = append(begun, &deltaStream{state: r, next: next, stop: stop, end: last})
 		case s.end:
-			if err := x.wire.write(bulkTimeout, encode(kindEnd, end{r.name, true})); err != nil {
-				return begun, fmt.Errorf("write bulk: %w", err)
-			}
+			frames = append(frames, encode(kindEnd, last))
 		}
 	}
-	return begun, nil
+	return begun, x.send(frames)
+}
+
+// holdsBack reports whether our request for a delta must wait, because another peer is sending one or has just been
+// asked to. Otherwise every peer would send the same changes, and so slow down a gateway that is behind. The writer is
+// woken to ask again. The caller holds x.mu.
+func (x *syncConn) holdsBack(r *stateSync, now time.Time) bool {
+	if r.stream != nil || !r.onlyRequests() {
+		r.heldSince = time.Time{}
+		return false
+	}
+	if r.heldSince.IsZero() {
+		r.heldSince = now
+	}
+	held := now.Sub(r.heldSince)
+	slack := x.link.mesh.health.slack()
+	busy := len(r.mergeSlots) > 0 || (r.synced && now.Sub(*r.lastPull.Load()) < repairDelay+slack)
+	if busy && held < maxHold+2*slack {
+		x.retry = time.After(deltaInterval + held/4)
+		return true
+	}
+	r.heldSince = time.Time{}
+	r.lastPull.Store(&now)
+	return false
+}
+
+// message returns the digest of a step.
+func (s step) message(name string, ours []byte, unsaved bool) digest {
+	d := digest{Name: name, Want: s.want, Ack: s.ack, Ask: s.ask, AskWhole: s.askWhole, Unsaved: unsaved}
+	if s.whole {
+		d.Have = ours
+	} else {
+		d.Hash = hashOf(ours)
+	}
+	return d
+}
+
+// appendNotices takes the receipt and the report that are due.
+func (r *stateSync) appendNotices(frames [][]byte) [][]byte {
+	if r.owesReceipt {
+		frames = append(frames, encode(kindReceipt, receipt{r.name, r.received}))
+		r.owesReceipt = false
+	}
+	if r.report != nil {
+		frames = append(frames, encode(kindReport, r.report))
+		r.report = nil
+	}
+	return frames
+}
+
+// sendChanges sends the local changes of each [Stream], and reports whether there were any. Changes wait for a delta,
+// because the peer could not use them without the delta.
+func (x *syncConn) sendChanges() (sent bool, err error) {
+	var frames [][]byte
+	for _, r := range x.states {
+		x.mu.Lock()
+		due := r.push && r.known && !r.sending && !r.owesEnd
+		r.push = r.push && !due
+		x.mu.Unlock()
+		if !due {
+			continue
+		}
+		parts, next := r.stream.Since(r.mark)
+		if len(parts) == 0 || x.link.mesh.checkAdmitted(x.link) != nil { // see sendPart
+			continue
+		}
+		r.mark = next
+		for _, data := range parts {
+			frames = append(frames, encode(kindChange, part{r.name, data}))
+		}
+		x.mu.Lock()
+		r.pushed += uint64(len(parts))
+		if r.waitingSince.IsZero() {
+			r.waitingSince = time.Now()
+		}
+		x.mu.Unlock()
+		x.link.expectAnswer()
+		loop.Wake(r.reportDue)
+	}
+	return len(frames) > 0, x.send(frames)
 }
 
 // sendPart sends the next part of a delta, or its end. It reports whether more follows.
 func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
+	s.state.readSlot <- struct{}{}
 	data, err, ok := s.next()
+	<-s.state.readSlot
 	if err == nil && ok && len(data) > maxPart {
 		err = fmt.Errorf("part of %d bytes", len(data))
 	}
@@ -348,10 +469,10 @@ func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
 		s.state.inFlight = time.Now()
 	}
 	x.mu.Unlock()
-	if s.parts == 0 && !s.answer {
+	if s.parts == 0 && !s.end.Answer {
 		return false, nil
 	}
-	if err := x.wire.write(bulkTimeout, encode(kindEnd, end{s.state.name, s.answer})); err != nil {
+	if err := x.wire.write(bulkTimeout, encode(kindEnd, s.end)); err != nil {
 		return false, fmt.Errorf("write bulk: %w", err)
 	}
 	return false, nil

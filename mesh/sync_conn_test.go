@@ -23,9 +23,9 @@ func TestFailedWriteStopsEveryDelta(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn, _ := net.Pipe()
 		conn.Close()
-		x := &syncConn{wire: &wire{conn: tls.Server(conn, nil)}, states: []*stateSync{
-			{name: "config", state: fixedState{}, known: true, changed: true},
-			{name: "sessions", state: fixedState{}, ask: true},
+		x := &syncConn{link: &link{mesh: &Mesh{}}, wire: &wire{conn: tls.Server(conn, nil)}, states: []*stateSync{
+			{replica: newReplica("config", fixedState{}), known: true, changed: true},
+			{replica: newReplica("sessions", fixedState{}), digestDue: digestDue{ask: true}},
 		}}
 		if err := x.write(); err == nil {
 			t.Error("no error from a closed connection")

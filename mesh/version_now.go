@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 5
+const protoMax = 6

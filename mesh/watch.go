@@ -5,29 +5,38 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 )
 
 // A gateway watches a peer by asking it for every heartbeat. While all is well, a gateway watches only the ringWatched
 // peers that follow it in the order of IDs, and relies on other gateways to watch the rest. So the cost of heartbeats
-// does not grow with the cluster. At the first sign of a fault, a gateway watches all peers and sends its heartbeats to
-// all peers.
+// does not grow with the cluster. A gateway watches more peers only for a reason:
 //
-//	       a heartbeat is late, here or at a peer;
-//	       the view has changed, or differs from a peer's view
-//	ring ─────────────────────────────────────────────────────► all
-//	     ◄─────────────────────────────────────────────────────
-//	                  none of these for watchAllFor
+//	reason                                        it also watches
+//	a watcher reports a peer as late              that peer
+//	a peer's view has differed for viewGrace      that peer
+//	gossip reports a peer as failed               that peer, until its next heartbeat
+//	ringWatched peers are overdue at one gateway  all peers: some may have lost all their watchers
 //
 // The view of a gateway is the set of its linked peers and itself. If all peers have the same view as this gateway,
 // they all compute the same ring. Then every peer has ringWatched watchers, and each watcher has a link on which to
 // report a late heartbeat. The report arrives long before the peer can be declared dead, and every gateway still
 // decides that for itself.
 const (
-	ringWatched = 3
-	lateAfter   = HeartbeatInterval + maxLateness // silence after which a watcher reports a peer as late
+	ringWatched  = 3
+	lateAfter    = HeartbeatInterval + maxLateness // silence after which a watcher reports a peer as late
+	overdueAfter = lateAfter + HeartbeatInterval   // the same outside the ring, where jitter must cause no reports
+	// A report costs each gateway a few heartbeats. So a watcher that has made earlyReports lately, as on a lossy line
+	// or a busy host, waits for overdueAfter in its ring, too.
+	earlyReports     = 2 * ringWatched
+	earlyReportEvery = 30 * time.Second
+
 	watchAllFor = time.Second
+	reportLife  = MinSuspectAfter       // how long a report has an effect; the watcher repeats the report in each round
+	viewGrace   = 3 * HeartbeatInterval // time for all gateways to see a change of the members, and to announce their views
 
 	// The link to an unwatched peer may break although both ends are well. So the peer is watched until its next
 	// heartbeat if the link has been silent for pollInterval times the number of peers, or for answerTimeout after it
@@ -38,28 +47,44 @@ const (
 
 // watchState is the state from which a gateway decides which peers to watch. Mesh.mu guards it.
 type watchState struct {
-	view     uint32    // see heartbeat.View
-	allUntil time.Time // all peers are watched until this time
-	sendAll  bool      // see SendToAll
-
-	firstReport, lastReport time.Time // bounds of the current series of reports of late peers
+	view      uint32 // see heartbeat.View
+	viewSince time.Time
+	steadyAt  time.Time     // when the view had last been unchanged for a round
+	missing   int           // see heartbeat.Missing
+	late      int           // number of watched peers that have been silent for lateAfter
+	early     *rate.Limiter // see earlyReports
+	allUntil  time.Time     // all peers are watched until this time
+	sendAll   bool          // see SendToAll
 }
 
-// noteReport records that peers are reported as late, and returns whether a new report must be sent at once. It need
-// not, if earlier reports have already made all peers watch each other. Otherwise an overload would multiply the
-// heartbeats.
-func (w *watchState) noteReport(now time.Time) (urgent bool) {
-	if now.Sub(w.lastReport) > watchAllFor/2 {
-		w.firstReport = now
+// viewToSend returns heartbeat.View, and whether all peers must have that value. While the view keeps changing, as when
+// many gateways start, each announcement would be outdated at once. If that lasts, the value is 0, so that the peers
+// whose links are steady watch this gateway.
+func (w *watchState) viewToSend(now time.Time, slack time.Duration) (view uint32, announce bool) {
+	if now.Sub(w.viewSince) >= HeartbeatInterval+slack {
+		w.steadyAt = now
+		return w.view, true
 	}
-	w.lastReport, w.allUntil = now, now.Add(watchAllFor)
-	return now.Sub(w.firstReport) <= lateAfter
+	if now.Sub(w.steadyAt) >= viewGrace+slack {
+		return 0, true
+	}
+	return w.view, false
+}
+
+// watchAll watches all peers until at least the given time.
+func (w *watchState) watchAll(until time.Time) {
+	if until.After(w.allUntil) {
+		w.allUntil = until
+	}
 }
 
 // peerWatch is the part of peer that says whether the peer is watched.
 type peerWatch struct {
 	inRing    bool      // the peer is one of the ringWatched peers that follow this gateway
-	late      bool      // the peer is watched and its heartbeat is late, see findLate
+	reporting bool      // this gateway reports the peer as late
+	reported  time.Time // when another gateway last did so
+	overdue   bool      // the peer has been silent for overdueAfter
+	otherView bool      // the peer's view differs from ours, which has lasted for viewGrace
 	unwatched bool      // the peer is linked and was asked not to send every heartbeat
 	presumed  bool      // peer.lastHeard is not the time of a heartbeat, but was set by startWatching or onReportedLate
 	spared    time.Time // the peer is not suspected before this time; zero once a heartbeat has arrived
@@ -77,21 +102,26 @@ func (m *Mesh) SendToAll() {
 func (m *Mesh) WatchAll() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.watch.allUntil = time.Now().Add(watchAllFor)
+	m.watch.watchAll(time.Now().Add(watchAllFor))
 }
 
-// IsLarge reports whether there are too many linked peers to watch all of them all the time.
-func (m *Mesh) IsLarge() bool {
+// differingViews returns the linked peers that have other links than this gateway.
+func (m *Mesh) differingViews() (ids []gateway.ID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.watch.view != 0
+	for id, p := range m.peers {
+		if p.link != nil && p.otherView {
+			ids = append(ids, id)
+		}
+	}
+	return ids
 }
 
 // plannedHeartbeat is the next heartbeat of a link, without the fields that sendHeartbeats fills in.
 type plannedHeartbeat struct {
 	heartbeat
 	link *link
-	due  bool // if false, the peer needs the heartbeat only if its counter has changed
+	due  bool // if false, the peer needs the heartbeat only if its counter or our slack has changed
 }
 
 // planHeartbeats decides which peers to watch. It returns a heartbeat for each link, and when to call it again. The
@@ -106,99 +136,152 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		}
 	}
 	m.updateRing(linked, now)
-	late, newlyLate, again := m.findLate(linked, now)
-	view := m.watch.view
-	anyLate := slices.ContainsFunc(linked, func(p *peer) bool { return p.late })
-	urgent := anyLate && m.watch.noteReport(now) && newlyLate
-	if slices.ContainsFunc(linked, func(p *peer) bool { return p.link.theirs.view != view }) {
-		m.watch.allUntil = now.Add(watchAllFor)
-	}
-	all := view == 0 || now.Before(m.watch.allUntil)
-	if now.Sub(m.watch.lastReport) <= HeartbeatInterval { // a peer that is late only between two rounds counts too
-		view = 0 // differs from the peers' views, so they watch all peers and can act as witnesses
-	}
-	toAll := urgent || (round && (all || m.watch.sendAll))
-	news := round && m.watch.sendAll
-	m.watch.sendAll = m.watch.sendAll && !round
+	m.health.followPeers(ringSlacks(linked))
+	late, urgent, again := m.findLate(now)
+	w := &m.watch
+	news := round && w.sendAll
+	toAll := urgent || news || (round && (len(late) > 0 || now.Before(w.allUntil)))
+	view, announce := w.viewToSend(now, m.health.slack())
+	w.sendAll = w.sendAll && !round
 	if round {
 		plan = make([]plannedHeartbeat, 0, len(linked))
 	}
 	for _, p := range linked {
 		l := p.link
-		if all || p.inRing || p.needsPoll(len(linked), now) {
-			p.startWatching(now)
-		} else if l.heard && !p.presumed && now.Sub(p.lastHeard) < lateAfter {
-			p.unwatched = true
-		}
+		m.decideWatching(p, len(linked), now)
 		// if the news is lost, the peer must not rely on the previous payload until the next poll
 		if news && p.unwatched {
 			l.expectAnswer()
 		}
-		due := toAll || (round && !l.theirs.unwatched) || l.theirs.waiting || l.sentUnwatched != p.unwatched
-		l.theirs.waiting, l.sentUnwatched = false, p.unwatched
+		wanted := (round && !l.theirs.unwatched) || l.theirs.waiting || (round && p.needsRoundTrips(now))
+		due := toAll || wanted || l.sentUnwatched != p.unwatched || (round && announce && l.sentView != view)
+		if due {
+			l.theirs.waiting = false
+			l.sentUnwatched = p.unwatched
+			l.sentView = view
+		}
 		if round || due {
-			plan = append(plan, plannedHeartbeat{heartbeat{View: view, Late: late, Unwatched: p.unwatched}, l, due})
+			b := heartbeat{View: view, Late: late, Missing: uint16(w.missing), Unwatched: p.unwatched}
+			plan = append(plan, plannedHeartbeat{b, l, due})
 		}
 	}
 	return plan, again
 }
 
+func ringSlacks(linked []*peer) (slacks []time.Duration) {
+	for _, p := range linked {
+		if p.inRing && p.slack > 0 {
+			slacks = append(slacks, p.slack)
+		}
+	}
+	return slacks
+}
+
+// decideWatching starts or stops watching a linked peer, given the number of linked peers. The caller holds m.mu.
+func (m *Mesh) decideWatching(p *peer, peers int, now time.Time) {
+	l := p.link
+	earlier := now.Add(-m.health.slack())
+	differs := l.heard && l.theirs.view != m.watch.view && earlier.Sub(m.watch.viewSince) >= viewGrace+p.rtt
+	if differs && !p.otherView {
+		for _, s := range m.replicas {
+			loop.Wake(s.repairDue)
+		}
+	}
+	p.otherView = differs
+	switch {
+	case p.inRing, differs, now.Before(m.watch.allUntil), now.Before(p.reported.Add(reportLife)),
+		p.needsPoll(peers, earlier), p.needsRoundTrips(now):
+		p.startWatching(now)
+	case !p.unwatched && l.heard && !p.presumed && now.Sub(p.lastHeard) < lateAfter:
+		p.unwatched = true
+	}
+}
+
 // updateRing recomputes the view and, if the view has changed, the peers that follow this gateway. The caller holds
 // m.mu.
 func (m *Mesh) updateRing(linked []*peer, now time.Time) {
-	var view uint32
-	if len(linked) > ringWatched {
-		view = binary.BigEndian.Uint32(m.self.id[:])
-		for _, p := range linked {
-			view ^= binary.BigEndian.Uint32(p.id[:])
-		}
-		view = max(view, 1)
+	view := binary.BigEndian.Uint32(m.self.id[:])
+	for _, p := range linked {
+		view ^= binary.BigEndian.Uint32(p.id[:])
 	}
 	if view == m.watch.view {
 		return
 	}
-	m.watch.view, m.watch.allUntil = view, now.Add(watchAllFor)
+	m.watch.view = view
+	m.watch.viewSince = now
 	for _, p := range m.peers {
 		p.inRing = false
 	}
-	if view == 0 {
-		return
-	}
 	slices.SortFunc(linked, func(a, b *peer) int { return a.id.Compare(b.id) })
 	next, _ := slices.BinarySearchFunc(linked, m.self.id, func(p *peer, id gateway.ID) int { return p.id.Compare(id) })
-	for i := range ringWatched {
+	for i := range min(ringWatched, len(linked)) {
 		linked[(next+i)%len(linked)].inRing = true
 	}
 }
 
-// findLate returns the value of heartbeat.Late, whether a peer has become late, and how soon another peer may be late.
-// Only ring peers are late after lateAfter and listed in heartbeat.Late. Other watched peers get more time, or jitter
-// on any link would keep a large cluster watching all peers. The caller holds m.mu.
-func (m *Mesh) findLate(linked []*peer, now time.Time) (late []byte, added bool, again time.Duration) {
+// findLate counts the watched peers that are late. It returns the value of heartbeat.Late, whether all peers must be
+// told at once, and how soon another peer may be late. The caller holds m.mu.
+func (m *Mesh) findLate(now time.Time) (late []byte, urgent bool, again time.Duration) {
+	w := &m.watch
+	wasMissing := w.missing
+	w.late, w.missing = 0, 0
 	again = HeartbeatInterval
-	for _, p := range linked {
-		listed, limit := p.inRing && !p.presumed, freshHeartbeat
-		if listed {
-			limit = lateAfter
+	var reported []gateway.ID
+	for _, p := range m.peers {
+		var silence time.Duration
+		if p.up && !p.unwatched {
+			silence = now.Sub(p.lastHeard) - m.slackFor(p)
 		}
-		was, left := p.late, limit-now.Sub(p.lastHeard)
-		expected := m.watch.view != 0 && !p.unwatched
-		if p.late = expected && left <= 0; p.late {
-			added = added || !was
-		} else if expected {
-			again = min(again, left)
+		if silence >= overdueAfter && !p.overdue {
+			m.repairStreams()
 		}
-		if p.late && listed {
-			late = append(late, p.id[:]...)
+		p.overdue = silence >= overdueAfter
+		if silence < lateAfter {
+			p.reporting = false
+			again = min(again, lateAfter-silence)
+			continue
+		}
+		w.late++
+		if p.overdue {
+			w.missing++
+		} else {
+			again = min(again, overdueAfter-silence)
+		}
+		if !p.reporting && w.beginsReport(p, now) {
+			p.reporting = true
+			urgent = true
+		}
+		if p.reporting {
+			reported = append(reported, p.id)
 		}
 	}
-	return late, added, again
+	if w.missing >= ringWatched {
+		urgent = wasMissing < ringWatched // after that, further late peers must not multiply the heartbeats
+		w.watchAll(now.Add(reportLife))
+	}
+	return joinIDs(atMost(ringWatched, reported)), urgent, again
+}
+
+// beginsReport decides whether to report a late peer. A peer outside the ring is reported only if no other gateway
+// reports that peer, or each report would cause further reports.
+func (w *watchState) beginsReport(p *peer, now time.Time) bool {
+	if p.inRing && !p.presumed {
+		return p.overdue || w.early.AllowN(now, 1)
+	}
+	return p.overdue && now.Sub(p.reported) > freshHeartbeat
 }
 
 // needsPoll reports whether the link to p has been silent for too long, given the number of linked peers.
 func (p *peer) needsPoll(peers int, now time.Time) bool {
 	sent := p.link.unanswered.Load()
 	return now.Sub(p.lastHeard) >= time.Duration(peers)*pollInterval || (sent != nil && now.Sub(*sent) >= answerTimeout)
+}
+
+// needsRoundTrips reports whether a new link must still exchange heartbeats to measure a distance that may matter.
+func (p *peer) needsRoundTrips(now time.Time) bool {
+	const near, measureFor = 10 * time.Millisecond, 3 * time.Second
+	return p.distance.estimate == 0 && (p.distance.began.IsZero() || p.distance.lowest > near) &&
+		now.Sub(p.link.began) < measureFor && p.link.mesh.health.slack() == 0
 }
 
 // expectAnswer records that data was sent on the link. Any frame from the peer counts as the answer.
@@ -224,6 +307,7 @@ func (p *peer) startWatching(now time.Time) {
 // gateway either, the silence counts from that time, as if this gateway had watched p all along.
 func (p *peer) onReportedLate(since, now time.Time) {
 	p.startWatching(now)
+	p.reported = now
 	if p.presumed && since.Before(p.lastHeard) {
 		p.lastHeard = since
 	}
@@ -235,6 +319,7 @@ func (p *peer) onReportedLate(since, now time.Time) {
 // watchRequest is what the last heartbeat on a link said about watching. Mesh.mu guards it.
 type watchRequest struct {
 	view      uint32
+	missing   int  // see heartbeat.Missing
 	unwatched bool // the peer does not want every heartbeat
 	waiting   bool // the peer has just begun to watch this gateway, and waits for a heartbeat
 }
@@ -242,15 +327,25 @@ type watchRequest struct {
 // onWatchFields handles the fields of a heartbeat from p that concern watching. The caller holds m.mu.
 func (m *Mesh) onWatchFields(p *peer, b heartbeat, now time.Time) {
 	was := p.link.theirs
-	p.link.theirs = watchRequest{b.View, b.Unwatched, was.waiting || (was.unwatched && !b.Unwatched)}
+	p.link.theirs = watchRequest{
+		view:      b.View,
+		missing:   int(b.Missing),
+		unwatched: b.Unwatched,
+		waiting:   was.waiting || (was.unwatched && !b.Unwatched),
+	}
+	wake := p.link.theirs.waiting
 	since := now.Add(-lateAfter - min(p.rtt, HeartbeatInterval)/2)
-	wake := p.link.theirs.waiting || (b.View != m.watch.view && !now.Before(m.watch.allUntil))
 	for id := range slices.Chunk(b.Late, len(gateway.ID{})) {
 		if late := m.peers[gateway.ID(id)]; late != nil {
+			wake = wake || late.unwatched
 			late.onReportedLate(since, now)
 			m.observe(Changed, late)
 		}
-		m.watch.allUntil = now.Add(watchAllFor)
+	}
+	// An overloaded gateway watches all peers only when it misses that many itself.
+	if b.Missing >= ringWatched && m.health.slack() == 0 {
+		wake = wake || !now.Before(m.watch.allUntil)
+		m.watch.watchAll(now.Add(reportLife))
 	}
 	if wake {
 		loop.Wake(m.witnessed)

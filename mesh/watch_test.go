@@ -161,9 +161,9 @@ func TestSixteenGateways(t *testing.T) {
 		r.settle()
 		r.silence(1, 610*time.Millisecond)
 		r.settle()
-		r.silence(7, 860*time.Millisecond) // four of them together with all their watchers
+		r.silence(7, 1260*time.Millisecond) // four of them together with all their watchers; so many get 400 ms more
 		r.settle()
-		r.silence(6, 1060*time.Millisecond) // the survivor waits longer, because it hears nobody
+		r.silence(6, 1260*time.Millisecond) // the survivor waits longer, because it hears nobody
 	})
 }
 
@@ -186,8 +186,8 @@ func TestLargeCluster(t *testing.T) {
 	})
 }
 
-// Heartbeats that arrive 300 ms apart are late only between neighbors in the ring. On any other link they must not keep the
-// cluster watching all peers.
+// Heartbeats that arrive 300 ms apart are late only between neighbors in the ring. Then all gateways watch the sender,
+// but no other gateway, and only the first few times.
 func TestOnlyRingNeighborsAreLate(t *testing.T) {
 	testenv.SkipUnlessLong(t, "needs a cluster of its own")
 	withRing(t, 8, time.Millisecond, func(r *ring) {
@@ -195,14 +195,27 @@ func TestOnlyRingNeighborsAreLate(t *testing.T) {
 		for _, sender := range []int{4, 1} {
 			watcher.mesh.WatchAll()
 			from, to := hosts(r.all[sender]), hosts(watcher)
-			for range 15 {
+			watched, others := 0, 0
+			for range 30 {
 				r.net.CutOneWay(from, to)
 				time.Sleep(298 * time.Millisecond)
 				r.net.Heal(from, to)
 				time.Sleep(2 * time.Millisecond)
+				if !r.all[5].sees(r.all[sender]).Unwatched {
+					watched++
+				}
+				if !bystander.sees(r.all[7]).Unwatched {
+					others++
+				}
 			}
-			if watchesAll := !bystander.sees(r.all[7]).Unwatched; watchesAll != (sender <= 3) {
-				r.t.Errorf("with jitter from gateway %d to gateway 0, a third gateway watches all: %v", sender, watchesAll)
+			if others > 2 { // polls
+				r.t.Errorf("with jitter from gateway %d, a third gateway watches all", sender)
+			}
+			if watched > 12 {
+				r.t.Errorf("jitter from gateway %d keeps other gateways watching: %d", sender, watched)
+			}
+			if reported := watched > 2; reported != (sender <= 3) {
+				r.t.Errorf("jitter from gateway %d is reported: %v", sender, reported)
 			}
 		}
 	})
@@ -289,7 +302,7 @@ func TestPartitionAroundGateway(t *testing.T) {
 	withRing(t, 16, time.Millisecond, func(r *ring) {
 		at := time.Now()
 		r.net.Cut(hosts(r.all[:7]...), hosts(r.all[7:]...))
-		for ; time.Since(at) < 900*time.Millisecond; time.Sleep(10 * time.Millisecond) {
+		for ; time.Since(at) < 1300*time.Millisecond; time.Sleep(10 * time.Millisecond) {
 			for i, g := range r.all {
 				if g.count(mesh.Down, nil, at) == 0 {
 					continue
@@ -332,7 +345,7 @@ func TestSilenceAtEveryPhase(t *testing.T) {
 	testenv.SkipUnlessLong(t, "starts 24 clusters")
 	for _, latency := range []time.Duration{500 * time.Microsecond, 40 * time.Millisecond} {
 		for phase := range 4 {
-			for victims, limit := range map[int]time.Duration{1: 600, 8: 850, 15: 1050} {
+			for victims, limit := range map[int]time.Duration{1: 600, 8: 1250, 15: 1250} {
 				withRing(t, 16, latency, func(r *ring) {
 					time.Sleep(time.Duration(phase) * HeartbeatInterval / 4)
 					r.silence(victims, limit*time.Millisecond+5*latency)
@@ -340,4 +353,15 @@ func TestSilenceAtEveryPhase(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Most gateways lose their links to a peer, among them all its watchers. One witness that hears the peer is enough.
+func TestOneWitnessAmongMany(t *testing.T) {
+	testenv.SkipUnlessLong(t, "starts 16 gateways")
+	withRing(t, 16, time.Millisecond, func(r *ring) {
+		at := time.Now()
+		r.net.Cut(hosts(r.all[0]), hosts(slices.Concat(r.all[1:8], r.all[9:])...))
+		time.Sleep(10 * time.Second)
+		r.wantDown(0, at)
+	})
 }

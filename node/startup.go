@@ -152,7 +152,9 @@ func (n *Node) openMesh(s *startup) error {
 		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
 		Advertise: n.membership.MeshPublic, AddrsChanged: n.onAddrsChanged,
 		States: map[string]mesh.State{
-			replication.State: n.store, "sessions": n.sessions.Table(), problem.State: n.problems.Board(),
+			replication.State: n.store,
+			"sessions":        mesh.Stream(n.sessions.Table()),
+			problem.State:     n.problems.Board(),
 		},
 		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
 		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData,

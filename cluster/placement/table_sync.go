@@ -180,19 +180,53 @@ func (t *Table) missing(known map[writer]wireWriter) (w []wireWriter) {
 		if ok && from >= t.published(c) && !awaited {
 			continue
 		}
-		if c.writer == t.self { // an unpublished row may have replaced a row that the peer lacks
-			t.publish()
-		}
-		m := wireWriter{
-			Node: c.node[:], Incarnation: c.incarnation, From: from, To: max(from, c.head), More: t.isNewer(c),
-		}
-		for r := c.last; r != nil && r.seq > from; r = r.previous {
-			m.Rows = append(m.Rows, wireOf(r))
-		}
-		slices.Reverse(m.Rows)
-		w = append(w, m)
+		w = append(w, t.rowsAfter(c, from))
 	}
 	return w
+}
+
+// rowsAfter returns copies of a writer's rows after a sequence number. t.mu is held.
+func (t *Table) rowsAfter(c *writerRows, from uint64) wireWriter {
+	if c.writer == t.self { // an unpublished row may have replaced a row that the peer lacks
+		t.publish()
+	}
+	w := wireWriter{Node: c.node[:], Incarnation: c.incarnation, From: from, To: max(from, c.head), More: t.isNewer(c)}
+	for r := c.last; r != nil && r.seq > from; r = r.previous {
+		w.Rows = append(w.Rows, wireOf(r))
+	}
+	slices.Reverse(w.Rows)
+	return w
+}
+
+// Mark returns the incarnation and the sequence number of the last row that this gateway has published.
+func (t *Table) Mark() [2]uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mark()
+}
+
+func (t *Table) mark() [2]uint64 {
+	return [2]uint64{t.self.incarnation, t.published(t.writers[t.self])}
+}
+
+// Since returns this gateway's rows after a [Table.Mark] as parts for Merge, and the mark after them. The caller owns
+// the parts.
+func (t *Table) Since(mark [2]uint64) (parts [][]byte, next [2]uint64) {
+	var rows []wireWriter
+	t.mu.Lock()
+	switch incarnation, seq := mark[0], mark[1]; {
+	case incarnation != t.self.incarnation:
+		rows = append(rows, t.rowsAfter(t.writers[t.self], 0))
+	case mark != t.mark():
+		rows = append(rows, t.rowsAfter(t.writers[t.self], seq))
+	}
+	next = t.mark()
+	t.mu.Unlock()
+	for _, w := range splitRows(rows) {
+		part, _ := encoder.Marshal(w) // never fails: bytes and numbers
+		parts = append(parts, part)
+	}
+	return parts, next
 }
 
 // splitRows splits rows into parts of at most maxRows.

@@ -48,7 +48,7 @@ func TestLabVersions(t *testing.T) {
 	two(b)
 	lab.Eventually(recoverLimit, "a link that talks the common version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool {
-			return g.Name == "b" && g.Protocol == 5 && g.Format == 1
+			return g.Name == "b" && g.Protocol == 6 && g.Format == 1
 		})
 	})
 	if s := a.Status(); s.Protocol != "5-6" || s.Format != 2 || !slices.Equal(s.Older, []string{"b"}) {
@@ -77,7 +77,7 @@ func TestLabVersions(t *testing.T) {
 	logged(a, `msg="next is written" value=green`)
 	logged(c, `msg="next is known" all="next green, gateway green, setting green"`)
 	lab.Eventually(recoverLimit, "a link that talks the new version", func() bool {
-		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 6 })
+		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 7 })
 	})
 	b.Stop()
 	b.Update(false)

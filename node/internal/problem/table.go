@@ -106,7 +106,7 @@ func New(cfg Config) *Table {
 }
 
 // Board returns the state that the mesh must replicate under the name [State].
-func (t *Table) Board() mesh.State { return t.board }
+func (t *Table) Board() mesh.Stream { return t.board }
 
 // Watch adds checks. Those of scope Gateway run every few seconds, one at a time. Those of scope Cluster run only when
 // the table is read, possibly concurrently.

@@ -80,6 +80,7 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	for _, v := range s.cfg.Virtual.All() {
 		m.Virtual[v.Addr.String()] = v.Holder == s.self
 	}
+	m.MeshSent = r.Mesh.SentBytes()
 	m.Store = s.storeMetrics()
 	var err error
 	if m.Peers, err = s.peerMetrics(r, m.Sessions.Losses); err != nil {

@@ -73,6 +73,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	out.sessions(c.Sessions)
 	out.store(c.Store)
 	out.peers(c.Peers)
+	out.count("mesh_sent_bytes_total", "TCP and UDP payload sent to other gateways by gossip and mesh links.", c.MeshSent)
 	out.networks(c.Networks)
 	out.names(c.DNS)
 	out.devices(c.Devices)
@@ -148,6 +149,7 @@ type Snapshot struct {
 	Alerts   Alerts
 	FlowLog  FlowLog
 	Peers    []Peer // all other members, alive or not
+	MeshSent uint64 // bytes
 	Networks []api.Network
 	Devices  []Device // nil unless requested
 }
