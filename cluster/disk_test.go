@@ -120,6 +120,7 @@ func TestBallast(t *testing.T) {
 	d := newFakeDisk(150 << 20)
 	cfg := Config{Dir: dir, Node: testNode(0), Disk: d.measure}
 	s, stop := start(t, cfg)
+	t.Cleanup(stop) // in case the test is skipped
 	check(t, s.SetSettings(context.Background(), map[string][]byte{"a": {1}}))
 	path := filepath.Join(dir, disk.BallastFile)
 	size := func() int64 {

@@ -37,6 +37,7 @@ jobs:
           init-shell: none
       - name: The publisher's values are set
         run: "! grep '^[A-Z_]*=$' packaging/publisher.env"
+      - run: sudo apt-get update && sudo apt-get install -y netavark # buildah needs it
       - run: sudo --preserve-env=COSIGN_PRIVATE_KEY,COSIGN_PASSWORD env "PATH=$PATH" packaging/release.sh
         env:
           COSIGN_PRIVATE_KEY: ${{ secrets.COSIGN_PRIVATE_KEY }}

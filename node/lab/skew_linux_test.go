@@ -51,10 +51,10 @@ func TestLabVersions(t *testing.T) {
 			return g.Name == "b" && g.Protocol == 6 && g.Format == 1
 		})
 	})
-	if s := a.Status(); s.Protocol != "5-6" || s.Format != 2 || !slices.Equal(s.Older, []string{"b"}) {
+	if s := a.Status(); s.Protocol != "6-7" || s.Format != 2 || !slices.Equal(s.Older, []string{"b"}) {
 		t.Errorf("a: %+v", s)
 	}
-	if s := b.Status(); s.Protocol != "5" || s.Format != 1 || len(s.Older) > 0 {
+	if s := b.Status(); s.Protocol != "6" || s.Format != 1 || len(s.Older) > 0 {
 		t.Errorf("b: %+v", s)
 	}
 	write(a, "green")

@@ -54,7 +54,9 @@ func TestMain(m *testing.M) {
 	if !testenv.Long() {
 		access.PasswordMemory, agefile.WorkFactor = 64, 10
 	}
-	testenv.Oversubscribe()
+	if filepath.Base(os.Args[0]) != "gatemesh" && !slowSystemCalls() {
+		testenv.Oversubscribe()
+	}
 	testscript.Main(m, map[string]func(){
 		"gatemesh": func() {
 			// The host names in scripts are made up. What the machine's resolver says of them must not matter.
@@ -64,6 +66,18 @@ func TestMain(m *testing.M) {
 			os.Exit(cli.Main(os.Args, os.Stdout, os.Stderr))
 		},
 	})
+}
+
+// slowSystemCalls reports whether system calls are emulated, as in a sandbox. Then one script keeps a core busy, and
+// further scripts would delay the heartbeats of its gateways.
+func slowSystemCalls() bool {
+	fastest := time.Hour
+	for range 100 {
+		began := time.Now()
+		os.Getppid()
+		fastest = min(fastest, time.Since(began))
+	}
+	return fastest > 2*time.Microsecond
 }
 
 // inNamespace returns a command that runs in a new network namespace. It needs root on Linux, unshare and ip.
