@@ -156,13 +156,16 @@ func statusText(st api.Status, o api.Overview) string {
 			o.Problems = append(o.Problems, api.GatewayProblem{Check: c})
 		}
 	}
-	for _, p := range o.Problems {
+	for _, p := range foldProblems(o.Problems) {
 		if p.Gateway != "" && p.Gateway != st.Gateway {
 			p.Text = "at " + p.Gateway + ": " + p.Text
 		}
 		row(problem.Severity(p.Result == api.Fail), "%s [%s]", p.Text, p.Name)
 		if p.Hint != "" {
 			row("", "hint: %s", p.Hint)
+		}
+		for _, line := range p.othersText() {
+			row("", "%s", line)
 		}
 	}
 	return b.String()
@@ -361,17 +364,22 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 	return append(first, checks...), nil
 }
 
-// checksText formats one line per check, and another for its hint.
+// checksText formats one line per check, and another for its hint. Repeated problems are folded.
 func checksText(checks []api.Check) string {
 	width := 0
+	var all []api.GatewayProblem
 	for _, k := range checks {
+		all = append(all, api.GatewayProblem{Check: k})
 		width = max(width, len(k.Name))
 	}
 	var b strings.Builder
-	for _, k := range checks {
+	for _, k := range foldProblems(all) {
 		fmt.Fprintf(&b, "%-4s  %-*s  %s\n", k.Result, width, k.Name, k.Text)
 		if k.Hint != "" && k.Result != api.OK {
 			fmt.Fprintf(&b, "%-4s  %-*s  hint: %s\n", "", width, "", k.Hint)
+		}
+		for _, line := range k.othersText() {
+			fmt.Fprintf(&b, "%-4s  %-*s  %s\n", "", width, "", line)
 		}
 	}
 	return b.String()
