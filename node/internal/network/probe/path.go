@@ -510,7 +510,7 @@ func checkLinks(all []path, mtu int) []api.Check {
 			fmt.Sprintf("raise the MTU of that link; if devices use it too, give them `MTU = %d`", least))}
 	case len(fit) > 0:
 		return []api.Check{
-			problem.Passed("MTU", "packets of %d bytes pass to and from %s", mtu, strings.Join(fit, ", ")),
+			problem.Passed("MTU", "packets of %d bytes pass to and from %s", mtu, api.NameFew(fit)),
 		}
 	}
 	return nil
