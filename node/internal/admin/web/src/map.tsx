@@ -1,4 +1,5 @@
 // The map of the cluster: links on the left, gateways in the middle, and networks and branches on the right.
+// A large cluster has too many links to draw, so its map is a grid of tiles.
 import { useState } from "preact/hooks"
 import { urlOf } from "./api"
 import { useBranches } from "./branches"
@@ -7,7 +8,7 @@ import { More } from "./form"
 import { count, duration, names, number } from "./format"
 import { gateways, overview, useRead } from "./live"
 import { deviceLink } from "./route"
-import { byName, colourOf } from "./series"
+import { byName, colourOf, groups, isLarge } from "./series"
 import type { Device, Exit, Gateway, GatewayLink as Link, Network } from "./types"
 import { Card, type Children, State, Table, type Tone, Trouble } from "./ui"
 
@@ -66,29 +67,42 @@ export function ClusterMap({ state }: { state: (g: Gateway) => Children }) {
     many = all.length > fewGateways
   const selected = [chosen, overview.value.data?.status.id].find(id => id && rows.has(id)) ?? all[0].id
   const Box = many ? "button" : "div"
+  const node = (g: Gateway) => (
+    <li key={g.id}>
+      <Box class="node" {...(many && { "aria-pressed": g.id == selected, onClick: () => setChosen(g.id) })}>
+        <b title={g.name}>
+          <i style={{ color: colourOf(g.name) }} />
+          {g.name}
+        </b>
+        <small>
+          {state(g)}
+          {g.site && (!isLarge() || groups.value.length == 1) && <span class="md"> · {g.site}</span>}
+        </small>
+        {isLarge() && g.state == "alive" && <LinksOf id={g.id} links={links} selected={selected} />}
+      </Box>
+    </li>
+  )
   return (
     <Card title="Map" lead={read.data ? summary(links) + (many ? " Choose a gateway to see its round trips." : "") : "Loading…"}>
       {read.error?.code != "unreachable" && <Trouble error={read.error} />}
-      <div class={`map ${many ? "many" : ""} ${all.length > 1 ? "linked" : ""} ${routed ? "routed" : ""}`}>
-        {all.length > 1 && <Arcs links={links} rows={rows} selected={many ? selected : undefined} />}
-        <ul aria-label="Gateways">
-          {all.map(g => (
-            <li key={g.id}>
-              <Box class="node" {...(many && { "aria-pressed": g.id == selected, onClick: () => setChosen(g.id) })}>
-                <b title={g.name}>
-                  <i style={{ color: colourOf(g.name) }} />
-                  {g.name}
-                </b>
-                <small>
-                  {state(g)}
-                  {g.site && <span class="md"> · {g.site}</span>}
-                </small>
-              </Box>
-            </li>
+      {isLarge() ? (
+        <div class="map tiles">
+          {groups.value.map(([group, members]) => (
+            <>
+              <h3>{group}</h3>
+              <ul aria-label={group}>{all.filter(g => members.includes(g.name)).map(node)}</ul>
+            </>
           ))}
-        </ul>
-        {routed && <Networks networks={networks} branches={branches} rows={rows} selected={many ? selected : undefined} />}
-      </div>
+          {routed && <h3>Networks and branches</h3>}
+          {routed && <Networks networks={networks} branches={branches} rows={rows} />}
+        </div>
+      ) : (
+        <div class={`map ${many ? "many" : ""} ${all.length > 1 ? "linked" : ""} ${routed ? "routed" : ""}`}>
+          {all.length > 1 && <Arcs links={links} rows={rows} selected={many ? selected : undefined} />}
+          <ul aria-label="Gateways">{all.map(node)}</ul>
+          {routed && <Networks networks={networks} branches={branches} rows={rows} selected={many ? selected : undefined} />}
+        </div>
+      )}
       {(networks.length > maxNetworks || total > maxBranches) && (
         <a href="#/networks">
           {names(
@@ -106,6 +120,24 @@ export function ClusterMap({ state }: { state: (g: Gateway) => Children }) {
         </More>
       )}
     </Card>
+  )
+}
+
+/** Shows a gateway's link to the selected gateway, and counts its links to running gateways that are not direct. */
+function LinksOf({ id, links, selected }: { id: string; links: Link[]; selected: string }) {
+  const own = links.filter(l => touches(l, id)),
+    link = id != selected && own.find(l => touches(l, selected))
+  const absent = gateways.value.filter(g => g.state != "alive"),
+    faults = own.filter(l => l.state != "direct" && l.state != "unknown" && !absent.some(g => touches(l, g.id))).length
+  return (
+    <>
+      {link && <small title={stateOf(link)}>{[roundTrip(link), linkStates[link.state][1]].filter(Boolean).join(" · ")}</small>}
+      {faults > 0 && (
+        <small>
+          <State tone="warn">{count(faults, "link")} not direct</State>
+        </small>
+      )}
+    </>
   )
 }
 

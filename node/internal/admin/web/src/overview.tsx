@@ -1,4 +1,5 @@
 // The overview: the cluster's health and failover assessment.
+import { useState } from "preact/hooks"
 import { advises } from "./advice"
 import { may, urlOf } from "./api"
 import { Presences } from "./branches"
@@ -12,8 +13,8 @@ import { AddGateway } from "./joining"
 import { firing, isDemo, overview, problems, useRead } from "./live"
 import { Plots } from "./plot"
 import { around, historyLink } from "./route"
-import { bandsOf, lastDaySamples, marksOf } from "./series"
-import type { GatewayLoss, History, LoadSample, Migration, Overview } from "./types"
+import { bandsOf, byName, isLarge, lastDaySamples, marksOf } from "./series"
+import type { Gateway, GatewayLoss, History, LoadSample, Migration, Overview } from "./types"
 import {
   Advice,
   Card,
@@ -64,8 +65,11 @@ export function OverviewPage() {
           <Problems />
           <Presences o={o} />
           <Load o={o} load={load} history={history} />
-          <Card title="Gateways" actions={may.view() && <a href="#/gateways">Map and details</a>}>
-            <GatewayTable o={o} />
+          <Card
+            title="Gateways"
+            lead={isLarge() ? "Those that need attention are first, then the fullest." : undefined}
+            actions={may.view() && <a href="#/gateways">Map and details</a>}>
+            {isLarge() ? <NotableGateways o={o} /> : <GatewayTable o={o} rows={o.gateways ?? []} />}
           </Card>
           <Card title="Failovers and moves" actions={<a href="#/history">Full history</a>}>
             <Moves moves={movesOf(o, history)} />
@@ -250,9 +254,31 @@ function IfItDied({ loss, because }: { loss?: GatewayLoss; because: string }) {
   )
 }
 
-const GatewayTable = ({ o }: { o: Overview }) => (
+const maxNotable = 10
+
+/** Lists the gateways that need attention first, and then the fullest. The rest are shown on request. */
+function NotableGateways({ o }: { o: Overview }) {
+  const [expanded, setExpanded] = useState(false)
+  const rank = (g: Gateway) =>
+    g.state != "alive"
+      ? 3
+      : g.draining || g.read_only || g.probe_state == "failing" || o.losses?.some(l => l.gateway == g.name && !l.safe)
+        ? 2
+        : g.sessions / (g.capacity || 1)
+  const rows = o.gateways!.toSorted((a, b) => rank(b) - rank(a) || byName(a.name, b.name))
+  return (
+    <>
+      <GatewayTable o={o} rows={expanded ? rows : rows.slice(0, maxNotable)} />
+      <button aria-expanded={expanded} onClick={() => setExpanded(!expanded)}>
+        {expanded ? "Show fewer" : `Show all ${rows.length}`}
+      </button>
+    </>
+  )
+}
+
+const GatewayTable = ({ o, rows }: { o: Overview; rows: Gateway[] }) => (
   <Table
-    rows={o.gateways ?? []}
+    rows={rows}
     id={g => g.id}
     columns={[
       {

@@ -1,9 +1,10 @@
 // Plots of devices and traffic, stacked by gateway, with their events and values.
-import { useLayoutEffect, useRef, useState } from "preact/hooks"
+import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks"
 import { Canvas, margin } from "./canvas"
+import { More } from "./form"
 import { clock, dayOfYear, duration, names, number, percent, rate, seconds } from "./format"
 import { around, historyLink, params } from "./route"
-import { type Band, isMissing, type Mark, type Measure, type Sample, total } from "./series"
+import { type Band, grouped, isMissing, type Mark, type Measure, type Sample, total } from "./series"
 import type { Children } from "./ui"
 
 interface PlotsProps {
@@ -76,6 +77,7 @@ function useWidth() {
 function Plot(props: PlotProps) {
   const { samples, bands, measure, pointed, live } = props
   const [ref, width] = useWidth()
+  const drawn = useMemo(() => grouped(bands, samples, measure), [bands, samples])
   const index =
     pointed !== undefined
       ? indexOfBest(samples, s => -Math.max(s.from - pointed, pointed - s.to, 0))
@@ -85,7 +87,7 @@ function Plot(props: PlotProps) {
   const sample = samples[index],
     known = sample[measure].size > 0,
     sum = known ? formats[measure](total(sample[measure])) : "No data"
-  const values = bands.map(b => `${b.name} ${valueOf(b, sample, measure)}`),
+  const values = drawn.bands.map(b => `${b.name} ${valueOf(b, drawn.samples[index], measure)}`),
     events = props.marks.filter(m => m.time >= sample.from && m.time < sample.to).map(m => m.label)
   const text = [`${periodOf(sample)}: ${sum}`, values.join(", "), ...new Set(events)].join("; ")
   return (
@@ -98,22 +100,31 @@ function Plot(props: PlotProps) {
         <b>{sum}</b> {known && props.details[measure]!(sample)}
       </p>
       <div ref={ref} class="plot">
-        {width > 0 && <Drawing {...props} width={width} index={index} text={text} />}
+        {width > 0 && <Drawing {...props} drawn={drawn} width={width} index={index} text={text} />}
       </div>
-      <ul class="legend">
-        {bands.map(b => (
-          <li key={b.name} class={isMissing(b, sample, measure) ? "missing" : ""}>
-            <i style={{ color: b.colour }} />
-            <span>{b.name}</span> <b>{valueOf(b, sample, measure)}</b>
-          </li>
-        ))}
-      </ul>
+      <Legend bands={drawn.bands} sample={drawn.samples[index]} measure={measure} />
+      {drawn.bands.length < bands.length && (
+        <More label="Each gateway">
+          <Legend bands={bands} sample={sample} measure={measure} />
+        </More>
+      )}
     </section>
   )
 }
 
+const Legend = ({ bands, sample, measure }: { bands: Band[]; sample: Sample; measure: Measure }) => (
+  <ul class="legend">
+    {bands.map(b => (
+      <li key={b.name} class={isMissing(b, sample, measure) ? "missing" : ""}>
+        <i style={{ color: b.colour }} />
+        <span>{b.name}</span> <b>{valueOf(b, sample, measure)}</b>
+      </li>
+    ))}
+  </ul>
+)
+
 /** The plot itself. For keyboards and screen readers it is a slider over the samples, with `text` as its value. */
-function Drawing(props: PlotProps & { width: number; index: number; text: string }) {
+function Drawing(props: PlotProps & { drawn: ReturnType<typeof grouped>; width: number; index: number; text: string }) {
   const { samples, measure, since, until, width, index, live, onPoint, onZoom } = props
   const inner = width - margin.left - margin.right,
     span = until - since,
@@ -176,7 +187,7 @@ function Drawing(props: PlotProps & { width: number; index: number; text: string
             </div>
           ))}
         </Layer>
-        <Canvas {...props} format={formats[measure]} height={live || width < 500 ? 180 : 220} />
+        <Canvas {...props} {...props.drawn} format={formats[measure]} height={live || width < 500 ? 180 : 220} />
         <Layer>
           {props.changes?.map(time => (
             <i class="change" style={{ left: x(time) + "px" }} />

@@ -1,4 +1,5 @@
 // The data of the plots: samples by gateway, the gateways' colours, and the events to mark.
+import { computed } from "@preact/signals"
 import { gateways } from "./live"
 import type { History, HistoryEvent, Line, LoadSample, Shares } from "./types"
 
@@ -96,10 +97,33 @@ export const byName = (a: string, b: string) => a.localeCompare(b, "en", { numer
 /** The number of --series variables in plots.css. */
 const colours = 16
 
-/** Returns a gateway's CSS colour, which is the same in all views. `former` lists gateways that are no longer members. */
+const colourAt = (index: number) => `var(--series-${Math.max(0, index) % colours})`
+
+/** Reports whether there are more gateways than colours. Plots and the map then show them in groups. */
+export const isLarge = () => gateways.value.length > colours
+
+/** The names of the gateways in each group. The groups are the sites, unless there are too many or too few of those. */
+export const groups = computed(() => {
+  const sites = new Set(gateways.value.map(g => g.site)).size,
+    all = new Map<string, string[]>()
+  for (const g of gateways.value.toSorted((a, b) => byName(a.site, b.site))) {
+    const group = sites == 1 || sites >= colours ? "All gateways" : g.site || "No site"
+    all.set(group, [...(all.get(group) ?? []), g.name])
+  }
+  return [...all]
+})
+
+/** Returns an index of `groups`. Former gateways follow the last group. */
+function groupOf(name: string) {
+  const index = groups.value.findIndex(([, members]) => members.includes(name))
+  return index < 0 ? groups.value.length : index
+}
+
+/** Returns the CSS colour of a gateway or its group. `former` lists gateways that are no longer members. */
 export function colourOf(name: string, former: string[] = []) {
+  if (isLarge()) return colourAt(groupOf(name))
   const members = gateways.value.map(g => g.name).sort(byName)
-  return `var(--series-${Math.max(0, [...members, ...former].indexOf(name)) % colours})`
+  return colourAt([...members, ...former].indexOf(name))
 }
 
 /** One gateway in a plot. Between `since` and `until` it was a member, so a sample without it is missing data. */
@@ -132,6 +156,25 @@ export const deviceBands = (samples: Sample[]) =>
   bandsOf(samples)
     .filter(b => samples.some(s => s.traffic.has(b.name)))
     .map(b => ({ ...b, since: Infinity }))
+
+/** Returns the bands and samples to draw. In a large cluster, it sums them by group unless each band can have its own colour. */
+export function grouped(bands: Band[], samples: Sample[], measure: Measure) {
+  if (!isLarge()) return { bands, samples }
+  if (bands.length <= colours) return { bands: bands.map((b, i) => ({ ...b, colour: colourAt(i) })), samples }
+  const sums = [...groups.value.map(([name]) => name), "Former gateways"].flatMap((name, i) => {
+    const parts = bands.filter(b => groupOf(b.name) == i),
+      since = Math.min(...parts.map(b => b.since)),
+      until = Math.max(...parts.map(b => b.until))
+    return parts.length ? { name, colour: colourAt(i), since, until, parts } : []
+  })
+  function summed(shares: Map<string, number>) {
+    const out = new Map<string, number>()
+    for (const { name, parts } of sums)
+      for (const b of parts) if (shares.has(b.name)) out.set(name, (out.get(name) ?? 0) + shares.get(b.name)!)
+    return out
+  }
+  return { bands: sums, samples: samples.map(s => ({ ...s, [measure]: summed(s[measure]) })) }
+}
 
 export const isMissing = (band: Band, s: Sample, measure: Measure) =>
   !s[measure].has(band.name) && s.from >= band.since && s.to <= band.until

@@ -4,7 +4,7 @@ import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/ho
 import { encode } from "uqr"
 import { fields, placeOf, type Advised } from "./advice"
 import { capitalWord, moment, number, relative, sentence } from "./format"
-import { goneSince, type Read } from "./live"
+import { gateways, goneSince, type Read } from "./live"
 import type { Part } from "./types"
 
 export type Children = ComponentChildren
@@ -127,12 +127,26 @@ export interface Finding extends Advised {
   text: string
   name?: string // of the subject
   code?: string // of a problem
+  subject?: string // of a problem; "others" if it only counts further problems
   action?: Children
 }
 
+/** With more gateways and more findings of one code than this, those findings are folded under the first. */
+const maxRepeats = 4
+
+const folded = (checks: Finding[]) =>
+  checks.flatMap(c => {
+    const alike = checks.filter(other => c.code && other.code == c.code && other.subject != "others")
+    return Math.min(alike.length, gateways.value.length) <= maxRepeats || !alike.includes(c)
+      ? [[c]]
+      : c == alike[0]
+        ? [alike]
+        : []
+  })
+
 export const Checks = ({ checks }: { checks: Finding[] }) => (
   <ul class="list">
-    {checks.map(c => (
+    {folded(checks).map(([c, ...rest]) => (
       <li class={"finding " + (c.result == "skip" ? "idle" : c.result)}>
         <Icon name={c.result == "ok" || c.result == "warn" ? c.result : c.result == "skip" ? "idle" : "fail"} />
         <div>
@@ -144,6 +158,12 @@ export const Checks = ({ checks }: { checks: Finding[] }) => (
             <small>
               <Advice of={c} />
             </small>
+          )}
+          {rest.length > 0 && (
+            <details>
+              <summary>{rest.length} more like this</summary>
+              <Checks checks={rest.map(r => ({ ...r, code: "", hint: r.hint == c.hint ? "" : r.hint }))} />
+            </details>
           )}
         </div>
         {c.action}
