@@ -14,6 +14,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"gatemesh/internal/testenv"
+
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/tun"
 )
@@ -221,6 +223,7 @@ func TestSharedTableReportsFailures(t *testing.T) {
 }
 
 func TestSharedTableKeepsLookupsAndTCPOutside(t *testing.T) {
+	testenv.NeedAddress(t, "127.0.0.2")
 	f, h := openFake(t)
 	check(t, h.keepOutside(&h.lookups, netip.MustParseAddr("9.9.9.9")))
 	check(t, h.Apply(sharedSettings()))
