@@ -29,6 +29,14 @@ $capacity <<END
 3162 108
 END
 
+# From TestCostOfEachGatewayIsBounded: gateways, and kB/s of each while idle and with four rekeys a second.
+$mesh <<END
+3   3.1  6.6
+10  4.6  8.7
+30  4.2  8.9
+60  4.2  8.0
+END
+
 unset key
 set border 3
 set tics nomirror out
@@ -41,6 +49,14 @@ set label 1 "limit of the benchmark" at 60,107
 plot [0:3300] [0:125] 100 dashtype 2 linecolor "gray40", \
 	$capacity with linespoints pointtype 7 pointsize 0.5 linewidth 2 linecolor rgb 0x2a6fb0
 unset label 1
+
+set output "docs/images/mesh-cost.svg"
+set xlabel "gateways"
+set ylabel "kB/s that each gateway sends"
+set key bottom right
+plot [0:63] [0:10] $mesh using 1:3 title "with 480 devices" with linespoints pointtype 7 linewidth 2 linecolor rgb 0x2a6fb0, \
+	$mesh using 1:2 title "idle" with linespoints pointtype 7 linewidth 2 linecolor rgb 0x9aa3ad
+unset key
 
 set terminal svg size 720,200 font "sans-serif,13" background "white"
 set output "docs/images/power-cut.svg"

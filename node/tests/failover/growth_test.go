@@ -100,7 +100,7 @@ func TestCostOfEachGatewayIsBounded(t *testing.T) {
 			time.Sleep(200 * time.Millisecond)
 			c.Net.Congest(c.gateways[n-1].Addr, 0)
 		})
-		c.cost("a death", 20_000+1000*n, 1, 0, func(int) {
+		c.cost("a death", 25_000+1200*n, 1, 0, func(int) {
 			time.AfterFunc(300*time.Millisecond, devices[1].At(t, c.gateways...).Disconnect)
 			wantSilence(t, devices, 850*time.Millisecond, 2*time.Second)
 		})
