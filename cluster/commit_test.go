@@ -89,7 +89,7 @@ func TestPipeline(t *testing.T) {
 	})
 }
 
-// When a group fails, so does the one on top of it, and the store accepts no more writes.
+// When a group fails, so does the one on top of it, and the store accepts no more writes. It keeps running.
 func TestPipelineFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, ran := hold(t)
@@ -109,16 +109,17 @@ func TestPipelineFails(t *testing.T) {
 				t.Errorf("a write on top of one that failed: %v", err)
 			}
 		}
-		if err := <-ran; !errors.Is(err, broken) {
-			t.Errorf("committer: %v", err)
-		}
-		if err := <-h.put("d", "a", true); !errors.Is(err, ErrClosed) {
+		if err := <-h.put("d", "a", true); !errors.Is(err, broken) {
 			t.Errorf("after a failure: %v", err)
 		}
 		if told != 1 {
 			t.Errorf("subscribers heard of %d writes, one was durable", told)
 		}
+		if len(ran) > 0 {
+			t.Error("the committer has ended")
+		}
 		check(t, h.Close())
+		check(t, <-ran)
 	})
 }
 

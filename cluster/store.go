@@ -414,8 +414,8 @@ func (s *Store) unlessReadOnly(run func(*tx) error) func(*tx) error {
 	}
 }
 
-// Refusal returns the [ReadOnlyReason] or *ReadOnlyError with which a write would fail now, nil if there is none. It
-// reads nothing from disk.
+// Refusal returns the [ReadOnlyReason], *ReadOnlyError or *FaultError with which a write would fail now, nil if there
+// is none. It reads nothing from disk.
 func (s *Store) Refusal() error {
 	if e := s.readOnlyReason.Load(); e != nil {
 		return e
@@ -436,7 +436,7 @@ var (
 		"address pool is full")
 	// ErrNoPool says that the settings "pool" and "ula" are missing or invalid.
 	ErrNoPool = errors.New("cluster has no address pool")
-	// ErrReadOnly says that writes are refused. See [ReadOnlyError] and [ReadOnlyReason].
+	// ErrReadOnly says that writes are refused. See [ReadOnlyError], [FaultError] and [ReadOnlyReason].
 	ErrReadOnly = disk.ErrReadOnly
 	// ErrEvicted says that a gateway was evicted; its key is never admitted again.
 	ErrEvicted = errors.New("gateway was evicted")
@@ -444,10 +444,11 @@ var (
 	ErrForgotten = errors.New("gateway was removed")
 )
 
-// Errors of opening a store and of a full disk.
+// Errors of opening a store and of a disk that refuses writes.
 type (
 	InUseError    = disk.InUseError
 	ReadOnlyError = disk.ReadOnlyError
+	FaultError    = disk.FaultError
 	DamageError   = disk.DamageError
 )
 

@@ -143,7 +143,7 @@ func (n *Node) openStore() (err error) {
 	}
 	n.self = gateway.IDOf(n.key.Public().(ed25519.PublicKey))
 	n.store, err = cluster.Open(cluster.Config{
-		Dir: store, Node: n.self, Identity: n.key, Now: cfg.Now, Disk: cfg.Disk,
+		Dir: store, Node: n.self, Identity: n.key, Now: cfg.Now, Disk: cfg.Disk, ProbeDisk: cfg.ProbeDisk,
 		Log: n.log.With("component", "cluster"),
 	})
 	if err != nil {

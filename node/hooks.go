@@ -25,8 +25,10 @@ type Hooks struct {
 	Host          string // identifies the machine; gateways with the same Host fail together
 	Now           func() time.Time
 	// returns the free and total bytes of the store's volume
-	Disk    func(dir string) (free, total uint64, err error)
-	Control net.Listener // replaces the control socket
+	Disk func(dir string) (free, total uint64, err error)
+	// is called before each commit of the store, and may block or fail in place of the disk
+	ProbeDisk func() error
+	Control   net.Listener // replaces the control socket
 
 	// The way to other gateways.
 	Network        mesh.Network

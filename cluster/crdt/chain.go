@@ -44,12 +44,12 @@ func ReadEpochs(r Reader) (e Epochs, err error) {
 // EpochsAfter returns the epochs after a commit that has written MetaEpochs. It may be called only by
 // [Schema.Committed].
 func (s *Store) EpochsAfter(commit Overlay) (Epochs, error) {
-	txn, err := s.begin()
+	r, err := s.begin()
 	if err != nil {
 		return Epochs{}, err
 	}
-	defer txn.Discard()
-	return ReadEpochs(layered{over: commit, below: Snapshot{txn}})
+	defer r.Close()
+	return ReadEpochs(layered{over: commit, below: Snapshot{r.Txn}})
 }
 
 func (stored *storedEpochs) chain(r Reader) (epoch.Chain, error) {

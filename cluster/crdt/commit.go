@@ -6,12 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"runtime"
-	"sync/atomic"
+	"slices"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
-
-	"gatemesh/internal/loop"
+	"gatemesh/cluster/disk"
 )
 
 const (
@@ -43,8 +41,8 @@ func newRequest(run func(*Tx) error) *request {
 }
 
 // Run is the committer. It groups waiting writes, up to MaxGroup, commits them as one synced transaction, and then
-// notifies subscribers and writers. It returns nil when ctx is done or the store is closed, and an error after a
-// failed commit, which makes the store unusable. It may be called once.
+// notifies subscribers and writers. It returns nil when ctx is done or the store is closed, and an error if
+// maintenance fails. A disk that hangs or fails does not end Run; see unsaved.go. It may be called once.
 func (s *Store) Run(ctx context.Context) error {
 	if s.enter() != nil {
 		return nil // already closed
@@ -60,19 +58,23 @@ func (s *Store) Run(ctx context.Context) error {
 	defer timer.Stop()
 	look := s.volume.NextCheck()
 	for {
-		var err error
 		select {
 		case <-ctx.Done():
-			return p.drain()
+			p.drain()
+			return nil
 		case <-s.closing:
-			return p.drain()
+			p.drain()
+			return nil
 		case r := <-p.inlet():
 			p.apply(r)
 			p.gather()
-		case err = <-p.committed:
-			if err = p.finish(err); err == nil {
-				p.gather()
-			}
+		case err := <-p.committed:
+			p.finish(err)
+			p.gather()
+		case <-p.faulty():
+			p.giveUp()
+		case err := <-p.late.done:
+			p.land(err)
 		case <-s.raise:
 			p.apply(newRequest(nil))
 		case <-look:
@@ -81,13 +83,8 @@ func (s *Store) Run(ctx context.Context) error {
 			look = s.volume.NextCheck()
 		case <-timer.C:
 		}
-		if err == nil {
-			err = p.commit()
-		}
-		if err == nil {
-			err = s.maintain(ctx)
-		}
-		if err != nil {
+		p.commit()
+		if err := s.maintain(ctx); err != nil && !errors.Is(err, disk.ErrReadOnly) {
 			return err
 		}
 		timer.Reset(s.wait())
@@ -96,28 +93,26 @@ func (s *Store) Run(ctx context.Context) error {
 
 // wait returns the time until the next maintenance.
 func (s *Store) wait() time.Duration {
-	if s.volume.ReadOnly() {
-		return time.Hour // or until there is room
+	if s.pipeline.refusal() != nil {
+		return time.Hour // or until the disk accepts writes
 	}
 	return s.schema.NextMaintenance(time.Now())
 }
 
 // maintain runs the committer's pending maintenance.
 func (s *Store) maintain(ctx context.Context) error {
-	if s.volume.ReadOnly() {
+	if s.pipeline.refusal() != nil {
 		return nil
 	}
 	s.pipeline.internal = true
 	defer func() { s.pipeline.internal = false }()
-	if s.cloned.Swap(false) {
+	if s.renewing != nil || s.cloned.Swap(false) {
 		if err := s.renewIncarnation(); err != nil {
 			return fmt.Errorf("renew incarnation: %w", err)
 		}
 	}
 	if s.needsGreaterIncarnation() {
-		if err := s.pipeline.drain(); err != nil {
-			return err
-		}
+		s.pipeline.drain()
 		s.newIncarnation()
 	}
 	now := time.Now()
@@ -127,8 +122,7 @@ func (s *Store) maintain(ctx context.Context) error {
 	if err := s.schema.Maintain(ctx, now); err != nil {
 		return err
 	}
-	// A read that overtakes a commit makes the schema load its state from Badger, so the purge waits for the end of
-	// that commit.
+	// The purge cannot read a commit in progress, which may admit a member.
 	if g := s.pipeline.committing; s.purgeDue && (g == nil || len(g.changes) == 0) {
 		if err := s.purgeTombstones(); err != nil {
 			return fmt.Errorf("purge tombstones: %w", err)
@@ -148,23 +142,12 @@ func (s *Store) perform(r *request, t *Tx) error {
 	return t.finish()
 }
 
-// flush commits an overlay and waits for it.
-func (s *Store) flush(o Overlay) error {
-	done := make(chan error, 1)
-	if err := s.send(o, done); err != nil {
-		return err
-	}
-	return <-done
-}
+// flush commits an overlay and publishes it, outside the committer.
+func (s *Store) flush(o Overlay) error { return s.db.Update(o.copyTo) }
 
-// send starts an asynchronous Badger commit of o. The result is sent on done.
+// send commits o without publishing it, and sends the result on done.
 func (s *Store) send(o Overlay, done chan<- error) error {
-	txn := s.db.NewTransaction(true)
-	if err := o.copyTo(txn); err != nil {
-		txn.Discard()
-		return err
-	}
-	txn.CommitWith(func(err error) { done <- err })
+	done <- s.db.Commit(o.copyTo)
 	return nil
 }
 
@@ -183,7 +166,7 @@ func (s *Store) publish(g *group) {
 }
 
 // Submit runs a local transaction in the committer and waits until it is durable. run may be called more than once. If
-// ctx ends first, the transaction may still be committed.
+// ctx ends first, or the disk has a fault, the transaction may still be committed.
 func (s *Store) Submit(ctx context.Context, run func(*Tx) error) error {
 	return s.enqueue(ctx, newRequest(run))
 }
@@ -192,31 +175,46 @@ func (s *Store) Submit(ctx context.Context, run func(*Tx) error) error {
 // no more local writes, except for Leave. Barrier blocks and fails like a write.
 func (s *Store) Barrier(ctx context.Context) error { return s.enqueue(ctx, newRequest(nil)) }
 
+// hangGrace is how long a request waits for the committer once the disk has a fault. The committer does not wait for a
+// commit then, but it can itself hang: in a read, or when it measures the free space.
+const hangGrace = 2 * time.Second
+
 // enqueue hands a request to the committer and waits for the result.
 func (s *Store) enqueue(ctx context.Context, r *request) error {
 	if err := s.volume.Refusal(); err != nil && !r.received {
 		return err
 	}
-	select {
-	case s.requests <- r:
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-s.stopped:
-		return ErrClosed
-	case <-s.closing:
-		return ErrClosed
-	}
-	select {
-	case err := <-r.done:
-		return err
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-s.stopped:
+	inlet, faulty := s.requests, s.volume.Faulty()
+	closing := s.closing
+	var overdue <-chan time.Time
+	for {
 		select {
+		case inlet <- r:
+			inlet, closing = nil, nil // an accepted request gets its result
 		case err := <-r.done:
 			return err
-		default:
+		case <-faulty:
+			faulty, overdue = nil, time.After(hangGrace)
+		case <-overdue:
+			fault := s.volume.Fault()
+			if fault == nil {
+				faulty = s.volume.Faulty()
+			} else if r.received && inlet == nil { // the transaction shares variables with the caller
+				s.unsaved.onRefusal()
+			} else {
+				return fault
+			}
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-closing:
 			return ErrClosed
+		case <-s.stopped:
+			select {
+			case err := <-r.done:
+				return err
+			default:
+				return ErrClosed
+			}
 		}
 	}
 }
@@ -238,14 +236,18 @@ const (
 type pipeline struct {
 	store      *Store
 	send       func(o Overlay, done chan<- error) error // [Store.send], replaced in tests of failures
-	base       *badger.Txn                              // snapshot from before the commit in progress; nil if not open
+	base       disk.Reading                             // the state before the commit in progress; zero if not open
 	tx         *Tx                                      // reused; empty between requests
 	next       *group
-	committing *group     // nil: none
-	committed  chan error // receives the result of the commit in progress; capacity 1
-	deferred   *request   // request that did not fit into the next group
-	last       int        // requests in the previous group
-	internal   bool       // the next group holds maintenance writes, which must complete even on a nearly full disk
+	committing *group       // nil: none
+	committed  <-chan error // receives the result of the commit in progress; nil: none
+	inMemory   bool         // the commit in progress does not use the disk
+	deferred   []*request   // requests that wait for a later group
+	last       int          // requests in the previous group
+	internal   bool         // the next group holds maintenance writes, which must complete even on a nearly full disk
+
+	late lateCommit // see unsaved.go
+	undo Overlay    // the earlier values of the keys of a commit that was given up; nil: none
 }
 
 // group is a batch of requests that are committed together.
@@ -278,7 +280,7 @@ func (g *group) successor() *group {
 
 // inlet returns the channel for the next request, nil while none can be accepted.
 func (p *pipeline) inlet() <-chan *request {
-	if p.deferred != nil || len(p.next.done) >= MaxGroup {
+	if len(p.deferred) > 0 || len(p.next.done) >= MaxGroup {
 		return nil
 	}
 	return p.store.requests
@@ -324,12 +326,12 @@ func (p *pipeline) takeTime() bool {
 func (p *pipeline) apply(r *request) {
 	s, g := p.store, p.next
 	if r.run != nil && !p.takeTime() {
-		p.deferred = r
+		p.deferred = slices.Insert(p.deferred, 0, r)
 		return
 	}
 	err := p.openBase()
-	if full := s.volume.Refusal(); full != nil && r.run != nil && !r.received && !p.internal {
-		err = full // refuse the local write now; a group of only received changes can be kept in memory
+	if refusal := p.unlessInternal(p.refusal()); refusal != nil && r.run != nil && !r.received {
+		err = refusal // refuse the local write now; a group of only received changes can be kept in memory
 	}
 	if err != nil {
 		g.done, g.failed = append(g.done, r), append(g.failed, err)
@@ -344,7 +346,7 @@ func (p *pipeline) apply(r *request) {
 		err = tooLarge
 	}
 	if err == nil && len(g.done) > 0 && (len(g.writes)+len(t.mine) > maxEntries || g.bytes+size > maxBytes) {
-		p.deferred = r
+		p.deferred = slices.Insert(p.deferred, 0, r)
 		return
 	}
 	g.done, g.failed = append(g.done, r), append(g.failed, err)
@@ -366,90 +368,107 @@ func (p *pipeline) apply(r *request) {
 // reader returns the state on top of which p.next is applied.
 func (p *pipeline) reader() Source {
 	if p.committing == nil {
-		return Snapshot{p.base}
+		return Snapshot{p.base.Txn}
 	}
-	return layered{p.committing.writes, Snapshot{p.base}}
+	return layered{p.committing.writes, Snapshot{p.base.Txn}}
 }
 
-// commit starts to commit the next group, unless it is empty or another commit is under way. If the disk is full it
-// keeps the group in memory or refuses it.
-func (p *pipeline) commit() error {
-	s, g := p.store, p.next
-	if p.committing != nil {
+// unlessInternal returns a refusal, unless only the lack of space refuses maintenance writes.
+func (p *pipeline) unlessInternal(refusal error) error {
+	if _, full := errors.AsType[*disk.ReadOnlyError](refusal); full && p.internal {
 		return nil
 	}
-	var full error
-	if len(g.done) == 0 {
-		full = s.volume.Refusal()
-	} else {
-		full = s.volume.Check()
-		if p.internal {
-			full = nil
-		}
+	return refusal
+}
+
+// commit starts to commit the next group, unless it is empty or another commit is under way. If the disk accepts no
+// writes, it keeps the group in memory or refuses it.
+func (p *pipeline) commit() {
+	s, g := p.store, p.next
+	if p.committing != nil {
+		return
 	}
-	var err error
-	if full == nil {
-		err = s.saveUnsaved()
+	refusal := p.refusal()
+	if len(g.done) > 0 && p.late.done == nil {
+		refusal = p.unlessInternal(s.volume.Check())
+	}
+	if refusal == nil {
+		refusal = p.saveUnsaved()
+	}
+	if refusal == nil {
 		s.unsaved.onRoom()
 	}
 	if len(g.done) == 0 {
-		return err
-	}
-	// Open the snapshot now, even after an error. Opening it later would block until this commit ends.
-	if failure := p.openBase(); err == nil {
-		err = failure
+		return
 	}
 	g.ceiling = s.clock.save(g.writes)
-	if err == nil && full != nil && !s.unsaved.add(g) {
-		p.refuse(g, full)
+	err := p.openBase()
+	if err == nil && refusal != nil && !s.unsaved.add(g) {
+		err = refusal
+	}
+	if err != nil {
+		p.refuse(g, err)
 		p.next = newGroup()
 		p.closeBase()
 		p.retry()
-		return p.commit()
+		p.commit()
+		return
 	}
 	p.committing, p.next, p.last = g, g.successor(), len(g.done)
-	if err == nil && (full != nil || len(g.writes) == 0) {
-		p.committed <- nil
-	} else if err == nil {
-		err = p.send(g.writes, p.committed)
-	}
-	if err != nil {
-		return p.finish(err)
+	p.inMemory = refusal != nil || len(g.writes) == 0
+	if p.inMemory {
+		done := make(chan error, 1)
+		done <- nil
+		p.committed = done
+	} else {
+		p.committed = p.write(g.writes)
 	}
 	p.retry()
-	return nil
 }
 
-// retry applies the deferred request.
+// write starts a commit, and returns the channel for its result: nil or a *disk.FaultError. Nothing waits for the
+// goroutine, because the disk may never answer.
+func (p *pipeline) write(o Overlay) <-chan error {
+	result := make(chan error, 1)
+	go func() {
+		result <- p.store.volume.Write(func() error {
+			done := make(chan error, 1)
+			if err := p.send(o, done); err != nil {
+				return err
+			}
+			return <-done
+		})
+	}()
+	return result
+}
+
+// retry applies the deferred requests, as far as they fit.
 func (p *pipeline) retry() {
-	if r := p.deferred; r != nil {
-		p.deferred = nil
+	for n := len(p.deferred); n > 0 && len(p.deferred) == n; n-- { // else apply has deferred a request again
+		r := p.deferred[0]
+		p.deferred = p.deferred[1:]
 		p.apply(r)
 	}
 }
 
-// finish handles the result of the commit in flight. An error is returned to all waiting writers.
-func (p *pipeline) finish(err error) error {
+// finish handles the result of the commit in progress.
+func (p *pipeline) finish(err error) {
 	g := p.committing
+	p.committed = nil
 	p.closeBase()
 	if err != nil {
-		err = fmt.Errorf("commit: %w", err)
-		p.refuse(g, err)
-		p.refuse(p.next, err)
-		if p.deferred != nil {
-			p.deferred.abandon()
-			p.deferred.done <- err
-		}
-		p.committing, p.next, p.deferred = nil, newGroup(), nil
-		return err
+		p.discard(err)
+		return
 	}
 	p.committing = nil
+	if !p.inMemory {
+		p.store.db.Publish()
+	}
 	p.store.clock.raised(g.ceiling)
 	p.store.publish(g)
 	if len(p.next.done) == 0 { // no further commit would retry a request that takeTime has deferred
 		p.retry()
 	}
-	return nil
 }
 
 // refuse fails all requests of a group with err.
@@ -462,24 +481,21 @@ func (p *pipeline) refuse(g *group, err error) {
 	}
 }
 
-// drain waits until all accepted requests are durable.
-func (p *pipeline) drain() error {
-	for {
-		if err := p.commit(); err != nil {
-			return err
-		}
-		if p.committing == nil {
-			return nil
-		}
-		if err := p.finish(<-p.committed); err != nil {
-			return err
+// drain waits until all accepted requests have their results.
+func (p *pipeline) drain() {
+	for p.commit(); p.committing != nil; p.commit() {
+		select {
+		case err := <-p.committed:
+			p.finish(err)
+		case <-p.faulty():
+			p.giveUp()
 		}
 	}
 }
 
 // openBase opens the base snapshot, unless it is already open.
 func (p *pipeline) openBase() (err error) {
-	if p.base == nil {
+	if p.base.Txn == nil {
 		p.base, err = p.store.begin()
 	}
 	return err
@@ -487,9 +503,9 @@ func (p *pipeline) openBase() (err error) {
 
 // closeBase releases the base snapshot, so that the next one sees newer commits.
 func (p *pipeline) closeBase() {
-	if p.base != nil {
-		p.base.Discard()
-		p.base = nil
+	if p.base.Txn != nil {
+		p.base.Close()
+		p.base = disk.Reading{}
 	}
 }
 
@@ -497,126 +513,42 @@ func (p *pipeline) closeBase() {
 // committer may call it.
 func (s *Store) SubmitNow(run func(*Tx) error) error {
 	p := &s.pipeline
-	if err := p.drain(); err != nil {
-		return err
-	}
+	p.drain()
 	r := newRequest(run)
 	p.apply(r)
-	if err := p.drain(); err != nil {
-		return err
-	}
+	p.drain()
 	return <-r.done
 }
 
-// unsavedWrites holds the changes received from other gateways while the disk is full. All readers see them, so
-// revocations still take effect. When there is room, they are saved in one transaction before any other write. If the
-// process exits first, the other gateways send them again.
-//
-// The changes must fit one transaction. Further changes are refused, and the store becomes outdated.
-type unsavedWrites struct {
-	writes  atomic.Pointer[Overlay] // never modified once stored; nil: none
-	state   atomic.Int32            // one of the constants below
-	changed chan struct{}           // buffered 1: state has changed
-}
-
-const (
-	upToDate   int32 = iota
-	outdated         // a change was refused
-	catchingUp       // outdated, but the disk has room again
-)
-
-// add keeps the writes of a group in memory, and reports whether it did. It refuses groups with local changes, because
-// those must be durable when acknowledged.
-func (u *unsavedWrites) add(g *group) bool {
-	for i, r := range g.done {
-		if r.run != nil && !r.received && g.failed[i] == nil {
-			return false
-		}
-	}
-	if len(g.writes) == 0 {
-		return true
-	}
-	all := Overlay{}
-	if old := u.writes.Load(); old != nil {
-		all = maps.Clone(*old)
-	}
-	maps.Copy(all, g.writes)
-	if len(all) > maxEntries || all.bytes() > maxBytes {
-		return false
-	}
-	u.writes.Store(&all)
-	return true
-}
-
-// onRefusal records that a change of another gateway was refused.
-func (u *unsavedWrites) onRefusal() {
-	if u.state.Swap(outdated) != outdated {
-		loop.Wake(u.changed)
-	}
-}
-
-// onRoom records that the disk has room.
-func (u *unsavedWrites) onRoom() {
-	if u.state.CompareAndSwap(outdated, catchingUp) {
-		loop.Wake(u.changed)
-	}
-}
-
-// saveUnsaved writes the unsaved writes to the disk. Only the committer calls it, while no commit is under way.
-func (s *Store) saveUnsaved() error {
-	if writes := s.unsaved.writes.Load(); writes != nil {
-		if err := s.flush(*writes); err != nil {
-			return fmt.Errorf("save the changes that were kept in memory: %w", err)
-		}
-		s.unsaved.writes.Store(nil)
-	}
-	return nil
-}
-
-// begin returns a transaction that reads the committed state, unsaved writes included. The caller discards it.
-func (s *Store) begin() (*badger.Txn, error) {
+// begin opens the committed state, unsaved writes included. The caller closes the result.
+func (s *Store) begin() (disk.Reading, error) {
 	for {
 		writes := s.unsaved.writes.Load()
-		txn := s.db.NewTransaction(writes != nil)
-		if s.unsaved.writes.Load() != writes { // the unsaved writes changed meanwhile, so txn may not match them
-			txn.Discard()
+		r := s.db.Begin(writes != nil)
+		if s.unsaved.writes.Load() != writes { // the unsaved writes changed meanwhile, so r may not match them
+			r.Close()
 			continue
 		}
 		if writes == nil {
-			return txn, nil
+			return r, nil
 		}
-		if err := writes.copyTo(txn); err != nil { // a Badger transaction reads its own uncommitted writes
-			txn.Discard()
-			return nil, fmt.Errorf("read the changes that are kept in memory: %w", err)
+		if err := writes.copyTo(r.Txn); err != nil { // a Badger transaction reads its own uncommitted writes
+			r.Close()
+			return disk.Reading{}, fmt.Errorf("read the changes that are kept in memory: %w", err)
 		}
-		return txn, nil
+		return r, nil
 	}
 }
 
 // read runs fn on the committed state. Callers outside the committer use View.
 func (s *Store) read(fn func(Snapshot) error) error {
-	txn, err := s.begin()
+	r, err := s.begin()
 	if err != nil {
 		return err
 	}
-	defer txn.Discard()
-	if err := s.schema.Reading(Snapshot{txn}); err != nil {
+	defer r.Close()
+	if err := s.schema.Reading(Snapshot{r.Txn}); err != nil {
 		return err
 	}
-	return fn(Snapshot{txn})
+	return fn(Snapshot{r.Txn})
 }
-
-// Unsaved reports whether part of the state that Digest describes exists only in memory, because the disk is full.
-func (s *Store) Unsaved() bool { return s.unsaved.writes.Load() != nil }
-
-// Outdated reports whether the store has refused changes from other gateways because they fit neither on disk nor in
-// memory. Any refused change may be a revocation. The result stays true until CaughtUp is called.
-func (s *Store) Outdated() bool { return s.unsaved.state.Load() != upToDate }
-
-// CaughtUp records that the caller has synced with the other gateways since the disk regained room. It does nothing
-// while the disk is full.
-func (s *Store) CaughtUp() { s.unsaved.state.CompareAndSwap(catchingUp, upToDate) }
-
-// OutdatedChanged receives a value when the store becomes outdated, and when the disk of an outdated store has room
-// again.
-func (s *Store) OutdatedChanged() <-chan struct{} { return s.unsaved.changed }

@@ -24,7 +24,7 @@
 //	store.go         the store, and the schema that the caller declares
 //	layout.go        keys in Badger, and reading them
 //	tx.go            a transaction: a local write becomes a cell, and every cell is applied
-//	commit.go        the committer, [Store.Run], which runs all transactions in groups; a full disk
+//	commit.go        the committer, [Store.Run], which runs all transactions in groups
 //	runs.go          how many writes of each replica the store has
 //	vector.go        version vectors and digests
 //	summary.go       the short form of a vector in a digest
@@ -34,6 +34,7 @@
 //
 // The other files each handle one special case:
 //
+//	unsaved.go       the disk is full, hangs or has failed
 //	date.go          a wall clock shows a wrong date
 //	set.go           a field that is a set, and merges by element
 //	conflict.go      a write loses to a concurrent one

@@ -230,7 +230,7 @@ func (s *Store) AcknowledgeTombstones(ctx context.Context, maxAbsence time.Durat
 func (s *Store) purgeTombstones() error {
 	cut, err := s.purgeable()
 	if err == nil && len(cut) > 0 { // commit pending requests first: they may have re-created a deleted entity
-		err = s.pipeline.drain()
+		s.pipeline.drain()
 	}
 	for err == nil && len(cut) > 0 {
 		var gone []PlacedCell

@@ -86,7 +86,7 @@ func TestPurgeSparesRevived(t *testing.T) {
 		if armed && len(changes) > 0 { // in the committer, after the acknowledgement
 			armed = false
 			s.pipeline.apply(newRequest(nil))
-			s.pipeline.deferred = revive
+			s.pipeline.deferred = []*request{revive}
 		}
 	}
 	s, stop := startWith(t, Config{Node: testNode(0)}, schema)

@@ -69,7 +69,7 @@ func DecodePart(b []byte) (part, error) {
 	return p, err
 }
 
-// Merge merges one part of a delta. It returns when the part is durable or, if the disk is full, kept in memory (see
+// Merge merges one part of a delta. It returns when the part is durable or, if the disk refuses it, kept in memory (see
 // Unsaved and Outdated). If the result behind is true, earlier parts are missing, and the caller should request a new
 // delta. An invalid part changes nothing, and the error wraps ErrInvalidPart. The cells of a replica in another epoch
 // are ignored. The caller must not modify b during the call. Merge blocks until Run is running.
@@ -443,18 +443,20 @@ func DecodeCells(b []byte) ([]PlacedCell, error) {
 // ReplicaID). It rewrites our cells under the new incarnation. It also resets the head of the old incarnation, so that
 // the clone's cells can be merged.
 func (s *Store) renewIncarnation() error {
-	if err := s.pipeline.drain(); err != nil {
-		return err
+	s.pipeline.drain()
+	if s.renewing == nil { // else a fault of the disk has interrupted the last call
+		s.renewing = s.replica.Load()
+		s.newIncarnation()
+		s.log.Warn("another copy of this gateway has written to the cluster; using a new incarnation", "node", s.node)
 	}
-	old := *s.replica.Load()
-	s.newIncarnation()
-	s.log.Warn("another copy of this gateway has written to the cluster; using a new incarnation", "node", s.node)
+	old := *s.renewing
 	for first := true; ; first = false {
 		cells, err := s.writtenAs(old, 256)
 		if err != nil {
 			return err
 		}
 		if len(cells) == 0 && !first {
+			s.renewing = nil
 			return nil
 		}
 		err = s.SubmitNow(func(t *Tx) error {

@@ -61,7 +61,8 @@ type Config struct {
 	Log       *slog.Logger // nil means slog.Default
 	// Disk returns the free and total bytes of the volume that holds Dir; nil means disk.Measure.
 	Disk func(dir string) (free, total uint64, err error)
-	// SmallBuffers is for tests; see [disk.Config].
+	// ProbeDisk and SmallBuffers are for tests; see [disk.Config].
+	ProbeDisk    func() error
 	SmallBuffers bool
 
 	Random io.Reader // source of incarnations and keys in tests; nil means crypto/rand
@@ -79,14 +80,14 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// Store is one on-disk replica of the entities. Its methods are safe for concurrent use. Reads return committed data.
-// Writes complete only while Run is running.
+// Store is one on-disk replica of the entities. Its methods are safe for concurrent use. Reads return committed data,
+// and do not wait for a commit. Writes complete only while Run is running.
 type Store struct {
 	schema Schema
 	dir    string
 	node   gateway.ID
 	log    *slog.Logger
-	db     *badger.DB
+	db     *disk.DB
 	clock  *clock
 	random io.Reader // source of incarnations
 	part   int       // size limit of the parts that Delta makes
@@ -116,8 +117,9 @@ type Store struct {
 	lastTime  uint64 // hybrid time of the last transaction
 	incoming  incomingDeltas
 	pipeline  pipeline
-	conflicts uint64 // number of listed conflicts
-	purgeDue  bool   // there may be tombstones to purge
+	conflicts uint64     // number of listed conflicts
+	purgeDue  bool       // there may be tombstones to purge
+	renewing  *ReplicaID // the incarnation whose cells renewIncarnation has yet to rewrite; nil: none
 
 	summary epochSummary // as committed
 
@@ -133,7 +135,13 @@ type Store struct {
 func Open(cfg Config, schema Schema) (*Store, error) {
 	cfg = cfg.WithDefaults()
 	log := cfg.Log
-	db, volume, err := disk.Open(disk.Config{Dir: cfg.Dir, Measure: cfg.Disk, Log: log, SmallBuffers: cfg.SmallBuffers})
+	db, volume, err := disk.Open(disk.Config{
+		Dir:          cfg.Dir,
+		Measure:      cfg.Disk,
+		Probe:        cfg.ProbeDisk,
+		Log:          log,
+		SmallBuffers: cfg.SmallBuffers,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -148,7 +156,7 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		_ = volume.Close(db, cfg.Dir)
 		return nil, err
 	}
-	s.pipeline = pipeline{store: s, send: s.send, tx: s.NewTx(nil), next: newGroup(), committed: make(chan error, 1)}
+	s.pipeline = pipeline{store: s, send: s.send, tx: s.NewTx(nil), next: newGroup()}
 	return s, nil
 }
 
@@ -376,8 +384,12 @@ func (s *Store) NotifyChanged() { loop.Wake(s.changed) }
 // Replica returns the ID under which this store writes.
 func (s *Store) Replica() ReplicaID { return *s.replica.Load() }
 
-// DiskRefusal returns the *disk.ReadOnlyError with which a write would fail now, or nil if the disk has room.
+// DiskRefusal returns the *disk.ReadOnlyError or *disk.FaultError with which a write would fail now, or nil if the disk
+// works and has room.
 func (s *Store) DiskRefusal() error { return s.volume.Refusal() }
+
+// DiskHealth tells whether the disk hangs or has failed.
+func (s *Store) DiskHealth() *disk.Health { return s.volume.Health }
 
 // Room returns the free space of the store's volume as of the last check, at most a second ago.
 func (s *Store) Room() disk.Room { return s.volume.Room() }

@@ -6,6 +6,9 @@ type TestHooks struct{ Store *Store }
 // Overwrite writes keys directly to the database, bypassing the store. A nil value deletes a key.
 func (h TestHooks) Overwrite(o Overlay) error { return h.Store.flush(o) }
 
+// Commit is like Overwrite, but leaves it to the committer to show the writes to readers.
+func (h TestHooks) Commit(o Overlay) error { return h.Store.db.Commit(o.copyTo) }
+
 // Reload reads the database again, as Open does. It must precede Run.
 func (h TestHooks) Reload() error { return h.Store.load(h.Store.clock.now, h.Store.clock.monotonic) }
 

@@ -2,6 +2,7 @@
 //
 // Badger does not report every damaged file, or a lack of space, as an error. Open therefore checks the files and the
 // volume first. A Volume then reports when to stop writing, early enough to leave space for Badger's background writes.
+// Its Health reports a disk that hangs or has failed.
 package disk
 
 import (
@@ -29,21 +30,23 @@ type Config struct {
 	Dir string // created if it is missing; "": everything is kept in memory
 	// Measure returns the free and total bytes of the volume; nil means [Measure].
 	Measure func(dir string) (free, total uint64, err error)
-	Log     *slog.Logger
+	// Probe is called before each commit, and may block or fail in place of the disk; nil means the real file system.
+	Probe func() error
+	Log   *slog.Logger
 	// SmallBuffers is for tests that open many databases, and write less than 300 kB in a transaction.
 	SmallBuffers bool
 }
 
 // Open opens a database. Errors: *InUseError, *DamageError, and *ReadOnlyError if the volume is too full to open the
 // database.
-func Open(cfg Config) (*badger.DB, *Volume, error) {
+func Open(cfg Config) (*DB, *Volume, error) {
 	dir := cfg.Dir
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, nil, &DamageError{Dir: dir, Err: err}
 		}
 	}
-	v := newVolume(dir, cfg.Measure, cfg.Log)
+	v := newVolume(cfg)
 	had := v.ballast()
 	if unlock, ok := lockDir(dir); ok { // if another process has the lock, Badger reports that
 		err := verify(dir)
@@ -75,7 +78,7 @@ func Open(cfg Config) (*badger.DB, *Volume, error) {
 	}
 	v.compactor = startCompactor(db, v.spare, cfg.Log)
 	_ = v.Check() // sets the read-only state; later writes report the error
-	return db, v, nil
+	return newDB(db), v, nil
 }
 
 // listedNewTables returns how many tables of level 0 the manifest lists; 0 if it cannot be read.
@@ -94,14 +97,14 @@ func listedNewTables(dir string) (n int) {
 	return n
 }
 
-// openBadger calls badger.Open, and converts a panic to an error.
+// openBadger calls badger.OpenManaged, and converts a panic to an error.
 func openBadger(o badger.Options) (db *badger.DB, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("%v", p)
 		}
 	}()
-	return badger.Open(o)
+	return badger.OpenManaged(o)
 }
 
 // damageError wraps err in a *DamageError, with the file name if err reveals it.
@@ -117,9 +120,12 @@ func damageError(dir string, err error) error {
 	return e
 }
 
-// Close closes the database in dir. If there is not enough disk space for that, it leaves the database open: all
-// acknowledged writes are in the logs, which the next Open replays as after a crash.
-func (v *Volume) Close(db *badger.DB, dir string) error {
+// Close closes the database in dir. If the disk does not work, or has not enough space for that, it leaves the database
+// open: all acknowledged writes are in the logs, which the next Open replays as after a crash.
+func (v *Volume) Close(db *DB, dir string) error {
+	if f := v.Fault(); f != nil && f.Hangs() {
+		return fmt.Errorf("close store: %w", f)
+	}
 	v.compactor.stop() // outside the timeout: on a slow disk this can exceed closeTimeout
 	done := make(chan error, 1)
 	go func() { done <- v.close(db, dir) }()
@@ -136,7 +142,10 @@ func (v *Volume) Close(db *badger.DB, dir string) error {
 	}
 }
 
-func (v *Volume) close(db *badger.DB, dir string) error {
+func (v *Volume) close(db *DB, dir string) error {
+	if f := v.Fault(); f != nil && !v.Works() {
+		return f
+	}
 	if !v.freeForClose() {
 		free, _, _ := v.measure(dir)
 		v.log.Warn("not enough disk space to close the store; its logs are replayed at the next start",

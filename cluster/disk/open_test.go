@@ -23,7 +23,7 @@ func TestSync(t *testing.T) {
 }
 
 // write commits as a store does, until that many logs were full. Keys repeat.
-func write(t *testing.T, db *badger.DB, v *Volume, logs int) {
+func write(t *testing.T, db *DB, v *Volume, logs int) {
 	t.Helper()
 	value := make([]byte, 64<<10)
 	for i := range logs * int(db.Opts().MemTableSize) / len(value) {

@@ -39,14 +39,15 @@ const (
 
 // Room is the free space of a store's volume.
 type Room struct {
-	ReadOnly bool   // writes are refused
+	ReadOnly bool   // writes are refused, for lack of space or because of a fault
 	Free     uint64 // bytes; 0 if unknown
 	Needed   uint64 // free bytes required before writes are accepted again
 }
 
-// Volume monitors the free space for a store's directory. Room, Refusal and ReadOnly are safe for concurrent use; the
-// other methods are not.
+// Volume monitors the free space for a store's directory. Room, Refusal, ReadOnly and the methods of Health are safe
+// for concurrent use; the other methods are not.
 type Volume struct {
+	*Health
 	// empty if the store is in memory or cannot be measured; such a volume never counts as full
 	dir                 string
 	log                 *slog.Logger
@@ -59,8 +60,8 @@ type Volume struct {
 	readOnly     atomic.Bool
 }
 
-func newVolume(dir string, measure func(string) (free, total uint64, err error), log *slog.Logger) *Volume {
-	v := &Volume{dir: dir, log: log, measure: measure}
+func newVolume(cfg Config) *Volume {
+	v := &Volume{Health: newHealth(cfg), dir: cfg.Dir, log: cfg.Log, measure: cfg.Measure}
 	if v.measure == nil {
 		v.measure = Measure
 	}
@@ -90,9 +91,13 @@ func nextReadOnly(was bool, free, minFree, resumeFree uint64) bool {
 	return free < minFree || (was && free < resumeFree)
 }
 
-// Check measures the free space, and returns a *ReadOnlyError if writes must be refused. Otherwise it starts a
+// Check measures the free space, and returns the result of Refusal. If writes are accepted, it starts a
 // background compaction if one is due. It must be called before each write, and when NextCheck fires.
 func (v *Volume) Check() error {
+	if f := v.Fault(); f != nil {
+		return f
+	}
+	defer v.watch()() // a network file system asks its server
 	err := v.checkSpace()
 	if err == nil {
 		v.compactor.trigger()
@@ -145,11 +150,14 @@ func (v *Volume) spare() uint64 {
 	return max(v.free.Load(), v.minFree/4) - v.minFree/4
 }
 
-// ReadOnly reports whether writes were refused at the last Check.
-func (v *Volume) ReadOnly() bool { return v.readOnly.Load() }
+// ReadOnly reports whether Refusal returns an error.
+func (v *Volume) ReadOnly() bool { return v.readOnly.Load() || v.Fault() != nil }
 
-// Refusal returns the *ReadOnlyError of the last Check, nil if writes are accepted.
+// Refusal returns the *FaultError, or the *ReadOnlyError of the last Check, or nil if writes are accepted.
 func (v *Volume) Refusal() error {
+	if f := v.Fault(); f != nil {
+		return f
+	}
 	if !v.readOnly.Load() {
 		return nil
 	}
@@ -158,14 +166,15 @@ func (v *Volume) Refusal() error {
 
 // Room returns what the last Check found.
 func (v *Volume) Room() Room {
-	return Room{ReadOnly: v.readOnly.Load(), Free: v.free.Load(), Needed: v.needed.Load()}
+	return Room{ReadOnly: v.ReadOnly(), Free: v.free.Load(), Needed: v.needed.Load()}
 }
 
 // GrowBallast grows the ballast to its full size if there is room.
 func (v *Volume) GrowBallast() {
-	if v.dir == "" {
+	if v.dir == "" || v.Fault() != nil {
 		return
 	}
+	defer v.watch()()
 	if has := v.ballast(); has < v.ballastSize && v.free.Load() >= v.resumeFree+v.ballastSize-has {
 		v.resizeBallast(v.ballastSize)
 	}
