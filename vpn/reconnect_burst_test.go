@@ -273,7 +273,7 @@ func TestDeferredBackupPeerIsAnswered(t *testing.T) {
 			g := newBackupGateway(t)
 			k, m := g.newBackupPeer(t)
 			if c.trunk {
-				g.SetTrunks(Trunk{ID: PartnerID{1}, Key: k, Alive: true, Addrs: []netip.AddrPort{intruder.AddrPort}})
+				g.SetTrunks(Trunk{ID: PartnerID{1}, Key: k, Alive: true, Addrs: []netip.AddrPort{intruder.AddrPort}, Secrets: []Key{{1}}})
 			}
 			if c.connected {
 				g.knownSources.move(nil, newEndpoint(intruder))

@@ -22,6 +22,11 @@ type Trunk struct {
 	Incarnation uint64
 	Addrs       []netip.AddrPort // candidate addresses of its WireGuard port, the most likely first
 
+	// Secrets are symmetric keys, from which the trunk's preshared key is derived (whitepaper §5.2). This gateway
+	// responds with the first secret, which the member must have, and accepts a response with any. Without a secret no
+	// handshake succeeds. A change applies from the next handshake.
+	Secrets []Key
+
 	// Fallback sends a packet over the mesh while WireGuard datagrams do not get through, and reports whether there was
 	// room. See [Engine.FromFallback]. The packet path calls it: it must not block, and must copy what it keeps.
 	Fallback func(packet []byte) bool
@@ -135,6 +140,7 @@ func (e *Engine) setTrunks(members []Trunk) (added []Key) {
 // setMember updates t with the member's current description. Called with the table's lock held.
 func (e *Engine) setMember(t *trunk, m Trunk) {
 	m.Addrs = slices.Clone(m.Addrs)
+	m.Secrets = slices.Clone(m.Secrets)
 	old := t.member.Load()
 	if old == nil || old.Key != m.Key {
 		e.endTrunk(t)
@@ -151,7 +157,7 @@ func (e *Engine) setMember(t *trunk, m Trunk) {
 		p.heard.Store(0)
 		p.mergeReceived(p.clockReset+1, Timestamp{})
 	}
-	if restarted || !slices.Equal(m.Addrs, old.Addrs) {
+	if restarted || !slices.Equal(m.Addrs, old.Addrs) || !slices.Equal(m.Secrets, old.Secrets) {
 		p.attempts = 0
 		t.blocked.Store(false)
 		t.nextAttempt.Store(0)

@@ -16,8 +16,9 @@ const (
 	maxFormerKeys = 4
 )
 
-// trunkPSK is not secret. It separates trunk handshakes from backup peer handshakes, which use the same gateway key.
-var trunkPSK = hash([]byte("gatemesh trunk v1"), nil)
+// trunkPSK derives a preshared key from one of Trunk.Secrets. The preshared key also separates trunk handshakes from
+// backup peer handshakes, which use the same gateway key.
+func trunkPSK(secret Key) *Key { return new(Key(hash([]byte("gatemesh trunk v2"), secret[:]))) }
 
 // dueAtTrunk reports whether a trunk's keypair needs a rekey. Unlike keypair.stale, it makes the responder rekey too, a
 // little later than the initiator. This is needed because both ends may be responders after simultaneous handshakes.
@@ -80,10 +81,10 @@ func (e *Engine) trunkTargets(m *trunkMember) (targets []*endpoint) {
 // answerTrunk responds to an initiation that names the key of another gateway.
 func (e *Engine) answerTrunk(t *trunk, in *incoming, from *endpoint) {
 	member := t.member.Load()
-	if member == nil || member.Key != in.device {
+	if member == nil || member.Key != in.device || len(member.Secrets) == 0 {
 		return
 	}
-	m, err := e.acceptTrunk(member.peer, in, from)
+	m, err := e.acceptTrunk(member.peer, trunkPSK(member.Secrets[0]), in, from)
 	if err != nil {
 		e.countRefused(err)
 		return
@@ -93,7 +94,7 @@ func (e *Engine) answerTrunk(t *trunk, in *incoming, from *endpoint) {
 
 // acceptTrunk authenticates an initiation, and creates the next keypair and the response. The initiation's timestamp
 // counts as received only once the keys are confirmed (see initiationFilter.noteUnconfirmed).
-func (e *Engine) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, error) {
+func (e *Engine) acceptTrunk(p *peer, psk *Key, in *incoming, from *endpoint) ([]byte, error) {
 	id, now := e.trunks.identity, e.now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -114,7 +115,7 @@ func (e *Engine) acceptTrunk(p *peer, in *incoming, from *endpoint) ([]byte, err
 	if err != nil {
 		return nil, err
 	}
-	m, k, err := in.respond(p.key, &trunkPSK, local)
+	m, k, err := in.respond(p.key, psk, local)
 	if err != nil {
 		e.indices.release(local)
 		return nil, err
@@ -147,7 +148,7 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	var k keys
 	err := errHandshake
 	if out != nil && out.local == le.Uint32(m[8:]) && !out.timedOut(now) {
-		k, err = id.finish(*out, &trunkPSK, m)
+		k, err = p.trunk.finish(id, out, m)
 	}
 	if err != nil {
 		p.mu.Unlock()
@@ -165,6 +166,18 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	if p.trunk.requestWaits.Swap(false) {
 		e.sendLiveness(p, livenessRequest, NoReply, now)
 	}
+}
+
+// finish derives the keys from a response. The response does not name its preshared key, so each secret is tried.
+func (t *trunk) finish(id *clusterIdentity, out *outgoing, response []byte) (keys, error) {
+	if member := t.member.Load(); member != nil {
+		for _, secret := range member.Secrets {
+			if k, err := id.finish(*out, trunkPSK(secret), response); err == nil {
+				return k, nil
+			}
+		}
+	}
+	return keys{}, errHandshake
 }
 
 // confirmTrunk is confirmKeypair for a trunk.

@@ -16,8 +16,9 @@ import (
 func TestLiveness(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		a, b := w.site(1), w.site(2)
-		a.SetTrunks(vpn.Trunk{ID: b.id, Key: b.public, Addrs: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.99:1"), b.addr}})
-		b.SetTrunks(vpn.Trunk{ID: a.id, Key: a.public})
+		addrs := []netip.AddrPort{netip.MustParseAddrPort("192.0.2.99:1"), b.addr}
+		a.SetTrunks(vpn.Trunk{ID: b.id, Key: b.public, Addrs: addrs, Secrets: a.secrets})
+		b.SetTrunks(vpn.Trunk{ID: a.id, Key: a.public, Secrets: b.secrets})
 		var mu sync.Mutex
 		var recorded []vpntest.Datagram
 		w.net.Tap(func(d vpntest.Datagram) {

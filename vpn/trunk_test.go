@@ -17,6 +17,7 @@ type site struct {
 	*gateway
 	id              vpn.PartnerID
 	private, public vpn.Key
+	secrets         []vpn.Key
 	lan             netip.Addr
 	got             atomic.Int64  // packets that reached its TUN
 	unknownSources  atomic.Int64  // calls of Config.Unknown
@@ -26,6 +27,7 @@ type site struct {
 func (w *world) site(n byte) *site {
 	s := &site{id: vpn.PartnerID{n}, lan: netip.AddrFrom4([4]byte{10, 99, n, 5})}
 	s.private, s.public = vpntest.NewKey()
+	s.secrets = []vpn.Key{{1}}
 	s.start(w, 0)
 	return s
 }
@@ -50,11 +52,19 @@ func (s *site) meet(o *site, addrs ...netip.AddrPort) {
 	}
 	far := o.Engine
 	s.SetOwners(vpn.Owner{Prefixes: []netip.Prefix{netip.PrefixFrom(o.lan, 24)}, Gateway: o.id})
-	s.SetTrunks(vpn.Trunk{ID: o.id, Key: o.public, Alive: true, Incarnation: o.Incarnation(), Addrs: addrs, Fallback: func(p []byte) bool {
-		p = slices.Clone(p)
-		time.AfterFunc(time.Millisecond, func() { far.FromFallback(s.id, [][]byte{p}) })
-		return true
-	}})
+	s.SetTrunks(vpn.Trunk{
+		ID:          o.id,
+		Key:         o.public,
+		Alive:       true,
+		Incarnation: o.Incarnation(),
+		Addrs:       addrs,
+		Secrets:     s.secrets,
+		Fallback: func(p []byte) bool {
+			p = slices.Clone(p)
+			time.AfterFunc(time.Millisecond, func() { far.FromFallback(s.id, [][]byte{p}) })
+			return true
+		},
+	})
 }
 
 func (w *world) twoSites() (a, b *site) {
@@ -229,6 +239,49 @@ func TestTrunkIsForMembers(t *testing.T) {
 		// Its key is still enrolled, so a answers it as a backup peer.
 		if _, open := a.BackupPeer(b.public); open || b.TrunkStats(a.id).Direct {
 			t.Error("a backup peer was taken for a trunk")
+		}
+	})
+}
+
+// The gateway keys, which a quantum computer could find, are not enough for a trunk.
+func TestTrunkNeedsASharedSecret(t *testing.T) {
+	for _, c := range []struct {
+		name                 string
+		initiator, responder []vpn.Key
+		want                 vpn.Liveness
+	}{
+		{"the same secret", []vpn.Key{{1}}, []vpn.Key{{1}}, vpn.Serving},
+		{"the initiator has a newer secret", []vpn.Key{{2}, {1}}, []vpn.Key{{1}}, vpn.Serving},
+		{"the responder has a further secret", []vpn.Key{{1}}, []vpn.Key{{1}, {2}}, vpn.Serving},
+		{"different secrets", []vpn.Key{{1}}, []vpn.Key{{2}}, vpn.NoReply},
+		{"no secrets", nil, nil, vpn.NoReply},
+	} {
+		bubble(t, func(t *testing.T, w *world) {
+			a, b := w.site(1), w.site(2)
+			a.secrets = c.initiator
+			b.secrets = c.responder
+			a.meet(b)
+			b.meet(a)
+			b.SetLiveness(vpn.Serving)
+			a.AskLiveness(b.id)
+			time.Sleep(100 * time.Millisecond)
+			if got := vpn.Liveness(a.says.Load()); got != c.want {
+				t.Errorf("%s: reply %d, want %d", c.name, got, c.want)
+			}
+		})
+	}
+}
+
+func TestTrunkCarriesThroughAChangeOfSecrets(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		flow(10, 10*time.Millisecond, bothWays(a, b)...)
+		for _, secrets := range [][]vpn.Key{{{1}, {2}}, {{2}, {1}}, {{2}}} {
+			for _, d := range bothWays(a, b) {
+				d[0].secrets = secrets
+				d[0].meet(d[1])
+				wantFlow(t, "over a rekey", 400, time.Second/2, bothWays(a, b), 0, 0)
+			}
 		}
 	})
 }

@@ -67,7 +67,7 @@ type Trunks struct {
 	changed chan struct{} // capacity 1
 
 	mu    sync.Mutex                      // guards the fields below
-	stale bool                            // members have changed in the store
+	stale bool                            // members or keys have changed in the store
 	view  peers.View                      // as of the last call of OnPeers
 	named map[gateway.ID][]netip.AddrPort // what public names resolve to
 }
@@ -88,7 +88,7 @@ func NewTrunks(cfg TrunksConfig) *Trunks {
 }
 
 func (t *Trunks) onChange(refs []cluster.Ref) {
-	if slices.ContainsFunc(refs, cluster.OfKind("gateway", "admission")) {
+	if slices.ContainsFunc(refs, cluster.OfKind("gateway", "admission", "key", "ring")) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		t.stale = true
@@ -116,6 +116,7 @@ func (t *Trunks) OnPeers() {
 // trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
 type trunkEnd struct {
 	model.Gateway
+	secrets      []vpn.Key // see trunkSecrets
 	meshFallback *meshFallback
 	stop         context.CancelFunc
 }
@@ -138,7 +139,7 @@ func (t *Trunks) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// readMembers updates the map of trunk ends from the store, if the members have changed.
+// readMembers updates the map of trunk ends from the store, if the members or the keys have changed.
 func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[gateway.ID]*trunkEnd) {
 	t.mu.Lock()
 	stale := t.stale
@@ -148,6 +149,7 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[ga
 		return
 	}
 	gateways := t.cfg.Store.Gateways()
+	ring := t.cfg.Store.Keyring()
 	members := map[gateway.ID]bool{}
 	for _, gw := range gateways {
 		_, admitted := t.cfg.Store.Admitted(gw.Node)
@@ -158,7 +160,9 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[ga
 		if ends[gw.Node] == nil {
 			ends[gw.Node] = t.start(ctx, g, gw.Node)
 		}
-		ends[gw.Node].Gateway = gw
+		end := ends[gw.Node]
+		end.Gateway = gw
+		end.secrets = trunkSecrets(ring.Of(cluster.GossipKey), ring.Status[gw.Node][cluster.GossipKey], end.secrets)
 	}
 	for id, end := range ends {
 		if !members[id] {
@@ -166,6 +170,33 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[ga
 			delete(ends, id)
 		}
 	}
+}
+
+// trunkSecrets returns [vpn.Trunk.Secrets] for a member, given the valid gossip keys, newest first, the member's report,
+// and the previous result. The gossip key serves because it is random, and an eviction replaces it.
+//
+// The first secret is the newest key that the member has reported. If the member has reported no valid key, the first
+// secret stays, even if it was removed: a member that is cut off during a rotation has no other.
+func trunkSecrets(keys []cluster.SharedKey, reported cluster.KeyStatus, previous []vpn.Key) []vpn.Key {
+	var first vpn.Key
+	i := slices.IndexFunc(keys, func(k cluster.SharedKey) bool { return slices.Contains(reported.Accepts, k.ID) })
+	switch {
+	case i >= 0:
+		first = keys[i].Secret
+	case len(previous) > 0:
+		first = previous[0]
+	case len(keys) > 0:
+		first = keys[len(keys)-1].Secret
+	default:
+		return nil
+	}
+	secrets := []vpn.Key{first}
+	for _, k := range keys {
+		if k.Secret != first {
+			secrets = append(secrets, k.Secret)
+		}
+	}
+	return secrets
 }
 
 func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id gateway.ID) *trunkEnd {
@@ -193,8 +224,13 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 	for id, end := range ends {
 		g := t.view.Of(id)
 		trunks = append(trunks, vpn.Trunk{
-			ID: id, Key: end.WireGuard, Alive: g.Alive(), Incarnation: g.Report.Incarnation,
-			Addrs: append(trunkAddrs(g.Port.Addr, end.Public), t.named[id]...), Fallback: end.meshFallback.put,
+			ID:          id,
+			Key:         end.WireGuard,
+			Alive:       g.Alive(),
+			Incarnation: g.Report.Incarnation,
+			Addrs:       append(trunkAddrs(g.Port.Addr, end.Public), t.named[id]...),
+			Secrets:     end.secrets,
+			Fallback:    end.meshFallback.put,
 		})
 		if g.Alive() {
 			routable = append(routable, id)

@@ -13,6 +13,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
+	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -176,6 +177,43 @@ func TestEvictionEndsTrunk(t *testing.T) {
 			f.T.Errorf("the evicted gateway has sent: %v; the device got %d packets", sent, d.Received()-before)
 		}
 	}, h.behind)
+}
+
+// wantFreshTrunk checks that the trunk between two gateways carries messages in both directions after its keys have expired.
+func wantFreshTrunk(f *nodetest.Fleet, when string, a, b *nodetest.Gateway) {
+	f.T.Helper()
+	time.Sleep(vpn.RejectAfterTime + time.Second)
+	seen := nodetest.NewTap(f.World)
+	a.Node.Components().Engine.AskLiveness(nodetest.IDOf(b))
+	time.Sleep(time.Second)
+	messages := seen.Take(4)
+	for _, from := range []*nodetest.Gateway{a, b} {
+		if !slices.ContainsFunc(messages, func(m vpntest.Datagram) bool { return m.From.Addr() == from.Addr }) {
+			f.T.Errorf("%s: %s has sent nothing through the trunk", when, from.Name)
+		}
+	}
+}
+
+func TestTrunkOutlastsItsSecret(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "rotations, a restart and a broken link", 2, 0, func(f *nodetest.Fleet) {
+		a, b := f.Gateways[0], f.Gateways[1]
+		nodetest.Must(a.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{}))
+		wantFreshTrunk(f, "after a renewal", a, b)
+
+		f.Net.Cut(f.Sides(b))
+		time.Sleep(5 * time.Second)
+		nodetest.Must(a.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{}))
+		a.Kill()
+		a.Start()
+		wantFreshTrunk(f, "while a rotation waits for b", b, a)
+
+		nodetest.Must(a.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{Skip: []string{b.Name}}))
+		wantFreshTrunk(f, "after a rotation without b", b, a)
+
+		f.Heal()
+		wantFreshTrunk(f, "after b has returned", a, b)
+	})
 }
 
 // smallLink is the largest UDP payload on a link that drops frames above 1400 bytes.
