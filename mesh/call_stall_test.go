@@ -2,6 +2,7 @@ package mesh_test
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -40,6 +41,101 @@ func TestCallAfterStall(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		if _, err := a.mesh.Call(t.Context(), b.id(), "count", nil); err != nil {
 			t.Errorf("afterwards: %v", err)
+		}
+	})
+}
+
+// A stallingCluster has five gateways, so that not all gateways watch each other. The first gateway is overloaded.
+type stallingCluster struct {
+	net     *meshtest.Network
+	late    *testGateway
+	peers   []*testGateway
+	pauses  chan time.Duration // each delays one heartbeat of the first gateway
+	handled atomic.Int32       // calls of "count" at the first gateway
+}
+
+func withStallingCluster(t *testing.T, test func(t *testing.T, c *stallingCluster)) {
+	bubble(t, func(t *testing.T) {
+		c := &stallingCluster{
+			net:    meshtest.NewNetwork(1),
+			pauses: make(chan time.Duration),
+		}
+		c.late = build(t, c.net, "late", 9, func(cfg *mesh.Config) {
+			cfg.Heartbeat = func() []byte {
+				select {
+				case d := <-c.pauses:
+					time.Sleep(d)
+				default:
+				}
+				return nil
+			}
+		})
+		c.late.mesh.Handle("count", func(context.Context, gateway.ID, []byte) ([]byte, error) {
+			c.handled.Add(1)
+			return nil, nil
+		})
+		c.late.launch()
+		c.peers = startCluster(t, c.net, 4)
+		c.late.mesh.Connect(addrs(c.peers...))
+		within(t, 10*time.Second, "all links", func() bool { return meshed(append(c.peers, c.late)...) })
+		for range 20 {
+			c.pauses <- 300 * time.Millisecond
+		}
+		test(t, c)
+	})
+}
+
+// New links after each gap would cost the CPU time whose lack causes the next gap.
+func TestGapWithinTheSlackKeepsTheLinks(t *testing.T) {
+	withStallingCluster(t, func(t *testing.T, c *stallingCluster) {
+		at := time.Now()
+		c.pauses <- 2 * time.Second
+		time.Sleep(2*time.Second + 100*time.Millisecond)
+		for _, p := range c.peers {
+			if n := c.late.count(mesh.Confirmed, p, at); n != 1 {
+				t.Errorf("%s has confirmed %d times, want once", p.cfg.Name, n)
+			}
+			if p.count(mesh.Synced, c.late, at) > 0 {
+				t.Errorf("%s has a new link", p.cfg.Name)
+			}
+		}
+	})
+}
+
+func TestGapBeyondTheSlackReplacesTheLinks(t *testing.T) {
+	withStallingCluster(t, func(t *testing.T, c *stallingCluster) {
+		at := time.Now()
+		c.pauses <- mesh.StallGap + mesh.MaxSlack + time.Millisecond
+		time.Sleep(10 * time.Second)
+		if n := c.late.count(mesh.Stalled, nil, at); n != 1 {
+			t.Errorf("%d stalls, want 1", n)
+		}
+		if n := c.late.count(mesh.Confirmed, nil, at); n != 0 {
+			t.Errorf("%d links were kept", n)
+		}
+	})
+}
+
+// Frames that the peer sent during the gap may be read only after the heartbeat loop has run again.
+func TestFramesFromDuringTheGapAreNotTrusted(t *testing.T) {
+	withStallingCluster(t, func(t *testing.T, c *stallingCluster) {
+		peer := c.peers[0]
+		c.pauses <- 2 * time.Second
+		gapEnds := time.Now().Add(2 * time.Second)
+		c.net.Congest(peer.host, 500*time.Millisecond)
+		time.Sleep(time.Until(gapEnds) - 100*time.Millisecond)
+		if _, err := peer.mesh.Call(t.Context(), c.late.id(), "count", nil); !errors.Is(err, mesh.ErrBusy) {
+			t.Errorf("a call from during the gap: %v, want ErrBusy", err)
+		}
+		if c.handled.Load() > 0 {
+			t.Error("a call from during the gap was handled")
+		}
+		if c.late.count(mesh.Confirmed, peer, gapEnds) > 0 {
+			t.Error("a heartbeat from during the gap has confirmed the link")
+		}
+		time.Sleep(time.Second)
+		if _, err := peer.mesh.Call(t.Context(), c.late.id(), "count", nil); err != nil {
+			t.Errorf("a later call: %v", err)
 		}
 	})
 }

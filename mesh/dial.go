@@ -19,8 +19,12 @@ import (
 
 var errAnotherGateway = errors.New("connected to an unexpected gateway")
 
-// isConnRefused reports whether err means that the remote host refused or reset the connection.
-func isConnRefused(err error) bool {
+// isConnRefused reports whether the error of a dial that took the given time means that the remote host refused or reset
+// the connection. A late reset does not count: an overloaded peer sends one when its handshake has timed out.
+func isConnRefused(err error, took time.Duration) bool {
+	if took >= handshakeTimeout {
+		return false
+	}
 	// 10061 and 10054 are WSAECONNREFUSED and WSAECONNRESET. Package syscall does not map them to
 	// the portable errors.
 	var errno syscall.Errno
@@ -477,7 +481,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 			}
 			m.mu.Unlock()
 		}
-		if isConnRefused(r.err) && r.addr == listens {
+		if isConnRefused(r.err, time.Since(now)) && r.addr == listens {
 			m.onHostRefused(p)
 			if probe {
 				break

@@ -224,7 +224,7 @@ func (m *Mesh) callSerf(ctx context.Context, s *serf.Serf) {
 		case a := <-m.gossipJoins:
 			m.joinSerf(s, a)
 		case <-tagsChanged:
-			tagsChanged, tagsPause = nil, time.After(tagInterval)
+			tagsChanged, tagsPause = nil, time.After(tagInterval+m.health.slack())
 			_ = s.SetTags(m.ownTags()) // reports the BroadcastTimeout, and has set the tags all the same
 		case <-tagsPause:
 			tagsChanged = m.tagsChanged

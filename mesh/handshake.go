@@ -250,6 +250,8 @@ type identity struct {
 	id   gateway.ID
 	key  ed25519.PrivateKey
 	cert tls.Certificate
+
+	slots chan struct{} // semaphore that limits the handshakes that compute at once; see handshakeConn
 }
 
 func newIdentity(key ed25519.PrivateKey) (identity, error) {
@@ -268,7 +270,12 @@ func newIdentity(key ed25519.PrivateKey) (identity, error) {
 	if err != nil {
 		return identity{}, fmt.Errorf("create certificate: %w", err)
 	}
-	return identity{id, key, tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}}, nil
+	return identity{
+		id:    id,
+		key:   key,
+		cert:  tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key},
+		slots: make(chan struct{}, backgroundCores()),
+	}, nil
 }
 
 func (i identity) public() ed25519.PublicKey { return i.key.Public().(ed25519.PublicKey) }
@@ -278,8 +285,10 @@ func (i identity) config(protos ...string) *tls.Config {
 	return &tls.Config{
 		Certificates: []tls.Certificate{i.cert},
 		MinVersion:   tls.VersionTLS13,
-		NextProtos:   protos,
-		ClientAuth:   tls.RequireAnyClientCert,
+		// Links carry session keys and preshared keys, which must stay secret from a future quantum computer.
+		CurvePreferences: []tls.CurveID{tls.X25519MLKEM768},
+		NextProtos:       protos,
+		ClientAuth:       tls.RequireAnyClientCert,
 		// There is no CA; VerifyConnection checks the key type, and Config.Admit checks membership.
 		InsecureSkipVerify:     true,
 		SessionTicketsDisabled: true,
@@ -317,15 +326,19 @@ type wire struct {
 func (i identity) handshake(ctx context.Context, raw net.Conn, client bool, protos ...string) (*wire, error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	var conn *tls.Conn
+	limited := &handshakeConn{Conn: raw, slots: i.slots}
+	w := &wire{raw: raw}
 	if client {
-		conn = tls.Client(raw, i.config(protos...))
+		w.conn = tls.Client(limited, i.config(protos...))
 	} else {
-		conn = tls.Server(raw, i.config(protos...))
+		w.conn = tls.Server(limited, i.config(protos...))
 	}
-	w, err := &wire{conn: conn, raw: raw}, conn.HandshakeContext(ctx)
+	i.slots <- struct{}{}
+	err := w.conn.HandshakeContext(ctx)
+	<-i.slots
+	limited.slots = nil
 	if err == nil {
-		state := conn.ConnectionState()
+		state := w.conn.ConnectionState()
 		w.proto = state.NegotiatedProtocol
 		w.key, err = peerKey(state)
 		if err == nil && w.proto == "" {
@@ -337,6 +350,32 @@ func (i identity) handshake(ctx context.Context, raw net.Conn, client bool, prot
 		return nil, fmt.Errorf("handshake: %w", err)
 	}
 	return w, nil
+}
+
+// handshakeConn is the connection below a TLS handshake, which holds a slot while it computes. So many handshakes at
+// once wait for each other, and not in the scheduler's queue, where they would delay the heartbeats. The slot is
+// released during I/O, so a slow or hostile peer holds none.
+type handshakeConn struct {
+	net.Conn
+	slots chan struct{} // nil after the handshake
+}
+
+// Read implements [net.Conn].
+func (c *handshakeConn) Read(b []byte) (int, error) {
+	if c.slots != nil {
+		<-c.slots
+		defer func() { c.slots <- struct{}{} }()
+	}
+	return c.Conn.Read(b)
+}
+
+// Write implements [net.Conn].
+func (c *handshakeConn) Write(b []byte) (int, error) {
+	if c.slots != nil {
+		<-c.slots
+		defer func() { c.slots <- struct{}{} }()
+	}
+	return c.Conn.Write(b)
 }
 
 // close closes the connection without TLS's close_notify, which could block. The mesh has its own

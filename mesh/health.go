@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"runtime"
 	"sync/atomic"
 	"time"
 )
@@ -10,8 +11,8 @@ import (
 // dials fewer peers at once. This is the local health multiplier of Lifeguard (Dadgar, Phillips and Currey, 2018,
 // section IV). Heartbeats carry the slack, and the peers wait as much longer for this gateway.
 //
-// The slack only ever delays a verdict. It applies neither to the fence nor to StallGap, so a gateway stops sending,
-// and replaces its links after a suspension, as early as without the slack.
+// The slack does not apply to the fence, so a gateway stops sending as early as without the slack. After a gap within
+// the slack, the gateway confirms its links instead of replacing them; see confirmLinks.
 const (
 	// MaxSlack is the most by which overload, here or at a silent peer, delays the verdict on that peer.
 	MaxSlack = 4 * time.Second
@@ -21,6 +22,10 @@ const (
 	// One delay adds at most this strain, which causes no slack: a gateway that was frozen once is not overloaded.
 	freeStrain = strainGain * HeartbeatInterval
 )
+
+// Slack returns how much longer this gateway waits for its peers because of overload, from 0 to MaxSlack. Messages that
+// are not urgent should wait as long. It is safe for concurrent use.
+func (m *Mesh) Slack() time.Duration { return m.health.slack() }
 
 // localHealth measures how overloaded this gateway is. The zero value is healthy.
 type localHealth struct {
@@ -65,3 +70,6 @@ func (h *localHealth) concurrency() int {
 	}
 	return maxDials
 }
+
+// backgroundCores returns how many cores one kind of work may use that arrives from all peers at once.
+func backgroundCores() int { return max(1, runtime.GOMAXPROCS(0)/2) }

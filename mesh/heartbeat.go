@@ -69,8 +69,12 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		now := time.Now()
 		// discount the longer interval of single-gateway mode
 		switch gap := now.Sub(last) - (interval - HeartbeatInterval); {
-		case gap > StallGap:
+		case gap > StallGap+m.health.slack():
 			m.onStall(gap)
+		case gap > StallGap:
+			m.discountDelay(gap, now)
+			m.confirmLinks()
+			m.limitedLog.Warn("process is short of CPU time", "gap", gap)
 		case gap > HeartbeatInterval+maxLateness:
 			m.discountDelay(gap, now)
 		}
@@ -174,6 +178,20 @@ func (m *Mesh) onStall(gap time.Duration) {
 	m.Relink()
 }
 
+// confirmLinks is onStall for a gap that exceeds StallGap by no more than the slack. The peers have probably waited,
+// and new links would cost the handshakes that cause the next gap. So each link stays, but refuses calls until the
+// peer has echoed a heartbeat from after the gap. The echo follows all calls that arrived during the gap. It also
+// proves that the peer has not declared this gateway down, which would have closed the link.
+func (m *Mesh) confirmLinks() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, p := range m.peers {
+		if p.link != nil {
+			p.link.awaitedEcho = m.heartbeatSeq.Load() + 1
+		}
+	}
+}
+
 // Relink closes all links, which are then established again with new keys. So every peer gets another Synced event, or
 // a Down event. Relink does not block.
 func (m *Mesh) Relink() {
@@ -186,9 +204,7 @@ func (m *Mesh) Relink() {
 		}
 	}
 	m.mu.Unlock()
-	for _, l := range links {
-		l.close(errStalled)
-	}
+	closeLinks(links, errStalled)
 }
 
 // queueOwnEvent queues an event about this gateway. The caller holds m.mu.
@@ -256,9 +272,7 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 		wait = min(wait, again)
 	}
 	m.mu.Unlock()
-	for _, l := range dead {
-		l.close(errPeerGone)
-	}
+	closeLinks(dead, errPeerGone)
 	for _, id := range gone {
 		m.log.Info("peer gone", "peer", id, "verdict", Down, "why", "silent")
 	}
@@ -413,6 +427,12 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	p.heartbeatSeq = max(p.heartbeatSeq, b.Seq)
 	p.slack = min(time.Duration(b.Slack)*time.Second, MaxSlack)
 	m.checkEarlier(b.Earlier)
+	if l.awaitedEcho != 0 && b.Echo >= l.awaitedEcho {
+		l.awaitedEcho = 0
+		if p.synced { // otherwise Synced follows
+			m.queueEvent(Confirmed, p)
+		}
+	}
 	m.onWatchFields(p, b, now)
 	if measured {
 		p.rtt = smooth(p.rtt, rtt)
@@ -443,7 +463,7 @@ const (
 	witnessTimeout    = 200 * time.Millisecond
 	witnessRetry      = 500 * time.Millisecond
 	relinkAfter       = 2 * time.Second // redial if our link is silent but witnesses still reach the peer
-	StallGap          = time.Second     // a longer gap in the heartbeat loop means that this process was suspended
+	StallGap          = time.Second     // a longer gap in the heartbeat loop means suspension or severe overload
 )
 
 // suspectAfter returns the time without heartbeats after which a peer is suspected.

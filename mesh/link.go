@@ -68,6 +68,7 @@ type link struct {
 
 	unanswered    atomic.Pointer[time.Time] // when data was first sent after the last frame arrived; nil if none was
 	heard         bool                      // a heartbeat has arrived; guarded by Mesh.mu
+	awaitedEcho   uint64                    // the least Seq that the peer must echo, see confirmLinks; 0: none; guarded by Mesh.mu
 	theirs        watchRequest
 	sentUnwatched bool   // of the last heartbeat; used only by runHeartbeats
 	sentCounter   uint64 // likewise
@@ -138,6 +139,16 @@ func (l *link) close(cause error) {
 	close(l.done)
 	l.mesh.onLinkClosed(l)
 	l.mesh.log.Debug("link closed", "peer", l.id, "cause", cause)
+}
+
+// closeLinks closes links concurrently, and returns when all are closed. Closing a socket waits until its reader has
+// been scheduled. On a busy host, the sum of those waits would be a further stall of the heartbeat loop.
+func closeLinks(links []*link, cause error) {
+	var g errgroup.Group
+	for _, l := range links {
+		g.Go(func() error { l.close(cause); return nil })
+	}
+	_ = g.Wait()
 }
 
 // put queues a frame for the control connection. It returns ErrBusy if the queue is full.

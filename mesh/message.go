@@ -199,21 +199,22 @@ func (l *link) onCall(ctx context.Context, calls *errgroup.Group, body []byte) e
 		}
 		return nil
 	}
-	if !calls.TryGo(work) {
+	if l.abandoned() || !calls.TryGo(work) { // by the time that work runs, the link may be confirmed
 		_ = l.put(encode(kindAnswer, answer{ID: q.ID, Outcome: outcomeBusy}))
 	}
 	return nil
 }
 
-// abandoned reports whether the peer has stopped waiting for answers: the link is closed, or this process was suspended
-// and onStall is about to close the link.
+// abandoned reports whether the peer may have stopped waiting for answers: the link is closed, or this process has not
+// run for StallGap and the link is not confirmed yet.
 func (l *link) abandoned() bool {
 	l.mesh.mu.Lock()
 	tick := l.mesh.lastTick // read first: lastTick advances after onStall
+	unconfirmed := l.awaitedEcho != 0
 	l.mesh.mu.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.closed || (!tick.IsZero() && time.Since(tick) > StallGap)
+	return l.closed || unconfirmed || (!tick.IsZero() && time.Since(tick) > StallGap)
 }
 
 func (l *link) handleCall(ctx context.Context, q message) answer {

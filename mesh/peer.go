@@ -48,13 +48,14 @@ type Member struct {
 	Linked        bool       // a link to it is up
 	Relay         gateway.ID // the member that relays the link; zero if the link is direct or absent
 	// the member is Failed and known not to run: it said goodbye, or its host refuses connections
-	Exited    bool
-	Stopped   bool          // the member exited with a goodbye and did not crash
-	Protocol  uint          // version of the protocol on the link; 0 without a link
-	Synced    bool          // we have merged all state that the member had when the link came up
-	RTT       time.Duration // smoothed; 0 if not measured
-	Distance  time.Duration // the lowest round trip, which load does not raise; 0 if unknown
-	Heartbeat []byte        // payload of its last heartbeat; read-only
+	Exited     bool
+	Stopped    bool          // the member exited with a goodbye and did not crash
+	Protocol   uint          // version of the protocol on the link; 0 without a link
+	Synced     bool          // we have merged all state that the member had when the link came up
+	RTT        time.Duration // smoothed; 0 if not measured
+	Distance   time.Duration // the lowest round trip, which load does not raise; 0 if unknown
+	Overloaded bool          // its last heartbeat announced a slack, see MaxSlack
+	Heartbeat  []byte        // payload of its last heartbeat; read-only
 	// time since that heartbeat, or since a later one that its watchers presumably got; 0 if Unwatched
 	HeartbeatAge time.Duration
 	// the time from which HeartbeatAge counts; zero if Unwatched, or before the first heartbeat
@@ -79,9 +80,12 @@ const (
 	Down      EventKind = 2 // the failure detector declared the member dead, or the member announced its shutdown
 	Heartbeat EventKind = 4 // a heartbeat with a payload arrived
 	Synced    EventKind = 5 // every state was exchanged completely over a new link
-	// Stalled means that this process was suspended for more than a second. All links are closed and reestablished, so
-	// every peer gets another Synced event, or a Down event.
+	// Stalled means that this process was suspended for more than StallGap and its slack. All links are closed and
+	// reestablished, so every peer gets another Synced event, or a Down event.
 	Stalled EventKind = 6
+	// Confirmed takes the place of Synced after a gap of more than StallGap that stayed within the slack. The member has
+	// kept the link, and so has not declared this gateway down.
+	Confirmed EventKind = 13
 	// RefusedByPeer means that a member refuses this gateway, because its membership has ended or is suspended until it
 	// is admitted again.
 	RefusedByPeer EventKind = 7
@@ -115,6 +119,8 @@ func (k EventKind) String() string {
 		return "synced"
 	case Stalled:
 		return "stalled"
+	case Confirmed:
+		return "confirmed"
 	case RefusedByPeer:
 		return "refused by peer"
 	case Restored:
@@ -307,8 +313,9 @@ func (p *peer) member(now time.Time) Member {
 	m := Member{
 		ID: p.id, Key: p.key, Name: p.name, Version: p.version, Addr: p.addr,
 		Status: p.lastStatus, Linked: p.link != nil, Synced: p.synced, RTT: p.rtt, Heartbeat: p.heartbeat,
-		Distance: p.distance.estimate,
-		Since:    p.since,
+		Distance:   p.distance.estimate,
+		Overloaded: p.slack > 0,
+		Since:      p.since,
 	}
 	m.Exited = p.down && (p.exited || p.hostRefused)
 	m.Stopped = p.down && p.exited && p.stopped

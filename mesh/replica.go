@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	mrand "math/rand/v2"
-	"runtime"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -54,7 +53,7 @@ func newReplica(name string, state State) *replica {
 		state:      state,
 		stream:     stream,
 		mergeSlots: make(chan struct{}, maxMerges),
-		readSlot:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
+		readSlot:   make(chan struct{}, backgroundCores()),
 		reportDue:  make(chan struct{}, 1),
 		repairDue:  make(chan struct{}, 1),
 	}

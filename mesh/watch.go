@@ -153,7 +153,7 @@ func (m *Mesh) planHeartbeats(round bool, now time.Time) (plan []plannedHeartbea
 		if news && p.unwatched {
 			l.expectAnswer()
 		}
-		wanted := (round && !l.theirs.unwatched) || l.theirs.waiting || (round && p.needsRoundTrips(now))
+		wanted := (round && !l.theirs.unwatched) || l.theirs.waiting || (round && p.needsEcho(now))
 		due := toAll || wanted || l.sentUnwatched != p.unwatched || (round && announce && l.sentView != view)
 		if due {
 			l.theirs.waiting = false
@@ -190,7 +190,7 @@ func (m *Mesh) decideWatching(p *peer, peers int, now time.Time) {
 	p.otherView = differs
 	switch {
 	case p.inRing, differs, now.Before(m.watch.allUntil), now.Before(p.reported.Add(reportLife)),
-		p.needsPoll(peers, earlier), p.needsRoundTrips(now):
+		p.needsPoll(peers, earlier), p.needsEcho(now):
 		p.startWatching(now)
 	case !p.unwatched && l.heard && !p.presumed && now.Sub(p.lastHeard) < lateAfter:
 		p.unwatched = true
@@ -275,6 +275,11 @@ func (w *watchState) beginsReport(p *peer, now time.Time) bool {
 func (p *peer) needsPoll(peers int, now time.Time) bool {
 	sent := p.link.unanswered.Load()
 	return now.Sub(p.lastHeard) >= time.Duration(peers)*pollInterval || (sent != nil && now.Sub(*sent) >= answerTimeout)
+}
+
+// needsEcho reports whether heartbeats must travel in both directions, whichever gateway watches the other.
+func (p *peer) needsEcho(now time.Time) bool {
+	return p.link.awaitedEcho != 0 || p.needsRoundTrips(now)
 }
 
 // needsRoundTrips reports whether a new link must still exchange heartbeats to measure a distance that may matter.

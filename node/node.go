@@ -294,7 +294,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 	n.stats.OnMeshEvent(e)
 	n.sessions.OnPeer(e)
 	n.onPeers()
-	if e.Kind != mesh.Heartbeat {
+	if e.Kind != mesh.Heartbeat && e.Kind != mesh.Confirmed {
 		n.membership.OnMeshEvent(e)
 		n.clients.GatewaysChanged()
 		n.changes.onMembers()

@@ -39,7 +39,7 @@ func (m *Manager) Heartbeat() []byte {
 		Address: address, Virtual: m.cfg.Virtual.Heartbeat(), Overflow: placement.Overflow(m.heartbeat.overflow.Load()),
 		Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
 	}
-	if m.heartbeat.sent.isOutdatedBy(r, time.Now()) {
+	if m.heartbeat.sent.isOutdatedBy(r, time.Now(), m.mesh.Slack()) {
 		m.mesh.SendToAll()
 	}
 	if r.Uplink.Missed || r.Forwarding.Missed { // an evacuation needs current reports of the other gateways' probes
@@ -106,25 +106,36 @@ const (
 // sentReport decides which reports must reach all peers, including those that do not watch this gateway. Only
 // Manager.Heartbeat uses it.
 type sentReport struct {
-	last    peers.Report // without the fields that change by themselves
-	load    peers.Load   // the last load that gossip was given
-	sampled time.Time    // start of the current trafficInterval
-	bytes   uint64       // Rx plus Tx at that time
-	busy    bool         // the previous trafficInterval was busy
+	last    peers.Report // the last report that all peers got, without the fields that change by themselves
+	lastAt  time.Time
+	load    peers.Load // the last load that gossip was given
+	sampled time.Time  // start of the current trafficInterval
+	bytes   uint64     // Rx plus Tx at that time
+	busy    bool       // the previous trafficInterval was busy
 }
 
-// isOutdatedBy records r, and reports whether r must reach all peers.
-func (s *sentReport) isOutdatedBy(r peers.Report, now time.Time) (outdated bool) {
-	if now.Sub(s.sampled) >= trafficInterval {
+// isOutdatedBy records r, and reports whether r must reach all peers. Under overload, counts of devices and bytes wait
+// for the mesh's slack, because a report to all peers for each handshake would add to the overload.
+func (s *sentReport) isOutdatedBy(r peers.Report, now time.Time, slack time.Duration) (outdated bool) {
+	if now.Sub(s.sampled) >= trafficInterval+slack {
 		busy := r.Rx+r.Tx-s.bytes >= busyTraffic
 		outdated = busy || s.busy // one more report shows that the traffic has ended
 		s.sampled, s.bytes, s.busy = now, r.Rx+r.Tx, busy
 	}
 	r.Clock, r.Rx, r.Tx = 0, 0, 0
 	r.Uplink.First, r.Uplink.Last, r.Forwarding.First, r.Forwarding.Last = 0, 0, 0, 0
-	outdated = outdated || !reflect.DeepEqual(r, s.last)
+	news := r
+	if now.Sub(s.lastAt) < slack {
+		news.Sessions = s.last.Sessions
+		news.Arriving = s.last.Arriving
+		news.Version = s.last.Version
+	}
+	if !outdated && reflect.DeepEqual(news, s.last) {
+		return false
+	}
 	s.last = r
-	return outdated
+	s.lastAt = now
+	return true
 }
 
 // singleGateway reports whether the mesh is in single-gateway mode. It returns false before Attach.
@@ -258,7 +269,7 @@ func (l *sendGate) hasSlept(now time.Time) bool {
 	return l.asleep(now) > 0
 }
 
-// peerSynced ends the wait for a peer that has synced or is gone.
+// peerSynced ends the wait for a peer that has synced, has confirmed its link, or is gone.
 func (l *sendGate) peerSynced(id gateway.ID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -25,8 +25,30 @@ func TestWhichReportsGoToAll(t *testing.T) {
 		{"traffic has ended", time.Second, peers.Report{Load: peers.Load{Sessions: 2}, Draining: true, Rx: 2e6}, true},
 		{"idle", time.Second, peers.Report{Load: peers.Load{Sessions: 2}, Draining: true, Rx: 2e6}, false},
 	} {
-		if now = now.Add(step.after); s.isOutdatedBy(step.report, now) != step.want {
+		if now = now.Add(step.after); s.isOutdatedBy(step.report, now, 0) != step.want {
 			t.Errorf("%s: want %v", step.name, step.want)
+		}
+	}
+}
+
+func TestCountsWaitForTheSlack(t *testing.T) {
+	var s sentReport
+	now := time.Now()
+	for _, step := range []struct {
+		name  string
+		after time.Duration
+		load  peers.Load
+		want  bool
+	}{
+		{"first", 0, peers.Load{Sessions: 1, Version: 1}, true},
+		{"a handshake", time.Second, peers.Load{Sessions: 1, Arriving: 1, Version: 1}, false},
+		{"a session more", time.Second, peers.Load{Sessions: 2, Version: 2}, false},
+		{"the slack is over", time.Second, peers.Load{Sessions: 2, Version: 2}, true},
+		{"another role", 0, peers.Load{Sessions: 2, Standby: true, Version: 3}, true},
+	} {
+		now = now.Add(step.after)
+		if got := s.isOutdatedBy(peers.Report{Load: step.load}, now, 3*time.Second); got != step.want {
+			t.Errorf("%s: %v, want %v", step.name, got, step.want)
 		}
 	}
 }

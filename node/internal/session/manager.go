@@ -377,7 +377,7 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	}
 	m.cfg.Virtual.SetClaims(id, peer.Report.Virtual)
 	switch e.Kind {
-	case mesh.Down, mesh.Left:
+	case mesh.Down, mesh.Left, mesh.Confirmed:
 		m.gate.peerSynced(id)
 	case mesh.Synced:
 		m.gate.peerSynced(id)

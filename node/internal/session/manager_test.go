@@ -103,6 +103,26 @@ func TestRestoredGatewayWaitsForItsPeers(t *testing.T) {
 	}
 }
 
+func TestConfirmedLinkOpensTheFence(t *testing.T) {
+	m := newAttachedManager(t)
+	peer := mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true}
+	alive := []gateway.ID{peer.ID}
+	at := time.Now()
+	isOpenAfter := func(d time.Duration) bool {
+		at = at.Add(d)
+		return !m.gate.fence.Heartbeat(at, alive).IsZero()
+	}
+	isOpenAfter(0)
+	isOpenAfter(2 * time.Second)
+	if isOpenAfter(mesh.HeartbeatInterval) {
+		t.Error("the fence is open after a gap")
+	}
+	m.OnPeer(mesh.Event{Kind: mesh.Confirmed, Member: peer})
+	if !isOpenAfter(mesh.HeartbeatInterval) {
+		t.Error("the fence stays closed although the peer has confirmed its link")
+	}
+}
+
 // BenchmarkTakeOver is the death of a gateway with 10,000 devices, as its one successor sees it: the plan, the claims, their
 // delta for the others, and the takeover of all sessions with a message to each device. One op is all of it.
 func BenchmarkTakeOver(b *testing.B) {

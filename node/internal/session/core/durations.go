@@ -20,7 +20,7 @@ const (
 	MinClockStep = FenceLease - mesh.HeartbeatInterval
 	// after a lapsed lease, time to read queued datagrams and rows before sending again
 	fencePause  = 150 * time.Millisecond
-	fenceGap    = time.Second     // after a longer gap the mesh closes its links, so the peers must sync first
+	fenceGap    = time.Second     // after a longer gap the mesh replaces or confirms its links, which is awaited
 	fenceResync = 3 * time.Second // maximum wait for that sync; the mesh reconnects within this time
 )
 

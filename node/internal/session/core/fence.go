@@ -55,7 +55,7 @@ func (f *Fence) Interrupt(now time.Time, alive []gateway.ID) {
 	}
 }
 
-// PeerSynced ends the wait for a peer that has synced or is gone.
+// PeerSynced ends the wait for a peer that has synced, has confirmed its link, or is gone.
 func (f *Fence) PeerSynced(id gateway.ID) { delete(f.waiting, id) }
 
 // Last returns the time of the last heartbeat, or the zero time.

@@ -72,8 +72,9 @@ func (c *Core) mayRebalance() bool {
 	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.partition.inMinority
 }
 
-// rebalanceTargets returns the gateways that may get devices now, and the gateways that have not accepted devices for
-// long enough yet. A gateway without a direct trunk is in neither list.
+// rebalanceTargets returns the gateways that may get devices now, and the gateways that are overloaded or have not
+// accepted devices for long enough yet. A gateway without a direct trunk is in neither list. Transfers to an overloaded
+// gateway would time out, and their repetition would keep that gateway overloaded.
 func (c *Core) rebalanceTargets(linked []Successor) (targets, awaited []rebalanceTarget) {
 	for _, s := range linked {
 		if s.Standby || !c.read.DirectTrunk(s.Node) {
@@ -88,7 +89,7 @@ func (c *Core) rebalanceTargets(linked []Successor) (targets, awaited []rebalanc
 				wait = newcomerAfter
 			}
 		}
-		if running < wait {
+		if running < wait || g.Overloaded {
 			awaited = append(awaited, to)
 		} else {
 			targets = append(targets, to)

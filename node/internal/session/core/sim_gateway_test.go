@@ -56,6 +56,7 @@ type simGateway struct {
 	merged      []placement.Session
 
 	frozen, starved bool
+	overloaded      bool      // as its heartbeats say
 	waiting         []func()  // what has come due while it is frozen
 	busyUntil       time.Time // keeps the queued inputs in order
 

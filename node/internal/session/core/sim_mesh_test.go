@@ -195,6 +195,8 @@ func (g *simGateway) sendReport() {
 		l := &g.links[h.n]
 		switch p := h.process; {
 		case l.conn == nil:
+		case h.runs() && p.links[g.n].member.Overloaded != g.overloaded:
+			g.sendHeartbeat(h)
 		case l.version == r.Rx && h.runs() && p.links[g.n].conn == l.conn && p.links[g.n].member.Unwatched && g.connects(g.host, h, l.conn.relayed):
 			p.links[g.n].heard = g.now
 		default:
@@ -210,6 +212,7 @@ func (g *simGateway) sendHeartbeat(to *host) {
 		l := &p.links[g.n]
 		l.heard, l.member.Heartbeat, l.member.Counter = p.now, r.Encode(), steered
 		l.member.Heard, l.member.Unwatched = time.Time{}, true
+		l.member.Overloaded = g.overloaded
 		p.meshEvent(mesh.Heartbeat, g.host)
 	})
 }

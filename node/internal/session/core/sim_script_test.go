@@ -31,6 +31,7 @@ import (
 //
 //	crash G; off G; stop G      the process is killed; the host loses power; the process drains and exits
 //	freeze G; starve G; drain G; clock G 30s; standby G; active G
+//	overload G             its heartbeats announce a slack
 //	block G [H]; sever G [H]    the mesh port; or both ports. Without H, toward all gateways
 //	oneway G H; deaf G; unplug G   nothing from G reaches H; nothing reaches G; G and the devices do not reach each other
 //	inbound G              nothing from the other gateways reaches G, not even the frames of the segment
@@ -322,7 +323,7 @@ func (s *sim) disturbHost(fault string, h *host, args []string) {
 			other.noMesh[h.n] = other.noMesh[h.n] || fault != "oneway"
 			other.noWireGuard[h.n] = other.noWireGuard[h.n] || fault == "sever"
 		}
-	case "crash", "stop", "freeze", "starve", "drain", "standby", "active":
+	case "crash", "stop", "freeze", "starve", "overload", "drain", "standby", "active":
 		if g := h.process; g != nil && (!g.frozen || fault == "crash") {
 			g.disturb(fault)
 		}
@@ -341,6 +342,8 @@ func (g *simGateway) disturb(fault string) {
 		g.frozen = true
 	case "starve":
 		g.starved = true
+	case "overload":
+		g.overloaded = true
 	case "drain":
 		g.drain(true)
 	case "standby", "active":

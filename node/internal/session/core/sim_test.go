@@ -388,6 +388,7 @@ func (s *sim) heal(h *host) {
 		return
 	}
 	g.frozen, g.starved = false, false
+	g.overloaded = false
 	for _, run := range g.waiting {
 		g.later(0, run)
 	}
