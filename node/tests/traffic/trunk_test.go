@@ -13,7 +13,6 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
-	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -182,7 +181,7 @@ func TestEvictionEndsTrunk(t *testing.T) {
 // wantFreshTrunk checks that the trunk between two gateways carries messages in both directions after its keys have expired.
 func wantFreshTrunk(f *nodetest.Fleet, when string, a, b *nodetest.Gateway) {
 	f.T.Helper()
-	time.Sleep(vpn.RejectAfterTime + time.Second)
+	time.Sleep(3*time.Minute + time.Second)
 	seen := nodetest.NewTap(f.World)
 	a.Node.Components().Engine.AskLiveness(nodetest.IDOf(b))
 	time.Sleep(time.Second)
