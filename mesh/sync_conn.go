@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"iter"
@@ -8,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
 	"gatemesh/internal/loop"
@@ -106,32 +109,89 @@ func (x *syncConn) update(name string, f func(*stateSync)) {
 	loop.Wake(x.wakeWriter)
 }
 
-// read handles the peer's frames until the connection ends.
+// Limits of the frames that wait for a merge on one connection.
+const (
+	maxQueuedFrames = 256
+	maxQueuedBytes  = 4 * bulkLimit
+)
+
+// read handles the peer's frames until the connection ends. A merge may wait for the disk, so a second goroutine
+// handles the frames of the states that are no [Stream], in their order. Otherwise a disk that hangs would hold up the
+// streams.
 func (x *syncConn) read() error {
+	type frame struct {
+		kind kind
+		body []byte
+	}
+	queue, room := make(chan frame, maxQueuedFrames), semaphore.NewWeighted(maxQueuedBytes)
+	var merger errgroup.Group
+	merger.Go(func() (err error) {
+		for f := range queue {
+			if err == nil {
+				err = x.handle(f.kind, f.body)
+			}
+			if err != nil {
+				x.wire.close()
+			}
+			room.Release(int64(len(f.body)))
+		}
+		return err
+	})
+	err := x.readFrames(func(k kind, body []byte) {
+		_ = room.Acquire(context.Background(), int64(len(body))) // fails only if the context ends
+		queue <- frame{k, body}
+	})
+	close(queue)
+	if failure := merger.Wait(); failure != nil {
+		return failure
+	}
+	return err
+}
+
+// readFrames handles the frames that cannot block, and passes the others to enqueue.
+func (x *syncConn) readFrames(enqueue func(kind, []byte)) error {
 	for {
 		k, body, err := x.wire.read(bulkLimit, 0)
 		if err != nil {
 			return fmt.Errorf("read bulk: %w", err)
 		}
 		x.link.unanswered.Store(nil)
-		switch k {
-		case kindDigest:
-			err = x.onDigest(body)
-		case kindPart, kindChange:
-			err = x.onPart(k, body)
-		case kindReceipt:
-			err = x.onReceipt(body)
-		case kindReport:
-			err = x.onReport(body)
-		case kindEnd:
-			err = x.onEnd(body)
-		case kindRefuse:
-			err = parseRefusal(body)
-		}
-		if err != nil {
+		if x.mayBlock(k, body) {
+			enqueue(k, body)
+		} else if err := x.handle(k, body); err != nil {
 			return err
 		}
 	}
+}
+
+// mayBlock reports whether a frame belongs to a state that is no [Stream].
+func (x *syncConn) mayBlock(k kind, body []byte) bool {
+	var of struct {
+		Name string `cbor:"1,keyasint"`
+	}
+	if k == kindChange || k == kindReceipt || k == kindRefuse || decode(body, &of) != nil {
+		return false
+	}
+	r := x.find(of.Name)
+	return r != nil && r.stream == nil
+}
+
+func (x *syncConn) handle(k kind, body []byte) error {
+	switch k {
+	case kindDigest:
+		return x.onDigest(body)
+	case kindPart, kindChange:
+		return x.onPart(k, body)
+	case kindReceipt:
+		return x.onReceipt(body)
+	case kindReport:
+		return x.onReport(body)
+	case kindEnd:
+		return x.onEnd(body)
+	case kindRefuse:
+		return parseRefusal(body)
+	}
+	return nil
 }
 
 func (x *syncConn) onDigest(body []byte) error {

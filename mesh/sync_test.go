@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/mesh/meshtest"
 )
@@ -161,6 +162,41 @@ func TestSmallStateOvertakesALargeOne(t *testing.T) {
 			t.Error("the large one was quicker")
 		}
 		within(t, time.Minute, "complete", func() bool { return equal(a.state, b.state) })
+		closeAll(a, b)
+	})
+}
+
+// A stream shares its connection with a state whose merges wait for a disk, and does not wait.
+func TestHangingMergeHoldsUpNoStream(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		n := meshtest.NewNetwork(1)
+		boards := map[string]*mesh.Board[int]{}
+		author := gateway.ID{1}
+		with := func(c *mesh.Config) {
+			boards[c.Name] = mesh.NewBoard[int](gateway.ID{byte(len(boards) + 1)})
+			c.States = map[string]mesh.State{"config": c.States["config"], "board": boards[c.Name]}
+		}
+		a, b := start(t, n, "a", 1, with), start(t, n, "b", 2, with)
+		b.mesh.Connect(addrs(a))
+		within(t, time.Second, "synced", func() bool { return meshed(a, b) })
+		answers := make(chan struct{})
+		b.state.mu.Lock()
+		b.state.onMerge = func() { <-answers }
+		b.state.mu.Unlock()
+		for i := range 100 {
+			a.state.add([]byte{byte(i)})
+			time.Sleep(50 * time.Millisecond)
+			if err := boards["a"].Set(i); err != nil {
+				t.Error(err)
+			}
+			time.Sleep(50 * time.Millisecond)
+			if got, known := boards["b"].Of(author); !known || got != i {
+				t.Errorf("the peer's board has %d, want %d", got, i)
+				break
+			}
+		}
+		close(answers)
+		within(t, time.Second, "merged", func() bool { return equal(a.state, b.state) })
 		closeAll(a, b)
 	})
 }

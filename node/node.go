@@ -240,6 +240,12 @@ func (n *Node) Run(ctx context.Context) error {
 	return err
 }
 
+// restart makes Run move the devices and return [ErrRestart]. It does not block.
+func (n *Node) restart() {
+	n.restarts.Store(true)
+	n.endRun()
+}
+
 // isAlone reports whether the cluster has no other gateway.
 func (n *Node) isAlone() bool {
 	return len(n.store.Admissions()) < 2
@@ -278,8 +284,7 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 		n.log.Info("gateway left", "gateway", e.Member.Name, "id", id)
 	case mesh.OriginalGone:
 		n.log.Warn("the other host of this gateway is gone; restarting to take its place")
-		n.restarts.Store(true)
-		n.endRun()
+		n.restart()
 	case mesh.Stalled:
 		n.log.Warn("process was suspended; waiting for peers before sending", "gap", e.Gap)
 	default:

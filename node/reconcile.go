@@ -17,6 +17,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/session"
@@ -91,20 +92,22 @@ func (r *reconciler) run(ctx context.Context) error {
 	}
 }
 
-// setOutdated takes this gateway out of service while it is missing changes, which may include revocations. Devices
-// that cannot move to another gateway stay connected, but all their flows are dropped.
-func (n *Node) setOutdated(is bool) {
-	n.rules.SetOutdated(is)
+// setStanding takes this gateway out of service while its replica is not current. Devices that cannot move to another
+// gateway stay connected, but all their flows are dropped if a revocation may be missing.
+func (n *Node) setStanding(s replication.Standing) {
 	var why string
-	if is {
-		why = "its disk is full, and the unsaved changes no longer fit in memory"
+	switch s {
+	case replication.Current:
+		n.log.Info("serving devices again")
+	case replication.Unsaved:
+		why = "its disk does not work, and other gateways have newer data"
+		n.log.Error("cannot store the changes of other gateways: devices move to other gateways")
+	case replication.Outdated:
+		why = "it can neither store the changes of other gateways nor keep them in memory"
+		n.log.Error("changes of other gateways are missing: all traffic is blocked here, and devices move to other gateways")
 	}
-	switch changed := n.sessions.SetFault(session.Outdated, why); {
-	case changed && is:
-		n.log.Error("disk full and too many changes to keep in memory: all traffic is blocked here, and devices move to other gateways")
-	case changed:
-		n.log.Info("caught up with the other gateways; serving devices")
-	}
+	n.sessions.SetFault(session.Outdated, why) // first, because the rules may wait for the store
+	n.rules.SetOutdated(s == replication.Outdated)
 }
 
 // countInstances enforces max-instances: if too many gateways run, the most recently admitted ones stop serving devices

@@ -214,7 +214,14 @@ func (n *Node) openEngine(s *startup) error {
 // attachComponents gives the components the engine and the mesh, and registers their handlers.
 func (n *Node) attachComponents(s *startup) error {
 	s.replicas = replication.New(replication.Config{
-		Self: n.self, Store: n.store, Mesh: s.mesh, Horizon: n.cfg.Horizon, Log: n.log, Outdated: n.setOutdated,
+		Self:            n.self,
+		Store:           n.store,
+		Mesh:            s.mesh,
+		Peers:           n.peers,
+		Horizon:         n.cfg.Horizon,
+		StandingChanged: n.setStanding,
+		Restart:         n.restart,
+		Log:             n.log,
 	})
 	s.replicas.Attach()
 	n.paths = n.newPaths(s.engine, n.plane)

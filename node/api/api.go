@@ -172,7 +172,7 @@ type FlowOffload struct {
 
 // Disk describes the file system of a gateway's data directory.
 type Disk struct {
-	ReadOnly bool   `json:"read_only"` // nearly full: changes are refused, devices are still served
+	ReadOnly bool   `json:"read_only"` // changes are refused: the disk is nearly full, hangs or has failed
 	Free     uint64 `json:"free"`      // bytes; 0 if unknown
 	Needed   uint64 `json:"needed"`    // free bytes required to accept changes again
 }
@@ -203,7 +203,7 @@ type Gateway struct {
 	State     string    `json:"state"`     // one of Alive, …
 	Serving   bool      `json:"serving"`   // it accepts devices
 	Draining  bool      `json:"draining"`  // it moves its devices to other gateways
-	ReadOnly  bool      `json:"read_only"` // its disk is nearly full: it refuses changes
+	ReadOnly  bool      `json:"read_only"` // it refuses changes: its disk is nearly full, hangs or has failed
 	Sessions  int       `json:"sessions"`  // number of devices that it serves
 	Capacity  int       `json:"capacity"`  // maximum number of devices to serve
 	Public    string    `json:"public"`    // host:port for devices

@@ -85,7 +85,7 @@ func serviceSettings(c *cli.Context, data string) (installer.Settings, error) {
 	if given.saved, err = loadSavedFlags(data); err != nil {
 		return nil, err
 	}
-	cfg, err := upConfig(given, data)
+	cfg, err := upConfig(given, data, c.App.ErrWriter)
 	if err != nil {
 		return nil, err
 	}

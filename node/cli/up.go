@@ -98,10 +98,14 @@ func up(c *cli.Context) error {
 		return err
 	}
 	given.replaceSupervisedFlags()
-	cfg, err := upConfig(given, data)
+	log := &logWriter{w: c.App.ErrWriter}
+	defer log.flush(logFlush)
+	cfg, err := upConfig(given, data, log)
 	if err != nil {
 		return err
 	}
+	logger := cfg.Log
+	log.onDropped = func(lines int) { logger.Warn("the log was not read or written; lines were dropped", "lines", lines) }
 	if cfg.Login, err = login(given); err != nil {
 		return err
 	}
@@ -179,9 +183,13 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	}
 }
 
-// upConfig converts the settings of `gatemesh up` to a node.Config.
-func upConfig(given upSettings, data string) (cfg node.Config, err error) {
-	cfg.Log, err = newLog(given.c.App.ErrWriter, given.value("log", "text"), given.forThisStart("debug") == "true")
+// upConfig converts the settings of `gatemesh up` to a node.Config. Unless standard error is a terminal, the
+// gateway logs to the given writer.
+func upConfig(given upSettings, data string, log io.Writer) (cfg node.Config, err error) {
+	if isTerminal(given.c.App.ErrWriter) {
+		log = given.c.App.ErrWriter
+	}
+	cfg.Log, err = newLog(log, given.value("log", "text"), given.forThisStart("debug") == "true")
 	if err != nil {
 		return cfg, err
 	}

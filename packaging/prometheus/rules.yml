@@ -110,7 +110,7 @@ groups:
           description: Free space on the volume of the data directory.
 
       - alert: GatemeshDiskFull
-        expr: gatemesh_store_read_only == 1
+        expr: gatemesh_store_read_only == 1 unless on (job, instance) gatemesh_problems{code="disk-fault"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:

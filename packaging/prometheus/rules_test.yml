@@ -147,6 +147,14 @@ tests:
         exp_samples:
           - {value: 1, labels: 'ALERTS{alertname="GatemeshDiskFull", alertstate="firing", severity="critical", job="gatemesh", instance="a"}'}
 
+  - name: a disk that hangs is not called full
+    interval: 1m
+    input_series:
+      - {series: 'gatemesh_store_read_only{job="gatemesh", instance="a"}', values: 1x10}
+      - {series: 'gatemesh_problems{job="gatemesh", instance="a", code="disk-fault", severity="critical"}', values: 1x10}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="GatemeshDiskFull"}', eval_time: 9m, exp_samples: []}
+
   - name: one certificate has six days left, another thirty
     interval: 1m
     input_series:

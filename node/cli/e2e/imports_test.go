@@ -75,7 +75,7 @@ var mayImport = map[string][]string{
 		"cluster/model", "mesh", "node/api", "node/internal/peers", "node/internal/problem", "vpn",
 	},
 	"node/internal/monitor/flowlog":        {"node/internal/problem", "node/api", "vpn", "vpn/conntrack", "vpn/filter", "+vpn/vpntest"},
-	"node/internal/membership/replication": {"node/api", "cluster", "mesh"},
+	"node/internal/membership/replication": {"node/api", "node/internal/peers", "cluster/disk", "cluster", "mesh"},
 	"node/internal/membership/datadir":     {},
 	"node/internal/monitor/metrics": {
 		"node/api", "node/internal/monitor/devices", "node/internal/monitor/health", "node/internal/network/dns",
@@ -200,7 +200,8 @@ var mayImport = map[string][]string{
 	},
 	"node/tests/members": {
 		"+cluster", "+cluster/model", "+mesh", "+node", "+node/api", "+node/api/rpc", "+node/internal/membership",
-		"+node/internal/membership/datadir", "+node/nodetest", "+vpn/vpntest",
+		"+node/internal/membership/datadir", "+node/internal/monitor/health", "+node/internal/problem", "+node/nodetest",
+		"+vpn/vpntest",
 	},
 	"node/tests/traffic": {
 		"+cluster", "+cluster/model", "+mesh", "+mesh/meshtest", "+node", "+node/api", "+node/internal/clientkind",

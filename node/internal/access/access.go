@@ -202,8 +202,8 @@ var (
 // Authenticate implements [rpc.Authenticator].
 func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, error) {
 	if m.store.Outdated() {
-		return api.Caller{}, fault.Errorf(fault.Unavailable, "use another gateway, and free disk space on this one",
-			"this gateway's disk is full, so the gateway cannot learn whether your login or API token was revoked")
+		return api.Caller{}, fault.Errorf(fault.Unavailable, "use another gateway, and check the disk of this one",
+			"this gateway's disk is full or faulty, so it cannot learn whether your login or API token was revoked")
 	}
 	id := cluster.GrantIDOf(token)
 	if strings.HasPrefix(token, apiTokenPrefix) {

@@ -25,7 +25,7 @@ type Report struct {
 	Stopping bool `cbor:"5,keyasint,omitempty"`
 	// identifies the engine instance to which session copies are bound; 0 if it accepts no copies
 	Incarnation uint64 `cbor:"6,keyasint,omitempty"`
-	ReadOnly    bool   `cbor:"7,keyasint,omitempty"`  // its disk is nearly full, so it accepts no changes
+	ReadOnly    bool   `cbor:"7,keyasint,omitempty"`  // its disk is nearly full or faulty, so it accepts no changes
 	Full        bool   `cbor:"9,keyasint,omitempty"`  // it has no room; unlike Sessions, this changes rarely
 	Clock       int64  `cbor:"10,keyasint,omitempty"` // its wall clock in microseconds since 1970; 0: unknown
 	Port        uint16 `cbor:"13,keyasint,omitempty"` // the WireGuard port

@@ -407,6 +407,10 @@ var (
 		Code: "disk-full", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "disk",
 		Summary: "a gateway refuses changes for lack of space",
 	})
+	DiskFault = declare(Kind{
+		Code: "disk-fault", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "disk",
+		Summary: "a gateway refuses changes because its disk hangs or has failed",
+	})
 	AuditLarge = declare(Kind{
 		Code: "audit-large", Scope: Cluster, Category: "disk", AlertAfter: time.Hour,
 		Summary: "the audit log makes joins and backups large", Threshold: Threshold{40, 1e6, "MB"},

@@ -71,12 +71,18 @@ type Table struct {
 	board *mesh.Board[rows]
 	wake  chan struct{} // capacity 1
 
-	refreshing  sync.Mutex // held while the checks of scope Gateway run; guards publishedAt
+	// The results of checks. While the disk has a fault, nobody waits long for a check; see WatchDiskFault.
+	ofGateway loop.Fallback[[]api.Check]
+	ofCluster loop.Fallback[[]api.Check]
+
+	checking    sync.Mutex // held while the checks of scope Gateway run
+	publishing  sync.Mutex // held while own is computed; guards publishedAt
 	publishedAt time.Time
 
 	mu        sync.Mutex // guards the fields below
 	checks    map[Scope][]Check
 	costly    []Check
+	diskFault Check
 	own       result // of checks[Gateway]
 	costs     result // of costly
 	probed    result
@@ -102,6 +108,7 @@ func New(cfg Config) *Table {
 	return &Table{
 		cfg: cfg, board: mesh.NewBoard[rows](cfg.Self), wake: make(chan struct{}, 1),
 		checks: map[Scope][]Check{}, refreshed: make(chan struct{}),
+		diskFault: func() []api.Check { return nil },
 	}
 }
 
@@ -122,6 +129,23 @@ func (t *Table) WatchCostly(checks ...Check) {
 	defer t.mu.Unlock()
 	t.costly = append(t.costly, checks...)
 }
+
+// WatchDiskFault sets the check of scope Gateway that reports a disk that hangs or has failed. The check must not block.
+// While it finds a problem, other checks may hang on the disk, so the table uses their last results if they take long.
+func (t *Table) WatchDiskFault(check Check) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.diskFault = check
+}
+
+func (t *Table) checkDiskFault() []api.Check {
+	t.mu.Lock()
+	check := t.diskFault
+	t.mu.Unlock()
+	return check()
+}
+
+func (t *Table) hasDiskFault() bool { return len(t.checkDiskFault()) > 0 }
 
 // SetProbed replaces the results of doctor's probes. They stay in the table for five minutes.
 func (t *Table) SetProbed(checks []api.Check) {
@@ -154,19 +178,28 @@ func (t *Table) Wake() { loop.Wake(t.wake) }
 // Refresh runs the checks of scope Gateway, publishes their problems, and returns their results, which the caller must
 // not modify.
 func (t *Table) Refresh() []api.Check {
-	t.refreshing.Lock()
-	defer t.refreshing.Unlock()
+	t.ofGateway.Call(t.checkGateway, t.hasDiskFault)
+	t.publishing.Lock()
+	defer t.publishing.Unlock()
 	t.mu.Lock()
-	checks := t.checks[Gateway]
 	probed, _ := t.probed.youngerThan(probedAge)
 	t.mu.Unlock()
-	found := normalize(t.advise(append(run(checks), probed...)))
+	found := normalize(t.advise(slices.Concat(t.checkDiskFault(), t.ofGateway.Last(), probed)))
 	t.publish(found)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	close(t.refreshed)
 	t.own, t.refreshed = result{found, time.Now()}, make(chan struct{})
 	return found
+}
+
+func (t *Table) checkGateway() []api.Check {
+	t.checking.Lock()
+	defer t.checking.Unlock()
+	t.mu.Lock()
+	checks := t.checks[Gateway]
+	t.mu.Unlock()
+	return run(checks)
 }
 
 // publish replicates this gateway's problems at once if one has begun or ended, and after textAge if only texts have
@@ -193,6 +226,10 @@ func (t *Table) Checks(depth Depth) []api.Check {
 	if depth == Own {
 		return own
 	}
+	return append(own, t.ofCluster.Call(func() []api.Check { return t.checkCluster(depth) }, t.hasDiskFault)...)
+}
+
+func (t *Table) checkCluster(depth Depth) []api.Check {
 	t.mu.Lock()
 	checks, costly := t.checks[Cluster], t.costly
 	costs, usable := t.costs.youngerThan(costlyAge)
@@ -203,7 +240,7 @@ func (t *Table) Checks(depth Depth) []api.Check {
 		t.costs = result{costs, time.Now()}
 		t.mu.Unlock()
 	}
-	return append(own, normalize(t.advise(append(run(checks), costs...)))...)
+	return normalize(t.advise(append(run(checks), costs...)))
 }
 
 // Recent returns this gateway's problems as of at most a second ago, so that frequent calls are cheap. If the checks

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -118,6 +119,56 @@ func FuzzRows(f *testing.F) {
 			if i >= maxRows || c.Result == api.OK || strings.ContainsAny(text, "\n\x1b") || !utf8.ValidString(text) || len(c.Text) > maxText {
 				t.Fatalf("%d: %+v", i, c)
 			}
+		}
+	})
+}
+
+// While the disk has a fault, readers get that problem, and the last results of the checks that hang.
+func TestChecksThatHangOnTheDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		table := newTable(1)
+		var faulty atomic.Bool
+		var started atomic.Int32
+		answers := make(chan struct{})
+		onDisk := func(k *Kind) Check {
+			return func() []api.Check {
+				if started.Add(1); faulty.Load() {
+					<-answers
+				}
+				return []api.Check{k.New("", "")}
+			}
+		}
+		table.Watch(Gateway, onDisk(CPU))
+		table.Watch(Cluster, onDisk(OldKeys))
+		table.WatchDiskFault(func() []api.Check { return DiskFault.If(faulty.Load(), "", "hangs") })
+		want := func(kinds ...*Kind) {
+			t.Helper()
+			got := table.Checks(Fresh)
+			if !slices.EqualFunc(kinds, got, (*Kind).Is) {
+				t.Errorf("got %+v", got)
+			}
+		}
+		want(CPU, OldKeys)
+		faulty.Store(true)
+		began := time.Now()
+		for range 10 {
+			want(DiskFault, CPU, OldKeys)
+		}
+		if took := time.Since(began); took > time.Second {
+			t.Errorf("the readers have waited for %v", took)
+		}
+		if n := started.Load(); n != 4 {
+			t.Errorf("%d checks were started, want 2 that have ended and 2 that hang", n)
+		}
+		if published, _ := table.board.Of(table.cfg.Self); !slices.ContainsFunc(published, DiskFault.Is) {
+			t.Errorf("the other gateways see %+v", published)
+		}
+		faulty.Store(false)
+		close(answers)
+		synctest.Wait()
+		want(CPU, OldKeys)
+		if n := started.Load(); n != 6 {
+			t.Errorf("%d checks were started after the disk has answered, want 6", n)
 		}
 	})
 }

@@ -116,7 +116,7 @@ func newChurn(t *testing.T) *churn {
 	must(c.ApplyConfig(t.Context(), document(t, `"merge":true,"settings":{"audit-days":"7"}`)))
 	replicas := replication.New(replication.Config{
 		Self: w.Self, Store: c.store, Mesh: w.Running.Mesh, Horizon: cluster.DefaultMaxAbsence,
-		Outdated: func(bool) {}, Log: w.Log,
+		Peers: w.Peers, StandingChanged: func(replication.Standing) {}, Log: w.Log,
 	})
 	w.run(c.history.Run, c.alerts.Run, replicas.Run, c.followWallClock)
 	return c

@@ -27,12 +27,29 @@ func (s *Service) addTotals(ctx context.Context, list []api.Device, stats device
 // totals returns the traffic of devices in the last totalsPeriod. The history may get small amounts only after minutes,
 // so they are taken from stats. It gets larger amounts within seconds, and may have them already.
 func (s *Service) totals(ctx context.Context, list []model.Key, stats devices.Stats) []history.Total {
-	all := s.cfg.History.Totals(ctx, list, s.cfg.Now().Add(-totalsPeriod))
+	all := s.recordedTotals(ctx, list)
 	for i, t := range all {
 		rx, tx := stats.Unrecorded(t.Device)
 		all[i].Rx, all[i].Tx = t.Rx+min(rx, history.MaxUnrecorded), t.Tx+min(tx, history.MaxUnrecorded)
 	}
 	return all
+}
+
+// recordedTotals returns the history's part of totals, or zeros if the history waits for a faulty disk.
+func (s *Service) recordedTotals(ctx context.Context, list []model.Key) []history.Total {
+	read := make(chan []history.Total, 1)
+	s.historyReads.Call(func() struct{} {
+		read <- s.cfg.History.Totals(ctx, list, s.cfg.Now().Add(-totalsPeriod))
+		return struct{}{}
+	}, s.hasDiskFault)
+	if len(read) > 0 {
+		return <-read
+	}
+	zeros := make([]history.Total, len(list))
+	for i, key := range list {
+		zeros[i].Device = key
+	}
+	return zeros
 }
 
 // trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds

@@ -154,10 +154,13 @@ func importError(err error) error {
 	const newCluster = "import into a new cluster: start a gateway with an empty data directory, and repeat the import there"
 	var devices *cluster.HasDevicesError
 	var full *cluster.ReadOnlyError
+	var faulty *cluster.FaultError
 	switch {
 	case errors.As(err, &full): // replace the error's usual hint: an import does not resume automatically
 		return fault.Errorf(fault.Unavailable, "free space on the volume of the data directory, then repeat the import",
 			"%v", err)
+	case errors.As(err, &faulty):
+		return fault.Errorf(fault.Unavailable, "repair the volume of the data directory, then repeat the import", "%v", err)
 	case errors.As(err, &devices):
 		return fault.Errorf(fault.Exists, "remove them first, or "+newCluster, "%v", err)
 	case errors.Is(err, cluster.ErrRetiredKey):

@@ -93,15 +93,24 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 }
 
 func (s *Service) storeMetrics() metrics.Store {
-	keys := s.store.WireGuardKeys()
-	m := metrics.Store{Devices: s.store.CountDevices(), WireGuardKeys: len(keys), ReadOnly: s.store.Room().ReadOnly}
-	m.Size, m.Commits = s.store.Usage()
+	m := s.diskUsage.Call(s.measureDisk, s.hasDiskFault)
+	m.Devices = s.store.CountDevices()
+	m.WireGuardKeys = len(s.store.WireGuardKeys())
+	m.ReadOnly = s.store.Room().ReadOnly
 	m.HistorySize = s.cfg.History.Size()
+	return m
+}
+
+// measureDisk returns the metrics that come from the file system. It blocks if the disk hangs.
+func (s *Service) measureDisk() (m metrics.Store) {
+	m.Size, m.Commits = s.store.Usage()
 	if free, size, err := cluster.MeasureDisk(s.cfg.Data); err == nil {
 		m.DiskFree, m.DiskSize = free, size
 	}
 	return m
 }
+
+func (s *Service) hasDiskFault() bool { return s.store.DiskHealth().Fault() != nil }
 
 func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
 	gateways := s.store.CurrentGateways()

@@ -31,6 +31,7 @@ import (
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/flowlog"
 	"gatemesh/node/internal/monitor/history"
+	"gatemesh/node/internal/monitor/metrics"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/outbound"
@@ -142,10 +143,12 @@ type Service struct {
 	changingRules chan struct{}
 	// lock (capacity 1), held while an access list is computed, to bound memory and CPU
 	listingAccess  chan struct{}
-	pinging        chan struct{} // semaphore: one element for each device that is being pinged
-	scraping       chan struct{} // lock (capacity 1), held while metrics are gathered
-	searchingFlows chan struct{} // capacity 1: held during a search of the flow log
-	auditSize      atomic.Int64  // see AuditSize
+	pinging        chan struct{}                // semaphore: one element for each device that is being pinged
+	scraping       chan struct{}                // lock (capacity 1), held while metrics are gathered
+	searchingFlows chan struct{}                // capacity 1: held during a search of the flow log
+	auditSize      atomic.Int64                 // see AuditSize
+	historyReads   loop.Fallback[struct{}]      // see recordedTotals
+	diskUsage      loop.Fallback[metrics.Store] // see storeMetrics
 	logins         loginCounts
 	deviceWrites   deviceWrites
 	collector      *diagnostics.Collector

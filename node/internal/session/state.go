@@ -25,7 +25,7 @@ const (
 	UplinkDown
 	// this gateway was admitted beyond the max-instances limit; devices move to other gateways
 	Surplus
-	// a full disk made the gateway miss changes, perhaps revocations; devices move to other gateways
+	// the gateway cannot store the changes of other gateways; devices move to other gateways
 	Outdated
 	Draining // the gateway accepts no new devices and moves its devices to other gateways
 	Stopping // the process is exiting, so the gateway takes no device back
@@ -139,7 +139,7 @@ func (m *Manager) fault() (reason string, cause Condition) {
 	case m.Has(Surplus):
 		return "the cluster has more gateways than max-instances allows, and this gateway was admitted last", Surplus
 	case m.Has(Outdated):
-		return "its disk is full, and it is missing changes from other gateways", Outdated
+		return "its disk is full or faulty, and it cannot store the changes of other gateways", Outdated
 	case m.Has(Isolated):
 		return "it cannot reach other gateways and receives nothing from devices", Isolated
 	case m.Has(UplinkDown):

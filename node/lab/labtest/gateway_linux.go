@@ -98,6 +98,10 @@ func (g *Gateway) Use(program string) { g.binary = program }
 // Program returns the path of the program that the gateway runs.
 func (g *Gateway) Program() string { return g.binary }
 
+// Wrap makes a command run the gateway's program, beginning with its next start. The program and its arguments are
+// appended to the command.
+func (g *Gateway) Wrap(command ...string) { g.wrapper = append(g.wrapper, command...) }
+
 // OwnBootID gives the gateway its own boot ID, beginning with its next start, so that its node counts as a separate
 // host. By default all gateways see the same boot ID, and conclude that they share one host.
 func (g *Gateway) OwnBootID() {

@@ -1,6 +1,6 @@
 // Package replication monitors how far the other gateways have replicated the cluster's configuration. It reports lags,
 // repairs differences that normal replication does not remove, and acknowledges tombstones so that they can be deleted
-// once all gateways have them.
+// once all gateways have them. It also decides whether this gateway's replica is current enough to serve devices.
 package replication
 
 import (
@@ -23,6 +23,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/peers"
 )
 
 // State is the name under which gateways exchange the cluster's configuration, see [mesh.Config].
@@ -39,12 +40,13 @@ type Config struct {
 	Self  gateway.ID
 	Store *cluster.Store
 	Mesh  *mesh.Mesh
+	Peers *peers.Tracker
 	// Horizon is how long an absent gateway delays the deletion of tombstones.
 	Horizon time.Duration
-	// Outdated is a callback. Its argument says whether this gateway lacks changes because its store refused them, see
-	// [cluster.Store.Outdated].
-	Outdated func(bool)
-	Log      *slog.Logger
+	// StandingChanged is called when this gateway must stop serving devices, or may serve them again.
+	StandingChanged func(Standing)
+	Restart         func() // restarts the gateway, without blocking
+	Log             *slog.Logger
 }
 
 // Monitor compares the replicas of all gateways with this one.
@@ -63,7 +65,8 @@ func (m *Monitor) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { m.watch(ctx); return nil })
 	g.Go(func() error { m.acknowledge(ctx); return nil })
-	g.Go(func() error { m.followOutdated(ctx); return nil })
+	g.Go(func() error { m.followStanding(ctx); return nil })
+	g.Go(func() error { m.awaitRecovery(ctx); return nil })
 	return g.Wait()
 }
 
@@ -160,28 +163,6 @@ func (m *Monitor) Copies(mark cluster.Mark) (n int) {
 // Applied reports whether all linked gateways have applied all local writes up to mark.
 func (m *Monitor) Applied(mark cluster.Mark) bool {
 	return !slices.ContainsFunc(m.cfg.Mesh.Progress(State), func(p mesh.Progress) bool { return !mark.In(p.Digest) })
-}
-
-// followOutdated calls Config.Outdated when the store begins to refuse changes from other gateways, and when the store
-// has caught up.
-func (m *Monitor) followOutdated(ctx context.Context) {
-	for {
-		var again <-chan time.Time
-		if m.cfg.Store.Outdated() { // poll: the disk may have filled up again after the store reported free space
-			again = time.After(lagInterval)
-		}
-		if !loop.Wait(ctx, m.cfg.Store.OutdatedChanged(), again) {
-			return
-		}
-		if !m.cfg.Store.Room().ReadOnly {
-			limited, cancel := context.WithTimeout(ctx, lagLimit)
-			// ignore errors, so that a silent peer cannot keep this gateway out of service
-			_ = m.cfg.Mesh.Resync(limited)
-			cancel()
-			m.cfg.Store.CaughtUp()
-		}
-		m.cfg.Outdated(m.cfg.Store.Outdated())
-	}
 }
 
 // Status returns the lag of the other gateways. It does not set the name of this gateway.
@@ -312,6 +293,7 @@ func (m *Monitor) fetch(ctx context.Context, peer gateway.ID) (differ, changed i
 // Attach registers the handlers for the calls of other gateways. The mesh must not be running yet.
 func (m *Monitor) Attach() {
 	kindBuckets.Handle(m.cfg.Mesh, m.onBuckets)
+	kindCommit.Handle(m.cfg.Mesh, m.onCommit)
 	kindDifferences.Handle(m.cfg.Mesh, m.onDifferences)
 	kindDigest.Handle(m.cfg.Mesh, m.onDigest)
 	kindPage.Handle(m.cfg.Mesh, m.onPage)

@@ -85,6 +85,7 @@ func New(cfg Config) *Doctor {
 	d.logins.add(0)
 	cfg.Problems.Watch(problem.Gateway, func() []api.Check { return []api.Check{CheckDirectory(cfg.Data)} },
 		d.checkDisk, d.checkState)
+	cfg.Problems.WatchDiskFault(d.checkDiskFault)
 	return d
 }
 
@@ -118,8 +119,23 @@ func (d *Doctor) Probe(ctx context.Context) []api.Check {
 		checkCipher())
 }
 
+// checkDiskFault reports a disk that hangs or has failed. It does not block.
+func (d *Doctor) checkDiskFault() []api.Check {
+	fault := d.cfg.Store.DiskHealth().Fault()
+	if fault == nil {
+		return nil
+	}
+	effect := "devices are still served"
+	if d.cfg.Sessions.Has(session.Outdated) {
+		effect = "devices are handed over to other gateways"
+	}
+	return []api.Check{problem.DiskFault.New(fmt.Sprintf("%v; changes are refused, and %s", fault, effect), fault.Hint())}
+}
+
 func (d *Doctor) checkDisk() []api.Check {
 	switch room := d.cfg.Store.Room(); {
+	case d.cfg.Store.DiskHealth().Fault() != nil: // see checkDiskFault
+		return nil
 	case room.ReadOnly:
 		effect := "changes are refused"
 		if d.cfg.Store.Outdated() {
@@ -135,7 +151,7 @@ func (d *Doctor) checkDisk() []api.Check {
 	}
 }
 
-// checkState reports why this gateway serves no devices. A broken host, a failed probe and a full disk have their own
+// checkState reports why this gateway serves no devices. A broken host, a failed probe and the disk have their own
 // checks.
 func (d *Doctor) checkState() []api.Check {
 	has := d.cfg.Sessions.Has

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"gatemesh/internal/atomicfile"
 	"gatemesh/internal/gateway"
@@ -48,6 +49,8 @@ func (r retention) intervals(d day) int {
 type archive struct {
 	dir  string
 	self gateway.ID
+	used atomic.Int64 // see usage
+	full atomic.Bool
 
 	mu       sync.RWMutex // guards the fields below, and the files
 	dayFiles map[dayFileID]summary
@@ -119,7 +122,7 @@ func (a *archive) withDayFile(id dayFileID, f func(*dayFile) error) error {
 // add merges the records of a gateway into the head.
 func (a *archive) add(gateway gateway.ID, records []record) {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	for _, r := range records {
 		id := dayFileID{Day: r.Day, Gateway: gateway}
 		old, known := a.head[id][r.Series]
@@ -139,21 +142,24 @@ func (a *archive) add(gateway gateway.ID, records []record) {
 // log appends this gateway's records to the journal.
 func (a *archive) log(encoded []byte) error {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	return a.journal.write(encoded)
 }
 
-// usage returns the bytes on disk, and whether a compaction is due.
-func (a *archive) usage() (bytes int64, full bool) {
-	a.mu.RLock()
-	defer a.mu.RUnlock()
-	return a.size + a.journal.size, a.journal.size >= maxJournal || a.headRows >= maxHeadRows
+// unlock releases a.mu, and updates the results of usage.
+func (a *archive) unlock() {
+	a.used.Store(a.size + a.journal.size)
+	a.full.Store(a.journal.size >= maxJournal || a.headRows >= maxHeadRows)
+	a.mu.Unlock()
 }
+
+// usage returns the bytes on disk, and whether a compaction is due. It does not wait for a write to the disk.
+func (a *archive) usage() (bytes int64, full bool) { return a.used.Load(), a.full.Load() }
 
 // compact moves the head into day files. Rows that cannot be written stay in the head.
 func (a *archive) compact(keep retention) error {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	for id, rows := range a.head {
 		src := source{
 			fineIntervals, slices.Collect(maps.Keys(rows)), func(s series) (row, error) { return rows[s], nil },
@@ -174,7 +180,7 @@ func (a *archive) absorb(id dayFileID, keep retention, b *dayFile) error {
 		return err
 	}
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	return a.rewrite(id, keep, src)
 }
 
@@ -209,7 +215,7 @@ func (a *archive) rewrite(id dayFileID, keep retention, sources ...source) error
 // limit. It returns how many files it removed before they had expired.
 func (a *archive) prune(keep retention) (early int, err error) {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	for _, id := range slices.SortedFunc(maps.Keys(a.dayFiles), dayFileID.compare) {
 		if id.Day >= keep.first {
 			if a.size+a.journal.size <= keep.bytes {
@@ -231,7 +237,7 @@ func (a *archive) prune(keep retention) (early int, err error) {
 // forget drops the head's rows that are older than the given day. Such rows exist only if writes have kept failing.
 func (a *archive) forget(before day) {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	for id, rows := range a.head {
 		if id.Day < before {
 			a.headRows -= len(rows)
@@ -243,7 +249,7 @@ func (a *archive) forget(before day) {
 // coarsen downsamples one day file that is too old for fine intervals, and reports whether there was one.
 func (a *archive) coarsen(keep retention) (bool, error) {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	for id, s := range a.dayFiles {
 		if s.Intervals > keep.intervals(id.Day) {
 			return true, a.rewrite(id, keep)
@@ -267,7 +273,7 @@ func (a *archive) scrub(ctx context.Context) {
 			_ = os.Remove(a.path(id)) // on failure the next write replaces it
 			a.note(id, summary{})
 		}
-		a.mu.Unlock()
+		a.unlock()
 	}
 }
 
@@ -333,7 +339,7 @@ func (a *archive) ownInterval(d day, interval int) map[series]total {
 
 func (a *archive) close() error {
 	a.mu.Lock()
-	defer a.mu.Unlock()
+	defer a.unlock()
 	return a.journal.close()
 }
 

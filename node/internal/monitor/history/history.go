@@ -80,6 +80,7 @@ type History struct {
 	wakeup  chan struct{} // capacity 1: there are events, or received records
 	tidyDue chan struct{} // capacity 1: time to compact and prune
 	copies  copies
+	moves   loop.Fallback[[]dayRow] // see Moves
 
 	diskFull atomic.Bool           // the volume has no room: records stay in memory
 	shed     atomic.Int64          // when day files were last deleted for space, in Unix seconds

@@ -190,10 +190,19 @@ const (
 	moveDays = 7 // whole days before today
 )
 
+// movesWait is how long Moves waits for the disk.
+const movesWait = 2 * time.Second
+
 // Moves returns the most recent migrations in the cluster, newest first, and never nil. name returns a gateway's name.
+// If the disk is slow, Moves returns an earlier result, so that the overview and alerts do not wait.
 func (h *History) Moves(name func(gateway.ID) string) []api.Migration {
-	today := dayOf(h.cfg.Now())
-	rows, _ := h.archive.read(gatewaySeries, gateway.ID{}, today-moveDays, today+1) // Read reports errors
+	read := func() []dayRow {
+		today := dayOf(h.cfg.Now())
+		rows, _ := h.archive.read(gatewaySeries, gateway.ID{}, today-moveDays, today+1) // Read reports errors
+		return rows
+	}
+	began := time.Now()
+	rows := h.moves.Call(read, func() bool { return time.Since(began) >= movesWait })
 	moves := []api.Migration{}
 	for _, e := range slices.Backward(joinEvents(rows)) {
 		if moveWindow[e.Kind] == 0 {

@@ -262,7 +262,7 @@ func (out sink) store(s Store) {
 	out.gauge("store_size_bytes", "Disk space used by the store, including its reserve.")(float64(s.Size))
 	out.gauge("history_size_bytes", "Disk space used by the history.")(float64(s.HistorySize))
 	out.count("store_commits_total", "Commits to disk; each holds one or more local or replicated changes.", s.Commits)
-	out.gauge("store_read_only", "1 while changes are refused because the disk is nearly full.")(bit(s.ReadOnly))
+	out.gauge("store_read_only", "1 while changes are refused because the disk is nearly full, hangs or has failed.")(bit(s.ReadOnly))
 	if s.DiskSize > 0 {
 		out.gauge("disk_free_bytes", "Free space on the volume of the data directory.")(float64(s.DiskFree))
 		out.gauge("disk_size_bytes", "Size of the volume of the data directory.")(float64(s.DiskSize))

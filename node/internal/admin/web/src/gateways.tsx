@@ -23,7 +23,7 @@ export function GatewayState({ gateway: g }: { gateway: Gateway }) {
   if (g.state != "alive") return <State tone="idle">Stopped</State>
   if (g.draining) return <State tone="warn">{g.sessions ? "Draining" : "Drained"}</State>
   if (g.probe_state == "failing") return <State tone="warn">Probe fails</State>
-  if (g.read_only) return <State tone="warn">Disk nearly full</State>
+  if (g.read_only) return <State tone="warn">Disk full or faulty</State>
   if (g.role == "standby") return <State tone="idle">Standby</State>
   return g.serving ? <State tone="ok">Serving</State> : <State tone="warn">Not serving</State>
 }

@@ -1,0 +1,158 @@
+package replication
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster/disk"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/peers"
+)
+
+// Standing says whether this gateway's replica is current enough to serve devices.
+type Standing int
+
+const (
+	// Current means that the gateway serves devices.
+	Current Standing = iota
+	// Unsaved means that the gateway's disk hangs or has failed, and lacks changes that a working member has. The
+	// changes are in effect, from memory. The gateway hands its devices over.
+	Unsaved
+	// Outdated means that the store has refused changes, which may include revocations. The gateway hands its devices
+	// over, and denies all flows.
+	Outdated
+)
+
+// kindCommit is the call that makes the receiver show that its disk works. An idle gateway cannot know that.
+const kindCommit mesh.Method[struct{}, struct{}] = "commit"
+
+const (
+	standingInterval = 500 * time.Millisecond // time between two decisions while the disk does not work
+	maxAsked         = 3                      // number of members that are asked to commit at a time
+	// time between two checks whether a disk that has failed works again; each success restarts the gateway
+	recoveryInterval = time.Minute
+)
+
+// storeState is what the standing depends on at this gateway.
+type storeState struct {
+	faulty   bool // the disk hangs or has failed
+	unsaved  bool // changes of other gateways are only in memory
+	outdated bool // changes of other gateways were refused
+}
+
+// nextStanding returns the standing that follows was. While the disk is faulty, a gateway steps back only for a member
+// that has shown that its own disk works, so a lone gateway, or all gateways on one storage system, go on serving.
+// hasRelief says that a linked member serves devices and has reported no problem with its disk. commits, which takes
+// time, asks those members for proof.
+func nextStanding(was Standing, s storeState, hasRelief bool, commits func() bool) Standing {
+	switch {
+	case s.outdated && (!s.faulty || was == Outdated):
+		return Outdated
+	case !s.faulty || !(s.unsaved || s.outdated) || !hasRelief:
+		return Current
+	case was == Current && !commits():
+		return Current
+	case s.outdated:
+		return Outdated
+	}
+	return Unsaved
+}
+
+// followStanding calls Config.StandingChanged when the standing changes.
+func (m *Monitor) followStanding(ctx context.Context) {
+	store, health := m.cfg.Store, m.cfg.Store.DiskHealth()
+	for standing := Current; ; {
+		faulty := health.Faulty()
+		var again <-chan time.Time
+		if standing != Current || store.Outdated() || health.Fault() != nil {
+			faulty, again = nil, time.After(standingInterval)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-store.OutdatedChanged():
+		case <-faulty:
+		case <-again:
+		}
+		if store.Outdated() && !store.Room().ReadOnly {
+			m.catchUp(ctx)
+		}
+		state := storeState{
+			faulty:   health.Fault() != nil,
+			unsaved:  store.HasUnsavedChanges(),
+			outdated: store.Outdated(),
+		}
+		if standing == Unsaved && state.unsaved && !store.Room().ReadOnly {
+			continue // the disk has answered, but has yet to show that it can save the changes
+		}
+		relief := m.relief()
+		next := nextStanding(standing, state, len(relief) > 0, func() bool { return m.anyCommits(ctx, relief) })
+		if next != standing {
+			standing = next
+			m.cfg.StandingChanged(standing)
+		}
+	}
+}
+
+// catchUp fetches the changes that the store has refused.
+func (m *Monitor) catchUp(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, lagLimit)
+	defer cancel()
+	_ = m.cfg.Mesh.Resync(ctx) // a silent peer must not keep this gateway out of service
+	m.cfg.Store.CaughtUp()
+}
+
+// relief returns the linked members that serve devices and accept changes, by their last reports.
+func (m *Monitor) relief() (members []gateway.ID) {
+	for _, g := range m.cfg.Peers.View().Where(peers.Gateway.Linked) {
+		if g.Report.Serving && !g.Report.Stopping && !g.Report.ReadOnly {
+			members = append(members, g.ID)
+		}
+	}
+	return members
+}
+
+// anyCommits asks a few of the members, chosen at random, to make a commit, and reports whether a member has done so.
+func (m *Monitor) anyCommits(ctx context.Context, members []gateway.ID) bool {
+	ctx, cancel := context.WithTimeout(ctx, disk.StallLimit)
+	defer cancel()
+	var committed atomic.Bool
+	var g errgroup.Group
+	for _, i := range rand.Perm(len(members))[:min(len(members), maxAsked)] {
+		g.Go(func() error {
+			if _, err := kindCommit.Call(ctx, m.cfg.Mesh, members[i], struct{}{}); err == nil {
+				committed.Store(true)
+				cancel()
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // never fails
+	return committed.Load()
+}
+
+func (m *Monitor) onCommit(ctx context.Context, _ gateway.ID, _ struct{}) (struct{}, error) {
+	return struct{}{}, m.cfg.Store.ProbeCommit(ctx)
+}
+
+// awaitRecovery calls Config.Restart when a disk that has failed works again, because only a new start can use the
+// disk. That start may fail, so it requires a member that can serve the devices instead.
+func (m *Monitor) awaitRecovery(ctx context.Context) {
+	health := m.cfg.Store.DiskHealth()
+	for loop.Wait(ctx, health.Faulty(), nil) && loop.Sleep(ctx, recoveryInterval) == nil {
+		if f := health.Fault(); f == nil || f.Hangs() {
+			continue
+		}
+		if health.Works() && m.anyCommits(ctx, m.relief()) {
+			m.cfg.Log.Warn("disk works again; restarting to open the store anew")
+			m.cfg.Restart()
+			return
+		}
+	}
+}

@@ -1,0 +1,37 @@
+package replication
+
+import "testing"
+
+func TestNextStanding(t *testing.T) {
+	// The other members: none serves, they only claim to commit, or they commit.
+	const none, claim, commit = 0, 1, 2
+	unsaved := storeState{faulty: true, unsaved: true}
+	overflowed := storeState{faulty: true, unsaved: true, outdated: true}
+	for _, c := range []struct {
+		name   string
+		was    Standing
+		state  storeState
+		others int
+		want   Standing
+	}{
+		{"a full disk with changes in memory", Current, storeState{unsaved: true}, commit, Current},
+		{"a full disk has refused changes", Current, storeState{outdated: true}, none, Outdated},
+		{"a fault without changes", Current, storeState{faulty: true}, commit, Current},
+		{"a fault with changes", Current, unsaved, commit, Unsaved},
+		{"a fault, alone", Current, unsaved, none, Current},
+		{"a fault that the others have not noticed yet", Current, unsaved, claim, Current},
+		{"the proof is needed once", Unsaved, unsaved, claim, Unsaved},
+		{"the others fail after the hand-over", Unsaved, unsaved, none, Current},
+		{"the memory is full after the hand-over", Unsaved, overflowed, claim, Outdated},
+		{"the memory is full, and all disks hang", Current, overflowed, claim, Current},
+		{"the others fail after a refusal", Outdated, overflowed, none, Outdated},
+		{"the disk answers, and changes are missing", Outdated, storeState{outdated: true}, commit, Outdated},
+		{"the disk has saved the changes", Unsaved, storeState{}, commit, Current},
+		{"the gateway has caught up", Outdated, storeState{}, commit, Current},
+	} {
+		got := nextStanding(c.was, c.state, c.others != none, func() bool { return c.others == commit })
+		if got != c.want {
+			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
+		}
+	}
+}
