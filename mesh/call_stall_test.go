@@ -90,7 +90,7 @@ func TestGapWithinTheSlackKeepsTheLinks(t *testing.T) {
 	withStallingCluster(t, func(t *testing.T, c *stallingCluster) {
 		at := time.Now()
 		c.pauses <- 2 * time.Second
-		time.Sleep(2*time.Second + 100*time.Millisecond)
+		time.Sleep(2*time.Second + 2*mesh.HeartbeatInterval)
 		for _, p := range c.peers {
 			if n := c.late.count(mesh.Confirmed, p, at); n != 1 {
 				t.Errorf("%s has confirmed %d times, want once", p.cfg.Name, n)

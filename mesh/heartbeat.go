@@ -180,7 +180,7 @@ func (m *Mesh) onStall(gap time.Duration) {
 
 // confirmLinks is onStall for a gap that exceeds StallGap by no more than the slack. The peers have probably waited,
 // and new links would cost the handshakes that cause the next gap. So each link stays, but refuses calls until the
-// peer has echoed a heartbeat from after the gap. The echo follows all calls that arrived during the gap. It also
+// peer has echoed a heartbeat from after the gap. The echo follows all calls that were made during the gap. It also
 // proves that the peer has not declared this gateway down, which would have closed the link.
 func (m *Mesh) confirmLinks() {
 	m.mu.Lock()
@@ -188,6 +188,7 @@ func (m *Mesh) confirmLinks() {
 	for _, p := range m.peers {
 		if p.link != nil {
 			p.link.awaitedEcho = m.heartbeatSeq.Load() + 1
+			m.observe(Changed, p)
 		}
 	}
 }
@@ -415,13 +416,13 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 		return errFrame
 	}
 	now := time.Now()
-	rtt, measured := l.onHeartbeat(b, now)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p := m.peers[l.id]
 	if p == nil || p.link != l {
-		return nil
+		return nil // after a verdict, the link must echo no further heartbeat; see confirmLinks
 	}
+	rtt, measured := l.onHeartbeat(b, now)
 	p.lastHeard, p.heartbeatAt, p.heartbeat, p.counter = now, now, b.Payload, b.Counter
 	p.presumed, p.spared, l.heard = false, time.Time{}, true
 	p.heartbeatSeq = max(p.heartbeatSeq, b.Seq)
@@ -429,9 +430,7 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 	m.checkEarlier(b.Earlier)
 	if l.awaitedEcho != 0 && b.Echo >= l.awaitedEcho {
 		l.awaitedEcho = 0
-		if p.synced { // otherwise Synced follows
-			m.queueEvent(Confirmed, p)
-		}
+		m.queueEvent(Confirmed, p)
 	}
 	m.onWatchFields(p, b, now)
 	if measured {

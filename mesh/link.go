@@ -235,7 +235,7 @@ func (l *link) batch(frames [][]byte) [][]byte {
 func (l *link) stampHeartbeat(b heartbeat) []byte {
 	now := time.Now()
 	l.mu.Lock()
-	if l.peerSeq != 0 {
+	if l.peerSeq != 0 && len(l.out) == 0 { // an echo must not overtake a call; see confirmLinks
 		b.Echo, b.Held = l.peerSeq, now.Sub(l.peerSeqAt).Microseconds()
 		l.peerSeq = 0
 	}

@@ -63,7 +63,9 @@ type Member struct {
 	Counter uint64 // what its Config.Counter returned for this gateway, as of that heartbeat
 	// other gateways watch it; its last heartbeat is valid until the next one, however old it is
 	Unwatched bool
-	Since     time.Time // when Status last changed
+	// this gateway has kept the link through a gap, and awaits the event Confirmed
+	Unconfirmed bool
+	Since       time.Time // when Status last changed
 
 	// Tags is what gossip says that the member has passed to SetTags; read-only, and nil if unknown. Gossip does not
 	// authenticate its sender: whoever has a gossip key can forge the tags.
@@ -321,6 +323,7 @@ func (p *peer) member(now time.Time) Member {
 	m.Stopped = p.down && p.exited && p.stopped
 	if p.link != nil {
 		m.Protocol, m.Relay = p.link.proto, p.via
+		m.Unconfirmed = p.link.awaitedEcho != 0
 	}
 	if p.link == nil || p.tagsBoot == p.gossipBoot {
 		m.Tags = p.tags

@@ -121,9 +121,10 @@ func contactOf(m mesh.Member) Contact {
 	return Contact{
 		ID: m.ID, Name: m.Name, Addr: m.Addr, Presence: presenceOf(m), Since: m.Since,
 		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched,
-		Distance:   m.Distance,
-		Overloaded: m.Overloaded,
-		gossiped:   loadOfTags(m.Tags),
+		Distance:    m.Distance,
+		Overloaded:  m.Overloaded,
+		Unconfirmed: m.Unconfirmed,
+		gossiped:    loadOfTags(m.Tags),
 	}
 }
 

@@ -69,13 +69,14 @@ type Contact struct {
 	Presence
 	Since time.Time // when it appeared, came up or went down; zero if the mesh has never listed it
 
-	Relay      gateway.ID    // the member that relays the link; zero if the link is direct or absent
-	Protocol   uint          // version of the protocol on the link; 0 without a link
-	RTT        time.Duration // smoothed; 0 if not measured
-	Distance   time.Duration // see [mesh.Member.Distance]; kept while it is down
-	Heard      time.Time     // see [mesh.Member.Heard]
-	Unwatched  bool          // other gateways watch it, so its last report is valid however old it is
-	Overloaded bool          // it is short of CPU time
+	Relay       gateway.ID    // the member that relays the link; zero if the link is direct or absent
+	Protocol    uint          // version of the protocol on the link; 0 without a link
+	RTT         time.Duration // smoothed; 0 if not measured
+	Distance    time.Duration // see [mesh.Member.Distance]; kept while it is down
+	Heard       time.Time     // see [mesh.Member.Heard]
+	Unwatched   bool          // other gateways watch it, so its last report is valid however old it is
+	Overloaded  bool          // it is short of CPU time
+	Unconfirmed bool          // see [mesh.Member.Unconfirmed]
 
 	gossiped Load // from its gossip tags
 }

@@ -377,11 +377,15 @@ func (m *Manager) OnPeer(e mesh.Event) {
 	}
 	m.cfg.Virtual.SetClaims(id, peer.Report.Virtual)
 	switch e.Kind {
-	case mesh.Down, mesh.Left, mesh.Confirmed:
+	case mesh.Down, mesh.Left:
 		m.gate.peerSynced(id)
-	case mesh.Synced:
-		m.gate.peerSynced(id)
-		loop.Wake(m.synced)
+	case mesh.Synced, mesh.Confirmed:
+		if peer.Presence == peers.Up && !peer.Unconfirmed { // otherwise the event precedes the last gap
+			m.gate.peerSynced(id)
+		}
+		if e.Kind == mesh.Synced {
+			loop.Wake(m.synced)
+		}
 	case mesh.Heartbeat:
 		if !peer.Port.Answers(time.Now()) {
 			loop.Wake(m.toAsk.C)

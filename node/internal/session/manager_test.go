@@ -105,7 +105,7 @@ func TestRestoredGatewayWaitsForItsPeers(t *testing.T) {
 
 func TestConfirmedLinkOpensTheFence(t *testing.T) {
 	m := newAttachedManager(t)
-	peer := mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true}
+	peer := mesh.Member{ID: gateway.ID{2}, Key: []byte{1}, Status: mesh.Alive, Linked: true, Synced: true}
 	alive := []gateway.ID{peer.ID}
 	at := time.Now()
 	isOpenAfter := func(d time.Duration) bool {
@@ -114,9 +114,16 @@ func TestConfirmedLinkOpensTheFence(t *testing.T) {
 	}
 	isOpenAfter(0)
 	isOpenAfter(2 * time.Second)
-	if isOpenAfter(mesh.HeartbeatInterval) {
-		t.Error("the fence is open after a gap")
+	peer.Unconfirmed = true
+	m.peers.Observe(mesh.Event{Kind: mesh.Changed, Member: peer})
+	for _, earlier := range []mesh.EventKind{mesh.Synced, mesh.Confirmed} {
+		m.OnPeer(mesh.Event{Kind: earlier, Member: peer})
+		if isOpenAfter(mesh.HeartbeatInterval) {
+			t.Errorf("the event %q from before the gap has opened the fence", earlier)
+		}
 	}
+	peer.Unconfirmed = false
+	m.peers.Observe(mesh.Event{Kind: mesh.Confirmed, Member: peer})
 	m.OnPeer(mesh.Event{Kind: mesh.Confirmed, Member: peer})
 	if !isOpenAfter(mesh.HeartbeatInterval) {
 		t.Error("the fence stays closed although the peer has confirmed its link")
