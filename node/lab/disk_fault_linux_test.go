@@ -58,6 +58,9 @@ func TestLabDiskHangs(t *testing.T) {
 	lab.Observe(10 * time.Second)
 	wantDiskFault(lab, g, "has not completed a write")
 	lab.Must(!g.Status().Ready, "status says that the gateway is not ready")
+	for i, c := range clients {
+		lab.Must(i == stolen || c.Endpoint() != g.Public(), "%s does not use the gateway whose disk hangs", c.Name)
+	}
 	thaw()
 	waitFailing(lab, g, "")
 	waitOneCluster(lab, gws)

@@ -131,7 +131,11 @@ func revokeDuringFault(f *nodetest.Fleet, fault func()) *nodetest.Device {
 		wantOut(f, stolen)
 		time.Sleep(3 * time.Second)
 	})
-	f.WantDevicesAt(faulty, 0)
+	for _, d := range f.Devices {
+		if d.At(f.T, f.Gateways...) == faulty {
+			f.T.Errorf("%s was not handed over", d.Name)
+		}
+	}
 	wantFaultShown(f, faulty, "/readyz /healthz")
 	wantRefused(f, faulty)
 	return stolen
