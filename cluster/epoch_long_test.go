@@ -137,10 +137,17 @@ func TestPrunedEvictionStaysFinished(t *testing.T) {
 	c, ctx := crewWithKeys(t, 2), t.Context()
 	a := c.all[0]
 	check(t, a.BeginEpoch(ctx, EpochRequest{Evict: memberNode(1), Since: wallStart.Add(-time.Hour)}))
-	addEpochs(t, a, 4*keptRenewals+1)
+	eviction := epochRef(a.Evictions()[0].Epoch)
+	// check after each epoch, because the next epoch would finish the eviction again, and so write the mark again
+	for i := range keptRenewals + 2 {
+		addEpochs(t, a, 1)
+		if storedEntity(t, a, eviction).Get(fieldFinished) == nil {
+			t.Fatalf("after %d renewals the eviction is no longer finished", i+1)
+		}
+	}
 	before := a.Digest()
 	check(t, a.FinishEpoch(ctx, func(gateway.ID) bool { return true }))
-	details := storedEntity(t, a, epochRef(a.Evictions()[0].Epoch))
+	details := storedEntity(t, a, eviction)
 	if !bytes.Equal(a.Digest(), before) || details.Get(fieldFinished) == nil || len(details.Value(fieldVector)) > 0 {
 		t.Errorf("%+v", details)
 	}
