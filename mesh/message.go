@@ -72,7 +72,8 @@ func (m *Mesh) Send(to gateway.ID, kind string, payload []byte) error {
 }
 
 // Call sends a message and waits for the answer. Errors are those of Send, ErrUnknownKind, *RemoteError and the error
-// of ctx. After ErrNotLinked it is unknown whether the peer has handled the call.
+// of ctx. After ErrNotLinked it is unknown whether the peer has handled the call. The peer handles a call at most
+// once: the counters of sessions rely on that; see docs/design/failover.md.
 func (m *Mesh) Call(ctx context.Context, to gateway.ID, kind string, payload []byte) ([]byte, error) {
 	if len(payload) > MaxMessage || len(kind) > maxNameLen {
 		return nil, ErrTooLong

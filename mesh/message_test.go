@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -180,4 +182,56 @@ func TestHeartbeatsGoBeforeMessages(t *testing.T) {
 		}
 		closeAll(a, b)
 	})
+}
+
+// The safety of the sessions' counters rests on this property; see docs/design/failover.md.
+func TestCallIsHandledAtMostOnce(t *testing.T) {
+	t.Run("direct", func(t *testing.T) { bubble(t, func(t *testing.T) { callWhileLinksBreak(t, false) }) })
+	t.Run("relayed", func(t *testing.T) { bubble(t, func(t *testing.T) { callWhileLinksBreak(t, true) }) })
+}
+
+// callWhileLinksBreak resets the connections of the callee at each stage of a call: while the request travels, while it
+// is handled, and while the answer travels.
+func callWhileLinksBreak(t *testing.T, viaRelay bool) {
+	const calls = 20
+	n := meshtest.NewNetwork(1)
+	n.Latency(5*time.Millisecond, 0)
+	if viaRelay {
+		n.Cut([]netip.Addr{meshtest.Addr(1)}, []netip.Addr{meshtest.Addr(2)})
+	}
+	a, b, c := build(t, n, "a", 1), build(t, n, "b", 2), build(t, n, "c", 3)
+	var handled [calls]atomic.Int32
+	b.mesh.Handle("export", func(_ context.Context, _ gateway.ID, p []byte) ([]byte, error) {
+		handled[p[0]].Add(1)
+		time.Sleep(5 * time.Millisecond)
+		return nil, nil
+	})
+	for _, g := range []*testGateway{a, b, c} {
+		g.launch()
+		g.mesh.Connect(addrs(a, b, c))
+	}
+	unanswered := 0
+	for i := range calls {
+		within(t, time.Minute, "linked", func() bool { return meshed(a, b, c) && relayed(a, b, c) == viaRelay })
+		time.AfterFunc(time.Duration(i)*time.Millisecond, func() {
+			n.Break(meshtest.Addr(2), meshtest.Addr(1))
+			n.Break(meshtest.Addr(2), meshtest.Addr(3))
+		})
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		_, err := a.mesh.Call(ctx, b.id(), "export", []byte{byte(i)})
+		cancel()
+		time.Sleep(5 * time.Second)
+		if err != nil && handled[i].Load() > 0 {
+			unanswered++
+		}
+	}
+	for i := range handled {
+		if k := handled[i].Load(); k > 1 {
+			t.Errorf("call %d was handled %d times", i, k)
+		}
+	}
+	if unanswered == 0 {
+		t.Error("no call has lost its answer, so the test shows nothing")
+	}
+	closeAll(a, b, c)
 }

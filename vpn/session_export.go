@@ -43,8 +43,8 @@ func (e *Engine) Incarnation() uint64 { return e.incarnation.Load() }
 //
 // The result is secret. Send it only to the successor, over an authenticated and encrypted connection, and never write
 // it to disk. It must be imported within 1 s, or the successor would use the keys for too long. Each call permanently
-// gives up another range of the keys' counters, so each attempt to send needs its own export. The preshared key is not
-// included: the successor looks the device up itself.
+// gives up another range of the keys' counters. An export must arrive at most once, so each attempt to send needs its
+// own export. The preshared key is not included: the successor looks the device up itself.
 //
 // A final export transfers the session. This gateway stops sending under the keys, still decrypts what it receives, and
 // passes packets for the device to Config.Forward, until Drop, Unpause, new keys or key expiry. If the device still

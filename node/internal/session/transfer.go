@@ -45,11 +45,15 @@ func (r *transferRequest) Valid() bool {
 		(!r.Final || len(r.Epochs) == n) && !slices.Contains(r.Epochs, math.MaxUint64)
 }
 
-// requestTransfer sends sessions to a gateway and returns which of them it took.
-func (m *Manager) requestTransfer(ctx context.Context, to gateway.ID, r transferRequest) ([]bool, error) {
+// requestTransfer sends sessions to a gateway and returns which of them it took. It erases the exports, because no
+// export may be sent twice, even after an error; see docs/design/failover.md.
+func requestTransfer(ctx context.Context, c mesh.Caller, to gateway.ID, r transferRequest) ([]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, core.TransferTimeout)
 	defer cancel()
-	taken, err := kindTransfer.Call(ctx, m.mesh, to, r)
+	taken, err := kindTransfer.Call(ctx, c, to, r)
+	for _, export := range r.Exports {
+		clear(export)
+	}
 	if err == nil && len(taken) != len(r.Exports) {
 		return nil, errTransfer
 	}
@@ -70,7 +74,7 @@ func (m *Manager) copySessions(ctx context.Context, e core.Copy) (copied []model
 		if len(batch) == 0 {
 			break
 		}
-		taken, err := m.requestTransfer(ctx, e.To.Node, transferRequest{Exports: exports})
+		taken, err := requestTransfer(ctx, m.mesh, e.To.Node, transferRequest{Exports: exports})
 		if err != nil {
 			m.log.Debug("session keys not copied to the successor",
 				"successor", e.To.Node, "devices", len(batch), "err", err)
@@ -117,7 +121,7 @@ func (m *Manager) finishTransfer(
 	}
 	request.Flows = m.lastFlows(to, paused)
 	m.flushProxies(request.Routes)
-	taken, err := m.requestTransfer(ctx, to.Node, request)
+	taken, err := requestTransfer(ctx, m.mesh, to.Node, request)
 	if err != nil {
 		m.log.Warn("successor did not take the devices", "successor", to.Node, "devices", len(paused), "err", err)
 		return core.TransferEnded{To: to.Node, Failed: true}

@@ -1,0 +1,43 @@
+package session
+
+import (
+	"bytes"
+	"context"
+	"testing"
+	"testing/synctest"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+)
+
+// failingCaller counts calls, and fails each.
+type failingCaller struct {
+	calls int
+	err   error
+}
+
+func (c *failingCaller) Call(context.Context, gateway.ID, string, []byte) ([]byte, error) {
+	c.calls++
+	return nil, c.err
+}
+
+// After an error the successor may have the export. Together with mesh's TestCallIsHandledAtMostOnce, this test shows
+// that an export arrives at most once.
+func TestExportIsSentOnce(t *testing.T) {
+	failures := []error{mesh.ErrNotLinked, mesh.ErrBusy, context.DeadlineExceeded, &mesh.RemoteError{}}
+	synctest.Test(t, func(t *testing.T) {
+		for _, failure := range failures {
+			c, export := &failingCaller{err: failure}, []byte{1, 2, 3}
+			request := transferRequest{Exports: [][]byte{export}}
+			if _, err := requestTransfer(t.Context(), c, gateway.ID{2}, request); err == nil {
+				t.Errorf("%v: no error", failure)
+			}
+			if c.calls != 1 {
+				t.Errorf("%v: %d calls", failure, c.calls)
+			}
+			if !bytes.Equal(export, make([]byte, len(export))) {
+				t.Errorf("%v: the export could be sent again", failure)
+			}
+		}
+	})
+}
