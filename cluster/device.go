@@ -24,7 +24,24 @@ const (
 	// that has seen it. So if gateway A enables a device while gateway B concurrently disables it, the device stays
 	// disabled.
 	fieldOff = "off"
+	// fieldOrigin holds Device.Origin, as an element of originTexts.
+	fieldOrigin = "origin"
 )
+
+var originTexts = []string{model.FromFile: "file", model.FromPerson: "person"}
+
+// originOf returns Device.Origin. An unknown value counts as none.
+func originOf(e *entity) model.Origin {
+	return model.Origin(max(0, slices.Index(originTexts, string(e.Value(fieldOrigin)))))
+}
+
+// putOrigin gives a device an origin, unless it has one or has enrolled. The transaction must have read the device.
+func (t *tx) putOrigin(r ref, origin model.Origin) error {
+	if e := t.Stored(r); originOf(e) != 0 || len(e.Value(fieldEnrolment)) > 0 {
+		return nil
+	}
+	return t.PutChanged(r, map[string][]byte{fieldOrigin: []byte(originTexts[origin])})
+}
 
 // Elements of fieldOff.
 const (
@@ -65,6 +82,7 @@ var _ = declare(kind{
 		},
 		{name: fieldClient, flags: unaudited},
 		{name: fieldCreated, flags: public},
+		{name: fieldOrigin, flags: public | unaudited},
 		{name: fieldRuleID, flags: public},
 		{name: fieldKeyInUse, flags: public},
 		{name: fieldClockReset, flags: public},
@@ -128,6 +146,7 @@ func claimedDevice(r ref, e *entity) model.Device {
 		d.PresharedKey = model.Key(psk)
 	}
 	d.NamedBy, d.Blocked = nameSourceOf(e), isBlocked(e)
+	d.Origin = originOf(e)
 	d.Disabled = d.Blocked || e.Has(fieldOff, offDisabled)
 	d.Exact, d.Networks = isExact(e), splitNetworks(e.Value(fieldNetworks))
 	d.Addresses = addressesOf(e)

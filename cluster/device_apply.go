@@ -45,6 +45,8 @@ type DesiredDevice struct {
 	Details      map[string]string // in the form of Details.Texts; an omitted detail is unchanged, and "" clears it
 	File         model.DeviceFile  // recorded when the device is added; zero: none
 	Created      time.Time         // recorded when the device is added; zero: now
+	Origin       model.Origin      // recorded when the device is added or changed, unless it has one or has enrolled
+	Return                         // from FormerKeys.ReturnOf; zero if a device has Key
 }
 
 // DeviceEdit is one change of a device.
@@ -107,6 +109,9 @@ func MatchDevices(have []model.Device, want []DesiredDevice) []*model.Device {
 	matches := make([]*model.Device, len(want))
 	for i, w := range want {
 		matches[i] = byKey[w.Key]
+		if w.Former != nil && !w.Blocked { // the removed device itself returns, with all that it had
+			continue
+		}
 		if same := byName[w.Name]; matches[i] == nil && len(same) == 1 && !listed[same[0].Key] {
 			matches[i] = same[0]
 		}
@@ -125,9 +130,9 @@ func (w *DesiredDevice) keeps(old *model.Device) []netip.Addr {
 }
 
 // ChangesEnabled reports whether applying w would enable or disable d. A device that is refused for another reason can
-// still be disabled.
+// still be disabled. A blocked device is not enabled.
 func (w *DesiredDevice) ChangesEnabled(d *model.Device) bool {
-	return !w.KeepState && ((w.Enabled && !d.Enabled) || (!w.Enabled && !d.Disabled))
+	return !w.KeepState && ((w.Enabled && !d.Enabled && !d.Blocked) || (!w.Enabled && !d.Disabled))
 }
 
 func (w *DesiredDevice) differs(d *model.Device) bool {
@@ -219,7 +224,7 @@ func (t *tx) edit(e DeviceEdit, planned map[model.Key]bool, created time.Time) e
 			return fmt.Errorf("%w: %q", ErrDevicesChanged, e.Old.Name)
 		}
 		if e.New == nil {
-			return t.removeDevice(e.Old.Key)
+			return t.removeRecorded(e.Old.Key, false)
 		}
 	}
 	if err := t.checkPlanned(*e.New, planned); err != nil {
@@ -257,30 +262,66 @@ func (t *tx) checkPlanned(w DesiredDevice, planned map[model.Key]bool) error {
 	return nil
 }
 
-// applyDesired adds or changes a device. It does not approve the device, and does not enable a device that it adds.
+// applyDesired adds or changes a device. It neither approves the device nor lifts a block, and does not enable a device
+// that it adds.
 func (t *tx) applyDesired(old *model.Device, w DesiredDevice, created time.Time) error {
+	restores := old == nil && w.Former != nil
 	if old == nil {
 		d, err := t.addDesired(w, cmp.Or(w.Created, created))
 		if err != nil {
 			return err
 		}
-		old, w.KeepState = &d, w.Enabled
+		old = &d
+		w.KeepState = w.Enabled || (restores && w.KeepState)
 	}
 	r, e, err := deviceWithKey(t, old.Key)
-	switch {
-	case err != nil || old.Key == w.Key:
-	// the key may have been stolen, and the file may be older than its replacement
-	case e.Has(fieldReplacedKeys, string(w.Key[:])):
-		err = fault.Errorf(fault.Invalid,
-			"write the device's present key into the file; `gatemesh device rekey --public-key` can give it the former key again",
-			"the key of device %q has been replaced", w.Name)
-	default:
-		err = t.rekeyDevice(r, w.Key, model.Key{})
-	}
 	if err != nil {
 		return err
 	}
-	fields := w.addressCells(e)
+	if old.Key != w.Key {
+		if err := t.rekeyDesired(r, w); err != nil {
+			return err
+		}
+	}
+	if err := t.putDesired(r, w); err != nil {
+		return err
+	}
+	if restores { // the device may have got another owner
+		if err := t.followOwner(w.Key); err != nil {
+			return err
+		}
+	}
+	switch {
+	case !w.ChangesEnabled(old):
+		return nil
+	case !w.Enabled:
+		return t.disable(r)
+	case isBlocked(e): // since the plan
+		return fmt.Errorf("%w: %q", ErrDevicesChanged, old.Name)
+	}
+	return t.enable(r)
+}
+
+// rekeyDesired gives a device the key of w. The transaction must have read the device.
+func (t *tx) rekeyDesired(r ref, w DesiredDevice) error {
+	e := t.Stored(r)
+	switch {
+	// the key may have been stolen, and the file may be older than its replacement
+	case w.Blocked || e.Has(fieldReplacedKeys, string(w.Key[:])):
+		return fault.Errorf(fault.Invalid,
+			"write the device's present key into the file; `gatemesh device rekey --public-key` can give it the former key again",
+			"the key of device %q has been replaced", w.Name)
+	case isBlocked(e):
+		return fault.New(fault.Invalid,
+			"run `gatemesh device remove "+w.Name+"`; the next apply then adds the new key as a new device",
+			fmt.Sprintf("device %q is blocked, so it cannot get another key", w.Name), ErrBlocked)
+	}
+	return t.rekeyDevice(r, w.Key, model.Key{})
+}
+
+// putDesired writes all of w but the key and the state. The transaction must have read the device.
+func (t *tx) putDesired(r ref, w DesiredDevice) error {
+	fields := w.addressCells(t.Stored(r))
 	fields[fieldName] = []byte(w.Name)
 	if err := t.PutChanged(r, fields); err != nil {
 		return err
@@ -288,23 +329,34 @@ func (t *tx) applyDesired(old *model.Device, w DesiredDevice, created time.Time)
 	if err := t.putPresharedKey(r, w.PresharedKey); err != nil {
 		return err
 	}
-	if err := t.putDetails(r, w.Details); err != nil {
+	if err := t.putOrigin(r, w.Origin); err != nil {
 		return err
 	}
-	switch {
-	case !w.ChangesEnabled(old):
-		return nil
-	case w.Enabled:
-		return t.enable(r)
-	}
-	return t.disable(r)
+	return t.putDetails(r, w.Details)
 }
 
-// addDesired creates a device with the name, the addresses and the file of w.
-func (t *tx) addDesired(w DesiredDevice, created time.Time) (model.Device, error) {
+// addDesired creates or restores a device with the name and the addresses of w, and blocks it if w says so.
+func (t *tx) addDesired(w DesiredDevice, created time.Time) (d model.Device, err error) {
 	if err := t.checkKeyFree(w.Key); err != nil {
-		return model.Device{}, fmt.Errorf("%w: %w", ErrDevicesChanged, err)
+		return d, fmt.Errorf("%w: %w", ErrDevicesChanged, err)
 	}
+	if w.Former != nil {
+		d, err = t.restoreDesired(w)
+	} else {
+		d, err = t.createDesired(w, created)
+	}
+	if err != nil || !w.Blocked {
+		return d, err
+	}
+	r := refOfDevice(d.ID)
+	if err := t.Add(r, fieldBlocked, blockMark); err != nil {
+		return d, err
+	}
+	return claimedDevice(r, t.Stored(r)), nil
+}
+
+// createDesired creates a device with the name, the addresses and the file of w.
+func (t *tx) createDesired(w DesiredDevice, created time.Time) (model.Device, error) {
 	fields := w.addressCells(nil)
 	fields[fieldName], fields[fieldCreated] = []byte(w.Name), []byte(model.FormatTime(created))
 	d, err := t.createNewDevice(w.Key, w.Key, fields)

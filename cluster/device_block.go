@@ -9,7 +9,7 @@ import (
 // So the removal of a restricted device leaves a block in the deleted entity. The block is an element of a lasting set,
 // so it is never purged, and the next device with that identity or key is disabled from its start. A restore lifts the
 // block, because it brings back the restrictions themselves. Otherwise only an administrator can: the new device does
-// not show what the removed device was allowed to reach.
+// not show what the removed device was allowed to reach. A configuration file never does; see device_return.go.
 
 const (
 	// a set of blockMark, and of the IDs of other entities whose removal has blocked this entity's key
@@ -45,16 +45,22 @@ func (t *tx) blockRemoved(a Author) error {
 		if !isDevice(r) || !was.Alive() || t.Stored(r).Alive() || !a.blocks(r, was) {
 			continue
 		}
-		if err := t.Add(r, fieldBlocked, blockMark); err != nil {
+		if err := t.leaveBlock(r, was); err != nil {
 			return err
-		}
-		if source, _ := identityOf(was); source == "" {
-			if err := t.blockKey(keyOf(was), r); err != nil {
-				return err
-			}
 		}
 	}
 	return nil
+}
+
+// leaveBlock blocks a device that the transaction has removed, given the device's former state.
+func (t *tx) leaveBlock(r ref, was *entity) error {
+	if err := t.Add(r, fieldBlocked, blockMark); err != nil {
+		return err
+	}
+	if source, _ := identityOf(was); source != "" {
+		return nil
+	}
+	return t.blockKey(keyOf(was), r)
 }
 
 // removedOfKey returns the entity of the device that a key would become. That is another entity than the key's last

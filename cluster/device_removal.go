@@ -28,12 +28,18 @@ const kindRemoval = "removed-device"
 var removalKind = declare(kind{
 	name: kindRemoval, Kind: crdt.Kind{IDSize: len(model.DeviceID{}), NotSetAside: true}, flags: unaudited,
 	silent: true, idText: keyID,
-	fields: []field{{name: fieldValue, flags: crdt.Unbounded}},
+	fields: []field{{name: fieldValue, flags: crdt.Unbounded}, {name: fieldByHand, flags: crdt.Unbounded | lasting}},
 	title: func(_ []byte, e *entity) string {
 		state, _ := decodeRemoval(e)
 		return string(state.Fields[fieldName])
 	},
 })
+
+// fieldByHand is a set in a removal record. It is empty if a configuration file has removed the device. It is lasting,
+// so that it stays if the record of a concurrent removal by a file wins.
+const fieldByHand = "by-hand"
+
+func isRemovedByHand(record *entity) bool { return record.Elements(fieldByHand) != nil }
 
 // deviceState is a device without the history of its cells. In CBOR it is the value of a removal record.
 type deviceState struct {
@@ -142,10 +148,23 @@ func (t *tx) discardDevice(r ref) error {
 // isWritable reports whether a removal record can be replaced and deleted. Only a forged record cannot.
 func isWritable(record *entity) bool { return record.NextGeneration(0) < crdt.MaxCount/2 }
 
-// removeDevice removes a device, and writes its removal record. A removal must work whatever other gateways have
+// removeDevice removes a device by hand, so that a configuration file can add it again only with a block.
+func (t *tx) removeDevice(key model.Key) error {
+	r, e, err := deviceWithKey(t, key)
+	if err != nil {
+		return err
+	}
+	was := e.Clone()
+	if err := t.removeRecorded(key, true); err != nil || originOf(was) != model.FromFile {
+		return err
+	}
+	return t.leaveBlock(r, was)
+}
+
+// removeRecorded removes a device, and writes its removal record. A removal must work whatever other gateways have
 // written. So a device whose record cannot be written is discarded. So are devices that share a key, because each may
 // lack a restriction of the other.
-func (t *tx) removeDevice(key model.Key) error {
+func (t *tx) removeRecorded(key model.Key, byHand bool) error {
 	r, e, err := deviceWithKey(t, key)
 	if err != nil {
 		return err
@@ -177,7 +196,13 @@ func (t *tx) removeDevice(key model.Key) error {
 	if err := t.Write(at, cell{Generation: record.NextGeneration(t.Time)}); err != nil {
 		return err
 	}
-	return t.Put(at, fieldValue, value)
+	if err := t.Put(at, fieldValue, value); err != nil {
+		return err
+	}
+	if byHand {
+		return t.Add(at, fieldByHand, flagText(true))
+	}
+	return t.PutElements(at, fieldByHand)
 }
 
 // forgetRemoval deletes what was kept for a restore of a device.
@@ -227,6 +252,7 @@ type RemovedDevice struct {
 
 	state      deviceState
 	presentKey model.Key // of the device EnrolledAs
+	byHand     bool      // see fieldByHand
 }
 
 // KeyAfterRestore returns the key that the device has once it is restored.
@@ -234,7 +260,13 @@ func (d RemovedDevice) KeyAfterRestore() model.Key { return cmp.Or(d.presentKey,
 
 // RemovedDevices returns the devices that were removed within UndoTime and have not come back, the latest removal
 // first.
-func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
+func (s *Store) RemovedDevices() ([]RemovedDevice, error) {
+	return s.removalRecords(func(state deviceState, e *entity) bool { return !e.Alive() || state.hasEnrolledAgain(e) })
+}
+
+// removalRecords returns the removals within UndoTime that match, the latest first. The second argument of match is
+// what is stored under the device's ID now.
+func (s *Store) removalRecords(match func(deviceState, *entity) bool) (all []RemovedDevice, err error) {
 	limit := s.EarliestNow().Add(-UndoTime)
 	err = s.View(func(txn snapshot) error {
 		return crdt.EachOf(txn, kindRemoval, func(id []byte, record *entity) error {
@@ -243,8 +275,10 @@ func (s *Store) RemovedDevices() (all []RemovedDevice, err error) {
 				return nil
 			}
 			e, err := txn.Entity(refOfDevice(model.DeviceID(id)))
-			if err == nil && (!e.Alive() || state.hasEnrolledAgain(e)) {
-				all = append(all, state.removedDevice(model.DeviceID(id), e))
+			if err == nil && match(state, e) {
+				d := state.removedDevice(model.DeviceID(id), e)
+				d.byHand = isRemovedByHand(record)
+				all = append(all, d)
 			}
 			return err
 		})

@@ -13,7 +13,7 @@ import (
 )
 
 // AddDesiredDevice adds an enabled device in one transaction. It uses only the Name, Key, PresharedKey, Details,
-// Networks and File fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors:
+// Networks, File and Origin fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors:
 // *ExistsError (name or key), *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d model.Device, err error) {
 	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
@@ -37,7 +37,8 @@ func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d mod
 			return d, err
 		}
 		d.Details, d.Networks = detailsOf(t.Stored(r)), networks
-		return d, nil
+		d.Origin = want.Origin
+		return d, t.putOrigin(r, want.Origin)
 	}
 	err = w.store.claiming(ctx, Change{Devices: []DeviceEdit{{New: &desired}}}, func() (err error) {
 		d, err = w.updateDevice(ctx, f, add)
@@ -219,13 +220,9 @@ func (t *tx) allocate(key model.Key, field string) (a netip.Addr, err error) {
 		return b != nil
 	}
 	defer func() {
-		if err != nil {
-			return
+		if err == nil {
+			t.noteAllocated(a)
 		}
-		if t.allocated == nil {
-			t.allocated = map[netip.Addr]struct{}{}
-		}
-		t.allocated[a] = struct{}{}
 	}()
 	prefix := pool.Prefixes[0]
 	if strings.HasPrefix(field, fieldIPv6) {
@@ -241,6 +238,13 @@ func (t *tx) allocate(key model.Key, field string) (a netip.Addr, err error) {
 	}
 	a, full := allocate4(prefix, key, t.named, unfit)
 	return a, errors.Join(err, full)
+}
+
+func (t *tx) noteAllocated(a netip.Addr) {
+	if t.allocated == nil {
+		t.allocated = map[netip.Addr]struct{}{}
+	}
+	t.allocated[a] = struct{}{}
 }
 
 // disable disables a device. It writes even if the device is disabled, so that a concurrent enable does not undo this

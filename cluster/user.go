@@ -38,6 +38,7 @@ type User struct {
 	TOTP          string // secret of one-time codes; "": none
 	Created       time.Time
 	Disabled      bool // the user cannot log in, and their devices cannot connect
+	Blocked       bool // Disabled, and only ChangeUser can enable the user; see UserEdit.Blocked
 	RecoveryCodes int  // how many are unused
 	// Groups are the local groups that the user is in, sorted.
 	Groups []string
@@ -230,13 +231,14 @@ func (s *Store) UseCode(ctx context.Context, a Account, step, oldest uint64) err
 	})
 }
 
-// RemoveUser deletes a user, which disables the user's [Owner]. It returns an error that wraps ErrNotFound.
+// RemoveUser deletes a user, which disables the user's [Owner], and blocks the name for configuration files. It returns
+// an error that wraps ErrNotFound.
 func (s *Store) RemoveUser(ctx context.Context, name string) error {
 	return s.update(ctx, func(t *tx) error {
 		if _, err := userTable.existing(t, []byte(name)); err != nil {
 			return err
 		}
-		return t.Delete(userRef(name))
+		return t.deleteUser(userRef(name), true)
 	})
 }
 
@@ -271,6 +273,7 @@ func (v *membership) userOf(name string, e *entity) User {
 	u := userTable.decode(e)
 	u.Role, u.Disabled = userRole(e), userDisabled(e)
 	u.Name, u.ID, u.Seal = name, userID(name, e), sealOf(e)
+	u.Blocked = isBlocked(e)
 	var mark string
 	u.Verifier, mark, _ = strings.Cut(u.Verifier, markSeparator)
 	u.Stale = e.Get(fieldPassword) != nil && mark != string(v.mark())

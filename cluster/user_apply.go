@@ -17,6 +17,9 @@ type UserEdit struct {
 	ID         string // User.ID
 	Remove     bool
 	UserChange // By is ignored
+	// Blocked says that the new user is added disabled, because an earlier user with the name was removed by hand, or
+	// while disabled. No edit may enable a blocked user.
+	Blocked bool
 
 	generation uint64 // of a new user; 0: the user exists
 }
@@ -32,38 +35,53 @@ func (s *Store) PlanNewUser(name string) (edit UserEdit, err error) {
 		if err == nil {
 			generation := e.NextGeneration(crdt.WallTime(s.now()))
 			edit = UserEdit{Name: name, ID: name + "/" + strconv.FormatUint(generation, 16), generation: generation}
+			edit.Blocked = isBlocked(e)
 		}
 		return err
 	})
 	return edit, err
 }
 
-// editUser applies one edit. It returns an *ExistsError if a new user's name was taken since the plan, and an error
-// that wraps ErrNotFound if an existing user was removed.
+// editUser applies one edit. It returns an *ExistsError if a new user's name was taken or blocked since the plan, and
+// an error that wraps ErrNotFound if an existing user was removed.
 func (t *tx) editUser(edit UserEdit, now time.Time) error {
 	r := userRef(edit.Name)
 	e, err := t.Entity(r)
+	enables := edit.Disabled != nil && !*edit.Disabled
 	switch {
 	case err != nil:
 		return err
-	case edit.generation != 0 && (e.Alive() || e.Generation() >= edit.generation):
+	case edit.generation != 0 && (e.Alive() || e.Generation() >= edit.generation || isBlocked(e) != edit.Blocked):
 		return &ExistsError{Field: "user", Value: edit.Name, ID: edit.Name}
 	case edit.generation != 0:
-		if err := t.createUser(r, edit.generation); err != nil {
-			return err
-		}
-		if err := t.Put(r, fieldCreated, []byte(model.FormatTime(now))); err != nil {
-			return err
-		}
-		if err := t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name}); err != nil {
+		if err := t.addPlannedUser(r, edit, now); err != nil {
 			return err
 		}
 	case !e.Alive() || userID(edit.Name, e) != edit.ID:
 		return fmt.Errorf("user %q: %w", edit.Name, model.ErrNotFound)
 	case edit.Remove:
-		return t.Delete(r)
+		return t.deleteUser(r, false)
+	}
+	if enables && isBlocked(e) {
+		return fmt.Errorf("user %q was removed at another gateway: %w", edit.Name, model.ErrNotFound)
 	}
 	return t.changeUser(r, e, edit.UserChange)
+}
+
+// addPlannedUser creates the user of an edit, without the fields of its UserChange.
+func (t *tx) addPlannedUser(r ref, edit UserEdit, now time.Time) error {
+	if err := t.createUser(r, edit.generation); err != nil {
+		return err
+	}
+	if err := t.Put(r, fieldCreated, []byte(model.FormatTime(now))); err != nil {
+		return err
+	}
+	if edit.Blocked {
+		if err := t.Add(r, fieldBlocked, blockMark); err != nil {
+			return err
+		}
+	}
+	return t.putOwner(Owner{Method: MethodPassword, Person: edit.ID, Name: edit.Name})
 }
 
 // Owned lists what belongs to a person that a [Change] may disable, enable or remove. The change disables or re-enables

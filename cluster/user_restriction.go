@@ -19,9 +19,22 @@ const fieldRoleLimits = "role-limits"
 var userRestrictions = []field{
 	{name: fieldRoleLimits, flags: public | restricts | lasting | unaudited, label: fieldRole},
 	{name: fieldOff, flags: public | restricts | lasting | unaudited, label: "enabled", text: enabledText},
+	{name: fieldBlocked, flags: public | restricts | lasting | unaudited},
 }
 
+// userDisabled is also true for a blocked user.
 func userDisabled(e *entity) bool { return len(e.Value(fieldDisabled)) > 0 || !enabled(e) }
+
+// deleteUser deletes a user that the transaction has read. Unless a configuration file removes an enabled user, the
+// name gets a block, like the key of a device. The block is never purged. A file then adds the name only as a disabled
+// user, and cannot enable that user. Adding or enabling the user by hand lifts the block.
+func (t *tx) deleteUser(r ref, byHand bool) error {
+	blocks := byHand || userDisabled(t.Stored(r))
+	if err := t.Delete(r); err != nil || !blocks {
+		return err
+	}
+	return t.Add(r, fieldBlocked, blockMark)
+}
 
 // userRole returns the role that has no more permissions than any of the roles that a user was given concurrently.
 func userRole(e *entity) string {
@@ -77,6 +90,9 @@ func (t *tx) putDisabled(r ref, disabled bool) error {
 		return t.Add(r, fieldOff, offDisabled)
 	case userDisabled(t.Stored(r)):
 		if err := t.Put(r, fieldDisabled, nil); err != nil {
+			return err
+		}
+		if err := t.PutElements(r, fieldBlocked); err != nil {
 			return err
 		}
 		return t.PutElements(r, fieldOff)

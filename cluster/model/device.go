@@ -26,13 +26,29 @@ type Device struct {
 	PresharedKey Key             // zero: none
 	Enabled      bool            // nothing refuses the device, except perhaps its expiry
 	Disabled     bool            // somebody has disabled the device itself; a device can be refused without that
-	// Disabled, because an earlier device with its identity or key was removed while restricted
+	// Disabled, because an earlier device with its identity or key was revoked; no configuration file enables it
 	Blocked   bool
+	Origin    Origin
 	Created   time.Time // to the millisecond
 	RuleID    string    // identifies the device in rules; "" if no rule has ever named it
 	Enrolment Enrolment
 	Details
 }
+
+// Origin says who maintains a device. It is zero for a device that has enrolled, or that was added by hand.
+type Origin uint8
+
+// The values of Origin besides zero.
+const (
+	FromFile   Origin = iota + 1 // a configuration file has added or changed the device, which is not self-added
+	FromPerson                   // a person has added the device for themselves, perhaps with an invitation
+)
+
+// HasEnrolled reports whether the device has added itself with an enrol key.
+func (d Device) HasEnrolled() bool { return d.Enrolment.Key != GrantID{} }
+
+// IsSelfAdded reports whether the device has enrolled, or a person has added it for themselves.
+func (d Device) IsSelfAdded() bool { return d.HasEnrolled() || d.Origin == FromPerson }
 
 // AsEnrolled returns a device with an identity as its machine would get it by enrolling again. The result differs from
 // d only in what can limit a device's access.

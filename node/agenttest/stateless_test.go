@@ -331,7 +331,7 @@ func TestConfigurationFileLeavesOwnKeys(t *testing.T) {
 		key := f.createKey(api.NewEnrolKey{})
 		c, _ := f.newClientWithTPM()
 		c.boot(key).connects(time.Second)
-		exported, err := g.Config(ctx, true)
+		exported, err := g.ExportConfig(ctx, api.ConfigQuery{Secrets: true, AllDevices: true})
 		f.must(err)
 		c.boot(key).connects(time.Second)
 		if applied, err := g.ApplyConfig(ctx, api.ConfigApply{Config: exported}); err != nil || len(applied.Changes) > 0 {

@@ -16,7 +16,7 @@ import (
 // These operations read and write the configuration as one document, and return the settings for additional gateways.
 var (
 	// ExportConfig returns the document. It has no secrets, except for the devices' preshared keys if Secrets is set.
-	ExportConfig = op[SecretsQuery, Config]("GET /v1/config", admins, "Get the configuration as one document", untimed)
+	ExportConfig = op[ConfigQuery, Config]("GET /v1/config", admins, "Get the configuration as one document", untimed)
 	// ApplyConfig changes the cluster to match a document.
 	ApplyConfig = op[ConfigApply, ConfigApplied]("POST /v1/config", admins, "Apply a configuration document",
 		untimed, largeBody)
@@ -37,6 +37,9 @@ type Config struct {
 	Networks []ConfigNetwork   `json:"networks,omitzero"`
 	Devices  []ConfigDevice    `json:"devices"`
 	Rules    *ConfigRules      `json:"rules,omitempty"`
+	// AllDevices means that Devices also covers the devices that have enrolled, or that people have added for
+	// themselves. Otherwise such a device stays as it is, unless Devices lists it.
+	AllDevices bool `json:"all_devices,omitempty"`
 
 	Users     []ConfigUser     `json:"users,omitzero"`
 	Receivers []ConfigReceiver `json:"receivers,omitzero"`
@@ -70,6 +73,7 @@ type ConfigDevice struct {
 	// networks behind the device
 	Networks []BranchNetwork `json:"networks,omitzero" toml:"networks,omitzero"`
 	// nil: unchanged, or true for a new device. An export omits true, so that applying it later undoes no disabling.
+	// True does not enable a blocked device, such as a device that was removed by hand.
 	Enabled *bool `json:"enabled,omitempty" toml:"enabled,omitempty"`
 	// nil keeps the current key
 	PresharedKey *string `json:"preshared_key,omitempty" toml:"preshared-key,omitempty" reference:"line" help:"an empty value removes the key"`
@@ -165,6 +169,12 @@ type GatewayConfig struct {
 
 // maxConfig is the maximum size of a configuration, in bytes: about 400,000 devices.
 const maxConfig = 128 << 20
+
+// ConfigQuery is the input of [ExportConfig].
+type ConfigQuery struct {
+	Secrets    bool `query:"secrets"`     // include the devices' preshared keys
+	AllDevices bool `query:"all_devices"` // see Config.AllDevices
+}
 
 // SecretsQuery selects whether the response includes secrets.
 type SecretsQuery struct {

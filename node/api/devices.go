@@ -345,7 +345,8 @@ const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
 	NoteNoDNS      = "no-dns"     // the file routes everything through the tunnel, but names no resolver
 	NoteFailover   = "failover"   // the device will not or may not fail over
-	// the device is disabled, because an earlier device with its key was removed while it was restricted
+	// the device is disabled, because an earlier device with its key was removed while it was restricted or in a
+	// configuration file
 	NoteBlocked = "blocked"
 )
 

@@ -38,8 +38,12 @@ func configCommand() *cli.Command {
 				Flags: []cli.Flag{
 					&cli.StringFlag{Name: "out", Usage: "`FILE` write to this file"},
 					&cli.BoolFlag{Name: "secrets", Usage: "include the devices' preshared keys"},
+					&cli.BoolFlag{
+						Name:  "all-devices",
+						Usage: "include the devices that have enrolled, or that people have added for themselves",
+					},
 				},
-			}, readSecretsFlag, exportConfig)),
+			}, readExportFlags, exportConfig)),
 			{
 				Name: "diff", Usage: "show how the cluster differs from a file", ArgsUsage: "FILE|-",
 				Description: "Lines with +, - and ~ are what `config apply --remove` would change; " +
@@ -53,6 +57,9 @@ func configCommand() *cli.Command {
 				Description: "Devices are matched by key, else by name, but without --merge a device needs its key.\n" +
 					"Omitted sections and secrets stay as they are. " +
 					"Only `enabled = true` enables a disabled device.\n" +
+					"A device or user that was removed by hand is added disabled, and no file enables it.\n" +
+					"Devices that have enrolled, or that people have added for themselves, " +
+					"stay unless the file says all-devices = true.\n" +
 					"If a section omits objects or fields, --merge keeps them. " +
 					"--remove removes the objects and returns\n" +
 					"the fields to their defaults, but refuses an omission that would loosen a protection.\n" +
@@ -86,7 +93,9 @@ const configFormat = 1
 // configFile is the cluster's configuration in TOML. A nil section leaves that part of the cluster unchanged.
 // Settings is a pointer, because the decoder leaves the map of an empty table nil.
 type configFile struct {
-	Format    int                  `toml:"format" required:"true" help:"version of the file format"`
+	Format     int  `toml:"format" required:"true" help:"version of the file format"`
+	AllDevices bool `toml:"all-devices,omitempty" help:"the section device also covers the devices that have enrolled, or that people have added for themselves, so --remove removes them"`
+
 	Settings  *map[string]any      `toml:"settings" help:"settings of all gateways"`
 	Networks  []api.ConfigNetwork  `toml:"network" help:"networks behind gateways"`
 	Rules     *rulesTable          `toml:"rules,omitzero" help:"defaults, rules that allow traffic, and expectations that no change may break"`
@@ -116,6 +125,12 @@ func readSecretsFlag(c *cli.Context, q *api.SecretsQuery) error {
 	return nil
 }
 
+func readExportFlags(c *cli.Context, q *api.ConfigQuery) error {
+	q.Secrets = c.Bool("secrets")
+	q.AllDevices = c.Bool("all-devices")
+	return nil
+}
+
 func exportConfig(o *output, cfg api.Config) error {
 	escapeReferences(&cfg)
 	b, err := toml.Marshal(toFile(cfg))
@@ -132,7 +147,7 @@ func toFile(cfg api.Config) configFile {
 	settings := map[string]any{}
 	f := configFile{
 		Format: configFormat, Settings: &settings, Rules: toRulesTable(cfg.Rules), Users: cfg.Users,
-		Networks: cfg.Networks, Receivers: cfg.Receivers,
+		Networks: cfg.Networks, Receivers: cfg.Receivers, AllDevices: cfg.AllDevices,
 	}
 	for name, v := range cfg.Settings {
 		settings[name] = v
@@ -174,7 +189,7 @@ func fromFile(b []byte, where string, settings []string) (cfg api.Config, err er
 	if f.Format != configFormat {
 		return cfg, fmt.Errorf("%s: unknown format %d, this version reads format = %d", where, f.Format, configFormat)
 	}
-	cfg = api.Config{Networks: f.Networks, Users: f.Users, Receivers: f.Receivers}
+	cfg = api.Config{Networks: f.Networks, Users: f.Users, Receivers: f.Receivers, AllDevices: f.AllDevices}
 	var values map[string]any
 	if f.Settings != nil {
 		cfg.Settings, values = map[string]string{}, *f.Settings

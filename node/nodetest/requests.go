@@ -210,7 +210,7 @@ func Metric(t *testing.T, q api.MetricsQuery, prefix string, gateways ...*Gatewa
 // NamesAt returns the names of the devices that a gateway knows.
 func NamesAt(t *testing.T, g *Gateway) string {
 	t.Helper()
-	cfg, err := g.Config(t.Context(), false)
+	cfg, err := g.ExportConfig(t.Context(), api.ConfigQuery{AllDevices: true})
 	if err != nil {
 		t.Fatal(err)
 	}

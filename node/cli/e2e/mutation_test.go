@@ -73,6 +73,24 @@ var mutations = []mutation{
 		pkg:   "./vpn", test: "TestEachExportHasItsOwnCounters", failure: `export \d+ has counters of an earlier export`,
 	},
 	{
+		name: "repeat a call whose link has broken",
+		edits: []sourceEdit{{
+			"mesh/message.go", "	case <-l.done:\n		return nil, ErrNotLinked\n",
+			"	case <-l.done:\n		time.Sleep(3 * time.Second)\n		return m.Call(ctx, to, kind, payload)\n",
+		}},
+		pkg: "./mesh", test: "TestCallIsHandledAtMostOnce", failure: `call \d+ was handled 2 times`,
+	},
+	{
+		name:  "prune the mark of a finished eviction",
+		edits: []sourceEdit{{"cluster/epoch_prune.go", "	if e.Since == 0 {\n", "	if true {\n"}},
+		pkg:   "./cluster", test: "TestPrunedEvictionStaysFinished", failure: `the eviction is no longer finished`,
+	},
+	{
+		name:  "let a file undo a removal by hand",
+		edits: []sourceEdit{{"cluster/device_return.go", "Return{Former: d, Blocked: d.byHand}", "Return{Former: d}"}},
+		pkg:   "./node/internal/service", test: "TestAppliesUndoNoRevocation", failure: `was revoked, and is enabled`,
+	},
+	{
 		name: "ignore the send fence",
 		edits: []sourceEdit{
 			{"vpn/engine.go", "	if e.fenced() {\n		e.count.fenced.Add(uint64(len(messages)))\n		return false\n	}\n", ""},

@@ -72,7 +72,7 @@ func (p *Privileges) MayWrite(was, is model.Device) error {
 	}
 	if was.Blocked && !is.Blocked {
 		return fault.Errorf(fault.Forbidden, "it needs the role admin",
-			"the role %s may not enable %s: an earlier device with its identity or key was removed while it was restricted", p.Role, was.Name)
+			"the role %s may not enable %s: an earlier device with its identity or key was removed while it was restricted or in a configuration file", p.Role, was.Name)
 	}
 	is.Name = was.Name // for the messages
 	if err := p.MayHaveMade("change", is); err != nil {

@@ -1,14 +1,12 @@
 package service
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
 	"fmt"
 	"maps"
-	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,7 +25,17 @@ import (
 	"gatemesh/node/internal/rules"
 )
 
-// Config implements [api.ExportConfig].
+// ExportConfig implements [api.ExportConfig].
+func (s *Service) ExportConfig(ctx context.Context, q api.ConfigQuery) (api.Config, error) {
+	out, err := s.Config(ctx, q.Secrets)
+	if q.AllDevices {
+		out.AllDevices = true
+		out.Devices = configDevices(s.store.Devices(), q)
+	}
+	return out, err
+}
+
+// Config returns the configuration without the self-added devices, and with the preshared keys if secrets is set.
 func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) {
 	if secrets {
 		s.audit(ctx, "show", "preshared keys of all devices")
@@ -36,29 +44,8 @@ func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) 
 	if err != nil {
 		return out, err
 	}
-	if out.Rules, err = s.configRules(); err != nil {
-		return out, err
-	}
-	out.Devices = []api.ConfigDevice{}
-	for _, d := range s.store.Devices() {
-		c := api.ConfigDevice{
-			Name: d.Name, Key: model.KeyString(d.Key), Enabled: exportedEnabled(!d.Disabled),
-			Details: apiDetails(d.Texts()),
-		}
-		c.AddDisabled = !d.Enabled && !d.Disabled
-		if d.Enrolment.Identity != "" {
-			c.Identity = model.KeyString(d.ID)
-		}
-		c.Exact, c.Networks = d.Exact, convertNetworks[api.BranchNetwork](d.Networks)
-		c.Addresses = addressTexts(d.Device)
-		if secrets {
-			c.PresharedKey = new(cluster.KeyText(d.PresharedKey))
-		}
-		out.Devices = append(out.Devices, c)
-	}
-	slices.SortFunc(out.Devices, func(a, b api.ConfigDevice) int {
-		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
-	})
+	out.Rules, err = s.configRules()
+	out.Devices = configDevices(s.store.Devices(), api.ConfigQuery{Secrets: secrets})
 	return out, err
 }
 
@@ -216,7 +203,7 @@ func (s *Service) planDevicesAndNetworks(
 	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch)
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
 	p.Changes = append(append([]api.ConfigChange{}, changes...), networks.changes...)
-	p.Warnings = append(s.portWarnings(settings), owned.warnings...)
+	p.Warnings = slices.Concat(s.portWarnings(settings), owned.warnings, lostAddressWarnings(s.store.Devices(), edits))
 	var removed []string
 	for _, e := range edits {
 		p.Changes = append(p.Changes, describeEdit(e))
@@ -310,130 +297,6 @@ func (s *Service) checkPoolSetting(ctx context.Context, settings map[string][]by
 		return s.checkNewPool(ctx, string(prefix))
 	}
 	return nil
-}
-
-// changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given
-// settings have been applied.
-func (s *Service) changedDevices(
-	a *configRequest, settings map[string][]byte, people peopleFunc,
-) ([]cluster.DeviceEdit, error) {
-	if a.Config.Devices == nil {
-		return nil, nil
-	}
-	have := make([]model.Device, 0, s.store.CountDevices())
-	for _, d := range s.store.Devices() { // removals are listed in this order
-		have = append(have, d.Device)
-	}
-	c, err := s.rules()
-	if err != nil {
-		return nil, err
-	}
-	want := a.Config.Devices
-	if a.Merge {
-		if want, err = withOmittedKeys(want, have, rules.TrustOfDocument(c, a.Config)); err != nil {
-			return nil, err
-		}
-	}
-	own := s.ownKeys()
-	desired, now := make([]cluster.DesiredDevice, len(want)), s.cfg.Now()
-	for i, w := range want {
-		if err := s.ownerByName(&w, people); err != nil {
-			return nil, err
-		}
-		d, err := parseDesired(w)
-		if err != nil {
-			return nil, err
-		}
-		if err := fault.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key)); err != nil {
-			return nil, err
-		}
-		d.Created = now // a rule identifies a new device by its key and creation time
-		desired[i] = d
-	}
-	a.completeDevices(desired, have)
-	pool, err := s.store.Pool()
-	if err != nil {
-		return nil, err
-	}
-	if prefix, err := model.ParsePool(string(settings[model.SettingPool])); err == nil {
-		pool = pool.With(prefix)
-	}
-	edits, err := cluster.PlanDevices(have, desired, pool)
-	if err != nil || !a.Merge {
-		return edits, err
-	}
-	return withoutRemovals(edits)
-}
-
-func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{
-		Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact,
-	}
-	d.Networks = convertNetworks[model.BranchNetwork](w.Networks)
-	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
-		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24",
-			w.Name, cluster.MaxNetworks)
-	}
-	if w.Key == "" {
-		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone",
-			"device %q has no key", w.Name)
-	}
-	if d.Key, err = model.ParseKey(w.Key); err != nil {
-		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
-			"device %q: its key is not a WireGuard public key", w.Name)
-	}
-	if d.Details, err = model.NormalDetails(w.Texts()); err != nil {
-		return d, fmt.Errorf("device %q: %w", w.Name, err)
-	}
-	for _, s := range w.Addresses {
-		a, err := netip.ParseAddr(s)
-		if err != nil {
-			return d, fault.Errorf(fault.Invalid, "", "device %q: %q is not an address", w.Name, s)
-		}
-		d.Addresses = append(d.Addresses, a)
-	}
-	if w.PresharedKey == nil {
-		return d, nil
-	}
-	d.PresharedKey = new(model.Key)
-	if *w.PresharedKey == "" {
-		return d, nil
-	}
-	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
-		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
-			"device %q: the preshared key is not valid", w.Name)
-	}
-	return d, nil
-}
-
-// describeEdit describes an edit without revealing secrets.
-func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
-	switch {
-	case e.New == nil:
-		return api.ConfigChange{What: api.Removed, Object: "device " + e.Old.Name}
-	case e.Old == nil:
-		return api.ConfigChange{What: api.Added, Object: "device " + e.New.Name}
-	}
-	c := api.ConfigChange{What: api.Changed, Object: "device " + e.Old.Name}
-	field := func(name string, differs bool, was, is any) {
-		if differs {
-			c.Fields = append(c.Fields, fmt.Sprintf("%s: %v → %v", name, was, is))
-		}
-	}
-	field("name", e.Old.Name != e.New.Name, e.Old.Name, e.New.Name)
-	field("key", e.Old.Key != e.New.Key, model.KeyString(e.Old.Key), model.KeyString(e.New.Key))
-	field("addresses", e.New.ChangesAddresses(e.Old), e.Old.Addresses, e.New.Addresses)
-	field("networks", e.New.ChangesNetworks(e.Old), e.Old.Networks, e.New.Networks)
-	field("enabled", e.New.ChangesEnabled(e.Old), !e.New.Enabled, e.New.Enabled)
-	had := e.Old.Texts()
-	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
-		was, is := had[name], e.New.Details[name]
-		field(name, was != is, cmp.Or(was, "none"), cmp.Or(is, "none"))
-	}
-	if k := e.New.PresharedKey; k != nil && !bytes.Equal(k[:], e.Old.PresharedKey[:]) {
-		c.Fields = append(c.Fields, "preshared key")
-	}
-	return c
 }
 
 // configError converts a store error to an API error.

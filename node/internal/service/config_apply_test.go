@@ -321,7 +321,7 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 		listed := must(s.store.FindDevice("listed"))
 		applyTwice(ctx, t, s, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, model.KeyString(listed.Key)),
 			"changed device listed enabled: true → false")
-		export := must(s.Config(ctx, false))
+		export := must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
 		must(s.SetDetails(ctx, api.DetailChange{Devices: []string{"listed", "exported"}, Approve: true}))
 		want("listed", false)
 		want("exported", true)

@@ -16,17 +16,15 @@ import (
 // A peopleFunc returns the people that exist after a document is applied.
 type peopleFunc = func() (model.People, error)
 
-// ownerByName finds the ID of an owner that w gives only by name. A device whose owner already has that name keeps its
-// owner, so a later user with the name of a removed user does not inherit devices.
-func (s *Service) ownerByName(w *api.ConfigDevice, people peopleFunc) error {
+// ownerByName finds the ID of an owner that w gives only by name. If the owner of the device "old" already has that
+// name, w keeps that owner, so a later user with the name of a removed user does not inherit devices. old may be nil.
+func ownerByName(w *api.ConfigDevice, old *model.Device, people peopleFunc) error {
 	if w.Owner == nil || w.Owner.ID != "" || w.Owner.Name == "" {
 		return nil
 	}
-	if key, err := model.ParseKey(w.Key); err == nil {
-		if d, err := s.store.Device(key); err == nil && d.Owner == w.Owner.Name {
-			w.Owner = &api.Owner{ID: d.OwnerID, Name: d.Owner}
-			return nil
-		}
+	if old != nil && old.Owner == w.Owner.Name {
+		w.Owner = &api.Owner{ID: old.OwnerID, Name: old.Owner}
+		return nil
 	}
 	all, err := people()
 	if err != nil {

@@ -14,77 +14,6 @@ import (
 	"gatemesh/node/internal/rules"
 )
 
-// withOwnKeys returns a copy of the wanted devices in which each existing device that makes its own keys has its
-// present keys.
-func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
-	if !slices.ContainsFunc(want, func(w api.ConfigDevice) bool { return w.Identity != "" }) {
-		return want
-	}
-	keyOf := map[string]string{}
-	for _, d := range s.store.Devices() {
-		if d.Enrolment.Identity != "" {
-			keyOf[model.KeyString(d.ID)] = model.KeyString(d.Key)
-		}
-	}
-	want = slices.Clone(want)
-	for i, w := range want {
-		if key, ok := keyOf[w.Identity]; ok {
-			want[i].Key, want[i].PresharedKey = key, nil
-		}
-	}
-	return want
-}
-
-// withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the
-// same names.
-func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.NameTrust) ([]api.ConfigDevice, error) {
-	byName := map[string][]model.Device{}
-	for _, d := range have {
-		byName[d.Name] = append(byName[d.Name], d)
-	}
-	want = slices.Clone(want)
-	for i, w := range want {
-		if w.Key != "" {
-			continue
-		}
-		same := byName[w.Name]
-		if len(same) != 1 {
-			return nil, fault.Errorf(fault.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
-				"device %q has no key in the file, and %d devices have that name", w.Name, len(same))
-		}
-		if err := trust.Check(same[0]); err != nil {
-			return nil, err
-		}
-		want[i].Key = model.KeyString(same[0].Key)
-	}
-	return want, nil
-}
-
-// withoutRemovals drops the device removals from a plan, so that those devices stay. It fails if another edit gives the
-// name or an address of such a device to a different device.
-func withoutRemovals(edits []cluster.DeviceEdit) ([]cluster.DeviceEdit, error) {
-	names, addresses := map[string]bool{}, map[netip.Addr]string{}
-	for ; len(edits) > 0 && edits[0].New == nil; edits = edits[1:] {
-		stays := edits[0].Old
-		names[stays.Name] = true
-		for _, a := range stays.Addresses {
-			addresses[a] = stays.Name
-		}
-	}
-	for _, e := range edits {
-		if names[e.New.Name] {
-			return nil, fault.Errorf(fault.Exists, "rename one of them",
-				"the name %q is already used by a device that is not in the file", e.New.Name)
-		}
-		for _, a := range e.New.Addresses {
-			if other, ok := addresses[a]; ok {
-				return nil, &cluster.AddressError{Device: e.New.Name, Address: a, Reason: "belongs to " + other}
-			}
-		}
-	}
-	return edits, nil
-}
-
 // configNetworks returns the networks for a configuration document, or nil if there are none.
 func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
 	gateways := s.store.Gateways()
@@ -306,6 +235,8 @@ func edited(e cluster.DeviceEdit) (d model.Device) {
 	d.Created = e.New.Created
 	if e.Old != nil {
 		d = *e.Old
+	} else if e.New.Former != nil {
+		d = e.New.Former.Device
 	}
 	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {
 		return e.New.Exact ||

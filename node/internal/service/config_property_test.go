@@ -15,6 +15,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
@@ -28,6 +29,7 @@ var (
 )
 
 // After any changes, applying an earlier export with Remove restores that export, or is refused for a protection.
+// Enrolled devices stay, and a key that was removed by hand returns disabled.
 // A diff reports each object that differs, both before and after the apply.
 func TestApplyingAnExportRevertsChanges(t *testing.T) {
 	t.Parallel()
@@ -52,7 +54,11 @@ func TestApplyingAnExportRevertsChanges(t *testing.T) {
 func checkRevert(s *testService, before, after []manualChange) error {
 	ctx := s.t.Context()
 	export := s.exportAfter(before)
+	if _, err := s.ApplyConfig(ctx, api.ConfigApply{Config: export, Remove: true}); err != nil {
+		return fmt.Errorf("first apply: %w", err)
+	}
 	changed := s.exportAfter(after)
+	enrolled := s.store.EnrolledDevices()
 	digest := s.store.Digest()
 	diff, err := s.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true})
 	if err != nil {
@@ -68,6 +74,12 @@ func checkRevert(s *testService, before, after []manualChange) error {
 		return checkRefusal(err, omittedProtections(export, changed))
 	}
 	reverted := s.exportAfter(nil)
+	if is := s.store.EnrolledDevices(); !slices.Equal(is, enrolled) {
+		return fmt.Errorf("the enrolled devices are %v, want %v", is, enrolled)
+	}
+	if err := checkNoKeyRevived(changed, reverted); err != nil {
+		return err
+	}
 	if diff, err = s.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true}); err != nil {
 		return fmt.Errorf("second diff: %w", err)
 	}
@@ -78,6 +90,17 @@ func checkRevert(s *testService, before, after []manualChange) error {
 		return fmt.Errorf("after the apply: %w", err)
 	}
 	return checkRemainder(objectsOf(export), objectsOf(reverted))
+}
+
+// checkNoKeyRevived checks that an apply has added only disabled keys. Those keys were all removed or replaced by hand.
+func checkNoKeyRevived(before, after api.Config) error {
+	for _, d := range after.Devices {
+		existed := slices.ContainsFunc(before.Devices, func(e api.ConfigDevice) bool { return e.Key == d.Key })
+		if !existed && d.Enabled == nil {
+			return fmt.Errorf("device %s has returned enabled", d.Name)
+		}
+	}
+	return nil
 }
 
 // checkRefusal checks that a refusal has a known reason, and names no fields but the omitted protections.
@@ -126,7 +149,9 @@ func omittedProtections(export, current api.Config) (fields []string) {
 var (
 	restriction = regexp.MustCompile(`,"enabled":false|,"disabled":true`)
 	needsSecret = regexp.MustCompile(`^(user |receiver |enrol key |rule from user:)`)
-	receiverURL = regexp.MustCompile(`,"url":"[^"]*"`)
+	// what manualChanges can give a device, and an omission does not take away
+	keptProtection = regexp.MustCompile(`,"expires":"[^"]*"|,"owner":\{[^}]*\}`)
+	receiverURL    = regexp.MustCompile(`,"url":"[^"]*"`)
 )
 
 // checkRemainder checks that two exports differ only by new restrictions, and by what needs a secret.
@@ -136,6 +161,8 @@ func checkRemainder(was, is map[string]string) error {
 		case is[name] == "" && needsSecret.MatchString(name):
 		case restriction.ReplaceAllString(is[name], "") == was[name]:
 		case receiverURL.ReplaceAllString(is[name], "") == was[name]:
+		case keptProtection.ReplaceAllString(restriction.ReplaceAllString(is[name], ""), "") == was[name] &&
+			strings.HasPrefix(name, "device ") && restriction.MatchString(is[name]): // it was removed, and has returned
 		case strings.Contains(was[name], `"user":`) && !strings.Contains(is[name], `"user":`): // a receiver's login
 		default:
 			return fmt.Errorf("%s is %s, want %s", name, is[name], was[name])
@@ -208,7 +235,7 @@ var manualEdits = map[string][]string{
 	"device": {
 		`"tags":["admins"]`, "own", `"networks":["10.66.#.0/24"]`, `"note":"n"`, `"keepalive":25`, `"always_on":"yes"`,
 		`"call_at":"192.0.2.#:1"`, `"download_limit":"2M"`, `"upload_limit":"1M"`, `"enabled":false`, `"enabled":true`,
-		`"expires":"2001-01-01T00:00:00Z"`, `"name":"renamed#"`, "remove", "rekey",
+		`"expires":"2001-01-01T00:00:00Z"`, `"name":"renamed#"`, "remove", "rekey", "enrol",
 		`"tags":[],"networks":[],"note":"","expires":"","owner":{}`,
 	},
 	"network": {
@@ -289,6 +316,8 @@ func (s *testService) editByHand(c manualChange, name string) error {
 		switch c.Edit {
 		case "rekey":
 			return errorOf(s.RekeyDevice(ctx, name, api.NewKey{PublicKey: newPublicKey()}))
+		case "enrol": // another device
+			return errorOf(s.enrol("kiosk", cluster.Identity{}))
 		case "own":
 			_, _ = s.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleUser, Password: "hush hush hush"})
 			owner := must(s.ListUsers(ctx))[0]

@@ -52,12 +52,35 @@ func (a *configRequest) omit(object, field string, protects bool) (reset bool) {
 // leave records a difference that the request does not resolve. With Merge, an omission is no difference.
 func (a *configRequest) leave(object, reason string) {
 	if !a.Merge {
-		change := api.ConfigChange{What: api.Unresolved, Object: object, Fields: []string{reason}}
-		a.unresolved = append(a.unresolved, change)
+		a.unresolved = append(a.unresolved, unresolved(object, reason))
 	}
 }
 
+func unresolved(object, reason string) api.ConfigChange {
+	return api.ConfigChange{What: api.Unresolved, Object: object, Fields: []string{reason}}
+}
+
 const staysDisabled = "stays disabled, unless the file says enabled = true"
+
+const staysBlocked = "stays disabled, because it was removed or revoked; delete it from the file, or run "
+
+// leaveBlockedDevice records that the document lists a blocked device, also with Merge.
+func (a *configRequest) leaveBlockedDevice(name string) {
+	a.unresolved = append(a.unresolved, unresolved("device "+name, staysBlocked+"`gatemesh device enable "+name+"`"))
+}
+
+// leaveBlockedUser is like leaveBlockedDevice.
+func (a *configRequest) leaveBlockedUser(name string) {
+	a.unresolved = append(a.unresolved, unresolved("user "+name, staysBlocked+"`gatemesh user enable "+name+"`"))
+}
+
+// keepsOmitted reports whether a device stays although the document omits it.
+func (a *configRequest) keepsOmitted(d *model.Device) bool {
+	return a.Merge || (d.IsSelfAdded() && !a.Config.AllDevices)
+}
+
+// isFalse reports whether a document states a field, and as false.
+func isFalse(field *bool) bool { return field != nil && !*field }
 
 // checkOmissions refuses the recorded omissions that the request does not permit.
 func (a *configRequest) checkOmissions() error {
@@ -151,9 +174,19 @@ func (a *configRequest) completeUser(w *api.ConfigUser, old api.ConfigUser) {
 	if w.Groups == nil && len(old.Groups) > 0 && a.omit(object, "groups", a.protections.needGroups(old.Groups)) {
 		w.Groups = []string{}
 	}
-	if omits(w.Enabled, old.Enabled, true) {
-		a.leave(object, staysDisabled)
+}
+
+// completeUserState returns what a user's entry says about "enabled", given that no document enables a blocked user.
+// Only the name and the block of a new user are set in "old".
+func (a *configRequest) completeUserState(enabled *bool, old cluster.User) *bool {
+	switch {
+	case old.Blocked && (old.ID == "" || !isFalse(enabled)):
+		a.leaveBlockedUser(old.Name)
+		return new(false)
+	case old.Disabled && enabled == nil:
+		a.leave("user "+old.Name, staysDisabled)
 	}
+	return enabled
 }
 
 func (a *configRequest) completeReceiver(w *api.ConfigReceiver, old api.ConfigReceiver) {
@@ -208,22 +241,64 @@ func (a *configRequest) completeEnrolKey(w *api.ConfigEnrolKey, old api.ConfigEn
 
 func (a *configRequest) completeDevices(want []cluster.DesiredDevice, have []model.Device) {
 	for i, old := range cluster.MatchDevices(have, want) {
-		if old == nil {
-			continue
+		if old != nil {
+			a.completeDevice(&want[i], old)
+		} else {
+			a.completeAddedDevice(&want[i])
 		}
-		w, object, texts := &want[i], "device "+old.Name, old.AllTexts()
-		for _, name := range model.DetailNames {
-			_, listed := w.Details[name]
-			if !listed && texts[name] != "" && a.omit(object, name, a.protections.needDetail(old, name)) {
-				w.Details[name] = ""
+	}
+}
+
+func (a *configRequest) completeDevice(w *cluster.DesiredDevice, old *model.Device) {
+	object := "device " + old.Name
+	// without its disabled owner, a device that the document lists as enabled would be let in again
+	heldByOwner := w.Enabled && !w.KeepState && !old.Enabled && !old.Disabled && !old.Enrolment.Pending
+	resetOmitted(w, old, func(field string) bool {
+		protects := a.protections.needDetail(old, field) || (field == model.DetailOwner && heldByOwner)
+		return a.omit(object, field, protects)
+	})
+	switch {
+	case old.Blocked && (w.Enabled || w.KeepState):
+		a.leaveBlockedDevice(w.Name)
+	case old.Disabled && w.KeepState:
+		a.leave(object, staysDisabled)
+	}
+}
+
+// completeAddedDevice completes a device that the document adds. A device that returns has its former fields. Their
+// omission is not refused, so that a revert always brings the device back.
+func (a *configRequest) completeAddedDevice(w *cluster.DesiredDevice) {
+	object, former := "device "+w.Name, w.Former
+	if former != nil {
+		resetOmitted(w, &former.Device, func(field string) bool {
+			if a.protections.needDetail(&former.Device, field) {
+				a.leave(object, "keeps its "+field+", which the file omits")
+				return false
 			}
+			return a.removes()
+		})
+		// the block that its removal has left stays, or the next apply would enable the device
+		w.Blocked = w.Blocked || (former.Disabled && w.Enabled && !w.KeepState)
+	}
+	switch {
+	case w.Blocked || (former != nil && former.Blocked):
+		a.leaveBlockedDevice(w.Name)
+	case former != nil && former.Disabled && w.KeepState:
+		a.leave(object, staysDisabled)
+	}
+}
+
+// resetOmitted calls resets for each field that the device "old" has and w omits. If the result is true, w gets the
+// field's default.
+func resetOmitted(w *cluster.DesiredDevice, old *model.Device, resets func(field string) bool) {
+	texts := old.AllTexts()
+	for _, name := range model.DetailNames {
+		if _, listed := w.Details[name]; !listed && texts[name] != "" && resets(name) {
+			w.Details[name] = ""
 		}
-		if w.Networks == nil && len(old.Networks) > 0 && a.omit(object, "networks", false) {
-			w.Networks = []model.BranchNetwork{}
-		}
-		if w.KeepState && old.Disabled {
-			a.leave(object, staysDisabled)
-		}
+	}
+	if w.Networks == nil && len(old.Networks) > 0 && resets("networks") {
+		w.Networks = []model.BranchNetwork{}
 	}
 }
 
@@ -406,7 +481,7 @@ func leaversOf(want, have []api.ConfigUser) map[string]bool {
 		leavers[u.Name] = want != nil
 	}
 	for _, u := range want {
-		leavers[u.Name] = u.Enabled != nil && !*u.Enabled
+		leavers[u.Name] = isFalse(u.Enabled)
 	}
 	return leavers
 }

@@ -98,7 +98,7 @@ func (s *Service) planUsers(a *configRequest, hashes map[string]string) (*userPl
 	}
 	p.after = maps.Clone(p.before)
 	for _, w := range a.Config.Users {
-		if err := s.planUser(p, w, omitted[w.Name], hashes[w.Name]); err != nil {
+		if err := s.planUser(a, p, w, omitted[w.Name], hashes[w.Name]); err != nil {
 			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), userError(w.Name, err))
 		}
 		delete(omitted, w.Name)
@@ -116,7 +116,7 @@ func (s *Service) planUsers(a *configRequest, hashes map[string]string) (*userPl
 }
 
 // planUser adds the edit for one user to the plan, if the user differs. The parameter "old" is zero for a new user.
-func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash string) (err error) {
+func (s *Service) planUser(a *configRequest, p *userPlan, w api.ConfigUser, old cluster.User, hash string) (err error) {
 	edit := cluster.UserEdit{Name: w.Name, ID: old.ID}
 	change := api.ConfigChange{What: api.Changed, Object: "user " + w.Name}
 	if old.ID == "" {
@@ -127,11 +127,15 @@ func (s *Service) planUser(p *userPlan, w api.ConfigUser, old cluster.User, hash
 			return fault.Errorf(fault.Invalid, `write initial-password = "file:PATH" or "env:GATEMESH_SECRET_NAME"`,
 				"a new user needs a password")
 		}
-		old, w.Role, change.What = cluster.User{Name: w.Name, ID: edit.ID}, cmp.Or(w.Role, api.RoleUser), api.Added
+		old = cluster.User{Name: w.Name, Blocked: edit.Blocked}
+		w.Role = cmp.Or(w.Role, api.RoleUser)
+		change.What = api.Added
 	} else if w.InitialPassword != "" { // the user may have been added since hashPasswords
 		hash = ""
 	}
+	w.Enabled = a.completeUserState(w.Enabled, old)
 	is := old
+	is.ID = edit.ID
 	if w.Role != "" && w.Role != old.Role {
 		is.Role, edit.Role, err = w.Role, &w.Role, access.CheckRole(w.Role)
 		change.Fields = append(change.Fields, api.FieldChangeText("role", old.Role, is.Role))

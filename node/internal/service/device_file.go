@@ -150,7 +150,7 @@ func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 	if d.Blocked {
 		e.Notes = append(e.Notes, api.Check{
 			Name: api.NoteBlocked, Result: api.Warn,
-			Text: "the device is disabled, because an earlier device with its key was removed while it was restricted",
+			Text: "the device is disabled, because an earlier device with its key was removed while it was restricted or in a configuration file",
 			Hint: "an administrator can run `gatemesh device enable " + d.Name + "`",
 		})
 	}

@@ -113,7 +113,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileConte
 	if err != nil {
 		return api.FileContents{}, err
 	}
-	added, err := s.addDevice(ctx, s.writer(d.DryRun), key, d)
+	added, err := s.addDevice(ctx, s.writer(d.DryRun), key, d, 0)
 	if err != nil || d.DryRun {
 		return api.FileContents{}, err
 	}
@@ -121,7 +121,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileConte
 }
 
 func (s *Service) addDevice(
-	ctx context.Context, w cluster.Writer, key model.Key, d api.NewDevice,
+	ctx context.Context, w cluster.Writer, key model.Key, d api.NewDevice, origin model.Origin,
 ) (model.Device, error) {
 	networks := convertNetworks[model.BranchNetwork](d.Networks)
 	f, err := s.planFile(key, key, d.File, networks)
@@ -131,6 +131,7 @@ func (s *Service) addDevice(
 	var added model.Device
 	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
+	want.Origin = origin
 	err = s.addingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
 		added, err = w.AddDesiredDevice(once(ctx), want)
 		return err

@@ -184,7 +184,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		}
 		if err == nil {
 			d.File.For = want.For
-			_, err = s.addDevice(withRights(ctx, as), s.store.Writer, key, d)
+			_, err = s.addDevice(withRights(ctx, as), s.store.Writer, key, d, model.FromPerson)
 		}
 		return err
 	})

@@ -160,7 +160,7 @@ func (s *Service) configRoutes(r *rpc.Router) {
 		byInput(s.ChangeSettings), func(ctx context.Context, _ string) (map[string]string, error) {
 			return s.settingValues(ctx)
 		})
-	rpc.Serve(r, api.ExportConfig, withSecrets(s.Config))
+	rpc.Serve(r, api.ExportConfig, byInput(s.ExportConfig))
 	rpc.Serve(r, api.ApplyConfig, byInput(s.ApplyConfig))
 	rpc.Serve(r, api.CheckConfig, byInput(s.CheckConfig))
 	rpc.Serve(r, api.ShowGatewayConfig, withSecrets(s.GatewayConfig))

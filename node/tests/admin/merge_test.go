@@ -363,7 +363,7 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 		everything(`"enabled":true`)
 		want("approved and enabled", func(d *model.DeviceRecord) bool { return d.Enabled })
 
-		file := nodetest.Must(a.Config(ctx, false))
+		file := nodetest.Must(a.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
 		everything(`"enabled":false`)
 		nodetest.Must(a.ApplyConfig(ctx, api.ConfigApply{Config: file}))
 		want("an earlier export is applied", func(d *model.DeviceRecord) bool { return !d.Enabled })

@@ -48,7 +48,8 @@ config:
   file: ""
   # A Secret whose fields the file reads as "file:FIELD". Only the Job mounts it.
   secret: ""
-  # merge keeps what a section of the file omits. remove removes it, even if it was added on the page.
+  # merge keeps what a section of the file omits. remove removes it, even if it was added on the page,
+  # except the devices that have enrolled, or that people have added for themselves.
   mode: merge
   # The Job's pod gets neither podLabels nor podAnnotations.
   podLabels: {}

@@ -267,6 +267,7 @@ export interface Config {
   networks?: Array<ConfigNetwork> | null
   devices: Array<ConfigDevice> | null
   rules?: ConfigRules | null
+  all_devices?: boolean
   users?: Array<ConfigUser> | null
   receivers?: Array<ConfigReceiver> | null
   enrol_keys?: Array<ConfigEnrolKey> | null
@@ -1485,7 +1486,7 @@ export interface Operations {
   drainGateway: { args: [body: Input<Drain>]; out: Drained }
   encryptedBackup: { args: [body: Input<Passphrase>]; out: string }
   evictGateway: { args: [ref: string, body: Input<EvictOptions>]; out: Eviction }
-  exportConfig: { args: [query?: { secrets?: boolean }]; out: Config }
+  exportConfig: { args: [query?: { secrets?: boolean; all_devices?: boolean }]; out: Config }
   exportDevices: { args: [body: Input<DeviceSelection>]; out: DeviceExport }
   finishOpenID: { args: [query?: { code?: string; state?: string; error?: string }]; out: unknown }
   importServer: { args: [body: Input<Import>]; out: ImportPlan }

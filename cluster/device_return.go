@@ -1,0 +1,211 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster/crdt"
+	"gatemesh/cluster/model"
+)
+
+// A configuration file is applied again and again, so it can list a key long after somebody has revoked that key. The
+// file cannot tell such a key from a new key, but the store can:
+//
+//	the key is                                      the file adds
+//	that of a device which a file has removed       that device, as it was
+//	that of a device which was removed by hand      that device, blocked
+//	a replaced key, or blocked                      a new device, blocked
+//
+// Removal records last for UndoTime. So that a file cannot outwait the record, the removal by hand of a device whose
+// origin is a file also leaves a block, which lasts. No file lifts a block.
+
+// Return says what the store remembers of a key that no device has. The zero value stands for an unknown key.
+type Return struct {
+	Former  *RemovedDevice // the device that is restored; nil: a new device is added
+	Blocked bool           // the device is added with a block, and no existing device may get the key
+}
+
+// FormerKeys are the keys that devices no longer have. It is a snapshot, and not safe for concurrent use.
+type FormerKeys struct {
+	store      *Store
+	byKey      map[model.Key]Return
+	byIdentity map[model.DeviceID]Return
+	byHand     map[model.Key]*model.Device // by key; a device that makes its own keys by its ID
+}
+
+// FormerKeys returns the keys of the devices that were removed within UndoTime, and the replaced keys of those devices
+// and of the existing devices.
+func (s *Store) FormerKeys() (*FormerKeys, error) {
+	f := &FormerKeys{
+		store:      s,
+		byKey:      map[model.Key]Return{},
+		byIdentity: map[model.DeviceID]Return{},
+		byHand:     map[model.Key]*model.Device{},
+	}
+	err := s.View(func(txn snapshot) error {
+		for _, d := range s.Devices() {
+			if d.Key == model.Key(d.ID) { // it has its first key
+				continue
+			}
+			e, err := crdt.ReadEntity(txn, refOfDevice(d.ID))
+			if err != nil {
+				return err
+			}
+			f.addReplaced(e.Elements(fieldReplacedKeys))
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	removed, err := s.removalRecords(func(deviceState, *entity) bool { return true })
+	if err != nil {
+		return nil, err
+	}
+	for i := range slices.Backward(removed) { // the latest removal of a key counts
+		f.addRemoved(&removed[i])
+	}
+	return f, nil
+}
+
+func (f *FormerKeys) addReplaced(keys []string) {
+	for _, key := range keys {
+		if len(key) == len(model.Key{}) {
+			f.byKey[model.Key([]byte(key))] = Return{Blocked: true}
+		}
+	}
+}
+
+func (f *FormerKeys) addRemoved(d *RemovedDevice) {
+	f.addReplaced(d.state.elements(fieldReplacedKeys))
+	if d.byHand {
+		was := d.state.asRemoved(d.ID)
+		f.byHand[keyOrIdentity(&was)] = &was
+	}
+	if d.EnrolledAs != "" { // another device has the ID now
+		f.byKey[d.Key] = Return{Blocked: true}
+		return
+	}
+	f.byKey[d.Key] = Return{Former: d, Blocked: d.byHand}
+	if d.Enrolment.Identity != "" {
+		f.byIdentity[d.ID] = f.byKey[d.Key]
+	}
+}
+
+// asRemoved returns the device of a removal record, whatever has been written under its ID since.
+func (s deviceState) asRemoved(id model.DeviceID) model.Device {
+	s.Removed = 0 // as from a backup, so that the tags come from s
+	return s.removedDevice(id, &entity{}).Device
+}
+
+func keyOrIdentity(d *model.Device) model.Key {
+	if d.Enrolment.Identity != "" {
+		return model.Key(d.ID)
+	}
+	return d.Key
+}
+
+// WasAddedAgain reports whether the existing device d has the key or the identity of a device that was removed by hand,
+// and to which an administrator had given more than whoever has added d could: a name, or a thin client's tags or
+// owner. The result is false once an administrator has named d.
+func (f *FormerKeys) WasAddedAgain(d *model.Device) bool {
+	former := f.byHand[keyOrIdentity(d)]
+	if former == nil || d.NamedBy == NamedByAdmin {
+		return false
+	}
+	return former.NamedBy < d.NamedBy || former.ChangedSinceEnrolment()
+}
+
+// ReturnOf returns how a configuration file adds a key that no device has. The identity is the ID of the device if the
+// file says that the device makes its own keys, and otherwise zero. If it is not zero, Former may have another key.
+func (f *FormerKeys) ReturnOf(key model.Key, identity model.DeviceID) (Return, error) {
+	if r, ok := f.byIdentity[identity]; ok {
+		return r, nil
+	}
+	if r, ok := f.byKey[key]; ok {
+		return r, nil
+	}
+	var r Return
+	err := f.store.View(func(txn snapshot) error {
+		for _, id := range []model.DeviceID{key, identity} {
+			if id == (model.DeviceID{}) {
+				continue
+			}
+			e, err := crdt.ReadEntity(txn, refOfDevice(id))
+			if err != nil {
+				return err
+			}
+			r.Blocked = r.Blocked || isBlocked(e)
+		}
+		return nil
+	})
+	return r, err
+}
+
+// restoreDesired restores w.Former under the name and with the addresses of w. It returns ErrDevicesChanged if the
+// removal is no longer the one that was planned with.
+func (t *tx) restoreDesired(w DesiredDevice) (model.Device, error) {
+	d, r := *w.Former, refOfDevice(w.Former.ID)
+	e, err := t.Entity(r)
+	if err != nil {
+		return model.Device{}, err
+	}
+	record, err := t.Entity(removalKind.ref(d.ID[:]))
+	if err != nil {
+		return model.Device{}, err
+	}
+	state, _ := decodeRemoval(record)
+	if e.Alive() || state.Removed != d.state.Removed || isRemovedByHand(record) != d.byHand {
+		return model.Device{}, fmt.Errorf("%w: %q was restored or removed again", ErrDevicesChanged, d.Name)
+	}
+	if d.state.Fields, err = t.returningFields(w); err != nil {
+		return model.Device{}, err
+	}
+	if err := t.restoreDevice(d); err != nil {
+		return model.Device{}, err
+	}
+	return claimedDevice(r, t.Stored(r)), nil
+}
+
+// returningFields returns the fields with which w.Former is restored. The device keeps a former address if w gives no
+// address of that IP family, and if the address is still free.
+func (t *tx) returningFields(w DesiredDevice) (map[string][]byte, error) {
+	fields, kept := maps.Clone(w.Former.state.Fields), w.keeps(&w.Former.Device)
+	for field, value := range fields {
+		a, ok := netip.AddrFromSlice(value)
+		if !ok || !isAddressField(field) {
+			continue
+		}
+		claimed := false
+		if slices.Contains(kept, a) {
+			var err error
+			if claimed, err = t.claimIfFree(a); err != nil {
+				return nil, err
+			}
+		}
+		if !claimed {
+			delete(fields, field)
+		}
+	}
+	maps.Copy(fields, w.addressCells(nil))
+	fields[fieldName] = []byte(w.Name)
+	return fields, nil
+}
+
+// claimIfFree reports whether an address is available, and then keeps the rest of the transaction from allocating it.
+func (t *tx) claimIfFree(a netip.Addr) (bool, error) {
+	_, given := t.allocated[a]
+	_, reserved := t.reserved[a]
+	err := t.checkAddressesFree(model.Device{Addresses: []netip.Addr{a}})
+	if _, taken := errors.AsType[*AddressError](err); taken {
+		return false, nil
+	}
+	if err != nil || given || reserved {
+		return false, err
+	}
+	t.noteAllocated(a)
+	return true, nil
+}

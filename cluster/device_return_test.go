@@ -1,0 +1,120 @@
+package cluster
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/model"
+)
+
+// planPhone plans a configuration file with the device "phone", unless a device has the key.
+func planPhone(s *Store, key int) (c Change) {
+	if _, err := s.Device(testKey(key)); err == nil {
+		return c
+	}
+	w := DesiredDevice{Name: "phone", Key: testKey(key), Enabled: true, KeepState: true, Origin: model.FromFile}
+	w.Return = must(must(s.FormerKeys()).ReturnOf(w.Key, model.DeviceID{}))
+	return Change{Devices: []DeviceEdit{{New: &w}}}
+}
+
+func listingPhone(key int) func(*testing.T, *Store) {
+	return func(t *testing.T, s *Store) { check(t, s.Apply(t.Context(), planPhone(s, key))) }
+}
+
+func omittingPhone(t *testing.T, s *Store) {
+	check(t, s.Apply(t.Context(), Change{Devices: []DeviceEdit{{Old: new(must(s.FindDevice("phone")))}}}))
+}
+
+func TestHowLongARemovalIsRemembered(t *testing.T) {
+	for name, tt := range map[string]struct {
+		history func(*testing.T, *Store)
+		key     int
+		after   time.Duration
+		blocked bool
+	}{
+		"added by hand":               {inTurn(adding("phone", 0), removingPhone), 0, UndoTime - time.Hour, true},
+		"added by hand, long ago":     {inTurn(adding("phone", 0), removingPhone), 0, 2 * UndoTime, false},
+		"added by a file":             {inTurn(listingPhone(0), removingPhone), 0, 2 * UndoTime, true},
+		"its first key":               {inTurn(listingPhone(0), rekeying(0, 1), removingPhone), 0, 2 * UndoTime, true},
+		"its last key":                {inTurn(listingPhone(0), rekeying(0, 1), removingPhone), 1, 2 * UndoTime, true},
+		"removed by a file":           {inTurn(listingPhone(0), omittingPhone), 0, 2 * UndoTime, false},
+		"restored by hand in between": {inTurn(listingPhone(0), removingPhone, restoringAll, omittingPhone), 0, 0, false},
+		"returned in between": {
+			inTurn(adding("phone", 0), removingPhone, listingPhone(0), omittingPhone), 0, 2 * UndoTime, true,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCrew(t, 2)
+			a, b := withPool(t, c.all[0], "10.0.0.0/24"), c.all[1]
+			tt.history(t, a)
+			converge(t, a, b)
+			c.clock.move(tt.after)
+			check(t, a.ForgetRemovedDevices(t.Context()))
+			c.clock.move(time.Minute)
+			acknowledgeAll(t, a, b)
+			listingPhone(tt.key)(t, b)
+			if d := must(b.FindDevice("phone")); d.Enabled == tt.blocked {
+				t.Errorf("enabled is %v", d.Enabled)
+			}
+			sound(t, b)
+		})
+	}
+}
+
+// One side of a split removes a device by hand. The other side applies files, later, so that its writes win.
+func TestRemovalByHandOutlastsAConcurrentApply(t *testing.T) {
+	for name, tt := range map[string]struct{ before, here, there func(*testing.T, *Store) }{
+		"both add the device":  {inTurn(), inTurn(listingPhone(0), removingPhone), listingPhone(0)},
+		"removed there too":    {adding("phone", 0), removingPhone, omittingPhone},
+		"removed and reverted": {listingPhone(0), removingPhone, inTurn(omittingPhone, listingPhone(0))},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCrew(t, 2)
+			a, b := withPool(t, c.all[0], "10.0.0.0/24"), c.all[1]
+			tt.before(t, a)
+			converge(t, a, b)
+			tt.here(t, a)
+			c.clock.move(time.Second)
+			tt.there(t, b)
+			converge(t, a, b)
+			listingPhone(0)(t, b)
+			if must(b.FindDevice("phone")).Enabled {
+				t.Error("the device is enabled")
+			}
+			sound(t, b)
+		})
+	}
+}
+
+func TestRemovalByHandBetweenPlanAndApply(t *testing.T) {
+	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+	inTurn(adding("phone", 0), omittingPhone)(t, s)
+	revert := planPhone(s, 0)
+	inTurn(restoringAll, removingPhone)(t, s)
+	if err := s.Apply(t.Context(), revert); !errors.Is(err, ErrDevicesChanged) {
+		t.Errorf("got %v, want ErrDevicesChanged", err)
+	}
+}
+
+func TestRemovedUserIsBlockedForGood(t *testing.T) {
+	c, ctx := newCrew(t, 2), t.Context()
+	a, b := c.all[0], c.all[1]
+	check(t, a.AddUser(ctx, "ben", model.RoleAdmin, "hash"))
+	check(t, a.RemoveUser(ctx, "ben"))
+	converge(t, a, b)
+	c.clock.move(2 * UndoTime)
+	acknowledgeAll(t, a, b)
+
+	edit := must(b.PlanNewUser("ben"))
+	edit.UserChange = UserChange{Role: new(model.RoleAdmin), Verifier: new("hash")}
+	check(t, b.Apply(ctx, Change{Users: []UserEdit{edit}}))
+	enable := UserEdit{Name: "ben", ID: edit.ID, UserChange: UserChange{Disabled: new(false)}}
+	if err := b.Apply(ctx, Change{Users: []UserEdit{enable}}); err == nil {
+		t.Error("a change that enables the user is accepted")
+	}
+	if !must(b.User("ben")).Disabled {
+		t.Error("the user is enabled")
+	}
+	sound(t, b)
+}

@@ -1,0 +1,367 @@
+package service_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+)
+
+// applyModes are the flags of an apply, as fields of a document. The Helm chart uses the last two.
+var applyModes = map[string]string{"no flag": ``, "merge": `"merge":true,`, "remove": `"remove":true,`}
+
+// inEachMode runs a test for each of applyModes, with the administrator anna.
+func inEachMode(t *testing.T, test func(t *testing.T, s *testService, mode string)) {
+	t.Parallel()
+	for name, mode := range applyModes {
+		t.Run(name, func(t *testing.T) {
+			withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) { test(t, s, mode) })
+		})
+	}
+}
+
+// apply applies a document that must be accepted.
+func (s *testService) apply(format string, args ...any) api.ConfigApplied {
+	s.t.Helper()
+	out, err := s.ApplyConfig(s.t.Context(), document(s.t, format, args...))
+	noError(s.t, err)
+	return out
+}
+
+func (s *testService) find(name string) model.Device {
+	s.t.Helper()
+	d, err := s.store.FindDevice(name)
+	noError(s.t, err)
+	return d
+}
+
+// enrol lets a machine enrol with a new key. The identity may be zero.
+func (s *testService) enrol(host string, identity cluster.Identity) (model.Device, error) {
+	ctx, key := s.t.Context(), must(model.ParseKey(newPublicKey()))
+	g := cluster.Grant{
+		Kind:    cluster.GrantEnrolKey,
+		ID:      model.GrantID(key[:16]),
+		Name:    fmt.Sprintf("fleet-%x", key[:4]),
+		Expires: s.parts.Now().Add(time.Hour),
+		Enrol:   cluster.EnrolTerms{Uses: 1},
+	}
+	noError(s.t, s.store.AddGrant(ctx, g))
+	defer func() { noError(s.t, s.RevokeEnrolKey(ctx, g.Name)) }()
+	return s.store.EnrolDevice(ctx, g.ID, cluster.Applicant{
+		Key:          key,
+		PresharedKey: model.Key{1},
+		Client:       model.Client{Hostname: host},
+		Identity:     identity,
+	})
+}
+
+// wantLeftDisabled checks that the result of an apply says that an object stays disabled.
+func wantLeftDisabled(t *testing.T, out api.ConfigApplied, object string) {
+	t.Helper()
+	says := func(c api.ConfigChange) bool {
+		return c.Object == object && strings.HasPrefix(c.Fields[0], "stays disabled")
+	}
+	if !slices.ContainsFunc(out.Unresolved, says) {
+		t.Errorf("no warning that %s stays disabled: %+v", object, out)
+	}
+}
+
+func TestRemovedDeviceReturnsDisabled(t *testing.T) {
+	inEachMode(t, func(t *testing.T, s *testService, mode string) {
+		ctx := t.Context()
+		for i, entry := range []string{`"name":"d%d"`, `"name":"renamed%d"`, `"name":"d%d","enabled":true`} {
+			was := s.find(s.add(fmt.Sprint("d", i)).Device.Name)
+			noError(t, s.RemoveDevice(ctx, was.Name))
+			file := mode + fmt.Sprintf(`"devices":[{`+entry+`,"key":%q}]`, i, model.KeyString(was.Key))
+			for _, dryRun := range []bool{true, false, false, true} {
+				out := s.apply(`"dry_run":%v,%s`, dryRun, file)
+				if len(out.Unresolved) != 1 {
+					t.Fatalf("%s: %+v, want one warning", entry, out)
+				}
+			}
+			is := must(s.store.Device(was.Key))
+			if is.Enabled {
+				t.Errorf("%s: the device is enabled", entry)
+			}
+			noError(t, errorOf(s.ChangeDevice(ctx, is.Name, api.DeviceChange{Enabled: new(true)})))
+			applyTwice(ctx, t, s, document(t, "%s", file), "")
+			is = must(s.store.Device(was.Key))
+			if !is.Enabled {
+				t.Errorf("%s: an administrator cannot enable the device", entry)
+			}
+			if is.PresharedKey != was.PresharedKey {
+				t.Errorf("%s: the device has lost its preshared key", entry)
+			}
+			noError(t, s.RemoveDevice(ctx, is.Name))
+		}
+	})
+}
+
+// listedLaptop is a cluster with a device, and a file that lists the device.
+type listedLaptop struct {
+	*testService
+	file api.ConfigApply
+}
+
+// Whatever happens to a key after its revocation, a file that still lists the key does not let it in.
+func TestFileRevivesNoKey(t *testing.T) {
+	remove := func(s listedLaptop) { noError(s.t, s.RemoveDevice(s.t.Context(), "laptop")) }
+	rekey := func(s listedLaptop) {
+		must(s.RekeyDevice(s.t.Context(), "laptop", api.NewKey{PublicKey: newPublicKey()}))
+	}
+	rename := func(s listedLaptop) {
+		must(s.ChangeDevice(s.t.Context(), "laptop", api.DeviceChange{Name: new("other")}))
+	}
+	disable := func(s listedLaptop) {
+		must(s.ChangeDevice(s.t.Context(), "laptop", api.DeviceChange{Enabled: new(false)}))
+	}
+	replace := func(s listedLaptop) { s.add("laptop") }
+	omit := func(s listedLaptop) { s.apply(`"remove":true,"devices":[]`) }
+	list := func(s listedLaptop) { _, _ = s.ApplyConfig(s.t.Context(), s.file) }
+	t.Parallel()
+	for name, history := range map[string][]func(listedLaptop){
+		"replaced by another device":       {remove, replace},
+		"rekeyed and removed":              {rekey, remove},
+		"rekeyed and renamed":              {rekey, rename},
+		"rekeyed, and removed by a file":   {rekey, omit},
+		"disabled and removed":             {disable, remove},
+		"disabled, and removed by a file":  {disable, omit},
+		"returned, and removed by a file":  {remove, list, omit},
+		"reverted, and then removed":       {omit, list, remove},
+		"returned, removed, then replaced": {remove, list, remove, replace},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withService(t, func(t *testing.T, service *testService) {
+				s := listedLaptop{testService: service}
+				replace(s)
+				rekey(s) // the file does not have the device's first key
+				key := s.find("laptop").Key
+				s.file = document(t, `"merge":true,"devices":[{"name":"laptop","key":%q,"enabled":true}]`,
+					model.KeyString(key))
+				for _, step := range history {
+					step(s)
+					time.Sleep(time.Millisecond)
+				}
+				for i := range 2 {
+					out, err := s.ApplyConfig(t.Context(), s.file)
+					if err != nil {
+						wantRefusal(t, err, "has been replaced")
+					} else {
+						wantLeftDisabled(t, out, "device laptop")
+					}
+					if d, _ := s.store.Device(key); d.Enabled {
+						t.Fatalf("apply %d has let the key in", i+1)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestBlockedDeviceIsReplacedAfterItsRemoval(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		const file = `"merge":true,"devices":[{"name":"laptop","key":%q}]`
+		ctx, stolen, next := t.Context(), newPublicKey(), newPublicKey()
+		s.apply(file, stolen)
+		noError(t, s.RemoveDevice(ctx, "laptop"))
+		s.apply(file, stolen)
+		applyRefused(ctx, t, s, document(t, file, next), "is blocked, so it cannot get another key")
+		noError(t, s.RemoveDevice(ctx, "laptop"))
+		s.apply(file, next)
+		s.wantEnabled("laptop")
+		applyRefused(ctx, t, s, document(t, file, stolen), "has been replaced")
+	})
+}
+
+// Whoever has the private key of a removed device may be able to add that key again, but not with its former tags.
+func TestFileGivesNothingBackToAKeyThatWasAddedAgain(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		ctx, key := t.Context(), s.add("laptop", "admins").Device.ID
+		file := api.ConfigApply{Config: must(s.Config(ctx, false)), Merge: true}
+		noError(t, s.RemoveDevice(ctx, "laptop"))
+		must(s.AddOwnDevice(api.WithCaller(ctx, l.Caller), api.NewOwnDevice{Name: "mine", PublicKey: key}))
+		applyRefused(ctx, t, s, file, "has come back as anna.mine")
+		must(s.ChangeDevice(ctx, "anna.mine", api.DeviceChange{Name: new("confirmed")}))
+		must(s.ApplyConfig(ctx, file))
+	})
+}
+
+func TestRemovedThinClientReturnsDisabled(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx, machine := t.Context(), cluster.Identity{Source: cluster.IdentityTPM, ID: model.DeviceID{7}}
+		must(s.enrol("till", machine))
+		must(s.SetDetails(ctx, api.DetailChange{Devices: []string{"till"}, Tag: []string{"payments"}}))
+		file := api.ConfigApply{Config: must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))}
+		for range 9 { // more boots than replaced keys are remembered
+			boot := cluster.Applicant{Key: must(model.ParseKey(newPublicKey())), Identity: machine}
+			noError(t, s.store.ReturnDevice(ctx, boot, model.GrantID{}))
+		}
+		noError(t, s.RemoveDevice(ctx, "till"))
+		for range 2 {
+			wantLeftDisabled(t, must(s.ApplyConfig(ctx, file)), "device till")
+			s.wantEnabled("")
+		}
+
+		must(s.ChangeDevice(ctx, "till", api.DeviceChange{Enabled: new(true)}))
+		noError(t, s.RemoveDevice(ctx, "till"))
+		must(s.enrol("till", machine))
+		applyRefused(ctx, t, s, file, "has come back as till")
+	})
+}
+
+func TestRemovedUserReturnsDisabled(t *testing.T) {
+	inEachMode(t, func(t *testing.T, s *testService, mode string) {
+		ctx, laptop, phone := t.Context(), newPublicKey(), newPublicKey()
+		file := func(state, moreDevices string) string {
+			return mode + fmt.Sprintf(`"users":[{"name":"anna","role":"admin"},
+				{"name":"ben","role":"admin","initial_password":"hush hush hush"%s}],
+				"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}%[1]s}%[3]s]`, state, laptop, moreDevices)
+		}
+		logsIn := func() bool {
+			return errorOf(s.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"})) == nil
+		}
+		s.apply("%s", file("", ""))
+		noError(t, s.RemoveUser(ctx, "ben"))
+		withPhone := fmt.Sprintf(`,{"name":"phone","key":%q,"owner":{"name":"ben"}}`, phone)
+		for _, state := range []string{`,"enabled":true`, ``, `,"enabled":true`} {
+			wantLeftDisabled(t, s.apply("%s", file(state, withPhone)), "user ben")
+			s.wantEnabled("")
+			if logsIn() {
+				t.Fatalf("with %q, ben logs in", state)
+			}
+		}
+		must(s.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(false)}))
+		applyTwice(ctx, t, s, document(t, "%s", file("", withPhone)), "")
+		s.wantEnabled("phone") // the laptop is the former ben's
+		if !logsIn() {
+			t.Error("an administrator cannot enable ben")
+		}
+	})
+}
+
+func TestRevertOfAUsersRemoval(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
+		const without = `"remove":true,"users":[{"name":"anna","role":"admin"}],"devices":[]`
+		ctx := t.Context()
+		with := fmt.Sprintf(`"remove":true,"users":[{"name":"anna","role":"admin"},
+			{"name":"ben","initial_password":"hush hush hush"}],
+			"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}]`, newPublicKey())
+		s.apply("%s", with)
+		s.apply(without)
+		s.apply("%s", with)
+		s.wantEnabled("laptop")
+
+		must(s.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
+		s.apply(without)
+		wantLeftDisabled(t, s.apply("%s", with), "user ben")
+		s.wantEnabled("")
+
+		noError(t, s.RemoveUser(ctx, "ben"))
+		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "another person"}))
+		if must(s.store.User("ben")).Disabled {
+			t.Error("a user who is added by hand is disabled")
+		}
+	})
+}
+
+// The owner was assigned by hand, and the file says only enabled = true.
+func TestOmittingARemovedOwnerEnablesNoDevice(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
+		ctx := t.Context()
+		file := document(t, `"remove":true,"devices":[{"name":"laptop","key":%q,"enabled":true}]`, newPublicKey())
+		must(s.ApplyConfig(ctx, file))
+		ben := must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "hush hush hush"}))
+		owned := api.Details{Owner: &api.Owner{ID: ben.ID, Name: "ben"}}
+		must(s.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: owned}))
+		noError(t, s.RemoveUser(ctx, "ben"))
+		applyRefused(ctx, t, s, file, "owner of device laptop")
+	})
+}
+
+func TestRevertRestoresADevice(t *testing.T) {
+	t.Parallel()
+	for name, edit := range map[string]string{
+		"plain":    `"note":"n"`,
+		"disabled": `"enabled":false`,
+		"expiring": `"expires":"2001-01-01T00:00:00Z"`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				ctx := t.Context()
+				key := s.add("till", "tills").Device.ID
+				const file = `"remove":true,"devices":[{"name":"till","key":%q,"tags":["tills"],"note":"n"}],
+					"rules":{"rules":[{"from":"till","to":"10.1.0.1"}]}`
+				s.apply(file, key)
+				must(s.ChangeDevice(ctx, "till", requestOf[api.DeviceChange](manualChange{Edit: edit})))
+				was, rules := s.find("till"), must(s.ListRules(ctx)).Rules
+				time.Sleep(time.Second)
+
+				// meanwhile another device has the name
+				s.apply(`"remove":true,"devices":[],"rules":{}`)
+				s.apply(`"devices":[{"name":"till","key":%q}]`, newPublicKey())
+				s.apply(file, key)
+				if is := s.find("till"); fmt.Sprint(is) != fmt.Sprint(was) {
+					t.Errorf("got %+v, want %+v", is, was)
+				}
+				if is := must(s.ListRules(ctx)).Rules; is[0].ID != rules[0].ID {
+					t.Errorf("the rule is %+v, want %+v", is, rules)
+				}
+			})
+		})
+	}
+}
+
+func TestRestoredDeviceTakesNoAddress(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		const till = `{"name":"till","key":%q}`
+		const other = `{"name":"other","key":%q,"addresses":["%s"]}`
+		key, otherKey := newPublicKey(), newPublicKey()
+		s.apply(`"devices":[`+till+`]`, key)
+		was := s.find("till").Addresses
+		s.apply(`"remove":true,"devices":[]`)
+		out := s.apply(`"devices":[`+till+`,`+other+`]`, key, otherKey, was[0])
+		if len(out.Warnings) != 1 {
+			t.Errorf("warnings: %q", out.Warnings)
+		}
+		is := s.find("till").Addresses
+		if len(is) != 2 || is[0] == was[0] {
+			t.Fatalf("till has %v, want another address than %v", is, was[0])
+		}
+		if is[1] != was[1] {
+			t.Errorf("till has %v, want %v", is[1], was[1])
+		}
+	})
+}
+
+func TestSelfAddedDevicesStay(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		ctx := t.Context()
+		before := must(s.ExportConfig(ctx, api.ConfigQuery{}))
+		all := must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
+		s.addOwn(l, "phone")
+		kiosk := must(s.enrol("kiosk", cluster.Identity{}))
+		if got := must(s.ExportConfig(ctx, api.ConfigQuery{})).Devices; len(got) > 0 {
+			t.Errorf("exported: %+v", got)
+		}
+		if got := must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true})).Devices; len(got) != 2 {
+			t.Errorf("exported with all devices: %+v", got)
+		}
+		applyTwice(ctx, t, s, api.ConfigApply{Config: before}, "")
+
+		// a file can change such a device, and does not own it afterwards
+		s.apply(`"merge":true,"devices":[{"name":"kiosk","key":%q,"note":"n"}]`, model.KeyString(kiosk.Key))
+		applyTwice(ctx, t, s, api.ConfigApply{Config: before, Remove: true}, "")
+		for _, mode := range applyModes {
+			namesake := document(t, mode+`"devices":[{"name":"kiosk","key":%q}]`, newPublicKey())
+			applyRefused(ctx, t, s, namesake, "already used by a device that is not in the file")
+		}
+		s.wantEnabled("anna.phone kiosk")
+		applyTwice(ctx, t, s, api.ConfigApply{Config: all, Remove: true},
+			"removed device anna.phone; removed device kiosk")
+	})
+}
