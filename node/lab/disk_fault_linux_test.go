@@ -3,6 +3,7 @@
 package lab_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -147,8 +148,8 @@ var healthAddr = netip.MustParseAddrPort("127.0.0.1:9100")
 
 // waitFailing waits until exactly the given health endpoints fail. /livez must never fail.
 func waitFailing(lab *labtest.Lab, g *labtest.Gateway, want string) {
-	dial := func(string, string) (net.Conn, error) { return g.Dial(healthAddr, time.Second) }
-	client := http.Client{Transport: &http.Transport{Dial: dial, DisableKeepAlives: true}, Timeout: recoverLimit}
+	dial := func(context.Context, string, string) (net.Conn, error) { return g.Dial(healthAddr, time.Second) }
+	client := http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}, Timeout: recoverLimit}
 	lab.Eventually(recoverLimit, fmt.Sprintf("the failing endpoints are %q", want), func() bool {
 		var failing []string
 		for _, path := range []string{"/livez", "/readyz", "/healthz"} {
