@@ -48,6 +48,9 @@ type limits struct {
 	arrivals          FailureCounter
 	names             FailureCounter
 	codes             FailureCounter // wrong one-time codes, by user
+
+	comparing   sync.Mutex     // held by ComparePassword
+	comparisons FailureCounter // passwords that ComparePassword found different, by caller
 }
 
 // lane is the queue, the per-address failure counter and the limits for one method of checking passwords.
@@ -73,6 +76,8 @@ func newLimits(now func() time.Time) *limits {
 		arrivals: FailureCounter{Lockout: lockout},
 		names:    FailureCounter{Limit: maxNameFailures, Lockout: lockout},
 		codes:    FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout},
+
+		comparisons: FailureCounter{Limit: maxNameFailures, Lockout: lockout},
 	}
 }
 

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -241,6 +242,39 @@ func (m *Manager) checkPassword(ctx context.Context, who attempt, u cluster.User
 		}
 		return err
 	})
+}
+
+// ComparePassword reports whether a password is that of u, for a caller who administers u. The answer lets the caller
+// test guesses, so wrong passwords count towards a limit of the caller. They never count towards a lockout of u or of
+// the caller's address. At the limit, the error is a *fault.Error with the code TooMany.
+func (m *Manager) ComparePassword(ctx context.Context, u cluster.User, password string) (same bool, err error) {
+	caller, err := m.answerable(ctx)
+	if err != nil {
+		return false, err
+	}
+	// An unfinished attempt counts as a failure, so concurrent updates with right passwords must take turns.
+	m.limits.comparing.Lock()
+	defer m.limits.comparing.Unlock()
+	if locked := m.limits.comparisons.Begin(caller, m.cfg.Now()); locked > 0 {
+		return false, fault.Errorf(fault.TooMany, "omit the password from the update, or wait",
+			"you have sent too many wrong passwords in updates; they are refused for another %s", Minutes(locked))
+	}
+	same, err = CheckPassword(ctx, u.Verifier, password)
+	if same || err != nil {
+		m.limits.comparisons.Cancel(caller) // not Succeed: a password that the caller knows must not clear the count
+	}
+	return same, err
+}
+
+// answerable returns the ID of the person behind the caller, so that new API tokens bring no new limit. It returns
+// the caller's own ID if there is no such person, and "" for the control socket.
+func (m *Manager) answerable(ctx context.Context) (string, error) {
+	c := api.CallerOf(ctx)
+	if c.Method != api.ByAPIToken {
+		return c.ID, nil
+	}
+	parent, err := m.Parent(ctx)
+	return cmp.Or(parent.Person, c.ID), err
 }
 
 // self returns the caller's local user record.

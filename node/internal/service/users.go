@@ -154,9 +154,10 @@ func (s *Service) checkSamePassword(ctx context.Context, name string, password *
 	if err != nil {
 		return err
 	}
-	if same, err := access.CheckPassword(ctx, u.Verifier, *password); err != nil || same {
+	if same, err := s.cfg.Access.ComparePassword(ctx, u, *password); err != nil || same {
 		return err
 	}
+	s.audit(context.WithoutCancel(ctx), "refuse password", "user "+u.Name) // the answer has tested a guess
 	return fault.Errorf(fault.Invalid, "omit the password, or set it with PUT /api/v1/users/NAME/password",
 		"an update cannot change the password of %s", name)
 }

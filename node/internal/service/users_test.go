@@ -1,12 +1,15 @@
 package service_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 )
@@ -155,4 +158,58 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 			t.Errorf("%+v", all)
 		}
 	}, func(h *host) { h.outbound.AllowLocal = false })
+}
+
+// The answer to an update tells whether a password is right.
+func TestPasswordsInUpdatesAreLimited(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		const right, wrong = "pferd korrekt", "a wrong guess"
+		ctx := t.Context()
+		anna := cluster.WithActor(api.WithCaller(ctx, l.Caller), cluster.Actor{Name: "anna"})
+		must(s.AddUser(ctx, api.NewUser{Name: "ben", Role: api.RoleAdmin, Password: right}))
+		update := func(caller context.Context, password string) error {
+			_, err := s.ChangeUser(caller, "ben", api.UserChange{Password: &password})
+			return err
+		}
+		var concurrent sync.WaitGroup
+		for range 10 {
+			concurrent.Go(func() {
+				if err := update(anna, right); err != nil {
+					t.Errorf("the right password: %v", err)
+				}
+			})
+		}
+		concurrent.Wait()
+		for range 5 {
+			noError(t, update(anna, right)) // clears no failure
+			if err := update(anna, wrong); !refused(err, "cannot change the password") {
+				t.Fatalf("a wrong password: %v", err)
+			}
+		}
+
+		token := must(s.CreateAPIToken(anna, api.NewAPIToken{Name: "fresh", Role: api.RoleAdmin})).Secret
+		for _, caller := range []context.Context{anna, api.WithCaller(ctx, must(s.Authenticate(ctx, token)))} {
+			for _, password := range []string{right, wrong} {
+				if err := update(caller, password); !refused(err, "too many wrong passwords") {
+					t.Errorf("beyond the limit: %v", err)
+				}
+			}
+		}
+		audited := 0
+		for _, r := range must(s.ListAudit(ctx, api.AuditQuery{})) {
+			if r.Actor+": "+r.Action+" "+r.Object == "anna: refuse password user ben" {
+				audited++
+			}
+		}
+		if audited != 5 {
+			t.Errorf("%d refusals are audited, want 5", audited)
+		}
+
+		must(s.ChangeUser(anna, "ben", api.UserChange{Disabled: new(false)}))
+		must(s.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
+		ben := must(s.Login(ctx, api.Credentials{Name: "ben", Password: right}))
+		noError(t, update(api.WithCaller(ctx, ben.Caller), right))
+		time.Sleep(10 * time.Minute)
+		noError(t, update(anna, right))
+	})
 }
