@@ -19,7 +19,7 @@ import (
 // Fields of an admission.
 const (
 	fieldAdmission = "admission"
-	fieldEvicted   = "evicted"  // only for the audit log and MissingRevocations: the epoch evicts
+	fieldEvicted   = "evicted"  // the name at the eviction; only for reports and MissingRevocations: the epoch evicts
 	fieldRemoved   = "removed/" // followed by the ID of the removing gateway
 	fieldLeft      = "left"     // set once the gateway has left for good
 )
@@ -37,12 +37,25 @@ var _ = declare(kind{
 		{name: fieldAdmission},
 		{name: fieldLeft},
 		{name: fieldPresumedDead},
-		{name: fieldEvicted, flags: revokes | crdt.Unbounded}, // eviction must work even at the size limit
+		{name: fieldEvicted, flags: revokes | public | crdt.Unbounded}, // eviction must work even at the size limit
 		{name: "*", flags: revokes},
 	},
-	title: func(id []byte, e *entity) string { a, _ := decodeAdmission(id, e); return a.Name },
+	title: admissionTitle,
 	noun:  kindGateway, audit: auditAdmission, index: (*tx).indexAdmission,
 })
+
+// maxAdmissionName is the maximum length of a gateway's name in an admission, in bytes.
+const maxAdmissionName = 255
+
+// admissionTitle returns the name that a gateway had at its eviction, or else at its admission. The names differ if the
+// gateway was renamed, or has replaced another gateway.
+func admissionTitle(id []byte, e *entity) string {
+	if c := e.Get(fieldEvicted); c != nil && len(c.Value) > 0 && len(c.Value) <= maxAdmissionName {
+		return string(c.Value)
+	}
+	a, _ := decodeAdmission(id, e)
+	return a.Name
+}
 
 func auditAdmission(rec *AuditRecord, _ []byte, was, is *entity) {
 	rec.Changes = nil // the action says it all
@@ -99,7 +112,7 @@ func (s *Store) Admit(ctx context.Context, a Admission) error {
 	if len(a.Key) != ed25519.PublicKeySize {
 		return fmt.Errorf("admit: key of %d bytes: %w", len(a.Key), model.ErrInvalidKey)
 	}
-	if err := checkLength("gateway's name", len(a.Name), 255); err != nil {
+	if err := checkLength("gateway's name", len(a.Name), maxAdmissionName); err != nil {
 		return fmt.Errorf("admit: %w", err)
 	}
 	n, w := gateway.IDOf(a.Key), wireAdmission{

@@ -17,7 +17,7 @@ import (
 // Eviction permanently ends a gateway's membership. It is part of an epoch.
 type Eviction struct {
 	Node  gateway.ID // zero only in a result of Renewals
-	Name  string     // at the time of its admission
+	Name  string     // at the time of the eviction
 	By    gateway.ID
 	At    time.Time // by the clock of the evicting gateway, to the millisecond
 	Since time.Time // the earliest time of compromise, as given by the administrator; zero if not given
@@ -25,8 +25,8 @@ type Eviction struct {
 }
 
 func (c *configSnapshot) evictionOf(n gateway.ID, by *epoch.Epoch) Eviction {
-	a, _ := decodeAdmission(n[:], c.entity(admissionRef(n)))
-	x := Eviction{Node: n, Name: a.Name, By: by.IssuerID(), At: time.UnixMilli(by.At).UTC(), Epoch: by.ID}
+	name := admissionTitle(n[:], c.entity(admissionRef(n)))
+	x := Eviction{Node: n, Name: name, By: by.IssuerID(), At: time.UnixMilli(by.At).UTC(), Epoch: by.ID}
 	if by.Since != 0 {
 		x.Since = time.UnixMilli(by.Since).UTC()
 	}
@@ -79,7 +79,15 @@ func (t *tx) noteEviction(e *epoch.Epoch) error {
 		} else if admission.Generation() > 0 {
 			continue // deleted by ForgetDeparted
 		}
-		if err := t.Put(admissionRef(n), fieldEvicted, nil); err != nil {
+		record, err := t.Entity(gatewayRef(n))
+		if err != nil {
+			return err
+		}
+		name := gatewayOf(n, record).Name
+		if len(name) > maxAdmissionName { // forged
+			name = ""
+		}
+		if err := t.Put(admissionRef(n), fieldEvicted, []byte(name)); err != nil {
 			return err
 		}
 	}

@@ -290,7 +290,7 @@ func (c *configSnapshot) decodeGatewayNames() map[gateway.ID]string {
 		switch {
 		case !ok:
 		case c.evicted[n] != nil:
-			names[n] = a.Name
+			names[n] = admissionTitle(n[:], c.entity(admissionRef(n)))
 		default:
 			names[n] = c.admittedGateway(n, a).Name
 		}

@@ -40,6 +40,9 @@ func (s *Service) EvictGateway(ctx context.Context, ref string, o api.EvictOptio
 // findEvictable returns the gateway that a name or an ID refers to, if this gateway can evict it.
 func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 	all := s.store.AdmittedGateways() // includes removed gateways, which can be evicted too if their disk is stolen
+	if err := s.checkOneNamed(all, ref); err != nil {
+		return gateway.ID{}, err
+	}
 	g, err := cluster.MatchGateway(all, ref)
 	if v, ok := s.findEvicted(ref); ok && errors.Is(err, model.ErrNotFound) {
 		return g.Node, fault.Errorf(fault.Exists, "`gatemesh gateway evicted` shows what to review",
@@ -54,6 +57,33 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 		return g.Node, fault.Errorf(fault.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
 	return g.Node, gatewayError(ref, err)
+}
+
+// checkOneNamed returns an error that describes the candidates if several gateways have the name. Elsewhere a member
+// takes precedence over its predecessors. But the gateway to evict is as likely to be the predecessor, whose disk is
+// gone.
+func (s *Service) checkOneNamed(all []model.Gateway, name string) error {
+	named := slices.DeleteFunc(slices.Clone(all), func(g model.Gateway) bool { return g.Name != name })
+	if len(named) < 2 {
+		return nil
+	}
+	slices.SortFunc(named, func(a, b model.Gateway) int { return b.Started.Compare(a.Started) })
+	var members, former []string
+	for _, g := range named {
+		at, removed := s.store.Removed(g.Node)
+		switch {
+		case removed:
+			former = append(former, fmt.Sprintf("%s (removed or replaced on %s)", g.Node, at.UTC().Format(time.RFC3339)))
+		case g.Left:
+			former = append(former, fmt.Sprintf("%s (has left)", g.Node))
+		case g.Node == s.self || s.peers.Of(g.Node).Alive():
+			members = append(members, fmt.Sprintf("%s (a running member)", g.Node))
+		default:
+			members = append(members, fmt.Sprintf("%s (a member that is down)", g.Node))
+		}
+	}
+	return fault.Errorf(fault.Ambiguous, "which one do you mean? Give its ID instead of the name",
+		"%d gateways have the name %q: %s", len(named), name, api.NameFew(append(members, former...)))
 }
 
 // findEvicted finds an eviction by the name or the ID of the gateway.

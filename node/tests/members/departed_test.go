@@ -67,7 +67,8 @@ func TestReplacedGateway(t *testing.T) {
 				t.Fatalf("evict %s: got %q, %v; want %s", ref, got.ID, err, want)
 			}
 		}
-		evicts("b", memberID)
+		f.WantRefusal(nodetest.ErrorOf(a.EvictGateway(ctx, "b", api.EvictOptions{})), memberID)
+		evicts(memberID, memberID)
 		f.WantRefusal(nodetest.ErrorOf(a.EvictGateway(ctx, "b", api.EvictOptions{})), removedID)
 		evicts(leftID, leftID)
 		evicts("b", removedID)

@@ -323,3 +323,39 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 		}
 	})
 }
+
+// The stolen disk is as likely to be that of the predecessor as that of the replacement.
+func TestEvictAsksWhichGateway(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "after a replacement", 2, 0, func(f *nodetest.Fleet) {
+		ctx, a, old := f.T.Context(), f.Gateways[0], f.Last()
+		old.Kill()
+		next := f.Gateway(3, "")
+		next.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace = a.Addr.String(), "b" })
+		f.Wait("the replacement", 30*time.Second, func() bool { return a.Store().Departed(nodetest.IDOf(old)) })
+		for _, at := range []*nodetest.Gateway{a, next} {
+			_, err := at.EvictGateway(ctx, "b", api.EvictOptions{})
+			f.WantRefusal(err, nodetest.IDOf(next).String()+" (a running member)")
+			f.WantRefusal(err, nodetest.IDOf(old).String()+" (removed or replaced on ")
+		}
+		if all := a.Store().Evictions(); len(all) > 0 {
+			f.T.Fatalf("evicted %+v", all)
+		}
+		for _, g := range []*nodetest.Gateway{old, next} {
+			id := nodetest.IDOf(g).String()
+			if e := nodetest.Must(a.EvictGateway(ctx, id, api.EvictOptions{})); e.ID != id || e.Name != "b" {
+				f.T.Errorf("the eviction of b (%s) reports %s (%s)", id, e.Name, e.ID)
+			}
+		}
+		_ = next.Ended(10 * time.Second) // it is evicted
+		time.Sleep(time.Minute)
+		if text := f.ProblemNamed(a, "former-gateway-runs"); text != "" {
+			f.T.Errorf("a gateway that has stopped is reported: %s", text)
+		}
+		for _, r := range nodetest.Must(a.ListAudit(ctx, api.AuditQuery{})) {
+			if r.Action == "evict" && !strings.HasPrefix(r.Object, "gateway b ") {
+				f.T.Errorf("the audit log has %+v", r)
+			}
+		}
+	})
+}
