@@ -9,11 +9,9 @@ import (
 	"fmt"
 	"hash"
 	"io"
-	"net/netip"
 	"time"
 
 	"gatemesh/cluster/crdt"
-	"gatemesh/cluster/model"
 )
 
 // A backup is a stream: 16 bytes of magic, then frames.
@@ -22,10 +20,12 @@ import (
 //	kind     1 byte
 //	body     h  CBOR: format, cluster, date, program version; the first frame
 //	         p  a part of a delta for an empty store, see Delta
-//	         a  the address of a connected device: its key, then ADDRESS:PORT as text
+//	         a  skipped; early builds wrote the endpoint of a device
 //	         e  CBOR: counts, SHA-256 of everything before this frame; the last frame
 //
-// A backup holds no disk-local data, such as the identity or device timestamps. It is not encrypted.
+// A backup holds no disk-local data, such as the identity or device timestamps. Nor does it hold the devices'
+// endpoints: a gateway that is restored for a drill would take the devices from the running cluster. A backup is not
+// encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
 	backupFormat = 6        // 1 to 5 were never released
@@ -35,8 +35,6 @@ const (
 	framePart    = 'p'
 	frameAddress = 'a'
 	frameEnd     = 'e'
-
-	maxEndpoints = 1 << 20 // further endpoints are skipped on reading
 )
 
 // Backup describes a backup.
@@ -46,8 +44,6 @@ type Backup struct {
 	Version string    // version of the program that wrote the backup; at most 255 bytes
 	Cells   uint64
 	Devices uint64 // number of devices, excluding deleted ones
-	// Endpoints are the addresses of the devices that were connected; nil: none.
-	Endpoints map[model.Key]netip.AddrPort
 }
 
 type wireBackupHead struct {
@@ -71,22 +67,6 @@ func (b *Backup) count(cells []crdt.PlacedCell) {
 			b.Devices++
 		}
 	}
-}
-
-// addEndpoint adds the endpoint in the body of a frameAddress, and reports whether the body is well-formed.
-func (b *Backup) addEndpoint(body []byte) bool {
-	const size = len(model.Key{})
-	at, err := netip.ParseAddrPort(string(body[min(size, len(body)):]))
-	if err != nil || len(body) > size+128 {
-		return false
-	}
-	if b.Endpoints == nil {
-		b.Endpoints = map[model.Key]netip.AddrPort{}
-	}
-	if len(b.Endpoints) < maxEndpoints {
-		b.Endpoints[model.Key(body[:size])] = at
-	}
-	return true
 }
 
 // Backup writes a snapshot of the store to w, with the metadata in b. It returns b with the counts filled in. The store
@@ -114,9 +94,6 @@ func (s *Store) Backup(w io.Writer, b Backup) (Backup, error) {
 		if bw.err != nil {
 			break
 		}
-	}
-	for k, at := range b.Endpoints {
-		bw.frame(frameAddress, at.AppendTo(k[:]))
 	}
 	bw.frame(frameEnd, must(encoder.Marshal(wireBackupEnd{b.Cells, b.Devices, bw.sum.Sum(nil)})))
 	if bw.err != nil {
@@ -227,10 +204,8 @@ func (r *backupReader) read(part func([]byte) error) (b Backup, err error) {
 			return b, err
 		case kind == frameEnd:
 			return b, r.end(body, b, sum)
-		case kind == frameAddress && b.addEndpoint(body):
-			continue
 		case kind == frameAddress:
-			return b, r.fault("has a damaged address")
+			continue
 		case kind != framePart:
 			return b, r.fault("has a frame of an unknown kind")
 		}

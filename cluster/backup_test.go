@@ -6,7 +6,6 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
-	"net/netip"
 	"reflect"
 	"strings"
 	"testing"
@@ -19,10 +18,7 @@ import (
 func backupOf(t testing.TB, s *Store) []byte {
 	t.Helper()
 	var b bytes.Buffer
-	made, err := s.Backup(&b, Backup{
-		Cluster: [16]byte{7}, Made: time.Unix(1e9, 0).UTC(), Version: "v1",
-		Endpoints: map[model.Key]netip.AddrPort{{1}: netip.MustParseAddrPort("[2001:db8::1]:4000")},
-	})
+	made, err := s.Backup(&b, Backup{Cluster: [16]byte{7}, Made: time.Unix(1e9, 0).UTC(), Version: "v1"})
 	check(t, err)
 	read, err := ReadBackup(bytes.NewReader(b.Bytes()), nil)
 	check(t, err)

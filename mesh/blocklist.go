@@ -220,6 +220,9 @@ func (m *Mesh) onRefusal(peer ed25519.PublicKey, err error) error {
 // maxRefusals bounds the list of refusals.
 const maxRefusals = 64
 
+// MaxRefusalGap is the longest pause within a series of refusals. A running gateway dials more often than that.
+const MaxRefusalGap = 5 * time.Minute
+
 // Refusal says why there is no link with the gateway at an address.
 type Refusal struct {
 	Addr   netip.AddrPort
@@ -227,6 +230,7 @@ type Refusal struct {
 	Reason string     // human-readable
 	ByUs   bool
 	At     time.Time // time of the latest refusal
+	Since  time.Time // time of the first refusal in a series with the same reason
 	isCopy bool      // see Copies
 	code   reason
 }
@@ -275,16 +279,32 @@ func (m *Mesh) recordRefusal(a netip.AddrPort, id gateway.ID, err error, byUs bo
 	m.addRefusal(Refusal{Addr: a, ID: id, Reason: no.Reason, ByUs: byUs || no.byUs, At: time.Now(), code: no.code})
 }
 
-// addRefusal replaces the refusal of the same host and key.
+// ofFormerMember reports whether this gateway has refused a gateway that has left, or was removed or evicted.
+func (r Refusal) ofFormerMember() bool { return r.ByUs && r.Departed() }
+
+// replaces reports whether r takes the place of an earlier refusal in the list: one of the same host and key. A former
+// member has one entry for all its addresses, so that it cannot fill the list.
+func (r Refusal) replaces(earlier Refusal) bool {
+	return r.ID == earlier.ID && (r.Addr.Addr() == earlier.Addr.Addr() || r.ofFormerMember())
+}
+
+// addRefusal adds a refusal to the list, and sets its field Since.
 func (m *Mesh) addRefusal(next Refusal) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.refusals = slices.DeleteFunc(m.refusals, func(r Refusal) bool {
-		return r.Addr.Addr() == next.Addr.Addr() && r.ID == next.ID
-	})
+	next.Since = next.At
+	for _, r := range m.refusals {
+		if next.replaces(r) && r.code == next.code && next.At.Sub(r.At) <= MaxRefusalGap {
+			next.Since = r.Since
+		}
+	}
+	m.refusals = slices.DeleteFunc(m.refusals, next.replaces)
 	if len(m.refusals) == maxRefusals {
-		// strangers must not hide a copy
-		oldest := max(0, slices.IndexFunc(m.refusals, func(r Refusal) bool { return !r.isCopy }))
+		// strangers must not hide a copy, or a former member that still runs
+		expendable := func(r Refusal) bool {
+			return !r.isCopy && (!r.ofFormerMember() || next.At.Sub(r.At) > MaxRefusalGap)
+		}
+		oldest := max(0, slices.IndexFunc(m.refusals, expendable))
 		m.refusals = slices.Delete(m.refusals, oldest, oldest+1)
 	}
 	m.refusals = append(m.refusals, next)

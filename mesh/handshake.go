@@ -100,6 +100,8 @@ const (
 	refusedRemoved   reason = 22 // the gateway was removed as dead; final, like refusedEvicted
 	refusedLeft      reason = 23 // the gateway has left the cluster; final, like refusedEvicted
 	refusedCopy      reason = 24 // an earlier process with the same key still runs
+	refusedIDTaken   reason = 30 // see ErrIDTaken
+	refusedAlive     reason = 31 // see AliveError; the text is the gateway's name
 	refusedFailed    reason = 11 // authenticated, but an error occurred; the text has the details
 )
 
@@ -135,6 +137,10 @@ func (r reason) String() string {
 		return "a copy of another gateway"
 	case refusedSuspended:
 		return "admission suspended"
+	case refusedIDTaken:
+		return ErrIDTaken.Error()
+	case refusedAlive:
+		return "the newcomer has removed a running gateway"
 	case refusedFailed:
 		return "error at the other gateway"
 	}
@@ -168,6 +174,7 @@ type RefusedError struct {
 	// Final is set by Join if an authenticated member refused by policy, so that retrying is useless.
 	Final bool
 	code  reason
+	text  string
 	cause []byte
 	byUs  bool
 
@@ -195,6 +202,7 @@ func parseRefusal(body []byte) error {
 	r.Text, r.Hint = printable.Text(r.Text), printable.Text(r.Hint)
 	e := &RefusedError{Reason: r.Code.String(), Hint: r.Hint, code: r.Code, cause: r.Cause, original: r.Original}
 	e.voucher = r.Voucher
+	e.text = r.Text
 	switch {
 	case r.Text != "" && r.Code == refusedPolicy:
 		e.Reason = r.Text
@@ -424,12 +432,19 @@ func (w *wire) refuse(code reason, text string) {
 	w.refuseWith(refusal{Code: code, Text: clipText(text, maxReason)})
 }
 
-// refuseFor sends a refusal for err: a policy refusal if err is a RefusedError, and refusedFailed otherwise.
+// refuseFor sends a refusal for err: a policy refusal if err is a RefusedError, the code of ErrIDTaken or of an
+// AliveError, and refusedFailed otherwise.
 func (w *wire) refuseFor(err error) {
 	r := refusal{Code: refusedFailed, Text: err.Error()}
 	var no *RefusedError
-	if errors.As(err, &no) {
+	var alive *AliveError
+	switch {
+	case errors.As(err, &no):
 		r = refusal{Code: refusedPolicy, Text: no.Reason, Hint: no.Hint}
+	case errors.As(err, &alive):
+		r = refusal{Code: refusedAlive, Text: alive.Name}
+	case errors.Is(err, ErrIDTaken):
+		r = refusal{Code: refusedIDTaken}
 	}
 	r.Text, r.Hint = clipText(r.Text, maxReason), clipText(r.Hint, maxReason)
 	w.refuseWith(r)

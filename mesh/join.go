@@ -31,7 +31,33 @@ var (
 	ErrWrongMember = errors.New("the gateway at that address is not the expected one")
 	// ErrNotMember means that the remote gateway cannot admit other gateways. Config.Accept may return it.
 	ErrNotMember = errors.New("that gateway cannot admit others")
+	// ErrIDTaken means that the newcomer must ask again with another key. Config.Accept and Config.Login may return it.
+	ErrIDTaken = errors.New("the newcomer's ID is too similar to a member's")
 )
+
+// AliveError means that a gateway in JoinConfig.Removed is running. Config.Accept may return it.
+type AliveError struct {
+	Name string // of that gateway; at most 256 bytes
+}
+
+// Error implements error.
+func (e *AliveError) Error() string { return "gateway " + e.Name + " is alive" }
+
+// trustRefusal converts a refusal into ErrIDTaken or an *AliveError, and returns other errors unchanged. A newcomer
+// acts on these two errors, so the refusing gateway must have been authenticated.
+func trustRefusal(err error) error {
+	no, ok := errors.AsType[*RefusedError](err)
+	switch {
+	case ok && no.code == refusedIDTaken:
+		return ErrIDTaken
+	case ok && no.code == refusedAlive:
+		return &AliveError{Name: no.text}
+	}
+	return err
+}
+
+// MaxRemoved is the maximum length of JoinConfig.Removed.
+const MaxRemoved = 1024
 
 // NotMemberError wraps ErrNotMember. It is returned if the remote gateway has proven the credential but cannot admit
 // other gateways.
@@ -54,6 +80,11 @@ type JoinConfig struct {
 	Ephemeral bool             // this gateway's data is not persistent; passed to the member's Config.Accept
 	Now       func() time.Time // this gateway's clock, which the member compares with its own; nil means time.Now
 	Network   Network          // nil means System
+	// MayChangeKey says that this gateway can follow ErrIDTaken. It is passed to the member's Config.Accept.
+	MayChangeKey bool
+	// Removed lists the gateways whose removal would reach the cluster with this gateway's data. It is passed to the
+	// member's Config.Accept.
+	Removed []gateway.ID
 	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an
 	// error, Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
@@ -73,7 +104,9 @@ type joinHello struct {
 	Time     int64  `cbor:"8,keyasint,omitempty"` // the newcomer's clock in Unix milliseconds; 0 if not sent
 	Format   int    `cbor:"9,keyasint,omitempty"`
 
-	Ephemeral bool `cbor:"10,keyasint,omitempty"`
+	Ephemeral    bool         `cbor:"10,keyasint,omitempty"`
+	MayChangeKey bool         `cbor:"11,keyasint,omitempty"`
+	Removed      []gateway.ID `cbor:"12,keyasint,omitempty"`
 }
 
 // joinProof is the body of kindProof that the member sends.
@@ -92,7 +125,8 @@ func parseJoinHello(body []byte) (joinHello, error) {
 		return joinHello{}, err
 	}
 	if len(h.Name) > maxNameLen || len(h.Version) > maxNameLen || len(h.Proof) != sha256.Size ||
-		h.ProtoMin > h.ProtoMax || len(h.Kind) > maxNameLen || len(h.ID) > maxCredential {
+		h.ProtoMin > h.ProtoMax || len(h.Kind) > maxNameLen || len(h.ID) > maxCredential ||
+		len(h.Removed) > MaxRemoved {
 		return joinHello{}, fmt.Errorf("%w: proof out of bounds", errFrame)
 	}
 	return h, nil
@@ -124,8 +158,8 @@ func parseAcceptBody(body []byte) (acceptBody, error) {
 // member's whole "config" is merged into cfg.State. Join returns the result of the member's
 // Config.Accept and the local address of the connection.
 //
-// Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, *RefusedError, and wrapped errors of the network and of
-// cfg.State. After an error the state may be incomplete; joining again completes it.
+// Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, ErrIDTaken, *AliveError, *RefusedError, and wrapped errors of
+// the network and of cfg.State. After an error the state may be incomplete; joining again completes it.
 func Join(ctx context.Context, cfg JoinConfig, addr netip.AddrPort) (data []byte, local netip.Addr, err error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -164,7 +198,7 @@ func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 		return nil, &NotMemberError{gateway.IDOf(w.key)}
 	}
 	if err != nil {
-		return nil, err
+		return nil, trustRefusal(err)
 	}
 	accepted, err := parseAcceptBody(body)
 	if err != nil {
@@ -199,6 +233,8 @@ func (cfg JoinConfig) authenticate(w *wire, self identity) error {
 	ours := joinHello{
 		ProtoMin: protoMin, ProtoMax: protoMax, Name: clip(cfg.Name), Version: clip(cfg.Version), Proof: proof,
 		ID: c.ID, Time: cfg.Now().UnixMilli(), Format: cfg.Format, Ephemeral: cfg.Ephemeral,
+		MayChangeKey: cfg.MayChangeKey,
+		Removed:      cfg.Removed,
 	}
 	if c.Kind != CredentialKey {
 		ours.Kind = c.Kind
@@ -374,6 +410,8 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	n := Newcomer{
 		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Secret: c.Secret,
 		Format: theirs.Format, Ephemeral: theirs.Ephemeral,
+		MayChangeKey: theirs.MayChangeKey,
+		Removed:      theirs.Removed,
 	}
 	if theirs.Time != 0 {
 		n.Time = time.UnixMilli(theirs.Time).UTC()

@@ -74,7 +74,8 @@ func parseGrantBody(body []byte) (grantBody, error) {
 }
 
 // Login logs in at the member at addr and returns the result of the member's Config.Login. Errors are
-// *WrongGatewayError, ErrNotMember if that gateway accepts no logins, *RefusedError, and wrapped network errors.
+// *WrongGatewayError, ErrNotMember if that gateway accepts no logins, ErrIDTaken, *RefusedError, and wrapped network
+// errors.
 func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, error) {
 	if len(cfg.User) > maxUser || len(cfg.Password) > maxPassword || len(cfg.Code) > maxCode ||
 		!utf8.ValidString(cfg.User+cfg.Password+cfg.Code) {
@@ -95,7 +96,7 @@ func Login(ctx context.Context, cfg LoginConfig, addr netip.AddrPort) ([]byte, e
 		}
 		body, err := w.expect(kindGrant, grantLimit)
 		if err != nil {
-			return err
+			return trustRefusal(err)
 		}
 		g, err := parseGrantBody(body)
 		grant = g.Data

@@ -183,6 +183,8 @@ type Newcomer struct {
 	Time          time.Time      // the newcomer's clock at the time of the request; zero if not sent
 	Format        int            // see JoinConfig; 0 if not sent
 	Ephemeral     bool           // see JoinConfig
+	MayChangeKey  bool           // see JoinConfig
+	Removed       []gateway.ID   // see JoinConfig
 }
 
 func (c Config) withDefaults() (Config, error) {

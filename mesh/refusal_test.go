@@ -3,7 +3,9 @@ package mesh
 import (
 	"crypto/ed25519"
 	"net/netip"
+	"slices"
 	"testing"
+	"time"
 
 	"gatemesh/internal/gateway"
 )
@@ -24,4 +26,28 @@ func TestStrangersHideNoRefusal(t *testing.T) {
 	if !m.isUnknownTo(id) {
 		t.Error("the refusal is forgotten")
 	}
+}
+
+// A former member has one entry, which strangers cannot flush, and which says for how long it has been dialing.
+func TestRefusalsOfAFormerMember(t *testing.T) {
+	m, id, began := &Mesh{}, gateway.ID{0xff}, time.Now()
+	refuse := func(host byte, after time.Duration) {
+		addr := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, host}), 7946)
+		m.addRefusal(Refusal{Addr: addr, ID: id, ByUs: true, At: began.Add(after), code: refusedEvicted})
+	}
+	wantSince := func(want time.Duration) {
+		t.Helper()
+		own := slices.DeleteFunc(m.Refusals(), func(r Refusal) bool { return r.ID != id })
+		if len(own) != 1 || own[0].Since.Sub(began) != want {
+			t.Errorf("got %+v, want one series from %v", own, want)
+		}
+	}
+	refuse(1, 0)
+	for i := range maxRefusals {
+		m.addRefusal(Refusal{ID: gateway.ID{byte(i)}, ByUs: true, At: began, code: refusedAdmission})
+	}
+	refuse(2, time.Minute)
+	wantSince(0)
+	refuse(2, time.Hour)
+	wantSince(time.Hour)
 }

@@ -13,8 +13,9 @@ import (
 	"os"
 	"path/filepath"
 
+	"golang.org/x/sync/errgroup"
+
 	"gatemesh/cluster"
-	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
@@ -243,8 +244,8 @@ func ExplainBackup(err error) error { return service.ExplainBackup(err) }
 
 // RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or
 // missing. The result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit
-// it once they respond. If cfg.Replace is set, the new gateway replaces the gateway named there. On error the directory
-// is left unchanged.
+// it once they respond. If cfg.Replace is set, the new gateway replaces the gateway named there after its start, unless
+// that gateway is alive. On error the directory is left unchanged.
 func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored, err error) {
 	entries, err := os.ReadDir(cfg.Data)
 	switch {
@@ -264,19 +265,51 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 			err = errors.Join(err, clearDir(cfg.Data, missing))
 		}
 	}()
-	ctx, stop := context.WithCancel(cluster.WithActor(ctx, cluster.Actor{Name: "restore"}))
-	done := make(chan error, 1)
-	go func() { done <- n.store.Run(ctx) }()
-	b, err := n.restoreInto(ctx, r)
+	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "restore"})
+	var b cluster.Backup
+	err = n.runStoreAndClose(ctx, func(ctx context.Context) (err error) {
+		if b, err = n.restoreInto(ctx, r); err != nil {
+			return err
+		}
+		return n.drawFreeID()
+	})
+	if err != nil {
+		return out, err
+	}
+	if n, err = New(cfg); err != nil { // the key may have changed
+		return out, err
+	}
 	out = service.BackupSummary(b)
-	if err == nil {
-		err = n.takePlace(ctx, &out)
-	}
-	if err == nil { // admit last: without an admission the gateway cannot start, so a partial restore never runs
-		err = n.admitRestored(ctx, b.Cluster)
-	}
+	err = n.runStoreAndClose(ctx, func(ctx context.Context) error {
+		if err := n.planReplacement(&out); err != nil {
+			return err
+		}
+		// admit last: without an admission the gateway cannot start, so a partial restore never runs
+		return n.admitRestored(ctx, b.Cluster)
+	})
+	return out, err
+}
+
+// runStoreAndClose calls work while only the store runs, and then closes n.
+func (n *Node) runStoreAndClose(ctx context.Context, work func(context.Context) error) error {
+	ctx, stop := context.WithCancel(ctx)
+	var g errgroup.Group
+	g.Go(func() error { return n.store.Run(ctx) })
+	err := work(ctx)
 	stop()
-	return out, errors.Join(err, <-done, n.Close())
+	return errors.Join(err, g.Wait(), n.Close())
+}
+
+// drawFreeID replaces the key in the data directory while its ID collides with that of a gateway in the store.
+func (n *Node) drawFreeID() error {
+	for id := n.self; membership.IsIDTaken(n.store, id); {
+		key, err := datadir.ReplaceIdentity(n.cfg.Data)
+		if err != nil {
+			return unwritable(err)
+		}
+		id = gateway.IDOf(key.Public().(ed25519.PublicKey))
+	}
+	return nil
 }
 
 func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, error) {
@@ -288,8 +321,7 @@ func (n *Node) restoreInto(ctx context.Context, r io.Reader) (cluster.Backup, er
 	if err != nil {
 		return b, err
 	}
-	return b, errors.Join(n.store.MarkRestored(ctx), n.store.DistrustAfter(ctx, b.Made),
-		n.saveEndpoints(ctx, b.Endpoints))
+	return b, errors.Join(n.store.MarkRestored(ctx), n.store.DistrustAfter(ctx, b.Made))
 }
 
 // admitRestored makes the gateway a member of the restored cluster.
@@ -316,11 +348,11 @@ func clearDir(dir string, missing bool) error {
 	return err
 }
 
-// takePlace replaces the gateway named by Config.Replace. Without that option it only reports which former gateway ran
-// on this host.
-func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
+// planReplacement records that the gateway is to replace the gateway named by Config.Replace. Without that option it
+// only reports which former gateway ran on this host.
+func (n *Node) planReplacement(out *api.Restored) (err error) {
 	if n.cfg.Replace != "" {
-		out.Replaced, err = membership.Replace(ctx, n.store, n.self, n.cfg.Replace)
+		out.Replaced, err = membership.PlanReplacement(n.store, n.dir, n.self, n.cfg.Replace)
 		return err
 	}
 	hostname, _ := os.Hostname() // on error, no former gateway is suggested
@@ -332,18 +364,5 @@ func (n *Node) takePlace(ctx context.Context, out *api.Restored) (err error) {
 		}
 	}
 	out.FormerOnHost = membership.FormerOnHost(n.store, n.self, hostname, addrs)
-	return nil
-}
-
-// saveEndpoints stores the endpoints from a backup as last routes, so that the restored gateway contacts the devices
-// when it starts.
-func (n *Node) saveEndpoints(ctx context.Context, all map[model.Key]netip.AddrPort) error {
-	contacts, now := make(map[model.Key]model.Contact, len(all)), n.cfg.Now()
-	for k, at := range all {
-		contacts[k] = model.Contact{Route: model.LastRoute{Endpoint: at, Handshake: now}}
-	}
-	if err := n.store.SaveContacts(ctx, contacts); err != nil {
-		return fmt.Errorf("save the addresses of devices: %w", err)
-	}
 	return nil
 }

@@ -281,7 +281,7 @@ func (n *Node) attachMonitoring(s *startup) {
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
 		n.uplink.Check, n.paths.Check, n.host.Check, n.natSync.Check, s.dns.Check, s.web.check, s.devicePort.check,
 		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies,
-		n.membership.CheckRestored,
+		n.membership.CheckRestored, n.membership.CheckReplacement,
 		s.flows.Check, func() []api.Check { return n.checkRestart(s.setup) })
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 }
@@ -374,7 +374,7 @@ func (n *Node) reportStart(ctx context.Context, s *startup) {
 const readyWait = 2 * time.Second
 
 // becomeReady starts serving devices once this gateway has synced with its peers, and then contacts the devices that
-// were connected before the start, and completes a replacement.
+// were connected before the start.
 func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error {
 	wait := readyWait
 	if n.isAlone() {
@@ -393,6 +393,5 @@ func (n *Node) becomeReady(ctx context.Context, joined membership.Cluster) error
 		n.cfg.Ready()
 	}
 	n.sessions.Reconnect(ctx)
-	n.membership.ReplaceAtStart(ctx)
 	return nil
 }

@@ -462,7 +462,6 @@ func (e *Engine) handleBackupPeerMessage(m []byte, from conn.Endpoint, now time.
 	h := t.byIndex[index]
 	if h == nil {
 		t.noteUnknownSource(addrPort(from))
-		e.reportUnknownSource(from)
 		return false
 	}
 	k := &h.current

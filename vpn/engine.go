@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"hash/maphash"
 	"log/slog"
-	"net/netip"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -67,9 +66,8 @@ type Engine struct {
 	streams            streamTable
 	knownSources       *knownSources
 	staticSecrets      staticSecretCache
-	sendDeadline       atomic.Int64                         // on the engine's clock; see SetSendDeadline
-	partitionSuspected atomic.Bool                          // see SetPartitionSuspected
-	unknownSourceWatch atomic.Pointer[func(netip.AddrPort)] // see WatchUnknownSources
+	sendDeadline       atomic.Int64 // on the engine's clock; see SetSendDeadline
+	partitionSuspected atomic.Bool  // see SetPartitionSuspected
 	deferRenewals      atomic.Bool
 	behindBalancer     atomic.Bool
 	early              earlyMessages

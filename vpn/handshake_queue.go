@@ -124,7 +124,6 @@ func (e *Engine) enqueue(m []byte, from conn.Endpoint) {
 	}
 	if kind != typeCookie && !backupPeer && !e.identities.addressed(m) {
 		e.count.badMAC.Add(1)
-		e.reportUnknownSource(from)
 		return
 	}
 	if kind == typeInitiation && !backupPeer {

@@ -375,18 +375,6 @@ func (e *Engine) reportUnknownResponse(m []byte, from conn.Endpoint) {
 	}
 }
 
-// WatchUnknownSources registers f to receive the source addresses of two kinds of messages: handshakes for an unknown
-// key, and keepalives with an unknown index. Such messages may come from backup peers that are configured for another
-// gateway, which formerly had this gateway's address. The sources may be forged, and calls are not rate-limited. f must
-// not block or call the Engine. A nil f ends the watch.
-func (e *Engine) WatchUnknownSources(f func(from netip.AddrPort)) { e.unknownSourceWatch.Store(&f) }
-
-func (e *Engine) reportUnknownSource(from conn.Endpoint) {
-	if f := e.unknownSourceWatch.Load(); f != nil && *f != nil {
-		(*f)(addrPort(from))
-	}
-}
-
 // InjectTransport handles a transport message that another gateway received from addr with an unknown receiver index.
 // It copies the message, and drops it if the index is unknown here too.
 //

@@ -69,7 +69,7 @@ func (d Device) ChangedSinceEnrolment() bool {
 type LastRoute struct {
 	Endpoint netip.AddrPort `cbor:"1,keyasint"` // the device's address, as the entry gateway sees it
 	Local    netip.Addr     `cbor:"2,keyasint"` // the address that the device sends to; invalid: unknown
-	Entry    gateway.ID     `cbor:"3,keyasint"` // the gateway that the device sends to; zero for a route from a backup
+	Entry    gateway.ID     `cbor:"3,keyasint"` // the gateway that the device sends to
 	// once stored, it lags behind the device's last handshake by up to an hour
 	Handshake time.Time `cbor:"4,keyasint"`
 }

@@ -221,7 +221,7 @@ type Restored struct {
 	After   int       `json:"after"`   // devices of the cluster after the restore
 
 	// The following fields are set only by a restore into a data directory. Replaced is the name of the old gateway
-	// that was replaced by the restored gateway. If no gateway was replaced, FormerOnHost is the name of the gateway
+	// that the restored gateway replaces after its start. Without one, FormerOnHost is the name of the gateway
 	// that used to run on this host.
 	Replaced     string `json:"replaced,omitempty"`
 	FormerOnHost string `json:"former_on_host,omitempty"` // see Replaced

@@ -100,7 +100,8 @@ func restoreCommand() *cli.Command {
 		Description: "If a gateway is running, the backup is merged into its cluster: missing records are restored, newer ones are kept, and\n" +
 			"later deletions are not undone. Otherwise the backup is restored into an empty data directory, as a new gateway of the same\n" +
 			"cluster. Start it with the command that is printed; it serves devices at once and contacts the cluster's other members.\n" +
-			"After the loss of all gateways, restore one with --as, and give --replace NAME to `up` or `service install` at the others.\n\n" +
+			"After the loss of all gateways, restore one with --as, and give --replace NAME to `up` or `service install` at the others.\n" +
+			"A gateway that is alive is not replaced. For a drill, begin with --list, and start a restored gateway only without a network.\n\n" +
 			"--only undoes the removal of chosen devices, networks and rules in a running cluster. It shows them, and asks for confirmation.\n" +
 			"A device that was removed more than 30 days ago comes back disabled.",
 		Flags: []cli.Flag{
@@ -118,7 +119,7 @@ func restoreCommand() *cli.Command {
 			yesFlag,
 			&cli.StringFlag{
 				Name:  "as",
-				Usage: "`GATEWAY` dead gateway to replace: take its name, settings and networks, and remove it permanently",
+				Usage: "`GATEWAY` dead gateway to replace: after the start, take its name, settings and networks, and remove it",
 			},
 			ageIdentity.newFlag("age identities, AGE-SECRET-KEY-1…"),
 			passphraseFlag,
@@ -186,6 +187,9 @@ const notRestoredNote = "note: enrol keys, API tokens, invitations and logins ar
 	"because they may have been revoked since the backup\n" +
 	"hint: unless a member of the cluster still has them, create new enrol keys, API tokens and invitations"
 
+const drillNote = "note: for a drill, start it only without a network: it joins the running cluster, " +
+	"calls the devices that have --call-at, and sends alerts"
+
 func restoreAll(c *cli.Context, plain io.Reader) error {
 	r, dir, err := restoreTo(c, plain)
 	if err != nil {
@@ -200,14 +204,14 @@ func restoreAll(c *cli.Context, plain io.Reader) error {
 		text := fmt.Sprintf("%s now holds a gateway of cluster %s, from the backup of %s: %s\n",
 			dir, r.Cluster, made, count(r.Devices, "device"))
 		if r.Replaced != "" {
-			text += fmt.Sprintf("the new gateway has the name, settings and networks of %s\n"+
-				"if the old gateway still runs, it stops permanently as soon as the new gateway reaches the cluster\n",
+			text += fmt.Sprintf("after its start it takes the name, settings and networks of %s, unless that gateway is alive\n",
 				api.OneLine(r.Replaced))
 		}
 		text += "start it with: " + startInCommand(installer.StartCommand(), dir) + "\n"
 		if name := api.OneLine(r.FormerOnHost); name != "" {
 			text += fmt.Sprintf("%s ran on this host; if that gateway is lost for good, empty the directory and restore with --as %s\n", name, quote(name))
 		}
+		defer fmt.Fprintln(c.App.ErrWriter, drillNote)
 		_, err = fmt.Fprint(c.App.Writer, text)
 		return err
 	}

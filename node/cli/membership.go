@@ -232,7 +232,8 @@ func evictCommand() *cli.Command {
 			"are replaced, and all join tokens, API tokens, enrol keys, invitations, logins and passwords are revoked.\n" +
 			"Its changes that have reached this gateway are kept; this command and `gatemesh gateway evicted` list them for review.\n" +
 			"Its other changes are dropped at every gateway, and `gatemesh cluster conflicts` lists them. The command waits for no member.\n" +
-			"If the gateway is not compromised, run `gatemesh gateway reset` on it instead, or `gatemesh gateway remove` if it is dead.\n\n" +
+			"If the gateway is not compromised, run `gatemesh gateway reset` on it instead, or `gatemesh gateway remove` if it is dead.\n" +
+			"If a replacement has the name of its predecessor, the command lists both, and needs the ID.\n\n" +
 			"An attacker may have added a gateway of their own, so give the earliest possible time of the theft with --since.\n" +
 			"Gateways that joined after that time get the new keys only after `gatemesh gateway admit`. A directory that was set\n" +
 			"after that time must be set again, and additions to groups are undone. Run this command at a gateway that was a member\n" +

@@ -13,7 +13,8 @@ import (
 )
 
 // TestLabTotalLoss loses all three gateways with their data. One is restored on its host, and two new gateways replace the
-// exits. 40 running clients, half of them behind routers, reach their server again with no file changed and no further command.
+// exits. 40 running clients, half of them behind routers, reach their server again with no file changed.
+// Only a client that sends to an address that is lost for good has its tunnel restarted.
 func TestLabTotalLoss(t *testing.T) {
 	for name, sameHosts := range map[string]bool{"at the same addresses": true, "at other addresses": false} {
 		t.Run(name, func(t *testing.T) {
@@ -31,13 +32,19 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 	startCluster(lab, lost, func(g *labtest.Gateway) []string { return []string{"--name", g.Name} })
 	lost[0].CLI("network", "add", "servers", server.String()+"/32", "--via", "gw2,gw3", "--probe", server.String())
 	c, homes := &crowd{lab: lab, target: server}, []*labtest.Home{}
+	issuer := func(device int) *labtest.Gateway { // a file's endpoint must be an address that returns
+		if sameHosts {
+			return lost[device/12%3]
+		}
+		return lost[0]
+	}
 	for i := range 40 {
 		name, router := fmt.Sprint("device", i+1), labtest.NoRouter
 		if i%2 == 0 {
 			router = labtest.Routers[1+i/2%(len(labtest.Routers)-1)]
 		}
 		homes = append(homes, lab.Home(name, router))
-		c.devices = append(c.devices, homes[i].Device(lost[i/12%3].AddDevice(name)))
+		c.devices = append(c.devices, homes[i].Device(issuer(i).AddDevice(name)))
 	}
 	waitEnrolled(lab, lost)
 	c.up(t, 4*time.Second, 500*time.Millisecond)
@@ -66,16 +73,27 @@ func testTotalLoss(t *testing.T, sameHosts bool) {
 	gws[0].Run(gws[0].Program(), "restore", "--as", "gw1", "--data", gws[0].Data, "--passphrase", "file:"+passphrase, backup)
 	began, replaces := time.Now(), map[*labtest.Gateway][]string{gws[1]: {"--replace", "gw2"}, gws[2]: {"--replace", "gw3"}}
 	startCluster(lab, gws, func(g *labtest.Gateway) []string { return replaces[g] })
+	for i, d := range c.devices {
+		if sameHosts || d.Endpoint().Addr() == lost[0].Addr {
+			continue
+		}
+		c.pingers[i].Stop()
+		d.Down()
+		if err := d.Up(); err != nil {
+			t.Fatal(err)
+		}
+		c.pingers[i] = d.Ping(server, 500*time.Millisecond)
+	}
 
 	var took labtest.Durations
 	for i, p := range c.pingers {
 		if lab.Within(time.Until(began.Add(recoverLimit)), func() bool { return p.Answered(began) > 0 }) {
 			at, _ := p.Log().FirstAfter(began)
 			if took = append(took, at.Sub(began)); at.Sub(began) > 20*time.Second {
-				t.Logf("device%d (%s, file of %s, was at %s) took %v", i+1, homes[i].Router, lost[i/12%3].Name, lost[owner[i]].Name, labtest.Round(at.Sub(began)))
+				t.Logf("device%d (%s, file of %s, was at %s) took %v", i+1, homes[i].Router, issuer(i).Name, lost[owner[i]].Name, labtest.Round(at.Sub(began)))
 			}
 		} else {
-			t.Logf("device%d (%s, file of %s, was at %s) stays away", i+1, homes[i].Router, lost[i/12%3].Name, lost[owner[i]].Name)
+			t.Logf("device%d (%s, file of %s, was at %s) stays away", i+1, homes[i].Router, issuer(i).Name, lost[owner[i]].Name)
 		}
 	}
 	c.stop()

@@ -43,6 +43,8 @@ type World struct {
 
 	logs  sync.Mutex // guards lines
 	lines []string
+
+	restarts sync.Map // *Gateway to func(): the gateways that have ended with membership.ErrNewID, for Wait
 }
 
 // New returns an empty world. Call New inside the synctest bubble that uses the world. seed determines packet loss and
@@ -157,6 +159,14 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 	go func() {
 		defer close(g.done)
 		g.err = errors.Join(n.Run(ctx), n.Close())
+		if errors.Is(g.err, membership.ErrNewID) {
+			g.w.restarts.Store(g, func() {
+				if ctx.Err() == nil { // the test has not stopped the gateway meanwhile
+					cancel()
+					g.Start(change...)
+				}
+			})
+		}
 	}()
 	g.w.tb.Cleanup(g.Stop)
 }
@@ -234,6 +244,7 @@ func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Dura
 	begin := time.Now()
 	for {
 		synctest.Wait()
+		w.restartWithNewIDs()
 		if ok() {
 			return time.Since(begin)
 		}
@@ -242,6 +253,16 @@ func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Dura
 			w.tb.Fatalf("not within %v: %s", limit, what)
 		}
 		time.Sleep(max(10*time.Millisecond, testenv.Size(min(waited/5, limit-waited), 0)))
+	}
+}
+
+// restartWithNewIDs starts the gateways again that have drawn another key, as `gatemesh up` does. Any test may meet a
+// collision of IDs.
+func (w *World) restartWithNewIDs() {
+	for g := range w.restarts.Range {
+		if restart, ok := w.restarts.LoadAndDelete(g); ok {
+			restart.(func())()
+		}
 	}
 }
 

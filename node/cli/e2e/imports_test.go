@@ -142,7 +142,7 @@ var mayImport = map[string][]string{
 
 	"node/internal/membership": {
 		"cluster", "cluster/model", "mesh", "mesh/discovery", "node/api", "node/internal/access",
-		"node/internal/membership/datadir", "node/internal/peers", "node/internal/problem",
+		"node/internal/membership/datadir", "node/internal/peers", "node/internal/problem", "vpn/filter",
 	},
 	"node/nodetest": {
 		"cluster", "cluster/model", "cluster/placement", "mesh/meshtest", "node", "node/api", "node/api/agefile",
@@ -201,7 +201,7 @@ var mayImport = map[string][]string{
 	"node/tests/members": {
 		"+cluster", "+cluster/model", "+mesh", "+node", "+node/api", "+node/api/rpc", "+node/internal/membership",
 		"+node/internal/membership/datadir", "+node/internal/monitor/health", "+node/internal/problem", "+node/nodetest",
-		"+vpn/vpntest",
+		"+vpn/filter", "+vpn/vpntest",
 	},
 	"node/tests/traffic": {
 		"+cluster", "+cluster/model", "+mesh", "+mesh/meshtest", "+node", "+node/api", "+node/internal/clientkind",

@@ -107,7 +107,7 @@ func (m *Manager) recheckExpected(ctx context.Context) error {
 
 // Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit
 // it, and returns the cluster ID. An existing member is accepted regardless of the rules, so that it can finish an
-// interrupted join. A refusal is a *mesh.RefusedError.
+// interrupted join. A refusal is a *mesh.RefusedError, a *mesh.AliveError or mesh.ErrIDTaken.
 func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if c.Key.Equal(m.publicKey()) {
 		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
@@ -126,9 +126,15 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 			Reason: "this gateway was evicted from the cluster, was removed or has left it", Hint: rejoinHint,
 		}
 	}
+	if err := m.checkRemovedAreDead(c.Removed); err != nil {
+		return err
+	}
 	limit, err := m.checkJoinRules(ctx, c)
 	if err != nil {
 		return err
+	}
+	if c.MayChangeKey && IsIDTaken(m.store, id) { // before a use of the token is spent
+		return mesh.ErrIDTaken
 	}
 	if c.Kind == mesh.CredentialToken {
 		if err := m.validateAndRedeem(ctx, id, c); err != nil {
@@ -233,15 +239,19 @@ func (m *Manager) checkHost(ctx context.Context, hosts model.Hosts, from netip.A
 // startGrace is how long a newly admitted gateway counts towards max-instances even though it has not connected yet.
 const startGrace = 30 * time.Second
 
+// errStarting is not a RefusedError, so the newcomer retries.
+var errStarting = errors.New("the member has just started and does not know yet how many gateways are running")
+
+func (m *Manager) isStarting() bool { return m.cfg.Starting != nil && m.cfg.Starting() }
+
 // checkInstanceLimit refuses a newcomer if the number of running members has reached max-instances.
 func (m *Manager) checkInstanceLimit(limit int) error {
 	all := m.store.Admissions()
 	if limit == 0 || len(all) < limit {
 		return nil
 	}
-	if m.cfg.Starting != nil && m.cfg.Starting() {
-		// not a RefusedError, so the newcomer retries
-		return errors.New("the member has just started and does not know yet how many gateways are running")
+	if m.isStarting() {
+		return errStarting
 	}
 	view, running := m.cfg.Peers.View(), 0
 	var joined time.Time

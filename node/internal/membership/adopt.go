@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/fxamacker/cbor/v2"
@@ -59,19 +60,30 @@ func (m *Manager) AddGateway(
 	}
 	var id gateway.ID // the gateway's ID after the adoption
 	var token IssuedToken
-	answer, err := m.contactCandidate(ctx,
-		a, func(at netip.AddrPort, _ gateway.ID, info adoptionInfo) (_ []byte, err error) {
-			if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(ctx, at)); err != nil {
-				return nil, err
-			}
-			out.Name, id = info.Name, gateway.IDOf(info.Key)
-			if token, err = m.issueTokenFor(ctx, info.Key, parent, "gateway add "+a.Address); err != nil {
-				return nil, err
-			}
-			return cbor.Marshal(adoptionOffer{
-				Token: token.Secret.String(), Devices: info.Devices, Force: a.Force, By: m.name,
-			})
+	var taken bool
+	offer := func(at netip.AddrPort, _ gateway.ID, info adoptionInfo) (_ []byte, err error) {
+		if err := errors.Join(m.checkOtherCluster(info), m.checkWouldAdmit(ctx, at)); err != nil {
+			return nil, err
+		}
+		out.Name, id = info.Name, gateway.IDOf(info.Key)
+		if taken = IsIDTaken(m.store, id); taken {
+			return cbor.Marshal(adoptionOffer{IDTaken: true})
+		}
+		if token, err = m.issueTokenFor(ctx, info.Key, parent, "gateway add "+a.Address); err != nil {
+			return nil, err
+		}
+		return cbor.Marshal(adoptionOffer{
+			Token:   token.Secret.String(),
+			Devices: info.Devices,
+			Force:   a.Force,
+			By:      m.name,
 		})
+	}
+	answer, err := m.contactCandidate(ctx, a, offer)
+	for i := 0; taken && i < maxDraws; i++ {
+		taken = false
+		answer, err = m.contactCandidate(ctx, a, offer)
+	}
 	if err != nil {
 		var refused *mesh.RefusedError
 		if token.ID != (cluster.TokenID{}) && errors.As(err, &refused) { // other errors may hide an accepted offer
@@ -230,6 +242,8 @@ type adoptionOffer struct {
 	Devices int    `cbor:"2,keyasint,omitempty"` // number of devices that the administrator has agreed to lose
 	Force   bool   `cbor:"3,keyasint,omitempty"` // adopt even if other gateways are connected
 	By      string `cbor:"4,keyasint,omitempty"` // name of the member
+	// IDTaken asks the gateway to draw another key for the next offer. The other fields are then empty.
+	IDTaken bool `cbor:"5,keyasint,omitempty"`
 }
 
 // checkDeviceLoss refuses the offer if the gateway has more devices than an administrator has agreed to lose.
@@ -284,8 +298,7 @@ func parseAdoptionOffer(b []byte) (o adoptionOffer, err error) {
 type adoptionHandler struct {
 	m        *Manager
 	failures access.FailureCounter
-	nextKey  ed25519.PrivateKey // the key with which the gateway would join
-	seed     string             // the seed of nextKey
+	next     atomic.Pointer[nextGateway] // has the key with which the gateway would join; stored with mu held
 
 	mu       sync.Mutex // held while an offer is checked and accepted; guards accepted
 	accepted bool
@@ -294,7 +307,7 @@ type adoptionHandler struct {
 // Adoption returns the handler for [mesh.Config.Adoption].
 func (m *Manager) Adoption() mesh.Adoptee {
 	h := &adoptionHandler{m: m, failures: access.FailureCounter{Limit: maxCodeFailures, Lockout: codeLockout}}
-	h.seed, h.nextKey = datadir.NewSeed()
+	h.next.Store(newNextGateway(joinSecret{}))
 	return h
 }
 
@@ -331,7 +344,7 @@ func (h *adoptionHandler) info() adoptionInfo {
 	admitted := m.store.Admissions()
 	return adoptionInfo{
 		Name: m.Self().Name, Version: m.cfg.Version, Cluster: m.cluster.ID[:], Devices: m.store.CountDevices(),
-		Gateways: len(admitted), Connected: m.othersAlive(), Key: h.nextKey.Public().(ed25519.PublicKey),
+		Gateways: len(admitted), Connected: m.othersAlive(), Key: h.next.Load().identity.Public().(ed25519.PublicKey),
 	}
 }
 
@@ -343,11 +356,15 @@ func (h *adoptionHandler) Accept(ctx context.Context, secret [32]byte, offer []b
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if o.IDTaken {
+		h.next.Store(newNextGateway(joinSecret{}))
+		return nil, mesh.ErrIDTaken
+	}
 	token, err := h.checkOffer(ctx, secret, o)
 	if err != nil {
 		return nil, err
 	}
-	reset := datadir.Reset{Seed: h.seed, Target: datadir.Target{Token: o.Token}}
+	reset := datadir.Reset{Seed: h.next.Load().seed, Target: datadir.Target{Token: o.Token}}
 	saved, err := h.m.scheduleReset(reset, func() error {
 		devices, err := h.m.countCommittedDevices(ctx)
 		if err != nil {

@@ -28,7 +28,7 @@ import (
 //	--key                  on the LAN     this gateway           final        nobody is there, and the key is unused
 //	join at a restart      as named       the gateway's next key mismatch
 //	join through the API   one member     the gateway's next key temporary
-//	restore                of the backup  this gateway, again    never        nobody is left
+//	restore                of the backup  this gateway, again    mustAct      nobody is left
 //
 // An adoption and a merge into an older duplicate only schedule a reset. The next start then takes the first way.
 
@@ -161,6 +161,9 @@ func (s joinSecret) credential(to joinTarget) mesh.Credential {
 	return mesh.Credential{Secret: *s.key, Fingerprint: fingerprint}
 }
 
+// isBound reports whether the secret admits only one key. The issuer of such a token has checked that key's ID.
+func (s joinSecret) isBound() bool { return s.token != nil && len(s.token.For) > 0 }
+
 // stored returns the form in which the data directory records a join. address has the syntax of --join; a token names
 // its own members.
 func (s joinSecret) stored(address string) datadir.Target {
@@ -172,8 +175,10 @@ func (s joinSecret) stored(address string) datadir.Target {
 
 // joinRequest asks for the admission of a key.
 type joinRequest struct {
-	identity ed25519.PrivateKey
-	secret   joinSecret
+	identity     ed25519.PrivateKey
+	secret       joinSecret
+	mayChangeKey bool         // see [mesh.JoinConfig]
+	removed      []gateway.ID // see [mesh.JoinConfig]
 	// store receives the cluster's data. If store is nil, the data is discarded, and the admission alone is a success.
 	store *cluster.Store
 	// check may refuse a member's cluster. chosen is called for the one member whose data is accepted, before any data
@@ -200,6 +205,8 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 			Version: m.cfg.Version,
 			Now:     m.cfg.Now, Format: cluster.Format, Ephemeral: m.cfg.Ephemeral,
 			Network: m.cfg.Network, Log: m.log.With("component", "mesh"),
+			MayChangeKey: req.mayChangeKey,
+			Removed:      req.removed,
 		}
 		if req.store != nil {
 			cfg.State = durableStore{req.store}

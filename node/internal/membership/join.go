@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
+	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -55,6 +56,9 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 		return c, nil, err
 	}
 	member, err := m.joinAsNewcomer(ctx)
+	if errors.Is(err, mesh.ErrIDTaken) && m.mayChangeKey() {
+		return c, nil, m.restartWithNewID(ctx)
+	}
 	if err != nil && ctx.Err() == nil {
 		err = m.revertJoin(err)
 	}
@@ -162,9 +166,15 @@ func (m *Manager) askForCluster(ctx context.Context, targets []joinTarget) ([]er
 	}
 	return m.askMembers(ctx, joinRequest{
 		identity: m.cfg.Identity, secret: m.flagSecret(), store: m.store,
-		check:  func(id []byte) error { return checkSameCluster(partial, id) },
-		chosen: func(id []byte) error { return m.recordJoin(cmp.Or(clusterIDText(id), partial)) },
+		mayChangeKey: m.mayChangeKey(),
+		check:        func(id []byte) error { return checkSameCluster(partial, id) },
+		chosen:       func(id []byte) error { return m.recordJoin(cmp.Or(clusterIDText(id), partial)) },
 	}, targets), nil
+}
+
+// mayChangeKey reports whether nothing refers to this gateway's key yet.
+func (m *Manager) mayChangeKey() bool {
+	return m.cfg.Dir.State().Member.IsZero() && !m.flagSecret().isBound()
 }
 
 // optionalSeeds resolves --join for a gateway that is already a member, because its stored addresses may be outdated.

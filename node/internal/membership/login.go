@@ -10,8 +10,10 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // boundTokenTTL is the lifetime of a token that only one gateway can use: the result of a login or an adoption.
@@ -27,9 +29,15 @@ func (m *Manager) AcceptLogin(ctx context.Context, c mesh.Newcomer, user, passwo
 	from := c.Addr.Addr()
 	parent, err := m.cfg.Authorize(ctx, from,
 		api.Credentials{Name: user, Password: password, Code: code}, func() error {
+			if IsIDTaken(m.store, gateway.IDOf(c.Key)) {
+				return mesh.ErrIDTaken
+			}
 			_, err := m.checkJoinRules(ctx, c)
 			return err
 		})
+	if errors.Is(err, mesh.ErrIDTaken) {
+		return nil, err
+	}
 	if err != nil {
 		// the name may be a password
 		m.unauthenticated.Warn("login of a new gateway refused", "from", c.Addr, "gateway", c.Name, "err", err)
@@ -81,7 +89,7 @@ type Login struct {
 }
 
 // loginForToken logs in at a member and stores the resulting join token in m.cfg.Token. A token from an earlier start
-// is reused while it is valid.
+// is reused while it is valid. If the token is for a new key, loginForToken returns ErrNewID.
 func (m *Manager) loginForToken(ctx context.Context) error {
 	if m.cfg.Login == nil || (m.cfg.Token != nil && m.cfg.Now().Before(m.cfg.Token.expires())) {
 		return nil
@@ -97,19 +105,36 @@ func (m *Manager) loginForToken(ctx context.Context) error {
 	if c.Password, err = m.cfg.Login.Password(); err != nil {
 		return err
 	}
-	token, err := m.login(ctx, m.cfg.Identity, member, c)
+	identity := m.cfg.Identity
+	try := func() (err error) {
+		m.cfg.Token, err = m.login(ctx, identity, member, c)
+		return err
+	}
+	draw := func() (err error) {
+		if !m.cfg.Dir.State().Member.IsZero() {
+			return fault.Hintf("start with an empty data directory", "%w", mesh.ErrIDTaken)
+		}
+		identity, err = datadir.ReplaceIdentity(m.cfg.Data)
+		return err
+	}
+	err = untilIDIsFree(try, draw)
 	refused, ok := errors.AsType[*fault.Error](err)
 	if ok && refused.Code == fault.NeedsCode && m.cfg.Login.Code != nil {
 		if c.Code, err = m.cfg.Login.Code(); err != nil {
 			return err
 		}
-		token, err = m.login(ctx, m.cfg.Identity, member, c)
+		err = untilIDIsFree(try, draw)
 	}
 	if err != nil {
 		return err
 	}
-	m.cfg.Token = token
-	return m.recordJoin(m.partialCluster())
+	if err := m.recordJoin(m.partialCluster()); err != nil {
+		return err
+	}
+	if !identity.Equal(m.cfg.Identity) {
+		return ErrNewID // the next start resumes the join with the token
+	}
+	return nil
 }
 
 // login exchanges an administrator's password for a join token that admits identity. The password is sent only to the

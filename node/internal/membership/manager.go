@@ -194,6 +194,7 @@ func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	if m.cluster, m.seeds, err = m.joinOrCreate(ctx); err != nil {
 		return Cluster{}, err
 	}
+	m.planFromFlag()
 	m.resolveMeshPublic(ctx)
 	m.chooseName() // choose the name again, now that the other gateways' names are known
 	return m.cluster, nil
@@ -226,7 +227,7 @@ func (m *Manager) Start(ctx context.Context, to *mesh.Mesh, devicePort uint16) e
 func (m *Manager) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, work := range []func(context.Context) error{
-		m.readmitAfterRestore, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
+		m.takePlace, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
 		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.watchEphemeral, m.redialMembers,
 		m.recheckExpected,
 	} {

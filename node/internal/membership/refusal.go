@@ -22,7 +22,8 @@ const (
 	// comes from an address that the operator has named.
 	mismatch
 	final // an authenticated member refuses by policy, or the gateway's own flags or files are at fault
-	never // no failure is this severe
+	// mustAct is a refusal by an authenticated member after which the same request must not be sent again.
+	mustAct
 )
 
 // gradedError is an error with a severity.
@@ -85,6 +86,8 @@ func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
 	switch {
+	case errors.Is(err, mesh.ErrIDTaken), errors.As(err, new(*mesh.AliveError)):
+		return gradedError{err, mustAct}
 	case errors.As(err, &refused):
 		e := fault.Errorf(fault.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"),
 			"the gateway at %s refuses: %s", at, refused.Reason)

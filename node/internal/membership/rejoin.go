@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -32,23 +33,39 @@ type nextGateway struct {
 	standby  bool // asked for by the operator; a token may ask for it too
 }
 
-func newNextGateway(secret joinSecret) nextGateway {
-	seed, identity := datadir.NewSeed()
-	return nextGateway{seed: seed, identity: identity, secret: secret}
+func newNextGateway(secret joinSecret) *nextGateway {
+	next := &nextGateway{secret: secret}
+	next.seed, next.identity = datadir.NewSeed()
+	return next
+}
+
+// withFreeID calls try, and draws another key whenever try returns mesh.ErrIDTaken.
+func (next *nextGateway) withFreeID(try func() error) error {
+	return untilIDIsFree(try, func() error {
+		next.seed, next.identity = datadir.NewSeed()
+		return nil
+	})
 }
 
 // rejoinEntry returns the entry by which members admit next. After a success the caller must stop the gateway.
-func (m *Manager) rejoinEntry(next nextGateway, members func(context.Context) ([]joinTarget, error)) entry {
+func (m *Manager) rejoinEntry(next *nextGateway, members func(context.Context) ([]joinTarget, error)) entry {
 	return entry{
 		members: members, token: next.secret.token, giveUp: temporary,
-		ask: func(ctx context.Context, targets []joinTarget) ([]error, error) {
-			return m.askForNext(ctx, next, targets)
+		ask: func(ctx context.Context, targets []joinTarget) (results []error, err error) {
+			err = next.withFreeID(func() (err error) {
+				results, err = m.askForNext(ctx, next, targets)
+				if err == nil && !slices.Contains(results, nil) && errors.Is(errors.Join(results...), mesh.ErrIDTaken) {
+					return mesh.ErrIDTaken
+				}
+				return err
+			})
+			return results, err
 		},
 	}
 }
 
 // askForNext asks members to admit next. The reset stays scheduled if one of them does.
-func (m *Manager) askForNext(ctx context.Context, next nextGateway, targets []joinTarget) ([]error, error) {
+func (m *Manager) askForNext(ctx context.Context, next *nextGateway, targets []joinTarget) ([]error, error) {
 	if found, results := m.identify(ctx, targets); !found.addr.IsValid() {
 		return results, nil // schedule no reset while nobody answers: after a crash, the next start would perform it
 	}
@@ -65,7 +82,8 @@ func (m *Manager) askForNext(ctx context.Context, next nextGateway, targets []jo
 	if err != nil {
 		return nil, gradedError{err, final}
 	}
-	results := m.askMembers(ctx, joinRequest{identity: next.identity, secret: next.secret}, targets)
+	req := joinRequest{identity: next.identity, secret: next.secret, mayChangeKey: !next.secret.isBound()}
+	results := m.askMembers(ctx, req, targets)
 	if i := slices.Index(results, nil); i >= 0 {
 		m.log.Warn("this gateway is alone and has no devices: it leaves its cluster and joins another",
 			"at", targets[i].addr,
@@ -115,7 +133,11 @@ func (m *Manager) rejoin(ctx context.Context, j api.Join) (api.Joining, error) {
 			return api.Joining{}, fault.Errorf(fault.Invalid, "it is 32 hex digits", "that is not a fingerprint")
 		}
 		credentials := api.Credentials{Name: j.User, Password: j.Password, Code: j.Code}
-		if next.secret.token, err = m.login(ctx, next.identity, member, credentials); err != nil {
+		err = next.withFreeID(func() (err error) {
+			next.secret.token, err = m.login(ctx, next.identity, member, credentials)
+			return err
+		})
+		if err != nil {
 			return api.Joining{}, err
 		}
 		// after the restart only the token's addresses are known

@@ -1,21 +1,19 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
-	"strings"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster"
-	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
-	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -37,33 +35,51 @@ func (m *Manager) checkRestoreComplete() error {
 
 // readmitAfterRestore runs after this gateway was restored from a backup. If the cluster has other members, it asks one
 // of them to admit this gateway again. The gateway proves the cluster key like a newcomer and receives the changes made
-// since the backup. Until it is admitted, the gateway serves devices alone.
-func (m *Manager) readmitAfterRestore(ctx context.Context) error {
-	if m.cfg.Dir.State().Restored == "" {
-		return nil
+// since the backup. Until it is admitted, the gateway serves devices alone. The result alone reports that no member was
+// left to ask.
+func (m *Manager) readmitAfterRestore(ctx context.Context) (alone bool, err error) {
+	if s := m.cfg.Dir.State(); s.Restored == "" || s.Alive.Removed {
+		return false, nil
 	}
 	// read now: gateways that join here later are unknown to the old cluster
 	addrs, ids := m.KnownAddresses(), m.unlinkedMembers()
 	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(addrs))
 	isMember := func(n gateway.ID) bool { return !m.store.Departed(n) }
+	began := time.Now()
+	var admitted atomic.Bool // stays set if the transfer of the member's data fails
 	member, err := m.enter(ctx, entry{
 		members: func(ctx context.Context) ([]joinTarget, error) {
+			if !admitted.Load() {
+				m.replaceUnadmitted(ctx, time.Since(began))
+			}
 			if allReplaced := len(ids) > 0 && !slices.ContainsFunc(ids, isMember); allReplaced || len(addrs) == 0 {
 				return nil, nil
 			}
 			return targetsAt(append(m.findOnLAN(ctx, ids), addrs...)), nil
 		},
-		ask: m.askForReadmission, election: winsIfAlone, giveUp: never, maxPause: readmitPause,
-		hint: "this restored gateway serves devices alone meanwhile; if the cluster key was replaced since the backup, " + JoinAgainHint,
+		ask: func(ctx context.Context, targets []joinTarget) ([]error, error) {
+			return m.askForReadmission(ctx, targets, &admitted)
+		},
+		election: winsIfAlone,
+		giveUp:   mustAct,
+		maxPause: readmitPause,
+		hint:     "this restored gateway serves devices alone meanwhile; if the cluster key was replaced since the backup, " + JoinAgainHint,
 	})
+	if alive, ok := errors.AsType[*mesh.AliveError](err); ok {
+		// Never ask again: the next request could fall into a restart of that gateway, and be granted.
+		m.log.Error("the cluster refuses this restored gateway, which has removed a gateway that is alive",
+			"gateway", alive.Name)
+		record := datadir.Alive{Name: alive.Name, At: m.cfg.Now(), Removed: true}
+		return false, m.cfg.Dir.Apply(datadir.RecordAlive(record), datadir.FinishReplace)
+	}
 	if err != nil {
-		return nil // the gateway is being stopped
+		return false, nil // the gateway is being stopped
 	}
 	if member.addr.IsValid() {
 		m.log.Info("admitted by a member that the backup lists", "addr", member.addr)
 		m.mesh.Connect([]netip.AddrPort{member.addr})
 	}
-	return m.cfg.Dir.Apply(datadir.FinishRestore)
+	return !member.addr.IsValid(), m.cfg.Dir.Apply(datadir.FinishRestore)
 }
 
 // CheckNotRestored returns an error if this gateway's data is that of a backup, and a member other than the given one
@@ -89,14 +105,24 @@ func (m *Manager) findOnLAN(ctx context.Context, ids []gateway.ID) (addrs []neti
 	return addrs
 }
 
-// askForReadmission asks members of the restored cluster to admit this gateway, and merges their data.
-func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) ([]error, error) {
+// askForReadmission asks members of the restored cluster to admit this gateway, and merges their data. It sets admitted
+// as soon as a member has agreed.
+func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget, admitted *atomic.Bool) ([]error, error) {
 	key, err := m.ClusterKey()
 	if err != nil {
 		return nil, err
 	}
+	removed := slices.Collect(maps.Keys(m.store.Removals()))
 	req := joinRequest{
-		identity: m.cfg.Identity, secret: joinSecret{key: &key}, store: m.store, check: m.cluster.checkSame,
+		identity: m.cfg.Identity,
+		secret:   joinSecret{key: &key},
+		removed:  removed[:min(len(removed), mesh.MaxRemoved)],
+		store:    m.store,
+		check:    m.cluster.checkSame,
+		chosen: func([]byte) error {
+			admitted.Store(true)
+			return nil
+		},
 	}
 	results := m.askMembers(ctx, req, targets)
 	if i := slices.IndexFunc(results, func(err error) bool { return errors.Is(err, mesh.ErrWrongKey) }); i >= 0 {
@@ -126,194 +152,6 @@ func (m *Manager) CheckRestored() []api.Check {
 			"if that gateway is a member of this cluster, "+JoinAgainHint)}
 	}
 	return nil
-}
-
-// In a replacement, a new gateway takes over the name, public address, capacity, role, site and networks of a dead
-// gateway, which is removed. It cannot take over the gateway key, which no other gateway and no backup has.
-
-const (
-	// replaceWait is how long a gateway must be absent before a newcomer replaces it. The newcomer needs this time to
-	// find the other members.
-	replaceWait = 10 * time.Second
-	replacePoll = 250 * time.Millisecond
-)
-
-// inherit copies the settings of the replaced gateway (old) to the new gateway (own), except for settings that the new
-// gateway has from flags. mergeThreeWay treats the copied settings as an administrator's changes, so they last until a
-// flag changes. A public address that the replaced gateway detected automatically is not copied.
-func inherit(own *model.Gateway, old model.Gateway) {
-	if own.Applied == "" { // the new gateway has never started
-		usual := Advertised{Capacity: DefaultCapacity}
-		own.Applied, own.Format = lastApplied{Flags: usual, Wrote: usual}.String(), cluster.Format
-	}
-	flags, was := lastAppliedBy(*own).Flags, lastAppliedBy(old)
-	if flags.Name == "" {
-		own.Name = old.Name
-	}
-	if detected := was.Flags.Public == "" && old.Public == was.Wrote.Public; flags.Public == "" && !detected {
-		own.Public = old.Public
-	}
-	if flags.Capacity == DefaultCapacity {
-		own.Capacity = old.Capacity
-	}
-	if flags.Site == "" {
-		own.Site = old.Site
-	}
-	own.Standby = own.Standby || old.Standby
-}
-
-// otherMembers returns the entries of the members other than self.
-func otherMembers(store *cluster.Store, self gateway.ID) []model.Gateway {
-	return slices.DeleteFunc(store.Members(), func(g model.Gateway) bool { return g.Node == self })
-}
-
-// findOther returns the member other than self whose name or ID is ref. Errors have a hint.
-func findOther(store *cluster.Store, self gateway.ID, ref string) (model.Gateway, error) {
-	all := otherMembers(store, self)
-	g, err := cluster.MatchGateway(all, ref)
-	if errors.Is(err, model.ErrNotFound) {
-		var names []string
-		for _, other := range all {
-			names = append(names, api.OneLine(other.Name))
-		}
-		return g, fault.Errorf(fault.NotFound, "the gateways are: "+strings.Join(names, ", "),
-			"there is no gateway %q to replace", ref)
-	}
-	return g, err
-}
-
-// Replace makes this gateway (self), which must be stopped, replace the member whose name or ID is ref. It returns that
-// member's name.
-func Replace(ctx context.Context, store *cluster.Store, self gateway.ID, ref string) (string, error) {
-	old, err := findOther(store, self, ref)
-	if err != nil {
-		return "", err
-	}
-	return old.Name, store.ReplaceGateway(ctx, old.Node, inherit)
-}
-
-// FormerOnHost returns the name of another member that had the given host name or one of the given addresses. It
-// returns "" unless exactly one member matches.
-func FormerOnHost(store *cluster.Store, self gateway.ID, hostname string, addrs []netip.Addr) string {
-	all := otherMembers(store, self)
-	all = slices.DeleteFunc(all, func(g model.Gateway) bool {
-		return (hostname == "" || g.Hostname != hostname) && !slices.ContainsFunc(g.Mesh, func(a netip.AddrPort) bool {
-			return !a.Addr().IsLoopback() && slices.Contains(addrs, a.Addr())
-		})
-	})
-	if len(all) != 1 {
-		return ""
-	}
-	return all[0].Name
-}
-
-// ReplaceAtStart makes this gateway replace the member that Config.Replace names, unless that member turns out to be
-// running. It acts only if the gateway joined the cluster during this start, because the --replace flag may remain in a
-// service's settings. A failure is logged, and the gateway keeps running. Without Config.Replace, it only logs a member
-// that seems to need replacing.
-func (m *Manager) ReplaceAtStart(ctx context.Context) {
-	if m.cfg.Replace == "" {
-		m.suggestReplace(ctx)
-		return
-	}
-	old, err := findOther(m.store, m.self, m.cfg.Replace)
-	if !m.cluster.Joined {
-		if err != nil {
-			return // replaced at an earlier start
-		}
-		err = errors.New("--replace works only when a gateway first joins a cluster; reset this gateway and join again")
-	}
-	if err == nil {
-		err = m.confirmDead(ctx, old.Node)
-	}
-	if err == nil {
-		err = m.store.ReplaceGateway(cluster.WithActor(ctx, replaceActor), old.Node, inherit)
-	}
-	switch {
-	case err == nil:
-		m.log.Info("gateway replaced", "gateway", old.Name, "id", old.Node)
-	case ctx.Err() == nil:
-		m.log.Error("gateway not replaced", "gateway", m.cfg.Replace, "err", err)
-	}
-}
-
-var replaceActor = cluster.Actor{Name: "up --replace"}
-
-// confirmDead returns nil if this gateway has no link to a member for replaceWait, but is linked to others. Gossip does
-// not count: it goes on reporting a dead gateway for a while.
-func (m *Manager) confirmDead(ctx context.Context, id gateway.ID) error {
-	for end := time.Now().Add(replaceWait); time.Now().Before(end); {
-		if err := loop.Sleep(ctx, replacePoll); err != nil {
-			return err
-		}
-		if m.cfg.Peers.Of(id).Linked() {
-			return errors.New("the gateway to replace is alive")
-		}
-	}
-	if len(m.cfg.Peers.View().Linked()) == 0 {
-		return errors.New("this gateway reaches no member, and cannot tell whether the gateway to replace is dead")
-	}
-	return nil
-}
-
-// suggestReplace logs a dead member that had the name or address of this newcomer. The newcomer is then probably that
-// gateway, rebuilt. It is not replaced unasked, because hosts at different sites may share a name and a private
-// address.
-func (m *Manager) suggestReplace(ctx context.Context) {
-	if !m.cluster.Joined {
-		return
-	}
-	others := otherMembers(m.store, m.self)
-	for _, g := range others {
-		alike := g.Name == cmp.Or(m.cfg.Flags.Name, m.defaultName()) || slices.Contains(g.Mesh, m.mesh.Addr())
-		if alike && !g.Ephemeral && m.confirmDead(ctx, g.Node) == nil {
-			m.log.Warn("a member with this gateway's name or address is down, and its networks stay with it",
-				"gateway", g.Name,
-				"hint", "if this host replaces it, run `gatemesh gateway reset --force` here, and join again with `--replace "+g.Name+"`")
-			return
-		}
-	}
-}
-
-// replaceLostKey handles a store that belongs to another key than this gateway's. If Config.Replace names the store's
-// gateway, this gateway takes its place, and goes on like a gateway that was restored from a backup.
-func (m *Manager) replaceLostKey(ctx context.Context) error {
-	s := m.cfg.Dir.State()
-	filling := s.Join != nil || (s.Restored != "" && s.Member.IsZero())
-	if m.cfg.Replace == "" || filling || s.Member == m.self || m.storeIsEmpty() {
-		return nil
-	}
-	if _, member, err := LoadCluster(m.store, m.self); member || err != nil {
-		return err
-	}
-	old, err := findOther(m.store, m.self, m.cfg.Replace)
-	if err != nil {
-		return err
-	}
-	_, ok, err := LoadCluster(m.store, old.Node)
-	switch {
-	case err != nil:
-		return fmt.Errorf("read the cluster's settings: %w", err)
-	case !ok:
-		return errPartialJoin
-	case !s.Member.IsZero() && old.Node != s.Member:
-		return fault.Hintf("use --replace "+s.Member.String(), "the store belongs to gateway %s, not to %s",
-			s.Member, old.Node)
-	}
-	if err := m.store.CheckEntered(); err != nil {
-		return fault.Hintf("start with an empty data directory, the cluster key or a join token, and --replace "+m.cfg.Replace,
-			"the store cannot be used with a new key: %w", err)
-	}
-	ctx = cluster.WithActor(ctx, replaceActor)
-	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, old.Name, m.cfg.Now()); err != nil {
-		return err
-	}
-	if err := m.cfg.Dir.Apply(datadir.BeginRestore(m.cfg.Now()), datadir.FinishJoin(m.self)); err != nil {
-		return err
-	}
-	m.log.Warn("this gateway has a new key, and takes the place of its former identity",
-		"gateway", old.Name, "id", old.Node)
-	return m.store.ReplaceGateway(ctx, old.Node, inherit)
 }
 
 // AdmitSelf makes the holder of identity a member of the cluster whose data is in the store. Other members accept it

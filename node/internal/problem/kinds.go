@@ -45,6 +45,14 @@ var (
 		Code: "gateway-copied", Scope: Gateway, Critical: true, Category: "cluster",
 		Summary: "a second host runs a copy of a gateway's data directory",
 	})
+	FormerGatewayRuns = declare(Kind{
+		Code: "former-gateway-runs", Scope: Gateway, Critical: true, Category: "cluster",
+		Summary: "a gateway that was evicted or removed still runs, and can draw devices to itself",
+	})
+	ReplacementRefused = declare(Kind{
+		Code: "replacement-refused", Scope: Gateway, Category: "cluster", AlertAfter: time.Minute,
+		Summary: "a gateway was to replace a gateway that turned out to be alive",
+	})
 	GatewaysSuspended = declare(Kind{
 		Code: "gateways-suspended", Scope: Cluster, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "an eviction has suspended gateways, which receive no changes",

@@ -22,9 +22,7 @@ import (
 // Backup implements [api.Backup].
 func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	r := s.running.Load()
-	b, err := s.store.Backup(w, cluster.Backup{
-		Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version, Endpoints: s.sessions.Endpoints(),
-	})
+	b, err := s.store.Backup(w, cluster.Backup{Cluster: r.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version})
 	if err != nil {
 		return err
 	}

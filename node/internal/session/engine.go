@@ -146,8 +146,6 @@ func (m *Manager) applyToGateway(e core.EngineEffect) {
 		m.startJob(func(ctx context.Context) { m.resolveEndpoint(ctx, e) })
 	case core.DialTarget:
 		m.dialTargets.put(e)
-	case core.WatchSources:
-		m.watchSources(e)
 	case core.SuccessorsChanged:
 		loop.Wake(m.newSuccessors)
 	case core.CountSteered:
@@ -238,19 +236,6 @@ func (m *Manager) probeNetwork(ctx context.Context, toward []netip.Addr) {
 	if m.probing.Store(false); works {
 		m.step(core.NetworkProbed(began))
 	}
-}
-
-// watchSources passes the unknown sources with the given IP addresses to the core. The addresses are sorted.
-func (m *Manager) watchSources(hosts []netip.Addr) {
-	if len(hosts) == 0 {
-		m.engine.WatchUnknownSources(nil)
-		return
-	}
-	m.engine.WatchUnknownSources(func(from netip.AddrPort) {
-		if _, wanted := slices.BinarySearchFunc(hosts, from.Addr(), netip.Addr.Compare); wanted {
-			m.offer(core.UnknownSource(from))
-		}
-	})
 }
 
 // portLoop is the schedule of the messages that test the other gateways' WireGuard ports. The answers go into the view.

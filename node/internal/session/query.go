@@ -10,7 +10,6 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/session/core"
-	"gatemesh/vpn"
 )
 
 // Outlook returns what the row's device can rely on if a gateway fails.
@@ -59,17 +58,6 @@ func (m *Manager) BalancerOf(id gateway.ID) core.Balancer { return m.settings.Lo
 func (m *Manager) IsVirtual(addr netip.Addr) bool {
 	_, is := m.cfg.Virtual.Lookup(addr)
 	return is
-}
-
-// Endpoints returns the UDP addresses of the devices that have a session anywhere. The caller owns the map.
-func (m *Manager) Endpoints() map[model.Key]netip.AddrPort {
-	all := map[model.Key]netip.AddrPort{}
-	for row := range m.table.Owned() {
-		if row.Endpoint.IsValid() && !vpn.IsStream(row.Endpoint) {
-			all[row.Device] = row.Endpoint
-		}
-	}
-	return all
 }
 
 // Gateway is the status that a live gateway last reported.

@@ -174,6 +174,29 @@ func TestEvictedAbsentMemberNamesTheCommand(t *testing.T) {
 	})
 }
 
+// A former member that believes no refusal can draw devices to itself, so the members that refuse it report it.
+func TestMembersReportAFormerGatewayThatRuns(t *testing.T) {
+	inPools(t, []string{
+		"off replace evict replace",
+		"off replace remove renew replace replace",
+	}, func(t *testing.T, p *pool, script string) {
+		f := &nodetest.Fleet{World: p.World, T: t}
+		p.run(script)
+		p.away.Start(p.through(p.last))
+		waitProblem(f, p.last, "former-gateway-runs", "still runs at "+p.away.Addr.String())
+		for range 10 {
+			time.Sleep(time.Minute)
+			problems := nodetest.Status(t, p.last).Problems
+			i := slices.IndexFunc(problems, func(c api.Check) bool { return c.Name == "former-gateway-runs" })
+			if i < 0 || problems[i].Result != api.Fail {
+				t.Fatalf("no critical problem while the gateway runs: %+v", problems)
+			}
+		}
+		p.away.Stop()
+		p.Wait("the problem ends", 6*time.Minute, func() bool { return f.ProblemNamed(p.last, "former-gateway-runs") == "" })
+	})
+}
+
 // A backup is restored for a drill, and all keys are replaced there. The original gateway dials the drill's gateways,
 // which refuse it as removed.
 func TestDrillLeavesTheOriginalAlone(t *testing.T) {
@@ -187,11 +210,13 @@ func TestDrillLeavesTheOriginalAlone(t *testing.T) {
 		var backup bytes.Buffer
 		nodetest.NoError(t, original.Backup(t.Context(), &backup))
 		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: drill.Dir(), Replace: "original"}, &backup))
+		original.Disconnect()
 		drill.Start()
-		p.WaitReady(10*time.Second, drill)
+		p.Wait("the drill awaits nobody", time.Minute, func() bool { return drill.Ready(1) && nodetest.Status(t, drill).Reason == "" })
 		nodetest.Must(drill.RotateKey(t.Context(), api.KeyAll, api.Rotation{}))
 		second := p.join(drill)
 		original.Stop()
+		original.Reconnect()
 		original.Start(func(cfg *node.Config) { cfg.Join = drill.Addr.String() + "," + second.Addr.String() })
 		time.Sleep(15 * time.Second)
 		s := nodetest.Status(t, original)

@@ -103,7 +103,8 @@ func testRestoredGateway(t *testing.T, alone bool) {
 	}
 }
 
-// All gateways are lost. One is restored, two new ones replace the others, and no device's file changes.
+// All gateways are lost. One is restored, and two new ones at other addresses replace the others. No device's file
+// changes, but a device that sends to a lost address must load its file again.
 func TestRestoreAfterTotalLoss(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestRestoredGateway")
 	t.Parallel()
@@ -131,7 +132,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 			if i%2 == 0 {
 				options = append(options, nodetest.Behind([]vpntest.NAT{vpntest.PortKept, vpntest.Symmetric}[i/2%2]))
 			}
-			devices = append(devices, w.Device(i+1, fmt.Sprint("d", i), a, []*nodetest.Gateway{a, b, c}[i%3], options...))
+			devices = append(devices, w.Device(i+1, fmt.Sprint("d", i), a, a, options...))
 		}
 		time.Sleep(30 * time.Second)
 		var backup bytes.Buffer
@@ -151,8 +152,14 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		for _, g := range []*nodetest.Gateway{b, c} {
 			g.Start(exit, func(cfg *node.Config) { cfg.Name, cfg.Replace, cfg.Join = "", g.Name, a.Addr.String() })
 		}
+		for _, d := range devices {
+			if d.At(t, a) == nil {
+				d.SyncConf(t)
+			}
+		}
 		time.Sleep(40 * time.Second)
 		for _, d := range devices {
+			d.Ping(nodetest.Inner, 20*time.Second) // a stock client gives up its session after 15 s without an answer
 			d.TUN.Inject(vpntest.Packet(d.Inner, server, 17, []byte{3, 232, 0, 7, 0, 8, 0, 0}))
 			time.Sleep(100 * time.Millisecond)
 			if _, ok := heard.Load(d.Inner); !ok {

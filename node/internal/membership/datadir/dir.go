@@ -6,7 +6,6 @@
 //	state.json     the version of the directory, and the [State]: who has been a member, and pending membership changes
 //	running        which process has the store open
 //	flags.json     flags of the last start that succeeded
-//	endpoints      after a restore: the addresses of the connected devices, until handshakes are initiated
 //	adoption-code  code with which another cluster may adopt this gateway
 //
 // The store records whether the gateway is in a cluster. A [State] records operations that must be completed first, and
@@ -308,6 +307,15 @@ func Identity(dir string) (ed25519.PrivateKey, error) {
 		return nil, fmt.Errorf("read identity: %s does not hold a key", path)
 	}
 	return ed25519.NewKeyFromSeed(seed), nil
+}
+
+// ReplaceIdentity overwrites the gateway's key with a new key, and returns that key. No cluster may know the old key.
+func ReplaceIdentity(dir string) (ed25519.PrivateKey, error) {
+	seed, key := NewSeed()
+	if err := atomicfile.Write(filepath.Join(dir, IdentityFile), []byte(seed+"\n")); err != nil {
+		return nil, fmt.Errorf("write identity: %w", err)
+	}
+	return key, nil
 }
 
 // NewSeed generates a gateway identity key. It also returns the key's seed in hex, for [Reset].

@@ -36,6 +36,17 @@ type State struct {
 	// store.
 	Standby  bool     `json:"standby,omitempty"`
 	Reverted Reverted `json:"reverted,omitzero"`
+	// Replace is the member whose place the gateway takes unless that member is alive, or zero.
+	Replace gateway.ID `json:"replace,omitzero"`
+	Alive   Alive      `json:"alive,omitzero"`
+}
+
+// Alive records that a gateway which was taken for dead has turned out to be running. The zero value records nothing.
+type Alive struct {
+	Name string    `json:"name"`
+	At   time.Time `json:"at"`
+	// Removed is set if this gateway's store already held the removal. This gateway must then stay out of the cluster.
+	Removed bool `json:"removed,omitempty"`
 }
 
 // Target says how to join a cluster: with a join token, or with the cluster key.
@@ -203,6 +214,29 @@ func FinishRestore(s *State) error {
 	return nil
 }
 
+// BeginReplace records that the gateway is to take the place of a member.
+func BeginReplace(member gateway.ID) Transition {
+	return func(s *State) error {
+		s.Replace = member
+		return nil
+	}
+}
+
+// FinishReplace records that the replacement was carried out or given up.
+func FinishReplace(s *State) error {
+	s.Replace = gateway.ID{}
+	return nil
+}
+
+// RecordAlive records that a gateway which was taken for dead is running.
+func RecordAlive(a Alive) Transition {
+	return func(s *State) error {
+		a.At = a.At.Round(0).UTC()
+		s.Alive = a
+		return nil
+	}
+}
+
 // RecordMerge records an attempt to merge into an older cluster.
 func RecordMerge(m Merge) Transition {
 	return func(s *State) error {
@@ -224,6 +258,8 @@ func (s State) afterReset() State {
 // beforeReset returns the state that a reset saves with the gateway's data.
 func (s State) beforeReset() State {
 	saved := State{Member: s.Member, Kept: s.Kept, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
+	saved.Replace = s.Replace
+	saved.Alive = s.Alive
 	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
 	}

@@ -44,6 +44,36 @@ func (d *Doctor) checkRefusals() (all []api.Check) {
 	return all
 }
 
+// stopsWithin is the time in which a former member stops if it believes a refusal.
+const stopsWithin = 10 * time.Second
+
+// keepsDialing reports whether a former member still runs, although this gateway has refused it.
+func keepsDialing(r mesh.Refusal, now time.Time) bool {
+	return r.ByUs && r.Departed() && r.At.Sub(r.Since) >= stopsWithin && now.Sub(r.At) <= mesh.MaxRefusalGap
+}
+
+// checkFormerGateways reports the former members that still run. Such a gateway knows no present member, and so cannot
+// verify a refusal. The subject of a problem is that gateway's ID.
+func (d *Doctor) checkFormerGateways() (all []api.Check) {
+	for _, r := range d.mesh.Refusals() {
+		if !keepsDialing(r, time.Now()) {
+			continue
+		}
+		id, host := r.ID.String(), r.Addr.Addr()
+		fate := "is no longer a member"
+		hint := fmt.Sprintf("stop the gateway at %s; if that host is not yours, run `gatemesh gateway evict %s`", host, id)
+		if _, evicted := d.cfg.Store.Evicted(r.ID); evicted {
+			fate = "was evicted"
+			hint = fmt.Sprintf("stop the gateway at %s; if you cannot, renew the devices' files, which "+
+				"`gatemesh gateway evicted` lists, and block that address", host)
+		}
+		name := cmp.Or(d.cfg.Store.GatewayNames()[r.ID], id)
+		text := fmt.Sprintf("%s %s, but still runs at %s, and can serve devices under its old rules", name, fate, host)
+		all = append(all, problem.FormerGatewayRuns.About(id, text, hint))
+	}
+	return all
+}
+
 // refusalHint returns the command that ends a refusal. Anybody can cause a refusal, so the hint says what to check
 // first.
 func (d *Doctor) refusalHint(r mesh.Refusal) string {

@@ -142,9 +142,6 @@ type (
 		Addresses []netip.Addr
 		Initiator bool // this gateway would initiate the handshake
 	}
-	// WatchSources starts or ends the inputs of type [UnknownSource]: only sources with these IP addresses are of
-	// interest.
-	WatchSources []netip.Addr
 	// SuccessorsChanged says that the devices may have other successors now.
 	SuccessorsChanged struct{}
 	// CountSteered says that a device has confirmed a handshake that this gateway had steered here. Heartbeats carry
@@ -290,7 +287,6 @@ func (AskLiveness) forEngine()       {}
 func (ProbeNetwork) forEngine()      {}
 func (Resolve) forEngine()           {}
 func (DialTarget) forEngine()        {}
-func (WatchSources) forEngine()      {}
 func (SuccessorsChanged) forEngine() {}
 func (CountSteered) forEngine()      {}
 

@@ -57,9 +57,6 @@ type (
 	BackupPeerEvent vpn.BackupPeerEvent
 	// UnknownBackupPeers lists the sources of keepalives that may be meant for this gateway's previous process.
 	UnknownBackupPeers []netip.AddrPort
-	// UnknownSource is the source of a message that may be meant for a gateway that formerly had this gateway's
-	// address.
-	UnknownSource netip.AddrPort
 	// UnknownResponse is the source of a response to an initiation that this gateway has not sent.
 	UnknownResponse netip.AddrPort
 	// Misrouted is a transport message with a receiver index that the engine does not know. Its source may be forged.
@@ -82,7 +79,6 @@ func (in SessionEvent) step(c *Core)       { c.onSessionEvent(vpn.Event(in)) }
 func (in Initiation) step(c *Core)         { c.steer(in) }
 func (in BackupPeerEvent) step(c *Core)    { c.onBackupPeer(in) }
 func (in UnknownBackupPeers) step(c *Core) { c.guessBackupPeers(in) }
-func (in UnknownSource) step(c *Core)      { c.onUnknownSource(netip.AddrPort(in)) }
 func (in UnknownResponse) step(c *Core)    { c.onUnknownResponse(netip.AddrPort(in)) }
 func (in Misrouted) step(c *Core)          { c.routeMisrouted(in) }
 func (in HeardThrough) step(c *Core)       { c.routeThrough(in.Device, in.From) }

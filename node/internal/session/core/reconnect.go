@@ -2,7 +2,6 @@ package core
 
 import (
 	"maps"
-	"net/netip"
 	"slices"
 	"time"
 
@@ -15,16 +14,15 @@ import (
 
 // The session table is lost when all gateways stop. A running device then keeps using its old keys for 15 s, and keeps
 // sending to its last gateway, which may never return. So every gateway stores the route of each connected device, and
-// initiates handshakes on these routes when it starts. A backup file includes the devices' endpoints for the same
-// purpose.
+// initiates handshakes on these routes when it starts. A backup has no routes, so a restored gateway waits for the
+// devices.
 const (
 	// A device gets quickReconnects initiations, dialRetry apart, and then slowReconnects, slowDialRetry apart. The
 	// later ones are for a site whose uplink takes longer to boot than its gateway.
 	quickReconnects = 10
 	slowReconnects  = 10
 
-	foreignTested     = 1 + peerTestGrowth // devices in the first two attempts of a peer test
-	maxCandidatePorts = 16                 // per IP address
+	foreignTested = 1 + peerTestGrowth // devices in the first two attempts of a peer test
 )
 
 // reconnection contacts the devices that were connected before this gateway started, and of which no running gateway
@@ -32,10 +30,9 @@ const (
 // device, and sends.
 type reconnection struct {
 	routes  map[model.Key]model.LastRoute // of the devices that are still to be contacted
-	ports   candidatePorts
-	end     time.Time // in case this gateway never may dial
+	end     time.Time                     // in case this gateway never may dial
 	attempt int
-	// a peer test has shown that no absent gateway serves the devices, or the routes come from a backup file
+	// a peer test has shown that no absent gateway serves the devices
 	trusted bool
 
 	asking time.Time           // the end of the first stage; zero outside that stage
@@ -44,11 +41,7 @@ type reconnection struct {
 }
 
 func (c *Core) startReconnection(routes map[model.Key]model.LastRoute) {
-	r := &reconnection{routes: routes, ports: newCandidatePorts(routes), end: c.now.Add(2 * sessionLife)}
-	if r.trusted = len(r.ports.byIP) > 0; r.trusted {
-		c.emit(WatchSources(slices.SortedFunc(maps.Keys(r.ports.byIP), netip.Addr.Compare)))
-	}
-	c.reconnection = r
+	c.reconnection = &reconnection{routes: routes, end: c.now.Add(2 * sessionLife)}
 	c.setTimer(timerReconnect, 0)
 }
 
@@ -66,7 +59,6 @@ func (c *Core) advanceReconnection() {
 		maps.DeleteFunc(r.routes, func(k model.Key, _ model.LastRoute) bool { return !c.mustContact(r, k) })
 		if len(r.routes) == 0 || r.attempt == quickReconnects+slowReconnects || c.now.After(r.end) {
 			c.reconnection = nil
-			c.emit(WatchSources(nil))
 		} else if c.mayDial() {
 			r.asking = c.now.Add(absenceWait)
 			c.askAbsent(r)
@@ -93,7 +85,6 @@ func (c *Core) mustContact(r *reconnection, k model.Key) bool {
 	lost := row.Released && (row.Withdrawn() || row.Proxy == c.self) &&
 		c.world.Wall.Sub(row.Handshake) > vpn.RejectAfterTime
 	if row.Endpoint.IsValid() && !lost {
-		r.ports.exclude(row.Endpoint)
 		return false
 	}
 	_, allowed := c.read.Device(k)
@@ -141,8 +132,6 @@ func (c *Core) toContact(r *reconnection) (rows []placement.Session) {
 		switch {
 		case !c.mustContact(r, k):
 			continue
-		case last.Entry.IsZero():
-			route = c.dialRoute([]netip.AddrPort{r.ports.target(last.Endpoint, r.attempt, c.rnd.IntN)}, r.attempt)
 		// if the balancer has dropped the flow, an initiation would lead the device past the balancer
 		case c.isBalanced(row):
 			continue
@@ -233,57 +222,4 @@ func (c *Core) contact(r *reconnection) {
 	} else {
 		c.endAttempt(r)
 	}
-}
-
-func (c *Core) onUnknownSource(from netip.AddrPort) {
-	if c.reconnection != nil {
-		c.reconnection.ports.add(from)
-	}
-}
-
-// candidatePorts helps a restored gateway reach devices behind a symmetric NAT (RFC 4787, section 4.1). For such a
-// device, the port in the backup file is open only to the device's last gateway. But the device's backup peer still
-// sends to this gateway, and its source port is open to this gateway. candidatePorts collects those source ports. The
-// messages cannot be authenticated, so a port is collected only if the backup file contains the sender's IP address.
-type candidatePorts struct {
-	byIP  map[netip.Addr][]uint16
-	known map[netip.AddrPort]bool // addresses that are in the backup, or in use by a device that has reconnected
-}
-
-// newCandidatePorts collects ports for those routes that come from a backup file.
-func newCandidatePorts(routes map[model.Key]model.LastRoute) candidatePorts {
-	s := candidatePorts{byIP: map[netip.Addr][]uint16{}, known: map[netip.AddrPort]bool{}}
-	for _, r := range routes {
-		if r.Entry.IsZero() {
-			s.byIP[r.Endpoint.Addr()], s.known[r.Endpoint] = nil, true
-		}
-	}
-	return s
-}
-
-func (s *candidatePorts) add(from netip.AddrPort) {
-	ports, wanted := s.byIP[from.Addr()]
-	if wanted && !s.known[from] && from.Port() != 0 &&
-		len(ports) < maxCandidatePorts && !slices.Contains(ports, from.Port()) {
-		s.byIP[from.Addr()] = append(ports, from.Port())
-	}
-}
-
-// exclude notes that the device at an address has come back.
-func (s *candidatePorts) exclude(at netip.AddrPort) {
-	if ports, wanted := s.byIP[at.Addr()]; wanted {
-		s.byIP[at.Addr()], s.known[at] = slices.DeleteFunc(ports, func(p uint16) bool { return p == at.Port() }), true
-	}
-}
-
-// target returns the address for a handshake attempt. Most attempts use one of the collected ports. Those could be
-// forged, so the attempts 0, 2, 6, 10 and so on use the port from the backup file. That leaves the attempts 4 and 5 to
-// the collected ports: keepalives are 25 s apart, so the last ports arrive just before these attempts. dialRoute
-// changes the source address on every third attempt. Because the two periods differ, each port is tried from each
-// source address.
-func (s *candidatePorts) target(last netip.AddrPort, attempt int, random func(n int) int) netip.AddrPort {
-	if ports := s.byIP[last.Addr()]; len(ports) > 0 && attempt > 0 && attempt%4 != 2 {
-		return netip.AddrPortFrom(last.Addr(), ports[random(len(ports))])
-	}
-	return last
 }

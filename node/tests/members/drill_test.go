@@ -1,0 +1,169 @@
+package members
+
+import (
+	"bytes"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/internal/testenv"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/nodetest"
+)
+
+// restoreAs returns a spare host with a backup of the fleet, which is to replace the named gateway. The host is not
+// started, and has no name of its own.
+func restoreAs(f *nodetest.Fleet, name string) *nodetest.Gateway {
+	var backup bytes.Buffer
+	f.OK(f.Gateways[0].Backup(f.T.Context(), &backup))
+	spare := f.Gateway(9, "")
+	nodetest.Must(node.RestoreInto(f.T.Context(), node.Config{Data: spare.Dir(), Replace: name}, &backup))
+	return spare
+}
+
+// cutOff separates a host from the fleet's gateways, but not from its devices.
+func cutOff(f *nodetest.Fleet, g *nodetest.Gateway) {
+	for _, member := range f.Gateways {
+		f.Net.Cut(nodetest.Addrs(g.Addr), nodetest.Addrs(member.Addr))
+		f.Internet.Cut(g.Addr, member.Addr, true)
+	}
+}
+
+// bringIntoReach undoes cutOff for the given members.
+func bringIntoReach(f *nodetest.Fleet, g *nodetest.Gateway, members ...*nodetest.Gateway) {
+	for _, member := range members {
+		f.Net.Heal(nodetest.Addrs(g.Addr), nodetest.Addrs(member.Addr))
+		f.Internet.Cut(g.Addr, member.Addr, false)
+	}
+}
+
+func waitProblem(f *nodetest.Fleet, g *nodetest.Gateway, name, text string) {
+	f.T.Helper()
+	f.Wait(name+" says "+text, time.Minute, func() bool { return strings.Contains(f.ProblemNamed(g, name), text) })
+}
+
+// wantUnharmed fails unless c of withExit is a running member, and still has its network.
+func wantUnharmed(f *nodetest.Fleet, a, c *nodetest.Gateway) {
+	f.T.Helper()
+	if a.Store().Departed(nodetest.IDOf(c)) {
+		f.T.Fatal("c was removed")
+	}
+	if !nodetest.Status(f.T, c).Ready {
+		f.T.Error("c is not ready")
+	}
+	if via := nodetest.Must(a.Store().Networks())[0].Via; len(via) != 1 || via[0] != nodetest.IDOf(c) {
+		f.T.Errorf("the exits are %v", via)
+	}
+}
+
+func TestDrillTakesNoDevice(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "on a host that reaches only the devices", 1, 2, func(f *nodetest.Fleet) {
+		spare := restoreAs(f, "a")
+		cutOff(f, spare)
+		spare.Start()
+		for range 30 {
+			time.Sleep(time.Second)
+			if moved := nodetest.ServedBy(f.T, f.Devices, spare, f.Last(), spare); len(moved) > 0 {
+				f.T.Fatalf("%s has moved to the drill", moved[0].Name)
+			}
+		}
+		if name := nodetest.Status(f.T, spare).Gateway; name != "a" {
+			f.T.Errorf("no member answers, but the restored gateway is called %q", name)
+		}
+	})
+}
+
+func TestRestoreReplacesNoLivingGateway(t *testing.T) {
+	t.Parallel()
+	withExit(t, "in reach of the cluster", func(f *nodetest.Fleet, a, _, c *nodetest.Gateway) {
+		spare := restoreAs(f, "c")
+		spare.Start()
+		time.Sleep(20 * time.Second)
+		wantUnharmed(f, a, c)
+		waitProblem(f, spare, "replacement-refused", "c is alive")
+		if role := nodetest.Status(f.T, spare).Role; role != api.Standby {
+			f.T.Errorf("the spare host is %s", role)
+		}
+		c.Kill()
+		spare.Stop()
+		spare.Start()
+		time.Sleep(20 * time.Second)
+		if a.Store().Departed(nodetest.IDOf(c)) {
+			f.T.Error("the refused replacement was carried out at the next start")
+		}
+	})
+	withExit(t, "if the cluster comes into reach later", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		spare := restoreAs(f, "c")
+		cutOff(f, spare)
+		spare.Start()
+		f.Wait("the replacement", time.Minute, func() bool { return nodetest.Status(f.T, spare).Gateway == "c" })
+		bringIntoReach(f, spare, a, b) // only other members can tell that c runs
+		time.Sleep(30 * time.Second)
+		wantUnharmed(f, a, c)
+		waitProblem(f, spare, "replacement-refused", "has removed c")
+
+		c.Stop()
+		spare.Stop()
+		spare.Start()
+		time.Sleep(30 * time.Second)
+		if members := a.Store().Members(); len(members) != 3 || a.Store().Departed(nodetest.IDOf(c)) {
+			f.T.Errorf("after a stop of c, the members are %+v", members)
+		}
+	})
+	if !testenv.Long() {
+		return
+	}
+	withExit(t, "from a copy of its directory without the key", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		spare := f.Gateway(9, "")
+		c.Stop()
+		f.OK(os.CopyFS(spare.Dir(), os.DirFS(c.Dir())))
+		f.OK(os.Remove(filepath.Join(spare.Dir(), datadir.IdentityFile)))
+		c.Start()
+		f.WaitReady(30*time.Second, a, b, c)
+		spare.Start(func(cfg *node.Config) { cfg.Replace = "c" })
+		time.Sleep(20 * time.Second)
+		wantUnharmed(f, a, c)
+	})
+}
+
+func TestRestoreReplacesADeadGateway(t *testing.T) {
+	t.Parallel()
+	for _, late := range testenv.Size([]bool{true}, []bool{false, true}) {
+		name := map[bool]string{false: "in reach of the cluster", true: "if the cluster comes into reach later"}[late]
+		withExit(t, name, func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+			spare := restoreAs(f, "c")
+			c.Kill()
+			if late {
+				cutOff(f, spare)
+			}
+			spare.Start()
+			time.Sleep(5 * time.Second)
+			spare.Stop() // before the replacement
+			spare.Start()
+			f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
+			bringIntoReach(f, spare, a, b)
+			wantExit(f, spare, "c")
+		})
+	}
+}
+
+// A device with call-at may have no endpoint to connect to, so a restored gateway must call it. That is why a drill
+// needs a host without a network.
+func TestRestoredGatewayCallsDevices(t *testing.T) {
+	testenv.SkipUnlessLong(t, "a variant of TestDrillTakesNoDevice")
+	t.Parallel()
+	nodetest.WithFleet(t, "after a total loss", 1, 1, func(f *nodetest.Fleet) {
+		a, d := f.Last(), f.Devices[0]
+		at := f.Row(d).Endpoint
+		nodetest.Must(a.ChangeDevice(f.T.Context(), d.Name, api.DeviceChange{Details: api.Details{CallAt: new(at.String())}}))
+		spare := restoreAs(f, "a")
+		a.Kill()
+		spare.Start()
+		f.Wait("the device is called", time.Minute, func() bool { return d.At(f.T, a, spare) == spare })
+	})
+}
