@@ -303,7 +303,7 @@ func sound(t testing.TB, s *Store) {
 	got := contents(t, s)
 	want := map[string][]byte{}
 	cells := map[crdt.ReplicaID]uint64{}
-	var print uint64
+	var print, checksum uint64
 	lists := map[string]idList{}
 	devices, conflicts, dropped := uint64(0), uint64(0), map[bool]uint64{}
 	for k, v := range got {
@@ -314,6 +314,7 @@ func sound(t testing.TB, s *Store) {
 		e, err := crdt.DecodeEntity(v)
 		check(t, err)
 		r := ref(k[1:])
+		checksum ^= crdt.EntityChecksum(r, v)
 		for i := range e.Cells {
 			c := &e.Cells[i]
 			want[string(crdt.DotKey(r, c))] = []byte{}
@@ -365,6 +366,7 @@ func sound(t testing.TB, s *Store) {
 	want[string(crdt.MetaFormat)] = crdt.Number(crdt.Format)
 	if got[string(crdt.MetaStateHash)] != nil {
 		want[string(crdt.MetaStateHash)] = crdt.Number(print)
+		want[string(crdt.MetaChecksum)] = crdt.Number(print ^ checksum)
 	}
 	if got[string(metaDevices)] != nil {
 		want[string(metaDevices)] = crdt.Number(devices)

@@ -54,14 +54,20 @@ type deviceTable struct {
 
 // loadDevices fills the table and the claims of branches when the store is opened.
 func (s *Store) loadDevices(txn snapshot) error {
+	count, err := crdt.ReadNumber(txn, metaDevices)
+	if err != nil {
+		return err
+	}
 	x := &s.devices
-	x.byKey = map[model.Key]*model.DeviceRecord{}
+	x.byKey = make(map[model.Key]*model.DeviceRecord, min(count, 1<<20))
 	x.received = map[model.Key]model.Received{}
 	x.lastSeen = map[model.Key]int64{}
 	x.rekeyed = map[model.DeviceID]model.Key{}
 	x.sharedKeys = map[model.Key][]*model.DeviceRecord{}
-	err := crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
-		s.noteBranchClaims(s.updateDevices(nil, []crdt.ChangedEntity{{Ref: r, Entity: e}}))
+	err = crdt.EachEntity(txn, []byte(crdt.KindPrefix(kindDevice)), func(r ref, e *entity) error {
+		if isDevice(r) {
+			s.noteBranchClaims(x.replace(nil, model.DeviceID(r.ID()), s.newRecord(r, e)))
+		}
 		return nil
 	})
 	if err != nil {
@@ -127,7 +133,7 @@ func (s *Store) updateDevices(writes crdt.Overlay, changes []crdt.ChangedEntity)
 }
 
 // replace replaces the record of a device, and appends the affected keys to keys. A nil record removes the device. The
-// caller must hold x.mu.
+// caller must hold x.mu, unless the store is being opened.
 func (x *deviceTable) replace(keys []model.Key, id model.DeviceID, d *model.DeviceRecord) []model.Key {
 	old := cmp.Or(x.rekeyed[id], model.Key(id))
 	if i := slices.IndexFunc(x.holders(old), func(o *model.DeviceRecord) bool { return o.ID == id }); i >= 0 {

@@ -176,7 +176,9 @@ func TestThiefSuppliesAnEarlierBase(t *testing.T) {
 	converge(t, a, thief)
 	check(t, a.Evict(ctx, thief.node))
 	check(t, thief.submit(ctx, func(t *tx) error {
-		t.SetHead(away.Replica(), crdt.Head{Seq: must(away.KnownWrites())[away.Replica()]})
+		head := crdt.DecodeHead(must(t.Get(crdt.HeadKey(away.Replica()))))
+		head.Seq = must(away.KnownWrites())[away.Replica()]
+		t.SetHead(away.Replica(), head)
 		return nil
 	}))
 	meet(t, away, thief)

@@ -79,17 +79,17 @@ func TestRepairCells(t *testing.T) {
 	same(t, a, empty)
 }
 
-// TestBucketHashesReadTheDisk: hashes are computed from the disk, not from what was written.
+// TestBucketHashesReadTheDisk: hashes are computed from the disk, not from what was written, and must add up to the
+// state hash.
 func TestBucketHashesReadTheDisk(t *testing.T) {
 	s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
-	before, err := s.BucketHashes()
+	_, err := s.BucketHashes()
 	check(t, err)
 	check(t, hooks(s).Overwrite(crdt.Overlay{string(crdt.EntityKey(settingRef("pool"))): nil}))
-	after, err := s.BucketHashes()
-	check(t, err)
-	if n := len(after.Diff(&before)); n != 1 {
-		t.Errorf("%d buckets differ, want 1", n)
-	}
+	_, err = s.BucketHashes()
+	wantDamaged(t, "the hashes", err)
+	_, _, err = s.RepairPage([]byte{0}, nil)
+	wantDamaged(t, "a page", err)
 }
 
 func TestMissing(t *testing.T) {

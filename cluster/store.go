@@ -34,6 +34,7 @@ type (
 
 // See package crdt.
 const (
+	StoreFormat       = crdt.Format
 	MaxValue          = crdt.MaxValue
 	MaxRuns           = crdt.MaxRuns
 	DefaultMaxAbsence = crdt.DefaultMaxAbsence
@@ -423,6 +424,9 @@ func (s *Store) Refusal() error {
 	return s.DiskRefusal()
 }
 
+// BallastFile is the name of the file in a store's directory that only reserves space.
+const BallastFile = disk.BallastFile
+
 // MeasureDisk returns the free and total bytes of the volume that holds a directory.
 func MeasureDisk(dir string) (free, total uint64, err error) { return disk.Measure(dir) }
 
@@ -450,6 +454,7 @@ type (
 	ReadOnlyError = disk.ReadOnlyError
 	FaultError    = disk.FaultError
 	DamageError   = disk.DamageError
+	DamagedError  = disk.DamagedError
 )
 
 // ExistsError says that a name or a key is already in use.

@@ -510,7 +510,7 @@ func (x *syncConn) sendPart(s *deltaStream) (bool, error) {
 		err = fmt.Errorf("part of %d bytes", len(data))
 	}
 	if err != nil {
-		x.link.mesh.log.Error("cannot read state", "state", s.state.name, "err", err)
+		x.link.mesh.limitedLog.Warn("cannot read state", "state", s.state.name, "err", err)
 	} else if ok && x.link.mesh.checkAdmitted(x.link) == nil {
 		// Send only to a peer that is still admitted. Recheck closes the link of a peer that was evicted or has left,
 		// but until then the peer must not receive later writes, such as new keys.

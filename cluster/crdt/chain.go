@@ -49,7 +49,7 @@ func (s *Store) EpochsAfter(commit Overlay) (Epochs, error) {
 		return Epochs{}, err
 	}
 	defer r.Close()
-	return ReadEpochs(layered{over: commit, below: Snapshot{r.Txn}})
+	return ReadEpochs(layered{over: commit, below: Snapshot{r}})
 }
 
 func (stored *storedEpochs) chain(r Reader) (epoch.Chain, error) {

@@ -236,7 +236,7 @@ const (
 type pipeline struct {
 	store      *Store
 	send       func(o Overlay, done chan<- error) error // [Store.send], replaced in tests of failures
-	base       disk.Reading                             // the state before the commit in progress; zero if not open
+	base       *disk.Txn                                // the state before the commit in progress; nil if not open
 	tx         *Tx                                      // reused; empty between requests
 	next       *group
 	committing *group       // nil: none
@@ -341,6 +341,9 @@ func (p *pipeline) apply(r *request) {
 	defer t.reset()
 	t.read, t.group, t.Replica = p.reader(), g.writes, *s.replica.Load()
 	err = s.perform(r, t)
+	if r.run != nil {
+		err = unlessDamaged(p.base, err)
+	}
 	size, tooLarge := t.size()
 	if err == nil {
 		err = tooLarge
@@ -368,9 +371,9 @@ func (p *pipeline) apply(r *request) {
 // reader returns the state on top of which p.next is applied.
 func (p *pipeline) reader() Source {
 	if p.committing == nil {
-		return Snapshot{p.base.Txn}
+		return Snapshot{p.base}
 	}
-	return layered{p.committing.writes, Snapshot{p.base.Txn}}
+	return layered{p.committing.writes, Snapshot{p.base}}
 }
 
 // unlessInternal returns a refusal, unless only the lack of space refuses maintenance writes.
@@ -390,6 +393,7 @@ func (p *pipeline) commit() {
 	}
 	refusal := p.refusal()
 	if len(g.done) > 0 && p.late.done == nil {
+		s.volume.CheckLog()
 		refusal = p.unlessInternal(s.volume.Check())
 	}
 	if refusal == nil {
@@ -495,7 +499,7 @@ func (p *pipeline) drain() {
 
 // openBase opens the base snapshot, unless it is already open.
 func (p *pipeline) openBase() (err error) {
-	if p.base.Txn == nil {
+	if p.base == nil {
 		p.base, err = p.store.begin()
 	}
 	return err
@@ -503,9 +507,9 @@ func (p *pipeline) openBase() (err error) {
 
 // closeBase releases the base snapshot, so that the next one sees newer commits.
 func (p *pipeline) closeBase() {
-	if p.base.Txn != nil {
+	if p.base != nil {
 		p.base.Close()
-		p.base = disk.Reading{}
+		p.base = nil
 	}
 }
 
@@ -521,7 +525,7 @@ func (s *Store) SubmitNow(run func(*Tx) error) error {
 }
 
 // begin opens the committed state, unsaved writes included. The caller closes the result.
-func (s *Store) begin() (disk.Reading, error) {
+func (s *Store) begin() (*disk.Txn, error) {
 	for {
 		writes := s.unsaved.writes.Load()
 		r := s.db.Begin(writes != nil)
@@ -530,25 +534,26 @@ func (s *Store) begin() (disk.Reading, error) {
 			continue
 		}
 		if writes == nil {
-			return r, nil
+			return s.volume.Checked(r), nil
 		}
 		if err := writes.copyTo(r.Txn); err != nil { // a Badger transaction reads its own uncommitted writes
 			r.Close()
-			return disk.Reading{}, fmt.Errorf("read the changes that are kept in memory: %w", err)
+			return nil, fmt.Errorf("read the changes that are kept in memory: %w", err)
 		}
-		return r, nil
+		return s.volume.Checked(r), nil
 	}
 }
 
 // read runs fn on the committed state. Callers outside the committer use View.
 func (s *Store) read(fn func(Snapshot) error) error {
-	r, err := s.begin()
+	txn, err := s.begin()
 	if err != nil {
 		return err
 	}
-	defer r.Close()
-	if err := s.schema.Reading(Snapshot{r.Txn}); err != nil {
-		return err
+	defer txn.Close()
+	err = s.schema.Reading(Snapshot{txn})
+	if err == nil {
+		err = fn(Snapshot{txn})
 	}
-	return fn(Snapshot{r.Txn})
+	return unlessDamaged(txn, err)
 }

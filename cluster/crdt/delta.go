@@ -93,7 +93,7 @@ func decodePlaced(all []wireCells) ([]PlacedCell, error) {
 // Delta yields the cells that a replica with the given digest lacks. A nil digest stands for an empty store. The cells
 // are read from one snapshot and yielded in parts of at most 256 KiB, which the caller owns. If no cells are missing,
 // Delta yields nothing. An error ends the iteration; for a malformed digest the error is ErrInvalidPart. Close blocks
-// until the iteration has ended.
+// until the iteration has ended. A damaged store yields only a *disk.DamagedError.
 func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		from, theirs, err := decodeDigest(digest)
@@ -110,6 +110,10 @@ func (s *Store) Delta(digest []byte) iter.Seq2[[]byte, error] {
 var errStopped = errors.New("stopped by the consumer")
 
 func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yield func([]byte, error) bool) error {
+	intact := func() error { return unlessDamaged(txn.txn, s.Damage()) }
+	if err := intact(); err != nil {
+		return err
+	}
 	ours, err := readSummary(txn)
 	if err != nil {
 		return err
@@ -118,7 +122,7 @@ func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yie
 	if err != nil {
 		return err
 	}
-	p := &packer{yield: yield, limit: s.part - partOverhead}
+	p := &packer{yield: yield, intact: intact, limit: s.part - partOverhead}
 	_, _ = rand.Read(p.id[:]) // never fails, crypto/rand
 	if cells {
 		p.proof = ours.Proof
@@ -139,10 +143,19 @@ func (s *Store) delta(txn Snapshot, from vectorSummary, theirs epochSummary, yie
 
 // sendCells sends the cells that a vector does not cover, and the last part.
 func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
+	if theirs.isEmpty() {
+		if _, err := s.verifyChecksum(txn); err != nil {
+			return err
+		}
+	}
 	var missing difference
+	var stored uint64 // cells
 	own, cloned := s.Replica(), false
 	err := s.runs.view(txn, func(ours runTable) {
 		missing, cloned = ours.differenceTo(theirs), theirs.listed[own] > ours.get(own).Seq
+		if theirs.isEmpty() {
+			stored = ours.countCells()
+		}
 	})
 	if err != nil {
 		return err
@@ -153,6 +166,9 @@ func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
 	if err := p.addMissing(txn, missing.cells); err != nil {
 		return err
 	}
+	if theirs.isEmpty() && p.cells != stored { // the receiver may drop the cells that a full delta lacks
+		return s.condemn(txn, errIncompleteIndex)
+	}
 	if p.index == 0 && len(p.part) == 0 && len(missing.heads) == 0 {
 		return nil
 	}
@@ -161,11 +177,13 @@ func (s *Store) sendCells(txn Snapshot, theirs vectorSummary, p *packer) error {
 
 // packer builds the parts of a delta. Cells of one transaction share a part, so that they become visible together.
 type packer struct {
-	yield func([]byte, error) bool
-	proof []byte
-	limit int // maximum bytes of a part that holds several transactions
-	id    [8]byte
-	index uint64
+	yield  func([]byte, error) bool
+	intact func() error // called before each part is sent; nil: the caller checks the store
+	proof  []byte
+	limit  int // maximum bytes of a part that holds several transactions
+	id     [8]byte
+	index  uint64
+	cells  uint64 // added by addMissing
 
 	part, transaction         []PlacedCell // cells of finished transactions, and of the current one
 	partSize, transactionSize int
@@ -175,6 +193,7 @@ type packer struct {
 func (p *packer) addMissing(txn Snapshot, firsts []dot) error {
 	var packErr error
 	err := eachDotFrom(txn, firsts, func(r Ref, _ *Entity, c *Cell) bool {
+		p.cells++
 		packErr = p.add(r, c)
 		return packErr == nil
 	})
@@ -271,6 +290,11 @@ func (w *wirePart) heads() (to, purged Vector, err error) {
 }
 
 func (p *packer) send(w wirePart) error {
+	if p.intact != nil {
+		if err := p.intact(); err != nil {
+			return err
+		}
+	}
 	w.Delta, w.Index, w.Cells, w.Proof = binary.BigEndian.Uint64(p.id[:]), p.index, encodePlaced(p.part), p.proof
 	b, err := Encoder.Marshal(w)
 	if err != nil {

@@ -99,22 +99,10 @@ func EachDot(txn Snapshot, writer []byte, v Vector, fn func(r Ref, e *Entity, c 
 // eachDotFrom is like EachDot for the given writes and the later writes of their replicas. It does not visit other
 // replicas.
 func eachDotFrom(txn Snapshot, firsts []dot, fn func(r Ref, e *Entity, c *Cell) bool) error {
-	if len(firsts) == 0 {
-		return nil
-	}
-	it := txn.NewIterator(Prefixed([]byte{AtDot}))
-	defer it.Close()
 	reader := dotReader{txn: txn}
 	for _, first := range firsts {
-		prefix := KeyAt(AtDot, first.replica[:])
-		for it.Seek(first.key(AtDot, "")); it.ValidForPrefix(prefix); it.Next() {
-			a, seq, r, ok := CutDot(it.Item().Key())
-			if !ok {
-				continue
-			}
-			if more, err := reader.each(dot{a, seq}, r, fn); !more {
-				return err
-			}
+		if more, err := reader.eachFrom(first, fn); !more {
+			return err
 		}
 	}
 	return nil
@@ -125,6 +113,22 @@ type dotReader struct {
 	txn    Snapshot
 	last   Ref
 	entity *Entity // of last; successive writes often change one entity
+}
+
+// eachFrom is like each for a write and the later writes of its replica.
+func (d *dotReader) eachFrom(first dot, fn func(r Ref, e *Entity, c *Cell) bool) (more bool, err error) {
+	it := d.txn.NewIterator(Prefixed(KeyAt(AtDot, first.replica[:])))
+	defer it.Close()
+	for it.Seek(first.key(AtDot, "")); it.Valid(); it.Next() {
+		a, seq, r, ok := CutDot(it.Item().Key())
+		if !ok {
+			continue
+		}
+		if more, err := d.each(dot{a, seq}, r, fn); !more {
+			return false, err
+		}
+	}
+	return true, nil
 }
 
 // each calls fn with the cells of one write and entity. The result more is false after an error, and if fn has returned

@@ -2,13 +2,14 @@ package crdt
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 
 	"github.com/dgraph-io/badger/v4"
+
+	"gatemesh/cluster/disk"
 )
 
 // Key layout in Badger. All numbers are big-endian. The caller may use keys with other first bytes, and keys with the
@@ -35,8 +36,9 @@ const (
 var (
 	MetaFormat       = []byte("mformat")
 	MetaCeiling      = []byte("mceiling")
-	MetaDates        = []byte("mdates") // see date.go
-	MetaStateHash    = []byte("mprint") // XOR of all cell hashes
+	MetaDates        = []byte("mdates")    // see date.go
+	MetaStateHash    = []byte("mprint")    // XOR of all cell hashes
+	MetaChecksum     = []byte("mchecksum") // see verify.go
 	MetaConflicts    = []byte("mconflicts")
 	MetaEpochs       = []byte("mepochs") // see chain.go
 	MetaEpochSummary = []byte("msummary")
@@ -61,28 +63,16 @@ type Reader interface {
 }
 
 // Snapshot reads a committed state.
-type Snapshot struct{ txn *badger.Txn }
+type Snapshot struct{ txn *disk.Txn }
 
 // Version returns Badger's number of the last commit that s contains.
-func (s Snapshot) Version() uint64 { return s.txn.ReadTs() }
+func (s Snapshot) Version() uint64 { return s.txn.Version() }
 
-// NewIterator returns an iterator over the keys of s. The caller closes the iterator.
-func (s Snapshot) NewIterator(o badger.IteratorOptions) *badger.Iterator { return s.txn.NewIterator(o) }
+// NewIterator returns an iterator over the keys of s. The caller closes the iterator. An iterator that meets damage
+// ends early, and then the view or the transaction fails.
+func (s Snapshot) NewIterator(o badger.IteratorOptions) *disk.Iterator { return s.txn.NewIterator(o) }
 
-func (s Snapshot) Get(key []byte) ([]byte, error) {
-	item, err := s.txn.Get(key)
-	if errors.Is(err, badger.ErrKeyNotFound) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, fmt.Errorf("read store: %w", err)
-	}
-	b, err := item.ValueCopy(nil)
-	if err != nil {
-		return nil, fmt.Errorf("read store: %w", err)
-	}
-	return b, nil
-}
+func (s Snapshot) Get(key []byte) ([]byte, error) { return s.txn.Get(key) }
 
 // ReadEntity returns an entity, an empty one if it does not exist.
 func ReadEntity(r Reader, at Ref) (*Entity, error) {

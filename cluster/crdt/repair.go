@@ -8,7 +8,7 @@ import (
 	"fmt"
 )
 
-// Anti-entropy repair. Replicas with equal vectors must have equal cells, unless a disk or this code is broken. The
+// Anti-entropy repair. Replicas with equal vectors must have equal cells, unless this code is broken. The
 // replicas compare the hashes of 256 buckets, and exchange the cells of those that differ. A cell that only one replica
 // has is restored on the other: repair never deletes data.
 
@@ -30,19 +30,18 @@ func (r Ref) bucket() byte { return sha256.Sum256([]byte(r))[0] }
 // ErrNeedsFullSync says that this replica's data is too old to compare with others.
 var ErrNeedsFullSync = errors.New("replica is waiting for a full sync")
 
-// BucketHashes computes the hashes from all cells on the disk.
+// BucketHashes computes the hashes from all cells on the disk, and checks them against the state hash. So a repair
+// neither begins at a damaged store, nor takes cells from one: the error is then a *disk.DamagedError.
 func (s *Store) BucketHashes() (b BucketHashes, err error) {
 	if s.fullSync.isRequested() {
 		return b, ErrNeedsFullSync
 	}
 	err = s.View(func(txn Snapshot) error {
-		return EachEntity(txn, nil, func(r Ref, e *Entity) error {
-			for i := range e.Cells {
-				b[r.bucket()] ^= e.Cells[i].Hash(r)
-			}
-			return nil
-		})
+		return s.verifyCells(txn, func(r Ref, hash uint64) { b[r.bucket()] ^= hash })
 	})
+	if err == nil {
+		err = s.Damage()
+	}
 	return b, err
 }
 
@@ -91,6 +90,9 @@ func (s *Store) RepairPage(buckets, after []byte) (part, upTo []byte, err error)
 		upTo = nil
 		return nil
 	})
+	if err == nil {
+		err = s.Damage()
+	}
 	if err == nil {
 		err = p.send(wirePart{})
 	}

@@ -145,6 +145,14 @@ func (table runTable) with(heads map[ReplicaID]Head) runTable {
 	return table
 }
 
+// countCells returns the number of stored cells.
+func (table runTable) countCells() (n uint64) {
+	for i := range table {
+		n += table[i].Cells
+	}
+	return n
+}
+
 // vector returns the version vector.
 func (table runTable) vector() Vector {
 	v := make(Vector, len(table))

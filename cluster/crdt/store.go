@@ -16,8 +16,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dgraph-io/badger/v4"
-
 	"gatemesh/cluster/disk"
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
@@ -152,7 +150,11 @@ func Open(cfg Config, schema Schema) (*Store, error) {
 		closing: make(chan struct{}), stopped: make(chan struct{}),
 	}
 	s.unsaved.changed = make(chan struct{}, 1)
-	if err := s.load(cfg.Now, cfg.Monotonic); err != nil {
+	err = s.verifyAtOpen()
+	if err == nil {
+		err = s.load(cfg.Now, cfg.Monotonic)
+	}
+	if err != nil {
 		_ = volume.Close(db, cfg.Dir)
 		return nil, err
 	}
@@ -213,8 +215,7 @@ func (s *Store) needsGreaterIncarnation() bool {
 func (s *Store) load(now, monotonic func() time.Time) error {
 	var found, ceiling uint64
 	var dates []byte
-	err := s.db.View(func(stored *badger.Txn) error { // not s.read: the schema must not see another format
-		txn := Snapshot{stored}
+	err := s.readRaw(func(txn Snapshot) error {
 		for key, to := range map[string]*uint64{
 			string(MetaFormat): &found, string(MetaCeiling): &ceiling,
 			string(MetaStateHash): &s.stateHash, string(MetaConflicts): &s.conflicts,
@@ -384,8 +385,8 @@ func (s *Store) NotifyChanged() { loop.Wake(s.changed) }
 // Replica returns the ID under which this store writes.
 func (s *Store) Replica() ReplicaID { return *s.replica.Load() }
 
-// DiskRefusal returns the *disk.ReadOnlyError or *disk.FaultError with which a write would fail now, or nil if the disk
-// works and has room.
+// DiskRefusal returns the *disk.ReadOnlyError, *disk.FaultError or *disk.DamagedError with which a write would fail
+// now, or nil.
 func (s *Store) DiskRefusal() error { return s.volume.Refusal() }
 
 // DiskHealth tells whether the disk hangs or has failed.

@@ -25,6 +25,7 @@ type Tx struct {
 	refs     map[Ref]struct{}     // changed entities
 	heads    map[ReplicaID]txHead // heads read so far; finish writes the changed ones
 	hashes   uint64               // XOR of the hashes of added and removed cells
+	checksum uint64               // XOR of the checksums of the entities' old and new values
 	losses   []PlacedCell         // writes that lost to concurrent ones
 	applied  func()               // see OnApplied; may be nil
 
@@ -55,6 +56,7 @@ func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error
 	t.group, t.Time, t.stampLimit = earlier, now, stampLimit(now)
 	t.dry = true
 	t.SetNumber(MetaStateHash, 0) // counts towards the size
+	t.SetNumber(MetaChecksum, 0)
 	if err := run(t); err != nil {
 		return err
 	}
@@ -212,7 +214,7 @@ func (t *Tx) head(a ReplicaID) (Head, error) {
 
 func (t *Tx) SetHead(a ReplicaID, h Head) { t.heads[a] = txHead{h, true} }
 
-// storeAccounts writes the heads and the state hash.
+// storeAccounts writes the heads, the state hash and the checksum.
 func (t *Tx) storeAccounts() error {
 	changed := false
 	for a, h := range t.heads {
@@ -231,8 +233,15 @@ func (t *Tx) storeAccounts() error {
 	if t.hashes == 0 {
 		return nil
 	}
-	sum, err := ReadNumber(t, MetaStateHash)
-	t.SetNumber(MetaStateHash, sum^t.hashes)
+	if err := t.xorNumber(MetaStateHash, t.hashes); err != nil {
+		return err
+	}
+	return t.xorNumber(MetaChecksum, t.hashes^t.checksum)
+}
+
+func (t *Tx) xorNumber(key []byte, n uint64) error {
+	was, err := ReadNumber(t, key)
+	t.SetNumber(key, was^n)
 	return err
 }
 
@@ -417,6 +426,9 @@ func (t *Tx) store(r Ref) error {
 		b = e.Encode()
 	}
 	t.mine[string(AtEntity)+string(r)] = b
+	if !t.dry {
+		t.checksum ^= EntityChecksum(r, t.before[r].Encode()) ^ EntityChecksum(r, b)
+	}
 	return nil
 }
 

@@ -103,7 +103,7 @@ func (p *pipeline) giveUp() {
 	}
 	p.undo = Overlay{}
 	for k := range p.committing.writes {
-		value, err := Snapshot{p.base.Txn}.Get([]byte(k))
+		value, err := p.base.Get([]byte(k))
 		if err != nil {
 			_ = p.store.volume.Fail(err) // nothing may be written on top of a commit that cannot be undone
 			break

@@ -2,7 +2,7 @@
 //
 // Badger does not report every damaged file, or a lack of space, as an error. Open therefore checks the files and the
 // volume first. A Volume then reports when to stop writing, early enough to leave space for Badger's background writes.
-// Its Health reports a disk that hangs or has failed.
+// Its Health reports a disk that hangs or has failed, and a [Txn] checks the files that it reads.
 package disk
 
 import (
@@ -48,18 +48,9 @@ func Open(cfg Config) (*DB, *Volume, error) {
 	}
 	v := newVolume(cfg)
 	had := v.ballast()
-	if unlock, ok := lockDir(dir); ok { // if another process has the lock, Badger reports that
-		err := verify(dir)
-		if err == nil {
-			err = v.freeForOpen()
-		}
-		if err == nil {
-			removeEmptyLogs(dir)
-		}
-		unlock()
-		if err != nil {
-			return nil, nil, err
-		}
+	tables, err := prepare(dir, v)
+	if err != nil {
+		return nil, nil, err
 	}
 	o := options(dir, cfg.Log)
 	if cfg.SmallBuffers && strconv.IntSize == 64 { // see options for 32 bits
@@ -67,18 +58,41 @@ func Open(cfg Config) (*DB, *Volume, error) {
 	}
 	if listedNewTables(dir) >= overdueTables {
 		o = o.WithNumCompactors(2) // our compactor starts only after Badger's Open
+		closeTables(tables)        // they are about to be deleted
+		tables = nil
 	}
 	db, err := openBadger(o)
 	v.restoreBallast(had)
 	if err != nil {
+		closeTables(tables)
 		if strings.Contains(err.Error(), "Another process is using this Badger database") {
 			return nil, nil, &InUseError{Dir: dir, PID: lockOwner(dir)}
 		}
 		return nil, nil, damageError(dir, err)
 	}
-	v.compactor = startCompactor(db, v.spare, cfg.Log)
+	v.guard = newGuard(db, dir, tables, cfg.Log)
+	v.compactor = startCompactor(db, v.guard, v.spare, cfg.Log)
 	_ = v.Check() // sets the read-only state; later writes report the error
 	return newDB(db), v, nil
+}
+
+// prepare verifies the files in dir, and makes room for opening them. It returns the tables, which the caller must close.
+func prepare(dir string, v *Volume) ([]listedTable, error) {
+	unlock, ok := lockDir(dir)
+	if !ok { // if another process has the lock, Badger reports that
+		return nil, nil
+	}
+	defer unlock()
+	tables, err := verify(dir)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.freeForOpen(); err != nil {
+		closeTables(tables)
+		return nil, err
+	}
+	removeEmptyLogs(dir)
+	return tables, nil
 }
 
 // listedNewTables returns how many tables of level 0 the manifest lists; 0 if it cannot be read.
@@ -86,12 +100,7 @@ func listedNewTables(dir string) (n int) {
 	if dir == "" {
 		return 0
 	}
-	f, err := os.Open(filepath.Join(dir, badger.ManifestFilename))
-	if err != nil {
-		return 0
-	}
-	defer f.Close()
-	if m, _, err := badger.ReplayManifestFile(f, 0, badger.DefaultOptions(dir)); err == nil && len(m.Levels) > 0 {
+	if m, err := readManifest(dir); err == nil && len(m.Levels) > 0 {
 		n = len(m.Levels[0].Tables)
 	}
 	return n
@@ -111,11 +120,8 @@ func openBadger(o badger.Options) (db *badger.DB, err error) {
 func damageError(dir string, err error) error {
 	e := &DamageError{Dir: dir, Err: err}
 	var path *fs.PathError
-	switch {
-	case errors.As(err, &path):
+	if errors.As(err, &path) {
 		e.File = filepath.Base(path.Path)
-	case strings.Contains(err.Error(), "key registry"), strings.Contains(err.Error(), "sanity text"):
-		e.File = badger.KeyRegistryFileName
 	}
 	return e
 }
@@ -143,6 +149,7 @@ func (v *Volume) Close(db *DB, dir string) error {
 }
 
 func (v *Volume) close(db *DB, dir string) error {
+	v.guard.pause(true)
 	if f := v.Fault(); f != nil && !v.Works() {
 		return f
 	}
@@ -260,21 +267,3 @@ func (e *ReadOnlyError) Unwrap() error {
 
 // Temporary reports that the same write can succeed later.
 func (e *ReadOnlyError) Temporary() bool { return true }
-
-// DamageError says that a store cannot be opened because a file is damaged or the directory is not usable. Nothing was
-// changed.
-type DamageError struct {
-	Dir  string
-	File string // in Dir; "" if unknown
-	Err  error
-}
-
-func (e *DamageError) Error() string {
-	why := strings.Join(strings.Fields(e.Err.Error()), " ") // Badger's errors span several lines
-	if e.File == "" {
-		return fmt.Sprintf("open store %s: %s", e.Dir, why)
-	}
-	return fmt.Sprintf("open store %s: file %s: %s", e.Dir, e.File, why)
-}
-
-func (e *DamageError) Unwrap() error { return e.Err }

@@ -39,13 +39,13 @@ const (
 
 // Room is the free space of a store's volume.
 type Room struct {
-	ReadOnly bool   // writes are refused, for lack of space or because of a fault
+	ReadOnly bool   // writes are refused, for lack of space or because of a fault or damage
 	Free     uint64 // bytes; 0 if unknown
 	Needed   uint64 // free bytes required before writes are accepted again
 }
 
-// Volume monitors the free space for a store's directory. Room, Refusal, ReadOnly and the methods of Health are safe
-// for concurrent use; the other methods are not.
+// Volume monitors the free space for a store's directory. Check, CheckLog, NextCheck, GrowBallast and Close are for one
+// goroutine; the other methods are safe for concurrent use.
 type Volume struct {
 	*Health
 	// empty if the store is in memory or cannot be measured; such a volume never counts as full
@@ -55,6 +55,7 @@ type Volume struct {
 	minFree, resumeFree uint64
 	ballastSize         uint64
 	compactor           *compactor
+	guard               *guard
 
 	free, needed atomic.Uint64 // see Room
 	readOnly     atomic.Bool
@@ -96,6 +97,9 @@ func nextReadOnly(was bool, free, minFree, resumeFree uint64) bool {
 func (v *Volume) Check() error {
 	if f := v.Fault(); f != nil {
 		return f
+	}
+	if err := v.Damage(); err != nil {
+		return err
 	}
 	defer v.watch()() // a network file system asks its server
 	err := v.checkSpace()
@@ -151,12 +155,16 @@ func (v *Volume) spare() uint64 {
 }
 
 // ReadOnly reports whether Refusal returns an error.
-func (v *Volume) ReadOnly() bool { return v.readOnly.Load() || v.Fault() != nil }
+func (v *Volume) ReadOnly() bool { return v.Refusal() != nil }
 
-// Refusal returns the *FaultError, or the *ReadOnlyError of the last Check, or nil if writes are accepted.
+// Refusal returns the *FaultError, the *DamagedError, or the *ReadOnlyError of the last Check, or nil if writes are
+// accepted.
 func (v *Volume) Refusal() error {
 	if f := v.Fault(); f != nil {
 		return f
+	}
+	if err := v.Damage(); err != nil {
+		return err
 	}
 	if !v.readOnly.Load() {
 		return nil
@@ -292,15 +300,22 @@ const (
 // compactor compacts Badger's tables on demand. It replaces Badger's own compactors, which poll 40 times a second.
 type compactor struct {
 	db    *badger.DB
+	guard *guard
 	spare func() uint64 // disk space that a compaction may use, in bytes
 	due   chan struct{} // capacity 1
 	stop  func()        // stops the compactor, and waits for a running compaction to end
 }
 
-func startCompactor(db *badger.DB, spare func() uint64, log *slog.Logger) *compactor {
+func startCompactor(db *badger.DB, files *guard, spare func() uint64, log *slog.Logger) *compactor {
 	var g errgroup.Group
 	ctx, cancel := context.WithCancel(context.Background())
-	c := &compactor{db: db, spare: spare, due: make(chan struct{}, 1), stop: func() { cancel(); _ = g.Wait() }}
+	c := &compactor{
+		db:    db,
+		guard: files,
+		spare: spare,
+		due:   make(chan struct{}, 1),
+		stop:  func() { cancel(); _ = g.Wait() },
+	}
 	g.Go(func() error { c.run(ctx, log); return nil })
 	return c
 }
@@ -336,12 +351,7 @@ func compactionDue(newTables int, compacted, spare uint64) bool {
 func (c *compactor) newTables() int { return c.db.Levels()[0].NumTables }
 
 // room returns the worst-case disk space for a compaction, which may rewrite all tables before it removes the old ones.
-func (c *compactor) room() (bytes uint64) {
-	for _, t := range c.db.Tables() {
-		bytes += uint64(max(t.UncompressedSize, t.OnDiskSize))
-	}
-	return bytes
-}
+func (c *compactor) room() (bytes uint64) { return uint64(sizesOf(c.db.Levels()).bytes) }
 
 // awaitEndOfBurst postpones a compaction while logs fill in quick succession, as when a gateway joins a large cluster.
 // A compaction rewrites all tables, and begins again for each table that has been added meanwhile. The wait ends early
@@ -370,7 +380,7 @@ func (c *compactor) awaitEndOfBurst(ctx context.Context) bool {
 // the garbage of the preceding writes to the operating system.
 func (c *compactor) compact() error {
 	debug.FreeOSMemory()
-	return c.db.Flatten(1)
+	return c.guard.compact(func() error { return c.db.Flatten(1) })
 }
 
 func (c *compactor) run(ctx context.Context, log *slog.Logger) {
@@ -390,7 +400,7 @@ func (c *compactor) run(ctx context.Context, log *slog.Logger) {
 		}
 		if c.room() > c.spare() {
 			due, again = nil, time.After(compactRetry)
-		} else if err := c.compact(); err != nil {
+		} else if err := c.compact(); err != nil && !errors.Is(err, ErrReadOnly) { // the guard logs damage
 			log.Warn("cannot compact the store; will retry", "err", err)
 			due, again = nil, time.After(compactRetry)
 		}

@@ -5,38 +5,85 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"io"
 	"io/fs"
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/dgraph-io/badger/v4"
 	badgeroptions "github.com/dgraph-io/badger/v4/options"
 	badgertable "github.com/dgraph-io/badger/v4/table"
+	"github.com/dgraph-io/badger/v4/y"
 	"github.com/dgraph-io/ristretto/v2/z"
 )
 
-// verify checks Badger's files before Badger opens them, since Badger does not report all damage as an error. It
-// changes nothing. The error is a *DamageError. The caller must hold the directory lock.
-func verify(dir string) error {
+// verify checks Badger's files before Badger opens them, since Badger does not report all damage as an error, and does
+// not free everything if it fails. It changes nothing, and returns the tables, which the caller must close. The error
+// is a *DamageError. The caller must hold the directory lock.
+func verify(dir string) ([]listedTable, error) {
 	if err := verifyFiles(dir); err != nil {
-		return err
+		return nil, err
 	}
-	if err := verifyTables(dir); err != nil {
-		return err
+	if _, err := badger.OpenKeyRegistry(badger.KeyRegistryOptions{Dir: dir, ReadOnly: true}); err != nil {
+		return nil, &DamageError{Dir: dir, File: badger.KeyRegistryFileName, Err: err}
 	}
-	logs, err := filepath.Glob(filepath.Join(dir, "*.mem"))
+	if err := verifyLogs(dir); err != nil {
+		return nil, err
+	}
+	return verifyTables(dir)
+}
+
+// verifyLogs checks the logs, and the headers of the value logs, which hold no data here.
+func verifyLogs(dir string) error {
+	files, err := os.ReadDir(dir)
 	if err != nil {
-		return nil // dir is not a valid glob pattern; leave the checks to Badger
+		return &DamageError{Dir: dir, Err: err}
 	}
-	for _, path := range logs {
-		b, err := os.ReadFile(path)
+	for _, file := range files {
+		switch path := filepath.Join(dir, file.Name()); filepath.Ext(path) {
+		case ".vlog":
+			err = verifyLogHeader(path)
+		case ".mem":
+			err = verifyLogFile(path)
+		}
 		if err != nil {
-			return &DamageError{Dir: dir, File: filepath.Base(path), Err: err}
+			return &DamageError{Dir: dir, File: file.Name(), Err: err}
 		}
-		if at, ok := verifyLog(b); !ok {
-			return &DamageError{Dir: dir, File: filepath.Base(path), Err: fmt.Errorf("damaged at byte %d", at)}
-		}
+	}
+	return nil
+}
+
+// verifyLogHeader checks that a log is empty or has a header, which begins with the ID of its encryption key: zero.
+func verifyLogHeader(path string) error {
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	var header [logHeader]byte
+	switch _, err := io.ReadFull(f, header[:]); {
+	case err == io.EOF: // see removeEmptyLogs
+		return nil
+	case err != nil:
+		return err
+	case binary.BigEndian.Uint64(header[:]) != 0:
+		return errors.New("damaged header")
+	}
+	return nil
+}
+
+func verifyLogFile(path string) error {
+	if err := verifyLogHeader(path); err != nil {
+		return err
+	}
+	b, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	if at, ok := verifyLog(b); !ok {
+		return fmt.Errorf("damaged at byte %d", at)
 	}
 	return nil
 }
@@ -60,33 +107,40 @@ func verifyFiles(dir string) error {
 	return nil
 }
 
-// verifyTables checks every block of the tables that the manifest lists.
-func verifyTables(dir string) error {
+// readManifest reads the manifest of the database in dir.
+func readManifest(dir string) (badger.Manifest, error) {
 	f, err := os.Open(filepath.Join(dir, badger.ManifestFilename))
-	if errors.Is(err, fs.ErrNotExist) {
-		return verifyEmpty(dir)
-	}
 	if err != nil {
-		return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
+		return badger.Manifest{}, err
 	}
 	defer f.Close()
-	m, end, err := badger.ReplayManifestFile(f, 0, badger.DefaultOptions(dir))
+	m, _, err := badger.ReplayManifestFile(f, 0, badger.DefaultOptions(dir))
+	return m, err
+}
+
+// verifyTables opens the tables that the manifest lists, and checks that the manifest lacks no table.
+func verifyTables(dir string) (tables []listedTable, err error) {
+	m, err := readManifest(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, verifyEmpty(dir)
+	}
 	if err != nil {
-		return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
+		return nil, &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 	}
-	if info, err := f.Stat(); err == nil && info.Size() > end {
-		if file := unlistedTable(dir, m); file != "" {
-			err := fmt.Errorf("truncated at byte %d: it does not list %s, which holds the only copy of some data",
-				end, file)
-			return &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
+	for id := range m.Tables {
+		t, err := openTable(badgertable.NewFilename(id, dir))
+		if err != nil {
+			closeTables(tables)
+			return nil, &DamageError{Dir: dir, File: badgertable.IDToFilename(id), Err: err}
 		}
+		tables = append(tables, listedTable{id, t})
 	}
-	for id, t := range m.Tables {
-		if err := verifyTable(badgertable.NewFilename(id, dir), t.Compression); err != nil {
-			return &DamageError{Dir: dir, File: badgertable.IDToFilename(id), Err: err}
-		}
+	if file := unlistedTable(dir, m); file != "" {
+		closeTables(tables)
+		err := fmt.Errorf("does not list %s, which holds the only copy of some data", file)
+		return nil, &DamageError{Dir: dir, File: badger.ManifestFilename, Err: err}
 	}
-	return nil
+	return tables, nil
 }
 
 // verifyEmpty fails if there are tables but no manifest: Badger would start empty and delete them.
@@ -105,8 +159,21 @@ func verifyEmpty(dir string) error {
 // A crash between writing a table and updating the manifest also leaves an unlisted table. That is harmless, because
 // the table's data exists elsewhere. The table's highest entry version tells the cases apart. If a compaction wrote the
 // table, that version does not exceed the highest version in the listed tables. If a flush of the log wrote it, that
-// version is at least the first version in the log.
+// version is at least the first version in the log. A table that is older than a listed table is the input of a
+// compaction, and was about to be deleted.
 func unlistedTable(dir string, m badger.Manifest) string {
+	var newest uint64
+	for id := range m.Tables {
+		newest = max(newest, id)
+	}
+	tables, _ := filepath.Glob(filepath.Join(dir, "*.sst"))
+	tables = slices.DeleteFunc(tables, func(path string) bool {
+		id, ok := badgertable.ParseFileID(path)
+		return !ok || id <= newest
+	})
+	if len(tables) == 0 {
+		return ""
+	}
 	var named uint64
 	for id, t := range m.Tables {
 		if v, err := lastVersion(badgertable.NewFilename(id, dir), t.Compression); err == nil {
@@ -114,12 +181,7 @@ func unlistedTable(dir string, m badger.Manifest) string {
 		}
 	}
 	logged := firstLogged(dir)
-	tables, _ := filepath.Glob(filepath.Join(dir, "*.sst"))
 	for _, path := range tables {
-		id, ok := badgertable.ParseFileID(path)
-		if _, is := m.Tables[id]; !ok || is {
-			continue
-		}
 		// A table that cannot be opened was never completed.
 		if v, err := lastVersion(path, badgeroptions.None); err == nil && v > named && v < logged {
 			return filepath.Base(path)
@@ -153,50 +215,34 @@ func firstLogged(dir string) uint64 {
 	return first
 }
 
-// verifyTable checks every block of a table.
-func verifyTable(path string, c badgeroptions.CompressionType) error {
-	return withTable(path, c, (*badgertable.Table).VerifyChecksum)
+// verifyTable checks every block of a table, and returns the table's greatest key.
+func verifyTable(path string, c badgeroptions.CompressionType) (last []byte, err error) {
+	err = withTable(path, c, func(t *badgertable.Table) error {
+		last = y.ParseKey(t.Biggest())
+		return t.VerifyChecksum()
+	})
+	return last, err
 }
 
 var errDamagedTable = errors.New("damaged or incomplete")
 
-// footerFits reports whether a table is long enough for its last two parts, the index and the index's checksum. Each
-// part is followed by its length, in four bytes.
-func footerFits(table []byte) bool {
-	for range 2 {
-		end := len(table) - 4
-		if end < 0 {
-			return false
-		}
-		size := binary.BigEndian.Uint32(table[end:])
-		if uint64(size) > uint64(end) {
-			return false
-		}
-		table = table[:end-int(size)]
-	}
-	return true
-}
-
 // withTable opens a table and calls fn with it. It converts a panic to an error.
-func withTable(path string, c badgeroptions.CompressionType, fn func(*badgertable.Table) error) (err error) {
+func withTable(path string, c badgeroptions.CompressionType, fn func(*badgertable.Table) error) error {
 	f, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	if err != nil {
 		return err
 	}
 	defer f.Close(-1)
-	if !footerFits(f.Data) {
-		return errDamagedTable
-	}
-	defer func() {
-		if p := recover(); p != nil {
-			err = errDamagedTable
+	return catch(func() error {
+		if _, ok := cutIndex(f.Data); !ok {
+			return errDamagedTable
 		}
-	}()
-	t, err := badgertable.OpenTable(f, badgertable.Options{ReadOnly: true, BlockSize: 4 << 10, Compression: c})
-	if err != nil {
-		return err
-	}
-	return fn(t)
+		t, err := badgertable.OpenTable(f, badgertable.Options{ReadOnly: true, BlockSize: 4 << 10, Compression: c})
+		if err != nil {
+			return err
+		}
+		return fn(t)
+	})
 }
 
 // Layout of a log of Badger: a header, then entries, then zeros.

@@ -41,7 +41,7 @@ const (
 
 // storeState is what the standing depends on at this gateway.
 type storeState struct {
-	faulty   bool // the disk hangs or has failed
+	faulty   bool // the disk hangs or has failed, or the store is damaged
 	unsaved  bool // changes of other gateways are only in memory
 	outdated bool // changes of other gateways were refused
 }
@@ -84,7 +84,7 @@ func (m *Monitor) followStanding(ctx context.Context) {
 			m.catchUp(ctx)
 		}
 		state := storeState{
-			faulty:   health.Fault() != nil,
+			faulty:   health.Fault() != nil || store.Damage() != nil,
 			unsaved:  store.HasUnsavedChanges(),
 			outdated: store.Outdated(),
 		}

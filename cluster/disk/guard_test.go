@@ -1,0 +1,94 @@
+package disk
+
+import (
+	"errors"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	"github.com/dgraph-io/badger/v4"
+)
+
+// withTables opens a database on disk, and writes several tables.
+func withTables(t *testing.T) (*DB, *Volume, string) {
+	t.Helper()
+	dir := t.TempDir()
+	db, v, err := Open(Config{Dir: dir, Log: slog.Default(), SmallBuffers: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = v.Close(db, dir) })
+	v.compactor.stop()
+	write(t, db, v, maxNewTables+3)
+	return db, v, dir
+}
+
+// A compaction would give damaged blocks new checksums.
+func TestDamagedTablesAreNotCompacted(t *testing.T) {
+	_, v, dir := withTables(t)
+	if err := v.Verify(); err != nil {
+		t.Fatal(err)
+	}
+	path := filepath.Join(dir, "000001.sst")
+	f, err := os.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = f.WriteAt([]byte{1}, 1000)
+	if err := errors.Join(err, f.Close()); err != nil {
+		t.Fatal(err)
+	}
+	if _, ok := errors.AsType[*DamagedError](v.compactor.compact()); !ok {
+		t.Error("the compaction has not noticed the damage")
+	}
+	if _, err := os.Stat(path); err != nil {
+		t.Error("the damaged table is gone")
+	}
+}
+
+// Tables and logs that Badger itself deletes are no damage.
+func TestCompactionIsNoDamage(t *testing.T) {
+	db, v, _ := withTables(t)
+	done := make(chan struct{})
+	var readers sync.WaitGroup
+	readers.Go(func() {
+		for {
+			txn := v.Checked(db.Begin(false))
+			value, _ := txn.Get([]byte{'k', 1})
+			it := txn.NewIterator(badger.IteratorOptions{Prefix: []byte{'k', 2}})
+			it.Rewind()
+			found := it.Valid() && value != nil
+			it.Close()
+			err := txn.Err()
+			txn.Close()
+			if err != nil || !found {
+				t.Errorf("found %v, error %v", found, err)
+				return
+			}
+			select {
+			case <-done:
+				return
+			default:
+			}
+		}
+	})
+	for range 2 {
+		if err := errors.Join(v.compactor.compact(), v.Verify()); err != nil {
+			t.Error(err)
+		}
+		write(t, db, v, maxNewTables+2)
+		v.CheckLog()
+	}
+	close(done)
+	readers.Wait()
+	if err := v.Damage(); err != nil {
+		t.Error(err)
+	}
+	select {
+	case <-v.Suspect():
+	default:
+		t.Error("the compactions have asked for no verification")
+	}
+}
