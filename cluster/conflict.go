@@ -36,6 +36,8 @@ const (
 	SameKey     Reason = "same key"    // several devices have one key, which is refused; see ErrSharedKey
 	// the gateway that issued a renewal lacked this write, which may be forged; see dropped.go
 	Dropped Reason = "dropped"
+	// a gateway has replaced its damaged store, whose last changes may be lost; see replaced_store.go
+	StoreReplaced Reason = "store replaced"
 )
 
 // Conflict describes a write that is not in effect as written. Typically it was lost because two gateways each wrote
@@ -137,7 +139,11 @@ func readConflicts(txn snapshot, prefix string) (all []Conflict, err error) {
 	if err != nil {
 		return nil, err
 	}
-	return slices.Concat(all, names, lists, keys, dropped), nil
+	stores, err := replacedStores(txn)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Concat(all, names, lists, keys, dropped, stores), nil
 }
 
 // conflictOf describes the conflict between a lost write and the current entity. The result "shown" is false if the
@@ -260,6 +266,8 @@ func (s *Store) ResolveConflict(ctx context.Context, id string, other bool) (Con
 			return t.resolveSharedKey(c, other)
 		case c.Reason == Dropped:
 			return s.resolveDropped(t, c, other)
+		case c.Reason == StoreReplaced:
+			return t.dismissReplacedStore(c, other)
 		case c.entries != nil:
 			return t.resolveEntries(c, other)
 		}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/rand"
 	"crypto/sha256"
 	"maps"
@@ -216,6 +217,14 @@ func (s *Store) Suspended() (all []Admission) {
 		}
 	}
 	return all
+}
+
+// RemovedGateways returns the gateways that were removed and are not forgotten yet, the latest removal first.
+func (s *Store) RemovedGateways() []gateway.ID {
+	removed := s.config.Load().removed
+	return slices.SortedFunc(maps.Keys(removed), func(a, b gateway.ID) int {
+		return cmp.Or(removed[b].Compare(removed[a]), a.Compare(b))
+	})
 }
 
 // Exclusion is the reason for which a gateway is not a member.

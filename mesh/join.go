@@ -471,6 +471,8 @@ func (m *Mesh) acceptNewcomer(ctx context.Context, w *wire, n Newcomer) error {
 const (
 	CredentialKey   = "key"   // the cluster key; has no ID
 	CredentialToken = "token" // a join token; its ID is the encoded payload
+	// CredentialMember has no ID, and its secret is public. Config.Accept must take only a key that is a member's.
+	CredentialMember = "member"
 )
 
 // Credential is the secret with which a newcomer joins. Both sides prove that they know it.

@@ -28,8 +28,11 @@ import (
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.
 func (n *Node) open() (err error) {
+	if err := datadir.FinishReplacement(n.cfg.Data); err != nil {
+		return unwritable(err)
+	}
 	lost, err := checkData(&n.cfg)
-	if err != nil {
+	if err != nil && !(errors.Is(err, membership.ErrLostStore) && hasSource(n.cfg.Data)) {
 		return err
 	}
 	if err := checkOwner(n.cfg.Data, serviceUser); err != nil {
@@ -96,19 +99,27 @@ func checkData(cfg *Config) (datadir.Loss, error) {
 	const forget = "start once with --forget-eviction, which writes a new one"
 	dir := cfg.Data
 	lost, member, err := datadir.Check(dir)
+	_, keyIsRight := datadir.ReadRoster(dir)
+	var orDamaged string
+	if keyIsRight {
+		orDamaged = "; if no other version has run here, state.json is damaged: remove it, and " + forget
+	}
 	var path *fs.PathError
 	switch {
 	case errors.Is(err, datadir.ErrOlderBuild):
-		return 0, fault.Hintf("nothing was changed; move the directory away, or choose an empty one with --data",
+		return 0, fault.Hintf("nothing was changed; move the directory away, or choose an empty one with --data"+orDamaged,
 			"data directory %s was %w", dir, err)
 	case errors.Is(err, datadir.ErrNewerVersion):
-		return 0, fault.Hintf("use the gatemesh version that wrote it, or a newer one", "data directory %s: %w",
+		return 0, fault.Hintf("use the gatemesh version that wrote it, or a newer one"+orDamaged, "data directory %s: %w",
 			dir, err)
 	case errors.As(err, &path):
 		return 0, unwritable(err)
 	case err != nil:
 		return 0, fault.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget,
 			"data directory %s: %w", dir, err)
+	case lost&datadir.LostKey != 0 && cfg.Replace == "" && keyIsRight:
+		return 0, fault.Hintf("keep the store; put back a copy of that file, or remove the file and "+forget,
+			"data directory %s: state.json names another gateway than %s", dir, datadir.IdentityFile)
 	case lost&datadir.LostKey != 0 && cfg.Replace == "":
 		ref := "NAME"
 		if !member.IsZero() {
@@ -119,7 +130,7 @@ func checkData(cfg *Config) (datadir.Loss, error) {
 	case lost&datadir.LostState != 0 && !cfg.ForgetEviction: // the file may have recorded an eviction
 		return 0, fault.Hintf("keep the store; put back a copy of that file, or "+forget,
 			"data directory %s: state.json is missing", dir)
-	case lost&datadir.LostStore != 0 && cfg.Key == nil && cfg.Token == nil && cfg.Login == nil:
+	case lost&datadir.LostStore != 0 && !cfg.canJoin():
 		return 0, membership.ErrLostStore
 	}
 	return lost, nil
@@ -143,10 +154,7 @@ func (n *Node) openStore() (err error) {
 		return unwritable(err)
 	}
 	n.self = gateway.IDOf(n.key.Public().(ed25519.PublicKey))
-	n.store, err = cluster.Open(cluster.Config{
-		Dir: store, Node: n.self, Identity: n.key, Now: cfg.Now, Disk: cfg.Disk, ProbeDisk: cfg.ProbeDisk,
-		Log: n.log.With("component", "cluster"),
-	})
+	n.store, err = n.openOrStandIn(store)
 	if err != nil {
 		return n.explainStore(err)
 	}
@@ -177,9 +185,10 @@ func (n *Node) explainStore(err error) error {
 		return fault.Hintf("use the gatemesh version that wrote it, or a newer one", "%w", err)
 	case errors.Is(err, fs.ErrPermission):
 		return unwritable(err)
+	case errors.As(err, &damage) && damage.IsHostFailure():
+		return fault.Hintf("the store may be intact; correct that on this host, then start again", "%w", err)
 	case errors.As(err, &damage):
-		return fault.Hintf("nothing was changed; move "+filepath.Join(n.cfg.Data, datadir.StoreDir)+" away, then "+
-			membership.LostStoreHint, "%w", err)
+		return n.explainDamage(err)
 	case errors.As(err, &path):
 		return unwritable(err)
 	}

@@ -75,6 +75,9 @@ type Node struct {
 	store   *cluster.Store
 	closers []closer
 
+	damage *cluster.DamageError // set if store stands in for a damaged store; see damage.go
+	roster datadir.Roster       // as read at the start
+
 	events     *service.Events
 	history    *eventRecorder
 	peers      *peers.Tracker
@@ -169,6 +172,9 @@ func (n *Node) Close() error {
 	if errs == nil && n.membership != nil && errors.Is(n.membership.Outcome(), membership.ErrLeft) {
 		return n.dir.FinishReset() // no start may follow, and the reset has named the directory of the old data
 	}
+	if errs == nil && n.membership != nil {
+		return n.membership.FinishHealing()
+	}
 	return errors.Join(errs...)
 }
 
@@ -196,7 +202,8 @@ func (n *Node) Components() Components {
 // Run joins or creates a cluster and serves devices. When ctx ends, Run moves the devices to other gateways and returns
 // nil. If a component fails, Run returns its error. Run returns [ErrRestart] if the gateway must restart,
 // [membership.ErrReset] if it must restart in another cluster, and [membership.ErrStartAnew] if it must restart as a
-// new gateway. It returns [membership.ErrLeft] if the gateway has left its cluster permanently.
+// new gateway. It returns [membership.ErrLeft] if the gateway has left its cluster permanently, and
+// [membership.ErrHealed] if it must restart on the copy of its store that Close puts in place.
 func (n *Node) Run(ctx context.Context) error {
 	// The components outlive ctx, because they are needed to move the devices.
 	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))
@@ -328,12 +335,16 @@ func (n *Node) newMembership() {
 			Name: cfg.Name, Public: cfg.Public, Capacity: cfg.Capacity, Standby: cfg.Standby, Site: cfg.Site,
 		},
 		CheckPool: n.checkFirstPool, Peers: n.peers,
+		Damage:    n.damage,
+		Roster:    n.roster,
+		OpenStore: n.openStoreIn,
 		// These callbacks are not called before Run.
 		Authorize: func(
 			ctx context.Context, from netip.Addr, c api.Credentials, permitted func() error,
 		) (cluster.Parent, error) {
 			return n.access.AuthorizeJoin(ctx, from, c, permitted)
 		},
+		DamageChanged:   func() { n.problems.Wake() },
 		CheckParent:     func(p cluster.Parent) error { return n.access.CheckJoinToken(p) },
 		Starting:        func() bool { return n.sessions.Has(session.Starting) },
 		RoleChanged:     func() { n.sessions.Changed() },
@@ -402,6 +413,7 @@ func (n *Node) openProblems() {
 	n.problems = problem.New(problem.Config{
 		Self: n.self, Peers: n.peers, Log: n.log, Advice: n.cfg.FlagAdvice, Departed: n.store.Departed,
 	})
+	n.problems.Watch(problem.Gateway, n.membership.CheckStore)
 	n.doctor = doctor.New(doctor.Config{
 		Self: n.self, Problems: n.problems, Peers: n.peers, Store: n.store, Membership: n.membership,
 		Sessions: n.sessions, Virtual: n.virtual,

@@ -84,9 +84,10 @@ var ListAddresses = list[None, Address]("GET /v1/addresses", staff, "List the ad
 
 // Conflict is a pair of concurrent changes.
 type Conflict struct {
-	ID     string `json:"id"`     // the same at all gateways
-	Reason string `json:"reason"` // "overwritten", "deleted", "readdressed", "same name", "same key", "dropped"
-	Kind   string `json:"kind"`   // "device", "gateway" or "setting"
+	ID string `json:"id"` // the same at all gateways
+	// "overwritten", "deleted", "readdressed", "same name", "same key", "dropped", "store replaced"
+	Reason string `json:"reason"`
+	Kind   string `json:"kind"` // "device", "gateway" or "setting"
 	// a device's public key, a gateway's ID, a setting's name, or the name that several devices share
 	Object string       `json:"object"`
 	Name   string       `json:"name"`          // display name of Object

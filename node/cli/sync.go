@@ -115,7 +115,9 @@ func conflictsCommand() *cli.Command {
 			"Also listed: devices with the same name or key, and devices that got another address.\n" +
 			"All gateways list the same conflicts; the newest 1000 are kept.\n\n" +
 			"The reason \"dropped\" marks a change that the gateway of an eviction or of `key rotate all` lacked. The change is not in effect,\n" +
-			"and may be forged. It is kept until it is resolved, or until the gateway that made it sends it again.",
+			"and may be forged. It is kept until it is resolved, or until the gateway that made it sends it again.\n\n" +
+			"The reason \"store replaced\" says that a gateway has replaced its damaged store, and lost the changes that only it had.\n" +
+			"Resolving the entry dismisses it.",
 		Subcommands: []*cli.Command{
 			derive(api.ListConflicts, cli.Command{
 				Name: "list", Usage: "list conflicts (the default)",

@@ -136,7 +136,7 @@ func up(c *cli.Context) error {
 	return withAdvice(err, cfg.FlagAdvice)
 }
 
-// run runs a gateway, and restarts it after a reset or an import.
+// run runs a gateway, and restarts it after a reset, an import or the replacement of its store.
 func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 	var background sync.WaitGroup
 	defer background.Wait()
@@ -164,7 +164,7 @@ func run(ctx context.Context, cfg *node.Config, systemd *health.Systemd) error {
 		case errors.Is(err, membership.ErrLeft):
 			cfg.Log.Info("gateway stops", "reason", err)
 			return closed
-		case closed == nil && errors.Is(err, node.ErrRestart):
+		case closed == nil && (errors.Is(err, node.ErrRestart) || errors.Is(err, membership.ErrHealed)):
 			cfg.Log.Info("gateway restarts", "reason", err)
 			cfg.Import = nil
 			continue

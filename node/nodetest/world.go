@@ -44,7 +44,7 @@ type World struct {
 	logs  sync.Mutex // guards lines
 	lines []string
 
-	restarts sync.Map // *Gateway to func(): the gateways that have ended with membership.ErrNewID, for Wait
+	restarts sync.Map // *Gateway to func(): the gateways that Wait starts again; see mustRestart
 }
 
 // New returns an empty world. Call New inside the synctest bubble that uses the world. seed determines packet loss and
@@ -129,6 +129,13 @@ func (g *Gateway) Skew(d time.Duration) { g.skew.Store(int64(d)) }
 // Start starts the gateway and returns at once. The change functions may first alter its configuration.
 func (g *Gateway) Start(change ...func(*node.Config)) {
 	g.w.tb.Helper()
+	if err := g.TryStart(change...); err != nil {
+		g.w.tb.Fatalf("%s: %v", g.Name, err)
+	}
+}
+
+// TryStart is like Start, but returns the error if the gateway cannot open its data directory.
+func (g *Gateway) TryStart(change ...func(*node.Config)) error {
 	key := g.w.Key
 	g.w.Internet.Down(g.Addr, false)
 	cfg := node.Config{
@@ -152,14 +159,14 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 	}
 	n, err := node.New(cfg)
 	if err != nil {
-		g.w.tb.Fatalf("%s: %v", g.Name, err)
+		return err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	g.Service, g.Node, g.cancel, g.done = n.Service(), n, cancel, make(chan struct{})
 	go func() {
 		defer close(g.done)
 		g.err = errors.Join(n.Run(ctx), n.Close())
-		if errors.Is(g.err, membership.ErrNewID) {
+		if mustRestart(g.err) {
 			g.w.restarts.Store(g, func() {
 				if ctx.Err() == nil { // the test has not stopped the gateway meanwhile
 					cancel()
@@ -169,11 +176,12 @@ func (g *Gateway) Start(change ...func(*node.Config)) {
 		}
 	}()
 	g.w.tb.Cleanup(g.Stop)
+	return nil
 }
 
 // Stop ends the gateway as a signal would, and waits for it. It is safe to call if the gateway is not running.
 func (g *Gateway) Stop() {
-	if err := g.end(); err != nil {
+	if err := g.end(); err != nil && !mustRestart(err) {
 		g.w.tb.Errorf("%s: %v", g.Name, err)
 	}
 }
@@ -199,6 +207,19 @@ func (g *Gateway) Ended(limit time.Duration) error {
 	g.cancel()
 	g.cancel = nil
 	return g.err
+}
+
+// Err returns, once, the error with which the gateway has ended by itself. It returns nil if the gateway runs, is about
+// to restart, or was stopped.
+func (g *Gateway) Err() error {
+	select {
+	case <-g.done:
+		if !mustRestart(g.err) {
+			return g.end()
+		}
+	default:
+	}
+	return nil
 }
 
 // RestartAfterReset waits until the gateway has left its cluster, and starts it again after the reset.
@@ -244,7 +265,7 @@ func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Dura
 	begin := time.Now()
 	for {
 		synctest.Wait()
-		w.restartWithNewIDs()
+		w.restartGateways()
 		if ok() {
 			return time.Since(begin)
 		}
@@ -256,9 +277,14 @@ func (w *World) Wait(what string, limit time.Duration, ok func() bool) time.Dura
 	}
 }
 
-// restartWithNewIDs starts the gateways again that have drawn another key, as `gatemesh up` does. Any test may meet a
-// collision of IDs.
-func (w *World) restartWithNewIDs() {
+// mustRestart reports whether a gateway has ended only to be started again with the same flags. Any test may meet
+// a collision of IDs.
+func mustRestart(err error) bool {
+	return errors.Is(err, membership.ErrNewID) || errors.Is(err, membership.ErrHealed)
+}
+
+// restartGateways starts the gateways again that must restart, as `gatemesh up` does.
+func (w *World) restartGateways() {
 	for g := range w.restarts.Range {
 		if restart, ok := w.restarts.LoadAndDelete(g); ok {
 			restart.(func())()

@@ -112,7 +112,21 @@ func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if c.Key.Equal(m.publicKey()) {
 		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
 	}
-	return m.cluster.ID[:], m.admitNewcomer(ctx, c)
+	var err error
+	if c.Kind == mesh.CredentialMember {
+		err = m.acceptMember(gateway.IDOf(c.Key))
+	} else {
+		err = m.admitNewcomer(ctx, c)
+	}
+	if m.store.Damage() != nil {
+		return nil, errors.New("its store is damaged") // not a RefusedError, so the newcomer retries
+	}
+	return m.cluster.ID[:], err
+}
+
+var errDeparted = &mesh.RefusedError{
+	Reason: "this gateway was evicted from the cluster, was removed or has left it",
+	Hint:   rejoinHint,
 }
 
 func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
@@ -122,9 +136,7 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 		return nil
 	}
 	if m.store.Departed(id) {
-		return &mesh.RefusedError{
-			Reason: "this gateway was evicted from the cluster, was removed or has left it", Hint: rejoinHint,
-		}
+		return errDeparted
 	}
 	if err := m.checkRemovedAreDead(c.Removed); err != nil {
 		return err
@@ -308,6 +320,8 @@ func (m *Manager) Secrets(kind string, id []byte) ([][32]byte, error) {
 		return keys, m.refuseWithoutKey(err)
 	case mesh.CredentialToken:
 		return m.tokenSecrets(id)
+	case mesh.CredentialMember:
+		return [][32]byte{memberSecret(m.cluster.ID)}, nil
 	}
 	return nil, &mesh.RefusedError{Reason: fmt.Sprintf("this gateway does not support the credential kind %.20q", kind)}
 }

@@ -147,6 +147,8 @@ func targetAddrs(targets []joinTarget) (addrs []netip.AddrPort) {
 type joinSecret struct {
 	key   *ClusterKey
 	token *JoinToken
+	// memberOf is the ID of a cluster of which the gateway is a member already. If it is set, no secret is proven.
+	memberOf *[16]byte
 }
 
 // credential returns the secret for the given member.
@@ -154,6 +156,9 @@ func (s joinSecret) credential(to joinTarget) mesh.Credential {
 	var fingerprint []byte
 	if !to.id.IsZero() {
 		fingerprint = to.id[:]
+	}
+	if s.memberOf != nil {
+		return mesh.Credential{Kind: mesh.CredentialMember, Secret: memberSecret(*s.memberOf), Fingerprint: fingerprint}
 	}
 	if s.token != nil {
 		return s.token.Credential(fingerprint)

@@ -74,6 +74,9 @@ func (m *Manager) joinOrCreate(ctx context.Context) (c Cluster, seeds []netip.Ad
 	if c, ok, err = LoadCluster(m.store, m.self); err == nil && !ok {
 		err = errors.New("the cluster admitted this gateway but did not send the cluster settings")
 	}
+	if err == nil && m.cfg.Dir.State().Member == m.self { // the gateway has lost its store
+		err = m.store.RecordReplacedStore(ctx, "")
+	}
 	if err == nil {
 		err = errors.Join(m.checkFlagsOrWarn(c), m.finishJoin())
 	}
@@ -134,7 +137,7 @@ func (m *Manager) joinTargets(ctx context.Context) ([]joinTarget, error) {
 }
 
 // flagSecret returns the secret from the flags, or from the join that is being resumed.
-func (m *Manager) flagSecret() joinSecret { return joinSecret{m.cfg.Key, m.cfg.Token} }
+func (m *Manager) flagSecret() joinSecret { return joinSecret{key: m.cfg.Key, token: m.cfg.Token} }
 
 // membersOnLAN returns the members that announce themselves under the cluster key. If there are only other newcomers
 // with an unused key, it returns neither a member nor an error at exactly one of them.

@@ -13,7 +13,7 @@
 // Only the uses of a join token are counted in one place, at the gateway that issued the token.
 //
 // entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an
-// adoption.
+// adoption. heal.go replaces a damaged store.
 package membership
 
 import (
@@ -60,6 +60,15 @@ type Config struct {
 	KeyInUse bool               // Key was copied from a running cluster, so a search of the LAN never creates a cluster
 	Now      func() time.Time
 	Log      *slog.Logger
+
+	// Damage is set if the store in the data directory is damaged. Store is then an empty store in memory, and Roster
+	// names the members that can supply a copy.
+	Damage *cluster.DamageError
+	Roster datadir.Roster
+	// OpenStore opens a further store of this gateway. It may block.
+	OpenStore func(dir string) (*cluster.Store, error)
+	// DamageChanged is called when the result of [Manager.CheckStore] may have changed.
+	DamageChanged func()
 
 	// MeshPublic is the public host:port that is forwarded to the Listen address, or "" if there is none.
 	MeshPublic string
@@ -154,6 +163,8 @@ type Manager struct {
 	// see CheckRestored; nil until a gateway has refused the backup's cluster key
 	otherKeyAt atomic.Pointer[netip.AddrPort]
 
+	healing healing
+
 	resetMu sync.Mutex // held while a reset is scheduled
 
 	// Wake-up channels of capacity 1.
@@ -164,6 +175,7 @@ type Manager struct {
 	scanDue         chan struct{} // for watchLAN
 	linksChanged    chan struct{} // for redialMembers
 	expected        chan struct{} // for recheckExpected
+	rosterChanged   chan struct{} // for keepRoster
 }
 
 // New returns a Manager for the gateway that owns cfg.Store. It does no I/O.
@@ -178,7 +190,8 @@ func New(cfg Config) *Manager {
 		keysChanged: make(chan struct{}, 1), announceChanged: make(chan struct{}, 1),
 		entryChanged:   make(chan struct{}, 1),
 		addressChanged: make(chan struct{}, 1), scanDue: make(chan struct{}, 1), linksChanged: make(chan struct{}, 1),
-		expected: make(chan struct{}, 1),
+		expected:      make(chan struct{}, 1),
+		rosterChanged: make(chan struct{}, 1),
 	}
 	m.meshPublic.Store(&lookup{})
 	return m
@@ -187,9 +200,13 @@ func New(cfg Config) *Manager {
 func (m *Manager) publicKey() ed25519.PublicKey { return m.cfg.Identity.Public().(ed25519.PublicKey) }
 
 // Join returns the gateway's cluster. If the gateway is in no cluster, Join first joins or creates one, and may block
-// for as long as no member answers. A *fault.Error has a hint for the user.
+// for as long as no member answers. A *fault.Error has a hint for the user. With Config.Damage, Join waits for a copy
+// of the store instead, and returns ErrHealed.
 func (m *Manager) Join(ctx context.Context) (Cluster, error) {
 	m.chooseName()
+	if m.cfg.Damage != nil {
+		return Cluster{}, m.healAtStart(ctx)
+	}
 	var err error
 	if m.cluster, m.seeds, err = m.joinOrCreate(ctx); err != nil {
 		return Cluster{}, err
@@ -229,7 +246,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	for _, work := range []func(context.Context) error{
 		m.takePlace, m.deleteOldTokens, m.announce, m.watchOwnAddress, m.watchOwnEntry, m.watchLAN,
 		m.watchMeshPublic, m.rotateKeys, m.watchEviction, m.publishWhenWritable, m.watchEphemeral, m.redialMembers,
-		m.recheckExpected,
+		m.recheckExpected, m.keepRoster, m.watchStore,
 	} {
 		g.Go(func() error { return work(ctx) })
 	}
@@ -243,6 +260,9 @@ func (m *Manager) OnChange(refs []cluster.Ref) {
 		members = members || slices.Contains([]string{"admission", "forgotten", "key", "ring"}, r.Kind)
 		if r.Kind == "gateway" && r.ID == m.self.String() {
 			loop.Wake(m.entryChanged)
+		}
+		if members || r.Kind == "gateway" {
+			loop.Wake(m.rosterChanged)
 		}
 	}
 	if !members {

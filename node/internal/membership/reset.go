@@ -23,10 +23,13 @@ var ErrLeft = errors.New("the gateway has left its cluster")
 // Phase returns the membership phase of the data directory.
 func (m *Manager) Phase() datadir.Phase { return m.cfg.Dir.State().Phase() }
 
-// Outcome reports what to do after the gateway was stopped. It returns ErrReset, ErrLeft, or nil if the gateway is
-// still a member.
+// Outcome reports what to do after the gateway was stopped. It returns ErrReset, ErrLeft, ErrHealed, or nil if there is
+// nothing to do.
 func (m *Manager) Outcome() error {
+	damaged, _ := m.healing.get()
 	switch r := m.cfg.Dir.State().Reset; {
+	case r == nil && damaged != "":
+		return ErrHealed
 	case r == nil:
 		return nil
 	case r.Target == (datadir.Target{}) && !r.Revert:

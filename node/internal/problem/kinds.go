@@ -419,6 +419,14 @@ var (
 		Code: "disk-fault", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "disk",
 		Summary: "a gateway refuses changes because its disk hangs or has failed",
 	})
+	StoreDamaged = declare(Kind{
+		Code: "store-damaged", Scope: Gateway, Critical: true, Effect: Unhealthy, Category: "disk",
+		Summary: "a gateway's store is damaged, and has not been replaced by a copy yet",
+	})
+	StoreReplaced = declare(Kind{
+		Code: "store-replaced", Scope: Cluster, Critical: true, Category: "disk",
+		Summary: "a gateway has replaced its damaged store, and changes that only it had may be lost",
+	})
 	AuditLarge = declare(Kind{
 		Code: "audit-large", Scope: Cluster, Category: "disk", AlertAfter: time.Hour,
 		Summary: "the audit log makes joins and backups large", Threshold: Threshold{40, 1e6, "MB"},

@@ -71,12 +71,24 @@ func (s *Service) checkConflicts() []api.Check {
 		if c.Reason == cluster.Dropped {
 			continue
 		}
+		if c.Reason == cluster.StoreReplaced {
+			all = append(all, replacedStoreProblem(c))
+			continue
+		}
 		text := fmt.Sprintf("conflict about %s %q: different gateways made concurrent changes, and one is not in effect",
 			c.Ref.Kind, cmp.Or(c.Name, c.Ref.ID))
 		all = append(all,
 			problem.Conflict.About(c.ID, text, "`gatemesh cluster conflicts` shows both changes, and lets you choose"))
 	}
 	return all
+}
+
+func replacedStoreProblem(c cluster.Conflict) api.Check {
+	return problem.StoreReplaced.About(c.ID,
+		fmt.Sprintf("%s replaced its damaged store at %s: changes that had reached no other gateway are lost, which may include revocations",
+			cmp.Or(c.Name, c.Ref.ID), c.Other.At.Format(time.RFC3339)),
+		fmt.Sprintf("repeat the changes that are missing in `gatemesh audit`, then dismiss this with `gatemesh cluster conflicts resolve %.8s`",
+			c.ID))
 }
 
 // checkDropped reports the dropped revocations as one problem, and the other dropped changes as another. There may be

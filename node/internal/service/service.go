@@ -239,6 +239,9 @@ func (s *Service) started() (*Running, error) {
 	}
 	r := s.running.Load()
 	if r == nil {
+		if damaged := s.membership.CheckStore(); len(damaged) > 0 {
+			return nil, fault.Errorf(fault.Unavailable, damaged[0].Hint, "%s", damaged[0].Text)
+		}
 		text := "the gateway is still starting"
 		if s.membership.Phase() == datadir.Joining {
 			text += ": it has not joined its cluster yet"

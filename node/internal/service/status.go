@@ -46,6 +46,9 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	}
 	out.State, out.Reason = string(state), reason
 	pool, err := s.store.PoolInUse()
+	if s.store.Damage() != nil { // the status must report that
+		pool, err = s.store.Pool()
+	}
 	if err != nil {
 		return api.Status{}, err
 	}

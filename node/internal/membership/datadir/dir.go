@@ -4,6 +4,7 @@
 //	store/         replicated data, see package cluster
 //	history/       events and traffic, see package history; it may be deleted
 //	state.json     the version of the directory, and the [State]: who has been a member, and pending membership changes
+//	members.json   the [Roster]: from whom a damaged store can be copied
 //	running        which process has the store open
 //	flags.json     flags of the last start that succeeded
 //	adoption-code  code with which another cluster may adopt this gateway
@@ -180,7 +181,7 @@ func DiscardIdentity(dir string) error {
 
 // Open reads the state of a data directory. Only the process that holds the store's lock may call it.
 func Open(path string) (*Dir, error) {
-	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile} {
+	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile, RosterFile} {
 		atomicfile.RemoveLeftovers(filepath.Join(path, name))
 	}
 	s, err := readState(path)

@@ -136,6 +136,8 @@ func (d *Doctor) checkDisk() []api.Check {
 	switch room := d.cfg.Store.Room(); {
 	case d.cfg.Store.DiskHealth().Fault() != nil: // see checkDiskFault
 		return nil
+	case d.cfg.Store.Damage() != nil: // see [membership.Manager.CheckStore]
+		return nil
 	case room.ReadOnly:
 		effect := "changes are refused"
 		if d.cfg.Store.Outdated() {

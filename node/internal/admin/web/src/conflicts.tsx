@@ -14,15 +14,18 @@ const reasons: Record<string, string> = {
   readdressed: "Two devices got the same address, so this device was given another. It needs a new file.",
   "same name": "Several devices got this name. Rename or remove all but one.",
   "same key": "Two devices got one key. The key is refused until you choose a device, which removes the other.",
+  "store replaced":
+    "The gateway replaced its damaged store. Changes that only it had are lost: repeat those that the audit log lacks.",
   dropped:
     "This change was dropped when the keys were replaced. It is not in effect, and may be forged: apply it only if you recognise it.",
 }
 
 export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
   const resolve = (take: string) => attempt(() => call("resolveConflict", c.id, { take }), "Resolved the conflict.")
-  if (c.reason == "dropped")
+  const dropped = c.reason == "dropped"
+  if (dropped || c.reason == "store replaced")
     return (
-      <Card title={`Dropped change: ${c.kind} ${c.name}`} lead={reasons.dropped}>
+      <Card title={`${dropped ? "Dropped change" : "Damaged store"}: ${c.kind} ${c.name}`} lead={reasons[c.reason]}>
         <div class="stack">
           {c.revokes && <Note tone="fail">The change may have revoked access.</Note>}
           <ul class="list">
@@ -39,7 +42,7 @@ export function ConflictCard({ conflict: c }: { conflict: Conflict }) {
           )}
           {may.administer() && (
             <div class="actions">
-              <button onClick={() => resolve("other")}>Apply</button>
+              {dropped && <button onClick={() => resolve("other")}>Apply</button>}
               <button onClick={() => resolve("winner")}>Dismiss</button>
             </div>
           )}

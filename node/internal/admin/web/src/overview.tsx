@@ -198,7 +198,7 @@ function Problems() {
       return { ...finding, hint: "", action: <button onClick={() => showDevices({ state: "problems" })}>Show devices</button> }
     if (p.name == "devices-silent" || p.name == "device-offline")
       return { ...finding, action: <button onClick={() => showDevices({ state: "silent" })}>Show devices</button> }
-    if ((p.name != "conflict" && p.name != "revocation-dropped") || !may.view()) return finding
+    if (!["conflict", "revocation-dropped", "store-replaced"].includes(p.name) || !may.view()) return finding
     const action = (
       <a class="button" href="#/settings/conflicts">
         Show conflicts
