@@ -159,6 +159,13 @@ func (v *Volume) close(db *DB, dir string) error {
 			"free", free, "dir", dir)
 		return nil
 	}
+	if dir == "" {
+		return db.Close()
+	}
+	// Badger's last step is to remove this file, which holds no data. Its loss must not fail the close.
+	if f, err := os.OpenFile(filepath.Join(dir, "LOCK"), os.O_RDONLY|os.O_CREATE, 0o600); err == nil {
+		_ = f.Close()
+	}
 	return db.Close()
 }
 

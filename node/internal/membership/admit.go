@@ -124,7 +124,7 @@ func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	return m.cluster.ID[:], err
 }
 
-var errDeparted = &mesh.RefusedError{
+var errNoLongerMember = &mesh.RefusedError{
 	Reason: "this gateway was evicted from the cluster, was removed or has left it",
 	Hint:   rejoinHint,
 }
@@ -136,7 +136,7 @@ func (m *Manager) admitNewcomer(ctx context.Context, c mesh.Newcomer) error {
 		return nil
 	}
 	if m.store.Departed(id) {
-		return errDeparted
+		return errNoLongerMember
 	}
 	if err := m.checkRemovedAreDead(c.Removed); err != nil {
 		return err

@@ -322,7 +322,7 @@ func memberSecret(clusterID [16]byte) [32]byte { return sha256.Sum256(clusterID[
 // acceptMember decides whether a gateway that has proven nothing but its key gets a copy. It admits nobody.
 func (m *Manager) acceptMember(id gateway.ID) error {
 	if m.store.Departed(id) {
-		return errDeparted
+		return errNoLongerMember
 	}
 	// These are no final refusals: this gateway's data may be out of date.
 	if _, ok := m.store.Admitted(id); !ok {

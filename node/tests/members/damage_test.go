@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -57,6 +58,8 @@ type damageRun struct {
 	earlier map[string]int         // the lengths of the victim's files before its last changes, by path
 	// the victim's identity, state or list of members is damaged, so it may stop
 	mayStop bool
+	// the victim has stored a change that has reached no other gateway, so the loss must be reported
+	unreplicated bool
 }
 
 type deviceState struct {
@@ -150,7 +153,7 @@ func (r *damageRun) useVictim() {
 	healthy := slices.DeleteFunc(slices.Clone(r.Gateways), func(g *nodetest.Gateway) bool { return g == r.victim })
 	steps := []func(){
 		r.checkBackup,
-		func() { _ = r.changeDevice(r.victim) }, // may be refused
+		func() { r.changeAtVictim(healthy[0]) },
 		func() { r.OK(r.changeDevice(healthy[0])) },
 		func() {
 			r.Gateways = append(r.Gateways, r.Gateway(4, "newcomer"))
@@ -163,6 +166,27 @@ func (r *damageRun) useVictim() {
 		time.Sleep(200 * time.Millisecond)
 	}
 	_ = r.victim.Store().Verify() // as it does daily
+}
+
+// changeAtVictim tries a change at the victim, which may refuse it, or notice the damage only when it sends the change.
+func (r *damageRun) changeAtVictim(healthy *nodetest.Gateway) {
+	before := maps.Clone(r.want)
+	if r.changeDevice(r.victim) != nil {
+		return
+	}
+	time.Sleep(200 * time.Millisecond)
+	r.unreplicated = !maps.Equal(devicesOf(healthy.Store()), r.want)
+	if r.unreplicated {
+		r.want = before
+	}
+}
+
+func devicesOf(store *cluster.Store) map[string]deviceState {
+	all := map[string]deviceState{}
+	for _, d := range store.Devices() {
+		all[d.Name] = deviceState{d.Key, d.PresharedKey, d.Enabled}
+	}
+	return all
 }
 
 // checkBackup checks that the victim makes a right backup, or none.
@@ -229,7 +253,11 @@ func (r *damageRun) checkAll() {
 		if nodetest.Must(g.Store().BucketHashes()) != first {
 			r.T.Errorf("%s has other cells than %s", g.Name, r.Gateways[0].Name)
 		}
-		for _, c := range nodetest.Must(g.Store().Conflicts()) {
+		conflicts := nodetest.Must(g.Store().Conflicts())
+		if r.unreplicated && len(conflicts) == 0 {
+			r.T.Errorf("%s does not report the lost change", g.Name)
+		}
+		for _, c := range conflicts {
 			if c.Reason != cluster.StoreReplaced {
 				r.T.Errorf("%s lists the conflict %+v", g.Name, c)
 			}
