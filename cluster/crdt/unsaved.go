@@ -142,6 +142,8 @@ func (p *pipeline) discard(err error) {
 	p.committing = nil
 	p.next = newGroup()
 	p.store.purgeDue = true // the group may have been a purge
+	// The dropped writes may be on the disk after a restart, so a merge that lists a conflict must not reuse their dots.
+	p.store.newIncarnation()
 	p.retry()
 }
 
