@@ -212,6 +212,7 @@ func TestConfigRefusesLockOut(t *testing.T) {
 		handOver := document(t, `"users":[%s,{"name":"anna","role":"admin","enabled":false}]`, ben)
 		applyRefused(api.WithCaller(socket, inTunnel), t, s, handOver, "disconnects anna.laptop")
 		rekey := document(t, `"merge":true,"devices":[{"name":"anna.laptop","key":%q}]`, newPublicKey())
+		rekey.Config.AllDevices = true
 		applyRefused(api.WithCaller(socket, inTunnel), t, s, rekey, "disconnects anna.laptop")
 		handOver.Force = true
 		must(s.ApplyConfig(anna, handOver))

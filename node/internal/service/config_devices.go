@@ -66,7 +66,7 @@ func (s *Service) changedDevices(
 	}
 	var staying []model.Device
 	if !a.Config.AllDevices {
-		have, staying = splitUnlistedEnrolled(have, desired)
+		have, staying = splitUnlistedSelfAdded(have, desired)
 	}
 	a.completeDevices(desired, have)
 	pool, err := s.store.Pool()
@@ -105,7 +105,7 @@ func (s *Service) desiredDevices(
 			return nil, err
 		}
 	}
-	known := newKnownDevices(have, s.store.FormerKeys)
+	known := newKnownDevices(have, s.store)
 	own, now := s.ownKeys(), s.cfg.Now()
 	desired := make([]cluster.DesiredDevice, len(want))
 	for i, w := range want {
@@ -135,14 +135,19 @@ func (s *Service) desiredDevices(
 type knownDevices struct {
 	byKey  map[model.Key]*model.Device
 	former func() (*cluster.FormerKeys, error) // reads the store, so it is called only if needed
+	people func() (model.People, error)        // before the document is applied; likewise
 }
 
-func newKnownDevices(have []model.Device, former func() (*cluster.FormerKeys, error)) knownDevices {
+func newKnownDevices(have []model.Device, store *cluster.Store) knownDevices {
 	byKey := make(map[model.Key]*model.Device, len(have))
 	for i := range have {
 		byKey[have[i].Key] = &have[i]
 	}
-	return knownDevices{byKey: byKey, former: sync.OnceValues(former)}
+	return knownDevices{
+		byKey:  byKey,
+		former: sync.OnceValues(store.FormerKeys),
+		people: sync.OnceValues(store.People),
+	}
 }
 
 // lookUp returns how w returns, which is zero if a device has the key of w. It gives w the keys of a removed device
@@ -167,7 +172,13 @@ func (k knownDevices) lookUp(w *api.ConfigDevice) (owned *model.Device, r cluste
 		w.Key = model.KeyString(r.Former.Key)
 		w.PresharedKey = nil
 	}
-	if r.Former.Enabled { // its owner may have been removed with it, and may now be added again
+	people, err := k.people()
+	if err != nil {
+		return nil, r, err
+	}
+	// Its owner may have been removed with it, and may now be added again. A person who has the name already inherits
+	// no device.
+	if r.Former.Enabled && len(people.Find(r.Former.Owner)) == 0 {
 		return nil, r, nil
 	}
 	return &r.Former.Device, r, nil
@@ -187,15 +198,15 @@ func (k knownDevices) checkNotAddedAgain(d *model.Device) error {
 		"the file lists a device that was removed, and that has come back as %s without an administrator", d.Name)
 }
 
-// splitUnlistedEnrolled separates the enrolled devices whose keys are not wanted from the other devices. A machine
-// chooses its own name, so an entry with that name and another key is not meant for the machine.
-func splitUnlistedEnrolled(have []model.Device, want []cluster.DesiredDevice) (others, unlisted []model.Device) {
+// splitUnlistedSelfAdded separates the self-added devices whose keys are not wanted from the other devices. A machine
+// or a person has chosen the name, so an entry with that name and another key is not meant for that device.
+func splitUnlistedSelfAdded(have []model.Device, want []cluster.DesiredDevice) (others, unlisted []model.Device) {
 	listed := make(map[model.Key]bool, len(want))
 	for i := range want {
 		listed[want[i].Key] = true
 	}
 	for _, d := range have {
-		if d.HasEnrolled() && !listed[d.Key] {
+		if d.IsSelfAdded() && !listed[d.Key] {
 			unlisted = append(unlisted, d)
 		} else {
 			others = append(others, d)

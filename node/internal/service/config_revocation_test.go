@@ -269,6 +269,20 @@ func TestRevertOfAUsersRemoval(t *testing.T) {
 	})
 }
 
+func TestRevertGivesNoDeviceToALaterUser(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
+		ctx := t.Context()
+		with := fmt.Sprintf(`"remove":true,"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}]`, newPublicKey())
+		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "hush hush hush"}))
+		s.apply("%s", with)
+		s.apply(`"remove":true,"devices":[]`)
+		noError(t, s.RemoveUser(ctx, "ben"))
+		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "another person"}))
+		s.apply("%s", with)
+		s.wantEnabled("")
+	})
+}
+
 // The owner was assigned by hand, and the file says only enabled = true.
 func TestOmittingARemovedOwnerEnablesNoDevice(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
@@ -357,8 +371,10 @@ func TestSelfAddedDevicesStay(t *testing.T) {
 		s.apply(`"merge":true,"devices":[{"name":"kiosk","key":%q,"note":"n"}]`, model.KeyString(kiosk.Key))
 		applyTwice(ctx, t, s, api.ConfigApply{Config: before, Remove: true}, "")
 		for _, mode := range applyModes {
-			namesake := document(t, mode+`"devices":[{"name":"kiosk","key":%q}]`, newPublicKey())
-			applyRefused(ctx, t, s, namesake, "already used by a device that is not in the file")
+			for _, name := range []string{"kiosk", "anna.phone"} {
+				namesake := document(t, mode+`"devices":[{"name":%q,"key":%q}]`, name, newPublicKey())
+				applyRefused(ctx, t, s, namesake, "already used by a device that is not in the file")
+			}
 		}
 		s.wantEnabled("anna.phone kiosk")
 		applyTwice(ctx, t, s, api.ConfigApply{Config: all, Remove: true},

@@ -127,6 +127,7 @@ func (w *rightsWorld) reset() {
 	devices[0].Addresses, devices[1].Networks, devices[2].Enabled = []string{"100.64.9.9"}, branchNetwork("10.20.0.0/16"), new(false)
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
 	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
+		c.AllDevices = true
 		must(w.s.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
 	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[model.Key]*model.DeviceRecord{}, nil
