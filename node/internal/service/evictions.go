@@ -64,11 +64,18 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 // gone.
 func (s *Service) checkOneNamed(all []model.Gateway, name string) error {
 	named := slices.DeleteFunc(slices.Clone(all), func(g model.Gateway) bool { return g.Name != name })
-	if len(named) < 2 {
+	var members, former []string
+	for _, v := range s.store.Evictions() {
+		if v.Name == name {
+			former = append(former, fmt.Sprintf("%s (evicted on %s)", v.Node, v.At.UTC().Format(time.RFC3339)))
+		}
+	}
+	count := len(named) + len(former)
+	onlyFormer := len(named) == 1 && s.store.Departed(named[0].Node)
+	if len(named) == 0 || onlyFormer || count < 2 {
 		return nil
 	}
 	slices.SortFunc(named, func(a, b model.Gateway) int { return b.Started.Compare(a.Started) })
-	var members, former []string
 	for _, g := range named {
 		at, removed := s.store.Removed(g.Node)
 		switch {
@@ -83,7 +90,7 @@ func (s *Service) checkOneNamed(all []model.Gateway, name string) error {
 		}
 	}
 	return fault.Errorf(fault.Ambiguous, "which one do you mean? Give its ID instead of the name",
-		"%d gateways have the name %q: %s", len(named), name, api.NameFew(append(members, former...)))
+		"%d gateways have the name %q: %s", count, name, api.NameFew(append(members, former...)))
 }
 
 // findEvicted finds an eviction by the name or the ID of the gateway.

@@ -346,6 +346,10 @@ func TestEvictAsksWhichGateway(t *testing.T) {
 			if e := nodetest.Must(a.EvictGateway(ctx, id, api.EvictOptions{})); e.ID != id || e.Name != "b" {
 				f.T.Errorf("the eviction of b (%s) reports %s (%s)", id, e.Name, e.ID)
 			}
+			if g == old { // a repeated command must not hit the replacement
+				_, err := a.EvictGateway(ctx, "b", api.EvictOptions{})
+				f.WantRefusal(err, id+" (evicted on ")
+			}
 		}
 		_ = next.Ended(10 * time.Second) // it is evicted
 		time.Sleep(time.Minute)
