@@ -18,6 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 )
 
@@ -225,8 +226,12 @@ func (m *Manager) checkRemovedAreDead(removed []gateway.ID) error {
 		if _, member := m.store.Admitted(id); !member {
 			continue
 		}
-		if id == m.self || m.cfg.Peers.Of(id).Linked() {
+		peer := m.cfg.Peers.Of(id)
+		if id == m.self || peer.Linked() {
 			return &mesh.AliveError{Name: m.store.GatewayNames()[id]}
+		}
+		if peer.Alive() || (peer.Presence == peers.Silent && time.Since(peer.Since) < replaceWait) {
+			return errors.New("the member has only just lost its link to a gateway that this gateway has removed")
 		}
 		if m.isStarting() {
 			return errStarting

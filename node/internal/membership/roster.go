@@ -34,23 +34,32 @@ func rosterOf(store *cluster.Store, self gateway.ID, clusterID [16]byte) datadir
 
 func firstFew[T any](all []T) []T { return all[:min(len(all), datadir.MaxRoster)] }
 
+// rosterRetry is the pause after the roster could not be saved. An outdated roster would let healing undo an eviction.
+const rosterRetry = 10 * loop.Period
+
 // keepRoster keeps the roster in the data directory current until ctx ends.
 func (m *Manager) keepRoster(ctx context.Context) error {
-	m.writeRoster()
-	for loop.Wait(ctx, m.rosterChanged, loop.After(day)) { // daily, because the file may be damaged too
-		m.writeRoster()
+	for running := true; running; {
+		pause := day // because the file may be damaged too
+		if !m.writeRoster() {
+			pause = rosterRetry
+		}
+		running = loop.Wait(ctx, m.rosterChanged, loop.After(pause))
 	}
 	m.writeRoster() // the last change may have come together with the stop
 	return nil
 }
 
-func (m *Manager) writeRoster() {
+// writeRoster saves the roster, and reports whether it did.
+func (m *Manager) writeRoster() bool {
 	if m.store.DiskRefusal() != nil && m.store.Damage() == nil { // the roster would be ahead of the store on disk
-		return
+		return false
 	}
 	if err := m.cfg.Dir.WriteRoster(rosterOf(m.store, m.self, m.cluster.ID)); err != nil {
 		m.log.Warn("cannot save the list of members, which is needed to replace a damaged store", "err", err)
+		return false
 	}
+	return true
 }
 
 // lacksRenewal reports whether a store's chain lacks a renewal of the roster.
