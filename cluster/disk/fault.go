@@ -109,9 +109,8 @@ func (h *Health) Faulty() <-chan struct{} {
 // commit: the log may have a gap, and Badger's replay would drop all commits that follow the gap.
 //
 // Badger writes through memory maps. On a frozen file system such a write blocks in a page fault, where the runtime
-// cannot preempt the thread, so the next garbage collection would stop the whole process. On a file system that has
-// shut down, the write kills the process. So Write first probes the file system with a system call, which may safely
-// block or fail.
+// cannot preempt the thread, so the next garbage collection would stop the whole process. So Write first probes
+// the file system with a system call, which may safely block or fail.
 func (h *Health) Write(commit func() error) error {
 	if f := h.Fault(); f != nil && !f.Hangs() {
 		return f
