@@ -4,7 +4,7 @@
 //	store/         replicated data, see package cluster
 //	history/       events and traffic, see package history; it may be deleted
 //	state.json     the version of the directory, and the [State]: who has been a member, and pending membership changes
-//	members.json   the [Roster]: from whom a damaged store can be copied
+//	members.json   the [Roster]: the members from which a damaged store can be copied
 //	running        which process has the store open
 //	flags.json     flags of the last start that succeeded
 //	adoption-code  code with which another cluster may adopt this gateway

@@ -150,7 +150,7 @@ func (m *Monitor) awaitRecovery(ctx context.Context) {
 			continue
 		}
 		if health.Works() && m.anyCommits(ctx, m.relief()) {
-			m.cfg.Log.Warn("disk works again; restarting to open the store anew")
+			m.cfg.Log.Warn("disk works again; restarting to reopen the store")
 			m.cfg.Restart()
 			return
 		}
