@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -19,8 +20,30 @@ import (
 //	that of a device which was removed by hand      that device, blocked
 //	a replaced key, or blocked                      a new device, blocked
 //
-// Removal records last for UndoTime. So that a file cannot outwait the record, the removal by hand of a device whose
-// origin is a file also leaves a block, which lasts. No file lifts a block.
+// Removal records last for UndoTime. So that a file cannot outwait the record, the removal by hand of a device that an
+// applied file has listed also leaves a block, which lasts. No file lifts a block.
+
+// MarkListed records that an applied file lists the devices with the given keys, by giving them the origin FromFile. It
+// skips unknown keys, self-added devices, and devices that have that origin.
+func (s *Store) MarkListed(ctx context.Context, keys []model.Key) error {
+	unmarked := map[model.Key]bool{}
+	for _, d := range s.Devices() {
+		if d.Origin == 0 && !d.IsSelfAdded() {
+			unmarked[d.Key] = true
+		}
+	}
+	keys = filter(keys, func(key model.Key) bool { return unmarked[key] })
+	return s.updateEach(ctx, keys, func(t *tx, key model.Key) error {
+		r, _, err := deviceWithKey(t, key)
+		if errors.Is(err, model.ErrNotFound) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		return t.putOrigin(r, model.FromFile)
+	})
+}
 
 // Return says what the store remembers of a key that no device has. The zero value stands for an unknown key.
 type Return struct {
@@ -31,6 +54,7 @@ type Return struct {
 // FormerKeys are the keys that devices no longer have. It is a snapshot, and not safe for concurrent use.
 type FormerKeys struct {
 	store      *Store
+	replaced   map[model.Key]bool
 	byKey      map[model.Key]Return
 	byIdentity map[model.DeviceID]Return
 	byHand     map[model.Key]*model.Device // by key; a device that makes its own keys by its ID
@@ -41,15 +65,13 @@ type FormerKeys struct {
 func (s *Store) FormerKeys() (*FormerKeys, error) {
 	f := &FormerKeys{
 		store:      s,
+		replaced:   map[model.Key]bool{},
 		byKey:      map[model.Key]Return{},
 		byIdentity: map[model.DeviceID]Return{},
 		byHand:     map[model.Key]*model.Device{},
 	}
 	err := s.View(func(txn snapshot) error {
 		for _, d := range s.Devices() {
-			if d.Key == model.Key(d.ID) { // it has its first key
-				continue
-			}
 			e, err := crdt.ReadEntity(txn, refOfDevice(d.ID))
 			if err != nil {
 				return err
@@ -74,7 +96,7 @@ func (s *Store) FormerKeys() (*FormerKeys, error) {
 func (f *FormerKeys) addReplaced(keys []string) {
 	for _, key := range keys {
 		if len(key) == len(model.Key{}) {
-			f.byKey[model.Key([]byte(key))] = Return{Blocked: true}
+			f.replaced[model.Key([]byte(key))] = true
 		}
 	}
 }
@@ -125,7 +147,8 @@ func (f *FormerKeys) ReturnOf(key model.Key, identity model.DeviceID) (Return, e
 	if r, ok := f.byIdentity[identity]; ok {
 		return r, nil
 	}
-	if r, ok := f.byKey[key]; ok {
+	if r, ok := f.byKey[key]; ok || f.replaced[key] {
+		r.Blocked = r.Blocked || f.replaced[key]
 		return r, nil
 	}
 	var r Return

@@ -26,6 +26,10 @@ func omittingPhone(t *testing.T, s *Store) {
 	check(t, s.Apply(t.Context(), Change{Devices: []DeviceEdit{{Old: new(must(s.FindDevice("phone")))}}}))
 }
 
+func markingPhone(t *testing.T, s *Store) {
+	check(t, s.MarkListed(t.Context(), []model.Key{must(s.FindDevice("phone")).Key}))
+}
+
 func TestHowLongARemovalIsRemembered(t *testing.T) {
 	for name, tt := range map[string]struct {
 		history func(*testing.T, *Store)
@@ -40,6 +44,7 @@ func TestHowLongARemovalIsRemembered(t *testing.T) {
 		"its last key":                {inTurn(listingPhone(0), rekeying(0, 1), removingPhone), 1, 2 * UndoTime, true},
 		"removed by a file":           {inTurn(listingPhone(0), omittingPhone), 0, 2 * UndoTime, false},
 		"restored by hand in between": {inTurn(listingPhone(0), removingPhone, restoringAll, omittingPhone), 0, 0, false},
+		"added by hand, and listed":   {inTurn(adding("phone", 0), markingPhone, removingPhone), 0, 2 * UndoTime, true},
 		"returned in between": {
 			inTurn(adding("phone", 0), removingPhone, listingPhone(0), omittingPhone), 0, 2 * UndoTime, true,
 		},
@@ -58,6 +63,23 @@ func TestHowLongARemovalIsRemembered(t *testing.T) {
 				t.Errorf("enabled is %v", d.Enabled)
 			}
 			sound(t, b)
+		})
+	}
+}
+
+func TestReplacedKeyReturnsBlocked(t *testing.T) {
+	for name, history := range map[string]func(*testing.T, *Store){
+		"the device has its first key again": inTurn(adding("other", 0), rekeying(0, 1), rekeying(1, 0)),
+		"a file had removed the key before": inTurn(
+			listingPhone(1), omittingPhone, adding("other", 0), rekeying(0, 1), rekeying(1, 2)),
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := withPool(t, openReplica(t, 0), "10.0.0.0/24")
+			inTurn(history, listingPhone(1))(t, s)
+			if must(s.FindDevice("phone")).Enabled {
+				t.Error("the device is enabled")
+			}
+			sound(t, s)
 		})
 	}
 }

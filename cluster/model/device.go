@@ -35,12 +35,13 @@ type Device struct {
 	Details
 }
 
-// Origin says who maintains a device. It is zero for a device that has enrolled, or that was added by hand.
+// Origin says who maintains a device. It is zero for a device that has enrolled, or that was added by hand and
+// is in no file.
 type Origin uint8
 
 // The values of Origin besides zero.
 const (
-	FromFile   Origin = iota + 1 // a configuration file has added or changed the device, which is not self-added
+	FromFile   Origin = iota + 1 // an applied configuration file has listed the device, which is not self-added
 	FromPerson                   // a person has added the device for themselves, perhaps with an invitation
 )
 

@@ -87,6 +87,10 @@ func (s *Service) applyConfig(ctx context.Context, a *configRequest) (out api.Co
 		return out, err
 	}
 	if !a.DryRun {
+		// in a write of its own, so that many unchanged devices do not split a small change
+		if err := s.store.MarkListed(ctx, a.listed); err != nil {
+			return out, fmt.Errorf("record which devices the applied file lists: %w", err)
+		}
 		s.log.Info("configuration applied", "changes", len(p.Changes))
 		if len(p.change.EnrolKeys.Add) > 0 { // a device may use a new key at any gateway
 			s.AwaitReplication(ctx)

@@ -52,6 +52,11 @@ func applyTwice(ctx context.Context, t *testing.T, s *testService, a api.ConfigA
 		if again.Config.Rules != nil && s.store.DefaultsAfterImport().Unset() {
 			again.Config.Rules.Defaults = api.RuleDefaults{}
 		}
+		if i > 0 { // an export may list more devices than the document
+			for _, d := range s.store.Devices() {
+				noError(t, s.store.MarkListed(ctx, []model.Key{d.Key}))
+			}
+		}
 		before := s.store.Digest()
 		if out, err := s.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, s.store.Digest()) {
 			t.Errorf("repetition %d of %q: %v, %v, or the store has changed", i, want, out.Changes, err)

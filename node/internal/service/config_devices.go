@@ -64,6 +64,9 @@ func (s *Service) changedDevices(
 	if err != nil {
 		return nil, err
 	}
+	for i := range desired {
+		a.listed = append(a.listed, desired[i].Key)
+	}
 	var staying []model.Device
 	if !a.Config.AllDevices {
 		have, staying = splitUnlistedSelfAdded(have, desired)

@@ -38,6 +38,10 @@ func TestApplyingAnExportRevertsChanges(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) { err = checkRevert(newTestService(t, host{}), before, after) })
 		return err
 	}
+	// few random histories revoke an exported key, or enrol a device after the export
+	noError(t, test(t,
+		[]manualChange{{"device", 1, `"note":"n"`}},
+		[]manualChange{{"device", 1, "remove"}, {"device", 2, "enrol"}}))
 	if !testenv.Long() { // each case needs a new store
 		for seed := range 8 {
 			noError(t, test(t, changes.Example(2*seed), changes.Example(2*seed+1)))

@@ -26,6 +26,7 @@ type configRequest struct {
 	omitted     []string // fields that need Merge or Remove, such as "tags of device till"
 	protected   []string // fields whose omission would loosen a protection, in the same form
 	unresolved  []api.ConfigChange
+	listed      []model.Key // of the document's devices
 }
 
 // isDiff reports whether the request only asks for the differences, and not whether an apply would accept them.

@@ -102,6 +102,27 @@ func TestRemovedDeviceReturnsDisabled(t *testing.T) {
 	})
 }
 
+// The removal by hand of a device with the origin FromFile is remembered for good.
+func TestApplyMarksUnchangedDevices(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		ctx := t.Context()
+		s.add("laptop")
+		export := must(s.Config(ctx, false))
+		s.add("unlisted")
+		must(s.ApplyConfig(ctx, api.ConfigApply{Config: export, Merge: true, DryRun: true}))
+		if s.find("laptop").Origin != 0 {
+			t.Error("a dry run has marked the device")
+		}
+		must(s.ApplyConfig(ctx, api.ConfigApply{Config: export, Merge: true}))
+		if s.find("unlisted").Origin != 0 {
+			t.Error("a device that the file omits is marked")
+		}
+		if s.find("laptop").Origin != model.FromFile {
+			t.Error("the listed device is not marked")
+		}
+	})
+}
+
 // listedLaptop is a cluster with a device, and a file that lists the device.
 type listedLaptop struct {
 	*testService
@@ -335,6 +356,7 @@ func TestRestoredDeviceTakesNoAddress(t *testing.T) {
 		const till = `{"name":"till","key":%q}`
 		const other = `{"name":"other","key":%q,"addresses":["%s"]}`
 		key, otherKey := newPublicKey(), newPublicKey()
+		s.apply(`"devices":[`+till+`]`, newPublicKey()) // so that the addresses do not follow from the key
 		s.apply(`"devices":[`+till+`]`, key)
 		was := s.find("till").Addresses
 		s.apply(`"remove":true,"devices":[]`)

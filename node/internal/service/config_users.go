@@ -36,7 +36,7 @@ func (s *Service) hashPasswords(ctx context.Context, a *configRequest) (map[stri
 	}
 	hashes := map[string]string{}
 	for _, w := range a.Config.Users {
-		if hashes[w.Name], err = passwordHash(ctx, w, have[w.Name], a.DryRun); err != nil {
+		if hashes[w.Name], err = s.passwordHash(ctx, a, w, have[w.Name]); err != nil {
 			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), err)
 		}
 	}
@@ -54,7 +54,9 @@ func (s *Service) usersByName() (map[string]cluster.User, error) {
 
 // passwordHash returns the hash that w asks for, or "" if w leaves the password unchanged. The parameter "old" is zero
 // for a new user. In a dry run, a placeholder stands for a new hash.
-func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRun bool) (string, error) {
+func (s *Service) passwordHash(
+	ctx context.Context, a *configRequest, w api.ConfigUser, old cluster.User,
+) (string, error) {
 	password := cmp.Or(w.Password, w.InitialPassword)
 	switch {
 	case w.Password != "" && w.InitialPassword != "":
@@ -66,14 +68,33 @@ func passwordHash(ctx context.Context, w api.ConfigUser, old cluster.User, dryRu
 		return "", err
 	}
 	if old.ID != "" {
-		if same, err := access.CheckPassword(ctx, old.Verifier, password); err != nil || same {
+		if keeps, err := s.keepsPassword(ctx, a, old, password); err != nil || keeps {
 			return old.Verifier, err
 		}
 	}
-	if dryRun {
+	if a.DryRun {
 		return "new", nil
 	}
 	return access.HashPassword(ctx, password)
+}
+
+// keepsPassword reports whether a document's password leaves that of u unchanged. A dry run could test guesses, so a
+// wrong password is audited, and counts towards the caller's limit. Beyond the limit the password is left unresolved,
+// so that a file with many new passwords still has a diff.
+func (s *Service) keepsPassword(ctx context.Context, a *configRequest, u cluster.User, password string) (bool, error) {
+	if !a.DryRun {
+		return access.CheckPassword(ctx, u.Verifier, password)
+	}
+	same, err := s.cfg.Access.ComparePassword(ctx, u, password)
+	if err != nil && fault.CodeOf(err) == fault.TooMany {
+		a.unresolved = append(a.unresolved,
+			unresolved("user "+u.Name, "password not compared, because too many of your passwords have differed"))
+		return true, nil
+	}
+	if err == nil && !same {
+		s.audit(context.WithoutCancel(ctx), "test password", "user "+u.Name)
+	}
+	return same, err
 }
 
 // userPlan holds the user changes that a configuration document requires.

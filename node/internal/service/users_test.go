@@ -213,3 +213,44 @@ func TestPasswordsInUpdatesAreLimited(t *testing.T) {
 		noError(t, update(anna, right))
 	})
 }
+
+// A dry run tells whether a password is right, and changes nothing.
+func TestPasswordsInDryRunsAreLimited(t *testing.T) {
+	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
+		const right, wrong = "pferd korrekt", "a wrong guess"
+		const file = `"merge":true,"dry_run":%v,"users":[{"name":"ben","password":%q}]`
+		ctx := t.Context()
+		anna := cluster.WithActor(api.WithCaller(ctx, l.Caller), cluster.Actor{Name: "anna"})
+		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: right}))
+		dryRun := func(password string) api.ConfigApplied {
+			return must(s.ApplyConfig(anna, document(t, file, true, password)))
+		}
+		for range 5 {
+			if out := dryRun(right); len(out.Changes)+len(out.Unresolved) > 0 {
+				t.Fatalf("the right password: %+v", out)
+			}
+			if out := dryRun(wrong); len(out.Changes) != 1 {
+				t.Fatalf("a wrong password: %+v", out)
+			}
+		}
+		answer := fmt.Sprint(dryRun(right))
+		if other := fmt.Sprint(dryRun(wrong)); other != answer {
+			t.Errorf("beyond the limit, the answers differ: %s and %s", answer, other)
+		}
+		if !strings.Contains(answer, "password not compared") {
+			t.Errorf("beyond the limit: %s", answer)
+		}
+		audited := 0
+		for _, r := range must(s.ListAudit(ctx, api.AuditQuery{})) {
+			if r.Actor+": "+r.Action+" "+r.Object == "anna: test password user ben" {
+				audited++
+			}
+		}
+		if audited != 5 {
+			t.Errorf("%d guesses are audited, want 5", audited)
+		}
+
+		must(s.ApplyConfig(anna, document(t, file, false, "a new password")))
+		must(s.Login(ctx, api.Credentials{Name: "ben", Password: "a new password"}))
+	})
+}
