@@ -183,9 +183,11 @@ func TestDamagedStorePassesNothingOn(t *testing.T) {
 
 	_, err := s.Backup(io.Discard, Backup{})
 	wantDamaged(t, "a backup", err)
-	for _, err := range s.Delta(peer.Digest()) {
-		wantDamaged(t, "a delta", err)
+	var refusal error
+	for _, refusal = range s.Delta(peer.Digest()) {
+		break
 	}
+	wantDamaged(t, "a delta", refusal)
 	_, err = s.BucketHashes()
 	wantDamaged(t, "a repair", err)
 	change := map[string][]byte{model.SettingJoins: []byte("off")}
