@@ -85,6 +85,9 @@ type JoinConfig struct {
 	// Removed lists the gateways whose removal would reach the cluster with this gateway's data. It is passed to the
 	// member's Config.Accept.
 	Removed []gateway.ID
+	// Asking is called once a gateway has answered, and before the request is sent that may admit this gateway. If it
+	// returns an error, Join fails with that error. It may be nil.
+	Asking func() error
 	// Accepted receives the result of the member's Config.Accept before any part of the state arrives. If it returns an
 	// error, Join fails with that error. It may be nil.
 	Accepted func(data []byte) error
@@ -181,6 +184,11 @@ func Join(ctx context.Context, cfg JoinConfig, addr netip.AddrPort) (data []byte
 func (cfg JoinConfig) join(w *wire, self identity) (_ []byte, err error) {
 	if !cfg.Credential.isExpected(w.key) {
 		return nil, ErrWrongMember
+	}
+	if cfg.Asking != nil {
+		if err := cfg.Asking(); err != nil {
+			return nil, err
+		}
 	}
 	authenticated := cfg.Credential.Fingerprint != nil
 	defer func() {

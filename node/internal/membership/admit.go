@@ -31,6 +31,10 @@ const maxClockSkew = time.Minute
 func (m *Manager) Admit(key ed25519.PublicKey, lineage []byte) error {
 	id := gateway.IDOf(key)
 	a, ok := m.store.Admitted(id)
+	// One member may have admitted this gateway while another has refused it. A link would spread the removal.
+	if m.staysOut.Load() && a.Sponsor != m.self {
+		return errors.New("this restored gateway has removed a gateway that is alive")
+	}
 	if ok || m.store.Expects(id) {
 		return nil
 	}

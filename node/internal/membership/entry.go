@@ -65,7 +65,7 @@ func (m *Manager) enter(ctx context.Context, e entry) (joinTarget, error) {
 	backoff, logged := loop.Backoff{Min: joinRetryPause, Max: max(joinRetryPause, e.maxPause)}, map[string]bool{}
 	for pause := backoff.Min; ; pause = backoff.Next(pause) {
 		r := e.try(ctx)
-		if i := slices.Index(r.results, nil); i >= 0 {
+		if i := slices.Index(r.results, nil); i >= 0 && !slices.ContainsFunc(r.results, isAliveError) {
 			return r.targets[i], nil
 		}
 		if ctx.Err() != nil {
@@ -185,7 +185,8 @@ type joinRequest struct {
 	mayChangeKey bool         // see [mesh.JoinConfig]
 	removed      []gateway.ID // see [mesh.JoinConfig]
 	// store receives the cluster's data. If store is nil, the data is discarded, and the admission alone is a success.
-	store *cluster.Store
+	store  *cluster.Store
+	asking func() error // see [mesh.JoinConfig]
 	// check may refuse a member's cluster. chosen is called for the one member whose data is accepted, before any data
 	// is stored. Both may be nil.
 	check, chosen func(clusterID []byte) error
@@ -212,6 +213,7 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 			Network: m.cfg.Network, Log: m.log.With("component", "mesh"),
 			MayChangeKey: req.mayChangeKey,
 			Removed:      req.removed,
+			Asking:       req.asking,
 		}
 		if req.store != nil {
 			cfg.State = durableStore{req.store}
@@ -262,7 +264,7 @@ func (s durableStore) Merge(part []byte) (bool, error) {
 }
 
 // staggered calls contact concurrently with the index of each target, each call somewhat later than the previous call,
-// and returns the results. The first success cancels the other calls.
+// and returns the results. The first success or *mesh.AliveError cancels the other calls.
 func staggered(ctx context.Context, targets []joinTarget, contact func(ctx context.Context, i int) error) []error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -277,7 +279,7 @@ func staggered(ctx context.Context, targets []joinTarget, contact func(ctx conte
 			if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 				err = fmt.Errorf("no answer from %s", target.addr)
 			}
-			if err == nil {
+			if err == nil || isAliveError(err) {
 				cancel()
 			}
 			results[i] = err

@@ -162,6 +162,7 @@ type Manager struct {
 	duplicates duplicateClusters
 	// see CheckRestored; nil until a gateway has refused the backup's cluster key
 	otherKeyAt atomic.Pointer[netip.AddrPort]
+	staysOut   atomic.Bool // [datadir.Alive.Removed], for Admit, which must not wait for the disk
 
 	healing healing
 
@@ -194,6 +195,7 @@ func New(cfg Config) *Manager {
 		rosterChanged: make(chan struct{}, 1),
 	}
 	m.meshPublic.Store(&lookup{})
+	m.staysOut.Store(cfg.Dir.State().Alive.Removed)
 	return m
 }
 

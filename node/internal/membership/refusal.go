@@ -45,6 +45,14 @@ func severityOf(err error) severity {
 	return temporary
 }
 
+func isAliveError(err error) bool { return errors.As(err, new(*mesh.AliveError)) }
+
+// isRefusal reports whether a gateway has answered a request to join, and has not granted it.
+func isRefusal(err error) bool {
+	return errors.Is(err, mesh.ErrWrongKey) || errors.Is(err, mesh.ErrNotMember) ||
+		errors.As(err, new(*mesh.RefusedError))
+}
+
 // round is one attempt to join, at all members.
 type round struct {
 	began   time.Time
@@ -86,7 +94,7 @@ func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 	var refused *mesh.RefusedError
 	var other *mesh.WrongGatewayError
 	switch {
-	case errors.Is(err, mesh.ErrIDTaken), errors.As(err, new(*mesh.AliveError)):
+	case errors.Is(err, mesh.ErrIDTaken), isAliveError(err):
 		return gradedError{err, mustAct}
 	case errors.As(err, &refused):
 		e := fault.Errorf(fault.Invalid, cmp.Or(refused.Hint, "ask an administrator of the cluster"),

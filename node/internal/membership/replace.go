@@ -309,6 +309,9 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	if IsIDTaken(m.store, m.self) {
 		return m.restartWithNewID(ctx)
 	}
+	if err := forgetRoutes(ctx, m.store); err != nil {
+		return err
+	}
 	ctx = cluster.WithActor(ctx, replaceActor)
 	if err := AdmitSelf(ctx, m.store, m.cfg.Identity, old.Name, m.cfg.Now()); err != nil {
 		return err
@@ -316,4 +319,21 @@ func (m *Manager) replaceLostKey(ctx context.Context) error {
 	m.log.Warn("this gateway has a new key, and takes the place of its former identity",
 		"gateway", old.Name, "id", old.Node)
 	return m.cfg.Dir.Apply(datadir.BeginRestore(m.cfg.Now()), datadir.FinishJoin(m.self), datadir.BeginReplace(old.Node))
+}
+
+// forgetRoutes deletes the devices' last routes, which a backup lacks too. The store may be a copy of that of a running
+// gateway, whose devices this gateway would otherwise call.
+func forgetRoutes(ctx context.Context, store *cluster.Store) error {
+	routes, err := store.LastRoutes()
+	if err != nil {
+		return err
+	}
+	ended := make(map[model.Key]model.Contact, len(routes))
+	for key := range routes {
+		ended[key] = model.Contact{Ended: true}
+	}
+	if err := store.SaveContacts(ctx, ended); err != nil {
+		return fmt.Errorf("delete the last routes of devices: %w", err)
+	}
+	return nil
 }

@@ -46,20 +46,22 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) (alone bool, err erro
 	m.log.Info("restored from a backup; contacting the cluster's members", "addresses", len(addrs))
 	isMember := func(n gateway.ID) bool { return !m.store.Departed(n) }
 	began := time.Now()
-	var admitted atomic.Bool // stays set if the transfer of the member's data fails
+	old, _ := m.store.Gateway(m.cfg.Dir.State().Replace) // a gateway without a record has no address
 	member, err := m.enter(ctx, entry{
 		members: func(ctx context.Context) ([]joinTarget, error) {
-			if !admitted.Load() {
+			if !m.cfg.Dir.State().MayBeAdmitted { // else links could spread the removal unchecked
 				m.replaceUnadmitted(ctx, time.Since(began))
 			}
 			if allReplaced := len(ids) > 0 && !slices.ContainsFunc(ids, isMember); allReplaced || len(addrs) == 0 {
 				return nil, nil
 			}
-			return targetsAt(append(m.findOnLAN(ctx, ids), addrs...)), nil
+			// The old gateway is asked first, because it knows best whether it is alive.
+			others := slices.DeleteFunc(append(m.findOnLAN(ctx, ids), addrs...), func(a netip.AddrPort) bool {
+				return slices.Contains(old.Mesh, a)
+			})
+			return targetsAt(slices.Concat(old.Mesh, others)), nil
 		},
-		ask: func(ctx context.Context, targets []joinTarget) ([]error, error) {
-			return m.askForReadmission(ctx, targets, &admitted)
-		},
+		ask:      m.askForReadmission,
 		election: winsIfAlone,
 		giveUp:   mustAct,
 		maxPause: readmitPause,
@@ -69,6 +71,7 @@ func (m *Manager) readmitAfterRestore(ctx context.Context) (alone bool, err erro
 		// Never ask again: the next request could fall into a restart of that gateway, and be granted.
 		m.log.Error("the cluster refuses this restored gateway, which has removed a gateway that is alive",
 			"gateway", alive.Name)
+		m.staysOut.Store(true)
 		record := datadir.Alive{Name: alive.Name, At: m.cfg.Now(), Removed: true}
 		return false, m.cfg.Dir.Apply(datadir.RecordAlive(record), datadir.FinishReplace)
 	}
@@ -105,20 +108,27 @@ func (m *Manager) findOnLAN(ctx context.Context, ids []gateway.ID) (addrs []neti
 	return addrs
 }
 
-// askForReadmission asks members of the restored cluster to admit this gateway, and merges their data. It sets admitted
-// as soon as a member has agreed.
-func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget, admitted *atomic.Bool) ([]error, error) {
+// askForReadmission asks members of the restored cluster to admit this gateway, and merges their data. An answer
+// can be lost, so State.MayBeAdmitted is set before each request. It is cleared again if all requests were refused.
+func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget) ([]error, error) {
 	key, err := m.ClusterKey()
 	if err != nil {
 		return nil, err
 	}
 	removed := slices.Collect(maps.Keys(m.store.Removals()))
+	mayBeAdmitted := m.cfg.Dir.State().MayBeAdmitted
+	var unrefused atomic.Int32 // requests
+	var admitted atomic.Bool
 	req := joinRequest{
 		identity: m.cfg.Identity,
 		secret:   joinSecret{key: &key},
 		removed:  removed[:min(len(removed), mesh.MaxRemoved)],
 		store:    m.store,
 		check:    m.cluster.checkSame,
+		asking: func() error {
+			unrefused.Add(1)
+			return m.cfg.Dir.Apply(datadir.SetMayBeAdmitted(true))
+		},
 		chosen: func([]byte) error {
 			admitted.Store(true)
 			return nil
@@ -128,7 +138,15 @@ func (m *Manager) askForReadmission(ctx context.Context, targets []joinTarget, a
 	if i := slices.IndexFunc(results, func(err error) bool { return errors.Is(err, mesh.ErrWrongKey) }); i >= 0 {
 		m.otherKeyAt.Store(&targets[i].addr)
 	}
-	return results, nil
+	for _, err := range results {
+		if isRefusal(err) {
+			unrefused.Add(-1)
+		}
+	}
+	if mayBeAdmitted || admitted.Load() || unrefused.Load() > 0 {
+		return results, nil
+	}
+	return results, m.cfg.Dir.Apply(datadir.SetMayBeAdmitted(false))
 }
 
 // JoinAgainHint is the advice for a gateway that its cluster does not take back.

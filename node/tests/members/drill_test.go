@@ -76,6 +76,20 @@ func TestDrillTakesNoDevice(t *testing.T) {
 			f.T.Errorf("no member answers, but the restored gateway is called %q", name)
 		}
 	})
+	nodetest.WithFleet(t, "from a copy of the directory without the key", 1, 2, func(f *nodetest.Fleet) {
+		a, spare := f.Last(), f.Gateway(9, "")
+		a.Stop()
+		f.OK(os.CopyFS(spare.Dir(), os.DirFS(a.Dir())))
+		f.OK(os.Remove(filepath.Join(spare.Dir(), datadir.IdentityFile)))
+		a.Start()
+		f.AllReplyAfter(30 * time.Second)
+		cutOff(f, spare)
+		spare.Start(func(cfg *node.Config) { cfg.Replace = "a" })
+		f.WaitReady(30*time.Second, spare)
+		if routes := nodetest.Must(spare.Store().LastRoutes()); len(routes) > 0 {
+			f.T.Errorf("the copy can call %d devices", len(routes))
+		}
+	})
 }
 
 func TestRestoreReplacesNoLivingGateway(t *testing.T) {
@@ -127,6 +141,108 @@ func TestRestoreReplacesNoLivingGateway(t *testing.T) {
 		f.WaitReady(30*time.Second, a, b, c)
 		spare.Start(func(cfg *node.Config) { cfg.Replace = "c" })
 		time.Sleep(20 * time.Second)
+		wantUnharmed(f, a, c)
+	})
+}
+
+// replaceOutOfReach returns a stopped spare host that has replaced the named gateway in its own data.
+func replaceOutOfReach(f *nodetest.Fleet, name string) *nodetest.Gateway {
+	spare := restoreAs(f, name)
+	cutOff(f, spare)
+	spare.Start()
+	f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
+	spare.Stop()
+	return spare
+}
+
+// A member that has admitted a restored gateway links with it, and no longer checks its removals.
+func TestInterruptedReadmissionRemovesNobody(t *testing.T) {
+	t.Parallel()
+	withExit(t, "the answer is lost", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		spare := restoreAs(f, "c")
+		cutOff(f, spare)
+		bringIntoReach(f, spare, a)
+		spare.Start()
+		for end := time.Now().Add(5 * time.Second); len(a.Store().Admissions()) == 3; {
+			if time.Now().After(end) {
+				f.T.Fatal("the spare host is not admitted")
+			}
+			time.Sleep(200 * time.Microsecond) // less than the latency
+		}
+		cutOff(f, spare)
+		time.Sleep(time.Second)
+		spare.Stop()
+		spare.Start()
+		time.Sleep(40 * time.Second)
+		bringIntoReach(f, spare, a, b, c)
+		time.Sleep(40 * time.Second)
+		wantUnharmed(f, a, c)
+		waitProblem(f, spare, "replacement-refused", "c is alive")
+	})
+}
+
+// A gateway that has refused the restored gateway must not hold up the recovery from a total loss.
+func TestRefusalDelaysNoReplacement(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "by the damaged gateway that is replaced", 1, 0, func(f *nodetest.Fleet) {
+		a, spare := f.Last(), restoreAs(f, "a")
+		restartWithTable(f, a)
+		zeroTables(f.T, a)
+		f.WantRefusal(a.Store().Verify(), "store is damaged")
+		spare.Start()
+		f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
+	})
+	nodetest.WithLongFleet(t, "by another cluster at the old address", 1, 0, func(f *nodetest.Fleet) {
+		a, spare := f.Last(), restoreAs(f, "a")
+		a.Stop()
+		f.OK(os.RemoveAll(a.Dir()))
+		a.Start(nodetest.WithoutKey)
+		f.WaitReady(30*time.Second, a)
+		spare.Start()
+		f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
+	})
+}
+
+func TestMembersDisagreeWhetherAGatewayIsAlive(t *testing.T) {
+	t.Parallel()
+	withExit(t, "a short outage is no death", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		spare := replaceOutOfReach(f, "c")
+		f.Net.Cut(f.Sides(c))
+		time.Sleep(4 * time.Second)
+		bringIntoReach(f, spare, a, b)
+		spare.Start()
+		time.Sleep(4 * time.Second)
+		f.Heal()
+		time.Sleep(30 * time.Second)
+		wantUnharmed(f, a, c)
+		waitProblem(f, spare, "replacement-refused", "has removed c")
+	})
+	withExit(t, "the gateway itself objects", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		spare := restoreAs(f, "c")
+		cutOff(f, spare)
+		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		spare.Start()
+		f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
+		bringIntoReach(f, spare, a, b, c)
+		time.Sleep(30 * time.Second)
+		f.Heal()
+		time.Sleep(30 * time.Second)
+		wantUnharmed(f, a, c)
+		waitProblem(f, spare, "replacement-refused", "has removed c")
+	})
+	withExit(t, "one member admits while another objects", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
+		spare := replaceOutOfReach(f, "c")
+		bringIntoReach(f, spare, a, b)
+		spare.Start()
+		waitProblem(f, spare, "replacement-refused", "has removed c")
+		admission, _ := spare.Store().Admitted(nodetest.IDOf(spare))
+		admission.Sponsor = nodetest.IDOf(b)
+		f.OK(b.Store().Admit(f.T.Context(), admission))
+		time.Sleep(time.Minute)
+		wantUnharmed(f, a, c)
+		spare.Stop()
+		spare.Start()
+		time.Sleep(30 * time.Second)
 		wantUnharmed(f, a, c)
 	})
 }

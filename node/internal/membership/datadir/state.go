@@ -27,7 +27,9 @@ type State struct {
 	// Restored is when the gateway was restored from a backup, in RFC 3339. It is cleared when a member of the cluster
 	// has admitted the gateway again.
 	Restored string `json:"restored,omitempty"`
-	Join     *Join  `json:"join,omitempty"`
+	// MayBeAdmitted is set while a member may have admitted the restored gateway without its knowledge.
+	MayBeAdmitted bool  `json:"may_be_admitted,omitempty"`
+	Join          *Join `json:"join,omitempty"`
 	// Adopted names the directory with the gateway's data from before an adoption, or is "" if the gateway was not
 	// adopted. The flags of an adopted gateway may refer to its old cluster.
 	Adopted string `json:"adopted,omitempty"`
@@ -211,7 +213,16 @@ func BeginRestore(at time.Time) Transition {
 // FinishRestore records that a member of the restored cluster has admitted the gateway.
 func FinishRestore(s *State) error {
 	s.Restored = ""
+	s.MayBeAdmitted = false
 	return nil
+}
+
+// SetMayBeAdmitted records whether a member may have admitted the restored gateway.
+func SetMayBeAdmitted(may bool) Transition {
+	return func(s *State) error {
+		s.MayBeAdmitted = may
+		return nil
+	}
 }
 
 // BeginReplace records that the gateway is to take the place of a member.
@@ -260,6 +271,7 @@ func (s State) beforeReset() State {
 	saved := State{Member: s.Member, Kept: s.Kept, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
 	saved.Replace = s.Replace
 	saved.Alive = s.Alive
+	saved.MayBeAdmitted = s.MayBeAdmitted
 	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
 	}
