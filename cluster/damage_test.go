@@ -271,6 +271,21 @@ func TestFullDeltaIsChecked(t *testing.T) {
 	}
 }
 
+// A newcomer keeps the parts of a join that has failed, so a wrong value must be noticed before the first part.
+func TestFullDeltaIsCheckedFirst(t *testing.T) {
+	s, pool := withPool(t, openReplica(t, 0), "10.0.0.0/24"), settingRef("pool")
+	for i := range 20 {
+		add(t, s, fmt.Sprint("d", i), testKey(i))
+	}
+	hooks(s).SetPartSize(1 << 10)
+	wrong := bytes.Replace(s.config.Load().entity(pool).Encode(), []byte("10.0.0.0"), []byte("10.0.1.0"), 1)
+	check(t, hooks(s).Overwrite(crdt.Overlay{string(crdt.EntityKey(pool)): wrong}))
+	for _, err := range s.Delta(nil) {
+		wantDamaged(t, "a part", err)
+	}
+	wantDamaged(t, "the store", s.Damage())
+}
+
 // The manifest loses its last record, which lists the only copy of the latest changes.
 func TestLostAppendToManifest(t *testing.T) {
 	dir := withTwoTables(t)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 	"syscall"
 	"testing"
@@ -12,6 +13,7 @@ import (
 
 	"gatemesh/cluster/crdt"
 	"gatemesh/cluster/disk"
+	"gatemesh/cluster/model"
 )
 
 // faultyDisk is a disk that a test lets hang or fail.
@@ -221,5 +223,66 @@ func TestHangingCommitter(t *testing.T) {
 		converge(t, f.Store, f.other)
 		f.CaughtUp()
 		f.wantEqual("after the disk has answered", false)
+	})
+}
+
+// A commit that was given up is on the disk after a crash. Meanwhile a merge has listed a conflict, which is a local
+// write too. If both had the same dot, no delta would carry either of them.
+func TestDroppedCommitKeepsItsDots(t *testing.T) {
+	withFaultyStore(t, func(t *testing.T, f *faultyStore) {
+		check(t, f.SetSettings(t.Context(), map[string][]byte{model.SettingJoins: []byte("off")}))
+		time.Sleep(time.Second)
+		check(t, f.other.SetSettings(t.Context(), map[string][]byte{model.SettingJoins: []byte("on")}))
+		answer := f.sync.hang()
+		defer answer()
+		wantFault(t, f.set("dropped"), true)
+		converge(t, f.Store, f.other)
+		if n := len(must(f.other.Conflicts())); n != 1 {
+			t.Fatalf("%d conflicts", n)
+		}
+
+		crashed := t.TempDir()
+		copyStore(t, crashed, f.cfg.Dir)
+		answer()
+		synctest.Wait()
+		f.cfg.Dir = crashed
+		f.restart()
+		converge(t, f.Store, f.other)
+		if _, ok := f.other.Setting("dropped"); !ok {
+			t.Error("the write of the dropped commit is not replicated")
+		}
+	})
+}
+
+// Writes that replace large values are small, but the commit that undoes them holds the large values, and must fit one
+// transaction.
+func TestUndoFitsOneTransaction(t *testing.T) {
+	withFaultyStore(t, func(t *testing.T, f *faultyStore) {
+		f.cfg.SmallBuffers = false
+		f.restart()
+		const count, size = 30, 60 << 10
+		for i := range count {
+			check(t, f.SetSettings(t.Context(), map[string][]byte{fmt.Sprint("large", i): make([]byte, size)}))
+		}
+		var writers sync.WaitGroup
+		f.sync.set(time.Second, nil)
+		writers.Go(func() { _ = f.set("slow") }) // so that the small writes wait together
+		synctest.Wait()
+		answer := f.sync.hang()
+		defer answer()
+		for i := range count {
+			writers.Go(func() { _ = f.set(fmt.Sprint("large", i)) })
+		}
+		writers.Wait()
+		f.sync.set(0, nil)
+		answer()
+		time.Sleep(2 * time.Second)
+		check(t, f.set("after"))
+		f.restart()
+		for i := range count {
+			if value, _ := f.Setting(fmt.Sprint("large", i)); len(value) != size {
+				t.Errorf("the refused write %d is in effect", i)
+			}
+		}
 	})
 }

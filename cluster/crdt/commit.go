@@ -42,7 +42,8 @@ func newRequest(run func(*Tx) error) *request {
 
 // Run is the committer. It groups waiting writes, up to MaxGroup, commits them as one synced transaction, and then
 // notifies subscribers and writers. It returns nil when ctx is done or the store is closed, and an error if
-// maintenance fails. A disk that hangs or fails does not end Run; see unsaved.go. It may be called once.
+// maintenance fails. Neither a disk that hangs or fails (see unsaved.go) nor a lack of file descriptors ends Run. It
+// may be called once.
 func (s *Store) Run(ctx context.Context) error {
 	if s.enter() != nil {
 		return nil // already closed
@@ -84,12 +85,19 @@ func (s *Store) Run(ctx context.Context) error {
 		case <-timer.C:
 		}
 		p.commit()
-		if err := s.maintain(ctx); err != nil && !errors.Is(err, disk.ErrReadOnly) {
+		switch err := s.maintain(ctx); {
+		case errors.Is(err, disk.ErrUnchecked):
+			timer.Reset(maintenanceRetry)
+		case err == nil || errors.Is(err, disk.ErrReadOnly):
+			timer.Reset(s.wait())
+		default:
 			return err
 		}
-		timer.Reset(s.wait())
 	}
 }
+
+// maintenanceRetry is the pause after maintenance has failed for lack of a resource.
+const maintenanceRetry = time.Second
 
 // wait returns the time until the next maintenance.
 func (s *Store) wait() time.Duration {
@@ -253,7 +261,7 @@ type pipeline struct {
 // group is a batch of requests that are committed together.
 type group struct {
 	writes  Overlay
-	bytes   int
+	bytes   int             // limits the size of writes, and of the commit that would undo them
 	done    []*request      // in the order in which they were applied
 	failed  []error         // result of each request in done
 	ceiling uint64          // clock ceiling committed with the group
@@ -348,6 +356,7 @@ func (p *pipeline) apply(r *request) {
 	if err == nil {
 		err = tooLarge
 	}
+	size += t.freed
 	if err == nil && len(g.done) > 0 && (len(g.writes)+len(t.mine) > maxEntries || g.bytes+size > maxBytes) {
 		p.deferred = slices.Insert(p.deferred, 0, r)
 		return

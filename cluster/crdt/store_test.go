@@ -1,10 +1,14 @@
 package crdt
 
 import (
+	"context"
 	"errors"
 	"strconv"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"gatemesh/cluster/disk"
 )
 
 // Format 2 has no chain, so its evictions would be forgotten.
@@ -86,4 +90,28 @@ func TestCreateAfterAnEditWithoutItsCreation(t *testing.T) {
 	if got, _, _ := s.Setting("a"); string(got) != "new" {
 		t.Errorf("the value is %q after the creation", got)
 	}
+}
+
+// Maintenance that is due, but cannot read for lack of file descriptors, is repeated after a pause.
+func TestRunOutlastsUncheckedReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const lack = 10 * time.Second
+		ctx, cancel := context.WithTimeout(t.Context(), lack)
+		defer cancel()
+		attempts := 0
+		schema := testSchema()
+		schema.NextMaintenance = func(time.Time) time.Duration { return 0 }
+		schema.Maintain = func(context.Context, time.Time) error {
+			if attempts++; attempts > 2*int(lack/maintenanceRetry) {
+				return errors.New("no pause between the attempts")
+			}
+			return disk.ErrUnchecked
+		}
+		s := must(Open(Config{Node: testNode(0), Log: quiet, SmallBuffers: true}, schema))
+		defer s.Close()
+		check(t, s.Run(ctx))
+		if attempts < int(lack/maintenanceRetry) {
+			t.Errorf("only %d attempts", attempts)
+		}
+	})
 }

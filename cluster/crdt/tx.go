@@ -20,6 +20,7 @@ type Tx struct {
 
 	seq      uint64          // sequence number of this transaction's local writes; 0 before the first write
 	written  int             // bytes of local cells
+	freed    int             // bytes by which entities have shrunk
 	before   map[Ref]*Entity // entities as they were before the transaction
 	entities map[Ref]*Entity
 	refs     map[Ref]struct{}     // changed entities
@@ -427,7 +428,9 @@ func (t *Tx) store(r Ref) error {
 	}
 	t.mine[string(AtEntity)+string(r)] = b
 	if !t.dry {
-		t.checksum ^= EntityChecksum(r, t.before[r].Encode()) ^ EntityChecksum(r, b)
+		old := t.before[r].Encode()
+		t.checksum ^= EntityChecksum(r, old) ^ EntityChecksum(r, b)
+		t.freed += max(len(old)-len(b), 0)
 	}
 	return nil
 }

@@ -35,6 +35,10 @@ func (e *DamageError) Unwrap() error { return e.Err }
 // IsHostFailure reports whether the files may be intact, because the host has refused access or lacked a resource.
 func (e *DamageError) IsHostFailure() bool { return isHostFailure(e.Err) }
 
+// ErrUnchecked says that a read has failed because the host lacks a resource, such as file descriptors, to check the
+// store's files. The files may be intact, and a later read can succeed.
+var ErrUnchecked = errors.New("cannot check the store")
+
 var hostFailures = []error{
 	fs.ErrPermission, syscall.EACCES, syscall.EROFS, syscall.ENOSPC, syscall.EDQUOT, syscall.EMFILE, syscall.ENFILE,
 	syscall.ENOMEM, syscall.ENODEV, // ENODEV: the file system has no memory maps
@@ -70,7 +74,7 @@ func (v *Volume) Suspect() <-chan struct{} { return v.guard.suspect }
 // CheckLog notices damage that would make a commit unsafe. Call it before Check, while no commit is under way.
 func (v *Volume) CheckLog() {
 	if v.Fault() == nil {
-		defer v.watch()()
+		defer v.watch().end()
 		v.guard.checkLog()
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -27,7 +28,7 @@ type FaultError struct {
 
 func (e *FaultError) Error() string {
 	if e.Hangs() {
-		return fmt.Sprintf("the disk has not completed a write for more than %v", StallLimit)
+		return fmt.Sprintf("the disk has not answered for more than %v", StallLimit)
 	}
 	return fmt.Sprintf("the disk has failed: %v", e.Err)
 }
@@ -115,7 +116,7 @@ func (h *Health) Write(commit func() error) error {
 	if f := h.Fault(); f != nil && !f.Hangs() {
 		return f
 	}
-	defer h.watch()()
+	defer h.watch().end()
 	err := h.probe()
 	if err == nil {
 		err = commit()
@@ -137,35 +138,56 @@ func (h *Health) Fail(cause error) error {
 	return h.fault
 }
 
-// watch begins an operation that may hang. The caller must call end once, when the operation has ended.
-func (h *Health) watch() (end func()) {
-	var waited time.Duration
-	var timer *time.Timer // nil when the operation has ended
+// operation is an access to the disk that may hang.
+type operation struct {
+	health   *Health
+	advanced atomic.Bool // a part of the operation has ended since the last step
+
+	// health.mu guards the fields below.
+	timer  *time.Timer // nil when the operation has ended
+	waited time.Duration
+}
+
+// watch begins an operation. The caller must call end once, when the operation has ended.
+func (h *Health) watch() *operation {
+	o := &operation{health: h}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	timer = time.AfterFunc(stallStep, func() {
-		h.mu.Lock()
-		defer h.mu.Unlock()
-		if timer == nil {
-			return
-		}
-		waited += stallStep
-		if waited < StallLimit {
-			timer.Reset(stallStep)
-			return
-		}
-		h.overdue++
+	o.timer = time.AfterFunc(stallStep, o.step)
+	return o
+}
+
+// advance records that a part of a long operation has ended, so that StallLimit applies to each part.
+func (o *operation) advance() { o.advanced.Store(true) }
+
+func (o *operation) step() {
+	h := o.health
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if o.timer == nil {
+		return
+	}
+	o.waited += stallStep
+	if o.advanced.Swap(false) {
+		o.waited = 0
+	}
+	if o.waited < StallLimit {
+		o.timer.Reset(stallStep)
+		return
+	}
+	h.overdue++
+	h.update()
+}
+
+func (o *operation) end() {
+	h := o.health
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	o.timer.Stop()
+	o.timer = nil
+	if o.waited >= StallLimit {
+		h.overdue--
 		h.update()
-	})
-	return func() {
-		h.mu.Lock()
-		defer h.mu.Unlock()
-		timer.Stop()
-		timer = nil
-		if waited >= StallLimit {
-			h.overdue--
-			h.update()
-		}
 	}
 }
 

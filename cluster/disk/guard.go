@@ -22,14 +22,16 @@ import (
 // Badger does not report damage that occurs while a database is open. Without checksums it returns the damaged bytes.
 // With checksums it skips the damaged block, so that keys seem absent or have older values, and a compaction makes that
 // permanent. It never checks a table's index again. So a guard checks the bytes that a read is about to use, and all
-// tables before a compaction.
+// tables before a compaction. The guard is thus the first to read those bytes, and also notices a disk that hangs in a
+// read.
 
 // guard notices damage of an open database. Its methods are safe for concurrent use, except checkLog. For a database in
 // memory it checks nothing.
 type guard struct {
-	db  *badger.DB
-	dir string // "": in memory
-	log *slog.Logger
+	db     *badger.DB
+	dir    string // "": in memory
+	health *Health
+	log    *slog.Logger
 
 	damage  atomic.Pointer[damage] // nil: none is known
 	suspect chan struct{}          // capacity 1; see Volume.Suspect
@@ -89,8 +91,8 @@ func sizesOf(levels []badger.LevelInfo) (s levelSizes) {
 }
 
 // newGuard returns the guard of a database, which takes over some tables that are verified already.
-func newGuard(db *badger.DB, dir string, verified []listedTable, log *slog.Logger) *guard {
-	g := &guard{db: db, dir: dir, log: log, tables: verified, suspect: make(chan struct{}, 1)}
+func newGuard(db *badger.DB, dir string, verified []listedTable, health *Health, log *slog.Logger) *guard {
+	g := &guard{db: db, dir: dir, health: health, log: log, tables: verified, suspect: make(chan struct{}, 1)}
 	if dir != "" {
 		g.deletes = db.Opts().NumCompactors > 0
 		g.logSize = 2 * db.Opts().MemTableSize
@@ -154,6 +156,8 @@ func (g *guard) reloadLocked() error {
 	if g.paused {
 		return nil
 	}
+	reading := g.health.watch()
+	defer reading.end()
 	levels := sizesOf(g.db.Levels())
 	manifest, err := readManifest(g.dir)
 	if err == nil && !g.deletes && len(manifest.Tables) < levels.tables {
@@ -175,6 +179,7 @@ func (g *guard) reloadLocked() error {
 		if hasTable(tables, id) {
 			continue
 		}
+		reading.advance()
 		t, err := openTable(badgertable.NewFilename(id, g.dir))
 		if err == nil {
 			tables = append(tables, listedTable{id, t})
@@ -190,7 +195,7 @@ func (g *guard) reloadLocked() error {
 // failure returns the error for a file that has failed a check, and records damage unless the host is at fault.
 func (g *guard) failure(file string, err error, e effects) error {
 	if isHostFailure(err) {
-		return fmt.Errorf("check store: %w", err)
+		return fmt.Errorf("%w: %w", ErrUnchecked, err)
 	}
 	return g.report(file, err, e)
 }
@@ -217,6 +222,7 @@ func (g *guard) isDeleted(id uint64) bool {
 	if !g.deletes {
 		return false
 	}
+	defer g.health.watch().end()
 	manifest, err := readManifest(g.dir)
 	_, listed := manifest.Tables[id]
 	return !listed && err == nil
@@ -252,10 +258,16 @@ func (g *guard) explainFailure(id uint64, failure error) error {
 func (g *guard) firstFailure(check func(*table) error) (id uint64, err error) {
 	g.mu.RLock()
 	defer g.mu.RUnlock()
+	if len(g.tables) == 0 {
+		return 0, nil
+	}
+	reading := g.health.watch()
+	defer reading.end()
 	for _, t := range g.tables {
 		if err := check(t.table); err != nil {
 			return t.id, err
 		}
+		reading.advance()
 	}
 	return 0, nil
 }
@@ -305,7 +317,10 @@ func (g *guard) verifyFiles() error {
 	}
 	g.loading.Lock()
 	defer g.loading.Unlock()
+	reading := g.health.watch()
+	defer reading.end()
 	for _, t := range g.tables { // the open file may have lost its name, or its end
+		reading.advance()
 		_, err := verifyTable(badgertable.NewFilename(t.id, g.dir), badgeroptions.None)
 		if err != nil && !g.isDeleted(t.id) {
 			return g.failure(badgertable.IDToFilename(t.id), err, someReads)

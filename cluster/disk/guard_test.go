@@ -6,7 +6,10 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"syscall"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/dgraph-io/badger/v4"
 )
@@ -90,5 +93,49 @@ func TestCompactionIsNoDamage(t *testing.T) {
 	case <-v.Suspect():
 	default:
 		t.Error("the compactions have asked for no verification")
+	}
+}
+
+// A read that hangs is a fault. A read that is slow at each table is no fault, nor is a reader that is busy otherwise.
+func TestHangingRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, v, _ := withTables(t)
+		txn := v.Checked(db.Begin(false))
+		defer txn.Close()
+		faulty := v.Faulty()
+		txn.check(func(*table) error { time.Sleep(StallLimit - time.Millisecond); return nil })
+		time.Sleep(time.Minute)
+		select {
+		case <-faulty:
+			t.Fatal("a slow reader has caused a fault")
+		default:
+		}
+
+		answers := make(chan struct{})
+		var reader sync.WaitGroup
+		reader.Go(func() { txn.check(func(*table) error { <-answers; return nil }) })
+		time.Sleep(StallLimit)
+		synctest.Wait()
+		if fault := v.Fault(); fault == nil || !fault.Hangs() {
+			t.Errorf("while the read hangs, the fault is %v", fault)
+		}
+		close(answers)
+		reader.Wait()
+		if err := v.Refusal(); err != nil {
+			t.Errorf("after the read: %v", err)
+		}
+	})
+}
+
+func TestLackOfDescriptorsIsNoDamage(t *testing.T) {
+	db, v, _ := withTables(t)
+	txn := v.Checked(db.Begin(false))
+	defer txn.Close()
+	txn.check(func(*table) error { return syscall.EMFILE })
+	if err := txn.Err(); !errors.Is(err, ErrUnchecked) {
+		t.Errorf("the read has the result %v", err)
+	}
+	if err := v.Refusal(); err != nil {
+		t.Errorf("writes are refused: %v", err)
 	}
 }

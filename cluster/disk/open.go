@@ -70,7 +70,7 @@ func Open(cfg Config) (*DB, *Volume, error) {
 		}
 		return nil, nil, damageError(dir, err)
 	}
-	v.guard = newGuard(db, dir, tables, cfg.Log)
+	v.guard = newGuard(db, dir, tables, v.Health, cfg.Log)
 	v.compactor = startCompactor(db, v.guard, v.spare, cfg.Log)
 	_ = v.Check() // sets the read-only state; later writes report the error
 	return newDB(db), v, nil

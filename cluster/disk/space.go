@@ -101,7 +101,7 @@ func (v *Volume) Check() error {
 	if err := v.Damage(); err != nil {
 		return err
 	}
-	defer v.watch()() // a network file system asks its server
+	defer v.watch().end() // a network file system asks its server
 	err := v.checkSpace()
 	if err == nil {
 		v.compactor.trigger()
@@ -182,7 +182,7 @@ func (v *Volume) GrowBallast() {
 	if v.dir == "" || v.Fault() != nil {
 		return
 	}
-	defer v.watch()()
+	defer v.watch().end()
 	if has := v.ballast(); has < v.ballastSize && v.free.Load() >= v.resumeFree+v.ballastSize-has {
 		v.resizeBallast(v.ballastSize)
 	}

@@ -57,7 +57,7 @@ func TestLabDiskHangs(t *testing.T) {
 	waitFailing(lab, g, "/readyz /healthz")
 	handedOver := time.Now()
 	lab.Observe(10 * time.Second)
-	wantDiskFault(lab, g, "has not completed a write")
+	wantDiskFault(lab, g, "has not answered")
 	lab.Must(!g.Status().Ready, "status says that the gateway is not ready")
 	for i, c := range clients {
 		lab.Must(i == stolen || c.Endpoint() != g.Public(), "%s does not use the gateway whose disk hangs", c.Name)
@@ -90,10 +90,10 @@ func TestLabDiskFaultAlone(t *testing.T) {
 		name, says string
 		fault      func(*testing.T, blockDevice) (end func())
 	}{
-		{"hangs", "has not completed a write", func(t *testing.T, d blockDevice) func() {
+		{"hangs", "has not answered", func(t *testing.T, d blockDevice) func() {
 			return freezeFileSystem(t, d.storage)
 		}},
-		{"frozen", "has not completed a write", func(t *testing.T, d blockDevice) func() {
+		{"frozen", "has not answered", func(t *testing.T, d blockDevice) func() {
 			return freezeFileSystem(t, d.mount)
 		}},
 		{"fails", "input/output error", func(t *testing.T, d blockDevice) func() {
