@@ -2,6 +2,7 @@ package replication
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"sync/atomic"
 	"time"
@@ -41,20 +42,23 @@ const (
 
 // storeState is what the standing depends on at this gateway.
 type storeState struct {
-	faulty   bool // the disk hangs or has failed, or the store is damaged
+	full     bool // the disk works, but has no room
+	faulty   bool // the disk hangs or has failed
+	damaged  bool // the store never catches up, and can only be replaced
 	unsaved  bool // changes of other gateways are only in memory
 	outdated bool // changes of other gateways were refused
 }
 
-// nextStanding returns the standing that follows was. While the disk is faulty, a gateway steps back only for a member
+// nextStanding returns the standing that follows was. Unless its disk is full, a gateway steps back only for a member
 // that has shown that its own disk works, so a lone gateway, or all gateways on one storage system, go on serving.
 // hasRelief says that a linked member serves devices and has reported no problem with its disk. commits, which takes
 // time, asks those members for proof.
 func nextStanding(was Standing, s storeState, hasRelief bool, commits func() bool) Standing {
+	behind := s.outdated || (s.unsaved && (s.faulty || s.damaged))
 	switch {
-	case s.outdated && (!s.faulty || was == Outdated):
+	case s.outdated && (s.full || (was == Outdated && !s.damaged)):
 		return Outdated
-	case !s.faulty || !(s.unsaved || s.outdated) || !hasRelief:
+	case !behind || !hasRelief:
 		return Current
 	case was == Current && !commits():
 		return Current
@@ -83,8 +87,11 @@ func (m *Monitor) followStanding(ctx context.Context) {
 		if store.Outdated() && !store.Room().ReadOnly {
 			m.catchUp(ctx)
 		}
+		_, full := errors.AsType[*disk.ReadOnlyError](store.DiskRefusal())
 		state := storeState{
-			faulty:   health.Fault() != nil || store.Damage() != nil,
+			full:     full,
+			faulty:   health.Fault() != nil,
+			damaged:  store.Damage() != nil,
 			unsaved:  store.HasUnsavedChanges(),
 			outdated: store.Outdated(),
 		}

@@ -7,6 +7,7 @@ func TestNextStanding(t *testing.T) {
 	const none, claim, commit = 0, 1, 2
 	unsaved := storeState{faulty: true, unsaved: true}
 	overflowed := storeState{faulty: true, unsaved: true, outdated: true}
+	damaged := storeState{damaged: true, outdated: true}
 	for _, c := range []struct {
 		name   string
 		was    Standing
@@ -14,8 +15,13 @@ func TestNextStanding(t *testing.T) {
 		others int
 		want   Standing
 	}{
-		{"a full disk with changes in memory", Current, storeState{unsaved: true}, commit, Current},
-		{"a full disk has refused changes", Current, storeState{outdated: true}, none, Outdated},
+		{"a full disk with changes in memory", Current, storeState{full: true, unsaved: true}, commit, Current},
+		{"a full disk has refused changes", Current, storeState{full: true, outdated: true}, none, Outdated},
+		{"shared storage answers, and changes are missing", Current, storeState{outdated: true}, claim, Current},
+		{"only this disk had hung, and changes are missing", Current, storeState{outdated: true}, commit, Outdated},
+		{"a damaged store has refused changes", Current, damaged, commit, Outdated},
+		{"a damaged store stays out while the others serve", Outdated, damaged, claim, Outdated},
+		{"the others fail before a damaged store is replaced", Outdated, damaged, none, Current},
 		{"a fault without changes", Current, storeState{faulty: true}, commit, Current},
 		{"a fault with changes", Current, unsaved, commit, Unsaved},
 		{"a fault, alone", Current, unsaved, none, Current},
