@@ -56,13 +56,14 @@ func (n *Node) openOrStandIn(dir string) (*cluster.Store, error) {
 }
 
 // checkAgainstRoster closes the store and returns a *cluster.DamageError if the store has lost data. It makes an
-// exception for an administrator who has moved the store away to join again.
+// exception for an empty store that no member can fill. A key in the flags is no reason to drop the roster: an evicted
+// gateway may have the same key.
 func (n *Node) checkAgainstRoster(dir string, store *cluster.Store) error {
 	loss := membership.CheckAgainstRoster(store, n.roster)
 	if loss == nil {
 		return nil
 	}
-	if empty, _ := store.IsEmpty(); empty && (n.cfg.canJoin() || len(n.roster.Members) == 0) {
+	if empty, _ := store.IsEmpty(); empty && len(n.roster.Members) == 0 {
 		return n.forgetRoster(store)
 	}
 	if err := store.Close(); err != nil {

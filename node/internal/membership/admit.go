@@ -111,13 +111,16 @@ func (m *Manager) recheckExpected(ctx context.Context) error {
 
 // Accept implements [mesh.Config.Accept]: it admits a newcomer that has proven its credential, if the join rules permit
 // it, and returns the cluster ID. An existing member is accepted regardless of the rules, so that it can finish an
-// interrupted join. A refusal is a *mesh.RefusedError, a *mesh.AliveError or mesh.ErrIDTaken.
+// interrupted join. A refusal is a *mesh.RefusedError, a *mesh.AliveError or mesh.ErrIDTaken. A member that asks for a
+// copy gets the result of reportExcluded in place of the cluster ID.
 func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if c.Key.Equal(m.publicKey()) {
 		return nil, mesh.ErrNotMember // this gateway dialed itself, at another gateway's former address
 	}
 	var err error
+	answer := m.cluster.ID[:]
 	if c.Kind == mesh.CredentialMember {
+		answer = m.reportExcluded()
 		err = m.acceptMember(gateway.IDOf(c.Key))
 	} else {
 		err = m.admitNewcomer(ctx, c)
@@ -125,7 +128,7 @@ func (m *Manager) Accept(ctx context.Context, c mesh.Newcomer) ([]byte, error) {
 	if m.store.Damage() != nil {
 		return nil, errors.New("its store is damaged") // not a RefusedError, so the newcomer retries
 	}
-	return m.cluster.ID[:], err
+	return answer, err
 }
 
 var errNoLongerMember = &mesh.RefusedError{

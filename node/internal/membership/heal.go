@@ -148,22 +148,21 @@ var (
 // copyFromAny asks the members that answer, one after the other, until one has supplied a copy. It prefers a copy that
 // loses nothing. The error wraps errRefused only if all that answer refuse this gateway for good.
 func (m *Manager) copyFromAny(ctx context.Context, req copyRequest) error {
-	targets := targetsAt(slices.Concat(req.roster.Addresses, m.optionalSeeds(ctx)))
-	var asked []gateway.ID
+	sources := m.answeringMembers(ctx, req.roster)
+	excluded := m.askForExcluded(ctx, req.roster, sources)
+	req.complete = req.digest != nil
 	var incomplete []joinTarget
 	failure := errNoSource
-	for len(targets) > 0 && len(incomplete) < maxIncomplete {
-		source, _ := m.identify(ctx, targets)
-		if !source.addr.IsValid() {
+	for _, source := range sources {
+		if len(incomplete) == maxIncomplete {
 			break
 		}
-		targets = slices.DeleteFunc(targets, func(t joinTarget) bool { return t.addr == source.addr })
-		if !slices.Contains(req.roster.Members, source.id) || slices.Contains(asked, source.id) {
-			continue
+		var err error
+		if excluded[source.id] {
+			err = fmt.Errorf("another member reports the gateway at %s as evicted or suspended", source.addr)
+		} else {
+			err = m.copyFrom(ctx, source, req)
 		}
-		asked = append(asked, source.id)
-		req.complete = req.digest != nil
-		err := m.copyFrom(ctx, source, req)
 		switch {
 		case err == nil:
 			return nil
@@ -178,6 +177,65 @@ func (m *Manager) copyFromAny(ctx context.Context, req copyRequest) error {
 	}
 	req.complete = false
 	return m.copyFrom(ctx, incomplete[0], req)
+}
+
+// answeringMembers returns the members of a roster that answer, each once, the quickest first.
+func (m *Manager) answeringMembers(ctx context.Context, r datadir.Roster) (members []joinTarget) {
+	var mu sync.Mutex // guards members
+	var g errgroup.Group
+	for _, target := range targetsAt(slices.Concat(r.Addresses, m.optionalSeeds(ctx))) {
+		g.Go(func() error {
+			found, _ := m.identify(ctx, []joinTarget{target})
+			mu.Lock()
+			defer mu.Unlock()
+			isListed := slices.ContainsFunc(members, func(t joinTarget) bool { return t.id == found.id })
+			if !isListed && slices.Contains(r.Members, found.id) {
+				members = append(members, found)
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // never fails
+	return members
+}
+
+var errOnlyAsking = errors.New("no copy is wanted yet")
+
+// askForExcluded returns the gateways that any of the members reports as evicted or suspended. The roster may be older
+// than an eviction. A report needs no proof, because a false report can only delay healing.
+func (m *Manager) askForExcluded(ctx context.Context, r datadir.Roster, members []joinTarget) map[gateway.ID]bool {
+	if len(members) < 2 {
+		return nil
+	}
+	var mu sync.Mutex // guards excluded
+	excluded := map[gateway.ID]bool{}
+	record := func(report []byte) error {
+		mu.Lock()
+		defer mu.Unlock()
+		for id := range slices.Chunk(report, len(gateway.ID{})) {
+			if len(id) == len(gateway.ID{}) {
+				excluded[gateway.ID(id)] = true
+			}
+		}
+		return errOnlyAsking
+	}
+	m.askMembers(ctx, joinRequest{identity: m.cfg.Identity, secret: joinSecret{memberOf: &r.Cluster}, check: record}, members)
+	return excluded
+}
+
+// maxExcluded is the number of IDs that fit into the result of [mesh.Config.Accept].
+const maxExcluded = 4096
+
+// reportExcluded returns the concatenated IDs of the suspended gateways, and of the most recently evicted gateways.
+func (m *Manager) reportExcluded() (report []byte) {
+	for _, a := range m.store.Suspended() {
+		id := gateway.IDOf(a.Key)
+		report = append(report, id[:]...)
+	}
+	for _, e := range m.store.Evictions() {
+		report = append(report, e.Node[:]...)
+	}
+	return report[:min(len(report), maxExcluded*len(gateway.ID{}))]
 }
 
 // copyFrom receives a member's data, verifies it as a start would, and accepts it as the copy.
@@ -313,7 +371,8 @@ func (m *Manager) damageHint(r datadir.Roster, failure error) string {
 }
 
 func (m *Manager) manualHint() string {
-	return "stop this gateway, move " + filepath.Join(m.cfg.Data, datadir.StoreDir) + " away, and start with --key and --join"
+	return fmt.Sprintf("stop this gateway, move %s and %s out of %s, and start with --key and --join",
+		datadir.StoreDir, datadir.RosterFile, m.cfg.Data)
 }
 
 // memberSecret is the secret of [mesh.CredentialMember]. It only tells clusters apart.

@@ -3,6 +3,7 @@ package members
 import (
 	"bytes"
 	"errors"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -220,6 +221,60 @@ func TestHealingKeepsGatewaysOut(t *testing.T) {
 			}
 		})
 	}
+
+	nodetest.WithFleet(t, "no copy from a gateway whose eviction it has missed", 3, 0, func(f *nodetest.Fleet) {
+		current, victim, thief := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		source := nodetest.IDOf(current)
+		victim.Stop()
+		thief.Stop()
+		nodetest.Must(current.EvictGateway(f.T.Context(), "c", api.EvictOptions{}))
+		f.Net.Cut([]netip.Addr{current.Addr}, []netip.Addr{thief.Addr})
+		f.Net.Congest(current.Addr, 700*time.Millisecond) // so that the evicted gateway answers first
+		thief.Start(nodetest.WithoutKey)
+		time.Sleep(2 * time.Second)
+		zeroTables(f.T, victim)
+		victim.Start(nodetest.WithoutKey)
+		f.Wait("a copy", time.Minute, func() bool { return len(damagedStores(victim)) == 1 })
+		if f.Logged("from="+source.String()+" damaged=") != 1 {
+			f.T.Error("the copy is not from the current member")
+		}
+	})
+
+	nodetest.WithFleet(t, "an old key in the flags does not lead to the evicted gateway", 3, 0, func(f *nodetest.Fleet) {
+		current, victim, thief := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		thiefID := nodetest.IDOf(thief)
+		thief.Stop()
+		nodetest.Must(current.EvictGateway(f.T.Context(), "c", api.EvictOptions{}))
+		time.Sleep(2 * time.Second)
+		current.Stop()
+		victim.Stop()
+		f.OK(os.RemoveAll(filepath.Join(victim.Dir(), datadir.StoreDir)))
+		thief.Start()
+		victim.Start(func(c *node.Config) { c.Join = thief.Addr.String() })
+		time.Sleep(15 * time.Second)
+		wantWaiting(f, victim, datadir.RosterFile)
+
+		thief.Stop()
+		current.Start(nodetest.WithoutKey)
+		waitHealed(f, victim, 2)
+		if _, evicted := victim.Store().Evicted(thiefID); !evicted {
+			f.T.Error("the eviction is forgotten")
+		}
+	})
+
+	nodetest.WithFleet(t, "a roster that could not be saved is saved later", 3, 0, func(f *nodetest.Fleet) {
+		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
+		path := filepath.Join(b.Dir(), datadir.RosterFile)
+		f.OK(errors.Join(os.Remove(path), os.Mkdir(path, 0o700)))
+		c.Stop()
+		nodetest.Must(a.EvictGateway(f.T.Context(), "c", api.EvictOptions{}))
+		time.Sleep(time.Minute)
+		f.OK(os.Remove(path))
+		time.Sleep(time.Minute)
+		if roster, _ := datadir.ReadRoster(b.Dir()); len(roster.Members) != 1 {
+			f.T.Errorf("the roster has the members %v", roster.Members)
+		}
+	})
 
 	nodetest.WithFleet(t, "an evicted gateway gets no copy", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
