@@ -158,7 +158,11 @@ func (h *Health) watch() *operation {
 }
 
 // advance records that a part of a long operation has ended, so that StallLimit applies to each part.
-func (o *operation) advance() { o.advanced.Store(true) }
+func (o *operation) advance() {
+	if !o.advanced.Load() { // cheaper than a store, and a lookup advances at each table
+		o.advanced.Store(true)
+	}
+}
 
 func (o *operation) step() {
 	h := o.health

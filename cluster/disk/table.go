@@ -155,7 +155,7 @@ func (t *table) check() error {
 // checkKey checks what Badger reads to look up a key. The parameter versioned is the key with the reader's version, and
 // hash is [y.Hash] of the key.
 func (t *table) checkKey(versioned []byte, hash uint32) error {
-	if !t.filter.MayContain(hash) {
+	if !t.spans(y.ParseKey(versioned)) || !t.filter.MayContain(hash) {
 		return nil
 	}
 	err := t.checkIndex(func(mapped *fb.TableIndex) bool { return y.Filter(mapped.BloomFilterBytes()).MayContain(hash) })
@@ -197,6 +197,11 @@ func (t *table) checkSeek(prefix, versioned []byte) error {
 	}
 	_, err := t.seek(versioned)
 	return err
+}
+
+// spans reports whether a key lies between the table's least and greatest key.
+func (t *table) spans(key []byte) bool {
+	return bytes.Compare(y.ParseKey(t.blocks[0].first), key) <= 0 && bytes.Compare(t.last, key) >= 0
 }
 
 // overlaps reports whether keys with a prefix lie between the table's least and greatest key.
