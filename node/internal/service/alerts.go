@@ -3,10 +3,8 @@ package service
 import (
 	"context"
 	"slices"
-	"strings"
 
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/alert"
 )
 
 // ListAlerts implements [api.ListAlerts].
@@ -94,16 +92,38 @@ func (s *Service) RemoveSilence(ctx context.Context, id string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
 }
 
-// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too: the
-// evicted gateway may have removed them itself, and their secrets may still be valid.
-func (s *Service) receiverExposure() []api.Exposure {
-	for setting := range s.store.AlertSettings() {
-		if strings.HasPrefix(setting, alert.ReceiverPrefix) {
-			return []api.Exposure{{
-				What:   "passwords, keys and URLs of alert receivers",
-				Remedy: "replace them at each receiving service, then run `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
-			}}
-		}
+// ShowAlert implements [api.ShowAlert].
+func (s *Service) ShowAlert(ctx context.Context, ref string) (api.ClusterAlert, error) {
+	all, err := s.ListAlerts(ctx, api.AlertQuery{All: true})
+	if err != nil {
+		return api.ClusterAlert{}, err
 	}
-	return nil
+	return findObject(all, "alert", ref, func(x api.ClusterAlert) (string, string) { return x.ID, "" })
+}
+
+// ShowAlertRule implements [api.ShowAlertRule].
+func (s *Service) ShowAlertRule(ctx context.Context, ref string) (api.AlertRule, error) {
+	all, err := s.ListAlertRules(ctx)
+	if err != nil {
+		return api.AlertRule{}, err
+	}
+	return findObject(all, "alert rule", ref, func(x api.AlertRule) (string, string) { return x.Name, "" })
+}
+
+// ShowReceiver implements [api.ShowReceiver].
+func (s *Service) ShowReceiver(ctx context.Context, ref string) (api.Receiver, error) {
+	all, err := s.ListReceivers(ctx)
+	if err != nil {
+		return api.Receiver{}, err
+	}
+	return findObject(all, "receiver", ref, func(x api.Receiver) (string, string) { return x.Name, "" })
+}
+
+// ShowSilence implements [api.ShowSilence].
+func (s *Service) ShowSilence(ctx context.Context, ref string) (api.Silence, error) {
+	all, err := s.ListSilences(ctx)
+	if err != nil {
+		return api.Silence{}, err
+	}
+	return findObject(all, "silence", ref, func(x api.Silence) (string, string) { return x.ID, "" })
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
+	"net/url"
 	"reflect"
 	"slices"
 	"strconv"
@@ -14,6 +15,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn/agent/control"
 )
@@ -234,4 +236,49 @@ func (s *clientSettings) gatewaysFor(
 		}
 	}
 	return all
+}
+
+// clientLogins provides the login state for the configurations of clients.
+type clientLogins struct {
+	rules    *rules.Compiled // nil until the rules have been read
+	reported *rules.Compiled // the rules at the last call of ClientConfigs.ChangedLogins
+}
+
+// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay
+// as they are.
+func (c *ClientConfigs) refreshLogins() (page string, err error) {
+	rules, err := c.service.rules()
+	if err != nil {
+		return c.settings.loginURL, nil // Rules reports the error
+	}
+	c.logins.rules = rules
+	if len(rules.LoginPolicy.Requirements) == 0 {
+		return "", nil
+	}
+	return c.service.loginURL(rules), nil
+}
+
+// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
+func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
+	if c.logins.rules == nil {
+		return nil
+	}
+	keys, c.logins.reported = c.logins.rules.ChangedLogins(c.logins.reported), c.logins.rules
+	return keys
+}
+
+// loginOf returns [control.Config.Login].
+func (c *ClientConfigs) loginOf(d model.Device) (l control.Login) {
+	state := deviceLogin(c.logins.rules, d.Key)
+	if state == nil {
+		return l
+	}
+	l.Lifetime = int64(state.Lifetime)
+	if state.Until != nil {
+		l.Until = state.Until.Unix()
+	}
+	if link := c.settings.loginURL + "/#/connect/" + url.PathEscape(d.Name); control.ValidLink(link) {
+		l.Link = link
+	}
+	return l
 }

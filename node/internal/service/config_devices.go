@@ -325,47 +325,6 @@ func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.N
 	return want, nil
 }
 
-func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
-	d = cluster.DesiredDevice{
-		Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact,
-	}
-	d.Networks = convertNetworks[model.BranchNetwork](w.Networks)
-	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
-		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24",
-			w.Name, cluster.MaxNetworks)
-	}
-	if w.Key == "" {
-		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone",
-			"device %q has no key", w.Name)
-	}
-	if d.Key, err = model.ParseKey(w.Key); err != nil {
-		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
-			"device %q: its key is not a WireGuard public key", w.Name)
-	}
-	if d.Details, err = model.NormalDetails(w.Texts()); err != nil {
-		return d, fmt.Errorf("device %q: %w", w.Name, err)
-	}
-	for _, s := range w.Addresses {
-		a, err := netip.ParseAddr(s)
-		if err != nil {
-			return d, fault.Errorf(fault.Invalid, "", "device %q: %q is not an address", w.Name, s)
-		}
-		d.Addresses = append(d.Addresses, a)
-	}
-	if w.PresharedKey == nil {
-		return d, nil
-	}
-	d.PresharedKey = new(model.Key)
-	if *w.PresharedKey == "" {
-		return d, nil
-	}
-	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
-		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
-			"device %q: the preshared key is not valid", w.Name)
-	}
-	return d, nil
-}
-
 // describeEdit describes an edit without revealing secrets.
 func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
 	switch {

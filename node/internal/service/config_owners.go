@@ -13,9 +13,6 @@ import (
 	"gatemesh/node/internal/rules"
 )
 
-// A peopleFunc returns the people that exist after a document is applied.
-type peopleFunc = func() (model.People, error)
-
 // ownerByName finds the ID of an owner that w gives only by name. If the owner of the device "old" already has that
 // name, w keeps that owner, so a later user with the name of a removed user does not inherit devices. old may be nil.
 func ownerByName(w *api.ConfigDevice, old *model.Device, people peopleFunc) error {

@@ -3,7 +3,6 @@ package service
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -12,8 +11,6 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert"
-	"gatemesh/node/internal/rules"
-	"gatemesh/vpn/agent/control"
 )
 
 // maxSection limits the networks, users, receivers and enrol keys of a document, each.
@@ -153,70 +150,6 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a *configRequ
 		}
 	}
 	return checkRemovals(a, "enrol keys", plan.Removed)
-}
-
-// enrolSecret returns the secret within a whole enrol key. It returns any other text unchanged.
-func enrolSecret(text string) string {
-	if key, err := control.ParseEnrolKey(text); err == nil {
-		return key.Secret
-	}
-	return text
-}
-
-// PrintEnrolKey implements [api.PrintEnrolKey].
-func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySecret) (api.MintedEnrolKey, error) {
-	secret := enrolSecret(in.Secret)
-	described, err := s.cfg.Access.EnrolKeyWithSecret(ref, secret)
-	if err != nil {
-		return api.MintedEnrolKey{}, err
-	}
-	key, err := s.enrolKeyFor(in.Addresses)
-	if err != nil {
-		return api.MintedEnrolKey{}, err
-	}
-	key.Secret, key.Stateless = secret, described.Stateless
-	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
-}
-
-// withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name
-// of a directory's group would otherwise mean a local group, and no device would need a login.
-func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc) (map[string]string, error) {
-	want, _ := model.ParseLoginRequirements(settings[model.SettingRequireLogin]) // the caller reports invalid text
-	if len(want) == 0 {
-		return settings, nil
-	}
-	stored := s.store.AdminSetting(model.SettingRequireLogin)
-	people, err := planned()
-	if err != nil {
-		return nil, err
-	}
-	existing, _ := model.ParseLoginRequirements(stored) // unreadable text can be replaced
-	groups, settings := s.groups(people), maps.Clone(settings)
-	for i, r := range want {
-		if r.Devices.Kind != model.SelectGroup {
-			continue
-		}
-		if at := existing.Index(r.Devices); at >= 0 {
-			want[i].Devices = existing[at].Devices
-		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
-			return nil, fault.About("setting "+model.SettingRequireLogin, err)
-		}
-	}
-	settings[model.SettingRequireLogin] = want.String()
-	return settings, nil
-}
-
-// findLoginGroup is like FindGroup, but refuses a name without a source if it would mean a local group without members.
-// ifEmpty is the hint for a caller who does mean that group.
-func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
-	id, err = rules.FindGroup(groups, text)
-	written, _ := model.SplitSource(text)
-	found, _ := model.SplitSource(id)
-	hasMembers := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id && g.People > 0 })
-	if err == nil && written == "" && found == "" && !hasMembers {
-		return "", rules.UnknownGroup(groups, text, "; for an empty local group, "+ifEmpty)
-	}
-	return id, err
 }
 
 // exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their

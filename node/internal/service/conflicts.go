@@ -206,3 +206,12 @@ func b2i(b bool) int {
 	}
 	return 0
 }
+
+// ShowConflict implements [api.ShowConflict].
+func (s *Service) ShowConflict(ctx context.Context, ref string) (api.Conflict, error) {
+	all, err := s.ListConflicts(ctx)
+	if err != nil {
+		return api.Conflict{}, err
+	}
+	return findObject(all, "conflict", ref, func(x api.Conflict) (string, string) { return "", x.ID })
+}

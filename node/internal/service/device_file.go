@@ -2,65 +2,19 @@ package service
 
 import (
 	"cmp"
-	"context"
-	"crypto/rand"
-	"errors"
-	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
-	"time"
 
-	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
-	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/api/wgquick"
-	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/verdict"
-	"gatemesh/node/internal/problem"
 )
-
-// RenewDeviceFile implements [api.RenewDeviceFile].
-func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.FileContents, error) {
-	d, err := s.store.FindDevice(ref)
-	if err == nil { // an unchanged file is not written, but still reveals the preshared key
-		err = s.checkAhead(ctx, "change", d)
-	}
-	if err != nil {
-		return api.FileContents{}, deviceError(ref, err)
-	}
-	old := s.store.DeviceFile(d.Key)
-	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
-	if err == nil {
-		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
-		err = done(s.store.SetDeviceFile(once(ctx), d.Key, f))
-	}
-	if err != nil {
-		return api.FileContents{}, deviceError(ref, err)
-	}
-	if d.PresharedKey != (model.Key{}) {
-		s.audit(ctx, "show", "preshared key of device "+d.Name)
-	}
-	return s.renewedEnrolment(d)
-}
-
-// newPresharedKey returns a random key, or the zero key if the caller wants no preshared key.
-func newPresharedKey(none bool) *model.Key {
-	k := new(model.Key)
-	if !none {
-		_, _ = rand.Read(k[:]) // never fails
-	}
-	return k
-}
 
 // planFile returns the next configuration file of a device. The parameter old is the device's previous public key, and
 // the parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
@@ -134,49 +88,6 @@ func (s *Service) planFileWith(
 	return f, err
 }
 
-// enrolment returns what a device needs to connect, based on its recorded configuration file.
-func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
-	f := s.store.DeviceFile(d.Key)
-	if f.Endpoint == "" {
-		return api.FileContents{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
-			"device %s has no valid endpoint", d.Name)
-	}
-	settings, err := s.fileSettings()
-	if err != nil {
-		return api.FileContents{}, err
-	}
-	e := settings.FileContents(f, d.Networks)
-	e.Notes = s.fileNotes(settings, f, d.Networks, d.Name)
-	if d.Blocked {
-		e.Notes = append(e.Notes, api.Check{
-			Name: api.NoteBlocked, Result: api.Warn,
-			Text: "the device is disabled, because an earlier device with its key was removed while it was restricted or in a configuration file",
-			Hint: "an administrator can run `gatemesh device enable " + d.Name + "`",
-		})
-	}
-	e.PresharedKey = cluster.KeyText(d.PresharedKey)
-	gateways := s.store.Gateways()
-	e.Device, e.Backups = s.device(d, nil, devices.Stats{}), devicefile.BackupsOf(f, gateways)
-	e.Device.Login = s.loginWithURL(d.Key)
-	e.Text = wgquick.Template(e)
-	return e, nil
-}
-
-// renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names
-// the addresses of all gateways, so it is not for the role user.
-func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
-	e, err := s.enrolment(d)
-	if err != nil || !e.FollowsNetworks {
-		return e, err
-	}
-	settings, err := s.fileSettings()
-	if err != nil {
-		return api.FileContents{}, err
-	}
-	e.Omitted = settings.Routes.Omitted(s.store.DeviceFile(d.Key), d.Networks).Prefixes()
-	return e, nil
-}
-
 func (s *Service) fileSettings() (devicefile.Settings, error) {
 	gateways := s.fileGateways()
 	routes, err := s.clusterRoutes(gateways)
@@ -195,44 +106,6 @@ func (s *Service) fileSettings() (devicefile.Settings, error) {
 		Gateways: gateways, Routes: routes, DNS: dns, MTU: mtu, Names: names, Inner: pool.InnerAddresses(),
 		Closed: s.store.Defaults().Networks == model.Deny,
 	}, nil
-}
-
-// fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
-// fileGateways.problem.
-func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceView) (all []string) {
-	add := func(wrong bool, problem string) {
-		if wrong {
-			all = append(all, problem)
-		}
-	}
-	add(problem != "", problem)
-	add(v.Gateways.Strands(*d.File), api.FileStranded)
-	add(v.Routes.Outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }),
-		api.FileOldRoutes)
-	add(v.Outdated(*d.File, d.Networks), api.FileOldSettings)
-	add(s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
-	return all
-}
-
-// addFile copies the details of the device's last configuration file into d.
-func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
-	if c := f.Client; c != nil {
-		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
-		if c.Degraded != "" && d.Gateway != "" {
-			d.Client.Degraded, d.Problems = c.Degraded, append(d.Problems, api.ClientDegraded)
-		}
-	}
-	if f.Endpoint != "" {
-		d.File = &api.DeviceFile{
-			For: clientkind.Of(f.Kind).Name, Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups,
-		}
-		if devicefile.OmitsEndpoint(*f) {
-			d.File.Endpoint = ""
-		}
-		for _, b := range f.Backups {
-			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, v.names))
-		}
-	}
 }
 
 // fileGateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not
@@ -257,12 +130,6 @@ func (s *Service) clientGateways() devicefile.Gateways {
 	return all
 }
 
-// DNS implements [api.ShowDNS].
-func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
-	r := s.running.Load()
-	return r.DNS.Status(ctx)
-}
-
 // publicEndpoint returns the cluster's public name with its port; "" if it has none.
 func (s *Service) publicEndpoint() string {
 	return devicefile.PublicEndpointOf(s.store.DNS(nil))
@@ -270,111 +137,6 @@ func (s *Service) publicEndpoint() string {
 
 // wg-quick rejects a whole file if one endpoint does not resolve. So each gateway looks up the host names that it would
 // write into configuration files, and omits those that do not exist.
-
-const (
-	lookupPeriod  = time.Minute
-	lookupTimeout = 2 * time.Second
-)
-
-// hostNames caches this gateway's lookup results for the host names in endpoints.
-type hostNames struct {
-	changed chan struct{} // capacity 1; signals that the names may have changed
-	unknown sync.Map      // set of the names that do not exist
-}
-
-func changesHostNames(r cluster.Ref) bool {
-	return r.Kind == "gateway" || r.ID == model.SettingDNSPublicName
-}
-
-// isUnknown reports whether an endpoint has a host name that does not exist.
-func (h *hostNames) isUnknown(endpoint string) bool {
-	_, unknown := h.unknown.Load(hostNameOf(endpoint))
-	return unknown
-}
-
-// hostNameOf returns an endpoint's host name, or "" if the endpoint is invalid or has an IP address.
-func hostNameOf(endpoint string) string {
-	if ip, ok := devicefile.ParseEndpoint(endpoint); !ok || ip.IsValid() {
-		return ""
-	}
-	name, _, _ := net.SplitHostPort(endpoint)
-	return name
-}
-
-// lookUp resolves a name. The first result is true if the name definitely does not exist. Any other lookup error is
-// inconclusive.
-func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
-	defer cancel()
-	_, err = s.cfg.Resolve(ctx, "ip", name)
-	failure, ok := errors.AsType[*net.DNSError](err)
-	return ok && failure.IsNotFound, err
-}
-
-// checkResolves returns a *fault.Error for an endpoint whose host name does not exist.
-func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
-	name := hostNameOf(endpoint)
-	if name == "" {
-		return nil
-	}
-	if unknown, _ := s.lookUp(ctx, name); unknown {
-		return fault.Errorf(fault.Invalid, "check the spelling, or create the DNS record first",
-			"host name %s does not resolve", name)
-	}
-	s.hostNames.unknown.Delete(name)
-	return nil
-}
-
-// lookupLoop looks up the names of the gateways and of the cluster when they change, and again every lookupPeriod.
-func (s *Service) lookupLoop(ctx context.Context) error {
-	for {
-		gateways := cluster.WithoutLeft(s.store.Gateways())
-		public := s.publicEndpoint()
-		names := []string{hostNameOf(public)}
-		for _, g := range gateways {
-			names = append(names, hostNameOf(g.Public))
-		}
-		slices.Sort(names)
-		var again <-chan time.Time
-		var lookups sync.WaitGroup
-		for _, name := range slices.Compact(names) {
-			if name != "" {
-				again = time.After(lookupPeriod)
-				lookups.Go(func() { s.watchName(ctx, name) })
-			}
-		}
-		lookups.Wait()
-		if !loop.Wait(ctx, s.hostNames.changed, again) {
-			return nil
-		}
-	}
-}
-
-// watchName records whether a name exists. An inconclusive lookup keeps the previous result.
-func (s *Service) watchName(ctx context.Context, name string) {
-	if unknown, err := s.lookUp(ctx, name); err == nil {
-		s.hostNames.unknown.Delete(name)
-	} else if unknown {
-		if _, was := s.hostNames.unknown.Swap(name, true); !was {
-			s.log.Warn("a public host name does not resolve, and is left out of new device files", "name", name)
-		}
-	}
-}
-
-// checkHostNames warns of the names that do not exist.
-func (s *Service) checkHostNames() (all []api.Check) {
-	warn := func(endpoint, of, hint string) {
-		all = append(all, problem.NameUnresolved.If(s.hostNames.isUnknown(endpoint), hint,
-			"%s, the public name of %s, does not resolve; new device files leave it out", hostNameOf(endpoint), of)...)
-	}
-	for _, g := range cluster.WithoutLeft(s.store.Gateways()) {
-		warn(g.Public, g.Name,
-			fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
-	}
-	public := s.publicEndpoint()
-	warn(public, "the cluster", "add the records that `gatemesh dns show` prints to your zone")
-	return all
-}
 
 // newEndpoint chooses the endpoint for a file that has none, and also returns the gateway that owns the address. It
 // tries the cluster's public name, then this gateway's endpoint, then the endpoint of another live gateway. It returns
@@ -464,4 +226,38 @@ func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Pr
 	r.Networks = append(r.Networks, summary...)
 	r.AddBranches(branches)
 	return r, nil
+}
+
+// privateEndpoint returns the value for [api.Status.PrivateEndpoint].
+func (s *Service) privateEndpoint() string {
+	if s.cfg.KnowsPublic {
+		return ""
+	}
+	return s.membership.PrivateEndpoint()
+}
+
+var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one",
+	"no WireGuard key is valid")
+
+// currentKey returns the public key that new files get.
+func (s *Service) currentKey() (model.Key, error) {
+	keys := s.store.WireGuardKeys()
+	if len(keys) == 0 {
+		return model.Key{}, errNoWireGuardKey
+	}
+	return keys[0].Public, nil
+}
+
+// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the
+// public address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An
+// address that an administrator configured is not replaced.
+func (s *Service) defaultEndpoint(r *Running) (string, gateway.ID) {
+	public := s.membership.Self().Public
+	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())
+	for _, p := range s.cfg.Virtual.Own() {
+		if public == own.String() && p.Contains(own.Addr()) {
+			return netip.AddrPortFrom(p.Addr(), own.Port()).String(), gateway.ID{}
+		}
+	}
+	return public, s.self
 }

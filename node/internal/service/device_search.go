@@ -15,6 +15,8 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/session"
 )
 
 const (
@@ -289,4 +291,27 @@ func sortBy[K comparable](
 		devices[i] = unsorted[k.was]
 	}
 	copy(devices[len(with):], without)
+}
+
+// deviceNeeds describes the device connections that depend on a single host.
+type deviceNeeds struct {
+	groups    []verdict.Dependency
+	dependent map[model.Key]bool
+}
+
+// deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until
+// it expires or the gateways change.
+func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
+	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
+		d := deviceNeeds{dependent: map[model.Key]bool{}}
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
+		defer cancel()
+		d.groups = s.cfg.Assessor.HostDependencies(ctx, living)
+		for _, e := range d.groups {
+			for _, k := range e.Devices {
+				d.dependent[k] = true
+			}
+		}
+		return d, nil
+	})
 }

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/vpn"
@@ -311,40 +312,6 @@ func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devi
 	return out
 }
 
-// storeError gives a store error a code and a hint. noun is the kind of entity, list the command that lists such
-// entities, and ref the entity's name in the request. Unrecognized errors and nil are returned unchanged.
-func storeError(noun, list, ref string, err error) error {
-	switch {
-	case errors.Is(err, model.ErrNotFound):
-		return fault.Errorf(fault.NotFound, list+" lists them", "no %s is called %.70q", noun, ref)
-	case fault.CodeOf(err) != "":
-		return fault.From(err)
-	case errors.Is(err, cluster.ErrForged):
-		return fault.Errorf(fault.Invalid,
-			"evict that gateway, or run `gatemesh key rotate all` if it is no longer a member; then try again",
-			"%v", err)
-	case errors.Is(err, cluster.ErrTooLarge):
-		return fault.Errorf(fault.Invalid, "make it smaller", "%v", err)
-	}
-	return err
-}
-
-func deviceError(ref string, err error) error {
-	return storeError("device", "`gatemesh device list`", ref, err)
-}
-
-func gatewayError(ref string, err error) error {
-	return storeError("gateway", "`gatemesh gateway list`", ref, err)
-}
-
-func networkError(ref string, err error) error {
-	return storeError("network", "`gatemesh network list`", ref, err)
-}
-
-func userError(ref string, err error) error {
-	return storeError("user", "`gatemesh user list`", ref, err)
-}
-
 func addressTexts(d model.Device) []string {
 	texts := make([]string, len(d.Addresses))
 	for i, a := range d.Addresses {
@@ -379,4 +346,27 @@ func addBranch(d *api.Device, b cluster.Branch) {
 	if len(d.Unrouted) > 0 {
 		d.Problems = append(d.Problems, api.NetworkUnrouted)
 	}
+}
+
+// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or
+// removed the device. If the device is not found and the request has already been executed, findOnce returns
+// cluster.ErrRepeated.
+func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error) {
+	d, err := s.store.FindDevice(ref)
+	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, model.ErrNotFound) {
+		if done, e := s.store.IsRepeated(cluster.IdempotencyKey(r)); e != nil || done {
+			return d, errors.Join(e, cluster.ErrRepeated)
+		}
+	}
+	return d, err
+}
+
+// pageOfDevices serves [api.ListDevices]. An empty query gets current traffic counters, and any other query gets cached
+// counters.
+func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	if q != (api.DeviceQuery{}) {
+		return s.SearchDevices(ctx, q)
+	}
+	all, err := s.ListDevices(ctx)
+	return all, len(all), err
 }

@@ -112,15 +112,6 @@ func (s *Service) versions(context.Context) (map[string]any, error) {
 	return all, nil
 }
 
-func (s *Service) settingValues(ctx context.Context) (map[string]string, error) {
-	all, err := s.ListSettings(ctx)
-	values := map[string]string{}
-	for _, x := range all {
-		values[x.Name] = x.Value
-	}
-	return values, err
-}
-
 func (s *Service) engineCounters(context.Context) (vpn.Stats, error) {
 	return s.running.Load().Engine.Stats(), nil
 }

@@ -291,3 +291,35 @@ func (w *ephemeralWatch) observe(
 	}
 	return remove
 }
+
+// ShowEnrolKey implements [api.ShowEnrolKey].
+func (s *Service) ShowEnrolKey(ctx context.Context, ref string) (api.EnrolKey, error) {
+	all, err := s.ListEnrolKeys(ctx)
+	if err != nil {
+		return api.EnrolKey{}, err
+	}
+	return findObject(all, "enrol key", ref, func(x api.EnrolKey) (string, string) { return x.Name, x.ID })
+}
+
+// PrintEnrolKey implements [api.PrintEnrolKey].
+func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySecret) (api.MintedEnrolKey, error) {
+	secret := enrolSecret(in.Secret)
+	described, err := s.cfg.Access.EnrolKeyWithSecret(ref, secret)
+	if err != nil {
+		return api.MintedEnrolKey{}, err
+	}
+	key, err := s.enrolKeyFor(in.Addresses)
+	if err != nil {
+		return api.MintedEnrolKey{}, err
+	}
+	key.Secret, key.Stateless = secret, described.Stateless
+	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
+}
+
+// enrolSecret returns the secret within a whole enrol key. It returns any other text unchanged.
+func enrolSecret(text string) string {
+	if key, err := control.ParseEnrolKey(text); err == nil {
+		return key.Secret
+	}
+	return text
+}

@@ -135,16 +135,6 @@ func errNotInSync(r cluster.EpochRequest, names []string) error {
 		"this gateway is not in sync with these members (%d): %s", len(names), api.NameFew(names))
 }
 
-// gatewayNames returns the sorted names of gateways. The result is not nil.
-func gatewayNames(all []gateway.ID, names map[gateway.ID]string) []string {
-	out := make([]string, len(all))
-	for i, n := range all {
-		out[i] = gatewayName(n, names)
-	}
-	slices.Sort(out)
-	return out
-}
-
 // decodeHex fills to with the bytes of a text.
 func decodeHex(to []byte, text string) error {
 	if len(text) != hex.EncodedLen(len(to)) {

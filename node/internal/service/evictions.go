@@ -14,6 +14,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/session"
 )
 
@@ -339,4 +340,38 @@ func (s *Service) revokeTokensOf(ctx context.Context, g model.Gateway) error {
 		return fmt.Errorf("%s is no longer a member, but its join tokens could not be revoked: %w", g.Name, err)
 	}
 	return nil
+}
+
+// receiverExposure returns the alert receiver secrets that an evicted gateway knows. Removed receivers count too: the
+// evicted gateway may have removed them itself, and their secrets may still be valid.
+func (s *Service) receiverExposure() []api.Exposure {
+	for setting := range s.store.AlertSettings() {
+		if strings.HasPrefix(setting, alert.ReceiverPrefix) {
+			return []api.Exposure{{
+				What:   "passwords, keys and URLs of alert receivers",
+				Remedy: "replace them at each receiving service, then run `gatemesh alert receiver remove` and `gatemesh alert receiver add`",
+			}}
+		}
+	}
+	return nil
+}
+
+// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too: the
+// evicted gateway may have removed them itself, and their secrets may still be valid.
+func (s *Service) directoryExposure() (all []api.Exposure) {
+	for _, x := range []struct{ setting, what, remedy string }{
+		{
+			model.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
+			"change them on the LDAP server, then enter all settings again with `gatemesh directory ldap`; until then its users cannot log in",
+		},
+		{
+			model.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
+			"revoke all refresh tokens of this client and replace the secret at the provider, then enter all settings again with `gatemesh directory oidc`; until then its users cannot log in",
+		},
+	} {
+		if _, written := s.store.Setting(x.setting); written {
+			all = append(all, api.Exposure{What: x.what, Remedy: x.remedy})
+		}
+	}
+	return all
 }

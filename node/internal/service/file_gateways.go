@@ -3,12 +3,10 @@ package service
 import (
 	"context"
 	"fmt"
-	"net/netip"
 	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster/model"
-	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/membership"
@@ -121,45 +119,4 @@ func (s *Service) portWarnings(changed map[string][]byte) []string {
 	}
 	return []string{fmt.Sprintf("gateways without --listen change their port when they restart; that locks out the devices whose files have "+
 		"the old port (up to %d) until they get new files; `gatemesh doctor` counts them", n)}
-}
-
-func (s *Service) virtualAddresses() []api.VirtualAddress {
-	names := s.store.GatewayNames()
-	out := []api.VirtualAddress{}
-	for _, v := range s.cfg.Virtual.All() {
-		a := api.VirtualAddress{Address: v.Addr.String(), Next: []string{}}
-		if !v.Holder.IsZero() {
-			a.Holder = gatewayName(v.Holder, names)
-		}
-		for _, n := range v.Next {
-			a.Next = append(a.Next, gatewayName(n, names))
-		}
-		out = append(out, a)
-	}
-	return out
-}
-
-// heldBy returns the virtual addresses that a gateway holds.
-func (s *Service) heldBy(n gateway.ID) []string {
-	held := []string{}
-	for _, v := range s.cfg.Virtual.All() {
-		if v.Holder == n {
-			held = append(held, v.Addr.String())
-		}
-	}
-	return held
-}
-
-// defaultEndpoint returns the default endpoint for configuration files, and the gateway that owns the address. If the
-// public address is the host's own and a virtual address is in the same prefix, the virtual address is used instead. An
-// address that an administrator configured is not replaced.
-func (s *Service) defaultEndpoint(r *Running) (string, gateway.ID) {
-	public := s.membership.Self().Public
-	own := netip.AddrPortFrom(r.Mesh.Addrs().Default, r.Engine.Port())
-	for _, p := range s.cfg.Virtual.Own() {
-		if public == own.String() && p.Contains(own.Addr()) {
-			return netip.AddrPortFrom(p.Addr(), own.Port()).String(), gateway.ID{}
-		}
-	}
-	return public, s.self
 }

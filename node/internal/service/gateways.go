@@ -58,11 +58,6 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	return out, nil
 }
 
-// gatewayName returns the name of a gateway, or its ID if none is known.
-func gatewayName(id gateway.ID, names map[gateway.ID]string) string {
-	return cmp.Or(names[id], id.String())
-}
-
 // gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
 func (s *Service) gateway(r *Running, g model.Gateway, peer peers.Gateway) api.Gateway {
 	out := api.Gateway{
@@ -115,19 +110,6 @@ func (s *Service) gateway(r *Running, g model.Gateway, peer peers.Gateway) api.G
 func milliseconds(d time.Duration) *float64 {
 	return new(float64(d.Microseconds()) / 1000)
 }
-
-// protocolText returns the protocol versions that this program speaks, such as "2" or "2-3".
-func protocolText() string {
-	oldest, newest := mesh.Protocol()
-	if oldest == newest {
-		return fmt.Sprint(oldest)
-	}
-	return fmt.Sprintf("%d-%d", oldest, newest)
-}
-
-// Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
-// it understands.
-func Compatibility() (protocol string, format int) { return protocolText(), cluster.Format }
 
 // oneGateway returns the ListGateways entry for id.
 func (s *Service) oneGateway(ctx context.Context, id gateway.ID) (api.Gateway, error) {
@@ -446,3 +428,53 @@ func nameAtMost(d api.Drained, n int) api.Drained {
 	}
 	return d
 }
+
+func (s *Service) virtualAddresses() []api.VirtualAddress {
+	names := s.store.GatewayNames()
+	out := []api.VirtualAddress{}
+	for _, v := range s.cfg.Virtual.All() {
+		a := api.VirtualAddress{Address: v.Addr.String(), Next: []string{}}
+		if !v.Holder.IsZero() {
+			a.Holder = gatewayName(v.Holder, names)
+		}
+		for _, n := range v.Next {
+			a.Next = append(a.Next, gatewayName(n, names))
+		}
+		out = append(out, a)
+	}
+	return out
+}
+
+// heldBy returns the virtual addresses that a gateway holds.
+func (s *Service) heldBy(n gateway.ID) []string {
+	held := []string{}
+	for _, v := range s.cfg.Virtual.All() {
+		if v.Holder == n {
+			held = append(held, v.Addr.String())
+		}
+	}
+	return held
+}
+
+// parseNoNAT reads [api.GatewayChange.NoNAT], which may be nil.
+func parseNoNAT(text *string) (all []netip.Prefix, err error) {
+	if text == nil || *text == "" {
+		return nil, nil
+	}
+	const hint = "give prefixes of the pool or of branches, such as 192.168.7.208/28,2001:db8:8::/64; 0.0.0.0/0,::/0 means all addresses"
+	for s := range strings.SplitSeq(*text, ",") {
+		p, err := netip.ParsePrefix(strings.TrimSpace(s))
+		switch {
+		case err != nil || p != p.Masked() || p.Addr().Is4In6():
+			return nil, fault.Errorf(fault.Invalid, hint, "%.60q is not a prefix without host bits", s)
+		case len(all) == maxNoNAT:
+			return nil, fault.Errorf(fault.Invalid, "give wider prefixes",
+				"a gateway exempts at most %d prefixes from NAT", maxNoNAT)
+		}
+		all = append(all, p)
+	}
+	return all, nil
+}
+
+// maxNoNAT is the number of prefixes that a gateway can exempt from NAT. It equals the limit for a pool.
+const maxNoNAT = 64

@@ -57,52 +57,12 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	return plan, s.install(ctx, &im, q.Server.Public, plan.NoNAT, capacity)
 }
 
-// ImportAtStart is Import for a gateway that is not running yet. The caller must have checked the host. The parameter
-// userspace is as in [ImportHost].
-func (s *Service) ImportAtStart(ctx context.Context, server api.WireGuardServer, userspace string) error {
-	im, plan, err := s.planImport(api.Import{Server: server}, userspace)
-	if err == nil {
-		err = s.store.CheckImport(&im)
-	}
-	if err != nil {
-		return importError(err)
-	}
-	return s.install(ctx, &im, server.Public, plan.NoNAT, 0)
-}
-
 // UserspaceReason explains why a gateway uses the userspace data plane, given its configured data plane.
 func UserspaceReason(configured string) string {
 	if configured == "userspace" {
 		return "it has --dataplane userspace"
 	}
 	return "the TUN data plane needs Linux and root"
-}
-
-func (s *Service) planImport(q api.Import, userspace string) (cluster.Import, api.ImportPlan, error) {
-	pool, err := s.store.Pool()
-	if err != nil {
-		return cluster.Import{}, api.ImportPlan{}, err
-	}
-	networks, err := s.store.NetworksWithoutRoutes()
-	if err != nil {
-		return cluster.Import{}, api.ImportPlan{}, err
-	}
-	interfaces, err := kernel.Interfaces()
-	if err != nil {
-		return cluster.Import{}, api.ImportPlan{}, err
-	}
-	host := ImportHost{Gateway: s.self, Interfaces: interfaces, Userspace: userspace, HasNetworks: len(networks) > 0}
-	im, plan, err := PlanImport(q, pool, host)
-	if err != nil {
-		return im, plan, err
-	}
-	d := s.store.DefaultsAfterImport()
-	if !d.Unset() {
-		plan.Warnings = append(plan.Warnings, fmt.Sprintf("this cluster keeps its rules and its defaults (between devices: %s; networks: %s): "+
-			"other hosts connect to clients only from a routed network or by a rule, and the gateways' mesh and admin ports are closed to clients",
-			d.Devices, d.Networks))
-	}
-	return im, plan, nil
 }
 
 // checkImport returns an error if the running cluster cannot import a server now.
@@ -122,31 +82,6 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old O
 			"gateways that are offline may have devices: %s", api.NameFew(offline))
 	}
 	return r.CheckImport(port, im.Pool, old)
-}
-
-// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the
-// server routed. It also gets the server's public address, unless an address was configured for the gateway. If
-// capacity is 0, the gateway's capacity is unchanged.
-func (s *Service) install(
-	ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int,
-) error {
-	if _, valid := devicefile.ParseEndpoint(public); !valid || s.cfg.KnowsPublic {
-		public = ""
-	}
-	if public != "" || len(noNAT) > 0 || capacity > 0 {
-		im.Gateway = func(g *model.Gateway) {
-			g.Public, g.Capacity = cmp.Or(public, g.Public), cmp.Or(capacity, g.Capacity)
-			if len(noNAT) > 0 {
-				g.NoNAT = noNAT
-			}
-		}
-	}
-	if err := s.store.Import(ctx, im); err != nil {
-		return importError(err)
-	}
-	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT,
-		"routed_networks", len(im.Networks))
-	return nil
 }
 
 // importError converts a store error to an API error.
@@ -424,31 +359,8 @@ func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) model
 	return with
 }
 
-// maxNoNAT is the number of prefixes that a gateway can exempt from NAT. It equals the limit for a pool.
-const maxNoNAT = 64
-
 // globalIPv6 is the range from which global unicast addresses are allocated.
 var globalIPv6 = netip.MustParsePrefix("2000::/3")
-
-// parseNoNAT reads [api.GatewayChange.NoNAT], which may be nil.
-func parseNoNAT(text *string) (all []netip.Prefix, err error) {
-	if text == nil || *text == "" {
-		return nil, nil
-	}
-	const hint = "give prefixes of the pool or of branches, such as 192.168.7.208/28,2001:db8:8::/64; 0.0.0.0/0,::/0 means all addresses"
-	for s := range strings.SplitSeq(*text, ",") {
-		p, err := netip.ParsePrefix(strings.TrimSpace(s))
-		switch {
-		case err != nil || p != p.Masked() || p.Addr().Is4In6():
-			return nil, fault.Errorf(fault.Invalid, hint, "%.60q is not a prefix without host bits", s)
-		case len(all) == maxNoNAT:
-			return nil, fault.Errorf(fault.Invalid, "give wider prefixes",
-				"a gateway exempts at most %d prefixes from NAT", maxNoNAT)
-		}
-		all = append(all, p)
-	}
-	return all, nil
-}
 
 // linkFunc is the type of [kernel.LinkAround].
 type linkFunc func(netip.Prefix) (kernel.Link, error)

@@ -89,3 +89,12 @@ func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error)
 func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
 }
+
+// ShowInvitation implements [api.ShowInvitation].
+func (s *Service) ShowInvitation(ctx context.Context, ref string) (api.Invitation, error) {
+	all, err := s.ListInvitations(ctx)
+	if err != nil {
+		return api.Invitation{}, err
+	}
+	return findObject(all, "invitation", ref, func(x api.Invitation) (string, string) { return x.Device, x.ID })
+}

@@ -133,28 +133,6 @@ func (s *Service) findSkipped(refs []string) (skip []gateway.ID, err error) {
 
 const renewFilesHint = "renew the files with `gatemesh device file NAME --update FILE` and load them on the devices"
 
-var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one",
-	"no WireGuard key is valid")
-
-// currentKey returns the public key that new files get.
-func (s *Service) currentKey() (model.Key, error) {
-	keys := s.store.WireGuardKeys()
-	if len(keys) == 0 {
-		return model.Key{}, errNoWireGuardKey
-	}
-	return keys[0].Public, nil
-}
-
-// addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
-func addKey(d *api.Device, f *model.DeviceFile, keys cluster.WireGuardKeys) {
-	switch i := keys.Needed(f); {
-	case i < 0:
-		d.Problems = append(d.Problems, api.FileRetiredKey)
-	case i > 0:
-		d.Problems = append(d.Problems, api.FileOldKey)
-	}
-}
-
 // wireGuardKeys returns the valid keys, the current one first. It reads all devices if there are old keys.
 func (s *Service) wireGuardKeys() []api.Key {
 	keys := s.store.WireGuardKeys()
@@ -289,4 +267,14 @@ func (s *Service) wireGuardExposure() (x api.Exposure, files []string) {
 func (s *Service) Authority(ctx context.Context) (api.Authority, error) {
 	r := s.running.Load()
 	return r.Authority(cluster.WithActor(ctx, Actor)) // audit any write as the gateway's, not the caller's
+}
+
+// ShowKey implements [api.ShowKey].
+func (s *Service) ShowKey(ctx context.Context, ref string) (api.Key, error) {
+	ring, err := s.KeyRing(ctx)
+	if err != nil {
+		return api.Key{}, err
+	}
+	all := slices.Concat(ring.Keys, ring.WireGuard)
+	return findObject(all, "key", ref, func(x api.Key) (string, string) { return "", x.ID })
 }

@@ -5,16 +5,11 @@ import (
 	"errors"
 	"slices"
 	"sync"
-	"time"
+	"sync/atomic"
 
-	"gatemesh/cluster"
-	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
-	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/directory"
-	"gatemesh/node/internal/rules"
 )
 
 // Authenticate implements [rpc.Authenticator].
@@ -63,17 +58,6 @@ func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
 	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
 }
 
-// doOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same
-// request already made that write.
-func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
-	if r, ok := rpc.RequestOf(ctx); ok {
-		if done, err := s.store.IsRepeated(cluster.IdempotencyKey(r)); err != nil || done {
-			return err
-		}
-	}
-	return done(do(once(ctx)))
-}
-
 // SetupLink implements [api.SetupLink].
 func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 	origin, err := s.pageOrigin(ctx)
@@ -91,35 +75,6 @@ func (s *Service) CreateLoginLink(ctx context.Context, name string) (api.Link, e
 	}
 	link, err := s.cfg.Access.CreateLoginLink(ctx, name, origin)
 	return link, userError(name, err)
-}
-
-// pageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and
-// otherwise this gateway's admin URL.
-func (s *Service) pageOrigin(ctx context.Context) (string, error) {
-	if origin := api.CallerOf(ctx).Origin; origin != "" {
-		return origin, nil
-	}
-	if r := s.running.Load(); r.Admin != nil {
-		if port := r.Admin(); port != nil {
-			return port.URL, nil
-		}
-	}
-	return "", fault.Errorf(fault.Unavailable, "start it with --admin :7443", "this gateway serves no web page")
-}
-
-// spreadWait is the timeout of Spread, so that a gateway that has just failed does not delay a login.
-const spreadWait = time.Second
-
-// AwaitReplication waits until this gateway's writes have been replicated to all connected gateways.
-func (s *Service) AwaitReplication(ctx context.Context) {
-	r, mark := s.running.Load(), s.store.Mark()
-	ctx, cancel := context.WithTimeout(ctx, spreadWait)
-	defer cancel()
-	for r != nil && !r.Replication.Applied(mark) {
-		if loop.Sleep(ctx, storedPoll) != nil {
-			return
-		}
-	}
 }
 
 // ChangeOwnPassword implements [api.ChangeOwnPassword].
@@ -148,75 +103,6 @@ func (s *Service) ConfirmLogin(ctx context.Context, code api.OneTimeCode) (brows
 // RenewOwnRecoveryCodes implements [api.RenewOwnRecoveryCodes].
 func (s *Service) RenewOwnRecoveryCodes(ctx context.Context, c api.Confirmation) (api.RecoveryCodes, error) {
 	return s.cfg.Access.RenewOwnRecoveryCodes(ctx, c)
-}
-
-// ListOwnDevices implements [api.ListOwnDevices].
-func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error) {
-	own, err := s.cfg.Access.OwnDevices(ctx)
-	list := api.OwnDeviceList{Devices: []api.Device{}, Limit: own.Limit, Invited: own.Invited}
-	list.LogInToAdd = own.Invited == "" && s.cfg.Access.CheckRecentLogin(api.CallerOf(ctx)) != nil
-	if err != nil || len(own.Devices) == 0 {
-		return list, err
-	}
-	s.describeOwnLogins(ctx, &list, own.Devices)
-	names := s.store.GatewayNames()
-	stats := s.cfg.SessionStats.Stats(ctx)
-	for _, d := range own.Devices {
-		shown := s.device(d, names, stats)
-		shown.Note = new("") // notes are for the help desk only
-		list.Devices = append(list.Devices, shown)
-	}
-	s.addTotals(ctx, list.Devices, stats)
-	return list, nil
-}
-
-// AddOwnDevice implements [api.AddOwnDevice].
-func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.FileContents, error) {
-	key, err := s.parseDeviceKey(want.PublicKey)
-	if err != nil {
-		return api.FileContents{}, err
-	}
-	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
-		own, err := s.cfg.Access.OwnDevices(ctx)
-		as := rules.Rights{Role: api.RoleUser, Owner: api.CallerOf(ctx).ID}
-		if own.Invited != "" {
-			as = rules.Rights{Role: own.InviterRole}
-		}
-		if err == nil {
-			d.File.For = want.For
-			_, err = s.addDevice(withRights(ctx, as), s.store.Writer, key, d, model.FromPerson)
-		}
-		return err
-	})
-	if err != nil {
-		return api.FileContents{}, err
-	}
-	d, err := s.store.Device(key)
-	if err != nil {
-		return api.FileContents{}, deviceError(want.Name, err)
-	}
-	d.Note = ""
-	e, err := s.enrolment(d)
-	// the others are for staff
-	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf })
-	return e, err
-}
-
-// RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does
-// not exist.
-func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error {
-		d, err := s.findOwnDevice(ctx, ref)
-		if err != nil {
-			return err
-		}
-		err = s.store.RemoveOwnDevice(ctx, d.Key, s.cfg.Now())
-		if errors.Is(err, cluster.ErrRestricted) {
-			return fault.Errorf(fault.Forbidden,
-				"the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
-		}
-		return deviceError(ref, err)
-	})
 }
 
 // Directory implements [api.ShowDirectory].
@@ -291,22 +177,50 @@ func (s *Service) FinishOpenID(ctx context.Context, back api.OpenIDCallback) (ap
 	return s.logins.count(s.cfg.Access.FinishOpenID(ctx, back))
 }
 
-// directoryExposure returns the directory secrets that an evicted gateway knows. Removed settings count too: the
-// evicted gateway may have removed them itself, and their secrets may still be valid.
-func (s *Service) directoryExposure() (all []api.Exposure) {
-	for _, x := range []struct{ setting, what, remedy string }{
-		{
-			model.SettingLDAP, "bind password of the LDAP server, and passwords that people have typed at that gateway",
-			"change them on the LDAP server, then enter all settings again with `gatemesh directory ldap`; until then its users cannot log in",
-		},
-		{
-			model.SettingOIDC, "client secret and refresh tokens of the OpenID provider",
-			"revoke all refresh tokens of this client and replace the secret at the provider, then enter all settings again with `gatemesh directory oidc`; until then its users cannot log in",
-		},
-	} {
-		if _, written := s.store.Setting(x.setting); written {
-			all = append(all, api.Exposure{What: x.what, Remedy: x.remedy})
-		}
+// ShowLogin implements [api.ShowLogin].
+func (s *Service) ShowLogin(ctx context.Context, ref string) (api.Login, error) {
+	all, err := s.ListLogins(ctx)
+	if err != nil {
+		return api.Login{}, err
 	}
-	return all
+	return findObject(all, "login", ref, func(x api.Login) (string, string) { return "", x.ID })
 }
+
+// ShowAPIToken implements [api.ShowAPIToken].
+func (s *Service) ShowAPIToken(ctx context.Context, ref string) (api.APIToken, error) {
+	all, err := s.ListAPITokens(ctx)
+	if err != nil {
+		return api.APIToken{}, err
+	}
+	return findObject(all, "API token", ref, func(x api.APIToken) (string, string) { return x.Name, x.ID })
+}
+
+// loginCounts counts login attempts by outcome.
+type loginCounts struct{ accepted, needsCode, refused, locked, failed atomic.Uint64 }
+
+// count records the outcome of a login and returns its arguments unchanged.
+func (c *loginCounts) count(l api.NewLogin, err error) (api.NewLogin, error) {
+	switch refusal, _ := errors.AsType[*fault.Error](err); {
+	case err == nil:
+		c.accepted.Add(1)
+	case refusal == nil || refusal.Code == fault.Unavailable || refusal.Code == fault.Internal:
+		c.failed.Add(1)
+	case refusal.Code == fault.NeedsCode:
+		c.needsCode.Add(1)
+	case refusal.Code == fault.TooMany:
+		c.locked.Add(1)
+	default:
+		c.refused.Add(1)
+	}
+	return l, err
+}
+
+func (c *loginCounts) byOutcome() map[string]uint64 {
+	return map[string]uint64{
+		"accepted": c.accepted.Load(), "needs_code": c.needsCode.Load(), "refused": c.refused.Load(),
+		"locked": c.locked.Load(), "error": c.failed.Load(),
+	}
+}
+
+// FailedLogins counts the logins that this gateway has refused since its start.
+func (s *Service) FailedLogins() uint64 { return s.logins.refused.Load() + s.logins.locked.Load() }

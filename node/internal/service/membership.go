@@ -1,10 +1,12 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -51,9 +53,6 @@ func (s *Service) AddGateway(ctx context.Context, a api.AdoptionTarget) (api.Add
 	}
 	return s.membership.AddGateway(ctx, a, parent)
 }
-
-// minIDPrefix is the least number of digits by which a request can name an ID.
-const minIDPrefix = 6
 
 // CreateToken implements [api.CreateToken].
 func (s *Service) CreateToken(ctx context.Context, want api.NewJoinToken) (out api.MintedJoinToken, err error) {
@@ -258,4 +257,57 @@ func (s *Service) awaitCopies(ctx context.Context, r *Running, want int) int {
 			return copies
 		}
 	}
+}
+
+// ShowToken implements [api.ShowToken].
+func (s *Service) ShowToken(ctx context.Context, ref string) (api.JoinToken, error) {
+	all, err := s.ListTokens(ctx)
+	if err != nil {
+		return api.JoinToken{}, err
+	}
+	return findObject(all, "join token", ref, func(x api.JoinToken) (string, string) { return "", x.ID })
+}
+
+// ClusterKey implements [api.ShowClusterKey].
+func (s *Service) ClusterKey(ctx context.Context) (api.ClusterKey, error) {
+	s.audit(ctx, "show", "cluster key")
+	key, err := s.membership.ClusterKey()
+	if err != nil {
+		return api.ClusterKey{}, err
+	}
+	return api.ClusterKey{Key: key.String()}, nil
+}
+
+// GatewayConfig implements [api.ShowGatewayConfig].
+func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayConfig, error) {
+	r := s.running.Load()
+	key := ""
+	if secrets {
+		s.audit(ctx, "show", "cluster key")
+		k, err := s.membership.ClusterKey()
+		if err != nil {
+			return api.GatewayConfig{}, err
+		}
+		key = k.String()
+	}
+	_, port, err := membership.SplitPort(s.cfg.Mesh)
+	if err != nil {
+		return api.GatewayConfig{}, err
+	}
+	members := s.store.Members()
+	join := r.Mesh.Addr().String()
+	for _, g := range members {
+		if g.Node != s.self && len(g.Mesh) > 0 {
+			join += "," + g.Mesh[0].String()
+		}
+	}
+	return api.GatewayConfig{
+		Key: key, Join: join, Mesh: ":" + strconv.Itoa(int(port)),
+		Listen:   cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(r.Engine.Port()))),
+		Capacity: s.cfg.Capacity, Dataplane: s.cfg.Dataplane, Cluster: membership.ClusterName(r.Cluster.ID),
+	}, nil
+}
+
+func withSecrets[Out any](f func(context.Context, bool) (Out, error)) handler[api.SecretsQuery, Out] {
+	return func(ctx context.Context, _ string, q api.SecretsQuery) (Out, error) { return f(ctx, q.Secrets) }
 }

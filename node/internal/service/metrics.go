@@ -2,15 +2,12 @@ package service
 
 import (
 	"context"
-	"errors"
 	"io"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
-	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -135,22 +132,6 @@ func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []m
 	return all, err
 }
 
-// distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would
-// fail a scrape.
-func distinctNames(gateways []model.Gateway) map[gateway.ID]string {
-	names, uses := map[gateway.ID]string{}, map[string]int{}
-	for _, g := range gateways {
-		uses[g.Name]++
-	}
-	for _, g := range gateways {
-		names[g.Node] = g.Name
-		if uses[g.Name] > 1 || g.Name == "" {
-			names[g.Node] += "/" + g.Node.String()
-		}
-	}
-	return names
-}
-
 func (s *Service) deviceMetrics(r *Running) (all []metrics.Device) {
 	for _, d := range s.store.Devices() {
 		if session := r.Engine.Session(d.Key); session.Confirmed {
@@ -158,31 +139,4 @@ func (s *Service) deviceMetrics(r *Running) (all []metrics.Device) {
 		}
 	}
 	return all
-}
-
-// loginCounts counts login attempts by outcome.
-type loginCounts struct{ accepted, needsCode, refused, locked, failed atomic.Uint64 }
-
-// count records the outcome of a login and returns its arguments unchanged.
-func (c *loginCounts) count(l api.NewLogin, err error) (api.NewLogin, error) {
-	switch refusal, _ := errors.AsType[*fault.Error](err); {
-	case err == nil:
-		c.accepted.Add(1)
-	case refusal == nil || refusal.Code == fault.Unavailable || refusal.Code == fault.Internal:
-		c.failed.Add(1)
-	case refusal.Code == fault.NeedsCode:
-		c.needsCode.Add(1)
-	case refusal.Code == fault.TooMany:
-		c.locked.Add(1)
-	default:
-		c.refused.Add(1)
-	}
-	return l, err
-}
-
-func (c *loginCounts) byOutcome() map[string]uint64 {
-	return map[string]uint64{
-		"accepted": c.accepted.Load(), "needs_code": c.needsCode.Load(), "refused": c.refused.Load(),
-		"locked": c.locked.Load(), "error": c.failed.Load(),
-	}
 }

@@ -374,3 +374,9 @@ func (s *Service) checkTrunks() []api.Check {
 		fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
 		"allow UDP to the --listen port, at the mesh address or the --public address of either gateway")}
 }
+
+// DNS implements [api.ShowDNS].
+func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
+	r := s.running.Load()
+	return r.DNS.Status(ctx)
+}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"maps"
 	"slices"
 	"strings"
 
@@ -139,39 +138,11 @@ func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
 	return s.groups(people), nil
 }
 
-// groups returns the groups that have a member among people or a role, or that a rule or a login requirement names.
-// They are sorted by name.
-func (s *Service) groups(people model.People) []api.Group {
-	members := map[string]int{}
-	known := s.cfg.Access.RoleGroups()
-	if c, err := s.rules(); err == nil { // a gateway that has not started has no rules
-		known = append(known, c.Groups()...)
-		for _, r := range c.LoginPolicy.Requirements {
-			if r.Devices.Kind == model.SelectGroup {
-				known = append(known, r.Devices.Group())
-			}
-		}
+// ShowGroup implements [api.ShowGroup].
+func (s *Service) ShowGroup(ctx context.Context, ref string) (api.Group, error) {
+	all, err := s.ListGroups(ctx)
+	if err != nil {
+		return api.Group{}, err
 	}
-	for _, id := range known {
-		members[id] = 0
-	}
-	for _, p := range people {
-		for _, id := range p.Groups {
-			members[id]++
-		}
-	}
-	all, namesakes := make([]api.Group, 0, len(members)), map[string]int{}
-	for _, id := range slices.Sorted(maps.Keys(members)) {
-		g := rules.DescribeGroup(id)
-		g.People = members[id]
-		all = append(all, g)
-		namesakes[g.Name]++
-	}
-	for i, g := range all {
-		if g.Source == model.SourceLocal && namesakes[g.Name] > 1 {
-			all[i].Selector = model.Selector{Kind: model.SelectGroup, Name: g.Source + "/" + g.Name}.String()
-		}
-	}
-	slices.SortStableFunc(all, func(a, b api.Group) int { return strings.Compare(a.Name, b.Name) })
-	return all
+	return findObject(all, "group", ref, func(x api.Group) (string, string) { return x.ID, "" })
 }

@@ -225,3 +225,13 @@ func (s *Service) checkPolicy() (all []api.Check) {
 	}
 	return all
 }
+
+// ShowPreference implements [api.ShowPreference].
+func (s *Service) ShowPreference(ctx context.Context, ref string) (api.Preference, error) {
+	policy, err := s.ShowPolicy(ctx)
+	if err != nil {
+		return api.Preference{}, err
+	}
+	all := policy.Preferences
+	return findObject(all, "preference", ref, func(x api.Preference) (string, string) { return x.Tag, "" })
+}

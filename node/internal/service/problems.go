@@ -12,26 +12,6 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// watch registers the checks that need the service's own state. Each is in the file of its subject.
-func (s *Service) watch() {
-	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied,
-		s.checkEpochs)
-	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy,
-		s.checkPolicy, s.checkStranded,
-		s.checkFilePorts, s.checkConflicts, s.checkSilence, s.checkFailover)
-	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
-	s.cfg.Problems.WatchCostly(s.checkStatelessKeys)
-}
-
-// Problems returns the table of problems.
-func (s *Service) Problems() *problem.Table { return s.cfg.Problems }
-
-// FlagAdvice implements [rpc.Adviser].
-func (s *Service) FlagAdvice() api.FlagAdvice { return s.cfg.FlagAdvice }
-
-// FailedLogins counts the logins that this gateway has refused since its start.
-func (s *Service) FailedLogins() uint64 { return s.logins.refused.Load() + s.logins.locked.Load() }
-
 // Doctor implements [api.Doctor].
 func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 	r := s.running.Load()

@@ -251,108 +251,6 @@ func (s *Service) started() (*Running, error) {
 	return r, nil
 }
 
-// cached holds a computed result that all callers share. The zero value is an empty cache.
-type cached[T any] struct {
-	expensive bool // if true, a result is kept for at least loop.CacheTTL
-
-	once sync.Once
-	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
-
-	value   T
-	state   any
-	expires time.Time
-}
-
-// get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls
-// compute. The state argument must be comparable. Errors are not cached. The caller must not modify the result.
-func (c *cached[T]) get(
-	ctx context.Context, state any, maxAge time.Duration, compute func() (T, error),
-) (value T, err error) {
-	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
-	select {
-	case c.turn <- struct{}{}:
-		defer func() { <-c.turn }()
-	case <-ctx.Done():
-		return value, context.Cause(ctx)
-	}
-	begin := time.Now()
-	if state == c.state && begin.Before(c.expires) {
-		return c.value, nil
-	}
-	if value, err = compute(); err == nil {
-		if c.expensive {
-			maxAge = max(maxAge, loop.CacheTTL(time.Since(begin)))
-		}
-		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
-	}
-	return value, err
-}
-
-const (
-	pollAfter   = 2 * time.Second        // age at which a reply is refreshed
-	pollForget  = 10 * time.Second       // age at which a reply is discarded
-	pollTimeout = time.Second            // timeout of the request
-	pollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
-)
-
-// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does
-// not block them. The zero value is an empty cache.
-type polled[T any] struct {
-	mu    sync.Mutex // guards the fields below
-	value T
-	began time.Time     // start of the last request
-	done  chan struct{} // closed when that request completes
-	fresh bool          // the value field holds a usable reply
-}
-
-// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in
-// time.
-func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if age := time.Since(p.began); age >= pollAfter {
-		if age >= pollForget {
-			p.value, p.fresh = *new(T), false
-		}
-		done := make(chan struct{})
-		p.began, p.done = time.Now(), done
-		go func() { // runs for at most pollTimeout; later callers use the reply too
-			defer close(done)
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), pollTimeout)
-			defer cancel()
-			value := ask(ctx)
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			p.value, p.fresh = value, true
-		}()
-	}
-	fresh, done, giveUp := p.fresh, p.done, p.began.Add(pollWait)
-	return func() T {
-		if !fresh {
-			select {
-			case <-done:
-			case <-time.After(time.Until(giveUp)):
-			}
-		}
-		return p.last()
-	}
-}
-
-// await returns when the refresh that start has begun is over, or ctx ends. That takes at most pollTimeout.
-func (p *polled[T]) await(ctx context.Context) {
-	p.mu.Lock()
-	done := p.done
-	p.mu.Unlock()
-	loop.Wait(ctx, done, nil)
-}
-
-// last returns the cached reply, or the zero value if there is none.
-func (p *polled[T]) last() T {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.value
-}
-
 var _ rpc.AnswerCache = (*Service)(nil)
 
 // CachedAnswer implements [rpc.AnswerCache].
@@ -370,32 +268,58 @@ func (s *Service) CacheAnswer(ctx context.Context, r rpc.Request, answer []byte)
 	return err
 }
 
-// once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if
-// the request is repeated.
-func once(ctx context.Context) context.Context {
-	if r, ok := rpc.RequestOf(ctx); ok {
-		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
-	}
-	return ctx
+// watch registers the checks that need the service's own state. Each is in the file of its subject.
+func (s *Service) watch() {
+	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkNoNAT, s.checkTrunks, s.checkHostNames, s.checkCopied,
+		s.checkEpochs)
+	s.cfg.Problems.Watch(problem.Cluster, s.checkGateways, s.checkImported, s.checkRules, s.checkLoginPolicy,
+		s.checkPolicy, s.checkStranded,
+		s.checkFilePorts, s.checkConflicts, s.checkSilence, s.checkFailover)
+	s.cfg.Problems.WatchCostly(s.checkWireGuardKeys)
+	s.cfg.Problems.WatchCostly(s.checkStatelessKeys)
 }
 
-// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or
-// removed the device. If the device is not found and the request has already been executed, findOnce returns
-// cluster.ErrRepeated.
-func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error) {
-	d, err := s.store.FindDevice(ref)
-	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, model.ErrNotFound) {
-		if done, e := s.store.IsRepeated(cluster.IdempotencyKey(r)); e != nil || done {
-			return d, errors.Join(e, cluster.ErrRepeated)
+// Problems returns the table of problems.
+func (s *Service) Problems() *problem.Table { return s.cfg.Problems }
+
+// FlagAdvice implements [rpc.Adviser].
+func (s *Service) FlagAdvice() api.FlagAdvice { return s.cfg.FlagAdvice }
+
+// Position implements [rpc.Writes].
+func (s *Service) Position() any { return s.store.Mark() }
+
+// Stored implements [rpc.Writes].
+func (s *Service) Stored(ctx context.Context, before any) (rpc.Stored, bool) {
+	r, mark := s.running.Load(), s.store.Mark()
+	if r == nil || before == any(mark) {
+		return rpc.Stored{}, false
+	}
+	admissions := s.store.Admissions()
+	of := max(len(admissions), 1)
+	for end := time.Now().Add(storedWait); ; {
+		on := 1 + r.Replication.Copies(mark)
+		if on > 1 || of == 1 || !time.Now().Before(end) || loop.Sleep(ctx, storedPoll) != nil {
+			return rpc.Stored{On: min(on, of), Of: of}, true
 		}
 	}
-	return d, err
 }
 
-// done turns cluster.ErrRepeated into success.
-func done(err error) error {
-	if errors.Is(err, cluster.ErrRepeated) {
-		return nil
+const (
+	storedWait = 300 * time.Millisecond // how long a response waits for a change to replicate
+	storedPoll = 5 * time.Millisecond
+)
+
+// spreadWait is the timeout of Spread, so that a gateway that has just failed does not delay a login.
+const spreadWait = time.Second
+
+// AwaitReplication waits until this gateway's writes have been replicated to all connected gateways.
+func (s *Service) AwaitReplication(ctx context.Context) {
+	r, mark := s.running.Load(), s.store.Mark()
+	ctx, cancel := context.WithTimeout(ctx, spreadWait)
+	defer cancel()
+	for r != nil && !r.Replication.Applied(mark) {
+		if loop.Sleep(ctx, storedPoll) != nil {
+			return
+		}
 	}
-	return err
 }

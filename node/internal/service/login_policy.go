@@ -16,7 +16,6 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
-	"gatemesh/vpn/agent/control"
 )
 
 // ShowLoginPolicy implements [api.ShowLoginPolicy].
@@ -229,122 +228,15 @@ func (s *Service) loginWithURL(key model.Key) *api.DeviceLogin {
 	return login
 }
 
-// describeOwnLogins sets the fields of list that help the caller to log in for their devices.
-func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []model.Device) {
-	c, err := s.rules()
-	if err != nil || len(c.LoginPolicy.Requirements) == 0 { // checkRules reports the error
-		return
+// findLoginGroup is like FindGroup, but refuses a name without a source if it would mean a local group without members.
+// ifEmpty is the hint for a caller who does mean that group.
+func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
+	id, err = rules.FindGroup(groups, text)
+	written, _ := model.SplitSource(text)
+	found, _ := model.SplitSource(id)
+	hasMembers := slices.ContainsFunc(groups, func(g api.Group) bool { return g.ID == id && g.People > 0 })
+	if err == nil && written == "" && found == "" && !hasMembers {
+		return "", rules.UnknownGroup(groups, text, "; for an empty local group, "+ifEmpty)
 	}
-	caller := api.CallerOf(ctx)
-	list.FreshLogin = s.cfg.Access.IsFresh(caller)
-	for _, d := range devices {
-		if comesFrom(c, caller, d) {
-			list.Current = d.Name
-		}
-	}
-}
-
-// comesFrom reports whether a request has come through the tunnel of device d. The local address matters, because
-// outside the tunnel another host may have the same address as the device.
-func comesFrom(c *rules.Compiled, caller api.Caller, d model.Device) bool {
-	return slices.Contains(d.Addresses, caller.Address) && slices.Contains(c.Inner, caller.Local.Addr().Unmap())
-}
-
-// findOwnDevice returns the caller's device with the given name or key. Another person's device gets the same error as
-// a device that does not exist.
-func (s *Service) findOwnDevice(ctx context.Context, ref string) (model.Device, error) {
-	own, err := s.cfg.Access.OwnDevices(ctx)
-	if err != nil {
-		return model.Device{}, err
-	}
-	i := slices.IndexFunc(own.Devices, func(d model.Device) bool {
-		return d.Name == ref || model.KeyString(d.Key) == ref
-	})
-	if i < 0 {
-		return model.Device{}, fault.Errorf(fault.NotFound, "use its whole name, or its id",
-			"no device of yours is called %q", ref)
-	}
-	return own.Devices[i], nil
-}
-
-// LogInDevice implements [api.LogInDevice]. A repeated request only renews the login.
-func (s *Service) LogInDevice(ctx context.Context, ref string) (api.DeviceLogin, error) {
-	d, err := s.findOwnDevice(ctx, ref)
-	if err == nil {
-		err = s.logInDevice(ctx, d)
-	}
-	if err != nil {
-		return api.DeviceLogin{}, err
-	}
-	c, err := s.rules()
-	return *cmp.Or(deviceLogin(c, d.Key), new(api.DeviceLogin)), err
-}
-
-func (s *Service) logInDevice(ctx context.Context, d model.Device) error {
-	c, err := s.rules()
-	if err != nil {
-		return err
-	}
-	state, required := c.Login(d.Key)
-	switch {
-	case !required:
-		return fault.Errorf(fault.Invalid, "", "%s needs no login", d.Name)
-	case !d.Enabled || s.cfg.Expiry.Expired(d):
-		return fault.Errorf(fault.Forbidden, "ask an administrator", "%s is disabled or has expired", d.Name)
-	}
-	return s.cfg.Access.LogInDevice(ctx, d, state.Lifetime)
-}
-
-// LogOutDevice implements [api.LogOutDevice].
-func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
-	d, err := s.findOwnDevice(ctx, ref)
-	if err != nil {
-		return err
-	}
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
-}
-
-// clientLogins provides the login state for the configurations of clients.
-type clientLogins struct {
-	rules    *rules.Compiled // nil until the rules have been read
-	reported *rules.Compiled // the rules at the last call of ClientConfigs.ChangedLogins
-}
-
-// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay
-// as they are.
-func (c *ClientConfigs) refreshLogins() (page string, err error) {
-	rules, err := c.service.rules()
-	if err != nil {
-		return c.settings.loginURL, nil // Rules reports the error
-	}
-	c.logins.rules = rules
-	if len(rules.LoginPolicy.Requirements) == 0 {
-		return "", nil
-	}
-	return c.service.loginURL(rules), nil
-}
-
-// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
-func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
-	if c.logins.rules == nil {
-		return nil
-	}
-	keys, c.logins.reported = c.logins.rules.ChangedLogins(c.logins.reported), c.logins.rules
-	return keys
-}
-
-// loginOf returns [control.Config.Login].
-func (c *ClientConfigs) loginOf(d model.Device) (l control.Login) {
-	state := deviceLogin(c.logins.rules, d.Key)
-	if state == nil {
-		return l
-	}
-	l.Lifetime = int64(state.Lifetime)
-	if state.Until != nil {
-		l.Until = state.Until.Unix()
-	}
-	if link := c.settings.loginURL + "/#/connect/" + url.PathEscape(d.Name); control.ValidLink(link) {
-		l.Link = link
-	}
-	return l
+	return id, err
 }

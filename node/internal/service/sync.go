@@ -1,0 +1,44 @@
+package service
+
+import (
+	"context"
+
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+)
+
+// SyncStatus implements [api.SyncStatus].
+func (s *Service) SyncStatus(ctx context.Context) (api.Sync, error) {
+	out, err := s.syncCounts(ctx)
+	if err != nil {
+		return out, err
+	}
+	return out, s.running.Load().Replication.NameObjects(ctx, out.Peers)
+}
+
+// syncCounts is SyncStatus without the names of objects, which a diagnostics bundle could not replace by pseudonyms.
+func (s *Service) syncCounts(context.Context) (api.Sync, error) {
+	r := s.running.Load()
+	out, err := r.Replication.Status()
+	out.Gateway = s.membership.Self().Name
+	return out, err
+}
+
+// Resync implements [api.Resync].
+func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) {
+	r := s.running.Load()
+	g, err := s.store.FindGateway(ref)
+	if err != nil {
+		return api.Resynced{}, gatewayError(ref, err)
+	}
+	if g.Node == s.self {
+		return api.Resynced{}, fault.Errorf(fault.Invalid, "choose another gateway; `gatemesh gateway list` shows them",
+			"%s is this gateway itself", g.Name)
+	}
+	done, err := r.Replication.Repair(ctx, g.Node)
+	if err != nil {
+		return api.Resynced{}, fault.Errorf(fault.Unavailable,
+			"check with `gatemesh cluster sync` whether that gateway is connected", "exchange with %s: %v", g.Name, err)
+	}
+	return done, nil
+}

@@ -1,0 +1,119 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/session"
+)
+
+// Watchers poll counters, so they add no cost to writes or handshakes.
+const (
+	watchPoll = 250 * time.Millisecond
+	watchBeat = 2 * time.Second
+)
+
+// storeVersion counts the changed entities of each topic.
+type storeVersion struct{ devices, gateways, other uint64 }
+
+// storeChanges maintains the storeVersion of a store.
+type storeChanges struct {
+	mu      sync.Mutex // guards version
+	version storeVersion
+}
+
+func (c *storeChanges) count(refs []cluster.Ref) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, r := range refs {
+		switch r.Kind {
+		case "device":
+			c.version.devices++
+		case "gateway", "admission":
+			c.version.gateways++
+		default:
+			c.version.other++
+		}
+	}
+}
+
+func (c *storeChanges) read() storeVersion {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.version
+}
+
+// gatewayVersion changes whenever a gateway is modified, comes up, goes down, or starts or stops accepting devices.
+type gatewayVersion struct {
+	stored uint64
+	living string
+}
+
+func (s *Service) gatewayVersion(living []session.Gateway) gatewayVersion {
+	var b []byte
+	for _, g := range living {
+		b = fmt.Append(append(b, g.Node[:]...), g.Takes, g.Capacity, g.Run)
+	}
+	return gatewayVersion{s.changes.read().gateways, string(b)}
+}
+
+// watched is the state of each topic.
+type watched struct {
+	storeVersion
+	members   gatewayVersion
+	turnover  uint64
+	connected int // number of connected devices; it falls when session keys expire, which turnover does not count
+}
+
+func (s *Service) watched() watched {
+	living := s.sessions.Gateways()
+	w := watched{
+		storeVersion: s.changes.read(), members: s.gatewayVersion(living), turnover: s.sessions.Table().Turnover(),
+	}
+	for _, g := range living {
+		w.connected += g.Sessions
+	}
+	return w
+}
+
+// since returns the topics that differ between w and an earlier state.
+func (w watched) since(was watched) []string {
+	topics := []string{}
+	add := func(topic string, changed bool) {
+		if changed {
+			topics = append(topics, topic)
+		}
+	}
+	add(api.TopicDevices, w.devices != was.devices)
+	add(api.TopicSessions, w.turnover != was.turnover || w.connected != was.connected)
+	add(api.TopicGateways, w.members != was.members)
+	add(api.TopicOther, w.other != was.other)
+	return topics
+}
+
+// Watch implements [api.Watch].
+func (s *Service) Watch(ctx context.Context, f func(api.ChangedTopics) error) error {
+	tick := time.NewTicker(watchPoll)
+	defer tick.Stop()
+	was := s.watched()
+	for quiet := watchBeat; ; quiet += watchPoll {
+		is := s.watched()
+		if topics := is.since(was); len(topics) > 0 || quiet >= watchBeat {
+			if err := f(api.ChangedTopics{Topics: topics}); err != nil {
+				return err
+			}
+			was, quiet = is, 0
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-s.cfg.Events.closed:
+			return nil
+		case <-tick.C:
+		}
+	}
+}
