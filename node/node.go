@@ -78,7 +78,7 @@ type Node struct {
 	damage *cluster.DamageError // set if store stands in for a damaged store; see damage.go
 	roster datadir.Roster       // as read at the start
 
-	events     *service.Events
+	events     *service.Broadcaster
 	history    *eventRecorder
 	peers      *peers.Tracker
 	membership *membership.Manager
@@ -134,7 +134,7 @@ func New(cfg Config) (*Node, error) {
 	if len(cfg.Virtual) > 0 {
 		cfg.Network = withoutVirtual{cmp.Or(cfg.Network, mesh.System), cfg.Virtual}
 	}
-	n := &Node{cfg: cfg, log: cfg.Log, events: service.NewEvents(cfg.Now), liveness: health.NewLiveness(cfg.Log)}
+	n := &Node{cfg: cfg, log: cfg.Log, events: service.NewBroadcaster(cfg.Now), liveness: health.NewLiveness(cfg.Log)}
 	n.peers, n.comparisons = &peers.Tracker{Now: cfg.Now}, rate.NewLimiter(rate.Every(compareInterval), compareBurst)
 	n.runCtx, n.endRun = context.WithCancel(context.Background())
 	n.onClose("run", func() error { n.endRun(); return nil })

@@ -33,7 +33,7 @@ type reconciler struct {
 	peers      *peers.Tracker
 	sessions   *session.Manager
 	membership *membership.Manager
-	events     *service.Events
+	events     *service.Broadcaster
 	log        *slog.Logger
 
 	devices   *loop.Pending[model.Key] // changed devices; devices.C is also signalled when a flag is set

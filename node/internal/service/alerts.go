@@ -32,7 +32,7 @@ func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Recei
 	if err := s.cfg.Outbound.CheckURL(n.URL); err != nil {
 		return api.Receiver{}, err
 	}
-	err := s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.AddReceiver(ctx, n) })
+	err := s.DoOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.AddReceiver(ctx, n) })
 	if err != nil {
 		return api.Receiver{}, err
 	}
@@ -41,7 +41,7 @@ func (s *Service) AddReceiver(ctx context.Context, n api.NewReceiver) (api.Recei
 
 // ChangeReceiver implements [api.ChangeReceiver].
 func (s *Service) ChangeReceiver(ctx context.Context, name string, c api.ReceiverChange) (api.Receiver, error) {
-	if err := checkSameName("receiver", name, c.Name); err != nil {
+	if err := CheckSameName("receiver", name, c.Name); err != nil {
 		return api.Receiver{}, err
 	}
 	if c.URL != nil {
@@ -49,7 +49,7 @@ func (s *Service) ChangeReceiver(ctx context.Context, name string, c api.Receive
 			return api.Receiver{}, err
 		}
 	}
-	err := s.doOnce(ctx, func(ctx context.Context) error {
+	err := s.DoOnce(ctx, func(ctx context.Context) error {
 		return s.running.Load().Alerts.ChangeReceiver(ctx, name, c)
 	})
 	if err != nil {
@@ -69,7 +69,7 @@ func (s *Service) writtenReceiver(ctx context.Context, name string) (api.Receive
 
 // RemoveReceiver implements [api.RemoveReceiver].
 func (s *Service) RemoveReceiver(ctx context.Context, name string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveReceiver(ctx, name) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveReceiver(ctx, name) })
 }
 
 // TestReceivers implements [api.TestReceivers].
@@ -89,7 +89,7 @@ func (s *Service) AddSilence(ctx context.Context, n api.NewSilence) (api.Silence
 
 // RemoveSilence implements [api.RemoveSilence].
 func (s *Service) RemoveSilence(ctx context.Context, id string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.running.Load().Alerts.RemoveSilence(ctx, id) })
 }
 
 // ShowAlert implements [api.ShowAlert].
@@ -98,7 +98,7 @@ func (s *Service) ShowAlert(ctx context.Context, ref string) (api.ClusterAlert, 
 	if err != nil {
 		return api.ClusterAlert{}, err
 	}
-	return findObject(all, "alert", ref, func(x api.ClusterAlert) (string, string) { return x.ID, "" })
+	return FindObject(all, "alert", ref, func(x api.ClusterAlert) (string, string) { return x.ID, "" })
 }
 
 // ShowAlertRule implements [api.ShowAlertRule].
@@ -107,7 +107,7 @@ func (s *Service) ShowAlertRule(ctx context.Context, ref string) (api.AlertRule,
 	if err != nil {
 		return api.AlertRule{}, err
 	}
-	return findObject(all, "alert rule", ref, func(x api.AlertRule) (string, string) { return x.Name, "" })
+	return FindObject(all, "alert rule", ref, func(x api.AlertRule) (string, string) { return x.Name, "" })
 }
 
 // ShowReceiver implements [api.ShowReceiver].
@@ -116,7 +116,7 @@ func (s *Service) ShowReceiver(ctx context.Context, ref string) (api.Receiver, e
 	if err != nil {
 		return api.Receiver{}, err
 	}
-	return findObject(all, "receiver", ref, func(x api.Receiver) (string, string) { return x.Name, "" })
+	return FindObject(all, "receiver", ref, func(x api.Receiver) (string, string) { return x.Name, "" })
 }
 
 // ShowSilence implements [api.ShowSilence].
@@ -125,5 +125,5 @@ func (s *Service) ShowSilence(ctx context.Context, ref string) (api.Silence, err
 	if err != nil {
 		return api.Silence{}, err
 	}
-	return findObject(all, "silence", ref, func(x api.Silence) (string, string) { return x.ID, "" })
+	return FindObject(all, "silence", ref, func(x api.Silence) (string, string) { return x.ID, "" })
 }

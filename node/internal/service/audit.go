@@ -25,8 +25,8 @@ const (
 // Actor is the audit log's actor for actions that the gateway takes on its own.
 var Actor = cluster.Actor{Name: "gateway"}
 
-// audit records a request that does not modify the store. A failure is logged and does not fail the request.
-func (s *Service) audit(ctx context.Context, action, object string) {
+// Record records a request that does not modify the store. A failure is logged and does not fail the request.
+func (s *Service) Record(ctx context.Context, action, object string) {
 	// the store logs ErrReadOnly itself
 	if err := s.store.RecordAudit(ctx, action, object); err != nil && !errors.Is(err, cluster.ErrReadOnly) {
 		s.log.Error("write audit", "action", action, "object", object, "err", err)
@@ -80,7 +80,7 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 
 func auditRecord(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord {
 	a := api.AuditRecord{
-		Time: r.Time, Gateway: gatewayName(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
+		Time: r.Time, Gateway: Name(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
 		Level: r.Level, Actor: r.Actor.Name, Source: r.Actor.Source, Action: r.Action, Object: r.Object,
 		Previous: hex.EncodeToString(r.Before[:]), Hash: hex.EncodeToString(r.Hash[:]),
 	}
@@ -105,7 +105,7 @@ func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
 	out := api.AuditReport{Records: records, Faults: []api.AuditFault{}}
 	for _, f := range faults {
 		out.Faults = append(out.Faults, api.AuditFault{
-			Gateway: gatewayName(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq,
+			Gateway: Name(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq,
 			Reason: f.Reason,
 		})
 	}

@@ -26,7 +26,7 @@ func (s *Service) Backup(ctx context.Context, w io.Writer) error {
 	if err != nil {
 		return err
 	}
-	s.audit(ctx, "back up", "cluster")
+	s.Record(ctx, "back up", "cluster")
 	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)
 	return nil
 }
@@ -76,7 +76,7 @@ func (s *Service) mergeBackup(ctx context.Context, b cluster.Backup, f io.ReadSe
 	}
 	out := BackupSummary(b)
 	out.Before, out.After = before, s.store.CountDevices()
-	s.audit(ctx, "restore", "backup of "+b.Made.Format(time.RFC3339))
+	s.Record(ctx, "restore", "backup of "+b.Made.Format(time.RFC3339))
 	s.log.Info("backup restored", "made", b.Made, "cells", b.Cells, "devices before", before, "devices", out.After)
 	return out, nil
 }

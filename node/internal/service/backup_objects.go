@@ -37,11 +37,11 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 	if missing, err = chooseObjects(missing, q.Objects); err != nil {
 		return out, err
 	}
-	if err := s.addObjects(ctx, s.writer(q.DryRun), missing); err != nil {
-		return out, restoreError(missing.Devices, err)
+	if err := s.addObjects(ctx, s.Writer(q.DryRun), missing); err != nil {
+		return out, RestoreError(missing.Devices, err)
 	}
 	if out.Objects = describeObjects(missing); !q.DryRun {
-		s.audit(ctx, "restore",
+		s.Record(ctx, "restore",
 			fmt.Sprintf("chosen objects (%d) from the backup of %s", len(out.Objects), b.Made.Format(time.RFC3339)))
 		s.log.Info("objects restored from a backup", "made", b.Made, "objects", len(out.Objects))
 	}
@@ -54,30 +54,30 @@ func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.Mi
 		Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: model.RuleChange{Put: m.Rules},
 	}
 	gateways := s.store.Gateways()
-	list, err := s.rules()
+	list, err := s.Current()
 	if err != nil {
 		return err
 	}
 	for _, n := range m.Networks {
-		if err := checkModes(n, gateways); err != nil {
+		if err := CheckModes(n, gateways); err != nil {
 			return err
 		}
 	}
-	plan := &rules.Plan{Ends: s.ruleEnds(list), Change: c.Rules}
+	plan := &rules.Plan{Ends: s.Ends(list), Change: c.Rules}
 	if err := plan.CheckLimits(); err != nil {
 		return err
 	}
 	simulate := func(state rules.State) rules.State {
-		return plan.Simulate(rules.WithWrittenDevices(state.WithNetworks(c.Networks), afterRestore(m.Devices)))
+		return plan.Simulate(rules.WithWrittenDevices(state.WithNetworks(c.Networks), AfterRestore(m.Devices)))
 	}
-	return s.keepingExpectations(ctx, true, simulate, func() error { return w.Apply(ctx, c) })
+	return s.KeepingExpectations(ctx, true, simulate, func() error { return w.Apply(ctx, c) })
 }
 
 // describeObjects returns the API form of the objects: devices, then networks, then rules.
 func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 	all := []api.BackupObject{}
 	for _, d := range m.Devices {
-		details := slices.Concat(addressTexts(d.Device)[:min(len(d.Addresses), 1)], prefixed("tag:", d.Tags.List()))
+		details := slices.Concat(AddressTexts(d.Device)[:min(len(d.Addresses), 1)], prefixed("tag:", d.Tags.List()))
 		if d.Owner != "" {
 			details = append(details, "of "+d.Owner)
 		}
@@ -125,7 +125,7 @@ func (c objectChoice) has(kind, id, name string, tags model.Tags) (found bool) {
 	matching := []string{kind + ":" + id, kind + ":" + name}
 	for _, p := range c.patterns {
 		pattern, ok := strings.CutPrefix(p, kind+":")
-		if (ok || p == "*" || strings.HasPrefix(p, "tag:")) && matchesPattern(pattern, name, tags) {
+		if (ok || p == "*" || strings.HasPrefix(p, "tag:")) && MatchesPattern(pattern, name, tags) {
 			matching = append(matching, p)
 		}
 	}
@@ -143,7 +143,7 @@ func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingO
 	for _, entry := range entries {
 		kind, _, _ := strings.Cut(entry, ":")
 		_, malformed := path.Match(entry, "")
-		if malformed != nil || len(entry) > maxPattern ||
+		if malformed != nil || len(entry) > MaxPattern ||
 			!slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectRule}, kind) {
 			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *",
 				"%.70q selects no kind of object", entry)

@@ -8,9 +8,9 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// cached holds a computed result that all callers share. The zero value is an empty cache.
-type cached[T any] struct {
-	expensive bool // if true, a result is kept for at least loop.CacheTTL
+// Value holds a computed result that all callers share. The zero value is an empty cache.
+type Value[T any] struct {
+	Expensive bool // if true, a result is kept for at least loop.CacheTTL
 
 	once sync.Once
 	turn chan struct{} // capacity 1; a cancelable lock that guards the fields below
@@ -20,9 +20,9 @@ type cached[T any] struct {
 	expires time.Time
 }
 
-// get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls
+// Get returns the cached result if it is younger than maxAge and was computed for the same state. Otherwise it calls
 // compute. The state argument must be comparable. Errors are not cached. The caller must not modify the result.
-func (c *cached[T]) get(
+func (c *Value[T]) Get(
 	ctx context.Context, state any, maxAge time.Duration, compute func() (T, error),
 ) (value T, err error) {
 	c.once.Do(func() { c.turn = make(chan struct{}, 1) })
@@ -37,7 +37,7 @@ func (c *cached[T]) get(
 		return c.value, nil
 	}
 	if value, err = compute(); err == nil {
-		if c.expensive {
+		if c.Expensive {
 			maxAge = max(maxAge, loop.CacheTTL(time.Since(begin)))
 		}
 		c.value, c.state, c.expires = value, state, begin.Add(maxAge)

@@ -23,7 +23,7 @@ import (
 // maxEnrolments bounds the cache of a ClientConfigs. Most devices share a few entries, but each branch has its own.
 const maxEnrolments = 256
 
-var defaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+var DefaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 
 // ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every
 // gateway builds the same result, except that a gateway without a working resolver omits the default resolver. It is
@@ -40,7 +40,7 @@ type clientSettings struct {
 	devicefile.Settings
 	key        model.Key
 	pin        control.Pin
-	epochs     clientChain
+	epochs     ClientChain
 	balancers  model.Balancers
 	killSwitch []string // tags
 	gatewayMTU int      // 0: not set
@@ -48,23 +48,23 @@ type clientSettings struct {
 	noResolver bool // no default resolver answers this gateway
 }
 
-// clientChain is the chain of epochs in the forms that clients need.
-type clientChain struct {
+// ClientChain is the chain of epochs in the forms that clients need.
+type ClientChain struct {
 	checksum epoch.Hash
-	encoded  []byte
-	id       control.ChainID
-	epochIDs control.EpochIndex
+	Encoded  []byte
+	ID       control.ChainID
+	EpochIDs control.EpochIndex
 }
 
-// clientChainOf encodes a chain, unless the last call was for the same chain. The result must not be modified.
-func (s *Service) clientChainOf(chain epoch.Chain) *clientChain {
+// ClientChainOf encodes a chain, unless the last call was for the same chain. The result must not be modified.
+func (s *Service) ClientChainOf(chain epoch.Chain) *ClientChain {
 	if last := s.clientChain.Load(); last != nil && last.checksum == chain.Checksum() {
 		return last
 	}
-	c := &clientChain{checksum: chain.Checksum(), encoded: chain.Encode(), epochIDs: control.EpochIndex{}}
-	c.id = control.ChainIDOf(c.encoded)
+	c := &ClientChain{checksum: chain.Checksum(), Encoded: chain.Encode(), EpochIDs: control.EpochIndex{}}
+	c.ID = control.ChainIDOf(c.Encoded)
 	for _, e := range chain.All() {
-		c.epochIDs.Add(e.ID)
+		c.EpochIDs.Add(e.ID)
 	}
 	s.clientChain.Store(c)
 	return c
@@ -82,11 +82,11 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	files, err := s.fileSettings()
+	files, err := s.Settings()
 	if err != nil {
 		return false, err
 	}
-	key, err := s.currentKey()
+	key, err := s.CurrentKey()
 	if err != nil {
 		return false, err
 	}
@@ -97,7 +97,7 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	epochs := s.store.Epochs()     // after the key, so that the chain announces it
 	killSwitch := s.store.AdminSetting(model.SettingClientKillSwitch)
 	files.Gateways = gateways
-	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.clientChainOf(epochs.Chain)}
+	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.ClientChainOf(epochs.Chain)}
 	if r := s.running.Load(); r != nil {
 		next.noResolver = r.DNS.ResolversFail()
 	}
@@ -136,7 +136,7 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 		Preferred: s.balancers.For(d.Tags),
 		Routes:    e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
 		Networks: s.Routes.Local(d.Networks), Login: c.loginOf(d), Internal: s.Routes.WithinWider(e.AllowedIPs),
-		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.encoded, Chain: s.epochs.id,
+		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.Encoded, Chain: s.epochs.ID,
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool {
 		return control.Covers(config.Networks, p)
@@ -180,7 +180,7 @@ func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork)
 	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
 	// same default as in a configuration file
 	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 {
-		e.AllowedIPs = slices.DeleteFunc(slices.Clone(defaultRoutes), unusable)
+		e.AllowedIPs = slices.DeleteFunc(slices.Clone(DefaultRoutes), unusable)
 	}
 	if len(c.enrolments) < maxEnrolments {
 		c.enrolments[options] = e
@@ -247,7 +247,7 @@ type clientLogins struct {
 // refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay
 // as they are.
 func (c *ClientConfigs) refreshLogins() (page string, err error) {
-	rules, err := c.service.rules()
+	rules, err := c.service.Current()
 	if err != nil {
 		return c.settings.loginURL, nil // Rules reports the error
 	}
@@ -255,7 +255,7 @@ func (c *ClientConfigs) refreshLogins() (page string, err error) {
 	if len(rules.LoginPolicy.Requirements) == 0 {
 		return "", nil
 	}
-	return c.service.loginURL(rules), nil
+	return c.service.LoginURL(rules), nil
 }
 
 // ChangedLogins returns the devices whose login state Refresh has changed since the last call.
@@ -269,7 +269,7 @@ func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
 
 // loginOf returns [control.Config.Login].
 func (c *ClientConfigs) loginOf(d model.Device) (l control.Login) {
-	state := deviceLogin(c.logins.rules, d.Key)
+	state := DeviceLogin(c.logins.rules, d.Key)
 	if state == nil {
 		return l
 	}

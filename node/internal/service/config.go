@@ -26,7 +26,7 @@ func (s *Service) ExportConfig(ctx context.Context, q api.ConfigQuery) (api.Conf
 // Config returns the configuration without the self-added devices, and with the preshared keys if secrets is set.
 func (s *Service) Config(ctx context.Context, secrets bool) (api.Config, error) {
 	if secrets {
-		s.audit(ctx, "show", "preshared keys of all devices")
+		s.Record(ctx, "show", "preshared keys of all devices")
 	}
 	out, err := s.exportSections()
 	if err != nil {
@@ -123,7 +123,7 @@ func (s *Service) writeConfig(
 	p.Changes = append(p.Changes, users.changes...)
 	p.Warnings = append(p.Warnings, users.warnings...)
 	if !a.DryRun {
-		unlock, err := s.lockRules(ctx)
+		unlock, err := s.Lock(ctx)
 		if err != nil {
 			return p, err
 		}
@@ -156,25 +156,25 @@ func (s *Service) writeConfig(
 			p.owners = append(p.owners, rules.OwnerAfter(model.Device{}, e.New.Details))
 		}
 	}
-	return p, configError(s.store.Apply(ctx, p.change))
+	return p, ApplyError(s.store.Apply(ctx, p.change))
 }
 
 // planDevicesAndNetworks returns the plan for a document's settings, networks and devices, which depend on each other.
 func (s *Service) planDevicesAndNetworks(
-	ctx context.Context, a *configRequest, users *userPlan, people peopleFunc,
+	ctx context.Context, a *configRequest, users *userPlan, people PeopleFunc,
 ) (p configPlan, err error) {
-	settings, changes, err := s.changedSettings(a.Config.Settings, people)
+	settings, changes, err := s.Changed(a.Config.Settings, people)
 	if err != nil {
 		return p, err
 	}
 	if !a.ignoreSecrets { // a refusal would show a viewer the routes and connections of the hosts
-		if err := s.checkPoolSetting(ctx, settings); err != nil {
+		if err := s.CheckPoolSetting(ctx, settings); err != nil {
 			return p, err
 		}
 	}
 	edits, err := s.changedDevices(a, settings, people)
 	if err != nil {
-		return p, configError(err)
+		return p, ApplyError(err)
 	}
 	owned, err := s.planOwned(users, edits)
 	if err == nil && !a.Force && !a.DryRun {
@@ -195,7 +195,7 @@ func (s *Service) planDevicesAndNetworks(
 	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch)
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
 	p.Changes = append(append([]api.ConfigChange{}, changes...), networks.changes...)
-	p.Warnings = slices.Concat(s.portWarnings(settings), owned.warnings, lostAddressWarnings(s.store.Devices(), edits))
+	p.Warnings = slices.Concat(s.PortWarnings(settings), owned.warnings, lostAddressWarnings(s.store.Devices(), edits))
 	var removed []string
 	for _, e := range edits {
 		p.Changes = append(p.Changes, describeEdit(e))
@@ -209,7 +209,7 @@ func (s *Service) planDevicesAndNetworks(
 // addRules adds a document's rules to p, and checks all of p against the expectations. The caller must hold
 // s.changingRules, except in a dry run.
 func (s *Service) addRules(
-	ctx context.Context, p *configPlan, a *configRequest, users *userPlan, people peopleFunc,
+	ctx context.Context, p *configPlan, a *configRequest, users *userPlan, people PeopleFunc,
 ) error {
 	list, err := s.planConfigRules(a, p.change.Devices, people)
 	if err != nil {
@@ -225,7 +225,7 @@ func (s *Service) addRules(
 		return err
 	}
 	simulate := simulateConfig(p.change.Networks, p.change.Devices, list)
-	return s.checkExpectations(ctx, a.Force || a.DryRun, func(state rules.State) rules.State {
+	return s.CheckExpectations(ctx, a.Force || a.DryRun, func(state rules.State) rules.State {
 		state.People = users.people(state.People)
 		return simulate(state)
 	})

@@ -27,12 +27,12 @@ func configDevices(all []*model.DeviceRecord, q api.ConfigQuery) []api.ConfigDev
 		c := api.ConfigDevice{
 			Name:        d.Name,
 			Key:         model.KeyString(d.Key),
-			Addresses:   addressTexts(d.Device),
+			Addresses:   AddressTexts(d.Device),
 			Exact:       d.Exact,
-			Networks:    convertNetworks[api.BranchNetwork](d.Networks),
+			Networks:    ConvertNetworks[api.BranchNetwork](d.Networks),
 			Enabled:     exportedEnabled(!d.Disabled),
 			AddDisabled: !d.Enabled && !d.Disabled,
-			Details:     apiDetails(d.Texts()),
+			Details:     APIDetails(d.Texts()),
 		}
 		if d.Enrolment.Identity != "" {
 			c.Identity = model.KeyString(d.ID)
@@ -51,7 +51,7 @@ func configDevices(all []*model.DeviceRecord, q api.ConfigQuery) []api.ConfigDev
 // changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given
 // settings have been applied.
 func (s *Service) changedDevices(
-	a *configRequest, settings map[string][]byte, people peopleFunc,
+	a *configRequest, settings map[string][]byte, people PeopleFunc,
 ) ([]cluster.DeviceEdit, error) {
 	if a.Config.Devices == nil {
 		return nil, nil
@@ -96,9 +96,9 @@ func (s *Service) changedDevices(
 
 // desiredDevices parses the devices of a document, and looks up the keys that none of the existing devices has.
 func (s *Service) desiredDevices(
-	a *configRequest, have []model.Device, people peopleFunc,
+	a *configRequest, have []model.Device, people PeopleFunc,
 ) ([]cluster.DesiredDevice, error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return nil, err
 	}
@@ -109,7 +109,7 @@ func (s *Service) desiredDevices(
 		}
 	}
 	known := newKnownDevices(have, s.store)
-	own, now := s.ownKeys(), s.cfg.Now()
+	own, now := s.OwnKeys(), s.cfg.Now()
 	desired := make([]cluster.DesiredDevice, len(want))
 	for i, w := range want {
 		owned, returning, err := known.lookUp(&w)
@@ -119,11 +119,11 @@ func (s *Service) desiredDevices(
 		if err := ownerByName(&w, owned, people); err != nil {
 			return nil, err
 		}
-		d, err := parseDesired(w)
+		d, err := ParseDesired(w)
 		if err != nil {
 			return nil, err
 		}
-		if err := fault.About(fmt.Sprintf("device %.70q", w.Name), own.check(d.Key)); err != nil {
+		if err := fault.About(fmt.Sprintf("device %.70q", w.Name), own.Check(d.Key)); err != nil {
 			return nil, err
 		}
 		d.Created = now // a rule identifies a new device by its key and creation time
@@ -158,7 +158,7 @@ func newKnownDevices(have []model.Device, store *cluster.Store) knownDevices {
 func (k knownDevices) lookUp(w *api.ConfigDevice) (owned *model.Device, r cluster.Return, err error) {
 	key, err := model.ParseKey(w.Key)
 	if err != nil {
-		return nil, r, nil // parseDesired reports it
+		return nil, r, nil // ParseDesired reports it
 	}
 	if d := k.byKey[key]; d != nil {
 		return d, r, k.checkNotAddedAgain(d)
@@ -167,7 +167,7 @@ func (k knownDevices) lookUp(w *api.ConfigDevice) (owned *model.Device, r cluste
 	if err != nil {
 		return nil, r, err
 	}
-	identity, _ := parseSecretKey(w.Identity) // an ID need not be a valid public key; invalid text matches no device
+	identity, _ := ParseSecretKey(w.Identity) // an ID need not be a valid public key; invalid text matches no device
 	if r, err = former.ReturnOf(key, identity); err != nil || r.Former == nil {
 		return nil, r, err
 	}

@@ -15,7 +15,7 @@ import (
 
 // ownerByName finds the ID of an owner that w gives only by name. If the owner of the device "old" already has that
 // name, w keeps that owner, so a later user with the name of a removed user does not inherit devices. old may be nil.
-func ownerByName(w *api.ConfigDevice, old *model.Device, people peopleFunc) error {
+func ownerByName(w *api.ConfigDevice, old *model.Device, people PeopleFunc) error {
 	if w.Owner == nil || w.Owner.ID != "" || w.Owner.Name == "" {
 		return nil
 	}
@@ -53,7 +53,7 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 	}
 	gains := map[string][]model.Device{} // for each owner whose devices must be updated, the edited devices
 	for _, e := range users.edits {
-		id := ownerID(cluster.User{ID: e.ID})
+		id := OwnerID(cluster.User{ID: e.ID})
 		if e.Remove || e.Disabled != nil {
 			p.disabled[id], gains[id] = e.Remove || *e.Disabled, nil
 		}

@@ -19,7 +19,7 @@ func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
 	gateways := s.store.Gateways()
 	networks, err := s.store.Networks()
 	for _, n := range networks {
-		all = append(all, definitionOf(n, gateways))
+		all = append(all, DefinitionOf(n, gateways))
 	}
 	return all, err
 }
@@ -46,19 +46,19 @@ func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
 		if j >= 0 {
 			old = omitted[j]
 		}
-		n, err := parseNetwork(networkWith(old, want), gateways)
+		n, err := ParseNetwork(networkWith(old, want), gateways)
 		if err != nil {
 			return plan, err
 		}
 		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
 		if j >= 0 {
-			c.What, c.Fields = api.Changed, changedFields(old, definitionOf(n, gateways))
+			c.What, c.Fields = api.Changed, changedFields(old, DefinitionOf(n, gateways))
 			omitted = slices.Delete(omitted, j, j+1)
 			if len(c.Fields) == 0 {
 				continue
 			}
 		}
-		if err := checkModes(n, gateways); err != nil {
+		if err := CheckModes(n, gateways); err != nil {
 			return plan, err
 		}
 		plan.Put, plan.changes = append(plan.Put, n), append(plan.changes, c)
@@ -73,7 +73,7 @@ func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
 		return plan, err
 	}
 	plan.Force = true // checkTogether validates the resulting branches
-	return plan, networkError("", s.store.TryNetworks(plan.NetworkEdits))
+	return plan, NetworkError("", s.store.TryNetworks(plan.NetworkEdits))
 }
 
 // networkWith returns n with the fields that c sets.
@@ -105,7 +105,7 @@ func (s *Service) checkTogether(
 		}
 	}
 	networks.Force = force
-	return networkError("", s.store.CheckBranches(edits, settings, networks))
+	return NetworkError("", s.store.CheckBranches(edits, settings, networks))
 }
 
 // changesBranch reports whether an edit removes a branch or changes its networks.
@@ -130,7 +130,7 @@ func changedFields(was, is api.NewNetwork) (fields []string) {
 
 // configRules returns the rules for a configuration document.
 func (s *Service) configRules() (*api.ConfigRules, error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return nil, err
 	}
@@ -151,13 +151,13 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 // document may name tags and networks that do not exist, because exported rules can do so too. The plan always includes
 // the document's defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
 func (s *Service) planConfigRules(
-	a *configRequest, edits []cluster.DeviceEdit, people peopleFunc,
+	a *configRequest, edits []cluster.DeviceEdit, people PeopleFunc,
 ) (*rules.Plan, error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return nil, err
 	}
-	p := &rules.Plan{Ends: s.ruleEnds(c), AnyTag: true, AnyNetwork: true, Trust: rules.TrustOfDocument(c, a.Config)}
+	p := &rules.Plan{Ends: s.Ends(c), AnyTag: true, AnyNetwork: true, Trust: rules.TrustOfDocument(c, a.Config)}
 	want := a.Config.Rules
 	if want == nil {
 		return p, nil
@@ -166,7 +166,7 @@ func (s *Service) planConfigRules(
 		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations",
 			model.MaxRules, model.MaxExpectations)
 	}
-	p.Find, p.People = findAfter(edits, s.deviceCalled), people
+	p.Find, p.People = findAfter(edits, s.DeviceCalled), people
 	_, imported := s.store.Setting(model.SettingImport)
 	if err := p.SetDefaults(a.completeDefaults(want.Defaults, c.Defaults, imported)); err != nil {
 		return nil, err

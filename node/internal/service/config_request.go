@@ -454,7 +454,7 @@ type protections struct {
 // protectionsWith returns the protections that apply once a document's settings are written.
 func (s *Service) protectionsWith(settings map[string]string) (p protections, err error) {
 	// An error leaves the stored settings in effect here. The plan, which knows the new users, reports any real error.
-	settings, _ = s.withLoginGroups(settings, s.cfg.Access.People)
+	settings, _ = s.WithLoginGroups(settings, s.cfg.Access.People)
 	setting := func(name string) string {
 		if value, ok := settings[name]; ok {
 			return value

@@ -134,11 +134,11 @@ func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a *configRequ
 	}
 	want := slices.Clone(a.Config.EnrolKeys)
 	for i := range want {
-		want[i].Secret = enrolSecret(want[i].Secret)
+		want[i].Secret = EnrolSecret(want[i].Secret)
 	}
 	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge)
 	if err != nil {
-		return configError(err)
+		return ApplyError(err)
 	}
 	p.change.EnrolKeys = plan.EnrolKeyEdits
 	p.Changes = append(p.Changes, plan.Changes...)

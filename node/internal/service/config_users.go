@@ -64,7 +64,7 @@ func (s *Service) passwordHash(
 	case password == "", w.InitialPassword != "" && old.ID != "":
 		return "", nil
 	}
-	if err := checkPassword(password); err != nil {
+	if err := CheckPassword(password); err != nil {
 		return "", err
 	}
 	if old.ID != "" {
@@ -92,7 +92,7 @@ func (s *Service) keepsPassword(ctx context.Context, a *configRequest, u cluster
 		return true, nil
 	}
 	if err == nil && !same {
-		s.audit(context.WithoutCancel(ctx), "test password", "user "+u.Name)
+		s.Record(context.WithoutCancel(ctx), "test password", "user "+u.Name)
 	}
 	return same, err
 }
@@ -115,12 +115,12 @@ func (s *Service) planUsers(a *configRequest, hashes map[string]string) (*userPl
 	}
 	p := &userPlan{before: map[string]cluster.User{}}
 	for _, u := range omitted {
-		p.before[ownerID(u)] = u
+		p.before[OwnerID(u)] = u
 	}
 	p.after = maps.Clone(p.before)
 	for _, w := range a.Config.Users {
 		if err := s.planUser(a, p, w, omitted[w.Name], hashes[w.Name]); err != nil {
-			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), userError(w.Name, err))
+			return nil, fault.About(fmt.Sprintf("user %.70q", w.Name), UserError(w.Name, err))
 		}
 		delete(omitted, w.Name)
 	}
@@ -129,7 +129,7 @@ func (s *Service) planUsers(a *configRequest, hashes map[string]string) (*userPl
 	}
 	removed := slices.Sorted(maps.Keys(omitted))
 	for _, name := range removed {
-		delete(p.after, ownerID(omitted[name]))
+		delete(p.after, OwnerID(omitted[name]))
 		p.edits = append(p.edits, cluster.UserEdit{Name: name, ID: omitted[name].ID, Remove: true})
 		p.changes = append(p.changes, api.ConfigChange{What: api.Removed, Object: "user " + name})
 	}
@@ -178,7 +178,7 @@ func (s *Service) planUser(a *configRequest, p *userPlan, w api.ConfigUser, old 
 		change.Fields = append(change.Fields, "password")
 	}
 	if err == nil && len(change.Fields) > 0 {
-		p.edits, p.changes, p.after[ownerID(is)] = append(p.edits, edit), append(p.changes, change), is
+		p.edits, p.changes, p.after[OwnerID(is)] = append(p.edits, edit), append(p.changes, change), is
 	}
 	return err
 }

@@ -29,30 +29,30 @@ func (s *Service) ListConflicts(context.Context) ([]api.Conflict, error) {
 	return out, err
 }
 
-// conflictIndex holds the conflicts, the oldest first, and their IDs by device.
-type conflictIndex struct {
-	all      []cluster.Conflict
-	byDevice map[model.Key][]string
+// Index holds the conflicts, the oldest first, and their IDs by device.
+type Index struct {
+	All      []cluster.Conflict
+	ByDevice map[model.Key][]string
 }
 
-func newConflictIndex(all []cluster.Conflict) conflictIndex {
-	x := conflictIndex{all, map[model.Key][]string{}}
+func NewIndex(all []cluster.Conflict) Index {
+	x := Index{all, map[model.Key][]string{}}
 	for _, c := range all {
 		for _, id := range c.Devices() {
 			if k, err := model.ParseKey(id); err == nil {
-				x.byDevice[k] = append(x.byDevice[k], c.ID)
+				x.ByDevice[k] = append(x.ByDevice[k], c.ID)
 			}
 		}
 	}
 	return x
 }
 
-// indexConflicts returns the conflict index. It is cached until the store changes, because building it scans all device
+// Index returns the conflict index. It is cached until the store changes, because building it scans all device
 // names.
-func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
-	return s.conflicts.get(ctx, s.changes.read(), day, func() (conflictIndex, error) {
+func (s *Service) Index(ctx context.Context) (Index, error) {
+	return s.conflicts.Get(ctx, s.changes.read(), day, func() (Index, error) {
 		all, err := s.store.Conflicts()
-		return newConflictIndex(all), err
+		return NewIndex(all), err
 	})
 }
 
@@ -60,14 +60,14 @@ func (s *Service) indexConflicts(ctx context.Context) (conflictIndex, error) {
 // and requests the status, so a change of devices alone does not end the time for which the result is cached.
 func (s *Service) checkConflicts() []api.Check {
 	ctx := context.Background()
-	x, err := s.reportedConflicts.get(ctx, s.changes.read().other, 0, func() (conflictIndex, error) {
-		return s.indexConflicts(ctx)
+	x, err := s.reportedConflicts.Get(ctx, s.changes.read().Other, 0, func() (Index, error) {
+		return s.Index(ctx)
 	})
 	if err != nil {
 		return problem.Failed("conflicts", err)
 	}
-	all := checkDropped(x.all)
-	for _, c := range x.all {
+	all := checkDropped(x.All)
+	for _, c := range x.All {
 		if c.Reason == cluster.Dropped {
 			continue
 		}
@@ -124,8 +124,8 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 			"%q is not a valid choice for a conflict", r.Take)
 	}
 	names := s.store.GatewayNames()
-	c, err := s.store.ResolveConflict(once(ctx), id, r.Take == api.TakeOther)
-	err = done(err)
+	c, err := s.store.ResolveConflict(Once(ctx), id, r.Take == api.TakeOther)
+	err = Done(err)
 	var exists *cluster.ExistsError
 	switch {
 	case errors.As(err, &exists):
@@ -135,7 +135,7 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 		return api.Conflict{}, fault.Errorf(fault.NotFound, "`gatemesh cluster conflicts` lists them",
 			"no conflict has an id that begins with %q", id)
 	case err != nil:
-		return api.Conflict{}, deviceError(id, err)
+		return api.Conflict{}, DeviceError(id, err)
 	}
 	s.log.Info("conflict resolved", "id", c.ID, "kind", c.Ref.Kind, "object", c.Ref.ID, "field", c.Field,
 		"take", r.Take)
@@ -156,7 +156,7 @@ func side(s cluster.ConflictSide, names map[gateway.ID]string) api.ConflictSide 
 	if s.Node.IsZero() {
 		return out
 	}
-	out.Gateway, out.At = gatewayName(s.Node, names), &s.At
+	out.Gateway, out.At = Name(s.Node, names), &s.At
 	return out
 }
 
@@ -175,7 +175,7 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 		if !c.Keeps {
 			why = "another device was assigned the address earlier and keeps it; this device will get a new address"
 		}
-		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), gatewayName(c.By, names))
+		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), Name(c.By, names))
 		out = append(out, api.Address{
 			Address: c.Address.String(), Device: c.Name, ID: model.KeyString(c.Device), Keeps: c.Keeps, Contested: true,
 			Why: why,
@@ -213,5 +213,5 @@ func (s *Service) ShowConflict(ctx context.Context, ref string) (api.Conflict, e
 	if err != nil {
 		return api.Conflict{}, err
 	}
-	return findObject(all, "conflict", ref, func(x api.Conflict) (string, string) { return "", x.ID })
+	return FindObject(all, "conflict", ref, func(x api.Conflict) (string, string) { return "", x.ID })
 }

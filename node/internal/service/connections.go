@@ -30,7 +30,7 @@ type connectionQuery struct {
 func (s *Service) Connections(ctx context.Context, ref string) (api.Connections, error) {
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
-		return api.Connections{}, gatewayError(ref, err)
+		return api.Connections{}, GatewayError(ref, err)
 	}
 	return s.countConnections(ctx, connectionQuery{Exit: g.Node}), nil
 }
@@ -53,7 +53,7 @@ func (s *Service) countConnections(ctx context.Context, q connectionQuery) api.C
 	for i, m := range members {
 		out.Open += int(min(counts[i], maxConnections))
 		if errs[i] != nil {
-			out.Unanswered = append(out.Unanswered, gatewayName(m.ID, names))
+			out.Unanswered = append(out.Unanswered, Name(m.ID, names))
 		}
 	}
 	slices.Sort(out.Unanswered)
@@ -71,9 +71,9 @@ func (s *Service) onConnections(_ context.Context, _ gateway.ID, q connectionQue
 	return uint32(engine.ConnectionsAt(q.Exit)), nil
 }
 
-// checkModes returns an error if a gateway of a network cannot route the network, or cannot translate to its NAT
+// CheckModes returns an error if a gateway of a network cannot route the network, or cannot translate to its NAT
 // addresses.
-func checkModes(n model.Network, gateways []model.Gateway) error {
+func CheckModes(n model.Network, gateways []model.Gateway) error {
 	for _, id := range n.Via {
 		switch g := gatewayOf(id, gateways); {
 		case g.CanRoute():

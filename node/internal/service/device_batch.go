@@ -31,17 +31,17 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	if err := s.store.ChooseAddresses(want); err != nil {
 		return plan, batchError(b, err)
 	}
-	if err := s.addingDevices(ctx, s.store.DryRunWriter(), want, func() error { return nil }); err != nil {
+	if err := s.AddingDevices(ctx, s.store.DryRunWriter(), want, func() error { return nil }); err != nil {
 		return plan, err
 	}
-	settings, err := s.fileSettings()
+	settings, err := s.Settings()
 	if err != nil {
 		return plan, err
 	}
 	gateways := s.store.Gateways()
 	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
 	plan.Common, plan.Branches = settings.FileContents(typical.File, nil), map[string]api.FileContents{}
-	plan.Common.Notes = s.fileNotes(settings, typical.File, typical.Networks, "NAME")
+	plan.Common.Notes = s.Notes(settings, typical.File, typical.Networks, "NAME")
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
 		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
@@ -82,11 +82,11 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	if !bytes.Equal(b.Gateways, hashGateways(want)) {
 		return fault.Errorf(fault.Invalid, "plan again", "the gateways have changed since the files were written")
 	}
-	err = s.addingDevices(ctx, s.store.Writer, want, func() error { return s.store.AddDevices(ctx, want) })
+	err = s.AddingDevices(ctx, s.store.Writer, want, func() error { return s.store.AddDevices(ctx, want) })
 	if errors.Is(err, cluster.ErrDevicesChanged) {
 		return fault.Errorf(fault.Exists, "plan again", "%v", err)
 	} else if err != nil {
-		return configError(err)
+		return ApplyError(err)
 	}
 	s.log.Info("devices added", "count", len(want))
 	return nil
@@ -97,7 +97,7 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
 		return nil, fault.Errorf(fault.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
 	}
-	file, gateways, err := s.planCommonFile(model.Key{}, b.File, nil)
+	file, gateways, err := s.PlanCommon(model.Key{}, b.File, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -106,10 +106,10 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 			"no gateway has a valid endpoint")
 	}
 	if _, err := model.NormalDetails(b.Details.Texts()); err != nil {
-		return nil, deviceError("", err)
+		return nil, DeviceError("", err)
 	}
-	own := s.ownKeys()
-	p, err := s.privilegesOf(ctx)
+	own := s.OwnKeys()
+	p, err := s.PrivilegesOf(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -122,10 +122,10 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 		w, err := parseBatchDevice(d, b.Details)
 		w.File = file
 		if err == nil && len(w.Networks) > 0 {
-			w.File, _, err = s.planCommonFile(w.Key, b.File, w.Networks)
+			w.File, _, err = s.PlanCommon(w.Key, b.File, w.Networks)
 		}
 		if err == nil {
-			err = own.check(w.Key)
+			err = own.Check(w.Key)
 		}
 		if err == nil {
 			err = p.MayHaveMade("add", rules.PlannedDevice(w)) // before the caller writes files
@@ -146,7 +146,7 @@ func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDev
 	}
 	texts := common.Texts()
 	maps.Copy(texts, d.Texts())
-	w, err := parseDesired(api.ConfigDevice{
+	w, err := ParseDesired(api.ConfigDevice{
 		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled),
 		PresharedKey: &d.PresharedKey,
 	})
@@ -165,12 +165,12 @@ func hashGateways(want []cluster.DesiredDevice) []byte {
 	return h.Sum(nil)
 }
 
-// batchError is like deviceError but adds the device's position in the input.
+// batchError is like DeviceError but adds the device's position in the input.
 func batchError(b api.DeviceBatch, err error) error {
 	var refused *cluster.BatchError
 	var e *fault.Error
-	if !errors.As(err, &refused) || !errors.As(deviceError("", refused.Err), &e) {
-		return deviceError("", err)
+	if !errors.As(err, &refused) || !errors.As(DeviceError("", refused.Err), &e) {
+		return DeviceError("", err)
 	}
 	if errors.Is(err, cluster.ErrPoolFull) {
 		e.Message = fmt.Sprintf("the pool has room for only %d of %d devices", refused.Index, len(b.Devices))
@@ -205,7 +205,7 @@ func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affec
 	}
 	ctx, end := s.trackProgress(ctx, len(devices))
 	defer end()
-	return out, selectionError(s.changeDevices(ctx, s.writer(c.DryRun), devices, change, c.Force))
+	return out, selectionError(s.changeDevices(ctx, s.Writer(c.DryRun), devices, change, c.Force))
 }
 
 // parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
@@ -216,13 +216,13 @@ func (s *Service) parseChange(
 	change := cluster.DeviceChange{
 		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag,
 		ResetClock: c.ResetClock,
-		Networks:   convertNetworks[model.BranchNetwork](c.Networks),
+		Networks:   ConvertNetworks[model.BranchNetwork](c.Networks),
 	}
 	expires, notATime := time.Parse(time.RFC3339, details[model.DetailExpires])
 	endsAccess := (change.Enabled != nil && !*change.Enabled) || (notATime == nil && !expires.After(s.cfg.Now()))
 	switch d := devices[0]; {
 	case err != nil:
-		return change, deviceError("", err)
+		return change, DeviceError("", err)
 	case c.Networks != nil && len(devices) > 1:
 		return change, fault.Errorf(fault.Invalid, "select a single device", "a network can be behind only one device")
 	case c.Name != nil && len(devices) > 1:
@@ -270,12 +270,12 @@ func alters(c cluster.DeviceChange, d model.Device) bool {
 		(c.Networks != nil && !slices.Equal(c.Networks, d.Networks))
 }
 
-// selectionError is like deviceError, for a write to selected devices.
+// selectionError is like DeviceError, for a write to selected devices.
 func selectionError(err error) error {
 	if errors.Is(err, model.ErrNotFound) {
 		return fault.Errorf(fault.NotFound, "it was removed meanwhile; try again without it", "%v", err)
 	}
-	return deviceError("", err)
+	return DeviceError("", err)
 }
 
 // changeDevices applies change c to the devices in one transaction. It refuses the change if it would break an
@@ -288,7 +288,7 @@ func (s *Service) changeDevices(
 	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
 	affectsRules := retags || c.Networks != nil
 	if affectsRules {
-		unlock, err := s.lockRules(ctx)
+		unlock, err := s.Lock(ctx)
 		if err != nil {
 			return err
 		}
@@ -307,11 +307,11 @@ func (s *Service) changeDevices(
 	}
 	if affectsRules {
 		simulate := func(state rules.State) rules.State { return rules.WithWrittenDevices(state, after) }
-		if err := s.checkExpectations(ctx, force || !retags, simulate); err != nil {
+		if err := s.CheckExpectations(ctx, force || !retags, simulate); err != nil {
 			return err
 		}
 	}
-	if err := done(w.ChangeDevices(once(ctx), keys, c)); err != nil || w.IsDryRun() {
+	if err := Done(w.ChangeDevices(Once(ctx), keys, c)); err != nil || w.IsDryRun() {
 		return err
 	}
 	if c.Networks != nil && len(devices) > 0 {
@@ -336,11 +336,11 @@ func (s *Service) currentDevices(devices []model.Device) ([]model.Device, error)
 	return current, nil
 }
 
-func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
+func ParseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
 		Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact,
 	}
-	d.Networks = convertNetworks[model.BranchNetwork](w.Networks)
+	d.Networks = ConvertNetworks[model.BranchNetwork](w.Networks)
 	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
 		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24",
 			w.Name, cluster.MaxNetworks)
@@ -370,15 +370,15 @@ func parseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	if *w.PresharedKey == "" {
 		return d, nil
 	}
-	if *d.PresharedKey, err = parseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
+	if *d.PresharedKey, err = ParseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
 		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
 			"device %q: the preshared key is not valid", w.Name)
 	}
 	return d, nil
 }
 
-// configError converts a store error to an API error.
-func configError(err error) error {
+// ApplyError converts a store error to an API error.
+func ApplyError(err error) error {
 	var exists *cluster.ExistsError
 	switch {
 	case errors.As(err, &exists) && exists.Field != "user":
@@ -388,5 +388,5 @@ func configError(err error) error {
 	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, model.ErrNotFound):
 		return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
 	}
-	return deviceError("", err)
+	return DeviceError("", err)
 }

@@ -16,18 +16,18 @@ import (
 	"gatemesh/node/internal/monitor/verdict"
 )
 
-// planFile returns the next configuration file of a device. The parameter old is the device's previous public key, and
+// Plan returns the next configuration file of a device. The parameter old is the device's previous public key, and
 // the parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
-func (s *Service) planFile(old, key model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, error) {
-	f, gateways, err := s.planCommonFile(old, o, own)
+func (s *Service) Plan(old, key model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, error) {
+	f, gateways, err := s.PlanCommon(old, o, own)
 	f.Backups = gateways.Backups(key, f)
 	return f, err
 }
 
-// planClientFile is planFile for a new device with the gatemesh client. That client tolerates a host name that does not
+// PlanClient is Plan for a new device with the gatemesh client. That client tolerates a host name that does not
 // resolve, and may well resolve a name that the gateways cannot.
-func (s *Service) planClientFile(key model.Key) (model.DeviceFile, error) {
-	settings, err := s.fileSettings()
+func (s *Service) PlanClient(key model.Key) (model.DeviceFile, error) {
+	settings, err := s.Settings()
 	if err != nil {
 		return model.DeviceFile{}, err
 	}
@@ -37,11 +37,11 @@ func (s *Service) planClientFile(key model.Key) (model.DeviceFile, error) {
 	return f, err
 }
 
-// planCommonFile is planFile without the choice of backup gateways, which differs per device.
-func (s *Service) planCommonFile(
+// PlanCommon is Plan without the choice of backup gateways, which differs per device.
+func (s *Service) PlanCommon(
 	old model.Key, o api.FileOptions, own []model.BranchNetwork,
 ) (model.DeviceFile, devicefile.Gateways, error) {
-	settings, err := s.fileSettings()
+	settings, err := s.Settings()
 	if err != nil {
 		return model.DeviceFile{}, nil, err
 	}
@@ -49,14 +49,14 @@ func (s *Service) planCommonFile(
 	return f, settings.Gateways, err
 }
 
-// planFileWith is planCommonFile with the given settings. It chooses no endpoint for which the function unusable
+// planFileWith is PlanCommon with the given settings. It chooses no endpoint for which the function unusable
 // returns true.
 func (s *Service) planFileWith(
 	settings devicefile.Settings, unusable func(endpoint string) bool,
 	old model.Key, o api.FileOptions, own []model.BranchNetwork,
 ) (model.DeviceFile, error) {
 	r := s.running.Load()
-	current, err := s.currentKey()
+	current, err := s.CurrentKey()
 	if err != nil {
 		return model.DeviceFile{}, err
 	}
@@ -88,8 +88,8 @@ func (s *Service) planFileWith(
 	return f, err
 }
 
-func (s *Service) fileSettings() (devicefile.Settings, error) {
-	gateways := s.fileGateways()
+func (s *Service) Settings() (devicefile.Settings, error) {
+	gateways := s.Gateways()
 	routes, err := s.clusterRoutes(gateways)
 	if err != nil {
 		return devicefile.Settings{}, err
@@ -108,9 +108,9 @@ func (s *Service) fileSettings() (devicefile.Settings, error) {
 	}, nil
 }
 
-// fileGateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not
+// Gateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not
 // appear in the file of a stock WireGuard client.
-func (s *Service) fileGateways() devicefile.Gateways {
+func (s *Service) Gateways() devicefile.Gateways {
 	all := s.clientGateways()
 	for i, g := range all {
 		if s.hostNames.isUnknown(g.Public) {
@@ -130,8 +130,8 @@ func (s *Service) clientGateways() devicefile.Gateways {
 	return all
 }
 
-// publicEndpoint returns the cluster's public name with its port; "" if it has none.
-func (s *Service) publicEndpoint() string {
+// PublicEndpoint returns the cluster's public name with its port; "" if it has none.
+func (s *Service) PublicEndpoint() string {
 	return devicefile.PublicEndpointOf(s.store.DNS(nil))
 }
 
@@ -145,12 +145,12 @@ func (s *Service) publicEndpoint() string {
 func (s *Service) newEndpoint(
 	r *Running, gateways devicefile.Gateways, unusable func(endpoint string) bool,
 ) (string, gateway.ID, error) {
-	public := s.publicEndpoint()
+	public := s.PublicEndpoint()
 	if public != "" && !unusable(public) {
 		return public, gateway.ID{}, nil
 	}
 	own, node := s.defaultEndpoint(r)
-	if own == s.privateEndpoint() && s.sessions.DialsOut(s.self) {
+	if own == s.PrivateEndpoint() && s.sessions.DialsOut(s.self) {
 		if g, ok := s.nearestPublic(gateways); ok {
 			return g.Public, g.Node, nil
 		}
@@ -181,9 +181,9 @@ func (s *Service) nearestPublic(gateways devicefile.Gateways) (devicefile.Gatewa
 	}), true
 }
 
-// fileNotes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's
+// Notes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's
 // name, or "NAME" for several devices.
-func (s *Service) fileNotes(
+func (s *Service) Notes(
 	settings devicefile.Settings, f model.DeviceFile, own []model.BranchNetwork, name string,
 ) []api.Check {
 	notes := settings.DNSNotes(f, own)
@@ -228,22 +228,22 @@ func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Pr
 	return r, nil
 }
 
-// privateEndpoint returns the value for [api.Status.PrivateEndpoint].
-func (s *Service) privateEndpoint() string {
+// PrivateEndpoint returns the value for [api.Status.PrivateEndpoint].
+func (s *Service) PrivateEndpoint() string {
 	if s.cfg.KnowsPublic {
 		return ""
 	}
 	return s.membership.PrivateEndpoint()
 }
 
-var errNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one",
+var ErrNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one",
 	"no WireGuard key is valid")
 
-// currentKey returns the public key that new files get.
-func (s *Service) currentKey() (model.Key, error) {
+// CurrentKey returns the public key that new files get.
+func (s *Service) CurrentKey() (model.Key, error) {
 	keys := s.store.WireGuardKeys()
 	if len(keys) == 0 {
-		return model.Key{}, errNoWireGuardKey
+		return model.Key{}, ErrNoWireGuardKey
 	}
 	return keys[0].Public, nil
 }

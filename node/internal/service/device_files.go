@@ -20,22 +20,22 @@ import (
 func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.FileContents, error) {
 	d, err := s.store.FindDevice(ref)
 	if err == nil { // an unchanged file is not written, but still reveals the preshared key
-		err = s.checkAhead(ctx, "change", d)
+		err = s.CheckAhead(ctx, "change", d)
 	}
 	if err != nil {
-		return api.FileContents{}, deviceError(ref, err)
+		return api.FileContents{}, DeviceError(ref, err)
 	}
 	old := s.store.DeviceFile(d.Key)
-	f, err := s.planFile(d.Key, d.Key, o, d.Networks)
+	f, err := s.Plan(d.Key, d.Key, o, d.Networks)
 	if err == nil {
 		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
-		err = done(s.store.SetDeviceFile(once(ctx), d.Key, f))
+		err = Done(s.store.SetDeviceFile(Once(ctx), d.Key, f))
 	}
 	if err != nil {
-		return api.FileContents{}, deviceError(ref, err)
+		return api.FileContents{}, DeviceError(ref, err)
 	}
 	if d.PresharedKey != (model.Key{}) {
-		s.audit(ctx, "show", "preshared key of device "+d.Name)
+		s.Record(ctx, "show", "preshared key of device "+d.Name)
 	}
 	return s.renewedEnrolment(d)
 }
@@ -56,12 +56,12 @@ func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 		return api.FileContents{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
-	settings, err := s.fileSettings()
+	settings, err := s.Settings()
 	if err != nil {
 		return api.FileContents{}, err
 	}
 	e := settings.FileContents(f, d.Networks)
-	e.Notes = s.fileNotes(settings, f, d.Networks, d.Name)
+	e.Notes = s.Notes(settings, f, d.Networks, d.Name)
 	if d.Blocked {
 		e.Notes = append(e.Notes, api.Check{
 			Name: api.NoteBlocked, Result: api.Warn,
@@ -71,8 +71,8 @@ func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 	}
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways := s.store.Gateways()
-	e.Device, e.Backups = s.device(d, nil, devices.Stats{}), devicefile.BackupsOf(f, gateways)
-	e.Device.Login = s.loginWithURL(d.Key)
+	e.Device, e.Backups = s.Describe(d, nil, devices.Stats{}), devicefile.BackupsOf(f, gateways)
+	e.Device.Login = s.LoginWithURL(d.Key)
 	e.Text = wgquick.Template(e)
 	return e, nil
 }
@@ -84,7 +84,7 @@ func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 	if err != nil || !e.FollowsNetworks {
 		return e, err
 	}
-	settings, err := s.fileSettings()
+	settings, err := s.Settings()
 	if err != nil {
 		return api.FileContents{}, err
 	}
@@ -93,7 +93,7 @@ func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 }
 
 // fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
-// fileGateways.problem.
+// Gateways.problem.
 func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceView) (all []string) {
 	add := func(wrong bool, problem string) {
 		if wrong {
@@ -125,7 +125,7 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 			d.File.Endpoint = ""
 		}
 		for _, b := range f.Backups {
-			d.File.Backups = append(d.File.Backups, gatewayName(b.Node, v.names))
+			d.File.Backups = append(d.File.Backups, Name(b.Node, v.names))
 		}
 	}
 }

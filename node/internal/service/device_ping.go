@@ -48,7 +48,7 @@ func (r *pingResult) Valid() bool { return len(r.RoundTrips) <= smallPings }
 func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) {
 	d, err := s.store.FindDevice(ref)
 	if err != nil {
-		return api.Ping{}, deviceError(ref, err)
+		return api.Ping{}, DeviceError(ref, err)
 	}
 	owner, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
 	if !connected {
@@ -66,9 +66,9 @@ func (s *Service) PingDevice(ctx context.Context, ref string) (api.Ping, error) 
 	names := s.store.GatewayNames()
 	if err != nil {
 		return api.Ping{}, fault.Errorf(fault.Unavailable, "try again", "%s could not ping %s: %s",
-			gatewayName(owner, names), d.Name, printable.Text(err.Error()))
+			Name(owner, names), d.Name, printable.Text(err.Error()))
 	}
-	return result.describe(d.Name, gatewayName(owner, names)), nil
+	return result.describe(d.Name, Name(owner, names)), nil
 }
 
 func (s *Service) onPing(ctx context.Context, _ gateway.ID, k model.Key) (pingResult, error) {

@@ -20,7 +20,7 @@ func (s *Service) RemoveDevice(ctx context.Context, ref string) error {
 	if err == nil {
 		err = s.removeDevices(ctx, s.store.Writer, []model.Device{d})
 	}
-	return deviceError(ref, done(err))
+	return DeviceError(ref, Done(err))
 }
 
 // RemoveDevices implements [api.RemoveDevices].
@@ -32,7 +32,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 	ctx, end := s.trackProgress(ctx, len(devices))
 	defer end()
 	if !r.Force { // an expectation must never make it impossible to revoke access
-		unlock, err := s.lockRules(ctx)
+		unlock, err := s.Lock(ctx)
 		if err != nil {
 			return api.Affected{}, err
 		}
@@ -41,7 +41,7 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 			return api.Affected{}, err
 		}
 	}
-	return s.affected(devices, r.DryRun), selectionError(done(s.removeDevices(ctx, s.writer(r.DryRun), devices)))
+	return s.affected(devices, r.DryRun), selectionError(Done(s.removeDevices(ctx, s.Writer(r.DryRun), devices)))
 }
 
 // checkRemoval makes the checks that [api.RemoveDevices] describes. The caller must hold s.changingRules.
@@ -50,7 +50,7 @@ func (s *Service) checkRemoval(ctx context.Context, devices []model.Device) erro
 	if err := checkCallerStays(ctx, devices, hintLeaveOut); err != nil {
 		return err
 	}
-	before, err := s.rules()
+	before, err := s.Current()
 	if err != nil {
 		return err
 	}
@@ -73,7 +73,7 @@ func (s *Service) checkRemoval(ctx context.Context, devices []model.Device) erro
 		}
 	}
 	state.Expectations = nil // only the check for a lock-out remains
-	return s.checkExpectations(ctx, false, func(rules.State) rules.State { return state })
+	return s.CheckExpectations(ctx, false, func(rules.State) rules.State { return state })
 }
 
 // maxLogged is the number of devices up to which a removal logs each name.
@@ -84,7 +84,7 @@ func (s *Service) removeDevices(ctx context.Context, w cluster.Writer, devices [
 	for i, d := range devices {
 		keys[i] = d.Key
 	}
-	if err := w.RemoveDevices(once(ctx), keys); err != nil || w.IsDryRun() {
+	if err := w.RemoveDevices(Once(ctx), keys); err != nil || w.IsDryRun() {
 		return err
 	}
 	if len(devices) > maxLogged {
@@ -105,7 +105,7 @@ func (s *Service) ListRemovedDevices(context.Context) ([]api.RemovedDevice, erro
 	out := make([]api.RemovedDevice, len(all))
 	for i, d := range all {
 		out[i] = api.RemovedDevice{
-			Name: d.Name, ID: model.KeyString(d.Key), Addresses: addressTexts(d.Device),
+			Name: d.Name, ID: model.KeyString(d.Key), Addresses: AddressTexts(d.Device),
 			Tags:  append([]string{}, d.Tags.List()...),
 			Owner: d.Owner, Note: d.Note, Enabled: d.Enabled, Removed: d.Removed, RemovedBy: d.RemovedBy,
 			EnrolledAs: d.EnrolledAs,
@@ -143,11 +143,11 @@ func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (
 	}
 	ctx, end := s.trackProgress(ctx, len(removed))
 	defer end()
-	devices := afterRestore(removed)
-	w := s.writer(r.DryRun)
-	err = s.changingDevices(ctx, true, devices, func() error { return done(w.RestoreDevices(once(ctx), removed)) })
+	devices := AfterRestore(removed)
+	w := s.Writer(r.DryRun)
+	err = s.ChangingDevices(ctx, true, devices, func() error { return Done(w.RestoreDevices(Once(ctx), removed)) })
 	if err != nil {
-		return api.Affected{}, restoreError(removed, err)
+		return api.Affected{}, RestoreError(removed, err)
 	}
 	if !r.DryRun {
 		s.log.Info("devices restored", "count", len(devices), "first", devices[0].Name)
@@ -155,8 +155,8 @@ func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (
 	return s.affected(devices, r.DryRun), nil
 }
 
-// afterRestore returns the devices that a restore makes.
-func afterRestore(removed []cluster.RemovedDevice) []model.Device {
+// AfterRestore returns the devices that a restore makes.
+func AfterRestore(removed []cluster.RemovedDevice) []model.Device {
 	devices := make([]model.Device, len(removed))
 	for i, d := range removed {
 		devices[i] = d.Device
@@ -241,11 +241,11 @@ func checkOneRemoval(devices []cluster.RemovedDevice) error {
 		api.NameFew(earlier))
 }
 
-// restoreError is like deviceError, for a write that restores the given devices.
-func restoreError(devices []cluster.RemovedDevice, err error) error {
+// RestoreError is like DeviceError, for a write that restores the given devices.
+func RestoreError(devices []cluster.RemovedDevice, err error) error {
 	refused, ok := errors.AsType[*cluster.BatchError](err)
 	if !ok {
-		return deviceError("", err)
+		return DeviceError("", err)
 	}
 	name, hint := devices[refused.Index].Name, ""
 	if len(devices) > 1 {
@@ -263,5 +263,5 @@ func restoreError(devices []cluster.RemovedDevice, err error) error {
 	if errors.Is(err, model.ErrNotFound) {
 		return fault.Errorf(fault.NotFound, "try again", "%s was restored or removed again meanwhile", name)
 	}
-	return deviceError(name, refused.Err)
+	return DeviceError(name, refused.Err)
 }

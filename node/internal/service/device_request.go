@@ -205,7 +205,7 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	if err := s.checkKeyProof(r); err != nil {
 		return err
 	}
-	f, err := s.planClientFile(r.PublicKey)
+	f, err := s.PlanClient(r.PublicKey)
 	if err != nil {
 		return err
 	}
@@ -215,10 +215,10 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 		Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups,
 	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
-	ctx = withRights(ctx, rules.Rights{Role: role})
+	ctx = WithRights(ctx, rules.Rights{Role: role})
 	var d model.Device
 	want := cluster.DesiredDevice{Key: r.PublicKey, Details: map[string]string{model.DetailTags: string(g.Enrol.Tags)}}
-	err = s.addingDevices(ctx, s.store.Writer, []cluster.DesiredDevice{want}, func() (err error) {
+	err = s.AddingDevices(ctx, s.store.Writer, []cluster.DesiredDevice{want}, func() (err error) {
 		d, err = s.store.EnrolDevice(ctx, g.ID, applicant)
 		return err
 	})

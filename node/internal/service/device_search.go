@@ -43,11 +43,11 @@ func (s *Service) findDevices(
 	if err := checkQuery(q, words, order); err != nil {
 		return nil, v, err
 	}
-	stats := s.stats.start(ctx, func(ctx context.Context) devices.Stats { return s.cfg.SessionStats.Stats(ctx) })
+	stats := s.stats.Start(ctx, func(ctx context.Context) devices.Stats { return s.cfg.SessionStats.Stats(ctx) })
 	if order == "rate" || order == "loss" || order == "round_trip" { // an old or missing reply would give a wrong order
-		s.stats.await(ctx)
+		s.stats.Await(ctx)
 	}
-	conflicts, err := s.indexConflicts(ctx)
+	conflicts, err := s.Index(ctx)
 	if err != nil {
 		return nil, v, err
 	}
@@ -133,7 +133,7 @@ func checkQuery(q api.DeviceQuery, words []string, order string) error {
 // prefix of the key, or as a pattern (see [api.IsPattern]).
 func matches(d *model.DeviceRecord, words []string) bool {
 	for _, w := range words {
-		if api.IsPattern(w) && len(w) <= maxPattern && matchesPattern(w, strings.ToLower(d.Name), d.Tags) {
+		if api.IsPattern(w) && len(w) <= MaxPattern && MatchesPattern(w, strings.ToLower(d.Name), d.Tags) {
 			continue
 		}
 		if !contains(d, w) && (len(w) < minKeyWord || !strings.HasPrefix(strings.ToLower(model.KeyString(d.Key)), w)) {
@@ -187,13 +187,13 @@ func (s *Service) stateFilter(
 	case "disabled":
 		return func(d *model.DeviceRecord) bool { return !d.Enabled && !d.Enrolment.Pending }, nil
 	case "locked":
-		return func(d *model.DeviceRecord) bool { return s.latestLogin(d.Key).Locked() }, nil
+		return func(d *model.DeviceRecord) bool { return s.LatestLogin(d.Key).Locked() }, nil
 	case "stranded":
-		return func(d *model.DeviceRecord) bool { return s.isStranded(d, v.Gateways) && !isConnected(d) }, nil
+		return func(d *model.DeviceRecord) bool { return s.IsStranded(d, v.Gateways) && !isConnected(d) }, nil
 	case "expired":
 		return func(d *model.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
 	}
-	e, err := s.deviceNeeds(ctx, s.sessions.Gateways())
+	e, err := s.Dependencies(ctx, s.sessions.Gateways())
 	if state == "dependent" {
 		return func(d *model.DeviceRecord) bool { return e.dependent[d.Key] }, err
 	}
@@ -293,21 +293,21 @@ func sortBy[K comparable](
 	copy(devices[len(with):], without)
 }
 
-// deviceNeeds describes the device connections that depend on a single host.
-type deviceNeeds struct {
-	groups    []verdict.Dependency
+// Dependencies describes the device connections that depend on a single host.
+type Dependencies struct {
+	Groups    []verdict.Dependency
 	dependent map[model.Key]bool
 }
 
-// deviceNeeds returns the devices that depend on a single host. It reads every session, so the result is cached until
+// Dependencies returns the devices that depend on a single host. It reads every session, so the result is cached until
 // it expires or the gateways change.
-func (s *Service) deviceNeeds(ctx context.Context, living []session.Gateway) (deviceNeeds, error) {
-	return s.exposure.get(ctx, s.gatewayVersion(living), overviewAge, func() (deviceNeeds, error) {
-		d := deviceNeeds{dependent: map[model.Key]bool{}}
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*pollWait) // other callers share the result
+func (s *Service) Dependencies(ctx context.Context, living []session.Gateway) (Dependencies, error) {
+	return s.exposure.Get(ctx, s.GatewayVersion(living), overviewAge, func() (Dependencies, error) {
+		d := Dependencies{dependent: map[model.Key]bool{}}
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*PollWait) // other callers share the result
 		defer cancel()
-		d.groups = s.cfg.Assessor.HostDependencies(ctx, living)
-		for _, e := range d.groups {
+		d.Groups = s.cfg.Assessor.HostDependencies(ctx, living)
+		for _, e := range d.Groups {
 			for _, k := range e.Devices {
 				d.dependent[k] = true
 			}

@@ -18,8 +18,8 @@ import (
 	"gatemesh/node/api"
 )
 
-// maxPattern bounds a pattern, in bytes.
-const maxPattern = 256
+// MaxPattern bounds a pattern, in bytes.
+const MaxPattern = 256
 
 // selectDevices returns the devices of a selection, sorted by name. On success there is at least one.
 func (s *Service) selectDevices(ctx context.Context, sel api.DeviceSelection) ([]model.Device, error) {
@@ -62,10 +62,10 @@ func (s *Service) resolveDevices(refs []string) (map[model.Key]bool, error) {
 	return resolveRefs(refs, all, "device", "`gatemesh device list` lists them", func(ref string) (model.Key, error) {
 		if key, err := model.ParseKey(ref); err == nil { // unlike FindDevice, this does not read the database
 			_, err = s.store.DeviceRecord(key)
-			return key, deviceError(ref, err)
+			return key, DeviceError(ref, err)
 		}
 		d, err := s.store.FindDevice(ref)
-		return d.Key, deviceError(ref, err)
+		return d.Key, DeviceError(ref, err)
 	})
 }
 
@@ -97,13 +97,13 @@ func resolveRefs(
 			return nil, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags",
 				api.MaxPatterns)
 		}
-		if _, err := path.Match(ref, ""); err != nil || len(ref) > maxPattern {
+		if _, err := path.Match(ref, ""); err != nil || len(ref) > MaxPattern {
 			return nil, fault.Errorf(fault.Invalid, "write it like till-*, till-0? or till-[1-5]",
 				"%.70q is not a valid pattern", ref)
 		}
 		found := false
 		for _, d := range all {
-			if matchesPattern(ref, d.Name, d.Tags) {
+			if MatchesPattern(ref, d.Name, d.Tags) {
 				keys[d.Key], found = true, true
 			}
 		}
@@ -114,8 +114,8 @@ func resolveRefs(
 	return keys, nil
 }
 
-// matchesPattern reports whether a device matches a pattern; see [api.IsPattern]. A malformed pattern matches nothing.
-func matchesPattern(pattern, name string, tags model.Tags) bool {
+// MatchesPattern reports whether a device matches a pattern; see [api.IsPattern]. A malformed pattern matches nothing.
+func MatchesPattern(pattern, name string, tags model.Tags) bool {
 	if tag, ok := strings.CutPrefix(pattern, "tag:"); ok {
 		return tags.Has(tag)
 	}
@@ -135,11 +135,11 @@ func (s *Service) affected(devices []model.Device, dryRun bool) api.Affected {
 // unlessRepeated returns the error of a selection, or nil if the request has already been executed. The first attempt
 // may have renamed, removed or restored the devices, so that the selection no longer matches.
 func (s *Service) unlessRepeated(ctx context.Context, err error) error {
-	return s.doOnce(ctx, func(context.Context) error { return err })
+	return s.DoOnce(ctx, func(context.Context) error { return err })
 }
 
-// writer returns the writer for a request that may be a dry run.
-func (s *Service) writer(dryRun bool) cluster.Writer {
+// Writer returns the writer for a request that may be a dry run.
+func (s *Service) Writer(dryRun bool) cluster.Writer {
 	if dryRun {
 		return s.store.DryRunWriter()
 	}
@@ -194,7 +194,7 @@ func (s *Service) SelectDevices(ctx context.Context, sel api.DeviceSelection) ([
 	if err != nil {
 		return nil, err
 	}
-	conflicts, err := s.indexConflicts(ctx)
+	conflicts, err := s.Index(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -235,7 +235,7 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 	if err != nil {
 		return api.Affected{}, err
 	}
-	if err := s.checkAhead(ctx, "change", devices...); err != nil {
+	if err := s.CheckAhead(ctx, "change", devices...); err != nil {
 		return api.Affected{}, err
 	}
 	if c.Rekey && len(devices) > 1 {
@@ -250,12 +250,12 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 		}
 		_, err = s.store.DryRunWriter().RekeyDeviceWithFile(ctx, devices[0].Key, key, nil, model.DeviceFile{})
 		if err != nil {
-			return api.Affected{}, deviceError(devices[0].Name, err)
+			return api.Affected{}, DeviceError(devices[0].Name, err)
 		}
 	}
 	for _, d := range devices {
-		if _, err := s.planFile(d.Key, d.Key, c.File, d.Networks); err != nil {
-			return api.Affected{}, deviceError(d.Name, err)
+		if _, err := s.Plan(d.Key, d.Key, c.File, d.Networks); err != nil {
+			return api.Affected{}, DeviceError(d.Name, err)
 		}
 		if err := ctx.Err(); err != nil {
 			return api.Affected{}, err

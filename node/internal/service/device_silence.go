@@ -53,7 +53,7 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 		o.Shared.Network = devices.OutageGroup{}.Network
 		hint = "check the power, firewall and internet connection at that location"
 	case !g.Gateway.IsZero():
-		subject = gatewayName(g.Gateway, names)
+		subject = Name(g.Gateway, names)
 		scope, o.Shared.Gateway, hint = " at gateway "+subject, gateway.ID{}, hint+subject
 	case g.Site != "":
 		subject, scope, o.Shared.Site, hint = "site:"+g.Site, " at site "+g.Site, "", hint+"that site's gateways"
@@ -64,7 +64,7 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 	}
 	var shared []string
 	if g := o.Shared; !g.Gateway.IsZero() {
-		shared = append(shared, "the gateway "+gatewayName(g.Gateway, names))
+		shared = append(shared, "the gateway "+Name(g.Gateway, names))
 	}
 	if o.Shared.Site != "" {
 		shared = append(shared, "the site "+o.Shared.Site)
@@ -92,8 +92,8 @@ func isSilent(k model.Key, r devices.SilenceReport) bool {
 	return !cmp.Or(r.Offline[k], r.OutageOf(k)).IsZero()
 }
 
-// presence counts the branches, and the other devices that are always on.
-func (s *Service) presence() (branches, others api.Presence) {
+// Presence counts the branches, and the other devices that are always on.
+func (s *Service) Presence() (branches, others api.Presence) {
 	report := s.cfg.Silence.Report()
 	for _, d := range s.cfg.Silence.Watched() {
 		count := &others

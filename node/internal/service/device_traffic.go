@@ -13,8 +13,8 @@ import (
 // totalsPeriod is the period of api.Device.RxBytes and TxBytes.
 const totalsPeriod = 24 * time.Hour
 
-// addTotals sets the RxBytes and TxBytes of devices.
-func (s *Service) addTotals(ctx context.Context, list []api.Device, stats devices.Stats) {
+// AddTotals sets the RxBytes and TxBytes of devices.
+func (s *Service) AddTotals(ctx context.Context, list []api.Device, stats devices.Stats) {
 	keys := make([]model.Key, len(list))
 	for i, d := range list {
 		keys[i], _ = model.ParseKey(d.ID) // the ID was made from a key
@@ -55,7 +55,7 @@ func (s *Service) recordedTotals(ctx context.Context, list []model.Key) []histor
 // trafficOfAll returns the sum of RxBytes and TxBytes for each device. With thousands of devices it may be some seconds
 // old. The map is shared.
 func (s *Service) trafficOfAll(ctx context.Context, stats devices.Stats) (map[model.Key]uint64, error) {
-	return s.traffic.get(ctx, nil, 0, func() (map[model.Key]uint64, error) {
+	return s.traffic.Get(ctx, nil, 0, func() (map[model.Key]uint64, error) {
 		all := map[model.Key]uint64{}
 		for _, t := range s.totals(ctx, s.deviceKeys(), stats) {
 			all[t.Device] = t.Rx + t.Tx
@@ -68,12 +68,12 @@ func (s *Service) deviceKeys() []model.Key {
 	return s.store.DevicesWhere(func(*model.DeviceRecord) bool { return true })
 }
 
-// busiestDevices returns History.Busiest for a query. Such queries read all devices' rows, so they run one at a time.
+// BusiestDevices returns History.Busiest for a query. Such queries read all devices' rows, so they run one at a time.
 // On error it also returns what it could read.
-func (s *Service) busiestDevices(
+func (s *Service) BusiestDevices(
 	ctx context.Context, want api.HistoryQuery, q history.Query,
 ) ([]api.DeviceTraffic, error) {
-	return s.busiest.get(ctx, want, 0, func() (all []api.DeviceTraffic, err error) {
+	return s.busiest.Get(ctx, want, 0, func() (all []api.DeviceTraffic, err error) {
 		totals, err := s.cfg.History.Busiest(ctx, q, s.deviceKeys(), want.Top)
 		for _, t := range totals {
 			row := api.DeviceTraffic{Rx: t.Rx, Tx: t.Tx}

@@ -38,7 +38,7 @@ func (s *Service) addTransitions(ctx context.Context, devices []api.Device) erro
 	}
 	names := s.store.GatewayNames()
 	members := s.store.CurrentGateways()
-	name := func(id gateway.ID) string { return gatewayName(id, names) }
+	name := func(id gateway.ID) string { return Name(id, names) }
 	keys := make([]model.Key, len(devices))
 	for i, d := range devices {
 		keys[i], _ = model.ParseKey(d.ID) // the ID was made from a key
@@ -73,8 +73,8 @@ type deviceTransition struct {
 	api.Transition
 }
 
-// lastTransitions returns this gateway's newest transitions of all devices, oldest first.
-func (s *Service) lastTransitions(context.Context) ([]deviceTransition, error) {
+// LastTransitions returns this gateway's newest transitions of all devices, oldest first.
+func (s *Service) LastTransitions(context.Context) ([]deviceTransition, error) {
 	names := s.store.GatewayNames()
 	all := []deviceTransition{}
 	for _, t := range s.cfg.SessionStats.OwnTransitions(maxDiagnosticTransitions) {
@@ -83,7 +83,7 @@ func (s *Service) lastTransitions(context.Context) ([]deviceTransition, error) {
 			device = d.Name
 		}
 		all = append(all, deviceTransition{
-			device, t.Describe(func(id gateway.ID) string { return gatewayName(id, names) }),
+			device, t.Describe(func(id gateway.ID) string { return Name(id, names) }),
 		})
 	}
 	return all, nil

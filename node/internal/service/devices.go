@@ -21,7 +21,7 @@ import (
 
 // ListDevices implements [api.ListDevices].
 func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
-	conflicts, err := s.indexConflicts(ctx)
+	conflicts, err := s.Index(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -36,20 +36,20 @@ func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
 func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error) {
 	d, err := s.store.FindDevice(ref)
 	if err != nil {
-		return api.Device{}, deviceError(ref, err)
+		return api.Device{}, DeviceError(ref, err)
 	}
 	conflicts, err := s.store.ConflictsAbout(d)
 	if err != nil {
 		return api.Device{}, err
 	}
-	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx, d.Key), newConflictIndex(conflicts))
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx, d.Key), NewIndex(conflicts))
 	if err != nil {
 		return api.Device{}, err
 	}
 	record := &model.DeviceRecord{Device: d, File: new(s.store.DeviceFile(d.Key))}
 	out := s.devices(ctx, []*model.DeviceRecord{record}, v)[0]
-	out.Login = s.loginWithURL(d.Key)
-	out.Preference, err = s.preferenceOf(ctx, record)
+	out.Login = s.LoginWithURL(d.Key)
+	out.Preference, err = s.PreferenceOf(ctx, record)
 	return out, err
 }
 
@@ -65,16 +65,16 @@ type deviceView struct {
 	peers func(*model.Device, netip.Prefix) bool
 }
 
-func (s *Service) deviceView(stats devices.Stats, conflicts conflictIndex) (deviceView, error) {
+func (s *Service) deviceView(stats devices.Stats, conflicts Index) (deviceView, error) {
 	names := s.store.GatewayNames()
-	settings, err := s.fileSettings()
+	settings, err := s.Settings()
 	keys := s.store.WireGuardKeys()
 	// fallback, so that listing works if the rules cannot be read
 	peers := func(*model.Device, netip.Prefix) bool { return true }
-	if rules, err := s.rules(); err == nil {
+	if rules, err := s.Current(); err == nil {
 		peers = rules.Peers()
 	}
-	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.byDevice, peers}, err
+	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.ByDevice, peers}, err
 }
 
 // devices returns the full API form of each device.
@@ -88,7 +88,7 @@ func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v dev
 			problems[d.File] = problem
 		}
 		o := &out[i]
-		*o = s.device(d.Device, v.names, v.stats)
+		*o = s.Describe(d.Device, v.names, v.stats)
 		addKey(o, d.File, v.keys)
 		addFile(o, d.File, &v)
 		if o.Enabled && !o.Expired {
@@ -104,7 +104,7 @@ func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v dev
 		}
 		o.Conflicts = v.conflicts[d.Key]
 	}
-	s.addTotals(ctx, out, v.stats)
+	s.AddTotals(ctx, out, v.stats)
 	return out
 }
 
@@ -114,7 +114,7 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileConte
 	if err != nil {
 		return api.FileContents{}, err
 	}
-	added, err := s.addDevice(ctx, s.writer(d.DryRun), key, d, 0)
+	added, err := s.addDevice(ctx, s.Writer(d.DryRun), key, d, 0)
 	if err != nil || d.DryRun {
 		return api.FileContents{}, err
 	}
@@ -124,8 +124,8 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileConte
 func (s *Service) addDevice(
 	ctx context.Context, w cluster.Writer, key model.Key, d api.NewDevice, origin model.Origin,
 ) (model.Device, error) {
-	networks := convertNetworks[model.BranchNetwork](d.Networks)
-	f, err := s.planFile(key, key, d.File, networks)
+	networks := ConvertNetworks[model.BranchNetwork](d.Networks)
+	f, err := s.Plan(key, key, d.File, networks)
 	if err != nil {
 		return model.Device{}, err
 	}
@@ -133,15 +133,15 @@ func (s *Service) addDevice(
 	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	want.Origin = origin
-	err = s.addingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
-		added, err = w.AddDesiredDevice(once(ctx), want)
+	err = s.AddingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
+		added, err = w.AddDesiredDevice(Once(ctx), want)
 		return err
 	})
 	if errors.Is(err, cluster.ErrRepeated) {
 		added, err = s.store.Device(key)
 	}
 	if err != nil || w.IsDryRun() {
-		return added, deviceError(d.Name, err)
+		return added, DeviceError(d.Name, err)
 	}
 	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
 	return added, nil
@@ -154,13 +154,13 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		d, err = s.store.FindDevice(*c.Name)
 	}
 	if err != nil {
-		return api.Device{}, deviceError(ref, err)
+		return api.Device{}, DeviceError(ref, err)
 	}
 	if err := checkSameFile(d, s.store.DeviceFile(d.Key), c); err != nil {
 		return api.Device{}, err
 	}
 	change := cluster.DeviceChange{
-		Details: c.Texts(), Networks: convertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock,
+		Details: c.Texts(), Networks: ConvertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock,
 	}
 	if c.Name != nil && *c.Name != d.Name {
 		change.Name = c.Name
@@ -173,8 +173,8 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		return api.Device{}, errAwaitsApproval(d)
 	}
 	if !isEmpty(change) { // an empty change also succeeds on a read-only store
-		if err := s.changeDevices(ctx, s.writer(c.DryRun), []model.Device{d}, change, false); err != nil {
-			return api.Device{}, deviceError(ref, err)
+		if err := s.changeDevices(ctx, s.Writer(c.DryRun), []model.Device{d}, change, false); err != nil {
+			return api.Device{}, DeviceError(ref, err)
 		}
 	}
 	return s.ShowDevice(ctx, model.KeyString(d.Key))
@@ -203,13 +203,13 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	d, err := s.findOnce(ctx, ref)
 	var f model.DeviceFile
 	if err == nil {
-		f, err = s.planFile(d.Key, key, k.File, d.Networks)
+		f, err = s.Plan(d.Key, key, k.File, d.Networks)
 	}
 	former := d.Key
 	if err == nil {
 		// a device without a preshared key gets none, because its client may not support one
 		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == model.Key{})
-		if d, err = s.store.RekeyDeviceWithFile(once(ctx), former, key, psk, f); err == nil {
+		if d, err = s.store.RekeyDeviceWithFile(Once(ctx), former, key, psk, f); err == nil {
 			s.cfg.History.Rekeyed(former, key)
 		}
 	}
@@ -217,7 +217,7 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 		d, err = s.store.Device(key)
 	}
 	if err != nil {
-		return api.FileContents{}, deviceError(ref, err)
+		return api.FileContents{}, DeviceError(ref, err)
 	}
 	return s.renewedEnrolment(d)
 }
@@ -230,13 +230,13 @@ func (s *Service) parseDeviceKey(text string) (model.Key, error) {
 		return k, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
 			"the key is not a WireGuard public key")
 	}
-	return k, s.ownKeys().check(k)
+	return k, s.OwnKeys().Check(k)
 }
 
-// ownKeys are the public WireGuard keys of the cluster and of its gateways.
-type ownKeys []model.Key
+// OwnKeys are the public WireGuard keys of the cluster and of its gateways.
+type OwnKeys []model.Key
 
-func (s *Service) ownKeys() (own ownKeys) {
+func (s *Service) OwnKeys() (own OwnKeys) {
 	keys := s.store.WireGuardKeys()
 	gateways := s.store.Gateways()
 	for _, k := range keys {
@@ -248,9 +248,9 @@ func (s *Service) ownKeys() (own ownKeys) {
 	return own
 }
 
-// check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are
+// Check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are
 // easily copied by mistake.
-func (own ownKeys) check(key model.Key) error {
+func (own OwnKeys) Check(key model.Key) error {
 	key[31] &= 0x7f // X25519 ignores this bit
 	if slices.Contains(own, key) {
 		return fault.Errorf(fault.Invalid, "give the device's own public key, not that of a peer in its file",
@@ -259,23 +259,23 @@ func (own ownKeys) check(key model.Key) error {
 	return nil
 }
 
-// device returns the API form of a stored device, including its session, but without its totals; see addTotals.
-func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
-	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: addressTexts(d)}
-	out.Networks, out.NamedBy = convertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
+// Describe returns the API form of a stored device, including its session, but without its totals; see AddTotals.
+func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
+	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: AddressTexts(d)}
+	out.Networks, out.NamedBy = ConvertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
 	out.PublicKey, out.Watched = out.ID, d.IsAlwaysOn()
 	v := s.cfg.SessionStats.Device(d.Key, stats)
 	if v.Connected {
 		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
 	}
 	if v.Connected || v.CutOff {
-		out.Reach = s.cfg.Assessor.Reach(d.Key, stats, func(n gateway.ID) string { return gatewayName(n, names) })
+		out.Reach = s.cfg.Assessor.Reach(d.Key, stats, func(n gateway.ID) string { return Name(n, names) })
 	}
 	if !v.Since.IsZero() {
 		out.Since = new(v.Since)
 	}
 	out.Problems = append([]string{}, v.Problems...)
-	out.Details, out.Login = apiDetails(d.AllTexts()), s.latestLogin(d.Key)
+	out.Details, out.Login = APIDetails(d.AllTexts()), s.LatestLogin(d.Key)
 	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.cfg.Expiry.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
@@ -312,7 +312,7 @@ func (s *Service) device(d model.Device, names map[gateway.ID]string, stats devi
 	return out
 }
 
-func addressTexts(d model.Device) []string {
+func AddressTexts(d model.Device) []string {
 	texts := make([]string, len(d.Addresses))
 	for i, a := range d.Addresses {
 		texts[i] = a.String()
@@ -320,14 +320,14 @@ func addressTexts(d model.Device) []string {
 	return texts
 }
 
-// apiDetails converts a device's stored details to their API form. Stored details are valid, so the error is ignored.
-func apiDetails(texts map[string]string) api.Details {
+// APIDetails converts a device's stored details to their API form. Stored details are valid, so the error is ignored.
+func APIDetails(texts map[string]string) api.Details {
 	d, _ := api.DetailsOf(texts)
 	return d
 }
 
-// convertNetworks converts between the API and store types. It preserves the difference between nil and empty.
-func convertNetworks[To, From api.BranchNetwork | model.BranchNetwork](networks []From) []To {
+// ConvertNetworks converts between the API and store types. It preserves the difference between nil and empty.
+func ConvertNetworks[To, From api.BranchNetwork | model.BranchNetwork](networks []From) []To {
 	if networks == nil {
 		return nil
 	}

@@ -38,17 +38,17 @@ func (s *Service) newCollector() *diagnostics.Collector {
 	return diagnostics.New(diagnostics.Config{Known: s.knownWords, Now: s.cfg.Now, Parts: []diagnostics.Part{
 		part("version.json", s.versions),
 		part("flags.json", func(context.Context) (any, error) { return own.Flags, nil }),
-		partAfterStart(s, "settings.json", s.settingValues),
+		partAfterStart(s, "settings.json", s.Values),
 		part("status.json", s.Status),
 		part("gateways.json", s.ListGateways),
 		partAfterStart(s, "doctor.json", s.Doctor),
-		partAfterStart(s, "sync.json", s.syncCounts),
+		partAfterStart(s, "sync.json", s.SyncCounts),
 		partAfterStart(s, "networks.json", s.ListNetworks),
 		part("rules.json", s.ListRules),
 		partAfterStart(s, "engine.json", s.engineCounters),
 		part("metrics.txt", s.metricsText),
 		partAfterStart(s, "history.json", s.lastEvents),
-		partAfterStart(s, "transitions.json", s.lastTransitions),
+		partAfterStart(s, "transitions.json", s.LastTransitions),
 		partAfterStart(s, "alerts.json", s.lastAlerts),
 		part("host.txt", s.describeHost),
 		part("log.txt", own.Log.Read),
@@ -74,7 +74,7 @@ func partAfterStart[T any](s *Service, name string, read func(context.Context) (
 func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.Archive, error) {
 	gateways := []diagnostics.Gateway{{Name: s.ownName()}}
 	if r := s.running.Load(); r != nil {
-		for _, g := range s.awaitedGateways() {
+		for _, g := range s.Awaited() {
 			call := func(ctx context.Context, q diagnostics.Request) ([]byte, error) {
 				return diagnostics.Kind.Call(ctx, r.Mesh, g.Node, q)
 			}
@@ -84,7 +84,7 @@ func (s *Service) Diagnostics(ctx context.Context, q api.DiagnosticsQuery) (api.
 		}
 		brief, cancel := context.WithTimeout(ctx, auditWait)
 		defer cancel()
-		s.audit(brief, "show", "diagnostics")
+		s.Record(brief, "show", "diagnostics")
 	}
 	return s.collector.Collect(ctx, gateways, q.KeepNames)
 }
@@ -98,7 +98,7 @@ func (s *Service) ownName() string {
 
 func (s *Service) versions(context.Context) (map[string]any, error) {
 	all := map[string]any{
-		"version": s.cfg.Version, "protocol": protocolText(), "format": cluster.Format, "id": s.self.String(),
+		"version": s.cfg.Version, "protocol": ProtocolText(), "format": cluster.Format, "id": s.self.String(),
 		"go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH, "cpus": runtime.GOMAXPROCS(0),
 		"started": s.cfg.Started, "now": s.cfg.Now(), "phase": s.membership.Phase(),
 	}
@@ -117,7 +117,7 @@ func (s *Service) engineCounters(context.Context) (vpn.Stats, error) {
 }
 
 func (s *Service) metricsText(ctx context.Context) (diagnostics.Metrics, error) {
-	b, err := s.scrape(ctx, api.MetricsQuery{})
+	b, err := s.Scrape(ctx, api.MetricsQuery{})
 	return diagnostics.Metrics(b), err
 }
 

@@ -24,10 +24,10 @@ import (
 func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out api.MintedEnrolKey, err error) {
 	tags, err := model.Tags("").With(want.Tags, nil)
 	if err != nil {
-		return out, deviceError("", err)
+		return out, DeviceError("", err)
 	}
 	sample := model.Device{Name: "devices with this key", Details: model.Details{Tags: tags}}
-	if err := s.checkAhead(ctx, "add", sample); err != nil {
+	if err := s.CheckAhead(ctx, "add", sample); err != nil {
 		return out, err
 	}
 	// the key's holder can pose as existing devices
@@ -40,7 +40,7 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 		return out, err
 	}
 	if out.EnrolKey, key.Secret, err = s.cfg.Access.CreateEnrolKey(ctx, want); err != nil {
-		return out, deviceError(want.Name, err)
+		return out, DeviceError(want.Name, err)
 	}
 	key.Stateless = want.Stateless
 	out.Secret, out.Addresses = key.Text(), key.Addresses
@@ -69,7 +69,7 @@ func (s *Service) enrolKeyFor(addresses []string) (key control.EnrolKey, err err
 func (s *Service) currentKeyAndChain() (cluster.KeyPair, epoch.Chain, error) {
 	keys := s.store.WireGuardKeys()
 	if len(keys) == 0 {
-		return cluster.KeyPair{}, epoch.Chain{}, errNoWireGuardKey
+		return cluster.KeyPair{}, epoch.Chain{}, ErrNoWireGuardKey
 	}
 	epochs := s.store.Epochs()
 	return keys[0], epochs.Chain, nil
@@ -78,11 +78,11 @@ func (s *Service) currentKeyAndChain() (cluster.KeyPair, epoch.Chain, error) {
 // KeySource returns what [control.KeysHandler] needs.
 func (s *Service) KeySource() (control.KeySource, error) {
 	current, chain, err := s.currentKeyAndChain()
-	c := s.clientChainOf(chain)
+	c := s.ClientChainOf(chain)
 	keys := control.Keys{
-		Epochs: c.encoded, Chain: c.id, ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret),
+		Epochs: c.Encoded, Chain: c.ID, ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret),
 	}
-	return control.KeySource{Keys: keys, Private: current.Secret, EpochIDs: c.epochIDs}, err
+	return control.KeySource{Keys: keys, Private: current.Secret, EpochIDs: c.EpochIDs}, err
 }
 
 // checkStatelessKeys reports the stateless enrol keys that have outlasted a renewal.
@@ -109,7 +109,7 @@ func (s *Service) ListEnrolKeys(ctx context.Context) ([]api.EnrolKey, error) {
 
 // RevokeEnrolKey implements [api.RevokeEnrolKey].
 func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
 }
 
 // enrolAddresses returns the addresses for a new enrol key.
@@ -124,8 +124,8 @@ func (s *Service) enrolAddresses(given []string) ([]string, error) {
 				"--address %.80q is not HOST:PORT", address)
 		}
 	}
-	gateways := s.fileGateways()
-	public := s.publicEndpoint()
+	gateways := s.Gateways()
+	public := s.PublicEndpoint()
 	all := listEnrolAddresses(gateways, given, public)
 	if len(all) == 0 {
 		return nil, fault.Errorf(fault.Unavailable,
@@ -251,7 +251,7 @@ func (s *Service) removeEphemeral(ctx context.Context, w *ephemeralWatch) error 
 	if len(w.lastSeen) == 0 {
 		return nil
 	}
-	gateways := s.fileGateways()
+	gateways := s.Gateways()
 	connected := func(k model.Key) bool {
 		_, ok := s.cfg.SessionStats.ConnectedAt(k)
 		return ok
@@ -298,12 +298,12 @@ func (s *Service) ShowEnrolKey(ctx context.Context, ref string) (api.EnrolKey, e
 	if err != nil {
 		return api.EnrolKey{}, err
 	}
-	return findObject(all, "enrol key", ref, func(x api.EnrolKey) (string, string) { return x.Name, x.ID })
+	return FindObject(all, "enrol key", ref, func(x api.EnrolKey) (string, string) { return x.Name, x.ID })
 }
 
 // PrintEnrolKey implements [api.PrintEnrolKey].
 func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySecret) (api.MintedEnrolKey, error) {
-	secret := enrolSecret(in.Secret)
+	secret := EnrolSecret(in.Secret)
 	described, err := s.cfg.Access.EnrolKeyWithSecret(ref, secret)
 	if err != nil {
 		return api.MintedEnrolKey{}, err
@@ -316,8 +316,8 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
 }
 
-// enrolSecret returns the secret within a whole enrol key. It returns any other text unchanged.
-func enrolSecret(text string) string {
+// EnrolSecret returns the secret within a whole enrol key. It returns any other text unchanged.
+func EnrolSecret(text string) string {
 	if key, err := control.ParseEnrolKey(text); err == nil {
 		return key.Secret
 	}

@@ -119,7 +119,7 @@ func (s *Service) checkInSync(ctx context.Context, r cluster.EpochRequest, skip 
 	}
 	awaited := slices.DeleteFunc(slices.Clone(staying), func(n gateway.ID) bool { return slices.Contains(skipped, n) })
 	if behind := replicas.CatchUp(ctx, awaited); len(behind) > 0 {
-		return nil, errNotInSync(r, gatewayNames(behind, s.store.GatewayNames()))
+		return nil, errNotInSync(r, Names(behind, s.store.GatewayNames()))
 	}
 	return replicas.NotInSync(slices.DeleteFunc(staying, func(n gateway.ID) bool {
 		return slices.Contains(awaited, n)
@@ -153,7 +153,7 @@ func epochError(err error) error {
 	if errors.Is(err, cluster.ErrNotMember) {
 		return fault.Errorf(fault.Unavailable, "make the change at another gateway", "%v", err)
 	}
-	return gatewayError("", err)
+	return GatewayError("", err)
 }
 
 // rotateByEpoch replaces keys of which the chain must tell: the WireGuard key, the signing key, or all.
@@ -166,7 +166,7 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 	if err := s.store.BeginEpoch(ctx, r); err != nil {
 		return api.KeyRing{}, epochError(err)
 	}
-	s.log.Info("keys replaced", "kind", kind, "without", gatewayNames(r.NotInSync, s.store.GatewayNames()))
+	s.log.Info("keys replaced", "kind", kind, "without", Names(r.NotInSync, s.store.GatewayNames()))
 	ring, err := s.KeyRing(ctx)
 	if err != nil || !r.Renew {
 		return ring, err
@@ -204,7 +204,7 @@ func (s *Service) checkEpochs() (found []api.Check) {
 		e := st.Awaited[0]
 		found = append(found, problem.EpochAwaited.New(
 			fmt.Sprintf("this gateway waits for the data of epoch %s, which %s has begun",
-				e.ID, gatewayName(e.IssuerID(), names)),
+				e.ID, Name(e.IssuerID(), names)),
 			"connect a gateway that has entered that epoch; only if none is left, run `gatemesh key rotate all` here"))
 	}
 	if full := st.Chain.PercentFull(); full >= 50 {
@@ -218,11 +218,11 @@ func (s *Service) checkEpochs() (found []api.Check) {
 		x := ignored[0]
 		found = append(found, problem.EpochSplit.New(
 			fmt.Sprintf("the cluster is split: another gateway follows epoch %s of %s, which is %v",
-				x.ID, gatewayName(x.IssuerID(), names), x.Reason), splitHint))
+				x.ID, Name(x.IssuerID(), names), x.Reason), splitHint))
 	} else if e := st.Chain.Disputed(); e != nil {
 		found = append(found, problem.EpochSplit.New(
 			fmt.Sprintf("the cluster is split: this gateway follows epoch %s of %s, which is %v",
-				e.ID, gatewayName(e.IssuerID(), names), e.Reason), splitHint))
+				e.ID, Name(e.IssuerID(), names), e.Reason), splitHint))
 	}
 	return found
 }

@@ -31,7 +31,7 @@ func TestStoreErrorCodes(t *testing.T) {
 		errors.New("broken"):                                                         500,
 	} {
 		w := httptest.NewRecorder()
-		if rpc.Refuse(w, deviceError("laptop", fmt.Errorf("write: %w", cause))); w.Code != want {
+		if rpc.Refuse(w, DeviceError("laptop", fmt.Errorf("write: %w", cause))); w.Code != want {
 			t.Errorf("%T %[1]v: status %d, want %d", cause, w.Code, want)
 		}
 	}

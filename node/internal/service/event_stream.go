@@ -70,7 +70,7 @@ func (s *Service) completeEvent(e *api.Event) (ok bool) {
 		}
 		return true
 	case api.EventChanged:
-		e.Text = fmt.Sprintf("%s, public %s, capacity %d, version %s", roleOf(g.Standby), cmp.Or(g.Public, "none"),
+		e.Text = fmt.Sprintf("%s, public %s, capacity %d, version %s", RoleOf(g.Standby), cmp.Or(g.Public, "none"),
 			g.Capacity, cmp.Or(g.Version, "unknown"))
 		return !g.Node.IsZero()
 	case api.EventConflict:

@@ -14,8 +14,8 @@ import (
 // maxQueuedEvents limits the event queue of one listener.
 const maxQueuedEvents = 1024
 
-// Events broadcasts events to all listeners; see [Service.Monitor].
-type Events struct {
+// Broadcaster sends events to all listeners; see [Service.Monitor].
+type Broadcaster struct {
 	// Keep, if not nil, receives every published event, even without listeners. It must be set before the first event
 	// and must not block.
 	Keep func(api.Event)
@@ -36,20 +36,20 @@ type listener struct {
 	dropped int // events dropped because the queue was full
 }
 
-// NewEvents returns Events without listeners.
-func NewEvents(now func() time.Time) *Events {
-	return &Events{now: now, closed: make(chan struct{}), listeners: map[*listener]struct{}{}}
+// NewBroadcaster returns a Broadcaster without listeners.
+func NewBroadcaster(now func() time.Time) *Broadcaster {
+	return &Broadcaster{now: now, closed: make(chan struct{}), listeners: map[*listener]struct{}{}}
 }
 
 // Close ends all calls of [Service.Monitor]. It must be called only once.
-func (e *Events) Close() { close(e.closed) }
+func (e *Broadcaster) Close() { close(e.closed) }
 
 // Wanted reports whether there are listeners. If not, callers can skip building an event.
-func (e *Events) Wanted() bool { return e.count.Load() > 0 }
+func (e *Broadcaster) Wanted() bool { return e.count.Load() > 0 }
 
 // Publish timestamps an event and sends it to all listeners without blocking. Gateway and device IDs are resolved to
 // names when the event is read.
-func (e *Events) Publish(event api.Event) {
+func (e *Broadcaster) Publish(event api.Event) {
 	if e.Keep != nil {
 		e.Keep(event)
 	}
@@ -66,7 +66,7 @@ func (e *Events) Publish(event api.Event) {
 
 // PublishMember publishes that another gateway came up, failed or left. If doubtful is true, this gateway may itself be
 // partitioned, so a failure is published as EventUnreachable.
-func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
+func (e *Broadcaster) PublishMember(event mesh.Event, doubtful bool) {
 	kind := ""
 	switch event.Kind {
 	case mesh.Up:
@@ -86,7 +86,7 @@ func (e *Events) PublishMember(event mesh.Event, doubtful bool) {
 
 // PublishChanges publishes store changes made by any gateway. completeEvent fills in the details when the event is
 // read.
-func (e *Events) PublishChanges(refs []cluster.Ref) {
+func (e *Broadcaster) PublishChanges(refs []cluster.Ref) {
 	if !e.Wanted() {
 		return
 	}
@@ -103,7 +103,7 @@ func (e *Events) PublishChanges(refs []cluster.Ref) {
 }
 
 // subscribe adds a listener and returns a function that removes it.
-func (e *Events) subscribe() (l *listener, remove func()) {
+func (e *Broadcaster) subscribe() (l *listener, remove func()) {
 	l = &listener{wake: make(chan struct{}, 1)}
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -14,7 +14,7 @@ import (
 // A listener that does not read gets what fits, and is told how much it missed; the others get all.
 func TestSlowListener(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		events := NewEvents(time.Now)
+		events := NewBroadcaster(time.Now)
 		s := &Service{cfg: Config{Events: events, Now: time.Now}}
 		events.Publish(api.Event{Kind: "nobody listens"})
 		ctx, cancel := context.WithCancel(t.Context())

@@ -57,7 +57,7 @@ func (s *Service) findEvictable(ref string) (gateway.ID, error) {
 		hint := "evict it from another gateway, or leave the cluster with `gatemesh gateway reset`"
 		return g.Node, fault.Errorf(fault.Invalid, hint, "%s is this gateway itself", g.Name)
 	}
-	return g.Node, gatewayError(ref, err)
+	return g.Node, GatewayError(ref, err)
 }
 
 // checkOneNamed returns an error that describes the candidates if several gateways have the name. Elsewhere a member
@@ -140,13 +140,13 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	}
 	wireGuard, files := s.wireGuardExposure()
 	e := api.Eviction{
-		Name: v.Name, Epoch: v.Epoch.String(), At: v.At.Truncate(time.Second), By: gatewayName(v.By, names),
+		Name: v.Name, Epoch: v.Epoch.String(), At: v.At.Truncate(time.Second), By: Name(v.By, names),
 		Written: written(review.Written, names), Late: written(review.Late, names),
 		Groups:  append([]string{}, review.Groups...),
 		Exposed: exposedSecrets(wireGuard), Passwords: []string{},
 		Files: files, Dropped: written(review.Dropped, names), MoreDropped: review.MoreDropped,
 	}
-	e.NotInSync = gatewayNames(review.NotInSync, names)
+	e.NotInSync = Names(review.NotInSync, names)
 	if !v.Node.IsZero() {
 		e.ID = v.Node.String()
 	}
@@ -174,7 +174,7 @@ func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.Wri
 	for i, w := range all {
 		out[i] = api.WrittenRecord{
 			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields,
-			Gateway: gatewayName(w.By, names), At: w.At.Truncate(time.Second),
+			Gateway: Name(w.By, names), At: w.At.Truncate(time.Second),
 		}
 	}
 	return out
@@ -191,7 +191,7 @@ func (s *Service) addGateways(e *api.Eviction, evicted gateway.ID, names map[gat
 			n := gateway.IDOf(a.Key)
 			all = append(all, api.JoinedGateway{
 				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: a.At.Truncate(time.Second),
-				Sponsor: gatewayName(a.Sponsor, names),
+				Sponsor: Name(a.Sponsor, names),
 			})
 		}
 		slices.SortStableFunc(all, func(a, b api.JoinedGateway) int { return b.Joined.Compare(a.Joined) })
@@ -242,18 +242,18 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 	if malformed == nil {
 		switch awaiting, err := s.store.Expect(ctx, id); {
 		case err != nil:
-			return api.Readmitted{}, gatewayError(ref, err)
+			return api.Readmitted{}, GatewayError(ref, err)
 		case awaiting:
-			s.audit(ctx, "admit", "gateway "+id.String())
+			s.Record(ctx, "admit", "gateway "+id.String())
 			return api.Readmitted{Name: a.Name, ID: id.String()}, nil
 		}
 	}
 	if err != nil && malformed == nil {
 		switch found, err := s.membership.AdmitUnknown(ctx, id); {
 		case err != nil:
-			return api.Readmitted{}, gatewayError(ref, err)
+			return api.Readmitted{}, GatewayError(ref, err)
 		case found:
-			s.audit(ctx, "admit", "gateway "+id.String())
+			s.Record(ctx, "admit", "gateway "+id.String())
 			return api.Readmitted{ID: id.String()}, nil
 		}
 	}
@@ -307,7 +307,7 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 		err = s.store.RemoveGateway(ctx, g.Node)
 	}
 	if err != nil {
-		return api.RemovedGateway{}, gatewayError(ref, err)
+		return api.RemovedGateway{}, GatewayError(ref, err)
 	}
 	s.log.Info("gateway removed", "gateway", g.Name, "id", g.Node)
 	return api.RemovedGateway{Name: g.Name, ID: g.Node.String()}, s.revokeTokensOf(ctx, g)

@@ -13,15 +13,15 @@ import (
 	"gatemesh/node/internal/problem"
 )
 
-// isStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may
+// IsStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may
 // still be connected, at a gateway to which it has roamed.
-func (s *Service) isStranded(d *model.DeviceRecord, gateways devicefile.Gateways) bool {
+func (s *Service) IsStranded(d *model.DeviceRecord, gateways devicefile.Gateways) bool {
 	return d.Enabled && gateways.Strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
 }
 
 // faultyDevices caches the devices whose files have some fault. Finding them reads every device.
 type faultyDevices struct {
-	cached[[]model.Key]
+	Value[[]model.Key]
 	some atomic.Bool // the last result was not empty, so device changes may shorten it
 }
 
@@ -31,7 +31,7 @@ func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) [
 	if !c.some.Load() {
 		devices = 0
 	}
-	keys, _ := c.get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]model.Key, error) {
+	keys, _ := c.Get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]model.Key, error) {
 		return find(), nil
 	})
 	c.some.Store(len(keys) > 0)
@@ -42,7 +42,7 @@ func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) [
 // problem.
 func (s *Service) checkStranded() []api.Check {
 	n := 0
-	for _, k := range s.stranded.of(s.gatewayVersion(s.sessions.Gateways()), s.changes.read().devices, s.findStranded) {
+	for _, k := range s.stranded.of(s.GatewayVersion(s.sessions.Gateways()), s.changes.read().Devices, s.findStranded) {
 		if _, connected := s.cfg.SessionStats.ConnectedAt(k); !connected {
 			n++
 		}
@@ -57,7 +57,7 @@ const strandedHint = "`gatemesh device list --state stranded` lists them; give e
 
 // findStranded returns the devices that know only former gateways, whether they are connected or not.
 func (s *Service) findStranded() (keys []model.Key) {
-	gateways := s.fileGateways()
+	gateways := s.Gateways()
 	ever := s.store.AdmittedGateways()
 	evictions := s.store.Evictions()
 	if len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
@@ -65,7 +65,7 @@ func (s *Service) findStranded() (keys []model.Key) {
 	}
 	for _, d := range s.store.Devices() {
 		f := d.File
-		if s.isStranded(d, gateways) &&
+		if s.IsStranded(d, gateways) &&
 			(f.Client != nil || (gateways.Problem(*f) == api.FileNamesFormer && !gateways.NamesMember(*f))) {
 			keys = append(keys, d.Key)
 		}
@@ -86,10 +86,10 @@ func (s *Service) checkFilePorts() []api.Check {
 	pending := s.cfg.Listen == "" && running != port
 	state := version
 	if !pending { // new files have the right port
-		state.devices = 0
+		state.Devices = 0
 	}
-	n := len(s.oldPorts.of(state, version.devices, func() []model.Key {
-		gateways := s.fileGateways()
+	n := len(s.oldPorts.of(state, version.Devices, func() []model.Key {
+		gateways := s.Gateways()
 		names := s.store.DNS(nil)
 		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
 			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
@@ -108,8 +108,8 @@ func (s *Service) checkFilePorts() []api.Check {
 const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-port PORT`; or restart the gateways, and then give each device " +
 	"a new file with `gatemesh device file NAME`"
 
-// portWarnings returns a warning if changed settings move the port to which the files of devices send.
-func (s *Service) portWarnings(changed map[string][]byte) []string {
+// PortWarnings returns a warning if changed settings move the port to which the files of devices send.
+func (s *Service) PortWarnings(changed map[string][]byte) []string {
 	if _, ok := changed[model.SettingGatewayPort]; !ok {
 		return nil
 	}

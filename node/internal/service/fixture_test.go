@@ -120,7 +120,7 @@ func newTestService(t *testing.T, h host) *testService {
 		Data: t.TempDir(), Mesh: mesh.DefaultListen, Capacity: membership.DefaultCapacity, Version: "test", Outbound: h.outbound,
 		Started: h.now(), Now: h.now,
 		Log:   slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: h.logLevel})),
-		Peers: &peers.Tracker{Now: h.now}, Events: service.NewEvents(h.now),
+		Peers: &peers.Tracker{Now: h.now}, Events: service.NewBroadcaster(h.now),
 		Resolve: func(context.Context, string, string) ([]netip.Addr, error) { return nil, errors.New("no network") },
 	}
 	noError(t, datadir.Create(w.Data))

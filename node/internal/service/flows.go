@@ -40,10 +40,10 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	if err != nil {
 		return api.Flows{}, err
 	}
-	gateways := s.awaitedGateways()
+	gateways := s.Awaited()
 	on := s.store.AdminSetting(model.SettingFlowLog)
 	// without the query, because roles that may not read the flow log may read the audit log
-	s.audit(ctx, "search", "flow log")
+	s.Record(ctx, "search", "flow log")
 
 	type found struct {
 		flowlog.Record
@@ -51,7 +51,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	}
 	var all []found
 	out := api.Flows{On: on == "on", Flows: []api.Flow{}, Missing: []string{}, Warnings: []string{}}
-	names := distinctNames(gateways)
+	names := DistinctNames(gateways)
 	answers := s.askForFlows(ctx, r, gateways, q)
 	for _, g := range gateways {
 		a, name := answers[g.Node], names[g.Node]
@@ -77,7 +77,7 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	slices.Sort(out.Missing)
 	if out.On || len(all) > 0 {
 		out.Warnings = append(out.Warnings, s.formerFlowWarnings(want)...)
-		if dead := s.presumedDead(); len(dead) > 0 {
+		if dead := s.PresumedDead(); len(dead) > 0 {
 			out.Warnings = append(out.Warnings,
 				"the flows recorded at gateways that are presumed dead are missing: "+api.NameFew(dead))
 		}

@@ -42,7 +42,7 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 	for _, g := range known {
 		l := s.gateway(r, g, view.Of(g.Node))
 		if a, ok := admitted[g.Node]; ok {
-			l.Admitted, l.AdmittedBy = &a.At, gatewayName(a.Sponsor, names)
+			l.Admitted, l.AdmittedBy = &a.At, Name(a.Sponsor, names)
 		}
 		if s.membership.PresumedDead(g.Node) {
 			l.State = api.PresumedDead
@@ -51,7 +51,7 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 			l.State, l.Serving = api.Suspended, false
 		}
 		if relay := view.Of(g.Node).Relay; !relay.IsZero() {
-			l.Relay = gatewayName(relay, names)
+			l.Relay = Name(relay, names)
 		}
 		out = append(out, l)
 	}
@@ -63,7 +63,7 @@ func (s *Service) gateway(r *Running, g model.Gateway, peer peers.Gateway) api.G
 	out := api.Gateway{
 		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
 		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
-		Role: roleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
+		Role: RoleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
 	}
 	out.Probe, out.ProbeState = cluster.ProbeText(g.Probe), r.Uplink.State(g)
 	out.NoNAT = append([]netip.Prefix{}, g.NoNAT...)
@@ -122,14 +122,14 @@ func (s *Service) oneGateway(ctx context.Context, id gateway.ID) (api.Gateway, e
 			return g, nil
 		}
 	}
-	return api.Gateway{}, gatewayError(id.String(), model.ErrNotFound)
+	return api.Gateway{}, GatewayError(id.String(), model.ErrNotFound)
 }
 
 // ShowGateway implements [api.ShowGateway].
 func (s *Service) ShowGateway(ctx context.Context, ref string) (api.Gateway, error) {
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
-		return api.Gateway{}, gatewayError(ref, err)
+		return api.Gateway{}, GatewayError(ref, err)
 	}
 	return s.oneGateway(ctx, g.Node)
 }
@@ -139,13 +139,13 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	r := s.running.Load()
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
-		return api.Gateway{}, gatewayError(ref, err)
+		return api.Gateway{}, GatewayError(ref, err)
 	}
 	if err := s.checkChange(g, c); err != nil {
 		return api.Gateway{}, err
 	}
 	if c.Public != nil && *c.Public != g.Public {
-		if err := s.checkResolves(ctx, *c.Public); err != nil {
+		if err := s.CheckResolves(ctx, *c.Public); err != nil {
 			return api.Gateway{}, err
 		}
 	}
@@ -235,7 +235,7 @@ func (s *Service) SetRole(ctx context.Context, ref string, c api.RoleChange) (ap
 	}
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
-		return out, gatewayError(ref, err)
+		return out, GatewayError(ref, err)
 	}
 	for end := time.Now().Add(reportWait); g.Node != s.self && time.Now().Before(end); {
 		if p := s.peers.Of(g.Node); !p.Alive() || p.HasReport() || loop.Sleep(ctx, reportPoll) != nil {
@@ -357,7 +357,7 @@ func (s *Service) Drain(ctx context.Context, d api.Drain) (api.Drained, error) {
 	if d.Gateway != "" {
 		g, err := s.store.FindGateway(d.Gateway)
 		if err != nil {
-			return api.Drained{}, gatewayError(d.Gateway, err)
+			return api.Drained{}, GatewayError(d.Gateway, err)
 		}
 		if g.Node != s.self {
 			return drainPeer(ctx, r.Mesh, g, d)
@@ -372,7 +372,7 @@ func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, erro
 	audit := func(action string) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditWait)
 		defer cancel()
-		s.audit(ctx, action, fmt.Sprintf("gateway %s %s", s.membership.Self().Name, s.self))
+		s.Record(ctx, action, fmt.Sprintf("gateway %s %s", s.membership.Self().Name, s.self))
 	}
 	if d.Undo {
 		audit("undrain")
@@ -429,16 +429,16 @@ func nameAtMost(d api.Drained, n int) api.Drained {
 	return d
 }
 
-func (s *Service) virtualAddresses() []api.VirtualAddress {
+func (s *Service) VirtualAddresses() []api.VirtualAddress {
 	names := s.store.GatewayNames()
 	out := []api.VirtualAddress{}
 	for _, v := range s.cfg.Virtual.All() {
 		a := api.VirtualAddress{Address: v.Addr.String(), Next: []string{}}
 		if !v.Holder.IsZero() {
-			a.Holder = gatewayName(v.Holder, names)
+			a.Holder = Name(v.Holder, names)
 		}
 		for _, n := range v.Next {
-			a.Next = append(a.Next, gatewayName(n, names))
+			a.Next = append(a.Next, Name(n, names))
 		}
 		out = append(out, a)
 	}

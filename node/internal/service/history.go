@@ -33,7 +33,7 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	if err != nil {
 		return api.History{}, err
 	}
-	names, members := s.membersEver()
+	names, members := s.MembersEver()
 	out := api.History{
 		Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Sessions: []api.SessionRecord{},
 	}
@@ -46,7 +46,7 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	a, err := s.cfg.History.Read(q)
 	if want.Top > 0 && q.Device == nil {
 		var unread error
-		out.Busiest, unread = s.busiestDevices(ctx, want, q)
+		out.Busiest, unread = s.BusiestDevices(ctx, want, q)
 		if err == nil {
 			err = unread
 		}
@@ -56,7 +56,7 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	} else if problems := s.cfg.History.Check(); len(problems) > 0 {
 		out.Warning = problems[0].Text
 	}
-	name := s.namer(names)
+	name := s.Namer(names)
 	for _, e := range members {
 		at := time.UnixMilli(e.Time)
 		if q.Device == nil && (q.Gateway.IsZero() || q.Gateway == e.Gateway) &&
@@ -81,7 +81,7 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 			step.Devices = float64(s.connectedAt(q.Gateway))
 			s.adjustUnfinished(a.Shares[i].Devices, now.Sub(step.Time), a.Step)
 		}
-		step.ByGateway = namedShares(a.Shares[i], name)
+		step.ByGateway = NamedShares(a.Shares[i], name)
 		out.Rx, out.Tx = out.Rx+step.Rx, out.Tx+step.Tx
 	}
 	return out, nil
@@ -141,9 +141,9 @@ func historyTime(want api.HistoryQuery, now time.Time) (q history.Query, err err
 	return q, nil
 }
 
-// membersEver returns the names of all current and former gateways in the store, and their join, eviction and removal
+// MembersEver returns the names of all current and former gateways in the store, and their join, eviction and removal
 // events.
-func (s *Service) membersEver() (names map[gateway.ID]string, events []history.Incident) {
+func (s *Service) MembersEver() (names map[gateway.ID]string, events []history.Incident) {
 	gateways := s.store.Gateways()
 	admissions := s.store.Admissions()
 	evictions := s.store.Evictions()
@@ -171,15 +171,15 @@ func (s *Service) membersEver() (names map[gateway.ID]string, events []history.I
 	return names, events
 }
 
-// namer returns a function that looks up a gateway's name in names. A gateway that was reset gets its name from the
+// Namer returns a function that looks up a gateway's name in names. A gateway that was reset gets its name from the
 // history.
-func (s *Service) namer(names map[gateway.ID]string) func(gateway.ID) string {
+func (s *Service) Namer(names map[gateway.ID]string) func(gateway.ID) string {
 	former := sync.OnceValue(s.cfg.History.Names)
 	return func(n gateway.ID) string {
 		if names[n] != "" {
 			return names[n]
 		}
-		return printable.Text(gatewayName(n, former()))
+		return printable.Text(Name(n, former()))
 	}
 }
 
@@ -221,9 +221,9 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 		q.Gateway = g.Node
 		return "", nil
 	case !errors.Is(noDevice, model.ErrNotFound):
-		return "", deviceError(ref, noDevice)
+		return "", DeviceError(ref, noDevice)
 	case !errors.Is(noGateway, model.ErrNotFound):
-		return "", gatewayError(ref, noGateway)
+		return "", GatewayError(ref, noGateway)
 	}
 	slices.Sort(words)
 	return "", fault.Errorf(fault.NotFound,
@@ -266,9 +266,9 @@ func (s *Service) connectedAt(gateway gateway.ID) (n int) {
 	return n
 }
 
-// namedShares returns the API form of shares, rounded to one decimal. It adds up gateways that have the same name, such
+// NamedShares returns the API form of shares, rounded to one decimal. It adds up gateways that have the same name, such
 // as a gateway and its replacement.
-func namedShares(shares history.Shares, name func(gateway.ID) string) api.Shares {
+func NamedShares(shares history.Shares, name func(gateway.ID) string) api.Shares {
 	named := func(byID map[gateway.ID]float64) map[string]float64 {
 		out := make(map[string]float64, len(byID))
 		for id, v := range byID {

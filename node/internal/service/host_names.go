@@ -20,7 +20,7 @@ import (
 
 const (
 	lookupPeriod  = time.Minute
-	lookupTimeout = 2 * time.Second
+	LookupTimeout = 2 * time.Second
 )
 
 // hostNames caches this gateway's lookup results for the host names in endpoints.
@@ -51,15 +51,15 @@ func hostNameOf(endpoint string) string {
 // lookUp resolves a name. The first result is true if the name definitely does not exist. Any other lookup error is
 // inconclusive.
 func (s *Service) lookUp(ctx context.Context, name string) (unknown bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	ctx, cancel := context.WithTimeout(ctx, LookupTimeout)
 	defer cancel()
 	_, err = s.cfg.Resolve(ctx, "ip", name)
 	failure, ok := errors.AsType[*net.DNSError](err)
 	return ok && failure.IsNotFound, err
 }
 
-// checkResolves returns a *fault.Error for an endpoint whose host name does not exist.
-func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
+// CheckResolves returns a *fault.Error for an endpoint whose host name does not exist.
+func (s *Service) CheckResolves(ctx context.Context, endpoint string) error {
 	name := hostNameOf(endpoint)
 	if name == "" {
 		return nil
@@ -76,7 +76,7 @@ func (s *Service) checkResolves(ctx context.Context, endpoint string) error {
 func (s *Service) lookupLoop(ctx context.Context) error {
 	for {
 		gateways := cluster.WithoutLeft(s.store.Gateways())
-		public := s.publicEndpoint()
+		public := s.PublicEndpoint()
 		names := []string{hostNameOf(public)}
 		for _, g := range gateways {
 			names = append(names, hostNameOf(g.Public))
@@ -118,7 +118,7 @@ func (s *Service) checkHostNames() (all []api.Check) {
 		warn(g.Public, g.Name,
 			fmt.Sprintf("create the DNS record, or correct the name with `gatemesh gateway set %s --public HOST:PORT`", g.Name))
 	}
-	public := s.publicEndpoint()
+	public := s.PublicEndpoint()
 	warn(public, "the cluster", "add the records that `gatemesh dns show` prints to your zone")
 	return all
 }

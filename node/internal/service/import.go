@@ -76,7 +76,7 @@ func (s *Service) checkImport(r *Running, im *cluster.Import, port uint16, old O
 	if err := s.store.CheckImport(im); err != nil {
 		return importError(err)
 	}
-	offline := append(s.offlineMembers(), s.presumedDead()...)
+	offline := append(s.Offline(), s.PresumedDead()...)
 	if len(offline) > 0 {
 		return fault.Errorf(fault.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))
@@ -251,7 +251,7 @@ func (p *importPlanner) planKey(server *api.WireGuardServer) (err error) {
 		p.im.PublicKey, _ = model.ParseKey(server.PublicKey) // the server's files may lack it
 		return nil
 	}
-	if p.im.PrivateKey, err = parseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (model.Key{}) {
+	if p.im.PrivateKey, err = ParseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (model.Key{}) {
 		return fmt.Errorf("the server's private key: %w", model.ErrInvalidKey)
 	}
 	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); model.KeyString(p.im.PublicKey) != server.PublicKey {
@@ -304,7 +304,7 @@ func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d 
 		p.warnf("%s is imported as %s, because its name has another meaning in rules", peer.Name, d.Name)
 	}
 	if peer.PresharedKey != "" && !p.dryRun {
-		if *d.PresharedKey, err = parseSecretKey(peer.PresharedKey); err != nil {
+		if *d.PresharedKey, err = ParseSecretKey(peer.PresharedKey); err != nil {
 			return d, fmt.Errorf("its preshared key: %w", model.ErrInvalidKey)
 		}
 	}
@@ -342,7 +342,7 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 	return texts
 }
 
-// planFile returns what is known about a peer's configuration file.
+// Plan returns what is known about a peer's configuration file.
 func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) model.DeviceFile {
 	f := model.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
 	if _, ok := devicefile.ParseEndpoint(endpoint); ok {

@@ -17,14 +17,14 @@ import (
 // CreateInvitation implements [api.CreateInvitation].
 func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
 	d := rules.PlannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})
-	origin, err := s.pageOrigin(ctx)
+	origin, err := s.PageOrigin(ctx)
 	if err != nil {
 		return api.Link{}, err
 	}
 	if err := model.CheckDeviceName(i.Device); err != nil {
-		return api.Link{}, deviceError(i.Device, err)
+		return api.Link{}, DeviceError(i.Device, err)
 	}
-	if err := s.checkAhead(ctx, "add", d); err != nil {
+	if err := s.CheckAhead(ctx, "add", d); err != nil {
 		return api.Link{}, err
 	}
 	policy, err := s.store.LoginPolicy()
@@ -33,9 +33,9 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 	}
 	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
 	// without an endpoint there is nothing to warn of
-	file, _, _ := s.planCommonFile(model.Key{}, api.FileOptions{}, nil)
+	file, _, _ := s.PlanCommon(model.Key{}, api.FileOptions{}, nil)
 	link.Warnings = invitationWarnings(d, origin, file.Endpoint, policy)
-	return link, deviceError(i.Device, err)
+	return link, DeviceError(i.Device, err)
 }
 
 // invitationWarnings returns why an invitation for device d may fail. The invitation leads to the page at origin, and
@@ -87,7 +87,7 @@ func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error)
 
 // RevokeInvitation implements [api.RevokeInvitation].
 func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
 }
 
 // ShowInvitation implements [api.ShowInvitation].
@@ -96,5 +96,5 @@ func (s *Service) ShowInvitation(ctx context.Context, ref string) (api.Invitatio
 	if err != nil {
 		return api.Invitation{}, err
 	}
-	return findObject(all, "invitation", ref, func(x api.Invitation) (string, string) { return x.Device, x.ID })
+	return FindObject(all, "invitation", ref, func(x api.Invitation) (string, string) { return x.Device, x.ID })
 }

@@ -58,10 +58,10 @@ func showKey(
 	}
 	if k.Generation > 0 {
 		made := k.Made.Truncate(time.Second)
-		out.Made, out.By = &made, gatewayName(k.By, names)
+		out.Made, out.By = &made, Name(k.By, names)
 	}
 	for _, m := range k.Skipped {
-		out.Skipped = append(out.Skipped, gatewayName(m, names))
+		out.Skipped = append(out.Skipped, Name(m, names))
 	}
 	for _, m := range members {
 		h, said := r.Status[m][k.Kind]
@@ -118,7 +118,7 @@ func (s *Service) findSkipped(refs []string) (skip []gateway.ID, err error) {
 		if malformed != nil {
 			g, err := s.store.FindGateway(ref)
 			if err != nil {
-				return nil, gatewayError(ref, err)
+				return nil, GatewayError(ref, err)
 			}
 			n = g.Node
 		}
@@ -172,7 +172,7 @@ func (s *Service) RetireKey(ctx context.Context, ref string, q api.Retirement) (
 	if err != nil {
 		return nil, err
 	}
-	offline := s.offlineMembers()
+	offline := s.Offline()
 	switch devices := api.DevicesOf(keys); {
 	case q.Force:
 	case len(devices) > 0:
@@ -220,7 +220,7 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 func (s *Service) checkWireGuardKeys() []api.Check {
 	switch keys := s.wireGuardKeys(); {
 	case len(keys) == 0:
-		return []api.Check{problem.NoWireGuardKey.New(errNoWireGuardKey.Message, errNoWireGuardKey.Hint)}
+		return []api.Check{problem.NoWireGuardKey.New(ErrNoWireGuardKey.Message, ErrNoWireGuardKey.Hint)}
 	case len(keys) > 1 && keys[0].Exposed:
 		return []api.Check{
 			problem.OldKeys.New("an evicted gateway may know the current WireGuard key",
@@ -276,5 +276,5 @@ func (s *Service) ShowKey(ctx context.Context, ref string) (api.Key, error) {
 		return api.Key{}, err
 	}
 	all := slices.Concat(ring.Keys, ring.WireGuard)
-	return findObject(all, "key", ref, func(x api.Key) (string, string) { return "", x.ID })
+	return FindObject(all, "key", ref, func(x api.Key) (string, string) { return "", x.ID })
 }

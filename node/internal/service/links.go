@@ -50,7 +50,7 @@ func (s *Service) onLinks(context.Context, gateway.ID, struct{}) ([]linkEnd, err
 // ListLinks implements [api.ListLinks].
 func (s *Service) ListLinks(ctx context.Context) ([]api.GatewayLink, error) {
 	r := s.running.Load()
-	gateways := s.awaitedGateways()
+	gateways := s.Awaited()
 	answers := s.askLinks(ctx, r)
 	reports := map[gateway.ID]linkReport{s.self: reportOf(s.ownLinks(r))}
 	for id, answer := range answers {
@@ -74,8 +74,8 @@ func (s *Service) askLinks(ctx context.Context, r *Running) map[gateway.ID]func(
 			s.links.Delete(m.ID)
 			continue
 		}
-		p, _ := s.links.LoadOrStore(m.ID, &polled[linkReport]{})
-		answers[m.ID] = p.(*polled[linkReport]).start(ctx, func(ctx context.Context) linkReport {
+		p, _ := s.links.LoadOrStore(m.ID, &Polled[linkReport]{})
+		answers[m.ID] = p.(*Polled[linkReport]).Start(ctx, func(ctx context.Context) linkReport {
 			ends, err := kindLinks.Call(ctx, r.Mesh, m.ID, struct{}{})
 			if err != nil {
 				return nil

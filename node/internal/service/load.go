@@ -75,7 +75,7 @@ type loadSample struct {
 }
 
 func (s loadSample) named(name func(gateway.ID) string) api.LoadSample {
-	s.ByGateway = namedShares(s.shares, name)
+	s.ByGateway = NamedShares(s.shares, name)
 	return s.LoadSample
 }
 
@@ -152,11 +152,11 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 
 // Load implements [api.ListLoad].
 func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
-	names, _ := s.membersEver()
+	names, _ := s.MembersEver()
 	s.load.mu.Lock()
 	samples := downsample(s.load.samples, maxLoadAnswer)
 	s.load.mu.Unlock()
-	out, name := make([]api.LoadSample, len(samples)), s.namer(names)
+	out, name := make([]api.LoadSample, len(samples)), s.Namer(names)
 	for i, sample := range samples {
 		out[i] = sample.named(name)
 	}
@@ -166,7 +166,7 @@ func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 // loadLoop samples the cluster's load until ctx ends.
 func (s *Service) loadLoop(ctx context.Context) error {
 	s.load.run(ctx, s.cfg.Now, func() ([]session.Gateway, bool) {
-		all := len(s.missingMembers(s.peers.View())) == 0
+		all := len(s.Missing(s.peers.View())) == 0
 		return s.sessions.Gateways(), all
 	})
 	return nil

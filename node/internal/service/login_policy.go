@@ -20,7 +20,7 @@ import (
 
 // ShowLoginPolicy implements [api.ShowLoginPolicy].
 func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return api.LoginPolicy{}, err
 	}
@@ -31,7 +31,7 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 	for _, to := range c.LoginPolicy.Destinations {
 		out.Destinations = append(out.Destinations, to.String())
 	}
-	out.URL = s.loginURL(c)
+	out.URL = s.LoginURL(c)
 	return out, nil
 }
 
@@ -58,7 +58,7 @@ func describeRequirement(c *rules.Compiled, r model.LoginRequirement) api.LoginR
 
 // RequireLogin implements [api.RequireLogin].
 func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementChange) (api.LoginPolicy, error) {
-	err := s.doOnce(ctx, func(ctx context.Context) error {
+	err := s.DoOnce(ctx, func(ctx context.Context) error {
 		r, err := s.planRequirement(want)
 		if err != nil {
 			return err
@@ -67,8 +67,8 @@ func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementCha
 			state.LoginPolicy.Requirements = state.LoginPolicy.Requirements.With(r)
 			return state
 		}
-		return s.keepingExpectations(ctx, want.Force, simulate, func() error {
-			return deviceError("", s.store.SetLoginRequirement(ctx, r))
+		return s.KeepingExpectations(ctx, want.Force, simulate, func() error {
+			return DeviceError("", s.store.SetLoginRequirement(ctx, r))
 		})
 	})
 	if err != nil {
@@ -79,11 +79,11 @@ func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementCha
 
 // planRequirement checks a change, and returns the argument for [cluster.Store.SetLoginRequirement].
 func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.LoginRequirement, err error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return r, err
 	}
-	ends, existing := s.ruleEnds(c), c.LoginPolicy.Requirements
+	ends, existing := s.Ends(c), c.LoginPolicy.Requirements
 	devices, err := model.ParseSelector(want.Devices)
 	if err != nil || (devices.Kind != model.SelectTag && devices.Kind != model.SelectGroup) {
 		return r, fault.Errorf(fault.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group",
@@ -110,7 +110,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 		return r, nil
 	}
 	if devices.Kind == model.SelectGroup {
-		if _, err := findLoginGroup(ends.Groups(), written, "add --force"); err != nil {
+		if _, err := FindLoginGroup(ends.Groups(), written, "add --force"); err != nil {
 			return r, err
 		}
 	}
@@ -121,7 +121,7 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 	if err := ends.CheckExists(devices, ", or add --force"); err != nil {
 		return r, err
 	}
-	if s.loginURL(c) == "" {
+	if s.LoginURL(c) == "" {
 		return r, fault.Errorf(fault.Invalid, "start a gateway with --admin :7443, or add --force", "%s", noLoginPage)
 	}
 	return r, nil
@@ -129,9 +129,9 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 
 const noLoginPage = "no gateway serves the web page at an address that devices can reach, so owners cannot log in"
 
-// loginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page at an
+// LoginURL returns the URL of the page at which owners unlock their devices, or "" if no gateway serves the page at an
 // address that devices can reach.
-func (s *Service) loginURL(c *rules.Compiled) string {
+func (s *Service) LoginURL(c *rules.Compiled) string {
 	gateways := s.store.Members()
 	inner := c.InnerPage
 	if r := s.running.Load(); r != nil && r.Admin != nil {
@@ -165,7 +165,7 @@ func chooseLoginURL(gateways []model.Gateway, self gateway.ID, inner netip.AddrP
 
 // checkLoginPolicy warns of requirements that have no effect, and of devices that cannot be unlocked.
 func (s *Service) checkLoginPolicy() (all []api.Check) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil || len(c.LoginPolicy.Requirements) == 0 {
 		return nil // checkRules reports the error
 	}
@@ -181,15 +181,15 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 			warn(fmt.Sprintf("%s requires a login, but %s", d.Devices, d.Problem), hint)
 		}
 	}
-	if page := s.loginURL(c); page == "" {
+	if page := s.LoginURL(c); page == "" {
 		warn(noLoginPage, "start a gateway with --admin :7443")
 	}
 	return all
 }
 
-// deviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be
+// DeviceLogin returns the API form of a device's login state, or nil if the device needs no login. The rules may be
 // nil.
-func deviceLogin(c *rules.Compiled, key model.Key) *api.DeviceLogin {
+func DeviceLogin(c *rules.Compiled, key model.Key) *api.DeviceLogin {
 	if c == nil {
 		return nil
 	}
@@ -204,33 +204,33 @@ func deviceLogin(c *rules.Compiled, key model.Key) *api.DeviceLogin {
 	return out
 }
 
-// latestLogin is deviceLogin for lists of devices: it does not wait for changes to be applied.
-func (s *Service) latestLogin(key model.Key) *api.DeviceLogin {
+// LatestLogin is DeviceLogin for lists of devices: it does not wait for changes to be applied.
+func (s *Service) LatestLogin(key model.Key) *api.DeviceLogin {
 	if r := s.running.Load(); r != nil && r.Rules != nil {
-		return deviceLogin(r.Rules.Latest(), key)
+		return DeviceLogin(r.Rules.Latest(), key)
 	}
 	return nil
 }
 
-// loginWithURL is deviceLogin for a single device, which may just have been added. The result has a URL.
-func (s *Service) loginWithURL(key model.Key) *api.DeviceLogin {
+// LoginWithURL is DeviceLogin for a single device, which may just have been added. The result has a URL.
+func (s *Service) LoginWithURL(key model.Key) *api.DeviceLogin {
 	if policy, err := s.store.LoginPolicy(); err != nil || len(policy.Requirements) == 0 {
 		return nil
 	}
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil { // checkRules reports the error
-		return s.latestLogin(key)
+		return s.LatestLogin(key)
 	}
-	login := deviceLogin(c, key)
+	login := DeviceLogin(c, key)
 	if login != nil {
-		login.URL = s.loginURL(c)
+		login.URL = s.LoginURL(c)
 	}
 	return login
 }
 
-// findLoginGroup is like FindGroup, but refuses a name without a source if it would mean a local group without members.
+// FindLoginGroup is like FindGroup, but refuses a name without a source if it would mean a local group without members.
 // ifEmpty is the hint for a caller who does mean that group.
-func findLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
+func FindLoginGroup(groups []api.Group, text, ifEmpty string) (id string, err error) {
 	id, err = rules.FindGroup(groups, text)
 	written, _ := model.SplitSource(text)
 	found, _ := model.SplitSource(id)

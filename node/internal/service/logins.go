@@ -39,13 +39,13 @@ func (s *Service) ListLogins(ctx context.Context) ([]api.Login, error) {
 
 // RevokeLogin implements [api.RevokeLogin].
 func (s *Service) RevokeLogin(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeLogin(ctx, ref) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeLogin(ctx, ref) })
 }
 
 // CreateAPIToken implements [api.CreateAPIToken].
 func (s *Service) CreateAPIToken(ctx context.Context, t api.NewAPIToken) (api.MintedAPIToken, error) {
 	minted, err := s.cfg.Access.CreateAPIToken(ctx, t)
-	return minted, deviceError(t.Name, err)
+	return minted, DeviceError(t.Name, err)
 }
 
 // ListAPITokens implements [api.ListAPITokens].
@@ -55,12 +55,12 @@ func (s *Service) ListAPITokens(ctx context.Context) ([]api.APIToken, error) {
 
 // RevokeAPIToken implements [api.RevokeAPIToken].
 func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
 }
 
 // SetupLink implements [api.SetupLink].
 func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
-	origin, err := s.pageOrigin(ctx)
+	origin, err := s.PageOrigin(ctx)
 	if err != nil {
 		return api.Link{}, err
 	}
@@ -69,20 +69,20 @@ func (s *Service) SetupLink(ctx context.Context) (api.Link, error) {
 
 // CreateLoginLink implements [api.CreateLoginLink].
 func (s *Service) CreateLoginLink(ctx context.Context, name string) (api.Link, error) {
-	origin, err := s.pageOrigin(ctx)
+	origin, err := s.PageOrigin(ctx)
 	if err != nil {
 		return api.Link{}, err
 	}
 	link, err := s.cfg.Access.CreateLoginLink(ctx, name, origin)
-	return link, userError(name, err)
+	return link, UserError(name, err)
 }
 
 // ChangeOwnPassword implements [api.ChangeOwnPassword].
 func (s *Service) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) error {
-	if err := checkPassword(c.New); err != nil {
+	if err := CheckPassword(c.New); err != nil {
 		return err
 	}
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.ChangeOwnPassword(ctx, c) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.ChangeOwnPassword(ctx, c) })
 }
 
 // NewTOTP implements [api.NewTOTP].
@@ -113,7 +113,7 @@ func (s *Service) Directory(context.Context) (api.Directory, error) {
 
 // SetDirectory implements [api.SetDirectory].
 func (s *Service) SetDirectory(ctx context.Context, d api.Directory) (api.Directory, error) {
-	err := s.doOnce(ctx, func(ctx context.Context) error {
+	err := s.DoOnce(ctx, func(ctx context.Context) error {
 		complete, err := s.cfg.Access.CompleteDirectory(d)
 		if err == nil && d.LDAP != nil {
 			err = s.cfg.Outbound.CheckURL(d.LDAP.URL)
@@ -183,7 +183,7 @@ func (s *Service) ShowLogin(ctx context.Context, ref string) (api.Login, error) 
 	if err != nil {
 		return api.Login{}, err
 	}
-	return findObject(all, "login", ref, func(x api.Login) (string, string) { return "", x.ID })
+	return FindObject(all, "login", ref, func(x api.Login) (string, string) { return "", x.ID })
 }
 
 // ShowAPIToken implements [api.ShowAPIToken].
@@ -192,7 +192,7 @@ func (s *Service) ShowAPIToken(ctx context.Context, ref string) (api.APIToken, e
 	if err != nil {
 		return api.APIToken{}, err
 	}
-	return findObject(all, "API token", ref, func(x api.APIToken) (string, string) { return x.Name, x.ID })
+	return FindObject(all, "API token", ref, func(x api.APIToken) (string, string) { return x.Name, x.ID })
 }
 
 // loginCounts counts login attempts by outcome.

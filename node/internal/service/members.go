@@ -13,61 +13,61 @@ import (
 	"gatemesh/node/internal/peers"
 )
 
-// missingMembers returns the other members that are neither alive nor presumed dead, with the names from the store.
-func (s *Service) missingMembers(view peers.View) (missing []peers.Gateway) {
+// Missing returns the other members that are neither alive nor presumed dead, with the names from the store.
+func (s *Service) Missing(view peers.View) (missing []peers.Gateway) {
 	admissions := s.store.Admissions()
 	names := s.store.GatewayNames()
 	for _, a := range admissions {
 		if g := view.Of(gateway.IDOf(a.Key)); g.ID != s.self && !g.Alive() && a.PresumedDead.IsZero() {
-			g.Name = gatewayName(g.ID, names)
+			g.Name = Name(g.ID, names)
 			missing = append(missing, g)
 		}
 	}
 	return missing
 }
 
-// offlineMembers returns the names of the missing members.
-func (s *Service) offlineMembers() (names []string) {
-	for _, g := range s.missingMembers(s.peers.View()) {
+// Offline returns the names of the missing members.
+func (s *Service) Offline() (names []string) {
+	for _, g := range s.Missing(s.peers.View()) {
 		names = append(names, g.Name)
 	}
 	return names
 }
 
-// presumedDead returns the sorted names of the members that are presumed dead.
-func (s *Service) presumedDead() []string {
+// PresumedDead returns the sorted names of the members that are presumed dead.
+func (s *Service) PresumedDead() []string {
 	dead := slices.DeleteFunc(s.membership.Members(), func(n gateway.ID) bool { return !s.membership.PresumedDead(n) })
 	if len(dead) == 0 {
 		return nil
 	}
-	return gatewayNames(dead, s.store.GatewayNames())
+	return Names(dead, s.store.GatewayNames())
 }
 
-// awaitedGateways returns the current gateways that are not presumed dead.
-func (s *Service) awaitedGateways() []model.Gateway {
+// Awaited returns the current gateways that are not presumed dead.
+func (s *Service) Awaited() []model.Gateway {
 	return slices.DeleteFunc(s.store.CurrentGateways(), func(g model.Gateway) bool {
 		return s.membership.PresumedDead(g.Node)
 	})
 }
 
-// gatewayName returns the name of a gateway, or its ID if none is known.
-func gatewayName(id gateway.ID, names map[gateway.ID]string) string {
+// Name returns the name of a gateway, or its ID if none is known.
+func Name(id gateway.ID, names map[gateway.ID]string) string {
 	return cmp.Or(names[id], id.String())
 }
 
-// gatewayNames returns the sorted names of gateways. The result is not nil.
-func gatewayNames(all []gateway.ID, names map[gateway.ID]string) []string {
+// Names returns the sorted names of gateways. The result is not nil.
+func Names(all []gateway.ID, names map[gateway.ID]string) []string {
 	out := make([]string, len(all))
 	for i, n := range all {
-		out[i] = gatewayName(n, names)
+		out[i] = Name(n, names)
 	}
 	slices.Sort(out)
 	return out
 }
 
-// distinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would
+// DistinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would
 // fail a scrape.
-func distinctNames(gateways []model.Gateway) map[gateway.ID]string {
+func DistinctNames(gateways []model.Gateway) map[gateway.ID]string {
 	names, uses := map[gateway.ID]string{}, map[string]int{}
 	for _, g := range gateways {
 		uses[g.Name]++
@@ -81,15 +81,15 @@ func distinctNames(gateways []model.Gateway) map[gateway.ID]string {
 	return names
 }
 
-func roleOf(standby bool) string {
+func RoleOf(standby bool) string {
 	if standby {
 		return api.Standby
 	}
 	return api.Active
 }
 
-// protocolText returns the protocol versions that this program speaks, such as "2" or "2-3".
-func protocolText() string {
+// ProtocolText returns the protocol versions that this program speaks, such as "2" or "2-3".
+func ProtocolText() string {
 	oldest, newest := mesh.Protocol()
 	if oldest == newest {
 		return fmt.Sprint(oldest)
@@ -99,4 +99,4 @@ func protocolText() string {
 
 // Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
 // it understands.
-func Compatibility() (protocol string, format int) { return protocolText(), cluster.Format }
+func Compatibility() (protocol string, format int) { return ProtocolText(), cluster.Format }

@@ -34,7 +34,7 @@ func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (ap
 	if renewed {
 		action = "renew"
 	}
-	s.audit(ctx, action, "adoption code")
+	s.Record(ctx, action, "adoption code")
 	return api.AdoptionCode{
 		Code: code.String(), Mesh: r.Mesh.Addr().String(), Fingerprint: r.Mesh.ID().String(),
 	}, nil
@@ -62,7 +62,7 @@ func (s *Service) CreateToken(ctx context.Context, want api.NewJoinToken) (out a
 	}
 	t, err := s.membership.IssueToken(ctx, want, parent, nil)
 	if err != nil {
-		return out, deviceError("", err)
+		return out, DeviceError("", err)
 	}
 	names := s.store.GatewayNames()
 	out.Secret = t.Secret.String()
@@ -92,8 +92,8 @@ func (s *Service) RevokeToken(ctx context.Context, ref string) (out api.JoinToke
 	if err != nil {
 		return out, err
 	}
-	if err := done(s.store.RevokeToken(once(ctx), id)); err != nil {
-		return out, deviceError(ref, err)
+	if err := Done(s.store.RevokeToken(Once(ctx), id)); err != nil {
+		return out, DeviceError(ref, err)
 	}
 	s.log.Info("join token revoked", "id", id)
 	t, err := s.store.Token(id)
@@ -114,7 +114,7 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	var found []string
 	for _, t := range all {
 		_, join := s.membership.DescribeToken(t, nil)
-		if join && len(ref) >= minIDPrefix && strings.HasPrefix(t.ID.String(), strings.ToLower(ref)) {
+		if join && len(ref) >= MinIDPrefix && strings.HasPrefix(t.ID.String(), strings.ToLower(ref)) {
 			id, found = t.ID, append(found, t.ID.String())
 		}
 	}
@@ -265,12 +265,12 @@ func (s *Service) ShowToken(ctx context.Context, ref string) (api.JoinToken, err
 	if err != nil {
 		return api.JoinToken{}, err
 	}
-	return findObject(all, "join token", ref, func(x api.JoinToken) (string, string) { return "", x.ID })
+	return FindObject(all, "join token", ref, func(x api.JoinToken) (string, string) { return "", x.ID })
 }
 
 // ClusterKey implements [api.ShowClusterKey].
 func (s *Service) ClusterKey(ctx context.Context) (api.ClusterKey, error) {
-	s.audit(ctx, "show", "cluster key")
+	s.Record(ctx, "show", "cluster key")
 	key, err := s.membership.ClusterKey()
 	if err != nil {
 		return api.ClusterKey{}, err
@@ -283,7 +283,7 @@ func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayC
 	r := s.running.Load()
 	key := ""
 	if secrets {
-		s.audit(ctx, "show", "cluster key")
+		s.Record(ctx, "show", "cluster key")
 		k, err := s.membership.ClusterKey()
 		if err != nil {
 			return api.GatewayConfig{}, err
@@ -308,6 +308,6 @@ func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayC
 	}, nil
 }
 
-func withSecrets[Out any](f func(context.Context, bool) (Out, error)) handler[api.SecretsQuery, Out] {
+func withSecrets[Out any](f func(context.Context, bool) (Out, error)) Handler[api.SecretsQuery, Out] {
 	return func(ctx context.Context, _ string, q api.SecretsQuery) (Out, error) { return f(ctx, q.Secrets) }
 }

@@ -17,7 +17,7 @@ import (
 
 // Metrics implements [api.Metrics].
 func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) error {
-	b, err := s.scrape(ctx, q)
+	b, err := s.Scrape(ctx, q)
 	if err == nil {
 		_, err = w.Write(b)
 	}
@@ -27,12 +27,12 @@ func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) 
 // SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 %
 // of a core (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
 func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
-	return s.metrics.get(ctx, nil, 0, func() ([]byte, error) { return s.scrape(ctx, api.MetricsQuery{}) })
+	return s.metrics.Get(ctx, nil, 0, func() ([]byte, error) { return s.Scrape(ctx, api.MetricsQuery{}) })
 }
 
-// scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a
+// Scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a
 // slow reader blocks no other caller.
-func (s *Service) scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
+func (s *Service) Scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err
@@ -83,7 +83,7 @@ func (s *Service) snapshot(r *Running) (*metrics.Snapshot, error) {
 	if m.Peers, err = s.peerMetrics(r, m.Sessions.Losses); err != nil {
 		return nil, err
 	}
-	if m.Networks, err = s.describeNetworks(r); err != nil {
+	if m.Networks, err = s.DescribeNetworks(r); err != nil {
 		return nil, err
 	}
 	return m, nil
@@ -111,7 +111,7 @@ func (s *Service) hasDiskFault() bool { return s.store.DiskHealth().Fault() != n
 
 func (s *Service) peerMetrics(r *Running, losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
 	gateways := s.store.CurrentGateways()
-	names, view := distinctNames(gateways), s.peers.View()
+	names, view := DistinctNames(gateways), s.peers.View()
 	replicas, err := r.Replication.Peers(names)
 	for id, name := range names {
 		i := slices.IndexFunc(replicas, func(p api.SyncPeer) bool { return p.ID == id.String() })

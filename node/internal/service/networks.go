@@ -21,7 +21,7 @@ import (
 // ListNetworks implements [api.ListNetworks].
 func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
 	r := s.running.Load()
-	return s.describeNetworks(r)
+	return s.DescribeNetworks(r)
 }
 
 // ShowNetwork implements [api.ShowNetwork].
@@ -33,23 +33,23 @@ func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, er
 	if err != nil {
 		return api.Network{}, err
 	}
-	return api.Network{}, networkError(name, model.ErrNotFound)
+	return api.Network{}, NetworkError(name, model.ErrNotFound)
 }
 
 // AddNetwork implements [api.AddNetwork].
 func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
 	gateways := s.store.Gateways()
-	n, err := parseNetwork(want, gateways)
+	n, err := ParseNetwork(want, gateways)
 	if err == nil {
-		err = checkModes(n, gateways)
+		err = CheckModes(n, gateways)
 	}
 	if err == nil {
-		err = s.changingNetworks(ctx, cluster.NetworkEdits{Put: []model.Network{n}}, func() error {
+		err = s.ChangingNetworks(ctx, cluster.NetworkEdits{Put: []model.Network{n}}, func() error {
 			return s.store.AddNetwork(ctx, n)
 		})
 	}
 	if err != nil {
-		return api.Network{}, networkError(want.Name, err)
+		return api.Network{}, NetworkError(want.Name, err)
 	}
 	s.log.Info("network added", "name", n.Name)
 	return s.ShowNetwork(ctx, n.Name)
@@ -57,27 +57,27 @@ func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Netw
 
 // ChangeNetwork implements [api.ChangeNetwork].
 func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
-	if err := checkSameName("network", name, c.Name); err != nil {
+	if err := CheckSameName("network", name, c.Name); err != nil {
 		return api.Network{}, err
 	}
 	gateways := s.store.Gateways()
 	edit := func(n *model.Network) (err error) {
-		want := definitionOf(*n, gateways)
+		want := DefinitionOf(*n, gateways)
 		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
 		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
 		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
-		*n, err = parseNetwork(want, gateways)
+		*n, err = ParseNetwork(want, gateways)
 		if err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
 			return err
 		}
-		return checkModes(*n, gateways)
+		return CheckModes(*n, gateways)
 	}
 	var edits cluster.NetworkEdits
 	if c.Prefixes != nil {
 		edits.Put = []model.Network{{Name: name, Prefixes: *c.Prefixes}}
 	}
-	if err := s.changingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
-		return api.Network{}, networkError(name, err)
+	if err := s.ChangingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
+		return api.Network{}, NetworkError(name, err)
 	}
 	s.log.Info("network changed", "name", name)
 	return s.ShowNetwork(ctx, name)
@@ -85,7 +85,7 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 
 // RemoveNetwork implements [api.RemoveNetwork].
 func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) error {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return err
 	}
@@ -93,23 +93,23 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 		err = rules.CheckUnnamed(c, c.Rules, name)
 	}
 	if err == nil {
-		err = s.changingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error {
+		err = s.ChangingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error {
 			return s.store.RemoveNetwork(ctx, name, force)
 		})
 	}
 	if err != nil {
-		return networkError(name, err)
+		return NetworkError(name, err)
 	}
 	s.log.Info("network removed", "name", name)
 	return nil
 }
 
-func parseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
+func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
 	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
 	for _, ref := range want.Via {
 		g, err := cluster.MatchGateway(gateways, ref)
 		if err != nil {
-			return n, gatewayError(ref, err)
+			return n, GatewayError(ref, err)
 		}
 		if !slices.Contains(n.Via, g.Node) {
 			n.Via = append(n.Via, g.Node)
@@ -132,8 +132,8 @@ func parseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network,
 	return n, err
 }
 
-// definitionOf is the inverse of parseNetwork. It uses a gateway's ID if the name is ambiguous.
-func definitionOf(n model.Network, gateways []model.Gateway) api.NewNetwork {
+// DefinitionOf is the inverse of ParseNetwork. It uses a gateway's ID if the name is ambiguous.
+func DefinitionOf(n model.Network, gateways []model.Gateway) api.NewNetwork {
 	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
 	for _, id := range n.Via {
 		ref := gatewayOf(id, gateways).Name
@@ -157,7 +157,7 @@ func gatewayOf(id gateway.ID, gateways []model.Gateway) model.Gateway {
 	return model.Gateway{}
 }
 
-func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
+func (s *Service) DescribeNetworks(r *Running) ([]api.Network, error) {
 	networks, err := s.store.Networks()
 	if err != nil || len(networks) == 0 {
 		return []api.Network{}, err
@@ -173,12 +173,12 @@ func (s *Service) describeNetworks(r *Running) ([]api.Network, error) {
 		devices = nil
 	}
 	ipv6Default := slices.ContainsFunc(networks, func(n model.Network) bool {
-		return slices.Contains(n.Prefixes, defaultRoutes[1])
+		return slices.Contains(n.Prefixes, DefaultRoutes[1])
 	})
 	all := make([]api.Network, len(networks))
 	for i, n := range networks {
 		d := api.Network{
-			NewNetwork: definitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices),
+			NewNetwork: DefinitionOf(n, gateways), Exits: r.Exits(n), Routes: lanRoutes(n, gateways, devices),
 		}
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
@@ -236,7 +236,7 @@ func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.
 			"has the prefix %s, which has no effect: it overlaps %s (%s)",
 			o.Prefix, o.With, o.Other)
 	}
-	if slices.Contains(n.Prefixes, defaultRoutes[0]) && !ipv6Default {
+	if slices.Contains(n.Prefixes, DefaultRoutes[0]) && !ipv6Default {
 		add(problem.NetworkDegraded, "add ::/0 with "+set+
 			" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
 			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
@@ -328,7 +328,7 @@ func natProblems(n model.Network, gateways []model.Gateway) (all []api.Check) {
 
 // checkNetworks reports the state of the networks as this gateway sees it.
 func (s *Service) checkNetworks() []api.Check {
-	networks, err := s.describeNetworks(s.running.Load())
+	networks, err := s.DescribeNetworks(s.running.Load())
 	if err != nil {
 		return problem.Failed("networks", err)
 	}

@@ -26,8 +26,8 @@ func (s *Service) Overview(ctx context.Context) (api.Overview, error) {
 	r := s.running.Load()
 	living := s.sessions.Gateways()
 	others := s.cfg.Problems.Peers()
-	state := [...]any{s.gatewayVersion(living), s.changes.read().other, len(others)}
-	return s.overview.get(ctx, state, overviewAge, func() (api.Overview, error) {
+	state := [...]any{s.GatewayVersion(living), s.changes.read().Other, len(others)}
+	return s.overview.Get(ctx, state, overviewAge, func() (api.Overview, error) {
 		return s.newOverview(ctx, r, living, others)
 	})
 }
@@ -41,7 +41,7 @@ func (s *Service) newOverview(
 	if o.Gateways, err = s.ListGateways(ctx); err != nil {
 		return o, err
 	}
-	conflicts, err := s.indexConflicts(ctx)
+	conflicts, err := s.Index(ctx)
 	if err != nil {
 		return o, err
 	}
@@ -55,11 +55,11 @@ func (s *Service) newOverview(
 	if o.CanLoseOne {
 		o.Because += s.provisos(living, c.Infrastructure)
 	}
-	o.Moves, o.Conflicts = s.cfg.History.Moves(name), len(conflicts.all)
+	o.Moves, o.Conflicts = s.cfg.History.Moves(name), len(conflicts.All)
 	o.Problems = allProblems(o.Status, others, name)
 	alerts := r.Alerts.Stats()
 	o.Alerts = alerts.Warning + alerts.Critical
-	o.Branches, o.AlwaysOn = s.presence()
+	o.Branches, o.AlwaysOn = s.Presence()
 	o.Demo = s.cfg.Demo
 	rates := s.load.rates(living)
 	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
@@ -75,7 +75,7 @@ func (s *Service) verdictInput(
 ) (verdict.Cluster, error) {
 	names := s.store.GatewayNames()
 	absent := s.absentGateways(living)
-	devices, err := s.deviceNeeds(ctx, living)
+	devices, err := s.Dependencies(ctx, living)
 	if err != nil {
 		return verdict.Cluster{}, err
 	}
@@ -83,7 +83,7 @@ func (s *Service) verdictInput(
 	if err != nil {
 		return verdict.Cluster{}, err
 	}
-	name := func(n gateway.ID) string { return gatewayName(n, names) }
+	name := func(n gateway.ID) string { return Name(n, names) }
 	problemsOf := func(n gateway.ID) []api.Check {
 		if n == s.self {
 			return own
@@ -94,7 +94,7 @@ func (s *Service) verdictInput(
 		return []api.Check{unknownProblems(name(n))}
 	}
 	return verdict.Cluster{
-		Self: s.membership.Self().Name, Living: living, Absent: absent, Devices: devices.groups, Infrastructure: in,
+		Self: s.membership.Self().Name, Living: living, Absent: absent, Devices: devices.Groups, Infrastructure: in,
 		GatewayName: name, DeviceName: s.nameOfDevice, ProblemsOf: problemsOf,
 	}, nil
 }
@@ -146,7 +146,7 @@ func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) 
 // absentGateways returns the missing members, sorted by name. It omits a gateway that has gone down since living was
 // listed.
 func (s *Service) absentGateways(living []session.Gateway) []peers.Gateway {
-	missing := s.missingMembers(s.peers.View())
+	missing := s.Missing(s.peers.View())
 	missing = slices.DeleteFunc(missing, func(g peers.Gateway) bool {
 		return slices.ContainsFunc(living, func(l session.Gateway) bool { return l.Node == g.ID })
 	})
@@ -155,7 +155,7 @@ func (s *Service) absentGateways(living []session.Gateway) []peers.Gateway {
 }
 
 func (s *Service) infrastructure(r *Running) (verdict.Infrastructure, error) {
-	gateways := s.fileGateways()
+	gateways := s.Gateways()
 	networks, err := s.store.Networks()
 	names := s.store.DNS(nil)
 	returns := s.store.AdminSetting(model.SettingReturnRoutes)

@@ -74,15 +74,15 @@ func TestLoadIsSampledFromTheStart(t *testing.T) {
 
 func TestFrozenPeerDelaysOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var p polled[int]
+		var p Polled[int]
 		var asked atomic.Int32
 		begin := time.Now()
 		for range 100 {
-			p.start(t.Context(), func(ctx context.Context) int { asked.Add(1); <-ctx.Done(); return 0 })()
+			p.Start(t.Context(), func(ctx context.Context) int { asked.Add(1); <-ctx.Done(); return 0 })()
 			time.Sleep(100 * time.Millisecond)
 		}
-		time.Sleep(pollTimeout)
-		if waited := time.Since(begin) - 10*time.Second - pollTimeout; waited != pollWait || asked.Load() > 6 {
+		time.Sleep(PollTimeout)
+		if waited := time.Since(begin) - 10*time.Second - PollTimeout; waited != PollWait || asked.Load() > 6 {
 			t.Errorf("waited %v, asked %d times", waited, asked.Load())
 		}
 	})

@@ -25,11 +25,11 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 	names := s.store.GatewayNames()
 	stats := s.cfg.SessionStats.Stats(ctx)
 	for _, d := range own.Devices {
-		shown := s.device(d, names, stats)
+		shown := s.Describe(d, names, stats)
 		shown.Note = new("") // notes are for the help desk only
 		list.Devices = append(list.Devices, shown)
 	}
-	s.addTotals(ctx, list.Devices, stats)
+	s.AddTotals(ctx, list.Devices, stats)
 	return list, nil
 }
 
@@ -44,7 +44,7 @@ func (s *Service) ShowOwnDevice(ctx context.Context, ref string) (api.Device, er
 		return api.Device{}, err
 	}
 	key := model.KeyString(d.Key)
-	return findObject(own.Devices, "device", key, func(x api.Device) (string, string) { return x.ID, "" })
+	return FindObject(own.Devices, "device", key, func(x api.Device) (string, string) { return x.ID, "" })
 }
 
 // AddOwnDevice implements [api.AddOwnDevice].
@@ -61,7 +61,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 		}
 		if err == nil {
 			d.File.For = want.For
-			_, err = s.addDevice(withRights(ctx, as), s.store.Writer, key, d, model.FromPerson)
+			_, err = s.addDevice(WithRights(ctx, as), s.store.Writer, key, d, model.FromPerson)
 		}
 		return err
 	})
@@ -70,7 +70,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	d, err := s.store.Device(key)
 	if err != nil {
-		return api.FileContents{}, deviceError(want.Name, err)
+		return api.FileContents{}, DeviceError(want.Name, err)
 	}
 	d.Note = ""
 	e, err := s.enrolment(d)
@@ -82,7 +82,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 // RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does
 // not exist.
 func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
-	return s.doOnce(ctx, func(ctx context.Context) error {
+	return s.DoOnce(ctx, func(ctx context.Context) error {
 		d, err := s.findOwnDevice(ctx, ref)
 		if err != nil {
 			return err
@@ -92,13 +92,13 @@ func (s *Service) RemoveOwnDevice(ctx context.Context, ref string) error {
 			return fault.Errorf(fault.Forbidden,
 				"the device is already blocked from connecting; ask an administrator to remove it", "%v", err)
 		}
-		return deviceError(ref, err)
+		return DeviceError(ref, err)
 	})
 }
 
 // describeOwnLogins sets the fields of list that help the caller to log in for their devices.
 func (s *Service) describeOwnLogins(ctx context.Context, list *api.OwnDeviceList, devices []model.Device) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil || len(c.LoginPolicy.Requirements) == 0 { // checkRules reports the error
 		return
 	}
@@ -143,12 +143,12 @@ func (s *Service) LogInDevice(ctx context.Context, ref string) (api.DeviceLogin,
 	if err != nil {
 		return api.DeviceLogin{}, err
 	}
-	c, err := s.rules()
-	return *cmp.Or(deviceLogin(c, d.Key), new(api.DeviceLogin)), err
+	c, err := s.Current()
+	return *cmp.Or(DeviceLogin(c, d.Key), new(api.DeviceLogin)), err
 }
 
 func (s *Service) logInDevice(ctx context.Context, d model.Device) error {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return err
 	}
@@ -168,5 +168,5 @@ func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
 	if err != nil {
 		return err
 	}
-	return s.doOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
+	return s.DoOnce(ctx, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
 }

@@ -67,7 +67,7 @@ func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDet
 	if err != nil {
 		return out, err
 	}
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return out, err
 	}
@@ -109,7 +109,7 @@ func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error
 	}
 	p, err := rules.PersonByRef(people, ref)
 	if err == nil {
-		err = done(s.store.ChangeAccount(once(ctx), accountOf(p), cluster.UserChange{TOTP: new(string)}))
+		err = Done(s.store.ChangeAccount(Once(ctx), accountOf(p), cluster.UserChange{TOTP: new(string)}))
 	}
 	return api.User{ID: p.ID, Name: p.Name}, err
 }
@@ -120,12 +120,12 @@ func (s *Service) describeDevices(ctx context.Context, keys []model.Key) ([]api.
 	all, stats := []api.Device{}, s.cfg.SessionStats.Stats(ctx)
 	for _, key := range keys {
 		if d, err := s.store.Device(key); err == nil {
-			all = append(all, s.device(d, names, stats))
+			all = append(all, s.Describe(d, names, stats))
 		} else if !errors.Is(err, model.ErrNotFound) {
 			return nil, err
 		}
 	}
-	s.addTotals(ctx, all, stats)
+	s.AddTotals(ctx, all, stats)
 	return all, nil
 }
 
@@ -135,7 +135,7 @@ func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.groups(people), nil
+	return s.Groups(people), nil
 }
 
 // ShowGroup implements [api.ShowGroup].
@@ -144,5 +144,5 @@ func (s *Service) ShowGroup(ctx context.Context, ref string) (api.Group, error) 
 	if err != nil {
 		return api.Group{}, err
 	}
-	return findObject(all, "group", ref, func(x api.Group) (string, string) { return x.ID, "" })
+	return FindObject(all, "group", ref, func(x api.Group) (string, string) { return x.ID, "" })
 }

@@ -89,8 +89,8 @@ func whyUnavailable(g api.Gateway) string {
 	return ""
 }
 
-// preferenceOf returns the preference that applies to a device, or nil.
-func (s *Service) preferenceOf(ctx context.Context, d *model.DeviceRecord) (*api.Preference, error) {
+// PreferenceOf returns the preference that applies to a device, or nil.
+func (s *Service) PreferenceOf(ctx context.Context, d *model.DeviceRecord) (*api.Preference, error) {
 	all, err := s.store.Preferences()
 	p := all.Of(d)
 	if p == (model.Preference{}) {
@@ -119,7 +119,7 @@ func (s *Service) Prefer(ctx context.Context, tag string, want api.NewPreference
 	if g, err := cluster.MatchGateway(members, want.Prefer); err == nil {
 		want.Prefer = g.Name
 	} else if !errors.Is(err, model.ErrNotFound) {
-		return api.Policy{}, gatewayError(want.Prefer, err)
+		return api.Policy{}, GatewayError(want.Prefer, err)
 	}
 	p, err := model.NewPreference(tag, want.Prefer)
 	if err != nil {
@@ -167,11 +167,11 @@ func checkPreferred(p model.Preference, members []model.Gateway) error {
 
 // checkTagged returns a *fault.Error if no device has the given tag.
 func (s *Service) checkTagged(tag string) error {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return err
 	}
-	return s.ruleEnds(c).CheckExists(model.Selector{Kind: model.SelectTag, Name: tag}, ", or add --force")
+	return s.Ends(c).CheckExists(model.Selector{Kind: model.SelectTag, Name: tag}, ", or add --force")
 }
 
 // RemovePreference implements [api.RemovePreference].
@@ -195,8 +195,8 @@ func (s *Service) RemovePreference(ctx context.Context, tag string) (api.Policy,
 func (s *Service) editPreferences(
 	ctx context.Context, edit func(model.Preferences) model.Preferences,
 ) (api.Policy, error) {
-	if err := done(s.store.EditPreferences(once(ctx), edit)); err != nil {
-		return api.Policy{}, deviceError("", err)
+	if err := Done(s.store.EditPreferences(Once(ctx), edit)); err != nil {
+		return api.Policy{}, DeviceError("", err)
 	}
 	return s.ShowPolicy(ctx)
 }
@@ -233,5 +233,5 @@ func (s *Service) ShowPreference(ctx context.Context, ref string) (api.Preferenc
 		return api.Preference{}, err
 	}
 	all := policy.Preferences
-	return findObject(all, "preference", ref, func(x api.Preference) (string, string) { return x.Tag, "" })
+	return FindObject(all, "preference", ref, func(x api.Preference) (string, string) { return x.Tag, "" })
 }

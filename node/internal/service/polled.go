@@ -11,13 +11,13 @@ import (
 const (
 	pollAfter   = 2 * time.Second        // age at which a reply is refreshed
 	pollForget  = 10 * time.Second       // age at which a reply is discarded
-	pollTimeout = time.Second            // timeout of the request
-	pollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
+	PollTimeout = time.Second            // timeout of the request
+	PollWait    = 150 * time.Millisecond // how long callers wait if no reply is cached
 )
 
-// polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does
+// Polled caches a reply from other gateways. Callers get the previous reply during a refresh, so a slow gateway does
 // not block them. The zero value is an empty cache.
-type polled[T any] struct {
+type Polled[T any] struct {
 	mu    sync.Mutex // guards the fields below
 	value T
 	began time.Time     // start of the last request
@@ -25,9 +25,9 @@ type polled[T any] struct {
 	fresh bool          // the value field holds a usable reply
 }
 
-// start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in
+// Start begins a refresh if one is due. The returned function yields the reply, or the zero value if none arrives in
 // time.
-func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
+func (p *Polled[T]) Start(ctx context.Context, ask func(context.Context) T) (answer func() T) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if age := time.Since(p.began); age >= pollAfter {
@@ -36,9 +36,9 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 		}
 		done := make(chan struct{})
 		p.began, p.done = time.Now(), done
-		go func() { // runs for at most pollTimeout; later callers use the reply too
+		go func() { // runs for at most PollTimeout; later callers use the reply too
 			defer close(done)
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), pollTimeout)
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), PollTimeout)
 			defer cancel()
 			value := ask(ctx)
 			p.mu.Lock()
@@ -46,7 +46,7 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 			p.value, p.fresh = value, true
 		}()
 	}
-	fresh, done, giveUp := p.fresh, p.done, p.began.Add(pollWait)
+	fresh, done, giveUp := p.fresh, p.done, p.began.Add(PollWait)
 	return func() T {
 		if !fresh {
 			select {
@@ -54,20 +54,20 @@ func (p *polled[T]) start(ctx context.Context, ask func(context.Context) T) (ans
 			case <-time.After(time.Until(giveUp)):
 			}
 		}
-		return p.last()
+		return p.Last()
 	}
 }
 
-// await returns when the refresh that start has begun is over, or ctx ends. That takes at most pollTimeout.
-func (p *polled[T]) await(ctx context.Context) {
+// Await returns when the refresh that start has begun is over, or ctx ends. That takes at most PollTimeout.
+func (p *Polled[T]) Await(ctx context.Context) {
 	p.mu.Lock()
 	done := p.done
 	p.mu.Unlock()
 	loop.Wait(ctx, done, nil)
 }
 
-// last returns the cached reply, or the zero value if there is none.
-func (p *polled[T]) last() T {
+// Last returns the cached reply, or the zero value if there is none.
+func (p *Polled[T]) Last() T {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.value

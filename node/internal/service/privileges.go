@@ -12,13 +12,13 @@ import (
 
 type rightsKey struct{}
 
-// withRights returns a context whose writes have the given rights instead of the caller's role.
-func withRights(ctx context.Context, r rules.Rights) context.Context {
+// WithRights returns a context whose writes have the given rights instead of the caller's role.
+func WithRights(ctx context.Context, r rules.Rights) context.Context {
 	return context.WithValue(ctx, rightsKey{}, r)
 }
 
-// privilegesOf returns the privileges of a request, or nil for an administrator and on the control socket.
-func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
+// PrivilegesOf returns the privileges of a request, or nil for an administrator and on the control socket.
+func (s *Service) PrivilegesOf(ctx context.Context) (*rules.Privileges, error) {
 	r, ok := ctx.Value(rightsKey{}).(rules.Rights)
 	if !ok {
 		r.Role = api.CallerOf(ctx).Role
@@ -26,7 +26,7 @@ func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
 	if rules.IsUnlimited(r.Role) {
 		return nil, nil
 	}
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return nil, err
 	}
@@ -48,7 +48,7 @@ func (s *Service) privilegesOf(ctx context.Context) (*rules.Privileges, error) {
 // authorOf is the function for [cluster.Store.SetAuthors]. If the privileges cannot be read, devices can only be
 // disabled and removed.
 func (s *Service) authorOf(ctx context.Context) cluster.Author {
-	switch p, err := s.privilegesOf(ctx); {
+	switch p, err := s.PrivilegesOf(ctx); {
 	case err != nil:
 		return cluster.Author{MayWrite: func(_, _ model.Device) error { return err }}
 	case p != nil:
@@ -57,10 +57,10 @@ func (s *Service) authorOf(ctx context.Context) cluster.Author {
 	return cluster.Author{}
 }
 
-// checkAhead returns the error with which the store would refuse a later write of the devices. It is for requests that
+// CheckAhead returns the error with which the store would refuse a later write of the devices. It is for requests that
 // write no device themselves, but prepare such a write.
-func (s *Service) checkAhead(ctx context.Context, action string, devices ...model.Device) error {
-	p, err := s.privilegesOf(ctx)
+func (s *Service) CheckAhead(ctx context.Context, action string, devices ...model.Device) error {
+	p, err := s.PrivilegesOf(ctx)
 	for i := 0; err == nil && i < len(devices); i++ {
 		err = p.MayHaveMade(action, devices[i])
 	}

@@ -23,7 +23,7 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 		probed = append(probed,
 			problem.Passed("alerts", "no alert receiver is configured; add one with `gatemesh alert receiver add`"))
 	}
-	if endpoint := s.privateEndpoint(); endpoint != "" {
+	if endpoint := s.PrivateEndpoint(); endpoint != "" {
 		probed = append(probed, problem.PrivateEndpoint(endpoint, s.cfg.Container))
 	}
 	s.cfg.Problems.SetProbed(probed)
@@ -45,7 +45,7 @@ func (s *Service) checkGateways() (all []api.Check) {
 	for _, g := range s.absentGateways(living) {
 		all = append(all, absentProblem(g, s.membership.Self().Name))
 	}
-	if dead := s.presumedDead(); len(dead) > 0 {
+	if dead := s.PresumedDead(); len(dead) > 0 {
 		all = append(all, problem.GatewaysPresumedDead.New(
 			fmt.Sprintf("ephemeral gateways that are presumed dead (%d): %s", len(dead), api.NameFew(dead)),
 			"if they still run, reconnect them: they miss all changes, and are removed after 30 days; "+
@@ -53,7 +53,7 @@ func (s *Service) checkGateways() (all []api.Check) {
 	}
 	for _, g := range living {
 		if _, known := others[g.Node]; !known && g.Node != s.self {
-			all = append(all, unknownProblems(gatewayName(g.Node, names)))
+			all = append(all, unknownProblems(Name(g.Node, names)))
 		}
 	}
 	switch {

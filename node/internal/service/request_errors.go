@@ -26,18 +26,18 @@ func storeError(noun, list, ref string, err error) error {
 	return err
 }
 
-func deviceError(ref string, err error) error {
+func DeviceError(ref string, err error) error {
 	return storeError("device", "`gatemesh device list`", ref, err)
 }
 
-func gatewayError(ref string, err error) error {
+func GatewayError(ref string, err error) error {
 	return storeError("gateway", "`gatemesh gateway list`", ref, err)
 }
 
-func networkError(ref string, err error) error {
+func NetworkError(ref string, err error) error {
 	return storeError("network", "`gatemesh network list`", ref, err)
 }
 
-func userError(ref string, err error) error {
+func UserError(ref string, err error) error {
 	return storeError("user", "`gatemesh user list`", ref, err)
 }

@@ -11,19 +11,19 @@ import (
 	"gatemesh/node/api"
 )
 
-// minIDPrefix is the least number of digits by which a request can name an ID.
-const minIDPrefix = 6
+// MinIDPrefix is the least number of digits by which a request can name an ID.
+const MinIDPrefix = 6
 
-// findObject returns the object whose name is ref, or else whose hexadecimal ID begins with ref. The function keys
+// FindObject returns the object whose name is ref, or else whose hexadecimal ID begins with ref. The function keys
 // returns an object's name and ID; either may be empty. The error has the code NotFound or Ambiguous.
-func findObject[T any](all []T, noun, ref string, keys func(T) (name, id string)) (T, error) {
+func FindObject[T any](all []T, noun, ref string, keys func(T) (name, id string)) (T, error) {
 	var named, numbered []T
 	for _, object := range all {
 		name, id := keys(object)
 		if name != "" && name == ref {
 			named = append(named, object)
 		}
-		if len(ref) >= minIDPrefix && strings.HasPrefix(id, strings.ToLower(ref)) {
+		if len(ref) >= MinIDPrefix && strings.HasPrefix(id, strings.ToLower(ref)) {
 			numbered = append(numbered, object)
 		}
 	}
@@ -40,15 +40,15 @@ func findObject[T any](all []T, noun, ref string, keys func(T) (name, id string)
 	return none, fault.Errorf(fault.Ambiguous, "use its whole id", "%.70q matches %d %ss", ref, len(named), noun)
 }
 
-// checkSameName refuses a request that renames an object whose name is fixed. A request may omit the name.
-func checkSameName(noun, name, requested string) error {
+// CheckSameName refuses a request that renames an object whose name is fixed. A request may omit the name.
+func CheckSameName(noun, name, requested string) error {
 	if requested == "" || requested == name {
 		return nil
 	}
 	return fault.Errorf(fault.Invalid, "remove the "+noun+", and add it again", "a %s cannot be renamed", noun)
 }
 
-func parseSecretKey(s string) (k model.Key, err error) {
+func ParseSecretKey(s string) (k model.Key, err error) {
 	b, err := base64.StdEncoding.Strict().DecodeString(s)
 	if err == nil && len(b) != len(k) {
 		err = fmt.Errorf("%d bytes", len(b))
@@ -57,9 +57,9 @@ func parseSecretKey(s string) (k model.Key, err error) {
 	return k, err
 }
 
-// pageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and
+// PageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and
 // otherwise this gateway's admin URL.
-func (s *Service) pageOrigin(ctx context.Context) (string, error) {
+func (s *Service) PageOrigin(ctx context.Context) (string, error) {
 	if origin := api.CallerOf(ctx).Origin; origin != "" {
 		return origin, nil
 	}

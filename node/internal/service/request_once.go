@@ -8,30 +8,30 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if
+// Once adds the request's idempotency key to ctx. The store then executes the request's transaction only once, even if
 // the request is repeated.
-func once(ctx context.Context) context.Context {
+func Once(ctx context.Context) context.Context {
 	if r, ok := rpc.RequestOf(ctx); ok {
 		return cluster.WithIdempotencyKey(ctx, cluster.IdempotencyKey(r))
 	}
 	return ctx
 }
 
-// done turns cluster.ErrRepeated into success.
-func done(err error) error {
+// Done turns cluster.ErrRepeated into success.
+func Done(err error) error {
 	if errors.Is(err, cluster.ErrRepeated) {
 		return nil
 	}
 	return err
 }
 
-// doOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same
+// DoOnce calls the given function, which must make a single write. It skips the call if an earlier attempt of the same
 // request already made that write.
-func (s *Service) doOnce(ctx context.Context, do func(context.Context) error) error {
+func (s *Service) DoOnce(ctx context.Context, do func(context.Context) error) error {
 	if r, ok := rpc.RequestOf(ctx); ok {
 		if done, err := s.store.IsRepeated(cluster.IdempotencyKey(r)); err != nil || done {
 			return err
 		}
 	}
-	return done(do(once(ctx)))
+	return Done(do(Once(ctx)))
 }

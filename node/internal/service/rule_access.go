@@ -24,7 +24,7 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return nil, err
 	}
@@ -52,7 +52,7 @@ func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (model.Sel
 	if (q.From == "") == (q.To == "") {
 		return model.Selector{}, fault.Errorf(fault.Invalid, "", "give either a source or a destination")
 	}
-	which, text, ends := "from", q.From, s.ruleEnds(c)
+	which, text, ends := "from", q.From, s.Ends(c)
 	if q.To != "" {
 		which, text = "to", q.To
 	}

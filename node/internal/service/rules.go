@@ -20,8 +20,8 @@ import (
 
 const hintSetDefault = "`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect"
 
-// rules returns the rules that this gateway currently enforces.
-func (s *Service) rules() (*rules.Compiled, error) {
+// Current returns the rules that this gateway currently enforces.
+func (s *Service) Current() (*rules.Compiled, error) {
 	r, err := s.started()
 	if err != nil {
 		return nil, err
@@ -31,7 +31,7 @@ func (s *Service) rules() (*rules.Compiled, error) {
 
 // ListRules implements [api.ListRules].
 func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return api.Rulebook{}, err
 	}
@@ -48,29 +48,29 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 
 // ChangeRules implements [api.ChangeRules].
 func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api.RulesChanged, err error) {
-	unlock, err := s.lockRules(ctx) // before planning, so that enabling a rule cannot undo its concurrent removal
+	unlock, err := s.Lock(ctx) // before planning, so that enabling a rule cannot undo its concurrent removal
 	if err != nil {
 		return out, err
 	}
 	defer unlock()
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return out, err
 	}
 	p := rules.Plan{
-		Ends: s.ruleEnds(c), AnyTag: want.Force,
+		Ends: s.Ends(c), AnyTag: want.Force,
 		Trust: rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)},
 	}
 	if err := p.AddChange(want); err != nil {
 		return out, err
 	}
-	if err := s.checkExpectations(ctx, want.Force, p.Simulate); err != nil {
+	if err := s.CheckExpectations(ctx, want.Force, p.Simulate); err != nil {
 		return out, err
 	}
 	if err := s.store.ChangeRules(ctx, p.Change); err != nil {
-		return out, deviceError("", err)
+		return out, DeviceError("", err)
 	}
-	if c, err = s.rules(); err != nil {
+	if c, err = s.Current(); err != nil {
 		return out, err
 	}
 	s.log.Info("rules changed", "added", len(p.Change.Put), "removed", len(p.Change.Remove),
@@ -80,7 +80,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 
 // checkRules reports unreadable rules and broken expectations.
 func (s *Service) checkRules() []api.Check {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return problem.Failed("rules", err)
 	}
@@ -107,17 +107,17 @@ func (s *Service) checkRules() []api.Check {
 	return all
 }
 
-func (s *Service) ruleEnds(c *rules.Compiled) *rules.Ends {
-	e := &rules.Ends{Compiled: c, Find: s.deviceCalled, People: sync.OnceValues(s.cfg.Access.People)}
+func (s *Service) Ends(c *rules.Compiled) *rules.Ends {
+	e := &rules.Ends{Compiled: c, Find: s.DeviceCalled, People: sync.OnceValues(s.cfg.Access.People)}
 	e.Groups = sync.OnceValue(func() []api.Group {
 		people, _ := e.People() // bindPeople reports the error
-		return s.groups(people)
+		return s.Groups(people)
 	})
 	return e
 }
 
-// deviceCalled is like FindDevice but matches only names, so that a mistyped name is not taken for a key prefix.
-func (s *Service) deviceCalled(name string) (model.Device, error) {
+// DeviceCalled is like FindDevice but matches only names, so that a mistyped name is not taken for a key prefix.
+func (s *Service) DeviceCalled(name string) (model.Device, error) {
 	d, err := s.store.FindDevice(name)
 	switch {
 	case errors.As(err, new(*cluster.AmbiguousError)):
@@ -127,7 +127,7 @@ func (s *Service) deviceCalled(name string) (model.Device, error) {
 		return d, err
 	}
 	devices := s.store.Devices()
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return d, err
 	}
@@ -170,12 +170,12 @@ func withPort(a netip.Addr, port string) string {
 
 // TestRules implements [api.TestRules].
 func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdict, err error) {
-	c, err := s.rules()
+	c, err := s.Current()
 	if err != nil {
 		return v, err
 	}
 	t.To = s.withGatewayAddress(t.To)
-	ends := s.ruleEnds(c)
+	ends := s.Ends(c)
 	from, to, err := ends.OfFlow(t.From, t.To)
 	if err != nil {
 		return v, err
@@ -213,26 +213,26 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 	return v, nil
 }
 
-// keepingExpectations checks a change and then calls the write function. The simulate function applies the change to a
+// KeepingExpectations checks a change and then calls the write function. The simulate function applies the change to a
 // RuleState for the check. The change is refused if it breaks an expectation. Unless force is set, it is also refused
 // if it locks the caller out. The check sees only the local replica. Breaches caused by concurrent changes at other
 // gateways are reported by checkRules.
-func (s *Service) keepingExpectations(
+func (s *Service) KeepingExpectations(
 	ctx context.Context, force bool, simulate func(rules.State) rules.State, write func() error,
 ) error {
-	unlock, err := s.lockRules(ctx)
+	unlock, err := s.Lock(ctx)
 	if err != nil {
 		return err
 	}
 	defer unlock()
-	if err := s.checkExpectations(ctx, force, simulate); err != nil {
+	if err := s.CheckExpectations(ctx, force, simulate); err != nil {
 		return err
 	}
 	return write()
 }
 
-// lockRules acquires s.changingRules, unless ctx ends first.
-func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
+// Lock acquires s.changingRules, unless ctx ends first.
+func (s *Service) Lock(ctx context.Context) (unlock func(), err error) {
 	select {
 	case s.changingRules <- struct{}{}:
 		return func() { <-s.changingRules }, nil
@@ -241,10 +241,10 @@ func (s *Service) lockRules(ctx context.Context) (unlock func(), err error) {
 	}
 }
 
-// checkExpectations performs the check described at keepingExpectations. The caller must hold s.changingRules until it
+// CheckExpectations performs the check described at KeepingExpectations. The caller must hold s.changingRules until it
 // has written the change.
-func (s *Service) checkExpectations(ctx context.Context, force bool, simulate func(rules.State) rules.State) error {
-	before, err := s.rules()
+func (s *Service) CheckExpectations(ctx context.Context, force bool, simulate func(rules.State) rules.State) error {
+	before, err := s.Current()
 	if err != nil {
 		return err
 	}
@@ -266,17 +266,17 @@ func (s *Service) checkExpectations(ctx context.Context, force bool, simulate fu
 	return nil
 }
 
-// changingDevices calls keepingExpectations for a write that changes devices. The devices argument holds their state
+// ChangingDevices calls KeepingExpectations for a write that changes devices. The devices argument holds their state
 // after the write. A device without addresses is treated as new. A nil Networks field means that the device's networks
 // are unchanged.
-func (s *Service) changingDevices(ctx context.Context, force bool, devices []model.Device, write func() error) error {
-	return s.keepingExpectations(ctx, force,
+func (s *Service) ChangingDevices(ctx context.Context, force bool, devices []model.Device, write func() error) error {
+	return s.KeepingExpectations(ctx, force,
 		func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }, write)
 }
 
-// addingDevices calls changingDevices for new devices. It skips the check if the devices have no tags, owner or
+// AddingDevices calls ChangingDevices for new devices. It skips the check if the devices have no tags, owner or
 // networks, because no rule can select such devices. Unless w is a dry run, it then registers the owners.
-func (s *Service) addingDevices(
+func (s *Service) AddingDevices(
 	ctx context.Context, w cluster.Writer, want []cluster.DesiredDevice, write func() error,
 ) error {
 	var devices []model.Device
@@ -289,16 +289,16 @@ func (s *Service) addingDevices(
 	if len(devices) == 0 {
 		return write()
 	}
-	if err := s.changingDevices(ctx, true, devices, write); err != nil || w.IsDryRun() {
+	if err := s.ChangingDevices(ctx, true, devices, write); err != nil || w.IsDryRun() {
 		return err
 	}
 	s.cfg.Access.RegisterAssignedOwners(ctx, owners...)
 	return nil
 }
 
-// changingNetworks calls keepingExpectations for a write that makes the given network edits.
-func (s *Service) changingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
-	return s.keepingExpectations(ctx, true, func(state rules.State) rules.State { return state.WithNetworks(edits) },
+// ChangingNetworks calls KeepingExpectations for a write that makes the given network edits.
+func (s *Service) ChangingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
+	return s.KeepingExpectations(ctx, true, func(state rules.State) rules.State { return state.WithNetworks(edits) },
 		write)
 }
 
@@ -309,15 +309,15 @@ func (s *Service) ShowRule(ctx context.Context, ref string) (api.Rule, error) {
 		return api.Rule{}, err
 	}
 	all := slices.Concat(book.Rules, book.Expectations)
-	return findObject(all, "rule", ref, func(x api.Rule) (string, string) { return "", x.ID })
+	return FindObject(all, "rule", ref, func(x api.Rule) (string, string) { return "", x.ID })
 }
 
-// groups returns the groups that have a member among people or a role, or that a rule or a login requirement names.
+// Groups returns the groups that have a member among people or a role, or that a rule or a login requirement names.
 // They are sorted by name.
-func (s *Service) groups(people model.People) []api.Group {
+func (s *Service) Groups(people model.People) []api.Group {
 	members := map[string]int{}
 	known := s.cfg.Access.RoleGroups()
-	if c, err := s.rules(); err == nil { // a gateway that has not started has no rules
+	if c, err := s.Current(); err == nil { // a gateway that has not started has no rules
 		known = append(known, c.Groups()...)
 		for _, r := range c.LoginPolicy.Requirements {
 			if r.Devices.Kind == model.SelectGroup {

@@ -56,7 +56,7 @@ type Config struct {
 	Silence      *devices.SilenceMonitor
 	Assessor     *verdict.Assessor
 	Expiry       *expiry.Tracker
-	Events       *Events
+	Events       *Broadcaster
 	Virtual      *vip.Keeper
 	Access       *access.Manager
 	History      *history.History
@@ -134,7 +134,7 @@ type Service struct {
 	enrolledHere sync.Map
 
 	running     atomic.Pointer[Running]     // nil until Start
-	clientChain atomic.Pointer[clientChain] // see clientChainOf
+	clientChain atomic.Pointer[ClientChain] // see ClientChainOf
 	waiting     atomic.Pointer[fault.Error] // see SetWaiting
 	resetting   sync.Mutex                  // held while this gateway leaves its cluster, and until it stops
 	demoting    sync.Mutex                  // held while counting the administrators and then demoting one of them
@@ -159,14 +159,14 @@ type Service struct {
 	changes           storeChanges
 	load              loadHistory
 	trend             atomic.Pointer[verdict.Trend] // never nil; see verdictLoop
-	overview          cached[api.Overview]
-	exposure          cached[deviceNeeds]
-	metrics           cached[[]byte]
-	conflicts         cached[conflictIndex]
-	reportedConflicts cached[conflictIndex]
-	traffic           cached[map[model.Key]uint64]
-	busiest           cached[[]api.DeviceTraffic]
-	stats             polled[devices.Stats]
+	overview          Value[api.Overview]
+	exposure          Value[Dependencies]
+	metrics           Value[[]byte]
+	conflicts         Value[Index]
+	reportedConflicts Value[Index]
+	traffic           Value[map[model.Key]uint64]
+	busiest           Value[[]api.DeviceTraffic]
+	stats             Polled[devices.Stats]
 	progress          sync.Map // api.Caller.Login to *progress
 	links             sync.Map // gateway.ID to *polled[linkReport]
 }
@@ -184,8 +184,8 @@ func New(cfg Config) *Service {
 	}
 	s.trend.Store(&verdict.Trend{})
 	s.collector = s.newCollector()
-	s.exposure.expensive, s.metrics.expensive, s.reportedConflicts.expensive = true, true, true
-	s.traffic.expensive, s.busiest.expensive = true, true
+	s.exposure.Expensive, s.metrics.Expensive, s.reportedConflicts.Expensive = true, true, true
+	s.traffic.Expensive, s.busiest.Expensive = true, true
 	cfg.Store.SetAuthors(s.authorOf)
 	cfg.Store.Subscribe(s.changes.count)
 	s.searchingFlows = make(chan struct{}, 1)

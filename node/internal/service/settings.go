@@ -18,13 +18,13 @@ import (
 	"gatemesh/node/api"
 )
 
-// changedSettings returns the settings in want that differ from the cluster's, and a description of each change.
-func (s *Service) changedSettings(
-	want map[string]string, people peopleFunc,
+// Changed returns the settings in want that differ from the cluster's, and a description of each change.
+func (s *Service) Changed(
+	want map[string]string, people PeopleFunc,
 ) (map[string][]byte, []api.ConfigChange, error) {
 	settings := map[string][]byte{}
 	var changes []api.ConfigChange
-	want, err := s.withLoginGroups(want, people)
+	want, err := s.WithLoginGroups(want, people)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -62,8 +62,8 @@ func (s *Service) changedSettings(
 	return settings, changes, nil
 }
 
-// checkPoolSetting calls checkNewPool if the changed settings include the pool.
-func (s *Service) checkPoolSetting(ctx context.Context, settings map[string][]byte) error {
+// CheckPoolSetting calls checkNewPool if the changed settings include the pool.
+func (s *Service) CheckPoolSetting(ctx context.Context, settings map[string][]byte) error {
 	if prefix, ok := settings[model.SettingPool]; ok {
 		return s.checkNewPool(ctx, string(prefix))
 	}
@@ -86,10 +86,10 @@ func (s *Service) ShowSetting(ctx context.Context, ref string) (api.Setting, err
 	if err != nil {
 		return api.Setting{}, err
 	}
-	return findObject(all, "setting", ref, func(x api.Setting) (string, string) { return x.Name, "" })
+	return FindObject(all, "setting", ref, func(x api.Setting) (string, string) { return x.Name, "" })
 }
 
-func (s *Service) settingValues(ctx context.Context) (map[string]string, error) {
+func (s *Service) Values(ctx context.Context) (map[string]string, error) {
 	all, err := s.ListSettings(ctx)
 	values := map[string]string{}
 	for _, x := range all {
@@ -106,18 +106,18 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 			want[name] = ""
 		}
 	}
-	settings, changes, err := s.changedSettings(want, s.cfg.Access.People)
+	settings, changes, err := s.Changed(want, s.cfg.Access.People)
 	if err != nil || len(settings) == 0 {
 		return out, err
 	}
-	if err := s.checkPoolSetting(ctx, settings); err != nil {
+	if err := s.CheckPoolSetting(ctx, settings); err != nil {
 		return out, err
 	}
-	if err := done(s.store.SetSettings(once(ctx), settings)); err != nil {
-		return out, deviceError("", err)
+	if err := Done(s.store.SetSettings(Once(ctx), settings)); err != nil {
+		return out, DeviceError("", err)
 	}
 	s.log.Info("settings changed", "changes", len(changes))
-	out.Changes, out.Warnings = changes, s.portWarnings(settings)
+	out.Changes, out.Warnings = changes, s.PortWarnings(settings)
 	return out, nil
 }
 
@@ -168,9 +168,9 @@ func (s *Service) onPool(_ context.Context, _ gateway.ID, payload []byte) ([]byt
 	return nil, nil
 }
 
-// withLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name
+// WithLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name
 // of a directory's group would otherwise mean a local group, and no device would need a login.
-func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc) (map[string]string, error) {
+func (s *Service) WithLoginGroups(settings map[string]string, planned PeopleFunc) (map[string]string, error) {
 	want, _ := model.ParseLoginRequirements(settings[model.SettingRequireLogin]) // the caller reports invalid text
 	if len(want) == 0 {
 		return settings, nil
@@ -181,14 +181,14 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 		return nil, err
 	}
 	existing, _ := model.ParseLoginRequirements(stored) // unreadable text can be replaced
-	groups, settings := s.groups(people), maps.Clone(settings)
+	groups, settings := s.Groups(people), maps.Clone(settings)
 	for i, r := range want {
 		if r.Devices.Kind != model.SelectGroup {
 			continue
 		}
 		if at := existing.Index(r.Devices); at >= 0 {
 			want[i].Devices = existing[at].Devices
-		} else if want[i].Devices.Name, err = findLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
+		} else if want[i].Devices.Name, err = FindLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
 			return nil, fault.About("setting "+model.SettingRequireLogin, err)
 		}
 	}
@@ -196,5 +196,5 @@ func (s *Service) withLoginGroups(settings map[string]string, planned peopleFunc
 	return settings, nil
 }
 
-// A peopleFunc returns the people that exist after a document is applied.
-type peopleFunc = func() (model.People, error)
+// A PeopleFunc returns the people that exist after a document is applied.
+type PeopleFunc = func() (model.People, error)

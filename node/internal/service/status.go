@@ -20,18 +20,18 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	if err != nil {
 		return api.Status{}, err
 	}
-	public, _ := s.currentKey() // checkWireGuardKeys reports the error
+	public, _ := s.CurrentKey() // checkWireGuardKeys reports the error
 	own := s.membership.Self()
 	out := api.Status{
 		Cluster: membership.ClusterName(r.Cluster.ID), Gateway: own.Name, ID: s.self.String(),
 		Gateways: 1, Devices: s.store.CountDevices(), Sessions: r.Engine.Count(), Dataplane: r.Dataplane,
 		PublicKey: model.KeyString(public), Version: s.cfg.Version,
 		AuthFailures: r.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.membership.Duplicates(),
-		Site: own.Site, Role: roleOf(own.Standby), Protocol: protocolText(), Format: cluster.Format, Older: []string{},
+		Site: own.Site, Role: RoleOf(own.Standby), Protocol: ProtocolText(), Format: cluster.Format, Older: []string{},
 		Admin:    r.Admin(),
 		Problems: problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
 	}
-	out.PrivateEndpoint, out.Container = s.privateEndpoint(), s.cfg.Container
+	out.PrivateEndpoint, out.Container = s.PrivateEndpoint(), s.cfg.Container
 	out.DialsOut = s.sessions.DialsOut(s.self)
 	out.FlowOffload = r.FlowOffload()
 	state, reason := s.sessions.State()
@@ -59,9 +59,9 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		out.Gateways++
 		out.Sessions += g.Load.Sessions
 	}
-	out.Virtual = s.virtualAddresses()
+	out.Virtual = s.VirtualAddresses()
 	out.Distant = s.distantGateways()
-	missing := s.missingMembers(view)
+	missing := s.Missing(view)
 	out.Failed, out.Stopped = []string{}, []string{}
 	for _, g := range missing {
 		if g.Presence == peers.Stopped {
@@ -78,7 +78,7 @@ func (s *Service) distantGateways() []string {
 	distant := []string{}
 	names := s.store.GatewayNames()
 	for _, g := range s.sessions.Distant() {
-		distant = append(distant, gatewayName(g.ID, names))
+		distant = append(distant, Name(g.ID, names))
 	}
 	slices.Sort(distant)
 	return distant

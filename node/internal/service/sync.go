@@ -9,15 +9,15 @@ import (
 
 // SyncStatus implements [api.SyncStatus].
 func (s *Service) SyncStatus(ctx context.Context) (api.Sync, error) {
-	out, err := s.syncCounts(ctx)
+	out, err := s.SyncCounts(ctx)
 	if err != nil {
 		return out, err
 	}
 	return out, s.running.Load().Replication.NameObjects(ctx, out.Peers)
 }
 
-// syncCounts is SyncStatus without the names of objects, which a diagnostics bundle could not replace by pseudonyms.
-func (s *Service) syncCounts(context.Context) (api.Sync, error) {
+// SyncCounts is SyncStatus without the names of objects, which a diagnostics bundle could not replace by pseudonyms.
+func (s *Service) SyncCounts(context.Context) (api.Sync, error) {
 	r := s.running.Load()
 	out, err := r.Replication.Status()
 	out.Gateway = s.membership.Self().Name
@@ -29,7 +29,7 @@ func (s *Service) Resync(ctx context.Context, ref string) (api.Resynced, error) 
 	r := s.running.Load()
 	g, err := s.store.FindGateway(ref)
 	if err != nil {
-		return api.Resynced{}, gatewayError(ref, err)
+		return api.Resynced{}, GatewayError(ref, err)
 	}
 	if g.Node == s.self {
 		return api.Resynced{}, fault.Errorf(fault.Invalid, "choose another gateway; `gatemesh gateway list` shows them",

@@ -62,7 +62,7 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 	if err != nil {
 		return api.Trace{}, err
 	}
-	s.audit(ctx, "trace", fmt.Sprintf("device %s to %s", t.source.Name, want.To))
+	s.Record(ctx, "trace", fmt.Sprintf("device %s to %s", t.source.Name, want.To))
 	device := deviceStep(t.source)
 	if owner, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
 		t.owner = owner
@@ -118,10 +118,10 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
 		}
 	}
-	if t.files, err = s.fileSettings(); err != nil {
+	if t.files, err = s.Settings(); err != nil {
 		return nil, err
 	}
-	if t.rules, err = s.rules(); err != nil {
+	if t.rules, err = s.Current(); err != nil {
 		return nil, err
 	}
 	t.names = s.store.GatewayNames()
@@ -137,7 +137,7 @@ func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice,
 		}
 	}
 	if err != nil {
-		return d, deviceError(ref, err)
+		return d, DeviceError(ref, err)
 	}
 	d.file = s.store.DeviceFile(d.stored.Key)
 	d.Device, err = s.ShowDevice(ctx, model.KeyString(d.stored.Key))
@@ -226,7 +226,7 @@ func (t *tracer) loginStep(o rules.Outcome) api.Check {
 		return traceStep(api.Fail, "give it an owner with `gatemesh device set "+d.Name+" --owner PERSON`",
 			"%s is locked, and has no owner who could log in", d.Name)
 	}
-	page := t.loginURL(t.rules)
+	page := t.LoginURL(t.rules)
 	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"),
 		"%s is locked until %s logs in", t.source.Name, t.source.Owner)
 }
@@ -397,7 +397,7 @@ func (t *tracer) askResolver(ctx context.Context, resolver netip.Addr, names []s
 
 // lookUpHere asks this gateway's resolver, in place of a resolver that the device reaches outside the tunnel.
 func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	ctx, cancel := context.WithTimeout(ctx, LookupTimeout)
 	defer cancel()
 	result, why := api.Fail, t.source.Name+" has no resolver in the tunnel"
 	hint := "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
@@ -469,7 +469,7 @@ func (t *tracer) exitStep(ctx context.Context) api.Check {
 	result, hint := api.Fail, "see `gatemesh network show "+n.Name+"`"
 	for _, e := range t.running.Load().Exits(n) {
 		id, _ := gateway.ParseID(e.ID) // written by ID.String
-		states = append(states, gatewayName(id, t.names)+": "+e.Health)
+		states = append(states, Name(id, t.names)+": "+e.Health)
 		switch {
 		case e.Rank > 0 && e.Health == api.ExitHealthy:
 			result, hint = api.OK, ""
@@ -528,10 +528,10 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 	r, err := t.probeAs(ctx, t.owner, traceCall{Device: t.source.stored.Key, Flow: flow})
 	if err != nil {
 		return traceStep(api.Warn, "try again at that gateway", "%s has sent no probe: %v",
-			gatewayName(t.owner, t.names), err)
+			Name(t.owner, t.names), err)
 	}
 	what := rules.DestinationText(rules.Outcome{To: t.to, Port: t.port})
-	via := gatewayName(cmp.Or(r.Next, t.owner), t.names)
+	via := Name(cmp.Or(r.Next, t.owner), t.names)
 	switch r.Outcome {
 	case vpn.TraceAnswered:
 		return traceStep(api.OK, "", "%s answers through %s in %v", what, via, r.RoundTrip.Round(10*time.Microsecond))

@@ -76,7 +76,7 @@ func (s *Service) denialsAt(ctx context.Context, owner gateway.ID, device model.
 	if owner == s.self {
 		return s.onDenials(ctx, owner, device)
 	}
-	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
+	ctx, cancel := context.WithTimeout(ctx, PollTimeout)
 	defer cancel()
 	return kindDenials.Call(ctx, s.running.Load().Mesh, owner, device)
 }

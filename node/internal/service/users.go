@@ -37,7 +37,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 	}
 	out := make([]api.User, 0, len(users))
 	for _, u := range users {
-		h, devices := holdings[ownerID(u)], []string{}
+		h, devices := holdings[OwnerID(u)], []string{}
 		for _, key := range h.Devices {
 			if d, err := s.store.Device(key); err == nil {
 				devices = append(devices, d.Name)
@@ -52,7 +52,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices,
 			Invitations: len(h.Invitations),
 			APITokens:   append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
-			ID: ownerID(u), Groups: append([]string{}, u.Groups...),
+			ID: OwnerID(u), Groups: append([]string{}, u.Groups...),
 		})
 	}
 	return out, nil
@@ -62,7 +62,7 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 func (s *Service) ShowUser(_ context.Context, name string) (api.User, error) {
 	u, err := s.store.User(name)
 	if err != nil {
-		return api.User{}, userError(name, err)
+		return api.User{}, UserError(name, err)
 	}
 	described, err := s.describeUsers(u)
 	if err != nil {
@@ -71,7 +71,7 @@ func (s *Service) ShowUser(_ context.Context, name string) (api.User, error) {
 	return described[0], nil
 }
 
-func ownerID(u cluster.User) string { return cluster.PersonID(cluster.MethodPassword, u.ID) }
+func OwnerID(u cluster.User) string { return cluster.PersonID(cluster.MethodPassword, u.ID) }
 
 // AddUser implements [api.AddUser].
 func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) {
@@ -83,8 +83,8 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 	if err != nil {
 		return api.User{}, err
 	}
-	if err := done(s.store.AddUser(once(ctx), u.Name, u.Role, v, u.Groups...)); err != nil {
-		return api.User{}, userError(u.Name, err)
+	if err := Done(s.store.AddUser(Once(ctx), u.Name, u.Role, v, u.Groups...)); err != nil {
+		return api.User{}, UserError(u.Name, err)
 	}
 	s.log.Info("user added", "user", u.Name, "role", u.Role)
 	return s.ShowUser(ctx, u.Name)
@@ -92,11 +92,11 @@ func (s *Service) AddUser(ctx context.Context, u api.NewUser) (api.User, error) 
 
 // ChangeUser implements [api.ChangeUser].
 func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange) (api.User, error) {
-	if err := checkSameName("user", name, c.Name); err != nil {
+	if err := CheckSameName("user", name, c.Name); err != nil {
 		return api.User{}, err
 	}
 	if err := s.checkSamePassword(ctx, name, c.Password); err != nil {
-		return api.User{}, userError(name, err)
+		return api.User{}, UserError(name, err)
 	}
 	change := cluster.UserChange{Role: c.Role, Disabled: c.Disabled}
 	change.GroupChange = cluster.GroupChange{Groups: c.Groups, Join: c.Join, Leave: c.Leave}
@@ -109,7 +109,7 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	}
 	s.demoting.Lock()
 	defer s.demoting.Unlock()
-	err := s.doOnce(ctx, func(ctx context.Context) error {
+	err := s.DoOnce(ctx, func(ctx context.Context) error {
 		if c.Role != nil && *c.Role != api.RoleAdmin {
 			if err := access.CheckRole(*c.Role); err != nil {
 				return err
@@ -131,11 +131,11 @@ func (s *Service) ChangeUser(ctx context.Context, name string, c api.UserChange)
 	if err == nil && c.Disabled != nil {
 		var u cluster.User
 		if u, err = s.store.User(name); err == nil {
-			err = s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), ownerID(u))
+			err = s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), OwnerID(u))
 		}
 	}
 	if err != nil {
-		return api.User{}, userError(name, err)
+		return api.User{}, UserError(name, err)
 	}
 	return s.ShowUser(ctx, name)
 }
@@ -147,7 +147,7 @@ func (s *Service) checkSamePassword(ctx context.Context, name string, password *
 	if password == nil {
 		return nil
 	}
-	if err := checkPassword(*password); err != nil {
+	if err := CheckPassword(*password); err != nil {
 		return err
 	}
 	u, err := s.store.User(name)
@@ -157,7 +157,7 @@ func (s *Service) checkSamePassword(ctx context.Context, name string, password *
 	if same, err := s.cfg.Access.ComparePassword(ctx, u, *password); err != nil || same {
 		return err
 	}
-	s.audit(context.WithoutCancel(ctx), "refuse password", "user "+u.Name) // the answer has tested a guess
+	s.Record(context.WithoutCancel(ctx), "refuse password", "user "+u.Name) // the answer has tested a guess
 	return fault.Errorf(fault.Invalid, "omit the password, or set it with PUT /api/v1/users/NAME/password",
 		"an update cannot change the password of %s", name)
 }
@@ -176,19 +176,19 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 		}
 	}
 	after := model.Person{
-		ID: ownerID(u), Source: model.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled),
+		ID: OwnerID(u), Source: model.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled),
 	}
 	if after.Groups, err = c.Apply(u.Groups); err != nil {
 		return err
 	}
 	simulate := func(state rules.State) rules.State { return state.WithPerson(after) }
-	return s.keepingExpectations(ctx, force, simulate, func() error { return s.store.ChangeUser(ctx, name, c) })
+	return s.KeepingExpectations(ctx, force, simulate, func() error { return s.store.ChangeUser(ctx, name, c) })
 }
 
 // RenewRecoveryCodes implements [api.RenewRecoveryCodes].
 func (s *Service) RenewRecoveryCodes(ctx context.Context, name string) (api.RecoveryCodes, error) {
 	codes, err := s.cfg.Access.RenewRecoveryCodes(ctx, name)
-	return codes, userError(name, err)
+	return codes, UserError(name, err)
 }
 
 // checkNotLastAdmin prevents a web or API user from removing the last administrator. Only local administrators are
@@ -209,7 +209,7 @@ func (s *Service) SetPassword(ctx context.Context, name string, p api.Password) 
 	if err != nil {
 		return err
 	}
-	return userError(name, done(s.store.SetPassword(once(ctx), name, v)))
+	return UserError(name, Done(s.store.SetPassword(Once(ctx), name, v)))
 }
 
 // RemoveUser implements [api.RemoveUser].
@@ -217,7 +217,7 @@ func (s *Service) RemoveUser(ctx context.Context, name string) error {
 	s.demoting.Lock()
 	defer s.demoting.Unlock()
 	var removed cluster.User
-	err := s.doOnce(ctx, func(ctx context.Context) (err error) {
+	err := s.DoOnce(ctx, func(ctx context.Context) (err error) {
 		if err := s.checkNotLastAdmin(ctx, name); err != nil {
 			return err
 		}
@@ -227,20 +227,20 @@ func (s *Service) RemoveUser(ctx context.Context, name string) error {
 		return s.store.RemoveUser(ctx, name)
 	})
 	if err != nil || removed.ID == "" { // the ID is empty if this is a retry of a completed request
-		return userError(name, err)
+		return UserError(name, err)
 	}
-	return s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), ownerID(removed))
+	return s.cfg.Access.ApplyOwnerState(context.WithoutCancel(ctx), OwnerID(removed))
 }
 
 // newPassword validates a password and returns its hash.
 func (s *Service) newPassword(ctx context.Context, password string) (string, error) {
-	if err := checkPassword(password); err != nil {
+	if err := CheckPassword(password); err != nil {
 		return "", err
 	}
 	return access.HashPassword(ctx, password)
 }
 
-func checkPassword(password string) error {
+func CheckPassword(password string) error {
 	if len(password) < minPassword || len(password) > maxPassword || !utf8.ValidString(password) {
 		return fault.Errorf(fault.Invalid, "use 10 to 256 bytes; a sentence makes a good password",
 			"the password is too short, too long or not UTF-8")

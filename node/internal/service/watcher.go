@@ -17,13 +17,13 @@ const (
 	watchBeat = 2 * time.Second
 )
 
-// storeVersion counts the changed entities of each topic.
-type storeVersion struct{ devices, gateways, other uint64 }
+// StoreVersion counts the changed entities of each topic.
+type StoreVersion struct{ Devices, Gateways, Other uint64 }
 
-// storeChanges maintains the storeVersion of a store.
+// storeChanges maintains the StoreVersion of a store.
 type storeChanges struct {
 	mu      sync.Mutex // guards version
-	version storeVersion
+	version StoreVersion
 }
 
 func (c *storeChanges) count(refs []cluster.Ref) {
@@ -32,39 +32,39 @@ func (c *storeChanges) count(refs []cluster.Ref) {
 	for _, r := range refs {
 		switch r.Kind {
 		case "device":
-			c.version.devices++
+			c.version.Devices++
 		case "gateway", "admission":
-			c.version.gateways++
+			c.version.Gateways++
 		default:
-			c.version.other++
+			c.version.Other++
 		}
 	}
 }
 
-func (c *storeChanges) read() storeVersion {
+func (c *storeChanges) read() StoreVersion {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.version
 }
 
-// gatewayVersion changes whenever a gateway is modified, comes up, goes down, or starts or stops accepting devices.
-type gatewayVersion struct {
+// GatewayVersion changes whenever a gateway is modified, comes up, goes down, or starts or stops accepting devices.
+type GatewayVersion struct {
 	stored uint64
 	living string
 }
 
-func (s *Service) gatewayVersion(living []session.Gateway) gatewayVersion {
+func (s *Service) GatewayVersion(living []session.Gateway) GatewayVersion {
 	var b []byte
 	for _, g := range living {
 		b = fmt.Append(append(b, g.Node[:]...), g.Takes, g.Capacity, g.Run)
 	}
-	return gatewayVersion{s.changes.read().gateways, string(b)}
+	return GatewayVersion{s.changes.read().Gateways, string(b)}
 }
 
 // watched is the state of each topic.
 type watched struct {
-	storeVersion
-	members   gatewayVersion
+	StoreVersion
+	members   GatewayVersion
 	turnover  uint64
 	connected int // number of connected devices; it falls when session keys expire, which turnover does not count
 }
@@ -72,7 +72,7 @@ type watched struct {
 func (s *Service) watched() watched {
 	living := s.sessions.Gateways()
 	w := watched{
-		storeVersion: s.changes.read(), members: s.gatewayVersion(living), turnover: s.sessions.Table().Turnover(),
+		StoreVersion: s.changes.read(), members: s.GatewayVersion(living), turnover: s.sessions.Table().Turnover(),
 	}
 	for _, g := range living {
 		w.connected += g.Sessions
@@ -88,10 +88,10 @@ func (w watched) since(was watched) []string {
 			topics = append(topics, topic)
 		}
 	}
-	add(api.TopicDevices, w.devices != was.devices)
+	add(api.TopicDevices, w.Devices != was.Devices)
 	add(api.TopicSessions, w.turnover != was.turnover || w.connected != was.connected)
 	add(api.TopicGateways, w.members != was.members)
-	add(api.TopicOther, w.other != was.other)
+	add(api.TopicOther, w.Other != was.Other)
 	return topics
 }
 
