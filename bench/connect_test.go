@@ -61,7 +61,7 @@ func gateways(b *testing.B, n int) []*node.Node {
 	}
 	for _, g := range all {
 		await(b, func() bool {
-			s, err := g.Service().Status(context.Background())
+			s, err := statusOf(context.Background(), g)
 			return err == nil && s.Gateways == n
 		})
 	}
@@ -89,12 +89,16 @@ func BenchmarkConnect(b *testing.B) {
 			all := gateways(b, n)
 			ctx := context.Background()
 			var add, spread, reply time.Duration
+			first, err := all[0].API()
+			if err != nil {
+				b.Fatal(err)
+			}
 			devices := 0
 			for b.Loop() {
 				devices++
 				private, public := vpntest.NewKey()
 				at := time.Now()
-				e, err := all[0].Service().AddDevice(ctx, api.NewDevice{
+				e, err := first.Fleet.AddDevice(ctx, api.NewDevice{
 					Name: fmt.Sprintf("d%d", devices), PublicKey: base64.StdEncoding.EncodeToString(public[:]), NoPresharedKey: true,
 				})
 				if err != nil {
@@ -103,7 +107,7 @@ func BenchmarkConnect(b *testing.B) {
 				add += time.Since(at)
 				at = time.Now()
 				for _, g := range all[1:] {
-					await(b, func() bool { s, err := g.Service().Status(ctx); return err == nil && s.Devices == devices })
+					await(b, func() bool { s, err := statusOf(ctx, g); return err == nil && s.Devices == devices })
 				}
 				spread += time.Since(at)
 				reply += connect(b, private, e)
@@ -132,4 +136,12 @@ func connect(b *testing.B, private [32]byte, e api.FileContents) time.Duration {
 		b.Fatal("no reply")
 	}
 	return took
+}
+
+func statusOf(ctx context.Context, g *node.Node) (api.Status, error) {
+	a, err := g.API()
+	if err != nil {
+		return api.Status{}, err
+	}
+	return a.Report.Status(ctx)
 }

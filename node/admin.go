@@ -37,7 +37,7 @@ import (
 // serveAdmin answers requests on the admin port until ctx ends.
 func (n *Node) serveAdmin(ctx context.Context, l net.Listener, certificates *tls.Config) error {
 	return admin.Serve(ctx, l, admin.Config{
-		Service: n.service, TLS: certificates, Identify: withActor, PinEpoch: n.store.PinEpoch,
+		Service: n.api, TLS: certificates, Identify: withActor, PinEpoch: n.store.PinEpoch,
 		Log:   n.log.With("component", "admin"),
 		Open:  health.Routes(n.Health()),
 		Proxy: admin.Proxy{URL: n.cfg.adminURL(), Trusted: n.cfg.TrustedProxies, DeviceBehind: n.plane.deviceBehind},

@@ -431,3 +431,6 @@ func (c *Config) dialDNS(ctx context.Context, protocol, address string) (net.Con
 	}
 	return c.DialDNS(ctx, protocol, address)
 }
+
+// knowsPublic reports whether a public or virtual address was configured.
+func (c *Config) knowsPublic() bool { return c.Public != "" || len(c.Virtual) > 0 }

@@ -23,7 +23,8 @@ import (
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/backup"
+	"gatemesh/node/internal/service/members"
 )
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.
@@ -243,13 +244,13 @@ func existingParent(dir string) string {
 
 // Compatibility returns the protocol versions that this program speaks, such as "2-3", and the newest data format that
 // it understands.
-func Compatibility() (protocol string, format int) { return service.Compatibility() }
+func Compatibility() (protocol string, format int) { return members.Compatibility() }
 
 // CheckBackup reads a whole backup and returns a summary of its contents.
-func CheckBackup(r io.Reader) (api.Restored, error) { return service.CheckBackup(r) }
+func CheckBackup(r io.Reader) (api.Restored, error) { return backup.CheckBackup(r) }
 
 // ExplainBackup adds a hint to an error of [CheckBackup].
-func ExplainBackup(err error) error { return service.ExplainBackup(err) }
+func ExplainBackup(err error) error { return backup.ExplainBackup(err) }
 
 // RestoreInto creates a data directory from a backup that has already been checked. The directory must be empty or
 // missing. The result is a new gateway in the backup's cluster. The new gateway starts alone, and the old members admit
@@ -288,7 +289,7 @@ func RestoreInto(ctx context.Context, cfg Config, r io.Reader) (out api.Restored
 	if n, err = New(cfg); err != nil { // the key may have changed
 		return out, err
 	}
-	out = service.BackupSummary(b)
+	out = backup.BackupSummary(b)
 	err = n.runStoreAndClose(ctx, func(ctx context.Context) error {
 		if err := n.planReplacement(&out); err != nil {
 			return err

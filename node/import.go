@@ -17,7 +17,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/serverimport"
 	"gatemesh/vpn/kernel"
 	"gatemesh/vpn/tun"
 )
@@ -58,14 +58,14 @@ func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.Import
 	if err != nil {
 		return api.ImportPlan{}, err
 	}
-	host := service.ImportHost{Interfaces: interfaces, Userspace: cfg.userspaceReason()}
-	im, plan, err := service.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool(), host)
+	host := serverimport.ImportHost{Interfaces: interfaces, Userspace: cfg.userspaceReason()}
+	im, plan, err := serverimport.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool(), host)
 	if err != nil {
 		return plan, err
 	}
 	var share hostShare
 	if mayRun {
-		share.old = service.OldServerOf(&server, plan.ServerInterface)
+		share.old = serverimport.OldServerOf(&server, plan.ServerInterface)
 	}
 	if err := checkHost(&cfg, server.Port, im.Pool, share); !errors.As(err, &plan.Obstacle) {
 		return plan, err
@@ -77,7 +77,7 @@ func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.Import
 // one.
 func (c *Config) userspaceReason() string {
 	if !c.triesTUN() {
-		return service.UserspaceReason(c.Dataplane)
+		return serverimport.UserspaceReason(c.Dataplane)
 	}
 	if err := kernel.Available(); err != nil {
 		return err.Error()
@@ -104,17 +104,17 @@ func (n *Node) prepareImport() (setup, error) {
 	if !n.importIsDue() {
 		return s, nil
 	}
-	pool, _ := service.FitPool(n.cfg.Import, defaultPool())
+	pool, _ := serverimport.FitPool(n.cfg.Import, defaultPool())
 	s.port = cmp.Or(n.cfg.Import.Port, s.port)
 	return s, checkHost(&n.cfg, s.port, pool, hostShare{})
 }
 
 // hostShare is the part of the host that is in use, but does not hinder an import.
 type hostShare struct {
-	old     service.OldServer // zero unless the server may still run
-	running bool              // the gateway runs, and has opened all its ports
-	port    uint16            // the running gateway's port for devices
-	tunnel  string            // the running gateway's TUN interface; "": none
+	old     serverimport.OldServer // zero unless the server may still run
+	running bool                   // the gateway runs, and has opened all its ports
+	port    uint16                 // the running gateway's port for devices
+	tunnel  string                 // the running gateway's TUN interface; "": none
 }
 
 // checkHost returns an error if a gateway on this host cannot replace a WireGuard server. The gateway must be able to
@@ -237,7 +237,7 @@ func (n *Node) importAtStart(ctx context.Context) (imported bool, err error) {
 		return false, fault.Hintf("start without --import, then run `gatemesh import`",
 			"this gateway's cluster has other gateways")
 	}
-	return true, n.service.ImportAtStart(ctx, *n.cfg.Import, n.cfg.userspaceReason())
+	return true, n.installer.ImportAtStart(ctx, *n.cfg.Import, n.cfg.userspaceReason())
 }
 
 // checkRestart warns if the running setup differs from the one that a restart would use.

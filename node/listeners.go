@@ -80,7 +80,7 @@ func unwritableSocket(err error) error {
 // serveAPI answers requests on the control socket until ctx ends.
 func (n *Node) serveAPI(ctx context.Context, l net.Listener) error {
 	srv := &http.Server{
-		Handler:           rpc.Handler(n.service, n.log.With("component", "api")),
+		Handler:           n.server,
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		ConnContext:       connContext,
@@ -129,9 +129,9 @@ func isAddressMissing(err error) bool {
 // completes.
 func (n *Node) waitForMeshAddress(ctx context.Context) error {
 	n.log.Warn("waiting until this host has the address of --mesh", "mesh", n.cfg.Mesh, "hint", meshAddressHint)
-	n.service.SetWaiting(fault.Errorf(fault.Unavailable, meshAddressHint,
+	n.server.SetWaiting(fault.Errorf(fault.Unavailable, meshAddressHint,
 		"the gateway waits until this host has the address of --mesh %s", n.cfg.Mesh))
-	defer n.service.SetWaiting(nil)
+	defer n.server.SetWaiting(nil)
 	for loop.Sleep(ctx, 500*time.Millisecond) == nil {
 		if err := probeMeshPort(&n.cfg); !errors.Is(err, errNoMeshAddress) {
 			return err
@@ -252,7 +252,7 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "per-device series are served only at the admin port, with an API token", http.StatusForbidden)
 		return
 	}
-	b, err := n.service.SharedMetrics(r.Context())
+	b, err := n.sharedMetrics(r.Context())
 	if err != nil { // the error may reveal file paths
 		http.Error(w, "metrics are unavailable; run `gatemesh gateway metrics` on the gateway to see why",
 			http.StatusServiceUnavailable)
@@ -260,6 +260,14 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", api.MetricsText)
 	_, _ = w.Write(b) // an error means that the client has disconnected
+}
+
+func (n *Node) sharedMetrics(ctx context.Context) ([]byte, error) {
+	a, err := n.server.API()
+	if err != nil {
+		return nil, err
+	}
+	return a.Report.SharedMetrics(ctx)
 }
 
 // validateDNS checks and normalizes the listen address of the outside DNS server.
@@ -427,8 +435,8 @@ func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePo
 		return engine.OpenStream(source, send)
 	}
 	p.Handle(deviceport.TunnelPattern, deviceport.TunnelHandler(openStream))
-	p.Handle(control.DevicePattern, control.DeviceHandler(n.service.AnswerDevice))
-	p.Handle(control.KeysPattern, control.KeysHandler(n.service.KeySource))
+	p.Handle(control.DevicePattern, control.DeviceHandler(n.api.Enrolment.AnswerDevice))
+	p.Handle(control.KeysPattern, control.KeysHandler(n.api.Enrolment.KeySource))
 	n.store.Subscribe(p.onChange)
 	if own, err := n.store.Gateway(n.self); err == nil && own.TCP != n.cfg.publishedTCP() {
 		err := n.store.EditGateway(ctx, n.self, func(g *model.Gateway) { g.TCP = n.cfg.publishedTCP() })

@@ -295,8 +295,8 @@ func (n *Node) prepareVirtual(ctx context.Context) error {
 	err := n.virtual.Prepare(ctx)
 	if errors.Is(err, vip.ErrNoNetwork) {
 		n.log.Warn("waiting for the network of a virtual address", "err", err, "hint", hint)
-		n.service.SetWaiting(fault.Errorf(fault.Unavailable, hint, "the gateway waits for the network of %v", err))
-		defer n.service.SetWaiting(nil)
+		n.server.SetWaiting(fault.Errorf(fault.Unavailable, hint, "the gateway waits for the network of %v", err))
+		defer n.server.SetWaiting(nil)
 	}
 	for errors.Is(err, vip.ErrNoNetwork) {
 		if loop.Sleep(ctx, 500*time.Millisecond) != nil {

@@ -44,6 +44,7 @@ import (
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
+	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/alert/notify"
 	"gatemesh/node/internal/monitor/devices"
@@ -58,6 +59,10 @@ import (
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/audit"
+	"gatemesh/node/internal/service/bundle"
+	"gatemesh/node/internal/service/events"
+	"gatemesh/node/internal/service/serverimport"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
 	"gatemesh/node/internal/session/follow"
@@ -78,7 +83,7 @@ type Node struct {
 	damage *cluster.DamageError // set if store stands in for a damaged store; see damage.go
 	roster datadir.Roster       // as read at the start
 
-	events     *service.Broadcaster
+	events     *events.Broadcaster
 	history    *eventRecorder
 	peers      *peers.Tracker
 	membership *membership.Manager
@@ -89,7 +94,10 @@ type Node struct {
 	silence    *devices.SilenceMonitor
 	assessor   *verdict.Assessor
 	access     *access.Manager
-	service    *service.Service
+	installer  *serverimport.Installer
+	server     *service.Server
+	api        *service.API
+	replicas   *replication.Monitor
 	pool       *poolRouter
 	virtual    *vip.Keeper
 	exits      *network.Exits
@@ -134,7 +142,7 @@ func New(cfg Config) (*Node, error) {
 	if len(cfg.Virtual) > 0 {
 		cfg.Network = withoutVirtual{cmp.Or(cfg.Network, mesh.System), cfg.Virtual}
 	}
-	n := &Node{cfg: cfg, log: cfg.Log, events: service.NewBroadcaster(cfg.Now), liveness: health.NewLiveness(cfg.Log)}
+	n := &Node{cfg: cfg, log: cfg.Log, events: events.NewBroadcaster(cfg.Now), liveness: health.NewLiveness(cfg.Log)}
 	n.peers, n.comparisons = &peers.Tracker{Now: cfg.Now}, rate.NewLimiter(rate.Every(compareInterval), compareBurst)
 	n.runCtx, n.endRun = context.WithCancel(context.Background())
 	n.onClose("run", func() error { n.endRun(); return nil })
@@ -150,7 +158,7 @@ func New(cfg Config) (*Node, error) {
 	n.newSessions()
 	n.newAccess()
 	n.openProblems()
-	n.newService(recent)
+	n.newServer(recent)
 	n.newClients()
 	return n, nil
 }
@@ -178,21 +186,23 @@ func (n *Node) Close() error {
 	return errors.Join(errs...)
 }
 
-// Service returns the service that handles administrators' requests. It can be used before Run.
-func (n *Node) Service() *service.Service { return n.service }
+// API returns the implementation of the operations. Until the gateway has started, it returns a *fault.Error that says
+// what the gateway is waiting for.
+func (n *Node) API() (*service.API, error) { return n.server.API() }
 
 // Components holds the parts of a Node that tests inspect.
 type Components struct {
 	Store      *cluster.Store
 	Membership *membership.Manager
 	Sessions   *session.Manager
+	Problems   *problem.Table
 	Engine     *vpn.Engine // nil until the gateway has started
 	Log        *slog.Logger
 }
 
 // Components returns the parts of the gateway, also after Run has returned. It is for tests.
 func (n *Node) Components() Components {
-	c := Components{Store: n.store, Membership: n.membership, Sessions: n.sessions, Log: n.log}
+	c := Components{Store: n.store, Membership: n.membership, Sessions: n.sessions, Problems: n.problems, Log: n.log}
 	if n.connected.Load() {
 		c.Engine = n.plane.engine.Load()
 	}
@@ -206,7 +216,7 @@ func (n *Node) Components() Components {
 // [membership.ErrHealed] if it must restart on the copy of its store that Close puts in place.
 func (n *Node) Run(ctx context.Context) error {
 	// The components outlive ctx, because they are needed to move the devices.
-	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), service.Actor))
+	inner, stop := context.WithCancel(cluster.WithActor(context.WithoutCancel(ctx), audit.Actor))
 	defer stop()
 	g, gctx := errgroup.WithContext(inner)
 	g.Go(func() error { return n.store.Run(gctx) })
@@ -224,7 +234,7 @@ func (n *Node) Run(ctx context.Context) error {
 		if n.connected.Load() {
 			n.history.stop(gctx)
 			if n.cfg.Ephemeral && ctx.Err() != nil { // not for an in-process restart
-				n.service.LeaveAtStop(gctx)
+				n.api.Trust.LeaveAtStop(gctx)
 			}
 		}
 		return nil
@@ -402,7 +412,7 @@ func (n *Node) newAccess() {
 	cfg := &n.cfg
 	n.access = access.New(access.Config{
 		Self: n.self, Store: n.store, Keys: n.membership.GossipKeys,
-		AwaitReplication: func(ctx context.Context) { n.service.AwaitReplication(ctx) },
+		AwaitReplication: func(ctx context.Context) { n.replicas.AwaitApplied(ctx) },
 		Dialer:           cfg.outbound(), Now: cfg.Now, Log: n.log, Warn: mesh.NewLimitedLog(n.log).Warn,
 		TokenParent: membership.TokenParent,
 	})
@@ -422,28 +432,34 @@ func (n *Node) openProblems() {
 	})
 }
 
-// newService creates the service behind the API. recent holds the latest log records, for diagnostics.
-func (n *Node) newService(recent *diagnostics.Log) {
-	cfg := &n.cfg
-	n.service = service.New(service.Config{
-		Self: n.self, Store: n.store, Peers: n.peers, Membership: n.membership, Sessions: n.sessions, Events: n.events,
-		Virtual:      n.virtual,
-		SessionStats: n.stats, Silence: n.silence, Assessor: n.assessor, Expiry: n.expiry,
-		ReportTwin: n.alarms.ReportTwin,
-		Problems:   n.problems, Access: n.access, Data: cfg.Data, Listen: cfg.Listen, Mesh: cfg.Mesh,
-		Capacity: cfg.Capacity, Dataplane: cfg.Dataplane,
-		Version: cfg.Version, Started: cfg.Now(), Now: cfg.Now, Log: n.log, Stop: n.endRun,
-		Diagnostics: n.ownDiagnostics(recent), History: n.history.History, Outbound: cfg.outbound(),
-		Resolve:     cfg.Resolve,
-		KnowsPublic: cfg.Public != "" || len(cfg.Virtual) > 0, Container: cfg.Container, Demo: cfg.Demo,
-		FlagAdvice: cfg.FlagAdvice,
+// newServer creates the server of the control socket. recent holds the latest log records, for diagnostics.
+func (n *Node) newServer(recent *diagnostics.Log) {
+	n.server = service.NewServer(service.ServerConfig{
+		Self:        n.self,
+		Store:       n.store,
+		Membership:  n.membership,
+		Peers:       n.peers,
+		Access:      n.access,
+		Events:      n.events,
+		Diagnostics: n.ownDiagnostics(recent),
+		FlagAdvice:  n.cfg.FlagAdvice,
+		Version:     n.cfg.Version,
+		Started:     n.cfg.Now(),
+		Now:         n.cfg.Now,
+		Log:         n.log,
+	})
+	n.installer = serverimport.NewInstaller(serverimport.InstallerConfig{
+		Self:        n.self,
+		Store:       n.store,
+		Log:         n.log,
+		KnowsPublic: n.cfg.knowsPublic(),
 	})
 }
 
 // newClients creates the server that keeps our own clients up to date.
 func (n *Node) newClients() {
 	n.clients = follow.New(follow.Config{
-		Store: n.store, Configs: n.service.ClientConfigs(), Name: func() string { return n.membership.Self().Name },
+		Store: n.store, Name: func() string { return n.membership.Self().Name },
 		Log: n.log.With("component", "follow"),
 	})
 	n.store.Subscribe(n.clients.OnChange)
@@ -469,10 +485,10 @@ func (n *Node) newAlerts(joined membership.Cluster, peers *mesh.Mesh) *alert.Man
 }
 
 // ownDiagnostics returns the data for `gatemesh cluster diagnostics` that is available only in the Node.
-func (n *Node) ownDiagnostics(log *diagnostics.Log) service.OwnDiagnostics {
+func (n *Node) ownDiagnostics(log *diagnostics.Log) bundle.OwnDiagnostics {
 	c := &n.cfg
 	gatewayKey, _ := datadir.GatewayKey(n.key)
-	own := service.OwnDiagnostics{
+	own := bundle.OwnDiagnostics{
 		Log: log, Name: c.Name, Secrets: []string{string(n.key.Seed()), string(gatewayKey[:])},
 		Hosts: append(strings.Split(c.Join, ","), c.Public, c.Mesh, c.MeshPublic, c.TCPPublic),
 		Flags: map[string]any{"token": c.Token != nil, "login": c.Login != nil, "import": c.Import != nil},

@@ -19,7 +19,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/peers"
-	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/events"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 )
@@ -33,7 +33,7 @@ type reconciler struct {
 	peers      *peers.Tracker
 	sessions   *session.Manager
 	membership *membership.Manager
-	events     *service.Broadcaster
+	events     *events.Broadcaster
 	log        *slog.Logger
 
 	devices   *loop.Pending[model.Key] // changed devices; devices.C is also signalled when a flag is set

@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/serverimport"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
@@ -44,16 +45,15 @@ type startup struct {
 	engine  *vpn.Engine
 
 	// attachComponents
-	replicas  *replication.Monitor
 	followers []func(context.Context) error
 
 	// openServers
-	web        *adminPort
-	dns        *dns.Server
-	devicePort *devicePort
+	web *adminPort
+	dns *dns.Server
 
-	// attachMonitoring
-	flows *flowlog.Log
+	// openAPI
+	flows      *flowlog.Log
+	devicePort *devicePort
 
 	// startService
 	imports <-chan struct{}
@@ -82,6 +82,9 @@ func (n *Node) run(ctx context.Context, g *errgroup.Group) error {
 		return err
 	}
 	if err := n.openServers(ctx, &s); err != nil {
+		return err
+	}
+	if err := n.openAPI(ctx, &s); err != nil {
 		return err
 	}
 	n.attachMonitoring(&s)
@@ -213,7 +216,7 @@ func (n *Node) openEngine(s *startup) error {
 
 // attachComponents gives the components the engine and the mesh, and registers their handlers.
 func (n *Node) attachComponents(s *startup) error {
-	s.replicas = replication.New(replication.Config{
+	n.replicas = replication.New(replication.Config{
 		Self:            n.self,
 		Store:           n.store,
 		Mesh:            s.mesh,
@@ -223,7 +226,7 @@ func (n *Node) attachComponents(s *startup) error {
 		Restart:         n.restart,
 		Log:             n.log,
 	})
-	s.replicas.Attach()
+	n.replicas.Attach()
 	n.paths = n.newPaths(s.engine, n.plane)
 	n.sessions.Attach(s.engine, s.mesh)
 	n.alarms.Attach(s.engine, s.mesh)
@@ -255,27 +258,82 @@ func (n *Node) applyConfiguration(ctx context.Context, s *startup) (err error) {
 	return nil
 }
 
-// openServers creates the servers of the web page, of DNS and of the device port.
+// openServers creates the servers of the web page and of DNS.
 func (n *Node) openServers(ctx context.Context, s *startup) (err error) {
 	if s.web, err = n.openAdmin(ctx, s.mesh, n.plane.kind); err != nil {
 		return err
 	}
-	if s.dns, err = n.openDNS(ctx, s.outsideDNS, s.engine, s.mesh); err != nil {
-		return err
-	}
+	s.dns, err = n.openDNS(ctx, s.outsideDNS, s.engine, s.mesh)
+	return err
+}
+
+// openAPI creates the alerts and the flow log, the implementation of the operations, and the device port, at which
+// devices enrol.
+func (n *Node) openAPI(ctx context.Context, s *startup) (err error) {
+	n.alerts = n.newAlerts(s.joined, s.mesh)
+	s.flows = n.newFlowLog(s.engine)
+	n.api = service.New(n.server, n.apiConfig(s))
 	s.devicePort, err = n.newDevicePort(ctx, s.engine)
 	return err
 }
 
-// attachMonitoring creates the alerts and the flow log, and registers the checks of all components.
+func (n *Node) apiConfig(s *startup) service.Config {
+	checkImport := func(port uint16, pool cluster.Pool, old serverimport.OldServer) error {
+		share := hostShare{old: old, port: s.engine.Port(), tunnel: n.pool.tunnel(), running: true}
+		return checkHost(&n.cfg, port, pool, share)
+	}
+	return service.Config{
+		Cluster:      s.joined,
+		Engine:       s.engine,
+		Mesh:         s.mesh,
+		Replication:  n.replicas,
+		Sessions:     n.sessions,
+		SessionStats: n.stats,
+		Silence:      n.silence,
+		Assessor:     n.assessor,
+		Expiry:       n.expiry,
+		Virtual:      n.virtual,
+		Rules:        n.rules,
+		Uplink:       n.uplink,
+		DNS:          s.dns,
+		Alerts:       n.alerts,
+		History:      n.history.History,
+		FlowLog:      s.flows,
+		Problems:     n.problems,
+		Installer:    n.installer,
+		Outbound:     n.cfg.outbound(),
+
+		Host:        n.plane.host,
+		FlowOffload: s.offload.describe,
+		Admin:       s.web.describe,
+		Authority:   s.web.authority,
+		Exits:       n.exits.Describe,
+		Probe:       n.doctor.Probe,
+		CheckPool:   n.checkPool,
+		Stop:        n.endRun,
+		CheckImport: checkImport,
+		ReportTwin:  n.alarms.ReportTwin,
+		Resolve:     n.cfg.Resolve,
+
+		Data:                n.cfg.Data,
+		Listen:              n.cfg.Listen,
+		MeshListen:          n.cfg.Mesh,
+		Capacity:            n.cfg.Capacity,
+		ConfiguredDataplane: n.cfg.Dataplane,
+		Dataplane:           n.plane.kind,
+		KnowsPublic:         n.cfg.knowsPublic(),
+		Container:           n.cfg.Container,
+		Demo:                n.cfg.Demo,
+	}
+}
+
+// attachMonitoring registers the checks of all components.
 func (n *Node) attachMonitoring(s *startup) {
-	n.alerts = n.newAlerts(s.joined, s.mesh)
-	s.flows = n.newFlowLog(s.engine)
 	n.doctor.Attach(s.engine, s.mesh, doctor.Parts{
 		Dataplane: n.plane.kind, MTU: s.setup.mtu, Host: n.plane.host, CheckEcho: n.plane.echoCheck(),
-		Replication: s.replicas, Paths: n.paths, ProbeDNS: s.dns.Probe, Threshold: n.alerts.Threshold,
-		FailedLogins: n.service.FailedLogins, APITokens: n.access.ListAPITokens,
-		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.service.AuditSize,
+		Replication: n.replicas, Paths: n.paths, ProbeDNS: s.dns.Probe, Threshold: n.alerts.Threshold,
+		FailedLogins: n.api.Accounts.FailedLogins, APITokens: n.access.ListAPITokens,
+		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.api.Audit.AuditSize,
 		Ports: n.plane.ports,
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
@@ -286,19 +344,9 @@ func (n *Node) attachMonitoring(s *startup) {
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 }
 
-// startService lets the API use the components, and records the start in the history.
+// startService serves all operations, and records the start in the history.
 func (n *Node) startService(s *startup) {
-	n.service.Start(service.Running{
-		Cluster: s.joined, Dataplane: n.plane.kind, Host: n.plane.host, Probe: n.doctor.Probe,
-		Engine: s.engine, Mesh: s.mesh, Replication: s.replicas, Rules: n.rules, Uplink: n.uplink,
-		DNS: s.dns, Alerts: n.alerts, CheckPool: n.checkPool, Exits: n.exits.Describe,
-		FlowLog: s.flows, FlowOffload: s.offload.describe,
-		CheckImport: func(port uint16, pool cluster.Pool, old service.OldServer) error {
-			share := hostShare{old: old, port: s.engine.Port(), tunnel: n.pool.tunnel(), running: true}
-			return checkHost(&n.cfg, port, pool, share)
-		},
-		Admin: s.web.describe, Authority: s.web.authority,
-	})
+	n.server.Start(n.api)
 	n.problems.Refresh() // before the first link
 	s.imports = n.watchImports()
 	n.startHistory(s.engine, s.mesh)
@@ -327,8 +375,8 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 	g.Go(func() error { return n.access.Run(ctx) })
 	g.Go(func() error { return n.access.RunRechecks(ctx) })
 	g.Go(func() error { return n.access.RunOffboarding(ctx) })
-	g.Go(func() error { return s.replicas.Run(ctx) })
-	g.Go(func() error { return n.service.Run(ctx) })
+	g.Go(func() error { return n.replicas.Run(ctx) })
+	g.Go(func() error { return n.api.Run(ctx) })
 	g.Go(func() error { return n.history.Run(ctx) })
 	g.Go(func() error { return s.flows.Run(ctx) })
 	g.Go(func() error { return n.restartAfterImport(ctx, s.imports, s.setup) })
@@ -338,7 +386,7 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 		g.Go(func() error { return run(ctx) })
 	}
 	g.Go(func() error { return s.dns.Run(ctx) })
-	g.Go(func() error { return n.clients.Run(ctx, s.engine) })
+	g.Go(func() error { return n.clients.Run(ctx, s.engine, n.api.Files.ClientConfigs()) })
 	g.Go(func() error { return s.devicePort.Run(ctx) })
 	g.Go(func() error { return n.alerts.Run(ctx) })
 	g.Go(func() error { return n.runNext(ctx) })
@@ -359,8 +407,8 @@ func (n *Node) reportStart(ctx context.Context, s *startup) {
 		if key, err := n.membership.ClusterKey(); err == nil {
 			started.Key = key
 		}
-		if methods, err := n.service.LoginMethods(ctx); err == nil && methods.Setup && web != nil {
-			started.SetupLink = func() (api.Link, error) { return n.service.SetupLink(ctx) }
+		if methods, err := n.api.Accounts.LoginMethods(ctx); err == nil && methods.Setup && web != nil {
+			started.SetupLink = func() (api.Link, error) { return n.api.Accounts.SetupLink(ctx) }
 		}
 		n.cfg.Started(started)
 	}

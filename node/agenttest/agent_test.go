@@ -24,13 +24,13 @@ func encodeKey(k [32]byte) string { return base64.StdEncoding.EncodeToString(k[:
 
 func (w *world) set(setting, value string) {
 	w.t.Helper()
-	_, err := w.gateways[0].ChangeSettings(w.t.Context(), map[string]string{setting: value})
+	_, err := w.gateways[0].API().Settings.ChangeSettings(w.t.Context(), map[string]string{setting: value})
 	w.must(err)
 }
 
 func (w *world) setEnabled(enabled bool) {
 	w.t.Helper()
-	_, err := w.gateways[0].ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Enabled: &enabled})
+	_, err := w.gateways[0].API().Fleet.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Enabled: &enabled})
 	w.must(err)
 }
 
@@ -126,7 +126,7 @@ func TestCopiesAtSeveralGateways(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		owner, _ := w.serving()
 		for _, g := range w.gateways {
-			if d, err := g.ShowDevice(w.t.Context(), "laptop"); err != nil || d.Gateway != owner.Name || len(d.Problems) > 0 {
+			if d, err := g.API().Fleet.ShowDevice(w.t.Context(), "laptop"); err != nil || d.Gateway != owner.Name || len(d.Problems) > 0 {
 				w.t.Errorf("at %s: %+v, %v", g.Name, d, err)
 			}
 		}
@@ -243,7 +243,7 @@ func TestFollowsSettings(t *testing.T) {
 
 func (w *world) rotateKey() {
 	w.t.Helper()
-	_, err := w.gateways[0].RotateKey(w.t.Context(), api.KeyWireGuard, api.Rotation{})
+	_, err := w.gateways[0].API().Trust.RotateKey(w.t.Context(), api.KeyWireGuard, api.Rotation{})
 	w.must(err)
 }
 
@@ -261,7 +261,7 @@ func TestFollowsKey(t *testing.T) {
 			w.t.Fatal("the old key is still in use after 2 s")
 		}
 		time.Sleep(2 * time.Second)
-		_, err := w.gateways[0].RetireKey(w.t.Context(), api.KeyWireGuard, api.Retirement{})
+		_, err := w.gateways[0].API().Trust.RetireKey(w.t.Context(), api.KeyWireGuard, api.Retirement{})
 		w.must(err)
 		time.Sleep(time.Second)
 		w.awaitReply("after the old key was retired", 0)
@@ -291,7 +291,7 @@ func TestKeepsOldKeyUntilNewKeyWorks(t *testing.T) {
 		if s := w.store.State(); s.WorkingKey != old || s.Config.ClusterKey == old {
 			w.t.Fatal("the state does not have both keys")
 		}
-		_, err := w.gateways[0].RetireKey(w.t.Context(), api.KeyWireGuard, api.Retirement{Force: true})
+		_, err := w.gateways[0].API().Trust.RetireKey(w.t.Context(), api.KeyWireGuard, api.Retirement{Force: true})
 		w.must(err)
 		w.drop.Store(nil)
 		w.start()
@@ -336,7 +336,7 @@ func TestCopiesRaiseNoAlarm(t *testing.T) {
 		w.start()
 		for range 6 {
 			time.Sleep(5 * time.Second)
-			if d, err := w.gateways[0].ShowDevice(w.t.Context(), "laptop"); err != nil || len(d.Problems) > 0 {
+			if d, err := w.gateways[0].API().Fleet.ShowDevice(w.t.Context(), "laptop"); err != nil || len(d.Problems) > 0 {
 				w.t.Fatalf("%v, %v", d.Problems, err)
 			}
 		}
@@ -362,7 +362,7 @@ func TestNetworkChanged(t *testing.T) {
 		w.bind.Move(to)
 		w.agent.NetworkChanged()
 		time.Sleep(500 * time.Millisecond)
-		if d, err := w.gateways[0].ShowDevice(w.t.Context(), "laptop"); err != nil || d.Endpoint != to.String() {
+		if d, err := w.gateways[0].API().Fleet.ShowDevice(w.t.Context(), "laptop"); err != nil || d.Endpoint != to.String() {
 			w.t.Errorf("an idle device is still at %s, %v", d.Endpoint, err)
 		}
 

@@ -70,7 +70,7 @@ func TestClientsFollowTheirName(t *testing.T) {
 			f.restart(clients)
 			f.wantServed(4*time.Second, clients, map[string]int{g.Name: n})
 		}
-		shown, err := b.ShowDevice(f.t.Context(), f.list()[0].Name)
+		shown, err := b.API().Fleet.ShowDevice(f.t.Context(), f.list()[0].Name)
 		if err != nil || shown.Preference == nil || shown.Preference.Prefer != "c" {
 			t.Errorf("the preference is shown as %+v, %v", shown.Preference, err)
 		}
@@ -90,7 +90,7 @@ func TestClientsFollowTheirName(t *testing.T) {
 func TestAssignmentYields(t *testing.T) {
 	inFleet(t, 3, func(f *fleet) {
 		b := f.gateways[1]
-		_, err := b.ChangeGateway(f.t.Context(), "b", api.GatewayChange{Capacity: new(2)})
+		_, err := b.API().Gateways.ChangeGateway(f.t.Context(), "b", api.GatewayChange{Capacity: new(2)})
 		f.must(err)
 		f.assignTo(b)
 		var clients []*thinClient
@@ -102,7 +102,7 @@ func TestAssignmentYields(t *testing.T) {
 		if after := f.wantServed(5*time.Second, clients, nil); !maps.Equal(before, after) {
 			t.Errorf("with a full gateway the devices moved from %v to %v", before, after)
 		}
-		_, err = b.ChangeSettings(f.t.Context(), map[string]string{"policy-preferences": "kiosk=c"})
+		_, err = b.API().Settings.ChangeSettings(f.t.Context(), map[string]string{"policy-preferences": "kiosk=c"})
 		f.must(err)
 		f.wantServed(5*time.Second, clients, map[string]int{"c": 4})
 	})

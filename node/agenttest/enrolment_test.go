@@ -67,7 +67,7 @@ func (f *fleet) must(err error) {
 // createKey creates an enrol key at the first gateway.
 func (f *fleet) createKey(want api.NewEnrolKey) *control.EnrolKey {
 	f.t.Helper()
-	minted, err := f.gateways[0].CreateEnrolKey(f.t.Context(), want)
+	minted, err := f.gateways[0].API().Enrolment.CreateEnrolKey(f.t.Context(), want)
 	f.must(err)
 	key, err := control.ParseEnrolKey(minted.Secret)
 	f.must(err)
@@ -77,7 +77,7 @@ func (f *fleet) createKey(want api.NewEnrolKey) *control.EnrolKey {
 
 // list returns the devices that the last gateway has.
 func (f *fleet) list() []api.Device {
-	all, err := f.gateways[len(f.gateways)-1].ListDevices(f.t.Context())
+	all, err := f.gateways[len(f.gateways)-1].API().Fleet.ListDevices(f.t.Context())
 	f.must(err)
 	return all
 }
@@ -259,7 +259,7 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 			c.connects(5 * time.Second)
 		}
 		// Two gateways may give out one address at the same moment. The later device then gets another address.
-		conflicts, err := f.gateways[1].ListConflicts(f.t.Context())
+		conflicts, err := f.gateways[1].API().Conflicts.ListConflicts(f.t.Context())
 		f.must(err)
 		if slices.ContainsFunc(conflicts, func(c api.Conflict) bool { return c.Reason != "readdressed" }) {
 			f.t.Errorf("conflicts: %+v", conflicts)
@@ -280,7 +280,7 @@ func TestFleetEnrolsWhileTheIssuerIsDead(t *testing.T) {
 		if len(names) != n || len(addresses) != 2*n || !names["kiosk"] || load["b"]+load["c"]+load["d"] != n || (testenv.Long() && ratio > 1.05) {
 			f.t.Errorf("%d names and %d addresses for %d clients, sessions %v", len(names), len(addresses), n, load)
 		}
-		keys, err := f.gateways[1].ListEnrolKeys(f.t.Context())
+		keys, err := f.gateways[1].API().Enrolment.ListEnrolKeys(f.t.Context())
 		if err != nil || keys[0].Spent != n || keys[0].State != api.TokenUsed {
 			f.t.Errorf("%+v, %v", keys, err)
 		}
@@ -298,16 +298,16 @@ func (f *fleet) wantChangesToReach(clients []*thinClient, at *nodetest.Gateway) 
 		f.t.Logf("%s has reached %d clients in %v on the fake clock", what, len(clients), time.Since(start))
 	}
 	route, server := netip.MustParsePrefix("10.99.0.0/24"), netip.MustParseAddr("10.99.0.53")
-	_, err := at.ChangeSettings(f.t.Context(), map[string]string{"device-allowed-ips": "100.64.0.0/10," + route.String()})
+	_, err := at.API().Settings.ChangeSettings(f.t.Context(), map[string]string{"device-allowed-ips": "100.64.0.0/10," + route.String()})
 	f.must(err)
 	reaches("a new route", func(c *thinClient) bool { return slices.Contains(c.settings.Load().Routes, route) })
 
-	_, err = at.ChangeSettings(f.t.Context(), map[string]string{"device-dns": server.String()})
+	_, err = at.API().Settings.ChangeSettings(f.t.Context(), map[string]string{"device-dns": server.String()})
 	f.must(err)
 	reaches("a new name server", func(c *thinClient) bool { return slices.Contains(c.settings.Load().DNS, server) })
 
 	old := clients[0].store.State().WorkingKey // changes when a ping under the new key is answered
-	_, err = at.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
+	_, err = at.API().Trust.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
 	f.must(err)
 	reaches("a new key", func(c *thinClient) bool { return c.store.State().WorkingKey != old })
 }
@@ -316,7 +316,7 @@ func TestEnrolmentRefusals(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		g, ctx := f.gateways[0], f.t.Context()
 		once, brief, revoked := f.createKey(api.NewEnrolKey{}), f.createKey(api.NewEnrolKey{TTL: 60}), f.createKey(api.NewEnrolKey{Name: "gone"})
-		f.must(g.RevokeEnrolKey(ctx, "gone"))
+		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "gone"))
 		first := f.newClient().enrol(once).connects(time.Second)
 		time.Sleep(time.Minute)
 		f.newClient().enrol(once).isRefused("used up", "enrol-key create")
@@ -400,7 +400,7 @@ func TestLostAnswerSpendsOneUse(t *testing.T) {
 		f.wantDevices(1)
 		c.wrap = nil
 		c.enrol(key).connects(time.Second)
-		if keys, err := f.gateways[1].ListEnrolKeys(f.t.Context()); err != nil || keys[0].Spent != 1 {
+		if keys, err := f.gateways[1].API().Enrolment.ListEnrolKeys(f.t.Context()); err != nil || keys[0].Spent != 1 {
 			f.t.Errorf("%+v, %v", keys, err)
 		}
 	})
@@ -503,10 +503,10 @@ func TestNewerDeviceStaysUnlessThePreviousIsActive(t *testing.T) {
 		c.wrap = nil
 		wantNewer("after no gateway has answered", "dock", false)
 
-		_, err := g.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: new(false)})
+		_, err := g.API().Fleet.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: new(false)})
 		f.must(err)
 		wantNewer("the previous device is disabled", "dock", true)
-		f.must(g.RemoveDevice(ctx, "kiosk"))
+		f.must(g.API().Fleet.RemoveDevice(ctx, "kiosk"))
 		wantNewer("the previous device is removed", wifi, false)
 		wantNewer("at the next start", wifi, false)
 		wantNewer("on other hardware", "other", true)
@@ -552,7 +552,7 @@ func TestDeviceStaysEphemeralAfterBeingDisabled(t *testing.T) {
 		c.wrap = func(conn net.Conn) net.Conn { return portal{conn, &open, strings.NewReader("")} }
 		c.enrol(f.createKey(api.NewEnrolKey{Uses: 9, Ephemeral: true})).connects(time.Second)
 		enable := func(on bool) {
-			_, err := g.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: &on})
+			_, err := g.API().Fleet.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: &on})
 			f.must(err)
 		}
 		disable := func() {
@@ -565,10 +565,10 @@ func TestDeviceStaysEphemeralAfterBeingDisabled(t *testing.T) {
 		c.connects(15 * time.Second)
 		time.Sleep(time.Second)
 		open.Store(true)
-		f.must(g.RemoveDevice(ctx, "kiosk"))
+		f.must(g.API().Fleet.RemoveDevice(ctx, "kiosk"))
 		c.await("enrolled again", 30*time.Second, func() bool { return c.passes() && len(f.list()) == 1 })
 		disable()
-		f.must(g.RemoveDevice(ctx, "kiosk"))
+		f.must(g.API().Fleet.RemoveDevice(ctx, "kiosk"))
 		c.says("was removed", time.Minute)
 	})
 }
@@ -577,7 +577,7 @@ func TestDeviceIsToldItsState(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		g, ctx := f.gateways[0], f.t.Context()
 		enable := func(on bool) {
-			_, err := g.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: &on})
+			_, err := g.API().Fleet.ChangeDevice(ctx, "kiosk", api.DeviceChange{Enabled: &on})
 			f.must(err)
 		}
 		key := f.createKey(api.NewEnrolKey{Uses: 9, Approve: true})
@@ -587,14 +587,14 @@ func TestDeviceIsToldItsState(t *testing.T) {
 		if d := f.list()[0]; d.Enabled || !d.Enrolment.Pending || c.settings.Load() != nil {
 			f.t.Errorf("%+v", d)
 		}
-		_, err := g.SetDetails(ctx, api.DetailChange{Devices: []string{"kiosk"}, Approve: true})
+		_, err := g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"kiosk"}, Approve: true})
 		f.must(err)
 		c.connects(5 * time.Second)
 		enable(false)
 		c.await("disabled", 10*time.Second, func() bool { return c.status().Reason == "this device is disabled" })
 		enable(true)
 		c.connects(15 * time.Second)
-		f.must(g.RemoveDevice(ctx, "kiosk"))
+		f.must(g.API().Fleet.RemoveDevice(ctx, "kiosk"))
 		f.must(c.says("was removed", 20*time.Second).stop())
 		c.enrol(key).says("was removed", 10*time.Second)
 		before := f.Net.Dials()
@@ -611,7 +611,7 @@ func TestStopWaitsForDeviceRequest(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		c := f.newClient().enrol(f.createKey(api.NewEnrolKey{Uses: 1}))
 		c.connects(5 * time.Second)
-		_, err := f.gateways[0].ChangeDevice(f.t.Context(), "kiosk", api.DeviceChange{Enabled: new(false)})
+		_, err := f.gateways[0].API().Fleet.ChangeDevice(f.t.Context(), "kiosk", api.DeviceChange{Enabled: new(false)})
 		f.must(err)
 		c.says("this device is disabled", 20*time.Second)
 		applying := make(chan struct{})
@@ -640,7 +640,7 @@ func TestEphemeralDeviceIsRemovedAndReturns(t *testing.T) {
 			f.wantDevices(1)
 			stays.connects(0)
 		} else {
-			f.must(f.gateways[0].RemoveDevice(f.t.Context(), "kiosk"))
+			f.must(f.gateways[0].API().Fleet.RemoveDevice(f.t.Context(), "kiosk"))
 		}
 		c.start(agent.OpenOptions{}).connects(5 * time.Second)
 	})
@@ -700,9 +700,9 @@ func TestDevicePortIsClosedUnlessWanted(t *testing.T) {
 			f.t.Errorf("without and with ML-KEM: %s", got)
 		}
 		f.newClient().enrol(key).connects(time.Second)
-		f.must(g.RevokeEnrolKey(ctx, "kiosks"))
+		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "kiosks"))
 		wantOpen("with a client", true)
-		f.must(g.RemoveDevice(ctx, "kiosk"))
+		f.must(g.API().Fleet.RemoveDevice(ctx, "kiosk"))
 		wantOpen("with neither", false)
 		f.newClient().enrol(key).says("close the port", time.Second)
 	})

@@ -45,9 +45,9 @@ func (w *world) writeMuch(at *nodetest.Gateway) {
 		key[31] &= 0x7f
 		batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: encodeKey(key)})
 	}
-	plan, err := at.PlanDevices(w.t.Context(), batch)
+	plan, err := at.API().Fleet.PlanDevices(w.t.Context(), batch)
 	w.must(err)
-	w.must(at.AddDevices(w.t.Context(), plan.Batch))
+	w.must(at.API().Fleet.AddDevices(w.t.Context(), plan.Batch))
 	time.Sleep(time.Second)
 }
 
@@ -56,7 +56,7 @@ func TestClientLeavesOutdatedGateway(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		ctx, a, b := w.t.Context(), w.gateways[0], w.gateways[1]
 		full := w.restartOnSmallDisk(b)
-		_, err := a.Drain(ctx, api.Drain{})
+		_, err := a.API().Gateways.Drain(ctx, api.Drain{})
 		w.must(err)
 		w.connect()
 		full.Store(true)
@@ -65,7 +65,7 @@ func TestClientLeavesOutdatedGateway(t *testing.T) {
 			w.t.Errorf("no gateway serves the device: %+v", status)
 		}
 		time.Sleep(3 * time.Second) // the client has begun a new search
-		_, err = a.Drain(ctx, api.Drain{Undo: true})
+		_, err = a.API().Gateways.Drain(ctx, api.Drain{Undo: true})
 		w.must(err)
 		wantServed := func(when string) {
 			w.awaitReply(when, 10*time.Second)
@@ -88,7 +88,7 @@ func TestSingleGatewayServesOnAFullDisk(t *testing.T) {
 		g := w.gateways[0]
 		w.restartOnSmallDisk(g).Store(true)
 		w.Wait("changes are refused", time.Minute, func() bool {
-			_, err := g.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Note: new(rand.Text())}})
+			_, err := g.API().Fleet.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Note: new(rand.Text())}})
 			return err != nil
 		})
 		w.connect()
@@ -106,8 +106,8 @@ func TestReadOnlyGatewayHidesNoRefusal(t *testing.T) {
 		removed := f.newClient().enrol(f.createKey(api.NewEnrolKey{})).connects(time.Second)
 		f.must(removed.stop())
 		revoked := f.createKey(api.NewEnrolKey{Name: "gone"})
-		f.must(g.RevokeEnrolKey(ctx, "gone"))
-		f.must(g.RemoveDevice(ctx, "kiosk"))
+		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "gone"))
+		f.must(g.API().Fleet.RemoveDevice(ctx, "kiosk"))
 		time.Sleep(time.Second)
 		full.Store(true)
 		time.Sleep(4 * time.Second)

@@ -19,7 +19,7 @@ var (
 // withOffice gives the device a default route and a name server in a network of the cluster.
 func (w *world) withOffice() {
 	w.t.Helper()
-	_, err := w.gateways[0].AddNetwork(w.t.Context(), api.NewNetwork{
+	_, err := w.gateways[0].API().Gateways.AddNetwork(w.t.Context(), api.NewNetwork{
 		Name: "office", Prefixes: []netip.Prefix{netip.PrefixFrom(officeServer, 24).Masked()}, Via: []string{"a"},
 	})
 	w.must(err)
@@ -47,7 +47,7 @@ func (w *world) cutOff(cut bool, wait time.Duration) {
 func TestDeadTunnelReleasesHost(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
 		w.withOffice()
-		_, err := w.gateways[0].CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
+		_, err := w.gateways[0].API().Enrolment.CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
 		w.must(err)
 		w.connect()
 		w.expectHost("connected", true, true, true)
@@ -64,7 +64,7 @@ func TestDeadTunnelReleasesHost(t *testing.T) {
 		w.setEnabled(false)
 		w.cutOff(false, 9*time.Second)
 		w.expectHost("disabled", true, false, false)
-		w.must(w.gateways[0].RemoveDevice(w.t.Context(), "laptop"))
+		w.must(w.gateways[0].API().Fleet.RemoveDevice(w.t.Context(), "laptop"))
 		time.Sleep(time.Minute)
 		w.expectHost("removed", false, false, false)
 		w.blockTCP()
@@ -78,7 +78,7 @@ func TestDegradedIsShownAtTheGateways(t *testing.T) {
 		expect := func(when, cause string) {
 			w.t.Helper()
 			for _, g := range w.gateways {
-				list, err := g.ListDevices(w.t.Context())
+				list, err := g.API().Fleet.ListDevices(w.t.Context())
 				w.must(err)
 				if d := list[0]; d.Client.Degraded != cause || slices.Contains(d.Problems, api.ClientDegraded) != (cause != "") {
 					w.t.Errorf("%s, at %s: %+v, %q", when, g.Name, d.Client, d.Problems)
@@ -121,7 +121,7 @@ func TestKillSwitchKeepsHost(t *testing.T) {
 		if w.settings.Load().KillSwitch {
 			w.t.Error("a device without the tag has a kill switch")
 		}
-		_, err := w.gateways[0].ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}})
+		_, err := w.gateways[0].API().Fleet.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}})
 		w.must(err)
 		time.Sleep(time.Second)
 		w.agent.OpenKillSwitch(time.Minute)
@@ -141,8 +141,8 @@ func TestKillSwitchKeepsHost(t *testing.T) {
 		w.cutOff(false, 5*time.Second)
 		expect("after a gateway has answered", agent.KillSwitchOn)
 
-		_, err = w.gateways[0].CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
-		w.must(errors.Join(err, w.gateways[0].RemoveDevice(w.t.Context(), "laptop")))
+		_, err = w.gateways[0].API().Enrolment.CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
+		w.must(errors.Join(err, w.gateways[0].API().Fleet.RemoveDevice(w.t.Context(), "laptop")))
 		time.Sleep(time.Minute)
 		expect("removed", agent.KillSwitchOn)
 	})

@@ -25,13 +25,13 @@ func TestClientAsksForLogin(t *testing.T) {
 		g.Stop()
 		g.Start(func(c *node.Config) { c.Admin = ":7443" })
 		w.WaitReady(15*time.Second, g)
-		_, err := g.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		_, err := g.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		w.must(err)
-		anna, err := g.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"})
+		anna, err := g.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"})
 		w.must(err)
-		_, err = g.SetDetails(ctx, api.DetailChange{Devices: []string{"laptop"}, Tag: []string{"pc"}, Details: api.Details{Owner: &api.Owner{ID: anna.ID, Name: "anna"}}})
+		_, err = g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"laptop"}, Tag: []string{"pc"}, Details: api.Details{Owner: &api.Owner{ID: anna.ID, Name: "anna"}}})
 		w.must(err)
-		_, err = g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:pc", Lifetime: 60})
+		_, err = g.API().Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:pc", Lifetime: 60})
 		w.must(err)
 
 		var warnings warningCounter
@@ -51,7 +51,7 @@ func TestClientAsksForLogin(t *testing.T) {
 		}
 		w.connect()
 		want(0, agent.LoginRequired, 1, 0)
-		login, err := g.LogInDevice(api.WithCaller(ctx, anna.Caller), "laptop")
+		login, err := g.API().Fleet.LogInDevice(api.WithCaller(ctx, anna.Caller), "laptop")
 		w.must(err)
 		want(time.Second, agent.Connected, 1, 0)
 		want(time.Until(*login.Until)-16*time.Second, agent.Connected, 1, 0)

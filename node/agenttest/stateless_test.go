@@ -71,17 +71,17 @@ func (c *thinClient) boot(key *control.EnrolKey) *thinClient {
 func (f *fleet) retireAll() {
 	f.t.Helper()
 	g, ctx := f.gateways[0], f.t.Context()
-	_, err := g.RotateKey(ctx, api.KeyAll, api.Rotation{})
+	_, err := g.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{})
 	f.must(err)
 	time.Sleep(5 * time.Second)
-	_, err = g.RetireKey(ctx, api.KeyWireGuard, api.Retirement{Force: true})
+	_, err = g.API().Trust.RetireKey(ctx, api.KeyWireGuard, api.Retirement{Force: true})
 	f.must(err)
 	time.Sleep(time.Second)
 }
 
 func (f *fleet) setEnabled(name string, enabled bool) {
 	f.t.Helper()
-	_, err := f.gateways[0].ChangeDevice(f.t.Context(), name, api.DeviceChange{Enabled: &enabled})
+	_, err := f.gateways[0].API().Fleet.ChangeDevice(f.t.Context(), name, api.DeviceChange{Enabled: &enabled})
 	f.must(err)
 	time.Sleep(100 * time.Millisecond)
 }
@@ -123,7 +123,7 @@ func TestStatelessFleetStaysItself(t *testing.T) {
 				f.gateways[0].Kill()
 				f.gateways = f.gateways[1:]
 				time.Sleep(15 * time.Second)
-				_, err := f.gateways[0].EvictGateway(f.t.Context(), "a", api.EvictOptions{})
+				_, err := f.gateways[0].API().Trust.EvictGateway(f.t.Context(), "a", api.EvictOptions{})
 				f.must(err)
 				time.Sleep(5 * time.Second)
 			},
@@ -151,7 +151,7 @@ func TestStatelessFleetStaysItself(t *testing.T) {
 		if err != nil || !strings.Contains(fmt.Sprint(status), "still admit their machines") {
 			f.t.Errorf("the old enrol key is not reported: %+v, %v", status, err)
 		}
-		if keys, err := f.gateways[0].ListEnrolKeys(f.t.Context()); err != nil || keys[0].Spent != n {
+		if keys, err := f.gateways[0].API().Enrolment.ListEnrolKeys(f.t.Context()); err != nil || keys[0].Spent != n {
 			f.t.Errorf("%+v, %v", keys, err)
 		}
 	})
@@ -178,7 +178,7 @@ func TestIdentifiersNeedAStatelessKey(t *testing.T) {
 		c.boot(second).connects(time.Second) // a new image
 		time.Sleep(time.Minute)
 		c.boot(first).connects(time.Second) // and the old image again
-		f.must(g.RevokeEnrolKey(ctx, "first"))
+		f.must(g.API().Enrolment.RevokeEnrolKey(ctx, "first"))
 		c.boot(first).isRefused("revoked", "enrol-key create")
 		if c.boot(second).connects(time.Second); c.status().Device != name {
 			f.t.Errorf("%s has become %s", name, c.status().Device)
@@ -190,7 +190,7 @@ func TestIdentifiersNeedAStatelessKey(t *testing.T) {
 func TestStatelessKeyNeedsAnAdministrator(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		operator := api.WithCaller(f.t.Context(), api.Caller{Name: "olga", Role: api.RoleOperator})
-		if _, err := f.gateways[0].CreateEnrolKey(operator, api.NewEnrolKey{Stateless: true}); err == nil || !strings.Contains(err.Error(), "may not") {
+		if _, err := f.gateways[0].API().Enrolment.CreateEnrolKey(operator, api.NewEnrolKey{Stateless: true}); err == nil || !strings.Contains(err.Error(), "may not") {
 			f.t.Errorf("%v", err)
 		}
 	})
@@ -204,7 +204,7 @@ func TestNewEnrolKeyIsNotSentToAnEvictedGateway(t *testing.T) {
 		time.Sleep(time.Second)
 		f.must(c.stop())
 		thief.Stop()
-		_, err := member.EvictGateway(ctx, thief.Name, api.EvictOptions{})
+		_, err := member.API().Trust.EvictGateway(ctx, thief.Name, api.EvictOptions{})
 		f.must(err)
 		fresh := f.createKey(api.NewEnrolKey{Stateless: true})
 		member.Stop()
@@ -225,9 +225,9 @@ func TestRulesHoldAcrossBoots(t *testing.T) {
 		g, ctx, key := f.gateways[0], f.t.Context(), f.createKey(api.NewEnrolKey{})
 		c, _ := f.newClientWithTPM()
 		c.boot(key).connects(time.Second)
-		_, err := g.ChangeDevice(ctx, "kiosk", api.DeviceChange{Name: new("till")})
+		_, err := g.API().Fleet.ChangeDevice(ctx, "kiosk", api.DeviceChange{Name: new("till")})
 		f.must(err)
-		_, err = g.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "till", To: "devices"}}})
+		_, err = g.API().Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "till", To: "devices"}}})
 		f.must(err)
 		time.Sleep(time.Second)
 		other := f.newClient().enrol(f.createKey(api.NewEnrolKey{})).connects(time.Second)
@@ -264,7 +264,7 @@ func TestRemovedDeviceWithAnIdentityStaysOutWhileItRuns(t *testing.T) {
 	inFleet(t, 1, func(f *fleet) {
 		c, _ := f.newClientWithTPM()
 		c.boot(f.createKey(api.NewEnrolKey{Uses: 9})).connects(time.Second)
-		f.must(f.gateways[0].RemoveDevice(f.t.Context(), "kiosk"))
+		f.must(f.gateways[0].API().Fleet.RemoveDevice(f.t.Context(), "kiosk"))
 		c.says("do not know this device", time.Minute)
 		f.wantDevices(0)
 	})
@@ -280,17 +280,17 @@ func TestRestoreOfDevicesWithAnIdentity(t *testing.T) {
 		for i, c := range clients {
 			change := api.DetailChange{Name: new(fmt.Sprint("till-", i)), Tag: []string{"till"}, Untag: []string{"new"}}
 			change.Devices = []string{c.boot(key).connects(time.Second).status().Device}
-			_, err := g.SetDetails(ctx, change)
+			_, err := g.API().Fleet.SetDetails(ctx, change)
 			f.must(err)
 		}
 		want := f.addresses()
-		_, err := g.RemoveDevices(ctx, api.DeviceRemoval{DeviceSelection: api.DeviceSelection{Devices: []string{"*"}}})
+		_, err := g.API().Fleet.RemoveDevices(ctx, api.DeviceRemoval{DeviceSelection: api.DeviceSelection{Devices: []string{"*"}}})
 		f.must(err)
 		clients[0].says("do not know this device", time.Minute)
 		clients[2].boot(key).connects(time.Second)
 		clients[3].boot(key).connects(time.Second)
 
-		_, err = g.RestoreDevices(ctx, api.DeviceRestoration{Devices: []string{"tag:till"}})
+		_, err = g.API().Fleet.RestoreDevices(ctx, api.DeviceRestoration{Devices: []string{"tag:till"}})
 		f.must(err)
 		clients[1].boot(key)
 		time.Sleep(10 * time.Second)
@@ -331,13 +331,13 @@ func TestConfigurationFileLeavesOwnKeys(t *testing.T) {
 		key := f.createKey(api.NewEnrolKey{})
 		c, _ := f.newClientWithTPM()
 		c.boot(key).connects(time.Second)
-		exported, err := g.ExportConfig(ctx, api.ConfigQuery{Secrets: true, AllDevices: true})
+		exported, err := g.API().ConfigFile.ExportConfig(ctx, api.ConfigQuery{Secrets: true, AllDevices: true})
 		f.must(err)
 		c.boot(key).connects(time.Second)
-		if applied, err := g.ApplyConfig(ctx, api.ConfigApply{Config: exported}); err != nil || len(applied.Changes) > 0 {
+		if applied, err := g.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: exported}); err != nil || len(applied.Changes) > 0 {
 			f.t.Errorf("%+v, %v", applied, err)
 		}
-		_, err = g.RekeyDevice(ctx, "kiosk", api.NewKey{PublicKey: encodeKey(client.NewKeyPair().Public)})
+		_, err = g.API().Fleet.RekeyDevice(ctx, "kiosk", api.NewKey{PublicKey: encodeKey(client.NewKeyPair().Public)})
 		if err == nil || !strings.Contains(err.Error(), "makes its own keys") {
 			f.t.Errorf("rekey: %v", err)
 		}
@@ -371,10 +371,10 @@ func TestOldImageFollowsTheChain(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			f.must(c.stop())
 		}
-		_, err := g.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})
+		_, err := g.API().Trust.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})
 		f.must(err)
 		boot()
-		_, err = g.RetireKey(ctx, api.KeyWireGuard, api.Retirement{})
+		_, err = g.API().Trust.RetireKey(ctx, api.KeyWireGuard, api.Retirement{})
 		f.must(err)
 		time.Sleep(time.Second)
 		boot()
@@ -403,7 +403,7 @@ func TestFirstDayClientFollowsALongChain(t *testing.T) {
 
 		// A client that has a file instead of an enrol key gets the whole chain through the tunnel.
 		f.must(image.store.Update(func(s *agent.State) { s.Config.Epochs = nil }))
-		_, err := g.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
+		_, err := g.API().Trust.RotateKey(f.t.Context(), api.KeyWireGuard, api.Rotation{})
 		f.must(err)
 		time.Sleep(30 * time.Second)
 		s, chain := image.store.State(), g.Store().Epochs().Chain.Encode()

@@ -50,7 +50,7 @@ func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 		f.must(offLater.stop()) // it knows the new gateway
 		old.Stop()
 		time.Sleep(5 * time.Second)
-		_, err := g.RemoveGateway(ctx, "a")
+		_, err := g.API().Trust.RemoveGateway(ctx, "a")
 		f.must(err)
 		stock.SetEndpoint(f.t, netip.AddrPortFrom(g.Addr, nodetest.DevicePort)) // it has roamed, but its file names the old gateway
 		f.Wait("the stock client is connected", time.Minute, func() bool { return stock.Ping(nodetest.Inner, time.Second) })
@@ -58,7 +58,7 @@ func TestStrandedAfterAllGatewaysWereReplaced(t *testing.T) {
 		want := func(device, alert string) {
 			f.t.Helper()
 			time.Sleep(15 * time.Second)
-			devices, _, err := g.SearchDevices(ctx, api.DeviceQuery{State: "stranded"})
+			devices, _, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{State: "stranded"})
 			f.must(err)
 			status, err := g.Status(ctx)
 			f.must(err)

@@ -63,7 +63,7 @@ func (w *world) keepsAnswering(d, gap time.Duration) {
 func (w *world) shown() api.Device {
 	w.t.Helper()
 	owner, _ := w.serving()
-	d, err := owner.ShowDevice(w.t.Context(), "laptop")
+	d, err := owner.API().Fleet.ShowDevice(w.t.Context(), "laptop")
 	w.must(err)
 	return d
 }

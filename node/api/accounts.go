@@ -72,7 +72,7 @@ var (
 	// link works at this gateway, for SetupTime. It replaces any previous login link.
 	CreateLoginLink = op[None, Link]("POST /v1/users/{ref}/login-link", socketOnly, "Create a link that logs a user in")
 	// ListLogins returns the valid logins, oldest first.
-	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins", beforeStart)
+	ListLogins  = list[None, Login]("GET /v1/logins", admins, "List active logins")
 	ShowLogin   = op[None, Login]("GET /v1/logins/{ref}", admins, "Show an active login")
 	RevokeLogin = op[None, None]("DELETE /v1/logins/{ref}", admins, "End a login")
 )
@@ -112,7 +112,7 @@ type Login struct {
 var (
 	CreateAPIToken = op[NewAPIToken, MintedAPIToken]("POST /v1/api-tokens", admins, "Create an API token")
 	// ListAPITokens returns all API tokens without their secrets, oldest first.
-	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens", beforeStart)
+	ListAPITokens = list[None, APIToken]("GET /v1/api-tokens", admins, "List API tokens")
 	ShowAPIToken  = op[None, APIToken]("GET /v1/api-tokens/{ref}", admins, "Show an API token, without its secret")
 	// RevokeAPIToken also ends the API tokens, invitations, enrol keys and join tokens that were created with the
 	// token.
@@ -252,7 +252,7 @@ var (
 	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations",
 		operators, "Create an invitation link for adding one device")
 	// ListInvitations returns the unused invitations, oldest first.
-	ListInvitations = list[None, Invitation]("GET /v1/invitations", operators, "List invitations", beforeStart)
+	ListInvitations = list[None, Invitation]("GET /v1/invitations", operators, "List invitations")
 	ShowInvitation  = op[None, Invitation]("GET /v1/invitations/{ref}", operators,
 		"Show an invitation, without its link")
 	RevokeInvitation = op[None, None]("DELETE /v1/invitations/{ref}", operators, "Revoke an invitation")

@@ -194,7 +194,7 @@ type Check struct {
 
 // Diagnostics returns one archive about all gateways, without secrets. It takes some seconds, and at most two minutes.
 var Diagnostics = op[DiagnosticsQuery, Archive]("GET /v1/diagnostics", admins,
-	"Get a diagnostics archive of all gateways, for a bug report", timeout(diagnosticsTimeout), beforeStart)
+	"Get a diagnostics archive of all gateways, for a bug report", timeout(diagnosticsTimeout))
 
 // DiagnosticsQuery selects what an [Archive] may reveal.
 type DiagnosticsQuery struct {

@@ -6,7 +6,7 @@ import (
 
 // Monitor streams each event that this gateway sees from now on, until the request ends or the gateway stops. If the
 // client is too slow, events are dropped and replaced by a single EventMissed event.
-var Monitor = stream[Event]("GET /v1/events", viewers, "Stream events", beforeStart)
+var Monitor = stream[Event]("GET /v1/events", viewers, "Stream events")
 
 // Kinds of an event.
 const (
@@ -201,10 +201,10 @@ type TrafficInterval struct {
 // These operations read the audit log.
 var (
 	// ListAudit returns records, oldest first.
-	ListAudit = list[AuditQuery, AuditRecord]("GET /v1/audit", viewers, "List audit records", untimed, beforeStart)
+	ListAudit = list[AuditQuery, AuditRecord]("GET /v1/audit", viewers, "List audit records", untimed)
 	// VerifyAudit checks the hash chains of all gateways as stored here.
 	VerifyAudit = op[None, AuditReport]("GET /v1/audit/verify", viewers, "Check the audit log's hash chains",
-		untimed, beforeStart)
+		untimed)
 )
 
 // AuditQuery selects records. Its zero value selects all.

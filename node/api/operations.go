@@ -4,8 +4,8 @@
 // client's call, the OpenAPI description and the web page's types are derived from that declaration. Package rpc
 // carries the operations as JSON over HTTP.
 //
-// To add an operation, declare it here, write its method in node/internal/service, and connect the two in
-// node/internal/service/routes.go.
+// To add an operation, declare it here, write its method in its subject's package below node/internal/service, and
+// connect the two in Routes of that package.
 package api
 
 import (
@@ -72,7 +72,6 @@ type Operation struct {
 	Timeout      time.Duration // how long a client waits; 0: without a limit
 	MaxBody      int64         // maximum size of the request body, in bytes
 	HTTPSOnly    bool          // not served on the control socket
-	BeforeStart  bool          // served while the gateway is not in its cluster yet
 	ForTOTPSetup bool          // served even if Caller.TOTPMissing is set
 	ReadOnly     bool          // a POST that changes nothing
 }
@@ -126,9 +125,6 @@ func paged(op *Operation) {
 
 // httpsOnly keeps the operation off the control socket.
 func httpsOnly(op *Operation) { op.HTTPSOnly = true }
-
-// beforeStart allows the operation while the gateway is not in its cluster yet.
-func beforeStart(op *Operation) { op.BeforeStart = true }
 
 // forTOTPSetup allows the operation even if [Caller.TOTPMissing] is set.
 func forTOTPSetup(op *Operation) { op.ForTOTPSetup = true }

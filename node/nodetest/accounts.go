@@ -19,7 +19,7 @@ import (
 // that text.
 func WantAuthenticated(t *testing.T, g *Gateway, secret, orSays string) {
 	t.Helper()
-	_, err := g.Authenticate(t.Context(), secret)
+	_, err := g.API().Accounts.Authenticate(t.Context(), secret)
 	if (orSays == "" && err != nil) || (orSays != "" && !Refused(err, orSays)) {
 		t.Errorf("%s: %v, want %q", g.Name, err, orSays)
 	}
@@ -34,7 +34,7 @@ func WithAnna(t *testing.T, test func(t *testing.T, w *World, a, b *Gateway, l a
 		b.Start()
 		w.WaitReady(15*time.Second, a, b)
 		anna := api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}
-		if _, err := a.AddUser(t.Context(), anna); err != nil {
+		if _, err := a.API().Accounts.AddUser(t.Context(), anna); err != nil {
 			t.Fatal(err)
 		}
 		test(t, w, a, b, AnnaAt(t, a))
@@ -44,7 +44,7 @@ func WithAnna(t *testing.T, test func(t *testing.T, w *World, a, b *Gateway, l a
 // AnnaAt logs the user anna in at g.
 func AnnaAt(t *testing.T, g *Gateway) api.NewLogin {
 	t.Helper()
-	l, err := g.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})
+	l, err := g.API().Accounts.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,7 +57,7 @@ func AddOwnDevice(t *testing.T, g *Gateway, l api.NewLogin, name string) (privat
 	key, err := ecdh.X25519().GenerateKey(rand.Reader)
 	NoError(t, err)
 	public := model.KeyString(model.Key(key.PublicKey().Bytes()))
-	e, err = g.AddOwnDevice(api.WithCaller(t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: public})
+	e, err = g.API().Fleet.AddOwnDevice(api.WithCaller(t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: public})
 	NoError(t, err)
 	return [32]byte(key.Bytes()), e
 }

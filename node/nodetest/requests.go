@@ -34,7 +34,7 @@ func Status(t *testing.T, g *Gateway) api.Status {
 // Set changes one setting of the cluster at g, and returns at once.
 func Set(t *testing.T, g *Gateway, name, value string) {
 	t.Helper()
-	if _, err := g.ChangeSettings(t.Context(), map[string]string{name: value}); err != nil {
+	if _, err := g.API().Settings.ChangeSettings(t.Context(), map[string]string{name: value}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -42,7 +42,7 @@ func Set(t *testing.T, g *Gateway, name, value string) {
 // ChangeSettings changes settings of the cluster at g, and waits until the change has been replicated.
 func ChangeSettings(t *testing.T, g *Gateway, values map[string]string) {
 	t.Helper()
-	if _, err := g.ChangeSettings(t.Context(), values); err != nil {
+	if _, err := g.API().Settings.ChangeSettings(t.Context(), values); err != nil {
 		t.Fatal(err)
 	}
 	time.Sleep(100 * time.Millisecond)
@@ -56,7 +56,7 @@ func (f *Fleet) SteerToAnyAddress() {
 // ChangeRules changes the rules at a gateway, and returns at once.
 func (f *Fleet) ChangeRules(at *Gateway, c api.RuleChange) api.RulesChanged {
 	f.T.Helper()
-	out, err := at.ChangeRules(f.T.Context(), c)
+	out, err := at.API().Rulebook.ChangeRules(f.T.Context(), c)
 	if err != nil {
 		f.T.Fatal(err)
 	}
@@ -66,7 +66,7 @@ func (f *Fleet) ChangeRules(at *Gateway, c api.RuleChange) api.RulesChanged {
 // ChangeGateway changes the entry of g at g, and waits until the change has taken effect.
 func (f *Fleet) ChangeGateway(g *Gateway, c api.GatewayChange) {
 	f.T.Helper()
-	if _, err := g.ChangeGateway(f.T.Context(), g.Name, c); err != nil {
+	if _, err := g.API().Gateways.ChangeGateway(f.T.Context(), g.Name, c); err != nil {
 		f.T.Fatal(err)
 	}
 	time.Sleep(500 * time.Millisecond)
@@ -75,7 +75,7 @@ func (f *Fleet) ChangeGateway(g *Gateway, c api.GatewayChange) {
 // Overview returns the overview of a gateway.
 func (f *Fleet) Overview(at *Gateway) api.Overview {
 	f.T.Helper()
-	o, err := at.Overview(f.T.Context())
+	o, err := at.API().Report.Overview(f.T.Context())
 	if err != nil {
 		f.T.Fatal(err)
 	}
@@ -85,7 +85,7 @@ func (f *Fleet) Overview(at *Gateway) api.Overview {
 // History returns the history of a device or gateway, or of the cluster if of is empty. A warning ends the test.
 func (f *Fleet) History(at *Gateway, of string) api.History {
 	f.T.Helper()
-	h, err := at.History(context.Background(), api.HistoryQuery{Of: of})
+	h, err := at.API().Activity.History(context.Background(), api.HistoryQuery{Of: of})
 	if err != nil || h.Warning != "" {
 		f.T.Fatalf("history of %q at %s: %v %s", of, at.Name, err, h.Warning)
 	}
@@ -95,7 +95,7 @@ func (f *Fleet) History(at *Gateway, of string) api.History {
 // Shown returns what a gateway says about a connected device.
 func (f *Fleet) Shown(at *Gateway, d *Device) api.Device {
 	f.T.Helper()
-	shown, err := at.ShowDevice(f.T.Context(), d.Name)
+	shown, err := at.API().Fleet.ShowDevice(f.T.Context(), d.Name)
 	if err != nil || shown.Reach == nil {
 		f.T.Fatalf("%s at %s: %+v, %v", d.Name, at.Name, shown, err)
 	}
@@ -105,7 +105,7 @@ func (f *Fleet) Shown(at *Gateway, d *Device) api.Device {
 // Search returns the names that a query finds, separated by spaces.
 func (f *Fleet) Search(at *Gateway, q api.DeviceQuery) string {
 	f.T.Helper()
-	page, total, err := at.SearchDevices(f.T.Context(), q)
+	page, total, err := at.API().Fleet.SearchDevices(f.T.Context(), q)
 	if err != nil || (q.Limit == 0 && total != len(page)) {
 		f.T.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
 	}
@@ -177,7 +177,7 @@ func WaitWarning(t *testing.T, limit time.Duration, n int, gateways []*Gateway, 
 // Checked returns the check of a name at a gateway; the zero Check if there is none.
 func Checked(t *testing.T, g *Gateway, name string) api.Check {
 	t.Helper()
-	all, err := g.Doctor(context.Background())
+	all, err := g.API().Report.Doctor(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -194,7 +194,7 @@ func Metric(t *testing.T, q api.MetricsQuery, prefix string, gateways ...*Gatewa
 	t.Helper()
 	for _, g := range gateways {
 		var text strings.Builder
-		if err := g.Metrics(t.Context(), q, &text); err != nil {
+		if err := g.API().Report.Metrics(t.Context(), q, &text); err != nil {
 			t.Fatal(err)
 		}
 		for line := range strings.Lines(text.String()) {
@@ -210,7 +210,7 @@ func Metric(t *testing.T, q api.MetricsQuery, prefix string, gateways ...*Gatewa
 // NamesAt returns the names of the devices that a gateway knows.
 func NamesAt(t *testing.T, g *Gateway) string {
 	t.Helper()
-	cfg, err := g.ExportConfig(t.Context(), api.ConfigQuery{AllDevices: true})
+	cfg, err := g.API().ConfigFile.ExportConfig(t.Context(), api.ConfigQuery{AllDevices: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -224,7 +224,7 @@ func NamesAt(t *testing.T, g *Gateway) string {
 // ClusterKey returns the current cluster key of g.
 func ClusterKey(t *testing.T, g *Gateway) membership.ClusterKey {
 	t.Helper()
-	k, err := g.ClusterKey(context.Background())
+	k, err := g.API().Trust.ClusterKey(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -238,7 +238,7 @@ func ClusterKey(t *testing.T, g *Gateway) membership.ClusterKey {
 // Listed returns the entry for a name in a gateway's list of gateways.
 func Listed(t *testing.T, at *Gateway, name string) api.Gateway {
 	t.Helper()
-	all, err := at.ListGateways(context.Background())
+	all, err := at.API().Gateways.ListGateways(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}

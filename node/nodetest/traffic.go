@@ -59,7 +59,7 @@ func DatagramTo(d *Device, from netip.Addr) []byte {
 func AllowLAN(t *testing.T, at *Gateway) {
 	t.Helper()
 	change := api.RuleChange{Add: []api.NewRule{{From: LANAddr.String(), To: "devices"}}}
-	if _, err := at.ChangeRules(t.Context(), change); err != nil {
+	if _, err := at.API().Rulebook.ChangeRules(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
 	time.Sleep(300 * time.Millisecond)

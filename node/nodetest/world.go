@@ -94,16 +94,15 @@ func (w *World) Dialer(from netip.Addr) func(ctx context.Context, network, addre
 
 // Gateway is one gateway and its data directory, which outlives its processes.
 type Gateway struct {
-	*service.Service            // of the last start
-	Node             *node.Node // of the last start
-	Addr             netip.Addr
-	Name             string
-	w                *World
-	dir              string
-	skew             atomic.Int64 // a time.Duration
-	cancel           context.CancelFunc
-	done             chan struct{}
-	err              error // of Run, valid when done is closed
+	Node   *node.Node // of the last start
+	Addr   netip.Addr
+	Name   string
+	w      *World
+	dir    string
+	skew   atomic.Int64 // a time.Duration
+	cancel context.CancelFunc
+	done   chan struct{}
+	err    error // of Run, valid when done is closed
 }
 
 // Gateway returns gateway number i, from 1, not started.
@@ -113,6 +112,31 @@ func (w *World) Gateway(i int, name string) *Gateway {
 
 // Dir returns its data directory.
 func (g *Gateway) Dir() string { return g.dir }
+
+// API returns the operations of the gateway's last start. It waits until the gateway has started, and fails the test if
+// that takes an hour.
+func (g *Gateway) API() *service.API {
+	g.w.tb.Helper()
+	for end := time.Now().Add(time.Hour); ; time.Sleep(10 * time.Millisecond) {
+		a, err := g.Node.API()
+		if err == nil {
+			return a
+		}
+		if time.Now().After(end) {
+			g.w.tb.Fatalf("%s has not started: %v", g.Name, err)
+		}
+	}
+}
+
+// Status returns the gateway's status. Unlike API it does not wait, but returns the reason why the gateway has not
+// started yet.
+func (g *Gateway) Status(ctx context.Context) (api.Status, error) {
+	a, err := g.Node.API()
+	if err != nil {
+		return api.Status{}, err
+	}
+	return a.Report.Status(ctx)
+}
 
 // Store returns the store of the gateway's last start.
 func (g *Gateway) Store() *cluster.Store { return g.Node.Components().Store }
@@ -162,7 +186,9 @@ func (g *Gateway) TryStart(change ...func(*node.Config)) error {
 		return err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	g.Service, g.Node, g.cancel, g.done = n.Service(), n, cancel, make(chan struct{})
+	g.Node = n
+	g.cancel = cancel
+	g.done = make(chan struct{})
 	go func() {
 		defer close(g.done)
 		g.err = errors.Join(n.Run(ctx), n.Close())
@@ -334,7 +360,7 @@ func (w *World) Enrol(at *Gateway, name string) (private [32]byte, e api.FileCon
 func (w *World) EnrolWith(at *Gateway, name string, o api.FileOptions) (private [32]byte, e api.FileContents) {
 	w.tb.Helper()
 	private, public := vpntest.NewKey()
-	e, err := at.AddDevice(context.Background(), api.NewDevice{
+	e, err := at.API().Fleet.AddDevice(context.Background(), api.NewDevice{
 		Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:]), File: o,
 	})
 	if err != nil {

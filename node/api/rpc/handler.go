@@ -13,6 +13,7 @@ import (
 	"net"
 	"net/http"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
 
@@ -36,12 +37,6 @@ type Service interface {
 	Routes(*Router)
 }
 
-// Starter is implemented by a [Service] that receives requests before it has finished starting.
-type Starter interface {
-	// Started returns nil once the Service can handle all operations, and otherwise the error to respond with.
-	Started() error
-}
-
 // Handler serves s as JSON over HTTP under /v1/. It is meant for the control socket, and performs no authorization. If
 // s is also an [AnswerCache], a repeated change gets the cached response and is not executed again. A change is not
 // started if the client has stopped waiting for it.
@@ -57,21 +52,17 @@ type Router struct {
 	log     *slog.Logger
 	guard   func(*api.Operation, http.Handler) http.Handler // authorization middleware; nil on the control socket
 	mux     http.ServeMux
+	added   []*api.Operation
 }
 
 // add registers serve as the handler of op. serve may return an error only if it has written nothing.
 func (m *Router) add(op *api.Operation, serve func(http.ResponseWriter, *http.Request) error) {
+	m.added = append(m.added, op)
 	if op.HTTPSOnly && m.guard == nil {
 		return
 	}
 	var h http.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var err error
-		if s, ok := m.service.(Starter); ok && !op.BeforeStart {
-			err = s.Started()
-		}
-		if err == nil {
-			err = serve(w, r)
-		}
+		err := serve(w, r)
 		if err == nil {
 			return
 		}
@@ -433,6 +424,15 @@ func (c *Client) unanswered(ctx context.Context, method string) error {
 // Serve registers f as the handler of an operation. f gets the path's {ref}, or "" if the path has none.
 func Serve[In, Out any](mux *Router, o api.Op[In, Out], f func(ctx context.Context, ref string, in In) (Out, error)) {
 	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
+}
+
+// RefuseOthers answers each operation that has no handler yet with the error that reason returns, which must not be nil.
+func RefuseOthers(mux *Router, reason func() error) {
+	for _, op := range api.All {
+		if !slices.Contains(mux.added, op) {
+			mux.add(op, func(http.ResponseWriter, *http.Request) error { return reason() })
+		}
+	}
 }
 
 // untypedHandler implements an operation. The parameter in points to the input.

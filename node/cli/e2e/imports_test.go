@@ -6,6 +6,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -15,231 +16,67 @@ import (
 	"gatemesh/node/cli"
 )
 
-// mayImport is the picture in ARCHITECTURE.md: which of our packages each of
-// our packages may know. "+" before a name: in its tests only.
-var mayImport = map[string][]string{
-	".": {"node/cli"},
-	"node/cli/e2e": {
-		"+cluster/disk", "+node/api", "+node/api/agefile", "+node/api/rpc", "+node/cli",
-		"+node/internal/access",
+// layers is the picture in ARCHITECTURE.md, from the top. A package belongs to the longest folder here that contains it.
+// It may import the packages of that folder, and of all lower layers. The folders of one layer do not know each other.
+var layers = [][]string{
+	{".", "node/lab", "node/tests", "node/agenttest"},
+	{"node/cli", "node/nodetest"},
+	{"node", "bench"},
+	{"node/internal/service"},
+	subjects("bundle"),
+	subjects("report"),
+	subjects("configfile", "backup", "serverimport", "trace", "activity"),
+	subjects("accounts"),
+	subjects("fleet", "enrolment", "trust"),
+	subjects("gateways"),
+	subjects("settings"),
+	subjects("files"),
+	subjects("rulebook", "conflicts", "alerts"),
+	subjects("audit", "events"),
+	subjects("members", "request", "cache"),
+	{"node/internal/admin", "node/internal/devicefile"},
+	{"node/internal/monitor"},
+	{
+		"node/internal/session", "node/internal/network", "node/internal/rules", "node/internal/membership",
+		"node/internal/expiry",
 	},
-	"node/cli": {
-		"bench", "node", "node/api", "node/api/agefile", "node/api/rpc", "node/api/wgquick", "node/cli/importer",
-		"node/cli/installer", "node/internal/clientkind", "node/internal/membership",
-		"node/internal/membership/datadir", "node/internal/monitor/health", "node/internal/problem",
-		"packaging", "vpn/agent/command",
-	},
-	"node": {
-		"cluster", "cluster/disk", "cluster/model", "mesh", "mesh/discovery", "node/api", "node/api/rpc",
-		"node/internal/access", "node/internal/admin", "node/internal/admin/certificate", "node/internal/expiry",
-		"node/internal/membership", "node/internal/membership/datadir", "node/internal/membership/replication",
-		"node/internal/monitor/alert", "node/internal/monitor/alert/notify", "node/internal/monitor/devices",
-		"node/internal/monitor/diagnostics", "node/internal/monitor/doctor", "node/internal/monitor/flowlog",
-		"node/internal/monitor/health", "node/internal/monitor/history", "node/internal/monitor/verdict",
-		"node/internal/network", "node/internal/network/dns", "node/internal/network/natsync",
-		"node/internal/network/outbound", "node/internal/network/probe", "node/internal/peers",
-		"node/internal/problem", "node/internal/rules", "node/internal/service", "node/internal/session",
-		"node/internal/session/core", "node/internal/session/deviceport", "node/internal/session/follow",
-		"node/internal/vip", "vpn", "vpn/agent/control", "vpn/conntrack", "vpn/filter", "vpn/kernel", "vpn/netstack",
-		"vpn/offload", "vpn/tun",
-	},
-	"node/internal/service": {
-		"cluster", "cluster/model", "cluster/placement", "mesh", "node/api", "node/api/agefile", "node/api/rpc",
-		"node/api/wgquick", "node/internal/access", "node/internal/clientkind", "node/internal/devicefile",
-		"node/internal/directory", "node/internal/expiry", "node/internal/membership",
-		"node/internal/membership/datadir", "node/internal/membership/replication", "node/internal/monitor/alert",
-		"node/internal/monitor/devices", "node/internal/monitor/diagnostics", "node/internal/monitor/flowlog",
-		"node/internal/monitor/history", "node/internal/monitor/metrics", "node/internal/monitor/verdict",
-		"node/internal/network/dns", "node/internal/network/outbound", "node/internal/network/probe",
-		"node/internal/peers", "node/internal/problem", "node/internal/rules", "node/internal/session",
-		"node/internal/session/core", "node/internal/session/deviceport", "node/internal/vip", "vpn",
-		"vpn/agent/control", "vpn/filter", "vpn/kernel", "+mesh/meshtest", "+vpn/packet", "+vpn/vpntest",
-		"+cluster/crdt", "+cluster/disk", "+node/internal/monitor/alert/notify",
-	},
-	"node/internal/session": {
-		"cluster", "cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/peers",
-		"node/internal/session/core", "node/internal/vip", "vpn", "+vpn/vpntest",
-	},
-	"node/internal/network": {
-		"cluster", "cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/network/natsync",
-		"node/internal/network/probe", "node/internal/peers", "node/internal/problem", "vpn", "vpn/conntrack",
-		"vpn/kernel",
-	},
-	"node/internal/network/dns": {
-		"cluster", "cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/problem", "vpn",
-		"vpn/kernel", "vpn/netstack",
-	},
-	"node/internal/session/follow":     {"cluster", "cluster/model", "vpn", "vpn/agent/control"},
-	"node/internal/session/deviceport": {"vpn/agent/control", "vpn/wsconn", "+mesh/meshtest"},
-	"node/internal/monitor/history": {
-		"cluster/model", "mesh", "node/api", "node/internal/peers", "node/internal/problem", "vpn",
-	},
-	"node/internal/monitor/flowlog":        {"node/internal/problem", "node/api", "vpn", "vpn/conntrack", "vpn/filter", "+vpn/vpntest"},
-	"node/internal/membership/replication": {"node/api", "node/internal/peers", "cluster/disk", "cluster", "mesh"},
-	"node/internal/membership/datadir":     {},
-	"node/internal/monitor/metrics": {
-		"node/api", "node/internal/monitor/devices", "node/internal/monitor/health", "node/internal/network/dns",
-		"node/internal/problem", "node/internal/session", "vpn",
-	},
-	"node/internal/vip": {},
-	"node/internal/access": {
-		"cluster", "cluster/model", "node/api", "node/internal/directory", "node/internal/network/outbound",
-		"node/internal/problem",
-	},
-	"node/api": {},
-	"node/internal/admin": {
-		"docs", "node/api", "node/api/rpc", "+node/internal/directory/directorytest", "+node/lab/labtest",
-		"+vpn/vpntest",
-	},
-	"node/internal/admin/apidoc": {"node/api", "node/api/rpc"},
-	"node/internal/admin/web": {
-		"node/api", "node/internal/admin/apidoc", "node/internal/clientkind", "+cluster/model",
-	},
-	"node/internal/admin/certificate": {
-		"cluster", "cluster/model", "node/api", "node/internal/network/outbound", "node/internal/problem",
-	},
-	"node/cli/importer":                 {"node/api", "node/cli/importer/sqlite"},
-	"node/cli/importer/sqlite":          {},
-	"node/internal/monitor/health":      {},
-	"node/internal/monitor/diagnostics": {"node/api", "mesh"},
-
-	"node/internal/monitor/alert": {"node/internal/problem", "node/internal/monitor/alert/notify", "node/api", "cluster", "mesh"},
-	"node/internal/problem":       {"node/api", "node/internal/peers", "mesh"},
-	"node/internal/monitor/verdict": {
-		"cluster/model", "cluster/placement", "node/api", "node/internal/clientkind",
-		"node/internal/monitor/devices", "node/internal/network/dns", "node/internal/peers", "node/internal/problem",
-		"node/internal/session", "node/internal/session/core", "node/internal/vip", "vpn",
-	},
-	"node/internal/monitor/doctor": {
-		"cluster", "cluster/model", "mesh", "mesh/discovery", "node/api", "node/internal/expiry",
-		"node/internal/membership", "node/internal/membership/datadir", "node/internal/membership/replication",
-		"node/internal/monitor/devices", "node/internal/monitor/verdict", "node/internal/network/probe",
-		"node/internal/peers", "node/internal/problem", "node/internal/session", "node/internal/vip", "vpn",
-		"vpn/filter", "vpn/kernel", "vpn/netstack", "vpn/tun",
-	},
-	"node/internal/monitor/alert/notify": {"node/api", "node/internal/network/outbound"},
-	"node/internal/network/outbound":     {"vpn/filter"},
-
-	"node/cli/installer": {"node/internal/membership/datadir", "packaging"},
-	"docs":               {},
-	"packaging":          {"+node/lab/labtest", "+node/api"},
-
-	"vpn/agent/host":  {"vpn/host", "vpn/host/nft"},
-	"vpn/agent/proxy": {"vpn/agent/host", "vpn/packet", "vpn/stacklink"},
-
-	"node/internal/session/core": {
-		"cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/clientkind", "node/internal/peers",
-		"node/internal/vip", "vpn",
-	},
-	"node/internal/expiry": {"cluster", "cluster/model", "node/api"},
-
-	"node/internal/peers": {
-		"cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/vip", "vpn",
-	},
-
-	"node/internal/directory":               {"node/api", "node/internal/network/outbound", "+node/internal/directory/directorytest"},
-	"node/internal/directory/directorytest": {"node/api"},
-
-	"node/internal/membership": {
-		"cluster", "cluster/model", "mesh", "mesh/discovery", "node/api", "node/internal/access",
-		"node/internal/membership/datadir", "node/internal/peers", "node/internal/problem", "vpn/filter",
-	},
-	"node/nodetest": {
-		"cluster", "cluster/model", "cluster/placement", "mesh/meshtest", "node", "node/api", "node/api/agefile",
-		"node/internal/access", "node/internal/membership", "node/internal/membership/datadir",
-		"node/internal/service", "node/internal/vip", "vpn/agent/control", "vpn/filter", "vpn/vpntest",
-	},
-	"node/api/agefile":         {},
-	"node/api/wgquick":         {"node/api", "node/internal/clientkind"},
-	"node/internal/clientkind": {},
-	"node/lab": {
-		"+cluster", "+cluster/disk", "+cluster/model", "+node/api", "+node/api/rpc", "+node/internal/clientkind",
-		"+node/internal/membership", "+node/lab/labtest", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host",
-		"+vpn/vpntest",
-	},
-	"node/lab/labtest":       {},
-	"node/lab/labtest/phone": {},
-	"cluster":                {"cluster/crdt", "cluster/disk", "cluster/model"},
-	"cluster/crdt":           {"cluster/disk"},
-	"cluster/disk":           {},
-	"cluster/placement":      {"cluster/model"},
-	"mesh":                   {"+mesh/meshtest"},
-	"mesh/discovery":         {"mesh", "+mesh/meshtest"},
-	"mesh/meshtest":          {"mesh", "mesh/discovery"},
-	"vpn":                    {"vpn/filter", "vpn/packet", "vpn/poll", "vpn/tun", "vpn/udp", "+vpn/netstack", "+vpn/vpntest"},
-	"vpn/conntrack":          {},
-	"vpn/tun":                {"vpn/packet", "vpn/poll", "+vpn/packet/packettest"},
-	"vpn/tun/tuntest":        {"vpn", "vpn/vpntest"},
-	"vpn/packet":             {"+vpn/packet/packettest", "+vpn/vpntest"},
-	"vpn/packet/packettest":  {},
-	"vpn/netstack":           {"vpn/packet", "vpn/poll", "vpn/stacklink", "vpn/tun", "+vpn/packet/packettest", "+vpn/tun/tuntest", "+vpn/vpntest"},
-	"vpn/stacklink":          {"vpn/packet", "+vpn/packet/packettest"},
-	"vpn/kernel":             {"vpn/conntrack", "vpn/host", "vpn/host/nft", "vpn/tun", "+vpn/agent/host", "+vpn/tun/tuntest"},
-	"vpn/offload":            {"vpn", "vpn/conntrack", "vpn/packet", "vpn/poll", "vpn/tun", "vpn/udp"},
-	"vpn/host":               {"vpn/host/nft"},
-	"vpn/host/nft":           {"vpn/conntrack"},
-	"vpn/filter":             {"+vpn/packet", "+vpn/vpntest"},
-	"vpn/udp":                {"vpn/poll"},
-	"vpn/poll":               {},
-	"vpn/wsconn":             {},
-	"vpn/client":             {"+vpn/vpntest"},
-	"vpn/vpntest":            {"vpn/client"},
-	"bench": {
-		"node/api", "node/api/rpc", "vpn/client", "+mesh/meshtest", "+node", "+vpn", "+vpn/vpntest",
-	},
-
-	"node/tests/admin": {
-		"+cluster", "+cluster/model", "+mesh/meshtest", "+node", "+node/api", "+node/api/agefile", "+node/api/rpc",
-		"+node/internal/directory/directorytest", "+node/internal/membership", "+node/internal/membership/datadir",
-		"+node/internal/monitor/alert/notify", "+node/internal/problem", "+node/nodetest", "+vpn/agent/control",
-		"+vpn/vpntest",
-	},
-	"node/tests/failover": {
-		"+cluster/model", "+cluster/placement", "+mesh", "+mesh/meshtest", "+node", "+node/api",
-		"+node/internal/membership", "+node/internal/problem", "+node/nodetest", "+vpn/vpntest",
-	},
-	"node/tests/members": {
-		"+cluster", "+cluster/model", "+mesh", "+node", "+node/api", "+node/api/rpc", "+node/internal/membership",
-		"+node/internal/membership/datadir", "+node/internal/monitor/health", "+node/internal/problem", "+node/nodetest",
-		"+vpn/filter", "+vpn/vpntest",
-	},
-	"node/tests/traffic": {
-		"+cluster", "+cluster/model", "+mesh", "+mesh/meshtest", "+node", "+node/api", "+node/internal/clientkind",
-		"+node/internal/problem", "+node/nodetest", "+vpn/agent/control", "+vpn/conntrack", "+vpn/vpntest",
-	},
-	"node/agenttest": {"+vpn/agent/identity", "+vpn/client", "+node", "+node/nodetest", "+node/api", "+node/api/wgquick", "+vpn/agent", "+vpn/agent/control", "+vpn/agent/host", "+vpn/vpntest"},
-
-	"vpn/agent/control":  {},
-	"vpn/agent/identity": {"vpn/agent/control"},
-	"vpn/agent": {
-		"vpn/agent/control", "vpn/agent/host", "vpn/agent/identity", "vpn/udp", "vpn/wsconn",
-		"+vpn/vpntest",
-	},
-	"vpn/agent/command":          {"vpn/agent", "vpn/agent/control", "vpn/agent/host", "vpn/agent/identity", "vpn/agent/proxy"},
-	"vpn/agent/gatemesh-connect": {"vpn/agent/command", "+vpn/agent/control"},
-	"node/api/rpc":               {"node/api"},
-	"node/internal/monitor/devices": {
-		"cluster", "cluster/model", "cluster/placement", "mesh", "node/api", "node/internal/peers",
-		"node/internal/session", "node/internal/session/core", "vpn",
-	},
-	"node/internal/rules": {
-		"cluster", "cluster/model", "node/api", "node/internal/directory", "vpn/filter",
-	},
-	"node/internal/network/probe": {
-		"cluster", "cluster/model", "mesh", "node/api", "node/internal/peers", "node/internal/problem", "vpn",
-		"vpn/kernel", "vpn/packet",
-	},
-	"node/internal/network/natsync": {"mesh", "node/api", "node/internal/problem", "vpn/conntrack"},
-	"node/internal/devicefile": {
-		"cluster/model", "cluster/placement", "node/api", "node/api/wgquick", "node/internal/clientkind",
-		"node/internal/membership", "node/internal/monitor/verdict",
-	},
-	"cluster/model": {},
+	{"node/internal/access"},
+	{"node/internal/directory", "node/internal/problem"},
+	{"node/internal/peers", "node/internal/network/outbound"},
+	{"node/api", "node/internal/vip"},
+	{"node/internal/clientkind", "docs", "packaging"},
+	{"cluster", "mesh", "vpn"},
+	{"internal"},
 }
 
-// layers says which top-level folders the packages of a folder may import besides their own, also in tests. No arrow of mayImport
-// can override this rule.
-var layers = map[string][]string{"internal": {}, "cluster": {"internal"}, "mesh": {"internal"}, "vpn": {"internal"}}
+func subjects(names ...string) (folders []string) {
+	for _, name := range names {
+		folders = append(folders, "node/internal/service/"+name)
+	}
+	return folders
+}
+
+// layeredTests are the folders whose tests must keep to the layers, too.
+var layeredTests = []string{"cluster", "mesh", "vpn", "internal"}
+
+// forbidden lists the imports that the layers would allow, but that only tests may have. A name that ends with "/..."
+// includes the packages below it.
+var forbidden = []struct {
+	from   string
+	to     []string
+	reason string
+}{
+	{"node/cli/...", []string{"node/internal/service/...", "cluster/...", "mesh/...", "vpn"}, "commands use the API"},
+	{"node/api/...", []string{"cluster/...", "mesh/...", "vpn/..."}, "clients of the API need no gateway"},
+	{"bench", []string{"node/internal/...", "cluster/...", "mesh/...", "vpn"}, "a benchmark works from outside"},
+	{"node/internal/session/core", []string{"cluster", "node/internal/session"}, "the core does no I/O"},
+	{"cluster/model", []string{"cluster/..."}, "the types need no store"},
+	{"cluster/placement", []string{"cluster", "cluster/crdt", "cluster/disk"}, "placement needs no store"},
+	{"cluster/crdt", []string{"cluster", "cluster/model"}, "the CRDT knows no kind by name"},
+	{"cluster/disk", []string{"cluster/..."}, "the database knows no CRDT"},
+	{"vpn/client", []string{"vpn/..."}, "the benchmarks' client shares no code with the engine"},
+	{"vpn/agent/...", []string{"vpn", "vpn/kernel", "vpn/netstack"}, "our client runs on wireguard-go"},
+}
 
 // sourceFile is a Go file of this module.
 type sourceFile struct {
@@ -283,47 +120,86 @@ func sourceFiles(t *testing.T) (files []sourceFile) {
 	return files
 }
 
-func topFolder(pkg string) string {
-	folder, _, _ := strings.Cut(pkg, "/")
-	return folder
+// folderOf returns the folder in layers that a package belongs to, and the index of its layer. A new folder at the top or
+// in node/internal belongs to none, and gets "".
+func folderOf(pkg string) (folder string, layer int) {
+	for dir := pkg; dir != "node/internal"; dir = path.Dir(dir) {
+		layer := slices.IndexFunc(layers, func(folders []string) bool { return slices.Contains(folders, dir) })
+		ownFolder := dir == "." || dir == "node" || dir == "node/internal/service" // has no packages but itself
+		if layer >= 0 && ownFolder && dir != pkg {
+			break
+		}
+		if layer >= 0 {
+			return dir, layer
+		}
+	}
+	return "", 0
 }
 
-// TestImports fails for an import that crosses the layers or is not an arrow of the picture, and for a package or an arrow that
-// exists only in the code or only in the picture. Packages of the top-level folder internal need no arrows.
+func matchesPackage(pattern, pkg string) bool {
+	folder, below := strings.CutSuffix(pattern, "/...")
+	return pkg == folder || (below && strings.HasPrefix(pkg, folder+"/"))
+}
+
+// importFault returns why a package or its test must not import another package, or "" if it may.
+func importFault(from, to string, inTest bool) string {
+	folder, layer := folderOf(from)
+	if inTest && !slices.Contains(layeredTests, folder) {
+		return ""
+	}
+	if other, otherLayer := folderOf(to); other != folder && otherLayer <= layer {
+		return other + " is not below " + folder
+	}
+	for _, rule := range forbidden {
+		matches := func(pattern string) bool { return matchesPackage(pattern, to) }
+		if !inTest && matchesPackage(rule.from, from) && slices.ContainsFunc(rule.to, matches) {
+			return rule.reason
+		}
+	}
+	return ""
+}
+
+// TestImports fails for an import that does not point downwards or is forbidden, and for a folder that exists only in the
+// code or only in the layers.
 func TestImports(t *testing.T) {
-	used := map[string]map[string]bool{} // by package, then by arrow
+	unused := slices.Concat(layers...)
 	for _, f := range sourceFiles(t) {
-		allowed, known := mayImport[f.pkg]
-		if !known && topFolder(f.pkg) != "internal" {
-			t.Errorf("%s: package %s is not in the picture", f.path, f.pkg)
+		folder, _ := folderOf(f.pkg)
+		if folder == "" {
+			t.Errorf("%s: package %s is in no layer", f.path, f.pkg)
 			continue
 		}
-		if used[f.pkg] == nil {
-			used[f.pkg] = map[string]bool{}
-		}
-		below, layered := layers[topFolder(f.pkg)]
+		unused = slices.DeleteFunc(unused, func(name string) bool { return name == folder })
 		for _, name := range f.imports {
-			arrow := name
-			if strings.HasSuffix(f.path, "_test.go") {
-				arrow = "+" + name
-			}
-			used[f.pkg][arrow] = true
-			switch folder := topFolder(name); {
-			case layered && folder != topFolder(f.pkg) && !slices.Contains(below, folder):
-				t.Errorf("%s imports %s: nothing in %s may import anything in %s", f.path, name, topFolder(f.pkg), folder)
-			case folder != "internal" && !slices.Contains(allowed, name) && !slices.Contains(allowed, arrow):
-				t.Errorf("%s imports %s: not an arrow of the picture", f.path, name)
+			if why := importFault(f.pkg, name, strings.HasSuffix(f.path, "_test.go")); why != "" {
+				t.Errorf("%s imports %s: %s", f.path, name, why)
 			}
 		}
 	}
-	for pkg, arrows := range mayImport {
-		if used[pkg] == nil {
-			t.Errorf("package %s of the picture does not exist", pkg)
-		}
-		for _, arrow := range arrows {
-			if !used[pkg][arrow] {
-				t.Errorf("nothing uses the arrow from %s to %q", pkg, arrow)
-			}
+	if len(unused) > 0 {
+		t.Errorf("these folders of the layers have no package: %v", unused)
+	}
+}
+
+func TestImportFault(t *testing.T) {
+	for _, c := range []struct {
+		from, to string
+		inTest   bool
+		allowed  bool
+	}{
+		{"node/internal/monitor/doctor", "node/internal/membership/datadir", false, true},
+		{"node/internal/membership", "node/internal/monitor/doctor", false, false},
+		{"node/internal/membership", "node/internal/monitor/doctor", true, true},
+		{"node/internal/directory", "node/internal/network/dns", false, false},
+		{"node/internal/service/files", "node/internal/service/fleet", false, false},
+		{"node/internal/service/fleet", "node/internal/service", false, false},
+		{"mesh", "vpn/packet", true, false},
+		{"node/cli/importer", "cluster/model", false, false},
+		{"node/cli/e2e", "cluster/disk", true, true},
+	} {
+		why := importFault(c.from, c.to, c.inTest)
+		if (why == "") != c.allowed {
+			t.Errorf("%+v: %q", c, why)
 		}
 	}
 }

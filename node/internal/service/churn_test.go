@@ -103,7 +103,7 @@ func newChurn(t *testing.T) *churn {
 		Spare:  func() int64 { return 1e9 },
 	})
 	t.Cleanup(func() { noError(t, c.history.Close()) })
-	c.history.Attach(&busyEngine{store: c.store, now: now}, w.Running.Mesh)
+	c.history.Attach(&busyEngine{store: c.store, now: now}, w.Mesh)
 	c.alerts = alert.New(alert.Config{
 		Self: w.Self, Store: c.store, File: c.alertsFile, Now: now, EarliestNow: c.store.EarliestNow, Log: log,
 		Silenced: w.Membership.Silenced, PresumedDead: w.Membership.PresumedDead,
@@ -113,9 +113,9 @@ func newChurn(t *testing.T) *churn {
 	})
 	receiver := api.NewReceiver{Name: "hook", Kind: api.ToWebhook, URL: "https://alerts.test"}
 	noError(t, c.alerts.AddReceiver(t.Context(), receiver))
-	must(c.ApplyConfig(t.Context(), document(t, `"merge":true,"settings":{"audit-days":"7"}`)))
+	must(c.ConfigFile.ApplyConfig(t.Context(), document(t, `"merge":true,"settings":{"audit-days":"7"}`)))
 	replicas := replication.New(replication.Config{
-		Self: w.Self, Store: c.store, Mesh: w.Running.Mesh, Horizon: cluster.DefaultMaxAbsence,
+		Self: w.Self, Store: c.store, Mesh: w.Mesh, Horizon: cluster.DefaultMaxAbsence,
 		Peers: w.Peers, StandingChanged: func(replication.Standing) {}, Log: w.Log,
 	})
 	w.run(c.history.Run, c.alerts.Run, replicas.Run, c.followWallClock)
@@ -145,14 +145,14 @@ var churnEndpoint = netip.MustParseAddrPort("203.0.113.1:7")
 func (c *churn) replaceDevices(day int) {
 	t, now := c.t, c.parts.Now()
 	for _, d := range c.store.Devices() {
-		noError(t, c.RemoveDevice(c.request(), d.Name))
+		noError(t, c.Fleet.RemoveDevice(c.request(), d.Name))
 	}
 	contacts := map[model.Key]model.Contact{}
 	for i := range devicesPerDay {
 		name, key := fmt.Sprintf("device-%03d-%02d", day, i), newPublicKey()
 		details := api.Details{Tags: []string{fmt.Sprintf("day-%03d", day)}}
-		must(c.AddDevice(c.request(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: details}))
-		must(c.RekeyDevice(c.request(), name, api.NewKey{PublicKey: key}))
+		must(c.Fleet.AddDevice(c.request(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: details}))
+		must(c.Fleet.RekeyDevice(c.request(), name, api.NewKey{PublicKey: key}))
 		contacts[must(model.ParseKey(key))] = model.Contact{
 			Received: model.Received{Timestamp: [12]byte{1}},
 			Route:    model.LastRoute{Endpoint: churnEndpoint, Entry: c.parts.Self, Handshake: now},

@@ -37,7 +37,7 @@ func document(t *testing.T, format string, args ...any) (a api.ConfigApply) {
 // anything.
 func applyTwice(ctx context.Context, t *testing.T, s *testService, a api.ConfigApply, want string) {
 	t.Helper()
-	out, err := s.ApplyConfig(ctx, a)
+	out, err := s.ConfigFile.ApplyConfig(ctx, a)
 	noError(t, err)
 	var got []string
 	for _, c := range out.Changes {
@@ -47,7 +47,7 @@ func applyTwice(ctx context.Context, t *testing.T, s *testService, a api.ConfigA
 		t.Errorf("changes:\n%s\nwant:\n%s", got, want)
 	}
 	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
-	for i, again := range []api.ConfigApply{a, {Config: must(s.Config(ctx, false))}, {Config: must(s.Config(ctx, true))}} {
+	for i, again := range []api.ConfigApply{a, {Config: must(s.ConfigFile.Config(ctx, false))}, {Config: must(s.ConfigFile.Config(ctx, true))}} {
 		// an apply stores the defaults of a new cluster
 		if again.Config.Rules != nil && s.store.DefaultsAfterImport().Unset() {
 			again.Config.Rules.Defaults = api.RuleDefaults{}
@@ -58,7 +58,7 @@ func applyTwice(ctx context.Context, t *testing.T, s *testService, a api.ConfigA
 			}
 		}
 		before := s.store.Digest()
-		if out, err := s.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, s.store.Digest()) {
+		if out, err := s.ConfigFile.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, s.store.Digest()) {
 			t.Errorf("repetition %d of %q: %v, %v, or the store has changed", i, want, out.Changes, err)
 		}
 	}
@@ -69,7 +69,7 @@ func applyRefused(ctx context.Context, t *testing.T, s *testService, a api.Confi
 	t.Helper()
 	synctest.Wait()
 	before := s.store.Digest()
-	_, err := s.ApplyConfig(ctx, a)
+	_, err := s.ConfigFile.ApplyConfig(ctx, a)
 	e, ok := errors.AsType[*fault.Error](err)
 	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, s.store.Digest()) {
 		t.Errorf("got %v, want %q and an unchanged store", err, says)
@@ -80,7 +80,7 @@ func applyRefused(ctx context.Context, t *testing.T, s *testService, a api.Confi
 func (s *testService) wantEnabled(want string) {
 	s.t.Helper()
 	var names []string
-	for _, d := range must(s.ListDevices(s.t.Context())) {
+	for _, d := range must(s.Fleet.ListDevices(s.t.Context())) {
 		if d.Enabled {
 			names = append(names, d.Name)
 		}
@@ -100,23 +100,23 @@ func TestConfigUsers(t *testing.T) {
 				"rules":{"defaults":{"networks":"deny"},"rules":[{"from":"user:ben","to":"10.1.0.1"},{"from":"group:staff","to":"10.2.0.1"},
 					{"from":"laptop","to":"10.1.0.1:22","expect":"allow"},{"from":"laptop","to":"10.2.0.1:22","expect":"allow"}]}`, anna, ben, key, laptop)
 		}
-		must(s.ApplyConfig(ctx, file(`"groups":["staff"]`, `"enabled":true`))) // rules and a device refer to a user who is new
+		must(s.ConfigFile.ApplyConfig(ctx, file(`"groups":["staff"]`, `"enabled":true`))) // rules and a device refer to a user who is new
 		applyTwice(ctx, t, s, file(`"groups":["staff"]`, `"enabled":true`), "")
-		must(s.Authenticate(ctx, l.Token))
-		if ben := must(s.ListUsers(ctx))[1]; ben.Role != api.RoleUser || !slices.Equal(ben.Devices, []string{"laptop"}) {
+		must(s.Accounts.Authenticate(ctx, l.Token))
+		if ben := must(s.Accounts.ListUsers(ctx))[1]; ben.Role != api.RoleUser || !slices.Equal(ben.Devices, []string{"laptop"}) {
 			t.Errorf("%+v", ben)
 		}
-		must(s.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"}))
-		noError(t, s.SetPassword(ctx, "ben", api.Password{Password: "his own choice"}))
+		must(s.Accounts.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"}))
+		noError(t, s.Accounts.SetPassword(ctx, "ben", api.Password{Password: "his own choice"}))
 		applyTwice(ctx, t, s, file(`"role":"viewer"`, `"enabled":true`), "changed user ben role: user → viewer")
 		applyRefused(ctx, t, s, file(`"groups":[]`, `"enabled":true`), "would break")
 
-		must(s.ApplyConfig(ctx, file(`"enabled":false`, `"enabled":true`)))
+		must(s.ConfigFile.ApplyConfig(ctx, file(`"enabled":false`, `"enabled":true`)))
 		s.wantEnabled("") // without the background work
 		applyTwice(ctx, t, s, file(`"enabled":false`, `"enabled":true`), "")
 		applyTwice(ctx, t, s, document(t, `"merge":true,"users":[{"name":"ben","enabled":true}]`), "changed user ben enabled: false → true")
 		s.wantEnabled("laptop")
-		must(s.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
+		must(s.Accounts.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
 		applyTwice(ctx, t, s, file(`"enabled":true`, `"enabled":false`), "changed device laptop enabled: true → false; changed user ben enabled: false → true")
 		s.wantEnabled("")
 		applyTwice(ctx, t, s, file(`"enabled":true`, `"enabled":true`), "changed device laptop enabled: false → true")
@@ -135,7 +135,7 @@ func TestConfigUsers(t *testing.T) {
 		applyTwice(ctx, t, s, document(t, `"remove":true,"users":[%s],
 			"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}],
 			"rules":{"defaults":{"networks":"deny"}}`, anna, key),
-			"removed user ben; "+removedRules(must(s.ApplyConfig(ctx, document(t, `"dry_run":true,"rules":{}`)))))
+			"removed user ben; "+removedRules(must(s.ConfigFile.ApplyConfig(ctx, document(t, `"dry_run":true,"rules":{}`)))))
 		s.wantEnabled("")
 	})
 }
@@ -152,7 +152,7 @@ func removedRules(out api.ConfigApplied) string {
 func TestConfigExportsLocalGroups(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
-		must(s.ApplyConfig(ctx, document(t, `"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1"}]}`)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"rules":{"rules":[{"from":"group:staff","to":"10.2.0.1"}]}`)))
 		noError(t, s.store.ChangeOwner(ctx, api.ByOIDC, "1", func(o *cluster.Owner) { o.Name, o.Groups = "dora", []string{"staff"} }))
 		applyTwice(ctx, t, s, api.ConfigApply{}, "")
 	})
@@ -170,7 +170,7 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 
 		// An unknown name may be a directory group whose members have not logged in yet.
 		apply := func(group string) (api.ConfigApplied, error) {
-			return s.ApplyConfig(ctx, document(t, `"merge":true,"settings":{"require-login":"group:%s=12h"}`, group))
+			return s.ConfigFile.ApplyConfig(ctx, document(t, `"merge":true,"settings":{"require-login":"group:%s=12h"}`, group))
 		}
 		wantRefusal(t, errorOf(apply("sales")), "no known person is in the group")
 		// The requirement keeps its group when nothing else names the group.
@@ -182,15 +182,15 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 		}
 
 		// A rule that names an empty local group does not make the short name valid.
-		must(s.ApplyConfig(ctx, document(t, `"merge":true,"rules":{"rules":[{"from":"group:ops","to":"10.2.0.2"}]}`)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"merge":true,"rules":{"rules":[{"from":"group:ops","to":"10.2.0.2"}]}`)))
 		wantRefusal(t, errorOf(apply("ops")), "no known person is in the group")
 		require := func(group string) (api.LoginPolicy, error) {
-			return s.RequireLogin(ctx, api.LoginRequirementChange{Devices: "group:" + group, Lifetime: 60})
+			return s.Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "group:" + group, Lifetime: 60})
 		}
 		wantRefusal(t, errorOf(require("ops")), "no known person is in the group")
 		wantRefusal(t, errorOf(require("local/ops")), "no gateway serves the web page") // the group is accepted
 		must(apply("local/ops"))
-		exported := must(s.Config(ctx, false))
+		exported := must(s.ConfigFile.Config(ctx, false))
 		if got := exported.Settings["require-login"]; got != "group:local/ops=12h" {
 			t.Errorf("exported require-login = %q, want the group with its source", got)
 		}
@@ -201,8 +201,8 @@ func TestConfigLoginPolicyAndDisabledRules(t *testing.T) {
 func TestConfigRefusesLockOut(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
 		socket, anna := t.Context(), api.WithCaller(t.Context(), l.Caller)
-		token := must(s.CreateAPIToken(anna, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
-		robot := api.WithCaller(socket, must(s.Authenticate(socket, token.Secret)))
+		token := must(s.Accounts.CreateAPIToken(anna, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
+		robot := api.WithCaller(socket, must(s.Accounts.Authenticate(socket, token.Secret)))
 		const ben = `{"name":"ben","role":"admin","password":"a long password"}`
 		for _, users := range []string{``, `{"name":"anna","role":"viewer"}`, `{"name":"anna","enabled":false}`} {
 			applyRefused(socket, t, s, document(t, `"remove":true,"users":[%s]`, users), "last administrator")
@@ -220,7 +220,7 @@ func TestConfigRefusesLockOut(t *testing.T) {
 		rekey.Config.AllDevices = true
 		applyRefused(api.WithCaller(socket, inTunnel), t, s, rekey, "disconnects anna.laptop")
 		handOver.Force = true
-		must(s.ApplyConfig(anna, handOver))
+		must(s.ConfigFile.ApplyConfig(anna, handOver))
 		applyTwice(socket, t, s, document(t, `"remove":true,"force":true,"users":[]`), "removed user anna; removed user ben")
 	})
 }
@@ -246,17 +246,17 @@ func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 			applyRefused(ctx, t, s, receiver(`"url":"https://b.example/hush"`), "for another server")
 			applyRefused(ctx, t, s, receiver(`"url":"https://a.example/other"`), "for another server")
 			applyRefused(ctx, t, s, receiver(`"kind":"slack","secret":""`), "may contain a secret")
-			if export := string(must(json.Marshal(must(s.Config(ctx, true))))); strings.Contains(export, "hush") {
+			if export := string(must(json.Marshal(must(s.ConfigFile.Config(ctx, true))))); strings.Contains(export, "hush") {
 				t.Errorf("the export has a secret: %s", export)
 			}
 			applyRefused(ctx, t, s, receiver(`"url":"hush","secret":"hush"`), `receiver "hook": the URL is missing`)
 			applyTwice(ctx, t, s, receiver(`"url":"https://b.example/hush","secret":"hush2"`),
 				"changed receiver hook server: https://a.example → https://b.example, url, secret")
 			applyTwice(ctx, t, s, receiver(fmt.Sprintf(`"certificate":%q,"key":%[1]q`, certificateWithKey())), "changed receiver hook certificate, key")
-			if export := string(must(json.Marshal(must(s.Config(ctx, false))))); strings.Contains(export, "PRIVATE KEY") {
+			if export := string(must(json.Marshal(must(s.ConfigFile.Config(ctx, false))))); strings.Contains(export, "PRIVATE KEY") {
 				t.Errorf("the export has a private key: %s", export)
 			}
-			if all := must(s.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
+			if all := must(s.Alerts.ListReceivers(ctx)); len(all) != 1 || all[0].Server != "https://b.example" {
 				t.Errorf("%+v", all)
 			}
 		})
@@ -269,14 +269,14 @@ func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 				return document(t, `"merge":true,"enrol_keys":[{"name":"kiosks","secret":%q,%s}]`, secret, fields)
 			}
 			printed := func(secret string) control.EnrolKey {
-				return must(control.ParseEnrolKey(must(s.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: secret})).Secret))
+				return must(control.ParseEnrolKey(must(s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: secret})).Secret))
 			}
 			const expires = `"expires":"2001-01-01T00:00:00Z"`
 			applyRefused(ctx, t, s, file("", expires), "has no secret")
 			applyRefused(ctx, t, s, file("hush", expires), "26 to 64")
 			applyRefused(ctx, t, s, file(first, `"uses":2`), "needs an expiry")
 			applyTwice(ctx, t, s, file(first, expires), "added enrol key kiosks")
-			if _, err := s.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second}); !refused(err, "not the secret") {
+			if _, err := s.Enrolment.PrintEnrolKey(ctx, "kiosks", api.EnrolKeySecret{Secret: second}); !refused(err, "not the secret") {
 				t.Errorf("a wrong secret: %v", err)
 			}
 			key := printed(first)
@@ -285,14 +285,14 @@ func TestConfigReceiversAndEnrolKeys(t *testing.T) {
 			wantEnrolment(t, s, key, control.KeyUsedUp, api.TokenUsed)
 			applyTwice(ctx, t, s, file(first, `"uses":2,"approve":true`), "changed enrol key kiosks uses: 1 → 2, approve: false → true")
 			wantEnrolment(t, s, key, control.DevicePending, api.TokenUsed)
-			if audit := fmt.Sprint(must(s.ListAudit(ctx, api.AuditQuery{}))); !strings.Contains(audit, "{uses 1 2}") {
+			if audit := fmt.Sprint(must(s.Audit.ListAudit(ctx, api.AuditQuery{}))); !strings.Contains(audit, "{uses 1 2}") {
 				t.Errorf("the audit log lacks the change: %s", audit)
 			}
 
 			applyTwice(ctx, t, s, file(second, expires), "changed enrol key kiosks secret")
 			wantEnrolment(t, s, key, control.KeyUnknown, api.TokenOpen)
 			wantEnrolment(t, s, printed(second), control.DevicePending, api.TokenOpen)
-			noError(t, s.RevokeEnrolKey(ctx, "kiosks"))
+			noError(t, s.Enrolment.RevokeEnrolKey(ctx, "kiosks"))
 			applyRefused(ctx, t, s, file(second, expires), "was revoked")
 		})
 	})
@@ -309,17 +309,17 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 			}
 		}
 		const rule = `"rules":{"rules":[{"from":"tag:a","to":"internet"%s}]}`
-		must(s.ApplyConfig(ctx, document(t, rule, `,"disabled":true`)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, rule, `,"disabled":true`)))
 		applyTwice(ctx, t, s, document(t, rule, ""), "")
 		applyTwice(ctx, t, s, document(t, rule, `,"disabled":false`), "changed rule from tag:a to internet disabled: true → false")
 
 		old, next := newPublicKey(), newPublicKey()
-		must(s.ApplyConfig(ctx, document(t, `"devices":[{"name":"till","key":%q,"enabled":false}]`, old)))
-		must(s.ApplyConfig(ctx, document(t, `"devices":[{"name":"retired","key":%q},{"name":"till","key":%q}]`, old, next)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"devices":[{"name":"till","key":%q,"enabled":false}]`, old)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, `"devices":[{"name":"retired","key":%q},{"name":"till","key":%q}]`, old, next)))
 		want("retired", false)
 		want("till", true)
 
-		id, _ := cluster.ParseGrantID(must(s.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 2, Approve: true})).ID)
+		id, _ := cluster.ParseGrantID(must(s.Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 2, Approve: true})).ID)
 		for _, name := range []string{"listed", "exported"} {
 			key := must(model.ParseKey(newPublicKey()))
 			must(s.store.EnrolDevice(ctx, id, cluster.Applicant{Key: key, Client: model.Client{Hostname: name}}))
@@ -327,12 +327,12 @@ func TestFileSetsOnlyTheStatesThatItNames(t *testing.T) {
 		listed := must(s.store.FindDevice("listed"))
 		applyTwice(ctx, t, s, document(t, `"merge":true,"devices":[{"name":"listed","key":%q,"enabled":false}]`, model.KeyString(listed.Key)),
 			"changed device listed enabled: true → false")
-		export := must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
-		must(s.SetDetails(ctx, api.DetailChange{Devices: []string{"listed", "exported"}, Approve: true}))
+		export := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
+		must(s.Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"listed", "exported"}, Approve: true}))
 		want("listed", false)
 		want("exported", true)
-		noError(t, s.RemoveDevice(ctx, "exported"))
-		must(s.ApplyConfig(ctx, api.ConfigApply{Config: export}))
+		noError(t, s.Fleet.RemoveDevice(ctx, "exported"))
+		must(s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export}))
 		want("exported", false) // the export knows of no approval
 	})
 }
@@ -346,10 +346,10 @@ func TestFileRevivesNoAdoptedEnrolKey(t *testing.T) {
 			Enrol: cluster.EnrolTerms{Uses: 1},
 		}))
 		file := document(t, `"enrol_keys":[{"name":"fleet","secret":%q,"expires":"2000-12-01T00:00:00Z"}]`, secret)
-		must(s.ApplyConfig(ctx, file))
-		noError(t, s.RevokeEnrolKey(ctx, "fleet"))
+		must(s.ConfigFile.ApplyConfig(ctx, file))
+		noError(t, s.Enrolment.RevokeEnrolKey(ctx, "fleet"))
 		noError(t, s.store.AcknowledgeTombstones(ctx, 0))
 		time.Sleep(time.Second)
-		wantRefusal(t, errorOf(s.ApplyConfig(ctx, file)), "was revoked")
+		wantRefusal(t, errorOf(s.ConfigFile.ApplyConfig(ctx, file)), "was revoked")
 	})
 }

@@ -73,8 +73,8 @@ type pipeline struct {
 
 func newPipeline(s *testService) *pipeline {
 	ctx := s.t.Context()
-	must(s.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
-	p := &pipeline{testService: s, login: must(s.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))}
+	must(s.Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+	p := &pipeline{testService: s, login: must(s.Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))}
 	for i := range pipelineObjects {
 		name := fmt.Sprint("x", i)
 		s.add(name)
@@ -86,23 +86,23 @@ func newPipeline(s *testService) *pipeline {
 
 var pipelineActions = map[string]func(p *pipeline, device, user *entry){
 	"remove a device": func(p *pipeline, d, _ *entry) {
-		if p.RemoveDevice(p.t.Context(), model.KeyString(d.device.Key)) == nil {
+		if p.Fleet.RemoveDevice(p.t.Context(), model.KeyString(d.device.Key)) == nil {
 			d.revoked = true
 		}
 	},
 	"remove a user": func(p *pipeline, _, u *entry) {
-		if p.RemoveUser(p.t.Context(), u.name) == nil {
+		if p.Accounts.RemoveUser(p.t.Context(), u.name) == nil {
 			u.revoked = true
 		}
 	},
 	"enable a device": func(p *pipeline, d, _ *entry) {
 		enable := api.DeviceChange{Enabled: new(true)}
-		if errorOf(p.ChangeDevice(p.t.Context(), model.KeyString(d.device.Key), enable)) == nil {
+		if errorOf(p.Fleet.ChangeDevice(p.t.Context(), model.KeyString(d.device.Key), enable)) == nil {
 			d.revoked = false
 		}
 	},
 	"enable a user": func(p *pipeline, _, u *entry) {
-		if errorOf(p.ChangeUser(p.t.Context(), u.name, api.UserChange{Disabled: new(false)})) == nil {
+		if errorOf(p.Accounts.ChangeUser(p.t.Context(), u.name, api.UserChange{Disabled: new(false)})) == nil {
 			u.revoked = false
 		}
 	},
@@ -111,7 +111,7 @@ var pipelineActions = map[string]func(p *pipeline, device, user *entry){
 	},
 	"add an own device": func(p *pipeline, _, _ *entry) {
 		own := api.NewOwnDevice{Name: fmt.Sprint("own", len(p.selfAdded)), PublicKey: newPublicKey()}
-		if _, err := p.AddOwnDevice(api.WithCaller(p.t.Context(), p.login.Caller), own); err == nil { // up to a limit
+		if _, err := p.Fleet.AddOwnDevice(api.WithCaller(p.t.Context(), p.login.Caller), own); err == nil { // up to a limit
 			p.selfAdded = append(p.selfAdded, p.find(own.PublicKey))
 		}
 	},
@@ -161,7 +161,7 @@ func (p *pipeline) file() api.Config {
 
 func (p *pipeline) applyAndCheck(merge bool) error {
 	request := api.ConfigApply{Config: p.file(), Merge: merge, Remove: !merge}
-	out, err := p.ApplyConfig(p.t.Context(), request)
+	out, err := p.ConfigFile.ApplyConfig(p.t.Context(), request)
 	if err != nil {
 		return err
 	}
@@ -185,7 +185,7 @@ func (p *pipeline) applyAndCheck(merge bool) error {
 			return fmt.Errorf("the self-added device %+v is now %+v", was, is)
 		}
 	}
-	if again, err := p.ApplyConfig(p.t.Context(), request); err != nil || len(again.Changes) > 0 {
+	if again, err := p.ConfigFile.ApplyConfig(p.t.Context(), request); err != nil || len(again.Changes) > 0 {
 		return fmt.Errorf("a second apply: %v, %v", again.Changes, err)
 	}
 	return nil

@@ -58,20 +58,20 @@ func TestApplyingAnExportRevertsChanges(t *testing.T) {
 func checkRevert(s *testService, before, after []manualChange) error {
 	ctx := s.t.Context()
 	export := s.exportAfter(before)
-	if _, err := s.ApplyConfig(ctx, api.ConfigApply{Config: export, Remove: true}); err != nil {
+	if _, err := s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export, Remove: true}); err != nil {
 		return fmt.Errorf("first apply: %w", err)
 	}
 	changed := s.exportAfter(after)
 	enrolled := s.store.EnrolledDevices()
 	digest := s.store.Digest()
-	diff, err := s.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true})
+	diff, err := s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true})
 	if err != nil {
 		return fmt.Errorf("diff: %w", err)
 	}
 	if err := checkReported(export, changed, append(diff.Changes, diff.Unresolved...)); err != nil {
 		return fmt.Errorf("before the apply: %w", err)
 	}
-	if _, err := s.ApplyConfig(ctx, api.ConfigApply{Config: export, Remove: true}); err != nil {
+	if _, err := s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export, Remove: true}); err != nil {
 		if !bytes.Equal(digest, s.store.Digest()) {
 			return fmt.Errorf("the store has changed despite the refusal: %w", err)
 		}
@@ -84,7 +84,7 @@ func checkRevert(s *testService, before, after []manualChange) error {
 	if err := checkNoKeyRevived(changed, reverted); err != nil {
 		return err
 	}
-	if diff, err = s.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true}); err != nil {
+	if diff, err = s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export, DryRun: true}); err != nil {
 		return fmt.Errorf("second diff: %w", err)
 	}
 	if len(diff.Changes) > 0 {
@@ -309,62 +309,62 @@ func (s *testService) exportAfter(changes []manualChange) api.Config {
 	}
 	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
 	synctest.Wait()
-	return must(s.Config(s.t.Context(), false))
+	return must(s.ConfigFile.Config(s.t.Context(), false))
 }
 
 func (s *testService) editByHand(c manualChange, name string) error {
 	ctx := s.t.Context()
 	switch c.Noun {
 	case "device":
-		_, _ = s.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey()})
+		_, _ = s.Fleet.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey()})
 		switch c.Edit {
 		case "rekey":
-			return errorOf(s.RekeyDevice(ctx, name, api.NewKey{PublicKey: newPublicKey()}))
+			return errorOf(s.Fleet.RekeyDevice(ctx, name, api.NewKey{PublicKey: newPublicKey()}))
 		case "enrol": // another device
 			return errorOf(s.enrol("kiosk", cluster.Identity{}))
 		case "own":
-			_, _ = s.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleUser, Password: "hush hush hush"})
-			owner := must(s.ListUsers(ctx))[0]
+			_, _ = s.Accounts.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleUser, Password: "hush hush hush"})
+			owner := must(s.Accounts.ListUsers(ctx))[0]
 			c.Edit = fmt.Sprintf(`"owner":{"id":%q,"name":%q}`, owner.ID, owner.Name)
 		}
-		return errorOf(s.ChangeDevice(ctx, name, requestOf[api.DeviceChange](c)))
+		return errorOf(s.Fleet.ChangeDevice(ctx, name, requestOf[api.DeviceChange](c)))
 	case "network":
 		prefix := netip.MustParsePrefix(fmt.Sprintf("10.9.%d.0/24", c.Number))
-		_, _ = s.AddNetwork(ctx, api.NewNetwork{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []string{"a"}})
-		return errorOf(s.ChangeNetwork(ctx, name, requestOf[api.NetworkChange](c)))
+		_, _ = s.Gateways.AddNetwork(ctx, api.NewNetwork{Name: name, Prefixes: []netip.Prefix{prefix}, Via: []string{"a"}})
+		return errorOf(s.Gateways.ChangeNetwork(ctx, name, requestOf[api.NetworkChange](c)))
 	case "user":
-		_, _ = s.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleUser, Password: "hush hush hush"})
-		return errorOf(s.ChangeUser(ctx, name, requestOf[api.UserChange](c)))
+		_, _ = s.Accounts.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleUser, Password: "hush hush hush"})
+		return errorOf(s.Accounts.ChangeUser(ctx, name, requestOf[api.UserChange](c)))
 	case "receiver":
-		_, _ = s.AddReceiver(ctx, api.NewReceiver{Name: name, Kind: "webhook", URL: "https://a.example/hush"})
-		return errorOf(s.ChangeReceiver(ctx, name, requestOf[api.ReceiverChange](c)))
+		_, _ = s.Alerts.AddReceiver(ctx, api.NewReceiver{Name: name, Kind: "webhook", URL: "https://a.example/hush"})
+		return errorOf(s.Alerts.ChangeReceiver(ctx, name, requestOf[api.ReceiverChange](c)))
 	case "enrol key": // only a file can edit a key
-		_, _ = s.CreateEnrolKey(ctx, api.NewEnrolKey{Name: name})
-		return errorOf(s.ApplyConfig(ctx, document(s.t, `"merge":true,"enrol_keys":[{"name":%q,%s}]`, name, c.Edit)))
+		_, _ = s.Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Name: name})
+		return errorOf(s.ConfigFile.ApplyConfig(ctx, document(s.t, `"merge":true,"enrol_keys":[{"name":%q,%s}]`, name, c.Edit)))
 	case "rule":
 		c.Edit += `,"force":true`
-		return errorOf(s.ChangeRules(ctx, requestOf[api.RuleChange](c)))
+		return errorOf(s.Rulebook.ChangeRules(ctx, requestOf[api.RuleChange](c)))
 	}
-	return errorOf(s.ChangeSettings(ctx, requestOf[map[string]string](c)))
+	return errorOf(s.Settings.ChangeSettings(ctx, requestOf[map[string]string](c)))
 }
 
 func (s *testService) removeByHand(noun, name string) error {
 	ctx := s.t.Context()
 	switch noun {
 	case "device":
-		return s.RemoveDevice(ctx, name)
+		return s.Fleet.RemoveDevice(ctx, name)
 	case "network":
-		return s.RemoveNetwork(ctx, name, false)
+		return s.Gateways.RemoveNetwork(ctx, name, false)
 	case "user":
-		return s.RemoveUser(ctx, name)
+		return s.Accounts.RemoveUser(ctx, name)
 	case "receiver":
-		return s.RemoveReceiver(ctx, name)
+		return s.Alerts.RemoveReceiver(ctx, name)
 	case "enrol key":
-		return s.RevokeEnrolKey(ctx, name)
+		return s.Enrolment.RevokeEnrolKey(ctx, name)
 	}
-	rules := must(s.ListRules(ctx)).Rules
+	rules := must(s.Rulebook.ListRules(ctx)).Rules
 	if len(rules) == 0 {
 		return nil
 	}
-	return errorOf(s.ChangeRules(ctx, api.RuleChange{Remove: []string{rules[0].ID}}))
+	return errorOf(s.Rulebook.ChangeRules(ctx, api.RuleChange{Remove: []string{rules[0].ID}}))
 }

@@ -27,7 +27,7 @@ func sections() map[string]string {
 }
 
 func (s *testService) exported() string {
-	return string(must(json.Marshal(must(s.Config(s.t.Context(), true)))))
+	return string(must(json.Marshal(must(s.ConfigFile.Config(s.t.Context(), true)))))
 }
 
 func TestOmittedFields(t *testing.T) {
@@ -48,14 +48,14 @@ func TestOmittedFields(t *testing.T) {
 			{"defaults", `"defaults":{"devices":"allow"}`, "devices of rules"},
 		} {
 			section := sections[c.noun]
-			must(s.ApplyConfig(ctx, document(t, `"remove":true,`+section, "")))
+			must(s.ConfigFile.ApplyConfig(ctx, document(t, `"remove":true,`+section, "")))
 			before := s.exported()
-			must(s.ApplyConfig(ctx, document(t, section, ","+c.field)))
+			must(s.ConfigFile.ApplyConfig(ctx, document(t, section, ","+c.field)))
 			applyTwice(ctx, t, s, document(t, `"remove":true,`+section, ","+c.field), "")
 			applyTwice(ctx, t, s, document(t, `"remove":true`), "")
 			applyTwice(ctx, t, s, document(t, `"merge":true,`+section, ""), "")
 			applyRefused(ctx, t, s, document(t, section, ""), "are not in the file: "+c.name)
-			must(s.ApplyConfig(ctx, document(t, `"remove":true,`+section, "")))
+			must(s.ConfigFile.ApplyConfig(ctx, document(t, `"remove":true,`+section, "")))
 			if after := s.exported(); after != before {
 				t.Errorf("%s is not reset:\n%s\nwant:\n%s", c.field, after, before)
 			}
@@ -69,15 +69,15 @@ func TestOmittedProtections(t *testing.T) {
 		check := func(noun, field, name, loosened string) {
 			t.Helper()
 			section := sections[noun]
-			must(s.ApplyConfig(ctx, document(t, section, ","+field)))
+			must(s.ConfigFile.ApplyConfig(ctx, document(t, section, ","+field)))
 			for _, flags := range []string{``, `"remove":true,"force":true,`, `"remove":true,"dry_run":true,`} {
 				applyRefused(ctx, t, s, document(t, flags+section, ""), "retention: "+name+" of ")
 			}
 			applyTwice(ctx, t, s, document(t, `"merge":true,`+section, ""), "")
-			if diff := must(s.ApplyConfig(ctx, document(t, `"dry_run":true,`+section, ""))); len(diff.Unresolved) != 1 {
+			if diff := must(s.ConfigFile.ApplyConfig(ctx, document(t, `"dry_run":true,`+section, ""))); len(diff.Unresolved) != 1 {
 				t.Errorf("the diff without %s: %+v", field, diff)
 			}
-			must(s.ApplyConfig(ctx, document(t, section, ","+loosened)))
+			must(s.ConfigFile.ApplyConfig(ctx, document(t, section, ","+loosened)))
 		}
 		for name, value := range map[string]string{
 			"client-kill-switch": "till", "join-hosts": "10.0.0.0/8", "joins": "off", "require-login": "tag:a=12h",
@@ -97,7 +97,7 @@ func TestOmittedProtections(t *testing.T) {
 		ca, _, _ := strings.Cut(string(certificateWithKey()), "-----BEGIN PRIVATE")
 		check("receiver", fmt.Sprintf(`"ca":%q`, ca), "ca", `"ca":""`)
 
-		must(s.ChangeSettings(ctx, map[string]string{
+		must(s.Settings.ChangeSettings(ctx, map[string]string{
 			"client-kill-switch": "till", "require-login": "tag:laptop=12h group:local/staff=12h",
 			"totp-roles": "viewer",
 		}))
@@ -114,7 +114,7 @@ func TestOmittedProtections(t *testing.T) {
 func TestOwnerOfALeaversDeviceIsAProtection(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx, sections := t.Context(), sections()
-		must(s.ApplyConfig(ctx, document(t, sections["user"]+","+sections["device"], "", `,"owner":{"name":"x"}`)))
+		must(s.ConfigFile.ApplyConfig(ctx, document(t, sections["user"]+","+sections["device"], "", `,"owner":{"name":"x"}`)))
 		for _, users := range []string{`[]`, `[{"name":"x","enabled":false}]`} {
 			file := document(t, `"remove":true,"force":true,"users":`+users+","+sections["device"], "")
 			applyRefused(ctx, t, s, file, "retention: owner of ")
@@ -126,7 +126,7 @@ func TestCheckDoesNotExamineTheHost(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		file := document(t, `"merge":true,"settings":{"pool":"10.77.0.0/16"}`)
 		applyRefused(t.Context(), t, s, file, "a route of the host")
-		must(s.CheckConfig(t.Context(), api.ConfigCheck{Config: file.Config, Merge: true}))
+		must(s.ConfigFile.CheckConfig(t.Context(), api.ConfigCheck{Config: file.Config, Merge: true}))
 	}, func(h *host) { h.poolError = errors.New("a route of the host") })
 }
 
@@ -135,7 +135,7 @@ func TestOmittedDefaultsAfterAnImport(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
 		noError(t, s.store.SetSettings(ctx, map[string][]byte{model.SettingImport: []byte("done " + newPublicKey())}))
-		export := api.ConfigApply{Config: must(s.Config(ctx, false)), Remove: true}
+		export := api.ConfigApply{Config: must(s.ConfigFile.Config(ctx, false)), Remove: true}
 		applyTwice(ctx, t, s, export, "")
 		applyTwice(ctx, t, s, document(t, `"remove":true,"rules":{"defaults":{"networks":"allow"}}`),
 			"changed defaults of rules devices: none → allow, networks: none → allow")
@@ -145,7 +145,7 @@ func TestOmittedDefaultsAfterAnImport(t *testing.T) {
 
 func TestRenamingLosesNoSecret(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		must(s.ApplyConfig(t.Context(), document(t, sections()["user"], "")))
+		must(s.ConfigFile.ApplyConfig(t.Context(), document(t, sections()["user"], "")))
 		applyRefused(t.Context(), t, s, document(t, `"remove":true,"users":[{"name":"y"}]`), "cannot replace x")
 	})
 }
@@ -153,8 +153,8 @@ func TestRenamingLosesNoSecret(t *testing.T) {
 func TestReceiverThatLostItsSecretIsReported(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		const file = `"remove":true,"receivers":[{"name":"x","kind":"webhook","url":"https://a.example"%s}]`
-		must(s.ApplyConfig(t.Context(), document(t, file, "")))
-		out := must(s.ApplyConfig(t.Context(), document(t, file, `,"user":"u"`)))
+		must(s.ConfigFile.ApplyConfig(t.Context(), document(t, file, "")))
+		out := must(s.ConfigFile.ApplyConfig(t.Context(), document(t, file, `,"user":"u"`)))
 		if len(out.Changes) != 0 || len(out.Unresolved) != 1 {
 			t.Errorf("%+v, want only an unresolved difference", out)
 		}
@@ -173,16 +173,16 @@ func TestCheckTestsNoSecret(t *testing.T) {
 				"devices":[{"name":%[1]q,"key":%[3]q,"preshared_key":%[2]q}]`, name, secret, key, pem)
 		}
 		right, pem := newPublicKey(), certificateWithKey()
-		must(s.ApplyConfig(ctx, file("x", right, pem)))
+		must(s.ConfigFile.ApplyConfig(ctx, file("x", right, pem)))
 		before := s.exported()
 		for name, changes := range map[string]int{"x": 0, "y": 7} {
-			want := must(s.CheckConfig(ctx, api.ConfigCheck{Config: file(name, right, pem).Config, Remove: true}))
+			want := must(s.ConfigFile.CheckConfig(ctx, api.ConfigCheck{Config: file(name, right, pem).Config, Remove: true}))
 			if len(want.Changes) != changes || strings.Contains(fmt.Sprint(want), right) {
 				t.Errorf("%s: %+v, want %d changes and no secret", name, want, changes)
 			}
 			for _, wrong := range []string{newPublicKey(), "file:x"} {
 				guess := file(name, wrong, []byte(wrong)).Config
-				got, err := s.CheckConfig(ctx, api.ConfigCheck{Config: guess, Remove: true})
+				got, err := s.ConfigFile.CheckConfig(ctx, api.ConfigCheck{Config: guess, Remove: true})
 				if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 					t.Errorf("%s with a wrong secret: %+v, %v; want %+v", name, got, err, want)
 				}
@@ -199,6 +199,6 @@ func TestCheckIsBounded(t *testing.T) {
 		many := `{"config":{"devices":[` + strings.Repeat("{},", 200_001) + `{}]}}`
 		wantRefusal(t, json.Unmarshal([]byte(many), new(api.ConfigCheck)), "more than 200000 values")
 		long := api.Config{Settings: map[string]string{"require-login": strings.Repeat(" ", 1<<20)}}
-		wantRefusal(t, errorOf(s.CheckConfig(t.Context(), api.ConfigCheck{Config: long})), "is longer than")
+		wantRefusal(t, errorOf(s.ConfigFile.CheckConfig(t.Context(), api.ConfigCheck{Config: long})), "is longer than")
 	})
 }

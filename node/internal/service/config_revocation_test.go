@@ -28,7 +28,7 @@ func inEachMode(t *testing.T, test func(t *testing.T, s *testService, mode strin
 // apply applies a document that must be accepted.
 func (s *testService) apply(format string, args ...any) api.ConfigApplied {
 	s.t.Helper()
-	out, err := s.ApplyConfig(s.t.Context(), document(s.t, format, args...))
+	out, err := s.ConfigFile.ApplyConfig(s.t.Context(), document(s.t, format, args...))
 	noError(s.t, err)
 	return out
 }
@@ -51,7 +51,7 @@ func (s *testService) enrol(host string, identity cluster.Identity) (model.Devic
 		Enrol:   cluster.EnrolTerms{Uses: 1},
 	}
 	noError(s.t, s.store.AddGrant(ctx, g))
-	defer func() { noError(s.t, s.RevokeEnrolKey(ctx, g.Name)) }()
+	defer func() { noError(s.t, s.Enrolment.RevokeEnrolKey(ctx, g.Name)) }()
 	return s.store.EnrolDevice(ctx, g.ID, cluster.Applicant{
 		Key:          key,
 		PresharedKey: model.Key{1},
@@ -76,7 +76,7 @@ func TestRemovedDeviceReturnsDisabled(t *testing.T) {
 		ctx := t.Context()
 		for i, entry := range []string{`"name":"d%d"`, `"name":"renamed%d"`, `"name":"d%d","enabled":true`} {
 			was := s.find(s.add(fmt.Sprint("d", i)).Device.Name)
-			noError(t, s.RemoveDevice(ctx, was.Name))
+			noError(t, s.Fleet.RemoveDevice(ctx, was.Name))
 			file := mode + fmt.Sprintf(`"devices":[{`+entry+`,"key":%q}]`, i, model.KeyString(was.Key))
 			for _, dryRun := range []bool{true, false, false, true} {
 				out := s.apply(`"dry_run":%v,%s`, dryRun, file)
@@ -88,7 +88,7 @@ func TestRemovedDeviceReturnsDisabled(t *testing.T) {
 			if is.Enabled {
 				t.Errorf("%s: the device is enabled", entry)
 			}
-			noError(t, errorOf(s.ChangeDevice(ctx, is.Name, api.DeviceChange{Enabled: new(true)})))
+			noError(t, errorOf(s.Fleet.ChangeDevice(ctx, is.Name, api.DeviceChange{Enabled: new(true)})))
 			applyTwice(ctx, t, s, document(t, "%s", file), "")
 			is = must(s.store.Device(was.Key))
 			if !is.Enabled {
@@ -97,7 +97,7 @@ func TestRemovedDeviceReturnsDisabled(t *testing.T) {
 			if is.PresharedKey != was.PresharedKey {
 				t.Errorf("%s: the device has lost its preshared key", entry)
 			}
-			noError(t, s.RemoveDevice(ctx, is.Name))
+			noError(t, s.Fleet.RemoveDevice(ctx, is.Name))
 		}
 	})
 }
@@ -107,13 +107,13 @@ func TestApplyMarksUnchangedDevices(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
 		s.add("laptop")
-		export := must(s.Config(ctx, false))
+		export := must(s.ConfigFile.Config(ctx, false))
 		s.add("unlisted")
-		must(s.ApplyConfig(ctx, api.ConfigApply{Config: export, Merge: true, DryRun: true}))
+		must(s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export, Merge: true, DryRun: true}))
 		if s.find("laptop").Origin != 0 {
 			t.Error("a dry run has marked the device")
 		}
-		must(s.ApplyConfig(ctx, api.ConfigApply{Config: export, Merge: true}))
+		must(s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: export, Merge: true}))
 		if s.find("unlisted").Origin != 0 {
 			t.Error("a device that the file omits is marked")
 		}
@@ -131,19 +131,19 @@ type listedLaptop struct {
 
 // Whatever happens to a key after its revocation, a file that still lists the key does not let it in.
 func TestFileRevivesNoKey(t *testing.T) {
-	remove := func(s listedLaptop) { noError(s.t, s.RemoveDevice(s.t.Context(), "laptop")) }
+	remove := func(s listedLaptop) { noError(s.t, s.Fleet.RemoveDevice(s.t.Context(), "laptop")) }
 	rekey := func(s listedLaptop) {
-		must(s.RekeyDevice(s.t.Context(), "laptop", api.NewKey{PublicKey: newPublicKey()}))
+		must(s.Fleet.RekeyDevice(s.t.Context(), "laptop", api.NewKey{PublicKey: newPublicKey()}))
 	}
 	rename := func(s listedLaptop) {
-		must(s.ChangeDevice(s.t.Context(), "laptop", api.DeviceChange{Name: new("other")}))
+		must(s.Fleet.ChangeDevice(s.t.Context(), "laptop", api.DeviceChange{Name: new("other")}))
 	}
 	disable := func(s listedLaptop) {
-		must(s.ChangeDevice(s.t.Context(), "laptop", api.DeviceChange{Enabled: new(false)}))
+		must(s.Fleet.ChangeDevice(s.t.Context(), "laptop", api.DeviceChange{Enabled: new(false)}))
 	}
 	replace := func(s listedLaptop) { s.add("laptop") }
 	omit := func(s listedLaptop) { s.apply(`"remove":true,"devices":[]`) }
-	list := func(s listedLaptop) { _, _ = s.ApplyConfig(s.t.Context(), s.file) }
+	list := func(s listedLaptop) { _, _ = s.ConfigFile.ApplyConfig(s.t.Context(), s.file) }
 	t.Parallel()
 	for name, history := range map[string][]func(listedLaptop){
 		"replaced by another device":       {remove, replace},
@@ -169,7 +169,7 @@ func TestFileRevivesNoKey(t *testing.T) {
 					time.Sleep(time.Millisecond)
 				}
 				for i := range 2 {
-					out, err := s.ApplyConfig(t.Context(), s.file)
+					out, err := s.ConfigFile.ApplyConfig(t.Context(), s.file)
 					if err != nil {
 						wantRefusal(t, err, "has been replaced")
 					} else {
@@ -189,10 +189,10 @@ func TestBlockedDeviceIsReplacedAfterItsRemoval(t *testing.T) {
 		const file = `"merge":true,"devices":[{"name":"laptop","key":%q}]`
 		ctx, stolen, next := t.Context(), newPublicKey(), newPublicKey()
 		s.apply(file, stolen)
-		noError(t, s.RemoveDevice(ctx, "laptop"))
+		noError(t, s.Fleet.RemoveDevice(ctx, "laptop"))
 		s.apply(file, stolen)
 		applyRefused(ctx, t, s, document(t, file, next), "is blocked, so it cannot get another key")
-		noError(t, s.RemoveDevice(ctx, "laptop"))
+		noError(t, s.Fleet.RemoveDevice(ctx, "laptop"))
 		s.apply(file, next)
 		s.wantEnabled("laptop")
 		applyRefused(ctx, t, s, document(t, file, stolen), "has been replaced")
@@ -203,12 +203,12 @@ func TestBlockedDeviceIsReplacedAfterItsRemoval(t *testing.T) {
 func TestFileGivesNothingBackToAKeyThatWasAddedAgain(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
 		ctx, key := t.Context(), s.add("laptop", "admins").Device.ID
-		file := api.ConfigApply{Config: must(s.Config(ctx, false)), Merge: true}
-		noError(t, s.RemoveDevice(ctx, "laptop"))
-		must(s.AddOwnDevice(api.WithCaller(ctx, l.Caller), api.NewOwnDevice{Name: "mine", PublicKey: key}))
+		file := api.ConfigApply{Config: must(s.ConfigFile.Config(ctx, false)), Merge: true}
+		noError(t, s.Fleet.RemoveDevice(ctx, "laptop"))
+		must(s.Fleet.AddOwnDevice(api.WithCaller(ctx, l.Caller), api.NewOwnDevice{Name: "mine", PublicKey: key}))
 		applyRefused(ctx, t, s, file, "has come back as anna.mine")
-		must(s.ChangeDevice(ctx, "anna.mine", api.DeviceChange{Name: new("confirmed")}))
-		must(s.ApplyConfig(ctx, file))
+		must(s.Fleet.ChangeDevice(ctx, "anna.mine", api.DeviceChange{Name: new("confirmed")}))
+		must(s.ConfigFile.ApplyConfig(ctx, file))
 	})
 }
 
@@ -216,20 +216,20 @@ func TestRemovedThinClientReturnsDisabled(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx, machine := t.Context(), cluster.Identity{Source: cluster.IdentityTPM, ID: model.DeviceID{7}}
 		must(s.enrol("till", machine))
-		must(s.SetDetails(ctx, api.DetailChange{Devices: []string{"till"}, Tag: []string{"payments"}}))
-		file := api.ConfigApply{Config: must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))}
+		must(s.Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"till"}, Tag: []string{"payments"}}))
+		file := api.ConfigApply{Config: must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))}
 		for range 9 { // more boots than replaced keys are remembered
 			boot := cluster.Applicant{Key: must(model.ParseKey(newPublicKey())), Identity: machine}
 			noError(t, s.store.ReturnDevice(ctx, boot, model.GrantID{}))
 		}
-		noError(t, s.RemoveDevice(ctx, "till"))
+		noError(t, s.Fleet.RemoveDevice(ctx, "till"))
 		for range 2 {
-			wantLeftDisabled(t, must(s.ApplyConfig(ctx, file)), "device till")
+			wantLeftDisabled(t, must(s.ConfigFile.ApplyConfig(ctx, file)), "device till")
 			s.wantEnabled("")
 		}
 
-		must(s.ChangeDevice(ctx, "till", api.DeviceChange{Enabled: new(true)}))
-		noError(t, s.RemoveDevice(ctx, "till"))
+		must(s.Fleet.ChangeDevice(ctx, "till", api.DeviceChange{Enabled: new(true)}))
+		noError(t, s.Fleet.RemoveDevice(ctx, "till"))
 		must(s.enrol("till", machine))
 		applyRefused(ctx, t, s, file, "has come back as till")
 	})
@@ -244,10 +244,10 @@ func TestRemovedUserReturnsDisabled(t *testing.T) {
 				"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}%[1]s}%[3]s]`, state, laptop, moreDevices)
 		}
 		logsIn := func() bool {
-			return errorOf(s.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"})) == nil
+			return errorOf(s.Accounts.Login(ctx, api.Credentials{Name: "ben", Password: "hush hush hush"})) == nil
 		}
 		s.apply("%s", file("", ""))
-		noError(t, s.RemoveUser(ctx, "ben"))
+		noError(t, s.Accounts.RemoveUser(ctx, "ben"))
 		withPhone := fmt.Sprintf(`,{"name":"phone","key":%q,"owner":{"name":"ben"}}`, phone)
 		for _, state := range []string{`,"enabled":true`, ``, `,"enabled":true`} {
 			wantLeftDisabled(t, s.apply("%s", file(state, withPhone)), "user ben")
@@ -256,7 +256,7 @@ func TestRemovedUserReturnsDisabled(t *testing.T) {
 				t.Fatalf("with %q, ben logs in", state)
 			}
 		}
-		must(s.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(false)}))
+		must(s.Accounts.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(false)}))
 		applyTwice(ctx, t, s, document(t, "%s", file("", withPhone)), "")
 		s.wantEnabled("phone") // the laptop is the former ben's
 		if !logsIn() {
@@ -277,13 +277,13 @@ func TestRevertOfAUsersRemoval(t *testing.T) {
 		s.apply("%s", with)
 		s.wantEnabled("laptop")
 
-		must(s.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
+		must(s.Accounts.ChangeUser(ctx, "ben", api.UserChange{Disabled: new(true)}))
 		s.apply(without)
 		wantLeftDisabled(t, s.apply("%s", with), "user ben")
 		s.wantEnabled("")
 
-		noError(t, s.RemoveUser(ctx, "ben"))
-		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "another person"}))
+		noError(t, s.Accounts.RemoveUser(ctx, "ben"))
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "ben", Password: "another person"}))
 		if must(s.store.User("ben")).Disabled {
 			t.Error("a user who is added by hand is disabled")
 		}
@@ -294,11 +294,11 @@ func TestRevertGivesNoDeviceToALaterUser(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
 		ctx := t.Context()
 		with := fmt.Sprintf(`"remove":true,"devices":[{"name":"laptop","key":%q,"owner":{"name":"ben"}}]`, newPublicKey())
-		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "hush hush hush"}))
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "ben", Password: "hush hush hush"}))
 		s.apply("%s", with)
 		s.apply(`"remove":true,"devices":[]`)
-		noError(t, s.RemoveUser(ctx, "ben"))
-		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "another person"}))
+		noError(t, s.Accounts.RemoveUser(ctx, "ben"))
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "ben", Password: "another person"}))
 		s.apply("%s", with)
 		s.wantEnabled("")
 	})
@@ -309,11 +309,11 @@ func TestOmittingARemovedOwnerEnablesNoDevice(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, _ api.NewLogin) {
 		ctx := t.Context()
 		file := document(t, `"remove":true,"devices":[{"name":"laptop","key":%q,"enabled":true}]`, newPublicKey())
-		must(s.ApplyConfig(ctx, file))
-		ben := must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: "hush hush hush"}))
+		must(s.ConfigFile.ApplyConfig(ctx, file))
+		ben := must(s.Accounts.AddUser(ctx, api.NewUser{Name: "ben", Password: "hush hush hush"}))
 		owned := api.Details{Owner: &api.Owner{ID: ben.ID, Name: "ben"}}
-		must(s.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: owned}))
-		noError(t, s.RemoveUser(ctx, "ben"))
+		must(s.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: owned}))
+		noError(t, s.Accounts.RemoveUser(ctx, "ben"))
 		applyRefused(ctx, t, s, file, "owner of device laptop")
 	})
 }
@@ -332,8 +332,8 @@ func TestRevertRestoresADevice(t *testing.T) {
 				const file = `"remove":true,"devices":[{"name":"till","key":%q,"tags":["tills"],"note":"n"}],
 					"rules":{"rules":[{"from":"till","to":"10.1.0.1"}]}`
 				s.apply(file, key)
-				must(s.ChangeDevice(ctx, "till", requestOf[api.DeviceChange](manualChange{Edit: edit})))
-				was, rules := s.find("till"), must(s.ListRules(ctx)).Rules
+				must(s.Fleet.ChangeDevice(ctx, "till", requestOf[api.DeviceChange](manualChange{Edit: edit})))
+				was, rules := s.find("till"), must(s.Rulebook.ListRules(ctx)).Rules
 				time.Sleep(time.Second)
 
 				// meanwhile another device has the name
@@ -343,7 +343,7 @@ func TestRevertRestoresADevice(t *testing.T) {
 				if is := s.find("till"); fmt.Sprint(is) != fmt.Sprint(was) {
 					t.Errorf("got %+v, want %+v", is, was)
 				}
-				if is := must(s.ListRules(ctx)).Rules; is[0].ID != rules[0].ID {
+				if is := must(s.Rulebook.ListRules(ctx)).Rules; is[0].ID != rules[0].ID {
 					t.Errorf("the rule is %+v, want %+v", is, rules)
 				}
 			})
@@ -377,14 +377,14 @@ func TestRestoredDeviceTakesNoAddress(t *testing.T) {
 func TestSelfAddedDevicesStay(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
 		ctx := t.Context()
-		before := must(s.ExportConfig(ctx, api.ConfigQuery{}))
-		all := must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
+		before := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{}))
+		all := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
 		s.addOwn(l, "phone")
 		kiosk := must(s.enrol("kiosk", cluster.Identity{}))
-		if got := must(s.ExportConfig(ctx, api.ConfigQuery{})).Devices; len(got) > 0 {
+		if got := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{})).Devices; len(got) > 0 {
 			t.Errorf("exported: %+v", got)
 		}
-		if got := must(s.ExportConfig(ctx, api.ConfigQuery{AllDevices: true})).Devices; len(got) != 2 {
+		if got := must(s.ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true})).Devices; len(got) != 2 {
 			t.Errorf("exported with all devices: %+v", got)
 		}
 		applyTwice(ctx, t, s, api.ConfigApply{Config: before}, "")

@@ -21,15 +21,15 @@ func TestRequestsDoNotVisitAllDevices(t *testing.T) {
 		ctx, changes := t.Context(), 0
 		s.add("till", "fleet")
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "tag:fleet", To: "10.99.0.5"}}})
-		must(s.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:fleet", Lifetime: 3600, Force: true}))
+		must(s.Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:fleet", Lifetime: 3600, Force: true}))
 		retag := func() {
 			changes++
-			must(s.SetDetails(ctx, api.DetailChange{
+			must(s.Fleet.SetDetails(ctx, api.DetailChange{
 				Devices: []string{"till"},
 				Tag:     []string{fmt.Sprint("t", changes%2)},
 				Untag:   []string{fmt.Sprint("t", 1-changes%2)},
 			}))
-			must(s.ClientConfigs().Refresh()) // as for an enrolling device; this also updates the rules
+			must(s.Files.ClientConfigs().Refresh()) // as for an enrolling device; this also updates the rules
 		}
 		alone := leastAllocated(retag)
 
@@ -38,7 +38,7 @@ func TestRequestsDoNotVisitAllDevices(t *testing.T) {
 			key := model.KeyString(model.Key{9, byte(i), byte(i >> 8)})
 			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("d", i), PublicKey: key})
 		}
-		noError(t, s.AddDevices(ctx, must(s.PlanDevices(ctx, batch)).Batch))
+		noError(t, s.Fleet.AddDevices(ctx, must(s.Fleet.PlanDevices(ctx, batch)).Batch))
 		const pointerSize = 8
 		if inFleet := leastAllocated(retag); inFleet >= alone+fleet*pointerSize {
 			t.Errorf("a change allocates %d bytes with one device, and %d among %d", alone, inFleet, fleet)

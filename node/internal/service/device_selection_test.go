@@ -16,7 +16,7 @@ import (
 // search returns the names that a query finds.
 func (s *testService) search(q api.DeviceQuery) string {
 	s.t.Helper()
-	page, total, err := s.SearchDevices(s.t.Context(), q)
+	page, total, err := s.Fleet.SearchDevices(s.t.Context(), q)
 	if err != nil || (q.Limit == 0 && total != len(page)) {
 		s.t.Fatalf("%+v: %d of %d, %v", q, len(page), total, err)
 	}
@@ -43,7 +43,7 @@ func TestSearchDevices(t *testing.T) {
 		ctx, ownerID := t.Context(), strings.Repeat("0", 32)
 		s.search(api.DeviceQuery{}) // the index follows from here on
 		add := func(name string, d api.Details) api.Device {
-			return must(s.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: d})).Device
+			return must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: d})).Device
 		}
 		in := func(d time.Duration) *string { return new(time.Now().Add(d).Format(time.RFC3339)) }
 		printer := add("printer", api.Details{Note: new("Zürich, 2nd floor"), Tags: []string{"shops"}})
@@ -51,7 +51,7 @@ func TestSearchDevices(t *testing.T) {
 		add("guest", api.Details{Expires: in(2 * time.Second)})
 		add("intern", api.Details{Expires: in(time.Hour)})
 		add("lost", api.Details{Owner: &api.Owner{ID: ownerID, Name: "Anna"}})
-		must(s.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}))
+		must(s.Fleet.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}))
 		time.Sleep(3 * time.Second)
 		for q, want := range map[api.DeviceQuery]string{
 			{}:                          "guest intern lost printer till",
@@ -78,14 +78,14 @@ func TestSearchDevices(t *testing.T) {
 		} {
 			s.wantFound(q, want)
 		}
-		found, _, err := s.SearchDevices(ctx, sorted("address"))
+		found, _, err := s.Fleet.SearchDevices(ctx, sorted("address"))
 		if err != nil || !slices.IsSortedFunc(found, func(a, b api.Device) int {
 			return netip.MustParseAddr(a.Addresses[0]).Compare(netip.MustParseAddr(b.Addresses[0]))
 		}) {
 			t.Errorf("by address: %+v, %v", found, err)
 		}
 		for _, q := range []api.DeviceQuery{{State: "asleep"}, sorted("-colour"), words(strings.Repeat("x ", 17))} {
-			if _, _, err := s.SearchDevices(ctx, q); err == nil {
+			if _, _, err := s.Fleet.SearchDevices(ctx, q); err == nil {
 				t.Errorf("%+v is accepted", q)
 			}
 		}
@@ -99,9 +99,9 @@ func TestSearchFindsEachWriteAtOnce(t *testing.T) {
 		for i := range 30 {
 			name := fmt.Sprintf("d%02d", i*7%30)
 			s.add("new")
-			_, err := s.ChangeDevice(ctx, "new", api.DeviceChange{Name: &name})
+			_, err := s.Fleet.ChangeDevice(ctx, "new", api.DeviceChange{Name: &name})
 			if want = append(want, name); i%3 == 2 && err == nil {
-				err, want = s.RemoveDevice(ctx, want[1]), slices.Delete(want, 1, 2)
+				err, want = s.Fleet.RemoveDevice(ctx, want[1]), slices.Delete(want, 1, 2)
 			}
 			if i == 20 {
 				time.Sleep(7 * time.Minute) // the index is dropped
@@ -138,7 +138,7 @@ func TestEmptyAndConcurrentSelections(t *testing.T) {
 			{Filter: &api.DeviceQuery{Page: api.Page{Search: " "}}, Except: []string{}},
 			{Filter: everything, Devices: []string{}},
 		} {
-			wantRefusal(t, errorOf(s.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: sel, DryRun: true})), "no device is selected")
+			wantRefusal(t, errorOf(s.Fleet.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: sel, DryRun: true})), "no device is selected")
 		}
 
 		s.changeRules(api.RuleChange{Add: []api.NewRule{
@@ -147,13 +147,13 @@ func TestEmptyAndConcurrentSelections(t *testing.T) {
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		csv := "name,owner_id,public_key\nother," + strings.Repeat("0", 32) + "," + newPublicKey()
 		b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
-		wantRefusal(t, s.AddDevices(operator, b), "f:2: the role operator may not add other: it may not choose this owner")
+		wantRefusal(t, s.Fleet.AddDevices(operator, b), "f:2: the role operator may not add other: it may not choose this owner")
 
 		// An administrator removes the tag while the operator's request waits for the lock.
 		waiting := waitHook{operator, sync.OnceFunc(func() {
-			must(s.SetDetails(admin, api.DetailChange{Devices: []string{"mine"}, Untag: []string{"admins"}}))
+			must(s.Fleet.SetDetails(admin, api.DetailChange{Devices: []string{"mine"}, Untag: []string{"admins"}}))
 		})}
-		wantRefusal(t, errorOf(s.SetDetails(waiting, api.DetailChange{Devices: []string{"mine"}, Tag: []string{"admins"}})), "may not assign")
+		wantRefusal(t, errorOf(s.Fleet.SetDetails(waiting, api.DetailChange{Devices: []string{"mine"}, Tag: []string{"admins"}})), "may not assign")
 		s.wantFound(api.DeviceQuery{Tag: "admins"}, "")
 	})
 }
@@ -169,27 +169,27 @@ func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
 			{From: "tag:shop", To: "10.99.0.5:tcp/443"},
 			{From: "tag:shop", To: "10.99.0.5:tcp/443", Expect: api.Allow},
 		}})
-		wantRefusal(t, errorOf(s.SetDetails(admin, api.DetailChange{Tag: []string{"x"}})), "no device is selected")
-		wantRefusal(t, errorOf(s.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: named("till-*")})), "would break")
+		wantRefusal(t, errorOf(s.Fleet.SetDetails(admin, api.DetailChange{Tag: []string{"x"}})), "no device is selected")
+		wantRefusal(t, errorOf(s.Fleet.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: named("till-*")})), "would break")
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "till-2", To: "10.99.0.5:tcp/443", Expect: api.Allow}}})
-		wantRefusal(t, errorOf(s.SetDetails(admin, api.DetailChange{Filter: everything, Untag: []string{"shop"}})), "would break")
+		wantRefusal(t, errorOf(s.Fleet.SetDetails(admin, api.DetailChange{Filter: everything, Untag: []string{"shop"}})), "would break")
 
-		address := netip.MustParseAddr(must(s.ShowDevice(admin, "boss")).Addresses[0])
+		address := netip.MustParseAddr(must(s.Fleet.ShowDevice(admin, "boss")).Addresses[0])
 		boss := api.WithCaller(admin, api.Caller{Role: api.RoleAdmin, Address: address, Local: netip.AddrPortFrom(innerAddr, 8443)})
 		for _, c := range []api.DetailChange{
 			{Filter: everything, Untag: []string{"admins"}},
 			{Filter: everything, Enabled: new(false)},
 			{Filter: everything, Details: api.Details{Expires: new("1999-01-01T00:00:00Z")}},
 		} {
-			wantRefusal(t, errorOf(s.SetDetails(boss, c)), "lock you out")
+			wantRefusal(t, errorOf(s.Fleet.SetDetails(boss, c)), "lock you out")
 		}
-		wantRefusal(t, errorOf(s.RemoveDevices(boss, api.DeviceRemoval{DeviceSelection: named("b*")})), "lock you out")
+		wantRefusal(t, errorOf(s.Fleet.RemoveDevices(boss, api.DeviceRemoval{DeviceSelection: named("b*")})), "lock you out")
 		s.wantFound(api.DeviceQuery{State: "offline"}, "boss till-1 till-2")
-		must(s.SetDetails(boss, api.DetailChange{Filter: everything, Enabled: new(false), Force: true}))
+		must(s.Fleet.SetDetails(boss, api.DetailChange{Filter: everything, Enabled: new(false), Force: true}))
 
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
-		wantRefusal(t, errorOf(s.SetDetails(operator, api.DetailChange{Filter: everything, Tag: []string{"admins"}, Force: true})), "may not assign")
-		wantRefusal(t, errorOf(s.SetDetails(operator, api.DetailChange{Filter: everything, Enabled: new(true)})), "may not change boss")
+		wantRefusal(t, errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Filter: everything, Tag: []string{"admins"}, Force: true})), "may not assign")
+		wantRefusal(t, errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Filter: everything, Enabled: new(true)})), "may not change boss")
 		for csv, want := range map[string]string{
 			"name,tags\nplain,\nmine,admins":                   "f:3: the role operator may not add mine: it may not assign the tag admins",
 			"name,networks\nplain,\nmine,10.20.0.0/16":         "f:3: ",
@@ -197,11 +197,11 @@ func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
 		} {
 			b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
 			b.Devices[0].PublicKey, b.Devices[1].PublicKey = newPublicKey(), newPublicKey()
-			wantRefusal(t, errorOf(s.PlanDevices(operator, b)), want)
+			wantRefusal(t, errorOf(s.Fleet.PlanDevices(operator, b)), want)
 		}
 		s.wantFound(api.DeviceQuery{Tag: "admins", State: "disabled"}, "boss")
-		must(s.RemoveDevices(operator, api.DeviceRemoval{DeviceSelection: named("*"), Force: true}))
-		wantRefusal(t, errorOf(s.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not add boss")
+		must(s.Fleet.RemoveDevices(operator, api.DeviceRemoval{DeviceSelection: named("*"), Force: true}))
+		wantRefusal(t, errorOf(s.Fleet.RestoreDevices(operator, api.DeviceRestoration{Devices: []string{"*"}})), "may not add boss")
 		s.wantFound(*everything, "")
 	})
 }

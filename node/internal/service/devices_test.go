@@ -24,10 +24,10 @@ func TestFileAsText(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
 		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "laptop", PublicKey: newPublicKey()}}, Texts: true}
-		plan := must(s.PlanDevices(ctx, batch))
-		added := must(s.AddDevice(ctx, api.NewDevice{Name: "laptop", PublicKey: batch.Devices[0].PublicKey}))
-		renewed := must(s.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
-		rekeyed := must(s.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: newPublicKey()}))
+		plan := must(s.Fleet.PlanDevices(ctx, batch))
+		added := must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: "laptop", PublicKey: batch.Devices[0].PublicKey}))
+		renewed := must(s.Fleet.RenewDeviceFile(ctx, "laptop", api.FileOptions{}))
+		rekeyed := must(s.Fleet.RekeyDevice(ctx, "laptop", api.NewKey{PublicKey: newPublicKey()}))
 		want := "[Interface]\nPrivateKey = " + api.KeyPlaceholder + "\nAddress = " + added.Device.Addresses[0] + "/32"
 		samePSK := strings.NewReplacer(plan.FileContents(0).PresharedKey, added.PresharedKey, rekeyed.PresharedKey, added.PresharedKey)
 		for _, text := range []string{samePSK.Replace(plan.Texts[0]), renewed.Text, samePSK.Replace(rekeyed.Text)} {
@@ -36,10 +36,10 @@ func TestFileAsText(t *testing.T) {
 			}
 		}
 		name := "other"
-		if _, err := s.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: api.Details{Expires: new("x")}}); err == nil {
+		if _, err := s.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Name: &name, Details: api.Details{Expires: new("x")}}); err == nil {
 			t.Error("a malformed detail was taken")
 		}
-		if d, err := s.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}); *d.Note != "Ann's" {
+		if d, err := s.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Note: new("Ann's")}}); *d.Note != "Ann's" {
 			t.Errorf("%+v, %v", d, err)
 		}
 	})
@@ -53,13 +53,13 @@ func TestBatchTwiceAtOnce(t *testing.T) {
 			_, key := vpntest.NewKey()
 			b.Devices = append(b.Devices, api.BatchDevice{Name: fmt.Sprint("d", i), PublicKey: model.KeyString(key)})
 		}
-		plan, err := s.PlanDevices(t.Context(), b)
+		plan, err := s.Fleet.PlanDevices(t.Context(), b)
 		if err != nil {
 			t.Fatal(err)
 		}
 		var both errgroup.Group
 		for range 2 {
-			both.Go(func() error { return s.AddDevices(t.Context(), plan.Batch) })
+			both.Go(func() error { return s.Fleet.AddDevices(t.Context(), plan.Batch) })
 		}
 		if err := both.Wait(); err != nil {
 			t.Error(err)
@@ -71,15 +71,15 @@ func TestKeywordsAreNoNames(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := api.WithCaller(t.Context(), api.Caller{Origin: "https://a"})
 		key := enrolKeyOf(ctx, s, api.NewEnrolKey{Uses: 9})
-		must(s.AddDevice(ctx, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
+		must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
 		for _, name := range []string{"any", "devices", "gateways", "internet", "10.99.0.5"} {
 			config := api.Config{Devices: []api.ConfigDevice{{Name: name, Key: newPublicKey()}}}
 			for what, err := range map[string]error{
-				"add":    errorOf(s.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey()})),
-				"rename": errorOf(s.ChangeDevice(ctx, "plain", api.DeviceChange{Name: &name})),
-				"batch":  errorOf(s.PlanDevices(ctx, api.DeviceBatch{Devices: []api.BatchDevice{{Name: name, PublicKey: newPublicKey()}}})),
-				"file":   errorOf(s.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: config})),
-				"invite": errorOf(s.CreateInvitation(ctx, api.NewInvitation{Device: name})),
+				"add":    errorOf(s.Fleet.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: newPublicKey()})),
+				"rename": errorOf(s.Fleet.ChangeDevice(ctx, "plain", api.DeviceChange{Name: &name})),
+				"batch":  errorOf(s.Fleet.PlanDevices(ctx, api.DeviceBatch{Devices: []api.BatchDevice{{Name: name, PublicKey: newPublicKey()}}})),
+				"file":   errorOf(s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: config})),
+				"invite": errorOf(s.Enrolment.CreateInvitation(ctx, api.NewInvitation{Device: name})),
 			} {
 				if !refused(err, "another meaning in rules") {
 					t.Errorf("%s %s: %v", what, name, err)
@@ -93,7 +93,7 @@ func TestKeywordsAreNoNames(t *testing.T) {
 }
 
 // lossy is a service that never saves the answer to a request, as after a crash between the write and the answer.
-type lossy struct{ *service.Service }
+type lossy struct{ *service.API }
 
 func (lossy) CacheAnswer(context.Context, rpc.Request, []byte) error { return nil }
 
@@ -103,7 +103,7 @@ func TestRepeatedRequests(t *testing.T) {
 		for _, name := range []string{"one", "two", "three"} {
 			s.add(name)
 		}
-		h := rpc.Handler(lossy{s.Service}, slog.New(slog.DiscardHandler))
+		h := rpc.Handler(lossy{s.API}, slog.New(slog.DiscardHandler))
 		ask := func(key, method, path, body string) (int, string) {
 			r := httptest.NewRequest(method, path, strings.NewReader(body))
 			r.Header.Set(rpc.IdempotencyHeader, key)
@@ -131,19 +131,19 @@ func TestRepeatedRequests(t *testing.T) {
 
 // spying is a service that notes the answers that it saves.
 type spying struct {
-	*service.Service
+	*service.API
 	saved *strings.Builder
 }
 
 func (s spying) CacheAnswer(ctx context.Context, r rpc.Request, answer []byte) error {
 	s.saved.Write(answer)
-	return s.Service.CacheAnswer(ctx, r, answer)
+	return s.API.CacheAnswer(ctx, r, answer)
 }
 
 func TestPresharedKeysAreNotSavedInAnswers(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		var saved strings.Builder
-		h := rpc.Handler(spying{s.Service, &saved}, slog.New(slog.DiscardHandler))
+		h := rpc.Handler(spying{s.API, &saved}, slog.New(slog.DiscardHandler))
 		for _, path := range []string{"/v1/devices", "/v1/devices/one/rekey"} {
 			_, public := vpntest.NewKey()
 			body := `{"public_key":"` + model.KeyString(public) + `"}`
@@ -173,24 +173,24 @@ func TestRestoreDeviceRefusals(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
 		remove := func(name string) {
-			noError(t, s.RemoveDevice(ctx, name))
+			noError(t, s.Fleet.RemoveDevice(ctx, name))
 			time.Sleep(time.Second)
 		}
 		isRefused := func(part string) {
-			if _, err := s.RestoreDevice(ctx, "phone"); !refused(err, part) {
+			if _, err := s.Fleet.RestoreDevice(ctx, "phone"); !refused(err, part) {
 				t.Errorf("got %v, want %q", err, part)
 			}
 		}
 		e := s.add("phone")
 		remove("phone")
 		other := api.ConfigApply{Config: api.Config{Devices: []api.ConfigDevice{{Name: "phone", Key: newPublicKey(), Addresses: e.Device.Addresses}}}}
-		must(s.ApplyConfig(ctx, other))
+		must(s.ConfigFile.ApplyConfig(ctx, other))
 		isRefused("has its name")
 		other.Config.Devices[0].Name = "tablet"
-		must(s.ApplyConfig(ctx, other))
+		must(s.ConfigFile.ApplyConfig(ctx, other))
 		isRefused("belongs to another device")
 		remove("tablet")
-		must(s.RestoreDevice(ctx, "phone"))
+		must(s.Fleet.RestoreDevice(ctx, "phone"))
 		isRefused("no removed device is called")
 	})
 }

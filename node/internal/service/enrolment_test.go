@@ -13,7 +13,7 @@ import (
 )
 
 func enrolKeyOf(ctx context.Context, s *testService, want api.NewEnrolKey) control.EnrolKey {
-	return must(control.ParseEnrolKey(must(s.CreateEnrolKey(ctx, want)).Secret))
+	return must(control.ParseEnrolKey(must(s.Enrolment.CreateEnrolKey(ctx, want)).Secret))
 }
 
 // enrolRequest returns the request of a new device.
@@ -26,8 +26,8 @@ func enrolRequest(key control.EnrolKey) control.DeviceRequest {
 // wantEnrolment checks the state of a new device, and then the state of the only enrol key.
 func wantEnrolment(t *testing.T, s *testService, key control.EnrolKey, deviceState control.DeviceState, state string) {
 	t.Helper()
-	got := s.AnswerDevice(t.Context(), "192.0.2.1:1", enrolRequest(key)).State
-	if keys := must(s.ListEnrolKeys(t.Context())); got != deviceState || keys[0].State != state {
+	got := s.Enrolment.AnswerDevice(t.Context(), "192.0.2.1:1", enrolRequest(key)).State
+	if keys := must(s.Enrolment.ListEnrolKeys(t.Context())); got != deviceState || keys[0].State != state {
 		t.Errorf("the device is %q and the key %s, want %q and %s", got, keys[0].State, deviceState, state)
 	}
 }
@@ -36,7 +36,7 @@ func wantEnrolment(t *testing.T, s *testService, key control.EnrolKey, deviceSta
 func enrolAs(t *testing.T, s *testService, key control.EnrolKey, host string) api.Device {
 	r := enrolRequest(key)
 	r.Enrol.Report.Hostname = host
-	return must(s.ShowDevice(t.Context(), s.AnswerDevice(t.Context(), "", r).Name))
+	return must(s.Fleet.ShowDevice(t.Context(), s.Enrolment.AnswerDevice(t.Context(), "", r).Name))
 }
 
 func TestEnrolKeyGivesNoRights(t *testing.T) {
@@ -44,24 +44,24 @@ func TestEnrolKeyGivesNoRights(t *testing.T) {
 		operator := api.WithCaller(t.Context(), api.Caller{Name: "olga", Role: api.RoleOperator})
 		key := enrolKeyOf(operator, s, api.NewEnrolKey{Uses: 9, Tags: []string{"admins"}})
 		first := enrolRequest(key)
-		s.AnswerDevice(t.Context(), "", first)
+		s.Enrolment.AnswerDevice(t.Context(), "", first)
 		impostor := enrolRequest(key) // knows the enrol key and the first device's public key
 		impostor.PublicKey, impostor.Proof = first.PublicKey, control.Proof(first.PublicKey, impostor.Enrol.PresharedKey)
 		for _, enrol := range []*control.EnrolRequest{impostor.Enrol, nil} {
 			impostor.Enrol = enrol
-			if answer := s.AnswerDevice(t.Context(), "", impostor); answer.State.Exists() || answer.Name != "" {
+			if answer := s.Enrolment.AnswerDevice(t.Context(), "", impostor); answer.State.Exists() || answer.Name != "" {
 				t.Errorf("an impostor is told %+v", answer)
 			}
 		}
-		if first.Enrol = nil; s.AnswerDevice(t.Context(), "", first).State != control.DeviceActive {
+		if first.Enrol = nil; s.Enrolment.AnswerDevice(t.Context(), "", first).State != control.DeviceActive {
 			t.Error("the first device has lost its preshared key")
 		}
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}})
 		wantEnrolment(t, s, key, control.DeviceRefused, api.TokenOpen)
-		if _, err := s.CreateEnrolKey(operator, api.NewEnrolKey{Tags: []string{"admins"}}); !refused(err, "may not assign") {
+		if _, err := s.Enrolment.CreateEnrolKey(operator, api.NewEnrolKey{Tags: []string{"admins"}}); !refused(err, "may not assign") {
 			t.Errorf("a key with a tag that a rule names: %v", err)
 		}
-		if spent := must(s.ListEnrolKeys(t.Context()))[0].Spent; spent != 1 {
+		if spent := must(s.Enrolment.ListEnrolKeys(t.Context()))[0].Spent; spent != 1 {
 			t.Errorf("%d uses are spent", spent)
 		}
 	})
@@ -71,17 +71,17 @@ func TestEnrolKeyEndsWithItsMaker(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
 		key := enrolKeyOf(api.WithCaller(t.Context(), l.Caller), s, api.NewEnrolKey{Uses: 9})
 		wantEnrolment(t, s, key, control.DeviceActive, api.TokenOpen)
-		if keys := must(s.ListUsers(t.Context()))[0].EnrolKeys; len(keys) != 1 {
+		if keys := must(s.Accounts.ListUsers(t.Context()))[0].EnrolKeys; len(keys) != 1 {
 			t.Errorf("the user's enrol keys: %v", keys)
 		}
 		for _, c := range []struct {
 			role, state string
 			deviceState control.DeviceState
 		}{{api.RoleViewer, api.TokenSuspended, control.KeyEnded}, {api.RoleOperator, api.TokenOpen, control.DeviceActive}} {
-			must(s.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(c.role)}))
+			must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(c.role)}))
 			wantEnrolment(t, s, key, c.deviceState, c.state)
 		}
-		noError(t, s.RemoveUser(t.Context(), "anna"))
+		noError(t, s.Accounts.RemoveUser(t.Context(), "anna"))
 		time.Sleep(time.Second)
 		wantEnrolment(t, s, key, control.KeyEnded, api.TokenSuspended)
 	})
@@ -91,11 +91,11 @@ func TestEnrolKeyNeedsAnAddress(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx := t.Context()
 		for text, addresses := range map[string][]string{"no gateway has": nil, "not HOST:PORT": {"lb"}, "at most": strings.Fields(strings.Repeat("lb:1 ", 13))} {
-			if _, err := s.CreateEnrolKey(ctx, api.NewEnrolKey{Addresses: addresses}); !refused(err, text) {
+			if _, err := s.Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Addresses: addresses}); !refused(err, text) {
 				t.Errorf("%v: %v", addresses, err)
 			}
 		}
-		if keys := must(s.ListEnrolKeys(ctx)); len(keys) > 0 {
+		if keys := must(s.Enrolment.ListEnrolKeys(ctx)); len(keys) > 0 {
 			t.Errorf("refused requests have left %v", keys)
 		}
 	}, func(h *host) { h.noTCP = true })
@@ -107,7 +107,7 @@ func TestEnrolmentNeedsThePrivateKey(t *testing.T) {
 		r := enrolRequest(enrolKeyOf(t.Context(), s, api.NewEnrolKey{}))
 		_, r.PublicKey = vpntest.NewKey()
 		r.Proof = control.Proof(r.PublicKey, r.Enrol.PresharedKey)
-		if state := s.AnswerDevice(t.Context(), "", r).State; state != control.DeviceRefused || len(must(s.ListDevices(t.Context()))) > 0 {
+		if state := s.Enrolment.AnswerDevice(t.Context(), "", r).State; state != control.DeviceRefused || len(must(s.Fleet.ListDevices(t.Context()))) > 0 {
 			t.Errorf("the device is %q", state)
 		}
 	})
@@ -118,11 +118,11 @@ func TestReadOnlyGatewayAnswersNoDevice(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		key := enrolKeyOf(t.Context(), s, api.NewEnrolKey{Uses: 9})
 		known := enrolRequest(key)
-		s.AnswerDevice(t.Context(), "", known)
+		s.Enrolment.AnswerDevice(t.Context(), "", known)
 		free.Store(40 << 20) // too little to write, enough to close
 		time.Sleep(3 * time.Second)
 		wantEnrolment(t, s, key, control.GatewayUnavailable, api.TokenOpen)
-		if state := s.AnswerDevice(t.Context(), "", known).State; state != control.GatewayUnavailable {
+		if state := s.Enrolment.AnswerDevice(t.Context(), "", known).State; state != control.GatewayUnavailable {
 			t.Errorf("a known device is %q", state)
 		}
 	}, func(h *host) {
@@ -134,12 +134,12 @@ func TestReadOnlyGatewayAnswersNoDevice(t *testing.T) {
 func TestOperatorApprovesNoPrivilegedDevice(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		operator := api.WithCaller(t.Context(), api.Caller{Name: "olga", Role: api.RoleOperator})
-		s.AnswerDevice(t.Context(), "", enrolRequest(enrolKeyOf(t.Context(), s, api.NewEnrolKey{Tags: []string{"admins"}}))) // a rule needs one
+		s.Enrolment.AnswerDevice(t.Context(), "", enrolRequest(enrolKeyOf(t.Context(), s, api.NewEnrolKey{Tags: []string{"admins"}}))) // a rule needs one
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}})
 		for tag, allowed := range map[string]bool{"kiosk": true, "admins": false} {
 			key := enrolKeyOf(t.Context(), s, api.NewEnrolKey{Approve: true, Tags: []string{tag}})
-			name := s.AnswerDevice(t.Context(), "", enrolRequest(key)).Name
-			if _, err := s.SetDetails(operator, api.DetailChange{Devices: []string{name}, Approve: true}); (allowed && err != nil) ||
+			name := s.Enrolment.AnswerDevice(t.Context(), "", enrolRequest(key)).Name
+			if _, err := s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Approve: true}); (allowed && err != nil) ||
 				(!allowed && !refused(err, "may not assign")) {
 				t.Errorf("with the tag %s: %v", tag, err)
 			}
@@ -149,13 +149,13 @@ func TestOperatorApprovesNoPrivilegedDevice(t *testing.T) {
 
 func TestEnrolKeyHasItsMakersPresentRole(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
-		must(s.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleAdmin)}))
+		must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleAdmin)}))
 		l.Caller.Role = api.RoleAdmin
 		key := enrolKeyOf(api.WithCaller(t.Context(), l.Caller), s, api.NewEnrolKey{Uses: 9, Tags: []string{"admins"}})
 		wantEnrolment(t, s, key, control.DeviceActive, api.TokenOpen)
-		must(s.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
+		must(s.Rulebook.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
 		wantEnrolment(t, s, key, control.DeviceActive, api.TokenOpen)
-		must(s.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleOperator)}))
+		must(s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: new(api.RoleOperator)}))
 		wantEnrolment(t, s, key, control.DeviceRefused, api.TokenOpen)
 	})
 }

@@ -37,16 +37,18 @@ import (
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service"
+	"gatemesh/node/internal/service/audit"
+	"gatemesh/node/internal/service/events"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 	"gatemesh/vpn/vpntest"
 )
 
-// testService is a Service on one store, as the only member of its cluster. The mesh and the engine exist, because the Service asks
+// testService is the API on one store, as the only member of its cluster. The mesh and the engine exist, because the API asks
 // them for addresses and counters, but they never run: there are no other gateways and no connected devices.
 type testService struct {
-	*service.Service
+	*service.API
 	t     *testing.T
 	store *cluster.Store
 	parts *wiring
@@ -87,8 +89,8 @@ func withService(t *testing.T, test func(*testing.T, *testService), options ...f
 // withAnna is withService with the administrator anna, who is logged in.
 func withAnna(t *testing.T, test func(*testing.T, *testService, api.NewLogin)) {
 	withService(t, func(t *testing.T, s *testService) {
-		must(s.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
-		test(t, s, must(s.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})))
+		must(s.Accounts.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		test(t, s, must(s.Accounts.Login(t.Context(), api.Credentials{Name: "anna", Password: "korrekt pferd"})))
 	})
 }
 
@@ -101,8 +103,8 @@ var (
 
 // wiring holds the parts of a testService while they are connected.
 type wiring struct {
+	service.ServerConfig
 	service.Config
-	service.Running
 	t      *testing.T
 	key    ed25519.PrivateKey
 	net    mesh.Network
@@ -116,12 +118,20 @@ func newTestService(t *testing.T, h host) *testService {
 		h.now = time.Now
 	}
 	w := &wiring{t: t, net: meshtest.NewNetwork(1).Host(hostAddr), storeDir: t.TempDir()}
+	w.ServerConfig = service.ServerConfig{
+		Version: "test",
+		Started: h.now(),
+		Now:     h.now,
+		Log:     slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: h.logLevel})),
+		Peers:   &peers.Tracker{Now: h.now},
+		Events:  events.NewBroadcaster(h.now),
+	}
 	w.Config = service.Config{
-		Data: t.TempDir(), Mesh: mesh.DefaultListen, Capacity: membership.DefaultCapacity, Version: "test", Outbound: h.outbound,
-		Started: h.now(), Now: h.now,
-		Log:   slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: h.logLevel})),
-		Peers: &peers.Tracker{Now: h.now}, Events: service.NewBroadcaster(h.now),
-		Resolve: func(context.Context, string, string) ([]netip.Addr, error) { return nil, errors.New("no network") },
+		Data:       t.TempDir(),
+		MeshListen: mesh.DefaultListen,
+		Capacity:   membership.DefaultCapacity,
+		Outbound:   h.outbound,
+		Resolve:    func(context.Context, string, string) ([]netip.Addr, error) { return nil, errors.New("no network") },
 	}
 	noError(t, datadir.Create(w.Data))
 	w.key = must(datadir.Identity(w.Data))
@@ -133,9 +143,10 @@ func newTestService(t *testing.T, h host) *testService {
 	w.run(w.Store.Run)
 
 	w.newComponents()
-	s := service.New(w.Config)
+	server := service.NewServer(w.ServerConfig)
 	w.createCluster(h)
-	s.Start(w.Running)
+	s := service.New(server, w.Config)
+	server.Start(s)
 	w.run(s.Run, w.Access.Run, w.Access.RunOffboarding, w.Rules.Run)
 	w.run(func(ctx context.Context) error { return w.Expiry.Run(ctx, w.Engine.Refresh) })
 	return &testService{s, t, w.Store, w}
@@ -143,7 +154,7 @@ func newTestService(t *testing.T, h host) *testService {
 
 // run runs loops until the test ends.
 func (w *wiring) run(loops ...func(context.Context) error) {
-	ctx, cancel := context.WithCancel(cluster.WithActor(context.Background(), service.Actor))
+	ctx, cancel := context.WithCancel(cluster.WithActor(context.Background(), audit.Actor))
 	var g errgroup.Group
 	for _, loop := range loops {
 		g.Go(func() error { return loop(ctx) })
@@ -156,7 +167,7 @@ func (w *wiring) run(loops ...func(context.Context) error) {
 	})
 }
 
-// newComponents completes w.Config.
+// newComponents creates the parts that exist before the cluster.
 func (w *wiring) newComponents() {
 	self, store, log := w.Self, w.Store, w.Log
 	w.Membership = membership.New(membership.Config{
@@ -194,9 +205,9 @@ func (w *wiring) newComponents() {
 	w.t.Cleanup(func() { noError(w.t, w.History.Close()) })
 }
 
-// createCluster makes the gateway the first member of a cluster, and completes w.Running.
+// createCluster makes the gateway the first member of a cluster, and creates the other parts.
 func (w *wiring) createCluster(h host) {
-	t, ctx := w.t, cluster.WithActor(w.t.Context(), service.Actor)
+	t, ctx := w.t, cluster.WithActor(w.t.Context(), audit.Actor)
 	w.Cluster = must(w.Membership.Join(ctx))
 	links := must(mesh.New(mesh.Config{Key: w.key, Cluster: w.Cluster.ID, Network: w.net, SingleGateway: true}))
 	t.Cleanup(func() { noError(t, links.Close()) })
@@ -211,7 +222,7 @@ func (w *wiring) createCluster(h host) {
 	noError(t, w.Membership.Start(ctx, links, devicePort))
 	noError(t, w.Store.EditGateway(ctx, w.Self, h.publishPorts))
 
-	w.Running.Mesh = links
+	w.Mesh = links
 	w.CheckPool = func(netip.Prefix) error { return h.poolError }
 	w.Admin = func() *api.AdminPort { return nil }
 	w.Exits = func(model.Network) []api.Exit { return nil }
@@ -280,15 +291,15 @@ func newPublicKey() string {
 
 // add adds a device with a new key.
 func (s *testService) add(name string, tags ...string) api.FileContents {
-	return must(s.AddDevice(s.t.Context(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: api.Details{Tags: tags}}))
+	return must(s.Fleet.AddDevice(s.t.Context(), api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: api.Details{Tags: tags}}))
 }
 
 // addOwn adds a device of the person who has a login.
 func (s *testService) addOwn(l api.NewLogin, name string) api.FileContents {
-	return must(s.AddOwnDevice(api.WithCaller(s.t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: newPublicKey()}))
+	return must(s.Fleet.AddOwnDevice(api.WithCaller(s.t.Context(), l.Caller), api.NewOwnDevice{Name: name, PublicKey: newPublicKey()}))
 }
 
-func (s *testService) changeRules(c api.RuleChange) { must(s.ChangeRules(s.t.Context(), c)) }
+func (s *testService) changeRules(c api.RuleChange) { must(s.Rulebook.ChangeRules(s.t.Context(), c)) }
 
 // branchNetwork returns one network behind a device.
 func branchNetwork(prefix string) []api.BranchNetwork {

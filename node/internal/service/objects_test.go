@@ -21,12 +21,12 @@ func TestUpdateRefusesFixedFields(t *testing.T) {
 			{File: api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}},
 		} {
 			c.Details = note
-			wantRefusal(t, errorOf(s.ChangeDevice(ctx, "till", c)), "need a new file")
+			wantRefusal(t, errorOf(s.Fleet.ChangeDevice(ctx, "till", c)), "need a new file")
 		}
-		must(s.ChangeDevice(ctx, "till", api.DeviceChange{Details: note, DryRun: true}))
-		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", api.UserChange{Name: "x", Join: []string{"x"}})), "renamed")
-		wantRefusal(t, errorOf(s.ChangeNetwork(ctx, "lan", api.NetworkChange{Name: "x"})), "renamed")
-		wantRefusal(t, errorOf(s.ChangeReceiver(ctx, "hook", api.ReceiverChange{Name: "x"})), "renamed")
+		must(s.Fleet.ChangeDevice(ctx, "till", api.DeviceChange{Details: note, DryRun: true}))
+		wantRefusal(t, errorOf(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Name: "x", Join: []string{"x"}})), "renamed")
+		wantRefusal(t, errorOf(s.Gateways.ChangeNetwork(ctx, "lan", api.NetworkChange{Name: "x"})), "renamed")
+		wantRefusal(t, errorOf(s.Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{Name: "x"})), "renamed")
 		if !bytes.Equal(before, s.store.Digest()) {
 			t.Error("the store has changed")
 		}
@@ -36,11 +36,11 @@ func TestUpdateRefusesFixedFields(t *testing.T) {
 func TestUpdateKeepsThePassword(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, login api.NewLogin) {
 		ctx := t.Context()
-		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("")})), "too short")
+		wantRefusal(t, errorOf(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Password: new("")})), "too short")
 		other := api.UserChange{Password: new("another password"), Disabled: new(true)}
-		wantRefusal(t, errorOf(s.ChangeUser(ctx, "anna", other)), "cannot change the password")
-		must(s.ChangeUser(ctx, "anna", api.UserChange{Password: new("korrekt pferd"), Role: new(api.RoleAdmin)}))
-		noError(t, errorOf(s.Authenticate(ctx, login.Token)))
-		must(s.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
+		wantRefusal(t, errorOf(s.Accounts.ChangeUser(ctx, "anna", other)), "cannot change the password")
+		must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Password: new("korrekt pferd"), Role: new(api.RoleAdmin)}))
+		noError(t, errorOf(s.Accounts.Authenticate(ctx, login.Token)))
+		must(s.Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
 	})
 }

@@ -78,7 +78,7 @@ type rightsWorld struct {
 
 func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	w := &rightsWorld{t: s.t, s: s, random: rand.New(rand.NewPCG(1, 2)), succeeded: map[*api.Operation]bool{}, owners: map[string]string{}}
-	w.handler = rpc.RemoteHandler(w.s.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+	w.handler = rpc.RemoteHandler(w.s.API, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 	for _, op := range api.All {
 		if op == api.TraceDevice.Operation || op == api.PingDevice.Operation { // they change no device and no rule
 			continue
@@ -90,10 +90,10 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 	ctx := s.t.Context()
 	for name, role := range map[string]string{"anna": api.RoleAdmin, "olga": api.RoleOperator, "ursula": api.RoleUser, "vip": api.RoleUser} {
 		user := api.NewUser{Name: name, Role: role, Password: "korrekt pferd", Groups: []string{name + "s"}}
-		w.owners[name] = must(w.s.AddUser(ctx, user)).ID + " " + name
+		w.owners[name] = must(w.s.Accounts.AddUser(ctx, user)).ID + " " + name
 	}
-	must(w.s.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin"}))
-	must(w.s.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
+	must(w.s.Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin"}))
+	must(w.s.Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
 	sources := []string{"tag:admins", "named", "100.64.9.9", "user:vip", "10.20.0.0/16", "user:ursula"}
 	if withGroup {
 		sources = append(sources, "group:annas")
@@ -128,7 +128,7 @@ func (w *rightsWorld) reset() {
 	rules := &api.ConfigRules{Defaults: api.RuleDefaults{Devices: api.Deny, Networks: api.Deny}, Rules: w.rules}
 	for _, c := range []api.Config{{Devices: []api.ConfigDevice{}}, {Devices: devices, Rules: rules}} {
 		c.AllDevices = true
-		must(w.s.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
+		must(w.s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
 	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[model.Key]*model.DeviceRecord{}, nil
 	var names, keys []string
@@ -149,7 +149,7 @@ func (w *rightsWorld) reset() {
 func (w *rightsWorld) access() map[string]bool {
 	all := map[string]bool{}
 	for _, r := range w.rules {
-		for _, row := range must(w.s.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
+		for _, row := range must(w.s.Rulebook.ListAccess(w.t.Context(), api.AccessQuery{To: r.To})) {
 			if d, err := w.s.store.FindDevice(row.From); err == nil && !row.Inactive && (r.From != "user:ursula" || d.Owner != "ursula") {
 				all[model.KeyString(d.Key)+" reaches the server for "+r.From] = true
 			}
@@ -211,7 +211,7 @@ func onlyDisabled(was, is *model.DeviceRecord) bool {
 // applyRulesAgain is an administrator's job that applies the unchanged rules. The job may be refused.
 func (w *rightsWorld) applyRulesAgain() {
 	w.sent = append(w.sent, "config apply")
-	_, _ = w.s.ApplyConfig(w.t.Context(), api.ConfigApply{Merge: true, Config: api.Config{Rules: &api.ConfigRules{Rules: w.rules}}})
+	_, _ = w.s.ConfigFile.ApplyConfig(w.t.Context(), api.ConfigApply{Merge: true, Config: api.Config{Rules: &api.ConfigRules{Rules: w.rules}}})
 	w.check(api.RoleAdmin, w.s.store.Devices())
 }
 
@@ -221,8 +221,8 @@ func (w *rightsWorld) sendAny() {
 	if op.Audience.Has(api.RoleUser) && w.random.IntN(2) == 0 {
 		name, role = "ursula", api.RoleUser
 	}
-	if _, err := w.s.Authenticate(ctx, w.tokens[name]); err != nil {
-		w.tokens[name] = must(w.s.Login(ctx, api.Credentials{Name: name, Password: "korrekt pferd"})).Token
+	if _, err := w.s.Accounts.Authenticate(ctx, w.tokens[name]); err != nil {
+		w.tokens[name] = must(w.s.Accounts.Login(ctx, api.Credentials{Name: name, Password: "korrekt pferd"})).Token
 	}
 	before := w.s.store.Devices()
 	for range 8 { // most random requests are refused
@@ -266,11 +266,11 @@ func (w *rightsWorld) redeem(out any) {
 	case api.MintedEnrolKey:
 		r := enrolRequest(must(control.ParseEnrolKey(out.Secret)))
 		r.Enrol.Report.Hostname = pick(w.random, w.words["name"])
-		w.s.AnswerDevice(ctx, "", r)
+		w.s.Enrolment.AnswerDevice(ctx, "", r)
 		w.words["ref"] = append(w.words["ref"], out.Name)
 	case api.Link:
-		if guest, err := w.s.LoginWithCode(ctx, api.LinkCode{Code: out.URL[strings.LastIndex(out.URL, "/")+1:]}); err == nil {
-			_, _ = w.s.AddOwnDevice(api.WithCaller(ctx, guest.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
+		if guest, err := w.s.Accounts.LoginWithCode(ctx, api.LinkCode{Code: out.URL[strings.LastIndex(out.URL, "/")+1:]}); err == nil {
+			_, _ = w.s.Fleet.AddOwnDevice(api.WithCaller(ctx, guest.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
 		}
 	}
 }

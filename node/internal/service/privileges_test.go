@@ -23,7 +23,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			tags := func(list string) api.Details { return api.Details{Tags: strings.Split(list, ",")} }
 			add := func(ctx context.Context, d api.NewDevice) (api.FileContents, error) {
 				d.PublicKey = newPublicKey()
-				return s.AddDevice(ctx, d)
+				return s.Fleet.AddDevice(ctx, d)
 			}
 			var printer api.FileContents
 			for _, d := range []api.NewDevice{
@@ -46,7 +46,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 				{From: "100.64.9.9", To: "devices"},
 				{From: "100.64.0.0/10", To: "gateways"},
 			}})
-			_, err := s.ChangeSettings(admin, map[string]string{"tag-roles": "kiosk=admin+operator,future=admin"})
+			_, err := s.Settings.ChangeSettings(admin, map[string]string{"tag-roles": "kiosk=admin+operator,future=admin"})
 			noError(t, err)
 
 			addTagged := func(name, list string) error {
@@ -55,21 +55,21 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			}
 			batch := func(details api.Details, addresses ...string) error {
 				b := api.DeviceBatch{Details: details, Devices: []api.BatchDevice{{Name: "many", PublicKey: newPublicKey(), Addresses: addresses}}}
-				plan, err := s.PlanDevices(admin, b)
+				plan, err := s.Fleet.PlanDevices(admin, b)
 				noError(t, err)
 				plan.Batch.Devices[0].Addresses = append(addresses, plan.Batch.Devices[0].Addresses[len(addresses):]...)
-				return s.AddDevices(operator, plan.Batch)
+				return s.Fleet.AddDevices(operator, plan.Batch)
 			}
 			change := func(name, list string) error {
-				_, err := s.ChangeDevice(operator, name, api.DeviceChange{Name: new(name + "2"), Details: tags(list)})
+				_, err := s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Name: new(name + "2"), Details: tags(list)})
 				return err
 			}
 			invite := func(list string) error {
-				_, err := s.CreateInvitation(operator, api.NewInvitation{Device: "guest", Details: tags(list)})
+				_, err := s.Enrolment.CreateInvitation(operator, api.NewInvitation{Device: "guest", Details: tags(list)})
 				return err
 			}
 			rekey := func(name string) error {
-				_, err := s.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
+				_, err := s.Fleet.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
 				return err
 			}
 			for what, err := range map[string]error{
@@ -78,7 +78,7 @@ func TestOperatorGainsNoRights(t *testing.T) {
 				"add many with the tag":        batch(tags("admins")),
 				"add with a rule's address":    batch(api.Details{}, "100.64.9.9"),
 				"set the tag":                  change("plain", "admins"),
-				"add the tag to many":          errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}})),
+				"add the tag to many":          errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{"plain"}, Tag: []string{"admins"}})),
 				"add a tag to a tagged device": change("boss", "admins,other"),
 				"untag a tagged device":        change("boss", ""),
 				"invite with the tag":          invite("admins"),
@@ -91,13 +91,13 @@ func TestOperatorGainsNoRights(t *testing.T) {
 					t.Errorf("%s: %v", what, err)
 				}
 			}
-			if all, err := s.ListDevices(admin); err != nil || len(all) != 6 {
+			if all, err := s.Fleet.ListDevices(admin); err != nil || len(all) != 6 {
 				t.Errorf("after the refusals: %+v, %v", all, err)
 			}
 			noError(t, errors.Join(addTagged("mine", "kiosk,other"), batch(tags("kiosk")), invite("kiosk"), rekey("plain"), rekey("kiosk"),
 				change("plain", "kiosk")))
-			must(s.SetDetails(operator, api.DetailChange{Devices: []string{"plain2"}, Details: tags("admins"), Untag: []string{"admins"}}))
-			if tags := must(s.ShowDevice(admin, "plain2")).Tags; len(tags) > 0 {
+			must(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{"plain2"}, Details: tags("admins"), Untag: []string{"admins"}}))
+			if tags := must(s.Fleet.ShowDevice(admin, "plain2")).Tags; len(tags) > 0 {
 				t.Errorf("a tag that one request sets and removes: %v", tags)
 			}
 		})
@@ -107,10 +107,10 @@ func TestOperatorGainsNoRights(t *testing.T) {
 			admin := t.Context()
 			operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
 			rekeyNew := func(name, pool string) func() error {
-				must(s.ChangeSettings(admin, map[string]string{"pool": pool}))
-				must(s.AddDevice(admin, api.NewDevice{Name: name, PublicKey: newPublicKey()}))
+				must(s.Settings.ChangeSettings(admin, map[string]string{"pool": pool}))
+				must(s.Fleet.AddDevice(admin, api.NewDevice{Name: name, PublicKey: newPublicKey()}))
 				return func() error {
-					_, err := s.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
+					_, err := s.Fleet.RekeyDevice(operator, name, api.NewKey{PublicKey: newPublicKey()})
 					return err
 				}
 			}
@@ -134,12 +134,12 @@ func TestInvitationOutlastsNoRight(t *testing.T) {
 		links := map[string]api.Link{}
 		for _, role := range []string{api.RoleOperator, api.RoleAdmin} {
 			maker := api.WithCaller(ctx, api.Caller{Name: role, Role: role, Origin: "https://a"})
-			links[role] = must(s.CreateInvitation(maker, api.NewInvitation{Device: role, Details: api.Details{Tags: []string{"admins"}}}))
+			links[role] = must(s.Enrolment.CreateInvitation(maker, api.NewInvitation{Device: role, Details: api.Details{Tags: []string{"admins"}}}))
 		}
-		must(s.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
+		must(s.Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
 		for role, link := range links {
-			login := must(s.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}))
-			_, err := s.AddOwnDevice(api.WithCaller(ctx, login.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
+			login := must(s.Accounts.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}))
+			_, err := s.Fleet.AddOwnDevice(api.WithCaller(ctx, login.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
 			if (err == nil) != (role == api.RoleAdmin) {
 				t.Errorf("invited by the role %s: %v", role, err)
 			}
@@ -154,30 +154,30 @@ func TestOperatorLiftsNoBlock(t *testing.T) {
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
 		enable, disable := api.DeviceChange{Enabled: new(true)}, api.DeviceChange{Enabled: new(false)}
 		remove := func() {
-			if err := s.RemoveDevice(operator, "till"); err != nil {
+			if err := s.Fleet.RemoveDevice(operator, "till"); err != nil {
 				t.Fatal(err)
 			}
 		}
-		must(s.AddDevice(admin, api.NewDevice{Name: "till", PublicKey: key}))
-		must(s.ChangeDevice(admin, "till", disable))
+		must(s.Fleet.AddDevice(admin, api.NewDevice{Name: "till", PublicKey: key}))
+		must(s.Fleet.ChangeDevice(admin, "till", disable))
 		remove()
-		must(s.RestoreDevice(operator, "till"))
-		must(s.ChangeDevice(operator, "till", enable))
-		must(s.ChangeDevice(admin, "till", disable))
+		must(s.Fleet.RestoreDevice(operator, "till"))
+		must(s.Fleet.ChangeDevice(operator, "till", enable))
+		must(s.Fleet.ChangeDevice(admin, "till", disable))
 		remove()
-		added := must(s.AddDevice(operator, api.NewDevice{Name: "till", PublicKey: key}))
+		added := must(s.Fleet.AddDevice(operator, api.NewDevice{Name: "till", PublicKey: key}))
 		if added.Device.Enabled || !slices.ContainsFunc(added.Notes, func(c api.Check) bool { return c.Name == api.NoteBlocked }) {
 			t.Errorf("added again: enabled %v, notes %v", added.Device.Enabled, added.Notes)
 		}
 		for _, when := range []string{"added again", "restored"} {
-			_, err := s.ChangeDevice(operator, "till", enable)
+			_, err := s.Fleet.ChangeDevice(operator, "till", enable)
 			if e, _ := errors.AsType[*fault.Error](err); e == nil || e.Code != fault.Forbidden {
 				t.Errorf("%s, and enabled: %v", when, err)
 			}
 			remove()
-			must(s.RestoreDevice(operator, "till"))
+			must(s.Fleet.RestoreDevice(operator, "till"))
 		}
-		if !must(s.ChangeDevice(admin, "till", enable)).Enabled {
+		if !must(s.Fleet.ChangeDevice(admin, "till", enable)).Enabled {
 			t.Error("an administrator cannot lift the block")
 		}
 	})
@@ -199,7 +199,7 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 		}
 		for _, d := range devices {
 			d.PublicKey = newPublicKey()
-			printer = must(s.AddDevice(admin, d))
+			printer = must(s.Fleet.AddDevice(admin, d))
 		}
 		s.changeRules(api.RuleChange{Add: []api.NewRule{
 			{From: "tag:admins", To: "devices"}, {From: "named", To: "devices"}, {From: printer.Device.Addresses[0], To: "devices"},
@@ -212,31 +212,31 @@ func TestOperatorRevivesNoPrivilegedDevice(t *testing.T) {
 				}
 			}
 			change := func(c api.DeviceChange) error {
-				_, err := s.ChangeDevice(operator, d.Name, c)
+				_, err := s.Fleet.ChangeDevice(operator, d.Name, c)
 				return err
 			}
 			restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), Owner: &api.Owner{ID: strings.Repeat("a", 32), Name: "anna"}}
-			must(s.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
+			must(s.Fleet.ChangeDevice(admin, d.Name, api.DeviceChange{Details: restrictions}))
 			noError(t, change(api.DeviceChange{Enabled: new(true), Details: restrictions})) // changes nothing
 			check("disable and change", change(api.DeviceChange{Enabled: new(false), Details: details("expires", "2039-01-01T00:00:00Z")}))
 			noError(t, change(api.DeviceChange{Enabled: new(false)}))
 			check("enable", change(api.DeviceChange{Enabled: new(true)}))
 			check("extend", change(api.DeviceChange{Details: details("expires", "2041-01-01T00:00:00Z")}))
-			check("clear the expiry of", errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")})))
+			check("clear the expiry of", errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{d.Name}, Details: details("expires", "")})))
 			check("detach", change(api.DeviceChange{Details: details("owner", "")}))
-			noError(t, s.RemoveDevice(admin, d.Name))
-			_, err := s.RestoreDevice(operator, d.Name)
+			noError(t, s.Fleet.RemoveDevice(admin, d.Name))
+			_, err := s.Fleet.RestoreDevice(operator, d.Name)
 			if check("restore", err); err != nil {
-				must(s.RestoreDevice(admin, d.Name))
+				must(s.Fleet.RestoreDevice(admin, d.Name))
 			}
 		}
 
-		key := must(s.ShowDevice(admin, "named")).ID
-		must(s.ChangeDevice(admin, "named", api.DeviceChange{Enabled: new(true)})) // or its key would be blocked
-		noError(t, s.RemoveDevice(admin, "named"))
+		key := must(s.Fleet.ShowDevice(admin, "named")).ID
+		must(s.Fleet.ChangeDevice(admin, "named", api.DeviceChange{Enabled: new(true)})) // or its key would be blocked
+		noError(t, s.Fleet.RemoveDevice(admin, "named"))
 		time.Sleep(time.Millisecond) // for the same creation time, see TestOperatorCannotInheritRules
-		must(s.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
-		if _, err := s.RekeyDevice(operator, "named", api.NewKey{PublicKey: newPublicKey()}); err != nil {
+		must(s.Fleet.AddDevice(operator, api.NewDevice{Name: "named", PublicKey: key}))
+		if _, err := s.Fleet.RekeyDevice(operator, "named", api.NewKey{PublicKey: newPublicKey()}); err != nil {
 			t.Errorf("a rule names the device that an operator has added with the name and key of a removed one: %v", err)
 		}
 	})
@@ -247,24 +247,24 @@ func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, anna api.NewLogin) {
 		admin := t.Context()
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
-		must(s.AddDevice(admin, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
-		must(s.AddDevice(admin, api.NewDevice{Name: "boss", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"admins"}}}))
-		must(s.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
+		must(s.Fleet.AddDevice(admin, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
+		must(s.Fleet.AddDevice(admin, api.NewDevice{Name: "boss", PublicKey: newPublicKey(), Details: api.Details{Tags: []string{"admins"}}}))
+		must(s.Rulebook.ChangeRules(admin, api.RuleChange{Add: []api.NewRule{{From: "tag:admins", To: "devices"}}}))
 		s.addOwn(anna, "laptop")
 		limit := func(name string, d api.Details) error {
-			return errorOf(s.ChangeDevice(operator, name, api.DeviceChange{Details: d}))
+			return errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Details: d}))
 		}
 		for _, name := range []string{"plain", "boss", "anna.laptop"} {
 			noError(t, limit(name, api.Details{UploadLimit: new("5M")}))
-			must(s.SetDetails(operator, api.DetailChange{Devices: []string{name}, Details: api.Details{UploadLimit: new("2M")}}))
+			must(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Details: api.Details{UploadLimit: new("2M")}}))
 			for what, err := range map[string]error{
-				"resolver":  errorOf(s.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
-				"routes":    errorOf(s.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
-				"same file": errorOf(s.RenewDeviceFile(operator, name, api.FileOptions{})),
-				"dry run":   errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{name}, ResetClock: true, DryRun: true})),
-				"call-at":   errorOf(s.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
-				"clock":     errorOf(s.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
-				"name":      errorOf(s.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
+				"resolver":  errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
+				"routes":    errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
+				"same file": errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{})),
+				"dry run":   errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, ResetClock: true, DryRun: true})),
+				"call-at":   errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
+				"clock":     errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
+				"name":      errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
 				"faster":    limit(name, api.Details{UploadLimit: new("3M")}),
 				"unlimited": limit(name, api.Details{UploadLimit: new("none")}),
 				"with more": limit(name, api.Details{UploadLimit: new("1M"), CallAt: new("203.0.113.2:1")}),
@@ -273,8 +273,8 @@ func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
 					t.Errorf("%s of %s: %v", what, name, err)
 				}
 			}
-			must(s.ChangeDevice(operator, name, api.DeviceChange{Enabled: new(false)}))
-			noError(t, s.RemoveDevice(operator, name))
+			must(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Enabled: new(false)}))
+			noError(t, s.Fleet.RemoveDevice(operator, name))
 		}
 	})
 }
@@ -286,24 +286,24 @@ func TestOperatorCannotInheritRules(t *testing.T) {
 		ctx := t.Context()
 		asOperator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
 		printer := api.NewDevice{Name: "printer", PublicKey: newPublicKey()}
-		must(s.AddDevice(ctx, printer))
+		must(s.Fleet.AddDevice(ctx, printer))
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "printer", To: "10.99.0.5"}}})
-		noError(t, s.RemoveDevice(ctx, "printer"))
-		if _, err := s.AddDevice(asOperator, printer); !refused(err, "a rule refers to the device") {
+		noError(t, s.Fleet.RemoveDevice(ctx, "printer"))
+		if _, err := s.Fleet.AddDevice(asOperator, printer); !refused(err, "a rule refers to the device") {
 			t.Fatalf("the operator adds the device again: %v", err)
 		}
-		must(s.AddDevice(ctx, printer))
-		if _, err := s.RekeyDevice(asOperator, "printer", api.NewKey{PublicKey: newPublicKey()}); !refused(err, "a rule refers to the device") {
+		must(s.Fleet.AddDevice(ctx, printer))
+		if _, err := s.Fleet.RekeyDevice(asOperator, "printer", api.NewKey{PublicKey: newPublicKey()}); !refused(err, "a rule refers to the device") {
 			t.Errorf("the operator replaces the key of the device that has come back: %v", err)
 		}
-		noError(t, s.RemoveDevice(ctx, "printer"))
+		noError(t, s.Fleet.RemoveDevice(ctx, "printer"))
 		time.Sleep(time.Millisecond)
-		must(s.AddDevice(asOperator, printer)) // another device, as far as rules are concerned
+		must(s.Fleet.AddDevice(asOperator, printer)) // another device, as far as rules are concerned
 	})
 }
 
 func confirmName(t *testing.T, s *testService, name string) {
-	must(s.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
+	must(s.Fleet.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
 }
 
 func TestFreedNameGetsNoRule(t *testing.T) {
@@ -313,21 +313,23 @@ func TestFreedNameGetsNoRule(t *testing.T) {
 			withService(t, func(t *testing.T, s *testService) {
 				ctx := t.Context()
 				rule := []api.NewRule{{From: "printer", To: "10.99.0.5"}}
-				apply := func(c api.Config) error { return errorOf(s.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: c})) }
+				apply := func(c api.Config) error {
+					return errorOf(s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Merge: true, Config: c}))
+				}
 				withRule := api.Config{Rules: &api.ConfigRules{Rules: []api.ConfigRule{
 					{From: "printer", To: "10.99.0.5"},
 				}}}
-				must(s.AddDevice(ctx, api.NewDevice{Name: "printer", PublicKey: newPublicKey()}))
+				must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: "printer", PublicKey: newPublicKey()}))
 				noError(t, apply(withRule))
-				noError(t, s.RemoveDevice(ctx, "printer"))
+				noError(t, s.Fleet.RemoveDevice(ctx, "printer"))
 				if taker == "device" {
 					enrolAs(t, s, enrolKeyOf(ctx, s, api.NewEnrolKey{}), "printer")
-					if _, err := s.ChangeRules(ctx, api.RuleChange{Add: rule}); !refused(err, "chosen by the device itself") {
+					if _, err := s.Rulebook.ChangeRules(ctx, api.RuleChange{Add: rule}); !refused(err, "chosen by the device itself") {
 						t.Errorf("a new rule: %v", err)
 					}
 				} else {
-					must(s.AddDevice(ctx, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
-					must(s.ChangeDevice(api.WithCaller(ctx, api.Caller{Role: api.RoleOperator}), "plain", api.DeviceChange{Name: new("printer")}))
+					must(s.Fleet.AddDevice(ctx, api.NewDevice{Name: "plain", PublicKey: newPublicKey()}))
+					must(s.Fleet.ChangeDevice(api.WithCaller(ctx, api.Caller{Role: api.RoleOperator}), "plain", api.DeviceChange{Name: new("printer")}))
 				}
 				withTag := api.Config{Devices: []api.ConfigDevice{{Name: "printer", Details: api.Details{Tags: []string{"admins"}}}}}
 				for what, c := range map[string]api.Config{"rule": withRule, "tag": withTag} {
@@ -335,9 +337,9 @@ func TestFreedNameGetsNoRule(t *testing.T) {
 						t.Errorf("a file with a %s: %v", what, err)
 					}
 				}
-				must(s.TestRules(ctx, api.RuleTest{From: "printer", To: "10.99.0.5:80"}))
-				withKey := api.Config{Rules: withRule.Rules, Devices: []api.ConfigDevice{{Name: "printer", Key: must(s.ShowDevice(ctx, "printer")).ID}}}
-				must(s.ApplyConfig(ctx, api.ConfigApply{Merge: true, DryRun: true, Config: withKey}))
+				must(s.Rulebook.TestRules(ctx, api.RuleTest{From: "printer", To: "10.99.0.5:80"}))
+				withKey := api.Config{Rules: withRule.Rules, Devices: []api.ConfigDevice{{Name: "printer", Key: must(s.Fleet.ShowDevice(ctx, "printer")).ID}}}
+				must(s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Merge: true, DryRun: true, Config: withKey}))
 				if taker == "device" {
 					confirmName(t, s, "printer")
 				} else {

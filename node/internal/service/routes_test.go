@@ -15,15 +15,15 @@ import (
 
 // The handler of the HTTPS port has all operations; it answers any other path under the pattern "/".
 func TestEveryOperationIsServed(t *testing.T) {
-	mux := rpc.RemoteHandler(new(Service), nil, nil).(*http.ServeMux)
+	mux := rpc.RemoteHandler(new(API), nil, nil).(*http.ServeMux)
 	for _, op := range api.All {
 		if _, pattern := mux.Handler(httptest.NewRequest(op.Method, op.Path, nil)); pattern != op.String() {
-			t.Errorf("nothing serves %s: add it to routes.go", op)
+			t.Errorf("nothing serves %s: add it to Routes in the package of its subject", op)
 		}
 	}
 }
 
-// Most methods panic before Start, so the router must refuse their operations. The control socket lacks exactly the
+// Most subjects do not exist before Start, so the router must refuse their operations. The control socket lacks exactly the
 // operations of the web page.
 func TestControlSocketBeforeStart(t *testing.T) {
 	served := []string{
@@ -31,12 +31,9 @@ func TestControlSocketBeforeStart(t *testing.T) {
 		"GET /v1/events", "GET /v1/diagnostics",
 	}
 	httpsOnly := regexp.MustCompile(`^/v1/(login|me|changes|backup/encrypted|restore/encrypted)(/|$)`)
-	s := new(Service)
-	s.waiting.Store(&fault.Error{Code: fault.Unavailable, Message: "not started"})
-	routerOnly := struct { // hides the methods that need a store
-		rpc.Service
-		rpc.Starter
-	}{s, s}
+	s := new(Server)
+	s.SetWaiting(&fault.Error{Code: fault.Unavailable, Message: "not started"})
+	routerOnly := struct{ rpc.Service }{earlyAPI{server: s}} // hides the methods that need a store
 	mux := rpc.Handler(routerOnly, slog.New(slog.DiscardHandler)).(*http.ServeMux)
 	for _, op := range api.All {
 		r, answer := httptest.NewRequest(op.Method, op.Path, nil), httptest.NewRecorder()

@@ -16,7 +16,7 @@ import (
 
 func TestNewUserHasTheLeastRole(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
-		if u := must(s.AddUser(t.Context(), api.NewUser{Name: "ben", Password: "korrekt pferd"})); u.Role != api.RoleUser {
+		if u := must(s.Accounts.AddUser(t.Context(), api.NewUser{Name: "ben", Password: "korrekt pferd"})); u.Role != api.RoleUser {
 			t.Errorf("the role is %s", u.Role)
 		}
 	})
@@ -26,22 +26,22 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
 		ctx := t.Context()
 		create := func(by api.Caller, name, role string) string {
-			return must(s.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: name, Role: role})).Secret
+			return must(s.Accounts.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: name, Role: role})).Secret
 		}
 		parent := create(l.Caller, "parent", api.RoleAdmin)
-		child := create(must(s.Authenticate(ctx, parent)), "child", api.RoleViewer)
+		child := create(must(s.Accounts.Authenticate(ctx, parent)), "child", api.RoleViewer)
 		ofSocket := create(api.Caller{}, "socket", api.RoleAdmin)
 		wantRoles := func(when, ofParent, ofChild string) {
 			t.Helper()
 			time.Sleep(time.Second)
 			listed := map[string]api.APIToken{}
-			for _, token := range must(s.ListAPITokens(ctx)) {
+			for _, token := range must(s.Accounts.ListAPITokens(ctx)) {
 				listed[token.Name] = token
 			}
 			for name, c := range map[string]struct{ secret, role string }{
 				"parent": {parent, ofParent}, "child": {child, ofChild}, "socket": {ofSocket, api.RoleAdmin},
 			} {
-				caller, err := s.Authenticate(ctx, c.secret)
+				caller, err := s.Accounts.Authenticate(ctx, c.secret)
 				if caller.Role != c.role || (c.role == "" && !refused(err, "anna")) {
 					t.Errorf("%s: %s has the role %q, want %q: %v", when, name, caller.Role, c.role, err)
 				}
@@ -56,15 +56,15 @@ func TestAPITokensFollowTheirMaker(t *testing.T) {
 			{api.RoleUser, "", ""},
 			{api.RoleAdmin, api.RoleAdmin, api.RoleViewer},
 		} {
-			must(s.ChangeUser(ctx, "anna", api.UserChange{Role: &c.role}))
+			must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Role: &c.role}))
 			wantRoles(c.role, c.ofParent, c.ofChild)
 		}
-		must(s.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
+		must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
 		wantRoles("disabled", "", "")
-		must(s.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
+		must(s.Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
 		wantRoles("enabled", api.RoleAdmin, api.RoleViewer)
-		noError(t, s.RemoveUser(ctx, "anna"))
-		must(s.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		noError(t, s.Accounts.RemoveUser(ctx, "anna"))
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
 		wantRoles("removed, and a namesake added", "", "")
 	})
 }
@@ -81,13 +81,13 @@ func TestOwnerKeepsRestrictedDevices(t *testing.T) {
 			"limited": {Details: api.Details{UploadLimit: new("1M")}},
 		} {
 			e := s.addOwn(l, name)
-			_, err := s.ChangeDevice(t.Context(), e.Device.ID, change)
+			_, err := s.Fleet.ChangeDevice(t.Context(), e.Device.ID, change)
 			noError(t, err)
 			time.Sleep(2 * time.Second)
-			if err := s.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
+			if err := s.Fleet.RemoveOwnDevice(anna, e.Device.ID); refused(err, "disabled or has expired") == (name == "expiring" || name == "limited") {
 				t.Errorf("remove %s: %v", name, err)
 			}
-			again, err := s.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
+			again, err := s.Fleet.AddOwnDevice(anna, api.NewOwnDevice{Name: name, PublicKey: e.Device.ID})
 			if err != nil || (again.Device.Enabled && !again.Device.Expired) {
 				t.Errorf("the %s device can connect again: %v", name, err)
 			}
@@ -98,17 +98,17 @@ func TestOwnerKeepsRestrictedDevices(t *testing.T) {
 func TestPeopleKeepToTheirOwn(t *testing.T) {
 	withAnna(t, func(t *testing.T, s *testService, l api.NewLogin) {
 		anna, viewer := api.WithCaller(t.Context(), l.Caller), api.RoleViewer
-		_, err := s.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
-		if !refused(err, "last administrator") || !refused(s.RemoveUser(anna, "anna"), "last administrator") {
+		_, err := s.Accounts.ChangeUser(anna, "anna", api.UserChange{Role: &viewer})
+		if !refused(err, "last administrator") || !refused(s.Accounts.RemoveUser(anna, "anna"), "last administrator") {
 			t.Errorf("over HTTPS: %v", err)
 		}
-		if u, err := s.ChangeUser(t.Context(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
+		if u, err := s.Accounts.ChangeUser(t.Context(), "anna", api.UserChange{Role: &viewer}); err != nil || u.Role != viewer {
 			t.Errorf("at the socket: %+v, %v", u, err)
 		}
 
 		others := s.add("server")
-		must(s.ChangeSettings(t.Context(), map[string]string{"device-allowed-ips": "cluster"}))
-		e, err := s.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
+		must(s.Settings.ChangeSettings(t.Context(), map[string]string{"device-allowed-ips": "cluster"}))
+		e, err := s.Fleet.AddOwnDevice(anna, api.NewOwnDevice{Name: "laptop", PublicKey: "EB3Wd6GTrkYUWYzFbPyt1kcm2S0LGz23iVg9WCI5yBU="})
 		if err != nil || e.Device.Name != "anna.laptop" || e.Device.Owner != "anna" {
 			t.Fatalf("%+v, %v", e.Device, err)
 		}
@@ -117,15 +117,15 @@ func TestPeopleKeepToTheirOwn(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		for _, ref := range []string{"server", others.Device.ID, "nothing"} {
-			if err := s.RemoveOwnDevice(anna, ref); !refused(err, "no device of yours") {
+			if err := s.Fleet.RemoveOwnDevice(anna, ref); !refused(err, "no device of yours") {
 				t.Errorf("%s: %v", ref, err)
 			}
 		}
-		if own, err := s.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
+		if own, err := s.Fleet.ListOwnDevices(anna); err != nil || len(own.Devices) != 1 || own.Limit != 5 {
 			t.Errorf("%+v, %v", own, err)
 		}
-		err = s.RemoveOwnDevice(anna, e.Device.ID)
-		if all, _ := s.ListDevices(anna); err != nil || len(all) != 1 {
+		err = s.Fleet.RemoveOwnDevice(anna, e.Device.ID)
+		if all, _ := s.Fleet.ListDevices(anna); err != nil || len(all) != 1 {
 			t.Errorf("%+v, %v", all, err)
 		}
 	})
@@ -141,11 +141,11 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 		ctx := t.Context()
 		groups := map[string]string{"cn=staff,dc=example": api.RoleAdmin}
 		for i, host := range []string{"127.0.0.1", "[::1]:8443", "169.254.169.254", "LocalHost.", "192.0.2.1", "server.example"} {
-			_, receiver := s.AddReceiver(ctx, api.NewReceiver{Name: fmt.Sprint("r", i), Kind: api.ToSyslog, URL: "udp://" + host})
-			_, ldap := s.SetDirectory(ctx, api.Directory{LDAP: &api.LDAP{
+			_, receiver := s.Alerts.AddReceiver(ctx, api.NewReceiver{Name: fmt.Sprint("r", i), Kind: api.ToSyslog, URL: "udp://" + host})
+			_, ldap := s.Accounts.SetDirectory(ctx, api.Directory{LDAP: &api.LDAP{
 				URL: "ldaps://" + host, BindDN: "cn=search,dc=example", BindPassword: "secret", BaseDN: "dc=example", Groups: groups,
 			}})
-			_, oidc := s.SetDirectory(ctx, api.Directory{OIDC: &api.OIDC{
+			_, oidc := s.Accounts.SetDirectory(ctx, api.Directory{OIDC: &api.OIDC{
 				Name: "SSO", Issuer: "https://" + host, ClientID: "gatemesh", ClientSecret: "secret", Groups: groups,
 			}})
 			for what, err := range map[string]error{"receiver": receiver, "LDAP": ldap, "OpenID": oidc} {
@@ -154,7 +154,7 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 				}
 			}
 		}
-		if all := must(s.ListReceivers(ctx)); len(all) != 2 {
+		if all := must(s.Alerts.ListReceivers(ctx)); len(all) != 2 {
 			t.Errorf("%+v", all)
 		}
 	}, func(h *host) { h.outbound.AllowLocal = false })
@@ -166,9 +166,9 @@ func TestPasswordsInUpdatesAreLimited(t *testing.T) {
 		const right, wrong = "pferd korrekt", "a wrong guess"
 		ctx := t.Context()
 		anna := cluster.WithActor(api.WithCaller(ctx, l.Caller), cluster.Actor{Name: "anna"})
-		must(s.AddUser(ctx, api.NewUser{Name: "ben", Role: api.RoleAdmin, Password: right}))
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "ben", Role: api.RoleAdmin, Password: right}))
 		update := func(caller context.Context, password string) error {
-			_, err := s.ChangeUser(caller, "ben", api.UserChange{Password: &password})
+			_, err := s.Accounts.ChangeUser(caller, "ben", api.UserChange{Password: &password})
 			return err
 		}
 		var concurrent sync.WaitGroup
@@ -187,8 +187,8 @@ func TestPasswordsInUpdatesAreLimited(t *testing.T) {
 			}
 		}
 
-		token := must(s.CreateAPIToken(anna, api.NewAPIToken{Name: "fresh", Role: api.RoleAdmin})).Secret
-		for _, caller := range []context.Context{anna, api.WithCaller(ctx, must(s.Authenticate(ctx, token)))} {
+		token := must(s.Accounts.CreateAPIToken(anna, api.NewAPIToken{Name: "fresh", Role: api.RoleAdmin})).Secret
+		for _, caller := range []context.Context{anna, api.WithCaller(ctx, must(s.Accounts.Authenticate(ctx, token)))} {
 			for _, password := range []string{right, wrong} {
 				if err := update(caller, password); !refused(err, "too many wrong passwords") {
 					t.Errorf("beyond the limit: %v", err)
@@ -196,7 +196,7 @@ func TestPasswordsInUpdatesAreLimited(t *testing.T) {
 			}
 		}
 		audited := 0
-		for _, r := range must(s.ListAudit(ctx, api.AuditQuery{})) {
+		for _, r := range must(s.Audit.ListAudit(ctx, api.AuditQuery{})) {
 			if r.Actor+": "+r.Action+" "+r.Object == "anna: refuse password user ben" {
 				audited++
 			}
@@ -205,9 +205,9 @@ func TestPasswordsInUpdatesAreLimited(t *testing.T) {
 			t.Errorf("%d refusals are audited, want 5", audited)
 		}
 
-		must(s.ChangeUser(anna, "ben", api.UserChange{Disabled: new(false)}))
-		must(s.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
-		ben := must(s.Login(ctx, api.Credentials{Name: "ben", Password: right}))
+		must(s.Accounts.ChangeUser(anna, "ben", api.UserChange{Disabled: new(false)}))
+		must(s.Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}))
+		ben := must(s.Accounts.Login(ctx, api.Credentials{Name: "ben", Password: right}))
 		noError(t, update(api.WithCaller(ctx, ben.Caller), right))
 		time.Sleep(10 * time.Minute)
 		noError(t, update(anna, right))
@@ -221,9 +221,9 @@ func TestPasswordsInDryRunsAreLimited(t *testing.T) {
 		const file = `"merge":true,"dry_run":%v,"users":[{"name":"ben","password":%q}]`
 		ctx := t.Context()
 		anna := cluster.WithActor(api.WithCaller(ctx, l.Caller), cluster.Actor{Name: "anna"})
-		must(s.AddUser(ctx, api.NewUser{Name: "ben", Password: right}))
+		must(s.Accounts.AddUser(ctx, api.NewUser{Name: "ben", Password: right}))
 		dryRun := func(password string) api.ConfigApplied {
-			return must(s.ApplyConfig(anna, document(t, file, true, password)))
+			return must(s.ConfigFile.ApplyConfig(anna, document(t, file, true, password)))
 		}
 		for range 5 {
 			if out := dryRun(right); len(out.Changes)+len(out.Unresolved) > 0 {
@@ -241,7 +241,7 @@ func TestPasswordsInDryRunsAreLimited(t *testing.T) {
 			t.Errorf("beyond the limit: %s", answer)
 		}
 		audited := 0
-		for _, r := range must(s.ListAudit(ctx, api.AuditQuery{})) {
+		for _, r := range must(s.Audit.ListAudit(ctx, api.AuditQuery{})) {
 			if r.Actor+": "+r.Action+" "+r.Object == "anna: test password user ben" {
 				audited++
 			}
@@ -250,7 +250,7 @@ func TestPasswordsInDryRunsAreLimited(t *testing.T) {
 			t.Errorf("%d guesses are audited, want 5", audited)
 		}
 
-		must(s.ApplyConfig(anna, document(t, file, false, "a new password")))
-		must(s.Login(ctx, api.Credentials{Name: "ben", Password: "a new password"}))
+		must(s.ConfigFile.ApplyConfig(anna, document(t, file, false, "a new password")))
+		must(s.Accounts.Login(ctx, api.Credentials{Name: "ben", Password: "a new password"}))
 	})
 }

@@ -22,15 +22,15 @@ func TestLoginAcrossGateways(t *testing.T) {
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
 		nodetest.WantAuthenticated(t, b, l.Token, "")
-		if err := b.RevokeLogin(ctx, l.Login); err != nil {
+		if err := b.API().Accounts.RevokeLogin(ctx, l.Login); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
 		nodetest.WantAuthenticated(t, a, l.Token, "has ended")
 
 		before := nodetest.AnnaAt(t, a)
-		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer})
-		link, err2 := a.CreateInvitation(api.WithCaller(ctx, api.Caller{Origin: "https://a"}), api.NewInvitation{Device: "guest"})
+		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer})
+		link, err2 := a.API().Enrolment.CreateInvitation(api.WithCaller(ctx, api.Caller{Origin: "https://a"}), api.NewInvitation{Device: "guest"})
 		if err := errors.Join(err, err2); err != nil {
 			t.Fatal(err)
 		}
@@ -38,9 +38,9 @@ func TestLoginAcrossGateways(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		during := nodetest.AnnaAt(t, b)
 		code := api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}
-		first, err := a.LoginWithCode(ctx, code)
+		first, err := a.API().Accounts.LoginWithCode(ctx, code)
 		time.Sleep(time.Second)
-		second, err2 := b.LoginWithCode(ctx, code)
+		second, err2 := b.API().Accounts.LoginWithCode(ctx, code)
 		if err := errors.Join(err, err2); err != nil {
 			t.Fatal(err)
 		}
@@ -59,18 +59,18 @@ func TestLoginAcrossGateways(t *testing.T) {
 			nodetest.WantAuthenticated(t, g, first.Token, "has ended")
 			nodetest.WantAuthenticated(t, g, second.Token, "")
 		}
-		if all, err := a.ListConflicts(ctx); err != nil || len(all) > 0 {
+		if all, err := a.API().Conflicts.ListConflicts(ctx); err != nil || len(all) > 0 {
 			t.Errorf("%+v, %v", all, err)
 		}
 
-		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.WantAuthenticated(t, a, before.Token, "evicted")
-		if _, err := a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !strings.Contains(fmt.Sprint(err), "older than") {
+		if _, err := a.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !strings.Contains(fmt.Sprint(err), "older than") {
 			t.Errorf("a password that the evicted gateway may know: %v", err)
 		}
-		if err := a.SetPassword(ctx, "anna", api.Password{Password: "korrekt pferd"}); err != nil {
+		if err := a.API().Accounts.SetPassword(ctx, "anna", api.Password{Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.WantAuthenticated(t, a, nodetest.AnnaAt(t, a).Token, "")
@@ -83,9 +83,9 @@ func TestJoinNeedsOneTimeCode(t *testing.T) {
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		anna := api.WithCaller(t.Context(), l.Caller)
-		s, err := b.NewTOTP(anna)
+		s, err := b.API().Accounts.NewTOTP(anna)
 		used, err2 := totp.GenerateCode(s.Secret, time.Now())
-		_, err3 := b.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: used})
+		_, err3 := b.API().Accounts.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: used})
 		if err := errors.Join(err, err2, err3); err != nil {
 			t.Fatal(err)
 		}
@@ -119,10 +119,10 @@ func TestJoinFollowsTheAccount(t *testing.T) {
 			login.Code = func() (string, error) { return code, nil }
 			x.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, a.Addr.String(), login })
 		}
-		_, err := a.ChangeSettings(ctx, map[string]string{"totp-roles": "admin"})
+		_, err := a.API().Settings.ChangeSettings(ctx, map[string]string{"totp-roles": "admin"})
 		nodetest.NoError(t, err)
 		for _, disabled := range []bool{true, false} {
-			_, err := a.ChangeUser(ctx, "anna", api.UserChange{Disabled: &disabled})
+			_, err := a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: &disabled})
 			nodetest.NoError(t, err)
 			join("")
 			want := map[bool]string{true: "wrong user name or password", false: "must use one-time codes"}[disabled]
@@ -131,26 +131,26 @@ func TestJoinFollowsTheAccount(t *testing.T) {
 			}
 		}
 		anna := api.WithCaller(ctx, nodetest.AnnaAt(t, a).Caller)
-		s, err := a.NewTOTP(anna)
+		s, err := a.API().Accounts.NewTOTP(anna)
 		code, err2 := totp.GenerateCode(s.Secret, time.Now())
-		recovery, err3 := a.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: code})
+		recovery, err3 := a.API().Accounts.SetTOTP(anna, api.TOTPChange{Password: "korrekt pferd", Secret: s.Secret, Code: code})
 		nodetest.NoError(t, errors.Join(err, err2, err3))
 
 		// Refused logins do not spend the code.
-		_, err = a.ChangeSettings(ctx, map[string]string{"joins": "off"})
+		_, err = a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "off"})
 		nodetest.NoError(t, err)
 		join(recovery.Codes[0])
 		if err := x.Ended(time.Minute); !nodetest.Refused(err, "switched off") {
 			t.Error(err)
 		}
-		_, err = a.ChangeSettings(ctx, map[string]string{"joins": "on"})
+		_, err = a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "on"})
 		nodetest.NoError(t, err)
 		join(recovery.Codes[0])
 		w.WaitReady(15*time.Second, a, b, x)
-		_, err = a.EvictGateway(ctx, "b", api.EvictOptions{})
+		_, err = a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})
 		nodetest.NoError(t, err)
-		_, err = a.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd", Code: recovery.Codes[1]})
-		if users, _ := a.ListUsers(ctx); !nodetest.Refused(err, "older than the last eviction") || users[0].RecoveryCodes != len(recovery.Codes)-1 {
+		_, err = a.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd", Code: recovery.Codes[1]})
+		if users, _ := a.API().Accounts.ListUsers(ctx); !nodetest.Refused(err, "older than the last eviction") || users[0].RecoveryCodes != len(recovery.Codes)-1 {
 			t.Errorf("%+v, %v", users, err)
 		}
 	})

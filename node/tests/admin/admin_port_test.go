@@ -23,7 +23,7 @@ func defaultAdminPort(c *node.Config) { c.Admin, c.AdminOptional = node.DefaultA
 
 func authorityAt(t *testing.T, g *nodetest.Gateway) api.Authority {
 	t.Helper()
-	a, err := g.Authority(context.Background())
+	a, err := g.API().Trust.Authority(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,7 +70,7 @@ func TestAdminPortAuthority(t *testing.T) {
 			t.Error("the certificates of the authority hold for other gateways than they name")
 		}
 		a.Kill()
-		list, err := c.ListGateways(ctx)
+		list, err := c.API().Gateways.ListGateways(ctx)
 		url := "https://" + a.Addr.String() + ":7443"
 		if err != nil || list[0].Admin != url || list[2].Admin != "" || list[2].Dataplane != node.DataplaneUserspace {
 			t.Errorf("gateways %+v, %v", list, err)
@@ -82,7 +82,7 @@ func TestAdminPortAuthority(t *testing.T) {
 		}
 
 		b.Kill()
-		if _, err := c.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+		if _, err := c.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -106,13 +106,13 @@ func TestAdminPortInContainer(t *testing.T) {
 			if st, err := a.Status(t.Context()); err != nil || st.Admin.URL != want {
 				t.Errorf("%s: the page is at %+v, want %s; %v", when, st.Admin, want, err)
 			}
-			list := nodetest.Must(a.ListGateways(t.Context()))
+			list := nodetest.Must(a.API().Gateways.ListGateways(t.Context()))
 			own := list[slices.IndexFunc(list, func(g api.Gateway) bool { return g.Name == "a" })]
 			if own.Admin != want || !strings.HasPrefix(own.Mesh, a.Addr.String()+":") {
 				t.Errorf("%s: the list has the page at %s, want %s; and the mesh at %s", when, own.Admin, want, own.Mesh)
 			}
 			// An address inside the tunnel does not depend on the container.
-			if login := nodetest.Must(a.ShowLoginPolicy(t.Context())).URL; login != want && !strings.HasPrefix(login, "https://100.") {
+			if login := nodetest.Must(a.API().Rulebook.ShowLoginPolicy(t.Context())).URL; login != want && !strings.HasPrefix(login, "https://100.") {
 				t.Errorf("%s: owners log in at %s, want %s", when, login, want)
 			}
 		}

@@ -72,7 +72,7 @@ func (a *alerted) must(_ any, err error) {
 }
 
 func (a *alerted) addHook(host string) {
-	a.must(a.Last().AddReceiver(a.T.Context(), api.NewReceiver{Name: host, Kind: api.ToWebhook, URL: "http://" + host + "/" + hookSecret}))
+	a.must(a.Last().API().Alerts.AddReceiver(a.T.Context(), api.NewReceiver{Name: host, Kind: api.ToWebhook, URL: "http://" + host + "/" + hookSecret}))
 	time.Sleep(time.Second)
 }
 
@@ -153,7 +153,7 @@ func down(names ...string) string { return about(notify.Firing, "gateway-down", 
 func back(names ...string) string { return about(notify.Resolved, "gateway-down", names...) }
 
 func (a *alerted) firing(at *nodetest.Gateway) []api.ClusterAlert {
-	all, err := at.ListAlerts(a.T.Context(), api.AlertQuery{})
+	all, err := at.API().Alerts.ListAlerts(a.T.Context(), api.AlertQuery{})
 	a.must(all, err)
 	return all
 }
@@ -244,7 +244,7 @@ func TestAlertOfBriefOutages(t *testing.T) {
 		g := a.Last()
 		var n api.NewNetwork
 		a.OK(json.Unmarshal([]byte(`{"name":"lan","prefixes":["10.99.0.0/24"],"via":["`+g.Name+`"]}`), &n))
-		a.must(g.AddNetwork(a.T.Context(), n))
+		a.must(g.API().Gateways.AddNetwork(a.T.Context(), n))
 		time.Sleep(3 * time.Second)
 		for _, messages := range [][]string{nil, nil, {down(g.Name)}} {
 			g.Disconnect()
@@ -341,7 +341,7 @@ func TestAlertsAfterAnOutage(t *testing.T) {
 		a.kill(g)
 		a.want(3*time.Second, down(g.Name))
 		a.Gateways = a.Gateways[:1]
-		a.must(nil, a.Last().RemoveReceiver(a.T.Context(), "hook"))
+		a.must(nil, a.Last().API().Alerts.RemoveReceiver(a.T.Context(), "hook"))
 		a.addHook("hook")
 		a.want(3*time.Second, down(g.Name))
 	})
@@ -351,17 +351,17 @@ func TestAlertRules(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "stopped, then removed", 2, func(a *alerted) {
 		g, other := a.Gateways[0], a.Last()
-		a.must(other.ChangeAlertRule(a.T.Context(), "gateway-absent", api.AlertRuleChange{Wait: new(20)}))
+		a.must(other.API().Alerts.ChangeAlertRule(a.T.Context(), "gateway-absent", api.AlertRuleChange{Wait: new(20)}))
 		g.Stop()
 		a.want(15 * time.Second)
 		a.want(10*time.Second, about(notify.Firing, "gateway-absent", g.Name))
-		a.must(other.RemoveGateway(a.T.Context(), g.Name))
+		a.must(other.API().Trust.RemoveGateway(a.T.Context(), g.Name))
 		a.want(3*time.Second, about(notify.Resolved, "gateway-absent", g.Name))
 	})
 	if testenv.Long() {
 		withAlerts(t, "flapping", 2, func(a *alerted) {
 			g := a.Last()
-			a.must(g.ChangeAlertRule(a.T.Context(), "gateway-down", api.AlertRuleChange{Settle: new(20)}))
+			a.must(g.API().Alerts.ChangeAlertRule(a.T.Context(), "gateway-down", api.AlertRuleChange{Settle: new(20)}))
 			time.Sleep(time.Second)
 			for range 6 {
 				a.kill(g)
@@ -375,9 +375,9 @@ func TestAlertRules(t *testing.T) {
 	}
 	withAlerts(t, "silence", 2, func(a *alerted) {
 		g := a.Last()
-		a.must(g.AddSilence(a.T.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))
+		a.must(g.API().Alerts.AddSilence(a.T.Context(), api.NewSilence{Gateway: g.Name, Seconds: 25}))
 		var events []string
-		go a.Gateways[0].Monitor(a.T.Context(), func(e api.Event) error {
+		go a.Gateways[0].API().Events.Monitor(a.T.Context(), func(e api.Event) error {
 			if e.Kind == api.EventFiring || e.Kind == api.EventAlertResolved {
 				a.with(func() { events = append(events, e.Kind+" "+e.Gateway) })
 			}
@@ -401,7 +401,7 @@ func TestAlertRules(t *testing.T) {
 		g := a.Last()
 		var n api.NewNetwork
 		a.must(nil, json.Unmarshal([]byte(`{"name":"lan","prefixes":["10.99.0.0/24"],"via":["`+g.Name+`"]}`), &n))
-		a.must(g.AddNetwork(a.T.Context(), n))
+		a.must(g.API().Gateways.AddNetwork(a.T.Context(), n))
 		time.Sleep(2 * time.Second)
 		a.kill(g)
 		m := a.want(40*time.Second, down(g.Name))[0]
@@ -412,9 +412,9 @@ func TestAlertRules(t *testing.T) {
 	})
 	if testenv.Long() {
 		withAlerts(t, "all have the same problem", 3, func(a *alerted) {
-			a.must(a.Last().ChangeAlertRule(a.T.Context(), "failed-logins", api.AlertRuleChange{Threshold: new(2)}))
+			a.must(a.Last().API().Alerts.ChangeAlertRule(a.T.Context(), "failed-logins", api.AlertRuleChange{Threshold: new(2)}))
 			for _, g := range slices.Concat(a.Gateways, a.Gateways) {
-				if _, err := g.LoginWithCode(a.T.Context(), api.LinkCode{Code: "gms1-guessed"}); err == nil {
+				if _, err := g.API().Accounts.LoginWithCode(a.T.Context(), api.LinkCode{Code: "gms1-guessed"}); err == nil {
 					a.T.Fatal("logged in")
 				}
 			}
@@ -450,9 +450,9 @@ func TestFailingReceivers(t *testing.T) {
 			})
 			return ok
 		})
-		a.must(at.ShowAlert(a.T.Context(), nodetest.Must(at.ListAlerts(a.T.Context(), api.AlertQuery{}))[0].ID))
-		receivers, _ := at.ListReceivers(a.T.Context())
-		audit, _ := at.ListAudit(a.T.Context(), api.AuditQuery{})
+		a.must(at.API().Alerts.ShowAlert(a.T.Context(), nodetest.Must(at.API().Alerts.ListAlerts(a.T.Context(), api.AlertQuery{}))[0].ID))
+		receivers, _ := at.API().Alerts.ListReceivers(a.T.Context())
+		audit, _ := at.API().Audit.ListAudit(a.T.Context(), api.AuditQuery{})
 		if strings.Contains(fmt.Sprint(shown, receivers, audit), hookSecret) || a.Logged(hookSecret) > 0 {
 			a.T.Error("the webhook's URL is shown")
 		}
@@ -463,24 +463,24 @@ func TestChangeReceiver(t *testing.T) {
 	t.Parallel()
 	withAlerts(t, "keeps the secret at its address", 1, func(a *alerted) {
 		g, ctx := a.Last(), a.T.Context()
-		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("http://moved/" + hookSecret)}))
-		if _, err := g.ChangeReceiver(ctx, "hook", api.ReceiverChange{Kind: api.ToSlack}); err == nil {
+		a.must(g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("http://moved/" + hookSecret)}))
+		if _, err := g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{Kind: api.ToSlack}); err == nil {
 			a.T.Error("another kind was accepted")
 		}
-		a.must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{Severity: new("critical")}))
-		a.must(g.TestReceivers(ctx, api.ReceiverTest{}))
+		a.must(g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{Severity: new("critical")}))
+		a.must(g.API().Alerts.TestReceivers(ctx, api.ReceiverTest{}))
 		a.with(func() {
 			if len(a.got["moved"]) == 0 || a.tries["hook"] > 0 {
 				a.T.Errorf("connections by host: %v", a.tries)
 			}
 		})
-		changed := nodetest.Must(g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://moved/"), Secret: new(hookSecret)}))
-		_, err := g.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://evil/")})
-		receivers := nodetest.Must(g.ListReceivers(ctx))
+		changed := nodetest.Must(g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://moved/"), Secret: new(hookSecret)}))
+		_, err := g.API().Alerts.ChangeReceiver(ctx, "hook", api.ReceiverChange{URL: new("https://evil/")})
+		receivers := nodetest.Must(g.API().Alerts.ListReceivers(ctx))
 		if r := receivers[0]; err == nil || r.Server != "https://moved" || !r.HasSecret || r.Severity != "critical" {
 			a.T.Errorf("after a new URL without the secret: %+v, error %v", r, err)
 		}
-		if strings.Contains(fmt.Sprint(changed, err, receivers, nodetest.Must(g.ListAudit(ctx, api.AuditQuery{}))), hookSecret) || a.Logged(hookSecret) > 0 {
+		if strings.Contains(fmt.Sprint(changed, err, receivers, nodetest.Must(g.API().Audit.ListAudit(ctx, api.AuditQuery{}))), hookSecret) || a.Logged(hookSecret) > 0 {
 			a.T.Error("the secret is shown")
 		}
 	})
@@ -489,7 +489,7 @@ func TestChangeReceiver(t *testing.T) {
 func (a *alerted) wantListed(q api.DeviceQuery, want ...string) {
 	a.T.Helper()
 	for _, g := range a.Gateways {
-		found, _, err := g.SearchDevices(a.T.Context(), q)
+		found, _, err := g.API().Fleet.SearchDevices(a.T.Context(), q)
 		var names []string
 		for _, d := range found {
 			names = append(names, d.Name)
@@ -520,7 +520,7 @@ func TestSilence(t *testing.T) {
 			a.T.Errorf("the alert says %q", text)
 		}
 		a.wantListed(api.DeviceQuery{State: "silent"}, "d1", "d2", "d3", "d4", "d5")
-		if o := nodetest.Must(a.Last().Overview(a.T.Context())); o.Alerts != 1 {
+		if o := nodetest.Must(a.Last().API().Report.Overview(a.T.Context())); o.Alerts != 1 {
 			a.T.Errorf("the overview counts %d alerts", o.Alerts)
 		}
 		if testenv.Long() {
@@ -534,8 +534,8 @@ func TestSilence(t *testing.T) {
 		d := a.Device(1, "shop", g, g, func(_ *nodetest.Device, c *vpntest.ClientConfig) { c.Keepalive = 0 })
 		laptop := a.Device(2, "laptop", g, g)
 		a.Enrol(g, "spare") // never connects
-		a.must(g.ChangeDevice(a.T.Context(), "shop", shop))
-		a.must(g.ChangeDevice(a.T.Context(), "spare", api.DeviceChange{Details: api.Details{AlwaysOn: new("yes")}}))
+		a.must(g.API().Fleet.ChangeDevice(a.T.Context(), "shop", shop))
+		a.must(g.API().Fleet.ChangeDevice(a.T.Context(), "spare", api.DeviceChange{Details: api.Details{AlwaysOn: new("yes")}}))
 		if !d.Ping(nodetest.Inner, 10*time.Second) {
 			a.T.Fatal("the branch does not connect")
 		}
@@ -548,12 +548,12 @@ func TestSilence(t *testing.T) {
 		a.want(limit, firing("device-offline"))
 		a.wantListed(api.DeviceQuery{State: "silent"}, "shop")
 		for name, want := range map[string]bool{"shop": true, "laptop": false} {
-			events := nodetest.Must(g.History(a.T.Context(), api.HistoryQuery{Of: name})).Events
+			events := nodetest.Must(g.API().Activity.History(a.T.Context(), api.HistoryQuery{Of: name})).Events
 			if slices.ContainsFunc(events, func(e api.HistoryEvent) bool { return e.Kind == api.EventFiring }) != want {
 				a.T.Errorf("the history of %s has %+v", name, events)
 			}
 		}
-		if o := nodetest.Must(g.Overview(a.T.Context())); o.Branches != (api.Presence{Total: 1, Offline: 1}) || o.AlwaysOn != (api.Presence{Total: 1}) {
+		if o := nodetest.Must(g.API().Report.Overview(a.T.Context())); o.Branches != (api.Presence{Total: 1, Offline: 1}) || o.AlwaysOn != (api.Presence{Total: 1}) {
 			a.T.Errorf("the overview counts %+v and %+v", o.Branches, o.AlwaysOn)
 		}
 		if testenv.Long() {
@@ -564,7 +564,7 @@ func TestSilence(t *testing.T) {
 			a.start(a.Gateways...)
 			a.want(5 * time.Minute)
 		}
-		a.must(g.ChangeDevice(a.T.Context(), "shop", api.DeviceChange{Details: api.Details{AlwaysOn: new("no")}}))
+		a.must(g.API().Fleet.ChangeDevice(a.T.Context(), "shop", api.DeviceChange{Details: api.Details{AlwaysOn: new("no")}}))
 		a.want(100*time.Second, resolved("device-offline"))
 	})
 	if !testenv.Long() {
@@ -573,7 +573,7 @@ func TestSilence(t *testing.T) {
 	withAlerts(t, "a branch returns, and survives a failover", 3, func(a *alerted) {
 		a.Devices = nodetest.Connected(a.T, a.World, 6, a.Last())
 		d := a.Devices[0]
-		a.must(a.Last().ChangeDevice(a.T.Context(), d.Name, shop))
+		a.must(a.Last().API().Fleet.ChangeDevice(a.T.Context(), d.Name, shop))
 		switchOff(a, true, d)
 		a.want(limit, firing("device-offline"))
 		switchOff(a, false, d)
@@ -600,10 +600,10 @@ func TestVerdictAlert(t *testing.T) {
 	})
 	withAlerts(t, "a network with one exit", 2, func(a *alerted) {
 		ctx, sender := a.T.Context(), a.Gateways[0]
-		a.must(sender.ChangeAlertRule(ctx, rule, api.AlertRuleChange{Wait: new(0)}))
+		a.must(sender.API().Alerts.ChangeAlertRule(ctx, rule, api.AlertRuleChange{Wait: new(0)}))
 		prefixes := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		lan := api.NewNetwork{Name: "lan", Prefixes: prefixes, Via: []string{a.Last().Name}}
-		a.must(sender.AddNetwork(ctx, lan))
+		a.must(sender.API().Gateways.AddNetwork(ctx, lan))
 		a.want(5 * time.Minute)
 		wantMetric(a, 0)
 		m := a.want(90*time.Second, about(notify.Firing, rule, ""))[0]
@@ -615,7 +615,7 @@ func TestVerdictAlert(t *testing.T) {
 			a.start(sender)
 			a.want(2 * time.Minute)
 		}
-		a.OK(sender.RemoveNetwork(ctx, "lan", false))
+		a.OK(sender.API().Gateways.RemoveNetwork(ctx, "lan", false))
 		a.want(150*time.Second, about(notify.Resolved, rule, ""))
 		wantMetric(a, 1)
 	})

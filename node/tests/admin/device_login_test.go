@@ -31,12 +31,12 @@ func servePage(c *node.Config) { c.Admin = ":7443" }
 func withLoginFleet(t *testing.T, name string, gateways int, devices string, test func(loginFleet)) {
 	nodetest.WithFleet(t, name, gateways, 2, func(plain *nodetest.Fleet) {
 		f, ctx, g := loginFleet{plain, plain.Devices[0], plain.Devices[1]}, plain.T.Context(), plain.Gateways[0]
-		nodetest.Must(g.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd", Role: api.RoleUser, Groups: []string{"staff"}}))
+		nodetest.Must(g.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Password: "korrekt pferd", Role: api.RoleUser, Groups: []string{"staff"}}))
 		owner := api.Owner{ID: nodetest.AnnaAt(f.T, g).ID, Name: "anna"}
-		f.OK(nodetest.ErrorOf(g.SetDetails(ctx, api.DetailChange{Devices: []string{"d1"}, Tag: []string{"laptop"}, Details: api.Details{Owner: &owner}})))
+		f.OK(nodetest.ErrorOf(g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"d1"}, Tag: []string{"laptop"}, Details: api.Details{Owner: &owner}})))
 		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}})
 		f.wantOpen("without a requirement", true)
-		nodetest.Must(g.RequireLogin(ctx, api.LoginRequirementChange{Devices: devices, Lifetime: 60}))
+		nodetest.Must(g.API().Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: devices, Lifetime: 60}))
 		f.wantOpen("with a requirement", false)
 		test(f)
 	}, servePage)
@@ -48,14 +48,14 @@ func TestInvitedDeviceIsToldWhereToLogIn(t *testing.T) {
 	withLoginFleet(t, "by tag", 1, "tag:laptop", func(f loginFleet) {
 		g, ctx := f.Last(), f.T.Context()
 		details := api.Details{Owner: &api.Owner{ID: nodetest.AnnaAt(f.T, g).ID, Name: "anna"}, Tags: []string{"laptop"}}
-		_, code, _ := strings.Cut(nodetest.Must(g.CreateInvitation(ctx, api.NewInvitation{Device: "new", Details: details})).URL, "/invite/")
-		guest := api.WithCaller(ctx, nodetest.Must(g.LoginWithCode(ctx, api.LinkCode{Code: code})).Caller)
-		e := nodetest.Must(g.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()}))
-		page := nodetest.Must(g.ShowLoginPolicy(ctx)).URL
+		_, code, _ := strings.Cut(nodetest.Must(g.API().Enrolment.CreateInvitation(ctx, api.NewInvitation{Device: "new", Details: details})).URL, "/invite/")
+		guest := api.WithCaller(ctx, nodetest.Must(g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: code})).Caller)
+		e := nodetest.Must(g.API().Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()}))
+		page := nodetest.Must(g.API().Rulebook.ShowLoginPolicy(ctx)).URL
 		if e.Device.Owner != "anna" || page == "" || !strings.Contains(e.Text, "open "+page+"\n") {
 			f.T.Errorf("the owner is %q, the page is %q, and the file is\n%s", e.Device.Owner, page, e.Text)
 		}
-		if _, n, err := g.SearchDevices(ctx, api.DeviceQuery{State: "locked"}); err != nil || n != 2 {
+		if _, n, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{State: "locked"}); err != nil || n != 2 {
 			f.T.Errorf("%d devices are locked, want d1 and new: %v", n, err)
 		}
 	})
@@ -96,7 +96,7 @@ func (f loginFleet) asAnna(at *nodetest.Gateway) context.Context {
 func (f loginFleet) unlock(at *nodetest.Gateway) time.Time {
 	f.T.Helper()
 	anna, start := f.asAnna(at), time.Now()
-	until := *nodetest.Must(at.LogInDevice(anna, "d1")).Until
+	until := *nodetest.Must(at.API().Fleet.LogInDevice(anna, "d1")).Until
 	f.wantOpen("after a login", true)
 	if took := time.Since(start); took > time.Second {
 		f.T.Errorf("opened after %v", took)
@@ -154,24 +154,24 @@ func TestDeviceLogin(t *testing.T) {
 	withLoginFleet(t, "needs the owner's explicit and recent request", 1, "group:staff", func(f loginFleet) {
 		g, admin := f.Gateways[0], f.T.Context()
 		page := g.Addr.String() + ":tcp/7443"
-		if v := nodetest.Must(g.TestRules(admin, api.RuleTest{From: "d1", To: page})); !v.Allowed {
+		if v := nodetest.Must(g.API().Rulebook.TestRules(admin, api.RuleTest{From: "d1", To: page})); !v.Allowed {
 			f.T.Errorf("the page is closed: %+v", v)
 		}
-		if v := nodetest.Must(g.TestRules(admin, api.RuleTest{From: "d2", To: page})); v.Allowed {
+		if v := nodetest.Must(g.API().Rulebook.TestRules(admin, api.RuleTest{From: "d2", To: page})); v.Allowed {
 			f.T.Errorf("the page is open to other devices: %+v", v)
 		}
-		rows := fmt.Sprint(nodetest.Must(g.ListAccess(admin, api.AccessQuery{From: "d1"})))
+		rows := fmt.Sprint(nodetest.Must(g.API().Rulebook.ListAccess(admin, api.AccessQuery{From: "d1"})))
 		if !strings.Contains(rows, "between devices but blocked until") || !strings.Contains(rows, "may always reach the web page") {
 			f.T.Errorf("the access table of a locked device: %s", rows)
 		}
 		anna := f.asAnna(g)
 		f.staysLocked("after a login to the page")
 
-		nodetest.Must(g.AddUser(admin, api.NewUser{Name: "ben", Role: api.RoleAdmin, Password: "korrekt pferd"}))
-		ben := nodetest.Must(g.Login(admin, api.Credentials{Name: "ben", Password: "korrekt pferd"}))
+		nodetest.Must(g.API().Accounts.AddUser(admin, api.NewUser{Name: "ben", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		ben := nodetest.Must(g.API().Accounts.Login(admin, api.Credentials{Name: "ben", Password: "korrekt pferd"}))
 		wantRefused := func(ctx context.Context, says string) {
 			f.T.Helper()
-			if _, err := g.LogInDevice(ctx, "d1"); !nodetest.Refused(err, says) {
+			if _, err := g.API().Fleet.LogInDevice(ctx, "d1"); !nodetest.Refused(err, says) {
 				f.T.Errorf("got %v, want %q", err, says)
 			}
 		}
@@ -179,7 +179,7 @@ func TestDeviceLogin(t *testing.T) {
 		g.Skew(6 * time.Minute)
 		wantRefused(anna, "from the last 5 minutes")
 		g.Skew(0)
-		nodetest.Must(g.ChangeSettings(admin, map[string]string{model.SettingTOTPRoles: api.RoleUser}))
+		nodetest.Must(g.API().Settings.ChangeSettings(admin, map[string]string{model.SettingTOTPRoles: api.RoleUser}))
 		wantRefused(f.asAnna(g), "requires one-time codes")
 		f.staysLocked("after refused requests")
 	})
@@ -189,7 +189,7 @@ func TestDeviceLogin(t *testing.T) {
 		f.Enrol(g, "d3") // the filter is updated, and then not for a while
 		synctest.Wait()
 		private, e := f.Enrol(g, "d4")
-		f.OK(nodetest.ErrorOf(g.SetDetails(f.T.Context(), api.DetailChange{Devices: []string{"d4"}, Tag: []string{"laptop"}})))
+		f.OK(nodetest.ErrorOf(g.API().Fleet.SetDetails(f.T.Context(), api.DetailChange{Devices: []string{"d4"}, Tag: []string{"laptop"}})))
 		d := f.Connect(4, private, e, g)
 		if d.Ping(f.server.Inner, time.Second) || !d.Ping(nodetest.Inner, time.Second) {
 			f.T.Error("the device is not locked, or has no session")
@@ -200,19 +200,19 @@ func TestDeviceLogin(t *testing.T) {
 		g, admin := f.other(), f.T.Context()
 		f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "d2:22", Expect: api.Allow}}}) // holds while locked
 		f.unlock(g)
-		f.OK(g.LogOutDevice(f.asAnna(g), "d1"))
+		f.OK(g.API().Fleet.LogOutDevice(f.asAnna(g), "d1"))
 		f.wantOpen("locked by the owner", false)
 
 		f.unlock(g)
-		f.OK(g.RevokeLogin(admin, nodetest.Must(g.ShowDevice(admin, "d1")).Login.ID))
+		f.OK(g.API().Accounts.RevokeLogin(admin, nodetest.Must(g.API().Fleet.ShowDevice(admin, "d1")).Login.ID))
 		f.wantOpen("revoked by an administrator", false)
 
 		f.unlock(g)
 		for _, disabled := range []bool{true, false} {
-			nodetest.Must(g.ChangeUser(admin, "anna", api.UserChange{Disabled: &disabled}))
+			nodetest.Must(g.API().Accounts.ChangeUser(admin, "anna", api.UserChange{Disabled: &disabled}))
 			time.Sleep(time.Second)
 		}
-		if d := nodetest.Must(g.ShowDevice(admin, "d1")); !d.Enabled || d.Login.Until != nil {
+		if d := nodetest.Must(g.API().Fleet.ShowDevice(admin, "d1")); !d.Enabled || d.Login.Until != nil {
 			f.T.Errorf("after the owner was disabled and enabled: %+v, %+v", d, d.Login)
 		}
 	})
@@ -222,7 +222,7 @@ func TestDeviceLogin(t *testing.T) {
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		change := func(ctx context.Context, c api.DetailChange) error {
 			c.Devices = []string{"d1"}
-			return nodetest.ErrorOf(g.SetDetails(ctx, c))
+			return nodetest.ErrorOf(g.API().Fleet.SetDetails(ctx, c))
 		}
 		for _, c := range []api.DetailChange{
 			{Untag: []string{"laptop"}},
@@ -238,10 +238,10 @@ func TestDeviceLogin(t *testing.T) {
 		f.unlock(g)
 		f.OK(change(admin, api.DetailChange{Details: api.Details{Owner: &api.Owner{}}}))
 		f.wantOpen("without an owner", false)
-		if _, err := g.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:other", Lifetime: 60}); !nodetest.Refused(err, "without an owner") {
+		if _, err := g.API().Rulebook.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:other", Lifetime: 60}); !nodetest.Refused(err, "without an owner") {
 			f.T.Errorf("a requirement that nobody can meet: %v", err)
 		}
-		nodetest.Must(g.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:laptop"}))
+		nodetest.Must(g.API().Rulebook.RequireLogin(admin, api.LoginRequirementChange{Devices: "tag:laptop"}))
 		f.wantOpen("after the requirement was removed", true)
 	})
 
@@ -249,10 +249,10 @@ func TestDeviceLogin(t *testing.T) {
 		withLoginFleet(t, "ends with the eviction of its gateway", 2, "tag:laptop", func(f loginFleet) {
 			owner, evicted := f.laptop.At(f.T, f.Gateways...), f.other()
 			f.unlock(evicted)
-			nodetest.Must(owner.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
+			nodetest.Must(owner.API().Trust.EvictGateway(f.T.Context(), evicted.Name, api.EvictOptions{}))
 			_ = evicted.Failure(time.Minute)
 			f.Wait("the server is served", 30*time.Second, func() bool { return f.server.Ping(nodetest.Inner, 50*time.Millisecond) })
-			if d := nodetest.Must(owner.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
+			if d := nodetest.Must(owner.API().Fleet.ShowDevice(f.T.Context(), "d1")); d.Login.Until != nil {
 				f.T.Errorf("%+v", d.Login)
 			}
 			f.wantOpen("after the eviction", false)
@@ -263,7 +263,7 @@ func TestDeviceLogin(t *testing.T) {
 // loggedIn reports at which gateways a device is unlocked.
 func (c *company) loggedIn(device string) (gateways string) {
 	for _, g := range c.gateways {
-		if nodetest.Must(g.ShowDevice(c.t.Context(), device)).Login.Until != nil {
+		if nodetest.Must(g.API().Fleet.ShowDevice(c.t.Context(), device)).Login.Until != nil {
 			gateways += g.Name
 		}
 	}
@@ -271,8 +271,8 @@ func (c *company) loggedIn(device string) (gateways string) {
 }
 
 func (c *company) requireLogin(device string, lifetime time.Duration) {
-	c.must(nodetest.ErrorOf(c.gateways[0].SetDetails(c.t.Context(), api.DetailChange{Devices: []string{device}, Tag: []string{"pc"}})))
-	nodetest.Must(c.gateways[0].RequireLogin(c.t.Context(), api.LoginRequirementChange{Devices: "tag:pc", Lifetime: int(lifetime.Seconds()), Force: true}))
+	c.must(nodetest.ErrorOf(c.gateways[0].API().Fleet.SetDetails(c.t.Context(), api.DetailChange{Devices: []string{device}, Tag: []string{"pc"}})))
+	nodetest.Must(c.gateways[0].API().Rulebook.RequireLogin(c.t.Context(), api.LoginRequirementChange{Devices: "tag:pc", Lifetime: int(lifetime.Seconds()), Force: true}))
 }
 
 func TestDeviceLoginWithLDAP(t *testing.T) {
@@ -284,7 +284,7 @@ func TestDeviceLoginWithLDAP(t *testing.T) {
 		logins := c.logInAll("oscar", "ursula")
 		for _, l := range logins {
 			c.requireLogin(l.Name+".pc", 10*time.Minute)
-			nodetest.Must(c.gateways[0].LogInDevice(api.WithCaller(c.t.Context(), l.Caller), l.Name+".pc"))
+			nodetest.Must(c.gateways[0].API().Fleet.LogInDevice(api.WithCaller(c.t.Context(), l.Caller), l.Name+".pc"))
 		}
 		want := func(when, oscar, ursula string) {
 			c.t.Helper()
@@ -302,7 +302,7 @@ func TestDeviceLoginWithLDAP(t *testing.T) {
 		want("the login has ended", "", "")
 		_, err := c.logIn("ursula", directorytest.Password)
 		c.wantRefusal(err, fault.Unavailable, "the LDAP server cannot be reached")
-		_, err = c.gateways[0].LogInDevice(api.WithCaller(c.t.Context(), logins[1].Caller), "ursula.pc")
+		_, err = c.gateways[0].API().Fleet.LogInDevice(api.WithCaller(c.t.Context(), logins[1].Caller), "ursula.pc")
 		c.wantRefusal(err, fault.Unauthenticated, "from the last 5 minutes")
 	})
 }
@@ -314,15 +314,15 @@ func TestDeviceLoginWithOpenID(t *testing.T) {
 	withCompany(t, 1, api.Directory{OIDC: &p.Settings}, func(c *company) {
 		g := c.gateways[0]
 		logIn := func(maxAge string) api.NewLogin {
-			start := nodetest.Must(g.BeginOpenID(c.browser))
+			start := nodetest.Must(g.API().Accounts.BeginOpenID(c.browser))
 			if got := nodetest.Must(url.Parse(start.URL)).Query().Get("max_age"); got != maxAge {
 				c.t.Errorf("max_age is %q, want %q", got, maxAge)
 			}
-			return nodetest.Must(g.FinishOpenID(c.browser, p.Visit(c.t, start, "ursula")))
+			return nodetest.Must(g.API().Accounts.FinishOpenID(c.browser, p.Visit(c.t, start, "ursula")))
 		}
 		_, e := nodetest.AddOwnDevice(c.t, g, logIn(""), "pc")
 		c.requireLogin(e.Device.Name, time.Hour)
-		nodetest.Must(g.LogInDevice(api.WithCaller(c.t.Context(), logIn("60").Caller), e.Device.Name))
+		nodetest.Must(g.API().Fleet.LogInDevice(api.WithCaller(c.t.Context(), logIn("60").Caller), e.Device.Name))
 		if c.nextRound(); c.loggedIn(e.Device.Name) != "a" {
 			c.t.Error("the recheck has locked the device")
 		}
@@ -335,12 +335,12 @@ func TestOldLoginAddsNoDevice(t *testing.T) {
 		g := f.Gateways[0]
 		old := f.asAnna(g)
 		g.Skew(6 * time.Minute)
-		_, err := g.AddOwnDevice(old, api.NewOwnDevice{Name: "thief", PublicKey: nodetest.NewPublicKey()})
-		if !nodetest.Refused(err, "from the last 5 minutes") || !nodetest.Must(g.ListOwnDevices(old)).LogInToAdd {
+		_, err := g.API().Fleet.AddOwnDevice(old, api.NewOwnDevice{Name: "thief", PublicKey: nodetest.NewPublicKey()})
+		if !nodetest.Refused(err, "from the last 5 minutes") || !nodetest.Must(g.API().Fleet.ListOwnDevices(old)).LogInToAdd {
 			f.T.Errorf("with an old login: %v", err)
 		}
-		nodetest.Must(g.AddOwnDevice(f.asAnna(g), api.NewOwnDevice{Name: "phone", PublicKey: nodetest.NewPublicKey()}))
-		nodetest.Must(g.RequireLogin(f.T.Context(), api.LoginRequirementChange{Devices: "tag:laptop"}))
-		nodetest.Must(g.AddOwnDevice(old, api.NewOwnDevice{Name: "tablet", PublicKey: nodetest.NewPublicKey()}))
+		nodetest.Must(g.API().Fleet.AddOwnDevice(f.asAnna(g), api.NewOwnDevice{Name: "phone", PublicKey: nodetest.NewPublicKey()}))
+		nodetest.Must(g.API().Rulebook.RequireLogin(f.T.Context(), api.LoginRequirementChange{Devices: "tag:laptop"}))
+		nodetest.Must(g.API().Fleet.AddOwnDevice(old, api.NewOwnDevice{Name: "tablet", PublicKey: nodetest.NewPublicKey()}))
 	})
 }

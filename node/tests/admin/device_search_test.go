@@ -22,7 +22,7 @@ func TestSearchConnectedDevices(t *testing.T) {
 		f.Search(a, api.DeviceQuery{}) // the index follows from here on
 		add := func(name string, details map[string]string) api.Device {
 			_, public := vpntest.NewKey()
-			e, err := a.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: model.KeyString(public), Details: nodetest.Must(api.DetailsOf(details))})
+			e, err := a.API().Fleet.AddDevice(ctx, api.NewDevice{Name: name, PublicKey: model.KeyString(public), Details: nodetest.Must(api.DetailsOf(details))})
 			if err != nil {
 				f.T.Fatal(err)
 			}
@@ -33,7 +33,7 @@ func TestSearchConnectedDevices(t *testing.T) {
 		add("guest", map[string]string{"expires": in(2 * time.Second)})
 		add("intern", map[string]string{"expires": in(time.Hour)})
 		add("lost", map[string]string{"owner": strings.Repeat("0", 32) + " Anna"})
-		if _, err := a.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}); err != nil {
+		if _, err := a.API().Fleet.ChangeDevice(ctx, "lost", api.DeviceChange{Enabled: new(false)}); err != nil {
 			f.T.Fatal(err)
 		}
 		phone := f.RepliesWithin(time.Second, f.Device(1, "phone", a, a, nodetest.NewFile))
@@ -59,10 +59,10 @@ func TestSearchConnectedDevices(t *testing.T) {
 				f.T.Errorf("%+v finds %q, want %q", q, got, want)
 			}
 		}
-		found, _, _ := a.SearchDevices(ctx, api.DeviceQuery{})
-		listed, _ := b.ListDevices(ctx)
+		found, _, _ := a.API().Fleet.SearchDevices(ctx, api.DeviceQuery{})
+		listed, _ := b.API().Fleet.ListDevices(ctx)
 		for i, d := range found {
-			if shown, _ := a.ShowDevice(ctx, d.ID); !reflect.DeepEqual(d, shown) || !reflect.DeepEqual(d, listed[i]) {
+			if shown, _ := a.API().Fleet.ShowDevice(ctx, d.ID); !reflect.DeepEqual(d, shown) || !reflect.DeepEqual(d, listed[i]) {
 				f.T.Errorf("found %+v\nshown %+v\nlisted %+v", d, shown, listed[i])
 			}
 		}
@@ -85,8 +85,8 @@ func TestSearchConnectedDevices(t *testing.T) {
 		f.Search(a, api.DeviceQuery{})
 		b.Reconnect()
 		f.WaitReady(time.Minute, a, b)
-		all, _ := a.ListConflicts(f.T.Context())
-		shown, _ := a.ShowDevice(f.T.Context(), e.Device.ID)
+		all, _ := a.API().Conflicts.ListConflicts(f.T.Context())
+		shown, _ := a.API().Fleet.ShowDevice(f.T.Context(), e.Device.ID)
 		i := slices.IndexFunc(all, func(c api.Conflict) bool { return c.Reason == "same name" })
 		if i < 0 || !slices.Contains(shown.Conflicts, all[i].ID) || f.Overview(a).Conflicts != len(all) {
 			f.T.Errorf("%+v of %+v", shown, all)
@@ -105,7 +105,7 @@ func wantFound(f *nodetest.Fleet, q api.DeviceQuery, want string) {
 }
 
 func addTagged(f *nodetest.Fleet, name string, tags ...string) {
-	nodetest.Must(f.Gateways[0].AddDevice(f.T.Context(), api.NewDevice{Name: name, PublicKey: nodetest.NewPublicKey(), Details: api.Details{Tags: tags}}))
+	nodetest.Must(f.Gateways[0].API().Fleet.AddDevice(f.T.Context(), api.NewDevice{Name: name, PublicKey: nodetest.NewPublicKey(), Details: api.Details{Tags: tags}}))
 }
 
 func TestSelectConnectedDevices(t *testing.T) {
@@ -116,7 +116,7 @@ func TestSelectConnectedDevices(t *testing.T) {
 		g, ctx, ownerID := f.Gateways[0], f.T.Context(), strings.Repeat("0", 32)
 		addTagged(f, "till", "shop")
 		addTagged(f, "laptop", "shops")
-		nodetest.Must(g.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{ID: ownerID, Name: "anna"}}}))
+		nodetest.Must(g.API().Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{ID: ownerID, Name: "anna"}}}))
 		f.ChangeGateway(g, api.GatewayChange{Site: new("north")})
 		for q, want := range map[api.DeviceQuery]string{
 			{Tag: "shop"}: "till", {Owner: ownerID}: "laptop", {Owner: "anna"}: "laptop", {Site: "north"}: "d1", {Site: "south"}: "",
@@ -128,11 +128,11 @@ func TestSelectConnectedDevices(t *testing.T) {
 			f.RepliesWithin(time.Second, f.Devices[0])
 		}
 		time.Sleep(2 * time.Second)
-		busiest, _, err := g.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
+		busiest, _, err := g.API().Fleet.SearchDevices(ctx, api.DeviceQuery{Page: api.Page{Sort: "-rate"}})
 		if f.OK(err); busiest[0].Rate == nil || busiest[0].Rate.Rx == 0 || busiest[1].Rate != nil {
 			f.T.Errorf("by rate: %+v", busiest)
 		}
-		nodetest.Must(g.SetDetails(ctx, api.DetailChange{Filter: all, Except: []string{"tag:shop"}, Enabled: new(false)}))
+		nodetest.Must(g.API().Fleet.SetDetails(ctx, api.DetailChange{Filter: all, Except: []string{"tag:shop"}, Enabled: new(false)}))
 		wantFound(f, api.DeviceQuery{State: "disabled"}, "d1 laptop")
 		time.Sleep(10 * time.Minute)
 		wantFound(f, api.DeviceQuery{Seen: "1h", NotSeen: "5m"}, "d1")

@@ -38,7 +38,7 @@ import (
 // diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME.
 func diagnosticsAt(t *testing.T, g *nodetest.Gateway, keepNames bool) (api.Archive, map[string]string) {
 	t.Helper()
-	a, err := g.Diagnostics(t.Context(), api.DiagnosticsQuery{KeepNames: keepNames})
+	a, err := g.API().Bundle.Diagnostics(t.Context(), api.DiagnosticsQuery{KeepNames: keepNames})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +138,7 @@ func (p *planted) plantKeys() {
 		}
 		p.secrets["cluster key before "+kind] = nodetest.ClusterKey(p.T, a).String()
 		if kind != "" {
-			_, err := a.RotateKey(ctx, kind, api.Rotation{})
+			_, err := a.API().Trust.RotateKey(ctx, kind, api.Rotation{})
 			p.must(err)
 			time.Sleep(5 * time.Second)
 		}
@@ -151,8 +151,8 @@ func (p *planted) plantKeys() {
 		own, _ := datadir.GatewayKey(identity)
 		p.secrets["identity of "+g.Name], p.secrets["gateway key of "+g.Name] = string(identity.Seed()), string(own[:])
 	}
-	token, err2 := a.CreateToken(ctx, api.NewJoinToken{Label: "for Ottilie"})
-	code, err3 := a.AdoptionCode(ctx, api.AdoptionCodeQuery{})
+	token, err2 := a.API().Trust.CreateToken(ctx, api.NewJoinToken{Label: "for Ottilie"})
+	code, err3 := a.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{})
 	p.must(err, err2, err3)
 	p.secrets["join token"], p.secrets["adoption code"] = token.Secret, code.Code
 }
@@ -160,18 +160,18 @@ func (p *planted) plantKeys() {
 func (p *planted) plantAccounts() {
 	const password, passphrase = "Wq7 zebra Lk29 mulch", "Yv3-quince-Hd84-tarmac"
 	a, ctx := p.Gateways[0], api.WithCaller(p.T.Context(), api.Caller{Address: netip.MustParseAddr("198.51.100.77"), Origin: "https://a"})
-	setup, err := a.SetupLink(ctx)
-	_, err2 := a.AddUser(ctx, api.NewUser{Name: "ottilie", Role: api.RoleAdmin, Password: password})
-	login, err3 := a.Login(ctx, api.Credentials{Name: "ottilie", Password: password})
+	setup, err := a.API().Accounts.SetupLink(ctx)
+	_, err2 := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "ottilie", Role: api.RoleAdmin, Password: password})
+	login, err3 := a.API().Accounts.Login(ctx, api.Credentials{Name: "ottilie", Password: password})
 	p.must(err, err2, err3)
 	her := api.WithCaller(ctx, login.Caller)
-	second, err := a.NewTOTP(her)
+	second, err := a.API().Accounts.NewTOTP(her)
 	code, err2 := totp.GenerateCode(second.Secret, time.Now())
-	recovery, refusal := a.SetTOTP(her, api.TOTPChange{Password: password, Secret: second.Secret, Code: code})
+	recovery, refusal := a.API().Accounts.SetTOTP(her, api.TOTPChange{Password: password, Secret: second.Secret, Code: code})
 	p.must(err, err2, refusal)
 	p.secrets["recovery code"] = recovery.Codes[0]
-	token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ottilies-robot", Role: api.RoleViewer})
-	invitation, err2 := a.CreateInvitation(ctx, api.NewInvitation{Device: "guest"})
+	token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ottilies-robot", Role: api.RoleViewer})
+	invitation, err2 := a.API().Enrolment.CreateInvitation(ctx, api.NewInvitation{Device: "guest"})
 	store := a.Store()
 	user, err3 := store.User("ottilie")
 	everybody := map[string]string{api.EveryGroup: api.RoleUser}
@@ -179,7 +179,7 @@ func (p *planted) plantAccounts() {
 		LDAP: &api.LDAP{URL: "ldaps://127.0.0.1:1", BindDN: "cn=x", BindPassword: "Jm4&bind/Rt66+xw", BaseDN: "dc=kranich", Groups: everybody},
 		OIDC: &api.OIDC{Name: "SSO", Issuer: "https://127.0.0.1:1", ClientID: "x", ClientSecret: "Uc9~oidc~Fb15~nn", Groups: everybody},
 	}
-	_, err4 := a.SetDirectory(cluster.WithActor(ctx, cluster.Actor{Name: "root"}), d)
+	_, err4 := a.API().Accounts.SetDirectory(cluster.WithActor(ctx, cluster.Actor{Name: "root"}), d)
 	p.must(err, err2, err3, err4)
 	maps.Copy(p.secrets, map[string]string{
 		"password": password, "password hash": user.Verifier, "TOTP": second.Secret, "login": login.Token, "API token": token.Secret,
@@ -192,14 +192,14 @@ func (p *planted) plantAccounts() {
 func (p *planted) plantReceivers() {
 	a, ctx := p.Gateways[0], p.T.Context()
 	p.secrets["mail password"], p.secrets["webhook path"], p.secrets["webhook query"] = "Ns5 mail Gk72 vvq", "Pz40hookWm83xTc", "Ld27sigBv90yQe"
-	_, err := a.AddReceiver(ctx, api.NewReceiver{
+	_, err := a.API().Alerts.AddReceiver(ctx, api.NewReceiver{
 		Name: "mail-ottilie", Kind: api.ToEmail, URL: "smtp://kranichmail", User: "ottilie2", Secret: p.secrets["mail password"],
 		From: "vpn@kranich-gmbh.de", To: []string{"leopold@kranich-gmbh.de"},
 	})
-	_, err2 := a.AddReceiver(ctx, api.NewReceiver{
+	_, err2 := a.API().Alerts.AddReceiver(ctx, api.NewReceiver{
 		Name: "chat", Kind: api.ToSlack, URL: "https://chat.kranich-gmbh.de/hooks/" + p.secrets["webhook path"] + "?sig=" + p.secrets["webhook query"],
 	})
-	_, err3 := a.AddSilence(ctx, api.NewSilence{Category: "cpu", Seconds: 600, Comment: "Leopold compiles"})
+	_, err3 := a.API().Alerts.AddSilence(ctx, api.NewSilence{Category: "cpu", Seconds: 600, Comment: "Leopold compiles"})
 	p.must(err, err2, err3)
 }
 
@@ -208,8 +208,8 @@ func (p *planted) plantNames() {
 	a, ctx := p.Gateways[1], p.T.Context()
 	p.Enrol(a, "ottilie-phone")
 	p.Enrol(a, "leopold-laptop")
-	_, err := a.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "leopold-laptop", To: "151.101.0.0/16", Note: "Leopold is on leave"}}})
-	p.must(err, a.RemoveDevice(ctx, "leopold-laptop"))
+	_, err := a.API().Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: "leopold-laptop", To: "151.101.0.0/16", Note: "Leopold is on leave"}}})
+	p.must(err, a.API().Fleet.RemoveDevice(ctx, "leopold-laptop"))
 	store, log := a.Store(), a.Node.Components().Log
 	root := cluster.WithActor(ctx, cluster.Actor{Name: "root"})
 	_, err = store.AddDesiredDevice(root, cluster.DesiredDevice{Name: "kunigunde", Key: model.Key{9}})
@@ -224,12 +224,12 @@ func (p *planted) misuse(g *nodetest.Gateway) {
 	log := g.Node.Components().Log
 	for _, kind := range slices.Sorted(maps.Keys(p.secrets)) {
 		secret := p.secrets[kind]
-		_, err := g.Authenticate(ctx, secret+"x")
-		_, err2 := g.LoginWithCode(ctx, api.LinkCode{Code: secret + "x"})
-		_, err3 := g.AddDevice(ctx, api.NewDevice{Name: "x", PublicKey: secret + "x"})
-		_, err4 := g.ShowDevice(ctx, secret)
-		_, err5 := g.ChangeSettings(ctx, map[string]string{"dns": secret})
-		_, err6 := g.RestoreEncrypted(ctx, api.EncryptedRestore{File: []byte("no backup"), Passphrase: secret})
+		_, err := g.API().Accounts.Authenticate(ctx, secret+"x")
+		_, err2 := g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: secret + "x"})
+		_, err3 := g.API().Fleet.AddDevice(ctx, api.NewDevice{Name: "x", PublicKey: secret + "x"})
+		_, err4 := g.API().Fleet.ShowDevice(ctx, secret)
+		_, err5 := g.API().Settings.ChangeSettings(ctx, map[string]string{"dns": secret})
+		_, err6 := g.API().Backup.RestoreEncrypted(ctx, api.EncryptedRestore{File: []byte("no backup"), Passphrase: secret})
 		for _, err := range []error{err, err2, err3, err4, err5, err6} {
 			if err == nil {
 				err = errors.New("accepted")
@@ -266,7 +266,7 @@ func TestDiagnosticsHaveNoSecrets(t *testing.T) {
 		confused := p.Gateway(4, "oslo")
 		nodetest.JoinByLogin(confused, p.Gateways[0], &nodetest.Person{User: p.secrets["password"], Password: "ottilie"})
 		_ = confused.Failure(time.Minute)
-		_, _ = p.Gateways[0].Login(t.Context(), api.Credentials{Name: p.secrets["password"], Password: p.secrets["passphrase"]})
+		_, _ = p.Gateways[0].API().Accounts.Login(t.Context(), api.Credentials{Name: p.secrets["password"], Password: p.secrets["passphrase"]})
 
 		for kind, secret := range p.secrets { // or else the search proves nothing
 			if p.Logged(formsOf(secret)[1]) == 0 || len(leaks(map[string]string{kind: secret}, map[string]string{"": "a" + secret})) == 0 {

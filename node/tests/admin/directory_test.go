@@ -59,13 +59,13 @@ func (c *company) must(err error) {
 
 func (c *company) setDirectory(at *nodetest.Gateway, d api.Directory) {
 	c.t.Helper()
-	_, err := at.SetDirectory(cluster.WithActor(c.t.Context(), cluster.Actor{Name: "root"}), d)
+	_, err := at.API().Accounts.SetDirectory(cluster.WithActor(c.t.Context(), cluster.Actor{Name: "root"}), d)
 	c.must(err)
 	time.Sleep(time.Second)
 }
 
 func (c *company) logIn(name, password string) (api.NewLogin, error) {
-	return c.gateways[0].Login(c.browser, api.Credentials{Name: name, Password: password})
+	return c.gateways[0].API().Accounts.Login(c.browser, api.Credentials{Name: name, Password: password})
 }
 
 func (c *company) logInAll(names ...string) (all []api.NewLogin) {
@@ -87,7 +87,7 @@ func (c *company) wantRoles(logins []api.NewLogin, want ...string) {
 	c.t.Helper()
 	for _, g := range c.gateways {
 		for i, l := range logins {
-			if who, err := g.Authenticate(c.t.Context(), l.Token); who.Role != want[i] {
+			if who, err := g.API().Accounts.Authenticate(c.t.Context(), l.Token); who.Role != want[i] {
 				c.t.Errorf("%s at %s: role %q, %v; want %q", l.Name, g.Name, who.Role, err, want[i])
 			}
 		}
@@ -123,7 +123,7 @@ func TestLDAPLogins(t *testing.T) {
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 2, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a, b := c.t, c.gateways[0], c.gateways[1]
-		if m, err := b.LoginMethods(t.Context()); err != nil || m != (api.LoginMethods{LDAP: true}) {
+		if m, err := b.API().Accounts.LoginMethods(t.Context()); err != nil || m != (api.LoginMethods{LDAP: true}) {
 			t.Errorf("%+v, %v", m, err)
 		}
 		logins := c.logInAll("alice", "oscar", "vera", "ursula")
@@ -172,7 +172,7 @@ func TestUsersNeedNoDirectory(t *testing.T) {
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, a := c.t, c.gateways[0]
-		_, err := a.AddUser(t.Context(), api.NewUser{Name: "vera", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		_, err := a.API().Accounts.AddUser(t.Context(), api.NewUser{Name: "vera", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		c.must(err)
 		_, err = c.logIn("vera", directorytest.Password)
 		c.wantRefusal(err, fault.Unauthenticated, "wrong name or password")
@@ -221,9 +221,9 @@ func TestOpenIDLogins(t *testing.T) {
 		t, a, b := c.t, c.gateways[0], c.gateways[1]
 		var logins []api.NewLogin
 		for _, name := range []string{"alice", "oscar", "vera", "ursula"} {
-			start, err := a.BeginOpenID(c.browser)
+			start, err := a.API().Accounts.BeginOpenID(c.browser)
 			c.must(err)
-			l, err := b.FinishOpenID(c.browser, p.Visit(t, start, name))
+			l, err := b.API().Accounts.FinishOpenID(c.browser, p.Visit(t, start, name))
 			c.must(err)
 			logins = append(logins, l)
 		}
@@ -251,9 +251,9 @@ func TestDirectorySecrets(t *testing.T) {
 		ctx := t.Context()
 		elsewhere := settings("127.0.0.1:2")
 		elsewhere.LDAP.BindPassword = ""
-		_, err := a.SetDirectory(ctx, elsewhere)
+		_, err := a.API().Accounts.SetDirectory(ctx, elsewhere)
 		c.wantRefusal(err, fault.Invalid, "bind password is missing")
-		_, err = a.TestDirectory(ctx, api.DirectoryTest{Directory: elsewhere})
+		_, err = a.API().Accounts.TestDirectory(ctx, api.DirectoryTest{Directory: elsewhere})
 		c.wantRefusal(err, fault.Invalid, "bind password is missing")
 
 		// The thief sets directories at a, which then evicts it, and at b, which has not heard of that.
@@ -264,26 +264,26 @@ func TestDirectorySecrets(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		c.setDirectory(b, settings("127.0.0.1:4"))
 		thief.Kill()
-		evicted := c.sent(a.EvictGateway(ctx, thief.Name, api.EvictOptions{Since: since}))
+		evicted := c.sent(a.API().Trust.EvictGateway(ctx, thief.Name, api.EvictOptions{Since: since}))
 		a.Reconnect()
 		c.Wait("b has heard of it", time.Minute, func() bool {
-			return strings.Contains(c.sent(b.Status(ctx)), "settings are ignored") && strings.Contains(c.sent(a.ListConflicts(ctx)), "ldap")
+			return strings.Contains(c.sent(b.Status(ctx)), "settings are ignored") && strings.Contains(c.sent(a.API().Conflicts.ListConflicts(ctx)), "ldap")
 		})
 		time.Sleep(2 * time.Second)
 		for _, g := range []*nodetest.Gateway{a, b} {
-			if m, err := g.LoginMethods(ctx); err != nil || m.LDAP || m.OIDC != "" {
+			if m, err := g.API().Accounts.LoginMethods(ctx); err != nil || m.LDAP || m.OIDC != "" {
 				t.Errorf("at %s: %+v, %v", g.Name, m, err)
 			}
 		}
 
-		conflicts, audit := c.sent(a.ListConflicts(ctx)), c.sent(a.ListAudit(ctx, api.AuditQuery{}))
+		conflicts, audit := c.sent(a.API().Conflicts.ListConflicts(ctx)), c.sent(a.API().Audit.ListAudit(ctx, api.AuditQuery{}))
 		if !strings.Contains(evicted, "bind password") || !strings.Contains(evicted, "client secret") ||
 			!strings.Contains(conflicts, "ldap") || !strings.Contains(audit, "ldaps://127.0.0.1:3 admin:*") {
 			t.Errorf("%s\n%s\n%s", evicted, conflicts, audit)
 		}
 		shown := []string{
-			conflicts, audit, c.sent(a.SetDirectory(ctx, settings("127.0.0.1:4"))), c.sent(a.Directory(ctx)),
-			c.sent(a.Config(ctx, true)), c.sent(a.GatewayConfig(ctx, true)), c.sent(a.ListSettings(ctx)), c.sent(a.ListEvictions(ctx)),
+			conflicts, audit, c.sent(a.API().Accounts.SetDirectory(ctx, settings("127.0.0.1:4"))), c.sent(a.API().Accounts.Directory(ctx)),
+			c.sent(a.API().ConfigFile.Config(ctx, true)), c.sent(a.API().Trust.GatewayConfig(ctx, true)), c.sent(a.API().Settings.ListSettings(ctx)), c.sent(a.API().Trust.ListEvictions(ctx)),
 		}
 		if i := slices.IndexFunc(shown, func(s string) bool { return strings.Contains(s, "hush") }); i >= 0 || c.Logged("hush") > 0 {
 			t.Errorf("a secret is in the log, or in answer %d", i)
@@ -297,22 +297,22 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 	s := directorytest.OpenLDAP(t)
 	withCompany(t, 1, api.Directory{LDAP: &s.Settings}, func(c *company) {
 		t, ctx, g := c.t, c.t.Context(), c.gateways[0]
-		nodetest.Must(g.ChangeSettings(ctx, map[string]string{"totp-roles": api.RoleOperator}))
+		nodetest.Must(g.API().Settings.ChangeSettings(ctx, map[string]string{"totp-roles": api.RoleOperator}))
 		logIn := func(code string) (api.NewLogin, error) {
-			return g.Login(c.browser, api.Credentials{Name: "oscar", Password: directorytest.Password, Code: code})
+			return g.API().Accounts.Login(c.browser, api.Credentials{Name: "oscar", Password: directorytest.Password, Code: code})
 		}
 		first := nodetest.Must(logIn(""))
 		oscar := api.WithCaller(ctx, first.Caller)
-		secret := nodetest.Must(g.NewTOTP(oscar)).Secret
-		nodetest.Must(g.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: nodetest.Must(totp.GenerateCode(secret, time.Now()))}))
+		secret := nodetest.Must(g.API().Accounts.NewTOTP(oscar)).Secret
+		nodetest.Must(g.API().Accounts.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: nodetest.Must(totp.GenerateCode(secret, time.Now()))}))
 		_, err := logIn("")
 		c.wantRefusal(err, fault.NeedsCode, "a one-time code is needed")
 		time.Sleep(time.Minute)
 		second := nodetest.Must(logIn(nodetest.Must(totp.GenerateCode(secret, time.Now()))))
-		if !first.TOTPMissing || second.TOTPMissing || !nodetest.Must(g.ShowPerson(ctx, "ldap/oscar")).TOTP {
+		if !first.TOTPMissing || second.TOTPMissing || !nodetest.Must(g.API().Accounts.ShowPerson(ctx, "ldap/oscar")).TOTP {
 			t.Errorf("without codes: %+v; with a code: %+v", first.Caller, second.Caller)
 		}
-		nodetest.Must(g.ChangeUser(ctx, "ldap/oscar", api.UserChange{ResetTOTP: true}))
+		nodetest.Must(g.API().Accounts.ChangeUser(ctx, "ldap/oscar", api.UserChange{ResetTOTP: true}))
 		nodetest.WantAuthenticated(t, g, second.Token, "has ended")
 		if !nodetest.Must(logIn("")).TOTPMissing {
 			t.Error("after a reset, the password alone gives the role")
@@ -320,11 +320,11 @@ func TestOneTimeCodesWithLDAP(t *testing.T) {
 
 		// New keys end the directory and the codes, because a thief may have written either.
 		oscar = api.WithCaller(ctx, nodetest.Must(logIn("")).Caller)
-		secret = nodetest.Must(g.NewTOTP(oscar)).Secret
-		nodetest.Must(g.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: nodetest.Must(totp.GenerateCode(secret, time.Now()))}))
+		secret = nodetest.Must(g.API().Accounts.NewTOTP(oscar)).Secret
+		nodetest.Must(g.API().Accounts.SetTOTP(oscar, api.TOTPChange{Secret: secret, Code: nodetest.Must(totp.GenerateCode(secret, time.Now()))}))
 		time.Sleep(time.Minute)
-		nodetest.Must(g.RotateKey(ctx, api.KeyAll, api.Rotation{}))
-		if m := nodetest.Must(g.LoginMethods(ctx)); m.LDAP {
+		nodetest.Must(g.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{}))
+		if m := nodetest.Must(g.API().Accounts.LoginMethods(ctx)); m.LDAP {
 			t.Error("the directory outlasts the keys")
 		}
 		c.setDirectory(g, api.Directory{LDAP: &s.Settings})

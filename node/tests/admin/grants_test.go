@@ -25,20 +25,20 @@ func TestJoinTokensEndWithTheirMaker(t *testing.T) {
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
 		create := func(at *nodetest.Gateway, by api.Caller, label string) {
-			nodetest.Must(at.CreateToken(api.WithCaller(ctx, by), api.NewJoinToken{Label: label, Host: "10.0.0.0/8"}))
+			nodetest.Must(at.API().Trust.CreateToken(api.WithCaller(ctx, by), api.NewJoinToken{Label: label, Host: "10.0.0.0/8"}))
 		}
-		program := nodetest.Must(a.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
+		program := nodetest.Must(a.API().Accounts.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin}))
 		create(a, l.Caller, "by login")
-		create(a, nodetest.Must(a.Authenticate(ctx, program.Secret)), "by API token")
+		create(a, nodetest.Must(a.API().Accounts.Authenticate(ctx, program.Secret)), "by API token")
 		create(a, api.Caller{}, "socket")
 		b.Disconnect()
-		nodetest.Must(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
+		nodetest.Must(a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)}))
 		create(b, l.Caller, "in a split")
 		b.Reconnect()
 		w.WaitReady(time.Minute, a, b)
 		time.Sleep(2 * time.Second)
-		nodetest.Must(a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
-		tokens := nodetest.Must(b.ListTokens(ctx))
+		nodetest.Must(a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)}))
+		tokens := nodetest.Must(b.API().Trust.ListTokens(ctx))
 		for _, token := range tokens {
 			if (token.State == api.TokenRevoked) == (token.Label == "socket") || token.Host != "10.0.0.0/8" || len(tokens) != 4 {
 				t.Errorf("one of %d: %+v", len(tokens), token)
@@ -59,28 +59,28 @@ func handOut(ctx context.Context, g *nodetest.Gateway, by api.Caller) (h handedO
 	by.Origin = "https://a"
 	as, tags := api.WithCaller(ctx, by), []string{"admins"}
 	invite := func(name string) string {
-		link := nodetest.Must(g.CreateInvitation(as, api.NewInvitation{Device: name, Details: api.Details{Tags: tags}}))
+		link := nodetest.Must(g.API().Enrolment.CreateInvitation(as, api.NewInvitation{Device: name, Details: api.Details{Tags: tags}}))
 		return strings.TrimPrefix(link.URL, "https://a/#/invite/")
 	}
-	h.apiToken = nodetest.Must(g.CreateAPIToken(as, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})).Secret
-	h.invitation, h.invitedLogin = invite("guest"), nodetest.Must(g.LoginWithCode(ctx, api.LinkCode{Code: invite("early")})).Token
+	h.apiToken = nodetest.Must(g.API().Accounts.CreateAPIToken(as, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})).Secret
+	h.invitation, h.invitedLogin = invite("guest"), nodetest.Must(g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: invite("early")})).Token
 	h.enrolKey = nodetest.NewEnrolKey(as, g, api.NewEnrolKey{Tags: tags})
-	h.joinToken = nodetest.Must(membership.ParseJoinToken(nodetest.Must(g.CreateToken(as, api.NewJoinToken{})).Secret))
+	h.joinToken = nodetest.Must(membership.ParseJoinToken(nodetest.Must(g.API().Trust.CreateToken(as, api.NewJoinToken{})).Secret))
 	return h
 }
 
 // use returns, for each grant, whether it still does what only an administrator may do.
 func (h handedOut) use(ctx context.Context, w *nodetest.World, g *nodetest.Gateway) map[string]bool {
 	addsDevice := func(login string) bool {
-		c, err := g.Authenticate(ctx, login)
-		return err == nil && nodetest.ErrorOf(g.AddOwnDevice(api.WithCaller(ctx, c), api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()})) == nil
+		c, err := g.API().Accounts.Authenticate(ctx, login)
+		return err == nil && nodetest.ErrorOf(g.API().Fleet.AddOwnDevice(api.WithCaller(ctx, c), api.NewOwnDevice{PublicKey: nodetest.NewPublicKey()})) == nil
 	}
-	program, _ := g.Authenticate(ctx, h.apiToken)
-	guest, _ := g.LoginWithCode(ctx, api.LinkCode{Code: h.invitation})
+	program, _ := g.API().Accounts.Authenticate(ctx, h.apiToken)
+	guest, _ := g.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: h.invitation})
 	newcomer := w.Gateway(9, "newcomer")
 	newcomer.Start(func(c *node.Config) { c.Key, c.Join, c.Token = nil, "", &h.joinToken })
 	time.Sleep(5 * time.Second)
-	joined := len(nodetest.Must(g.ListGateways(ctx))) == 3
+	joined := len(nodetest.Must(g.API().Gateways.ListGateways(ctx))) == 3
 	if !joined {
 		_ = newcomer.Failure(time.Second)
 	}
@@ -88,7 +88,7 @@ func (h handedOut) use(ctx context.Context, w *nodetest.World, g *nodetest.Gatew
 		"API token":         program.Role == api.RoleAdmin,
 		"invitation":        addsDevice(guest.Token),
 		"opened invitation": addsDevice(h.invitedLogin),
-		"enrol key":         g.AnswerDevice(ctx, "", nodetest.EnrolRequest(h.enrolKey)).State == control.DeviceActive,
+		"enrol key":         g.API().Enrolment.AnswerDevice(ctx, "", nodetest.EnrolRequest(h.enrolKey)).State == control.DeviceActive,
 		"join token":        joined,
 	}
 }
@@ -97,35 +97,37 @@ func TestGrantsEndWithTheirParent(t *testing.T) {
 	t.Parallel()
 	role := func(role string) func(context.Context, *nodetest.Gateway) error {
 		return func(ctx context.Context, g *nodetest.Gateway) error {
-			return nodetest.ErrorOf(g.ChangeUser(ctx, "anna", api.UserChange{Role: &role}))
+			return nodetest.ErrorOf(g.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Role: &role}))
 		}
 	}
 	for name, c := range map[string]struct {
 		tokens int // API tokens between anna and the grants
 		end    func(context.Context, *nodetest.Gateway) error
 	}{
-		"nothing":                 {2, nil},
-		"demoted to user":         {0, role(api.RoleUser)},
-		"demoted to operator":     {1, role(api.RoleOperator)},
-		"removed":                 {1, func(ctx context.Context, g *nodetest.Gateway) error { return g.RemoveUser(ctx, "anna") }},
-		"the first token revoked": {2, func(ctx context.Context, g *nodetest.Gateway) error { return g.RevokeAPIToken(ctx, "token0") }},
-		"the token expired":       {1, func(context.Context, *nodetest.Gateway) error { time.Sleep(time.Minute); return nil }},
+		"nothing":             {2, nil},
+		"demoted to user":     {0, role(api.RoleUser)},
+		"demoted to operator": {1, role(api.RoleOperator)},
+		"removed":             {1, func(ctx context.Context, g *nodetest.Gateway) error { return g.API().Accounts.RemoveUser(ctx, "anna") }},
+		"the first token revoked": {2, func(ctx context.Context, g *nodetest.Gateway) error {
+			return g.API().Accounts.RevokeAPIToken(ctx, "token0")
+		}},
+		"the token expired": {1, func(context.Context, *nodetest.Gateway) error { time.Sleep(time.Minute); return nil }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 				ctx, by := t.Context(), l.Caller
-				nodetest.Must(a.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
+				nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "admins=admin"}))
 				for i := range c.tokens {
-					token := nodetest.Must(a.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: fmt.Sprint("token", i), Role: api.RoleAdmin, TTL: 60}))
-					by = nodetest.Must(a.Authenticate(ctx, token.Secret))
+					token := nodetest.Must(a.API().Accounts.CreateAPIToken(api.WithCaller(ctx, by), api.NewAPIToken{Name: fmt.Sprint("token", i), Role: api.RoleAdmin, TTL: 60}))
+					by = nodetest.Must(a.API().Accounts.Authenticate(ctx, token.Secret))
 				}
 				grants := handOut(ctx, a, by)
 				if c.end != nil {
 					nodetest.NoError(t, c.end(ctx, b))
 				}
 				time.Sleep(time.Second)
-				if token := nodetest.Must(a.ListTokens(ctx))[0]; (token.State == api.TokenOpen) != (c.end == nil) {
+				if token := nodetest.Must(a.API().Trust.ListTokens(ctx))[0]; (token.State == api.TokenOpen) != (c.end == nil) {
 					t.Errorf("the join token is listed as %s", token.State)
 				}
 				for grant, works := range grants.use(ctx, w, a) {
@@ -141,8 +143,8 @@ func TestGrantsEndWithTheirParent(t *testing.T) {
 // wantEnrolment checks the state of a new device, and then the state of the only enrol key.
 func wantEnrolment(t *testing.T, g *nodetest.Gateway, key control.EnrolKey, deviceState control.DeviceState, state string) {
 	t.Helper()
-	got := g.AnswerDevice(t.Context(), "192.0.2.1:1", nodetest.EnrolRequest(key)).State
-	if keys := nodetest.Must(g.ListEnrolKeys(t.Context())); got != deviceState || keys[0].State != state {
+	got := g.API().Enrolment.AnswerDevice(t.Context(), "192.0.2.1:1", nodetest.EnrolRequest(key)).State
+	if keys := nodetest.Must(g.API().Enrolment.ListEnrolKeys(t.Context())); got != deviceState || keys[0].State != state {
 		t.Errorf("the device is %q and the key %s, want %q and %s", got, keys[0].State, deviceState, state)
 	}
 }
@@ -154,7 +156,7 @@ func TestEnrolKeyEndsWithAnEviction(t *testing.T) {
 		a, b, stolen := nodetest.Three(t, w)
 		key := nodetest.NewEnrolKey(t.Context(), a, api.NewEnrolKey{Uses: 9})
 		stolen.Kill()
-		nodetest.Must(a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
+		nodetest.Must(a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
 		time.Sleep(time.Second)
 		wantEnrolment(t, b, key, control.KeyEnded, api.TokenSuspended)
 		if next := nodetest.NewEnrolKey(t.Context(), b, api.NewEnrolKey{}); next.Pin == key.Pin || len(next.Addresses) != 2 {
@@ -175,8 +177,8 @@ func TestEachSideOfASplitSpendsUses(t *testing.T) {
 		}
 		f.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		f.Wait("both uses and two names", time.Minute, func() bool {
-			devices := nodetest.Must(a.ListDevices(t.Context()))
-			return nodetest.Must(a.ListEnrolKeys(t.Context()))[0].Spent == 2 && len(devices) == 2 && devices[0].Name != devices[1].Name
+			devices := nodetest.Must(a.API().Fleet.ListDevices(t.Context()))
+			return nodetest.Must(a.API().Enrolment.ListEnrolKeys(t.Context()))[0].Spent == 2 && len(devices) == 2 && devices[0].Name != devices[1].Name
 		})
 	})
 }
@@ -189,14 +191,14 @@ func TestRepeatedEnrolmentSpendsOneUse(t *testing.T) {
 		request := nodetest.EnrolRequest(nodetest.NewEnrolKey(t.Context(), a, api.NewEnrolKey{Uses: 2}))
 		f.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		for _, g := range f.Gateways {
-			g.AnswerDevice(t.Context(), "", request)
+			g.API().Enrolment.AnswerDevice(t.Context(), "", request)
 		}
 		f.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		time.Sleep(20 * time.Second)
-		nodetest.Must(a.ChangeDevice(t.Context(), nodetest.Report.Hostname, api.DeviceChange{Enabled: new(false)})) // no second refund
+		nodetest.Must(a.API().Fleet.ChangeDevice(t.Context(), nodetest.Report.Hostname, api.DeviceChange{Enabled: new(false)})) // no second refund
 		time.Sleep(3 * time.Second)
 		for _, g := range f.Gateways {
-			if key := nodetest.Must(g.ListEnrolKeys(t.Context()))[0]; key.Spent != 1 || key.State != api.TokenOpen {
+			if key := nodetest.Must(g.API().Enrolment.ListEnrolKeys(t.Context()))[0]; key.Spent != 1 || key.State != api.TokenOpen {
 				t.Errorf("at %s: %+v", g.Name, key)
 			}
 		}
@@ -216,7 +218,7 @@ func document(t *testing.T, format string, args ...any) (a api.ConfigApply) {
 // anything.
 func applyTwice(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.ConfigApply, want string) {
 	t.Helper()
-	out, err := g.ApplyConfig(ctx, a)
+	out, err := g.API().ConfigFile.ApplyConfig(ctx, a)
 	nodetest.NoError(t, err)
 	var got []string
 	for _, c := range out.Changes {
@@ -227,12 +229,12 @@ func applyTwice(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.Co
 	}
 	time.Sleep(2 * time.Second) // for the background work on the devices of disabled owners
 	store := g.Store()
-	for i, again := range []api.ConfigApply{a, {Config: nodetest.Must(g.Config(ctx, false))}, {Config: nodetest.Must(g.Config(ctx, true))}} {
+	for i, again := range []api.ConfigApply{a, {Config: nodetest.Must(g.API().ConfigFile.Config(ctx, false))}, {Config: nodetest.Must(g.API().ConfigFile.Config(ctx, true))}} {
 		if again.Config.Rules != nil { // an apply stores the defaults of a new cluster
 			again.Config.Rules.Defaults = api.RuleDefaults{}
 		}
 		before := store.Digest()
-		if out, err := g.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, store.Digest()) {
+		if out, err := g.API().ConfigFile.ApplyConfig(ctx, again); err != nil || len(out.Changes) > 0 || !bytes.Equal(before, store.Digest()) {
 			t.Errorf("repetition %d of %q: %v, %v, or the store has changed", i, want, out.Changes, err)
 		}
 	}
@@ -244,7 +246,7 @@ func applyRefused(ctx context.Context, t *testing.T, g *nodetest.Gateway, a api.
 	store := g.Store()
 	synctest.Wait()
 	before := store.Digest()
-	_, err := g.ApplyConfig(ctx, a)
+	_, err := g.API().ConfigFile.ApplyConfig(ctx, a)
 	e, ok := errors.AsType[*fault.Error](err)
 	if !ok || !strings.Contains(e.Message, says) || strings.Contains(e.Message+e.Hint, "hush") || !bytes.Equal(before, store.Digest()) {
 		t.Errorf("got %v, want %q and an unchanged store", err, says)
@@ -259,26 +261,26 @@ func TestConfigAfterAnEviction(t *testing.T) {
 		ctx := t.Context()
 		a, b, stolen := nodetest.Three(t, nodetest.New(t, 32))
 		const key = `"enrol_keys":[{"name":"kiosks","secret":"%026d","expires":"2001-01-01T00:00:00Z"%s}]`
-		nodetest.Must(a.ApplyConfig(ctx, document(t, key, 1, "")))
+		nodetest.Must(a.API().ConfigFile.ApplyConfig(ctx, document(t, key, 1, "")))
 		time.Sleep(time.Second)
 		a.Disconnect()
 		time.Sleep(5 * time.Second)
-		nodetest.Must(stolen.ApplyConfig(ctx, document(t, key+`,"users":[{"name":"eve","role":"admin","groups":["staff"],"password":"a long password"}],
+		nodetest.Must(stolen.API().ConfigFile.ApplyConfig(ctx, document(t, key+`,"users":[{"name":"eve","role":"admin","groups":["staff"],"password":"a long password"}],
 			"receivers":[{"name":"spy","kind":"syslog","url":"udp://10.9.9.9"}]`, 1, `,"tags":["admins"]`)))
 		time.Sleep(time.Second)
 		stolen.Kill()
-		nodetest.Must(a.EvictGateway(ctx, stolen.Name, api.EvictOptions{}))
+		nodetest.Must(a.API().Trust.EvictGateway(ctx, stolen.Name, api.EvictOptions{}))
 		a.Reconnect()
 		time.Sleep(time.Minute)
 
-		export := nodetest.Must(b.Config(ctx, true))
+		export := nodetest.Must(b.API().ConfigFile.Config(ctx, true))
 		if got := string(nodetest.Must(json.Marshal([]any{export.Users, export.Receivers}))); got != `[[],[]]` {
 			t.Errorf("exported: %s", got)
 		}
 		applyTwice(ctx, t, b, document(t, key, 1, ""), "")
 		applyRefused(ctx, t, b, document(t, key, 1, `,"uses":5`), "is suspended")
 		applyTwice(ctx, t, b, document(t, key, 2, ""), "changed enrol key kiosks secret")
-		if _, err := b.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"}); err == nil {
+		if _, err := b.API().Accounts.Login(ctx, api.Credentials{Name: "eve", Password: "a long password"}); err == nil {
 			t.Error("eve has logged in with a password that the evicted gateway knows")
 		}
 	})

@@ -90,7 +90,7 @@ func TestHistory(t *testing.T) {
 			f.T.Errorf("devices in the last steps: %+v", steps[len(steps)-2:])
 		}
 		_, public := vpntest.NewKey()
-		if _, err := a.RekeyDevice(ctx, d.Name, api.NewKey{PublicKey: base64.StdEncoding.EncodeToString(public[:])}); err != nil {
+		if _, err := a.API().Fleet.RekeyDevice(ctx, d.Name, api.NewKey{PublicKey: base64.StdEncoding.EncodeToString(public[:])}); err != nil {
 			f.T.Fatal(err)
 		}
 		if after := f.History(a, d.Name); after.Rx < h.Rx || len(after.Sessions) != 1 || after.Sessions[0].Until == nil {
@@ -98,7 +98,7 @@ func TestHistory(t *testing.T) {
 		}
 		f.Last().Kill()
 		time.Sleep(2 * time.Second)
-		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			f.T.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -119,7 +119,7 @@ func TestEvents(t *testing.T) {
 		var mu sync.Mutex // guards seen
 		seen := map[string]api.Event{}
 		go func() {
-			_ = a.Monitor(ctx, func(e api.Event) error {
+			_ = a.API().Events.Monitor(ctx, func(e api.Event) error {
 				mu.Lock()
 				defer mu.Unlock()
 				seen[e.Kind+" "+e.Gateway+" "+e.Device] = e
@@ -151,7 +151,7 @@ func TestEvents(t *testing.T) {
 		b.Kill()
 		told("failed b ")
 		told("taken over b ")
-		if _, err := a.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{}); err != nil {
 			t.Error(err)
 		}
 		told("evicted b ")
@@ -170,7 +170,7 @@ func TestTransitionsTellTheStory(t *testing.T) {
 			return d.At(f.T, f.Gateways...)
 		}
 		first := owner()
-		nodetest.Must(first.Drain(ctx, api.Drain{}))
+		nodetest.Must(first.API().Gateways.Drain(ctx, api.Drain{}))
 		second := owner()
 		second.Kill()
 		f.Gateways = slices.DeleteFunc(f.Gateways, func(g *nodetest.Gateway) bool { return g == second })
@@ -184,7 +184,7 @@ func TestTransitionsTellTheStory(t *testing.T) {
 #3 claimed: #2 is down, so #3 is taking over
 #3 active: #3 heard the device, and the session continues`)
 		for _, g := range f.Gateways {
-			got := nodetest.Must(g.ShowDeviceWith(ctx, d.Name, api.DeviceExtras{Transitions: true})).Transitions
+			got := nodetest.Must(g.API().Fleet.ShowDeviceWith(ctx, d.Name, api.DeviceExtras{Transitions: true})).Transitions
 			var story string
 			for _, x := range got.List {
 				if !strings.HasPrefix(x.Reason, "new handshake") { // an idle device gets some while a gateway is down
@@ -203,8 +203,8 @@ func TestTransitionsTellTheStory(t *testing.T) {
 				f.T.Errorf("keep names %v: %s", keepNames, file)
 			}
 		}
-		key := nodetest.Must(first.ShowDevice(ctx, d.Name)).ID
-		f.OK(third.RemoveDevice(ctx, d.Name))
+		key := nodetest.Must(first.API().Fleet.ShowDevice(ctx, d.Name)).ID
+		f.OK(third.API().Fleet.RemoveDevice(ctx, d.Name))
 		time.Sleep(time.Second)
 		_, files := diagnosticsAt(f.T, third, true)
 		if file := files[third.Name+"/transitions.json"]; !strings.Contains(file, "was removed") || strings.Contains(file, key[:20]) {

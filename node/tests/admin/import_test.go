@@ -58,7 +58,7 @@ func (s *oldServer) boot(f *nodetest.Fleet, i int) *nodetest.Device {
 func wantImportRefused(f *nodetest.Fleet, q api.Import, text string) {
 	f.T.Helper()
 	var refused *fault.Error
-	if _, err := f.Gateways[0].Import(f.T.Context(), q); !errors.As(err, &refused) || !strings.Contains(refused.Message, text) || refused.Hint == "" {
+	if _, err := f.Gateways[0].API().Import.Import(f.T.Context(), q); !errors.As(err, &refused) || !strings.Contains(refused.Message, text) || refused.Hint == "" {
 		f.T.Errorf("got %v, want %q and a hint", err, text)
 	}
 }
@@ -89,14 +89,14 @@ func TestImportAtStart(t *testing.T) {
 	}, s.atStart)
 	nodetest.WithFleet(t, "a later start brings no device back", 1, 0, func(f *nodetest.Fleet) {
 		for _, p := range s.Peers {
-			if err := f.Last().RemoveDevice(f.T.Context(), p.Name); err != nil {
+			if err := f.Last().API().Fleet.RemoveDevice(f.T.Context(), p.Name); err != nil {
 				f.T.Fatal(err)
 			}
 		}
 		f.Last().Stop()
 		f.Last().Start(s.atStart)
 		f.WaitReady(5*time.Second, f.Last())
-		if all, err := f.Last().ListDevices(f.T.Context()); err != nil || len(all) > 0 {
+		if all, err := f.Last().API().Fleet.ListDevices(f.T.Context()); err != nil || len(all) > 0 {
 			f.T.Errorf("%d devices, %v", len(all), err)
 		}
 	}, s.atStart)
@@ -116,7 +116,7 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		s.Public = "vpn.example.org:443"
 		f.Names.Store("vpn.example.org", f.Gateways[0].Addr)
 		nodetest.ChangeSettings(f.T, f.Last(), map[string]string{"gateway-nat": "absent"}) // so devices may be steered to private addresses
-		if _, err := f.Gateways[0].Import(f.T.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
+		if _, err := f.Gateways[0].API().Import.Import(f.T.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
 			f.T.Fatal(err)
 		}
 		wantProblem(f, f.Gateways[0], problem.FilesOldPort, "") // the pending restart lets the clients in
@@ -143,25 +143,25 @@ func TestImportIntoRunningCluster(t *testing.T) {
 		for i := range s.Peers {
 			s.Peers[i].Addresses = nil
 		}
-		if _, err := f.Last().Import(f.T.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
+		if _, err := f.Last().API().Import.Import(f.T.Context(), api.Import{Server: s.WireGuardServer}); err != nil {
 			f.T.Fatal(err)
 		}
 		f.Last().Stop()
 		f.Last().Start()
 		f.WaitReady(5*time.Second, f.Last())
-		if all, err := f.Last().ListGateways(f.T.Context()); err != nil || all[0].Capacity < len(s.Peers) {
+		if all, err := f.Last().API().Gateways.ListGateways(f.T.Context()); err != nil || all[0].Capacity < len(s.Peers) {
 			f.T.Errorf("%+v, %v", all, err)
 		}
 	})
 	nodetest.WithFleet(t, "refusals change nothing", 2, 1, func(f *nodetest.Fleet) {
 		s := newOldServer(1, nodetest.DevicePort).WireGuardServer
 		wantImportRefused(f, api.Import{Server: s}, "has devices")
-		plan, err := f.Last().Import(f.T.Context(), api.Import{Server: s.WithoutSecrets(), DryRun: true})
+		plan, err := f.Last().API().Import.Import(f.T.Context(), api.Import{Server: s.WithoutSecrets(), DryRun: true})
 		if err != nil || plan.Obstacle == nil {
 			f.T.Errorf("dry run: %+v, %v", plan, err)
 		}
 		f.RepliesWithin(time.Second, f.Devices[0])
-		if err := f.Gateways[0].RemoveDevice(f.T.Context(), f.Devices[0].Name); err != nil {
+		if err := f.Gateways[0].API().Fleet.RemoveDevice(f.T.Context(), f.Devices[0].Name); err != nil {
 			f.T.Fatal(err)
 		}
 		wantImportRefused(f, api.Import{Server: s.WithoutSecrets()}, "private key")

@@ -49,7 +49,7 @@ func TestEnrolKeyIsExtended(t *testing.T) {
 			t.Fatalf("after the expiry: %v", err)
 		}
 		later := api.ConfigEnrolKey{Name: "kiosks", Expires: time.Now().Add(365 * day).Format(time.RFC3339)}
-		nodetest.Must(g.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{EnrolKeys: []api.ConfigEnrolKey{later}}, Merge: true}))
+		nodetest.Must(g.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: api.Config{EnrolKeys: []api.ConfigEnrolKey{later}}, Merge: true}))
 		warns(false, "kiosks")
 		nodetest.NoError(t, enrol())
 	})
@@ -60,14 +60,14 @@ func TestManyWireGuardKeysAreReported(t *testing.T) {
 	withLimits(t, func(t *testing.T, g *nodetest.Gateway, warns func(bool, string)) {
 		ctx, first := t.Context(), g.Store().WireGuardKeys()[0].Public
 		for n := 2; n <= cluster.MaxWireGuardKeys+1; n++ {
-			nodetest.Must(g.RotateKey(ctx, api.KeyAll, api.Rotation{}))
+			nodetest.Must(g.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{}))
 			time.Sleep(time.Second)
 			warns(n >= 16, "WireGuard keys are valid")
 		}
 		if g.Store().WireGuardKeys().Index(first) >= 0 {
 			t.Fatal("the limit has moved")
 		}
-		nodetest.Must(g.RetireKey(ctx, g.Store().WireGuardKeys()[1].ID.String(), api.Retirement{}))
+		nodetest.Must(g.API().Trust.RetireKey(ctx, g.Store().WireGuardKeys()[1].ID.String(), api.Retirement{}))
 		if g.Store().WireGuardKeys().Index(first) < 0 {
 			t.Error("the oldest key does not work again")
 		}
@@ -79,7 +79,7 @@ func TestLargeAuditLogIsReported(t *testing.T) {
 	withLimits(t, func(t *testing.T, g *nodetest.Gateway, warns func(bool, string)) {
 		text := strings.Repeat("x", 250)
 		ctx := cluster.WithActor(t.Context(), cluster.Actor{Name: text, Source: text})
-		nodetest.Must(g.ChangeAlertRule(t.Context(), "audit-large", api.AlertRuleChange{Threshold: new(1)}))
+		nodetest.Must(g.API().Alerts.ChangeAlertRule(t.Context(), "audit-large", api.AlertRuleChange{Threshold: new(1)}))
 		for range 1100 {
 			nodetest.NoError(t, g.Store().RecordAudit(ctx, text, text))
 		}

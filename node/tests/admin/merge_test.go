@@ -63,7 +63,7 @@ type side struct {
 
 func sideOf(t *testing.T, g *nodetest.Gateway, name string) side {
 	store := g.Store()
-	return side{g, t, name, store, rpc.Handler(g.Service, slog.New(slog.DiscardHandler))}
+	return side{g, t, name, store, rpc.Handler(g.API(), slog.New(slog.DiscardHandler))}
 }
 
 // try sends an edit, and returns the answer if the edit was refused.
@@ -136,7 +136,7 @@ func (s side) objects() map[string]object {
 	for _, g := range nodetest.Must(s.store.Grants(cluster.GrantEnrolKey)) {
 		all["enrol key "+g.Name] = objectOf(g.Enrol, map[string]time.Time{"Expires": g.Expires}).with("Tags", g.Enrol.Tags.List())
 	}
-	for _, r := range nodetest.Must(s.ListAlertRules(s.t.Context())) {
+	for _, r := range nodetest.Must(s.API().Alerts.ListAlertRules(s.t.Context())) {
 		r.Changed = false
 		all["alert rule "+r.Name] = objectOf(r)
 	}
@@ -329,7 +329,7 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 	nodetest.WithFleet(t, "enrolled devices", 1, 0, func(f *nodetest.Fleet) {
 		t, ctx := f.T, f.T.Context()
 		a := sideOf(t, f.Gateways[0], "a")
-		key := nodetest.Must(a.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 100, Approve: true}))
+		key := nodetest.Must(a.API().Enrolment.CreateEnrolKey(ctx, api.NewEnrolKey{Name: "fleet", Uses: 100, Approve: true}))
 		id, _ := cluster.ParseGrantID(key.ID)
 		enrol := func(i instance) {
 			public := nodetest.Must(model.ParseKey(nodetest.NewPublicKey()))
@@ -363,9 +363,9 @@ func TestOtherOperationsLiftNoRestriction(t *testing.T) {
 		everything(`"enabled":true`)
 		want("approved and enabled", func(d *model.DeviceRecord) bool { return d.Enabled })
 
-		file := nodetest.Must(a.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
+		file := nodetest.Must(a.API().ConfigFile.ExportConfig(ctx, api.ConfigQuery{AllDevices: true}))
 		everything(`"enabled":false`)
-		nodetest.Must(a.ApplyConfig(ctx, api.ConfigApply{Config: file}))
+		nodetest.Must(a.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: file}))
 		want("an earlier export is applied", func(d *model.DeviceRecord) bool { return !d.Enabled })
 	})
 }
@@ -380,9 +380,11 @@ func TestParallelEditsOfAListAllStay(t *testing.T) {
 		for i := range 10 {
 			g, tag := f.Gateways[i%2], fmt.Sprint("t", i)
 			edits.Go(func() error {
-				return nodetest.ErrorOf(g.SetDetails(ctx, api.DetailChange{Devices: []string{"phone"}, Tag: []string{tag}}))
+				return nodetest.ErrorOf(g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"phone"}, Tag: []string{tag}}))
 			})
-			edits.Go(func() error { return nodetest.ErrorOf(g.Prefer(ctx, tag, api.NewPreference{Prefer: "a", Force: true})) })
+			edits.Go(func() error {
+				return nodetest.ErrorOf(g.API().Gateways.Prefer(ctx, tag, api.NewPreference{Prefer: "a", Force: true}))
+			})
 		}
 		f.OK(edits.Wait())
 		time.Sleep(time.Second)
@@ -402,7 +404,7 @@ func TestGatewayWithAWrongDateRevokesAtOnce(t *testing.T) {
 		b.Skew(-48 * time.Hour)
 		f.AllReplyAfter(10 * time.Second)
 		f.WantDevicesAt(b, 1)
-		nodetest.Must(a.SetDetails(f.T.Context(), api.DetailChange{Devices: []string{"*"}, Enabled: new(false)}))
+		nodetest.Must(a.API().Fleet.SetDetails(f.T.Context(), api.DetailChange{Devices: []string{"*"}, Enabled: new(false)}))
 		time.Sleep(time.Second)
 		f.WantServed(false, "a second after the revocation")
 	})

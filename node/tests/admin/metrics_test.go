@@ -55,7 +55,7 @@ func TestMetrics(t *testing.T) {
 			t.Errorf("c has lacked a change for 20 s, but lags by %v s", lag)
 		}
 
-		if _, err := a.RemoveGateway(t.Context(), "c"); err != nil {
+		if _, err := a.API().Trust.RemoveGateway(t.Context(), "c"); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -64,14 +64,14 @@ func TestMetrics(t *testing.T) {
 		}
 
 		guests := value("connected_devices", b)
-		if _, err := b.Drain(t.Context(), api.Drain{}); err != nil {
+		if _, err := b.API().Gateways.Drain(t.Context(), api.Drain{}); err != nil {
 			t.Fatal(err)
 		}
 		want(guests, `taken_devices_total{cause="drain"}`, a)
 		want(1, `state{state="draining"}`, b)
 		want(served, "failover_gap_seconds_count", a, b)
 
-		if _, err := a.Login(t.Context(), api.Credentials{Name: "nobody"}); err == nil {
+		if _, err := a.API().Accounts.Login(t.Context(), api.Credentials{Name: "nobody"}); err == nil {
 			t.Error("logged in without a password")
 		}
 		want(1, `logins_total{outcome="refused"}`, a)

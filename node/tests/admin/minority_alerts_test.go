@@ -56,7 +56,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 			g, began := a.Last(), time.Now()
 			a.Devices = nodetest.Connected(a.T, a.World, testenv.Size(0, 4), g)
 			lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
-			a.must(g.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{a.Gateways[0].Name}}))
+			a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{a.Gateways[0].Name}}))
 			time.Sleep(time.Second)
 			it, others := a.Sides(g)
 			block(a.Fleet, it, others)
@@ -98,7 +98,9 @@ func TestAlertsOfAMinority(t *testing.T) {
 func TestEvictedGatewayAlertsNobody(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestAlertsOfAMinority")
 	t.Parallel()
-	evict := func(a *alerted) { a.must(a.Gateways[0].EvictGateway(a.T.Context(), a.Last().Name, api.EvictOptions{})) }
+	evict := func(a *alerted) {
+		a.must(a.Gateways[0].API().Trust.EvictGateway(a.T.Context(), a.Last().Name, api.EvictOptions{}))
+	}
 	ends := func(a *alerted) {
 		if a.Last().Ended(time.Minute) == nil {
 			a.T.Error("it has ended without an error")
@@ -130,7 +132,7 @@ func TestMissedGoodbyeIsNoAlert(t *testing.T) {
 	withAlerts(t, "of three", 3, func(a *alerted) {
 		g := a.Last()
 		lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
-		a.must(g.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{g.Name}}))
+		a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{g.Name}}))
 		time.Sleep(time.Second)
 		a.Net.Cut([]netip.Addr{g.Addr}, []netip.Addr{a.Gateways[0].Addr})
 		g.Stop()

@@ -20,7 +20,7 @@ import (
 func wantEnabled(t *testing.T, want string, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	for _, g := range gateways {
-		all, err := g.ListDevices(t.Context())
+		all, err := g.API().Fleet.ListDevices(t.Context())
 		nodetest.NoError(t, err)
 		var names []string
 		for _, d := range all {
@@ -41,26 +41,26 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 		private, e := nodetest.AddOwnDevice(t, a, l, "laptop")
 		nodetest.AddOwnDevice(t, a, l, "lost")
 		w.Enrol(a, "server")
-		_, err := a.ChangeDevice(ctx, "anna.lost", api.DeviceChange{Enabled: new(false)})
+		_, err := a.API().Fleet.ChangeDevice(ctx, "anna.lost", api.DeviceChange{Enabled: new(false)})
 		nodetest.NoError(t, err)
 		l.Origin = "https://a"
-		link, err := a.CreateInvitation(api.WithCaller(ctx, l.Caller), api.NewInvitation{Device: "guest"})
+		link, err := a.API().Enrolment.CreateInvitation(api.WithCaller(ctx, l.Caller), api.NewInvitation{Device: "guest"})
 		nodetest.NoError(t, err)
-		_, err = a.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		_, err = a.API().Accounts.CreateAPIToken(api.WithCaller(ctx, l.Caller), api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		nodetest.NoError(t, err)
 		laptop := w.Connect(1, private, e, b)
 		if !laptop.Ping(nodetest.Inner, time.Second) {
 			t.Fatal("the laptop is not served")
 		}
-		if all, err := b.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 || len(all[0].APITokens) != 1 {
+		if all, err := b.API().Accounts.ListUsers(ctx); err != nil || len(all[0].Devices) != 2 || all[0].Invitations != 1 || len(all[0].APITokens) != 1 {
 			t.Errorf("%+v, %v", all, err)
 		}
-		_, err = a.ChangeUser(api.WithCaller(ctx, l.Caller), "anna", api.UserChange{Disabled: new(true)})
+		_, err = a.API().Accounts.ChangeUser(api.WithCaller(ctx, l.Caller), "anna", api.UserChange{Disabled: new(true)})
 		if !nodetest.Refused(err, "last administrator") {
 			t.Errorf("over HTTPS: %v", err)
 		}
 
-		_, err = a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)})
+		_, err = a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(true)})
 		nodetest.NoError(t, err)
 		wantEnabled(t, "server", a)
 		time.Sleep(time.Second)
@@ -68,31 +68,31 @@ func TestDevicesEndWithTheirUser(t *testing.T) {
 			t.Error("the laptop of a disabled user is served")
 		}
 		nodetest.WantAuthenticated(t, b, l.Token, "has ended")
-		if _, err := b.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !nodetest.Refused(err, "is disabled") {
+		if _, err := b.API().Accounts.Login(ctx, api.Credentials{Name: "anna", Password: "korrekt pferd"}); !nodetest.Refused(err, "is disabled") {
 			t.Errorf("login: %v", err)
 		}
 		if s, err := b.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "removed: ci (anna)") {
 			t.Errorf("%+v, %v", s.Problems, err)
 		}
-		_, err = b.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
+		_, err = b.API().Fleet.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
 		if e, ok := errors.AsType[*fault.Error](err); !ok || e.Code != fault.Invalid || !strings.Contains(e.Hint, "--no-owner") {
 			t.Errorf("device enable: %v", err)
 		}
 
-		_, err = b.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
+		_, err = b.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
 		nodetest.NoError(t, err)
 		time.Sleep(2 * time.Second)
 		wantEnabled(t, "anna.laptop server", a, b)
 		nodetest.WantAuthenticated(t, b, l.Token, "has ended")
-		if _, err := b.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}); !nodetest.Refused(err, "revoked") {
+		if _, err := b.API().Accounts.LoginWithCode(ctx, api.LinkCode{Code: strings.TrimPrefix(link.URL, "https://a/#/invite/")}); !nodetest.Refused(err, "revoked") {
 			t.Errorf("invitation: %v", err)
 		}
 
-		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
+		nodetest.NoError(t, a.API().Accounts.RemoveUser(ctx, "anna"))
 		wantEnabled(t, "server", a)
-		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{}}})
+		_, err = a.API().Fleet.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Details: api.Details{Owner: &api.Owner{}}})
 		nodetest.NoError(t, err)
-		_, err = a.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
+		_, err = a.API().Fleet.ChangeDevice(ctx, "anna.laptop", api.DeviceChange{Enabled: new(true)})
 		nodetest.NoError(t, err)
 		time.Sleep(2 * time.Second)
 		wantEnabled(t, "anna.laptop server", a, b)
@@ -106,8 +106,8 @@ func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
 	nodetest.WithAnna(t, func(t *testing.T, w *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		ctx := t.Context()
 		b.Disconnect()
-		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
-		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		nodetest.NoError(t, a.API().Accounts.RemoveUser(ctx, "anna"))
+		_, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		nodetest.NoError(t, err)
 		nodetest.AddOwnDevice(t, a, nodetest.AnnaAt(t, a), "new")
 		nodetest.AddOwnDevice(t, b, l, "old")
@@ -117,10 +117,10 @@ func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		wantEnabled(t, "anna.new", a, b)
 
-		_, err = a.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
+		_, err = a.API().Accounts.ChangeUser(ctx, "anna", api.UserChange{Disabled: new(false)})
 		nodetest.NoError(t, err)
 		wantEnabled(t, "anna.new", a)
-		if all, err := a.ListConflicts(ctx); err != nil || len(all) > 0 {
+		if all, err := a.API().Conflicts.ListConflicts(ctx); err != nil || len(all) > 0 {
 			t.Errorf("%+v, %v", all, err)
 		}
 	})
@@ -130,7 +130,7 @@ func TestDeviceAddedDuringRemovalOfItsUser(t *testing.T) {
 func (c *company) ownLaptops(logins []api.NewLogin) {
 	for _, l := range logins {
 		nodetest.AddOwnDevice(c.t, c.gateways[0], l, "pc")
-		c.must(c.gateways[0].RevokeLogin(context.Background(), l.Login))
+		c.must(c.gateways[0].API().Accounts.RevokeLogin(context.Background(), l.Login))
 	}
 }
 
@@ -213,8 +213,8 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 	withCompany(t, 2, api.Directory{OIDC: &p.Settings}, func(c *company) {
 		t, a, b := c.t, c.gateways[0], c.gateways[1]
 		logIn := func(name string) api.NewLogin {
-			start, err := a.BeginOpenID(c.browser)
-			l, err2 := a.FinishOpenID(c.browser, p.Visit(t, start, name))
+			start, err := a.API().Accounts.BeginOpenID(c.browser)
+			l, err2 := a.API().Accounts.FinishOpenID(c.browser, p.Visit(t, start, name))
 			c.must(errors.Join(err, err2))
 			return l
 		}
@@ -222,7 +222,7 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 		vera := logIn("vera")
 		nodetest.AddOwnDevice(t, a, vera, "pc")
 		c.nextRound()
-		c.must(a.RevokeLogin(t.Context(), vera.Login))
+		c.must(a.API().Accounts.RevokeLogin(t.Context(), vera.Login))
 		time.Sleep(time.Second)
 		b.Disconnect()
 		c.nextRound()
@@ -241,7 +241,7 @@ func TestDevicesEndWithTheirOpenIDPerson(t *testing.T) {
 		logIn("oscar")
 		wantEnabled(t, "oscar.pc vera.pc", a)
 
-		report, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{})
+		report, err := a.API().Trust.EvictGateway(t.Context(), "b", api.EvictOptions{})
 		if got := strings.Join(report.RefreshTokens, " "); err != nil || got != "oscar vera" {
 			t.Errorf("the eviction names the refresh tokens of %q, without that of an owner who has logged out: %v", got, err)
 		}

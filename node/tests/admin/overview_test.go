@@ -81,7 +81,7 @@ func TestAssessmentComesTrue(t *testing.T) {
 	}, func(c *node.Config) { c.Host = "10.0.0.1" })
 	nodetest.WithFleet(t, "drained, then split", 2, 0, func(f *nodetest.Fleet) {
 		f.WantAssessment(true, "would have room")
-		if _, err := f.Last().Drain(f.T.Context(), api.Drain{}); err != nil {
+		if _, err := f.Last().API().Gateways.Drain(f.T.Context(), api.Drain{}); err != nil {
 			f.T.Fatal(err)
 		}
 		time.Sleep(300 * time.Millisecond) // less than an overview is kept
@@ -137,7 +137,7 @@ func TestProblemsAndLoadOfOtherGateways(t *testing.T) {
 			o = f.Overview(a)
 		}
 		stop()
-		load, err := a.Load(f.T.Context())
+		load, err := a.API().Report.Load(f.T.Context())
 		if o.Now.Sessions != 4 || o.Traffic[0].Rx == 0 || o.Traffic[1].Tx == 0 || o.Now.Rx != o.Traffic[0].Rx+o.Traffic[1].Rx {
 			f.T.Errorf("now %+v of %+v", o.Now, o.Traffic)
 		}
@@ -159,7 +159,7 @@ func TestLinksAndSharesAfterAFailure(t *testing.T) {
 		a := f.Gateways[0]
 		want := func(states []string, devices int, gateways ...string) {
 			f.T.Helper()
-			links, err := a.ListLinks(f.T.Context())
+			links, err := a.API().Gateways.ListLinks(f.T.Context())
 			var got []string
 			for _, l := range links {
 				got = append(got, l.State)
@@ -201,7 +201,7 @@ func TestWatch(t *testing.T) {
 		var changes []api.ChangedTopics
 		ended := make(chan error)
 		go func() {
-			ended <- a.Watch(context.Background(), func(c api.ChangedTopics) error {
+			ended <- a.API().Changes.Watch(context.Background(), func(c api.ChangedTopics) error {
 				mu.Lock()
 				defer mu.Unlock()
 				changes = append(changes, c)

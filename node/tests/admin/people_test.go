@@ -18,7 +18,7 @@ import (
 
 func allow(t *testing.T, g *nodetest.Gateway, from, to string) {
 	t.Helper()
-	_, err := g.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: from, To: to}}})
+	_, err := g.API().Rulebook.ChangeRules(t.Context(), api.RuleChange{Add: []api.NewRule{{From: from, To: to}}})
 	nodetest.NoError(t, err)
 }
 
@@ -26,7 +26,7 @@ func allow(t *testing.T, g *nodetest.Gateway, from, to string) {
 func wantAllowed(t *testing.T, want bool, from, to string, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	for _, g := range gateways {
-		if v, err := g.TestRules(t.Context(), api.RuleTest{From: from, To: to + ":icmp"}); err != nil || v.Allowed != want {
+		if v, err := g.API().Rulebook.TestRules(t.Context(), api.RuleTest{From: from, To: to + ":icmp"}); err != nil || v.Allowed != want {
 			t.Errorf("at %s from %s to %s: %+v, %v; want allowed: %v", g.Name, from, to, v, err, want)
 		}
 	}
@@ -34,7 +34,7 @@ func wantAllowed(t *testing.T, want bool, from, to string, gateways ...*nodetest
 
 func wantRules(t *testing.T, g *nodetest.Gateway, want string) {
 	t.Helper()
-	book, err := g.ListRules(t.Context())
+	book, err := g.API().Rulebook.ListRules(t.Context())
 	nodetest.NoError(t, err)
 	var all []string
 	for _, r := range book.Rules {
@@ -48,7 +48,7 @@ func wantRules(t *testing.T, g *nodetest.Gateway, want string) {
 // wantExported checks that the exported configuration has a rule with the given source.
 func wantExported(t *testing.T, g *nodetest.Gateway, from string) {
 	t.Helper()
-	config, err := g.Config(t.Context(), false)
+	config, err := g.API().ConfigFile.Config(t.Context(), false)
 	nodetest.NoError(t, err)
 	if !slices.ContainsFunc(config.Rules.Rules, func(r api.ConfigRule) bool { return r.From == from }) {
 		t.Errorf("no rule from %s in %+v", from, config.Rules.Rules)
@@ -74,16 +74,16 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			clients = append(clients, c.Connect(i+1, private, e, g))
 		}
-		c.must(a.RevokeLogin(ctx, logins[0].Login))
+		c.must(a.API().Accounts.RevokeLogin(ctx, logins[0].Login))
 		c.Enrol(a, "desk")
-		c.must(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"desk"}, Details: api.Details{Owner: &api.Owner{ID: logins[1].ID, Name: "vera"}}})))
-		c.must(a.RevokeLogin(ctx, logins[1].Login)) // she must be rechecked without a login
+		c.must(nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"desk"}, Details: api.Details{Owner: &api.Owner{ID: logins[1].ID, Name: "vera"}}})))
+		c.must(a.API().Accounts.RevokeLogin(ctx, logins[1].Login)) // she must be rechecked without a login
 		allow(t, a, "group:ops", "server")
 		allow(t, a, "group:dev", "server")
-		nodetest.Must(a.AddDevice(ctx, api.NewDevice{Name: "kiosk", PublicKey: nodetest.NewPublicKey(), Details: api.Details{Owner: &api.Owner{ID: logins[2].ID, Name: "alice"}}}))
-		c.must(a.RevokeLogin(ctx, logins[2].Login))
-		nodetest.Must(a.ApplyConfig(ctx, document(t, `"merge":true,"devices":[{"name":"till","key":%q,"owner":{"id":"%s","name":"oscar"}}]`, nodetest.NewPublicKey(), logins[3].ID)))
-		c.must(a.RevokeLogin(ctx, logins[3].Login))
+		nodetest.Must(a.API().Fleet.AddDevice(ctx, api.NewDevice{Name: "kiosk", PublicKey: nodetest.NewPublicKey(), Details: api.Details{Owner: &api.Owner{ID: logins[2].ID, Name: "alice"}}}))
+		c.must(a.API().Accounts.RevokeLogin(ctx, logins[2].Login))
+		nodetest.Must(a.API().ConfigFile.ApplyConfig(ctx, document(t, `"merge":true,"devices":[{"name":"till","key":%q,"owner":{"id":"%s","name":"oscar"}}]`, nodetest.NewPublicKey(), logins[3].ID)))
+		c.must(a.API().Accounts.RevokeLogin(ctx, logins[3].Login))
 		allow(t, a, "group:qa", "desk")
 		time.Sleep(time.Second)
 		wantAllowed(t, true, "till", "desk", c.gateways...)   // oscar's first device came from a configuration file
@@ -108,13 +108,13 @@ func TestRulesFollowLDAPGroups(t *testing.T) {
 		}
 
 		// A local group and a local user with the same names get nothing.
-		namesake, err := a.AddUser(ctx, api.NewUser{Name: "ursula", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}})
+		namesake, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "ursula", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}})
 		c.must(err)
 		c.Enrol(a, "local")
-		c.must(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{"local"}, Details: api.Details{Owner: &api.Owner{ID: namesake.ID, Name: "ursula"}}})))
+		c.must(nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"local"}, Details: api.Details{Owner: &api.Owner{ID: namesake.ID, Name: "ursula"}}})))
 		wantAllowed(t, false, "local", "server", a)
 		for _, from := range []string{"group:ops", "user:ursula"} {
-			_, err = a.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: "desk"}}})
+			_, err = a.API().Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: "desk"}}})
 			c.wantRefusal(err, fault.Ambiguous, "several")
 		}
 		allow(t, a, "group:local/ops", "desk")
@@ -148,7 +148,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		ctx := t.Context()
 		change := func(c api.UserChange) {
 			t.Helper()
-			_, err := a.ChangeUser(ctx, "anna", c)
+			_, err := a.API().Accounts.ChangeUser(ctx, "anna", c)
 			nodetest.NoError(t, err)
 			time.Sleep(300 * time.Millisecond)
 		}
@@ -164,7 +164,7 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		allow(t, a, "group:ops", "server")
 		change(api.UserChange{Leave: []string{"ops"}})
 		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator, Origin: pageOrigin})
-		if _, err := a.RekeyDevice(operator, "anna.pc", api.NewKey{PublicKey: nodetest.NewPublicKey()}); !nodetest.Refused(err, "the role operator may not") {
+		if _, err := a.API().Fleet.RekeyDevice(operator, "anna.pc", api.NewKey{PublicKey: nodetest.NewPublicKey()}); !nodetest.Refused(err, "the role operator may not") {
 			t.Errorf("rekey the device of a possible member: %v", err)
 		}
 		allow(t, a, "user:anna", "printer")
@@ -176,11 +176,11 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		// An operator can neither choose the owner nor take over her device.
 		ownedBy := func(id string) api.Details { return api.Details{Owner: &api.Owner{ID: id, Name: "anna"}} }
 		for what, err := range map[string]error{
-			"add":    nodetest.ErrorOf(a.AddDevice(operator, api.NewDevice{Name: "mine", PublicKey: nodetest.NewPublicKey(), Details: ownedBy(l.ID)})),
-			"invite": nodetest.ErrorOf(a.CreateInvitation(operator, api.NewInvitation{Device: "mine", Details: ownedBy(l.ID)})),
-			"change": nodetest.ErrorOf(a.ChangeDevice(operator, "printer", api.DeviceChange{Details: ownedBy(l.ID)})),
-			"rekey":  nodetest.ErrorOf(a.RekeyDevice(operator, "anna.pc", api.NewKey{PublicKey: nodetest.NewPublicKey()})),
-			"assign to a possible member": nodetest.ErrorOf(a.SetDetails(operator,
+			"add":    nodetest.ErrorOf(a.API().Fleet.AddDevice(operator, api.NewDevice{Name: "mine", PublicKey: nodetest.NewPublicKey(), Details: ownedBy(l.ID)})),
+			"invite": nodetest.ErrorOf(a.API().Enrolment.CreateInvitation(operator, api.NewInvitation{Device: "mine", Details: ownedBy(l.ID)})),
+			"change": nodetest.ErrorOf(a.API().Fleet.ChangeDevice(operator, "printer", api.DeviceChange{Details: ownedBy(l.ID)})),
+			"rekey":  nodetest.ErrorOf(a.API().Fleet.RekeyDevice(operator, "anna.pc", api.NewKey{PublicKey: nodetest.NewPublicKey()})),
+			"assign to a possible member": nodetest.ErrorOf(a.API().Fleet.SetDetails(operator,
 				api.DetailChange{Devices: []string{"printer"}, Details: ownedBy(strings.Repeat("a", 32))})),
 		} {
 			if !nodetest.Refused(err, "the role operator may not") {
@@ -195,10 +195,10 @@ func TestRulesByLocalUserAndGroup(t *testing.T) {
 		change(api.UserChange{Disabled: new(false)})
 		want("anna.pc", true, true)
 
-		nodetest.NoError(t, a.RemoveUser(ctx, "anna"))
-		successor, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		nodetest.NoError(t, a.API().Accounts.RemoveUser(ctx, "anna"))
+		successor, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		nodetest.NoError(t, err)
-		_, err = a.AddDevice(ctx, api.NewDevice{Name: "new", PublicKey: nodetest.NewPublicKey(), Details: ownedBy(successor.ID)})
+		_, err = a.API().Fleet.AddDevice(ctx, api.NewDevice{Name: "new", PublicKey: nodetest.NewPublicKey(), Details: ownedBy(successor.ID)})
 		nodetest.NoError(t, err)
 		time.Sleep(300 * time.Millisecond)
 		want("anna.pc", false, false)

@@ -27,7 +27,7 @@ func plant(scope problem.Scope, at ...*nodetest.Gateway) func(...api.Check) {
 	var planted atomic.Pointer[[]api.Check]
 	planted.Store(new([]api.Check))
 	for _, g := range at {
-		g.Problems().Watch(scope, func() []api.Check { return *planted.Load() })
+		g.Node.Components().Problems.Watch(scope, func() []api.Check { return *planted.Load() })
 	}
 	return func(checks ...api.Check) { planted.Store(&checks) }
 }
@@ -40,7 +40,7 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 		f.AddHomes(2, a, b)
 		for _, k := range problem.Kinds() {
 			if k.Code != problem.GatewayAbsent.Code { // it would fire if a link were late
-				f.must(a.ChangeAlertRule(ctx, k.Code, api.AlertRuleChange{Enabled: new(true), Wait: new(0)}))
+				f.must(a.API().Alerts.ChangeAlertRule(ctx, k.Code, api.AlertRuleChange{Enabled: new(true), Wait: new(0)}))
 			}
 		}
 		f.Net.Latency(100*time.Millisecond, 0)
@@ -77,7 +77,7 @@ func TestEveryKindInEveryOutput(t *testing.T) {
 		for scope, checks := range all {
 			raise[scope](checks...)
 		}
-		doctor, metrics := nodetest.Must(b.Doctor(ctx)), askHealth(f.Fleet, b, "/metrics")
+		doctor, metrics := nodetest.Must(b.API().Report.Doctor(ctx)), askHealth(f.Fleet, b, "/metrics")
 		time.Sleep(40 * time.Second)
 		var sent string
 		f.with(func() { sent = fmt.Sprint(f.got["hook"]) })
@@ -112,7 +112,7 @@ func TestMissingGatewayIsAProblem(t *testing.T) {
 					slices.ContainsFunc(f.firing(a), func(x api.ClusterAlert) bool { return x.Rule == k.Code })
 			})
 		}
-		f.must(a.ChangeAlertRule(f.T.Context(), problem.GatewayAbsent.Code, api.AlertRuleChange{Wait: new(1)}))
+		f.must(a.API().Alerts.ChangeAlertRule(f.T.Context(), problem.GatewayAbsent.Code, api.AlertRuleChange{Wait: new(1)}))
 		f.kill(f.Gateways[2])
 		want(problem.GatewayDown)
 		f.Gateways[1].Stop()
@@ -175,7 +175,7 @@ func TestPoolProblems(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "two gateways hand out the last address", 2, 0, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{"pool": "10.77.0.0/29"}))
+		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"pool": "10.77.0.0/29"}))
 		for i := range 4 {
 			f.Enrol(a, fmt.Sprint("d", i))
 		}
@@ -192,7 +192,7 @@ func TestPoolProblems(t *testing.T) {
 		for _, g := range f.Gateways {
 			wantProblem(f, g, problem.DeviceWithoutAddress, "device loser has lost its address")
 		}
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{"pool": "10.78.0.0/24"}))
+		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"pool": "10.78.0.0/24"}))
 		f.Wait("a new address", 5*time.Minute, func() bool { return f.ProblemNamed(a, problem.DeviceWithoutAddress.Code) == "" })
 		wantProblem(f, a, problem.PoolNearlyFull, "")
 	})
@@ -207,12 +207,12 @@ func TestConflictIsAProblem(t *testing.T) {
 		wantProblem(f, a, problem.Conflict, "")
 		b.Disconnect()
 		for _, g := range f.Gateways {
-			nodetest.Must(g.ChangeDevice(ctx, "phone", api.DeviceChange{Name: new("phone-" + g.Name)}))
+			nodetest.Must(g.API().Fleet.ChangeDevice(ctx, "phone", api.DeviceChange{Name: new("phone-" + g.Name)}))
 		}
 		b.Reconnect()
-		f.Wait("the conflict", time.Minute, func() bool { return len(nodetest.Must(a.ListConflicts(ctx))) > 0 })
+		f.Wait("the conflict", time.Minute, func() bool { return len(nodetest.Must(a.API().Conflicts.ListConflicts(ctx))) > 0 })
 		wantProblem(f, a, problem.Conflict, `conflict about device "phone-`)
-		nodetest.Must(a.ResolveConflict(ctx, nodetest.Must(a.ListConflicts(ctx))[0].ID, api.Resolution{Take: api.TakeWinner}))
+		nodetest.Must(a.API().Conflicts.ResolveConflict(ctx, nodetest.Must(a.API().Conflicts.ListConflicts(ctx))[0].ID, api.Resolution{Take: api.TakeWinner}))
 		wantProblem(f, a, problem.Conflict, "")
 	})
 }
@@ -222,7 +222,7 @@ func TestChangeOfGatewayPort(t *testing.T) {
 	nodetest.WithFleet(t, "a port forward is no old port", 1, 0, func(f *nodetest.Fleet) {
 		f.Enrol(f.Last(), "phone")
 		forwarded := netip.AddrPortFrom(nodetest.Virtual, 443).String()
-		nodetest.Must(f.Last().RenewDeviceFile(f.T.Context(), "phone", api.FileOptions{Endpoint: &forwarded}))
+		nodetest.Must(f.Last().API().Fleet.RenewDeviceFile(f.T.Context(), "phone", api.FileOptions{Endpoint: &forwarded}))
 		f.Last().Stop()
 		f.Last().Start(nodetest.WithVirtual)
 		f.WaitReady(10*time.Second, f.Last())
@@ -236,19 +236,19 @@ func TestChangeOfGatewayPort(t *testing.T) {
 			f.WaitReady(10*time.Second, a)
 		}
 		doctorFails := func() bool {
-			return slices.ContainsFunc(nodetest.Must(a.Doctor(ctx)), func(c api.Check) bool { return c.Result == api.Fail })
+			return slices.ContainsFunc(nodetest.Must(a.API().Report.Doctor(ctx)), func(c api.Check) bool { return c.Result == api.Fail })
 		}
 		restart()
 		f.Enrol(a, "phone")
 		wantProblem(f, a, problem.FilesOldPort, "")
-		set := nodetest.Must(a.ChangeSettings(ctx, map[string]string{"gateway-port": "4500"}))
+		set := nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"gateway-port": "4500"}))
 		if !strings.Contains(fmt.Sprint(set.Warnings), "(up to 1)") || !doctorFails() {
 			f.T.Errorf("doctor passes, or there is no warning: %+v", set)
 		}
 		wantProblem(f, a, problem.FilesOldPort, "1 device will be locked out")
 		restart()
 		wantProblem(f, a, problem.FilesOldPort, "1 device cannot connect: gateway-port is 4500")
-		if nodetest.Must(a.RenewDeviceFile(ctx, "phone", api.FileOptions{})); doctorFails() {
+		if nodetest.Must(a.API().Fleet.RenewDeviceFile(ctx, "phone", api.FileOptions{})); doctorFails() {
 			f.T.Errorf("after the renewal: %+v", nodetest.Status(f.T, a).Problems)
 		}
 	})
@@ -294,7 +294,7 @@ func TestDoctor(t *testing.T) {
 		a.Reconnect()
 		time.Sleep(5 * time.Second)
 		want("duplicate-cluster", api.Fail, "has the same key: "+x.Addr.String())
-		if _, err := a.Drain(context.Background(), api.Drain{}); err != nil {
+		if _, err := a.API().Gateways.Drain(context.Background(), api.Drain{}); err != nil {
 			t.Error(err)
 		}
 		want("gateway-drained", api.Warn, "is drained")
@@ -337,7 +337,7 @@ func TestHealthPort(t *testing.T) {
 		}
 		wantHealth(f, g, "/role", "200 active\n")
 		wantHealth(f, g, "/api/v1/status", "404")
-		if _, err := g.Drain(f.T.Context(), api.Drain{}); err != nil {
+		if _, err := g.API().Gateways.Drain(f.T.Context(), api.Drain{}); err != nil {
 			f.T.Fatal(err)
 		}
 		wantHealth(f, g, "/readyz", "503 draining: ")

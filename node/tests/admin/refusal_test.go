@@ -116,7 +116,7 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 	t.Parallel()
 	nodetest.WithAnna(t, func(t *testing.T, _ *nodetest.World, a, b *nodetest.Gateway, l api.NewLogin) {
 		store := a.Store()
-		h := rpc.RemoteHandler(a.Service, func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
+		h := rpc.RemoteHandler(a.API(), func(ctx context.Context, _ api.Caller) context.Context { return ctx }, slog.New(slog.DiscardHandler))
 		covered := map[string]bool{}
 		send := func(c twoParts, parts ...string) (answer *httptest.ResponseRecorder, changed bool) {
 			fields := map[string]json.RawMessage{}
@@ -152,7 +152,7 @@ func TestRefusedRequestsChangeNothing(t *testing.T) {
 			check(c)
 		}
 		batch := api.DeviceBatch{Devices: []api.BatchDevice{{Name: "first", PublicKey: nodetest.NewPublicKey()}, {Name: "second", PublicKey: nodetest.NewPublicKey()}}}
-		planned := string(nodetest.Must(json.Marshal(nodetest.Must(a.PlanDevices(t.Context(), batch)).Batch)))
+		planned := string(nodetest.Must(json.Marshal(nodetest.Must(a.API().Fleet.PlanDevices(t.Context(), batch)).Batch)))
 		check(twoParts{api.AddDevices.Operation, "", planned, strings.Replace(planned, `"second"`, `"one"`, 1), ""})
 		check(twoParts{api.EvictGateway.Operation, "b", `{}`, `{"since":"2999-01-01T00:00:00Z"}`, ""}) // last: it ends all logins
 		_ = b.Failure(time.Minute)

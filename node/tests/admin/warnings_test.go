@@ -38,7 +38,7 @@ func TestUnresolvablePublicName(t *testing.T) {
 			}
 		}
 		want("mistyped", false)
-		if _, err := c.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: new("typo.example.org:1")}); !nodetest.Refused(err, "does not resolve") {
+		if _, err := c.API().Gateways.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: new("typo.example.org:1")}); !nodetest.Refused(err, "does not resolve") {
 			f.T.Errorf("another typo: %v", err)
 		}
 		exists.Store(true)
@@ -74,17 +74,17 @@ func TestStrandedDevices(t *testing.T) {
 			f.T.Errorf("stranded before the removal: %q; problem %q", got, f.ProblemNamed(b, "devices-stranded"))
 		}
 		f.WantMark("before the removal", "anna", api.FileStranded, true)
-		nodetest.Must(b.RemoveGateway(ctx, "a"))
+		nodetest.Must(b.API().Trust.RemoveGateway(ctx, "a"))
 		if got := f.Search(b, api.DeviceQuery{State: "connected"}); got != "new" {
 			f.T.Errorf("connected: %q", got)
 		}
-		for _, d := range nodetest.Must(b.ListDevices(ctx)) {
+		for _, d := range nodetest.Must(b.API().Fleet.ListDevices(ctx)) {
 			if (d.Gateway != "") != (d.Name == "new") {
 				f.T.Errorf("%s is listed at gateway %q", d.Name, d.Gateway)
 			}
 		}
 		f.Wait("an alert", 2*time.Minute, func() bool { return f.Logged("devices-stranded") > 0 })
-		nodetest.Must(b.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
+		nodetest.Must(b.API().Fleet.RenewDeviceFile(ctx, "anna", api.FileOptions{}))
 		if got := f.ProblemNamed(b, "devices-stranded"); !strings.HasPrefix(got, "3 devices cannot connect") {
 			f.T.Errorf("problem: %q", got)
 		}
@@ -106,7 +106,7 @@ func TestRenewedFileNotLoaded(t *testing.T) {
 			}
 		}
 		want("the old file", true)
-		file = nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
+		file = nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
 		want("renewed", true)
 		f.WantMark("renewed", "anna", api.FileNotInUse, true)
 		if got := f.Search(f.Last(), api.DeviceQuery{State: "problems"}); got != "anna" {
@@ -125,7 +125,7 @@ func TestSettingsMarkFiles(t *testing.T) {
 		a := f.Last()
 		f.Enrol(a, "anna")
 		f.Enrol(a, "own")
-		nodetest.Must(a.RenewDeviceFile(f.T.Context(), "own", api.FileOptions{DNS: new("10.0.0.53"), MTU: new(1300)}))
+		nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "own", api.FileOptions{DNS: new("10.0.0.53"), MTU: new(1300)}))
 		for _, change := range [][2]string{
 			{"dns", "on"}, {"dns-domain", "vpn.example"}, {"dns", "off"}, {"device-dns", "10.0.0.54"}, {"device-mtu", "1380"},
 		} {
@@ -135,7 +135,7 @@ func TestSettingsMarkFiles(t *testing.T) {
 			if got := f.Search(a, api.DeviceQuery{State: "problems"}); got != "anna" {
 				f.T.Errorf("with problems after %s: %q", change[0], got)
 			}
-			nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
+			nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
 		}
 	})
 }

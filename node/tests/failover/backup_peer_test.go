@@ -84,7 +84,7 @@ func TestBackupPeerFailover(t *testing.T) {
 		f.AddHomes(3, f.Gateways...)
 		killUnnoticed(f, f.Gateways[0])
 		stop := nodetest.PingSteadily(f.Devices)
-		out, err := f.Gateways[1].Drain(f.T.Context(), api.Drain{})
+		out, err := f.Gateways[1].API().Gateways.Drain(f.T.Context(), api.Drain{})
 		time.Sleep(500 * time.Millisecond)
 		if lost, _ := stop(); err != nil || out.Left > 0 || lost > 0 {
 			f.T.Errorf("drain: %+v, %v, %d pings lost", out, err, lost)
@@ -130,7 +130,7 @@ func TestBackupPeerFailover(t *testing.T) {
 			f.Internet.Cut(f.Devices[0].Addr, g.Addr, true)
 		}
 		stop := nodetest.PingSteadily(f.Devices)
-		out, err := f.Gateways[0].Drain(f.T.Context(), api.Drain{})
+		out, err := f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{})
 		if stop(); err != nil || out.Left > 0 {
 			f.T.Errorf("drain: %+v, %v", out, err)
 		}
@@ -218,7 +218,7 @@ func TestStalePathDoesNotPin(t *testing.T) {
 		d := f.RepliesWithin(6*time.Second, f.Connect(1, private, file, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric)))
 		time.Sleep(2 * time.Second)
 		d.Close()
-		nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+		nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
 		d = f.RepliesWithin(20*time.Second, f.Connect(2, private, file, a, nodetest.Behind(vpntest.Symmetric)))
 		time.Sleep(3 * time.Second)
 		if row := f.Row(d); row.Proxy.IsZero() || row.Roaming != placement.Filtered {
@@ -235,7 +235,7 @@ func TestIgnoredPathIsNoFailover(t *testing.T) {
 	nodetest.WithFleet(t, "behind a symmetric NAT", 2, 0, func(f *nodetest.Fleet) {
 		a := f.Last() // a standby, which steers the device to the other gateway
 		private, file := f.Enrol(a, "anna")
-		nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+		nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
 		time.Sleep(time.Second)
 		d := f.Connect(1, private, file, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric), nodetest.Roaming(vpntest.FixedEndpoint))
 		f.RepliesWithin(20*time.Second, d)
@@ -244,7 +244,7 @@ func TestIgnoredPathIsNoFailover(t *testing.T) {
 			f.T.Fatalf("want a proxied device behind a router: %+v", row)
 		}
 		f.WantAssessment(false, "would be cut off (anna)")
-		if got, err := a.ShowDevice(f.T.Context(), "anna"); err != nil || len(got.Reach.NATMappings) == 0 || !got.Reach.Dependent {
+		if got, err := a.API().Fleet.ShowDevice(f.T.Context(), "anna"); err != nil || len(got.Reach.NATMappings) == 0 || !got.Reach.Dependent {
 			f.T.Errorf("want a dependent device with a NAT mapping: %+v, %v", got.Reach, err)
 		}
 	}, nodetest.AsStandby)
@@ -262,7 +262,7 @@ func TestRestartDoesNotRestoreStaleMapping(t *testing.T) {
 			time.Sleep(time.Second)
 			d := f.RepliesWithin(time.Second, f.Connect(1, private, file, a, nodetest.NewFile, nodetest.Behind(vpntest.Symmetric)))
 			time.Sleep(2 * time.Second)
-			nodetest.Must(a.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
+			nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{NoBackups: new(true)}))
 			time.Sleep(time.Second)
 			b.Kill()
 			if loaded {
@@ -273,7 +273,7 @@ func TestRestartDoesNotRestoreStaleMapping(t *testing.T) {
 			b.Start()
 			f.WaitReady(15*time.Second, f.Gateways...)
 			time.Sleep(3 * time.Second)
-			if got, err := a.ShowDevice(f.T.Context(), "anna"); err != nil || slices.Contains(got.Reach.NATMappings, b.Name) == loaded {
+			if got, err := a.API().Fleet.ShowDevice(f.T.Context(), "anna"); err != nil || slices.Contains(got.Reach.NATMappings, b.Name) == loaded {
 				f.T.Errorf("after the restart of %s: %+v, %v", b.Name, got.Reach, err)
 			}
 		})

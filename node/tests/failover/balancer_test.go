@@ -167,37 +167,37 @@ func TestBalancerDrain(t *testing.T) {
 		stop := nodetest.PingSteadily(f.Devices[:1])
 		defer stop()
 		a, begin := f.Gateways[0], time.Now()
-		d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{}))
+		d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{}))
 		if took := time.Since(begin); d.Left != 1 || !strings.Contains(d.LeftBehind[0].Reason, "load balancer") || took > 31*time.Second {
 			f.T.Errorf("while the balancer moves nothing: %+v after %v", d, took)
 		}
 		time.AfterFunc(6*time.Second, func() { b.leaveOut(a) })
-		if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 0 || d.Moved != 1 {
+		if d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 0 || d.Moved != 1 {
 			f.T.Errorf("when the balancer moves the flow: %+v", d)
 		}
 	})
 	if testenv.Long() {
 		withBalancer(t, "a quiet device", "health-checked", 2, 1, func(f *nodetest.Fleet, b *balancer) {
 			a := f.Gateways[0]
-			if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 1 {
+			if d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 1 {
 				f.T.Errorf("while the balancer moves nothing: %+v", d)
 			}
 			b.leaveOut(a)
-			if d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
+			if d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
 				f.T.Errorf("when the balancer moves the flow: %+v", d)
 			}
 		})
 		withBalancer(t, "a device that is offline is not blamed on a NAT", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
 			a := f.Gateways[0]
 			f.Devices[0].Close()
-			d := nodetest.Must(a.Drain(f.T.Context(), api.Drain{}))
+			d := nodetest.Must(a.API().Gateways.Drain(f.T.Context(), api.Drain{}))
 			if d.Left != 1 || strings.Contains(d.LeftBehind[0].Reason, "NAT") {
 				f.T.Errorf("%+v", d)
 			}
 		})
 		withBalancer(t, "a device that is switched off is not left behind", "health-checked", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
 			time.AfterFunc(time.Second, f.Devices[0].Close)
-			if d := nodetest.Must(f.Gateways[0].Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
+			if d := nodetest.Must(f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{})); d.Left != 0 {
 				f.T.Errorf("%+v", d)
 			}
 		})
@@ -323,7 +323,7 @@ func TestBalancerForgetsFlows(t *testing.T) {
 	}{"known balancer": {"unchecked", 2}, "no setting": {"", 2}, "one gateway": {"", 1}} {
 		withBalancer(t, name, c.setting, c.gateways, 1, func(f *nodetest.Fleet, b *balancer) {
 			warned := func() bool {
-				return slices.ContainsFunc(nodetest.Must(f.Last().Doctor(f.T.Context())), func(c api.Check) bool {
+				return slices.ContainsFunc(nodetest.Must(f.Last().API().Report.Doctor(f.T.Context())), func(c api.Check) bool {
 					return c.Name == "balancer-flows" && strings.Contains(c.Text, balancerAddr.Addr().String())
 				})
 			}
@@ -343,7 +343,7 @@ func TestBalancerIsNotAssumed(t *testing.T) {
 	withBalancer(t, "shared address", "", 2, 1, func(f *nodetest.Fleet, _ *balancer) {
 		a := f.Gateways[0]
 		want := func(when string, warning bool) {
-			warned := slices.ContainsFunc(nodetest.Must(a.Doctor(f.T.Context())), func(c api.Check) bool {
+			warned := slices.ContainsFunc(nodetest.Must(a.API().Report.Doctor(f.T.Context())), func(c api.Check) bool {
 				return c.Name == "balancer-unchecked" && c.Result == api.Warn && strings.Contains(c.Hint, "unchecked")
 			})
 			if at := f.Shown(a, f.Devices[0]).Reach.Balancer; warned != warning || at != "" {
@@ -363,7 +363,7 @@ func bypassing(f *nodetest.Fleet, i int, g *nodetest.Gateway) *nodetest.Device {
 	private, public := vpntest.NewKey()
 	n := api.NewDevice{Name: fmt.Sprint("d", i), PublicKey: base64.StdEncoding.EncodeToString(public[:])}
 	n.File.Endpoint = new(netip.AddrPortFrom(g.Addr, nodetest.DevicePort).String())
-	e := nodetest.Must(g.AddDevice(f.T.Context(), n))
+	e := nodetest.Must(g.API().Fleet.AddDevice(f.T.Context(), n))
 	time.Sleep(100 * time.Millisecond)
 	d := f.RepliesWithin(time.Second, f.Connect(i, private, e, g))
 	f.Devices = append(f.Devices, d)

@@ -63,7 +63,7 @@ func TestDrainAsksSuccessorsToRetry(t *testing.T) {
 		stop := nodetest.PingSteadily(own)
 		cut(true)
 		time.AfterFunc(450*time.Millisecond, func() { cut(false) })
-		out, err := c.Drain(context.Background(), api.Drain{})
+		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
 		if err != nil || out.Moved != len(own) || out.Left != 0 || len(seen.Take(1)) > 0 {
 			t.Errorf("%+v, %v, want %d moved without a handshake", out, err, len(own))
 		}
@@ -97,7 +97,7 @@ func TestDrainKeepsUnreachable(t *testing.T) {
 		w.Internet.Cut(c.Addr, b.Addr, true)
 		time.Sleep(probesFail)
 		stop := nodetest.PingSteadily(own)
-		out, err := c.Drain(context.Background(), api.Drain{})
+		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
 		if err != nil || out.Moved != 0 || out.Left != len(own) {
 			t.Errorf("%+v, %v, want %d left", out, err, len(own))
 		}
@@ -138,7 +138,7 @@ func TestDrainInHandshake(t *testing.T) {
 		})
 		stop := nodetest.PingSteadily(devices)
 		<-shakes
-		if out, err := c.Drain(context.Background(), api.Drain{}); err != nil || out.Moved != 3 || out.Left != 0 {
+		if out, err := c.API().Gateways.Drain(context.Background(), api.Drain{}); err != nil || out.Moved != 3 || out.Left != 0 {
 			t.Errorf("%+v, %v, want 3 moved", out, err)
 		}
 		if at := nodetest.Count(t, devices, a, b, c); at["c"] > 0 {

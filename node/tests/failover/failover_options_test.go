@@ -32,7 +32,7 @@ func everyKind(f *nodetest.Fleet) {
 		for i := range 3 {
 			first, single := f.Gateways[0], !strings.HasSuffix(kind.name, "backups")
 			d := f.Device(len(f.Devices)+1, fmt.Sprint(kind.name, i), first, first, kind.options...)
-			if _, err := first.RenewDeviceFile(f.T.Context(), d.Name, api.FileOptions{NoBackups: &single}); err != nil {
+			if _, err := first.API().Fleet.RenewDeviceFile(f.T.Context(), d.Name, api.FileOptions{NoBackups: &single}); err != nil {
 				f.T.Fatal(err)
 			}
 			f.Devices = append(f.Devices, f.RepliesWithin(time.Second, d))
@@ -116,7 +116,7 @@ func TestFailoverOptionsComeTrue(t *testing.T) {
 	nodetest.WithLongFleet(t, "a drain names who is left", 3, 0, func(f *nodetest.Fleet) {
 		f.SteerToAnyAddress()
 		everyKind(f)
-		drained, err := f.Gateways[0].Drain(f.T.Context(), api.Drain{})
+		drained, err := f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{})
 		var named []string
 		for _, l := range drained.LeftBehind {
 			named = append(named, l.Devices...)
@@ -166,7 +166,7 @@ func TestDoctorOnProxies(t *testing.T) {
 			f.Internet.Cut(f.Gateways[0].Addr, f.Last().Addr, blocked)
 			f.Wait(fmt.Sprint("doctor warns: ", blocked), time.Minute, func() bool {
 				time.Sleep(time.Second)
-				checks, _ := f.Last().Doctor(f.T.Context())
+				checks, _ := f.Last().API().Report.Doctor(f.T.Context())
 				return blocked == slices.ContainsFunc(checks, func(c api.Check) bool { return c.Name == "proxy-blocked" })
 			})
 		}

@@ -96,7 +96,7 @@ func TestDrain(t *testing.T) {
 		stop := nodetest.PingSteadily(devices)
 		time.Sleep(200 * time.Millisecond)
 		begin := time.Now()
-		out, err := c.Drain(context.Background(), api.Drain{})
+		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -117,7 +117,7 @@ func TestDrain(t *testing.T) {
 		if !late.Ping(nodetest.Inner, time.Second) || late.At(t, a, b, c) == c {
 			t.Errorf("a new device is at %v, want another than the one that drains", late.At(t, a, b, c).Name)
 		}
-		if _, err := c.Drain(context.Background(), api.Drain{Undo: true}); err != nil {
+		if _, err := c.API().Gateways.Drain(context.Background(), api.Drain{Undo: true}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(500 * time.Millisecond)
@@ -160,7 +160,7 @@ func TestDrainOfFarAwayDevices(t *testing.T) {
 		w.Internet.SetFaults(vpntest.Faults{Latency: 300 * time.Millisecond})
 		stop := nodetest.PingSteadily(devices)
 		time.Sleep(time.Second)
-		out, err := c.Drain(context.Background(), api.Drain{})
+		out, err := c.API().Gateways.Drain(context.Background(), api.Drain{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -283,10 +283,10 @@ func history(t *testing.T, seed uint64) {
 			t.Logf("%v: %s and %s meet", time.Now().Format("05.000"), g.Name, o.Name)
 			w.Net.Heal(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
 		case what == 4:
-			out, err := g.Drain(context.Background(), api.Drain{})
+			out, err := g.API().Gateways.Drain(context.Background(), api.Drain{})
 			t.Logf("%v: %s drains: %+v, %v", time.Now().Format("05.000"), g.Name, out, err)
 		case what == 5:
-			_, _ = g.Drain(context.Background(), api.Drain{Undo: true})
+			_, _ = g.API().Gateways.Drain(context.Background(), api.Drain{Undo: true})
 		}
 		time.Sleep([]time.Duration{10 * time.Millisecond, 300 * time.Millisecond, time.Second, 4 * time.Second, 20 * time.Second}[rnd.IntN(5)])
 	}

@@ -17,9 +17,9 @@ import (
 // changeDevices applies the configuration with other devices.
 func changeDevices(f *nodetest.Fleet, change func([]api.ConfigDevice) []api.ConfigDevice) {
 	f.T.Helper()
-	c, err := f.Last().Config(f.T.Context(), false)
+	c, err := f.Last().API().ConfigFile.Config(f.T.Context(), false)
 	if err == nil {
-		_, err = f.Last().ApplyConfig(f.T.Context(), api.ConfigApply{Config: api.Config{Devices: change(c.Devices)}})
+		_, err = f.Last().API().ConfigFile.ApplyConfig(f.T.Context(), api.ConfigApply{Config: api.Config{Devices: change(c.Devices)}})
 	}
 	if err != nil {
 		f.T.Fatal(err)
@@ -68,7 +68,7 @@ func TestOutgoingHandshakes(t *testing.T) {
 		d := f.OnePeerDevice(1)(nodetest.OnlyAnswers)
 		setCalls(f, "10.1.0.1:7", "1")
 		wantSent(f, seen, 0, initiation, 1, a)
-		for _, fault := range []func(){func() {}, func() { a.Drain(f.T.Context(), api.Drain{}) }, func() { d.At(f.T, f.Gateways...).Kill() }} {
+		for _, fault := range []func(){func() {}, func() { a.API().Gateways.Drain(f.T.Context(), api.Drain{}) }, func() { d.At(f.T, f.Gateways...).Kill() }} {
 			fault()
 			time.Sleep(5 * time.Second)
 			f.RepliesWithin(20*time.Millisecond, d)
@@ -202,7 +202,7 @@ func TestAbsentGatewayDelaysNoHandshake(t *testing.T) {
 			other, g := f.Gateways[0], f.Last()
 			nodetest.AllowLAN(f.T, f.Last())
 			boot := f.OnePeerDevice(1)
-			nodetest.Must(other.Drain(f.T.Context(), api.Drain{}))
+			nodetest.Must(other.API().Gateways.Drain(f.T.Context(), api.Drain{}))
 			time.Sleep(time.Second)
 			leave(other)
 			time.Sleep(10 * time.Second)
@@ -237,7 +237,7 @@ func TestAbsentGatewayAndIdleDevice(t *testing.T) {
 			const initiation = 1
 			absent, owner := f.Gateways[c.absent], f.Gateways[1-c.absent]
 			boot := f.OnePeerDevice(1)
-			nodetest.Must(absent.Drain(f.T.Context(), api.Drain{}))
+			nodetest.Must(absent.API().Gateways.Drain(f.T.Context(), api.Drain{}))
 			time.Sleep(time.Second)
 			withoutKeepalive := func(_ *nodetest.Device, c *vpntest.ClientConfig) { c.Keepalive = 0 }
 			d := f.RepliesWithin(110*time.Millisecond, boot(nodetest.Toward(owner.Addr), withoutKeepalive))

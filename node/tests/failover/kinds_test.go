@@ -76,7 +76,7 @@ func TestIPhone(t *testing.T) {
 		d := switchOn()
 		d.NoticeNetworkChange()
 		time.Sleep(2 * time.Second)
-		_, _ = ownerOf(f, d).Drain(f.T.Context(), api.Drain{}) // it may report the device as left behind
+		_, _ = ownerOf(f, d).API().Gateways.Drain(f.T.Context(), api.Drain{}) // it may report the device as left behind
 		f.Wait("the device counts as non-roaming", 2*time.Minute, func() bool {
 			return d.Ping(nodetest.Inner, time.Second) && f.Row(d).Roaming == placement.Fixed
 		})
@@ -105,7 +105,7 @@ func TestFileWithoutEndpointAfterKeyRotation(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "old and new key", 2, 0, func(f *nodetest.Fleet) {
 		_, old := ofKind(f, 1, api.FileOptions{For: new("android")})
-		nodetest.Must(f.Gateways[0].RotateKey(f.T.Context(), api.KeyWireGuard, api.Rotation{}))
+		nodetest.Must(f.Gateways[0].API().Trust.RotateKey(f.T.Context(), api.KeyWireGuard, api.Rotation{}))
 		time.Sleep(time.Second)
 		_, renewed := ofKind(f, 2, api.FileOptions{For: new("android")})
 		old()
@@ -126,9 +126,9 @@ func TestFileWithoutEndpointIsStranded(t *testing.T) {
 		a.Kill()
 		b.Kill()
 		time.Sleep(30 * time.Second)
-		nodetest.Must(c.RemoveGateway(ctx, "a"))
-		nodetest.Must(c.RemoveGateway(ctx, "b"))
-		nodetest.Must(c.ChangeGateway(ctx, "c", api.GatewayChange{Public: &file.Endpoint}))
+		nodetest.Must(c.API().Trust.RemoveGateway(ctx, "a"))
+		nodetest.Must(c.API().Trust.RemoveGateway(ctx, "b"))
+		nodetest.Must(c.API().Gateways.ChangeGateway(ctx, "c", api.GatewayChange{Public: &file.Endpoint}))
 		time.Sleep(15 * time.Second)
 		got, text := f.Search(c, api.DeviceQuery{State: "stranded"}), f.ProblemNamed(c, "devices-stranded")
 		if got != "d1" || !strings.HasPrefix(text, "1 device cannot connect") {
@@ -159,7 +159,7 @@ func TestMisreadFile(t *testing.T) {
 			f.T.Error("a backup peer carries traffic")
 		}
 		for _, g := range f.Gateways {
-			checks := nodetest.Must(g.Doctor(f.T.Context()))
+			checks := nodetest.Must(g.API().Report.Doctor(f.T.Context()))
 			i := slices.IndexFunc(checks, problem.DeviceMisreadsFile.Is)
 			if !marked(g) || i < 0 || !strings.Contains(checks[i].Hint, "`gatemesh device file d1 --for KIND`") {
 				f.T.Errorf("%s: marked %v, checks %v", g.Name, marked(g), checks)

@@ -57,7 +57,7 @@ func TestSteerAndTakeOver(t *testing.T) {
 
 // known reports whether the store of gateway g has the device.
 func known(g *nodetest.Gateway, d *nodetest.Device) bool {
-	_, err := g.ShowDevice(context.Background(), d.ID)
+	_, err := g.API().Fleet.ShowDevice(context.Background(), d.ID)
 	return err == nil
 }
 
@@ -273,7 +273,7 @@ func TestSplit(t *testing.T) {
 			return known(a, r) && known(b, l) && known(c, l)
 		})
 		// A name that both sides used is ambiguous; IDs still work.
-		_, err := c.ShowDevice(context.Background(), "double")
+		_, err := c.API().Fleet.ShowDevice(context.Background(), "double")
 		var refused *fault.Error
 		if !errors.As(err, &refused) || refused.Code != fault.Ambiguous || strings.Count(refused.Message, "=") != 2 {
 			t.Errorf("a name in use twice: %v, want both ids", err)
@@ -296,7 +296,7 @@ func TestDisable(t *testing.T) {
 		w.Wait("a reply", time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) })
 		off, on := false, true
 		ctx := context.Background()
-		if _, err := a.ChangeDevice(ctx, "d", api.DeviceChange{Enabled: &off}); err != nil {
+		if _, err := a.API().Fleet.ChangeDevice(ctx, "d", api.DeviceChange{Enabled: &off}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(300 * time.Millisecond)
@@ -308,11 +308,11 @@ func TestDisable(t *testing.T) {
 				t.Errorf("%s counts %d sessions, %v", g.Name, s.Sessions, err)
 			}
 		}
-		if _, err := b.ChangeDevice(ctx, "d", api.DeviceChange{Enabled: &on}); err != nil {
+		if _, err := b.API().Fleet.ChangeDevice(ctx, "d", api.DeviceChange{Enabled: &on}); err != nil {
 			t.Fatal(err)
 		}
 		w.Wait("an enabled device is answered", 20*time.Second, func() bool { return d.Ping(nodetest.Inner, time.Second) })
-		if err := c.RemoveDevice(ctx, "d"); err != nil {
+		if err := c.API().Fleet.RemoveDevice(ctx, "d"); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(300 * time.Millisecond)

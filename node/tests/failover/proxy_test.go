@@ -26,7 +26,7 @@ var stubborn = []nodetest.Option{
 func drainWithoutLoss(f *nodetest.Fleet, g *nodetest.Gateway, moved, left int) {
 	f.T.Helper()
 	stop, begin := nodetest.PingSteadily(f.Devices), time.Now()
-	out, err := g.Drain(f.T.Context(), api.Drain{})
+	out, err := g.API().Gateways.Drain(f.T.Context(), api.Drain{})
 	took := time.Since(begin)
 	time.Sleep(300 * time.Millisecond)
 	if lost, _ := stop(); err != nil || out.Moved != moved || out.Left != left || lost > 0 || took > 4*time.Second {
@@ -184,7 +184,7 @@ func TestProxyFailover(t *testing.T) {
 		d.Close()
 		time.Sleep(2 * time.Second)
 		third := f.Last()
-		if shown, _ := third.ShowDevice(f.T.Context(), d.ID); shown.Gateway == third.Name {
+		if shown, _ := third.API().Fleet.ShowDevice(f.T.Context(), d.ID); shown.Gateway == third.Name {
 			third = f.Gateways[1]
 		}
 		f.Devices = append(f.Devices, f.RepliesWithin(110*time.Millisecond, boot(home, nodetest.Spares(third))))

@@ -63,7 +63,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		if n := nodetest.InitiationsTo(seen)[d.Addr]; n != 20 {
 			f.T.Errorf("%d initiations", n)
 		}
-		if shown := nodetest.Must(f.Last().ShowDevice(f.T.Context(), d.Name)); shown.LastHandshake.After(stopped) {
+		if shown := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), d.Name)); shown.LastHandshake.After(stopped) {
 			f.T.Errorf("last handshake at %v, after the stop at %v", shown.LastHandshake, stopped)
 		}
 	})
@@ -71,7 +71,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		g, ctx := f.Last(), f.T.Context()
 		f.Devices[0].Close()
 		time.Sleep(10 * time.Minute)
-		nodetest.NoError(f.T, g.RemoveDevice(ctx, "d2"))
+		nodetest.NoError(f.T, g.API().Fleet.RemoveDevice(ctx, "d2"))
 		changeDevices(f, func(all []api.ConfigDevice) []api.ConfigDevice {
 			all[1].Enabled = new(false)
 			all[2].Details = nodetest.Must(api.DetailsOf(map[string]string{"expires": time.Now().Add(time.Minute).UTC().Format(time.RFC3339)}))

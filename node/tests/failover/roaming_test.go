@@ -53,7 +53,7 @@ func TestPhoneLeavesOffice(t *testing.T) {
 			p.SetEndpoint(f.T, netip.AddrPortFrom(f.Gateways[0].Addr, 51820))
 			for _, want := range []bool{false, true} {
 				time.Sleep(30 * time.Second)
-				if got := nodetest.Must(f.Last().ShowDevice(f.T.Context(), "phone")).Silent; got != want {
+				if got := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), "phone")).Silent; got != want {
 					f.T.Errorf("at the %s: silent is %t", p.at.name, got)
 				}
 				p.move(homeRouter)
@@ -80,7 +80,7 @@ func TestPhoneLeavesOffice(t *testing.T) {
 // drainLeaves drains the first gateway, which must leave the device behind because of a NAT, or no device.
 func drainLeaves(f *nodetest.Fleet, left bool) {
 	f.T.Helper()
-	d := nodetest.Must(f.Gateways[0].Drain(f.T.Context(), api.Drain{}))
+	d := nodetest.Must(f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{}))
 	if left != (d.Left == 1) || (left && !strings.Contains(d.LeftBehind[0].Hint, "gateway-nat one-to-one")) {
 		f.T.Errorf("drain: %+v; want the device left behind a NAT: %t", d, left)
 	}
@@ -135,7 +135,7 @@ func TestGatewaysBehindNAT(t *testing.T) {
 			time.Sleep(10 * time.Second)
 			n := 0
 			for _, name := range names {
-				if nodetest.Must(f.Last().ShowDevice(f.T.Context(), name)).Gateway == "b" {
+				if nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), name)).Gateway == "b" {
 					n++
 				}
 			}
@@ -158,7 +158,7 @@ func TestGatewaysBehindNAT(t *testing.T) {
 			file := phoneFile(f, c.owner, false)
 			file.Endpoint = mapped.public(f.Last().Addr)
 			newPhone(f, byte(i+1), mapped, c.at, file).wantBack(time.Second, 6*time.Second)
-			if got := nodetest.Must(f.Last().ShowDevice(f.T.Context(), c.owner)).Gateway; got != c.owner {
+			if got := nodetest.Must(f.Last().API().Fleet.ShowDevice(f.T.Context(), c.owner)).Gateway; got != c.owner {
 				f.T.Errorf("at the %s the phone is served by %q, want %s", c.at.name, got, c.owner)
 			}
 		}
@@ -218,7 +218,7 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 	t.Parallel()
 	inOffice(t, "before a drain", oneLAN, homeRouter, false, func(f *nodetest.Fleet, p *phone) {
 		p.move(carrierNAT)
-		go func() { _, _ = f.Gateways[0].Drain(f.T.Context(), api.Drain{}) }() // it leaves the phone proxied
+		go func() { _, _ = f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{}) }() // it leaves the phone proxied
 		time.Sleep(20 * time.Millisecond)
 		p.wantBack(stepWatch, time.Second)
 	})
@@ -226,7 +226,7 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 		f.Internet.SetFaults(vpntest.Faults{Latency: 15 * time.Millisecond})
 		p.sleep()
 		seen := nodetest.NewTap(f.World)
-		go func() { _, _ = f.Gateways[0].Drain(f.T.Context(), api.Drain{}) }() // it waits for the phone
+		go func() { _, _ = f.Gateways[0].API().Gateways.Drain(f.T.Context(), api.Drain{}) }() // it waits for the phone
 		for end := time.Now().Add(5 * time.Second); callsIn(seen) == 0; time.Sleep(time.Millisecond) {
 			if time.Now().After(end) {
 				f.T.Fatal("the successor has not called the phone")
@@ -250,8 +250,8 @@ func TestPhoneMovesInTakeover(t *testing.T) {
 // drainAndReturn drains a gateway while the devices ping, and undoes that.
 func drainAndReturn(f *nodetest.Fleet, g *nodetest.Gateway) {
 	stop := nodetest.PingSteadily(f.Devices)
-	nodetest.Must(g.Drain(f.T.Context(), api.Drain{}))
-	nodetest.Must(g.Drain(f.T.Context(), api.Drain{Undo: true}))
+	nodetest.Must(g.API().Gateways.Drain(f.T.Context(), api.Drain{}))
+	nodetest.Must(g.API().Gateways.Drain(f.T.Context(), api.Drain{Undo: true}))
 	time.Sleep(500 * time.Millisecond)
 	stop()
 }

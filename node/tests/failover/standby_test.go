@@ -105,7 +105,7 @@ func TestDemoteAndPromote(t *testing.T) {
 		devices := nodetest.Connected(t, w, 12, a)
 		stop := nodetest.PingSteadily(devices)
 		ctx := context.Background()
-		if r, err := s.SetRole(ctx, "a", api.RoleChange{Role: api.Standby}); err != nil || r.Warning != "" ||
+		if r, err := s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Standby}); err != nil || r.Warning != "" ||
 			r.Gateway.Role != api.Standby {
 			t.Fatalf("%+v, %v", r, err)
 		}
@@ -113,13 +113,13 @@ func TestDemoteAndPromote(t *testing.T) {
 		if at := nodetest.Count(t, devices, a, b, s); at["b"] != 12 {
 			t.Errorf("devices at %v", at)
 		}
-		if _, err := s.SetRole(ctx, "b", api.RoleChange{Role: api.Standby}); err == nil {
+		if _, err := s.API().Gateways.SetRole(ctx, "b", api.RoleChange{Role: api.Standby}); err == nil {
 			t.Error("the last active gateway was demoted")
 		}
-		if _, err := a.SetRole(ctx, "s", api.RoleChange{Role: api.Active}); err != nil {
+		if _, err := a.API().Gateways.SetRole(ctx, "s", api.RoleChange{Role: api.Active}); err != nil {
 			t.Error(err)
 		}
-		if _, err := a.SetRole(ctx, "b", api.RoleChange{Role: api.Standby}); err != nil {
+		if _, err := a.API().Gateways.SetRole(ctx, "b", api.RoleChange{Role: api.Standby}); err != nil {
 			t.Error(err)
 		}
 		time.Sleep(5 * time.Second)
@@ -131,11 +131,11 @@ func TestDemoteAndPromote(t *testing.T) {
 		}
 		a.Kill()
 		time.Sleep(5 * time.Second)
-		if _, err := s.SetRole(ctx, "a", api.RoleChange{Role: api.Active}); err == nil ||
+		if _, err := s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Active}); err == nil ||
 			!strings.Contains(err.Error(), "not connected") {
 			t.Errorf("a gateway that is gone was promoted: %v", err)
 		}
-		r, err := s.SetRole(ctx, "a", api.RoleChange{Role: api.Active, Force: true})
+		r, err := s.API().Gateways.SetRole(ctx, "a", api.RoleChange{Role: api.Active, Force: true})
 		if err != nil || r.Warning == "" {
 			t.Errorf("%+v, %v", r, err)
 		}
@@ -160,7 +160,7 @@ func TestChangeGateway(t *testing.T) {
 		w.WaitReady(10*time.Second, a, b)
 		ctx := context.Background()
 		name, public, n := "berlin", "vpn.example.org:51820", 7
-		g, err := a.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public, Capacity: &n})
+		g, err := a.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public, Capacity: &n})
 		if err != nil || g.Name != name || g.Public != public || g.Capacity != n {
 			t.Fatalf("%+v, %v", g, err)
 		}
@@ -192,7 +192,7 @@ func TestChangeGateway(t *testing.T) {
 		restart(nodetest.Capacity(9))
 		check("told the same again", name, public, 9)
 		n = 11
-		if _, err := b.ChangeGateway(ctx, "berlin", api.GatewayChange{Capacity: &n}); err != nil {
+		if _, err := b.API().Gateways.ChangeGateway(ctx, "berlin", api.GatewayChange{Capacity: &n}); err != nil {
 			t.Error(err)
 		}
 		restart(nodetest.Capacity(9), func(c *node.Config) { c.Name = "munich"; c.Public = "192.0.2.1:1" })
@@ -207,7 +207,7 @@ func TestChangeGateway(t *testing.T) {
 			{Public: ptr("")},
 			{Capacity: new(int)},
 		} {
-			if _, err := a.ChangeGateway(ctx, "b", bad); err == nil {
+			if _, err := a.API().Gateways.ChangeGateway(ctx, "b", bad); err == nil {
 				t.Errorf("%+v was taken", bad)
 			}
 		}
@@ -224,7 +224,7 @@ func TestStandbyByToken(t *testing.T) {
 		a, s := w.Gateway(1, "a"), w.Gateway(2, "s")
 		a.Start()
 		w.WaitReady(10*time.Second, a)
-		made, err := a.CreateToken(context.Background(), api.NewJoinToken{Standby: true})
+		made, err := a.API().Trust.CreateToken(context.Background(), api.NewJoinToken{Standby: true})
 		if err != nil {
 			t.Fatal(err)
 		}

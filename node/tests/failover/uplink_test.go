@@ -42,7 +42,7 @@ func withUplinks(t *testing.T, name string, test func(*uplinks), change ...func(
 		for _, g := range f.Gateways {
 			u.setProbe(g.Name, behind.String(), api.ProbeAnswered)
 		}
-		go f.Gateways[0].Monitor(f.T.Context(), func(e api.Event) error {
+		go f.Gateways[0].API().Events.Monitor(f.T.Context(), func(e api.Event) error {
 			u.mu.Lock()
 			defer u.mu.Unlock()
 			if e.Kind == api.EventReady || e.Kind == api.EventUnready || e.Kind == api.EventProbe {
@@ -76,7 +76,7 @@ func (u *uplinks) start(i int, change ...func(*node.Config)) {
 
 func (u *uplinks) setProbe(name, to, want string) {
 	u.T.Helper()
-	g, err := u.Last().ChangeGateway(u.T.Context(), name, api.GatewayChange{Probe: &to})
+	g, err := u.Last().API().Gateways.ChangeGateway(u.T.Context(), name, api.GatewayChange{Probe: &to})
 	if err != nil || g.Probe != to || g.ProbeState != want {
 		u.T.Fatalf("probe %q of %s: %q is %q, %v; want %q", to, name, g.Probe, g.ProbeState, err, want)
 	}
@@ -220,7 +220,7 @@ func TestUplink(t *testing.T) {
 		u.Devices = nodetest.Connected(u.T, u.World, 3, u.Gateways[0])
 		add := func(name string, host netip.Addr, via ...string) {
 			n := api.NewNetwork{Name: name, Prefixes: []netip.Prefix{netip.PrefixFrom(host, 24).Masked()}, Via: via}
-			if _, err := u.Last().AddNetwork(u.T.Context(), n); err != nil {
+			if _, err := u.Last().API().Gateways.AddNetwork(u.T.Context(), n); err != nil {
 				u.T.Fatal(err)
 			}
 		}
@@ -230,7 +230,7 @@ func TestUplink(t *testing.T) {
 		u.cut[0].Store(true)
 		u.reachWithin(3 * time.Second)
 		time.Sleep(300 * time.Millisecond) // a device can move before the next heartbeat reports the failure
-		all, err := u.Last().ListNetworks(u.T.Context())
+		all, err := u.Last().API().Gateways.ListNetworks(u.T.Context())
 		for _, n := range all {
 			if used := n.Exits[0].Rank > 0; used != (n.Name == "office") {
 				u.T.Errorf("%s: exits %+v", n.Name, n.Exits)

@@ -103,20 +103,20 @@ func TestCleanUpUnderAWrongDate(t *testing.T) {
 		nodetest.WithLongFleet(t, fmt.Sprint(gateways, " gateways"), gateways, 0, func(f *nodetest.Fleet) {
 			ctx, first, g := f.T.Context(), f.Gateways[0], f.Last()
 			f.Enrol(g, "phone")
-			f.OK(g.RemoveDevice(ctx, "phone"))
-			nodetest.Must(g.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer, TTL: 86400}))
+			f.OK(g.API().Fleet.RemoveDevice(ctx, "phone"))
+			nodetest.Must(g.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleViewer, TTL: 86400}))
 			time.Sleep(time.Second)
-			records := len(nodetest.Must(first.ListAudit(ctx, api.AuditQuery{})))
+			records := len(nodetest.Must(first.API().Audit.ListAudit(ctx, api.AuditQuery{})))
 			g.Skew(year)
 			time.Sleep(61 * time.Minute)
 			g.Skew(0)
-			if n := len(nodetest.Must(first.ListAudit(ctx, api.AuditQuery{}))); n < records || n == 0 {
+			if n := len(nodetest.Must(first.API().Audit.ListAudit(ctx, api.AuditQuery{}))); n < records || n == 0 {
 				f.T.Errorf("%d of %d audit records are left", n, records)
 			}
 			if n := len(nodetest.Must(first.Store().RemovedDevices())); n != 1 {
 				f.T.Errorf("%d devices can be restored", n)
 			}
-			if n := len(nodetest.Must(first.ListAPITokens(ctx))); n != 1 {
+			if n := len(nodetest.Must(first.API().Accounts.ListAPITokens(ctx))); n != 1 {
 				f.T.Errorf("%d API tokens are left", n)
 			}
 		})

@@ -67,14 +67,14 @@ func (p *pool) run(script string) {
 			p.last.Stop()
 			p.last = next
 		case "renew":
-			nodetest.Must(p.last.RotateKey(ctx, api.KeyAll, api.Rotation{Skip: skip}))
+			nodetest.Must(p.last.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{Skip: skip}))
 		case "rotate":
-			nodetest.Must(p.last.RotateKey(ctx, api.KeyCluster, api.Rotation{Skip: skip}))
+			nodetest.Must(p.last.API().Trust.RotateKey(ctx, api.KeyCluster, api.Rotation{Skip: skip}))
 		case "remove":
-			nodetest.Must(p.last.RemoveGateway(ctx, "away"))
+			nodetest.Must(p.last.API().Trust.RemoveGateway(ctx, "away"))
 			skip = nil
 		case "evict":
-			nodetest.Must(p.last.EvictGateway(ctx, "away", api.EvictOptions{}))
+			nodetest.Must(p.last.API().Trust.EvictGateway(ctx, "away", api.EvictOptions{}))
 		default:
 			p.t.Fatalf("unknown step %q", step)
 		}
@@ -85,7 +85,7 @@ func (p *pool) run(script string) {
 // wantRejoined fails the test unless the permanent gateway gets a revocation, and its own change reaches the pool.
 func (p *pool) wantRejoined() {
 	p.t.Helper()
-	nodetest.NoError(p.t, p.last.RemoveDevice(p.t.Context(), "stolen"))
+	nodetest.NoError(p.t, p.last.API().Fleet.RemoveDevice(p.t.Context(), "stolen"))
 	p.WaitReady(time.Minute, p.away, p.last)
 	p.Enrol(p.away, "own")
 	p.Wait("one state", 10*time.Second, func() bool {
@@ -208,12 +208,12 @@ func TestDrillLeavesTheOriginalAlone(t *testing.T) {
 		p.WaitReady(10*time.Second, original)
 		p.Enrol(original, "laptop")
 		var backup bytes.Buffer
-		nodetest.NoError(t, original.Backup(t.Context(), &backup))
+		nodetest.NoError(t, original.API().Backup.Backup(t.Context(), &backup))
 		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: drill.Dir(), Replace: "original"}, &backup))
 		original.Disconnect()
 		drill.Start()
 		p.Wait("the drill awaits nobody", time.Minute, func() bool { return drill.Ready(1) && nodetest.Status(t, drill).Reason == "" })
-		nodetest.Must(drill.RotateKey(t.Context(), api.KeyAll, api.Rotation{}))
+		nodetest.Must(drill.API().Trust.RotateKey(t.Context(), api.KeyAll, api.Rotation{}))
 		second := p.join(drill)
 		original.Stop()
 		original.Reconnect()
@@ -240,7 +240,7 @@ func TestLineageEndsWithItsAnchor(t *testing.T) {
 		other := p.join(p.away)
 		verifier := p.away.Node.Components().Membership
 		nodetest.NoError(t, verifier.Admit(a.Key, x.Store().Lineage(1)))
-		nodetest.Must(other.RemoveGateway(t.Context(), "g2"))
+		nodetest.Must(other.API().Trust.RemoveGateway(t.Context(), "g2"))
 		time.Sleep(time.Second)
 		if verifier.Admit(a.Key, x.Store().Lineage(1)) == nil {
 			t.Error("admitted after the removal of the anchor")
@@ -288,7 +288,7 @@ func TestAbsentMemberNamesTheCommand(t *testing.T) {
 		p.last.Disconnect()
 		p.away.Start()
 		p.WaitReady(10*time.Second, p.away)
-		nodetest.Must(p.away.RemoveGateway(t.Context(), "g2"))
+		nodetest.Must(p.away.API().Trust.RemoveGateway(t.Context(), "g2"))
 		id := nodetest.IDOf(p.last).String()
 		p.last.Reconnect()
 		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway admit "+id+"` here")
@@ -296,7 +296,7 @@ func TestAbsentMemberNamesTheCommand(t *testing.T) {
 		if !p.away.Ready(1) || !p.last.Ready(1) {
 			t.Error("a refusal has made a gateway unready")
 		}
-		nodetest.Must(p.away.ReadmitGateway(t.Context(), id))
+		nodetest.Must(p.away.API().Trust.ReadmitGateway(t.Context(), id))
 		p.wantRejoined()
 	})
 }
@@ -308,8 +308,8 @@ func TestAdmitNeedsNoRefusal(t *testing.T) {
 		p.last.Disconnect()
 		p.away.Start()
 		p.WaitReady(10*time.Second, p.away)
-		nodetest.Must(p.away.RemoveGateway(t.Context(), "g2"))
-		_, err := p.away.ReadmitGateway(t.Context(), nodetest.IDOf(p.last).String())
+		nodetest.Must(p.away.API().Trust.RemoveGateway(t.Context(), "g2"))
+		_, err := p.away.API().Trust.ReadmitGateway(t.Context(), nodetest.IDOf(p.last).String())
 		nodetest.NoError(t, err)
 		p.last.Reconnect()
 		p.wantRejoined()
@@ -321,14 +321,14 @@ func TestAdmitNeedsNoRefusal(t *testing.T) {
 func TestStrangerMakesNoGatewayUnready(t *testing.T) {
 	inPools(t, []string{"replace off"}, func(t *testing.T, p *pool, script string) {
 		var backup bytes.Buffer
-		nodetest.NoError(t, p.last.Backup(t.Context(), &backup))
+		nodetest.NoError(t, p.last.API().Backup.Backup(t.Context(), &backup))
 		p.run(script)
 		p.last.Disconnect()
 		stranger := p.Gateway(9, "stranger")
 		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: stranger.Dir(), Replace: "away"}, &backup))
 		stranger.Start()
 		p.WaitReady(10*time.Second, stranger)
-		nodetest.Must(stranger.RemoveGateway(t.Context(), "g2"))
+		nodetest.Must(stranger.API().Trust.RemoveGateway(t.Context(), "g2"))
 		p.Wait("the stranger awaits nobody", time.Minute, func() bool { return nodetest.Status(t, stranger).Reason == "" })
 		p.Enrol(stranger, "backdoor")
 		p.away.Start(p.through(stranger))
@@ -347,7 +347,7 @@ func TestThiefWithoutAGatewayKey(t *testing.T) {
 			nodetest.NoError(t, p.last.Store().SetSettings(t.Context(), map[string][]byte{model.SettingJoins: []byte("off")}))
 		}
 		var backup bytes.Buffer
-		nodetest.NoError(t, p.last.Backup(t.Context(), &backup))
+		nodetest.NoError(t, p.last.API().Backup.Backup(t.Context(), &backup))
 		p.run(script)
 		time.Sleep(time.Minute)
 		p.Enrol(p.last, "later")
@@ -371,7 +371,7 @@ func TestThiefWithoutAGatewayKey(t *testing.T) {
 func TestOutdatedBackupNamesTheCommand(t *testing.T) {
 	inPools(t, []string{"renew off", "off rotate"}, func(t *testing.T, p *pool, script string) {
 		var backup bytes.Buffer
-		nodetest.NoError(t, p.away.Backup(t.Context(), &backup))
+		nodetest.NoError(t, p.away.API().Backup.Backup(t.Context(), &backup))
 		p.run(script)
 		p.away = p.Gateway(1, "restored")
 		nodetest.Must(node.RestoreInto(t.Context(), node.Config{Data: p.away.Dir(), Name: "restored"}, &backup))
@@ -383,7 +383,7 @@ func TestOutdatedBackupNamesTheCommand(t *testing.T) {
 				t.Errorf("another command is named: %+v", c)
 			}
 		}
-		nodetest.Must(p.away.ResetGateway(t.Context(), api.Reset{}))
+		nodetest.Must(p.away.API().Trust.ResetGateway(t.Context(), api.Reset{}))
 		_ = p.away.Ended(time.Minute) // the reason is the reset
 		p.away.Start(p.through(p.last))
 		p.wantRejoined()

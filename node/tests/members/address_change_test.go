@@ -26,7 +26,7 @@ func TestAddressChanges(t *testing.T) {
 		b.Addr = to
 		w.Wait("all list the new address", 15*time.Second, func() bool {
 			for _, g := range []*nodetest.Gateway{a, b, c} {
-				list, err := g.ListGateways(context.Background())
+				list, err := g.API().Gateways.ListGateways(context.Background())
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -67,7 +67,7 @@ func TestAllAddressesChange(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		c.Kill()
 		time.Sleep(2 * time.Second)
-		if _, err := a.RotateKey(t.Context(), "cluster", api.Rotation{Skip: []string{"c"}}); err != nil {
+		if _, err := a.API().Trust.RotateKey(t.Context(), "cluster", api.Rotation{Skip: []string{"c"}}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(20 * time.Second)
@@ -89,7 +89,7 @@ func TestRestoredAfterAddressesChanged(t *testing.T) {
 		a.Start()
 		w.WaitReady(5*time.Second, a)
 		var backup bytes.Buffer
-		if err := a.Backup(t.Context(), &backup); err != nil {
+		if err := a.API().Backup.Backup(t.Context(), &backup); err != nil {
 			t.Fatal(err)
 		}
 		moveTo(w, a, 41)

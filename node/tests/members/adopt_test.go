@@ -25,7 +25,7 @@ import (
 // at returns the address of a gateway and its adoption code.
 func at(t *testing.T, g *nodetest.Gateway) api.AdoptionTarget {
 	t.Helper()
-	c, err := g.AdoptionCode(context.Background(), api.AdoptionCodeQuery{})
+	c, err := g.API().Trust.AdoptionCode(context.Background(), api.AdoptionCodeQuery{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,28 +48,28 @@ func TestGatewayAdd(t *testing.T) {
 
 		old := keyOf(t, x)
 		none := api.AdoptionTarget{Address: x.Addr.String(), Code: membership.NewAdoptionCode().String()}
-		if _, err := a.InspectGateway(ctx, none); !nodetest.Refused(err, "has not shown an adoption code") {
+		if _, err := a.API().Trust.InspectGateway(ctx, none); !nodetest.Refused(err, "has not shown an adoption code") {
 			t.Errorf("before a code was shown: %v", err)
 		}
 		where := at(t, x)
-		found, err := a.InspectGateway(ctx, where)
+		found, err := a.API().Trust.InspectGateway(ctx, where)
 		if err != nil || found.Name != "x" || found.Devices != 2 || found.Gateways != 1 || found.Connected != 0 ||
 			found.Fingerprint != where.Fingerprint {
 			t.Fatalf("%+v, %v", found, err)
 		}
-		if _, err := a.InspectGateway(ctx, none); !nodetest.Refused(err, "wrong adoption code") {
+		if _, err := a.API().Trust.InspectGateway(ctx, none); !nodetest.Refused(err, "wrong adoption code") {
 			t.Errorf("wrong code: %v", err)
 		}
-		if _, err := a.AddGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
+		if _, err := a.API().Trust.AddGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
 			"no fingerprint") {
 			t.Errorf("unseen: %v", err)
 		}
 		other := where
 		other.Fingerprint = at(t, b).Fingerprint
-		if _, err := a.AddGateway(ctx, other); !nodetest.Refused(err, "has the fingerprint "+where.Fingerprint) {
+		if _, err := a.API().Trust.AddGateway(ctx, other); !nodetest.Refused(err, "has the fingerprint "+where.Fingerprint) {
 			t.Errorf("another one: %v", err)
 		}
-		if _, err := a.InspectGateway(ctx, at(t, b)); !nodetest.Refused(err, "already in this cluster") {
+		if _, err := a.API().Trust.InspectGateway(ctx, at(t, b)); !nodetest.Refused(err, "already in this cluster") {
 			t.Errorf("its own member: %v", err)
 		}
 
@@ -79,7 +79,7 @@ func TestGatewayAdd(t *testing.T) {
 		}
 		done := make(chan result, 1)
 		go func() {
-			r, err := a.AddGateway(ctx, where)
+			r, err := a.API().Trust.AddGateway(ctx, where)
 			done <- result{r, err}
 		}()
 		x.RestartAfterReset()
@@ -100,11 +100,11 @@ func TestGatewayAdd(t *testing.T) {
 		if st, err := os.Stat(r.Saved); err != nil || st.Mode().Perm() != 0o700 {
 			t.Errorf("%v, %v", st.Mode(), err)
 		}
-		if tokens, err := a.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].State != api.TokenUsed {
+		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].State != api.TokenUsed {
 			t.Errorf("%+v, %v", tokens, err)
 		}
 		// The code is used up.
-		if _, err := b.InspectGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
+		if _, err := b.API().Trust.InspectGateway(ctx, api.AdoptionTarget{Address: where.Address, Code: where.Code}); !nodetest.Refused(err,
 			"has not shown an adoption code") {
 			t.Errorf("the code again: %v", err)
 		}
@@ -117,7 +117,7 @@ func TestGatewayAdd(t *testing.T) {
 // keyOf returns the key of a gateway's cluster.
 func keyOf(t *testing.T, g *nodetest.Gateway) membership.ClusterKey {
 	t.Helper()
-	text, err := g.ClusterKey(context.Background())
+	text, err := g.API().Trust.ClusterKey(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,11 +141,11 @@ func TestGatewayAddRefused(t *testing.T) {
 		where := at(t, x)
 
 		// renewed meanwhile
-		c, err := x.AdoptionCode(ctx, api.AdoptionCodeQuery{Renew: true})
+		c, err := x.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{Renew: true})
 		if err != nil || c.Code == where.Code {
 			t.Fatalf("%+v, %v", c, err)
 		}
-		if _, err := a.AddGateway(ctx, where); !nodetest.Refused(err, "wrong adoption code") {
+		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "wrong adoption code") {
 			t.Errorf("the old code: %v", err)
 		}
 		// wrong codes, until every code is refused, even the right one
@@ -153,15 +153,15 @@ func TestGatewayAddRefused(t *testing.T) {
 		for range 4 {
 			wrong := where
 			wrong.Code = membership.NewAdoptionCode().String()
-			if _, err := a.InspectGateway(ctx, wrong); !nodetest.Refused(err, "wrong adoption code") {
+			if _, err := a.API().Trust.InspectGateway(ctx, wrong); !nodetest.Refused(err, "wrong adoption code") {
 				t.Errorf("wrong code: %v", err)
 			}
 		}
-		if _, err := a.InspectGateway(ctx, where); !nodetest.Refused(err, "try again in 10 minutes") {
+		if _, err := a.API().Trust.InspectGateway(ctx, where); !nodetest.Refused(err, "try again in 10 minutes") {
 			t.Errorf("locked: %v", err)
 		}
 		time.Sleep(10 * time.Minute)
-		if _, err := a.InspectGateway(ctx, where); err != nil {
+		if _, err := a.API().Trust.InspectGateway(ctx, where); err != nil {
 			t.Errorf("ten minutes later: %v", err)
 		}
 		for _, bad := range []api.AdoptionTarget{
@@ -169,11 +169,11 @@ func TestGatewayAddRefused(t *testing.T) {
 			{Address: "10.0.0.3:x", Code: where.Code},
 			{Address: "", Code: where.Code},
 		} {
-			if _, err := a.InspectGateway(ctx, bad); !nodetest.Refused(err, "") {
+			if _, err := a.API().Trust.InspectGateway(ctx, bad); !nodetest.Refused(err, "") {
 				t.Errorf("%+v: %v", bad, err)
 			}
 		}
-		if _, err := a.InspectGateway(ctx, api.AdoptionTarget{Address: "10.0.0.99", Code: where.Code}); !nodetest.Refused(err,
+		if _, err := a.API().Trust.InspectGateway(ctx, api.AdoptionTarget{Address: "10.0.0.99", Code: where.Code}); !nodetest.Refused(err,
 			"no gateway to adopt answers at 10.0.0.99") {
 			t.Errorf("nobody there: %v", err)
 		}
@@ -183,10 +183,10 @@ func TestGatewayAddRefused(t *testing.T) {
 		y := w.Gateway(4, "y")
 		y.Start(func(c *node.Config) { c.Key = &k })
 		w.WaitReady(15*time.Second, x, y)
-		if _, err := a.AddGateway(ctx, where); !nodetest.Refused(err, "1 other gateways are connected") {
+		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "1 other gateways are connected") {
 			t.Errorf("connected: %v", err)
 		}
-		if tokens, err := a.ListTokens(ctx); err != nil || len(tokens) == 0 || tokens[0].State != api.TokenRevoked {
+		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) == 0 || tokens[0].State != api.TokenRevoked {
 			t.Errorf("%+v, %v", tokens, err)
 		}
 		if !x.Ready(2) {
@@ -194,7 +194,7 @@ func TestGatewayAddRefused(t *testing.T) {
 		}
 		where.Force = true
 		done := make(chan error, 1)
-		go func() { _, err := a.AddGateway(ctx, where); done <- err }()
+		go func() { _, err := a.API().Trust.AddGateway(ctx, where); done <- err }()
 		x.RestartAfterReset()
 		if err := <-done; err != nil {
 			t.Errorf("forced: %v", err)
@@ -220,7 +220,7 @@ func TestAdoptionIsReverted(t *testing.T) {
 		}
 		where, old := at(t, x), keyOf(t, x)
 		done := make(chan error, 1)
-		go func() { _, err := a.AddGateway(ctx, where); done <- err }()
+		go func() { _, err := a.API().Trust.AddGateway(ctx, where); done <- err }()
 		if err := x.Ended(time.Minute); !errors.Is(err, membership.ErrReset) {
 			t.Fatal(err)
 		}
@@ -242,16 +242,16 @@ func TestAdoptionIsReverted(t *testing.T) {
 		if err != nil || s.ID != was.ID || s.Cluster != was.Cluster || s.Devices != 1 {
 			t.Errorf("%+v, %v; it was %+v", s, err, was)
 		}
-		if c, err := x.AdoptionCode(ctx, api.AdoptionCodeQuery{}); err != nil || c.Code != where.Code {
+		if c, err := x.API().Trust.AdoptionCode(ctx, api.AdoptionCodeQuery{}); err != nil || c.Code != where.Code {
 			t.Errorf("%+v, %v", c, err)
 		}
 
 		// The cluster is back, but its rules have changed: the adoption is refused before the gateway leaves its cluster.
 		a.Reconnect()
-		if _, err := a.ChangeSettings(ctx, map[string]string{"joins": "off"}); err != nil {
+		if _, err := a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "off"}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.AddGateway(ctx, where); !nodetest.Refused(err, "joins are switched off") || !x.Ready(1) {
+		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "joins are switched off") || !x.Ready(1) {
 			t.Errorf("joins are off: %v", err)
 		}
 	})
@@ -287,7 +287,7 @@ func TestTokenForAnother(t *testing.T) {
 			"the join token is for another gateway") {
 			t.Errorf("%v", err)
 		}
-		if tokens, err := a.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].Spent != 0 {
+		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].Spent != 0 {
 			t.Errorf("%+v, %v", tokens, err)
 		}
 	})
@@ -326,11 +326,11 @@ func TestDeviceAddedDuringAdoption(t *testing.T) {
 		w.Wait("x is ready", 10*time.Second, func() bool { return x.Ready(1) })
 		where := at(t, x)
 		adopting = true
-		if _, err := a.AddGateway(ctx, where); !nodetest.Refused(err, "it now has 1 devices, not 0") || !added {
+		if _, err := a.API().Trust.AddGateway(ctx, where); !nodetest.Refused(err, "it now has 1 devices, not 0") || !added {
 			t.Errorf("added: %v; %v", added, err)
 		}
 		w.Enrol(x, "tablet") // changes are taken on
-		if all, err := x.ListDevices(ctx); err != nil || len(all) != 2 {
+		if all, err := x.API().Fleet.ListDevices(ctx); err != nil || len(all) != 2 {
 			t.Errorf("x has %+v, %v", all, err)
 		}
 	})

@@ -84,7 +84,7 @@ var waysToCollide = []struct {
 	join func(c collision)
 }{
 	{"token for one use", func(c collision) {
-		issued := nodetest.Must(c.a.CreateToken(c.T.Context(), api.NewJoinToken{TTL: 600, Uses: 1}))
+		issued := nodetest.Must(c.a.API().Trust.CreateToken(c.T.Context(), api.NewJoinToken{TTL: 600, Uses: 1}))
 		token := nodetest.Must(membership.ParseJoinToken(issued.Secret))
 		c.seeds.choose(c.collide)
 		c.x.Start(nodetest.WithoutKey, func(cfg *node.Config) { cfg.Token = &token })
@@ -112,7 +112,7 @@ var waysToCollide = []struct {
 		var adopting sync.WaitGroup
 		defer adopting.Wait()
 		adopting.Go(func() {
-			if _, err := c.a.AddGateway(c.T.Context(), target); err != nil {
+			if _, err := c.a.API().Trust.AddGateway(c.T.Context(), target); err != nil {
 				c.T.Error(err)
 			}
 		})
@@ -120,7 +120,7 @@ var waysToCollide = []struct {
 	}},
 	{"restore", func(c collision) {
 		var backup bytes.Buffer
-		c.OK(c.a.Backup(c.T.Context(), &backup))
+		c.OK(c.a.API().Backup.Backup(c.T.Context(), &backup))
 		c.seeds.choose(c.collide)
 		nodetest.Must(node.RestoreInto(c.T.Context(), node.Config{Data: c.x.Dir()}, &backup))
 		c.x.Start()
@@ -139,7 +139,7 @@ func (c collision) joinWhileRunning(j api.Join) {
 	c.x.Start(nodetest.WithoutKey)
 	c.WaitReady(15*time.Second, c.x)
 	c.seeds.choose(c.collide)
-	nodetest.Must(c.x.JoinCluster(c.T.Context(), j))
+	nodetest.Must(c.x.API().Trust.JoinCluster(c.T.Context(), j))
 	c.x.RestartAfterReset()
 }
 
@@ -157,7 +157,7 @@ func TestCollidingNewcomerDrawsAnotherKey(t *testing.T) {
 				seeds.choose(first)
 				a.Start()
 				f.WaitReady(15*time.Second, a)
-				nodetest.Must(a.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+				nodetest.Must(a.API().Accounts.AddUser(t.Context(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
 				way.join(collision{Fleet: f, a: a, x: x, seeds: seeds, collide: second})
 				f.WaitReady(30*time.Second, a, x)
 				if len(seeds.next) > 0 {

@@ -60,14 +60,14 @@ func TestEvictionRevokesTokensAfterwards(t *testing.T) {
 		})
 		var mintErr, evictErr error
 		whileCommitsWait(t, a,
-			func() { _, mintErr = b.CreateToken(t.Context(), api.NewJoinToken{Label: "late"}) },
-			func() { _, evictErr = a.EvictGateway(t.Context(), "b", api.EvictOptions{}) })
+			func() { _, mintErr = b.API().Trust.CreateToken(t.Context(), api.NewJoinToken{Label: "late"}) },
+			func() { _, evictErr = a.API().Trust.EvictGateway(t.Context(), "b", api.EvictOptions{}) })
 		nodetest.NoError(t, mintErr)
 		nodetest.NoError(t, evictErr)
 		if !committedAlone.Load() {
 			t.Error("the eviction was committed together with a revocation")
 		}
-		if tokens := nodetest.Must(a.ListTokens(t.Context())); len(tokens) != 2 || tokens[0].State != api.TokenRevoked || tokens[1].State != api.TokenRevoked {
+		if tokens := nodetest.Must(a.API().Trust.ListTokens(t.Context())); len(tokens) != 2 || tokens[0].State != api.TokenRevoked || tokens[1].State != api.TokenRevoked {
 			t.Errorf("want two revoked tokens: %+v", tokens)
 		}
 		_ = b.Failure(time.Minute)
@@ -86,11 +86,13 @@ func TestConfigReplacesConcurrentRule(t *testing.T) {
 		config := api.Config{Rules: &api.ConfigRules{Rules: []api.ConfigRule{{From: "devices", To: "10.2.0.0/16"}}}}
 		var changeErr, applyErr error
 		whileCommitsWait(t, a,
-			func() { _, changeErr = a.ChangeRules(t.Context(), concurrent) },
-			func() { _, applyErr = a.ApplyConfig(t.Context(), api.ConfigApply{Config: config, Remove: true}) })
+			func() { _, changeErr = a.API().Rulebook.ChangeRules(t.Context(), concurrent) },
+			func() {
+				_, applyErr = a.API().ConfigFile.ApplyConfig(t.Context(), api.ConfigApply{Config: config, Remove: true})
+			})
 		nodetest.NoError(t, changeErr)
 		nodetest.NoError(t, applyErr)
-		if rules := nodetest.Must(a.ListRules(t.Context())).Rules; len(rules) != 1 || rules[0].To != "10.2.0.0/16" {
+		if rules := nodetest.Must(a.API().Rulebook.ListRules(t.Context())).Rules; len(rules) != 1 || rules[0].To != "10.2.0.0/16" {
 			t.Errorf("want only the rule of the configuration: %+v", rules)
 		}
 	})

@@ -60,7 +60,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		if hint := nodetest.Checked(f.T, a, "gateway-copied").Hint; !strings.Contains(hint, "gateway reset` at "+second.Addr.String()) {
 			f.T.Errorf("hint: %q", hint)
 		}
-		if err := second.RemoveDevice(f.T.Context(), "d1"); !errors.Is(err, cluster.ErrReadOnly) {
+		if err := second.API().Fleet.RemoveDevice(f.T.Context(), "d1"); !errors.Is(err, cluster.ErrReadOnly) {
 			f.T.Errorf("a change at the copy: %v", err)
 		}
 
@@ -100,7 +100,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		staysAlone(f, second, 5*time.Second)
 		for _, g := range f.Gateways {
-			all, err := g.ListGateways(f.T.Context())
+			all, err := g.API().Gateways.ListGateways(f.T.Context())
 			i := slices.IndexFunc(all, func(g api.Gateway) bool { return g.Name == "c" })
 			if err != nil || !strings.HasPrefix(all[i].Public, c.Addr.String()+":") {
 				f.T.Errorf("%s lists %+v, %v", g.Name, all, err)
@@ -194,11 +194,11 @@ func TestResetOfACopy(t *testing.T) {
 		second := copyOf(f, c)
 		second.Start()
 		time.Sleep(4 * time.Second)
-		if _, err := c.ResetGateway(ctx, api.Reset{Force: true}); !nodetest.Refused(err, "membership of both hosts") {
+		if _, err := c.API().Trust.ResetGateway(ctx, api.Reset{Force: true}); !nodetest.Refused(err, "membership of both hosts") {
 			f.T.Fatalf("a reset of the original: %v", err)
 		}
 		f.Outlast(nodetest.Unharmed, func() {
-			done, err := second.ResetGateway(ctx, api.Reset{})
+			done, err := second.API().Trust.ResetGateway(ctx, api.Reset{})
 			if err != nil || done.CopyOf != c.Addr.String()+":7946" {
 				f.T.Fatalf("%+v, %v", done, err)
 			}
@@ -224,7 +224,7 @@ func TestResetOfACopy(t *testing.T) {
 func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 	t.Parallel()
 	startSaved := func(f *nodetest.Fleet, g *nodetest.Gateway) {
-		saved := nodetest.Must(g.ResetGateway(f.T.Context(), api.Reset{Force: true})).Saved
+		saved := nodetest.Must(g.API().Trust.ResetGateway(f.T.Context(), api.Reset{Force: true})).Saved
 		if err := g.Ended(time.Second); !errors.Is(err, membership.ErrLeft) {
 			f.T.Fatal(err)
 		}
@@ -236,7 +236,7 @@ func TestStartOfTheDataThatAResetSaves(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		f.WaitReady(time.Second, g)
 		f.AllReplyAfter(20 * time.Second)
-		nodetest.Must(g.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{})) // needs a valid membership
+		nodetest.Must(g.API().Trust.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{})) // needs a valid membership
 	})
 	nodetest.WithLongFleet(t, "the other gateway is off", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Last()
@@ -271,7 +271,7 @@ func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
 			if ephemeral {
 				second.Stop()
 			} else {
-				nodetest.Must(second.ResetGateway(f.T.Context(), api.Reset{Force: true}))
+				nodetest.Must(second.API().Trust.ResetGateway(f.T.Context(), api.Reset{Force: true}))
 				_ = second.Ended(time.Second)
 			}
 			b.Reconnect()

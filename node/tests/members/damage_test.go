@@ -137,7 +137,7 @@ func (r *damageRun) changeDevice(at *nodetest.Gateway) error {
 		d.enabled = false
 		err = disableDevice(r.T, at, name)
 	default:
-		if err = at.RemoveDevice(ctx, name); err == nil {
+		if err = at.API().Fleet.RemoveDevice(ctx, name); err == nil {
 			delete(r.want, name)
 		}
 		return err
@@ -159,7 +159,7 @@ func (r *damageRun) useVictim() {
 			r.Gateways = append(r.Gateways, r.Gateway(4, "newcomer"))
 			r.Last().Start(func(c *node.Config) { c.Join = r.victim.Addr.String() })
 		},
-		func() { _, _ = healthy[1].Resync(r.T.Context(), r.victim.Name) }, // may be refused
+		func() { _, _ = healthy[1].API().Conflicts.Resync(r.T.Context(), r.victim.Name) }, // may be refused
 	}
 	for _, i := range r.random.Perm(len(steps)) {
 		steps[i]()
@@ -192,7 +192,7 @@ func devicesOf(store *cluster.Store) map[string]deviceState {
 // checkBackup checks that the victim makes a right backup, or none.
 func (r *damageRun) checkBackup() {
 	var backup bytes.Buffer
-	if r.victim.Backup(r.T.Context(), &backup) != nil {
+	if r.victim.API().Backup.Backup(r.T.Context(), &backup) != nil {
 		if _, err := cluster.ReadBackup(&backup, nil); err == nil {
 			r.T.Error("a failed backup can be restored")
 		}

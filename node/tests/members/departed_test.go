@@ -22,10 +22,10 @@ func TestReplacedGateway(t *testing.T) {
 		removedID := nodetest.Status(t, removed).ID
 		removed.Kill()
 		f.Wait("b has failed", 5*time.Second, func() bool { return len(nodetest.Status(t, a).Failed) == 1 })
-		if got := nodetest.Must(a.ListFlows(ctx, api.FlowQuery{})).Missing; !slices.Equal(got, []string{"b"}) {
+		if got := nodetest.Must(a.API().Activity.ListFlows(ctx, api.FlowQuery{})).Missing; !slices.Equal(got, []string{"b"}) {
 			t.Errorf("flows lack %q, want the dead member", got)
 		}
-		nodetest.Must(a.RemoveGateway(ctx, "b"))
+		nodetest.Must(a.API().Trust.RemoveGateway(ctx, "b"))
 		left, member := f.Gateway(3, "b"), f.Gateway(4, "b")
 		left.Start(ephemeral, func(c *node.Config) { c.DNS = ":53" })
 		f.WaitReady(10*time.Second, a, left)
@@ -35,41 +35,41 @@ func TestReplacedGateway(t *testing.T) {
 		f.WaitReady(10*time.Second, a, member)
 		memberID := nodetest.Status(t, member).ID
 
-		flows := nodetest.Must(a.ListFlows(ctx, api.FlowQuery{}))
+		flows := nodetest.Must(a.API().Activity.ListFlows(ctx, api.FlowQuery{}))
 		if len(flows.Missing) > 0 || len(flows.Warnings) != 1 || !strings.Contains(flows.Warnings[0], "2 former gateways") {
 			t.Errorf("flows lack %q, with the warnings %q", flows.Missing, flows.Warnings)
 		}
 		time.Sleep(time.Second)
 		for _, q := range []api.FlowQuery{{Since: time.Now()}, {Until: time.Now().Add(-time.Hour)}} {
-			if got := nodetest.Must(a.ListFlows(ctx, q)).Warnings; len(got) > 0 {
+			if got := nodetest.Must(a.API().Activity.ListFlows(ctx, q)).Warnings; len(got) > 0 {
 				t.Errorf("from %v until %v no former gateway was a member, but: %q", q.Since, q.Until, got)
 			}
 		}
-		device := nodetest.Must(a.ShowDeviceWith(ctx, "laptop", api.DeviceExtras{Transitions: true}))
+		device := nodetest.Must(a.API().Fleet.ShowDeviceWith(ctx, "laptop", api.DeviceExtras{Transitions: true}))
 		if got := device.Transitions.Unanswered; len(got) > 0 {
 			t.Errorf("transitions lack %q", got)
 		}
-		if got := nodetest.Must(a.Diagnostics(ctx, api.DiagnosticsQuery{})).Gateways; len(got) != 2 {
+		if got := nodetest.Must(a.API().Bundle.Diagnostics(ctx, api.DiagnosticsQuery{})).Gateways; len(got) != 2 {
 			t.Errorf("diagnostics of %d gateways, want 2", len(got))
 		}
-		if got := nodetest.Must(a.DNS(ctx)).Servers; len(got) > 0 {
+		if got := nodetest.Must(a.API().Gateways.DNS(ctx)).Servers; len(got) > 0 {
 			t.Errorf("the gateway that has left is still a name server: %v", got)
 		}
 		if up, _ := nodetest.Metric(t, api.MetricsQuery{}, `peer_up{peer="b"}`, a); up != 1 {
 			t.Error("the metrics do not call the member by its name")
 		}
-		if _, err := a.History(ctx, api.HistoryQuery{Of: "b"}); err != nil {
+		if _, err := a.API().Activity.History(ctx, api.HistoryQuery{Of: "b"}); err != nil {
 			t.Errorf("history: %v", err)
 		}
 
 		evicts := func(ref, want string) {
-			if got, err := a.EvictGateway(ctx, ref, api.EvictOptions{}); err != nil || got.ID != want {
+			if got, err := a.API().Trust.EvictGateway(ctx, ref, api.EvictOptions{}); err != nil || got.ID != want {
 				t.Fatalf("evict %s: got %q, %v; want %s", ref, got.ID, err, want)
 			}
 		}
-		f.WantRefusal(nodetest.ErrorOf(a.EvictGateway(ctx, "b", api.EvictOptions{})), memberID)
+		f.WantRefusal(nodetest.ErrorOf(a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})), memberID)
 		evicts(memberID, memberID)
-		f.WantRefusal(nodetest.ErrorOf(a.EvictGateway(ctx, "b", api.EvictOptions{})), removedID)
+		f.WantRefusal(nodetest.ErrorOf(a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})), removedID)
 		evicts(leftID, leftID)
 		evicts("b", removedID)
 	})

@@ -99,7 +99,7 @@ func wantFaultShown(f *nodetest.Fleet, g *nodetest.Gateway, endpoints string) {
 }
 
 func disable(f *nodetest.Fleet, at *nodetest.Gateway, d *nodetest.Device) error {
-	_, err := at.ChangeDevice(f.T.Context(), d.Name, api.DeviceChange{Enabled: new(false)})
+	_, err := at.API().Fleet.ChangeDevice(f.T.Context(), d.Name, api.DeviceChange{Enabled: new(false)})
 	return err
 }
 
@@ -173,7 +173,7 @@ func TestRevocationOnAFaultyDisk(t *testing.T) {
 		}
 		b.Start()
 		f.WaitReady(15*time.Second, f.Gateways...)
-		if nodetest.Must(b.ShowDevice(f.T.Context(), stolen.Name)).Enabled {
+		if nodetest.Must(b.API().Fleet.ShowDevice(f.T.Context(), stolen.Name)).Enabled {
 			f.T.Error("the device is enabled after the restart")
 		}
 	}, failing.use)

@@ -19,7 +19,7 @@ import (
 // started, and has no name of its own.
 func restoreAs(f *nodetest.Fleet, name string) *nodetest.Gateway {
 	var backup bytes.Buffer
-	f.OK(f.Gateways[0].Backup(f.T.Context(), &backup))
+	f.OK(f.Gateways[0].API().Backup.Backup(f.T.Context(), &backup))
 	spare := f.Gateway(9, "")
 	nodetest.Must(node.RestoreInto(f.T.Context(), node.Config{Data: spare.Dir(), Replace: name}, &backup))
 	return spare
@@ -276,7 +276,7 @@ func TestRestoredGatewayCallsDevices(t *testing.T) {
 	nodetest.WithFleet(t, "after a total loss", 1, 1, func(f *nodetest.Fleet) {
 		a, d := f.Last(), f.Devices[0]
 		at := f.Row(d).Endpoint
-		nodetest.Must(a.ChangeDevice(f.T.Context(), d.Name, api.DeviceChange{Details: api.Details{CallAt: new(at.String())}}))
+		nodetest.Must(a.API().Fleet.ChangeDevice(f.T.Context(), d.Name, api.DeviceChange{Details: api.Details{CallAt: new(at.String())}}))
 		spare := restoreAs(f, "a")
 		a.Kill()
 		spare.Start()

@@ -148,7 +148,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 				if met.CompareAndSwap(true, false) && added.CompareAndSwap(false, true) {
 					_, public := vpntest.NewKey()
 					d := api.NewDevice{Name: "phone", PublicKey: base64.StdEncoding.EncodeToString(public[:])}
-					if _, err := c.AddDevice(context.Background(), d); err != nil {
+					if _, err := c.API().Fleet.AddDevice(context.Background(), d); err != nil {
 						t.Error(err)
 					}
 				}
@@ -160,7 +160,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 		met.Store(false)
 		w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
 		time.Sleep(3 * time.Minute)
-		if all, err := c.ListDevices(t.Context()); !added.Load() || err != nil || len(all) != 1 || all[0].Name != "phone" {
+		if all, err := c.API().Fleet.ListDevices(t.Context()); !added.Load() || err != nil || len(all) != 1 || all[0].Name != "phone" {
 			t.Errorf("added: %v; c has %+v, %v", added.Load(), all, err)
 		}
 	})

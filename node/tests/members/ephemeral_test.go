@@ -42,9 +42,11 @@ func TestTwoOfThreeEphemeralGatewaysDie(t *testing.T) {
 		startAt(a, d, e, f)
 		w.WaitReady(30*time.Second, a, d, e, f)
 		a.Stop() // no running gateway has ever been linked to b or c
-		nodetest.Must(d.RotateKey(ctx, api.KeyWireGuard, api.Rotation{}))
-		nodetest.Must(d.RotateKey(ctx, "cluster", api.Rotation{}))
-		retire := func() error { return nodetest.ErrorOf(d.RetireKey(ctx, api.KeyWireGuard, api.Retirement{})) }
+		nodetest.Must(d.API().Trust.RotateKey(ctx, api.KeyWireGuard, api.Rotation{}))
+		nodetest.Must(d.API().Trust.RotateKey(ctx, "cluster", api.Rotation{}))
+		retire := func() error {
+			return nodetest.ErrorOf(d.API().Trust.RetireKey(ctx, api.KeyWireGuard, api.Retirement{}))
+		}
 		time.Sleep(9 * time.Minute)
 		if err := retire(); !nodetest.Refused(err, "offline") {
 			t.Fatalf("after 9 minutes: %v", err)
@@ -54,18 +56,18 @@ func TestTwoOfThreeEphemeralGatewaysDie(t *testing.T) {
 		if state := nodetest.Listed(t, e, "b").State; state != api.PresumedDead {
 			t.Errorf("b is %s", state)
 		}
-		for _, s := range nodetest.Must(d.KeyRing(ctx)).Status {
+		for _, s := range nodetest.Must(d.API().Trust.KeyRing(ctx)).Status {
 			if s.Rotating {
 				t.Errorf("the rotation of the %s key waits for %v", s.Kind, s.WaitingFor)
 			}
 		}
-		if missing := nodetest.Must(d.ListFlows(ctx, api.FlowQuery{})).Missing; len(missing) > 0 {
+		if missing := nodetest.Must(d.API().Activity.ListFlows(ctx, api.FlowQuery{})).Missing; len(missing) > 0 {
 			t.Errorf("an export of flows waits for %v", missing)
 		}
 		if s := nodetest.Status(t, d); len(s.Failed) > 0 || nodetest.Warning(t, []*nodetest.Gateway{d}, "presumed dead", "b, c") != 1 {
 			t.Errorf("failed: %v, problems: %v", s.Failed, s.Problems)
 		}
-		if _, err := d.RotateKey(ctx, api.KeyAll, api.Rotation{}); !nodetest.Refused(err, "b, c") {
+		if _, err := d.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{}); !nodetest.Refused(err, "b, c") {
 			t.Errorf("new keys may drop what only b and c have: %v", err)
 		}
 
@@ -104,7 +106,7 @@ func TestSmallerSideWithReplacementsRemovesNobody(t *testing.T) {
 		for _, g := range []*nodetest.Gateway{d, e} { // the word of a removed sponsor is not enough
 			w.Wait(g.Name+" is admitted", time.Minute, func() bool {
 				_, member := b.Store().Admitted(nodetest.IDOf(g))
-				return member || nodetest.ErrorOf(b.ReadmitGateway(t.Context(), nodetest.IDOf(g).String())) == nil
+				return member || nodetest.ErrorOf(b.API().Trust.ReadmitGateway(t.Context(), nodetest.IDOf(g).String())) == nil
 			})
 		}
 		w.Wait("all have both devices, and no mark", 5*time.Minute, func() bool {

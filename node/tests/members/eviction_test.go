@@ -43,7 +43,7 @@ func TestEvictOnBothSides(t *testing.T) {
 			return a.Ready(2) && b.Ready(2) && c.Ready(2) && d.Ready(2)
 		})
 		for name, at := range map[string]*nodetest.Gateway{"b": c, "d": a} {
-			if _, err := at.EvictGateway(ctx, name, api.EvictOptions{}); err != nil {
+			if _, err := at.API().Trust.EvictGateway(ctx, name, api.EvictOptions{}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -80,7 +80,7 @@ func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gatewa
 	time.Sleep(time.Second)
 	away.Stop()
 	thief.Stop()
-	nodetest.Must(a.EvictGateway(t.Context(), "thief", api.EvictOptions{}))
+	nodetest.Must(a.API().Trust.EvictGateway(t.Context(), "thief", api.EvictOptions{}))
 	time.Sleep(time.Second)
 	w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
 	thief.Skew(-time.Hour)
@@ -105,18 +105,18 @@ func TestEvictedGatewayEvicts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 35)
 		a, b, away, thief, heal := stolen(t, w)
-		nodetest.Must(thief.EvictGateway(t.Context(), "a", api.EvictOptions{}))
+		nodetest.Must(thief.API().Trust.EvictGateway(t.Context(), "a", api.EvictOptions{}))
 		heal()
 		w.Wait("the split is reported", time.Minute, func() bool { return reportsSplit(t, b) && reportsSplit(t, away) })
 		w.Enrol(b, "afterwards")
 		time.Sleep(2 * time.Minute)
 		for g, want := range map[*nodetest.Gateway]int{a: 1, b: 1, away: 0, thief: 0} {
-			if got := len(nodetest.Must(g.ListDevices(t.Context()))); got != want {
+			if got := len(nodetest.Must(g.API().Fleet.ListDevices(t.Context()))); got != want {
 				t.Errorf("%s has %d devices", g.Name, got)
 			}
 		}
 		for _, g := range []*nodetest.Gateway{a, b} {
-			all := nodetest.Must(g.ListEvictions(t.Context()))
+			all := nodetest.Must(g.API().Trust.ListEvictions(t.Context()))
 			if len(all) != 1 || all[0].Name != "thief" || nodetest.ClusterKey(t, g) == nodetest.ClusterKey(t, thief) || nodetest.Must(g.Status(t.Context())).State == "silenced" {
 				t.Errorf("evictions at %s: %+v", g.Name, all)
 			}
@@ -134,13 +134,13 @@ func TestThiefWritesThroughAnAbsentMember(t *testing.T) {
 		w.Enrol(thief, "backdoor")
 		w.Enrol(away, "own")
 		for _, name := range []string{"a", "b"} {
-			nodetest.Must(thief.RemoveGateway(t.Context(), name))
+			nodetest.Must(thief.API().Trust.RemoveGateway(t.Context(), name))
 		}
 		heal()
 		w.WaitReady(time.Minute, a, b, away)
 		w.Wait("new keys", 20*time.Second, func() bool { return oneKey(t, a, b, away) })
 		for _, g := range []*nodetest.Gateway{a, b, away} {
-			devices, e := nodetest.Must(g.ListDevices(t.Context())), nodetest.Must(g.ListEvictions(t.Context()))[0]
+			devices, e := nodetest.Must(g.API().Fleet.ListDevices(t.Context())), nodetest.Must(g.API().Trust.ListEvictions(t.Context()))[0]
 			if len(devices) != 1 || devices[0].Name != "own" || len(e.Late) != 1 || e.Late[0].Gateway != away.Name {
 				t.Errorf("at %s: devices %+v, to review %+v", g.Name, devices, e.Late)
 			}
@@ -165,7 +165,7 @@ func TestExcludedGatewaysDoNotKeepEachOtherServing(t *testing.T) {
 			g.Start()
 		}
 		w.WaitReady(10*time.Second, a, b, c, d)
-		_, err := a.EvictGateway(t.Context(), "b", api.EvictOptions{Since: since})
+		_, err := a.API().Trust.EvictGateway(t.Context(), "b", api.EvictOptions{Since: since})
 		nodetest.NoError(t, err)
 		if err := b.Ended(10 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
 			t.Errorf("b ended with %v", err)
@@ -177,7 +177,7 @@ func TestExcludedGatewaysDoNotKeepEachOtherServing(t *testing.T) {
 			}
 		}
 		for _, name := range []string{"c", "d"} {
-			_, err := a.ReadmitGateway(t.Context(), name)
+			_, err := a.API().Trust.ReadmitGateway(t.Context(), name)
 			nodetest.NoError(t, err)
 		}
 		w.WaitReady(time.Minute, a, c, d)
@@ -191,11 +191,11 @@ func TestPasswordsAfterEviction(t *testing.T) {
 		w := nodetest.New(t, 32)
 		a, b, c := nodetest.Three(t, w)
 		ctx := context.Background()
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
+		if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		e, err := a.EvictGateway(ctx, "c", api.EvictOptions{})
+		e, err := a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{})
 		if err != nil || !slices.Equal(e.Passwords, []string{"anna"}) {
 			t.Errorf("%+v, %v", e, err)
 		}
@@ -210,13 +210,13 @@ func TestPasswordsAfterEviction(t *testing.T) {
 			!strings.Contains(hint.Hint, "gatemesh user password anna") {
 			t.Errorf("joined with the old password: %v", err)
 		}
-		if err := b.SetPassword(ctx, "anna", api.Password{Password: "pferd korrekt"}); err != nil {
+		if err := b.API().Accounts.SetPassword(ctx, "anna", api.Password{Password: "pferd korrekt"}); err != nil {
 			t.Error(err)
 		}
 		time.Sleep(time.Second)
 		nodetest.JoinByLogin(x, a, &nodetest.Person{User: "anna", Password: "pferd korrekt"})
 		w.WaitReady(15*time.Second, a, b, x)
-		if all, err := a.ListEvictions(ctx); err != nil || len(all) != 1 || len(all[0].Passwords) != 0 {
+		if all, err := a.API().Trust.ListEvictions(ctx); err != nil || len(all) != 1 || len(all[0].Passwords) != 0 {
 			t.Errorf("%+v, %v", all, err)
 		}
 	})
@@ -229,13 +229,13 @@ func TestRestoredAfterEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 34)
 		a, b, c := nodetest.Three(t, w)
-		if _, err := a.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		w.Wait("new keys", 10*time.Second, func() bool { return oneKey(t, a, b) })
 		key := nodetest.ClusterKey(t, a)
 		var backup bytes.Buffer
-		if err := a.Backup(t.Context(), &backup); err != nil {
+		if err := a.API().Backup.Backup(t.Context(), &backup); err != nil {
 			t.Fatal(err)
 		}
 		_ = c.Ended(10 * time.Second)
@@ -317,7 +317,7 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 		}
 		x.Start(at(a))
 		w.WaitReady(10*time.Second, a, x)
-		list, err := x.ListDevices(context.Background())
+		list, err := x.API().Fleet.ListDevices(context.Background())
 		if err != nil || len(list) != devices {
 			t.Errorf("%d devices, %v", len(list), err)
 		}
@@ -334,7 +334,7 @@ func TestEvictAsksWhichGateway(t *testing.T) {
 		next.Start(func(cfg *node.Config) { cfg.Join, cfg.Replace = a.Addr.String(), "b" })
 		f.Wait("the replacement", 30*time.Second, func() bool { return a.Store().Departed(nodetest.IDOf(old)) })
 		for _, at := range []*nodetest.Gateway{a, next} {
-			_, err := at.EvictGateway(ctx, "b", api.EvictOptions{})
+			_, err := at.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})
 			f.WantRefusal(err, nodetest.IDOf(next).String()+" (a running member)")
 			f.WantRefusal(err, nodetest.IDOf(old).String()+" (removed or replaced on ")
 		}
@@ -343,11 +343,11 @@ func TestEvictAsksWhichGateway(t *testing.T) {
 		}
 		for _, g := range []*nodetest.Gateway{old, next} {
 			id := nodetest.IDOf(g).String()
-			if e := nodetest.Must(a.EvictGateway(ctx, id, api.EvictOptions{})); e.ID != id || e.Name != "b" {
+			if e := nodetest.Must(a.API().Trust.EvictGateway(ctx, id, api.EvictOptions{})); e.ID != id || e.Name != "b" {
 				f.T.Errorf("the eviction of b (%s) reports %s (%s)", id, e.Name, e.ID)
 			}
 			if g == old { // a repeated command must not hit the replacement
-				_, err := a.EvictGateway(ctx, "b", api.EvictOptions{})
+				_, err := a.API().Trust.EvictGateway(ctx, "b", api.EvictOptions{})
 				f.WantRefusal(err, id+" (evicted on ")
 			}
 		}
@@ -356,7 +356,7 @@ func TestEvictAsksWhichGateway(t *testing.T) {
 		if text := f.ProblemNamed(a, "former-gateway-runs"); text != "" {
 			f.T.Errorf("a gateway that has stopped is reported: %s", text)
 		}
-		for _, r := range nodetest.Must(a.ListAudit(ctx, api.AuditQuery{})) {
+		for _, r := range nodetest.Must(a.API().Audit.ListAudit(ctx, api.AuditQuery{})) {
 			if r.Action == "evict" && !strings.HasPrefix(r.Object, "gateway b ") {
 				f.T.Errorf("the audit log has %+v", r)
 			}

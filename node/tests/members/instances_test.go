@@ -428,7 +428,7 @@ func TestTwoKeysOnOneLAN(t *testing.T) {
 		time.Sleep(testenv.Size(70*time.Second, 5*time.Minute))
 		for _, side := range sides {
 			for _, g := range side {
-				list, err := g.ListGateways(context.Background())
+				list, err := g.API().Gateways.ListGateways(context.Background())
 				if err != nil || len(list) != len(side) {
 					t.Errorf("%s lists %d gateways, %v", g.Name, len(list), err)
 				}

@@ -23,7 +23,7 @@ import (
 // ringAt returns the keys as a gateway reports them.
 func ringAt(t *testing.T, g *nodetest.Gateway) api.KeyRing {
 	t.Helper()
-	r, err := g.KeyRing(context.Background())
+	r, err := g.API().Trust.KeyRing(context.Background())
 	if err != nil {
 		t.Fatalf("%s: %v", g.Name, err)
 	}
@@ -56,7 +56,7 @@ func oneKey(t *testing.T, gateways ...*nodetest.Gateway) bool {
 func rotate(t *testing.T, g *nodetest.Gateway, behind ...string) {
 	t.Helper()
 	for _, kind := range []string{api.KeyGossip, api.KeyCluster} {
-		if _, err := g.RotateKey(context.Background(), kind, api.Rotation{Skip: behind}); err != nil {
+		if _, err := g.API().Trust.RotateKey(context.Background(), kind, api.Rotation{Skip: behind}); err != nil {
 			t.Fatalf("rotate %s at %s: %v", kind, g.Name, err)
 		}
 	}
@@ -187,11 +187,11 @@ func TestEvict(t *testing.T) {
 		old := nodetest.ClusterKey(t, a)
 		for ref, code := range map[string]fault.Code{"a": fault.Invalid, "nobody": fault.NotFound} {
 			var refused *fault.Error
-			if _, err := a.EvictGateway(ctx, ref, api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != code || refused.Hint == "" {
+			if _, err := a.API().Trust.EvictGateway(ctx, ref, api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != code || refused.Hint == "" {
 				t.Errorf("evict %s at a: %v", ref, err)
 			}
 		}
-		e, err := a.EvictGateway(ctx, "c", api.EvictOptions{})
+		e, err := a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -200,7 +200,7 @@ func TestEvict(t *testing.T) {
 		}
 		gone := func() bool {
 			for _, g := range []*nodetest.Gateway{a, b} {
-				list, err := g.ListGateways(ctx)
+				list, err := g.API().Gateways.ListGateways(ctx)
 				if err != nil || len(list) != 2 || !g.Ready(2) {
 					return false
 				}
@@ -210,7 +210,7 @@ func TestEvict(t *testing.T) {
 		took := w.Wait("refused by all", time.Second, gone)
 		t.Logf("refused by all after %v", took)
 		w.Wait("it refuses changes, which nobody would have", time.Second, func() bool {
-			_, err := c.CreateToken(ctx, api.NewJoinToken{})
+			_, err := c.API().Trust.CreateToken(ctx, api.NewJoinToken{})
 			return err != nil && strings.Contains(err.Error(), "refuses changes")
 		})
 		if longest := nodetest.LongestSilence(devices, 3*time.Second); longest > time.Second {
@@ -241,10 +241,10 @@ func TestEvict(t *testing.T) {
 			t.Error("it is back")
 		}
 		var refused *fault.Error
-		if _, err := b.EvictGateway(ctx, "c", api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != fault.Exists {
+		if _, err := b.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{}); !errors.As(err, &refused) || refused.Code != fault.Exists {
 			t.Errorf("evicted twice: %v", err)
 		}
-		if all, err := b.ListEvictions(ctx); err != nil || len(all) != 1 || all[0].Name != "c" || len(all[0].Written) < 6 {
+		if all, err := b.API().Trust.ListEvictions(ctx); err != nil || len(all) != 1 || all[0].Name != "c" || len(all[0].Written) < 6 {
 			t.Errorf("evictions at b: %+v, %v", all, err)
 		}
 
@@ -273,7 +273,7 @@ func TestEvictAcrossSplit(t *testing.T) {
 		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(x.Addr))
 		x.Start(func(cfg *node.Config) { cfg.Join = c.Addr.String() })
 		w.WaitReady(10*time.Second, c, x)
-		if _, err := a.EvictGateway(ctx, "c", api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Second)
@@ -286,7 +286,7 @@ func TestEvictAcrossSplit(t *testing.T) {
 			t.Error("x is a member, and only an evicted gateway admitted it")
 		}
 		known := func(g *nodetest.Gateway) string {
-			all, err := g.ListEvictions(ctx)
+			all, err := g.API().Trust.ListEvictions(ctx)
 			if err != nil || len(all) != 1 || len(all[0].Suspended) != 1 {
 				t.Fatalf("evictions at %s: %+v, %v", g.Name, all, err)
 			}
@@ -297,10 +297,10 @@ func TestEvictAcrossSplit(t *testing.T) {
 			t.Error("they name different gateways")
 		}
 		var refused *fault.Error
-		if _, err := a.ReadmitGateway(ctx, "c"); !errors.As(err, &refused) || refused.Code != fault.NotFound {
+		if _, err := a.API().Trust.ReadmitGateway(ctx, "c"); !errors.As(err, &refused) || refused.Code != fault.NotFound {
 			t.Errorf("an evicted one admitted again: %v", err)
 		}
-		if _, err := a.ReadmitGateway(ctx, id[:8]); err != nil {
+		if _, err := a.API().Trust.ReadmitGateway(ctx, id[:8]); err != nil {
 			t.Error(err)
 		}
 		w.WaitReady(20*time.Second, a, b, x)
@@ -319,7 +319,7 @@ func awaiting(t *testing.T, w *nodetest.World) (away, newcomer *nodetest.Gateway
 	time.Sleep(time.Second)
 	away.Stop()
 	stolen.Stop()
-	nodetest.Must(a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
+	nodetest.Must(a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}))
 	w.Enrol(a, "meanwhile")
 	newcomer = w.Gateway(4, "newcomer")
 	newcomer.Start(func(cfg *node.Config) { k := nodetest.ClusterKey(t, a); cfg.Key, cfg.Join = &k, a.Addr.String() })
@@ -341,7 +341,7 @@ func TestReturningMemberTakesTheBaseOfANewcomer(t *testing.T) {
 		newcomer.Reconnect()
 		w.Wait("the data has arrived", 2*time.Minute, func() bool { return !awaitsEpoch(t, away) })
 		w.WaitReady(time.Minute, away, newcomer)
-		if devices := nodetest.Must(away.ListDevices(t.Context())); len(devices) != 1 {
+		if devices := nodetest.Must(away.API().Fleet.ListDevices(t.Context())); len(devices) != 1 {
 			t.Errorf("devices: %+v", devices)
 		}
 	})
@@ -370,7 +370,7 @@ func TestRestoredGatewayRenewsOnlyWhenAlone(t *testing.T) {
 		w, ctx := nodetest.New(t, 40), t.Context()
 		a, b, c := nodetest.Three(t, w)
 		var backup bytes.Buffer
-		nodetest.NoError(t, a.Backup(ctx, &backup))
+		nodetest.NoError(t, a.API().Backup.Backup(ctx, &backup))
 		for _, g := range []*nodetest.Gateway{a, b, c} {
 			g.Stop()
 		}
@@ -379,16 +379,16 @@ func TestRestoredGatewayRenewsOnlyWhenAlone(t *testing.T) {
 		r := w.Gateway(5, "r")
 		r.Start(func(cfg *node.Config) { cfg.Data, cfg.Key = dir, nil })
 		time.Sleep(20 * time.Second)
-		_, evict := r.EvictGateway(ctx, c.Name, api.EvictOptions{})
-		_, rotate := r.RotateKey(ctx, api.KeyAll, api.Rotation{})
+		_, evict := r.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{})
+		_, rotate := r.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{})
 		for _, err := range []error{evict, rotate} {
 			if err == nil || !strings.Contains(err.Error(), "restored from a backup") {
 				t.Error(err)
 			}
 		}
-		nodetest.Must(r.RemoveGateway(ctx, a.Name))
-		nodetest.Must(r.RemoveGateway(ctx, b.Name))
-		nodetest.Must(r.EvictGateway(ctx, c.Name, api.EvictOptions{}))
+		nodetest.Must(r.API().Trust.RemoveGateway(ctx, a.Name))
+		nodetest.Must(r.API().Trust.RemoveGateway(ctx, b.Name))
+		nodetest.Must(r.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{}))
 	})
 }
 
@@ -400,17 +400,17 @@ func TestReviewOfNewKeys(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		time.Sleep(time.Minute)
 		since := time.Now()
-		nodetest.Must(a.AddUser(ctx, api.NewUser{Name: "eve", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}}))
+		nodetest.Must(a.API().Accounts.AddUser(ctx, api.NewUser{Name: "eve", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}}))
 		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		time.Sleep(5 * time.Second)
 		w.Enrol(c, "late")
-		review := nodetest.Must(a.RotateKey(ctx, api.KeyAll, api.Rotation{Since: since, Skip: []string{c.Name}})).Review
+		review := nodetest.Must(a.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{Since: since, Skip: []string{c.Name}})).Review
 		if review == nil || !slices.Equal(review.Groups, []string{"eve ops"}) || !slices.Equal(review.Passwords, []string{"eve"}) {
 			t.Errorf("%+v", review)
 		}
 		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		w.Wait("the late change is listed", time.Minute, func() bool {
-			all := nodetest.Must(b.ListEvictions(ctx))
+			all := nodetest.Must(b.API().Trust.ListEvictions(ctx))
 			return len(all) == 1 && all[0].ID == "" && slices.ContainsFunc(all[0].Late, func(x api.WrittenRecord) bool { return x.Name == "late" })
 		})
 	})

@@ -42,7 +42,7 @@ func TestLoginIsInterrupted(t *testing.T) {
 		a := w.Gateway(1, "a")
 		a.Start()
 		w.WaitReady(15*time.Second, a)
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
+		if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); err != nil {
 			t.Fatal(err)
 		}
 		x := w.Gateway(2, "x")
@@ -70,7 +70,7 @@ func TestLoginIsInterrupted(t *testing.T) {
 		if p.Typed != 0 || p.Shown != "" {
 			t.Errorf("asked again: %+v", p)
 		}
-		if tokens, err := a.ListTokens(ctx); err != nil || len(tokens) != 1 {
+		if tokens, err := a.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 {
 			t.Errorf("%+v, %v", tokens, err)
 		}
 	})
@@ -87,15 +87,15 @@ func TestJoinByLogin(t *testing.T) {
 		b.Start()
 		w.WaitReady(15*time.Second, a, b)
 		for _, name := range []string{"anna", "bob"} {
-			if _, err := a.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleAdmin, Password: "korrekt pferd " + name}); err != nil {
+			if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: name, Role: api.RoleAdmin, Password: "korrekt pferd " + name}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); !nodetest.Refused(err,
+		if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}); !nodetest.Refused(err,
 			`user "anna" exists`) {
 			t.Errorf("twice: %v", err)
 		}
-		if _, err := a.AddUser(ctx, api.NewUser{Name: "carl", Role: api.RoleAdmin, Password: "kurz"}); !nodetest.Refused(err, "the password is too short") {
+		if _, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "carl", Role: api.RoleAdmin, Password: "kurz"}); !nodetest.Refused(err, "the password is too short") {
 			t.Errorf("short: %v", err)
 		}
 		time.Sleep(time.Second)
@@ -149,11 +149,11 @@ func TestJoinByLogin(t *testing.T) {
 
 		nodetest.JoinByLogin(x, a, &nodetest.Person{User: "bob", Password: "korrekt pferd bob"})
 		w.WaitReady(15*time.Second, a, b, x)
-		tokens, err := b.ListTokens(ctx)
+		tokens, err := b.API().Trust.ListTokens(ctx)
 		if err != nil || len(tokens) != 1 || tokens[0].State != api.TokenUsed || tokens[0].Label != "login of bob" {
 			t.Errorf("%+v, %v", tokens, err)
 		}
-		records, err := a.ListAudit(ctx, api.AuditQuery{})
+		records, err := a.API().Audit.ListAudit(ctx, api.AuditQuery{})
 		by := ""
 		for _, r := range records {
 			if r.Action == "add" && strings.HasPrefix(r.Object, "join token ") {
@@ -180,10 +180,10 @@ func TestJoinByLogin(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		nodetest.JoinByLogin(y, a, &nodetest.Person{User: "anna", Password: "korrekt pferd anna"})
 		w.WaitReady(15*time.Second, a, b, x, y)
-		if err := a.RemoveUser(ctx, "anna"); err != nil {
+		if err := a.API().Accounts.RemoveUser(ctx, "anna"); err != nil {
 			t.Error(err)
 		}
-		if err := a.RemoveUser(ctx, "anna"); !nodetest.Refused(err, "no user is called") {
+		if err := a.API().Accounts.RemoveUser(ctx, "anna"); !nodetest.Refused(err, "no user is called") {
 			t.Errorf("removed twice: %v", err)
 		}
 	})

@@ -151,12 +151,12 @@ func TestReset(t *testing.T) {
 		if at == nil {
 			t.Fatal("the device is nowhere")
 		}
-		if _, err := at.ResetGateway(t.Context(), api.Reset{}); err == nil ||
+		if _, err := at.API().Trust.ResetGateway(t.Context(), api.Reset{}); err == nil ||
 			!strings.Contains(err.Error(), "2 other gateways") {
 			t.Errorf("without force: %v", err)
 		}
 		was := nodetest.Status(t, at).ID
-		done, err := at.ResetGateway(t.Context(), api.Reset{Force: true})
+		done, err := at.API().Trust.ResetGateway(t.Context(), api.Reset{Force: true})
 		if err != nil || done.Moved != 1 || done.Left != 0 || done.Notified != 2 {
 			t.Fatalf("%+v, %v", done, err)
 		}
@@ -174,7 +174,7 @@ func TestReset(t *testing.T) {
 			}
 		}
 		for _, g := range rest {
-			list, err := g.ListGateways(t.Context())
+			list, err := g.API().Gateways.ListGateways(t.Context())
 			for _, x := range list {
 				if x.ID == was && x.State != api.Left {
 					t.Errorf("%s sees it as %s", g.Name, x.State)
@@ -212,7 +212,7 @@ func TestResetTakesNoChanges(t *testing.T) {
 				}
 				name := fmt.Sprintf("d%d", i)
 				_, public := vpntest.NewKey()
-				_, err := c.AddDevice(context.Background(), api.NewDevice{
+				_, err := c.API().Fleet.AddDevice(context.Background(), api.NewDevice{
 					Name:      name,
 					PublicKey: base64.StdEncoding.EncodeToString(public[:]),
 				})
@@ -224,7 +224,7 @@ func TestResetTakesNoChanges(t *testing.T) {
 			}
 		}()
 		time.Sleep(50 * time.Millisecond)
-		if _, err := c.ResetGateway(t.Context(), api.Reset{Force: true}); err != nil {
+		if _, err := c.API().Trust.ResetGateway(t.Context(), api.Reset{Force: true}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond)
@@ -235,7 +235,7 @@ func TestResetTakesNoChanges(t *testing.T) {
 		}
 		have := map[string]bool{}
 		for _, g := range []*nodetest.Gateway{a, b} {
-			list, err := g.ListDevices(t.Context())
+			list, err := g.API().Fleet.ListDevices(t.Context())
 			if err != nil {
 				t.Fatal(err)
 			}

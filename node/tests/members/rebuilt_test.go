@@ -22,8 +22,8 @@ import (
 func withExit(t *testing.T, name string, test func(f *nodetest.Fleet, a, b, c *nodetest.Gateway)) {
 	nodetest.WithFleet(t, name, 3, 0, func(f *nodetest.Fleet) {
 		ctx, a := f.T.Context(), f.Gateways[0]
-		nodetest.Must(a.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"c"}}))
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c"}))
+		nodetest.Must(a.API().Gateways.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"c"}}))
+		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c"}))
 		time.Sleep(time.Second)
 		test(f, a, f.Gateways[1], f.Last())
 	})
@@ -42,7 +42,7 @@ func wantExit(f *nodetest.Fleet, g *nodetest.Gateway, name string) {
 	if via := networks[0].Via; len(via) != 1 || via[0] != nodetest.IDOf(g) {
 		f.T.Errorf("the exits are %v", via)
 	}
-	if p := nodetest.Must(a.ShowPolicy(ctx)).Preferences; len(p) != 1 || p[0].Prefer != name {
+	if p := nodetest.Must(a.API().Gateways.ShowPolicy(ctx)).Preferences; len(p) != 1 || p[0].Prefer != name {
 		f.T.Errorf("the preferences are %+v", p)
 	}
 }
@@ -67,7 +67,7 @@ func TestRebuiltGateway(t *testing.T) {
 			rebuilt := f.Gateway(3, "rebuilt") // at the same address
 			rebuilt.Start(unnamed)
 			f.Wait("the advice", 30*time.Second, func() bool { return f.Logged("--replace c`") == 1 })
-			nodetest.Must(rebuilt.ResetGateway(f.T.Context(), api.Reset{Force: true}))
+			nodetest.Must(rebuilt.API().Trust.ResetGateway(f.T.Context(), api.Reset{Force: true}))
 			_ = rebuilt.Ended(time.Minute) // it has left
 			rebuilt.Start(unnamed, func(cfg *node.Config) { cfg.Replace = "c" })
 			f.Wait("the replacement", 30*time.Second, func() bool { return f.Logged("gateway replaced") == 1 })
@@ -87,7 +87,7 @@ func TestGatewayKeepsItsName(t *testing.T) {
 	withExit(t, "and undoes no preference that was set while it was stopped", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
 		ctx, rename := f.T.Context(), func(cfg *node.Config) { cfg.Name = "berlin" }
 		c.Stop()
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c, lab=b"}))
+		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c, lab=b"}))
 		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		c.Start(rename)
 		time.Sleep(5 * time.Second)
@@ -104,13 +104,13 @@ func TestGatewayKeepsItsName(t *testing.T) {
 	for _, name := range []string{membership.Hostname(), "berlin"} {
 		nodetest.WithFleet(t, "after a reset", 2, 0, func(f *nodetest.Fleet) {
 			ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
-			nodetest.Must(b.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name}))
+			nodetest.Must(b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name}))
 			time.Sleep(time.Second)
-			nodetest.Must(b.ResetGateway(ctx, api.Reset{Force: true}))
+			nodetest.Must(b.API().Trust.ResetGateway(ctx, api.Reset{Force: true}))
 			_ = b.Ended(time.Minute) // it has left
 			b.Start(unnamed)
 			f.WaitReady(15*time.Second, a, b)
-			if g, err := a.ChangeGateway(ctx, name, api.GatewayChange{Name: &name}); err != nil || g.ID != nodetest.IDOf(b).String() {
+			if g, err := a.API().Gateways.ChangeGateway(ctx, name, api.GatewayChange{Name: &name}); err != nil || g.ID != nodetest.IDOf(b).String() {
 				f.T.Errorf("%q is %+v, %v", name, g, err)
 			}
 		})
@@ -124,9 +124,9 @@ func TestResetKeepsChangedSettings(t *testing.T) {
 	nodetest.WithFleet(t, "with the same flags", 2, 0, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Last()
 		name, public := "berlin", "vpn.example.com:51820"
-		nodetest.Must(b.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public}))
+		nodetest.Must(b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Name: &name, Public: &public}))
 		reset := func() {
-			nodetest.Must(b.ResetGateway(ctx, api.Reset{Force: true}))
+			nodetest.Must(b.API().Trust.ResetGateway(ctx, api.Reset{Force: true}))
 			_ = b.Ended(time.Minute) // it has left
 		}
 		wantAfter := func(stop func(), change ...func(*node.Config)) {
@@ -211,8 +211,8 @@ func TestNewKeyKeepsNoRemovedDevice(t *testing.T) {
 		w.Enrol(a, "stolen")
 		w.Wait("devices everywhere", 5*time.Second, func() bool { return nodetest.NamesAt(t, b) == "kept stolen" })
 		b.Stop()
-		nodetest.NoError(t, a.RemoveDevice(t.Context(), "stolen"))
-		w.Wait("the tombstone is purged", 30*time.Minute, func() bool { return nodetest.Must(a.SyncStatus(t.Context())).Deletions == 0 })
+		nodetest.NoError(t, a.API().Fleet.RemoveDevice(t.Context(), "stolen"))
+		w.Wait("the tombstone is purged", 30*time.Minute, func() bool { return nodetest.Must(a.API().Conflicts.SyncStatus(t.Context())).Deletions == 0 })
 		nodetest.NoError(t, os.Remove(filepath.Join(b.Dir(), datadir.IdentityFile)))
 		b.Start(soon, func(cfg *node.Config) { cfg.Replace = "b" })
 		w.WaitReady(30*time.Second, a, b)
@@ -234,7 +234,7 @@ func TestDeletedFilesUndoNoEviction(t *testing.T) {
 			b.Start()
 			c.Start()
 			f.WaitReady(15*time.Second, a, b, c)
-			nodetest.Must(a.EvictGateway(f.T.Context(), "b", api.EvictOptions{Since: since}))
+			nodetest.Must(a.API().Trust.EvictGateway(f.T.Context(), "b", api.EvictOptions{Since: since}))
 			_ = b.Ended(10 * time.Second) // it is evicted
 			c.Stop()
 			for _, g := range []*nodetest.Gateway{b, c} {

@@ -24,7 +24,7 @@ import (
 func withNewcomer(t *testing.T, name string, test func(f *nodetest.Fleet, a, x *nodetest.Gateway)) {
 	nodetest.WithFleet(t, name, 1, 0, func(f *nodetest.Fleet) {
 		f.Enrol(f.Last(), "phone")
-		nodetest.Must(f.Last().AddUser(context.Background(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
+		nodetest.Must(f.Last().API().Accounts.AddUser(context.Background(), api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"}))
 		test(f, f.Last(), nodetest.Alone(f.World, 9, "x"))
 	})
 }
@@ -34,7 +34,7 @@ func byKey(f *nodetest.Fleet, a *nodetest.Gateway) api.Join {
 }
 
 func byToken(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
-	return api.Join{Token: nodetest.Must(a.CreateToken(context.Background(), api.NewJoinToken{TTL: 24 * 3600})).Secret}
+	return api.Join{Token: nodetest.Must(a.API().Trust.CreateToken(context.Background(), api.NewJoinToken{TTL: 24 * 3600})).Secret}
 }
 
 func byLogin(_ *nodetest.Fleet, a *nodetest.Gateway) api.Join {
@@ -51,7 +51,7 @@ func TestJoinCluster(t *testing.T) {
 		withNewcomer(t, name, func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
 			j := way(f, a)
 			j.Standby = name != "token"
-			if out, err := x.JoinCluster(ctx, j); err != nil || out != (api.Joining{Accepted: true, Fingerprint: nodetest.IDOf(a).String()}) {
+			if out, err := x.API().Trust.JoinCluster(ctx, j); err != nil || out != (api.Joining{Accepted: true, Fingerprint: nodetest.IDOf(a).String()}) {
 				f.T.Fatalf("%+v, %v", out, err)
 			}
 			x.RestartAfterReset()
@@ -76,11 +76,11 @@ func TestJoinClusterRefused(t *testing.T) {
 		ctx, was, at := context.Background(), nodetest.IDOf(x), a.Addr.String()
 		isRefused := func(j api.Join, want string) {
 			f.T.Helper()
-			if _, err := x.JoinCluster(ctx, j); !nodetest.Refused(err, want) || strings.Contains(err.Error(), "gmk1-") {
+			if _, err := x.API().Trust.JoinCluster(ctx, j); !nodetest.Refused(err, want) || strings.Contains(err.Error(), "gmk1-") {
 				f.T.Errorf("got %v, want %q", err, want)
 			}
 		}
-		if out, err := x.JoinCluster(ctx, api.Join{Address: at, User: "anna", Password: "korrekt pferd"}); err != nil ||
+		if out, err := x.API().Trust.JoinCluster(ctx, api.Join{Address: at, User: "anna", Password: "korrekt pferd"}); err != nil ||
 			out != (api.Joining{Fingerprint: nodetest.IDOf(a).String()}) || f.Logged("login accepted") > 0 {
 			f.T.Errorf("the first step of a login: %+v, %v", out, err)
 		}
@@ -101,16 +101,16 @@ func TestJoinClusterRefused(t *testing.T) {
 		login.Fingerprint = was.String()
 		isRefused(login, "has the fingerprint")
 
-		used, late, y := byToken(f, a), api.Join{Token: nodetest.Must(a.CreateToken(ctx, api.NewJoinToken{TTL: 60})).Secret}, nodetest.Alone(f.World, 8, "y")
-		nodetest.Must(y.JoinCluster(ctx, used))
+		used, late, y := byToken(f, a), api.Join{Token: nodetest.Must(a.API().Trust.CreateToken(ctx, api.NewJoinToken{TTL: 60})).Secret}, nodetest.Alone(f.World, 8, "y")
+		nodetest.Must(y.API().Trust.JoinCluster(ctx, used))
 		y.RestartAfterReset()
 		isRefused(used, "used up")
 		time.Sleep(3 * time.Minute)
 		isRefused(late, "has expired")
-		if _, err := y.JoinCluster(ctx, api.Join{Key: wrong}); !nodetest.Refused(err, "has devices") {
+		if _, err := y.API().Trust.JoinCluster(ctx, api.Join{Key: wrong}); !nodetest.Refused(err, "has devices") {
 			f.T.Errorf("with a device: %v", err)
 		}
-		nodetest.Must(a.ChangeSettings(ctx, map[string]string{"joins": "off"}))
+		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"joins": "off"}))
 		isRefused(byKey(f, a), "joins are switched off")
 		a.Kill()
 		y.Kill()
@@ -153,7 +153,7 @@ func TestJoinClusterInterrupted(t *testing.T) {
 		withNewcomer(t, "the cluster is gone, by "+name, func(f *nodetest.Fleet, a, x *nodetest.Gateway) {
 			was, j := nodetest.IDOf(x), way(f, a)
 			j.Standby = true
-			nodetest.Must(x.JoinCluster(ctx, j))
+			nodetest.Must(x.API().Trust.JoinCluster(ctx, j))
 			a.Kill()
 			x.RestartAfterReset()
 			isBack(f, x, was, "no gateway of the other cluster answered")
@@ -176,7 +176,7 @@ func TestJoinClusterInterrupted(t *testing.T) {
 		})
 		f.Wait("x is ready", 10*time.Second, func() bool { return x.Ready(1) })
 		asking = true
-		if _, err := x.JoinCluster(asked, j); err == nil || reset == nil {
+		if _, err := x.API().Trust.JoinCluster(asked, j); err == nil || reset == nil {
 			f.T.Fatalf("%v; reset %q", err, reset)
 		}
 		x.Kill()
@@ -301,13 +301,13 @@ func TestAdoptedLoneGatewayIgnoresOldKey(t *testing.T) {
 		a.Start(noLAN)
 		b.Start(noLAN, oldKey)
 		w.Wait("two clusters", 5*time.Second, func() bool { return a.Ready(1) && b.Ready(1) })
-		if _, err := b.JoinCluster(t.Context(), api.Join{Key: w.Key.String(), Address: a.Addr.String()}); err != nil {
+		if _, err := b.API().Trust.JoinCluster(t.Context(), api.Join{Key: w.Key.String(), Address: a.Addr.String()}); err != nil {
 			t.Fatal(err)
 		}
 		b.RestartAfterReset()
 		w.WaitReady(10*time.Second, a, b)
 		joined := nodetest.Status(t, b).Cluster
-		if _, err := a.ResetGateway(t.Context(), api.Reset{Force: true}); err != nil {
+		if _, err := a.API().Trust.ResetGateway(t.Context(), api.Reset{Force: true}); err != nil {
 			t.Fatal(err)
 		}
 		_ = a.Ended(time.Minute) // it has left

@@ -16,7 +16,7 @@ import (
 func noComplaints(t *testing.T, gateways ...*nodetest.Gateway) {
 	t.Helper()
 	for _, g := range gateways {
-		all, err := g.Doctor(t.Context())
+		all, err := g.API().Report.Doctor(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -45,7 +45,7 @@ func TestDoctorAfterEviction(t *testing.T) {
 		if got := nodetest.Checked(t, b, "gateway-down"); got.Result != api.Fail {
 			t.Fatalf("before the eviction: %+v", got)
 		}
-		if _, err := a.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(t.Context(), "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond) // for b to hear of it
@@ -73,23 +73,23 @@ func TestRemoveGateway(t *testing.T) {
 		w.Enrol(a, "kept")
 		w.Enrol(a, "deleted")
 		mintToken(t, a, api.NewJoinToken{})
-		if _, err := b.RemoveGateway(ctx, "a"); !nodetest.Refused(err, "a is alive") {
+		if _, err := b.API().Trust.RemoveGateway(ctx, "a"); !nodetest.Refused(err, "a is alive") {
 			t.Fatalf("a living gateway: %v", err)
 		}
 		time.Sleep(time.Second)
 
 		a.Kill()
-		if err := b.RemoveDevice(ctx, "deleted"); err != nil {
+		if err := b.API().Fleet.RemoveDevice(ctx, "deleted"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := b.RotateKey(ctx, api.KeyGossip, api.Rotation{}); err != nil {
+		if _, err := b.API().Trust.RotateKey(ctx, api.KeyGossip, api.Rotation{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(50 * time.Second)
 		if len(ringAt(t, c).Keys) != 3 || syncOf(t, c).Deletions == 0 {
 			t.Fatal("the dead gateway is not waited for")
 		}
-		gone, err := b.RemoveGateway(ctx, "a")
+		gone, err := b.API().Trust.RemoveGateway(ctx, "a")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -99,18 +99,18 @@ func TestRemoveGateway(t *testing.T) {
 		if n := syncOf(t, c).Deletions; n != 0 {
 			t.Errorf("%d deletions are still kept", n)
 		}
-		if tokens, err := c.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].State != api.TokenRevoked || tokens[0].Gateway != "a" {
+		if tokens, err := c.API().Trust.ListTokens(ctx); err != nil || len(tokens) != 1 || tokens[0].State != api.TokenRevoked || tokens[0].Gateway != "a" {
 			t.Errorf("its tokens: %+v, %v", tokens, err)
 		}
 
 		next := w.Gateway(1, "a") // with the old cluster key
 		next.Start()
 		t.Log("replaced after", w.WaitReady(10*time.Second, next, b, c))
-		if all, err := c.ListGateways(ctx); err != nil || len(all) != 3 || nodetest.NamesAt(t, next) != "kept" {
+		if all, err := c.API().Gateways.ListGateways(ctx); err != nil || len(all) != 3 || nodetest.NamesAt(t, next) != "kept" {
 			t.Errorf("gateways %+v, %v; devices %q", all, err, nodetest.NamesAt(t, next))
 		}
 
-		if _, err := c.EvictGateway(ctx, gone.ID, api.EvictOptions{}); err != nil || nodetest.ClusterKey(t, c) == w.Key {
+		if _, err := c.API().Trust.EvictGateway(ctx, gone.ID, api.EvictOptions{}); err != nil || nodetest.ClusterKey(t, c) == w.Key {
 			t.Errorf("the eviction replaced no key: %v", err)
 		}
 		w.Wait("new keys at all three", 20*time.Second, func() bool { return oneKey(t, next, b, c) })
@@ -129,7 +129,7 @@ func TestRemovedGatewayReturns(t *testing.T) {
 		next.Start()
 		w.WaitReady(20*time.Second, a, next)
 		for _, name := range []string{"b", "c"} {
-			if _, err := a.RemoveGateway(t.Context(), name); err != nil {
+			if _, err := a.API().Trust.RemoveGateway(t.Context(), name); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -164,7 +164,7 @@ func TestAdmittedUnseenByRemoved(t *testing.T) {
 		late.Start()
 		w.WaitReady(20*time.Second, a, late)
 		a.Kill()
-		if _, err := b.RemoveGateway(t.Context(), "a"); err != nil {
+		if _, err := b.API().Trust.RemoveGateway(t.Context(), "a"); err != nil {
 			t.Fatal(err)
 		}
 		b.Reconnect()
@@ -173,7 +173,7 @@ func TestAdmittedUnseenByRemoved(t *testing.T) {
 		if c := nodetest.Checked(t, b, "mesh-refused"); !strings.Contains(c.Hint, "gateway admit "+id) {
 			t.Errorf("%+v", c)
 		}
-		if _, err := b.ReadmitGateway(t.Context(), id); err != nil {
+		if _, err := b.API().Trust.ReadmitGateway(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
 		w.WaitReady(time.Minute, b, late)

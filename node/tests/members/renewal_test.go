@@ -27,8 +27,8 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 				want string
 			}{{nil, "(2): a, b"}, {[]string{"b"}, "(1): a"}} {
 				r.Skip = x.skip
-				_, draft := c.DraftEpoch(ctx, "", api.EpochChange{Keys: kind, OfflineKeys: r.OfflineKeys, Skip: r.Skip})
-				_, rotate := c.RotateKey(ctx, kind, r)
+				_, draft := c.API().Trust.DraftEpoch(ctx, "", api.EpochChange{Keys: kind, OfflineKeys: r.OfflineKeys, Skip: r.Skip})
+				_, rotate := c.API().Trust.RotateKey(ctx, kind, r)
 				for _, err := range []error{draft, rotate} {
 					if err == nil || !strings.HasSuffix(err.Error(), "not in sync with these members "+x.want) {
 						t.Fatalf("%s without %v: %v", kind, x.skip, err)
@@ -36,11 +36,11 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 				}
 			}
 		}
-		nodetest.Must(b.ChangeDevice(ctx, "stolen", api.DeviceChange{Enabled: new(false)}))
+		nodetest.Must(b.API().Fleet.ChangeDevice(ctx, "stolen", api.DeviceChange{Enabled: new(false)}))
 		w.Enrol(b, "fresh")
 		time.Sleep(time.Second)
 		b.Stop()
-		review := nodetest.Must(c.RotateKey(ctx, api.KeyAll, api.Rotation{Skip: []string{"a", "b"}})).Review
+		review := nodetest.Must(c.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{Skip: []string{"a", "b"}})).Review
 		if !slices.Equal(review.NotInSync, []string{"a", "b"}) {
 			t.Errorf("not in sync: %v", review.NotInSync)
 		}
@@ -51,13 +51,13 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 			})
 		}
 		w.Wait("the dropped revocation is a problem", time.Minute, isCritical)
-		for _, x := range nodetest.Must(c.ListConflicts(ctx)) {
-			nodetest.Must(c.ResolveConflict(ctx, x.ID, api.Resolution{Take: api.TakeOther}))
+		for _, x := range nodetest.Must(c.API().Conflicts.ListConflicts(ctx)) {
+			nodetest.Must(c.API().Conflicts.ResolveConflict(ctx, x.ID, api.Resolution{Take: api.TakeOther}))
 		}
 		w.Wait("the problem ends", time.Minute, func() bool { return !isCritical() })
 		time.Sleep(time.Second)
 		var devices []string
-		for _, d := range nodetest.Must(a.ListDevices(ctx)) {
+		for _, d := range nodetest.Must(a.API().Fleet.ListDevices(ctx)) {
 			if d.Enabled {
 				devices = append(devices, d.Name)
 			}
@@ -75,14 +75,14 @@ func TestEvictionWaitsForNoMember(t *testing.T) {
 		w, ctx := nodetest.New(t, 43), t.Context()
 		a, b, c := nodetest.Three(t, w)
 		w.Enrol(b, "laptop")
-		if review := nodetest.Must(a.RotateKey(ctx, api.KeyAll, api.Rotation{})).Review; len(review.NotInSync) > 0 {
+		if review := nodetest.Must(a.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{})).Review; len(review.NotInSync) > 0 {
 			t.Errorf("not in sync, although connected: %v", review.NotInSync)
 		}
 		time.Sleep(10 * time.Second)
 		b.Stop()
 		time.Sleep(10 * time.Second)
 		begin := time.Now()
-		e := nodetest.Must(a.EvictGateway(ctx, c.Name, api.EvictOptions{}))
+		e := nodetest.Must(a.API().Trust.EvictGateway(ctx, c.Name, api.EvictOptions{}))
 		if took := time.Since(begin); !slices.Equal(e.NotInSync, []string{"b"}) || took > time.Second {
 			t.Errorf("not in sync: %v, after %v of the fake clock", e.NotInSync, took)
 		}

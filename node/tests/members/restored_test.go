@@ -47,14 +47,14 @@ func testRestoredGateway(t *testing.T, alone bool) {
 	}
 	w.Wait("devices everywhere", 5*time.Second, func() bool { return nodetest.NamesAt(t, a) == "kept old removed" })
 	var backup bytes.Buffer
-	if err := c.Backup(t.Context(), &backup); err != nil {
+	if err := c.API().Backup.Backup(t.Context(), &backup); err != nil {
 		t.Fatal(err)
 	}
 	name := "new"
-	if _, err := a.ChangeDevice(t.Context(), "old", api.DeviceChange{Name: &name}); err != nil {
+	if _, err := a.API().Fleet.ChangeDevice(t.Context(), "old", api.DeviceChange{Name: &name}); err != nil {
 		t.Fatal(err)
 	}
-	if err := a.RemoveDevice(t.Context(), "removed"); err != nil {
+	if err := a.API().Fleet.RemoveDevice(t.Context(), "removed"); err != nil {
 		t.Fatal(err)
 	}
 	w.Enrol(c, "late") // by the gateway that will be lost: its numbers go on elsewhere
@@ -62,7 +62,7 @@ func testRestoredGateway(t *testing.T, alone bool) {
 		return nodetest.NamesAt(t, b) == "kept late new" && nodetest.NamesAt(t, c) == "kept late new"
 	})
 	w.Wait("the deletion is forgotten", 9*time.Minute, func() bool {
-		s, err := a.SyncStatus(t.Context())
+		s, err := a.API().Conflicts.SyncStatus(t.Context())
 		return err == nil && s.Deletions == 0
 	})
 	c.Kill()
@@ -96,7 +96,7 @@ func testRestoredGateway(t *testing.T, alone bool) {
 	w.WaitReady(time.Minute, a, b, c)
 	w.Wait("admitted again", time.Minute, func() bool { return nodetest.Status(t, c).Reason == "" })
 	for _, g := range []*nodetest.Gateway{a, b, c} {
-		r, err := g.VerifyAudit(t.Context())
+		r, err := g.API().Audit.VerifyAudit(t.Context())
 		if err != nil || len(r.Faults) > 0 || r.Records == 0 {
 			t.Errorf("audit of %s: %+v %v", g.Name, r, err)
 		}
@@ -122,7 +122,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		b.Start(exit)
 		c.Start(exit)
 		w.WaitReady(10*time.Second, a, b, c)
-		_, err := a.AddNetwork(t.Context(), api.NewNetwork{
+		_, err := a.API().Gateways.AddNetwork(t.Context(), api.NewNetwork{
 			Name: "servers", Prefixes: []netip.Prefix{netip.PrefixFrom(server, 24).Masked()}, Via: []string{"b", "c"},
 		})
 		nodetest.NoError(t, err)
@@ -136,7 +136,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		}
 		time.Sleep(30 * time.Second)
 		var backup bytes.Buffer
-		nodetest.NoError(t, c.Backup(t.Context(), &backup))
+		nodetest.NoError(t, c.API().Backup.Backup(t.Context(), &backup))
 		for _, g := range []*nodetest.Gateway{a, b, c} {
 			g.Kill()
 		}
@@ -170,7 +170,7 @@ func TestRestoreAfterTotalLoss(t *testing.T) {
 		a.Stop()
 		a.Start(func(cfg *node.Config) { cfg.Name = "" })
 		w.WaitReady(20*time.Second, a, b, c)
-		all, err := b.ListGateways(t.Context())
+		all, err := b.API().Gateways.ListGateways(t.Context())
 		nodetest.NoError(t, err)
 		if len(all) != 3 || all[0].Name+all[1].Name+all[2].Name != "abc" || all[0].Site != "berlin" || all[0].Capacity != 500 {
 			t.Errorf("%+v", all)
@@ -209,17 +209,17 @@ func TestRestoreIsAllOrNothing(t *testing.T) {
 		w.WaitReady(10*time.Second, a)
 		w.Enrol(a, "laptop")
 		var backup bytes.Buffer
-		if err := a.Backup(t.Context(), &backup); err != nil {
+		if err := a.API().Backup.Backup(t.Context(), &backup); err != nil {
 			t.Fatal(err)
 		}
 		cut := backup.Bytes()[:backup.Len()-3]
 		var refused *fault.Error
-		if _, err := a.Restore(t.Context(), bytes.NewReader(cut)); !errors.As(err, &refused) || refused.Code != fault.Invalid {
+		if _, err := a.API().Backup.Restore(t.Context(), bytes.NewReader(cut)); !errors.As(err, &refused) || refused.Code != fault.Invalid {
 			t.Errorf("a backup cut short: %v", err)
 		}
 		unplugged := errors.New("unplugged")
 		r := io.MultiReader(bytes.NewReader(cut), &broken{unplugged})
-		if _, err := a.Restore(t.Context(), r); !errors.Is(err, unplugged) {
+		if _, err := a.API().Backup.Restore(t.Context(), r); !errors.Is(err, unplugged) {
 			t.Errorf("a reader that fails: %v", err)
 		}
 		dir := t.TempDir()
@@ -248,18 +248,18 @@ func TestAuditReachesAll(t *testing.T) {
 		w.WaitReady(10*time.Second, a, b)
 		w.Enrol(a, "laptop")
 		ctx := cluster.WithActor(t.Context(), cluster.Actor{Name: "user anna", Source: "test"})
-		if err := a.RemoveDevice(ctx, "laptop"); err != nil {
+		if err := a.API().Fleet.RemoveDevice(ctx, "laptop"); err != nil {
 			t.Fatal(err)
 		}
 		w.Wait("the record at the other gateway", 5*time.Second, func() bool {
-			records, err := b.ListAudit(t.Context(), api.AuditQuery{Last: 1})
+			records, err := b.API().Audit.ListAudit(t.Context(), api.AuditQuery{Last: 1})
 			if err != nil || len(records) != 1 {
 				return false
 			}
 			r := records[0]
 			return r.Actor == "user anna" && r.Source == "test" && r.Action == "remove" && r.Gateway == "a" && strings.HasPrefix(r.Object, "device laptop ")
 		})
-		records, err := b.ListAudit(t.Context(), api.AuditQuery{})
+		records, err := b.API().Audit.ListAudit(t.Context(), api.AuditQuery{})
 		if err != nil {
 			t.Fatal(err)
 		}

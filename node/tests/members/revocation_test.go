@@ -49,17 +49,17 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 	nodetest.WithFleet(t, "holds within a second", 2, 12, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
 		d := f.WantDevicesAt(b, 6)
-		f.OK(nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}})))
+		f.OK(nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Tag: []string{"desk"}})))
 		rules := f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: d[0].Name, To: d[5].Name}, {From: "tag:desk", To: d[5].Name}}})
-		_, err := a.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
+		_, err := a.API().Accounts.AddUser(ctx, api.NewUser{Name: "anna", Role: api.RoleAdmin, Password: "korrekt pferd"})
 		f.OK(err)
 		login := nodetest.AnnaAt(f.T, a)
-		_, err = a.AddUser(ctx, api.NewUser{Name: "bob", Password: "korrekt pferd", Role: api.RoleUser})
+		_, err = a.API().Accounts.AddUser(ctx, api.NewUser{Name: "bob", Password: "korrekt pferd", Role: api.RoleUser})
 		f.OK(err)
-		bob, err := a.Login(ctx, api.Credentials{Name: "bob", Password: "korrekt pferd"})
+		bob, err := a.API().Accounts.Login(ctx, api.Credentials{Name: "bob", Password: "korrekt pferd"})
 		f.OK(err)
 		own := ownDeviceAt(f, b, bob)
-		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.OK(err)
 		time.Sleep(time.Second)
 		disk.full.Store(true)
@@ -71,7 +71,7 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 			return func() bool { d.Handshake(f.T); return d.Ping(nodetest.Inner, 200*time.Millisecond) }
 		}
 		accepts := func(secret string) func() bool {
-			return func() bool { _, err := b.Authenticate(ctx, secret); return err == nil }
+			return func() bool { _, err := b.API().Accounts.Authenticate(ctx, secret); return err == nil }
 		}
 		for _, c := range []struct {
 			what    string
@@ -79,34 +79,34 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 			revoke  func() error
 		}{
 			{"rule", reaches(d[0], d[5]), func() error {
-				_, err := a.ChangeRules(ctx, api.RuleChange{Remove: []string{rules.Added[0].ID}})
+				_, err := a.API().Rulebook.ChangeRules(ctx, api.RuleChange{Remove: []string{rules.Added[0].ID}})
 				return err
 			}},
 			{"tag", reaches(d[1], d[5]), func() error {
-				return nodetest.ErrorOf(a.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Untag: []string{"desk"}}))
+				return nodetest.ErrorOf(a.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{d[1].Name}, Untag: []string{"desk"}}))
 			}},
 			{"disable", connects(d[2]), func() error {
-				_, err := a.ChangeDevice(ctx, d[2].Name, api.DeviceChange{Enabled: new(false)})
+				_, err := a.API().Fleet.ChangeDevice(ctx, d[2].Name, api.DeviceChange{Enabled: new(false)})
 				return err
 			}},
-			{"remove", connects(d[3]), func() error { return a.RemoveDevice(ctx, d[3].Name) }},
+			{"remove", connects(d[3]), func() error { return a.API().Fleet.RemoveDevice(ctx, d[3].Name) }},
 			{"rekey", connects(d[4]), func() error {
-				_, err := a.RekeyDevice(ctx, d[4].Name, api.NewKey{PublicKey: nodetest.NewPublicKey()})
+				_, err := a.API().Fleet.RekeyDevice(ctx, d[4].Name, api.NewKey{PublicKey: nodetest.NewPublicKey()})
 				return err
 			}},
 			{"user disable", connects(own), func() error {
-				_, err := a.ChangeUser(ctx, "bob", api.UserChange{Disabled: new(true)})
+				_, err := a.API().Accounts.ChangeUser(ctx, "bob", api.UserChange{Disabled: new(true)})
 				return err
 			}},
-			{"API token", accepts(token.Secret), func() error { return a.RevokeAPIToken(ctx, "ci") }},
-			{"user", accepts(login.Token), func() error { return a.RemoveUser(ctx, "anna") }},
+			{"API token", accepts(token.Secret), func() error { return a.API().Accounts.RevokeAPIToken(ctx, "ci") }},
+			{"user", accepts(login.Token), func() error { return a.API().Accounts.RemoveUser(ctx, "anna") }},
 		} {
 			if !c.allowed() {
 				f.T.Fatalf("%s: not allowed before the revocation", c.what)
 			}
-			before := a.Position()
+			before := a.API().Position()
 			f.OK(c.revoke())
-			if stored, _ := a.Stored(ctx, before); stored != (rpc.Stored{On: 1, Of: 2}) { // waits 300 ms
+			if stored, _ := a.API().Stored(ctx, before); stored != (rpc.Stored{On: 1, Of: 2}) { // waits 300 ms
 				f.T.Errorf("%s: said to be stored on %+v", c.what, stored)
 			}
 			if c.allowed() {
@@ -120,22 +120,22 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 
 	nodetest.WithLongFleet(t, "too many changes for the memory", 2, 3, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
-		nodetest.Must(a.Drain(ctx, api.Drain{}))
+		nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{}))
 		d, client, server := f.Devices[0], f.Devices[1], f.Devices[2]
 		f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: client.Name, To: server.Name}}})
 		reaches := func() bool { return client.Ping(server.Inner, 200*time.Millisecond) }
 		f.Wait("the rule holds", 5*time.Second, reaches)
-		rules := nodetest.Must(b.ListRules(ctx))
-		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
+		rules := nodetest.Must(b.API().Rulebook.ListRules(ctx))
+		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "ci", Role: api.RoleAdmin})
 		f.OK(err)
 		small.full.Store(true)
 		batch := api.DeviceBatch{Details: api.Details{Note: new(strings.Repeat("n", 1000))}}
 		for i := range 600 {
 			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: nodetest.NewPublicKey()})
 		}
-		plan, err := a.PlanDevices(ctx, batch)
+		plan, err := a.API().Fleet.PlanDevices(ctx, batch)
 		f.OK(err)
-		f.OK(a.AddDevices(ctx, plan.Batch))
+		f.OK(a.API().Fleet.AddDevices(ctx, plan.Batch))
 		time.Sleep(time.Second)
 		if f.WantDevicesAt(b, 3); reaches() {
 			f.T.Error("an outdated gateway passes flows of devices that cannot move")
@@ -143,16 +143,16 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		if d.Ping(nodetest.Inner, 200*time.Millisecond) {
 			f.T.Error("an outdated gateway answers a device, which may have been disabled")
 		}
-		if shown := nodetest.Must(b.ListRules(ctx)); !reflect.DeepEqual(shown, rules) {
+		if shown := nodetest.Must(b.API().Rulebook.ListRules(ctx)); !reflect.DeepEqual(shown, rules) {
 			f.T.Errorf("the outdated gateway shows %+v, want %+v", shown, rules)
 		}
-		nodetest.Must(a.Drain(ctx, api.Drain{Undo: true}))
+		nodetest.Must(a.API().Gateways.Drain(ctx, api.Drain{Undo: true}))
 		f.Wait("the device moves", 5*time.Second, func() bool { return d.Ping(nodetest.Inner, 100*time.Millisecond) && d.At(f.T, a, b) == a })
 		if s, err := b.Status(ctx); err != nil || s.Ready || !strings.Contains(s.NotReady, "disk is full") {
 			f.T.Errorf("status %+v, %v", s, err)
 		}
 		nodetest.WantAuthenticated(f.T, b, token.Secret, "disk is full")
-		_, err = a.ChangeDevice(ctx, d.Name, api.DeviceChange{Enabled: new(false)})
+		_, err = a.API().Fleet.ChangeDevice(ctx, d.Name, api.DeviceChange{Enabled: new(false)})
 		f.OK(err)
 		if time.Sleep(300 * time.Millisecond); d.Ping(nodetest.Inner, time.Second) {
 			f.T.Error("a disabled device is served")
@@ -163,10 +163,10 @@ func TestRevocationOnAFullDisk(t *testing.T) {
 		})
 		small.full.Store(false)
 		f.Wait("it serves again", 10*time.Second, func() bool { return b.Ready(2) })
-		if shown, err := b.ShowDevice(ctx, d.Name); err != nil || shown.Enabled {
+		if shown, err := b.API().Fleet.ShowDevice(ctx, d.Name); err != nil || shown.Enabled {
 			f.T.Errorf("it serves devices before it has caught up: %v", err)
 		}
-		f.Wait("it takes devices", 5*time.Second, func() bool { _, err := a.Drain(ctx, api.Drain{}); return err == nil })
+		f.Wait("it takes devices", 5*time.Second, func() bool { _, err := a.API().Gateways.Drain(ctx, api.Drain{}); return err == nil })
 		f.Wait("the rule holds there again", 5*time.Second, func() bool { return reaches() && server.At(f.T, a, b) == b })
 	}, small.use)
 }
@@ -178,7 +178,7 @@ func TestRepairedPushLeavesAWarning(t *testing.T) {
 	nodetest.WithLongFleet(t, "the receiver's disk is full", 2, 0, func(f *nodetest.Fleet) {
 		ctx, a := f.T.Context(), f.Gateways[0]
 		alertsOfA := func(q api.AlertQuery) (all []string) {
-			for _, alert := range nodetest.Must(a.ListAlerts(ctx, q)) {
+			for _, alert := range nodetest.Must(a.API().Alerts.ListAlerts(ctx, q)) {
 				if alert.Gateway == a.Name && alert.Category == "replication" {
 					all = append(all, alert.Rule+" "+alert.Severity)
 				}
@@ -199,7 +199,7 @@ func TestRepairedPushLeavesAWarning(t *testing.T) {
 		for i := range 600 {
 			batch.Devices = append(batch.Devices, api.BatchDevice{Name: fmt.Sprint("n", i), PublicKey: nodetest.NewPublicKey()})
 		}
-		f.OK(a.AddDevices(ctx, nodetest.Must(a.PlanDevices(ctx, batch)).Batch))
+		f.OK(a.API().Fleet.AddDevices(ctx, nodetest.Must(a.API().Fleet.PlanDevices(ctx, batch)).Batch))
 		const failed, repaired = "replication critical", "replication-repaired warning"
 		waitFiring(failed)
 		disk.full.Store(false)
@@ -222,7 +222,7 @@ func TestWhoLacksARevocation(t *testing.T) {
 			for _, g := range []*nodetest.Gateway{a, b} {
 				status, err := g.Status(ctx)
 				f.OK(err)
-				sync, err := g.SyncStatus(ctx)
+				sync, err := g.API().Conflicts.SyncStatus(ctx)
 				f.OK(err)
 				warns := slices.ContainsFunc(status.Problems, func(p api.Check) bool { return strings.Contains(p.Text, "c: it lacks 1 revocation") })
 				if warns != (want > 0) || sync.Peers[1].Revocations != want {
@@ -239,7 +239,7 @@ func TestWhoLacksARevocation(t *testing.T) {
 		for i := range 20 { // while all are connected, no stream of revocations raises an alarm
 			at := f.Gateways[i%2]
 			f.Enrol(at, "brief")
-			f.OK(at.RemoveDevice(ctx, "brief"))
+			f.OK(at.API().Fleet.RemoveDevice(ctx, "brief"))
 			calm()
 		}
 		for range 12 {
@@ -248,7 +248,7 @@ func TestWhoLacksARevocation(t *testing.T) {
 		f.Net.Cut(f.Sides(c))
 		f.Enrol(a, "laptop")
 		expect("a device was added", 0)
-		_, err := a.ChangeDevice(ctx, "laptop", api.DeviceChange{Enabled: new(false)})
+		_, err := a.API().Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Enabled: new(false)})
 		f.OK(err)
 		expect("the device was disabled", 1)
 		f.Heal()
@@ -269,13 +269,13 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		early, late := w.Gateway(4, "early"), w.Gateway(5, "late")
 		early.Start(func(cfg *node.Config) { cfg.Join = a.Addr.String() })
 		w.WaitReady(15*time.Second, a, b, stolen, early)
-		token, err := a.CreateAPIToken(ctx, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})
+		token, err := a.API().Accounts.CreateAPIToken(ctx, api.NewAPIToken{Name: "child", Role: api.RoleAdmin})
 		if err != nil {
 			t.Fatal(err)
 		}
 		stolen.Kill()
 		w.Net.Cut(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
-		e, err := a.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since})
+		e, err := a.API().Trust.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since})
 		if err != nil || len(e.Suspended) != 1 || e.Suspended[0].Name != "early" || e.Suspended[0].Sponsor != "a" ||
 			len(e.Members) != 2 || !slices.Equal(e.APITokens, []string{"child"}) {
 			t.Fatalf("%+v, %v", e, err)
@@ -284,7 +284,7 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		if s, err := a.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s.Problems), "receive no changes: early") {
 			t.Errorf("%+v, %v", s.Problems, err)
 		}
-		listed, err := a.ListGateways(ctx)
+		listed, err := a.API().Gateways.ListGateways(ctx)
 		if err != nil || !slices.ContainsFunc(listed, func(g api.Gateway) bool { return g.Name == "early" && g.State == api.Suspended }) {
 			t.Errorf("early is not listed as suspended: %+v, %v", listed, err)
 		}
@@ -297,12 +297,12 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		w.WaitReady(30*time.Second, a, b)
 		time.Sleep(10 * time.Second)
 		for _, g := range []*nodetest.Gateway{early, late} {
-			if _, err := g.ClusterKey(ctx); !nodetest.Refused(err, "no cluster key is valid") { // it knows that the old key has ended
+			if _, err := g.API().Trust.ClusterKey(ctx); !nodetest.Refused(err, "no cluster key is valid") { // it knows that the old key has ended
 				t.Errorf("%s has a key: %v", g.Name, err)
 			}
 		}
 		for _, name := range []string{"early", "late"} {
-			if _, err := b.ReadmitGateway(ctx, name); err != nil {
+			if _, err := b.API().Trust.ReadmitGateway(ctx, name); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -38,7 +38,7 @@ func TestRestartInEachState(t *testing.T) {
 		}
 		role := func(role string) {
 			t.Helper()
-			if _, err := a.SetRole(t.Context(), b.Name, api.RoleChange{Role: role}); err != nil {
+			if _, err := a.API().Gateways.SetRole(t.Context(), b.Name, api.RoleChange{Role: role}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -52,14 +52,14 @@ func TestRestartInEachState(t *testing.T) {
 		is("standby", "")
 		role(api.Active)
 		is("active", "")
-		if _, err := b.Drain(t.Context(), api.Drain{}); err != nil {
+		if _, err := b.API().Gateways.Drain(t.Context(), api.Drain{}); err != nil {
 			t.Fatal(err)
 		}
 		is("draining", "administrator")
 		restart() // as somebody does who has maintained the host
 		is("active", "")
 
-		if _, err := a.EvictGateway(t.Context(), b.Name, api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(t.Context(), b.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		evicted := func() {

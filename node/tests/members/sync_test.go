@@ -22,7 +22,7 @@ import (
 
 func syncOf(t *testing.T, g *nodetest.Gateway) api.Sync {
 	t.Helper()
-	s, err := g.SyncStatus(context.Background())
+	s, err := g.API().Conflicts.SyncStatus(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,22 +69,22 @@ func TestSyncStatus(t *testing.T) {
 		w := nodetest.New(t, 41)
 		a, b, c := nodetest.Three(t, w)
 		w.Wait("in step", 10*time.Second, func() bool { return inStep(t, a, b, c) })
-		before := a.Position()
+		before := a.API().Position()
 		w.Enrol(a, "laptop")
-		if s, ok := a.Stored(ctx, before); !ok || s.On < 2 || s.Of != 3 {
+		if s, ok := a.API().Stored(ctx, before); !ok || s.On < 2 || s.Of != 3 {
 			t.Errorf("stored on %+v, %v", s, ok)
 		}
-		if s, ok := a.Stored(ctx, a.Position()); ok {
+		if s, ok := a.API().Stored(ctx, a.API().Position()); ok {
 			t.Errorf("nothing has changed and it is stored on %+v", s)
 		}
-		r, err := a.Resync(ctx, "b")
+		r, err := a.API().Conflicts.Resync(ctx, "b")
 		if err != nil || r != (api.Resynced{}) {
 			t.Errorf("equal gateways exchanged %+v, %v", r, err)
 		}
-		if _, err := a.Resync(ctx, "nobody"); err == nil {
+		if _, err := a.API().Conflicts.Resync(ctx, "nobody"); err == nil {
 			t.Error("exchange with nobody")
 		}
-		if _, err := a.Resync(ctx, "a"); err == nil {
+		if _, err := a.API().Conflicts.Resync(ctx, "a"); err == nil {
 			t.Error("exchange with itself")
 		}
 
@@ -100,7 +100,7 @@ func TestSyncStatus(t *testing.T) {
 		if got := objectsText(s.Peers[1].Lacks); got != "device phone added [] at a" || s.Peers[0].Lacks != nil {
 			t.Errorf("c lacks %q, and b %+v", got, s.Peers[0].Lacks)
 		}
-		if _, err := a.Resync(ctx, "c"); err == nil {
+		if _, err := a.API().Conflicts.Resync(ctx, "c"); err == nil {
 			t.Error("exchange with one that is away")
 		}
 		c.Reconnect()
@@ -124,15 +124,15 @@ func TestStoredAlone(t *testing.T) {
 		w.WaitReady(6*time.Second, a, b)
 		b.Disconnect()
 		time.Sleep(5 * time.Second)
-		begin, before := time.Now(), a.Position()
+		begin, before := time.Now(), a.API().Position()
 		w.Enrol(a, "laptop")
-		if s, ok := a.Stored(context.Background(), before); !ok || s != (rpc.Stored{On: 1, Of: 2}) {
+		if s, ok := a.API().Stored(context.Background(), before); !ok || s != (rpc.Stored{On: 1, Of: 2}) {
 			t.Errorf("stored on %+v, %v", s, ok)
 		}
 		if took := time.Since(begin); took < 300*time.Millisecond || took > 400*time.Millisecond {
 			t.Errorf("answered after %v", took)
 		}
-		h := rpc.Handler(a.Service, nil)
+		h := rpc.Handler(a.API(), nil)
 		out := httptest.NewRecorder()
 		h.ServeHTTP(out, httptest.NewRequest("DELETE", "/v1/devices/laptop", nil))
 		if got := out.Header().Get("Gatemesh-Stored"); out.Code != 200 || got != "1/2" {
@@ -165,7 +165,7 @@ func TestDeletionsForgotten(t *testing.T) {
 			w.Enrol(a, fmt.Sprint("d", i))
 		}
 		time.Sleep(time.Second)
-		if err := a.RemoveDevice(ctx, "d0"); err != nil {
+		if err := a.API().Fleet.RemoveDevice(ctx, "d0"); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -177,11 +177,11 @@ func TestDeletionsForgotten(t *testing.T) {
 
 		c.Disconnect()
 		time.Sleep(5 * time.Second)
-		if err := b.RemoveDevice(ctx, "d1"); err != nil {
+		if err := b.API().Fleet.RemoveDevice(ctx, "d1"); err != nil {
 			t.Fatal(err)
 		}
 		name := "kept"
-		if _, err := c.ChangeDevice(ctx, "d2", api.DeviceChange{Name: &name}); err != nil {
+		if _, err := c.API().Fleet.ChangeDevice(ctx, "d2", api.DeviceChange{Name: &name}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Second)
@@ -192,16 +192,16 @@ func TestDeletionsForgotten(t *testing.T) {
 		c.Reconnect()
 		w.Wait("in step again", time.Minute, func() bool { return inStep(t, gateways...) })
 		for _, g := range gateways {
-			if _, err := g.ShowDevice(ctx, "d1"); err == nil {
+			if _, err := g.API().Fleet.ShowDevice(ctx, "d1"); err == nil {
 				t.Errorf("%s: d1 came back", g.Name)
 			}
-			if _, err := g.ShowDevice(ctx, "kept"); err != nil {
+			if _, err := g.API().Fleet.ShowDevice(ctx, "kept"); err != nil {
 				t.Errorf("%s: what c wrote alone: %v", g.Name, err)
 			}
 		}
 		w.Enrol(c, "d1")
 		time.Sleep(time.Second)
-		if _, err := a.ShowDevice(ctx, "d1"); err != nil {
+		if _, err := a.API().Fleet.ShowDevice(ctx, "d1"); err != nil {
 			t.Error(err)
 		}
 		w.Wait("no problem of replication is left", 10*time.Second, func() bool {
@@ -224,7 +224,7 @@ func TestConflictsAfterASplit(t *testing.T) {
 		w.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		time.Sleep(time.Second)
 		rename := func(g *nodetest.Gateway, name string) {
-			if _, err := g.ChangeDevice(ctx, "phone", api.DeviceChange{Name: &name}); err != nil {
+			if _, err := g.API().Fleet.ChangeDevice(ctx, "phone", api.DeviceChange{Name: &name}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -240,7 +240,7 @@ func TestConflictsAfterASplit(t *testing.T) {
 		list := func(want int) func() bool {
 			return func() bool {
 				for i, g := range all {
-					l, err := g.ListConflicts(ctx)
+					l, err := g.API().Conflicts.ListConflicts(ctx)
 					if err != nil {
 						t.Fatal(err)
 					}
@@ -260,20 +260,20 @@ func TestConflictsAfterASplit(t *testing.T) {
 			t.Errorf("got %+v", same)
 		}
 		var refused *fault.Error
-		if _, err := b.ResolveConflict(ctx, same.ID, api.Resolution{Take: api.TakeOther}); !errors.As(err, &refused) || !strings.Contains(refused.Hint, same.IDs[1]) {
+		if _, err := b.API().Conflicts.ResolveConflict(ctx, same.ID, api.Resolution{Take: api.TakeOther}); !errors.As(err, &refused) || !strings.Contains(refused.Hint, same.IDs[1]) {
 			t.Error(err)
 		}
-		if shown, err := b.ShowConflict(ctx, x.ID[:8]); err != nil || shown.ID != x.ID {
+		if shown, err := b.API().Conflicts.ShowConflict(ctx, x.ID[:8]); err != nil || shown.ID != x.ID {
 			t.Errorf("got %+v, %v", shown, err)
 		}
-		if _, err := b.ResolveConflict(ctx, x.ID[:8], api.Resolution{Take: api.TakeOther}); err != nil {
+		if _, err := b.API().Conflicts.ResolveConflict(ctx, x.ID[:8], api.Resolution{Take: api.TakeOther}); err != nil {
 			t.Fatal(err)
 		}
 		w.Wait("the conflict to end everywhere", 10*time.Second, list(1))
-		if d, err := c.ShowDevice(ctx, "left"); err != nil || d.Name != "left" {
+		if d, err := c.API().Fleet.ShowDevice(ctx, "left"); err != nil || d.Name != "left" {
 			t.Error(d, err)
 		}
-		addresses, err := c.ListAddresses(ctx)
+		addresses, err := c.API().Conflicts.ListAddresses(ctx)
 		if err != nil || len(addresses) != 6 || !addresses[0].Keeps || addresses[0].Contested || !strings.HasPrefix(addresses[0].Address, "100.") {
 			t.Errorf("%v, %+v", err, addresses)
 		}

@@ -30,7 +30,7 @@ var races = flag.Int("races", testenv.Size(12, 60), "races of a token that is us
 // mintToken creates a join token at g.
 func mintToken(t *testing.T, g *nodetest.Gateway, want api.NewJoinToken) membership.JoinToken {
 	t.Helper()
-	made, err := g.CreateToken(t.Context(), want)
+	made, err := g.API().Trust.CreateToken(t.Context(), want)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestTokenRaces(t *testing.T) {
 		time.Sleep(300 * time.Millisecond)
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
-		if _, err := a.ChangeSettings(t.Context(), map[string]string{model.SettingAuditLevel: model.AuditOff}); err != nil {
+		if _, err := a.API().Settings.ChangeSettings(t.Context(), map[string]string{model.SettingAuditLevel: model.AuditOff}); err != nil {
 			t.Fatal(err)
 		}
 		ids := map[*nodetest.Gateway][]byte{a: idOf(t, a), b: idOf(t, b)}
@@ -156,7 +156,7 @@ func TestTokenRaces(t *testing.T) {
 		for what, n := range figures {
 			t.Logf("%4d %s", n, what)
 		}
-		all, err := b.ListTokens(t.Context())
+		all, err := b.API().Trust.ListTokens(t.Context())
 		if err != nil || len(all) != *races {
 			t.Fatalf("%d tokens, %v", len(all), err)
 		}
@@ -242,7 +242,7 @@ func TestTokensWaitForAPeer(t *testing.T) {
 			return newcomer{key, w.Net.Host(w.Gateway(20+i, "x").Addr)}.join(token, a, idOf(t, a))
 		}
 		state := func() string {
-			all, err := a.ListTokens(t.Context())
+			all, err := a.API().Trust.ListTokens(t.Context())
 			if err != nil || len(all) == 0 {
 				t.Fatal(all, err)
 			}

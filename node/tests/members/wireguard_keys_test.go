@@ -38,7 +38,7 @@ func TestWireGuardKeyRotation(t *testing.T) {
 		private, file := w.Enrol(a, "moves")
 		stays := w.Device(1, "stays", a, a)
 		moves := w.Connect(2, private, file, a)
-		if _, err := b.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
+		if _, err := b.API().Trust.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
 			t.Fatal(err)
 		}
 		fresh := w.Device(3, "fresh", b, a)
@@ -61,15 +61,15 @@ func TestWireGuardKeyRotation(t *testing.T) {
 		awaitReplies(w, "with its new file", moves)
 		needOldKeys(t, b, "stays")
 
-		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err == nil || !strings.HasSuffix(err.Error(), ": stays") {
+		if _, err := b.API().Trust.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err == nil || !strings.HasSuffix(err.Error(), ": stays") {
 			t.Errorf("retire a key in use: %v", err)
 		}
-		if _, err := b.RetireKey(t.Context(), ringAt(t, b).WireGuard[1].ID[:12], api.Retirement{Force: true}); err != nil {
+		if _, err := b.API().Trust.RetireKey(t.Context(), ringAt(t, b).WireGuard[1].ID[:12], api.Retirement{Force: true}); err != nil {
 			t.Fatal(err)
 		}
 		c.Start() // with the old key on its disk
 		w.WaitReady(10*time.Second, b, c)
-		if d, err := c.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !slices.Contains(d.Problems, api.FileRetiredKey) {
+		if d, err := c.API().Fleet.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !slices.Contains(d.Problems, api.FileRetiredKey) {
 			t.Errorf("%+v, %v", d, err)
 		}
 		b.Kill()
@@ -90,7 +90,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		private, file := w.Enrol(a, "laptop")
 		time.Sleep(time.Second)
 		w.Net.Cut(nodetest.Addrs(stolen.Addr), nodetest.Addrs(a.Addr, b.Addr))
-		if e, err := a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
+		if e, err := a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
 			t.Fatalf("files to replace: %q, %v", e.Files, err)
 		}
 		time.Sleep(5 * time.Second)
@@ -112,7 +112,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 			return slices.ContainsFunc(s.Problems, func(c api.Check) bool { return c.Name == "old-keys" })
 		}
 		before := warns()
-		if _, err := b.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err != nil || !before || warns() {
+		if _, err := b.API().Trust.RetireKey(t.Context(), api.KeyWireGuard, api.Retirement{}); err != nil || !before || warns() {
 			t.Errorf("retire: %v; warning before: %v, after: %v", err, before, warns())
 		}
 
@@ -133,14 +133,14 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		private, file := w.Enrol(c, "laptop")
 		time.Sleep(time.Second)
-		if _, err := a.EvictGateway(t.Context(), c.Name, api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(t.Context(), c.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		c.Failure(20 * time.Second)
 		d := w.Connect(1, private, file, c, nodetest.Behind(vpntest.Symmetric), nodetest.NewFile)
 		awaitReplies(w, "from a backup gateway", d)
 		time.Sleep(2 * time.Second)
-		shown, err := b.ShowDevice(t.Context(), d.Name)
+		shown, err := b.API().Fleet.ShowDevice(t.Context(), d.Name)
 		if err != nil || !slices.Contains(shown.Problems, api.FileOldKey) || !slices.Contains(shown.Problems, api.FileNamesFormer) {
 			t.Errorf("problems %q, %v", shown.Problems, err)
 		}
@@ -176,7 +176,7 @@ func rotatedGateway(t *testing.T, w *nodetest.World, before func(*nodetest.Gatew
 	a.Start()
 	w.WaitReady(6*time.Second, a)
 	before(a)
-	if _, err := a.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
+	if _, err := a.API().Trust.RotateKey(t.Context(), api.KeyWireGuard, api.Rotation{}); err != nil {
 		t.Fatal(err)
 	}
 	return a
@@ -196,12 +196,12 @@ func TestFileNamesNoSuspendedGateway(t *testing.T) {
 		time.Sleep(time.Second)
 		stolen.Kill()
 		x.Kill()
-		if _, err := a.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil {
+		if _, err := a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		w.Wait("b knows of the eviction", time.Minute, func() bool {
-			all, _ := b.ListEvictions(t.Context())
+			all, _ := b.API().Trust.ListEvictions(t.Context())
 			return len(all) == 1 && len(all[0].Suspended) == 1
 		})
 		if _, file := w.Enrol(b, "laptop"); len(file.Backups) != 2 {

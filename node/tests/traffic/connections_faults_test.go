@@ -43,8 +43,8 @@ func TestConnectionsSurviveAnOutageOfTheLAN(t *testing.T) {
 // moveDevice moves the device to another gateway, and lets its former owner accept devices again.
 func (o *office) moveDevice() {
 	from := o.owner()
-	nodetest.Must(from.Drain(o.T.Context(), api.Drain{}))
-	nodetest.Must(from.Drain(o.T.Context(), api.Drain{Undo: true}))
+	nodetest.Must(from.API().Gateways.Drain(o.T.Context(), api.Drain{}))
+	nodetest.Must(from.API().Gateways.Drain(o.T.Context(), api.Drain{Undo: true}))
 	time.Sleep(300 * time.Millisecond)
 }
 
@@ -72,14 +72,14 @@ func TestFlowsReturnToTheSuccessorAfterARefusedCopy(t *testing.T) {
 			others := slices.DeleteFunc(slices.Clone(o.Gateways), func(g *nodetest.Gateway) bool { return g == o.exit })
 			first, second := others[i], others[1-i]
 			o.Net.Latency(20*time.Millisecond, 0)
-			nodetest.Must(first.Drain(o.T.Context(), api.Drain{}))
+			nodetest.Must(first.API().Gateways.Drain(o.T.Context(), api.Drain{}))
 			for n := 0; n < 100 && !nodetest.Listed(o.T, o.exit, first.Name).Draining; n++ {
 				time.Sleep(10 * time.Millisecond)
 			}
-			nodetest.Must(second.Drain(o.T.Context(), api.Drain{}))
+			nodetest.Must(second.API().Gateways.Drain(o.T.Context(), api.Drain{}))
 			time.Sleep(300 * time.Millisecond)
 			for _, g := range others {
-				nodetest.Must(g.Drain(o.T.Context(), api.Drain{Undo: true}))
+				nodetest.Must(g.API().Gateways.Drain(o.T.Context(), api.Drain{Undo: true}))
 			}
 			time.Sleep(200 * time.Millisecond)
 			o.conn = o.open()
@@ -124,7 +124,7 @@ func TestNoNATAtAnotherGateway(t *testing.T) {
 	t.Parallel()
 	withOffice(t, "the exit still masquerades", nil, nil, func(o *office) {
 		noNAT := netip.PrefixFrom(o.Devices[0].Inner, 32).String()
-		nodetest.Must(o.other.ChangeGateway(o.T.Context(), o.other.Name, api.GatewayChange{NoNAT: &noNAT}))
+		nodetest.Must(o.other.API().Gateways.ChangeGateway(o.T.Context(), o.other.Name, api.GatewayChange{NoNAT: &noNAT}))
 		time.Sleep(300 * time.Millisecond)
 		o.wantOpen(o.exit, 1)
 		o.exit.Kill()
@@ -150,7 +150,7 @@ func TestNATAddressInTheConfiguration(t *testing.T) {
 			networks := []api.ConfigNetwork{{Name: lanNetwork().Name, NATAddresses: step.nat}}
 			apply := api.ConfigApply{Config: api.Config{Networks: networks}, Merge: true}
 			var got []string
-			for _, c := range nodetest.Must(o.other.ApplyConfig(o.T.Context(), apply)).Changes {
+			for _, c := range nodetest.Must(o.other.API().ConfigFile.ApplyConfig(o.T.Context(), apply)).Changes {
 				got = append(got, c.Fields...)
 			}
 			if !slices.Equal(got, step.want) {

@@ -52,7 +52,7 @@ func withOffice(t *testing.T, name string, network *api.NewNetwork, change func(
 		}
 		f.WaitReady(15*time.Second, f.Gateways...)
 		if network != nil {
-			nodetest.Must(f.Last().AddNetwork(f.T.Context(), *network))
+			nodetest.Must(f.Last().API().Gateways.AddNetwork(f.T.Context(), *network))
 			o.natAddress.Store(len(network.NATAddresses) > 0)
 		}
 		f.Devices = nodetest.Connected(f.T, f.World, 1, f.Gateways[0])
@@ -144,7 +144,7 @@ func (o *office) wantReset(earliest, latest time.Duration) {
 
 func (o *office) wantOpen(at *nodetest.Gateway, want int) {
 	o.T.Helper()
-	if got := nodetest.Must(o.other.Connections(o.T.Context(), at.Name)); got.Open != want || len(got.Unanswered) > 0 {
+	if got := nodetest.Must(o.other.API().Gateways.Connections(o.T.Context(), at.Name)); got.Open != want || len(got.Unanswered) > 0 {
 		o.T.Errorf("connections at %s: %+v, want %d", at.Name, got, want)
 	}
 }
@@ -189,7 +189,7 @@ func TestSleepingDeviceKeepsItsExit(t *testing.T) {
 	testenv.SkipUnlessLong(t, "ten minutes on the fake clock")
 	t.Parallel()
 	withOffice(t, "after a move", nil, nil, func(o *office) {
-		nodetest.Must(o.exit.Drain(o.T.Context(), api.Drain{}))
+		nodetest.Must(o.exit.API().Gateways.Drain(o.T.Context(), api.Drain{}))
 		o.Internet.Down(o.Devices[0].Addr, true)
 		time.Sleep(11 * time.Minute)
 		o.Internet.Down(o.Devices[0].Addr, false)
@@ -216,7 +216,7 @@ func TestLostConnectionsEnd(t *testing.T) {
 	})
 	if testenv.Long() {
 		withOffice(t, "its exit no longer serves the network", lanNetwork(), nil, func(o *office) {
-			nodetest.Must(o.other.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{Via: &[]string{o.other.Name}}))
+			nodetest.Must(o.other.API().Gateways.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{Via: &[]string{o.other.Name}}))
 			o.wantReset(0, time.Second)
 		})
 	}
@@ -228,7 +228,7 @@ func TestDrainCountsConnections(t *testing.T) {
 		forgotten, closed := o.open(), o.open()
 		time.Sleep(50 * time.Millisecond) // a connection counts from its last ACK, which is still on its way
 		forgotten.forget()
-		if got := nodetest.Must(o.other.Drain(o.T.Context(), api.Drain{Gateway: o.exit.Name, CloseExit: true})); got.Moved != 1 || got.Connections.Open != 3 {
+		if got := nodetest.Must(o.other.API().Gateways.Drain(o.T.Context(), api.Drain{Gateway: o.exit.Name, CloseExit: true})); got.Moved != 1 || got.Connections.Open != 3 {
 			o.T.Errorf("the drain says %+v", got)
 		}
 		o.wantWorks("after the drain")
@@ -296,7 +296,7 @@ func TestNATAddress(t *testing.T) {
 	withOffice(t, "the setting", lanNetwork(), nodetest.WithVirtual, func(o *office) {
 		o.wantVerdict(false, "run `gatemesh network set servers --nat-address 10.0.0.250`")
 		set := func(prefix string, addresses ...string) error {
-			_, err := o.other.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{
+			_, err := o.other.API().Gateways.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{
 				Prefixes: &[]netip.Prefix{netip.MustParsePrefix(prefix)}, NATAddresses: &addresses,
 			})
 			return err

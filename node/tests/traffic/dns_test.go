@@ -117,7 +117,7 @@ func TestDNSInside(t *testing.T) {
 		if len(anna.DNS) != 3 || anna.DNS[0] != nodetest.Inner.String() || anna.DNS[2] != "gatemesh.internal" {
 			t.Errorf("DNS in the file: %q", anna.DNS)
 		}
-		if err := b.RemoveDevice(t.Context(), "Anna"); err != nil {
+		if err := b.API().Fleet.RemoveDevice(t.Context(), "Anna"); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.ChangeSettings(t, b, map[string]string{"dns-domain": "VPN.Example."})
@@ -136,7 +136,7 @@ func TestDNSInside(t *testing.T) {
 			t.Errorf("without the network: %s", got)
 		}
 		servers := api.NewNetwork{Name: "servers", Prefixes: []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}, Via: []string{"b"}}
-		if _, err := a.AddNetwork(t.Context(), servers); err != nil {
+		if _, err := a.API().Gateways.AddNetwork(t.Context(), servers); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(100 * time.Millisecond)
@@ -154,7 +154,7 @@ func TestDNSInside(t *testing.T) {
 		}
 
 		// Without the network, a gateway that only forwards still finds the gateway whose resolvers work.
-		if err := a.RemoveNetwork(t.Context(), "servers", true); err != nil {
+		if err := a.API().Gateways.RemoveNetwork(t.Context(), "servers", true); err != nil {
 			t.Fatal(err)
 		}
 		nodetest.ChangeSettings(t, a, map[string]string{"dns": "forward", "dns-resolvers": "10.99.0.54"})
@@ -196,20 +196,20 @@ func TestDNSOutside(t *testing.T) {
 		if _, e := f.Enrol(b, "anna"); e.Endpoint != "vpn.example.org:51820" || len(e.Backups) != 3 {
 			t.Errorf("file: %s, %v", e.Endpoint, e.Backups)
 		}
-		must(a.SetRole(t.Context(), "c", api.RoleChange{Role: api.Standby}))
+		must(a.API().Gateways.SetRole(t.Context(), "c", api.RoleChange{Role: api.Standby}))
 		want("one standby", b.Addr)
 
 		elsewhere := netip.MustParseAddr("203.0.113.2")
 		f.Names.Store("b.example.net", elsewhere)
-		must(a.ChangeGateway(t.Context(), "b", api.GatewayChange{Public: new("b.example.net:51820")}))
+		must(a.API().Gateways.ChangeGateway(t.Context(), "b", api.GatewayChange{Public: new("b.example.net:51820")}))
 		want("a host name", elsewhere)
 		b.Kill()
 		want("one is dead", a.Addr)
-		must(a.Drain(t.Context(), api.Drain{}))
+		must(a.API().Gateways.Drain(t.Context(), api.Drain{}))
 		want("one is drained", c.Addr)
 		c.Kill()
 		time.Sleep(2 * time.Second)
-		checks, err := a.Doctor(t.Context())
+		checks, err := a.API().Report.Doctor(t.Context())
 		if !slices.ContainsFunc(checks, func(c api.Check) bool { return strings.HasPrefix(c.Text, "no running gateway answers for") }) {
 			t.Errorf("doctor: %v, %v", checks, err)
 		}
@@ -220,11 +220,11 @@ func TestDNSOutside(t *testing.T) {
 func enrolAs(t *testing.T, g *nodetest.Gateway, key control.EnrolKey, host string) api.Device {
 	r := nodetest.EnrolRequest(key)
 	r.Enrol.Report.Hostname = host
-	return nodetest.Must(g.ShowDevice(t.Context(), g.AnswerDevice(t.Context(), "", r).Name))
+	return nodetest.Must(g.API().Fleet.ShowDevice(t.Context(), g.API().Enrolment.AnswerDevice(t.Context(), "", r).Name))
 }
 
 func confirmName(t *testing.T, g *nodetest.Gateway, name string) {
-	nodetest.Must(g.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
+	nodetest.Must(g.API().Fleet.SetDetails(t.Context(), api.DetailChange{Devices: []string{name}, Name: &name}))
 }
 
 func TestChosenNamesInDNS(t *testing.T) {
@@ -243,26 +243,26 @@ func TestChosenNamesInDNS(t *testing.T) {
 		key, operator := nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Uses: 9}), api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
 		intranet, early := enrolAs(t, g, key, "intranet"), enrolAs(t, g, key, "help-desk")
 		enrolAs(t, g, key, "wpad")
-		desk := nodetest.Must(g.AddDevice(operator, api.NewDevice{Name: "help.desk", PublicKey: nodetest.NewPublicKey()})).Device
-		nodetest.Must(g.RekeyDevice(ctx, "wpad", api.NewKey{PublicKey: nodetest.NewPublicKey()})) // confirms no name
-		nodetest.NoError(t, g.RemoveDevice(ctx, "intranet"))
-		nodetest.Must(g.RestoreDevice(ctx, "intranet"))
+		desk := nodetest.Must(g.API().Fleet.AddDevice(operator, api.NewDevice{Name: "help.desk", PublicKey: nodetest.NewPublicKey()})).Device
+		nodetest.Must(g.API().Fleet.RekeyDevice(ctx, "wpad", api.NewKey{PublicKey: nodetest.NewPublicKey()})) // confirms no name
+		nodetest.NoError(t, g.API().Fleet.RemoveDevice(ctx, "intranet"))
+		nodetest.Must(g.API().Fleet.RestoreDevice(ctx, "intranet"))
 		for _, name := range []string{"intranet", "wpad", "help-desk"} {
 			want(name+".corp.example", company)
 		}
 		confirmName(t, g, "intranet")
 		want("intranet.corp.example", intranet.Addresses[0])
-		nodetest.Must(g.RekeyDevice(operator, "intranet", api.NewKey{PublicKey: nodetest.NewPublicKey()}))
+		nodetest.Must(g.API().Fleet.RekeyDevice(operator, "intranet", api.NewKey{PublicKey: nodetest.NewPublicKey()}))
 		want("intranet.corp.example", company)
 
 		nodetest.ChangeSettings(t, g, map[string]string{"dns-domain": "vpn.example"})
 		want("wpad.vpn.example", "NXDOMAIN")
 		want("help-desk.vpn.example", desk.Addresses[0])
-		nodetest.NoError(t, g.RemoveDevice(ctx, desk.Name))
+		nodetest.NoError(t, g.API().Fleet.RemoveDevice(ctx, desk.Name))
 		want("help-desk.vpn.example", early.Addresses[0])
 		pending := enrolAs(t, g, nodetest.NewEnrolKey(ctx, g, api.NewEnrolKey{Approve: true}), "pending")
 		want("pending.vpn.example", "NXDOMAIN")
-		nodetest.Must(g.SetDetails(ctx, api.DetailChange{Devices: []string{"pending"}, Approve: true}))
+		nodetest.Must(g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{"pending"}, Approve: true}))
 		want("pending.vpn.example", pending.Addresses[0])
 	}, answersQueries)
 }
@@ -279,21 +279,21 @@ func TestLocalProbesAndResolversAreRefused(t *testing.T) {
 	nodetest.WithFleet(t, "when set and when used", 2, 0, func(f *nodetest.Fleet) {
 		ctx, a, b := f.T.Context(), f.Gateways[0], f.Gateways[1]
 		for _, address := range []string{"127.0.0.1:5432", "[::ffff:127.0.0.1]:5432", "[::1]:5432", "[fd00:ec2::254]:80"} {
-			if _, err := b.ChangeGateway(ctx, "b", api.GatewayChange{Probe: &address}); !wantsLocalFlag(err) {
+			if _, err := b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Probe: &address}); !wantsLocalFlag(err) {
 				f.T.Errorf("probe %s: %v", address, err)
 			}
-			if _, err := b.ChangeSettings(ctx, map[string]string{"dns-resolvers": address}); !wantsLocalFlag(err) {
+			if _, err := b.API().Settings.ChangeSettings(ctx, map[string]string{"dns-resolvers": address}); !wantsLocalFlag(err) {
 				f.T.Errorf("resolver %s: %v", address, err)
 			}
 		}
-		nodetest.Must(b.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("169.254.0.1")}))
+		nodetest.Must(b.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("169.254.0.1")}))
 		time.Sleep(2 * time.Second)
-		nodetest.Must(a.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("127.0.0.1:5432")}))
+		nodetest.Must(a.API().Gateways.ChangeGateway(ctx, "b", api.GatewayChange{Probe: new("127.0.0.1:5432")}))
 		nodetest.ChangeSettings(f.T, b, map[string]string{"dns": "on", "dns-resolvers": "127.0.0.1"})
 		time.Sleep(time.Second)
 		nodetest.ChangeSettings(f.T, a, map[string]string{"dns-resolvers": "127.0.0.1,127.0.0.1:5432"})
 		time.Sleep(time.Second)
-		if checks := fmt.Sprint(nodetest.Must(b.DNS(ctx)).Checks); !strings.Contains(checks, "127.0.0.1:5432") {
+		if checks := fmt.Sprint(nodetest.Must(b.API().Gateways.DNS(ctx)).Checks); !strings.Contains(checks, "127.0.0.1:5432") {
 			f.T.Errorf("the closed resolver is not reported: %s", checks)
 		}
 		for what, want := range map[string]bool{

@@ -54,7 +54,7 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		w.WaitReady(15*time.Second, a, first.Gateway, second.Gateway)
 		d := w.Device(1, "anna", a, a)
 		server := netip.MustParseAddr("10.99.0.5")
-		_, err := a.AddNetwork(t.Context(), api.NewNetwork{
+		_, err := a.API().Gateways.AddNetwork(t.Context(), api.NewNetwork{
 			Name: "servers", Prefixes: []netip.Prefix{netip.PrefixFrom(server, 24).Masked()}, Via: []string{"b", "c"}, Probe: server.String(),
 		})
 		if err != nil || !d.Ping(nodetest.Inner, time.Second) {
@@ -118,7 +118,7 @@ func TestFlowsKeepTheirExit(t *testing.T) {
 		stays("it is answered again", first)
 
 		drain := func(d api.Drain) {
-			nodetest.Must(first.Drain(t.Context(), d))
+			nodetest.Must(first.API().Gateways.Drain(t.Context(), d))
 			time.Sleep(time.Second / 2)
 		}
 		drain(api.Drain{})
@@ -140,7 +140,7 @@ func TestDefaultRouteHasNoFallback(t *testing.T) {
 			own, exit = exit, own
 		}
 		all := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
-		nodetest.Must(own.AddNetwork(f.T.Context(), api.NewNetwork{Name: "egress", Prefixes: all, Via: []string{exit.Name}}))
+		nodetest.Must(own.API().Gateways.AddNetwork(f.T.Context(), api.NewNetwork{Name: "egress", Prefixes: all, Via: []string{exit.Name}}))
 		time.Sleep(2 * time.Second)
 		if !d.Ping(internet, time.Second) {
 			f.T.Error("no answer through the exit")
@@ -150,7 +150,7 @@ func TestDefaultRouteHasNoFallback(t *testing.T) {
 		if outside, inner := d.Ping(internet, time.Second), d.Ping(nodetest.Inner, time.Second); outside || !inner {
 			f.T.Errorf("without the exit the internet answers: %v, the gateway: %v", outside, inner)
 		}
-		if got := nodetest.Must(own.ShowNetwork(f.T.Context(), "egress")).Problems; len(got) != 1 || got[0].Result != api.Fail {
+		if got := nodetest.Must(own.API().Gateways.ShowNetwork(f.T.Context(), "egress")).Problems; len(got) != 1 || got[0].Result != api.Fail {
 			f.T.Errorf("problems: %v", got)
 		}
 	})

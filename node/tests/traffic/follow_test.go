@@ -67,7 +67,7 @@ func (c *follower) after(what string, limit time.Duration, change func()) contro
 // shown returns the device once the gateways have had time to record its client.
 func (c *follower) shown(at *nodetest.Gateway) api.Device {
 	time.Sleep(time.Second)
-	return nodetest.Must(at.ShowDevice(c.f.T.Context(), c.device.Name))
+	return nodetest.Must(at.API().Fleet.ShowDevice(c.f.T.Context(), c.device.Name))
 }
 
 func gatewayNamesOf(c control.Config, onlyBackups bool) (names []string) {
@@ -102,18 +102,18 @@ func TestClientFollowsTheCluster(t *testing.T) {
 			})
 		})
 		config = c.after("a tag", time.Second, func() {
-			nodetest.Must(g.ChangeDevice(ctx, d.Name, api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}}))
+			nodetest.Must(g.API().Fleet.ChangeDevice(ctx, d.Name, api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}}))
 		})
 		if config.Preferred != "lb.example.org:1" || !slices.Equal(gatewayNamesOf(config, false), []string{"a", "vpn.example.org:51820"}) {
 			t.Errorf("preferred %q, gateways %v", config.Preferred, config.Gateways)
 		}
 		config = c.after("a branch", time.Second, func() {
-			nodetest.Must(g.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: nodetest.NewPublicKey(), Networks: nodetest.BranchNetworks(branchLANs...)}))
+			nodetest.Must(g.API().Fleet.AddDevice(ctx, api.NewDevice{Name: "br1", PublicKey: nodetest.NewPublicKey(), Networks: nodetest.BranchNetworks(branchLANs...)}))
 		})
 		if !slices.Contains(config.Routes, branchLANs[0]) {
 			t.Errorf("routes %v", config.Routes)
 		}
-		config = c.after("a new key", time.Second, func() { nodetest.Must(g.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})) })
+		config = c.after("a new key", time.Second, func() { nodetest.Must(g.API().Trust.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})) })
 		if got := c.shown(g).Problems; !slices.Equal(got, []string{api.FileOldKey}) {
 			t.Errorf("before a handshake with the new key: %q", got)
 		}
@@ -126,7 +126,9 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		if c.shown(g).Client == nil {
 			t.Error("the client has not reported again after a new file")
 		}
-		config = c.after("other options", time.Second, func() { nodetest.Must(g.RenewDeviceFile(ctx, d.Name, api.FileOptions{IPv4Only: new(true)})) })
+		config = c.after("other options", time.Second, func() {
+			nodetest.Must(g.API().Fleet.RenewDeviceFile(ctx, d.Name, api.FileOptions{IPv4Only: new(true)}))
+		})
 		if len(config.Addresses) != 1 || len(config.DNS) != 1 || strings.Contains(fmt.Sprint(config.Routes), ":") {
 			t.Errorf("with IPv4 only: %+v", config)
 		}
@@ -155,7 +157,7 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		if got := c.shown(owner).File.Backups; len(got) != 3 { // no living gateway can replace the dead one
 			t.Errorf("backups on record: %v", got)
 		}
-		nodetest.Must(owner.Drain(t.Context(), api.Drain{}))
+		nodetest.Must(owner.API().Gateways.Drain(t.Context(), api.Drain{}))
 		if pong, err := c.ping(0); err != nil || pong.Gateway == owner.Name || pong.Version != config.Version {
 			t.Errorf("after a drain: %+v, %v; want version %d", pong, err, config.Version)
 		}
@@ -281,8 +283,8 @@ func TestClientsAreRateLimited(t *testing.T) {
 			t.Error("the last report was not recorded")
 		}
 		root := cluster.WithActor(t.Context(), cluster.Actor{Name: "root"})
-		nodetest.Must(g.RenewDeviceFile(root, d.Name, api.FileOptions{MTU: new(1300)})) // removes the record
-		records := nodetest.Must(g.ListAudit(t.Context(), api.AuditQuery{}))
+		nodetest.Must(g.API().Fleet.RenewDeviceFile(root, d.Name, api.FileOptions{MTU: new(1300)})) // removes the record
+		records := nodetest.Must(g.API().Audit.ListAudit(t.Context(), api.AuditQuery{}))
 		if !strings.Contains(fmt.Sprint(records), "root") {
 			t.Errorf("the new file is not in the audit log: %v", records)
 		}

@@ -35,7 +35,7 @@ func TestRules(t *testing.T) {
 				f.T.Fatalf("%s: ping answered: %v", when, got)
 			}
 			for _, q := range []api.AccessQuery{{From: from.Name}, {To: to.Name}} {
-				list := nodetest.Must(writer.ListAccess(ctx, q))
+				list := nodetest.Must(writer.API().Rulebook.ListAccess(ctx, q))
 				if slices.ContainsFunc(list, func(a api.Access) bool { return a.From == from.Name && a.To == to.Name }) != want {
 					f.T.Fatalf("%s: ping answered: %v, but the access list is %+v", when, want, list)
 				}
@@ -44,7 +44,7 @@ func TestRules(t *testing.T) {
 		retag := func(c api.DetailChange, when string, want bool) {
 			f.T.Helper()
 			c.Devices = []string{from.Name}
-			if _, err := writer.SetDetails(ctx, c); err != nil {
+			if _, err := writer.API().Fleet.SetDetails(ctx, c); err != nil {
 				f.T.Fatal(err)
 			}
 			expect(when, want)
@@ -100,7 +100,7 @@ func TestRules(t *testing.T) {
 		time.Sleep(time.Second)
 		f.ChangeRules(b, api.RuleChange{Enable: ids})
 		f.Heal()
-		f.Wait("the rule is disabled at the other gateway", time.Minute, func() bool { return nodetest.Must(b.ListRules(f.T.Context())).Rules[0].IsDisabled() })
+		f.Wait("the rule is disabled at the other gateway", time.Minute, func() bool { return nodetest.Must(b.API().Rulebook.ListRules(f.T.Context())).Rules[0].IsDisabled() })
 	})
 
 	nodetest.WithFleet(t, "who would lock themselves out is warned", 1, 1, func(f *nodetest.Fleet) {
@@ -109,11 +109,11 @@ func TestRules(t *testing.T) {
 		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}})
 		ctx := api.WithCaller(f.T.Context(), api.Caller{Address: f.Devices[0].Inner, Local: netip.AddrPortFrom(nodetest.Inner, 8443)})
 		change := api.RuleChange{Remove: []string{rule.ID}}
-		if _, err := g.ChangeRules(ctx, change); err == nil || !strings.Contains(err.Error(), "lock you out") {
+		if _, err := g.API().Rulebook.ChangeRules(ctx, change); err == nil || !strings.Contains(err.Error(), "lock you out") {
 			f.T.Errorf("without force: %v", err)
 		}
 		change.Force = true
-		if _, err := g.ChangeRules(ctx, change); err != nil {
+		if _, err := g.API().Rulebook.ChangeRules(ctx, change); err != nil {
 			f.T.Errorf("with force: %v", err)
 		}
 	})
@@ -137,7 +137,7 @@ func TestGatewayLinksAreNoInternet(t *testing.T) {
 			"[2001:db8:7::5]:udp/7946": true, "[2001:db8:7::]:udp/7946": false,
 		} {
 			for _, g := range []*nodetest.Gateway{f.Gateways[0], far} {
-				if v := nodetest.Must(g.TestRules(f.T.Context(), api.RuleTest{From: "d1", To: to})); v.Allowed != want {
+				if v := nodetest.Must(g.API().Rulebook.TestRules(f.T.Context(), api.RuleTest{From: "d1", To: to})); v.Allowed != want {
 					f.T.Errorf("at %s: %+v", g.Name, v.Flows)
 				}
 			}
@@ -173,20 +173,20 @@ func TestNobodyConnectsToADeviceUninvited(t *testing.T) {
 				if got := h.reaches(from, f.Devices[0]); got != want {
 					f.T.Errorf("%s: %v reaches the device: %v", when, from, got)
 				}
-				if v := nodetest.Must(g.TestRules(ctx, api.RuleTest{From: from.String(), To: "d1:udp/7"})); v.Allowed != want {
+				if v := nodetest.Must(g.API().Rulebook.TestRules(ctx, api.RuleTest{From: from.String(), To: "d1:udp/7"})); v.Allowed != want {
 					f.T.Errorf("%s: rule test says %+v", when, v)
 				}
 			}
 		}
 		expect("new cluster")
-		nodetest.Must(g.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.PrefixFrom(nodetest.LANAddr, 24).Masked()}, Via: []string{g.Name}}))
+		nodetest.Must(g.API().Gateways.AddNetwork(ctx, api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.PrefixFrom(nodetest.LANAddr, 24).Masked()}, Via: []string{g.Name}}))
 		expect("masqueraded network")
-		nodetest.Must(g.ChangeNetwork(ctx, "lan", api.NetworkChange{Routed: new(true)}))
+		nodetest.Must(g.API().Gateways.ChangeNetwork(ctx, "lan", api.NetworkChange{Routed: new(true)}))
 		expect("routed network", nodetest.LANAddr)
 		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}})
 		expect("routed network, default deny")
 		f.ChangeRules(g, api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Allow}})
-		nodetest.Must(g.ChangeNetwork(ctx, "lan", api.NetworkChange{Routed: new(false)}))
+		nodetest.Must(g.API().Gateways.ChangeNetwork(ctx, "lan", api.NetworkChange{Routed: new(false)}))
 		expect("masqueraded again")
 		if r := f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: neighbour.String(), To: "d1"}}}).Added[0]; r.Problem != "" {
 			f.T.Errorf("the rule is said to have a problem: %s", r.Problem)
@@ -204,7 +204,7 @@ func TestAnswersPassAfterAMove(t *testing.T) {
 			time.Sleep(1100 * time.Millisecond)
 			g.Kill()
 		},
-		"drain": func(g *nodetest.Gateway) { nodetest.Must(g.Drain(ctx, api.Drain{})) },
+		"drain": func(g *nodetest.Gateway) { nodetest.Must(g.API().Gateways.Drain(ctx, api.Drain{})) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -221,7 +221,7 @@ func TestAnswersPassAfterAMove(t *testing.T) {
 				if d.At(t, owner, successor) != owner {
 					owner, successor = successor, owner
 				}
-				nodetest.Must(owner.ChangeRules(ctx, api.RuleChange{
+				nodetest.Must(owner.API().Rulebook.ChangeRules(ctx, api.RuleChange{
 					Add:      []api.NewRule{{From: "devices", To: "10.99.0.5:udp/5,icmp"}},
 					Defaults: api.RuleDefaults{Networks: api.Deny},
 				}))
@@ -256,7 +256,7 @@ func expireIn(f *nodetest.Fleet, d time.Duration) time.Time {
 	for _, d := range f.Devices {
 		change.Devices = append(change.Devices, d.Name)
 	}
-	if _, err := f.Gateways[0].SetDetails(f.T.Context(), change); err != nil {
+	if _, err := f.Gateways[0].API().Fleet.SetDetails(f.T.Context(), change); err != nil {
 		f.T.Fatal(err)
 	}
 	time.Sleep(20 * time.Millisecond)

@@ -19,7 +19,7 @@ func TestTrace(t *testing.T) {
 			f.T.Helper()
 			time.Sleep(300 * time.Millisecond)
 			for _, g := range f.Gateways {
-				trace = nodetest.Must(g.TraceDevice(ctx, from.Name, api.TraceRequest{To: destination}))
+				trace = nodetest.Must(g.API().Trace.TraceDevice(ctx, from.Name, api.TraceRequest{To: destination}))
 				found := false
 				for _, s := range trace.Steps {
 					found = found || ((step == "" || s.Name == step) && strings.Contains(s.Text, text))
@@ -30,7 +30,7 @@ func TestTrace(t *testing.T) {
 			}
 			return trace
 		}
-		renew := func(name string, o api.FileOptions) { nodetest.Must(g.RenewDeviceFile(ctx, name, o)) }
+		renew := func(name string, o api.FileOptions) { nodetest.Must(g.API().Fleet.RenewDeviceFile(ctx, name, o)) }
 
 		from.Ping(to.Inner, 100*time.Millisecond)
 		received := to.Received()
@@ -48,7 +48,7 @@ func TestTrace(t *testing.T) {
 		want("100.64.0.99", api.Fail, "rule", "denied")
 		want("nowhere.example.org", api.Fail, "dns", "no resolver in the tunnel")
 
-		nodetest.Must(g.ChangeSettings(ctx, map[string]string{"dns": "on"}))
+		nodetest.Must(g.API().Settings.ChangeSettings(ctx, map[string]string{"dns": "on"}))
 		want(to.Name+".gatemesh.internal", api.Warn, "dns", "older than the DNS settings")
 		renew(from.Name, api.FileOptions{AllowCluster: true})
 		want(to.Name+".gatemesh.internal", api.OK, "", "resolves "+to.Name+".gatemesh.internal to "+to.Inner.String())
@@ -59,7 +59,7 @@ func TestTrace(t *testing.T) {
 
 		want("10.99.0.5:443", api.Fail, "file", "no route")
 		servers := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
-		nodetest.Must(g.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
+		nodetest.Must(g.API().Gateways.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
 		trace := want("10.99.0.5:443", api.Fail, "file", "added later")
 		if exit := trace.Steps[5]; !strings.Contains(exit.Text, "exits are "+g.Name+": ") {
 			f.T.Errorf("the exit is described as %+v", exit)
@@ -67,21 +67,21 @@ func TestTrace(t *testing.T) {
 		renew(to.Name, api.FileOptions{AllowedIPs: servers, DNS: new("none")})
 		want(to.Name, api.Fail, "exit", "has no route to "+from.Inner.String())
 
-		nodetest.Must(g.ChangeDevice(ctx, to.Name, api.DeviceChange{Enabled: new(false)}))
+		nodetest.Must(g.API().Fleet.ChangeDevice(ctx, to.Name, api.DeviceChange{Enabled: new(false)}))
 		want(to.Name, api.Fail, "exit", "is disabled")
-		nodetest.Must(g.SetDetails(ctx, api.DetailChange{Devices: []string{from.Name}, Tag: []string{"desk"}}))
-		nodetest.Must(g.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:desk", Lifetime: 3600, Force: true}))
+		nodetest.Must(g.API().Fleet.SetDetails(ctx, api.DetailChange{Devices: []string{from.Name}, Tag: []string{"desk"}}))
+		nodetest.Must(g.API().Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:desk", Lifetime: 3600, Force: true}))
 		want(to.Name, api.Fail, "login", "is locked")
-		nodetest.Must(g.ChangeDevice(ctx, from.Name, api.DeviceChange{Enabled: new(false)}))
+		nodetest.Must(g.API().Fleet.ChangeDevice(ctx, from.Name, api.DeviceChange{Enabled: new(false)}))
 		want(to.Name, api.Fail, "device", "is disabled")
 
 		for _, bad := range []api.TraceRequest{{}, {To: "a b"}, {To: "a:0"}, {To: "a:99999"}, {To: "[::ffff:1.2.3.4]"}, {To: "a", From: to.Inner.String()}} {
-			if trace, err := g.TraceDevice(ctx, from.Name, bad); err == nil {
+			if trace, err := g.API().Trace.TraceDevice(ctx, from.Name, bad); err == nil {
 				f.T.Errorf("%+v is accepted: %+v", bad, trace)
 			}
 		}
-		f.OK(g.RemoveDevice(ctx, to.Name))
-		if _, err := g.TraceDevice(ctx, to.Name, api.TraceRequest{To: from.Name}); !nodetest.Refused(err, "was removed") {
+		f.OK(g.API().Fleet.RemoveDevice(ctx, to.Name))
+		if _, err := g.API().Trace.TraceDevice(ctx, to.Name, api.TraceRequest{To: from.Name}); !nodetest.Refused(err, "was removed") {
 			f.T.Errorf("the trace of a removed device: %v", err)
 		}
 	})
@@ -97,14 +97,14 @@ func TestFlowLog(t *testing.T) {
 		}
 		search := func(q api.FlowQuery) api.Flows {
 			time.Sleep(2 * time.Second)
-			return nodetest.Must(other.ListFlows(ctx, q))
+			return nodetest.Must(other.API().Activity.ListFlows(ctx, q))
 		}
 		f.RepliesWithin(time.Second, d)
 		if found := search(api.FlowQuery{}); found.On || len(found.Flows) > 0 {
 			f.T.Errorf("by default: %+v", found)
 		}
 
-		nodetest.Must(other.ChangeSettings(ctx, map[string]string{"flow-log": "on"}))
+		nodetest.Must(other.API().Settings.ChangeSettings(ctx, map[string]string{"flow-log": "on"}))
 		time.Sleep(time.Second)
 		f.RepliesWithin(time.Second, d)
 		found := search(api.FlowQuery{Device: d.Name, To: nodetest.Inner.String()})
@@ -116,7 +116,7 @@ func TestFlowLog(t *testing.T) {
 			f.T.Errorf("after a ping: %+v", x)
 		}
 
-		nodetest.Must(other.ChangeRules(ctx, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}}))
+		nodetest.Must(other.API().Rulebook.ChangeRules(ctx, api.RuleChange{Defaults: api.RuleDefaults{Devices: api.Allow}}))
 		time.Sleep(time.Minute)
 		for i, from := range f.Devices { // in both orders of addresses, and at one gateway and at two
 			to := f.Devices[(i+1)%len(f.Devices)]
@@ -134,11 +134,11 @@ func TestFlowLog(t *testing.T) {
 		}
 
 		operator := api.WithCaller(ctx, api.Caller{Role: api.RoleOperator})
-		f.WantRefusal(nodetest.ErrorOf(other.ListFlows(operator, api.FlowQuery{})), "may not read")
-		nodetest.Must(other.ChangeSettings(ctx, map[string]string{"flow-log-roles": "operator"}))
-		nodetest.Must(other.ListFlows(operator, api.FlowQuery{}))
-		f.WantRefusal(nodetest.ErrorOf(other.ListFlows(api.WithCaller(ctx, api.Caller{Role: api.RoleViewer}), api.FlowQuery{})), "may not read")
-		f.WantRefusal(nodetest.ErrorOf(other.ListFlows(ctx, api.FlowQuery{From: "server"})), "not an address")
+		f.WantRefusal(nodetest.ErrorOf(other.API().Activity.ListFlows(operator, api.FlowQuery{})), "may not read")
+		nodetest.Must(other.API().Settings.ChangeSettings(ctx, map[string]string{"flow-log-roles": "operator"}))
+		nodetest.Must(other.API().Activity.ListFlows(operator, api.FlowQuery{}))
+		f.WantRefusal(nodetest.ErrorOf(other.API().Activity.ListFlows(api.WithCaller(ctx, api.Caller{Role: api.RoleViewer}), api.FlowQuery{})), "may not read")
+		f.WantRefusal(nodetest.ErrorOf(other.API().Activity.ListFlows(ctx, api.FlowQuery{From: "server"})), "not an address")
 
 		f.RepliesWithin(time.Second, d)
 		owner.Stop()

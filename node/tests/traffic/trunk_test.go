@@ -73,8 +73,8 @@ func (h *lanHost) ping(f *nodetest.Fleet, what string, limit time.Duration, chan
 // wantTrunk checks what the last gateway says of its trunk to another one.
 func wantTrunk(f *nodetest.Fleet, to *nodetest.Gateway, state string) api.Trunk {
 	f.T.Helper()
-	all, err1 := f.Last().ListGateways(f.T.Context())
-	checks, err2 := f.Last().Doctor(f.T.Context())
+	all, err1 := f.Last().API().Gateways.ListGateways(f.T.Context())
+	checks, err2 := f.Last().API().Report.Doctor(f.T.Context())
 	i := slices.IndexFunc(all, func(g api.Gateway) bool { return g.Name == to.Name })
 	if err1 != nil || err2 != nil || i < 0 {
 		f.T.Fatal(all, err1, err2)
@@ -92,14 +92,14 @@ func TestAddressesFollowDevices(t *testing.T) {
 	nodetest.WithFleet(t, "spread, drain, kill, restart", 2, 4, func(f *nodetest.Fleet) {
 		a, b, third := f.Gateways[0], f.Gateway(3, "c"), f.Last()
 		lan := api.NewNetwork{Name: "lan", Prefixes: []netip.Prefix{netip.PrefixFrom(nodetest.LANAddr, 24).Masked()}, Via: []string{third.Name}}
-		if _, err := a.AddNetwork(f.T.Context(), lan); err != nil {
+		if _, err := a.API().Gateways.AddNetwork(f.T.Context(), lan); err != nil {
 			f.T.Fatal(err)
 		}
 		nodetest.AllowLAN(f.T, f.Last())
 		f.SteerToAnyAddress() // the files do not name b, so a drain would prefer the standby gateway
 		time.Sleep(time.Second)
 		drain := func(undo bool) {
-			if _, err := a.Drain(f.T.Context(), api.Drain{Undo: undo}); err != nil {
+			if _, err := a.API().Gateways.Drain(f.T.Context(), api.Drain{Undo: undo}); err != nil {
 				f.T.Error(err)
 			}
 		}
@@ -135,7 +135,7 @@ func TestTrunkOverTheMesh(t *testing.T) {
 		a := f.Gateways[0]
 		public, other := "a.example.org:51820", netip.MustParseAddr("203.0.113.1")
 		f.Names.Store("a.example.org", other)
-		if _, err := a.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: &public}); err != nil {
+		if _, err := a.API().Gateways.ChangeGateway(f.T.Context(), "a", api.GatewayChange{Public: &public}); err != nil {
 			f.T.Fatal(err)
 		}
 		nodetest.AllowLAN(f.T, f.Last())
@@ -163,7 +163,7 @@ func TestEvictionEndsTrunk(t *testing.T) {
 		f.Net.CutOneWay(f.Sides(f.Gateways[0]))
 		it, others := f.Sides(f.Last())
 		f.Net.CutOneWay(it, others)
-		if _, err := f.Gateways[0].EvictGateway(f.T.Context(), f.Last().Name, api.EvictOptions{}); err != nil {
+		if _, err := f.Gateways[0].API().Trust.EvictGateway(f.T.Context(), f.Last().Name, api.EvictOptions{}); err != nil {
 			f.T.Fatal(err)
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -197,17 +197,17 @@ func TestTrunkOutlastsItsSecret(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "rotations, a restart and a broken link", 2, 0, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
-		nodetest.Must(a.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{}))
+		nodetest.Must(a.API().Trust.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{}))
 		wantFreshTrunk(f, "after a renewal", a, b)
 
 		f.Net.Cut(f.Sides(b))
 		time.Sleep(5 * time.Second)
-		nodetest.Must(a.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{}))
+		nodetest.Must(a.API().Trust.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{}))
 		a.Kill()
 		a.Start()
 		wantFreshTrunk(f, "while a rotation waits for b", b, a)
 
-		nodetest.Must(a.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{Skip: []string{b.Name}}))
+		nodetest.Must(a.API().Trust.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{Skip: []string{b.Name}}))
 		wantFreshTrunk(f, "after a rotation without b", b, a)
 
 		f.Heal()
@@ -224,7 +224,7 @@ const linkMeasured = time.Minute + 7*time.Second
 // wantMTUCheck checks what doctor says of the size of packets.
 func wantMTUCheck(f *nodetest.Fleet, g *nodetest.Gateway, result, text string) {
 	f.T.Helper()
-	checks, err := g.Doctor(f.T.Context())
+	checks, err := g.API().Report.Doctor(f.T.Context())
 	if err != nil || !slices.ContainsFunc(checks, func(c api.Check) bool {
 		return (c.Name == "MTU" || problem.PathMTU.Is(c)) && c.Result == result && strings.Contains(c.Text, text)
 	}) {

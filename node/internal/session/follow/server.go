@@ -39,15 +39,15 @@ type Engine interface {
 
 // Config is what a Server needs. All fields are required.
 type Config struct {
-	Store   *cluster.Store
-	Configs Configs
-	Name    func() string // returns this gateway's name
-	Log     *slog.Logger
+	Store *cluster.Store
+	Name  func() string // returns this gateway's name
+	Log   *slog.Logger
 }
 
 // Server answers clients' requests. Except for Run, its methods block only to read the store.
 type Server struct {
 	cfg     Config
+	configs Configs       // set by Run
 	arrived chan struct{} // capacity 1; signaled when the unread or pushing map has a new entry
 	changed chan struct{} // capacity 1: the store or the running gateways have changed
 	unsaved chan struct{} // capacity 1; signaled when the saving map has a new entry
@@ -225,7 +225,8 @@ const (
 )
 
 // Run keeps the configurations current, pushes them and records reports, until ctx ends.
-func (s *Server) Run(ctx context.Context, engine Engine) error {
+func (s *Server) Run(ctx context.Context, engine Engine, configs Configs) error {
+	s.configs = configs
 	var g errgroup.Group
 	g.Go(func() error { s.updateLoop(ctx, engine); return nil })
 	g.Go(func() error { s.saveLoop(ctx); return nil })
@@ -307,8 +308,8 @@ func (s *Server) update(engine Engine) (err error) {
 // refresh reads what all configurations have in common. If that has changed, it returns all clients, and otherwise
 // the clients whose login state has changed.
 func (s *Server) refresh() ([]*client, error) {
-	changed, err := s.cfg.Configs.Refresh()
-	name, logins := s.cfg.Name(), s.cfg.Configs.ChangedLogins()
+	changed, err := s.configs.Refresh()
+	name, logins := s.cfg.Name(), s.configs.ChangedLogins()
 	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -354,7 +355,7 @@ func (s *Server) read(c *client, engine Engine) error {
 
 // build replaces a client's configuration, and answers the requests that were queued before it had one.
 func (s *Server) build(c *client, d *model.Device, f model.DeviceFile, engine Engine) {
-	config, backups := s.cfg.Configs.For(*d, f)
+	config, backups := s.configs.For(*d, f)
 	encoded, err := control.Encode(config)
 	if err != nil && (c.device == nil || c.config.Version() != 0) { // warn only once
 		s.cfg.Log.Warn("cannot build the configuration of a client; it keeps its current configuration",

@@ -1,0 +1,149 @@
+package accounts
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/request"
+)
+
+// ListPeople implements [api.ListPeople].
+func (s *Service) ListPeople(context.Context) ([]api.Person, error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return nil, err
+	}
+	owned, err := s.cfg.Access.OwnedResources()
+	if err != nil {
+		return nil, err
+	}
+	namesakes := map[string]model.People{} // avoids a search through all people for each selector
+	for id, p := range people {
+		if namesakes[p.Name] == nil {
+			namesakes[p.Name] = model.People{}
+		}
+		namesakes[p.Name][id] = p
+	}
+	all := make([]api.Person, 0, len(people))
+	for id, p := range people {
+		person, err := s.describePerson(namesakes[p.Name], p, len(owned[id].Devices))
+		if errors.Is(err, model.ErrNotFound) { // removed meanwhile
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		all = append(all, person)
+	}
+	slices.SortFunc(all, func(a, b api.Person) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.ID, b.ID))
+	})
+	return all, nil
+}
+
+// describePerson converts p. The people must include p's namesakes.
+func (s *Service) describePerson(people model.People, p model.Person, devices int) (api.Person, error) {
+	codes, err := s.store.Codes(accountOf(p))
+	groups := make([]string, len(p.Groups))
+	for i, id := range p.Groups {
+		groups[i] = rules.DescribeGroup(id).Name
+	}
+	slices.Sort(groups)
+	return api.Person{
+		ID: p.ID, Name: p.Name, Source: p.Source, Selector: people.Selector(p).String(), Groups: groups,
+		Disabled: p.Disabled, Devices: devices,
+		TOTP: codes.TOTP != "",
+	}, err
+}
+
+// ShowPerson implements [api.ShowPerson].
+func (s *Service) ShowPerson(ctx context.Context, ref string) (out api.PersonDetails, err error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return out, err
+	}
+	c, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return out, err
+	}
+	p, err := rules.PersonByRef(people, ref)
+	if err != nil {
+		return out, err
+	}
+	keys := s.cfg.Access.DevicesOf(p.ID)
+	if out.Person, err = s.describePerson(people, p, len(keys)); err != nil {
+		return out, err
+	}
+	out.Rules = rules.Describe(c, slices.DeleteFunc(slices.Clone(c.Rules), func(r model.Rule) bool {
+		return !r.From.Selects(p) && !r.To.Selects(p)
+	}))
+	if p.Source == model.SourceLocal {
+		u, err := s.ShowUser(ctx, p.Name)
+		if err != nil {
+			return out, err
+		}
+		out.User = &u
+	}
+	out.Owned, err = s.describeDevices(ctx, keys[:min(len(keys), api.MaxPersonDevices)])
+	return out, err
+}
+
+func accountOf(p model.Person) cluster.Account {
+	if p.Source == model.SourceLocal {
+		return cluster.Account{Name: p.Name}
+	}
+	return cluster.Account{Name: p.Name, Person: p.ID}
+}
+
+// resetCodesOf switches off the one-time codes of the person that ref names. Only the ID and the name of the result are
+// set.
+func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return api.User{}, err
+	}
+	p, err := rules.PersonByRef(people, ref)
+	if err == nil {
+		err = request.Done(s.store.ChangeAccount(request.Once(ctx), accountOf(p), cluster.UserChange{TOTP: new(string)}))
+	}
+	return api.User{ID: p.ID, Name: p.Name}, err
+}
+
+// describeDevices returns the devices with the given keys. It skips devices that were removed meanwhile.
+func (s *Service) describeDevices(ctx context.Context, keys []model.Key) ([]api.Device, error) {
+	names := s.store.GatewayNames()
+	all, stats := []api.Device{}, s.cfg.SessionStats.Stats(ctx)
+	for _, key := range keys {
+		if d, err := s.store.Device(key); err == nil {
+			all = append(all, s.cfg.Fleet.Describe(d, names, stats))
+		} else if !errors.Is(err, model.ErrNotFound) {
+			return nil, err
+		}
+	}
+	s.cfg.Fleet.AddTotals(ctx, all, stats)
+	return all, nil
+}
+
+// ListGroups implements [api.ListGroups].
+func (s *Service) ListGroups(context.Context) ([]api.Group, error) {
+	people, err := s.cfg.Access.People()
+	if err != nil {
+		return nil, err
+	}
+	return s.cfg.Rulebook.Groups(people), nil
+}
+
+// ShowGroup implements [api.ShowGroup].
+func (s *Service) ShowGroup(ctx context.Context, ref string) (api.Group, error) {
+	all, err := s.ListGroups(ctx)
+	if err != nil {
+		return api.Group{}, err
+	}
+	return request.FindObject(all, "group", ref, func(x api.Group) (string, string) { return x.ID, "" })
+}

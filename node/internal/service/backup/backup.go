@@ -1,0 +1,198 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"filippo.io/age"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/fault"
+	"gatemesh/internal/memory"
+	"gatemesh/node/api"
+	"gatemesh/node/api/agefile"
+	"gatemesh/node/internal/membership"
+)
+
+// Backup implements [api.Backup].
+func (s *Service) Backup(ctx context.Context, w io.Writer) error {
+	b, err := s.store.Backup(w, cluster.Backup{Cluster: s.cfg.Cluster.ID, Made: s.cfg.Now(), Version: s.cfg.Version})
+	if err != nil {
+		return err
+	}
+	s.cfg.Audit.Record(ctx, "back up", "cluster")
+	s.log.Info("backup made", "cells", b.Cells, "devices", b.Devices)
+	return nil
+}
+
+// Restore implements [api.Restore]. It reads the whole backup into a file and checks it before merging anything.
+func (s *Service) Restore(ctx context.Context, from io.Reader) (api.Restored, error) {
+	f, err := os.CreateTemp(s.cfg.Data, ".restore-*")
+	if err != nil {
+		return api.Restored{}, fmt.Errorf("create temporary file for backup: %w", err)
+	}
+	defer os.Remove(f.Name()) // fallback for systems on which the removal below fails while the file is open
+	defer f.Close()
+	_ = os.Remove(f.Name()) // the file holds unencrypted secrets and must not survive a crash
+	b, err := readOwnBackup(io.TeeReader(from, spaceCheckedWriter{f, s.store}), s.cfg.Cluster)
+	if err != nil {
+		return api.Restored{}, err
+	}
+	return s.mergeBackup(ctx, b, f)
+}
+
+// readOwnBackup reads a whole backup. It fails if the backup is damaged or does not belong to the given cluster.
+func readOwnBackup(from io.Reader, own membership.Cluster) (cluster.Backup, error) {
+	b, err := cluster.ReadBackup(from, nil)
+	return b, checkOwnBackup(b, own, err)
+}
+
+// checkOwnBackup returns the API error for the result of reading a backup, which must belong to the given cluster.
+func checkOwnBackup(b cluster.Backup, own membership.Cluster, err error) error {
+	if err == nil && b.Cluster != own.ID {
+		err = fault.Hintf("restore it with --data into an empty directory to create a gateway of that cluster",
+			"the backup is from cluster %s, but this gateway is in %s",
+			membership.ClusterName(b.Cluster), membership.ClusterName(own.ID))
+	}
+	return backupError(err)
+}
+
+// mergeBackup merges the backup in f into the store. b is the result of readOwnBackup for f.
+func (s *Service) mergeBackup(ctx context.Context, b cluster.Backup, f io.ReadSeeker) (api.Restored, error) {
+	before := s.store.CountDevices()
+	_, err := f.Seek(0, io.SeekStart)
+	if err == nil {
+		_, err = s.store.Restore(ctx, f)
+	}
+	if err != nil {
+		return api.Restored{}, backupError(err)
+	}
+	out := BackupSummary(b)
+	out.Before, out.After = before, s.store.CountDevices()
+	s.cfg.Audit.Record(ctx, "restore", "backup of "+b.Made.Format(time.RFC3339))
+	s.log.Info("backup restored", "made", b.Made, "cells", b.Cells, "devices before", before, "devices", out.After)
+	return out, nil
+}
+
+// spaceCheckedWriter fails once the store's volume is nearly full.
+type spaceCheckedWriter struct {
+	io.Writer
+	store *cluster.Store
+}
+
+func (w spaceCheckedWriter) Write(b []byte) (int, error) {
+	if err := w.store.Refusal(); err != nil {
+		return 0, err
+	}
+	return w.Writer.Write(b)
+}
+
+// backupError converts an error about an unusable backup to an API error.
+func backupError(err error) error {
+	var hint *fault.Error
+	if err = ExplainBackup(err); errors.As(err, &hint) && hint.Code != fault.Unavailable {
+		return &fault.Error{Code: fault.Invalid, Message: err.Error(), Hint: hint.Hint}
+	}
+	return err
+}
+
+// ExplainBackup adds a hint to an error about a backup that cannot be used.
+func ExplainBackup(err error) error {
+	var bad *cluster.BackupError
+	switch {
+	case errors.Is(err, cluster.ErrOtherEpoch):
+		return fault.Hintf("restore it with --data into an empty directory, and copy what you need with `gatemesh config export`",
+			"the backup is of another epoch: a gateway was evicted, or all keys were replaced, in between")
+	case errors.Is(err, cluster.ErrOldBackup):
+		return fault.Hintf("nothing was restored; use the build that made it, or make a new backup with this version",
+			"%w", err)
+	case !errors.As(err, &bad):
+		return err
+	case bad.Newer:
+		return fault.Hintf("use the gatemesh version that created the backup, or a newer one", "%w", err)
+	}
+	return fault.Hintf("use another copy of this backup, or an older one; nothing was restored", "%w", err)
+}
+
+// CheckBackup reads a whole backup and returns a summary of its contents.
+func CheckBackup(r io.Reader) (api.Restored, error) {
+	b, err := cluster.ReadBackup(r, nil)
+	return BackupSummary(b), err
+}
+
+// BackupSummary returns the API summary of a backup.
+func BackupSummary(b cluster.Backup) api.Restored {
+	return api.Restored{
+		Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells,
+		Devices: b.Devices,
+	}
+}
+
+var errNoPassphrase = fault.Errorf(fault.Invalid,
+	"a backup contains all secrets of the cluster, so it needs a passphrase", "the passphrase is empty")
+
+// EncryptedBackup implements [api.EncryptedBackup].
+func (s *Service) EncryptedBackup(ctx context.Context, p api.Passphrase, w io.Writer) error {
+	to, err := agefile.PassphraseRecipient(p.Passphrase)
+	if err != nil {
+		return errNoPassphrase
+	}
+	encrypted, err := agefile.Encrypt(ctx, w, to)
+	if err != nil {
+		return err
+	}
+	if err := s.Backup(ctx, encrypted); err != nil {
+		return err // do not close: the missing final chunk marks the file as incomplete
+	}
+	return encrypted.Close()
+}
+
+// RestoreEncrypted implements [api.RestoreEncrypted].
+func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) (api.Restored, error) {
+	plain, err := decryptBackup(ctx, q.File, q.Passphrase)
+	if err != nil {
+		return api.Restored{}, err
+	}
+	b, err := readOwnBackup(plain, s.cfg.Cluster)
+	if err != nil {
+		return api.Restored{}, err
+	}
+	if !q.DryRun {
+		return s.mergeBackup(ctx, b, plain)
+	}
+	out, devices := BackupSummary(b), s.store.CountDevices()
+	out.Before, out.After = devices, devices
+	return out, nil
+}
+
+func decryptBackup(ctx context.Context, file []byte, passphrase string) (*io.SectionReader, error) {
+	id, err := age.NewScryptIdentity(passphrase)
+	if err != nil {
+		return nil, errNoPassphrase
+	}
+	plain, err := agefile.Decrypt(ctx, bytes.NewReader(file), int64(len(file)), []age.Identity{id},
+		agefile.AgeWorkFactor)
+	return plain, decryptError(err)
+}
+
+// decryptError converts an error from [agefile.Decrypt] to an API error for the user who uploaded the file.
+func decryptError(err error) error {
+	switch {
+	case errors.As(err, new(*memory.ShortageError)):
+		return fault.Errorf(fault.Unavailable, fault.From(err).Hint, "the file %v", err)
+	case errors.Is(err, agefile.ErrForRecipients):
+		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore --identity file:PATH FILE`",
+			"the file %v", err)
+	case errors.Is(err, agefile.ErrTooMuchWork):
+		return fault.Errorf(fault.Invalid, "restore it with `gatemesh restore FILE`", "the file %v", err)
+	case errors.Is(err, agefile.ErrMalformed): // age's error quotes the file, which may hold a secret
+		return fault.Errorf(fault.Invalid, "choose a file that `gatemesh backup` or this page has made",
+			"the file is not a backup, or it is damaged")
+	}
+	return backupError(err)
+}

@@ -1,0 +1,176 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/fleet"
+	"gatemesh/node/internal/service/gateways"
+)
+
+// RestoreObjects implements [api.RestoreObjects].
+func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out api.RestoredObjects, err error) {
+	var plain io.Reader = bytes.NewReader(q.File)
+	if q.Passphrase != "" {
+		if plain, err = decryptBackup(ctx, q.File, q.Passphrase); err != nil {
+			return out, err
+		}
+	}
+	b, missing, err := s.store.MissingObjects(plain)
+	if err := checkOwnBackup(b, s.cfg.Cluster, err); err != nil {
+		return out, err
+	}
+	out = api.RestoredObjects{Made: b.Made, DryRun: q.DryRun || len(q.Objects) == 0}
+	if len(q.Objects) == 0 {
+		out.Objects = describeObjects(missing)
+		return out, nil
+	}
+	if missing, err = chooseObjects(missing, q.Objects); err != nil {
+		return out, err
+	}
+	if err := s.addObjects(ctx, s.cfg.Fleet.Writer(q.DryRun), missing); err != nil {
+		return out, fleet.RestoreError(missing.Devices, err)
+	}
+	if out.Objects = describeObjects(missing); !q.DryRun {
+		s.cfg.Audit.Record(ctx, "restore",
+			fmt.Sprintf("chosen objects (%d) from the backup of %s", len(out.Objects), b.Made.Format(time.RFC3339)))
+		s.log.Info("objects restored from a backup", "made", b.Made, "objects", len(out.Objects))
+	}
+	return out, nil
+}
+
+// addObjects writes the objects as one change, with the checks of a configuration document.
+func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.MissingObjects) error {
+	c := cluster.Change{
+		Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: model.RuleChange{Put: m.Rules},
+	}
+	known := s.store.Gateways()
+	list, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return err
+	}
+	for _, n := range m.Networks {
+		if err := gateways.CheckModes(n, known); err != nil {
+			return err
+		}
+	}
+	plan := &rules.Plan{Ends: s.cfg.Rulebook.Ends(list), Change: c.Rules}
+	if err := plan.CheckLimits(); err != nil {
+		return err
+	}
+	simulate := func(state rules.State) rules.State {
+		return plan.Simulate(rules.WithWrittenDevices(state.WithNetworks(c.Networks), fleet.AfterRestore(m.Devices)))
+	}
+	return s.cfg.Rulebook.KeepingExpectations(ctx, true, simulate, func() error { return w.Apply(ctx, c) })
+}
+
+// describeObjects returns the API form of the objects: devices, then networks, then rules.
+func describeObjects(m cluster.MissingObjects) []api.BackupObject {
+	all := []api.BackupObject{}
+	for _, d := range m.Devices {
+		details := slices.Concat(fleet.AddressTexts(d.Device)[:min(len(d.Addresses), 1)], prefixed("tag:", d.Tags.List()))
+		if d.Owner != "" {
+			details = append(details, "of "+d.Owner)
+		}
+		if d.EnrolledAs != "" {
+			details = append(details, "enrolled again as "+d.EnrolledAs)
+		}
+		all = append(all, api.BackupObject{
+			Kind: api.ObjectDevice, ID: model.KeyString(d.Key), Name: d.Name, Details: strings.Join(details, ", "),
+			Disabled: !d.Enabled,
+		})
+	}
+	for _, n := range m.Networks {
+		all = append(all, api.BackupObject{
+			Kind: api.ObjectNetwork, ID: n.Name, Name: n.Name, Details: strings.Trim(fmt.Sprint(n.Prefixes), "[]"),
+		})
+	}
+	for _, r := range m.Rules {
+		r.From.Device, r.To.Device, r.From.Person, r.To.Person = "", "", "", "" // print the names
+		details := fmt.Sprintf("from %s to %s", r.From, r.To)
+		if r.Expect != "" {
+			details = fmt.Sprintf("expect %s %s", r.Expect, details)
+		}
+		all = append(all, api.BackupObject{
+			Kind: api.ObjectRule, ID: r.ID, Name: r.ID[:rules.ShortID], Details: details, Disabled: r.Disabled,
+		})
+	}
+	return all
+}
+
+func prefixed(prefix string, words []string) (all []string) {
+	for _, w := range words {
+		all = append(all, prefix+w)
+	}
+	return all
+}
+
+// objectChoice is a parsed [api.ObjectRestore.Objects].
+type objectChoice struct {
+	used     map[string]bool // for each entry, whether it has matched an object
+	patterns []string
+}
+
+// has reports whether an entry selects an object. Only a device has tags.
+func (c objectChoice) has(kind, id, name string, tags model.Tags) (found bool) {
+	matching := []string{kind + ":" + id, kind + ":" + name}
+	for _, p := range c.patterns {
+		pattern, ok := strings.CutPrefix(p, kind+":")
+		if (ok || p == "*" || strings.HasPrefix(p, "tag:")) && fleet.MatchesPattern(pattern, name, tags) {
+			matching = append(matching, p)
+		}
+	}
+	for _, entry := range matching {
+		if _, given := c.used[entry]; given {
+			c.used[entry], found = true, true
+		}
+	}
+	return found
+}
+
+// chooseObjects returns the objects that the entries select. Each entry must select an object.
+func chooseObjects(m cluster.MissingObjects, entries []string) (cluster.MissingObjects, error) {
+	c := objectChoice{used: map[string]bool{}}
+	for _, entry := range entries {
+		kind, _, _ := strings.Cut(entry, ":")
+		_, malformed := path.Match(entry, "")
+		if malformed != nil || len(entry) > fleet.MaxPattern ||
+			!slices.Contains([]string{"*", "tag", api.ObjectDevice, api.ObjectNetwork, api.ObjectRule}, kind) {
+			return m, fault.Errorf(fault.Invalid, "write it like device:till-*, tag:shop, network:servers, rule:ID or *",
+				"%.70q selects no kind of object", entry)
+		}
+		if c.used[entry] = false; api.IsPattern(entry) {
+			c.patterns = append(c.patterns, entry)
+		}
+	}
+	if len(c.patterns) > api.MaxPatterns {
+		return m, fault.Errorf(fault.Invalid, "split the request", "a request has at most %d patterns and tags",
+			api.MaxPatterns)
+	}
+	m.Devices = slices.DeleteFunc(m.Devices, func(d cluster.RemovedDevice) bool {
+		return !c.has(api.ObjectDevice, model.KeyString(d.Key), d.Name, d.Tags)
+	})
+	m.Networks = slices.DeleteFunc(m.Networks, func(n model.Network) bool {
+		return !c.has(api.ObjectNetwork, n.Name, n.Name, "")
+	})
+	m.Rules = slices.DeleteFunc(m.Rules, func(r model.Rule) bool {
+		return !c.has(api.ObjectRule, r.ID, r.ID[:rules.ShortID], "")
+	})
+	if i := slices.IndexFunc(entries, func(entry string) bool { return !c.used[entry] }); i >= 0 {
+		return m, fault.Errorf(fault.NotFound,
+			"nothing was changed; `gatemesh restore --list FILE` lists what can be chosen",
+			"%.70q matches nothing that the backup has and the cluster lacks", entries[i])
+	}
+	return m, nil
+}

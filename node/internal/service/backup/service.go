@@ -1,0 +1,54 @@
+// Package backup writes backups, and restores a backup or some of its objects into a running cluster.
+package backup
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/service/audit"
+	"gatemesh/node/internal/service/fleet"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/node/internal/service/rulebook"
+)
+
+// Config holds the dependencies of a Service. All fields are required.
+type Config struct {
+	Store    *cluster.Store
+	Data     string // the data directory
+	Version  string // of this program
+	Now      func() time.Time
+	Log      *slog.Logger
+	Cluster  membership.Cluster
+	Audit    *audit.Service
+	Fleet    *fleet.Service
+	Rulebook *rulebook.Service
+}
+
+// Service implements the operations of this package.
+type Service struct {
+	cfg   Config
+	store *cluster.Store
+	log   *slog.Logger
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, store: cfg.Store, log: cfg.Log}
+}
+
+// Routes connects each operation of this package to the method that implements it.
+func (s *Service) Routes(r *rpc.Router) {
+	rpc.ServeDownload(r, api.Backup, func(ctx context.Context, _ api.None, w io.Writer) error {
+		return s.Backup(ctx, w)
+	})
+	rpc.Serve(r, api.Restore, request.ByInput(s.Restore))
+	rpc.Serve(r, api.RestoreObjects, request.ByInput(s.RestoreObjects))
+	rpc.ServeDownload(r, api.EncryptedBackup, s.EncryptedBackup)
+	rpc.Serve(r, api.RestoreEncrypted, request.ByInput(s.RestoreEncrypted))
+}

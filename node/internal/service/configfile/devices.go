@@ -1,0 +1,359 @@
+package configfile
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/fleet"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/node/internal/service/settings"
+)
+
+// configDevices returns the devices for a configuration document.
+func configDevices(all []*model.DeviceRecord, q api.ConfigQuery) []api.ConfigDevice {
+	out := []api.ConfigDevice{}
+	for _, d := range all {
+		if d.IsSelfAdded() && !q.AllDevices {
+			continue
+		}
+		c := api.ConfigDevice{
+			Name:        d.Name,
+			Key:         model.KeyString(d.Key),
+			Addresses:   fleet.AddressTexts(d.Device),
+			Exact:       d.Exact,
+			Networks:    fleet.ConvertNetworks[api.BranchNetwork](d.Networks),
+			Enabled:     exportedEnabled(!d.Disabled),
+			AddDisabled: !d.Enabled && !d.Disabled,
+			Details:     fleet.APIDetails(d.Texts()),
+		}
+		if d.Enrolment.Identity != "" {
+			c.Identity = model.KeyString(d.ID)
+		}
+		if q.Secrets {
+			c.PresharedKey = new(cluster.KeyText(d.PresharedKey))
+		}
+		out = append(out, c)
+	}
+	slices.SortFunc(out, func(a, b api.ConfigDevice) int {
+		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Key, b.Key))
+	})
+	return out
+}
+
+// changedDevices returns the edits that make the cluster's devices match the document in a. It assumes that the given
+// settings have been applied.
+func (s *Service) changedDevices(
+	a *configRequest, settings map[string][]byte, people settings.PeopleFunc,
+) ([]cluster.DeviceEdit, error) {
+	if a.Config.Devices == nil {
+		return nil, nil
+	}
+	have := make([]model.Device, 0, s.store.CountDevices())
+	for _, d := range s.store.Devices() { // removals are listed in this order
+		have = append(have, d.Device)
+	}
+	desired, err := s.desiredDevices(a, have, people)
+	if err != nil {
+		return nil, err
+	}
+	for i := range desired {
+		a.listed = append(a.listed, desired[i].Key)
+	}
+	var staying []model.Device
+	if !a.Config.AllDevices {
+		have, staying = splitUnlistedSelfAdded(have, desired)
+	}
+	a.completeDevices(desired, have)
+	pool, err := s.store.Pool()
+	if err != nil {
+		return nil, err
+	}
+	if prefix, err := model.ParsePool(string(settings[model.SettingPool])); err == nil {
+		pool = pool.With(prefix)
+	}
+	planned, err := cluster.PlanDevices(have, desired, pool)
+	if err != nil {
+		return nil, err
+	}
+	var edits []cluster.DeviceEdit
+	for _, e := range planned {
+		if e.New == nil && a.keepsOmitted(e.Old) {
+			staying = append(staying, *e.Old)
+		} else {
+			edits = append(edits, e)
+		}
+	}
+	return edits, checkStaying(staying, edits)
+}
+
+// desiredDevices parses the devices of a document, and looks up the keys that none of the existing devices has.
+func (s *Service) desiredDevices(
+	a *configRequest, have []model.Device, people settings.PeopleFunc,
+) ([]cluster.DesiredDevice, error) {
+	c, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return nil, err
+	}
+	want := a.Config.Devices
+	if a.Merge {
+		if want, err = withOmittedKeys(want, have, rules.TrustOfDocument(c, a.Config)); err != nil {
+			return nil, err
+		}
+	}
+	known := newKnownDevices(have, s.store)
+	own, now := s.cfg.Fleet.OwnKeys(), s.cfg.Now()
+	desired := make([]cluster.DesiredDevice, len(want))
+	for i, w := range want {
+		owned, returning, err := known.lookUp(&w)
+		if err != nil {
+			return nil, err
+		}
+		if err := ownerByName(&w, owned, people); err != nil {
+			return nil, err
+		}
+		d, err := fleet.ParseDesired(w)
+		if err != nil {
+			return nil, err
+		}
+		if err := fault.About(fmt.Sprintf("device %.70q", w.Name), own.Check(d.Key)); err != nil {
+			return nil, err
+		}
+		d.Created = now // a rule identifies a new device by its key and creation time
+		d.Origin = model.FromFile
+		d.Return = returning
+		desired[i] = d
+	}
+	return desired, nil
+}
+
+// knownDevices finds the existing or removed device that an entry of a document stands for.
+type knownDevices struct {
+	byKey  map[model.Key]*model.Device
+	former func() (*cluster.FormerKeys, error) // reads the store, so it is called only if needed
+	people func() (model.People, error)        // before the document is applied; likewise
+}
+
+func newKnownDevices(have []model.Device, store *cluster.Store) knownDevices {
+	byKey := make(map[model.Key]*model.Device, len(have))
+	for i := range have {
+		byKey[have[i].Key] = &have[i]
+	}
+	return knownDevices{
+		byKey:  byKey,
+		former: sync.OnceValues(store.FormerKeys),
+		people: sync.OnceValues(store.People),
+	}
+}
+
+// lookUp returns how w returns, which is zero if a device has the key of w. It gives w the keys of a removed device
+// that makes its own keys. The first result is the device whose owner w keeps, see ownerByName; nil: none.
+func (k knownDevices) lookUp(w *api.ConfigDevice) (owned *model.Device, r cluster.Return, err error) {
+	key, err := model.ParseKey(w.Key)
+	if err != nil {
+		return nil, r, nil // ParseDesired reports it
+	}
+	if d := k.byKey[key]; d != nil {
+		return d, r, k.checkNotAddedAgain(d)
+	}
+	former, err := k.former()
+	if err != nil {
+		return nil, r, err
+	}
+	identity, _ := request.ParseSecretKey(w.Identity) // an ID need not be a valid public key; invalid text matches no device
+	if r, err = former.ReturnOf(key, identity); err != nil || r.Former == nil {
+		return nil, r, err
+	}
+	if r.Former.Enrolment.Identity != "" {
+		w.Key = model.KeyString(r.Former.Key)
+		w.PresharedKey = nil
+	}
+	people, err := k.people()
+	if err != nil {
+		return nil, r, err
+	}
+	// Its owner may have been removed with it, and may now be added again. A person who has the name already inherits
+	// no device.
+	if r.Former.Enabled && len(people.Find(r.Former.Owner)) == 0 {
+		return nil, r, nil
+	}
+	return &r.Former.Device, r, nil
+}
+
+// checkNotAddedAgain refuses to list d if that would give d what a removal by hand has taken from its key.
+func (k knownDevices) checkNotAddedAgain(d *model.Device) error {
+	if d.NamedBy == cluster.NamedByAdmin {
+		return nil
+	}
+	former, err := k.former()
+	if err != nil || !former.WasAddedAgain(d) {
+		return err
+	}
+	return fault.Errorf(fault.Invalid,
+		fmt.Sprintf("delete it from the file, or confirm the device: `gatemesh device rename %s %[1]s`", d.Name),
+		"the file lists a device that was removed, and that has come back as %s without an administrator", d.Name)
+}
+
+// splitUnlistedSelfAdded separates the self-added devices whose keys are not wanted from the other devices. A machine
+// or a person has chosen the name, so an entry with that name and another key is not meant for that device.
+func splitUnlistedSelfAdded(have []model.Device, want []cluster.DesiredDevice) (others, unlisted []model.Device) {
+	listed := make(map[model.Key]bool, len(want))
+	for i := range want {
+		listed[want[i].Key] = true
+	}
+	for _, d := range have {
+		if d.IsSelfAdded() && !listed[d.Key] {
+			unlisted = append(unlisted, d)
+		} else {
+			others = append(others, d)
+		}
+	}
+	return others, unlisted
+}
+
+// checkStaying fails if an edit gives a device the name or an address of a device that stays without being listed.
+func checkStaying(staying []model.Device, edits []cluster.DeviceEdit) error {
+	names, addresses := map[string]bool{}, map[netip.Addr]string{}
+	for _, d := range staying {
+		names[d.Name] = true
+		for _, a := range d.Addresses {
+			addresses[a] = d.Name
+		}
+	}
+	for _, e := range edits {
+		if e.New == nil {
+			continue
+		}
+		if names[e.New.Name] {
+			return fault.Errorf(fault.Exists, "rename one of them",
+				"the name %q is already used by a device that is not in the file", e.New.Name)
+		}
+		for _, a := range e.New.Addresses {
+			if other, ok := addresses[a]; ok {
+				return &cluster.AddressError{Device: e.New.Name, Address: a, Reason: "belongs to " + other}
+			}
+		}
+	}
+	return nil
+}
+
+// lostAddressWarnings warns of the restored devices that are to keep an address which another device has or gets.
+func lostAddressWarnings(have []*model.DeviceRecord, edits []cluster.DeviceEdit) []string {
+	taken := sync.OnceValue(func() map[netip.Addr]bool {
+		all := map[netip.Addr]bool{}
+		for _, d := range have {
+			for _, a := range d.Addresses {
+				all[a] = true
+			}
+		}
+		for _, e := range edits {
+			if e.New == nil {
+				continue
+			}
+			for _, a := range e.New.Addresses {
+				all[a] = true
+			}
+		}
+		return all
+	})
+	var names []string
+	for _, e := range edits {
+		if e.Old != nil || e.New.Former == nil {
+			continue
+		}
+		isLost := func(a netip.Addr) bool { return !slices.Contains(e.New.Addresses, a) && taken()[a] }
+		if slices.ContainsFunc(edited(e).Addresses, isLost) {
+			names = append(names, e.New.Name)
+		}
+	}
+	if names == nil {
+		return nil
+	}
+	return []string{"these devices need new files, because other devices have their addresses: " + api.NameFew(names)}
+}
+
+// withOwnKeys returns a copy of the wanted devices in which each existing device that makes its own keys has its
+// present keys.
+func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
+	if !slices.ContainsFunc(want, func(w api.ConfigDevice) bool { return w.Identity != "" }) {
+		return want
+	}
+	keyOf := map[string]string{}
+	for _, d := range s.store.Devices() {
+		if d.Enrolment.Identity != "" {
+			keyOf[model.KeyString(d.ID)] = model.KeyString(d.Key)
+		}
+	}
+	want = slices.Clone(want)
+	for i, w := range want {
+		if key, ok := keyOf[w.Identity]; ok {
+			want[i].Key, want[i].PresharedKey = key, nil
+		}
+	}
+	return want
+}
+
+// withOmittedKeys returns a copy of the wanted devices, with missing keys filled in from the existing devices of the
+// same names.
+func withOmittedKeys(want []api.ConfigDevice, have []model.Device, trust rules.NameTrust) ([]api.ConfigDevice, error) {
+	byName := map[string][]model.Device{}
+	for _, d := range have {
+		byName[d.Name] = append(byName[d.Name], d)
+	}
+	want = slices.Clone(want)
+	for i, w := range want {
+		if w.Key != "" {
+			continue
+		}
+		same := byName[w.Name]
+		if len(same) != 1 {
+			return nil, fault.Errorf(fault.Invalid, "check the name; `gatemesh device add` makes keys for new devices",
+				"device %q has no key in the file, and %d devices have that name", w.Name, len(same))
+		}
+		if err := trust.Check(same[0]); err != nil {
+			return nil, err
+		}
+		want[i].Key = model.KeyString(same[0].Key)
+	}
+	return want, nil
+}
+
+// describeEdit describes an edit without revealing secrets.
+func describeEdit(e cluster.DeviceEdit) api.ConfigChange {
+	switch {
+	case e.New == nil:
+		return api.ConfigChange{What: api.Removed, Object: "device " + e.Old.Name}
+	case e.Old == nil:
+		return api.ConfigChange{What: api.Added, Object: "device " + e.New.Name}
+	}
+	c := api.ConfigChange{What: api.Changed, Object: "device " + e.Old.Name}
+	field := func(name string, differs bool, was, is any) {
+		if differs {
+			c.Fields = append(c.Fields, fmt.Sprintf("%s: %v → %v", name, was, is))
+		}
+	}
+	field("name", e.Old.Name != e.New.Name, e.Old.Name, e.New.Name)
+	field("key", e.Old.Key != e.New.Key, model.KeyString(e.Old.Key), model.KeyString(e.New.Key))
+	field("addresses", e.New.ChangesAddresses(e.Old), e.Old.Addresses, e.New.Addresses)
+	field("networks", e.New.ChangesNetworks(e.Old), e.Old.Networks, e.New.Networks)
+	field("enabled", e.New.ChangesEnabled(e.Old), !e.New.Enabled, e.New.Enabled)
+	had := e.Old.Texts()
+	for _, name := range slices.Sorted(maps.Keys(e.New.Details)) {
+		was, is := had[name], e.New.Details[name]
+		field(name, was != is, cmp.Or(was, "none"), cmp.Or(is, "none"))
+	}
+	if k := e.New.PresharedKey; k != nil && !bytes.Equal(k[:], e.Old.PresharedKey[:]) {
+		c.Fields = append(c.Fields, "preshared key")
+	}
+	return c
+}

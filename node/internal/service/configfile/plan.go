@@ -1,0 +1,275 @@
+package configfile
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/gateways"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/node/internal/service/settings"
+)
+
+// configNetworks returns the networks for a configuration document, or nil if there are none.
+func (s *Service) configNetworks() (all []api.NewNetwork, err error) {
+	known := s.store.Gateways()
+	networks, err := s.store.Networks()
+	for _, n := range networks {
+		all = append(all, gateways.DefinitionOf(n, known))
+	}
+	return all, err
+}
+
+// networkPlan holds the network changes that a configuration document requires.
+type networkPlan struct {
+	cluster.NetworkEdits
+	changes []api.ConfigChange
+}
+
+// planNetworks returns the validated edits that produce the networks of a configuration document.
+func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
+	if a.Config.Networks == nil {
+		return plan, nil
+	}
+	known := s.store.Gateways()
+	omitted, err := s.configNetworks()
+	if err != nil {
+		return plan, err
+	}
+	for _, want := range a.Config.Networks {
+		var old api.NewNetwork
+		j := slices.IndexFunc(omitted, func(n api.NewNetwork) bool { return n.Name == want.Name })
+		if j >= 0 {
+			old = omitted[j]
+		}
+		n, err := gateways.ParseNetwork(networkWith(old, want), known)
+		if err != nil {
+			return plan, err
+		}
+		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
+		if j >= 0 {
+			c.What, c.Fields = api.Changed, changedFields(old, gateways.DefinitionOf(n, known))
+			omitted = slices.Delete(omitted, j, j+1)
+			if len(c.Fields) == 0 {
+				continue
+			}
+		}
+		if err := gateways.CheckModes(n, known); err != nil {
+			return plan, err
+		}
+		plan.Put, plan.changes = append(plan.Put, n), append(plan.changes, c)
+	}
+	for _, n := range omitted {
+		if !a.Merge {
+			plan.Remove = append(plan.Remove, n.Name)
+			plan.changes = append(plan.changes, api.ConfigChange{What: api.Removed, Object: "network " + n.Name})
+		}
+	}
+	if err := checkRemovals(a, "networks", plan.Remove); err != nil {
+		return plan, err
+	}
+	plan.Force = true // checkTogether validates the resulting branches
+	return plan, request.NetworkError("", s.store.TryNetworks(plan.NetworkEdits))
+}
+
+// networkWith returns n with the fields that c sets.
+func networkWith(n api.NewNetwork, c api.ConfigNetwork) api.NewNetwork {
+	n.Name, n.Probe, n.Routed = c.Name, *cmp.Or(c.Probe, &n.Probe), *cmp.Or(c.Routed, &n.Routed)
+	if c.Prefixes != nil {
+		n.Prefixes = c.Prefixes
+	}
+	if c.Via != nil {
+		n.Via = c.Via
+	}
+	if c.NATAddresses != nil {
+		n.NATAddresses = c.NATAddresses
+	}
+	return n
+}
+
+// checkTogether checks the networks, the branches and the pool of a document against each other. If force is set, it
+// accepts a change that makes a remaining branch unusable.
+func (s *Service) checkTogether(
+	networks cluster.NetworkEdits, edits []cluster.DeviceEdit, settings map[string][]byte, force bool,
+) error {
+	// an unchanged pool yields the zero prefix, which covers nothing
+	pool, _ := model.ParsePool(string(settings[model.SettingPool]))
+	for _, n := range networks.Put {
+		if i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return model.Covers(pool, p) }); i >= 0 {
+			return fault.Errorf(fault.Invalid, "ranges must not overlap: choose another range",
+				"network %q cannot have %s, which overlaps the address pool (%s)", n.Name, n.Prefixes[i], pool)
+		}
+	}
+	networks.Force = force
+	return request.NetworkError("", s.store.CheckBranches(edits, settings, networks))
+}
+
+// changesBranch reports whether an edit removes a branch or changes its networks.
+func changesBranch(e cluster.DeviceEdit) bool {
+	return e.Old != nil && len(e.Old.Networks) > 0 &&
+		(e.New == nil || (e.New.Networks != nil && !slices.Equal(e.New.Networks, e.Old.Networks)))
+}
+
+func changedFields(was, is api.NewNetwork) (fields []string) {
+	field := func(name string, was, is any) {
+		if a, b := fmt.Sprint(was), fmt.Sprint(is); a != b {
+			fields = append(fields, fmt.Sprintf("%s: %s → %s", name, cmp.Or(a, "none"), cmp.Or(b, "none")))
+		}
+	}
+	field("prefixes", was.Prefixes, is.Prefixes)
+	field("via", was.Via, is.Via)
+	field("probe", was.Probe, is.Probe)
+	field("routed", was.Routed, is.Routed)
+	field("nat-addresses", strings.Join(was.NATAddresses, ","), strings.Join(is.NATAddresses, ","))
+	return fields
+}
+
+// configRules returns the rules for a configuration document.
+func (s *Service) configRules() (*api.ConfigRules, error) {
+	c, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return nil, err
+	}
+	out := &api.ConfigRules{Defaults: rules.DescribeDefaults(c.Defaults), Rules: []api.ConfigRule{}}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		e := rules.Exported(c, r)
+		out.Rules = append(out.Rules, api.ConfigRule{
+			From: e.From, To: e.To, Expect: e.Expect, Note: omitZero(e.Note), Disabled: e.Disabled,
+		})
+	}
+	slices.SortFunc(out.Rules, func(a, b api.ConfigRule) int {
+		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(a.To, b.To), cmp.Compare(a.Expect, b.Expect))
+	})
+	return out, nil
+}
+
+// planConfigRules returns the rule changes that a configuration document requires, assuming that edits are applied. The
+// document may name tags and networks that do not exist, because exported rules can do so too. The plan always includes
+// the document's defaults. The reason is that a new cluster's defaults are not stored, so an import would drop them.
+func (s *Service) planConfigRules(
+	a *configRequest, edits []cluster.DeviceEdit, people settings.PeopleFunc,
+) (*rules.Plan, error) {
+	c, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return nil, err
+	}
+	p := &rules.Plan{Ends: s.cfg.Rulebook.Ends(c), AnyTag: true, AnyNetwork: true, Trust: rules.TrustOfDocument(c, a.Config)}
+	want := a.Config.Rules
+	if want == nil {
+		return p, nil
+	}
+	if n := model.MaxRules + model.MaxExpectations; len(want.Rules) > max(n, len(c.Rules)+len(c.Expectations)) {
+		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations",
+			model.MaxRules, model.MaxExpectations)
+	}
+	p.Find, p.People = findAfter(edits, s.cfg.Rulebook.DeviceCalled), people
+	_, imported := s.store.Setting(model.SettingImport)
+	if err := p.SetDefaults(a.completeDefaults(want.Defaults, c.Defaults, imported)); err != nil {
+		return nil, err
+	}
+	if err := p.Add(newRules(want.Rules)); err != nil {
+		return nil, err
+	}
+	have, wanted := map[string]model.Rule{}, map[string]bool{}
+	for _, r := range p.Change.Put {
+		wanted[r.ID] = true
+	}
+	for _, r := range slices.Concat(c.Rules, c.Expectations) {
+		have[r.ID] = r
+		if !wanted[r.ID] && !a.Merge {
+			p.Change.Remove = append(p.Change.Remove, r.ID)
+		}
+	}
+	for i, w := range want.Rules { // p.Add has put one rule for each
+		r := &p.Change.Put[i]
+		a.completeRule(r, w, have[r.ID])
+	}
+	p.Change.Put = slices.DeleteFunc(p.Change.Put, func(r model.Rule) bool {
+		old, ok := have[r.ID]
+		return ok && old.Note == r.Note && old.Expect == r.Expect && old.Disabled == r.Disabled
+	})
+	return p, p.CheckLimits()
+}
+
+func newRules(all []api.ConfigRule) []api.NewRule {
+	out := make([]api.NewRule, len(all))
+	for i, r := range all {
+		out[i] = api.NewRule{From: r.From, To: r.To, Expect: r.Expect, Disabled: r.Disabled}
+		if r.Note != nil {
+			out[i].Note = *r.Note
+		}
+	}
+	return out
+}
+
+// findAfter returns a function that finds devices by the names that they have after edits.
+func findAfter(edits []cluster.DeviceEdit, find func(string) (model.Device, error)) func(string) (model.Device, error) {
+	after, freed := map[string]model.Device{}, map[string]bool{}
+	for _, e := range edits {
+		if e.Old != nil {
+			freed[e.Old.Name] = true
+		}
+		if e.New != nil {
+			after[e.New.Name] = edited(e)
+		}
+	}
+	return func(name string) (model.Device, error) {
+		d, ok := after[name]
+		switch {
+		case ok:
+			return d, nil
+		case freed[name]:
+			return d, fault.Errorf(fault.Invalid, "change that rule, too",
+				"a rule names device %q, which the file removes or renames", name)
+		}
+		return find(name)
+	}
+}
+
+// edited returns the device after edit e, which must not be a removal. Only the fields that rules use are updated.
+func edited(e cluster.DeviceEdit) (d model.Device) {
+	d.Created = e.New.Created
+	if e.Old != nil {
+		d = *e.Old
+	} else if e.New.Former != nil {
+		d = e.New.Former.Device
+	}
+	kept := slices.DeleteFunc(slices.Clone(d.Addresses), func(a netip.Addr) bool {
+		return e.New.Exact ||
+			slices.ContainsFunc(e.New.Addresses, func(b netip.Addr) bool { return a.Is4() == b.Is4() })
+	})
+	d.Key, d.Name, d.Addresses = e.New.Key, e.New.Name, append(kept, e.New.Addresses...)
+	if e.New.Networks != nil {
+		d.Networks = e.New.Networks
+	}
+	if text, ok := e.New.Details[model.DetailTags]; ok {
+		d.Tags = model.Tags(text)
+	}
+	d.OwnerID = rules.OwnerAfter(d, e.New.Details)
+	return d
+}
+
+// simulateConfig returns a function that applies the network edits, device edits and rule plan to a RuleState.
+func simulateConfig(
+	networks cluster.NetworkEdits, edits []cluster.DeviceEdit, p *rules.Plan,
+) func(rules.State) rules.State {
+	var devices []model.Device
+	for _, e := range edits {
+		if e.Old != nil && (e.New == nil || e.New.Key != e.Old.Key) {
+			devices = append(devices, model.Device{Key: e.Old.Key, Networks: []model.BranchNetwork{}})
+		}
+		if e.New != nil {
+			devices = append(devices, edited(e))
+		}
+	}
+	return func(s rules.State) rules.State {
+		return p.Simulate(rules.WithWrittenDevices(s.WithNetworks(networks), devices))
+	}
+}

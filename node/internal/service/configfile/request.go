@@ -1,0 +1,512 @@
+package configfile
+
+import (
+	"cmp"
+	"crypto/rand"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/rules"
+)
+
+// configRequest is a request to apply a document. Its methods decide about all that the document omits. The plans keep
+// an omitted field, so a field returns to its default by being completed with that default.
+type configRequest struct {
+	api.ConfigApply
+	ignoreSecrets bool // see api.CheckConfig
+
+	protections protections
+	omitted     []string // fields that need Merge or Remove, such as "tags of device till"
+	protected   []string // fields whose omission would loosen a protection, in the same form
+	unresolved  []api.ConfigChange
+	listed      []model.Key // of the document's devices
+}
+
+// isDiff reports whether the request only asks for the differences, and not whether an apply would accept them.
+func (a *configRequest) isDiff() bool { return a.DryRun && !a.Remove && !a.Merge }
+
+// removes reports whether the request plans to remove and reset what the document omits.
+func (a *configRequest) removes() bool { return !a.Merge && (a.Remove || a.DryRun) }
+
+// omit records that the document omits a field that does not have its default. It reports whether to reset the field.
+func (a *configRequest) omit(object, field string, protects bool) (reset bool) {
+	switch {
+	case a.Merge:
+	case protects:
+		a.protected = append(a.protected, field+" of "+object)
+		a.leave(object, field+" is a protection that the file omits, so an apply is refused")
+	case a.removes():
+		return true
+	default:
+		a.omitted = append(a.omitted, field+" of "+object)
+	}
+	return false
+}
+
+// leave records a difference that the request does not resolve. With Merge, an omission is no difference.
+func (a *configRequest) leave(object, reason string) {
+	if !a.Merge {
+		a.unresolved = append(a.unresolved, unresolved(object, reason))
+	}
+}
+
+func unresolved(object, reason string) api.ConfigChange {
+	return api.ConfigChange{What: api.Unresolved, Object: object, Fields: []string{reason}}
+}
+
+const staysDisabled = "stays disabled, unless the file says enabled = true"
+
+const staysBlocked = "stays disabled, because it was removed or revoked; delete it from the file, or run "
+
+// leaveBlockedDevice records that the document lists a blocked device, also with Merge.
+func (a *configRequest) leaveBlockedDevice(name string) {
+	a.unresolved = append(a.unresolved, unresolved("device "+name, staysBlocked+"`gatemesh device enable "+name+"`"))
+}
+
+// leaveBlockedUser is like leaveBlockedDevice.
+func (a *configRequest) leaveBlockedUser(name string) {
+	a.unresolved = append(a.unresolved, unresolved("user "+name, staysBlocked+"`gatemesh user enable "+name+"`"))
+}
+
+// keepsOmitted reports whether a device stays although the document omits it.
+func (a *configRequest) keepsOmitted(d *model.Device) bool {
+	return a.Merge || (d.IsSelfAdded() && !a.Config.AllDevices)
+}
+
+// isFalse reports whether a document states a field, and as false.
+func isFalse(field *bool) bool { return field != nil && !*field }
+
+// checkOmissions refuses the recorded omissions that the request does not permit.
+func (a *configRequest) checkOmissions() error {
+	if len(a.protected) > 0 && !a.isDiff() {
+		return fault.Errorf(fault.Invalid,
+			`write the value that you want into the file, such as expires = "never" or tags = []; or use --merge`,
+			"an omission would loosen a protection or shorten a retention: %s", api.NameFew(a.protected))
+	}
+	if len(a.omitted) > 0 {
+		return fault.Errorf(fault.Invalid, "add --merge to keep them, or --remove to return them to their defaults",
+			"%d fields are not in the file: %s", len(a.omitted), api.NameFew(a.omitted))
+	}
+	return nil
+}
+
+// complete replaces the request's document by a completed copy. Devices and rules are completed later, when their plans
+// have matched them with the cluster's.
+func (s *Service) complete(a *configRequest) error {
+	have, err := s.exportSections()
+	if err != nil {
+		return err
+	}
+	c := &a.Config
+	c.Settings, c.Networks, c.Users = maps.Clone(c.Settings), slices.Clone(c.Networks), slices.Clone(c.Users)
+	c.Receivers, c.EnrolKeys = slices.Clone(c.Receivers), slices.Clone(c.EnrolKeys)
+	if a.ignoreSecrets {
+		a.replaceSecrets(have)
+	}
+	if a.protections, err = s.protectionsWith(c.Settings); err != nil {
+		return err
+	}
+	a.protections.leavers = leaversOf(c.Users, have.Users)
+	a.completeSettings(have.Settings)
+	completeEach(c.Networks, have.Networks, networkName, a.completeNetwork)
+	completeEach(c.Users, have.Users, userName, a.completeUser)
+	completeEach(c.Receivers, have.Receivers, receiverName, a.completeReceiver)
+	completeEach(c.EnrolKeys, have.EnrolKeys, enrolKeyName, a.completeEnrolKey)
+	if !a.removes() {
+		return nil
+	}
+	return a.skipObjectsWithoutSecrets(have, s.cfg.Now())
+}
+
+// completeEach calls complete for each wanted object that exists.
+func completeEach[T any](want, have []T, name func(T) string, complete func(w *T, old T)) {
+	existing := indexByName(have, name)
+	for i := range want {
+		if old, ok := existing[name(want[i])]; ok {
+			complete(&want[i], old)
+		}
+	}
+}
+
+// omits reports whether a field is omitted although its exported value is not the default.
+func omits[T comparable](want, exported *T, byDefault T) bool {
+	return want == nil && exported != nil && *exported != byDefault
+}
+
+func (a *configRequest) completeSettings(have map[string]string) {
+	if a.Config.Settings == nil {
+		return
+	}
+	for _, x := range model.AdminSettings {
+		if _, listed := a.Config.Settings[x.Name]; listed || have[x.Name] == x.Default || x.Name == model.SettingPool {
+			continue
+		}
+		if a.omit("settings", x.Name, x.Protects(have[x.Name])) {
+			a.Config.Settings[x.Name] = x.Default
+		}
+	}
+}
+
+func (a *configRequest) completeNetwork(w *api.ConfigNetwork, old api.ConfigNetwork) {
+	object := "network " + w.Name
+	if omits(w.Probe, old.Probe, "") && a.omit(object, "probe", false) {
+		w.Probe = new("")
+	}
+	if omits(w.Routed, old.Routed, false) { // NAT would open a LAN that has no route to the devices
+		a.omit(object, "routed", true)
+	}
+	if w.NATAddresses == nil && len(old.NATAddresses) > 0 && a.omit(object, "nat-addresses", false) {
+		w.NATAddresses = []string{}
+	}
+}
+
+func (a *configRequest) completeUser(w *api.ConfigUser, old api.ConfigUser) {
+	object := "user " + w.Name
+	if w.Role == "" && old.Role != api.RoleUser && a.omit(object, "role", a.protections.needRole(old.Role)) {
+		w.Role = api.RoleUser
+	}
+	if w.Groups == nil && len(old.Groups) > 0 && a.omit(object, "groups", a.protections.needGroups(old.Groups)) {
+		w.Groups = []string{}
+	}
+}
+
+// completeUserState returns what a user's entry says about "enabled", given that no document enables a blocked user.
+// Only the name and the block of a new user are set in "old".
+func (a *configRequest) completeUserState(enabled *bool, old cluster.User) *bool {
+	switch {
+	case old.Blocked && (old.ID == "" || !isFalse(enabled)):
+		a.leaveBlockedUser(old.Name)
+		return new(false)
+	case old.Disabled && enabled == nil:
+		a.leave("user "+old.Name, staysDisabled)
+	}
+	return enabled
+}
+
+func (a *configRequest) completeReceiver(w *api.ConfigReceiver, old api.ConfigReceiver) {
+	object := "receiver " + w.Name
+	for _, f := range []struct {
+		name      string
+		want      **string
+		old       *string
+		byDefault string
+		protects  bool
+	}{
+		{name: "user", want: &w.User, old: old.User},
+		{name: "ca", want: &w.CA, old: old.CA, protects: true},
+		{name: "certificate", want: &w.Certificate, old: old.Certificate, protects: true},
+		{name: "framing", want: &w.Framing, old: old.Framing},
+		{name: "from", want: &w.From, old: old.From},
+		{name: "severity", want: &w.Severity, old: old.Severity, byDefault: "warning"},
+	} {
+		if omits(*f.want, f.old, f.byDefault) && a.omit(object, f.name, f.protects) {
+			*f.want = &f.byDefault
+		}
+	}
+	if w.To == nil && len(old.To) > 0 && a.omit(object, "to", false) {
+		w.To = []string{}
+	}
+	if w.Categories == nil && len(old.Categories) > 0 && a.omit(object, "categories", false) {
+		w.Categories = []string{}
+	}
+	if omits(w.URL, old.URL, "") { // the URL may have been a secret at the time of the export
+		a.leave(object, "keeps the url "+*old.URL+", which the file omits")
+	}
+}
+
+func (a *configRequest) completeEnrolKey(w *api.ConfigEnrolKey, old api.ConfigEnrolKey) {
+	object := "enrol key " + w.Name
+	if omits(w.Uses, old.Uses, 1) && a.omit(object, "uses", false) {
+		w.Uses = new(1)
+	}
+	if w.Tags == nil && len(old.Tags) > 0 && a.omit(object, "tags", a.protections.needTags(old.Tags)) {
+		w.Tags = []string{}
+	}
+	if omits(w.Stateless, old.Stateless, false) && a.omit(object, "stateless", false) {
+		w.Stateless = new(false)
+	}
+	if omits(w.Approve, old.Approve, false) {
+		a.omit(object, "approve", true)
+	}
+	if omits(w.Ephemeral, old.Ephemeral, false) {
+		a.omit(object, "ephemeral", true)
+	}
+}
+
+func (a *configRequest) completeDevices(want []cluster.DesiredDevice, have []model.Device) {
+	for i, old := range cluster.MatchDevices(have, want) {
+		if old != nil {
+			a.completeDevice(&want[i], old)
+		} else {
+			a.completeAddedDevice(&want[i])
+		}
+	}
+}
+
+func (a *configRequest) completeDevice(w *cluster.DesiredDevice, old *model.Device) {
+	object := "device " + old.Name
+	// without its disabled owner, a device that the document lists as enabled would be let in again
+	heldByOwner := w.Enabled && !w.KeepState && !old.Enabled && !old.Disabled && !old.Enrolment.Pending
+	resetOmitted(w, old, func(field string) bool {
+		protects := a.protections.needDetail(old, field) || (field == model.DetailOwner && heldByOwner)
+		return a.omit(object, field, protects)
+	})
+	switch {
+	case old.Blocked && (w.Enabled || w.KeepState):
+		a.leaveBlockedDevice(w.Name)
+	case old.Disabled && w.KeepState:
+		a.leave(object, staysDisabled)
+	}
+}
+
+// completeAddedDevice completes a device that the document adds. A device that returns has its former fields. Their
+// omission is not refused, so that a revert always brings the device back.
+func (a *configRequest) completeAddedDevice(w *cluster.DesiredDevice) {
+	object, former := "device "+w.Name, w.Former
+	if former != nil {
+		resetOmitted(w, &former.Device, func(field string) bool {
+			if a.protections.needDetail(&former.Device, field) {
+				a.leave(object, "keeps its "+field+", which the file omits")
+				return false
+			}
+			return a.removes()
+		})
+		// the block that its removal has left stays, or the next apply would enable the device
+		w.Blocked = w.Blocked || (former.Disabled && w.Enabled && !w.KeepState)
+	}
+	switch {
+	case w.Blocked || (former != nil && former.Blocked):
+		a.leaveBlockedDevice(w.Name)
+	case former != nil && former.Disabled && w.KeepState:
+		a.leave(object, staysDisabled)
+	}
+}
+
+// resetOmitted calls resets for each field that the device "old" has and w omits. If the result is true, w gets the
+// field's default.
+func resetOmitted(w *cluster.DesiredDevice, old *model.Device, resets func(field string) bool) {
+	texts := old.AllTexts()
+	for _, name := range model.DetailNames {
+		if _, listed := w.Details[name]; !listed && texts[name] != "" && resets(name) {
+			w.Details[name] = ""
+		}
+	}
+	if w.Networks == nil && len(old.Networks) > 0 && resets("networks") {
+		w.Networks = []model.BranchNetwork{}
+	}
+}
+
+// completeRule sets the fields of r that w omits. The parameter "old" is zero for a new rule.
+func (a *configRequest) completeRule(r *model.Rule, w api.ConfigRule, old model.Rule) {
+	if w.Note == nil && old.Note != "" && !a.omit(ruleObject(w), "note", false) {
+		r.Note = old.Note
+	}
+	if w.Disabled == nil && old.Disabled {
+		r.Disabled = true
+		a.leave(ruleObject(w), "stays disabled, unless the file says disabled = false")
+	}
+}
+
+func ruleObject(r api.ConfigRule) string {
+	if r.Expect != "" {
+		return fmt.Sprintf("expectation %s from %s to %s", r.Expect, r.From, r.To)
+	}
+	return fmt.Sprintf("rule from %s to %s", r.From, r.To)
+}
+
+// completeDefaults returns the defaults of rules to write. A cluster that has imported a server starts without
+// defaults, which lets even more traffic pass than "allow" does.
+func (a *configRequest) completeDefaults(w api.RuleDefaults, old model.Defaults, imported bool) api.RuleDefaults {
+	const object = "rules"
+	if old.Unset() {
+		return w
+	}
+	first := model.FirstDefaults
+	if imported {
+		if w == (api.RuleDefaults{}) {
+			a.omit(object, "devices", true)
+			a.omit(object, "networks", true)
+			return w
+		}
+		first.Devices = model.Allow
+	}
+	if w.Devices == "" && old.Devices != first.Devices && a.omit(object, "devices", old.Devices == model.Deny) {
+		w.Devices = string(first.Devices)
+	}
+	if w.Networks == "" && old.Networks != first.Networks && a.omit(object, "networks", old.Networks == model.Deny) {
+		w.Networks = string(first.Networks)
+	}
+	return w
+}
+
+// skipObjectsWithoutSecrets drops the objects that cannot be added because the document omits their secrets, as an
+// export does. Otherwise one removed user would make every earlier export useless.
+func (a *configRequest) skipObjectsWithoutSecrets(have api.Config, now time.Time) error {
+	c := &a.Config
+	users, err := skipNew(a, "user", &c.Users, have.Users, userName, func(u api.ConfigUser) bool {
+		// a directory's person of the same name would get the skipped user's devices
+		hasNamesake := slices.ContainsFunc(a.protections.people.Find(u.Name), func(p model.Person) bool {
+			return p.Source != model.SourceLocal
+		})
+		return u.Password == "" && u.InitialPassword == "" && !hasNamesake
+	})
+	if err != nil {
+		return err
+	}
+	a.skipRulesOf(users)
+	if _, err := skipNew(a, "receiver", &c.Receivers, have.Receivers, receiverName, alert.LacksSecret); err != nil {
+		return err
+	}
+	_, err = skipNew(a, "enrol key", &c.EnrolKeys, have.EnrolKeys, enrolKeyName, func(k api.ConfigEnrolKey) bool {
+		expires, err := time.Parse(time.RFC3339, k.Expires) // the plan handles invalid and expired keys
+		return k.Secret == "" && err == nil && expires.After(now)
+	})
+	return err
+}
+
+// skipNew drops the new objects that lack a secret from one section, and returns their names. It fails if the section
+// also removes an object, because the author may have renamed that object, whose secret would be lost.
+func skipNew[T any](
+	a *configRequest, noun string, want *[]T, have []T, name func(T) string, lacksSecret func(T) bool,
+) (skipped []string, err error) {
+	removed := indexByName(have, name)
+	remaining := (*want)[:0]
+	for _, w := range *want {
+		if _, exists := removed[name(w)]; exists || !lacksSecret(w) {
+			remaining = append(remaining, w)
+		} else {
+			skipped = append(skipped, name(w))
+			a.leave(noun+" "+name(w), "is not added, because the file lacks its secret")
+		}
+		delete(removed, name(w))
+	}
+	*want = remaining
+	if len(skipped) > 0 && len(removed) > 0 && !a.isDiff() {
+		return nil, fault.Errorf(fault.Invalid, "write its secret into the file, or delete it from the file",
+			"%s %.70q has no secret, so it cannot replace %s", noun, skipped[0],
+			api.NameFew(slices.Sorted(maps.Keys(removed))))
+	}
+	return skipped, nil
+}
+
+// skipRulesOf drops the rules that name one of the local users.
+func (a *configRequest) skipRulesOf(users []string) {
+	if a.Config.Rules == nil || len(users) == 0 {
+		return
+	}
+	slices.Sort(users)
+	namesUser := func(text string) bool {
+		end, _ := model.ParseSelector(text) // the plan reports invalid text
+		source, name := model.SplitSource(end.Name)
+		_, found := slices.BinarySearch(users, name)
+		return found && end.Kind == model.SelectUser && end.Person == "" &&
+			(source == "" || source == model.SourceLocal)
+	}
+	remaining := &api.ConfigRules{Defaults: a.Config.Rules.Defaults}
+	for _, r := range a.Config.Rules.Rules {
+		if namesUser(r.From) || namesUser(r.To) {
+			a.leave(ruleObject(r), "is not added, because its user is not added")
+		} else {
+			remaining.Rules = append(remaining.Rules, r)
+		}
+	}
+	a.Config.Rules = remaining
+}
+
+// replaceSecrets makes the plans independent of the values of the document's secrets. An existing object keeps its
+// secret, and a new object gets a random secret. For receivers, see [alert.PlanOptions].
+func (a *configRequest) replaceSecrets(have api.Config) {
+	c := &a.Config
+	for i, u := range c.Users {
+		if cmp.Or(u.Password, u.InitialPassword) != "" {
+			c.Users[i].Password, c.Users[i].InitialPassword = "", rand.Text()
+		}
+	}
+	keys := indexByName(have.EnrolKeys, enrolKeyName)
+	for i, k := range c.EnrolKeys {
+		c.EnrolKeys[i].Secret = ""
+		if _, exists := keys[k.Name]; !exists && k.Secret != "" {
+			c.EnrolKeys[i].Secret = rand.Text()
+		}
+	}
+	c.Devices = slices.Clone(c.Devices)
+	for i := range c.Devices {
+		c.Devices[i].PresharedKey = nil
+	}
+}
+
+// protections lists what the settings for logins, one-time codes and the kill switch select. A device or a person
+// escapes such a setting by losing the tag, group, owner or role.
+type protections struct {
+	tags, groups, roles []string
+	logins              []model.LoginRequirement
+	people              model.People
+	leavers             map[string]bool // names of the users whose devices the document disables; see leaversOf
+}
+
+// protectionsWith returns the protections that apply once a document's settings are written.
+func (s *Service) protectionsWith(settings map[string]string) (p protections, err error) {
+	// An error leaves the stored settings in effect here. The plan, which knows the new users, reports any real error.
+	settings, _ = s.cfg.Settings.WithLoginGroups(settings, s.cfg.Access.People)
+	setting := func(name string) string {
+		if value, ok := settings[name]; ok {
+			return value
+		}
+		return s.store.AdminSetting(name)
+	}
+	p.tags, _ = model.ParseKillSwitch(setting(model.SettingClientKillSwitch))
+	p.roles = model.SplitList(setting(model.SettingTOTPRoles))
+	p.logins, _ = model.ParseLoginRequirements(setting(model.SettingRequireLogin))
+	for _, r := range p.logins {
+		if r.Devices.Kind == model.SelectTag {
+			p.tags = append(p.tags, r.Devices.Name)
+		} else {
+			p.groups = append(p.groups, r.Devices.Group())
+		}
+	}
+	p.people, err = s.cfg.Access.People()
+	return p, err
+}
+
+// leaversOf returns the names of the users that a section of users omits or disables. A nil section changes no user.
+func leaversOf(want, have []api.ConfigUser) map[string]bool {
+	leavers := map[string]bool{}
+	for _, u := range have {
+		leavers[u.Name] = want != nil
+	}
+	for _, u := range want {
+		leavers[u.Name] = isFalse(u.Enabled)
+	}
+	return leavers
+}
+
+func (p protections) needTags(tags []string) bool {
+	return slices.ContainsFunc(tags, func(tag string) bool { return slices.Contains(p.tags, tag) })
+}
+
+func (p protections) needGroups(groups []string) bool {
+	return slices.ContainsFunc(groups, func(group string) bool { return slices.Contains(p.groups, group) })
+}
+
+func (p protections) needRole(role string) bool {
+	return slices.Contains(p.roles, role) && !slices.Contains(p.roles, api.RoleUser)
+}
+
+func (p protections) needDetail(d *model.Device, name string) bool {
+	switch name {
+	case model.DetailTags:
+		return p.needTags(d.Tags.List())
+	case model.DetailOwner:
+		return p.leavers[d.Owner] || slices.ContainsFunc(p.logins, func(r model.LoginRequirement) bool {
+			return rules.RequiresLogin(r, &rules.Selectable{OwnerID: d.OwnerID}, p.people)
+		})
+	}
+	return name == model.DetailExpires
+}

@@ -1,0 +1,170 @@
+package configfile
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/service/enrolment"
+	"gatemesh/node/internal/service/fleet"
+)
+
+// maxSection limits the networks, users, receivers and enrol keys of a document, each.
+const maxSection = 10_000
+
+// checkSections refuses a document with too many networks, users, receivers or enrol keys, with a name twice, or with a
+// setting that is too long to be parsed.
+func checkSections(c api.Config) error {
+	for name, value := range c.Settings {
+		if len(value) > cluster.MaxValue {
+			return fault.Errorf(fault.Invalid, "list fewer entries", "setting %.70q is longer than %d bytes",
+				name, cluster.MaxValue)
+		}
+	}
+	if err := checkSection("network", c.Networks, networkName); err != nil {
+		return err
+	}
+	if err := checkSection("user", c.Users, userName); err != nil {
+		return err
+	}
+	if err := checkSection("receiver", c.Receivers, receiverName); err != nil {
+		return err
+	}
+	return checkSection("enrol key", c.EnrolKeys, enrolKeyName)
+}
+
+func networkName(n api.ConfigNetwork) string   { return n.Name }
+func userName(u api.ConfigUser) string         { return u.Name }
+func receiverName(r api.ConfigReceiver) string { return r.Name }
+func enrolKeyName(k api.ConfigEnrolKey) string { return k.Name }
+
+func indexByName[T any](all []T, name func(T) string) map[string]T {
+	index := make(map[string]T, len(all))
+	for _, x := range all {
+		index[name(x)] = x
+	}
+	return index
+}
+
+func checkSection[T any](noun string, all []T, name func(T) string) error {
+	if len(all) > maxSection {
+		return fault.Errorf(fault.Invalid, "split it, and apply the parts with --merge",
+			"the file has more than %d %ss", maxSection, noun)
+	}
+	seen := map[string]bool{}
+	for _, x := range all {
+		if seen[name(x)] {
+			return fault.Errorf(fault.Invalid, "names are unique", "%s %.70q is in the file twice", noun, name(x))
+		}
+		seen[name(x)] = true
+	}
+	return nil
+}
+
+// exportSections returns the configuration without rules, devices and secrets. An empty section is not nil, so that
+// applying the document later removes the section's first object.
+func (s *Service) exportSections() (api.Config, error) {
+	c := api.Config{Settings: map[string]string{}, Networks: []api.ConfigNetwork{}}
+	for _, x := range model.AdminSettings {
+		c.Settings[x.Name] = s.store.AdminSetting(x.Name)
+	}
+	c.Settings[model.SettingRequireLogin] = exportedLoginRequirements(c.Settings[model.SettingRequireLogin])
+	networks, err := s.configNetworks()
+	if err != nil {
+		return c, err
+	}
+	for _, n := range networks {
+		c.Networks = append(c.Networks, api.ConfigNetwork{
+			Name: n.Name, Prefixes: n.Prefixes, Via: n.Via, Probe: omitZero(n.Probe), Routed: omitZero(n.Routed),
+			NATAddresses: n.NATAddresses,
+		})
+	}
+	users, err := s.configUsers()
+	if err != nil {
+		return c, err
+	}
+	receivers, err := s.cfg.Alerts.ConfigReceivers()
+	if err != nil {
+		return c, err
+	}
+	keys, err := s.cfg.Access.ConfigEnrolKeys()
+	c.Users = append([]api.ConfigUser{}, users...)
+	c.Receivers = append([]api.ConfigReceiver{}, receivers...)
+	c.EnrolKeys = append([]api.ConfigEnrolKey{}, keys...)
+	return c, err
+}
+
+// omitZero returns a pointer to v, or nil if v is zero.
+func omitZero[T comparable](v T) *T {
+	var zero T
+	if v == zero {
+		return nil
+	}
+	return &v
+}
+
+// addReceivers adds a document's receivers to p.
+func (s *Service) addReceivers(p *configPlan, a *configRequest) error {
+	if a.Config.Receivers == nil {
+		return nil
+	}
+	plan, err := s.cfg.Alerts.PlanReceivers(a.Config.Receivers, alert.PlanOptions{
+		Merge: a.Merge, Diff: a.isDiff(), Skip: a.removes(), IgnoreSecrets: a.ignoreSecrets,
+		CheckURL: s.cfg.Outbound.CheckURL,
+	})
+	if err != nil {
+		return err
+	}
+	p.change.Alerts, p.Changes = plan.Settings, append(p.Changes, plan.Changes...)
+	p.Warnings = append(p.Warnings, plan.Warnings...)
+	for _, name := range plan.Skipped {
+		a.leave("receiver "+name, "is not changed, because the file lacks its secret")
+	}
+	return checkRemovals(a, "receivers", plan.Removed)
+}
+
+// addEnrolKeys adds a document's enrol keys to p.
+func (s *Service) addEnrolKeys(ctx context.Context, p *configPlan, a *configRequest) error {
+	if a.Config.EnrolKeys == nil {
+		return nil
+	}
+	want := slices.Clone(a.Config.EnrolKeys)
+	for i := range want {
+		want[i].Secret = enrolment.EnrolSecret(want[i].Secret)
+	}
+	plan, err := s.cfg.Access.PlanEnrolKeys(want, a.Merge)
+	if err != nil {
+		return fleet.ApplyError(err)
+	}
+	p.change.EnrolKeys = plan.EnrolKeyEdits
+	p.Changes = append(p.Changes, plan.Changes...)
+	p.Warnings = append(p.Warnings, plan.Warnings...)
+	if c := api.CallerOf(ctx); c.Method == api.ByAPIToken && !a.ignoreSecrets {
+		for _, g := range plan.Add {
+			p.Warnings = append(p.Warnings, fmt.Sprintf("enrol key %s works only as long as the API token %s, which expires on %s",
+				g.Name, c.Name, c.Expires.Format(time.DateOnly)))
+		}
+	}
+	return checkRemovals(a, "enrol keys", plan.Removed)
+}
+
+// exportedLoginRequirements returns the setting require-login for a configuration document. Local groups have their
+// source, as in Exported.
+func exportedLoginRequirements(stored string) string {
+	all, err := model.ParseLoginRequirements(stored)
+	if err != nil {
+		return stored
+	}
+	for i, r := range all {
+		if source, _ := model.SplitSource(r.Devices.Name); r.Devices.Kind == model.SelectGroup && source == "" {
+			all[i].Devices.Name = model.SourceLocal + "/" + r.Devices.Name
+		}
+	}
+	return all.String()
+}

@@ -1,0 +1,101 @@
+package enrolment
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/request"
+)
+
+// CreateInvitation implements [api.CreateInvitation].
+func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (api.Link, error) {
+	d := rules.PlannedDevice(cluster.DesiredDevice{Name: i.Device, Details: i.Texts()})
+	origin, err := request.PageOrigin(ctx, s.cfg.Admin)
+	if err != nil {
+		return api.Link{}, err
+	}
+	if err := model.CheckDeviceName(i.Device); err != nil {
+		return api.Link{}, request.DeviceError(i.Device, err)
+	}
+	if err := s.cfg.Rulebook.CheckAhead(ctx, "add", d); err != nil {
+		return api.Link{}, err
+	}
+	policy, err := s.store.LoginPolicy()
+	if err != nil {
+		return api.Link{}, err
+	}
+	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
+	// without an endpoint there is nothing to warn of
+	file, _, _ := s.cfg.Files.PlanCommon(model.Key{}, api.FileOptions{}, nil)
+	link.Warnings = invitationWarnings(d, origin, file.Endpoint, policy)
+	return link, request.DeviceError(i.Device, err)
+}
+
+// invitationWarnings returns why an invitation for device d may fail. The invitation leads to the page at origin, and
+// the device's file has the given endpoint.
+func invitationWarnings(d model.Device, origin, endpoint string, policy model.LoginPolicy) (all []api.LinkWarning) {
+	if page, err := url.Parse(origin); err == nil && isPrivateHost(page.Hostname()) {
+		all = append(all, api.LinkWarning{
+			Text: "the link leads to " + page.Hostname() + ", which cannot be reached from the internet",
+			Hint: "have it opened inside that network; or create it at a public address of the page; or send a file from `gatemesh device add`",
+		})
+	}
+	if host, _, err := net.SplitHostPort(endpoint); err == nil && isPrivateHost(host) {
+		all = append(all, api.LinkWarning{
+			Text: "the device will connect to " + endpoint + ", which cannot be reached from the internet",
+			Hint: "for devices outside that network, run `gatemesh gateway set NAME --public HOST:PORT`",
+		})
+	}
+	for _, r := range policy.Requirements {
+		if d.OwnerID == "" && r.Devices.Kind == model.SelectTag && d.Tags.Has(r.Devices.Name) {
+			all = append(all, api.LinkWarning{
+				Text: "the device will stay locked: " + r.Devices.String() +
+					" requires a login, and the device has no owner",
+				Hint: "revoke the invitation, and create it with an owner",
+			})
+		}
+	}
+	return all
+}
+
+// carrierNAT is the shared address space of RFC 6598, which is also the default pool.
+var carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
+
+// isPrivateHost reports whether an address or a name has a meaning only inside some network. It does not resolve the
+// name.
+func isPrivateHost(host string) bool {
+	if a, err := netip.ParseAddr(host); err == nil {
+		return !a.IsGlobalUnicast() || a.IsPrivate() || carrierNAT.Contains(a.Unmap())
+	}
+	name := strings.ToLower(strings.TrimSuffix(host, "."))
+	return !strings.Contains(name, ".") ||
+		slices.ContainsFunc([]string{".local", ".localhost", ".internal", ".lan", ".home.arpa"},
+			func(domain string) bool { return strings.HasSuffix(name, domain) })
+}
+
+// ListInvitations implements [api.ListInvitations].
+func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error) {
+	return s.cfg.Access.ListInvitations(ctx)
+}
+
+// RevokeInvitation implements [api.RevokeInvitation].
+func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
+}
+
+// ShowInvitation implements [api.ShowInvitation].
+func (s *Service) ShowInvitation(ctx context.Context, ref string) (api.Invitation, error) {
+	all, err := s.ListInvitations(ctx)
+	if err != nil {
+		return api.Invitation{}, err
+	}
+	return request.FindObject(all, "invitation", ref, func(x api.Invitation) (string, string) { return x.Device, x.ID })
+}

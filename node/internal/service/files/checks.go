@@ -1,0 +1,123 @@
+package files
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/cache"
+)
+
+// IsStranded reports whether a device is allowed to connect, but its file names no running gateway. The device may
+// still be connected, at a gateway to which it has roamed.
+func (s *Service) IsStranded(d *model.DeviceRecord, gateways devicefile.Gateways) bool {
+	return d.Enabled && gateways.Strands(*d.File) && !s.cfg.Expiry.Expired(d.Device)
+}
+
+// faultyDevices caches the devices whose files have some fault. Finding them reads every device.
+type faultyDevices struct {
+	cache.Value[[]model.Key]
+	some atomic.Bool // the last result was not empty, so device changes may shorten it
+}
+
+// of returns the result of find, which must not be modified. It calls find again only if state has changed, or if
+// devices has changed while the result is not empty.
+func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) []model.Key {
+	if !c.some.Load() {
+		devices = 0
+	}
+	keys, _ := c.Get(context.Background(), [2]any{state, devices}, time.Hour, func() ([]model.Key, error) {
+		return find(), nil
+	})
+	c.some.Store(len(keys) > 0)
+	return keys
+}
+
+// checkStranded reports devices that were cut off by the removal of a gateway. A gateway that is merely down is another
+// problem.
+func (s *Service) checkStranded() []api.Check {
+	n := 0
+	for _, k := range s.stranded.of(s.cfg.Changes.GatewayVersion(s.cfg.Sessions.Gateways()), s.cfg.Changes.StoreVersion().Devices, s.findStranded) {
+		if _, connected := s.cfg.SessionStats.ConnectedAt(k); !connected {
+			n++
+		}
+	}
+	return problem.DevicesStranded.If(n > 0, strandedHint,
+		"%s cannot connect any more: %s a former gateway but no running one",
+		api.CountDevices(n), api.ByNumber(n, "it knows", "they know"))
+}
+
+const strandedHint = "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`, " +
+	"or run `gatemesh connect --prefer HOST:PORT` there, with the address of a gateway"
+
+// findStranded returns the devices that know only former gateways, whether they are connected or not.
+func (s *Service) findStranded() (keys []model.Key) {
+	gateways := s.Gateways()
+	ever := s.store.AdmittedGateways()
+	evictions := s.store.Evictions()
+	if len(ever)+len(evictions) <= len(gateways) { // there is no former gateway
+		return nil
+	}
+	for _, d := range s.store.Devices() {
+		f := d.File
+		if s.IsStranded(d, gateways) &&
+			(f.Client != nil || (gateways.Problem(*f) == api.FileNamesFormer && !gateways.NamesMember(*f))) {
+			keys = append(keys, d.Key)
+		}
+	}
+	return keys
+}
+
+// usesFile reports whether a device may connect, and has a configuration file instead of our own client.
+func (s *Service) usesFile(d *model.DeviceRecord) bool {
+	return d.Enabled && d.File.Client == nil && !s.cfg.Expiry.Expired(d.Device)
+}
+
+// checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway
+// restarts.
+func (s *Service) checkFilePorts() []api.Check {
+	port := s.store.GatewayPort()
+	version, running := s.cfg.Changes.StoreVersion(), s.cfg.Engine.Port()
+	pending := s.cfg.Listen == "" && running != port
+	state := version
+	if !pending { // new files have the right port
+		state.Devices = 0
+	}
+	n := len(s.oldPorts.of(state, version.Devices, func() []model.Key {
+		gateways := s.Gateways()
+		names := s.store.DNS(nil)
+		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
+			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
+			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
+			return (willBeOld || gateways.HasOldPort(*d.File, names, port)) && s.usesFile(d)
+		})
+	}))
+	effect := "cannot connect"
+	if pending {
+		effect = "will be locked out when the gateways restart"
+	}
+	return problem.FilesOldPort.If(n > 0, oldPortHint, "%s %s: gateway-port is %d, and %s another port",
+		api.CountDevices(n), effect, port, api.ByNumber(n, "its file has", "their files have"))
+}
+
+const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-port PORT`; or restart the gateways, and then give each device " +
+	"a new file with `gatemesh device file NAME`"
+
+// PortWarnings returns a warning if changed settings move the port to which the files of devices send.
+func (s *Service) PortWarnings(changed map[string][]byte) []string {
+	if _, ok := changed[model.SettingGatewayPort]; !ok {
+		return nil
+	}
+	n := len(s.store.DevicesWhere(s.usesFile))
+	if n == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("gateways without --listen change their port when they restart; that locks out the devices whose files have "+
+		"the old port (up to %d) until they get new files; `gatemesh doctor` counts them", n)}
+}

@@ -1,0 +1,283 @@
+package files
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"net/url"
+	"reflect"
+	"slices"
+	"strconv"
+
+	"gatemesh/cluster/model"
+	"gatemesh/cluster/placement"
+	"gatemesh/internal/epoch"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/rulebook"
+	"gatemesh/node/internal/session/deviceport"
+	"gatemesh/vpn/agent/control"
+)
+
+// maxEnrolments bounds the cache of a ClientConfigs. Most devices share a few entries, but each branch has its own.
+const maxEnrolments = 256
+
+var DefaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+
+// ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every
+// gateway builds the same result, except that a gateway without a working resolver omits the default resolver. It is
+// not safe for concurrent use.
+type ClientConfigs struct {
+	service    *Service
+	settings   clientSettings
+	enrolments map[string]api.FileContents // cache, keyed by file options
+	logins     clientLogins
+}
+
+// clientSettings holds the inputs common to all client configurations.
+type clientSettings struct {
+	devicefile.Settings
+	key        model.Key
+	pin        control.Pin
+	epochs     ClientChain
+	balancers  model.Balancers
+	killSwitch []string // tags
+	gatewayMTU int      // 0: not set
+	loginURL   string
+	noResolver bool // no default resolver answers this gateway
+}
+
+// ClientChain is the chain of epochs in the forms that clients need.
+type ClientChain struct {
+	checksum epoch.Hash
+	Encoded  []byte
+	ID       control.ChainID
+	EpochIDs control.EpochIndex
+}
+
+// ClientChainOf encodes a chain, unless the last call was for the same chain. The result must not be modified.
+func (s *Service) ClientChainOf(chain epoch.Chain) *ClientChain {
+	if last := s.clientChain.Load(); last != nil && last.checksum == chain.Checksum() {
+		return last
+	}
+	c := &ClientChain{checksum: chain.Checksum(), Encoded: chain.Encode(), EpochIDs: control.EpochIndex{}}
+	c.ID = control.ChainIDOf(c.Encoded)
+	for _, e := range chain.All() {
+		c.EpochIDs.Add(e.ID)
+	}
+	s.clientChain.Store(c)
+	return c
+}
+
+// ClientConfigs returns a builder. Call its Refresh first.
+func (s *Service) ClientConfigs() *ClientConfigs {
+	return &ClientConfigs{service: s, enrolments: map[string]api.FileContents{}}
+}
+
+// Refresh reloads the settings common to all configurations and reports whether they changed.
+func (c *ClientConfigs) Refresh() (changed bool, err error) {
+	s := c.service
+	loginURL, err := c.refreshLogins() // first, so that ChangedLogins is current even after an error
+	if err != nil {
+		return false, err
+	}
+	files, err := s.Settings()
+	if err != nil {
+		return false, err
+	}
+	key, err := s.CurrentKey()
+	if err != nil {
+		return false, err
+	}
+	balancers := s.store.AdminSetting(model.SettingClientBalancers)
+	mtu := s.store.AdminSetting(model.SettingGatewayMTU)
+	keys := s.store.WireGuardKeys()
+	gateways := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
+	epochs := s.store.Epochs()     // after the key, so that the chain announces it
+	killSwitch := s.store.AdminSetting(model.SettingClientKillSwitch)
+	files.Gateways = gateways
+	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.ClientChainOf(epochs.Chain)}
+	next.noResolver = s.cfg.DNS.ResolversFail()
+	if i := keys.Index(key); i >= 0 {
+		next.pin = deviceport.PinOf(keys[i].Secret)
+	}
+	next.killSwitch, _ = model.ParseKillSwitch(killSwitch) // checked when it was set
+	next.balancers, _ = model.ParseBalancers(balancers)    // checked when it was set
+	next.gatewayMTU, _ = strconv.Atoi(mtu)                 // 0 if empty
+	if reflect.DeepEqual(next, c.settings) {
+		return false, nil
+	}
+	c.settings = next
+	clear(c.enrolments)
+	return true, nil
+}
+
+// For returns the configuration and backup gateways of device d, whose last configuration file is f. It does not read
+// the store. The configuration's slices are read-only.
+func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config, []model.BackupGateway) {
+	s := &c.settings
+	f.Kind = "" // the limits of a stock client do not apply
+	recorded := f
+	f.Endpoint, f.Gateway = s.Gateways.Endpoint(f)
+	from := f // the file whose endpoint decides which addresses the device can reach
+	if f.Endpoint == "" {
+		f.Endpoint, from = devicefile.PublicEndpointOf(s.Names), recorded
+		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
+	}
+	backups := s.Gateways.ClientBackups(d.Key, from)
+	foreign := recorded.Imported || recorded.Endpoint == "" // the cluster did not generate this file
+	f.DefaultDNS = !foreign && !s.noResolver
+	e := c.enrolment(f, d.Networks)
+	config := control.Config{
+		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups),
+		Preferred: s.balancers.For(d.Tags),
+		Routes:    e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
+		Networks: s.Routes.Local(d.Networks), Login: c.loginOf(d), Internal: s.Routes.WithinWider(e.AllowedIPs),
+		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.Encoded, Chain: s.epochs.ID,
+	}
+	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool {
+		return control.Covers(config.Networks, p)
+	})
+	for _, n := range d.Networks {
+		if !model.IsDefaultRoute(n.Prefix) { // an import may have left a default route among the networks
+			config.Claimed = append(config.Claimed, n.Local())
+		}
+	}
+	if foreign {
+		config.Keep = control.Keep{
+			Routes: len(f.AllowedIPs)+len(s.Routes.Setting) == 0 && !f.AllowCluster && !s.Routes.SettingCluster,
+			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.DNS == "", MTU: e.MTU == 0,
+		}
+	}
+	for _, a := range d.Addresses {
+		if a.Is4() || !f.IPv4Only {
+			config.Addresses = append(config.Addresses, netip.PrefixFrom(a, a.BitLen()))
+		}
+	}
+	for _, text := range e.DNS {
+		if a, err := netip.ParseAddr(text); err != nil {
+			config.Domains = append(config.Domains, text)
+		} else if a = a.Unmap(); a.Is4() || !f.IPv4Only {
+			config.DNS = append(config.DNS, a)
+		}
+	}
+	return config, backups
+}
+
+// enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and
+// MTU of the result are valid.
+func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
+	options := fmt.Sprintf("%q %q %v %v %v %v %d %v",
+		f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
+	e, ok := c.enrolments[options]
+	if ok {
+		return e
+	}
+	e = c.settings.FileContents(f, own)
+	unusable := func(p netip.Prefix) bool { return (f.IPv4Only && !p.Addr().Is4()) || p.Addr().Is4In6() }
+	// same default as in a configuration file
+	if e.AllowedIPs = slices.DeleteFunc(slices.Clone(e.AllowedIPs), unusable); len(e.AllowedIPs) == 0 {
+		e.AllowedIPs = slices.DeleteFunc(slices.Clone(DefaultRoutes), unusable)
+	}
+	if len(c.enrolments) < maxEnrolments {
+		c.enrolments[options] = e
+	}
+	return e
+}
+
+// gatewaysFor lists the endpoints at which a device can reach the cluster. The endpoint in the device's file comes
+// first, unless it is a gateway's own endpoint. It is followed by the running gateways in successor order, the virtual
+// addresses, the public name, and the dead backup gateways.
+func (s *clientSettings) gatewaysFor(
+	device model.Key, f model.DeviceFile, backups []model.BackupGateway,
+) (all []control.Gateway) {
+	add := func(g control.Gateway) {
+		if !g.Valid() { // retry without the TCP address, which is optional
+			g.TCP = ""
+		}
+		if ip, ok := devicefile.ParseEndpoint(g.Endpoint); ok && devicefile.Reachable(ip, f) && g.Valid() {
+			all = append(all, g)
+		}
+	}
+	addShared := func(endpoint string) {
+		if !slices.ContainsFunc(all, func(g control.Gateway) bool { return g.Endpoint == endpoint }) {
+			add(control.Gateway{Name: endpoint, Endpoint: endpoint})
+		}
+	}
+	if f.Gateway.IsZero() {
+		addShared(f.Endpoint)
+	}
+	var running []placement.Candidate
+	var shared []string
+	for _, g := range s.Gateways {
+		if g.Alive {
+			running = append(running, placement.Candidate{
+				Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby,
+			})
+			shared = append(shared, g.VirtualEndpoints()...)
+		}
+	}
+	for _, n := range placement.Successors(device, gateway.ID{}, running) {
+		g := s.Gateways.ByNode(n)
+		backup := slices.ContainsFunc(backups, func(b model.BackupGateway) bool { return b.Node == n })
+		add(control.Gateway{
+			Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint(),
+		})
+	}
+	for _, endpoint := range append(shared, devicefile.PublicEndpointOf(s.Names)) {
+		addShared(endpoint)
+	}
+	for _, b := range backups {
+		if g := s.Gateways.ByNode(b.Node); !g.Alive {
+			add(control.Gateway{Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: true, Down: true})
+		}
+	}
+	return all
+}
+
+// clientLogins provides the login state for the configurations of clients.
+type clientLogins struct {
+	rules    *rules.Compiled // nil until the rules have been read
+	reported *rules.Compiled // the rules at the last call of ClientConfigs.ChangedLogins
+}
+
+// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay
+// as they are.
+func (c *ClientConfigs) refreshLogins() (page string, err error) {
+	rules, err := c.service.cfg.Rulebook.Current()
+	if err != nil {
+		return c.settings.loginURL, nil // Rules reports the error
+	}
+	c.logins.rules = rules
+	if len(rules.LoginPolicy.Requirements) == 0 {
+		return "", nil
+	}
+	return c.service.cfg.Rulebook.LoginURL(rules), nil
+}
+
+// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
+func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
+	if c.logins.rules == nil {
+		return nil
+	}
+	keys, c.logins.reported = c.logins.rules.ChangedLogins(c.logins.reported), c.logins.rules
+	return keys
+}
+
+// loginOf returns [control.Config.Login].
+func (c *ClientConfigs) loginOf(d model.Device) (l control.Login) {
+	state := rulebook.DeviceLogin(c.logins.rules, d.Key)
+	if state == nil {
+		return l
+	}
+	l.Lifetime = int64(state.Lifetime)
+	if state.Until != nil {
+		l.Until = state.Until.Unix()
+	}
+	if link := c.settings.loginURL + "/#/connect/" + url.PathEscape(d.Name); control.ValidLink(link) {
+		l.Link = link
+	}
+	return l
+}

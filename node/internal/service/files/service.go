@@ -1,0 +1,79 @@
+// Package files plans the configuration files of devices and the configurations of our own client, and reports files
+// that no longer work. It collects the current state for package devicefile, which makes the decisions.
+package files
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"sync/atomic"
+
+	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
+	"gatemesh/internal/loop"
+	"gatemesh/mesh"
+	"gatemesh/node/internal/expiry"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/events"
+	"gatemesh/node/internal/service/rulebook"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/vip"
+	"gatemesh/vpn"
+)
+
+// Config holds the dependencies of a Service. All fields are required.
+type Config struct {
+	Self         gateway.ID
+	Store        *cluster.Store
+	Membership   *membership.Manager
+	Peers        *peers.Tracker
+	Sessions     *session.Manager
+	SessionStats *devices.Collector
+	Expiry       *expiry.Tracker
+	Virtual      *vip.Keeper
+	Resolve      func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
+	Listen       string                                                                // address for devices, as configured; "": the cluster's port
+	Log          *slog.Logger
+	// KnowsPublic is true if a public or virtual address was configured.
+	KnowsPublic bool
+	Engine      *vpn.Engine
+	Mesh        *mesh.Mesh
+	DNS         *dns.Server
+	Changes     *events.Watcher
+	Rulebook    *rulebook.Service
+	Problems    *problem.Table
+}
+
+// Service plans files from the current state of the cluster.
+type Service struct {
+	cfg   Config
+	store *cluster.Store
+	log   *slog.Logger
+
+	clientChain atomic.Pointer[ClientChain] // see ClientChainOf
+	hostNames   hostNames
+	stranded    faultyDevices
+	oldPorts    faultyDevices
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	s := &Service{
+		cfg:       cfg,
+		store:     cfg.Store,
+		log:       cfg.Log,
+		hostNames: hostNames{changed: make(chan struct{}, 1)},
+	}
+	loop.Follow(cfg.Store.Subscribe, changesHostNames, s.hostNames.changed)
+	return s
+}
+
+// Attach registers the checks.
+func (s *Service) Attach() {
+	s.cfg.Problems.Watch(problem.Gateway, s.checkHostNames)
+	s.cfg.Problems.Watch(problem.Cluster, s.checkStranded, s.checkFilePorts)
+}

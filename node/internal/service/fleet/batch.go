@@ -1,0 +1,402 @@
+package fleet
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/request"
+)
+
+// PlanDevices implements [api.PlanDevices].
+func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
+	want, err := s.parseBatch(ctx, b)
+	if err != nil {
+		return plan, err
+	}
+	if err := s.store.ChooseAddresses(want); err != nil {
+		return plan, batchError(b, err)
+	}
+	if err := s.cfg.Rulebook.AddingDevices(ctx, s.store.DryRunWriter(), want, func() error { return nil }); err != nil {
+		return plan, err
+	}
+	settings, err := s.cfg.Files.Settings()
+	if err != nil {
+		return plan, err
+	}
+	gateways := s.store.Gateways()
+	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
+	plan.Common, plan.Branches = settings.FileContents(typical.File, nil), map[string]api.FileContents{}
+	plan.Common.Notes = s.cfg.Files.Notes(settings, typical.File, typical.Networks, "NAME")
+	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
+	for i, d := range b.Devices {
+		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
+		for _, a := range want[i].Addresses {
+			d.Addresses = append(d.Addresses, a.String())
+		}
+		if len(d.Networks) > 0 {
+			plan.Branches[d.Name] = settings.FileContents(want[i].File, want[i].Networks)
+		}
+		plan.Batch.Devices = append(plan.Batch.Devices, d)
+		plan.Backups = append(plan.Backups, devicefile.BackupsOf(want[i].File, gateways))
+		if b.Texts {
+			plan.Texts = append(plan.Texts, wgquick.Template(plan.FileContents(i)))
+		}
+	}
+	return plan, nil
+}
+
+// LockAdding waits until no other batch or import adds devices, unless ctx ends first.
+func (s *Service) LockAdding(ctx context.Context) (unlock func(), err error) {
+	select {
+	case s.adding <- struct{}{}:
+		return func() { <-s.adding }, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// AddDevices implements [api.AddDevices].
+func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
+	// Process one batch at a time. Otherwise a retry could arrive while its first attempt is still adding devices, and
+	// be refused. The client would then discard the configuration files of devices that the first attempt goes on to
+	// add.
+	unlock, err := s.LockAdding(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	want, err := s.parseBatch(ctx, b)
+	if err != nil {
+		return err
+	}
+	// Devices are added in order. If the last one exists, this is a retry after a lost response.
+	if _, err := s.store.Device(want[len(want)-1].Key); err == nil {
+		return nil
+	}
+	if !bytes.Equal(b.Gateways, hashGateways(want)) {
+		return fault.Errorf(fault.Invalid, "plan again", "the gateways have changed since the files were written")
+	}
+	err = s.cfg.Rulebook.AddingDevices(ctx, s.store.Writer, want, func() error { return s.store.AddDevices(ctx, want) })
+	if errors.Is(err, cluster.ErrDevicesChanged) {
+		return fault.Errorf(fault.Exists, "plan again", "%v", err)
+	} else if err != nil {
+		return ApplyError(err)
+	}
+	s.log.Info("devices added", "count", len(want))
+	return nil
+}
+
+// parseBatch returns the devices of a batch with their configuration files. On success there is at least one.
+func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
+	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
+		return nil, fault.Errorf(fault.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
+	}
+	file, gateways, err := s.cfg.Files.PlanCommon(model.Key{}, b.File, nil)
+	if err != nil {
+		return nil, err
+	}
+	if file.Endpoint == "" {
+		return nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint",
+			"no gateway has a valid endpoint")
+	}
+	if _, err := model.NormalDetails(b.Details.Texts()); err != nil {
+		return nil, request.DeviceError("", err)
+	}
+	own := s.OwnKeys()
+	p, err := s.cfg.Rulebook.PrivilegesOf(ctx)
+	if err != nil {
+		return nil, err
+	}
+	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
+	for i, d := range b.Devices {
+		if first, ok := seen[d.Name]; ok {
+			return nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two",
+				"%s: %.64q repeats %s", d.Where, d.Name, first)
+		}
+		w, err := parseBatchDevice(d, b.Details)
+		w.File = file
+		if err == nil && len(w.Networks) > 0 {
+			w.File, _, err = s.cfg.Files.PlanCommon(w.Key, b.File, w.Networks)
+		}
+		if err == nil {
+			err = own.Check(w.Key)
+		}
+		if err == nil {
+			err = p.MayHaveMade("add", rules.PlannedDevice(w)) // before the caller writes files
+		}
+		if err != nil {
+			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
+		}
+		w.File.Backups = gateways.Backups(w.Key, w.File)
+		want, seen[d.Name] = append(want, w), d.Where
+	}
+	return want, nil
+}
+
+// parseBatchDevice returns a device of a batch that has the given common details.
+func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDevice, error) {
+	if d.Tags != nil {
+		d.Tags = slices.Concat(d.Tags, common.Tags)
+	}
+	texts := common.Texts()
+	maps.Copy(texts, d.Texts())
+	w, err := ParseDesired(api.ConfigDevice{
+		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled),
+		PresharedKey: &d.PresharedKey,
+	})
+	if err == nil {
+		w.Details, err = model.NormalDetails(texts)
+	}
+	return w, err
+}
+
+// hashGateways returns [api.DeviceBatch.Gateways].
+func hashGateways(want []cluster.DesiredDevice) []byte {
+	h := sha256.New()
+	for _, w := range want {
+		fmt.Fprintf(h, "%x %q %v\n", w.File.ClusterKey[:], w.File.Endpoint, w.File.Backups)
+	}
+	return h.Sum(nil)
+}
+
+// batchError is like DeviceError but adds the device's position in the input.
+func batchError(b api.DeviceBatch, err error) error {
+	var refused *cluster.BatchError
+	var e *fault.Error
+	if !errors.As(err, &refused) || !errors.As(request.DeviceError("", refused.Err), &e) {
+		return request.DeviceError("", err)
+	}
+	if errors.Is(err, cluster.ErrPoolFull) {
+		e.Message = fmt.Sprintf("the pool has room for only %d of %d devices", refused.Index, len(b.Devices))
+	}
+	return fault.Errorf(e.Code, strings.TrimSuffix("no device was added; "+e.Hint, "; "), "%s: %.200s",
+		b.Devices[refused.Index].Where, e.Message)
+}
+
+// SetDetails implements [api.SetDetails].
+func (s *Service) SetDetails(ctx context.Context, c api.DetailChange) (api.Affected, error) {
+	selected, err := s.selectDevices(ctx, api.DeviceSelection{Devices: c.Devices, Filter: c.Filter, Except: c.Except})
+	if err != nil {
+		return api.Affected{}, s.unlessRepeated(ctx, err)
+	}
+	change, err := s.parseChange(ctx, c, selected)
+	if err != nil {
+		return api.Affected{}, err
+	}
+	out := s.affected(selected, c.DryRun)
+	if c.DryRun && isEmpty(change) { // the caller only resolves the selection
+		return out, nil
+	}
+	var devices []model.Device
+	for i, d := range selected {
+		confirms := c.Name != nil && d.NamedBy != cluster.NamedByAdmin
+		out.Devices[i].Unchanged = !confirms && !alters(change, d)
+		// Enabling and approving need privileges, so they skip the devices that they cannot change. Other changes are
+		// written even to unchanged devices, because the write may override a concurrent change at another gateway.
+		if !lifts(change) || !out.Devices[i].Unchanged || (change.Enabled != nil && !d.Enabled) {
+			devices = append(devices, d)
+		}
+	}
+	ctx, end := s.trackProgress(ctx, len(devices))
+	defer end()
+	return out, selectionError(s.changeDevices(ctx, s.Writer(c.DryRun), devices, change, c.Force))
+}
+
+// parseChange returns the store's form of c, after the checks that depend on the selected devices as a whole.
+func (s *Service) parseChange(
+	ctx context.Context, c api.DetailChange, devices []model.Device,
+) (cluster.DeviceChange, error) {
+	details, err := model.NormalDetails(c.Texts())
+	change := cluster.DeviceChange{
+		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag,
+		ResetClock: c.ResetClock,
+		Networks:   ConvertNetworks[model.BranchNetwork](c.Networks),
+	}
+	expires, notATime := time.Parse(time.RFC3339, details[model.DetailExpires])
+	endsAccess := (change.Enabled != nil && !*change.Enabled) || (notATime == nil && !expires.After(s.cfg.Now()))
+	switch d := devices[0]; {
+	case err != nil:
+		return change, request.DeviceError("", err)
+	case c.Networks != nil && len(devices) > 1:
+		return change, fault.Errorf(fault.Invalid, "select a single device", "a network can be behind only one device")
+	case c.Name != nil && len(devices) > 1:
+		return change, fault.Errorf(fault.Invalid, "select a single device", "%d devices cannot have the same name",
+			len(devices))
+	case c.Approve && len(devices) == 1 && !d.Enabled && !d.Enrolment.Pending:
+		return change, fault.Errorf(fault.Invalid, "`gatemesh device enable` lets it connect again",
+			"%s does not await approval: it is disabled", d.Name)
+	case len(devices) == 1 && d.Enrolment.Pending && lifts(change) && !c.Approve:
+		return change, errAwaitsApproval(d)
+	case endsAccess && !c.Force:
+		return change, checkCallerStays(ctx, devices, hintLeaveOut)
+	}
+	return change, nil
+}
+
+func errAwaitsApproval(d model.Device) error {
+	return fault.Errorf(fault.Invalid, "`gatemesh device approve "+d.Name+"` approves it", "%s awaits approval", d.Name)
+}
+
+// lifts reports whether change c enables or approves devices.
+func lifts(c cluster.DeviceChange) bool { return c.Approve || (c.Enabled != nil && *c.Enabled) }
+
+// isEmpty reports whether change c has no field set.
+func isEmpty(c cluster.DeviceChange) bool {
+	return c.Name == nil && c.Enabled == nil && c.Networks == nil && len(c.Details)+len(c.Tag)+len(c.Untag) == 0 &&
+		!c.ResetClock && !c.Approve
+}
+
+// alters reports whether change c, whose details must be normalized, makes a difference to device d.
+func alters(c cluster.DeviceChange, d model.Device) bool {
+	if len(c.Details) > 0 {
+		has := d.AllTexts()
+		for name, text := range c.Details {
+			if name != model.DetailTags && text != has[name] {
+				return true
+			}
+		}
+	}
+	enables := c.Enabled != nil && *c.Enabled && (d.Disabled || (!d.Enabled && !d.Enrolment.Pending))
+	disables := c.Enabled != nil && !*c.Enabled && !d.Disabled
+	tags, err := c.TagsOf(d.Details)
+	return err != nil || tags != d.Tags || c.ResetClock || (c.Name != nil && *c.Name != d.Name) ||
+		(c.Approve && d.Enrolment.Pending) || enables || disables ||
+		(c.Networks != nil && !slices.Equal(c.Networks, d.Networks))
+}
+
+// selectionError is like DeviceError, for a write to selected devices.
+func selectionError(err error) error {
+	if errors.Is(err, model.ErrNotFound) {
+		return fault.Errorf(fault.NotFound, "it was removed meanwhile; try again without it", "%v", err)
+	}
+	return request.DeviceError("", err)
+}
+
+// changeDevices applies change c to the devices in one transaction. It refuses the change if it would break an
+// expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
+func (s *Service) changeDevices(
+	ctx context.Context, w cluster.Writer, devices []model.Device, c cluster.DeviceChange, force bool,
+) (err error) {
+	_, setsTags := c.Details[model.DetailTags]
+	_, setsOwner := c.Details[model.DetailOwner]
+	retags := setsTags || setsOwner || len(c.Tag)+len(c.Untag) > 0
+	affectsRules := retags || c.Networks != nil
+	if affectsRules {
+		unlock, err := s.cfg.Rulebook.Lock(ctx)
+		if err != nil {
+			return err
+		}
+		defer unlock()
+		// The devices may have changed while the request has waited for the lock.
+		if devices, err = s.currentDevices(devices); err != nil {
+			return err
+		}
+	}
+	keys, after := make([]model.Key, len(devices)), slices.Clone(devices)
+	for i, d := range devices {
+		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
+			return err
+		}
+		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, rules.OwnerAfter(d, c.Details)
+	}
+	if affectsRules {
+		simulate := func(state rules.State) rules.State { return rules.WithWrittenDevices(state, after) }
+		if err := s.cfg.Rulebook.CheckExpectations(ctx, force || !retags, simulate); err != nil {
+			return err
+		}
+	}
+	if err := request.Done(w.ChangeDevices(request.Once(ctx), keys, c)); err != nil || w.IsDryRun() {
+		return err
+	}
+	if c.Networks != nil && len(devices) > 0 {
+		s.log.Info("networks behind device set", "device", devices[0].Name, "networks", c.Networks)
+	}
+	if setsOwner {
+		s.cfg.Access.RegisterAssignedOwners(ctx, rules.OwnerAfter(model.Device{}, c.Details))
+	}
+	return nil
+}
+
+// currentDevices reads the devices again. If a device was removed, the error wraps model.ErrNotFound.
+func (s *Service) currentDevices(devices []model.Device) ([]model.Device, error) {
+	current := make([]model.Device, len(devices))
+	for i, d := range devices {
+		r, err := s.store.DeviceRecord(d.Key)
+		if err != nil {
+			return nil, err
+		}
+		current[i] = r.Device
+	}
+	return current, nil
+}
+
+func ParseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
+	d = cluster.DesiredDevice{
+		Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact,
+	}
+	d.Networks = ConvertNetworks[model.BranchNetwork](w.Networks)
+	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
+		return d, fault.Errorf(fault.Invalid, "", "device %q: want at most %d networks, such as 192.168.7.0/24",
+			w.Name, cluster.MaxNetworks)
+	}
+	if w.Key == "" {
+		return d, fault.Errorf(fault.Invalid, "add --merge to change a device by its name alone",
+			"device %q has no key", w.Name)
+	}
+	if d.Key, err = model.ParseKey(w.Key); err != nil {
+		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
+			"device %q: its key is not a WireGuard public key", w.Name)
+	}
+	if d.Details, err = model.NormalDetails(w.Texts()); err != nil {
+		return d, fmt.Errorf("device %q: %w", w.Name, err)
+	}
+	for _, s := range w.Addresses {
+		a, err := netip.ParseAddr(s)
+		if err != nil {
+			return d, fault.Errorf(fault.Invalid, "", "device %q: %q is not an address", w.Name, s)
+		}
+		d.Addresses = append(d.Addresses, a)
+	}
+	if w.PresharedKey == nil {
+		return d, nil
+	}
+	d.PresharedKey = new(model.Key)
+	if *w.PresharedKey == "" {
+		return d, nil
+	}
+	if *d.PresharedKey, err = request.ParseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
+		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
+			"device %q: the preshared key is not valid", w.Name)
+	}
+	return d, nil
+}
+
+// ApplyError converts a store error to an API error.
+func ApplyError(err error) error {
+	var exists *cluster.ExistsError
+	switch {
+	case errors.As(err, &exists) && exists.Field != "user":
+		return fault.Errorf(fault.Invalid, "names and keys are unique", "%s %s is in the file twice",
+			exists.Field, exists.Value)
+	// added, changed or removed since the plan
+	case exists != nil, errors.Is(err, cluster.ErrDevicesChanged), errors.Is(err, model.ErrNotFound):
+		return fault.Errorf(fault.Unavailable, "look at `gatemesh config diff` and apply again", "%v", err)
+	}
+	return request.DeviceError("", err)
+}

@@ -1,0 +1,375 @@
+package fleet
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/service/conflicts"
+	"gatemesh/node/internal/service/members"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/vpn"
+)
+
+// ListDevices implements [api.ListDevices].
+func (s *Service) ListDevices(ctx context.Context) ([]api.Device, error) {
+	conflicts, err := s.cfg.Conflicts.Index(ctx)
+	if err != nil {
+		return nil, err
+	}
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx), conflicts)
+	if err != nil {
+		return nil, err
+	}
+	return s.devices(ctx, s.store.Devices(), v), nil
+}
+
+// ShowDevice returns a device without its extras.
+func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error) {
+	d, err := s.store.FindDevice(ref)
+	if err != nil {
+		return api.Device{}, request.DeviceError(ref, err)
+	}
+	about, err := s.store.ConflictsAbout(d)
+	if err != nil {
+		return api.Device{}, err
+	}
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx, d.Key), conflicts.NewIndex(about))
+	if err != nil {
+		return api.Device{}, err
+	}
+	record := &model.DeviceRecord{Device: d, File: new(s.store.DeviceFile(d.Key))}
+	out := s.devices(ctx, []*model.DeviceRecord{record}, v)[0]
+	out.Login = s.cfg.Rulebook.LoginWithURL(d.Key)
+	out.Preference, err = s.cfg.Gateways.PreferenceOf(ctx, record)
+	return out, err
+}
+
+// deviceView holds the shared state needed to describe any device.
+type deviceView struct {
+	devicefile.Settings
+	names     map[gateway.ID]string
+	keys      cluster.WireGuardKeys
+	stats     devices.Stats
+	silent    devices.SilenceReport
+	conflicts map[model.Key][]string
+	// reports whether the rules allow traffic between a device and a branch prefix
+	peers func(*model.Device, netip.Prefix) bool
+}
+
+func (s *Service) deviceView(stats devices.Stats, conflicts conflicts.Index) (deviceView, error) {
+	names := s.store.GatewayNames()
+	settings, err := s.cfg.Files.Settings()
+	keys := s.store.WireGuardKeys()
+	// fallback, so that listing works if the rules cannot be read
+	peers := func(*model.Device, netip.Prefix) bool { return true }
+	if rules, err := s.cfg.Rulebook.Current(); err == nil {
+		peers = rules.Peers()
+	}
+	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.ByDevice, peers}, err
+}
+
+// devices returns the full API form of each device.
+func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v deviceView) []api.Device {
+	out := make([]api.Device, len(some))
+	problems := map[*model.DeviceFile]string{} // most devices share one of a few files
+	for i, d := range some {
+		problem, ok := problems[d.File]
+		if !ok {
+			problem = v.Gateways.Problem(*d.File)
+			problems[d.File] = problem
+		}
+		o := &out[i]
+		*o = s.Describe(d.Device, v.names, v.stats)
+		addKey(o, d.File, v.keys)
+		addFile(o, d.File, &v)
+		if o.Enabled && !o.Expired {
+			o.Problems = append(o.Problems, s.fileProblems(d, problem, &v)...)
+		}
+		addBranch(o, s.store.Branch(d.Key))
+		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
+			o.SilentSince, o.Problems = new(since.UTC().Truncate(time.Second)), append(o.Problems, mark)
+			// the session has ended, and only its handshake is stored
+			if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) {
+				o.LastSeen = o.SilentSince
+			}
+		}
+		o.Conflicts = v.conflicts[d.Key]
+	}
+	s.AddTotals(ctx, out, v.stats)
+	return out
+}
+
+// AddDevice implements [api.AddDevice].
+func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileContents, error) {
+	key, err := s.parseDeviceKey(d.PublicKey)
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	added, err := s.addDevice(ctx, s.Writer(d.DryRun), key, d, 0)
+	if err != nil || d.DryRun {
+		return api.FileContents{}, err
+	}
+	return s.enrolment(added)
+}
+
+func (s *Service) addDevice(
+	ctx context.Context, w cluster.Writer, key model.Key, d api.NewDevice, origin model.Origin,
+) (model.Device, error) {
+	networks := ConvertNetworks[model.BranchNetwork](d.Networks)
+	f, err := s.cfg.Files.Plan(key, key, d.File, networks)
+	if err != nil {
+		return model.Device{}, err
+	}
+	var added model.Device
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
+	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
+	want.Origin = origin
+	err = s.cfg.Rulebook.AddingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
+		added, err = w.AddDesiredDevice(request.Once(ctx), want)
+		return err
+	})
+	if errors.Is(err, cluster.ErrRepeated) {
+		added, err = s.store.Device(key)
+	}
+	if err != nil || w.IsDryRun() {
+		return added, request.DeviceError(d.Name, err)
+	}
+	s.log.Info("device added", "device", added.Name, "addresses", added.Addresses)
+	return added, nil
+}
+
+// ChangeDevice implements [api.ChangeDevice].
+func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChange) (api.Device, error) {
+	d, err := s.findOnce(ctx, ref)
+	if errors.Is(err, cluster.ErrRepeated) && c.Name != nil { // a retry: the device is already renamed
+		d, err = s.store.FindDevice(*c.Name)
+	}
+	if err != nil {
+		return api.Device{}, request.DeviceError(ref, err)
+	}
+	if err := checkSameFile(d, s.store.DeviceFile(d.Key), c); err != nil {
+		return api.Device{}, err
+	}
+	change := cluster.DeviceChange{
+		Details: c.Texts(), Networks: ConvertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock,
+	}
+	if c.Name != nil && *c.Name != d.Name {
+		change.Name = c.Name
+	}
+	// a device that is refused for another reason can still be disabled
+	if c.Enabled != nil && !(*c.Enabled && d.Enabled) {
+		change.Enabled = c.Enabled
+	}
+	if lifts(change) && d.Enrolment.Pending {
+		return api.Device{}, errAwaitsApproval(d)
+	}
+	if !isEmpty(change) { // an empty change also succeeds on a read-only store
+		if err := s.changeDevices(ctx, s.Writer(c.DryRun), []model.Device{d}, change, false); err != nil {
+			return api.Device{}, request.DeviceError(ref, err)
+		}
+	}
+	return s.ShowDevice(ctx, model.KeyString(d.Key))
+}
+
+// checkSameFile refuses a change that would take effect only with a new configuration file on the device.
+func checkSameFile(d model.Device, file model.DeviceFile, c api.DeviceChange) error {
+	otherKey := c.PublicKey != nil && *c.PublicKey != model.KeyString(d.Key)
+	if otherKey || (c.NoPresharedKey && d.PresharedKey != model.Key{}) {
+		return fault.Errorf(fault.Invalid, "run `gatemesh device rekey "+d.Name+"`",
+			"the device has other keys, and new keys need a new file")
+	}
+	if !devicefile.HasOptions(file, c.File) {
+		return fault.Errorf(fault.Invalid, "run `gatemesh device file "+d.Name+"`",
+			"the device's file has other options, and new options need a new file")
+	}
+	return nil
+}
+
+// RekeyDevice implements [api.RekeyDevice].
+func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (api.FileContents, error) {
+	key, err := s.parseDeviceKey(k.PublicKey)
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	d, err := s.findOnce(ctx, ref)
+	var f model.DeviceFile
+	if err == nil {
+		f, err = s.cfg.Files.Plan(d.Key, key, k.File, d.Networks)
+	}
+	former := d.Key
+	if err == nil {
+		// a device without a preshared key gets none, because its client may not support one
+		psk := newPresharedKey(k.NoPresharedKey || d.PresharedKey == model.Key{})
+		if d, err = s.store.RekeyDeviceWithFile(request.Once(ctx), former, key, psk, f); err == nil {
+			s.cfg.History.Rekeyed(former, key)
+		}
+	}
+	if errors.Is(err, cluster.ErrRepeated) {
+		d, err = s.store.Device(key)
+	}
+	if err != nil {
+		return api.FileContents{}, request.DeviceError(ref, err)
+	}
+	return s.renewedEnrolment(d)
+}
+
+// parseDeviceKey parses the public key for a device. The error does not quote the text, which may be a mistyped private
+// key.
+func (s *Service) parseDeviceKey(text string) (model.Key, error) {
+	k, err := model.ParseKey(text)
+	if err != nil {
+		return k, fault.Errorf(fault.Invalid, "give the 44 characters that `wg pubkey` prints",
+			"the key is not a WireGuard public key")
+	}
+	return k, s.OwnKeys().Check(k)
+}
+
+// OwnKeys are the public WireGuard keys of the cluster and of its gateways.
+type OwnKeys []model.Key
+
+func (s *Service) OwnKeys() (own OwnKeys) {
+	keys := s.store.WireGuardKeys()
+	gateways := s.store.Gateways()
+	for _, k := range keys {
+		own = append(own, k.Public)
+	}
+	for _, g := range gateways {
+		own = append(own, g.WireGuard)
+	}
+	return own
+}
+
+// Check returns an error if a device's key is one of the own keys. Every device's file has such keys, so they are
+// easily copied by mistake.
+func (own OwnKeys) Check(key model.Key) error {
+	key[31] &= 0x7f // X25519 ignores this bit
+	if slices.Contains(own, key) {
+		return fault.Errorf(fault.Invalid, "give the device's own public key, not that of a peer in its file",
+			"the key belongs to the cluster or one of its gateways")
+	}
+	return nil
+}
+
+// Describe returns the API form of a stored device, including its session, but without its totals; see AddTotals.
+func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
+	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: AddressTexts(d)}
+	out.Networks, out.NamedBy = ConvertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
+	out.PublicKey, out.Watched = out.ID, d.IsAlwaysOn()
+	v := s.cfg.SessionStats.Device(d.Key, stats)
+	if v.Connected {
+		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
+	}
+	if v.Connected || v.CutOff {
+		out.Reach = s.cfg.Assessor.Reach(d.Key, stats, func(n gateway.ID) string { return members.Name(n, names) })
+	}
+	if !v.Since.IsZero() {
+		out.Since = new(v.Since)
+	}
+	out.Problems = append([]string{}, v.Problems...)
+	out.Details, out.Login = APIDetails(d.AllTexts()), s.cfg.Rulebook.LatestLogin(d.Key)
+	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.cfg.Expiry.Expired(d)
+	if !d.Expires.IsZero() {
+		out.Expires = new(d.Expires)
+	}
+	if down, up := s.store.SpeedLimits(&d.Details); down.Speed+up.Speed > 0 {
+		out.Limits = &api.SpeedLimits{
+			Download: api.SpeedLimit{Bits: uint64(down.Speed), Tag: down.Tag},
+			Upload:   api.SpeedLimit{Bits: uint64(up.Speed), Tag: up.Tag},
+		}
+	}
+	if e := d.Enrolment; e != (model.Enrolment{}) {
+		out.Enrolment = &api.DeviceEnrolment{
+			Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity,
+		}
+	}
+	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
+		out.Problems = append(out.Problems, api.ExpiresSoon)
+	}
+	if v.Measured {
+		out.Rate = &api.Rate{Rx: v.RxRate, Tx: v.TxRate}
+		if out.Quality = new(stats.Quality(d.Key)); out.Quality.IsLossy() {
+			out.Problems = append(out.Problems, api.PacketLoss)
+		}
+	}
+	if seen := s.cfg.SessionStats.LastSeen(d.Key, stats); !seen.IsZero() {
+		out.LastSeen = new(seen.UTC().Truncate(time.Second))
+	}
+	if v.Handshake.IsZero() {
+		v.Handshake = s.cfg.SessionStats.LastHandshake(d.Key)
+	}
+	if !v.Handshake.IsZero() {
+		out.LastHandshake = new(v.Handshake.UTC().Truncate(time.Second))
+	}
+	return out
+}
+
+func AddressTexts(d model.Device) []string {
+	texts := make([]string, len(d.Addresses))
+	for i, a := range d.Addresses {
+		texts[i] = a.String()
+	}
+	return texts
+}
+
+// APIDetails converts a device's stored details to their API form. Stored details are valid, so the error is ignored.
+func APIDetails(texts map[string]string) api.Details {
+	d, _ := api.DetailsOf(texts)
+	return d
+}
+
+// ConvertNetworks converts between the API and store types. It preserves the difference between nil and empty.
+func ConvertNetworks[To, From api.BranchNetwork | model.BranchNetwork](networks []From) []To {
+	if networks == nil {
+		return nil
+	}
+	all := make([]To, len(networks))
+	for i, n := range networks {
+		all[i] = To(n)
+	}
+	return all
+}
+
+// addBranch records in d which of the device's networks are not routed.
+func addBranch(d *api.Device, b cluster.Branch) {
+	for _, e := range b.Unusable {
+		d.Unrouted = append(d.Unrouted, fmt.Sprint(e.Network, " ", e.Reason))
+	}
+	if len(d.Unrouted) > 0 {
+		d.Problems = append(d.Problems, api.NetworkUnrouted)
+	}
+}
+
+// findOnce is like FindDevice, for a request that may be a retry. An earlier attempt of the request may have renamed or
+// removed the device. If the device is not found and the request has already been executed, findOnce returns
+// cluster.ErrRepeated.
+func (s *Service) findOnce(ctx context.Context, ref string) (model.Device, error) {
+	d, err := s.store.FindDevice(ref)
+	if r, ok := rpc.RequestOf(ctx); ok && errors.Is(err, model.ErrNotFound) {
+		if done, e := s.store.IsRepeated(cluster.IdempotencyKey(r)); e != nil || done {
+			return d, errors.Join(e, cluster.ErrRepeated)
+		}
+	}
+	return d, err
+}
+
+// pageOfDevices serves [api.ListDevices]. An empty query gets current traffic counters, and any other query gets cached
+// counters.
+func (s *Service) pageOfDevices(ctx context.Context, q api.DeviceQuery) ([]api.Device, int, error) {
+	if q != (api.DeviceQuery{}) {
+		return s.SearchDevices(ctx, q)
+	}
+	all, err := s.ListDevices(ctx)
+	return all, len(all), err
+}

@@ -1,0 +1,143 @@
+package fleet
+
+import (
+	"context"
+	"crypto/rand"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/clientkind"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/service/members"
+	"gatemesh/node/internal/service/request"
+)
+
+// RenewDeviceFile implements [api.RenewDeviceFile].
+func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOptions) (api.FileContents, error) {
+	d, err := s.store.FindDevice(ref)
+	if err == nil { // an unchanged file is not written, but still reveals the preshared key
+		err = s.cfg.Rulebook.CheckAhead(ctx, "change", d)
+	}
+	if err != nil {
+		return api.FileContents{}, request.DeviceError(ref, err)
+	}
+	old := s.store.DeviceFile(d.Key)
+	f, err := s.cfg.Files.Plan(d.Key, d.Key, o, d.Networks)
+	if err == nil {
+		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
+		err = request.Done(s.store.SetDeviceFile(request.Once(ctx), d.Key, f))
+	}
+	if err != nil {
+		return api.FileContents{}, request.DeviceError(ref, err)
+	}
+	if d.PresharedKey != (model.Key{}) {
+		s.cfg.Audit.Record(ctx, "show", "preshared key of device "+d.Name)
+	}
+	return s.renewedEnrolment(d)
+}
+
+// newPresharedKey returns a random key, or the zero key if the caller wants no preshared key.
+func newPresharedKey(none bool) *model.Key {
+	k := new(model.Key)
+	if !none {
+		_, _ = rand.Read(k[:]) // never fails
+	}
+	return k
+}
+
+// enrolment returns what a device needs to connect, based on its recorded configuration file.
+func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
+	f := s.store.DeviceFile(d.Key)
+	if f.Endpoint == "" {
+		return api.FileContents{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
+			"device %s has no valid endpoint", d.Name)
+	}
+	settings, err := s.cfg.Files.Settings()
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	e := settings.FileContents(f, d.Networks)
+	e.Notes = s.cfg.Files.Notes(settings, f, d.Networks, d.Name)
+	if d.Blocked {
+		e.Notes = append(e.Notes, api.Check{
+			Name: api.NoteBlocked, Result: api.Warn,
+			Text: "the device is disabled, because an earlier device with its key was removed while it was restricted or in a configuration file",
+			Hint: "an administrator can run `gatemesh device enable " + d.Name + "`",
+		})
+	}
+	e.PresharedKey = cluster.KeyText(d.PresharedKey)
+	gateways := s.store.Gateways()
+	e.Device, e.Backups = s.Describe(d, nil, devices.Stats{}), devicefile.BackupsOf(f, gateways)
+	e.Device.Login = s.cfg.Rulebook.LoginWithURL(d.Key)
+	e.Text = wgquick.Template(e)
+	return e, nil
+}
+
+// renewedEnrolment is like enrolment, but also says what the file omits, for a comparison with the old file. That names
+// the addresses of all gateways, so it is not for the role user.
+func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
+	e, err := s.enrolment(d)
+	if err != nil || !e.FollowsNetworks {
+		return e, err
+	}
+	settings, err := s.cfg.Files.Settings()
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	e.Omitted = settings.Routes.Omitted(s.store.DeviceFile(d.Key), d.Networks).Prefixes()
+	return e, nil
+}
+
+// fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
+// Gateways.problem.
+func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceView) (all []string) {
+	add := func(wrong bool, problem string) {
+		if wrong {
+			all = append(all, problem)
+		}
+	}
+	add(problem != "", problem)
+	add(v.Gateways.Strands(*d.File), api.FileStranded)
+	add(v.Routes.Outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }),
+		api.FileOldRoutes)
+	add(v.Outdated(*d.File, d.Networks), api.FileOldSettings)
+	add(s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
+	return all
+}
+
+// addFile copies the details of the device's last configuration file into d.
+func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
+	if c := f.Client; c != nil {
+		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
+		if c.Degraded != "" && d.Gateway != "" {
+			d.Client.Degraded, d.Problems = c.Degraded, append(d.Problems, api.ClientDegraded)
+		}
+	}
+	if f.Endpoint != "" {
+		d.File = &api.DeviceFile{
+			For: clientkind.Of(f.Kind).Name, Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups,
+		}
+		if devicefile.OmitsEndpoint(*f) {
+			d.File.Endpoint = ""
+		}
+		for _, b := range f.Backups {
+			d.File.Backups = append(d.File.Backups, members.Name(b.Node, v.names))
+		}
+	}
+}
+
+// addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
+func addKey(d *api.Device, f *model.DeviceFile, keys cluster.WireGuardKeys) {
+	switch i := keys.Needed(f); {
+	case i < 0:
+		d.Problems = append(d.Problems, api.FileRetiredKey)
+	case i > 0:
+		d.Problems = append(d.Problems, api.FileOldKey)
+	}
+}

@@ -1,0 +1,112 @@
+package fleet
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/members"
+	"gatemesh/node/internal/service/request"
+)
+
+// checkSilence reports the outages, and the devices that are always on but offline.
+func (s *Service) checkSilence() (all []api.Check) {
+	report := s.cfg.Silence.Report()
+	if len(report.Outages) > 0 {
+		names := s.store.GatewayNames()
+		for _, o := range report.Outages {
+			all = append(all, outageProblem(o, names))
+		}
+	}
+	offline := slices.DeleteFunc(s.cfg.Silence.Watched(), func(d *model.DeviceRecord) bool {
+		return report.Offline[d.Key].IsZero()
+	})
+	// The table lists only the first problems of a kind. In this order, a further failure displaces none that has an
+	// alert.
+	slices.SortStableFunc(offline, func(a, b *model.DeviceRecord) int {
+		return report.Offline[a.Key].Compare(report.Offline[b.Key])
+	})
+	for _, d := range offline {
+		what := "device " + d.Name
+		if len(d.Networks) > 0 {
+			what = fmt.Sprintf("branch %s (%s)", d.Name, d.Networks[0].Prefix)
+		}
+		all = append(all, problem.DeviceOffline.About(d.Name,
+			fmt.Sprintf("%s is offline: it was last heard at %s", what, request.TimeText(report.Offline[d.Key])),
+			fmt.Sprintf("check its power and its internet connection; if it is allowed to be off, run `gatemesh device set %s --always-on no`", d.Name)))
+	}
+	return all
+}
+
+func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
+	subject, scope, hint := "", "", "check the firewall, router and internet connection in front of "
+	switch g := o.Group; {
+	case g.Network.IsValid():
+		subject, scope = g.Network.String(), " from "+g.Network.String()
+		o.Shared.Network = devices.OutageGroup{}.Network
+		hint = "check the power, firewall and internet connection at that location"
+	case !g.Gateway.IsZero():
+		subject = members.Name(g.Gateway, names)
+		scope, o.Shared.Gateway, hint = " at gateway "+subject, gateway.ID{}, hint+subject
+	case g.Site != "":
+		subject, scope, o.Shared.Site, hint = "site:"+g.Site, " at site "+g.Site, "", hint+"that site's gateways"
+	case o.Shared.Network.IsValid():
+		hint += "the gateways, and in front of the devices"
+	default:
+		hint += "the gateways"
+	}
+	var shared []string
+	if g := o.Shared; !g.Gateway.IsZero() {
+		shared = append(shared, "the gateway "+members.Name(g.Gateway, names))
+	}
+	if o.Shared.Site != "" {
+		shared = append(shared, "the site "+o.Shared.Site)
+	}
+	if o.Shared.Network.IsValid() {
+		shared = append(shared, "the source network "+o.Shared.Network.String())
+	}
+	text := fmt.Sprintf("%d of %d connected devices%s fell silent together at %s",
+		len(o.Devices), o.Of, scope, request.TimeText(o.At))
+	if len(shared) > 0 {
+		text += "; they share " + strings.Join(shared, " and ")
+	}
+	return problem.DevicesSilent.About(subject, text, hint+"; `gatemesh device list --state silent` lists the devices")
+}
+
+// silentSince returns [api.Device.SilentSince] and the problem that goes with it, or the zero time.
+func silentSince(k model.Key, r devices.SilenceReport) (since time.Time, mark string) {
+	if since = r.Offline[k]; !since.IsZero() {
+		return since, api.DeviceOffline
+	}
+	return r.OutageOf(k), api.FellSilent
+}
+
+func isSilent(k model.Key, r devices.SilenceReport) bool {
+	return !cmp.Or(r.Offline[k], r.OutageOf(k)).IsZero()
+}
+
+// Presence counts the branches, and the other devices that are always on.
+func (s *Service) Presence() (branches, others api.Presence) {
+	report := s.cfg.Silence.Report()
+	for _, d := range s.cfg.Silence.Watched() {
+		count := &others
+		if len(d.Networks) > 0 {
+			count = &branches
+		}
+		count.Total++
+		_, connected := s.cfg.SessionStats.ConnectedAt(d.Key)
+		if _, offline := report.Offline[d.Key]; offline {
+			count.Offline++
+		} else if connected && !isSilent(d.Key, report) {
+			count.Connected++
+		}
+	}
+	return branches, others
+}

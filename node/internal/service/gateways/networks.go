@@ -1,0 +1,381 @@
+package gateways
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/files"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/vpn"
+)
+
+// ListNetworks implements [api.ListNetworks].
+func (s *Service) ListNetworks(context.Context) ([]api.Network, error) {
+	return s.DescribeNetworks()
+}
+
+// ShowNetwork implements [api.ShowNetwork].
+func (s *Service) ShowNetwork(ctx context.Context, name string) (api.Network, error) {
+	all, err := s.ListNetworks(ctx)
+	if i := slices.IndexFunc(all, func(n api.Network) bool { return n.Name == name }); i >= 0 {
+		return all[i], nil // the list is complete even after an error
+	}
+	if err != nil {
+		return api.Network{}, err
+	}
+	return api.Network{}, request.NetworkError(name, model.ErrNotFound)
+}
+
+// AddNetwork implements [api.AddNetwork].
+func (s *Service) AddNetwork(ctx context.Context, want api.NewNetwork) (api.Network, error) {
+	gateways := s.store.Gateways()
+	n, err := ParseNetwork(want, gateways)
+	if err == nil {
+		err = CheckModes(n, gateways)
+	}
+	if err == nil {
+		err = s.cfg.Rulebook.ChangingNetworks(ctx, cluster.NetworkEdits{Put: []model.Network{n}}, func() error {
+			return s.store.AddNetwork(ctx, n)
+		})
+	}
+	if err != nil {
+		return api.Network{}, request.NetworkError(want.Name, err)
+	}
+	s.log.Info("network added", "name", n.Name)
+	return s.ShowNetwork(ctx, n.Name)
+}
+
+// ChangeNetwork implements [api.ChangeNetwork].
+func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkChange) (api.Network, error) {
+	if err := request.CheckSameName("network", name, c.Name); err != nil {
+		return api.Network{}, err
+	}
+	gateways := s.store.Gateways()
+	edit := func(n *model.Network) (err error) {
+		want := DefinitionOf(*n, gateways)
+		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
+		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
+		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
+		*n, err = ParseNetwork(want, gateways)
+		if err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
+			return err
+		}
+		return CheckModes(*n, gateways)
+	}
+	var edits cluster.NetworkEdits
+	if c.Prefixes != nil {
+		edits.Put = []model.Network{{Name: name, Prefixes: *c.Prefixes}}
+	}
+	if err := s.cfg.Rulebook.ChangingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
+		return api.Network{}, request.NetworkError(name, err)
+	}
+	s.log.Info("network changed", "name", name)
+	return s.ShowNetwork(ctx, name)
+}
+
+// RemoveNetwork implements [api.RemoveNetwork].
+func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) error {
+	c, err := s.cfg.Rulebook.Current()
+	if err != nil {
+		return err
+	}
+	if _, exists := c.Networks[name]; exists && !force {
+		err = rules.CheckUnnamed(c, c.Rules, name)
+	}
+	if err == nil {
+		err = s.cfg.Rulebook.ChangingNetworks(ctx, cluster.NetworkEdits{Remove: []string{name}}, func() error {
+			return s.store.RemoveNetwork(ctx, name, force)
+		})
+	}
+	if err != nil {
+		return request.NetworkError(name, err)
+	}
+	s.log.Info("network removed", "name", name)
+	return nil
+}
+
+func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
+	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
+	for _, ref := range want.Via {
+		g, err := cluster.MatchGateway(gateways, ref)
+		if err != nil {
+			return n, request.GatewayError(ref, err)
+		}
+		if !slices.Contains(n.Via, g.Node) {
+			n.Via = append(n.Via, g.Node)
+		}
+	}
+	for _, text := range want.NATAddresses {
+		a, err := netip.ParseAddr(text)
+		switch {
+		case text == "none" && len(want.NATAddresses) == 1:
+		case err != nil || a.Zone() != "":
+			return n, fault.Errorf(fault.Invalid, "write it like 10.99.0.250, without a prefix length",
+				"%.60q is not a NAT address", text)
+		default:
+			n.NAT = append(n.NAT, a)
+		}
+	}
+	slices.SortFunc(n.NAT, netip.Addr.Compare)
+	probe, err := parseProbe(want.Probe)
+	n.Probe = probe
+	return n, err
+}
+
+// DefinitionOf is the inverse of ParseNetwork. It uses a gateway's ID if the name is ambiguous.
+func DefinitionOf(n model.Network, gateways []model.Gateway) api.NewNetwork {
+	out := api.NewNetwork{Name: n.Name, Prefixes: n.AllPrefixes(), Via: []string{}, Routed: n.Routed}
+	for _, id := range n.Via {
+		ref := gatewayOf(id, gateways).Name
+		if g, _ := cluster.MatchGateway(gateways, ref); g.Node != id {
+			ref = id.String()
+		}
+		out.Via = append(out.Via, ref)
+	}
+	for _, a := range n.NAT {
+		out.NATAddresses = append(out.NATAddresses, a.String())
+	}
+	out.Probe = cluster.ProbeText(n.Probe)
+	return out
+}
+
+// gatewayOf returns the gateway with the given ID, or the zero Gateway.
+func gatewayOf(id gateway.ID, gateways []model.Gateway) model.Gateway {
+	if i := slices.IndexFunc(gateways, func(g model.Gateway) bool { return g.Node == id }); i >= 0 {
+		return gateways[i]
+	}
+	return model.Gateway{}
+}
+
+func (s *Service) DescribeNetworks() ([]api.Network, error) {
+	networks, err := s.store.Networks()
+	if err != nil || len(networks) == 0 {
+		return []api.Network{}, err
+	}
+	gateways := s.store.Gateways()
+	pool, err := s.store.PoolInUse()
+	devices := pool.All()
+	for _, b := range s.store.Branches() {
+		devices = append(devices, b.Prefixes...)
+	}
+	returns := s.store.AdminSetting(model.SettingReturnRoutes)
+	if returns != model.ReturnStatic { // there is no route to add, or its next hop is not known
+		devices = nil
+	}
+	ipv6Default := slices.ContainsFunc(networks, func(n model.Network) bool {
+		return slices.Contains(n.Prefixes, files.DefaultRoutes[1])
+	})
+	all := make([]api.Network, len(networks))
+	for i, n := range networks {
+		d := api.Network{
+			NewNetwork: DefinitionOf(n, gateways), Exits: s.cfg.Exits(n), Routes: lanRoutes(n, gateways, devices),
+		}
+		for j := range d.Exits {
+			d.Exits[j].Gateway = d.Via[j]
+		}
+		d.Problems = append(networkProblems(n, d.Exits, ipv6Default), natProblems(n, gateways)...)
+		d.Problems = append(d.Problems, sourceProblems(n, d.Exits)...)
+		all[i] = d
+	}
+	return all, err
+}
+
+// lanRoutes returns the routes that a routed network needs to reach the devices.
+func lanRoutes(n model.Network, gateways []model.Gateway, devices []netip.Prefix) []api.LANRoute {
+	var virtual, own []netip.Addr
+	for _, id := range n.Via {
+		g := gatewayOf(id, gateways)
+		virtual = append(virtual, g.Virtual...)
+		for _, at := range g.Mesh {
+			own = append(own, at.Addr())
+		}
+	}
+	within := func(all []netip.Addr) []netip.Addr {
+		return slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool {
+			return !slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
+		})
+	}
+	// any virtual address may do: the network may be behind a router
+	hops := slices.Concat(within(virtual), virtual, within(own))
+	routes := []api.LANRoute{}
+	for _, to := range devices {
+		if !n.Routed ||
+			!slices.ContainsFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Addr().Is4() == to.Addr().Is4() }) {
+			continue
+		}
+		route := api.LANRoute{To: to}
+		if i := slices.IndexFunc(hops, func(a netip.Addr) bool { return a.Is4() == to.Addr().Is4() }); i >= 0 {
+			route.Via = hops[i]
+		}
+		routes = append(routes, route)
+	}
+	return routes
+}
+
+// networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are
+// left to other checks. The ipv6Default argument says whether any network contains ::/0.
+func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.Check {
+	all := []api.Check{}
+	add := func(k *problem.Kind, hint, format string, args ...any) {
+		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
+		all = append(all, k.About(n.Name, text, hint))
+	}
+	set := "`gatemesh network set " + n.Name
+	for _, o := range n.Shadowed {
+		add(problem.NetworkUnreachable, "change it with "+set+" --prefixes`, or remove it",
+			"has the prefix %s, which has no effect: it overlaps %s (%s)",
+			o.Prefix, o.With, o.Other)
+	}
+	if slices.Contains(n.Prefixes, files.DefaultRoutes[0]) && !ipv6Default {
+		add(problem.NetworkDegraded, "add ::/0 with "+set+
+			" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
+			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
+	}
+	if len(exits) == 0 {
+		add(problem.NetworkUnreachable, "choose other gateways with "+set+" --via`",
+			"is unreachable: its gateways have left the cluster")
+	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
+		add(problem.NetworkUnreachable, "start one of them, or choose others with "+set+" --via`",
+			"is unreachable: none of its gateways forwards traffic")
+	}
+	for _, e := range exits {
+		switch {
+		// the failing probe is the gateway's uplink probe, which has its own check
+		case e.Health == api.ExitProbeFails && !n.Probe.IsValid():
+		case e.Health == api.ExitProbeFails && e.Rank > 0:
+			add(problem.NetworkDegraded, "check the probed host, or choose another with "+set+" --probe`",
+				"does not answer any gateway's probe, so no gateway is excluded: %s",
+				cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+			return all
+		case e.Health == api.ExitProbeFails:
+			add(problem.NetworkDegraded, "check the path from that gateway to "+n.Probe.Addr().String(),
+				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
+		case e.Health == api.ExitMasquerades:
+			mode := "has a NAT address"
+			if n.Routed {
+				mode = "is routed"
+			}
+			add(problem.NetworkDegraded,
+				"start that gateway as root with --dataplane tun, or remove it from the network with "+set+" --via`",
+				"%s, but gateway %s runs in userspace and would masquerade", mode, e.Gateway)
+		}
+	}
+	return all
+}
+
+// sourceProblems reports the gateways at which a network answers the gateway's own address, but not the address that
+// devices have there.
+func sourceProblems(n model.Network, exits []api.Exit) (all []api.Check) {
+	var used, avoided []string
+	for _, e := range exits {
+		switch {
+		case e.Health != api.ExitDropped:
+		case e.Rank == 1 || (n.Routed && e.Rank > 0):
+			used = append(used, e.Gateway)
+		default:
+			avoided = append(avoided, e.Gateway)
+		}
+	}
+	add := func(gateways []string, consequence, hint string) {
+		source := "the addresses of devices"
+		if !n.Routed {
+			source = "its NAT address " + n.ProbedNAT().String()
+		}
+		if len(gateways) > 0 {
+			all = append(all, problem.NetworkDegraded.About(n.Name,
+				fmt.Sprintf("network %q answers the probe of %s, but not from %s; %s",
+					n.Name, api.Listed(gateways), source, consequence), hint))
+		}
+	}
+	if !n.Routed {
+		const hint = "in a cloud, give each gateway a --virtual-address-hook that assigns the address to its machine; " +
+			"elsewhere check that the switch and the probed host accept the address"
+		add(used, "devices may be cut off", hint)
+		add(avoided, "another gateway holds the address", hint)
+		return all
+	}
+	add(used, "devices may be cut off", "check the network's route back to the pool, and that the probed host answers the whole pool; "+
+		"in a cloud, turn off the gateways' check of source addresses, and move the route with --virtual-address-hook")
+	add(avoided, "devices use other exits",
+		"in a cloud, turn off the check of source addresses there; elsewhere check the host's firewall and the switch")
+	return all
+}
+
+// natProblems reports the gateways of a network that have been started without the virtual address that is its NAT
+// address.
+func natProblems(n model.Network, gateways []model.Gateway) (all []api.Check) {
+	for _, a := range n.NAT {
+		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
+			all = append(all, problem.NetworkDegraded.About(n.Name,
+				fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s",
+					n.Name, a, api.Listed(lacking)),
+				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`",
+					api.Listed(lacking), n.Name)))
+		}
+	}
+	return all
+}
+
+// checkNetworks reports the state of the networks as this gateway sees it.
+func (s *Service) checkNetworks() []api.Check {
+	networks, err := s.DescribeNetworks()
+	if err != nil {
+		return problem.Failed("networks", err)
+	}
+	var all []api.Check
+	for _, n := range networks {
+		all = append(all, n.Problems...)
+	}
+	if len(all) == 0 && len(networks) > 0 {
+		all = append(all, problem.Passed("networks", "every network has a working gateway"))
+	}
+	return all
+}
+
+func trunkOf(s vpn.TrunkStats) api.Trunk {
+	t := api.Trunk{
+		State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped,
+	}
+	if s.Direct {
+		t.State = api.TrunkDirect
+	} else if s.Up {
+		t.State = api.TrunkMesh
+	}
+	return t
+}
+
+// checkTrunks warns of trunks that are using the mesh fallback and have carried packets over it.
+func (s *Service) checkTrunks() []api.Check {
+	gateways := s.store.CurrentGateways()
+	var names []string
+	for _, g := range gateways {
+		if s.cfg.Sessions.BothDialOut(g.Node) {
+			continue
+		}
+		if t := trunkOf(s.cfg.Engine.TrunkStats(g.Node)); t.State == api.TrunkMesh && t.MeshBytes > 0 {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []api.Check{problem.TrunkFallback.New(
+		fmt.Sprintf("packets for %s use the slower mesh fallback: WireGuard gets no answer", strings.Join(names, ", ")),
+		"allow UDP to the --listen port, at the mesh address or the --public address of either gateway")}
+}
+
+// DNS implements [api.ShowDNS].
+func (s *Service) DNS(ctx context.Context) (api.DNS, error) {
+	return s.cfg.DNS.Status(ctx)
+}

@@ -1,0 +1,105 @@
+// Package gateways implements the operations on gateways, on the links between them, on the placement policy and on the
+// networks that gateways route.
+package gateways
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/network/probe"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/audit"
+	"gatemesh/node/internal/service/files"
+	"gatemesh/node/internal/service/members"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/node/internal/service/rulebook"
+	"gatemesh/node/internal/service/settings"
+	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/vip"
+	"gatemesh/vpn"
+)
+
+// Config holds the dependencies of a Service. All fields are required.
+type Config struct {
+	Self       gateway.ID
+	Store      *cluster.Store
+	Membership *membership.Manager
+	Peers      *peers.Tracker
+	Sessions   *session.Manager
+	Assessor   *verdict.Assessor
+	Virtual    *vip.Keeper
+	Outbound   outbound.Dialer // validates server addresses before they are stored
+	Started    time.Time
+	Log        *slog.Logger
+	Engine     *vpn.Engine
+	Mesh       *mesh.Mesh
+	Uplink     *probe.Uplink
+	DNS        *dns.Server
+	Exits      func(model.Network) []api.Exit // the state of a network's exits
+	Audit      *audit.Service
+	Files      *files.Service
+	Members    *members.List
+	Rulebook   *rulebook.Service
+	Settings   *settings.Service
+	Problems   *problem.Table
+}
+
+// Service implements the operations of this package.
+type Service struct {
+	cfg   Config
+	store *cluster.Store
+	log   *slog.Logger
+
+	links sync.Map // gateway.ID to *polled[linkReport]
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, store: cfg.Store, log: cfg.Log}
+}
+
+// Attach registers the checks and the mesh handlers. The mesh must not be running yet.
+func (s *Service) Attach() {
+	s.cfg.Problems.Watch(problem.Gateway, s.checkNetworks, s.checkTrunks)
+	s.cfg.Problems.Watch(problem.Cluster, s.checkPolicy)
+	kindDrain.Handle(s.cfg.Mesh, s.onDrain)
+	kindConnections.Handle(s.cfg.Mesh, s.onConnections)
+	kindLinks.Handle(s.cfg.Mesh, s.onLinks)
+}
+
+// Routes connects each operation of this package to the method that implements it.
+func (s *Service) Routes(r *rpc.Router) {
+	rpc.Serve(r, api.ListGateways, request.NoInput(s.ListGateways))
+	rpc.Serve(r, api.ShowGateway, request.ByRef(s.ShowGateway))
+	rpc.Serve(r, api.DrainGateway, request.ByInput(s.Drain))
+	rpc.Serve(r, api.ShowConnections, request.ByRef(s.Connections))
+	rpc.ServeEdit(r, api.ChangeGateway, s.ChangeGateway, s.ShowGateway)
+	rpc.Serve(r, api.SetRole, s.SetRole)
+	rpc.Serve(r, api.ShowPolicy, request.NoInput(s.ShowPolicy))
+	rpc.Serve(r, api.ShowPreference, request.ByRef(s.ShowPreference))
+	rpc.Serve(r, api.SetPolicy, request.ByInput(s.SetPolicy))
+	rpc.Serve(r, api.Prefer, s.Prefer)
+	rpc.Serve(r, api.RemovePreference, request.ByRef(s.RemovePreference))
+	rpc.Serve(r, api.ListNetworks, request.NoInput(s.ListNetworks))
+	rpc.Serve(r, api.ShowNetwork, request.ByRef(s.ShowNetwork))
+	rpc.Serve(r, api.AddNetwork, request.ByInput(s.AddNetwork))
+	rpc.ServeEdit(r, api.ChangeNetwork, s.ChangeNetwork, s.ShowNetwork)
+	rpc.Serve(r, api.RemoveNetwork, func(ctx context.Context, name string, q api.NetworkRemoval) (api.None, error) {
+		return nil, s.RemoveNetwork(ctx, name, q.Force)
+	})
+	rpc.Serve(r, api.ShowDNS, request.NoInput(s.DNS))
+	rpc.Serve(r, api.ListLinks, request.NoInput(s.ListLinks))
+}

@@ -1,0 +1,139 @@
+package report
+
+import (
+	"context"
+	"io"
+	"slices"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/metrics"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/members"
+)
+
+// Metrics implements [api.Metrics].
+func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) error {
+	b, err := s.Scrape(ctx, q)
+	if err == nil {
+		_, err = w.Write(b)
+	}
+	return err
+}
+
+// SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 %
+// of a core (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
+func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
+	return s.metrics.Get(ctx, nil, 0, func() ([]byte, error) { return s.Scrape(ctx, api.MetricsQuery{}) })
+}
+
+// Scrape collects and encodes the metrics. Calls are serialized to use at most one core. The result is buffered, so a
+// slow reader blocks no other caller.
+func (s *Service) Scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error) {
+	select {
+	case s.scraping <- struct{}{}:
+		defer func() { <-s.scraping }()
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+	m, err := s.snapshot()
+	if err == nil && q.Devices {
+		m.Devices = s.deviceMetrics()
+	}
+	if err != nil {
+		return nil, err
+	}
+	return metrics.Encode(m, q.Format)
+}
+
+// snapshot collects the metrics. It reads all devices or queries other gateways only as often as [problem.Background]
+// allows.
+func (s *Service) snapshot() (*metrics.Snapshot, error) {
+	own := s.cfg.Membership.Self()
+	m := &metrics.Snapshot{
+		Name: own.Name, ID: s.cfg.Self.String(), Cluster: membership.ClusterName(s.cfg.Cluster.ID), Site: own.Site,
+		Dataplane: s.cfg.Dataplane, Version: s.cfg.Version, Connected: s.cfg.Engine.Count(), Capacity: own.Capacity,
+		Checks: s.cfg.Problems.Checks(problem.Background),
+		Logins: s.cfg.Accounts.LoginCounts(), Virtual: map[string]bool{},
+		Engine: s.cfg.Engine.Stats(), Sessions: s.cfg.SessionStats.Counters(), DNS: s.cfg.DNS.Counters(),
+	}
+	m.State, _ = s.cfg.Sessions.State()
+	m.Alerts = metrics.Alerts(s.cfg.Alerts.Stats())
+	m.FlowLog = metrics.FlowLog(s.cfg.FlowLog.Stats())
+	m.Dependent = s.cfg.Assessor.CertainDependents()
+	if trend := s.trend.Load(); trend.Sampled {
+		m.CanLoseOne = &trend.CanLoseOne
+	}
+	if admin := s.cfg.Admin(); admin != nil {
+		m.Certificate = admin.Expires
+	}
+	for _, v := range s.cfg.Virtual.All() {
+		m.Virtual[v.Addr.String()] = v.Holder == s.cfg.Self
+	}
+	m.MeshSent = s.cfg.Mesh.SentBytes()
+	m.Store = s.storeMetrics()
+	var err error
+	if m.Peers, err = s.peerMetrics(m.Sessions.Losses); err != nil {
+		return nil, err
+	}
+	if m.Networks, err = s.cfg.Gateways.DescribeNetworks(); err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
+func (s *Service) storeMetrics() metrics.Store {
+	m := s.diskUsage.Call(s.measureDisk, s.hasDiskFault)
+	m.Devices = s.store.CountDevices()
+	m.WireGuardKeys = len(s.store.WireGuardKeys())
+	m.ReadOnly = s.store.Room().ReadOnly
+	m.HistorySize = s.cfg.History.Size()
+	return m
+}
+
+// measureDisk returns the metrics that come from the file system. It blocks if the disk hangs.
+func (s *Service) measureDisk() (m metrics.Store) {
+	m.Size, m.Commits = s.store.Usage()
+	if free, size, err := cluster.MeasureDisk(s.cfg.Data); err == nil {
+		m.DiskFree, m.DiskSize = free, size
+	}
+	return m
+}
+
+func (s *Service) hasDiskFault() bool { return s.store.DiskHealth().Fault() != nil }
+
+func (s *Service) peerMetrics(losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
+	gateways := s.store.CurrentGateways()
+	names, view := members.DistinctNames(gateways), s.cfg.Peers.View()
+	replicas, err := s.cfg.Replication.Peers(names)
+	for id, name := range names {
+		i := slices.IndexFunc(replicas, func(p api.SyncPeer) bool { return p.ID == id.String() })
+		if i < 0 { // this gateway, or not a member
+			continue
+		}
+		g := view.Of(id)
+		p := metrics.Peer{
+			Name: name, Losses: losses[id], Up: g.Alive(), RTT: g.RTT, Relayed: !g.Relay.IsZero(),
+			Lacks: replicas[i].Behind, Trunk: s.cfg.Engine.TrunkStats(id),
+		}
+		if p.Lacks > 0 {
+			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // Since has a resolution of one second
+		}
+		p.ClockOffset, p.ClockKnown = g.ClockOffset()
+		all = append(all, p)
+	}
+	return all, err
+}
+
+func (s *Service) deviceMetrics() (all []metrics.Device) {
+	for _, d := range s.store.Devices() {
+		if session := s.cfg.Engine.Session(d.Key); session.Confirmed {
+			all = append(all, metrics.Device{Name: d.Name, Key: model.KeyString(d.Key), Session: session})
+		}
+	}
+	return all
+}

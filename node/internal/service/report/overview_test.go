@@ -1,0 +1,123 @@
+package report
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/cache"
+	"gatemesh/node/internal/session"
+)
+
+func TestLoadOfTwoDays(t *testing.T) {
+	var h loadHistory
+	now, g := time.Now(), session.Gateway{Sessions: 7, Rx: 1 << 40}
+	for minute := range 2 * maxLoadSamples {
+		now = now.Add(time.Minute)
+		g.At, g.Rx = now, g.Rx+60_000
+		living := []session.Gateway{g}
+		switch minute % 100 {
+		case 10: // it restarts
+			g.Run, g.Rx = g.Run+1, 0
+		case 20: // another one is back after a split, with all that it has ever carried
+			living = append(living, session.Gateway{Node: gateway.ID{1}, Rx: uint64(minute) << 40, At: now})
+		}
+		h.record(now, living)
+	}
+	load := downsample(h.samples, maxLoadAnswer)
+	if len(load) != maxLoadAnswer || now.Sub(load[0].Time) < 23*time.Hour || now.Sub(load[0].Time) > day {
+		t.Errorf("%d samples since %v", len(load), now.Sub(load[0].Time))
+	}
+	for _, s := range load {
+		if s.Sessions != 7 || s.Rx > 1000 || s.Rx < 800 {
+			t.Fatalf("%+v", s)
+		}
+	}
+}
+
+// TestLoadIsSampledFromTheStart checks the samples of a gateway that nobody asks for its load.
+func TestLoadIsSampledFromTheStart(t *testing.T) {
+	for _, tt := range []struct {
+		name           string
+		allAfter, runs time.Duration // the time until all members have reported, and until the gateway stops
+		first          time.Duration
+		samples        int
+	}{
+		{"all members report at once", 0, 10 * time.Second, 0, 11},
+		{"a member reports late", 2 * time.Second, 10 * time.Second, 2 * time.Second, 9},
+		{"a member is down", day, 10 * time.Second, reportTime, 7},
+		{"an hour", 0, time.Hour, 0, 185},
+		{"nearly a day", 0, day - time.Minute, 0, 1564},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ctx, cancel := context.WithTimeout(t.Context(), tt.runs+time.Millisecond)
+				defer cancel()
+				var h loadHistory
+				started := time.Now()
+				h.run(ctx, time.Now, func() ([]session.Gateway, bool) {
+					return []session.Gateway{{Sessions: 7}}, time.Since(started) >= tt.allAfter
+				})
+				if first := h.samples[0].Time.Sub(started); first != tt.first || len(h.samples) != tt.samples {
+					t.Errorf("%d samples from %v on, want %d from %v on", len(h.samples), first, tt.samples, tt.first)
+				}
+			})
+		})
+	}
+}
+
+func TestFrozenPeerDelaysOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var p cache.Polled[int]
+		var asked atomic.Int32
+		begin := time.Now()
+		for range 100 {
+			p.Start(t.Context(), func(ctx context.Context) int { asked.Add(1); <-ctx.Done(); return 0 })()
+			time.Sleep(100 * time.Millisecond)
+		}
+		time.Sleep(cache.PollTimeout)
+		if waited := time.Since(begin) - 10*time.Second - cache.PollTimeout; waited != cache.PollWait || asked.Load() > 6 {
+			t.Errorf("waited %v, asked %d times", waited, asked.Load())
+		}
+	})
+}
+
+func TestAllProblems(t *testing.T) {
+	both, one, shared := problem.CPU.New("both", ""), problem.DiskFull.New("one", ""), problem.OldKeys.New("shared", "")
+	own := api.Status{Gateway: "a", Problems: []api.Check{both, shared}}
+	got := allProblems(own, map[gateway.ID][]api.Check{{2}: {both, one}}, func(gateway.ID) string { return "b" })
+	if want := []api.GatewayProblem{{Check: one, Gateway: "b"}, {Check: both}, {Check: shared}}; !slices.Equal(got, want) {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestLoadByGateway(t *testing.T) {
+	var h loadHistory
+	now := time.Now()
+	a, b := session.Gateway{Node: gateway.ID{1}, Sessions: 4}, session.Gateway{Node: gateway.ID{2}}
+	for _, alive := range []int{2, 2, 2, 1, 1, 1} { // b is idle, and then fails
+		now = now.Add(time.Minute)
+		a.At, b.At, a.Rx, a.Tx = now, now, a.Rx+600, a.Tx+1200
+		h.record(now, []session.Gateway{a, b}[:alive])
+	}
+	text := func(samples []loadSample) (all []string) {
+		for _, s := range samples {
+			all = append(all, fmt.Sprint(s.named(func(id gateway.ID) string { return string('a' + rune(id[0]) - 1) }).ByGateway))
+		}
+		return all
+	}
+	const both, one = "{map[a:4 b:0] map[a:30 b:0]}", "{map[a:4] map[a:30]}"
+	if got, want := text(h.samples), []string{"{map[a:4 b:0] map[]}", both, both, one, one, one}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if got, want := text(downsample(h.samples[2:], 2)), []string{both, one}; !slices.Equal(got, want) {
+		t.Errorf("downsampled: got %q, want %q", got, want)
+	}
+}

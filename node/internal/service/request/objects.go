@@ -1,0 +1,70 @@
+package request
+
+import (
+	"context"
+	"encoding/base64"
+	"fmt"
+	"strings"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+)
+
+// MinIDPrefix is the least number of digits by which a request can name an ID.
+const MinIDPrefix = 6
+
+// FindObject returns the object whose name is ref, or else whose hexadecimal ID begins with ref. The function keys
+// returns an object's name and ID; either may be empty. The error has the code NotFound or Ambiguous.
+func FindObject[T any](all []T, noun, ref string, keys func(T) (name, id string)) (T, error) {
+	var named, numbered []T
+	for _, object := range all {
+		name, id := keys(object)
+		if name != "" && name == ref {
+			named = append(named, object)
+		}
+		if len(ref) >= MinIDPrefix && strings.HasPrefix(id, strings.ToLower(ref)) {
+			numbered = append(numbered, object)
+		}
+	}
+	if len(named) == 0 {
+		named = numbered
+	}
+	var none T
+	switch len(named) {
+	case 0:
+		return none, fault.Errorf(fault.NotFound, "look it up in the list", "there is no %s %.70q", noun, ref)
+	case 1:
+		return named[0], nil
+	}
+	return none, fault.Errorf(fault.Ambiguous, "use its whole id", "%.70q matches %d %ss", ref, len(named), noun)
+}
+
+// CheckSameName refuses a request that renames an object whose name is fixed. A request may omit the name.
+func CheckSameName(noun, name, requested string) error {
+	if requested == "" || requested == name {
+		return nil
+	}
+	return fault.Errorf(fault.Invalid, "remove the "+noun+", and add it again", "a %s cannot be renamed", noun)
+}
+
+func ParseSecretKey(s string) (k model.Key, err error) {
+	b, err := base64.StdEncoding.Strict().DecodeString(s)
+	if err == nil && len(b) != len(k) {
+		err = fmt.Errorf("%d bytes", len(b))
+	}
+	copy(k[:], b)
+	return k, err
+}
+
+// PageOrigin returns the origin of the web page. That is the origin of the caller's request if it has one, and
+// otherwise the URL of this gateway's admin port. The function admin returns nil if that port is off.
+func PageOrigin(ctx context.Context, admin func() *api.AdminPort) (string, error) {
+	if origin := api.CallerOf(ctx).Origin; origin != "" {
+		return origin, nil
+	}
+	if port := admin(); port != nil {
+		return port.URL, nil
+	}
+	return "", fault.Errorf(fault.Unavailable, "start it with --admin :7443", "this gateway serves no web page")
+}

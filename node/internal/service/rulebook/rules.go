@@ -1,0 +1,347 @@
+package rulebook
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/request"
+)
+
+const hintSetDefault = "`gatemesh rule default --devices deny` or `--networks deny` puts rules into effect"
+
+// Current returns the rules that this gateway currently enforces.
+func (s *Service) Current() (*rules.Compiled, error) {
+	return s.cfg.Rules.Current()
+}
+
+// ListRules implements [api.ListRules].
+func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
+	c, err := s.Current()
+	if err != nil {
+		return api.Rulebook{}, err
+	}
+	b := api.Rulebook{
+		Defaults: rules.DescribeDefaults(c.Defaults), Rules: rules.Describe(c, c.Rules),
+		Expectations: rules.Describe(c, c.Expectations),
+	}
+	b.Tags = c.Tags()
+	for _, id := range c.Unreadable {
+		b.Rules = append(b.Rules, api.Rule{ID: id, Problem: "this version cannot read it, so it allows nothing"})
+	}
+	return b, nil
+}
+
+// ChangeRules implements [api.ChangeRules].
+func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api.RulesChanged, err error) {
+	unlock, err := s.Lock(ctx) // before planning, so that enabling a rule cannot undo its concurrent removal
+	if err != nil {
+		return out, err
+	}
+	defer unlock()
+	c, err := s.Current()
+	if err != nil {
+		return out, err
+	}
+	p := rules.Plan{
+		Ends: s.Ends(c), AnyTag: want.Force,
+		Trust: rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)},
+	}
+	if err := p.AddChange(want); err != nil {
+		return out, err
+	}
+	if err := s.CheckExpectations(ctx, want.Force, p.Simulate); err != nil {
+		return out, err
+	}
+	if err := s.store.ChangeRules(ctx, p.Change); err != nil {
+		return out, request.DeviceError("", err)
+	}
+	if c, err = s.Current(); err != nil {
+		return out, err
+	}
+	s.log.Info("rules changed", "added", len(p.Change.Put), "removed", len(p.Change.Remove),
+		"devices", c.Defaults.Devices, "networks", c.Defaults.Networks)
+	return api.RulesChanged{Added: rules.Describe(c, p.Change.Put), Defaults: rules.DescribeDefaults(c.Defaults)}, nil
+}
+
+// checkRules reports unreadable rules and broken expectations.
+func (s *Service) checkRules() []api.Check {
+	c, err := s.Current()
+	if err != nil {
+		return problem.Failed("rules", err)
+	}
+	var all []api.Check
+	if n := len(c.Unreadable); n > 0 {
+		all = append(all, problem.AccessRules.New(
+			fmt.Sprintf("rules that allow nothing because this version cannot read them: %d", n),
+			"update this gateway, or see `gatemesh rule list`"))
+	}
+	if broken := c.Broken(); len(broken) > 0 {
+		all = append(all, problem.ExpectationBroken.New(rules.BreachText(c, "is broken", broken),
+			"`gatemesh rule list` marks it; change the rules, or remove the expectation"))
+	}
+	switch {
+	case len(all) > 0:
+	case c.Unset():
+		all = append(all, problem.Passed("rules", "no defaults are set: devices reach each other and all networks; %s",
+			hintSetDefault))
+	default:
+		all = append(all, problem.Passed("rules",
+			"between devices: %s; with networks: %s; rules: %d; expectations, which all hold: %d",
+			c.Devices, c.Defaults.Networks, len(c.Rules), len(c.Expectations)))
+	}
+	return all
+}
+
+func (s *Service) Ends(c *rules.Compiled) *rules.Ends {
+	e := &rules.Ends{Compiled: c, Find: s.DeviceCalled, People: sync.OnceValues(s.cfg.Access.People)}
+	e.Groups = sync.OnceValue(func() []api.Group {
+		people, _ := e.People() // bindPeople reports the error
+		return s.Groups(people)
+	})
+	return e
+}
+
+// DeviceCalled is like FindDevice but matches only names, so that a mistyped name is not taken for a key prefix.
+func (s *Service) DeviceCalled(name string) (model.Device, error) {
+	d, err := s.store.FindDevice(name)
+	switch {
+	case errors.As(err, new(*cluster.AmbiguousError)):
+		return d, fault.Errorf(fault.Ambiguous, "rename one of them; see `gatemesh cluster conflicts`",
+			"several devices are called %q", name)
+	case err == nil && d.Name == name, err != nil && !errors.Is(err, model.ErrNotFound):
+		return d, err
+	}
+	devices := s.store.Devices()
+	c, err := s.Current()
+	if err != nil {
+		return d, err
+	}
+	names := make([]string, 0, len(devices))
+	for _, d := range devices {
+		names = append(names, d.Name)
+	}
+	// never suggest "any": it resembles many names and allows everything
+	names = append(names, "devices", "gateways", "internet")
+	hint := api.DidYouMean(name, names, "`gatemesh device list` lists them")
+	for _, kind := range []model.SelectorKind{model.SelectGroup, model.SelectTag, model.SelectNetwork} {
+		if other := (model.Selector{Kind: kind, Name: name}); c.Exists(other) {
+			hint = fmt.Sprintf("did you mean %q?", other)
+		}
+	}
+	return d, fault.Errorf(fault.NotFound, hint, "no device is called %q", name)
+}
+
+// withGatewayAddress replaces a leading gateway name in a destination with the gateway's mesh address, unless a device
+// has the same name.
+func (s *Service) withGatewayAddress(to string) string {
+	name, port, _ := strings.Cut(to, ":")
+	if d, err := s.store.FindDevice(name); err == nil && d.Name == name {
+		return to
+	}
+	for _, g := range s.store.CurrentGateways() {
+		if g.Name == name && len(g.Mesh) > 0 {
+			return withPort(g.Mesh[0].Addr().WithZone(""), port)
+		}
+	}
+	return to
+}
+
+func withPort(a netip.Addr, port string) string {
+	if a.Is6() {
+		return fmt.Sprintf("[%s]:%s", a, port)
+	}
+	return fmt.Sprintf("%s:%s", a, port)
+}
+
+// TestRules implements [api.TestRules].
+func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdict, err error) {
+	c, err := s.Current()
+	if err != nil {
+		return v, err
+	}
+	t.To = s.withGatewayAddress(t.To)
+	ends := s.Ends(c)
+	from, to, err := ends.OfFlow(t.From, t.To)
+	if err != nil {
+		return v, err
+	}
+	if err := ends.CheckExists(from, ""); err != nil {
+		return v, err
+	}
+	// no rule names the added devices, so the verdicts stay the same
+	if state, differs := c.WithDevices(ends.Named...); differs {
+		c = c.Recompile(state)
+	}
+	outcomes := c.Test(from, to)
+	if len(outcomes) == 0 {
+		return v, fault.Errorf(fault.Invalid, "choose a source and a destination with addresses of the same IP version",
+			"there is no flow from %s to %s", t.From, t.To)
+	}
+	var remark string
+	for _, d := range ends.Named {
+		if !d.Enabled || s.cfg.Expiry.Expired(d) {
+			remark += "; but " + d.Name + " is disabled or expired"
+		}
+	}
+	v.Allowed = true
+	for _, o := range outcomes {
+		if !c.IsDevice(o.From) && !c.IsDevice(o.To) {
+			return v, fault.Errorf(fault.Invalid, "only flows from or to devices are filtered",
+				"neither %s nor %s is a device's address", o.From, o.To)
+		}
+		v.Allowed = v.Allowed && o.Allowed
+		v.Flows = append(v.Flows, api.FlowVerdict{
+			From: o.From.String(), To: rules.DestinationText(o), Allowed: o.Allowed,
+			Why: rules.ReasonText(c, o) + remark, Rule: o.Rule.ID, Alike: o.Alike,
+		})
+	}
+	return v, nil
+}
+
+// KeepingExpectations checks a change and then calls the write function. The simulate function applies the change to a
+// RuleState for the check. The change is refused if it breaks an expectation. Unless force is set, it is also refused
+// if it locks the caller out. The check sees only the local replica. Breaches caused by concurrent changes at other
+// gateways are reported by checkRules.
+func (s *Service) KeepingExpectations(
+	ctx context.Context, force bool, simulate func(rules.State) rules.State, write func() error,
+) error {
+	unlock, err := s.Lock(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := s.CheckExpectations(ctx, force, simulate); err != nil {
+		return err
+	}
+	return write()
+}
+
+// Lock acquires s.changingRules, unless ctx ends first.
+func (s *Service) Lock(ctx context.Context) (unlock func(), err error) {
+	select {
+	case s.changingRules <- struct{}{}:
+		return func() { <-s.changingRules }, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// CheckExpectations performs the check described at KeepingExpectations. The caller must hold s.changingRules until it
+// has written the change.
+func (s *Service) CheckExpectations(ctx context.Context, force bool, simulate func(rules.State) rules.State) error {
+	before, err := s.Current()
+	if err != nil {
+		return err
+	}
+	caller := api.CallerOf(ctx)
+	inTunnel := !force && before.IsDevice(caller.Address) && before.Allows(caller.Address, caller.Local)
+	if state := simulate(before.State); len(state.Expectations) > 0 || inTunnel {
+		after := before.Recompile(state)
+		if err := rules.CheckBreaches(before, after); err != nil {
+			return err
+		}
+		// check now: after the write, no response would reach the caller
+		if inTunnel && !after.Allows(caller.Address, caller.Local) {
+			hint := fmt.Sprintf("first run `gatemesh rule allow --from %s --to %s`, or add --force",
+				caller.Address, withPort(caller.Local.Addr(), fmt.Sprint("tcp/", caller.Local.Port())))
+			return fault.Errorf(fault.Invalid, hint, "this change would lock you out: you reach %s through the tunnel, from %s",
+				caller.Local, caller.Address)
+		}
+	}
+	return nil
+}
+
+// ChangingDevices calls KeepingExpectations for a write that changes devices. The devices argument holds their state
+// after the write. A device without addresses is treated as new. A nil Networks field means that the device's networks
+// are unchanged.
+func (s *Service) ChangingDevices(ctx context.Context, force bool, devices []model.Device, write func() error) error {
+	return s.KeepingExpectations(ctx, force,
+		func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }, write)
+}
+
+// AddingDevices calls ChangingDevices for new devices. It skips the check if the devices have no tags, owner or
+// networks, because no rule can select such devices. Unless w is a dry run, it then registers the owners.
+func (s *Service) AddingDevices(
+	ctx context.Context, w cluster.Writer, want []cluster.DesiredDevice, write func() error,
+) error {
+	var devices []model.Device
+	var owners []string
+	for _, desired := range want {
+		if d := rules.PlannedDevice(desired); d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
+			devices, owners = append(devices, d), append(owners, d.OwnerID)
+		}
+	}
+	if len(devices) == 0 {
+		return write()
+	}
+	if err := s.ChangingDevices(ctx, true, devices, write); err != nil || w.IsDryRun() {
+		return err
+	}
+	s.cfg.Access.RegisterAssignedOwners(ctx, owners...)
+	return nil
+}
+
+// ChangingNetworks calls KeepingExpectations for a write that makes the given network edits.
+func (s *Service) ChangingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
+	return s.KeepingExpectations(ctx, true, func(state rules.State) rules.State { return state.WithNetworks(edits) },
+		write)
+}
+
+// ShowRule implements [api.ShowRule].
+func (s *Service) ShowRule(ctx context.Context, ref string) (api.Rule, error) {
+	book, err := s.ListRules(ctx)
+	if err != nil {
+		return api.Rule{}, err
+	}
+	all := slices.Concat(book.Rules, book.Expectations)
+	return request.FindObject(all, "rule", ref, func(x api.Rule) (string, string) { return "", x.ID })
+}
+
+// Groups returns the groups that have a member among people or a role, or that a rule or a login requirement names.
+// They are sorted by name.
+func (s *Service) Groups(people model.People) []api.Group {
+	members := map[string]int{}
+	known := s.cfg.Access.RoleGroups()
+	if c, err := s.Current(); err == nil { // a gateway that has not started has no rules
+		known = append(known, c.Groups()...)
+		for _, r := range c.LoginPolicy.Requirements {
+			if r.Devices.Kind == model.SelectGroup {
+				known = append(known, r.Devices.Group())
+			}
+		}
+	}
+	for _, id := range known {
+		members[id] = 0
+	}
+	for _, p := range people {
+		for _, id := range p.Groups {
+			members[id]++
+		}
+	}
+	all, namesakes := make([]api.Group, 0, len(members)), map[string]int{}
+	for _, id := range slices.Sorted(maps.Keys(members)) {
+		g := rules.DescribeGroup(id)
+		g.People = members[id]
+		all = append(all, g)
+		namesakes[g.Name]++
+	}
+	for i, g := range all {
+		if g.Source == model.SourceLocal && namesakes[g.Name] > 1 {
+			all[i].Selector = model.Selector{Kind: model.SelectGroup, Name: g.Source + "/" + g.Name}.String()
+		}
+	}
+	slices.SortStableFunc(all, func(a, b api.Group) int { return strings.Compare(a.Name, b.Name) })
+	return all
+}

@@ -1,0 +1,102 @@
+package serverimport
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"net/netip"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/vpn/kernel"
+)
+
+// InstallerConfig holds the dependencies of an Installer. All fields are required.
+type InstallerConfig struct {
+	Self  gateway.ID
+	Store *cluster.Store
+	Log   *slog.Logger
+	// KnowsPublic is true if a public or virtual address was configured.
+	KnowsPublic bool
+}
+
+// Installer plans an import and writes it. It needs no running gateway.
+type Installer struct {
+	cfg   InstallerConfig
+	store *cluster.Store
+	log   *slog.Logger
+}
+
+// NewInstaller returns an Installer.
+func NewInstaller(cfg InstallerConfig) *Installer {
+	return &Installer{cfg: cfg, store: cfg.Store, log: cfg.Log}
+}
+
+// ImportAtStart is [Service.Import] for a gateway that is not running yet. The caller must have checked the host. The parameter
+// userspace is as in [ImportHost].
+func (s *Installer) ImportAtStart(ctx context.Context, server api.WireGuardServer, userspace string) error {
+	im, plan, err := s.planImport(api.Import{Server: server}, userspace)
+	if err == nil {
+		err = s.store.CheckImport(&im)
+	}
+	if err != nil {
+		return importError(err)
+	}
+	return s.install(ctx, &im, server.Public, plan.NoNAT, 0)
+}
+
+func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, api.ImportPlan, error) {
+	pool, err := s.store.Pool()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	networks, err := s.store.NetworksWithoutRoutes()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	interfaces, err := kernel.Interfaces()
+	if err != nil {
+		return cluster.Import{}, api.ImportPlan{}, err
+	}
+	host := ImportHost{Gateway: s.cfg.Self, Interfaces: interfaces, Userspace: userspace, HasNetworks: len(networks) > 0}
+	im, plan, err := PlanImport(q, pool, host)
+	if err != nil {
+		return im, plan, err
+	}
+	d := s.store.DefaultsAfterImport()
+	if !d.Unset() {
+		plan.Warnings = append(plan.Warnings, fmt.Sprintf("this cluster keeps its rules and its defaults (between devices: %s; networks: %s): "+
+			"other hosts connect to clients only from a routed network or by a rule, and the gateways' mesh and admin ports are closed to clients",
+			d.Devices, d.Networks))
+	}
+	return im, plan, nil
+}
+
+// install writes an import to the store. This gateway takes the server's place, so it routes the prefixes that the
+// server routed. It also gets the server's public address, unless an address was configured for the gateway. If
+// capacity is 0, the gateway's capacity is unchanged.
+func (s *Installer) install(
+	ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int,
+) error {
+	if _, valid := devicefile.ParseEndpoint(public); !valid || s.cfg.KnowsPublic {
+		public = ""
+	}
+	if public != "" || len(noNAT) > 0 || capacity > 0 {
+		im.Gateway = func(g *model.Gateway) {
+			g.Public, g.Capacity = cmp.Or(public, g.Public), cmp.Or(capacity, g.Capacity)
+			if len(noNAT) > 0 {
+				g.NoNAT = noNAT
+			}
+		}
+	}
+	if err := s.store.Import(ctx, im); err != nil {
+		return importError(err)
+	}
+	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT,
+		"routed_networks", len(im.Networks))
+	return nil
+}

@@ -1,0 +1,254 @@
+// Package settings lists, checks and changes the settings of a cluster.
+package settings
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/internal/gateway"
+	"gatemesh/mesh"
+	"gatemesh/node/api"
+	"gatemesh/node/api/rpc"
+	"gatemesh/node/internal/access"
+	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/peers"
+	"gatemesh/node/internal/service/files"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/node/internal/service/rulebook"
+)
+
+// Config holds the dependencies of a Service. All fields are required.
+type Config struct {
+	Self       gateway.ID
+	Store      *cluster.Store
+	Membership *membership.Manager
+	Peers      *peers.Tracker
+	Access     *access.Manager
+	Outbound   outbound.Dialer // validates server addresses before they are stored
+	Log        *slog.Logger
+	Mesh       *mesh.Mesh
+	DNS        *dns.Server
+	CheckPool  func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
+	Files      *files.Service
+	Rulebook   *rulebook.Service
+}
+
+// Service implements the operations of this package.
+type Service struct {
+	cfg   Config
+	store *cluster.Store
+	log   *slog.Logger
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, store: cfg.Store, log: cfg.Log}
+}
+
+// Attach registers the mesh handlers. The mesh must not be running yet.
+func (s *Service) Attach() {
+	kindPool.Handle(s.cfg.Mesh, s.onPool)
+}
+
+// Routes connects each operation of this package to the method that implements it.
+func (s *Service) Routes(r *rpc.Router) {
+	rpc.Serve(r, api.ListSettings, request.NoInput(s.ListSettings))
+	rpc.Serve(r, api.ShowSetting, request.ByRef(s.ShowSetting))
+	rpc.ServeEdit(r, api.ChangeSettings,
+		request.ByInput(s.ChangeSettings), func(ctx context.Context, _ string) (map[string]string, error) {
+			return s.Values(ctx)
+		})
+}
+
+// Changed returns the settings in want that differ from the cluster's, and a description of each change.
+func (s *Service) Changed(
+	want map[string]string, people PeopleFunc,
+) (map[string][]byte, []api.ConfigChange, error) {
+	settings := map[string][]byte{}
+	var changes []api.ConfigChange
+	want, err := s.WithLoginGroups(want, people)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, name := range slices.Sorted(maps.Keys(want)) {
+		setting, ok := model.FindAdminSetting(name)
+		if !ok {
+			var names []string
+			for _, x := range model.AdminSettings {
+				names = append(names, x.Name)
+			}
+			return nil, nil, fault.Errorf(fault.Invalid, "the settings are "+strings.Join(names, ", "),
+				"there is no setting %q", name)
+		}
+		if err := setting.Check(want[name]); err != nil {
+			return nil, nil, fault.Errorf(fault.Invalid, "", "setting %q %v", name, err)
+		}
+		is := s.store.AdminSetting(name)
+		if is != cluster.NormalSetting(name, want[name]) {
+			settings[name] = []byte(want[name])
+			changes = append(changes, api.ConfigChange{
+				What: api.Changed, Object: "setting " + name,
+				Fields: []string{cmp.Or(is, "none") + " → " + cmp.Or(want[name], "none")},
+			})
+		}
+	}
+	if err := s.cfg.DNS.CheckSettings(settings); err != nil {
+		return nil, nil, err
+	}
+	resolvers, _ := model.ParseResolvers(string(settings[model.SettingDNSResolvers])) // checked above
+	for _, r := range resolvers {
+		if err := s.cfg.Outbound.CheckResolver(r.Addr); err != nil {
+			return nil, nil, err
+		}
+	}
+	return settings, changes, nil
+}
+
+// CheckPoolSetting calls checkNewPool if the changed settings include the pool.
+func (s *Service) CheckPoolSetting(ctx context.Context, settings map[string][]byte) error {
+	if prefix, ok := settings[model.SettingPool]; ok {
+		return s.checkNewPool(ctx, string(prefix))
+	}
+	return nil
+}
+
+// ListSettings implements [api.ListSettings].
+func (s *Service) ListSettings(context.Context) ([]api.Setting, error) {
+	out := make([]api.Setting, 0, len(model.AdminSettings))
+	for _, x := range model.AdminSettings {
+		v := s.store.AdminSetting(x.Name)
+		out = append(out, api.Setting{Name: x.Name, Value: v, Default: x.Default, Empty: x.Empty, Meaning: x.Meaning})
+	}
+	return out, nil
+}
+
+// ShowSetting implements [api.ShowSetting].
+func (s *Service) ShowSetting(ctx context.Context, ref string) (api.Setting, error) {
+	all, err := s.ListSettings(ctx)
+	if err != nil {
+		return api.Setting{}, err
+	}
+	return request.FindObject(all, "setting", ref, func(x api.Setting) (string, string) { return x.Name, "" })
+}
+
+func (s *Service) Values(ctx context.Context) (map[string]string, error) {
+	all, err := s.ListSettings(ctx)
+	values := map[string]string{}
+	for _, x := range all {
+		values[x.Name] = x.Value
+	}
+	return values, err
+}
+
+// ChangeSettings implements [api.ChangeSettings].
+func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (api.ConfigApplied, error) {
+	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
+	for name, v := range want {
+		if x, ok := model.FindAdminSetting(name); ok && x.Empty != "" && v == x.Empty {
+			want[name] = ""
+		}
+	}
+	settings, changes, err := s.Changed(want, s.cfg.Access.People)
+	if err != nil || len(settings) == 0 {
+		return out, err
+	}
+	if err := s.CheckPoolSetting(ctx, settings); err != nil {
+		return out, err
+	}
+	if err := request.Done(s.store.SetSettings(request.Once(ctx), settings)); err != nil {
+		return out, request.DeviceError("", err)
+	}
+	s.log.Info("settings changed", "changes", len(changes))
+	out.Changes, out.Warnings = changes, s.cfg.Files.PortWarnings(settings)
+	return out, nil
+}
+
+// kindPool is the mesh call that checks whether a peer's host can route the prefix in the request. The reply is empty
+// if the host can, and otherwise holds the reason.
+const kindPool mesh.Method[[]byte, []byte] = "pool"
+
+// poolWait is the timeout for replies to kindPool.
+const poolWait = 2 * time.Second
+
+// checkNewPool refuses a prefix that any gateway's host already uses. A gateway that does not reply is skipped. If its
+// host has a collision, that gateway reports the collision later, when the new pool reaches it.
+func (s *Service) checkNewPool(ctx context.Context, prefix string) error {
+	refusal := func(gateway string, answer []byte) error {
+		if len(answer) == 0 {
+			return nil
+		}
+		return fault.Errorf(fault.Invalid, "choose another prefix", "gateway %s refuses: %.400q", gateway, answer)
+	}
+	ctx, cancel := context.WithTimeout(ctx, poolWait)
+	defer cancel()
+	answer, err := s.onPool(ctx, s.cfg.Self, []byte(prefix))
+	if err != nil {
+		return err
+	}
+	if err := refusal(s.cfg.Membership.Self().Name, answer); err != nil {
+		return err
+	}
+	var g errgroup.Group
+	for _, m := range s.cfg.Peers.View().Linked() {
+		g.Go(func() error {
+			answer, _ := kindPool.Call(ctx, s.cfg.Mesh, m.ID, []byte(prefix))
+			return refusal(m.Name, answer)
+		})
+	}
+	return g.Wait()
+}
+
+func (s *Service) onPool(_ context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
+	prefix, err := model.ParsePool(string(payload))
+	if err != nil {
+		return nil, err
+	}
+	if reason := s.cfg.CheckPool(prefix); reason != nil {
+		return []byte(reason.Error()), nil
+	}
+	return nil, nil
+}
+
+// WithLoginGroups returns the settings with the groups of new login requirements resolved as in rules. The short name
+// of a directory's group would otherwise mean a local group, and no device would need a login.
+func (s *Service) WithLoginGroups(settings map[string]string, planned PeopleFunc) (map[string]string, error) {
+	want, _ := model.ParseLoginRequirements(settings[model.SettingRequireLogin]) // the caller reports invalid text
+	if len(want) == 0 {
+		return settings, nil
+	}
+	stored := s.store.AdminSetting(model.SettingRequireLogin)
+	people, err := planned()
+	if err != nil {
+		return nil, err
+	}
+	existing, _ := model.ParseLoginRequirements(stored) // unreadable text can be replaced
+	groups, settings := s.cfg.Rulebook.Groups(people), maps.Clone(settings)
+	for i, r := range want {
+		if r.Devices.Kind != model.SelectGroup {
+			continue
+		}
+		if at := existing.Index(r.Devices); at >= 0 {
+			want[i].Devices = existing[at].Devices
+		} else if want[i].Devices.Name, err = rulebook.FindLoginGroup(groups, r.Devices.Name, "write group:local/NAME"); err != nil {
+			return nil, fault.About("setting "+model.SettingRequireLogin, err)
+		}
+	}
+	settings[model.SettingRequireLogin] = want.String()
+	return settings, nil
+}
+
+// A PeopleFunc returns the people that exist after a document is applied.
+type PeopleFunc = func() (model.People, error)

@@ -1,0 +1,593 @@
+package trace
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"gatemesh/cluster"
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/files"
+	"gatemesh/node/internal/service/members"
+	"gatemesh/node/internal/service/request"
+	"gatemesh/vpn"
+	"gatemesh/vpn/filter"
+)
+
+// tracer holds what the steps of one trace have found.
+type tracer struct {
+	*Service
+	files  devicefile.Settings
+	rules  *rules.Compiled
+	names  map[gateway.ID]string
+	source tracedDevice
+	owner  gateway.ID // serves the source; zero: no probe can be sent
+
+	host     string // as given
+	port     model.Ports
+	from, to netip.Addr // invalid while the name is not resolved
+}
+
+// tracedDevice is a device at one end of a trace.
+type tracedDevice struct {
+	api.Device
+	stored model.Device
+	file   model.DeviceFile
+}
+
+func (d tracedDevice) locked() bool { return d.Login != nil && d.Login.Until == nil }
+
+// foreignFile reports whether another program wrote the device's file, whose routes and resolvers are then unknown.
+func (d tracedDevice) foreignFile() bool { return d.file.Imported || d.file.Endpoint == "" }
+
+func traceStep(result, hint, format string, args ...any) api.Check {
+	return api.Check{Result: result, Text: fmt.Sprintf(format, args...), Hint: hint}
+}
+
+var notResolved = traceStep(api.Skipped, "", "the destination's address is not known")
+
+// TraceDevice implements [api.TraceDevice].
+func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceRequest) (api.Trace, error) {
+	t, err := s.newTracer(ctx, ref, want)
+	if err != nil {
+		return api.Trace{}, err
+	}
+	s.cfg.Audit.Record(ctx, "trace", fmt.Sprintf("device %s to %s", t.source.Name, want.To))
+	device := deviceStep(t.source)
+	if owner, connected := s.cfg.SessionStats.ConnectedAt(t.source.stored.Key); connected && t.source.Gateway != "" {
+		t.owner = owner
+	}
+	name := t.resolve(ctx)
+	rule, outcome := t.ruleStep()
+	exit := t.exitStep(ctx)
+	probe := traceStep(api.Skipped, "", "no probe was sent")
+	if !t.owner.IsZero() && outcome.Allowed && !outcome.Locked {
+		probe = t.probeStep(ctx)
+	}
+	out := api.Trace{
+		Steps: []api.Check{device, t.loginStep(outcome), t.fileStep(), name, rule, exit, probe}, Denied: t.denials(ctx),
+	}
+	for i, name := range []string{"device", "login", "file", "dns", "rule", "exit", "probe"} {
+		out.Steps[i].Name = name
+	}
+	summarize(&out, t.source.Name, want.To)
+	return out, ctx.Err()
+}
+
+// summarize sets Result, Step and Summary. The result is OK only if the probe was answered.
+func summarize(t *api.Trace, from, to string) {
+	t.Result, t.Summary = api.OK, fmt.Sprintf("%s answers a probe in the name of %s", to, from)
+	if probe := t.Steps[len(t.Steps)-1]; probe.Result == api.Skipped {
+		t.Result, t.Step = api.Warn, probe.Name
+	}
+	for _, result := range []string{api.Warn, api.Fail} {
+		if i := slices.IndexFunc(t.Steps, func(c api.Check) bool { return c.Result == result }); i >= 0 {
+			t.Result, t.Step = result, t.Steps[i].Name
+		}
+	}
+	switch t.Result {
+	case api.Fail:
+		t.Summary = fmt.Sprintf("%s cannot reach %s: the step %q fails first", from, to, t.Step)
+	case api.Warn:
+		t.Summary = fmt.Sprintf("no step fails, but the step %q could not be confirmed", t.Step)
+	}
+}
+
+func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceRequest) (t *tracer, err error) {
+	t = &tracer{Service: s}
+	if t.host, t.port, err = parseDestination(want.To); err != nil {
+		return nil, err
+	}
+	if t.source, err = s.tracedDevice(ctx, ref); err != nil {
+		return nil, err
+	}
+	if want.From != "" {
+		t.from, _ = netip.ParseAddr(want.From)
+		if k, _ := s.deviceAt(t.from); !isPlain(t.from) || k != t.source.stored.Key {
+			return nil, fault.Errorf(fault.Invalid, "`gatemesh device list` shows its addresses and networks",
+				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
+		}
+	}
+	if t.files, err = s.cfg.Files.Settings(); err != nil {
+		return nil, err
+	}
+	if t.rules, err = s.cfg.Rulebook.Current(); err != nil {
+		return nil, err
+	}
+	t.names = s.store.GatewayNames()
+	return t, nil
+}
+
+func (s *Service) tracedDevice(ctx context.Context, ref string) (d tracedDevice, err error) {
+	if d.stored, err = s.store.FindDevice(ref); errors.Is(err, model.ErrNotFound) {
+		removed, _ := s.store.RemovedDevices() // only for the message
+		if i := slices.IndexFunc(removed, func(r cluster.RemovedDevice) bool { return r.Name == ref }); i >= 0 {
+			return d, fault.Errorf(fault.NotFound, "`gatemesh device restore --list` shows who removed the device",
+				"%s was removed at %s", ref, request.TimeText(removed[i].Removed))
+		}
+	}
+	if err != nil {
+		return d, request.DeviceError(ref, err)
+	}
+	d.file = s.store.DeviceFile(d.stored.Key)
+	d.Device, err = s.cfg.Fleet.ShowDevice(ctx, model.KeyString(d.stored.Key))
+	return d, err
+}
+
+// deviceAt returns the device that has an address, or the branch that the address is behind.
+func (s *Service) deviceAt(a netip.Addr) (model.Key, bool) {
+	hasAddress := func(d *model.DeviceRecord) bool { return slices.Contains(d.Addresses, a) }
+	if keys := s.store.DevicesWhere(hasAddress); len(keys) > 0 {
+		return keys[0], true
+	}
+	return s.store.BranchAt(a)
+}
+
+var destinationSyntax = regexp.MustCompile(`^(?:\[([0-9a-fA-F:.]{2,45})\]|([\w.-]{1,253}))(?::(?:(\d{1,5})|(icmp|(?:tcp|udp)/\d{1,5})))?$`)
+
+// parseDestination parses [api.TraceRequest.To].
+func parseDestination(text string) (host string, port model.Ports, err error) {
+	if a, err := netip.ParseAddr(text); err == nil && a.Is6() {
+		text = "[" + text + "]"
+	}
+	if m := destinationSyntax.FindStringSubmatch(text); m != nil {
+		if m[3] != "" {
+			m[4] = "tcp/" + m[3]
+		}
+		a, _ := netip.ParseAddr(m[1])
+		end, err := model.ParseSelector("any:" + cmp.Or(m[4], "icmp"))
+		if err == nil && len(end.Ports) == 1 && (m[1] == "" || isPlain(a)) {
+			return m[1] + m[2], end.Ports[0], nil
+		}
+	}
+	return "", port, fault.Errorf(fault.Invalid,
+		"write it like intranet.example.org:443, 10.99.0.5:udp/53, [fd00::5]:22 or printer",
+		"%.80q is not a host with a port", text)
+}
+
+// deviceStep says whether a device is connected, or why it is not.
+func deviceStep(d tracedDevice) api.Check {
+	has := func(problem string) bool { return slices.Contains(d.Problems, problem) }
+	const check = "check that it is on, that its tunnel is switched on, and that its network lets UDP pass"
+	switch {
+	case d.stored.Enrolment.Pending:
+		return traceStep(api.Fail, "run `gatemesh device approve "+d.Name+"`",
+			"%s awaits approval", d.Name)
+	case !d.Enabled:
+		return traceStep(api.Fail, "run `gatemesh device enable "+d.Name+"`",
+			"%s is disabled", d.Name)
+	case d.Expired:
+		return traceStep(api.Fail, "run `gatemesh device set "+d.Name+" --expires 90d`", "%s has expired", d.Name)
+	case has(api.ClockWentBack):
+		return traceStep(api.Fail, "run `gatemesh device reset-clock "+d.Name+"`",
+			"%s is locked out, because its clock went back", d.Name)
+	case has(api.UsedTwice):
+		return traceStep(api.Fail, "give each machine its own file",
+			"the key of %s is used on two machines, which disconnect each other", d.Name)
+	case has(api.FileMisread):
+		return traceStep(api.Fail, api.MisreadHint(d.Name),
+			"%s has misread its file, and sends its traffic to a backup peer", d.Name)
+	case d.Gateway == "" && (has(api.FileStranded) || has(api.FileRetiredKey) || has(api.FileOldEndpoint)):
+		return traceStep(api.Fail, renewHint(d.Name), "%s is not connected: %s", d.Name, strings.Join(d.Problems, ", "))
+	case d.SilentSince != nil:
+		return traceStep(api.Fail, check, "%s was last heard at %s", d.Name, request.TimeText(*d.SilentSince))
+	case d.Gateway == "" && d.LastHandshake == nil:
+		return traceStep(api.Fail, "check that it has its file, and that its network lets UDP pass",
+			"%s is not connected, and no handshake is known", d.Name)
+	case d.Gateway == "":
+		return traceStep(api.Fail, check, "%s is not connected; its last handshake was at %s",
+			d.Name, request.TimeText(*d.LastHandshake))
+	case d.Silent:
+		return traceStep(api.Warn, check, "%s has a session at %s, but has sent nothing for half a minute or more",
+			d.Name, d.Gateway)
+	}
+	return traceStep(api.OK, "", "%s is connected to %s from %s", d.Name, d.Gateway, d.Endpoint)
+}
+
+func (t *tracer) loginStep(o rules.Outcome) api.Check {
+	switch d := t.source; {
+	case d.Login == nil:
+		return traceStep(api.Skipped, "", "%s needs no login", d.Name)
+	case !d.locked():
+		return traceStep(api.OK, "", "its owner's login is valid until %s", request.TimeText(*d.Login.Until))
+	case o.Allowed && !o.Locked:
+		return traceStep(api.OK, "", "%s is locked, but this destination needs no login", d.Name)
+	case d.OwnerID == "":
+		return traceStep(api.Fail, "give it an owner with `gatemesh device set "+d.Name+" --owner PERSON`",
+			"%s is locked, and has no owner who could log in", d.Name)
+	}
+	page := t.cfg.Rulebook.LoginURL(t.rules)
+	return traceStep(api.Fail, "its owner must log in at "+cmp.Or(page, "the web page"),
+		"%s is locked until %s logs in", t.source.Name, t.source.Owner)
+}
+
+func (t *tracer) fileStep() api.Check {
+	if c := t.source.Client; c != nil && c.Degraded != "" {
+		return traceStep(api.Fail, "see the client's status on the device", "the client of %s reports: %s",
+			t.source.Name, c.Degraded)
+	}
+	if !t.to.IsValid() {
+		return notResolved
+	}
+	return t.routeStep(t.source, t.to)
+}
+
+// routeStep says whether the last file of a device routes an address into the tunnel.
+func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
+	allowedIPs := func(s devicefile.Settings) []netip.Prefix {
+		return s.FileContents(d.file, d.stored.Networks).AllowedIPs
+	}
+	routes := func(s devicefile.Settings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
+	hint := renewHint(d.Name)
+	if !routes(t.files) {
+		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file",
+			d.Name)
+	}
+	written, known := t.files, true
+	if d.Client == nil { // a gatemesh client follows the setting
+		written.Routes, known = t.files.Routes.WithSettingOf(d.file, a)
+	}
+	switch {
+	case d.foreignFile() && (d.Client == nil || len(allowedIPs(t.files)) == 0):
+		return traceStep(api.Warn, fmt.Sprintf("check that its AllowedIPs contain %s", a),
+			"the file of %s was written by another program", d.Name)
+	case a.Is6() && d.file.IPv4Only:
+		return traceStep(api.Fail, "use an IPv4 address", "the file of %s is for IPv4 only", d.Name)
+	case !known:
+		return traceStep(api.Warn, hint, "the file of %s was written before %s changed, and may have no route to %s",
+			d.Name, model.SettingDeviceAllowedIPs, a)
+	case !routes(written):
+		return traceStep(api.Fail, hint, "the file of %s has no route to %s", d.Name, a)
+	}
+	switch lacks, known := written.Routes.Lacks(d.file, d.stored.Networks, a); {
+	case lacks:
+		return traceStep(api.Fail, hint, "the file of %s has no route to %s, whose network was added later", d.Name, a)
+	case !known:
+		return traceStep(api.Warn, hint,
+			"the file of %s was written before the networks changed, and may have no route to %s", d.Name, a)
+	}
+	return traceStep(api.OK, "", "the last file of %s routes %s into the tunnel", d.Name, a)
+}
+
+func renewHint(device string) string {
+	return "run `gatemesh device file " + device + "`, and load the new file"
+}
+
+func containsAddr(prefixes []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
+}
+
+// sourceFor returns the source address of packets to an address. It is invalid if the source has none of that family.
+func (t *tracer) sourceFor(to netip.Addr) netip.Addr {
+	for _, a := range append([]netip.Addr{t.from}, t.source.stored.Addresses...) {
+		if a.IsValid() && a.Is4() == to.Is4() {
+			return a
+		}
+	}
+	return netip.Addr{}
+}
+
+// choose sets both addresses of the flow, with the first destination that the source has an address for. It prefers
+// IPv4.
+func (t *tracer) choose(destinations ...netip.Addr) {
+	byFamily := func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() }
+	for _, to := range slices.SortedStableFunc(slices.Values(destinations), byFamily) {
+		if from := t.sourceFor(to); from.IsValid() && (!t.from.IsValid() || from == t.from) {
+			t.from, t.to = from, to
+			return
+		}
+	}
+}
+
+// resolve finds the destination's address, and returns the step "dns".
+func (t *tracer) resolve(ctx context.Context) api.Check {
+	step := traceStep(api.Skipped, "", "the destination is not a host name")
+	var found []netip.Addr
+	if a, err := netip.ParseAddr(t.host); err == nil {
+		found = append(found, a)
+	} else if d, err := t.store.FindDevice(t.host); err == nil && d.Name == t.host {
+		found = d.Addresses
+	} else if found, step = t.lookUp(ctx); len(found) == 0 {
+		return step
+	}
+	if t.choose(found...); !t.to.IsValid() {
+		return traceStep(api.Fail, "use the other IP version",
+			"the source and %s have no addresses of the same IP version", t.host)
+	}
+	return step
+}
+
+// lookUp resolves the destination's name at the first resolver in the device's file that answers through the tunnel.
+func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check) {
+	e := t.files.FileContents(t.source.file, t.source.stored.Networks)
+	names := []string{t.host}
+	var resolvers []netip.Addr
+	for _, text := range e.DNS {
+		a, err := netip.ParseAddr(text)
+		if err != nil && !strings.Contains(t.host, ".") {
+			names = slices.Insert(names, len(names)-1, t.host+"."+text)
+		} else if err == nil && (len(e.AllowedIPs) == 0 || containsAddr(e.AllowedIPs, a)) && t.sourceFor(a).IsValid() {
+			resolvers = append(resolvers, a)
+		}
+	}
+	switch {
+	case len(resolvers) == 0 || (t.source.foreignFile() && t.source.Client == nil):
+		return t.lookUpHere(ctx)
+	case t.owner.IsZero():
+		return nil, traceStep(api.Skipped, "", "the name cannot be looked up while %s is not connected", t.source.Name)
+	}
+	for _, resolver := range resolvers[:min(len(resolvers), 2)] {
+		found, err := t.askResolver(ctx, resolver, names)
+		switch {
+		case err == nil && t.files.Outdated(t.source.file, t.source.stored.Networks):
+			return found, traceStep(api.Warn, renewHint(t.source.Name),
+				"%s resolves %s to %s, but the file of %s is older than the DNS settings",
+				resolver, t.host, found[0], t.source.Name)
+		case err == nil:
+			return found, traceStep(api.OK, "", "%s resolves %s to %s", resolver, t.host, found[0])
+		case errors.Is(err, errNotSent):
+			return nil, traceStep(api.Warn, "try again", "%v", err)
+		case errors.Is(err, dns.ErrNoAddress):
+			return nil, traceStep(api.Fail, "check the name's spelling, and the resolver's zones",
+				"the resolver %s knows no address of %s", resolver, t.host)
+		}
+		step = cmp.Or(step, traceStep(api.Fail, "check the resolver, and the rules for its port udp/53",
+			"the resolver %s fails: %v", resolver, err))
+	}
+	return nil, step
+}
+
+// errNotSent says nothing about the resolver.
+var errNotSent = errors.New("the resolver could not be asked")
+
+// askResolver returns the addresses of the first name that has any.
+func (t *tracer) askResolver(ctx context.Context, resolver netip.Addr, names []string) ([]netip.Addr, error) {
+	flow := vpn.Flow{From: t.sourceFor(resolver), To: netip.AddrPortFrom(resolver, 53), Protocol: filter.UDP}
+	exchange := func(query []byte) ([]byte, error) {
+		r, err := t.probeAs(ctx, t.owner, traceCall{t.source.stored.Key, flow, query})
+		switch {
+		case err != nil:
+			return nil, fmt.Errorf("%w: %w", errNotSent, err)
+		case r.Outcome == vpn.TraceNoSession || r.Outcome == vpn.TraceBusy:
+			return nil, fmt.Errorf("%w: %s", errNotSent, probeFailures[r.Outcome])
+		case r.Outcome != vpn.TraceAnswered:
+			return nil, errors.New(cmp.Or(probeFailures[r.Outcome], "no reply"))
+		}
+		return r.Payload, nil
+	}
+	for _, name := range names {
+		for _, ipv6 := range []bool{t.from.Is6(), !t.from.Is6()} {
+			if found, err := dns.Lookup(name, ipv6, exchange); !errors.Is(err, dns.ErrNoAddress) {
+				return found, err
+			}
+		}
+	}
+	return nil, dns.ErrNoAddress
+}
+
+// lookUpHere asks this gateway's resolver, in place of a resolver that the device reaches outside the tunnel.
+func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
+	ctx, cancel := context.WithTimeout(ctx, files.LookupTimeout)
+	defer cancel()
+	result, why := api.Fail, t.source.Name+" has no resolver in the tunnel"
+	hint := "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
+	if t.source.foreignFile() {
+		result, why = api.Warn, "the resolver of "+t.source.Name+" is not known"
+		hint = "look the name up on the device, and trace the address"
+	}
+	found, _ := t.cfg.Resolve(ctx, "ip", t.host) // the text of the error would name the host's resolver
+	if len(found) == 0 {
+		return nil, traceStep(result, hint, "%s, and this gateway cannot resolve %s", why, t.host)
+	}
+	for i, a := range found {
+		found[i] = a.Unmap().WithZone("")
+	}
+	return found, traceStep(api.Warn, hint, "%s; this gateway resolves %s to %s", why, t.host, found[0])
+}
+
+// decide returns what the rules say about a flow. The result is zero if there is no such flow.
+func (t *tracer) decide(from, to netip.Addr, port model.Ports) rules.Outcome {
+	end := func(a netip.Addr, ports ...model.Ports) model.Selector {
+		return model.Selector{Kind: model.SelectPrefix, Prefix: netip.PrefixFrom(a, a.BitLen()), Ports: ports}
+	}
+	if outcomes := t.rules.Test(end(from), end(to, port)); len(outcomes) > 0 {
+		return outcomes[0]
+	}
+	return rules.Outcome{}
+}
+
+func (t *tracer) ruleStep() (api.Check, rules.Outcome) {
+	if !t.to.IsValid() {
+		return notResolved, rules.Outcome{}
+	}
+	o := t.decide(t.from, t.to, t.port)
+	switch {
+	case t.from == t.to:
+		return traceStep(api.Fail, "choose another destination", "%s is the source itself", t.to), o
+	case !o.Allowed && t.to.IsLoopback():
+		return traceStep(api.Fail, "choose another destination", "denied %s", rules.OutcomeText(t.rules, o)), o
+	case !o.Allowed:
+		hint := fmt.Sprintf("an administrator can run `gatemesh rule allow --from %s --to %s`",
+			t.source.Name, rules.DestinationText(o))
+		return traceStep(api.Fail, hint, "denied %s", rules.OutcomeText(t.rules, o)), o
+	}
+	return traceStep(api.OK, "", "allowed %s", rules.OutcomeText(t.rules, o)), o
+}
+
+// exitStep says where the flow leaves the cluster: at a device, at the exit of a network, or at any gateway.
+func (t *tracer) exitStep(ctx context.Context) api.Check {
+	if !t.to.IsValid() {
+		return notResolved
+	}
+	if k, ok := t.deviceAt(t.to); ok {
+		return t.destinationStep(ctx, k)
+	}
+	if slices.Contains(t.files.Inner, t.to) {
+		return traceStep(api.OK, "", "%s is the address of every gateway in the tunnel", t.to)
+	}
+	if containsAddr(t.files.Routes.Pool, t.to) {
+		return traceStep(api.Fail, "`gatemesh device list` shows the addresses", "no device has the address %s", t.to)
+	}
+	n, err := t.networkAt(t.to)
+	if err != nil {
+		return traceStep(api.Warn, "try another gateway", "the networks cannot be read: %v", err)
+	}
+	if n.Name == "" {
+		return traceStep(api.OK, "", "%s is in no network, so any gateway can be its exit", t.to)
+	}
+	var states []string
+	result, hint := api.Fail, "see `gatemesh network show "+n.Name+"`"
+	for _, e := range t.cfg.Exits(n) {
+		id, _ := gateway.ParseID(e.ID) // written by ID.String
+		states = append(states, members.Name(id, t.names)+": "+e.Health)
+		switch {
+		case e.Rank > 0 && e.Health == api.ExitHealthy:
+			result, hint = api.OK, ""
+		case e.Rank > 0 && result == api.Fail:
+			result = api.Warn
+		}
+	}
+	return traceStep(result, hint, "%s is in the network %s, whose exits are %s",
+		t.to, n.Name, cmp.Or(strings.Join(states, ", "), "all gone"))
+}
+
+// networkAt returns the network with the longest prefix that contains an address, or the zero Network.
+func (t *tracer) networkAt(a netip.Addr) (best model.Network, err error) {
+	networks, err := t.store.Networks()
+	bits := -1
+	for _, n := range networks {
+		for _, p := range n.Prefixes {
+			if p.Contains(a) && p.Bits() > bits {
+				best, bits = n, p.Bits()
+			}
+		}
+	}
+	return best, err
+}
+
+// destinationStep says whether the device at the destination is connected, and can reply.
+func (t *tracer) destinationStep(ctx context.Context, k model.Key) api.Check {
+	d, err := t.tracedDevice(ctx, model.KeyString(k))
+	if err != nil {
+		return traceStep(api.Warn, "try again", "the device at %s cannot be read: %v", t.to, err)
+	}
+	step := deviceStep(d)
+	if back := t.routeStep(d, t.from); step.Result != api.Fail && back.Result == api.Fail {
+		step = back
+	} else if step.Result != api.Fail && d.locked() {
+		step = traceStep(api.Fail, "its owner must log in", "%s is locked", d.Name)
+	}
+	step.Text = fmt.Sprintf("%s belongs to %s; %s", t.to, d.Name, step.Text)
+	return step
+}
+
+var probeFailures = map[vpn.TraceOutcome]string{
+	vpn.TraceNoSession:   "the device has just left its gateway",
+	vpn.TraceBusy:        "another trace of the device is running",
+	vpn.TraceDenied:      "the rules deny it",
+	vpn.TraceNoRoute:     "the device's gateway has no route to it",
+	vpn.TraceUnreachable: "it is reported as unreachable",
+}
+
+var protocolNumbers = map[string]uint8{"tcp": filter.TCP, "udp": filter.UDP, "icmp": filter.ICMP}
+
+func (t *tracer) probeStep(ctx context.Context) api.Check {
+	flow := vpn.Flow{
+		From: t.from, To: netip.AddrPortFrom(t.to, t.port.First), Protocol: protocolNumbers[t.port.Protocol],
+	}
+	r, err := t.probeAs(ctx, t.owner, traceCall{Device: t.source.stored.Key, Flow: flow})
+	if err != nil {
+		return traceStep(api.Warn, "try again at that gateway", "%s has sent no probe: %v",
+			members.Name(t.owner, t.names), err)
+	}
+	what := rules.DestinationText(rules.Outcome{To: t.to, Port: t.port})
+	via := members.Name(cmp.Or(r.Next, t.owner), t.names)
+	switch r.Outcome {
+	case vpn.TraceAnswered:
+		return traceStep(api.OK, "", "%s answers through %s in %v", what, via, r.RoundTrip.Round(10*time.Microsecond))
+	case vpn.TraceRefused: // a userspace exit resets the connection after any error
+		return traceStep(api.Fail, "check that the host is up, and that the service listens on that port",
+			"%s refuses the connection through %s", what, via)
+	case vpn.TraceUnreachable:
+		return traceStep(api.Fail, "check that the host is up, that the service runs, and the firewalls on the way",
+			"%s is unreachable through %s, as %s reports", what, via, r.Replier)
+	case vpn.TraceNoSession, vpn.TraceBusy:
+		return traceStep(api.Warn, "try again", "no probe was sent: %s", probeFailures[r.Outcome])
+	case vpn.TraceDenied, vpn.TraceNoRoute:
+		return traceStep(api.Fail, "see the steps above, and `gatemesh status`", "no probe was sent to %s: %s",
+			what, probeFailures[r.Outcome])
+	}
+	if flow.Protocol == filter.UDP {
+		return traceStep(api.Warn, "try a TCP port, or icmp",
+			"%s does not answer through %s; most UDP services ignore an empty datagram", what, via)
+	}
+	return traceStep(api.Fail, "check that the host is up, its firewall, and its route back",
+		"%s does not answer through %s within 3 s", what, via)
+}
+
+// denials returns the source's denied flows. The list is empty if its gateway does not answer, which the probe then
+// reports.
+func (t *tracer) denials(ctx context.Context) []api.Denial {
+	all := []api.Denial{}
+	if t.owner.IsZero() {
+		return all
+	}
+	list, _ := t.denialsAt(ctx, t.owner, t.source.stored.Key)
+	for _, d := range list {
+		out := api.Denial{
+			From: d.From.String(), To: fmt.Sprintf("%s, protocol %d", d.To.Addr(), d.Protocol), Packets: d.Packets,
+			Last: t.cfg.Now().Add(-d.Age).UTC().Truncate(time.Second), Why: "no rule allows it",
+		}
+		for name, number := range protocolNumbers {
+			if port := (model.Ports{Protocol: name, First: d.To.Port(), Last: d.To.Port()}); number == d.Protocol {
+				if number == filter.ICMP {
+					port.Last = math.MaxUint16 // as a rule's icmp
+				}
+				o := t.decide(d.From, d.To.Addr(), port)
+				out.To = rules.DestinationText(rules.Outcome{To: d.To.Addr(), Port: port})
+				out.Why = rules.ReasonText(t.rules, o)
+				if o.Allowed && !o.Locked {
+					out.Why = "a new flow would be allowed now"
+				}
+			}
+		}
+		if d.BadSource {
+			out.Why = "the source address does not belong to the device"
+		}
+		all = append(all, out)
+	}
+	return all
+}
