@@ -24,12 +24,12 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/admin"
 	"gatemesh/node/internal/admin/certificate"
-	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/problem"
 )
@@ -58,7 +58,7 @@ func (c *Config) validateAdmin() error {
 		c.AdminCert, c.AdminKey, c.AdminDomain, c.AdminURL = "", "", "", ""
 		return nil
 	}
-	host, port, err := membership.SplitPort(c.Admin)
+	host, port, err := hostport.Split(c.Admin)
 	_, notAddr := netip.ParseAddr(host)
 	domain, valid := model.CertificateName(c.AdminDomain)
 	directory, notURL := url.Parse(c.AdminACME)
@@ -140,7 +140,7 @@ func probeAdminPort(cfg *Config) error {
 
 // adminAddress returns the host and port for the admin URL, given a valid listen address and the host's own address.
 func adminAddress(listen string, own netip.Addr) (host string, port uint16) {
-	host, port, _ = membership.SplitPort(listen)
+	host, port, _ = hostport.Split(listen)
 	switch a, _ := netip.ParseAddr(host); {
 	case host != "" && !a.IsUnspecified():
 		return host, port
@@ -305,7 +305,7 @@ func (p *adminPort) linkURL(own model.Gateway) string {
 	if own.Admin == "" || !p.cfg.Container || p.cfg.Public == "" || err != nil {
 		return own.Admin
 	}
-	host, port, _ := membership.SplitPort(p.cfg.Admin) // validated
+	host, port, _ := hostport.Split(p.cfg.Admin) // validated
 	if host != "" && !net.ParseIP(host).IsUnspecified() {
 		return own.Admin
 	}

@@ -14,11 +14,12 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/hostport"
 	"gatemesh/mesh"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/vpn/kernel"
 )
 
@@ -336,7 +337,7 @@ func (c *Config) Validate() error {
 	if _, err := c.listenPort(DefaultPort); err != nil {
 		return err
 	}
-	if _, _, err := membership.SplitPort(c.Mesh); err != nil {
+	if _, _, err := hostport.Split(c.Mesh); err != nil {
 		return fault.Hintf("use --mesh :7946 or --mesh ADDRESS:PORT", "mesh address %q: %w", c.Mesh, err)
 	}
 	if c.MeshPublic != "" {
@@ -371,7 +372,7 @@ func (c *Config) chooseLAN() error {
 		c.LAN = discovery.Empty{}
 	case "", MDNSAuto, MDNSOn:
 		if c.LAN == nil {
-			host, _, _ := membership.SplitPort(c.Mesh) // already validated
+			host, _, _ := hostport.Split(c.Mesh) // already validated
 			c.LAN = discovery.MDNS{Host: host, Public: c.MDNS == MDNSOn}
 		}
 	default:
@@ -385,7 +386,7 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 	if c.Listen == "" {
 		return fallback, nil
 	}
-	host, port, err := membership.SplitPort(c.Listen)
+	host, port, err := hostport.Split(c.Listen)
 	if err != nil || host != "" {
 		return 0, fault.Hintf("use --listen :51820; the gateway listens on every address",
 			"listen address %q is not :PORT", c.Listen)

@@ -20,6 +20,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/private"
 	"gatemesh/mesh"
@@ -148,7 +149,7 @@ func (c *Config) validateHealth() error {
 	if c.Health == "" {
 		return nil
 	}
-	host, port, err := membership.SplitPort(c.Health)
+	host, port, err := hostport.Split(c.Health)
 	_, notAddr := netip.ParseAddr(host)
 	if err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
 		return fault.Hintf("use --health :8080, --health ADDRESS:PORT or --health none",
@@ -160,7 +161,7 @@ func (c *Config) validateHealth() error {
 
 // healthPort returns the port of Config.Health; 0: there is none.
 func (c *Config) healthPort() uint16 {
-	_, port, _ := membership.SplitPort(c.Health)
+	_, port, _ := hostport.Split(c.Health)
 	return port
 }
 
@@ -275,7 +276,7 @@ func (c *Config) validateDNS() error {
 	if c.DNS == "" {
 		return nil
 	}
-	host, port, err := membership.SplitPort(c.DNS)
+	host, port, err := hostport.Split(c.DNS)
 	a, notIP := netip.ParseAddr(host)
 	switch {
 	case err != nil || port == 0 || (host != "" && notIP != nil):
@@ -351,7 +352,7 @@ const (
 // validateTCP checks and normalizes the addresses of the device port.
 func (c *Config) validateTCP() error {
 	if c.TCPPublic != "" {
-		host, port, _ := membership.SplitPort(c.TCPPublic)
+		host, port, _ := hostport.Split(c.TCPPublic)
 		if port == 0 || len(host) > 253 || membership.CheckPublic(c.TCPPublic) != nil {
 			return fault.Hintf("use --tcp-public HOST:PORT with the address that devices connect to",
 				"public TCP address %.80q is not HOST:PORT", c.TCPPublic)
@@ -360,7 +361,7 @@ func (c *Config) validateTCP() error {
 	if c.TCP = cmp.Or(c.TCP, TCPAuto); c.TCP == TCPAuto || c.TCP == TCPOff {
 		return nil
 	}
-	host, port, err := membership.SplitPort(c.TCP)
+	host, port, err := hostport.Split(c.TCP)
 	_, notAddr := netip.ParseAddr(host)
 	if err != nil || port == 0 || (host != "" && host != "localhost" && notAddr != nil) {
 		return fault.Hintf("use --tcp :443, --tcp ADDRESS:PORT, --tcp auto or --tcp off",
@@ -378,7 +379,7 @@ func (c *Config) publishedTCP() string {
 	case c.TCPPublic != "" || c.TCP == TCPAuto:
 		return c.TCPPublic
 	}
-	_, port, _ := membership.SplitPort(c.TCP) // already validated
+	_, port, _ := hostport.Split(c.TCP) // already validated
 	return fmt.Sprintf(":%d", port)
 }
 
@@ -387,7 +388,7 @@ func (c *Config) publishedTCP() string {
 func (c *Config) firewallPorts(wireGuard uint16) []string {
 	var ports []string
 	add := func(address string, protocols ...string) {
-		host, port, _ := membership.SplitPort(address) // a listener that is off has no port
+		host, port, _ := hostport.Split(address) // a listener that is off has no port
 		if port == 0 || host == "localhost" || net.ParseIP(host).IsLoopback() {
 			return
 		}

@@ -12,10 +12,10 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/netmon"
 	"gatemesh/mesh"
-	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
@@ -99,7 +99,7 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 	host := func() (rules.OwnHost, error) {
 		h, err := addresses()
 		h.Ports, h.Outside = []uint16{peers.Addrs().Local.Port()}, n.pool.outside()
-		if host, port, err := membership.SplitPort(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
+		if host, port, err := hostport.Split(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
 			h.Ports = append(h.Ports, port)
 			if a, _ := netip.ParseAddr(host); (host == "" || a.IsUnspecified()) && dataplane != DataplaneUserspace {
 				h.InnerAdminPort = port

@@ -17,6 +17,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/testenv"
 	"gatemesh/mesh/meshtest"
 	"gatemesh/node"
@@ -76,7 +77,7 @@ func (w *World) Resolve(ctx context.Context, _, host string) ([]netip.Addr, erro
 func (w *World) Dialer(from netip.Addr) func(ctx context.Context, network, address string) (net.Conn, error) {
 	host := w.Net.Host(from)
 	return func(ctx context.Context, _, address string) (net.Conn, error) {
-		name, port, err := membership.SplitPort(address)
+		name, port, err := hostport.Split(address)
 		if err != nil {
 			return nil, err
 		}

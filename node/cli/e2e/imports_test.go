@@ -42,7 +42,7 @@ var layers = [][]string{
 	},
 	{"node/internal/access"},
 	{"node/internal/directory", "node/internal/problem"},
-	{"node/internal/peers", "node/internal/network/outbound"},
+	{"node/internal/peers", "node/internal/outbound"},
 	{"node/api", "node/internal/vip"},
 	{"node/internal/clientkind", "docs", "packaging"},
 	{"cluster", "mesh", "vpn"},

@@ -9,9 +9,9 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/clientkind"
-	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/verdict"
 )
 
@@ -45,14 +45,14 @@ func NewGateways(members []model.Gateway, alive func(gateway.ID) bool) (all Gate
 
 // ParseEndpoint reports whether s is a HOST:PORT that a device can send to; ip is zero for a host name.
 func ParseEndpoint(s string) (ip netip.Addr, ok bool) {
-	host, port, err := membership.SplitPort(s)
+	host, port, err := hostport.Split(s)
 	if err != nil || port == 0 || host == "" || !strings.HasPrefix(s, net.JoinHostPort(host, "")) {
 		return ip, false
 	}
 	if ip, err = netip.ParseAddr(host); err == nil {
 		return ip, ip.Zone() == "" && !ip.IsUnspecified() && !ip.IsMulticast()
 	}
-	return ip, len(host) <= 253 && !strings.ContainsFunc(host, membership.InvalidInName)
+	return ip, len(host) <= 253 && !strings.ContainsFunc(host, hostport.InvalidInName)
 }
 
 // ByNode returns the member with ID n, or the zero value.
@@ -252,7 +252,7 @@ func (all Gateways) Strands(f model.DeviceFile) bool {
 // HasOldPort reports whether the endpoint of a file is an address of the cluster, but with a port that the cluster has
 // given up. port is the cluster's gateway-port.
 func (all Gateways) HasOldPort(f model.DeviceFile, names model.DNS, port uint16) bool {
-	host, inFile, err := membership.SplitPort(f.Endpoint)
+	host, inFile, err := hostport.Split(f.Endpoint)
 	if err != nil || f.OtherPort || !all.ByEndpoint(f.Endpoint).Node.IsZero() {
 		return false
 	}
@@ -261,7 +261,7 @@ func (all Gateways) HasOldPort(f model.DeviceFile, names model.DNS, port uint16)
 	}
 	ip, _ := netip.ParseAddr(host)
 	return inFile != port && slices.ContainsFunc(all, func(g Gateway) bool {
-		publicHost, publicPort, _ := membership.SplitPort(g.Public)
+		publicHost, publicPort, _ := hostport.Split(g.Public)
 		return publicPort == port && ((g.Node == f.Gateway && publicHost == host) || slices.Contains(g.Virtual, ip))
 	})
 }

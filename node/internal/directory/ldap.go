@@ -25,7 +25,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 )
 
 // LDAP is a client for an LDAP server; its settings must be valid. Each call opens its own connections and takes at

@@ -20,7 +20,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 )
 
 // OpenID is a client for an OpenID provider, using the authorization code flow with PKCE. Its settings must be valid.

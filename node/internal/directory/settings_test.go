@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 )
 
 func goodSettings() api.Directory {

@@ -113,19 +113,3 @@ func resolveWith(ctx context.Context, lookup lookupFunc, target string, limit in
 	}
 	return out, nil
 }
-
-// SplitPort splits host:port into host and port. It also accepts a bare port without a colon.
-func SplitPort(s string) (host string, port uint16, err error) {
-	if !strings.Contains(s, ":") {
-		s = ":" + s
-	}
-	host, text, err := net.SplitHostPort(s)
-	if err != nil {
-		return "", 0, err
-	}
-	n, err := strconv.ParseUint(text, 10, 16)
-	if err != nil {
-		return "", 0, fmt.Errorf("%q is not a port", text)
-	}
-	return host, uint16(n), nil
-}

@@ -18,6 +18,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh/discovery"
 	"gatemesh/node/api"
@@ -29,7 +30,7 @@ import (
 func (m *Manager) discoveryConfig(key ClusterKey, port uint16) (discovery.Config, error) {
 	if port == 0 {
 		var err error
-		if _, port, err = SplitPort(m.cfg.Listen); err != nil {
+		if _, port, err = hostport.Split(m.cfg.Listen); err != nil {
 			return discovery.Config{}, err
 		}
 	}

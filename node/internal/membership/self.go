@@ -18,6 +18,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership/datadir"
@@ -296,18 +297,12 @@ func Hostname() string {
 	}
 	h, _, _ = strings.Cut(h, ".")
 	h = strings.Map(func(r rune) rune {
-		if InvalidInName(r) {
+		if hostport.InvalidInName(r) {
 			return '-'
 		}
 		return r
 	}, h)
 	return h[:min(len(h), 48)]
-}
-
-// InvalidInName reports whether r is forbidden in a gateway name.
-func InvalidInName(r rune) bool {
-	return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' ||
-		r == '.')
 }
 
 const (
@@ -473,7 +468,7 @@ func (m *Manager) watchMeshPublic(ctx context.Context) error {
 
 // CheckName returns a *fault.Error if name is not a valid gateway name. "" is invalid.
 func CheckName(name string) error {
-	if name == "" || len(name) > maxName || strings.ContainsFunc(name, InvalidInName) {
+	if name == "" || len(name) > maxName || strings.ContainsFunc(name, hostport.InvalidInName) {
 		return fault.Errorf(fault.Invalid, "use letters, digits, '-', '_' and '.', 63 at most",
 			"%q is not a valid gateway name", name)
 	}
@@ -482,9 +477,9 @@ func CheckName(name string) error {
 
 // CheckPublic returns a *fault.Error if address is not a valid endpoint for devices.
 func CheckPublic(address string) error {
-	host, _, err := SplitPort(address)
+	host, _, err := hostport.Split(address)
 	_, notIP := netip.ParseAddr(host)
-	if err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) {
+	if err != nil || host == "" || (notIP != nil && strings.ContainsFunc(host, hostport.InvalidInName)) {
 		return fault.Errorf(fault.Invalid, "give the host and port that devices connect to",
 			"public address %q is not HOST:PORT", address)
 	}
@@ -494,10 +489,10 @@ func CheckPublic(address string) error {
 // CheckMeshPublic returns a *fault.Error if address is not a valid mesh address for gateways on other machines.
 func CheckMeshPublic(address string) error {
 	const hint = "use --mesh-public HOST:PORT with the address that other gateways connect to"
-	host, port, err := SplitPort(address)
+	host, port, err := hostport.Split(address)
 	ip, notIP := netip.ParseAddr(host)
 	switch {
-	case err != nil, port == 0, host == "", len(host) > 253, notIP != nil && strings.ContainsFunc(host, InvalidInName):
+	case err != nil, port == 0, host == "", len(host) > 253, notIP != nil && strings.ContainsFunc(host, hostport.InvalidInName):
 		return fault.Errorf(fault.Invalid, hint, "public mesh address %.80q is not HOST:PORT", address)
 	case notIP == nil && (!ip.IsGlobalUnicast() || ip.Zone() != ""):
 		return fault.Errorf(fault.Invalid, hint, "other gateways cannot reach %q", address)

@@ -21,6 +21,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -88,7 +89,7 @@ func parseTokenPayload(b []byte) (c tokenPayload, err error) {
 		ok = false
 	}
 	for _, p := range c.Members {
-		host, port, e := SplitPort(p.Addr)
+		host, port, e := hostport.Split(p.Addr)
 		ok = ok && len(p.Node) == len(gateway.ID{}) && len(p.Addr) <= maxMemberAddr && e == nil && host != "" &&
 			port != 0 &&
 			!strings.ContainsFunc(p.Addr, func(r rune) bool { return r <= ' ' || r > '~' })
@@ -333,7 +334,7 @@ func checkNewToken(t *api.NewJoinToken) error {
 		}
 		port, err := strconv.ParseUint(text, 10, 16)
 		_, notIP := netip.ParseAddr(host)
-		bad := host == "" || (notIP != nil && strings.ContainsFunc(host, InvalidInName)) || len(a) > maxMemberAddr-8
+		bad := host == "" || (notIP != nil && strings.ContainsFunc(host, hostport.InvalidInName)) || len(a) > maxMemberAddr-8
 		if err != nil || bad || port == 0 {
 			return fault.Errorf(fault.Invalid, "give --address HOST or HOST:PORT",
 				"%q is not an address of this gateway", a)

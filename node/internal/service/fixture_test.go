@@ -32,7 +32,7 @@ import (
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network/dns"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/rules"

@@ -29,7 +29,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/problem"
 )
 

@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/monitor/devices"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/service/audit"
 	"gatemesh/node/internal/service/fleet"
 	"gatemesh/node/internal/service/request"

@@ -10,7 +10,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/monitor/alert"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/service/request"
 )
 

@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/alert"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/service/accounts"
 	"gatemesh/node/internal/service/audit"
 	"gatemesh/node/internal/service/files"

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"gatemesh/cluster/model"
+	"gatemesh/internal/hostport"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
-	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/cache"
 )
@@ -93,7 +93,7 @@ func (s *Service) checkFilePorts() []api.Check {
 		gateways := s.Gateways()
 		names := s.store.DNS(nil)
 		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
-			_, inFile, _ := membership.SplitPort(d.File.Endpoint)
+			_, inFile, _ := hostport.Split(d.File.Endpoint)
 			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
 			return (willBeOld || gateways.HasOldPort(*d.File, names, port)) && s.usesFile(d)
 		})

@@ -10,9 +10,9 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
-	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/verdict"
 )
 
@@ -72,7 +72,7 @@ func (s *Service) planFileWith(
 		}
 	}
 	if o.Endpoint != nil {
-		_, port, _ := membership.SplitPort(wanted) // WithOptions has checked it
+		_, port, _ := hostport.Split(wanted) // WithOptions has checked it
 		f.OtherPort = port != s.cfg.Engine.Port()
 	}
 	f.OtherPort = f.OtherPort && f.Endpoint == wanted

@@ -23,7 +23,7 @@ import (
 	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/network/dns"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/request"

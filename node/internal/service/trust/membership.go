@@ -13,6 +13,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
+	"gatemesh/internal/hostport"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
@@ -275,7 +276,7 @@ func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayC
 		}
 		key = k.String()
 	}
-	_, port, err := membership.SplitPort(s.cfg.MeshListen)
+	_, port, err := hostport.Split(s.cfg.MeshListen)
 	if err != nil {
 		return api.GatewayConfig{}, err
 	}

@@ -24,7 +24,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 )
 
 // Timeout bounds one call of [Sender.Send].

@@ -30,7 +30,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 )
 
 const secret = "s3cr3t-canary"

@@ -21,7 +21,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/internal/printable"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/network/outbound"
+	"gatemesh/node/internal/outbound"
 )
 
 // maxMailReplies limits the bytes that are read from a mail server for one message, the TLS handshake included.
