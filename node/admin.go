@@ -37,10 +37,13 @@ import (
 // serveAdmin answers requests on the admin port until ctx ends.
 func (n *Node) serveAdmin(ctx context.Context, l net.Listener, certificates *tls.Config) error {
 	return admin.Serve(ctx, l, admin.Config{
-		Service: n.api, TLS: certificates, Identify: withActor, PinEpoch: n.store.PinEpoch,
-		Log:   n.log.With("component", "admin"),
-		Open:  health.Routes(n.Health()),
-		Proxy: admin.Proxy{URL: n.cfg.adminURL(), Trusted: n.cfg.TrustedProxies, DeviceBehind: n.plane.deviceBehind},
+		Service:  n.api,
+		TLS:      certificates,
+		Identify: withActor,
+		PinEpoch: n.store.PinEpoch,
+		Log:      n.log.With("component", "admin"),
+		Open:     health.Routes(n.Health()),
+		Proxy:    admin.Proxy{URL: n.cfg.adminURL(), Trusted: n.cfg.TrustedProxies, DeviceBehind: n.plane.deviceBehind},
 	})
 }
 
@@ -79,7 +82,8 @@ func (c *Config) validateAdmin() error {
 		return fault.Hintf("use one such as https://ca.example.com/acme/directory, or letsencrypt",
 			"--admin-acme is not an https URL")
 	}
-	c.Admin, c.AdminDomain = net.JoinHostPort(host, strconv.Itoa(int(port))), domain
+	c.Admin = net.JoinHostPort(host, strconv.Itoa(int(port)))
+	c.AdminDomain = domain
 	return c.validateProxy()
 }
 
@@ -179,15 +183,25 @@ type adminPort struct {
 // openAdmin opens the admin port if it is enabled and free. The gateway's store entry must exist.
 func (n *Node) openAdmin(ctx context.Context, peers *mesh.Mesh, dataplane string) (*adminPort, error) {
 	certificates, err := certificate.New(certificate.Config{
-		Store: n.store, Identity: n.key, Data: n.cfg.Data, Now: n.cfg.Now, Log: n.log,
-		Files: certificate.Files{Cert: n.cfg.AdminCert, Key: n.cfg.AdminKey}, Domain: n.cfg.AdminDomain,
+		Store:     n.store,
+		Identity:  n.key,
+		Data:      n.cfg.Data,
+		Now:       n.cfg.Now,
+		Log:       n.log,
+		Files:     certificate.Files{Cert: n.cfg.AdminCert, Key: n.cfg.AdminKey},
+		Domain:    n.cfg.AdminDomain,
 		Directory: n.cfg.AdminACME,
 	})
 	if err != nil {
 		return nil, err
 	}
 	p := &adminPort{
-		cfg: &n.cfg, self: n.self, store: n.store, mesh: peers, dataplane: dataplane, log: n.log,
+		cfg:          &n.cfg,
+		self:         n.self,
+		store:        n.store,
+		mesh:         peers,
+		dataplane:    dataplane,
+		log:          n.log,
 		certificates: certificates,
 		changed:      make(chan struct{}, 1),
 	}
@@ -327,7 +341,8 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 	own.Admin, own.AdminURL, own.Dataplane, own.Virtual = "", "", p.dataplane, nil
 	if p.cfg.Admin != "" && p.closed.Load() == nil {
 		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
-		own.Admin, own.AdminURL = p.certificates.URL(host, port, own), p.cfg.AdminURL
+		own.Admin = p.certificates.URL(host, port, own)
+		own.AdminURL = p.cfg.AdminURL
 		if link := p.linkURL(own); link != own.Admin {
 			own.AdminURL = cmp.Or(own.AdminURL, link)
 		}
@@ -354,7 +369,8 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 func (p *adminPort) describe() *api.AdminPort {
 	if address := *p.url.Load(); address != "" {
 		is := p.certificates.Describe(address)
-		is.URL, is.Proxied = cmp.Or(p.cfg.AdminURL, is.URL), p.cfg.AdminURL != ""
+		is.URL = cmp.Or(p.cfg.AdminURL, is.URL)
+		is.Proxied = p.cfg.AdminURL != ""
 		return is
 	}
 	return nil

@@ -397,7 +397,12 @@ func (c *Config) listenPort(fallback uint16) (uint16, error) {
 // Reset returns the configuration for the restart after [membership.ErrReset], without the options that refer to the
 // former cluster.
 func (c Config) Reset() Config {
-	c.Key, c.Join, c.Token, c.Login, c.Pool, c.Import = nil, "", nil, nil, netip.Prefix{}, nil
+	c.Key = nil
+	c.Join = ""
+	c.Token = nil
+	c.Login = nil
+	c.Pool = netip.Prefix{}
+	c.Import = nil
 	c.Replace, c.BootstrapExpect = "", 0
 	return c
 }

@@ -208,7 +208,9 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	all := []api.Check{doctor.CheckDirectory(cfg.Data)}
 	_, unusable := checkData(&cfg)
 	if e, ok := errors.AsType[*fault.Error](unusable); ok && all[0].Result == api.OK {
-		all[0].Result, all[0].Text, all[0].Hint = api.Fail, e.Message, e.Hint
+		all[0].Result = api.Fail
+		all[0].Text = e.Message
+		all[0].Hint = e.Hint
 	}
 	if free, total, err := cluster.MeasureDisk(existingParent(cfg.Data)); err == nil {
 		c := api.Check{Name: "disk", Result: api.OK, Text: fmt.Sprintf("%d MB free", free/1e6)}
@@ -220,8 +222,9 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 	}
 	port, _ := cfg.listenPort(DefaultPort) // already validated
 	c := api.Check{
-		Name: "ports", Result: api.OK,
-		Text: fmt.Sprintf(":%d (UDP, devices) and %s (TCP and UDP, gateways) are free", port, cfg.Mesh),
+		Name:   "ports",
+		Result: api.OK,
+		Text:   fmt.Sprintf(":%d (UDP, devices) and %s (TCP and UDP, gateways) are free", port, cfg.Mesh),
 	}
 	if err := probePorts(&cfg, port); err != nil {
 		c.Result, c.Text = api.Fail, err.Error()

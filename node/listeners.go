@@ -181,7 +181,8 @@ func (n *Node) openHealth(ctx context.Context, g *errgroup.Group) error {
 	if n.cfg.Health == "" {
 		return nil
 	}
-	network, routes := cmp.Or(n.cfg.Network, mesh.System), n.plainRoutes()
+	network := cmp.Or(n.cfg.Network, mesh.System)
+	routes := n.plainRoutes()
 	l, err := network.Listen(n.cfg.Health)
 	if err != nil && !isAddressMissing(err) {
 		return portInUse("TCP", n.cfg.Health, "--health", err)
@@ -296,7 +297,8 @@ func (n *Node) listenDNS() (s *dns.Sockets, err error) {
 	if n.cfg.DNS == "" {
 		return nil, nil
 	}
-	s, network := new(dns.Sockets), cmp.Or(n.cfg.Network, mesh.System)
+	s = new(dns.Sockets)
+	network := cmp.Or(n.cfg.Network, mesh.System)
 	if s.UDP, err = network.ListenPacket(n.cfg.DNS); err == nil {
 		n.onClose("DNS socket", func() error { s.UDP.Close(); return nil }) // may be closed already
 		s.TCP, err = network.Listen(n.cfg.DNS)
@@ -326,9 +328,17 @@ func (n *Node) openDNS(
 		networks = &dns.NetworkConfig{Sources: n.inboundSources, Redirect: n.host.SetNameServer, Listen: dns.Listen}
 	}
 	return dns.New(dns.Config{
-		Self: n.self, Store: n.store, Engine: engine, Mesh: peers, Outside: outside, Loads: n.sessions.Loads,
-		Resolve: n.cfg.Resolve, Dial: n.cfg.dialDNS, Log: n.log.With("component", "dns"),
-		Networks: networks, Rules: func() dns.Rules { return n.rules.Latest() },
+		Self:       n.self,
+		Store:      n.store,
+		Engine:     engine,
+		Mesh:       peers,
+		Outside:    outside,
+		Loads:      n.sessions.Loads,
+		Resolve:    n.cfg.Resolve,
+		Dial:       n.cfg.dialDNS,
+		Log:        n.log.With("component", "dns"),
+		Networks:   networks,
+		Rules:      func() dns.Rules { return n.rules.Latest() },
 		MayForward: func(from netip.Addr) bool { return n.rules.Latest().AllowsPublicDNS(from) },
 		Changed:    n.clients.GatewaysChanged,
 	})
@@ -429,8 +439,10 @@ func (n *Node) newDevicePort(ctx context.Context, engine *vpn.Engine) (*devicePo
 		p.address = fmt.Sprintf(":%d", engine.Port())
 	}
 	p.Port = deviceport.New(deviceport.Config{
-		Listen: func() (net.Listener, error) { return cmp.Or(n.cfg.Network, mesh.System).Listen(p.address) },
-		Wanted: p.wanted, Secrets: p.secrets, Log: n.log.With("component", "deviceport"),
+		Listen:  func() (net.Listener, error) { return cmp.Or(n.cfg.Network, mesh.System).Listen(p.address) },
+		Wanted:  p.wanted,
+		Secrets: p.secrets,
+		Log:     n.log.With("component", "deviceport"),
 	})
 	openStream := func(source netip.AddrPort, send func([][]byte)) deviceport.Stream {
 		return engine.OpenStream(source, send)

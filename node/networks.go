@@ -32,7 +32,10 @@ import (
 // mesh must not be running yet.
 func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(context.Context) error {
 	owners := network.NewOwners(network.OwnersConfig{
-		Self: n.self, Table: n.sessions.Table(), Lookup: n.sessions.Lookup, Set: engine.SetOwners,
+		Self:   n.self,
+		Table:  n.sessions.Table(),
+		Lookup: n.sessions.Lookup,
+		Set:    engine.SetOwners,
 	})
 	runOwners := func(ctx context.Context) error {
 		loop.Wait(ctx, peers.SingleGatewayEnded(), nil) // a single gateway owns all devices
@@ -40,8 +43,15 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		return owners.Run(ctx)
 	}
 	n.trunks = network.NewTrunks(network.TrunksConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, Mesh: peers, Log: n.log, Resolve: n.cfg.Resolve,
-		Routable: owners.SetRoutable, IsCopy: peers.IsCopy,
+		Self:     n.self,
+		Store:    n.store,
+		Peers:    n.peers,
+		Engine:   engine,
+		Mesh:     peers,
+		Log:      n.log,
+		Resolve:  n.cfg.Resolve,
+		Routable: owners.SetRoutable,
+		IsCopy:   peers.IsCopy,
 	})
 	return []func(context.Context) error{
 		runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.sources.Run, n.paths.Run, n.host.Run,
@@ -52,7 +62,9 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.
 func (n *Node) newNATSync(peers *mesh.Mesh) *natsync.Syncer {
 	s := natsync.New(natsync.Config{
-		Table: cmp.Or[natsync.MappingTable](n.cfg.Mappings, conntrack.Table{}), Mesh: peers, Log: n.log,
+		Table: cmp.Or[natsync.MappingTable](n.cfg.Mappings, conntrack.Table{}),
+		Mesh:  peers,
+		Log:   n.log,
 	})
 	natsync.KindMappings.Handle(peers, s.OnMappings)
 	return s
@@ -98,7 +110,8 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 	addresses := n.hostAddresses()
 	host := func() (rules.OwnHost, error) {
 		h, err := addresses()
-		h.Ports, h.Outside = []uint16{peers.Addrs().Local.Port()}, n.pool.outside()
+		h.Ports = []uint16{peers.Addrs().Local.Port()}
+		h.Outside = n.pool.outside()
 		if host, port, err := hostport.Split(n.cfg.Admin); err == nil && n.cfg.Admin != "" {
 			h.Ports = append(h.Ports, port)
 			if a, _ := netip.ParseAddr(host); (host == "" || a.IsUnspecified()) && dataplane != DataplaneUserspace {
@@ -111,8 +124,14 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 		return h, err
 	}
 	return rules.NewEnforcer(rules.Config{
-		Store: n.store, Self: n.self, SetFilter: engine.SetFilter, Host: host, Log: n.log,
-		Now: n.cfg.Now, DeviceLogins: n.access.DeviceLogins, LoginsChanged: n.clients.LoginsChanged,
+		Store:         n.store,
+		Self:          n.self,
+		SetFilter:     engine.SetFilter,
+		Host:          host,
+		Log:           n.log,
+		Now:           n.cfg.Now,
+		DeviceLogins:  n.access.DeviceLogins,
+		LoginsChanged: n.clients.LoginsChanged,
 	})
 }
 
@@ -167,20 +186,41 @@ func (r *poolRouter) outside() []netip.Prefix {
 func (n *Node) newProbers() {
 	n.evacuation = probe.NewEvacuation(func(why string) { n.sessions.SetFault(session.UplinkDown, why) }, n.log)
 	n.prober = probe.New(probe.Config{
-		Self: n.self, Store: n.store, Probe: n.cfg.probeExit, Log: n.log,
-		OnUplink: func() { n.uplink.OnProbe() }, OnNetwork: func() { n.exits.Update() },
+		Self:      n.self,
+		Store:     n.store,
+		Probe:     n.cfg.probeExit,
+		Log:       n.log,
+		OnUplink:  func() { n.uplink.OnProbe() },
+		OnNetwork: func() { n.exits.Update() },
 	})
 	n.sources = probe.NewSourceProber(probe.SourceProberConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Holders: n.holdersOf, Log: n.log,
-		HasHook: len(n.cfg.VirtualHook) > 0, Probe: n.probeSource, OnChange: func() { n.exits.Update() },
+		Self:       n.self,
+		Store:      n.store,
+		Peers:      n.peers,
+		Prober:     n.prober,
+		Holders:    n.holdersOf,
+		Log:        n.log,
+		HasHook:    len(n.cfg.VirtualHook) > 0,
+		Probe:      n.probeSource,
+		OnChange:   func() { n.exits.Update() },
 		OnNetworks: func(all []model.Network) { n.poolProber.Follow(all) },
 	})
 	n.exits = network.NewExits(network.ExitsConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Prober: n.prober, Sources: n.sources, Log: n.log,
+		Self:    n.self,
+		Store:   n.store,
+		Peers:   n.peers,
+		Prober:  n.prober,
+		Sources: n.sources,
+		Log:     n.log,
 		Holders: n.holdersOf,
 	})
 	n.uplink = probe.NewUplink(probe.UplinkConfig{
-		Self: n.self, Peers: n.peers, Prober: n.prober, Evacuation: n.evacuation, Publish: n.events.Publish, Log: n.log,
+		Self:       n.self,
+		Peers:      n.peers,
+		Prober:     n.prober,
+		Evacuation: n.evacuation,
+		Publish:    n.events.Publish,
+		Log:        n.log,
 	})
 }
 
@@ -221,9 +261,15 @@ func (n *Node) workingKernel() *kernel.Dataplane {
 // newPaths creates the prober for the paths that device traffic takes.
 func (n *Node) newPaths(engine *vpn.Engine, plane *dataplane) *probe.Paths {
 	return probe.NewPaths(probe.PathsConfig{
-		Self: n.self, Store: n.store, Peers: n.peers, Engine: engine, MTU: plane.mtu, Log: n.log,
-		HostChanged: func() bool { return plane.hostChanged.Swap(false) }, Ping: n.cfg.probeExit,
-		Evacuation: n.evacuation,
+		Self:        n.self,
+		Store:       n.store,
+		Peers:       n.peers,
+		Engine:      engine,
+		MTU:         plane.mtu,
+		Log:         n.log,
+		HostChanged: func() bool { return plane.hostChanged.Swap(false) },
+		Ping:        n.cfg.probeExit,
+		Evacuation:  n.evacuation,
 		Kernel: func() (probe.PathKernel, kernel.Status) {
 			if k := n.workingKernel(); k != nil {
 				return k, k.Status()

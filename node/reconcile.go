@@ -43,9 +43,16 @@ type reconciler struct {
 
 func newReconciler(n *Node, engine *vpn.Engine, links *mesh.Mesh) *reconciler {
 	return &reconciler{
-		self: n.self, store: n.store, engine: engine, mesh: links, peers: n.peers, sessions: n.sessions,
+		self:       n.self,
+		store:      n.store,
+		engine:     engine,
+		mesh:       links,
+		peers:      n.peers,
+		sessions:   n.sessions,
 		membership: n.membership,
-		events:     n.events, log: n.log, devices: loop.NewPending[model.Key](),
+		events:     n.events,
+		log:        n.log,
+		devices:    loop.NewPending[model.Key](),
 	}
 }
 
@@ -171,8 +178,12 @@ const (
 
 func newKeyTracker(store *cluster.Store, log *slog.Logger) *keyTracker {
 	return &keyTracker{
-		store: store, log: log, changed: make(chan struct{}, 1), confirmed: make(chan struct{}, 1),
-		changes: map[model.Key]int{}, inUse: map[model.Key]model.Key{},
+		store:     store,
+		log:       log,
+		changed:   make(chan struct{}, 1),
+		confirmed: make(chan struct{}, 1),
+		changes:   map[model.Key]int{},
+		inUse:     map[model.Key]model.Key{},
 	}
 }
 

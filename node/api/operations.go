@@ -158,7 +158,12 @@ func list[In, T any](pattern string, who Audience, summary string, options ...op
 
 func declare(pattern string, who Audience, summary string, in, out reflect.Type, options []option) *Operation {
 	o := &Operation{
-		Summary: summary, Audience: who, Out: out, Input: in, Timeout: answerTimeout, MaxBody: DefaultMaxBody,
+		Summary:  summary,
+		Audience: who,
+		Out:      out,
+		Input:    in,
+		Timeout:  answerTimeout,
+		MaxBody:  DefaultMaxBody,
 	}
 	o.Method, o.Path, _ = strings.Cut(pattern, " ")
 	switch {
@@ -173,7 +178,8 @@ func declare(pattern string, who Audience, summary string, in, out reflect.Type,
 	for _, set := range options {
 		set(o)
 	}
-	o.HasRef, o.Idempotent = strings.Contains(o.Path, "{ref}"), isIdempotent(o)
+	o.HasRef = strings.Contains(o.Path, "{ref}")
+	o.Idempotent = isIdempotent(o)
 	All = append(All, o)
 	return o
 }

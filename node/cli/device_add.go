@@ -32,28 +32,35 @@ import (
 const maxNamesFile = 16 << 20
 
 var namesFlag = &cli.StringFlag{
-	Name: "file", Usage: "`FILE` read names from this file, one per line; # begins a comment; - is standard input",
+	Name:  "file",
+	Usage: "`FILE` read names from this file, one per line; # begins a comment; - is standard input",
 }
 
 func deviceAddCommand() *cli.Command {
 	own := []cli.Flag{
 		namesFlag,
 		&cli.StringFlag{
-			Name: "csv", Usage: "`FILE` read devices from CSV, as `device export` writes it; - is standard input",
+			Name:  "csv",
+			Usage: "`FILE` read devices from CSV, as `device export` writes it; - is standard input",
 		},
 		tagFlag, networksFlag,
 		&cli.StringFlag{
-			Name: "out", Value: "devices", Usage: "`DIR` directory in which to write NAME.conf for each device",
+			Name:  "out",
+			Value: "devices",
+			Usage: "`DIR` directory in which to write NAME.conf for each device",
 		},
 		&cli.BoolFlag{Name: "resume", Usage: "finish an interrupted run whose files are already in --out"},
 	}
 	return &cli.Command{
-		Name: "add", Usage: "add one or more devices and generate their WireGuard configurations", ArgsUsage: "NAME...",
+		Name:      "add",
+		Usage:     "add one or more devices and generate their WireGuard configurations",
+		ArgsUsage: "NAME...",
 		Description: "A single device's configuration is printed. With several names, --file, --csv or --out, files are written to a directory.\n" +
 			"No file is overwritten, and if one name is refused, no device is added.\n" +
 			"CSV needs a header line with the column name. It may have addresses, tags, note, expires, enabled, networks and public_key.\n" + expiresHelp,
 		Flags: slices.Concat(own, detailFlags("add"), fileFlags(publicKeyFlag, noPresharedFlag),
-			[]cli.Flag{dryRunFlag, jsonFlag}), Action: deviceAdd,
+			[]cli.Flag{dryRunFlag, jsonFlag}),
+		Action: deviceAdd,
 	}
 }
 
@@ -115,7 +122,8 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 	if err != nil {
 		return err
 	}
-	d.PublicKey, d.NoPresharedKey = public, c.Bool(noPresharedFlag.Name)
+	d.PublicKey = public
+	d.NoPresharedKey = c.Bool(noPresharedFlag.Name)
 	if d.DryRun = c.Bool("dry-run"); d.DryRun {
 		return ask(c, func(s *rpc.Client) error {
 			if err := api.AddDevice.Do(c.Context, s, "", d); err != nil {
@@ -290,7 +298,8 @@ func (dir batchDir) write(ctx context.Context, plan api.DevicePlan, keys []wgqui
 	var files []atomicfile.File
 	for i, d := range plan.Batch.Devices {
 		files = append(files, atomicfile.File{
-			Name: filepath.Base(dir.file(d)), Content: []byte(wgquick.Text(plan.FileContents(i), keys[i])),
+			Name:    filepath.Base(dir.file(d)),
+			Content: []byte(wgquick.Text(plan.FileContents(i), keys[i])),
 		})
 	}
 	if err := atomicfile.CreateAll(ctx, string(dir), files); err != nil {

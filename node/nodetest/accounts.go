@@ -87,7 +87,11 @@ func (p *Person) Login() *membership.Login {
 
 // JoinByLogin starts gateway g, which logs in at a member as p.
 func JoinByLogin(g, at *Gateway, p *Person) {
-	g.Start(func(c *node.Config) { c.Key, c.Join, c.Login = nil, at.Addr.String(), p.Login() })
+	g.Start(func(c *node.Config) {
+		c.Key = nil
+		c.Join = at.Addr.String()
+		c.Login = p.Login()
+	})
 }
 
 // ErrDistrust is the answer of a [Person] who distrusts the fingerprint.

@@ -101,7 +101,9 @@ func (f *Fleet) OnePeerDevice(i int) (boot func(...Option) *Device) {
 	yes := true
 	e, err := f.Gateways[0].API().Fleet.AddDevice(f.T.Context(),
 		api.NewDevice{
-			Name: fmt.Sprintf("d%d", i), PublicKey: model.KeyString(public), File: api.FileOptions{NoBackups: &yes},
+			Name:      fmt.Sprintf("d%d", i),
+			PublicKey: model.KeyString(public),
+			File:      api.FileOptions{NoBackups: &yes},
 		})
 	if err != nil {
 		f.T.Fatal(err)

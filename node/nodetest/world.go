@@ -164,16 +164,25 @@ func (g *Gateway) TryStart(change ...func(*node.Config)) error {
 	key := g.w.Key
 	g.w.Internet.Down(g.Addr, false)
 	cfg := node.Config{
-		Data: g.dir, Name: g.Name, Key: &key, Version: "test", Dataplane: node.DataplaneUserspace,
+		Data:              g.dir,
+		Name:              g.Name,
+		Key:               &key,
+		Version:           "test",
+		Dataplane:         node.DataplaneUserspace,
 		AllowLocalServers: true, // the directories of tests are on loopback
 		Log:               slog.New(slog.NewTextHandler(testWriter{g.w, g.Name}, nil)),
 		Hooks: node.Hooks{
-			SimulatedHost: true, Host: g.Addr.String(), Control: newNoListener(),
-			Network: g.w.Net.Host(g.Addr), LAN: g.w.Net.LAN(g.Addr), Link: g.openLink,
-			Bind: g.w.Internet.Bind(g.Addr), TUN: vpntest.NewEchoTUN(0),
-			Now:     func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
-			Probe:   func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
-			Resolve: g.w.Resolve,
+			SimulatedHost: true,
+			Host:          g.Addr.String(),
+			Control:       newNoListener(),
+			Network:       g.w.Net.Host(g.Addr),
+			LAN:           g.w.Net.LAN(g.Addr),
+			Link:          g.openLink,
+			Bind:          g.w.Internet.Bind(g.Addr),
+			TUN:           vpntest.NewEchoTUN(0),
+			Now:           func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) },
+			Probe:         func(context.Context, []netip.Addr) bool { return g.w.Internet.Receives(g.Addr) },
+			Resolve:       g.w.Resolve,
 			DialDNS: func(context.Context, string, string) (net.Conn, error) {
 				return nil, errors.New("the world has no resolvers")
 			},
@@ -362,7 +371,9 @@ func (w *World) EnrolWith(at *Gateway, name string, o api.FileOptions) (private 
 	w.tb.Helper()
 	private, public := vpntest.NewKey()
 	e, err := at.API().Fleet.AddDevice(context.Background(), api.NewDevice{
-		Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:]), File: o,
+		Name:      name,
+		PublicKey: base64.StdEncoding.EncodeToString(public[:]),
+		File:      o,
 	})
 	if err != nil {
 		w.tb.Fatalf("add %s at %s: %v", name, at.Name, err)
@@ -387,7 +398,10 @@ func (w *World) Device(i int, name string, enrol, first *Gateway, options ...Opt
 func (w *World) Connect(i int, private [32]byte, e api.FileContents, first *Gateway, options ...Option) *Device {
 	w.tb.Helper()
 	d := &Device{
-		w: w, file: e, Name: e.Device.Name, ID: e.Device.ID,
+		w:    w,
+		file: e,
+		Name: e.Device.Name,
+		ID:   e.Device.ID,
 		Addr: netip.AddrFrom4([4]byte{10, 1, byte(i >> 8), byte(i)}),
 	}
 	server, err := base64.StdEncoding.DecodeString(e.PublicKey)
@@ -400,8 +414,11 @@ func (w *World) Connect(i int, private [32]byte, e api.FileContents, first *Gate
 	}
 	d.Inner = inner[0]
 	cfg := vpntest.ClientConfig{
-		PrivateKey: private, PeerKey: [32]byte(server),
-		Endpoint: netip.AddrPortFrom(first.Addr, DevicePort), Addresses: inner, Keepalive: e.Keepalive,
+		PrivateKey: private,
+		PeerKey:    [32]byte(server),
+		Endpoint:   netip.AddrPortFrom(first.Addr, DevicePort),
+		Addresses:  inner,
+		Keepalive:  e.Keepalive,
 	}
 	psk, _ := base64.StdEncoding.DecodeString(e.PresharedKey) // with a wrong one no handshake succeeds
 	copy(cfg.PresharedKey[:], psk)
@@ -416,7 +433,8 @@ func (w *World) Connect(i int, private [32]byte, e api.FileContents, first *Gate
 
 // Move takes the device to another network, behind a router of the given kind, or without a router if that is "".
 func (d *Device) Move(to netip.Addr, router vpntest.NAT) {
-	d.Addr, d.Router = to, nil
+	d.Addr = to
+	d.Router = nil
 	if router != "" {
 		d.Router = d.w.Internet.Router(to, router)
 	}

@@ -426,7 +426,7 @@ func Serve[In, Out any](mux *Router, o api.Op[In, Out], f func(ctx context.Conte
 	mux.serve(o.Operation, func(ctx context.Context, ref string, in any) (any, error) { return f(ctx, ref, *in.(*In)) })
 }
 
-// RefuseOthers answers each operation that has no handler yet with the error that reason returns, which must not be nil.
+// RefuseOthers answers each operation that has no handler yet with the result of reason, which must not be nil.
 func RefuseOthers(mux *Router, reason func() error) {
 	for _, op := range api.All {
 		if !slices.Contains(mux.added, op) {

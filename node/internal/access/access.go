@@ -128,7 +128,8 @@ func newSecret(prefix string) string { return prefix + strings.ToLower(rand.Text
 
 // grant stores g under the hash of secret, valid for ttl.
 func (m *Manager) grant(ctx context.Context, g *cluster.Grant, secret string, ttl time.Duration) error {
-	g.ID, g.Created = cluster.GrantIDOf(secret), m.cfg.Now().UTC().Truncate(time.Millisecond)
+	g.ID = cluster.GrantIDOf(secret)
+	g.Created = m.cfg.Now().UTC().Truncate(time.Millisecond)
 	g.Expires = g.Created.Add(ttl).Truncate(time.Second)
 	return m.store.AddGrant(ctx, *g)
 }
@@ -233,7 +234,11 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 // recordedCaller returns the caller as a login records it, without any check.
 func recordedCaller(g cluster.Grant) api.Caller {
 	return api.Caller{
-		ID: cluster.PersonID(g.Method, g.Person), Name: g.Name, Role: g.Role, Method: g.Method, Login: g.ID.String(),
+		ID:      cluster.PersonID(g.Method, g.Person),
+		Name:    g.Name,
+		Role:    g.Role,
+		Method:  g.Method,
+		Login:   g.ID.String(),
 		Expires: g.Expires,
 		ByLink:  g.Details[detailByLink] != "",
 	}
@@ -313,7 +318,12 @@ func (m *Manager) tokenHolder(id model.GrantID) (api.Caller, error) {
 		return api.Caller{}, err
 	}
 	return api.Caller{
-		ID: id.String(), Name: g.Name, Role: role, Method: api.ByAPIToken, Login: id.String(), Expires: g.Expires,
+		ID:      id.String(),
+		Name:    g.Name,
+		Role:    role,
+		Method:  api.ByAPIToken,
+		Login:   id.String(),
+		Expires: g.Expires,
 	}, nil
 }
 
@@ -379,7 +389,8 @@ func (c *contacts) unreachableAfter(made, now time.Time) bool {
 func (c *contacts) reachesMajority(self gateway.ID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	heard, lowest := 1, self
+	heard := 1
+	lowest := self
 	for n := range c.unheard {
 		if c.heard[n] {
 			heard++

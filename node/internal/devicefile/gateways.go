@@ -37,7 +37,10 @@ func NewGateways(members []model.Gateway, alive func(gateway.ID) bool) (all Gate
 			return o.Node != g.Node && o.Public == g.Public && alive(o.Node)
 		})
 		all = append(all, Gateway{
-			Gateway: g, Alive: alive(g.Node), IP: ip, Distinct: valid && !shared && g.HasGatewayKey(),
+			Gateway:  g,
+			Alive:    alive(g.Node),
+			IP:       ip,
+			Distinct: valid && !shared && g.HasGatewayKey(),
 		})
 	}
 	return all
@@ -123,7 +126,8 @@ func Reachable(ip netip.Addr, f model.DeviceFile) bool {
 // them only if the file omits the endpoint. That is safe only if backup peers can stand for the endpoint, so not for a
 // virtual address, a load balancer or a port forward.
 func (all Gateways) usesBackups(f model.DeviceFile) bool {
-	kind, g := clientkind.Of(f.Kind), all.ByNode(f.Gateway)
+	kind := clientkind.Of(f.Kind)
+	g := all.ByNode(f.Gateway)
 	return !f.NoBackups && !kind.OnePeer && (!kind.Pins() || f.AtPublicName || (g.Distinct && !g.Ephemeral))
 }
 
@@ -213,7 +217,8 @@ func (all Gateways) Problem(f model.DeviceFile) string {
 	if !f.Gateway.IsZero() && all.ByEndpoint(f.Endpoint).Node.IsZero() { // any member at that endpoint is acceptable
 		named = append(slices.Clip(named), model.BackupGateway{Node: f.Gateway, Endpoint: f.Endpoint})
 	}
-	moved, living := false, 0
+	moved := false
+	living := 0
 	for _, b := range named {
 		switch g := all.ByNode(b.Node); {
 		case g.Node.IsZero():

@@ -334,7 +334,12 @@ var errSeveral = errors.New("several entries match")
 // Samba ignores it.
 func searchOne(c *ldap.Conn, base string, scope int, filter string, attributes ...string) (*ldap.Entry, error) {
 	found, err := c.Search(&ldap.SearchRequest{
-		BaseDN: base, Scope: scope, Filter: filter, Attributes: attributes, SizeLimit: 1, EnforceSizeLimit: true,
+		BaseDN:           base,
+		Scope:            scope,
+		Filter:           filter,
+		Attributes:       attributes,
+		SizeLimit:        1,
+		EnforceSizeLimit: true,
 	})
 	switch {
 	case exceedsSizeLimit(err):
@@ -436,7 +441,9 @@ func (e *entry) disabled(now time.Time) bool {
 // still contain the DN of a deleted person, and that DN can be reused.
 func (l LDAP) person(c *ldap.Conn, e *entry) (Person, error) {
 	p := Person{
-		ID: e.id(), Name: firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN), Handle: e.handle(),
+		ID:     e.id(),
+		Name:   firstName(e.get("sAMAccountName"), e.get("uid"), e.get("cn"), e.DN),
+		Handle: e.handle(),
 	}
 	sids, err := securityGroups(c, e)
 	if err != nil {
@@ -502,7 +509,10 @@ func (l LDAP) Test(ctx context.Context, name string) []api.Check {
 			checks = append(checks, ldapFault(ctx, err).Check(check))
 		case e == nil:
 			checks = append(checks, api.Check{
-				Name: check, Result: api.Fail, Text: "the server has no " + dn, Hint: hint,
+				Name:   check,
+				Result: api.Fail,
+				Text:   "the server has no " + dn,
+				Hint:   hint,
 			})
 		default:
 			checks = append(checks, passed(check, "%s exists", dn))
@@ -531,8 +541,10 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 		return ldapFault(ctx, err).Check(check)
 	case e == nil:
 		return api.Check{
-			Name: check, Result: api.Fail, Text: "the filter finds no person below the base DN, so nobody can log in",
-			Hint: "check the filter, and that the bind account may read uid and one of entryUUID and nsUniqueId",
+			Name:   check,
+			Result: api.Fail,
+			Text:   "the filter finds no person below the base DN, so nobody can log in",
+			Hint:   "check the filter, and that the bind account may read uid and one of entryUUID and nsUniqueId",
 		}
 	case e.handle() == "":
 		return errNoHandle.Check(check)
@@ -548,9 +560,10 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 		return ldapFault(ctx, err).Check(check)
 	} else if e == nil || e.get("memberOf") == "" {
 		return api.Check{
-			Name: check, Result: api.Fail,
-			Text: "no person's memberOf attribute lists a group that has a role, so nobody can log in",
-			Hint: "add a member to such a group; OpenLDAP needs the memberof overlay, and 389 Directory Server needs the MemberOf plugin",
+			Name:   check,
+			Result: api.Fail,
+			Text:   "no person's memberOf attribute lists a group that has a role, so nobody can log in",
+			Hint:   "add a member to such a group; OpenLDAP needs the memberof overlay, and 389 Directory Server needs the MemberOf plugin",
 		}
 	}
 	return passed(check, "at least one person has a role, such as %s", printable.Line(e.DN, maxText))
@@ -560,7 +573,11 @@ func (l LDAP) testPeople(ctx context.Context, c *ldap.Conn) api.Check {
 // entry.
 func (l LDAP) anybody(c *ldap.Conn, filter string) (*entry, error) {
 	found, err := c.Search(&ldap.SearchRequest{
-		BaseDN: l.BaseDN, Scope: ldap.ScopeWholeSubtree, Filter: filter, Attributes: personAttributes, SizeLimit: 2,
+		BaseDN:           l.BaseDN,
+		Scope:            ldap.ScopeWholeSubtree,
+		Filter:           filter,
+		Attributes:       personAttributes,
+		SizeLimit:        2,
 		EnforceSizeLimit: true,
 	})
 	if err != nil && !exceedsSizeLimit(err) {
@@ -578,7 +595,10 @@ func (l LDAP) testPerson(ctx context.Context, c *ldap.Conn, name string) api.Che
 	const check = "ldap person"
 	say := func(result, hint, format string, args ...any) api.Check {
 		return api.Check{
-			Name: check, Result: result, Text: printable.Line(fmt.Sprintf(format, args...), 4*maxText), Hint: hint,
+			Name:   check,
+			Result: result,
+			Text:   printable.Line(fmt.Sprintf(format, args...), 4*maxText),
+			Hint:   hint,
 		}
 	}
 	e, err := l.find(c, l.byName(name))

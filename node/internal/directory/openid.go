@@ -210,7 +210,8 @@ func (o OpenID) person(ctx context.Context, p *provider, token *oauth2.Token, no
 	if c.text("sub") == "" {
 		return person, errors.New("the provider sent no subject (sub) claim")
 	}
-	person.ID, person.Name = digest(api.ByOIDC, o.Issuer, c.text("sub")), firstName(c.name(), c.text("sub"), "?")
+	person.ID = digest(api.ByOIDC, o.Issuer, c.text("sub"))
+	person.Name = firstName(c.name(), c.text("sub"), "?")
 	if at, ok := c["auth_time"].(float64); ok {
 		person.Authenticated = time.Unix(int64(at), 0)
 	}
@@ -251,14 +252,18 @@ func (o OpenID) Test(ctx context.Context, origin string) []api.Check {
 		checks = append(checks, o.fault(err).Check("oidc client"))
 	default:
 		checks = append(checks, api.Check{
-			Name: "oidc client", Result: api.Warn, Text: o.fault(err).Detail, Hint: "try a login",
+			Name:   "oidc client",
+			Result: api.Warn,
+			Text:   o.fault(err).Detail,
+			Hint:   "try a login",
 		})
 	}
 	if _, requested := p.offlineAccess(); !requested {
 		checks = append(checks, api.Check{
-			Name: "oidc recheck", Result: api.Warn,
-			Hint: "allow the scope offline_access at the provider; if the provider does not list it, name all scopes with --scope",
-			Text: "logins do not request offline_access; a login without a refresh token cannot be rechecked, and ends after an hour",
+			Name:   "oidc recheck",
+			Result: api.Warn,
+			Hint:   "allow the scope offline_access at the provider; if the provider does not list it, name all scopes with --scope",
+			Text:   "logins do not request offline_access; a login without a refresh token cannot be rechecked, and ends after an hour",
 		})
 	}
 	return checks
@@ -297,9 +302,12 @@ func (o OpenID) limit(ctx context.Context, d time.Duration) (context.Context, co
 	ctx, cancel := context.WithTimeout(ctx, d)
 	return oidc.ClientContext(ctx, &http.Client{
 		Transport: limitedTransport{ctx, &http.Transport{
-			Proxy: o.Dialer.Proxy, DialContext: o.Dialer.DialContext, TLSClientConfig: trust(o.CA),
+			Proxy:                  o.Dialer.Proxy,
+			DialContext:            o.Dialer.DialContext,
+			TLSClientConfig:        trust(o.CA),
 			DisableKeepAlives:      true,
-			MaxResponseHeaderBytes: 64 << 10, TLSHandshakeTimeout: timeout,
+			MaxResponseHeaderBytes: 64 << 10,
+			TLSHandshakeTimeout:    timeout,
 		}},
 		// Following a redirect could leak the client secret.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -332,11 +340,17 @@ func (o OpenID) discover(ctx context.Context, origin string) (*provider, error) 
 	if err := found.Claims(&offer); err != nil {
 		return nil, o.fault(err)
 	}
-	p := &provider{Provider: found, entra: offer.Cloud != "", client: oauth2.Config{
-		ClientID: o.ClientID, ClientSecret: o.ClientSecret, Endpoint: found.Endpoint(),
-		RedirectURL: origin + api.OpenIDCallbackPath,
-		Scopes:      o.scopes(offer.Scopes),
-	}}
+	p := &provider{
+		Provider: found,
+		entra:    offer.Cloud != "",
+		client: oauth2.Config{
+			ClientID:     o.ClientID,
+			ClientSecret: o.ClientSecret,
+			Endpoint:     found.Endpoint(),
+			RedirectURL:  origin + api.OpenIDCallbackPath,
+			Scopes:       o.scopes(offer.Scopes),
+		},
+	}
 	endpoints := []string{p.client.Endpoint.AuthURL, p.client.Endpoint.TokenURL, offer.Keys}
 	if info := found.UserInfoEndpoint(); info != "" {
 		endpoints = append(endpoints, info)

@@ -35,8 +35,11 @@ func (m *Manager) discoveryConfig(key ClusterKey, port uint16) (discovery.Config
 		}
 	}
 	return discovery.Config{
-		Key: m.cfg.Identity, ClusterKey: key, Port: port, LAN: m.cfg.LAN,
-		Log: m.log.With("component", "mesh"),
+		Key:        m.cfg.Identity,
+		ClusterKey: key,
+		Port:       port,
+		LAN:        m.cfg.LAN,
+		Log:        m.log.With("component", "mesh"),
 	}, nil
 }
 
@@ -68,7 +71,8 @@ func (m *Manager) announce(ctx context.Context) error {
 func (m *Manager) announceUnder(ctx context.Context, key ClusterKey) {
 	cfg, err := m.discoveryConfig(key, m.mesh.Addrs().Local.Port())
 	if err == nil {
-		cfg.Cluster, cfg.Created = m.cluster.ID, m.clusterCreated()
+		cfg.Cluster = m.cluster.ID
+		cfg.Created = m.clusterCreated()
 		err = discovery.Announce(ctx, cfg)
 	}
 	if err != nil && ctx.Err() == nil {
@@ -312,8 +316,10 @@ func (m *Manager) Duplicates() (out []api.DuplicateCluster) {
 	own := m.clusterCreated()
 	for _, x := range m.duplicates.list(time.Now()) {
 		out = append(out, api.DuplicateCluster{
-			Cluster: fmt.Sprintf("%x", x.id), Created: x.created.UTC(), Gateway: x.member.Addr.String(),
-			Older: x.olderThan(own, [8]byte(m.cluster.ID[:8])),
+			Cluster: fmt.Sprintf("%x", x.id),
+			Created: x.created.UTC(),
+			Gateway: x.member.Addr.String(),
+			Older:   x.olderThan(own, [8]byte(m.cluster.ID[:8])),
 		})
 	}
 	return out

@@ -116,7 +116,8 @@ func mergeBase(g model.Gateway, kept datadir.Kept) (stored Advertised, last last
 		return advertisedBy(g), lastAppliedBy(g)
 	}
 	stored = advertisedBy(g)
-	stored.Name, stored.Public = cmp.Or(g.Name, kept.Name.Value), cmp.Or(g.Public, kept.Public.Value)
+	stored.Name = cmp.Or(g.Name, kept.Name.Value)
+	stored.Public = cmp.Or(g.Public, kept.Public.Value)
 	last.Flags = Advertised{Name: kept.Name.Flag, Public: kept.Public.Flag}
 	return stored, last
 }
@@ -139,13 +140,16 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 	}
 	_, gatewayKey := datadir.GatewayKey(m.cfg.Identity)
 	own := m.cfg.Flags
-	own.Name, own.Public = m.name, m.publicAddress()
+	own.Name = m.name
+	own.Public = m.publicAddress()
 	err = m.store.EditGateway(ctx, m.self, func(g *model.Gateway) {
-		own, addrs := own, []netip.AddrPort{m.mesh.Addr()}
+		own := own
+		addrs := []netip.AddrPort{m.mesh.Addr()}
 		stored, last := mergeBase(*g, m.kept(m.name))
 		if addrs[0].Addr().IsLoopback() && m.mesh.Addrs().Missing && len(g.Mesh) > 0 && !g.Mesh[0].Addr().IsLoopback() {
 			// Until the network is up, the addresses of the last start are the best guess.
-			addrs, own.Public = g.Mesh, cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
+			addrs = g.Mesh
+			own.Public = cmp.Or(m.cfg.Flags.Public, last.Wrote.Public)
 		}
 		merged, now := mergeThreeWay(m.cfg.Flags, own, stored, last)
 		if g.Applied == "" && ((m.cfg.Token != nil && m.cfg.Token.Standby) || m.cfg.Dir.State().Standby) {
@@ -155,13 +159,34 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			now.FormerName = cmp.Or(now.FormerName, g.Name)
 		}
 		*g = model.Gateway{
-			Node: m.self, Name: merged.Name, Public: merged.Public, Capacity: merged.Capacity, Standby: merged.Standby,
-			Site: merged.Site, Applied: now.String(), Mesh: addrs, OS: runtime.GOOS, Arch: runtime.GOARCH,
-			Hostname: host, Version: m.cfg.Version, Format: cluster.Format,
-			Started: m.started.UTC().Truncate(time.Second), WireGuard: gatewayKey, Ephemeral: m.cfg.Ephemeral,
+			Node:      m.self,
+			Name:      merged.Name,
+			Public:    merged.Public,
+			Capacity:  merged.Capacity,
+			Standby:   merged.Standby,
+			Site:      merged.Site,
+			Applied:   now.String(),
+			Mesh:      addrs,
+			OS:        runtime.GOOS,
+			Arch:      runtime.GOARCH,
+			Hostname:  host,
+			Version:   m.cfg.Version,
+			Format:    cluster.Format,
+			Started:   m.started.UTC().Truncate(time.Second),
+			WireGuard: gatewayKey,
+			Ephemeral: m.cfg.Ephemeral,
 			// Package node writes these.
-			Admin: g.Admin, Dataplane: g.Dataplane, Virtual: g.Virtual, DNS: g.DNS, Further: g.Further,
-			Links: g.Links, HealthPort: g.HealthPort, Probe: g.Probe, TCP: g.TCP, AdminURL: g.AdminURL, NoNAT: g.NoNAT,
+			Admin:           g.Admin,
+			Dataplane:       g.Dataplane,
+			Virtual:         g.Virtual,
+			DNS:             g.DNS,
+			Further:         g.Further,
+			Links:           g.Links,
+			HealthPort:      g.HealthPort,
+			Probe:           g.Probe,
+			TCP:             g.TCP,
+			AdminURL:        g.AdminURL,
+			NoNAT:           g.NoNAT,
 			ConfirmedPublic: g.ConfirmedPublic,
 		}
 	})

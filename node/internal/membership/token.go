@@ -180,7 +180,8 @@ func ParseJoinToken(s string) (t JoinToken, err error) {
 	if t.tokenPayload, err = parseTokenPayload(b[:n]); err != nil {
 		return JoinToken{}, fmt.Errorf("%w: %w", ErrToken, err)
 	}
-	t.encoded, t.secret = b[:n:n], [tokenMACSize]byte(b[n:])
+	t.encoded = b[:n:n]
+	t.secret = [tokenMACSize]byte(b[n:])
 	return t, nil
 }
 
@@ -290,8 +291,13 @@ func (m *Manager) IssueToken(
 		return out, err
 	}
 	payload := tokenPayload{
-		Cluster: m.cluster.ID[:], ID: out.ID[:], Expires: expires.Unix(), Uses: want.Uses,
-		Standby: want.Standby, Host: want.Host, Members: m.tokenMembers(want.Address),
+		Cluster: m.cluster.ID[:],
+		ID:      out.ID[:],
+		Expires: expires.Unix(),
+		Uses:    want.Uses,
+		Standby: want.Standby,
+		Host:    want.Host,
+		Members: m.tokenMembers(want.Address),
 	}
 	if only != nil {
 		payload.For = only[:]
@@ -386,10 +392,17 @@ func (m *Manager) DescribeToken(t cluster.Token, names map[gateway.ID]string) (o
 		return out, false
 	}
 	out = api.JoinToken{
-		ID: t.ID.String(), Label: t.Note, Gateway: cmp.Or(names[t.Issuer], t.Issuer.String()),
-		Issuer: t.Issuer.String(),
-		Uses:   t.Uses, Spent: t.Spent, UsedBy: []string{}, Host: terms.host, Standby: terms.standby,
-		Created: t.Minted, Expires: t.Expires,
+		ID:      t.ID.String(),
+		Label:   t.Note,
+		Gateway: cmp.Or(names[t.Issuer], t.Issuer.String()),
+		Issuer:  t.Issuer.String(),
+		Uses:    t.Uses,
+		Spent:   t.Spent,
+		UsedBy:  []string{},
+		Host:    terms.host,
+		Standby: terms.standby,
+		Created: t.Minted,
+		Expires: t.Expires,
 	}
 	for _, by := range t.UsedBy {
 		out.UsedBy = append(out.UsedBy, cmp.Or(names[by], by.String()))

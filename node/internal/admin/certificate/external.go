@@ -201,7 +201,8 @@ func newACME(cfg Config) (*fromACME, error) {
 		domain: cfg.Domain,
 		client: &acme.Client{Key: account, DirectoryURL: directory, UserAgent: "gatemesh", HTTPClient: client},
 		file:   filepath.Join(cfg.Data, "acme-"+fingerprint([]byte(directory + " " + cfg.Domain))[:16]+".pem"),
-		now:    cfg.Now, log: cfg.Log,
+		now:    cfg.Now,
+		log:    cfg.Log,
 	}
 	cert, _ := Files{a.file, a.file}.load(a.now()) // a missing, damaged or expired certificate is ordered again
 	a.is.Store(&externalCert{cert: cert})
@@ -223,7 +224,8 @@ func (a *fromACME) run(ctx context.Context) {
 		if c := a.certificate(); c == nil || c.Leaf.NotAfter.Sub(a.now()) < lifetime(c.Leaf)/3 {
 			a.renew(ctx)
 			// back off even after a success: with a wrong clock, renewal always seems due
-			wait, orders = orderBackoff.Doubled(orders), orders+1
+			wait = orderBackoff.Doubled(orders)
+			orders = orders + 1
 		} else {
 			orders = 0
 		}
@@ -325,7 +327,8 @@ func (a *fromACME) prove(ctx context.Context, url string) error {
 }
 
 func (a *fromACME) problems() []api.Check {
-	is, cert := a.is.Load(), a.certificate()
+	is := a.is.Load()
+	cert := a.certificate()
 	if is.failure == nil {
 		return nil
 	}

@@ -56,7 +56,9 @@ func (s *Service) ListAPITokens(ctx context.Context) ([]api.APIToken, error) {
 
 // RevokeAPIToken implements [api.RevokeAPIToken].
 func (s *Service) RevokeAPIToken(ctx context.Context, ref string) error {
-	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Access.RevokeAPIToken(ctx, ref) })
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error {
+		return s.cfg.Access.RevokeAPIToken(ctx, ref)
+	})
 }
 
 // SetupLink implements [api.SetupLink].
@@ -83,7 +85,9 @@ func (s *Service) ChangeOwnPassword(ctx context.Context, c api.PasswordChange) e
 	if err := CheckPassword(c.New); err != nil {
 		return err
 	}
-	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Access.ChangeOwnPassword(ctx, c) })
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error {
+		return s.cfg.Access.ChangeOwnPassword(ctx, c)
+	})
 }
 
 // NewTOTP implements [api.NewTOTP].

@@ -56,9 +56,14 @@ func (s *Service) describePerson(people model.People, p model.Person, devices in
 	}
 	slices.Sort(groups)
 	return api.Person{
-		ID: p.ID, Name: p.Name, Source: p.Source, Selector: people.Selector(p).String(), Groups: groups,
-		Disabled: p.Disabled, Devices: devices,
-		TOTP: codes.TOTP != "",
+		ID:       p.ID,
+		Name:     p.Name,
+		Source:   p.Source,
+		Selector: people.Selector(p).String(),
+		Groups:   groups,
+		Disabled: p.Disabled,
+		Devices:  devices,
+		TOTP:     codes.TOTP != "",
 	}, err
 }
 
@@ -110,7 +115,8 @@ func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error
 	}
 	p, err := rules.PersonByRef(people, ref)
 	if err == nil {
-		err = request.Done(s.store.ChangeAccount(request.Once(ctx), accountOf(p), cluster.UserChange{TOTP: new(string)}))
+		change := cluster.UserChange{TOTP: new(string)}
+		err = request.Done(s.store.ChangeAccount(request.Once(ctx), accountOf(p), change))
 	}
 	return api.User{ID: p.ID, Name: p.Name}, err
 }
@@ -118,7 +124,8 @@ func (s *Service) resetCodesOf(ctx context.Context, ref string) (api.User, error
 // describeDevices returns the devices with the given keys. It skips devices that were removed meanwhile.
 func (s *Service) describeDevices(ctx context.Context, keys []model.Key) ([]api.Device, error) {
 	names := s.store.GatewayNames()
-	all, stats := []api.Device{}, s.cfg.SessionStats.Stats(ctx)
+	all := []api.Device{}
+	stats := s.cfg.SessionStats.Stats(ctx)
 	for _, key := range keys {
 		if d, err := s.store.Device(key); err == nil {
 			all = append(all, s.cfg.Fleet.Describe(d, names, stats))

@@ -38,7 +38,8 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 	}
 	out := make([]api.User, 0, len(users))
 	for _, u := range users {
-		h, devices := holdings[OwnerID(u)], []string{}
+		h := holdings[OwnerID(u)]
+		devices := []string{}
 		for _, key := range h.Devices {
 			if d, err := s.store.Device(key); err == nil {
 				devices = append(devices, d.Name)
@@ -49,11 +50,20 @@ func (s *Service) describeUsers(users ...cluster.User) ([]api.User, error) {
 		slices.Sort(devices)
 		required := s.store.RequiresTOTP(u.Role)
 		out = append(out, api.User{
-			Name: u.Name, Role: u.Role, Created: u.Created, TOTP: u.TOTP != "", Disabled: u.Disabled,
-			TOTPMissing: required && u.TOTP == "", RecoveryCodes: u.RecoveryCodes, Devices: devices,
-			Invitations: len(h.Invitations),
-			APITokens:   append([]string{}, h.APITokens...), JoinTokens: len(h.JoinTokens), EnrolKeys: h.EnrolKeys,
-			ID: OwnerID(u), Groups: append([]string{}, u.Groups...),
+			Name:          u.Name,
+			Role:          u.Role,
+			Created:       u.Created,
+			TOTP:          u.TOTP != "",
+			Disabled:      u.Disabled,
+			TOTPMissing:   required && u.TOTP == "",
+			RecoveryCodes: u.RecoveryCodes,
+			Devices:       devices,
+			Invitations:   len(h.Invitations),
+			APITokens:     append([]string{}, h.APITokens...),
+			JoinTokens:    len(h.JoinTokens),
+			EnrolKeys:     h.EnrolKeys,
+			ID:            OwnerID(u),
+			Groups:        append([]string{}, u.Groups...),
 		})
 	}
 	return out, nil
@@ -72,6 +82,7 @@ func (s *Service) ShowUser(_ context.Context, name string) (api.User, error) {
 	return described[0], nil
 }
 
+// OwnerID returns the ID by which devices name a user as their owner.
 func OwnerID(u cluster.User) string { return cluster.PersonID(cluster.MethodPassword, u.ID) }
 
 // AddUser implements [api.AddUser].
@@ -177,13 +188,18 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 		}
 	}
 	after := model.Person{
-		ID: OwnerID(u), Source: model.SourceLocal, Name: name, Disabled: *cmp.Or(c.Disabled, &u.Disabled),
+		ID:       OwnerID(u),
+		Source:   model.SourceLocal,
+		Name:     name,
+		Disabled: *cmp.Or(c.Disabled, &u.Disabled),
 	}
 	if after.Groups, err = c.Apply(u.Groups); err != nil {
 		return err
 	}
 	simulate := func(state rules.State) rules.State { return state.WithPerson(after) }
-	return s.cfg.Rulebook.KeepingExpectations(ctx, force, simulate, func() error { return s.store.ChangeUser(ctx, name, c) })
+	return s.cfg.Rulebook.KeepingExpectations(ctx, force, simulate, func() error {
+		return s.store.ChangeUser(ctx, name, c)
+	})
 }
 
 // RenewRecoveryCodes implements [api.RenewRecoveryCodes].
@@ -241,6 +257,7 @@ func (s *Service) newPassword(ctx context.Context, password string) (string, err
 	return access.HashPassword(ctx, password)
 }
 
+// CheckPassword returns a *fault.Error if a text cannot be a user's password.
 func CheckPassword(password string) error {
 	if len(password) < minPassword || len(password) > maxPassword || !utf8.ValidString(password) {
 		return fault.Errorf(fault.Invalid, "use 10 to 256 bytes; a sentence makes a good password",

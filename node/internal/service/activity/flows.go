@@ -51,7 +51,8 @@ func (s *Service) ListFlows(ctx context.Context, want api.FlowQuery) (api.Flows,
 	names := members.DistinctNames(gateways)
 	answers := s.askForFlows(ctx, gateways, q)
 	for _, g := range gateways {
-		a, name := answers[g.Node], names[g.Node]
+		a := answers[g.Node]
+		name := names[g.Node]
 		if a == nil {
 			out.Missing = append(out.Missing, name)
 			continue
@@ -159,8 +160,11 @@ func (s *Service) flowQuery(want api.FlowQuery) (q flowlog.Query, err error) {
 		return max(t.UnixMilli(), 1)
 	}
 	q = flowlog.Query{
-		Device: want.Device, Person: want.Person, Since: milliseconds(want.Since), Until: milliseconds(want.Until),
-		Limit: cmp.Or(want.Limit, defaultFlows) + 1,
+		Device: want.Device,
+		Person: want.Person,
+		Since:  milliseconds(want.Since),
+		Until:  milliseconds(want.Until),
+		Limit:  cmp.Or(want.Limit, defaultFlows) + 1,
 	}
 	var fromOK, toOK, afterOK bool
 	q.From, fromOK = flowlog.ParseAddress(want.From)

@@ -39,7 +39,10 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 	}
 	names, members := s.MembersEver()
 	out := api.History{
-		Since: q.Since.UTC(), Until: q.Until.UTC(), Events: []api.HistoryEvent{}, Sessions: []api.SessionRecord{},
+		Since:    q.Since.UTC(),
+		Until:    q.Until.UTC(),
+		Events:   []api.HistoryEvent{},
+		Sessions: []api.SessionRecord{},
 	}
 	if out.Device, err = s.historySubject(want.Of, names, &q); err != nil {
 		return api.History{}, err
@@ -77,7 +80,8 @@ func (s *Service) History(ctx context.Context, want api.HistoryQuery) (api.Histo
 		a.Sessions, out.Sessions = s.sessionRecords(q, a.Sessions, name)
 	}
 	out.Omitted = len(a.Events) - len(out.Events) + len(a.Sessions) - len(out.Sessions)
-	out.Step, out.Traffic = int(a.Step.Seconds()), a.Traffic
+	out.Step = int(a.Step.Seconds())
+	out.Traffic = a.Traffic
 	for i := range out.Traffic {
 		step := &out.Traffic[i]
 		step.Devices = math.Round(step.Devices*10) / 10
@@ -155,7 +159,8 @@ func (s *Service) MembersEver() (names map[gateway.ID]string, events []history.I
 	names = map[gateway.ID]string{}
 	add := func(kind string, at time.Time, n gateway.ID, by ...gateway.ID) {
 		events = append(events, history.Incident{
-			Event: history.Event{Time: at.UnixMilli(), Kind: kind, Gateway: n}, By: by,
+			Event: history.Event{Time: at.UnixMilli(), Kind: kind, Gateway: n},
+			By:    by,
 		})
 	}
 	for _, a := range admissions {
@@ -198,13 +203,18 @@ func (s *Service) historySubject(of string, names map[gateway.ID]string, q *hist
 	var all []model.Gateway
 	var words []string
 	for n, name := range names {
-		all, words = append(all, model.Gateway{Node: n, Name: name}), append(words, name)
+		all = append(all, model.Gateway{Node: n, Name: name})
+		words = append(words, name)
 	}
-	d, g, noDevice, noGateway := model.Device{}, model.Gateway{}, model.ErrNotFound, model.ErrNotFound
+	d := model.Device{}
+	g := model.Gateway{}
+	noDevice := model.ErrNotFound
+	noGateway := model.ErrNotFound
 	if !onlyGateway {
 		d, noDevice = s.store.FindDevice(ref)
 		if k, err := model.ParseKey(ref); err == nil && errors.Is(noDevice, model.ErrNotFound) {
-			d, noDevice = model.Device{Key: k, Name: ref}, nil
+			d = model.Device{Key: k, Name: ref}
+			noDevice = nil
 		}
 	}
 	if !onlyDevice {
@@ -244,7 +254,11 @@ func (s *Service) sessionRecords(
 	owner, connected := s.cfg.SessionStats.ConnectedAt(*q.Device)
 	for i, st := range all {
 		told := api.SessionRecord{
-			Gateway: name(st.Gateway), From: st.From, Until: &st.Until, Cause: st.Cause, MTU: st.MTU,
+			Gateway: name(st.Gateway),
+			From:    st.From,
+			Until:   &st.Until,
+			Cause:   st.Cause,
+			MTU:     st.MTU,
 			Proxied: st.Proxied,
 		}
 		if st.Endpoint.IsValid() {
@@ -255,7 +269,8 @@ func (s *Service) sessionRecords(
 		} else if st.Until.Before(q.Since) {
 			continue
 		}
-		some, out = append(some, st), append(out, told)
+		some = append(some, st)
+		out = append(out, told)
 	}
 	return some, out[max(0, len(out)-maxHistoryRows):]
 }
@@ -318,7 +333,10 @@ var eventTemplates = map[string]struct {
 // describeIncident formats an incident. Its text may come from any gateway, so it is sanitized.
 func describeIncident(e history.Incident, name func(gateway.ID) string) api.HistoryEvent {
 	out := api.HistoryEvent{
-		Time: time.UnixMilli(e.Time).UTC(), Kind: printable.Text(e.Kind), Devices: e.Devices, By: []string{},
+		Time:    time.UnixMilli(e.Time).UTC(),
+		Kind:    printable.Text(e.Kind),
+		Devices: e.Devices,
+		By:      []string{},
 	}
 	if !e.Gateway.IsZero() {
 		out.Gateway = name(e.Gateway)
@@ -345,7 +363,8 @@ func describeIncident(e history.Incident, name func(gateway.ID) string) api.Hist
 	if text != "" && e.Text != "" {
 		text += ": "
 	}
-	out.Text, out.Trouble = text+printable.Text(e.Text), s.trouble
+	out.Text = text + printable.Text(e.Text)
+	out.Trouble = s.trouble
 	return out
 }
 
@@ -368,7 +387,8 @@ func markEmergencies(events []api.HistoryEvent) {
 			unready[e.Gateway] = e.Kind == api.EventUnready
 		case api.MoveDrain:
 			if unready[e.Gateway] {
-				events[i].Trouble, events[i].Text = true, e.Text+" because of a fault"
+				events[i].Trouble = true
+				events[i].Text = e.Text + " because of a fault"
 			}
 		}
 	}

@@ -113,7 +113,9 @@ func (s *Service) writtenReceiver(ctx context.Context, name string) (api.Receive
 
 // RemoveReceiver implements [api.RemoveReceiver].
 func (s *Service) RemoveReceiver(ctx context.Context, name string) error {
-	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Alerts.RemoveReceiver(ctx, name) })
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error {
+		return s.cfg.Alerts.RemoveReceiver(ctx, name)
+	})
 }
 
 // TestReceivers implements [api.TestReceivers].

@@ -105,7 +105,10 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 	}
 	names := s.store.GatewayNames()
 	found, err := s.store.SearchAudit(cluster.AuditQuery{
-		Since: q.Since, Until: q.Until, Security: q.Level == model.AuditSecurity, Last: q.Last,
+		Since:    q.Since,
+		Until:    q.Until,
+		Security: q.Level == model.AuditSecurity,
+		Last:     q.Last,
 	})
 	out := make([]api.AuditRecord, len(found))
 	for i, r := range found {
@@ -116,9 +119,18 @@ func (s *Service) ListAudit(_ context.Context, q api.AuditQuery) ([]api.AuditRec
 
 func auditRecord(r cluster.AuditRecord, names map[gateway.ID]string) api.AuditRecord {
 	a := api.AuditRecord{
-		Time: r.Time, Gateway: members.Name(r.Origin, names), Origin: r.Origin.String(), Run: runText(r.Run), Seq: r.Seq,
-		Level: r.Level, Actor: r.Actor.Name, Source: r.Actor.Source, Action: r.Action, Object: r.Object,
-		Previous: hex.EncodeToString(r.Before[:]), Hash: hex.EncodeToString(r.Hash[:]),
+		Time:     r.Time,
+		Gateway:  members.Name(r.Origin, names),
+		Origin:   r.Origin.String(),
+		Run:      runText(r.Run),
+		Seq:      r.Seq,
+		Level:    r.Level,
+		Actor:    r.Actor.Name,
+		Source:   r.Actor.Source,
+		Action:   r.Action,
+		Object:   r.Object,
+		Previous: hex.EncodeToString(r.Before[:]),
+		Hash:     hex.EncodeToString(r.Hash[:]),
 	}
 	if r.Actor == Actor {
 		a.Actor = "gateway " + a.Gateway
@@ -141,8 +153,11 @@ func (s *Service) VerifyAudit(context.Context) (api.AuditReport, error) {
 	out := api.AuditReport{Records: records, Faults: []api.AuditFault{}}
 	for _, f := range faults {
 		out.Faults = append(out.Faults, api.AuditFault{
-			Gateway: members.Name(f.Origin, names), Origin: f.Origin.String(), Run: runText(f.Run), Seq: f.Seq,
-			Reason: f.Reason,
+			Gateway: members.Name(f.Origin, names),
+			Origin:  f.Origin.String(),
+			Run:     runText(f.Run),
+			Seq:     f.Seq,
+			Reason:  f.Reason,
 		})
 	}
 	return out, nil

@@ -128,7 +128,10 @@ func CheckBackup(r io.Reader) (api.Restored, error) {
 // BackupSummary returns the API summary of a backup.
 func BackupSummary(b cluster.Backup) api.Restored {
 	return api.Restored{
-		Cluster: membership.ClusterName(b.Cluster), Made: b.Made, Version: b.Version, Records: b.Cells,
+		Cluster: membership.ClusterName(b.Cluster),
+		Made:    b.Made,
+		Version: b.Version,
+		Records: b.Cells,
 		Devices: b.Devices,
 	}
 }
@@ -165,7 +168,8 @@ func (s *Service) RestoreEncrypted(ctx context.Context, q api.EncryptedRestore) 
 	if !q.DryRun {
 		return s.mergeBackup(ctx, b, plain)
 	}
-	out, devices := BackupSummary(b), s.store.CountDevices()
+	out := BackupSummary(b)
+	devices := s.store.CountDevices()
 	out.Before, out.After = devices, devices
 	return out, nil
 }

@@ -53,7 +53,9 @@ func (s *Service) RestoreObjects(ctx context.Context, q api.ObjectRestore) (out 
 // addObjects writes the objects as one change, with the checks of a configuration document.
 func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.MissingObjects) error {
 	c := cluster.Change{
-		Networks: cluster.NetworkEdits{Put: m.Networks}, Restore: m.Devices, Rules: model.RuleChange{Put: m.Rules},
+		Networks: cluster.NetworkEdits{Put: m.Networks},
+		Restore:  m.Devices,
+		Rules:    model.RuleChange{Put: m.Rules},
 	}
 	known := s.store.Gateways()
 	list, err := s.cfg.Rulebook.Current()
@@ -79,7 +81,8 @@ func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.Mi
 func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 	all := []api.BackupObject{}
 	for _, d := range m.Devices {
-		details := slices.Concat(fleet.AddressTexts(d.Device)[:min(len(d.Addresses), 1)], prefixed("tag:", d.Tags.List()))
+		firstAddress := fleet.AddressTexts(d.Device)[:min(len(d.Addresses), 1)]
+		details := slices.Concat(firstAddress, prefixed("tag:", d.Tags.List()))
 		if d.Owner != "" {
 			details = append(details, "of "+d.Owner)
 		}
@@ -87,13 +90,19 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 			details = append(details, "enrolled again as "+d.EnrolledAs)
 		}
 		all = append(all, api.BackupObject{
-			Kind: api.ObjectDevice, ID: model.KeyString(d.Key), Name: d.Name, Details: strings.Join(details, ", "),
+			Kind:     api.ObjectDevice,
+			ID:       model.KeyString(d.Key),
+			Name:     d.Name,
+			Details:  strings.Join(details, ", "),
 			Disabled: !d.Enabled,
 		})
 	}
 	for _, n := range m.Networks {
 		all = append(all, api.BackupObject{
-			Kind: api.ObjectNetwork, ID: n.Name, Name: n.Name, Details: strings.Trim(fmt.Sprint(n.Prefixes), "[]"),
+			Kind:    api.ObjectNetwork,
+			ID:      n.Name,
+			Name:    n.Name,
+			Details: strings.Trim(fmt.Sprint(n.Prefixes), "[]"),
 		})
 	}
 	for _, r := range m.Rules {
@@ -103,7 +112,11 @@ func describeObjects(m cluster.MissingObjects) []api.BackupObject {
 			details = fmt.Sprintf("expect %s %s", r.Expect, details)
 		}
 		all = append(all, api.BackupObject{
-			Kind: api.ObjectRule, ID: r.ID, Name: r.ID[:rules.ShortID], Details: details, Disabled: r.Disabled,
+			Kind:     api.ObjectRule,
+			ID:       r.ID,
+			Name:     r.ID[:rules.ShortID],
+			Details:  details,
+			Disabled: r.Disabled,
 		})
 	}
 	return all
@@ -133,7 +146,8 @@ func (c objectChoice) has(kind, id, name string, tags model.Tags) (found bool) {
 	}
 	for _, entry := range matching {
 		if _, given := c.used[entry]; given {
-			c.used[entry], found = true, true
+			c.used[entry] = true
+			found = true
 		}
 	}
 	return found

@@ -185,9 +185,17 @@ func (s *Service) ownName() string {
 
 func (s *Service) versions(context.Context) (map[string]any, error) {
 	all := map[string]any{
-		"version": s.cfg.Version, "protocol": members.ProtocolText(), "format": cluster.Format, "id": s.cfg.Self.String(),
-		"go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH, "cpus": runtime.GOMAXPROCS(0),
-		"started": s.cfg.Started, "now": s.cfg.Now(), "phase": s.cfg.Membership.Phase(),
+		"version":  s.cfg.Version,
+		"protocol": members.ProtocolText(),
+		"format":   cluster.Format,
+		"id":       s.cfg.Self.String(),
+		"go":       runtime.Version(),
+		"os":       runtime.GOOS,
+		"arch":     runtime.GOARCH,
+		"cpus":     runtime.GOMAXPROCS(0),
+		"started":  s.cfg.Started,
+		"now":      s.cfg.Now(),
+		"phase":    s.cfg.Membership.Phase(),
 	}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		for _, x := range info.Settings {

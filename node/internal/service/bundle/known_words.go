@@ -19,7 +19,8 @@ import (
 
 // knownWords returns the secrets and names to redact from this gateway's diagnostics.
 func (s *Service) knownWords(context.Context) (k diagnostics.Known, err error) {
-	k.Secrets, k.Public = slices.Clone(s.cfg.Diagnostics.Secrets), []string{s.ownName()}
+	k.Secrets = slices.Clone(s.cfg.Diagnostics.Secrets)
+	k.Public = []string{s.ownName()}
 	err = errors.Join(s.knownKeys(&k), s.knownPeople(&k), s.knownDevices(&k), s.knownFormer(&k), s.knownPlaces(&k),
 		s.knownReceivers(&k))
 	return k, err
@@ -39,7 +40,8 @@ func (s *Service) knownKeys(k *diagnostics.Known) error {
 func (s *Service) knownPeople(k *diagnostics.Known) error {
 	users, err := s.store.Users()
 	for _, u := range users {
-		k.Names, k.Secrets = append(k.Names, u.Name), append(k.Secrets, u.Verifier, u.TOTP)
+		k.Names = append(k.Names, u.Name)
+		k.Secrets = append(k.Secrets, u.Verifier, u.TOTP)
 	}
 	logins, err2 := s.store.Grants(cluster.GrantLogin)
 	for _, g := range logins {
@@ -55,7 +57,8 @@ func (s *Service) knownPeople(k *diagnostics.Known) error {
 		}
 	}
 	if o := d.OIDC; o != nil {
-		k.Secrets, k.Names = append(k.Secrets, o.ClientSecret), append(k.Names, o.Name)
+		k.Secrets = append(k.Secrets, o.ClientSecret)
+		k.Names = append(k.Names, o.Name)
 		knownServer(k, o.Issuer)
 	}
 	return errors.Join(err, err2, err3)
@@ -129,7 +132,8 @@ func (s *Service) knownReceivers(k *diagnostics.Known) error {
 		if !strings.HasPrefix(name, alert.ReceiverPrefix) || json.Unmarshal(setting.Settings, &r) != nil {
 			continue
 		}
-		k.Secrets, k.Names = append(k.Secrets, r.Secret, r.Key), append(k.Names, r.Name, r.User)
+		k.Secrets = append(k.Secrets, r.Secret, r.Key)
+		k.Names = append(k.Names, r.Name, r.User)
 		knownServer(k, r.URL)
 		if u, err := url.Parse(r.URL); err == nil {
 			k.Secrets = append(k.Secrets, u.RequestURI())

@@ -35,7 +35,8 @@ func (p *Polled[T]) Start(ctx context.Context, ask func(context.Context) T) (ans
 			p.value, p.fresh = *new(T), false
 		}
 		done := make(chan struct{})
-		p.began, p.done = time.Now(), done
+		p.began = time.Now()
+		p.done = done
 		go func() { // runs for at most PollTimeout; later callers use the reply too
 			defer close(done)
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), PollTimeout)
@@ -46,7 +47,9 @@ func (p *Polled[T]) Start(ctx context.Context, ask func(context.Context) T) (ans
 			p.value, p.fresh = value, true
 		}()
 	}
-	fresh, done, giveUp := p.fresh, p.done, p.began.Add(PollWait)
+	fresh := p.fresh
+	done := p.done
+	giveUp := p.began.Add(PollWait)
 	return func() T {
 		if !fresh {
 			select {

@@ -41,7 +41,9 @@ func (c *Value[T]) Get(
 		if c.Expensive {
 			maxAge = max(maxAge, loop.CacheTTL(time.Since(begin)))
 		}
-		c.value, c.state, c.expires = value, state, begin.Add(maxAge)
+		c.value = value
+		c.state = state
+		c.expires = begin.Add(maxAge)
 	}
 	return value, err
 }

@@ -196,7 +196,8 @@ func (s *Service) planDevicesAndNetworks(
 	networks.Force = a.Force || slices.ContainsFunc(edits, changesBranch)
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
 	p.Changes = append(append([]api.ConfigChange{}, changes...), networks.changes...)
-	p.Warnings = slices.Concat(s.cfg.Files.PortWarnings(settings), owned.warnings, lostAddressWarnings(s.store.Devices(), edits))
+	lostAddresses := lostAddressWarnings(s.store.Devices(), edits)
+	p.Warnings = slices.Concat(s.cfg.Files.PortWarnings(settings), owned.warnings, lostAddresses)
 	var removed []string
 	for _, e := range edits {
 		p.Changes = append(p.Changes, describeEdit(e))
@@ -217,7 +218,8 @@ func (s *Service) addRules(
 		return err
 	}
 	changes, removed := list.Describe()
-	p.change.Rules, p.Changes = list.Change, append(p.Changes, changes...)
+	p.change.Rules = list.Change
+	p.Changes = append(p.Changes, changes...)
 	if err := checkRemovals(a, "rules", removed); err != nil {
 		return err
 	}

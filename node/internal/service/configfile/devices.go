@@ -112,7 +112,8 @@ func (s *Service) desiredDevices(
 		}
 	}
 	known := newKnownDevices(have, s.store)
-	own, now := s.cfg.Fleet.OwnKeys(), s.cfg.Now()
+	own := s.cfg.Fleet.OwnKeys()
+	now := s.cfg.Now()
 	desired := make([]cluster.DesiredDevice, len(want))
 	for i, w := range want {
 		owned, returning, err := known.lookUp(&w)
@@ -170,7 +171,8 @@ func (k knownDevices) lookUp(w *api.ConfigDevice) (owned *model.Device, r cluste
 	if err != nil {
 		return nil, r, err
 	}
-	identity, _ := request.ParseSecretKey(w.Identity) // an ID need not be a valid public key; invalid text matches no device
+	// an ID need not be a valid public key; invalid text matches no device
+	identity, _ := request.ParseSecretKey(w.Identity)
 	if r, err = former.ReturnOf(key, identity); err != nil || r.Former == nil {
 		return nil, r, err
 	}
@@ -223,7 +225,8 @@ func splitUnlistedSelfAdded(have []model.Device, want []cluster.DesiredDevice) (
 
 // checkStaying fails if an edit gives a device the name or an address of a device that stays without being listed.
 func checkStaying(staying []model.Device, edits []cluster.DeviceEdit) error {
-	names, addresses := map[string]bool{}, map[netip.Addr]string{}
+	names := map[string]bool{}
+	addresses := map[netip.Addr]string{}
 	for _, d := range staying {
 		names[d.Name] = true
 		for _, a := range d.Addresses {
@@ -297,7 +300,8 @@ func (s *Service) withOwnKeys(want []api.ConfigDevice) []api.ConfigDevice {
 	want = slices.Clone(want)
 	for i, w := range want {
 		if key, ok := keyOf[w.Identity]; ok {
-			want[i].Key, want[i].PresharedKey = key, nil
+			want[i].Key = key
+			want[i].PresharedKey = nil
 		}
 	}
 	return want

@@ -57,7 +57,8 @@ func (s *Service) planOwned(users *userPlan, edits []cluster.DeviceEdit) (p owne
 	for _, e := range users.edits {
 		id := accounts.OwnerID(cluster.User{ID: e.ID})
 		if e.Remove || e.Disabled != nil {
-			p.disabled[id], gains[id] = e.Remove || *e.Disabled, nil
+			p.disabled[id] = e.Remove || *e.Disabled
+			gains[id] = nil
 		}
 	}
 	var held, pending []string
@@ -106,7 +107,8 @@ func (s *Service) ownedAfter(p ownedPlan, gains map[string][]model.Device) (all 
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(gains)) {
-		owned, devices := resources[id].Of(id), gains[id]
+		owned := resources[id].Of(id)
+		devices := gains[id]
 		for _, key := range owned.Devices {
 			if d, err := s.store.Device(key); err == nil && !isEdited[key] {
 				devices = append(devices, d)

@@ -55,7 +55,8 @@ func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
 		}
 		c := api.ConfigChange{What: api.Added, Object: "network " + n.Name}
 		if j >= 0 {
-			c.What, c.Fields = api.Changed, changedFields(old, gateways.DefinitionOf(n, known))
+			c.What = api.Changed
+			c.Fields = changedFields(old, gateways.DefinitionOf(n, known))
 			omitted = slices.Delete(omitted, j, j+1)
 			if len(c.Fields) == 0 {
 				continue
@@ -64,7 +65,8 @@ func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
 		if err := gateways.CheckModes(n, known); err != nil {
 			return plan, err
 		}
-		plan.Put, plan.changes = append(plan.Put, n), append(plan.changes, c)
+		plan.Put = append(plan.Put, n)
+		plan.changes = append(plan.changes, c)
 	}
 	for _, n := range omitted {
 		if !a.Merge {
@@ -81,7 +83,9 @@ func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
 
 // networkWith returns n with the fields that c sets.
 func networkWith(n api.NewNetwork, c api.ConfigNetwork) api.NewNetwork {
-	n.Name, n.Probe, n.Routed = c.Name, *cmp.Or(c.Probe, &n.Probe), *cmp.Or(c.Routed, &n.Routed)
+	n.Name = c.Name
+	n.Probe = *cmp.Or(c.Probe, &n.Probe)
+	n.Routed = *cmp.Or(c.Routed, &n.Routed)
 	if c.Prefixes != nil {
 		n.Prefixes = c.Prefixes
 	}
@@ -141,7 +145,11 @@ func (s *Service) configRules() (*api.ConfigRules, error) {
 	for _, r := range slices.Concat(c.Rules, c.Expectations) {
 		e := rules.Exported(c, r)
 		out.Rules = append(out.Rules, api.ConfigRule{
-			From: e.From, To: e.To, Expect: e.Expect, Note: omitZero(e.Note), Disabled: e.Disabled,
+			From:     e.From,
+			To:       e.To,
+			Expect:   e.Expect,
+			Note:     omitZero(e.Note),
+			Disabled: e.Disabled,
 		})
 	}
 	slices.SortFunc(out.Rules, func(a, b api.ConfigRule) int {
@@ -160,7 +168,12 @@ func (s *Service) planConfigRules(
 	if err != nil {
 		return nil, err
 	}
-	p := &rules.Plan{Ends: s.cfg.Rulebook.Ends(c), AnyTag: true, AnyNetwork: true, Trust: rules.TrustOfDocument(c, a.Config)}
+	p := &rules.Plan{
+		Ends:       s.cfg.Rulebook.Ends(c),
+		AnyTag:     true,
+		AnyNetwork: true,
+		Trust:      rules.TrustOfDocument(c, a.Config),
+	}
 	want := a.Config.Rules
 	if want == nil {
 		return p, nil
@@ -169,7 +182,8 @@ func (s *Service) planConfigRules(
 		return nil, fault.Errorf(fault.Invalid, "", "a cluster has at most %d rules and %d expectations",
 			model.MaxRules, model.MaxExpectations)
 	}
-	p.Find, p.People = findAfter(edits, s.cfg.Rulebook.DeviceCalled), people
+	p.Find = findAfter(edits, s.cfg.Rulebook.DeviceCalled)
+	p.People = people
 	_, imported := s.store.Setting(model.SettingImport)
 	if err := p.SetDefaults(a.completeDefaults(want.Defaults, c.Defaults, imported)); err != nil {
 		return nil, err
@@ -177,7 +191,8 @@ func (s *Service) planConfigRules(
 	if err := p.Add(newRules(want.Rules)); err != nil {
 		return nil, err
 	}
-	have, wanted := map[string]model.Rule{}, map[string]bool{}
+	have := map[string]model.Rule{}
+	wanted := map[string]bool{}
 	for _, r := range p.Change.Put {
 		wanted[r.ID] = true
 	}
@@ -211,7 +226,8 @@ func newRules(all []api.ConfigRule) []api.NewRule {
 
 // findAfter returns a function that finds devices by the names that they have after edits.
 func findAfter(edits []cluster.DeviceEdit, find func(string) (model.Device, error)) func(string) (model.Device, error) {
-	after, freed := map[string]model.Device{}, map[string]bool{}
+	after := map[string]model.Device{}
+	freed := map[string]bool{}
 	for _, e := range edits {
 		if e.Old != nil {
 			freed[e.Old.Name] = true
@@ -245,7 +261,9 @@ func edited(e cluster.DeviceEdit) (d model.Device) {
 		return e.New.Exact ||
 			slices.ContainsFunc(e.New.Addresses, func(b netip.Addr) bool { return a.Is4() == b.Is4() })
 	})
-	d.Key, d.Name, d.Addresses = e.New.Key, e.New.Name, append(kept, e.New.Addresses...)
+	d.Key = e.New.Key
+	d.Name = e.New.Name
+	d.Addresses = append(kept, e.New.Addresses...)
 	if e.New.Networks != nil {
 		d.Networks = e.New.Networks
 	}

@@ -105,8 +105,11 @@ func (s *Service) complete(a *configRequest) error {
 		return err
 	}
 	c := &a.Config
-	c.Settings, c.Networks, c.Users = maps.Clone(c.Settings), slices.Clone(c.Networks), slices.Clone(c.Users)
-	c.Receivers, c.EnrolKeys = slices.Clone(c.Receivers), slices.Clone(c.EnrolKeys)
+	c.Settings = maps.Clone(c.Settings)
+	c.Networks = slices.Clone(c.Networks)
+	c.Users = slices.Clone(c.Users)
+	c.Receivers = slices.Clone(c.Receivers)
+	c.EnrolKeys = slices.Clone(c.EnrolKeys)
 	if a.ignoreSecrets {
 		a.replaceSecrets(have)
 	}
@@ -269,7 +272,8 @@ func (a *configRequest) completeDevice(w *cluster.DesiredDevice, old *model.Devi
 // completeAddedDevice completes a device that the document adds. A device that returns has its former fields. Their
 // omission is not refused, so that a revert always brings the device back.
 func (a *configRequest) completeAddedDevice(w *cluster.DesiredDevice) {
-	object, former := "device "+w.Name, w.Former
+	object := "device " + w.Name
+	former := w.Former
 	if former != nil {
 		resetOmitted(w, &former.Device, func(field string) bool {
 			if a.protections.needDetail(&former.Device, field) {
@@ -426,7 +430,8 @@ func (a *configRequest) replaceSecrets(have api.Config) {
 	c := &a.Config
 	for i, u := range c.Users {
 		if cmp.Or(u.Password, u.InitialPassword) != "" {
-			c.Users[i].Password, c.Users[i].InitialPassword = "", rand.Text()
+			c.Users[i].Password = ""
+			c.Users[i].InitialPassword = rand.Text()
 		}
 	}
 	keys := indexByName(have.EnrolKeys, enrolKeyName)

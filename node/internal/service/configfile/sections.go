@@ -81,7 +81,11 @@ func (s *Service) exportSections() (api.Config, error) {
 	}
 	for _, n := range networks {
 		c.Networks = append(c.Networks, api.ConfigNetwork{
-			Name: n.Name, Prefixes: n.Prefixes, Via: n.Via, Probe: omitZero(n.Probe), Routed: omitZero(n.Routed),
+			Name:         n.Name,
+			Prefixes:     n.Prefixes,
+			Via:          n.Via,
+			Probe:        omitZero(n.Probe),
+			Routed:       omitZero(n.Routed),
 			NATAddresses: n.NATAddresses,
 		})
 	}
@@ -115,13 +119,17 @@ func (s *Service) addReceivers(p *configPlan, a *configRequest) error {
 		return nil
 	}
 	plan, err := s.cfg.Alerts.PlanReceivers(a.Config.Receivers, alert.PlanOptions{
-		Merge: a.Merge, Diff: a.isDiff(), Skip: a.removes(), IgnoreSecrets: a.ignoreSecrets,
-		CheckURL: s.cfg.Outbound.CheckURL,
+		Merge:         a.Merge,
+		Diff:          a.isDiff(),
+		Skip:          a.removes(),
+		IgnoreSecrets: a.ignoreSecrets,
+		CheckURL:      s.cfg.Outbound.CheckURL,
 	})
 	if err != nil {
 		return err
 	}
-	p.change.Alerts, p.Changes = plan.Settings, append(p.Changes, plan.Changes...)
+	p.change.Alerts = plan.Settings
+	p.Changes = append(p.Changes, plan.Changes...)
 	p.Warnings = append(p.Warnings, plan.Warnings...)
 	for _, name := range plan.Skipped {
 		a.leave("receiver "+name, "is not changed, because the file lacks its secret")

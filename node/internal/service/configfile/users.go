@@ -23,7 +23,10 @@ func (s *Service) configUsers() (out []api.ConfigUser, err error) {
 	all, err := s.store.Users()
 	for _, u := range all {
 		out = append(out, api.ConfigUser{
-			Name: u.Name, Role: u.Role, Enabled: exportedEnabled(!u.Disabled), Groups: append([]string{}, u.Groups...),
+			Name:    u.Name,
+			Role:    u.Role,
+			Enabled: exportedEnabled(!u.Disabled),
+			Groups:  append([]string{}, u.Groups...),
 		})
 	}
 	return out, err
@@ -160,11 +163,14 @@ func (s *Service) planUser(a *configRequest, p *userPlan, w api.ConfigUser, old 
 	is := old
 	is.ID = edit.ID
 	if w.Role != "" && w.Role != old.Role {
-		is.Role, edit.Role, err = w.Role, &w.Role, access.CheckRole(w.Role)
+		is.Role = w.Role
+		edit.Role = &w.Role
+		err = access.CheckRole(w.Role)
 		change.Fields = append(change.Fields, api.FieldChangeText("role", old.Role, is.Role))
 	}
 	if w.Enabled != nil && *w.Enabled == old.Disabled {
-		is.Disabled, edit.Disabled = !*w.Enabled, new(!*w.Enabled)
+		is.Disabled = !*w.Enabled
+		edit.Disabled = new(!*w.Enabled)
 		change.Fields = append(change.Fields,
 			api.FieldChangeText("enabled", strconv.FormatBool(!old.Disabled), strconv.FormatBool(*w.Enabled)))
 	}
@@ -180,7 +186,9 @@ func (s *Service) planUser(a *configRequest, p *userPlan, w api.ConfigUser, old 
 		change.Fields = append(change.Fields, "password")
 	}
 	if err == nil && len(change.Fields) > 0 {
-		p.edits, p.changes, p.after[accounts.OwnerID(is)] = append(p.edits, edit), append(p.changes, change), is
+		p.edits = append(p.edits, edit)
+		p.changes = append(p.changes, change)
+		p.after[accounts.OwnerID(is)] = is
 	}
 	return err
 }

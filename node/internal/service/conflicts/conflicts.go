@@ -37,6 +37,7 @@ type Index struct {
 	ByDevice map[model.Key][]string
 }
 
+// NewIndex returns the Index of the conflicts. It keeps the slice.
 func NewIndex(all []cluster.Conflict) Index {
 	x := Index{all, map[model.Key][]string{}}
 	for _, c := range all {
@@ -147,9 +148,17 @@ func (s *Service) ResolveConflict(ctx context.Context, id string, r api.Resoluti
 // conflict converts a conflict to its API form, omitting secret values.
 func conflict(c cluster.Conflict, names map[gateway.ID]string) api.Conflict {
 	return api.Conflict{
-		ID: c.ID, Reason: string(c.Reason), Kind: c.Ref.Kind, Object: c.Ref.ID, Name: cmp.Or(c.Name, c.Ref.ID),
-		Field: c.Field, IDs: c.IDs,
-		Stands: side(c.Stands, names), Other: side(c.Other, names), Changes: c.Changes, Revokes: c.Revokes,
+		ID:      c.ID,
+		Reason:  string(c.Reason),
+		Kind:    c.Ref.Kind,
+		Object:  c.Ref.ID,
+		Name:    cmp.Or(c.Name, c.Ref.ID),
+		Field:   c.Field,
+		IDs:     c.IDs,
+		Stands:  side(c.Stands, names),
+		Other:   side(c.Other, names),
+		Changes: c.Changes,
+		Revokes: c.Revokes,
 	}
 }
 
@@ -158,7 +167,8 @@ func side(s cluster.ConflictSide, names map[gateway.ID]string) api.ConflictSide 
 	if s.Node.IsZero() {
 		return out
 	}
-	out.Gateway, out.At = members.Name(s.Node, names), &s.At
+	out.Gateway = members.Name(s.Node, names)
+	out.At = &s.At
 	return out
 }
 
@@ -179,8 +189,12 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 		}
 		why += fmt.Sprintf(" (%s, by %s)", c.At.Format(time.RFC3339), members.Name(c.By, names))
 		out = append(out, api.Address{
-			Address: c.Address.String(), Device: c.Name, ID: model.KeyString(c.Device), Keeps: c.Keeps, Contested: true,
-			Why: why,
+			Address:   c.Address.String(),
+			Device:    c.Name,
+			ID:        model.KeyString(c.Device),
+			Keeps:     c.Keeps,
+			Contested: true,
+			Why:       why,
 		})
 	}
 	for _, d := range s.store.Devices() {
@@ -189,8 +203,11 @@ func (s *Service) ListAddresses(context.Context) ([]api.Address, error) {
 				continue
 			}
 			out = append(out, api.Address{
-				Address: a.String(), Device: d.Name, ID: model.KeyString(d.Key), Keeps: true,
-				Why: "no other device has it",
+				Address: a.String(),
+				Device:  d.Name,
+				ID:      model.KeyString(d.Key),
+				Keeps:   true,
+				Why:     "no other device has it",
 			})
 		}
 	}

@@ -210,7 +210,10 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	report := r.Enrol.Report
 	applicant.File = f
 	applicant.Client = model.Client{
-		Version: report.Version, OS: report.OS, Hostname: report.Hostname, Backups: f.Backups,
+		Version:  report.Version,
+		OS:       report.OS,
+		Hostname: report.Hostname,
+		Backups:  f.Backups,
 	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
 	ctx = rulebook.WithRights(ctx, rules.Rights{Role: role})

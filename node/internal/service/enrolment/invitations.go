@@ -88,7 +88,9 @@ func (s *Service) ListInvitations(ctx context.Context) ([]api.Invitation, error)
 
 // RevokeInvitation implements [api.RevokeInvitation].
 func (s *Service) RevokeInvitation(ctx context.Context, ref string) error {
-	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Access.RevokeInvitation(ctx, ref) })
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error {
+		return s.cfg.Access.RevokeInvitation(ctx, ref)
+	})
 }
 
 // ShowInvitation implements [api.ShowInvitation].

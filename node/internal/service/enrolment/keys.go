@@ -45,7 +45,8 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 		return out, request.DeviceError(want.Name, err)
 	}
 	key.Stateless = want.Stateless
-	out.Secret, out.Addresses = key.Text(), key.Addresses
+	out.Secret = key.Text()
+	out.Addresses = key.Addresses
 	return out, nil
 }
 
@@ -56,7 +57,8 @@ func (s *Service) enrolKeyFor(addresses []string) (key control.EnrolKey, err err
 		return key, err
 	}
 	key = control.EnrolKey{
-		Cluster: [8]byte(s.cfg.Cluster.ID[:8]), Pin: deviceport.PinOf(current.Secret),
+		Cluster:   [8]byte(s.cfg.Cluster.ID[:8]),
+		Pin:       deviceport.PinOf(current.Secret),
 		WireGuard: current.Public,
 	}
 	heads := chain.Heads()
@@ -82,7 +84,10 @@ func (s *Service) KeySource() (control.KeySource, error) {
 	current, chain, err := s.currentKeyAndChain()
 	c := s.cfg.Files.ClientChainOf(chain)
 	keys := control.Keys{
-		Epochs: c.Encoded, Chain: c.ID, ClusterKey: current.Public, Pin: deviceport.PinOf(current.Secret),
+		Epochs:     c.Encoded,
+		Chain:      c.ID,
+		ClusterKey: current.Public,
+		Pin:        deviceport.PinOf(current.Secret),
 	}
 	return control.KeySource{Keys: keys, Private: current.Secret, EpochIDs: c.EpochIDs}, err
 }
@@ -111,7 +116,9 @@ func (s *Service) ListEnrolKeys(ctx context.Context) ([]api.EnrolKey, error) {
 
 // RevokeEnrolKey implements [api.RevokeEnrolKey].
 func (s *Service) RevokeEnrolKey(ctx context.Context, ref string) error {
-	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Access.RevokeEnrolKey(ctx, ref) })
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error {
+		return s.cfg.Access.RevokeEnrolKey(ctx, ref)
+	})
 }
 
 // enrolAddresses returns the addresses for a new enrol key.
@@ -314,7 +321,8 @@ func (s *Service) PrintEnrolKey(_ context.Context, ref string, in api.EnrolKeySe
 	if err != nil {
 		return api.MintedEnrolKey{}, err
 	}
-	key.Secret, key.Stateless = secret, described.Stateless
+	key.Secret = secret
+	key.Stateless = described.Stateless
 	return api.MintedEnrolKey{EnrolKey: described, Secret: key.Text(), Addresses: key.Addresses}, nil
 }
 

@@ -137,7 +137,10 @@ func (l *listener) take(now time.Time) []api.Event {
 	out := l.queue
 	if l.dropped > 0 {
 		out = append(out, api.Event{
-			Time: now.UTC(), Kind: api.EventMissed, Count: l.dropped, Text: "events arrived faster than they were read",
+			Time:  now.UTC(),
+			Kind:  api.EventMissed,
+			Count: l.dropped,
+			Text:  "events arrived faster than they were read",
 		})
 	}
 	l.queue, l.dropped = nil, 0

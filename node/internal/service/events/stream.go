@@ -97,8 +97,8 @@ func (s *Stream) completeEvent(e *api.Event) (ok bool) {
 		}
 		return true
 	case api.EventChanged:
-		e.Text = fmt.Sprintf("%s, public %s, capacity %d, version %s", members.RoleOf(g.Standby), cmp.Or(g.Public, "none"),
-			g.Capacity, cmp.Or(g.Version, "unknown"))
+		e.Text = fmt.Sprintf("%s, public %s, capacity %d, version %s",
+			members.RoleOf(g.Standby), cmp.Or(g.Public, "none"), g.Capacity, cmp.Or(g.Version, "unknown"))
 		return !g.Node.IsZero()
 	case api.EventConflict:
 		c, err := s.store.FindConflict(e.Text)

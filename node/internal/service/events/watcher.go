@@ -103,7 +103,9 @@ type watched struct {
 func (s *Watcher) watched() watched {
 	living := s.cfg.Sessions.Gateways()
 	w := watched{
-		StoreVersion: s.changes.read(), members: s.GatewayVersion(living), turnover: s.cfg.Sessions.Table().Turnover(),
+		StoreVersion: s.changes.read(),
+		members:      s.GatewayVersion(living),
+		turnover:     s.cfg.Sessions.Table().Turnover(),
 	}
 	for _, g := range living {
 		w.connected += g.Sessions
@@ -137,7 +139,8 @@ func (s *Watcher) Watch(ctx context.Context, f func(api.ChangedTopics) error) er
 			if err := f(api.ChangedTopics{Topics: topics}); err != nil {
 				return err
 			}
-			was, quiet = is, 0
+			was = is
+			quiet = 0
 		}
 		select {
 		case <-ctx.Done():

@@ -43,7 +43,8 @@ func (c *faultyDevices) of(state any, devices uint64, find func() []model.Key) [
 // problem.
 func (s *Service) checkStranded() []api.Check {
 	n := 0
-	for _, k := range s.stranded.of(s.cfg.Changes.GatewayVersion(s.cfg.Sessions.Gateways()), s.cfg.Changes.StoreVersion().Devices, s.findStranded) {
+	gateways := s.cfg.Changes.GatewayVersion(s.cfg.Sessions.Gateways())
+	for _, k := range s.stranded.of(gateways, s.cfg.Changes.StoreVersion().Devices, s.findStranded) {
 		if _, connected := s.cfg.SessionStats.ConnectedAt(k); !connected {
 			n++
 		}
@@ -83,7 +84,8 @@ func (s *Service) usesFile(d *model.DeviceRecord) bool {
 // restarts.
 func (s *Service) checkFilePorts() []api.Check {
 	port := s.store.GatewayPort()
-	version, running := s.cfg.Changes.StoreVersion(), s.cfg.Engine.Port()
+	version := s.cfg.Changes.StoreVersion()
+	running := s.cfg.Engine.Port()
 	pending := s.cfg.Listen == "" && running != port
 	state := version
 	if !pending { // new files have the right port

@@ -24,6 +24,7 @@ import (
 // maxEnrolments bounds the cache of a ClientConfigs. Most devices share a few entries, but each branch has its own.
 const maxEnrolments = 256
 
+// DefaultRoutes cover all addresses of both IP versions. The slice must not be modified.
 var DefaultRoutes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
 
 // ClientConfigs builds configurations for gatemesh clients, using the same code as for configuration files. Every
@@ -123,7 +124,8 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	f.Endpoint, f.Gateway = s.Gateways.Endpoint(f)
 	from := f // the file whose endpoint decides which addresses the device can reach
 	if f.Endpoint == "" {
-		f.Endpoint, from = devicefile.PublicEndpointOf(s.Names), recorded
+		f.Endpoint = devicefile.PublicEndpointOf(s.Names)
+		from = recorded
 		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
 	}
 	backups := s.Gateways.ClientBackups(d.Key, from)
@@ -131,11 +133,20 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	f.DefaultDNS = !foreign && !s.noResolver
 	e := c.enrolment(f, d.Networks)
 	config := control.Config{
-		Name: d.Name, ClusterKey: s.key, Gateways: s.gatewaysFor(d.Key, from, backups),
-		Preferred: s.balancers.For(d.Tags),
-		Routes:    e.AllowedIPs, InsideDNS: e.InsideDNS, MTU: cmp.Or(e.MTU, s.gatewayMTU), Pin: s.pin,
-		Networks: s.Routes.Local(d.Networks), Login: c.loginOf(d), Internal: s.Routes.WithinWider(e.AllowedIPs),
-		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has), Epochs: s.epochs.Encoded, Chain: s.epochs.ID,
+		Name:       d.Name,
+		ClusterKey: s.key,
+		Gateways:   s.gatewaysFor(d.Key, from, backups),
+		Preferred:  s.balancers.For(d.Tags),
+		Routes:     e.AllowedIPs,
+		InsideDNS:  e.InsideDNS,
+		MTU:        cmp.Or(e.MTU, s.gatewayMTU),
+		Pin:        s.pin,
+		Networks:   s.Routes.Local(d.Networks),
+		Login:      c.loginOf(d),
+		Internal:   s.Routes.WithinWider(e.AllowedIPs),
+		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has),
+		Epochs:     s.epochs.Encoded,
+		Chain:      s.epochs.ID,
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool {
 		return control.Covers(config.Networks, p)
@@ -148,7 +159,8 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	if foreign {
 		config.Keep = control.Keep{
 			Routes: len(f.AllowedIPs)+len(s.Routes.Setting) == 0 && !f.AllowCluster && !s.Routes.SettingCluster,
-			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.DNS == "", MTU: e.MTU == 0,
+			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.DNS == "",
+			MTU:    e.MTU == 0,
 		}
 	}
 	for _, a := range d.Addresses {
@@ -214,7 +226,9 @@ func (s *clientSettings) gatewaysFor(
 	for _, g := range s.Gateways {
 		if g.Alive {
 			running = append(running, placement.Candidate{
-				Node: g.Node, Capacity: max(g.Capacity, 1), Standby: g.Standby,
+				Node:     g.Node,
+				Capacity: max(g.Capacity, 1),
+				Standby:  g.Standby,
 			})
 			shared = append(shared, g.VirtualEndpoints()...)
 		}
@@ -223,7 +237,11 @@ func (s *clientSettings) gatewaysFor(
 		g := s.Gateways.ByNode(n)
 		backup := slices.ContainsFunc(backups, func(b model.BackupGateway) bool { return b.Node == n })
 		add(control.Gateway{
-			Name: g.Name, Endpoint: g.Public, PublicKey: g.WireGuard, Backup: backup, TCP: g.TCPEndpoint(),
+			Name:      g.Name,
+			Endpoint:  g.Public,
+			PublicKey: g.WireGuard,
+			Backup:    backup,
+			TCP:       g.TCPEndpoint(),
 		})
 	}
 	for _, endpoint := range append(shared, devicefile.PublicEndpointOf(s.Names)) {
@@ -262,7 +280,8 @@ func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
 	if c.logins.rules == nil {
 		return nil
 	}
-	keys, c.logins.reported = c.logins.rules.ChangedLogins(c.logins.reported), c.logins.rules
+	keys = c.logins.rules.ChangedLogins(c.logins.reported)
+	c.logins.reported = c.logins.rules
 	return keys
 }
 

@@ -64,7 +64,10 @@ func (s *Service) planFileWith(
 		return f, err
 	}
 	gateways := settings.Gateways
-	f.ClusterKey, f.Imported, f.Renewed, f.Settings = current, false, false, settings.Mark(f, own)
+	f.Settings = settings.Mark(f, own)
+	f.ClusterKey = current
+	f.Imported = false
+	f.Renewed = false
 	wanted := f.Endpoint
 	if f.Endpoint, f.Gateway = gateways.Endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(gateways, unusable); err != nil {
@@ -87,6 +90,7 @@ func (s *Service) planFileWith(
 	return f, err
 }
 
+// Settings returns what the files of all devices currently have in common.
 func (s *Service) Settings() (devicefile.Settings, error) {
 	gateways := s.Gateways()
 	routes, err := s.clusterRoutes(gateways)
@@ -102,8 +106,13 @@ func (s *Service) Settings() (devicefile.Settings, error) {
 	}
 	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
 	return devicefile.Settings{
-		Gateways: gateways, Routes: routes, DNS: dns, MTU: mtu, Names: names, Inner: pool.InnerAddresses(),
-		Closed: s.store.Defaults().Networks == model.Deny,
+		Gateways: gateways,
+		Routes:   routes,
+		DNS:      dns,
+		MTU:      mtu,
+		Names:    names,
+		Inner:    pool.InnerAddresses(),
+		Closed:   s.store.Defaults().Networks == model.Deny,
 	}, nil
 }
 
@@ -122,7 +131,8 @@ func (s *Service) Gateways() devicefile.Gateways {
 // clientGateways returns the current cluster members for gatemesh clients, excluding suspended gateways.
 func (s *Service) clientGateways() devicefile.Gateways {
 	members := s.store.Members()
-	all := devicefile.NewGateways(members, func(n gateway.ID) bool { return n == s.cfg.Self || s.cfg.Peers.Of(n).Alive() })
+	isAlive := func(n gateway.ID) bool { return n == s.cfg.Self || s.cfg.Peers.Of(n).Alive() }
+	all := devicefile.NewGateways(members, isAlive)
 	for i, g := range all {
 		all[i].Private = s.cfg.Sessions.HasPrivateAddress(g.Gateway)
 	}
@@ -220,7 +230,8 @@ func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Pr
 	}
 	usable, reserved := s.store.BranchPrefixes()
 	branches := slices.Concat(usable, coming)
-	r.Pool, r.Networks = pool.All(), slices.DeleteFunc(r.Networks, model.IsDefaultRoute)
+	r.Pool = pool.All()
+	r.Networks = slices.DeleteFunc(r.Networks, model.IsDefaultRoute)
 	r.Ranges = model.NewRanges(r.Pool, r.Networks, branches, reserved)
 	r.Networks = append(r.Networks, summary...)
 	r.AddBranches(branches)
@@ -235,6 +246,7 @@ func (s *Service) PrivateEndpoint() string {
 	return s.cfg.Membership.PrivateEndpoint()
 }
 
+// ErrNoWireGuardKey means that the cluster has no WireGuard key for new files.
 var ErrNoWireGuardKey = fault.Errorf(fault.Unavailable, "`gatemesh key rotate wireguard` makes one",
 	"no WireGuard key is valid")
 

@@ -35,8 +35,7 @@ type Config struct {
 	SessionStats *devices.Collector
 	Expiry       *expiry.Tracker
 	Virtual      *vip.Keeper
-	Resolve      func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
-	Listen       string                                                                // address for devices, as configured; "": the cluster's port
+	Listen       string // address for devices, as configured; "": the cluster's port
 	Log          *slog.Logger
 	// KnowsPublic is true if a public or virtual address was configured.
 	KnowsPublic bool
@@ -46,6 +45,9 @@ type Config struct {
 	Changes     *events.Watcher
 	Rulebook    *rulebook.Service
 	Problems    *problem.Table
+
+	// Resolve is like [net.Resolver.LookupNetIP].
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
 // Service plans files from the current state of the cluster.

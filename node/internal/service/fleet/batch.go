@@ -41,11 +41,13 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 	}
 	gateways := s.store.Gateways()
 	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
-	plan.Common, plan.Branches = settings.FileContents(typical.File, nil), map[string]api.FileContents{}
+	plan.Common = settings.FileContents(typical.File, nil)
+	plan.Branches = map[string]api.FileContents{}
 	plan.Common.Notes = s.cfg.Files.Notes(settings, typical.File, typical.Networks, "NAME")
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
-		d.Addresses, d.PresharedKey = nil, cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
+		d.Addresses = nil
+		d.PresharedKey = cluster.KeyText(*newPresharedKey(b.NoPresharedKeys))
 		for _, a := range want[i].Addresses {
 			d.Addresses = append(d.Addresses, a.String())
 		}
@@ -123,7 +125,8 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 	if err != nil {
 		return nil, err
 	}
-	want, seen := make([]cluster.DesiredDevice, 0, len(b.Devices)), map[string]string{}
+	want := make([]cluster.DesiredDevice, 0, len(b.Devices))
+	seen := map[string]string{}
 	for i, d := range b.Devices {
 		if first, ok := seen[d.Name]; ok {
 			return nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two",
@@ -144,7 +147,8 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
 		}
 		w.File.Backups = gateways.Backups(w.Key, w.File)
-		want, seen[d.Name] = append(want, w), d.Where
+		want = append(want, w)
+		seen[d.Name] = d.Where
 	}
 	return want, nil
 }
@@ -157,7 +161,11 @@ func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDev
 	texts := common.Texts()
 	maps.Copy(texts, d.Texts())
 	w, err := ParseDesired(api.ConfigDevice{
-		Name: d.Name, Key: d.PublicKey, Addresses: d.Addresses, Networks: d.Networks, Enabled: new(!d.Disabled),
+		Name:         d.Name,
+		Key:          d.PublicKey,
+		Addresses:    d.Addresses,
+		Networks:     d.Networks,
+		Enabled:      new(!d.Disabled),
 		PresharedKey: &d.PresharedKey,
 	})
 	if err == nil {
@@ -224,7 +232,12 @@ func (s *Service) parseChange(
 ) (cluster.DeviceChange, error) {
 	details, err := model.NormalDetails(c.Texts())
 	change := cluster.DeviceChange{
-		Name: c.Name, Enabled: c.Enabled, Approve: c.Approve, Details: details, Tag: c.Tag, Untag: c.Untag,
+		Name:       c.Name,
+		Enabled:    c.Enabled,
+		Approve:    c.Approve,
+		Details:    details,
+		Tag:        c.Tag,
+		Untag:      c.Untag,
 		ResetClock: c.ResetClock,
 		Networks:   ConvertNetworks[model.BranchNetwork](c.Networks),
 	}
@@ -308,12 +321,15 @@ func (s *Service) changeDevices(
 			return err
 		}
 	}
-	keys, after := make([]model.Key, len(devices)), slices.Clone(devices)
+	keys := make([]model.Key, len(devices))
+	after := slices.Clone(devices)
 	for i, d := range devices {
 		if after[i].Tags, err = c.TagsOf(d.Details); err != nil {
 			return err
 		}
-		keys[i], after[i].Networks, after[i].OwnerID = d.Key, c.Networks, rules.OwnerAfter(d, c.Details)
+		keys[i] = d.Key
+		after[i].Networks = c.Networks
+		after[i].OwnerID = rules.OwnerAfter(d, c.Details)
 	}
 	if affectsRules {
 		simulate := func(state rules.State) rules.State { return rules.WithWrittenDevices(state, after) }
@@ -346,9 +362,13 @@ func (s *Service) currentDevices(devices []model.Device) ([]model.Device, error)
 	return current, nil
 }
 
+// ParseDesired converts a device of a batch or of a configuration document to the form that the store takes.
 func ParseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
-		Name: w.Name, Enabled: *cmp.Or(w.Enabled, new(!w.AddDisabled)), KeepState: w.Enabled == nil, Exact: w.Exact,
+		Name:      w.Name,
+		Enabled:   *cmp.Or(w.Enabled, new(!w.AddDisabled)),
+		KeepState: w.Enabled == nil,
+		Exact:     w.Exact,
 	}
 	d.Networks = ConvertNetworks[model.BranchNetwork](w.Networks)
 	if len(d.Networks) > cluster.MaxNetworks || slices.Contains(model.BranchPrefixesOf(d.Networks), netip.Prefix{}) {
@@ -380,7 +400,8 @@ func ParseDesired(w api.ConfigDevice) (d cluster.DesiredDevice, err error) {
 	if *w.PresharedKey == "" {
 		return d, nil
 	}
-	if *d.PresharedKey, err = request.ParseSecretKey(*w.PresharedKey); err != nil { // never quote the text: it is a secret
+	if *d.PresharedKey, err = request.ParseSecretKey(*w.PresharedKey); err != nil {
+		// never quote the text: it is a secret
 		return d, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
 			"device %q: the preshared key is not valid", w.Name)
 	}

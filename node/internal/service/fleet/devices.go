@@ -99,7 +99,8 @@ func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v dev
 		}
 		addBranch(o, s.store.Branch(d.Key))
 		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
-			o.SilentSince, o.Problems = new(since.UTC().Truncate(time.Second)), append(o.Problems, mark)
+			o.SilentSince = new(since.UTC().Truncate(time.Second))
+			o.Problems = append(o.Problems, mark)
 			// the session has ended, and only its handshake is stored
 			if o.LastSeen == nil || o.LastSeen.Before(*o.SilentSince) {
 				o.LastSeen = o.SilentSince
@@ -163,7 +164,9 @@ func (s *Service) ChangeDevice(ctx context.Context, ref string, c api.DeviceChan
 		return api.Device{}, err
 	}
 	change := cluster.DeviceChange{
-		Details: c.Texts(), Networks: ConvertNetworks[model.BranchNetwork](c.Networks), ResetClock: c.ResetClock,
+		Details:    c.Texts(),
+		Networks:   ConvertNetworks[model.BranchNetwork](c.Networks),
+		ResetClock: c.ResetClock,
 	}
 	if c.Name != nil && *c.Name != d.Name {
 		change.Name = c.Name
@@ -239,6 +242,7 @@ func (s *Service) parseDeviceKey(text string) (model.Key, error) {
 // OwnKeys are the public WireGuard keys of the cluster and of its gateways.
 type OwnKeys []model.Key
 
+// OwnKeys returns the keys that no device may have.
 func (s *Service) OwnKeys() (own OwnKeys) {
 	keys := s.store.WireGuardKeys()
 	gateways := s.store.Gateways()
@@ -265,11 +269,15 @@ func (own OwnKeys) Check(key model.Key) error {
 // Describe returns the API form of a stored device, including its session, but without its totals; see AddTotals.
 func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats devices.Stats) api.Device {
 	out := api.Device{Name: d.Name, ID: model.KeyString(d.Key), Enabled: d.Enabled, Addresses: AddressTexts(d)}
-	out.Networks, out.NamedBy = ConvertNetworks[api.BranchNetwork](d.Networks), d.NamedBy.String()
-	out.PublicKey, out.Watched = out.ID, d.IsAlwaysOn()
+	out.Networks = ConvertNetworks[api.BranchNetwork](d.Networks)
+	out.NamedBy = d.NamedBy.String()
+	out.PublicKey = out.ID
+	out.Watched = d.IsAlwaysOn()
 	v := s.cfg.SessionStats.Device(d.Key, stats)
 	if v.Connected {
-		out.Gateway, out.Endpoint, out.Silent = names[v.Gateway], vpn.AddrText(v.Endpoint), v.Silent
+		out.Gateway = names[v.Gateway]
+		out.Endpoint = vpn.AddrText(v.Endpoint)
+		out.Silent = v.Silent
 	}
 	if v.Connected || v.CutOff {
 		out.Reach = s.cfg.Assessor.Reach(d.Key, stats, func(n gateway.ID) string { return members.Name(n, names) })
@@ -278,8 +286,12 @@ func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats de
 		out.Since = new(v.Since)
 	}
 	out.Problems = append([]string{}, v.Problems...)
-	out.Details, out.Login = APIDetails(d.AllTexts()), s.cfg.Rulebook.LatestLogin(d.Key)
-	out.Tags, out.Owner, out.OwnerID, out.Expired = d.Tags.List(), d.Owner, d.OwnerID, s.cfg.Expiry.Expired(d)
+	out.Details = APIDetails(d.AllTexts())
+	out.Login = s.cfg.Rulebook.LatestLogin(d.Key)
+	out.Tags = d.Tags.List()
+	out.Owner = d.Owner
+	out.OwnerID = d.OwnerID
+	out.Expired = s.cfg.Expiry.Expired(d)
 	if !d.Expires.IsZero() {
 		out.Expires = new(d.Expires)
 	}
@@ -291,7 +303,10 @@ func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats de
 	}
 	if e := d.Enrolment; e != (model.Enrolment{}) {
 		out.Enrolment = &api.DeviceEnrolment{
-			Key: e.Key.String(), Ephemeral: e.Ephemeral, Pending: e.Pending, Identity: e.Identity,
+			Key:       e.Key.String(),
+			Ephemeral: e.Ephemeral,
+			Pending:   e.Pending,
+			Identity:  e.Identity,
 		}
 	}
 	if d.Enabled && !out.Expired && d.ExpiredAt(s.cfg.Now().Add(api.ExpiryWarning)) {
@@ -315,6 +330,7 @@ func (s *Service) Describe(d model.Device, names map[gateway.ID]string, stats de
 	return out
 }
 
+// AddressTexts returns a device's addresses as the API shows them. The result is not nil.
 func AddressTexts(d model.Device) []string {
 	texts := make([]string, len(d.Addresses))
 	for i, a := range d.Addresses {

@@ -66,14 +66,16 @@ func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 	e.Notes = s.cfg.Files.Notes(settings, f, d.Networks, d.Name)
 	if d.Blocked {
 		e.Notes = append(e.Notes, api.Check{
-			Name: api.NoteBlocked, Result: api.Warn,
-			Text: "the device is disabled, because an earlier device with its key was removed while it was restricted or in a configuration file",
-			Hint: "an administrator can run `gatemesh device enable " + d.Name + "`",
+			Name:   api.NoteBlocked,
+			Result: api.Warn,
+			Text:   "the device is disabled, because an earlier device with its key was removed while it was restricted or in a configuration file",
+			Hint:   "an administrator can run `gatemesh device enable " + d.Name + "`",
 		})
 	}
 	e.PresharedKey = cluster.KeyText(d.PresharedKey)
 	gateways := s.store.Gateways()
-	e.Device, e.Backups = s.Describe(d, nil, devices.Stats{}), devicefile.BackupsOf(f, gateways)
+	e.Device = s.Describe(d, nil, devices.Stats{})
+	e.Backups = devicefile.BackupsOf(f, gateways)
 	e.Device.Login = s.cfg.Rulebook.LoginWithURL(d.Key)
 	e.Text = wgquick.Template(e)
 	return e, nil
@@ -116,12 +118,16 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 	if c := f.Client; c != nil {
 		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
 		if c.Degraded != "" && d.Gateway != "" {
-			d.Client.Degraded, d.Problems = c.Degraded, append(d.Problems, api.ClientDegraded)
+			d.Client.Degraded = c.Degraded
+			d.Problems = append(d.Problems, api.ClientDegraded)
 		}
 	}
 	if f.Endpoint != "" {
 		d.File = &api.DeviceFile{
-			For: clientkind.Of(f.Kind).Name, Endpoint: f.Endpoint, Backups: []string{}, NoBackups: f.NoBackups,
+			For:       clientkind.Of(f.Kind).Name,
+			Endpoint:  f.Endpoint,
+			Backups:   []string{},
+			NoBackups: f.NoBackups,
 		}
 		if devicefile.OmitsEndpoint(*f) {
 			d.File.Endpoint = ""

@@ -170,5 +170,7 @@ func (s *Service) LogOutDevice(ctx context.Context, ref string) error {
 	if err != nil {
 		return err
 	}
-	return request.DoOnce(ctx, s.store, func(ctx context.Context) error { return s.cfg.Access.LogOutDevice(ctx, d.Key) })
+	return request.DoOnce(ctx, s.store, func(ctx context.Context) error {
+		return s.cfg.Access.LogOutDevice(ctx, d.Key)
+	})
 }

@@ -158,8 +158,12 @@ func ping(ctx context.Context, mtu int, echo func(context.Context, int) bool) pi
 // describe returns the API form of r.
 func (r pingResult) describe(device, gateway string) api.Ping {
 	p := api.Ping{
-		Device: device, Gateway: gateway, Sent: smallPings, RoundTrips: []float64{}, MTU: int(r.MTU),
-		Largest: int(r.Largest),
+		Device:     device,
+		Gateway:    gateway,
+		Sent:       smallPings,
+		RoundTrips: []float64{},
+		MTU:        int(r.MTU),
+		Largest:    int(r.Largest),
 	}
 	for _, d := range slices.Sorted(slices.Values(r.RoundTrips)) {
 		p.RoundTrips = append(p.RoundTrips, api.Milliseconds(d))

@@ -42,10 +42,12 @@ func (s *Service) RemoveDevices(ctx context.Context, r api.DeviceRemoval) (api.A
 			return api.Affected{}, err
 		}
 	}
-	return s.affected(devices, r.DryRun), selectionError(request.Done(s.removeDevices(ctx, s.Writer(r.DryRun), devices)))
+	affected := s.affected(devices, r.DryRun)
+	err = request.Done(s.removeDevices(ctx, s.Writer(r.DryRun), devices))
+	return affected, selectionError(err)
 }
 
-// checkRemoval makes the checks that [api.RemoveDevices] describes. The caller must hold s.changingRules.
+// checkRemoval makes the checks that [api.RemoveDevices] describes. The caller must hold the rulebook's lock.
 func (s *Service) checkRemoval(ctx context.Context, devices []model.Device) error {
 	const hint = "nothing was changed; remove the expectation first, or add --force"
 	if err := checkCallerStays(ctx, devices, hintLeaveOut); err != nil {
@@ -106,9 +108,15 @@ func (s *Service) ListRemovedDevices(context.Context) ([]api.RemovedDevice, erro
 	out := make([]api.RemovedDevice, len(all))
 	for i, d := range all {
 		out[i] = api.RemovedDevice{
-			Name: d.Name, ID: model.KeyString(d.Key), Addresses: AddressTexts(d.Device),
-			Tags:  append([]string{}, d.Tags.List()...),
-			Owner: d.Owner, Note: d.Note, Enabled: d.Enabled, Removed: d.Removed, RemovedBy: d.RemovedBy,
+			Name:       d.Name,
+			ID:         model.KeyString(d.Key),
+			Addresses:  AddressTexts(d.Device),
+			Tags:       append([]string{}, d.Tags.List()...),
+			Owner:      d.Owner,
+			Note:       d.Note,
+			Enabled:    d.Enabled,
+			Removed:    d.Removed,
+			RemovedBy:  d.RemovedBy,
 			EnrolledAs: d.EnrolledAs,
 		}
 		if !d.Expires.IsZero() {
@@ -146,7 +154,9 @@ func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (
 	defer end()
 	devices := AfterRestore(removed)
 	w := s.Writer(r.DryRun)
-	err = s.cfg.Rulebook.ChangingDevices(ctx, true, devices, func() error { return request.Done(w.RestoreDevices(request.Once(ctx), removed)) })
+	err = s.cfg.Rulebook.ChangingDevices(ctx, true, devices, func() error {
+		return request.Done(w.RestoreDevices(request.Once(ctx), removed))
+	})
 	if err != nil {
 		return api.Affected{}, RestoreError(removed, err)
 	}
@@ -182,7 +192,8 @@ func selectRemoved(all []cluster.RemovedDevice, r api.DeviceRestoration) ([]clus
 	var latest []*model.DeviceRecord
 	for _, d := range all {
 		if _, later := keyOf[d.Name]; !later {
-			keyOf[d.Name], latest = d.Key, append(latest, &model.DeviceRecord{Device: d.Device})
+			keyOf[d.Name] = d.Key
+			latest = append(latest, &model.DeviceRecord{Device: d.Device})
 		}
 		keyOf[model.KeyString(d.Key)] = d.Key
 	}
@@ -248,7 +259,8 @@ func RestoreError(devices []cluster.RemovedDevice, err error) error {
 	if !ok {
 		return request.DeviceError("", err)
 	}
-	name, hint := devices[refused.Index].Name, ""
+	name := devices[refused.Index].Name
+	hint := ""
 	if len(devices) > 1 {
 		hint = "nothing was changed; leave it out of the selection; "
 	}

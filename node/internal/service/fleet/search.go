@@ -308,7 +308,8 @@ type Dependencies struct {
 func (s *Service) Dependencies(ctx context.Context, living []session.Gateway) (Dependencies, error) {
 	return s.exposure.Get(ctx, s.cfg.Changes.GatewayVersion(living), dependenciesAge, func() (Dependencies, error) {
 		d := Dependencies{dependent: map[model.Key]bool{}}
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*cache.PollWait) // other callers share the result
+		// other callers share the result
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*cache.PollWait)
 		defer cancel()
 		d.Groups = s.cfg.Assessor.HostDependencies(ctx, living)
 		for _, e := range d.Groups {

@@ -84,7 +84,8 @@ func resolveRefs(
 		return nil, fault.Errorf(fault.Invalid, "use a pattern or a tag", "%d names; give at most %d at once",
 			len(refs), api.MaxBatch)
 	}
-	keys, patterns := map[model.Key]bool{}, 0
+	keys := map[model.Key]bool{}
+	patterns := 0
 	for _, ref := range refs {
 		if !api.IsPattern(ref) {
 			key, err := find(ref)
@@ -105,7 +106,8 @@ func resolveRefs(
 		found := false
 		for _, d := range all {
 			if MatchesPattern(ref, d.Name, d.Tags) {
-				keys[d.Key], found = true, true
+				keys[d.Key] = true
+				found = true
 			}
 		}
 		if !found {
@@ -173,7 +175,8 @@ type progress struct {
 
 // trackProgress returns a context whose writes ShowProgress reports, until the caller calls end.
 func (s *Service) trackProgress(ctx context.Context, total int) (_ context.Context, end func()) {
-	login, p := api.CallerOf(ctx).Login, &progress{total: total}
+	login := api.CallerOf(ctx).Login
+	p := &progress{total: total}
 	s.progress.Store(login, p)
 	return cluster.WithProgress(ctx, func(done int) {
 		p.done.Store(int64(done))
@@ -267,7 +270,8 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 
 // ShowDeviceFacets implements [api.ShowDeviceFacets].
 func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
-	tags, owners := map[string]api.Facet{}, map[string]api.Facet{}
+	tags := map[string]api.Facet{}
+	owners := map[string]api.Facet{}
 	count := func(in map[string]api.Facet, value, name string) {
 		in[value] = api.Facet{Value: value, Name: name, Devices: in[value].Devices + 1}
 	}
@@ -281,6 +285,7 @@ func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
 	}
 	byName := func(a, b api.Facet) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Value, b.Value)) }
 	return api.DeviceFacets{
-		Tags: slices.SortedFunc(maps.Values(tags), byName), Owners: slices.SortedFunc(maps.Values(owners), byName),
+		Tags:   slices.SortedFunc(maps.Values(tags), byName),
+		Owners: slices.SortedFunc(maps.Values(owners), byName),
 	}, nil
 }

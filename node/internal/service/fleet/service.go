@@ -62,7 +62,7 @@ type Service struct {
 	store *cluster.Store
 	log   *slog.Logger
 
-	adding       chan struct{}           // lock (capacity 1), held during AddDevices and Import
+	adding       chan struct{}           // lock (capacity 1), see LockAdding
 	pinging      chan struct{}           // semaphore: one element for each device that is being pinged
 	historyReads loop.Fallback[struct{}] // see recordedTotals
 	exposure     cache.Value[Dependencies]

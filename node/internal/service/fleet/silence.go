@@ -46,7 +46,9 @@ func (s *Service) checkSilence() (all []api.Check) {
 }
 
 func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
-	subject, scope, hint := "", "", "check the firewall, router and internet connection in front of "
+	subject := ""
+	scope := ""
+	hint := "check the firewall, router and internet connection in front of "
 	switch g := o.Group; {
 	case g.Network.IsValid():
 		subject, scope = g.Network.String(), " from "+g.Network.String()
@@ -54,9 +56,14 @@ func outageProblem(o devices.Outage, names map[gateway.ID]string) api.Check {
 		hint = "check the power, firewall and internet connection at that location"
 	case !g.Gateway.IsZero():
 		subject = members.Name(g.Gateway, names)
-		scope, o.Shared.Gateway, hint = " at gateway "+subject, gateway.ID{}, hint+subject
+		scope = " at gateway " + subject
+		o.Shared.Gateway = gateway.ID{}
+		hint = hint + subject
 	case g.Site != "":
-		subject, scope, o.Shared.Site, hint = "site:"+g.Site, " at site "+g.Site, "", hint+"that site's gateways"
+		subject = "site:" + g.Site
+		scope = " at site " + g.Site
+		o.Shared.Site = ""
+		hint = hint + "that site's gateways"
 	case o.Shared.Network.IsValid():
 		hint += "the gateways, and in front of the devices"
 	default:

@@ -47,7 +47,8 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 			l.State = api.PresumedDead
 		}
 		if slices.ContainsFunc(suspended, func(a cluster.Admission) bool { return gateway.IDOf(a.Key) == g.Node }) {
-			l.State, l.Serving = api.Suspended, false
+			l.State = api.Suspended
+			l.Serving = false
 		}
 		if relay := view.Of(g.Node).Relay; !relay.IsZero() {
 			l.Relay = members.Name(relay, names)
@@ -60,14 +61,28 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 // gateway returns the API form of a gateway, combining data from the store, its heartbeats and the mesh.
 func (s *Service) gateway(g model.Gateway, peer peers.Gateway) api.Gateway {
 	out := api.Gateway{
-		Name: g.Name, ID: g.Node.String(), State: api.Failed, Capacity: g.Capacity, Public: g.Public, Site: g.Site,
-		Version: g.Version, OS: g.OS, Arch: g.Arch, Hostname: g.Hostname, Started: g.Started,
-		Role: members.RoleOf(g.Standby), Addresses: []string{}, Format: max(1, g.Format), Holds: s.heldBy(g.Node),
+		Name:      g.Name,
+		ID:        g.Node.String(),
+		State:     api.Failed,
+		Capacity:  g.Capacity,
+		Public:    g.Public,
+		Site:      g.Site,
+		Version:   g.Version,
+		OS:        g.OS,
+		Arch:      g.Arch,
+		Hostname:  g.Hostname,
+		Started:   g.Started,
+		Role:      members.RoleOf(g.Standby),
+		Addresses: []string{},
+		Format:    max(1, g.Format),
+		Holds:     s.heldBy(g.Node),
 	}
-	out.Probe, out.ProbeState = cluster.ProbeText(g.Probe), s.cfg.Uplink.State(g)
+	out.Probe = cluster.ProbeText(g.Probe)
+	out.ProbeState = s.cfg.Uplink.State(g)
 	out.NoNAT = append([]netip.Prefix{}, g.NoNAT...)
 	out.Trunk = trunkOf(s.cfg.Engine.TrunkStats(g.Node))
-	out.Admin, out.Dataplane = cmp.Or(g.AdminURL, g.Admin), g.Dataplane
+	out.Admin = cmp.Or(g.AdminURL, g.Admin)
+	out.Dataplane = g.Dataplane
 	for _, a := range g.Mesh {
 		out.Addresses = append(out.Addresses, a.String())
 	}
@@ -75,8 +90,12 @@ func (s *Service) gateway(g model.Gateway, peer peers.Gateway) api.Gateway {
 		out.Mesh = g.Mesh[0].String()
 	}
 	if g.Node == s.cfg.Self {
-		out.State, out.Serving, out.Draining = api.Alive, s.cfg.Sessions.Ready(), s.cfg.Sessions.Has(session.Draining)
-		out.Sessions, out.ReadOnly, out.Since = s.cfg.Engine.Count(), s.store.Room().ReadOnly, &s.cfg.Started
+		out.State = api.Alive
+		out.Serving = s.cfg.Sessions.Ready()
+		out.Draining = s.cfg.Sessions.Has(session.Draining)
+		out.Sessions = s.cfg.Engine.Count()
+		out.ReadOnly = s.store.Room().ReadOnly
+		out.Since = &s.cfg.Started
 		return out
 	}
 	if s.store.Departed(g.Node) {
@@ -86,11 +105,15 @@ func (s *Service) gateway(g model.Gateway, peer peers.Gateway) api.Gateway {
 	if peer.Since.IsZero() {
 		return out
 	}
-	out.Since, out.Protocol = &peer.Since, peer.Protocol
+	out.Since = &peer.Since
+	out.Protocol = peer.Protocol
 	switch {
 	case peer.Alive():
-		out.State, out.Serving, out.Draining = api.Alive, peer.Report.Serving, peer.Report.Draining
-		out.Sessions, out.ReadOnly = peer.Load.Sessions, peer.Report.ReadOnly
+		out.State = api.Alive
+		out.Serving = peer.Report.Serving
+		out.Draining = peer.Report.Draining
+		out.Sessions = peer.Load.Sessions
+		out.ReadOnly = peer.Report.ReadOnly
 		out.Mesh = peer.Addr.String()
 		if peer.Linked() && peer.RTT > 0 {
 			out.RoundTrip = request.Milliseconds(peer.RTT)
@@ -420,6 +443,7 @@ func nameAtMost(d api.Drained, n int) api.Drained {
 	return d
 }
 
+// VirtualAddresses returns the value for [api.Status.Virtual].
 func (s *Service) VirtualAddresses() []api.VirtualAddress {
 	names := s.store.GatewayNames()
 	out := []api.VirtualAddress{}

@@ -99,7 +99,8 @@ func linkBetween(a, b gateway.ID, reports map[gateway.ID]linkReport) api.Gateway
 		link.State = api.LinkDown
 		return link
 	case !relay.IsZero():
-		link.State, link.Relay = api.LinkRelayed, relay.String()
+		link.State = api.LinkRelayed
+		link.Relay = relay.String()
 	case atA.Fallback || atB.Fallback:
 		link.State = api.LinkFallback
 	}

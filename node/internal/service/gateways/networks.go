@@ -64,8 +64,10 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 	gateways := s.store.Gateways()
 	edit := func(n *model.Network) (err error) {
 		want := DefinitionOf(*n, gateways)
-		want.Prefixes, want.Via = *cmp.Or(c.Prefixes, &want.Prefixes), *cmp.Or(c.Via, &want.Via)
-		want.Probe, want.Routed = *cmp.Or(c.Probe, &want.Probe), *cmp.Or(c.Routed, &want.Routed)
+		want.Prefixes = *cmp.Or(c.Prefixes, &want.Prefixes)
+		want.Via = *cmp.Or(c.Via, &want.Via)
+		want.Probe = *cmp.Or(c.Probe, &want.Probe)
+		want.Routed = *cmp.Or(c.Routed, &want.Routed)
 		want.NATAddresses = *cmp.Or(c.NATAddresses, &want.NATAddresses)
 		*n, err = ParseNetwork(want, gateways)
 		if err != nil || (c.Via == nil && c.Routed == nil && c.NATAddresses == nil) {
@@ -77,7 +79,8 @@ func (s *Service) ChangeNetwork(ctx context.Context, name string, c api.NetworkC
 	if c.Prefixes != nil {
 		edits.Put = []model.Network{{Name: name, Prefixes: *c.Prefixes}}
 	}
-	if err := s.cfg.Rulebook.ChangingNetworks(ctx, edits, func() error { return s.store.EditNetwork(ctx, name, edit) }); err != nil {
+	write := func() error { return s.store.EditNetwork(ctx, name, edit) }
+	if err := s.cfg.Rulebook.ChangingNetworks(ctx, edits, write); err != nil {
 		return api.Network{}, request.NetworkError(name, err)
 	}
 	s.log.Info("network changed", "name", name)
@@ -105,6 +108,7 @@ func (s *Service) RemoveNetwork(ctx context.Context, name string, force bool) er
 	return nil
 }
 
+// ParseNetwork checks the definition of a network, and looks up the names of its exits in gateways.
 func ParseNetwork(want api.NewNetwork, gateways []model.Gateway) (model.Network, error) {
 	n := model.Network{Name: want.Name, Prefixes: want.Prefixes, Routed: want.Routed}
 	for _, ref := range want.Via {
@@ -158,6 +162,7 @@ func gatewayOf(id gateway.ID, gateways []model.Gateway) model.Gateway {
 	return model.Gateway{}
 }
 
+// DescribeNetworks returns all networks with the state of their exits.
 func (s *Service) DescribeNetworks() ([]api.Network, error) {
 	networks, err := s.store.Networks()
 	if err != nil || len(networks) == 0 {
@@ -179,7 +184,9 @@ func (s *Service) DescribeNetworks() ([]api.Network, error) {
 	all := make([]api.Network, len(networks))
 	for i, n := range networks {
 		d := api.Network{
-			NewNetwork: DefinitionOf(n, gateways), Exits: s.cfg.Exits(n), Routes: lanRoutes(n, gateways, devices),
+			NewNetwork: DefinitionOf(n, gateways),
+			Exits:      s.cfg.Exits(n),
+			Routes:     lanRoutes(n, gateways, devices),
 		}
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
@@ -345,7 +352,11 @@ func (s *Service) checkNetworks() []api.Check {
 
 func trunkOf(s vpn.TrunkStats) api.Trunk {
 	t := api.Trunk{
-		State: api.TrunkNone, RxBytes: s.RxBytes, TxBytes: s.TxBytes, MeshBytes: s.FallbackBytes, Dropped: s.Dropped,
+		State:     api.TrunkNone,
+		RxBytes:   s.RxBytes,
+		TxBytes:   s.TxBytes,
+		MeshBytes: s.FallbackBytes,
+		Dropped:   s.Dropped,
 	}
 	if s.Direct {
 		t.State = api.TrunkDirect

@@ -63,7 +63,7 @@ type Service struct {
 	store *cluster.Store
 	log   *slog.Logger
 
-	links sync.Map // gateway.ID to *polled[linkReport]
+	links sync.Map // gateway.ID to *cache.Polled[linkReport]
 }
 
 // New returns a Service.

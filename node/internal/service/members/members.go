@@ -57,7 +57,9 @@ func (s *List) Offline() (names []string) {
 
 // PresumedDead returns the sorted names of the members that are presumed dead.
 func (s *List) PresumedDead() []string {
-	dead := slices.DeleteFunc(s.cfg.Membership.Members(), func(n gateway.ID) bool { return !s.cfg.Membership.PresumedDead(n) })
+	dead := slices.DeleteFunc(s.cfg.Membership.Members(), func(n gateway.ID) bool {
+		return !s.cfg.Membership.PresumedDead(n)
+	})
 	if len(dead) == 0 {
 		return nil
 	}
@@ -89,7 +91,8 @@ func Names(all []gateway.ID, names map[gateway.ID]string) []string {
 // DistinctNames returns the gateways' names, with the ID appended to duplicates. Two series with the same labels would
 // fail a scrape.
 func DistinctNames(gateways []model.Gateway) map[gateway.ID]string {
-	names, uses := map[gateway.ID]string{}, map[string]int{}
+	names := map[gateway.ID]string{}
+	uses := map[string]int{}
 	for _, g := range gateways {
 		uses[g.Name]++
 	}
@@ -102,6 +105,7 @@ func DistinctNames(gateways []model.Gateway) map[gateway.ID]string {
 	return names
 }
 
+// RoleOf returns a gateway's role as the API shows it.
 func RoleOf(standby bool) string {
 	if standby {
 		return api.Standby

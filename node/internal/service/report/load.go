@@ -133,10 +133,14 @@ func (h *loadHistory) run(
 func downsample(samples []loadSample, limit int) (out []loadSample) {
 	for some := range slices.Chunk(samples, max(1, (len(samples)+limit-1)/limit)) {
 		var sum api.LoadSample
-		n, shares := len(some), history.NewShares()
+		n := len(some)
+		shares := history.NewShares()
 		for _, s := range some {
 			sum = api.LoadSample{
-				Time: s.Time, Sessions: sum.Sessions + s.Sessions, Rx: sum.Rx + s.Rx, Tx: sum.Tx + s.Tx,
+				Time:     s.Time,
+				Sessions: sum.Sessions + s.Sessions,
+				Rx:       sum.Rx + s.Rx,
+				Tx:       sum.Tx + s.Tx,
 			}
 			for id, devices := range s.shares.Devices {
 				shares.Devices[id] += devices / float64(n)
@@ -146,7 +150,10 @@ func downsample(samples []loadSample, limit int) (out []loadSample) {
 			}
 		}
 		mean := api.LoadSample{
-			Time: sum.Time, Sessions: (sum.Sessions + n/2) / n, Rx: sum.Rx / uint64(n), Tx: sum.Tx / uint64(n),
+			Time:     sum.Time,
+			Sessions: (sum.Sessions + n/2) / n,
+			Rx:       sum.Rx / uint64(n),
+			Tx:       sum.Tx / uint64(n),
 		}
 		out = append(out, loadSample{mean, shares})
 	}
@@ -159,7 +166,8 @@ func (s *Service) Load(context.Context) ([]api.LoadSample, error) {
 	s.load.mu.Lock()
 	samples := downsample(s.load.samples, maxLoadAnswer)
 	s.load.mu.Unlock()
-	out, name := make([]api.LoadSample, len(samples)), s.cfg.Activity.Namer(names)
+	out := make([]api.LoadSample, len(samples))
+	name := s.cfg.Activity.Namer(names)
 	for i, sample := range samples {
 		out[i] = sample.named(name)
 	}

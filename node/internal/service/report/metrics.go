@@ -26,7 +26,7 @@ func (s *Service) Metrics(ctx context.Context, q api.MetricsQuery, w io.Writer) 
 }
 
 // SharedMetrics is like Metrics, for unauthenticated callers. The result is cached, so that requests cost at most 1 %
-// of a core (see cacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
+// of a core (see loop.CacheTTL). It has the format [api.MetricsText], and the caller must not modify it.
 func (s *Service) SharedMetrics(ctx context.Context) ([]byte, error) {
 	return s.metrics.Get(ctx, nil, 0, func() ([]byte, error) { return s.Scrape(ctx, api.MetricsQuery{}) })
 }
@@ -55,11 +55,20 @@ func (s *Service) Scrape(ctx context.Context, q api.MetricsQuery) ([]byte, error
 func (s *Service) snapshot() (*metrics.Snapshot, error) {
 	own := s.cfg.Membership.Self()
 	m := &metrics.Snapshot{
-		Name: own.Name, ID: s.cfg.Self.String(), Cluster: membership.ClusterName(s.cfg.Cluster.ID), Site: own.Site,
-		Dataplane: s.cfg.Dataplane, Version: s.cfg.Version, Connected: s.cfg.Engine.Count(), Capacity: own.Capacity,
-		Checks: s.cfg.Problems.Checks(problem.Background),
-		Logins: s.cfg.Accounts.LoginCounts(), Virtual: map[string]bool{},
-		Engine: s.cfg.Engine.Stats(), Sessions: s.cfg.SessionStats.Counters(), DNS: s.cfg.DNS.Counters(),
+		Name:      own.Name,
+		ID:        s.cfg.Self.String(),
+		Cluster:   membership.ClusterName(s.cfg.Cluster.ID),
+		Site:      own.Site,
+		Dataplane: s.cfg.Dataplane,
+		Version:   s.cfg.Version,
+		Connected: s.cfg.Engine.Count(),
+		Capacity:  own.Capacity,
+		Checks:    s.cfg.Problems.Checks(problem.Background),
+		Logins:    s.cfg.Accounts.LoginCounts(),
+		Virtual:   map[string]bool{},
+		Engine:    s.cfg.Engine.Stats(),
+		Sessions:  s.cfg.SessionStats.Counters(),
+		DNS:       s.cfg.DNS.Counters(),
 	}
 	m.State, _ = s.cfg.Sessions.State()
 	m.Alerts = metrics.Alerts(s.cfg.Alerts.Stats())
@@ -108,7 +117,8 @@ func (s *Service) hasDiskFault() bool { return s.store.DiskHealth().Fault() != n
 
 func (s *Service) peerMetrics(losses map[gateway.ID]uint64) (all []metrics.Peer, err error) {
 	gateways := s.store.CurrentGateways()
-	names, view := members.DistinctNames(gateways), s.cfg.Peers.View()
+	names := members.DistinctNames(gateways)
+	view := s.cfg.Peers.View()
 	replicas, err := s.cfg.Replication.Peers(names)
 	for id, name := range names {
 		i := slices.IndexFunc(replicas, func(p api.SyncPeer) bool { return p.ID == id.String() })
@@ -117,8 +127,13 @@ func (s *Service) peerMetrics(losses map[gateway.ID]uint64) (all []metrics.Peer,
 		}
 		g := view.Of(id)
 		p := metrics.Peer{
-			Name: name, Losses: losses[id], Up: g.Alive(), RTT: g.RTT, Relayed: !g.Relay.IsZero(),
-			Lacks: replicas[i].Behind, Trunk: s.cfg.Engine.TrunkStats(id),
+			Name:    name,
+			Losses:  losses[id],
+			Up:      g.Alive(),
+			RTT:     g.RTT,
+			Relayed: !g.Relay.IsZero(),
+			Lacks:   replicas[i].Behind,
+			Trunk:   s.cfg.Engine.TrunkStats(id),
 		}
 		if p.Lacks > 0 {
 			p.Lag = max(time.Since(replicas[i].Since), 0).Truncate(time.Second) // Since has a resolution of one second

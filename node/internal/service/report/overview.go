@@ -55,14 +55,16 @@ func (s *Service) newOverview(
 	if o.CanLoseOne {
 		o.Because += s.provisos(living, c.Infrastructure)
 	}
-	o.Moves, o.Conflicts = s.cfg.History.Moves(name), len(conflicts.All)
+	o.Moves = s.cfg.History.Moves(name)
+	o.Conflicts = len(conflicts.All)
 	o.Problems = allProblems(o.Status, others, name)
 	alerts := s.cfg.Alerts.Stats()
 	o.Alerts = alerts.Warning + alerts.Critical
 	o.Branches, o.AlwaysOn = s.cfg.Fleet.Presence()
 	o.Demo = s.cfg.Demo
 	rates := s.load.rates(living)
-	o.Now, o.Traffic = rates.sample(s.cfg.Now()).named(name), []api.Traffic{}
+	o.Now = rates.sample(s.cfg.Now()).named(name)
+	o.Traffic = []api.Traffic{}
 	for _, g := range living {
 		o.Traffic = append(o.Traffic, api.Traffic{Gateway: name(g.Node), Rx: rates[g.Node].rx, Tx: rates[g.Node].tx})
 	}
@@ -94,8 +96,14 @@ func (s *Service) verdictInput(
 		return []api.Check{unknownProblems(name(n))}
 	}
 	return verdict.Cluster{
-		Self: s.cfg.Membership.Self().Name, Living: living, Absent: absent, Devices: devices.Groups, Infrastructure: in,
-		GatewayName: name, DeviceName: s.nameOfDevice, ProblemsOf: problemsOf,
+		Self:           s.cfg.Membership.Self().Name,
+		Living:         living,
+		Absent:         absent,
+		Devices:        devices.Groups,
+		Infrastructure: in,
+		GatewayName:    name,
+		DeviceName:     s.nameOfDevice,
+		ProblemsOf:     problemsOf,
 	}, nil
 }
 
@@ -157,7 +165,9 @@ func (s *Service) infrastructure() (verdict.Infrastructure, error) {
 	names := s.store.DNS(nil)
 	returns := s.store.AdminSetting(model.SettingReturnRoutes)
 	in := verdict.Infrastructure{
-		Virtual: s.cfg.Virtual.All(), Names: names, Linked: s.cfg.Peers.View().Linked(),
+		Virtual:          s.cfg.Virtual.All(),
+		Names:            names,
+		Linked:           s.cfg.Peers.View().Linked(),
 		ReturnRoutesMove: returns != model.ReturnStatic,
 	}
 	for _, g := range gateways {

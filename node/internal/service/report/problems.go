@@ -40,7 +40,8 @@ func (s *Service) Doctor(ctx context.Context) ([]api.Check, error) {
 
 // checkGateways reports the members that are absent, and the live members whose problems are unknown.
 func (s *Service) checkGateways() (all []api.Check) {
-	living, others := s.cfg.Sessions.Gateways(), s.cfg.Problems.Peers()
+	living := s.cfg.Sessions.Gateways()
+	others := s.cfg.Problems.Peers()
 	names := s.store.GatewayNames()
 	for _, g := range s.absentGateways(living) {
 		all = append(all, absentProblem(g, s.cfg.Membership.Self().Name))

@@ -20,19 +20,33 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	public, _ := s.cfg.Files.CurrentKey() // checkWireGuardKeys reports the error
 	own := s.cfg.Membership.Self()
 	out := api.Status{
-		Cluster: membership.ClusterName(s.cfg.Cluster.ID), Gateway: own.Name, ID: s.cfg.Self.String(),
-		Gateways: 1, Devices: s.store.CountDevices(), Sessions: s.cfg.Engine.Count(), Dataplane: s.cfg.Dataplane,
-		PublicKey: model.KeyString(public), Version: s.cfg.Version,
-		AuthFailures: s.cfg.Engine.Stats().Forged, Disk: s.disk(), Duplicates: s.cfg.Membership.Duplicates(),
-		Site: own.Site, Role: members.RoleOf(own.Standby), Protocol: members.ProtocolText(), Format: cluster.Format, Older: []string{},
-		Admin:    s.cfg.Admin(),
-		Problems: problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
+		Cluster:      membership.ClusterName(s.cfg.Cluster.ID),
+		Gateway:      own.Name,
+		ID:           s.cfg.Self.String(),
+		Gateways:     1,
+		Devices:      s.store.CountDevices(),
+		Sessions:     s.cfg.Engine.Count(),
+		Dataplane:    s.cfg.Dataplane,
+		PublicKey:    model.KeyString(public),
+		Version:      s.cfg.Version,
+		AuthFailures: s.cfg.Engine.Stats().Forged,
+		Disk:         s.disk(),
+		Duplicates:   s.cfg.Membership.Duplicates(),
+		Site:         own.Site,
+		Role:         members.RoleOf(own.Standby),
+		Protocol:     members.ProtocolText(),
+		Format:       cluster.Format,
+		Older:        []string{},
+		Admin:        s.cfg.Admin(),
+		Problems:     problem.Only(s.cfg.Problems.Checks(problem.Fresh)),
 	}
-	out.PrivateEndpoint, out.Container = s.cfg.Files.PrivateEndpoint(), s.cfg.Container
+	out.PrivateEndpoint = s.cfg.Files.PrivateEndpoint()
+	out.Container = s.cfg.Container
 	out.DialsOut = s.cfg.Sessions.DialsOut(s.cfg.Self)
 	out.FlowOffload = s.cfg.FlowOffload()
 	state, reason := s.cfg.Sessions.State()
-	out.Ready, out.NotReady = state == session.StateActive || state == session.StateStandby, reason
+	out.Ready = state == session.StateActive || state == session.StateStandby
+	out.NotReady = reason
 	if reason == "" && s.cfg.Membership.Phase() == datadir.Restored {
 		reason = "restored from a backup; no other member of its cluster has admitted it yet"
 	}
@@ -44,7 +58,8 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	if err != nil {
 		return api.Status{}, err
 	}
-	out.Pool, out.EarlierPools = pool.Prefixes[0].String(), []string{}
+	out.Pool = pool.Prefixes[0].String()
+	out.EarlierPools = []string{}
 	for _, p := range pool.Prefixes[1:] {
 		out.EarlierPools = append(out.EarlierPools, p.String())
 	}

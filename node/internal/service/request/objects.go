@@ -48,6 +48,7 @@ func CheckSameName(noun, name, requested string) error {
 	return fault.Errorf(fault.Invalid, "remove the "+noun+", and add it again", "a %s cannot be renamed", noun)
 }
 
+// ParseSecretKey decodes 32 bytes in base64. The error does not quote the text.
 func ParseSecretKey(s string) (k model.Key, err error) {
 	b, err := base64.StdEncoding.Strict().DecodeString(s)
 	if err == nil && len(b) != len(k) {

@@ -33,7 +33,8 @@ func (s *Service) ListAccess(ctx context.Context, q api.AccessQuery) ([]api.Acce
 		return nil, err
 	}
 	var devices []model.Device
-	inactive, now := map[model.Key]bool{}, s.cfg.Now()
+	inactive := map[model.Key]bool{}
+	now := s.cfg.Now()
 	for _, d := range s.store.Devices() {
 		devices = append(devices, model.Device{Key: d.Key, Name: d.Name, Addresses: d.Addresses})
 		if !d.Enabled || d.ExpiredAt(now) {
@@ -52,7 +53,9 @@ func (s *Service) accessSubject(c *rules.Compiled, q api.AccessQuery) (model.Sel
 	if (q.From == "") == (q.To == "") {
 		return model.Selector{}, fault.Errorf(fault.Invalid, "", "give either a source or a destination")
 	}
-	which, text, ends := "from", q.From, s.Ends(c)
+	which := "from"
+	text := q.From
+	ends := s.Ends(c)
 	if q.To != "" {
 		which, text = "to", q.To
 	}
@@ -92,12 +95,16 @@ func describeAccess(c *rules.Compiled, all []rules.Access, inactive map[model.Ke
 		if e == nil {
 			e = &entry{
 				Access: api.Access{
-					From: id.from, To: id.to, Ports: id.ports, Why: why,
+					From:     id.from,
+					To:       id.to,
+					Ports:    id.ports,
+					Why:      why,
 					Inactive: inactive[a.From.Key] || inactive[a.To.Key],
 				},
 				devices: countDevices(a.From.Owner, a.To.Owner),
 			}
-			known[id], entries = e, append(entries, e)
+			known[id] = e
+			entries = append(entries, e)
 		}
 		e.from, e.to = append(e.from, a.From.Prefix), append(e.to, a.To.Prefix)
 	}
@@ -143,7 +150,8 @@ func openPortsText(open []model.Ports) string {
 			if int(p.First) > next {
 				closed = append(closed, model.Ports{Protocol: protocol, First: uint16(next), Last: p.First - 1})
 			}
-			next, count = int(p.Last)+1, count+int(p.Last-p.First)+1
+			next = int(p.Last) + 1
+			count = count + int(p.Last-p.First) + 1
 		}
 		if next < ports {
 			closed = append(closed, model.Ports{Protocol: protocol, First: uint16(next), Last: ports - 1})

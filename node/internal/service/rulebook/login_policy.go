@@ -38,7 +38,9 @@ func (s *Service) ShowLoginPolicy(context.Context) (api.LoginPolicy, error) {
 
 func describeRequirement(c *rules.Compiled, r model.LoginRequirement) api.LoginRequirement {
 	out := api.LoginRequirement{
-		Devices: c.Text(r.Devices), Lifetime: int(r.Lifetime / time.Second), Problem: rules.MissingEnd(c, r.Devices),
+		Devices:  c.Text(r.Devices),
+		Lifetime: int(r.Lifetime / time.Second),
+		Problem:  rules.MissingEnd(c, r.Devices),
 	}
 	var ownerless []string
 	for key, d := range c.NeedingLogin(r) {
@@ -84,7 +86,8 @@ func (s *Service) planRequirement(want api.LoginRequirementChange) (r model.Logi
 	if err != nil {
 		return r, err
 	}
-	ends, existing := s.Ends(c), c.LoginPolicy.Requirements
+	ends := s.Ends(c)
+	existing := c.LoginPolicy.Requirements
 	devices, err := model.ParseSelector(want.Devices)
 	if err != nil || (devices.Kind != model.SelectTag && devices.Kind != model.SelectGroup) {
 		return r, fault.Errorf(fault.Invalid, "write tag:NAME or group:NAME", "%.80q is neither a tag nor a group",
@@ -172,7 +175,8 @@ func (s *Service) checkLoginPolicy() (all []api.Check) {
 		all = append(all, problem.LoginPolicy.New(text, hint))
 	}
 	for _, r := range c.LoginPolicy.Requirements {
-		d, hint := describeRequirement(c, r), "check the name, or remove the requirement"
+		d := describeRequirement(c, r)
+		hint := "check the name, or remove the requirement"
 		if d.Ownerless > 0 {
 			hint = "give them an owner, or remove the tag"
 		}
@@ -198,7 +202,8 @@ func DeviceLogin(c *rules.Compiled, key model.Key) *api.DeviceLogin {
 	}
 	out := &api.DeviceLogin{Lifetime: int(state.Lifetime / time.Second)}
 	if !state.Locked() {
-		out.Until, out.ID = &state.Until, state.Login.String()
+		out.Until = &state.Until
+		out.ID = state.Login.String()
 	}
 	return out
 }

@@ -40,8 +40,12 @@ func (s *Service) PrivilegesOf(ctx context.Context) (*rules.Privileges, error) {
 		return nil, fmt.Errorf("setting %s: %w", model.SettingTagRoles, err)
 	}
 	return &rules.Privileges{
-		Rights: r, Compiled: c, Named: rules.EndsOf(c.Rules), TagRoles: tagRoles,
-		IsNamed: isNamed, IsAdmin: s.cfg.Access.IsAdministrator,
+		Rights:   r,
+		Compiled: c,
+		Named:    rules.EndsOf(c.Rules),
+		TagRoles: tagRoles,
+		IsNamed:  isNamed,
+		IsAdmin:  s.cfg.Access.IsAdministrator,
 	}, nil
 }
 

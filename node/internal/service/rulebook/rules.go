@@ -33,7 +33,8 @@ func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 		return api.Rulebook{}, err
 	}
 	b := api.Rulebook{
-		Defaults: rules.DescribeDefaults(c.Defaults), Rules: rules.Describe(c, c.Rules),
+		Defaults:     rules.DescribeDefaults(c.Defaults),
+		Rules:        rules.Describe(c, c.Rules),
 		Expectations: rules.Describe(c, c.Expectations),
 	}
 	b.Tags = c.Tags()
@@ -55,8 +56,9 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 		return out, err
 	}
 	p := rules.Plan{
-		Ends: s.Ends(c), AnyTag: want.Force,
-		Trust: rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)},
+		Ends:   s.Ends(c),
+		AnyTag: want.Force,
+		Trust:  rules.NameTrust{Least: cluster.NamedByPerson, Named: rules.EndsOf(c.Rules)},
 	}
 	if err := p.AddChange(want); err != nil {
 		return out, err
@@ -104,6 +106,7 @@ func (s *Service) checkRules() []api.Check {
 	return all
 }
 
+// Ends returns the parser for the sources and destinations of rules. It reads the people only if they are needed.
 func (s *Service) Ends(c *rules.Compiled) *rules.Ends {
 	e := &rules.Ends{Compiled: c, Find: s.DeviceCalled, People: sync.OnceValues(s.cfg.Access.People)}
 	e.Groups = sync.OnceValue(func() []api.Group {
@@ -203,8 +206,12 @@ func (s *Service) TestRules(_ context.Context, t api.RuleTest) (v api.RuleVerdic
 		}
 		v.Allowed = v.Allowed && o.Allowed
 		v.Flows = append(v.Flows, api.FlowVerdict{
-			From: o.From.String(), To: rules.DestinationText(o), Allowed: o.Allowed,
-			Why: rules.ReasonText(c, o) + remark, Rule: o.Rule.ID, Alike: o.Alike,
+			From:    o.From.String(),
+			To:      rules.DestinationText(o),
+			Allowed: o.Allowed,
+			Why:     rules.ReasonText(c, o) + remark,
+			Rule:    o.Rule.ID,
+			Alike:   o.Alike,
 		})
 	}
 	return v, nil
@@ -228,7 +235,7 @@ func (s *Service) KeepingExpectations(
 	return write()
 }
 
-// Lock acquires s.changingRules, unless ctx ends first.
+// Lock acquires the lock under which a change is checked against the expectations and written, unless ctx ends first.
 func (s *Service) Lock(ctx context.Context) (unlock func(), err error) {
 	select {
 	case s.changingRules <- struct{}{}:
@@ -238,7 +245,7 @@ func (s *Service) Lock(ctx context.Context) (unlock func(), err error) {
 	}
 }
 
-// CheckExpectations performs the check described at KeepingExpectations. The caller must hold s.changingRules until it
+// CheckExpectations performs the check described at KeepingExpectations. The caller must hold the Lock until it
 // has written the change.
 func (s *Service) CheckExpectations(ctx context.Context, force bool, simulate func(rules.State) rules.State) error {
 	before, err := s.Current()
@@ -280,7 +287,8 @@ func (s *Service) AddingDevices(
 	var owners []string
 	for _, desired := range want {
 		if d := rules.PlannedDevice(desired); d.Tags != "" || d.OwnerID != "" || len(d.Networks) > 0 {
-			devices, owners = append(devices, d), append(owners, d.OwnerID)
+			devices = append(devices, d)
+			owners = append(owners, d.OwnerID)
 		}
 	}
 	if len(devices) == 0 {
@@ -330,7 +338,8 @@ func (s *Service) Groups(people model.People) []api.Group {
 			members[id]++
 		}
 	}
-	all, namesakes := make([]api.Group, 0, len(members)), map[string]int{}
+	all := make([]api.Group, 0, len(members))
+	namesakes := map[string]int{}
 	for _, id := range slices.Sorted(maps.Keys(members)) {
 		g := rules.DescribeGroup(id)
 		g.People = members[id]

@@ -311,7 +311,10 @@ func (c *firewallComparison) networkBehind(own kernel.Interface, all []kernel.In
 		prefixes = append(prefixes, without([]netip.Prefix{route}, narrower)...)
 	}
 	return model.Network{
-		Name: own.Name, Prefixes: without(prefixes, nil), Via: []gateway.ID{c.host.Gateway}, Routed: true,
+		Name:     own.Name,
+		Prefixes: without(prefixes, nil),
+		Via:      []gateway.ID{c.host.Gateway},
+		Routed:   true,
 	}
 }
 

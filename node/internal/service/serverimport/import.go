@@ -218,13 +218,16 @@ func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Impor
 		}
 	}
 	plan := api.ImportPlan{
-		Pool: p.im.Pool.Prefixes[:1:1], Settings: map[string]string{}, Warnings: append([]string{}, p.warnings...),
+		Pool:     p.im.Pool.Prefixes[:1:1],
+		Settings: map[string]string{},
+		Warnings: append([]string{}, p.warnings...),
 	}
 	if slices.Contains(p.im.Pool.Imported, p.im.Pool.ULA) {
 		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
 	}
 	plan.NoNAT = routedByServer(server, p.im.Pool.Imported, kernel.LinkAround)
-	plan.Userspace, plan.ServerInterface = host.Userspace, serverInterface(server, host.Interfaces)
+	plan.Userspace = host.Userspace
+	plan.ServerInterface = serverInterface(server, host.Interfaces)
 	p.im.Networks, plan.Changes = compareFirewall(server, p.im.Pool, plan.NoNAT, host)
 	if n, step := len(server.Peers), membership.DefaultCapacity; n > step {
 		plan.Capacity = (n/step + 1) * step
@@ -250,7 +253,8 @@ func (p *importPlanner) planKey(server *api.WireGuardServer) (err error) {
 		p.im.PublicKey, _ = model.ParseKey(server.PublicKey) // the server's files may lack it
 		return nil
 	}
-	if p.im.PrivateKey, err = request.ParseSecretKey(server.PrivateKey); err != nil || p.im.PrivateKey == (model.Key{}) {
+	p.im.PrivateKey, err = request.ParseSecretKey(server.PrivateKey)
+	if err != nil || p.im.PrivateKey == (model.Key{}) {
 		return fmt.Errorf("the server's private key: %w", model.ErrInvalidKey)
 	}
 	if p.im.PublicKey = cluster.PublicKeyOf(p.im.PrivateKey); model.KeyString(p.im.PublicKey) != server.PublicKey {
@@ -291,9 +295,14 @@ func (p *importPlanner) planSettings(server *api.WireGuardServer) {
 // planDevice converts a peer to a device. endpoint is the endpoint in the peer's configuration file, or "" if unknown.
 func (p *importPlanner) planDevice(peer *api.WireGuardPeer, endpoint string) (d cluster.DesiredDevice, err error) {
 	d = cluster.DesiredDevice{
-		Name: peer.Name, Exact: true, Networks: model.Unmapped(peer.Networks), Enabled: !peer.Disabled,
+		Name:         peer.Name,
+		Exact:        true,
+		Networks:     model.Unmapped(peer.Networks),
+		Enabled:      !peer.Disabled,
 		Created:      peer.Created,
-		PresharedKey: new(model.Key), Details: p.planDetails(peer), File: p.planFile(peer, endpoint),
+		PresharedKey: new(model.Key),
+		Details:      p.planDetails(peer),
+		File:         p.planFile(peer, endpoint),
 	}
 	if d.Key, err = model.ParseKey(peer.PublicKey); err != nil {
 		return d, err
@@ -349,7 +358,9 @@ func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) model
 	}
 	c := &peer.Client
 	with, err := devicefile.WithOptions(f, api.FileOptions{
-		AllowedIPs: c.AllowedIPs, MTU: &c.MTU, DNS: new(strings.Join(c.DNS, ",")),
+		AllowedIPs: c.AllowedIPs,
+		MTU:        &c.MTU,
+		DNS:        new(strings.Join(c.DNS, ",")),
 	})
 	if err != nil {
 		p.warnf("a new file for %s will have the cluster's DNS, MTU and routes instead of the client's previous settings: %v", peer.Name, err)

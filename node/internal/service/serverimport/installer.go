@@ -36,8 +36,8 @@ func NewInstaller(cfg InstallerConfig) *Installer {
 	return &Installer{cfg: cfg, store: cfg.Store, log: cfg.Log}
 }
 
-// ImportAtStart is [Service.Import] for a gateway that is not running yet. The caller must have checked the host. The parameter
-// userspace is as in [ImportHost].
+// ImportAtStart is [Service.Import] for a gateway that is not running yet. The caller must have checked the host.
+// The parameter userspace is as in [ImportHost].
 func (s *Installer) ImportAtStart(ctx context.Context, server api.WireGuardServer, userspace string) error {
 	im, plan, err := s.planImport(api.Import{Server: server}, userspace)
 	if err == nil {
@@ -62,7 +62,12 @@ func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, 
 	if err != nil {
 		return cluster.Import{}, api.ImportPlan{}, err
 	}
-	host := ImportHost{Gateway: s.cfg.Self, Interfaces: interfaces, Userspace: userspace, HasNetworks: len(networks) > 0}
+	host := ImportHost{
+		Gateway:     s.cfg.Self,
+		Interfaces:  interfaces,
+		Userspace:   userspace,
+		HasNetworks: len(networks) > 0,
+	}
 	im, plan, err := PlanImport(q, pool, host)
 	if err != nil {
 		return im, plan, err
@@ -87,7 +92,8 @@ func (s *Installer) install(
 	}
 	if public != "" || len(noNAT) > 0 || capacity > 0 {
 		im.Gateway = func(g *model.Gateway) {
-			g.Public, g.Capacity = cmp.Or(public, g.Public), cmp.Or(capacity, g.Capacity)
+			g.Public = cmp.Or(public, g.Public)
+			g.Capacity = cmp.Or(capacity, g.Capacity)
 			if len(noNAT) > 0 {
 				g.NoNAT = noNAT
 			}

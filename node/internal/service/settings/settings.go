@@ -100,7 +100,8 @@ func (s *Service) Changed(
 		if is != cluster.NormalSetting(name, want[name]) {
 			settings[name] = []byte(want[name])
 			changes = append(changes, api.ConfigChange{
-				What: api.Changed, Object: "setting " + name,
+				What:   api.Changed,
+				Object: "setting " + name,
 				Fields: []string{cmp.Or(is, "none") + " → " + cmp.Or(want[name], "none")},
 			})
 		}
@@ -144,6 +145,7 @@ func (s *Service) ShowSetting(ctx context.Context, ref string) (api.Setting, err
 	return request.FindObject(all, "setting", ref, func(x api.Setting) (string, string) { return x.Name, "" })
 }
 
+// Values returns the value of each setting, by name.
 func (s *Service) Values(ctx context.Context) (map[string]string, error) {
 	all, err := s.ListSettings(ctx)
 	values := map[string]string{}
@@ -172,7 +174,8 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 		return out, request.DeviceError("", err)
 	}
 	s.log.Info("settings changed", "changes", len(changes))
-	out.Changes, out.Warnings = changes, s.cfg.Files.PortWarnings(settings)
+	out.Changes = changes
+	out.Warnings = s.cfg.Files.PortWarnings(settings)
 	return out, nil
 }
 
@@ -235,7 +238,8 @@ func (s *Service) WithLoginGroups(settings map[string]string, planned PeopleFunc
 		return nil, err
 	}
 	existing, _ := model.ParseLoginRequirements(stored) // unreadable text can be replaced
-	groups, settings := s.cfg.Rulebook.Groups(people), maps.Clone(settings)
+	groups := s.cfg.Rulebook.Groups(people)
+	settings = maps.Clone(settings)
 	for i, r := range want {
 		if r.Devices.Kind != model.SelectGroup {
 			continue

@@ -25,7 +25,6 @@ type Config struct {
 	Self         gateway.ID
 	Store        *cluster.Store
 	SessionStats *devices.Collector
-	Resolve      func(ctx context.Context, network, host string) ([]netip.Addr, error) // as [net.Resolver.LookupNetIP]
 	Now          func() time.Time
 	Engine       *vpn.Engine
 	Mesh         *mesh.Mesh
@@ -34,6 +33,9 @@ type Config struct {
 	Files        *files.Service
 	Fleet        *fleet.Service
 	Rulebook     *rulebook.Service
+
+	// Resolve is like [net.Resolver.LookupNetIP].
+	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
 // Service implements the operations of this package.

@@ -78,7 +78,8 @@ func (s *Service) TraceDevice(ctx context.Context, ref string, want api.TraceReq
 		probe = t.probeStep(ctx)
 	}
 	out := api.Trace{
-		Steps: []api.Check{device, t.loginStep(outcome), t.fileStep(), name, rule, exit, probe}, Denied: t.denials(ctx),
+		Steps:  []api.Check{device, t.loginStep(outcome), t.fileStep(), name, rule, exit, probe},
+		Denied: t.denials(ctx),
 	}
 	for i, name := range []string{"device", "login", "file", "dns", "rule", "exit", "probe"} {
 		out.Steps[i].Name = name
@@ -256,7 +257,8 @@ func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
 		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file",
 			d.Name)
 	}
-	written, known := t.files, true
+	written := t.files
+	known := true
 	if d.Client == nil { // a gatemesh client follows the setting
 		written.Routes, known = t.files.Routes.WithSettingOf(d.file, a)
 	}
@@ -526,7 +528,9 @@ var protocolNumbers = map[string]uint8{"tcp": filter.TCP, "udp": filter.UDP, "ic
 
 func (t *tracer) probeStep(ctx context.Context) api.Check {
 	flow := vpn.Flow{
-		From: t.from, To: netip.AddrPortFrom(t.to, t.port.First), Protocol: protocolNumbers[t.port.Protocol],
+		From:     t.from,
+		To:       netip.AddrPortFrom(t.to, t.port.First),
+		Protocol: protocolNumbers[t.port.Protocol],
 	}
 	r, err := t.probeAs(ctx, t.owner, traceCall{Device: t.source.stored.Key, Flow: flow})
 	if err != nil {
@@ -568,8 +572,11 @@ func (t *tracer) denials(ctx context.Context) []api.Denial {
 	list, _ := t.denialsAt(ctx, t.owner, t.source.stored.Key)
 	for _, d := range list {
 		out := api.Denial{
-			From: d.From.String(), To: fmt.Sprintf("%s, protocol %d", d.To.Addr(), d.Protocol), Packets: d.Packets,
-			Last: t.cfg.Now().Add(-d.Age).UTC().Truncate(time.Second), Why: "no rule allows it",
+			From:    d.From.String(),
+			To:      fmt.Sprintf("%s, protocol %d", d.To.Addr(), d.Protocol),
+			Packets: d.Packets,
+			Last:    t.cfg.Now().Add(-d.Age).UTC().Truncate(time.Second),
+			Why:     "no rule allows it",
 		}
 		for name, number := range protocolNumbers {
 			if port := (model.Ports{Protocol: name, First: d.To.Port(), Last: d.To.Port()}); number == d.Protocol {

@@ -38,7 +38,8 @@ func (s *Service) DraftEpoch(ctx context.Context, _ string, c api.EpochChange) (
 	}
 	signing := s.signing()
 	return api.EpochDraft{
-		Proposal: hex.EncodeToString(proposal.Encode()), Nonce: hex.EncodeToString(nonce[:]),
+		Proposal:    hex.EncodeToString(proposal.Encode()),
+		Nonce:       hex.EncodeToString(nonce[:]),
 		OfflineKeys: signing.OfflineKeys,
 	}, nil
 }
@@ -174,7 +175,8 @@ func (s *Service) rotateByEpoch(ctx context.Context, kind string, q api.Rotation
 		return ring, err
 	}
 	all := s.store.Renewals()
-	if i := slices.IndexFunc(all, func(v cluster.Eviction) bool { return v.Node.IsZero() && v.By == s.cfg.Self }); i >= 0 {
+	isOwn := func(v cluster.Eviction) bool { return v.Node.IsZero() && v.By == s.cfg.Self }
+	if i := slices.IndexFunc(all, isOwn); i >= 0 {
 		ring.Review = new(api.Eviction)
 		*ring.Review, err = s.eviction(all[i])
 	}

@@ -142,11 +142,18 @@ func (s *Service) eviction(v cluster.Eviction) (api.Eviction, error) {
 	}
 	wireGuard, files := s.wireGuardExposure()
 	e := api.Eviction{
-		Name: v.Name, Epoch: v.Epoch.String(), At: v.At.Truncate(time.Second), By: members.Name(v.By, names),
-		Written: written(review.Written, names), Late: written(review.Late, names),
-		Groups:  append([]string{}, review.Groups...),
-		Exposed: exposedSecrets(wireGuard), Passwords: []string{},
-		Files: files, Dropped: written(review.Dropped, names), MoreDropped: review.MoreDropped,
+		Name:        v.Name,
+		Epoch:       v.Epoch.String(),
+		At:          v.At.Truncate(time.Second),
+		By:          members.Name(v.By, names),
+		Written:     written(review.Written, names),
+		Late:        written(review.Late, names),
+		Groups:      append([]string{}, review.Groups...),
+		Exposed:     exposedSecrets(wireGuard),
+		Passwords:   []string{},
+		Files:       files,
+		Dropped:     written(review.Dropped, names),
+		MoreDropped: review.MoreDropped,
 	}
 	e.NotInSync = members.Names(review.NotInSync, names)
 	if !v.Node.IsZero() {
@@ -175,8 +182,12 @@ func written(all []cluster.WrittenEntity, names map[gateway.ID]string) []api.Wri
 	out := make([]api.WrittenRecord, len(all))
 	for i, w := range all {
 		out[i] = api.WrittenRecord{
-			Kind: w.Ref.Kind, Name: w.Name, ID: w.Ref.ID, Fields: w.Fields,
-			Gateway: members.Name(w.By, names), At: w.At.Truncate(time.Second),
+			Kind:    w.Ref.Kind,
+			Name:    w.Name,
+			ID:      w.Ref.ID,
+			Fields:  w.Fields,
+			Gateway: members.Name(w.By, names),
+			At:      w.At.Truncate(time.Second),
 		}
 	}
 	return out
@@ -192,7 +203,9 @@ func (s *Service) addGateways(e *api.Eviction, evicted gateway.ID, names map[gat
 		for _, a := range admissions {
 			n := gateway.IDOf(a.Key)
 			all = append(all, api.JoinedGateway{
-				Name: cmp.Or(names[n], a.Name), ID: n.String(), Joined: a.At.Truncate(time.Second),
+				Name:    cmp.Or(names[n], a.Name),
+				ID:      n.String(),
+				Joined:  a.At.Truncate(time.Second),
 				Sponsor: members.Name(a.Sponsor, names),
 			})
 		}
@@ -239,7 +252,8 @@ func (s *Service) ReadmitGateway(ctx context.Context, ref string) (api.Readmitte
 	a, err := findSuspended(suspended, ref)
 	id, malformed := gateway.ParseID(ref) // a gateway that awaits an epoch may never have heard of the other
 	if err == nil {
-		id, malformed = gateway.IDOf(a.Key), nil
+		id = gateway.IDOf(a.Key)
+		malformed = nil
 	}
 	if malformed == nil {
 		switch awaiting, err := s.store.Expect(ctx, id); {

@@ -34,7 +34,9 @@ func (s *Service) KeyRing(context.Context) (api.KeyRing, error) {
 		status := api.KeyStatus{Kind: string(kind), Rotating: len(t.Accept) > 1, WaitingFor: []api.KeyWait{}}
 		for _, m := range t.WaitsFor {
 			status.WaitingFor = append(status.WaitingFor, api.KeyWait{
-				Name: names[m], ID: m.String(), Online: online(m),
+				Name:   names[m],
+				ID:     m.String(),
+				Online: online(m),
 			})
 		}
 		out.Status = append(out.Status, status)
@@ -58,7 +60,12 @@ func showKey(
 	k cluster.SharedKey, state string, r *cluster.Keyring, all []gateway.ID, names map[gateway.ID]string,
 ) api.Key {
 	out := api.Key{
-		Kind: string(k.Kind), ID: k.ID.String(), State: state, Of: len(all), Urgent: k.Urgent, Skipped: []string{},
+		Kind:    string(k.Kind),
+		ID:      k.ID.String(),
+		State:   state,
+		Of:      len(all),
+		Urgent:  k.Urgent,
+		Skipped: []string{},
 	}
 	if k.Generation > 0 {
 		made := k.Made.Truncate(time.Second)
@@ -144,7 +151,8 @@ func (s *Service) wireGuardKeys() []api.Key {
 	out := make([]api.Key, len(keys))
 	for i, k := range keys {
 		out[i] = showKey(k.SharedKey, api.KeyOld, nil, nil, names)
-		out[i].PublicKey, out[i].Exposed = model.KeyString(k.Public), !k.Safe
+		out[i].PublicKey = model.KeyString(k.Public)
+		out[i].Exposed = !k.Safe
 		out[0].State = api.KeyInUse
 	}
 	if len(keys) < 2 {
@@ -162,7 +170,8 @@ func (s *Service) wireGuardKeys() []api.Key {
 // If a configuration file with a newer key has been written for the device, the device needs that key too, because it
 // may still load the file.
 func oldKeysOf(f model.DeviceFile, keys cluster.WireGuardKeys) []int {
-	inUse, written := keys.Needed(&f), keys.Index(f.ClusterKey)
+	inUse := keys.Needed(&f)
+	written := keys.Index(f.ClusterKey)
 	needed := []int{inUse}
 	if f.Endpoint != "" && (written < inUse || inUse < 0) {
 		needed = append(needed, written)
@@ -258,7 +267,8 @@ func (s *Service) wireGuardExposure() (x api.Exposure, files []string) {
 	x.What = "WireGuard private key of the cluster"
 	switch len(exposed) {
 	case 0:
-		x.Remedy, x.Done = "replaced and retired", true
+		x.Remedy = "replaced and retired"
+		x.Done = true
 	case len(keys):
 		x.Remedy = "not replaced yet: run `gatemesh key rotate wireguard`"
 	default:

@@ -37,7 +37,9 @@ func (s *Service) AdoptionCode(ctx context.Context, q api.AdoptionCodeQuery) (ap
 	}
 	s.cfg.Audit.Record(ctx, action, "adoption code")
 	return api.AdoptionCode{
-		Code: code.String(), Mesh: s.cfg.Mesh.Addr().String(), Fingerprint: s.cfg.Mesh.ID().String(),
+		Code:        code.String(),
+		Mesh:        s.cfg.Mesh.Addr().String(),
+		Fingerprint: s.cfg.Mesh.ID().String(),
 	}, nil
 }
 
@@ -116,7 +118,8 @@ func (s *Service) findToken(ref string) (id cluster.TokenID, err error) {
 	for _, t := range all {
 		_, join := s.cfg.Membership.DescribeToken(t, nil)
 		if join && len(ref) >= request.MinIDPrefix && strings.HasPrefix(t.ID.String(), strings.ToLower(ref)) {
-			id, found = t.ID, append(found, t.ID.String())
+			id = t.ID
+			found = append(found, t.ID.String())
 		}
 	}
 	switch len(found) {
@@ -288,9 +291,13 @@ func (s *Service) GatewayConfig(ctx context.Context, secrets bool) (api.GatewayC
 		}
 	}
 	return api.GatewayConfig{
-		Key: key, Join: join, Mesh: ":" + strconv.Itoa(int(port)),
-		Listen:   cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(s.cfg.Engine.Port()))),
-		Capacity: s.cfg.Capacity, Dataplane: s.cfg.ConfiguredDataplane, Cluster: membership.ClusterName(s.cfg.Cluster.ID),
+		Key:       key,
+		Join:      join,
+		Mesh:      ":" + strconv.Itoa(int(port)),
+		Listen:    cmp.Or(s.cfg.Listen, ":"+strconv.Itoa(int(s.cfg.Engine.Port()))),
+		Capacity:  s.cfg.Capacity,
+		Dataplane: s.cfg.ConfiguredDataplane,
+		Cluster:   membership.ClusterName(s.cfg.Cluster.ID),
 	}, nil
 }
 

@@ -74,7 +74,8 @@ func (c *Core) reviewFailover() {
 		c.reviewed.own.Silenced = true // so that review notices the end, even if it has missed the beginning
 		return
 	}
-	f, p := &c.failover, &c.partition
+	f := &c.failover
+	p := &c.partition
 	c.observe()
 	// the plans date from the split, when each side had its own first successors
 	if f.state == rejoining && p.mayClaim() {
@@ -140,8 +141,11 @@ func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 			continue
 		}
 		if row := c.rowOf(d.key); row.Epoch <= d.decision.epoch {
-			row.Owner, row.Endpoint, row.Proxy = dead, d.decision.from, c.self // this gateway received the initiation
-			rows, taken[d.key] = append(rows, row), true
+			row.Owner = dead
+			row.Endpoint = d.decision.from
+			row.Proxy = c.self // this gateway received the initiation
+			rows = append(rows, row)
+			taken[d.key] = true
 		}
 	}
 	c.takeOver(rows, OwnerDown)
@@ -212,9 +216,11 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 	if len(rows) == 0 {
 		return
 	}
-	batch, claims := TakeOver{reason: why, sessions: rows}, make([]placement.Session, 0, len(rows))
+	batch := TakeOver{reason: why, sessions: rows}
+	claims := make([]placement.Session, 0, len(rows))
 	for _, row := range rows {
-		d, route := c.device(row.Device), c.routeTo(row, why != OwnerDown)
+		d := c.device(row.Device)
+		route := c.routeTo(row, why != OwnerDown)
 		d.invited = nil
 		if entry := c.entryOf(row); entry != c.self {
 			d.invited = &vpn.Route{Addr: row.Endpoint, Local: row.Local, Proxy: entry}
@@ -232,13 +238,15 @@ func (c *Core) takeOver(rows []placement.Session, why Reason) {
 		}
 		c.confirmPending(d)
 		c.endClaim(d)
-		d.unconfirmed, d.proxied = true, route.Proxy != vpn.PartnerID{}
+		d.unconfirmed = true
+		d.proxied = route.Proxy != vpn.PartnerID{}
 		c.enter(d, Claimed, why, row.Owner)
 		row.Endpoint, row.Proxy = route.Addr, route.Proxy
 		if why != OwnerDown && d.invited != nil && !d.proxied { // the export has a newer address than the row
 			route.Addr, _ = d.paths.address(c.self)
 		}
-		claims, batch.Imports = append(claims, row), append(batch.Imports, DeviceRoute{d.key, route})
+		claims = append(claims, row)
+		batch.Imports = append(batch.Imports, DeviceRoute{d.key, route})
 	}
 	c.table.Claim(claims, c.stamp())
 	c.emit(batch)
@@ -269,7 +277,8 @@ func (c *Core) onTookOver(t TookOver) {
 			c.handshake(d, BalancerMoves, vpn.Route{})
 		}
 		report.Continued = append(report.Continued, d.key)
-		d.imported, d.standby = true, standbyCopy{}
+		d.imported = true
+		d.standby = standbyCopy{}
 		c.setEndpoint(d, own.Endpoint)
 		c.setDeviceTimer(d, timerCopy, copyAfterTakeover)
 		c.repeatKeepalive(d)

@@ -203,14 +203,16 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 	// this gateway has keys, even if another gateway has claimed the device
 	live := own.Device == e.Device && !own.Released
 	row := own
-	row.Device, row.Owner = e.Device, self
+	row.Device = e.Device
+	row.Owner = self
 	row.MergeReceived(model.Received{Reset: e.ClockReset, Timestamp: e.Received})
 	if bytes.Compare(row.Sent[:], e.Sent[:]) < 0 {
 		row.Sent = e.Sent
 	}
 	switch e.Kind {
 	case vpn.Confirmed:
-		row.Released, row.Handshake = false, e.At
+		row.Released = false
+		row.Handshake = e.At
 		row.Endpoint, row.Local, row.Proxy = e.Endpoint, e.Local, e.Proxy
 		if e.Index != row.Index {
 			row.Index, row.Previous = e.Index, row.Index
@@ -236,7 +238,9 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
-	d.imported, d.dropped, d.unanswered = e.Imported, false, false
+	d.imported = e.Imported
+	d.dropped = false
+	d.unanswered = false
 	// If another gateway has claimed the device since the import, the message proves nothing, because it may be older
 	// than that claim. The imported keys are also unsafe for sending, because the other gateway may have used higher
 	// counters.
@@ -247,7 +251,8 @@ func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event)
 		d.connected = c.world.Wall
 	}
 	last, _ := c.table.Latest(d.key)
-	row.Roaming, row.Home = c.learnRoute(d, e), c.learnHome(d, e, last)
+	row.Roaming = c.learnRoute(d, e)
+	row.Home = c.learnHome(d, e, last)
 	delay := c.replicationDelay(d, owner, e)
 	c.table.ConfirmBatched(row, c.stamp())
 	c.publishWithin(delay)
@@ -321,8 +326,12 @@ func (c *Core) onEnded(d *device, e vpn.Event, owned bool) {
 	c.endClaim(d)
 	c.stop(&d.timers, timerCopy)
 	c.stop(&d.timers, timerLookup)
-	d.imported, d.foreignKeys, d.proxied, d.unanswered = false, false, false, false
-	d.standby, d.invited = standbyCopy{}, nil
+	d.imported = false
+	d.foreignKeys = false
+	d.proxied = false
+	d.unanswered = false
+	d.standby = standbyCopy{}
+	d.invited = nil
 	d.endSearch()
 	d.allowTransfer()
 	c.emit(Abandoned(d.key))

@@ -120,7 +120,8 @@ func (c *Core) sendCopies() {
 		}
 		i := slices.Index(candidates, to)
 		d.standby.redirect(to)
-		d.standby.sentTo, batches[i] = to.Node, append(batches[i], d.key)
+		d.standby.sentTo = to.Node
+		batches[i] = append(batches[i], d.key)
 	}
 	for i, keys := range batches {
 		if len(keys) > 0 {
@@ -166,5 +167,6 @@ func (c *Core) onCopied(in Copied) {
 	for _, d := range p.toCopy {
 		c.reviewCopy(d)
 	}
-	p.copying, p.toCopy = false, nil
+	p.copying = false
+	p.toCopy = nil
 }

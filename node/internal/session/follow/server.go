@@ -65,10 +65,15 @@ type Server struct {
 // New returns a Server. Subscribe OnChange to the store, and register Answer and OnEvent with the engine.
 func New(cfg Config) *Server {
 	return &Server{
-		cfg: cfg, arrived: make(chan struct{}, 1), changed: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
+		cfg:     cfg,
+		arrived: make(chan struct{}, 1),
+		changed: make(chan struct{}, 1),
+		unsaved: make(chan struct{}, 1),
 		stale:   true,
-		clients: map[model.Key]*client{}, unread: map[model.Key]*client{},
-		pushing: map[model.Key]*client{}, saving: map[model.Key]*client{},
+		clients: map[model.Key]*client{},
+		unread:  map[model.Key]*client{},
+		pushing: map[model.Key]*client{},
+		saving:  map[model.Key]*client{},
 	}
 }
 
@@ -96,7 +101,8 @@ func (s *Server) clientOf(k model.Key) *client {
 	c := s.clients[k]
 	if c == nil {
 		c = newClient(k)
-		s.clients[k], s.unread[k] = c, c
+		s.clients[k] = c
+		s.unread[k] = c
 		loop.Wake(s.arrived)
 	}
 	return c
@@ -113,7 +119,8 @@ func (s *Server) answer(c *client, r control.Request, b []byte) []byte {
 	}
 	c.silent = 0
 	if !c.heard || (r.Ping && r.Has != c.has) { // the client has started, or fetched a configuration
-		c.heard, c.pushesLeft = true, maxPushes
+		c.heard = true
+		c.pushesLeft = maxPushes
 		c.nextPush = now.Add(pushInterval) // the response already carries the version
 	}
 	if r.Ping {
@@ -257,7 +264,8 @@ func (s *Server) updateLoop(ctx context.Context, engine Engine) {
 		if err != nil && !failing && ctx.Err() == nil {
 			s.cfg.Log.Warn("cannot update the configurations of clients; retrying", "err", err)
 		}
-		failing, again = err != nil, nil
+		failing = err != nil
+		again = nil
 		if next := s.push(engine); !next.IsZero() {
 			again = time.After(time.Until(next))
 		} else if failing {
@@ -309,7 +317,8 @@ func (s *Server) update(engine Engine) (err error) {
 // the clients whose login state has changed.
 func (s *Server) refresh() ([]*client, error) {
 	changed, err := s.configs.Refresh()
-	name, logins := s.cfg.Name(), s.configs.ChangedLogins()
+	name := s.cfg.Name()
+	logins := s.configs.ChangedLogins()
 	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -319,7 +328,8 @@ func (s *Server) refresh() ([]*client, error) {
 	if poolErr == nil {
 		s.pool = pool.All()
 	}
-	s.name, s.stale = name, s.stale || err != nil
+	s.name = name
+	s.stale = s.stale || err != nil
 	if changed {
 		return slices.Collect(maps.Values(s.clients)), err
 	}
@@ -377,7 +387,11 @@ func (s *Server) install(
 		return nil
 	}
 	pushed := c.versionToPush()
-	c.device, c.file, c.config, c.backups, c.endpoints = d, f, config, backups, endpoints
+	c.device = d
+	c.file = f
+	c.config = config
+	c.backups = backups
+	c.endpoints = endpoints
 	c.setReport(c.report)
 	if c.versionToPush() != pushed {
 		c.restartPushes()

@@ -144,7 +144,8 @@ func (m Message) severity() string {
 
 // title returns the message's title: one line of at most limit characters.
 func (m Message) title(limit int) string {
-	label, text := m.severity(), Summary(m.Alerts[0])
+	label := m.severity()
+	text := Summary(m.Alerts[0])
 	if m.Status == Resolved {
 		label = Resolved
 	}

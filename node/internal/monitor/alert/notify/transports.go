@@ -220,8 +220,10 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 			DialContext: func(_ context.Context, network, address string) (net.Conn, error) {
 				return s.dial(ctx, network, address)
 			},
-			Proxy: s.Outbound.Proxy, TLSClientConfig: tlsConfig(r, &url.URL{}), // the transport sets the name
-			DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10,
+			Proxy:                  s.Outbound.Proxy,
+			TLSClientConfig:        tlsConfig(r, &url.URL{}), // the transport sets the name
+			DisableKeepAlives:      true,
+			MaxResponseHeaderBytes: 64 << 10,
 		},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
@@ -245,7 +247,8 @@ func (s Sender) post(ctx context.Context, r api.NewReceiver, u *url.URL, m Messa
 type object = map[string]any
 
 func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (*http.Request, error) {
-	header, scheme := http.Header{"Content-Type": {"application/json"}, "User-Agent": {"gatemesh"}}, "Bearer "
+	header := http.Header{"Content-Type": {"application/json"}, "User-Agent": {"gatemesh"}}
+	scheme := "Bearer "
 	var payload any
 	var body []byte
 	switch r.Kind {
@@ -265,12 +268,14 @@ func newRequest(ctx context.Context, r api.NewReceiver, u *url.URL, m Message) (
 			map[string]string{api.SeverityCritical: "5", api.SeverityWarning: "4", "info": "2"}[m.severity()])
 		body = []byte(m.body(2000))
 	case api.ToPagerDuty:
-		payload, r.Secret = pagerDuty(m, r.Secret), ""
+		payload = pagerDuty(m, r.Secret)
+		r.Secret = ""
 	case api.ToOpsgenie:
 		scheme = "GenieKey "
 		u, payload = opsgenie(u, m)
 	case api.ToAlertmanager:
-		u, payload = below(u, "api/v2/alerts"), alertmanager(m)
+		u = below(u, "api/v2/alerts")
+		payload = alertmanager(m)
 	default:
 		payload = struct {
 			Message
@@ -340,7 +345,8 @@ func pagerDuty(m Message, key string) object {
 
 // opsgenie follows the Alert API v2.
 func opsgenie(u *url.URL, m Message) (*url.URL, object) {
-	u, source := below(u, "v2/alerts"), "gatemesh "+m.Cluster
+	u = below(u, "v2/alerts")
+	source := "gatemesh " + m.Cluster
 	if m.Status == Resolved {
 		u = u.JoinPath(m.ID, "close")
 		u.RawQuery = "identifierType=alias"
