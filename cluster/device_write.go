@@ -16,14 +16,19 @@ import (
 // Networks, File and Origin fields of its argument. Addresses are allocated from the settings "pool" and "ula". Errors:
 // *ExistsError (name or key), *fault.Error, ErrInvalidKey, ErrPoolFull, ErrNoPool.
 func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d model.Device, err error) {
-	name, key, f, details, networks := want.Name, want.Key, want.File, want.Details, want.Networks
+	name := want.Name
+	key := want.Key
+	f := want.File
+	details := want.Details
+	networks := want.Networks
 	if err := model.CheckDeviceName(name); err != nil {
 		return model.Device{}, err
 	}
 	if err := model.ValidKey(key); err != nil {
 		return model.Device{}, err
 	}
-	desired, created := DesiredDevice{Name: name, Key: key, Networks: networks}, w.store.now()
+	desired := DesiredDevice{Name: name, Key: key, Networks: networks}
+	created := w.store.now()
 	add := func(t *tx) (model.Device, error) {
 		d, err := t.addDevice(model.DeviceID(key), name, key, want.PresharedKey, created)
 		if err != nil {
@@ -36,7 +41,8 @@ func (w Writer) AddDesiredDevice(ctx context.Context, want DesiredDevice) (d mod
 		if err := t.putDetails(r, details); err != nil {
 			return d, err
 		}
-		d.Details, d.Networks = detailsOf(t.Stored(r)), networks
+		d.Details = detailsOf(t.Stored(r))
+		d.Networks = networks
 		d.Origin = want.Origin
 		return d, t.putOrigin(r, want.Origin)
 	}
@@ -118,7 +124,9 @@ func (t *tx) createNewDevice(id model.DeviceID, key model.Key, fields map[string
 	}
 	d.Tags = ""
 	if isBlocked(t.Stored(r)) {
-		d.Enabled, d.Disabled, d.Blocked = false, true, true
+		d.Enabled = false
+		d.Disabled = true
+		d.Blocked = true
 	}
 	return d, nil
 }
@@ -338,7 +346,10 @@ func (w Writer) ChangeDevices(ctx context.Context, keys []model.Key, c DeviceCha
 	if c.Networks != nil || c.Name != nil {
 		if len(keys) != 1 {
 			return &LimitError{
-				What: "number of devices whose name or networks are set at once", Got: len(keys), Min: 1, Max: 1,
+				What: "number of devices whose name or networks are set at once",
+				Got:  len(keys),
+				Min:  1,
+				Max:  1,
 			}
 		}
 		d, err := w.store.Device(keys[0])

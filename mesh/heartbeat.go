@@ -51,7 +51,9 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 	var payload []byte
 	var wait time.Duration
 	last := time.Now()
-	due, interval, singleEnded := last, HeartbeatInterval, m.SingleGatewayEnded()
+	due := last
+	interval := HeartbeatInterval
+	singleEnded := m.SingleGatewayEnded()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	defer m.singleMode.beat() // if the loop returns early, unblock installLink, which waits for the first heartbeat
@@ -62,7 +64,8 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		case <-m.beatNow:
 			due = time.Time{}
 		case <-singleEnded:
-			singleEnded, due = nil, time.Time{}
+			singleEnded = nil
+			due = time.Time{}
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -130,7 +133,9 @@ func (m *Mesh) nextPayload() []byte {
 func (m *Mesh) sendHeartbeats(plan []plannedHeartbeat, seq uint64, payload []byte) (sent bool) {
 	for _, b := range plan {
 		l := b.link
-		b.Seq, b.Payload, b.Counter = seq, payload, l.sentCounter
+		b.Seq = seq
+		b.Payload = payload
+		b.Counter = l.sentCounter
 		b.Slack = uint8(m.health.ownSlack().Round(time.Second) / time.Second)
 		if m.cfg.Counter != nil {
 			b.Counter = m.cfg.Counter(l.id)
@@ -199,7 +204,8 @@ func (m *Mesh) Relink() {
 	m.mu.Lock()
 	var links []*link
 	for _, p := range m.peers {
-		p.lastHeard, p.askedAt = time.Now(), time.Time{}
+		p.lastHeard = time.Now()
+		p.askedAt = time.Time{}
 		if p.link != nil {
 			links = append(links, p.link)
 		}
@@ -252,7 +258,8 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 			continue
 		}
 		if left := max(suspectAfter(p.rtt)-now.Sub(p.lastHeard), p.spared.Sub(now)) + m.slackFor(p); left > 0 {
-			p.askedAt, wait = time.Time{}, min(wait, left)
+			p.askedAt = time.Time{}
+			wait = min(wait, left)
 			continue
 		}
 		f, again := evaluatePeer(m.gatherEvidence(p, now))
@@ -423,8 +430,13 @@ func (m *Mesh) onHeartbeat(l *link, body []byte) error {
 		return nil // after a verdict, the link must echo no further heartbeat; see confirmLinks
 	}
 	rtt, measured := l.onHeartbeat(b, now)
-	p.lastHeard, p.heartbeatAt, p.heartbeat, p.counter = now, now, b.Payload, b.Counter
-	p.presumed, p.spared, l.heard = false, time.Time{}, true
+	p.lastHeard = now
+	p.heartbeatAt = now
+	p.heartbeat = b.Payload
+	p.counter = b.Counter
+	p.presumed = false
+	p.spared = time.Time{}
+	l.heard = true
 	p.heartbeatSeq = max(p.heartbeatSeq, b.Seq)
 	p.slack = min(time.Duration(b.Slack)*time.Second, MaxSlack)
 	m.checkEarlier(b.Earlier)

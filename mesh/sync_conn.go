@@ -123,7 +123,8 @@ func (x *syncConn) read() error {
 		kind kind
 		body []byte
 	}
-	queue, room := make(chan frame, maxQueuedFrames), semaphore.NewWeighted(maxQueuedBytes)
+	queue := make(chan frame, maxQueuedFrames)
+	room := semaphore.NewWeighted(maxQueuedBytes)
 	var merger errgroup.Group
 	merger.Go(func() (err error) {
 		for f := range queue {
@@ -259,7 +260,9 @@ func (x *syncConn) onPart(k kind, body []byte) error {
 	if err != nil && !r.failed {
 		r.failures++
 	}
-	r.merging, r.behind, r.failed = true, r.behind || behind, r.failed || err != nil
+	r.merging = true
+	r.behind = r.behind || behind
+	r.failed = r.failed || err != nil
 	x.mu.Unlock()
 	return nil
 }

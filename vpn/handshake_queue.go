@@ -106,9 +106,14 @@ func newHandshakeQueue() *handshakeQueue {
 	resume := time.NewTimer(backupPace)
 	resume.Stop()
 	return &handshakeQueue{
-		wake: make(chan struct{}, 1), wakeCookies: make(chan struct{}, 1), resume: resume,
-		priority: newFairQueue(priorityQueueSize), regular: newFairQueue(queueSize), steered: newFairQueue(queueSize),
-		backup: newFairQueue(queueSize), needCookie: newFairQueue(cookieQueue),
+		wake:        make(chan struct{}, 1),
+		wakeCookies: make(chan struct{}, 1),
+		resume:      resume,
+		priority:    newFairQueue(priorityQueueSize),
+		regular:     newFairQueue(queueSize),
+		steered:     newFairQueue(queueSize),
+		backup:      newFairQueue(queueSize),
+		needCookie:  newFairQueue(cookieQueue),
 	}
 }
 
@@ -217,7 +222,8 @@ func (q *handshakeQueue) put(queue *fairQueue, d *handshakeMessage, now time.Dur
 	flood := q.regular.size+q.backupSize(now) >= loadThreshold && q.suspects >= floodSuspects
 	if flood || (dropped && unproven) || q.rejected >= loadThreshold {
 		q.loadedTime += now + loadLatch - max(now, q.loadedUntil)
-		q.loadedUntil, q.rejected = now+loadLatch, 0
+		q.loadedUntil = now + loadLatch
+		q.rejected = 0
 	}
 	if queue == &q.needCookie {
 		wake(q.wakeCookies)
@@ -322,7 +328,8 @@ func (e *Engine) takeHandshake() *handshakeMessage {
 // Waiting returns the number of queued initiations from unknown addresses, most of which will become sessions. It
 // returns 0 during a flood.
 func (e *Engine) Waiting() int {
-	q, now := e.handshakes, e.now()
+	q := e.handshakes
+	now := e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.flooded(now) {
@@ -338,7 +345,8 @@ func (q *handshakeQueue) flooded(now time.Duration) bool {
 
 // HasBacklog reports whether devices connect faster than this gateway handles their initiations. A flood is no backlog.
 func (e *Engine) HasBacklog() bool {
-	q, now := e.handshakes, e.now()
+	q := e.handshakes
+	now := e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.hasBacklog(now)
@@ -369,7 +377,8 @@ func (e *Engine) DeferBackupPeers(deferred bool) {
 // BackupPeerWaits reports whether a recent initiation of a backup peer from addr is queued. The initiation is not
 // authenticated yet.
 func (e *Engine) BackupPeerWaits(addr netip.AddrPort) bool {
-	q, now := e.handshakes, e.now()
+	q := e.handshakes
+	now := e.now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	d := q.backup.newest[sender{addr, typeInitiation, true}]

@@ -163,7 +163,9 @@ func (r *initiationQueue) take() (q initiationRequest, ok bool) {
 		r.queue = nil
 	}
 	if ok && q.call != nil {
-		q.target, q.once, q.call.queued = q.call.target, q.call.once, false
+		q.target = q.call.target
+		q.once = q.call.once
+		q.call.queued = false
 	}
 	return q, ok
 }
@@ -369,7 +371,8 @@ func (e *Engine) beginInitiation(p *peer, q initiationRequest, d Device) (to []*
 		return nil, false
 	}
 	if q.target != nil {
-		p.target, p.established = q.target, true
+		p.target = q.target
+		p.established = true
 		e.route(p, p.isServed(now))
 	}
 	q.resetAttempts(p)
@@ -531,7 +534,8 @@ func (e *Engine) handleResponse(m []byte, from *endpoint) {
 		e.count.badHandshake.Add(1)
 		return
 	}
-	state, psk := *out.under(id), p.psk
+	state := *out.under(id)
+	psk := p.psk
 	p.mu.Unlock()
 
 	k, err := id.finish(state, &psk, m)

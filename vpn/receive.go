@@ -51,7 +51,9 @@ type receiver struct {
 // receiveFrom is the receive loop of one socket. It returns only if the socket is closed or fails permanently: neither
 // a datagram nor a temporary resource shortage may stop an engine.
 func (e *Engine) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
-	buffers, sizes, endpoints := makeBuffers(e.batch), make([]int, e.batch), make([]conn.Endpoint, e.batch)
+	buffers := makeBuffers(e.batch)
+	sizes := make([]int, e.batch)
+	endpoints := make([]conn.Endpoint, e.batch)
 	r := &receiver{engine: e, stripe: e.count.newStripe(), out: make([][]byte, 0, e.batch), super: out}
 	pause := backoff{log: e.cfg.Log}
 	for {
@@ -175,7 +177,8 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	}
 	if r.reroute != nil && kp.peer.trunk == nil {
 		if to, err := e.endpointOf(kp.peer.key, r.reroute(kp.peer.key)); err == nil {
-			from, r.injected = to, false
+			from = to
+			r.injected = false
 		}
 	}
 	r.from = from
@@ -231,11 +234,17 @@ func (r *receiver) finishRun(now time.Duration) {
 		r.offload.Heard(r.from)
 	}
 	r.run.opener.mu.countWaits(&r.engine.count.lockWaits)
-	r.run, r.from, r.bytes, r.count, r.data = nil, nil, 0, 0, false
+	r.run = nil
+	r.from = nil
+	r.bytes = 0
+	r.count = 0
+	r.data = false
 }
 
 func (r *receiver) heardDevice(now time.Duration) {
-	e, kp, p := r.engine, r.run, r.run.peer
+	e := r.engine
+	kp := r.run
+	p := r.run.peer
 	e.count.stripes[r.stripe].rxPackets.Add(r.count)
 	e.count.stripes[r.stripe].rxBytes.Add(r.bytes)
 	p.rate.advance(now, ratePeriod, &p.rxBytes, &p.txBytes)
@@ -268,7 +277,8 @@ func (r *receiver) flush(now time.Duration) {
 	r.finishRun(now)
 	r.sendOnward(now)
 	r.tally.end(now)
-	r.last, r.answers = decision{}, r.answers[:0]
+	r.last = decision{}
+	r.answers = r.answers[:0]
 	r.sendPassed()
 	r.proxy = proxying{passed: r.proxy.passed}
 	if len(r.out) == 0 {

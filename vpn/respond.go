@@ -18,7 +18,8 @@ var (
 // decrypts it, and at most one more authenticates the device. Only then come Config.Steer and the three X25519
 // operations of the response. An injected initiation costs only these three.
 func (e *Engine) handleInitiation(d *handshakeMessage) {
-	m, injected := d.message(), d.injected != nil
+	m := d.message()
+	injected := d.injected != nil
 	id, in, err := e.openInitiation(d)
 	if err != nil {
 		e.count.badHandshake.Add(1)
@@ -229,7 +230,8 @@ func (e *Engine) installNext(p *peer, in incoming, kp *keypair, m []byte, from *
 	e.putMACs(p, m)
 	kp.responded = kp.created
 	retired := p.install(kp)
-	p.nextTimestamp, p.response = in.verified, &unconfirmedResponse{initiation: in}
+	p.nextTimestamp = in.verified
+	p.response = &unconfirmedResponse{initiation: in}
 	e.eraseAlternates(p)
 	p.timers.repeat.Store(0)
 	e.indices.put(kp)
@@ -287,7 +289,10 @@ func (e *Engine) markConfirmed(p *peer, from *endpoint) {
 	wasServed := p.isServed(e.now())
 	e.setEndpoint(p, from)
 	p.timers.complete()
-	p.attempts, p.postponed, p.target, p.candidate = 0, false, nil, nil
+	p.attempts = 0
+	p.postponed = false
+	p.target = nil
+	p.candidate = nil
 	e.unpausePeer(p)
 	p.timers.renew.Store(0)
 	e.schedulePersistent(p, e.now())
@@ -347,7 +352,8 @@ func (e *Engine) roam(p *peer, from *endpoint) {
 func (e *Engine) noteCandidate(p *peer, from *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	old, current := p.endpoint.Load(), p.current.Load()
+	old := p.endpoint.Load()
+	current := p.current.Load()
 	switch {
 	case p.dead.Load():
 	case old == nil || old.leadsTo(from.addr):
@@ -394,7 +400,9 @@ func (f *initiationFilter) checkTimestamp(ts Timestamp, d Device, now time.Durat
 func (f *initiationFilter) mergeReceived(reset uint64, ts Timestamp) {
 	switch {
 	case reset > f.clockReset:
-		f.clockReset, f.received, f.unconfirmed = reset, ts, nil
+		f.clockReset = reset
+		f.received = ts
+		f.unconfirmed = nil
 	case reset == f.clockReset:
 		f.received = later(f.received, ts)
 	}
@@ -403,7 +411,8 @@ func (f *initiationFilter) mergeReceived(reset uint64, ts Timestamp) {
 // noteAnswered records a timestamp, so that its initiation is not answered again.
 func (f *initiationFilter) noteAnswered(ts Timestamp) {
 	if f.clockReset == 0 {
-		f.received, f.lastCounted = ts, true
+		f.received = ts
+		f.lastCounted = true
 		return
 	}
 	f.noteUnconfirmed(ts)
@@ -427,7 +436,8 @@ func (f *initiationFilter) lastAnswered() Timestamp {
 // handshake.
 func (f *initiationFilter) confirmTimestamp(ts Timestamp) {
 	if i := slices.Index(f.unconfirmed, ts); i >= 0 {
-		f.received, f.unconfirmed = later(f.received, ts), slices.Delete(f.unconfirmed, i, i+1)
+		f.received = later(f.received, ts)
+		f.unconfirmed = slices.Delete(f.unconfirmed, i, i+1)
 	}
 }
 
@@ -472,7 +482,8 @@ func (e *Engine) RepeatResponse(k Key, to Route) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if r := p.response; r != nil && len(r.sentTo) < maxCopies {
-		r.repeat, r.overtaken = ep, confirmed > r.sent
+		r.repeat = ep
+		r.overtaken = confirmed > r.sent
 		e.scheduleRepeat(p)
 	}
 }
@@ -503,7 +514,9 @@ func (e *Engine) responded(p *peer, to *endpoint) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if r := p.response; r != nil {
-		r.sent, r.sentTo, r.overtaken = e.now(), append(r.sentTo, to), false
+		r.sent = e.now()
+		r.sentTo = append(r.sentTo, to)
+		r.overtaken = false
 		e.scheduleRepeat(p)
 	}
 }

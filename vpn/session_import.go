@@ -228,7 +228,8 @@ func (e *Engine) announceTakeover(p *peer) {
 	now := e.now()
 	var messages [][]byte
 	p.mu.Lock()
-	to, current := p.endpoint.Load(), p.current.Load()
+	to := p.endpoint.Load()
+	current := p.current.Load()
 	for _, kp := range [...]*keypair{p.previous, current} {
 		if kp == nil || !kp.usable(now) || (!kp.imported.Load() && kp != current) {
 			continue
@@ -403,7 +404,8 @@ func (m *importedSessions) put(h *importedSession) (next time.Duration, err erro
 	for i := range h.pairs[:h.n] {
 		p := &h.pairs[i]
 		k := m.record(p.id, h.created[i])
-		k.limit, k.minCounter = p.counters.End(), max(k.minCounter, p.minCounter)
+		k.limit = p.counters.End()
+		k.minCounter = max(k.minCounter, p.minCounter)
 	}
 	if old != nil {
 		m.erase(old)
@@ -483,7 +485,8 @@ func (m *importedSessions) trackKeypair(kp *keypair, id keyID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k := m.record(id, kp.created)
-	k.limit, k.inUse = max(k.limit, kp.sealer.limit.Load()), kp
+	k.limit = max(k.limit, kp.sealer.limit.Load())
+	k.inUse = kp
 	kp.opener.raiseMinCounter(k.minCounter)
 }
 

@@ -143,7 +143,8 @@ func (s *Store) perform(r *request, t *Tx) error {
 	if r.run == nil {
 		return nil
 	}
-	t.Time, t.stampLimit = s.lastTime, stampLimit(s.lastTime)
+	t.Time = s.lastTime
+	t.stampLimit = stampLimit(s.lastTime)
 	if err := r.run(t); err != nil {
 		return err
 	}
@@ -192,7 +193,8 @@ func (s *Store) enqueue(ctx context.Context, r *request) error {
 	if err := s.volume.Refusal(); err != nil && !r.received {
 		return err
 	}
-	inlet, faulty := s.requests, s.volume.Faulty()
+	inlet := s.requests
+	faulty := s.volume.Faulty()
 	closing := s.closing
 	var overdue <-chan time.Time
 	for {
@@ -202,7 +204,8 @@ func (s *Store) enqueue(ctx context.Context, r *request) error {
 		case err := <-r.done:
 			return err
 		case <-faulty:
-			faulty, overdue = nil, time.After(hangGrace)
+			faulty = nil
+			overdue = time.After(hangGrace)
 		case <-overdue:
 			fault := s.volume.Fault()
 			if fault == nil {
@@ -281,7 +284,8 @@ func newGroup() *group { return &group{writes: Overlay{}} }
 func (g *group) successor() *group {
 	n := len(g.done)
 	return &group{
-		writes: make(Overlay, min(len(g.writes), 4*MaxGroup)), done: make([]*request, 0, n),
+		writes: make(Overlay, min(len(g.writes), 4*MaxGroup)),
+		done:   make([]*request, 0, n),
 		failed: make([]error, 0, n),
 	}
 }
@@ -332,7 +336,8 @@ func (p *pipeline) takeTime() bool {
 
 // apply runs a request in memory. It defers the request if the group is full, or if takeTime must wait.
 func (p *pipeline) apply(r *request) {
-	s, g := p.store, p.next
+	s := p.store
+	g := p.next
 	if r.run != nil && !p.takeTime() {
 		p.deferred = slices.Insert(p.deferred, 0, r)
 		return
@@ -347,7 +352,9 @@ func (p *pipeline) apply(r *request) {
 	}
 	t := p.tx
 	defer t.reset()
-	t.read, t.group, t.Replica = p.reader(), g.writes, *s.replica.Load()
+	t.read = p.reader()
+	t.group = g.writes
+	t.Replica = *s.replica.Load()
 	err = s.perform(r, t)
 	if r.run != nil {
 		err = unlessDamaged(p.base, err)
@@ -396,7 +403,8 @@ func (p *pipeline) unlessInternal(refusal error) error {
 // commit starts to commit the next group, unless it is empty or another commit is under way. If the disk accepts no
 // writes, it keeps the group in memory or refuses it.
 func (p *pipeline) commit() {
-	s, g := p.store, p.next
+	s := p.store
+	g := p.next
 	if p.committing != nil {
 		return
 	}
@@ -427,7 +435,9 @@ func (p *pipeline) commit() {
 		p.commit()
 		return
 	}
-	p.committing, p.next, p.last = g, g.successor(), len(g.done)
+	p.committing = g
+	p.next = g.successor()
+	p.last = len(g.done)
 	p.inMemory = refusal != nil || len(g.writes) == 0
 	if p.inMemory {
 		done := make(chan error, 1)

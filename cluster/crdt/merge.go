@@ -156,7 +156,8 @@ func (s *Store) commitPart(p *part) (behind bool, err error) {
 		behind, err = s.merge(t, p)
 		return err
 	})
-	r.local, r.received = false, p.received
+	r.local = false
+	r.received = p.received
 	r.failed = func() { s.incoming.drop(p.delta); p.complete = false }
 	err = s.enqueue(context.Background(), r)
 	if half := len(p.cells) / 2; errors.Is(err, ErrTooLarge) && half > 0 {
@@ -226,7 +227,8 @@ func (s *Store) merge(t *Tx, p *part) (behind bool, err error) {
 // advanceVector raises up to MaxReplicas entries of the vector after a complete delta, and sets p.advancing if more are
 // left.
 func (s *Store) advanceVector(t *Tx, p *part) (behind bool, err error) {
-	ours, pending := s.runs.table, t.pendingHeads()
+	ours := s.runs.table
+	pending := t.pendingHeads()
 	if !p.from.isCoveredBy(ours, pending) { // the sender has omitted every cell that p.from covers
 		return true, nil
 	}
@@ -326,7 +328,8 @@ func (in *incomingDeltas) advance(p *part) bool {
 	if d == nil || p.index > d.next {
 		return false
 	}
-	d.next, p.complete = max(d.next, p.index+1), p.last
+	d.next = max(d.next, p.index+1)
+	p.complete = p.last
 	if !p.last {
 		maps.Copy(d.to, p.to)
 		maps.Copy(d.purged, p.purged)
@@ -358,7 +361,8 @@ func (in *incomingDeltas) begin(id uint64) *incomingDelta {
 	if len(in.order) == maxDeltas {
 		in.drop(in.order[0])
 	}
-	in.byID[id], in.order = &incomingDelta{to: Vector{}, purged: Vector{}}, append(in.order, id)
+	in.byID[id] = &incomingDelta{to: Vector{}, purged: Vector{}}
+	in.order = append(in.order, id)
 	return in.byID[id]
 }
 

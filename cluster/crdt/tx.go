@@ -45,7 +45,8 @@ type txHead struct {
 func (s *Store) NewTx(read Source) *Tx {
 	t := &Tx{schema: &s.schema}
 	t.reset()
-	t.read, t.Replica = read, s.Replica()
+	t.read = read
+	t.Replica = s.Replica()
 	return t
 }
 
@@ -53,8 +54,11 @@ func (s *Store) NewTx(read Source) *Tx {
 // writes in the given overlay. On success, its own writes are added to that overlay, except the state hash: later dry
 // runs do not read it.
 func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error {
-	t, now := s.NewTx(txn), WallTime(s.Now())
-	t.group, t.Time, t.stampLimit = earlier, now, stampLimit(now)
+	t := s.NewTx(txn)
+	now := WallTime(s.Now())
+	t.group = earlier
+	t.Time = now
+	t.stampLimit = stampLimit(now)
 	t.dry = true
 	t.SetNumber(MetaStateHash, 0) // counts towards the size
 	t.SetNumber(MetaChecksum, 0)
@@ -73,7 +77,8 @@ func (s *Store) DryRun(txn Snapshot, earlier Overlay, run func(*Tx) error) error
 
 // size returns the bytes that a finished transaction writes, and ErrTooLarge (wrapped) if they do not fit one commit.
 func (t *Tx) size() (int, error) {
-	entries, size := len(t.mine), t.mine.bytes()
+	entries := len(t.mine)
+	size := t.mine.bytes()
 	if entries > maxEntries || size > maxBytes {
 		return size, fmt.Errorf("transaction of %d entries and %d bytes: %w", entries, size, ErrTooLarge)
 	}
@@ -83,9 +88,12 @@ func (t *Tx) size() (int, error) {
 // reset clears t for the next transaction. It reuses small maps, which are most of the allocations of a small write.
 func (t *Tx) reset() {
 	*t = Tx{
-		schema: t.schema,
-		mine:   emptied(t.mine), heads: emptied(t.heads), refs: emptied(t.refs),
-		before: emptied(t.before), entities: emptied(t.entities),
+		schema:   t.schema,
+		mine:     emptied(t.mine),
+		heads:    emptied(t.heads),
+		refs:     emptied(t.refs),
+		before:   emptied(t.before),
+		entities: emptied(t.entities),
 	}
 }
 

@@ -174,15 +174,21 @@ func (o *PeerLoad) Report(at time.Time, sessions int, counted uint64) {
 		others := max(float64(sessions-o.sessions)-float64(counted-o.counted), 0) / dt
 		o.growth += min(dt/growthSmoothing.Seconds(), 1) * (others - o.growth)
 	}
-	o.at, o.sessions, o.counted = at, sessions, counted
+	o.at = at
+	o.sessions = sessions
+	o.counted = counted
 }
 
 // Load returns the peer's estimated load at the given time. If a steered device never appears in the peer's reports,
 // that device drops out of the estimate after between MaxLoadAge and 2*MaxLoadAge.
 func (o *PeerLoad) Load(n gateway.ID, capacity int, draining bool, at time.Time) Load {
 	l := Load{
-		Node: n, Sessions: o.sessions, Growth: o.growth, Age: MaxLoadAge,
-		Capacity: capacity, Draining: draining,
+		Node:     n,
+		Sessions: o.sessions,
+		Growth:   o.growth,
+		Age:      MaxLoadAge,
+		Capacity: capacity,
+		Draining: draining,
 	}
 	if !o.at.IsZero() {
 		l.Age = at.Sub(o.at)

@@ -145,7 +145,8 @@ func (s Site) First(device model.Key, ranked []gateway.ID, candidates []Candidat
 	candidate := func(n gateway.ID) Candidate {
 		return candidates[slices.IndexFunc(candidates, func(c Candidate) bool { return c.Node == n })]
 	}
-	first, stays := candidate(ranked[0]), !s.Overflow.includes(device)
+	first := candidate(ranked[0])
+	stays := !s.Overflow.includes(device)
 	Prefer(ranked, func(n gateway.ID) bool {
 		c := candidate(n)
 		return s.Has(n) == stays && !c.Full && (!c.Standby || first.Standby) && (open(n) || !open(first.Node))

@@ -49,7 +49,8 @@ func (s *Session) Withdrawn() bool { return s.Released && s.Epoch == 0 }
 // MergeReceived sets Received and Reset from r if r is newer.
 func (s *Session) MergeReceived(r model.Received) {
 	if r.After(s.received()) {
-		s.Reset, s.Received = r.Reset, r.Timestamp
+		s.Reset = r.Reset
+		s.Received = r.Timestamp
 	}
 }
 
@@ -125,11 +126,15 @@ func NewTable(self gateway.ID, incarnation uint64, log *slog.Logger) *Table {
 		log = slog.Default()
 	}
 	t := &Table{
-		log: log, changed: make(chan struct{}, 1),
+		log:     log,
+		changed: make(chan struct{}, 1),
 		self:    writer{self, incarnation},
-		writers: map[writer]*writerRows{}, newest: map[gateway.ID]*writerRows{},
-		devices: map[model.Key][]*row{}, counts: map[gateway.ID]int{},
-		indices: map[uint32]model.Key{}, unsaved: map[model.Key]struct{}{},
+		writers: map[writer]*writerRows{},
+		newest:  map[gateway.ID]*writerRows{},
+		devices: map[model.Key][]*row{},
+		counts:  map[gateway.ID]int{},
+		indices: map[uint32]model.Key{},
+		unsaved: map[model.Key]struct{}{},
 	}
 	t.newest[t.self.node] = t.writerOf(t.self)
 	return t
@@ -163,7 +168,9 @@ func (t *Table) Confirm(s Session, stamp uint64) {
 func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s.Claimed, s.Silent, s.Epoch = false, time.Time{}, t.nextEpoch(s.Device, stamp)
+	s.Claimed = false
+	s.Silent = time.Time{}
+	s.Epoch = t.nextEpoch(s.Device, stamp)
 	t.put(s)
 }
 
@@ -437,7 +444,8 @@ func (t *Table) setRow(c *writerRows, s Session, seq uint64) {
 		c.unlink(r)
 		t.removeIndices(r.Session)
 	}
-	r.Session, r.seq = s, seq
+	r.Session = s
+	r.seq = seq
 	c.link(r)
 	t.addIndices(s)
 	t.recount(s.Device, 1)
@@ -503,7 +511,9 @@ func (c *writerRows) unlink(r *row) {
 func (t *Table) Claim(sessions []Session, stamp uint64) {
 	t.mu.Lock()
 	for _, s := range sessions {
-		s.Claimed, s.Released, s.Epoch = true, false, max(t.nextEpoch(s.Device, stamp), s.Epoch+1)
+		s.Claimed = true
+		s.Released = false
+		s.Epoch = max(t.nextEpoch(s.Device, stamp), s.Epoch+1)
 		t.put(s)
 	}
 	t.publish()
@@ -628,7 +638,8 @@ func (t *Table) KeepUnsaved(contacts map[model.Key]model.Contact) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for k := range contacts {
-		t.unsaved[k], t.urgent = struct{}{}, true
+		t.unsaved[k] = struct{}{}
+		t.urgent = true
 	}
 }
 
