@@ -149,24 +149,42 @@ func (n *Node) openMesh(s *startup) error {
 	if err != nil {
 		return err
 	}
+	states := map[string]mesh.State{
+		replication.State: n.store,
+		"sessions":        mesh.Stream(n.sessions.Table()),
+		problem.State:     n.problems.Board(),
+	}
 	s.mesh, err = mesh.New(mesh.Config{
-		Key: n.key, Name: n.membership.Self().Name, Cluster: s.joined.ID, GossipKey: gossip[0],
-		Listen: n.cfg.Mesh, Network: n.cfg.Network, Voucher: n.membership.Voucher,
+		Key:       n.key,
+		Name:      n.membership.Self().Name,
+		Cluster:   s.joined.ID,
+		GossipKey: gossip[0],
 		Started:   n.store.Now(), // not before the store's last write, even if the wall clock is behind
-		Advertise: n.membership.MeshPublic, AddrsChanged: n.onAddrsChanged,
-		States: map[string]mesh.State{
-			replication.State: n.store,
-			"sessions":        mesh.Stream(n.sessions.Table()),
-			problem.State:     n.problems.Board(),
-		},
-		Secrets: n.membership.Secrets, Admit: n.membership.Admit, Accept: n.membership.Accept,
-		ExclusionCause: n.membership.ExclusionCause, HelloData: n.membership.HelloData,
-		OnHelloData: n.membership.OnHelloData,
-		AnswerHello: n.membership.AnswerHello,
-		Adoption:    n.membership.Adoption(), Login: n.membership.AcceptLogin, KnownAddrs: n.membership.KnownAddresses,
+		Log:       n.log.With("component", "mesh"),
+
+		Listen:       n.cfg.Mesh,
+		Network:      n.cfg.Network,
+		Advertise:    n.membership.MeshPublic,
+		KnownAddrs:   n.membership.KnownAddresses,
+		AddrsChanged: n.onAddrsChanged,
+
+		Voucher:        n.membership.Voucher,
+		Secrets:        n.membership.Secrets,
+		Admit:          n.membership.Admit,
+		Accept:         n.membership.Accept,
+		Adoption:       n.membership.Adoption(),
+		Login:          n.membership.AcceptLogin,
+		ExclusionCause: n.membership.ExclusionCause,
+		HelloData:      n.membership.HelloData,
+		OnHelloData:    n.membership.OnHelloData,
+		AnswerHello:    n.membership.AnswerHello,
+
+		States:        states,
 		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
-		Heartbeat:     n.sessions.Heartbeat, Counter: n.sessions.SteeredBy, Observe: n.observe, Events: n.onMeshEvent,
-		Log: n.log.With("component", "mesh"),
+		Heartbeat:     n.sessions.Heartbeat,
+		Counter:       n.sessions.SteeredBy,
+		Observe:       n.observe,
+		Events:        n.onMeshEvent,
 	})
 	if err != nil {
 		return explainPort(err)
@@ -186,25 +204,7 @@ func (n *Node) openEngine(s *startup) error {
 	}
 	n.plane = plane
 	n.onClose("host", n.cleanAfterReset) // runs after the engine has closed the data plane
-	gatewayKey, _ := datadir.GatewayKey(n.key)
-	engineConfig := vpn.Config{
-		ClusterKeys: keys, GatewayKey: gatewayKey, Port: s.setup.port, MTU: s.setup.mtu, Bind: n.cfg.Bind,
-		TUN:    plane.device,
-		Lookup: n.sessions.Lookup, Steer: n.sessions.Steer, Control: n.clients.Answer,
-		ControlAddrs: control.ServerAddrs(),
-		Notify:       func(e vpn.Event) { n.sessions.OnEvent(e); s.keys.onEvent(e); n.clients.OnEvent(e) },
-		Forward:      n.sessions.Forward, Unknown: n.sessions.OnUnknown, Stale: n.alarms.OnStale,
-		BackupPeer:      n.sessions.OnBackupPeer,
-		UnknownResponse: n.sessions.OnUnknownResponse, UnknownBackupPeers: n.sessions.OnUnknownBackupPeers,
-		Virtual: n.sessions.IsVirtual,
-		Wanted:  n.sessions.OnWanted, BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
-		Answered: n.onAnswered, Replied: n.onReplied, Track: n.newInbound(s.mesh, plane).Track,
-		Undelivered: func(b []byte) bool { return n.poolProber.Take(b) },
-		Now:         n.store.Now,
-		Log:         n.log.With("component", "vpn"),
-
-		InitiationTime: n.store.DurableNow,
-	}
+	engineConfig := n.engineConfig(s, keys)
 	s.offload = n.openFlowOffload(plane, &engineConfig)
 	s.engine, err = vpn.New(engineConfig)
 	if err != nil {
@@ -212,6 +212,47 @@ func (n *Node) openEngine(s *startup) error {
 	}
 	n.onClose("vpn", s.engine.Close)
 	return nil
+}
+
+// engineConfig connects the engine to the session manager and the data plane.
+func (n *Node) engineConfig(s *startup, clusterKeys []vpn.ClusterKey) vpn.Config {
+	gatewayKey, _ := datadir.GatewayKey(n.key)
+	notify := func(e vpn.Event) {
+		n.sessions.OnEvent(e)
+		s.keys.onEvent(e)
+		n.clients.OnEvent(e)
+	}
+	return vpn.Config{
+		ClusterKeys:    clusterKeys,
+		GatewayKey:     gatewayKey,
+		Port:           s.setup.port,
+		MTU:            s.setup.mtu,
+		Bind:           n.cfg.Bind,
+		TUN:            n.plane.device,
+		Now:            n.store.Now,
+		InitiationTime: n.store.DurableNow,
+		Log:            n.log.With("component", "vpn"),
+
+		Lookup:             n.sessions.Lookup,
+		Steer:              n.sessions.Steer,
+		Forward:            n.sessions.Forward,
+		Virtual:            n.sessions.IsVirtual,
+		Wanted:             n.sessions.OnWanted,
+		Unknown:            n.sessions.OnUnknown,
+		UnknownResponse:    n.sessions.OnUnknownResponse,
+		BackupPeer:         n.sessions.OnBackupPeer,
+		UnknownBackupPeers: n.sessions.OnUnknownBackupPeers,
+
+		Notify:          notify,
+		Control:         n.clients.Answer,
+		ControlAddrs:    control.ServerAddrs(),
+		Stale:           n.alarms.OnStale,
+		BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
+		Answered:        n.onAnswered,
+		Replied:         n.onReplied,
+		Track:           n.newInbound(s.mesh, n.plane).Track,
+		Undelivered:     func(b []byte) bool { return n.poolProber.Take(b) },
+	}
 }
 
 // attachComponents gives the components the engine and the mesh, and registers their handlers.
@@ -330,17 +371,41 @@ func (n *Node) apiConfig(s *startup) service.Config {
 // attachMonitoring registers the checks of all components.
 func (n *Node) attachMonitoring(s *startup) {
 	n.doctor.Attach(s.engine, s.mesh, doctor.Parts{
-		Dataplane: n.plane.kind, MTU: s.setup.mtu, Host: n.plane.host, CheckEcho: n.plane.echoCheck(),
-		Replication: n.replicas, Paths: n.paths, ProbeDNS: s.dns.Probe, Threshold: n.alerts.Threshold,
-		FailedLogins: n.api.Accounts.FailedLogins, APITokens: n.access.ListAPITokens,
-		EnrolKeys: n.access.ListEnrolKeys, AuditSize: n.api.Audit.AuditSize,
-		Ports: n.plane.ports,
+		Dataplane:    n.plane.kind,
+		MTU:          s.setup.mtu,
+		Host:         n.plane.host,
+		CheckEcho:    n.plane.echoCheck(),
+		Replication:  n.replicas,
+		Paths:        n.paths,
+		ProbeDNS:     s.dns.Probe,
+		Threshold:    n.alerts.Threshold,
+		FailedLogins: n.api.Accounts.FailedLogins,
+		APITokens:    n.access.ListAPITokens,
+		EnrolKeys:    n.access.ListEnrolKeys,
+		AuditSize:    n.api.Audit.AuditSize,
+		Ports:        n.plane.ports,
 	})
-	n.problems.Watch(problem.Gateway, n.membership.CheckAddress, n.membership.CheckReverted, n.pool.lastCheck,
-		n.uplink.Check, n.paths.Check, n.host.Check, n.natSync.Check, s.dns.Check, s.web.check, s.devicePort.check,
-		n.access.CheckDirectories, n.alerts.Checks, n.history.Check, n.host.CheckAnnounced, n.membership.CheckCopies,
-		n.membership.CheckRestored, n.membership.CheckReplacement,
-		s.flows.Check, func() []api.Check { return n.checkRestart(s.setup) })
+	n.problems.Watch(problem.Gateway,
+		n.membership.CheckAddress,
+		n.membership.CheckReverted,
+		n.pool.lastCheck,
+		n.uplink.Check,
+		n.paths.Check,
+		n.host.Check,
+		n.natSync.Check,
+		s.dns.Check,
+		s.web.check,
+		s.devicePort.check,
+		n.access.CheckDirectories,
+		n.alerts.Checks,
+		n.history.Check,
+		n.host.CheckAnnounced,
+		n.membership.CheckCopies,
+		n.membership.CheckRestored,
+		n.membership.CheckReplacement,
+		s.flows.Check,
+		func() []api.Check { return n.checkRestart(s.setup) },
+	)
 	n.problems.Watch(problem.Cluster, n.access.CheckAPITokenMakers, n.access.CheckSeparateCodes)
 }
 
@@ -364,7 +429,10 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 	g.Go(func() error { return n.changes.run(ctx) })
 	g.Go(func() error { return n.sessions.Run(ctx) })
 	if !n.cfg.SimulatedHost {
-		g.Go(func() error { snapshot.Watch(ctx, n.sessions.OnRestore); return nil })
+		g.Go(func() error {
+			snapshot.Watch(ctx, n.sessions.OnRestore)
+			return nil
+		})
 	}
 	g.Go(func() error { return n.expiry.Run(ctx, s.engine.Refresh) })
 	g.Go(func() error { return n.alarms.Run(ctx) })
@@ -396,25 +464,35 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 
 // reportStart calls Config.Started and logs the start.
 func (n *Node) reportStart(ctx context.Context, s *startup) {
-	own, web := n.membership.Self(), s.web.describe()
 	if n.cfg.Started != nil {
-		started := Started{
-			Created: s.joined.Created, Joined: s.joined.Joined, Imported: s.imported, Mesh: s.mesh.Addr(),
-			Public: own.Public,
-			Admin:  web, NeedsJoin: discovery.NeedsJoin(n.cfg.LAN),
-			PrivateEndpoint: len(n.cfg.Virtual) == 0 && n.membership.PrivateEndpoint() != "",
-		}
-		if key, err := n.membership.ClusterKey(); err == nil {
-			started.Key = key
-		}
-		if methods, err := n.api.Accounts.LoginMethods(ctx); err == nil && methods.Setup && web != nil {
-			started.SetupLink = func() (api.Link, error) { return n.api.Accounts.SetupLink(ctx) }
-		}
-		n.cfg.Started(started)
+		n.cfg.Started(n.describeStart(ctx, s))
 	}
+	own := n.membership.Self()
 	n.log.Log(ctx, n.cfg.StartLevel, "gateway starts", "name", own.Name, "id", n.self, "version", n.cfg.Version,
 		"dataplane", n.plane.kind, "listen", s.engine.Port(), "mesh", s.mesh.Addr(), "public", own.Public,
 		"created", s.joined.Created, "joined", s.joined.Joined)
+}
+
+// describeStart returns the argument of Config.Started.
+func (n *Node) describeStart(ctx context.Context, s *startup) Started {
+	started := Started{
+		Created:         s.joined.Created,
+		Joined:          s.joined.Joined,
+		Imported:        s.imported,
+		Mesh:            s.mesh.Addr(),
+		Public:          n.membership.Self().Public,
+		Admin:           s.web.describe(),
+		NeedsJoin:       discovery.NeedsJoin(n.cfg.LAN),
+		PrivateEndpoint: len(n.cfg.Virtual) == 0 && n.membership.PrivateEndpoint() != "",
+	}
+	if key, err := n.membership.ClusterKey(); err == nil {
+		started.Key = key
+	}
+	methods, err := n.api.Accounts.LoginMethods(ctx)
+	if err == nil && methods.Setup && started.Admin != nil {
+		started.SetupLink = func() (api.Link, error) { return n.api.Accounts.SetupLink(ctx) }
+	}
+	return started
 }
 
 // readyWait bounds the wait for a peer's state at startup. After it, the gateway serves devices even if no peer has
