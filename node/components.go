@@ -207,20 +207,20 @@ func (n *Node) openProblems() {
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckStore)
 	n.doctor = doctor.New(doctor.Config{
-		Self:       n.self,
-		Problems:   n.problems,
-		Peers:      n.peers,
-		Store:      n.store,
-		Membership: n.membership,
-		Sessions:   n.sessions,
-		Virtual:    n.virtual,
-		Alarms:     n.alarms,
-		Assessor:   n.assessor,
-		Expiry:     n.expiry,
-		Data:       n.cfg.Data,
-		Now:        n.cfg.Now,
-		Network:    n.cfg.Network,
-		NoUDP:      n.cfg.Bind != nil,
+		Self:          n.self,
+		Problems:      n.problems,
+		Peers:         n.peers,
+		Store:         n.store,
+		Membership:    n.membership,
+		Sessions:      n.sessions,
+		Virtual:       n.virtual,
+		Alarms:        n.alarms,
+		Assessor:      n.assessor,
+		Expiry:        n.expiry,
+		Data:          n.cfg.Data,
+		Now:           n.cfg.Now,
+		Network:       n.cfg.Network,
+		SimulatedHost: n.cfg.SimulatedHost,
 	})
 }
 

@@ -318,7 +318,7 @@ func probeMeshPort(cfg *Config) error {
 }
 
 func probeDevicePort(cfg *Config, port uint16) error {
-	if cfg.Bind != nil {
+	if cfg.SimulatedHost {
 		return nil
 	}
 	c, err := net.ListenPacket("udp", fmt.Sprintf(":%d", port))

@@ -22,7 +22,7 @@ func (n *Node) openFlowOffload(plane *dataplane, engine *vpn.Config) (f flowOffl
 		return f
 	}
 	log := n.log.With("component", "offload")
-	if plane.kernel.Load() == nil || n.cfg.Bind != nil {
+	if plane.kernel.Load() == nil || n.cfg.SimulatedHost {
 		f.obstacle = errors.New("it needs the data plane tun")
 	} else {
 		f.open, f.obstacle = offload.Open(log)

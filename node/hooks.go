@@ -20,7 +20,8 @@ import (
 // Hooks lets tests replace what a gateway takes from the operating system. Each zero field selects the real system.
 type Hooks struct {
 	// SimulatedHost means that the gateway does not look at the real host: the addresses of Network are the host's
-	// addresses, and the host is never restored from a snapshot. Network must be set.
+	// addresses, the gateway opens no socket for devices, and the host is never restored from a snapshot. Network and
+	// Bind must be set.
 	SimulatedHost bool
 	Host          string // identifies the machine; gateways with the same Host fail together
 	Now           func() time.Time

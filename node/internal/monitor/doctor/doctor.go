@@ -31,20 +31,20 @@ import (
 
 // Config holds the dependencies that a Doctor has from the start. All fields but Network are required.
 type Config struct {
-	Self       gateway.ID
-	Problems   *problem.Table
-	Peers      *peers.Tracker
-	Store      *cluster.Store
-	Membership *membership.Manager
-	Sessions   *session.Manager
-	Alarms     *devices.AlarmMonitor
-	Assessor   *verdict.Assessor
-	Expiry     *expiry.Tracker
-	Virtual    *vip.Keeper
-	Data       string // the data directory
-	Now        func() time.Time
-	Network    mesh.Network // nil: the host's network
-	NoUDP      bool         // devices do not reach this gateway over the host's network, as in tests
+	Self          gateway.ID
+	Problems      *problem.Table
+	Peers         *peers.Tracker
+	Store         *cluster.Store
+	Membership    *membership.Manager
+	Sessions      *session.Manager
+	Alarms        *devices.AlarmMonitor
+	Assessor      *verdict.Assessor
+	Expiry        *expiry.Tracker
+	Virtual       *vip.Keeper
+	Data          string // the data directory
+	Now           func() time.Time
+	Network       mesh.Network // nil: the host's network
+	SimulatedHost bool         // the gateway uses neither the real host's network nor its clock
 }
 
 // Parts holds the dependencies that exist only after the gateway has joined a cluster. All fields are required.

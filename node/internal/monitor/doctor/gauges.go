@@ -77,7 +77,7 @@ func (t cpuTimes) percentSince(was cpuTimes) int {
 
 // checkCPU warns if the mean CPU utilization of a whole window reaches percent. It works only on Linux.
 func (d *Doctor) checkCPU(percent int) []api.Check {
-	if d.cfg.NoUDP { // tests run on a fake clock
+	if d.cfg.SimulatedHost { // tests run on a fake clock
 		return nil
 	}
 	stat, _ := os.ReadFile("/proc/stat")

@@ -103,7 +103,7 @@ func (d *Doctor) probePublic(ctx context.Context, asked int, arrived func() uint
 		return problem.PublicUnreachable.New("devices on other machines cannot reach "+public,
 			"set a reachable address with `gatemesh gateway set NAME --public HOST:PORT`")
 	}
-	if asked == 0 || d.cfg.NoUDP {
+	if asked == 0 || d.cfg.SimulatedHost {
 		return c
 	}
 	if d.cfg.Sessions.BalancerOf(d.cfg.Self).Announced.IsValid() {
@@ -127,7 +127,7 @@ func (d *Doctor) probePublic(ctx context.Context, asked int, arrived func() uint
 
 // probe sends datagrams to the public address of a gateway, which counts them.
 func (d *Doctor) probe(ctx context.Context, public string) {
-	if public == "" || d.cfg.NoUDP {
+	if public == "" || d.cfg.SimulatedHost {
 		return
 	}
 	var dialer net.Dialer
