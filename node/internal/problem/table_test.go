@@ -26,7 +26,9 @@ func newTable(id byte) *Table {
 
 func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table, dropped, blocked := newTable(1), 0, false
+		table := newTable(1)
+		dropped := 0
+		blocked := false
 		table.Watch(Gateway, func() []api.Check {
 			return append(FirewallBlocks.If(blocked, "", "blocked"), FlowLimit.New(fmt.Sprint(dropped), ""))
 		})
@@ -42,10 +44,15 @@ func TestCountersDoNotReplicateAtEachChange(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
-		if blocked = true; published != 3 || !publishes() {
-			t.Errorf("published %d times in 150 s, or a new problem not at once", published)
+		if published != 3 {
+			t.Errorf("published %d times in 150 s, want 3", published)
 		}
-		if time.Sleep(time.Hour); publishes() {
+		blocked = true
+		if !publishes() {
+			t.Error("a new problem is not published at once")
+		}
+		time.Sleep(time.Hour)
+		if publishes() {
 			t.Error("published without a change")
 		}
 	})

@@ -94,29 +94,46 @@ func newChurn(t *testing.T) *churn {
 	now := func() time.Time { return start.Add(time.Since(start) * (24 * time.Hour / churnDay)) }
 	c := &churn{
 		testService: newTestService(t, host{now: now, logLevel: slog.LevelWarn}), // a test's log stays on the heap
-		historyDir:  t.TempDir(), alertsFile: filepath.Join(t.TempDir(), "alerts"),
+		historyDir:  t.TempDir(),
+		alertsFile:  filepath.Join(t.TempDir(), "alerts"),
 	}
 	w, log := c.parts, slog.New(slog.DiscardHandler)
 	c.history = history.New(history.Config{
-		Self: w.Self, View: w.Peers.View, Dir: c.historyDir, Now: now, EarliestNow: c.store.EarliestNow, Log: log,
-		Limits: func() history.Limits { return history.Limits{Days: 7, FineDays: 2, Bytes: 1e9} },
-		Spare:  func() int64 { return 1e9 },
+		Self:        w.Self,
+		View:        w.Peers.View,
+		Dir:         c.historyDir,
+		Now:         now,
+		EarliestNow: c.store.EarliestNow,
+		Log:         log,
+		Limits:      func() history.Limits { return history.Limits{Days: 7, FineDays: 2, Bytes: 1e9} },
+		Spare:       func() int64 { return 1e9 },
 	})
 	t.Cleanup(func() { noError(t, c.history.Close()) })
 	c.history.Attach(&busyEngine{store: c.store, now: now}, w.Mesh)
 	c.alerts = alert.New(alert.Config{
-		Self: w.Self, Store: c.store, File: c.alertsFile, Now: now, EarliestNow: c.store.EarliestNow, Log: log,
-		Silenced: w.Membership.Silenced, PresumedDead: w.Membership.PresumedDead,
-		Checks:  func(problem.Depth) []api.Check { return problemsOfDay(now()) },
-		Send:    func(context.Context, api.NewReceiver, notify.Message) error { return nil },
-		Publish: func(e api.Event) { c.history.Record(history.Event{Kind: e.Kind, Text: e.Text}) },
+		Self:         w.Self,
+		Store:        c.store,
+		File:         c.alertsFile,
+		Now:          now,
+		EarliestNow:  c.store.EarliestNow,
+		Log:          log,
+		Silenced:     w.Membership.Silenced,
+		PresumedDead: w.Membership.PresumedDead,
+		Checks:       func(problem.Depth) []api.Check { return problemsOfDay(now()) },
+		Send:         func(context.Context, api.NewReceiver, notify.Message) error { return nil },
+		Publish:      func(e api.Event) { c.history.Record(history.Event{Kind: e.Kind, Text: e.Text}) },
 	})
 	receiver := api.NewReceiver{Name: "hook", Kind: api.ToWebhook, URL: "https://alerts.test"}
 	noError(t, c.alerts.AddReceiver(t.Context(), receiver))
 	must(c.ConfigFile.ApplyConfig(t.Context(), document(t, `"merge":true,"settings":{"audit-days":"7"}`)))
 	replicas := replication.New(replication.Config{
-		Self: w.Self, Store: c.store, Mesh: w.Mesh, Horizon: cluster.DefaultMaxAbsence,
-		Peers: w.Peers, StandingChanged: func(replication.Standing) {}, Log: w.Log,
+		Self:            w.Self,
+		Store:           c.store,
+		Mesh:            w.Mesh,
+		Horizon:         cluster.DefaultMaxAbsence,
+		Peers:           w.Peers,
+		StandingChanged: func(replication.Standing) {},
+		Log:             w.Log,
 	})
 	w.run(c.history.Run, c.alerts.Run, replicas.Run, c.followWallClock)
 	return c
@@ -228,7 +245,12 @@ func (e *busyEngine) TakeUsage(uint64) (all []vpn.Usage) {
 	e.hour = hour
 	for _, d := range e.store.Devices() {
 		all = append(all, vpn.Usage{
-			Device: d.Key, RxBytes: 1e6, TxBytes: 1e7, Endpoint: churnEndpoint, Since: hour, Heard: e.now(),
+			Device:   d.Key,
+			RxBytes:  1e6,
+			TxBytes:  1e7,
+			Endpoint: churnEndpoint,
+			Since:    hour,
+			Heard:    e.now(),
 		})
 	}
 	return all

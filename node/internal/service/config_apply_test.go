@@ -342,8 +342,11 @@ func TestFileRevivesNoAdoptedEnrolKey(t *testing.T) {
 	withService(t, func(t *testing.T, s *testService) {
 		ctx, secret := t.Context(), strings.Repeat("s", 26)
 		noError(t, s.store.AddGrant(ctx, cluster.Grant{
-			Kind: cluster.GrantEnrolKey, ID: cluster.GrantIDOf(secret), Name: "fleet", Expires: time.Date(2000, 12, 1, 0, 0, 0, 0, time.UTC),
-			Enrol: cluster.EnrolTerms{Uses: 1},
+			Kind:    cluster.GrantEnrolKey,
+			ID:      cluster.GrantIDOf(secret),
+			Name:    "fleet",
+			Expires: time.Date(2000, 12, 1, 0, 0, 0, 0, time.UTC),
+			Enrol:   cluster.EnrolTerms{Uses: 1},
 		}))
 		file := document(t, `"enrol_keys":[{"name":"fleet","secret":%q,"expires":"2000-12-01T00:00:00Z"}]`, secret)
 		must(s.ConfigFile.ApplyConfig(ctx, file))

@@ -141,9 +141,12 @@ func TestEmptyAndConcurrentSelections(t *testing.T) {
 			wantRefusal(t, errorOf(s.Fleet.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: sel, DryRun: true})), "no device is selected")
 		}
 
-		s.changeRules(api.RuleChange{Add: []api.NewRule{
-			{From: "tag:admins", To: "10.99.0.5"}, {From: "group:staff", To: "10.99.0.6"},
-		}, Force: true})
+		s.changeRules(api.RuleChange{
+			Add: []api.NewRule{
+				{From: "tag:admins", To: "10.99.0.5"}, {From: "group:staff", To: "10.99.0.6"},
+			},
+			Force: true,
+		})
 		operator := api.WithCaller(admin, api.Caller{Name: "olga", Role: api.RoleOperator})
 		csv := "name,owner_id,public_key\nother," + strings.Repeat("0", 32) + "," + newPublicKey()
 		b := api.DeviceBatch{Devices: must(api.ReadDeviceCSV(strings.NewReader(csv), "f"))}
@@ -164,11 +167,14 @@ func TestSelectionsRespectExpectationsAndRoles(t *testing.T) {
 		s.add("boss", "admins")
 		s.add("till-1", "shop")
 		s.add("till-2", "shop")
-		s.changeRules(api.RuleChange{Defaults: api.RuleDefaults{Networks: api.Deny}, Add: []api.NewRule{
-			{From: "tag:admins", To: "gateways:tcp/8443"},
-			{From: "tag:shop", To: "10.99.0.5:tcp/443"},
-			{From: "tag:shop", To: "10.99.0.5:tcp/443", Expect: api.Allow},
-		}})
+		s.changeRules(api.RuleChange{
+			Defaults: api.RuleDefaults{Networks: api.Deny},
+			Add: []api.NewRule{
+				{From: "tag:admins", To: "gateways:tcp/8443"},
+				{From: "tag:shop", To: "10.99.0.5:tcp/443"},
+				{From: "tag:shop", To: "10.99.0.5:tcp/443", Expect: api.Allow},
+			},
+		})
 		wantRefusal(t, errorOf(s.Fleet.SetDetails(admin, api.DetailChange{Tag: []string{"x"}})), "no device is selected")
 		wantRefusal(t, errorOf(s.Fleet.RemoveDevices(admin, api.DeviceRemoval{DeviceSelection: named("till-*")})), "would break")
 		s.changeRules(api.RuleChange{Add: []api.NewRule{{From: "till-2", To: "10.99.0.5:tcp/443", Expect: api.Allow}}})

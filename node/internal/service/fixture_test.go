@@ -137,7 +137,12 @@ func newTestService(t *testing.T, h host) *testService {
 	w.key = must(datadir.Identity(w.Data))
 	w.Self = gateway.IDOf(w.key.Public().(ed25519.PublicKey))
 	w.Store = must(cluster.Open(cluster.Config{
-		Dir: w.storeDir, Node: w.Self, Identity: w.key, Now: w.Now, Disk: h.disk, Log: w.Log,
+		Dir:      w.storeDir,
+		Node:     w.Self,
+		Identity: w.key,
+		Now:      w.Now,
+		Disk:     h.disk,
+		Log:      w.Log,
 	}))
 	t.Cleanup(func() { noError(t, w.Store.Close()) })
 	w.run(w.Store.Run)
@@ -171,36 +176,74 @@ func (w *wiring) run(loops ...func(context.Context) error) {
 func (w *wiring) newComponents() {
 	self, store, log := w.Self, w.Store, w.Log
 	w.Membership = membership.New(membership.Config{
-		Data: w.Data, Dir: must(datadir.Open(w.Data)), Identity: w.key, Store: store, Listen: mesh.DefaultListen,
-		Network: w.net, Peers: w.Peers, Now: w.Now, Log: log, Publish: w.Events.Publish,
-		Flags:     membership.Advertised{Name: "a", Capacity: w.Capacity},
-		CheckPool: func(netip.Prefix) error { return nil }, RoleChanged: func() {},
+		Data:        w.Data,
+		Dir:         must(datadir.Open(w.Data)),
+		Identity:    w.key,
+		Store:       store,
+		Listen:      mesh.DefaultListen,
+		Network:     w.net,
+		Peers:       w.Peers,
+		Now:         w.Now,
+		Log:         log,
+		Publish:     w.Events.Publish,
+		Flags:       membership.Advertised{Name: "a", Capacity: w.Capacity},
+		CheckPool:   func(netip.Prefix) error { return nil },
+		RoleChanged: func() {},
 	})
 	w.Virtual = vip.New(vip.Config{Self: self, Log: log})
 	w.Expiry = expiry.New(expiry.Config{Store: store, Now: w.Now, Publish: w.Events.Publish, Log: log})
 	w.Sessions = session.New(session.Config{
-		Self: self, Store: store, Peers: w.Peers, Virtual: w.Virtual, Now: w.Now, Log: log,
-		Offer: func() (int, bool) { return w.Capacity, false }, Silenced: w.Membership.Silenced, Expired: w.Expiry.HasExpired,
+		Self:     self,
+		Store:    store,
+		Peers:    w.Peers,
+		Virtual:  w.Virtual,
+		Now:      w.Now,
+		Log:      log,
+		Offer:    func() (int, bool) { return w.Capacity, false },
+		Silenced: w.Membership.Silenced,
+		Expired:  w.Expiry.HasExpired,
 	})
 	table := w.Sessions.Table()
 	w.alarms = devices.NewAlarmMonitor(devices.AlarmConfig{Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired, Log: log})
 	w.SessionStats = devices.NewCollector(devices.CollectorConfig{
-		Self: self, Store: store, Peers: w.Peers, Sessions: w.Sessions, Alarms: w.alarms.Alarms, Now: w.Now, Log: log,
+		Self:     self,
+		Store:    store,
+		Peers:    w.Peers,
+		Sessions: w.Sessions,
+		Alarms:   w.alarms.Alarms,
+		Now:      w.Now,
+		Log:      log,
 	})
 	w.Silence = devices.NewSilenceMonitor(devices.SilenceConfig{
-		Self: self, Store: store, Table: table, Peers: w.Peers, Expired: w.Expiry.Expired,
-		Least: func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
+		Self:    self,
+		Store:   store,
+		Table:   table,
+		Peers:   w.Peers,
+		Expired: w.Expiry.Expired,
+		Least:   func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
 	})
 	w.Assessor = verdict.NewAssessor(self, store, w.Sessions, w.SessionStats)
 	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})
 	w.Access = access.New(access.Config{
-		Self: self, Store: store, Keys: w.Membership.GossipKeys, AwaitReplication: func(context.Context) {}, Dialer: w.Outbound,
-		Now: w.Now, Log: log, Warn: log.Warn, TokenParent: membership.TokenParent,
+		Self:             self,
+		Store:            store,
+		Keys:             w.Membership.GossipKeys,
+		AwaitReplication: func(context.Context) {},
+		Dialer:           w.Outbound,
+		Now:              w.Now,
+		Log:              log,
+		Warn:             log.Warn,
+		TokenParent:      membership.TokenParent,
 	})
 	w.History = history.New(history.Config{
-		Self: self, View: w.Peers.View, Dir: w.t.TempDir(), Now: w.Now, EarliestNow: store.EarliestNow, Log: log,
-		Limits: func() history.Limits { return history.Limits{Days: 1, FineDays: 1, Bytes: 1e6} },
-		Spare:  func() int64 { return 1e9 },
+		Self:        self,
+		View:        w.Peers.View,
+		Dir:         w.t.TempDir(),
+		Now:         w.Now,
+		EarliestNow: store.EarliestNow,
+		Log:         log,
+		Limits:      func() history.Limits { return history.Limits{Days: 1, FineDays: 1, Bytes: 1e6} },
+		Spare:       func() int64 { return 1e9 },
 	})
 	w.t.Cleanup(func() { noError(w.t, w.History.Close()) })
 }
@@ -212,8 +255,11 @@ func (w *wiring) createCluster(h host) {
 	links := must(mesh.New(mesh.Config{Key: w.key, Cluster: w.Cluster.ID, Network: w.net, SingleGateway: true}))
 	t.Cleanup(func() { noError(t, links.Close()) })
 	w.Engine = must(vpn.New(vpn.Config{
-		PrivateKey: w.Store.WireGuardKeys()[0].Secret, Lookup: w.Sessions.Lookup,
-		Port: devicePort, Bind: vpntest.NewInternet(1).Bind(hostAddr), TUN: vpntest.NewEchoTUN(0),
+		PrivateKey: w.Store.WireGuardKeys()[0].Secret,
+		Lookup:     w.Sessions.Lookup,
+		Port:       devicePort,
+		Bind:       vpntest.NewInternet(1).Bind(hostAddr),
+		TUN:        vpntest.NewEchoTUN(0),
 	}))
 	t.Cleanup(func() { noError(t, w.Engine.Close()) })
 	w.Sessions.Attach(w.Engine, links)
@@ -228,17 +274,31 @@ func (w *wiring) createCluster(h host) {
 	w.Exits = func(model.Network) []api.Exit { return nil }
 	w.Replication = replication.New(replication.Config{Self: w.Self, Store: w.Store, Mesh: links, Log: w.Log})
 	w.DNS = must(dns.New(dns.Config{
-		Self: w.Self, Store: w.Store, Engine: w.Engine, Mesh: links, Log: w.Log,
-		Dial: func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no network") },
+		Self:   w.Self,
+		Store:  w.Store,
+		Engine: w.Engine,
+		Mesh:   links,
+		Log:    w.Log,
+		Dial:   func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no network") },
 	}))
 	w.Alerts = alert.New(alert.Config{
 		PresumedDead: w.Membership.PresumedDead,
-		Self:         w.Self, Store: w.Store, File: filepath.Join(w.Data, "alerts"), Now: w.Now, EarliestNow: w.Store.EarliestNow, Log: w.Log,
+		Self:         w.Self,
+		Store:        w.Store,
+		File:         filepath.Join(w.Data, "alerts"),
+		Now:          w.Now,
+		EarliestNow:  w.Store.EarliestNow,
+		Log:          w.Log,
 	})
 	w.Rules = must(rules.NewEnforcer(rules.Config{
-		Store: w.Store, Self: w.Self, SetFilter: w.Engine.SetFilter, Now: w.Now, Log: w.Log,
-		Host:         func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },
-		DeviceLogins: w.Access.DeviceLogins, LoginsChanged: func() {},
+		Store:         w.Store,
+		Self:          w.Self,
+		SetFilter:     w.Engine.SetFilter,
+		Now:           w.Now,
+		Log:           w.Log,
+		Host:          func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },
+		DeviceLogins:  w.Access.DeviceLogins,
+		LoginsChanged: func() {},
 	}))
 }
 

@@ -143,10 +143,18 @@ func TestLocalReceiversAndDirectoriesAreNotAdded(t *testing.T) {
 		for i, host := range []string{"127.0.0.1", "[::1]:8443", "169.254.169.254", "LocalHost.", "192.0.2.1", "server.example"} {
 			_, receiver := s.Alerts.AddReceiver(ctx, api.NewReceiver{Name: fmt.Sprint("r", i), Kind: api.ToSyslog, URL: "udp://" + host})
 			_, ldap := s.Accounts.SetDirectory(ctx, api.Directory{LDAP: &api.LDAP{
-				URL: "ldaps://" + host, BindDN: "cn=search,dc=example", BindPassword: "secret", BaseDN: "dc=example", Groups: groups,
+				URL:          "ldaps://" + host,
+				BindDN:       "cn=search,dc=example",
+				BindPassword: "secret",
+				BaseDN:       "dc=example",
+				Groups:       groups,
 			}})
 			_, oidc := s.Accounts.SetDirectory(ctx, api.Directory{OIDC: &api.OIDC{
-				Name: "SSO", Issuer: "https://" + host, ClientID: "gatemesh", ClientSecret: "secret", Groups: groups,
+				Name:         "SSO",
+				Issuer:       "https://" + host,
+				ClientID:     "gatemesh",
+				ClientSecret: "secret",
+				Groups:       groups,
 			}})
 			for what, err := range map[string]error{"receiver": receiver, "LDAP": ldap, "OpenID": oidc} {
 				if local := i < 4; (local && !wantsLocalFlag(err)) || (!local && err != nil) {

@@ -29,7 +29,11 @@ func TestUserWithANamesakeIsNotSkipped(t *testing.T) {
 	if err := a.skipObjectsWithoutSecrets(api.Config{}, time.Now()); err != nil {
 		t.Fatal(err)
 	}
-	if users := a.Config.Users; len(users) != 1 || users[0].Name != "anna" {
-		t.Errorf("the plan gets %+v, want only anna", users)
+	users := a.Config.Users
+	if len(users) != 1 {
+		t.Fatalf("the plan gets %+v, want one user", users)
+	}
+	if users[0].Name != "anna" {
+		t.Errorf("the plan gets %s, want anna", users[0].Name)
 	}
 }

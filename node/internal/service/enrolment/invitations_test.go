@@ -23,8 +23,11 @@ func TestInvitationWarnings(t *testing.T) {
 		{model.Details{}, page, "gw.Internal:51820", "connect to gw.Internal:51820,"},
 	} {
 		got := invitationWarnings(model.Device{Details: tt.details}, tt.origin, tt.endpoint, policy)
-		if len(got) != min(len(tt.want), 1) || (got != nil && !strings.Contains(got[0].Text, tt.want)) {
-			t.Errorf("%+v: got %+v", tt, got)
+		if want := min(len(tt.want), 1); len(got) != want {
+			t.Errorf("%+v: got %+v, want %d notes", tt, got, want)
+		}
+		if got != nil && !strings.Contains(got[0].Text, tt.want) {
+			t.Errorf("%+v: got the text %q", tt, got[0].Text)
 		}
 	}
 }

@@ -30,8 +30,11 @@ func TestSlowListener(t *testing.T) {
 			events.Publish(api.Event{Kind: api.EventSteered, Text: strconv.Itoa(i)})
 			synctest.Wait()
 		}
-		if len(fast) != many || fast[many-1].Text != strconv.Itoa(many-1) {
-			t.Errorf("one that reads got %d", len(fast))
+		if len(fast) != many {
+			t.Fatalf("the listener that reads got %d events, want %d", len(fast), many)
+		}
+		if got := fast[many-1].Text; got != strconv.Itoa(many-1) {
+			t.Errorf("its last event is %s, want %d", got, many-1)
 		}
 		close(block)
 		synctest.Wait()
@@ -40,14 +43,22 @@ func TestSlowListener(t *testing.T) {
 			t.Fatalf("one that does not read got %d", len(slow))
 		}
 		last := slow[len(slow)-1]
-		if last.Kind != api.EventMissed || last.Count != many-maxQueuedEvents-1 ||
-			slow[maxQueuedEvents].Text != strconv.Itoa(maxQueuedEvents) {
-			t.Errorf("%+v after %+v", last, slow[maxQueuedEvents])
+		if last.Kind != api.EventMissed {
+			t.Errorf("the last event is %+v, want the count of missed events", last)
+		}
+		if want := many - maxQueuedEvents - 1; last.Count != want {
+			t.Errorf("%d events are missed, want %d", last.Count, want)
+		}
+		if got := slow[maxQueuedEvents].Text; got != strconv.Itoa(maxQueuedEvents) {
+			t.Errorf("the last queued event is %s, want %d", got, maxQueuedEvents)
 		}
 		cancel()
 		synctest.Wait()
-		if events.Wanted() || len(events.listeners) > 0 {
-			t.Error("listeners stay")
+		if events.Wanted() {
+			t.Error("events are still wanted")
+		}
+		if n := len(events.listeners); n > 0 {
+			t.Errorf("%d listeners stay", n)
 		}
 		gone := errors.New("gone")
 		go events.Publish(api.Event{})

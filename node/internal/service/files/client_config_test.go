@@ -98,8 +98,12 @@ func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
 	for _, client := range []*model.Client{nil, {}} {
 		f := model.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Routes: 2, Client: client}
-		if problem, outdated := s.Gateways.Problem(f), s.Routes.Outdated(f, nil, nil); (problem != "") != (client == nil) || outdated != (client == nil) {
-			t.Errorf("client %v: problem %q, old routes: %v", client, problem, outdated)
+		isStock := client == nil
+		if problem := s.Gateways.Problem(f); (problem != "") != isStock {
+			t.Errorf("client %v: problem %q", client, problem)
+		}
+		if outdated := s.Routes.Outdated(f, nil, nil); outdated != isStock {
+			t.Errorf("client %v: old routes: %v", client, outdated)
 		}
 	}
 }

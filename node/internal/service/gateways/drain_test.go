@@ -15,7 +15,16 @@ func TestDrainReplyFits(t *testing.T) {
 	many := slices.Repeat([]string{strings.Repeat("n", model.MaxName)}, api.MaxBatch)
 	d := nameAtMost(api.Drained{LeftBehind: []api.LeftBehind{{Devices: many}, {Devices: []string{"phone"}}}}, maxLeftBehind)
 	b, err := json.Marshal(drainReply{Drained: d})
-	if l := d.LeftBehind; err != nil || len(b) > mesh.MaxAnswer || len(l[0].Devices)+l[0].Unnamed != len(many) || len(l[1].Devices) != 1 {
-		t.Errorf("%d bytes, %v; %d unnamed", len(b), err, l[0].Unnamed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(b) > mesh.MaxAnswer {
+		t.Errorf("the reply has %d bytes, want at most %d", len(b), mesh.MaxAnswer)
+	}
+	if got := len(d.LeftBehind[0].Devices) + d.LeftBehind[0].Unnamed; got != len(many) {
+		t.Errorf("the large group counts %d devices, want %d", got, len(many))
+	}
+	if got := len(d.LeftBehind[1].Devices); got != 1 {
+		t.Errorf("the small group names %d devices, want 1", got)
 	}
 }

@@ -28,9 +28,17 @@ func TestLinkBetween(t *testing.T) {
 		"blocked trunk":       {linkReport{b: {}}, linkReport{a: {Fallback: true}}, api.LinkFallback, 0},
 	} {
 		got := linkBetween(a, b, map[gateway.ID]linkReport{a: test.atA, b: test.atB})
-		if got.State != test.state || (got.Relay == c.String()) != (test.state == api.LinkRelayed) ||
-			(got.RoundTrip == nil) != (test.ms == 0) || (got.RoundTrip != nil && *got.RoundTrip != test.ms) {
-			t.Errorf("%s: got %+v, want %s and %v ms", name, got, test.state, test.ms)
+		if got.State != test.state {
+			t.Errorf("%s: the state is %s, want %s", name, got.State, test.state)
+		}
+		if (got.Relay == c.String()) != (test.state == api.LinkRelayed) {
+			t.Errorf("%s: the relay is %q", name, got.Relay)
+		}
+		if (got.RoundTrip == nil) != (test.ms == 0) {
+			t.Errorf("%s: got %+v, want a round trip of %v ms", name, got, test.ms)
+		}
+		if got.RoundTrip != nil && *got.RoundTrip != test.ms {
+			t.Errorf("%s: the round trip is %v ms, want %v", name, *got.RoundTrip, test.ms)
 		}
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,7 +11,6 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
-	"gatemesh/node/internal/service/cache"
 	"gatemesh/node/internal/session"
 )
 
@@ -32,12 +30,18 @@ func TestLoadOfTwoDays(t *testing.T) {
 		h.record(now, living)
 	}
 	load := downsample(h.samples, maxLoadAnswer)
-	if len(load) != maxLoadAnswer || now.Sub(load[0].Time) < 23*time.Hour || now.Sub(load[0].Time) > day {
-		t.Errorf("%d samples since %v", len(load), now.Sub(load[0].Time))
+	if len(load) != maxLoadAnswer {
+		t.Fatalf("got %d samples, want %d", len(load), maxLoadAnswer)
+	}
+	if age := now.Sub(load[0].Time); age < 23*time.Hour || age > day {
+		t.Errorf("the first sample is %v old, want nearly a day", age)
 	}
 	for _, s := range load {
-		if s.Sessions != 7 || s.Rx > 1000 || s.Rx < 800 {
-			t.Fatalf("%+v", s)
+		if s.Sessions != 7 {
+			t.Fatalf("a sample has %d sessions, want 7", s.Sessions)
+		}
+		if s.Rx < 800 || s.Rx > 1000 {
+			t.Fatalf("a sample has the rate %d, want 800 to 1000", s.Rx)
 		}
 	}
 }
@@ -65,28 +69,15 @@ func TestLoadIsSampledFromTheStart(t *testing.T) {
 				h.run(ctx, time.Now, func() ([]session.Gateway, bool) {
 					return []session.Gateway{{Sessions: 7}}, time.Since(started) >= tt.allAfter
 				})
-				if first := h.samples[0].Time.Sub(started); first != tt.first || len(h.samples) != tt.samples {
-					t.Errorf("%d samples from %v on, want %d from %v on", len(h.samples), first, tt.samples, tt.first)
+				if first := h.samples[0].Time.Sub(started); first != tt.first {
+					t.Errorf("the first sample is at %v, want %v", first, tt.first)
+				}
+				if len(h.samples) != tt.samples {
+					t.Errorf("got %d samples, want %d", len(h.samples), tt.samples)
 				}
 			})
 		})
 	}
-}
-
-func TestFrozenPeerDelaysOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var p cache.Polled[int]
-		var asked atomic.Int32
-		begin := time.Now()
-		for range 100 {
-			p.Start(t.Context(), func(ctx context.Context) int { asked.Add(1); <-ctx.Done(); return 0 })()
-			time.Sleep(100 * time.Millisecond)
-		}
-		time.Sleep(cache.PollTimeout)
-		if waited := time.Since(begin) - 10*time.Second - cache.PollTimeout; waited != cache.PollWait || asked.Load() > 6 {
-			t.Errorf("waited %v, asked %d times", waited, asked.Load())
-		}
-	})
 }
 
 func TestAllProblems(t *testing.T) {

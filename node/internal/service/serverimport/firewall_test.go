@@ -98,8 +98,11 @@ func TestImportComparesFirewall(t *testing.T) {
 				opens, text, _ := strings.Cut(want, ": ")
 				return string(change.Opens) == opens && strings.Contains(change.Text, text)
 			}
-			if got != c.networks || !slices.EqualFunc(changes, c.changes, matches) {
-				t.Errorf("got networks %q and changes %q, want %q and %q", got, changes, c.networks, c.changes)
+			if got != c.networks {
+				t.Errorf("got the networks %q, want %q", got, c.networks)
+			}
+			if !slices.EqualFunc(changes, c.changes, matches) {
+				t.Errorf("got the changes %q, want %q", changes, c.changes)
 			}
 		})
 	}

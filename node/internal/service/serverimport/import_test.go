@@ -13,7 +13,11 @@ import (
 // Other writes resume when the disk has room. An import does not.
 func TestImportOnFullDiskMustBeRepeated(t *testing.T) {
 	var e *fault.Error
-	if err := importError(fmt.Errorf("write: %w", &cluster.ReadOnlyError{})); !errors.As(err, &e) || !strings.Contains(e.Hint, "repeat the import") {
-		t.Errorf("got %#v", err)
+	err := importError(fmt.Errorf("write: %w", &cluster.ReadOnlyError{}))
+	if !errors.As(err, &e) {
+		t.Fatalf("got %#v, want an error with a hint", err)
+	}
+	if !strings.Contains(e.Hint, "repeat the import") {
+		t.Errorf("got the hint %q", e.Hint)
 	}
 }

@@ -21,8 +21,17 @@ func FuzzParseDestination(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		host, port, err := parseDestination(text)
-		if err == nil && (host == "" || protocolNumbers[port.Protocol] == 0 || strings.ContainsFunc(text, unicode.IsSpace)) {
-			t.Errorf("%q is read as %q, %+v", text, host, port)
+		if err != nil {
+			return
+		}
+		if host == "" {
+			t.Errorf("%q is read without a host", text)
+		}
+		if protocolNumbers[port.Protocol] == 0 {
+			t.Errorf("%q is read with the port %+v", text, port)
+		}
+		if strings.ContainsFunc(text, unicode.IsSpace) {
+			t.Errorf("%q is accepted with a space", text)
 		}
 	})
 }
@@ -38,15 +47,23 @@ func FuzzDecodeTraceCall(f *testing.F) {
 			return
 		}
 		var p filter.Packet
-		if p.Parse(packet.Datagram(netip.AddrPortFrom(c.Flow.From, 1), c.Flow.To, c.Payload)) == 0 || p.Dst != c.Flow.To.Addr() {
-			t.Errorf("%+v gives the packet %+v", c, p)
+		datagram := packet.Datagram(netip.AddrPortFrom(c.Flow.From, 1), c.Flow.To, c.Payload)
+		if p.Parse(datagram) == 0 {
+			t.Fatalf("%+v gives no valid packet", c)
+		}
+		if p.Dst != c.Flow.To.Addr() {
+			t.Errorf("%+v gives a packet to %v", c, p.Dst)
 		}
 	})
 }
 
 func TestSummaryNeedsAnAnswer(t *testing.T) {
 	trace := api.Trace{Steps: []api.Check{{Name: "device", Result: api.OK}, {Name: "probe", Result: api.Skipped}}}
-	if summarize(&trace, "anna", "printer"); trace.Result != api.Warn || trace.Step != "probe" {
-		t.Errorf("without a probe: %+v", trace)
+	summarize(&trace, "anna", "printer")
+	if trace.Result != api.Warn {
+		t.Errorf("the result without a probe is %v, want a warning", trace.Result)
+	}
+	if trace.Step != "probe" {
+		t.Errorf("the step without a probe is %q, want probe", trace.Step)
 	}
 }

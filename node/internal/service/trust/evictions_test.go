@@ -30,16 +30,25 @@ func TestFindSuspended(t *testing.T) {
 		"one": a, id(a): a, id(b): b, id(other): other,
 		id(other)[:minGatewayID]: other,
 	} {
-		if got, err := findSuspended(all, ref); err != nil || id(got.Key) != id(want) {
-			t.Errorf("%s: %v, %v", ref, got, err)
+		got, err := findSuspended(all, ref)
+		if err != nil {
+			t.Fatalf("%s: %v", ref, err)
+		}
+		if id(got.Key) != id(want) {
+			t.Errorf("%s: got %v, want %v", ref, id(got.Key), id(want))
 		}
 	}
 	for ref, candidates := range map[string][][]byte{"same": {b, other}, id(a)[:minGatewayID]: {a, b}} {
 		_, err := findSuspended(all, ref)
 		var no *fault.Error
-		if !errors.As(err, &no) || no.Code != fault.Ambiguous || no.Hint == "" {
-			t.Errorf("%s: %v", ref, err)
-			continue
+		if !errors.As(err, &no) {
+			t.Fatalf("%s: got %v, want a refusal", ref, err)
+		}
+		if no.Code != fault.Ambiguous {
+			t.Fatalf("%s: got the code %s, want %s", ref, no.Code, fault.Ambiguous)
+		}
+		if no.Hint == "" {
+			t.Errorf("%s: the refusal has no hint", ref)
 		}
 		for _, k := range candidates {
 			if !strings.Contains(no.Message, id(k)) {
@@ -49,8 +58,12 @@ func TestFindSuspended(t *testing.T) {
 	}
 	for _, ref := range []string{"", "nobody", id(other)[:minGatewayID-1]} {
 		var no *fault.Error
-		if _, err := findSuspended(all, ref); !errors.As(err, &no) || no.Code != fault.NotFound {
-			t.Errorf("%q: %v", ref, err)
+		_, err := findSuspended(all, ref)
+		if !errors.As(err, &no) {
+			t.Fatalf("%q: got %v, want a refusal", ref, err)
+		}
+		if no.Code != fault.NotFound {
+			t.Errorf("%q: got the code %s, want %s", ref, no.Code, fault.NotFound)
 		}
 	}
 }
