@@ -365,7 +365,7 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 	return own, nil
 }
 
-// describe implements service.Running.Admin.
+// describe implements [service.Config.Admin].
 func (p *adminPort) describe() *api.AdminPort {
 	if address := *p.url.Load(); address != "" {
 		is := p.certificates.Describe(address)
@@ -376,7 +376,7 @@ func (p *adminPort) describe() *api.AdminPort {
 	return nil
 }
 
-// authority implements service.Running.Authority.
+// authority implements [service.Config.Authority].
 func (p *adminPort) authority(ctx context.Context) (api.Authority, error) {
 	if err := p.update(ctx, true); err != nil {
 		return api.Authority{}, err

@@ -25,6 +25,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"sync/atomic"
 	"time"
 
@@ -209,7 +210,8 @@ type Components struct {
 	Membership *membership.Manager
 	Sessions   *session.Manager
 	Problems   *problem.Table
-	Engine     *vpn.Engine // nil until the gateway has started
+	Control    http.Handler // of the control socket
+	Engine     *vpn.Engine  // nil until the gateway has started
 	Log        *slog.Logger
 }
 
@@ -220,6 +222,7 @@ func (n *Node) Components() Components {
 		Membership: n.membership,
 		Sessions:   n.sessions,
 		Problems:   n.problems,
+		Control:    n.server,
 		Log:        n.log,
 	}
 	if n.connected.Load() {

@@ -13,6 +13,8 @@ import (
 	"io"
 	"maps"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"os"
 	"path"
@@ -35,11 +37,18 @@ import (
 	"gatemesh/node/nodetest"
 )
 
-// diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME.
+// diagnosticsAt returns the archive of a gateway, and its files by GATEWAY/NAME. It also works before the gateway
+// has started.
 func diagnosticsAt(t *testing.T, g *nodetest.Gateway, keepNames bool) (api.Archive, map[string]string) {
 	t.Helper()
-	a, err := g.API().Bundle.Diagnostics(t.Context(), api.DiagnosticsQuery{KeepNames: keepNames})
-	if err != nil {
+	target := fmt.Sprintf("/v1/diagnostics?keep_names=%t", keepNames)
+	answer := httptest.NewRecorder()
+	g.Node.Components().Control.ServeHTTP(answer, httptest.NewRequestWithContext(t.Context(), http.MethodGet, target, nil))
+	if answer.Code != http.StatusOK {
+		t.Fatalf("%d %s", answer.Code, answer.Body)
+	}
+	var a api.Archive
+	if err := json.Unmarshal(answer.Body.Bytes(), &a); err != nil {
 		t.Fatal(err)
 	}
 	z, err := zip.NewReader(bytes.NewReader(a.Zip), int64(len(a.Zip)))

@@ -61,7 +61,7 @@ func (p *Polled[T]) Start(ctx context.Context, ask func(context.Context) T) (ans
 	}
 }
 
-// Await returns when the refresh that start has begun is over, or ctx ends. That takes at most PollTimeout.
+// Await returns when the refresh that Start has begun is over, or ctx ends. That takes at most PollTimeout.
 func (p *Polled[T]) Await(ctx context.Context) {
 	p.mu.Lock()
 	done := p.done

@@ -97,7 +97,7 @@ func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 }
 
 // fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
-// Gateways.problem.
+// [devicefile.Gateways.Problem].
 func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceView) (all []string) {
 	add := func(wrong bool, problem string) {
 		if wrong {

@@ -350,7 +350,7 @@ func (p *importPlanner) planDetails(peer *api.WireGuardPeer) map[string]string {
 	return texts
 }
 
-// Plan returns what is known about a peer's configuration file.
+// planFile returns what is known about a peer's configuration file.
 func (p *importPlanner) planFile(peer *api.WireGuardPeer, endpoint string) model.DeviceFile {
 	f := model.DeviceFile{ClusterKey: p.im.PublicKey, Imported: true}
 	if _, ok := devicefile.ParseEndpoint(endpoint); ok {
