@@ -285,14 +285,38 @@ func TestOriginalStopsWhenItsMembershipEnds(t *testing.T) {
 		})
 	}
 	nodetest.WithFleet(t, "replaced by a copy with a new key", 2, 0, func(f *nodetest.Fleet) {
-		b := f.Last()
-		second, id := copyOf(f, b), nodetest.Status(f.T, b).ID
-		if err := os.Remove(second.Dir() + "/node.key"); err != nil {
-			f.T.Fatal(err)
-		}
+		a, b := f.Gateways[0], f.Last()
+		second := copyWithoutKey(f, b)
+		id := nodetest.Status(f.T, b).ID
+		b.Disconnect()
 		second.Start(func(cfg *node.Config) { cfg.Replace = id })
-		if err := b.Failure(15 * time.Second); !strings.Contains(err.Error(), "was removed from its cluster") {
+		time.Sleep(time.Minute)
+		f.WaitReady(10*time.Second, a, second)
+		b.Reconnect()
+		if err := b.Failure(time.Minute); !strings.Contains(err.Error(), "was removed from its cluster") {
 			f.T.Error(err)
 		}
 	})
+	nodetest.WithFleet(t, "but a copy replaces no connected gateway", 2, 0, func(f *nodetest.Fleet) {
+		a, b := f.Gateways[0], f.Last()
+		second := copyWithoutKey(f, b)
+		id := nodetest.Status(f.T, b).ID
+		second.Start(func(cfg *node.Config) { cfg.Replace = id })
+		time.Sleep(time.Minute)
+		if err := b.Err(); err != nil {
+			f.T.Errorf("the original has ended: %v", err)
+		}
+		if a.Store().Departed(nodetest.IDOf(b)) {
+			f.T.Error("the original is no longer a member")
+		}
+	})
+}
+
+// copyWithoutKey returns a copy of a gateway that has lost its identity.
+func copyWithoutKey(f *nodetest.Fleet, g *nodetest.Gateway) *nodetest.Gateway {
+	second := copyOf(f, g)
+	if err := os.Remove(second.Dir() + "/node.key"); err != nil {
+		f.T.Fatal(err)
+	}
+	return second
 }
