@@ -69,7 +69,7 @@ const (
 // zero.
 type Config struct {
 	Kind    string
-	Devices int           // Capacity: the devices of the last trial
+	Devices int           // Capacity: the devices of the last trial, or fewer if a running cluster lacks the room
 	Timeout time.Duration // how long to wait for a device that gets no reply
 	File    api.FileOptions
 	Ping    netip.Addr // IPv4 address to ping; zero means the first address of the pool, which belongs to the gateways
@@ -98,7 +98,8 @@ func (c Config) interval(devices int) time.Duration {
 // run holds the state of one benchmark run.
 type run struct {
 	Config
-	name     string // prefix of the run's device names
+	limit    roomLimit // what has lowered Devices
+	name     string    // prefix of the run's device names
 	cluster  *Cluster
 	api      *caller
 	members  []api.Gateway // the gateways at the start of the run
@@ -127,7 +128,8 @@ var errInterrupted = errors.New("interrupted")
 // whenever something was measured, possibly together with an error: a device was not served, the run was interrupted,
 // or devices remain in the cluster.
 func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
-	r := &run{Config: cfg, name: "bench-" + strings.ToLower(rand.Text()[:6]), cluster: c, api: c.newCaller()}
+	r := &run{name: "bench-" + strings.ToLower(rand.Text()[:6]), cluster: c, api: c.newCaller()}
+	r.Config, r.limit = c.fit(cfg)
 	defer r.api.close()
 	r.fleet.epoch = time.Now()
 	if c.own == nil {
@@ -273,12 +275,13 @@ func CheckFiles(devices int) error {
 
 // Describe returns a description of what a run would do to a running cluster.
 func Describe(cfg Config, c *Cluster) string {
+	cfg, limit := c.fit(cfg)
 	var b strings.Builder
 	fmt.Fprintf(&b, "Gateway %s is in a cluster of %s with %s, %d connected. In that cluster this run would:\n",
 		printable.Text(c.status.Gateway), count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"),
 		c.status.Sessions)
 	step := func(format string, args ...any) { fmt.Fprintf(&b, "  - "+format+"\n", args...) }
-	step("add %s with the tag %s", count(cfg.Devices, "device"), tag)
+	step("add %s with the tag %s", count(cfg.Devices, "device"), api.BenchmarkTag)
 	if cfg.Kind == Failover || cfg.Kind == Drain {
 		step("connect them, and have them send %.0f pings a second",
 			float64(cfg.Devices)/cfg.interval(cfg.Devices).Seconds())
@@ -294,6 +297,9 @@ func Describe(cfg Config, c *Cluster) string {
 	case Capacity:
 		step("connect more and more of them, until they send and receive up to %s",
 			bitRate(float64(cfg.Devices)*cfg.DeviceRate))
+		if limit != noLimit {
+			step("stop at %s, %s", count(cfg.Devices, "device"), limit.reason())
+		}
 		step("overload the gateways on purpose, also for other devices: beyond %s", cfg.Limits)
 	case Failover:
 		step("ask you to stop a gateway; the benchmark does not stop one itself")
@@ -326,6 +332,12 @@ func (r *run) check(ctx context.Context) (err error) {
 		r.Ping = pool.Addr().Next()
 	}
 	if err := checkRoom(r.Config, r.members); err != nil {
+		return err
+	}
+	if r.Devices == 0 {
+		return fault.Hintf(r.limit.remedy(), "the run can add no device, %s", r.limit.reason())
+	}
+	if err := CheckFiles(r.Devices); err != nil {
 		return err
 	}
 	return r.checkNotOnlyServer(r.Target)

@@ -100,6 +100,9 @@ func (r *run) capacity(ctx context.Context) error {
 	title := fmt.Sprintf("%d to %s, each sending %s in pings of %d bytes, in trials of %s",
 		smallest, count(r.Devices, "device"), bitRate(r.DeviceRate), r.Size, span(r.Duration))
 	r.Progress.say("trying %s", title)
+	if r.limit != noLimit {
+		r.Progress.say("the search stops at %s, %s", count(r.Devices, "device"), r.limit.reason())
+	}
 	trials, err := search(fleetSizes(smallest, r.Devices), func(devices int) (Trial, error) {
 		return r.try(ctx, devices)
 	})
@@ -107,7 +110,7 @@ func (r *run) capacity(ctx context.Context) error {
 		r.result = Result{} // a part of the first trial says nothing about the capacity
 		return err
 	}
-	r.result = conclude(trials, err == nil)
+	r.result = conclude(trials, err == nil, r.limit)
 	r.result.Title, r.result.Events = title, r.eventsFrom(began)
 	if err == nil && lastPassed(trials) < 0 {
 		return fault.Hintf("lower --from or --device-rate, or raise --max-loss or --max-latency",
@@ -199,7 +202,7 @@ func typicalFailure(failed []Trial) Trial {
 
 // conclude returns the result of a search with at least one trial: the measurement of the largest fleet that has
 // passed, or else of the first trial, with the reason why the search has ended.
-func conclude(trials []Trial, finished bool) Result {
+func conclude(trials []Trial, finished bool, limit roomLimit) Result {
 	best := lastPassed(trials)
 	shown, failed := trials[max(best, 0)], trials[best+1:]
 	res := shown.result
@@ -220,6 +223,9 @@ func conclude(trials []Trial, finished bool) Result {
 	switch {
 	case !finished:
 		res.Summary += " The search was not finished."
+	case len(failed) == 0 && limit != noLimit:
+		res.LimitedBy = string(limit)
+		res.Summary += fmt.Sprintf(" The search stopped there, %s. To try more, %s.", limit.reason(), limit.remedy())
 	case len(failed) == 0:
 		res.LimitedBy = "devices"
 		res.Summary += " It may take more: raise --devices."

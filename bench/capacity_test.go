@@ -66,7 +66,7 @@ func TestSearch(t *testing.T) {
 				trial.result = Result{Limits: limits, Generator: trial.Generator}
 				return trial, nil
 			})
-			res := conclude(trials, err == nil)
+			res := conclude(trials, err == nil, noLimit)
 			if len(left) > 0 || res.Figures[0].value != c.capacity || res.LimitedBy != c.limitedBy {
 				t.Errorf("%v devices, limited by %q, after %v", res.Figures[0].value, res.LimitedBy, trials)
 			}

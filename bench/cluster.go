@@ -35,9 +35,10 @@ const (
 type Cluster struct {
 	dial    func(address string) (*rpc.Client, error)
 	servers []server
-	current atomic.Int32 // index of the server that answered last
-	status  api.Status   // status of the first server before the run
-	own     *processes   // nil unless Start created the cluster
+	current atomic.Int32  // index of the server that answered last
+	status  api.Status    // status of the first server before the run
+	members []api.Gateway // the gateways before the run; nil if Start created the cluster
+	own     *processes    // nil unless Start created the cluster
 }
 
 // server is the address of a gateway's API.
@@ -56,9 +57,9 @@ func Reach(ctx context.Context, dial func(address string) (*rpc.Client, error), 
 	if c.status, err = api.ShowStatus.Call(ctx, first, "", nil); err != nil {
 		return nil, err
 	}
-	gateways, err := api.ListGateways.Call(ctx, first, "", nil)
+	c.members, err = api.ListGateways.Call(ctx, first, "", nil)
 	c.servers = []server{{c.status.Gateway, ""}}
-	for _, g := range gateways {
+	for _, g := range c.members {
 		if others && g.State == api.Alive && g.Admin != "" && g.ID != c.status.ID {
 			c.servers = append(c.servers, server{g.Name, g.Admin})
 		}

@@ -56,9 +56,9 @@ func (g *fakeGateway) listen(t *testing.T) (socket string) {
 	})
 	handle("POST /v1/batch", func(_ *http.Request, b api.DeviceBatch) any {
 		for _, d := range b.Devices {
-			g.devices[d.PublicKey] = api.Device{Name: d.Name, ID: d.PublicKey, Details: api.Details{Tags: []string{tag}}}
+			g.devices[d.PublicKey] = api.Device{Name: d.Name, ID: d.PublicKey, Details: api.Details{Tags: []string{api.BenchmarkTag}}}
 		}
-		g.devices["stranger"] = api.Device{Name: b.Devices[0].Name + "0000", ID: "stranger", Details: api.Details{Tags: []string{tag}}}
+		g.devices["stranger"] = api.Device{Name: b.Devices[0].Name + "0000", ID: "stranger", Details: api.Details{Tags: []string{api.BenchmarkTag}}}
 		return nil
 	})
 	handle("DELETE /v1/devices/{id}", func(r *http.Request, _ api.DeviceBatch) any {

@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -315,7 +316,6 @@ func filterDevices(devices []*fleetDevice, test func(record) bool) []*fleetDevic
 }
 
 const (
-	tag = "gatemesh-bench" // set on the devices of every run
 	// life is the time after which a run's devices expire, in case the run is killed before it removes them. It exceeds
 	// api.ExpiryWarning, so that the devices do not trigger the alert for devices that expire soon. The long lifetime
 	// is safe, because the devices' private keys are lost when the run exits.
@@ -342,7 +342,7 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	var added atomic.Int64
 	r.Progress.show(func() string { return fmt.Sprintf("adding devices: %d of %d", added.Load(), r.Devices) })
 	all := api.DeviceBatch{File: r.File, Details: api.Details{
-		Tags: []string{tag}, Note: new("added by `gatemesh bench`"),
+		Tags: []string{api.BenchmarkTag}, Note: new("added by `gatemesh bench`"),
 		Expires: new(time.Now().Add(life).UTC().Format(time.RFC3339)),
 	}}
 	if r.Kind == demoKind {
@@ -442,8 +442,9 @@ func Clean(ctx context.Context, c *Cluster, name string, progress *Progress) (in
 	defer progress.show(nil)
 	r := &run{Config: Config{Progress: progress}, name: name, cluster: c, api: c.newCaller()}
 	defer r.api.close()
-	named := regexp.MustCompile(`^` + regexp.QuoteMeta(name) + `-[0-9]+$`)
-	return r.remove(ctx, func(d api.Device) bool { return named.MatchString(d.Name) && slices.Contains(d.Tags, tag) })
+	return r.remove(ctx, func(d api.Device) bool {
+		return strings.HasPrefix(d.Name, name+"-") && api.IsBenchmarkDevice(d.Name, d.Tags)
+	})
 }
 
 // remove first removes the devices in r.ids. It then lists the run's devices and removes those that satisfy match,

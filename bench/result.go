@@ -29,7 +29,8 @@ type Result struct {
 	Handshakes  int `json:"handshakes"`          // that the run's devices have completed, with all peers
 	Initiations int `json:"gateway_initiations"` // that the run's devices have received
 
-	// Only for Capacity. LimitedBy is "cluster", "generator", "devices", or "" if the search was not finished.
+	// Only for Capacity. LimitedBy is "cluster", "generator", "devices", "configured_capacity", "pool", or "" if the
+	// search was not finished.
 	Limits    Limits  `json:"limits,omitzero"`
 	LimitedBy string  `json:"limited_by,omitempty"`
 	Trials    []Trial `json:"trials,omitempty"`

@@ -172,7 +172,7 @@ func TestDebianPurge(t *testing.T) {
 
 	h.root("rm /usr/local/bin/gatemesh; dpkg --install *.deb")
 	h.root("gatemesh service install") // with the old settings
-	h.root("gatemesh service install --site paris; gatemesh status | grep paris")
+	h.root("gatemesh service install --site paris; gatemesh status --verbose | grep paris")
 	h.root("cp /usr/lib/systemd/system/gatemesh*.service /etc/systemd/system") // as `systemctl edit --full` does
 	purge("gatemesh", "with an edited unit", false)
 	purge("gatemesh-connect", "with an edited unit", false)

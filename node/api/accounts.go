@@ -83,8 +83,8 @@ type UserChange struct {
 	// Password cannot be changed by an update; a value other than the current password is refused.
 	Password *string `json:"password,omitempty"`
 
-	Role      *string `json:"role,omitempty" arg:"ROLE"` // one of Roles
-	ResetTOTP bool    `json:"reset_totp,omitempty"`      // turn one-time codes off, as after a lost phone
+	Role      *string `json:"role,omitempty"`       // one of Roles
+	ResetTOTP bool    `json:"reset_totp,omitempty"` // turn one-time codes off, as after a lost phone
 	// Disabled disables or enables the user. True ends the user's logins and invitations, and disables the user's own
 	// devices. False enables those devices again, except for devices that were also disabled individually.
 	Disabled *bool `json:"disabled,omitempty"`

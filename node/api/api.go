@@ -40,7 +40,8 @@ var (
 	// RestoreDevice undoes a removal of the last UndoTime, at whichever gateway it was made. The device's configuration
 	// works again, and its restrictions apply again.
 	RestoreDevice = op[None, Device]("POST /v1/devices/{ref}/restore", operators, "Undo the removal of a device")
-	// ListRemovedDevices returns the devices that can be restored, the latest removal first.
+	// ListRemovedDevices returns the devices that can be restored, the latest removal first. The devices of a
+	// benchmark are not among them.
 	ListRemovedDevices = list[None, RemovedDevice]("GET /v1/removed-devices",
 		staff, "List the removed devices that can be restored", untimed)
 )

@@ -53,7 +53,7 @@ type GatewayChange struct {
 // RoleChange is the input of [SetRole].
 type RoleChange struct {
 	Role  string `json:"role" required:"true"` // one of Active or Standby
-	Force bool   `json:"force" flag:"force" help:"change the role even if a check fails; a warning names the problem"`
+	Force bool   `json:"force"`                // change the role even if a check fails; a warning names the problem
 }
 
 // RoleChanged is the result of [SetRole].

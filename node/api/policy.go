@@ -37,7 +37,7 @@ type Site struct {
 
 // PolicyChange is the input of [SetPolicy].
 type PolicyChange struct {
-	Policy string `json:"policy" required:"true" arg:"POLICY"` // one of "least-loaded", "round-robin" or "weighted"
+	Policy string `json:"policy" required:"true"` // one of "least-loaded", "round-robin" or "weighted"
 }
 
 // NewPreference is the input of [Prefer].

@@ -44,7 +44,11 @@ func alertCommand() *cli.Command {
 			{
 				Name: "rule", Usage: "show and change the rules that turn problems into alerts",
 				Subcommands: []*cli.Command{
-					derive(api.ListAlertRules, cli.Command{Name: "list", Usage: "list the rules"}, nil, alertRuleTable),
+					derive(api.ListAlertRules, cli.Command{
+						Name:  "list",
+						Usage: "list the rules that differ from their defaults",
+						Flags: []cli.Flag{&cli.BoolFlag{Name: "all", Usage: "also list the unchanged rules"}},
+					}, nil, printAlertRules),
 					derive(api.ChangeAlertRule, cli.Command{
 						Name: "set", Usage: "change a rule", ArgsUsage: "NAME",
 						Flags: []cli.Flag{
@@ -130,7 +134,18 @@ var silenceTable = asTable("No silences.", table.Row{"id", "silences", "until", 
 		return table.Row{x.ID, silenceScope(x), localTime(x.Until), dash(x.Comment)}
 	})
 
-var alertRuleTable = asTable("No alert rules.",
+func printAlertRules(o *output, all []api.AlertRule) error {
+	if o.Bool("all") {
+		return alertRuleTable(o, all)
+	}
+	changed := slices.DeleteFunc(slices.Clone(all), func(r api.AlertRule) bool { return !r.Changed })
+	o.asJSON(changed)
+	err := alertRuleTable(o, changed)
+	o.notef("--all lists all %d rules.\n", len(all))
+	return err
+}
+
+var alertRuleTable = asTable("No alert rule differs from its defaults.",
 	table.Row{"name", "category", "severity", "wait", "threshold", "meaning"},
 	func(r api.AlertRule) table.Row {
 		return table.Row{r.Name, r.Category, ruleSeverity(r), secondsText(r.Wait), dash(ruleThreshold(r)), r.Meaning}
@@ -195,7 +210,7 @@ func receiverCommand() *cli.Command {
 		derive(api.ListReceivers, cli.Command{Name: "list", Usage: "list the receivers, without secrets"}, nil,
 			receiverTable),
 		derive(api.RemoveReceiver, cli.Command{
-			Name: "remove", Aliases: removeAliases, Usage: "remove a receiver", ArgsUsage: "NAME",
+			Name: "remove", Usage: "remove a receiver", ArgsUsage: "NAME",
 		}, nil, nil),
 	}}
 }

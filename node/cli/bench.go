@@ -53,7 +53,8 @@ func benchCommand() *cli.Command {
 				sizeFlag()),
 			kind(bench.Capacity, "find how many devices the cluster can take",
 				"It raises the number of pinging devices in 20 steps, until three trials in a row exceed --max-loss\n"+
-					"or --max-latency. For a finer answer, run it again with --from and --devices closer together.",
+					"or --max-latency. For a finer answer, run it again with --from and --devices closer together.\n"+
+					"In a running cluster it stops early enough to leave room for the real devices and for the failure of a gateway.",
 				capacityFlags()...),
 			kind(bench.Failover, "measure how long devices are offline when their gateway fails",
 				"It kills one of the temporary gateways while all devices ping. In a running cluster it asks you to stop a gateway.",
@@ -84,8 +85,10 @@ func benchRun(c *cli.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := bench.CheckFiles(cfg.Devices); err != nil {
-		return err
+	if cfg.Kind != bench.Capacity || !namesCluster(c) { // otherwise the run may need fewer devices, and checks itself
+		if err := bench.CheckFiles(cfg.Devices); err != nil {
+			return err
+		}
 	}
 	report := c.String("report")
 	if err := checkWritable(report); err != nil {

@@ -16,7 +16,7 @@ func clusterCommand() *cli.Command {
 		Name: "cluster", Usage: "change the cluster's settings, and check replication",
 		Subcommands: []*cli.Command{
 			derive(api.ListSettings, cli.Command{
-				Name: "show", Usage: "list the settings", Aliases: []string{"list", "ls"},
+				Name: "show", Usage: "list the settings",
 			}, nil, settingTable),
 			{
 				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",

@@ -56,9 +56,6 @@ func deriveUntyped(
 	}
 	flags = append(flags, cmd.Flags...)
 	cmd.Flags = slices.Clone(flags)
-	if cmd.Name == "list" {
-		cmd.Aliases = []string{"ls"}
-	}
 	if op.Out != reflect.TypeFor[api.None]() {
 		cmd.Flags = append(cmd.Flags, jsonFlag)
 	}

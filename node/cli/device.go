@@ -88,7 +88,7 @@ func deviceCommand() *cli.Command {
 			},
 				verb{"reset the clock of", "Reset the clock of"}, api.DetailChange{ResetClock: true}),
 			selecting(cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "remove devices",
+				Name: "remove", Usage: "remove devices",
 				Description: "It asks for confirmation unless you name a single device.\n" +
 					"`gatemesh device restore NAME` undoes the removal within 30 days.",
 				Flags: []cli.Flag{
@@ -121,8 +121,6 @@ var transitionsFlag = &cli.BoolFlag{
 	Name: "verbose", Aliases: []string{"v"},
 	Usage: "also list what each gateway has lately done with the device, and why",
 }
-
-var removeAliases = []string{"rm", "delete"}
 
 func deviceRekey(c *cli.Context, sel api.DeviceSelection) error {
 	options, err := parseFileOptions(c)

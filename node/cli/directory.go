@@ -67,7 +67,7 @@ func directoryCommand() *cli.Command {
 				Description: "With NAME it shows which role that person gets from the LDAP server. The exit status is 1 if a check fails.",
 			},
 			{
-				Name: "remove", Aliases: removeAliases,
+				Name:  "remove",
 				Usage: "remove a directory, and log out everybody who logged in through it", ArgsUsage: "ldap|oidc",
 				Flags: []cli.Flag{yesFlag}, Action: withArg(directoryRemove),
 			},

@@ -26,27 +26,60 @@ func gatewayCommand() *cli.Command {
 		Subcommands: []*cli.Command{
 			derive(api.ListGateways, cli.Command{Name: "list", Usage: "list gateways", Flags: []cli.Flag{verboseFlag}},
 				nil, printGateways),
-			derive(api.ChangeGateway, cli.Command{
-				Name: "set", Usage: "change a gateway's name, public address, capacity, site, probe or NAT",
-				ArgsUsage: "NAME",
-				Description: "Run this at any gateway. The change takes effect at once and survives restarts, until the changed gateway is\n" +
-					"started with another value for the same flag.\n\n" +
-					"A gateway whose probe fails moves its devices to gateways whose probes succeed, so give every gateway a probe.",
-			}, nil, reportProbe),
-			derive(api.SetRole, cli.Command{
-				Name: "promote", Usage: "make a standby gateway active", ArgsUsage: "NAME",
-				Description: "The gateway must be connected and able to serve devices, unless --force is given.",
-			}, withRole(api.Active), warnOfRole),
-			derive(api.SetRole, cli.Command{
-				Name: "demote", Usage: "make an active gateway standby", ArgsUsage: "NAME",
-				Description: "Its devices move to the active gateways without losing packets. A standby gateway serves devices only when no active\n" +
-					"gateway has room.",
-			}, withRole(api.Standby), warnOfRole),
+			gatewaySetCommand(),
 			gatewayAddCommand(), gatewayResetCommand(), gatewayRemoveCommand(), evictCommand(), evictedCommand(),
 			admitCommand(),
 			adoptionCodeCommand(), gatewayConfigCommand(), policyCommand(), healthcheckCommand(), metricsCommand(),
 		},
 	}
+}
+
+// gatewaySetCommand returns `gateway set`, which calls SetRole with --role, and ChangeGateway otherwise.
+func gatewaySetCommand() *cli.Command {
+	cmd := derive(api.ChangeGateway, cli.Command{
+		Name:      "set",
+		Usage:     "change a gateway's role, name, public address, capacity, site, probe or NAT",
+		ArgsUsage: "NAME",
+		Description: "Run this at any gateway. The change takes effect at once and survives restarts, until the changed gateway is\n" +
+			"started with another value for the same flag.\n\n" +
+			"A standby gateway serves devices only when no active gateway has room; its devices move to the active gateways without\n" +
+			"losing packets. To become active, a gateway must be connected and able to serve devices. Change the role on its own.\n\n" +
+			"A gateway whose probe fails moves its devices to gateways whose probes succeed, so give every gateway a probe.",
+		Flags: []cli.Flag{&cli.StringFlag{Name: "role", Usage: "`ROLE` active or standby"}},
+	}, nil, reportProbe)
+	force := &cli.BoolFlag{Name: "force", Usage: "with --role: proceed even if a check fails; a warning names the problem"}
+	cmd.Flags = slices.Insert(cmd.Flags, len(cmd.Flags)-1, cli.Flag(force)) // before --json
+	change := cmd.Action
+	cmd.Action = func(c *cli.Context) error {
+		switch {
+		case c.IsSet("role"):
+			return withArg(setRole)(c)
+		case c.IsSet("force"):
+			return usagef("--force needs --role")
+		}
+		return change(c)
+	}
+	return cmd
+}
+
+// setRole changes a gateway's role. It accepts no other change, because a second request could fail after the first.
+func setRole(c *cli.Context, gateway string) error {
+	want := api.RoleChange{Role: c.String("role"), Force: c.Bool("force")}
+	if want.Role != api.Active && want.Role != api.Standby {
+		return usagef("invalid --role %.20q; use active or standby", want.Role)
+	}
+	for _, flag := range c.LocalFlagNames() {
+		if !slices.Contains([]string{"role", "force", "json"}, flag) {
+			return usagef("--role and --%s need a command each", flag)
+		}
+	}
+	return callAndPrint(c, api.SetRole, gateway, want, func(o *output, r api.RoleChanged) error {
+		o.asJSON(r.Gateway)
+		if r.Warning != "" {
+			fmt.Fprintf(o.App.ErrWriter, "warning: %s\n", r.Warning)
+		}
+		return nil
+	})
 }
 
 func printGateways(o *output, gateways []api.Gateway) error {
@@ -206,17 +239,6 @@ func stateSince(g api.Gateway, now time.Time) string {
 	return text + ", since " + strings.TrimSuffix(ago(g.Since, now), " ago")
 }
 
-func withRole(role string) func(*cli.Context, *api.RoleChange) error {
-	return func(_ *cli.Context, r *api.RoleChange) error { r.Role = role; return nil }
-}
-
-func warnOfRole(o *output, r api.RoleChanged) error {
-	if r.Warning != "" {
-		fmt.Fprintf(o.App.ErrWriter, "warning: %s\n", r.Warning)
-	}
-	return nil
-}
-
 // parseVirtual parses the value of --virtual-address.
 func parseVirtual(list string) (all []netip.Prefix, err error) {
 	for s := range strings.SplitSeq(list, ",") {
@@ -247,17 +269,14 @@ func policyCommand() *cli.Command {
 	tag := &cli.StringFlag{Name: "tag", Usage: "`TAG` tag of the devices"}
 	return &cli.Command{
 		Name: "policy", Usage: "choose which gateway serves a device",
+		Description: "`gatemesh cluster set policy POLICY` chooses how new connections are distributed among the gateways.\n" +
+			"least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
+			"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices move only if\n" +
+			"a gateway is far from its share. `gatemesh cluster set rebalance off` prevents that.",
 		Subcommands: []*cli.Command{
 			watchable(derive(api.ShowPolicy, cli.Command{
-				Name: "show", Aliases: []string{"list", "ls"}, Usage: "show policy, preferences and sites",
+				Name: "show", Usage: "show policy, preferences and sites",
 			}, nil, toStdout(printPolicy))),
-			derive(api.SetPolicy, cli.Command{
-				Name: "set", Usage: "choose how new connections are distributed among the gateways",
-				ArgsUsage: "POLICY",
-				Description: "least-loaded: lowest load relative to capacity. round-robin: each gateway in turn. weighted: in turn, in\n" +
-					"proportion to the capacities (`gatemesh gateway set NAME --capacity N`). Connected devices move only if\n" +
-					"a gateway is far from its share. `gatemesh cluster set rebalance off` prevents that.",
-			}, nil, toStdout(printPolicy)),
 			{
 				Name: "prefer", Usage: "set the preferred gateway or site for the devices with a tag",
 				ArgsUsage: "GATEWAY|site:SITE",
@@ -273,7 +292,7 @@ func policyCommand() *cli.Command {
 				Action: withArg(policyPrefer),
 			},
 			{
-				Name: "remove", Aliases: []string{"rm"}, Usage: "remove the preference of a tag",
+				Name: "remove", Usage: "remove the preference of a tag",
 				Flags: []cli.Flag{tag, jsonFlag}, Action: withoutArgs(policyRemove),
 			},
 		},

@@ -50,7 +50,8 @@ func writeCommands(b *strings.Builder, commands []*cli.Command) {
 		var names []string
 		var rows [][2]string
 		for _, c := range members {
-			names, rows = append(names, c.Name), append(rows, [2]string{strings.Join(c.Names(), ", "), c.Usage})
+			names = append(names, c.Name)
+			rows = append(rows, [2]string{c.Name, c.Usage})
 		}
 		if category == otherCommands {
 			fmt.Fprintf(b, "\n%s: %s\n", category, strings.Join(names, ", "))
@@ -138,12 +139,13 @@ func writeColumns(b *strings.Builder, rows [][2]string) {
 	}
 }
 
-// synonyms maps command names that users often try to the actual commands.
-var synonyms = map[string]string{
-	"start": "up", "run": "up", "join": "up", "init": "up", "login": "up", "stop": "drain", "leave": "reset",
-	"logs": "monitor", "events": "monitor", "create": "add", "new": "add", "forget": "remove",
-	"info": "show", "get": "show", "edit": "set", "import": "apply", "check": "doctor", "peers": "gateway",
-	"nodes": "gateway",
+// synonyms maps command names that users often try to the actual commands. The first command that exists is suggested.
+var synonyms = map[string][]string{
+	"start": {"up"}, "run": {"up"}, "join": {"up"}, "init": {"up"}, "login": {"up"},
+	"stop": {"drain"}, "leave": {"reset"}, "logs": {"monitor"}, "events": {"monitor"}, "check": {"doctor"},
+	"peers": {"gateway"}, "nodes": {"gateway"}, "import": {"apply"},
+	"create": {"add"}, "new": {"add"}, "info": {"show"}, "get": {"show"}, "edit": {"set"},
+	"ls": {"list"}, "rm": {"remove", "revoke"}, "delete": {"remove", "revoke"}, "remove": {"revoke"}, "forget": {"remove"},
 }
 
 // maxSuggestions is the number of subcommands with one name, such as "list", above which none of them is suggested.
@@ -159,9 +161,10 @@ func suggest(word string, commands []*cli.Command) []string {
 			below = append(below, c.Name+" "+word)
 		}
 	}
+	synonym := slices.IndexFunc(synonyms[word], func(s string) bool { return slices.Contains(names, s) })
 	switch near := api.Nearest(word, names); {
-	case slices.Contains(names, synonyms[word]):
-		return []string{synonyms[word]}
+	case synonym >= 0:
+		return []string{synonyms[word][synonym]}
 	case len(below) > 0 && len(below) <= maxSuggestions:
 		return below
 	case near != "":

@@ -42,6 +42,16 @@ func TestFirstHelpFitsAScreen(t *testing.T) {
 	}
 }
 
+func TestEachCommandHasOneName(t *testing.T) {
+	for todo := newApp(io.Discard, io.Discard).Commands; len(todo) > 0; todo = todo[1:] {
+		c := todo[0]
+		if len(c.Aliases) > 0 {
+			t.Errorf("%s (%s) has the aliases %q; add them to synonyms instead", c.Name, c.Usage, c.Aliases)
+		}
+		todo = append(todo, c.Subcommands...)
+	}
+}
+
 func TestCompletions(t *testing.T) {
 	for typed, want := range map[string]string{
 		"":                     "device",

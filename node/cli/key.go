@@ -29,13 +29,11 @@ func keyCommand() *cli.Command {
 			derive(api.ShowClusterKey,
 				cli.Command{Name: "show", Usage: "print the cluster key that gateways use to join"}, nil,
 				func(o *output, k api.ClusterKey) error { return o.printf("%s\n", k.Key) }),
-			derive(api.ShowKeyRing, cli.Command{
-				Name: "list", Usage: "list the valid keys, without their secrets",
+			watchable(derive(api.ShowKeyRing, cli.Command{
+				Name: "status", Usage: "list the valid keys, without their secrets, and show the progress of a rotation",
 				Description: "INSTALLED is the number of gateways that have the key. USED is the number of gateways that use the key.\n" +
 					"For an old WireGuard key, USED is the number of devices that still need it.",
-			}, nil, printKeys),
-			watchable(derive(api.ShowKeyRing, cli.Command{Name: "status", Usage: "show the progress of a key rotation"},
-				nil, printRotation)),
+			}, nil, printKeyRing)),
 			derive(api.RotateKey, cli.Command{
 				Name: "rotate", Usage: "replace one of the cluster's keys, or all of them",
 				ArgsUsage: "gossip|cluster|wireguard|signing|all",
@@ -66,11 +64,17 @@ func keyGenerate(c *cli.Context) error {
 	return err
 }
 
-func printKeys(o *output, r api.KeyRing) error {
-	r.Keys = append(r.Keys, r.WireGuard...)
-	o.asJSON(r.Keys)
-	rows := make([]table.Row, 0, len(r.Keys))
-	for _, k := range r.Keys {
+func printKeyRing(o *output, r api.KeyRing) error {
+	if err := printKeys(o.stdout, slices.Concat(r.Keys, r.WireGuard)); err != nil {
+		return err
+	}
+	fmt.Fprintln(o.stdout)
+	return printRotation(o, r)
+}
+
+func printKeys(w io.Writer, keys []api.Key) error {
+	rows := make([]table.Row, 0, len(keys))
+	for _, k := range keys {
 		made := "with the cluster"
 		if k.Made != nil {
 			made = ago(k.Made, time.Now()) + " at " + k.By
@@ -83,7 +87,7 @@ func printKeys(o *output, r api.KeyRing) error {
 		}
 		rows = append(rows, table.Row{k.Kind, k.ID[:12], k.State, made, installed, used})
 	}
-	return printTable(o.stdout, table.Row{"kind", "id", "state", "made", "installed", "used"}, rows)
+	return printTable(w, table.Row{"kind", "id", "state", "made", "installed", "used"}, rows)
 }
 
 func printRotation(o *output, r api.KeyRing) error {

@@ -166,7 +166,7 @@ func login(given upSettings) (*membership.Login, error) {
 
 func gatewayRemoveCommand() *cli.Command {
 	return derive(api.RemoveGateway, cli.Command{
-		Name: "remove", Aliases: []string{"rm", "delete"}, Usage: "remove a gateway that is permanently down",
+		Name: "remove", Usage: "remove a gateway that is permanently down",
 		ArgsUsage: "NAME",
 		Description: "The cluster stops waiting for the gateway, and the gateway's name and address can be reused. Its join tokens are\n" +
 			"revoked. Its changes are kept, and the gateways that it admitted remain members. If the removed gateway starts again,\n" +

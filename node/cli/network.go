@@ -42,7 +42,7 @@ func networkCommand() *cli.Command {
 				cli.Command{Name: "set", Usage: "change a network", ArgsUsage: name, Flags: []cli.Flag{masquerade}},
 				readMasquerade, printChangedNetwork("changed")),
 			derive(api.RemoveNetwork, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "remove a network", ArgsUsage: name,
+				Name: "remove", Usage: "remove a network", ArgsUsage: name,
 			}, nil, nil),
 		},
 	}

@@ -10,20 +10,39 @@ import (
 	"gatemesh/node/api/rpc"
 )
 
-// groupChangeCommand returns a command that puts its GROUP argument into one field of a change.
-func groupChangeCommand(name, usage string, field func(*api.UserChange) *[]string) *cli.Command {
+func userSetCommand() *cli.Command {
 	return derive(api.ChangeUser, cli.Command{
-		Name: name, Usage: usage, ArgsUsage: "NAME GROUP", Flags: []cli.Flag{lockOutFlag},
+		Name:      "set",
+		Usage:     "change a user's role or local groups",
+		ArgsUsage: "NAME",
 		Description: "Separate several groups with commas. A local group exists while a user is in it.\n" +
 			"In a rule, group:GROUP selects the devices that the group's members own.",
-	}, func(c *cli.Context, change *api.UserChange) error {
-		groups := commaFields(c.Args().Get(1))
-		if len(groups) == 0 {
-			return usagef("missing GROUP")
-		}
-		*field(change), change.Force = groups, c.Bool(lockOutFlag.Name)
-		return nil
-	}, nil)
+		Flags: []cli.Flag{
+			&cli.StringFlag{Name: "role", Usage: "`ROLE` one of " + strings.Join(api.Roles, ", ")},
+			&cli.StringSliceFlag{Name: "add-group", Usage: "`GROUP` add the user to this local group; may be repeated"},
+			&cli.StringSliceFlag{
+				Name:  "remove-group",
+				Usage: "`GROUP` remove the user from this local group; may be repeated",
+			},
+			lockOutFlag,
+		},
+	}, readUserChange, nil)
+}
+
+func readUserChange(c *cli.Context, change *api.UserChange) error {
+	change.Role = ifSet(c, "role", c.String)
+	change.Force = c.Bool(lockOutFlag.Name)
+	change.Join = commaFields(strings.Join(c.StringSlice("add-group"), ","))
+	change.Leave = commaFields(strings.Join(c.StringSlice("remove-group"), ","))
+	switch {
+	case c.IsSet("add-group") && len(change.Join) == 0:
+		return usagef("--add-group needs a group")
+	case c.IsSet("remove-group") && len(change.Leave) == 0:
+		return usagef("--remove-group needs a group")
+	case change.Role == nil && len(change.Join)+len(change.Leave) == 0:
+		return usagef("missing --role, --add-group or --remove-group")
+	}
+	return nil
 }
 
 var groupTable = asTable("No groups.", table.Row{"name", "source", "people", "in rules"},

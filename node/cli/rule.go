@@ -53,8 +53,8 @@ func ruleCommand() *cli.Command {
 			derive(api.ListRules, cli.Command{Name: "list", Usage: "list defaults, rules and expectations"}, nil,
 				toStdout(printRulebook)),
 			derive(api.ChangeRules, cli.Command{
-				Name: "remove", Aliases: removeAliases,
-				Usage: "remove rules; established flows that they allowed are blocked", ArgsUsage: "ID...",
+				Name:  "remove",
+				Usage: "remove rules or expectations; established flows that the rules allowed are blocked", ArgsUsage: "ID...",
 				Flags: []cli.Flag{lockOutFlag},
 			}, readRemovedRules, nil),
 			ruleLoginCommand(),
@@ -68,7 +68,7 @@ func ruleCommand() *cli.Command {
 				Name: "enable", Usage: "switch disabled rules on again", ArgsUsage: "ID...",
 			}, readEnabledRules, nil),
 			{
-				Name: "default", Usage: "show or set what happens to flows that no rule allows",
+				Name: "default", Usage: "set what happens to flows that no rule allows",
 				Action: withoutArgs(ruleDefault),
 				Flags: []cli.Flag{
 					&cli.StringFlag{
@@ -102,14 +102,11 @@ func expectCommand() *cli.Command {
 		&cli.BoolFlag{Name: "force", Usage: "accept a tag that no device has yet"}, jsonFlag)
 	return &cli.Command{
 		Name: "expect", Usage: "store a test that the rules must keep passing", Flags: flags,
-		Description: "A change of rules, defaults, tags or networks is refused if it would break an expectation.",
+		Description: "A change of rules, defaults, tags or networks is refused if it would break an expectation.\n" +
+			"`gatemesh rule list` shows the expectations, and `gatemesh rule remove` removes them.",
 		Subcommands: []*cli.Command{
 			{Name: api.Allow, Usage: "expect that a flow is allowed", Flags: flags, Action: ruleAdd(api.Allow)},
 			{Name: api.Deny, Usage: "expect that a flow is denied", Flags: flags, Action: ruleAdd(api.Deny)},
-			derive(api.ListRules, cli.Command{Name: "list", Usage: "list expectations"}, nil, printExpectations),
-			derive(api.ChangeRules,
-				cli.Command{Name: "remove", Aliases: removeAliases, Usage: "remove expectations", ArgsUsage: "ID..."},
-				readRemovedRules, nil),
 		},
 	}
 }
@@ -213,9 +210,7 @@ func ruleDefault(c *cli.Context) error {
 		}
 	}
 	if want == (api.RuleDefaults{}) {
-		return callAndPrint(c, api.ListRules, "", nil, func(o *output, b api.Rulebook) error {
-			return printDefaults(o.stdout, b.Defaults)
-		})
+		return usagef("missing --devices or --networks; `gatemesh rule list` shows the defaults")
 	}
 	return callAndPrint(c, api.ChangeRules, "", api.RuleChange{Defaults: want, Force: c.Bool("force")},
 		func(o *output, r api.RulesChanged) error { return printDefaults(o.stdout, r.Defaults) })
@@ -241,21 +236,12 @@ func printRulebook(w io.Writer, b api.Rulebook) error {
 	return err
 }
 
-func printExpectations(o *output, b api.Rulebook) error {
-	o.asJSON(b.Expectations)
-	return printRules(o.stdout, b.Expectations, true)
-}
-
 func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
 	row := func(id, from, to, expect, problem, note string) table.Row {
 		if expectations {
 			return table.Row{id, from, to, expect, problem, note}
 		}
 		return table.Row{id, from, to, problem, note}
-	}
-	none := "No rules."
-	if expectations {
-		none = "No expectations."
 	}
 	rows := make([]table.Row, len(rules))
 	for i, r := range rules {
@@ -264,7 +250,7 @@ func printRules(w io.Writer, rules []api.Rule, expectations bool) error {
 		}
 		rows[i] = row(shortRuleID(r), dash(r.From), dash(r.To), r.Expect, dash(r.Problem), dash(r.Note))
 	}
-	return printList(w, none, row("id", "from", "to", "expected", "problem", "note"), rows)
+	return printTable(w, row("id", "from", "to", "expected", "problem", "note"), rows)
 }
 
 var errDenied = errors.New("the flow is denied")

@@ -34,7 +34,7 @@ func ruleLoginCommand() *cli.Command {
 			derive(api.ShowLoginPolicy, cli.Command{Name: "list", Usage: "list the requirements"}, nil,
 				printLoginPolicy),
 			derive(api.RequireLogin, cli.Command{
-				Name: "remove", Aliases: removeAliases, Usage: "stop requiring a login", ArgsUsage: "DEVICES",
+				Name: "remove", Usage: "stop requiring a login", ArgsUsage: "DEVICES",
 				Flags: []cli.Flag{lockOutFlag},
 			}, func(c *cli.Context, change *api.LoginRequirementChange) error {
 				change.Force = c.Bool("force")

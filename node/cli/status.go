@@ -28,6 +28,11 @@ import (
 func statusCommand() *cli.Command {
 	return watchable(derive(api.ShowStatus, cli.Command{
 		Name: "status", Usage: "show the state of the cluster and this gateway",
+		Flags: []cli.Flag{&cli.BoolFlag{
+			Name:    "verbose",
+			Aliases: []string{"v"},
+			Usage:   "also show the cluster's ID, role, site, pool, data plane, web page, fingerprints and version",
+		}},
 	}, nil, func(o *output, st api.Status) error {
 		overview, err := api.ShowOverview.Call(o.ctx(), o.client, "", nil) // on error, the "failover" row is omitted
 		failover := failoverJSON{overview.CanLoseOne, overview.Unknown, overview.Because, overview.Hint}
@@ -35,7 +40,7 @@ func statusCommand() *cli.Command {
 			failover = failoverJSON{Unknown: true, Because: err.Error()}
 		}
 		o.asJSON(statusJSON{st, failover})
-		return o.printf("%s", statusText(st, overview))
+		return o.printf("%s", statusText(st, overview, o.Bool("verbose")))
 	}))
 }
 
@@ -90,67 +95,95 @@ func checkHealth(st api.Status) error {
 	return nil
 }
 
-func statusText(st api.Status, o api.Overview) string {
-	var b strings.Builder
-	row := func(name, format string, args ...any) {
-		fmt.Fprintf(&b, "%-10s %s\n", name, fmt.Sprintf(format, args...))
+// statusRows is the output of `status`: rows with a name and a text.
+type statusRows struct{ strings.Builder }
+
+func (r *statusRows) add(name, format string, args ...any) {
+	fmt.Fprintf(r, "%-10s %s\n", name, fmt.Sprintf(format, args...))
+}
+
+// statusText returns the state and the problems. With verbose, it also returns what seldom changes.
+func statusText(st api.Status, o api.Overview, verbose bool) string {
+	var r statusRows
+	r.add("gateway", "%s", st.Gateway)
+	r.add("state", "%s", stateText(st))
+	r.addGateways(st, o)
+	r.addDevices(st, o)
+	if o.Alerts > 0 {
+		r.add("alerts", "%d firing; see `gatemesh alert list`", o.Alerts)
 	}
-	row("cluster", "%s", st.Cluster)
-	row("gateway", "%s", st.Gateway)
-	row("role", "%s", st.Role)
-	if st.Site != "" {
-		row("site", "%s", st.Site)
+	if verbose {
+		r.addSetup(st)
 	}
-	if st.DialsOut {
-		row("address", "private; this gateway dials out")
+	if verbose || len(st.Older) > 0 {
+		r.add("version", "%s", versionText(st))
 	}
-	row("state", "%s", stateText(st))
-	row("gateways", "%s", gatewaysText(st))
+	r.addProblems(st, o)
+	return r.String()
+}
+
+func (r *statusRows) addGateways(st api.Status, o api.Overview) {
+	r.add("gateways", "%s", gatewaysText(st))
 	if len(st.Distant) > 0 {
-		row("balance", "limited by distance: no load is shared with %s; a common --site overrides that",
+		r.add("balance", "limited by distance: no load is shared with %s; a common --site overrides that",
 			api.NameFew(st.Distant))
 	}
 	switch {
 	case o.CanLoseOne:
-		row("failover", "%s", failoverText(o))
-		row("", "%s", o.Connections.Text) // the checklist for production has the hint
+		r.add("failover", "%s", failoverText(o))
+		r.add("", "%s", o.Connections.Text) // the checklist for production has the hint
 	case o.Because != "":
-		row("failover", "%s", failoverText(o))
-		row("", "hint: %s", o.Hint)
+		r.add("failover", "%s", failoverText(o))
+		r.add("", "hint: %s", o.Hint)
 	}
 	for _, v := range st.Virtual {
-		row("virtual", "%s", virtualText(v))
+		r.add("virtual", "%s", virtualText(v))
 	}
-	row("devices", "%d", st.Devices)
-	row("sessions", "%d", st.Sessions)
+}
+
+func (r *statusRows) addDevices(st api.Status, o api.Overview) {
+	r.add("devices", "%d", st.Devices)
+	r.add("sessions", "%d", st.Sessions)
 	if o.Branches.Total > 0 {
-		row("branches", "%s", presenceText(o.Branches))
+		r.add("branches", "%s", presenceText(o.Branches))
 	}
 	if o.AlwaysOn.Total > 0 {
-		row("always on", "%s", presenceText(o.AlwaysOn))
+		r.add("always on", "%s", presenceText(o.AlwaysOn))
 	}
-	if o.Alerts > 0 {
-		row("alerts", "%d firing; see `gatemesh alert list`", o.Alerts)
+}
+
+func (r *statusRows) addSetup(st api.Status) {
+	r.add("cluster", "%s", st.Cluster)
+	r.add("role", "%s", st.Role)
+	if st.Site != "" {
+		r.add("site", "%s", st.Site)
+	}
+	if st.DialsOut {
+		r.add("address", "private; this gateway dials out")
 	}
 	if len(st.EarlierPools) > 0 {
 		st.Pool += "; devices that were added earlier have addresses in " + strings.Join(st.EarlierPools, ", ")
 	}
-	row("pool", "%s", st.Pool)
-	row("data plane", "%s", st.Dataplane)
+	r.add("pool", "%s", st.Pool)
+	r.add("data plane", "%s", st.Dataplane)
 	if f := st.FlowOffload; f != nil {
-		row("offload", "%s", flowOffloadText(f))
+		r.add("offload", "%s", flowOffloadText(f))
 	}
-	if a := st.Admin; a != nil {
-		row("web page", "%s", a.URL)
-		if a.Proxied {
-			row("", "that URL is a reverse proxy; the gateway itself uses:")
-		}
-		row("", "certificate SHA-256 %s, until %s", a.Fingerprint, a.Expires.Format(time.DateOnly))
-		if a.Authority != "" {
-			row("", "authority   SHA-256 %s", a.Authority)
-		}
+	a := st.Admin
+	if a == nil {
+		return
 	}
-	row("version", "%s", versionText(st))
+	r.add("web page", "%s", a.URL)
+	if a.Proxied {
+		r.add("", "that URL is a reverse proxy; the gateway itself uses:")
+	}
+	r.add("", "certificate SHA-256 %s, until %s", a.Fingerprint, a.Expires.Format(time.DateOnly))
+	if a.Authority != "" {
+		r.add("", "authority   SHA-256 %s", a.Authority)
+	}
+}
+
+func (r *statusRows) addProblems(st api.Status, o api.Overview) {
 	if o.Because == "" { // without the overview, only the problems of this gateway and of the cluster are known
 		for _, c := range st.Problems {
 			o.Problems = append(o.Problems, api.GatewayProblem{Check: c})
@@ -160,15 +193,14 @@ func statusText(st api.Status, o api.Overview) string {
 		if p.Gateway != "" && p.Gateway != st.Gateway {
 			p.Text = "at " + p.Gateway + ": " + p.Text
 		}
-		row(problem.Severity(p.Result == api.Fail), "%s [%s]", p.Text, p.Name)
+		r.add(problem.Severity(p.Result == api.Fail), "%s [%s]", p.Text, p.Name)
 		if p.Hint != "" {
-			row("", "hint: %s", p.Hint)
+			r.add("", "hint: %s", p.Hint)
 		}
 		for _, line := range p.othersText() {
-			row("", "%s", line)
+			r.add("", "%s", line)
 		}
 	}
-	return b.String()
 }
 
 func failoverText(o api.Overview) string {

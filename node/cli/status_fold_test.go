@@ -19,7 +19,7 @@ func TestRepeatedProblemsArePrintedOnceWithAllNames(t *testing.T) {
 			overview.Problems = append(overview.Problems, api.GatewayProblem{Check: busy, Gateway: name})
 			down = append(down, problem.GatewayDown.About(name, name+" is down", "start "+name))
 		}
-		for _, text := range []string{statusText(api.Status{}, overview), checksText(down)} {
+		for _, text := range []string{statusText(api.Status{}, overview, false), checksText(down)} {
 			if got := strings.Count(text, "hint:"); got != tt.hints {
 				t.Errorf("got %d hints, want %d:\n%s", got, tt.hints, text)
 			}

@@ -14,7 +14,7 @@ func TestStatusListsProblemsOfAllGateways(t *testing.T) {
 			{Check: problem.DiskFull.New("the disk is full", "free space"), Gateway: "b"},
 			{Check: problem.CPU.New("it is busy", ""), Gateway: "a"},
 		},
-	})
+	}, false)
 	for _, want := range []string{
 		"failover   it is unknown whether you can lose a gateway, because c has not reported its problems\n",
 		"critical   at b: the disk is full [disk-full]\n           hint: free space\nwarning    it is busy [cpu]\n",
@@ -28,10 +28,56 @@ func TestStatusListsProblemsOfAllGateways(t *testing.T) {
 func TestHealthyStatusGivesNoAdvice(t *testing.T) {
 	text := statusText(api.Status{}, api.Overview{
 		CanLoseOne: true, Because: "b has room", Connections: api.ConnectionVerdict{Text: "connections end", Hint: "do more"},
-	})
+	}, false)
 	const want = "\nfailover   you can lose any one gateway: b has room\n           connections end\ndevices "
 	if !strings.Contains(text, want) || strings.Contains(text, "do more") {
 		t.Errorf("got:\n%s", text)
+	}
+}
+
+func TestStatusIsShortUnlessVerbose(t *testing.T) {
+	st := api.Status{
+		Cluster:     "c0ffee",
+		Gateway:     "a",
+		Role:        api.Active,
+		State:       api.Active,
+		Site:        "berlin",
+		Gateways:    3,
+		Devices:     5,
+		Sessions:    4,
+		Pool:        "100.64.0.0/12",
+		Dataplane:   "tun",
+		FlowOffload: &api.FlowOffload{Reason: "no BPF"},
+		Admin:       &api.AdminPort{URL: "https://a:7443", Fingerprint: "f00d", Authority: "beef"},
+		Version:     "v1.2.3",
+	}
+	overview := api.Overview{
+		CanLoseOne:  true,
+		Because:     "b has room",
+		Connections: api.ConnectionVerdict{Text: "connections end"},
+	}
+	const short = `gateway    a
+state      active
+gateways   3 alive
+failover   you can lose any one gateway: b has room
+           connections end
+devices    5
+sessions   4
+`
+	if got := statusText(st, overview, false); got != short {
+		t.Errorf("got:\n%swant:\n%s", got, short)
+	}
+	verbose := statusText(st, overview, true)
+	for _, want := range []string{
+		short, "c0ffee", "role       active", "berlin", "100.64.0.0/12", "tun", "no BPF", "https://a:7443", "f00d", "beef", "v1.2.3",
+	} {
+		if !strings.Contains(verbose, want) {
+			t.Errorf("%q is missing in:\n%s", want, verbose)
+		}
+	}
+	st.Older = []string{"b"}
+	if got := statusText(st, overview, false); !strings.Contains(got, "older: b") {
+		t.Errorf("the older gateway is missing in:\n%s", got)
 	}
 }
 

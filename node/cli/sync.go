@@ -119,9 +119,6 @@ func conflictsCommand() *cli.Command {
 			"The reason \"store replaced\" says that a gateway has replaced its damaged store, and lost the changes that only it had.\n" +
 			"Resolving the entry dismisses it.",
 		Subcommands: []*cli.Command{
-			derive(api.ListConflicts, cli.Command{
-				Name: "list", Usage: "list conflicts (the default)",
-			}, nil, printConflicts),
 			derive(api.ResolveConflict, cli.Command{
 				Name: "resolve", Usage: "resolve a conflict by keeping one of the two values", ArgsUsage: "ID",
 				Description: "ID is a prefix of a conflict's id, at least 6 digits. A dropped change is applied with --take other, and otherwise dismissed.",

@@ -30,7 +30,7 @@ func tokenCommand() *cli.Command {
 			}, nil, printToken),
 			derive(api.ListTokens, cli.Command{Name: "list", Usage: "list join tokens"}, nil, tokenTable),
 			derive(api.RevokeToken, cli.Command{
-				Name: "revoke", Aliases: removeAliases, Usage: "revoke a join token", ArgsUsage: "ID",
+				Name: "revoke", Usage: "revoke a join token", ArgsUsage: "ID",
 				Description: "ID is a prefix of a join token's id, at least 6 digits. Gateways that joined with the token remain members.",
 			}, nil, nil),
 		},
@@ -129,7 +129,7 @@ func apiTokenCommand() *cli.Command {
 			}, nil, printAPIToken),
 			derive(api.ListAPITokens, cli.Command{Name: "list", Usage: "list API tokens"}, nil, apiTokenTable),
 			derive(api.RevokeAPIToken, cli.Command{
-				Name: "revoke", Aliases: removeAliases, Usage: "revoke an API token", ArgsUsage: "NAME",
+				Name: "revoke", Usage: "revoke an API token", ArgsUsage: "NAME",
 				Description: "The API tokens, invitations, enrol keys and join tokens that were created with the API token stop working, too.",
 			}, nil, nil),
 		},
@@ -176,7 +176,7 @@ func enrolKeyCommand() *cli.Command {
 			}, func(o *output, k api.MintedEnrolKey) error { return o.printf("%s\n", k.Secret) }),
 			derive(api.ListEnrolKeys, cli.Command{Name: "list", Usage: "list enrol keys"}, nil, enrolKeyTable),
 			derive(api.RevokeEnrolKey, cli.Command{
-				Name: "revoke", Aliases: removeAliases, Usage: "revoke an enrol key", ArgsUsage: "NAME",
+				Name: "revoke", Usage: "revoke an enrol key", ArgsUsage: "NAME",
 				Description: "NAME may also be a prefix of the key's id. Devices that have enrolled with the key are not affected.",
 			}, nil, nil),
 		},

@@ -28,14 +28,7 @@ func userCommand() *cli.Command {
 				Name: "password", Usage: "set a user's password, and end their logins", ArgsUsage: name,
 				Flags: []cli.Flag{passwordFlag},
 			}, readPassword, nil),
-			derive(api.ChangeUser, cli.Command{Name: "role", Usage: "change a user's role", ArgsUsage: "NAME ROLE"},
-				nil, nil),
-			groupChangeCommand("add-group", "add a user to a local group", func(c *api.UserChange) *[]string {
-				return &c.Join
-			}),
-			groupChangeCommand("remove-group", "remove a user from a local group", func(c *api.UserChange) *[]string {
-				return &c.Leave
-			}),
+			userSetCommand(),
 			derive(api.ListGroups, cli.Command{
 				Name: "groups", Usage: "list the local and directory groups that rules can name",
 			}, nil, groupTable),
@@ -66,7 +59,7 @@ func userCommand() *cli.Command {
 			},
 				always(api.UserChange{Disabled: new(false)}), nil),
 			derive(api.RemoveUser, cli.Command{
-				Name: "remove", Aliases: removeAliases,
+				Name:  "remove",
 				Usage: "remove a user, and disable the devices that the user owns", ArgsUsage: name,
 				Description: offboardHelp,
 				Flags:       []cli.Flag{yesFlag},

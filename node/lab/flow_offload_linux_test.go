@@ -108,7 +108,7 @@ func TestLabFlowOffloadChanges(t *testing.T) {
 		lab.Eventually(recoverLimit, "flow offload is on", func() bool { return g.Status().FlowOffload.On }) // IPsec switches it off
 		t.Logf("duplicate replies so far: %d", pings.Log().Duplicates)
 	}
-	waitPrints(t, lab, g, "status", "short leases because of iptables-legacy")
+	waitPrints(t, lab, g, "status --verbose", "short leases because of iptables-legacy")
 	lab.Must(pings.Stop().Duplicates == 0, "no packet took both ways")
 }
 
@@ -181,7 +181,7 @@ func TestLabFlowOffloadFallback(t *testing.T) {
 			g, host := lab.Node("gw1", labtest.Internet|labtest.LAN, 1).Gateway("gw1", 65534), lab.Host("host")
 			g.Capabilities = c.capabilities
 			client := gatewayWithClient(t, lab, g, "--flow-offload")
-			waitPrints(t, lab, g, "status", c.status)
+			waitPrints(t, lab, g, "status --verbose", c.status)
 			began, pings := time.Now(), client.PingUDP(host.EchoUDP(), 5*time.Millisecond)
 			lab.Eventually(recoverLimit, "packets pass", func() bool { return pings.Answered(began) > 200 })
 			f := g.Status().FlowOffload
@@ -206,7 +206,7 @@ func TestLabFlowOffloadCards(t *testing.T) {
 			const cli = "gatemesh --socket /tmp/data/gatemesh.sock "
 			m.Run(fmt.Sprintf("gatemesh up --data /tmp/data --flow-offload --admin off --public %v </dev/null >/tmp/log 2>&1 &",
 				netip.AddrPortFrom(m.Addr, labtest.WireGuardPort)))
-			defer func() { t.Log(m.Run("uname -r; cat /tmp/log;" + cli + "status")) }()
+			defer func() { t.Log(m.Run("uname -r; cat /tmp/log;" + cli + "status --verbose")) }()
 			m.Run("for i in $(seq 150); do grep -q 'gateway ready' /tmp/log && break; sleep 1; done")
 			conf, err := labtest.ParseConfig(m.Run(cli + "device add laptop --allowed-ips 198.51.100.0/24 2>>/tmp/log"))
 			if err != nil {

@@ -50,7 +50,7 @@ func TestLabImportRoutedServer(t *testing.T) {
 	second.WaitReady()
 	waitOneCluster(lab, []*labtest.Gateway{g, second})
 	g.CLI("gateway", "set", second.Name, "--no-nat", "0.0.0.0/0,::/0")
-	g.CLI("gateway", "demote", g.Name)
+	g.CLI("gateway", "set", g.Name, "--role", "standby")
 	lab.Eventually(recoverLimit, "the second gateway serves the client", func() bool { return g.Devices()[0].Gateway == second.Name })
 	wantSeen("at the second gateway", addresses)
 	second.Stop()

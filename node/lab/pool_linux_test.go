@@ -120,7 +120,7 @@ func TestLabPoolLeavesCloudServices(t *testing.T) {
 	g.Run("ip", "route", "add", "100.112.0.0/24", "dev", "eth0")
 	_, err := g.TryCLI("cluster", "set", "pool", "100.64.0.0/10")
 	lab.Must(err != nil && strings.Contains(err.Error(), "100.112.0.0/24"), "a pool that cannot grow says why: %v", err)
-	lab.Must(!strings.Contains(g.CLI("status"), "100.64.0.0/10"), "the pool is unchanged")
+	lab.Must(!strings.Contains(g.CLI("status", "--verbose"), "100.64.0.0/10"), "the pool is unchanged")
 }
 
 // The host has the route and the firewall rule that Tailscale sets up.

@@ -165,7 +165,7 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	blocked, hook := gws[3], newWebhook(t, lab, gws[0])
 	gws[0].CLI("cluster", "set", "rebalance", "off") // so that only the block moves devices
 	if role == "standby" {
-		gws[0].CLI("gateway", "demote", blocked.Name)
+		gws[0].CLI("gateway", "set", blocked.Name, "--role", "standby")
 	}
 	lab.Observe(time.Second)
 	c := newCrowd(lab, gws[0], 8)

@@ -288,7 +288,7 @@ func (c *Client) explainRemote(err error) error {
 	if e, ok := errors.AsType[*url.Error](err); ok {
 		err = e.Err
 	}
-	const fingerprint = "`gatemesh status` at the gateway shows the fingerprint for --trust"
+	const fingerprint = "`gatemesh status --verbose` at the gateway shows the fingerprint for --trust"
 	if errors.Is(err, errFingerprint) {
 		return fault.Hintf(fingerprint+"; the fingerprint changes after an eviction",
 			"the server at %s is not trusted: %w", c.where, err)

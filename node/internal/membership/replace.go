@@ -253,7 +253,7 @@ func (m *Manager) CheckReplacement() []api.Check {
 		return []api.Check{problem.ReplacementRefused.New(
 			fmt.Sprintf("%s is alive and was not replaced; this gateway has joined as a standby", api.OneLine(alive.Name)),
 			"run `gatemesh gateway reset --force` here to leave the cluster, or keep this gateway with "+
-				"`gatemesh gateway promote "+m.Self().Name+"`")}
+				"`gatemesh gateway set "+m.Self().Name+" --role active`")}
 	}
 	return nil
 }

@@ -72,7 +72,7 @@ func (r rule) with(c api.AlertRuleChange) (rule, error) {
 		return r, fault.Errorf(fault.Invalid, "use a time from 0 to 168h", "the delay for rule %s is out of range",
 			r.Name)
 	case c.Threshold != nil && r.Unit == "":
-		return r, fault.Errorf(fault.Invalid, "`gatemesh alert rule list` shows which rules have a threshold",
+		return r, fault.Errorf(fault.Invalid, "`gatemesh alert rule list --all` shows which rules have a threshold",
 			"rule %s has no threshold", r.Name)
 	case c.Threshold != nil && (r.Threshold < 1 || r.Threshold > r.limit):
 		return r, fault.Errorf(fault.Invalid, "", "the threshold of rule %s is a number from 1 to %d (%s)",
@@ -93,7 +93,7 @@ func checkRule(name string) error {
 		names[i] = r.Name
 	}
 	if !slices.Contains(names, name) {
-		return notFound("alert rule", name, names, "`gatemesh alert rule list` lists them")
+		return notFound("alert rule", name, names, "`gatemesh alert rule list --all` lists them")
 	}
 	return nil
 }

@@ -57,7 +57,7 @@ func (d *Doctor) checkAuditSize(megabytes int) []api.Check {
 func (d *Doctor) checkKeyCount() []api.Check {
 	n := len(d.cfg.Store.WireGuardKeys())
 	return problem.WireGuardKeysMany.If(n >= cluster.MaxWireGuardKeys/2,
-		"run `gatemesh key retire ID` for each key that `gatemesh key list` shows without devices",
+		"run `gatemesh key retire ID` for each key that `gatemesh key status` shows without devices",
 		"%d WireGuard keys are valid; only the newest %d work", n, cluster.MaxWireGuardKeys)
 }
 

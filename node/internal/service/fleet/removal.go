@@ -102,9 +102,18 @@ func (s *Service) removeDevices(ctx context.Context, w cluster.Writer, devices [
 
 const _ = uint64(cluster.UndoTime-api.UndoTime) + uint64(api.UndoTime-cluster.UndoTime) // both are equal
 
+// restorable returns the removed devices, the latest removal first. It omits the devices of benchmarks, which come in
+// thousands and whose private keys are gone.
+func (s *Service) restorable() ([]cluster.RemovedDevice, error) {
+	all, err := s.store.RemovedDevices()
+	return slices.DeleteFunc(all, func(d cluster.RemovedDevice) bool {
+		return api.IsBenchmarkDevice(d.Name, d.Tags.List())
+	}), err
+}
+
 // ListRemovedDevices implements [api.ListRemovedDevices].
 func (s *Service) ListRemovedDevices(context.Context) ([]api.RemovedDevice, error) {
-	all, err := s.store.RemovedDevices()
+	all, err := s.restorable()
 	out := make([]api.RemovedDevice, len(all))
 	for i, d := range all {
 		out[i] = api.RemovedDevice{
@@ -142,7 +151,7 @@ func (s *Service) RestoreDevice(ctx context.Context, ref string) (api.Device, er
 
 // RestoreDevices implements [api.RestoreDevices].
 func (s *Service) RestoreDevices(ctx context.Context, r api.DeviceRestoration) (api.Affected, error) {
-	all, err := s.store.RemovedDevices()
+	all, err := s.restorable()
 	if err != nil {
 		return api.Affected{}, err
 	}

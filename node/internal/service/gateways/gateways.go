@@ -295,7 +295,7 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 	case it.Role == role:
 		return "", ""
 	case role == api.Standby && !others:
-		return fmt.Sprintf("%s is the only active gateway that serves devices", it.Name), "promote another one first"
+		return fmt.Sprintf("%s is the only active gateway that serves devices", it.Name), "first run `gatemesh gateway set NAME --role active` for another gateway"
 	case role == api.Standby:
 		return "", ""
 	case it.State != api.Alive:

@@ -94,7 +94,7 @@ func (s *Service) Changed(
 				"there is no setting %q", name)
 		}
 		if err := setting.Check(want[name]); err != nil {
-			return nil, nil, fault.Errorf(fault.Invalid, "", "setting %q %v", name, err)
+			return nil, nil, fault.Errorf(fault.Invalid, valueHint(name, want[name]), "setting %q %v", name, err)
 		}
 		is := s.store.AdminSetting(name)
 		if is != cluster.NormalSetting(name, want[name]) {
@@ -116,6 +116,14 @@ func (s *Service) Changed(
 		}
 	}
 	return settings, changes, nil
+}
+
+// valueHint returns the hint for an invalid value of a setting, or "".
+func valueHint(name, value string) string {
+	if name != model.SettingPolicy {
+		return ""
+	}
+	return api.DidYouMean(value, model.Policies, "")
 }
 
 // CheckPoolSetting calls checkNewPool if the changed settings include the pool.

@@ -150,7 +150,7 @@ func decodeHex(to []byte, text string) error {
 // epochError converts an error of [cluster.Store.BeginEpoch].
 func epochError(err error) error {
 	if _, ok := errors.AsType[*cluster.LimitError](err); ok {
-		hint := "retire one with `gatemesh key retire ID`; `gatemesh key list` shows which are unused"
+		hint := "retire one with `gatemesh key retire ID`; `gatemesh key status` shows which are unused"
 		return fault.Errorf(fault.Unavailable, hint, "at most %d WireGuard keys may be valid", cluster.MaxKeys)
 	}
 	if errors.Is(err, cluster.ErrNotMember) {

@@ -221,7 +221,7 @@ func keysToRetire(keys []api.Key, ref string) ([]api.Key, error) {
 		return keys[1:], nil
 	case i < 0: // do not quote ref: it may be a secret
 		return nil, fault.Errorf(fault.NotFound,
-			"use wireguard or an ID from `gatemesh key list`; old keys of other kinds are retired automatically",
+			"use wireguard or an ID from `gatemesh key status`; old keys of other kinds are retired automatically",
 			"no WireGuard key has that ID")
 	case i == 0:
 		return nil, fault.Errorf(fault.Invalid, rotate, "%s is the current WireGuard key", ref)

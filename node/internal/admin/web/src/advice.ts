@@ -81,11 +81,11 @@ const commands: [words: string, path: string][] = [
   ["up", ""],
   ["user", "Users"],
   ["user add", "Users › Add user"],
-  ["user add-group", "Users › Change groups"],
   ["user enable", "Users › Enable"],
   ["user password", "Users › Set password"],
   ["user recovery-codes", "Users › New recovery codes"],
   ["user reset-totp", "Users › Switch codes off"],
+  ["user set", "Users"],
   ["user setup-link", ""],
 ]
 

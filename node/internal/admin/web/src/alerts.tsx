@@ -227,35 +227,49 @@ function RuleMenu({ rule: r }: { rule: AlertRule }) {
 const limits = (r: AlertRule) =>
   (r.unit && `${number(r.threshold)} ${r.unit}, `) + (r.wait_seconds ? "after " + duration(r.wait_seconds * 1000) : "at once")
 
-const Rules = () => (
-  <div class="card">
-    <Loaded read={useRead(urlOf("listAlertRules"))}>
-      {all => (
-        <Table
-          rows={all}
-          id={r => r.name}
-          columns={[
-            {
-              head: "Rule",
-              cell: r => (
-                <>
-                  <span class="named">{r.name}</span>
-                  {r.changed && <Badge>changed</Badge>}
-                  <small>{capital(r.meaning)}.</small>
-                  <small class="sm">{capital(limits(r))}.</small>
-                </>
-              ),
-            },
-            { head: "Category", class: "lg", cell: r => r.category },
-            { head: "Fires", class: "md", cell: limits },
-            {
-              head: "State",
-              cell: r => (r.enabled ? <State tone="ok">On, {r.severity}</State> : <State tone="idle">Off</State>),
-            },
-            may.administer() && { head: "Actions", class: "act", cell: r => <RuleMenu rule={r} /> },
-          ]}
-        />
-      )}
-    </Loaded>
-  </div>
+const RuleTable = ({ rules }: { rules: AlertRule[] }) => (
+  <Table
+    rows={rules}
+    id={r => r.name}
+    columns={[
+      {
+        head: "Rule",
+        cell: r => (
+          <>
+            <span class="named">{r.name}</span>
+            {r.changed && <Badge>changed</Badge>}
+            <small>{capital(r.meaning)}.</small>
+            <small class="sm">{capital(limits(r))}.</small>
+          </>
+        ),
+      },
+      { head: "Category", class: "lg", cell: r => r.category },
+      { head: "Fires", class: "md", cell: limits },
+      {
+        head: "State",
+        cell: r => (r.enabled ? <State tone="ok">On, {r.severity}</State> : <State tone="idle">Off</State>),
+      },
+      may.administer() && { head: "Actions", class: "act", cell: r => <RuleMenu rule={r} /> },
+    ]}
+  />
 )
+
+/** Lists the rules that differ from their defaults, and all rules on request. */
+function Rules() {
+  const [showAll, setShowAll] = useState(false)
+  return (
+    <Loaded read={useRead(urlOf("listAlertRules"))}>
+      {all => {
+        const shown = all.filter(r => showAll || r.changed)
+        return (
+          <Card
+            title={showAll ? "All rules" : "Changed rules"}
+            actions={<button onClick={() => setShowAll(!showAll)}>{showAll ? "Show changed rules" : "Show all rules"}</button>}
+          >
+            {shown.length ? <RuleTable rules={shown} /> : <Empty title="No rule differs from its defaults" />}
+          </Card>
+        )
+      }}
+    </Loaded>
+  )
+}
