@@ -37,7 +37,7 @@ type Identity struct {
 
 // ErrOwnKey says that a device with an identity cannot be given a key.
 var ErrOwnKey error = fault.Errorf(fault.Invalid,
-	"run `gatemesh connect --replace` with an enrol key on the device; to shut it out, use `gatemesh device disable`",
+	"run `gatemesh connect --replace` [on the device] with an enrol key; to shut it out, use `gatemesh device disable`",
 	"the device makes its own keys")
 
 // ErrNotStateless says that an enrol key does not vouch for a machine's identifiers.

@@ -256,7 +256,7 @@ func (n *Node) servePlainMetrics(w http.ResponseWriter, r *http.Request) {
 	}
 	b, err := n.sharedMetrics(r.Context())
 	if err != nil { // the error may reveal file paths
-		http.Error(w, "metrics are unavailable; run `gatemesh gateway metrics` on the gateway to see why",
+		http.Error(w, "metrics are unavailable; run `gatemesh gateway metrics` [at the gateway] to see why",
 			http.StatusServiceUnavailable)
 		return
 	}

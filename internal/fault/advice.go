@@ -15,15 +15,16 @@ type Part struct {
 	// Flag is a flag without its dashes, such as "force". It belongs to the command that has failed, or to `gatemesh
 	// up`.
 	Flag string `json:"flag,omitempty"`
-	// Elsewhere says that the command is to be run at another gateway.
+	// Elsewhere says that the command is to be run on another host. The next part begins with that place, in square
+	// brackets.
 	Elsewhere bool `json:"elsewhere,omitempty"`
 }
 
 // notation matches a span in backquotes, or a flag outside of such a span.
 var notation = regexp.MustCompile("`[^`]*`|\\B--[a-z][a-z0-9-]*")
 
-// otherHost matches the words after a command that send the reader to another gateway.
-var otherHost = regexp.MustCompile("^[^;`]*\\b(there|on it|at (a|an|another|that|the))\\b")
+// placeMark follows a command that runs on another host. It opens the square brackets around the place.
+const placeMark = " ["
 
 // Split returns the parts of a hint, or nil if the hint advises no action. A command of another program is text.
 func Split(hint string) []Part {
@@ -35,7 +36,7 @@ func Split(hint string) []Part {
 			action.Flag = flag
 		} else if words, ok := strings.CutPrefix(action.Text, "`gatemesh "); ok {
 			action.Command = strings.Fields(strings.TrimSuffix(words, "`"))
-			action.Elsewhere = otherHost.MatchString(hint[at[1]:])
+			action.Elsewhere = strings.HasPrefix(hint[at[1]:], placeMark)
 		} else {
 			continue
 		}

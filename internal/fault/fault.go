@@ -4,6 +4,7 @@
 // fixed notation:
 //
 //	run `gatemesh gateway remove gw2`   a command: in backquotes, with all its words and arguments
+//	run `gatemesh doctor` [at gw2]      a command for another host: the place follows directly, in square brackets
 //	or add --force                      a flag of the command that has failed, or of `gatemesh up`
 //
 // The command line, the log and alerts print a hint as it is. [Split] turns the actions into data, which the API sends

@@ -10,7 +10,12 @@ import (
 
 func TestSplit(t *testing.T) {
 	for hint, want := range map[string][]Part{
-		"`gatemesh drain` there": {{Text: "`gatemesh drain`", Command: []string{"drain"}, Elsewhere: true}, {Text: " there"}},
+		"`gatemesh drain` [at gw2]": {
+			{Text: "`gatemesh drain`", Command: []string{"drain"}, Elsewhere: true}, {Text: " [at gw2]"},
+		},
+		"`gatemesh drain` if there is room [at gw2]": {
+			{Text: "`gatemesh drain`", Command: []string{"drain"}}, {Text: " if there is room [at gw2]"},
+		},
 
 		"":                            nil,
 		"try again":                   nil,

@@ -25,6 +25,9 @@ var foreignFlags = []string{
 	"service", // connect, on Windows
 }
 
+// placeInProse matches a command that is followed by its place without the square brackets, which [fault.Split] needs.
+var placeInProse = regexp.MustCompile("`gatemesh [^`]*` (there|on it|(at|on) (an?|another|that|the|those|one|%s))\\b")
+
 // Every action that a text in the program's source advises is a command or a flag of the command line.
 func TestAdvisedActionsExist(t *testing.T) {
 	app := newApp(io.Discard, io.Discard)
@@ -34,6 +37,9 @@ func TestAdvisedActionsExist(t *testing.T) {
 	for place, text := range sourceTexts(t, "../..") {
 		// A hint is one line. The importer knows the flags of firewalls.
 		ownFlags := !strings.Contains(text, "\n") && filepath.Base(filepath.Dir(place.Filename)) != "importer"
+		if prose := placeInProse.FindString(text); prose != "" && !strings.Contains(text, "\n") {
+			t.Errorf("%s: the place is not in square brackets: %s", place, prose)
+		}
 		for _, part := range fault.Split(text) {
 			if ownFlags && part.Flag != "" && !slices.Contains(flags, part.Flag) {
 				t.Errorf("%s: no command has the flag %s", place, part.Text)

@@ -196,7 +196,7 @@ func (d deployment) checkProbes() api.Check {
 			"name a host behind each gateway: `gatemesh gateway set NAME --probe ADDRESS`")
 	case len(unanswered) > 0:
 		return unmet("probe", "the uplink probe has not succeeded at "+api.NameFew(unanswered),
-			"wait 10 s, or run `gatemesh doctor` there")
+			"wait 10 s, or run `gatemesh doctor` [at that gateway]")
 	}
 	return problem.Passed("probe", "the uplink probe of each running gateway is answered")
 }

@@ -162,7 +162,7 @@ func reportProbe(o *output, g api.Gateway) error {
 		fmt.Fprintf(o.App.ErrWriter, "warning: %s has not run the probe yet; the gateway may be down\n", g.Name)
 	case api.ProbeFailing:
 		fmt.Fprintf(o.App.ErrWriter, "warning: %s does not reach %s; it moves its devices to any gateway whose probe succeeds\n"+
-			"hint: `gatemesh doctor` on that gateway says why; `gatemesh gateway set %[1]s --probe none` removes the probe\n", g.Name, g.Probe)
+			"hint: `gatemesh doctor` [at that gateway] says why; `gatemesh gateway set %[1]s --probe none` removes the probe\n", g.Name, g.Probe)
 	}
 	return nil
 }

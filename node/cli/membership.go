@@ -118,8 +118,8 @@ func confirmFingerprint(c *cli.Context, where fmt.Stringer, fingerprint, want st
 			"the gateway at %s has the fingerprint %s, not %s", where, fingerprint, want)
 	}
 	fmt.Fprintf(c.App.ErrWriter, "The gateway at %s has the fingerprint\n\n    %s\n\n", where, fingerprint)
-	fmt.Fprintf(c.App.ErrWriter, "Compare it with the ID that `gatemesh gateway list` shows at a member.\n")
-	return confirm(c, "Is it the same?", "--fingerprint "+fingerprint+" if `gatemesh gateway list` shows that ID")
+	fmt.Fprintf(c.App.ErrWriter, "Compare it with the ID that `gatemesh gateway list` [at a member] shows.\n")
+	return confirm(c, "Is it the same?", "--fingerprint "+fingerprint+" if `gatemesh gateway list` [at a member] shows that ID")
 }
 
 // loginFlags returns the flags for joining with an administrator's password.

@@ -120,7 +120,7 @@ func draftText(proposal epoch.Proposal) string {
 		return ""
 	}
 	var b strings.Builder
-	b.WriteString("You sign this; `gatemesh gateway list -v` at another gateway shows whose IDs these are:\n")
+	b.WriteString("You sign this; `gatemesh gateway list -v` [at another gateway] shows whose IDs these are:\n")
 	for _, id := range proposal.Evicts {
 		fmt.Fprintf(&b, "  evict  %s\n", id)
 	}

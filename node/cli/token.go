@@ -113,7 +113,7 @@ func readJoin(s string, cfg *node.Config) error {
 	}
 	t, err := membership.ParseJoinToken(text)
 	if errors.Is(err, membership.ErrToken) {
-		return fault.Hintf("copy the whole join token that `gatemesh token create` prints at a member: gmt1-…",
+		return fault.Hintf("copy the whole join token that `gatemesh token create` [at a member] prints: gmt1-…",
 			"%s is not a complete join token", where)
 	}
 	cfg.Token = &t

@@ -278,7 +278,7 @@ func readKey(s string, cfg *node.Config) error {
 	}
 	key, err := membership.ParseClusterKey(s)
 	if err != nil {
-		return fault.Hintf("copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
+		return fault.Hintf("copy the whole key that `gatemesh key show` [at a member] prints: gmk1- and 58 characters",
 			"%s is not a cluster key, or mistyped", where)
 	}
 	cfg.Key, cfg.KeyInUse = &key, !membership.IsUnusedKey(s)

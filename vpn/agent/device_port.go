@@ -33,12 +33,12 @@ const (
 // requestBackoff is the pause between requests to the device port.
 var requestBackoff = loop.Backoff{Min: time.Second, Max: 30 * time.Second}
 
-const newKeyHint = "create a new key with `gatemesh enrol-key create` on a gateway"
+const newKeyHint = "create a new key with `gatemesh enrol-key create` [at a gateway]"
 
 // rejections holds the message for each state in which a device may not connect. A hint is set only for the states that
 // make enrolment fail permanently.
 var rejections = map[control.DeviceState]struct{ reason, hint string }{
-	control.DevicePending:  {reason: "this device awaits approval: run `gatemesh device approve` on a gateway"},
+	control.DevicePending:  {reason: "this device awaits approval: run `gatemesh device approve` [at a gateway]"},
 	control.DeviceDisabled: {reason: "this device is disabled"},
 	control.DeviceExpired:  {reason: "this device has expired"},
 	control.DeviceUnknown: {

@@ -183,7 +183,8 @@ func OpenStore(dir string, o OpenOptions) (*Store, error) {
 		return errors.Is(err, fs.ErrNotExist)
 	}
 	if o.File == nil && o.Key == nil && missing(stateFile) && missing(enrolmentFile) {
-		const hint = "pass an enrol key or a configuration file at the first start; `gatemesh enrol-key create` and `gatemesh device add` print them"
+		const hint = "pass an enrol key or a configuration file at the first start; " +
+			"`gatemesh enrol-key create` [at a gateway] and `gatemesh device add` [at a gateway] print them"
 		return nil, fault.Hintf(hint, "%s has no device yet", dir)
 	}
 	if err := private.MakeDir(dir); err != nil {

@@ -288,20 +288,20 @@ func (c *Client) explainRemote(err error) error {
 	if e, ok := errors.AsType[*url.Error](err); ok {
 		err = e.Err
 	}
-	const fingerprint = "`gatemesh status --verbose` at the gateway shows the fingerprint for --trust"
+	const fingerprint = "`gatemesh status --verbose` [at the gateway] shows the fingerprint for --trust"
 	if errors.Is(err, errFingerprint) {
 		return fault.Hintf(fingerprint+"; the fingerprint changes after an eviction",
 			"the server at %s is not trusted: %w", c.where, err)
 	}
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		const export = "export the authority for --trust again, with `gatemesh cluster certificate`"
+		const export = "export the authority for --trust again, with `gatemesh cluster certificate` [at a gateway]"
 		hint := fingerprint + "; or " + export
 		invalid, isInvalid := errors.AsType[x509.CertificateInvalidError](e.Err)
 		if name, ok := errors.AsType[x509.HostnameError](e.Err); ok {
-			hint = "if the server has the cluster's own certificate: at a gateway, add " + name.Host +
-				" to the names in `gatemesh cluster set admin-names`, and then " + export
+			hint = "if the server has the cluster's own certificate: add " + name.Host +
+				" to the names in `gatemesh cluster set admin-names` [at a gateway], and then " + export
 		} else if isInvalid && invalid.Reason == x509.CANotAuthorizedForThisName {
-			hint = "the cluster's names or addresses have changed: at a gateway, " + export
+			hint = "the cluster's names or addresses have changed: " + export
 		}
 		return fault.Hintf(hint, "the server at %s is not trusted: %w", c.where, e.Err)
 	}

@@ -50,7 +50,7 @@ func (m *Manager) checkJoin(
 		return err
 	}
 	if u.Stale {
-		return fault.Errorf(fault.Forbidden, "set a new password at a member: `gatemesh user password "+u.Name+"`",
+		return fault.Errorf(fault.Forbidden, "set a new password: `gatemesh user password "+u.Name+"` [at a member]",
 			"the password is older than the last eviction: the evicted gateway may know it")
 	}
 	if err := permitted(); err != nil {
@@ -59,7 +59,7 @@ func (m *Manager) checkJoin(
 	required := m.store.RequiresTOTP(u.Role)
 	if required && u.TOTP == "" {
 		return fault.Errorf(fault.Forbidden,
-			"set up one-time codes on the web page, or use a join token: `gatemesh token create`",
+			"set up one-time codes on the web page, or use a join token: `gatemesh token create` [at a member]",
 			"administrators must use one-time codes, and the user has none")
 	}
 	return m.checkCode(ctx, u.Codes(), c.Code, false)
@@ -84,7 +84,7 @@ func (m *Manager) checkJoinPassword(ctx context.Context, who attempt, u cluster.
 	}
 	if limited, ok := errors.AsType[*fault.Error](err); ok && limited.Code == fault.TooMany {
 		return fault.Errorf(limited.Code,
-			"wait, log in at another gateway, or use a join token: `gatemesh token create`", "%s", limited.Message)
+			"wait, log in at another gateway, or use a join token: `gatemesh token create` [at a member]", "%s", limited.Message)
 	}
 	return err
 }

@@ -214,7 +214,7 @@ func (m *Manager) logInUser(ctx context.Context, who attempt, u cluster.User, c 
 			"an administrator can enable it: `gatemesh user enable "+u.Name+"`", "your account is disabled")
 	}
 	if u.Stale { // a stale password may be known to an evicted gateway, which could log in and read the new cluster key
-		return api.NewLogin{}, fault.Errorf(fault.Forbidden, "ask an administrator to set a new password, or set one yourself on a gateway with `gatemesh user password "+u.Name+"`",
+		return api.NewLogin{}, fault.Errorf(fault.Forbidden, "ask an administrator to set a new password, or set one yourself with `gatemesh user password "+u.Name+"` [on a gateway's machine]",
 			"your password is older than the last eviction, so the evicted gateway may know it")
 	}
 	if err := m.writes.check(cluster.PersonID(api.ByPassword, u.ID), loginWrites, m.cfg.Now()); err != nil {
@@ -402,7 +402,7 @@ func (m *Manager) spendSetupLink(ctx context.Context, code string) (api.NewLogin
 	token := newSecret(loginPrefix)
 	if !m.endSetupIfDone() || !m.setup.spend(cluster.GrantIDOf(code), cluster.GrantIDOf(token), m.setupEnd()) {
 		return api.NewLogin{}, fault.Errorf(fault.Unauthenticated,
-			"log in, or run `gatemesh user setup-link` on the gateway's machine for a new link",
+			"log in, or run `gatemesh user setup-link` [on the gateway's machine] for a new link",
 			"the link was used before, or has expired")
 	}
 	if err := m.store.RecordAudit(actAs(ctx, "setup", api.BySetupLink), "use", "setup link"); err != nil {

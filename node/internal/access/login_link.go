@@ -48,7 +48,7 @@ func mayUseLoginLink(u cluster.User) bool { return !u.Disabled && !u.Stale }
 // link.
 func (m *Manager) spendLoginLink(ctx context.Context, code string) (api.NewLogin, error) {
 	errSpent := fault.Errorf(fault.Unauthenticated,
-		"log in, or run `gatemesh user login-link NAME` on the gateway's machine for a new link",
+		"log in, or run `gatemesh user login-link NAME` [on the gateway's machine] for a new link",
 		"the link was used before, or has expired")
 	linked, ok := m.loginLink.spend(cluster.GrantIDOf(code), m.cfg.Now())
 	if !ok {

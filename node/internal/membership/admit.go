@@ -205,7 +205,7 @@ func (m *Manager) checkJoinRules(ctx context.Context, c mesh.Newcomer) (limit in
 	case !rules.open:
 		return 0, &mesh.RefusedError{
 			Reason: "joins are switched off in this cluster",
-			Hint:   "allow them with `gatemesh cluster set joins on` at a member",
+			Hint:   "allow them with `gatemesh cluster set joins on` [at a member]",
 		}
 	}
 	if err := m.checkHost(ctx, rules.hosts, c.Addr.Addr().Unmap()); err != nil {
@@ -251,7 +251,8 @@ func (m *Manager) checkHost(ctx context.Context, hosts model.Hosts, from netip.A
 	}
 	return &mesh.RefusedError{
 		Reason: reason,
-		Hint:   "at a member, see the allowed addresses with `gatemesh cluster show`, and change them with `gatemesh cluster set join-hosts`",
+		Hint: "see the allowed addresses with `gatemesh cluster show` [at a member], " +
+			"and change them with `gatemesh cluster set join-hosts` [at a member]",
 	}
 }
 
@@ -295,7 +296,7 @@ func (m *Manager) checkInstanceLimit(limit int) error {
 	}
 	return &mesh.RefusedError{
 		Reason: fmt.Sprintf("max-instances is reached: %d of %d", running, limit),
-		Hint:   "raise it with `gatemesh cluster set max-instances`, or stop a gateway first",
+		Hint:   "raise it with `gatemesh cluster set max-instances` [at a member], or stop a gateway first",
 	}
 }
 

@@ -109,14 +109,14 @@ func (m *Manager) contactCandidate(
 ) ([]byte, error) {
 	code, err := ParseAdoptionCode(a.Code)
 	if err != nil {
-		return nil, fault.Errorf(fault.Invalid, "`gatemesh gateway adoption-code` at the other gateway shows the code: gmc1- and six groups of four characters",
+		return nil, fault.Errorf(fault.Invalid, "`gatemesh gateway adoption-code` [at the other gateway] shows the code: gmc1- and six groups of four characters",
 			"not an adoption code, or mistyped")
 	}
 	cfg := mesh.AdoptConfig{Key: m.cfg.Identity, Secret: code.secret(), Network: m.cfg.Network}
 	if a.Fingerprint != "" {
 		id, err := gateway.ParseID(a.Fingerprint)
 		if err != nil {
-			return nil, fault.Errorf(fault.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` shows it",
+			return nil, fault.Errorf(fault.Invalid, "it is 32 hex digits, as `gatemesh gateway adoption-code` [at the other gateway] shows it",
 				"that is not a fingerprint")
 		}
 		cfg.Gateway = id
@@ -204,10 +204,10 @@ func adoptError(where string, err error) error {
 	case errors.As(err, &refused):
 		return fault.Errorf(fault.Unavailable, refused.Hint, "the gateway at %s refuses: %s", where, refused.Reason)
 	case errors.Is(err, mesh.ErrWrongCode):
-		return fault.Errorf(fault.Invalid, "run `gatemesh gateway adoption-code` at that gateway to see the code",
+		return fault.Errorf(fault.Invalid, "run `gatemesh gateway adoption-code` [at that gateway] to see the code",
 			"wrong adoption code for the gateway at %s", where)
 	case errors.Is(err, mesh.ErrNotMember):
-		return fault.Errorf(fault.Unavailable, "try again when `gatemesh status` works on that gateway",
+		return fault.Errorf(fault.Unavailable, "try again when `gatemesh status` [at that gateway] works",
 			"the gateway at %s cannot be adopted", where)
 	case errors.As(err, &other):
 		return fault.Errorf(fault.Invalid, "inspect the gateway again; somebody may be intercepting the connection",
@@ -320,14 +320,14 @@ func (h *adoptionHandler) Code(from netip.Addr) ([32]byte, error) {
 	if code == "" {
 		return [32]byte{}, &mesh.RefusedError{
 			Reason: "that gateway has not shown an adoption code yet",
-			Hint:   "run `gatemesh gateway adoption-code` there",
+			Hint:   "run `gatemesh gateway adoption-code` [at that gateway]",
 		}
 	}
 	if wait := h.failures.Begin(from.Unmap().String(), h.m.cfg.Now()); wait > 0 {
 		h.m.unauthenticated.Warn("adoption refused: too many wrong codes", "from", from)
 		return [32]byte{}, &mesh.RefusedError{
 			Reason: "too many wrong adoption codes; try again in " + access.Minutes(wait),
-			Hint:   "run `gatemesh gateway adoption-code` at that gateway to see the code",
+			Hint:   "run `gatemesh gateway adoption-code` [at that gateway] to see the code",
 		}
 	}
 	return code.secret(), nil
@@ -394,7 +394,7 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 	}
 	code, err := readAdoptionCode(h.m.cfg.Data)
 	if err != nil || code == "" || code.secret() != secret {
-		return refuse("run `gatemesh gateway adoption-code` at that gateway to see the new code",
+		return refuse("run `gatemesh gateway adoption-code` [at that gateway] to see the new code",
 			"the adoption code was renewed meanwhile")
 	}
 	info := h.info()
@@ -414,7 +414,7 @@ func (h *adoptionHandler) checkOffer(ctx context.Context, secret [32]byte, o ado
 		return JoinToken{}, err
 	}
 	if _, isCopy := h.m.CopyOf(); isCopy {
-		return refuse("run `gatemesh gateway reset` there first", "it is a copy of another gateway")
+		return refuse("run `gatemesh gateway reset` [at that gateway] first", "it is a copy of another gateway")
 	}
 	if err := h.m.store.Refusal(); err != nil {
 		return refuse("free disk space on that gateway", "%v", err)
@@ -436,7 +436,7 @@ func (m *Manager) AdoptionCode(renew bool) (code AdoptionCode, renewed bool, err
 	return code, false, err
 }
 
-// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` shows it. It has
+// AdoptionCode lets a member of another cluster adopt this gateway. `gatemesh gateway adoption-code` [at the other gateway] shows it. It has
 // 100 random bits and cannot be chosen.
 type AdoptionCode string // adoptionCodeLen base32 characters
 

@@ -52,7 +52,7 @@ func (m *Manager) CheckCopies() (all []api.Check) {
 // describeCopies returns the problem of one gateway. original is zero if only copies are known to run.
 func describeCopies(id, name string, original netip.AddrPort, copies []string) api.Check {
 	at := api.NameFew(copies)
-	evict := fmt.Sprintf("if a host is not yours, run `gatemesh gateway evict %s` at another gateway", name)
+	evict := fmt.Sprintf("if a host is not yours, run `gatemesh gateway evict %s` [at another gateway]", name)
 	if !original.IsValid() {
 		return problem.GatewayCopied.About(id,
 			fmt.Sprintf("%s is not connected, and a refused copy of it runs at %s", name, at),
@@ -60,5 +60,5 @@ func describeCopies(id, name string, original netip.AddrPort, copies []string) a
 	}
 	return problem.GatewayCopied.About(id,
 		fmt.Sprintf("%s runs on more than one host: at %s, and as a refused copy at %s", name, original, at),
-		fmt.Sprintf("to keep the first host, run `gatemesh gateway reset` at %s; to keep the copy, stop the first host; %s", at, evict))
+		fmt.Sprintf("to keep the first host, run `gatemesh gateway reset` [at %s]; to keep the copy, stop the first host; %s", at, evict))
 }

@@ -288,7 +288,8 @@ func (m *Manager) resumeJoin() error {
 	j := m.cfg.Dir.State().Join
 	if j == nil {
 		if m.cfg.Join != "" && m.cfg.Key == nil && m.cfg.Token == nil && m.cfg.Login == nil {
-			return fault.Hintf("add --key with the key that `gatemesh key show` prints at a member, or use a join token from `gatemesh token create`",
+			return fault.Hintf("add --key with the key that `gatemesh key show` [at a member] prints, "+
+				"or use a join token from `gatemesh token create` [at a member]",
 				"--join HOST needs the key of the cluster")
 		}
 		return nil
@@ -425,7 +426,7 @@ func (m *Manager) CheckReverted() []api.Check {
 		return nil
 	}
 	return []api.Check{problem.JoinReverted.New("this gateway could not join another cluster, and is back in its old cluster: "+r.Reason,
-		"try again; if `gatemesh gateway list` in the other cluster shows this gateway, remove it there")}
+		"try again; if `gatemesh gateway list` [in the other cluster] shows this gateway, remove it there")}
 }
 
 // checkFlagsOrWarn is like checkFlags, but only logs a warning if the gateway was adopted, because the flags may then

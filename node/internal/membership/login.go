@@ -71,7 +71,7 @@ func loginRefusal(err error, code string) *mesh.RefusedError {
 		}
 	case known.Code == fault.NeedsCode && code == "":
 		return &mesh.RefusedError{
-			Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create`",
+			Reason: needsCode, Hint: "give the code, or use a join token: `gatemesh token create` [at a member]",
 		}
 	}
 	return &mesh.RefusedError{Reason: known.Message, Hint: known.Hint}

@@ -116,7 +116,7 @@ func explainRefusal(at netip.AddrPort, err error, token *JoinToken) error {
 		}
 	case errors.Is(err, mesh.ErrWrongKey):
 		return gradedError{fault.Errorf(fault.Invalid,
-			"use the key that `gatemesh key show` prints at a member of that cluster",
+			"use the key that `gatemesh key show` [at a member of that cluster] prints",
 			"the cluster at %s has another key", at), mismatch}
 	case errors.As(err, &other):
 		return gradedError{

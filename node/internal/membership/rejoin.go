@@ -175,7 +175,7 @@ func checkJoin(j api.Join) error {
 
 // checkNothingToLose refuses to leave a cluster that is in use.
 func (m *Manager) checkNothingToLose(ctx context.Context) error {
-	const hint = "have the other cluster adopt this gateway: run `gatemesh gateway add` there; the command first shows what would be lost"
+	const hint = "have the other cluster adopt this gateway: run `gatemesh gateway add` [in that cluster]; the command first shows what would be lost"
 	devices, err := m.countCommittedDevices(ctx)
 	members := m.Members()
 	switch {
@@ -196,7 +196,7 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 		token, err := ParseJoinToken(j.Token)
 		if err != nil {
 			return joinSecret{}, fault.Errorf(fault.Invalid,
-				"copy the whole join token that `gatemesh token create` prints: gmt1-…",
+				"copy the whole join token that `gatemesh token create` [at a member] prints: gmt1-…",
 				"that is not a join token, or mistyped")
 		}
 		return joinSecret{token: &token}, nil
@@ -204,7 +204,7 @@ func parseJoinSecret(j api.Join) (joinSecret, error) {
 		key, err := ParseClusterKey(j.Key)
 		if err != nil {
 			return joinSecret{}, fault.Errorf(fault.Invalid,
-				"copy the whole key that `gatemesh key show` prints at a member: gmk1- and 58 characters",
+				"copy the whole key that `gatemesh key show` [at a member] prints: gmk1- and 58 characters",
 				"that is not a cluster key, or mistyped")
 		}
 		return joinSecret{key: &key}, nil

@@ -199,7 +199,7 @@ const (
 	minTokenTTL     = time.Minute
 	maxTokenTTL     = 30 * day
 	maxOtherMembers = 3 // maximum number of members that a token names besides the issuer
-	newTokenHint    = "create another one with `gatemesh token create` at a member"
+	newTokenHint    = "create another one with `gatemesh token create` [at a member]"
 
 	tokenCleanupInterval = time.Hour
 	keepOwnTokens        = 7 * day // how long this gateway's own tokens are kept after they expire

@@ -292,7 +292,7 @@ func TestAbsentMemberNamesTheCommand(t *testing.T) {
 		id := nodetest.IDOf(p.last).String()
 		p.last.Reconnect()
 		p.waitHint(p.away, "mesh-refused", "`gatemesh gateway admit "+id+"` here")
-		p.waitHint(p.last, "mesh-refused", "`gatemesh gateway admit "+id+"` there")
+		p.waitHint(p.last, "mesh-refused", "`gatemesh gateway admit "+id+"` [at that gateway]")
 		if !p.away.Ready(1) || !p.last.Ready(1) {
 			t.Error("a refusal has made a gateway unready")
 		}

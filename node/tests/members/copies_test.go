@@ -57,7 +57,7 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 			staysAlone(f, second, 7*time.Second)
 		})
 		nodetest.WaitWarning(f.T, 0, 4, append(f.Gateways, second), bothAddresses(c, second))
-		if hint := nodetest.Checked(f.T, a, "gateway-copied").Hint; !strings.Contains(hint, "gateway reset` at "+second.Addr.String()) {
+		if hint := nodetest.Checked(f.T, a, "gateway-copied").Hint; !strings.Contains(hint, "gateway reset` [at "+second.Addr.String()) {
 			f.T.Errorf("hint: %q", hint)
 		}
 		if err := second.API().Fleet.RemoveDevice(f.T.Context(), "d1"); !errors.Is(err, cluster.ErrReadOnly) {

@@ -271,7 +271,8 @@ func readStateChanges(c *cli.Context) (agent.OpenOptions, error) {
 // readSource sets o.Key or o.File from source. source is either an enrol key or a path, with an optional "file:"
 // prefix. The file at that path holds an enrol key or a device configuration.
 func readSource(source string, o *agent.OpenOptions) (err error) {
-	const hint = "at a gateway, `gatemesh enrol-key create` prints an enrol key (gme1-…), and `gatemesh device add NAME` a device's file"
+	const hint = "`gatemesh enrol-key create` [at a gateway] prints an enrol key (gme1-…), " +
+		"and `gatemesh device add NAME` [at a gateway] a device's file"
 	path, text := strings.TrimPrefix(source, "file:"), []byte(source)
 	if !control.IsEnrolKey(source) {
 		text, err = agent.ReadFile(path, agent.MaxFileSize)

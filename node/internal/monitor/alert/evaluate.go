@@ -419,7 +419,7 @@ func (m *Manager) cutOffProblem(unreached []string) api.Check {
 	return problem.GatewayCutOff.New(
 		fmt.Sprintf("gateway %s cannot reach %s: either it is cut off, or those gateways have all failed",
 			m.ownName(), strings.Join(unreached, ", ")),
-		"run `gatemesh status` at one of those gateways; check the network, and firewalls for the mesh port")
+		"run `gatemesh status` [at one of those gateways]; check the network, and firewalls for the mesh port")
 }
 
 // onRefused handles a refusal by a peer, which proves that the peer is not down.

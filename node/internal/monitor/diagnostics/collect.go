@@ -124,9 +124,9 @@ func fetch(ctx context.Context, g Gateway, o options) (report []byte, err error)
 		piece, err := g.Call(ctx, Request{o, len(report)})
 		switch {
 		case errors.Is(err, mesh.ErrNotLinked):
-			return nil, errors.New("it is not connected; if it runs, run `gatemesh cluster diagnostics` there, too")
+			return nil, errors.New("it is not connected; if it runs, run `gatemesh cluster diagnostics` [at that gateway], too")
 		case err != nil && ctx.Err() != nil:
-			return nil, errors.New("it did not answer in time; run `gatemesh cluster diagnostics` there, too")
+			return nil, errors.New("it did not answer in time; run `gatemesh cluster diagnostics` [at that gateway], too")
 		case err != nil:
 			return nil, errors.New("it is busy, or could not answer; try again")
 		}

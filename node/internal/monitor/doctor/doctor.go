@@ -161,7 +161,7 @@ func (d *Doctor) checkState() []api.Check {
 		problem.GatewayStarting.If(has(session.Starting), "wait a moment",
 			"the gateway is starting and serves no devices yet"),
 		problem.GatewayDrained.If(has(session.Draining) && !has(session.Stopping),
-			"`gatemesh drain --undo` there lets it serve devices again",
+			"`gatemesh drain --undo` [at that gateway] lets it serve devices again",
 			"the gateway is drained and serves no devices"),
 		problem.GatewayExcluded.If(d.cfg.Membership.Silenced(), d.exclusionHint(),
 			"members of the cluster refuse this gateway"),
@@ -196,7 +196,7 @@ func (d *Doctor) checkVirtual() (all []api.Check) {
 			c = problem.VirtualAddressFails.About(address, p.Message, p.Hint)
 		case v.Holder.IsZero():
 			c = problem.VirtualAddress.About(address, "no connected gateway holds virtual address "+address,
-				"run `gatemesh doctor` at the gateways that were started with it")
+				"run `gatemesh doctor` [at the gateways that were started with it]")
 		case len(v.Next) == 0:
 			c = problem.VirtualAddress.About(address, "no second gateway can take virtual address "+address,
 				"start another gateway on that network with the same --virtual-address")

@@ -93,14 +93,14 @@ func (d *Doctor) refusalHint(r mesh.Refusal) string {
 			"set up the gateway with this ID yourself, run `gatemesh gateway admit %s` here", r.ID)
 	case r.ByUs && r.Unknown():
 		return fmt.Sprintf("this gateway may have missed that gateway's admission; only if that gateway is yours, and "+
-			"`gatemesh gateway list -v` at another member shows this ID, run `gatemesh gateway admit %s` here", r.ID)
+			"`gatemesh gateway list -v` [at another member] shows this ID, run `gatemesh gateway admit %s` here", r.ID)
 	case !r.ByUs && !restored && (r.Suspended() || (r.Unknown() && member)):
-		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` there",
+		return fmt.Sprintf("if that gateway is yours and goes on refusing, run `gatemesh gateway admit %s` [at that gateway]",
 			d.cfg.Self)
 	case !r.ByUs && cutOff && (r.Unknown() || r.Suspended() || r.Departed()):
 		return "if that gateway is a member of this cluster and goes on refusing, " + membership.JoinAgainHint
 	}
-	return "run `gatemesh gateway list` on that gateway to see which cluster it is in"
+	return "run `gatemesh gateway list` [at that gateway] to see which cluster it is in"
 }
 
 // exclusionHint returns the advice for this gateway if it is silenced.
@@ -108,7 +108,7 @@ func (d *Doctor) exclusionHint() string {
 	if d.cfg.Membership.Phase() == datadir.Restored {
 		return membership.JoinAgainHint
 	}
-	return "run `gatemesh gateway list` at another gateway to see why"
+	return "run `gatemesh gateway list` [at another gateway] to see why"
 }
 
 // checkRelays reports the gateways that are reachable only through a relay.

@@ -191,7 +191,7 @@ func (m situation) without(index int) hostFailure {
 	case d.outcome != fits:
 		d.because = fmt.Sprintf("%s if %s failed", d.because, dead)
 	case h.devices > 0 && rest.defect.Gateway != "":
-		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` there")
+		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` [at that gateway]")
 		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s",
 			dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
@@ -227,7 +227,7 @@ func explainOutage(gateways []string, dead string, idle []string) (because, hint
 	case len(idle) > 0:
 		return fmt.Sprintf("no gateway would accept devices if %s failed: %s %s drained or not ready",
 				dead, api.Listed(idle), api.ByNumber(len(idle), "is", "are")),
-			"run `gatemesh status` on those gateways to see why; to cancel a drain, run `gatemesh drain --undo`"
+			"run `gatemesh status` [at those gateways] to see why; to cancel a drain, run `gatemesh drain --undo GATEWAY`"
 	case len(gateways) > 1:
 		return api.Listed(gateways) + " run on one host, and would fail together", "start a gateway on another machine"
 	}

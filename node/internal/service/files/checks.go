@@ -55,7 +55,7 @@ func (s *Service) checkStranded() []api.Check {
 }
 
 const strandedHint = "`gatemesh device list --state stranded` lists them; give each a new file with `gatemesh device file NAME`, " +
-	"or run `gatemesh connect --prefer HOST:PORT` there, with the address of a gateway"
+	"or run `gatemesh connect --prefer HOST:PORT` [on the device], with the address of a gateway"
 
 // findStranded returns the devices that know only former gateways, whether they are connected or not.
 func (s *Service) findStranded() (keys []model.Key) {

@@ -301,10 +301,10 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 	case it.State != api.Alive:
 		return fmt.Sprintf("%s is not connected (%s)", it.Name, it.State), "start it first"
 	case !it.Serving && (it.ProbeState == api.ProbeFailing || it.ProbeState == api.ProbeRecovering):
-		return fmt.Sprintf("the probe of %s has failed", it.Name), "run `gatemesh doctor` on that gateway"
+		return fmt.Sprintf("the probe of %s has failed", it.Name), "run `gatemesh doctor` [at that gateway]"
 	case !it.Serving:
 		return fmt.Sprintf("the data plane of %s does not work",
-			it.Name), "check that gateway's log, and run `gatemesh doctor` there"
+			it.Name), "check that gateway's log, and run `gatemesh doctor` [at that gateway]"
 	}
 	return "", ""
 }

@@ -263,7 +263,7 @@ func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.
 		case e.Health == api.ExitProbeFails && e.Rank > 0:
 			add(problem.NetworkDegraded, "check the probed host, or choose another with "+set+" --probe`",
 				"does not answer any gateway's probe, so no gateway is excluded: %s",
-				cmp.Or(e.Problem, "see `gatemesh doctor` at "+e.Gateway))
+				cmp.Or(e.Problem, "see `gatemesh doctor` [at "+e.Gateway+"]"))
 			return all
 		case e.Health == api.ExitProbeFails:
 			add(problem.NetworkDegraded, "check the path from that gateway to "+n.Probe.Addr().String(),

@@ -345,7 +345,7 @@ func (s *Service) findGone(ref string) (model.Gateway, error) {
 	if err != nil {
 		return g, err
 	}
-	return g, fault.Errorf(fault.Invalid, "run `gatemesh gateway reset` on it; if it is compromised, use `gatemesh gateway evict`",
+	return g, fault.Errorf(fault.Invalid, "run `gatemesh gateway reset` [at that gateway]; if it is compromised, use `gatemesh gateway evict`",
 		"%s is alive", g.Name)
 }
 
