@@ -137,7 +137,7 @@ var mutations = []mutation{
 		{"cluster/crdt/tx.go", "		c.Stamp.Time = max(c.Stamp.Time, old.Stamp.Time+1)\n", ""},
 	}),
 	foundBySimulator("vector moved with the first part", []sourceEdit{
-		{"cluster/crdt/delta.go", "	yield func([]byte, error) bool\n", "	yield func([]byte, error) bool\n	every wirePart\n"},
+		{"cluster/crdt/delta.go", "type packer struct {\n", "type packer struct {\n	every wirePart\n"},
 		{
 			"cluster/crdt/delta.go", "	if cloned {\n",
 			"	p.every = partWithHeads(slices.SortedFunc(maps.Keys(missing.heads), compareReplicas), missing.heads)\n" +
