@@ -245,10 +245,7 @@ const RuleTable = ({ rules }: { rules: AlertRule[] }) => (
       },
       { head: "Category", class: "lg", cell: r => r.category },
       { head: "Fires", class: "md", cell: limits },
-      {
-        head: "State",
-        cell: r => (r.enabled ? <State tone="ok">On, {r.severity}</State> : <State tone="idle">Off</State>),
-      },
+      { head: "State", cell: r => (r.enabled ? <State tone="ok">On, {r.severity}</State> : <State tone="idle">Off</State>) },
       may.administer() && { head: "Actions", class: "act", cell: r => <RuleMenu rule={r} /> },
     ]}
   />
@@ -264,8 +261,7 @@ function Rules() {
         return (
           <Card
             title={showAll ? "All rules" : "Changed rules"}
-            actions={<button onClick={() => setShowAll(!showAll)}>{showAll ? "Show changed rules" : "Show all rules"}</button>}
-          >
+            actions={<button onClick={() => setShowAll(!showAll)}>{showAll ? "Show changed rules" : "Show all rules"}</button>}>
             {shown.length ? <RuleTable rules={shown} /> : <Empty title="No rule differs from its defaults" />}
           </Card>
         )
