@@ -141,11 +141,8 @@ func TestKeysMadeAfterTheCut(t *testing.T) {
 		if seen.Gap > time.Second || seen.Lost > 50*len(s.mine) { // a second each
 			t.Errorf("a device was silent for %v, %d pings lost", seen.Gap, seen.Lost)
 		}
-		// The device returns to the cut-off gateway once after the first handshake, and once after each of the two
-		// keepalives that follow the handshake. The second handshake ends that.
-		const maxMoves = 1 + 2*3
 		for _, d := range s.mine {
-			if n := seen.Moves[d.Name]; n > maxMoves {
+			if n := seen.Moves[d.Name]; n > 6 {
 				t.Errorf("%s changed its gateway %d times", d.Name, n)
 			}
 		}

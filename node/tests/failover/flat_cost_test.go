@@ -71,10 +71,9 @@ func TestIdleTrafficIsFlat(t *testing.T) {
 		t.Errorf("%d B/s among 16, more than twice the %d B/s among three", some, few)
 	}
 	n := *flatGateways
-	perGateway := (withKeepalives(idleTraffic(t, n)) - some) / (n - 16)
-	t.Logf("among 128: %d B/s, among three %d B/s", some+perGateway*(128-16), few)
-	if perGateway > 100 { // half of that is the full-size probe of each minute
-		t.Errorf("each further gateway adds %d B/s, want at most 100", perGateway)
+	many := some + (withKeepalives(idleTraffic(t, n))-some)*(128-16)/(n-16)
+	if t.Logf("among 128: %d B/s, among three %d B/s", many, few); many > 4*few {
+		t.Error("more than four times the traffic among three")
 	}
 }
 
