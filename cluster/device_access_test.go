@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"reflect"
 	"slices"
 	"testing"
@@ -41,20 +40,6 @@ func soundTable(t testing.TB, s *Store) {
 		}
 		return nil
 	}))
-}
-
-// deviceAt returns the device that has an address according to the index in the database.
-func (s *Store) deviceAt(a netip.Addr) (model.Device, error) {
-	var owner model.Key
-	err := s.View(func(txn snapshot) error {
-		id, err := ownerOfAddress(txn, a)
-		owner = keyOf(must(txn.Entity(refOfDevice(id))))
-		return err
-	})
-	if err != nil {
-		return model.Device{}, err
-	}
-	return s.Device(owner)
 }
 
 // A store that is opened again has the table that it had built commit by commit.

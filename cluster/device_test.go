@@ -28,7 +28,7 @@ func TestDevices(t *testing.T) {
 		t.Errorf("got %v, want %v", got, d)
 	}
 	for _, a := range d.Addresses {
-		if got, err := s.deviceAt(a); err != nil || got.Key != d.Key {
+		if got, err := s.DeviceAt(a); err != nil || got.Key != d.Key {
 			t.Errorf("device of %s is %v, %v", a, got, err)
 		}
 	}
@@ -59,7 +59,7 @@ func TestDevices(t *testing.T) {
 	check(t, s.RemoveDevice(ctx, d.Key))
 	for _, err := range []error{
 		s.RemoveDevice(ctx, d.Key), s.RenameDevice(ctx, d.Key, "x"), s.EnableDevice(ctx, d.Key, true),
-		s.SetPresharedKey(ctx, d.Key, psk), second(s.Device(d.Key)), second(s.deviceAt(d.Addresses[0])),
+		s.SetPresharedKey(ctx, d.Key, psk), second(s.Device(d.Key)), second(s.DeviceAt(d.Addresses[0])),
 		second(s.FindDevice("tablet")), second(s.RekeyDevice(ctx, d.Key, testKey(5))),
 	} {
 		if !errors.Is(err, model.ErrNotFound) {
@@ -414,7 +414,7 @@ func testAddressConflict(t *testing.T) {
 				t.Errorf("%s twice", x)
 			}
 			seen[x.String()] = true
-			if by, err := b.deviceAt(x); err != nil || by.Key != d.Key {
+			if by, err := b.DeviceAt(x); err != nil || by.Key != d.Key {
 				t.Errorf("device of %s is %v, %v", x, by.Name, err)
 			}
 		}

@@ -64,6 +64,7 @@ var gatewayTable = declareTable(
 		func(g *model.Gateway) *netip.AddrPort { return &g.Probe }),
 	columnOf("tcp", public, asText, func(g *model.Gateway) *string { return &g.TCP }),
 	columnOf("ephemeral", public, asFlag, func(g *model.Gateway) *bool { return &g.Ephemeral }),
+	columnOf("host-resolver", public, asFlag, func(g *model.Gateway) *bool { return &g.HostResolver }),
 	columnOf("no-nat", public|conflicts, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix {
 		return &g.NoNAT
 	}),

@@ -38,6 +38,7 @@ func (s *Store) LoginPolicy() (p model.LoginPolicy, err error) {
 	}
 	// an unreadable list allows nothing
 	p.Destinations, _ = model.ParseLoginDestinations(c.adminSetting(model.SettingLoginDestinations))
+	p.External = len(p.Destinations) > 0 || c.opaqueSetting(model.SettingOIDC).Settings != nil
 	for _, item := range model.SplitList(c.adminSetting(model.SettingDeviceDNS)) {
 		if a, err := netip.ParseAddr(item); err == nil { // the other items are search domains
 			ports := []model.Ports{{Protocol: "tcp", First: 53, Last: 53}, {Protocol: "udp", First: 53, Last: 53}}

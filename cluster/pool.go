@@ -163,6 +163,26 @@ func (s *Store) DeviceIn(prefix netip.Prefix) (name string, err error) {
 	return name, err
 }
 
+// DeviceAt returns the device that has an address, or an error that wraps ErrNotFound.
+func (s *Store) DeviceAt(a netip.Addr) (d model.Device, err error) {
+	err = s.View(func(txn snapshot) error {
+		id, err := ownerOfAddress(txn, a)
+		if err != nil {
+			return err
+		}
+		if id == (model.DeviceID{}) {
+			return model.ErrNotFound
+		}
+		e, err := crdt.ReadEntity(txn, refOfDevice(id))
+		if err != nil {
+			return err
+		}
+		d, err = deviceOf(txn, refOfDevice(id), e)
+		return err
+	})
+	return d, err
+}
+
 // nameAt returns the name of the device that has an address, or ErrNotFound.
 func nameAt(r reader, a netip.Addr) (string, error) {
 	id, err := ownerOfAddress(r, a)

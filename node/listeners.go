@@ -31,6 +31,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/network/dns"
+	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/deviceport"
@@ -324,24 +325,38 @@ func (n *Node) openDNS(
 		}
 	}
 	var networks *dns.NetworkConfig
+	var probeSource func(netip.Addr) netip.Addr
 	if n.plane.kind == DataplaneTUN && n.cfg.TUN == nil { // otherwise the host has no address in the tunnel
 		networks = &dns.NetworkConfig{Sources: n.inboundSources, Redirect: n.host.SetNameServer, Listen: dns.Listen}
+		probeSource = n.dnsProbeSource
 	}
 	return dns.New(dns.Config{
-		Self:       n.self,
-		Store:      n.store,
-		Engine:     engine,
-		Mesh:       peers,
-		Outside:    outside,
-		Loads:      n.sessions.Loads,
-		Resolve:    n.cfg.Resolve,
-		Dial:       n.cfg.dialDNS,
-		Log:        n.log.With("component", "dns"),
-		Networks:   networks,
-		Rules:      func() dns.Rules { return n.rules.Latest() },
-		MayForward: func(from netip.Addr) bool { return n.rules.Latest().AllowsPublicDNS(from) },
-		Changed:    n.clients.GatewaysChanged,
+		Self:        n.self,
+		Store:       n.store,
+		Engine:      engine,
+		Mesh:        peers,
+		Outside:     outside,
+		Loads:       n.sessions.Loads,
+		Resolve:     n.cfg.Resolve,
+		Dial:        n.cfg.dialDNS,
+		Log:         n.log.With("component", "dns"),
+		Networks:    networks,
+		Rules:       func() dns.Rules { return n.rules.Latest() },
+		ProbeSource: probeSource,
+		Changed:     n.clients.GatewaysChanged,
 	})
+}
+
+// dnsProbeSource is dns.Config.ProbeSource. It prefers an address that no device has.
+func (n *Node) dnsProbeSource(to netip.Addr) netip.Addr {
+	k := n.plane.kernel.Load()
+	if k == nil {
+		return netip.Addr{}
+	}
+	if free := k.ProbeSource(to, probe.TakenIn(n.store)); free.IsValid() {
+		return free
+	}
+	return k.ProbeSource(to, func(netip.Addr) bool { return false })
 }
 
 // inboundSources is dns.NetworkConfig.Sources.

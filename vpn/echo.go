@@ -81,9 +81,12 @@ func (e *Engine) WriteHost(pkt []byte) {
 	_, _ = e.tun().Write([][]byte{withRoom(pkt)[:headerSize+len(pkt)]}, headerSize)
 }
 
-// takeUndelivered reports whether a packet that the hop drops is the response to an echo, or of use to
-// Config.Undelivered.
+// takeUndelivered reports whether a packet that the hop drops is the response to an echo, or of use to the resolver
+// or to Config.Undelivered.
 func (e *Engine) takeUndelivered(h hop, pkt []byte) bool {
+	if reply := e.routes.resolver.Load().reply; reply != nil && reply(pkt) {
+		return true
+	}
 	return e.takeEcho(pkt) || (h.kind == unreachable && e.cfg.Undelivered != nil && e.cfg.Undelivered(pkt))
 }
 

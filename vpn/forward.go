@@ -178,6 +178,8 @@ func (e *Engine) fromHost(p *filter.Packet, now time.Duration) hop {
 	switch {
 	case p.SrcPort == e.port && h.loops(p):
 		return hop{}
+	case p.SrcPort == dnsPort && slices.Contains(e.routes.resolver.Load().addresses, p.Src):
+		return hop{kind: toResolver}
 	case f.hairpin:
 		if h.kind == toPeer && !e.arrives(f, h.peer, nil, p, filter.ToDevice, now) {
 			return hop{}

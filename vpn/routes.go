@@ -30,6 +30,7 @@ type policy struct {
 type resolver struct {
 	addresses []netip.Addr
 	query     QueryFunc
+	reply     ReplyFunc
 }
 
 func (r *routes) init() {
@@ -85,10 +86,15 @@ func (e *Engine) SetOwners(changes ...Owner) {
 // answer and returns the result. To reply later, it returns nil and calls [Engine.Send].
 type QueryFunc func(answer, packet []byte) []byte
 
-// SetResolver sets the resolver's addresses. Packets that devices send to port 53 of these addresses go to the function
-// query instead of the TUN. An empty list disables the resolver.
-func (e *Engine) SetResolver(addresses []netip.Addr, query QueryFunc) {
-	e.routes.resolver.Store(&resolver{addresses, query})
+// ReplyFunc receives a packet from the TUN that no device gets, and reports whether it answers a query that the
+// resolver has sent with [Engine.WriteHost]. It must not block, and must copy what it keeps.
+type ReplyFunc func(packet []byte) bool
+
+// SetResolver sets the resolver's addresses, and puts the resolver between devices and port 53 of the host at these
+// addresses: the devices' packets go to query, and the host's packets to reply. An empty list leaves the port to the
+// host.
+func (e *Engine) SetResolver(addresses []netip.Addr, query QueryFunc, reply ReplyFunc) {
+	e.routes.resolver.Store(&resolver{addresses, query, reply})
 }
 
 // allowedIPs maps inner addresses to devices (whitepaper §2, cryptokey routing). Readers take no lock.

@@ -53,6 +53,8 @@ type Gateway struct {
 	// the Public field, or TCPOff. If it is empty, the address in the Public field is used.
 	TCP string
 
+	HostResolver bool // a resolver on its host answers devices at the address in the tunnel
+
 	Ephemeral bool // the gateway's data directory is not persistent
 
 	// the gateway has left the cluster or was removed, and its name is free; not stored, and set only in lists

@@ -26,6 +26,7 @@ const (
 type LoginPolicy struct {
 	Requirements LoginRequirements
 	Destinations []Selector // those of SettingLoginDestinations, and port 53 of the resolvers in SettingDeviceDNS
+	External     bool       // a login may involve other sites: SettingOIDC or SettingLoginDestinations is set
 }
 
 // LoginRequirement makes the devices of a tag or group need a login of their owner.

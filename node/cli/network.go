@@ -216,7 +216,9 @@ func dnsCommand() *cli.Command {
 			{
 				Name: "set", Usage: "change the name servers",
 				Description: "Inside the tunnel the gateways forward queries to the resolvers. With --inside on they also answer for NAME.DOMAIN of each\n" +
-					"device and gateway.\n" +
+					"device and gateway. The rules decide whose queries are forwarded: " +
+					"those of a device that may reach the internet,\n" +
+					"the resolver, or gateways:udp/53.\n" +
 					"Outside, gateways started with --dns ADDRESS:53 resolve the public name to healthy gateways.\n" +
 					"Device configurations that are generated afterwards use both.",
 				Flags: []cli.Flag{
@@ -269,7 +271,7 @@ func dnsText(d api.DNS) string {
 	case d.Forward:
 		row("inside", "forward, at "+joinAddresses(d.Addresses)+"; devices have no names")
 	default:
-		row("inside", "off")
+		row("inside", "off; port 53 in the tunnel is left to the gateways' hosts")
 	}
 	row("domain", d.Domain)
 	row("resolvers", cmp.Or(strings.Join(d.Resolvers, ", "), "each gateway's system resolvers"))

@@ -137,7 +137,7 @@ func TestLabDNS(t *testing.T) {
 					l.want(l.stranger, []string{server}, command, texts...)
 				}
 				outside("dig +ignore +noedns vpn.example.org", "vpn.example.org. 5 IN A "+g.Addr.String(), "flags: qr aa rd;", "rcvd: 49")
-				outside("dig vpn.example.org NS", "Truncated, retrying in TCP mode", "ns-192-0-2-1.vpn.example.org. 3600 IN A 192.0.2.1")
+				outside("dig vpn.example.org NS", "ns-192-0-2-1.vpn.example.org. 3600 IN A 192.0.2.1")
 				outside("dig www.example.com; dig +tcp anna.gatemesh.internal | sed s/REFUSED/again/", "REFUSED", "status: again")
 				outside("getent ahosts vpn.example.org", g.Addr.String())
 			}

@@ -74,6 +74,7 @@ type Filter struct {
 	protocols [256]*portRules
 	portless  ruleSet // the rules without Ports
 	naming    ruleSet // the rules that have Rule.Names set
+	resolving ruleSet // the rules that have Rule.Resolves set
 
 	sets          []set                               // by index in Policy.Sets
 	memberClasses hashtrie.Map[membershipKey, *class] // unused classes stay until the next Compile
@@ -197,6 +198,16 @@ func (f *Filter) Reaches(src, dst netip.Addr) bool {
 	return slices.ContainsFunc([]uint8{TCP, UDP, ICMP}, func(protocol uint8) bool {
 		return f.decideByRules(from, to, protocol, somePort).Allowed
 	})
+}
+
+// Resolves reports whether a device's address is the source of a rule with Rule.Resolves, or Policy.WithNetworks is
+// set. It disregards Policy.Login.
+func (f *Filter) Resolves(src netip.Addr) bool {
+	if f == nil || f.withNetworks {
+		return true
+	}
+	from := f.classOf(src).from
+	return firstCommon(from.used&f.resolving.used, from.words, f.resolving.words, f.resolving.words, nil) >= 0
 }
 
 // decideByRules returns the verdict for a new flow, without regard to Policy.Login.
@@ -378,7 +389,7 @@ func (f *Filter) pass(p *Packet, d Direction, flows *Flows, now time.Duration) b
 	case forth.guarded():
 		return false
 	case p.kind == icmpError: // an ICMP error does not keep the flow alive
-		q := p.quoted()
+		q := p.Quoted()
 		_, allowed = f.decideBoth(&q, d.opposite())
 		_, e := flows.find(&q, d.opposite(), forAnswers, now)
 		return f.stillAllows(e, &q, d.opposite(), allowed)

@@ -49,6 +49,15 @@ func (c *compiler) addLogin(f *Filter, l Login, firstExempt int) {
 	}
 }
 
+// LoginOf reports whether an address needs a login, and whether it is locked.
+func (f *Filter) LoginOf(a netip.Addr) (required, locked bool) {
+	if f == nil {
+		return false, false
+	}
+	t := f.classOf(a).traits
+	return t&needsLogin != 0, t&isLocked != 0
+}
+
 // decide returns the verdict for a new flow.
 func (f *Filter) decide(src *class, dst end, protocol uint8, to port) Decision {
 	if src.traits&needsLogin != 0 && protocol == TCP && to > 0 && f.pages[netip.AddrPortFrom(*dst.addr, uint16(to))] {

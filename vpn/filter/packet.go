@@ -262,8 +262,8 @@ func (p *Packet) Closes() bool { return p.flags&closing != 0 }
 // IsFragment reports whether the packet is any fragment of a datagram, the first included.
 func (p *Packet) IsFragment() bool { return p.kind == fragment || p.flags&firstFragment != 0 }
 
-// quoted returns the packet that an ICMP error quotes.
-func (p *Packet) quoted() Packet {
+// Quoted returns the packet that an ICMP error quotes.
+func (p *Packet) Quoted() Packet {
 	dst, _ := p.About()
 	q := &p.quote
 	return Packet{

@@ -32,7 +32,7 @@ func (p Pin) entry(state entry, now time.Duration) entry {
 // happens every 30 s while the flow is in use, and when a TCP connection opens or closes.
 func (t *Flows) UsePin(p *Packet, d Direction, now time.Duration) (pin Pin, renewed bool) {
 	if p.kind == icmpError {
-		q := p.quoted()
+		q := p.Quoted()
 		return t.PinOf(&q, d.opposite(), now), false
 	}
 	s, e := t.find(p, d, forPin, now)

@@ -57,6 +57,7 @@ type Rule struct {
 	From, To int     // indices of Policy.Sets
 	Ports    []Ports // none: all protocols
 	Names    bool    // the rule also opens the guarded ports and link-local addresses that it matches
+	Resolves bool    // see [Filter.Resolves]; no effect on packets
 }
 
 // Ports are destination ports of one protocol. Protocols without ports ignore them.
@@ -175,7 +176,7 @@ func Compile(p Policy) *Filter {
 	c := &compiler{words: (len(p.Rules) + 63) / 64, labels: map[netip.Prefix]*label{}}
 	f := &Filter{
 		memo: newMemo(), betweenDevices: p.BetweenDevices, withNetworks: p.WithNetworks, noServices: p.NoServices,
-		portless: c.noRules(), naming: c.noRules(), guarded: map[netip.AddrPort]bool{},
+		portless: c.noRules(), naming: c.noRules(), resolving: c.noRules(), guarded: map[netip.AddrPort]bool{},
 	}
 	var guarded []netip.Addr
 	for _, a := range p.Guarded {
@@ -343,6 +344,9 @@ func addPorts(f *Filter, rules []Rule) {
 	for i, r := range rules {
 		if r.Names {
 			f.naming.add(i)
+		}
+		if r.Resolves {
+			f.resolving.add(i)
 		}
 		if len(r.Ports) == 0 {
 			f.portless.add(i)

@@ -142,13 +142,14 @@ func addressRules(c Config, f nft.Family) (l nft.Rules) {
 func nameServerRules(c Config, f nft.Family) (l nft.Rules) {
 	const dnsPort = 53
 	server := c.Networks.NameServer
+	notTunnel := nft.InLink.Match(nft.IsNot, c.Name) // queries from the tunnel are for a resolver on the host
 	for _, a := range server.Addresses {
 		to := f.In(nft.Destination, []netip.Prefix{netip.PrefixFrom(a, a.BitLen())})
 		from := f.In(nft.Source, server.Sources)
 		redirect := f.DNAT(netip.AddrPortFrom(a, server.Port))
 		for _, toPort := range []func(uint16) nft.Term{nft.UDPTo, nft.TCPTo} {
 			l.Add("inner", "DNS", to, from, toPort(dnsPort), nft.Return)
-			l.Add("queries", "DNS of networks", to, from, toPort(dnsPort), redirect)
+			l.Add("queries", "DNS of networks", notTunnel, to, from, toPort(dnsPort), redirect)
 			l.Add("own_queries", "DNS of this host", to, from, toPort(dnsPort), redirect)
 			l.Add("postrouting", "DNS keeps its source", to, toPort(server.Port), nft.Accept)
 			l.Add("input", "not for devices", nft.InLink.Match(nft.Is, c.Name), to, toPort(server.Port), nft.Drop)

@@ -1,7 +1,9 @@
 package netstack
 
 import (
+	"context"
 	"net/netip"
+	"slices"
 	"sync"
 )
 
@@ -16,12 +18,26 @@ type Quota struct {
 	mu       sync.Mutex // guards the fields below
 	used     int
 	byAddr   map[netip.Addr]int
-	byBranch map[string]int // key "" counts sources outside any branch
+	byBranch map[string]int          // key "" counts sources outside any branch
+	waiting  map[netip.Addr][]quotaWaiter // the oldest first; no list is empty
+}
+
+// quotaWaiter is a call of Wait.
+type quotaWaiter struct {
+	branch  string
+	granted chan func() // capacity 1; gets the function that releases the unit
 }
 
 // NewQuota returns a Quota with a total and a per-address limit. For branchOf, see [Config.Branch].
 func NewQuota(all, each int, branchOf func(netip.Addr) string) *Quota {
-	return &Quota{all: all, each: each, branchOf: branchOf, byAddr: map[netip.Addr]int{}, byBranch: map[string]int{}}
+	return &Quota{
+		all:      all,
+		each:     each,
+		branchOf: branchOf,
+		byAddr:   map[netip.Addr]int{},
+		byBranch: map[string]int{},
+		waiting:  map[netip.Addr][]quotaWaiter{},
+	}
 }
 
 // Take reserves one unit for src and returns a function that releases it, or nil if a limit is reached.
@@ -29,6 +45,56 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 	branch := q.branchOf(src)
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	return q.takeLocked(src, branch)
+}
+
+// Wait is like Take, but waits for a unit. It returns nil if ctx ends first. The calls for one address are served in
+// order. The caller must limit the number of concurrent calls.
+func (q *Quota) Wait(ctx context.Context, src netip.Addr) (release func()) {
+	branch := q.branchOf(src)
+	q.mu.Lock()
+	if release = q.takeLocked(src, branch); release != nil {
+		q.mu.Unlock()
+		return release
+	}
+	w := quotaWaiter{branch, make(chan func(), 1)}
+	q.waiting[src] = append(q.waiting[src], w)
+	q.mu.Unlock()
+	select {
+	case release = <-w.granted:
+		return release
+	case <-ctx.Done():
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if i := slices.Index(q.waiting[src], w); i >= 0 {
+		q.dequeueLocked(src, i)
+		return nil
+	}
+	return <-w.granted
+}
+
+func (q *Quota) dequeueLocked(src netip.Addr, i int) {
+	q.waiting[src] = slices.Delete(q.waiting[src], i, i+1)
+	if len(q.waiting[src]) == 0 {
+		delete(q.waiting, src)
+	}
+}
+
+// grantLocked gives a unit to the oldest waiter of each address that has room.
+func (q *Quota) grantLocked() {
+	for src, queue := range q.waiting {
+		if q.used >= q.all {
+			return
+		}
+		if release := q.takeLocked(src, queue[0].branch); release != nil {
+			queue[0].granted <- release
+			q.dequeueLocked(src, 0)
+		}
+	}
+}
+
+func (q *Quota) takeLocked(src netip.Addr, branch string) (release func()) {
 	if q.roomLocked(src, branch) <= 0 {
 		return nil
 	}
@@ -41,6 +107,7 @@ func (q *Quota) Take(src netip.Addr) (release func()) {
 		q.used--
 		decrement(q.byAddr, src)
 		decrement(q.byBranch, branch)
+		q.grantLocked()
 	}
 }
 

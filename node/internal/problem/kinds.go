@@ -271,6 +271,10 @@ var (
 		Code: "dns-resolver", Scope: Gateway, Probed: true, Category: "tunnels",
 		Summary: "a resolver does not answer, or the cluster's domain hides one of its zones",
 	})
+	DNSDiffers = declare(Kind{
+		Code: "dns-differs", Scope: Gateway, Category: "tunnels", AlertAfter: 5 * time.Minute,
+		Summary: "other gateways have a resolver such as Pi-hole at the tunnel's address, but this gateway has none",
+	})
 	DNSNetworks = declare(Kind{
 		Code: "dns-networks", Scope: Gateway, Category: "tunnels", AlertAfter: 2 * time.Minute,
 		Summary: "networks cannot look up the names of devices at this gateway",

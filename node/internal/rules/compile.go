@@ -98,7 +98,12 @@ func (c *Compiled) resolve() filter.Policy {
 			continue
 		}
 		from, to := set(r.From), set(r.To)
-		p.Rules = append(p.Rules, filter.Rule{From: from, To: to, Ports: filterPorts(r.To.Ports)})
+		p.Rules = append(p.Rules, filter.Rule{
+			From:     from,
+			To:       to,
+			Ports:    filterPorts(r.To.Ports),
+			Resolves: c.isInternet(r.To) || c.isNameServer(r.To),
+		})
 		c.origins = append(c.origins, i)
 		if ports, ok := c.named(r.To); ok {
 			p.Rules = append(p.Rules, filter.Rule{From: from, To: to, Ports: ports, Names: true})

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"net/url"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/cluster"
@@ -124,7 +125,7 @@ func (t *loginTable) evaluate(s *State, key model.Key, d *Selectable) {
 	t.states = t.states.With(key, state)
 }
 
-// addPages sets l.Pages, l.InnerPage and l.NamedPage. These ports are open regardless of the rules, so only members
+// addPages sets l.Pages, l.InnerPage and l.PageNames. These ports are open regardless of the rules, so only members
 // that serve the page count. If a gateway could not open its admin port, another program may be listening there.
 func (l *Layout) addPages(members []model.Gateway, self gateway.ID, innerPort uint16) {
 	add := func(addresses []netip.Addr, port uint16) {
@@ -146,16 +147,21 @@ func (l *Layout) addPages(members []model.Gateway, self gateway.ID, innerPort ui
 			_, adminPort := listensAt(model.Gateway{Admin: g.Admin})
 			add(addresses, adminPort[0])
 		}
-		l.NamedPage = l.NamedPage || hasHostName(cmp.Or(g.AdminURL, g.Admin))
+		if name := hostName(cmp.Or(g.AdminURL, g.Admin)); name != "" && !slices.Contains(l.PageNames, name) {
+			l.PageNames = append(l.PageNames, name)
+		}
 	}
 	slices.SortFunc(l.Pages, netip.AddrPort.Compare)
 	l.Pages = slices.Compact(l.Pages)
 }
 
-// hasHostName reports whether another host must look up a name to open a gateway's admin URL.
-func hasHostName(admin string) bool {
+// hostName returns the name that another host must look up to open a gateway's admin URL, or "".
+func hostName(admin string) string {
 	u, err := url.Parse(admin)
-	return err == nil && IsRemoteURL(admin) && net.ParseIP(u.Hostname()) == nil
+	if err != nil || !IsRemoteURL(admin) || net.ParseIP(u.Hostname()) != nil {
+		return ""
+	}
+	return strings.ToLower(strings.TrimSuffix(u.Hostname(), ".")) + "."
 }
 
 // IsRemoteURL reports whether a gateway's admin URL is set and can be opened on other hosts.

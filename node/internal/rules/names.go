@@ -17,6 +17,60 @@ func (c *Compiled) AllowsUDP(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.UDP, to.Port()).Allowed
 }
 
+// MayResolve reports whether the name server forwards the queries of a device's address to the given resolvers. Queries
+// can carry data, so the address needs a rule or default for one of these: any port of the internet, the name server
+// itself, or one of the resolvers. A locked device counts as unlocked. MayResolve does not allocate.
+func (c *Compiled) MayResolve(from netip.Addr, resolvers []netip.AddrPort) bool {
+	if c.filter.Resolves(from) {
+		return true
+	}
+	for _, to := range resolvers {
+		d := c.filter.Explain(from, to.Addr(), filter.UDP, to.Port())
+		if (d.Allowed || d.Locked) && d.Reason != filter.ByInner {
+			return true
+		}
+	}
+	return false
+}
+
+// MayResolveName is like [Compiled.MayResolve], but considers logins. The name is in lower case and ends in a dot.
+//
+// A device that needs a login may always resolve the names of the web page. While it is locked, it may resolve other
+// names only if a login can need them. The names that an external provider needs are unknown, so all names are open.
+func (c *Compiled) MayResolveName(from netip.Addr, name string, resolvers []netip.AddrPort) bool {
+	switch required, locked := c.filter.LoginOf(from); {
+	case required && slices.Contains(c.PageNames, name), locked && c.LoginPolicy.External:
+		return true
+	case locked && len(c.PageNames) == 0 && len(c.LoginPolicy.Destinations) == 0:
+		return false
+	}
+	return c.MayResolve(from, resolvers)
+}
+
+// isInternet reports whether a destination includes the whole internet of an IP version, at any port.
+func (s State) isInternet(to model.Selector) bool {
+	switch to.Kind {
+	case model.SelectInternet, model.SelectAny:
+		return true
+	case model.SelectNetwork:
+		return slices.ContainsFunc(s.Networks[to.Name], model.IsDefaultRoute)
+	default:
+		return to.Kind == model.SelectPrefix && model.IsDefaultRoute(to.Prefix)
+	}
+}
+
+// isNameServer reports whether a destination is the gateways or their address in the tunnel, and includes udp/53.
+func (s State) isNameServer(to model.Selector) bool {
+	const port = 53
+	isInner := to.Prefix.IsSingleIP() && slices.Contains(s.Inner, to.Prefix.Addr())
+	if to.Kind != model.SelectGateways && !isInner {
+		return false
+	}
+	return len(to.Ports) == 0 || slices.ContainsFunc(to.Ports, func(p model.Ports) bool {
+		return p.Protocol == "udp" && p.First <= port && port <= p.Last
+	})
+}
+
 // InboundSources returns sorted prefixes that contain every address outside the tunnel for which [Compiled.Reaches] can
 // be true. They may contain further addresses, and do not depend on which devices exist.
 func (c *Compiled) InboundSources() (all []netip.Prefix) {

@@ -82,14 +82,14 @@ type Layout struct {
 	Links         []netip.Prefix   // the on-link prefixes of the gateways' hosts
 	Pages         []netip.AddrPort // where devices can reach the web page
 	InnerPage     netip.AddrPort   // the preferred entry of Pages inside the tunnel; zero: none
-	NamedPage     bool             // the URL of a gateway's page has a host name
+	PageNames     []string         // the host names in the URLs of the page, in lower case and with a final dot
 }
 
 func (l Layout) equal(o Layout) bool {
 	return slices.Equal(l.Pool, o.Pool) && slices.Equal(l.Outside, o.Outside) && slices.Equal(l.Inner, o.Inner) &&
 		slices.Equal(l.Gateways, o.Gateways) && slices.Equal(l.Guarded, o.Guarded) && slices.Equal(l.Links, o.Links) &&
 		slices.Equal(l.Further, o.Further) && slices.Equal(l.Pages, o.Pages) && l.InnerPage == o.InnerPage &&
-		l.NamedPage == o.NamedPage
+		slices.Equal(l.PageNames, o.PageNames)
 }
 
 // OwnHost describes this gateway's host, including details that other gateways do not know.

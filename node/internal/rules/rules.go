@@ -459,18 +459,6 @@ func (c *Compiled) Allows(from netip.Addr, to netip.AddrPort) bool {
 	return c.filter.Explain(from, to.Addr(), filter.TCP, to.Port()).Allowed
 }
 
-// publicResolver stands for any resolver on the internet. Nothing is sent to it.
-var publicResolver = netip.MustParseAddr("203.0.113.53") // RFC 5737
-
-// AllowsPublicDNS reports whether the rules let an address query resolvers on the internet. Queries can carry data, so
-// a lock is ignored only if a login may need to look up a name: that of the page, or of a destination such as an OpenID
-// provider.
-func (c *Compiled) AllowsPublicDNS(from netip.Addr) bool {
-	d := c.filter.Explain(from, publicResolver, filter.UDP, 53)
-	loginNeedsNames := c.Layout.NamedPage || len(c.LoginPolicy.Destinations) > 0
-	return d.Allowed || (d.Locked && loginNeedsNames)
-}
-
 // Grant names what allows a new flow: a rule, a default or "built in". It returns "" if the flow is denied.
 func (c *Compiled) Grant(from netip.Addr, to netip.AddrPort, protocol uint8) string {
 	switch d := c.filter.Explain(from, to.Addr(), protocol, to.Port()); {

@@ -6,11 +6,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
-	"gatemesh/internal/gateway"
 )
 
 var rulesPool = cluster.Pool{Prefixes: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10")}, ULA: netip.MustParsePrefix("fd00::/64")}
@@ -69,38 +67,6 @@ func TestRulePolicy(t *testing.T) {
 					t.Errorf("%+v and a rule to %s: to %s: %+v", c.defaults, c.to, to, got)
 				}
 			}
-		}
-	}
-}
-
-func TestAllowsPublicDNS(t *testing.T) {
-	closed, shop := model.Defaults{Devices: model.Deny, Networks: model.Deny}, netip.MustParseAddr("100.64.0.9")
-	for _, c := range []struct {
-		defaults model.Defaults
-		rule     string
-		want     bool
-	}{
-		{model.FirstDefaults, "devices tag:nobody", true},
-		{closed, "devices network:dmz", false},
-		{closed, "devices internet:tcp/443", false},
-		{closed, "tag:other internet", false},
-		{closed, "tag:branch internet:udp/53", true},
-	} {
-		s := ruleState(t, c.defaults, c.rule)
-		unlocked := s.Compile().AllowsPublicDNS(shop)
-		s.LoginPolicy.Requirements = model.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}
-		if unlocked != c.want || s.Compile().AllowsPublicDNS(shop) {
-			t.Errorf("%+v: %v while unlocked, or allowed while locked", c, unlocked)
-		}
-		named, withProvider := s, s
-		named.Layout.addPages([]model.Gateway{{AdminURL: "https://vpn.example.org"}}, gateway.ID{1}, 0)
-		withProvider.LoginPolicy.Destinations = []model.Selector{mustSelector(t, "192.0.2.7")}
-		if named.Compile().AllowsPublicDNS(shop) != c.want || withProvider.Compile().AllowsPublicDNS(shop) != c.want {
-			t.Errorf("%+v: wrong while locked, if the login needs names", c)
-		}
-		s.Layout.addPages([]model.Gateway{{Admin: "https://192.0.2.1:7443"}}, gateway.ID{1}, 0)
-		if s.Compile().AllowsPublicDNS(shop) {
-			t.Errorf("%+v: allowed while locked, although the page has no name", c)
 		}
 	}
 }

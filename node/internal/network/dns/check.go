@@ -99,27 +99,44 @@ func leftOut(g model.Gateway, d model.DNS) *fault.Error {
 // Check returns the problems that are known without sending any query.
 func (s *Server) Check() (all []api.Check) {
 	v := s.view.Load()
-	if v.Inside {
-		resolvers := v.forwarder.all()
-		if !slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.domain == "." }) {
-			all = append(all, problem.DNSFails.New("this host has no resolver in "+s.host.path+
-				"; devices cannot look up names outside the cluster",
-				"set resolvers with `gatemesh dns set --resolvers`"))
-		}
-		for _, r := range resolvers {
-			if r.health().loops {
-				all = append(all, problem.DNSFails.New(r.String()+
-					" passes queries back to the cluster, which causes a loop", loopHint))
-			}
-		}
-	}
-	if v.Forward {
+	if v.Answers() {
 		all = s.checkForwarding(v)
 	}
+	all = append(all, s.checkDifference(v)...)
 	if c := s.networks.problem.Load(); c != nil {
 		all = append(all, *c)
 	}
 	return append(all, s.checkPublic(v)...)
+}
+
+// checkForwarding reports loops, and devices that get no answers.
+func (s *Server) checkForwarding(v *view) (all []api.Check) {
+	for _, r := range s.resolversInUse(v) {
+		if r.health().loops {
+			all = append(all, problem.DNSFails.New(r.String()+
+				" passes queries back to the cluster, which causes a loop", loopHint))
+		}
+	}
+	if len(all) > 0 {
+		return all
+	}
+	failed := s.watch.failed.Load()
+	return problem.DNSFails.If(v.forwarder.fails() && failed != nil && time.Since(*failed) < failureLife,
+		"repair the resolvers that `gatemesh dns show` tests, or set others with `gatemesh dns set --resolvers`",
+		"no resolver answers this gateway, so devices cannot look up names")
+}
+
+// checkDifference reports that this gateway lacks the tunnelResolver that another gateway has.
+func (s *Server) checkDifference(v *view) []api.Check {
+	i := slices.IndexFunc(v.gateways, func(g model.Gateway) bool { return g.HostResolver && g.Node != s.cfg.Self })
+	if i < 0 || v.forwarder.tested.Load() == nil || s.Host().AtTunnel || (v.Answers() && !s.usesResolvConf(v)) {
+		return nil
+	}
+	return []api.Check{problem.DNSDiffers.New(
+		fmt.Sprintf("a resolver on the host of gateway %s answers at the tunnel's address, "+
+			"but none does on this host, so devices get other answers here", v.gateways[i].Name),
+		"run the same resolver here and admit port 53 from the tunnel, "+
+			"or give all gateways one resolver with `gatemesh dns set --resolvers`")}
 }
 
 // checkPublic checks that running gateways answer for the public name, and that the name can lead to every gateway.
@@ -156,21 +173,57 @@ func (s *Server) checkPublic(v *view) (all []api.Check) {
 }
 
 // Probe queries every resolver in use and returns the results. If it detects a forwarding loop, it leaves the report to
-// Check. It returns nil with default settings, because the host then needs no resolver.
+// Check. It returns nil if only resolv.conf is in use, because a host need not have a resolver.
 func (s *Server) Probe(ctx context.Context) []api.Check {
-	if v := s.view.Load(); v.Inside || (v.Forward && len(v.Resolvers) > 0) {
-		return v.probeResolvers(ctx)
+	v := s.view.Load()
+	s.searchAgain(ctx, v)
+	if v.Answers() && (len(v.Resolvers) > 0 || s.usesTunnel(v, ".") || v.mayHideZone()) {
+		return s.probeResolvers(ctx, v)
 	}
 	return nil
 }
 
-func (v *view) probeResolvers(ctx context.Context) []api.Check {
+// resolversInUse returns the resolvers that the forwarder queries.
+func (s *Server) resolversInUse(v *view) []*resolver {
+	if s.usesResolvConf(v) {
+		return slices.Concat(v.forwarder.chosen, s.host.get())
+	}
+	return v.forwarder.chosen
+}
+
+// checkDefault probes what takes the place of resolv.conf. It returns the zero Check if resolversInUse has the default
+// resolvers.
+func (s *Server) checkDefault(ctx context.Context, v *view) api.Check {
+	var who, hint string
+	switch at := s.tunnel.addresses(); {
+	case len(v.forwarder.chosenFor(".")) > 0:
+		return api.Check{}
+	case !v.isExit(s.cfg.Self):
+		who = "the resolver at the exit of network " + v.egress.Name
+		hint = "run `gatemesh dns show` at the gateways of that network"
+	case len(at) > 0:
+		who = fmt.Sprintf("the resolver on this host at %s", at[0])
+		hint = "check that program's own upstream resolvers"
+	case len(s.host.get()) == 0:
+		return problem.DNSResolver.New("this host has no resolver in /"+resolvConf,
+			"set resolvers with `gatemesh dns set --resolvers`")
+	default:
+		return api.Check{}
+	}
+	if err := s.probeDefault(ctx, v); err != nil {
+		return problem.DNSResolver.New(who+" resolves no names", hint)
+	}
+	return problem.Passed("dns", "%s answers", who)
+}
+
+func (s *Server) probeResolvers(ctx context.Context, v *view) []api.Check {
 	ctx, cancel := context.WithTimeout(ctx, attemptWait)
 	defer cancel()
-	resolvers := v.forwarder.all()
-	all := make([]api.Check, len(resolvers)+1)
+	resolvers := s.resolversInUse(v)
+	all := make([]api.Check, len(resolvers)+2)
 	var wg sync.WaitGroup
-	wg.Go(func() { all[len(resolvers)] = v.checkHiddenZone(ctx) })
+	wg.Go(func() { all[len(resolvers)] = s.checkDefault(ctx, v) })
+	wg.Go(func() { all[len(resolvers)+1] = v.checkHiddenZone(ctx) })
 	for i, r := range resolvers {
 		wg.Go(func() {
 			c := problem.DNSResolver.New("", "")
@@ -194,10 +247,15 @@ func (v *view) probeResolvers(ctx context.Context) []api.Check {
 	return slices.DeleteFunc(all, func(c api.Check) bool { return c.Name == "" })
 }
 
+// mayHideZone reports whether the gateways answer for a whole domain that may exist elsewhere.
+func (v *view) mayHideZone() bool {
+	return v.Inside && v.Domain != model.DefaultDNSDomain && !v.inside.isShared(v.inside.domain)
+}
+
 // checkHiddenZone warns if the cluster's domain shadows a zone that the resolvers know. Otherwise it returns the zero
 // Check.
 func (v *view) checkHiddenZone(ctx context.Context) api.Check {
-	if !v.Inside || v.Domain == model.DefaultDNSDomain || v.inside.isShared(v.inside.domain) {
+	if !v.mayHideZone() {
 		return api.Check{}
 	}
 	isForeignZone := func(rr dns.RR) bool { // ignore the cluster's own SOA, which a resolver may be forwarding
@@ -216,7 +274,7 @@ func (v *view) checkHiddenZone(ctx context.Context) api.Check {
 	return api.Check{}
 }
 
-// Status describes both servers. It takes up to 2 s.
+// Status describes both servers. It takes a few seconds if a resolver is silent.
 func (s *Server) Status(ctx context.Context) (api.DNS, error) {
 	if err := s.catchUp(); err != nil {
 		return api.DNS{}, err
@@ -227,8 +285,11 @@ func (s *Server) Status(ctx context.Context) (api.DNS, error) {
 		PublicName: v.PublicName, PublicAddresses: []netip.Addr{}, Servers: []api.NameServer{}, Records: []string{},
 		Checks: []api.Check{},
 	}
+	s.searchAgain(ctx, v)
 	if v.Answers() {
-		out.Checks = append(out.Checks, v.probeResolvers(ctx)...)
+		out.Checks = append(out.Checks, s.probeResolvers(ctx, v)...)
+	} else if at := s.tunnel.addresses(); len(at) > 0 {
+		out.Checks = append(out.Checks, problem.Passed("dns", "the resolver on this host at %s answers", at[0]))
 	}
 	out.Checks = append(out.Checks, s.Check()...)
 	for _, r := range v.Resolvers {

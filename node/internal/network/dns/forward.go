@@ -4,11 +4,8 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
-	"fmt"
 	"log/slog"
-	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -19,8 +16,6 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"gatemesh/cluster/model"
-	"gatemesh/internal/gateway"
-	"gatemesh/mesh"
 )
 
 const (
@@ -146,19 +141,31 @@ var errBusy = errors.New("too many queries are waiting for a resolver")
 func (f *forwarder) forward(ctx context.Context, from netip.Addr, q question) (*dns.Msg, error) {
 	key := q.name + string([]byte{byte(q.kind >> 8), byte(q.kind), bit(q.dnssec), bit(q.unchecked)})
 	answer, err, _ := f.asking.Do(key, func() (any, error) {
-		resolvers, quota := byHealth(f.resolversFor(q.name), time.Now()), f.limits.retries
-		if slices.ContainsFunc(resolvers, func(r *resolver) bool { return r.health().failures < deadAfter }) {
-			quota = f.limits.sockets
-		}
-		release := quota.Take(from)
+		ctx, cancel := context.WithTimeout(ctx, forwardWait)
+		defer cancel()
+		resolvers := f.resolversFor(q.name)
+		release := f.reserveSocket(ctx, from, resolvers)
 		if release == nil {
 			return nil, errBusy
 		}
 		defer release()
-		return f.ask(ctx, resolvers, q), nil
+		return f.ask(ctx, byHealth(resolvers, time.Now()), q), nil
 	})
 	m, _ := answer.(*dns.Msg)
 	return m, err
+}
+
+// reserveSocket returns nil if a quota is exhausted. Only a question for a working resolver waits.
+func (f *forwarder) reserveSocket(ctx context.Context, from netip.Addr, resolvers []*resolver) (release func()) {
+	works := func(r *resolver) bool { return r.health().failures < deadAfter }
+	if slices.ContainsFunc(resolvers, works) {
+		release = await(ctx, f.limits.sockets, from)
+		if release == nil || slices.ContainsFunc(resolvers, works) {
+			return release
+		}
+		release() // the resolvers have failed meanwhile
+	}
+	return f.limits.retries.Take(from)
 }
 
 func bit(b bool) byte {
@@ -168,18 +175,17 @@ func bit(b bool) byte {
 	return 0
 }
 
-// ask tries the resolvers in order, and retries those that timed out while time remains. It returns nil if all fail.
+// ask tries the resolvers in order, and retries those that timed out until the deadline of ctx. It returns nil if
+// all fail.
 func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) *dns.Msg {
-	deadline := time.Now().Add(forwardWait)
-	ctx, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
+	deadline, _ := ctx.Deadline()
 	for next := resolvers; len(next) > 0 && ctx.Err() == nil && time.Now().Before(deadline); next = next[1:] {
 		r, began := next[0], time.Now()
 		if r.health().loops && f.loops(ctx, r) {
 			continue
 		}
 		m, err := f.try(ctx, r, q)
-		if err == nil && (m.Rcode == dns.RcodeSuccess || m.Rcode == dns.RcodeNameError) {
+		if err == nil && isConclusive(m) {
 			f.remember(q, m)
 			return m
 		}
@@ -188,6 +194,11 @@ func (f *forwarder) ask(ctx context.Context, resolvers []*resolver, q question) 
 		}
 	}
 	return nil
+}
+
+// isConclusive reports whether an answer says if the name exists.
+func isConclusive(m *dns.Msg) bool {
+	return m.Rcode == dns.RcodeSuccess || m.Rcode == dns.RcodeNameError
 }
 
 // try queries one resolver and updates its health.
@@ -211,9 +222,17 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	return m, err
 }
 
-// resolversFor returns the configured resolvers whose domain is the longest match for the given name. If no domain
-// matches, it returns the host's resolvers. The name is never sent to any other resolver.
-func (f *forwarder) resolversFor(name string) (best []*resolver) {
+// resolversFor returns the configured resolvers for a name, or else the host's resolvers.
+func (f *forwarder) resolversFor(name string) []*resolver {
+	if chosen := f.chosenFor(name); len(chosen) > 0 {
+		return chosen
+	}
+	return f.host()
+}
+
+// chosenFor returns the configured resolvers whose domain is the longest match for a name. If there are any, the name
+// is never sent to another resolver.
+func (f *forwarder) chosenFor(name string) (best []*resolver) {
 	for _, r := range f.chosen {
 		switch {
 		case !within(name, r.domain):
@@ -223,18 +242,7 @@ func (f *forwarder) resolversFor(name string) (best []*resolver) {
 			best = append(best, r)
 		}
 	}
-	if len(best) == 0 {
-		return f.host()
-	}
 	return best
-}
-
-// all returns the resolvers that are in use.
-func (f *forwarder) all() []*resolver {
-	if slices.ContainsFunc(f.chosen, func(r *resolver) bool { return r.domain == "." }) {
-		return f.chosen
-	}
-	return slices.Concat(f.chosen, f.host())
 }
 
 // forwarded builds the reply from a resolver's answer, with TTLs reduced by age. A nil answer yields SERVFAIL.
@@ -336,6 +344,19 @@ func isProbe(name string) bool {
 	return strings.HasPrefix(rest, probeLabel+".")
 }
 
+func probeFor(domain string) question {
+	name := strings.ToLower(rand.Text()) + "." + probeLabel + "." + strings.TrimPrefix(domain, ".")
+	return question{name: name, kind: dns.TypeTXT, unchecked: true}
+}
+
+// showsLoop reports whether the answer to a probe comes from answerProbe.
+func showsLoop(m *dns.Msg) bool {
+	return slices.ContainsFunc(m.Answer, func(rr dns.RR) bool {
+		txt, ok := rr.(*dns.TXT)
+		return ok && slices.Equal(txt.Txt, []string{probeLabel})
+	})
+}
+
 func answerProbe(r *request) *dns.Msg {
 	m := r.reply(dns.RcodeSuccess)
 	m.Answer = []dns.RR{&dns.TXT{Hdr: r.owner(dns.TypeTXT), Txt: []string{probeLabel}}}
@@ -361,233 +382,14 @@ func (f *forwarder) loops(ctx context.Context, r *resolver) bool {
 
 // probe tests a resolver for a loop, and logs a newly detected one. It returns the answer's rcode.
 func (f *forwarder) probe(ctx context.Context, r *resolver) (code int, err error) {
-	name := strings.ToLower(rand.Text()) + "." + probeLabel + "." + strings.TrimPrefix(r.domain, ".")
-	m, err := f.exchange(ctx, r, question{name: name, kind: dns.TypeTXT, unchecked: true})
+	m, err := f.exchange(ctx, r, probeFor(r.domain))
 	if err != nil {
 		return 0, err
 	}
-	loops := slices.ContainsFunc(m.Answer, func(rr dns.RR) bool {
-		txt, ok := rr.(*dns.TXT)
-		return ok && slices.Equal(txt.Txt, []string{probeLabel})
-	})
+	loops := showsLoop(m)
 	if was := r.update(func(h *health) { h.probed, h.loops = time.Now(), loops }); loops && !was.loops {
 		f.log.Warn("DNS loop: a resolver passes queries back to the cluster, so it is skipped",
 			"resolver", r.addr, "hint", loopHint)
 	}
 	return m.Rcode, nil
-}
-
-// hostResolvers caches the name servers listed in a resolv.conf(5) file.
-type hostResolvers struct {
-	path string
-
-	mu   sync.Mutex // guards the fields below
-	read time.Time
-	all  []*resolver
-}
-
-const (
-	resolvConf     = "/etc/resolv.conf"
-	resolvConfLife = 5 * time.Second
-)
-
-// get returns the host's resolvers, or nil if the file is missing, as on Windows. The slice is read only.
-func (h *hostResolvers) get() []*resolver {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if time.Since(h.read) < resolvConfLife {
-		return h.all
-	}
-	text, _ := os.ReadFile(h.path)
-	var all []*resolver
-	for line := range strings.Lines(string(text)) {
-		var server string
-		_, _ = fmt.Sscanf(strings.TrimSpace(line), "nameserver %s", &server) // other lines leave it empty
-		a, err := netip.ParseAddr(server)
-		if err != nil {
-			continue
-		}
-		r := &resolver{domain: ".", addr: netip.AddrPortFrom(a, port), ofHost: true}
-		if i := slices.IndexFunc(h.all, func(old *resolver) bool { return old.addr == r.addr }); i >= 0 {
-			r = h.all[i] // keep its health state
-		}
-		all = append(all, r)
-	}
-	h.read, h.all = time.Now(), all
-	return all
-}
-
-// kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and
-// port, a space, and the query; the response is the resolver's answer.
-const kindQuery mesh.Method[[]byte, []byte] = "dns"
-
-// exchange queries a resolver, directly or through another gateway.
-func (s *Server) exchange(ctx context.Context, r *resolver, q question) (m *dns.Msg, err error) {
-	err = s.tryExits(ctx, r, func(exit gateway.ID) error {
-		if exit == s.cfg.Self {
-			m, err = s.exchangeHere(ctx, r.addr, q)
-			return err
-		}
-		query, err := q.message().Pack()
-		if err == nil {
-			m, err = s.exchangeAt(ctx, exit, meshRequest(r.addr, query))
-		}
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	return m, nil
-}
-
-// tryExits calls send with each gateway that offers a resolver's network until a call succeeds, or with this gateway if
-// the resolver is in no network. If this gateway offers the network, it is tried first. The other gateways are tried
-// next, because this host may have lost its link to the network.
-func (s *Server) tryExits(ctx context.Context, r *resolver, send func(exit gateway.ID) error) (err error) {
-	via := exitsTo(r.addr.Addr(), s.view.Load().networks)
-	if r.ofHost || len(via) == 0 {
-		return send(s.cfg.Self)
-	}
-	if i := slices.Index(via, s.cfg.Self); i > 0 {
-		via = slices.Concat(via[i:], via[:i])
-	}
-	first := r.health().exit
-	for i := 0; i < len(via) && (i == 0 || ctx.Err() == nil); i++ {
-		if err = send(via[(first+i)%len(via)]); err == nil {
-			return nil
-		}
-		r.update(func(h *health) { h.exit = (first + i + 1) % len(via) })
-	}
-	return fmt.Errorf("query through the gateways of the resolver's network: %w", err)
-}
-
-// meshRequest returns the request of kindQuery or kindUpdate.
-func meshRequest(to netip.AddrPort, message []byte) []byte {
-	return append([]byte(to.String()+" "), message...)
-}
-
-// parseMeshRequest is the inverse of meshRequest. The request is nil unless it is for a resolver that is configured for
-// the cluster.
-func (s *Server) parseMeshRequest(payload []byte) (to netip.AddrPort, r *request) {
-	address, message, _ := strings.Cut(string(payload), " ")
-	to, _ = netip.ParseAddrPort(address)
-	if !slices.ContainsFunc(s.view.Load().Resolvers, func(c model.Resolver) bool { return c.Addr == to }) {
-		return to, nil
-	}
-	return to, parse([]byte(message))
-}
-
-// exchangeAt sends a request of kindQuery to another gateway.
-func (s *Server) exchangeAt(ctx context.Context, exit gateway.ID, payload []byte) (*dns.Msg, error) {
-	b, err := kindQuery.Call(ctx, s.cfg.Mesh, exit, payload)
-	if err != nil {
-		return nil, err
-	}
-	m := new(dns.Msg)
-	return m, m.Unpack(b)
-}
-
-// exitsTo returns the gateways that offer the network of an address.
-func exitsTo(a netip.Addr, networks []model.Network) []gateway.ID {
-	for _, n := range networks {
-		if slices.ContainsFunc(n.Routes, func(p netip.Prefix) bool { return p.Contains(a) }) {
-			return n.Via
-		}
-	}
-	return nil
-}
-
-// onQuery handles kindQuery. It only queries resolvers that are configured for the cluster.
-func (s *Server) onQuery(ctx context.Context, _ gateway.ID, payload []byte) ([]byte, error) {
-	at, r := s.parseMeshRequest(payload)
-	if r == nil || r.fault != 0 {
-		return nil, errors.New("not a query for one of the cluster's resolvers")
-	}
-	ctx, cancel := context.WithTimeout(ctx, attemptWait)
-	defer cancel()
-	m, err := s.exchangeHere(ctx, at, r.question())
-	if err != nil {
-		return nil, err
-	}
-	m.Compress = true
-	return m.Pack()
-}
-
-// exchangeHere queries from this host over UDP, and retries over TCP if the answer is truncated.
-func (s *Server) exchangeHere(ctx context.Context, at netip.AddrPort, q question) (*dns.Msg, error) {
-	query := q.message()
-	m, err := s.roundTrip(ctx, "udp", at, query)
-	if err == nil && m.Rcode == dns.RcodeFormatError { // no EDNS support: RFC 6891, section 7
-		query.Extra = nil
-		m, err = s.roundTrip(ctx, "udp", at, query)
-	}
-	if err == nil && m.Truncated {
-		return s.roundTrip(ctx, "tcp", at, query)
-	}
-	return m, err
-}
-
-// roundTrip sends one query, and waits for its answer.
-func (s *Server) roundTrip(
-	ctx context.Context, network string, at netip.AddrPort, query *dns.Msg,
-) (m *dns.Msg, err error) {
-	b, err := query.Pack()
-	if err != nil {
-		return nil, err
-	}
-	err = s.send(ctx, network, at, b, func(response []byte) bool {
-		m = answerTo(query, response)
-		return m != nil
-	})
-	return m, err
-}
-
-// send sends a message, and reads until accept, which may keep its argument, returns true. It uses a new socket, so
-// that a forger must guess the port as well as the ID (RFC 5452, section 9).
-func (s *Server) send(
-	ctx context.Context, network string, at netip.AddrPort, b []byte, accept func([]byte) bool,
-) error {
-	c, err := s.cfg.Dial(ctx, network, at.String())
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	defer context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Now()) })()
-	read := func() ([]byte, error) { return readMessage(c, dns.MaxMsgSize) }
-	if network == "udp" {
-		read = func() ([]byte, error) { return readDatagram(c) }
-		_, err = c.Write(b)
-	} else {
-		err = writeMessage(c, b)
-	}
-	for err == nil {
-		if b, err = read(); err == nil && accept(b) {
-			return nil
-		}
-	}
-	return err
-}
-
-func readDatagram(c net.Conn) ([]byte, error) {
-	b := make([]byte, maxDatagram+1)
-	n, err := c.Read(b)
-	if n > maxDatagram { // some resolvers exceed the advertised size
-		const truncatedBit = 0x02
-		b[2] |= truncatedBit
-	}
-	return b[:n], err
-}
-
-// answerTo parses b and returns the message if it answers the given query, or else nil. A truncated message need not
-// parse completely.
-func answerTo(query *dns.Msg, b []byte) *dns.Msg {
-	m, q := new(dns.Msg), query.Question[0]
-	if err := m.Unpack(b); (err != nil && !m.Truncated) || !m.Response || m.Id != query.Id {
-		return nil
-	}
-	if (len(m.Question) == 0 && (m.Rcode == dns.RcodeFormatError || m.Rcode == dns.RcodeRefused)) ||
-		(len(m.Question) == 1 && m.Question[0].Qtype == q.Qtype && strings.EqualFold(m.Question[0].Name, q.Name)) {
-		return m
-	}
-	return nil
 }

@@ -3,16 +3,16 @@ package dns
 import (
 	"bytes"
 	"context"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/fstest"
 	"testing/synctest"
 	"time"
 
@@ -224,22 +224,54 @@ func TestOverlappingFailuresCountOnce(t *testing.T) {
 	})
 }
 
-func TestSocketsAreBounded(t *testing.T) {
+func TestBurstWaitsForSockets(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := testServer("10.0.0.1")
-		connect(s, func(_, _ string, _ *dns.Msg) []*dns.Msg { return nil })
+		u := connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+			time.Sleep(100 * time.Millisecond)
+			return []*dns.Msg{answerWith(q, "192.0.2.7")}
+		})
 		var wg sync.WaitGroup
-		defer wg.Wait()
-		for i := range maxSocketsOfEach + 3 {
+		for i := range maxWaitingOfEach + 3 {
 			wg.Go(func() {
 				s.answerInside(t.Context(), ip("100.64.0.4"), parse(query(fmt.Sprintf("%d.test.", i), dns.TypeA)))
 			})
 		}
 		synctest.Wait()
-		if got := s.Counters(); got != (Counters{Busy: 3}) {
+		u.mu.Lock()
+		if len(u.asked) != maxSocketsOfEach {
+			t.Errorf("%d sockets are open", len(u.asked))
+		}
+		u.mu.Unlock()
+		wg.Wait()
+		if got := s.Counters(); got != (Counters{Forwarded: maxWaitingOfEach, Busy: 3}) {
 			t.Errorf("counted %+v", got)
 		}
 	})
+}
+
+func TestRecordsPassUnchanged(t *testing.T) {
+	for kind, data := range map[uint16]string{
+		dns.TypeCAA:      "\x00\x05issue" + `ca.example; note=a\b`,
+		dns.TypeURI:      "\x00\x01\x00\x01https://example.org/" + strings.Repeat("a", 1040),
+		dns.TypeISDN:     "\x0512345",
+		dns.TypeAMTRELAY: "\x0a\x81\xc0\x00\x02\x07",
+		dns.TypeTXT:      "\x04a\\\"\xff\x00",
+		dns.TypeNAPTR:    "\x00\x01\x00\x01\x01u\x03sip\x09" + `!(.*)!\1!` + "\x00",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := testServer("10.0.0.1")
+			connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
+				m := answerWith(q)
+				m.Answer = []dns.RR{&dns.RFC3597{Hdr: headerOf("a.test.", kind), Rdata: hex.EncodeToString([]byte(data))}}
+				return []*dns.Msg{m}
+			})
+			b := s.answerInside(t.Context(), ip("100.64.0.4"), parse(query("a.test.", kind)))
+			if !bytes.HasSuffix(b, []byte(data)) {
+				t.Errorf("%s: the answer is %q", dns.Type(kind), b)
+			}
+		})
+	}
 }
 
 func TestCacheIsBounded(t *testing.T) {
@@ -261,10 +293,9 @@ func TestLoop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		s := testServer("")
-		s.view.Load().forwarder.log, s.host.path = slog.New(slog.NewTextHandler(&log, nil)), filepath.Join(t.TempDir(), "resolv.conf")
-		if err := os.WriteFile(s.host.path, []byte("# nameserver 10.0.0.1\nnameserver\t127.0.0.53 # stub\nsearch lan\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		s.view.Load().forwarder.log = slog.New(slog.NewTextHandler(&log, nil))
+		const conf = "# nameserver 10.0.0.1\nnameserver\t127.0.0.53 # stub\nsearch lan\n"
+		s.host.files = fstest.MapFS{resolvConf: {Data: []byte(conf)}}
 		mended := time.Now().Add(2 * healthLife)
 		u := connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
 			if time.Now().After(mended) {

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"testing/fstest"
 	"time"
 
 	"github.com/miekg/dns"
@@ -35,6 +36,7 @@ func testServer(resolvers string) *Server {
 		cfg: Config{Log: slog.New(slog.DiscardHandler), Rules: func() Rules { return testRules{} }}, limits: newLimits(noBranch),
 		queries: make(chan waitingQuery, maxWaiting), segments: make(chan []byte, segmentQueue),
 	}
+	s.host.files = fstest.MapFS{}
 	v := &view{inside: insideZone{
 		domain: "mesh.test.", public: "vpn.mesh.test.", inner: ips("100.64.0.1", "fd00::1"), hosts: new(hosts),
 		pool: []netip.Prefix{netip.MustParsePrefix("100.64.0.0/10"), netip.MustParsePrefix("fd00::/64")},
@@ -240,6 +242,7 @@ func FuzzPacket(f *testing.F) {
 	}
 	f.Cleanup(stack.close)
 	f.Fuzz(func(t *testing.T, packet []byte) {
+		s.takeReply(packet)
 		b := s.query([]byte("head"), packet)
 		select {
 		case segment := <-s.segments:

@@ -34,15 +34,8 @@ func Lookup(name string, ipv6 bool, exchange func(query []byte) ([]byte, error))
 		return nil, fmt.Errorf("the answer is %s", dns.RcodeToString[m.Rcode])
 	}
 	for _, record := range m.Answer {
-		var ip []byte
-		switch r := record.(type) {
-		case *dns.A:
-			ip = r.A
-		case *dns.AAAA:
-			ip = r.AAAA
-		}
-		if a, ok := netip.AddrFromSlice(ip); ok {
-			addresses = append(addresses, a.Unmap())
+		if a := addressOf(record); a.IsValid() {
+			addresses = append(addresses, a)
 		}
 	}
 	if len(addresses) == 0 && m.Truncated {
@@ -52,4 +45,15 @@ func Lookup(name string, ipv6 bool, exchange func(query []byte) ([]byte, error))
 		return nil, ErrNoAddress
 	}
 	return addresses, nil
+}
+
+// addressOf returns the address in an A or AAAA record, or else zero.
+func addressOf(record dns.RR) (a netip.Addr) {
+	switch r := record.(type) {
+	case *dns.A:
+		a, _ = netip.AddrFromSlice(r.A)
+	case *dns.AAAA:
+		a, _ = netip.AddrFromSlice(r.AAAA)
+	}
+	return a.Unmap()
 }

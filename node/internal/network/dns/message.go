@@ -2,6 +2,7 @@ package dns
 
 import (
 	"bytes"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -20,6 +21,23 @@ const (
 	soaMailbox  = "."
 	responseBit = 0x80 // in the third byte of a message
 )
+
+// parsedTypes are the types of record that this package reads, and those whose data may contain compressed names (RFC
+// 3597, section 4).
+var parsedTypes = []uint16{
+	dns.TypeA, dns.TypeAAAA, dns.TypeTXT, dns.TypeOPT, dns.TypeTSIG,
+	dns.TypeNS, dns.TypeMD, dns.TypeMF, dns.TypeCNAME, dns.TypeSOA, dns.TypeMB, dns.TypeMG, dns.TypeMR, dns.TypePTR,
+	dns.TypeMINFO, dns.TypeMX, dns.TypeRP, dns.TypeAFSDB, dns.TypeRT, dns.TypeSIG, dns.TypePX, dns.TypeNXT,
+	dns.TypeNAPTR, dns.TypeSRV, dns.TypeKX, dns.TypeDNAME,
+}
+
+// All other records pass as opaque data, because parsing and packing them again would reject or change some. The
+// library has one table of types for the whole program, in which only this package uses it.
+func init() {
+	maps.DeleteFunc(dns.TypeToRR, func(kind uint16, _ func() dns.RR) bool {
+		return !slices.Contains(parsedTypes, kind)
+	})
+}
 
 // request is a parsed query that must be answered.
 type request struct {

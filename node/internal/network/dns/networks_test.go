@@ -28,6 +28,14 @@ func (testRules) AllowsUDP(_ netip.Addr, to netip.AddrPort) bool {
 	return to.Addr() != ip("10.0.0.8")
 }
 
+// MayResolveName refuses 100.64.0.66, and lets 100.64.0.67 use only the resolver 10.0.1.1.
+func (testRules) MayResolveName(from netip.Addr, _ string, resolvers []netip.AddrPort) bool {
+	if from == ip("100.64.0.67") {
+		return slices.Contains(resolvers, ipPort("10.0.1.1:53"))
+	}
+	return from != ip("100.64.0.66")
+}
+
 func TestNetworksGetOnlyOwnNames(t *testing.T) {
 	const office, refused = "10.99.0.53", "REFUSED"
 	s := testServer("10.0.0.1,ad.mesh.test=10.0.0.1,64.100.in-addr.arpa=10.0.0.1")

@@ -261,17 +261,13 @@ func (s nameServer) address(name string) dns.RR {
 }
 
 // answerDatagram returns the answer to a UDP query, or nil. The source address may be forged, so the answer is limited
-// to 1.5 times the query's size. If a negative answer is too large, its SOA record is dropped first.
+// by maxAmplification.
 func (z *publicZone) answerDatagram(query []byte) []byte {
 	r := parse(query)
 	if r == nil {
 		return nil
 	}
-	m, limit := z.answer(r), min(len(query)*3/2, r.datagramSize())
-	if len(m.Ns) > 0 && m.Len() > limit {
-		m.Ns = nil
-	}
-	return pack(m, limit)
+	return pack(z.answer(r), min(maxAmplification*len(query), r.datagramSize()))
 }
 
 const (

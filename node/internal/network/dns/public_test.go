@@ -48,12 +48,12 @@ func TestPublicZone(t *testing.T) {
 	}{
 		{query(name, dns.TypeA), "NOERROR 192.0.2.1", "NOERROR 192.0.2.1"},
 		{query("VPN.exAmple.org.", dns.TypeA, padded(8)), "NOERROR 192.0.2.1", "NOERROR 192.0.2.1"},
-		{query(name, dns.TypeAAAA, withEDNS), "NOERROR truncated", "NOERROR 2001:db8::1"},
-		{query(name, dns.TypeMX, withEDNS), "NOERROR", "NOERROR in " + name},
+		{query(name, dns.TypeAAAA, withEDNS), "NOERROR 2001:db8::1", "NOERROR 2001:db8::1"},
+		{query(name, dns.TypeMX, withEDNS), "NOERROR in " + name, "NOERROR in " + name},
 		{query(name, dns.TypeNS), "NOERROR truncated", "NOERROR ns-192-0-2-1." + name + " ns-2001-db8--2." + name + " gw3.example.net."},
-		{query(name, dns.TypeSOA), "NOERROR truncated", "NOERROR " + name},
+		{query(name, dns.TypeSOA), "NOERROR " + name, "NOERROR " + name},
 		{query("ns-192-0-2-1."+name, dns.TypeA), "NOERROR 192.0.2.1", "NOERROR 192.0.2.1"},
-		{query("www."+name, dns.TypeA), "NXDOMAIN", "NXDOMAIN in " + name},
+		{query("www."+name, dns.TypeA), "NXDOMAIN in " + name, "NXDOMAIN in " + name},
 		{query("example.org.", dns.TypeA), "REFUSED", "REFUSED"},
 		{query("gw3.example.net.", dns.TypeA), "REFUSED", "REFUSED"},
 		{query(name, dns.TypeAXFR), "REFUSED", "REFUSED"},
@@ -71,7 +71,7 @@ func checkDatagram(t interface{ Fatalf(string, ...any) }, z *publicZone, q []byt
 	if b == nil {
 		return m
 	}
-	if err := m.Unpack(b); err != nil || 2*len(b) > 3*len(q) || m.RecursionAvailable || z.answerDatagram(b) != nil {
+	if err := m.Unpack(b); err != nil || len(b) > 3*len(q) || m.RecursionAvailable || z.answerDatagram(b) != nil {
 		t.Fatalf("%x (%d bytes) is answered by %x (%d): %v", q, len(q), b, len(b), err)
 	}
 	return m

@@ -1,15 +1,16 @@
 // Package dns implements a gateway's name servers: the inside server for devices in the tunnel, the server for
 // networks, and the outside server for the cluster's public name.
 //
-//	device ─► engine ─► query ─┬─ UDP ───────────┬─► inside ─┬─ hosts: devices and gateways, from memory
-//	                           └─ TCP: tcpStack ─┘           └─ forwarder ─► resolvers, or the gateway that reaches them
+//	device ─► engine ─► query ─┬─ UDP ───────────┬─┬─ hosts: devices and gateways, from memory
+//	                           └─ TCP: tcpStack ─┘ └─ rules ─┬─ forwarder ─► configured resolvers, or the host's
+//	                                                         ├─ tunnelResolver: such as Pi-hole, asked as the device
+//	                                                         └─ relay ─► another gateway, such as the internet's exit
 //
 //	network, own host ─► kernel: port 53 to networkPort ─► hosts that the sender may connect to, and nothing else
 //
 //	anybody ─► --dns, UDP and TCP ─► publicZone: the healthy gateways, and nothing else
 //
-// By default the inside server only forwards: it has no hosts, and answers only devices that may query resolvers on the
-// internet.
+// By default the inside server has no hosts. That is the only difference between the modes "forward" and "on".
 //
 // The inside server has no socket: the engine passes packets to it. It therefore works with both data planes, and does
 // not compete for port 53 with a resolver on the host. Names in this package are lower case and end in a dot.
@@ -23,14 +24,13 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/miekg/dns"
 	"golang.org/x/sync/errgroup"
-	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
@@ -39,13 +39,13 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/vpn"
-	"gatemesh/vpn/netstack"
 )
 
 // Engine carries the packets of devices, as [vpn.Engine] does.
 type Engine interface {
-	SetResolver([]netip.Addr, vpn.QueryFunc)
+	SetResolver([]netip.Addr, vpn.QueryFunc, vpn.ReplyFunc)
 	Send(packet []byte)
+	WriteHost(packet []byte)
 }
 
 // Mesh reaches other gateways, as [mesh.Mesh] does.
@@ -59,9 +59,11 @@ type Rules interface {
 	IsDevice(netip.Addr) bool                          // also true for a network behind a device
 	Reaches(from, device netip.Addr) bool              // whether any flow may be opened
 	AllowsUDP(from netip.Addr, to netip.AddrPort) bool // whether this flow may be opened
+	// whether a query for the name may be forwarded to the resolvers
+	MayResolveName(from netip.Addr, name string, resolvers []netip.AddrPort) bool
 }
 
-// Config configures a Server. All fields but Outside, Networks and Dial are required.
+// Config configures a Server. All fields but Outside, Networks, Dial and ProbeSource are required.
 type Config struct {
 	Self     gateway.ID
 	Store    *cluster.Store
@@ -76,10 +78,10 @@ type Config struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	Log  *slog.Logger
 
-	// MayForward reports whether a device's address gets answers while the inside server only forwards. It must not
-	// block.
-	MayForward func(from netip.Addr) bool
-	// Changed is called when the result of [Server.ResolversFail] has changed.
+	// ProbeSource returns the pool address from which to look for a resolver at an address in the tunnel, or zero.
+	// It is nil if the host has no such address.
+	ProbeSource func(to netip.Addr) netip.Addr
+	// Changed is called when the result of [Server.ResolversFail] or [Server.Host] has changed.
 	Changed func()
 }
 
@@ -88,6 +90,7 @@ type Server struct {
 	cfg      Config
 	view     atomic.Pointer[view]
 	host     hostResolvers
+	tunnel   tunnelResolver
 	outside  outside
 	networks networkServer
 	count    counters
@@ -95,7 +98,8 @@ type Server struct {
 
 	limits   limits
 	queries  chan waitingQuery
-	segments chan []byte // TCP packets of devices
+	segments chan []byte    // TCP packets of devices and of the tunnelResolver
+	stack    chan *tcpStack // segmentLoop sends its stack, or nil before it creates the stack
 
 	wakeup   chan struct{} // capacity 1
 	applying sync.Mutex    // held while the view is rebuilt; taken before mu
@@ -108,7 +112,8 @@ type view struct {
 	model.DNS
 	gateways  []model.Gateway
 	networks  []model.Network
-	inside    insideZone // has no hosts unless Inside is set
+	egress    *model.Network // the network that has the default route of IPv4; nil: none
+	inside    insideZone     // has no hosts unless Inside is set
 	forwarder *forwarder
 }
 
@@ -124,11 +129,13 @@ func New(cfg Config) (*Server, error) {
 		cfg.Dial = new(net.Dialer).DialContext
 	}
 	s := &Server{
-		cfg: cfg, host: hostResolvers{path: resolvConf}, outside: outside{lookup: make(chan struct{}, 1)},
+		cfg: cfg, host: hostResolvers{files: os.DirFS("/")}, outside: outside{lookup: make(chan struct{}, 1)},
 		queries:  make(chan waitingQuery, maxWaiting),
 		segments: make(chan []byte, segmentQueue), wakeup: make(chan struct{}, 1),
 	}
 	s.watch.wakeup, s.networks.wakeup = make(chan struct{}, 1), make(chan struct{}, 1)
+	s.stack = make(chan *tcpStack)
+	s.host.get()
 	s.limits = newLimits(cfg.Store.BranchID)
 	s.view.Store(new(view))
 	kindQuery.Handle(cfg.Mesh, s.onQuery)
@@ -259,6 +266,7 @@ func (s *Server) readView() error {
 	if v.networks, err = store.Networks(); err != nil {
 		return err
 	}
+	v.egress = egressOf(v.networks)
 	v.inside = insideZone{
 		domain: v.Domain + ".", inner: pool.InnerAddresses(), pool: pool.All(), shared: sharedDomains(v.DNS),
 	}
@@ -267,7 +275,8 @@ func (s *Server) readView() error {
 		v.inside.public = v.PublicName + "."
 	}
 	v.forwarder = old.forwarder
-	if v.forwarder == nil || v.Answers() != old.Answers() || !slices.Equal(v.Resolvers, old.Resolvers) {
+	if v.forwarder == nil || v.Answers() != old.Answers() || !slices.Equal(v.Resolvers, old.Resolvers) ||
+		v.isExit(s.cfg.Self) != old.isExit(s.cfg.Self) {
 		v.forwarder = s.newForwarder(v.Resolvers)
 	}
 	var answered []netip.Addr
@@ -280,7 +289,7 @@ func (s *Server) readView() error {
 		answered = v.inside.inner
 	}
 	s.view.Store(v)
-	s.cfg.Engine.SetResolver(answered, s.query)
+	s.cfg.Engine.SetResolver(answered, s.query, s.takeReply)
 	loop.Wake(s.outside.lookup)
 	loop.Wake(s.watch.wakeup)
 	loop.Wake(s.networks.wakeup)
@@ -308,174 +317,3 @@ func (s *Server) readHosts(v, old *view) error {
 	v.inside.hosts = all
 	return nil
 }
-
-// Counters holds query counts since New.
-type Counters struct {
-	Own       uint64 // device queries answered or refused locally
-	Cached    uint64 // answered from the cache
-	Forwarded uint64 // answered by a resolver
-	Failed    uint64 // no resolver answered
-	Busy      uint64 // rejected: too many pending queries
-
-	Public uint64 // answered outside the tunnel
-}
-
-type counters struct{ own, cached, forwarded, failed, busy, public atomic.Uint64 }
-
-// Counters may be called at any time.
-func (s *Server) Counters() Counters {
-	c := &s.count
-	return Counters{c.own.Load(), c.cached.Load(), c.forwarded.Load(), c.failed.Load(), c.busy.Load(), c.public.Load()}
-}
-
-// forward queries the resolvers and counts the outcome.
-func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
-	v := s.view.Load()
-	var m *dns.Msg
-	var err error
-	if v.Forward && v.forwarder.fails() {
-		m = s.forwardElsewhere(ctx, v, r)
-	}
-	if m == nil {
-		m, err = v.forwarder.forward(ctx, from, r.question())
-	}
-	switch {
-	case err != nil:
-		s.count.busy.Add(1)
-	case m == nil:
-		s.count.failed.Add(1)
-		s.watch.failed.Store(new(time.Now()))
-	default:
-		s.count.forwarded.Add(1)
-	}
-	return r.forwarded(m, 0)
-}
-
-// passOn returns the encoded response to a request that answerAtOnce has left open. The answer to a query has at most
-// limit bytes.
-func (s *Server) passOn(ctx context.Context, from netip.Addr, r *request, limit int) []byte {
-	if r.update != nil {
-		return s.relayUpdate(ctx, from, r)
-	}
-	return pack(s.forward(ctx, from, r), limit)
-}
-
-// Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
-const (
-	maxWaiting, maxWaitingOfEach = 4096, 512
-	maxSockets, maxSocketsOfEach = 1024, 64
-	maxRetries, maxRetriesOfEach = 256, 32
-)
-
-// limits divides the forwarding resources among query sources.
-type limits struct {
-	waiting *netstack.Quota // limits the queries waiting to be forwarded
-	sockets *netstack.Quota // limits the distinct questions in flight
-	retries *netstack.Quota // used instead of the sockets quota if all resolvers for a question are dead
-}
-
-func newLimits(branchOf func(netip.Addr) string) limits {
-	return limits{
-		waiting: netstack.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
-		sockets: netstack.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
-		retries: netstack.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
-	}
-}
-
-// waitingQuery is a UDP query that waits to be forwarded.
-type waitingQuery struct {
-	*request
-	answer  datagram // without its payload
-	release func()   // releases its quota
-}
-
-// query is a [vpn.QueryFunc].
-func (s *Server) query(answer, packet []byte) []byte {
-	protocol, d := parsePacket(packet)
-	if protocol == header.TCPProtocolNumber {
-		select {
-		case s.segments <- slices.Clone(packet):
-		default: // dropped; TCP retransmits
-		}
-		return nil
-	}
-	r := parse(d.payload)
-	if r == nil {
-		return nil
-	}
-	back := datagram{from: d.to, to: d.from}
-	m := s.answerAtOnce(d.from.Addr(), r)
-	if m == nil {
-		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
-			s.queries <- waitingQuery{r, back, release} // never blocks: the capacity is maxWaiting
-			return nil
-		}
-		s.count.busy.Add(1)
-		m = r.forwarded(nil, 0)
-	}
-	back.payload = pack(m, r.datagramSize())
-	return back.appendTo(answer)
-}
-
-// answerAtOnce returns a local or cached answer, or nil if the query must be forwarded.
-func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
-	v := s.view.Load()
-	switch {
-	case r.update != nil && v.Answers():
-		if len(s.updateTargets(v, from, r)) > 0 {
-			return nil
-		}
-		m = r.reply(dns.RcodeRefused)
-	case r.fault != 0:
-		m = r.reply(r.fault)
-	case !v.Answers(): // the inside server was just disabled
-		m = r.reply(dns.RcodeRefused)
-	case isProbe(r.name):
-		m = answerProbe(r)
-	case v.Inside:
-		m = v.inside.answer(r)
-	case !s.cfg.MayForward(from):
-		m = r.reply(dns.RcodeRefused)
-	case r.name == clientCheck && !v.forwarder.fails():
-		m = r.reply(dns.RcodeNameError)
-	}
-	if m == nil {
-		if m = v.forwarder.cached(r); m != nil {
-			s.count.cached.Add(1)
-		}
-		return m
-	}
-	s.count.own.Add(1)
-	m.RecursionAvailable = true
-	return m
-}
-
-// forwardLoop forwards the queries that came over UDP.
-func (s *Server) forwardLoop(ctx context.Context) error {
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	for q := range loop.Receive(ctx, s.queries) {
-		wg.Go(func() {
-			defer q.release()
-			q.answer.payload = s.passOn(ctx, q.answer.to.Addr(), q.request, q.datagramSize())
-			s.cfg.Engine.Send(q.answer.appendTo(nil))
-		})
-	}
-	return nil
-}
-
-// answerInside is the answerFunc of the inside server.
-func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) []byte {
-	if m := s.answerAtOnce(from, r); m != nil {
-		return pack(m, dns.MaxMsgSize)
-	}
-	release := s.limits.waiting.Take(from)
-	if release == nil {
-		s.count.busy.Add(1)
-		return pack(r.forwarded(nil, 0), dns.MaxMsgSize)
-	}
-	defer release()
-	return s.passOn(ctx, from, r, dns.MaxMsgSize)
-}
-
-func noBranch(netip.Addr) string { return "" }

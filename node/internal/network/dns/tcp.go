@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -23,6 +24,7 @@ import (
 
 	"gatemesh/internal/loop"
 	"gatemesh/vpn/netstack"
+	"gatemesh/vpn/packet"
 )
 
 // Limits of TCP, for each listener. RFC 7766, section 6.2.
@@ -119,13 +121,22 @@ func writeMessage(w io.Writer, b []byte) error {
 	return err
 }
 
-// segmentLoop feeds the TCP packets of devices to a network stack, which it creates on the first packet.
+// queueSegment passes a copy of a TCP packet to segmentLoop.
+func (s *Server) queueSegment(packet []byte) {
+	select {
+	case s.segments <- slices.Clone(packet):
+	default: // dropped; TCP retransmits
+	}
+}
+
+// segmentLoop feeds TCP packets to a network stack, which it creates when it is first needed.
 func (s *Server) segmentLoop(ctx context.Context) error {
-	var packet []byte
+	var first []byte
 	select {
 	case <-ctx.Done():
 		return nil
-	case packet = <-s.segments:
+	case first = <-s.segments:
+	case s.stack <- nil:
 	}
 	t, err := newTCPStack(nil)
 	if err != nil {
@@ -135,16 +146,50 @@ func (s *Server) segmentLoop(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { serveTCP(ctx, t.listener, netip.Addr.Unmap, s.cfg.Store.BranchID, s.answerInside) })
-	wg.Go(func() { t.sendAll(ctx, s.cfg.Engine.Send) })
+	wg.Go(func() { t.sendAll(ctx, s.sendSegment) })
+	if first != nil {
+		t.receive(first)
+	}
 	for {
-		t.receive(packet)
 		select {
 		case <-ctx.Done():
 			return nil
-		case packet = <-s.segments:
+		case packet := <-s.segments:
+			t.receive(packet)
+		case s.stack <- t:
 		}
 	}
 }
+
+// sendSegment sends a packet of the stack to a device, or to the tunnelResolver.
+func (s *Server) sendSegment(b []byte) {
+	if _, _, to, _ := packet.ParseIP(b); slices.Contains(s.view.Load().inside.inner, to) {
+		s.cfg.Engine.WriteHost(b)
+	} else {
+		s.cfg.Engine.Send(b)
+	}
+}
+
+// dialHost connects to the tunnelResolver from a device's address.
+func (s *Server) dialHost(ctx context.Context, from netip.Addr, to netip.AddrPort) (net.Conn, error) {
+	var t *tcpStack
+	for t == nil {
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case t = <-s.stack:
+		}
+	}
+	protocol := ipv6.ProtocolNumber
+	if from.Is4() {
+		protocol = ipv4.ProtocolNumber
+	}
+	local := tcpip.FullAddress{NIC: nic, Addr: toStack(from)}
+	remote := tcpip.FullAddress{NIC: nic, Addr: toStack(to.Addr()), Port: to.Port()}
+	return gonet.DialTCPWithBind(ctx, t.stack, local, remote, protocol)
+}
+
+const nic = 1 // the only interface of a tcpStack
 
 // tcpStack accepts connections to port 53 of any address.
 type tcpStack struct {
@@ -155,7 +200,6 @@ type tcpStack struct {
 
 // newTCPStack returns a listening stack. A nil clock is the real clock.
 func newTCPStack(clock tcpip.Clock) (*tcpStack, error) {
-	const nic = 1
 	t := &tcpStack{link: channel.New(segmentQueue, header.IPv6MinimumMTU, ""), stack: stack.New(stack.Options{
 		NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
 		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol},

@@ -1,9 +1,7 @@
 package dns
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -11,29 +9,20 @@ import (
 
 	"github.com/miekg/dns"
 
-	"gatemesh/cluster/placement"
-	"gatemesh/internal/gateway"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
-	"gatemesh/mesh"
-	"gatemesh/node/api"
-	"gatemesh/node/internal/problem"
 )
 
-// Nobody has asked for the inside server while it only forwards, so it must do no harm on a host without a working
-// resolver. Such a gateway names no resolver in new files, passes the queries of devices with older files to other
-// gateways, and reports a problem only once a query has failed.
+// The inside server runs by default, so it must do no harm on a host without a working resolver. Such a gateway passes
+// queries to other gateways, and reports a problem only once a query has failed.
 
 const (
 	retestPeriod = 30 * time.Second // after a failed test or a failed query
 	testLife     = 10 * time.Minute // of a passed test, while no query fails
 	failureLife  = 5 * time.Minute  // how long a failed query is reported
-	maxAsked     = 3                // other gateways to which one query is passed
-
-	// clientCheck is the name with which our client tests a resolver that has no domain. Some resolvers refuse it.
-	clientCheck = "gatemesh-check.internal."
 )
 
-// resolverWatch is the state of a Server that only forwards.
+// resolverWatch is the state of watchLoop and relay.
 type resolverWatch struct {
 	wakeup chan struct{}             // capacity 1
 	failed atomic.Pointer[time.Time] // when a device's query last got no answer; nil: never
@@ -73,11 +62,43 @@ func (f *forwarder) test(ctx context.Context) bool {
 	return false
 }
 
+// test reports whether a device would get an answer for a name in no configured domain.
+func (s *Server) test(ctx context.Context, v *view) bool {
+	if !v.Answers() {
+		return s.Host().AtTunnel
+	}
+	if !s.usesTunnel(v, ".") && v.forwarder.test(ctx) {
+		return true // also if queries leave at another gateway, whose restart must not reconfigure every client
+	}
+	if s.usesResolvConf(v) || len(v.forwarder.chosenFor(".")) > 0 {
+		return false
+	}
+	return s.probeDefault(ctx, v) == nil
+}
+
+// usesResolvConf reports whether this host's resolv.conf lists the default resolvers.
+func (s *Server) usesResolvConf(v *view) bool {
+	return len(v.forwarder.chosenFor(".")) == 0 && v.isExit(s.cfg.Self) && !s.Host().AtTunnel
+}
+
+// probeDefault sends a probe on the way of a device's query, and waits for at most attemptWait.
+func (s *Server) probeDefault(ctx context.Context, v *view) error {
+	ctx, cancel := context.WithTimeout(ctx, attemptWait)
+	defer cancel()
+	m, err := s.resolve(ctx, v, netip.Addr{}, probeFor("."))
+	if err == nil && (m == nil || !isConclusive(m)) {
+		return errNoAnswer
+	}
+	return err
+}
+
 // retest tests the default resolvers, records the result and returns it. Concurrent calls share one test.
-func (f *forwarder) retest(ctx context.Context) bool {
+func (s *Server) retest(ctx context.Context, v *view) bool {
+	f := v.forwarder
 	works, _, _ := f.asking.Do("", func() (any, error) {
+		s.findTunnelResolver(ctx, v)
 		worked := f.tested.Load() != nil && !f.fails()
-		works := f.test(ctx) || (worked && f.test(ctx)) // one lost datagram must not reconfigure every client
+		works := s.test(ctx, v) || (worked && s.test(ctx, v)) // one lost datagram must not reconfigure every client
 		if ctx.Err() == nil {
 			f.tested.Store(&testResult{works, time.Now()})
 		}
@@ -86,40 +107,63 @@ func (f *forwarder) retest(ctx context.Context) bool {
 	return works.(bool)
 }
 
-// ResolversWork reports whether the inside server only forwards, and this gateway has seen a default resolver answer.
-// If the resolvers are untested, it tests them, which takes up to 2 s.
+// ResolversWork reports whether this gateway has seen a default resolver answer. While the inside server is off, only a
+// program at the address in the tunnel counts. After a change of the settings it runs a test, which can take seconds.
 func (s *Server) ResolversWork() bool {
 	_ = s.catchUp() // followLoop reports the error
 	v := s.view.Load()
-	if !v.Forward {
-		return false
-	}
 	if last := v.forwarder.tested.Load(); last != nil {
 		return last.works
 	}
-	return v.forwarder.retest(context.Background())
+	return s.retest(context.Background(), v)
 }
 
-// ResolversFail reports whether the last test of the default resolvers has failed. It does not block.
+// ResolversFail reports whether the last test of [Server.ResolversWork] has failed. It does not block.
 func (s *Server) ResolversFail() bool { return s.view.Load().forwarder.fails() }
 
-// watchLoop keeps the test of the default resolvers current while the inside server only forwards.
+// watchLoop keeps the results of ResolversWork and Host current.
 func (s *Server) watchLoop(ctx context.Context) error {
-	for failed := false; ; {
-		var again <-chan time.Time
-		if v := s.view.Load(); v.Forward {
-			if s.testIsDue(v.forwarder.tested.Load()) {
-				v.forwarder.retest(ctx)
-			}
-			again = time.After(retestPeriod)
+	pause := retestPeriod
+	if s.cfg.ProbeSource != nil {
+		pause = time.Second // a resolver on the host may start just after the tunnel's interface
+	}
+	was := s.Host()
+	for failed := false; ; pause = min(2*pause, retestPeriod) {
+		v := s.view.Load()
+		s.host.get()
+		if s.testIsDue(v.forwarder.tested.Load()) {
+			s.retest(ctx, v)
+		} else if !s.Host().AtTunnel {
+			s.searchAgain(ctx, v)
 		}
-		if fails := s.ResolversFail(); fails != failed {
-			failed = fails
+		host := s.Host()
+		fails := s.ResolversFail()
+		if fails != failed || host.AtTunnel != was.AtTunnel || !slices.Equal(host.Resolvers, was.Resolvers) {
 			s.cfg.Changed()
 		}
-		if !loop.Wait(ctx, s.watch.wakeup, again) {
+		was = host
+		failed = fails
+		s.publish(ctx, v, host.AtTunnel)
+		if !loop.Wait(ctx, s.watch.wakeup, time.After(pause)) {
 			return nil
 		}
+	}
+}
+
+// searchAgain looks for the tunnelResolver, and repeats the test if that has come or gone.
+func (s *Server) searchAgain(ctx context.Context, v *view) {
+	if had := s.Host().AtTunnel; s.findTunnelResolver(ctx, v) != had {
+		s.retest(ctx, v)
+		loop.Wake(s.watch.wakeup)
+	}
+}
+
+// publish tells the other gateways whether this host has a tunnelResolver.
+func (s *Server) publish(ctx context.Context, v *view, has bool) {
+	isStale := func(g model.Gateway) bool { return g.Node == s.cfg.Self && g.HostResolver != has }
+	if slices.ContainsFunc(v.gateways, isStale) {
+		// a read-only store reports its own state, and watchLoop retries
+		_ = s.cfg.Store.EditGateway(ctx, s.cfg.Self, func(g *model.Gateway) { g.HostResolver = has })
 	}
 }
 
@@ -131,62 +175,4 @@ func (s *Server) testIsDue(last *testResult) bool {
 		return time.Since(last.at) >= retestPeriod
 	}
 	return time.Since(last.at) >= testLife
-}
-
-// checkForwarding reports devices that get no answers while the inside server only forwards.
-func (s *Server) checkForwarding(v *view) []api.Check {
-	failed := s.watch.failed.Load()
-	return problem.DNSFails.If(v.forwarder.fails() && failed != nil && time.Since(*failed) < failureLife,
-		"repair "+s.host.path+", or set resolvers with `gatemesh dns set --resolvers`",
-		"no resolver answers this gateway, so devices cannot look up names")
-}
-
-// kindForward is the mesh call that has another gateway pass a query to its own resolvers. The response is the answer.
-const kindForward mesh.Method[[]byte, []byte] = "dns-forward"
-
-// forwardElsewhere has other gateways answer a query. It returns nil if none does.
-func (s *Server) forwardElsewhere(ctx context.Context, v *view, r *request) *dns.Msg {
-	query, err := r.question().message().Pack()
-	if err != nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, forwardWait)
-	defer cancel()
-	others := slices.DeleteFunc(slices.Clone(s.cfg.Loads()), func(l placement.Load) bool {
-		return l.Node == s.cfg.Self
-	})
-	slices.SortFunc(others, func(a, b placement.Load) int { return bytes.Compare(a.Node[:], b.Node[:]) })
-	first := s.watch.first.Load()
-	for i := range uint32(min(len(others), maxAsked)) {
-		b, err := kindForward.Call(ctx, s.cfg.Mesh, others[(first+i)%uint32(len(others))].Node, query)
-		if m := new(dns.Msg); err == nil && m.Unpack(b) == nil {
-			v.forwarder.remember(r.question(), m)
-			return m
-		}
-		s.watch.first.Store(first + i + 1)
-		if ctx.Err() != nil {
-			break
-		}
-	}
-	return nil
-}
-
-var errNoAnswer = errors.New("no resolver answers")
-
-// onForward handles kindForward. It never passes the query to a third gateway.
-func (s *Server) onForward(ctx context.Context, _ gateway.ID, query []byte) ([]byte, error) {
-	v, r := s.view.Load(), parse(query)
-	if r == nil || r.fault != 0 || !v.Forward || v.forwarder.fails() {
-		return nil, errNoAnswer
-	}
-	m, err := v.forwarder.forward(ctx, netip.IPv4Unspecified(), r.question()) // other gateways share one quota
-	if m == nil {
-		if err == nil {
-			err = errNoAnswer
-		}
-		return nil, err
-	}
-	m = m.Copy()
-	m.Compress = true
-	return m.Pack()
 }

@@ -2,11 +2,9 @@ package dns
 
 import (
 	"context"
-	"net/netip"
-	"os"
-	"path/filepath"
 	"sync/atomic"
 	"testing"
+	"testing/fstest"
 	"testing/synctest"
 	"time"
 
@@ -17,26 +15,23 @@ import (
 
 // forwardingServer returns a server with default settings, on a host with the given resolv.conf. It still has hosts, which it must
 // not reveal. The rules keep 100.64.0.66 from the internet.
-func forwardingServer(t *testing.T, resolvConf string) *Server {
+func forwardingServer(conf string) *Server {
 	s := testServer("")
 	v := s.view.Load()
 	v.Inside, v.Forward = false, true
-	s.cfg.MayForward = func(from netip.Addr) bool { return from != ip("100.64.0.66") }
 	s.cfg.Loads = func() []placement.Load { return nil }
-	s.host.path = filepath.Join(t.TempDir(), "resolv.conf")
-	if err := os.WriteFile(s.host.path, []byte(resolvConf), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	s.host.files = fstest.MapFS{resolvConf: {Data: []byte(conf)}}
+	s.host.get() // as in New
 	return s
 }
 
 func TestOnlyForwards(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := forwardingServer(t, "nameserver 127.0.0.53\n")
+		s := forwardingServer("nameserver 127.0.0.53\n")
 		u := connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{answerWith(q, "192.0.2.7")} })
 		wantAnswer(t, s, "www.example.org.", "NOERROR 192.0.2.7", 0)
 		wantAnswer(t, s, "printer.mesh.test.", "NOERROR 192.0.2.7", 0)
-		wantAnswer(t, s, clientCheck, "NXDOMAIN", 0)
+		wantAnswer(t, s, defaultCheck, "NXDOMAIN", 0)
 		u.want(t, "udp 127.0.0.53 www.example.org.", "udp 127.0.0.53 printer.mesh.test.")
 		if b := askAtOnce(s, "100.64.0.4", query("6.0.64.100.in-addr.arpa.", dns.TypePTR)); b != nil {
 			t.Errorf("a device's address has a name: %s", summary(b))
@@ -47,6 +42,31 @@ func TestOnlyForwards(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestRulesDecideInBothModes(t *testing.T) {
+	const none, some, found, refused = "100.64.0.66", "100.64.0.67", "NOERROR 192.0.2.7", "REFUSED"
+	for _, c := range []struct{ from, name, forward, on string }{
+		{none, "www.example.org.", refused, refused},
+		{none, "wiki.corp.test.", refused, refused},
+		{none, "printer.mesh.test.", refused, "NOERROR 100.64.0.6"},
+		{none, defaultCheck, refused, "NXDOMAIN"},
+		{some, "www.example.org.", refused, refused},
+		{some, "wiki.corp.test.", found, found},
+		{some, defaultCheck, "NXDOMAIN", "NXDOMAIN"},
+		{some, clientCheck + "example.org.", "NXDOMAIN", "NXDOMAIN"},
+	} {
+		for on, want := range map[bool]string{false: c.forward, true: c.on} {
+			s := testServer("10.0.0.1,corp.test=10.0.1.1")
+			v := s.view.Load()
+			v.Inside, v.Forward = on, !on
+			q := question{name: c.name, kind: dns.TypeA}
+			v.forwarder.remember(q, answerWith(q.message(), "192.0.2.7"))
+			if got := summary(askAtOnce(s, c.from, query(c.name, dns.TypeA))); got != want {
+				t.Errorf("names %v: %s asks for %s: %s, want %s", on, c.from, c.name, got, want)
+			}
+		}
+	}
 }
 
 func TestResolverTest(t *testing.T) {
@@ -64,7 +84,7 @@ func TestResolverTest(t *testing.T) {
 		{"none", "", dns.RcodeNameError, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := forwardingServer(t, tt.conf)
+			s := forwardingServer(tt.conf)
 			connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
 				if tt.code < 0 {
 					return nil
@@ -83,7 +103,7 @@ func TestResolverTest(t *testing.T) {
 
 func TestResolverFailsAndReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := forwardingServer(t, "nameserver 10.0.0.1\n")
+		s := forwardingServer("nameserver 10.0.0.1\n")
 		var code, changes atomic.Int32
 		s.cfg.Changed = func() { changes.Add(1) }
 		connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg {
@@ -103,7 +123,7 @@ func TestResolverFailsAndReturns(t *testing.T) {
 		code.Store(dns.RcodeServerFailure)
 		wantAnswer(t, s, "www.example.org.", "SERVFAIL", 0)
 		want(true, 1)
-		wantAnswer(t, s, clientCheck, "SERVFAIL", 0)
+		wantAnswer(t, s, defaultCheck, "SERVFAIL", 0)
 		code.Store(dns.RcodeNameError)
 		want(false, 2)
 	})

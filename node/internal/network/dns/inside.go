@@ -1,0 +1,257 @@
+package dns
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/miekg/dns"
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/internal/loop"
+	"gatemesh/vpn/netstack"
+)
+
+// Counters holds query counts since New.
+type Counters struct {
+	Own       uint64 // device queries answered or refused locally
+	Cached    uint64 // answered from the cache
+	Forwarded uint64 // answered by a resolver
+	Failed    uint64 // no resolver answered
+	Busy      uint64 // rejected: too many pending queries
+
+	Public uint64 // answered outside the tunnel
+}
+
+type counters struct{ own, cached, forwarded, failed, busy, public atomic.Uint64 }
+
+// Counters may be called at any time.
+func (s *Server) Counters() Counters {
+	c := &s.count
+	return Counters{c.own.Load(), c.cached.Load(), c.forwarded.Load(), c.failed.Load(), c.busy.Load(), c.public.Load()}
+}
+
+// forward queries the resolvers and counts the outcome.
+func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	m, err := s.resolve(ctx, s.view.Load(), from, r.question())
+	switch {
+	case errors.Is(err, errBusy):
+		s.count.busy.Add(1)
+	case m == nil, !isConclusive(m):
+		s.count.failed.Add(1)
+		s.watch.failed.Store(new(time.Now()))
+	default:
+		s.count.forwarded.Add(1)
+	}
+	return r.forwarded(m, 0)
+}
+
+// resolve chooses who answers a question. The answer is read only, and nil after a failure.
+func (s *Server) resolve(ctx context.Context, v *view, from netip.Addr, q question) (*dns.Msg, error) {
+	chosen := v.forwarder.chosenFor(q.name)
+	if len(chosen) == 0 && !v.isExit(s.cfg.Self) {
+		return s.relay(ctx, v, from, q)
+	}
+	isDefault := len(chosen) == 0 || chosen[0].domain == "."
+	if isDefault && v.forwarder.fails() && !s.usesTunnel(v, q.name) {
+		if m, _ := s.relay(ctx, v, from, q); m != nil { // otherwise the own resolvers get another chance
+			return m, nil
+		}
+	}
+	return s.resolveHere(ctx, v, from, q)
+}
+
+// resolveHere is like resolve, but never uses the resolvers of another gateway's host.
+func (s *Server) resolveHere(ctx context.Context, v *view, from netip.Addr, q question) (*dns.Msg, error) {
+	if s.usesTunnel(v, q.name) {
+		return s.askTunnel(ctx, from, q)
+	}
+	return v.forwarder.forward(ctx, from, q)
+}
+
+// passOn returns the encoded response to a request that answerAtOnce has left open. The answer to a query has at most
+// limit bytes.
+func (s *Server) passOn(ctx context.Context, from netip.Addr, r *request, limit int) []byte {
+	if r.update != nil {
+		return s.relayUpdate(ctx, from, r)
+	}
+	return pack(s.forward(ctx, from, r), limit)
+}
+
+// Limits on pending forwarded queries, in total and per source address. Identical queries share one socket.
+const (
+	maxWaiting, maxWaitingOfEach = 4096, 512
+	maxSockets, maxSocketsOfEach = 1024, 64
+	maxRetries, maxRetriesOfEach = 256, 32
+
+	// maxCalls stays below the 64 calls that the mesh handles at once for one peer, so that other calls find room.
+	maxCalls = 56
+)
+
+// limits divides the forwarding resources among query sources.
+type limits struct {
+	waiting *netstack.Quota // limits the queries waiting to be forwarded
+	sockets *netstack.Quota // limits the distinct questions in flight
+	retries *netstack.Quota // used instead of the sockets quota if all resolvers for a question are dead
+	calls   *netstack.Quota // limits the queries in flight to other gateways, by device or by resolver
+}
+
+func newLimits(branchOf func(netip.Addr) string) limits {
+	return limits{
+		waiting: netstack.NewQuota(maxWaiting, maxWaitingOfEach, branchOf),
+		sockets: netstack.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
+		retries: netstack.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
+		calls:   netstack.NewQuota(maxCalls, maxCalls, branchOf),
+	}
+}
+
+// await waits for a unit of a quota. It returns nil if a query would have no time left for a resolver.
+func await(ctx context.Context, q *netstack.Quota, from netip.Addr) (release func()) {
+	ctx, cancel := context.WithTimeout(ctx, forwardWait-attemptWait)
+	defer cancel()
+	return q.Wait(ctx, from)
+}
+
+// waitingQuery is a UDP query that waits to be forwarded.
+type waitingQuery struct {
+	*request
+	answer  datagram // without its payload
+	release func()   // releases its quota
+}
+
+// query is a [vpn.QueryFunc].
+func (s *Server) query(answer, packet []byte) []byte {
+	protocol, d := parsePacket(packet)
+	if protocol == header.TCPProtocolNumber {
+		s.queueSegment(packet)
+		return nil
+	}
+	r := parse(d.payload)
+	if r == nil {
+		return nil
+	}
+	back := datagram{from: d.to, to: d.from}
+	m := s.answerAtOnce(d.from.Addr(), r)
+	if m == nil {
+		if release := s.limits.waiting.Take(d.from.Addr()); release != nil {
+			s.queries <- waitingQuery{r, back, release} // never blocks: the capacity is maxWaiting
+			return nil
+		}
+		s.count.busy.Add(1)
+		m = r.forwarded(nil, 0)
+	}
+	back.payload = pack(m, r.datagramSize())
+	return back.appendTo(answer)
+}
+
+// answerAtOnce returns a local or cached answer, or nil if the query must be forwarded.
+func (s *Server) answerAtOnce(from netip.Addr, r *request) (m *dns.Msg) {
+	v := s.view.Load()
+	switch {
+	case r.update != nil && v.Answers():
+		if len(s.updateTargets(v, from, r)) > 0 {
+			return nil
+		}
+		m = r.reply(dns.RcodeRefused)
+	case r.fault != 0:
+		m = r.reply(r.fault)
+	case !v.Answers(): // the inside server was just disabled
+		m = r.reply(dns.RcodeRefused)
+	case isProbe(r.name):
+		m = answerProbe(r)
+	default:
+		m = s.answerQuery(v, from, r)
+	}
+	if m == nil {
+		if s.usesTunnel(v, r.name) {
+			return nil
+		}
+		if m = v.forwarder.cached(r); m != nil {
+			s.count.cached.Add(1)
+		}
+		return m
+	}
+	s.count.own.Add(1)
+	m.RecursionAvailable = true
+	return m
+}
+
+// The label clientCheck begins the name with which our client tests its resolver. Without a search domain, that name is
+// defaultCheck, which some resolvers refuse.
+const (
+	clientCheck  = "gatemesh-check."
+	defaultCheck = clientCheck + "internal."
+)
+
+// answerQuery returns the server's own answer to a valid query, or nil if the query is for a resolver.
+func (s *Server) answerQuery(v *view, from netip.Addr, r *request) *dns.Msg {
+	if v.Inside {
+		if m := v.inside.answer(r); m != nil {
+			return m
+		}
+	}
+	rules := s.cfg.Rules()
+	allowed := rules.MayResolveName(from, r.name, s.upstreams(v.forwarder.chosenFor(r.name)))
+	switch {
+	case allowed && r.name == defaultCheck && (v.Inside || !v.forwarder.fails()):
+		return r.reply(dns.RcodeNameError)
+	case allowed:
+		return nil
+	case strings.HasPrefix(r.name, clientCheck) && s.servesAnyName(v, from):
+		return r.reply(dns.RcodeNameError)
+	}
+	return r.reply(dns.RcodeRefused)
+}
+
+// servesAnyName reports whether an address gets the published names, or the answers of any resolver.
+func (s *Server) servesAnyName(v *view, from netip.Addr) bool {
+	all := slices.Concat(s.upstreams(v.forwarder.chosen), s.upstreams(v.forwarder.chosenFor(".")))
+	return v.Inside || s.cfg.Rules().MayResolveName(from, ".", all)
+}
+
+// upstreams returns the addresses of configured resolvers, or the host's resolvers if the list is empty.
+func (s *Server) upstreams(chosen []*resolver) []netip.AddrPort {
+	if len(chosen) == 0 {
+		return s.host.latest().upstreams
+	}
+	all := make([]netip.AddrPort, len(chosen))
+	for i, r := range chosen {
+		all[i] = r.addr
+	}
+	return all
+}
+
+// forwardLoop forwards the queries that came over UDP.
+func (s *Server) forwardLoop(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for q := range loop.Receive(ctx, s.queries) {
+		wg.Go(func() {
+			defer q.release()
+			q.answer.payload = s.passOn(ctx, q.answer.to.Addr(), q.request, q.datagramSize())
+			s.cfg.Engine.Send(q.answer.appendTo(nil))
+		})
+	}
+	return nil
+}
+
+// answerInside is the answerFunc of the inside server.
+func (s *Server) answerInside(ctx context.Context, from netip.Addr, r *request) []byte {
+	if m := s.answerAtOnce(from, r); m != nil {
+		return pack(m, dns.MaxMsgSize)
+	}
+	release := s.limits.waiting.Take(from)
+	if release == nil {
+		s.count.busy.Add(1)
+		return pack(r.forwarded(nil, 0), dns.MaxMsgSize)
+	}
+	defer release()
+	return s.passOn(ctx, from, r, dns.MaxMsgSize)
+}
+
+func noBranch(netip.Addr) string { return "" }
