@@ -170,7 +170,11 @@ func somePolicy(t *rapid.T, addrs *rapid.Generator[netip.Addr]) Policy {
 	for range rapid.IntRange(0, 6).Draw(t, "rules") {
 		idle := make([]Rule, rapid.SampledFrom([]int{0, 0, 0, 0, 0, 0, 0, 63, 63, 63, 63, 4100}).Draw(t, "idle")) // push it into other words
 		p.Rules = append(append(p.Rules, idle...), Rule{
-			rapid.IntRange(1, 4).Draw(t, "from"), rapid.IntRange(1, 4).Draw(t, "to"), ports.Draw(t, "ports"), rapid.Bool().Draw(t, "names"),
+			From:     rapid.IntRange(1, 4).Draw(t, "from"),
+			To:       rapid.IntRange(1, 4).Draw(t, "to"),
+			Ports:    ports.Draw(t, "ports"),
+			Names:    rapid.Bool().Draw(t, "names"),
+			Resolves: rapid.Bool().Draw(t, "resolves"),
 		})
 	}
 	return p
