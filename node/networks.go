@@ -124,14 +124,14 @@ func (n *Node) newRules(engine *vpn.Engine, peers *mesh.Mesh, dataplane string) 
 		return h, err
 	}
 	return rules.NewEnforcer(rules.Config{
-		Store:         n.store,
-		Self:          n.self,
-		SetFilter:     engine.SetFilter,
-		Host:          host,
-		Log:           n.log,
-		Now:           n.cfg.Now,
-		DeviceLogins:  n.access.DeviceLogins,
-		LoginsChanged: n.clients.LoginsChanged,
+		Store:        n.store,
+		Self:         n.self,
+		SetFilter:    engine.SetFilter,
+		Host:         host,
+		Log:          n.log,
+		Now:          n.cfg.Now,
+		DeviceLogins: n.access.DeviceLogins,
+		Changed:      n.clients.RulesChanged,
 	})
 }
 

@@ -170,11 +170,15 @@ func (c Client) Equal(other *Client) bool {
 		slices.Equal(c.Backups, other.Backups) && slices.Equal(c.Endpoints, other.Endpoints)
 }
 
-// SettingClientKillSwitch lists the tags of the devices whose clients set a kill switch; see ParseKillSwitch.
+// SettingClientKillSwitch lists the tags of the devices whose clients set a kill switch; see ParseTagList.
 const SettingClientKillSwitch = "client-kill-switch"
 
-// ParseKillSwitch reads a list of tags such as "kiosk, till".
-func ParseKillSwitch(s string) ([]string, error) {
+// SettingClientStationary lists the tags of the devices that never leave their branch; see ParseTagList. Their clients
+// take an attached subnet with the addresses of a branch for that branch.
+const SettingClientStationary = "client-stationary"
+
+// ParseTagList reads a list of tags such as "kiosk, till".
+func ParseTagList(s string) ([]string, error) {
 	const maxTags = 256
 	tags := SplitList(s)
 	if len(tags) > maxTags {

@@ -123,7 +123,12 @@ var AdminSettings = []AdminSetting{
 	},
 	{
 		SettingClientKillSwitch, "", "none",
-		"tags of the devices whose client never sends the tunnel's traffic outside the tunnel", parses(ParseKillSwitch),
+		"tags of the devices whose client never sends the tunnel's traffic outside the tunnel", parses(ParseTagList),
+	},
+	{
+		SettingClientStationary, "", "none",
+		"tags of the devices that never leave their branch; their client reaches its LAN directly",
+		parses(ParseTagList),
 	},
 	{
 		SettingDeviceAllowedIPs, "", "all",

@@ -2,11 +2,13 @@ package agenttest
 
 import (
 	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
 	"testing"
 	"time"
 
+	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/vpn/agent"
 )
@@ -145,5 +147,42 @@ func TestKillSwitchKeepsHost(t *testing.T) {
 		w.must(errors.Join(err, w.gateways[0].API().Fleet.RemoveDevice(w.t.Context(), "laptop")))
 		time.Sleep(time.Minute)
 		expect("removed", agent.KillSwitchOn)
+	})
+}
+
+func TestClientFollowsRulesForBranches(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		ctx := w.t.Context()
+		service := w.gateways[0].API()
+		expect := func(when, want string) {
+			w.t.Helper()
+			time.Sleep(time.Second)
+			s := w.settings.Load()
+			if got := fmt.Sprint(s.Branches, s.Allowed); got != want {
+				w.t.Errorf("%s: branches and allowed prefixes are %s, want %s", when, got, want)
+			}
+		}
+		allow := func(from, to string) {
+			_, err := service.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: to}}})
+			w.must(err)
+		}
+		w.connect()
+		_, err := service.Fleet.AddDevice(ctx, api.NewDevice{
+			Name:      "shop",
+			Details:   api.Details{Tags: []string{"till"}},
+			PublicKey: model.KeyString(model.Key{9, 1}),
+			Networks:  []api.BranchNetwork{{Prefix: netip.MustParsePrefix("10.77.1.0/24")}},
+		})
+		w.must(err)
+		expect("without a rule", "[10.77.1.0/24] []")
+		allow("devices", "10.77.1.5:tcp/443")
+		expect("with a rule for one host", "[10.77.1.0/24] [10.77.1.5/32]")
+		allow("shop", "tag:till")
+		expect("with a rule for other devices", "[10.77.1.0/24] [10.77.1.5/32]")
+		_, err = service.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"till"}}})
+		w.must(err)
+		expect("with their tag", "[10.77.1.0/24] [10.77.1.0/24]")
+		w.set("client-stationary", "till")
+		expect("stationary", "[10.77.1.0/24] []")
 	})
 }

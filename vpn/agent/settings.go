@@ -92,6 +92,8 @@ func (a *Agent) hostSettings(c control.Config) host.Settings {
 		return s
 	}
 	s.Routes, s.Networks, s.Claimed = slices.Concat(c.Routes, c.Internal), c.Networks, c.Claimed
+	s.Branches = c.Branches
+	s.Allowed = c.Allowed
 	if o.released(time.Now()) {
 		s.Routes = slices.DeleteFunc(s.Routes, host.IsDefault)
 	} else {

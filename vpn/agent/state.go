@@ -135,6 +135,7 @@ func (s *State) validate() error {
 		return errors.New("its MTU is not between 576 and 65535")
 	case slices.Contains(slices.Concat(c.Addresses, c.Routes, c.Internal, c.Networks, c.Claimed, file.Routes),
 		netip.Prefix{}),
+		slices.Contains(slices.Concat(c.Branches, c.Allowed), netip.Prefix{}),
 		slices.Contains(slices.Concat(c.DNS, file.DNS), netip.Addr{}):
 		return errors.New("it has an empty address")
 	}
@@ -272,6 +273,8 @@ func (s State) inherit(saved State) State {
 	s.Preferred, s.ProxyOnly, s.Config.KillSwitch = saved.Preferred, saved.ProxyOnly, saved.Config.KillSwitch
 	if s.PrivateKey == saved.PrivateKey || slices.Equal(s.Config.Addresses, saved.Config.Addresses) {
 		s.Config.Internal = saved.Config.Internal
+		s.Config.Branches = saved.Config.Branches
+		s.Config.Allowed = saved.Config.Allowed
 	}
 	if s.PrivateKey == saved.PrivateKey {
 		s.LastConnected = saved.LastConnected

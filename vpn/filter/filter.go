@@ -32,6 +32,7 @@
 package filter
 
 import (
+	"iter"
 	"math/bits"
 	"net/netip"
 	"slices"
@@ -502,8 +503,21 @@ func remember(row *[4]atomic.Uint64, mark uint64) {
 	row[i].Store(mark)
 }
 
+// Class is equal for two addresses only if a Filter treats them alike as devices.
+type Class struct{ class *class }
+
+// ClassOf returns the Class of a device's address.
+func (f *Filter) ClassOf(a netip.Addr) Class { return Class{f.classOf(a)} }
+
 // Party holds the rules that match any address of a group of devices or of the networks behind them.
 type Party struct{ from, to ruleSet }
+
+// RulesFrom yields the indices of the rules whose source matches the party.
+func (p Party) RulesFrom() iter.Seq[int] { return p.from.all }
+
+// RulesTo yields the indices of the rules whose destination matches the party. Those of Login.Exempt follow
+// Policy.Rules.
+func (p Party) RulesTo() iter.Seq[int] { return p.to.all }
 
 // PartyOf returns the Party of these prefixes.
 func (f *Filter) PartyOf(prefixes ...netip.Prefix) Party {

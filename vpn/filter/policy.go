@@ -2,6 +2,7 @@ package filter
 
 import (
 	"cmp"
+	"math/bits"
 	"net/netip"
 	"slices"
 )
@@ -123,6 +124,17 @@ func (s *ruleSet) addAll(other ruleSet) {
 	s.used |= other.used
 	for i, w := range other.words {
 		s.words[i] |= w
+	}
+}
+
+// all yields the rules in ascending order.
+func (s ruleSet) all(yield func(rule int) bool) {
+	for i, w := range s.words {
+		for ; w != 0; w &= w - 1 {
+			if !yield(64*i + bits.TrailingZeros64(w)) {
+				return
+			}
+		}
 	}
 }
 

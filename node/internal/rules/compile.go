@@ -21,6 +21,7 @@ type Compiled struct {
 	origins  []int               // for each rule of the filter, its index in Rules
 	sets     map[attribute][]int // the filter's sets that contain the devices with an attribute
 	logins   loginTable
+	branches *branchTable // shared with earlier rules unless the whole filter was compiled again
 }
 
 // Compile resolves and compiles the rules.
@@ -33,14 +34,16 @@ func (c *Compiled) Recompile(s State) *Compiled {
 	next.State, next.Broken = s, sync.OnceValue(next.breaches)
 	changed := s.selectable.byKey.Changed(c.selectable.byKey)
 	next.logins = c.logins.update(&c.State, &s, changed)
-	for _, key := range next.ChangedLogins(c) {
+	for _, key := range next.logins.states.Changed(c.logins.states) {
 		if s.selectable.byKey.Get(key) == c.selectable.byKey.Get(key) {
 			changed = append(changed, key)
 		}
 	}
 	if !c.canUpdateFilter(s, changed) {
 		next.selected = s.selection()
-		next.filter = filter.Compile(next.resolve())
+		policy := next.resolve()
+		next.filter = filter.Compile(policy)
+		next.branches = &branchTable{rules: policy.Rules, sets: policy.Sets}
 		return &next
 	}
 	var removed, added []filter.Member
@@ -52,6 +55,30 @@ func (c *Compiled) Recompile(s State) *Compiled {
 	}
 	next.filter = c.filter.WithMembers(removed, added)
 	return &next
+}
+
+// ChangedDevices returns the devices whose attributes or login state differ from those in the earlier rules, which may
+// be nil. A device may be listed twice. complete is true if the rules treat all other devices as before.
+func (c *Compiled) ChangedDevices(earlier *Compiled) (keys []model.Key, complete bool) {
+	if earlier == nil {
+		earlier = new(Compiled)
+	}
+	keys = c.selectable.byKey.Changed(earlier.selectable.byKey)
+	return append(keys, c.logins.states.Changed(earlier.logins.states)...), c.branches == earlier.branches
+}
+
+// Class is equal for two devices only if the rules treat them alike. It is valid for one Compiled.
+type Class [2]filter.Class
+
+// ClassOf returns the class of a device. ok is false for a branch, and for a device with more than two addresses.
+func (c *Compiled) ClassOf(d *model.Device) (class Class, ok bool) {
+	if len(d.Networks) > 0 || len(d.Addresses) > len(class) {
+		return class, false
+	}
+	for i, a := range d.Addresses {
+		class[i] = c.filter.ClassOf(a)
+	}
+	return class, true
 }
 
 const (

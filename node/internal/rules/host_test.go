@@ -37,7 +37,8 @@ func TestRevocationDoesNotWaitForTheHost(t *testing.T) {
 		var current atomic.Pointer[filter.Filter]
 		var asked atomic.Int32
 		rules, err := NewEnforcer(Config{
-			Store: store, Log: log, Now: time.Now, SetFilter: func(f *filter.Filter, _ bool) { current.Store(f) },
+			Changed: func() {},
+			Store:   store, Log: log, Now: time.Now, SetFilter: func(f *filter.Filter, _ bool) { current.Store(f) },
 			Host: func() (OwnHost, error) {
 				if asked.Add(1) > 1 {
 					<-ctx.Done()

@@ -230,11 +230,3 @@ func (c *Compiled) Login(key model.Key) (state LoginState, required bool) {
 	state = c.logins.states.Get(key)
 	return state, state.required
 }
-
-// ChangedLogins returns the devices whose login state differs from that in the earlier rules, which may be nil.
-func (c *Compiled) ChangedLogins(earlier *Compiled) (keys []model.Key) {
-	if earlier == nil {
-		earlier = new(Compiled)
-	}
-	return c.logins.states.Changed(earlier.logins.states)
-}

@@ -105,7 +105,8 @@ func TestPagesAreThoseThatMembersServe(t *testing.T) {
 	check(store.SetSettings(ctx, map[string][]byte{"pool": []byte("100.64.0.0/10"), "ula": []byte("fd00::/64")}))
 	check(store.Admit(ctx, cluster.Admission{Key: key, Name: "a", Sponsor: self, At: time.Unix(1e9, 0)}))
 	rules, err := NewEnforcer(Config{
-		Store: store, Self: self, Log: log, Now: time.Now, SetFilter: func(*filter.Filter, bool) {},
+		Changed: func() {},
+		Store:   store, Self: self, Log: log, Now: time.Now, SetFilter: func(*filter.Filter, bool) {},
 		Host: func() (OwnHost, error) { return OwnHost{InnerAdminPort: 7443}, nil },
 	})
 	check(err)

@@ -38,8 +38,8 @@ type Config struct {
 
 	Now          func() time.Time                      // the wall clock
 	DeviceLogins func() ([]cluster.DeviceLogin, error) // returns the valid device logins, in a stable order
-	// is called after the login state of a device has changed; must not block
-	LoginsChanged func()
+	// is called after the rules or the login state of a device may have changed; must not block
+	Changed func()
 }
 
 // Enforcer keeps the engine's filter in line with the store and the host. It holds the tagged, owned and named devices
@@ -231,10 +231,8 @@ func (r *Enforcer) update(always bool) (*Compiled, error) {
 		return nil, fmt.Errorf("read rules: %w", err)
 	}
 	if differs {
-		earlier := r.current
-		if r.current = earlier.Recompile(state); r.current.logins.states != earlier.logins.states {
-			defer r.cfg.LoginsChanged()
-		}
+		r.current = r.current.Recompile(state)
+		defer r.cfg.Changed()
 	}
 	switch {
 	case !differs && !always:

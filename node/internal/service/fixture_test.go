@@ -291,14 +291,14 @@ func (w *wiring) createCluster(h host) {
 		Log:          w.Log,
 	})
 	w.Rules = must(rules.NewEnforcer(rules.Config{
-		Store:         w.Store,
-		Self:          w.Self,
-		SetFilter:     w.Engine.SetFilter,
-		Now:           w.Now,
-		Log:           w.Log,
-		Host:          func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },
-		DeviceLogins:  w.Access.DeviceLogins,
-		LoginsChanged: func() {},
+		Store:        w.Store,
+		Self:         w.Self,
+		SetFilter:    w.Engine.SetFilter,
+		Now:          w.Now,
+		Log:          w.Log,
+		Host:         func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },
+		DeviceLogins: w.Access.DeviceLogins,
+		Changed:      func() {},
 	}))
 }
 

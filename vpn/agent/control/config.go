@@ -58,6 +58,10 @@ type Config struct {
 	Internal []netip.Prefix `cbor:"20,keyasint,omitempty"`
 	// traffic for Routes must never leave outside the tunnel
 	KillSwitch bool `cbor:"21,keyasint,omitempty"`
+	// the networks of all branches; within an attached subnet they are reached directly, except for Allowed
+	Branches []netip.Prefix `cbor:"22,keyasint,omitempty"`
+	// covers the addresses of Branches with which the rules allow the device some flow; empty for a stationary device
+	Allowed []netip.Prefix `cbor:"23,keyasint,omitempty"`
 }
 
 // Covers reports whether one of the routes contains all of p.
@@ -137,7 +141,7 @@ func (c Config) Validate() error {
 		part = "gateways"
 	case c.Preferred != "" && !validEndpoint(c.Preferred):
 		part = "preferred balancer"
-	case invalidList(c.Routes) || invalidList(c.Internal):
+	case invalidList(c.Routes) || invalidList(c.Internal) || invalidList(c.Branches) || invalidList(c.Allowed):
 		part = "routes"
 	case len(c.DNS) > maxDNS || slices.ContainsFunc(c.DNS, func(a netip.Addr) bool { return !validAddr(a) }):
 		part = "DNS servers"

@@ -18,6 +18,8 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+
+	"go4.org/netipx"
 )
 
 // DefaultName is the default name of the TUN interface. macOS allows only names of the form utunN, so on macOS
@@ -58,6 +60,12 @@ type Settings struct {
 	DNS       []netip.Addr   // name servers; only those that are reached through the tunnel are used
 	MTU       int            // in bytes, 576 to 65535; 0: DefaultMTU. Below 1280 the tunnel carries no IPv6
 
+	// Branches are the networks of the cluster's branches, in one of which the device may stand. Those of their
+	// addresses that are in an attached subnet stay outside the tunnel, unless they are in Allowed: any network can use
+	// the addresses of a branch, so it must not get traffic that the tunnel would have carried.
+	Branches []netip.Prefix
+	Allowed  []netip.Prefix
+
 	// KillSwitch drops what would leave outside the tunnel: the packets for Routes, or all packets if there is a
 	// default route or no route. That lasts beyond the process, until settings without KillSwitch are applied, or until
 	// [RemoveKillSwitch].
@@ -80,7 +88,7 @@ func (s Settings) Normalize() (Settings, error) {
 	if s.MTU < minMTU || s.MTU > maxMTU {
 		return Settings{}, fmt.Errorf("invalid MTU %d: want %d to %d", s.MTU, minMTU, maxMTU)
 	}
-	for _, p := range slices.Concat(s.Addresses, s.Routes, s.Networks, s.Claimed) {
+	for _, p := range slices.Concat(s.Addresses, s.Routes, s.Networks, s.Claimed, s.Branches, s.Allowed) {
 		if !p.IsValid() || p.Addr().Is4In6() {
 			return Settings{}, fmt.Errorf("invalid address or route %s", p)
 		}
@@ -103,6 +111,8 @@ func (s Settings) Normalize() (Settings, error) {
 		}
 	}
 	s.Addresses, s.Routes, s.Networks, s.Claimed = addresses, masked(s.Routes), masked(s.Networks), masked(s.Claimed)
+	s.Branches = masked(s.Branches)
+	s.Allowed = masked(s.Allowed)
 	s.DNS, s.Domains = slices.Clone(s.DNS), slices.Clone(s.Domains)
 	return s, nil
 }
@@ -225,7 +235,7 @@ var privateBlocks = []netip.Prefix{
 // claims returns a route that says that all of a local prefix belongs to the office. A default route or a whole private
 // block says no such thing about the subnets in it.
 func (s Settings) claims(local netip.Prefix) (netip.Prefix, bool) {
-	if slices.ContainsFunc(s.Networks, local.Overlaps) {
+	if slices.ContainsFunc(s.Networks, local.Overlaps) || anyCovers(s.localBranch(local), local) {
 		return netip.Prefix{}, false
 	}
 	for _, r := range s.Routes {
@@ -235,6 +245,26 @@ func (s Settings) claims(local netip.Prefix) (netip.Prefix, bool) {
 		}
 	}
 	return netip.Prefix{}, false
+}
+
+// localBranch returns the parts of an attached subnet that stay outside the tunnel although they belong to a branch.
+func (s Settings) localBranch(subnet netip.Prefix) []netip.Prefix {
+	if s.KillSwitch {
+		return nil
+	}
+	var b netipx.IPSetBuilder
+	for _, p := range s.Branches {
+		if covers(p, subnet) {
+			b.AddPrefix(subnet)
+		} else if covers(subnet, p) {
+			b.AddPrefix(p)
+		}
+	}
+	for _, p := range slices.Concat(s.Allowed, hostPrefixes(s.DNS)) {
+		b.RemovePrefix(p)
+	}
+	set, _ := b.IPSet() // Normalize has refused invalid prefixes
+	return set.Prefixes()
 }
 
 func hostPrefixes(addresses []netip.Addr) (all []netip.Prefix) {

@@ -231,6 +231,10 @@ func (h *Host) follow(r host.Result, failure error) error {
 	omitted := slices.DeleteFunc(slices.Clone(s.Routes), func(p netip.Prefix) bool { return !anyCovers(s.Networks, p) })
 	h.warn("routes within the networks of this branch router stay outside the tunnel",
 		len(omitted) > 0, "routes", omitted)
+	tunnelled := tunnelledBranches(s, n)
+	h.warn("the local network has the addresses of a branch, and is reached only through the tunnel; "+
+		"if the device never leaves that branch, see the cluster's setting client-stationary",
+		len(tunnelled) > 0, "subnets", tunnelled)
 	dns := planDNS(s, s.Networks)
 	h.warn(warnNoNameServer, len(s.DNS) > 0 && len(dns.servers) == 0, "servers", s.DNS)
 	before := h.dns.outsideServers()

@@ -37,6 +37,50 @@ func TestPlanRoutes(t *testing.T) {
 	}
 }
 
+func TestPlanInBranch(t *testing.T) {
+	const lan, printer, server = "192.168.1.0/24", "192.168.1.50", "192.168.1.200"
+	const both = printer + " " + server
+	for name, c := range map[string]struct {
+		routes, branches, allowed, dns, local string
+		killSwitch, warns                     bool
+	}{
+		"full tunnel":          {routes: "0.0.0.0/0 " + lan, branches: lan, local: both},
+		"split tunnel":         {routes: lan, branches: lan, local: both},
+		"summary":              {routes: "192.168.0.0/20", branches: lan, local: both},
+		"larger branch":        {routes: "192.168.0.0/20", branches: "192.168.0.0/20", local: both},
+		"two branches":         {routes: "192.168.1.0/25 192.168.1.128/25", branches: lan, local: both},
+		"office in the branch": {routes: lan, branches: "192.168.1.0/25", local: printer},
+		"rule for a server":    {routes: lan, branches: lan, allowed: server + "/32", local: printer},
+		"name server":          {routes: lan + " " + server + "/32", branches: lan, dns: server, local: printer},
+		"rule for the branch":  {routes: lan, branches: lan, allowed: "0.0.0.0/0", warns: true},
+		"prefix of the office": {routes: lan, branches: "192.168.2.0/24"},
+		"kill switch":          {routes: lan, branches: lan, killSwitch: true},
+	} {
+		// These branches are on-link or behind the router, but not attached.
+		const distant = " 10.9.0.0/16 172.16.0.0/16"
+		s := Settings{
+			Addresses:  prefixes("100.64.0.2/32"),
+			Routes:     prefixes(c.routes + distant),
+			Branches:   prefixes(c.branches + distant),
+			Allowed:    prefixes(c.allowed),
+			DNS:        addresses(c.dns),
+			KillSwitch: c.killSwitch,
+		}
+		plan := planRoutes(s, localPrefixes(s, testNetwork(), nil, false))
+		for _, a := range addresses(both + " 10.9.0.1 172.16.0.1") {
+			if local := plan.kindOf(a) == unix.RTN_THROW; local != slices.Contains(addresses(c.local), a) {
+				t.Errorf("%s: %s is local: %v", name, a, local)
+			}
+		}
+		if err := checkHidden(s, plan.local()); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+		if got := tunnelledBranches(s, testNetwork()); len(got) > 0 != c.warns {
+			t.Errorf("%s: warns of %v", name, got)
+		}
+	}
+}
+
 // The office has the prefix of the local network, whose router is also its name server.
 func TestPlanNeighbours(t *testing.T) {
 	router := addresses("192.168.1.1")

@@ -17,7 +17,7 @@ import (
 // These destinations are a branch router's networks and the attached subnets. A subnet whose addresses the office uses
 // too is left out, unless the host's containers are in it. The host keeps only the neighbours that it cannot do
 // without: its name servers while the tunnel does not resolve all names, and its routers if the reverse path filter
-// would drop their ARP requests.
+// would drop their ARP requests. For a subnet that a branch uses, see Settings.Branches.
 func localPrefixes(s Settings, n network, ownServers []netip.Addr, strict bool) []netip.Prefix {
 	var neighbours []netip.Addr
 	if !planDNS(s, s.Networks).allNames {
@@ -38,11 +38,32 @@ func localPrefixes(s Settings, n network, ownServers []netip.Addr, strict bool) 
 		if _, claimed := s.claims(r.to); !claimed || slices.Contains(n.guests, r.link) {
 			local = append(local, r.to)
 		}
+		branch := s.localBranch(r.to)
+		local = append(local, branch...)
+		for _, route := range s.Routes {
+			if anyCovers(branch, route) { // the longer route would win
+				local = append(local, route)
+			}
+		}
 		local = append(local, hostPrefixes(slices.DeleteFunc(slices.Clone(neighbours), func(a netip.Addr) bool {
 			return !r.to.Contains(a)
 		}))...)
 	}
 	return masked(local)
+}
+
+// tunnelledBranches returns the attached subnets that lead into the tunnel entirely, because the rules connect the
+// device with a branch that has their addresses.
+func tunnelledBranches(s Settings, n network) (all []netip.Prefix) {
+	for _, r := range n.routes {
+		if !n.attached(r) || !anyCovers(s.Branches, r.to) || !anyCovers(s.Allowed, r.to) {
+			continue
+		}
+		if _, claimed := s.claims(r.to); claimed {
+			all = append(all, r.to)
+		}
+	}
+	return masked(all)
 }
 
 // routePlan is the tunnel's routing table: it maps each destination to a route type, such as unix.RTN_UNICAST.

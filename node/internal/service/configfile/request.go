@@ -466,7 +466,7 @@ func (s *Service) protectionsWith(settings map[string]string) (p protections, er
 		}
 		return s.store.AdminSetting(name)
 	}
-	p.tags, _ = model.ParseKillSwitch(setting(model.SettingClientKillSwitch))
+	p.tags, _ = model.ParseTagList(setting(model.SettingClientKillSwitch))
 	p.roles = model.SplitList(setting(model.SettingTOTPRoles))
 	p.logins, _ = model.ParseLoginRequirements(setting(model.SettingRequireLogin))
 	for _, r := range p.logins {

@@ -15,7 +15,6 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
-	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/rulebook"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn/agent/control"
@@ -34,7 +33,8 @@ type ClientConfigs struct {
 	service    *Service
 	settings   clientSettings
 	enrolments map[string]api.FileContents // cache, keyed by file options
-	logins     clientLogins
+	rules      clientRules                 // as of the last Refresh
+	reported   clientRules                 // as of the last ChangedAccess
 }
 
 // clientSettings holds the inputs common to all client configurations.
@@ -45,6 +45,7 @@ type clientSettings struct {
 	epochs     ClientChain
 	balancers  model.Balancers
 	killSwitch []string // tags
+	stationary []string // tags
 	gatewayMTU int      // 0: not set
 	loginURL   string
 	noResolver bool // no default resolver answers this gateway
@@ -80,10 +81,7 @@ func (s *Service) ClientConfigs() *ClientConfigs {
 // Refresh reloads the settings common to all configurations and reports whether they changed.
 func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	s := c.service
-	loginURL, err := c.refreshLogins() // first, so that ChangedLogins is current even after an error
-	if err != nil {
-		return false, err
-	}
+	loginURL := c.refreshRules() // first, so that ChangedAccess is current even after an error
 	files, err := s.Settings()
 	if err != nil {
 		return false, err
@@ -98,15 +96,17 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	gateways := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
 	epochs := s.store.Epochs()     // after the key, so that the chain announces it
 	killSwitch := s.store.AdminSetting(model.SettingClientKillSwitch)
+	stationary := s.store.AdminSetting(model.SettingClientStationary)
 	files.Gateways = gateways
 	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.ClientChainOf(epochs.Chain)}
 	next.noResolver = s.cfg.DNS.ResolversFail()
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
-	next.killSwitch, _ = model.ParseKillSwitch(killSwitch) // checked when it was set
-	next.balancers, _ = model.ParseBalancers(balancers)    // checked when it was set
-	next.gatewayMTU, _ = strconv.Atoi(mtu)                 // 0 if empty
+	next.killSwitch, _ = model.ParseTagList(killSwitch) // checked when it was set
+	next.stationary, _ = model.ParseTagList(stationary) // checked when it was set
+	next.balancers, _ = model.ParseBalancers(balancers) // checked when it was set
+	next.gatewayMTU, _ = strconv.Atoi(mtu)              // 0 if empty
 	if reflect.DeepEqual(next, c.settings) {
 		return false, nil
 	}
@@ -132,6 +132,7 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	foreign := recorded.Imported || recorded.Endpoint == "" // the cluster did not generate this file
 	f.DefaultDNS = !foreign && !s.noResolver
 	e := c.enrolment(f, d.Networks)
+	access := c.rules.accessOf(&d)
 	config := control.Config{
 		Name:       d.Name,
 		ClusterKey: s.key,
@@ -147,6 +148,10 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has),
 		Epochs:     s.epochs.Encoded,
 		Chain:      s.epochs.ID,
+		Branches:   access.branches,
+	}
+	if !slices.ContainsFunc(s.stationary, d.Tags.Has) {
+		config.Allowed = access.allowed
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool {
 		return control.Covers(config.Networks, p)
@@ -255,39 +260,25 @@ func (s *clientSettings) gatewaysFor(
 	return all
 }
 
-// clientLogins provides the login state for the configurations of clients.
-type clientLogins struct {
-	rules    *rules.Compiled // nil until the rules have been read
-	reported *rules.Compiled // the rules at the last call of ClientConfigs.ChangedLogins
-}
-
-// refreshLogins reads the login states, and returns the URL of the page. If the rules cannot be read, the states stay
-// as they are.
-func (c *ClientConfigs) refreshLogins() (page string, err error) {
-	rules, err := c.service.cfg.Rulebook.Current()
+// refreshRules reads the rules, and returns the URL of the page if some device needs a login. If the rules cannot be
+// read, they stay as they are.
+func (c *ClientConfigs) refreshRules() (page string) {
+	current, err := c.service.cfg.Rulebook.Current()
 	if err != nil {
-		return c.settings.loginURL, nil // Rules reports the error
+		return c.settings.loginURL // the enforcer reports the error
 	}
-	c.logins.rules = rules
-	if len(rules.LoginPolicy.Requirements) == 0 {
-		return "", nil
+	if current != c.rules.compiled {
+		c.rules = newClientRules(current)
 	}
-	return c.service.cfg.Rulebook.LoginURL(rules), nil
-}
-
-// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
-func (c *ClientConfigs) ChangedLogins() (keys []model.Key) {
-	if c.logins.rules == nil {
-		return nil
+	if len(current.LoginPolicy.Requirements) == 0 {
+		return ""
 	}
-	keys = c.logins.rules.ChangedLogins(c.logins.reported)
-	c.logins.reported = c.logins.rules
-	return keys
+	return c.service.cfg.Rulebook.LoginURL(current)
 }
 
 // loginOf returns [control.Config.Login].
 func (c *ClientConfigs) loginOf(d model.Device) (l control.Login) {
-	state := rulebook.DeviceLogin(c.logins.rules, d.Key)
+	state := rulebook.DeviceLogin(c.rules.compiled, d.Key)
 	if state == nil {
 		return l
 	}

@@ -6,6 +6,7 @@ package follow
 import (
 	"context"
 	"errors"
+	"iter"
 	"log/slog"
 	"maps"
 	"net/netip"
@@ -26,8 +27,9 @@ import (
 type Configs interface {
 	// Refresh reads what all configurations have in common, and reports whether that has changed.
 	Refresh() (changed bool, err error)
-	// ChangedLogins returns the devices whose login state Refresh has changed since the last call.
-	ChangedLogins() []model.Key
+	// ChangedAccess returns the devices whose configuration may differ because of the rules and logins that Refresh has
+	// read since the last call.
+	ChangedAccess(served iter.Seq[*model.Device]) []model.Key
 	// For returns the configuration of a device, and the backup gateways in it.
 	For(model.Device, model.DeviceFile) (control.Config, []model.BackupGateway)
 }
@@ -214,8 +216,8 @@ func (s *Server) GatewaysChanged() {
 	s.markStale()
 }
 
-// LoginsChanged notifies the Server that a device may have been locked or unlocked.
-func (s *Server) LoginsChanged() { s.GatewaysChanged() }
+// RulesChanged notifies the Server that the rules may have changed, or a device may have been locked or unlocked.
+func (s *Server) RulesChanged() { s.GatewaysChanged() }
 
 // markStale schedules a Refresh. It wakes Run only if there are clients. s.mu is held.
 func (s *Server) markStale() {
@@ -314,11 +316,11 @@ func (s *Server) update(engine Engine) (err error) {
 }
 
 // refresh reads what all configurations have in common. If that has changed, it returns all clients, and otherwise
-// the clients whose login state has changed.
+// the clients whose access has changed.
 func (s *Server) refresh() ([]*client, error) {
 	changed, err := s.configs.Refresh()
 	name := s.cfg.Name()
-	logins := s.configs.ChangedLogins()
+	affected := s.configs.ChangedAccess(s.devices)
 	pool, poolErr := s.cfg.Store.Pool()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -334,12 +336,24 @@ func (s *Server) refresh() ([]*client, error) {
 		return slices.Collect(maps.Values(s.clients)), err
 	}
 	var some []*client
-	for _, k := range logins {
+	for _, k := range affected {
 		if c := s.clients[k]; c != nil {
 			some = append(some, c)
 		}
 	}
 	return some, err
+}
+
+// devices yields the devices of the clients that have a configuration. It does not hold s.mu while it yields.
+func (s *Server) devices(yield func(*model.Device) bool) {
+	s.mu.Lock()
+	clients := slices.AppendSeq(make([]*client, 0, len(s.clients)), maps.Values(s.clients))
+	s.mu.Unlock()
+	for _, c := range clients {
+		if c.device != nil && !yield(c.device) { // only this goroutine writes c.device
+			return
+		}
+	}
 }
 
 // read reads a client's device, and builds its configuration.

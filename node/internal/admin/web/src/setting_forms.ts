@@ -146,6 +146,12 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: { lines: "kiosk\ntill" },
       empty: "None",
     },
+    "client-stationary": {
+      label: "Devices that never leave their branch, by tag",
+      help: "The gatemesh client on such a device always reaches the branch's LAN directly. Not for laptops: any Wi-Fi can use the branch's addresses.",
+      input: { lines: "kiosk\ntill" },
+      empty: "None",
+    },
   },
   Gateways: {
     joins: { label: "New gateways may join", help: "While this is off, no key or join token admits a gateway.", input: onOff },
