@@ -33,15 +33,19 @@ type DeviceFile struct {
 	DNS string `cbor:"9,keyasint,omitempty"`
 	// AllowCluster adds the pool and all networks to AllowedIPs.
 	AllowCluster bool `cbor:"10,keyasint,omitempty"`
+	// Keepalive is the PersistentKeepalive in seconds; 0: none. If nil, it depends on the kind of client.
+	Keepalive *uint16 `cbor:"20,keyasint,omitempty"`
 
-	// Routes is a hash of the networks on which the file's allowed IPs depend; 0: they depend on none.
-	Routes uint64 `cbor:"11,keyasint,omitempty"`
+	// Issued holds the lines that the options and the cluster's settings resulted in. It is zero if the cluster has
+	// written no file for the device.
+	Issued FileLines `cbor:"21,keyasint,omitzero"`
+
+	// Replaced holds checksums of the last few lines that renewals have replaced. They tell the lines of an older file
+	// from lines that somebody has edited.
+	Replaced []uint32 `cbor:"22,keyasint,omitempty"`
 
 	// Imported says that another program wrote the file, so it may have options that are not recorded here.
 	Imported bool `cbor:"12,keyasint,omitempty"`
-
-	// Settings is a hash of the cluster settings from which the DNS and MTU lines were derived, or 0 if none were used.
-	Settings uint64 `cbor:"13,keyasint,omitempty"`
 
 	// Renewed is set if this file replaced an earlier file that has the same device key but lists different backup
 	// gateways. The device may still be using the earlier file.
@@ -58,13 +62,6 @@ type DeviceFile struct {
 	// AtPublicName says that Endpoint is the cluster's public name, which leads to the gateways' own addresses.
 	AtPublicName bool `cbor:"17,keyasint,omitempty"`
 
-	// RouteSetting is a hash of the setting device-allowed-ips from which the file's allowed IPs were derived. It is 0
-	// if the setting was empty, or if the file has allowed IPs of its own.
-	RouteSetting uint64 `cbor:"18,keyasint,omitempty"`
-
-	// DefaultDNS says that the file names the gateways' resolver only because it routes everything through the tunnel.
-	DefaultDNS bool `cbor:"19,keyasint,omitempty"`
-
 	// KeyInUse is the cluster public key that the device used in its last handshake or, if no handshake is recorded,
 	// the key in its first file. Zero means the cluster's first key. SetKeysInUse writes this field; it is not stored
 	// with the file.
@@ -74,6 +71,19 @@ type DeviceFile struct {
 	// Client is set, Backups holds the client's backup gateways. SetClients writes this field, and SetDeviceFile clears
 	// it.
 	Client *Client `cbor:"-"`
+}
+
+// FileLines are the lines of a configuration file that decide what the device can reach. They are replicated unchecked.
+type FileLines struct {
+	AllowedIPs string `cbor:"1,keyasint,omitempty"` // comma-separated prefixes; "cluster" if they were too many to record
+	DNS        string `cbor:"2,keyasint,omitempty"` // in the syntax of ParseDNS; "": no such line
+	MTU        int    `cbor:"3,keyasint,omitempty"` // in bytes; 0: no such line
+	Keepalive  uint16 `cbor:"4,keyasint,omitempty"` // in seconds; 0: no such line
+}
+
+// IsQuiet reports whether the device is known to send nothing while it is idle.
+func (f *DeviceFile) IsQuiet() bool {
+	return f.Client == nil && f.Issued != FileLines{} && f.Issued.Keepalive == 0
 }
 
 // BackupGateway is a gateway that a configuration file lists as a backup peer.
@@ -94,6 +104,9 @@ const maxDNS = 16
 // match.
 var searchDomain = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
 
+// AllDomains is the routing domain with which systemd-resolved sends all queries to an interface's resolvers.
+const AllDomains = "~."
+
 // ParseDNS reads at most 16 addresses of resolvers and search domains, separated by commas or spaces. "none" is the
 // empty list.
 func ParseDNS(s string) ([]string, error) {
@@ -107,7 +120,7 @@ func ParseDNS(s string) ([]string, error) {
 	for _, f := range all {
 		a, err := netip.ParseAddr(f)
 		isAddress := err == nil && a.Zone() == ""
-		if !isAddress && (len(f) > 253 || !searchDomain.MatchString(f)) {
+		if !isAddress && (len(f) > 253 || !searchDomain.MatchString(f)) && f != AllDomains {
 			return nil, fmt.Errorf("%.80q is neither an address nor a search domain", f)
 		}
 	}

@@ -35,6 +35,8 @@ const (
 	TooMany         Code = "too_many"        // locked or busy; try later
 	Unavailable     Code = "unavailable"     // not possible now
 	Internal        Code = "internal"        // a fault of the gateway
+
+	NeedsConfirmation Code = "needs_confirmation" // the change harms working devices; see Gatemesh-Confirm
 )
 
 // Error is an error with a one-line message and an optional hint.

@@ -87,9 +87,10 @@ type DeviceQuery struct {
 // "dependent" devices would or might be cut off if one gateway failed (see [GatewayLoss]). "stranded" devices have the
 // problem FileStranded. "problems" selects dependent devices, and devices that have Problems or Conflicts. "silent"
 // devices have a SilentSince. A "branch" has Networks, and "always-on" selects the devices that are Watched.
+// "needs-file" devices have the problem NeedsFile, and "old-key" devices FileOldKey or FileRetiredKey.
 var DeviceStates = []string{
 	"connected", "offline", "pending", "disabled", "expired", "locked", "dependent", "stranded", "problems", "silent",
-	"branch", "always-on",
+	"branch", "always-on", "needs-file", "old-key",
 }
 
 // DeviceSorts are the values of DeviceQuery.Sort.
@@ -314,8 +315,12 @@ type Device struct {
 	TxBytes uint64 `json:"tx_bytes"` // sent to the device, likewise
 	Enabled bool   `json:"enabled"`  // if false, the device cannot connect
 	// any of ClockWentBack, UsedTwice (details are in Status), FileMisread, ExpiresSoon, PacketLoss, NetworkUnrouted,
-	// DeviceOffline, FellSilent and FileProblems
+	// DeviceOffline, FellSilent, NeedsFile, and those of FileProblems that a new file would not fix
 	Problems []string `json:"problems"`
+	// why the device needs a new file: any of FileProblems
+	FileReasons []string `json:"file_reasons,omitempty"`
+	// Findings explain what does not work with the device's configuration. Their names are any of FileProblems.
+	Findings []Check `json:"findings,omitempty"`
 
 	Conflicts []string `json:"conflicts,omitempty"` // IDs of the conflicts that involve it
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -188,8 +189,8 @@ type DeviceBatch struct {
 	File            FileOptions `json:"file,omitzero"`
 	Texts           bool        `json:"texts,omitempty"`             // request DevicePlan.Texts
 	NoPresharedKeys bool        `json:"no_preshared_keys,omitempty"` // as in a NewDevice
-	// Gateways is set by PlanDevices. It is a hash of two things that the batch's configuration files contain: the
-	// gateways and the cluster's public key.
+	// Gateways is set by PlanDevices. It is a hash of what the batch's configuration files contain: the gateways, the
+	// cluster's public key, routes and resolvers.
 	Gateways []byte `json:"gateways,omitempty"`
 }
 
@@ -214,7 +215,7 @@ type DevicePlan struct {
 	Common  FileContents      `json:"common"`
 	Backups [][]BackupGateway `json:"backup_gateways"` // per device
 	Texts   []string          `json:"texts,omitempty"` // FileContents.Text per device, if DeviceBatch.Texts is set
-	// Branches replaces Common for the devices that have networks, by name.
+	// Branches replaces Common for the devices that have networks, or other lines because of their tags, by name.
 	Branches map[string]FileContents `json:"branches,omitempty"`
 }
 
@@ -289,9 +290,23 @@ type FileOptions struct {
 	// AllowCluster and AllowedIPs form one option: if a request sets either field, the previous values of both fields
 	// are discarded.
 	AllowCluster bool `json:"allow_cluster,omitempty"`
+	// Keepalive is the seconds after which the idle device sends a keepalive. With 0 it sends none, and the file has no
+	// backup gateways. The default is 25, or 0 for a new phone with one peer to which no rule lets others connect.
+	Keepalive *int `json:"persistent_keepalive,omitempty"`
+	// OldLines is read only by a renewal. It has the values of AllowedIPs, DNS, MTU and PersistentKeepalive in the file
+	// that the device uses now. A value that somebody has edited becomes an option, unless that option is given.
+	OldLines map[string]string `json:"old_lines,omitempty"`
 }
 
-// Check returns an error if the allowed IPs or the MTU in o are invalid for any device.
+// The keys of [FileOptions.OldLines].
+const (
+	LineAllowedIPs = "AllowedIPs"
+	LineDNS        = "DNS"
+	LineMTU        = "MTU"
+	LineKeepalive  = "PersistentKeepalive"
+)
+
+// Check returns an error if the allowed IPs, the MTU or the keepalive in o are invalid for any device.
 func (o FileOptions) Check() error {
 	ipv4Only := o.IPv4Only != nil && *o.IPv4Only
 	switch {
@@ -302,6 +317,9 @@ func (o FileOptions) Check() error {
 		return errors.New("--allowed-ips has an IPv6 prefix; it cannot be used with --ipv4-only")
 	case o.MTU != nil && *o.MTU != 0 && (*o.MTU > maxMTU || *o.MTU < minMTU4 || (*o.MTU < minMTU6 && !ipv4Only)):
 		return fmt.Errorf("--mtu is %d; use %d to %d, or from %d with --ipv4-only", *o.MTU, minMTU6, maxMTU, minMTU4)
+	case o.Keepalive != nil && (*o.Keepalive < 0 || *o.Keepalive > math.MaxUint16):
+		return fmt.Errorf("--persistent-keepalive is %d; use 1 to %d seconds, or 0 for none",
+			*o.Keepalive, math.MaxUint16)
 	}
 	return nil
 }
@@ -318,7 +336,7 @@ type FileContents struct {
 	DNS          []string       `json:"dns"`         // resolvers and search domains
 	// DNS refers to the cluster's own name server, which is reachable only through the tunnel
 	InsideDNS bool            `json:"inside_dns"`
-	Keepalive int             `json:"keepalive"` // seconds, for all peers
+	Keepalive int             `json:"keepalive"` // seconds, for all peers; 0: none
 	MTU       int             `json:"mtu"`       // inside the tunnel, in bytes; 0: the device chooses
 	IPv4Only  bool            `json:"ipv4_only"` // IPv6 addresses and destinations are to be left out
 	Backups   []BackupGateway `json:"backup_gateways"`
@@ -328,11 +346,10 @@ type FileContents struct {
 	// Omitted lists what AllowedIPs leaves out even on request, if FollowsNetworks is true: the gateways' own and
 	// virtual addresses, and the networks behind the device. It is set only for a renewed file or a new key.
 	Omitted []netip.Prefix `json:"omitted,omitempty"`
-	// DefaultDNS is true if DNS names the gateways' resolver only because the file routes everything through the
-	// tunnel.
-	DefaultDNS bool `json:"default_dns,omitempty"`
-	// Notes are to be shown with the file: what its client needs, and why the device will not or may not fail over.
-	// Their names are the constants below. Result is OK for a mere remark, and otherwise Warn.
+	// KeptLines are the keys of FileOptions.OldLines whose values are no valid options. These lines stay as they are.
+	KeptLines []string `json:"kept_lines,omitempty"`
+	// Notes are to be shown with the file: what its client needs, and what will not work. Their names are the
+	// constants below, or as in Device.Findings. Result is OK for a mere remark, and otherwise Warn.
 	Notes []Check `json:"notes,omitempty"`
 	// Text is the complete configuration file for that kind of client, with KeyPlaceholder for the private key.
 	Text string `json:"text,omitempty" multiline:"true"`
@@ -343,7 +360,7 @@ func (e FileContents) hasSecret() bool { return e.PresharedKey != "" }
 // Names of [FileContents.Notes].
 const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
-	NoteNoDNS      = "no-dns"     // the file routes everything through the tunnel, but names no resolver
+	NoteKeepalive  = "keepalive"  // backup gateways cost a phone battery and data
 	NoteFailover   = "failover"   // the device will not or may not fail over
 	// the device is disabled, because an earlier device with its key was removed while it was restricted or in a
 	// configuration file
@@ -370,10 +387,11 @@ type DeviceFile struct {
 	Backups []string `json:"backup_gateways"`
 	// backup gateways are omitted on purpose, even when the file is renewed
 	NoBackups bool `json:"no_backup_gateways"`
+	// the file has no PersistentKeepalive, so the device sends nothing while it is idle
+	Quiet bool `json:"quiet,omitempty"`
 }
 
-// DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it. Only two
-// of the FileProblems apply to such a device: FileOldKey (until its next connection) and FileRetiredKey.
+// DeviceClient is what a `gatemesh connect` client has reported about itself. The gateways cannot verify it.
 type DeviceClient struct {
 	Version  string `json:"version"`  // of the client's program
 	OS       string `json:"os"`       // the device's operating system
@@ -415,14 +433,19 @@ type Transition struct {
 	Repeats int    `json:"repeats,omitempty"` // how often the same happened before, in a row
 }
 
-// Problems of a device that a new configuration file fixes.
+// NeedsFile is the problem of a device that a new configuration file would help. Device.FileReasons says why.
+const NeedsFile = "needs a new file"
+
+// What can be wrong with a device's configuration.
 const (
 	// the file names a gateway that was evicted or removed, or has left
 	FileNamesFormer  = "file names former gateway"
 	FileOldEndpoint  = "file has old endpoint"         // a gateway's public address has changed
 	FileLacksBackups = "file lacks backups"            // a new file would add a second live gateway or a second site
-	FileOldRoutes    = "file has old routes"           // the file's allowed IPs depend on networks that have changed
-	FileOldSettings  = "file has old settings"         // a new file would have a different DNS or MTU line
+	FileOldRoutes    = "file has old routes"           // the file routes the device's own LAN or a gateway's address
+	FileLacksRoute   = "route missing"                 // the rules allow a network that is not routed into the tunnel
+	FileLacksDNS     = "no usable resolver"            // there is no resolver, or it is not routed or not allowed
+	FileOldSettings  = "file has old settings"         // a new file has another resolver, a lower MTU, or a keepalive
 	FileStranded     = "file names no running gateway" // the device cannot connect
 	// renewed, but the device has no NAT mapping to a backup gateway in it
 	FileNotInUse = "new file not in use"
@@ -437,10 +460,15 @@ func MisreadHint(name string) string {
 		"if no kind fits, `gatemesh device file %[1]s --no-backup-gateways`", name)
 }
 
-// FileProblems lists the problems that a new configuration file fixes.
+// FileProblems lists what can be wrong with a device's configuration.
 var FileProblems = []string{
-	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileOldSettings, FileStranded, FileNotInUse,
-	FileOldKey, FileRetiredKey,
+	FileNamesFormer, FileOldEndpoint, FileLacksBackups, FileOldRoutes, FileLacksRoute, FileLacksDNS, FileOldSettings,
+	FileStranded, FileNotInUse, FileOldKey, FileRetiredKey,
+}
+
+// Has reports whether a problem is among the device's Problems or FileReasons.
+func (d Device) Has(problem string) bool {
+	return slices.Contains(d.Problems, problem) || slices.Contains(d.FileReasons, problem)
 }
 
 // These operations manage the keys with which devices add themselves. In a path, {ref} is a key's name, or at least 6

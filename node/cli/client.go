@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"strings"
 
 	"github.com/urfave/cli/v2"
@@ -18,6 +19,7 @@ import (
 
 	"gatemesh/internal/fault"
 	"gatemesh/node"
+	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/cli/installer"
 )
@@ -99,6 +101,14 @@ func ask(c *cli.Context, f func(*rpc.Client) error) error {
 		default: // print no count: the gateway responds as soon as a second copy exists, so the count may be too low
 			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
 		}
+	}
+	client.OnImpact = func(warnings []api.ImpactWarning) {
+		for _, w := range warnings {
+			fmt.Fprintf(c.App.ErrWriter, "warning: %s\nhint: %s\n", w.Text, w.Hint)
+		}
+	}
+	if mayAsk(c) {
+		client.Confirm = func() error { return confirm(c, "Make this change?", "--yes") }
 	}
 	err = f(client)
 	if _, hasHint := errors.AsType[*fault.Error](err); !hasHint && errors.Is(err, rpc.ErrNotRunning) {
@@ -262,6 +272,12 @@ func readTrust(value string) (t rpc.Trust, err error) {
 
 // yesFlag skips the confirmation prompt.
 var yesFlag = &cli.BoolFlag{Name: "yes", Usage: "do not ask for confirmation"}
+
+// mayAsk reports whether a person can confirm a change that harms working devices. Only commands with --yes ask.
+func mayAsk(c *cli.Context) bool {
+	asks := slices.Contains(c.Command.Flags, cli.Flag(yesFlag)) && !c.Bool(yesFlag.Name)
+	return asks && isTerminal(os.Stdin) && isTerminal(c.App.ErrWriter)
+}
 
 // confirm prints the question and returns nil if the next line of stdin is "yes". The flag argument names the flag that
 // skips the question in scripts; it appears in the hint.

@@ -22,7 +22,7 @@ func clusterCommand() *cli.Command {
 				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
 				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +
 					"`pool PREFIX` adds a prefix: new devices get addresses from it, the others keep theirs.",
-				Flags: []cli.Flag{jsonFlag}, Action: clusterSet,
+				Flags: []cli.Flag{yesFlag, jsonFlag}, Action: clusterSet,
 			},
 			syncCommand(), resyncCommand(), conflictsCommand(), certificateCommand(), diagnosticsCommand(),
 		},

@@ -66,7 +66,7 @@ func configCommand() *cli.Command {
 					"A secret may be written as file:PATH or env:GATEMESH_SECRET_NAME. This command reads the secret, not the gateway.",
 				Flags: []cli.Flag{
 					&cli.BoolFlag{Name: "dry-run", Usage: "show the changes without making them"},
-					mergeFlag, secretsDirFlag,
+					mergeFlag, secretsDirFlag, yesFlag,
 					&cli.BoolFlag{
 						Name: "remove", Usage: "remove the objects and reset the fields that a section omits",
 					},

@@ -56,6 +56,7 @@ func deriveUntyped(
 	}
 	flags = append(flags, cmd.Flags...)
 	cmd.Flags = slices.Clone(flags)
+	flags = slices.DeleteFunc(flags, func(f cli.Flag) bool { return f == yesFlag }) // which changes nothing by itself
 	if op.Out != reflect.TypeFor[api.None]() {
 		cmd.Flags = append(cmd.Flags, jsonFlag)
 	}

@@ -166,20 +166,13 @@ func printDeviceList(o *output, devices []api.Device) error {
 		return nil
 	}
 	err := printDevices(o.stdout, devices, time.Now(), o.String("sort"), o.Bool("wide"))
-	if slices.ContainsFunc(devices, needsFile) {
+	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Has(api.NeedsFile) }) {
 		o.notef("hint: renew marked files with `gatemesh device file NAME --update FILE`, and load them on the devices\n")
 	}
 	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Login.Locked() }) {
 		o.notef("hint: a locked device needs a login of its owner; `gatemesh device show NAME` says where\n")
 	}
 	return err
-}
-
-func needsFile(d api.Device) bool {
-	if d.Client != nil { // the gatemesh client fetches the new key itself, and needs a file only if its key is retired
-		return slices.Contains(d.Problems, api.FileRetiredKey)
-	}
-	return slices.ContainsFunc(d.Problems, func(p string) bool { return slices.Contains(api.FileProblems, p) })
 }
 
 func firstOf(s []string) string {
@@ -272,8 +265,11 @@ func deviceText(d api.Device, now time.Time) string {
 		row("kind", d.File.For)
 	}
 	row("last file", fileText(d.File))
-	if needsFile(d) {
-		row("", fmt.Sprintf("hint: renew it with `gatemesh device file %s --update FILE`", d.Name))
+	for _, c := range d.Findings {
+		row("problem", c.Text)
+		if c.Hint != "" {
+			row("", "hint: "+c.Hint)
+		}
 	}
 	if slices.Contains(d.Problems, api.FileMisread) {
 		row("", "hint: its client sends traffic to a backup peer; "+api.MisreadHint(d.Name))
@@ -341,6 +337,9 @@ func fileText(f *api.DeviceFile) string {
 	if f.NoBackups {
 		backups = "none until you give --no-backup-gateways=false"
 	}
+	if f.Quiet {
+		backups += "; no keepalive"
+	}
 	return fmt.Sprintf("endpoint %s; backup gateways: %s", cmp.Or(f.Endpoint, "left out"), backups)
 }
 
@@ -394,6 +393,9 @@ func deviceMarks(d api.Device) string {
 		if problem == api.DeviceOffline { // "gw1 (offline)" would blame the gateway
 			problem = "device offline"
 		}
+		if problem == api.NeedsFile {
+			problem += ": " + strings.Join(d.FileReasons, ", ")
+		}
 		marks = append(marks, problem)
 	}
 	if len(marks) == 0 {
@@ -438,7 +440,7 @@ func deviceSetCommand() *cli.Command {
 			"\nAn expired device that is renewed connects again with its existing configuration.\n" +
 			"To change that configuration, such as DNS and MTU, use `gatemesh device file`.",
 		Flags: slices.Concat([]cli.Flag{tagFlag, untagFlag, networksFlag}, detailFlags("add", "set"),
-			[]cli.Flag{ownerFlag, noOwnerFlag, lockOutFlag, dryRunFlag, jsonFlag}),
+			[]cli.Flag{ownerFlag, noOwnerFlag, lockOutFlag, yesFlag, dryRunFlag, jsonFlag}),
 	}, deviceSet)
 }
 
@@ -583,28 +585,6 @@ func warnOfNoNetwork(c *cli.Context, s *rpc.Client) {
 	}
 }
 
-// warnOfOldRoutes lists the devices whose configuration no longer matches the networks. It ignores errors, because the
-// change has already been made.
-func warnOfOldRoutes(c *cli.Context, s *rpc.Client) {
-	devices, _ := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{})
-	var names []string
-	for _, d := range devices {
-		if slices.Contains(d.Problems, api.FileOldRoutes) {
-			names = append(names, d.Name)
-		}
-	}
-	if len(names) == 0 {
-		return
-	}
-	const few = 5
-	if n := len(names); n > few {
-		names = append(names[:few], fmt.Sprintf("and %d more, which `gatemesh device list` marks", n-few))
-	}
-	fmt.Fprintf(c.App.ErrWriter, "The configuration files of these devices have outdated routes: %s.\n"+
-		"hint: renew each with `gatemesh device file NAME --update FILE`, and load it on the device\n",
-		strings.Join(names, ", "))
-}
-
 // warnOfDroppedRoutes lists the allowed IPs that the old configuration had and the new one lacks. They may have been
 // added by hand. It skips what the gateway would leave out again.
 func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.FileContents) {
@@ -616,7 +596,7 @@ func warnOfDroppedRoutes(c *cli.Context, old wgquick.File, e api.FileContents) {
 	var dropped []string
 	for f := range strings.SplitSeq(old.Peer.Get("AllowedIPs"), ",") {
 		p, err := netip.ParsePrefix(strings.TrimSpace(f))
-		if err == nil && e.FollowsNetworks && !settled.ContainsPrefix(p.Masked()) {
+		if err == nil && e.FollowsNetworks && !c.IsSet("allowed-ips") && !settled.ContainsPrefix(p.Masked()) {
 			dropped = append(dropped, p.String())
 		}
 	}

@@ -152,7 +152,6 @@ func addOne(c *cli.Context, d api.NewDevice) error {
 		}
 		if err == nil && len(d.Networks) > 0 {
 			warnOfNoNetwork(c, s)
-			warnOfOldRoutes(c, s)
 		}
 		if err == nil || isFinal(err) || c.IsSet("public-key") {
 			return err

@@ -10,7 +10,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -64,6 +63,10 @@ func fileFlags(own ...cli.Flag) []cli.Flag {
 			Name:  "mtu",
 			Usage: "`BYTES` MTU inside the tunnel, such as 1280 for a path with a small MTU; default: the setting device-mtu",
 		},
+		&cli.IntFlag{
+			Name:  "persistent-keepalive",
+			Usage: "`SECONDS` keepalive that the idle device sends; 0: none, and no backup gateways; default: 25, or 0 for a phone with one peer",
+		},
 		&cli.BoolFlag{Name: "ipv4-only", Usage: "leave IPv6 out, for a device that has it switched off"},
 		&cli.BoolFlag{
 			Name: "no-backup-gateways", Usage: "write one peer only, as some routers and Windows' kill switch need",
@@ -102,9 +105,14 @@ func ifSet[T any](c *cli.Context, flag string, value func(string) T) *T {
 
 func parseFileOptions(c *cli.Context) (api.FileOptions, error) {
 	o := api.FileOptions{
-		For: ifSet(c, "for", c.String), QR: c.Bool("qr"),
-		Endpoint: ifSet(c, "endpoint", c.String), DNS: ifSet(c, "dns", c.String), MTU: ifSet(c, "mtu", c.Int),
-		IPv4Only: ifSet(c, "ipv4-only", c.Bool), NoBackups: ifSet(c, "no-backup-gateways", c.Bool),
+		For:       ifSet(c, "for", c.String),
+		QR:        c.Bool("qr"),
+		Endpoint:  ifSet(c, "endpoint", c.String),
+		DNS:       ifSet(c, "dns", c.String),
+		MTU:       ifSet(c, "mtu", c.Int),
+		Keepalive: ifSet(c, "persistent-keepalive", c.Int),
+		IPv4Only:  ifSet(c, "ipv4-only", c.Bool),
+		NoBackups: ifSet(c, "no-backup-gateways", c.Bool),
 	}
 	if o.For != nil {
 		if err := clientkind.Check(*o.For); err != nil {
@@ -237,7 +245,7 @@ func deviceFile(c *cli.Context, sel api.DeviceSelection) error {
 	if c.Bool("qr") && old.Interface.Get("PrivateKey") == "" {
 		return usagef("--qr needs the private key: give --from FILE, or make a new key with `gatemesh device rekey %s --qr`", ref)
 	}
-	old, options = combine(old, options)
+	options = withOldFile(options, old)
 	return ask(c, func(s *rpc.Client) error {
 		if err := checkFileIsOf(c, s, ref, old); err != nil {
 			return err
@@ -306,26 +314,14 @@ func readDeviceFile(c *cli.Context, path string) (wgquick.File, error) {
 	return old, nil
 }
 
-// combine reconciles an old configuration with new options. It removes the lines that the options replace. If the old
-// configuration has no IPv6 address, it sets IPv4Only, unless that option was given.
-func combine(old wgquick.File, o api.FileOptions) (wgquick.File, api.FileOptions) {
-	if o.DNS != nil {
-		old.Interface = old.Interface.With("DNS", "")
-	}
-	if o.MTU != nil {
-		old.Interface = old.Interface.With("MTU", "")
-	}
-	is6 := func(s string) bool { return strings.Contains(s, ":") }
-	if o.AllowedIPs != nil || o.AllowCluster {
-		old.Peer = old.Peer.With("AllowedIPs", "")
-	} else if o.IPv4Only != nil && *o.IPv4Only {
-		allowed := slices.DeleteFunc(strings.Split(old.Peer.Get("AllowedIPs"), ","), is6)
-		old.Peer = old.Peer.With("AllowedIPs", strings.TrimSpace(strings.Join(allowed, ",")))
-	}
+// withOldFile returns the options for the renewal of an old configuration. If that configuration has no IPv6 address,
+// it sets IPv4Only, unless that option was given.
+func withOldFile(o api.FileOptions, old wgquick.File) api.FileOptions {
+	o.OldLines = old.Lines()
 	if addresses := old.Interface.Get("Address"); o.IPv4Only == nil && addresses != "" {
-		o.IPv4Only = new(!is6(addresses))
+		o.IPv4Only = new(!strings.Contains(addresses, ":"))
 	}
-	return old, o
+	return o
 }
 
 // checkFileIsOf verifies that an old configuration belongs to the device named by ref. It compares the private key or,

@@ -63,8 +63,8 @@ func renewFiles(c *cli.Context, sel api.DeviceSelection, options api.FileOptions
 		}
 		a.DryRun, s.OnStored = c.Bool("dry-run"), nil
 		for i := 0; i < len(paths) && !a.DryRun; i++ {
-			file, own := combine(old[i], options)
-			e, err := api.RenewDeviceFile.Call(c.Context, s, a.Devices[i].ID, own)
+			file := old[i]
+			e, err := api.RenewDeviceFile.Call(c.Context, s, a.Devices[i].ID, withOldFile(options, file))
 			if err == nil {
 				warnOfDroppedRoutes(c, file, e)
 				err = replaceFile(c, paths[i], wgquick.Text(e, file))

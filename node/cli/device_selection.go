@@ -142,11 +142,8 @@ func changeDevices(c *cli.Context, v verb, sel api.DeviceSelection, change api.D
 		if valueOf(change.Enabled) || change.Approve || change.ResetClock {
 			warnOfExpiry(c, a)
 		}
-		if change.Networks != nil && !a.DryRun {
-			if len(change.Networks) > 0 {
-				warnOfNoNetwork(c, s)
-			}
-			warnOfOldRoutes(c, s)
+		if len(change.Networks) > 0 && !a.DryRun {
+			warnOfNoNetwork(c, s)
 		}
 		return printAffected(c, v, a)
 	})

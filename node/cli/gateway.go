@@ -45,7 +45,7 @@ func gatewaySetCommand() *cli.Command {
 			"A standby gateway serves devices only when no active gateway has room; its devices move to the active gateways without\n" +
 			"losing packets. To become active, a gateway must be connected and able to serve devices. Change the role on its own.\n\n" +
 			"A gateway whose probe fails moves its devices to gateways whose probes succeed, so give every gateway a probe.",
-		Flags: []cli.Flag{&cli.StringFlag{Name: "role", Usage: "`ROLE` active or standby"}},
+		Flags: []cli.Flag{&cli.StringFlag{Name: "role", Usage: "`ROLE` active or standby"}, yesFlag},
 	}, nil, reportProbe)
 	force := &cli.BoolFlag{Name: "force", Usage: "with --role: proceed even if a check fails; a warning names the problem"}
 	cmd.Flags = slices.Insert(cmd.Flags, len(cmd.Flags)-1, cli.Flag(force)) // before --json
@@ -69,7 +69,7 @@ func setRole(c *cli.Context, gateway string) error {
 		return usagef("invalid --role %.20q; use active or standby", want.Role)
 	}
 	for _, flag := range c.LocalFlagNames() {
-		if !slices.Contains([]string{"role", "force", "json"}, flag) {
+		if !slices.Contains([]string{"role", "force", "yes", "json"}, flag) {
 			return usagef("--role and --%s need a command each", flag)
 		}
 	}

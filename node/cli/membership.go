@@ -195,7 +195,7 @@ func warnOfStranded(c *cli.Context, s *rpc.Client) error {
 	faulty, err := api.ListDevices.Call(c.Context, s, "", api.DeviceQuery{State: "problems"})
 	for _, d := range faulty { // a device that has roamed is connected, but only until it restarts
 		listed := slices.ContainsFunc(devices, func(o api.Device) bool { return o.Name == d.Name })
-		if d.Gateway != "" && slices.Contains(d.Problems, api.FileStranded) && !listed {
+		if d.Gateway != "" && d.Has(api.FileStranded) && !listed {
 			devices = append(devices, d)
 		}
 	}

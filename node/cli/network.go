@@ -29,7 +29,7 @@ func networkCommand() *cli.Command {
 			derive(api.AddNetwork, cli.Command{
 				Name: "add", Usage: "add a network", ArgsUsage: "NAME PREFIXES",
 				Description: "Example: gatemesh network add servers 10.99.0.0/24,fd99::/64 --via gwa,gwb --probe 10.99.0.5",
-				Flags:       []cli.Flag{masquerade},
+				Flags:       []cli.Flag{masquerade, yesFlag},
 			}, readNewNetwork, printChangedNetwork("added")),
 			derive(api.ListNetworks, cli.Command{Name: "list", Usage: "list the networks behind gateways and branches"},
 				nil, printNetworks),
@@ -38,11 +38,15 @@ func networkCommand() *cli.Command {
 				func(o *output, n api.Network) error {
 					return o.printf("%s%s", networkText(n), lanRoutesText(n.Routes))
 				}),
-			derive(api.ChangeNetwork,
-				cli.Command{Name: "set", Usage: "change a network", ArgsUsage: name, Flags: []cli.Flag{masquerade}},
-				readMasquerade, printChangedNetwork("changed")),
+			derive(api.ChangeNetwork, cli.Command{
+				Name:      "set",
+				Usage:     "change a network",
+				ArgsUsage: name,
+				Flags:     []cli.Flag{masquerade, yesFlag},
+			}, readMasquerade, printChangedNetwork("changed")),
 			derive(api.RemoveNetwork, cli.Command{
 				Name: "remove", Usage: "remove a network", ArgsUsage: name,
+				Flags: []cli.Flag{yesFlag},
 			}, nil, nil),
 		},
 	}
@@ -151,13 +155,9 @@ func networkMode(n api.Network) string {
 // "added". The network's health is omitted, because the gateways have not reported it yet.
 func printChangedNetwork(done string) printer[api.Network] {
 	return func(o *output, n api.Network) error {
-		err := o.printf("%s network %s: %s via %s, %s\n%s",
+		return o.printf("%s network %s: %s via %s, %s\n%s",
 			done, n.Name, networkPrefixes(n), strings.Join(n.Via, ", "), networkMode(n),
 			lanRoutesText(n.Routes))
-		if o.json == nil {
-			warnOfOldRoutes(o.Context, o.client)
-		}
-		return err
 	}
 }
 
@@ -236,7 +236,7 @@ func dnsCommand() *cli.Command {
 					&cli.StringFlag{
 						Name: "public-name", Usage: "`NAME[:PORT]` DNS name that resolves to healthy gateways, or none",
 					},
-					jsonFlag,
+					yesFlag, jsonFlag,
 				},
 				Action: withoutArgs(dnsSet),
 			},

@@ -78,7 +78,7 @@ func ruleCommand() *cli.Command {
 						Name:  "networks",
 						Usage: "`VERDICT` allow or deny from devices (and their networks) to the internet and networks behind gateways, and from routed networks to devices",
 					},
-					lockOutFlag,
+					lockOutFlag, yesFlag,
 				},
 			},
 			{

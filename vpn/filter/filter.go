@@ -32,7 +32,6 @@
 package filter
 
 import (
-	"iter"
 	"math/bits"
 	"net/netip"
 	"slices"
@@ -501,44 +500,4 @@ func remember(row *[4]atomic.Uint64, mark uint64) {
 		i++
 	}
 	row[i].Store(mark)
-}
-
-// Class is equal for two addresses only if a Filter treats them alike as devices.
-type Class struct{ class *class }
-
-// ClassOf returns the Class of a device's address.
-func (f *Filter) ClassOf(a netip.Addr) Class { return Class{f.classOf(a)} }
-
-// Party holds the rules that match any address of a group of devices or of the networks behind them.
-type Party struct{ from, to ruleSet }
-
-// RulesFrom yields the indices of the rules whose source matches the party.
-func (p Party) RulesFrom() iter.Seq[int] { return p.from.all }
-
-// RulesTo yields the indices of the rules whose destination matches the party. Those of Login.Exempt follow
-// Policy.Rules.
-func (p Party) RulesTo() iter.Seq[int] { return p.to.all }
-
-// PartyOf returns the Party of these prefixes.
-func (f *Filter) PartyOf(prefixes ...netip.Prefix) Party {
-	party := Party{f.nowhere.from.clone(), f.nowhere.to.clone()}
-	join := func(c *class) {
-		party.from.addAll(c.asDevice.from)
-		party.to.addAll(c.asDevice.to)
-	}
-	for _, p := range prefixes {
-		join(f.classOf(p.Addr()))
-		for _, c := range f.classes.Subnets(p) {
-			join(c)
-		}
-	}
-	return party
-}
-
-// Connects reports whether either party may initiate some flow to the other. Both must come from this Filter.
-func (f *Filter) Connects(a, b Party) bool {
-	allows := func(from, to ruleSet) bool {
-		return firstCommon(from.used&to.used, from.words, to.words, to.words, nil) >= 0
-	}
-	return f.betweenDevices || allows(a.from, b.to) || allows(b.from, a.to)
 }

@@ -47,6 +47,11 @@ type Client struct {
 	// OnStored, if not nil, is called after each change with the number of gateways that have stored it. Set it before
 	// the first request.
 	OnStored func(Stored)
+	// OnImpact, if not nil, is called with what a change does to working devices, if anything.
+	OnImpact func([]api.ImpactWarning)
+	// Confirm, if not nil, is called after OnImpact, before such a change is made. An error cancels the change. A
+	// change that revokes access is made without the call.
+	Confirm func() error
 }
 
 // NewClient returns a client of the gateway that listens on the control socket at
@@ -129,6 +134,9 @@ func (c *Client) roundTrip(ctx context.Context, method, path, key string, body i
 	if c.token != "" {
 		req.Header.Set("Authorization", "Bearer "+c.token)
 	}
+	if c.Confirm != nil {
+		req.Header.Set(confirmHeader, "1")
+	}
 	setDeadline(req)
 	return c.http.Do(req)
 }
@@ -139,6 +147,9 @@ const olderGateway = "the gateway may run an older version than this program: re
 func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) {
 	if err != nil {
 		return nil, c.explain(err)
+	}
+	if warnings := parseImpact(resp.Header); len(warnings) > 0 && c.OnImpact != nil {
+		c.OnImpact(warnings)
 	}
 	if resp.StatusCode == http.StatusOK {
 		if s, ok := parseStored(resp.Header); ok && c.OnStored != nil {
@@ -166,6 +177,20 @@ func (c *Client) accept(resp *http.Response, err error) (*http.Response, error) 
 // Exchange is [api.Op.Call] without types: it sends the input in, and stores the response in the value that out points
 // to.
 func (c *Client) Exchange(ctx context.Context, op *api.Operation, ref string, in, out any) error {
+	err := c.exchange(ctx, op, ref, in, out)
+	if c.Confirm == nil || fault.CodeOf(err) != fault.NeedsConfirmation {
+		return err
+	}
+	if err := c.Confirm(); err != nil {
+		return err
+	}
+	confirmed := *c
+	confirmed.Confirm = nil
+	confirmed.OnImpact = nil
+	return confirmed.exchange(ctx, op, ref, in, out)
+}
+
+func (c *Client) exchange(ctx context.Context, op *api.Operation, ref string, in, out any) error {
 	ctx, cancel := withTimeout(ctx, op)
 	defer cancel()
 	resp, err := c.call(ctx, op, ref, in)

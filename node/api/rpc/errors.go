@@ -9,17 +9,18 @@ import (
 )
 
 var statusOf = map[fault.Code]int{
-	fault.Invalid:         http.StatusBadRequest,
-	fault.NotFound:        http.StatusNotFound,
-	fault.Ambiguous:       http.StatusConflict,
-	fault.Exists:          http.StatusConflict,
-	fault.Stale:           http.StatusConflict,
-	fault.Unauthenticated: http.StatusUnauthorized,
-	fault.NeedsCode:       http.StatusUnauthorized,
-	fault.Forbidden:       http.StatusForbidden,
-	fault.TooMany:         http.StatusTooManyRequests,
-	fault.Unavailable:     http.StatusServiceUnavailable,
-	fault.Internal:        http.StatusInternalServerError,
+	fault.Invalid:           http.StatusBadRequest,
+	fault.NotFound:          http.StatusNotFound,
+	fault.Ambiguous:         http.StatusConflict,
+	fault.Exists:            http.StatusConflict,
+	fault.Stale:             http.StatusConflict,
+	fault.NeedsConfirmation: http.StatusConflict,
+	fault.Unauthenticated:   http.StatusUnauthorized,
+	fault.NeedsCode:         http.StatusUnauthorized,
+	fault.Forbidden:         http.StatusForbidden,
+	fault.TooMany:           http.StatusTooManyRequests,
+	fault.Unavailable:       http.StatusServiceUnavailable,
+	fault.Internal:          http.StatusInternalServerError,
 }
 
 // Refuse sends an error as an [api.ErrorResponse].

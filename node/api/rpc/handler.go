@@ -445,7 +445,7 @@ func (m *Router) serve(op *api.Operation, f untypedHandler) {
 		if err != nil {
 			return err
 		}
-		out, err := f(r.Context(), r.PathValue("ref"), in)
+		out, err := callWithImpact(w, r, f, in)
 		if err != nil || !op.Paged {
 			return replyWith(w, out, err)
 		}

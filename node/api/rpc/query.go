@@ -193,7 +193,7 @@ func (m *Router) serveEdit(op *api.Operation, edit untypedHandler, read func(con
 				return err
 			}
 		}
-		out, err := edit(r.Context(), r.PathValue("ref"), in)
+		out, err := callWithImpact(w, r, edit, in)
 		return replyWith(w, out, err)
 	})
 }

@@ -3,7 +3,6 @@
 package wgquick
 
 import (
-	"cmp"
 	"crypto/ecdh"
 	"encoding/base64"
 	"errors"
@@ -30,15 +29,19 @@ const (
 type File struct {
 	Interface Section // [Interface]
 	Peer      Section // the cluster's [Peer]
-	branch    bool    // written for a device with networks behind it
-
-	defaultDNS string // the value that the DNS line got from [api.FileContents.DefaultDNS]; "": none
 }
 
-// hasChosenDNS reports whether the file has a DNS line that a renewal must keep.
-func (f File) hasChosenDNS() bool {
-	dns := f.Interface.Get("DNS")
-	return dns != "" && dns != f.defaultDNS
+// Lines returns the value for [api.FileOptions.OldLines], or nil if the file has no peer.
+func (f File) Lines() map[string]string {
+	if f.Peer == nil {
+		return nil
+	}
+	return map[string]string{
+		api.LineAllowedIPs: f.Peer.Get(api.LineAllowedIPs),
+		api.LineDNS:        f.Interface.Get(api.LineDNS),
+		api.LineMTU:        f.Interface.Get(api.LineMTU),
+		api.LineKeepalive:  f.Peer.Get(api.LineKeepalive),
+	}
 }
 
 // Section holds the lines below a heading. As in wg(8), keys are case-insensitive and # starts a comment.
@@ -85,14 +88,6 @@ func (s Section) With(key, value string) Section {
 	return slices.Insert(s, at, key+" = "+value)
 }
 
-// withDefault is like With, but keeps an existing value.
-func (s Section) withDefault(key, value string) Section {
-	if s.Get(key) != "" {
-		return s
-	}
-	return s.With(key, value)
-}
-
 func (s Section) String() string { return strings.Join(s, "\n") + "\n" }
 
 // Parse parses a device's configuration file. Backup peers are dropped, and of a router's own format only the private
@@ -107,12 +102,8 @@ func Parse(text string) (f File, err error) {
 		line = strings.TrimSpace(line)
 		begins := func(comment string) bool { return strings.HasPrefix(line, comment) }
 		switch key, _ := wgconf.Split(line).Setting(); {
-		case begins(branchComment):
-			f.branch = true
-		case begins(dnsComment):
-			f.defaultDNS = strings.TrimPrefix(line, dnsComment)
 		case line == "", begins(wgconf.TitleComment), begins(keyComment), begins(loginComment),
-			begins(wgconf.BackupComment):
+			begins(wgconf.BackupComment), begins(branchComment), begins(dnsComment):
 		case key == "[interface]":
 			current = &f.Interface
 		case key == "[peer]":
@@ -133,10 +124,9 @@ func Parse(text string) (f File, err error) {
 	return f, errors.New("it has several peers with AllowedIPs, but only one (the cluster) is supported")
 }
 
-// Text returns a device's configuration file for the kind of client e.For. The addresses and the peers' keys and
-// endpoints come from e. The parameter old is the device's previous file. Its other settings are kept, except for those
-// that are derived from networks. If the previous file has no private key, a comment marks where the user must add the
-// key.
+// Text returns a device's configuration file for the kind of client e.For. The parameter old is the device's previous
+// file. Of that file, Text keeps e.KeptLines and the lines that e has no field for. If the previous file has no private
+// key, a comment marks where the user must add the key.
 func Text(e api.FileContents, old File) string {
 	kind, f := clientkind.Of(e.For), renewed(e, old)
 	if write := routerFormats[kind.Format]; write != nil {
@@ -147,7 +137,7 @@ func Text(e api.FileContents, old File) string {
 		advice += loginComment +
 			"this device is locked until its owner logs in. Switch the tunnel on, and open " + oneLine(l.URL) + "\n"
 	}
-	if e.DefaultDNS && !old.hasChosenDNS() && f.Interface.Get("DNS") != "" {
+	if e.InsideDNS && kind.RunsWGQuick && !slices.Contains(e.KeptLines, api.LineDNS) {
 		advice += dnsComment + f.Interface.Get("DNS") + "\n"
 	}
 	text := fmt.Sprintf("%s%s\n%s[Interface]\n%s", wgconf.TitleComment, oneLine(e.Device.Name), advice, f.Interface)
@@ -156,7 +146,7 @@ func Text(e api.FileContents, old File) string {
 		if kind.Format != clientkind.App {
 			peer = peer.With("AllowedIPs", wgconf.BackupAllowedIP(e.Device.ID, i).String())
 		}
-		peer = peer.With("Endpoint", oneLine(b.Endpoint)).With("PersistentKeepalive", strconv.Itoa(e.Keepalive))
+		peer = peer.With("Endpoint", oneLine(b.Endpoint)).With(api.LineKeepalive, unlessZero(e.Keepalive))
 		text += fmt.Sprintf("\n%s%s\n[Peer]\n%s", wgconf.BackupComment, oneLine(b.Name), peer)
 	}
 	if kind.OmitsEndpoint(len(e.Backups) > 0) {
@@ -167,47 +157,43 @@ func Text(e api.FileContents, old File) string {
 
 // renewed returns the interface and the cluster's peer for [Text].
 func renewed(e api.FileContents, old File) File {
-	if e.FollowsNetworks || old.branch {
-		old.Peer = old.Peer.With("AllowedIPs", "")
-	}
-	if len(e.Device.Networks) > 0 && !old.branch {
-		old.Interface = old.Interface.With("DNS", "")
+	replace := func(s Section, key, value string) Section {
+		if slices.Contains(e.KeptLines, key) || s.Get(key) == value {
+			return s // with its comments
+		}
+		return s.With(key, value)
 	}
 	iface := old.Interface.With("Address", Join(hostPrefixes(e.Device.Addresses), e.IPv4Only))
 	if iface.Get("PrivateKey") == "" {
 		iface = slices.Insert(iface, 0, keyComment+e.Device.ID)
 	}
-	dns := slices.DeleteFunc(slices.Clone(e.DNS), func(s string) bool { return e.IPv4Only && strings.Contains(s, ":") })
-	// somebody has narrowed them
-	if kept := parsePrefixes(old.Peer.Get("AllowedIPs")); e.DefaultDNS && !RoutesEverything(kept) {
-		dns = nil
-	}
-	if !old.hasChosenDNS() {
-		iface = iface.With("DNS", oneLine(strings.Join(dns, ", ")))
-	}
-	if clientkind.Of(e.For).NoSearchDomains {
-		iface = withoutSearchDomains(iface)
-	}
-	if e.MTU != 0 {
-		iface = iface.withDefault("MTU", strconv.Itoa(e.MTU))
-	}
-	everything := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
-	peer := old.Peer.With("PublicKey", e.PublicKey).With("PresharedKey", e.PresharedKey).
-		withDefault("AllowedIPs", cmp.Or(Join(e.AllowedIPs, e.IPv4Only), Join(everything, e.IPv4Only))).
-		With("Endpoint", oneLine(e.Endpoint)).withDefault("PersistentKeepalive", strconv.Itoa(e.Keepalive))
-	if e.InsideDNS && len(dns) > 0 && !old.hasChosenDNS() {
-		peer = withRoute(peer, dns[0])
-	}
+	iface = replace(iface, api.LineDNS, oneLine(strings.Join(e.DNS, ", ")))
+	iface = replace(iface, api.LineMTU, unlessZero(e.MTU))
+
+	peer := old.Peer.With("PublicKey", e.PublicKey).With("PresharedKey", e.PresharedKey)
+	peer = replace(peer, api.LineAllowedIPs, Join(Routes(e.AllowedIPs, e.IPv4Only), false))
+	peer = peer.With("Endpoint", oneLine(e.Endpoint))
+	peer = replace(peer, api.LineKeepalive, unlessZero(e.Keepalive))
 	return File{Interface: iface, Peer: peer}
 }
 
-// withoutSearchDomains returns iface with only the addresses in its DNS line.
-func withoutSearchDomains(iface Section) Section {
-	addresses := slices.DeleteFunc(wgconf.List(iface.Get("DNS")), func(item string) bool {
-		_, err := netip.ParseAddr(item)
-		return err != nil
-	})
-	return iface.With("DNS", strings.Join(addresses, ", "))
+// unlessZero formats n, and returns "" for 0.
+func unlessZero(n int) string {
+	if n == 0 {
+		return ""
+	}
+	return strconv.Itoa(n)
+}
+
+// Routes returns what a file with these [api.FileContents.AllowedIPs] routes into the tunnel, in a new slice that is
+// never empty.
+func Routes(allowedIPs []netip.Prefix, ipv4Only bool) []netip.Prefix {
+	unusable := func(p netip.Prefix) bool { return ipv4Only && !p.Addr().Is4() }
+	if routes := slices.DeleteFunc(slices.Clone(allowedIPs), unusable); len(routes) > 0 {
+		return routes
+	}
+	everything := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
+	return slices.DeleteFunc(everything, unusable)
 }
 
 // RoutesEverything reports whether allowed IPs, as in [api.FileContents.AllowedIPs], include the default route of IPv4.
@@ -240,17 +226,6 @@ func branchAdvice(networks []api.BranchNetwork) string {
 	return branchComment + "this device is the router for " + Join(local, false) + ".\n" +
 		branchComment + "let it forward between them and the tunnel, without NAT. On Linux:\n" +
 		branchComment + "  sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1\n"
-}
-
-// withRoute returns peer with its allowed IPs extended, if necessary, to cover address.
-func withRoute(peer Section, address string) Section {
-	allowed, host := peer.Get("AllowedIPs"), hostPrefixes([]string{address})
-	for s := range strings.SplitSeq(allowed, ",") {
-		if p, _ := netip.ParsePrefix(strings.TrimSpace(s)); len(host) == 0 || p.Overlaps(host[0]) {
-			return peer
-		}
-	}
-	return peer.With("AllowedIPs", allowed+", "+host[0].String())
 }
 
 // Template returns [api.FileContents.Text].

@@ -55,6 +55,7 @@ type Kind struct {
 
 	RunsWGQuick     bool // wg-quick itself may read the file, and needs resolvconf for a DNS line
 	NoSearchDomains bool // the client rejects a file whose DNS line has anything but addresses
+	SplitsDNS       bool // the resolvers get only the names in the search domains, unless "~." is among these
 }
 
 // Names of the kinds that the program chooses by itself.
@@ -78,8 +79,8 @@ var All = []Kind{
 	{Name: "macos", Title: "macOS", Evidence: Documented},
 	{Name: "wg-quick", Title: "Linux with wg-quick", Evidence: Run, RunsWGQuick: true},
 	{
-		Name: "networkmanager", Title: "Linux with NetworkManager", Evidence: Imitated,
-		Note: "`nmcli connection import type wireguard file NAME.conf`",
+		Name: "networkmanager", Title: "Linux with NetworkManager", Evidence: Imitated, SplitsDNS: true,
+		Note: "`nmcli connection import type wireguard file NAME.conf`. A file of another kind can leak DNS queries.",
 	},
 	{
 		Name: "netplan", Title: "Linux with netplan", Evidence: Imitated,

@@ -1,7 +1,8 @@
-// Package devicefile decides what a device's configuration file contains, and whether an earlier file is outdated. It
-// does no I/O.
+// Package devicefile decides what a device's configuration contains, and what does not work with a configuration that
+// was issued earlier. It does no I/O.
 //
-// [Gateways] chooses the endpoint and the backup gateways, and [Routes] the allowed IPs. [Settings] combines the two
-// with the resolvers and the MTU. Package service fills these types from the store, and package wgquick writes the
-// file's text.
+// [Gateways] chooses the endpoint and the backup gateways, and [Routes] the allowed IPs. A [State] adds the other
+// settings and the access rules. [State.Issue] chooses the lines of a file, [State.Judge] says what is wrong with a
+// device's configuration, and [State.ImpactOf] compares the judgements before and after a change. Package files fills
+// these types from the store, and package wgquick writes the file's text.
 package devicefile

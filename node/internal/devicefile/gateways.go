@@ -126,6 +126,9 @@ func Reachable(ip netip.Addr, f model.DeviceFile) bool {
 // them only if the file omits the endpoint. That is safe only if backup peers can stand for the endpoint, so not for a
 // virtual address, a load balancer or a port forward.
 func (all Gateways) usesBackups(f model.DeviceFile) bool {
+	if f.Keepalive != nil && *f.Keepalive == 0 { // a backup peer works by its keepalives
+		return false
+	}
 	kind := clientkind.Of(f.Kind)
 	g := all.ByNode(f.Gateway)
 	return !f.NoBackups && !kind.OnePeer && (!kind.Pins() || f.AtPublicName || (g.Distinct && !g.Ephemeral))
@@ -237,6 +240,23 @@ func (all Gateways) Problem(f model.DeviceFile) string {
 		return api.FileLacksBackups
 	}
 	return ""
+}
+
+// failsOver reports whether a configuration leads to at least two members, alive or not.
+func (all Gateways) failsOver(f model.DeviceFile) bool {
+	if f.Client != nil { // a gatemesh client learns of all gateways
+		return len(all) > 1
+	}
+	ip, _ := ParseEndpoint(f.Endpoint)
+	known := 0
+	for _, g := range all {
+		atEndpoint := g.Public == f.Endpoint || slices.Contains(g.Virtual, ip)
+		isBackup := slices.Contains(f.Backups, model.BackupGateway{Node: g.Node, Endpoint: g.Public})
+		if (atEndpoint && !OmitsEndpoint(f)) || (isBackup && all.worksLikeEndpoint(g, f)) {
+			known++
+		}
+	}
+	return known > 1
 }
 
 // Strands reports whether a file names only gateways that are not running. It returns false for an endpoint that

@@ -1,8 +1,6 @@
 package devicefile
 
 import (
-	"crypto/sha256"
-	"encoding/binary"
 	"net/netip"
 	"slices"
 
@@ -20,40 +18,38 @@ type Routes struct {
 	Ranges   model.Ranges   // address ranges of the pool and the networks
 	Gateways []netip.Addr   // the addresses that devices send to
 
-	// hash identifies the routes. It starts as the hash of the routes without branches, and the hash of each branch
-	// prefix is added to it, oldest first. A file stores the sum from the time when it was written. Finding that value
-	// among the partial sums shows which branches were added since.
-	hash     uint64
-	branches []netip.Prefix // oldest first; omits those covered by an older route
-	earlier  map[uint64]int // maps each past value of the hash field to len(branches) at that time
+	Offered  []netip.Prefix // the networks behind gateways, without default routes
+	Branches []netip.Prefix // the networks behind devices
+	merged   []netip.Prefix // Pool and Networks, in as few prefixes as possible
 
 	Setting        []netip.Prefix // the prefixes in the setting device-allowed-ips
 	SettingCluster bool           // device-allowed-ips contains "cluster"
 }
 
-// AddBranches appends the branch prefixes, oldest first, to r.networks and computes the hashes.
-func (r *Routes) AddBranches(prefixes []netip.Prefix) {
-	r.hash = hashPrefixes(r.allowedIPs(model.DeviceFile{AllowCluster: true}, nil))
-	r.earlier = map[uint64]int{r.hash: 0}
+// SetNetworks sets the fields that describe networks. It needs r.Pool. The summary is the setting branch-summary.
+func (r *Routes) SetNetworks(offered, summary, branches, reserved []netip.Prefix) {
+	r.Offered = slices.DeleteFunc(slices.Clone(offered), model.IsDefaultRoute)
+	r.Branches = branches
+	r.Ranges = model.NewRanges(r.Pool, r.Offered, branches, reserved)
+	r.Networks = slices.Concat(r.Offered, summary)
 	var routed prefixmap.Set
 	for _, p := range r.Networks {
 		routed.Insert(p)
 	}
-	for _, p := range prefixes {
+	for _, p := range branches {
 		if !routed.Covers(p) {
 			routed.Insert(p)
-			r.branches, r.hash = append(r.branches, p), r.hash+hashPrefixes([]netip.Prefix{p})<<1
-			r.earlier[r.hash] = len(r.branches)
+			r.Networks = append(r.Networks, p)
 		}
 	}
-	r.Networks = append(r.Networks, r.branches...)
+	r.merged = union(r.Pool, r.Networks).Prefixes()
 }
 
 // chosen returns a file's destinations. They come from the file's options, or else from the cluster setting. The own
 // argument lists the networks behind the device. By default a branch gets the cluster's routes and no default route.
 func (r Routes) chosen(f model.DeviceFile, own []model.BranchNetwork) (prefixes []netip.Prefix, withCluster bool) {
 	switch {
-	case f.AllowCluster || len(f.AllowedIPs) > 0:
+	case hasOwnRoutes(f):
 		return f.AllowedIPs, f.AllowCluster
 	case len(own) > 0:
 		return slices.DeleteFunc(slices.Clone(r.Setting), model.IsDefaultRoute), true
@@ -72,7 +68,7 @@ func (r Routes) allowedIPs(f model.DeviceFile, own []model.BranchNetwork) []neti
 		return chosen
 	}
 	if withCluster {
-		chosen = slices.Concat(chosen, r.Networks, r.Pool)
+		chosen = slices.Concat(chosen, r.merged)
 	}
 	var inside netipx.IPSetBuilder
 	for _, p := range chosen {
@@ -136,103 +132,43 @@ func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
 	return set
 }
 
-// Mark returns the hash of the current routes for [model.DeviceFile.Routes].
-func (r Routes) Mark(f model.DeviceFile, own []model.BranchNetwork) uint64 {
-	switch _, withCluster := r.chosen(f, own); {
-	case withCluster:
-		return r.hash + r.ownHash(own)<<1
-	case len(own) > 0:
-		return r.ownHash(own)
+// union returns the addresses in any of the lists.
+func union(lists ...[]netip.Prefix) *netipx.IPSet {
+	var b netipx.IPSetBuilder
+	for _, p := range slices.Concat(lists...) {
+		b.AddPrefix(p)
 	}
-	return 0
+	return setOf(&b)
 }
 
-// SettingMark returns the value for [model.DeviceFile.RouteSetting].
-func (r Routes) SettingMark(f model.DeviceFile) uint64 {
-	switch {
-	case f.AllowCluster || len(f.AllowedIPs) > 0, len(r.Setting) == 0 && !r.SettingCluster:
-		return 0
-	case r.SettingCluster:
-		return hashPrefixes(r.Setting) + 2
-	}
-	return hashPrefixes(r.Setting)
+// difference returns the addresses of a that are not in b.
+func difference(a, b *netipx.IPSet) *netipx.IPSet {
+	var rest netipx.IPSetBuilder
+	rest.AddSet(a)
+	rest.RemoveSet(b)
+	return setOf(&rest)
 }
 
-// WithSettingOf returns the routes with the value that device-allowed-ips had when a file was written. It tries the
-// present value, the empty value, and the present value without the entries that contain the address. If none fits, it
-// returns r and false.
-func (r Routes) WithSettingOf(f model.DeviceFile, a netip.Addr) (Routes, bool) {
-	empty, without := r, r
-	empty.Setting, empty.SettingCluster = nil, false
-	without.Setting = slices.DeleteFunc(slices.Clone(r.Setting), func(p netip.Prefix) bool { return p.Contains(a) })
-	for _, earlier := range []Routes{r, empty, without} {
-		if earlier.SettingMark(f) == f.RouteSetting {
-			return earlier, true
-		}
-	}
-	return r, false
+// intersection returns the addresses that are in both sets.
+func intersection(a, b *netipx.IPSet) *netipx.IPSet {
+	var both netipx.IPSetBuilder
+	both.AddSet(a)
+	both.Intersect(b)
+	return setOf(&both)
 }
 
-// ownHash hashes the prefixes that a file omits because they are behind the device.
-func (r Routes) ownHash(own []model.BranchNetwork) uint64 {
-	return hashPrefixes(r.behind(own))
+func contains(prefixes []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 }
 
-// Outdated reports whether a new file would have different routes because networks have changed. A newly added branch
-// makes the file outdated only if the device needs a route to it.
-func (r Routes) Outdated(f model.DeviceFile, own []model.BranchNetwork, needs func(branch netip.Prefix) bool) bool {
-	if f.Client != nil { // a gatemesh client updates its configuration itself
-		return false
-	}
-	if f.Routes != 0 {
-		ownHash := r.ownHash(own)
-		had, known := r.earlier[f.Routes-ownHash<<1]
-		if !known {
-			return f.Routes != ownHash
-		}
-		return slices.ContainsFunc(r.branches[had:], func(p netip.Prefix) bool {
-			covers := func(q netip.Prefix) bool { return model.Covers(q, p) }
-			return (p.Addr().Is4() || !f.IPv4Only) && needs(p) && !slices.ContainsFunc(f.AllowedIPs, covers)
-		})
-	}
-	if len(own) == 0 || f.Endpoint == "" {
-		return false
-	}
-	// The file has no hash of its routes: it was written before the device became a branch, or by another server. It is
-	// outdated if it routes the device's own networks into the tunnel.
-	overlapsOwn := func(p netip.Prefix) bool { return slices.ContainsFunc(r.behind(own), p.Overlaps) }
-	return len(f.AllowedIPs) == 0 || slices.ContainsFunc(f.AllowedIPs, overlapsOwn)
+// followsNetworks reports whether the allowed IPs of a new file are derived from the cluster's networks.
+func (r Routes) followsNetworks(f model.DeviceFile, own []model.BranchNetwork) bool {
+	_, withCluster := r.chosen(f, own)
+	return withCluster || len(own) > 0
 }
 
-// Lacks reports whether a file has no route to an address, although a new file would have one. known is false if the
-// networks have changed in a way that does not tell.
-func (r Routes) Lacks(f model.DeviceFile, own []model.BranchNetwork, a netip.Addr) (lacks, known bool) {
-	contains := func(p netip.Prefix) bool { return p.Contains(a) }
-	none := func(netip.Prefix) bool { return false }
-	chosen, _ := r.chosen(f, own)
-	if !r.Outdated(f, own, contains) || slices.ContainsFunc(slices.Concat(chosen, r.Pool), contains) {
-		return false, true
-	}
-	if !r.Outdated(f, own, none) { // only branches were added
-		return true, true
-	}
-	before := r
-	before.Networks = slices.DeleteFunc(slices.Clone(r.Networks[:len(r.Networks)-len(r.branches)]), contains)
-	before.branches = nil
-	before.AddBranches(r.branches)
-	lacks = !before.Outdated(f, own, none)
-	return lacks, lacks
-}
-
-// hashPrefixes returns a hash of prefixes. The hash is odd, so that clusterRoutes.mark never returns 0 for it.
-func hashPrefixes(prefixes []netip.Prefix) uint64 {
-	var b []byte
-	for _, p := range prefixes {
-		b = append(p.AppendTo(b), ' ')
-	}
-	sum := sha256.Sum256(b) // not FNV: these hashes are added up, and sums of FNV hashes collide for similar prefixes
-	return binary.BigEndian.Uint64(sum[:]) | 1
-}
+// hasOwnRoutes reports whether the file's options replace the setting device-allowed-ips.
+func hasOwnRoutes(f model.DeviceFile) bool { return f.AllowCluster || len(f.AllowedIPs) > 0 }
 
 // WithinWider returns the prefixes of the pool and the networks that lie within a wider route among the given routes. A
 // client keeps these prefixes in the tunnel when it gives the default route back to its host, or leaves a part of a

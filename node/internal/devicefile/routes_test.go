@@ -34,59 +34,13 @@ func TestAllowedIPs(t *testing.T) {
 		r := Routes{Gateways: []netip.Addr{netip.MustParseAddr("192.0.2.1"), {}}}
 		f := model.DeviceFile{Endpoint: "192.0.2.2:51820"}
 		r.Pool, _ = parse(pool)
-		r.Networks, _ = parse("10.20.0.0/16,10.30.0.0/16")
-		r.Ranges = model.NewRanges(r.Pool, r.Networks)
+		networks, _ := parse("10.20.0.0/16,10.30.0.0/16")
+		r.SetNetworks(networks, nil, nil, nil)
 		r.Setting, r.SettingCluster = parse(c.setting)
 		f.AllowedIPs, f.AllowCluster = parse(c.option)
 		own, _ := parse(c.own)
 		if got := strings.ReplaceAll(wgquick.Join(r.allowedIPs(f, model.Unmapped(own)), false), ",", ""); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
-		}
-	}
-}
-
-func TestOutdatedRoutes(t *testing.T) {
-	parse := func(text string) []netip.Prefix {
-		prefixes, _, err := model.ParseAllowedIPs(text)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return prefixes
-	}
-	routes := func(summary string, branches ...string) Routes {
-		var all []netip.Prefix
-		for _, b := range branches {
-			all = append(all, netip.MustParsePrefix(b))
-		}
-		r := Routes{Pool: parse("100.64.0.0/10"), Networks: parse(summary)}
-		r.Ranges = model.NewRanges(r.Pool, all)
-		r.AddBranches(all)
-		return r
-	}
-	const a, b, c, inA, summary = "10.1.0.0/16", "10.2.0.0/16", "10.3.0.0/16", "10.1.5.0/24", "10.0.0.0/8"
-	for _, test := range []struct {
-		name       string
-		was, is    Routes
-		own, needs string
-		want       bool
-	}{
-		{"no change", routes("", a), routes("", a), "", a, false},
-		{"a new branch that it needs", routes("", a), routes("", a, b, c), "", b, true},
-		{"the first branch", routes(""), routes("", a), "", a, true},
-		{"new branches that it does not need", routes("", a), routes("", a, b, c), "", a, false},
-		{"a branch is gone", routes("", a, b), routes("", b), "", "", true},
-		{"a branch is replaced", routes("", a, b), routes("", a, c), "", "", true},
-		{"inside another branch", routes("", a), routes("", a, inA), "", inA, false},
-		{"inside its own network", routes("", a), routes("", a, inA), a, "", true},
-		{"a branch needs a new one", routes("", a), routes("", a, b), a, b, true},
-		{"a branch needs none", routes("", a), routes("", a, b), a, "", false},
-		{"a summary is set", routes("", a), routes(summary, a), "", "", true},
-		{"inside the summary", routes(summary, a), routes(summary, b, c), "", b, false},
-	} {
-		f, own := model.DeviceFile{AllowCluster: true}, model.Unmapped(parse(test.own))
-		f.Routes = test.was.Mark(f, own)
-		if got := test.is.Outdated(f, own, func(p netip.Prefix) bool { return p.String() == test.needs }); got != test.want {
-			t.Errorf("%s: outdated is %v", test.name, got)
 		}
 	}
 }

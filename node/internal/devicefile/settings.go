@@ -2,154 +2,169 @@ package devicefile
 
 import (
 	"cmp"
-	"fmt"
-	"hash/fnv"
 	"net"
 	"net/netip"
-	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 
+	"gatemesh/cluster"
 	"gatemesh/cluster/model"
-	"gatemesh/internal/fault"
-	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/clientkind"
+	"gatemesh/node/internal/rules"
 )
 
-// deviceKeepalive is the PersistentKeepalive in a device's file, in seconds. It keeps a NAT open.
-const deviceKeepalive = 25
+const (
+	// defaultKeepalive is the PersistentKeepalive that keeps a NAT mapping open, in seconds; see wg(8).
+	defaultKeepalive = 25
 
-// HasOptions reports whether f has all the options that o sets. The endpoint "" matches any endpoint.
-func HasOptions(f model.DeviceFile, o api.FileOptions) bool {
-	if reflect.ValueOf(o).IsZero() {
-		return true
-	}
-	want, err := WithOptions(f, o)
-	if err != nil || !slices.Equal(want.AllowedIPs, f.AllowedIPs) {
-		return false
-	}
-	want.AllowedIPs, want.Gateway, want.Endpoint = f.AllowedIPs, f.Gateway, cmp.Or(want.Endpoint, f.Endpoint)
-	return reflect.DeepEqual(want, f)
-}
+	// maxRecordedRoutes bounds the prefixes in [model.FileLines]. Every gateway stores them for every device.
+	maxRecordedRoutes = 512
+	// unrecordedRoutes stands for more prefixes than that.
+	unrecordedRoutes = "cluster"
+)
 
-// WithOptions returns f with the options in o applied. It returns a *fault.Error if no device could use the result.
-func WithOptions(f model.DeviceFile, o api.FileOptions) (model.DeviceFile, error) {
-	f.MTU = *cmp.Or(o.MTU, &f.MTU)
-	f.IPv4Only = *cmp.Or(o.IPv4Only, &f.IPv4Only)
-	f.NoBackups = *cmp.Or(o.NoBackups, &f.NoBackups)
-	if o.For != nil {
-		if err := clientkind.Check(*o.For); err != nil {
-			return f, fault.Errorf(fault.Invalid, "", "%v", err)
-		}
-		f.Kind = *o.For
-	} else if o.QR && clientkind.Of(f.Kind).Format != clientkind.App {
-		f.Kind = clientkind.Phone
-	}
-	if o.AllowedIPs != nil || o.AllowCluster {
-		f.AllowedIPs, f.AllowCluster = o.AllowedIPs, o.AllowCluster
-	}
-	f.DNS = *cmp.Or(o.DNS, &f.DNS)
-	if _, err := model.ParseDNS(f.DNS); err != nil {
-		return f, fault.Errorf(fault.Invalid, "write it like 10.0.0.53,example.org", "--dns: %v", err)
-	}
-	if o.Endpoint != nil {
-		f.Endpoint, f.Gateway = *o.Endpoint, gateway.ID{}
-		if _, ok := ParseEndpoint(f.Endpoint); !ok && f.Endpoint != "" {
-			return f, fault.Errorf(fault.Invalid, "write it like vpn.example.org:51820",
-				"--endpoint %.80q is not HOST:PORT", f.Endpoint)
-		}
-	}
-	if err := (api.FileOptions{AllowedIPs: f.AllowedIPs, MTU: &f.MTU, IPv4Only: &f.IPv4Only}).Check(); err != nil {
-		return f, fault.Errorf(fault.Invalid,
-			"the options of the device's previous file apply unless you override them", "%v", err)
-	}
-	return f, nil
-}
-
-// Settings holds the inputs common to all configuration files.
+// Settings holds the inputs common to all configurations, except the rules.
 type Settings struct {
 	Gateways Gateways
 	Routes   Routes
+	Keys     cluster.WireGuardKeys
 	DNS      string       // the setting device-dns
 	MTU      int          // the setting device-mtu; 0 if not set
 	Names    model.DNS    // the cluster's own name servers
+	Host     HostDNS      // of this gateway, which stands for all gateways
 	Inner    []netip.Addr // the gateways' addresses inside the tunnel
-	Closed   bool         // the rules deny networks and the internet by default
+	Port     uint16       // the setting gateway-port
+	OldPort  uint16       // the port that gateways give up when they restart; 0: none
 }
 
-// FileContents returns the file contents shared by all devices with the same options and networks. Cluster settings
-// fill in unset options.
-func (s Settings) FileContents(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
-	if len(own) > 0 {
-		f.DNS = cmp.Or(f.DNS, "none") // a branch gets no DNS line by default: wg-quick fails on one without resolvconf
-	}
-	f.DNS = cmp.Or(f.DNS, s.DNS)
-	dns, _ := model.ParseDNS(f.DNS) // replicated values are not validated; omit invalid ones
-	e := api.FileContents{
-		For: clientkind.Of(f.Kind).Name, PublicKey: model.KeyString(f.ClusterKey), Endpoint: f.Endpoint,
-		AllowedIPs: s.Routes.allowedIPs(f, own), FollowsNetworks: f.Routes != 0,
-		Keepalive: deviceKeepalive, DNS: dns, MTU: cmp.Or(f.MTU, s.MTU), IPv4Only: f.IPv4Only,
-	}
-	if f.DNS == "" && s.Names.Inside {
-		return withResolver(e, s.Inner, s.Names.Domain)
-	}
-	if f.DefaultDNS && s.OffersResolver(f, own) {
-		e.DNS, e.InsideDNS, e.DefaultDNS = []string{s.innerIPv4().String()}, true, true
-	}
-	return e
+// State is the state of a cluster as far as devices' configurations depend on it. Its methods are pure, but they cache
+// results, and so are not safe for concurrent use.
+type State struct {
+	Settings
+	rules *rules.Compiled
+	cache judgeCache
 }
 
-// lacksResolver reports whether a file routes everything through the tunnel although nobody has chosen its resolvers.
-// The device's own resolver is then often out of reach, as on a mobile network.
-func (s Settings) lacksResolver(f model.DeviceFile, own []model.BranchNetwork) bool {
-	chosen := f.DNS != "" || s.DNS != "" || s.Names.Inside
-	return !chosen && len(own) == 0 && wgquick.RoutesEverything(s.Routes.allowedIPs(f, own))
+// NewState returns the State with these settings and rules.
+func NewState(settings Settings, rules *rules.Compiled) *State {
+	return &State{Settings: settings, rules: rules}
 }
 
-// OffersResolver reports whether the settings call for [model.DeviceFile.DefaultDNS]. While the rules are closed they
-// do not, because the gateways may refuse the device's queries.
-func (s Settings) OffersResolver(f model.DeviceFile, own []model.BranchNetwork) bool {
-	return s.Names.Forward && !s.Closed && s.innerIPv4().IsValid() && s.lacksResolver(f, own)
+// WithNewDevice returns the state after a device is added, and the device with a provisional address.
+func (s *State) WithNewDevice(d model.Device) (*State, model.Device) {
+	rules, d := s.rules.WithNewDevice(d)
+	return NewState(s.Settings, rules), d
 }
 
-// innerIPv4 returns the gateways' IPv4 address for new devices; zero if there is none.
-func (s Settings) innerIPv4() netip.Addr {
-	if i := slices.IndexFunc(s.Inner, netip.Addr.Is4); i >= 0 {
-		return s.Inner[i]
+// Issue returns f with the lines of a new file for device d. f has the options, the endpoint and the backup gateways of
+// the new file, and the lines of the previous file.
+func (s *State) Issue(d *model.Device, f model.DeviceFile) model.DeviceFile {
+	dns := s.dnsLine(d, f)
+	lines := model.FileLines{
+		AllowedIPs: unrecordedRoutes,
+		DNS:        strings.Join(dns, ", "),
+		MTU:        cmp.Or(f.MTU, s.MTU),
+		Keepalive:  s.keepalive(d, f),
 	}
-	return netip.Addr{}
+	if routes := wgquick.Routes(s.allowedIPs(f, d.Networks, dns), f.IPv4Only); len(routes) <= maxRecordedRoutes {
+		lines.AllowedIPs = wgquick.Join(routes, false)
+	}
+	return withIssued(f, lines)
 }
 
-// Mark returns the value for [model.DeviceFile.Settings]: a hash of the cluster's DNS and MTU settings, as far as file
-// f uses them. It returns 0 if f uses neither.
-func (s Settings) Mark(f model.DeviceFile, own []model.BranchNetwork) uint64 {
-	var used string
-	if f.DNS == "" && len(own) == 0 {
-		if used = s.DNS; used == "" && s.Names.Inside {
-			used = "inside " + s.Names.Domain
+// ClientFile returns the file whose FileContents our own client gets. f is the device's last file, and locked says
+// that the device waits for a login.
+func (s *State) ClientFile(d *model.Device, f model.DeviceFile, locked bool) model.DeviceFile {
+	f.Kind = "" // the limits of a stock client do not apply
+	f.Keepalive = nil
+	f.Issued = model.FileLines{
+		DNS: strings.Join(s.clientDNS(d, f, locked), ", "),
+		MTU: cmp.Or(f.MTU, s.MTU),
+	}
+	return f
+}
+
+// IsForeign reports whether another program has written the device's file.
+func IsForeign(f model.DeviceFile) bool { return f.Imported || f.Endpoint == "" }
+
+// ClientKeeps reports which lines of a foreign file our own client keeps, because the cluster has no value for them.
+// f is a result of ClientFile.
+func (s Settings) ClientKeeps(f model.DeviceFile) (routes, dns bool) {
+	if !IsForeign(f) {
+		return false, false
+	}
+	routes = !hasOwnRoutes(f) && len(s.Routes.Setting) == 0 && !s.Routes.SettingCluster
+	dns = f.Issued.DNS == "" && f.DNS == "" && s.DNS == ""
+	return routes, dns
+}
+
+// keepalive returns the PersistentKeepalive of a new file. A phone gets none unless something needs it, because each
+// keepalive wakes its radio.
+func (s *State) keepalive(d *model.Device, f model.DeviceFile) uint16 {
+	switch {
+	case f.Keepalive != nil:
+		return *f.Keepalive
+	case clientkind.Of(f.Kind).Format != clientkind.App, f.Issued.Keepalive != 0, len(f.Backups) > 0:
+		return defaultKeepalive
+	case len(d.Networks) > 0, s.rules.AcceptsConnections(d):
+		return defaultKeepalive
+	}
+	return 0
+}
+
+// allowedIPs returns the AllowedIPs of a new file with the given DNS line; empty means all destinations. A resolver in
+// the pool is always routed.
+func (s Settings) allowedIPs(f model.DeviceFile, own []model.BranchNetwork, dns []string) []netip.Prefix {
+	routes := s.Routes.allowedIPs(f, own)
+	for _, a := range resolversOf(dns) {
+		if contains(s.Routes.Pool, a) && !contains(wgquick.Routes(routes, f.IPv4Only), a) {
+			routes = append(slices.Clip(routes), netip.PrefixFrom(a, a.BitLen()))
 		}
 	}
-	if f.MTU == 0 && s.MTU != 0 {
-		used += fmt.Sprint(" MTU ", s.MTU)
-	}
-	if used == "" {
-		return 0
-	}
-	h := fnv.New64a()
-	h.Write([]byte(used))
-	return h.Sum64() | 1
+	return routes
 }
 
-// Outdated reports whether a new file would have a different DNS or MTU line. It returns false for files that the
-// cluster did not generate, and for a file that merely lacks the default resolver, which depends on the gateway that
-// writes the file.
-func (s Settings) Outdated(f model.DeviceFile, own []model.BranchNetwork) bool {
-	if f.Client != nil || f.Imported || f.Endpoint == "" {
-		return false
+// FileContents returns the contents of a file that has just been issued, as far as devices with the same lines and
+// networks share them.
+func (s Settings) FileContents(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
+	dns := model.SplitList(f.Issued.DNS)
+	return api.FileContents{
+		For:             clientkind.Of(f.Kind).Name,
+		PublicKey:       model.KeyString(f.ClusterKey),
+		Endpoint:        f.Endpoint,
+		AllowedIPs:      s.allowedIPs(f, own, dns),
+		FollowsNetworks: s.Routes.followsNetworks(f, own),
+		Keepalive:       int(f.Issued.Keepalive),
+		DNS:             dns,
+		InsideDNS:       slices.ContainsFunc(resolversOf(dns), s.isInner),
+		MTU:             f.Issued.MTU,
+		IPv4Only:        f.IPv4Only,
 	}
-	return f.Settings != s.Mark(f, own) || (f.DefaultDNS && !s.OffersResolver(f, own))
+}
+
+// Remarks returns the notes on what the client of a new file needs, or costs.
+func Remarks(f model.DeviceFile) (notes []api.Check) {
+	kind := clientkind.Of(f.Kind)
+	if kind.RunsWGQuick && f.Issued.DNS != "" {
+		notes = append(notes, api.Check{
+			Name:   api.NoteResolvconf,
+			Result: api.OK,
+			Text:   "wg-quick needs the program resolvconf for the file's DNS line",
+			Hint:   "if the device has no resolvconf, install the package openresolv there, or delete that line",
+		})
+	}
+	if kind.Format == clientkind.App && len(f.Backups) > 0 {
+		notes = append(notes, api.Check{
+			Name:   api.NoteKeepalive,
+			Result: api.OK,
+			Text:   "the idle phone sends keepalives to its backup gateways, which costs battery and about 50 MB a month",
+			Hint:   "a phone whose endpoint is a virtual address fails over without keepalives",
+		})
+	}
+	return notes
 }
 
 // BackupsOf returns the backup gateways of a file for the API.
@@ -172,55 +187,4 @@ func PublicEndpointOf(d model.DNS) string {
 		return ""
 	}
 	return net.JoinHostPort(d.PublicName, strconv.Itoa(int(d.PublicPort)))
-}
-
-// withResolver returns e with the cluster's name servers and a search domain added. The inner argument lists the
-// gateways' addresses inside the tunnel. For each IP version, withResolver picks the first of these addresses that e
-// routes into the tunnel. If e routes none of them, it picks the first address and adds a route to it.
-func withResolver(e api.FileContents, inner []netip.Addr, domain string) api.FileContents {
-	var chosen []netip.Addr
-	for _, a := range inner {
-		routed := len(e.AllowedIPs) == 0 ||
-			slices.ContainsFunc(e.AllowedIPs, func(p netip.Prefix) bool { return p.Contains(a) })
-		if routed && (a.Is4() || !e.IPv4Only) &&
-			!slices.ContainsFunc(chosen, func(b netip.Addr) bool { return b.Is4() == a.Is4() }) {
-			chosen = append(chosen, a)
-		}
-	}
-	if len(chosen) == 0 && len(inner) > 0 {
-		chosen = inner[:1]
-		e.AllowedIPs = append(slices.Clip(e.AllowedIPs), netip.PrefixFrom(inner[0], inner[0].BitLen()))
-	}
-	for _, a := range chosen {
-		e.DNS = append(e.DNS, a.String())
-	}
-	e.DNS, e.InsideDNS = append(e.DNS, domain), true
-	return e
-}
-
-// DNSNotes returns the notes on a file's DNS line, or on its absence.
-func (s Settings) DNSNotes(f model.DeviceFile, own []model.BranchNetwork) []api.Check {
-	if len(s.FileContents(f, own).DNS) > 0 {
-		if !clientkind.Of(f.Kind).RunsWGQuick {
-			return nil
-		}
-		return []api.Check{{
-			Name: api.NoteResolvconf, Result: api.OK,
-			Text: "wg-quick needs the program resolvconf for the file's DNS line",
-			Hint: "if the device has no resolvconf, install the package openresolv there, or delete that line",
-		}}
-	}
-	// With the name server off, somebody has decided against it.
-	if !s.Names.Forward || !s.lacksResolver(f, own) {
-		return nil
-	}
-	why := "no resolver answers this gateway"
-	hint := "set resolvers with `gatemesh dns set --resolvers`, and renew the file"
-	if s.Closed {
-		why, hint = "the rules deny the internet by default", "run `gatemesh dns set --inside on`, and renew the file"
-	}
-	return []api.Check{{
-		Name: api.NoteNoDNS, Result: api.Warn, Hint: hint,
-		Text: "the file names no resolver, because " + why + "; the device's own may be unreachable through the tunnel",
-	}}
 }

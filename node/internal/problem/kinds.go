@@ -356,6 +356,22 @@ var (
 		Code: "devices-stranded", Scope: Cluster, Critical: true, Category: "tunnels",
 		Summary: "configuration files list a former gateway but no running one",
 	})
+	DevicesLackDNS = declare(Kind{
+		Code:       "devices-lack-dns",
+		Scope:      Cluster,
+		Devices:    true,
+		Category:   "tunnels",
+		AlertAfter: 15 * time.Minute,
+		Summary:    "devices have no resolver, or their resolver is not routed or not allowed",
+	})
+	DevicesLackRoutes = declare(Kind{
+		Code:     "devices-lack-routes",
+		Scope:    Cluster,
+		Devices:  true,
+		Category: "tunnels",
+		Quiet:    true,
+		Summary:  "devices do not route an allowed network into the tunnel, or route what must stay outside",
+	})
 	FilesOldPort = declare(Kind{
 		Code: "files-old-port", Scope: Cluster, Critical: true, Category: "tunnels", AlertAfter: 5 * time.Minute,
 		Summary: "configuration files have a port that the gateways no longer use, or will not use after a restart",

@@ -1,6 +1,9 @@
 package service
 
 import (
+	"context"
+
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/accounts"
 	"gatemesh/node/internal/service/activity"
 	"gatemesh/node/internal/service/alerts"
@@ -69,6 +72,9 @@ func (b builder) newRulebook() *rulebook.Service {
 		Rules:    b.Rules,
 		Admin:    b.Admin,
 		Problems: b.Problems,
+		Preview: func(ctx context.Context, simulate func(rules.State) rules.State, mayAsk bool) error {
+			return b.api.Files.Preview(ctx, files.Change{Rules: simulate, NoConfirmation: !mayAsk})
+		},
 	})
 }
 
@@ -160,6 +166,7 @@ func (b builder) newTrust() *trust.Service {
 		Replication:         b.Replication,
 		Authority:           b.Authority,
 		Audit:               b.api.Audit,
+		Files:               b.api.Files,
 		Members:             b.members,
 	})
 }

@@ -5,7 +5,6 @@ import (
 	"crypto/ed25519"
 	"errors"
 	"log/slog"
-	"net"
 	"net/netip"
 	"path/filepath"
 	"strings"
@@ -56,10 +55,11 @@ type testService struct {
 
 // host describes the gateway of a testService.
 type host struct {
-	disk     func(dir string) (free, total uint64, err error) // see cluster.Config.Disk
-	outbound outbound.Dialer
-	noTCP    bool // it has no device port
-	page     bool // it serves the web page
+	disk      func(dir string) (free, total uint64, err error) // see cluster.Config.Disk
+	outbound  outbound.Dialer
+	noTCP     bool // it has no device port
+	page      bool // it serves the web page
+	resolvers bool // the cluster has the resolver 10.99.0.53, and all resolvers answer
 
 	poolError error // why it cannot route another pool; nil: it can
 
@@ -109,6 +109,7 @@ type wiring struct {
 	key    ed25519.PrivateKey
 	net    mesh.Network
 	alarms *devices.AlarmMonitor
+	tunnel tunnel
 
 	storeDir string
 }
@@ -154,6 +155,11 @@ func newTestService(t *testing.T, h host) *testService {
 	server.Start(s)
 	w.run(s.Run, w.Access.Run, w.Access.RunOffboarding, w.Rules.Run)
 	w.run(func(ctx context.Context) error { return w.Expiry.Run(ctx, w.Engine.Refresh) })
+	if h.resolvers {
+		w.tunnel.answers = make(chan []byte)
+		must(s.Settings.ChangeSettings(t.Context(), map[string]string{model.SettingDNSResolvers: "10.99.0.53"}))
+		w.run(w.DNS.Run)
+	}
 	return &testService{s, t, w.Store, w}
 }
 
@@ -274,12 +280,15 @@ func (w *wiring) createCluster(h host) {
 	w.Exits = func(model.Network) []api.Exit { return nil }
 	w.Replication = replication.New(replication.Config{Self: w.Self, Store: w.Store, Mesh: links, Log: w.Log})
 	w.DNS = must(dns.New(dns.Config{
-		Self:   w.Self,
-		Store:  w.Store,
-		Engine: w.Engine,
-		Mesh:   links,
-		Log:    w.Log,
-		Dial:   func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no network") },
+		Self:    w.Self,
+		Store:   w.Store,
+		Engine:  &w.tunnel,
+		Mesh:    links,
+		Log:     w.Log,
+		Dial:    h.dialResolver,
+		Rules:   func() dns.Rules { return w.Rules.Latest() },
+		Loads:   w.Sessions.Loads,
+		Changed: func() {},
 	}))
 	w.Alerts = alert.New(alert.Config{
 		PresumedDead: w.Membership.PresumedDead,
@@ -293,7 +302,7 @@ func (w *wiring) createCluster(h host) {
 	w.Rules = must(rules.NewEnforcer(rules.Config{
 		Store:        w.Store,
 		Self:         w.Self,
-		SetFilter:    w.Engine.SetFilter,
+		SetFilter:    w.tunnel.SetFilter,
 		Now:          w.Now,
 		Log:          w.Log,
 		Host:         func() (rules.OwnHost, error) { return rules.HostWith(w.net.Addrs(), nil), nil },

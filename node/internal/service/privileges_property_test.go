@@ -310,6 +310,8 @@ func (w *rightsWorld) fillComposite(v reflect.Value, name string) {
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		w.fill(v.Index(0), name)
+	case reflect.Map:
+		v.Set(reflect.ValueOf(map[string]string{api.LineDNS: "10.0.0.53"}))
 	case reflect.Struct:
 		earlier, continues := w.answers[v.Type()] // as when a plan is carried out
 		if continues = continues && name == ""; continues {

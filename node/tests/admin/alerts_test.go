@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -527,6 +528,19 @@ func TestSilence(t *testing.T) {
 			a.want(15 * time.Minute) // the sessions end meanwhile
 			switchOff(a, false, a.Devices...)
 			a.want(3*time.Minute, resolved("devices-silent"))
+		}
+	})
+	withAlerts(t, "idle phones rest, and raise no alert", 1, func(a *alerted) {
+		for i := 1; i <= 5; i++ {
+			private, file := a.EnrolWith(a.Last(), fmt.Sprint("phone", i), api.FileOptions{QR: true})
+			a.RepliesWithin(time.Second, a.Connect(i, private, file, a.Last(), nodetest.AsWritten))
+		}
+		time.Sleep(15 * time.Second) // the keepalives that answer the last packets
+		var datagrams atomic.Int64
+		a.Internet.Tap(func(vpntest.Datagram) { datagrams.Add(1) })
+		a.want(5 * time.Minute)
+		if n := datagrams.Load(); n != 0 {
+			a.T.Errorf("%d datagrams were sent to and from idle phones", n)
 		}
 	})
 	withAlerts(t, "a branch without keepalives is idle, and then dies", testenv.Size(1, 3), func(a *alerted) {

@@ -241,9 +241,13 @@ func TestChangeOfGatewayPort(t *testing.T) {
 		restart()
 		f.Enrol(a, "phone")
 		wantProblem(f, a, problem.FilesOldPort, "")
-		set := nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{"gateway-port": "4500"}))
-		if !strings.Contains(fmt.Sprint(set.Warnings), "(up to 1)") || !doctorFails() {
-			f.T.Errorf("doctor passes, or there is no warning: %+v", set)
+		var impact api.Impact
+		nodetest.Must(a.API().Settings.ChangeSettings(api.WithImpact(ctx, &impact), map[string]string{"gateway-port": "4500"}))
+		if !strings.Contains(fmt.Sprint(impact.Warnings), "locks the device out") {
+			f.T.Errorf("the warnings are %q", impact.Warnings)
+		}
+		if !doctorFails() {
+			f.T.Error("doctor passes")
 		}
 		wantProblem(f, a, problem.FilesOldPort, "1 device will be locked out")
 		restart()

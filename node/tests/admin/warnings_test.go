@@ -119,24 +119,24 @@ func TestRenewedFileNotLoaded(t *testing.T) {
 	})
 }
 
-func TestSettingsMarkFiles(t *testing.T) {
+func TestChangesOfGatewaysWarnOfFailover(t *testing.T) {
 	t.Parallel()
-	nodetest.WithFleet(t, "DNS and MTU", 1, 0, func(f *nodetest.Fleet) {
-		a := f.Last()
+	nodetest.WithFleet(t, "a new address, and a removal", 2, 0, func(f *nodetest.Fleet) {
+		a, b := f.Gateways[0], f.Last()
 		f.Enrol(a, "anna")
-		f.Enrol(a, "own")
-		nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "own", api.FileOptions{DNS: new("10.0.0.53"), MTU: new(1300)}))
-		for _, change := range [][2]string{
-			{"dns", "on"}, {"dns-domain", "vpn.example"}, {"dns", "off"}, {"device-dns", "10.0.0.54"}, {"device-mtu", "1380"},
-		} {
-			f.WantMark("before "+change[0], "anna", api.FileOldSettings, false)
-			nodetest.ChangeSettings(f.T, a, map[string]string{change[0]: change[1]})
-			f.WantMark("after "+change[0], "anna", api.FileOldSettings, true)
-			if got := f.Search(a, api.DeviceQuery{State: "problems"}); got != "anna" {
-				f.T.Errorf("with problems after %s: %q", change[0], got)
-			}
-			nodetest.Must(a.API().Fleet.RenewDeviceFile(f.T.Context(), "anna", api.FileOptions{}))
-		}
+		f.EnrolWith(a, "single", api.FileOptions{NoBackups: new(true)})
+		ctx := api.WithImpact(f.T.Context(), &api.Impact{Confirm: true})
+		const want = "1 working device would lose failover: anna; 1 working device would need a new file: anna"
+
+		_, err := a.API().Gateways.ChangeGateway(ctx, b.Name, api.GatewayChange{Capacity: new(7)})
+		f.OK(err)
+		_, err = a.API().Gateways.ChangeGateway(ctx, b.Name, api.GatewayChange{Public: new(b.Addr.String() + ":1")})
+		f.WantRefusal(err, want)
+
+		b.Kill()
+		time.Sleep(10 * time.Second)
+		_, err = a.API().Trust.RemoveGateway(ctx, b.Name)
+		f.WantRefusal(err, want)
 	})
 }
 

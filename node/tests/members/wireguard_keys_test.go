@@ -69,7 +69,7 @@ func TestWireGuardKeyRotation(t *testing.T) {
 		}
 		c.Start() // with the old key on its disk
 		w.WaitReady(10*time.Second, b, c)
-		if d, err := c.API().Fleet.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !slices.Contains(d.Problems, api.FileRetiredKey) {
+		if d, err := c.API().Fleet.ShowDevice(t.Context(), "stays"); err != nil || d.Gateway != "" || !d.Has(api.FileRetiredKey) {
 			t.Errorf("%+v, %v", d, err)
 		}
 		b.Kill()
@@ -141,7 +141,7 @@ func TestWireGuardKeyOldFileNamesEvicted(t *testing.T) {
 		awaitReplies(w, "from a backup gateway", d)
 		time.Sleep(2 * time.Second)
 		shown, err := b.API().Fleet.ShowDevice(t.Context(), d.Name)
-		if err != nil || !slices.Contains(shown.Problems, api.FileOldKey) || !slices.Contains(shown.Problems, api.FileNamesFormer) {
+		if err != nil || !shown.Has(api.FileOldKey) || !shown.Has(api.FileNamesFormer) {
 			t.Errorf("problems %q, %v", shown.Problems, err)
 		}
 		d.At(t, a, b).Kill()

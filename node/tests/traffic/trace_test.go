@@ -49,7 +49,7 @@ func TestTrace(t *testing.T) {
 		want("nowhere.example.org", api.Fail, "dns", "no resolver in the tunnel")
 
 		nodetest.Must(g.API().Settings.ChangeSettings(ctx, map[string]string{"dns": "on"}))
-		want(to.Name+".gatemesh.internal", api.Warn, "dns", "older than the DNS settings")
+		want(to.Name+".gatemesh.internal", api.Fail, "dns", "no resolver in the tunnel")
 		renew(from.Name, api.FileOptions{AllowCluster: true})
 		want(to.Name+".gatemesh.internal", api.OK, "", "resolves "+to.Name+".gatemesh.internal to "+to.Inner.String())
 		want("nobody.gatemesh.internal", api.Fail, "dns", "knows no address")
@@ -60,7 +60,7 @@ func TestTrace(t *testing.T) {
 		want("10.99.0.5:443", api.Fail, "file", "no route")
 		servers := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		nodetest.Must(g.API().Gateways.AddNetwork(ctx, api.NewNetwork{Name: "servers", Prefixes: servers, Via: []string{g.Name}}))
-		trace := want("10.99.0.5:443", api.Fail, "file", "added later")
+		trace := want("10.99.0.5:443", api.Fail, "file", "no route")
 		if exit := trace.Steps[5]; !strings.Contains(exit.Text, "exits are "+g.Name+": ") {
 			f.T.Errorf("the exit is described as %+v", exit)
 		}

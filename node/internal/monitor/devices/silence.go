@@ -210,7 +210,8 @@ func (m *SilenceMonitor) sightings() (all []sighting) {
 		if !known || (row.Silent.IsZero() && !m.serves(row)) || !m.admits(d) {
 			continue
 		}
-		if d.Keepalive != 0 && !d.IsAlwaysOn() { // the gateway's keepalives may keep the device from sending its own
+		// The gateway's keepalives may keep the device from sending its own.
+		if (d.File.IsQuiet() || d.Keepalive != 0) && !d.IsAlwaysOn() {
 			continue
 		}
 		all = append(all, sighting{

@@ -200,7 +200,7 @@ func (s *Server) checkDefault(ctx context.Context, v *view) api.Check {
 		return api.Check{}
 	case !v.isExit(s.cfg.Self):
 		who = "the resolver at the exit of network " + v.egress.Name
-		hint = "run `gatemesh dns show` at the gateways of that network"
+		hint = "run `gatemesh dns show` [at the gateways of that network]"
 	case len(at) > 0:
 		who = fmt.Sprintf("the resolver on this host at %s", at[0])
 		hint = "check that program's own upstream resolvers"

@@ -197,9 +197,8 @@ func (s *Service) changeGroups(ctx context.Context, name string, c cluster.UserC
 		return err
 	}
 	simulate := func(state rules.State) rules.State { return state.WithPerson(after) }
-	return s.cfg.Rulebook.KeepingExpectations(ctx, force, simulate, func() error {
-		return s.store.ChangeUser(ctx, name, c)
-	})
+	write := s.cfg.Rulebook.Reporting(ctx, simulate, func() error { return s.store.ChangeUser(ctx, name, c) })
+	return s.cfg.Rulebook.KeepingExpectations(ctx, force, simulate, write)
 }
 
 // RenewRecoveryCodes implements [api.RenewRecoveryCodes].

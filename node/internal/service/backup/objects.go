@@ -74,7 +74,8 @@ func (s *Service) addObjects(ctx context.Context, w cluster.Writer, m cluster.Mi
 	simulate := func(state rules.State) rules.State {
 		return plan.Simulate(rules.WithWrittenDevices(state.WithNetworks(c.Networks), fleet.AfterRestore(m.Devices)))
 	}
-	return s.cfg.Rulebook.KeepingExpectations(ctx, true, simulate, func() error { return w.Apply(ctx, c) })
+	write := s.cfg.Rulebook.Reporting(ctx, simulate, func() error { return w.Apply(ctx, c) })
+	return s.cfg.Rulebook.KeepingExpectations(ctx, true, simulate, write)
 }
 
 // describeObjects returns the API form of the objects: devices, then networks, then rules.

@@ -11,6 +11,7 @@ import (
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/fleet"
 	"gatemesh/node/internal/service/settings"
 )
@@ -94,6 +95,8 @@ type configPlan struct {
 	api.ConfigApplied
 	change cluster.Change
 	owners []string // IDs of the owners that the change assigns; nil until the write begins
+
+	simulate func(rules.State) rules.State // applies the change
 }
 
 // writeConfig plans the change for a document, and writes it unless the request is a dry run. The hashes come from
@@ -146,7 +149,10 @@ func (s *Service) writeConfig(
 		return p, err
 	}
 	p.Unresolved = a.unresolved
-	if err := a.checkOmissions(); err != nil || a.DryRun {
+	if err := a.checkOmissions(); err != nil {
+		return p, err
+	}
+	if err := s.preview(ctx, p, users, a.DryRun); err != nil || a.DryRun {
 		return p, err
 	}
 	if err := s.cfg.Access.SetParents(ctx, p.change.EnrolKeys.Add); err != nil {
@@ -197,7 +203,7 @@ func (s *Service) planDevicesAndNetworks(
 	p.change = cluster.Change{Networks: networks.NetworkEdits, Settings: settings, Devices: edits, Owned: owned.owned}
 	p.Changes = append(append([]api.ConfigChange{}, changes...), networks.changes...)
 	lostAddresses := lostAddressWarnings(s.store.Devices(), edits)
-	p.Warnings = slices.Concat(s.cfg.Files.PortWarnings(settings), owned.warnings, lostAddresses)
+	p.Warnings = slices.Concat(owned.warnings, lostAddresses)
 	var removed []string
 	for _, e := range edits {
 		p.Changes = append(p.Changes, describeEdit(e))
@@ -228,10 +234,35 @@ func (s *Service) addRules(
 		return err
 	}
 	simulate := simulateConfig(p.change.Networks, p.change.Devices, list)
-	return s.cfg.Rulebook.CheckExpectations(ctx, a.Force || a.DryRun, func(state rules.State) rules.State {
+	p.simulate = func(state rules.State) rules.State {
 		state.People = users.people(state.People)
 		return simulate(state)
-	})
+	}
+	return s.cfg.Rulebook.CheckExpectations(ctx, a.Force || a.DryRun, p.simulate)
+}
+
+// preview tells the caller what a plan would do to working devices. A plan that removes or disables anything, or that
+// changes a user or a device, may be a revocation, and so needs no confirmation.
+func (s *Service) preview(ctx context.Context, p configPlan, users *userPlan, dryRun bool) error {
+	if len(p.Changes) == 0 {
+		return nil
+	}
+	removes := slices.ContainsFunc(p.Changes, func(c api.ConfigChange) bool { return c.What == api.Removed })
+	disables := slices.ContainsFunc(p.change.Rules.Put, func(r model.Rule) bool { return r.Disabled })
+	change := files.Change{
+		Settings:       p.change.Settings,
+		Rules:          p.simulate,
+		Revoked:        map[model.Key]bool{},
+		NoConfirmation: dryRun || removes || disables || len(users.changes) > 0,
+	}
+	for _, e := range p.change.Devices {
+		if e.Old == nil {
+			continue
+		}
+		change.NoConfirmation = true
+		change.Revoked[e.Old.Key] = e.New == nil || e.New.Key != e.Old.Key || !(e.New.Enabled || e.New.KeepState)
+	}
+	return s.cfg.Files.Preview(ctx, change)
 }
 
 func checkRemovals(a *configRequest, what string, names []string) error {

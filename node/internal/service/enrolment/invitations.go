@@ -34,7 +34,7 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 	}
 	link, err := s.cfg.Access.CreateInvitation(ctx, i, origin)
 	// without an endpoint there is nothing to warn of
-	file, _, _ := s.cfg.Files.PlanCommon(model.Key{}, api.FileOptions{}, nil)
+	file, _, _ := s.cfg.Files.PlanCommon(model.Key{}, api.FileOptions{})
 	link.Warnings = invitationWarnings(d, origin, file.Endpoint, policy)
 	return link, request.DeviceError(i.Device, err)
 }

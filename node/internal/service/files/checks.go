@@ -3,11 +3,11 @@ package files
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"gatemesh/cluster/model"
-	"gatemesh/internal/hostport"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/problem"
@@ -75,29 +75,20 @@ func (s *Service) findStranded() (keys []model.Key) {
 	return keys
 }
 
-// usesFile reports whether a device may connect, and has a configuration file instead of our own client.
-func (s *Service) usesFile(d *model.DeviceRecord) bool {
-	return d.Enabled && d.File.Client == nil && !s.cfg.Expiry.Expired(d.Device)
-}
-
 // checkFilePorts reports the devices that a change of the setting gateway-port locks out, now or when this gateway
 // restarts.
 func (s *Service) checkFilePorts() []api.Check {
-	port := s.store.GatewayPort()
+	port, old := s.ports(s.store.AdminSetting(model.SettingGatewayPort))
+	pending := old != 0
 	version := s.cfg.Changes.StoreVersion()
-	running := s.cfg.Engine.Port()
-	pending := s.cfg.Listen == "" && running != port
 	state := version
 	if !pending { // new files have the right port
 		state.Devices = 0
 	}
 	n := len(s.oldPorts.of(state, version.Devices, func() []model.Key {
-		gateways := s.Gateways()
-		names := s.store.DNS(nil)
+		settings := devicefile.Settings{Gateways: s.Gateways(), Names: s.store.DNS(nil), Port: port, OldPort: old}
 		return s.store.DevicesWhere(func(d *model.DeviceRecord) bool {
-			_, inFile, _ := hostport.Split(d.File.Endpoint)
-			willBeOld := pending && (inFile == running || (d.File.Imported && inFile != port))
-			return (willBeOld || gateways.HasOldPort(*d.File, names, port)) && s.usesFile(d)
+			return settings.HasOldPort(d.File) && s.mayConnect(d)
 		})
 	}))
 	effect := "cannot connect"
@@ -111,15 +102,45 @@ func (s *Service) checkFilePorts() []api.Check {
 const oldPortHint = "set gateway-port back with `gatemesh cluster set gateway-port PORT`; or restart the gateways, and then give each device " +
 	"a new file with `gatemesh device file NAME`"
 
-// PortWarnings returns a warning if changed settings move the port to which the files of devices send.
-func (s *Service) PortWarnings(changed map[string][]byte) []string {
-	if _, ok := changed[model.SettingGatewayPort]; !ok {
-		return nil
+// accessLife bounds the age of the result of checkAccess, which also depends on the expiry of devices.
+const accessLife = 10 * time.Minute
+
+// checkAccess reports the devices that lack a resolver or a route.
+func (s *Service) checkAccess() []api.Check {
+	inputs := fmt.Sprint(s.cfg.Changes.StoreVersion(), s.cfg.DNS.Host(), s.cfg.DNS.ResolversFail())
+	checks, err := s.access.Get(context.Background(), inputs, accessLife, s.judgeFleet)
+	if err != nil {
+		return problem.Failed("the configurations of devices", err)
 	}
-	n := len(s.store.DevicesWhere(s.usesFile))
-	if n == 0 {
-		return nil
+	return slices.Clone(checks)
+}
+
+func (s *Service) judgeFleet() ([]api.Check, error) {
+	state, err := s.State()
+	if err != nil {
+		return nil, err
 	}
-	return []string{fmt.Sprintf("gateways without --listen change their port when they restart; that locks out the devices whose files have "+
-		"the old port (up to %d) until they get new files; `gatemesh doctor` counts them", n)}
+	var dns, routes devicefile.Affected
+	for _, d := range s.store.Devices() {
+		if !s.mayConnect(d) {
+			continue
+		}
+		findings := state.JudgeAccess(d)
+		count := func(a *devicefile.Affected, reasons ...string) {
+			matches := func(f devicefile.Finding) bool { return !f.Minor && slices.Contains(reasons, f.Reason) }
+			if i := slices.IndexFunc(findings, matches); i >= 0 {
+				a.Add(findings[i], 1, d.Name)
+			}
+		}
+		count(&dns, api.FileLacksDNS)
+		count(&routes, api.FileLacksRoute, api.FileOldRoutes)
+	}
+	report := func(kind *problem.Kind, a devicefile.Affected, what string) []api.Check {
+		return kind.If(a.Count > 0, a.Cause.Hint, "%s %s %s (%s): %s", api.CountDevices(a.Count),
+			api.ByNumber(a.Count, "has", "have"), what, api.NameFew(a.Names), a.Cause.Text)
+	}
+	return slices.Concat(
+		report(problem.DevicesLackDNS, dns, "no usable resolver"),
+		report(problem.DevicesLackRoutes, routes, "wrong routes"),
+	), nil
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"gatemesh/cluster/model"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/rules"
 )
 
@@ -14,23 +15,26 @@ import (
 type clientAccess struct {
 	branches []netip.Prefix // see control.Config.Branches
 	allowed  []netip.Prefix // see control.Config.Allowed
+	answered bool           // see devicefile.State.IsAnswered
 }
 
 func (a *clientAccess) equal(b *clientAccess) bool {
-	return slices.Equal(a.allowed, b.allowed) && slices.Equal(a.branches, b.branches)
+	return a.answered == b.answered && slices.Equal(a.allowed, b.allowed) && slices.Equal(a.branches, b.branches)
 }
 
 // clientRules is one version of the rules, with a cache. The zero value stands for rules that have not been read.
 type clientRules struct {
 	compiled *rules.Compiled
 	allowed  func(*model.Device) []netip.Prefix
+	state    *devicefile.State
 	byClass  map[rules.Class]*clientAccess
 }
 
-func newClientRules(c *rules.Compiled) clientRules {
+func newClientRules(c *rules.Compiled, settings devicefile.Settings) clientRules {
 	return clientRules{
 		compiled: c,
 		allowed:  c.AllowedInBranches(),
+		state:    devicefile.NewState(settings, c),
 		byClass:  map[rules.Class]*clientAccess{},
 	}
 }
@@ -47,6 +51,7 @@ func (r clientRules) accessOf(d *model.Device) *clientAccess {
 	a := &clientAccess{
 		branches: r.compiled.BranchPrefixes(),
 		allowed:  r.allowed(d),
+		answered: r.state.IsAnswered(d),
 	}
 	if hasClass {
 		r.byClass[class] = a

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"gatemesh/cluster/model"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/rules"
 )
 
@@ -38,13 +39,15 @@ func withRule(s rules.State, tag, prefix string) rules.State {
 	return s
 }
 
+func clientRulesOf(c *rules.Compiled) clientRules { return newClientRules(c, devicefile.Settings{}) }
+
 func TestRulesChangeOnlyAffectedClients(t *testing.T) {
 	s, devices := taggedFleet(30)
-	configs := &ClientConfigs{rules: newClientRules(s.Compile())}
+	configs := &ClientConfigs{rules: clientRulesOf(s.Compile())}
 	configs.ChangedAccess(slices.Values(devices))
 	expect := func(change string, next rules.State, want int) {
 		t.Helper()
-		configs.rules = newClientRules(configs.rules.compiled.Recompile(next))
+		configs.rules = clientRulesOf(configs.rules.compiled.Recompile(next))
 		if got := len(configs.ChangedAccess(slices.Values(devices))); got != want {
 			t.Errorf("%s changes %d configurations, want %d", change, got, want)
 		}
@@ -54,7 +57,7 @@ func TestRulesChangeOnlyAffectedClients(t *testing.T) {
 	expect("its removal", s, 3)
 
 	s, _ = s.WithDevices(model.Device{Key: model.Key{3}, Details: model.Details{Tags: "t1"}})
-	configs.rules = newClientRules(configs.rules.compiled.Recompile(s))
+	configs.rules = clientRulesOf(configs.rules.compiled.Recompile(s))
 	configs.ChangedAccess(func(func(*model.Device) bool) { t.Error("a new device causes a visit of all clients") })
 }
 
@@ -69,7 +72,7 @@ func BenchmarkRuleChange(b *testing.B) {
 	for _, served := range []int{0, len(devices)} {
 		b.Run(fmt.Sprint(served), func(b *testing.B) {
 			for b.Loop() {
-				configs := ClientConfigs{reported: newClientRules(before), rules: newClientRules(before.Recompile(s))}
+				configs := ClientConfigs{reported: clientRulesOf(before), rules: clientRulesOf(before.Recompile(s))}
 				configs.ChangedAccess(slices.Values(devices[:served]))
 			}
 		})

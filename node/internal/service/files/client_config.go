@@ -48,7 +48,6 @@ type clientSettings struct {
 	stationary []string // tags
 	gatewayMTU int      // 0: not set
 	loginURL   string
-	noResolver bool // no default resolver answers this gateway
 }
 
 // ClientChain is the chain of epochs in the forms that clients need.
@@ -99,7 +98,6 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	stationary := s.store.AdminSetting(model.SettingClientStationary)
 	files.Gateways = gateways
 	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.ClientChainOf(epochs.Chain)}
-	next.noResolver = s.cfg.DNS.ResolversFail()
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
@@ -111,6 +109,7 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 		return false, nil
 	}
 	c.settings = next
+	c.rules = newClientRules(c.rules.compiled, files)
 	clear(c.enrolments)
 	return true, nil
 }
@@ -119,7 +118,8 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 // the store. The configuration's slices are read-only.
 func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config, []model.BackupGateway) {
 	s := &c.settings
-	f.Kind = "" // the limits of a stock client do not apply
+	login := c.loginOf(d)
+	f = c.rules.state.ClientFile(&d, f, login.Locked())
 	recorded := f
 	f.Endpoint, f.Gateway = s.Gateways.Endpoint(f)
 	from := f // the file whose endpoint decides which addresses the device can reach
@@ -129,8 +129,6 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 		from.Endpoint = cmp.Or(recorded.Endpoint, f.Endpoint)
 	}
 	backups := s.Gateways.ClientBackups(d.Key, from)
-	foreign := recorded.Imported || recorded.Endpoint == "" // the cluster did not generate this file
-	f.DefaultDNS = !foreign && !s.noResolver
 	e := c.enrolment(f, d.Networks)
 	access := c.rules.accessOf(&d)
 	config := control.Config{
@@ -143,7 +141,7 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 		MTU:        cmp.Or(e.MTU, s.gatewayMTU),
 		Pin:        s.pin,
 		Networks:   s.Routes.Local(d.Networks),
-		Login:      c.loginOf(d),
+		Login:      login,
 		Internal:   s.Routes.WithinWider(e.AllowedIPs),
 		KillSwitch: slices.ContainsFunc(s.killSwitch, d.Tags.Has),
 		Epochs:     s.epochs.Encoded,
@@ -161,13 +159,8 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 			config.Claimed = append(config.Claimed, n.Local())
 		}
 	}
-	if foreign {
-		config.Keep = control.Keep{
-			Routes: len(f.AllowedIPs)+len(s.Routes.Setting) == 0 && !f.AllowCluster && !s.Routes.SettingCluster,
-			DNS:    len(e.DNS) == 0 && f.DNS == "" && s.DNS == "",
-			MTU:    e.MTU == 0,
-		}
-	}
+	config.Keep.Routes, config.Keep.DNS = s.ClientKeeps(recorded)
+	config.Keep.MTU = devicefile.IsForeign(recorded) && e.MTU == 0
 	for _, a := range d.Addresses {
 		if a.Is4() || !f.IPv4Only {
 			config.Addresses = append(config.Addresses, netip.PrefixFrom(a, a.BitLen()))
@@ -183,11 +176,10 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 	return config, backups
 }
 
-// enrolment is like [devicefile.Settings.enrolment] but makes the allowed IPs explicit. Only the allowed IPs, DNS and
-// MTU of the result are valid.
+// enrolment is like [devicefile.Settings.FileContents] but makes the allowed IPs explicit. Only the allowed IPs, DNS
+// and MTU of the result are valid.
 func (c *ClientConfigs) enrolment(f model.DeviceFile, own []model.BranchNetwork) api.FileContents {
-	options := fmt.Sprintf("%q %q %v %v %v %v %d %v",
-		f.Endpoint, f.DNS, f.DefaultDNS, f.AllowedIPs, f.AllowCluster, f.IPv4Only, f.MTU, own)
+	options := fmt.Sprintf("%q %v %v %v %v %v", f.Endpoint, f.Issued, f.AllowedIPs, f.AllowCluster, f.IPv4Only, own)
 	e, ok := c.enrolments[options]
 	if ok {
 		return e
@@ -263,12 +255,9 @@ func (s *clientSettings) gatewaysFor(
 // refreshRules reads the rules, and returns the URL of the page if some device needs a login. If the rules cannot be
 // read, they stay as they are.
 func (c *ClientConfigs) refreshRules() (page string) {
-	current, err := c.service.cfg.Rulebook.Current()
-	if err != nil {
-		return c.settings.loginURL // the enforcer reports the error
-	}
+	current := c.service.cfg.Rulebook.Readable()
 	if current != c.rules.compiled {
-		c.rules = newClientRules(current)
+		c.rules = newClientRules(current, c.settings.Settings)
 	}
 	if len(current.LoginPolicy.Requirements) == 0 {
 		return ""

@@ -11,6 +11,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/rules"
 	"gatemesh/vpn/agent/control"
 )
 
@@ -24,9 +25,12 @@ func configsOf(networks int, endpoints ...string) *ClientConfigs {
 	}
 	c.settings.Gateways = devicefile.NewGateways(members, func(gateway.ID) bool { return true })
 	c.settings.Routes.SettingCluster = true
+	var prefixes []netip.Prefix
 	for i := range networks {
-		c.settings.Routes.Networks = append(c.settings.Routes.Networks, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 25))
+		prefixes = append(prefixes, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 25))
 	}
+	c.settings.Routes.SetNetworks(prefixes, nil, nil, nil)
+	c.rules = newClientRules(rules.State{}.Compile(), c.settings.Settings)
 	return c
 }
 
@@ -97,13 +101,10 @@ func TestImportedFileKeepsWhatIsNotSet(t *testing.T) {
 func TestFileOfAClientIsNeverOutdated(t *testing.T) {
 	s := configsOf(1, "192.0.2.1:7", "192.0.2.2:7").settings
 	for _, client := range []*model.Client{nil, {}} {
-		f := model.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Routes: 2, Client: client}
+		f := model.DeviceFile{Endpoint: "192.0.2.9:7", Gateway: gateway.ID{9}, Client: client}
 		isStock := client == nil
 		if problem := s.Gateways.Problem(f); (problem != "") != isStock {
 			t.Errorf("client %v: problem %q", client, problem)
-		}
-		if outdated := s.Routes.Outdated(f, nil, nil); outdated != isStock {
-			t.Errorf("client %v: old routes: %v", client, outdated)
 		}
 	}
 }
@@ -161,6 +162,7 @@ func TestDefaultDNSOfAClient(t *testing.T) {
 	}
 	settings.Gateways = configs.settings.Gateways
 	configs.settings.Settings = settings
+	configs.rules.state.Settings = settings
 	check := func(f model.DeviceFile, want string) {
 		t.Helper()
 		if config, _ := configs.For(model.Device{}, f); fmt.Sprint(config.DNS, config.Domains) != want {
@@ -169,6 +171,6 @@ func TestDefaultDNSOfAClient(t *testing.T) {
 	}
 	check(model.DeviceFile{Endpoint: "192.0.2.1:7"}, "[100.64.0.1] []")
 	check(model.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}, "[] []")
-	configs.settings.noResolver = true
-	check(model.DeviceFile{Endpoint: "192.0.2.1:7", DefaultDNS: true}, "[] []")
+	configs.rules.state.Host.Fails = true
+	check(model.DeviceFile{Endpoint: "192.0.2.1:7", Issued: model.FileLines{DNS: "100.64.0.1"}}, "[] []")
 }

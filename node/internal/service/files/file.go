@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
-	"strconv"
 	"strings"
 
 	"gatemesh/cluster/model"
@@ -16,12 +15,21 @@ import (
 	"gatemesh/node/internal/monitor/verdict"
 )
 
-// Plan returns the next configuration file of a device. The parameter old is the device's previous public key, and
-// the parameter key is its new public key; they may be equal. The parameter own lists the networks behind the device.
-func (s *Service) Plan(old, key model.Key, o api.FileOptions, own []model.BranchNetwork) (model.DeviceFile, error) {
-	f, gateways, err := s.PlanCommon(old, o, own)
-	f.Backups = gateways.Backups(key, f)
-	return f, err
+// Plan returns the next configuration file of device d, which has its new key and need not exist yet. The parameter old
+// is the device's previous public key; it may be the same.
+func (s *Service) Plan(old model.Key, d model.Device, o api.FileOptions) (model.DeviceFile, error) {
+	f, state, err := s.PlanCommon(old, o)
+	if err != nil {
+		return f, err
+	}
+	f.Backups = state.Gateways.Backups(d.Key, f)
+	if len(d.Addresses) == 0 {
+		if err := s.AddBranches(state, d.Networks); err != nil {
+			return f, err
+		}
+		state, d = state.WithNewDevice(d)
+	}
+	return state.Issue(&d, f), nil
 }
 
 // PlanClient is Plan for a new device with the gatemesh client. That client tolerates a host name that does not
@@ -32,28 +40,27 @@ func (s *Service) PlanClient(key model.Key) (model.DeviceFile, error) {
 		return model.DeviceFile{}, err
 	}
 	settings.Gateways = s.clientGateways()
-	f, err := s.planFileWith(settings, func(string) bool { return false }, key, api.FileOptions{}, nil)
+	f, err := s.planFileWith(settings, func(string) bool { return false }, key, api.FileOptions{})
 	f.Backups = settings.Gateways.Backups(key, f)
 	return f, err
 }
 
-// PlanCommon is Plan without the choice of backup gateways, which differs per device.
-func (s *Service) PlanCommon(
-	old model.Key, o api.FileOptions, own []model.BranchNetwork,
-) (model.DeviceFile, devicefile.Gateways, error) {
-	settings, err := s.Settings()
+// PlanCommon is Plan without the backup gateways and the lines, which differ per device. It also returns the state from
+// which to choose these.
+func (s *Service) PlanCommon(old model.Key, o api.FileOptions) (model.DeviceFile, *devicefile.State, error) {
+	s.cfg.DNS.ResolversWork() // waits for the first test, so that the state has its result
+	state, err := s.State()
 	if err != nil {
 		return model.DeviceFile{}, nil, err
 	}
-	f, err := s.planFileWith(settings, s.hostNames.isUnknown, old, o, own)
-	return f, settings.Gateways, err
+	f, err := s.planFileWith(state.Settings, s.hostNames.isUnknown, old, o)
+	return f, state, err
 }
 
 // planFileWith is PlanCommon with the given settings. It chooses no endpoint for which the function unusable
 // returns true.
 func (s *Service) planFileWith(
-	settings devicefile.Settings, unusable func(endpoint string) bool,
-	old model.Key, o api.FileOptions, own []model.BranchNetwork,
+	settings devicefile.Settings, unusable func(endpoint string) bool, old model.Key, o api.FileOptions,
 ) (model.DeviceFile, error) {
 	current, err := s.CurrentKey()
 	if err != nil {
@@ -64,10 +71,10 @@ func (s *Service) planFileWith(
 		return f, err
 	}
 	gateways := settings.Gateways
-	f.Settings = settings.Mark(f, own)
 	f.ClusterKey = current
 	f.Imported = false
 	f.Renewed = false
+	f.Client = nil
 	wanted := f.Endpoint
 	if f.Endpoint, f.Gateway = gateways.Endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(gateways, unusable); err != nil {
@@ -80,46 +87,14 @@ func (s *Service) planFileWith(
 	}
 	f.OtherPort = f.OtherPort && f.Endpoint == wanted
 	f.AtPublicName = f.Endpoint == devicefile.PublicEndpointOf(settings.Names)
-	var coming []netip.Prefix
-	if s.store.Branch(old).Key != old { // the device is being added
-		coming = model.BranchPrefixesOf(own)
-	}
-	routes, err := s.clusterRoutes(gateways, coming...)
-	f.Routes, f.RouteSetting = routes.Mark(f, own), routes.SettingMark(f)
-	f.DefaultDNS = settings.OffersResolver(f, own) && s.cfg.DNS.ResolversWork()
-	return f, err
-}
-
-// Settings returns what the files of all devices currently have in common.
-func (s *Service) Settings() (devicefile.Settings, error) {
-	gateways := s.Gateways()
-	routes, err := s.clusterRoutes(gateways)
-	if err != nil {
-		return devicefile.Settings{}, err
-	}
-	dns := s.store.AdminSetting(model.SettingDeviceDNS)
-	mtuText := s.store.AdminSetting(model.SettingDeviceMTU)
-	names := s.store.DNS(nil)
-	pool, err := s.store.PoolInUse()
-	if err != nil {
-		return devicefile.Settings{}, err
-	}
-	mtu, _ := strconv.Atoi(mtuText) // 0 if empty
-	return devicefile.Settings{
-		Gateways: gateways,
-		Routes:   routes,
-		DNS:      dns,
-		MTU:      mtu,
-		Names:    names,
-		Inner:    pool.InnerAddresses(),
-		Closed:   s.store.Defaults().Networks == model.Deny,
-	}, nil
+	return f, nil
 }
 
 // Gateways is like clientGateways, but marks the gateways whose host names do not resolve. Such names must not
 // appear in the file of a stock WireGuard client.
-func (s *Service) Gateways() devicefile.Gateways {
-	all := s.clientGateways()
+func (s *Service) Gateways() devicefile.Gateways { return s.withUnresolved(s.clientGateways()) }
+
+func (s *Service) withUnresolved(all devicefile.Gateways) devicefile.Gateways {
 	for i, g := range all {
 		if s.hostNames.isUnknown(g.Public) {
 			all[i].Unresolved, all[i].Distinct = true, false
@@ -129,8 +104,9 @@ func (s *Service) Gateways() devicefile.Gateways {
 }
 
 // clientGateways returns the current cluster members for gatemesh clients, excluding suspended gateways.
-func (s *Service) clientGateways() devicefile.Gateways {
-	members := s.store.Members()
+func (s *Service) clientGateways() devicefile.Gateways { return s.describe(s.store.Members()) }
+
+func (s *Service) describe(members []model.Gateway) devicefile.Gateways {
 	isAlive := func(n gateway.ID) bool { return n == s.cfg.Self || s.cfg.Peers.Of(n).Alive() }
 	all := devicefile.NewGateways(members, isAlive)
 	for i, g := range all {
@@ -190,52 +166,21 @@ func (s *Service) nearestPublic(gateways devicefile.Gateways) (devicefile.Gatewa
 	}), true
 }
 
-// Notes returns [api.FileContents.Notes] for a device with the file f and the networks own. name is the device's
-// name, or "NAME" for several devices.
-func (s *Service) Notes(
-	settings devicefile.Settings, f model.DeviceFile, own []model.BranchNetwork, name string,
-) []api.Check {
-	notes := settings.DNSNotes(f, own)
-	entry := settings.Gateways.EntryOf(f)
-	if g := settings.Gateways.ByEndpoint(f.Endpoint); !g.Node.IsZero() {
+// Notes returns [api.FileContents.Notes] for a device with the new file f. Hints use the device's name.
+func (s *Service) Notes(state *devicefile.State, d model.Device, f model.DeviceFile) []api.Check {
+	notes := devicefile.Remarks(f)
+	for _, finding := range state.JudgeAccess(&model.DeviceRecord{Device: d, File: &f}) {
+		notes = append(notes, finding.Check(d.Name))
+	}
+	entry := state.Gateways.EntryOf(f)
+	if g := state.Gateways.ByEndpoint(f.Endpoint); !g.Node.IsZero() {
 		entry.Balancer = s.cfg.Sessions.BalancerOf(g.Node)
 	}
 	if c, atRisk := verdict.OfNewFile(f, entry); atRisk {
-		c.Hint = strings.ReplaceAll(c.Hint, "NAME", name)
+		c.Hint = strings.ReplaceAll(c.Hint, "NAME", d.Name)
 		notes = append(notes, c)
 	}
 	return notes
-}
-
-// clusterRoutes returns the cluster's routes. The coming argument lists the prefixes of a branch that is being added,
-// which are included in the result.
-func (s *Service) clusterRoutes(gateways devicefile.Gateways, coming ...netip.Prefix) (r devicefile.Routes, err error) {
-	pool, err := s.store.PoolInUse()
-	if err != nil {
-		return r, err
-	}
-	networks, err := s.store.NetworksWithoutRoutes()
-	if err != nil {
-		return r, err
-	}
-	setting := s.store.AdminSetting(model.SettingDeviceAllowedIPs)
-	summaryText := s.store.AdminSetting(model.SettingBranchSummary)
-	summary, _ := model.ParseBranchSummary(summaryText) // both settings were validated when set
-	r.Setting, r.SettingCluster, _ = model.ParseAllowedIPs(setting)
-	for _, n := range networks {
-		r.Networks = append(r.Networks, n.Prefixes...)
-	}
-	for _, g := range gateways {
-		r.Gateways = append(append(r.Gateways, g.IP), g.Virtual...)
-	}
-	usable, reserved := s.store.BranchPrefixes()
-	branches := slices.Concat(usable, coming)
-	r.Pool = pool.All()
-	r.Networks = slices.DeleteFunc(r.Networks, model.IsDefaultRoute)
-	r.Ranges = model.NewRanges(r.Pool, r.Networks, branches, reserved)
-	r.Networks = append(r.Networks, summary...)
-	r.AddBranches(branches)
-	return r, nil
 }
 
 // PrivateEndpoint returns the value for [api.Status.PrivateEndpoint].

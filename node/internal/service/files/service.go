@@ -12,12 +12,14 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
+	"gatemesh/node/api"
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/service/cache"
 	"gatemesh/node/internal/service/events"
 	"gatemesh/node/internal/service/rulebook"
 	"gatemesh/node/internal/session"
@@ -60,6 +62,7 @@ type Service struct {
 	hostNames   hostNames
 	stranded    faultyDevices
 	oldPorts    faultyDevices
+	access      cache.Value[[]api.Check] // see checkAccess
 }
 
 // New returns a Service.
@@ -78,4 +81,5 @@ func New(cfg Config) *Service {
 func (s *Service) Attach() {
 	s.cfg.Problems.Watch(problem.Gateway, s.checkHostNames)
 	s.cfg.Problems.Watch(problem.Cluster, s.checkStranded, s.checkFilePorts)
+	s.cfg.Problems.WatchCostly(s.checkAccess)
 }

@@ -20,30 +20,31 @@ import (
 	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/request"
 )
 
 // PlanDevices implements [api.PlanDevices].
 func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.DevicePlan, err error) {
-	want, err := s.parseBatch(ctx, b)
+	want, state, err := s.parseBatch(ctx, b)
 	if err != nil {
 		return plan, err
 	}
 	if err := s.store.ChooseAddresses(want); err != nil {
 		return plan, batchError(b, err)
 	}
-	if err := s.cfg.Rulebook.AddingDevices(ctx, s.store.DryRunWriter(), want, func() error { return nil }); err != nil {
-		return plan, err
-	}
-	settings, err := s.cfg.Files.Settings()
+	quiet := api.WithImpact(ctx, nil) // AddDevices reports the impact
+	err = s.cfg.Rulebook.AddingDevices(quiet, s.store.DryRunWriter(), want, func() error { return nil })
 	if err != nil {
 		return plan, err
 	}
 	gateways := s.store.Gateways()
 	typical := want[max(0, slices.IndexFunc(want, func(w cluster.DesiredDevice) bool { return len(w.Networks) == 0 }))]
-	plan.Common = settings.FileContents(typical.File, nil)
+	plan.Common = state.FileContents(typical.File, nil)
 	plan.Branches = map[string]api.FileContents{}
-	plan.Common.Notes = s.cfg.Files.Notes(settings, typical.File, typical.Networks, "NAME")
+	withTypical, device := state.WithNewDevice(rules.PlannedDevice(typical))
+	device.Name = "NAME"
+	plan.Common.Notes = s.cfg.Files.Notes(withTypical, device, typical.File)
 	plan.Batch = api.DeviceBatch{Details: b.Details, File: b.File, Gateways: hashGateways(want)}
 	for i, d := range b.Devices {
 		d.Addresses = nil
@@ -51,8 +52,8 @@ func (s *Service) PlanDevices(ctx context.Context, b api.DeviceBatch) (plan api.
 		for _, a := range want[i].Addresses {
 			d.Addresses = append(d.Addresses, a.String())
 		}
-		if len(d.Networks) > 0 {
-			plan.Branches[d.Name] = settings.FileContents(want[i].File, want[i].Networks)
+		if len(d.Networks) > 0 || want[i].File.Issued != typical.File.Issued {
+			plan.Branches[d.Name] = state.FileContents(want[i].File, want[i].Networks)
 		}
 		plan.Batch.Devices = append(plan.Batch.Devices, d)
 		plan.Backups = append(plan.Backups, devicefile.BackupsOf(want[i].File, gateways))
@@ -83,7 +84,7 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 		return err
 	}
 	defer unlock()
-	want, err := s.parseBatch(ctx, b)
+	want, _, err := s.parseBatch(ctx, b)
 	if err != nil {
 		return err
 	}
@@ -92,7 +93,8 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 		return nil
 	}
 	if !bytes.Equal(b.Gateways, hashGateways(want)) {
-		return fault.Errorf(fault.Invalid, "plan again", "the gateways have changed since the files were written")
+		return fault.Errorf(fault.Invalid, "plan again",
+			"the settings or the gateways have changed since the files were written")
 	}
 	err = s.cfg.Rulebook.AddingDevices(ctx, s.store.Writer, want, func() error { return s.store.AddDevices(ctx, want) })
 	if errors.Is(err, cluster.ErrDevicesChanged) {
@@ -104,39 +106,39 @@ func (s *Service) AddDevices(ctx context.Context, b api.DeviceBatch) error {
 	return nil
 }
 
-// parseBatch returns the devices of a batch with their configuration files. On success there is at least one.
-func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.DesiredDevice, error) {
+// parseBatch returns the devices of a batch with their configuration files, and the state from which these were
+// issued. On success there is at least one device.
+func (s *Service) parseBatch(
+	ctx context.Context, b api.DeviceBatch,
+) ([]cluster.DesiredDevice, *devicefile.State, error) {
 	if n := len(b.Devices); n == 0 || n > api.MaxBatch {
-		return nil, fault.Errorf(fault.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
+		return nil, nil, fault.Errorf(fault.Invalid, "", "%d devices; give 1 to %d at once", n, api.MaxBatch)
 	}
-	file, gateways, err := s.cfg.Files.PlanCommon(model.Key{}, b.File, nil)
+	file, state, err := s.cfg.Files.PlanCommon(model.Key{}, b.File)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	if file.Endpoint == "" {
-		return nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint",
+		return nil, nil, fault.Errorf(fault.Unavailable, "see `gatemesh gateway list`, or give --endpoint",
 			"no gateway has a valid endpoint")
 	}
 	if _, err := model.NormalDetails(b.Details.Texts()); err != nil {
-		return nil, request.DeviceError("", err)
+		return nil, nil, request.DeviceError("", err)
 	}
 	own := s.OwnKeys()
 	p, err := s.cfg.Rulebook.PrivilegesOf(ctx)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	want := make([]cluster.DesiredDevice, 0, len(b.Devices))
 	seen := map[string]string{}
 	for i, d := range b.Devices {
 		if first, ok := seen[d.Name]; ok {
-			return nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two",
+			return nil, nil, fault.Errorf(fault.Invalid, "no device was added; remove one of the two",
 				"%s: %.64q repeats %s", d.Where, d.Name, first)
 		}
 		w, err := parseBatchDevice(d, b.Details)
 		w.File = file
-		if err == nil && len(w.Networks) > 0 {
-			w.File, _, err = s.cfg.Files.PlanCommon(w.Key, b.File, w.Networks)
-		}
 		if err == nil {
 			err = own.Check(w.Key)
 		}
@@ -144,13 +146,35 @@ func (s *Service) parseBatch(ctx context.Context, b api.DeviceBatch) ([]cluster.
 			err = p.MayHaveMade("add", rules.PlannedDevice(w)) // before the caller writes files
 		}
 		if err != nil {
-			return nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
+			return nil, nil, batchError(b, &cluster.BatchError{Index: i, Err: err})
 		}
-		w.File.Backups = gateways.Backups(w.Key, w.File)
+		w.File.Backups = state.Gateways.Backups(w.Key, w.File)
 		want = append(want, w)
 		seen[d.Name] = d.Where
 	}
-	return want, nil
+	return want, state, s.issueFiles(state, want)
+}
+
+// issueFiles chooses the lines of the files of new devices that have the same options. It adds their networks to state.
+func (s *Service) issueFiles(state *devicefile.State, want []cluster.DesiredDevice) error {
+	var networks []model.BranchNetwork
+	for _, w := range want {
+		networks = append(networks, w.Networks...)
+	}
+	if err := s.cfg.Files.AddBranches(state, networks); err != nil {
+		return err
+	}
+	issued := map[string]model.FileLines{}
+	for i, w := range want {
+		key := fmt.Sprintf("%q %q %v", w.Details[model.DetailTags], w.Details[model.DetailOwner], w.Networks)
+		if _, known := issued[key]; !known {
+			w.Addresses = nil // only AddDevices knows them, and must choose the same lines as PlanDevices
+			withDevice, d := state.WithNewDevice(rules.PlannedDevice(w))
+			issued[key] = withDevice.Issue(&d, w.File).Issued
+		}
+		want[i].File.Issued = issued[key]
+	}
+	return nil
 }
 
 // parseBatchDevice returns a device of a batch that has the given common details.
@@ -178,7 +202,7 @@ func parseBatchDevice(d api.BatchDevice, common api.Details) (cluster.DesiredDev
 func hashGateways(want []cluster.DesiredDevice) []byte {
 	h := sha256.New()
 	for _, w := range want {
-		fmt.Fprintf(h, "%x %q %v\n", w.File.ClusterKey[:], w.File.Endpoint, w.File.Backups)
+		fmt.Fprintf(h, "%x %q %v %v\n", w.File.ClusterKey[:], w.File.Endpoint, w.File.Backups, w.File.Issued)
 	}
 	return h.Sum(nil)
 }
@@ -301,6 +325,22 @@ func selectionError(err error) error {
 	return request.DeviceError("", err)
 }
 
+// previewOf describes a change of devices' tags, owners or networks. Only new networks wait for a confirmation, because
+// any other change may revoke access.
+func previewOf(
+	c cluster.DeviceChange, keys []model.Key, simulate func(rules.State) rules.State, dryRun bool,
+) files.Change {
+	mayRevoke := len(c.Networks) == 0 || len(c.Details)+len(c.Untag) > 0 || c.Enabled != nil
+	change := files.Change{Rules: simulate, NoConfirmation: dryRun || mayRevoke}
+	if c.Networks == nil {
+		change.Only = map[model.Key]bool{}
+		for _, key := range keys {
+			change.Only[key] = true
+		}
+	}
+	return change
+}
+
 // changeDevices applies change c to the devices in one transaction. It refuses the change if it would break an
 // expectation. Unless force is set, it also refuses tag and owner changes that would lock the caller out.
 func (s *Service) changeDevices(
@@ -334,6 +374,9 @@ func (s *Service) changeDevices(
 	if affectsRules {
 		simulate := func(state rules.State) rules.State { return rules.WithWrittenDevices(state, after) }
 		if err := s.cfg.Rulebook.CheckExpectations(ctx, force || !retags, simulate); err != nil {
+			return err
+		}
+		if err := s.cfg.Files.Preview(ctx, previewOf(c, keys, simulate, w.IsDryRun())); err != nil {
 			return err
 		}
 	}

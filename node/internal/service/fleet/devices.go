@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/monitor/devices"
+	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/conflicts"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
@@ -58,45 +58,32 @@ func (s *Service) ShowDevice(ctx context.Context, ref string) (api.Device, error
 
 // deviceView holds the shared state needed to describe any device.
 type deviceView struct {
-	devicefile.Settings
+	files     *devicefile.State
 	names     map[gateway.ID]string
-	keys      cluster.WireGuardKeys
 	stats     devices.Stats
 	silent    devices.SilenceReport
 	conflicts map[model.Key][]string
-	// reports whether the rules allow traffic between a device and a branch prefix
-	peers func(*model.Device, netip.Prefix) bool
 }
 
 func (s *Service) deviceView(stats devices.Stats, conflicts conflicts.Index) (deviceView, error) {
-	names := s.store.GatewayNames()
-	settings, err := s.cfg.Files.Settings()
-	keys := s.store.WireGuardKeys()
-	// fallback, so that listing works if the rules cannot be read
-	peers := func(*model.Device, netip.Prefix) bool { return true }
-	if rules, err := s.cfg.Rulebook.Current(); err == nil {
-		peers = rules.Peers()
-	}
-	return deviceView{settings, names, keys, stats, s.cfg.Silence.Report(), conflicts.ByDevice, peers}, err
+	state, err := s.cfg.Files.State()
+	return deviceView{
+		files:     state,
+		names:     s.store.GatewayNames(),
+		stats:     stats,
+		silent:    s.cfg.Silence.Report(),
+		conflicts: conflicts.ByDevice,
+	}, err
 }
 
 // devices returns the full API form of each device.
 func (s *Service) devices(ctx context.Context, some []*model.DeviceRecord, v deviceView) []api.Device {
 	out := make([]api.Device, len(some))
-	problems := map[*model.DeviceFile]string{} // most devices share one of a few files
 	for i, d := range some {
-		problem, ok := problems[d.File]
-		if !ok {
-			problem = v.Gateways.Problem(*d.File)
-			problems[d.File] = problem
-		}
 		o := &out[i]
 		*o = s.Describe(d.Device, v.names, v.stats)
-		addKey(o, d.File, v.keys)
 		addFile(o, d.File, &v)
-		if o.Enabled && !o.Expired {
-			o.Problems = append(o.Problems, s.fileProblems(d, problem, &v)...)
-		}
+		addMarks(o, s.findings(d, &v))
 		addBranch(o, s.store.Branch(d.Key))
 		if since, mark := silentSince(d.Key, v.silent); !since.IsZero() {
 			o.SilentSince = new(since.UTC().Truncate(time.Second))
@@ -129,12 +116,13 @@ func (s *Service) addDevice(
 	ctx context.Context, w cluster.Writer, key model.Key, d api.NewDevice, origin model.Origin,
 ) (model.Device, error) {
 	networks := ConvertNetworks[model.BranchNetwork](d.Networks)
-	f, err := s.cfg.Files.Plan(key, key, d.File, networks)
+	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks}
+	f, err := s.cfg.Files.Plan(key, rules.PlannedDevice(want), d.File)
 	if err != nil {
 		return model.Device{}, err
 	}
 	var added model.Device
-	want := cluster.DesiredDevice{Name: d.Name, Key: key, Details: d.Texts(), Networks: networks, File: f}
+	want.File = f
 	want.PresharedKey = newPresharedKey(d.NoPresharedKey)
 	want.Origin = origin
 	err = s.cfg.Rulebook.AddingDevices(ctx, w, []cluster.DesiredDevice{want}, func() (err error) {
@@ -209,7 +197,9 @@ func (s *Service) RekeyDevice(ctx context.Context, ref string, k api.NewKey) (ap
 	d, err := s.findOnce(ctx, ref)
 	var f model.DeviceFile
 	if err == nil {
-		f, err = s.cfg.Files.Plan(d.Key, key, k.File, d.Networks)
+		rekeyed := d
+		rekeyed.Key = key
+		f, err = s.cfg.Files.Plan(d.Key, rekeyed, k.File)
 	}
 	former := d.Key
 	if err == nil {

@@ -3,7 +3,6 @@ package fleet
 import (
 	"context"
 	"crypto/rand"
-	"net/netip"
 	"slices"
 
 	"gatemesh/cluster"
@@ -28,7 +27,12 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 		return api.FileContents{}, request.DeviceError(ref, err)
 	}
 	old := s.store.DeviceFile(d.Key)
-	f, err := s.cfg.Files.Plan(d.Key, d.Key, o, d.Networks)
+	state, err := s.cfg.Files.State()
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	o, kept := state.WithEdits(o, &d, old)
+	f, err := s.cfg.Files.Plan(d.Key, d, o)
 	if err == nil {
 		f.Renewed = old.Renewed || !slices.Equal(old.Backups, f.Backups)
 		err = request.Done(s.store.SetDeviceFile(request.Once(ctx), d.Key, f))
@@ -39,7 +43,9 @@ func (s *Service) RenewDeviceFile(ctx context.Context, ref string, o api.FileOpt
 	if d.PresharedKey != (model.Key{}) {
 		s.cfg.Audit.Record(ctx, "show", "preshared key of device "+d.Name)
 	}
-	return s.renewedEnrolment(d)
+	e, err := s.renewedEnrolment(d)
+	e.KeptLines = kept
+	return e, err
 }
 
 // newPresharedKey returns a random key, or the zero key if the caller wants no preshared key.
@@ -58,12 +64,12 @@ func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
 		return api.FileContents{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)
 	}
-	settings, err := s.cfg.Files.Settings()
+	state, err := s.cfg.Files.State()
 	if err != nil {
 		return api.FileContents{}, err
 	}
-	e := settings.FileContents(f, d.Networks)
-	e.Notes = s.cfg.Files.Notes(settings, f, d.Networks, d.Name)
+	e := state.FileContents(f, d.Networks)
+	e.Notes = s.cfg.Files.Notes(state, d, f)
 	if d.Blocked {
 		e.Notes = append(e.Notes, api.Check{
 			Name:   api.NoteBlocked,
@@ -96,21 +102,40 @@ func (s *Service) renewedEnrolment(d model.Device) (api.FileContents, error) {
 	return e, nil
 }
 
-// fileProblems returns the problems of a device's last configuration file. The problem argument is the result of
-// [devicefile.Gateways.Problem].
-func (s *Service) fileProblems(d *model.DeviceRecord, problem string, v *deviceView) (all []string) {
-	add := func(wrong bool, problem string) {
-		if wrong {
-			all = append(all, problem)
+// findings returns what does not work with a device's configuration. For a device that may not connect, only its key
+// matters, because the key decides whether the device can return.
+func (s *Service) findings(d *model.DeviceRecord, v *deviceView) []devicefile.Finding {
+	all := v.files.Judge(d)
+	if !d.Enabled || s.cfg.Expiry.Expired(d.Device) {
+		return slices.DeleteFunc(all, func(f devicefile.Finding) bool {
+			return f.Reason != api.FileOldKey && f.Reason != api.FileRetiredKey
+		})
+	}
+	if s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats) {
+		all = append(all, devicefile.Finding{
+			Reason: api.FileNotInUse,
+			Text:   "the device does not reach the backup gateways of its renewed file",
+			Hint:   "load the renewed file on the device, and let it reach the backup gateways",
+		})
+	}
+	return all
+}
+
+// addMarks adds findings to a device, and their reasons to its FileReasons and Problems.
+func addMarks(d *api.Device, findings []devicefile.Finding) {
+	for _, f := range findings {
+		d.Findings = append(d.Findings, f.Check(d.Name))
+		switch {
+		case f.Minor, d.Has(f.Reason):
+		case f.NewFile:
+			d.FileReasons = append(d.FileReasons, f.Reason)
+		default:
+			d.Problems = append(d.Problems, f.Reason)
 		}
 	}
-	add(problem != "", problem)
-	add(v.Gateways.Strands(*d.File), api.FileStranded)
-	add(v.Routes.Outdated(*d.File, d.Networks, func(p netip.Prefix) bool { return v.peers(&d.Device, p) }),
-		api.FileOldRoutes)
-	add(v.Outdated(*d.File, d.Networks), api.FileOldSettings)
-	add(s.cfg.Assessor.UsesOlderFile(d.Key, d.File, v.stats), api.FileNotInUse)
-	return all
+	if len(d.FileReasons) > 0 {
+		d.Problems = append(d.Problems, api.NeedsFile)
+	}
 }
 
 // addFile copies the details of the device's last configuration file into d.
@@ -128,6 +153,7 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 			Endpoint:  f.Endpoint,
 			Backups:   []string{},
 			NoBackups: f.NoBackups,
+			Quiet:     f.IsQuiet(),
 		}
 		if devicefile.OmitsEndpoint(*f) {
 			d.File.Endpoint = ""
@@ -135,15 +161,5 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 		for _, b := range f.Backups {
 			d.File.Backups = append(d.File.Backups, members.Name(b.Node, v.names))
 		}
-	}
-}
-
-// addKey adds a problem to d if the device does not use the cluster's current WireGuard key.
-func addKey(d *api.Device, f *model.DeviceFile, keys cluster.WireGuardKeys) {
-	switch i := keys.Needed(f); {
-	case i < 0:
-		d.Problems = append(d.Problems, api.FileRetiredKey)
-	case i > 0:
-		d.Problems = append(d.Problems, api.FileOldKey)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/service/cache"
@@ -190,7 +191,15 @@ func (s *Service) stateFilter(
 	case "locked":
 		return func(d *model.DeviceRecord) bool { return s.cfg.Rulebook.LatestLogin(d.Key).Locked() }, nil
 	case "stranded":
-		return func(d *model.DeviceRecord) bool { return s.cfg.Files.IsStranded(d, v.Gateways) && !isConnected(d) }, nil
+		return func(d *model.DeviceRecord) bool {
+			return s.cfg.Files.IsStranded(d, v.files.Gateways) && !isConnected(d)
+		}, nil
+	case "needs-file":
+		return func(d *model.DeviceRecord) bool {
+			return slices.ContainsFunc(s.findings(d, &v), func(f devicefile.Finding) bool { return f.NewFile })
+		}, nil
+	case "old-key":
+		return func(d *model.DeviceRecord) bool { return v.files.Keys.Needed(d.File) != 0 }, nil
 	case "expired":
 		return func(d *model.DeviceRecord) bool { return s.cfg.Expiry.Expired(d.Device) }, nil
 	}
@@ -200,15 +209,16 @@ func (s *Service) stateFilter(
 	}
 	soon := s.cfg.Now().Add(api.ExpiryWarning)
 	return func(d *model.DeviceRecord) bool {
-		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) ||
-			isSilent(d.Key, v.silent) || v.keys.Needed(d.File) != 0 {
+		if e.dependent[d.Key] || len(v.conflicts[d.Key]) > 0 || v.stats.HasAlarm(d.Key) || isSilent(d.Key, v.silent) {
 			return true
 		}
 		if c := d.File.Client; ((c != nil && c.Degraded != "") || v.stats.Quality(d.Key).IsLossy()) && isConnected(d) {
 			return true
 		}
-		return d.Enabled && !s.cfg.Expiry.Expired(d.Device) &&
-			(d.ExpiredAt(soon) || len(s.fileProblems(d, v.Gateways.Problem(*d.File), &v)) > 0)
+		if d.Enabled && !s.cfg.Expiry.Expired(d.Device) && d.ExpiredAt(soon) {
+			return true
+		}
+		return slices.ContainsFunc(s.findings(d, &v), func(f devicefile.Finding) bool { return !f.Minor })
 	}, err
 }
 

@@ -258,7 +258,7 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 		}
 	}
 	for _, d := range devices {
-		if _, err := s.cfg.Files.Plan(d.Key, d.Key, c.File, d.Networks); err != nil {
+		if _, err := s.cfg.Files.Plan(d.Key, d, c.File); err != nil {
 			return api.Affected{}, request.DeviceError(d.Name, err)
 		}
 		if err := ctx.Err(); err != nil {

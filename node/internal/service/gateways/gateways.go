@@ -21,6 +21,7 @@ import (
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service/audit"
+	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
@@ -177,7 +178,7 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	if err != nil {
 		return api.Gateway{}, err
 	}
-	err = s.store.ChangeGateway(ctx, g.Node, func(g *model.Gateway) {
+	err = s.editGateway(ctx, g.Node, func(g *model.Gateway) {
 		if c.NoNAT != nil {
 			g.NoNAT = noNAT
 		}
@@ -203,6 +204,18 @@ func (s *Service) ChangeGateway(ctx context.Context, ref string, c api.GatewayCh
 	s.log.Info("gateway changed", "gateway", g.Name, "id", g.Node)
 	s.waitForProbe(ctx, model.Gateway{Node: g.Node, Probe: probe})
 	return s.oneGateway(ctx, g.Node)
+}
+
+// editGateway previews and writes a change of a gateway's entry.
+func (s *Service) editGateway(ctx context.Context, id gateway.ID, edit func(*model.Gateway)) error {
+	members := slices.Clone(s.store.Members())
+	if i := slices.IndexFunc(members, func(g model.Gateway) bool { return g.Node == id }); i >= 0 {
+		edit(&members[i])
+	}
+	if err := s.cfg.Files.Preview(ctx, files.Change{Members: members}); err != nil {
+		return err
+	}
+	return s.store.ChangeGateway(ctx, id, edit)
 }
 
 // checkChange refuses values that a gateway would reject at startup.

@@ -26,6 +26,14 @@ func (s *Service) Current() (*rules.Compiled, error) {
 	return s.cfg.Rules.Current()
 }
 
+// Readable is like Current, but returns the last rules that could be read instead of an error.
+func (s *Service) Readable() *rules.Compiled {
+	if c, err := s.Current(); err == nil { // checkRules reports the error
+		return c
+	}
+	return s.cfg.Rules.Latest()
+}
+
 // ListRules implements [api.ListRules].
 func (s *Service) ListRules(context.Context) (api.Rulebook, error) {
 	c, err := s.Current()
@@ -64,6 +72,10 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 		return out, err
 	}
 	if err := s.CheckExpectations(ctx, want.Force, p.Simulate); err != nil {
+		return out, err
+	}
+	revokes := len(want.Remove)+len(want.Disable) > 0
+	if err := s.cfg.Preview(ctx, p.Simulate, !revokes); err != nil {
 		return out, err
 	}
 	if err := s.store.ChangeRules(ctx, p.Change); err != nil {
@@ -274,8 +286,11 @@ func (s *Service) CheckExpectations(ctx context.Context, force bool, simulate fu
 // after the write. A device without addresses is treated as new. A nil Networks field means that the device's networks
 // are unchanged.
 func (s *Service) ChangingDevices(ctx context.Context, force bool, devices []model.Device, write func() error) error {
-	return s.KeepingExpectations(ctx, force,
-		func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }, write)
+	simulate := func(state rules.State) rules.State { return rules.WithWrittenDevices(state, devices) }
+	if slices.ContainsFunc(devices, func(d model.Device) bool { return len(d.Networks) > 0 }) {
+		write = s.Reporting(ctx, simulate, write) // other devices may need routes to the branch
+	}
+	return s.KeepingExpectations(ctx, force, simulate, write)
 }
 
 // AddingDevices calls ChangingDevices for new devices. It skips the check if the devices have no tags, owner or
@@ -303,8 +318,26 @@ func (s *Service) AddingDevices(
 
 // ChangingNetworks calls KeepingExpectations for a write that makes the given network edits.
 func (s *Service) ChangingNetworks(ctx context.Context, edits cluster.NetworkEdits, write func() error) error {
-	return s.KeepingExpectations(ctx, true, func(state rules.State) rules.State { return state.WithNetworks(edits) },
-		write)
+	simulate := func(state rules.State) rules.State { return state.WithNetworks(edits) }
+	return s.KeepingExpectations(ctx, true, simulate, func() error {
+		if err := s.cfg.Preview(ctx, simulate, true); err != nil {
+			return err
+		}
+		return write()
+	})
+}
+
+// Reporting returns a function that tells the caller of a request what a change would do to working devices, and then
+// calls write. It never asks for a confirmation.
+func (s *Service) Reporting(
+	ctx context.Context, simulate func(rules.State) rules.State, write func() error,
+) func() error {
+	return func() error {
+		if err := s.cfg.Preview(ctx, simulate, false); err != nil {
+			return err
+		}
+		return write()
+	}
 }
 
 // ShowRule implements [api.ShowRule].

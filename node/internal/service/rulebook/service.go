@@ -3,6 +3,7 @@
 package rulebook
 
 import (
+	"context"
 	"log/slog"
 	"time"
 
@@ -28,6 +29,10 @@ type Config struct {
 	Rules    *rules.Enforcer
 	Admin    func() *api.AdminPort // returns nil if the port is off or in use
 	Problems *problem.Table
+
+	// Preview tells the caller of a request what a change would do to working devices. Unless mayAsk is false, it may
+	// refuse the change until a person has confirmed it.
+	Preview func(ctx context.Context, simulate func(rules.State) rules.State, mayAsk bool) error
 }
 
 // Service implements the operations of this package.

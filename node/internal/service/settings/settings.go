@@ -178,12 +178,14 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	if err := s.CheckPoolSetting(ctx, settings); err != nil {
 		return out, err
 	}
+	if err := s.cfg.Files.Preview(ctx, files.Change{Settings: settings}); err != nil {
+		return out, err
+	}
 	if err := request.Done(s.store.SetSettings(request.Once(ctx), settings)); err != nil {
 		return out, request.DeviceError("", err)
 	}
 	s.log.Info("settings changed", "changes", len(changes))
 	out.Changes = changes
-	out.Warnings = s.cfg.Files.PortWarnings(settings)
 	return out, nil
 }
 

@@ -30,7 +30,7 @@ import (
 // tracer holds what the steps of one trace have found.
 type tracer struct {
 	*Service
-	files  devicefile.Settings
+	files  *devicefile.State
 	rules  *rules.Compiled
 	names  map[gateway.ID]string
 	source tracedDevice
@@ -49,9 +49,6 @@ type tracedDevice struct {
 }
 
 func (d tracedDevice) locked() bool { return d.Login != nil && d.Login.Until == nil }
-
-// foreignFile reports whether another program wrote the device's file, whose routes and resolvers are then unknown.
-func (d tracedDevice) foreignFile() bool { return d.file.Imported || d.file.Endpoint == "" }
 
 func traceStep(result, hint, format string, args ...any) api.Check {
 	return api.Check{Result: result, Text: fmt.Sprintf(format, args...), Hint: hint}
@@ -122,7 +119,7 @@ func (s *Service) newTracer(ctx context.Context, ref string, want api.TraceReque
 				"%.60q is not an address of %s, or behind it", want.From, t.source.Name)
 		}
 	}
-	if t.files, err = s.cfg.Files.Settings(); err != nil {
+	if t.files, err = s.cfg.Files.State(); err != nil {
 		return nil, err
 	}
 	if t.rules, err = s.cfg.Rulebook.Current(); err != nil {
@@ -181,7 +178,6 @@ func parseDestination(text string) (host string, port model.Ports, err error) {
 
 // deviceStep says whether a device is connected, or why it is not.
 func deviceStep(d tracedDevice) api.Check {
-	has := func(problem string) bool { return slices.Contains(d.Problems, problem) }
 	const check = "check that it is on, that its tunnel is switched on, and that its network lets UDP pass"
 	switch {
 	case d.stored.Enrolment.Pending:
@@ -192,17 +188,18 @@ func deviceStep(d tracedDevice) api.Check {
 			"%s is disabled", d.Name)
 	case d.Expired:
 		return traceStep(api.Fail, "run `gatemesh device set "+d.Name+" --expires 90d`", "%s has expired", d.Name)
-	case has(api.ClockWentBack):
+	case d.Has(api.ClockWentBack):
 		return traceStep(api.Fail, "run `gatemesh device reset-clock "+d.Name+"`",
 			"%s is locked out, because its clock went back", d.Name)
-	case has(api.UsedTwice):
+	case d.Has(api.UsedTwice):
 		return traceStep(api.Fail, "give each machine its own file",
 			"the key of %s is used on two machines, which disconnect each other", d.Name)
-	case has(api.FileMisread):
+	case d.Has(api.FileMisread):
 		return traceStep(api.Fail, api.MisreadHint(d.Name),
 			"%s has misread its file, and sends its traffic to a backup peer", d.Name)
-	case d.Gateway == "" && (has(api.FileStranded) || has(api.FileRetiredKey) || has(api.FileOldEndpoint)):
-		return traceStep(api.Fail, renewHint(d.Name), "%s is not connected: %s", d.Name, strings.Join(d.Problems, ", "))
+	case d.Gateway == "" && (d.Has(api.FileStranded) || d.Has(api.FileRetiredKey) || d.Has(api.FileOldEndpoint)):
+		return traceStep(api.Fail, renewHint(d.Name), "%s is not connected: %s",
+			d.Name, strings.Join(d.FileReasons, ", "))
 	case d.SilentSince != nil:
 		return traceStep(api.Fail, check, "%s was last heard at %s", d.Name, request.TimeText(*d.SilentSince))
 	case d.Gateway == "" && d.LastHandshake == nil:
@@ -211,7 +208,7 @@ func deviceStep(d tracedDevice) api.Check {
 	case d.Gateway == "":
 		return traceStep(api.Fail, check, "%s is not connected; its last handshake was at %s",
 			d.Name, request.TimeText(*d.LastHandshake))
-	case d.Silent:
+	case d.Silent && !d.file.IsQuiet():
 		return traceStep(api.Warn, check, "%s has a session at %s, but has sent nothing for half a minute or more",
 			d.Name, d.Gateway)
 	}
@@ -248,38 +245,22 @@ func (t *tracer) fileStep() api.Check {
 
 // routeStep says whether the last file of a device routes an address into the tunnel.
 func (t *tracer) routeStep(d tracedDevice, a netip.Addr) api.Check {
-	allowedIPs := func(s devicefile.Settings) []netip.Prefix {
-		return s.FileContents(d.file, d.stored.Networks).AllowedIPs
-	}
-	routes := func(s devicefile.Settings) bool { all := allowedIPs(s); return len(all) == 0 || containsAddr(all, a) }
+	routes := t.files.InUse(&d.stored, d.file).Routes
 	hint := renewHint(d.Name)
-	if !routes(t.files) {
+	if !containsAddr(t.files.Renewed(&d.stored, d.file).Routes, a) {
 		hint = fmt.Sprintf("add the route with `gatemesh device file %s --allowed-ips LIST`, and load the new file",
 			d.Name)
 	}
-	written := t.files
-	known := true
-	if d.Client == nil { // a gatemesh client follows the setting
-		written.Routes, known = t.files.Routes.WithSettingOf(d.file, a)
-	}
+	check := fmt.Sprintf("check that its AllowedIPs contain %s", a)
 	switch {
-	case d.foreignFile() && (d.Client == nil || len(allowedIPs(t.files)) == 0):
-		return traceStep(api.Warn, fmt.Sprintf("check that its AllowedIPs contain %s", a),
-			"the file of %s was written by another program", d.Name)
+	case devicefile.IsForeign(d.file) && (d.Client == nil || routes == nil):
+		return traceStep(api.Warn, check, "the file of %s was written by another program", d.Name)
 	case a.Is6() && d.file.IPv4Only:
 		return traceStep(api.Fail, "use an IPv4 address", "the file of %s is for IPv4 only", d.Name)
-	case !known:
-		return traceStep(api.Warn, hint, "the file of %s was written before %s changed, and may have no route to %s",
-			d.Name, model.SettingDeviceAllowedIPs, a)
-	case !routes(written):
+	case routes == nil:
+		return traceStep(api.Warn, check, "the routes in the file of %s are not recorded", d.Name)
+	case !containsAddr(routes, a):
 		return traceStep(api.Fail, hint, "the file of %s has no route to %s", d.Name, a)
-	}
-	switch lacks, known := written.Routes.Lacks(d.file, d.stored.Networks, a); {
-	case lacks:
-		return traceStep(api.Fail, hint, "the file of %s has no route to %s, whose network was added later", d.Name, a)
-	case !known:
-		return traceStep(api.Warn, hint,
-			"the file of %s was written before the networks changed, and may have no route to %s", d.Name, a)
 	}
 	return traceStep(api.OK, "", "the last file of %s routes %s into the tunnel", d.Name, a)
 }
@@ -334,19 +315,19 @@ func (t *tracer) resolve(ctx context.Context) api.Check {
 
 // lookUp resolves the destination's name at the first resolver in the device's file that answers through the tunnel.
 func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check) {
-	e := t.files.FileContents(t.source.file, t.source.stored.Networks)
+	e := t.files.InUse(&t.source.stored, t.source.file)
 	names := []string{t.host}
 	var resolvers []netip.Addr
 	for _, text := range e.DNS {
 		a, err := netip.ParseAddr(text)
-		if err != nil && !strings.Contains(t.host, ".") {
+		if err != nil && !strings.Contains(t.host, ".") && !strings.HasPrefix(text, "~") {
 			names = slices.Insert(names, len(names)-1, t.host+"."+text)
-		} else if err == nil && (len(e.AllowedIPs) == 0 || containsAddr(e.AllowedIPs, a)) && t.sourceFor(a).IsValid() {
+		} else if err == nil && (e.Routes == nil || containsAddr(e.Routes, a)) && t.sourceFor(a).IsValid() {
 			resolvers = append(resolvers, a)
 		}
 	}
 	switch {
-	case len(resolvers) == 0 || (t.source.foreignFile() && t.source.Client == nil):
+	case len(resolvers) == 0 || (devicefile.IsForeign(t.source.file) && t.source.Client == nil):
 		return t.lookUpHere(ctx)
 	case t.owner.IsZero():
 		return nil, traceStep(api.Skipped, "", "the name cannot be looked up while %s is not connected", t.source.Name)
@@ -354,10 +335,6 @@ func (t *tracer) lookUp(ctx context.Context) (found []netip.Addr, step api.Check
 	for _, resolver := range resolvers[:min(len(resolvers), 2)] {
 		found, err := t.askResolver(ctx, resolver, names)
 		switch {
-		case err == nil && t.files.Outdated(t.source.file, t.source.stored.Networks):
-			return found, traceStep(api.Warn, renewHint(t.source.Name),
-				"%s resolves %s to %s, but the file of %s is older than the DNS settings",
-				resolver, t.host, found[0], t.source.Name)
 		case err == nil:
 			return found, traceStep(api.OK, "", "%s resolves %s to %s", resolver, t.host, found[0])
 		case errors.Is(err, errNotSent):
@@ -406,7 +383,7 @@ func (t *tracer) lookUpHere(ctx context.Context) ([]netip.Addr, api.Check) {
 	defer cancel()
 	result, why := api.Fail, t.source.Name+" has no resolver in the tunnel"
 	hint := "for internal names, give the device a resolver in the tunnel: see `gatemesh dns set`, and renew its file"
-	if t.source.foreignFile() {
+	if devicefile.IsForeign(t.source.file) {
 		result, why = api.Warn, "the resolver of "+t.source.Name+" is not known"
 		hint = "look the name up on the device, and trace the address"
 	}

@@ -15,6 +15,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert"
+	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
@@ -319,10 +320,14 @@ func (s *Service) RemoveGateway(ctx context.Context, ref string) (api.RemovedGat
 			"this gateway does not know yet which other gateways are running")
 	}
 	g, err := s.findGone(ref)
-	if err == nil {
-		err = s.store.RemoveGateway(ctx, g.Node)
-	}
 	if err != nil {
+		return api.RemovedGateway{}, request.GatewayError(ref, err)
+	}
+	others := slices.DeleteFunc(slices.Clone(s.store.Members()), func(m model.Gateway) bool { return m.Node == g.Node })
+	if err := s.cfg.Files.Preview(ctx, files.Change{Members: others}); err != nil {
+		return api.RemovedGateway{}, err
+	}
+	if err := s.store.RemoveGateway(ctx, g.Node); err != nil {
 		return api.RemovedGateway{}, request.GatewayError(ref, err)
 	}
 	s.log.Info("gateway removed", "gateway", g.Name, "id", g.Node)

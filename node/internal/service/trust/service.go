@@ -19,6 +19,7 @@ import (
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/audit"
+	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
@@ -47,6 +48,7 @@ type Config struct {
 	Replication         *replication.Monitor
 	Authority           func(context.Context) (api.Authority, error)
 	Audit               *audit.Service
+	Files               *files.Service
 	Members             *members.List
 }
 

@@ -99,17 +99,25 @@ const maxIdempotent = 64 << 10
 let unanswered = { change: "", key: "" }
 let storedOn = ""
 
+/** Whether the gateway is to refuse a change that harms working devices. A form sets this until the user has confirmed. */
+export const asksFirst = signal(false)
+
+/** What the last change has done to working devices. */
+export const impact = signal<{ text: string; hint: string }[]>([])
+
 /** Sends a change. */
 async function send(method: string, url: string, body?: string) {
   const headers: Record<string, string> = { "Content-Type": "application/json" }
   const change = method + url + body
   const key = change == unanswered.change ? unanswered.key : crypto.randomUUID()
   if (new Blob([body ?? ""]).size <= maxIdempotent) headers["Idempotency-Key"] = key
+  if (asksFirst.peek()) headers["Gatemesh-Confirm"] = "1"
   unanswered = { change: "", key: "" }
   try {
     const answer = await request(url, { method, headers, body })
     const [on, of] = (answer.headers.get("Gatemesh-Stored") ?? "").split("/").map(Number)
     storedOn = on == 1 && of > 1 && may.watch() ? "Only this gateway has stored it so far." : ""
+    impact.value = JSON.parse(answer.headers.get("Gatemesh-Impact") ?? "[]")
     const out = await answer.json()
     changesMade.value++
     return out

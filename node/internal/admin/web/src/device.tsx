@@ -17,7 +17,7 @@ import { go, historyLink, route } from "./route"
 import { limitText, SpeedLimitFields } from "./speed_limit"
 import { TraceDialog } from "./trace"
 import type { Device, Failure } from "./types"
-import { Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, State, When } from "./ui"
+import { Advice, Badge, Card, Checks, Copy, Empty, Facts, Heading, Icon, Loaded, Note, Said, State, When } from "./ui"
 
 export function DeviceState({ device: d }: { device: Device }) {
   if (d.enrolment?.pending) return <State tone="warn">Awaiting approval</State>
@@ -199,11 +199,8 @@ function explain(d: Device, problem: string): [string, MenuItem] {
   if (problem == "network not routed") return [d.unrouted?.join("; ") + ".", ["Edit device", () => edit(d)]]
   if (problem.startsWith("expire"))
     return [`Its access ${d.expired ? "ended" : "ends"} on ${moment(d.expires!)}.`, ["Extend access", () => edit(d)]]
-  if (d.client && problem == "uses old key")
-    return ["Its client changes to the current key when it connects.", ["Renew its file", () => renewFile(d)]]
-  if (problem == "new file not in use")
-    return ["Load the renewed file on the device, and let it reach the backup gateways.", ["Renew its file", () => renewFile(d)]]
-  return ["The device needs a new file.", ["Renew its file", () => renewFile(d)]]
+  const reasons = d.findings?.filter(f => d.file_reasons?.includes(f.name)) ?? []
+  return [reasons.map(f => capital(f.text) + ".").join(" "), ["Renew its file", () => renewFile(d)]]
 }
 
 function outcome(f: Failure, d: Device) {
@@ -236,6 +233,8 @@ export function DevicePage({ id }: { id: string }) {
 function Details({ device: d }: { device: Device }) {
   const conflicts = useRead(may.view() && !!d.conflicts?.length && urlOf("listConflicts")).data
   const [first, second, ...others] = deviceActions(d) as MenuItem[]
+  const findings = d.findings?.filter(f => !d.file_reasons?.includes(f.name)) ?? [] // which a new file would not fix
+  const problems = d.problems?.filter(p => !findings.some(f => f.name == p)) ?? []
   return (
     <>
       <Heading
@@ -254,7 +253,7 @@ function Details({ device: d }: { device: Device }) {
         {may.operate() && <Menu label={"Actions for " + d.name} items={others} />}
       </Heading>
       <div class="stack">
-        {[...(d.expired ? ["expired"] : []), ...(d.problems ?? [])].map(problem => {
+        {[...(d.expired ? ["expired"] : []), ...problems].map(problem => {
           const [meaning, [label, run]] = explain(d, problem)
           return (
             <Note tone="warn" action={may.operate() && <button onClick={run}>{label}</button>}>
@@ -262,6 +261,11 @@ function Details({ device: d }: { device: Device }) {
             </Note>
           )
         })}
+        {findings.map(f => (
+          <Note tone="warn">
+            <b>{capital(f.name)}.</b> <Said text={f.text} /> <Advice of={f} />
+          </Note>
+        ))}
         {!may.view() && !!d.conflicts?.length && (
           <Note tone="warn">Two gateways changed this device at the same time. An administrator can resolve the conflict.</Note>
         )}

@@ -47,6 +47,8 @@ const states = [
   ["locked", "Locked"],
   ["dependent", "At risk"],
   ["stranded", "No running gateway"],
+  ["needs-file", "Needs a new file"],
+  ["old-key", "Uses an old key"],
   ["problems", "With problems"],
   ["silent", "Fallen silent"],
   ["branch", "Branches"],

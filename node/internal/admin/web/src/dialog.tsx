@@ -3,7 +3,7 @@ import { signal } from "@preact/signals"
 import type { VNode } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
 import type { Advised } from "./advice"
-import { asRefusal, takeStored } from "./api"
+import { asRefusal, impact, takeStored } from "./api"
 import { Advice, type Children, Icon, Note, Said } from "./ui"
 
 const shown = signal<VNode | undefined>(undefined)
@@ -75,21 +75,26 @@ interface Notice {
   text: string
   more: Advised
   failed?: boolean
+  warns?: boolean
   undo?: () => Promise<unknown>
 }
+
+const toneOf = (n: Notice) => (n.failed ? "fail" : n.warns ? "warn" : "ok")
 
 const notices = signal<Notice[]>([])
 const dismiss = (n: Notice) => void (notices.value = notices.value.filter(x => x != n))
 
 function add(n: Notice) {
-  notices.value = [...notices.value.filter(x => x.undo || x.failed).slice(-2), n]
-  if (!n.failed) setTimeout(() => dismiss(n), n.undo ? 60_000 : 5000)
+  notices.value = [...notices.value.filter(x => x.undo || x.failed || x.warns).slice(-2), n]
+  if (!n.failed) setTimeout(() => dismiss(n), n.undo || n.warns ? 60_000 : 5000)
 }
 
 /** Shows a success notice, with a warning if the change is not yet replicated. */
 export const notify = (text: string, undo?: Notice["undo"]) => add({ text, undo, more: { hint: takeStored() ?? "" } })
 
 export const notifyFailure = (e: unknown) => add({ text: asRefusal(e).message, more: asRefusal(e), failed: true })
+
+impact.subscribe(all => all.forEach(w => add({ text: w.text.replace(" would ", " will "), more: w, warns: true })))
 
 /** Runs an action outside a form, and shows any failure as a notice. */
 export async function attempt(action: () => Promise<unknown>, done?: string) {
@@ -106,8 +111,8 @@ export const Overlays = () => (
     {shown.value}
     <div class="notices" role="status">
       {notices.value.map(n => (
-        <div class={n.failed ? "notice fail" : "notice ok"} key={n}>
-          <Icon name={n.failed ? "fail" : "ok"} />
+        <div class={"notice " + toneOf(n)} key={n}>
+          <Icon name={toneOf(n)} />
           <div>
             {n.failed ? <Said text={n.text} /> : n.text}
             {n.more.hint && (

@@ -95,6 +95,14 @@ const FileFields = () => (
       <Field label="DNS" name="dns" placeholder="10.0.0.53, example.com" />
       <Field label="MTU" name="mtu" type="number" min={576} max={1420} />
     </div>
+    <Field
+      label="Keepalive in seconds"
+      name="persistent_keepalive"
+      type="number"
+      min={0}
+      max={65535}
+      hint="0 saves a phone's battery, but leaves out the backup gateways."
+    />
     <Tick label="IPv4 only" name="ipv4_only" hint="For a device that has IPv6 switched off." />
     <Tick
       label="No backup gateways"
@@ -110,6 +118,7 @@ const fileOptionsOf = (v: Values): FileOptions => ({
   endpoint: v.endpoint || undefined,
   dns: v.dns || undefined,
   mtu: +v.mtu || undefined,
+  persistent_keepalive: v.persistent_keepalive ? +v.persistent_keepalive : undefined,
   ipv4_only: v.ipv4_only ? true : undefined,
   no_backup_gateways: v.no_backups ? true : undefined,
 })
@@ -163,7 +172,7 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
             )}
             {branch && (
               <li>
-                Renew the files of the devices that the list now marks with <b>file has old routes</b>, if any.
+                Renew the files of the devices that the list now marks with <b>needs a new file</b>, if any.
               </li>
             )}
           </ol>

@@ -2,7 +2,7 @@
 import type { InputHTMLAttributes } from "preact"
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks"
 import { offersForce } from "./advice"
-import { asRefusal, Refusal, takeStored } from "./api"
+import { asksFirst, asRefusal, Refusal, takeStored } from "./api"
 import { close, Dialog, notify, notifyFailure, show } from "./dialog"
 import { capital } from "./format"
 import { type Children, Facts, Note, Trouble } from "./ui"
@@ -48,9 +48,12 @@ export function Form(p: FormProps) {
   const [error, setError] = useState<Refusal>()
   useLayoutEffect(() => void (p.focus && form.current!.querySelector("input")?.focus()), [])
   useLayoutEffect(() => void (error && form.current!.lastElementChild!.scrollIntoView({ block: "nearest" })), [error])
-  async function submit(forced = false) {
+  const wasForced = useRef(false)
+  async function submit(forced = false, confirmed = false) {
     if (busy) return
     setBusy(true)
+    wasForced.current = forced
+    asksFirst.value = !confirmed
     try {
       await p.run(valuesOf(form.current!), { form: form.current!, forced, seen: seen.current })
       setError(undefined)
@@ -60,6 +63,7 @@ export function Form(p: FormProps) {
       if (form.current) setError(asRefusal(e))
       else notifyFailure(e) // its dialog was closed meanwhile
     }
+    asksFirst.value = false
     setBusy(false)
   }
   function overwrite() {
@@ -67,6 +71,7 @@ export function Form(p: FormProps) {
     submit()
   }
   const objected = p.force && offersForce(error)
+  const harms = error?.code == "needs_confirmation"
   const stale = error?.code == "stale" && error.fields.length > 0
   return (
     // An invalid field cannot show its error while it is collapsed.
@@ -74,6 +79,7 @@ export function Form(p: FormProps) {
       ref={form}
       class="stack"
       onSubmit={e => (e.preventDefault(), submit())}
+      onInput={() => harms && setError(undefined)}
       onInvalidCapture={e => (e.target as Element).closest("details")?.setAttribute("open", "")}>
       {p.children}
       {stale ? <BothValues error={error} mine={valuesOf(form.current!)} /> : <Trouble error={error} force={p.force} />}
@@ -85,6 +91,11 @@ export function Form(p: FormProps) {
         ) : (
           p.beside
         )}
+        {harms && (
+          <button type="button" class="danger" onClick={() => submit(wasForced.current, true)}>
+            Change anyway
+          </button>
+        )}
         {objected && (
           <button type="button" class="danger" onClick={() => submit(true)}>
             {p.force}
@@ -95,7 +106,7 @@ export function Form(p: FormProps) {
             Save mine
           </button>
         ) : (
-          <button type="submit" class={objected ? "" : p.danger ? "danger" : "primary"} aria-busy={busy}>
+          <button type="submit" class={objected || harms ? "" : p.danger ? "danger" : "primary"} aria-busy={busy}>
             {p.submit}
           </button>
         )}

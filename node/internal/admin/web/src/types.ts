@@ -487,6 +487,8 @@ export interface Device {
   tx_bytes: number
   enabled: boolean
   problems: Array<string> | null
+  file_reasons?: Array<string> | null
+  findings?: Array<Check> | null
   conflicts?: Array<string> | null
   rate?: Rate | null
   quality?: Quality | null
@@ -580,6 +582,7 @@ export interface DeviceFile {
   endpoint: string
   backup_gateways: Array<string> | null
   no_backup_gateways: boolean
+  quiet?: boolean
 }
 
 export interface DeviceLogin {
@@ -835,7 +838,7 @@ export interface FileContents {
   backup_gateways: Array<BackupGateway> | null
   follows_networks?: boolean
   omitted?: Array<string> | null
-  default_dns?: boolean
+  kept_lines?: Array<string> | null
   notes?: Array<Check> | null
   text?: string
 }
@@ -850,6 +853,8 @@ export interface FileOptions {
   ipv4_only?: boolean | null
   no_backup_gateways?: boolean | null
   allow_cluster?: boolean
+  persistent_keepalive?: number | null
+  old_lines?: Record<string, string> | null
 }
 
 export interface FirewallRule {

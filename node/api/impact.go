@@ -1,0 +1,31 @@
+package api
+
+import "context"
+
+// Impact carries what a change would do to working devices from the operation to its transport.
+type Impact struct {
+	// Confirm says that the caller can ask a person. A change with warnings is then refused with
+	// fault.NeedsConfirmation, unless it revokes access.
+	Confirm bool
+	// Warnings are set by the operation.
+	Warnings []ImpactWarning
+}
+
+// ImpactWarning says how many working devices a change affects in one way.
+type ImpactWarning struct {
+	Text string `json:"text"`
+	Hint string `json:"hint"`
+}
+
+type impactKey struct{}
+
+// WithImpact returns a context whose changes report to i.
+func WithImpact(ctx context.Context, i *Impact) context.Context {
+	return context.WithValue(ctx, impactKey{}, i)
+}
+
+// ImpactOf returns the Impact of a request, or nil if nobody would read it.
+func ImpactOf(ctx context.Context) *Impact {
+	i, _ := ctx.Value(impactKey{}).(*Impact)
+	return i
+}

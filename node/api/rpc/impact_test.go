@@ -1,0 +1,58 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+)
+
+// harmfulService has one operation, whose change harms a device.
+type harmfulService struct{ steps chan string }
+
+func (s harmfulService) Routes(r *Router) {
+	Serve(r, api.ChangeRules, func(ctx context.Context, _ string, _ api.RuleChange) (out api.RulesChanged, err error) {
+		impact := api.ImpactOf(ctx)
+		impact.Warnings = []api.ImpactWarning{{Text: "warned"}}
+		if impact.Confirm {
+			return out, fault.Errorf(fault.NeedsConfirmation, "", "harmful")
+		}
+		s.steps <- "stored"
+		return out, nil
+	})
+}
+
+func TestClientConfirmsImpact(t *testing.T) {
+	service := harmfulService{make(chan string, 8)}
+	server := httptest.NewServer(Handler(service, slog.New(slog.DiscardHandler)))
+	defer server.Close()
+	answer := func(err error) func() error {
+		return func() error {
+			service.steps <- "asked"
+			return err
+		}
+	}
+	for want, confirm := range map[string]func() error{
+		"stored warned":       nil,
+		"warned asked stored": answer(nil),
+		"warned asked no":     answer(errors.New("no")),
+	} {
+		c := Client{base: server.URL, Confirm: confirm}
+		c.OnImpact = func(all []api.ImpactWarning) { service.steps <- all[0].Text }
+		if err := api.ChangeRules.Do(t.Context(), &c, "", api.RuleChange{}); err != nil {
+			service.steps <- err.Error()
+		}
+		var steps []string
+		for len(service.steps) > 0 {
+			steps = append(steps, <-service.steps)
+		}
+		if got := strings.Join(steps, " "); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

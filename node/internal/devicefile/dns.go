@@ -1,0 +1,307 @@
+package devicefile
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/clientkind"
+)
+
+// noDNS is the value of --dns and device-dns for a configuration without a DNS line.
+const noDNS = "none"
+
+// HostDNS describes the resolvers of a gateway's host.
+type HostDNS struct {
+	Resolvers []netip.AddrPort // where names go for which the cluster has no resolver
+	AtTunnel  bool             // a program on the host answers at the address inside the tunnel
+	Fails     bool             // no default resolver answers the gateway
+}
+
+func (s Settings) isInner(a netip.Addr) bool { return slices.Contains(s.Inner, a) }
+
+// resolversOf returns the addresses in a DNS line.
+func resolversOf(line []string) (all []netip.Addr) {
+	for _, entry := range line {
+		if a, err := netip.ParseAddr(entry); err == nil {
+			all = append(all, a.Unmap())
+		}
+	}
+	return all
+}
+
+func isDomain(entry string) bool {
+	_, err := netip.ParseAddr(entry)
+	return err != nil
+}
+
+// chosenDNS returns the option or the setting that applies to a file; "" selects the default. A new branch gets no DNS
+// line by default, because wg-quick fails on that line without resolvconf.
+func (s Settings) chosenDNS(d *model.Device, f model.DeviceFile) string {
+	if len(d.Networks) > 0 && f.Issued.DNS == "" {
+		return cmp.Or(f.DNS, noDNS)
+	}
+	return cmp.Or(f.DNS, s.DNS)
+}
+
+// hasResolver reports whether the gateways have a resolver inside the tunnel that is worth naming.
+func (s Settings) hasResolver() bool {
+	if !s.Names.Answers() {
+		return s.Host.AtTunnel
+	}
+	return s.Names.Inside || !s.Host.Fails
+}
+
+// getsResolver reports whether a device for which nobody has chosen resolvers gets the gateways' resolver. A split
+// tunnel does not need one. It gets none if its routes were chosen for this device, or if its queries could be refused,
+// as while it is locked.
+func (s *State) getsResolver(d *model.Device, f model.DeviceFile, mayBeLocked bool) bool {
+	routes, withCluster := s.Routes.chosen(f, d.Networks)
+	isFullTunnel := wgquick.RoutesEverything(routes) && (len(routes) > 0 || !withCluster)
+	switch {
+	case !s.hasResolver():
+		return false
+	case f.Issued.DNS != "", s.Names.Inside, isFullTunnel:
+		return true
+	}
+	return !hasOwnRoutes(f) && !mayBeLocked && s.IsAnswered(d)
+}
+
+// dnsLine returns the DNS line of a new file. Only the value "none" removes the line of the previous file.
+func (s *State) dnsLine(d *model.Device, f model.DeviceFile) []string {
+	chosen := s.chosenDNS(d, f)
+	_, needsLogin := s.rules.Login(d.Key)
+	if chosen == "" && !s.getsResolver(d, f, needsLogin) {
+		chosen = cmp.Or(f.Issued.DNS, noDNS)
+	}
+	return s.completeDNS(chosen, d, f)
+}
+
+// clientDNS returns the resolvers and search domains of our own client. Unlike a file, it follows every change, so it
+// leaves DNS to its host while the gateways would refuse all of its queries.
+func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []string {
+	chosen := s.chosenDNS(d, f)
+	if chosen == "" && !s.Names.Inside && (IsForeign(f) || !s.getsResolver(d, f, locked) || !s.IsAnswered(d)) {
+		return nil
+	}
+	return s.completeDNS(chosen, d, f)
+}
+
+// completeDNS returns the DNS line for a chosen value, in the form that the kind of client needs. A value without an
+// address gets the gateways' resolver.
+func (s *State) completeDNS(chosen string, d *model.Device, f model.DeviceFile) []string {
+	line, err := model.ParseDNS(chosen)
+	if err != nil || chosen == noDNS { // replicated values are not validated
+		return nil
+	}
+	line = slices.DeleteFunc(line, func(entry string) bool { return f.IPv4Only && strings.Contains(entry, ":") })
+	if len(resolversOf(line)) == 0 {
+		line = append(s.innerResolvers(d, f), line...)
+		if s.Names.Inside && !slices.Contains(line, s.Names.Domain) {
+			line = append(line, s.Names.Domain)
+		}
+	}
+	isRoutingDomain := func(entry string) bool { return strings.HasPrefix(entry, "~") }
+	switch kind := clientkind.Of(f.Kind); {
+	case kind.NoSearchDomains:
+		return slices.DeleteFunc(line, isDomain)
+	case !kind.SplitsDNS, !slices.ContainsFunc(line, isDomain), slices.Contains(line, model.AllDomains):
+		return line
+	case slices.ContainsFunc(line, isRoutingDomain) && !wgquick.RoutesEverything(s.Routes.allowedIPs(f, d.Networks)):
+		return line // somebody has asked for split DNS
+	}
+	return append(line, model.AllDomains)
+}
+
+// innerResolvers returns the gateways' addresses inside the tunnel for a DNS line. While names are published, these are
+// one address of each IP version that the file routes. Otherwise one address is enough, and IPv4 is preferred.
+func (s *State) innerResolvers(d *model.Device, f model.DeviceFile) (line []string) {
+	routes, withCluster := s.Routes.chosen(f, d.Networks)
+	for _, is4 := range []bool{true, false} {
+		i := slices.IndexFunc(s.Inner, func(a netip.Addr) bool {
+			return a.Is4() == is4 && (withCluster || len(routes) == 0 || contains(routes, a))
+		})
+		if i >= 0 && (is4 || !f.IPv4Only) && (line == nil || s.Names.Inside) {
+			line = append(line, s.Inner[i].String())
+		}
+	}
+	if line == nil && len(s.Inner) > 0 {
+		return []string{s.Inner[0].String()}
+	}
+	return line
+}
+
+// nameService says which names a device resolves through the tunnel. The zero value means none.
+type nameService struct {
+	domains   map[string]bool // whether the names of a domain resolve; the longest match counts, and "" matches all
+	published string          // the domain of the devices' names; "": they do not resolve
+}
+
+// allNames is the service of a resolver other than the gateways' own.
+var allNames = nameService{domains: map[string]bool{"": true}}
+
+func (n nameService) resolves(domain string) bool {
+	for {
+		if resolves, ok := n.domains[domain]; ok || domain == "" {
+			return resolves
+		}
+		_, domain, _ = strings.Cut(domain, ".")
+	}
+}
+
+// lacksNamesOf reports whether some name resolves with the other service, but not with n.
+func (n nameService) lacksNamesOf(other nameService) bool {
+	for _, domains := range []map[string]bool{n.domains, other.domains} {
+		for domain := range domains {
+			if other.resolves(domain) && !n.resolves(domain) {
+				return true
+			}
+		}
+	}
+	return other.published != "" && other.published != n.published
+}
+
+func (n nameService) isEmpty() bool { return !nameService{}.lacksNamesOf(n) }
+
+// resolversByDomain returns where the gateways send the names of each domain. The result must not be modified.
+func (s *State) resolversByDomain() map[string][]netip.AddrPort {
+	if s.cache.resolvers == nil {
+		all := map[string][]netip.AddrPort{}
+		for _, r := range s.Names.Resolvers {
+			all[r.Domain] = append(all[r.Domain], r.Addr)
+		}
+		if all[""] == nil {
+			all[""] = s.Host.Resolvers
+		}
+		s.cache.resolvers = all
+	}
+	return s.cache.resolvers
+}
+
+// IsAnswered reports whether the gateways' resolver forwards any query of a device.
+func (s *State) IsAnswered(d *model.Device) bool {
+	if !s.Names.Answers() {
+		return s.Host.AtTunnel
+	}
+	for _, resolvers := range s.resolversByDomain() {
+		if s.rules.MayResolve(cmp.Or(d.Addresses...), resolvers) {
+			return true
+		}
+	}
+	return false
+}
+
+// innerService returns what the gateways' resolver answers to an address.
+func (s *State) innerService(from netip.Addr) nameService {
+	switch {
+	case s.Names.Answers():
+	case s.Host.AtTunnel:
+		return allNames
+	default:
+		return nameService{}
+	}
+	n := nameService{domains: map[string]bool{}}
+	for domain, resolvers := range s.resolversByDomain() {
+		n.domains[domain] = s.rules.MayResolve(from, resolvers)
+	}
+	if s.Names.Inside {
+		n.published = s.Names.Domain
+	}
+	return n
+}
+
+const refusedHint = "allow DNS with `gatemesh rule allow --from devices --to gateways:udp/53`; " +
+	"if devices need no DNS, run `gatemesh cluster set device-dns none`"
+
+func dnsFinding(hint, format string, args ...any) *Finding {
+	return &Finding{Reason: api.FileLacksDNS, Text: fmt.Sprintf(format, args...), Hint: hint}
+}
+
+// judgeDNS returns what a device resolves with a configuration, and what is wrong; nil if nothing.
+func (s *State) judgeDNS(d *model.Device, f model.DeviceFile, c Configuration) (names nameService, problem *Finding) {
+	if !c.KnowsDNS {
+		return names, nil
+	}
+	resolvers := resolversOf(c.DNS)
+	if len(resolvers) == 0 {
+		return names, s.judgeNoResolver(d, f, c)
+	}
+	for _, resolver := range resolvers {
+		service, failure := s.judgeResolver(d, f, c, resolver)
+		if failure == nil {
+			return service, nil
+		}
+		if problem == nil {
+			names, problem = service, failure
+		}
+	}
+	return names, problem
+}
+
+// judgeNoResolver judges a configuration without a resolver. Behind a full tunnel, the device's own resolver is often
+// out of reach, as on a mobile network.
+func (s *State) judgeNoResolver(d *model.Device, f model.DeviceFile, c Configuration) *Finding {
+	const text = "everything is routed into the tunnel, but the device gets no resolver"
+	switch {
+	case !c.isFullTunnel() || s.chosenDNS(d, f) == noDNS:
+		return nil
+	case s.hasResolver():
+		return dnsFinding(refusedHint, text)
+	}
+	problem := dnsFinding("set resolvers with `gatemesh dns set --resolvers`, and renew the file",
+		text+", because no resolver answers this gateway")
+	if !s.Names.Answers() {
+		problem = dnsFinding("run `gatemesh dns set --inside forward` or `gatemesh cluster set device-dns ADDRESS`",
+			text+", because the name server is off")
+	}
+	problem.Minor = true // as with a plain server, the device's own resolver may work
+	return problem
+}
+
+// judgeResolver is judgeDNS for one resolver of the configuration.
+func (s *State) judgeResolver(
+	d *model.Device, f model.DeviceFile, c Configuration, resolver netip.Addr,
+) (nameService, *Finding) {
+	from := sourceFor(d, resolver)
+	isRouted := c.Routes == nil || contains(c.Routes, resolver)
+	isInside := contains(s.Routes.merged, resolver) && !s.Routes.Omitted(f, d.Networks).Contains(resolver)
+	switch {
+	case contains(s.Routes.Local(d.Networks), resolver), !isRouted && !isInside:
+		return allNames, nil // the tunnel is not involved
+	case !isRouted || !from.IsValid():
+		return nameService{}, dnsFinding("add its address with `gatemesh device file NAME --allowed-ips LIST`",
+			"the resolver %s is not routed into the tunnel", resolver)
+	case !s.isInner(resolver) && !s.rules.MayQuery(from, resolver):
+		host := strings.TrimSuffix(netip.AddrPortFrom(resolver, 0).String(), ":0")
+		return nameService{}, dnsFinding("run `gatemesh rule allow --from devices --to "+host+":udp/53,tcp/53`",
+			"no rule allows the resolver %s", resolver)
+	case !s.isInner(resolver):
+		return allNames, nil
+	}
+	names := s.innerService(from)
+	switch {
+	case !s.Names.Answers() && names.isEmpty():
+		return names, dnsFinding("run `gatemesh dns set --inside forward`", "the name server at %s is off", resolver)
+	case names.isEmpty():
+		return names, dnsFinding(refusedHint, "the rules allow neither a resolver nor the internet")
+	case !names.resolves("") && c.Routes != nil && !c.isFullTunnel() && !c.splitsDNS():
+		return names, dnsFinding(refusedHint,
+			"the device uses the internet outside the tunnel, but the gateways refuse to look up its names")
+	}
+	return names, nil
+}
+
+// sourceFor returns the device's address for a destination; zero if it has none of that IP version.
+func sourceFor(d *model.Device, to netip.Addr) netip.Addr {
+	for _, a := range d.Addresses {
+		if a.Is4() == to.Is4() {
+			return a
+		}
+	}
+	return netip.Addr{}
+}

@@ -1,0 +1,388 @@
+package devicefile
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"go4.org/netipx"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/hostport"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/rules"
+)
+
+// RenewHint is the remedy for a device that needs a new file.
+const RenewHint = "renew the file with `gatemesh device file NAME --update FILE`, and load it on the device"
+
+// A Finding is something that does not work with a device's configuration.
+type Finding struct {
+	Reason  string // one of api.FileProblems
+	Text    string
+	Hint    string // NAME stands for the device's name
+	NewFile bool   // a new file would help
+	Minor   bool   // it may well be intended, so it is explained but is no problem of the device
+}
+
+func needsFile(reason, format string, args ...any) Finding {
+	return Finding{Reason: reason, Text: fmt.Sprintf(format, args...), Hint: RenewHint, NewFile: true}
+}
+
+// Check returns the API form of a finding about the named device.
+func (f Finding) Check(name string) api.Check {
+	return api.Check{Name: f.Reason, Result: api.Warn, Text: f.Text, Hint: strings.ReplaceAll(f.Hint, "NAME", name)}
+}
+
+// Configuration is what a device routes into the tunnel and which resolvers it uses, as far as the cluster knows.
+type Configuration struct {
+	Routes   []netip.Prefix // nil: unknown
+	DNS      []string       // resolvers and search domains
+	KnowsDNS bool
+}
+
+func (c Configuration) isFullTunnel() bool {
+	return c.Routes != nil && wgquick.RoutesEverything(c.Routes)
+}
+
+// splitsDNS reports whether only the names of certain domains go to the configuration's resolvers.
+func (c Configuration) splitsDNS() bool {
+	isRoutingDomain := func(entry string) bool { return strings.HasPrefix(entry, "~") }
+	return slices.ContainsFunc(c.DNS, isRoutingDomain) && !slices.Contains(c.DNS, model.AllDomains)
+}
+
+// InUse returns the configuration of a device whose last file is f: that file, or what our client has instead.
+func (s *State) InUse(d *model.Device, f model.DeviceFile) Configuration {
+	switch {
+	case f.Client != nil:
+		return s.Renewed(d, f)
+	case f.Issued != model.FileLines{}:
+		routes, _, _ := model.ParseAllowedIPs(f.Issued.AllowedIPs) // nil if they are unrecorded or malformed
+		return Configuration{Routes: routes, DNS: model.SplitList(f.Issued.DNS), KnowsDNS: true}
+	case f.Imported: // the import has recorded what it found as options
+		return Configuration{Routes: f.AllowedIPs, DNS: model.SplitList(f.DNS), KnowsDNS: f.DNS != ""}
+	}
+	return Configuration{}
+}
+
+// Renewed returns the configuration that a device would get now.
+func (s *State) Renewed(d *model.Device, f model.DeviceFile) Configuration {
+	var dns []string
+	var keepsRoutes, keepsDNS bool
+	if f.Client == nil {
+		dns = s.dnsLine(d, f)
+	} else {
+		f = s.ClientFile(d, f, false)
+		dns = model.SplitList(f.Issued.DNS)
+		keepsRoutes, keepsDNS = s.ClientKeeps(f)
+	}
+	c := Configuration{DNS: dns, KnowsDNS: !keepsDNS}
+	if !keepsRoutes {
+		c.Routes = wgquick.Routes(s.allowedIPs(f, d.Networks, dns), f.IPv4Only)
+	}
+	return c
+}
+
+// judgeCache holds what a State has computed. Most devices share one of a few files and profiles.
+type judgeCache struct {
+	resolvers map[string][]netip.AddrPort // see resolversByDomain
+
+	// prepare sets the fields below.
+	profiler *rules.Profiler
+	peers    func(*model.Device, netip.Prefix) bool // see rules.Compiled.Peers
+	devices  *netipx.IPSet                          // the pool and the branches
+	networks []netip.Prefix                         // behind gateways, or named as a destination by a rule
+	access   map[class]*access
+	entry    map[*model.DeviceFile][]Finding
+}
+
+func (s *State) prepare() {
+	c := &s.cache
+	if c.profiler != nil {
+		return
+	}
+	c.profiler = s.rules.Profiler()
+	c.peers = s.rules.Peers()
+	c.access = map[class]*access{}
+	c.entry = map[*model.DeviceFile][]Finding{}
+	c.devices = union(s.Routes.Ranges.Remaining(s.Routes.Branches), s.Routes.Pool)
+	c.networks = slices.Clone(s.Routes.Offered)
+	for _, r := range s.rules.Rules {
+		if p := r.To.Prefix; p.Bits() > 0 && !r.Disabled && !c.devices.ContainsPrefix(p) {
+			c.networks = append(c.networks, p)
+		}
+	}
+	slices.SortFunc(c.networks, netip.Prefix.Compare)
+	c.networks = slices.Compact(c.networks)
+}
+
+// class has everything about a device that judgeAccess depends on.
+type class struct {
+	profile rules.Profile
+	issued  model.FileLines
+
+	endpoint, kind, dns, allowedIPs  string
+	mtu                              int
+	allowCluster, ipv4Only, imported bool
+	hasClient, choseKeepalive        bool
+}
+
+func (s *State) classOf(d *model.DeviceRecord) class {
+	f := d.File
+	var allowedIPs []byte
+	for _, p := range f.AllowedIPs {
+		allowedIPs = append(p.AppendTo(allowedIPs), ',')
+	}
+	return class{
+		profile:        s.cache.profiler.Of(&d.Device),
+		issued:         f.Issued,
+		endpoint:       f.Endpoint,
+		kind:           f.Kind,
+		dns:            f.DNS,
+		allowedIPs:     string(allowedIPs),
+		mtu:            f.MTU,
+		allowCluster:   f.AllowCluster,
+		ipv4Only:       f.IPv4Only,
+		imported:       f.Imported,
+		hasClient:      f.Client != nil,
+		choseKeepalive: f.Keepalive != nil,
+	}
+}
+
+// Judge returns what does not work with a device's configuration: with its file as it was issued, or with the settings
+// of our own client. It disregards logins, and whether the device is enabled.
+func (s *State) Judge(d *model.DeviceRecord) []Finding {
+	s.prepare()
+	entry, known := s.cache.entry[d.File]
+	if !known {
+		entry = s.judgeEntry(d.File)
+		s.cache.entry[d.File] = entry
+	}
+	return slices.Concat(entry, s.JudgeAccess(d))
+}
+
+// JudgeAccess returns the part of Judge that concerns a connected device: its routes, resolvers and settings. The
+// result must not be modified.
+func (s *State) JudgeAccess(d *model.DeviceRecord) []Finding { return s.accessOf(d).findings }
+
+var entryTexts = map[string]string{
+	api.FileNamesFormer:  "the file names a gateway that is no longer a member",
+	api.FileOldEndpoint:  "the file has an address that a gateway has given up",
+	api.FileLacksBackups: "a new file would add a second running gateway, or a second site, to fail over to",
+}
+
+// judgeEntry returns what keeps a device from connecting or from failing over.
+func (s *State) judgeEntry(f *model.DeviceFile) (all []Finding) {
+	switch i := s.Keys.Needed(f); {
+	case i < 0:
+		all = append(all, needsFile(api.FileRetiredKey, "the device uses a key of the cluster that has been retired"))
+	case i > 0 && f.Client != nil && f.Client.FileKey == "":
+		all = append(all, Finding{Reason: api.FileOldKey, Text: "its client gets the current key when it connects"})
+	case i > 0:
+		all = append(all, needsFile(api.FileOldKey, "the device uses a key of the cluster that has been replaced"))
+	}
+	reason := s.Gateways.Problem(*f)
+	if reason != "" {
+		all = append(all, needsFile(reason, "%s", entryTexts[reason]))
+	}
+	if reason != api.FileOldEndpoint && s.HasOldPort(f) {
+		old := needsFile(api.FileOldEndpoint, "the file has another port than gateway-port, which is %d", s.Port)
+		if s.OldPort != 0 {
+			old.Hint = "restart the gateways, which locks the device out; then " + RenewHint
+		}
+		all = append(all, old)
+	}
+	if s.Gateways.Strands(*f) {
+		all = append(all, needsFile(api.FileStranded, "the device knows no running gateway"))
+	}
+	return all
+}
+
+// HasOldPort reports whether a change of gateway-port locks a file out, now or when the gateways restart.
+func (s *Settings) HasOldPort(f *model.DeviceFile) bool {
+	if f.Client != nil {
+		return false
+	}
+	_, port, _ := hostport.Split(f.Endpoint)
+	willBeOld := s.OldPort != 0 && (port == s.OldPort || (f.Imported && port != s.Port))
+	return willBeOld || s.Gateways.HasOldPort(*f, s.Names, s.Port)
+}
+
+// access is what a connected device can do with its configuration.
+type access struct {
+	findings []Finding
+	names    nameService
+	ownDNS   bool          // a split tunnel leaves DNS to the device
+	routes   *netipx.IPSet // nil: unknown
+	missing  *netipx.IPSet // the allowed destinations that only a new file would route; nil: none
+}
+
+func (s *State) accessOf(d *model.DeviceRecord) *access {
+	s.prepare()
+	key := s.classOf(d)
+	a := s.cache.access[key]
+	if a == nil {
+		a = s.judgeAccess(&d.Device, *d.File)
+		s.cache.access[key] = a
+	}
+	return a
+}
+
+func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
+	inUse := s.InUse(d, f)
+	renewed := inUse
+	switch {
+	case f.Client != nil:
+	case inUse.Routes == nil: // there is nothing to compare the routes with
+		renewed.DNS = s.dnsLine(d, f)
+	default:
+		renewed = s.Renewed(d, f)
+	}
+	names, problem := s.judgeDNS(d, f, inUse)
+	a := &access{names: names}
+	a.ownDNS = inUse.KnowsDNS && len(inUse.DNS) == 0 && !inUse.isFullTunnel()
+	newNames, newProblem := s.judgeDNS(d, f, renewed)
+	switch {
+	case problem != nil && newProblem == nil:
+		a.findings = append(a.findings, needsFile(problem.Reason, "%s", problem.Text))
+	case problem != nil:
+		a.findings = append(a.findings, *problem)
+	case newProblem == nil && s.hasOldResolver(d, f, inUse, renewed, newNames):
+		a.findings = append(a.findings,
+			needsFile(api.FileOldSettings, "the file lacks the resolver %s", resolversOf(renewed.DNS)[0]))
+	}
+	if inUse.Routes != nil {
+		s.judgeRoutes(a, d, f, inUse, renewed)
+	}
+	a.findings = append(a.findings, s.judgeSettings(d, f)...)
+	return a
+}
+
+// hasOldResolver reports whether a device lacks the resolvers that an administrator has chosen, or the resolver for the
+// published names. newNames is what the renewed configuration resolves.
+func (s *State) hasOldResolver(
+	d *model.Device, f model.DeviceFile, inUse, renewed Configuration, newNames nameService,
+) bool {
+	has, wants := resolversOf(inUse.DNS), resolversOf(renewed.DNS)
+	if !inUse.KnowsDNS || len(wants) == 0 || (s.chosenDNS(d, f) == "" && newNames.published == "") {
+		return false
+	}
+	return !slices.ContainsFunc(wants, func(a netip.Addr) bool {
+		return slices.Contains(has, a) || (s.isInner(a) && slices.ContainsFunc(has, s.isInner))
+	})
+}
+
+// judgeSettings judges the MTU and the keepalive of an issued file.
+func (s *State) judgeSettings(d *model.Device, f model.DeviceFile) (all []Finding) {
+	if f.Client != nil || f.Issued == (model.FileLines{}) {
+		return nil
+	}
+	const usualMTU = 1420 // of wg-quick on Ethernet
+	if mtu := cmp.Or(f.MTU, s.MTU, usualMTU); mtu < cmp.Or(f.Issued.MTU, usualMTU) {
+		all = append(all, needsFile(api.FileOldSettings, "the file's MTU is above device-mtu, which is %d", mtu))
+	}
+	if f.IsQuiet() && s.keepalive(d, f) != 0 {
+		all = append(all, needsFile(api.FileOldSettings,
+			"others may connect to the device, but behind a NAT that needs a keepalive, which the file lacks"))
+	}
+	if f.Issued.AllowedIPs == unrecordedRoutes {
+		all = append(all, Finding{
+			Reason: api.FileLacksRoute,
+			Text:   fmt.Sprintf("the file has over %d routes, so a missing route is not noticed", maxRecordedRoutes),
+			Hint:   "route all branches with one prefix: `gatemesh cluster set branch-summary PREFIX`",
+			Minor:  true,
+		})
+	}
+	return all
+}
+
+// judgeRoutes adds the routes of a configuration to a, and what is wrong with them.
+func (s *State) judgeRoutes(a *access, d *model.Device, f model.DeviceFile, inUse, renewed Configuration) {
+	a.routes = union(inUse.Routes)
+	wanted := union(renewed.Routes)
+	if !a.routes.Equal(wanted) {
+		chosen, withCluster := s.Routes.chosen(f, d.Networks)
+		if !withCluster {
+			chosen = renewed.Routes
+		}
+		if missing := s.allowedIn(d, difference(wanted, a.routes), chosen); len(missing) > 0 {
+			a.missing = union(missing)
+			a.findings = append(a.findings,
+				needsFile(api.FileLacksRoute, "the file has no route to %s", nameFew(missing)))
+		}
+		if text := s.wrongRoute(d, inUse, difference(a.routes, wanted)); text != "" {
+			a.findings = append(a.findings, needsFile(api.FileOldRoutes, "the file routes %s into the tunnel", text))
+		}
+	}
+	if unrouted := s.unroutedNetworks(d, f, a.routes, wanted); len(unrouted) > 0 {
+		hint := "add the destination to the setting device-allowed-ips, or make it a network with `gatemesh network add`"
+		if hasOwnRoutes(f) {
+			hint = "if the device needs the route, add it with `gatemesh device file NAME --allowed-ips LIST`"
+		}
+		a.findings = append(a.findings, Finding{
+			Reason: api.FileLacksRoute,
+			Text:   fmt.Sprintf("a rule allows %s, which is not routed into the tunnel", nameFew(unrouted)),
+			Hint:   hint,
+			Minor:  hasOwnRoutes(f),
+		})
+	}
+}
+
+// allowedIn returns the prefixes of a set with which the rules connect a device. Only devices, branches, known networks
+// and the further prefixes count.
+func (s *State) allowedIn(d *model.Device, set *netipx.IPSet, further []netip.Prefix) (all []netip.Prefix) {
+	for _, p := range intersection(set, s.cache.devices).Prefixes() {
+		if !(p.IsSingleIP() && s.isInner(p.Addr())) && s.cache.peers(d, p) {
+			all = append(all, p)
+		}
+	}
+	hasRule := s.rules.HasRuleWith(d)
+	networks := slices.Concat(s.cache.networks, further)
+	for _, p := range intersection(difference(set, s.cache.devices), union(networks)).Prefixes() {
+		wasOmitted := p.IsSingleIP() && !slices.Contains(networks, p) // as the address of a former gateway
+		if !wasOmitted && (s.rules.Defaults.Networks != model.Deny || hasRule(p)) {
+			all = append(all, p)
+		}
+	}
+	return all
+}
+
+// wrongRoute names what must stay outside the tunnel among the routes that a new file would not have; "" if nothing.
+func (s *State) wrongRoute(d *model.Device, inUse Configuration, surplus *netipx.IPSet) string {
+	for _, p := range s.Routes.behind(d.Networks) {
+		if surplus.OverlapsPrefix(p) {
+			return "the device's own network " + p.String()
+		}
+	}
+	for _, g := range s.Gateways {
+		hasDefaultRoute := slices.Contains(inUse.Routes, netip.PrefixFrom(g.IP, 0).Masked())
+		if surplus.Contains(g.IP) && !hasDefaultRoute { // with a default route, the tunnel's own datagrams bypass it
+			return "the address of gateway " + g.Name
+		}
+	}
+	return ""
+}
+
+// unroutedNetworks returns the networks that a rule allows a device, but of which neither set of routes has any part.
+func (s *State) unroutedNetworks(d *model.Device, f model.DeviceFile, inUse, wanted *netipx.IPSet) (all []netip.Prefix) {
+	hasRule := s.rules.HasRuleWith(d)
+	omitted := s.Routes.Omitted(f, d.Networks)
+	for _, p := range s.cache.networks {
+		isRouted := inUse.OverlapsPrefix(p) || wanted.OverlapsPrefix(p)
+		if !isRouted && (p.Addr().Is4() || !f.IPv4Only) && !omitted.ContainsPrefix(p) && hasRule(p) {
+			all = append(all, p)
+		}
+	}
+	return all
+}
+
+func nameFew(prefixes []netip.Prefix) string {
+	texts := make([]string, len(prefixes))
+	for i, p := range prefixes {
+		texts[i] = p.String()
+	}
+	return api.Listed(texts)
+}

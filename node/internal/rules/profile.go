@@ -1,0 +1,164 @@
+package rules
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/prefixmap"
+	"gatemesh/vpn/filter"
+)
+
+// Profile is what the rules can tell about a device. They give the same access to devices with equal profiles, apart
+// from logins. So a question about a whole fleet needs only one device of each profile. Unlike a [Class], a Profile
+// needs no compiled filter.
+type Profile struct {
+	tags      model.Tags
+	person    string    // the owner's ID if a rule names the owner, or else the owner's groups
+	own       string    // the key of a device that is like no other
+	addresses [2]uint32 // for IPv4 and IPv6: 0 without an address, or else 1 + the number of the narrowest rule's prefix
+}
+
+// Profiler computes the profiles of devices under one State.
+type Profiler struct {
+	people    model.People    // nil if no rule selects by owner
+	named     map[string]bool // IDs of the people whom rules name
+	prefixes  prefixmap.Map[uint32]
+	byAddress bool // prefixes is not empty
+}
+
+// Profiler returns the Profiler for the rules of s.
+func (s State) Profiler() *Profiler {
+	p := &Profiler{named: map[string]bool{}}
+	var count uint32
+	for _, r := range s.Rules {
+		for _, end := range []model.Selector{r.From, r.To} {
+			switch {
+			case end.Kind == model.SelectUser, end.Kind == model.SelectGroup:
+				p.people = s.People
+				p.named[end.Person] = true
+			case end.Kind == model.SelectPrefix && slices.ContainsFunc(s.Pool, end.Prefix.Overlaps):
+				count++
+				p.prefixes.Insert(end.Prefix, count)
+				p.byAddress = true
+			}
+		}
+	}
+	return p
+}
+
+// Of returns the profile of a device.
+func (p *Profiler) Of(d *model.Device) Profile {
+	if d.RuleID != "" || len(d.Networks) > 0 {
+		return Profile{own: string(d.Key[:])}
+	}
+	profile := Profile{tags: d.Tags, person: p.person(d.OwnerID)}
+	for _, a := range d.Addresses {
+		slot := &profile.addresses[a.BitLen()/128]
+		if *slot != 0 { // an imported device may have several addresses of one version
+			return Profile{own: string(d.Key[:])}
+		}
+		if p.byAddress {
+			*slot, _ = p.prefixes.Lookup(a)
+		}
+		*slot++
+	}
+	return profile
+}
+
+func (p *Profiler) person(id string) string {
+	if p.people == nil {
+		return ""
+	}
+	switch owner, known := p.people[id]; {
+	case !known || owner.Disabled:
+		return ""
+	case p.named[id]:
+		return "\x00" + id
+	default:
+		return strings.Join(owner.Groups, "\x00")
+	}
+}
+
+// EditedDevices returns the keys of the devices whose tags, owner or networks differ in an earlier state, or that a
+// rule names only in one of the states.
+func (s State) EditedDevices(earlier State) map[model.Key]bool {
+	changed := map[model.Key]bool{}
+	for _, key := range s.selectable.byKey.Changed(earlier.selectable.byKey) {
+		changed[key] = true
+	}
+	for _, branches := range []map[model.Key][]netip.Prefix{s.Branches, earlier.Branches} {
+		for key := range branches {
+			if !slices.Equal(s.Branches[key], earlier.Branches[key]) {
+				changed[key] = true
+			}
+		}
+	}
+	return changed
+}
+
+// Updated returns a device with the tags, owner and networks that it has in s.
+func (s State) Updated(d model.Device) model.Device {
+	var known Selectable
+	if found := s.selectable.byKey.Get(d.Key); found != nil {
+		known = *found
+	}
+	d.Tags = known.Tags
+	d.OwnerID = known.OwnerID
+	d.RuleID = known.RuleID
+	if prefixes := s.Branches[d.Key]; !slices.Equal(prefixes, model.BranchPrefixesOf(d.Networks)) {
+		d.Networks = model.Unmapped(prefixes)
+	}
+	return d
+}
+
+// CompileFor compiles the rules without logins, for some devices only. The result is right for flows between these
+// devices, branches and networks. Its cost does not grow with the fleet.
+func (s State) CompileFor(devices []model.Key) *Compiled {
+	all := s.selectable
+	s.selectable = deviceIndex{}
+	s.LoginPolicy = model.LoginPolicy{}
+	s.DeviceLogins = nil
+	for _, key := range devices {
+		s.selectable = s.selectable.with(key, all.byKey.Get(key))
+	}
+	for key := range s.Branches {
+		s.selectable = s.selectable.with(key, all.byKey.Get(key))
+	}
+	return s.Compile()
+}
+
+// WithNewDevice returns rules that know a device before it is added, and the device with a provisional address.
+func (c *Compiled) WithNewDevice(d model.Device) (*Compiled, model.Device) {
+	if len(d.Addresses) == 0 && len(c.Pool) > 0 {
+		d.Addresses = []netip.Addr{c.Pool[0].Addr()} // which no other device has
+	}
+	if state, differs := c.WithDevices(d); differs {
+		c = c.Recompile(state)
+	}
+	return c, d
+}
+
+func (c *Compiled) partyOf(d *model.Device) filter.Party {
+	return c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
+}
+
+// AcceptsConnections reports whether a rule, or a default that an administrator has set, lets others connect to a
+// device.
+func (c *Compiled) AcceptsConnections(d *model.Device) bool {
+	return c.Devices == model.Allow || c.partyOf(d).IsDestination()
+}
+
+// HasRuleWith returns a function that reports whether a rule connects a device with some host in a network, in either
+// direction.
+func (c *Compiled) HasRuleWith(d *model.Device) func(network netip.Prefix) bool {
+	device := c.partyOf(d)
+	return func(network netip.Prefix) bool { return device.SharesRule(c.filter.PartyOfNetwork(network)) }
+}
+
+// MayQuery reports whether the rules let an address send DNS queries to a resolver, without regard to logins.
+func (c *Compiled) MayQuery(from, resolver netip.Addr) bool {
+	d := c.filter.Explain(from, resolver, filter.UDP, 53)
+	return d.Allowed || d.Locked
+}

@@ -1,0 +1,221 @@
+package service_test
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+)
+
+func (s *testService) makeChanges(changes ...change) {
+	s.t.Helper()
+	for _, c := range changes {
+		noError(s.t, c.run(s.t.Context(), s))
+	}
+}
+
+func (s *testService) addWith(name string, o api.FileOptions) api.FileContents {
+	return must(s.Fleet.AddDevice(s.t.Context(), api.NewDevice{Name: name, PublicKey: newPublicKey(), File: o}))
+}
+
+// lineOf returns the value of a line of a file.
+func lineOf(text, key string) string { return must(wgquick.Parse(text)).Lines()[key] }
+
+var serverRoute = []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
+
+func TestLinesOfNewFiles(t *testing.T) {
+	type options = api.FileOptions
+	closed := defaults(api.Deny, api.Deny)
+	split := setting("device-allowed-ips", "cluster")
+	names := setting("dns", "on")
+	for _, c := range []struct {
+		name      string
+		before    []change
+		options   options
+		key, want string
+		warning   string
+	}{
+		{"default", nil, options{}, "DNS", "100.64.0.1", ""},
+		{"closed rules", []change{closed}, options{}, "DNS", "100.64.0.1", api.FileLacksDNS},
+		{"allowed resolver", []change{closed, allowing("devices", "10.99.0.53")}, options{}, "DNS", "100.64.0.1", ""},
+		{"denied resolver", []change{closed}, options{DNS: new("10.1.0.53")}, "DNS", "10.1.0.53", api.FileLacksDNS},
+		{"split by the setting", []change{split}, options{}, "DNS", "100.64.0.1", ""},
+		{"split and closed", []change{split, closed}, options{}, "DNS", "", ""},
+		{"split by its option", nil, options{AllowedIPs: serverRoute}, "DNS", "", ""},
+		{"server off", []change{setting("dns", "off")}, options{}, "DNS", "", api.FileLacksDNS},
+		{"none", nil, options{DNS: new("none")}, "DNS", "", ""},
+		{"only a domain", nil, options{DNS: new("corp.example")}, "DNS", "100.64.0.1, corp.example", ""},
+		{
+			"resolver in the pool", nil,
+			options{AllowedIPs: serverRoute, DNS: new("100.64.0.1,corp.example")},
+			"AllowedIPs", "10.99.0.0/24, 100.64.0.1/32", "",
+		},
+		{
+			"resolver in an unrouted network",
+			[]change{addingNetwork("lab", "10.98.0.0/24")},
+			options{AllowedIPs: serverRoute, DNS: new("10.98.0.53")},
+			"DNS", "10.98.0.53", api.FileLacksDNS,
+		},
+		{
+			"allowed but unrouted",
+			[]change{allowing("devices", "10.98.0.0/24")},
+			options{AllowedIPs: serverRoute},
+			"AllowedIPs", "10.99.0.0/24", api.FileLacksRoute,
+		},
+		{"NetworkManager without a domain", nil, options{For: new("networkmanager")}, "DNS", "100.64.0.1", ""},
+		{
+			"NetworkManager",
+			[]change{names},
+			options{For: new("networkmanager"), IPv4Only: new(true)},
+			"DNS", "100.64.0.1, gatemesh.internal, ~.", "",
+		},
+		{"wireproxy", nil, options{For: new("wireproxy"), DNS: new("10.9.9.9,~corp")}, "DNS", "10.9.9.9", ""},
+		{"laptop", nil, options{}, api.LineKeepalive, "25", ""},
+		{"quiet laptop", nil, options{Keepalive: new(0)}, api.LineKeepalive, "", ""},
+		{"phone", nil, options{QR: true}, api.LineKeepalive, "", ""},
+		{"phone as a destination", []change{allowing("10.99.0.5", "devices")}, options{QR: true}, api.LineKeepalive, "25", ""},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			withService(t, func(t *testing.T, s *testService) {
+				s.makeChanges(c.before...)
+				file := s.addWith("anna", c.options)
+				if got := lineOf(file.Text, c.key); got != c.want {
+					t.Errorf("%s is %q, want %q", c.key, got, c.want)
+				}
+				var warning string
+				for _, note := range file.Notes {
+					if slices.Contains(api.FileProblems, note.Name) {
+						warning += note.Name
+					}
+				}
+				if warning != c.warning {
+					t.Errorf("the warning is %q, want %q", warning, c.warning)
+				}
+				if renewed := s.renewFile("anna", file.Text, options{}); renewed != file.Text {
+					t.Errorf("a renewal has changed the file:\n%s", renewed)
+				}
+			}, hasResolvers)
+		})
+	}
+}
+
+func TestRenewalKeepsEditedLines(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		s.makeChanges(setting("device-mtu", "1400"))
+		untouched := s.add("anna").Text
+		edited := strings.NewReplacer(
+			"DNS = 100.64.0.1", "DNS = 10.1.1.1",
+			"MTU = 1400", "MTU = 1500", // no valid option
+			"0.0.0.0/0, ::/0", "10.1.0.0/16",
+			"PersistentKeepalive = 25", "",
+		).Replace(s.add("ben").Text)
+		s.makeChanges(setting("device-mtu", "1380"), setting("device-dns", "10.2.2.2"), setting("device-allowed-ips", "10.0.0.0/8"))
+
+		s.renewFile("anna", untouched, api.FileOptions{}) // a file that is never loaded
+		untouched = s.renewFile("anna", untouched, api.FileOptions{})
+		for range 2 {
+			edited = s.renewFile("ben", edited, api.FileOptions{})
+		}
+		for key, want := range map[string][2]string{
+			api.LineDNS:        {"10.2.2.2", "10.1.1.1"},
+			api.LineMTU:        {"1380", "1500"},
+			api.LineAllowedIPs: {"10.0.0.0/8", "10.1.0.0/16"},
+			api.LineKeepalive:  {"25", ""},
+		} {
+			if got := [2]string{lineOf(untouched, key), lineOf(edited, key)}; got != want {
+				t.Errorf("%s of the untouched and the edited file: %q, want %q", key, got, want)
+			}
+		}
+	}, hasResolvers)
+}
+
+func TestMarksOnlyWhereNewFileHelps(t *testing.T) {
+	closed := defaults(api.Deny, api.Deny)
+	lab := addingNetwork("lab", "10.98.0.0/24")
+	for _, c := range []struct {
+		changes []change
+		marked  string
+	}{
+		{[]change{allowing("devices", "10.99.0.0/24"), closed, setting("device-allowed-ips", "cluster")}, ""},
+		{[]change{setting("dns", "on"), setting("branch-summary", "10.16.0.0/12")}, ""},
+		{[]change{setting("dns", "off")}, ""},
+		{[]change{lab}, "router split"},
+		{[]change{closed, lab, allowing("router", "10.98.0.5")}, "router"},
+		{[]change{branching("router", "10.21.0.0/24")}, ""},
+		{[]change{branching("router", "10.21.0.0/24"), allowing("router", "split")}, "split"},
+		{[]change{branching("full", "10.21.0.0/24")}, "full"},
+		{[]change{allowing("full", "phone")}, "phone"},
+		{[]change{setting("device-dns", "10.99.0.53")}, "full phone"},
+		{[]change{setting("device-mtu", "1380")}, "full phone router split"},
+	} {
+		t.Run(c.changes[len(c.changes)-1].name, func(t *testing.T) {
+			withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+				f.makeChanges(c.changes...)
+				found, _, err := f.Fleet.SearchDevices(t.Context(), api.DeviceQuery{State: "needs-file"})
+				noError(t, err)
+				var marked []string
+				for _, d := range found {
+					marked = append(marked, d.Name)
+				}
+				if got := strings.Join(marked, " "); got != c.marked {
+					t.Errorf("marked: %q, want %q", got, c.marked)
+				}
+			})
+		})
+	}
+}
+
+func TestHarmfulChangeWaitsForConfirmation(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		impact := &api.Impact{Confirm: true}
+		ctx := api.WithImpact(t.Context(), impact)
+		closed := defaults(api.Deny, api.Deny)
+		for _, c := range []change{
+			closed,
+			setting("dns", "off"),
+			setting("gateway-port", "4500"),
+			addingNetwork("lab", "10.98.0.0/24"),
+			branching("full", "10.21.0.0/24"),
+		} {
+			before := f.Position()
+			if err := c.run(ctx, f.testService); fault.CodeOf(err) != fault.NeedsConfirmation {
+				t.Errorf("%s: the error is %v", c.name, err)
+			}
+			if f.Position() != before {
+				t.Errorf("%s was stored", c.name)
+			}
+		}
+
+		f.makeChanges(allowing("tag:staff", "internet"), allowing("phone", "internet"), closed)
+		for _, c := range []struct {
+			revocation change
+			device     string
+		}{{tagging("full"), "full"}, {removingRules, "phone"}} {
+			noError(t, c.revocation.run(ctx, f.testService))
+			if !warnsOf(impact.Warnings, "1 working device would lose DNS", c.device) {
+				t.Errorf("%s: the warnings are %q", c.revocation.name, impact.Warnings)
+			}
+		}
+	})
+}
+
+func TestRulesChangeTheResolverOfAClient(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		d := must(f.store.FindDevice("client"))
+		served := slices.Values([]*model.Device{&d})
+		configs := f.Files.ClientConfigs()
+		must(configs.Refresh())
+		configs.ChangedAccess(served)
+
+		f.makeChanges(defaults(api.Deny, api.Deny))
+		must(configs.Refresh())
+		if !slices.Contains(configs.ChangedAccess(served), d.Key) {
+			t.Error("the client keeps a resolver that refuses its queries")
+		}
+	})
+}

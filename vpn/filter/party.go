@@ -1,0 +1,69 @@
+package filter
+
+import (
+	"iter"
+	"net/netip"
+)
+
+// Class is equal for two addresses only if a Filter treats them alike as devices.
+type Class struct{ class *class }
+
+// ClassOf returns the Class of a device's address.
+func (f *Filter) ClassOf(a netip.Addr) Class { return Class{f.classOf(a)} }
+
+// Party holds the rules that match any address of a group of devices, or of a network.
+type Party struct{ from, to ruleSet }
+
+func (p *Party) add(c *class) {
+	p.from.addAll(c.from)
+	p.to.addAll(c.to)
+}
+
+// RulesFrom yields the indices of the rules whose source matches the party.
+func (p Party) RulesFrom() iter.Seq[int] { return p.from.all }
+
+// RulesTo yields the indices of the rules whose destination matches the party. Those of Login.Exempt follow
+// Policy.Rules.
+func (p Party) RulesTo() iter.Seq[int] { return p.to.all }
+
+// PartyOf returns the Party of prefixes that belong to devices, or to the networks behind them.
+func (f *Filter) PartyOf(prefixes ...netip.Prefix) Party {
+	party := Party{f.nowhere.from.clone(), f.nowhere.to.clone()}
+	for _, p := range prefixes {
+		party.add(f.classOf(p.Addr()).asDevice)
+		for _, c := range f.classes.Subnets(p) {
+			party.add(c.asDevice)
+		}
+	}
+	return party
+}
+
+// PartyOfNetwork returns the Party of the addresses in a prefix that belong to no device.
+func (f *Filter) PartyOfNetwork(p netip.Prefix) Party {
+	party := f.PartyOf()
+	add := func(c *class) {
+		if c.traits&isDevice == 0 {
+			party.add(c)
+		}
+	}
+	add(f.classOf(p.Addr()))
+	for _, c := range f.classes.Subnets(p) {
+		add(c)
+	}
+	return party
+}
+
+// SharesRule reports whether a rule lets either party initiate some flow to the other. Both must come from one Filter.
+func (p Party) SharesRule(other Party) bool {
+	allows := func(from, to ruleSet) bool {
+		return firstCommon(from.used&to.used, from.words, to.words, to.words, nil) >= 0
+	}
+	return allows(p.from, other.to) || allows(other.from, p.to)
+}
+
+// IsDestination reports whether some rule allows flows to the party.
+func (p Party) IsDestination() bool { return p.to.used != 0 }
+
+// Connects reports whether either of two parties of devices may initiate some flow to the other. Both must come from
+// this Filter.
+func (f *Filter) Connects(a, b Party) bool { return f.betweenDevices || a.SharesRule(b) }
