@@ -127,6 +127,7 @@ func TestBrowserEditing(t *testing.T) {
 		"Gateways  MTU":     "Change Packet size (MTU) of gateways",
 		"owner-grace-hours": "Change Keep access without LDAP or OpenID for",
 		"172.29":            "Change Address pool",
+		"split tunnel":      "Change Routed through the tunnel",
 	} {
 		p.fill("Search the settings", search)
 		p.until(script(`probe.names(".setting button").join() == %s`, want))

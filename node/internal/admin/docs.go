@@ -2,11 +2,14 @@ package admin
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"html"
 	"io/fs"
+	"maps"
 	"net/url"
 	"path"
+	"slices"
 	"strings"
 	"sync"
 
@@ -32,6 +35,7 @@ var assetTypes = map[string]string{
 
 // renderDocs returns the assets of fsys, and an HTML page for each Markdown file. A page keeps its file's name, so that
 // the links between the files work unchanged. A directory shows its README.md. HTML in the files is omitted.
+// The file search.json has the sections of all pages but the indexes.
 func renderDocs(fsys fs.FS) map[string]pageFile {
 	names := map[string]string{} // the file for each URL path
 
@@ -52,7 +56,9 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 		),
 	)
 	files := map[string]pageFile{}
-	for at, name := range names {
+	var sections []docSection
+	for _, at := range slices.Sorted(maps.Keys(names)) { // so search.json has the same ETag at all gateways
+		name := names[at]
 		source, _ := fs.ReadFile(fsys, name)
 		if contentType := assetTypes[path.Ext(name)]; contentType != "" {
 			files[at] = newPageFile(source, contentType)
@@ -63,6 +69,9 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 			u, err := (&url.URL{Path: at}).Parse(string(link))
 			return err != nil || (!u.IsAbs() && names[u.Path] == "")
 		})
+		if path.Base(name) != "README.md" {
+			sections = append(sections, sectionsOf(name, source, tree)...)
+		}
 		var body bytes.Buffer
 		_ = markdown.Renderer().Render(&body, source, tree) // writing to memory cannot fail
 		// Markdown requires a header row even if it is empty, but an empty header confuses screen readers.
@@ -72,7 +81,60 @@ func renderDocs(fsys fs.FS) map[string]pageFile {
 		page := docPage(name, source, []byte(accessible))
 		files[at] = newPageFile(page, "text/html; charset=utf-8")
 	}
+	index, _ := json.Marshal(sections) // strings cannot fail
+	files["/docs/search.json"] = newPageFile(index, assetTypes[".json"])
 	return files
+}
+
+// A docSection is a heading and the text up to the next heading. web/src/docs_index.ts searches the sections.
+type docSection struct {
+	URL     string `json:"url"`     // relative to /docs/
+	Page    string `json:"page"`    // the page's title
+	Heading string `json:"heading"` // "" for the text below the title
+	Text    string `json:"text"`
+}
+
+// sectionsOf splits the parsed Markdown file with the given name at its headings.
+func sectionsOf(name string, source []byte, tree ast.Node) []docSection {
+	all := []docSection{{URL: name}}
+	for block := tree.FirstChild(); block != nil; block = block.NextSibling() {
+		last := &all[len(all)-1]
+		words := plainText(block, source)
+		switch {
+		case block.Kind() != ast.KindHeading:
+			last.Text = strings.TrimSpace(last.Text + " " + words)
+		case block == tree.FirstChild():
+			last.Page = words
+		default:
+			id, _ := block.AttributeString("id") // the parser gives each heading an ID
+			all = append(all, docSection{URL: fmt.Sprintf("%s#%s", name, id), Page: last.Page, Heading: words})
+		}
+	}
+	return all
+}
+
+// plainText returns the words of a block without markup, separated by single spaces.
+func plainText(block ast.Node, source []byte) string {
+	var b strings.Builder
+	_ = ast.Walk(block, func(node ast.Node, entering bool) (ast.WalkStatus, error) { // returns no error
+		if !entering {
+			return ast.WalkContinue, nil
+		}
+		if node.Type() == ast.TypeBlock {
+			b.WriteByte(' ')
+		}
+		switch n := node.(type) {
+		case *ast.Text:
+			b.Write(n.Value(source))
+			if n.SoftLineBreak() || n.HardLineBreak() {
+				b.WriteByte(' ')
+			}
+		case *ast.CodeBlock, *ast.FencedCodeBlock:
+			b.Write(n.Lines().Value(source))
+		}
+		return ast.WalkContinue, nil
+	})
+	return strings.Join(strings.Fields(b.String()), " ")
 }
 
 // unlinkMissing replaces links to files that the gateway does not serve, such as source code, by their text.
@@ -103,13 +165,21 @@ func docPage(name string, source, body []byte) []byte {
 <title>%[1]s · gatemesh</title>
 <link rel="icon" href="%[2]sicon.svg">
 <link rel="stylesheet" href="%[2]sapp.css">
+<script type="module" src="%[2]sdocs.js"></script>
 <body class="docs">
 <header>
 <a class="brand" href="%[2]s"><img src="%[2]sicon.svg" alt="" width="26" height="26">gatemesh</a>
 <a href="%[2]sdocs/">All documentation</a>
+<div role="search">
+<input type="search" aria-label="Search the documentation" placeholder="Search the documentation" maxlength="200"
+ autocomplete="off" autocapitalize="none">
+</div>
 </header>
 <main>
+<div class="results" hidden><h1>Search</h1><p role="status"></p><ol></ol></div>
+<article>
 %[3]s
+</article>
 </main>
 </body>
 </html>

@@ -3,11 +3,13 @@ package admin
 import (
 	"bytes"
 	"compress/gzip"
+	"encoding/json"
 	"io"
 	"net/http/httptest"
 	"net/url"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"testing/fstest"
@@ -32,6 +34,9 @@ func TestDocsLinks(t *testing.T) {
 			follow(path, string(m[1]))
 		}
 	}
+	for _, s := range sectionsIn(t, docFiles()) {
+		follow("/docs/", s.URL)
+	}
 	follow("/docs/", "reference/gatemesh.schema.json")
 	source, err := os.ReadFile("web/src/help.tsx")
 	links := regexp.MustCompile(`"([\w/-]+\.md[^"]*)"`).FindAllSubmatch(source, -1)
@@ -43,10 +48,33 @@ func TestDocsLinks(t *testing.T) {
 	}
 }
 
+func sectionsIn(t *testing.T, files map[string]pageFile) (all []docSection) {
+	t.Helper()
+	if err := json.Unmarshal(files["/docs/search.json"].plain, &all); err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+func TestDocsSections(t *testing.T) {
+	const source = "# The `a`\n\nOne\n[two](b.md).\n\n## B (C)\n\n    # code\n\n| x | y |\n|-|-|\n| 1 | 2 |\n"
+	got := sectionsIn(t, renderDocs(fstest.MapFS{
+		"README.md":   {Data: []byte("# Index\n")},
+		"how-to/a.md": {Data: []byte(source)},
+	}))
+	want := []docSection{
+		{URL: "how-to/a.md", Page: "The a", Text: "One two."},
+		{URL: "how-to/a.md#b-c", Page: "The a", Heading: "B (C)", Text: "# code x y 1 2"},
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestDocsKeepToThePolicy(t *testing.T) {
 	const source = "# A <b>\n\n<script>alert(1)</script>\n\n[the *code*](../main.go)\n\n| n |\n|--:|\n| 1 |\n"
 	page := string(renderDocs(fstest.MapFS{"a.md": {Data: []byte(source)}})["/docs/a.md"].plain)
-	for _, unwanted := range []string{"<script", "<b>", "style=", "main.go"} {
+	for _, unwanted := range []string{"<script>", "alert", "<b>", "style=", "main.go"} {
 		if strings.Contains(page, unwanted) {
 			t.Errorf("the page has %q:\n%s", unwanted, page)
 		}
@@ -62,7 +90,7 @@ func TestDocsInSubdirectories(t *testing.T) {
 		"images/map.png":      {Data: []byte("PNG")},
 		"tutorials/README.md": {Data: []byte("# Tutorials\n\n![map](../images/map.png) [all](./)\n")},
 	})
-	if image := files["/docs/images/map.png"]; len(files) != 3 || image.contentType != "image/png" || string(image.plain) != "PNG" {
+	if image := files["/docs/images/map.png"]; len(files) != 4 || image.contentType != "image/png" || string(image.plain) != "PNG" {
 		t.Errorf("%d files; the image is %q of type %q", len(files), image.plain, image.contentType)
 	}
 	for _, want := range []string{`<img src="../images/map.png"`, `<a href="./">`, `href="../../app.css"`} {

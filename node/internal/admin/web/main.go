@@ -51,7 +51,7 @@ func generate() (map[string][]byte, error) {
 	}
 	built := esbuild.Build(esbuild.BuildOptions{
 		AbsWorkingDir: dir,
-		EntryPoints:   []string{"src/app.tsx", "src/app.css", "src/index.html", "src/icon.svg"},
+		EntryPoints:   []string{"src/app.tsx", "src/docs.ts", "src/app.css", "src/index.html", "src/icon.svg"},
 		Loader:        map[string]esbuild.Loader{".html": esbuild.LoaderCopy, ".svg": esbuild.LoaderCopy},
 		Outdir:        "dist",
 		Define:        map[string]string{"routes": routeTable(names), "clientKinds": kindTable()},
@@ -61,11 +61,14 @@ func generate() (map[string][]byte, error) {
 			"preact/jsx-runtime":   "./third_party/preact/jsxRuntime.mjs",
 			"@preact/signals":      "./third_party/signals/signals.mjs",
 			"@preact/signals-core": "./third_party/signals-core/signals-core.mjs",
+			"minisearch":           "./third_party/minisearch/index.js",
+			"stemmer":              "./third_party/stemmer/index.js",
 			"uqr":                  "./third_party/uqr/index.mjs",
 			"uplot":                "./third_party/uplot/uPlot.esm.js",
 		},
 		Banner: map[string]string{"js": "/*! With Preact (© Jason Miller), its signals (© Preact Team), uqr (© Project Nayuki, " +
-			"Anthony Fu) and uPlot (© Leon Sorokin), under the MIT licence: node/internal/admin/web/third_party */"},
+			"Anthony Fu), uPlot (© Leon Sorokin), MiniSearch (© Luca Ongaro) or stemmer (© Titus Wormer), " +
+			"under the MIT licence: node/internal/admin/web/third_party */"},
 		Bundle: true, Format: esbuild.FormatESModule, Target: esbuild.ES2022, Charset: esbuild.CharsetUTF8,
 		MinifyWhitespace: true, MinifyIdentifiers: true, MinifySyntax: true,
 	})
@@ -76,7 +79,7 @@ func generate() (map[string][]byte, error) {
 	for _, f := range built.OutputFiles {
 		name := "dist/" + filepath.Base(f.Path)
 		files[name] = f.Contents
-		if strings.HasPrefix(name, "dist/app.") {
+		if strings.HasPrefix(name, "dist/app.") || name == "dist/docs.js" {
 			files[name+".br"] = compress(f.Contents)
 		}
 	}

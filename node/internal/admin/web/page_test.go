@@ -26,6 +26,8 @@ const maxPage = 110_000
 
 func TestPageIsSmall(t *testing.T) {
 	files, _ := filepath.Glob("dist/*")
+	// Only the documentation loads its search.
+	files = slices.DeleteFunc(files, func(name string) bool { return strings.Contains(name, "docs.js") })
 	sent := 0
 	for _, name := range files {
 		if !slices.Contains(files, name+".br") { // otherwise a browser gets the compressed file

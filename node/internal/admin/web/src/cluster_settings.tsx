@@ -113,10 +113,10 @@ function Row({ setting: s }: { setting: Setting }) {
   )
 }
 
-/** Reports whether each word of a search is in the setting's row, its group's title or its name on the command line. */
+/** Reports whether each word of a search is in the setting's row, keywords, group or name on the command line. */
 function matches(s: Setting, group: string, search: string) {
   const form = formOf(s),
-    text = [group, s.name, form.label, form.help, display(s.value, form)].join(" ").toLowerCase()
+    text = [group, s.name, form.label, form.help, form.keywords, display(s.value, form)].join(" ").toLowerCase()
   return wordsOf(search.toLowerCase()).every(word => text.includes(word))
 }
 
@@ -135,7 +135,13 @@ function Groups({ all, search }: { all: Setting[]; search: string }) {
   if (!groups.length)
     return (
       <Empty icon="search" title="No setting matches">
-        <p>Try fewer words.</p>
+        <p>
+          Try fewer words, or search{" "}
+          <a href="docs/" target="_blank">
+            the documentation
+          </a>
+          .
+        </p>
       </Empty>
     )
   return groups.map(({ title, rows }) => (

@@ -6,7 +6,7 @@ const documents: Record<string, string> = {
   "": "how-to/troubleshooting.md#what-is-wrong-now",
   account: "how-to/users.md",
   alerts: "how-to/alerts.md",
-  audit: "how-to/users.md#see-who-changed-what",
+  audit: "how-to/users.md#see-who-changed-what-audit-log",
   backups: "how-to/backups.md",
   devices: "how-to/devices.md#add-many-devices",
   "enrol-keys": "how-to/enrolment.md",

@@ -13,6 +13,7 @@ export interface SettingForm {
   input: SettingInput
   empty?: string // what the empty value means
   warning?: string
+  keywords?: string // other terms for the subject, which only the search reads
 }
 
 const onOff: SettingInput = {
@@ -30,11 +31,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     pool: {
       label: "Address pool",
       help: "The range from which new devices get their addresses. Existing devices keep their addresses.",
+      keywords: "subnet CIDR IP range",
       input: { text: "100.64.0.0/12" },
     },
     "device-allowed-ips": {
       label: "Routed through the tunnel",
       help: "What new devices send through the VPN: AllowedIPs in their files. The word “cluster” stands for all devices and networks.",
+      keywords: "split tunnelling, split tunneling, full tunnel, default route",
       input: { lines: "cluster\n192.0.2.0/24" },
       empty: "All traffic",
     },
@@ -53,12 +56,14 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "branch-summary": {
       label: "Address range of all branch networks",
       help: "A range that covers the LANs behind all branch routers, also future ones. A new branch then changes no other device's file.",
+      keywords: "site-to-site",
       input: { lines: "10.20.0.0/14" },
       empty: "None",
     },
     "tag-roles": {
       label: "Who may assign a tag",
       help: "Access rules can give rights to a tag. Unless it is listed here, only administrators may assign such a tag.",
+      keywords: "RBAC permissions",
       input: { lines: "kiosk=operator\nservers=admin" },
       empty: "No tags listed",
     },
@@ -67,12 +72,14 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "download-limits": {
       label: "Download limit by tag",
       help: "Bits per second towards each device with the tag. The lowest of a device's limits applies.",
+      keywords: "bandwidth throttling, rate limit, QoS",
       input: { lines: "guest=20M\ntill=2M" },
       empty: "None",
     },
     "upload-limits": {
       label: "Upload limit by tag",
       help: "Bits per second from each device with the tag. The lowest of a device's limits applies.",
+      keywords: "bandwidth throttling, rate limit, QoS",
       input: { lines: "guest=5M\ntill=500k" },
       empty: "None",
     },
@@ -81,6 +88,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     policy: {
       label: "How a device gets its gateway",
       help: "Decides which gateway serves a device that connects.",
+      keywords: "load balancing",
       input: {
         choices: [
           ["least-loaded", "Least loaded"],
@@ -113,6 +121,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "load-balancer": {
       label: "Load balancer in front of the gateways",
       help: "Only for gateways that share one public address: how packets to that address reach a gateway.",
+      keywords: "high availability, failover",
       input: {
         choices: [
           ["", "Not specified"],
@@ -126,6 +135,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "return-routes": {
       label: "How your routers reach the devices",
       help: "Only for networks without NAT, whose routers need a route to the devices. Tells the cluster whether that route survives a failure.",
+      keywords: "high availability, failover, VRRP",
       input: {
         choices: [
           ["static", "A static route to a gateway or a virtual address"],
@@ -143,6 +153,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "client-kill-switch": {
       label: "Kill switch by tag",
       help: "The gatemesh client on a Linux device with one of these tags drops the tunnel's traffic while the tunnel is down.",
+      keywords: "always-on VPN, leak",
       input: { lines: "kiosk\ntill" },
       empty: "None",
     },
@@ -213,12 +224,14 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "dns-resolvers": {
       label: "DNS servers that the gateways ask",
       help: "The gateways forward queries to these servers. An entry with a domain applies only to that domain.",
+      keywords: "split DNS, conditional forwarding, upstream",
       input: { lines: "9.9.9.9\ncorp.example.com=10.0.0.53" },
       empty: "Those of each gateway's host",
     },
     "dns-public-name": {
       label: "Public host name of the cluster",
       help: "New devices connect to this name instead of one gateway's address. It may have a port.",
+      keywords: "high availability, endpoint, FQDN",
       input: { text: "vpn.example.com" },
       empty: "None",
     },
@@ -227,11 +240,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "login-hours": {
       label: "Login duration",
       help: "After this time a person has to log in to the page again.",
+      keywords: "session timeout",
       input: { number: [1, 720], unit: "hours" },
     },
     "require-login": {
       label: "Devices that need their owner's login",
       help: "Tags and groups whose devices stay locked until their owner has logged in. It is easier to edit them under Access rules.",
+      keywords: "single sign-on, SSO, MFA, 2FA, multi-factor authentication",
       input: { lines: "tag:laptop=12h", commas: true },
       empty: "None",
       warning: "Devices that you add here are locked at once.",
@@ -245,6 +260,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "totp-roles": {
       label: "Roles that need two-factor login",
       help: "These people need a one-time code from an authenticator app. Applies to local users and to people of a directory.",
+      keywords: "MFA, 2FA, multi-factor authentication",
       input: {
         ticks: [
           ["admin", "Administrator"],
@@ -259,11 +275,13 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "own-devices": {
       label: "Devices that each person may add",
       help: "How many devices a person may add for themselves, under My devices.",
+      keywords: "self-service, BYOD",
       input: { number: [0, 100], unit: "devices" },
     },
     "owner-grace-hours": {
       label: "Keep access without LDAP or OpenID for",
       help: "A person's devices are disabled if the directory has not confirmed their account for this long.",
+      keywords: "single sign-on, SSO, OIDC, offboarding",
       input: { number: [1, 2160], unit: "hours" },
     },
     "admin-names": {
@@ -299,6 +317,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "audit-days": {
       label: "Keep the audit log for",
       help: "Older records are deleted.",
+      keywords: "retention",
       input: days,
       warning: "With fewer days, older records are deleted permanently.",
     },
@@ -312,6 +331,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "flow-log-days": {
       label: "Keep the flow log for",
       help: "Older records are deleted.",
+      keywords: "retention",
       input: days,
       warning: "With fewer days, older records are deleted permanently.",
     },
@@ -334,6 +354,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     "flow-log-syslog": {
       label: "Send the flow log to",
       help: "The name of a syslog receiver. Add the receiver under Alerts.",
+      keywords: "SIEM",
       input: { text: "siem" },
       empty: "Nobody",
     },

@@ -1,0 +1,65 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+)
+
+// answers has searches of administrators, and where each is answered.
+var answers = map[string]string{
+	"high availability": "how-to/setups.md",
+	"split tunneling":   "how-to/networks.md#split-tunnel-or-full-tunnel",
+	"site-to-site":      "how-to/branches.md",
+	"2FA":               "how-to/users.md#require-a-second-factor-mfa",
+	"single sign-on":    "how-to/directory.md",
+	"kuberntes":         "how-to/kubernetes.md",
+	"keycl":             "how-to/identity-providers.md#keycloak",
+}
+
+func TestBrowserDocsSearch(t *testing.T) {
+	const (
+		field  = "Search the documentation"
+		loaded = `performance.getEntriesByType("resource").some(r => r.name.endsWith(%s))`
+	)
+	s := newSite(t)
+	g := s.gateway("berlin")
+	p := s.person("reader", g)
+	p.open(pageOf(g))
+	p.see("No administrator yet")
+	if read[bool](p, script(loaded, "/docs.js")) {
+		t.Error("the page loads the search of the documentation")
+	}
+	p.open(pageOf(g) + "/docs/how-to/users.md")
+	p.inspect("Add a user")
+	if read[bool](p, script(loaded, "/search.json")) {
+		t.Error("the index is loaded before a search")
+	}
+
+	for query, want := range answers {
+		p.fill(field, query)
+		p.seeNo("Searching…")
+		first := read[[]string](p, `[...document.querySelectorAll(".results a")].slice(0, 3).map(a => a.href)`)
+		if !slices.ContainsFunc(first, func(url string) bool { return strings.Contains(url, want) }) {
+			t.Errorf("%q finds %q, want %s among them", query, first, want)
+		}
+	}
+	p.fill(field, "xyzzyq")
+	p.inspect("Nothing matches")
+	p.fill(field, "MFA")
+	p.inspect("best matches")
+
+	p.display(phoneWidth, "light")
+	p.click("Require a second factor (MFA)") // on the same page
+	p.see("Add a user")
+	p.until("scrollY > 0")
+	p.until("history.back(), true")
+	p.see("best matches")
+	p.fill(field, "split tunnel")
+	p.click("Split tunnel or full tunnel")
+	p.see("Route a network without NAT")
+	p.until("history.back(), true")
+	p.see("best matches", "Split tunnel or full tunnel")
+}
