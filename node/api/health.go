@@ -22,7 +22,8 @@ type Overview struct {
 	Status   Status    `json:"status"`
 	Gateways []Gateway `json:"gateways"`
 	// CanLoseOne reports whether the cluster would survive the failure of any one gateway now. That means that every
-	// connected device would keep its tunnel, its access to networks, and name resolution.
+	// connected device would keep its tunnel, its access to networks, and name resolution. A few phones may be
+	// exceptions, which Because mentions.
 	CanLoseOne bool `json:"can_lose_one"`
 	// Unknown means that nothing is known to speak against CanLoseOne, but the problems of a live gateway are not
 	// known. CanLoseOne is false then.
@@ -65,7 +66,7 @@ type ConnectionVerdict struct {
 // GatewayLoss is what would happen if one gateway died now.
 type GatewayLoss struct {
 	Gateway string `json:"gateway"` // the gateway's name
-	Safe    bool   `json:"safe"`    // the cluster would survive its failure
+	Safe    bool   `json:"safe"`    // the cluster would survive its failure, except for a few phones in CutOff
 	Devices int    `json:"devices"` // devices that would move
 	CutOff  int    `json:"cut_off"` // devices that would or might lose their connection
 	Reason  string `json:"reason"`  // why Safe is false

@@ -624,11 +624,20 @@ func TestVerdictAlert(t *testing.T) {
 		if !strings.Contains(m.Alerts[0].Text, `network "lan" would be unreachable`) {
 			a.T.Errorf("the alert lacks the reason: %+v", m)
 		}
+		lan.Name = "dmz"
+		lan.Prefixes = []netip.Prefix{netip.MustParsePrefix("10.98.0.0/24")}
+		a.must(sender.API().Gateways.AddNetwork(ctx, lan))
+		m = a.want(7*time.Minute, about(notify.Firing, rule, ""))[0]
+		if !strings.Contains(m.Alerts[0].Text, `because network "dmz" would be unreachable`) {
+			a.T.Errorf("the second alert lacks the new cause: %+v", m)
+		}
 		if testenv.Long() {
 			sender.Stop()
 			a.start(sender)
 			a.want(2 * time.Minute)
 		}
+		a.OK(sender.API().Gateways.RemoveNetwork(ctx, "dmz", false))
+		a.want(150*time.Second, about(notify.Resolved, rule, ""))
 		a.OK(sender.API().Gateways.RemoveNetwork(ctx, "lan", false))
 		a.want(150*time.Second, about(notify.Resolved, rule, ""))
 		wantMetric(a, 1)

@@ -62,7 +62,10 @@ func TestIPhone(t *testing.T) {
 		_, switchOn := ofKind(f, 1, ios)
 		d := switchOn()
 		time.Sleep(4 * time.Second)
-		f.WantAssessment(false, "1 device might be cut off (d1)")
+		f.WantAssessment(false, "1 device might be cut off (d1)") // it is the whole fleet
+		ofKind(f, 2, api.FileOptions{})
+		time.Sleep(2 * time.Second)
+		f.WantAssessment(true, "1 phone may not fail over (d1)")
 		d.NoticeNetworkChange()
 		ownerOf(f, d).Kill()
 		if time.Sleep(10 * time.Second); d.Ping(nodetest.Inner, time.Second) {

@@ -439,10 +439,15 @@ func (m *Manager) withdraw() {
 	}
 }
 
-// Fires reports whether the alert for a kind of problem is firing. The kind must have the scope Cluster, and its
-// problems no subject.
-func (m *Manager) Fires(kind *problem.Kind) bool {
+// Firing returns the subjects of the firing alerts for a kind of problem with the scope Cluster, sorted.
+func (m *Manager) Firing(kind *problem.Kind) (subjects []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.notificationLog.firing(key{Rule: kind.Code}) != nil
+	for k, e := range m.notificationLog.latest {
+		if k.Rule == kind.Code && e.fires() {
+			subjects = append(subjects, k.Thing)
+		}
+	}
+	slices.Sort(subjects)
+	return subjects
 }

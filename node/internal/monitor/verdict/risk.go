@@ -11,6 +11,7 @@ import (
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
@@ -88,10 +89,35 @@ func (a *Assessor) hasLiveBackup(k model.Key) bool {
 	})
 }
 
+// DeviceClass says how much a device that does not fail over matters to the verdict.
+type DeviceClass int
+
+// The values of DeviceClass.
+const (
+	OtherDevices DeviceClass = iota
+	Phones                   // any employee may connect one, and can restart its tunnel
+	AlwaysOn                 // includes all branches
+)
+
+func (c DeviceClass) String() string {
+	return [...]string{"devices", "phones", "branches and always-on devices"}[c]
+}
+
+func classOf(d model.Device, f model.DeviceFile) DeviceClass {
+	switch {
+	case d.IsAlwaysOn() || len(d.Networks) > 0:
+		return AlwaysOn
+	case f.Client == nil && clientkind.Of(f.Kind).Format == clientkind.App:
+		return Phones
+	}
+	return OtherDevices
+}
+
 // Dependency is a group of devices that the same failure would or might cut off.
 type Dependency struct {
 	Gateway   gateway.ID // their entry gateway
 	Devices   []model.Key
+	Class     DeviceClass
 	Uncertain bool   // other gateways may reach the devices, but none has tried
 	Hint      string // advice for the administrator
 }
@@ -101,8 +127,10 @@ type Dependency struct {
 func (a *Assessor) dependencies(ctx context.Context, o outage, match func(placement.Session) bool) (all []Dependency) {
 	add := func(k model.Key, entry gateway.ID, p assessment) {
 		d := Dependency{Gateway: entry, Uncertain: p.outcome == api.Uncertain, Hint: p.hint}
+		device, _ := a.store.Device(k) // the device may just have been removed
+		d.Class = classOf(device, a.store.DeviceFile(k))
 		i := slices.IndexFunc(all, func(e Dependency) bool {
-			return e.Gateway == d.Gateway && e.Uncertain == d.Uncertain && e.Hint == d.Hint
+			return e.Gateway == d.Gateway && e.Uncertain == d.Uncertain && e.Hint == d.Hint && e.Class == d.Class
 		})
 		if i < 0 {
 			i, all = len(all), append(all, d)

@@ -1,6 +1,7 @@
 package verdict
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -24,45 +25,76 @@ type Trend struct {
 	Sampled    bool
 	CanLoseOne bool // as of the last sample
 
-	because, hint string // why the last sample was not yes; "" if there is nothing to report
-	living        []session.Gateway
-	unsafe        int // consecutive samples that were no, while all members ran without a restart
-	sinceYes      int // samples that were no since the last yes, across restarts of other gateways
+	living []session.Gateway
+	causes map[string]causeTrend // by subject
+	// partial means that the last sample may have missed causes: a member was absent, the verdict was unknown, or only
+	// one host accepted devices.
+	partial bool
+}
+
+// causeTrend counts the samples that had a cause.
+type causeTrend struct {
+	cause
+	steady int // consecutive samples, while all members ran without a restart
+	total  int // across restarts of other gateways
+}
+
+func (c causeTrend) lasts() bool {
+	return time.Duration(c.steady-1)*SamplePeriod >= tolerance || time.Duration(c.total-1)*SamplePeriod >= maxTolerance
 }
 
 // Next returns the trend after another sample. A restart or a join begins a new count, so a rolling update may take an
 // hour. Samples with an absent member or an unknown verdict do not count, because both are problems already.
 func (t Trend) Next(c Cluster) Trend {
-	var o api.Overview
-	Assess(c, &o)
-	next := Trend{Sampled: true, CanLoseOne: o.CanLoseOne, living: c.Living}
-	if o.CanLoseOne {
+	m := c.situation()
+	v := assess(m)
+	next := Trend{Sampled: true, CanLoseOne: v.yes, living: c.Living, causes: map[string]causeTrend{}}
+	if v.yes {
 		return next
 	}
-	next.because, next.hint = o.Because, o.Hint
-	next.sinceYes = t.sinceYes
-	if o.Unknown || len(c.Absent) > 0 {
-		return next
+	var found map[string]cause
+	if !v.unknown && len(c.Absent) == 0 {
+		found = m.causes()
 	}
-	next.sinceYes++
-	next.unsafe = 1
-	if slices.EqualFunc(t.living, c.Living, sameProcess) {
-		next.unsafe += t.unsafe
+	if _, oneHost := found[causeRedundancy]; oneHost || found == nil {
+		next.partial = true
+		for subject, was := range t.causes {
+			was.steady = 0
+			next.causes[subject] = was
+		}
+	}
+	restarted := !slices.EqualFunc(t.living, c.Living, sameProcess)
+	for subject, is := range found {
+		was := t.causes[subject]
+		if restarted {
+			was.steady = 0
+		}
+		next.causes[subject] = causeTrend{is, was.steady + 1, was.total + 1}
 	}
 	return next
 }
 
 func sameProcess(a, b session.Gateway) bool { return a.Node == b.Node && a.Run == b.Run }
 
-// Check returns [problem.FailoverUnsafe] if the verdict has been no for five minutes. While alertFires reports true,
-// only a yes ends the problem, so that a restart does not resolve the alert.
-func (t Trend) Check(alertFires func() bool) []api.Check {
-	if !t.Sampled {
-		return problem.FailoverUnsafe.If(alertFires(), "run `gatemesh status` for the present state",
-			"a single gateway failure could cause an outage at the last assessment")
+// Check returns a [problem.FailoverUnsafe] for each cause that has lasted five minutes. firing lists the subjects whose
+// alerts fire. Their problems end only when a sample shows that the cause is gone, so that a restart resolves no alert.
+// They come first, because the table of problems lists only the first problems of a kind.
+func (t Trend) Check(firing []string) (all []api.Check) {
+	subjects := slices.Clone(firing)
+	for _, subject := range slices.Sorted(maps.Keys(t.causes)) {
+		if t.causes[subject].lasts() && !slices.Contains(firing, subject) {
+			subjects = append(subjects, subject)
+		}
 	}
-	lasting := time.Duration(t.unsafe-1)*SamplePeriod >= tolerance ||
-		time.Duration(t.sinceYes-1)*SamplePeriod >= maxTolerance
-	return problem.FailoverUnsafe.If(t.because != "" && (lasting || alertFires()), t.hint,
-		"a single gateway failure can cause an outage, because %s", t.because)
+	for _, subject := range subjects {
+		if c, found := t.causes[subject]; found {
+			all = append(all, problem.FailoverUnsafe.About(subject,
+				"a single gateway failure can cause an outage, because "+c.because, c.hint))
+		} else if !t.Sampled || t.partial {
+			all = append(all, problem.FailoverUnsafe.About(subject,
+				"a single gateway failure could cause an outage at the last assessment ("+subject+")",
+				"run `gatemesh status` for the present state"))
+		}
+	}
+	return all
 }

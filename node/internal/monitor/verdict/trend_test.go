@@ -54,7 +54,11 @@ func TestTrend(t *testing.T) {
 		{"only yes ends an alert", "naruy", true, "PPPP."},
 	} {
 		var trend Trend
-		if reported := len(trend.Check(func() bool { return c.firing })) > 0; reported != c.firing {
+		var firing []string
+		if c.firing {
+			firing = []string{"devices"}
+		}
+		if reported := len(trend.Check(firing)) > 0; reported != c.firing {
 			t.Errorf("%s: a problem before the first sample: %v", c.name, reported)
 		}
 		var run uint64
@@ -64,7 +68,7 @@ func TestTrend(t *testing.T) {
 				run++
 			}
 			trend = trend.Next(sampleOf(letter, run))
-			got = append(got, ".P"[len(trend.Check(func() bool { return c.firing }))])
+			got = append(got, ".P"[len(trend.Check(firing))])
 		}
 		if string(got) != c.want {
 			t.Errorf("%s: got %s, want %s", c.name, got, c.want)

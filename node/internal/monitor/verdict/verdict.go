@@ -25,6 +25,7 @@ type Cluster struct {
 	Living  []session.Gateway // including the evaluating gateway
 	Absent  []peers.Gateway   // the other members, with their names
 	Devices []Dependency
+	Fleet   int // number of devices, connected or not
 	Infrastructure
 
 	GatewayName func(gateway.ID) string
@@ -36,10 +37,54 @@ type Cluster struct {
 
 // Assess writes the verdict to o: CanLoseOne, Unknown, Because, Hint, Losses and Connections.
 func Assess(c Cluster, o *api.Overview) {
-	hosts := hostsOf(c.Living, c.GatewayName, c.ProblemsOf)
-	v := assess(situation{c.Self, hosts, c.Absent, slices.Concat(c.deviceNeeds(), c.needs())})
+	m := c.situation()
+	v := assess(m)
 	o.CanLoseOne, o.Unknown, o.Because, o.Hint, o.Losses = v.yes, v.unknown, v.because, v.hint, v.losses
-	o.Connections = c.assessConnections(hosts, c.ProblemsOf)
+	o.Connections = c.assessConnections(m.hosts, c.ProblemsOf)
+}
+
+func (c Cluster) situation() situation {
+	m := situation{self: c.Self, hosts: hostsOf(c.Living, c.GatewayName, c.ProblemsOf), absent: c.Absent}
+	few := c.hasFewPhonesAtRisk()
+	for _, n := range slices.Concat(c.deviceNeeds(), c.needs()) {
+		if few && n.class == Phones {
+			m.phones = append(m.phones, n)
+		} else {
+			m.needs = append(m.needs, n)
+		}
+	}
+	return m
+}
+
+// hasFewPhonesAtRisk reports whether the phones that depend on one host are at most a tenth of the fleet, or are one
+// device of several. The fleet includes offline devices, so that the answer does not change when the office closes.
+func (c Cluster) hasFewPhonesAtRisk() bool {
+	phones := 0
+	for _, d := range c.Devices {
+		if d.Class == Phones {
+			phones += len(d.Devices)
+		}
+	}
+	return phones <= max(1, c.Fleet/10) && phones < c.Fleet
+}
+
+// phonesNote returns the words that the verdict adds for the phones that it does not count; "" if there are none.
+func (m situation) phonesNote() string {
+	var names []string
+	phones := 0
+	for _, n := range m.phones {
+		phones += n.devices
+		names = append(names, n.names...)
+	}
+	if phones == 0 {
+		return ""
+	}
+	note := fmt.Sprintf("; %d %s may not fail over", phones, api.ByNumber(phones, "phone", "phones"))
+	if phones > fewDevices {
+		return note
+	}
+	slices.Sort(names)
+	return note + " (" + strings.Join(names, ", ") + ")"
 }
 
 // fewDevices is the maximum number of device names in a message.
@@ -47,7 +92,13 @@ const fewDevices = 3
 
 func (c Cluster) deviceNeeds() (all []need) {
 	for _, d := range c.Devices {
-		n := need{providers: []gateway.ID{d.Gateway}, uncertain: d.Uncertain, hint: d.Hint, devices: len(d.Devices)}
+		n := need{
+			providers: []gateway.ID{d.Gateway},
+			uncertain: d.Uncertain,
+			hint:      d.Hint,
+			devices:   len(d.Devices),
+			class:     d.Class,
+		}
 		if n.devices <= fewDevices {
 			for _, k := range d.Devices {
 				n.names = append(n.names, c.DeviceName(k))
@@ -64,6 +115,7 @@ type situation struct {
 	hosts  []host
 	absent []peers.Gateway
 	needs  []need
+	phones []need // named in the verdict, but too few to change it
 }
 
 // host groups the live gateways on one machine, which fail together.
@@ -88,6 +140,7 @@ type need struct {
 	subject string   // such as `network "servers"`; "" for devices
 	devices int      // number of devices
 	names   []string // device names; nil if too many
+	class   DeviceClass
 }
 
 // failsWithout reports whether the need is currently met and all its providers are on h.
@@ -118,6 +171,7 @@ type hostFailure struct {
 	outcome       int
 	cutOff        int     // number of devices
 	share         float64 // resulting utilization of the other gateways
+	cause         string  // the subject of the cause; "" if there is none, or if needs have failed
 	because, hint string
 }
 
@@ -129,6 +183,11 @@ func assess(m situation) evaluation {
 		d := m.without(i)
 		if i == 0 || cmp.Or(d.outcome-worst.outcome, d.cutOff-worst.cutOff, cmp.Compare(d.share, worst.share)) > 0 {
 			worst = d
+		}
+		for _, n := range m.phones {
+			if n.failsWithout(h) && d.outcome != endsService { // that outcome counts all devices
+				d.cutOff += n.devices
+			}
 		}
 		for _, name := range h.gateways {
 			l := api.GatewayLoss{Gateway: name, Safe: d.outcome == fits, Devices: h.devices, CutOff: d.cutOff}
@@ -164,6 +223,7 @@ func assess(m situation) evaluation {
 			v.hint = "start " + api.Listed(stopped) + " again"
 		}
 	}
+	v.because += m.phonesNote()
 	return v
 }
 
@@ -187,15 +247,18 @@ func (m situation) without(index int) hostFailure {
 	switch {
 	case len(rest.accepting) == 0:
 		d.outcome, d.cutOff = endsService, h.devices
+		d.cause = causeRedundancy
 		d.because, d.hint = explainOutage(h.gateways, dead, rest.gateways)
 	case d.outcome != fits:
 		d.because = fmt.Sprintf("%s if %s failed", d.because, dead)
 	case h.devices > 0 && rest.defect.Gateway != "":
 		d.outcome, d.hint = mayCutOff, cmp.Or(rest.defect.Hint, "see `gatemesh doctor` [at that gateway]")
+		d.cause = "health of " + rest.defect.Gateway
 		d.because = fmt.Sprintf("a failure of %s might move devices to %s, where %s",
 			dead, rest.defect.Gateway, rest.defect.Text)
 	case load > rest.capacity:
 		d.outcome = overloads
+		d.cause = causeCapacity
 		d.because = fmt.Sprintf("%s would have %s but capacity for only %d if %s failed",
 			accepting, api.CountDevices(load), rest.capacity, dead)
 		d.hint = fmt.Sprintf("add a gateway, or add capacity for %d more with `gatemesh gateway set NAME --capacity N`",

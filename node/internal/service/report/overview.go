@@ -100,6 +100,7 @@ func (s *Service) verdictInput(
 		Living:         living,
 		Absent:         absent,
 		Devices:        devices.Groups,
+		Fleet:          s.store.CountDevices(),
 		Infrastructure: in,
 		GatewayName:    name,
 		DeviceName:     s.nameOfDevice,
@@ -128,7 +129,7 @@ func (s *Service) verdictLoop(ctx context.Context) error {
 
 // checkFailover reports that the cluster has been unable to lose a gateway for some time.
 func (s *Service) checkFailover() []api.Check {
-	return s.trend.Load().Check(func() bool { return s.cfg.Alerts.Fires(problem.FailoverUnsafe) })
+	return s.trend.Load().Check(s.cfg.Alerts.Firing(problem.FailoverUnsafe))
 }
 
 // provisos names what the verdict takes from the settings, because no gateway can see it.

@@ -232,16 +232,16 @@ function Load({ o, load, history }: { o: Overview; load: LoadSample[]; history?:
 
 function IfItDied({ loss, because }: { loss?: GatewayLoss; because: string }) {
   if (!loss) return <span class="soft">–</span>
-  const text = loss.safe
-    ? loss.devices
-      ? `${count(loss.devices, "device")} would move`
-      : "No device affected"
-    : loss.cut_off
-      ? `${count(loss.cut_off, "device")} at risk`
+  const text = loss.cut_off
+    ? `${count(loss.cut_off, loss.safe ? "phone" : "device")} at risk`
+    : loss.safe
+      ? loss.devices
+        ? `${count(loss.devices, "device")} would move`
+        : "No device affected"
       : "Not safe"
   return (
-    <div class={loss.safe ? "finding ok" : "finding warn"}>
-      <Icon name={loss.safe ? "check" : "warn"} />
+    <div class={loss.safe && !loss.cut_off ? "finding ok" : "finding warn"}>
+      <Icon name={loss.safe && !loss.cut_off ? "check" : "warn"} />
       <div>
         {text}
         {!loss.safe && !because.includes(loss.reason) && (
