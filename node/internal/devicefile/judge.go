@@ -246,7 +246,7 @@ func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
 	a.ownDNS = inUse.KnowsDNS && len(inUse.DNS) == 0 && !inUse.isFullTunnel()
 	newNames, newProblem := s.judgeDNS(d, f, renewed)
 	switch {
-	case problem != nil && newProblem == nil:
+	case problem != nil && (newProblem == nil || (names.isEmpty() && !newNames.isEmpty())):
 		a.findings = append(a.findings, needsFile(problem.Reason, "%s", problem.Text))
 	case problem != nil:
 		a.findings = append(a.findings, *problem)

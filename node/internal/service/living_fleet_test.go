@@ -117,7 +117,7 @@ var ordinaryChanges = []change{
 }
 
 var (
-	triedNames = []string{"www.example.org", "www.corp.example", "router.gatemesh.internal", "router.vpn.example"}
+	triedNames = []string{"www.example.org", "www.lan", "www.corp.example", "router.gatemesh.internal", "router.vpn.example"}
 	triedHosts = []string{"10.99.0.5", "10.98.0.5", "10.20.0.5", "10.21.0.5"}
 )
 
@@ -202,10 +202,10 @@ func (f *livingFleet) try(name string) (can abilities) {
 		}
 	case within(routes, resolvers[0]):
 		if f.parts.tunnel.passes(from, resolvers[0], filter.UDP, 53) {
-			can.names = triedNames[:2]
+			can.names = triedNames[:3]
 		}
 	case !f.isInside(resolvers[0]):
-		can.names = triedNames[:2]
+		can.names = triedNames[:3]
 	}
 	for _, host := range triedHosts {
 		to := netip.MustParseAddr(host)
