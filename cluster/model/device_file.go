@@ -81,9 +81,13 @@ type FileLines struct {
 	Keepalive  uint16 `cbor:"4,keyasint,omitempty"` // in seconds; 0: no such line
 }
 
-// IsQuiet reports whether the device is known to send nothing while it is idle.
+// DefaultKeepalive is the PersistentKeepalive that keeps a NAT mapping open, in seconds; see wg(8).
+const DefaultKeepalive = 25
+
+// IsQuiet reports whether the idle device is known to send no keepalives, or fewer than by default.
 func (f *DeviceFile) IsQuiet() bool {
-	return f.Client == nil && f.Issued != FileLines{} && f.Issued.Keepalive == 0
+	return f.Client == nil && f.Issued != FileLines{} &&
+		(f.Issued.Keepalive == 0 || f.Issued.Keepalive > DefaultKeepalive)
 }
 
 // BackupGateway is a gateway that a configuration file lists as a backup peer.

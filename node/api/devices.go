@@ -360,7 +360,7 @@ func (e FileContents) hasSecret() bool { return e.PresharedKey != "" }
 // Names of [FileContents.Notes].
 const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
-	NoteKeepalive  = "keepalive"  // backup gateways cost a phone battery and data
+	NoteKeepalive  = "keepalive"  // backup gateways need keepalives
 	NoteFailover   = "failover"   // the device will not or may not fail over
 	// the device is disabled, because an earlier device with its key was removed while it was restricted or in a
 	// configuration file

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gatemesh/node/api"
 )
 
 // TestBrowserRules lets a group reach a branch, edits the rule and switches it off. After each step it compares the access
@@ -82,6 +84,27 @@ func TestBrowserRules(t *testing.T) {
 	p.click("Add rule")
 	p.inspect("the confirmation “Add anyway”")
 	p.seeNo("--force")
+}
+
+// TestBrowserHarmfulChange closes the rules although devices need them for DNS.
+func TestBrowserHarmfulChange(t *testing.T) {
+	s := newSite(t)
+	g := s.gateway("berlin")
+	g.CLI("device", "add", "--dns", "10.0.0.53", "laptop")
+	p := s.user(g, "anna", "admin")
+
+	p.click("Access rules", "Change defaults")
+	p.choose("Devices and networks", "deny")
+	p.click("Save")
+	p.inspect("1 working device would lose DNS: laptop")
+	s.Must(!strings.Contains(g.CLI("device", "list"), api.FileLacksDNS), "the change waits for a confirmation")
+	p.click("Change anyway")
+	p.inspect("Saved the defaults.")
+
+	p.click("Devices", "laptop")
+	p.inspect("No usable resolver.", "No rule allows the resolver 10.0.0.53")
+	g.CLI("cluster", "set", "device-mtu", "1380")
+	p.inspect("Needs a new file.", "MTU is above device-mtu")
 }
 
 // TestBrowserEditing edits a network, a receiver and settings, reads the documentation, and resets the gateway.

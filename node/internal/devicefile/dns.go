@@ -16,6 +16,9 @@ import (
 // noDNS is the value of --dns and device-dns for a configuration without a DNS line.
 const noDNS = "none"
 
+// maxDomains is the number of domains that our client accepts.
+const maxDomains = 16
+
 // HostDNS describes the resolvers of a gateway's host.
 type HostDNS struct {
 	Resolvers []netip.AddrPort // where names go for which the cluster has no resolver
@@ -57,39 +60,60 @@ func (s Settings) hasResolver() bool {
 	return s.Names.Inside || !s.Host.Fails
 }
 
-// getsResolver reports whether a device for which nobody has chosen resolvers gets the gateways' resolver. A split
-// tunnel does not need one. It gets none if its routes were chosen for this device, or if its queries could be refused,
-// as while it is locked.
-func (s *State) getsResolver(d *model.Device, f model.DeviceFile, mayBeLocked bool) bool {
+// isFullTunnel reports whether a new configuration has the default route of IPv4.
+func (s Settings) isFullTunnel(d *model.Device, f model.DeviceFile) bool {
 	routes, withCluster := s.Routes.chosen(f, d.Networks)
-	isFullTunnel := wgquick.RoutesEverything(routes) && (len(routes) > 0 || !withCluster)
+	return wgquick.RoutesEverything(routes) && (len(routes) > 0 || !withCluster)
+}
+
+// getsResolver reports whether a device for which nobody has chosen resolvers gets the gateways' resolver. A split
+// tunnel does not need one. It gets none if its routes were chosen for this device, or unless isSafe says that the
+// device would still resolve the internet's names.
+func (s *State) getsResolver(d *model.Device, f model.DeviceFile, isSafe bool) bool {
 	switch {
 	case !s.hasResolver():
 		return false
-	case f.Issued.DNS != "", s.Names.Inside, isFullTunnel:
+	case f.Issued.DNS != "", s.Names.Inside, s.isFullTunnel(d, f):
 		return true
 	}
-	return !hasOwnRoutes(f) && !mayBeLocked && s.IsAnswered(d)
+	return isSafe && !hasOwnRoutes(f)
 }
 
 // dnsLine returns the DNS line of a new file. Only the value "none" removes the line of the previous file.
 func (s *State) dnsLine(d *model.Device, f model.DeviceFile) []string {
 	chosen := s.chosenDNS(d, f)
 	_, needsLogin := s.rules.Login(d.Key)
-	if chosen == "" && !s.getsResolver(d, f, needsLogin) {
+	isSafe := slices.Contains(s.ForwardedDomains(d), "") && (!needsLogin || s.rules.LoginNeedsNames())
+	if chosen == "" && !s.getsResolver(d, f, isSafe) {
 		chosen = cmp.Or(f.Issued.DNS, noDNS)
 	}
 	return s.completeDNS(chosen, d, f)
 }
 
-// clientDNS returns the resolvers and search domains of our own client. Unlike a file, it follows every change, so it
-// leaves DNS to its host while the gateways would refuse all of its queries.
+// clientDNS returns the resolvers and domains of our own client. Unlike a file, it follows every change, so it leaves
+// to its host what the gateways would refuse: all names, or in a split tunnel the names outside certain domains.
 func (s *State) clientDNS(d *model.Device, f model.DeviceFile, locked bool) []string {
 	chosen := s.chosenDNS(d, f)
-	if chosen == "" && !s.Names.Inside && (IsForeign(f) || !s.getsResolver(d, f, locked) || !s.IsAnswered(d)) {
+	if chosen != "" {
+		return s.completeDNS(chosen, d, f)
+	}
+	isSplit := !s.isFullTunnel(d, f)
+	domains := s.ForwardedDomains(d)
+	if locked && isSplit && !s.rules.LoginNeedsNames() {
+		domains = nil
+	}
+	if s.Names.Inside {
+		domains = append([]string{s.Names.Domain}, domains...)
+	} else if len(domains) == 0 || IsForeign(f) || !s.getsResolver(d, f, true) {
 		return nil
 	}
-	return s.completeDNS(chosen, d, f)
+	line := s.completeDNS("", d, f)
+	if isSplit && !slices.Contains(domains, "") && len(domains) < maxDomains {
+		for _, domain := range domains {
+			line = append(line, "~"+domain)
+		}
+	}
+	return line
 }
 
 // completeDNS returns the DNS line for a chosen value, in the form that the kind of client needs. A value without an
@@ -101,10 +125,10 @@ func (s *State) completeDNS(chosen string, d *model.Device, f model.DeviceFile) 
 	}
 	line = slices.DeleteFunc(line, func(entry string) bool { return f.IPv4Only && strings.Contains(entry, ":") })
 	if len(resolversOf(line)) == 0 {
-		line = append(s.innerResolvers(d, f), line...)
-		if s.Names.Inside && !slices.Contains(line, s.Names.Domain) {
+		if s.Names.Inside && !slices.Contains(line, s.Names.Domain) && len(line) < maxDomains {
 			line = append(line, s.Names.Domain)
 		}
+		line = append(s.innerResolvers(d, f), line...)
 	}
 	isRoutingDomain := func(entry string) bool { return strings.HasPrefix(entry, "~") }
 	switch kind := clientkind.Of(f.Kind); {
@@ -112,7 +136,7 @@ func (s *State) completeDNS(chosen string, d *model.Device, f model.DeviceFile) 
 		return slices.DeleteFunc(line, isDomain)
 	case !kind.SplitsDNS, !slices.ContainsFunc(line, isDomain), slices.Contains(line, model.AllDomains):
 		return line
-	case slices.ContainsFunc(line, isRoutingDomain) && !wgquick.RoutesEverything(s.Routes.allowedIPs(f, d.Networks)):
+	case slices.ContainsFunc(line, isRoutingDomain) && !s.isFullTunnel(d, f):
 		return line // somebody has asked for split DNS
 	}
 	return append(line, model.AllDomains)
@@ -183,17 +207,16 @@ func (s *State) resolversByDomain() map[string][]netip.AddrPort {
 	return s.cache.resolvers
 }
 
-// IsAnswered reports whether the gateways' resolver forwards any query of a device.
-func (s *State) IsAnswered(d *model.Device) bool {
-	if !s.Names.Answers() {
-		return s.Host.AtTunnel
-	}
-	for _, resolvers := range s.resolversByDomain() {
-		if s.rules.MayResolve(cmp.Or(d.Addresses...), resolvers) {
-			return true
+// ForwardedDomains returns the sorted domains for which the gateways' resolver forwards the queries of a device. The
+// domain "" stands for all names that have no resolver of their own.
+func (s *State) ForwardedDomains(d *model.Device) (all []string) {
+	for domain, resolves := range s.innerService(cmp.Or(d.Addresses...)).domains {
+		if resolves {
+			all = append(all, domain)
 		}
 	}
-	return false
+	slices.Sort(all)
+	return all
 }
 
 // innerService returns what the gateways' resolver answers to an address.

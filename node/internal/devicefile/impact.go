@@ -6,33 +6,17 @@ import (
 	"reflect"
 	"slices"
 
+	"go4.org/netipx"
+
 	"gatemesh/cluster/model"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 )
 
-// maxNamed is one more than the number of names that [api.NameFew] prints.
-const maxNamed = 6
-
-// Affected counts the devices that have something in common. The zero value counts none.
-type Affected struct {
-	Count int
-	Names []string // of some of the devices
-	Cause Finding  // of the first device
-}
-
-// Add counts n devices, of which some are named.
-func (a *Affected) Add(cause Finding, n int, names ...string) {
-	if a.Count == 0 {
-		a.Cause = cause
-	}
-	a.Count += n
-	a.Names = append(a.Names, names[:min(len(names), maxNamed-len(a.Names))]...)
-}
-
 // Impact is what a change would do to working devices.
 type Impact struct {
 	LoseDNS, LoseRoute, LoseFailover, NeedFile Affected
+	MayLoseDNS, MayLoseLAN                     Affected // it depends on what the cluster does not know
 }
 
 // Warnings returns one warning for each way in which devices are affected.
@@ -43,34 +27,33 @@ func (i Impact) Warnings() (all []api.ImpactWarning) {
 		}
 		names := slices.SortedFunc(slices.Values(a.Names), model.CompareNames)
 		all = append(all, api.ImpactWarning{
-			Text: fmt.Sprintf("%d working %s would %s: %s",
+			Text: fmt.Sprintf("%d working %s %s: %s",
 				a.Count, api.ByNumber(a.Count, "device", "devices"), effect, api.NameFew(names)),
 			Hint: a.Cause.Text + "; " + a.Cause.Hint,
 		})
 	}
-	warn(i.LoseDNS, "lose DNS")
-	warn(i.LoseRoute, "lose a route")
-	warn(i.LoseFailover, "lose failover")
-	warn(i.NeedFile, "need a new file")
+	warn(i.LoseDNS, "would lose DNS")
+	warn(i.LoseRoute, "would lose a route")
+	warn(i.LoseFailover, "would lose failover")
+	warn(i.NeedFile, "would need a new file")
+	warn(i.MayLoseDNS, "may lose DNS")
+	warn(i.MayLoseLAN, "may lose the local network")
 	return all
 }
 
 // group is a set of devices that a change affects alike.
 type group struct {
 	before, after *model.DeviceRecord // the first device
-	members       Affected
+	members       []Cohort
 }
 
-// ImpactOf compares the judgements of devices in s with those under other settings and rules. It counts only the
-// devices for which the function works returns true. It judges one device of each class, and compiles the rules only
-// for these devices.
-func (s *State) ImpactOf(
-	settings Settings, next rules.State, devices []*model.DeviceRecord, works func(*model.DeviceRecord) bool,
-) (impact Impact) {
+// ImpactOf compares the judgements of devices in s with those under other settings and rules. It judges one device of
+// each class, and compiles the rules only for these devices.
+func (s *State) ImpactOf(settings Settings, next rules.State, devices []Cohort) (impact Impact) {
 	s.prepare()
 	changesEntry := settings.Port != s.Port || PublicEndpointOf(settings.Names) != PublicEndpointOf(s.Names) ||
 		!reflect.DeepEqual(settings.Gateways, s.Gateways)
-	groups := s.groups(next, devices, works, changesEntry)
+	groups := s.groups(next, devices, changesEntry)
 	keys := make([]model.Key, len(groups))
 	for i, g := range groups {
 		keys[i] = g.before.Key
@@ -79,12 +62,14 @@ func (s *State) ImpactOf(
 	for _, g := range groups {
 		add := func(to *Affected, cause *Finding) {
 			if cause != nil {
-				to.Add(*cause, g.members.Count, g.members.Names...)
+				to.Add(*cause, g.members...)
 			}
 		}
 		was, is := s.accessOf(g.before), after.accessOf(g.after)
 		add(&impact.LoseDNS, after.lostDNS(g.after, was, is))
 		add(&impact.LoseRoute, after.lostRoute(g.after, was, is))
+		add(&impact.MayLoseDNS, possiblyLostDNS(was, is))
+		add(&impact.MayLoseLAN, possiblyLostLAN(s.tunnelledBranches(g.before), after.tunnelledBranches(g.after)))
 		cause := newNeed(was.findings, is.findings)
 		if changesEntry {
 			cause = newNeed(s.Judge(g.before), after.Judge(g.after))
@@ -95,10 +80,8 @@ func (s *State) ImpactOf(
 	return impact
 }
 
-// groups divides the working devices by what the present and the next rules can tell about them, and by their files.
-func (s *State) groups(
-	next rules.State, devices []*model.DeviceRecord, works func(*model.DeviceRecord) bool, byGateways bool,
-) (all []*group) {
+// groups divides devices by what the present and the next rules can tell about them, and by their files.
+func (s *State) groups(next rules.State, devices []Cohort, byGateways bool) (all []*group) {
 	type key struct {
 		class
 		next rules.Profile
@@ -107,15 +90,14 @@ func (s *State) groups(
 	profiler := next.Profiler()
 	changed := next.EditedDevices(s.rules.State)
 	byKey := map[key]*group{}
-	for _, d := range devices {
-		if !works(d) {
-			continue
-		}
+	singly := byGateways || len(changed) > 0 || profiler.ReadsAddresses() || s.cache.profiler.ReadsAddresses()
+	for part := range parts(devices, singly) {
+		d := part[0]
 		after := d
 		if changed[d.Key] {
 			after = &model.DeviceRecord{Device: next.Updated(d.Device), File: d.File}
 		}
-		k := key{class: s.classOf(d), next: profiler.Of(&after.Device)}
+		k := key{class: classOf(d, s.cache.profiler), next: profiler.Of(&after.Device)}
 		if byGateways {
 			k.file = d.File
 		}
@@ -125,7 +107,7 @@ func (s *State) groups(
 			byKey[k] = g
 			all = append(all, g)
 		}
-		g.members.Add(Finding{}, 1, d.Name)
+		g.members = append(g.members, part)
 	}
 	return all
 }
@@ -147,7 +129,7 @@ func (s *State) lostDNS(d *model.DeviceRecord, was, is *access) *Finding {
 		return problem
 	case problem != nil && d.File.Client != nil && was.names.isEmpty() && find(was.findings, api.FileLacksDNS) == nil:
 		return problem // our client gives up its host's resolver
-	case was.ownDNS && !is.ownDNS && is.names.isEmpty() && is.routes != nil:
+	case was.ownDNS && !is.ownDNS && !is.names.resolves("") && !is.unknownDNS:
 		return dnsFinding(chooseHint, "the device's own resolver may be out of reach behind a full tunnel")
 	case !is.names.lacksNamesOf(was.names):
 		return nil
@@ -158,6 +140,42 @@ func (s *State) lostDNS(d *model.DeviceRecord, was, is *access) *Finding {
 		return dnsFinding(chooseHint, "the device would use the resolver of its own network")
 	}
 	return dnsFinding(refusedHint, "the rules allow neither the internet nor the resolver of some names")
+}
+
+// possiblyLostDNS returns why a device may resolve fewer names than before; nil if there is no such reason.
+func possiblyLostDNS(was, is *access) *Finding {
+	switch {
+	case was.unknownDNS && was.publicDNS && is.unknownDNS && !is.publicDNS:
+		return dnsFinding("check that a rule allows the resolver in the device's file",
+			"the cluster does not know the device's resolver, and resolvers on the internet would be denied")
+	case is.lockedDNS && !was.lockedDNS:
+		return &lockedDNS
+	}
+	return nil
+}
+
+// tunnelledBranches returns the addresses of branches that our client sends into the tunnel even while it stands in
+// that branch, and for which the rules then limit the ports.
+func (s *State) tunnelledBranches(d *model.DeviceRecord) *netipx.IPSet {
+	isStationary := slices.ContainsFunc(s.Stationary, d.Tags.Has)
+	routes := s.accessOf(d).routes
+	if d.File.Client == nil || len(d.Networks) > 0 || isStationary || s.rules.Devices != model.Deny {
+		return union()
+	}
+	allowed := intersection(union(s.rules.AllowedInBranches()(&d.Device)), union(s.rules.BranchPrefixes()))
+	return intersection(allowed, cmp.Or(routes, allowed))
+}
+
+// possiblyLostLAN compares two results of tunnelledBranches. It returns nil unless addresses were added.
+func possiblyLostLAN(was, is *netipx.IPSet) *Finding {
+	added := difference(is, was).Prefixes()
+	if len(added) == 0 {
+		return nil
+	}
+	return &Finding{
+		Text: "our client would reach " + nameFew(added) + " only through the tunnel, even inside that branch",
+		Hint: "for devices that stand in a branch, run `gatemesh cluster set client-stationary TAG`",
+	}
 }
 
 // lostRoute returns which allowed destination our client would no longer route in s; nil if there is none.

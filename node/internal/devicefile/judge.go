@@ -71,16 +71,18 @@ func (s *State) InUse(d *model.Device, f model.DeviceFile) Configuration {
 // Renewed returns the configuration that a device would get now.
 func (s *State) Renewed(d *model.Device, f model.DeviceFile) Configuration {
 	var dns []string
-	var keepsRoutes, keepsDNS bool
+	var unknownRoutes, unknownDNS bool
 	if f.Client == nil {
 		dns = s.dnsLine(d, f)
 	} else {
 		f = s.ClientFile(d, f, false)
 		dns = model.SplitList(f.Issued.DNS)
-		keepsRoutes, keepsDNS = s.ClientKeeps(f)
+		unknownRoutes, unknownDNS = s.ClientKeeps(f)
+		// Each branch has routes of its own, so the work would grow with the square of their number.
+		unknownRoutes = unknownRoutes || (len(d.Networks) > 0 && len(s.Routes.merged) > maxRecordedRoutes)
 	}
-	c := Configuration{DNS: dns, KnowsDNS: !keepsDNS}
-	if !keepsRoutes {
+	c := Configuration{DNS: dns, KnowsDNS: !unknownDNS}
+	if !unknownRoutes {
 		c.Routes = wgquick.Routes(s.allowedIPs(f, d.Networks, dns), f.IPv4Only)
 	}
 	return c
@@ -117,39 +119,6 @@ func (s *State) prepare() {
 	}
 	slices.SortFunc(c.networks, netip.Prefix.Compare)
 	c.networks = slices.Compact(c.networks)
-}
-
-// class has everything about a device that judgeAccess depends on.
-type class struct {
-	profile rules.Profile
-	issued  model.FileLines
-
-	endpoint, kind, dns, allowedIPs  string
-	mtu                              int
-	allowCluster, ipv4Only, imported bool
-	hasClient, choseKeepalive        bool
-}
-
-func (s *State) classOf(d *model.DeviceRecord) class {
-	f := d.File
-	var allowedIPs []byte
-	for _, p := range f.AllowedIPs {
-		allowedIPs = append(p.AppendTo(allowedIPs), ',')
-	}
-	return class{
-		profile:        s.cache.profiler.Of(&d.Device),
-		issued:         f.Issued,
-		endpoint:       f.Endpoint,
-		kind:           f.Kind,
-		dns:            f.DNS,
-		allowedIPs:     string(allowedIPs),
-		mtu:            f.MTU,
-		allowCluster:   f.AllowCluster,
-		ipv4Only:       f.IPv4Only,
-		imported:       f.Imported,
-		hasClient:      f.Client != nil,
-		choseKeepalive: f.Keepalive != nil,
-	}
 }
 
 // Judge returns what does not work with a device's configuration: with its file as it was issued, or with the settings
@@ -195,10 +164,18 @@ func (s *State) judgeEntry(f *model.DeviceFile) (all []Finding) {
 		}
 		all = append(all, old)
 	}
+	if f.Client == nil && s.HasOldName(f) && !OmitsEndpoint(*f) {
+		all = append(all, needsFile(api.FileOldEndpoint, "%s is no longer the cluster's public name", f.Endpoint))
+	}
 	if s.Gateways.Strands(*f) {
 		all = append(all, needsFile(api.FileStranded, "the device knows no running gateway"))
 	}
 	return all
+}
+
+// HasOldName reports whether the endpoint of a file was the cluster's public name, and no longer is.
+func (s *Settings) HasOldName(f *model.DeviceFile) bool {
+	return f.AtPublicName && f.Endpoint != PublicEndpointOf(s.Names)
 }
 
 // HasOldPort reports whether a change of gateway-port locks a file out, now or when the gateways restart.
@@ -215,14 +192,18 @@ func (s *Settings) HasOldPort(f *model.DeviceFile) bool {
 type access struct {
 	findings []Finding
 	names    nameService
-	ownDNS   bool          // a split tunnel leaves DNS to the device
 	routes   *netipx.IPSet // nil: unknown
 	missing  *netipx.IPSet // the allowed destinations that only a new file would route; nil: none
+
+	ownDNS     bool // a split tunnel leaves the internet's names to the device's own resolver
+	unknownDNS bool // another program has chosen the resolvers
+	publicDNS  bool // the rules allow resolvers on the internet
+	lockedDNS  bool // a split tunnel resolves nothing while the device is locked
 }
 
 func (s *State) accessOf(d *model.DeviceRecord) *access {
 	s.prepare()
-	key := s.classOf(d)
+	key := classOf(d, s.cache.profiler)
 	a := s.cache.access[key]
 	if a == nil {
 		a = s.judgeAccess(&d.Device, *d.File)
@@ -241,19 +222,8 @@ func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
 	default:
 		renewed = s.Renewed(d, f)
 	}
-	names, problem := s.judgeDNS(d, f, inUse)
-	a := &access{names: names}
-	a.ownDNS = inUse.KnowsDNS && len(inUse.DNS) == 0 && !inUse.isFullTunnel()
-	newNames, newProblem := s.judgeDNS(d, f, renewed)
-	switch {
-	case problem != nil && (newProblem == nil || (names.isEmpty() && !newNames.isEmpty())):
-		a.findings = append(a.findings, needsFile(problem.Reason, "%s", problem.Text))
-	case problem != nil:
-		a.findings = append(a.findings, *problem)
-	case newProblem == nil && s.hasOldResolver(d, f, inUse, renewed, newNames):
-		a.findings = append(a.findings,
-			needsFile(api.FileOldSettings, "the file lacks the resolver %s", resolversOf(renewed.DNS)[0]))
-	}
+	a := new(access)
+	s.judgeResolvers(a, d, f, inUse, renewed)
 	if inUse.Routes != nil {
 		s.judgeRoutes(a, d, f, inUse, renewed)
 	}
@@ -261,14 +231,58 @@ func (s *State) judgeAccess(d *model.Device, f model.DeviceFile) *access {
 	return a
 }
 
-// hasOldResolver reports whether a device lacks the resolvers that an administrator has chosen, or the resolver for the
-// published names. newNames is what the renewed configuration resolves.
-func (s *State) hasOldResolver(
+// publicResolver stands for any resolver on the internet. Nothing is sent to it.
+var publicResolver = netip.MustParseAddr("203.0.113.53") // RFC 5737
+
+var lockedDNS = Finding{
+	Reason: api.FileLacksDNS,
+	Text:   "while the device is locked, it cannot resolve even the names that it uses outside the tunnel",
+	Hint:   "give the web page a host name, or run `gatemesh device file NAME --dns none`",
+	Minor:  true,
+}
+
+// judgeResolvers adds what a configuration resolves to a, and what is wrong with that.
+func (s *State) judgeResolvers(a *access, d *model.Device, f model.DeviceFile, inUse, renewed Configuration) {
+	names, problem := s.judgeDNS(d, f, inUse)
+	newNames, newProblem := s.judgeDNS(d, f, renewed)
+	a.names = names
+	a.unknownDNS = !inUse.KnowsDNS
+	a.publicDNS = s.rules.MayQuery(cmp.Or(d.Addresses...), publicResolver)
+	a.ownDNS = inUse.KnowsDNS && (len(inUse.DNS) == 0 || inUse.splitsDNS()) && !inUse.isFullTunnel()
+	switch {
+	case inUse.isFullTunnel() && s.chosenDNS(d, f) == noDNS: // the device needs no DNS
+	case problem != nil && (newProblem == nil || (names.isEmpty() && !newNames.isEmpty())):
+		a.findings = append(a.findings, needsFile(problem.Reason, "%s", problem.Text))
+	case problem != nil:
+		a.findings = append(a.findings, *problem)
+	case newProblem == nil && s.hasOldDNS(d, f, inUse, renewed, newNames):
+		a.findings = append(a.findings,
+			needsFile(api.FileOldSettings, "a new file has DNS = %s", strings.Join(renewed.DNS, ", ")))
+	}
+	if _, needsLogin := s.rules.Login(d.Key); !needsLogin || s.rules.LoginNeedsNames() || f.Client != nil {
+		return
+	}
+	if !inUse.isFullTunnel() && !inUse.splitsDNS() && slices.ContainsFunc(resolversOf(inUse.DNS), s.isInner) {
+		a.lockedDNS = true
+		a.findings = append(a.findings, lockedDNS)
+	}
+}
+
+// hasOldDNS reports whether a device lacks the resolvers or search domains that an administrator has chosen, or the
+// resolver for the published names. newNames is what the renewed configuration resolves.
+func (s *State) hasOldDNS(
 	d *model.Device, f model.DeviceFile, inUse, renewed Configuration, newNames nameService,
 ) bool {
 	has, wants := resolversOf(inUse.DNS), resolversOf(renewed.DNS)
 	if !inUse.KnowsDNS || len(wants) == 0 || (s.chosenDNS(d, f) == "" && newNames.published == "") {
 		return false
+	}
+	for _, entry := range renewed.DNS {
+		// A file without search domains resolves the published names in full.
+		isOptional := entry == model.AllDomains || (entry == s.Names.Domain && len(has) == len(inUse.DNS))
+		if isDomain(entry) && !isOptional && !slices.Contains(inUse.DNS, entry) {
+			return true
+		}
 	}
 	return !slices.ContainsFunc(wants, func(a netip.Addr) bool {
 		return slices.Contains(has, a) || (s.isInner(a) && slices.ContainsFunc(has, s.isInner))
@@ -284,7 +298,7 @@ func (s *State) judgeSettings(d *model.Device, f model.DeviceFile) (all []Findin
 	if mtu := cmp.Or(f.MTU, s.MTU, usualMTU); mtu < cmp.Or(f.Issued.MTU, usualMTU) {
 		all = append(all, needsFile(api.FileOldSettings, "the file's MTU is above device-mtu, which is %d", mtu))
 	}
-	if f.IsQuiet() && s.keepalive(d, f) != 0 {
+	if f.Issued.Keepalive == 0 && s.keepalive(d, f) != 0 {
 		all = append(all, needsFile(api.FileOldSettings,
 			"others may connect to the device, but behind a NAT that needs a keepalive, which the file lacks"))
 	}

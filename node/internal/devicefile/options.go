@@ -136,7 +136,7 @@ func (s *State) WithEdits(o api.FileOptions, d *model.Device, f model.DeviceFile
 }
 
 // withLine returns o with the option for an edited line of file f, unless o has that option. A deleted line counts only
-// if it is the keepalive of a file without backup peers.
+// if it is the DNS line, or the keepalive of a file without backup peers.
 func withLine(o api.FileOptions, f model.DeviceFile, key, value string) (_ api.FileOptions, err error) {
 	switch {
 	case key == api.LineKeepalive && o.Keepalive == nil:
@@ -144,9 +144,9 @@ func withLine(o api.FileOptions, f model.DeviceFile, key, value string) (_ api.F
 		if seconds != 0 || (len(f.Backups) == 0 && f.Issued.Keepalive != 0) {
 			o.Keepalive = &seconds
 		}
-	case value == "":
 	case key == api.LineDNS && o.DNS == nil:
-		o.DNS = &value
+		o.DNS = new(cmp.Or(value, noDNS))
+	case value == "":
 	case key == api.LineMTU && o.MTU == nil:
 		o.MTU = new(int)
 		*o.MTU, err = strconv.Atoi(value)

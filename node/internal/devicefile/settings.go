@@ -2,6 +2,7 @@ package devicefile
 
 import (
 	"cmp"
+	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -17,9 +18,6 @@ import (
 )
 
 const (
-	// defaultKeepalive is the PersistentKeepalive that keeps a NAT mapping open, in seconds; see wg(8).
-	defaultKeepalive = 25
-
 	// maxRecordedRoutes bounds the prefixes in [model.FileLines]. Every gateway stores them for every device.
 	maxRecordedRoutes = 512
 	// unrecordedRoutes stands for more prefixes than that.
@@ -38,6 +36,8 @@ type Settings struct {
 	Inner    []netip.Addr // the gateways' addresses inside the tunnel
 	Port     uint16       // the setting gateway-port
 	OldPort  uint16       // the port that gateways give up when they restart; 0: none
+
+	Stationary []string // the setting client-stationary
 }
 
 // State is the state of a cluster as far as devices' configurations depend on it. Its methods are pure, but they cache
@@ -105,12 +105,14 @@ func (s Settings) ClientKeeps(f model.DeviceFile) (routes, dns bool) {
 // keepalive wakes its radio.
 func (s *State) keepalive(d *model.Device, f model.DeviceFile) uint16 {
 	switch {
+	case f.Keepalive != nil && len(f.Backups) > 0: // a backup peer is useless once its NAT mapping has expired
+		return min(*f.Keepalive, model.DefaultKeepalive)
 	case f.Keepalive != nil:
 		return *f.Keepalive
 	case clientkind.Of(f.Kind).Format != clientkind.App, f.Issued.Keepalive != 0, len(f.Backups) > 0:
-		return defaultKeepalive
-	case len(d.Networks) > 0, s.rules.AcceptsConnections(d):
-		return defaultKeepalive
+		return model.DefaultKeepalive
+	case len(d.Networks) > 0, d.IsAlwaysOn(), s.rules.AcceptsConnections(d):
+		return model.DefaultKeepalive
 	}
 	return 0
 }
@@ -154,6 +156,14 @@ func Remarks(f model.DeviceFile) (notes []api.Check) {
 			Result: api.OK,
 			Text:   "wg-quick needs the program resolvconf for the file's DNS line",
 			Hint:   "if the device has no resolvconf, install the package openresolv there, or delete that line",
+		})
+	}
+	if f.Keepalive != nil && *f.Keepalive > f.Issued.Keepalive {
+		notes = append(notes, api.Check{
+			Name:   api.NoteKeepalive,
+			Result: api.Warn,
+			Text:   fmt.Sprintf("the file's keepalive is %d s, because backup gateways need that", f.Issued.Keepalive),
+			Hint:   "for a longer keepalive, add --no-backup-gateways",
 		})
 	}
 	if kind.Format == clientkind.App && len(f.Backups) > 0 {

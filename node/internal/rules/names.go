@@ -36,15 +36,20 @@ func (c *Compiled) MayResolve(from netip.Addr, resolvers []netip.AddrPort) bool 
 // MayResolveName is like [Compiled.MayResolve], but considers logins. The name is in lower case and ends in a dot.
 //
 // A device that needs a login may always resolve the names of the web page. While it is locked, it may resolve other
-// names only if a login can need them. The names that an external provider needs are unknown, so all names are open.
+// names only if a login can need them. It never resolves more names than after a login.
 func (c *Compiled) MayResolveName(from netip.Addr, name string, resolvers []netip.AddrPort) bool {
 	switch required, locked := c.filter.LoginOf(from); {
-	case required && slices.Contains(c.PageNames, name), locked && c.LoginPolicy.External:
+	case required && slices.Contains(c.PageNames, name):
 		return true
-	case locked && len(c.PageNames) == 0 && len(c.LoginPolicy.Destinations) == 0:
+	case locked && !c.LoginNeedsNames():
 		return false
 	}
 	return c.MayResolve(from, resolvers)
+}
+
+// LoginNeedsNames reports whether a login may have to look up names. If not, a locked device resolves none.
+func (c *Compiled) LoginNeedsNames() bool {
+	return c.LoginPolicy.External || len(c.PageNames) > 0 || len(c.LoginPolicy.Destinations) > 0
 }
 
 // isInternet reports whether a destination includes the whole internet of an IP version, at any port.

@@ -59,7 +59,7 @@ func TestLockedDeviceResolvesWhatItsLoginNeeds(t *testing.T) {
 		{model.FirstDefaults, numeric, true, true, true},
 		{closed, numeric, false, false, false},
 		{closed, named, false, true, false},
-		{closed, named, true, true, true},
+		{closed, named, true, true, false},
 	} {
 		s := ruleState(t, c.defaults)
 		s.LoginPolicy.Requirements = model.LoginRequirements{{Devices: mustSelector(t, "tag:branch"), Lifetime: time.Hour}}

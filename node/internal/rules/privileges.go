@@ -160,7 +160,9 @@ func (p *Privileges) mayKeepLogin(was, is model.Device) error {
 func PlannedDevice(w cluster.DesiredDevice) model.Device {
 	details, _ := model.NormalDetails(w.Details)
 	d := model.Device{Key: w.Key, Name: w.Name, Addresses: w.Addresses, Networks: w.Networks}
-	d.Tags, d.OwnerID = model.Tags(details[model.DetailTags]), OwnerAfter(model.Device{}, details)
+	d.Tags = model.Tags(details[model.DetailTags])
+	d.OwnerID = OwnerAfter(model.Device{}, details)
+	d.AlwaysOn = details[model.DetailAlwaysOn]
 	return d
 }
 

@@ -20,7 +20,7 @@ type Profile struct {
 	addresses [2]uint32 // for IPv4 and IPv6: 0 without an address, or else 1 + the number of the narrowest rule's prefix
 }
 
-// Profiler computes the profiles of devices under one State.
+// Profiler computes the profiles of devices under one State. The zero value stands for a state without rules.
 type Profiler struct {
 	people    model.People    // nil if no rule selects by owner
 	named     map[string]bool // IDs of the people whom rules name
@@ -31,22 +31,28 @@ type Profiler struct {
 // Profiler returns the Profiler for the rules of s.
 func (s State) Profiler() *Profiler {
 	p := &Profiler{named: map[string]bool{}}
-	var count uint32
+	var ends []model.Selector
 	for _, r := range s.Rules {
-		for _, end := range []model.Selector{r.From, r.To} {
-			switch {
-			case end.Kind == model.SelectUser, end.Kind == model.SelectGroup:
-				p.people = s.People
-				p.named[end.Person] = true
-			case end.Kind == model.SelectPrefix && slices.ContainsFunc(s.Pool, end.Prefix.Overlaps):
-				count++
-				p.prefixes.Insert(end.Prefix, count)
-				p.byAddress = true
-			}
+		ends = append(ends, r.From, r.To)
+	}
+	for _, r := range s.LoginPolicy.Requirements {
+		ends = append(ends, r.Devices)
+	}
+	for i, end := range ends {
+		switch {
+		case end.Kind == model.SelectUser, end.Kind == model.SelectGroup:
+			p.people = s.People
+			p.named[end.Person] = true
+		case end.Kind == model.SelectPrefix && slices.ContainsFunc(s.Pool, end.Prefix.Overlaps):
+			p.prefixes.Insert(end.Prefix, uint32(i+1))
+			p.byAddress = true
 		}
 	}
 	return p
 }
+
+// ReadsAddresses reports whether devices that differ only in their addresses can have different profiles.
+func (p *Profiler) ReadsAddresses() bool { return p.byAddress }
 
 // Of returns the profile of a device.
 func (p *Profiler) Of(d *model.Device) Profile {
@@ -113,12 +119,11 @@ func (s State) Updated(d model.Device) model.Device {
 	return d
 }
 
-// CompileFor compiles the rules without logins, for some devices only. The result is right for flows between these
-// devices, branches and networks. Its cost does not grow with the fleet.
+// CompileFor compiles the rules for some devices only, as if nobody had logged in. The result is right for flows
+// between these devices, branches and networks. Its cost does not grow with the fleet.
 func (s State) CompileFor(devices []model.Key) *Compiled {
 	all := s.selectable
 	s.selectable = deviceIndex{}
-	s.LoginPolicy = model.LoginPolicy{}
 	s.DeviceLogins = nil
 	for _, key := range devices {
 		s.selectable = s.selectable.with(key, all.byKey.Get(key))
@@ -144,10 +149,11 @@ func (c *Compiled) partyOf(d *model.Device) filter.Party {
 	return c.filter.PartyOf(appendSingles(slices.Clone(c.Branches[d.Key]), d.Addresses)...)
 }
 
-// AcceptsConnections reports whether a rule, or a default that an administrator has set, lets others connect to a
-// device.
+// AcceptsConnections reports whether a rule, a routed network, or a default that an administrator has set lets others
+// connect to a device.
 func (c *Compiled) AcceptsConnections(d *model.Device) bool {
-	return c.Devices == model.Allow || c.partyOf(d).IsDestination()
+	fromNetworks := len(c.selected.routed) > 0 && c.Defaults.Networks != model.Deny
+	return fromNetworks || c.Devices == model.Allow || c.partyOf(d).IsDestination()
 }
 
 // HasRuleWith returns a function that reports whether a rule connects a device with some host in a network, in either

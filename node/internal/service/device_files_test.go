@@ -144,6 +144,8 @@ func TestMarksOnlyWhereNewFileHelps(t *testing.T) {
 		{[]change{allowing("devices", "10.99.0.0/24"), closed, setting("device-allowed-ips", "cluster")}, ""},
 		{[]change{setting("dns", "on"), setting("branch-summary", "10.16.0.0/12")}, ""},
 		{[]change{setting("dns", "off")}, ""},
+		{[]change{closed, setting("device-dns", "none")}, ""},
+		{[]change{setting("device-dns", "corp.example")}, "full phone"},
 		{[]change{lab}, "router split"},
 		{[]change{closed, lab, allowing("router", "10.98.0.5")}, "router"},
 		{[]change{branching("router", "10.21.0.0/24")}, ""},
@@ -216,6 +218,81 @@ func TestRulesChangeTheResolverOfAClient(t *testing.T) {
 		must(configs.Refresh())
 		if !slices.Contains(configs.ChangedAccess(served), d.Key) {
 			t.Error("the client keeps a resolver that refuses its queries")
+		}
+	})
+}
+
+// warningsOf makes a change, and returns its warnings.
+func (s *testService) warningsOf(c change) []api.ImpactWarning {
+	var impact api.Impact
+	noError(s.t, c.run(api.WithImpact(s.t.Context(), &impact), s))
+	return impact.Warnings
+}
+
+func TestWarningsOfPossibleLosses(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		imported := model.DeviceFile{Endpoint: "192.0.2.1:7", Imported: true}
+		noError(t, f.store.SetDeviceFile(t.Context(), must(f.store.FindDevice("full")).Key, imported))
+		f.makeChanges(tagging("split", "desk"))
+		for _, c := range []struct {
+			change
+			effect, device string
+		}{
+			{setting("require-login", "tag:desk=8h"), "1 working device may lose DNS", "split"},
+			{defaults(api.Deny, api.Deny), "1 working device may lose DNS", "full"},
+			{allowing("devices", "router:tcp/443"), "1 working device may lose the local network", "client"},
+		} {
+			if got := f.warningsOf(c.change); !warnsOf(got, c.effect, c.device) {
+				t.Errorf("%s: the warnings are %q", c.name, got)
+			}
+		}
+	})
+}
+
+func TestWarningsCountEachDeviceOfACohort(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		anna := s.add("anna").Device
+		s.add("ben")
+		s.add("carl")
+		if got := s.warningsOf(setting("device-mtu", "1380")); !warnsOf(got, "3 working devices would need a new file", "carl") {
+			t.Errorf("the warnings are %q", got)
+		}
+		s.add("dora")
+		s.makeChanges(allowing(anna.Addresses[0], "internet"))
+		if got := s.warningsOf(defaults(api.Deny, api.Deny)); !warnsOf(got, "3 working devices would lose DNS", "ben") {
+			t.Errorf("with a rule for one address, the warnings are %q", got)
+		}
+	}, hasResolvers)
+}
+
+func TestRenewalAfterNewPublicName(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		s.makeChanges(setting("dns-public-name", "old.example.org"))
+		file := strings.Replace(s.add("anna").Text, "DNS = 100.64.0.1\n", "", 1) // as the note on resolvconf advises
+		if got := s.warningsOf(setting("dns-public-name", "new.example.org")); !warnsOf(got, "need a new file", "anna") {
+			t.Errorf("the warnings are %q", got)
+		}
+		file = s.renewFile("anna", file, api.FileOptions{})
+		if !strings.Contains(file, "Endpoint = new.example.org:") {
+			t.Errorf("the file lacks the new name:\n%s", file)
+		}
+		if dns := lineOf(file, api.LineDNS); dns != "" {
+			t.Errorf("the deleted DNS line is back: %s", dns)
+		}
+	}, hasResolvers)
+}
+
+func TestSplitClientAsksOnlyForAllowedDomains(t *testing.T) {
+	withLivingFleet(t, func(t *testing.T, f *livingFleet) {
+		f.makeChanges(
+			setting("dns-resolvers", "10.98.0.53,corp.example=10.99.0.53"),
+			allowing("devices", "10.99.0.0/24"),
+			defaults(api.Deny, api.Deny),
+			setting("device-allowed-ips", "cluster"),
+		)
+		want := []string{"www.example.org", "www.corp.example"}
+		if got := f.tryAll()["client"].names; !slices.Equal(got, want) {
+			t.Errorf("the client resolves %q, want %q", got, want)
 		}
 	})
 }

@@ -101,7 +101,7 @@ var ordinaryChanges = []change{
 	setting("device-allowed-ips", "10.99.0.0/24"),
 	setting("device-allowed-ips", ""),
 	setting("device-dns", "10.98.0.53"),
-	setting("device-dns", "corp.example"),
+	setting("device-dns", "corp.example,~."),
 	setting("device-dns", "none"),
 	setting("device-dns", ""),
 	setting("dns", "on"),
@@ -157,13 +157,20 @@ func withLivingFleet(t *testing.T, test func(*testing.T, *livingFleet)) {
 	synctest.Test(t, func(t *testing.T) { test(t, newLivingFleet(t)) })
 }
 
-// configuration returns the routes and resolvers that a device has.
-func (f *livingFleet) configuration(d model.Device) (routes []netip.Prefix, resolvers []netip.Addr) {
+// configuration returns the routes and resolvers that a device has. With split DNS, only the names in domains go to the
+// resolvers.
+func (f *livingFleet) configuration(d model.Device) (routes []netip.Prefix, resolvers []netip.Addr, domains []string) {
 	if f.files[d.Name] == "" {
 		configs := f.Files.ClientConfigs()
 		must(configs.Refresh())
 		c, _ := configs.For(d, f.store.DeviceFile(d.Key))
-		return c.Routes, c.DNS
+		noError(f.t, c.Validate())
+		for _, entry := range c.Domains {
+			if domain, ok := strings.CutPrefix(entry, "~"); ok && domain != "." {
+				domains = append(domains, domain)
+			}
+		}
+		return c.Routes, c.DNS, domains
 	}
 	file := must(wgquick.Parse(f.files[d.Name]))
 	routes, _, _ = model.ParseAllowedIPs(file.Peer.Get("AllowedIPs"))
@@ -172,7 +179,7 @@ func (f *livingFleet) configuration(d model.Device) (routes []netip.Prefix, reso
 			resolvers = append(resolvers, a)
 		}
 	}
-	return routes, resolvers
+	return routes, resolvers, nil
 }
 
 func within(prefixes []netip.Prefix, a netip.Addr) bool {
@@ -188,7 +195,7 @@ func (f *livingFleet) isInside(a netip.Addr) bool {
 func (f *livingFleet) try(name string) (can abilities) {
 	d := must(f.store.FindDevice(name))
 	from := d.Addresses[0]
-	routes, resolvers := f.configuration(d)
+	routes, resolvers, domains := f.configuration(d)
 	can.hasDNS = len(resolvers) > 0
 	switch {
 	case !can.hasDNS && !wgquick.RoutesEverything(routes):
@@ -196,7 +203,11 @@ func (f *livingFleet) try(name string) (can abilities) {
 	case !can.hasDNS:
 	case resolvers[0] == innerAddr:
 		for _, name := range triedNames {
-			if within(routes, innerAddr) && f.parts.tunnel.resolves(from, name) {
+			resolves := name == triedNames[0] // by its own resolver
+			if domains == nil || slices.ContainsFunc(domains, func(domain string) bool { return strings.HasSuffix(name, domain) }) {
+				resolves = within(routes, innerAddr) && f.parts.tunnel.resolves(from, name)
+			}
+			if resolves {
 				can.names = append(can.names, name)
 			}
 		}
@@ -262,7 +273,7 @@ func (f *livingFleet) apply(c change) error {
 		was := before[name]
 		lost := without(was.names, is.names)
 		isCertain := len(lost) > 0 || was.hasDNS // a full tunnel may or may not have reached its own resolver
-		if isCertain && (len(lost) > 0) != warnsOf(impact.Warnings, "lose DNS", name) {
+		if isCertain && (len(lost) > 0) != warnsOf(impact.Warnings, "would lose DNS", name) {
 			return fmt.Errorf("%s has lost the names %q, and the warnings are %q", name, lost, impact.Warnings)
 		}
 		unrouted := without(is.allowed, is.reached)
@@ -282,7 +293,7 @@ func (f *livingFleet) apply(c change) error {
 // checkKeepsDNS checks that rules and routes take no names from a device that may reach the internet.
 func (f *livingFleet) checkKeepsDNS(c change, name string, was, is abilities) error {
 	d := must(f.store.FindDevice(name))
-	_, resolvers := f.configuration(d)
+	_, resolvers, _ := f.configuration(d)
 	switch {
 	case strings.Contains(c.name, "dns"), !was.hasDNS, is.hasDNS && resolvers[0] != innerAddr:
 	case !f.parts.tunnel.passes(d.Addresses[0], netip.MustParseAddr("203.0.113.1"), filter.TCP, 443):

@@ -113,7 +113,9 @@ func TestClientFollowsTheCluster(t *testing.T) {
 		if !slices.Contains(config.Routes, branchLANs[0]) {
 			t.Errorf("routes %v", config.Routes)
 		}
-		f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: "devices", To: "gateways:udp/53"}}})
+		c.after("a rule that opens DNS", time.Second, func() {
+			f.ChangeRules(g, api.RuleChange{Add: []api.NewRule{{From: "devices", To: "gateways:udp/53"}}})
+		})
 		config = c.after("a new key", time.Second, func() { nodetest.Must(g.API().Trust.RotateKey(ctx, api.KeyWireGuard, api.Rotation{})) })
 		if got := c.shown(g).Problems; !slices.Equal(got, []string{api.FileOldKey}) {
 			t.Errorf("before a handshake with the new key: %q", got)

@@ -98,7 +98,7 @@ type Gateway struct {
 
 var (
 	hostName = regexp.MustCompile(`^[\w.-]+$`)
-	domain   = regexp.MustCompile(`^~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?$`)
+	domain   = regexp.MustCompile(`^(~\.|~?(\w[\w-]*\.)*[a-zA-Z][\w-]*\.?)$`)
 )
 
 // isText reports whether s is valid UTF-8 of at most limit bytes, without control characters.

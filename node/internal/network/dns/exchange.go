@@ -16,6 +16,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
+	"gatemesh/vpn/netstack"
 )
 
 // kindQuery is the mesh call that relays a query through another gateway. The request is the resolver's address and
@@ -162,11 +163,13 @@ func (s *Server) relay(ctx context.Context, v *view, from netip.Addr, q question
 	}
 	ctx, cancel := context.WithTimeout(ctx, forwardWait)
 	defer cancel()
-	release := await(ctx, s.limits.calls, from)
-	if release == nil {
-		return nil, errBusy
+	for _, quota := range []*netstack.Quota{s.limits.relays, s.limits.calls} {
+		release := await(ctx, quota, from)
+		if release == nil {
+			return nil, errBusy
+		}
+		defer release()
 	}
-	defer release()
 	others := s.otherExits(v)
 	first := s.watch.first.Load()
 	for i := range uint32(min(len(others), maxAsked)) {

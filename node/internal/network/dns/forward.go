@@ -211,6 +211,9 @@ func (f *forwarder) try(ctx context.Context, r *resolver, q question) (*dns.Msg,
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	m, err := f.exchange(ctx, r, q)
+	if errors.Is(err, errBusy) { // the resolver was not asked
+		return nil, err
+	}
 	r.update(func(h *health) {
 		if err == nil {
 			h.failed, h.failures = time.Time{}, 0

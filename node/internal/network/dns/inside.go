@@ -90,7 +90,8 @@ const (
 	maxRetries, maxRetriesOfEach = 256, 32
 
 	// maxCalls stays below the 64 calls that the mesh handles at once for one peer, so that other calls find room.
-	maxCalls = 56
+	maxCalls       = 56
+	maxCallsOfEach = 12
 )
 
 // limits divides the forwarding resources among query sources.
@@ -99,6 +100,7 @@ type limits struct {
 	sockets *netstack.Quota // limits the distinct questions in flight
 	retries *netstack.Quota // used instead of the sockets quota if all resolvers for a question are dead
 	calls   *netstack.Quota // limits the queries in flight to other gateways, by device or by resolver
+	relays  *netstack.Quota // limits each device's share of these calls
 }
 
 func newLimits(branchOf func(netip.Addr) string) limits {
@@ -107,6 +109,7 @@ func newLimits(branchOf func(netip.Addr) string) limits {
 		sockets: netstack.NewQuota(maxSockets, maxSocketsOfEach, branchOf),
 		retries: netstack.NewQuota(maxRetries, maxRetriesOfEach, branchOf),
 		calls:   netstack.NewQuota(maxCalls, maxCalls, branchOf),
+		relays:  netstack.NewQuota(maxCalls, maxCallsOfEach, branchOf),
 	}
 }
 

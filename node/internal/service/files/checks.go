@@ -121,15 +121,11 @@ func (s *Service) judgeFleet() ([]api.Check, error) {
 		return nil, err
 	}
 	var dns, routes devicefile.Affected
-	for _, d := range s.store.Devices() {
-		if !s.mayConnect(d) {
-			continue
-		}
-		findings := state.JudgeAccess(d)
+	for cohort, findings := range state.JudgeAll(s.workingDevices(nil, nil)) {
 		count := func(a *devicefile.Affected, reasons ...string) {
 			matches := func(f devicefile.Finding) bool { return !f.Minor && slices.Contains(reasons, f.Reason) }
 			if i := slices.IndexFunc(findings, matches); i >= 0 {
-				a.Add(findings[i], 1, d.Name)
+				a.Add(findings[i], cohort)
 			}
 		}
 		count(&dns, api.FileLacksDNS)

@@ -15,11 +15,12 @@ import (
 type clientAccess struct {
 	branches []netip.Prefix // see control.Config.Branches
 	allowed  []netip.Prefix // see control.Config.Allowed
-	answered bool           // see devicefile.State.IsAnswered
+	domains  []string       // see devicefile.State.ForwardedDomains
 }
 
 func (a *clientAccess) equal(b *clientAccess) bool {
-	return a.answered == b.answered && slices.Equal(a.allowed, b.allowed) && slices.Equal(a.branches, b.branches)
+	return slices.Equal(a.domains, b.domains) && slices.Equal(a.allowed, b.allowed) &&
+		slices.Equal(a.branches, b.branches)
 }
 
 // clientRules is one version of the rules, with a cache. The zero value stands for rules that have not been read.
@@ -51,7 +52,7 @@ func (r clientRules) accessOf(d *model.Device) *clientAccess {
 	a := &clientAccess{
 		branches: r.compiled.BranchPrefixes(),
 		allowed:  r.allowed(d),
-		answered: r.state.IsAnswered(d),
+		domains:  r.state.ForwardedDomains(d),
 	}
 	if hasClass {
 		r.byClass[class] = a

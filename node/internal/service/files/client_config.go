@@ -14,6 +14,7 @@ import (
 	"gatemesh/internal/epoch"
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/service/rulebook"
 	"gatemesh/node/internal/session/deviceport"
@@ -45,7 +46,6 @@ type clientSettings struct {
 	epochs     ClientChain
 	balancers  model.Balancers
 	killSwitch []string // tags
-	stationary []string // tags
 	gatewayMTU int      // 0: not set
 	loginURL   string
 }
@@ -95,14 +95,12 @@ func (c *ClientConfigs) Refresh() (changed bool, err error) {
 	gateways := s.clientGateways() // unlike stock clients, ours tolerate names that do not resolve
 	epochs := s.store.Epochs()     // after the key, so that the chain announces it
 	killSwitch := s.store.AdminSetting(model.SettingClientKillSwitch)
-	stationary := s.store.AdminSetting(model.SettingClientStationary)
 	files.Gateways = gateways
 	next := clientSettings{Settings: files, key: key, loginURL: loginURL, epochs: *s.ClientChainOf(epochs.Chain)}
 	if i := keys.Index(key); i >= 0 {
 		next.pin = deviceport.PinOf(keys[i].Secret)
 	}
 	next.killSwitch, _ = model.ParseTagList(killSwitch) // checked when it was set
-	next.stationary, _ = model.ParseTagList(stationary) // checked when it was set
 	next.balancers, _ = model.ParseBalancers(balancers) // checked when it was set
 	next.gatewayMTU, _ = strconv.Atoi(mtu)              // 0 if empty
 	if reflect.DeepEqual(next, c.settings) {
@@ -148,8 +146,12 @@ func (c *ClientConfigs) For(d model.Device, f model.DeviceFile) (control.Config,
 		Chain:      s.epochs.ID,
 		Branches:   access.branches,
 	}
-	if !slices.ContainsFunc(s.stationary, d.Tags.Has) {
+	if !slices.ContainsFunc(s.Stationary, d.Tags.Has) {
 		config.Allowed = access.allowed
+	}
+	if !e.FollowsNetworks && !wgquick.RoutesEverything(e.AllowedIPs) { // tell a narrow tunnel nothing of other branches
+		unrouted := func(p netip.Prefix) bool { return !slices.ContainsFunc(e.AllowedIPs, p.Overlaps) }
+		config.Branches = slices.DeleteFunc(slices.Clone(config.Branches), unrouted)
 	}
 	config.Internal = slices.DeleteFunc(config.Internal, func(p netip.Prefix) bool {
 		return control.Covers(config.Networks, p)

@@ -75,6 +75,9 @@ func (s *Service) planFileWith(
 	f.Imported = false
 	f.Renewed = false
 	f.Client = nil
+	if o.Endpoint == nil && settings.HasOldName(&f) {
+		f.Endpoint = ""
+	}
 	wanted := f.Endpoint
 	if f.Endpoint, f.Gateway = gateways.Endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(gateways, unusable); err != nil {

@@ -13,6 +13,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/monitor/devices"
@@ -62,7 +63,8 @@ type Service struct {
 	hostNames   hostNames
 	stranded    faultyDevices
 	oldPorts    faultyDevices
-	access      cache.Value[[]api.Check] // see checkAccess
+	access      cache.Value[[]api.Check]         // see checkAccess
+	cohorts     cache.Value[[]devicefile.Cohort] // of all devices
 }
 
 // New returns a Service.

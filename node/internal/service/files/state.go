@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
@@ -101,6 +102,7 @@ func (s *Service) settingsWith(
 		Inner:    pool.InnerAddresses(),
 	}
 	out.MTU, _ = strconv.Atoi(value(model.SettingDeviceMTU))
+	out.Stationary, _ = model.ParseTagList(value(model.SettingClientStationary))
 	out.Port, out.OldPort = s.ports(value(model.SettingGatewayPort))
 
 	routes := &out.Routes
@@ -137,7 +139,7 @@ type Change struct {
 	Rules    func(rules.State) rules.State // applies changes of rules, networks, branches, tags and people
 	Members  []model.Gateway               // all members afterwards
 
-	Only    map[model.Key]bool // if not nil, only these devices change; others are affected only by a branch
+	Only    map[model.Key]bool // if not nil, the change cannot affect other devices
 	Revoked map[model.Key]bool // devices that the change removes or disables
 
 	// NoConfirmation is set for a change that must not wait for a person, such as a revocation, and for a dry run.
@@ -180,20 +182,41 @@ func (s *Service) impactOf(c Change) (none devicefile.Impact, err error) {
 	if c.Rules != nil {
 		next = c.Rules(next)
 	}
+	requirements, changesLogins := c.Settings[model.SettingRequireLogin]
+	if changesLogins {
+		next.LoginPolicy.Requirements, _ = model.ParseLoginRequirements(string(requirements)) // the caller has checked it
+	}
 	if c.Members != nil {
 		members = c.Members
 	}
 	after, err := s.settingsWith(c.Settings, members, rangesOf(next))
-	if err != nil || (c.Rules == nil && reflect.DeepEqual(before, after)) {
+	if err != nil || (c.Rules == nil && !changesLogins && reflect.DeepEqual(before, after)) {
 		return none, err
 	}
 	next.Pool = after.Routes.Pool
-	devices := s.store.DevicesWithKeys(c.Only)
-	if c.Only == nil || slices.ContainsFunc(devices, func(d *model.DeviceRecord) bool { return len(d.Networks) > 0 }) {
-		devices = s.store.Devices()
+	return devicefile.NewState(before, current).ImpactOf(after, next, s.workingDevices(c.Only, c.Revoked)), nil
+}
+
+// workingDevices returns the devices that may connect, without those in except. If only is not nil, it returns no
+// other devices.
+func (s *Service) workingDevices(only, except map[model.Key]bool) (working []devicefile.Cohort) {
+	var all []devicefile.Cohort
+	if only != nil {
+		all = devicefile.Cohorts(s.store.DevicesWithKeys(only))
+	} else {
+		const life = 24 * time.Hour // only a change of a device makes the result wrong
+		all, _ = s.cohorts.Get(context.Background(), s.cfg.Changes.StoreVersion().Devices, life,
+			func() ([]devicefile.Cohort, error) { return devicefile.Cohorts(s.store.Devices()), nil })
 	}
-	works := func(d *model.DeviceRecord) bool { return s.mayConnect(d) && !c.Revoked[d.Key] }
-	return devicefile.NewState(before, current).ImpactOf(after, next, devices, works), nil
+	for _, cohort := range all {
+		if len(except) > 0 {
+			cohort = slices.DeleteFunc(slices.Clone(cohort), func(d *model.DeviceRecord) bool { return except[d.Key] })
+		}
+		if len(cohort) > 0 && s.mayConnect(cohort[0]) {
+			working = append(working, cohort)
+		}
+	}
+	return working
 }
 
 // mayConnect reports whether a device is enabled and has not expired.

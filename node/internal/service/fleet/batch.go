@@ -166,7 +166,8 @@ func (s *Service) issueFiles(state *devicefile.State, want []cluster.DesiredDevi
 	}
 	issued := map[string]model.FileLines{}
 	for i, w := range want {
-		key := fmt.Sprintf("%q %q %v", w.Details[model.DetailTags], w.Details[model.DetailOwner], w.Networks)
+		key := fmt.Sprintf("%q %q %q %v",
+			w.Details[model.DetailTags], w.Details[model.DetailOwner], w.Details[model.DetailAlwaysOn], w.Networks)
 		if _, known := issued[key]; !known {
 			w.Addresses = nil // only AddDevices knows them, and must choose the same lines as PlanDevices
 			withDevice, d := state.WithNewDevice(rules.PlannedDevice(w))
@@ -325,17 +326,18 @@ func selectionError(err error) error {
 	return request.DeviceError("", err)
 }
 
-// previewOf describes a change of devices' tags, owners or networks. Only new networks wait for a confirmation, because
+// previewOf describes a change of devices' tags, owners or networks. Only a new branch waits for a confirmation, because
 // any other change may revoke access.
 func previewOf(
-	c cluster.DeviceChange, keys []model.Key, simulate func(rules.State) rules.State, dryRun bool,
+	c cluster.DeviceChange, devices []model.Device, simulate func(rules.State) rules.State, dryRun bool,
 ) files.Change {
 	mayRevoke := len(c.Networks) == 0 || len(c.Details)+len(c.Untag) > 0 || c.Enabled != nil
-	change := files.Change{Rules: simulate, NoConfirmation: dryRun || mayRevoke}
-	if c.Networks == nil {
+	isBranch := slices.ContainsFunc(devices, func(d model.Device) bool { return len(d.Networks) > 0 })
+	change := files.Change{Rules: simulate, NoConfirmation: dryRun || mayRevoke || isBranch}
+	if c.Networks == nil && !isBranch {
 		change.Only = map[model.Key]bool{}
-		for _, key := range keys {
-			change.Only[key] = true
+		for _, d := range devices {
+			change.Only[d.Key] = true
 		}
 	}
 	return change
@@ -376,7 +378,7 @@ func (s *Service) changeDevices(
 		if err := s.cfg.Rulebook.CheckExpectations(ctx, force || !retags, simulate); err != nil {
 			return err
 		}
-		if err := s.cfg.Files.Preview(ctx, previewOf(c, keys, simulate, w.IsDryRun())); err != nil {
+		if err := s.cfg.Files.Preview(ctx, previewOf(c, devices, simulate, w.IsDryRun())); err != nil {
 			return err
 		}
 	}

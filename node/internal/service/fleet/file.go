@@ -153,7 +153,7 @@ func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 			Endpoint:  f.Endpoint,
 			Backups:   []string{},
 			NoBackups: f.NoBackups,
-			Quiet:     f.IsQuiet(),
+			Quiet:     f.IsQuiet() && f.Issued.Keepalive == 0,
 		}
 		if devicefile.OmitsEndpoint(*f) {
 			d.File.Endpoint = ""

@@ -70,9 +70,9 @@ func (s *Service) RequireLogin(ctx context.Context, want api.LoginRequirementCha
 			state.LoginPolicy.Requirements = state.LoginPolicy.Requirements.With(r)
 			return state
 		}
-		return s.KeepingExpectations(ctx, want.Force, simulate, func() error {
+		return s.KeepingExpectations(ctx, want.Force, simulate, s.Reporting(ctx, simulate, func() error {
 			return request.DeviceError("", s.store.SetLoginRequirement(ctx, r))
-		})
+		}))
 	})
 	if err != nil {
 		return api.LoginPolicy{}, err

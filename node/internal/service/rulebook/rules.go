@@ -74,7 +74,7 @@ func (s *Service) ChangeRules(ctx context.Context, want api.RuleChange) (out api
 	if err := s.CheckExpectations(ctx, want.Force, p.Simulate); err != nil {
 		return out, err
 	}
-	revokes := len(want.Remove)+len(want.Disable) > 0
+	revokes := len(want.Remove) > 0 || slices.ContainsFunc(p.Change.Put, func(r model.Rule) bool { return r.Disabled })
 	if err := s.cfg.Preview(ctx, p.Simulate, !revokes); err != nil {
 		return out, err
 	}
