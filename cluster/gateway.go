@@ -53,6 +53,7 @@ var gatewayTable = declareTable(
 	columnOf("admin-url", public, asText, func(g *model.Gateway) *string { return &g.AdminURL }),
 	columnOf("dataplane", public, asText, func(g *model.Gateway) *string { return &g.Dataplane }),
 	columnOf("virtual", public, asList(netip.ParseAddr), func(g *model.Gateway) *[]netip.Addr { return &g.Virtual }),
+	columnOf("virtual-hook", public, asFlag, func(g *model.Gateway) *bool { return &g.VirtualHook }),
 	columnOf("dns", public, asText, func(g *model.Gateway) *string { return &g.DNS }),
 	columnOf("further", public, asList(netip.ParseAddr), func(g *model.Gateway) *[]netip.Addr { return &g.Further }),
 	columnOf("links", public, asList(netip.ParsePrefix), func(g *model.Gateway) *[]netip.Prefix { return &g.Links }),
@@ -217,6 +218,7 @@ func cloneGateways(all []model.Gateway) []model.Gateway {
 }
 
 func (c *configSnapshot) decodeGateways() (all []model.Gateway) {
+	former := c.formerVirtual() // the record of a stopped gateway still lists them
 	for r, e := range c.entities {
 		if r.Kind() != kindGateway || !gatewayTable.Fits(r) || !hasFields(e) {
 			continue
@@ -227,6 +229,7 @@ func (c *configSnapshot) decodeGateways() (all []model.Gateway) {
 		}
 		g := gatewayOf(n, e)
 		g.Left = must(c.departed(c, n))
+		g.Virtual = slices.DeleteFunc(g.Virtual, func(a netip.Addr) bool { return slices.Contains(former, a) })
 		all = append(all, g)
 	}
 	slices.SortFunc(all, compareGateways)

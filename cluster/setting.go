@@ -33,7 +33,8 @@ var _ = declare(kind{
 // count as secrets.
 func settingFlags(name string) (flags crdt.Flags) {
 	_, isAdminSetting := model.FindAdminSetting(name)
-	if isAdminSetting || name == settingULA || name == model.SettingImport || isDefault(name) {
+	isRecord := name == settingULA || name == model.SettingImport || name == settingFormerVirtual
+	if isAdminSetting || isRecord || isDefault(name) {
 		flags |= public
 	}
 	listsRoles := name == model.SettingTagRoles || name == model.SettingTOTPRoles || name == model.SettingFlowLogRoles
@@ -154,6 +155,11 @@ func (s *Store) SetSettings(ctx context.Context, values map[string][]byte) error
 }
 
 func (t *tx) setSettings(values map[string][]byte) error {
+	if next, ok := values[model.SettingVirtualAddresses]; ok {
+		if err := t.recordFormerVirtual(string(next)); err != nil {
+			return err
+		}
+	}
 	for _, name := range sortedKeys(values) {
 		if l, ok := listSettings[name]; ok {
 			if err := l.put(t, settingRef(name), string(values[name])); err != nil {

@@ -40,8 +40,10 @@ var listSettings = map[string]listSetting{
 	model.SettingUploadLimits: {
 		split: model.SplitList, separator: ",", key: tagOfEntry, stricter: compareTagLimits, unordered: true,
 	},
-	settingDefaultDevices:  defaultVerdict,
-	settingDefaultNetworks: defaultVerdict,
+	model.SettingVirtualAddresses: {split: model.SplitList, separator: ",", key: virtualKey, unordered: true},
+	settingFormerVirtual:          {split: strings.Fields, separator: " ", key: strings.Clone},
+	settingDefaultDevices:         defaultVerdict,
+	settingDefaultNetworks:        defaultVerdict,
 }
 
 func tagOfEntry(entry string) string {

@@ -157,6 +157,10 @@ type Config struct {
 	// appears or [Mesh.EndSingleGateway] is called.
 	SingleGateway bool
 
+	// Borrowed reports whether an address of the host moves between hosts. Such an address is never advertised. It may
+	// be nil.
+	Borrowed func(netip.Addr) bool
+
 	// KnownAddrs returns every address at which a member was ever seen. The mesh keeps dialing
 	// them. It is called every few seconds and may read from disk. It may be nil.
 	KnownAddrs func() []netip.AddrPort

@@ -336,9 +336,10 @@ func (s *debouncedAddr) propose(a netip.Addr) {
 // that leads to the members. Even so, it does not reselect when another member's address changes. If it did, gateway A
 // could switch to B's network while B switches to A's, forever.
 type hostFollower struct {
-	network Network
-	members func() []netip.AddrPort // may be nil
-	bound   netip.AddrPort
+	network  Network
+	members  func() []netip.AddrPort // may be nil
+	borrowed func(netip.Addr) bool   // may be nil
+	bound    netip.AddrPort
 
 	host             []netip.Prefix // the host's addresses at the last check
 	unchanged        int            // number of checks since the host's addresses changed
@@ -348,13 +349,21 @@ type hostFollower struct {
 func newHostFollower(cfg Config, bound netip.AddrPort) *hostFollower {
 	loopback := debouncedAddr{addr: netip.AddrFrom4([4]byte{127, 0, 0, 1})}
 	return &hostFollower{
-		network: cfg.Network, members: cfg.KnownAddrs, bound: bound, local: loopback, byDefault: loopback,
+		network:   cfg.Network,
+		members:   cfg.KnownAddrs,
+		borrowed:  cfg.Borrowed,
+		bound:     bound,
+		local:     loopback,
+		byDefault: loopback,
 	}
 }
 
 // check returns the addresses to use now, and whether the host's addresses have changed since the last call.
 func (f *hostFollower) check() (own Addrs, changed bool) {
 	host := f.network.Addrs()
+	if f.borrowed != nil {
+		host = slices.DeleteFunc(host, func(p netip.Prefix) bool { return f.borrowed(p.Addr()) })
+	}
 	f.unchanged++
 	if changed = !slices.Equal(host, f.host); changed {
 		f.host, f.unchanged = host, 0

@@ -338,7 +338,7 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 	if err != nil && !errors.Is(err, model.ErrNotFound) {
 		return own, fmt.Errorf("read own entry: %w", err)
 	}
-	own.Admin, own.AdminURL, own.Dataplane, own.Virtual = "", "", p.dataplane, nil
+	own.Admin, own.AdminURL, own.Dataplane = "", "", p.dataplane
 	if p.cfg.Admin != "" && p.closed.Load() == nil {
 		host, port := adminAddress(p.cfg.Admin, p.mesh.Addrs().Default)
 		own.Admin = p.certificates.URL(host, port, own)
@@ -348,14 +348,11 @@ func (p *adminPort) publish(ctx context.Context) (model.Gateway, error) {
 		}
 	}
 	urls := [2]string{own.Admin, own.AdminURL}
-	for _, v := range p.cfg.Virtual {
-		own.Virtual = append(own.Virtual, v.Addr())
-	}
 	if err != nil || (p.published != nil && *p.published == urls) {
 		return own, nil
 	}
 	err = p.store.EditGateway(ctx, p.self, func(g *model.Gateway) {
-		g.Admin, g.AdminURL, g.Dataplane, g.Virtual = own.Admin, own.AdminURL, own.Dataplane, own.Virtual
+		g.Admin, g.AdminURL, g.Dataplane = own.Admin, own.AdminURL, own.Dataplane
 	})
 	if err == nil {
 		p.published = &urls

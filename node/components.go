@@ -98,7 +98,6 @@ func (n *Node) newVirtual() {
 	cfg := &n.cfg
 	n.virtual = vip.New(vip.Config{
 		Self:          n.self,
-		Addresses:     cfg.Virtual,
 		Hook:          cfg.VirtualHook,
 		Open:          cfg.Link,
 		Log:           n.log,
@@ -109,6 +108,7 @@ func (n *Node) newVirtual() {
 			n.exits.Update()
 		},
 	})
+	n.virtualFollower = vip.NewFollower(n.virtual, n.store, cfg.Virtual)
 }
 
 // newSessions creates the session manager, and the tracker of expired devices.
@@ -207,20 +207,21 @@ func (n *Node) openProblems() {
 	})
 	n.problems.Watch(problem.Gateway, n.membership.CheckStore)
 	n.doctor = doctor.New(doctor.Config{
-		Self:          n.self,
-		Problems:      n.problems,
-		Peers:         n.peers,
-		Store:         n.store,
-		Membership:    n.membership,
-		Sessions:      n.sessions,
-		Virtual:       n.virtual,
-		Alarms:        n.alarms,
-		Assessor:      n.assessor,
-		Expiry:        n.expiry,
-		Data:          n.cfg.Data,
-		Now:           n.cfg.Now,
-		Network:       n.cfg.Network,
-		SimulatedHost: n.cfg.SimulatedHost,
+		Self:            n.self,
+		Problems:        n.problems,
+		Peers:           n.peers,
+		Store:           n.store,
+		Membership:      n.membership,
+		Sessions:        n.sessions,
+		Virtual:         n.virtual,
+		VirtualProblems: n.virtualFollower.Problems,
+		Alarms:          n.alarms,
+		Assessor:        n.assessor,
+		Expiry:          n.expiry,
+		Data:            n.cfg.Data,
+		Now:             n.cfg.Now,
+		Network:         n.cfg.Network,
+		SimulatedHost:   n.cfg.SimulatedHost,
 	})
 }
 

@@ -116,8 +116,8 @@ type Config struct {
 	// MeshPublic is the host:port at which other gateways reach the Mesh address through a port forward. It is empty if
 	// there is no port forward.
 	MeshPublic string
-	// Virtual lists the virtual addresses that this gateway shares with others, each with the prefix length of its
-	// network.
+	// Virtual lists virtual addresses, each with the prefix length of its network. They are added to the setting
+	// virtual-addresses, unless the cluster has them or has removed them.
 	Virtual []netip.Prefix
 	// VirtualHook is a program with arguments, see vip.Config.Hook; nil: none.
 	VirtualHook []string
@@ -231,7 +231,7 @@ func (c *Config) Flags() (all []Flag) {
 	add("mdns", &c.MDNS, setting, MDNSAuto,
 		"`MODE` multicast DNS on the interfaces of --mesh: on, off, or auto (not with public addresses)")
 	add("virtual-address", &c.Virtual, setting|FlagRepeatable, "none",
-		"`ADDR/BITS` floating address, held by one gateway on this network at a time; repeatable")
+		"`ADDR/BITS` floating address to add to the cluster's virtual-addresses, unless it was removed there; repeatable")
 	add("virtual-address-hook", &c.VirtualHook, FlagSaved, "none",
 		"`COMMAND` command that makes a cloud provider move a virtual address to this host; arguments: address, interface")
 	add("dns", &c.DNS, setting, "none",

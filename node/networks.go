@@ -305,25 +305,20 @@ func (n *Node) virtualFitness(a netip.Addr) vip.Fitness {
 	return f
 }
 
-// validateVirtual checks the virtual addresses and their hook.
+// validateVirtual checks the flag --virtual-address.
 func (c *Config) validateVirtual() error {
 	const hint = "choose a free address on the gateways' network, such as 192.0.2.100/24"
-	switch n := len(c.Virtual); {
-	case n > vip.MaxAddresses:
+	if n := len(c.Virtual); n > vip.MaxAddresses {
 		return fault.Hintf("one for each network and IP version is enough",
 			"too many virtual addresses: %d, the limit is %d", n, vip.MaxAddresses)
-	case n == 0 && len(c.VirtualHook) > 0:
-		return fault.Hintf("add --virtual-address, or use --virtual-address-hook none",
-			"--virtual-address-hook needs a virtual address")
 	}
 	listen, _ := netip.ParseAddrPort(c.Mesh)
 	public, _ := netip.ParseAddrPort(c.MeshPublic)
 	for i, p := range c.Virtual {
 		a := p.Addr()
-		reserved := p.Bits() < a.BitLen()-1 && (a == p.Masked().Addr() || (a.Is4() && !p.Contains(a.Next())))
-		switch {
-		case !vip.Usable(a) || reserved:
-			return fault.Hintf(hint, "%s cannot be a virtual address", p)
+		switch _, err := model.ParseVirtualAddress(p.String()); {
+		case err != nil:
+			return fault.Hintf(hint, "%w", err)
 		case hasAddr(c.Virtual[:i], a):
 			return fault.Hintf("specify it only once", "virtual address %s is given twice", a)
 		case a == listen.Addr() || a == public.Addr():
@@ -334,11 +329,11 @@ func (c *Config) validateVirtual() error {
 	return nil
 }
 
-// prepareVirtual waits for the host's network and checks the virtual addresses. At boot the gateway may start before
-// DHCP completes.
+// prepareVirtual waits for the host's network and checks the new addresses of --virtual-address. At boot the gateway
+// may start before DHCP completes.
 func (n *Node) prepareVirtual(ctx context.Context) error {
 	const hint = "bring the host's network up, or start with --virtual-address none"
-	err := n.virtual.Prepare(ctx)
+	err := n.virtualFollower.Prepare(ctx)
 	if errors.Is(err, vip.ErrNoNetwork) {
 		n.log.Warn("waiting for the network of a virtual address", "err", err, "hint", hint)
 		n.server.SetWaiting(fault.Errorf(fault.Unavailable, hint, "the gateway waits for the network of %v", err))
@@ -348,22 +343,11 @@ func (n *Node) prepareVirtual(ctx context.Context) error {
 		if loop.Sleep(ctx, 500*time.Millisecond) != nil {
 			return ctx.Err()
 		}
-		err = n.virtual.Prepare(ctx)
+		err = n.virtualFollower.Prepare(ctx)
 	}
 	return err
 }
 
 func hasAddr(list []netip.Prefix, a netip.Addr) bool {
 	return slices.ContainsFunc(list, func(p netip.Prefix) bool { return p.Addr() == a })
-}
-
-// withoutVirtual is a mesh.Network that hides the virtual addresses, so that the gateway never advertises one as its
-// own.
-type withoutVirtual struct {
-	mesh.Network
-	virtual []netip.Prefix
-}
-
-func (n withoutVirtual) Addrs() []netip.Prefix {
-	return slices.DeleteFunc(n.Network.Addrs(), func(p netip.Prefix) bool { return hasAddr(n.virtual, p.Addr()) })
 }

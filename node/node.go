@@ -19,7 +19,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -84,8 +83,11 @@ type Node struct {
 	// Which gateway serves a device.
 	sessions *session.Manager
 	expiry   *expiry.Tracker
-	virtual  *vip.Keeper
 	clients  *follow.Server
+
+	// Which gateway holds a virtual address.
+	virtual         *vip.Keeper
+	virtualFollower *vip.Follower
 
 	// The way of the devices' packets.
 	plane   *dataplane
@@ -142,9 +144,6 @@ func New(cfg Config) (*Node, error) {
 	}
 	recent := diagnostics.NewLog(cfg.Now)
 	cfg.Log = recent.Tee(cfg.Log)
-	if len(cfg.Virtual) > 0 {
-		cfg.Network = withoutVirtual{cmp.Or(cfg.Network, mesh.System), cfg.Virtual}
-	}
 	n := &Node{
 		cfg:         cfg,
 		log:         cfg.Log,
@@ -302,6 +301,7 @@ func (n *Node) isAlone() bool {
 func (n *Node) onAddrsChanged() {
 	n.membership.OnAddrsChanged()
 	n.sessions.OnAddrsChanged()
+	n.virtualFollower.OnAddrsChanged()
 }
 
 // The members' clocks are compared at the first compareBurst reports, and then once in each compareInterval.

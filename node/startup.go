@@ -165,6 +165,7 @@ func (n *Node) openMesh(s *startup) error {
 		Listen:       n.cfg.Mesh,
 		Network:      n.cfg.Network,
 		Advertise:    n.membership.MeshPublic,
+		Borrowed:     n.virtualFollower.Borrows,
 		KnownAddrs:   n.membership.KnownAddresses,
 		AddrsChanged: n.onAddrsChanged,
 
@@ -180,7 +181,7 @@ func (n *Node) openMesh(s *startup) error {
 		AnswerHello:    n.membership.AnswerHello,
 
 		States:        states,
-		SingleGateway: n.isAlone() && len(n.cfg.Virtual) == 0, // a virtual address needs frequent heartbeats
+		SingleGateway: n.isAlone(),
 		Heartbeat:     n.sessions.Heartbeat,
 		Counter:       n.sessions.SteeredBy,
 		Observe:       n.observe,
@@ -290,6 +291,8 @@ func (n *Node) applyConfiguration(ctx context.Context, s *startup) (err error) {
 	if err := n.publishHealthPort(ctx); err != nil {
 		return err
 	}
+	// A virtual address needs frequent heartbeats.
+	n.virtualFollower.Start(ctx, s.mesh.EndSingleGateway)
 	n.pool.update(ctx) // before the first device is added
 	if n.rules, err = n.newRules(s.engine, s.mesh, n.plane.kind); err != nil {
 		return err
@@ -362,7 +365,6 @@ func (n *Node) apiConfig(s *startup) service.Config {
 		Capacity:            n.cfg.Capacity,
 		ConfiguredDataplane: n.cfg.Dataplane,
 		Dataplane:           n.plane.kind,
-		KnowsPublic:         n.cfg.knowsPublic(),
 		Container:           n.cfg.Container,
 		Demo:                n.cfg.Demo,
 	}
@@ -438,7 +440,7 @@ func (n *Node) runComponents(ctx context.Context, g *errgroup.Group, s *startup)
 	g.Go(func() error { return n.alarms.Run(ctx) })
 	g.Go(func() error { return n.stats.Run(ctx) })
 	g.Go(func() error { return n.silence.Run(ctx, s.engine) })
-	g.Go(func() error { return n.virtual.Run(ctx) })
+	g.Go(func() error { return n.virtualFollower.Run(ctx) })
 	g.Go(func() error { return n.membership.Run(ctx) })
 	g.Go(func() error { return n.access.Run(ctx) })
 	g.Go(func() error { return n.access.RunRechecks(ctx) })
@@ -483,7 +485,7 @@ func (n *Node) describeStart(ctx context.Context, s *startup) Started {
 		Public:          n.membership.Self().Public,
 		Admin:           s.web.describe(),
 		NeedsJoin:       discovery.NeedsJoin(n.cfg.LAN),
-		PrivateEndpoint: len(n.cfg.Virtual) == 0 && n.membership.PrivateEndpoint() != "",
+		PrivateEndpoint: len(n.virtual.Own()) == 0 && n.membership.PrivateEndpoint() != "",
 	}
 	if key, err := n.membership.ClusterKey(); err == nil {
 		started.Key = key

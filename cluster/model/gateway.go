@@ -36,13 +36,15 @@ type Gateway struct {
 	// URL of the web page at a reverse proxy or at a container's host; empty if Admin is the only URL
 	AdminURL  string
 	Dataplane string         // data plane in use; "": not reported
-	Virtual   []netip.Addr   // virtual addresses that it shares with other gateways
+	Virtual   []netip.Addr   // virtual addresses in whose election it takes part
 	Further   []netip.Addr   // host addresses other than Mesh; the rules protect the gateway's ports at these too
 	Links     []netip.Prefix // the on-link prefixes of its host; in rules, they are not part of the internet
 	DNS       string         // [address]:port of the name server for the cluster's public name; empty if none
 
 	HealthPort uint16         // TCP port of the unauthenticated health check; 0: none
 	Probe      netip.AddrPort // uplink probe target, or zero for none; port 0 means ICMP echo, any other port TCP
+
+	VirtualHook bool // a command moves its virtual addresses, as in a cloud
 
 	Site string // location, such as berlin; "": none
 

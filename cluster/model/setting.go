@@ -268,6 +268,11 @@ var AdminSettings = []AdminSetting{
 		SettingUploadLimits, "", "none", "speed limit from each device with a tag, in bits per second: TAG=2M, …",
 		atMost(maxTagLimits, tagLimitEntries),
 	},
+	{
+		SettingVirtualAddresses, "", "none",
+		"floating addresses, each held by one gateway of its network at a time: ADDRESS/BITS[@SITE], …",
+		atMost(MaxVirtualAddresses, ParseVirtualAddresses),
+	},
 }
 
 // Protects reports whether a change from value to the default may loosen a protection or shorten a retention.
@@ -276,7 +281,7 @@ func (s AdminSetting) Protects(value string) bool {
 	byDefault, _ := strconv.Atoi(s.Default)
 	switch s.Name {
 	case SettingClientKillSwitch, SettingFlowLog, SettingFlowLogSyslog, SettingJoinHosts, SettingJoins,
-		SettingRequireLogin, SettingTagRoles, SettingTOTPRoles:
+		SettingRequireLogin, SettingTagRoles, SettingTOTPRoles, SettingVirtualAddresses:
 		return value != s.Default
 	case SettingAuditDays, SettingFlowLogDays, SettingFlowLogMB, SettingHistoryDays, SettingHistoryDetailDays,
 		SettingHistoryMB:

@@ -96,7 +96,8 @@ type ConfigApply struct {
 	Remove bool `json:"remove"`
 	// Merge keeps the objects and fields that Config omits. A device that Config lists without a key keeps its key.
 	Merge bool `json:"merge,omitempty"`
-	// apply even if the change locks the caller out, or removes a network that a rule or branch uses
+	// apply even if the change locks the caller out, removes a network that a rule or branch uses, or adds a virtual
+	// address that is in use
 	Force bool `json:"force,omitempty"`
 }
 
@@ -186,9 +187,13 @@ var (
 	// ListSettings returns all settings, by name.
 	ListSettings = list[None, Setting]("GET /v1/settings", viewers, "List settings")
 	ShowSetting  = op[None, Setting]("GET /v1/settings/{ref}", viewers, "Show a setting")
-	// ChangeSettings changes several settings, all or none of them.
+	// ChangeSettings changes several settings, all or none of them. The further entry "force": "true" accepts a
+	// virtual address that another host uses, or that no running gateway can hold.
 	ChangeSettings = op[map[string]string, ConfigApplied]("PATCH /v1/settings", admins, "Change settings", conditional)
 )
+
+// ForceSettings is the entry in the input of ChangeSettings that is not a setting.
+const ForceSettings = "force"
 
 // Setting is one setting.
 type Setting struct {

@@ -22,11 +22,16 @@ func clusterCommand() *cli.Command {
 				Name: "set", Usage: "change settings", ArgsUsage: "NAME VALUE | NAME=VALUE…",
 				Description: "`gatemesh cluster show` lists the names. Settings apply to all gateways.\n" +
 					"`pool PREFIX` adds a prefix: new devices get addresses from it, the others keep theirs.",
-				Flags: []cli.Flag{yesFlag, jsonFlag}, Action: clusterSet,
+				Flags: []cli.Flag{forceSettingsFlag, yesFlag, jsonFlag}, Action: clusterSet,
 			},
 			syncCommand(), resyncCommand(), conflictsCommand(), certificateCommand(), diagnosticsCommand(),
 		},
 	}
+}
+
+var forceSettingsFlag = &cli.BoolFlag{
+	Name:  "force",
+	Usage: "accept a virtual address that another host uses, or that no running gateway can hold",
 }
 
 var settingTable = asTable("No settings.", table.Row{"name", "value", "meaning"}, func(x api.Setting) table.Row {
@@ -47,6 +52,9 @@ func clusterSet(c *cli.Context) error {
 	}
 	if len(values) == 0 {
 		return usagef("missing NAME VALUE")
+	}
+	if c.Bool(forceSettingsFlag.Name) {
+		values[api.ForceSettings] = "true"
 	}
 	return ask(c, func(s *rpc.Client) error {
 		out, err := api.ChangeSettings.Call(c.Context, s, "", values)

@@ -362,7 +362,9 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 	add(nil, "Hosts in the LAN need a routed network (`gatemesh network add --routed`) to reach the server's address inside the tunnel. "+
 		"Once there is a second gateway, they also need the routed network to reach clients that another gateway serves.")
 	add(nil, "While the gateway at the clients' configured endpoint is down, clients cannot start a connection, and clients behind a router "+
-		"are cut off. To prevent that, make that address a --virtual-address of the gateways, or renew the clients' files with `gatemesh device file`.")
+		"are cut off. To prevent that, make that address a virtual address "+
+		"(`gatemesh cluster set virtual-addresses ADDRESS/BITS`), "+
+		"or renew the clients' files with `gatemesh device file`.")
 	return all
 }
 

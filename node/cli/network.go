@@ -190,7 +190,7 @@ func lanRoutesText(routes []api.LANRoute) string {
 		return ""
 	}
 	var b strings.Builder
-	b.WriteString("the network's router needs these routes; with a virtual address (the gateways' flag --virtual-address) they survive a gateway's failure:\n")
+	b.WriteString("the network's router needs these routes; with a virtual address (the setting virtual-addresses) they survive a gateway's failure:\n")
 	for _, r := range routes {
 		via := "ADDRESS-OF-A-GATEWAY"
 		if r.Via.IsValid() {

@@ -78,11 +78,44 @@ func TestLabVirtualRefused(t *testing.T) {
 		gws = append(gws, g)
 	}
 	for i, g := range gws {
+		if strings.HasPrefix(cases[i][1], "in use") { // another host cannot stop a start
+			g.WaitReady()
+			lab.Eventually(recoverLimit, "the problem", func() bool { return strings.Contains(g.CLI("status"), cases[i][1]) })
+			lab.Must(!strings.Contains(g.CLI("cluster", "show"), cases[i][0]), "%s is not added", cases[i][0])
+			continue
+		}
 		lab.Eventually(recoverLimit, "the refusal of "+cases[i][0], g.Process.Ended)
 		if log := g.Process.Log(); !strings.Contains(log, cases[i][1]) || !strings.Contains(log, "hint: ") {
 			t.Errorf("%s: want %q and a hint:\n%s", cases[i][0], cases[i][1], log)
 		}
 	}
+}
+
+// TestLabVirtualSetting takes an address over from another host, at running gateways, and removes it again.
+func TestLabVirtualSetting(t *testing.T) {
+	patient(t)
+	lab := newLab(t)
+	foreign := lab.Node("foreign", labtest.Internet, 251)
+	gws := virtualGateways(lab, 2)
+	set := []string{"cluster", "set", "virtual-addresses", virtual4.String() + "," + virtual6.String()}
+	out, err := gws[0].TryCLI(set...)
+	lab.Must(strings.Contains(fmt.Sprint(out, err), "in use by the host"), "an address in use is refused: %v", err)
+	gws[0].CLI(append(set, "--force")...)
+	soleHolder(lab, gws, virtual6)
+	lab.Must(len(hostsWith(gws, virtual4)) == 0, "no gateway takes an address for which a host answers")
+	foreign.Run("ip", "address", "flush", "dev", "eth0")
+	holder := soleHolder(lab, gws, virtual4)
+	next := gws[1-slices.Index(gws, holder)]
+	lab.Eventually(recoverLimit, "a next holder", func() bool {
+		return strings.Contains(next.CLI("status"), "192.0.2.251 held by "+holder.Name+"; next: "+next.Name)
+	})
+	holder.Kill()
+	soleHolder(lab, []*labtest.Gateway{next}, virtual4)
+	next.CLI("cluster", "set", "virtual-addresses", "none")
+	lab.Eventually(recoverLimit, "the removal", func() bool {
+		return len(hostsWith(gws, virtual4))+len(hostsWith(gws, virtual6)) == 0 &&
+			!strings.Contains(next.CLI("status"), virtual4.Addr().String())
+	})
 }
 
 func TestLabVirtualBeforeLease(t *testing.T) {

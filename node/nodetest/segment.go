@@ -14,9 +14,14 @@ import (
 // Virtual is the address that [WithVirtual] gives a gateway.
 var Virtual = netip.MustParseAddr("10.0.0.250")
 
-// WithVirtual lets a gateway hold the address Virtual. All gateways share one LAN segment, which faults of
-// World.Internet affect, but not those of the mesh network.
+// WithVirtual starts a gateway with the flag for the address Virtual. Faults of World.Internet affect the LAN segment,
+// but not those of the mesh network.
 func WithVirtual(c *node.Config) { c.Virtual = []netip.Prefix{netip.PrefixFrom(Virtual, 24)} }
+
+// OutsideVirtual puts a gateway on a LAN with another prefix than that of [Virtual].
+func OutsideVirtual(c *node.Config) {
+	c.Link = func(netip.Prefix, bool) (vip.Link, error) { return vip.Link{}, vip.ErrNoNetwork }
+}
 
 // HasVirtual reports whether the gateway's host has the address Virtual.
 func (g *Gateway) HasVirtual() bool { return g.w.Internet.Has(Virtual, g.Addr) }
@@ -27,10 +32,11 @@ type port struct {
 	segment  *sync.Map // maps each *port to its receiver
 	host     netip.Addr
 	mac      vip.MAC
+	name     string // of the segment
 }
 
 func (g *Gateway) openLink(netip.Prefix, bool) (vip.Link, error) {
-	p := &port{g.w.Internet, &g.w.segment, g.Addr, vip.MAC{2, 5: g.Addr.As4()[3]}}
+	p := &port{g.w.Internet, &g.w.segment, g.Addr, vip.MAC{2, 5: g.Addr.As4()[3]}, g.Segment}
 	return vip.Link{Interface: "eth0", MAC: p.mac, Host: p, Segment: p}, nil
 }
 
@@ -50,6 +56,9 @@ func (p *port) Send(kind vip.Kind) error {
 		return nil
 	}
 	for other, hear := range p.segment.Range {
+		if other.(*port).name != p.name {
+			continue
+		}
 		if to := other.(*port).host; other != p && p.internet.Receives(to) && !p.internet.IsCut(p.host, to) {
 			hear.(func(vip.Frame))(vip.Frame{Kind: kind, From: p.mac})
 		}

@@ -95,6 +95,9 @@ func (w *World) Dialer(from netip.Addr) func(ctx context.Context, network, addre
 
 // Gateway is one gateway and its data directory, which outlives its processes.
 type Gateway struct {
+	// Segment names the LAN segment. All segments have the prefix of [Virtual], and no frame passes between them.
+	Segment string
+
 	Node   *node.Node // of the last start
 	Addr   netip.Addr
 	Name   string

@@ -6,7 +6,7 @@
 services:
   gateway:
     user: "0"
-    # NET_RAW is for --virtual-address, and DAC_OVERRIDE for the volume, which belongs to the image's user.
+    # NET_RAW is for virtual addresses, and DAC_OVERRIDE for the volume, which belongs to the image's user.
     cap_add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE]
     devices: [/dev/net/tun]
     environment:

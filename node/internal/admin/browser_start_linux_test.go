@@ -95,9 +95,11 @@ func TestBrowserFirstStartWithTwoGateways(t *testing.T) {
 	p.must(run(p, chromedp.Reload()))
 	p.inspect("The cluster has 2 gateways: berlin and paris.")
 	p.click("Continue")
+	p.fill("Public address of paris", paris.Addr.String()+":51821")
+	p.click("Continue")
 	p.choose("Kind of device", "Linux with wg-quick")
 	p.click("Add device", "Show the file")
-	p.inspect(paris.Public().String(), "DNS = 10.0.0.53", "install the package openresolv")
+	p.inspect(paris.Addr.String()+":51821", "DNS = 10.0.0.53", "install the package openresolv")
 }
 
 // A cluster that was set up on the command line is not offered a new start.

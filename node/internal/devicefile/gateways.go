@@ -300,8 +300,10 @@ func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
 			holders++
 		}
 	}
-	foreign := all.ByEndpoint(f.Endpoint).Node.IsZero() && f.Gateway.IsZero() && !f.AtPublicName
-	e := verdict.Entry{Gateways: len(all), Holders: holders, Unknown: foreign && holders == 0}
+	at := all.ByEndpoint(f.Endpoint)
+	forwarded := !at.Distinct && len(at.Virtual) > 0 // a router may forward a shared address to a virtual address
+	foreign := at.Node.IsZero() && f.Gateway.IsZero() && !f.AtPublicName
+	e := verdict.Entry{Gateways: len(all), Holders: holders, Unknown: (foreign || forwarded) && holders == 0}
 	for _, g := range all {
 		if !all.worksLikeEndpoint(g, f) {
 			e.Private++

@@ -17,6 +17,7 @@ import (
 type Impact struct {
 	LoseDNS, LoseRoute, LoseFailover, NeedFile Affected
 	MayLoseDNS, MayLoseLAN                     Affected // it depends on what the cluster does not know
+	LoseEntry                                  Affected // sessions tell that, so ImpactOf leaves it zero
 }
 
 // Warnings returns one warning for each way in which devices are affected.
@@ -32,6 +33,7 @@ func (i Impact) Warnings() (all []api.ImpactWarning) {
 			Hint: a.Cause.Text + "; " + a.Cause.Hint,
 		})
 	}
+	warn(i.LoseEntry, "would send to an address that no gateway holds")
 	warn(i.LoseDNS, "would lose DNS")
 	warn(i.LoseRoute, "would lose a route")
 	warn(i.LoseFailover, "would lose failover")

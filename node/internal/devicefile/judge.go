@@ -157,7 +157,11 @@ func (s *State) judgeEntry(f *model.DeviceFile) (all []Finding) {
 	if reason != "" {
 		all = append(all, needsFile(reason, "%s", entryTexts[reason]))
 	}
-	if reason != api.FileOldEndpoint && s.HasOldPort(f) {
+	switch {
+	case reason == api.FileOldEndpoint:
+	case s.HasFormerVirtual(f):
+		all = append(all, needsFile(api.FileOldEndpoint, "the file's endpoint is no longer a virtual address"))
+	case s.HasOldPort(f):
 		old := needsFile(api.FileOldEndpoint, "the file has another port than gateway-port, which is %d", s.Port)
 		if s.OldPort != 0 {
 			old.Hint = "restart the gateways, which locks the device out; then " + RenewHint
@@ -176,6 +180,16 @@ func (s *State) judgeEntry(f *model.DeviceFile) (all []Finding) {
 // HasOldName reports whether the endpoint of a file was the cluster's public name, and no longer is.
 func (s *Settings) HasOldName(f *model.DeviceFile) bool {
 	return f.AtPublicName && f.Endpoint != PublicEndpointOf(s.Names)
+}
+
+// HasFormerVirtual reports whether a file's endpoint is a virtual address that was removed. An address that is still a
+// gateway's public address does not count, because a load balancer or that gateway's host may have it now.
+func (s *Settings) HasFormerVirtual(f *model.DeviceFile) bool {
+	if f.Client != nil || len(s.FormerVirtual) == 0 {
+		return false
+	}
+	ip, _ := ParseEndpoint(f.Endpoint)
+	return slices.Contains(s.FormerVirtual, ip) && s.Gateways.ByEndpoint(f.Endpoint).Node.IsZero()
 }
 
 // HasOldPort reports whether a change of gateway-port locks a file out, now or when the gateways restart.

@@ -37,7 +37,8 @@ type Settings struct {
 	Port     uint16       // the setting gateway-port
 	OldPort  uint16       // the port that gateways give up when they restart; 0: none
 
-	Stationary []string // the setting client-stationary
+	Stationary    []string     // the setting client-stationary
+	FormerVirtual []netip.Addr // the virtual addresses that were removed
 }
 
 // State is the state of a cluster as far as devices' configurations depend on it. Its methods are pure, but they cache

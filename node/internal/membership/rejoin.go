@@ -274,7 +274,7 @@ func (m *Manager) rejoinAtStart(ctx context.Context, c Cluster) error {
 	foreign := token != nil || keyErr != nil
 	names := m.store.GatewayNames()
 	configured, err := m.store.IsConfigured(settingCluster, settingKey, settingGossip, settingWireGuard,
-		model.SettingPool, settingULA)
+		model.SettingPool, settingULA, model.SettingVirtualAddresses)
 	switch {
 	case err != nil:
 		return fmt.Errorf("read the configuration: %w", err)

@@ -67,6 +67,11 @@ func inherit(own *model.Gateway, old model.Gateway) {
 		own.Site = old.Site
 	}
 	own.Standby = own.Standby || old.Standby
+	for _, a := range old.Virtual {
+		if own.Site == old.Site && !slices.Contains(own.Virtual, a) {
+			own.Virtual = append(own.Virtual, a)
+		}
+	}
 }
 
 // otherMembers returns the entries of the members other than self.

@@ -179,6 +179,7 @@ func (m *Manager) publishSelf(ctx context.Context) error {
 			Admin:           g.Admin,
 			Dataplane:       g.Dataplane,
 			Virtual:         g.Virtual,
+			VirtualHook:     g.VirtualHook,
 			DNS:             g.DNS,
 			Further:         g.Further,
 			Links:           g.Links,

@@ -112,7 +112,6 @@ type Config struct {
 	Capacity            int    // as configured
 	ConfiguredDataplane string
 	Dataplane           string // the data plane in use
-	KnowsPublic         bool   // a public or virtual address was configured
 	Container           bool   // the gateway runs in a container
 	Demo                bool   // reported as api.Overview.Demo
 }

@@ -91,7 +91,6 @@ func (b builder) newFiles() *files.Service {
 		Resolve:      b.Resolve,
 		Listen:       b.Listen,
 		Log:          b.Log,
-		KnowsPublic:  b.KnowsPublic,
 		Engine:       b.Engine,
 		Mesh:         b.Mesh,
 		DNS:          b.DNS,
@@ -113,6 +112,7 @@ func (b builder) newSettings() *settings.Service {
 		Mesh:       b.Mesh,
 		DNS:        b.DNS,
 		CheckPool:  b.CheckPool,
+		Virtual:    b.Virtual,
 		Files:      b.api.Files,
 		Rulebook:   b.api.Rulebook,
 	})

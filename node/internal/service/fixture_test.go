@@ -196,7 +196,12 @@ func (w *wiring) newComponents() {
 		CheckPool:   func(netip.Prefix) error { return nil },
 		RoleChanged: func() {},
 	})
-	w.Virtual = vip.New(vip.Config{Self: self, Log: log})
+	w.Virtual = vip.New(vip.Config{
+		Self: self,
+		Hook: []string{"never-run"}, // so that no address is probed
+		Open: func(netip.Prefix, bool) (vip.Link, error) { return vip.Link{}, nil },
+		Log:  log,
+	})
 	w.Expiry = expiry.New(expiry.Config{Store: store, Now: w.Now, Publish: w.Events.Publish, Log: log})
 	w.Sessions = session.New(session.Config{
 		Self:     self,

@@ -74,7 +74,7 @@ func findInterface(address netip.Prefix, routed bool) (card *net.Interface, sour
 			prefixes = append(prefixes, own.Masked().String())
 		}
 	}
-	if index == 0 && routed {
+	if index == 0 && routed && address.IsSingleIP() {
 		// Look up a neighbouring address, because the address itself is routed locally if an earlier process has left
 		// it assigned.
 		if routes, _ := netlink.RouteGet(address.Addr().Prev().AsSlice()); len(routes) > 0 {

@@ -10,7 +10,7 @@ import (
 )
 
 func openSystem(netip.Prefix, bool) (Link, error) {
-	return Link{}, fault.Hintf("omit --virtual-address; backup gateways work on every system",
+	return Link{}, fault.Hintf("backup gateways work on every system",
 		"virtual addresses need Linux")
 }
 

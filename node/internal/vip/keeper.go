@@ -12,6 +12,8 @@
 //
 // The kernel keeps responding for an address even if the process is killed or stopped, so the address has a limited
 // [Lifetime].
+//
+// The addresses are a setting of the cluster. A [Follower] decides in which elections this gateway takes part.
 package vip
 
 import (
@@ -38,11 +40,10 @@ import (
 
 // Config is what a Keeper needs. Its functions must not block.
 type Config struct {
-	Self      gateway.ID
-	Addresses []netip.Prefix // the addresses that this gateway can hold; if empty, the Keeper only tracks other holders
-	Hook      []string       // command that routes an address here; address and interface are appended
-	Open      OpenFunc       // nil: use the real host
-	Log       *slog.Logger
+	Self gateway.ID
+	Hook []string // command that routes an address here; address and interface are appended
+	Open OpenFunc // nil: use the real host
+	Log  *slog.Logger
 
 	Fitness       func(netip.Addr) Fitness
 	ClaimsChanged func() // called when a heartbeat should be sent at once
@@ -53,7 +54,8 @@ type Config struct {
 // the cluster.
 type Keeper struct {
 	cfg       Config
-	addresses []*address
+	addresses atomic.Pointer[[]*address] // only the Follower changes it
+	changed   chan struct{}              // wakes the Follower
 	status    atomic.Pointer[[]Status]
 
 	mu        sync.Mutex // guards the fields below
@@ -61,52 +63,82 @@ type Keeper struct {
 	heartbeat time.Time
 }
 
-// New returns a Keeper. Call Prepare, then Run.
+// New returns a Keeper. Without a [Follower], it only tracks the holders.
 func New(cfg Config) *Keeper {
 	if cfg.Open == nil {
 		cfg.Open = openSystem
 	}
-	k := &Keeper{cfg: cfg, claims: map[netip.Addr]claims{}}
+	k := &Keeper{cfg: cfg, claims: map[netip.Addr]claims{}, changed: make(chan struct{}, 1)}
 	k.status.Store(new([]Status))
-	for _, p := range cfg.Addresses {
-		k.addresses = append(k.addresses,
-			&address{addr: p.Addr(), wakeup: make(chan struct{}, 1), frames: make(chan Frame, frameQueue)})
-	}
+	k.addresses.Store(new([]*address))
 	return k
 }
 
-// Prepare checks that this host can hold its addresses and that no foreign host uses them. It takes up to 3 s. Its
-// errors carry a hint.
-func (k *Keeper) Prepare(ctx context.Context) error {
-	if k.routed() {
-		if _, err := exec.LookPath(k.cfg.Hook[0]); err != nil {
-			return fault.Hintf("give the full path of an executable file", "--virtual-address-hook: %w", err)
+// open returns the Link for a further address.
+func (k *Keeper) open(p netip.Prefix) (Link, error) {
+	if len(k.Own()) >= MaxAddresses {
+		return Link{}, fault.Hintf("one for each network and IP version is enough",
+			"a gateway holds at most %d virtual addresses", MaxAddresses)
+	}
+	return k.cfg.Open(p, k.routed())
+}
+
+// add adds an address, for startElections.
+func (k *Keeper) add(p netip.Prefix, link Link) {
+	a := &address{
+		addr:   p.Addr(),
+		bits:   p.Bits(),
+		link:   link,
+		wakeup: make(chan struct{}, 1),
+		frames: make(chan Frame, frameQueue),
+	}
+	k.addresses.Store(new(append(slices.Clip(*k.addresses.Load()), a)))
+}
+
+// find returns nil unless this gateway takes part in the address.
+func (k *Keeper) find(addr netip.Addr) *address {
+	for _, a := range *k.addresses.Load() {
+		if a.addr == addr {
+			return a
 		}
 	}
-	g, ctx := errgroup.WithContext(ctx)
-	for i, a := range k.addresses {
-		g.Go(func() (err error) {
-			if a.link, err = k.cfg.Open(k.cfg.Addresses[i], k.routed()); err != nil || k.routed() {
-				return err
-			}
-			return checkFree(ctx, a.addr, a.link)
-		})
-	}
-	return g.Wait()
+	return nil
+}
+
+// leave ends a running election. It removes the address from the host, and then withdraws the claim.
+func (k *Keeper) leave(addr netip.Addr) {
+	a := k.find(addr)
+	a.stop()
+	rest := slices.DeleteFunc(slices.Clone(*k.addresses.Load()), func(b *address) bool { return b == a })
+	k.addresses.Store(&rest)
+	k.cfg.Log.Info("no longer taking part in a virtual address", "address", addr)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	delete(k.claims[addr], k.cfg.Self)
+	k.publish()
+	k.cfg.ClaimsChanged()
 }
 
 // routed reports whether a hook moves the addresses through a cloud provider. A cloud's router replies for every
 // address, so its replies are ignored.
 func (k *Keeper) routed() bool { return len(k.cfg.Hook) > 0 }
 
-// Run runs the elections until ctx ends. Then it removes the addresses from the host and returns nil.
-func (k *Keeper) Run(ctx context.Context) error {
-	var g errgroup.Group
-	for _, a := range k.addresses {
-		g.Go(func() error { k.listen(ctx, a); return nil })
-		g.Go(func() error { k.keep(ctx, a, &g); return nil })
+// startElections starts the elections that do not run yet. When ctx ends, they remove their addresses from the host.
+func (k *Keeper) startElections(ctx context.Context, g *errgroup.Group) {
+	for _, a := range *k.addresses.Load() {
+		if a.stop != nil {
+			continue
+		}
+		ctx, cancel := context.WithCancel(ctx)
+		var tasks errgroup.Group
+		tasks.Go(func() error { k.listen(ctx, a); return nil })
+		tasks.Go(func() error { k.keep(ctx, a, &tasks); return nil })
+		g.Go(tasks.Wait)
+		a.stop = func() {
+			cancel()
+			_ = tasks.Wait() // no task returns an error
+		}
 	}
-	return g.Wait()
 }
 
 // Heartbeat returns the claims for a heartbeat. It must be called every 200 ms, or the addresses are not renewed.
@@ -114,7 +146,7 @@ func (k *Keeper) Heartbeat() (own []Claim) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.heartbeat = time.Now()
-	for _, a := range k.addresses {
+	for _, a := range *k.addresses.Load() {
 		if c, ok := k.claims[a.addr][k.cfg.Self]; ok {
 			own = append(own, c)
 		}
@@ -125,7 +157,7 @@ func (k *Keeper) Heartbeat() (own []Claim) {
 
 // Wake triggers an election step, and so a call of Config.Fitness, before the next heartbeat. It does not block.
 func (k *Keeper) Wake() {
-	for _, a := range k.addresses {
+	for _, a := range *k.addresses.Load() {
 		offer(a.wakeup, struct{}{})
 	}
 }
@@ -179,6 +211,7 @@ func (k *Keeper) publish() {
 	}
 	if was := k.status.Swap(&status); !slices.EqualFunc(*was, status, Status.Equal) {
 		k.cfg.StatusChanged()
+		loop.Wake(k.changed)
 	}
 }
 
@@ -210,15 +243,18 @@ func (k *Keeper) Lookup(addr netip.Addr) (Status, bool) {
 	return Status{}, false
 }
 
-// Own returns Config.Addresses, read only.
-func (k *Keeper) Own() []netip.Prefix { return k.cfg.Addresses }
+// Own returns the addresses in whose election this gateway takes part.
+func (k *Keeper) Own() (all []netip.Prefix) {
+	for _, a := range *k.addresses.Load() {
+		all = append(all, netip.PrefixFrom(a.addr, a.bits))
+	}
+	return all
+}
 
 // Problem returns what keeps an address from working at this gateway, or nil.
 func (k *Keeper) Problem(addr netip.Addr) *fault.Error {
-	for _, a := range k.addresses {
-		if a.addr == addr {
-			return a.problem.Load()
-		}
+	if a := k.find(addr); a != nil {
+		return a.problem.Load()
 	}
 	return nil
 }
@@ -243,7 +279,9 @@ const (
 // address is one virtual address of this gateway.
 type address struct {
 	addr        netip.Addr
+	bits        int // prefix length of the segment
 	link        Link
+	stop        func()        // ends the election and waits for it; nil until it runs
 	wakeup      chan struct{} // capacity 1
 	frames      chan Frame
 	problem     atomic.Pointer[fault.Error]

@@ -6,16 +6,14 @@ import (
 	"errors"
 	"net"
 	"net/netip"
-	"time"
 
-	"golang.org/x/sync/errgroup"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/internal/fault"
 )
 
-// ErrNoNetwork is wrapped by an error from [Keeper.Prepare] if a retry may succeed once the host's network is up.
+// ErrNoNetwork is wrapped by an error from [Follower.Prepare] if a retry may succeed once the host's network is up.
 var ErrNoNetwork = errors.New("this host has no address of that IP version yet")
 
 // Link is the network interface on which this host can hold one virtual address. It need not be closed.
@@ -44,44 +42,9 @@ type Segment interface {
 	Send(Kind) error
 }
 
-// OpenFunc returns the Link for an address. If routed is set, a cloud provider routes the address to the host, so it
-// need not be within an interface's prefix.
+// OpenFunc returns the Link for an address. If routed is set, a cloud provider routes the address to the host, so an
+// address with the full prefix length need not be within an interface's prefix.
 type OpenFunc func(address netip.Prefix, routed bool) (Link, error)
-
-// checkFree returns an error if a host other than a gateway uses the address. It probes the address, and returns nil
-// after three unanswered probes or an announcement from a gateway.
-//
-// An ordinary reply does not prove a conflict at once, because the kernel of a dead gateway keeps replying until the
-// address expires. So checkFree fails only if the replies continue beyond that time.
-func checkFree(ctx context.Context, addr netip.Addr, segment Segment) error {
-	const interval = 2 * probeWait
-	ctx, stop := context.WithCancel(ctx)
-	g, ctx := errgroup.WithContext(ctx)
-	defer func() { stop(); _ = g.Wait() }()
-	frames := make(chan Frame, frameQueue)
-	g.Go(func() error { return segment.Listen(ctx, func(f Frame) { offer(frames, f) }) })
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
-	for begin, unanswered := time.Now(), 0; unanswered <= 3; {
-		select {
-		case <-ctx.Done():
-			return nil // the election deals with an interface that is down, and probes again
-		case <-tick.C:
-			_ = segment.Send(Probe) // errors are left to the election, too
-			unanswered++
-		case f := <-frames:
-			switch {
-			case f.Kind == Announcement:
-				return nil
-			case f.Kind == Answer && time.Since(begin) > leftover:
-				return foreignError(addr, f.From)
-			case f.Kind == Answer:
-				unanswered = 0
-			}
-		}
-	}
-	return nil
-}
 
 func foreignError(addr netip.Addr, at MAC) *fault.Error {
 	return fault.Hintf("choose a free address outside the DHCP range, or remove the address from that host",

@@ -248,6 +248,8 @@ func (c *randomCluster) start(g *randomGateway) {
 		}
 		if g.virtual {
 			nodetest.WithVirtual(cfg)
+		} else {
+			nodetest.OutsideVirtual(cfg)
 		}
 		if g.nameDNS {
 			cfg.DNS = ":53"

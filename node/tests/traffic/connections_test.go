@@ -345,3 +345,59 @@ func TestInboundConnectionSurvivesItsExit(t *testing.T) {
 		send("without the holder", 2*time.Second)
 	})
 }
+
+func TestVirtualAddressInConfigFile(t *testing.T) {
+	t.Parallel()
+	withOffice(t, "with its network", lanNetwork(), nil, func(o *office) {
+		apply := func(settings map[string]string, networks []api.ConfigNetwork) error {
+			request := api.ConfigApply{Config: api.Config{Settings: settings, Networks: networks}, Remove: true}
+			return nodetest.ErrorOf(o.other.API().ConfigFile.ApplyConfig(o.T.Context(), request))
+		}
+		o.OK(apply(map[string]string{"virtual-addresses": "10.0.0.250/24"}, []api.ConfigNetwork{{
+			Name:         "servers",
+			Prefixes:     []netip.Prefix{netip.MustParsePrefix("10.0.0.192/26")},
+			Via:          []string{"a", "b", "c"},
+			NATAddresses: []string{nodetest.Virtual.String()},
+		}}))
+		time.Sleep(2 * time.Second)
+		o.wantVerdict(true, "")
+		holder := o.Holder()
+
+		none := map[string]string{"virtual-addresses": ""}
+		o.WantRefusal(apply(map[string]string{}, nil), "virtual-addresses")
+		o.WantRefusal(apply(none, nil), `is the NAT address of network "servers"`)
+		o.OK(apply(none, []api.ConfigNetwork{}))
+		o.Wait("the removal", time.Second, func() bool { return !holder.HasVirtual() })
+	})
+}
+
+func TestNATAddressMarksNoFile(t *testing.T) {
+	t.Parallel()
+	testenv.SkipUnlessLong(t, "a variant of TestVirtualAddressInConfigFile")
+	withOffice(t, "added and removed", lanNetwork(), nil, func(o *office) {
+		g := o.other
+		wantNoMark := func(name string) {
+			time.Sleep(5 * time.Second)
+			if d := nodetest.Must(g.API().Fleet.ShowDevice(o.T.Context(), name)); len(d.FileReasons) > 0 {
+				o.T.Errorf("%s: %q", name, d.FileReasons)
+			}
+		}
+		translate := func(to []string) {
+			nodetest.Must(g.API().Gateways.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{
+				Prefixes:     &[]netip.Prefix{netip.MustParsePrefix("10.0.0.192/26")},
+				NATAddresses: &to,
+			}))
+		}
+		atGateway := api.FileOptions{Endpoint: new(g.Addr.String() + ":51820")}
+		translate([]string{})
+		nodetest.Set(o.T, g, "device-allowed-ips", "cluster")
+		o.EnrolWith(g, "before", atGateway)
+		nodetest.Set(o.T, g, "virtual-addresses", "10.0.0.250/24")
+		translate([]string{nodetest.Virtual.String()})
+		wantNoMark("before")
+		o.EnrolWith(g, "meanwhile", atGateway)
+		translate([]string{})
+		nodetest.Set(o.T, g, "virtual-addresses", "none")
+		wantNoMark("meanwhile")
+	})
+}

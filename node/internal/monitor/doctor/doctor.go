@@ -3,8 +3,11 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"net/netip"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -12,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/fault"
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
 	"gatemesh/node/api"
@@ -31,20 +35,21 @@ import (
 
 // Config holds the dependencies that a Doctor has from the start. All fields but Network are required.
 type Config struct {
-	Self          gateway.ID
-	Problems      *problem.Table
-	Peers         *peers.Tracker
-	Store         *cluster.Store
-	Membership    *membership.Manager
-	Sessions      *session.Manager
-	Alarms        *devices.AlarmMonitor
-	Assessor      *verdict.Assessor
-	Expiry        *expiry.Tracker
-	Virtual       *vip.Keeper
-	Data          string // the data directory
-	Now           func() time.Time
-	Network       mesh.Network // nil: the host's network
-	SimulatedHost bool         // the gateway uses neither the real host's network nor its clock
+	Self            gateway.ID
+	Problems        *problem.Table
+	Peers           *peers.Tracker
+	Store           *cluster.Store
+	Membership      *membership.Manager
+	Sessions        *session.Manager
+	Alarms          *devices.AlarmMonitor
+	Assessor        *verdict.Assessor
+	Expiry          *expiry.Tracker
+	Virtual         *vip.Keeper
+	VirtualProblems func() map[netip.Addr]*fault.Error // see vip.Follower.Problems
+	Data            string                             // the data directory
+	Now             func() time.Time
+	Network         mesh.Network // nil: the host's network
+	SimulatedHost   bool         // the gateway uses neither the real host's network nor its clock
 }
 
 // Parts holds the dependencies that exist only after the gateway has joined a cluster. All fields are required.
@@ -189,17 +194,27 @@ func (d *Doctor) checkPorts() []api.Check {
 
 // checkVirtual reports whether each virtual address works and would survive its holder's failure.
 func (d *Doctor) checkVirtual() (all []api.Check) {
-	for _, v := range d.cfg.Virtual.All() {
-		c, address := problem.Passed("virtual", "%s is held, and another gateway can take it", v.Addr), v.Addr.String()
-		switch p := d.cfg.Virtual.Problem(v.Addr); {
+	problems := d.cfg.VirtualProblems()
+	addresses := slices.Collect(maps.Keys(problems))
+	for _, v := range d.cfg.Store.VirtualAddresses() {
+		addresses = append(addresses, v.Addr())
+	}
+	slices.SortFunc(addresses, netip.Addr.Compare)
+	for _, a := range slices.Compact(addresses) {
+		v, _ := d.cfg.Virtual.Lookup(a)
+		address := a.String()
+		c := problem.Passed("virtual", "%s is held, and another gateway can take it", a)
+		switch p := cmp.Or(problems[a], d.cfg.Virtual.Problem(a)); {
 		case p != nil:
 			c = problem.VirtualAddressFails.About(address, p.Message, p.Hint)
 		case v.Holder.IsZero():
 			c = problem.VirtualAddress.About(address, "no connected gateway holds virtual address "+address,
-				"run `gatemesh doctor` [at the gateways that were started with it]")
+				"start a gateway on that network; if the gateways that had the address are gone for good, "+
+					"run `gatemesh gateway remove NAME` for each")
 		case len(v.Next) == 0:
 			c = problem.VirtualAddress.About(address, "no second gateway can take virtual address "+address,
-				"start another gateway on that network with the same --virtual-address")
+				"run another gateway on that network, as root or as a service; "+
+					"where a hook moves the address, with the hook")
 		}
 		all = append(all, c)
 	}

@@ -15,6 +15,7 @@ import (
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/core"
+	"gatemesh/node/internal/vip"
 	"gatemesh/vpn"
 )
 
@@ -43,9 +44,10 @@ func NewAssessor(self gateway.ID, store Store, sessions *session.Manager, stats 
 type assessment struct{ outcome, reason, hint string }
 
 const newFileHint = "give the device a file that lists backup gateways (`gatemesh device file NAME`), and allow UDP to those gateways;" +
-	" if the device supports only one peer, give the gateways a --virtual-address"
+	" if the device supports only one peer, set a virtual address (" + vip.SetCommand + ")"
 
-const movingAddressHint = "give two gateways a --virtual-address, and use that address as the file's endpoint (`gatemesh device file NAME --endpoint HOST:PORT`)"
+const movingAddressHint = "give two gateways on one LAN a virtual address (" + vip.SetCommand +
+	"), and use that address as the file's endpoint (`gatemesh device file NAME --endpoint HOST:PORT`)"
 
 // HealthCheckHint is the advice for a load balancer without a health check.
 const HealthCheckHint = "use a load balancer that checks /readyz, then run `gatemesh cluster set load-balancer health-checked`"

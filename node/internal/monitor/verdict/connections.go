@@ -11,6 +11,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/problem"
+	"gatemesh/node/internal/vip"
 )
 
 // assessConnections says what the failure of one host would do to open connections. hosts are the live hosts.
@@ -73,7 +74,8 @@ func connectionsText(v api.ConnectionVerdict, userspace bool) string {
 func (in Infrastructure) stepToFirstNetwork() string {
 	const command = "`gatemesh network add NAME PREFIX --via GATEWAYS --nat-address ADDRESS`"
 	if len(in.Virtual) == 0 {
-		return "start the gateways with a free address of their LAN as --virtual-address, then run " + command
+		return "make a free address of the gateways' LAN a virtual address (" + vip.SetCommand +
+			"), then run " + command
 	}
 	var held []string
 	for _, v := range in.Virtual {
@@ -98,8 +100,9 @@ func (in Infrastructure) stepToProtect(n Network, hosts []host, problemsOf func(
 		if !onOneHost(slices.DeleteFunc(inKernel, cannotBeNextHop)) {
 			return ""
 		}
-		return fmt.Sprintf("start the gateways of network %q with the same --virtual-address, and make that address the LAN's next hop",
-			n.Name) + otherNextHops
+		return fmt.Sprintf("give the gateways of network %q a virtual address (%s), "+
+			"and make that address the LAN's next hop",
+			n.Name, vip.SetCommand) + otherNextHops
 	}
 	for _, p := range n.Prefixes {
 		i := slices.IndexFunc(n.NAT, func(a netip.Addr) bool { return a.Is4() == p.Addr().Is4() })
@@ -108,7 +111,7 @@ func (in Infrastructure) stepToProtect(n Network, hosts []host, problemsOf func(
 		}
 		holders := in.holdersOf(n.NAT[i])
 		if onOneHost(holders) {
-			return fmt.Sprintf("start gateways on two hosts with --virtual-address %s/LENGTH", n.NAT[i])
+			return fmt.Sprintf("run gateways on two hosts of the LAN of %s", n.NAT[i])
 		}
 		for _, id := range holders {
 			g := in.member(id)
@@ -141,8 +144,8 @@ func (in Infrastructure) stepToNATAddress(n Network, p netip.Prefix) string {
 			return "run " + command(v.Addr.String())
 		}
 	}
-	return fmt.Sprintf("start the network's gateways with a free address in %s as --virtual-address, then run %s",
-		p, command("ADDRESS"))
+	return fmt.Sprintf("add a free address in %s to the virtual addresses (%s), then run %s",
+		p, vip.SetCommand, command("ADDRESS"))
 }
 
 // holdersOf returns the live gateways that hold a virtual address or can hold it.

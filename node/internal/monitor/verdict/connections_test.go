@@ -49,11 +49,11 @@ func TestAssessConnections(t *testing.T) {
 		"NAT address":    {func(*connectionCase) {}, protected, ""},
 		"routed":         {routed, protected, ""},
 		"no network":     {func(c *connectionCase) { c.Networks = nil }, unprotected, "run `gatemesh network add "},
-		"nothing":        {func(c *connectionCase) { c.Networks, c.Virtual = nil, nil }, unprotected, "start the gateways with a free address of their LAN"},
+		"nothing":        {func(c *connectionCase) { c.Networks, c.Virtual = nil, nil }, unprotected, "make a free address of the gateways' LAN"},
 		"no NAT address": {func(c *connectionCase) { c.Networks[0].NAT = nil }, unprotected, "run `gatemesh network set lan --nat-address 10.99.0.250`"},
 		"no virtual address": {
 			func(c *connectionCase) { c.Networks[0].NAT, c.Gateways[1].Virtual = nil, nil },
-			unprotected, "start the network's gateways with a free address in 10.99.0.0/24",
+			unprotected, "add a free address in 10.99.0.0/24",
 		},
 		"no NAT address for IPv6": {
 			func(c *connectionCase) {
@@ -64,14 +64,14 @@ func TestAssessConnections(t *testing.T) {
 		"default routes": {func(c *connectionCase) {
 			c.Networks[0].Prefixes, c.Networks[0].NAT = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}, c.Gateways[0].Virtual
 		}, all, ""},
-		"no next holder": {func(c *connectionCase) { c.Virtual[0].Next = nil }, unprotected, "start gateways on two hosts with --virtual-address 10.99.0.250/"},
+		"no next holder": {func(c *connectionCase) { c.Virtual[0].Next = nil }, unprotected, "run gateways on two hosts of the LAN of 10.99.0.250"},
 		"one exit":       {func(c *connectionCase) { c.Networks[0].Exits[1] = api.Exit{} }, unprotected, `network "lan" needs working gateways on two hosts`},
 		"one host":       {func(c *connectionCase) { c.hosts = []host{{nodes: c.Networks[0].Via}} }, unprotected, ""},
 		"userspace":      {func(c *connectionCase) { c.Gateways[1].Dataplane = "userspace" }, userspace, "start b as root with --dataplane tun"},
 		"a full table":   {func(c *connectionCase) { c.problems = []api.Check{problem.NATNotCopied.New("", "raise")} }, unprotected, "at b: raise"},
 		"the next hop is at one gateway only": {
 			func(c *connectionCase) { routed(c); c.Gateways[1].Virtual = nil },
-			unprotected, `start the gateways of network "lan" with the same --virtual-address`,
+			unprotected, `give the gateways of network "lan" a virtual address`,
 		},
 	} {
 		c := newConnectionCase()

@@ -23,7 +23,7 @@ var (
 		"add a gateway (`gatemesh token create`), then renew the file (`gatemesh device file NAME`)",
 	}
 	aloneAtVirtual = assessment{
-		api.CutOff, alone.reason, "add a gateway with the same --virtual-address (`gatemesh token create`)",
+		api.CutOff, alone.reason, "add a gateway on the same LAN (`gatemesh token create`)",
 	}
 	onlyPrivate = assessment{
 		api.CutOff, "the other gateways have private addresses, which a device cannot reach from outside",

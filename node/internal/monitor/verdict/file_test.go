@@ -17,7 +17,7 @@ func TestOfNewFile(t *testing.T) {
 		want    string // part of the text and hint; "": no warning
 	}{
 		{"", 0, Entry{Gateways: 1}, "will not fail over: the cluster has only one gateway; add a gateway (`gatemesh token create`), then renew"},
-		{"", 0, Entry{Gateways: 1, Holders: 1}, "only one gateway; add a gateway with the same --virtual-address"},
+		{"", 0, Entry{Gateways: 1, Holders: 1}, "only one gateway; add a gateway on the same LAN"},
 		{"", 3, three, ""},
 		{"", 0, three, "may not fail over: the file lists no backup gateway"},
 		{"android", 3, three, ""},

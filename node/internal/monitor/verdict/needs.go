@@ -104,7 +104,8 @@ func (in Infrastructure) networkNeeds() (all []need) {
 			all = append(all, need{
 				subject: fmt.Sprintf("the route back from network %q", n.Name), providers: []gateway.ID{exit},
 				uncertain: true,
-				hint:      "start the network's gateways with the same --virtual-address inside a named network, and make that address the LAN's next hop" + otherNextHops,
+				hint: "give the network's gateways a virtual address inside a named network (" + vip.SetCommand +
+					"), and make that address the LAN's next hop" + otherNextHops,
 			})
 		}
 	}
@@ -207,7 +208,7 @@ func (in Infrastructure) virtualNeeds() (all []need) {
 	for _, a := range slices.SortedFunc(maps.Keys(providers), netip.Addr.Compare) {
 		all = append(all, need{
 			subject: "virtual address " + a.String(), providers: providers[a],
-			hint: "start gateways on two hosts of that network with the same --virtual-address",
+			hint: "run gateways on two hosts of that network, as root or as a service",
 		})
 	}
 	return all

@@ -191,7 +191,10 @@ func (s *Service) planDevicesAndNetworks(
 	if err != nil {
 		return p, err
 	}
-	networks, err := s.planNetworks(a)
+	networks, err := s.planNetworks(a, s.cfg.Settings.GatewaysAfter(settings))
+	if err == nil && !a.ignoreSecrets { // a viewer must not probe the gateways' segments
+		_, err = s.cfg.Settings.CheckVirtualSetting(ctx, settings, networks.NetworkEdits, a.Force)
+	}
 	if err == nil {
 		err = s.checkTogether(networks.NetworkEdits, edits, settings, a.Force || a.DryRun)
 	}

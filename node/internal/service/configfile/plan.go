@@ -34,11 +34,10 @@ type networkPlan struct {
 }
 
 // planNetworks returns the validated edits that produce the networks of a configuration document.
-func (s *Service) planNetworks(a *configRequest) (plan networkPlan, err error) {
+func (s *Service) planNetworks(a *configRequest, known []model.Gateway) (plan networkPlan, err error) {
 	if a.Config.Networks == nil {
 		return plan, nil
 	}
-	known := s.store.Gateways()
 	omitted, err := s.configNetworks()
 	if err != nil {
 		return plan, err

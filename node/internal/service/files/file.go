@@ -79,6 +79,9 @@ func (s *Service) planFileWith(
 		f.Endpoint = ""
 	}
 	wanted := f.Endpoint
+	if o.Endpoint == nil && settings.HasFormerVirtual(&f) {
+		f.Endpoint = ""
+	}
 	if f.Endpoint, f.Gateway = gateways.Endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(gateways, unusable); err != nil {
 			return f, err
@@ -188,7 +191,7 @@ func (s *Service) Notes(state *devicefile.State, d model.Device, f model.DeviceF
 
 // PrivateEndpoint returns the value for [api.Status.PrivateEndpoint].
 func (s *Service) PrivateEndpoint() string {
-	if s.cfg.KnowsPublic {
+	if len(s.cfg.Virtual.Own()) > 0 {
 		return ""
 	}
 	return s.cfg.Membership.PrivateEndpoint()

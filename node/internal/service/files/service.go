@@ -40,14 +40,12 @@ type Config struct {
 	Virtual      *vip.Keeper
 	Listen       string // address for devices, as configured; "": the cluster's port
 	Log          *slog.Logger
-	// KnowsPublic is true if a public or virtual address was configured.
-	KnowsPublic bool
-	Engine      *vpn.Engine
-	Mesh        *mesh.Mesh
-	DNS         *dns.Server
-	Changes     *events.Watcher
-	Rulebook    *rulebook.Service
-	Problems    *problem.Table
+	Engine       *vpn.Engine
+	Mesh         *mesh.Mesh
+	DNS          *dns.Server
+	Changes      *events.Watcher
+	Rulebook     *rulebook.Service
+	Problems     *problem.Table
 
 	// Resolve is like [net.Resolver.LookupNetIP].
 	Resolve func(ctx context.Context, network, host string) ([]netip.Addr, error)

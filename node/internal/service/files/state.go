@@ -101,6 +101,8 @@ func (s *Service) settingsWith(
 		Host:     devicefile.HostDNS{Resolvers: host.Resolvers, AtTunnel: host.AtTunnel, Fails: fails},
 		Inner:    pool.InnerAddresses(),
 	}
+	out.FormerVirtual = s.store.FormerVirtualAddresses()
+	s.applyVirtual(&out, changed)
 	out.MTU, _ = strconv.Atoi(value(model.SettingDeviceMTU))
 	out.Stationary, _ = model.ParseTagList(value(model.SettingClientStationary))
 	out.Port, out.OldPort = s.ports(value(model.SettingGatewayPort))
@@ -194,7 +196,10 @@ func (s *Service) impactOf(c Change) (none devicefile.Impact, err error) {
 		return none, err
 	}
 	next.Pool = after.Routes.Pool
-	return devicefile.NewState(before, current).ImpactOf(after, next, s.workingDevices(c.Only, c.Revoked)), nil
+	devices := s.workingDevices(c.Only, c.Revoked)
+	impact := devicefile.NewState(before, current).ImpactOf(after, next, devices)
+	impact.LoseEntry = s.sendersTo(s.removedVirtual(c.Settings), devices)
+	return impact, nil
 }
 
 // workingDevices returns the devices that may connect, without those in except. If only is not nil, it returns no
@@ -217,6 +222,53 @@ func (s *Service) workingDevices(only, except map[model.Key]bool) (working []dev
 		}
 	}
 	return working
+}
+
+// removedVirtual returns the virtual addresses that the changed settings remove.
+func (s *Service) removedVirtual(changed map[string][]byte) (removed []netip.Addr) {
+	value, ok := changed[model.SettingVirtualAddresses]
+	if !ok {
+		return nil
+	}
+	next, _ := model.ParseVirtualAddresses(string(value))
+	for _, v := range s.store.VirtualAddresses() {
+		if !next.Has(v.Addr()) {
+			removed = append(removed, v.Addr())
+		}
+	}
+	return removed
+}
+
+// applyVirtual takes those virtual addresses from the gateways that the changed settings no longer allow them.
+func (s *Service) applyVirtual(to *devicefile.Settings, changed map[string][]byte) {
+	value, ok := changed[model.SettingVirtualAddresses]
+	if !ok {
+		return
+	}
+	next, _ := model.ParseVirtualAddresses(string(value))
+	to.FormerVirtual = append(slices.DeleteFunc(to.FormerVirtual, next.Has), s.removedVirtual(changed)...)
+	for i, g := range to.Gateways {
+		lost := func(a netip.Addr) bool { return !next.Allows(a, g.Site) }
+		to.Gateways[i].Virtual = slices.DeleteFunc(slices.Clone(g.Virtual), lost)
+	}
+}
+
+// sendersTo returns the devices whose packets last arrived at one of the addresses. Their files do not tell
+// that if a port forward or a host name leads there.
+func (s *Service) sendersTo(addresses []netip.Addr, devices []devicefile.Cohort) (senders devicefile.Affected) {
+	if len(addresses) == 0 {
+		return senders
+	}
+	cause := devicefile.Finding{
+		Text: "the change removes that virtual address",
+		Hint: "keep the address in the list until no file, port forward or DNS record leads to it",
+	}
+	for _, d := range slices.Concat(devices...) {
+		if row, _ := s.cfg.Sessions.Table().Latest(d.Key); slices.Contains(addresses, row.Local) {
+			senders.Add(cause, devicefile.Cohort{d})
+		}
+	}
+	return senders
 }
 
 // mayConnect reports whether a device is enabled and has not expired.

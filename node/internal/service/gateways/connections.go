@@ -16,6 +16,7 @@ import (
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
+	"gatemesh/node/internal/vip"
 )
 
 // kindConnections is the mesh call that counts the connections of a peer's devices that leave at one gateway.
@@ -95,8 +96,8 @@ func CheckModes(n model.Network, gateways []model.Gateway) error {
 	return nil
 }
 
-// checkNATAddress accepts only a virtual address of all the network's gateways. Each of them has made sure at its start
-// that no other host uses the address. The store refuses an address outside the network.
+// checkNATAddress accepts only a virtual address of all the network's gateways. When the address was added, they made
+// sure that no other host uses it. The store refuses an address outside the network.
 func checkNATAddress(n model.Network, a netip.Addr, gateways []model.Gateway) error {
 	i := slices.IndexFunc(n.Prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 	if i < 0 || n.Routed {
@@ -110,7 +111,7 @@ func checkNATAddress(n model.Network, a netip.Addr, gateways []model.Gateway) er
 	}
 	if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
 		return fault.Errorf(fault.Invalid,
-			"if the address is free, restart "+api.Listed(lacking)+" with --virtual-address "+a.String()+"/LENGTH",
+			"add the address to the list in "+vip.SetCommand+"; all gateways of the network must be on its segment",
 			"NAT address %s is not a virtual address of %s", a, api.Listed(lacking))
 	}
 	return nil

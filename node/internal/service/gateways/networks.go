@@ -319,15 +319,14 @@ func sourceProblems(n model.Network, exits []api.Exit) (all []api.Check) {
 	return all
 }
 
-// natProblems reports the gateways of a network that have been started without the virtual address that is its NAT
-// address.
+// natProblems reports the gateways of a network that do not take part in its NAT address.
 func natProblems(n model.Network, gateways []model.Gateway) (all []api.Check) {
 	for _, a := range n.NAT {
 		if lacking := lackingVirtual(n, a, gateways); len(lacking) > 0 {
 			all = append(all, problem.NetworkDegraded.About(n.Name,
 				fmt.Sprintf("network %q has the NAT address %s, which is not a virtual address of %s",
 					n.Name, a, api.Listed(lacking)),
-				fmt.Sprintf("restart %s with that --virtual-address, or run `gatemesh network set %s --nat-address none`",
+				fmt.Sprintf("connect %s to the segment of that address, or run `gatemesh network set %s --nat-address none`",
 					api.Listed(lacking), n.Name)))
 		}
 	}

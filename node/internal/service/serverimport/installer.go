@@ -87,7 +87,8 @@ func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, 
 func (s *Installer) install(
 	ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int,
 ) error {
-	if _, valid := devicefile.ParseEndpoint(public); !valid || s.cfg.KnowsPublic {
+	known := s.cfg.KnowsPublic || len(s.cfg.Store.VirtualAddresses()) > 0
+	if _, valid := devicefile.ParseEndpoint(public); !valid || known {
 		public = ""
 	}
 	if public != "" || len(noNAT) > 0 || capacity > 0 {

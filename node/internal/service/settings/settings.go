@@ -28,6 +28,7 @@ import (
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/service/rulebook"
+	"gatemesh/node/internal/vip"
 )
 
 // Config holds the dependencies of a Service. All fields are required.
@@ -42,6 +43,7 @@ type Config struct {
 	Mesh       *mesh.Mesh
 	DNS        *dns.Server
 	CheckPool  func(netip.Prefix) error // returns an error if this host cannot route an additional prefix
+	Virtual    *vip.Keeper
 	Files      *files.Service
 	Rulebook   *rulebook.Service
 }
@@ -61,6 +63,7 @@ func New(cfg Config) *Service {
 // Attach registers the mesh handlers. The mesh must not be running yet.
 func (s *Service) Attach() {
 	kindPool.Handle(s.cfg.Mesh, s.onPool)
+	kindSurvey.Handle(s.cfg.Mesh, s.onSurvey)
 }
 
 // Routes connects each operation of this package to the method that implements it.
@@ -166,6 +169,8 @@ func (s *Service) Values(ctx context.Context) (map[string]string, error) {
 // ChangeSettings implements [api.ChangeSettings].
 func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (api.ConfigApplied, error) {
 	out := api.ConfigApplied{Changes: []api.ConfigChange{}}
+	force := want[api.ForceSettings] == "true"
+	delete(want, api.ForceSettings)
 	for name, v := range want {
 		if x, ok := model.FindAdminSetting(name); ok && x.Empty != "" && v == x.Empty {
 			want[name] = ""
@@ -173,6 +178,10 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	}
 	settings, changes, err := s.Changed(want, s.cfg.Access.People)
 	if err != nil || len(settings) == 0 {
+		return out, err
+	}
+	participants, err := s.CheckVirtualSetting(ctx, settings, cluster.NetworkEdits{}, force)
+	if err != nil {
 		return out, err
 	}
 	if err := s.CheckPoolSetting(ctx, settings); err != nil {
@@ -184,6 +193,7 @@ func (s *Service) ChangeSettings(ctx context.Context, want map[string]string) (a
 	if err := request.Done(s.store.SetSettings(request.Once(ctx), settings)); err != nil {
 		return out, request.DeviceError("", err)
 	}
+	s.awaitParticipants(ctx, participants)
 	s.log.Info("settings changed", "changes", len(changes))
 	out.Changes = changes
 	return out, nil

@@ -126,6 +126,7 @@ export const fields: Record<string, string> = {
   host: "Only from",
   "nat-address": "NAT addresses",
   scope: "Scopes",
+  site: "Site",
   to: "To",
   ttl: "Valid for",
   user: "User",

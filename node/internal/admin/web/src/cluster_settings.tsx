@@ -80,8 +80,9 @@ function change(s: Setting) {
     </>,
     {
       submit: "Save",
+      force: "Save anyway",
       async run(v, sent) {
-        const change = { [s.name]: entered(s, v) }
+        const change = { [s.name]: entered(s, v), force: String(sent.forced) }
         const applied = await call("changeSettings", change, expecting({ [s.name]: s.value }, sent))
         return applied.warnings?.length ? `Saved the setting, but ${applied.warnings[0]}.` : "Saved the setting."
       },

@@ -118,6 +118,12 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
       input: { lines: "warehouse=gw2\nparis=site:paris" },
       empty: "None",
     },
+    "virtual-addresses": {
+      label: "Virtual addresses",
+      help: "A free address on the gateways' LAN (floating IP, VIP). One gateway holds it, and another takes it over after a failure. iPhones need it to fail over. If two sites use one range, add @ and the site.",
+      input: { lines: "192.0.2.100/24\n10.0.0.250/24@paris" },
+      empty: "None",
+    },
     "load-balancer": {
       label: "Load balancer in front of the gateways",
       help: "Only for gateways that share one public address: how packets to that address reach a gateway.",

@@ -4,7 +4,7 @@ import { useEffect, useRef, useState } from "preact/hooks"
 import { asRefusal, call, logIn, loginReason, me, urlOf } from "./api"
 import { show } from "./dialog"
 import { DeviceFile, KeyField, type MadeFile, useKeyPair, useOnline } from "./enrol"
-import { Choice, Field, Form, More, NewPassword, newPassword, OneTimeCode, Tick, type Values } from "./form"
+import { Choice, Field, Form, More, NewPassword, newPassword, OneTimeCode, type Submission, Tick, type Values } from "./form"
 import { count, names } from "./format"
 import { AddGateway } from "./joining"
 import { KindField } from "./kinds"
@@ -14,13 +14,13 @@ import type { Gateway, Status } from "./types"
 import { type Children, Entrance, Icon, Loaded, Note } from "./ui"
 
 const steps = { cluster: "Cluster", address: "Address", admin: "Administrator", gateways: "Gateways", device: "First device" }
-type Step = keyof typeof steps | "joined" | ""
+type Step = keyof typeof steps | "failover" | "joined" | ""
 
 /** It is kept for this tab, to survive a reload. */
 export const wizardStep = signal<Step>(sessionStorage.wizard ?? "")
 
 /** Reports whether a step needs the administrator's own login instead of the setup link. */
-export const isAfterLogin = (step: Step) => step == "gateways" || step == "device"
+export const isAfterLogin = (step: Step) => step == "gateways" || step == "failover" || step == "device"
 
 function goTo(step: Step) {
   sessionStorage.wizard = step == "joined" ? "" : step
@@ -44,7 +44,8 @@ export function OpenedLink({ kind, code }: { kind: string; code: string }) {
 export function Wizard() {
   const step = wizardStep.value
   if (step == "joined") return <Joined />
-  if (isAfterLogin(step) && me.value?.method != "setup link") return step == "gateways" ? <MoreGateways /> : <FirstDevice />
+  if (isAfterLogin(step) && me.value?.method != "setup link")
+    return step == "gateways" ? <MoreGateways /> : step == "failover" ? <Failover /> : <FirstDevice />
   return step == "address" ? <Address /> : step == "admin" ? <Administrator /> : <Cluster />
 }
 
@@ -208,6 +209,9 @@ function Address() {
   )
 }
 
+/** Adds the gateway's port to an address that has none. */
+const withPort = (address: string, g: Gateway) => (/:\d+$/.test(address) ? address : `${address}:${g.public.split(":").pop()}`)
+
 function AddressForm({ gateway }: { gateway: Gateway }) {
   const port = gateway.public.split(":").pop()!,
     browsed = `${location.hostname}:${port}`
@@ -215,7 +219,7 @@ function AddressForm({ gateway }: { gateway: Gateway }) {
   const options: [string, string, string][] = [[gateway.public, gateway.public, "What the gateway uses now."]]
   if (browsed != gateway.public) options.push([browsed, browsed, "The host in your browser's address bar."])
   async function submit(v: Values) {
-    const address = v.chosen || (/:\d+$/.test(v.other) ? v.other : `${v.other}:${port}`)
+    const address = v.chosen || withPort(v.other, gateway)
     if (address != gateway.public) await call("changeGateway", gateway.id, { public: address })
     goTo("admin")
   }
@@ -277,10 +281,48 @@ function MoreGateways() {
       )}
       <div class="buttons">
         <button onClick={() => show(<AddGateway />)}>Add a gateway</button>
-        <button class="primary" onClick={() => goTo("device")}>
+        <button class="primary" onClick={() => goTo(several ? "failover" : "device")}>
           {several ? "Continue" : "Continue with one gateway"}
         </button>
       </div>
+    </Frame>
+  )
+}
+
+/** Asks for what the first file needs to survive a gateway's failure. */
+function Failover() {
+  useLive()
+  const setting = useRead(urlOf("showSetting", "virtual-addresses"))
+  async function submit(v: Values, { forced }: Submission) {
+    await call("changeSettings", { "virtual-addresses": v.virtual, force: String(forced) })
+    for (const g of gateways.value) {
+      const address = withPort(v[g.id] ?? g.public, g)
+      if (address != g.public) await call("changeGateway", g.id, { public: address })
+    }
+    goTo("device")
+  }
+  return (
+    <Frame step="gateways" title="How do devices reach the gateways?">
+      <Loaded read={setting}>
+        {s => (
+          <Form submit="Continue" force="Use it anyway" run={submit} beside={<Back to="gateways" />} focus>
+            <Field
+              label="Virtual address"
+              name="virtual"
+              defaultValue={s.value}
+              placeholder="192.0.2.100/24"
+              hint="Optional, for gateways on one LAN: a free address outside the DHCP range. When its gateway fails, another takes it over. iPhones need it to fail over."
+            />
+            <p>
+              Behind a router, forward one UDP port to the virtual address, and enter the router's address and that port for every
+              gateway. Without a virtual address, forward a different port to each gateway.
+            </p>
+            {gateways.value.map(g => (
+              <Field key={g.id} label={"Public address of " + g.name} name={g.id} defaultValue={g.public} required />
+            ))}
+          </Form>
+        )}
+      </Loaded>
     </Frame>
   )
 }

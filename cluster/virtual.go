@@ -1,0 +1,97 @@
+package cluster
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/gateway"
+)
+
+// settingFormerVirtual lists the addresses that were removed from [model.SettingVirtualAddresses], the oldest first.
+// It keeps the last [model.MaxVirtualAddresses].
+const settingFormerVirtual = "former-virtual-addresses"
+
+// virtualKey is the key of an entry of [model.SettingVirtualAddresses].
+func virtualKey(entry string) string {
+	v, err := model.ParseVirtualAddress(entry)
+	if err != nil {
+		return entry
+	}
+	return v.Addr().String()
+}
+
+// decodeVirtual skips malformed entries, because replicated values are not validated.
+func decodeVirtual(value string) (all model.VirtualAddresses) {
+	for _, entry := range model.SplitList(value) {
+		if v, err := model.ParseVirtualAddress(entry); err == nil {
+			all = append(all, v)
+		}
+	}
+	return all
+}
+
+// VirtualAddresses returns the cluster's virtual addresses.
+func (s *Store) VirtualAddresses() model.VirtualAddresses {
+	return decodeVirtual(s.AdminSetting(model.SettingVirtualAddresses))
+}
+
+// FormerVirtualAddresses returns the virtual addresses that were removed, and were not added again.
+func (s *Store) FormerVirtualAddresses() []netip.Addr { return s.config.Load().formerVirtual() }
+
+func (c *configSnapshot) formerVirtual() []netip.Addr {
+	value, _ := c.setting(settingFormerVirtual)
+	current := decodeVirtual(c.adminSetting(model.SettingVirtualAddresses))
+	return slices.DeleteFunc(splitAddrs(string(value), netip.ParseAddr), current.Has)
+}
+
+// readVirtual returns the value of [model.SettingVirtualAddresses], and the addresses of settingFormerVirtual.
+func (t *tx) readVirtual() (value string, former []netip.Addr, err error) {
+	var values []string
+	for _, name := range []string{model.SettingVirtualAddresses, settingFormerVirtual} {
+		e, err := t.Entity(settingRef(name))
+		if err != nil {
+			return "", nil, err
+		}
+		values = append(values, listSettings[name].value(e))
+	}
+	return values[0], splitAddrs(values[1], netip.ParseAddr), nil
+}
+
+// recordFormerVirtual updates settingFormerVirtual before [model.SettingVirtualAddresses] gets a new value.
+func (t *tx) recordFormerVirtual(next string) error {
+	value, former, err := t.readVirtual()
+	if err != nil {
+		return err
+	}
+	for _, v := range decodeVirtual(value) {
+		if !slices.Contains(former, v.Addr()) {
+			former = append(former, v.Addr())
+		}
+	}
+	former = slices.DeleteFunc(former, decodeVirtual(next).Has)
+	former = former[max(0, len(former)-model.MaxVirtualAddresses):]
+	return listSettings[settingFormerVirtual].put(t, settingRef(settingFormerVirtual), joinAddrs(former))
+}
+
+// IntroduceVirtualAddress adds a virtual address, unless the cluster has the address or has removed it. The gateway
+// takes part from the same transaction on, so that other gateways know which segment is meant.
+func (s *Store) IntroduceVirtualAddress(ctx context.Context, p netip.Prefix, by gateway.ID, hasHook bool) error {
+	return s.update(ctx, func(t *tx) error {
+		value, former, err := t.readVirtual()
+		if err != nil || decodeVirtual(value).Has(p.Addr()) || slices.Contains(former, p.Addr()) {
+			return err
+		}
+		err = t.editGateway(by, func(g *model.Gateway) {
+			g.VirtualHook = hasHook
+			if !slices.Contains(g.Virtual, p.Addr()) {
+				g.Virtual = append(g.Virtual, p.Addr())
+			}
+		})
+		if err != nil {
+			return err
+		}
+		return t.setSettings(map[string][]byte{model.SettingVirtualAddresses: []byte(value + "," + p.String())})
+	})
+}

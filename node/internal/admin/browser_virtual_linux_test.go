@@ -1,0 +1,65 @@
+//go:build lab && !race
+
+package admin_test
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+)
+
+// TestBrowserVirtualAddress goes from the setup link to an iPhone that survives the death of a gateway, at a phone's
+// width. The gateways are started without any address.
+func TestBrowserVirtualAddress(t *testing.T) {
+	virtual := netip.MustParseAddr("192.0.2.240")
+	s := newSite(t)
+	berlin := s.gateway("berlin")
+	p := s.person("anna", berlin)
+	p.open(setupLink(t, berlin))
+	p.display(phoneWidth, "light")
+	p.click("Continue")
+	p.see("Where do devices reach this gateway?", "Public address")
+	p.click("Continue")
+	p.fill("Name", "anna")
+	p.fill("Password", password)
+	p.fill("Repeat password", password)
+	p.click("Create administrator", "Add a gateway", "Create join token")
+	paris := s.gateway("paris", "--join", strings.TrimPrefix(p.copyable("Copy command"), "gatemesh up --join "))
+	p.see("paris joined.")
+	p.click("Done")
+	p.see("The cluster has 2 gateways")
+	p.click("Continue")
+
+	p.fill("Virtual address", s.desk.Addr.String()+"/24")
+	p.click("Continue")
+	p.inspect("is in use by the host with MAC", "Use it anyway", "Public address of berlin", "Public address of paris")
+	p.photograph("wizard-virtual")
+	p.display(phoneWidth, "light")
+	p.fill("Virtual address", virtual.String()+"/24")
+	p.click("Continue")
+	p.choose("Kind of device", "iPhone or iPad")
+	p.click("Add device")
+	p.inspect("Waiting for my-phone to connect")
+	file := p.scan()
+	if strings.Count(file, "Endpoint") != 1 || !strings.Contains(file, virtual.String()+":") {
+		t.Fatal("the virtual address is not the file's only endpoint")
+	}
+	phone := s.connect("phone", file)
+	p.see("Your first device is connected")
+	p.click("Go to the overview")
+	p.see("1 of 1,024", "You can lose any one gateway")
+	p.photograph("overview-virtual")
+	p.goTo("settings")
+	p.click("Change Virtual addresses")
+	p.inspect("One entry per line")
+	p.photograph("setting-virtual")
+	p.open("about:blank")
+
+	holder, next := berlin, paris
+	if paris.HasAddress(virtual) {
+		holder, next = next, holder
+	}
+	holder.Kill()
+	s.Eventually(patience, "the other gateway takes the address", func() bool { return next.HasAddress(virtual) })
+	s.Eventually(patience, "the phone is served again", func() bool { return answered(phone) })
+}

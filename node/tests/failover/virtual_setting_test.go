@@ -1,0 +1,144 @@
+package failover
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
+	"gatemesh/node"
+	"gatemesh/node/api"
+	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
+)
+
+const virtualEntry = "10.0.0.250/24"
+
+func setVirtual(f *nodetest.Fleet, value string) error {
+	settings := map[string]string{model.SettingVirtualAddresses: value}
+	return nodetest.ErrorOf(f.Gateways[0].API().Settings.ChangeSettings(f.T.Context(), settings))
+}
+
+// wantParticipants checks, after a while, which gateways take part in the virtual address, and that one holds it.
+func wantParticipants(f *nodetest.Fleet, at *nodetest.Gateway, want ...string) {
+	f.T.Helper()
+	time.Sleep(5 * time.Second)
+	var got []string
+	for _, v := range nodetest.Status(f.T, at).Virtual {
+		got = append(v.Next, v.Holder)
+	}
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
+		f.T.Fatalf("the participants are %q, want %q", got, want)
+	}
+	if held := slices.ContainsFunc(f.Gateways, (*nodetest.Gateway).HasVirtual); held != (len(want) > 0) {
+		f.T.Fatalf("a host has the address: %v; the participants are %q", held, want)
+	}
+}
+
+func addOnSegment(f *nodetest.Fleet, name, segment string, options ...func(*node.Config)) *nodetest.Gateway {
+	g := f.Gateway(len(f.Gateways)+1, name)
+	g.Segment = segment
+	f.Gateways = append(f.Gateways, g)
+	g.Start(options...)
+	time.Sleep(10 * time.Second)
+	return g
+}
+
+func TestVirtualAddressBelongsToCluster(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "a new gateway takes part, and restarts alone", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		f.OK(setVirtual(f, virtualEntry))
+		if _, file := f.Enrol(a, "phone"); netip.MustParseAddrPort(file.Endpoint).Addr() != nodetest.Virtual {
+			f.T.Errorf("a file made at once has the endpoint %s", file.Endpoint)
+		}
+		wantParticipants(f, a, "a")
+		b := addOnSegment(f, "b", "")
+		wantParticipants(f, a, "a", "b")
+		a.Kill()
+		wantParticipants(f, b, "b")
+		b.Stop()
+		b.Start()
+		wantParticipants(f, b, "b")
+	})
+	nodetest.WithFleet(t, "a flag neither removes nor brings back", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		a.Stop()
+		a.Start()
+		wantParticipants(f, a, "a")
+		f.OK(setVirtual(f, "none"))
+		wantParticipants(f, a)
+		a.Stop()
+		a.Start(nodetest.WithVirtual)
+		wantParticipants(f, a)
+		addOnSegment(f, "b", "", nodetest.WithVirtual)
+		wantParticipants(f, a)
+		f.OK(setVirtual(f, virtualEntry))
+		wantParticipants(f, a, "a", "b")
+	}, nodetest.WithVirtual)
+	nodetest.WithFleet(t, "two places with one prefix", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		b := addOnSegment(f, "b", "paris")
+		wantParticipants(f, a, "a")
+		a.Stop()
+		wantParticipants(f, b)
+		a.Start()
+		f.WaitReady(15*time.Second, a, b)
+		f.OK(setVirtual(f, "none"))
+		wantParticipants(f, a)
+		f.WantRefusal(setVirtual(f, virtualEntry), "are not on one network segment")
+		f.ChangeGateway(b, api.GatewayChange{Site: new("paris")})
+		time.Sleep(time.Second)
+		f.OK(setVirtual(f, virtualEntry+"@paris"))
+		wantParticipants(f, a, "b")
+	}, nodetest.WithVirtual)
+	nodetest.WithLongFleet(t, "a replacement needs no holder", 3, 0, func(f *nodetest.Fleet) {
+		d := addOnSegment(f, "d", "paris")
+		for _, g := range f.Gateways[:3] {
+			g.Stop()
+		}
+		time.Sleep(time.Minute)
+		addOnSegment(f, "e", "", func(c *node.Config) { c.Replace = "a" })
+		time.Sleep(time.Minute)
+		wantParticipants(f, d, "e")
+	}, nodetest.WithVirtual)
+}
+
+func TestRemovalOfVirtualAddress(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "warned of, marked and renewed", 2, 0, func(f *nodetest.Fleet) {
+		a := f.Gateways[0]
+		f.RepliesWithin(time.Second, f.Device(1, "direct", a, a))
+		key, file := f.EnrolWith(a, "forwarded", api.FileOptions{Endpoint: new("203.0.113.7:51820")})
+		f.OK(setVirtual(f, virtualEntry))
+		wantParticipants(f, a, "a", "b")
+		f.RepliesWithin(time.Second, f.Connect(2, key, file, a, nodetest.Toward(nodetest.Virtual), nodetest.Roaming(vpntest.FixedEndpoint)))
+		f.EnrolWith(a, "phone", api.FileOptions{For: new("ios")})
+		time.Sleep(5 * time.Second)
+
+		impact := &api.Impact{Confirm: true}
+		none := map[string]string{model.SettingVirtualAddresses: ""}
+		_, err := a.API().Settings.ChangeSettings(api.WithImpact(f.T.Context(), impact), none)
+		if fault.CodeOf(err) != fault.NeedsConfirmation {
+			f.T.Fatalf("the error is %v", err)
+		}
+		for _, want := range []string{"no gateway holds: forwarded", "lose failover: phone", "need a new file: phone"} {
+			if !strings.Contains(fmt.Sprint(impact.Warnings), want) {
+				f.T.Errorf("%q lacks %q", impact.Warnings, want)
+			}
+		}
+
+		f.OK(setVirtual(f, "none"))
+		wantParticipants(f, a)
+		f.WantMark("after the removal", "phone", api.FileOldEndpoint, true)
+		f.WantMark("after the removal", "direct", api.FileOldEndpoint, false)
+		nodetest.RenewedFile(f.T, a, "phone")
+		time.Sleep(5 * time.Second)
+		f.WantMark("after the renewal", "phone", api.FileOldEndpoint, false)
+	})
+}
