@@ -74,12 +74,16 @@ type DeviceQuery struct {
 	State   string `query:"state" json:"state,omitempty"`     // one of DeviceStates
 	Gateway string `query:"gateway" json:"gateway,omitempty"` // name of the serving gateway
 	Site    string `query:"site" json:"site,omitempty"`       // site of the serving gateway
-	Tag     string `query:"tag" json:"tag,omitempty"`         // a tag that the device has
+	Tag     string `query:"tag" json:"tag,omitempty"`         // a tag that the device has; "-": it has none
 	Owner   string `query:"owner" json:"owner,omitempty"`     // a person's ID or name
 	// Seen selects the devices that are connected or had a handshake within a duration, such as 12h or 30d. NotSeen
 	// selects the other devices, including those without any known handshake.
 	Seen    string `query:"seen" json:"seen,omitempty"`
 	NotSeen string `query:"not_seen" json:"not_seen,omitempty"` // the opposite of Seen
+	// Version selects the devices that run this version of our client. A leading "v" is optional.
+	Version string `query:"version" json:"version,omitempty"`
+	// NotVersion selects the devices that run any other version of our client.
+	NotVersion string `query:"not_version" json:"not_version,omitempty"`
 }
 
 // DeviceStates are the values of DeviceQuery.State. "offline" devices are allowed to connect but are not connected.
@@ -96,6 +100,7 @@ var DeviceStates = []string{
 // DeviceSorts are the values of DeviceQuery.Sort.
 var DeviceSorts = []string{
 	"name", "address", "gateway", "last_seen", "last_handshake", "traffic", "rate", "loss", "round_trip", "expires",
+	"version",
 }
 
 // DuplicateCluster is another cluster on this gateway's LAN that was created separately with the same key.

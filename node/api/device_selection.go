@@ -109,6 +109,8 @@ type Progress struct {
 type DeviceFacets struct {
 	Tags   []Facet `json:"tags"`
 	Owners []Facet `json:"owners"`
+	// the 100 most common versions of our client, the most common first
+	Versions []Facet `json:"versions"`
 }
 
 // Facet is one value of a filter.

@@ -33,6 +33,8 @@ var filterFlags = []cli.Flag{
 	&cli.StringFlag{
 		Name: "not-seen", Usage: "`DURATION` only devices that were not connected within this time, such as 30d",
 	},
+	&cli.StringFlag{Name: "client-version", Usage: "`VERSION` only devices that run this version of our client"},
+	&cli.StringFlag{Name: "not-client-version", Usage: "`VERSION` only devices that run another version of our client"},
 }
 
 // readFilter reads filterFlags. It refuses an empty value, as from an unset shell variable, which would select more
@@ -46,6 +48,8 @@ func readFilter(c *cli.Context) (api.DeviceQuery, error) {
 	return api.DeviceQuery{
 		State: c.String("state"), Gateway: c.String("gateway"), Site: c.String("site"), Owner: c.String("owned-by"),
 		Seen: c.String("seen"), NotSeen: c.String("not-seen"),
+		Version:    c.String("client-version"),
+		NotVersion: c.String("not-client-version"),
 	}, nil
 }
 

@@ -47,6 +47,7 @@ func deviceColumns(now time.Time) []deviceColumn {
 		},
 		{name: "expires", sort: "expires", optional: true, cell: expiryCell},
 		{name: "note", optional: true, cell: func(d *api.Device) string { return snip(valueOf(d.Note)) }},
+		{name: "version", sort: "version", optional: true, cell: versionCell},
 		{name: "endpoint", cell: func(d *api.Device) string { return d.Endpoint }},
 		{
 			name: "loss", sort: "loss", wide: true,
@@ -77,6 +78,8 @@ func deviceState(d *api.Device) string {
 	}
 	return dash(d.Gateway)
 }
+
+func versionCell(d *api.Device) string { return valueOf(d.Client).Version }
 
 func rateCell(d *api.Device) string {
 	if d.Rate == nil {

@@ -14,6 +14,8 @@ func TestDeviceTable(t *testing.T) {
 		Name: "annas-laptop", ID: strings.Repeat("k", 44), Enabled: true, Addresses: []string{"100.127.255.254"},
 		Gateway: "frankfurt-1", Endpoint: "203.0.113.200:51820", LastSeen: new(time.Now().Add(-time.Hour)),
 	}
+	ours := plain
+	ours.Client = &api.DeviceClient{Version: "v0.1.0"}
 	full := plain
 	full.Tags, full.Note = []string{"staff", "berlin"}, new(strings.Repeat("n", 80))
 	for _, tt := range []struct {
@@ -24,6 +26,7 @@ func TestDeviceTable(t *testing.T) {
 	}{
 		{plain, "", false, "NAME ADDRESS GATEWAY SEEN RATE ENDPOINT"},
 		{plain, "-traffic", false, "NAME ADDRESS GATEWAY RECEIVED SENT SEEN RATE ENDPOINT"},
+		{ours, "version", false, "NAME ADDRESS GATEWAY VERSION SEEN RATE ENDPOINT"},
 		{full, "", false, "NAME ADDRESS GATEWAY SEEN RATE TAGS …"},
 		{full, "", true, "NAME ADDRESS GATEWAY SEEN RATE TAGS NOTE ENDPOINT LOSS RTT RECEIVED SENT ID"},
 	} {

@@ -103,6 +103,8 @@ func comparer(t reflect.Type) func(a, b reflect.Value) int {
 		return func(a, b reflect.Value) int { return cmp.Compare(a.String(), b.String()) }
 	case int:
 		return func(a, b reflect.Value) int { return cmp.Compare(a.Int(), b.Int()) }
+	case float64:
+		return func(a, b reflect.Value) int { return cmp.Compare(a.Float(), b.Float()) }
 	case time.Time:
 		return func(a, b reflect.Value) int { return a.Interface().(time.Time).Compare(b.Interface().(time.Time)) }
 	}

@@ -15,6 +15,8 @@ var answers = map[string]string{
 	"site-to-site":      "how-to/branches.md",
 	"2FA":               "how-to/users.md#require-a-second-factor-mfa",
 	"single sign-on":    "how-to/directory.md",
+	"Intune":            "how-to/client-rollout.md",
+	"upgrade clients":   "how-to/client-rollout.md",
 	"kuberntes":         "how-to/kubernetes.md",
 	"keycl":             "how-to/identity-providers.md#keycloak",
 }

@@ -13,7 +13,7 @@ import (
 
 // routes are all pages.
 var routes = []string{
-	"", "devices", "devices/till", "invitations", "enrol-keys", "removed", "gateways", "networks", "me", "account",
+	"", "devices", "devices/till", "invitations", "enrol-keys", "removed", "fleet", "gateways", "networks", "me", "account",
 	"alerts", "alerts/receivers", "alerts/rules", "history", "history?of=till",
 	"rules", "rules/access?of=till", "users", "audit", "backups",
 	"settings/cluster", "settings/directory", "settings/tokens", "settings/keys", "settings/conflicts", "settings/health",
@@ -30,7 +30,7 @@ func TestBrowserRoles(t *testing.T) {
 		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable, Trace"
 		reading   = "Verify, Run checks"
 		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom in, Zoom out, "
-		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, Removed, Networks, Access rules, Who reaches what, My devices, "
+		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, By tag, Removed, Networks, Access rules, Who reaches what, My devices, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
 		{"user", "My devices", everybody},

@@ -71,7 +71,7 @@ func TestPageAtScale(t *testing.T) {
 		p.until("watch.first > 0")
 		return millis("watch.first")
 	}
-	for _, route := range []string{"", "devices"} {
+	for _, route := range []string{"", "devices", "fleet"} {
 		var took labtest.Durations
 		for range 7 {
 			took = append(took, load(route))
@@ -103,11 +103,14 @@ func TestPageAtScale(t *testing.T) {
 	before, _ := usage("about:blank")
 	overview, overviewKB := usage(pageOf(gws[0]))
 	devices, devicesKB := usage(pageOf(gws[0]) + "/#/devices")
+	fleet, fleetKB := usage(pageOf(gws[0]) + "/#/fleet")
 	after, _ := usage("about:blank")
 	idle := (before + after) / 2
 	s.Report(max(overview, devices)-idle <= 3, "the overview costs all gateways %.1f %% of a core and the devices %.1f %%, at most 3 %% "+
 		"(without a page they use %.1f %% before and %.1f %% after)", overview-idle, devices-idle, before, after)
 	s.Measure(max(overviewKB, devicesKB) <= 50, "they receive %.1f and %.1f kB/s, at most 50", overviewKB, devicesKB)
+	s.Report(fleet-idle <= 3, "the fleet by tag costs %.1f %% of a core, at most 3 %%", fleet-idle)
+	s.Measure(fleetKB <= 50, "it receives %.1f kB/s, at most 50", fleetKB)
 }
 
 func cpuOf(gws []*labtest.Gateway) (cpu time.Duration) {
@@ -136,6 +139,7 @@ func (s *site) populate(gws []*labtest.Gateway, devices, connected int) {
 		name := fmt.Sprintf("site%d-till-%d", i%200, i)
 		privates = append(privates, private)
 		batch.Devices = append(batch.Devices, api.BatchDevice{Name: name, PublicKey: base64.StdEncoding.EncodeToString(public[:])})
+		batch.Devices[i].Tags = []string{"till", fmt.Sprint("site", i%200)}
 	}
 	plan, err := api.PlanDevices.Call(s.t.Context(), client, "", batch)
 	check(s.t, err)

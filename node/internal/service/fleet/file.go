@@ -141,7 +141,7 @@ func addMarks(d *api.Device, findings []devicefile.Finding) {
 // addFile copies the details of the device's last configuration file into d.
 func addFile(d *api.Device, f *model.DeviceFile, v *deviceView) {
 	if c := f.Client; c != nil {
-		d.Client = &api.DeviceClient{Version: c.Version, OS: c.OS, Hostname: c.Hostname}
+		d.Client = &api.DeviceClient{Version: clientVersion(f), OS: c.OS, Hostname: c.Hostname}
 		if c.Degraded != "" && d.Gateway != "" {
 			d.Client.Degraded = c.Degraded
 			d.Problems = append(d.Problems, api.ClientDegraded)

@@ -71,12 +71,22 @@ func (s *Service) findDevices(
 	}
 	for _, d := range s.store.Devices() {
 		owned := q.Owner == "" || d.OwnerID == q.Owner || d.Owner == q.Owner
-		if owned && (q.Tag == "" || d.Tags.Has(q.Tag)) && matches(d, words) &&
-			atGateway(d) && inState(d) && wasSeen(d) {
+		tagged := q.Tag == "" || d.Tags.Has(q.Tag) || (q.Tag == api.NoTag && d.Tags == "")
+		if owned && tagged && matchesVersion(d, q) && matches(d, words) && atGateway(d) && inState(d) && wasSeen(d) {
 			found = append(found, d)
 		}
 	}
 	return found, v, s.sortDevices(ctx, found, order, descending, v, connected)
+}
+
+// matchesVersion reports whether a device matches the fields Version and NotVersion of q.
+func matchesVersion(d *model.DeviceRecord, q api.DeviceQuery) bool {
+	version := clientVersion(d.File)
+	if version == "" {
+		return q.Version == "" && q.NotVersion == ""
+	}
+	is := func(v string) bool { return v == version || v == strings.TrimPrefix(version, "v") }
+	return (q.Version == "" || is(q.Version)) && (q.NotVersion == "" || !is(q.NotVersion))
 }
 
 // gatewayFilter returns a predicate for the fields Gateway and Site of q.
@@ -161,14 +171,22 @@ func isBehind(n model.BranchNetwork, word string) bool {
 	return err == nil && (n.Prefix.Contains(a) || n.LAN.Contains(a))
 }
 
+// isConnected reports whether a device has a session, and has not fallen silent.
+func (v *deviceView) isConnected(d *model.DeviceRecord, connected map[model.Key]placement.Session) bool {
+	_, ok := connected[d.Key]
+	return ok && !isSilent(d.Key, v.silent)
+}
+
+// needsFile reports whether a new file would help a device.
+func (s *Service) needsFile(d *model.DeviceRecord, v *deviceView) bool {
+	return slices.ContainsFunc(s.findings(d, v), func(f devicefile.Finding) bool { return f.NewFile })
+}
+
 // stateFilter returns a predicate that reports whether a device is in state, one of [api.DeviceStates].
 func (s *Service) stateFilter(
 	ctx context.Context, state string, v deviceView, connected map[model.Key]placement.Session,
 ) (func(*model.DeviceRecord) bool, error) {
-	isConnected := func(d *model.DeviceRecord) bool {
-		_, ok := connected[d.Key]
-		return ok && !isSilent(d.Key, v.silent)
-	}
+	isConnected := func(d *model.DeviceRecord) bool { return v.isConnected(d, connected) }
 	switch state {
 	case "":
 		return func(*model.DeviceRecord) bool { return true }, nil
@@ -195,9 +213,7 @@ func (s *Service) stateFilter(
 			return s.cfg.Files.IsStranded(d, v.files.Gateways) && !isConnected(d)
 		}, nil
 	case "needs-file":
-		return func(d *model.DeviceRecord) bool {
-			return slices.ContainsFunc(s.findings(d, &v), func(f devicefile.Finding) bool { return f.NewFile })
-		}, nil
+		return func(d *model.DeviceRecord) bool { return s.needsFile(d, &v) }, nil
 	case "old-key":
 		return func(d *model.DeviceRecord) bool { return v.files.Keys.Needed(d.File) != 0 }, nil
 	case "expired":
@@ -260,6 +276,10 @@ func (s *Service) sortDevices(
 	case "round_trip":
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) float64 {
 			return v.stats.Quality(d.Key).RoundTrip
+		})
+	case "version":
+		sortBy(devices, descending, compareVersions, func(d *model.DeviceRecord) string {
+			return clientVersion(d.File)
 		})
 	case "expires":
 		sortBy(devices, descending, cmp.Compare, func(d *model.DeviceRecord) int64 {

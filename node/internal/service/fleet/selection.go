@@ -272,6 +272,7 @@ func (s *Service) CheckFiles(ctx context.Context, c api.FileCheck) (api.Affected
 func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
 	tags := map[string]api.Facet{}
 	owners := map[string]api.Facet{}
+	versions := map[string]int{}
 	count := func(in map[string]api.Facet, value, name string) {
 		in[value] = api.Facet{Value: value, Name: name, Devices: in[value].Devices + 1}
 	}
@@ -279,13 +280,15 @@ func (s *Service) ShowDeviceFacets(context.Context) (api.DeviceFacets, error) {
 		for _, tag := range d.Tags.List() {
 			count(tags, tag, tag)
 		}
+		versions[clientVersion(d.File)]++
 		if d.OwnerID != "" {
 			count(owners, d.OwnerID, d.Owner)
 		}
 	}
 	byName := func(a, b api.Facet) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Value, b.Value)) }
 	return api.DeviceFacets{
-		Tags:   slices.SortedFunc(maps.Values(tags), byName),
-		Owners: slices.SortedFunc(maps.Values(owners), byName),
+		Tags:     slices.SortedFunc(maps.Values(tags), byName),
+		Owners:   slices.SortedFunc(maps.Values(owners), byName),
+		Versions: commonVersions(versions, maxFacetVersions),
 	}, nil
 }

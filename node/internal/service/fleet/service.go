@@ -68,6 +68,7 @@ type Service struct {
 	exposure     cache.Value[Dependencies]
 	traffic      cache.Value[map[model.Key]uint64]
 	busiest      cache.Value[[]api.DeviceTraffic]
+	summaries    cache.Value[[]api.TagSummary]
 	stats        cache.Polled[devices.Stats]
 	progress     sync.Map // api.Caller.Login to *progress
 }
@@ -115,6 +116,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ParseDevices, request.ByInput(parseDevices))
 	rpc.Serve(r, api.ShowProgress, request.NoInput(s.ShowProgress))
 	rpc.Serve(r, api.ShowDeviceFacets, request.NoInput(s.ShowDeviceFacets))
+	rpc.Serve(r, api.ListFleet, request.NoInput(s.ListFleet))
 	rpc.Serve(r, api.ListOwnDevices, request.NoInput(s.ListOwnDevices))
 	rpc.Serve(r, api.ShowOwnDevice, request.ByRef(s.ShowOwnDevice))
 	rpc.Serve(r, api.AddOwnDevice, request.ByInput(s.AddOwnDevice))

@@ -13,6 +13,7 @@ import { close, Overlays, unsaved } from "./dialog"
 import { EnrolKeys } from "./enrol_keys"
 import { names, number, seconds } from "./format"
 import { Gateways } from "./gateways"
+import { Fleet } from "./fleet"
 import { FlowsPage } from "./flows"
 import { HelpLink } from "./help"
 import { HistoryPage } from "./history"
@@ -63,6 +64,7 @@ function currentPage() {
   if (section == "history") return <HistoryPage />
   if (section == "flows") return <FlowsPage />
   if (section == "devices") return ref ? <DevicePage key={ref} id={ref} /> : <Devices />
+  if (section == "fleet") return <Fleet />
   if (section == "removed") return <RemovedDevices />
   if (section == "people" && ref && may.administer()) return <PersonPage key={ref} id={ref} />
   if (section == "invitations" && may.operate()) return <Invitations />
@@ -124,7 +126,7 @@ function Sidebar({ onSkip }: { onSkip: () => void }) {
   const o = overview.value.data,
     { name, role } = me.value!
   const [expanded, setExpanded] = useState(false) // on phones, which show only the first sections
-  let section = ["invitations", "enrol-keys", "removed"].includes(route.value[0]) ? "devices" : route.value[0]
+  let section = ["fleet", "invitations", "enrol-keys", "removed"].includes(route.value[0]) ? "devices" : route.value[0]
   if (section == "people") section = "users"
   if (section == "flows") section = "history"
   if (section == "connect" || (!may.watch() && section != "account")) section = "me"

@@ -6,9 +6,9 @@ import { gateways, useRead } from "./live"
 import { go, params, rename, route } from "./route"
 import { Search } from "./ui"
 
-export const noFilter = { q: "", state: "", gateway: "", site: "", tag: "", owner: "", seen: "", not_seen: "" }
+export const noFilter = { q: "", state: "", gateway: "", site: "", tag: "", owner: "", seen: "", not_seen: "", version: "" }
 export type Filter = typeof noFilter
-type View = Filter & { sort: string; offset: number }
+export type View = Filter & { sort: string; offset: number }
 
 /** Returns the filter in the URL. */
 export const currentFilter = () => Object.fromEntries(Object.keys(noFilter).map(f => [f, params.value[f] ?? ""])) as Filter
@@ -20,22 +20,25 @@ export const currentView = (): View => ({
   offset: Math.max(0, parseInt(params.value.offset ?? "") || 0),
 })
 
-const linkTo = (view: Partial<View>) => "#/devices" + query(view).replace(/^\?$/, "")
+/** Stands for the devices without a tag. */
+export const noTag = "-"
+
+export const devicesLink = (view: Partial<View>) => "#/devices" + query(view).replace(/^\?$/, "")
 
 /** Changes the view of the open list, and returns to its first page unless the change has an offset. */
-export const narrow = (by: Partial<View>) => rename(linkTo({ ...currentView(), offset: 0, ...by }))
+export const narrow = (by: Partial<View>) => rename(devicesLink({ ...currentView(), offset: 0, ...by }))
 
 /** Opens the device list with a filter. */
-export const showDevices = (by: Partial<Filter>) => go(linkTo(by))
+export const showDevices = (by: Partial<Filter>) => go(devicesLink(by))
 
 /** The link to the list as it was last shown. */
 export const lastList = signal("#/devices")
 effect(() => {
   // The parameters change before the route does, so this must depend on the route alone.
-  if (route.value[0] == "devices" && !route.value[1]) lastList.value = linkTo(params.peek())
+  if (route.value[0] == "devices" && !route.value[1]) lastList.value = devicesLink(params.peek())
 })
 
-/** Returns the tags and owners that devices have. */
+/** Returns the tags, owners and versions that devices have. */
 export const useFacets = () => useRead(urlOf("showDeviceFacets"), { on: ["devices"], gap: 5000 }).data
 
 const states = [
@@ -94,7 +97,7 @@ export function Filters() {
   const f = currentFilter(),
     facets = useFacets()
   const [open, setOpen] = useState(false),
-    chosen = [f.state, f.tag, f.owner, f.site, f.gateway, f.seen || f.not_seen].filter(v => v).length
+    chosen = [f.state, f.tag, f.owner, f.site, f.gateway, f.version, f.seen || f.not_seen].filter(v => v).length
   const sites = [...new Set(gateways.value.flatMap(g => g.site || []))].sort()
   const by = (field: keyof Filter, label: string, options: string[][] = [], other?: string) => (
     <Dropdown {...{ label, options, other }} any={"Any " + field} value={f[field]} onChange={v => narrow({ [field]: v })} />
@@ -102,6 +105,7 @@ export function Filters() {
   const twice = (name: string) => [name, name]
   const gatewayOptions = gateways.value.map(g => twice(g.name)),
     tags = facets?.tags?.map(t => twice(t.name)),
+    versions = facets?.versions?.map(v => twice(v.name)),
     owners = facets?.owners?.map(o => [o.value, o.name])
   return (
     <div class={open ? "toolbar filters open" : "toolbar filters"}>
@@ -110,10 +114,11 @@ export function Filters() {
         Filters{chosen > 0 && ` (${chosen})`}
       </button>
       {by("state", "State", states)}
-      {by("tag", "Filter by tag", tags)}
+      {by("tag", "Filter by tag", tags, f.tag == noTag ? "No tag" : f.tag)}
       {by("owner", "Owner", owners, "One person")}
       {by("site", "Site", sites.map(twice))}
       {by("gateway", "Gateway", gatewayOptions)}
+      {by("version", "Client version", versions)}
       <Dropdown
         label="Last seen"
         any="Seen any time"

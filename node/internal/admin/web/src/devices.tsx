@@ -6,7 +6,7 @@ import { currentFilter, currentView, Filters, narrow, noFilter } from "./device_
 import { Pick, SelectionBar, useSelection } from "./device_selection"
 import { Menu, show } from "./dialog"
 import { AddBranch, AddDevice, AddDevices } from "./enrol"
-import { bytes, count, lasting, number, rate } from "./format"
+import { bytes, count, duration, lasting, number, percent, rate } from "./format"
 import { Invite } from "./invite"
 import { overview, useRead } from "./live"
 import { progress } from "./progress"
@@ -39,6 +39,7 @@ export function DevicesHeading() {
       </Heading>
       <nav class="tabs" aria-label="Devices">
         {tab("devices", "All devices")}
+        {tab("fleet", "By tag")}
         {may.operate() && tab("invitations", "Invitations")}
         {may.operate() && tab("enrol-keys", "Enrol keys")}
         {tab("removed", "Removed")}
@@ -47,7 +48,8 @@ export function DevicesHeading() {
   )
 }
 
-const detailsText = (d: Device) => [d.addresses?.[0], d.networks?.join(", "), d.owner, d.note].filter(s => s).join(" · ")
+const detailsText = (d: Device) =>
+  [d.addresses?.[0], d.networks?.join(", "), d.owner, d.note, d.client?.version].filter(s => s).join(" · ")
 
 /** Describes the session of a connected device; "" for other devices. */
 const sessionText = (d: Device) =>
@@ -56,7 +58,11 @@ const sessionText = (d: Device) =>
 
 const dash = <span class="soft">–</span>
 
-const columns = (): (Column<Device> | false)[] => [
+const lossText = ({ quality: q }: Device) => (q?.packets ? percent(q.loss_percent) : "–")
+const roundTripText = ({ quality: q }: Device) => (q?.round_trip_ms ? duration(q.round_trip_ms) : "–")
+
+/** With quality, the loss and the round trip replace the traffic. */
+const columns = (quality: boolean): (Column<Device> | false)[] => [
   {
     head: "Name",
     sort: "name",
@@ -65,7 +71,7 @@ const columns = (): (Column<Device> | false)[] => [
       <>
         <a href={deviceLink(d.id)}>{d.name}</a>
         <Marks device={d} />
-        <small class="sm">{detailsText(d)}</small>
+        <small class="sm">{quality ? `Loss ${lossText(d)} · ${roundTripText(d)}` : detailsText(d)}</small>
       </>
     ),
   },
@@ -82,8 +88,10 @@ const columns = (): (Column<Device> | false)[] => [
   },
   { head: "Last seen", sort: "-last_seen", class: "md", cell: d => <When time={d.last_seen} none="–" /> },
   { head: "Expires", sort: "expires", class: "lg", cell: d => <When time={d.expires} /> },
-  { head: "Rate", sort: "-rate", class: "md end", cell: d => (d.rate ? rate(d.rate.rx + d.rate.tx) : dash) },
-  {
+  quality && { head: "Loss", sort: "-loss", class: "md end", cell: lossText },
+  quality && { head: "Round trip", sort: "-round_trip", class: "md end", cell: roundTripText },
+  !quality && { head: "Rate", sort: "-rate", class: "md end", cell: d => (d.rate ? rate(d.rate.rx + d.rate.tx) : dash) },
+  !quality && {
     head: "Last 24 h",
     sort: "-traffic",
     class: "lg end",
@@ -128,7 +136,7 @@ export function Devices() {
               <Table
                 rows={rows}
                 id={d => d.id}
-                columns={columns()}
+                columns={columns(/loss|round_trip/.test(view.sort))}
                 empty={empty}
                 sort={view.sort || "name"}
                 onSort={sort => narrow({ sort })}

@@ -11,6 +11,7 @@ const documents: Record<string, string> = {
   devices: "how-to/devices.md#add-many-devices",
   "enrol-keys": "how-to/enrolment.md",
   gateways: "how-to/gateways.md#add-a-gateway",
+  fleet: "how-to/devices.md#see-the-fleet-by-tag",
   flows: "how-to/flow-log.md",
   history: "how-to/troubleshooting.md#what-happened-last-night",
   invitations: "how-to/users.md#let-people-add-their-own-devices",

@@ -158,7 +158,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
     "client-kill-switch": {
       label: "Kill switch by tag",
-      help: "The gatemesh client on a Linux device with one of these tags drops the tunnel's traffic while the tunnel is down.",
+      help: "The gatemesh client on a Linux device with such a tag drops the tunnel's traffic while the tunnel is down.",
       keywords: "always-on VPN, leak",
       input: { lines: "kiosk\ntill" },
       empty: "None",

@@ -575,6 +575,7 @@ export interface DeviceExport {
 export interface DeviceFacets {
   tags: Array<Facet> | null
   owners: Array<Facet> | null
+  versions: Array<Facet> | null
 }
 
 export interface DeviceFile {
@@ -609,6 +610,8 @@ export interface DeviceQuery {
   owner?: string
   seen?: string
   not_seen?: string
+  version?: string
+  not_version?: string
 }
 
 export interface DeviceRemoval {
@@ -1504,9 +1507,10 @@ export interface Operations {
   listAlerts: { args: [query?: { all?: boolean }]; out: Array<ClusterAlert> }
   listAudit: { args: [query?: { since?: string; until?: string; level?: string; last?: number; q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<AuditRecord> }
   listConflicts: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Conflict> }
-  listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string }]; out: Array<Device> }
+  listDevices: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number; state?: string; gateway?: string; site?: string; tag?: string; owner?: string; seen?: string; not_seen?: string; version?: string; not_version?: string }]; out: Array<Device> }
   listEnrolKeys: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<EnrolKey> }
   listEvictions: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Eviction> }
+  listFleet: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<TagSummary> }
   listFlows: { args: [query?: { from?: string; to?: string; device?: string; person?: string; since?: string; until?: string; limit?: number; after?: string }]; out: Flows }
   listGateways: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Gateway> }
   listGroups: { args: [query?: { q?: string; sort?: string; offset?: number; limit?: number }]; out: Array<Group> }
@@ -2071,6 +2075,20 @@ export interface TOTPChange {
 export interface TOTPSecret {
   secret: string
   url: string
+}
+
+export interface TagSummary {
+  tag: string
+  devices: number
+  connected: number
+  silent: number
+  needs_file: number
+  packets: number
+  loss_percent: number
+  lossy: boolean
+  round_trip_ms: number
+  versions: Array<Facet> | null
+  other_versions: number
 }
 
 export interface Trace {

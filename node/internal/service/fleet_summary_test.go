@@ -1,0 +1,75 @@
+package service_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+)
+
+// addVersions adds the devices new, old and odd with our client, and the stock clients plain and stock.
+func addVersions(s *testService) {
+	s.add("plain")
+	s.add("stock", "shop")
+	for name, version := range map[string]string{"new": "v0.10.0", "old": "v0.9.0", "odd": ""} {
+		s.add(name, "shop", "till")
+		key := must(s.store.FindDevice(name)).Key
+		noError(s.t, s.store.SetClients(s.t.Context(), map[model.Key]*model.Client{key: {Version: version}}))
+	}
+}
+
+func namesFound(s *testService, q api.DeviceQuery) (names []string) {
+	found, _, err := s.Fleet.SearchDevices(s.t.Context(), q)
+	noError(s.t, err)
+	for _, d := range found {
+		names = append(names, d.Name)
+	}
+	return names
+}
+
+func TestDevicesByVersion(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		addVersions(s)
+		for q, want := range map[api.DeviceQuery]string{
+			{Version: "v0.9.0"}:                "old",
+			{Version: "0.9.0"}:                 "old",
+			{Version: "v"}:                     "",
+			{NotVersion: "0.10.0"}:             "odd old",
+			{Page: api.Page{Sort: "-version"}}: "new old odd plain stock",
+		} {
+			if got := strings.Join(namesFound(s, q), " "); got != want {
+				t.Errorf("%+v finds %q, want %q", q, got, want)
+			}
+		}
+	})
+}
+
+func TestEachFigureOfTheFleetIsAList(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		addVersions(s)
+		var tags []string
+		for _, sum := range must(s.Fleet.ListFleet(t.Context())) {
+			tags = append(tags, sum.Tag)
+			figures := map[api.DeviceQuery]int{
+				{}:                    sum.Devices,
+				{State: "connected"}:  sum.Connected,
+				{State: "silent"}:     sum.Silent,
+				{State: "needs-file"}: sum.NeedsFile,
+			}
+			for _, v := range sum.Versions {
+				figures[api.DeviceQuery{Version: v.Value}] = v.Devices
+			}
+			for q, want := range figures {
+				q.Tag = sum.Tag
+				if got := namesFound(s, q); len(got) != want {
+					t.Errorf("%+v finds %q, want %d devices", q, got, want)
+				}
+			}
+		}
+		if want := []string{"", "shop", "till", api.NoTag}; !slices.Equal(tags, want) {
+			t.Errorf("got %q, want %q", tags, want)
+		}
+	})
+}
