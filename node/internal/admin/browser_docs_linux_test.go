@@ -19,6 +19,15 @@ var answers = map[string]string{
 	"upgrade clients":   "how-to/client-rollout.md",
 	"kuberntes":         "how-to/kubernetes.md",
 	"keycl":             "how-to/identity-providers.md#keycloak",
+
+	"bulk enroll devices":  "how-to/enrolment.md",
+	"revoke stolen laptop": "how-to/theft.md#a-lost-or-stolen-laptop-or-phone",
+	"firewall ports":       "how-to/getting-started.md#open-the-ports",
+	"SSO Entra ID":         "how-to/identity-providers.md#entra-id",
+	"failover":             "how-to/getting-started.md#test-a-failover",
+	"backup restore":       "how-to/backups.md",
+	"no handshake":         "how-to/help-desk.md#a-device-does-not-connect-no-handshake",
+	"alert offline email":  "how-to/alerts.md",
 }
 
 func TestBrowserDocsSearch(t *testing.T) {
