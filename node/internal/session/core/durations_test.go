@@ -23,6 +23,7 @@ func TestDurations(t *testing.T) {
 		{"a gateway that cannot receive is isolated before it renews imported keys", tryTime, vpn.MinRenewal},
 		{"the first successor's keepalives end before the second successor acts", lastKeepaliveRetry, rankDelay},
 		{"the former owner waits for those keepalives", lastKeepaliveRetry, successorGrace},
+		{"foreign keys are displaced before a keepalive competes with them", displacePause, keepaliveRetry},
 		{"a claim is given back before its handshake is repeated", claimTimeout, vpn.RekeyTimeout},
 		{"a live owner takes a tested device back before the test passes", rehandshakeSilence + rehandshakeInterval, peerTestStay},
 		{"the majority side reacts to misrouted messages first", rehandshakeSilence + rehandshakeInterval, yieldPause},

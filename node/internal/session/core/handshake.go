@@ -302,8 +302,15 @@ func (c *Core) replaceKeys() {
 // A late packet makes the device roam back, and keepalives undo that. During a split, the table does not show whether
 // the device comes from the other side. A late initiation even makes the client discard the new keys, which only
 // another handshake repairs. Two gateways may initiate at once when they learn of each other's claims after a split.
+//
+// While the device has valid keys of the other gateway, keepalives would only move the device back and forth. So
+// displaceKeys runs before the first keepalive.
 func (c *Core) guardAgainstRival(d *device, owner placement.Session, e vpn.Event) {
 	moved := !owner.Owner.IsZero() && owner.Owner != c.self
+	if d.foreignKeys && !e.Imported {
+		d.foreignKeys = false
+		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
+	}
 	if moved || (e.Initiator && c.partition.anyUnreachable && !c.partition.inMinority) {
 		c.repeatKeepalive(d)
 	}

@@ -71,8 +71,8 @@ func (c *Core) onForeignKeys(d *device, own placement.Session) {
 	c.handshake(d, ForeignKeys, c.routeTo(own, false))
 }
 
-// displaceKeys starts a second handshake after that of onForeignKeys, if a gateway is unreachable. A gateway that may
-// itself be cut off does not, so that the majority keeps the device.
+// displaceKeys starts a second handshake with a device that may have foreign keys, if a gateway is unreachable. A
+// gateway that may itself be cut off does not, so that the majority keeps the device.
 //
 // A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former owner still
 // makes the device roam back to that gateway, which lacks the new keys. The second handshake makes the client erase the

@@ -238,6 +238,8 @@ func rowAfter(self gateway.ID, own placement.Session, ours bool, e vpn.Event) pl
 func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event) {
 	c.setEndpoint(d, e.Endpoint)
 	c.stop(&d.timers, timerLookup)
+	// A device that has never used the copied keys may have newer keys.
+	d.foreignKeys = d.foreignKeys || (d.imported && d.unconfirmed && e.Initiator && !e.Imported)
 	d.imported = e.Imported
 	d.dropped = false
 	d.unanswered = false
@@ -261,10 +263,6 @@ func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event)
 	c.enter(d, Active, confirmation(e), row.Proxy)
 	c.emit(Confirmed(row))
 	c.guardAgainstRival(d, owner, e)
-	if d.foreignKeys && !e.Imported {
-		d.foreignKeys = false
-		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
-	}
 	d.standby = standbyCopy{}
 	c.stop(&d.timers, timerCopy)
 	c.onNewRoute(d, row, delay)

@@ -158,6 +158,31 @@ func TestSecondHandshakeDisplacesForeignKeys(t *testing.T) {
 	}
 }
 
+func TestSecondHandshakeFollowsUnusedCopiedKeys(t *testing.T) {
+	for _, used := range []bool{false, true} {
+		l := newLoneCore()
+		l.activity.Silence = 0
+		l.servedBy(t, gateway.ID{2})
+		l.peerServes(gateway.ID{3})
+		l.meshEvent(mesh.Down, mesh.Member{ID: gateway.ID{2}, Status: mesh.Failed})
+		for range 10 {
+			l.peerServes(gateway.ID{3})
+			l.pass(100 * time.Millisecond)
+		}
+		l.input(TookOver{TakeOver: emitted[TakeOver](l)[0]})
+		if used {
+			l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Imported: true})
+		}
+		l.effects = nil
+		l.peerServes(gateway.ID{3})
+		l.input(SessionEvent{Kind: vpn.Confirmed, Device: loneDevice, Endpoint: loneEndpoint, Initiator: true})
+		l.pass(150 * time.Millisecond)
+		if got := emitted[Handshake](l); (len(got) == 0) != used {
+			t.Errorf("copied keys used: %t; handshakes after the first: %+v", used, got)
+		}
+	}
+}
+
 func TestLateEndDoesNotUndoATakeover(t *testing.T) {
 	for _, late := range []bool{true, false} {
 		l, owner := newLoneCore(), gateway.ID{2}
