@@ -45,6 +45,13 @@ type system struct{}
 // of 1,280. Tunnels between gateways often drop larger packets without an ICMP error.
 const maxPayload = 1200
 
+// KeepaliveIdle is the time between the TCP keepalives on an idle connection of [System]. It is long because most
+// connections of a large cluster are idle.
+const KeepaliveIdle = time.Minute
+
+// keepalive ends a join or a login 150 s after its peer has died. On links, heartbeats detect that much earlier.
+var keepalive = net.KeepAliveConfig{Enable: true, Idle: KeepaliveIdle, Interval: 10 * time.Second, Count: 9}
+
 func (system) ListenPacket(addr string) (net.PacketConn, error) {
 	conn, err := net.ListenPacket("udp", addr)
 	if u, ok := conn.(*net.UDPConn); ok {
@@ -54,14 +61,13 @@ func (system) ListenPacket(addr string) (net.PacketConn, error) {
 }
 
 func (system) Listen(addr string) (net.Listener, error) {
-	c := net.ListenConfig{Control: limitSegments}
+	c := net.ListenConfig{KeepAliveConfig: keepalive, Control: limitSegments}
 	c.SetMultipathTCP(false) // Go enables MPTCP on listeners by default, but most kernels refuse TCP_MAXSEG with MPTCP
 	return c.Listen(context.Background(), "tcp", addr)
 }
 
 func (system) Dial(ctx context.Context, addr netip.AddrPort) (net.Conn, error) {
-	// The keepalive is for joins and logins. On links, heartbeats detect a dead peer much earlier.
-	d := net.Dialer{KeepAlive: 15 * time.Second, Control: limitSegments}
+	d := net.Dialer{KeepAliveConfig: keepalive, Control: limitSegments}
 	return dialAny(ctx, d, onLinks(addr))
 }
 

@@ -29,3 +29,21 @@ func TestEitherEndLimitsSegments(t *testing.T) {
 	defer must(System.Dial(t.Context(), addrOf(plain.Addr()))).Close()
 	check("a plain listener", must(plain.Accept()))
 }
+
+// Package meshtest estimates the traffic of idle connections from KeepaliveIdle.
+func TestBothEndsUseKeepaliveIdle(t *testing.T) {
+	l := must(System.Listen("127.0.0.1:0"))
+	defer l.Close()
+	for _, conn := range []net.Conn{must(System.Dial(t.Context(), addrOf(l.Addr()))), must(l.Accept())} {
+		err := must(conn.(*net.TCPConn).SyscallConn()).Control(func(fd uintptr) {
+			idle := must(unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_KEEPIDLE))
+			if idle != int(KeepaliveIdle.Seconds()) {
+				t.Errorf("keepalives after %d s, want %v", idle, KeepaliveIdle)
+			}
+		})
+		conn.Close()
+		if err != nil {
+			t.Error(err)
+		}
+	}
+}

@@ -6,6 +6,8 @@ import (
 	"net/netip"
 	"sync"
 	"time"
+
+	"gatemesh/mesh"
 )
 
 // Network connects hosts. Its methods may be called from several goroutines. Faults also affect data that is already in
@@ -77,7 +79,7 @@ const (
 // The TCP settings of [mesh.System].
 const (
 	segmentSize       = 1200 - 12 // the timestamp option takes 12 bytes
-	keepaliveInterval = 15 * time.Second
+	keepaliveInterval = mesh.KeepaliveIdle
 )
 
 // Keepalives returns an upper bound for the bytes per second that TCP keepalives would add to Sent. It assumes that all
