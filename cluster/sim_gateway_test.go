@@ -123,6 +123,7 @@ func (g *testGateway) start() {
 		SmallBuffers: !testenv.Long(),
 	})
 	g.w.check(err)
+	hooks(s).SetSerial()
 	hooks(s).SetPartSize(g.w.weather.part)
 	s.departedLimits = cmp.Or(g.w.limits, s.departedLimits)
 	if len(g.disk) > 0 {

@@ -256,6 +256,7 @@ type pipeline struct {
 	deferred   []*request   // requests that wait for a later group
 	last       int          // requests in the previous group
 	internal   bool         // the next group holds maintenance writes, which must complete even on a nearly full disk
+	serial     bool         // see [TestHooks.SetSerial]
 
 	late lateCommit // see unsaved.go
 	undo Overlay    // the earlier values of the keys of a commit that was given up; nil: none
@@ -303,7 +304,7 @@ func (p *pipeline) inlet() <-chan *request {
 // previous group tend to write again at once. gather returns early when the group reaches largeGroup, so that later
 // requests are applied while that group is being written.
 func (p *pipeline) gather() {
-	for n := 0; p.committing != nil || p.next.bytes < largeGroup; {
+	for n := 0; !p.serial && (p.committing != nil || p.next.bytes < largeGroup); {
 		select {
 		case r := <-p.inlet():
 			p.apply(r)

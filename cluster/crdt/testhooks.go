@@ -23,6 +23,10 @@ func (h TestHooks) InterceptCommits(send func(o Overlay, done chan<- error) erro
 // Busy reports whether the committer has been woken and has not reacted yet.
 func (h TestHooks) Busy() bool { return len(h.Store.raise) > 0 }
 
+// SetSerial makes the maintenance after a commit precede a single writer's next transaction. Otherwise the scheduler
+// decides their order. It must be called before Run.
+func (h TestHooks) SetSerial() { h.Store.pipeline.serial = true }
+
 // LastStamp returns the greatest hybrid time that the clock has returned or received.
 func (h TestHooks) LastStamp() uint64 {
 	h.Store.clock.mu.Lock()
