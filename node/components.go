@@ -243,6 +243,8 @@ func (n *Node) newServer(recent *diagnostics.Log) {
 	})
 	n.installer = serverimport.NewInstaller(serverimport.InstallerConfig{
 		Self:        n.self,
+		Dir:         n.dir,
+		TUNName:     n.cfg.TUNName,
 		Store:       n.store,
 		Log:         n.log,
 		KnowsPublic: n.cfg.knowsPublic(),

@@ -106,6 +106,8 @@ type Config struct {
 	// AllowLocalServers allows loopback and link-local addresses for alert receivers, directories, probes and
 	// resolvers.
 	AllowLocalServers bool
+	// TUNName is the name of the TUN interface; "": that of a server that this gateway has imported, or else gatemeshN.
+	TUNName string
 	// OpenFirewall allows adding rules to the host's firewall so that device traffic is forwarded.
 	OpenFirewall bool
 	// FlowOffload lets the packets of established flows bypass the host's IP stack, where that is possible; see package
@@ -243,6 +245,8 @@ func (c *Config) Flags() (all []Flag) {
 	add("site", &c.Site, setting, "none",
 		"`NAME` location of this gateway; devices stay at a site while it has capacity")
 	add("dataplane", &c.Dataplane, setting, DefaultDataplane, "`MODE` auto, tun or userspace")
+	add("tun-name", &c.TUNName, setting|FlagComputed, "an imported server's, or "+kernel.FirstName,
+		"`NAME` name of the TUN interface")
 	add("forwarding", &c.Forwarding, setting, DefaultForwarding,
 		"`MODE` what the host routes: tunnel, all, or auto (all if forwarding was on, else tunnel)")
 	add("open-firewall", &c.OpenFirewall, setting, "",
@@ -333,6 +337,9 @@ func (c *Config) Validate() error {
 	}
 	if err := kernel.Forwarding(cmp.Or(c.Forwarding, DefaultForwarding)).Validate(); err != nil {
 		return fault.Hintf("use auto, tunnel or all", "%w", err)
+	}
+	if err := kernel.CheckName(cmp.Or(c.TUNName, kernel.FirstName)); err != nil {
+		return fault.Hintf("use a name such as --tun-name wg0", "%w", err)
 	}
 	if _, err := c.listenPort(DefaultPort); err != nil {
 		return err

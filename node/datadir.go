@@ -25,6 +25,7 @@ import (
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/backup"
 	"gatemesh/node/internal/service/members"
+	"gatemesh/vpn/kernel"
 )
 
 // open opens the data directory, and carries out a reset that was scheduled before the last stop.
@@ -232,7 +233,12 @@ func CheckOffline(cfg Config) ([]api.Check, error) {
 			c.Hint = known.Hint
 		}
 	}
-	return append(append(all, c), doctor.CheckHost(cfg.triesTUN(), cfg.OpenFirewall, cfg.firewallPorts(port))...), nil
+	var tunName string
+	if cfg.triesTUN() {
+		state, _ := datadir.ReadState(cfg.Data) // checkData has reported the error
+		tunName = cmp.Or(cfg.TUNName, state.TUNName, kernel.FirstName)
+	}
+	return append(append(all, c), doctor.CheckHost(tunName, cfg.OpenFirewall, cfg.firewallPorts(port))...), nil
 }
 
 // existingParent returns dir if it exists, and otherwise its nearest existing ancestor.

@@ -36,8 +36,7 @@ type dataplane struct {
 	cfg    *Config
 	pool   *poolRouter
 	routes *network.Host
-	mtu    int          // bytes
-	port   uint16       // UDP port for devices; 0 means any port
+	setup
 	ports  []string     // see Config.firewallPorts
 	kind   string       // DataplaneTUN or DataplaneUserspace
 	device wgtun.Device // the device opened at startup
@@ -54,7 +53,7 @@ type dataplane struct {
 // openDataplane opens a TUN device if that is configured and permitted, and otherwise the userspace stack.
 func openDataplane(cfg *Config, pool *poolRouter, routes *network.Host, s setup) (*dataplane, error) {
 	d := &dataplane{
-		cfg: cfg, pool: pool, routes: routes, mtu: s.mtu, port: s.port, kind: cfg.Dataplane, device: cfg.TUN,
+		cfg: cfg, pool: pool, routes: routes, setup: s, kind: cfg.Dataplane, device: cfg.TUN,
 	}
 	if cfg.TUN != nil {
 		return d, nil
@@ -141,6 +140,7 @@ func (d *dataplane) guards(protocol uint8, src netip.Addr, dst netip.AddrPort) b
 
 func (d *dataplane) openTUN() (wgtun.Device, error) {
 	k, err := d.pool.openTUN(kernel.Config{
+		Name:         d.tunName,
 		MTU:          d.mtu,
 		Port:         d.port,
 		Forwarding:   kernel.Forwarding(d.cfg.Forwarding),
@@ -148,6 +148,10 @@ func (d *dataplane) openTUN() (wgtun.Device, error) {
 		StateDir:     d.cfg.Data,
 		Log:          d.cfg.Log.With("component", "tun"),
 	})
+	if err != nil && hasInterface(d.tunName) {
+		return nil, fault.Hintf("if an imported server runs again, stop it for good; or "+hintTUNName,
+			"this host already has an interface %s: %w", d.tunName, err)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/netip"
 	"strconv"
 	"time"
@@ -23,14 +24,17 @@ import (
 )
 
 // ErrRestart is returned by [Node.Run] if the gateway must be started again with the same flags.
-var ErrRestart = errors.New("an import has changed the port or the MTU, or a copy replaces its original")
+var ErrRestart = errors.New("an import has changed the port or the interface, or a copy replaces its original")
 
 const hintStopServer = "nothing was imported; first stop the old server for good, as with `systemctl disable --now wg-quick@INTERFACE`"
 
+const hintTUNName = "give the gateway another name for its interface with --tun-name"
+
 // setup holds the parameters that can only change with a restart.
 type setup struct {
-	port uint16 // UDP port for devices; 0 means any port
-	mtu  int    // bytes
+	port    uint16 // UDP port for devices; 0 means any port
+	mtu     int    // bytes
+	tunName string // "": kernel.DefaultName, or there is no TUN interface
 }
 
 // readSetup returns the setup that the gateway would use if it started now. An invalid setting is replaced with its
@@ -45,6 +49,9 @@ func (n *Node) readSetup() (s setup) {
 	}
 	s.mtu = number(model.SettingGatewayMTU, tun.DefaultMTU)
 	s.port, _ = n.cfg.listenPort(uint16(number(model.SettingGatewayPort, DefaultPort)))
+	if n.cfg.triesTUN() {
+		s.tunName = cmp.Or(n.cfg.TUNName, n.dir.State().TUNName)
+	}
 	return s
 }
 
@@ -58,7 +65,7 @@ func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.Import
 	if err != nil {
 		return api.ImportPlan{}, err
 	}
-	host := serverimport.ImportHost{Interfaces: interfaces, Userspace: cfg.userspaceReason()}
+	host := serverimport.ImportHost{Interfaces: interfaces, Userspace: cfg.userspaceReason(), TUNName: cfg.TUNName}
 	im, plan, err := serverimport.PlanImport(api.Import{Server: server, DryRun: true}, defaultPool(), host)
 	if err != nil {
 		return plan, err
@@ -67,7 +74,7 @@ func PlanImport(cfg Config, server api.WireGuardServer, mayRun bool) (api.Import
 	if mayRun {
 		share.old = serverimport.OldServerOf(&server, plan.ServerInterface)
 	}
-	if err := checkHost(&cfg, server.Port, im.Pool, share); !errors.As(err, &plan.Obstacle) {
+	if err := checkHost(&cfg, &server, im.Pool, share); !errors.As(err, &plan.Obstacle) {
 		return plan, err
 	}
 	return plan, nil
@@ -104,9 +111,15 @@ func (n *Node) prepareImport() (setup, error) {
 	if !n.importIsDue() {
 		return s, nil
 	}
-	pool, _ := serverimport.FitPool(n.cfg.Import, defaultPool())
+	interfaces, err := kernel.Interfaces()
+	if err != nil {
+		return s, err
+	}
+	pool, _ := serverimport.FitPool(n.cfg.Import, defaultPool(), interfaces)
 	s.port = cmp.Or(n.cfg.Import.Port, s.port)
-	return s, checkHost(&n.cfg, s.port, pool, hostShare{})
+	server := *n.cfg.Import
+	server.Port = s.port
+	return s, checkHost(&n.cfg, &server, pool, hostShare{})
 }
 
 // hostShare is the part of the host that is in use, but does not hinder an import.
@@ -119,9 +132,10 @@ type hostShare struct {
 
 // checkHost returns an error if a gateway on this host cannot replace a WireGuard server. The gateway must be able to
 // listen on the server's port and on its other ports, and the server's pool must not collide with an address or route
-// of this host. An import and its dry run share this check. A refusal is a *fault.Error.
-func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) error {
-	if err := checkServerPort(cfg, port, share); err != nil {
+// of this host. The name of the interface must be free. An import and its dry run share this check. A refusal is a
+// *fault.Error.
+func checkHost(cfg *Config, server *api.WireGuardServer, pool cluster.Pool, share hostShare) error {
+	if err := checkServerPort(cfg, server.Port, share); err != nil {
 		return err
 	}
 	if !share.running {
@@ -132,6 +146,50 @@ func checkHost(cfg *Config, port uint16, pool cluster.Pool, share hostShare) err
 	if !cfg.triesTUN() || (share.running && share.tunnel == "") {
 		return nil
 	}
+	if err := checkTunnelAddresses(pool); err != nil {
+		return err
+	}
+	if err := checkCollisions(pool, share); err != nil {
+		return err
+	}
+	return checkTUNName(cmp.Or(cfg.TUNName, serverimport.InheritedName(server)), share)
+}
+
+// checkTUNName returns an error if another interface will have the name when the gateway needs it.
+func checkTUNName(name string, share hostShare) error {
+	if name == share.tunnel || name == share.old.Interface || !hasInterface(name) {
+		return nil
+	}
+	return fault.Errorf(fault.Unavailable,
+		fmt.Sprintf("if it is left from the old server, remove it with `ip link delete %s`; or %s", name, hintTUNName),
+		"this host already has an interface %s", name)
+}
+
+func hasInterface(name string) bool {
+	_, err := net.InterfaceByName(name)
+	return err == nil
+}
+
+// checkTunnelAddresses returns an error if the host has a tunnel address in a LAN too. The gateway would drop the LAN's
+// packets for that address.
+func checkTunnelAddresses(pool cluster.Pool) error {
+	interfaces, err := kernel.Interfaces()
+	if err != nil {
+		return err
+	}
+	for _, own := range pool.Own {
+		if name, _ := serverimport.FindAddress(own.Addr(), interfaces); name != "" {
+			return fault.Errorf(fault.Unavailable,
+				"if that is the old server's interface, stop the server; otherwise import with --address ADDR/BITS, "+
+					"naming a free address in the clients' range",
+				"the tunnel address %s collides with this host's address on %s", own.Addr(), name)
+		}
+	}
+	return nil
+}
+
+// checkCollisions returns an error if this host cannot route a prefix of the pool into the tunnel.
+func checkCollisions(pool cluster.Pool, share hostShare) error {
 	collisions, err := importedCollisions(pool, share.tunnel, share.old.Interface)
 	if err != nil || len(collisions) == 0 {
 		return err
@@ -245,6 +303,10 @@ func (n *Node) checkRestart(running setup) []api.Check {
 	wanted := n.readSetup()
 	if wanted == running {
 		return nil
+	}
+	if wanted.port == running.port && wanted.mtu == running.mtu {
+		return []api.Check{problem.RestartNeeded.New("an import has changed the name of this gateway's interface",
+			"restart this gateway")}
 	}
 	return []api.Check{problem.RestartNeeded.New(
 		fmt.Sprintf("this gateway runs with port %d and MTU %d; the cluster's settings specify port %d and MTU %d",

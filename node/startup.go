@@ -322,9 +322,9 @@ func (n *Node) openAPI(ctx context.Context, s *startup) (err error) {
 }
 
 func (n *Node) apiConfig(s *startup) service.Config {
-	checkImport := func(port uint16, pool cluster.Pool, old serverimport.OldServer) error {
+	checkImport := func(server *api.WireGuardServer, pool cluster.Pool, old serverimport.OldServer) error {
 		share := hostShare{old: old, port: s.engine.Port(), tunnel: n.pool.tunnel(), running: true}
-		return checkHost(&n.cfg, port, pool, share)
+		return checkHost(&n.cfg, server, pool, share)
 	}
 	return service.Config{
 		Cluster:      s.joined,

@@ -323,6 +323,8 @@ type ImportPlan struct {
 	// in a dry run: why the import would be refused once the server has stopped
 	Obstacle *fault.Error `json:"obstacle,omitempty"`
 
+	Addresses []netip.Prefix `json:"addresses"` // the tunnel addresses that every gateway gets for the clients
+
 	// Changes lists how this host will translate and forward the clients' packets differently from the server.
 	Changes []ImportChange `json:"changes"`
 	// ServerInterface is the interface on which the server runs on this host. It is "" if the server has stopped, or

@@ -202,7 +202,7 @@ func (q *importRequest) dryRunAlone(c *cli.Context, cfg node.Config, start strin
 	return err
 }
 
-// awaitRestart returns when the gateway runs with the server's port and MTU.
+// awaitRestart returns when the gateway runs with the server's port, MTU and interface name.
 func awaitRestart(ctx context.Context, s *rpc.Client) error {
 	const limit = 30 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, limit)
@@ -214,7 +214,7 @@ func awaitRestart(ctx context.Context, s *rpc.Client) error {
 		}
 		if loop.Sleep(ctx, 50*time.Millisecond) != nil {
 			return fault.Hintf("see its log and `gatemesh status`",
-				"the gateway has not restarted with the server's port and MTU")
+				"the gateway has not restarted with the server's port, MTU and interface name")
 		}
 	}
 }
@@ -319,7 +319,7 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		all = append(all, importChange{fmt.Sprintf(format, args...), devices})
 	}
 	isServer := func(dns string) bool {
-		return slices.ContainsFunc(r.Server.Addresses, func(own netip.Prefix) bool {
+		return slices.ContainsFunc(plan.Addresses, func(own netip.Prefix) bool {
 			return own.Addr().String() == dns
 		})
 	}
@@ -356,8 +356,8 @@ func importChanges(r importer.Result, plan api.ImportPlan) (all []importChange) 
 		"hosts connect to clients only from a routed network or by a rule.")
 	if len(askServer) > 0 {
 		add(askServer, "Every gateway has the server's address inside the tunnel, so run the server's services on every gateway. These clients use a DNS resolver at that address:")
-	} else if len(r.Server.Addresses) > 0 {
-		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", r.Server.Addresses[0].Addr())
+	} else if len(plan.Addresses) > 0 {
+		add(nil, "Every gateway has the address %s. If clients use a service there, such as DNS, run it on every gateway.", plan.Addresses[0].Addr())
 	}
 	add(nil, "Hosts in the LAN need a routed network (`gatemesh network add --routed`) to reach the server's address inside the tunnel. "+
 		"Once there is a second gateway, they also need the routed network to reach clients that another gateway serves.")

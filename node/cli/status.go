@@ -369,6 +369,7 @@ func checkOffline(c *cli.Context) ([]api.Check, error) {
 		Mesh:         value("mesh", node.DefaultMesh),
 		MDNS:         value("mdns", ""),
 		Dataplane:    value("dataplane", node.DefaultDataplane),
+		TUNName:      value("tun-name", ""),
 		OpenFirewall: open,
 		Log:          slog.New(slog.DiscardHandler),
 	}

@@ -81,9 +81,55 @@ func TestLabImportDryRun(t *testing.T) {
 		g.Run("ip", "route", "add", "10.8.0.0/24", "dev", "eth0", "metric", "500")
 		want("collides with this host's 10.8.0.0/24 dev eth0")
 		g.Run("ip", "route", "del", "10.8.0.0/24", "dev", "eth0", "metric", "500")
+		g.Run("ip", "link", "add", "wg0", "type", "bridge")
+		want("already has an interface wg0")
+		g.Run("ip", "link", "del", "wg0")
+		g.Run("ip", "address", "add", "10.8.0.1/16", "dev", "eth0")
+		want("10.8.0.1 collides with this host's address on eth0")
+		g.Run("ip", "address", "del", "10.8.0.1/16", "dev", "eth0")
 	}
 	check()
 	g.Start()
 	g.WaitReady()
 	check()
+}
+
+// The host's firewall forwards only for wg0, and the server's tunnel address is the host's address in the LAN.
+func TestLabImportLeavesHostWorking(t *testing.T) {
+	lab := newLab(t)
+	s := newStockServer(t, lab, labtest.WireGuardPort, "192.168.7.2/32")
+	g := s.gws[0]
+	nas := lab.Node("nas", 0, 0)
+	office := lab.Segment("office", prefixList("192.168.7.0/24")...)
+	atGateway := office.Plug(g.Node, 2)[0].String()
+	atNAS := office.Plug(nas, 5)[0].String()
+	g.Run("nft", `table inet own { chain forward { type filter hook forward priority filter; policy drop; `+
+		`iifname "wg0" accept; oifname "wg0" accept; }; }`)
+	phone := lab.Client("phone", s.peer("10.8.0.2/32"))
+	check := func() {
+		t.Helper()
+		g.WaitReady()
+		lab.Eventually(recoverLimit, "the client reaches the LAN", func() bool { return answersPing(phone.Node, atNAS) })
+		lab.Must(answersPing(phone.Node, atGateway), "the client reaches the server's address")
+		lab.Must(answersPing(nas, atGateway), "the LAN reaches the host")
+		status := g.CLI("status")
+		lab.Must(!listsProblem(status), "status has no problem:\n%s", status)
+	}
+
+	g.Start("--name", g.Name)
+	g.WaitReady()
+	g.CLI("import", s.file(), "--yes")
+	phone.Up()
+	check()
+
+	g.Kill()
+	out, err := g.Try("", g.Program(), "doctor", "--data", g.Data)
+	lab.Must(err == nil && !strings.Contains(out, "inet own"), "doctor checks the firewall for wg0: %v\n%s", err, out)
+	g.Start()
+	check()
+
+	g.Kill()
+	g.Start("--tun-name", "vpn0", "--open-firewall")
+	check()
+	lab.Must(!strings.Contains(g.Run("nft", "list", "tables"), "wg0"), "the table for the former name is gone")
 }

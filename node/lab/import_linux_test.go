@@ -207,7 +207,7 @@ func TestLabImportOddServer(t *testing.T) {
 	}
 	s.running.Process.Kill()
 	g.CLI("import", path, "--yes")
-	if link := g.Run("ip", "address", "show", "gatemesh0"); !strings.Contains(link, "mtu 1380") || strings.Contains(link, "100.64.") {
+	if link := g.Run("ip", "address", "show", "wg0"); !strings.Contains(link, "mtu 1380") || strings.Contains(link, "100.64.") {
 		t.Errorf("interface:\n%s", link)
 	}
 	a, b := lab.Client("a", files[0]), lab.Client("b", files[1])

@@ -194,11 +194,12 @@ func TestConnectionsSurviveRestart(t *testing.T) {
 	}
 }
 
-// What stays in the kernel does not hinder a plain WireGuard server with the same pool.
+// What stays in the kernel does not hinder a plain WireGuard server with the same pool and interface name.
 func TestAnotherTunnelTakesOver(t *testing.T) {
 	for name, end := range endings {
 		t.Run(name, func(t *testing.T) {
 			n := newDeviceNet(t, true)
+			n.order.Config.Name = "wg0"
 			gw := n.start()
 			old := n.connect()
 			end(gw)

@@ -32,7 +32,9 @@ func OverlappingRoutes(prefix netip.Prefix, ignored ...string) ([]Use, error) {
 			if !ok || (r.Type == unix.RTN_LOCAL) != local || (local && withinAny(dst.Addr(), found)) {
 				continue
 			}
-			found = append(found, dst)
+			if dst.Bits() >= prefix.Bits() { // a pool may override a wider route, but not an address
+				found = append(found, dst)
+			}
 			uses = append(uses, useOfRoute(r, names))
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/vpn/tun"
@@ -18,6 +19,9 @@ import (
 
 // DefaultName lets the kernel choose the number: gatemesh0, gatemesh1, …
 const DefaultName = "gatemesh%d"
+
+// FirstName is the name that DefaultName gives to the first gateway of a host.
+const FirstName = "gatemesh0"
 
 var (
 	// ErrNoPermission is wrapped by Open's errors if this process may not create an interface or change forwarding: it
@@ -138,8 +142,8 @@ func (c Config) withDefaults() (Config, error) {
 	if err := c.Forwarding.Validate(); err != nil {
 		return c, err
 	}
-	if len(c.Name) > 15 || !validName.MatchString(c.Name) {
-		return c, fmt.Errorf("interface name %q: want at most 15 of A-Z a-z 0-9 _ - and dot", c.Name)
+	if err := CheckName(strings.Replace(c.Name, "%d", "00", 1)); err != nil {
+		return c, err
 	}
 	least := 576 // RFC 791: minimum that every IPv4 host accepts
 	for _, p := range slices.Concat(c.Addresses, c.Masquerade) {
@@ -178,7 +182,15 @@ func (c Config) withoutIPv6() Config {
 }
 
 // validName is stricter than the kernel, because interface names also appear in nft rules and in /proc/sys paths.
-var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_.-]*(%d)?[A-Za-z0-9_.-]*$`)
+var validName = regexp.MustCompile(`^[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}$`)
+
+// CheckName returns an error if a gateway's interface cannot have exactly this name.
+func CheckName(name string) error {
+	if !validName.MatchString(name) {
+		return fmt.Errorf("interface name %.40q: want at most 15 of A-Z a-z 0-9 _ - and dot", name)
+	}
+	return nil
+}
 
 // Networks lists the prefixes that a Dataplane handles besides the pools. Prefixes have no host bits.
 type Networks struct {

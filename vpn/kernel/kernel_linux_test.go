@@ -602,7 +602,7 @@ func TestOverlappingRoutes(t *testing.T) {
 	for prefix, want := range map[string][]string{
 		"100.64.0.0/10":   {"100.64.7.0/24 via 192.0.2.2 dev g0 table 52", "100.65.0.0/16 type 6", "100.100.0.0/16 via 192.0.2.2 dev g0", "own address 100.70.0.1 dev lo"},
 		"10.9.0.0/16":     {"10.0.0.0/8 via 192.0.2.2 dev g0"},
-		"192.0.2.0/25":    {"192.0.2.0/24 dev g0"},
+		"192.0.2.0/25":    {"192.0.2.0/24 dev g0", "own address 192.0.2.1 dev g0"},
 		"172.16.0.0/12":   nil,
 		"fd00:1::/48":     {"fd00:1::/64 via 2001:db8::2 dev g0"},
 		"fd00:2::/48":     nil,

@@ -192,10 +192,11 @@ func natRules(c Config, f nft.Family) (l nft.Rules) {
 	l.Add("forward", "no NAT possible", fromTunnel, leaving, nft.CtNoFlow, sources,
 		f.NotIn(nft.Destination, c.Networks.Routed), nft.Drop)
 	// Only flows from the tunnel get the label. The table of a killed gateway also translates the flows of another
-	// tunnel with the same pool, and replyRules must not drop their replies. Before Linux 5.5, postrouting cannot match
-	// the input interface.
+	// tunnel with the same pool and even the same name, and replyRules must not drop their replies. Before Linux 5.5,
+	// postrouting cannot match the input interface.
 	if !c.noLabels {
-		l.Add("forward", "label", fromTunnel, nft.CtUnconfirmed, leaving, sources, nft.SetLabel(conntrack.Translated))
+		l.Add("forward", "label", fromTunnel, nft.FromGroup(nft.GatewayGroup), nft.CtUnconfirmed, leaving, sources,
+			nft.SetLabel(conntrack.Translated))
 	}
 	translate := func(chain, purpose string, terms ...nft.Term) {
 		l.Add(chain, purpose, append([]nft.Term{sources, f.NotIn(nft.Source, c.Outside), leaving}, terms...)...)

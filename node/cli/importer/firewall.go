@@ -21,7 +21,8 @@ var shortForms = map[string]string{
 var (
 	// idleOptions matches the options that do not change which packets a rule selects, or what clients reach.
 	idleOptions = regexp.MustCompile(
-		` (-t (nat|filter)|(-w|--wait)( \d+)?|-m (comment|state|conntrack)|counter|meta|--random(-fully)?|(fully-)?random)\b`)
+		` (-t (nat|filter)|(-w|--wait)( \d+)?|-m (comment|state|conntrack)|` +
+			`counter( packets \d+ bytes \d+)?|meta|--random(-fully)?|(fully-)?random)\b`)
 	negation = regexp.MustCompile(` ! (-\S+)`)
 )
 

@@ -55,6 +55,7 @@ var firewallCases = map[string]string{
 	"iptables|-t nat|-A POSTROUTING|-o eth0|-j MASQUERADE|":                                                               "masquerades; nat 0.0.0.0/0 on eth0",
 	"iptables|-w 5|-t nat|-I POSTROUTING 1|-s 10.0.0.0/24|-o en+|-j MASQUERADE|":                                          "masquerades; nat 10.0.0.0/24 on en*",
 	"iptables|--table=nat|--append POSTROUTING|--src=10.0.0.0/24|--jump=MASQUERADE --random|-m comment --comment '-o x'|": "masquerades; nat 10.0.0.0/24",
+	"nft add rule ip wireguard chain|oifname eth0|counter packets 0 bytes 0|masquerade":                                   "masquerades; nat 0.0.0.0/0 on eth0",
 	"ip6tables|-t nat|-A POSTROUTING|-o eth0|-j MASQUERADE|":                                                              "masquerades; nat ::/0 on eth0",
 	"iptables|-t nat|-A POSTROUTING|-s 10.0.0.0/24|! -o eth1|-j MASQUERADE|":                                              "masquerades; nat 10.0.0.0/24 not on eth1",
 	"iptables|-t nat|-A POSTROUTING|! -o wg0|-j MASQUERADE|":                                                              "masquerades; nat 0.0.0.0/0",

@@ -133,7 +133,7 @@ const (
 )
 
 const (
-	hereRestricts = "gatemesh does not run this hook, so clients may reach more than before: put the rule into each gateway's firewall, for gatemesh0"
+	hereRestricts = "gatemesh does not run this hook, so clients may reach more than before: put the rule into each gateway's firewall, for the gateway's interface"
 	hereFirewall  = "if the host's firewall blocks forwarding, the gateway's flag --open-firewall allows all traffic from devices to every interface, and the replies"
 	hereNAT       = "gatemesh masquerades by itself; any difference is among the changes below"
 )
@@ -154,7 +154,7 @@ var explanations = []struct {
 	{regexp.MustCompile(firewall + `.*\b(?i:drop|reject|deny|limit)\b`), Restricts, hereRestricts},
 	{
 		regexp.MustCompile(`^ip .*\b(blackhole|prohibit|unreachable)\b|^tc |^ip( -[46])? rule `), Restricts,
-		"gatemesh does not run this hook, so the clients' packets are no longer confined by it: make the same change on each gateway, for gatemesh0",
+		"gatemesh does not run this hook, so the clients' packets are no longer confined by it: make the same change on each gateway, for the gateway's interface",
 	},
 	{regexp.MustCompile(`^(true|:|exit( \d+)?|sleep \S+|(echo|logger) [^>$]*)$`), Covered, "not needed"},
 	{
@@ -180,11 +180,11 @@ var explanations = []struct {
 	},
 	{
 		natToClients, Manual,
-		"gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for gatemesh0",
+		"gatemesh does not apply NAT towards devices: put this rule into the host's firewall, for the gateway's interface",
 	},
 	{
 		regexp.MustCompile(firewall + `.*\b(?i:dnat|redirect)\b`), Manual,
-		"gatemesh does not forward ports: put this rule into the host's firewall, for gatemesh0",
+		"gatemesh does not forward ports: put this rule into the host's firewall, for the gateway's interface",
 	},
 	{
 		regexp.MustCompile(firewall + `.*\b(?i:masquerade|snat)\b`), Restricts,
@@ -202,11 +202,11 @@ var explanations = []struct {
 	{regexp.MustCompile(inForward + `(` + fromOther + `|` + toTunnel + `)*` + replies + accept), Manual, hereFirewall},
 	{
 		regexp.MustCompile(inForward + `(` + fromOther + `)?(` + toTunnel + `)+` + accept), Manual,
-		"if the host's firewall blocks forwarding, the gateway's flag --open-firewall lets replies through; connections to devices need this rule for gatemesh0",
+		"if the host's firewall blocks forwarding, the gateway's flag --open-firewall lets replies through; connections to devices need this rule for the gateway's interface",
 	},
 	{
 		regexp.MustCompile(inForward + `.* (-j ACCEPT|accept)$|^ufw route allow `), Restricts,
-		"this rule lets only some packets through, but --open-firewall lets all through: do not use that flag, and put this rule into each gateway's firewall, for gatemesh0",
+		"this rule lets only some packets through, but --open-firewall lets all through: do not use that flag, and put this rule into each gateway's firewall, for the gateway's interface",
 	},
 	{
 		regexp.MustCompile(`^(iptables -A (IN|OUT)PUT|` + nftRule +
@@ -215,7 +215,7 @@ var explanations = []struct {
 	},
 	{
 		regexp.MustCompile(`^firewall-cmd .*--(add|change)-interface`), Restricts,
-		"the zone controls what clients may reach: add gatemesh0 to it on each gateway",
+		"the zone controls what clients may reach: add the gateway's interface to it on each gateway",
 	},
 	{
 		regexp.MustCompile(`^nft add table (\w+ )?[\w%-]+$|^nft add chain `), Manual,

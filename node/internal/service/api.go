@@ -100,7 +100,7 @@ type Config struct {
 	Stop        func()                                       // stops this gateway
 
 	// CheckImport returns an error if this host cannot use a server's port or networks. It disregards what old holds.
-	CheckImport func(port uint16, pool cluster.Pool, old serverimport.OldServer) error
+	CheckImport func(server *api.WireGuardServer, pool cluster.Pool, old serverimport.OldServer) error
 	// ReportTwin reports that the machine at an address has the identity of a connected device.
 	ReportTwin func(device model.Key, from string)
 	// Resolve is like [net.Resolver.LookupNetIP].

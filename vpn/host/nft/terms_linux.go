@@ -96,6 +96,11 @@ var (
 	NotOfRoot = newTerm("meta skuid != 0", loadMeta(expr.MetaKeySKUID), IsNot.compare(native32(0)))
 )
 
+// FromGroup matches packets whose input interface is in a link group.
+func FromGroup(group uint32) Term {
+	return newTerm(fmt.Sprintf("iifgroup %d", group), loadMeta(expr.MetaKeyIIFGROUP), Is.compare(native32(group)))
+}
+
 // OutsideGroup matches forwarded packets of which neither interface is in a link group.
 func OutsideGroup(group uint32) Term {
 	return newTerm(fmt.Sprintf("iifgroup != %d oifgroup != %[1]d", group),

@@ -125,7 +125,7 @@ func Check(path string) (Loss, gateway.ID, error) {
 		return 0, gateway.ID{}, err
 	}
 	c.state = exists(filepath.Join(path, stateFile))
-	s, err := readState(path)
+	s, err := ReadState(path)
 	if err != nil {
 		return 0, gateway.ID{}, err
 	}
@@ -184,15 +184,15 @@ func Open(path string) (*Dir, error) {
 	for _, name := range []string{stateFile, IdentityFile, FlagsFile, AdoptionFile, RosterFile} {
 		atomicfile.RemoveLeftovers(filepath.Join(path, name))
 	}
-	s, err := readState(path)
+	s, err := ReadState(path)
 	if err != nil {
 		return nil, err
 	}
 	return &Dir{path: path, state: s}, nil
 }
 
-// readState returns the zero State if the directory has no state.json.
-func readState(dir string) (s State, err error) {
+// ReadState returns the state of a data directory, or the zero State if there is no state.json. It needs no lock.
+func ReadState(dir string) (s State, err error) {
 	b, ok, err := readSmall(filepath.Join(dir, stateFile))
 	if ok && err == nil {
 		s, err = parseState(b)

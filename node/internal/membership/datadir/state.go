@@ -41,6 +41,9 @@ type State struct {
 	// Replace is the member whose place the gateway takes unless that member is alive, or zero.
 	Replace gateway.ID `json:"replace,omitzero"`
 	Alive   Alive      `json:"alive,omitzero"`
+	// TUNName is the interface name that the gateway has taken over from an imported server, or "". The host's firewall
+	// refers to the name, so it outlasts a reset.
+	TUNName string `json:"tun_name,omitempty"`
 }
 
 // Alive records that a gateway which was taken for dead has turned out to be running. The zero value records nothing.
@@ -257,9 +260,17 @@ func RecordMerge(m Merge) Transition {
 	}
 }
 
+// SetTUNName records the interface name of an imported server.
+func SetTUNName(name string) Transition {
+	return func(s *State) error {
+		s.TUNName = name
+		return nil
+	}
+}
+
 // afterReset returns the state of the new gateway after the pending reset.
 func (s State) afterReset() State {
-	next := State{Kept: s.Reset.Kept, Merge: s.Merge}
+	next := State{Kept: s.Reset.Kept, Merge: s.Merge, TUNName: s.TUNName}
 	if r := s.Reset; r.Target != (Target{}) {
 		next.Join, next.Adopted, next.Standby = &Join{Target: r.Target, Revert: r.Saved}, r.Saved, r.Standby
 	}
@@ -271,6 +282,7 @@ func (s State) beforeReset() State {
 	saved := State{Member: s.Member, Kept: s.Kept, Eviction: s.Eviction, Restored: s.Restored, Adopted: s.Adopted}
 	saved.Replace = s.Replace
 	saved.Alive = s.Alive
+	saved.TUNName = s.TUNName
 	saved.MayBeAdmitted = s.MayBeAdmitted
 	if j := s.Join; j != nil && j.Target != (Target{}) {
 		saved.Join = &Join{Target: j.Target, Cluster: j.Cluster}
@@ -422,7 +434,7 @@ func (d *Dir) restoreSaved(saved string) error {
 			return err
 		}
 	}
-	next, err := readState(saved)
+	next, err := ReadState(saved)
 	if err != nil {
 		return err
 	}

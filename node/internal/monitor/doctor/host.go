@@ -69,16 +69,16 @@ func multicastInterfaces() (up []net.Interface) {
 	return up
 }
 
-// CheckHost checks whether the host can forward device traffic. It does not need a running gateway. If useTUN is true,
-// it checks for the TUN data plane. If openFirewall is true, it assumes that the gateway may add firewall rules.
-// For ports, see [CheckFirewall].
-func CheckHost(useTUN, openFirewall bool, ports []string) []api.Check {
+// CheckHost checks whether the host can forward device traffic. It does not need a running gateway. tunName is the
+// name of the TUN interface, or "" for the userspace data plane. If openFirewall is true, CheckHost assumes that the
+// gateway may add firewall rules. For ports, see [CheckFirewall].
+func CheckHost(tunName string, openFirewall bool, ports []string) []api.Check {
 	all := append(checkMTU(netip.Addr{}, tun.DefaultMTU), checkCipher()...)
-	if !useTUN {
+	if tunName == "" {
 		return append(all, checkUserspace(netstack.CheckEcho()))
 	}
 	all = append(all, problem.Passed("forwarding", "not checked: the gateway will try to switch it on"))
-	h := kernel.Status{Interface: fmt.Sprintf(kernel.DefaultName, 0)}
+	h := kernel.Status{Interface: tunName}
 	anyPool := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("fd00::/8")}
 	h.Blocking, h.FirewallErr = kernel.BlockingChains(h.Interface, anyPool)
 	return append(all, checkFirewallBeforeStart(h, openFirewall, ports))

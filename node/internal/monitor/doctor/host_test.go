@@ -32,7 +32,7 @@ func TestDoctorWarnsOfSlowCipher(t *testing.T) {
 		t.Errorf("with all extensions: %v", got)
 	}
 	cpu.X86.HasAVX2, cpu.X86.HasBMI2 = false, false
-	all := CheckHost(false, false, nil)
+	all := CheckHost("", false, nil)
 	i := slices.IndexFunc(all, problem.SlowCipher.Is)
 	if i < 0 || all[i].Result != api.Warn || !strings.Contains(all[i].Text, "lacks AVX2 and BMI2,") {
 		t.Errorf("without AVX2 and BMI2: %v", all)

@@ -104,7 +104,7 @@ func compareFirewall(
 	if server.NATToClients {
 		c.add("", "The server applied NAT into the tunnel, and gateways do not: clients will see the addresses of other hosts, and a client "+
 			"whose AllowedIPs lack those addresses becomes unreachable for them. To keep that NAT, add a rule to each gateway's firewall, "+
-			"such as `iptables -t nat -A POSTROUTING -o gatemesh0 -j MASQUERADE`.")
+			"such as `iptables -t nat -A POSTROUTING -o INTERFACE -j MASQUERADE`.")
 	}
 	return c.networks, c.changes
 }
@@ -372,7 +372,7 @@ func (c *firewallComparison) compareForwarding(v ipVersion, rules []api.Firewall
 	}
 	if len(names) > 0 {
 		c.add(api.ForwardRules, "The server's hooks did not accept packets from clients to %s, but --open-firewall does. If the host's "+
-			"firewall blocks forwarding, do not use that flag: put the hooks' rules into the firewall, for gatemesh0.",
+			"firewall blocks forwarding, do not use that flag: put the hooks' rules into the firewall, for the gateway's interface.",
 			api.NameFew(names))
 	}
 }

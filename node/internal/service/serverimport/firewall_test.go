@@ -88,7 +88,7 @@ func TestImportComparesFirewall(t *testing.T) {
 			s := c.server
 			s.Addresses = []netip.Prefix{netip.MustParsePrefix("10.8.0.1/24"), netip.MustParsePrefix("fd08::1/64")}
 			s.Peers = append(slices.Clone(s.Peers), api.WireGuardPeer{Addresses: []netip.Addr{netip.MustParseAddr("10.8.0.2")}})
-			fit, _ := FitPool(&s, cluster.Pool{}.With(pool))
+			fit, _ := FitPool(&s, cluster.Pool{}.With(pool), nil)
 			networks, changes := compareFirewall(&s, fit, nil, c.host)
 			var got string
 			for _, n := range networks {

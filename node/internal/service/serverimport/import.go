@@ -1,7 +1,6 @@
 package serverimport
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,7 +13,6 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
-	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/membership"
@@ -42,7 +40,7 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	if q.DryRun {
 		old = OldServerOf(&q.Server, plan.ServerInterface)
 	}
-	switch err = s.checkImport(&im, q.Server.Port, old); {
+	switch err = s.checkImport(&im, &q.Server, old); {
 	case q.DryRun && errors.As(err, &plan.Obstacle):
 		return plan, nil
 	case q.DryRun || err != nil:
@@ -53,7 +51,7 @@ func (s *Service) Import(ctx context.Context, q api.Import) (api.ImportPlan, err
 	if s.cfg.Membership.Self().Capacity != membership.DefaultCapacity {
 		capacity = 0
 	}
-	return plan, s.cfg.Installer.install(ctx, &im, q.Server.Public, plan.NoNAT, capacity)
+	return plan, s.cfg.Installer.install(ctx, &im, &q.Server, plan.NoNAT, capacity)
 }
 
 // UserspaceReason explains why a gateway uses the userspace data plane, given its configured data plane.
@@ -65,7 +63,7 @@ func UserspaceReason(configured string) string {
 }
 
 // checkImport returns an error if the running cluster cannot import a server now.
-func (s *Service) checkImport(im *cluster.Import, port uint16, old OldServer) error {
+func (s *Service) checkImport(im *cluster.Import, server *api.WireGuardServer, old OldServer) error {
 	last := s.store.ImportState()
 	if last == (cluster.ImportState{PublicKey: im.PublicKey, Done: true}) && s.store.CountDevices() > 0 {
 		return fault.Errorf(fault.Exists,
@@ -80,7 +78,7 @@ func (s *Service) checkImport(im *cluster.Import, port uint16, old OldServer) er
 		return fault.Errorf(fault.Unavailable, "wait for them, or run `gatemesh gateway remove NAME`",
 			"gateways that are offline may have devices: %s", api.NameFew(offline))
 	}
-	return s.cfg.CheckImport(port, im.Pool, old)
+	return s.cfg.CheckImport(server, im.Pool, old)
 }
 
 // importError converts a store error to an API error.
@@ -120,53 +118,6 @@ func (s *Service) checkImported() []api.Check {
 // maxPeers bounds the peers of an imported server.
 const maxPeers = 1 << 18
 
-// ImportHost describes the gateway that takes the place of an imported server, and the gateway's host.
-type ImportHost struct {
-	Gateway     gateway.ID         // zero in a dry run without a gateway
-	Interfaces  []kernel.Interface // empty if unknown
-	Userspace   string             // why the gateway has no TUN interface; "": it has one
-	HasNetworks bool               // the gateway's cluster has named networks
-}
-
-// OldServer is what a running server holds on this host, and releases when it stops. The zero value holds nothing.
-type OldServer struct {
-	Interface string
-	Port      uint16
-}
-
-// OldServerOf returns what a server holds on this host, given [api.ImportPlan.ServerInterface]. A container's interface
-// is not visible, and the container may be published at any port. So a server in a container is assumed to hold the
-// imported port.
-func OldServerOf(server *api.WireGuardServer, running string) OldServer {
-	switch {
-	case running != "":
-		return OldServer{running, cmp.Or(server.FormerPort, server.Port)}
-	case server.Container:
-		return OldServer{Port: server.Port}
-	}
-	return OldServer{}
-}
-
-// serverInterface returns the name of the interface on which the server runs, or "". A name alone is no evidence, since
-// wg0 may be another server. If the server's address was guessed, only the name and the network agree.
-func serverInterface(server *api.WireGuardServer, interfaces []kernel.Interface) (name string) {
-	for _, i := range interfaces {
-		if !i.WireGuard {
-			continue
-		}
-		for _, own := range server.Addresses {
-			if slices.ContainsFunc(i.Addresses, func(p netip.Prefix) bool { return p.Addr() == own.Addr() }) {
-				return i.Name
-			}
-			if (server.Interface == "" || server.Interface == i.Name) &&
-				slices.ContainsFunc(i.Addresses, own.Overlaps) {
-				name = i.Name
-			}
-		}
-	}
-	return name
-}
-
 // importPlanner converts a WireGuard server to a cluster.Import. An unsupported value is an error if a client needs it
 // in order to connect. If the value affects only future configuration files, it is dropped with a warning.
 type importPlanner struct {
@@ -196,7 +147,7 @@ func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Impor
 	if err := p.planKey(server); err != nil {
 		return refuse(err)
 	}
-	p.im.Pool, p.warnings = FitPool(server, pool)
+	p.im.Pool, p.warnings = FitPool(server, pool, host.Interfaces)
 	p.planSettings(server)
 	for i := range server.Peers {
 		d, err := p.planDevice(&server.Peers[i], server.Public)
@@ -218,9 +169,10 @@ func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Impor
 		}
 	}
 	plan := api.ImportPlan{
-		Pool:     p.im.Pool.Prefixes[:1:1],
-		Settings: map[string]string{},
-		Warnings: append([]string{}, p.warnings...),
+		Pool:      p.im.Pool.Prefixes[:1:1],
+		Addresses: append([]netip.Prefix{}, p.im.Pool.Own...),
+		Settings:  map[string]string{},
+		Warnings:  append([]string{}, p.warnings...),
 	}
 	if slices.Contains(p.im.Pool.Imported, p.im.Pool.ULA) {
 		plan.Pool = append(plan.Pool, p.im.Pool.ULA)
@@ -229,6 +181,7 @@ func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Impor
 	plan.Userspace = host.Userspace
 	plan.ServerInterface = serverInterface(server, host.Interfaces)
 	p.im.Networks, plan.Changes = compareFirewall(server, p.im.Pool, plan.NoNAT, host)
+	plan.Changes = append(plan.Changes, compareNames(server, host)...)
 	if n, step := len(server.Peers), membership.DefaultCapacity; n > step {
 		plan.Capacity = (n/step + 1) * step
 	}
@@ -236,15 +189,6 @@ func PlanImport(q api.Import, pool cluster.Pool, host ImportHost) (cluster.Impor
 		plan.Settings[name] = string(value)
 	}
 	return p.im, plan, nil
-}
-
-// FitPool is [cluster.Pool.Fit] for a server.
-func FitPool(server *api.WireGuardServer, pool cluster.Pool) (cluster.Pool, []string) {
-	var addresses []netip.Addr
-	for i := range server.Peers {
-		addresses = append(addresses, server.Peers[i].Addresses...)
-	}
-	return pool.Fit(server.Addresses, addresses)
 }
 
 // planKey parses the server's keys. Errors never quote a key.

@@ -12,14 +12,17 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
+	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/vpn/kernel"
 )
 
 // InstallerConfig holds the dependencies of an Installer. All fields are required.
 type InstallerConfig struct {
-	Self  gateway.ID
-	Store *cluster.Store
-	Log   *slog.Logger
+	Self    gateway.ID
+	Store   *cluster.Store
+	Dir     *datadir.Dir
+	Log     *slog.Logger
+	TUNName string // see [ImportHost]
 	// KnowsPublic is true if a public or virtual address was configured.
 	KnowsPublic bool
 }
@@ -46,7 +49,7 @@ func (s *Installer) ImportAtStart(ctx context.Context, server api.WireGuardServe
 	if err != nil {
 		return importError(err)
 	}
-	return s.install(ctx, &im, server.Public, plan.NoNAT, 0)
+	return s.install(ctx, &im, &server, plan.NoNAT, 0)
 }
 
 func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, api.ImportPlan, error) {
@@ -66,6 +69,7 @@ func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, 
 		Gateway:     s.cfg.Self,
 		Interfaces:  interfaces,
 		Userspace:   userspace,
+		TUNName:     s.cfg.TUNName,
 		HasNetworks: len(networks) > 0,
 	}
 	im, plan, err := PlanImport(q, pool, host)
@@ -85,8 +89,13 @@ func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, 
 // server routed. It also gets the server's public address, unless an address was configured for the gateway. If
 // capacity is 0, the gateway's capacity is unchanged.
 func (s *Installer) install(
-	ctx context.Context, im *cluster.Import, public string, noNAT []netip.Prefix, capacity int,
+	ctx context.Context, im *cluster.Import, server *api.WireGuardServer, noNAT []netip.Prefix, capacity int,
 ) error {
+	// Record the name first: an import that the store has finished is never repeated.
+	if err := s.cfg.Dir.Apply(datadir.SetTUNName(InheritedName(server))); err != nil {
+		return fmt.Errorf("record the name of the interface: %w", err)
+	}
+	public := server.Public
 	known := s.cfg.KnowsPublic || len(s.cfg.Store.VirtualAddresses()) > 0
 	if _, valid := devicefile.ParseEndpoint(public); !valid || known {
 		public = ""

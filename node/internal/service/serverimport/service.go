@@ -22,8 +22,8 @@ type Config struct {
 	Membership          *membership.Manager
 	ConfiguredDataplane string
 	Host                func() (kernel.Status, bool) // returns false if the data plane is not TUN
-	// CheckImport returns an error if this host cannot use a server's port or networks. It disregards what `old` holds.
-	CheckImport func(port uint16, pool cluster.Pool, old OldServer) error
+	// CheckImport returns an error if this host cannot take a server's place. It disregards what `old` holds.
+	CheckImport func(server *api.WireGuardServer, pool cluster.Pool, old OldServer) error
 	Installer   *Installer
 	Members     *members.List
 	Problems    *problem.Table

@@ -1053,6 +1053,7 @@ export interface ImportPlan {
   warnings: Array<string> | null
   userspace: string
   obstacle?: Error | null
+  addresses: Array<string> | null
   changes: Array<ImportChange> | null
   server_interface: string
 }
