@@ -161,13 +161,6 @@ func (s *Store) endImport(ctx context.Context, im *Import) error {
 				return err
 			}
 		}
-		_, chosen, err := readSetting(t, model.SettingDNS)
-		if err != nil {
-			return err
-		}
-		if !chosen { // the server's host may have a resolver at the tunnel's address, which the name server would hide
-			settings[model.SettingDNS] = []byte(model.DNSOff)
-		}
 		return t.setSettings(settings)
 	})
 }

@@ -90,8 +90,8 @@ func TestImport(t *testing.T) {
 	if state := b.ImportState(); state != (ImportState{im.PublicKey, true}) || b.AdminSetting(model.SettingGatewayPort) != "443" {
 		t.Errorf("state %+v", state)
 	}
-	if d := b.DNS(nil); d.Answers() {
-		t.Errorf("the name server runs: %+v", d)
+	if d := b.DNS(nil); !d.Answers() {
+		t.Error("the name server is off, so new devices get no resolver")
 	}
 	sound(t, b)
 }
