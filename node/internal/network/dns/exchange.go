@@ -211,6 +211,7 @@ func (s *Server) onForward(ctx context.Context, _ gateway.ID, q relayedQuery) (r
 	if v.forwarder.fails() && !isOnlyExit { // leave the caller time for another gateway
 		return relayedAnswer{}, errNoAnswer
 	}
+	s.awaitFirstSearch(ctx)
 	shared := !s.usesTunnel(v, r.name)
 	m, _ := s.resolveHere(ctx, v, q.From, r.question())
 	if m == nil {

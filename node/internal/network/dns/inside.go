@@ -38,6 +38,7 @@ func (s *Server) Counters() Counters {
 
 // forward queries the resolvers and counts the outcome.
 func (s *Server) forward(ctx context.Context, from netip.Addr, r *request) *dns.Msg {
+	s.awaitFirstSearch(ctx)
 	m, err := s.resolve(ctx, s.view.Load(), from, r.question())
 	switch {
 	case errors.Is(err, errBusy):

@@ -13,6 +13,7 @@ import (
 
 	"github.com/miekg/dns"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/singleflight"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"gatemesh/vpn/filter"
@@ -27,7 +28,8 @@ import (
 type tunnelResolver struct {
 	found atomic.Pointer[[]netip.Addr] // see addresses
 	// maps the netip.AddrPort from which a UDP query was sent to a chan []byte for its replies; nil is an ICMP error
-	pending sync.Map
+	pending  sync.Map
+	searches singleflight.Group
 }
 
 const (
@@ -48,11 +50,29 @@ func (s *Server) usesTunnel(v *view, name string) bool {
 	return len(s.tunnel.addresses()) > 0 && len(v.forwarder.chosenFor(name)) == 0 && v.isExit(s.cfg.Self)
 }
 
+// awaitFirstSearch returns once it is known whether there is a tunnelResolver. Otherwise the queries just after a start
+// would miss the program's filter and its local names.
+func (s *Server) awaitFirstSearch(ctx context.Context) {
+	if s.tunnel.found.Load() == nil {
+		s.findTunnelResolver(ctx, s.view.Load())
+	}
+}
+
 // findTunnelResolver looks for the program at each address in the tunnel, and reports whether it has found one.
+// Concurrent calls share one search.
 func (s *Server) findTunnelResolver(ctx context.Context, v *view) bool {
 	if s.cfg.ProbeSource == nil {
 		return false
 	}
+	_, _, _ = s.tunnel.searches.Do("", func() (any, error) {
+		s.searchTunnel(ctx, v)
+		return nil, nil
+	})
+	return len(s.tunnel.addresses()) > 0
+}
+
+// searchTunnel records at which addresses the program answers, unless ctx ends first.
+func (s *Server) searchTunnel(ctx context.Context, v *view) {
 	found := make([]netip.Addr, len(v.inside.inner))
 	var g errgroup.Group
 	for i, a := range v.inside.inner {
@@ -68,7 +88,6 @@ func (s *Server) findTunnelResolver(ctx context.Context, v *view) bool {
 	if ctx.Err() == nil {
 		s.tunnel.found.Store(&found)
 	}
-	return len(found) > 0
 }
 
 // resolvesAt reports whether a program resolves names for devices at an address. A program that has been found stays in

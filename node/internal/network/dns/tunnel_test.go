@@ -33,11 +33,13 @@ func (h *hostProgram) WriteHost(packet []byte) {
 	h.server.takeReply(datagram{d.to, d.from, pack(m, maxDatagram)}.appendTo(nil))
 }
 
-// withProgram returns a server whose other resolvers answer with 192.0.2.7.
+// withProgram returns a server whose other resolvers answer with 192.0.2.7. The program has started after the
+// server's first search.
 func withProgram(resolvers string) (*Server, *hostProgram) {
 	s := testServer(resolvers)
 	h := &hostProgram{server: s}
 	s.cfg.Engine = h
+	s.tunnel.found.Store(new([]netip.Addr))
 	s.cfg.ProbeSource = netip.Addr.Prev
 	s.host.files = fstest.MapFS{resolvConf: {Data: []byte("nameserver 10.0.0.1")}}
 	connect(s, func(_, _ string, q *dns.Msg) []*dns.Msg { return []*dns.Msg{answerWith(q, "192.0.2.7")} })
@@ -61,6 +63,14 @@ func TestTunnelResolverIsAskedAsTheDevice(t *testing.T) {
 				t.Errorf("%+v: %s", c, got)
 			}
 		}
+	})
+}
+
+func TestFirstQueryWaitsForTheSearch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := withProgram("")
+		s.tunnel.found.Store(nil)
+		wantAnswer(t, s, "a.test.", "NOERROR 100.64.0.4", 0)
 	})
 }
 
