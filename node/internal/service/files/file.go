@@ -75,13 +75,10 @@ func (s *Service) planFileWith(
 	f.Imported = false
 	f.Renewed = false
 	f.Client = nil
-	if o.Endpoint == nil && settings.HasOldName(&f) {
+	if o.Endpoint == nil && (settings.HasOldName(&f) || settings.HasFormerVirtual(&f)) {
 		f.Endpoint = ""
 	}
 	wanted := f.Endpoint
-	if o.Endpoint == nil && settings.HasFormerVirtual(&f) {
-		f.Endpoint = ""
-	}
 	if f.Endpoint, f.Gateway = gateways.Endpoint(f); f.Endpoint == "" {
 		if f.Endpoint, f.Gateway, err = s.newEndpoint(gateways, unusable); err != nil {
 			return f, err
