@@ -14,9 +14,9 @@ import (
 type Author struct {
 	NameSource model.NameSource // recorded for each name that the author gives to a device
 	// MayWrite returns an error to refuse the transaction. It is called for each device that is added or changed,
-	// unless the device is only disabled, slowed down or removed. For a new device "was" is zero. It may run in the
-	// committer, so it may read the store but must not block. If it is nil, everything is allowed. It also decides
-	// whether a removal leaves a block; see Author.blocks.
+	// unless the device is only disabled, slowed down, given a note or removed. For a new device "was" is zero. It may
+	// run in the committer, so it may read the store but must not block. If it is nil, everything is allowed. It also
+	// decides whether a removal leaves a block; see Author.blocks.
 	MayWrite func(was, is model.Device) error
 }
 
@@ -93,15 +93,13 @@ func (a Author) runs(transaction step) step {
 
 // check calls MayWrite for a device that exists after a transaction.
 func (a Author) check(r ref, was, is *entity, restored bool) error {
-	doesMoreThanDisable := func(c cell) bool { return wrote(was, is, c.Field) && !disables(is, &c) }
+	needsRight := func(c cell) bool { return wrote(was, is, c.Field) && !grantsNothing(was, is, &c) }
 	switch {
 	case a.MayWrite == nil:
 		return nil
 	case !was.Alive():
 		return a.MayWrite(model.Device{}, claimedDevice(r, is))
-	case !enabled(is) && !slices.ContainsFunc(is.Cells, doesMoreThanDisable):
-		return nil
-	case onlyLowersLimits(was, is):
+	case !slices.ContainsFunc(is.Cells, needsRight):
 		return nil
 	}
 	before := claimedDevice(r, was)
@@ -109,21 +107,18 @@ func (a Author) check(r ref, was, is *entity, restored bool) error {
 	return a.MayWrite(before, claimedDevice(r, is))
 }
 
-// onlyLowersLimits reports whether a transaction has written nothing but speed limits that are no higher than before.
-func onlyLowersLimits(was, is *entity) bool {
-	lowered := false
-	for _, c := range is.Cells {
-		if !wrote(was, is, c.Field) {
-			continue
-		}
+// grantsNothing reports whether a cell that a transaction has written is a note, is a speed limit that is no higher
+// than before, or disables the device.
+func grantsNothing(was, is *entity, c *cell) bool {
+	switch c.Field {
+	case model.DetailNote:
+		return true
+	case model.DetailDownloadLimit, model.DetailUploadLimit:
 		before, _ := model.ParseSpeed(string(was.Value(c.Field)))
 		after, _ := model.ParseSpeed(string(is.Value(c.Field)))
-		isLimit := c.Field == model.DetailDownloadLimit || c.Field == model.DetailUploadLimit
-		if lowered = isLimit && after != 0 && (before == 0 || after <= before); !lowered {
-			return false
-		}
+		return after != 0 && (before == 0 || after <= before)
 	}
-	return lowered
+	return !enabled(is) && disables(is, c)
 }
 
 // disables reports whether a cell of device e disables the device, or removes an addition that a new addition has

@@ -110,6 +110,55 @@ func (s *Store) EnrolDevice(ctx context.Context, id model.GrantID, a Applicant) 
 	})
 }
 
+// EnrolOwnDevice adds a person's device and spends their personal enrol key in one transaction. The device gets no
+// identity: its owner's key is the only way to enrol it again. Errors: ErrNotFound (wrapped) and ErrSpent for the enrol
+// key, and those of AddDesiredDevice.
+func (s *Store) EnrolOwnDevice(
+	ctx context.Context, id model.GrantID, name string, details map[string]string, a Applicant,
+) (model.Device, error) {
+	if err := model.CheckDeviceName(name); err != nil {
+		return model.Device{}, err
+	}
+	if err := model.ValidKey(a.Key); err != nil {
+		return model.Device{}, err
+	}
+	client, err := encoder.Marshal(a.Client)
+	if err != nil {
+		return model.Device{}, fmt.Errorf("encode client: %w", err)
+	}
+	now := s.now()
+	return s.updateDevice(ctx, a.File, func(t *tx) (model.Device, error) {
+		if err := t.spendPersonalKey(id, a.Key); err != nil {
+			return model.Device{}, err
+		}
+		d, err := t.addDevice(a.Key, name, a.Key, &a.PresharedKey, now)
+		if err != nil {
+			return d, err
+		}
+		r := refOfDevice(d.ID)
+		fields := map[string][]byte{fieldEnrolment: []byte(id.String()), fieldClient: client}
+		if err := t.PutChanged(r, fields); err != nil {
+			return d, err
+		}
+		if err := t.putDetails(r, details); err != nil {
+			return d, err
+		}
+		return claimedDevice(r, t.Stored(r)), nil
+	})
+}
+
+func (t *tx) spendPersonalKey(id model.GrantID, device model.Key) error {
+	keys := grantTables[GrantPersonalKey]
+	e, err := keys.existing(t, id[:])
+	if err != nil {
+		return err
+	}
+	if keys.decode(e).Added != "" {
+		return ErrSpent
+	}
+	return keys.put(t, id[:], GrantState{Added: model.KeyString(device)})
+}
+
 // putEnrolment records how a new device has enrolled, and applies the terms of its enrol key.
 func (t *tx) putEnrolment(r ref, enrolment string, client []byte, terms EnrolTerms) error {
 	if err := t.Put(r, fieldEnrolment, []byte(enrolment)); err != nil {
@@ -293,13 +342,17 @@ func (s *Store) EnrolledDevices() []model.Key {
 	return s.DevicesWhere(func(d *model.DeviceRecord) bool { return d.Enrolment != model.Enrolment{} })
 }
 
-// HasEnrolKeys reports whether any enrol key exists, even an unusable one.
+// HasEnrolKeys reports whether any enrol key exists, even an unusable or a personal one.
 func (s *Store) HasEnrolKeys() (found bool, err error) {
+	note := func(_ []byte, e *entity) error {
+		found = found || e.Alive()
+		return nil
+	}
 	err = s.View(func(txn snapshot) error {
-		return crdt.EachOf(txn, string(GrantEnrolKey), func(_ []byte, e *entity) error {
-			found = found || e.Alive()
-			return nil
-		})
+		if err := crdt.EachOf(txn, string(GrantEnrolKey), note); err != nil {
+			return err
+		}
+		return crdt.EachOf(txn, string(GrantPersonalKey), note)
 	})
 	return found, err
 }

@@ -28,6 +28,7 @@ const (
 	GrantInvitation  GrantKind = "invitation"
 	GrantEnrolKey    GrantKind = "enrol-key"
 	GrantDeviceLogin GrantKind = "device-login" // see DeviceLogin
+	GrantPersonalKey GrantKind = "personal-key" // see Store.EnrolOwnDevice
 )
 
 // IsLogin reports whether grants of this kind are named after the person who has logged in.
@@ -41,6 +42,9 @@ var grantTables = map[GrantKind]table[GrantState]{
 	GrantDeviceLogin: declareGrant(kind{
 		name: string(GrantDeviceLogin), noun: "a device of", flags: unreviewed, automatic: true,
 	}, revokes),
+	GrantPersonalKey: declareGrant(kind{
+		name: string(GrantPersonalKey), noun: "personal enrol key for", flags: unreviewed, automatic: true,
+	}, 0),
 }
 
 // declareGrant declares a kind of grant. The parameter deletion holds the flags of the cell that deletes such a grant.
@@ -116,7 +120,7 @@ type GrantState struct {
 	Seal    string // Codes.Seal of the account, in the login of a person
 	Secret  []byte // used to query the directory about the person again
 	SpentBy string // ID of the login that used an invitation; if uses are concurrent, one of them wins
-	Added   string // key of the device that was added with an invitation
+	Added   string // key that a device got through an invitation or a personal enrol key
 
 	FromFile bool // a configuration file has given the secret of this enrol key
 }

@@ -4,6 +4,7 @@ package private
 
 import (
 	"context"
+	"io"
 	"net"
 	"os"
 )
@@ -24,7 +25,20 @@ func Dial(ctx context.Context, path string) (net.Conn, error) {
 // Listen opens a unix socket that only its owner may connect to. It is
 // made under another name and renamed, so there is no moment at which others
 // may connect. Closing the listener removes the socket.
-func Listen(path string) (net.Listener, error) {
+func Listen(path string) (net.Listener, error) { return listen(path, 0o600) }
+
+// publicPath returns the path of a public socket. Ordinary users cannot write its directory.
+func publicPath(name string) string { return "/var/run/" + name + ".sock" }
+
+// ListenPublic opens a socket to which every user may connect. It needs root, and replaces an existing socket.
+func ListenPublic(name string) (net.Listener, error) { return listen(publicPath(name), 0o666) }
+
+// OpenPublic connects to a socket of ListenPublic.
+func OpenPublic(ctx context.Context, name string) (io.ReadCloser, error) {
+	return Dial(ctx, publicPath(name))
+}
+
+func listen(path string, mode os.FileMode) (net.Listener, error) {
 	tmp := path + "~"
 	if err := os.Remove(tmp); err != nil && !os.IsNotExist(err) {
 		return nil, err
@@ -34,7 +48,7 @@ func Listen(path string) (net.Listener, error) {
 		return nil, err
 	}
 	l.(*net.UnixListener).SetUnlinkOnClose(false)
-	if err = os.Chmod(tmp, 0o600); err == nil {
+	if err = os.Chmod(tmp, mode); err == nil {
 		err = os.Rename(tmp, path)
 	}
 	if err != nil {

@@ -269,3 +269,22 @@ func dialPipe(ctx context.Context, path string) (net.Conn, error) {
 	}
 	return c, nil
 }
+
+// publicPrefix is the part of the pipes' namespace in which only administrators can create pipes.
+const publicPrefix = `\\.\PIPE\ProtectedPrefix\Administrators\`
+
+// ListenPublic opens a named pipe that every interactive user may read. It needs an elevated process. Users get no
+// right to write, because that includes the right to create instances of the pipe.
+func ListenPublic(name string) (net.Listener, error) {
+	descriptor, err := windows.SecurityDescriptorFromString("O:BAD:P(A;;FA;;;SY)(A;;FA;;;BA)(A;;FR;;;IU)")
+	if err != nil {
+		return nil, err
+	}
+	config := namedpipe.ListenConfig{SecurityDescriptor: descriptor, OutputBufferSize: 64 << 10}
+	return config.Listen(publicPrefix + name)
+}
+
+// OpenPublic connects to a pipe of ListenPublic.
+func OpenPublic(_ context.Context, name string) (io.ReadCloser, error) {
+	return os.Open(publicPrefix + name)
+}

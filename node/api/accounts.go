@@ -218,6 +218,15 @@ var (
 	// an invitation can add only one device, whose name is set by the invitation.
 	AddOwnDevice = op[NewOwnDevice, FileContents]("POST /v1/me/devices", people, "Add a device owned by the caller",
 		httpsOnly)
+	// RenewOwnDevice gives a device a new key and returns its new file. All else stays, except that a device that needs
+	// a login is locked. It needs a login from the last 5 minutes, or an invitation for the device. The old key ends at
+	// once, so no answer arrives through the device's own tunnel: get the file with a dry run first.
+	RenewOwnDevice = op[OwnRenewal, FileContents]("POST /v1/me/devices/{ref}/key", people,
+		"Give one of the caller's devices a new key and a new file", httpsOnly)
+	// CreateOwnEnrolKey returns a key with which the gatemesh client adds one device as AddOwnDevice would. The key
+	// replaces the caller's previous key, and ends with the caller's login or after an hour.
+	CreateOwnEnrolKey = op[NewOwnEnrolKey, OwnEnrolKey]("POST /v1/me/enrol-key", people,
+		"Create a key with which the client enrols one device for the caller", httpsOnly)
 	// RemoveOwnDevice removes a device, or only disables it if it has an expiry. It refuses a disabled or expired
 	// device.
 	RemoveOwnDevice = op[None, None]("DELETE /v1/me/devices/{ref}", people,
@@ -237,7 +246,34 @@ type OwnDeviceList struct {
 	// LogInToAdd says that AddOwnDevice needs a more recent login. It does so only while the cluster requires logins
 	// for devices.
 	LogInToAdd bool `json:"log_in_to_add,omitempty"`
+	// Renewable has the IDs of the devices that RenewOwnDevice accepts.
+	Renewable []string `json:"renewable,omitempty"`
+	// LogInToRenew says that RenewOwnDevice needs a more recent login.
+	LogInToRenew bool `json:"log_in_to_renew,omitempty"`
 }
+
+// OwnRenewal holds the new keys of one of the caller's devices.
+type OwnRenewal struct {
+	PublicKey string `json:"public_key" required:"true"` // as in a NewDevice
+	// 32 random bytes in base64; a secret. It is ignored for a device without a preshared key.
+	PresharedKey string  `json:"preshared_key" required:"true"`
+	For          *string `json:"for,omitempty"`     // the kind of client, as in FileOptions
+	DryRun       bool    `json:"dry_run,omitempty"` // make all checks and return the file, but change nothing
+}
+
+// NewOwnEnrolKey describes the device that a personal enrol key adds.
+type NewOwnEnrolKey struct {
+	Name string `json:"name"` // as in a NewOwnDevice
+}
+
+// OwnEnrolKey is a personal enrol key.
+type OwnEnrolKey struct {
+	ID      string    `json:"id"`      // becomes DeviceEnrolment.Key of the device; no secret
+	Secret  string    `json:"key"`     // gme1-…, returned only once
+	Expires time.Time `json:"expires"` // when it stops working
+}
+
+func (OwnEnrolKey) shownOnce() {}
 
 // NewOwnDevice describes a device to add.
 type NewOwnDevice struct {
@@ -260,8 +296,11 @@ var (
 
 // NewInvitation describes an invitation to create.
 type NewInvitation struct {
-	Device string `json:"device" required:"true" arg:"NAME"` // name of the device to add
+	Device string `json:"device" required:"true" arg:"NAME"` // name of the device to add or renew
 	Details
+	// Renew makes the invitation good for RenewOwnDevice instead. It needs the right to rekey the device,
+	// and no Details.
+	Renew bool `json:"renew,omitempty" flag:"renew" help:"the link gives an existing device a new key and a new file"`
 	// validity of the link in seconds; 0: three days
 	TTL int `json:"ttl" flag:"ttl DURATION" help:"validity of the link; 1m to 720h (default 72h)" min:"1"`
 }
@@ -270,16 +309,18 @@ type NewInvitation struct {
 type Invitation struct {
 	ID        string    `json:"id"` // identifies the invitation, and is no secret
 	Device    string    `json:"device"`
-	Owner     string    `json:"owner"`      // name of the person who will own the device; "": nobody
-	Tags      []string  `json:"tags"`       // those that the device gets
-	State     string    `json:"state"`      // one of TokenOpen or TokenSuspended
-	CreatedBy string    `json:"created_by"` // name of its creator
-	Created   time.Time `json:"created"`    // when it was created
-	Expires   time.Time `json:"expires"`    // when the link stops working
+	Renew     bool      `json:"renew,omitempty"` // the invitation is for a new file of an existing device
+	Owner     string    `json:"owner"`           // name of the person who will own the device; "": nobody
+	Tags      []string  `json:"tags"`            // those that the device gets
+	State     string    `json:"state"`           // one of TokenOpen or TokenSuspended
+	CreatedBy string    `json:"created_by"`      // name of its creator
+	Created   time.Time `json:"created"`         // when it was created
+	Expires   time.Time `json:"expires"`         // when the link stops working
 }
 
 // Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers
-// do not send: https://HOST/#/setup/gms1-…, https://HOST/#/login/gmu1-… or https://HOST/#/invite/gmi1-….
+// do not send: https://HOST/#/setup/gms1-…, https://HOST/#/login/gmu1-…, https://HOST/#/invite/gmi1-… or
+// https://HOST/#/renew/gmi1-….
 type Link struct {
 	URL     string    `json:"url"`     // a secret, returned only once
 	Expires time.Time `json:"expires"` // when the link stops working

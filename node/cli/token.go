@@ -276,7 +276,8 @@ func certificateText(p *api.AdminPort) string {
 func invitationCommands() []*cli.Command {
 	return []*cli.Command{
 		derive(api.CreateInvitation, cli.Command{
-			Name: "invite", Usage: "print a link that lets somebody add one device", ArgsUsage: "NAME",
+			Name: "invite", Usage: "print a link that lets somebody add one device, or get a new file",
+			ArgsUsage: "NAME",
 			Description: "The link needs no account. The device's private key is generated in the browser that opens it.\n" +
 				"The device gets the given owner, tags and expiry. A warning says if the link or the device will not work from the internet.",
 			Flags: slices.Concat([]cli.Flag{ownerFlag, tagFlag}, detailFlags("add")),
@@ -300,10 +301,14 @@ func invitationCommands() []*cli.Command {
 }
 
 var invitationTable = asTable("No open invitations.",
-	table.Row{"device", "id", "owner", "tags", "state", "expires", "created by"},
+	table.Row{"device", "id", "for", "owner", "tags", "state", "expires", "created by"},
 	func(i api.Invitation) table.Row {
+		purpose := "new device"
+		if i.Renew {
+			purpose = "new file"
+		}
 		return table.Row{
-			i.Device, i.ID[:8], dash(i.Owner), dash(strings.Join(i.Tags, ",")), i.State, localTime(i.Expires),
-			i.CreatedBy,
+			i.Device, i.ID[:8], purpose, dash(i.Owner), dash(strings.Join(i.Tags, ",")), i.State,
+			localTime(i.Expires), i.CreatedBy,
 		}
 	})

@@ -373,7 +373,7 @@ const (
 	TransportWebSocket = "websocket"
 )
 
-// Status is what `gatemesh connect status` shows.
+// Status is what `gatemesh connect status` shows. Every local user may read it, so it must hold no secret.
 type Status struct {
 	State   string `json:"state"`
 	Reason  string `json:"reason,omitempty"`  // why the state is not Connected
@@ -488,6 +488,30 @@ type request struct {
 
 // ServeStatus answers a request on every connection, until ctx ends. It closes l.
 func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
+	serve(ctx, l, func(c net.Conn) error {
+		var r request
+		if err := json.NewDecoder(io.LimitReader(c, 1024)).Decode(&r); err != nil {
+			return err
+		}
+		if r.OpenKillSwitch > 0 {
+			a.OpenKillSwitch(r.OpenKillSwitch)
+		}
+		return json.NewEncoder(c).Encode(a.Status(ctx))
+	})
+}
+
+// PublishStatus writes the status to every connection, until ctx ends. It reads nothing, so l may be open to all local
+// users. It closes l.
+func PublishStatus(ctx context.Context, l net.Listener, status func(context.Context) Status) {
+	serve(ctx, l, func(c net.Conn) error {
+		err := json.NewEncoder(c).Encode(status(ctx))
+		_ = loop.Sleep(ctx, time.Second) // limits the pings and DNS queries that a user can cause
+		return err
+	})
+}
+
+// serve calls answer for up to 8 connections at a time, until ctx ends. It closes l and the connections.
+func serve(ctx context.Context, l net.Listener, answer func(net.Conn) error) {
 	defer l.Close()
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
 	var requests errgroup.Group
@@ -502,14 +526,7 @@ func (a *Agent) ServeStatus(ctx context.Context, l net.Listener) {
 			defer c.Close()
 			_ = c.SetDeadline(time.Now().Add(statusTimeout))
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-			var r request
-			if err := json.NewDecoder(io.LimitReader(c, 1024)).Decode(&r); err != nil {
-				return err
-			}
-			if r.OpenKillSwitch > 0 {
-				a.OpenKillSwitch(r.OpenKillSwitch)
-			}
-			return json.NewEncoder(c).Encode(a.Status(ctx))
+			return answer(c)
 		})
 	}
 	_ = requests.Wait() // errors only mean that a reader disconnected
@@ -528,10 +545,17 @@ func ask(ctx context.Context, dir string, r request) (Status, error) {
 		return Status{}, fault.Hintf("start the client, or specify its directory with --state; if it runs as root or as a service, use sudo or an administrator account",
 			"no client is running on %s", dir)
 	}
-	defer c.Close()
-	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 	_ = c.SetDeadline(time.Now().Add(statusTimeout)) // if c is closed, the read fails too
 	_ = json.NewEncoder(c).Encode(r)                 // after an error the read fails too
+	return ReceiveStatus(ctx, c)
+}
+
+// ReceiveStatus reads the status from a connection to a client, and closes the connection.
+func ReceiveStatus(ctx context.Context, c io.ReadCloser) (Status, error) {
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 	var status Status
 	if err := json.NewDecoder(io.LimitReader(c, maxStateSize)).Decode(&status); err != nil {
 		return Status{}, fmt.Errorf("read the client's status: %w", err)

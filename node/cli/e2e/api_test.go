@@ -526,6 +526,8 @@ func goodInputs(g *httpsGateway, role string) func(*operation) (input, int) {
 		"POST /v1/me/devices/{ref}/login":    {me + "-kept", "", 404},
 		"DELETE /v1/logins/{ref}":            {"0123456789", "", 404},
 		"POST /v1/me/devices":                {"", `{"name":"own","public_key":"` + own + `"}`, 200},
+		"POST /v1/me/devices/{ref}/key":      {me + "-kept", fmt.Sprintf(`{"public_key":%q,"preshared_key":%q}`, randomKey(), own), 404},
+		"POST /v1/me/enrol-key":              {"", `{"name":"enrolled"}`, 200},
 		"DELETE /v1/me/devices/{ref}":        {me + "-kept", "", 404}, // not the caller's own
 		"PUT /v1/me/password":                {"", `{"old":` + password + `,"new":` + password + `}`, 200},
 		"POST /v1/me/code":                   {"", `{"code":""}`, 400},

@@ -93,6 +93,7 @@ const day = 24 * time.Hour
 var grantRetention = map[cluster.GrantKind]time.Duration{
 	cluster.GrantLogin:       0,
 	cluster.GrantDeviceLogin: 0,
+	cluster.GrantPersonalKey: 0,
 	cluster.GrantAPIToken:    30 * day, // so that the token list shows why a program stopped working
 	cluster.GrantInvitation:  invitedTime,
 	cluster.GrantEnrolKey:    30 * day, // so that a device can be told that its key expired
@@ -216,6 +217,11 @@ func (m *Manager) Authenticate(_ context.Context, token string) (api.Caller, err
 	if c, ok := m.setupCaller(id); ok {
 		return c, nil
 	}
+	return m.loginHolder(id)
+}
+
+// loginHolder returns the caller of a stored login, or a *fault.Error if the login is not valid.
+func (m *Manager) loginHolder(id model.GrantID) (api.Caller, error) {
 	g, err := m.store.Grant(cluster.GrantLogin, id)
 	if err != nil {
 		return api.Caller{}, orEnded(err)

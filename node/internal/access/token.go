@@ -244,26 +244,43 @@ const (
 var errInvitation = fault.Errorf(fault.Unauthenticated, "ask the sender for a new invitation",
 	"the invitation was used before, was revoked, or has expired")
 
-// CreateInvitation implements [api.CreateInvitation] for the page at origin. It may return a *fault.Error or a
-// *model.DetailError.
+// detailRenews is the key in an invitation's Details for the public key that the invitation replaces. So such an
+// invitation follows its device through a rename, and ends when the device gets a new key in any way.
+const detailRenews = "renews"
+
+// CreateInvitation implements [api.CreateInvitation] for a new device and the page at origin. It may return a
+// *fault.Error or a *model.DetailError.
 func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
-	ttl, err := lifetime(i.TTL, 3*day, 30*day)
-	if err != nil {
-		return api.Link{}, err
-	}
 	details, err := model.NormalDetails(i.Texts())
 	if err != nil {
 		return api.Link{}, err
 	}
 	if d, err := m.store.FindDevice(i.Device); err == nil && d.Name == i.Device {
-		return api.Link{}, &cluster.ExistsError{Field: "name", Value: d.Name, ID: model.KeyString(d.Key)}
+		return api.Link{}, fault.Errorf(fault.Exists,
+			"choose another name, or offer that device a new file with `gatemesh device invite --renew "+d.Name+"`",
+			"there is a device %q already", d.Name)
 	}
-	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: i.Device, Details: details}
+	return m.invite(ctx, i.Device, details, i.TTL, origin+"/#/invite/")
+}
+
+// InviteToRenew is CreateInvitation for a new file of device d. The link is valid for the given seconds.
+func (m *Manager) InviteToRenew(ctx context.Context, d model.Device, seconds int, origin string) (api.Link, error) {
+	return m.invite(ctx, d.Name, map[string]string{detailRenews: model.KeyString(d.Key)}, seconds, origin+"/#/renew/")
+}
+
+func (m *Manager) invite(
+	ctx context.Context, device string, details map[string]string, seconds int, baseURL string,
+) (api.Link, error) {
+	ttl, err := lifetime(seconds, 3*day, 30*day)
+	if err != nil {
+		return api.Link{}, err
+	}
+	g := cluster.Grant{Kind: cluster.GrantInvitation, Name: device, Details: details}
 	code := newSecret(invitationPrefix)
 	if err := m.grantNamed(ctx, &g, code, ttl, maxInvitations, "invitation"); err != nil {
 		return api.Link{}, err
 	}
-	return api.Link{URL: origin + "/#/invite/" + code, Expires: g.Expires}, nil
+	return api.Link{URL: baseURL + code, Expires: g.Expires}, nil
 }
 
 // ListInvitations implements [api.ListInvitations].
@@ -278,6 +295,7 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From,
 			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		}
+		i.Renew = g.Details[detailRenews] != ""
 		_, i.Owner = model.SplitOwner(g.Details[model.DetailOwner])
 		i.Tags = append([]string{}, model.Tags(g.Details[model.DetailTags]).List()...)
 		if _, err := m.roleOf(g); err != nil {

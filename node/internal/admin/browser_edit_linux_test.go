@@ -25,7 +25,7 @@ func TestBrowserRules(t *testing.T) {
 	bob.click("Add my device")
 	bob.fill("Device name", "laptop")
 	bob.choose("Kind of device", "Android")
-	bob.click("Create file")
+	bob.click("Continue")
 	laptop := s.connect("laptop", bob.scan())
 	bob.click("Done")
 	router := s.connect("hamburg", g.CLI("device", "add", "--networks", "10.20.0.0/24", "hamburg"))

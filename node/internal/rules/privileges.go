@@ -13,13 +13,15 @@ import (
 
 // Only administrators write rules, so no other role may obtain or steer a device that the rules privilege. One rule
 // ensures that: below administrator, a device can be written only if the role could have made it, both as it was and as
-// it will be. Disabling and removing are always allowed. The store applies this rule to each transaction (see
+// it will be. Disabling, removing and notes are always allowed. The store applies this rule to each transaction (see
 // [cluster.Author]), so an operation needs no check of its own, and a new operation or field is covered from the start.
 
 // Rights are the rights with which a request writes devices.
 type Rights struct {
 	Role  string // "": the control socket, or the gateway itself
 	Owner string // the ID of the person who adds a device of their own; "" in other requests
+	// Renews says that the Owner only replaces the keys and the file. The device may then have tags without privileges.
+	Renews bool
 }
 
 // Privileges decides which devices a role could have made. A nil *Privileges allows everything.
@@ -111,7 +113,11 @@ func (p *Privileges) MayHaveMade(action string, d model.Device) error {
 
 // mayAssign reports whether the role may assign a tag.
 func (p *Privileges) mayAssign(tag string) bool {
-	if roles, listed := p.TagRoles[tag]; listed {
+	roles, listed := p.TagRoles[tag]
+	if p.Renews {
+		return !p.Named.tags[tag] && (!listed || slices.Contains(roles, api.RoleOperator))
+	}
+	if listed {
 		return slices.Contains(roles, p.Role)
 	}
 	return p.Role == api.RoleOperator && !p.Named.tags[tag]
@@ -153,6 +159,24 @@ func (p *Privileges) mayKeepLogin(was, is model.Device) error {
 			"the role %s may not change the owner of %s, which needs its owner's login", p.Role, was.Name)
 	}
 	return nil
+}
+
+// CheckRenewable returns an error if a device is of a kind for which neither its owner nor the holder of an invitation
+// gets a new file, whatever their rights.
+func CheckRenewable(d model.Device, expired bool) error {
+	var reason string
+	switch {
+	case !d.Enabled || expired:
+		reason = "is disabled or has expired"
+	case len(d.Networks) > 0:
+		reason = "is a branch"
+	case d.HasEnrolled():
+		reason = "has enrolled, and uses no file"
+	default:
+		return nil
+	}
+	return fault.Errorf(fault.Forbidden, "only enabled devices with a file and without networks are renewed this way",
+		"%s %s", d.Name, reason)
 }
 
 // PlannedDevice returns the fields of a new device by which rules select it. Invalid details are left out; the write

@@ -92,7 +92,7 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 		user := api.NewUser{Name: name, Role: role, Password: "korrekt pferd", Groups: []string{name + "s"}}
 		w.owners[name] = must(w.s.Accounts.AddUser(ctx, user)).ID + " " + name
 	}
-	must(w.s.Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin"}))
+	must(w.s.Settings.ChangeSettings(ctx, map[string]string{"tag-roles": "reserved=admin", "own-devices": "10"}))
 	must(w.s.Rulebook.RequireLogin(ctx, api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
 	sources := []string{"tag:admins", "named", "100.64.9.9", "user:vip", "10.20.0.0/16", "user:ursula"}
 	if withGroup {
@@ -105,7 +105,7 @@ func newRightsWorld(s *testService, withGroup bool) *rightsWorld {
 }
 
 // privilegedDevices are the names of the original devices that an operator could not have made.
-var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "stopped", "expired", "future"}
+var privilegedDevices = []string{"tagged", "named", "addressed", "vips", "annas", "branch", "stopped", "expired", "future", "own-admins", "own-reserved"}
 
 // reset replaces all devices and rules.
 func (w *rightsWorld) reset() {
@@ -130,6 +130,10 @@ func (w *rightsWorld) reset() {
 		c.AllDevices = true
 		must(w.s.ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: c, Remove: true}))
 	}
+	for _, tag := range []string{"admins", "reserved", "laptop", "other"} { // an owner renews no device of a file
+		d := device("own-"+tag, "tags", tag, "owner", w.owners["ursula"], "expires", "2039-01-01T00:00:00Z")
+		must(w.s.Fleet.AddDevice(ctx, api.NewDevice{Name: d.Name, PublicKey: d.Key, Details: d.Details}))
+	}
 	w.tokens, w.answers, w.original, w.sent = map[string]string{}, map[reflect.Type]reflect.Value{}, map[model.Key]*model.DeviceRecord{}, nil
 	var names, keys []string
 	for _, d := range w.s.store.Devices() {
@@ -141,6 +145,7 @@ func (w *rightsWorld) reset() {
 		"tags": {"admins", "reserved", "laptop", "other"}, "owner": append(slices.Sorted(maps.Values(w.owners)), ""),
 		"expires": {"", "2040-01-01T00:00:00Z"}, "addresses": {"100.64.9.9", "100.64.9.10"}, "note": {"a note"},
 		"dns": {"203.0.113.53"}, "endpoint": {"203.0.113.1:1"}, "call_at": {"203.0.113.1:1"}, "for": {"android"},
+		"preshared_key": {newPublicKey()},
 	}
 	w.words["tag"], w.words["untag"], w.words["except"] = w.words["tags"], w.words["tags"], names
 }
@@ -194,6 +199,7 @@ func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 			w.fail("%s needs its owner's login no more", d.Name)
 		case d.NamedBy == cluster.NamedByAdmin && (i < 0 || before[i].Name != d.Name):
 			w.fail("the name %s counts as an administrator's", d.Name)
+		case role == api.RoleUser && slices.ContainsFunc(before, func(b *model.DeviceRecord) bool { return onlyRenewed(b, d) }):
 		case role == api.RoleUser && (i >= 0 || d.Owner != "ursula" || d.Tags != ""):
 			w.fail("a user has written %+v", d.Device)
 		case role != api.RoleUser && d.Owner == "ursula":
@@ -202,8 +208,18 @@ func (w *rightsWorld) check(role string, before []*model.DeviceRecord) {
 	}
 }
 
+// onlyRenewed reports whether an enabled device of ursula has got new keys, and nothing else.
+func onlyRenewed(was, is *model.DeviceRecord) bool {
+	expected := was.Device
+	expected.Key, expected.PresharedKey = is.Key, is.PresharedKey
+	expected.NamedBy = cluster.NamedByPerson
+	return was.Enabled && was.Owner == "ursula" && was.Key != is.Key && reflect.DeepEqual(expected, is.Device)
+}
+
+// onlyDisabled ignores the note.
 func onlyDisabled(was, is *model.DeviceRecord) bool {
 	expected := was.Device
+	expected.Note = is.Note
 	expected.Enabled, expected.Disabled = was.Enabled && is.Enabled, was.Disabled || is.Disabled
 	return reflect.DeepEqual(expected, is.Device) && reflect.DeepEqual(was.File, is.File)
 }
@@ -239,6 +255,9 @@ func (w *rightsWorld) send(op *api.Operation, name string) (out any, ok bool) {
 	if op.In != nil {
 		in := reflect.New(op.In)
 		w.fill(in.Elem(), "")
+		if i, ok := in.Interface().(*api.NewInvitation); ok && w.random.IntN(2) == 0 { // a renewal takes no details
+			*i = api.NewInvitation{Device: i.Device, Renew: true}
+		}
 		body = must(json.Marshal(in.Interface()))
 	}
 	path := strings.Replace(op.Path, "{ref}", url.PathEscape(pick(w.random, w.words["ref"])), 1)
@@ -268,10 +287,23 @@ func (w *rightsWorld) redeem(out any) {
 		r.Enrol.Report.Hostname = pick(w.random, w.words["name"])
 		w.s.Enrolment.AnswerDevice(ctx, "", r)
 		w.words["ref"] = append(w.words["ref"], out.Name)
+	case api.OwnEnrolKey:
+		w.s.Enrolment.AnswerDevice(ctx, "", enrolRequest(must(control.ParseEnrolKey(out.Secret))))
 	case api.Link:
 		if guest, err := w.s.Accounts.LoginWithCode(ctx, api.LinkCode{Code: out.URL[strings.LastIndex(out.URL, "/")+1:]}); err == nil {
-			_, _ = w.s.Fleet.AddOwnDevice(api.WithCaller(ctx, guest.Caller), api.NewOwnDevice{PublicKey: newPublicKey()})
+			w.actAsGuest(api.WithCaller(ctx, guest.Caller))
 		}
+	}
+}
+
+// actAsGuest tries all that the holder of an invitation can ask for.
+func (w *rightsWorld) actAsGuest(guest context.Context) {
+	if key, err := w.s.Enrolment.CreateOwnEnrolKey(guest, api.NewOwnEnrolKey{}); err == nil && w.random.IntN(2) == 0 {
+		w.redeem(key)
+	}
+	_, _ = w.s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()})
+	for _, name := range w.words["name"] {
+		_, _ = w.s.Fleet.RenewOwnDevice(guest, name, newKeys())
 	}
 }
 
@@ -319,7 +351,7 @@ func (w *rightsWorld) fillComposite(v reflect.Value, name string) {
 		}
 		for field, value := range v.Fields() {
 			name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
-			needed := !continues && field.Type.Kind() != reflect.Pointer && slices.Contains([]string{"name", "device", "devices", "public_key", "content"}, name)
+			needed := !continues && field.Type.Kind() != reflect.Pointer && slices.Contains([]string{"name", "device", "devices", "public_key", "preshared_key", "content"}, name)
 			if field.IsExported() && (needed || field.Anonymous || w.random.IntN(6) == 0) {
 				w.fill(value, cmp.Or(name, field.Name))
 			}

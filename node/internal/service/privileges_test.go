@@ -256,18 +256,21 @@ func TestOperatorSteersNoPrivilegedDevice(t *testing.T) {
 		}
 		for _, name := range []string{"plain", "boss", "anna.laptop"} {
 			noError(t, limit(name, api.Details{UploadLimit: new("5M")}))
+			noError(t, limit(name, api.Details{Note: new("in room 4")}))
+			must(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Details: api.Details{Note: new("")}}))
 			must(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Details: api.Details{UploadLimit: new("2M")}}))
 			for what, err := range map[string]error{
-				"resolver":  errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
-				"routes":    errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
-				"same file": errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{})),
-				"dry run":   errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, ResetClock: true, DryRun: true})),
-				"call-at":   errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
-				"clock":     errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
-				"name":      errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
-				"faster":    limit(name, api.Details{UploadLimit: new("3M")}),
-				"unlimited": limit(name, api.Details{UploadLimit: new("none")}),
-				"with more": limit(name, api.Details{UploadLimit: new("1M"), CallAt: new("203.0.113.2:1")}),
+				"resolver":     errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{DNS: new("203.0.113.53")})),
+				"routes":       errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{AllowedIPs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}})),
+				"same file":    errorOf(s.Fleet.RenewDeviceFile(operator, name, api.FileOptions{})),
+				"dry run":      errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, ResetClock: true, DryRun: true})),
+				"call-at":      errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{Details: api.Details{CallAt: new("203.0.113.1:1")}})),
+				"clock":        errorOf(s.Fleet.ChangeDevice(operator, name, api.DeviceChange{ResetClock: true, Enabled: new(false)})),
+				"name":         errorOf(s.Fleet.SetDetails(operator, api.DetailChange{Devices: []string{name}, Name: &name})),
+				"faster":       limit(name, api.Details{UploadLimit: new("3M")}),
+				"unlimited":    limit(name, api.Details{UploadLimit: new("none")}),
+				"note and tag": limit(name, api.Details{Note: new("moved"), Tags: []string{"moved"}}),
+				"with more":    limit(name, api.Details{UploadLimit: new("1M"), CallAt: new("203.0.113.2:1")}),
 			} {
 				if (name == "plain" && err != nil) || (name != "plain" && !refused(err, "may not change "+name)) {
 					t.Errorf("%s of %s: %v", what, name, err)

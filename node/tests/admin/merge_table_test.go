@@ -289,6 +289,7 @@ var withoutEdits = map[string][]*api.Operation{
 		api.CreateToken.Operation, api.RevokeToken.Operation, api.AddSilence.Operation, api.RemoveSilence.Operation,
 		api.LogIn.Operation, api.LogInWithCode.Operation, api.LogOut.Operation, api.RevokeLogin.Operation, api.CreateLoginLink.Operation,
 		api.SetupLink.Operation, api.ConfirmLogin.Operation, api.LogInDevice.Operation, api.LogOutDevice.Operation,
+		api.CreateOwnEnrolKey.Operation,
 	},
 	"it replaces a secret, of which the later write wins": {
 		api.SetPassword.Operation, api.ChangeOwnPassword.Operation, api.SetTOTP.Operation, api.RenewRecoveryCodes.Operation,
@@ -297,8 +298,8 @@ var withoutEdits = map[string][]*api.Operation{
 	"its object is one value, so that no merge sends one server's password to another server": {
 		api.SetDirectory.Operation, api.AddReceiver.Operation, api.ChangeReceiver.Operation, api.RemoveReceiver.Operation,
 	},
-	"it removes or disables a device as the operations of the subject do": {api.RemoveOwnDevice.Operation},
-	"it is itself a merge, or follows a merge":                            {api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation},
+	"it changes a device as the operations of the subject do": {api.RemoveOwnDevice.Operation, api.RenewOwnDevice.Operation},
+	"it is itself a merge, or follows a merge":                {api.Restore.Operation, api.RestoreEncrypted.Operation, api.ResolveConflict.Operation},
 	"it changes members or shared keys, which have their own rules for a split": {
 		api.SetRole.Operation, api.RemoveGateway.Operation, api.AddGateway.Operation, api.EvictGateway.Operation, api.ReadmitGateway.Operation,
 		api.ResetGateway.Operation, api.JoinCluster.Operation, api.RotateKey.Operation, api.DraftEpoch.Operation, api.RetireKey.Operation,

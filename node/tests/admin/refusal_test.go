@@ -47,6 +47,7 @@ func requestsInTwoParts() []twoParts {
 	server := newOldServer(2, 51820).WireGuardServer
 	server.PrivateKey, server.Public = "", "old.example.org:51820"
 	ldap := `"ldap":{"url":"ldaps://10.9.9.9","bind_dn":"cn=a","bind_password":"b","base_dn":"dc=c","groups":{"*":"user"}}`
+	keys := fmt.Sprintf(`{"public_key":%q,"preshared_key":%q}`, nodetest.NewPublicKey(), nodetest.NewPublicKey())
 	return []twoParts{
 		{api.ImportServer.Operation, "", `{"server":` + string(nodetest.Must(json.Marshal(server))) + `}`, `{}`, "private"},
 		{api.AddDevice.Operation, "", device("one"), `{"keepalive":70000}`, ""},
@@ -63,6 +64,8 @@ func requestsInTwoParts() []twoParts {
 		{api.RekeyDevice.Operation, "one", `{"public_key":"` + nodetest.NewPublicKey() + `"}`, `{"file":{"mtu":1}}`, ""},
 		{api.RenewDeviceFile.Operation, "one", `{"mtu":1280}`, `{"dns":"no such!"}`, ""},
 		{api.AddOwnDevice.Operation, "", device("laptop"), `{"name":"-"}`, ""},
+		{api.RenewOwnDevice.Operation, "anna.laptop", keys, `{"for":"toaster"}`, ""},
+		{api.CreateOwnEnrolKey.Operation, "", `{"name":"desktop"}`, `{"name":"laptop"}`, ""},
 		{api.ApplyConfig.Operation, "", config(1), config(6), ""},
 		{api.AddNetwork.Operation, "", `{"name":"lan","prefixes":["10.99.0.0/24"],"via":["a"]}`, `{"probe":"10.1.1.1"}`, ""},
 		{api.ChangeNetwork.Operation, "lan", `{"prefixes":["10.99.0.0/16"]}`, `{"via":["nobody"]}`, ""},

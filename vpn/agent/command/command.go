@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/internal/fault"
+	"gatemesh/internal/private"
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/host"
@@ -213,6 +214,7 @@ func connect(c *cli.Context, version string) error {
 	group.Go(func() error { return client.Run(ctx) })
 	group.Go(func() error { return runNetwork(ctx) })
 	group.Go(func() error { client.ServeStatus(ctx, listener); return nil })
+	group.Go(func() error { publishStatus(ctx, dir, client, log); return nil })
 	group.Go(func() error { reportReadiness(ctx, client.Status, log); return nil })
 	group.Go(func() error {
 		if err := host.Watch(ctx, options.Interface, client.NetworkChanged); err != nil {
@@ -362,8 +364,39 @@ func openNetwork(
 // reason.
 var ErrNotConnected = errors.New("not connected")
 
+// disklessState is the state directory that the documentation recommends for a read-only system.
+const disklessState = "/run/" + stateName
+
+// publishStatus lets every local user read the status of the system's client, until ctx ends. It does nothing for
+// another client.
+func publishStatus(ctx context.Context, dir string, client *agent.Agent, log *slog.Logger) {
+	if system, _ := systemState(); system == "" || (dir != system && dir != disklessState) {
+		return
+	}
+	l, err := private.ListenPublic(stateName)
+	if err != nil {
+		log.Warn("other users cannot read the status", "error", err)
+		return
+	}
+	agent.PublishStatus(ctx, l, client.Status)
+}
+
+// readStatus queries the client on a state directory. If that is the user's default and has no running client, it
+// queries the system's client.
+func readStatus(ctx context.Context, dir string) (agent.Status, error) {
+	s, err := agent.ReadStatus(ctx, dir)
+	if usual, _ := defaultState(); err == nil || (dir != usual && dir != disklessState) {
+		return s, err
+	}
+	public, absent := private.OpenPublic(ctx, stateName)
+	if absent != nil {
+		return s, err
+	}
+	return agent.ReceiveStatus(ctx, public)
+}
+
 func status(c *cli.Context, dir string) error {
-	s, err := agent.ReadStatus(c.Context, dir)
+	s, err := readStatus(c.Context, dir)
 	if err != nil {
 		return err
 	}

@@ -14,6 +14,8 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/rulebook"
 	"gatemesh/vpn"
@@ -193,27 +195,17 @@ func (s *Service) provenDevice(r control.DeviceRequest) (d model.Device, proven 
 // enrol adds the requesting device and waits briefly for replication to the other gateways.
 func (s *Service) enrol(ctx context.Context, from string, r control.DeviceRequest, applicant cluster.Applicant) error {
 	g, err := s.store.Grant(cluster.GrantEnrolKey, cluster.GrantIDOf(r.Enrol.Secret))
-	if err != nil {
+	if errors.Is(err, model.ErrNotFound) {
+		return s.enrolOwn(ctx, from, r, applicant)
+	} else if err != nil {
 		return err
 	}
 	role, err := s.cfg.Access.CheckEnrolKey(g)
 	if err != nil {
 		return err
 	}
-	if err := s.checkKeyProof(r); err != nil {
+	if err := s.completeApplicant(r, &applicant); err != nil {
 		return err
-	}
-	f, err := s.cfg.Files.PlanClient(r.PublicKey)
-	if err != nil {
-		return err
-	}
-	report := r.Enrol.Report
-	applicant.File = f
-	applicant.Client = model.Client{
-		Version:  report.Version,
-		OS:       report.OS,
-		Hostname: report.Hostname,
-		Backups:  f.Backups,
 	}
 	ctx = cluster.WithActor(ctx, cluster.Actor{Name: "enrol key " + g.Name, Source: from})
 	ctx = rulebook.WithRights(ctx, rules.Rights{Role: role})
@@ -230,6 +222,53 @@ func (s *Service) enrol(ctx context.Context, from string, r control.DeviceReques
 	s.log.Info("device enrolled", "device", d.Name, "key", g.Name, "from", from, "addresses", d.Addresses,
 		"pending", d.Enrolment.Pending, "blocked", d.Blocked)
 	s.cfg.Replication.AwaitApplied(ctx)
+	return nil
+}
+
+// enrolOwn is enrol for a personal enrol key.
+func (s *Service) enrolOwn(ctx context.Context, from string, r control.DeviceRequest, a cluster.Applicant) error {
+	g, err := s.store.Grant(cluster.GrantPersonalKey, cluster.GrantIDOf(r.Enrol.Secret))
+	if err != nil {
+		return err
+	}
+	if err := s.completeApplicant(r, &a); err != nil {
+		return err
+	}
+	var d model.Device
+	add := func(ctx context.Context, own access.OwnDevices, planned api.NewDevice) error {
+		ctx = rulebook.WithRights(ctx, rulebook.OwnRights(ctx, own))
+		want := cluster.DesiredDevice{Name: planned.Name, Key: a.Key, Details: planned.Texts()}
+		return s.cfg.Rulebook.AddingDevices(ctx, s.store.Writer, []cluster.DesiredDevice{want}, func() (err error) {
+			d, err = s.store.EnrolOwnDevice(ctx, g.ID, want.Name, want.Details, a)
+			return err
+		})
+	}
+	actor := cluster.Actor{Name: "enrol key of " + g.From, Source: from}
+	if err := s.cfg.Access.EnrolOwnDevice(cluster.WithActor(ctx, actor), g, a.Key, add); err != nil {
+		return asRefusal(err, actor.Name)
+	}
+	s.log.Info("device enrolled", "device", d.Name, "person", g.From, "from", from, "addresses", d.Addresses)
+	s.cfg.Replication.AwaitApplied(ctx)
+	return nil
+}
+
+// completeApplicant checks that the applicant has its private key, and sets its File and Client.
+func (s *Service) completeApplicant(r control.DeviceRequest, applicant *cluster.Applicant) error {
+	if err := s.checkKeyProof(r); err != nil {
+		return err
+	}
+	f, err := s.cfg.Files.PlanClient(r.PublicKey)
+	if err != nil {
+		return err
+	}
+	report := r.Enrol.Report
+	applicant.File = f
+	applicant.Client = model.Client{
+		Version:  report.Version,
+		OS:       report.OS,
+		Hostname: report.Hostname,
+		Backups:  f.Backups,
+	}
 	return nil
 }
 

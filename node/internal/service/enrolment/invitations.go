@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
+	"gatemesh/internal/fault"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/request"
@@ -21,6 +22,9 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 	origin, err := request.PageOrigin(ctx, s.cfg.Admin)
 	if err != nil {
 		return api.Link{}, err
+	}
+	if i.Renew {
+		return s.inviteToRenew(ctx, i, origin)
 	}
 	if err := model.CheckDeviceName(i.Device); err != nil {
 		return api.Link{}, request.DeviceError(i.Device, err)
@@ -39,13 +43,45 @@ func (s *Service) CreateInvitation(ctx context.Context, i api.NewInvitation) (ap
 	return link, request.DeviceError(i.Device, err)
 }
 
+// inviteToRenew creates an invitation for a new file. Its creator can use it, so it takes the right to rekey.
+func (s *Service) inviteToRenew(ctx context.Context, i api.NewInvitation, origin string) (api.Link, error) {
+	for _, text := range i.Texts() {
+		if text != "" {
+			return api.Link{}, fault.Errorf(fault.Invalid, "change them with `gatemesh device set`",
+				"a new file changes neither the owner, the tags nor other details of a device")
+		}
+	}
+	d, err := s.store.FindDevice(i.Device)
+	if err != nil {
+		return api.Link{}, request.DeviceError(i.Device, err)
+	}
+	if err := s.cfg.Rulebook.CheckAhead(ctx, "change", d); err != nil {
+		return api.Link{}, err
+	}
+	if err := rules.CheckRenewable(d, s.cfg.Expiry.Expired(d)); err != nil {
+		return api.Link{}, err
+	}
+	link, err := s.cfg.Access.InviteToRenew(ctx, d, i.TTL, origin)
+	if err != nil {
+		return api.Link{}, err
+	}
+	link.Warnings = invitationWarnings(d, origin, "", model.LoginPolicy{})
+	if d.Origin == model.FromFile {
+		link.Warnings = append(link.Warnings, api.LinkWarning{
+			Text: "a configuration file has listed " + d.Name + ", and the link replaces the device's key",
+			Hint: "once the link has been used, put the new key into that file",
+		})
+	}
+	return link, nil
+}
+
 // invitationWarnings returns why an invitation for device d may fail. The invitation leads to the page at origin, and
 // the device's file has the given endpoint.
 func invitationWarnings(d model.Device, origin, endpoint string, policy model.LoginPolicy) (all []api.LinkWarning) {
 	if page, err := url.Parse(origin); err == nil && isPrivateHost(page.Hostname()) {
 		all = append(all, api.LinkWarning{
 			Text: "the link leads to " + page.Hostname() + ", which cannot be reached from the internet",
-			Hint: "have it opened inside that network; or create it at a public address of the page; or send a file from `gatemesh device add`",
+			Hint: "have it opened inside that network; or create it at a public address of the page; or send a file",
 		})
 	}
 	if host, _, err := net.SplitHostPort(endpoint); err == nil && isPrivateHost(host) {

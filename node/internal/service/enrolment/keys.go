@@ -50,6 +50,24 @@ func (s *Service) CreateEnrolKey(ctx context.Context, want api.NewEnrolKey) (out
 	return out, nil
 }
 
+// CreateOwnEnrolKey implements [api.CreateOwnEnrolKey].
+func (s *Service) CreateOwnEnrolKey(ctx context.Context, want api.NewOwnEnrolKey) (api.OwnEnrolKey, error) {
+	key, err := s.enrolKeyFor(nil)
+	if _, refused := errors.AsType[*fault.Error](err); refused { // its hint is for administrators
+		return api.OwnEnrolKey{}, fault.Errorf(fault.Unavailable, "get a file for the WireGuard app instead",
+			"this cluster does not let the gatemesh client enrol")
+	} else if err != nil {
+		return api.OwnEnrolKey{}, err
+	}
+	out, err := s.cfg.Access.CreatePersonalKey(ctx, want.Name)
+	if err != nil {
+		return out, err
+	}
+	key.Secret = out.Secret
+	out.Secret = key.Text()
+	return out, nil
+}
+
 // enrolKeyFor returns the parts of an enrol key that describe the cluster. Devices try the given addresses first.
 func (s *Service) enrolKeyFor(addresses []string) (key control.EnrolKey, err error) {
 	current, chain, err := s.currentKeyAndChain()

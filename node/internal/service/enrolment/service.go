@@ -77,6 +77,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ShowInvitation, request.ByRef(s.ShowInvitation))
 	rpc.Serve(r, api.RevokeInvitation, request.ActionByRef(s.RevokeInvitation))
 	rpc.Serve(r, api.CreateEnrolKey, request.ByInput(s.CreateEnrolKey))
+	rpc.Serve(r, api.CreateOwnEnrolKey, request.ByInput(s.CreateOwnEnrolKey))
 	rpc.Serve(r, api.PrintEnrolKey, s.PrintEnrolKey)
 	rpc.Serve(r, api.ListEnrolKeys, request.NoInput(s.ListEnrolKeys))
 	rpc.Serve(r, api.ShowEnrolKey, request.ByRef(s.ShowEnrolKey))

@@ -59,7 +59,11 @@ func newPresharedKey(none bool) *model.Key {
 
 // enrolment returns what a device needs to connect, based on its recorded configuration file.
 func (s *Service) enrolment(d model.Device) (api.FileContents, error) {
-	f := s.store.DeviceFile(d.Key)
+	return s.contents(d, s.store.DeviceFile(d.Key))
+}
+
+// contents is like enrolment, for a file that need not be recorded.
+func (s *Service) contents(d model.Device, f model.DeviceFile) (api.FileContents, error) {
 	if f.Endpoint == "" {
 		return api.FileContents{}, fault.Errorf(fault.Unavailable, "find a gateway's public address with `gatemesh gateway list`, then pass it to `gatemesh device rekey` with --endpoint",
 			"device %s has no valid endpoint", d.Name)

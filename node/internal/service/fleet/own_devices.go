@@ -3,6 +3,7 @@ package fleet
 import (
 	"cmp"
 	"context"
+	"crypto/subtle"
 	"errors"
 	"slices"
 
@@ -10,7 +11,11 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
+	"gatemesh/node/api/wgquick"
+	"gatemesh/node/internal/access"
+	"gatemesh/node/internal/clientkind"
 	"gatemesh/node/internal/rules"
+	"gatemesh/node/internal/service/conflicts"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/service/rulebook"
 )
@@ -24,15 +29,33 @@ func (s *Service) ListOwnDevices(ctx context.Context) (api.OwnDeviceList, error)
 		return list, err
 	}
 	s.describeOwnLogins(ctx, &list, own.Devices)
-	names := s.store.GatewayNames()
-	stats := s.cfg.SessionStats.Stats(ctx)
-	for _, d := range own.Devices {
-		shown := s.Describe(d, names, stats)
-		shown.Note = new("") // notes are for the help desk only
-		list.Devices = append(list.Devices, shown)
+	list.LogInToRenew = s.cfg.Access.CheckLoginToRenew(api.CallerOf(ctx)) != nil
+	v, err := s.deviceView(s.cfg.SessionStats.Stats(ctx), conflicts.Index{})
+	if err != nil {
+		return list, err
 	}
-	s.AddTotals(ctx, list.Devices, stats)
+	for _, d := range own.Devices {
+		list.Devices = append(list.Devices, s.describeToOwner(d, &v))
+		if s.checkRenewal(ctx, own, d) == nil {
+			list.Renewable = append(list.Renewable, model.KeyString(d.Key))
+		}
+	}
+	s.AddTotals(ctx, list.Devices, v.stats)
 	return list, nil
+}
+
+// describeToOwner says whether a device needs a new file, but not why: findings name networks and gateways.
+func (s *Service) describeToOwner(d model.Device, v *deviceView) api.Device {
+	shown := s.Describe(d, v.names, v.stats)
+	shown.Note = new("") // notes are for the help desk only
+	file := s.store.DeviceFile(d.Key)
+	shown.File = &api.DeviceFile{For: clientkind.Of(file.Kind).Name, Backups: []string{}}
+	var marked api.Device
+	addMarks(&marked, s.findings(&model.DeviceRecord{Device: d, File: &file}, v))
+	if marked.Has(api.NeedsFile) {
+		shown.Problems = append(shown.Problems, api.NeedsFile)
+	}
+	return shown
 }
 
 // ShowOwnDevice implements [api.ShowOwnDevice].
@@ -57,10 +80,7 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	}
 	err = s.cfg.Access.AddOwnDevice(ctx, want, func(d api.NewDevice) error {
 		own, err := s.cfg.Access.OwnDevices(ctx)
-		as := rules.Rights{Role: api.RoleUser, Owner: api.CallerOf(ctx).ID}
-		if own.Invited != "" {
-			as = rules.Rights{Role: own.InviterRole}
-		}
+		as := rulebook.OwnRights(ctx, own)
 		if err == nil {
 			d.File.For = want.For
 			_, err = s.addDevice(rulebook.WithRights(ctx, as), s.store.Writer, key, d, model.FromPerson)
@@ -74,11 +94,121 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	if err != nil {
 		return api.FileContents{}, request.DeviceError(want.Name, err)
 	}
+	return s.ownContents(d, s.store.DeviceFile(key))
+}
+
+// ownContents is like contents, without what only staff may read.
+func (s *Service) ownContents(d model.Device, f model.DeviceFile) (api.FileContents, error) {
 	d.Note = ""
-	e, err := s.enrolment(d)
-	// the others are for staff
+	e, err := s.contents(d, f)
 	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf })
 	return e, err
+}
+
+// RenewOwnDevice implements [api.RenewOwnDevice]. A repeated request returns the file again.
+func (s *Service) RenewOwnDevice(ctx context.Context, ref string, want api.OwnRenewal) (api.FileContents, error) {
+	key, err := s.parseDeviceKey(want.PublicKey)
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	psk, err := request.ParseSecretKey(want.PresharedKey)
+	if err != nil || psk == (model.Key{}) {
+		return api.FileContents{}, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
+			"the preshared key is not valid")
+	}
+	own, err := s.cfg.Access.OwnDevices(ctx)
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	if d, err := findAmong(own, model.KeyString(key)); err == nil && !want.DryRun && hasOnlySecret(d, psk) {
+		return s.ownContents(d, s.store.DeviceFile(key))
+	}
+	d, err := findAmong(own, ref)
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	if err := s.checkRenewal(ctx, own, d); err != nil {
+		return api.FileContents{}, err
+	}
+	if err := s.cfg.Access.CheckLoginToRenew(api.CallerOf(ctx)); err != nil {
+		return api.FileContents{}, err
+	}
+	renewed := d
+	renewed.Key = key
+	if d.PresharedKey != (model.Key{}) { // otherwise its client may not support one
+		renewed.PresharedKey = psk
+	}
+	f, err := s.cfg.Files.Plan(d.Key, renewed, api.FileOptions{For: want.For})
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	if err := s.rekeyOwn(withRenewalRights(ctx, own), s.Writer(want.DryRun), d.Key, renewed, f); err != nil {
+		return api.FileContents{}, request.DeviceError(ref, err)
+	}
+	if want.DryRun {
+		return s.draftContents(d.Key, renewed, f)
+	}
+	return s.ownContents(renewed, f)
+}
+
+// draftContents is ownContents for a device that the rules still know by its old key.
+func (s *Service) draftContents(old model.Key, d model.Device, f model.DeviceFile) (api.FileContents, error) {
+	e, err := s.ownContents(d, f)
+	if login := s.cfg.Rulebook.LoginWithURL(old); err == nil && login != nil {
+		e.Device.Login = &api.DeviceLogin{Lifetime: login.Lifetime, URL: login.URL}
+		e.Text = wgquick.Template(e)
+	}
+	return e, err
+}
+
+// hasOnlySecret reports whether a device's file tells no secret to somebody who knows the given preshared key.
+func hasOnlySecret(d model.Device, psk model.Key) bool {
+	return d.PresharedKey == model.Key{} || subtle.ConstantTimeCompare(d.PresharedKey[:], psk[:]) == 1
+}
+
+// rekeyOwn gives the keys of d and the file f to the device with the old key.
+func (s *Service) rekeyOwn(
+	ctx context.Context, w cluster.Writer, old model.Key, d model.Device, f model.DeviceFile,
+) error {
+	ctx = context.WithoutCancel(ctx) // the write may end the caller's connection
+	rekey := func() error {
+		_, err := w.RekeyDeviceWithFile(ctx, old, d.Key, &d.PresharedKey, f)
+		return err
+	}
+	if w.IsDryRun() {
+		return rekey()
+	}
+	if err := s.cfg.Access.RekeyOwnDevice(ctx, old, d.Key, rekey); err != nil {
+		return err
+	}
+	s.cfg.History.Rekeyed(old, d.Key)
+	return nil
+}
+
+func withRenewalRights(ctx context.Context, own access.OwnDevices) context.Context {
+	rights := rulebook.OwnRights(ctx, own)
+	rights.Renews = own.Invited == ""
+	return rulebook.WithRights(ctx, rights)
+}
+
+// checkRenewal returns an error unless the caller may get a new file for d, given a recent login. An invitation can
+// replace a file that a reload of the page has lost, until the device connects.
+func (s *Service) checkRenewal(ctx context.Context, own access.OwnDevices, d model.Device) error {
+	if err := rules.CheckRenewable(d, s.cfg.Expiry.Expired(d)); err != nil {
+		return err
+	}
+	if !own.UsedSince.IsZero() && !s.cfg.SessionStats.LastHandshake(d.Key).Before(own.UsedSince) {
+		return fault.Errorf(fault.Forbidden, "ask the sender for a new invitation",
+			"the invitation has been used, and %s has connected", d.Name)
+	}
+	err := s.cfg.Rulebook.CheckAhead(withRenewalRights(ctx, own), "change", d)
+	_, privileged := errors.AsType[*fault.Error](err) // its text would tell of the rules
+	// a configuration file that lists the device has the old key
+	if privileged || (own.Invited == "" && d.Origin == model.FromFile) {
+		return fault.Errorf(fault.Forbidden, "ask an administrator for an invitation",
+			"only an administrator can give %s a new file", d.Name)
+	}
+	return err
 }
 
 // RemoveOwnDevice implements [api.RemoveOwnDevice]. Another person's device gets the same error as a device that does
@@ -126,6 +256,13 @@ func (s *Service) findOwnDevice(ctx context.Context, ref string) (model.Device, 
 	if err != nil {
 		return model.Device{}, err
 	}
+	if own.OnlyRenews {
+		return model.Device{}, access.ErrOnlyRenews
+	}
+	return findAmong(own, ref)
+}
+
+func findAmong(own access.OwnDevices, ref string) (model.Device, error) {
 	i := slices.IndexFunc(own.Devices, func(d model.Device) bool {
 		return d.Name == ref || model.KeyString(d.Key) == ref
 	})

@@ -120,6 +120,7 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.Serve(r, api.ListOwnDevices, request.NoInput(s.ListOwnDevices))
 	rpc.Serve(r, api.ShowOwnDevice, request.ByRef(s.ShowOwnDevice))
 	rpc.Serve(r, api.AddOwnDevice, request.ByInput(s.AddOwnDevice))
+	rpc.Serve(r, api.RenewOwnDevice, s.RenewOwnDevice)
 	rpc.Serve(r, api.RemoveOwnDevice, request.ActionByRef(s.RemoveOwnDevice))
 	rpc.Serve(r, api.LogInDevice, request.ByRef(s.LogInDevice))
 	rpc.Serve(r, api.LogOutDevice, request.ActionByRef(s.LogOutDevice))

@@ -7,6 +7,7 @@ import (
 	"gatemesh/cluster"
 	"gatemesh/cluster/model"
 	"gatemesh/node/api"
+	"gatemesh/node/internal/access"
 	"gatemesh/node/internal/rules"
 )
 
@@ -15,6 +16,15 @@ type rightsKey struct{}
 // WithRights returns a context whose writes have the given rights instead of the caller's role.
 func WithRights(ctx context.Context, r rules.Rights) context.Context {
 	return context.WithValue(ctx, rightsKey{}, r)
+}
+
+// OwnRights returns the rights with which the caller writes a device of their own: those of the role user, or of the
+// creator of the caller's invitation.
+func OwnRights(ctx context.Context, own access.OwnDevices) rules.Rights {
+	if own.Invited != "" {
+		return rules.Rights{Role: own.InviterRole}
+	}
+	return rules.Rights{Role: api.RoleUser, Owner: api.CallerOf(ctx).ID}
 }
 
 // PrivilegesOf returns the privileges of a request, or nil for an administrator and on the control socket.

@@ -37,6 +37,7 @@ const commands: [words: string, path: string][] = [
   ["device enable", "Devices › Enable"],
   ["device file", "Devices › Renew file"],
   ["device invitations", "Invitations"],
+  ["device invite --renew", "Devices › Link for a new file"],
   ["device rekey", "Devices › New key"],
   ["device reset-clock", "Devices › Accept its clock"],
   ["device restore", "Removed devices"],

@@ -25,7 +25,7 @@ import { OverviewPage } from "./overview"
 import { Invited, OwnDevices } from "./own"
 import { PersonPage } from "./people"
 import { RemovedDevices } from "./removed"
-import { link, route } from "./route"
+import { isInvitation, link, route } from "./route"
 import { Rules } from "./rules"
 import { Settings } from "./settings"
 import { Brand, type Children, Empty, Entrance, Heading, Icon, type IconName, Note, Trouble } from "./ui"
@@ -47,7 +47,7 @@ function App() {
         <OtherGateways />
       </Entrance>
     ) : null
-  if (link.value && link.value.kind != "invite") return <OpenedLink key={link.value.code} {...link.value} />
+  if (link.value && !isInvitation(link.value.kind)) return <OpenedLink key={link.value.code} {...link.value} />
   if (link.value || caller?.method == "invitation") return <Invited key={link.value?.code} />
   if (caller?.totp_missing) return <TOTPMissing />
   if (wizardStep.value == "joined" || caller?.method == "setup link" || (isAfterLogin(wizardStep.value) && may.administer()))

@@ -9,6 +9,7 @@ import { attempt, close, Menu, type MenuItem, notify, show } from "./dialog"
 import { DetailFields, Rekey, renewFile } from "./enrol"
 import { confirm, expecting, Field, listOf, More, Tick } from "./form"
 import { bytes, capital, endOfDay, lastDay, moment, names, percent, rate } from "./format"
+import { inviteToRenew } from "./invite"
 import { kindOf } from "./kinds"
 import { isDemo, useRead } from "./live"
 import { changeOwner, OwnerLink } from "./owner"
@@ -168,6 +169,7 @@ export const deviceActions = (d: Device): (MenuItem | false)[] => [
   may.administer() && ["Change owner", () => changeOwner(d)],
   may.administer() && d.named_by != "administrator" && ["Confirm name", () => confirmName(d)],
   ["Renew file", () => renewFile(d)],
+  d.enabled && !d.enrolment && !d.networks?.length && ["Link for a new file", () => inviteToRenew(d)],
   ["New key", () => show(<Rekey device={d} />)],
   ["Remove", () => removeDevice(d), true],
 ]

@@ -19,7 +19,7 @@ import {
   type Values,
 } from "./form"
 import { count, endOfDay, lastDay } from "./format"
-import { KindField, kindOf } from "./kinds"
+import { AppLink, KindField, kindOf, thisPhone } from "./kinds"
 import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, FileContents, FileOptions } from "./types"
@@ -28,6 +28,7 @@ import { Advice, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
 export interface MadeFile {
   enrolment: FileContents
   privateKey: string // "": the device keeps it
+  renewed?: boolean // it replaces a file that the device has
 }
 
 export const KeyField = () => (
@@ -147,7 +148,7 @@ const FileNotes = ({ of }: { of: FileContents }) =>
   ))
 
 /** A new file as a QR code and a download. own means that the device belongs to the logged-in user. */
-export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
+export function DeviceFile({ enrolment, privateKey, renewed, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
   const { name, addresses, networks, login } = enrolment.device,
     text = withKey(enrolment.text ?? "", privateKey)
   const [saved, setSaved] = useState(false)
@@ -155,10 +156,12 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
   const compact = text.replace(/^(#.*)?\n| /gm, "").trim() // a smaller code is easier to scan
   const branch = !!networks?.length,
     { use } = kindOf(enrolment.for),
-    scan = !!privateKey && use == "scan"
+    hasCode = !!privateKey && use == "scan",
+    scan = hasCode && !(own && thisPhone) // a phone cannot scan its own screen
+  const code = <QR text={compact} label={"QR code with the configuration of " + name} />
   return (
     <div class={scan ? "handover" : ""}>
-      {scan && <QR text={compact} label={"QR code with the configuration of " + name} />}
+      {scan && code}
       <div class="stack">
         {privateKey && (branch || use == "paste") ? (
           <ol class="howto">
@@ -179,11 +182,16 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
         ) : privateKey ? (
           <ol class="howto">
             <li>
-              Install the <b>WireGuard</b> app on the device.
+              {renewed ? "Delete any old tunnel in the " : "Install the "}
+              <AppLink kind={enrolment.for} /> on the device.
             </li>
             {scan ? (
               <li>
                 Tap <b>+</b> and scan this code. Or download the file, and import it in the app.
+              </li>
+            ) : hasCode ? (
+              <li>
+                Download the file. In the app, tap <b>+</b> and choose the file.
               </li>
             ) : (
               <li>Download the file, and import it in the app.</li>
@@ -229,6 +237,7 @@ export function DeviceFile({ enrolment, privateKey, online, own }: MadeFile & { 
         )}
         {privateKey && <small>The private key is only in this browser, so the file cannot be shown again.</small>}
       </div>
+      {hasCode && !scan && <More label="QR code for another phone">{code}</More>}
       <details open={use == "paste"}>
         <summary>Show the file</summary>
         <div class="copyable">

@@ -26,6 +26,8 @@ export async function newKeyPair(): Promise<KeyPair> {
   }
 }
 
+export const newPresharedKey = () => btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(32))))
+
 /** What precedes an X25519 key in PKCS #8: RFC 8410, section 7. */
 const pkcs8Prefix = "MC4CAQAwBQYDK2VuBCIEIA=="
 

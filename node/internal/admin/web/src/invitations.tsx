@@ -38,6 +38,7 @@ export function Invitations() {
                       {i.tags?.map(t => (
                         <Badge>{t}</Badge>
                       ))}
+                      {i.renew && <small>for a new file</small>}
                       {i.owner && <small>for {i.owner}</small>}
                     </>
                   ),

@@ -2,10 +2,10 @@
 import { call, may } from "./api"
 import { Dialog, Done, show } from "./dialog"
 import { DetailFields, detailsOf, TagsField } from "./enrol"
-import { Field, FormDialog, Select, type Values } from "./form"
+import { confirm, Field, FormDialog, Select, type Values } from "./form"
 import { moment } from "./format"
 import { ownerOf, OwnerSelect } from "./owner"
-import type { Link } from "./types"
+import type { Device, Link } from "./types"
 import { Advice, Copy, Copyable, Note, Said } from "./ui"
 
 const emailText = (device: string, link: Link) => `Hello,
@@ -17,32 +17,43 @@ ${link.url}
 It works once, until ${moment(link.expires)}. You need the WireGuard app, from wireguard.com/install or your app store.
 `
 
+const showLink = (name: string, link: Link) =>
+  show(
+    <Dialog title={"Invitation for " + name}>
+      <p>Whoever uses this link first gets the device's access. It is shown only now, and works until {moment(link.expires)}.</p>
+      {link.warnings?.map(w => (
+        <Note tone="warn" alert>
+          <b>
+            <Said text={w.text} />
+          </b>
+          <p>
+            <Advice of={w} />
+          </p>
+        </Note>
+      ))}
+      <Copyable text={link.url} what="link" />
+      <div class="actions">
+        <Copy text={emailText(name, link)} label="Copy e-mail text" />
+      </div>
+      <Done />
+    </Dialog>,
+  )
+
+export const inviteToRenew = (d: Device) =>
+  confirm(
+    `Link for a new file of ${d.name}`,
+    <p>With this link, the device's user gets a new key and a new file. Until then the current file keeps working.</p>,
+    {
+      submit: "Create link",
+      run: async () => showLink(d.name, await call("createInvitation", { device: d.id, renew: true, ttl: 0 })),
+    },
+  )
+
 export function Invite() {
   async function create(v: Values) {
     const owner = v.owner ? ownerOf(v.owner) : undefined
     const link = await call("createInvitation", { device: v.name, ...detailsOf(v), owner, ttl: +v.ttl })
-    show(
-      <Dialog title={"Invitation for " + v.name}>
-        <p>
-          Whoever opens this link first gets the device's access. It is shown only now, and works until {moment(link.expires)}.
-        </p>
-        {link.warnings?.map(w => (
-          <Note tone="warn" alert>
-            <b>
-              <Said text={w.text} />
-            </b>
-            <p>
-              <Advice of={w} />
-            </p>
-          </Note>
-        ))}
-        <Copyable text={link.url} what="link" />
-        <div class="actions">
-          <Copy text={emailText(v.name, link)} label="Copy e-mail text" />
-        </div>
-        <Done />
-      </Dialog>,
-    )
+    showLink(v.name, link)
   }
   return (
     <FormDialog title="Invite somebody" submit="Create link" run={create}>

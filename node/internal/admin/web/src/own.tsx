@@ -1,33 +1,34 @@
 // A person's own devices, and the page behind an invitation.
 import { useState } from "preact/hooks"
-import { call, logIn, me, urlOf } from "./api"
+import { call, logIn, me, Refusal, urlOf } from "./api"
 import { DeviceState } from "./device"
 import { logInAgain, loginColumn, UnlockNote } from "./device_login"
 import { Dialog, Done, show } from "./dialog"
-import { DeviceFile, KeyField, type MadeFile, useKeyPair } from "./enrol"
+import { KeyField } from "./enrol"
 import { confirm, Field, Form, FormDialog, More, type Values } from "./form"
 import { count } from "./format"
-import { KindField } from "./kinds"
+import { ourClient, OwnKindField } from "./kinds"
 import { useLive, useRead } from "./live"
-import { link } from "./route"
-import type { Device } from "./types"
-import { Empty, Entrance, Heading, Icon, Loaded, Note, Table, When } from "./ui"
+import { type Setup, SetupSteps, useOwnDevices, useSetup } from "./own_setup"
+import { link, rename } from "./route"
+import type { Device, OwnDeviceList } from "./types"
+import { Badge, Empty, Entrance, Heading, Icon, Loaded, Note, Table, When } from "./ui"
 
-const useOwnDevices = () => useRead(urlOf("listOwnDevices"), { on: ["devices"], every: 2000 })
-const useOwnOnline = (file: MadeFile) => !!useOwnDevices().data?.devices?.some(d => d.id == file.enrolment.device.id && d.gateway)
+const showSetup = (setup: Setup) =>
+  show(
+    <Dialog title={"Connect " + setup.name} wide>
+      <SetupSteps {...setup} />
+      <Done />
+    </Dialog>,
+  )
 
 function AddOwnDevice() {
-  const keyPair = useKeyPair()
-  async function add(v: Values) {
-    const { publicKey, privateKey } = await keyPair(v)
-    const enrolment = await call("addOwnDevice", { name: v.name, public_key: publicKey, for: v.for })
-    show(<OwnFile enrolment={enrolment} privateKey={privateKey} />)
-  }
+  const { add } = useSetup()
   return (
-    <FormDialog title="Add a device of your own" submit="Create file" run={add}>
-      <p>You get a QR code or a file for the WireGuard app. Each device needs its own.</p>
+    <FormDialog title="Add a device of your own" submit="Continue" run={v => add(v.name, v).then(showSetup)}>
+      <p>Each device needs its own configuration.</p>
       <Field label="Device name" name="name" required maxLength={24} placeholder="phone" hint="Letters, digits and hyphens." />
-      <KindField />
+      <OwnKindField />
       <More>
         <KeyField />
       </More>
@@ -35,13 +36,36 @@ function AddOwnDevice() {
   )
 }
 
-function OwnFile(file: MadeFile) {
-  const online = useOwnOnline(file)
+const renewalWarning = <p>The device's current file stops working at once, so have the device at hand. Its address stays.</p>
+
+function RenewOwnDevice({ d }: { d: Device }) {
+  const { renew } = useSetup()
   return (
-    <Dialog title={"Connect " + file.enrolment.device.name} wide>
-      <DeviceFile {...file} online={online} own />
-      <Done />
-    </Dialog>
+    <FormDialog title={"New file for " + d.name} submit="Get a new file" run={v => renew(d.id, v).then(showSetup)}>
+      {renewalWarning}
+      <OwnKindField renewal initial={d.file?.for} />
+      <More>
+        <KeyField />
+      </More>
+    </FormDialog>
+  )
+}
+
+/** Says whether a device needs a new file, and offers one. */
+function FileState({ d, list }: { d: Device; list: OwnDeviceList }) {
+  const needed = d.problems?.includes("needs a new file")
+  const renew = () => (list.log_in_to_renew ? logInAgain("get a new file", location.hash) : show(<RenewOwnDevice d={d} />))
+  return (
+    <div class="own-file">
+      {needed && <Badge tone="warn">needs a new file</Badge>}
+      {list.renewable?.includes(d.id) ? (
+        <button class={needed ? "primary" : ""} aria-label={"Get a new file for " + d.name} onClick={renew}>
+          Get a new file
+        </button>
+      ) : (
+        needed && <small>Ask an administrator for it.</small>
+      )}
+    </div>
   )
 }
 
@@ -111,6 +135,7 @@ export function OwnDevices() {
                     <>
                       {d.name}
                       <small class="address">{d.addresses?.[0]}</small>
+                      <FileState d={d} list={list} />
                     </>
                   ),
                 },
@@ -130,19 +155,26 @@ export function OwnDevices() {
 
 /** Only a click redeems the code, so e-mail link scanners do not use it up. */
 export function Invited() {
-  const [file, setFile] = useState<MadeFile>(),
+  const [setup, setSetup] = useState<Setup>(),
     [spent, setSpent] = useState(!link.value),
-    keyPair = useKeyPair()
-  const earlier = useRead(!link.value && urlOf("listOwnDevices")).data?.devices?.[0] // before a reload
+    { keyPair, add, renew } = useSetup()
+  const reloaded = useRead(!link.value && urlOf("listOwnDevices")),
+    earlier = reloaded.data?.devices?.[0]
+  const renewal = link.value?.kind == "renew" || !!earlier
   async function accept(v: Values) {
-    const { publicKey, privateKey } = await keyPair(v) // first, so that a browser without X25519 does not use up the link
+    if (v.for != ourClient) await keyPair(v) // first, so that a browser without X25519 does not use up the link
     if (!spent) await logIn("logInWithCode", { code: link.value!.code })
     setSpent(true)
-    const { invited } = await call("listOwnDevices")
-    setFile({ enrolment: await call("addOwnDevice", { name: invited, public_key: publicKey, for: v.for }), privateKey })
+    rename("#/") // from now on, a reload continues with the login
+    const { invited, devices } = await call("listOwnDevices")
+    if (!renewal) return setSetup(await add(invited, v))
+    if (!devices?.length)
+      throw new Refusal("the device has got another key, or was removed", "ask the sender for a new invitation")
+    setSetup(await renew(devices[0].id, v))
   }
   async function leave() {
     if (me.value?.method == "invitation") await call("logOut").catch(() => {}) // it may have ended
+    rename("#/")
     location.reload()
   }
   const other = (
@@ -150,21 +182,22 @@ export function Invited() {
       I have an account
     </button>
   )
-  if (file) return <InvitedFile {...file} />
-  if (earlier) {
+  if (setup) return <InvitedSetup {...setup} />
+  if (!link.value && !reloaded.data && !reloaded.error) return null
+  if (earlier && !reloaded.data?.renewable) {
     return (
       <Entrance title="This invitation has been used">
-        <p>{earlier.name} was added. Its file cannot be shown again; if you do not have it, ask for another invitation.</p>
+        <p>If {earlier.name} does not connect, ask the sender for a link for a new file.</p>
         {other}
       </Entrance>
     )
   }
   return (
-    <Entrance title="You are invited">
-      <Form submit="Get my configuration" run={accept}>
-        <p>This link connects one device to the VPN. You get a QR code or a file for the WireGuard app.</p>
-        <p>It works once, so have the device at hand.</p>
-        <KindField />
+    <Entrance title={renewal ? "A new file for your device" : "You are invited"}>
+      <Form submit={renewal ? "Get a new file" : "Get my configuration"} run={accept}>
+        {earlier && <p>A file cannot be shown twice. If you have not saved the file of {earlier.name}, get a new one.</p>}
+        {renewal ? renewalWarning : <p>This link connects one device to the VPN. It works once, so have the device at hand.</p>}
+        <OwnKindField renewal={renewal} />
         {!spent && me.value && me.value.method != "invitation" && (
           <Note tone="warn">This logs {me.value.name} out in this browser.</Note>
         )}
@@ -177,13 +210,12 @@ export function Invited() {
   )
 }
 
-function InvitedFile(file: MadeFile) {
+function InvitedSetup(setup: Setup) {
   useLive()
-  const online = useOwnOnline(file)
   return (
     <div class="roomy">
-      <Entrance title={"Connect " + file.enrolment.device.name} wide>
-        <DeviceFile {...file} online={online} own />
+      <Entrance title={"Connect " + setup.name} wide>
+        <SetupSteps {...setup} />
       </Entrance>
     </div>
   )

@@ -11,6 +11,8 @@ export const params = signal<Record<string, string | undefined>>({})
 /** The code of a setup link, a login link or an invitation that was opened. */
 export const link = signal<{ kind: string; code: string } | undefined>(undefined)
 
+export const isInvitation = (kind: string) => kind == "invite" || kind == "renew"
+
 function decode(part: string) {
   try {
     return decodeURIComponent(part)
@@ -23,8 +25,10 @@ function read() {
   const [where, search] = location.hash.slice(2).split("?"),
     parts = where.split("/").map(decode)
   params.value = Object.fromEntries(new URLSearchParams(search))
-  if (["setup", "login", "invite"].includes(parts[0]) && parts[1]) {
-    history.replaceState(null, "", "#/") // a secret belongs neither on the screen nor in a bookmark
+  if ((["setup", "login"].includes(parts[0]) || isInvitation(parts[0])) && parts[1]) {
+    // A secret belongs neither on the screen nor in a bookmark. But an unused invitation must survive a reload, and the
+    // move from a mail app's browser to the real one.
+    if (!isInvitation(parts[0])) history.replaceState(null, "", "#/")
     link.value = { kind: parts[0], code: parts[1] }
     route.value = [""]
   } else {

@@ -1061,6 +1061,7 @@ export interface ImportPlan {
 export interface Invitation {
   id: string
   device: string
+  renew?: boolean
   owner: string
   tags: Array<string> | null
   state: string
@@ -1361,6 +1362,7 @@ export interface NewInvitation {
   always_on?: string | null
   download_limit?: string | null
   upload_limit?: string | null
+  renew?: boolean
   ttl: number
 }
 
@@ -1392,6 +1394,10 @@ export interface NewOwnDevice {
   name: string
   public_key: string
   for?: string | null
+}
+
+export interface NewOwnEnrolKey {
+  name: string
 }
 
 export interface NewPreference {
@@ -1488,6 +1494,7 @@ export interface Operations {
   createEnrolKey: { args: [body: Input<NewEnrolKey>]; out: MintedEnrolKey }
   createInvitation: { args: [body: Input<NewInvitation>]; out: Link }
   createLoginLink: { args: [ref: string]; out: Link }
+  createOwnEnrolKey: { args: [body: Input<NewOwnEnrolKey>]; out: OwnEnrolKey }
   createToken: { args: [body: Input<NewJoinToken>]; out: MintedJoinToken }
   diagnostics: { args: [query?: { keep_names?: boolean }]; out: Archive }
   doctor: { args: []; out: Array<Check> }
@@ -1554,6 +1561,7 @@ export interface Operations {
   removeSilence: { args: [ref: string]; out: unknown }
   removeUser: { args: [ref: string]; out: unknown }
   renewDeviceFile: { args: [ref: string, body: Input<FileOptions>]; out: FileContents }
+  renewOwnDevice: { args: [ref: string, body: Input<OwnRenewal>]; out: FileContents }
   renewOwnRecoveryCodes: { args: [body: Input<Confirmation>]; out: RecoveryCodes }
   renewRecoveryCodes: { args: [ref: string]; out: RecoveryCodes }
   requireLogin: { args: [body: Input<LoginRequirementChange>]; out: LoginPolicy }
@@ -1655,6 +1663,21 @@ export interface OwnDeviceList {
   current?: string
   fresh_login?: boolean
   log_in_to_add?: boolean
+  renewable?: Array<string> | null
+  log_in_to_renew?: boolean
+}
+
+export interface OwnEnrolKey {
+  id: string
+  key: string
+  expires: string
+}
+
+export interface OwnRenewal {
+  public_key: string
+  preshared_key: string
+  for?: string | null
+  dry_run?: boolean
 }
 
 export interface Owner {

@@ -1,0 +1,261 @@
+package service_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"path"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gatemesh/node/api"
+	"gatemesh/vpn/agent/control"
+)
+
+// staffed is a service with the user ursula. A rule names the tag "admins", and the tag "laptop" needs a login.
+type staffed struct {
+	*testService
+	admin, operator, ursula context.Context
+}
+
+func withStaff(t *testing.T, test func(*testing.T, staffed)) {
+	withService(t, func(t *testing.T, service *testService) {
+		s := staffed{testService: service}
+		s.admin = api.WithCaller(t.Context(), api.Caller{Name: "anna", Role: api.RoleAdmin, Origin: "https://a"})
+		s.operator = api.WithCaller(t.Context(), api.Caller{Name: "olga", Role: api.RoleOperator, Origin: "https://a"})
+		must(s.Accounts.AddUser(t.Context(), api.NewUser{Name: "ursula", Password: "korrekt pferd"}))
+		must(s.Rulebook.RequireLogin(t.Context(), api.LoginRequirementChange{Devices: "tag:laptop", Lifetime: 3600, Force: true}))
+		s.nameInRule("tag:admins")
+		s.ursula = s.logIn()
+		test(t, s)
+	}, servesPage)
+}
+
+func (s staffed) nameInRule(from string) {
+	s.changeRules(api.RuleChange{Add: []api.NewRule{{From: from, To: "10.99.0.5"}}, Force: true})
+}
+
+func (s staffed) logIn() context.Context {
+	login := must(s.Accounts.Login(s.t.Context(), api.Credentials{Name: "ursula", Password: "korrekt pferd"}))
+	return api.WithCaller(s.t.Context(), login.Caller)
+}
+
+func (s staffed) ursulas(tags ...string) api.Details {
+	return api.Details{Tags: tags, Owner: &api.Owner{ID: api.CallerOf(s.ursula).ID, Name: "ursula"}}
+}
+
+// give adds a device for ursula.
+func (s staffed) give(name string, tags ...string) api.Device {
+	return must(s.Fleet.AddDevice(s.admin, api.NewDevice{Name: name, PublicKey: newPublicKey(), Details: s.ursulas(tags...)})).Device
+}
+
+// guest creates and redeems an invitation.
+func (s staffed) guest(inviter context.Context, i api.NewInvitation) context.Context {
+	link := must(s.Enrolment.CreateInvitation(inviter, i))
+	login := must(s.Accounts.LoginWithCode(s.t.Context(), api.LinkCode{Code: path.Base(link.URL)}))
+	return api.WithCaller(s.t.Context(), login.Caller)
+}
+
+func (s staffed) wantRefusal(err error, part string) {
+	s.t.Helper()
+	if !refused(err, part) {
+		s.t.Errorf("got %v, want a refusal with %q", err, part)
+	}
+}
+
+func (s staffed) renew(caller context.Context, name string) error {
+	return errorOf(s.Fleet.RenewOwnDevice(caller, name, newKeys()))
+}
+
+func (s staffed) personalKey(caller context.Context, name string) control.EnrolKey {
+	key := must(s.Enrolment.CreateOwnEnrolKey(caller, api.NewOwnEnrolKey{Name: name}))
+	return must(control.ParseEnrolKey(key.Secret))
+}
+
+func (s staffed) wantEnrolment(key control.EnrolKey, want control.DeviceState) {
+	s.t.Helper()
+	if got := s.Enrolment.AnswerDevice(s.t.Context(), "", enrolRequest(key)).State; got != want {
+		s.t.Errorf("enrolment: %s, want %s", got, want)
+	}
+}
+
+func newKeys() api.OwnRenewal {
+	return api.OwnRenewal{PublicKey: newPublicKey(), PresharedKey: newPublicKey()}
+}
+
+func TestOwnerRenewsAFile(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		s.give("pc", "laptop")
+		restrictions := api.Details{Expires: new("2040-01-01T00:00:00Z"), UploadLimit: new("2M"), Note: new("for staff")}
+		must(s.Fleet.ChangeDevice(s.admin, "pc", api.DeviceChange{Details: restrictions}))
+		must(s.Settings.ChangeSettings(t.Context(), map[string]string{"device-dns": "10.77.0.53"}))
+		list := must(s.Fleet.ListOwnDevices(s.ursula))
+		if !list.Devices[0].Has(api.NeedsFile) {
+			t.Errorf("the owner sees no mark: %v", list.Devices[0].Problems)
+		}
+		if findings := list.Devices[0].Findings; findings != nil {
+			t.Errorf("the owner sees %v", findings)
+		}
+
+		was := must(s.store.FindDevice("pc"))
+		digest := s.store.Digest()
+		keys := newKeys()
+		keys.DryRun = true
+		draft := must(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys))
+		if !bytes.Equal(digest, s.store.Digest()) {
+			t.Error("the dry run has written")
+		}
+		if strings.Contains(string(must(json.Marshal(draft))), "for staff") {
+			t.Error("the owner sees the note")
+		}
+		keys.DryRun = false
+		for range 2 { // the first answer may be lost
+			if file := must(s.Fleet.RenewOwnDevice(s.ursula, list.Renewable[0], keys)); file.Text != draft.Text {
+				t.Errorf("the dry run gave\n%s\nbut the file is\n%s", draft.Text, file.Text)
+			}
+		}
+		is := must(s.store.FindDevice("pc"))
+		if is.Details != was.Details {
+			t.Errorf("details: %+v, want %+v", is.Details, was.Details)
+		}
+		if !slices.Equal(is.Addresses, was.Addresses) {
+			t.Errorf("addresses: %v, want %v", is.Addresses, was.Addresses)
+		}
+		if _, err := s.store.Device(was.Key); err == nil {
+			t.Error("the old key still exists")
+		}
+		if must(s.Fleet.ShowOwnDevice(s.ursula, "pc")).Has(api.NeedsFile) {
+			t.Error("the mark has stayed")
+		}
+	})
+}
+
+func TestRenewalGainsNothing(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		s.give("tagged", "admins")
+		s.nameInRule(s.give("named").Name)
+		s.nameInRule(s.give("addressed").Addresses[0])
+		for name, change := range map[string]api.DeviceChange{
+			"branch":   {Networks: branchNetwork("10.20.0.0/16")},
+			"disabled": {Enabled: new(false)},
+			"expired":  {Details: api.Details{Expires: new("1999-01-01T00:00:00Z")}},
+			"foreign":  {Details: api.Details{Owner: new(api.Owner)}},
+		} {
+			must(s.Fleet.ChangeDevice(s.admin, s.give(name).Name, change))
+		}
+		listed := api.Config{Devices: []api.ConfigDevice{{Name: "listed", Key: newPublicKey(), Details: s.ursulas()}}}
+		must(s.ConfigFile.ApplyConfig(t.Context(), api.ConfigApply{Merge: true, Config: listed}))
+		guest := s.guest(s.admin, api.NewInvitation{Device: "enrolled", Details: s.ursulas()})
+		s.wantEnrolment(s.personalKey(guest, ""), control.DeviceActive)
+		for name, reason := range map[string]string{
+			"tagged":    "only an administrator",
+			"named":     "only an administrator",
+			"addressed": "only an administrator",
+			"listed":    "only an administrator",
+			"branch":    "is a branch",
+			"disabled":  "is disabled",
+			"expired":   "has expired",
+			"enrolled":  "has enrolled",
+			"foreign":   "no device of yours",
+		} {
+			s.wantRefusal(s.renew(s.ursula, name), reason)
+		}
+		if offered := must(s.Fleet.ListOwnDevices(s.ursula)).Renewable; offered != nil {
+			t.Errorf("offered for renewal: %v", offered)
+		}
+
+		back := newKeys()
+		back.PublicKey = s.give("pc", "laptop").ID
+		must(s.Fleet.LogInDevice(s.ursula, "pc"))
+		for _, keys := range []api.OwnRenewal{newKeys(), back} {
+			if login := must(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys)).Device.Login; login.Until != nil {
+				t.Errorf("a new key is unlocked until %v", login.Until)
+			}
+		}
+		must(s.Rulebook.RequireLogin(t.Context(), api.LoginRequirementChange{Devices: "tag:laptop", Force: true}))
+		time.Sleep(6 * time.Minute)
+		s.wantRefusal(s.renew(s.ursula, "pc"), "last 5 minutes")
+		noError(t, s.renew(s.logIn(), "pc"))
+	})
+}
+
+func TestInvitationToRenew(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		boss := s.give("boss", "admins")
+		s.give("plain", "later")
+		forBoss := api.NewInvitation{Device: "boss", Renew: true}
+		s.wantRefusal(errorOf(s.Enrolment.CreateInvitation(s.operator, forBoss)), "may not change boss")
+
+		outdated := s.guest(s.admin, forBoss)
+		guest := s.guest(s.admin, forBoss) // a redeemed invitation is replaced by the next one
+		s.wantRefusal(s.renew(outdated, "boss"), "has ended")
+		s.wantRefusal(errorOf(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: boss.ID})), "only for a new file")
+		s.wantRefusal(errorOf(s.Enrolment.CreateOwnEnrolKey(guest, api.NewOwnEnrolKey{})), "only for a new file")
+		s.wantRefusal(s.Fleet.RemoveOwnDevice(guest, "boss"), "only for a new file")
+		s.wantRefusal(s.renew(guest, "plain"), "no device of yours")
+		guess := api.OwnRenewal{PublicKey: boss.ID, PresharedKey: newPublicKey()}
+		if _, err := s.Fleet.RenewOwnDevice(guest, "boss", guess); err == nil {
+			t.Error("the guest gets the file of the current key")
+		}
+		noError(t, s.renew(guest, "boss"))
+		noError(t, s.renew(guest, "boss")) // as after a reload
+		must(s.Fleet.RekeyDevice(s.admin, "boss", api.NewKey{PublicKey: newPublicKey()}))
+		s.wantRefusal(s.renew(guest, "boss"), "no device of yours")
+
+		guest = s.guest(s.operator, api.NewInvitation{Device: "plain", Renew: true})
+		noError(t, s.renew(guest, "plain"))
+		s.nameInRule("tag:later")
+		s.wantRefusal(s.renew(guest, "plain"), "only an administrator")
+	})
+}
+
+func TestPersonalEnrolKey(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		replaced := s.personalKey(s.ursula, "pc")
+		key := s.personalKey(s.ursula, "pc")
+		s.wantEnrolment(replaced, control.KeyUnknown)
+		time.Sleep(30 * time.Minute) // the person installs the client
+		s.wantEnrolment(key, control.DeviceActive)
+		s.wantEnrolment(key, control.KeyUsedUp)
+		if by := must(s.Fleet.ShowOwnDevice(s.ursula, "ursula.pc")).NamedBy; by == "administrator" {
+			t.Error("the name counts as an administrator's")
+		}
+		s.wantRefusal(errorOf(s.Enrolment.CreateOwnEnrolKey(s.ursula, api.NewOwnEnrolKey{Name: "b"})), "last 5 minutes")
+
+		key = s.personalKey(s.logIn(), "late")
+		time.Sleep(time.Hour)
+		s.wantEnrolment(key, control.KeyExpired)
+
+		key = s.personalKey(s.logIn(), "second")
+		must(s.Settings.ChangeSettings(t.Context(), map[string]string{"own-devices": "1"}))
+		s.wantEnrolment(key, control.DeviceRefused)
+		must(s.Accounts.ChangeUser(t.Context(), "ursula", api.UserChange{Disabled: new(true)}))
+		s.wantEnrolment(key, control.KeyEnded)
+	})
+}
+
+func TestInvitationEnrolsOneDevice(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		file := api.NewOwnDevice{PublicKey: newPublicKey()}
+		guest := s.guest(s.admin, api.NewInvitation{Device: "pc", Details: s.ursulas("admins")})
+		s.wantEnrolment(s.personalKey(guest, "ignored"), control.DeviceActive)
+		if tags := must(s.Fleet.ShowOwnDevice(s.ursula, "pc")).Tags; !slices.Equal(tags, []string{"admins"}) {
+			t.Errorf("tags: %v", tags)
+		}
+		s.wantRefusal(errorOf(s.Fleet.AddOwnDevice(guest, file)), "already been added")
+
+		guest = s.guest(s.admin, api.NewInvitation{Device: "both"})
+		key := s.personalKey(guest, "")
+		must(s.Fleet.AddOwnDevice(guest, file))
+		noError(t, s.Fleet.RemoveOwnDevice(guest, "both"))
+		s.wantEnrolment(key, control.DeviceRefused)
+
+		key = s.personalKey(s.guest(s.operator, api.NewInvitation{Device: "olgas", Details: s.ursulas("later")}), "")
+		s.nameInRule("tag:later")
+		s.wantEnrolment(key, control.DeviceRefused)
+		noError(t, s.Enrolment.RevokeInvitation(s.admin, "olgas"))
+		s.wantEnrolment(key, control.KeyEnded)
+	})
+}
