@@ -134,6 +134,24 @@ func TestRenewalKeepsEditedLines(t *testing.T) {
 	}, hasResolvers)
 }
 
+func TestRenewalKeepsTheDNSLine(t *testing.T) {
+	withService(t, func(t *testing.T, s *testService) {
+		file := s.add("anna").Text
+		for _, c := range []change{
+			defaults(api.Deny, api.Deny),
+			setting("device-allowed-ips", "cluster"),
+			setting("dns", "off"),
+			branching("anna", "10.21.0.0/24"),
+		} {
+			s.makeChanges(c)
+			file = s.renewFile("anna", file, api.FileOptions{})
+			if got := lineOf(file, api.LineDNS); got != "100.64.0.1" {
+				t.Fatalf("after %s, DNS is %q", c.name, got)
+			}
+		}
+	}, hasResolvers)
+}
+
 func TestMarksOnlyWhereNewFileHelps(t *testing.T) {
 	closed := defaults(api.Deny, api.Deny)
 	lab := addingNetwork("lab", "10.98.0.0/24")
