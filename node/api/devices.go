@@ -361,6 +361,7 @@ func (e FileContents) hasSecret() bool { return e.PresharedKey != "" }
 const (
 	NoteResolvconf = "resolvconf" // wg-quick needs that program for the file's DNS line
 	NoteKeepalive  = "keepalive"  // backup gateways need keepalives
+	NotePage       = "page"       // the tunnel cuts an administrator's device off from the web page
 	NoteFailover   = "failover"   // the device will not or may not fail over
 	// the device is disabled, because an earlier device with its key was removed while it was restricted or in a
 	// configuration file

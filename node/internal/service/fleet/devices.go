@@ -109,7 +109,12 @@ func (s *Service) AddDevice(ctx context.Context, d api.NewDevice) (api.FileConte
 	if err != nil || d.DryRun {
 		return api.FileContents{}, err
 	}
-	return s.enrolment(added)
+	e, err := s.enrolment(added)
+	if err != nil {
+		return api.FileContents{}, err
+	}
+	e.Notes = append(e.Notes, s.pageNotes(ctx, added, e)...)
+	return e, nil
 }
 
 func (s *Service) addDevice(

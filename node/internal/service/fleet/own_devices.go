@@ -102,6 +102,9 @@ func (s *Service) ownContents(d model.Device, f model.DeviceFile) (api.FileConte
 	d.Note = ""
 	e, err := s.contents(d, f)
 	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf })
+	if api.CallerOf(ctx).Role == api.RoleAdmin {
+		e.Notes = append(e.Notes, s.pageNotes(ctx, d, e)...)
+	}
 	return e, err
 }
 
