@@ -56,6 +56,7 @@ type Engine struct {
 	dueFlows           dueFlows
 	tickles            tickles
 	moves              inboundMoves
+	forwards           portForwards
 	shapers            shapers
 	unknownIndices     *unknownIndexLimiter
 	handshakes         *handshakeQueue

@@ -19,7 +19,7 @@ import (
 //	anything else                  the exit of its flow: a trunk, or the TUN; see exitHop
 //
 // The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both
-// from and to the device.
+// from and to the device. For a port that the host forwards to a device, see port_forward.go.
 
 const dnsPort = 53
 
@@ -140,9 +140,16 @@ func (e *Engine) fromDevice(from *peer, p *filter.Packet, now time.Duration) hop
 	h := e.deviceHop(p.Dst)
 	switch {
 	case h.kind == unreachable && !facts.WithDevice:
-		return e.exitHop(f, from, p, now)
+		h = e.exitHop(f, from, p, now)
+		if facts.ToGateway {
+			e.noteForGateway(from, p, h, now)
+		}
+		return h
 	case f.hairpin:
 		return hop{kind: toTUN}
+	}
+	if back, isReply := e.replyHop(p, h, now); isReply {
+		return back
 	}
 	return h.filtered(f, p, now)
 }
@@ -153,6 +160,11 @@ func (e *Engine) fromGateway(from *trunk, p *filter.Packet, now time.Duration) h
 		return hop{kind: badSource}
 	}
 	f, h := e.routes.policy.Load(), e.deviceHop(p.Dst)
+	if h.kind != unreachable && f.IsDevice(p.Src) {
+		if back, isReply := e.replyHop(p, h, now); isReply && back.trunk != from {
+			return back
+		}
+	}
 	switch {
 	case h.kind == toPeer:
 		if !e.arrives(f, h.peer, from, p, filter.ToDevice, now) {
@@ -164,6 +176,9 @@ func (e *Engine) fromGateway(from *trunk, p *filter.Packet, now time.Duration) h
 	case f.Guards(p): // checked again here, because only this gateway knows all of its own addresses
 		return hop{}
 	default:
+		if f.IsGateway(p.Dst) {
+			e.forwards.sent.NoteSent(p, now)
+		}
 		return hop{kind: toTUN}
 	}
 	return h
@@ -185,8 +200,8 @@ func (e *Engine) fromHost(p *filter.Packet, now time.Duration) hop {
 			return hop{}
 		}
 	case h.kind == toPeer && e.arrives(f, h.peer, nil, p, filter.FromNetwork, now):
-	case f.IsDevice(p.Src): // a spoofed source would get that device's permissions
-		return hop{kind: badSource}
+	case f.IsDevice(p.Src):
+		return e.forwardedHop(f, p, h, now)
 	case h.kind == toPeer:
 		return hop{}
 	}

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"gatemesh/vpn/filter"
@@ -53,6 +54,8 @@ type TraceResult struct {
 	RoundTrip time.Duration // since the last try; 0 without a reply
 	Replier   netip.Addr    // the source of the reply
 	Payload   []byte        // of a UDP reply
+	// Forwarded is the device's port to which this gateway's host has forwarded the packet; zero: none.
+	Forwarded netip.AddrPort
 }
 
 // tracing is a trace that awaits its reply.
@@ -62,6 +65,8 @@ type tracing struct {
 	id      uint32
 	request []byte
 	replies chan []byte // capacity 1
+
+	forwarded atomic.Pointer[netip.AddrPort] // see TraceResult.Forwarded
 }
 
 func newTracing(f Flow, payload []byte) *tracing {
@@ -89,7 +94,12 @@ func (e *Engine) Trace(ctx context.Context, device Key, f Flow, payload []byte) 
 	if !p.trace.CompareAndSwap(nil, t) {
 		return TraceResult{Outcome: TraceBusy}
 	}
-	defer p.trace.Store(nil)
+	defer func() {
+		p.trace.Store(nil)
+		if to := t.forwarded.Load(); to != nil {
+			r.Forwarded = *to
+		}
+	}()
 	for try := 0; try < traceTries && ctx.Err() == nil; try++ {
 		sent := e.now()
 		switch h := (&transmitter{engine: e}).sendAs(p, t.request, sent); h.kind {

@@ -344,6 +344,7 @@ func (f *Filter) PassesWithoutFlows(p *Packet) bool {
 type Facts struct {
 	WithDevice bool // the packet's other end is a device
 	Inbound    bool // the packet is for the device, and a host that is no device has opened its flow
+	ToGateway  bool // the device has opened the flow, and sends the packet to the address of a gateway
 	Uncached   bool // the verdict was not cached; for a flow that passes, that is so about once a second
 }
 
@@ -354,8 +355,12 @@ func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duratio
 	}
 	row, mark := f.memo.locate(p, d, flows, now)
 	for i := range row {
-		if flags := row[i].Load() ^ mark; flags&^(withDevice|isInbound) == 0 {
-			return true, Facts{WithDevice: flags&withDevice != 0, Inbound: flags&isInbound != 0}
+		if flags := row[i].Load() ^ mark; flags&^(withDevice|isInbound|toGateway) == 0 {
+			return true, Facts{
+				WithDevice: flags&withDevice != 0,
+				Inbound:    flags&isInbound != 0,
+				ToGateway:  flags&toGateway != 0,
+			}
 		}
 	}
 	other := p.Src
@@ -372,6 +377,11 @@ func (f *Filter) Evaluate(p *Packet, d Direction, flows *Flows, now time.Duratio
 		_, e := flows.find(p, ToDevice, forAnswers, now)
 		if facts.Inbound = e.initiator()&^byTFTP == only(ToDevice); facts.Inbound {
 			mark |= isInbound
+		}
+	} else if f.IsGateway(p.Dst) {
+		_, e := flows.find(p, FromDevice, forAnswers, now)
+		if facts.ToGateway = e.initiator()&^byTFTP != only(ToDevice); facts.ToGateway {
+			mark |= toGateway
 		}
 	}
 	if p.kind != icmpError && !p.isTFTPRequest() { // each request must be recorded
@@ -459,6 +469,9 @@ func (f *Filter) IsDevice(a netip.Addr) bool {
 	return is
 }
 
+// IsGateway reports whether an address has a port in Policy.Guarded.
+func (f *Filter) IsGateway(a netip.Addr) bool { return f != nil && f.classOf(a).traits&isGuarded != 0 }
+
 // IsInner reports whether an address is in Policy.Inner.
 func (f *Filter) IsInner(a netip.Addr) bool { return f != nil && f.classOf(a).traits&isInner != 0 }
 
@@ -479,6 +492,7 @@ const (
 	// Flags above the time bits; see Facts.
 	withDevice = memoRows
 	isInbound  = 2 * memoRows
+	toGateway  = 4 * memoRows
 )
 
 func newMemo() memo { return memo{newHashKey(), new([memoRows][4]atomic.Uint64)} }
@@ -490,7 +504,7 @@ func (m *memo) locate(p *Packet, d Direction, flows *Flows, now time.Duration) (
 	how := uint64(d) | uint64(p.kind)<<2 | uint64(p.flags)<<5 | tick/memoRows<<7
 	// a different Flows must record the packet again
 	hash := m.key.hash(p, d, how<<48^uint64(uintptr(unsafe.Pointer(flows))))
-	return &m.rows[hash%memoRows], hash&^(2*isInbound-1) | tick%memoRows
+	return &m.rows[hash%memoRows], hash&^(2*toGateway-1) | tick%memoRows
 }
 
 // remember stores mark in the row's first slot that is not from the current second, or else in the last slot.

@@ -32,6 +32,8 @@ const (
 	forAnswers purpose = iota
 	forPin
 	forAffinity
+	forSent
+	forPort
 )
 
 // open records the initiator of a packet's flow. Another SYN from the same initiator does not shorten an established

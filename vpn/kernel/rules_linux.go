@@ -134,6 +134,9 @@ func addressRules(c Config, f nft.Family) (l nft.Rules) {
 	l.Add("spoofed", "routers of branches",
 		f.In(nft.Source, c.Networks.tunnelled()), nft.UDPTo(c.Port), nft.Destination.Local(nft.Is), nft.Return)
 	l.Add("spoofed", "forged", f.Any(), nft.Counter, nft.Drop)
+	// The chain "spoofed" has exceptions by destination, which a port forward may then turn into a device's address.
+	l.Add("forward", "forged for a forwarded port", notFromTunnel, nft.CtDNAT, nft.OutLink.Match(nft.Is, c.Name), inner,
+		f.NotIn(nft.Source, slices.Concat(c.Networks.Kept, c.Outside)), nft.Counter, nft.Drop)
 	l.Add("inner", "not for neighbours", f.Any(), nft.Counter, nft.Drop)
 	return l
 }

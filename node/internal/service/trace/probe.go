@@ -66,6 +66,9 @@ func (s *Service) probeAs(ctx context.Context, owner gateway.ID, c traceCall) (r
 	}
 	r, err = kindTrace.Call(ctx, s.cfg.Mesh, owner, c)
 	r.Replier = r.Replier.WithZone("") // a zone may be arbitrary text
+	if !isPlain(r.Forwarded.Addr()) {
+		r.Forwarded = netip.AddrPort{}
+	}
 	return r, err
 }
 

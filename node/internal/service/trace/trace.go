@@ -516,6 +516,13 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 	}
 	what := rules.DestinationText(rules.Outcome{To: t.to, Port: t.port})
 	via := members.Name(cmp.Or(r.Next, t.owner), t.names)
+	if r.Forwarded.IsValid() {
+		if step := t.forwardedStep(ctx, r.Forwarded); r.Outcome != vpn.TraceAnswered && step.Result == api.Fail {
+			step.Text = fmt.Sprintf("%s forwards %s to %s: %s", via, what, r.Forwarded, step.Text)
+			return step
+		}
+		what += fmt.Sprintf(", which is forwarded to %s,", r.Forwarded)
+	}
 	switch r.Outcome {
 	case vpn.TraceAnswered:
 		return traceStep(api.OK, "", "%s answers through %s in %v", what, via, r.RoundTrip.Round(10*time.Microsecond))
@@ -535,8 +542,23 @@ func (t *tracer) probeStep(ctx context.Context) api.Check {
 		return traceStep(api.Warn, "try a TCP port, or icmp",
 			"%s does not answer through %s; most UDP services ignore an empty datagram", what, via)
 	}
-	return traceStep(api.Fail, "check that the host is up, its firewall, and its route back",
-		"%s does not answer through %s within 3 s", what, via)
+	hint := "check that the host is up, its firewall, and its route back"
+	if !r.Forwarded.IsValid() && slices.Contains(slices.Concat(t.rules.Gateways, t.rules.Further), t.to) {
+		hint = "check that gateway's firewall; if the port is forwarded to a device, " +
+			"trace that device's own port, and forward the port at every gateway"
+	}
+	return traceStep(api.Fail, hint, "%s does not answer through %s within 3 s", what, via)
+}
+
+// forwardedStep repeats the steps "rule" and "exit" for the port to which a gateway's host has forwarded the probe.
+func (t *tracer) forwardedStep(ctx context.Context, to netip.AddrPort) api.Check {
+	next := *t
+	next.to = to.Addr()
+	next.port = model.Ports{Protocol: t.port.Protocol, First: to.Port(), Last: to.Port()}
+	if step, _ := next.ruleStep(); step.Result == api.Fail {
+		return step
+	}
+	return next.exitStep(ctx)
 }
 
 // denials returns the source's denied flows. The list is empty if its gateway does not answer, which the probe then
