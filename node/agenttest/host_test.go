@@ -179,7 +179,8 @@ func TestClientFollowsRulesForBranches(t *testing.T) {
 		expect("with a rule for one host", "[10.77.1.0/24] [10.77.1.5/32]")
 		allow("shop", "tag:till")
 		expect("with a rule for other devices", "[10.77.1.0/24] [10.77.1.5/32]")
-		_, err = service.Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"till"}}})
+		tagged := api.DeviceChange{Details: api.Details{Tags: []string{"till"}}}
+		_, err = service.Fleet.ChangeDevice(ctx, "laptop", tagged)
 		w.must(err)
 		expect("with their tag", "[10.77.1.0/24] [10.77.1.0/24]")
 		w.set("client-stationary", "till")

@@ -53,6 +53,10 @@ func run(name string) error {
 	if err != nil {
 		return err
 	}
+	go func() {
+		<-d.Wait() // the interface was deleted, as by wg-quick
+		_ = control.Close()
+	}()
 	for {
 		c, err := control.Accept()
 		if err != nil {

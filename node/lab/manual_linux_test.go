@@ -1,0 +1,263 @@
+//go:build lab
+
+package lab_test
+
+import (
+	"cmp"
+	"fmt"
+	"path"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestLabManual runs the commands of the how-to pages against a company whose devices are connected. After each
+// command, every device must resolve and reach what it did before, unless the command forbids that. If the command
+// has warned, the lab applies the remedy first. With -v it prints each command, and what the devices gain and lose.
+func TestLabManual(t *testing.T) {
+	for name, pages := range map[string][]string{
+		"closed first": {"production.md", "networks.md", "rules.md", "dns.md", "branches.md", "config-file.md"},
+		"closed last":  {"dns.md", "networks.md", "branches.md", "rules.md", "production.md", "config-file.md"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCompany(t)
+			c.checkDevices("at the start", nil)
+			for _, page := range pages {
+				c.followHowTo(page)
+			}
+		})
+	}
+}
+
+// A direction holds what the text around a command says. Most commands need none.
+type direction struct {
+	forbids []string // patterns for the probes that the command is meant to end
+	opens   []string // the probes that must pass afterwards
+	warns   string   // the command must print this
+	fails   string   // the command exits with an error, and prints this
+
+	machine string               // "": that of the prompt
+	before  string               // a script that runs first, in the same shell
+	replace [2]string            // a placeholder and its value
+	instead func(command string) // runs in place of the command
+	after   func(output string)
+}
+
+// directions returns the directions for a page, each under a part of its commands.
+func (c *company) directions(page string) map[string]direction {
+	load := func(device string) func(string) { return func(string) { c.load(device) } }
+	// bob's split tunnel does not carry the internet.
+	internet := []string{"anna/internet", "laptop/internet", "nas/internet", "phone/internet", "till-7/internet"}
+	wiki := []string{"laptop/wiki", "nas/wiki", "phone/wiki", "till-7/wiki"}
+	helpdesk := []string{"anna/wiki", "bob/wiki"}
+	ruleID := [2]string{" ID", ` $(gatemesh rule list | awk '/remote help/ {print $1}')`}
+	// A tunnel for the cluster's networks does not lead to a LAN that is no network.
+	splitsClient := direction{forbids: []string{"till-7/mail"}, warns: "would lose a route: till-7"}
+	splitsLaptop := direction{forbids: []string{"laptop/mail"}, after: load("laptop")}
+	return map[string]map[string]direction{
+		"production.md": {
+			"doctor --production": {fails: "not ready for production"}, // the lab has no mail server and no systemd
+			"service install":     {instead: func(string) {}},          // gw2 runs already
+			"rule allow":          {opens: []string{"anna/mail", "bob/mail", "phone/mail"}},
+			"rule default":        {forbids: slices.Concat(internet, wiki, helpdesk)},
+			"export ":             {instead: c.prepareRemoteCommands},
+			"key rotate signing":  {before: ". ./remote.env"},
+			"gatemesh backup":     {replace: [2]string{"backup", "backup --recipient " + backupRecipient}},
+		},
+		"networks.md": {
+			"gatemesh up":          {instead: func(command string) { c.addFlags(command, "gw1", "gw2") }},
+			"--routed":             {after: c.addPrintedRoutes},
+			"ip route add":         {machine: "desk"},
+			"device-allowed-ips":   splitsClient,
+			"--update laptop.conf": splitsLaptop,
+			"gateway list": { // back to a full tunnel for the later pages; the rules may deny the internet
+				before:  "gatemesh cluster set device-allowed-ips ''",
+				forbids: []string{"till-7/internet"},
+			},
+		},
+		"rules.md": {
+			"remote help":  {opens: helpdesk},
+			"rule default": {forbids: slices.Concat(internet, wiki, []string{"*/mail"})},
+			"rule disable": {replace: ruleID, forbids: helpdesk},
+			"rule remove":  {replace: ruleID},
+			"rule test": {
+				before: "gatemesh rule allow --from tag:helpdesk --to network:servers:tcp/443",
+				opens:  helpdesk,
+			},
+			"user set": {before: "GATEMESH_PASSWORD='korrekt pferd' gatemesh user add anna --role admin"},
+		},
+		"dns.md": {
+			"--update laptop.conf": {after: load("laptop"), opens: []string{"laptop/name-nas", "till-7/name-nas"}},
+			"dig ": {
+				machine: "ns",
+				replace: [2]string{"gatemesh.internal", "vpn.corp.example | grep ^100"},
+			},
+			"gatemesh up": {instead: func(command string) { c.addFlags(command, "gw1") }},
+		},
+		"branches.md": {
+			"network add":    {fails: "exists"}, // networks.md has added it
+			"device add br1": {after: load("br1")},
+			"--to br1": {
+				before: "gatemesh device set anna --tag helpdesk",
+				opens:  []string{"anna/printer"},
+			},
+			"device-allowed-ips":   splitsClient,
+			"--update laptop.conf": splitsLaptop,
+		},
+		"config-file.md": {
+			"config diff": {
+				before: `sed -i "s/^max-instances.*/max-instances = '3'/" cluster.toml`,
+				fails:  "max-instances",
+			},
+			"device remove":   {forbids: []string{"laptop/*"}},
+			"enrol-key print": {before: c.applyExample()},
+		},
+	}[page]
+}
+
+// backupRecipient is the example in the documentation of age.
+const backupRecipient = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
+
+// addFlags restarts gateways with the flags of a command `gatemesh up`.
+func (c *company) addFlags(command string, gateways ...string) {
+	_, flags, _ := strings.Cut(command, "gatemesh up ")
+	for _, name := range gateways {
+		c.restart(name, flags)
+	}
+}
+
+// addPrintedRoutes gives the server the IPv4 routes that a command has asked for.
+func (c *company) addPrintedRoutes(output string) {
+	routes := regexp.MustCompile(`ip route add [0-9./]+ via [0-9.]+`).FindAllString(output, -1)
+	c.sh("wiki", strings.Join(routes, "\n"))
+}
+
+// prepareRemoteCommands follows keys.md, and saves a command that exports variables.
+func (c *company) prepareRemoteCommands(export string) {
+	c.write("gw1/remote.env", export)
+	c.sh("gw1", `umask 077
+		gatemesh cluster set admin-names vpn.example.org
+		gatemesh api-token create laptop --role admin >admin.token`)
+	c.await("gw1", "gatemesh cluster certificate >ca.pem && (. ./remote.env; gatemesh cluster sync)")
+}
+
+// applyExample returns a script that merges the file on the page on Git into the cluster.
+func (c *company) applyExample() string {
+	_, example, _ := strings.Cut(readHowTo(c.t, "config-file.md"), "```toml\n")
+	example, _, _ = strings.Cut(example, "```")
+	return "cat >example.toml <<'END'\n" + example + `END
+		umask 077; mkdir secrets
+		echo https://198.51.100.20/hook >secrets/slack.url
+		tr -d - </proc/sys/kernel/random/uuid >secrets/kiosks
+		GATEMESH_SECRET_ANNA='korrekt pferd' gatemesh config apply --merge example.toml`
+}
+
+func (c *company) followHowTo(page string) {
+	directions := c.directions(page)
+	unused := c.directions(page)
+	for _, step := range parseHowTo(readHowTo(c.t, page)) {
+		var d direction
+		for part := range directions {
+			if strings.Contains(step.command, part) {
+				d = directions[part]
+				delete(unused, part)
+			}
+		}
+		position := fmt.Sprintf("%s:%d: %s", page, step.line, step.command)
+		output := c.runCommand(position, step, d)
+		c.t.Logf("%s\n%s", position, output)
+		if d.after != nil {
+			d.after(output)
+		}
+		c.working = append(c.working, d.opens...)
+		c.heedWarnings(output)
+		c.checkDevices(position, d.forbids)
+	}
+	for part := range unused {
+		c.t.Errorf("%s has no command with %q", page, part)
+	}
+}
+
+func (c *company) runCommand(position string, step tutorialStep, d direction) (output string) {
+	if d.instead != nil {
+		d.instead(step.command)
+		return ""
+	}
+	command := strings.Replace(step.command, d.replace[0], d.replace[1], 1)
+	output, err := c.machines[cmp.Or(d.machine, step.machines)].run(d.before + "\n" + command)
+	if (err != nil) != (d.fails != "") {
+		c.t.Errorf("%s: error %v:\n%s", position, err, output)
+	}
+	if want := cmp.Or(d.fails, d.warns); !strings.Contains(output, want) {
+		c.t.Errorf("%s does not print %q", position, want)
+	}
+	return output
+}
+
+// warnedOf returns a function that reports whether a command's output says that a device would suffer a harm.
+func warnedOf(output, harm string) func(device string) bool {
+	warning := regexp.MustCompile(`(?m)^warning: (\d+) .* would ` + harm + `: (.*)`).FindStringSubmatch(output)
+	return func(device string) bool {
+		if warning == nil {
+			return false
+		}
+		const maxNames = 5
+		count, _ := strconv.Atoi(warning[1]) // only digits match
+		return count > maxNames || slices.Contains(strings.Split(warning[2], ", "), device)
+	}
+}
+
+// heedWarnings repairs the losses that a command has announced, so that the later commands have something to break.
+// Devices that still work keep their old files.
+func (c *company) heedWarnings(output string) {
+	if !strings.Contains(output, " would ") {
+		return
+	}
+	losesDNS := warnedOf(output, "lose DNS")
+	needsFile := warnedOf(output, "need a new file")
+	c.Observe(time.Second)
+	lost := strings.Join(missingFrom(c.probe(), c.working), " ")
+	for _, device := range append([]string{"till-7"}, stockDevices...) {
+		if losesDNS(device) && strings.Contains(lost, device+"/name") {
+			c.t.Logf("%s gets a rule for DNS", device)
+			from := strings.Replace(device, "till-7", "tag:thin", 1) // a rule cannot name an enrolled device
+			c.sh("gw1", "gatemesh rule allow --to gateways:udp/53 --from "+from)
+		}
+		warned := needsFile(device) || losesDNS(device) // the file may have an old search domain
+		if warned && strings.Contains(lost, device+"/") && slices.Contains(stockDevices, device) {
+			c.t.Logf("%s gets a new file", device)
+			c.renew(device)
+		}
+	}
+}
+
+// checkDevices fails the test unless the probes in c.working pass, except for the forbidden probes.
+func (c *company) checkDevices(position string, forbidden []string) {
+	wanted := slices.DeleteFunc(slices.Clone(c.working), func(probe string) bool {
+		return slices.ContainsFunc(forbidden, func(pattern string) bool {
+			matches, _ := path.Match(pattern, probe) // a bad pattern excuses nothing
+			return matches
+		})
+	})
+	c.await("gw1", "gatemesh cluster sync")
+	c.Observe(500 * time.Millisecond) // our client follows; a later loss fails the next step
+	var passed []string
+	if !c.Within(recoverLimit, func() bool { passed = c.probe(); return len(missingFrom(passed, wanted)) == 0 }) {
+		c.t.Errorf("%s: BROKEN without a warning: %v", position, missingFrom(passed, wanted))
+	}
+	if gained := missingFrom(c.working, passed); len(gained) > 0 {
+		c.t.Log("gained", gained)
+	}
+	if lost := missingFrom(passed, c.working); len(lost) > 0 {
+		c.t.Log("lost", lost)
+	}
+	c.working = passed
+}
+
+// missingFrom returns the elements of want that got lacks.
+func missingFrom(got, want []string) []string {
+	return slices.DeleteFunc(slices.Clone(want), func(s string) bool { return slices.Contains(got, s) })
+}
