@@ -18,7 +18,7 @@ type Quota struct {
 	mu       sync.Mutex // guards the fields below
 	used     int
 	byAddr   map[netip.Addr]int
-	byBranch map[string]int          // key "" counts sources outside any branch
+	byBranch map[string]int               // key "" counts sources outside any branch
 	waiting  map[netip.Addr][]quotaWaiter // the oldest first; no list is empty
 }
 
