@@ -3,7 +3,6 @@
 package doctor
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -204,7 +203,11 @@ func (d *Doctor) checkVirtual() (all []api.Check) {
 		v, _ := d.cfg.Virtual.Lookup(a)
 		address := a.String()
 		c := problem.Passed("virtual", "%s is held, and another gateway can take it", a)
-		switch p := cmp.Or(problems[a], d.cfg.Virtual.Problem(a)); {
+		p := problems[a]
+		if p == nil {
+			p = d.cfg.Virtual.Problem(a)
+		}
+		switch {
 		case p != nil:
 			c = problem.VirtualAddressFails.About(address, p.Message, p.Hint)
 		case v.Holder.IsZero():
