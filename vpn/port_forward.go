@@ -24,6 +24,12 @@ type portForwards struct {
 	flows filter.Flows // has a pin for each flow that came back, with the client as the device
 }
 
+// tidy releases the memory of expired entries.
+func (t *portForwards) tidy(now time.Duration) {
+	t.sent.Tidy(now)
+	t.flows.Tidy(now)
+}
+
 // throughHost is the pin in portForwards.flows. Any exit but 0 would do.
 var throughHost = filter.Pin{Exit: 1}
 
@@ -40,7 +46,8 @@ func (e *Engine) noteForGateway(from *peer, p *filter.Packet, h hop, now time.Du
 
 // forwardedHop returns the next hop for a packet from the TUN whose source is a device. h leads to its destination.
 func (e *Engine) forwardedHop(f *policy, p *filter.Packet, h hop, now time.Duration) hop {
-	if !e.forwards.sent.WasSent(p, now) { // a spoofed source would get that device's permissions
+	// A spoofed source would get that device's permissions. A branch may have the addresses of the host's own LAN.
+	if !e.forwards.sent.WasSent(p, now) || f.IsInBranch(p.Src) {
 		return hop{kind: badSource}
 	}
 	if client := e.allowed.lookup(p.Src); client != nil {

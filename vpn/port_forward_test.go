@@ -82,4 +82,13 @@ func TestPortForward(t *testing.T) {
 	check("the reply returns to that exit", ofDevice, server, 80, client, 4, byTrunk)
 	check("a direct request beside it", ofDevice, client, 4, server, 81, to(server))
 	check("the direct reply", ofDevice, server, 81, client, 4, to(client))
+	now += 2 * time.Minute
+	check("a datagram for the pinned port", ofDevice, server, 82, client, 4, byTrunk)
+	now += 2 * time.Minute
+	check("which has not renewed the pin", ofDevice, server, 82, client, 4, to(client))
+
+	policy.Branches = []netip.Prefix{single(distant)}
+	e.SetFilter(filter.Compile(policy), false)
+	check("a request from a branch", ofTrunk, distant, 5, public, 88, host)
+	check("a neighbour of the host may have that address", ofHost, distant, 5, server, 80, forged)
 }

@@ -238,6 +238,7 @@ func (e *Engine) fireTimers(p *peer, now time.Duration) {
 		return
 	}
 	p.flows.Tidy(now)
+	e.forwards.tidy(now)
 	p.mu.Lock()
 	at := earliest(p.timers.next(), e.eraseAt(p.nextExpiry()))
 	p.mu.Unlock()

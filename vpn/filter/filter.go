@@ -111,6 +111,7 @@ const (
 	isNAT64
 	needsLogin
 	isLocked
+	isInBranch
 
 	special = isInner | isGuarded | isAnyHost | isLinkLocal | isMetadata | isNAT64
 )
@@ -467,6 +468,11 @@ func (f *Filter) IsDevice(a netip.Addr) bool {
 	}
 	is, _ := f.devices.Lookup(a)
 	return is
+}
+
+// IsInBranch reports whether an address is in Policy.Branches.
+func (f *Filter) IsInBranch(a netip.Addr) bool {
+	return f != nil && f.classOf(a).traits&isInBranch != 0
 }
 
 // IsGateway reports whether an address has a port in Policy.Guarded.

@@ -19,6 +19,8 @@ type Policy struct {
 	// Devices holds the address pool, including unassigned addresses, and the networks behind devices. Outside holds
 	// exceptions; the longest prefix wins. All other addresses are behind gateways.
 	Devices, Outside []netip.Prefix
+	// Branches are the networks behind devices. They change no verdict; see [Filter.IsInBranch].
+	Branches []netip.Prefix
 	// Inner holds the addresses that every gateway has inside the tunnel. They are not devices, and always accept echo
 	// requests and traffic to port 53.
 	Inner []netip.Addr
@@ -208,6 +210,7 @@ func Compile(p Policy) *Filter {
 	c.say(metadata, statement{gives: isMetadata, takes: isPublic})
 	c.say(nat64, statement{gives: isNAT64})
 	c.say(p.Devices, statement{gives: isDevice})
+	c.say(p.Branches, statement{gives: isInBranch})
 	c.say(p.Outside, statement{takes: isDevice})
 	c.say(p.Routed, statement{gives: isRouted})
 	c.say(hosts(p.Unrouted), statement{takes: isRouted})

@@ -61,8 +61,5 @@ func (t *Flows) ExitOfPort(p *Packet, now time.Duration) Exit {
 	if direct, _ := t.find(&request, FromDevice, forAnswers, now); direct != nil {
 		return 0
 	}
-	if p.Protocol != TCP { // the device may only be receiving
-		t.refresh(s, e, newEntry(now, e.exit(), 0))
-	}
 	return e.exit()
 }

@@ -294,6 +294,7 @@ func (s State) defaultPolicy(x selection) filter.Policy {
 	}
 	for _, networks := range x.branches {
 		p.Devices = append(p.Devices, networks...)
+		p.Branches = append(p.Branches, networks...)
 	}
 	return p
 }
