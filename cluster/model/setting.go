@@ -132,11 +132,11 @@ var AdminSettings = []AdminSetting{
 	},
 	{
 		SettingDeviceAllowedIPs, "", "all",
-		"destinations that new devices route through the tunnel; cluster: the pool and all networks", checkAllowedIPs,
+		"what new files and our client route into the tunnel; cluster: the pool and all networks", checkAllowedIPs,
 	},
 	{
 		SettingDeviceDNS, "", "auto",
-		"resolvers and search domains of new devices, or none; auto: the setting dns decides", parses(ParseDNS),
+		"resolvers and search domains of new files and our client, or none; auto: the gateways", parses(ParseDNS),
 	},
 	{
 		SettingDeviceMTU, "", "auto",

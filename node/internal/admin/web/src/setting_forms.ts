@@ -36,7 +36,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
     },
     "device-allowed-ips": {
       label: "Routed through the tunnel",
-      help: "What new devices send through the VPN: AllowedIPs in their files. The word “cluster” stands for all devices and networks.",
+      help: "What devices send through the VPN: AllowedIPs in new files. Our client follows at once. The word “cluster” stands for all devices and networks.",
       keywords: "split tunnelling, split tunneling, full tunnel, default route",
       input: { lines: "cluster\n192.0.2.0/24" },
       empty: "All traffic",
