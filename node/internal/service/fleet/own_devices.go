@@ -94,7 +94,11 @@ func (s *Service) AddOwnDevice(ctx context.Context, want api.NewOwnDevice) (api.
 	if err != nil {
 		return api.FileContents{}, request.DeviceError(want.Name, err)
 	}
-	return s.ownContents(d, s.store.DeviceFile(key))
+	e, err := s.ownContents(d, s.store.DeviceFile(key))
+	if api.CallerOf(ctx).Role == api.RoleAdmin {
+		e.Notes = append(e.Notes, s.pageNotes(ctx, d, e)...)
+	}
+	return e, err
 }
 
 // ownContents is like contents, without what only staff may read.
@@ -102,9 +106,6 @@ func (s *Service) ownContents(d model.Device, f model.DeviceFile) (api.FileConte
 	d.Note = ""
 	e, err := s.contents(d, f)
 	e.Notes = slices.DeleteFunc(e.Notes, func(c api.Check) bool { return c.Name != api.NoteResolvconf })
-	if api.CallerOf(ctx).Role == api.RoleAdmin {
-		e.Notes = append(e.Notes, s.pageNotes(ctx, d, e)...)
-	}
 	return e, err
 }
 
