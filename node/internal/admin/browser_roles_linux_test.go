@@ -29,7 +29,7 @@ func TestBrowserRoles(t *testing.T) {
 		everybody = "Skip to content, Add my device, Log out, Change password, Set up codes, Download certificate"
 		devices   = "Invite, Create enrol key, Add a list, Add device, Actions for till, Edit, Disable, Trace"
 		reading   = "Verify, Run checks"
-		staff     = ", Copy public key, Test, Show, Earlier, Later, Zoom in, Zoom out, "
+		staff     = ", Copy public key, Test, Show, Show all rules, Earlier, Later, Zoom in, Zoom out, "
 		watching  = "Overview, Alerts, Firing and resolved, Receivers, Rules, History, Devices, All devices, By tag, Removed, Networks, Access rules, Who reaches what, My devices, "
 	)
 	for _, want := range []struct{ role, navigation, buttons string }{
