@@ -7,7 +7,11 @@ import (
 	"testing"
 
 	"gatemesh/cluster"
+	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
+	"gatemesh/internal/gateway"
+	"gatemesh/node/api"
+	"gatemesh/node/internal/membership/datadir"
 )
 
 // Other writes resume when the disk has room. An import does not.
@@ -19,5 +23,25 @@ func TestImportOnFullDiskMustBeRepeated(t *testing.T) {
 	}
 	if !strings.Contains(e.Hint, "repeat the import") {
 		t.Errorf("got the hint %q", e.Hint)
+	}
+}
+
+func TestRefusedImportKeepsInterfaceName(t *testing.T) {
+	dir, err := datadir.Open(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	store, err := cluster.Open(cluster.Config{Node: gateway.ID{1}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer store.Close()
+	s := NewInstaller(InstallerConfig{Store: store, Dir: dir})
+	noPrivateKey := &cluster.Import{PublicKey: model.Key{1}}
+	if s.install(t.Context(), noPrivateKey, &api.WireGuardServer{Interface: "wg0"}, nil, 0) == nil {
+		t.Fatal("the import was accepted")
+	}
+	if name := dir.State().TUNName; name != "" {
+		t.Errorf("the interface is called %q", name)
 	}
 }

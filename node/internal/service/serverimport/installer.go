@@ -91,6 +91,7 @@ func (s *Installer) planImport(q api.Import, userspace string) (cluster.Import, 
 func (s *Installer) install(
 	ctx context.Context, im *cluster.Import, server *api.WireGuardServer, noNAT []netip.Prefix, capacity int,
 ) error {
+	previous := s.cfg.Dir.State().TUNName
 	// Record the name first: an import that the store has finished is never repeated.
 	if err := s.cfg.Dir.Apply(datadir.SetTUNName(InheritedName(server))); err != nil {
 		return fmt.Errorf("record the name of the interface: %w", err)
@@ -110,9 +111,18 @@ func (s *Installer) install(
 		}
 	}
 	if err := s.store.Import(ctx, im); err != nil {
+		if s.store.ImportState().PublicKey != im.PublicKey { // the import has not begun
+			s.restoreName(previous)
+		}
 		return importError(err)
 	}
 	s.log.Info("server imported", "devices", len(im.Devices), "pool", im.Pool.All(), "no_nat", noNAT,
 		"routed_networks", len(im.Networks))
 	return nil
+}
+
+func (s *Installer) restoreName(name string) {
+	if err := s.cfg.Dir.Apply(datadir.SetTUNName(name)); err != nil {
+		s.log.Warn("cannot restore the name of the interface", "err", err, "hint", "choose the name with --tun-name")
+	}
 }
