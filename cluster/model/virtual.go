@@ -25,6 +25,11 @@ func (v VirtualAddress) Addr() netip.Addr { return v.Prefix.Addr() }
 // IsFor reports whether the gateways of a site may hold the address.
 func (v VirtualAddress) IsFor(site string) bool { return v.Site == "" || v.Site == site }
 
+// HasParticipant reports whether a gateway lists the address in its record, and may hold the address.
+func (v VirtualAddress) HasParticipant(g Gateway) bool {
+	return v.IsFor(g.Site) && slices.Contains(g.Virtual, v.Addr())
+}
+
 // String returns ADDRESS/BITS, or ADDRESS/BITS@SITE.
 func (v VirtualAddress) String() string {
 	if v.Site == "" {

@@ -4,8 +4,11 @@ package admin_test
 
 import (
 	"net/netip"
+	"regexp"
 	"strings"
 	"testing"
+
+	"gatemesh/node/lab/labtest"
 )
 
 // TestBrowserVirtualAddress goes from the setup link to an iPhone that survives the death of a gateway, at a phone's
@@ -13,22 +16,7 @@ import (
 func TestBrowserVirtualAddress(t *testing.T) {
 	virtual := netip.MustParseAddr("192.0.2.240")
 	s := newSite(t)
-	berlin := s.gateway("berlin")
-	p := s.person("anna", berlin)
-	p.open(setupLink(t, berlin))
-	p.display(phoneWidth, "light")
-	p.click("Continue")
-	p.see("Where do devices reach this gateway?", "Public address")
-	p.click("Continue")
-	p.fill("Name", "anna")
-	p.fill("Password", password)
-	p.fill("Repeat password", password)
-	p.click("Create administrator", "Add a gateway", "Create join token")
-	paris := s.gateway("paris", "--join", strings.TrimPrefix(p.copyable("Copy command"), "gatemesh up --join "))
-	p.see("paris joined.")
-	p.click("Done")
-	p.see("The cluster has 2 gateways")
-	p.click("Continue")
+	p, berlin, paris := s.wizardWithTwoGateways(t)
 
 	p.fill("Virtual address", s.desk.Addr.String()+"/24")
 	p.click("Continue")
@@ -62,4 +50,37 @@ func TestBrowserVirtualAddress(t *testing.T) {
 	holder.Kill()
 	s.Eventually(patience, "the other gateway takes the address", func() bool { return next.HasAddress(virtual) })
 	s.Eventually(patience, "the phone is served again", func() bool { return answered(phone) })
+}
+
+func TestBrowserForwardToVirtualAddress(t *testing.T) {
+	p, berlin, _ := newSite(t).wizardWithTwoGateways(t)
+	p.fill("Virtual address", "192.0.2.240/24")
+	p.fill("Public address of berlin", "203.0.113.7:51820")
+	p.fill("Public address of paris", "203.0.113.7:51820")
+	p.click("Continue")
+	p.see("Add your first device")
+	if out := berlin.CLI("cluster", "show"); !regexp.MustCompile(`load-balancer +absent`).MatchString(out) {
+		t.Errorf("no setting explains the shared address:\n%s", out)
+	}
+}
+
+// wizardWithTwoGateways follows the wizard up to the question for a virtual address.
+func (s *site) wizardWithTwoGateways(t *testing.T) (p *person, berlin, paris *labtest.Gateway) {
+	berlin = s.gateway("berlin")
+	p = s.person("anna", berlin)
+	p.open(setupLink(t, berlin))
+	p.display(phoneWidth, "light")
+	p.click("Continue")
+	p.see("Where do devices reach this gateway?", "Public address")
+	p.click("Continue")
+	p.fill("Name", "anna")
+	p.fill("Password", password)
+	p.fill("Repeat password", password)
+	p.click("Create administrator", "Add a gateway", "Create join token")
+	paris = s.gateway("paris", "--join", strings.TrimPrefix(p.copyable("Copy command"), "gatemesh up --join "))
+	p.see("paris joined.")
+	p.click("Done")
+	p.see("The cluster has 2 gateways")
+	p.click("Continue")
+	return p, berlin, paris
 }

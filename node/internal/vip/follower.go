@@ -36,7 +36,7 @@ const (
 // participants returns the members other than own that take part in an address.
 func participants(v model.VirtualAddress, own model.Gateway, members []model.Gateway) []model.Gateway {
 	return slices.DeleteFunc(slices.Clone(members), func(g model.Gateway) bool {
-		return g.Node == own.Node || !v.IsFor(g.Site) || !slices.Contains(g.Virtual, v.Addr())
+		return g.Node == own.Node || !v.HasParticipant(g)
 	})
 }
 
@@ -52,14 +52,21 @@ func admit(v model.VirtualAddress, own model.Gateway, members []model.Gateway, f
 		return admitted
 	case len(others) == 0:
 		return ifFirst
-	case own.VirtualHook && (sameSite || flagged || v.Prefix.IsSingleIP()): // a cloud passes no frames
-		return admitted
-	case own.VirtualHook:
-		return excluded
 	case sameSite && (own.Site != "" || flagged):
 		return admitted
+	case hookIsUsed && (sameSite || flagged || v.Prefix.IsSingleIP()): // a cloud passes no frames
+		return admitted
+	case own.VirtualHook: // it would displace the participants, and may be at another place
+		return excluded
 	}
 	return ifHeard
+}
+
+// wasElsewhere reports whether an address has had participants, but none at the site of own. The records include those
+// of removed gateways.
+func wasElsewhere(v model.VirtualAddress, own model.Gateway, records []model.Gateway) bool {
+	former := participants(v, own, records)
+	return len(former) > 0 && !slices.ContainsFunc(former, func(g model.Gateway) bool { return g.Site == own.Site })
 }
 
 // Follower makes a [Keeper] take part in those of the cluster's virtual addresses that belong to this gateway's
@@ -178,7 +185,12 @@ func (f *Follower) own() model.Gateway {
 }
 
 func (f *Follower) admit(v model.VirtualAddress) admission {
-	return admit(v, f.own(), f.store.Members(), slices.Contains(f.flags, v.Prefix))
+	own := f.own()
+	decision := admit(v, own, f.store.Members(), slices.Contains(f.flags, v.Prefix))
+	if decision == ifFirst && wasElsewhere(v, own, f.store.AdmittedGateways()) {
+		return excluded
+	}
+	return decision
 }
 
 // update joins and leaves elections, and reports whether there is nothing to retry. If elections is nil, it neither
@@ -198,12 +210,10 @@ func (f *Follower) update(ctx context.Context, elections *errgroup.Group) (settl
 	for _, v := range wanted {
 		a := v.Addr()
 		err := f.join(ctx, v, elections)
-		status, _ := f.keeper.Lookup(a)
 		switch {
 		case f.keeper.find(a) != nil:
 			listed = append(listed, a)
-		case err == nil, !status.Holder.IsZero():
-		case slices.Contains(before, a): // the interface may come up later, when no holder could be heard
+		case err != nil && slices.Contains(before, a): // the interface may come up later, when no holder could be heard
 			listed = append(listed, a)
 			problems[a] = fault.From(err)
 		}

@@ -31,6 +31,9 @@ func TestAdmit(t *testing.T) {
 		{"no hook", "/24", berlin, cloud, true, excluded},
 		{"a hook", "/24", host{Site: "berlin", VirtualHook: true}, cloud, false, admitted},
 		{"a cloud with the office's prefix", "/24", host{VirtualHook: true}, berlin, false, excluded},
+		{"a hook at an unknown place", "/24", host{VirtualHook: true}, plain, false, excluded},
+		{"a hook and the flag at another site", "/24", host{VirtualHook: true}, berlin, true, excluded},
+		{"the first hook of a site", "/24", host{Site: "berlin", VirtualHook: true}, berlin, false, admitted},
 		{"a routed address in another zone", "/32", host{VirtualHook: true}, cloud, false, admitted},
 	} {
 		v, err := model.ParseVirtualAddress("10.0.0.250" + c.suffix)

@@ -66,6 +66,9 @@ func TestIPhone(t *testing.T) {
 		ofKind(f, 2, api.FileOptions{})
 		time.Sleep(2 * time.Second)
 		f.WantAssessment(true, "1 phone may not fail over (d1)")
+		nodetest.Must(f.Last().API().Fleet.ChangeDevice(f.T.Context(), "d2", api.DeviceChange{Enabled: new(false)}))
+		time.Sleep(2 * time.Second)
+		f.WantAssessment(false, "1 device might be cut off (d1)")
 		d.NoticeNetworkChange()
 		ownerOf(f, d).Kill()
 		if time.Sleep(10 * time.Second); d.Ping(nodetest.Inner, time.Second) {

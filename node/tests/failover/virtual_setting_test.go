@@ -142,3 +142,63 @@ func TestRemovalOfVirtualAddress(t *testing.T) {
 		f.WantMark("after the renewal", "phone", api.FileOldEndpoint, false)
 	})
 }
+
+func TestVirtualAddressStaysAtItsSite(t *testing.T) {
+	t.Parallel()
+	berlin := func(c *node.Config) { c.Site = "berlin" }
+	paris := func(c *node.Config) { c.Site = "paris" }
+	nodetest.WithFleet(t, "the last participant keeps its site", 1, 0, func(f *nodetest.Fleet) {
+		addOnSegment(f, "b", "", berlin)
+		move := func(name string) error {
+			change := api.GatewayChange{Site: new("paris")}
+			return nodetest.ErrorOf(f.Gateways[0].API().Gateways.ChangeGateway(f.T.Context(), name, change))
+		}
+		f.OK(setVirtual(f, virtualEntry+"@berlin"))
+		f.OK(move("b"))
+		f.WantRefusal(move("a"), "no running gateway other than a")
+		f.OK(setVirtual(f, virtualEntry))
+		f.OK(move("a"))
+		f.OK(setVirtual(f, virtualEntry+"@paris"))
+		wantParticipants(f, f.Last(), "a", "b")
+	}, berlin)
+	nodetest.WithFleet(t, "a move is checked", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		f.OK(setVirtual(f, virtualEntry+"@berlin"))
+		addOnSegment(f, "b", "", paris)
+		f.WantRefusal(setVirtual(f, virtualEntry+"@paris"), "is in use")
+
+		key, file := f.Enrol(a, "phone")
+		f.RepliesWithin(time.Second, f.Connect(1, key, file, a, nodetest.Toward(nodetest.Virtual)))
+		time.Sleep(time.Second)
+		ctx := api.WithImpact(f.T.Context(), &api.Impact{Confirm: true})
+		forced := map[string]string{model.SettingVirtualAddresses: virtualEntry + "@paris", "force": "true"}
+		f.WantRefusal(nodetest.ErrorOf(a.API().Settings.ChangeSettings(ctx, forced)), "no gateway holds: phone")
+	}, berlin)
+	nodetest.WithFleet(t, "the participants are removed", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		b := addOnSegment(f, "b", "paris", paris)
+		addOnSegment(f, "c", "paris", paris)
+		a.Kill()
+		time.Sleep(5 * time.Second)
+		nodetest.Must(b.API().Trust.RemoveGateway(f.T.Context(), "a"))
+		wantParticipants(f, b)
+		f.WantAssessment(false, "virtual address 10.0.0.250 is unreachable now", b)
+		addOnSegment(f, "d", "", berlin)
+		wantParticipants(f, b, "d")
+	}, berlin, nodetest.WithVirtual)
+}
+
+func TestParticipantRestartsWithoutItsNetwork(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "and takes over later", 1, 0, func(f *nodetest.Fleet) {
+		a := f.Last()
+		b := addOnSegment(f, "b", "")
+		b.Stop()
+		b.Start(nodetest.OutsideVirtual)
+		wantParticipants(f, a, "a")
+		a.Kill()
+		b.Stop()
+		b.Start()
+		wantParticipants(f, b, "b")
+	}, nodetest.WithVirtual)
+}

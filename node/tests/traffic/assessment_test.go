@@ -119,7 +119,8 @@ type randomCluster struct {
 	resolvers bool
 	public    bool
 	queries   atomic.Int64
-	nextKind  int // index of the next device's kind of client
+	phones    []string // names of the devices with a phone's app and no network
+	nextKind  int      // index of the next device's kind of client
 
 	clients tcpClients
 	tcp     tcpServers
@@ -373,6 +374,8 @@ func (c *randomCluster) addDevice(i int) {
 		nodetest.Must(first.API().Fleet.ChangeDevice(c.T.Context(), name, api.DeviceChange{Networks: nodetest.BranchNetworks(netip.PrefixFrom(host, 24).Masked())}))
 		options = append(options, func(_ *nodetest.Device, cfg *vpntest.ClientConfig) { cfg.Addresses = append(cfg.Addresses, host) })
 		c.servers = append(c.servers, host)
+	} else if clientkind.Of(kind).Format == clientkind.App {
+		c.phones = append(c.phones, name)
 	}
 	c.T.Logf("%s: %s, router %q, new file %v, endpoint %s, first at %s", name, kind, router, isNew, file.Endpoint, first.Name)
 	time.Sleep(100 * time.Millisecond)
@@ -474,19 +477,30 @@ func (c *randomCluster) overloaded() bool {
 	return room < 0
 }
 
-// predict returns the most hopeful answer of all living gateways.
-func (c *randomCluster) predict(victim string) (loss api.GatewayLoss) {
+// predict returns the most hopeful answer of all living gateways, and the phone that a yes excepts for this victim, or
+// "". These clusters are too small for a second exception.
+func (c *randomCluster) predict(victim string) (loss api.GatewayLoss, phone string) {
 	for _, g := range c.living() {
 		o := c.Overview(g.Gateway)
 		l := o.Losses[slices.IndexFunc(o.Losses, func(l api.GatewayLoss) bool { return l.Gateway == victim })]
 		if o.CanLoseOne && !l.Safe {
 			c.T.Errorf("%s says yes despite %+v", g.Name, l)
 		}
-		if !loss.Safe {
+		if excepted := c.exceptedPhone(o, l); !loss.Safe || (l.Safe && excepted == "") {
 			loss = l
+			phone = excepted
 		}
 	}
-	return loss
+	return loss, phone
+}
+
+func (c *randomCluster) exceptedPhone(o api.Overview, l api.GatewayLoss) string {
+	for _, name := range c.phones {
+		if l.Safe && l.CutOff == 1 && strings.Contains(o.Because, "; 1 phone may not fail over ("+name+")") {
+			return name
+		}
+	}
+	return ""
 }
 
 // killEach kills each living host, scores the prediction, and starts the host again. Each kill has a new prediction and a new
@@ -500,7 +514,8 @@ func (c *randomCluster) killEach(score *assessmentScore) {
 	for i, host := range hosts {
 		victims := slices.DeleteFunc(c.living(), func(g *randomGateway) bool { return g.host != host })
 		time.Sleep(5 * time.Second) // probes of exits take 4 s to fail
-		before, said := c.probe(), c.predict(victims[0].Name)
+		before := c.probe()
+		said, phone := c.predict(victims[0].Name)
 		open := c.openConnections()
 		for _, d := range c.Devices {
 			d.NoticeNetworkChange()
@@ -508,6 +523,7 @@ func (c *randomCluster) killEach(score *assessmentScore) {
 		c.kill(victims)
 		lost := c.missing(before, recoveryTime)
 		c.scoreConnections(score, open, lost)
+		lost = slices.DeleteFunc(lost, func(what string) bool { return strings.Fields(what)[0] == phone })
 		if c.overloaded() {
 			lost = append(lost, "capacity")
 		}

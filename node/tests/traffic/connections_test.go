@@ -366,6 +366,8 @@ func TestVirtualAddressInConfigFile(t *testing.T) {
 		none := map[string]string{"virtual-addresses": ""}
 		o.WantRefusal(apply(map[string]string{}, nil), "virtual-addresses")
 		o.WantRefusal(apply(none, nil), `is the NAT address of network "servers"`)
+		moved := map[string]string{"virtual-addresses": "10.0.0.250/24@paris"}
+		o.WantRefusal(apply(moved, nil), `is the NAT address of network "servers"`)
 		o.OK(apply(none, []api.ConfigNetwork{}))
 		o.Wait("the removal", time.Second, func() bool { return !holder.HasVirtual() })
 	})

@@ -213,7 +213,7 @@ func (d *Doctor) checkVirtual() (all []api.Check) {
 		case v.Holder.IsZero():
 			c = problem.VirtualAddress.About(address, "no connected gateway holds virtual address "+address,
 				"start a gateway on that network; if the gateways that had the address are gone for good, "+
-					"run `gatemesh gateway remove NAME` for each")
+					"run `gatemesh gateway remove NAME` for each; for another site, add @SITE to the address")
 		case len(v.Next) == 0:
 			c = problem.VirtualAddress.About(address, "no second gateway can take virtual address "+address,
 				"run another gateway on that network, as root or as a service; "+

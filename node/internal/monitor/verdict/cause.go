@@ -12,8 +12,10 @@ type cause struct{ because, hint string }
 
 // Subjects of causes, besides the subjects of needs and the values of [DeviceClass].
 const (
-	causeRedundancy = "redundancy" // only one host accepts devices
-	causeCapacity   = "capacity"
+	causeRedundancy   = "redundancy" // only one host accepts devices
+	causeCapacity     = "capacity"
+	causeBranch       = "branch " // followed by the name
+	causeMoreBranches = "further branches"
 )
 
 // causes returns the causes by subject. A subject stays the same when devices come, go or move. If only one host
@@ -37,7 +39,7 @@ func (m situation) causes() map[string]cause {
 	}
 	bySubject := map[string][]need{}
 	for _, n := range m.needs {
-		subject := fmt.Sprintf("%.90s", cmp.Or(n.subject, n.class.String())) // the table of problems cuts longer ones
+		subject := fmt.Sprintf("%.90s", n.causeSubject()) // the table of problems cuts longer ones
 		bySubject[subject] = append(bySubject[subject], n)
 	}
 	for subject, needs := range bySubject {
@@ -47,6 +49,13 @@ func (m situation) causes() map[string]cause {
 		}
 	}
 	return found
+}
+
+func (n need) causeSubject() string {
+	if n.class == Branches {
+		return causeBranch + n.names[0]
+	}
+	return cmp.Or(n.subject, n.class.String())
 }
 
 // endangers reports whether a need has failed, or would fail with one host.

@@ -61,7 +61,7 @@ func TestClassOf(t *testing.T) {
 		classOf(plain, model.DeviceFile{Kind: "windows"}),
 		classOf(plain, model.DeviceFile{Kind: "ios", Client: &model.Client{}}),
 	}
-	if want := []DeviceClass{Phones, AlwaysOn, AlwaysOn, OtherDevices, OtherDevices}; !slices.Equal(got, want) {
+	if want := []DeviceClass{Phones, AlwaysOn, Branches, OtherDevices, OtherDevices}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
@@ -74,7 +74,7 @@ func TestNoCauseHidesAnother(t *testing.T) {
 	c.GatewayName = func(id gateway.ID) string { return string('a' + rune(id[0]) - 1) }
 	c.ProblemsOf = func(gateway.ID) []api.Check { return []api.Check{problem.PathDegraded.New("it is broken", "")} }
 	got := slices.Sorted(maps.Keys(c.situation().causes()))
-	want := []string{"branches and always-on devices", "capacity", "devices", "health of b", `network "lan"`}
+	want := []string{"always-on devices", "capacity", "devices", "health of b", `network "lan"`}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -105,4 +105,27 @@ func TestEachCauseHasItsOwnProblem(t *testing.T) {
 	wantAfter(1, "capacity")
 	c.Living[1].Takes = false // during a drain, it is unknown which devices would fail over
 	wantAfter(1, "devices")
+}
+
+func TestEachBranchIsANewCause(t *testing.T) {
+	var trend Trend
+	var firing []string
+	c := sampleOf('y', 0)
+	c.DeviceName = func(k model.Key) string { return string(k[:1]) }
+	c.Devices = []Dependency{dependent(AlwaysOn, 1, 1), dependent(Branches, 0, 1)}
+	for _, name := range []byte("fedcba") {
+		c.Devices[1].Devices = append(c.Devices[1].Devices, model.Key{name})
+		for range 6 {
+			trend = trend.Next(c)
+		}
+		problems := trend.Check(firing)
+		firing = nil
+		for _, p := range problems {
+			firing = append(firing, p.Subject)
+		}
+	}
+	want := []string{"always-on devices", "branch f", "branch e", "branch d", "branch c", "further branches"}
+	if !slices.Equal(firing, want) {
+		t.Errorf("got %q, want %q", firing, want)
+	}
 }

@@ -23,6 +23,8 @@ type Infrastructure struct {
 	Names    model.DNS
 	Linked   []peers.Gateway
 
+	VirtualSetting model.VirtualAddresses // includes the addresses in which no gateway takes part
+
 	// the administrator has declared that the return routes follow the live gateways; see model.SettingReturnRoutes
 	ReturnRoutesMove bool
 }
@@ -194,13 +196,11 @@ func (in Infrastructure) publicNameNeeds() []need {
 	}}
 }
 
-// virtualNeeds returns a need for each virtual address, even if only dead gateways can hold the address.
+// virtualNeeds returns a need for each virtual address, even if no live gateway can hold the address.
 func (in Infrastructure) virtualNeeds() (all []need) {
 	providers := map[netip.Addr][]gateway.ID{}
-	for _, g := range in.Gateways {
-		for _, a := range g.Virtual {
-			providers[a] = nil
-		}
+	for _, v := range in.VirtualSetting {
+		providers[v.Addr()] = nil
 	}
 	for _, v := range in.Virtual {
 		providers[v.Addr] = in.holdersOf(v.Addr)

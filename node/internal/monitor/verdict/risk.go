@@ -96,16 +96,19 @@ type DeviceClass int
 const (
 	OtherDevices DeviceClass = iota
 	Phones                   // any employee may connect one, and can restart its tunnel
-	AlwaysOn                 // includes all branches
+	AlwaysOn                 // other than branches
+	Branches
 )
 
 func (c DeviceClass) String() string {
-	return [...]string{"devices", "phones", "branches and always-on devices"}[c]
+	return [...]string{"devices", "phones", "always-on devices", "branches"}[c]
 }
 
 func classOf(d model.Device, f model.DeviceFile) DeviceClass {
 	switch {
-	case d.IsAlwaysOn() || len(d.Networks) > 0:
+	case len(d.Networks) > 0:
+		return Branches
+	case d.IsAlwaysOn():
 		return AlwaysOn
 	case f.Client == nil && clientkind.Of(f.Kind).Format == clientkind.App:
 		return Phones

@@ -1,8 +1,10 @@
 package verdict
 
 import (
+	"cmp"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"gatemesh/node/api"
@@ -18,6 +20,9 @@ const (
 	tolerance = 5 * time.Minute
 	// maxTolerance replaces tolerance while gateways keep restarting or joining.
 	maxTolerance = time.Hour
+	// maxBranches is the number of branches with a problem of their own. More would leave no room for other causes in
+	// the table of problems.
+	maxBranches = 4
 )
 
 // Trend summarizes the samples of the verdict. The zero value has no sample.
@@ -81,13 +86,14 @@ func sameProcess(a, b session.Gateway) bool { return a.Node == b.Node && a.Run =
 // They come first, because the table of problems lists only the first problems of a kind.
 func (t Trend) Check(firing []string) (all []api.Check) {
 	subjects := slices.Clone(firing)
-	for _, subject := range slices.Sorted(maps.Keys(t.causes)) {
-		if t.causes[subject].lasts() && !slices.Contains(firing, subject) {
+	causes := t.foldBranches(firing)
+	for _, subject := range slices.Sorted(maps.Keys(causes)) {
+		if causes[subject].lasts() && !slices.Contains(firing, subject) {
 			subjects = append(subjects, subject)
 		}
 	}
 	for _, subject := range subjects {
-		if c, found := t.causes[subject]; found {
+		if c, found := causes[subject]; found {
 			all = append(all, problem.FailoverUnsafe.About(subject,
 				"a single gateway failure can cause an outage, because "+c.because, c.hint))
 		} else if !t.Sampled || t.partial {
@@ -97,4 +103,32 @@ func (t Trend) Check(firing []string) (all []api.Check) {
 		}
 	}
 	return all
+}
+
+// foldBranches returns the causes, with the oldest of the branches beyond maxBranches standing for all of them. A
+// branch whose alert fires keeps its subject.
+func (t Trend) foldBranches(firing []string) map[string]causeTrend {
+	var waiting []string
+	room := maxBranches
+	for subject := range t.causes {
+		switch {
+		case !strings.HasPrefix(subject, causeBranch):
+		case slices.Contains(firing, subject):
+			room = max(0, room-1)
+		default:
+			waiting = append(waiting, subject)
+		}
+	}
+	if len(waiting) <= room {
+		return t.causes
+	}
+	slices.SortFunc(waiting, func(a, b string) int {
+		return cmp.Or(t.causes[b].total-t.causes[a].total, cmp.Compare(a, b))
+	})
+	causes := maps.Clone(t.causes)
+	causes[causeMoreBranches] = causes[waiting[room]]
+	for _, subject := range waiting[room:] {
+		delete(causes, subject)
+	}
+	return causes
 }

@@ -25,7 +25,7 @@ type Cluster struct {
 	Living  []session.Gateway // including the evaluating gateway
 	Absent  []peers.Gateway   // the other members, with their names
 	Devices []Dependency
-	Fleet   int // number of devices, connected or not
+	Fleet   int // number of devices that may connect, connected or not
 	Infrastructure
 
 	GatewayName func(gateway.ID) string
@@ -98,6 +98,14 @@ func (c Cluster) deviceNeeds() (all []need) {
 			hint:      d.Hint,
 			devices:   len(d.Devices),
 			class:     d.Class,
+		}
+		if d.Class == Branches { // each branch is a cause of its own
+			n.devices = 1
+			for _, k := range d.Devices {
+				n.names = []string{c.DeviceName(k)}
+				all = append(all, n)
+			}
+			continue
 		}
 		if n.devices <= fewDevices {
 			for _, k := range d.Devices {

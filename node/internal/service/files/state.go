@@ -198,7 +198,7 @@ func (s *Service) impactOf(c Change) (none devicefile.Impact, err error) {
 	next.Pool = after.Routes.Pool
 	devices := s.workingDevices(c.Only, c.Revoked)
 	impact := devicefile.NewState(before, current).ImpactOf(after, next, devices)
-	impact.LoseEntry = s.sendersTo(s.removedVirtual(c.Settings), devices)
+	impact.LoseEntry = s.sendersTo(slices.Concat(s.removedVirtual(c.Settings), s.movedVirtual(c.Settings)), devices)
 	return impact, nil
 }
 
@@ -222,6 +222,26 @@ func (s *Service) workingDevices(only, except map[model.Key]bool) (working []dev
 		}
 	}
 	return working
+}
+
+// CountWorkingDevices returns the number of devices that are enabled and have not expired.
+func (s *Service) CountWorkingDevices() (n int) {
+	for _, cohort := range s.workingDevices(nil, nil) {
+		n += len(cohort)
+	}
+	return n
+}
+
+// movedVirtual returns the virtual addresses that the changed settings keep, but take from all their participants.
+func (s *Service) movedVirtual(changed map[string][]byte) (moved []netip.Addr) {
+	next, _ := model.ParseVirtualAddresses(string(changed[model.SettingVirtualAddresses]))
+	have := s.store.VirtualAddresses()
+	for _, v := range next {
+		if have.Has(v.Addr()) && !slices.Contains(have, v) && !slices.ContainsFunc(s.store.Members(), v.HasParticipant) {
+			moved = append(moved, v.Addr())
+		}
+	}
+	return moved
 }
 
 // removedVirtual returns the virtual addresses that the changed settings remove.
@@ -260,7 +280,7 @@ func (s *Service) sendersTo(addresses []netip.Addr, devices []devicefile.Cohort)
 		return senders
 	}
 	cause := devicefile.Finding{
-		Text: "the change removes that virtual address",
+		Text: "the change removes that virtual address from its gateways",
 		Hint: "keep the address in the list until no file, port forward or DNS record leads to it",
 	}
 	for _, d := range slices.Concat(devices...) {

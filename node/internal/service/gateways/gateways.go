@@ -25,6 +25,7 @@ import (
 	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session"
+	"gatemesh/node/internal/vip"
 )
 
 // ListGateways implements [api.ListGateways].
@@ -245,9 +246,28 @@ func (s *Service) checkChange(g model.Gateway, c api.GatewayChange) error {
 		if err := membership.CheckSite(*c.Site); err != nil {
 			return err
 		}
+		if err := s.checkKeepsVirtual(g, *c.Site); err != nil {
+			return err
+		}
 	}
 	if c.Capacity != nil {
 		return membership.CheckCapacity(*c.Capacity)
+	}
+	return nil
+}
+
+// checkKeepsVirtual refuses a new site that would leave a virtual address without a running participant.
+func (s *Service) checkKeepsVirtual(g model.Gateway, site string) error {
+	for _, v := range s.store.VirtualAddresses() {
+		remains := func(other model.Gateway) bool {
+			alive := other.Node == s.cfg.Self || s.cfg.Peers.Of(other.Node).Alive()
+			return other.Node != g.Node && alive && v.HasParticipant(other)
+		}
+		if v.HasParticipant(g) && !v.IsFor(site) && !slices.ContainsFunc(s.store.Members(), remains) {
+			return fault.Errorf(fault.Invalid,
+				"first list the address without its site in "+vip.SetCommand+", or remove the address",
+				"no running gateway other than %s can hold virtual address %s", g.Name, v)
+		}
 	}
 	return nil
 }

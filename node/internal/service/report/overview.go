@@ -100,7 +100,7 @@ func (s *Service) verdictInput(
 		Living:         living,
 		Absent:         absent,
 		Devices:        devices.Groups,
-		Fleet:          s.store.CountDevices(),
+		Fleet:          s.cfg.Files.CountWorkingDevices(),
 		Infrastructure: in,
 		GatewayName:    name,
 		DeviceName:     s.nameOfDevice,
@@ -167,6 +167,7 @@ func (s *Service) infrastructure() (verdict.Infrastructure, error) {
 	returns := s.store.AdminSetting(model.SettingReturnRoutes)
 	in := verdict.Infrastructure{
 		Virtual:          s.cfg.Virtual.All(),
+		VirtualSetting:   s.store.VirtualAddresses(),
 		Names:            names,
 		Linked:           s.cfg.Peers.View().Linked(),
 		ReturnRoutesMove: returns != model.ReturnStatic,

@@ -57,7 +57,8 @@ func (s *Service) CheckVirtualSetting(
 		if err := checkNotOwned(v.Addr(), members); err != nil {
 			return nil, err
 		}
-		if err := judgeSurvey(v, answers, !have.Has(v.Addr()), force); err != nil {
+		isNew := !have.Has(v.Addr()) || !slices.ContainsFunc(members, v.HasParticipant)
+		if err := judgeSurvey(v, answers, isNew, force); err != nil {
 			return nil, err
 		}
 		for _, g := range candidates(answers) {
@@ -67,7 +68,7 @@ func (s *Service) CheckVirtualSetting(
 	return expected, nil
 }
 
-// checkNATAddresses refuses to remove a virtual address that a network is still translated to.
+// checkNATAddresses refuses to remove a network's NAT address, or to take the address from a gateway of the network.
 func (s *Service) checkNATAddresses(have, want model.VirtualAddresses, edits cluster.NetworkEdits) error {
 	networks, err := s.store.NetworksWithoutRoutes()
 	if err != nil {
@@ -79,9 +80,12 @@ func (s *Service) checkNATAddresses(have, want model.VirtualAddresses, edits clu
 	})
 	for _, n := range append(networks, edits.Put...) {
 		for _, a := range n.NAT {
-			if have.Has(a) && !want.Has(a) {
+			loses := func(g model.Gateway) bool {
+				return slices.Contains(n.Via, g.Node) && have.Allows(a, g.Site) && !want.Allows(a, g.Site)
+			}
+			if (have.Has(a) && !want.Has(a)) || slices.ContainsFunc(s.store.Members(), loses) {
 				return fault.Errorf(fault.Invalid,
-					"keep the address in the list, or first run `gatemesh network set "+n.Name+" --nat-address none`",
+					"keep the entry as it is, or first run `gatemesh network set "+n.Name+" --nat-address none`",
 					"virtual address %s is the NAT address of network %q", a, n.Name)
 			}
 		}
@@ -149,7 +153,7 @@ func candidates(answers []surveyed) []surveyed {
 	return slices.DeleteFunc(all, func(g surveyed) bool { return g.VirtualHook != hookIsUsed })
 }
 
-// judgeSurvey returns why an entry is refused, or nil. If isNew is false, only its site or prefix length changes.
+// judgeSurvey returns why an entry is refused, or nil. If isNew is false, the address keeps a participant.
 func judgeSurvey(v model.VirtualAddress, answers []surveyed, isNew, force bool) error {
 	chosen := candidates(answers)
 	inUse := slices.IndexFunc(chosen, func(g surveyed) bool { return g.User != vip.MAC{} })

@@ -134,7 +134,7 @@ export const settingGroups: Record<string, Record<string, SettingForm>> = {
           ["health-checked", "A load balancer, or keepalived, that checks /readyz"],
           ["announced", "Routers, to which each host announces the address by BGP or OSPF"],
           ["unchecked", "A load balancer without a health check"],
-          ["absent", "None: the name has a record for each gateway"],
+          ["absent", "None: a port forward to a virtual address, or a name with a record for each gateway"],
         ],
       },
     },

@@ -295,9 +295,15 @@ function Failover() {
   const setting = useRead(urlOf("showSetting", "virtual-addresses"))
   async function submit(v: Values, { forced }: Submission) {
     await call("changeSettings", { "virtual-addresses": v.virtual, force: String(forced) })
+    const addresses = new Set<string>()
     for (const g of gateways.value) {
       const address = withPort(v[g.id] ?? g.public, g)
+      addresses.add(address)
       if (address != g.public) await call("changeGateway", g.id, { public: address })
+    }
+    const forwarded = v.virtual && addresses.size < gateways.value.length
+    if (forwarded && !(await call("showSetting", "load-balancer")).value) {
+      await call("changeSettings", { "load-balancer": "absent" })
     }
     goTo("device")
   }
