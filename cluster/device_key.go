@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -141,6 +142,83 @@ func (w Writer) RekeyDeviceWithFile(
 		}
 		return deviceOf(t, r, e)
 	})
+}
+
+// OwnRekey is a replacement of a device's keys by its owner, or by the holder of an invitation.
+type OwnRekey struct {
+	Device       model.Device // as it was when the request was checked
+	Key          model.Key
+	PresharedKey model.Key // zero: none
+	File         model.DeviceFile
+	Logins       []model.GrantID // the device logins of the old key, which end
+	Invitation   model.GrantID   // records the new key; zero: none
+}
+
+var (
+	errFormerKey       = fault.Errorf(fault.Invalid, "generate another key pair", "this key has been replaced before")
+	errDeviceChanged   = fault.Errorf(fault.Forbidden, "try again", "the device was changed meanwhile")
+	errInvitationEnded = fault.Errorf(fault.Forbidden, "ask the sender", "the invitation was revoked meanwhile")
+)
+
+// RekeyOwnDevice applies k in one transaction. Besides the errors of RekeyDeviceWithFile, it returns a *fault.Error if
+// the device has changed, the invitation is gone, or the key is one of the device's last former keys.
+func (w Writer) RekeyOwnDevice(ctx context.Context, k OwnRekey) error {
+	if err := model.ValidKey(k.Key); err != nil {
+		return err
+	}
+	_, err := w.updateDevice(ctx, k.File, func(t *tx) (model.Device, error) {
+		return k.Device, t.rekeyOwnDevice(k)
+	})
+	return err
+}
+
+func (t *tx) rekeyOwnDevice(k OwnRekey) error {
+	r, e, err := deviceWithKey(t, k.Device.Key)
+	switch {
+	case err != nil:
+		return err
+	case !hasSameTerms(k.Device, claimedDevice(r, e)):
+		return errDeviceChanged
+	case e.Has(fieldReplacedKeys, string(k.Key[:])): // its file may have leaked
+		return errFormerKey
+	}
+	if err := t.rekeyDevice(r, k.Key, k.File.ClusterKey); err != nil {
+		return err
+	}
+	if err := t.putPresharedKey(r, &k.PresharedKey); err != nil {
+		return err
+	}
+	if err := t.deleteGrants(GrantDeviceLogin, k.Logins); err != nil {
+		return err
+	}
+	if k.Invitation == (model.GrantID{}) {
+		return nil
+	}
+	err = t.changeGrant(GrantInvitation, k.Invitation, func(s *GrantState) error {
+		s.Added = model.KeyString(k.Key)
+		return nil
+	})
+	if errors.Is(err, model.ErrNotFound) {
+		return errInvitationEnded
+	}
+	return err
+}
+
+// hasSameTerms reports whether two versions of a device agree in the fields that decide who may replace its keys.
+func hasSameTerms(a, b model.Device) bool {
+	return a.ID == b.ID && a.Created.Equal(b.Created) && a.Origin == b.Origin &&
+		a.Enabled == b.Enabled && a.Expires.Equal(b.Expires) &&
+		a.OwnerID == b.OwnerID && a.Tags == b.Tags && a.RuleID == b.RuleID && len(a.Networks) == len(b.Networks)
+}
+
+// IsFormerKey reports whether a key is among the last keys that a device has had before its current key.
+func (s *Store) IsFormerKey(id model.DeviceID, key model.Key) (is bool, err error) {
+	err = s.View(func(txn snapshot) error {
+		e, err := txn.Entity(refOfDevice(id))
+		is = err == nil && e.Has(fieldReplacedKeys, string(key[:]))
+		return err
+	})
+	return is, err
 }
 
 // rekeyDevice gives a device another key, and clears what was recorded about the holder of the old key. The last

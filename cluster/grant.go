@@ -188,17 +188,19 @@ func (t *tx) addGrant(g Grant) error {
 func (s *Store) ChangeGrant(
 	ctx context.Context, kind GrantKind, id model.GrantID, change func(*GrantState) error,
 ) error {
-	return s.update(ctx, func(t *tx) error {
-		e, err := grantTables[kind].existing(t, id[:])
-		if err != nil {
-			return err
-		}
-		state := grantTables[kind].decode(e)
-		if err := change(&state); err != nil {
-			return err
-		}
-		return grantTables[kind].put(t, id[:], state)
-	})
+	return s.update(ctx, func(t *tx) error { return t.changeGrant(kind, id, change) })
+}
+
+func (t *tx) changeGrant(kind GrantKind, id model.GrantID, change func(*GrantState) error) error {
+	e, err := grantTables[kind].existing(t, id[:])
+	if err != nil {
+		return err
+	}
+	state := grantTables[kind].decode(e)
+	if err := change(&state); err != nil {
+		return err
+	}
+	return grantTables[kind].put(t, id[:], state)
 }
 
 // RevokeGrants deletes the given grants, skipping those that do not exist.

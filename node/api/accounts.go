@@ -287,7 +287,7 @@ type NewOwnDevice struct {
 var (
 	CreateInvitation = op[NewInvitation, Link]("POST /v1/invitations",
 		operators, "Create an invitation link for adding one device")
-	// ListInvitations returns the unused invitations, oldest first.
+	// ListInvitations returns the unused invitations, and the used ones whose login lasts, oldest first.
 	ListInvitations = list[None, Invitation]("GET /v1/invitations", operators, "List invitations")
 	ShowInvitation  = op[None, Invitation]("GET /v1/invitations/{ref}", operators,
 		"Show an invitation, without its link")
@@ -312,10 +312,10 @@ type Invitation struct {
 	Renew     bool      `json:"renew,omitempty"` // the invitation is for a new file of an existing device
 	Owner     string    `json:"owner"`           // name of the person who will own the device; "": nobody
 	Tags      []string  `json:"tags"`            // those that the device gets
-	State     string    `json:"state"`           // one of TokenOpen or TokenSuspended
+	State     string    `json:"state"`           // one of TokenOpen, TokenUsed or TokenSuspended
 	CreatedBy string    `json:"created_by"`      // name of its creator
 	Created   time.Time `json:"created"`         // when it was created
-	Expires   time.Time `json:"expires"`         // when the link stops working
+	Expires   time.Time `json:"expires"`         // when the link, or the login of a used link, stops working
 }
 
 // Link is a single-use link that opens the web page without a password. Its code is in the URL fragment, which browsers

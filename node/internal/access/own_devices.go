@@ -30,6 +30,7 @@ type OwnDevices struct {
 func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 	var keys []model.Key
 	c := api.CallerOf(ctx)
+	isOwn := func(d model.Device) bool { return d.OwnerID == c.ID }
 	switch c.Method {
 	case api.ByPassword, api.ByLDAP, api.ByOIDC:
 		own.Limit, err = m.intSetting(model.SettingOwnDevices)
@@ -39,6 +40,7 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 		if i, err = m.invitationOf(c); err == nil {
 			own.InviterRole, err = m.inviterRole(i)
 		}
+		isOwn = func(d model.Device) bool { return isInvited(i, d) }
 		own.Limit, own.Invited = 1, i.Name
 		own.OnlyRenews = i.Details[detailRenews] != ""
 		if i.Added != "" {
@@ -49,9 +51,9 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 		}
 	}
 	for _, key := range keys {
-		if d, err := m.store.Device(key); err == nil {
+		if d, err := m.store.Device(key); err == nil && isOwn(d) {
 			own.Devices = append(own.Devices, d)
-		} else if !errors.Is(err, model.ErrNotFound) {
+		} else if err != nil && !errors.Is(err, model.ErrNotFound) {
 			return own, err
 		}
 	}
@@ -64,7 +66,7 @@ func (m *Manager) OwnDevices(ctx context.Context) (own OwnDevices, err error) {
 // gateways may exceed the limit by one device per gateway.
 func (m *Manager) AddOwnDevice(ctx context.Context, want api.NewOwnDevice, add func(api.NewDevice) error) error {
 	c := api.CallerOf(ctx)
-	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
+	if err := m.CountChange(c); err != nil {
 		return err
 	}
 	m.adding.Lock()
@@ -153,9 +155,8 @@ func (m *Manager) admitOwner(ctx context.Context) error {
 	return m.registerOwner(ctx)
 }
 
-// recordInvited records a device's new key in the caller's invitation, if there is one. A crash before that leaves the
-// invitation unused, but still allows no second device: the name that the invitation fixes is taken, or the key that
-// it replaces is gone.
+// recordInvited records a new device's key in the caller's invitation, if there is one. A crash before that leaves the
+// invitation unused, but still allows no second device: the name that the invitation fixes is taken.
 func (m *Manager) recordInvited(ctx context.Context, key string) error {
 	c := api.CallerOf(ctx)
 	if c.Method != api.ByInvitation {
@@ -187,19 +188,25 @@ func (m *Manager) CheckLoginToRenew(c api.Caller) error {
 	return m.checkFresh(login, "a new file")
 }
 
-// RekeyOwnDevice calls the function that replaces the old key of one of the caller's devices. It limits the rate of
-// such writes, and ends the old key's logins, so that a return to that key unlocks nothing.
-func (m *Manager) RekeyOwnDevice(ctx context.Context, old, key model.Key, rekey func() error) error {
-	if err := m.writes.take(api.CallerOf(ctx).ID, changeWrites, m.cfg.Now()); err != nil {
+// CountChange counts a request towards the caller's limit of changes. It returns a *fault.Error above the limit.
+func (m *Manager) CountChange(c api.Caller) error {
+	return m.writes.take(c.ID, changeWrites, m.cfg.Now())
+}
+
+// RekeyOwnDevice adds the caller's invitation and the old key's logins to k, and writes k. The logins end, so that a
+// return to the old key unlocks nothing.
+func (m *Manager) RekeyOwnDevice(ctx context.Context, w cluster.Writer, k cluster.OwnRekey) (err error) {
+	if c := api.CallerOf(ctx); c.Method == api.ByInvitation {
+		i, err := m.invitationOf(c)
+		if err != nil {
+			return err
+		}
+		k.Invitation = i.ID
+	}
+	if k.Logins, err = m.deviceLoginIDs(isLoginOf(k.Device.Key)); err != nil {
 		return err
 	}
-	if err := rekey(); err != nil {
-		return err
-	}
-	if err := m.LogOutDevice(ctx, old); err != nil {
-		return err
-	}
-	return m.recordInvited(ctx, model.KeyString(key))
+	return w.RekeyOwnDevice(context.WithoutCancel(ctx), k) // the write may end the caller's connection
 }
 
 // A personal enrol key lets our client add one device on behalf of a login. The key has no rights of its own: the
@@ -214,7 +221,7 @@ const (
 // CreatePersonalKey implements [api.CreateOwnEnrolKey], but returns only the secret within the enrol key.
 func (m *Manager) CreatePersonalKey(ctx context.Context, name string) (key api.OwnEnrolKey, err error) {
 	c := api.CallerOf(ctx)
-	if err := m.writes.take(c.ID, changeWrites, m.cfg.Now()); err != nil {
+	if err := m.CountChange(c); err != nil {
 		return key, err
 	}
 	own, err := m.OwnDevices(ctx)

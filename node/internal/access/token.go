@@ -244,9 +244,30 @@ const (
 var errInvitation = fault.Errorf(fault.Unauthenticated, "ask the sender for a new invitation",
 	"the invitation was used before, was revoked, or has expired")
 
-// detailRenews is the key in an invitation's Details for the public key that the invitation replaces. So such an
-// invitation follows its device through a rename, and ends when the device gets a new key in any way.
-const detailRenews = "renews"
+// Keys in the Details of an invitation for a new file, besides the device's owner and tags. Such an invitation follows
+// its device through a rename, and ends when the device gets a new key in any other way.
+const (
+	detailRenews = "renews" // the public key that the invitation replaces
+	detailDevice = "device" // see incarnationOf
+)
+
+// incarnationOf identifies a device. The ID alone does not: a device that is added with a removed device's first key
+// gets the same ID.
+func incarnationOf(d model.Device) string {
+	return fmt.Sprintf("%x %d", d.ID[:], d.Created.UnixMilli())
+}
+
+// isInvited reports whether d is the device that an invitation was made for, with the same owner and tags.
+func isInvited(i cluster.Grant, d model.Device) bool {
+	owner, _ := model.SplitOwner(i.Details[model.DetailOwner])
+	if d.OwnerID != owner || string(d.Tags) != i.Details[model.DetailTags] {
+		return false
+	}
+	if i.Details[detailRenews] == "" {
+		return d.Name == i.Name
+	}
+	return incarnationOf(d) == i.Details[detailDevice]
+}
 
 // CreateInvitation implements [api.CreateInvitation] for a new device and the page at origin. It may return a
 // *fault.Error or a *model.DetailError.
@@ -265,7 +286,13 @@ func (m *Manager) CreateInvitation(ctx context.Context, i api.NewInvitation, ori
 
 // InviteToRenew is CreateInvitation for a new file of device d. The link is valid for the given seconds.
 func (m *Manager) InviteToRenew(ctx context.Context, d model.Device, seconds int, origin string) (api.Link, error) {
-	return m.invite(ctx, d.Name, map[string]string{detailRenews: model.KeyString(d.Key)}, seconds, origin+"/#/renew/")
+	details := map[string]string{
+		detailRenews:      model.KeyString(d.Key),
+		detailDevice:      incarnationOf(d),
+		model.DetailOwner: d.OwnerID + " " + d.Owner,
+		model.DetailTags:  string(d.Tags),
+	}
+	return m.invite(ctx, d.Name, details, seconds, origin+"/#/renew/")
 }
 
 func (m *Manager) invite(
@@ -288,11 +315,22 @@ func (m *Manager) ListInvitations(context.Context) ([]api.Invitation, error) {
 	all, err := m.store.Grants(cluster.GrantInvitation)
 	out := []api.Invitation{}
 	for _, g := range all {
-		if !m.isOpen(g) {
+		state := api.TokenOpen
+		if id, used := cluster.ParseGrantID(g.SpentBy); used {
+			login, err := m.store.Grant(cluster.GrantLogin, id)
+			if errors.Is(err, model.ErrNotFound) {
+				continue
+			} else if err != nil {
+				return nil, err
+			}
+			state = api.TokenUsed
+			g.Expires = login.Expires
+		}
+		if g.Void || m.expired(g) {
 			continue
 		}
 		i := api.Invitation{
-			ID: g.ID.String(), Device: g.Name, State: api.TokenOpen, CreatedBy: g.From,
+			ID: g.ID.String(), Device: g.Name, State: state, CreatedBy: g.From,
 			Created: g.Created.Truncate(time.Second), Expires: g.Expires,
 		}
 		i.Renew = g.Details[detailRenews] != ""

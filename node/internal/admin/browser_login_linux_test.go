@@ -243,7 +243,7 @@ func TestBrowserInvitation(t *testing.T) {
 	guest.click("Get my configuration")
 	guest.inspect("Connect guest-phone")
 	s.connect("phone", guest.scan())
-	oscar.see("No open invitations", "1 device, 1 connected")
+	oscar.see("used", "Revoke", "1 device, 1 connected")
 
 	late.choose("Kind of device", "Android")
 	late.click("Get my configuration")

@@ -39,6 +39,15 @@ func (p *person) takeFile() string {
 	return string(text)
 }
 
+// activateFile is takeFile for a file that replaces another file.
+func (p *person) activateFile() string {
+	p.t.Helper()
+	text := p.takeFile()
+	p.click("Activate the new file")
+	p.see("The new file is active")
+	return text
+}
+
 // The browser reaches the page only through the tunnel whose key it replaces.
 func TestBrowserNewFileThroughOwnTunnel(t *testing.T) {
 	s := newSite(t)
@@ -64,8 +73,17 @@ func TestBrowserNewFileThroughOwnTunnel(t *testing.T) {
 	bob.inspect("New file for laptop")
 	bob.display(phoneWidth, "light")
 	bob.click("Get a new file")
+	bob.takeFile() // and loses it
+	s.Must(answered(laptop), "the old file works until the new file is activated")
+	bob.reload()
+	bob.click("Get a new file for laptop")
+	bob.see("New file for laptop")
+	bob.click("Get a new file")
+	bob.inspect("Once you have saved the file")
+	bob.photograph("own-new-file")
 	renewed, err := labtest.ParseConfig(bob.takeFile())
 	check(t, err)
+	bob.click("Activate the new file")
 	s.Eventually(patience, "the old key ends", func() bool { return !answered(laptop) })
 	t.Log("the answer was lost:", read[bool](bob, `probe.shows("has not answered")`))
 	tunnel.Configure(renewed)
@@ -96,7 +114,7 @@ func TestBrowserInvitationOnAPhone(t *testing.T) {
 	guest.takeFile() // and loses it
 	guest.reload()
 	guest.click("Get a new file")
-	first := s.connect("first", guest.takeFile())
+	first := s.connect("first", guest.activateFile())
 	guest.reload()
 	guest.inspect("This invitation has been used")
 
@@ -110,7 +128,7 @@ func TestBrowserInvitationOnAPhone(t *testing.T) {
 	s.Eventually(patience, "opening the link has changed nothing", func() bool { return answered(first) })
 	guest.display(phoneWidth, "light")
 	guest.click("Get a new file")
-	s.connect("second", guest.takeFile())
+	s.connect("second", guest.activateFile())
 	guest.see("phone is connected")
 	s.Must(!answered(first), "the old key has ended")
 }

@@ -7,9 +7,11 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"gatemesh/cluster"
 	"gatemesh/node/api"
 	"gatemesh/vpn/agent/control"
 )
@@ -166,13 +168,14 @@ func TestRenewalGainsNothing(t *testing.T) {
 			t.Errorf("offered for renewal: %v", offered)
 		}
 
-		back := newKeys()
-		back.PublicKey = s.give("pc", "laptop").ID
+		back := api.NewKey{PublicKey: s.give("pc", "laptop").ID}
 		must(s.Fleet.LogInDevice(s.ursula, "pc"))
-		for _, keys := range []api.OwnRenewal{newKeys(), back} {
-			if login := must(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys)).Device.Login; login.Until != nil {
-				t.Errorf("a new key is unlocked until %v", login.Until)
-			}
+		noError(t, s.renew(s.ursula, "pc"))
+		if login := must(s.Fleet.ShowOwnDevice(s.ursula, "pc")).Login; login.Until != nil {
+			t.Errorf("the new key is unlocked until %v", login.Until)
+		}
+		if login := must(s.Fleet.RekeyDevice(s.admin, "pc", back)).Device.Login; login.Until != nil {
+			t.Errorf("the old key is unlocked until %v", login.Until)
 		}
 		must(s.Rulebook.RequireLogin(t.Context(), api.LoginRequirementChange{Devices: "tag:laptop", Force: true}))
 		time.Sleep(6 * time.Minute)
@@ -208,6 +211,144 @@ func TestInvitationToRenew(t *testing.T) {
 		noError(t, s.renew(guest, "plain"))
 		s.nameInRule("tag:later")
 		s.wantRefusal(s.renew(guest, "plain"), "only an administrator")
+	})
+}
+
+func (s staffed) renewingGuest(device string) context.Context {
+	return s.guest(s.admin, api.NewInvitation{Device: device, Renew: true})
+}
+
+func TestInvitationIsBoundToItsDevice(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		boss := must(s.Accounts.AddUser(t.Context(), api.NewUser{Name: "boss", Password: "korrekt pferd"}))
+		for name, details := range map[string]api.Details{
+			"tagged":    {Tags: []string{"admins"}},
+			"passed-on": {Owner: &api.Owner{ID: boss.ID, Name: boss.Name}},
+			"ownerless": {Owner: new(api.Owner)},
+		} {
+			guest := s.renewingGuest(s.give(name).Name)
+			must(s.Fleet.ChangeDevice(s.admin, name, api.DeviceChange{Details: details}))
+			s.wantRefusal(s.renew(guest, name), "no device of yours")
+
+			name += "-new"
+			guest = s.guest(s.admin, api.NewInvitation{Device: name, Details: s.ursulas("b", "a")})
+			must(s.Fleet.AddOwnDevice(guest, api.NewOwnDevice{PublicKey: newPublicKey()}))
+			noError(t, s.renew(guest, name))
+			must(s.Fleet.ChangeDevice(s.admin, name, api.DeviceChange{Details: details}))
+			s.wantRefusal(s.renew(guest, name), "no device of yours")
+		}
+
+		key := s.give("first").ID
+		guest := s.renewingGuest("first")
+		must(s.Fleet.RekeyDevice(s.admin, "first", api.NewKey{PublicKey: newPublicKey()}))
+		must(s.Fleet.RekeyDevice(s.admin, s.give("second").Name, api.NewKey{PublicKey: key}))
+		s.wantRefusal(s.renew(guest, "second"), "no device of yours")
+
+		key = s.give("again").ID
+		guest = s.renewingGuest("again")
+		noError(t, s.Fleet.RemoveOwnDevice(s.ursula, "again"))
+		time.Sleep(time.Second)
+		must(s.Fleet.AddDevice(s.admin, api.NewDevice{Name: "again", PublicKey: key, Details: s.ursulas()}))
+		s.wantRefusal(s.renew(guest, "again"), "no device of yours")
+
+		guest = s.renewingGuest(s.give("left").Name)
+		noError(t, s.Accounts.RemoveUser(t.Context(), "ursula"))
+		s.wantRefusal(s.renew(guest, "left"), "is disabled")
+	})
+}
+
+func TestRenewalRefusesAReplacedKey(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		leaked := newKeys()
+		leaked.PublicKey = s.give("pc").ID
+		must(s.Fleet.RekeyDevice(s.admin, "pc", api.NewKey{PublicKey: newPublicKey()}))
+		for _, caller := range []context.Context{s.renewingGuest("pc"), s.ursula} {
+			s.wantRefusal(errorOf(s.Fleet.RenewOwnDevice(caller, "pc", leaked)), "has been replaced")
+		}
+	})
+}
+
+// beforeWrite runs a function between the checks of the caller's next request and its first write. From then on, all
+// writes have an administrator's rights.
+func (s staffed) beforeWrite(caller context.Context, f func()) {
+	var once sync.Once
+	s.store.SetAuthors(func(ctx context.Context) cluster.Author {
+		if api.CallerOf(ctx).Login == api.CallerOf(caller).Login {
+			once.Do(f)
+		}
+		return cluster.Author{}
+	})
+}
+
+func TestRenewalIsOneTransaction(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		change := func(c api.DeviceChange) func(string) error {
+			return func(name string) error { return errorOf(s.Fleet.ChangeDevice(s.admin, name, c)) }
+		}
+		for name, interfere := range map[string]func(string) error{
+			"disabled": change(api.DeviceChange{Enabled: new(false)}),
+			"branch":   change(api.DeviceChange{Networks: branchNetwork("10.20.0.0/16")}),
+			"tagged":   change(api.DeviceChange{Details: api.Details{Tags: []string{"admins"}}}),
+			"revoked":  func(name string) error { return s.Enrolment.RevokeInvitation(s.admin, name) },
+		} {
+			was := must(s.store.FindDevice(s.give(name).Name))
+			guest := s.renewingGuest(name)
+			s.beforeWrite(guest, func() { noError(t, interfere(name)) })
+			s.wantRefusal(s.renew(guest, name), "meanwhile")
+			if must(s.store.FindDevice(name)).Key != was.Key {
+				t.Errorf("%s: the key was replaced", name)
+			}
+		}
+	})
+}
+
+func TestUsedInvitationIsListedWhileItWorks(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		guest := s.renewingGuest(s.give("pc").Name)
+		noError(t, s.renew(guest, "pc"))
+		listed, err := s.Enrolment.ShowInvitation(s.admin, "pc")
+		if listed.State != api.TokenUsed {
+			t.Fatalf("got %+v, %v; want a used invitation", listed, err)
+		}
+		noError(t, s.Enrolment.RevokeInvitation(s.admin, listed.ID))
+		s.wantRefusal(s.renew(guest, "pc"), "has ended")
+
+		s.renewingGuest("pc")
+		time.Sleep(time.Hour)
+		if all := must(s.Enrolment.ListInvitations(s.admin)); len(all) > 0 {
+			t.Errorf("listed after an hour: %+v", all)
+		}
+	})
+}
+
+func TestRepeatedRenewalIsChecked(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		keys := newKeys()
+		old := keys.PublicKey
+		must(s.Fleet.AddDevice(s.admin, api.NewDevice{Name: "pc", PublicKey: old, NoPresharedKey: true, Details: s.ursulas()}))
+		send := func() error { return errorOf(s.Fleet.RenewOwnDevice(s.ursula, old, keys)) }
+		if send() == nil {
+			t.Error("the current key passes for a new key")
+		}
+		keys = newKeys()
+		noError(t, send())
+		noError(t, send())
+		time.Sleep(6 * time.Minute)
+		s.wantRefusal(send(), "last 5 minutes")
+		must(s.Fleet.ChangeDevice(s.admin, "pc", api.DeviceChange{Enabled: new(false)}))
+		s.wantRefusal(send(), "is disabled")
+	})
+}
+
+func TestRenewalDryRunsAreLimited(t *testing.T) {
+	withStaff(t, func(t *testing.T, s staffed) {
+		s.give("pc")
+		keys := newKeys()
+		keys.DryRun = true
+		for range 60 {
+			must(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys))
+		}
+		s.wantRefusal(errorOf(s.Fleet.RenewOwnDevice(s.ursula, "pc", keys)), "too many")
 	})
 }
 

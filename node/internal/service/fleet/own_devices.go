@@ -120,14 +120,18 @@ func (s *Service) RenewOwnDevice(ctx context.Context, ref string, want api.OwnRe
 		return api.FileContents{}, fault.Errorf(fault.Invalid, "give the 44 characters that `wg genpsk` prints",
 			"the preshared key is not valid")
 	}
+	if err := s.cfg.Access.CountChange(api.CallerOf(ctx)); err != nil {
+		return api.FileContents{}, err
+	}
 	own, err := s.cfg.Access.OwnDevices(ctx)
 	if err != nil {
 		return api.FileContents{}, err
 	}
-	if d, err := findAmong(own, model.KeyString(key)); err == nil && !want.DryRun && hasOnlySecret(d, psk) {
-		return s.ownContents(d, s.store.DeviceFile(key))
+	d, err := findAmong(own, model.KeyString(key))
+	repeated := err == nil && !want.DryRun && s.isRenewed(d, ref, psk)
+	if !repeated {
+		d, err = findAmong(own, ref)
 	}
-	d, err := findAmong(own, ref)
 	if err != nil {
 		return api.FileContents{}, err
 	}
@@ -137,22 +141,15 @@ func (s *Service) RenewOwnDevice(ctx context.Context, ref string, want api.OwnRe
 	if err := s.cfg.Access.CheckLoginToRenew(api.CallerOf(ctx)); err != nil {
 		return api.FileContents{}, err
 	}
+	if repeated {
+		return s.ownContents(d, s.store.DeviceFile(key))
+	}
 	renewed := d
 	renewed.Key = key
 	if d.PresharedKey != (model.Key{}) { // otherwise its client may not support one
 		renewed.PresharedKey = psk
 	}
-	f, err := s.cfg.Files.Plan(d.Key, renewed, api.FileOptions{For: want.For})
-	if err != nil {
-		return api.FileContents{}, err
-	}
-	if err := s.rekeyOwn(withRenewalRights(ctx, own), s.Writer(want.DryRun), d.Key, renewed, f); err != nil {
-		return api.FileContents{}, request.DeviceError(ref, err)
-	}
-	if want.DryRun {
-		return s.draftContents(d.Key, renewed, f)
-	}
-	return s.ownContents(renewed, f)
+	return s.rekeyOwn(withRenewalRights(ctx, own), d, renewed, want)
 }
 
 // draftContents is ownContents for a device that the rules still know by its old key.
@@ -165,28 +162,40 @@ func (s *Service) draftContents(old model.Key, d model.Device, f model.DeviceFil
 	return e, err
 }
 
-// hasOnlySecret reports whether a device's file tells no secret to somebody who knows the given preshared key.
-func hasOnlySecret(d model.Device, psk model.Key) bool {
-	return d.PresharedKey == model.Key{} || subtle.ConstantTimeCompare(d.PresharedKey[:], psk[:]) == 1
+// isRenewed reports whether a request that has the current key of d repeats a renewal. Such a request has the current
+// preshared key or, if d has none, refers to d by a former key.
+func (s *Service) isRenewed(d model.Device, ref string, psk model.Key) bool {
+	if d.PresharedKey != (model.Key{}) {
+		return subtle.ConstantTimeCompare(d.PresharedKey[:], psk[:]) == 1
+	}
+	old, err := model.ParseKey(ref)
+	if err != nil {
+		return false
+	}
+	former, err := s.store.IsFormerKey(d.ID, old)
+	return err == nil && former
 }
 
-// rekeyOwn gives the keys of d and the file f to the device with the old key.
+// rekeyOwn gives d the keys of renewed, and returns the new file. Nothing can fail after the write.
 func (s *Service) rekeyOwn(
-	ctx context.Context, w cluster.Writer, old model.Key, d model.Device, f model.DeviceFile,
-) error {
-	ctx = context.WithoutCancel(ctx) // the write may end the caller's connection
-	rekey := func() error {
-		_, err := w.RekeyDeviceWithFile(ctx, old, d.Key, &d.PresharedKey, f)
-		return err
+	ctx context.Context, d, renewed model.Device, want api.OwnRenewal,
+) (api.FileContents, error) {
+	f, err := s.cfg.Files.Plan(d.Key, renewed, api.FileOptions{For: want.For})
+	if err != nil {
+		return api.FileContents{}, err
 	}
-	if w.IsDryRun() {
-		return rekey()
+	contents, err := s.draftContents(d.Key, renewed, f)
+	if err != nil {
+		return api.FileContents{}, err
 	}
-	if err := s.cfg.Access.RekeyOwnDevice(ctx, old, d.Key, rekey); err != nil {
-		return err
+	k := cluster.OwnRekey{Device: d, Key: renewed.Key, PresharedKey: renewed.PresharedKey, File: f}
+	if err := s.cfg.Access.RekeyOwnDevice(ctx, s.Writer(want.DryRun), k); err != nil {
+		return api.FileContents{}, request.DeviceError(d.Name, err)
 	}
-	s.cfg.History.Rekeyed(old, d.Key)
-	return nil
+	if !want.DryRun {
+		s.cfg.History.Rekeyed(d.Key, renewed.Key)
+	}
+	return contents, nil
 }
 
 func withRenewalRights(ctx context.Context, own access.OwnDevices) context.Context {

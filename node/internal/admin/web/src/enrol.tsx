@@ -23,12 +23,11 @@ import { AppLink, KindField, kindOf, thisPhone } from "./kinds"
 import { pageOf, useRead } from "./live"
 import { deviceLink, rename, route } from "./route"
 import type { BatchDevice, Device, DevicePlan, FileContents, FileOptions } from "./types"
-import { Advice, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
+import { Advice, type Children, Copy, Icon, Note, QR, Said, Trouble } from "./ui"
 
 export interface MadeFile {
   enrolment: FileContents
   privateKey: string // "": the device keeps it
-  renewed?: boolean // it replaces a file that the device has
 }
 
 export const KeyField = () => (
@@ -147,8 +146,14 @@ const FileNotes = ({ of }: { of: FileContents }) =>
     </Note>
   ))
 
-/** A new file as a QR code and a download. own means that the device belongs to the logged-in user. */
-export function DeviceFile({ enrolment, privateKey, renewed, online, own }: MadeFile & { online?: boolean; own?: boolean }) {
+interface DeviceFileProps extends MadeFile {
+  online?: boolean
+  own?: boolean // the device belongs to the logged-in user
+  activation?: Children // the control that makes this file replace the device's current file
+}
+
+/** A new file as a QR code and a download. */
+export function DeviceFile({ enrolment, privateKey, online, own, activation }: DeviceFileProps) {
   const { name, addresses, networks, login } = enrolment.device,
     text = withKey(enrolment.text ?? "", privateKey)
   const [saved, setSaved] = useState(false)
@@ -179,11 +184,18 @@ export function DeviceFile({ enrolment, privateKey, renewed, online, own }: Made
               </li>
             )}
           </ol>
+        ) : privateKey && activation ? (
+          <ol class="howto">
+            <li>Download the file{scan && ", or scan this code in the app"}.</li>
+            <li>Activate the new file below.</li>
+            <li>
+              In the <AppLink kind={enrolment.for} />, replace the old tunnel with the file, and switch the tunnel on.
+            </li>
+          </ol>
         ) : privateKey ? (
           <ol class="howto">
             <li>
-              {renewed ? "Delete any old tunnel in the " : "Install the "}
-              <AppLink kind={enrolment.for} /> on the device.
+              Install the <AppLink kind={enrolment.for} /> on the device.
             </li>
             {scan ? (
               <li>
@@ -220,6 +232,7 @@ export function DeviceFile({ enrolment, privateKey, renewed, online, own }: Made
           </button>
           {!own && !branch && use != "paste" && <Copy text={emailText(name, login?.url)} label="Copy e-mail text" />}
         </div>
+        {activation}
         {online !== undefined && (
           <p class={online ? "watch ok" : "watch"} role="status">
             {online ? (

@@ -17,8 +17,9 @@ import { Badge, Empty, Entrance, Heading, Icon, Loaded, Note, Table, When } from
 const showSetup = (setup: Setup) =>
   show(
     <Dialog title={"Connect " + setup.name} wide>
-      <SetupSteps {...setup} />
-      <Done />
+      <SetupSteps {...setup}>
+        <Done />
+      </SetupSteps>
     </Dialog>,
   )
 
@@ -36,7 +37,7 @@ function AddOwnDevice() {
   )
 }
 
-const renewalWarning = <p>The device's current file stops working at once, so have the device at hand. Its address stays.</p>
+const renewalWarning = <p>The current file works until you activate the new file.</p>
 
 function RenewOwnDevice({ d }: { d: Device }) {
   const { renew } = useSetup()
@@ -168,8 +169,7 @@ export function Invited() {
     rename("#/") // from now on, a reload continues with the login
     const { invited, devices } = await call("listOwnDevices")
     if (!renewal) return setSetup(await add(invited, v))
-    if (!devices?.length)
-      throw new Refusal("the device has got another key, or was removed", "ask the sender for a new invitation")
+    if (!devices?.length) throw new Refusal("the device was changed or removed", "ask the sender for a new invitation")
     setSetup(await renew(devices[0].id, v))
   }
   async function leave() {
@@ -195,7 +195,7 @@ export function Invited() {
   return (
     <Entrance title={renewal ? "A new file for your device" : "You are invited"}>
       <Form submit={renewal ? "Get a new file" : "Get my configuration"} run={accept}>
-        {earlier && <p>A file cannot be shown twice. If you have not saved the file of {earlier.name}, get a new one.</p>}
+        {earlier && <p>If you have not saved the file of {earlier.name}, get a new one.</p>}
         {renewal ? renewalWarning : <p>This link connects one device to the VPN. It works once, so have the device at hand.</p>}
         <OwnKindField renewal={renewal} />
         {!spent && me.value && me.value.method != "invitation" && (

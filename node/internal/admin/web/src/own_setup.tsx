@@ -1,7 +1,6 @@
 // What a person gets to set up a device of their own: a first file, a new file, or a command for our client.
-import { useEffect, useRef, useState } from "preact/hooks"
+import { useRef, useState } from "preact/hooks"
 import { asRefusal, call, type Refusal, urlOf } from "./api"
-import { attempt } from "./dialog"
 import { DeviceFile, type MadeFile, useKeyPair } from "./enrol"
 import { newPresharedKey } from "./files"
 import type { Values } from "./form"
@@ -9,7 +8,7 @@ import { moment } from "./format"
 import { ourClient } from "./kinds"
 import { useRead } from "./live"
 import type { OwnEnrolKey } from "./types"
-import { Copyable, Icon, Note, Trouble } from "./ui"
+import { type Children, Copyable, Icon, Note, Trouble } from "./ui"
 
 export const useOwnDevices = () => useRead(urlOf("listOwnDevices"), { on: ["devices"], every: 2000 })
 
@@ -17,12 +16,9 @@ export interface Setup {
   name: string
   file?: MadeFile
   enrolKey?: OwnEnrolKey
-  /** Set if the gateway has not confirmed the file's key: the open request, and a function that repeats it. */
-  unconfirmed?: { request: Promise<unknown>; repeat: () => Promise<unknown> }
+  /** For a new file: makes the gateway replace the old key. It may be repeated. */
+  commit?: () => Promise<unknown>
 }
-
-/** How long a new file waits for the gateway's confirmation, in milliseconds. */
-const confirmationWait = 3000
 
 /** Returns the functions that submit a form with an OwnKindField. */
 export function useSetup() {
@@ -34,44 +30,49 @@ export function useSetup() {
     const enrolment = await call("addOwnDevice", { name, public_key: publicKey, for: v.for })
     return { name: enrolment.device.name, file: { enrolment, privateKey } }
   }
-  // The new key ends the tunnel through which this page may have been reached. So a dry run fetches the file first.
+  // The new key ends the tunnel through which this page may have been reached. So this only fetches the file.
   async function renew(id: string, v: Values): Promise<Setup> {
     const { publicKey, privateKey } = await keyPair(v)
     const keys = { public_key: publicKey, preshared_key: presharedKey.current, for: v.for || undefined }
     const draft = await call("renewOwnDevice", id, { ...keys, dry_run: true })
-    const repeat = () => call("renewOwnDevice", id, keys)
-    const request = repeat().catch(e => {
-      if (asRefusal(e).code != "unreachable") throw e
-    })
-    const answer = await Promise.race([request, new Promise<void>(resolve => setTimeout(resolve, confirmationWait))])
-    return {
-      name: draft.device.name,
-      file: { enrolment: answer || draft, privateKey, renewed: true },
-      unconfirmed: answer ? undefined : { request, repeat },
-    }
+    return { name: draft.device.name, file: { enrolment: draft, privateKey }, commit: () => call("renewOwnDevice", id, keys) }
   }
   return { keyPair, add, renew }
 }
 
-export function SetupSteps({ file, enrolKey, unconfirmed }: Setup) {
+/** The children are shown once the person may leave. */
+export function SetupSteps({ file, enrolKey, commit, children }: Setup & { children?: Children }) {
   const devices = useOwnDevices().data?.devices
   const d = devices?.find(d => (file ? d.id == file.enrolment.device.id : d.enrolment?.key == enrolKey!.id))
   const [refusal, setRefusal] = useState<Refusal>()
-  useEffect(() => void unconfirmed?.request.catch(e => setRefusal(asRefusal(e))), [])
-  if (refusal && !d) return <Trouble error={refusal} />
-  if (!file) return <ClientSteps enrolKey={enrolKey!} connected={d?.gateway && d.name} />
+  const [sent, setSent] = useState(false)
+  function activate() {
+    setSent(true)
+    setRefusal(undefined)
+    commit!().catch(e => asRefusal(e).code != "unreachable" && setRefusal(asRefusal(e)))
+  }
+  const inactive = commit && !d && (!sent || !!refusal)
+  const activation = d ? (
+    <Note tone="ok">The new file is active.</Note>
+  ) : (
+    <Note tone="warn">
+      <Trouble error={refusal} />
+      <p>
+        {inactive
+          ? "Once you have saved the file, activate it. That ends the old file."
+          : "The gateway has not answered, which is normal through the old tunnel. If that tunnel still works, activate again."}
+      </p>
+      <button onClick={activate}>Activate the new file</button>
+    </Note>
+  )
   return (
     <>
-      {unconfirmed && !d && (
-        <Note tone="warn">
-          <p>
-            The gateway has not answered. That is normal if you came through the old tunnel: keep this page open, and load the
-            file. If the old tunnel still works, send the key again first.
-          </p>
-          <button onClick={() => attempt(unconfirmed.repeat)}>Send the key again</button>
-        </Note>
+      {file ? (
+        <DeviceFile {...file} online={inactive ? undefined : !!d?.gateway} activation={commit && activation} own />
+      ) : (
+        <ClientSteps enrolKey={enrolKey!} connected={d?.gateway && d.name} />
       )}
-      <DeviceFile {...file} online={!!d?.gateway} own />
+      {!inactive && children}
     </>
   )
 }
