@@ -109,7 +109,7 @@ func TestLabBranchFiles(t *testing.T) {
 			lab.Within(10*time.Second, func() bool {
 				marked = nil
 				for line := range strings.Lines(g.CLI("device", "list")) {
-					if strings.Contains(line, "file has old routes") {
+					if strings.Contains(line, "needs a new file") {
 						marked = append(marked, strings.Fields(line)[0])
 					}
 				}
@@ -129,7 +129,7 @@ func TestLabBranchFiles(t *testing.T) {
 	laptop := lab.Client("laptop", g.AddDevice("laptop", "--allowed-ips", "cluster"))
 	g.CLI("rule", "allow", "--from", "laptop", "--to", "devices")
 	shop := lab.Client("shop2", g.AddDevice("shop2", "--networks", "10.77.2.0/24"))
-	wantMarked("admin", "guest", "office", "shop1") // they lack the summary
+	wantMarked("admin") // the others lack the summary too, but no rule connects them with a branch
 	greet(t, shop.Node, "10.77.2.5")
 	connect(t, lab, []*labtest.Client{laptop, shop})
 	waitGreeting(lab, laptop.Node, "", "10.77.2.5", "shop2 sees "+laptop.Config.Addresses[0].Addr().String())

@@ -224,7 +224,9 @@ func TestBrowserInvitation(t *testing.T) {
 	s := newSite(t)
 	g := s.gateway("berlin")
 	oscar := s.user(g, "oscar", "operator")
-	oscar.click("Devices", "Invitations", "Invite")
+	oscar.click("Devices", "Invitations")
+	oscar.see("No open invitations") // the change of page would close a dialog
+	oscar.click("Invite")
 	oscar.inspect("Invite somebody")
 	oscar.fill("Device name", "guest-phone")
 	oscar.click("Create link")
