@@ -369,9 +369,11 @@ func (s *State) allowedIn(d *model.Device, set *netipx.IPSet, further []netip.Pr
 	}
 	hasRule := s.rules.HasRuleWith(d)
 	networks := slices.Concat(s.cache.networks, further)
+	declared := union(s.Routes.Offered, further) // the prefix in a rule concerns only the devices of that rule
 	for _, p := range intersection(difference(set, s.cache.devices), union(networks)).Prefixes() {
 		wasOmitted := p.IsSingleIP() && !slices.Contains(networks, p) // as the address of a former gateway
-		if !wasOmitted && (s.rules.Defaults.Networks != model.Deny || hasRule(p)) {
+		byDefault := s.rules.Defaults.Networks != model.Deny && declared.OverlapsPrefix(p)
+		if !wasOmitted && (byDefault || hasRule(p)) {
 			all = append(all, p)
 		}
 	}

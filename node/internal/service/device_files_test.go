@@ -164,6 +164,7 @@ func TestMarksOnlyWhereNewFileHelps(t *testing.T) {
 		{[]change{setting("dns", "off")}, ""},
 		{[]change{closed, setting("device-dns", "none")}, ""},
 		{[]change{setting("device-dns", "corp.example")}, "full phone"},
+		{[]change{allowing("split", "10.16.0.0/12"), setting("branch-summary", "10.16.0.0/12")}, "split"},
 		{[]change{lab}, "router split"},
 		{[]change{closed, lab, allowing("router", "10.98.0.5")}, "router"},
 		{[]change{branching("router", "10.21.0.0/24")}, ""},
