@@ -27,7 +27,9 @@ func TestPortForward(t *testing.T) {
 	e.SetFilter(filter.Compile(policy), false)
 
 	now := e.now()
-	host, forged, byTrunk := hop{kind: toTUN}, hop{kind: badSource}, hop{kind: toTrunk, trunk: e.trunkTo(far)}
+	host := hop{kind: toTUN}
+	forged := hop{kind: badSource}
+	byTrunk := hop{kind: toTrunk, trunk: e.trunkTo(far)}
 	to := func(a string) hop { return hop{kind: toPeer, peer: peers[a]} }
 	check := func(what string, from origin, src string, srcPort byte, dst string, dstPort byte, want hop) {
 		t.Helper()

@@ -16,7 +16,7 @@ import (
 
 var forwardedPort = netip.MustParseAddrPort("192.0.2.1:8080")
 
-// portForwardLab has the devices of port-forwards.md, and a guest whom no rule allows the device web.
+// portForwardLab has the devices of port-forwards.md, and a guest that may not reach the device web.
 type portForwardLab struct {
 	*labtest.Lab
 	gws              []*labtest.Gateway

@@ -23,7 +23,7 @@ type Profile struct {
 // Profiler computes the profiles of devices under one State. The zero value stands for a state without rules.
 type Profiler struct {
 	people    model.People    // nil if no rule selects by owner
-	named     map[string]bool // IDs of the people whom rules name
+	named     map[string]bool // IDs of the people named in rules
 	prefixes  prefixmap.Map[uint32]
 	byAddress bool // prefixes is not empty
 }

@@ -131,24 +131,24 @@ func TestQueriesLeaveAtTheExit(t *testing.T) {
 		wantAnswer(t, s, "a.test.", "NOERROR 192.0.2.7", 0)
 		wantAnswer(t, s, "b.test.", "SERVFAIL", 0)
 		u.want(t, "udp 10.0.1.1 wiki.corp.test.")
-		if links.strays > 0 {
-			t.Errorf("%d queries went to a gateway that is no exit", links.strays)
+		if links.misdirected > 0 {
+			t.Errorf("%d queries went to a gateway that is no exit", links.misdirected)
 		}
 	})
 }
 
 // oneLink is a Mesh with one method at one gateway.
 type oneLink struct {
-	to      gateway.ID
-	handler mesh.Handler
-	strays  int // calls to other gateways
+	to          gateway.ID
+	handler     mesh.Handler
+	misdirected int // calls to other gateways
 }
 
 func (l *oneLink) Handle(_ string, h mesh.Handler) { l.handler = h }
 
 func (l *oneLink) Call(ctx context.Context, to gateway.ID, _ string, payload []byte) ([]byte, error) {
 	if to != l.to {
-		l.strays++
+		l.misdirected++
 	}
 	return l.handler(ctx, gateway.ID{}, payload)
 }
