@@ -151,7 +151,9 @@ func (h *tunHelper) obey(o tunOrder) (a tunAnswer, err error) {
 		return a, err
 	case "limit": // rewrites the table with a small limit of flows
 		x := h.tuns[o.ID]
-		return a, newTable(x.want.Name, append(tunnelRules(x.want), flowRules(x.want, flowLimits{o.Flows, 4 * o.Flows})...)).Install()
+		limits := flowLimits{o.Flows, 4 * o.Flows}
+		rules := slices.Concat(firstRules(x.want), tunnelRules(x.want), flowRules(x.want, limits))
+		return a, newTable(x.want.Name, rules).Install()
 	case "dropped":
 		return tunAnswer{Text: fmt.Sprint(DroppedFlows("gatemesh0"))}, nil
 	case "look": // what Watch does after a change of the host

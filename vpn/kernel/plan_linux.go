@@ -84,8 +84,9 @@ func (c Config) plan(s host.State) host.Plan {
 
 // rules returns all rules of the gateway's table.
 func (c Config) rules(changes []host.Change, links hostLinks, limits flowLimits) (l nft.Rules) {
+	l = firstRules(c)
 	if !c.noLabels {
-		l = replyRules()
+		l = append(l, replyRules()...)
 	}
 	l = slices.Concat(l, transitRules(c.Forwarding, changes, links), guestRules(links),
 		otherExitRules(c.Networks, links), tunnelRules(c))

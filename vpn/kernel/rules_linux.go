@@ -37,7 +37,8 @@ func newTable(name string, rules nft.Rules) nft.Table {
 // checkNftables returns an error if this process cannot write the rules that every gateway needs. It changes nothing.
 func checkNftables() error {
 	pool := []netip.Prefix{netip.MustParsePrefix("100.64.0.1/10")}
-	return checkRules(tunnelRules(Config{Name: "check", Addresses: pool, Masquerade: pool}))
+	c := Config{Name: "check", Addresses: pool, Masquerade: pool}
+	return checkRules(slices.Concat(firstRules(c), tunnelRules(c)))
 }
 
 // checkRules installs rules in a dry run. The error wraps ErrUnsupported if the kernel lacks an nftables feature.
@@ -84,12 +85,53 @@ var (
 	replyChain = nftables.Chain{Name: "translated"}
 )
 
-// tunnelRules returns the rules for the packets and addresses of devices.
-func tunnelRules(c Config) (l nft.Rules) {
+// firstRules returns the rules that begin the chains "prerouting" and "forward". They end by accepting the packets that
+// no later rule can match, which are nearly all. A new rule for such packets belongs here, before those that accept.
+// TestEarlyAcceptsSkipNothing checks that.
+func firstRules(c Config) (l nft.Rules) {
+	fromTunnel := nft.InLink.Match(nft.Is, c.Name)
+	for _, f := range nft.Families {
+		routed := c.Networks.Routed
+		l.Add("prerouting", "sources of the host",
+			fromTunnel, f.In(nft.Source, slices.Concat(c.Networks.Kept, c.Outside)), nft.Drop)
+		l.Add("prerouting", "to routed networks",
+			fromTunnel, f.In(nft.Destination, routed), nft.Destination.Local(nft.IsNot), nft.Notrack)
+		l.Add("prerouting", "from routed networks",
+			f.In(nft.Source, routed), nft.Destination.RoutedTo(c.Name), nft.Notrack)
+	}
+	l.Add("prerouting", "from the tunnel", fromTunnel, nft.Accept)
+	for _, f := range nft.Families {
+		l.Add("prerouting", "no address of the tunnel",
+			f.NotIn(nft.Source, c.innerPrefixes()), f.NotIn(nft.Destination, c.ownAddresses()), nft.Accept)
+	}
+
 	for _, direction := range []nft.LinkField{nft.OutLink, nft.InLink} {
 		// "rt mtu" is the smaller route MTU of the two directions, minus the headers. The kernel never raises an MSS.
-		l.Add("forward", "clamp MSS", direction.Match(nft.Is, c.Name), nft.TCPSyn, nft.ClampToRoute)
+		l.Add("forward", "clamp MSS", nft.TCPSyn, direction.Match(nft.Is, c.Name), nft.ClampToRoute)
 	}
+	// These rules match the group, not the name. The table of a killed gateway stays, and replyRules and transitRules
+	// must still apply if another program then creates an interface with the same name.
+	for _, tunnel := range []nft.Term{nft.FromGroup(nft.GatewayGroup), nft.ToGroup(nft.GatewayGroup)} {
+		l.Add("forward", "known flow of a tunnel", tunnel, nft.CtConfirmedWithoutDNAT, nft.Accept)
+	}
+	return l
+}
+
+// innerPrefixes returns the prefixes that contain the addresses of the gateway, devices and branches in the tunnel.
+func (c Config) innerPrefixes() []netip.Prefix {
+	return slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled())
+}
+
+// ownAddresses returns the gateway's addresses in the tunnel, each as a prefix of full length.
+func (c Config) ownAddresses() (own []netip.Prefix) {
+	for _, p := range c.Addresses {
+		own = append(own, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
+	}
+	return own
+}
+
+// tunnelRules returns the rules for the packets and addresses of devices. They must follow firstRules.
+func tunnelRules(c Config) (l nft.Rules) {
 	// Drop IPv6 packets into the tunnel that an unprivileged local program sends from a foreign address. With
 	// IP_FREEBIND, such a program can use any IPv6 source address, including an address in a routed network.
 	l.Add("output", "forged by a local user", nft.IPv6.Any(), nft.OutLink.Match(nft.Is, c.Name), nft.NotOfRoot,
@@ -100,23 +142,13 @@ func tunnelRules(c Config) (l nft.Rules) {
 	return l
 }
 
-// addressRules returns anti-spoofing rules for both sides of the interface, and rules that exempt routed networks from
-// connection tracking.
+// addressRules returns the anti-spoofing rules for packets from outside the tunnel.
 func addressRules(c Config, f nft.Family) (l nft.Rules) {
 	routed := c.Networks.Routed
-	fromTunnel := nft.InLink.Match(nft.Is, c.Name)
 	notFromTunnel := nft.InLink.Match(nft.IsNot, c.Name)
 	notFromHost := nft.InLink.Match(nft.IsNot, "lo")
-	inner := f.In(nft.Source, slices.Concat(c.Addresses, c.Masquerade, c.Networks.tunnelled()))
-	var own []netip.Prefix
-	for _, p := range c.Addresses {
-		own = append(own, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
-	}
-	l.Add("prerouting", "sources of the host",
-		fromTunnel, f.In(nft.Source, slices.Concat(c.Networks.Kept, c.Outside)), nft.Drop)
-	l.Add("prerouting", "to routed networks", fromTunnel, f.In(nft.Destination, routed),
-		nft.Destination.Local(nft.IsNot), nft.Notrack)
-	l.Add("prerouting", "from routed networks", f.In(nft.Source, routed), nft.Destination.RoutedTo(c.Name), nft.Notrack)
+	inner := f.In(nft.Source, c.innerPrefixes())
+	own := c.ownAddresses()
 	l.Add("prerouting", "own address as source", f.In(nft.Source, own), notFromTunnel, notFromHost, nft.Drop)
 	l.Add("prerouting", "own address from outside",
 		f.In(nft.Destination, own), notFromTunnel, notFromHost, f.NotIn(nft.Source, routed), nft.Jump("inner"))
@@ -286,7 +318,7 @@ func tooFast(limit int) nft.Term {
 // tunnel. The rules recognize a first packet by its unconfirmed conntrack entry. They do not use "ct state new", which
 // would also match later packets of an admitted flow until that flow receives a reply.
 func flowRules(c Config, limits flowLimits) (l nft.Rules) {
-	l.Add("flows", "first packets", nft.InLink.Match(nft.Is, c.Name), nft.CtUnconfirmed, nft.Jump("admit"))
+	l.Add("flows", "first packets", nft.CtUnconfirmed, nft.InLink.Match(nft.Is, c.Name), nft.Jump("admit"))
 	for _, f := range nft.Families {
 		for _, networks := range c.Networks.ByDevice {
 			l.Add("admit", "rate of a branch", f.In(nft.Source, networks), tooFast(limits.branch), nft.Counter,

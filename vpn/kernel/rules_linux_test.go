@@ -131,7 +131,7 @@ func TestTableEqualsItsText(t *testing.T) {
 	for name, rules := range map[string]nft.Rules{
 		"every rule":    everyRule(),
 		"edges":         edges,
-		"many elements": tunnelRules(Config{Name: "gatemesh0", Networks: Networks{Routed: scattered(2500)}}),
+		"many elements": firstRules(Config{Name: "gatemesh0", Networks: Networks{Routed: scattered(2500)}}),
 		"many rules":    flowRules(branches, flowLimits{8192, 32768}),
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -88,6 +88,12 @@ var (
 	CtDNAT        = ctBits("ct status dnat", expr.CtKeySTATUS, statusDNAT, IsNot)
 	CtUnconfirmed = ctBits("ct status & confirmed == 0", expr.CtKeySTATUS, statusConfirmed, Is)
 
+	// CtConfirmedWithoutDNAT matches the later packets of flows whose destination is not translated. Like each match of
+	// the status, it does not match invalid or untracked packets.
+	CtConfirmedWithoutDNAT = newTerm("ct status & (confirmed | dnat) == confirmed",
+		&expr.Ct{Key: expr.CtKeySTATUS, Register: 1}, keepBits(native32(statusConfirmed|statusDNAT)),
+		Is.compare(native32(statusConfirmed)))
+
 	// NeighbourDiscovery matches the messages that IPv6 needs on a link (RFC 4861), with the multicast reports that
 	// they depend on.
 	NeighbourDiscovery = icmpTypes("icmpv6 type { 131, 133, 134, 135, 136, 143 }",
@@ -99,6 +105,11 @@ var (
 // FromGroup matches packets whose input interface is in a link group.
 func FromGroup(group uint32) Term {
 	return newTerm(fmt.Sprintf("iifgroup %d", group), loadMeta(expr.MetaKeyIIFGROUP), Is.compare(native32(group)))
+}
+
+// ToGroup matches packets whose output interface is in a link group.
+func ToGroup(group uint32) Term {
+	return newTerm(fmt.Sprintf("oifgroup %d", group), loadMeta(expr.MetaKeyOIFGROUP), Is.compare(native32(group)))
 }
 
 // OutsideGroup matches forwarded packets of which neither interface is in a link group.
@@ -358,13 +369,18 @@ func (f Family) matchAddress(a AddressField, r Relation, prefixes []netip.Prefix
 	if prefixes = f.Select(prefixes); len(prefixes) == 0 {
 		return Term{}
 	}
-	var texts []string
 	var builder netipx.IPSetBuilder // the kernel refuses intervals that overlap
 	for _, p := range prefixes {
-		texts = append(texts, p.Masked().String())
 		builder.AddPrefix(p)
 	}
 	merged, err := builder.IPSet()
+	if union := merged.Prefixes(); len(union) == 1 {
+		prefixes = union // a comparison is much cheaper than a lookup in a set
+	}
+	var texts []string
+	for _, p := range prefixes {
+		texts = append(texts, p.Masked().String())
+	}
 	load := f.loadAddress(a)
 	t := Term{
 		text: fmt.Sprintf("%s %s%s%s", f.header, a, r, braced(texts)), family: f.number, exprs: []expr.Any{load},
