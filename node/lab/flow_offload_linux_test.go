@@ -6,12 +6,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -154,6 +156,54 @@ func TestLabFlowOffloadKill(t *testing.T) {
 	for _, outcome := range labtest.Check(connections, hangLimit) {
 		lab.Must(outcome.Lost == "", "the connection has survived: %+v", outcome)
 	}
+}
+
+// TestLabFlowOffloadRestart kills a gateway that has many packet sockets. It starts the gateway again as soon as the
+// ports are free, while the kernel may still be releasing those sockets.
+func TestLabFlowOffloadRestart(t *testing.T) {
+	lab := newLab(t)
+	g, host := lab.Gateway("gw1"), lab.Host("host")
+	g.Wrap("env", "GOMAXPROCS=16")
+	c := gatewayWithClient(t, lab, g, "--flow-offload")
+	pings := c.PingUDP(host.EchoUDP(), 5*time.Millisecond)
+	waitOffloaded(lab, countsOf(t, g))
+	packetSockets := func() int { return strings.Count(g.Run("cat", "/proc/net/packet"), "\n") }
+	before := packetSockets()
+	lab.Must(!portsAreFree(g), "the gateway has its ports")
+
+	g.Process.MayEnd()
+	g.Process.Signal(syscall.SIGKILL)
+	took := lab.Eventually(recoverLimit, "the ports are free", func() bool { return portsAreFree(g) })
+	lab.Measure(took <= 250*time.Millisecond, "ports free after kill -9, ≤ 0.25 s: %v", took.Round(time.Millisecond))
+
+	next := g.Node.Gateway("gw1-again", 0)
+	next.Data = g.Data
+	next.Wrap("env", "GOMAXPROCS=16")
+	next.Start("--flow-offload")
+	next.WaitReady()
+	restarted := time.Now()
+	lab.Eventually(recoverLimit, "the flow is back", func() bool { return pings.Answered(restarted) > 0 })
+	waitOffloaded(lab, countsOf(t, next))
+	lab.Eventually(recoverLimit, "the killed process has ended", g.Process.Ended)
+	lab.Must(packetSockets() == before, "the killed process has left no packet socket")
+	lab.Must(pings.Stop().Duplicates == 0, "no packet was received twice")
+}
+
+// portsAreFree reports whether another program can bind the ports of a gateway's mesh and of WireGuard.
+func portsAreFree(g *labtest.Gateway) bool {
+	for _, port := range []int{meshPort, labtest.WireGuardPort} {
+		c, err := g.DialWith(&net.Dialer{LocalAddr: &net.UDPAddr{Port: port}}, "udp", g.Public())
+		if err != nil {
+			return false
+		}
+		c.Close()
+	}
+	l, err := g.Listen(netip.AddrPortFrom(g.Addr, meshPort))
+	if err != nil {
+		return false
+	}
+	l.Close()
+	return true
 }
 
 // TestLabFlowOffloadFallback starts gateways with and without the privileges for flow offload.

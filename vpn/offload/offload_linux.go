@@ -7,6 +7,8 @@ import (
 	"io"
 	"log/slog"
 	"math/rand/v2"
+	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -30,6 +32,7 @@ type Offload struct {
 	bind     *bind
 	rings    []*ring
 	sockets  []*sendSocket
+	holder   *os.File // see holdSockets; may be nil
 
 	nextSocket atomic.Uint32
 	tunnel     atomic.Pointer[string] // name of the TUN interface; nil before Attach
@@ -62,6 +65,9 @@ func (o *Offload) openParts(log *slog.Logger, shards int) (err error) {
 		return errors.New("the process lacks CAP_NET_RAW")
 	} else if err != nil {
 		return fmt.Errorf("open a packet socket: %w", err)
+	}
+	if err := o.holdSockets(); err != nil {
+		log.Warn("a failover after a crash of this gateway may take longer", "error", err)
 	}
 	tracker, err := conntrack.OpenTracker()
 	if err != nil {
@@ -106,6 +112,34 @@ func (o *Offload) openSockets(mark uint32, shards int) error {
 		err = groups[i%len(groups)].join(o.rings[i].fd)
 	}
 	return err
+}
+
+// holdSockets makes the kernel release the packet sockets last when the process ends. The kernel waits tens of
+// milliseconds for each, and other gateways do not take over at once while the process's ports are open.
+//
+// It sends the descriptors to a Unix socket, o.holder, that nobody reads. The kernel releases the files in such a queue
+// only after all files whose last reference was a descriptor of the process.
+func (o *Offload) holdSockets() error {
+	pair, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return fmt.Errorf("open a Unix socket: %w", err)
+	}
+	defer unix.Close(pair[1])
+	o.holder = os.NewFile(uintptr(pair[0]), "holder of packet sockets")
+	var all []int
+	for _, s := range o.sockets {
+		all = append(all, s.fd)
+	}
+	for _, r := range o.rings {
+		all = append(all, r.fd)
+	}
+	const perMessage = 253 // SCM_MAX_FD
+	for fds := range slices.Chunk(all, perMessage) {
+		if err := unix.Sendmsg(pair[1], []byte{0}, unix.UnixRights(fds...), nil, unix.MSG_DONTWAIT); err != nil {
+			return fmt.Errorf("pass the packet sockets to a Unix socket: %w", err)
+		}
+	}
+	return nil
 }
 
 // newSender returns a sender on the next socket in turn.
@@ -168,11 +202,15 @@ func (o *Offload) Status() Status {
 
 // Close detaches and frees everything. Call it once, after Run and the engine have ended.
 func (o *Offload) Close() error {
+	var err error
+	if o.holder != nil {
+		err = o.holder.Close() // first, because with the last references it would release the sockets in turn
+	}
 	var g errgroup.Group // see openSockets
 	for _, c := range o.closers {
 		g.Go(c.Close)
 	}
-	return g.Wait()
+	return errors.Join(err, g.Wait())
 }
 
 // boot is the zero point of CLOCK_MONOTONIC.

@@ -25,7 +25,8 @@ import (
 // sendSocket is a packet socket that sends through any card. Its frames pass the card's netdev chains, tc filters and
 // queue.
 type sendSocket struct {
-	file          *os.File
+	fd            int
+	file          *os.File // owns fd
 	raw           syscall.RawConn
 	sent, dropped atomic.Uint64
 	_             cpu.CacheLinePad
@@ -37,7 +38,7 @@ func openSendSocket() (*sendSocket, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &sendSocket{file: os.NewFile(uintptr(fd), "packet socket")}
+	s := &sendSocket{fd: fd, file: os.NewFile(uintptr(fd), "packet socket")}
 	s.raw, err = s.file.SyscallConn()
 	if err == nil {
 		err = unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1)

@@ -32,6 +32,7 @@
 //
 //	-lab.full    the long forms: all runs, all clients, all minutes (-timeout 30m)
 //	-lab.offload every gateway gets --flow-offload, and each lab logs its offloaded packets
+//	-lab.shards  every gateway gets this GOMAXPROCS, as on a host with that many processors
 //
 // Environment: GATEMESH_LAB_RACE=1 builds gatemesh with the race detector and
 // fails a test whose gateways report a race. GATEMESH_LAB_KEEP=1 keeps the data

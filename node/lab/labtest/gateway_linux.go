@@ -150,7 +150,7 @@ func (g *Gateway) Start(flags ...string) {
 			[]string{"--bounding-set=" + caps, "--inh-caps=" + caps, "--ambient-caps=" + caps})
 	}
 	args = append(args, g.binary, "up", "--data", g.Data)
-	g.Process = g.Node.Start("gatemesh-"+g.Name, append(g.env(), offloadEnv()...),
+	g.Process = g.Node.Start("gatemesh-"+g.Name, append(g.env(), flagEnv()...),
 		slices.Concat(g.wrapper, args, flags)...)
 	g.lab.tb.Cleanup(g.countOffloaded) // before the process is ended
 }

@@ -1,8 +1,14 @@
 package labtest
 
-import "flag"
+import (
+	"flag"
+	"fmt"
+)
 
-var offload = flag.Bool("lab.offload", false, "start every gateway with --flow-offload")
+var (
+	offload = flag.Bool("lab.offload", false, "start every gateway with --flow-offload")
+	shards  = flag.Int("lab.shards", 0, "start every gateway with this GOMAXPROCS; 0: the number of processors")
+)
 
 // OffloadInfo is the state of flow offload in `status --json`.
 type OffloadInfo struct {
@@ -14,12 +20,15 @@ type OffloadInfo struct {
 	Received, Sent, Dropped uint64
 }
 
-// offloadEnv returns what -lab.offload adds to the environment of a gateway.
-func offloadEnv() []string {
-	if !*offload {
-		return nil
+// flagEnv returns what -lab.offload and -lab.shards add to the environment of a gateway.
+func flagEnv() (env []string) {
+	if *offload {
+		env = append(env, "GATEMESH_FLOW_OFFLOAD=true")
 	}
-	return []string{"GATEMESH_FLOW_OFFLOAD=true"}
+	if *shards > 0 {
+		env = append(env, fmt.Sprint("GOMAXPROCS=", *shards))
+	}
+	return env
 }
 
 // countOffloaded records the offloaded packets of a gateway that is about to end. It fails the test if a root gateway
