@@ -67,6 +67,6 @@ simulate seeds="10000":
 bench:
     { echo "# $(date -u +%FT%TZ), $(uname -srm), $(uptime)"; go test -run='^$' -bench=. -count=6 -benchtime=300ms -timeout=0 ./bench ./vpn; } | tee bench/new.txt && go tool benchstat bench/baseline.txt bench/new.txt
 
-# Compare with wireguard-go and OpenVPN (root)
+# Compare with wireguard-go, OpenVPN and, if the host has it, the kernel's WireGuard (root)
 peers *flags:
     go run -C bench/peers . {{flags}}

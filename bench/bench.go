@@ -16,7 +16,7 @@
 // measures processes in network namespaces.
 //
 //	just bench  # six runs to new.txt, against baseline.txt, whose first lines name the machine, the date and the load
-//	just peers  # against wireguard-go, the Tailscale fork and OpenVPN
+//	just peers  # against wireguard-go, the Tailscale fork, the kernel's WireGuard and OpenVPN
 //
 // The engine against wireguard-go's device:
 //

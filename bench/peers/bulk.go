@@ -26,6 +26,12 @@ func (l *lab) bulk(c candidate, o options, add func(string, float64)) (err error
 	if err != nil {
 		return err
 	}
+	// The kernel's WireGuard sends no merged datagrams, so it would pay for the client's stack with every packet.
+	if c.name == kernelName {
+		if _, err := l.receiveInThread(deviceLink.name, clientNS, gatewayNS, -1); err != nil {
+			return err
+		}
+	}
 	g.inner = netip.MustParseAddr(iperfAddr)
 	if err := l.connect(g, devices[0]); err != nil {
 		return err

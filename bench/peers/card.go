@@ -32,22 +32,32 @@ const (
 // with GRO. On a plain veth pair the sender would run, and pay for, the gateway's receive path. makeCard pins the
 // thread to the core unless that is negative, and returns the thread's ID. The changes last until the link is deleted.
 func (l *lab) makeCard(link cardLink, core int) (thread int, err error) {
-	others := napiThreads(link.name)
 	if err := l.ip(
 		"-n "+link.farNS+" link set "+link.name+" address "+farMAC,
 		"-n "+gatewayNS+" neigh replace "+link.farAddr+" lladdr "+farMAC+" dev "+link.name,
-		"netns exec "+link.farNS+" ethtool -K "+link.name+" tso off", // a sender with TSO bypasses the ring
-		"netns exec "+gatewayNS+" ethtool -K "+link.name+" gro on",
 	); err != nil {
 		return 0, err
 	}
-	if _, err := l.in(gatewayNS, "1", "tee", "/sys/class/net/"+link.name+"/threaded"); err != nil {
+	return l.receiveInThread(link.name, gatewayNS, link.farNS, core)
+}
+
+// receiveInThread gives the end of a veth pair in the namespace ns a ring and a thread, as makeCard describes.
+func (l *lab) receiveInThread(name, ns, senderNS string, core int) (thread int, err error) {
+	prefix := "napi/" + name + "-"
+	others := threadsNamed(prefix)
+	if err := l.ip(
+		"netns exec "+senderNS+" ethtool -K "+name+" tso off", // a sender with TSO bypasses the ring
+		"netns exec "+ns+" ethtool -K "+name+" gro on",
+	); err != nil {
 		return 0, err
 	}
-	threads := slices.DeleteFunc(napiThreads(link.name), func(id int) bool { return slices.Contains(others, id) })
+	if _, err := l.in(ns, "1", "tee", "/sys/class/net/"+name+"/threaded"); err != nil {
+		return 0, err
+	}
+	threads := slices.DeleteFunc(threadsNamed(prefix), func(id int) bool { return slices.Contains(others, id) })
 	if len(threads) != 1 {
 		return 0, &hintError{
-			fmt.Errorf("%s has %d NAPI threads", link.name, len(threads)),
+			fmt.Errorf("%s has %d NAPI threads", name, len(threads)),
 			"use Linux 5.13 or later, outside a container",
 		}
 	}
@@ -57,11 +67,12 @@ func (l *lab) makeCard(link cardLink, core int) (thread int, err error) {
 	return threads[0], err
 }
 
-// napiThreads returns the IDs of the kernel threads that receive for interfaces of that name, in all namespaces.
-func napiThreads(name string) (ids []int) {
+// threadsNamed returns the IDs of the kernel threads whose names begin with one of the prefixes.
+func threadsNamed(prefixes ...string) (ids []int) {
 	paths, _ := filepath.Glob("/proc/[0-9]*/comm") // the pattern is valid
 	for _, path := range paths {
-		if comm, _ := os.ReadFile(path); strings.HasPrefix(string(comm), "napi/"+name+"-") {
+		comm, _ := os.ReadFile(path) // empty if the thread has ended
+		if slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(string(comm), prefix) }) {
 			id, _ := strconv.Atoi(filepath.Base(filepath.Dir(path)))
 			ids = append(ids, id)
 		}
@@ -117,9 +128,15 @@ func (l *lab) plainNAT(on bool) error {
 	return errors.Join(err1, err2)
 }
 
+// hasTUN reports whether a TUN interface lies between the gateway's devices and their server.
+func (g *gateway) hasTUN() bool { return g.process != nil }
+
 // tunPackets returns how many packets have crossed the gateway's TUN interface, in both directions.
 func (g *gateway) tunPackets() (int, error) {
-	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/dev", g.cmd.Process.Pid))
+	if !g.hasTUN() {
+		return 0, nil
+	}
+	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/dev", g.process.cmd.Process.Pid))
 	if err != nil {
 		return 0, err
 	}

@@ -1,5 +1,6 @@
-// Command peers compares gatemesh with plain wireguard-go, its Tailscale fork and Debian's OpenVPN on one Linux
-// machine, as root. It is a module of its own, to keep the fork out of the main module's dependencies.
+// Command peers compares gatemesh with plain wireguard-go, its Tailscale fork, the kernel's WireGuard and Debian's
+// OpenVPN on one Linux machine, as root. It is a module of its own, to keep the fork out of the main module's
+// dependencies.
 //
 //	just peers                                  # everything
 //	just peers -last PROGRAM -parts powercut    # beside an earlier build
@@ -51,4 +52,21 @@
 // In the part "flood", one device floods that server with small UDP packets, or is flooded by the server, while 50
 // other devices ping the gateway every 10 ms. The gateway is pinned. The part "delay" is a short form of "traffic",
 // with only the round trips.
+//
+// # The kernel's WireGuard
+//
+// The gateway "kernel" is measured if the host can create a link of type wireguard. It has no process. Its CPU time is
+// that of its cards, of its NAPI threads, and of all kworker and ksoftirqd threads of the machine. Other work in those
+// threads makes the figure too high, so the machine must be idle. If the host keeps softirqs out of the threads' CPU
+// time, the link is switched to threaded NAPI. The kernel cannot be pinned, and spreads its work over all cores. That
+// changes what a packet costs, so on a host with many cores, compare the unpinned loads, too.
+//
+//   - "fleet" has its CPU time and round trip, and its loss only in the unpinned loads.
+//   - "bulk" has all figures. The kernel sends no merged datagrams, so the client's end receives in a thread of its
+//     own, and the kernel does not pay for the client's stack.
+//   - "traffic" and "unmerged" have rates, loss and round trips. They have no CPU time, because without cards a part of
+//     the kernel's work runs in iperf3 and in the client.
+//   - "handshakes" has its CPU time, but no rate, which is that of one core. "powercut" has all figures.
+//   - "flood" needs a gateway on one core, and leaves it out. No part has its memory, which is spread over caches that
+//     the whole kernel shares.
 package main

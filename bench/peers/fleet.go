@@ -67,7 +67,7 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 	defer child.end()
 	child.linger = 0 // the generator waits for the last packet
 	for _, load := range loads {
-		if err := measureLoad(g, child, fmt.Sprintf("%s, %d devices, ", load.Name, n), add); err != nil {
+		if err := measureLoad(g, child, load, add); err != nil {
 			return fmt.Errorf("%s: %w", load.Name, err)
 		}
 	}
@@ -86,9 +86,9 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 
 // measureLoad runs the child's next phase. The share of the packets that cross the TUN interface shows whether flows
 // are offloaded.
-func measureLoad(g *gateway, child *loadChild, prefix string, add func(string, float64)) error {
+func measureLoad(g *gateway, child *loadChild, load fleetLoad, add func(string, float64)) error {
 	before, err1 := g.tunPackets()
-	got, cpu, err2 := child.phase(g.process)
+	got, cpu, err2 := child.phase(g)
 	after, err3 := g.tunPackets()
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return err
@@ -97,8 +97,14 @@ func measureLoad(g *gateway, child *loadChild, prefix string, add func(string, f
 	if got.Delivered == 0 || got.Delivered > got.Sent+got.Sent/20 {
 		return fmt.Errorf("%d frames came for %d packets", got.Delivered, got.Sent)
 	}
+	prefix := fmt.Sprintf("%s, %d devices, ", load.Name, len(g.addresses))
 	add(prefix+"packets/CPU ms", float64(got.Delivered)/cpu.Seconds()/1000)
-	add(prefix+"loss %", 100*float64(max(got.Sent-got.Delivered, 0))/float64(got.Sent)) // keepalives count as delivered
-	add(prefix+"through the TUN %", 100*float64(after-before)/float64(got.Delivered))
+	if g.process != nil || load.Unpinned { // the kernel has more cores than a pinned gateway
+		lost := max(got.Sent-got.Delivered, 0) // keepalives count as delivered
+		add(prefix+"loss %", 100*float64(lost)/float64(got.Sent))
+	}
+	if g.hasTUN() {
+		add(prefix+"through the TUN %", 100*float64(after-before)/float64(got.Delivered))
+	}
 	return nil
 }

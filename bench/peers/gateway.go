@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -19,18 +20,22 @@ import (
 // candidate is a kind of gateway.
 type candidate struct {
 	name    string
-	program string   // in the lab's directory; "" for OpenVPN
+	program string   // in the lab's directory; "" for OpenVPN and the kernel
 	flags   []string // of gatemesh up
 }
 
 // plain reports whether the candidate is a WireGuard server that configures nothing on its host.
-func (c candidate) plain() bool { return c.name == "wireguard-go" || c.name == "fork" }
+func (c candidate) plain() bool {
+	return c.name == "wireguard-go" || c.name == "fork" || c.name == kernelName
+}
 
-// start starts a gateway with these devices, on one core if core is not negative.
+// start starts a gateway with these devices, on one core if core is not negative. The kernel uses all cores.
 func (c candidate) start(l *lab, core int, devices []device) (*gateway, error) {
 	switch {
 	case c.name == "openvpn":
 		return l.startOpenVPN(core)
+	case c.name == kernelName:
+		return l.startKernel(devices)
 	case c.plain():
 		return l.startPlain(c.program, core, devices)
 	}
@@ -39,12 +44,47 @@ func (c candidate) start(l *lab, core int, devices []device) (*gateway, error) {
 
 // gateway is a running gateway.
 type gateway struct {
-	*process
+	process *process       // nil for the kernel
+	workers *kernelWorkers // nil except for the kernel
+	threads []int          // of its cards
+
 	public  [32]byte
 	inner   netip.Addr // its own, in the tunnel
 	address netip.Addr // of the first device, in the tunnel
 
 	addresses []netip.Addr // of all devices, in the tunnel; nil for OpenVPN
+}
+
+// cpu returns the CPU time that the gateway and its cards have used so far.
+func (g *gateway) cpu() (sum time.Duration, err error) {
+	ids := slices.Clone(g.threads)
+	if g.process != nil {
+		ids = append(ids, g.process.cmd.Process.Pid)
+	}
+	for _, id := range ids {
+		used, err := cpuClock(id)
+		if err != nil {
+			return 0, err
+		}
+		sum += used
+	}
+	if g.workers == nil {
+		return sum, nil
+	}
+	used, err := g.workers.cpu()
+	return sum + used, err
+}
+
+// metersPackets reports whether cpu covers the gateway's work on packets. Without cards, the kernel's WireGuard does a
+// part of that work in the programs that send to it.
+func (g *gateway) metersPackets() bool { return g.process != nil || len(g.threads) > 0 }
+
+// text is the gateway's output so far.
+func (g *gateway) text() string {
+	if g.process == nil {
+		return ""
+	}
+	return g.process.text()
 }
 
 // device is a device that a gateway knows.
@@ -56,31 +96,42 @@ var candidates = map[string]candidate{
 	"last":         {name: "last", program: "last"},
 	"wireguard-go": {name: "wireguard-go", program: "wireguard-go"},
 	"fork":         {name: "fork", program: "fork"},
+	kernelName:     {name: kernelName},
 	"openvpn":      {name: "openvpn"},
 }
 
 // names lists them in the order of the table.
 func names() []string {
-	return []string{"gatemesh", "offload", "last", "wireguard-go", "fork", "openvpn"}
+	return []string{"gatemesh", "offload", "last", "wireguard-go", "fork", kernelName, "openvpn"}
 }
 
 func text(key [32]byte) string { return base64.StdEncoding.EncodeToString(key[:]) }
 
-// innerOf returns the tunnel address of device i at a plain wireguard-go gateway. innerOf(-1) is the gateway's own
+// innerOf returns the tunnel address of device i at a plain WireGuard gateway. innerOf(-1) is the gateway's own
 // address.
 func innerOf(i int) netip.Addr {
 	i += 2
 	return netip.AddrFrom4([4]byte{10, 97, byte(i >> 8), byte(i)})
 }
 
-// startPlain starts wireguard-go or its Tailscale fork, and configures it like wg(8). It also sets each device's
-// endpoint, because the fork does not learn endpoints from packets.
+// startPlain starts wireguard-go or its Tailscale fork.
 func (l *lab) startPlain(program string, core int, devices []device) (*gateway, error) {
-	private, public := vpntest.NewKey()
 	p, err := l.wireguard(gatewayNS, gatewayTUN, program, core)
 	if err != nil {
 		return nil, err
 	}
+	g, err := l.configurePlain(devices)
+	if err != nil {
+		return nil, err
+	}
+	g.process = p
+	return g, nil
+}
+
+// configurePlain configures the gateway's interface with wg(8). It also sets each device's endpoint, because the fork
+// does not learn endpoints from packets.
+func (l *lab) configurePlain(devices []device) (*gateway, error) {
+	private, public := vpntest.NewKey()
 	var conf strings.Builder
 	fmt.Fprintf(&conf, "[Interface]\nPrivateKey = %s\nListenPort = %d\n", text(private), gatewayPort)
 	for i, d := range devices {
@@ -90,7 +141,7 @@ func (l *lab) startPlain(program string, core int, devices []device) (*gateway, 
 	if err := l.setUp(gatewayNS, gatewayTUN, conf.String(), netip.PrefixFrom(innerOf(-1), 16)); err != nil {
 		return nil, err
 	}
-	g := &gateway{process: p, public: public, inner: innerOf(-1), address: innerOf(0)}
+	g := &gateway{public: public, inner: innerOf(-1), address: innerOf(0)}
 	for i := range devices {
 		g.addresses = append(g.addresses, innerOf(i))
 	}
@@ -109,7 +160,7 @@ func (l *lab) wireguard(ns, tun, program string, core int) (*process, error) {
 	return p, l.until(p, "the control socket of "+program, func() bool { return listens(socket) })
 }
 
-// setUp configures a wireguard-go process and sets the address of its interface.
+// setUp configures a WireGuard interface and sets its address.
 func (l *lab) setUp(ns, tun, conf string, addr netip.Prefix) error {
 	if _, err := l.in(ns, conf, "wg", "setconf", tun, "/dev/stdin"); err != nil {
 		return err

@@ -31,7 +31,7 @@ func (l *lab) handshakes(c candidate, n int, o options, add func(string, float64
 	}
 	defer child.end()
 	for i, name := range []string{"first handshake", "handshake"} {
-		got, cpu, err := child.phase(g.process)
+		got, cpu, err := child.phase(g)
 		if err != nil {
 			return err
 		}
@@ -39,14 +39,17 @@ func (l *lab) handshakes(c candidate, n int, o options, add func(string, float64
 			return fmt.Errorf("%d of %d handshakes done, %d cookies", got.Done, j.Phases[i], got.Cookies)
 		}
 		add(fmt.Sprintf("%s, %d devices, µs", name, n), cpu.Seconds()*1e6/float64(got.Done))
-		if i == 1 {
+		if i == 1 && c.name != kernelName { // the rate is that of one core
 			add(fmt.Sprintf("%s, %d devices, /s", name, n), float64(got.Done)/got.Seconds)
 		}
+	}
+	if g.process == nil {
+		return nil
 	}
 	if err := rest(g, fmt.Sprintf("rss, %d connected, MB", n), o.settle, add); err != nil {
 		return err
 	}
-	goroutines, err := g.goroutines()
+	goroutines, err := g.process.goroutines()
 	if err != nil {
 		return err
 	}

@@ -91,9 +91,11 @@ type lab struct {
 	started  []*process
 	devices  map[int][]device              // by their number
 	enrolled map[string][]api.FileContents // by data directory of gatemesh
+
+	kernelLink bool // the kernel's WireGuard is set up
 }
 
-func newLab(ctx context.Context, o options) (l *lab, err error) {
+func newLab(ctx context.Context) (l *lab, err error) {
 	lock, err := os.OpenFile("/run/lock/"+gatewayNS, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
@@ -129,7 +131,7 @@ func newLab(ctx context.Context, o options) (l *lab, err error) {
 			return l, err
 		}
 	}
-	return l, l.build(o)
+	return l, nil
 }
 
 // plug connects the namespace of the i-th gateway to the client's.
@@ -206,12 +208,16 @@ func (l *lab) close() error {
 	return errors.Join(err, l.lock.Close())
 }
 
-// stopAll stops the remaining processes of a measurement, the last one first.
+// stopAll stops the remaining processes of a measurement, the last one first, and the kernel's WireGuard.
 func (l *lab) stopAll() {
 	for i := len(l.started) - 1; i >= 0; i-- {
 		l.started[i].stop()
 	}
 	l.started = nil
+	if l.kernelLink {
+		_ = l.ip("-n " + gatewayNS + " link del " + gatewayTUN) // if the link stays, the next gateway fails to start
+		l.kernelLink = false
+	}
 }
 
 // run runs a command to its end and returns its stdout.
@@ -249,8 +255,6 @@ type process struct {
 	cmd  *exec.Cmd
 	log  string // path
 	done chan struct{}
-
-	threads []int // of the kernel, which work for the process
 }
 
 // start starts a program in a namespace, on one core if core is not negative.
@@ -318,17 +322,13 @@ func (l *lab) until(p *process, what string, ok func() bool) error {
 	return nil
 }
 
-// cpu is the CPU time of the process and of its kernel threads so far, to the nanosecond: their CPU-time clocks
-// (clock_getcpuclockid(3)).
-func (p *process) cpu() (sum time.Duration, err error) {
-	for _, id := range append([]int{p.cmd.Process.Pid}, p.threads...) {
-		var ts unix.Timespec
-		if err := unix.ClockGettime(int32(^id<<3|2), &ts); err != nil {
-			return 0, fmt.Errorf("read CPU clock: %w", err)
-		}
-		sum += time.Duration(ts.Nano())
+// cpuClock returns the CPU time of a process or a kernel thread so far, to the nanosecond (clock_getcpuclockid(3)).
+func cpuClock(id int) (time.Duration, error) {
+	var ts unix.Timespec
+	if err := unix.ClockGettime(int32(^id<<3|2), &ts); err != nil {
+		return 0, fmt.Errorf("read CPU clock: %w", err)
 	}
-	return sum, nil
+	return time.Duration(ts.Nano()), nil
 }
 
 // memory returns a field of /proc/PID/status, such as VmRSS, in bytes.

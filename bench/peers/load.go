@@ -97,7 +97,7 @@ func (c *loadChild) end() {
 }
 
 // phase runs the next phase. It returns the outcome, and the CPU time that the gateways used during the phase.
-func (c *loadChild) phase(gateways ...*process) (got outcome, cpu time.Duration, err error) {
+func (c *loadChild) phase(gateways ...*gateway) (got outcome, cpu time.Duration, err error) {
 	before, err := totalCPU(gateways)
 	if err != nil {
 		return got, 0, err
@@ -113,9 +113,9 @@ func (c *loadChild) phase(gateways ...*process) (got outcome, cpu time.Duration,
 	return got, after - before, err
 }
 
-func totalCPU(processes []*process) (sum time.Duration, err error) {
-	for _, p := range processes {
-		cpu, err := p.cpu()
+func totalCPU(gateways []*gateway) (sum time.Duration, err error) {
+	for _, g := range gateways {
+		cpu, err := g.cpu()
 		if err != nil {
 			return 0, err
 		}

@@ -24,6 +24,7 @@ type options struct {
 	handshakes int
 	settle     time.Duration
 	only       []string
+	named      bool // the gateways come from -only
 	parts      string
 	json       string
 	programs   map[string]string // paths of prebuilt programs, by gateway name
@@ -101,6 +102,7 @@ func parse() (o options) {
 	})
 	if *only != "" {
 		o.only = strings.Split(*only, ",")
+		o.named = true
 	}
 	if *short {
 		o.rounds, o.seconds, o.handshakes = 1, 1, 2000
@@ -126,11 +128,17 @@ func run(ctx context.Context, o options) (err error) {
 	if err := check(o.only); err != nil {
 		return err
 	}
-	l, err := newLab(ctx, o)
+	l, err := newLab(ctx)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, l.close()) }()
+	if o.only, err = l.chooseGateways(o); err != nil {
+		return err
+	}
+	if err := l.build(o); err != nil {
+		return err
+	}
 	r := newResult(o)
 	for round := 0; round < o.rounds && ctx.Err() == nil; round++ {
 		order := slices.Clone(o.only)
@@ -175,7 +183,7 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			}
 		}
 	}
-	if strings.Contains(o.parts, "flood") {
+	if strings.Contains(o.parts, "flood") && c.name != kernelName { // a flood needs a gateway on one core
 		if err := l.flood(c, o, add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("flood: %w", err))
 		}

@@ -31,11 +31,11 @@ const (
 )
 
 // powerCut measures how long devices wait for service after a power cut. They connect either to a cluster of three
-// gateways that has just started, or to one wireguard-go process.
+// gateways that has just started, or to one plain WireGuard server.
 func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float64)) error {
 	defer l.stopAll()
 	start := l.clusterJob
-	if c.name == "wireguard-go" {
+	if c.plain() {
 		if cut != powerCuts[0] {
 			return nil
 		}
@@ -74,8 +74,10 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	add(cut.name+", answered in 5 s, %", 100*float64(got.Done)/float64(n*(1+len(j.Devices[0].Backups))))
 	add(cut.name+", cookies", float64(got.Cookies))
 	add(cut.name+", CPU, s", cpu.Seconds())
-	for _, p := range gateways {
-		_ = p.cmd.Process.Kill() // a graceful stop would drain, and contact devices that are gone
+	for _, g := range gateways {
+		if g.process != nil {
+			_ = g.process.cmd.Process.Kill() // a graceful stop would drain, and contact devices that are gone
+		}
 	}
 	return nil
 }
@@ -89,7 +91,7 @@ func (l *lab) spreadAddresses(devices []playedDevice) error {
 	return l.ip("-n " + clientNS + " route replace local 198.18.0.0/16 dev lo")
 }
 
-func (l *lab) plainJob(c candidate, _ powerCut, devices []device) (job, []*process, error) {
+func (l *lab) plainJob(c candidate, _ powerCut, devices []device) (job, []*gateway, error) {
 	g, err := c.start(l, -1, devices)
 	if err != nil {
 		return job{}, nil, err
@@ -98,12 +100,12 @@ func (l *lab) plainJob(c candidate, _ powerCut, devices []device) (job, []*proce
 	for i, d := range devices {
 		j.Devices = append(j.Devices, playedDevice{Private: d.private, To: outerOf(0), Address: innerOf(i)})
 	}
-	return j, []*process{g.process}, nil
+	return j, []*gateway{g}, nil
 }
 
-func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*process, error) {
+func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*gateway, error) {
 	data := func(i int) string { return filepath.Join(l.dir, fmt.Sprintf("%s-%v-%d", c.name, cut.backups, i)) }
-	gateways, err := l.startCluster(c, data)
+	processes, err := l.startCluster(c, data)
 	if err != nil {
 		return job{}, nil, err
 	}
@@ -111,7 +113,7 @@ func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*p
 		return api.FileOptions{NoBackups: new(!cut.backups)}
 	})
 	if err == nil {
-		err = l.untilEqual(gateways, data, len(devices))
+		err = l.untilEqual(processes, data, len(devices))
 	}
 	if err != nil {
 		return job{}, nil, err
@@ -124,6 +126,10 @@ func (l *lab) clusterJob(c candidate, cut powerCut, devices []device) (job, []*p
 			played.Backups = append(played.Backups, backup{parseKey(b.PublicKey), netip.MustParseAddrPort(b.Endpoint)})
 		}
 		j.Devices = append(j.Devices, played)
+	}
+	var gateways []*gateway
+	for _, p := range processes {
+		gateways = append(gateways, &gateway{process: p})
 	}
 	return j, gateways, nil
 }

@@ -32,11 +32,16 @@ type result struct {
 	Gateways []string  `json:"gateways"`
 	Samples  []sample  `json:"samples"`
 	Failed   []string  `json:"failed"`
+	Notes    []string  `json:"notes,omitempty"` // how to read the figures
 	metrics  []string  // in the order of their first sample
 }
 
 func newResult(o options) *result {
-	return &result{Date: time.Now().UTC(), Machine: machine(), Rounds: o.rounds, Seconds: o.seconds, Gateways: o.only}
+	r := &result{Date: time.Now().UTC(), Machine: machine(), Rounds: o.rounds, Seconds: o.seconds, Gateways: o.only}
+	if slices.Contains(o.only, kernelName) {
+		r.Notes = append(r.Notes, kernelNote)
+	}
+	return r
 }
 
 func machine() string {
@@ -184,6 +189,9 @@ func (r *result) table(out io.Writer) {
 	defer b.Flush()
 	fmt.Fprintf(b, "%s\n%s\n%d rounds, runs of %d s, load average %.1f to %.1f\n\n",
 		r.Machine, r.Date.Format(time.RFC3339), r.Rounds, r.Seconds, slices.Min(loads), slices.Max(loads))
+	for _, note := range r.Notes {
+		fmt.Fprintf(b, "%s\n\n", note)
+	}
 	w := tabwriter.NewWriter(b, 0, 0, 2, ' ', 0)
 	defer w.Flush()
 	fmt.Fprint(w, "median")

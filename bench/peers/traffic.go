@@ -77,10 +77,13 @@ func (l *lab) answers(g *gateway) bool {
 	return err == nil && strings.TrimSpace(out) != ""
 }
 
-// rest waits and then measures the memory.
+// rest waits and then measures the memory. The kernel's memory is not accounted to its WireGuard.
 func rest(g *gateway, metric string, settle time.Duration, add func(string, float64)) error {
+	if g.process == nil {
+		return nil
+	}
 	time.Sleep(settle)
-	rss, err := g.memory("VmRSS")
+	rss, err := g.process.memory("VmRSS")
 	add(metric, rss/1e6)
 	return err
 }
@@ -102,14 +105,18 @@ type report struct {
 
 // flow runs iperf3 once. The reported CPU time includes everything that the gateway does during the run.
 func (l *lab) flow(g *gateway, f flow, seconds int, add func(string, float64)) error {
-	before, err := g.cpu()
+	cpu := func() (time.Duration, error) { return 0, nil }
+	if g.metersPackets() {
+		cpu = g.cpu
+	}
+	before, err := cpu()
 	if err != nil {
 		return err
 	}
 	args := append([]string{"iperf3", "-J", "-c", g.inner.String(), "-t", fmt.Sprint(seconds)},
 		strings.Fields(f.args)...)
 	out, err := l.in(clientNS, "", args...)
-	after, err2 := g.cpu()
+	after, err2 := cpu()
 	if err := errors.Join(err, err2); err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}
@@ -120,20 +127,28 @@ func (l *lab) flow(g *gateway, f flow, seconds int, add func(string, float64)) e
 	if r.Error != "" {
 		return errors.New(r.Error)
 	}
-	cpu := (after - before).Seconds()
+	return r.record(g, f, (after - before).Seconds(), add)
+}
+
+// record adds the figures of a flow for which the gateway has used that many CPU seconds.
+func (r report) record(g *gateway, f flow, cpu float64, add func(string, float64)) error {
 	if strings.HasPrefix(f.metric, "udp") {
 		received := r.End.Sum.Packets - r.End.Sum.LostPackets
 		if received <= 0 {
 			return errors.New("nothing was received")
 		}
-		add(f.metric+" µs/packet", cpu*1e6/received)
+		if g.metersPackets() {
+			add(f.metric+" µs/packet", cpu*1e6/received)
+		}
 		add(f.metric+" loss %", 100*r.End.Sum.LostPackets/r.End.Sum.Packets)
 		return nil
 	}
 	if r.End.SumReceived.Bytes == 0 {
 		return errors.New("nothing was received")
 	}
-	add(f.metric+" s/GB", cpu*1e9/r.End.SumReceived.Bytes)
+	if g.metersPackets() {
+		add(f.metric+" s/GB", cpu*1e9/r.End.SumReceived.Bytes)
+	}
 	add(f.metric+" Mb/s", r.End.SumReceived.BitsPerSecond/1e6)
 	return nil
 }
