@@ -17,12 +17,16 @@ const (
 
 // bulk measures what one TCP stream costs a gateway that forwards the stream with NAT, from one card to another.
 func (l *lab) bulk(c candidate, o options, add func(string, float64)) (err error) {
-	defer func() { err = errors.Join(err, l.stopForwarding(c), l.unplugServer()) }()
-	if err := l.plugServer(); err != nil {
+	link := serverLink
+	if c.name == trunkName {
+		link.ns = exitNS
+	}
+	defer func() { err = errors.Join(err, l.stopForwarding(c), l.unplugServer(link)) }()
+	if err := l.plugServer(link); err != nil {
 		return err
 	}
 	devices := l.devicesOf(1)
-	g, err := l.startForwarding(c, -1, devices, deviceLink, serverLink)
+	g, err := l.startForwarding(c, -1, devices, deviceLink, link)
 	if err != nil {
 		return err
 	}
@@ -39,16 +43,20 @@ func (l *lab) bulk(c candidate, o options, add func(string, float64)) (err error
 	return l.bothWays(g, "bulk", o.seconds, add)
 }
 
-// plugServer connects the gateway's namespace to the server's.
-func (l *lab) plugServer() error {
+// plugServer creates the link between a gateway's namespace and the server's.
+func (l *lab) plugServer(link cardLink) error {
 	return l.ip(
-		"link add server0 netns "+gatewayNS+" type veth peer name server0 netns "+serverNS,
-		"-n "+gatewayNS+" addr add 10.98.0.1/24 dev server0", "-n "+serverNS+" addr add "+iperfAddr+"/24 dev server0",
-		"-n "+gatewayNS+" link set server0 up", "-n "+serverNS+" link set server0 up",
+		"link add "+link.name+" netns "+link.ns+" type veth peer name "+link.name+" netns "+link.farNS,
+		"-n "+link.ns+" addr add 10.98.0.1/24 dev "+link.name,
+		"-n "+link.farNS+" addr add "+link.farAddr+"/24 dev "+link.name,
+		"-n "+link.ns+" link set "+link.name+" up",
+		"-n "+link.farNS+" link set "+link.name+" up",
 	)
 }
 
-func (l *lab) unplugServer() error { return l.ip("-n " + gatewayNS + " link del server0") }
+func (l *lab) unplugServer(link cardLink) error {
+	return l.ip("-n " + link.ns + " link del " + link.name)
+}
 
 // bothWays measures an upload to the server and a download.
 func (l *lab) bothWays(g *gateway, metric string, seconds int, add func(string, float64)) error {

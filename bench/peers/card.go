@@ -10,16 +10,17 @@ import (
 	"strings"
 )
 
-// cardLink is a veth pair between the gateway and another namespace. Both ends have the same name.
+// cardLink is a veth pair between a gateway and another namespace. Both ends have the same name.
 type cardLink struct {
 	name    string
+	ns      string // of the gateway
 	farNS   string
 	farAddr string
 }
 
 var (
-	deviceLink = cardLink{"veth0", clientNS, clientOuter}
-	serverLink = cardLink{"server0", serverNS, iperfAddr}
+	deviceLink = cardLink{"veth0", gatewayNS, clientNS, clientOuter}
+	serverLink = cardLink{"server0", gatewayNS, serverNS, iperfAddr}
 )
 
 // The MAC addresses of a link's far end. The gateway always sends to farMAC.
@@ -34,11 +35,11 @@ const (
 func (l *lab) makeCard(link cardLink, core int) (thread int, err error) {
 	if err := l.ip(
 		"-n "+link.farNS+" link set "+link.name+" address "+farMAC,
-		"-n "+gatewayNS+" neigh replace "+link.farAddr+" lladdr "+farMAC+" dev "+link.name,
+		"-n "+link.ns+" neigh replace "+link.farAddr+" lladdr "+farMAC+" dev "+link.name,
 	); err != nil {
 		return 0, err
 	}
-	return l.receiveInThread(link.name, gatewayNS, link.farNS, core)
+	return l.receiveInThread(link.name, link.ns, link.farNS, core)
 }
 
 // receiveInThread gives the end of a veth pair in the namespace ns a ring and a thread, as makeCard describes.
@@ -91,9 +92,17 @@ func (l *lab) startForwarding(c candidate, core int, devices []device, links ...
 		}
 		threads = append(threads, thread)
 	}
-	// the previous gateway's devices had the same ports
-	if _, err := l.in(gatewayNS, "", "conntrack", "-F"); err != nil {
-		return nil, err
+	if c.name == trunkName {
+		more, err := l.plugTrunk(core)
+		if err != nil {
+			return nil, err
+		}
+		threads = append(threads, more...)
+	}
+	for _, ns := range []string{gatewayNS, exitNS} { // the previous gateway's devices had the same ports
+		if _, err := l.in(ns, "", "conntrack", "-F"); err != nil {
+			return nil, err
+		}
 	}
 	g, err := c.start(l, core, devices)
 	if err != nil {
@@ -112,6 +121,9 @@ func (l *lab) stopForwarding(c candidate) (err error) {
 	if c.plain() {
 		err = l.plainNAT(false)
 	}
+	if c.name == trunkName {
+		err = l.ip("-n " + gatewayNS + " link del " + trunkLink)
+	}
 	return errors.Join(err, l.ip("-n "+gatewayNS+" link del "+deviceLink.name), l.plug(0))
 }
 
@@ -128,14 +140,11 @@ func (l *lab) plainNAT(on bool) error {
 	return errors.Join(err1, err2)
 }
 
-// hasTUN reports whether a TUN interface lies between the gateway's devices and their server.
-func (g *gateway) hasTUN() bool { return g.process != nil }
+// hasTUN reports whether the candidate's packets cross a TUN interface at the gateway of their device.
+func (c candidate) hasTUN() bool { return c.name != kernelName && !c.onlyForwards() }
 
 // tunPackets returns how many packets have crossed the gateway's TUN interface, in both directions.
 func (g *gateway) tunPackets() (int, error) {
-	if !g.hasTUN() {
-		return 0, nil
-	}
 	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/dev", g.process.cmd.Process.Pid))
 	if err != nil {
 		return 0, err

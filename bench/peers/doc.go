@@ -41,6 +41,13 @@
 //
 //	just peers -only offload,wireguard-go,gatemesh -parts 'fleet saturated,bulk' -fleet 200,4000 -seconds 1
 //
+// So are the other two data paths, which have only the parts "fleet" and "bulk". The gateway "userspace" has the
+// userspace data plane. The gateway "trunk" is two gateways with a link of their own: one serves the devices, and the
+// other is the exit to the server. Its CPU time is that of both, with their four cards. In the pinned loads, the two
+// gateways share one core.
+//
+//	just peers -only wireguard-go,gatemesh,offload,userspace,trunk -parts 'fleet saturated,bulk' -seconds 1
+//
 // The part "line" puts a line with a rate, a delay, loss and reordering (see -line) between client and gateway. It
 // measures one TCP stream with CUBIC, and echoes on a second connection beside it. "line websocket" compares our own
 // client's WebSocket with its UDP, and "line dataplane" the userspace data plane with the TUN. The part "client"

@@ -47,16 +47,37 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 		return nil
 	}
 	defer func() { err = errors.Join(err, l.stopForwarding(c)) }()
-	// the generator counts frames
-	if err := l.ip("netns exec " + gatewayNS + " ethtool -K veth0 tx-udp-segmentation off"); err != nil {
-		return err
+	links := fleetLinks(c.name == trunkName)
+	if c.name == trunkName {
+		defer func() { err = errors.Join(err, l.unplugServer(exitLink)) }()
+		if err := l.plugServer(exitLink); err != nil {
+			return err
+		}
+	}
+	for _, link := range links { // the generator counts frames
+		if err := l.ip("netns exec " + link.ns + " ethtool -K " + link.name + " tx-udp-segmentation off"); err != nil {
+			return err
+		}
 	}
 	devices := l.devicesOf(n)
-	g, err := l.startForwarding(c, core, devices, deviceLink)
+	g, err := l.startForwarding(c, core, devices, links...)
 	if err != nil {
 		return err
 	}
-	j := job{Server: g.public, Fleet: loads}
+	return l.loadFleet(c, g, devices, loads, add)
+}
+
+// fleetLinks returns the links between the generator and the gateways. The server is behind the last one.
+func fleetLinks(exit bool) []cardLink {
+	if exit {
+		return []cardLink{deviceLink, exitLink}
+	}
+	return []cardLink{deviceLink}
+}
+
+// loadFleet runs the loads, which are all pinned or all unpinned, and then the round trips.
+func (l *lab) loadFleet(c candidate, g *gateway, devices []device, loads []fleetLoad, add func(string, float64)) error {
+	j := job{Server: g.public, Fleet: loads, Exit: g.exit != nil}
 	for i, d := range devices {
 		j.Devices = append(j.Devices, playedDevice{Private: d.private, To: outerOf(0), Address: g.addresses[i]})
 	}
@@ -67,7 +88,7 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 	defer child.end()
 	child.linger = 0 // the generator waits for the last packet
 	for _, load := range loads {
-		if err := measureLoad(g, child, load, add); err != nil {
+		if err := measureLoad(c, g, child, load, add); err != nil {
 			return fmt.Errorf("%s: %w", load.Name, err)
 		}
 	}
@@ -78,18 +99,22 @@ func (l *lab) fleet(c candidate, n, core int, loads []fleetLoad, add func(string
 	if len(got.Waits) < roundTrips {
 		return errors.New("the gateway no longer forwards correctly")
 	}
-	if core >= 0 {
-		add(fmt.Sprintf("fleet, %d devices, round trip µs", n), 1e6*median(got.Waits))
+	if !loads[0].Unpinned {
+		add(fmt.Sprintf("fleet, %d devices, round trip µs", len(devices)), 1e6*median(got.Waits))
 	}
 	return nil
 }
 
 // measureLoad runs the child's next phase. The share of the packets that cross the TUN interface shows whether flows
 // are offloaded.
-func measureLoad(g *gateway, child *loadChild, load fleetLoad, add func(string, float64)) error {
-	before, err1 := g.tunPackets()
+func measureLoad(c candidate, g *gateway, child *loadChild, load fleetLoad, add func(string, float64)) error {
+	tunPackets := func() (int, error) { return 0, nil }
+	if c.hasTUN() {
+		tunPackets = g.tunPackets
+	}
+	before, err1 := tunPackets()
 	got, cpu, err2 := child.phase(g)
-	after, err3 := g.tunPackets()
+	after, err3 := tunPackets()
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return err
 	}
@@ -103,7 +128,7 @@ func measureLoad(g *gateway, child *loadChild, load fleetLoad, add func(string, 
 		lost := max(got.Sent-got.Delivered, 0) // keepalives count as delivered
 		add(prefix+"loss %", 100*float64(lost)/float64(got.Sent))
 	}
-	if g.hasTUN() {
+	if c.hasTUN() {
 		add(prefix+"through the TUN %", 100*float64(after-before)/float64(got.Delivered))
 	}
 	return nil

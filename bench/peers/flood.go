@@ -119,7 +119,7 @@ func floodPhases(j job) (phases []func() (outcome, error), err error) {
 	if j.Flood.Interactive {
 		return interactivePhases(players, j)
 	}
-	g, err := newGenerator(players, j.Server)
+	g, err := newGenerator(players, j)
 	if err != nil {
 		return nil, err
 	}
@@ -212,18 +212,18 @@ func (g *generator) flood(f flood, length time.Duration) (got outcome, err error
 func (g *generator) burst(f flood) (func() error, error) {
 	d, packets := &g.devices[0], [linkBatch][]byte{}
 	for i := range packets {
-		packets[i] = udpPacket(netip.AddrPortFrom(d.Address, d.inner.Port()+uint16(i)), serverAddr, floodSize)
+		packets[i] = udpPacket(netip.AddrPortFrom(d.Address, d.inner.Port()+uint16(i)), g.serverAddr, floodSize)
 		if f.down {
-			packets[i] = udpPacket(serverAddr, d.translated, floodSize)
+			packets[i] = udpPacket(g.serverAddr, d.translated, floodSize)
 		}
 	}
 	if !f.merged {
 		return func() error {
 			for _, packet := range packets {
 				if f.down {
-					g.link.add(packet)
+					g.link.add(packet, &g.toServerSide)
 				} else {
-					d.send(g.link, packet)
+					g.send(d, packet)
 				}
 			}
 			return g.link.flush()

@@ -29,6 +29,10 @@ func (c candidate) plain() bool {
 	return c.name == "wireguard-go" || c.name == "fork" || c.name == kernelName
 }
 
+// onlyForwards reports whether the candidate is measured only in the parts "fleet" and "bulk". The other parts need a
+// server on the gateway's own host, or do not depend on the data path.
+func (c candidate) onlyForwards() bool { return c.name == userspaceName || c.name == trunkName }
+
 // start starts a gateway with these devices, on one core if core is not negative. The kernel uses all cores.
 func (c candidate) start(l *lab, core int, devices []device) (*gateway, error) {
 	switch {
@@ -36,6 +40,8 @@ func (c candidate) start(l *lab, core int, devices []device) (*gateway, error) {
 		return l.startOpenVPN(core)
 	case c.name == kernelName:
 		return l.startKernel(devices)
+	case c.name == trunkName:
+		return l.startTrunk(c, core, devices)
 	case c.plain():
 		return l.startPlain(c.program, core, devices)
 	}
@@ -45,6 +51,7 @@ func (c candidate) start(l *lab, core int, devices []device) (*gateway, error) {
 // gateway is a running gateway.
 type gateway struct {
 	process *process       // nil for the kernel
+	exit    *process       // nil without a trunk
 	workers *kernelWorkers // nil except for the kernel
 	threads []int          // of its cards
 
@@ -55,11 +62,15 @@ type gateway struct {
 	addresses []netip.Addr // of all devices, in the tunnel; nil for OpenVPN
 }
 
+func (g *gateway) processes() []*process {
+	return slices.DeleteFunc([]*process{g.process, g.exit}, func(p *process) bool { return p == nil })
+}
+
 // cpu returns the CPU time that the gateway and its cards have used so far.
 func (g *gateway) cpu() (sum time.Duration, err error) {
 	ids := slices.Clone(g.threads)
-	if g.process != nil {
-		ids = append(ids, g.process.cmd.Process.Pid)
+	for _, p := range g.processes() {
+		ids = append(ids, p.cmd.Process.Pid)
 	}
 	for _, id := range ids {
 		used, err := cpuClock(id)
@@ -80,19 +91,24 @@ func (g *gateway) cpu() (sum time.Duration, err error) {
 func (g *gateway) metersPackets() bool { return g.process != nil || len(g.threads) > 0 }
 
 // text is the gateway's output so far.
-func (g *gateway) text() string {
-	if g.process == nil {
-		return ""
+func (g *gateway) text() (all string) {
+	for _, p := range g.processes() {
+		all += p.text()
 	}
-	return g.process.text()
+	return all
 }
 
 // device is a device that a gateway knows.
 type device struct{ private, public [32]byte }
 
+// userspaceName is the gateway with the userspace data plane.
+const userspaceName = "userspace"
+
 var candidates = map[string]candidate{
 	"gatemesh":     {name: "gatemesh", program: "gatemesh"},
 	"offload":      {name: "offload", program: "gatemesh", flags: []string{"--flow-offload"}},
+	userspaceName:  {name: userspaceName, program: "gatemesh"},
+	trunkName:      {name: trunkName, program: "gatemesh"},
 	"last":         {name: "last", program: "last"},
 	"wireguard-go": {name: "wireguard-go", program: "wireguard-go"},
 	"fork":         {name: "fork", program: "fork"},
@@ -102,7 +118,9 @@ var candidates = map[string]candidate{
 
 // names lists them in the order of the table.
 func names() []string {
-	return []string{"gatemesh", "offload", "last", "wireguard-go", "fork", kernelName, "openvpn"}
+	return []string{
+		"gatemesh", "offload", userspaceName, trunkName, "last", "wireguard-go", "fork", kernelName, "openvpn",
+	}
 }
 
 func text(key [32]byte) string { return base64.StdEncoding.EncodeToString(key[:]) }
@@ -191,7 +209,7 @@ func (l *lab) connect(g *gateway, d device) error {
 // startGatemesh starts one gateway and enrols the devices. There is one data directory per candidate and number of
 // devices, so a later call with the same candidate and number finds the devices already enrolled.
 func (l *lab) startGatemesh(c candidate, core int, devices []device) (*gateway, error) {
-	data := filepath.Join(l.dir, fmt.Sprintf("%s-%d", c.name, len(devices)))
+	data := l.dataOf(c, devices)
 	p, err := l.up(c, 0, core, data, nil)
 	if err == nil {
 		err = l.ready(p)
@@ -210,6 +228,10 @@ func (l *lab) startGatemesh(c candidate, core int, devices []device) (*gateway, 
 	return g, nil
 }
 
+func (l *lab) dataOf(c candidate, devices []device) string {
+	return filepath.Join(l.dir, fmt.Sprintf("%s-%d", c.name, len(devices)))
+}
+
 // clusterInner is the address that every gateway of gatemesh has in the tunnel.
 var clusterInner = netip.MustParseAddr("100.64.0.1")
 
@@ -218,9 +240,13 @@ func (l *lab) up(c candidate, i, core int, data string, env []string) (*process,
 	if err := os.MkdirAll(data, 0o700); err != nil {
 		return nil, err
 	}
+	dataplane := "tun"
+	if c.name == userspaceName {
+		dataplane = "userspace"
+	}
 	args := []string{
 		filepath.Join(l.dir, c.program), "up", "--data", data, "--name", namespaces[i],
-		"--public", outerOf(i).String(), "--dataplane", "tun", "--capacity", "100000",
+		"--public", outerOf(i).String(), "--dataplane", dataplane, "--capacity", "100000",
 	}
 	return l.start(namespaces[i], core, env, append(args, c.flags...)...)
 }

@@ -24,10 +24,8 @@ import (
 // 7:4:1.
 var packetSizes = [...]int{64, 64, 64, 64, 64, 64, 64, 576, 576, 576, 576, 1420}
 
-// serverAddr is the host behind the gateway with which the devices exchange UDP packets.
-var serverAddr = netip.AddrPortFrom(netip.MustParseAddr(clientOuter), 9000)
-
 const (
+	serverPort = 9000                  // of the host behind the gateway, with which the devices exchange UDP packets
 	udpHeaders = 20 + 8                // IPv4 and UDP
 	drainTime  = 50 * time.Millisecond // the gateway's queues are empty if nothing is delivered for this long
 	// at least; flow offload restarts a flow whose sender has changed its MAC address
@@ -48,7 +46,11 @@ type generator struct {
 	server  *net.UDPConn
 	devices []connectedDevice
 	sinks   []*net.UDPConn // see discard
-	frames  *os.File       // the link's counter of received frames
+	frames  []*os.File     // each link's counter of received frames
+
+	serverAddr netip.AddrPort
+	// the next hop of the devices' packets, and of the server's; they differ only with a trunk
+	toDeviceSide, toServerSide unix.RawSockaddrLinklayer
 }
 
 // connectedDevice is a device with a session and one UDP flow to the server.
@@ -63,15 +65,20 @@ type connectedDevice struct {
 
 // fleetPhases connects the devices and returns a phase for each load. A last phase measures round trips.
 func fleetPhases(players []player, j job) (phases []func() (outcome, error), err error) {
-	g, err := newGenerator(players, j.Server)
+	g, err := newGenerator(players, j)
 	if err != nil {
 		return nil, err
 	}
-	if g.frames, err = os.Open("/sys/class/net/" + deviceLink.name + "/statistics/rx_packets"); err != nil {
-		return nil, err
+	links := fleetLinks(j.Exit)
+	for _, link := range links {
+		frames, err := os.Open("/sys/class/net/" + link.name + "/statistics/rx_packets")
+		if err != nil {
+			return nil, fmt.Errorf("open the counter of frames: %w", err)
+		}
+		g.frames = append(g.frames, frames)
 	}
 	g.preparePackets()
-	err = setMAC(deafMAC)
+	err = setMAC(links, deafMAC)
 	for sent, begin := 0, time.Now(); err == nil && (sent < warmUp*len(g.devices) || time.Since(begin) < warmUpTime); {
 		var got outcome
 		got, err = g.run(fleetLoad{Up: true, Down: true, Length: 300 * time.Millisecond})
@@ -81,7 +88,7 @@ func fleetPhases(players []player, j job) (phases []func() (outcome, error), err
 		phases = append(phases, func() (outcome, error) { return g.run(load) })
 	}
 	return append(phases, func() (outcome, error) {
-		if err := setMAC(farMAC); err != nil {
+		if err := setMAC(links, farMAC); err != nil {
 			return outcome{}, err
 		}
 		for begin := time.Now(); time.Since(begin) < time.Second; { // the new address is a new sender
@@ -93,9 +100,11 @@ func fleetPhases(players []player, j job) (phases []func() (outcome, error), err
 	}), err
 }
 
-func setMAC(address string) error {
-	if out, err := exec.Command("ip", "link", "set", deviceLink.name, "address", address).CombinedOutput(); err != nil {
-		return fmt.Errorf("set the MAC address: %w: %s", err, out)
+func setMAC(links []cardLink, address string) error {
+	for _, link := range links {
+		if out, err := exec.Command("ip", "link", "set", link.name, "address", address).CombinedOutput(); err != nil {
+			return fmt.Errorf("set the MAC address: %w: %s", err, out)
+		}
 	}
 	return nil
 }
@@ -106,7 +115,7 @@ func (g *generator) roundTrips(devices, n int) (got outcome, err error) {
 	devices = min(devices, len(g.devices))
 	for i := range n {
 		d, begin := &g.devices[i%devices], time.Now()
-		if err := d.exchange(g.server); err != nil {
+		if err := d.exchange(g.server, g.serverAddr); err != nil {
 			return got, fmt.Errorf("round trip of device %d: %w", i%devices, err)
 		}
 		got.Waits = append(got.Waits, time.Since(begin).Seconds())
@@ -117,27 +126,38 @@ func (g *generator) roundTrips(devices, n int) (got outcome, err error) {
 	return got, nil
 }
 
-// newGenerator connects each device to the gateway with that public key, and checks its flow in both directions.
-func newGenerator(players []player, gateway [32]byte) (g *generator, err error) {
+// newGenerator connects each device to the job's gateway, and checks its flow in both directions.
+func newGenerator(players []player, j job) (g *generator, err error) {
 	g = &generator{devices: make([]connectedDevice, len(players))}
-	if g.server, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(serverAddr)); err != nil {
+	links := fleetLinks(j.Exit)
+	g.serverAddr = netip.AddrPortFrom(netip.MustParseAddr(links[len(links)-1].farAddr), serverPort)
+	if g.server, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(g.serverAddr)); err != nil {
 		return nil, err
 	}
 	var handshakes errgroup.Group
 	handshakes.SetLimit(window)
 	for i, p := range players {
 		d := &g.devices[i]
-		d.player, d.outer = p, netip.AddrPortFrom(serverAddr.Addr(), uint16(clientPort+i))
+		d.player, d.outer = p, netip.AddrPortFrom(netip.MustParseAddr(clientOuter), uint16(clientPort+i))
 		d.inner = netip.AddrPortFrom(p.Address, uint16(20000+i))
-		handshakes.Go(func() error { return d.handshake(gateway, uint32(i)) })
+		handshakes.Go(func() error { return d.handshake(j.Server, uint32(i)) })
 	}
 	if err := handshakes.Wait(); err != nil {
 		return nil, fmt.Errorf("handshake: %w", err)
 	}
+	if j.Exit { // it cannot pass answers on until it has learnt which gateway serves the devices
+		time.Sleep(settleWrites)
+	}
 	if _, err := g.roundTrips(len(g.devices), len(g.devices)); err != nil {
 		return nil, err
 	}
-	g.link, err = openLink(players[0].To.Addr())
+	if g.toDeviceSide, err = neighbour(players[0].To.Addr()); err != nil {
+		return nil, err
+	}
+	if g.toServerSide, err = neighbour(g.devices[0].translated.Addr()); err != nil {
+		return nil, err
+	}
+	g.link, err = openLink()
 	return g, err
 }
 
@@ -169,8 +189,8 @@ func (d *connectedDevice) keepalive() error {
 }
 
 // exchange sends a packet to the server and an answer back.
-func (d *connectedDevice) exchange(server *net.UDPConn) (err error) {
-	const size = 200
+func (d *connectedDevice) exchange(server *net.UDPConn, serverAddr netip.AddrPort) (err error) {
+	const size = 208 // needs no padding, which a packet can lack while a trunk is being set up
 	sealed := d.session.Seal(nil, udpPacket(d.inner, serverAddr, size))
 	if _, err := d.conn.WriteToUDPAddrPort(sealed, d.To); err != nil {
 		return err
@@ -207,8 +227,8 @@ func (g *generator) preparePackets() {
 				d.up[k], d.down[k] = d.up[k-1], d.down[k-1]
 				continue
 			}
-			d.up[k], d.down[k] = udpPacket(d.inner, serverAddr, size), make([]byte, size)
-			putHeaders(d.down[k], serverAddr, d.translated)
+			d.up[k], d.down[k] = udpPacket(d.inner, g.serverAddr, size), make([]byte, size)
+			putHeaders(d.down[k], g.serverAddr, d.translated)
 		}
 	}
 }
@@ -237,9 +257,9 @@ func (g *generator) run(load fleetLoad) (got outcome, err error) {
 		for ; got.Sent < due; got.Sent++ {
 			d, k := &g.devices[random.IntN(len(g.devices))], random.IntN(len(packetSizes))
 			if load.Up && (!load.Down || got.Sent%2 == 0) {
-				d.send(g.link, d.up[k])
+				g.send(d, d.up[k])
 			} else {
-				g.link.add(d.down[k])
+				g.link.add(d.down[k], &g.toServerSide)
 			}
 		}
 		lastSent, err = time.Now(), errors.Join(err, g.link.flush())
@@ -254,22 +274,29 @@ func (g *generator) run(load fleetLoad) (got outcome, err error) {
 	return got, err
 }
 
-// received returns how many frames the gateway has sent on the link.
-func (g *generator) received() (int, error) {
-	var text [24]byte
-	n, err := unix.Pread(int(g.frames.Fd()), text[:], 0)
-	if err != nil {
-		return 0, os.NewSyscallError("pread", err)
+// received returns how many frames the gateways have sent on the links.
+func (g *generator) received() (sum int, err error) {
+	for _, frames := range g.frames {
+		var text [24]byte
+		n, err := unix.Pread(int(frames.Fd()), text[:], 0)
+		if err != nil {
+			return 0, os.NewSyscallError("pread", err)
+		}
+		count, err := strconv.Atoi(strings.TrimSpace(string(text[:n])))
+		if err != nil {
+			return 0, fmt.Errorf("read the counter of frames: %w", err)
+		}
+		sum += count
 	}
-	return strconv.Atoi(strings.TrimSpace(string(text[:n])))
+	return sum, nil
 }
 
 // send seals a packet and adds its datagram to the link's batch. The datagram has no UDP checksum, so the gateway's
 // kernel verifies none, as with a network card that has verified it.
-func (d *connectedDevice) send(l *link, packet []byte) {
-	b := d.session.Seal(l.buffer()[:udpHeaders], packet)
+func (g *generator) send(d *connectedDevice, packet []byte) {
+	b := d.session.Seal(g.link.buffer()[:udpHeaders], packet)
 	putHeaders(b, d.outer, d.To)
-	l.add(b)
+	g.link.add(b, &g.toDeviceSide)
 }
 
 // discard makes a socket drop all datagrams, which the kernel counts. On a veth pair the sender runs the receiver's
@@ -340,11 +367,10 @@ func checksum(b []byte, sum uint32) uint16 {
 
 const linkBatch = 32 // packets per system call
 
-// link sends IP packets to the gateway through a packet socket, which bypasses the sender's network stack and allows
+// link sends IP packets to gateways through a packet socket, which bypasses the sender's network stack and allows
 // any source port.
 type link struct {
 	fd       int
-	to       unix.RawSockaddrLinklayer
 	n        int // packets in the batch
 	buffers  [linkBatch][1500]byte
 	vectors  [linkBatch]unix.Iovec
@@ -354,41 +380,50 @@ type link struct {
 	}
 }
 
-// openLink returns a link to a neighbour that is in the ARP table.
-func openLink(neighbour netip.Addr) (*link, error) {
+func openLink() (*link, error) {
+	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return nil, fmt.Errorf("open a packet socket: %w", err)
+	}
+	l := &link{fd: fd}
+	for i := range l.messages {
+		m := &l.messages[i]
+		m.Namelen, m.Iov = unix.SizeofSockaddrLinklayer, &l.vectors[i]
+		m.SetIovlen(1)
+	}
+	return l, nil
+}
+
+// neighbour returns the interface and the MAC address of a host that is in the ARP table.
+func neighbour(addr netip.Addr) (to unix.RawSockaddrLinklayer, err error) {
 	table, err := os.ReadFile("/proc/net/arp")
 	if err != nil {
-		return nil, err
+		return to, err
 	}
 	for line := range strings.Lines(string(table)) {
 		f := strings.Fields(line)
-		if len(f) != 6 || f[0] != neighbour.String() {
+		if len(f) != 6 || f[0] != addr.String() {
 			continue
 		}
 		mac, err1 := net.ParseMAC(f[3])
 		device, err2 := net.InterfaceByName(f[5])
-		fd, err3 := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-		if err := errors.Join(err1, err2, err3); err != nil {
-			return nil, fmt.Errorf("open a packet socket: %w", err)
+		if err := errors.Join(err1, err2); err != nil {
+			return to, fmt.Errorf("look up the neighbour %v: %w", addr, err)
 		}
-		l := &link{fd: fd, to: unix.RawSockaddrLinklayer{Family: unix.AF_PACKET, Ifindex: int32(device.Index)}}
-		l.to.Protocol = binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, unix.ETH_P_IP))
-		l.to.Halen = uint8(copy(l.to.Addr[:], mac))
-		for i := range l.messages {
-			m := &l.messages[i]
-			m.Name, m.Namelen, m.Iov = (*byte)(unsafe.Pointer(&l.to)), unix.SizeofSockaddrLinklayer, &l.vectors[i]
-			m.SetIovlen(1)
-		}
-		return l, nil
+		to = unix.RawSockaddrLinklayer{Family: unix.AF_PACKET, Ifindex: int32(device.Index)}
+		to.Protocol = binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, unix.ETH_P_IP))
+		to.Halen = uint8(copy(to.Addr[:], mac))
+		return to, nil
 	}
-	return nil, fmt.Errorf("%s is not in the ARP table", neighbour)
+	return to, fmt.Errorf("%s is not in the ARP table", addr)
 }
 
 // buffer returns room for the next packet of the batch.
 func (l *link) buffer() []byte { return l.buffers[l.n][:] }
 
 // add adds a packet to the batch without copying it. A batch holds linkBatch packets.
-func (l *link) add(packet []byte) {
+func (l *link) add(packet []byte, to *unix.RawSockaddrLinklayer) {
+	l.messages[l.n].Name = (*byte)(unsafe.Pointer(to))
 	l.vectors[l.n].Base = &packet[0]
 	l.vectors[l.n].SetLen(len(packet))
 	l.n++

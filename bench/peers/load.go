@@ -25,6 +25,7 @@ type job struct {
 	// number of handshakes in each phase, round-robin over the devices; if empty, one power cut is run
 	Phases []int
 	Fleet  []fleetLoad // if not empty, the devices connect at once, and each load is a phase
+	Exit   bool        // the fleet's server is behind exitLink, instead of on the devices' link
 	Flood  *floodJob   // if not nil, it replaces Phases
 }
 

@@ -98,7 +98,7 @@ func parse() (o options) {
 	flag.Parse()
 	o.programs = map[string]string{"gatemesh": *program, "last": *last, "wireguard-go": *wireguard}
 	o.only = slices.DeleteFunc(names(), func(name string) bool {
-		return name == "offload" || name == "last" && *last == ""
+		return name == "offload" || candidates[name].onlyForwards() || name == "last" && *last == ""
 	})
 	if *only != "" {
 		o.only = strings.Split(*only, ",")
@@ -158,6 +158,11 @@ func run(ctx context.Context, o options) (err error) {
 // Otherwise one failure on a busy machine could waste an hour of measurements.
 func (l *lab) round(c candidate, round int, o options, r *result) {
 	add := func(metric string, value float64) { r.add(c.name, metric, round, value) }
+	failed := func(err error) { r.failed(c.name, round, err) }
+	if c.onlyForwards() {
+		l.roundOfForwarding(c, o, add, failed)
+		return
+	}
 	if strings.Contains(o.parts, "traffic") || strings.Contains(o.parts, "delay") {
 		if err := l.traffic(c, o, add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("traffic: %w", err))
@@ -171,18 +176,7 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 			r.failed(c.name, round, fmt.Errorf("unmerged: %w", err))
 		}
 	}
-	if strings.Contains(o.parts, "bulk") {
-		if err := l.bulk(c, o, add); err != nil {
-			r.failed(c.name, round, fmt.Errorf("bulk: %w", err))
-		}
-	}
-	for _, n := range o.fleets {
-		for _, core := range []int{gatewayCore, -1} {
-			if err := l.fleet(c, n, core, chosenLoads(o, core < 0), add); err != nil {
-				r.failed(c.name, round, fmt.Errorf("fleet of %d devices: %w", n, err))
-			}
-		}
-	}
+	l.roundOfForwarding(c, o, add, failed)
 	if strings.Contains(o.parts, "flood") && c.name != kernelName { // a flood needs a gateway on one core
 		if err := l.flood(c, o, add); err != nil {
 			r.failed(c.name, round, fmt.Errorf("flood: %w", err))
@@ -197,7 +191,7 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 		}
 	}
 	if c.name == "gatemesh" || c.name == "last" {
-		l.roundOfPaths(c, o, add, func(err error) { r.failed(c.name, round, err) })
+		l.roundOfPaths(c, o, add, failed)
 	}
 	if !strings.Contains(o.parts, "handshakes") {
 		return
@@ -208,6 +202,22 @@ func (l *lab) round(c candidate, round int, o options, r *result) {
 		}
 	}
 	r.perDevice(c.name, round, o.devices)
+}
+
+// roundOfForwarding measures the parts in which the gateway forwards between cards.
+func (l *lab) roundOfForwarding(c candidate, o options, add func(string, float64), failed func(error)) {
+	if strings.Contains(o.parts, "bulk") {
+		if err := l.bulk(c, o, add); err != nil {
+			failed(fmt.Errorf("bulk: %w", err))
+		}
+	}
+	for _, n := range o.fleets {
+		for _, core := range []int{gatewayCore, -1} {
+			if err := l.fleet(c, n, core, chosenLoads(o, core < 0), add); err != nil {
+				failed(fmt.Errorf("fleet of %d devices: %w", n, err))
+			}
+		}
+	}
 }
 
 // roundOfPaths measures the parts that only gatemesh has.

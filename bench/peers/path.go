@@ -33,10 +33,10 @@ var (
 // onPath sets up a path over a line, and calls measure. The zero line is the plain veth pair. In g, inner is the
 // address at which the client reaches the server. client is nil for wireguard-go.
 func (l *lab) onPath(c candidate, p path, n line, measure func(g *gateway, client *process) error) (err error) {
-	if err := l.plugServer(); err != nil {
+	if err := l.plugServer(serverLink); err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, l.unplugServer()) }()
+	defer func() { err = errors.Join(err, l.unplugServer(serverLink)) }()
 	if n != (line{}) {
 		stop, failed := l.startLine(n)
 		if failed != nil {

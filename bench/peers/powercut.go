@@ -75,8 +75,8 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	add(cut.name+", cookies", float64(got.Cookies))
 	add(cut.name+", CPU, s", cpu.Seconds())
 	for _, g := range gateways {
-		if g.process != nil {
-			_ = g.process.cmd.Process.Kill() // a graceful stop would drain, and contact devices that are gone
+		for _, p := range g.processes() {
+			_ = p.cmd.Process.Kill() // a graceful stop would drain, and contact devices that are gone
 		}
 	}
 	return nil
