@@ -252,7 +252,13 @@ func TestLabFlowOffloadCards(t *testing.T) {
 	}{{"virtio-net-pci", false}, {"e1000e", false}, {"e1000e", true}} {
 		t.Run(fmt.Sprintf("%s,VLAN=%v", c.model, c.tagged), func(t *testing.T) {
 			lab := newLab(t)
-			m, host := lab.Machine("gw1", 1, *kernelRelease, c.model, c.tagged), lab.Host("host")
+			m := lab.Machine("gw1", 1, labtest.MachineConfig{
+				Release: *kernelRelease,
+				Card:    c.model,
+				Tagged:  c.tagged,
+				Modules: []string{"e1000e", "8021q", "bridge"},
+			})
+			host := lab.Host("host")
 			const cli = "gatemesh --socket /tmp/data/gatemesh.sock "
 			m.Run(fmt.Sprintf("gatemesh up --data /tmp/data --flow-offload --admin off --public %v </dev/null >/tmp/log 2>&1 &",
 				netip.AddrPortFrom(m.Addr, labtest.WireGuardPort)))

@@ -68,6 +68,12 @@ var buildGatemesh = sync.OnceValues(func() (string, error) {
 	return build("gatemesh", ".")
 })
 
+// Gatemesh returns the path of the program that the labs run, building it if need be.
+func Gatemesh() (string, error) { return buildGatemesh() }
+
+// Peers builds the command bench/peers, and returns its path.
+func Peers() (string, error) { return buildIn("bench/peers", "peers", ".") }
+
 // buildNext builds a gatemesh that simulates the next version. That program speaks one more protocol version, and knows
 // a kind of data that the current version does not.
 var buildNext = sync.OnceValues(func() (string, error) {

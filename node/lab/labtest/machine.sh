@@ -8,13 +8,15 @@ for i in 0 1; do
 done
 ip addr add "$OUTSIDE" dev br1
 
-mkdir -p "$DIR/bin" "$DIR/proc" "$DIR/dev" "$DIR/sys" "$DIR/tmp" "$DIR/run"
+mkdir -p "$DIR/bin" "$DIR/proc" "$DIR/dev" "$DIR/sys" "$DIR/tmp" "$DIR/run/lock" "$DIR/var"
 cd "$DIR"
+ln -s ../run var/run
 cp "$(command -v busybox)" bin
 cp "$PROGRAM" bin/gatemesh
-for library in $(ldd bin/* 2>/dev/null | grep -o ' /[^ ]*\|	/[^ ]*'); do cp --parents "$library" .; done
+for program in $PROGRAMS; do cp "$(command -v "$program")" bin; done
+for library in $(ldd bin/* 2>/dev/null | grep -o ' /[^ ]*\|	/[^ ]*' | sort -u); do cp --parents "$library" .; done
 n=100
-for module in $(modprobe -a -S "$RELEASE" --show-depends crc32c_generic virtio_pci virtio_net e1000e 8021q bridge tun nf_conntrack_netlink nft_ct \
+for module in $(modprobe -a -d "$ROOT/" -S "$RELEASE" --show-depends crc32c_generic virtio_pci virtio_net $MODULES tun nf_conntrack_netlink nft_ct \
 	nft_chain_nat nft_nat nft_masq nft_fib_inet nft_reject_inet nft_connlimit nft_limit | awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
 	xz -dcf "$module" >$((n += 1)).ko
 done
@@ -35,6 +37,7 @@ cat >init <<END
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
+ln -s /proc/self/fd/0 /dev/stdin
 mount -t tmpfs -o size=2g tmp /tmp
 for module in /*.ko; do insmod \$module; done
 echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore
@@ -65,5 +68,5 @@ END
 chmod +x init
 find . | busybox cpio -o -H newc >"$DIR.cpio"
 
-exec qemu-system-x86_64 -accel tcg -cpu max -m 1024 -nographic -no-reboot \
-	-kernel "/boot/vmlinuz-$RELEASE" -initrd "$DIR.cpio" -append 'console=ttyS0 quiet panic=-1' $cards
+exec qemu-system-x86_64 -accel tcg -cpu max -smp "$CORES" -m 1024 -nographic -no-reboot \
+	-kernel "$ROOT/boot/vmlinuz-$RELEASE" -initrd "$DIR.cpio" -append 'console=ttyS0 quiet panic=-1' $cards

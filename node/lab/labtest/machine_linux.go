@@ -2,6 +2,7 @@ package labtest
 
 import (
 	_ "embed"
+	"flag"
 	"fmt"
 	"io"
 	"net/netip"
@@ -13,6 +14,19 @@ import (
 //go:embed machine.sh
 var machineScript string
 
+var kernelRoot = flag.String("lab.kernel-root", "",
+	"directory with boot and lib/modules, for a Machine whose kernel is not installed")
+
+// MachineConfig describes a Machine.
+type MachineConfig struct {
+	Release  string   // of the kernel
+	Card     string   // QEMU's name of the network cards, such as virtio-net-pci
+	Tagged   bool     // one card carries both networks as VLANs
+	Cores    int      // 0: one
+	Modules  []string // of the kernel, besides those for a gateway and for virtio
+	Programs []string // names or paths; they are copied to /bin, and their libraries to where they are on this host
+}
+
 // A Machine is an emulated host on both networks, with the program gatemesh and busybox.
 type Machine struct {
 	Addr, LAN netip.Addr
@@ -20,10 +34,8 @@ type Machine struct {
 	outside *Node
 }
 
-// Machine boots the kernel of the given release with the n-th address of each network, and needs what [Home.Kernel]
-// needs. model is QEMU's name of the network cards, such as virtio-net-pci. If tagged is set, one card carries both
-// networks as VLANs.
-func (l *Lab) Machine(name string, n int, release, model string, tagged bool) *Machine {
+// Machine boots a machine with the n-th address of each network, and needs what [Home.Kernel] needs.
+func (l *Lab) Machine(name string, n int, c MachineConfig) *Machine {
 	l.tb.Helper()
 	program, err := buildGatemesh()
 	if err != nil {
@@ -34,8 +46,10 @@ func (l *Lab) Machine(name string, n int, release, model string, tagged bool) *M
 		outside: l.Node(name, Internet|LAN, MaxGateways-n),
 	}
 	env := []string{
-		"RELEASE=" + release, "DIR=" + filepath.Join(l.dir, name+"-machine"), "PROGRAM=" + program, "MODEL=" + model,
-		fmt.Sprint("TAGGED=", tagged),
+		"ROOT=" + *kernelRoot, "RELEASE=" + c.Release, "MODULES=" + strings.Join(c.Modules, " "),
+		"DIR=" + filepath.Join(l.dir, name+"-machine"),
+		"PROGRAM=" + program, "PROGRAMS=" + strings.Join(c.Programs, " "),
+		"MODEL=" + c.Card, fmt.Sprint("TAGGED=", c.Tagged), fmt.Sprint("CORES=", max(c.Cores, 1)),
 		"INTERNET=" + address(Internet, n).String(), "LAN=" + address(LAN, n).String(),
 		"OUTSIDE=" + address(LAN, MaxGateways-n).String(),
 	}
