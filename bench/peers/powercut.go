@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"path/filepath"
@@ -32,7 +33,8 @@ const (
 
 // powerCut measures how long devices wait for service after a power cut. They connect either to a cluster of three
 // gateways that has just started, or to one plain WireGuard server.
-func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float64)) error {
+func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float64)) (err error) {
+	defer func() { err = errors.Join(err, l.flushRules()) }()
 	defer l.stopAll()
 	start := l.clusterJob
 	if c.plain() {
@@ -77,6 +79,16 @@ func (l *lab) powerCut(c candidate, cut powerCut, n int, add func(string, float6
 	for _, g := range gateways {
 		for _, p := range g.processes() {
 			_ = p.cmd.Process.Kill() // a graceful stop would drain, and contact devices that are gone
+		}
+	}
+	return nil
+}
+
+// flushRules removes the rules that killed gateways leave behind. They would drop what a plain server forwards.
+func (l *lab) flushRules() error {
+	for _, ns := range namespaces {
+		if _, err := l.in(ns, "", "nft", "flush", "ruleset"); err != nil {
+			return err
 		}
 	}
 	return nil
