@@ -2,4 +2,4 @@
 
 package mesh
 
-const protoMax = 6
+const protoMax = 7

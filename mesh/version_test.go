@@ -18,8 +18,8 @@ func TestCommonVersion(t *testing.T) {
 		{protoMin, protoMax, protoMax, true, ""},
 		{protoMin, protoMax + 3, protoMax, true, ""},
 		{0, protoMin, protoMin, true, ""},
-		{protoMax + 1, protoMax + 2, 0, false, "too new: you support protocol version 7 to 8, the other side 6"},
-		{5, 5, 0, false, "too old: you support protocol version 5, the other side 6"},
+		{protoMax + 1, protoMax + 2, 0, false, "too new: you support protocol version 8 to 9, the other side 7"},
+		{6, 6, 0, false, "too old: you support protocol version 6, the other side 7"},
 	} {
 		version, ok := commonVersion(x.oldest, x.newest)
 		if ok != x.ok || (ok && version != x.version) {

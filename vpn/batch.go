@@ -47,7 +47,7 @@ func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 		group.Go(func() error { return e.transmitSupers(ctx, q, offers) })
 	}
 	if len(queues) == 0 {
-		group.Go(func() error { return e.transmit(ctx) })
+		e.startReaders(ctx, group)
 	}
 	group.Go(func() error { return e.runShapers(ctx, writerOf(queues, 0, mergesUDP)) })
 	e.startStreams(queues, mergesUDP)
@@ -81,7 +81,8 @@ func (e *Engine) receiveSegments(
 	ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part,
 ) error {
 	batch, t := udp.NewBatch(), &team{offers: offers}
-	r := &receiver{engine: e, stripe: e.count.newStripe(), super: out, offload: e.cfg.Offload}
+	r := e.newReceiver(out)
+	r.offload = e.cfg.Offload
 	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := socket.Receive(batch)
@@ -130,11 +131,7 @@ func (r *receiver) segments(s *udp.Segments, now time.Duration) {
 // sent as a batch.
 func (e *Engine) transmitSupers(ctx context.Context, q tun.Queue, offers chan<- *part) error {
 	in := make([]byte, packet.VnetSize+1<<16)
-	t := &superTransmitter{
-		transmitter: transmitter{engine: e, stripe: e.count.newStripe(), team: team{offers: offers}},
-		buffer:      make([]byte, sealBuffer),
-	}
-	t.outbox.bind, _ = e.cfg.Bind.(udp.BatchBind)
+	t := &superTransmitter{transmitter: e.newTransmitter(offers), buffer: make([]byte, sealBuffer)}
 	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := q.ReadSuper(in, len(t.sizes) == 0 && t.backlog.packets == 0)

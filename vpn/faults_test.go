@@ -114,7 +114,7 @@ func TestErrorsOfTheTUNAreSurvived(t *testing.T) {
 		begin := time.Now()
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
-		go func() { done <- e.transmit(ctx) }()
+		go func() { done <- e.transmit(ctx, e.tun(), bufferSize) }()
 		dev.Inject(vpntest.Packet(netip.MustParseAddr("10.0.0.1"), inner, 17, nil))
 		time.Sleep(time.Minute)
 		synctest.Wait()

@@ -314,25 +314,21 @@ func (r *receiver) forward(h hop, m []byte, n int, now time.Duration) {
 	}
 }
 
-// sendOnward sends the current run.
+// sendOnward ends the current run.
 func (r *receiver) sendOnward(now time.Duration) {
 	o := &r.onward
 	if len(o.buffers) == 0 {
 		return
 	}
 	o.engine = r.engine
-	o.sendHop(o.hop, o.buffers, o.sizes, now)
+	o.addRun(o.hop, o.buffers, o.sizes, now)
 	o.hop, o.buffers, o.sizes = hop{}, o.buffers[:0], o.sizes[:0]
 }
 
 // answer passes a packet to the resolver or to Config.Control, and sends any immediate answer.
 func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Duration) {
 	const most = 2048 // answers up to this size need no allocation
-	if cap(r.answers)-len(r.answers) < most {
-		r.sendOnward(now)
-		r.answers = slices.Grow(r.answers[:0], 16*most)
-	}
-	b := r.answers[len(r.answers):][:headerSize]
+	b := r.scratch.spare(most)[:headerSize]
 	if to == toControl {
 		b = r.engine.cfg.Control(from.key, b, packet)
 	} else if query := r.engine.routes.resolver.Load().query; query != nil {
@@ -344,7 +340,7 @@ func (r *receiver) answer(to hopKind, from *peer, packet []byte, now time.Durati
 		return
 	}
 	b = slices.Grow(b, paddingMultiple+tagSize)[:len(b)+paddingMultiple+tagSize]
-	r.answers = r.answers[:min(len(r.answers)+len(b), cap(r.answers))]
+	r.scratch.keep(len(b))
 	r.forward(hop{kind: toPeer, peer: from}, b, n, now)
 }
 
@@ -360,9 +356,12 @@ func (e *Engine) countDropped(h hop) {
 	}
 }
 
+// roomFor returns the size of a buffer in which a packet of n bytes can be sealed.
+func roomFor(n int) int { return headerSize + n + paddingMultiple + tagSize }
+
 // withRoom returns a copy of a packet at offset headerSize, with room for padding and tag.
 func withRoom(packet []byte) []byte {
-	b := make([]byte, headerSize+len(packet)+paddingMultiple+tagSize)
+	b := make([]byte, roomFor(len(packet)))
 	copy(b[headerSize:], packet)
 	return b
 }

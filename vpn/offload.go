@@ -48,13 +48,9 @@ func (e *Engine) startOffload(
 // wait in the same ring, so they share one fairness. A flood in one direction would otherwise throttle the busiest
 // device of the other direction.
 func (e *Engine) serveRing(ring Ring, out *tun.BatchWriter, offers chan<- *part) {
-	stripe := e.count.newStripe()
-	r, receiving := &receiver{engine: e, stripe: stripe, super: out}, &team{offers: offers}
-	t := &superTransmitter{
-		transmitter: transmitter{engine: e, stripe: stripe, team: team{offers: offers}},
-		buffer:      make([]byte, sealBuffer),
-	}
-	t.outbox.bind, _ = e.cfg.Bind.(udp.BatchBind)
+	r := e.newReceiver(out)
+	receiving := &team{offers: offers}
+	t := &superTransmitter{transmitter: e.newTransmitter(offers), buffer: make([]byte, sealBuffer)}
 	for {
 		datagrams, packets, err := ring.Receive()
 		if err != nil {

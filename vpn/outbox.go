@@ -73,3 +73,28 @@ func (t *transmitter) flushOutbox(now time.Duration) {
 	clear(o.entries) // do not retain removed devices
 	o.datagrams, o.entries = o.datagrams[:0], o.entries[:0]
 }
+
+// scratch is memory for the packets that a goroutine builds during a batch. It grows to what a batch needs, and then
+// allocates no more. The zero value is empty.
+type scratch struct{ used []byte }
+
+// spare returns an empty slice with a capacity of at least n bytes. Call keep to go on using what was appended.
+func (s *scratch) spare(n int) []byte {
+	if cap(s.used)-len(s.used) < n {
+		s.used = make([]byte, 0, 2*max(cap(s.used), n)) // the slices in use keep the former array
+	}
+	return s.used[len(s.used):]
+}
+
+// keep reserves the first n bytes of the last result of spare, as far as its capacity goes.
+func (s *scratch) keep(n int) { s.used = s.used[:min(len(s.used)+n, cap(s.used))] }
+
+// take returns n bytes with arbitrary content, which are valid until reset.
+func (s *scratch) take(n int) []byte {
+	b := s.spare(n)[:n:n]
+	s.keep(n)
+	return b
+}
+
+// reset frees all bytes for the next batch.
+func (s *scratch) reset() { s.used = s.used[:0] }

@@ -38,7 +38,7 @@ type receiver struct {
 	last    decision
 	tally   tally
 	onward  onward
-	answers []byte // buffer for answers from the resolver and Config.Control while they wait in receiver.onward
+	scratch scratch // for answers from the resolver and Config.Control, and packets that have shared a trunk's message
 
 	// the current run of messages under one keypair
 	run   *keypair
@@ -48,13 +48,19 @@ type receiver struct {
 	data  bool
 }
 
+// newReceiver returns the receiver for a new goroutine of the packet path. For out, see receiver.super.
+func (e *Engine) newReceiver(out *tun.BatchWriter) *receiver {
+	t := e.newTransmitter(nil)
+	return &receiver{engine: e, stripe: t.stripe, super: out, onward: onward{transmitter: t}}
+}
+
 // receiveFrom is the receive loop of one socket. It returns only if the socket is closed or fails permanently: neither
 // a datagram nor a temporary resource shortage may stop an engine.
 func (e *Engine) receiveFrom(ctx context.Context, receive conn.ReceiveFunc, out *tun.BatchWriter) error {
 	buffers := makeBuffers(e.batch)
 	sizes := make([]int, e.batch)
 	endpoints := make([]conn.Endpoint, e.batch)
-	r := &receiver{engine: e, stripe: e.count.newStripe(), out: make([][]byte, 0, e.batch), super: out}
+	r := e.newReceiver(out)
 	pause := backoff{log: e.cfg.Log}
 	for {
 		n, err := receive(buffers, sizes, endpoints)
@@ -193,7 +199,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	}
 	r.data = true
 	if t := kp.peer.trunk; t != nil {
-		r.fromTrunk(t, m, now)
+		r.fromTrunkMessage(t, m, now)
 	} else if s := kp.peer.upload.Load(); s == nil || e.withinLimit(s, m[headerSize:len(m)-tagSize], now) {
 		r.fromPeer(kp.peer, m, now)
 	}
@@ -276,11 +282,17 @@ func (r *receiver) heardDevice(now time.Duration) {
 func (r *receiver) flush(now time.Duration) {
 	r.finishRun(now)
 	r.sendOnward(now)
+	r.onward.sendCollected(now)
 	r.tally.end(now)
 	r.last = decision{}
-	r.answers = r.answers[:0]
 	r.sendPassed()
 	r.proxy = proxying{passed: r.proxy.passed}
+	r.writeOut()
+	r.scratch.reset()
+}
+
+// writeOut writes the packets of this batch to the TUN, and counts a failure.
+func (r *receiver) writeOut() {
 	if len(r.out) == 0 {
 		return
 	}

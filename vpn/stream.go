@@ -79,7 +79,7 @@ type streamTable struct {
 func (e *Engine) startStreams(queues []tun.Queue, mergesUDP bool) {
 	receivers := make(chan *receiver, tun.MaxQueues())
 	for i := range cap(receivers) {
-		receivers <- &receiver{engine: e, stripe: e.count.newStripe(), super: writerOf(queues, i, mergesUDP)}
+		receivers <- e.newReceiver(writerOf(queues, i, mergesUDP))
 	}
 	e.streams.receivers.Store(&receivers)
 }

@@ -5,11 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	wgtun "golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/vpn/filter"
+	"gatemesh/vpn/tun"
+	"gatemesh/vpn/udp"
 )
 
 const (
@@ -27,20 +31,45 @@ type transmitter struct {
 	fair   fairness
 	unreachables
 
-	outbox outbox
-	tally  tally
+	outbox    outbox
+	trunkRuns trunkRuns
+	shared    scratch // for the messages of the current run that hold several packets
+	tally     tally
 }
 
-// transmit encrypts and sends the packets read from the TUN. It returns only if the TUN is closed or fails permanently;
-// an error for one packet does not affect others.
-func (e *Engine) transmit(ctx context.Context) error {
-	n := e.tun().BatchSize()
-	buffers, sizes := makeBuffers(n), make([]int, n)
-	t := &transmitter{engine: e, stripe: e.count.newStripe(), out: make([][]byte, 0, n)}
+// newTransmitter returns the transmitter for a new goroutine of the packet path. For offers, see team.
+func (e *Engine) newTransmitter(offers chan<- *part) transmitter {
+	bind, _ := e.cfg.Bind.(udp.BatchBind)
+	return transmitter{engine: e, stripe: e.count.newStripe(), team: team{offers: offers}, outbox: outbox{bind: bind}}
+}
+
+// startReaders starts the goroutines that transmit the packets of a TUN without queues.
+func (e *Engine) startReaders(ctx context.Context, group *errgroup.Group) {
+	dev, ok := e.tun().(tun.MultiReader)
+	if !ok {
+		group.Go(func() error { return e.transmit(ctx, e.tun(), bufferSize) })
+		return
+	}
+	size := bufferSize
+	if mtu, err := dev.MTU(); err == nil {
+		size = roomFor(mtu)
+	}
+	for _, r := range dev.Readers(tun.MaxQueues()) {
+		group.Go(func() error { return e.transmit(ctx, r, size) })
+	}
+}
+
+// transmit encrypts and sends the packets that it reads into buffers of the given size. It returns only if the TUN is
+// closed or fails permanently; an error for one packet does not affect others.
+func (e *Engine) transmit(ctx context.Context, r tun.Reader, size int) error {
+	batch := e.tun().BatchSize()
+	buffers := slices.Collect(slices.Chunk(make([]byte, batch*size), size))
+	sizes := make([]int, batch)
+	t := e.newTransmitter(nil)
 	pause := backoff{log: e.cfg.Log}
 	for {
-		n, err := e.tun().Read(buffers, sizes, headerSize)
-		t.sendBatch(buffers[:n], sizes, e.now())
+		n, err := r.Read(buffers, sizes, headerSize)
+		t.sendBatch(buffers[:n], sizes[:n], e.now())
 		if err == nil || errors.Is(err, wgtun.ErrTooManySegments) {
 			pause.succeeded()
 		} else if end, err := e.readFailed(ctx, err, &pause); end {
@@ -69,6 +98,7 @@ func (e *Engine) readFailed(ctx context.Context, err error, pause *backoff) (boo
 }
 
 // sendBatch routes packets of the TUN, each at offset headerSize of its buffer, and sends them in runs for one hop.
+// Both slices have the same length.
 func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration) {
 	var p, last filter.Packet
 	var next hop
@@ -87,14 +117,29 @@ func (t *transmitter) sendBatch(buffers [][]byte, sizes []int, now time.Duration
 		t.tally.begin(&t.engine.routes, ofHost, &p, h.kind, now)
 		t.tally.add(sizes[i])
 		if h != next {
-			t.sendHop(next, buffers[begin:i], sizes[begin:i], now)
+			t.addRun(next, buffers[begin:i], sizes[begin:i], now)
 			next, begin = h, i
 		}
 	}
 	t.tally.end(now)
-	t.sendHop(next, buffers[begin:], sizes[begin:], now)
+	t.addRun(next, buffers[begin:], sizes[begin:], now)
 	t.fair.endBatch(len(buffers))
 	t.writeUnreachables()
+	t.sendCollected(now)
+}
+
+// addRun is sendHop for a part of a batch. The buffers must stay intact until sendCollected has ended the batch.
+func (t *transmitter) addRun(h hop, buffers [][]byte, sizes []int, now time.Duration) {
+	if h.kind == toTrunk {
+		t.trunkRuns.add(h.trunk, buffers, sizes)
+		return
+	}
+	t.sendHop(h, buffers, sizes, now)
+}
+
+// sendCollected sends the packets that have waited for the end of the batch.
+func (t *transmitter) sendCollected(now time.Duration) {
+	t.sendTrunkRuns(now)
 	t.flushOutbox(now)
 }
 

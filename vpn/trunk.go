@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"gatemesh/vpn/filter"
-	"gatemesh/vpn/packet"
 )
 
 // Trunk describes another cluster member, for the tunnel to that member.
@@ -231,59 +230,6 @@ func (t *trunk) carries(p *peer, now time.Duration) bool {
 	awaited := time.Duration(t.awaited.Load())
 	return now-time.Duration(p.heard.Load()) < trunkIdle && (awaited == 0 || now-awaited < trunkSilence) &&
 		p.current.Load().usable(now)
-}
-
-// sendTrunk is sendRun for another gateway.
-func (t *transmitter) sendTrunk(to *trunk, buffers [][]byte, sizes []int, now time.Duration) {
-	e, m := t.engine, to.member.Load()
-	alive := m != nil && m.Alive
-	var kp *keypair
-	if alive && to.carries(m.peer, now) {
-		kp = m.peer.current.Load()
-	}
-	var sent, viaFallback, dropped uint64
-	mtu := int(to.mtu.Load())
-	t.out = t.out[:0]
-	for i, b := range buffers {
-		n := sizes[i]
-		if n == 0 {
-			continue
-		}
-		pkt := b[headerSize:][:n]
-		if !alive || e.isTrunkDatagram(pkt) {
-			dropped++
-			continue
-		}
-		if mtu != 0 {
-			packet.ClampMSS(pkt, mtu)
-		}
-		if kp != nil && (mtu == 0 || n <= mtu) {
-			if message, ok := sealPacket(kp, b, n, e.cfg.MTU); ok {
-				t.out, sent = append(t.out, message), sent+uint64(n)
-				continue
-			}
-		}
-		if m.Fallback(pkt) {
-			viaFallback += uint64(n)
-		} else {
-			dropped++
-		}
-	}
-	to.txBytes.Add(sent + viaFallback)
-	if len(t.out) > 0 {
-		if to.awaited.Load() == 0 {
-			to.awaited.Store(int64(now))
-		}
-		e.sendSealed(m.peer, t.out)
-		kp.sealer.mu.countWaits(&e.count.lockWaits)
-	}
-	if viaFallback+dropped > 0 {
-		to.viaFallback.Add(viaFallback)
-		to.dropped.Add(dropped)
-	}
-	if (viaFallback > 0 && (kp == nil || mtu == 0)) || (kp != nil && kp.dueAtTrunk(now)) {
-		e.requestTrunk(m.peer, now)
-	}
 }
 
 // isTrunkDatagram reports whether a packet is UDP from our WireGuard port to another gateway's WireGuard port. The host

@@ -32,16 +32,8 @@ func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 	bind := &countingBind{Bind: e.cfg.Bind}
 	e.cfg.Bind, e.batch = bind, batch
 	e.SetFilter(nil, false)
-	e.SetOwners(Owner{[]netip.Prefix{netip.PrefixFrom(there, 32)}, PartnerID{2}})
-
-	to := e.trunkTo(PartnerID{2})
-	e.setMember(to, Trunk{Key: Key{9}, Alive: true})
-	p := to.member.Load().peer
-	kp := newKeypair(p, nil, &keys{send: Key{1}, receive: Key{2}, local: 1 << 19, remote: 7}, e.now(), true)
-	gateway := newKeypair(nil, nil, &keys{send: Key{2}, receive: Key{1}, local: 7, remote: 1 << 19}, e.now(), false)
-	e.indices.put(kp)
-	from := &vpntest.Endpoint{AddrPort: netip.MustParseAddrPort("203.0.113.1:9")}
-	e.useAtTrunk(p, kp, newEndpoint(from), e.now())
+	_, gateway := liveTrunk(e, 2, there.String(), nil)
+	from := trunkEndpoint
 
 	r, buffers := &receiver{engine: e}, makeBuffers(batch)
 	pass := func(sender *keypair, packet []byte) {
@@ -59,6 +51,15 @@ func TestTrunkKeepsBatchesAndAllocatesNothing(t *testing.T) {
 	})
 	if n != 0 || bind.calls != 2*runs || bind.messages != 2*runs*batch {
 		t.Errorf("%v allocations, %d messages in %d calls", n, bind.messages, bind.calls)
+	}
+	up = vpntest.Packet(here, there, 17, make([]byte, 50))
+	down = bytes.Repeat(vpntest.Packet(there, here, 17, make([]byte, 50)), 10)
+	n = testing.AllocsPerRun(runs, func() {
+		pass(device, up)
+		pass(gateway, down)
+	})
+	if n != 0 {
+		t.Errorf("%v allocations for packets that share messages", n)
 	}
 }
 

@@ -48,13 +48,13 @@ func TestLabVersions(t *testing.T) {
 	two(b)
 	lab.Eventually(recoverLimit, "a link that talks the common version", func() bool {
 		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool {
-			return g.Name == "b" && g.Protocol == 6 && g.Format == 1
+			return g.Name == "b" && g.Protocol == 7 && g.Format == 1
 		})
 	})
-	if s := a.Status(); s.Protocol != "6-7" || s.Format != 2 || !slices.Equal(s.Older, []string{"b"}) {
+	if s := a.Status(); s.Protocol != "7-8" || s.Format != 2 || !slices.Equal(s.Older, []string{"b"}) {
 		t.Errorf("a: %+v", s)
 	}
-	if s := b.Status(); s.Protocol != "6" || s.Format != 1 || len(s.Older) > 0 {
+	if s := b.Status(); s.Protocol != "7" || s.Format != 1 || len(s.Older) > 0 {
 		t.Errorf("b: %+v", s)
 	}
 	write(a, "green")

@@ -32,6 +32,19 @@ type Queue interface {
 	Writer() func(header *[packet.VnetSize]byte, pieces [][]byte) error
 }
 
+// MultiReader is a tun.Device whose packets several goroutines can read in parallel. No packet exceeds its MTU.
+type MultiReader interface {
+	wgtun.Device
+	// Readers returns between 1 and n readers, which the caller must use instead of the device's Read. It must be called
+	// only once. The packets of a flow come from one reader.
+	Readers(n int) []Reader
+}
+
+// Reader is the Read method of a tun.Device. Only one goroutine may call it.
+type Reader interface {
+	Read(bufs [][]byte, sizes []int, offset int) (int, error)
+}
+
 // BufferedQueue is a Queue that can write several packets with one system call.
 type BufferedQueue interface {
 	// BufferedWriter is like Writer, but the packets may wait until flush is called.

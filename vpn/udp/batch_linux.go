@@ -16,7 +16,7 @@ var _ BatchBind = (*Bind)(nil)
 // batchCall holds the arguments and the result of a call of sendmmsg.
 type batchCall struct {
 	calls    [MaxDatagrams]sendCall // what the messages point to
-	messages [MaxDatagrams]mmsghdr
+	messages [MaxDatagrams]Message
 	n, sent  int
 	errno    syscall.Errno
 	try      func(fd uintptr)
@@ -54,4 +54,39 @@ func (b *Bind) SendBatch(datagrams []Datagram) int {
 	}
 	runtime.KeepAlive(datagrams)
 	return x.sent
+}
+
+// sendRuns sends up to MaxDatagrams runs (see runLength) with each system call, while there are several runs. It stops
+// at a run that fails or would block, and returns the messages that it has not sent.
+func (s *socket) sendRuns(messages [][]byte, to *Endpoint, segment bool) [][]byte {
+	for len(messages) > 1 && runLength(messages, segment) < len(messages) {
+		sent := s.sendLeadingRuns(messages, to, segment)
+		if sent == 0 {
+			break
+		}
+		messages = messages[sent:]
+	}
+	return messages
+}
+
+// sendLeadingRuns makes one system call, and returns the number of messages that it has sent.
+func (s *socket) sendLeadingRuns(messages [][]byte, to *Endpoint, segment bool) int {
+	x := batchCalls.Get().(*batchCall)
+	defer batchCalls.Put(x)
+	var starts [MaxDatagrams + 1]int // index of the first message of each run
+	for x.n = 0; x.n < MaxDatagrams && starts[x.n] < len(messages); x.n++ {
+		c := &x.calls[x.n]
+		if c.address(to) != nil {
+			return 0
+		}
+		rest := messages[starts[x.n]:]
+		n := runLength(rest, segment)
+		c.fill(rest[:n], to, s.uplinks)
+		x.messages[x.n].Msghdr = c.header
+		starts[x.n+1] = starts[x.n] + n
+	}
+	if s.raw.Control(x.try) != nil || x.errno != 0 {
+		return 0
+	}
+	return starts[x.sent]
 }

@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"net/netip"
 	"os"
-	"strconv"
 	"syscall"
 	"unsafe"
 
@@ -17,9 +16,9 @@ import (
 // receiver reads one socket. It belongs to one goroutine.
 type receiver struct {
 	socket    *socket
-	messages  [maxBuffers]mmsghdr
+	messages  [maxBuffers]Message
 	vectors   [maxBuffers]unix.Iovec
-	names     [maxBuffers]unix.RawSockaddrInet6
+	names     [maxBuffers]Sockaddr
 	control   [maxBuffers]controlBuffer
 	endpoints [1 << endpointBits]*Endpoint // cache by hash
 
@@ -27,12 +26,6 @@ type receiver struct {
 	want, n int
 	errno   syscall.Errno
 	backlog backlog
-}
-
-// mmsghdr is struct mmsghdr (linux/socket.h).
-type mmsghdr struct {
-	unix.Msghdr
-	n uint32
 }
 
 // controlBuffer has room for the PKTINFO and segment size control messages.
@@ -51,26 +44,15 @@ func newReceiver(s *socket) *receiver {
 
 // recvmmsg is a poll.ReadFunc.
 func (r *receiver) recvmmsg(fd uintptr) (packets, bytes int, ok bool) {
-	r.n, r.errno = poll.Call(unix.SYS_RECVMMSG, fd, unsafe.Pointer(&r.messages), uintptr(r.want), unix.MSG_DONTWAIT)
-	if r.errno == unix.ENOSYS || r.errno == unix.EPERM { // a sandbox may lack the call, or forbid it
-		r.recvmsg(fd)
-	}
+	r.n, r.errno = ReceiveMessages(fd, r.messages[:r.want])
 	if r.errno != 0 {
 		return 0, 0, r.errno != unix.EAGAIN
 	}
 	r.backlog.update(fd, r.n == r.want)
 	for i := range r.n {
-		bytes += int(r.messages[i].n)
+		bytes += int(r.messages[i].N)
 	}
 	return r.n, bytes, true
-}
-
-// recvmsg reads the first message only.
-func (r *receiver) recvmsg(fd uintptr) {
-	m := &r.messages[0]
-	size, errno := poll.Call(unix.SYS_RECVMSG, fd, unsafe.Pointer(&m.Msghdr), unix.MSG_DONTWAIT, 0)
-	m.n = uint32(size)
-	r.n, r.errno = 1, errno
 }
 
 // Receive implements Socket.
@@ -96,7 +78,7 @@ func (r *receiver) read(batch []Segments, wait bool) (int, error) {
 		r.vectors[i].Base = &batch[i].Buffer[0]
 		r.vectors[i].SetLen(len(batch[i].Buffer))
 		m := &r.messages[i]
-		m.Name, m.Namelen = (*byte)(unsafe.Pointer(&r.names[i])), unix.SizeofSockaddrInet6
+		r.names[i].Attach(&m.Msghdr)
 		m.Iov, m.Control = &r.vectors[i], &r.control[i].bytes()[0]
 		m.SetIovlen(1)
 		m.SetControllen(len(r.control[i].bytes()))
@@ -123,12 +105,12 @@ func (r *receiver) read(batch []Segments, wait bool) (int, error) {
 // take fills s from the i-th message that was read. A truncated message counts as empty.
 func (r *receiver) take(i int, s *Segments) {
 	m := &r.messages[i]
-	s.N = int(m.n)
+	s.N = int(m.N)
 	if m.Flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) != 0 {
 		s.N = 0
 	}
 	s.Size = max(s.N, 1)
-	e := Endpoint{AddrPort: r.sender(i), shard: r.socket.shard}
+	e := Endpoint{AddrPort: r.names[i].AddrPort(), shard: r.socket.shard}
 	control := r.control[i].bytes()[:m.Controllen]
 	for len(control) >= unix.SizeofCmsghdr {
 		h, data, rest, err := unix.ParseOneSocketControlMessage(control)
@@ -151,22 +133,6 @@ func (r *receiver) take(i int, s *Segments) {
 	}
 	s.From = r.endpoint(&e)
 }
-
-func (r *receiver) sender(i int) netip.AddrPort {
-	six := &r.names[i]
-	if r.socket.six {
-		addr := netip.AddrFrom16(six.Addr)
-		if six.Scope_id != 0 {
-			addr = addr.WithZone(strconv.Itoa(int(six.Scope_id)))
-		}
-		return netip.AddrPortFrom(addr, networkPort(&six.Port))
-	}
-	four := (*unix.RawSockaddrInet4)(unsafe.Pointer(six))
-	return netip.AddrPortFrom(netip.AddrFrom4(four.Addr), networkPort(&four.Port))
-}
-
-// networkPort reads the port of a socket address.
-func networkPort(p *uint16) uint16 { return binary.BigEndian.Uint16((*[2]byte)(unsafe.Pointer(p))[:]) }
 
 // endpoint returns an endpoint equal to e, from the cache if possible.
 func (r *receiver) endpoint(e *Endpoint) conn.Endpoint {

@@ -1,12 +1,9 @@
 package udp
 
 import (
-	"encoding/binary"
 	"net"
-	"net/netip"
 	"os"
 	"runtime"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -31,7 +28,7 @@ type socket struct {
 // sendCall holds the arguments of a call of sendmsg.
 type sendCall struct {
 	header  unix.Msghdr
-	name    unix.RawSockaddrInet6
+	name    Sockaddr
 	vectors [maxSegments]unix.Iovec
 	control controlBuffer
 
@@ -60,16 +57,14 @@ func newSendCall() *sendCall {
 // UDP_SEGMENT call. Linux refuses such a call if the messages exceed the path MTU, with an errno that depends on its
 // version. The remaining messages are then sent one by one, so that they can be fragmented.
 func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
+	messages = s.sendRuns(messages, to, segment)
 	x := s.sends.Get().(*sendCall)
 	defer s.sends.Put(x)
 	if err := x.address(to); err != nil {
 		return err
 	}
 	for len(messages) > 0 {
-		n := 1
-		if segment {
-			n = equalSizes(messages)
-		}
+		n := runLength(messages, segment)
 		x.fill(messages[:n], to, s.uplinks)
 		err := s.raw.Control(x.try) // unlike Write it does not wait for other senders
 		if err == nil && x.errno == unix.EAGAIN {
@@ -91,6 +86,14 @@ func (s *socket) send(messages [][]byte, to *Endpoint, segment bool) error {
 	return nil
 }
 
+// runLength returns how many leading messages go to the kernel as one datagram.
+func runLength(messages [][]byte, segment bool) int {
+	if !segment {
+		return 1
+	}
+	return equalSizes(messages)
+}
+
 // equalSizes returns how many leading messages one UDP_SEGMENT call can send: all must have the same size, except that
 // the last may be shorter.
 func equalSizes(messages [][]byte) int {
@@ -108,44 +111,7 @@ func equalSizes(messages [][]byte) int {
 }
 
 // address sets the destination.
-func (x *sendCall) address(to *Endpoint) error {
-	x.header.Name = (*byte)(unsafe.Pointer(&x.name))
-	if addr := to.Addr(); addr.Is4() {
-		four := (*unix.RawSockaddrInet4)(unsafe.Pointer(&x.name))
-		*four = unix.RawSockaddrInet4{Family: unix.AF_INET, Addr: addr.As4()}
-		putNetworkPort(&four.Port, to.Port())
-		x.header.Namelen = unix.SizeofSockaddrInet4
-		return nil
-	}
-	scope, err := scopeOf(to.Addr())
-	if err != nil {
-		return err
-	}
-	x.name = unix.RawSockaddrInet6{Family: unix.AF_INET6, Addr: to.Addr().As16(), Scope_id: scope}
-	putNetworkPort(&x.name.Port, to.Port())
-	x.header.Namelen = unix.SizeofSockaddrInet6
-	return nil
-}
-
-func putNetworkPort(p *uint16, port uint16) {
-	binary.BigEndian.PutUint16((*[2]byte)(unsafe.Pointer(p))[:], port)
-}
-
-// scopeOf is the index of the interface that a link-local address refers to, by number or name.
-func scopeOf(addr netip.Addr) (uint32, error) {
-	zone := addr.Zone()
-	if zone == "" {
-		return 0, nil
-	}
-	if n, err := strconv.ParseUint(zone, 10, 32); err == nil {
-		return uint32(n), nil
-	}
-	i, err := net.InterfaceByName(zone)
-	if err != nil {
-		return 0, err
-	}
-	return uint32(i.Index), nil
-}
+func (x *sendCall) address(to *Endpoint) error { return x.name.Address(&x.header, to.AddrPort) }
 
 // fill sets the payload, source address and segment size. Messages that are adjacent in memory share one iovec.
 func (x *sendCall) fill(messages [][]byte, to *Endpoint, u *uplinks) {
