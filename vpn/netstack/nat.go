@@ -1,14 +1,12 @@
 package netstack
 
 import (
-	"context"
 	"errors"
-	"fmt"
-	"net"
+	"maps"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"gvisor.dev/gvisor/pkg/buffer"
@@ -42,11 +40,21 @@ type socket interface {
 	// send sends data without blocking. It may modify data but does not retain it. If send returns errNoRoute, the
 	// caller should send the device an ICMP error.
 	send(data []byte, to netip.AddrPort, ttl uint8) error
+	// close closes the socket. It may be called more than once, and may be called from the deliver callback.
+	close()
+}
+
+// blockingSocket is a socket that needs a goroutine to receive. Each socket is a blockingSocket or a polledSocket.
+type blockingSocket interface {
 	// receive calls deliver for each message until the socket is closed or fails. deliver may modify the data but must
 	// not retain it.
 	receive(deliver func(inboundMessage))
-	// close closes the socket. It may be called more than once, and may be called from the deliver callback.
-	close()
+}
+
+// polledSocket is a socket from which the reader of a queue receives.
+type polledSocket interface {
+	// watch makes p call deliver for each message, as in blockingSocket, until the socket is closed.
+	watch(p *poller, deliver func(inboundMessage)) error
 }
 
 // inboundMessage is data from a peer, or an ICMP error about data sent to that peer.
@@ -67,8 +75,11 @@ type translator struct {
 	sockets, flows *Quota
 	// is called after a packet was sent, once in reportInterval for each flow; may be nil
 	sent func(device, peer netip.AddrPort, s socket)
+	// Datagrams of up to mtu bytes, with their IP header, go straight to the device's queue. 0: all go to toDevice.
+	mtu     int
+	queueOf func(device netip.Addr) *queue
 
-	wg       sync.WaitGroup // one goroutine for each mapping
+	wg       sync.WaitGroup // one goroutine for each blockingSocket
 	mu       sync.Mutex     // guards the fields below, and the flows of mappings
 	closed   bool
 	mappings map[netip.AddrPort]*mapping
@@ -92,6 +103,7 @@ type mapping struct {
 	flows   map[netip.AddrPort]*natFlow // by peer; the mapping is deleted with its last flow
 	sweeper *time.Timer
 	release func()
+	lastID  uint16 // IPv4 identification; belongs to the goroutine that receives from the socket
 }
 
 type natFlow struct {
@@ -172,15 +184,37 @@ func (n *translator) addMapping(device, first netip.AddrPort) (*mapping, error) 
 		release()
 		return nil, err
 	}
-	m := &mapping{device: device, socket: s, flows: make(map[netip.AddrPort]*natFlow), release: release}
+	m := &mapping{
+		device:  device,
+		socket:  s,
+		flows:   make(map[netip.AddrPort]*natFlow),
+		release: release,
+		lastID:  uint16(rand.Uint32()),
+	}
+	if err := n.listen(m); err != nil {
+		s.close()
+		release()
+		return nil, err
+	}
 	m.sweeper = time.AfterFunc(sweepInterval, func() { n.sweep(m) })
 	n.mappings[device] = m
-	n.wg.Go(func() {
-		s.receive(func(a inboundMessage) { n.inbound(m, a) })
-		n.drop(m, func(netip.AddrPort, *natFlow) bool { return true })
-	})
 	return m, nil
 }
+
+// listen begins to pass the messages of a mapping's socket to inbound.
+func (n *translator) listen(m *mapping) error {
+	deliver := func(a inboundMessage) { n.inbound(m, a) }
+	if s, ok := m.socket.(polledSocket); ok {
+		return s.watch(n.queueOf(m.device.Addr()).poller, deliver)
+	}
+	n.wg.Go(func() {
+		m.socket.(blockingSocket).receive(deliver)
+		n.drop(m, anyFlow)
+	})
+	return nil
+}
+
+func anyFlow(netip.AddrPort, *natFlow) bool { return true }
 
 // inbound forwards a message to the device if it belongs to a live flow.
 func (n *translator) inbound(m *mapping, a inboundMessage) {
@@ -201,9 +235,13 @@ func (n *translator) inbound(m *mapping, a inboundMessage) {
 	done := a.peer.Port() == dnsPort && f.pending <= 0
 	n.mu.Unlock()
 
-	if failed {
+	switch {
+	case failed:
 		n.report(m.device, a.peer, a.data, a.icmpError)
-	} else {
+	case packet.ByFamily(a.peer.Addr(), packet.IPv4Header, packet.IPv6Header)+packet.UDPHeader+len(a.data) <= n.mtu:
+		m.lastID++
+		n.queueOf(m.device.Addr()).putDatagram(a.peer, m.device, m.lastID, a.data)
+	default:
 		n.toDevice(a.peer.Addr(), m.device.Addr(), n.protocol(a.peer),
 			n.message(a.peer, m.device, m.device.Port(), a.data))
 	}
@@ -289,13 +327,10 @@ func (n *translator) drop(m *mapping, over func(netip.AddrPort, *natFlow) bool) 
 func (n *translator) close() {
 	n.mu.Lock()
 	n.closed = true
-	var open []socket
-	for _, m := range n.mappings {
-		open = append(open, m.socket)
-	}
+	open := slices.Collect(maps.Values(n.mappings))
 	n.mu.Unlock()
-	for _, s := range open {
-		s.close()
+	for _, m := range open {
+		n.drop(m, anyFlow)
 	}
 	n.wg.Wait()
 }
@@ -315,25 +350,71 @@ func CheckEcho() error {
 	return err
 }
 
-// handleUDP handles a reassembled UDP datagram from a device. If it returns false, the stack replies "port
-// unreachable".
+// interceptUDP implements stacklink.Config.Intercept. It forwards whole UDP datagrams, and leaves fragments, IP options
+// and refusals to the stack.
+func (u *Stack) interceptUDP(ip []byte) bool {
+	message, ok := wholeDatagram(ip)
+	if !ok {
+		return false
+	}
+	_, src, dst, _ := packet.ParseIP(ip)
+	return u.forwardUDP(src, dst, ttlOf(ip), message)
+}
+
+// wholeDatagram returns the UDP header and payload of a packet that ParseIP has returned. ok is false unless the packet
+// has an intact IP header without options or extensions, and is no fragment.
+func wholeDatagram(ip []byte) (message []byte, ok bool) {
+	if header.IPVersion(ip) == header.IPv6Version {
+		message = ip[packet.IPv6Header:]
+		return message, header.IPv6(ip).NextHeader() == packet.ProtocolUDP && len(message) >= packet.UDPHeader
+	}
+	h := header.IPv4(ip)
+	if h.Protocol() != packet.ProtocolUDP || h.HeaderLength() != packet.IPv4Header {
+		return nil, false
+	}
+	if h.More() || h.FragmentOffset() != 0 {
+		return nil, false
+	}
+	message = ip[packet.IPv4Header:]
+	return message, len(message) >= packet.UDPHeader && h.IsChecksumValid()
+}
+
+// ttlOf returns the TTL or hop limit in an IP header.
+func ttlOf(ip []byte) uint8 {
+	if header.IPVersion(ip) == header.IPv4Version {
+		return header.IPv4(ip).TTL()
+	}
+	return header.IPv6(ip).HopLimit()
+}
+
+// handleUDP handles a UDP datagram that interceptUDP has left to the stack. If it returns false, the stack replies
+// "port unreachable".
 func (u *Stack) handleUDP(id stack.TransportEndpointID, p *stack.PacketBuffer) bool {
-	device := netip.AddrPortFrom(fromStack(id.RemoteAddress), id.RemotePort)
-	peer := netip.AddrPortFrom(fromStack(id.LocalAddress), id.LocalPort)
-	if peer.Port() == 0 || !u.permits(packet.ProtocolUDP, device.Addr(), peer) {
+	view := stack.PayloadSince(p.TransportHeader())
+	defer view.Release()
+	ttl := ttlOf(p.NetworkHeader().Slice())
+	if !u.forwardUDP(fromStack(id.RemoteAddress), fromStack(id.LocalAddress), ttl, view.AsSlice()) {
 		u.refused.Add(1)
 		return false
 	}
-	view := stack.PayloadSince(p.TransportHeader())
-	defer view.Release()
-	message := view.AsSlice()
-	length := int(header.UDP(message).Length())
+	return true
+}
+
+// forwardUDP sends a device's UDP message, which has a complete header, or drops it if it is damaged. It returns false
+// and does nothing if the destination is forbidden.
+func (u *Stack) forwardUDP(src, dst netip.Addr, ttl uint8, message []byte) bool {
+	h := header.UDP(message)
+	peer := netip.AddrPortFrom(dst, h.DestinationPort())
+	if peer.Port() == 0 || !u.permits(packet.ProtocolUDP, src, peer) {
+		return false
+	}
+	length := int(h.Length())
 	if length < packet.UDPHeader || length > len(message) {
 		return true
 	}
-	unchecked := device.Addr().Is4() && header.UDP(message).Checksum() == 0
-	if unchecked || packet.MessageSum(device.Addr(), peer.Addr(), packet.ProtocolUDP, message[:length]) == 0xffff {
-		u.forward(u.udp, device, peer, message[packet.UDPHeader:length], p)
+	unchecked := src.Is4() && h.Checksum() == 0
+	if unchecked || packet.MessageSum(src, dst, packet.ProtocolUDP, message[:length]) == 0xffff {
+		u.forward(u.udp, netip.AddrPortFrom(src, h.SourcePort()), peer, message[packet.UDPHeader:length], ttl)
 	}
 	return true
 }
@@ -351,14 +432,14 @@ func (u *Stack) handleEcho(id stack.TransportEndpointID, p *stack.PacketBuffer) 
 	if len(message) >= packet.ICMPHeader && message[0] == packet.EchoRequestOf(src) && message[1] == 0 &&
 		packet.MessageSum(src, peer.Addr(), packet.ICMPOf(src), message) == 0xffff &&
 		u.permits(packet.ProtocolICMP, src, peer) {
-		u.forward(u.echo, netip.AddrPortFrom(src, be.Uint16(message[packet.EchoID:])), peer, message, p)
+		device := netip.AddrPortFrom(src, be.Uint16(message[packet.EchoID:]))
+		u.forward(u.echo, device, peer, message, ttlOf(p.NetworkHeader().Slice()))
 	}
 	return true
 }
 
 // forward sends data to peer and decrements the TTL, like a router.
-func (u *Stack) forward(n *translator, device, peer netip.AddrPort, data []byte, p *stack.PacketBuffer) {
-	ttl := p.NetworkHeader().Slice()[packet.ByFamily(device.Addr(), 8, 7)]
+func (u *Stack) forward(n *translator, device, peer netip.AddrPort, data []byte, ttl uint8) {
 	if ttl <= 1 {
 		own := *u.own.Load()
 		if i := slices.IndexFunc(own, func(a netip.Addr) bool { return a.Is4() == device.Addr().Is4() }); i >= 0 {
@@ -393,139 +474,4 @@ func (u *Stack) toDevice(src, dst netip.Addr, protocol uint8, message []byte) {
 	// The packet is dropped if the queue is full.
 	_ = r.WritePacket(stack.NetworkHeaderParams{Protocol: tcpip.TransportProtocolNumber(protocol), TTL: r.DefaultTTL()},
 		p)
-}
-
-const (
-	socketBuffer = 256 << 10             // socket buffer size in bytes; the macOS default rejects datagrams above 9 KB
-	longestSend  = 20 * time.Millisecond // write timeout; only on Windows can a send block
-)
-
-// datagrams pools buffers of the maximum datagram size. A socket takes a buffer only when it is readable.
-var datagrams = sync.Pool{New: func() any { return new([1 << 16]byte) }}
-
-// portableSocket is the UDP socket for systems other than Linux. These systems report ICMP errors only to connected
-// sockets, so the socket stays connected while it has a single peer, which is the common case. When a second peer is
-// added, the socket is reopened unconnected on the same port.
-type portableSocket struct {
-	mu     sync.Mutex // guards the fields below
-	conn   *net.UDPConn
-	only   netip.AddrPort // the peer to which conn is connected; zero if unconnected
-	closed bool
-}
-
-func controlUDP(_, _ string, c syscall.RawConn) error {
-	var err error
-	failed := c.Control(func(fd uintptr) { err = forbidBroadcast(fd) })
-	return errors.Join(failed, err)
-}
-
-func openPortable(first netip.AddrPort) (socket, error) {
-	c, err := (&net.Dialer{Control: controlUDP}).Dial("udp", first.String())
-	if err != nil {
-		return nil, routeError(err)
-	}
-	s := &portableSocket{only: first}
-	s.use(c.(*net.UDPConn))
-	reportRefusals(s.conn)
-	return s, nil
-}
-
-func (s *portableSocket) use(c *net.UDPConn) {
-	_, _ = c.SetReadBuffer(socketBuffer), c.SetWriteBuffer(socketBuffer) // best effort
-	s.conn = c
-}
-
-func (s *portableSocket) send(data []byte, to netip.AddrPort, _ uint8) (err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.closed {
-		return net.ErrClosed
-	}
-	if s.only.IsValid() && (to != s.only || to.Port() == tftpPort) { // a TFTP server answers from another port
-		if err := s.disconnect(); err != nil {
-			return err
-		}
-	}
-	_ = s.conn.SetWriteDeadline(time.Now().Add(longestSend)) // if the socket is closed, the write fails too
-	if !s.only.IsValid() {
-		_, err = s.conn.WriteToUDPAddrPort(data, to)
-	} else if _, err = s.conn.Write(data); isRefusal(err) { // the error belongs to an earlier datagram
-		_, err = s.conn.Write(data)
-	}
-	return routeError(err)
-}
-
-// disconnect reopens the socket unconnected on the same port. On failure the socket is closed. s.mu must be held.
-func (s *portableSocket) disconnect() error {
-	network, port := packet.ByFamily(s.only.Addr(), "udp4", "udp6"), s.conn.LocalAddr().(*net.UDPAddr).Port
-	s.conn.Close()
-	c, err := (&net.ListenConfig{Control: controlUDP}).ListenPacket(context.Background(), network,
-		fmt.Sprintf(":%d", port))
-	if err != nil {
-		s.closed = true
-		return err
-	}
-	s.only = netip.AddrPort{}
-	s.use(c.(*net.UDPConn))
-	return nil
-}
-
-func (s *portableSocket) receive(deliver func(inboundMessage)) {
-	for {
-		s.mu.Lock()
-		c, only, closed := s.conn, s.only, s.closed
-		s.mu.Unlock()
-		if closed {
-			return
-		}
-		switch err := readDatagram(c, deliver); {
-		case err == nil || errors.Is(err, net.ErrClosed):
-		case isRefusal(err):
-			deliver(inboundMessage{peer: only, icmpError: portUnreachable(only.Addr())})
-		case routeError(err) == errNoRoute:
-			deliver(inboundMessage{peer: only, icmpError: hostUnreachable(only.Addr())})
-		case !errors.Is(err, syscall.EMSGSIZE): // EMSGSIZE only signals a new path MTU
-			return
-		}
-	}
-}
-
-func readDatagram(c *net.UDPConn, deliver func(inboundMessage)) error {
-	raw, err := c.SyscallConn()
-	if err != nil {
-		return err
-	}
-	if err := awaitReadable(raw); err != nil {
-		return err
-	}
-	b := datagrams.Get().(*[1 << 16]byte)
-	defer datagrams.Put(b)
-	n, from, err := c.ReadFromUDPAddrPort(b[:])
-	if err == nil {
-		deliver(inboundMessage{peer: from, data: b[:n]})
-	}
-	return err
-}
-
-func (s *portableSocket) port() uint16 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return uint16(s.conn.LocalAddr().(*net.UDPAddr).Port)
-}
-
-func (s *portableSocket) close() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.closed = true
-	s.conn.Close()
-}
-
-// routeError maps the system's "no route" errors to errNoRoute and returns other errors unchanged.
-func routeError(err error) error {
-	for _, known := range noRouteErrors {
-		if errors.Is(err, known) {
-			return errNoRoute
-		}
-	}
-	return err
 }

@@ -38,7 +38,7 @@ import (
 const (
 	maxConns, connsEach       = 4096, 256     // TCP connections; each needs a socket and two buffers
 	maxDials, dialsEach       = 1024, 64      // pending TCP dials; excess SYNs are dropped and retransmitted
-	maxMappings, mappingsEach = 8192, 512     // UDP source ports; each needs a socket and a goroutine
+	maxMappings, mappingsEach = 8192, 512     // UDP source ports; each needs a socket
 	maxPings, pingsEach       = 1024, 128     // echo identifiers; each needs a socket and a goroutine
 	maxFlows, flowsEach       = 1 << 16, 4096 // UDP and echo flows
 
@@ -87,10 +87,11 @@ type Config struct {
 //	device ─► gateway ─► Write ─► stack ─► proxiedConn ─► Dial ─► host's network
 //	device ◄─ gateway ◄─ Read ◄── stack ◄─ proxiedConn ◄───────── host's network
 //
-// The stack reassembles UDP datagrams and echo requests, which then leave through host sockets (see translator). Other
-// protocols get "protocol unreachable". The host's network cannot initiate connections to devices.
+// UDP datagrams and echo requests leave through host sockets (see translator). Whole UDP datagrams bypass the stack in
+// both directions; the stack handles fragments and sends errors. Other protocols get "protocol unreachable". The host's
+// network cannot initiate connections to devices.
 //
-// Write never blocks and may be called concurrently. Only one goroutine at a time may call Read.
+// Write never blocks and may be called concurrently. Only one goroutine at a time may call Read; see also Readers.
 type Stack struct {
 	mtu    int
 	own    atomic.Pointer[[]netip.Addr]
@@ -109,6 +110,7 @@ type Stack struct {
 
 	stack    *stack.Stack
 	link     *stacklink.Link
+	queues   atomic.Pointer[[]*queue] // not empty; written under mu
 	events   chan wgtun.Event
 	ctx      context.Context // canceled by Close
 	cancel   context.CancelFunc
@@ -136,7 +138,7 @@ type Stats struct {
 	Failed  uint64 // destination did not answer, or the device disappeared
 }
 
-var _ wgtun.Device = (*Stack)(nil)
+var _ tun.MultiReader = (*Stack)(nil)
 
 // New builds the stack. It starts no goroutine except the stack's own.
 func New(c Config) (*Stack, error) {
@@ -155,6 +157,10 @@ func New(c Config) (*Stack, error) {
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
+	first, err := newQueue()
+	if err != nil {
+		return nil, fmt.Errorf("new userspace stack: %w", err)
+	}
 	u := &Stack{
 		mtu:    c.MTU,
 		dial:   c.Dial,
@@ -163,10 +169,28 @@ func New(c Config) (*Stack, error) {
 		log:    c.Log,
 		events: make(chan wgtun.Event, 1),
 	}
+	u.queues.Store(&[]*queue{first})
 	u.setLimits(c.Branch, cmp.Or(c.Memory, math.MaxInt64))
 	u.ctx, u.cancel = context.WithCancel(context.Background())
 	u.connCtx, u.endConns = context.WithCancel(u.ctx)
-	u.stack = stack.New(stack.Options{
+	u.stack = newStack()
+	u.own.Store(new([]netip.Addr))
+	err = u.configure()
+	if err == nil {
+		err = u.SetAddresses(c.Addresses)
+	}
+	if err != nil {
+		u.cancel()
+		u.stack.Destroy()
+		first.close()
+		return nil, fmt.Errorf("new userspace stack: %w", err)
+	}
+	u.events <- wgtun.EventUp
+	return u, nil
+}
+
+func newStack() *stack.Stack {
+	return stack.New(stack.Options{
 		NetworkProtocols: []stack.NetworkProtocolFactory{
 			// Accept loopback destinations here, so that handleSYN can refuse them with an RST.
 			ipv4.NewProtocolWithOptions(ipv4.Options{AllowExternalLoopbackTraffic: true}),
@@ -176,18 +200,6 @@ func New(c Config) (*Stack, error) {
 			tcp.NewProtocol, udp.NewProtocol, icmp.NewProtocol4, icmp.NewProtocol6,
 		},
 	})
-	u.own.Store(new([]netip.Addr))
-	err := u.configure()
-	if err == nil {
-		err = u.SetAddresses(c.Addresses)
-	}
-	if err != nil {
-		u.cancel()
-		u.stack.Destroy()
-		return nil, fmt.Errorf("new userspace stack: %w", err)
-	}
-	u.events <- wgtun.EventUp
-	return u, nil
 }
 
 func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
@@ -199,14 +211,18 @@ func (u *Stack) setLimits(branch func(netip.Addr) string, memory int64) {
 	flows := NewQuota(maxFlows, flowsEach, branch)
 	u.udp = newTranslator(openUDP, u.toDevice, NewQuota(maxMappings, mappingsEach, branch), flows)
 	u.echo = newTranslator(openEcho, u.toDevice, NewQuota(maxPings, pingsEach, branch), flows)
-	u.echo.echo, u.udp.sent = true, u.reportDatagrams
+	u.echo.echo = true
+	u.udp.sent = u.reportDatagrams
+	u.udp.queueOf = u.queueOf
+	u.udp.mtu = u.mtu
 	fitDescriptors(descriptorLimit(), u.conns, u.udp.sockets, u.echo.sockets)
 }
 
 // configure sets up the stack so that it accepts packets for any destination address and can send from any source
 // address.
 func (u *Stack) configure() (err error) {
-	if u.link, err = stacklink.Attach(u.stack, u.mtu); err != nil {
+	u.link, err = stacklink.Attach(u.stack, stacklink.Config{MTU: u.mtu, Send: u.enqueue, Intercept: u.interceptUDP})
+	if err != nil {
 		return err
 	}
 	send := tcpip.TCPSendBufferSizeRangeOption{Min: sendSizes.base, Default: sendSizes.base, Max: sendSizes.most}
@@ -234,10 +250,10 @@ func (u *Stack) configure() (err error) {
 
 // Read waits for packets to devices. They fit the MTU and have complete checksums. It returns os.ErrClosed after Close.
 func (u *Stack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
-	return u.link.Read(bufs, sizes, offset)
+	return (*u.queues.Load())[0].Read(bufs, sizes, offset)
 }
 
-// Write copies device packets into the stack. It drops invalid IP packets.
+// Write passes on the packets of devices, and does not retain them. It drops invalid IP packets.
 func (u *Stack) Write(bufs [][]byte, offset int) (int, error) {
 	if u.ctx.Err() != nil {
 		return 0, os.ErrClosed
@@ -300,7 +316,9 @@ func (u *Stack) Close() error {
 	u.stack.Close()
 	u.wg.Wait()
 	u.stack.Wait()
-	u.link.Close()
+	for _, q := range *u.queues.Load() {
+		q.close()
+	}
 	close(u.events)
 	return nil
 }

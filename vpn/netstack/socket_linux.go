@@ -2,19 +2,147 @@ package netstack
 
 import (
 	"encoding/binary"
+	"net"
 	"net/netip"
+	"os"
+	"sync"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 
 	"gatemesh/vpn/packet"
+	"gatemesh/vpn/poll"
+	"gatemesh/vpn/udp"
 )
 
+// udpSocket is an unconnected UDP socket that preserves the TTL and receives ICMP errors. The runtime's network poller
+// does not know it, so none of its calls may wait.
+type udpSocket struct {
+	deliver func(inboundMessage) // set by watch
+
+	mu     sync.Mutex   // guards the fields below; held during each call with fd
+	fd     int          // -1: closed
+	ttl    uint8        // last value set
+	poller *poller      // nil before watch
+	to     udp.Sockaddr // of the current call of send; a local variable would be allocated
+}
+
+var _ polledSocket = (*udpSocket)(nil)
+
 func openUDP(first netip.AddrPort) (socket, error) {
-	s, err := openUnix(first.Addr(), unix.SOCK_DGRAM, 0)
+	const kind = unix.SOCK_DGRAM | unix.SOCK_NONBLOCK | unix.SOCK_CLOEXEC
+	fd, err := unix.Socket(packet.ByFamily(first.Addr(), unix.AF_INET, unix.AF_INET6), kind, 0)
 	if err != nil {
-		return nil, err
+		return nil, routeError(os.NewSyscallError("socket", err))
 	}
-	return s, nil
+	prepareSocket(fd, first.Addr())
+	return &udpSocket{fd: fd}, nil
+}
+
+func (s *udpSocket) watch(p *poller, deliver func(inboundMessage)) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.deliver = deliver
+	s.poller = p
+	return p.add(s.fd, s)
+}
+
+func (s *udpSocket) close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.fd < 0 {
+		return
+	}
+	if s.poller != nil {
+		s.poller.remove(s.fd)
+	}
+	unix.Close(s.fd)
+	s.fd = -1
+}
+
+func (s *udpSocket) send(data []byte, to netip.AddrPort, ttl uint8) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.fd < 0 {
+		return net.ErrClosed
+	}
+	vector := unix.Iovec{Base: unsafe.SliceData(data)}
+	vector.SetLen(len(data))
+	h := unix.Msghdr{Iov: &vector, Iovlen: 1}
+	if err := s.to.Address(&h, to); err != nil {
+		return err
+	}
+	if ttl != s.ttl && setTTL(s.fd, to.Addr(), ttl) == nil {
+		s.ttl = ttl
+	}
+	_, errno := poll.Call(unix.SYS_SENDMSG, uintptr(s.fd), unsafe.Pointer(&h), 0, 0)
+	if errno != 0 && errno != unix.EAGAIN { // the error may belong to an earlier datagram to another peer
+		_, errno = poll.Call(unix.SYS_SENDMSG, uintptr(s.fd), unsafe.Pointer(&h), 0, 0)
+	}
+	if errno != 0 {
+		return routeError(errno)
+	}
+	return nil
+}
+
+// port returns the local port, or 0 if the socket is closed or has not sent yet.
+func (s *udpSocket) port() uint16 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	local, _ := unix.Getsockname(s.fd)
+	return addrPortOf(local).Port()
+}
+
+const batchLength = 8 // datagrams that a socket delivers in one turn
+
+// datagramBatch is the memory for one call of recvmmsg.
+type datagramBatch struct {
+	messages [batchLength]udp.Message
+	names    [batchLength]udp.Sockaddr
+	vectors  [batchLength]unix.Iovec
+	buffers  [batchLength][1 << 16]byte
+}
+
+func newDatagramBatch() *datagramBatch {
+	b := new(datagramBatch)
+	for i := range batchLength {
+		b.vectors[i].Base = &b.buffers[i][0]
+		b.vectors[i].SetLen(len(b.buffers[i]))
+		b.messages[i].Msghdr = unix.Msghdr{Iov: &b.vectors[i], Iovlen: 1}
+		b.names[i].Attach(&b.messages[i].Msghdr)
+	}
+	return b
+}
+
+// receive delivers the waiting datagrams that fit into b, or else one ICMP error. It returns the number of datagrams
+// and their total size.
+func (s *udpSocket) receive(b *datagramBatch) (n, bytes int) {
+	n, failure := s.read(b)
+	if failure.peer.IsValid() {
+		s.deliver(failure)
+	}
+	for i := range n {
+		m := &b.messages[i]
+		s.deliver(inboundMessage{peer: b.names[i].AddrPort(), data: b.buffers[i][:m.N]})
+		b.names[i].Attach(&m.Msghdr) // the kernel has changed the length
+		bytes += int(m.N)
+	}
+	return n, bytes
+}
+
+// read fills b with n datagrams. If there is none, failure may be an ICMP error; see readUnix.
+func (s *udpSocket) read(b *datagramBatch) (n int, failure inboundMessage) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.fd < 0 {
+		return 0, failure
+	}
+	n, errno := udp.ReceiveMessages(uintptr(s.fd), b.messages[:])
+	if errno == 0 {
+		return n, failure
+	}
+	failure, _ = readICMPError(s.fd, b.buffers[0][:])
+	return 0, failure
 }
 
 // prepareSocket enables the socket's error queue, which readICMPError reads. Where a sandbox has no such queue, devices

@@ -52,8 +52,7 @@ func descriptorLimit() int {
 	return int(min(limit.Cur, math.MaxInt32))
 }
 
-// unixSocket is an unconnected datagram socket for any protocol. On Linux it preserves the TTL and receives ICMP
-// errors.
+// unixSocket is an unconnected socket for ICMP. On Linux it preserves the TTL and receives ICMP errors.
 type unixSocket struct {
 	file *os.File
 	raw  syscall.RawConn
@@ -101,19 +100,6 @@ func (s *unixSocket) send(data []byte, to netip.AddrPort, ttl uint8) (err error)
 		err = failed
 	}
 	return routeError(err)
-}
-
-// port returns the local port, or 0 if the socket is closed or has not sent yet.
-func (s *unixSocket) port() (port uint16) {
-	_ = s.raw.Control(func(fd uintptr) {
-		switch a, _ := unix.Getsockname(int(fd)); a := a.(type) {
-		case *unix.SockaddrInet4:
-			port = uint16(a.Port)
-		case *unix.SockaddrInet6:
-			port = uint16(a.Port)
-		}
-	})
-	return port
 }
 
 func (s *unixSocket) receive(deliver func(inboundMessage)) {

@@ -3,6 +3,7 @@ package packet
 import (
 	"cmp"
 	"net/netip"
+	"slices"
 )
 
 // Reset builds the TCP reset that answers a segment of a connection that no longer exists (RFC 9293 §3.10.7.1). It
@@ -52,14 +53,26 @@ func Answer(packet []byte) (from netip.AddrPort, id uint32, ok bool) {
 // Datagram builds an IP packet with a UDP datagram. src and dst must be of the same family, and the packet must fit
 // 65,535 bytes.
 func Datagram(src, dst netip.AddrPort, payload []byte) []byte {
-	const header = 8
-	b := make([]byte, ByFamily(src.Addr(), IPv4Header, IPv6Header)+header+len(payload))
-	udp := putHeader(b, src.Addr(), dst.Addr(), ProtocolUDP, 0)
+	return AppendDatagram(nil, src, dst, 0, payload)
+}
+
+// AppendDatagram appends the result of [Datagram] to b. id is the identification of an IPv4 packet, by which its
+// fragments are reassembled (RFC 6864, section 4.3).
+func AppendDatagram(b []byte, src, dst netip.AddrPort, id uint16, payload []byte) []byte {
+	start := len(b)
+	headers := ByFamily(src.Addr(), IPv4Header, IPv6Header) + UDPHeader
+	b = slices.Grow(b, headers+len(payload))[:start+headers]
+	clear(b[start:])
+	b = append(b, payload...)
+	ip := b[start:]
+	if src.Addr().Is4() {
+		be.PutUint16(ip[4:], id)
+	}
+	udp := putHeader(ip, src.Addr(), dst.Addr(), ProtocolUDP, 0)
 	be.PutUint16(udp, src.Port())
 	be.PutUint16(udp[2:], dst.Port())
 	be.PutUint16(udp[4:], uint16(len(udp)))
-	copy(udp[header:], payload)
-	be.PutUint16(udp[6:], cmp.Or(^MessageSum(src.Addr(), dst.Addr(), ProtocolUDP, udp), 0xffff))
+	be.PutUint16(udp[udpChecksum:], cmp.Or(^MessageSum(src.Addr(), dst.Addr(), ProtocolUDP, udp), 0xffff))
 	return b
 }
 
@@ -86,8 +99,8 @@ func emptySegment(src, dst netip.AddrPort, seq uint32, flags byte, window uint16
 	return b
 }
 
-// putHeader writes the IP header of a packet that fills b, which must be zero, and returns the payload. Only IPv4 has
-// flags.
+// putHeader writes the IP header of a packet that fills b, and returns the payload. It leaves the other fields of the
+// header as they are, and the checksum must be zero. Only IPv4 has flags.
 func putHeader(b []byte, src, dst netip.Addr, protocol, flags byte) (payload []byte) {
 	const hopLimit = 64
 	if src.Is4() {

@@ -31,8 +31,13 @@ func NewReader(raw syscall.RawConn, read ReadFunc) *Reader {
 // Try calls the ReadFunc once. It fails only if the descriptor is closed.
 func (r *Reader) Try() error { return r.raw.Control(r.tryFunc) }
 
-// Wait calls the ReadFunc until it returns ok. It fails only if the descriptor is closed.
-func (r *Reader) Wait() error { return r.raw.Read(r.waitFunc) }
+// Wait calls the ReadFunc until it returns ok. It fails only if the descriptor is closed, or its read deadline has
+// passed.
+func (r *Reader) Wait() error {
+	err := r.raw.Read(r.waitFunc)
+	r.waiting = false // a deadline ends the wait without the network poller
+	return err
+}
 
 func (r *Reader) try(fd uintptr) bool {
 	packets, bytes, ok := r.read(fd)

@@ -4,16 +4,13 @@
 // The stack's cost is per packet, so TCP passes it as super-packets of up to 64 KB. Data is copied once in each
 // direction.
 //
-//	Write ─► Coalescer ─ headers, payload ─► stack
-//	Read  ◄─ Splitter  ◄─ endpoint ◄──────── stack
+//	Link.Write ─► Coalescer ─ headers, payload ─► stack
+//	Queue.Read ◄─ Splitter  ◄─ Config.Send ◄───── stack
 package stacklink
 
 import (
-	"context"
 	"fmt"
-	"os"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"gvisor.dev/gvisor/pkg/buffer"
@@ -31,29 +28,29 @@ import (
 // NIC is the ID of the interface that [Attach] creates.
 const NIC = tcpip.NICID(1)
 
-// MaxSendBuffer is the largest TCP send buffer, in bytes, that cannot overflow a link's queue.
-const MaxSendBuffer = 8 << 20
+// Config configures [Attach].
+type Config struct {
+	MTU int // in bytes
 
-// Limits of the queue of packets for the tunnel. The excess is dropped.
-const (
-	linkPackets = 2048
-	linkBytes   = MaxSendBuffer + 1<<20 // one connection alone cannot overflow the queue
+	// Send gets the stack's packets for the tunnel, usually to put them into a [Queue], and reports whether there was
+	// room. It must not block. Several goroutines call it.
+	Send func(*stack.PacketBuffer) bool
 
-	minSegmentCost = 512 // bytes; see queueCost
-)
-
-// Link is the tunnel's end of a stack's only interface. Only one goroutine at a time may call Read. The other methods
-// may be called concurrently.
-type Link struct {
-	endpoint *endpoint
-	ip4, ip6 stack.NetworkEndpoint // receive the packets from the tunnel
-	reader   linkReader
-	reorder  reorderFilter
+	// Intercept is offered the valid IP packets from the tunnel, in order, except the TCP segments that could be merged.
+	// The stack does not get a packet for which it returns true. It must neither block nor retain the packet; nil: none.
+	Intercept func(ip []byte) bool
 }
 
-// Attach gives s an interface with default routes and an MTU in bytes, and chooses how TCP reacts to loss. s must have
-// IPv4, IPv6 and TCP.
-func Attach(s *stack.Stack, mtu int) (*Link, error) {
+// Link is the tunnel's end of a stack's only interface. Its methods may be called concurrently.
+type Link struct {
+	endpoint  *endpoint
+	ip4, ip6  stack.NetworkEndpoint // receive the packets from the tunnel
+	reorder   reorderFilter
+	intercept func(ip []byte) bool
+}
+
+// Attach gives s an interface with default routes, and chooses how TCP reacts to loss. s must have IPv4, IPv6 and TCP.
+func Attach(s *stack.Stack, c Config) (*Link, error) {
 	sack := tcpip.TCPSACKEnabled(true)
 	cubic := tcpip.CongestionControlOption("cubic")
 	// RACK is off. After reordering, it overlooks a loss inside the last super-packet in flight.
@@ -67,7 +64,7 @@ func Attach(s *stack.Stack, mtu int) (*Link, error) {
 			return nil, fmt.Errorf("set TCP option %T: %s", option, err)
 		}
 	}
-	l := &Link{endpoint: &endpoint{Endpoint: channel.New(linkPackets, uint32(mtu), "")}}
+	l := &Link{endpoint: &endpoint{Endpoint: channel.New(0, uint32(c.MTU), ""), send: c.Send}, intercept: c.Intercept}
 	l.reorder.clock, l.reorder.deliver = s.Clock(), l.inject
 	l.reorder.window = func(id stack.TransportEndpointID) time.Duration { return reorderWindow(s, id) }
 	l.endpoint.SupportedGSOKind = stack.HostGSOSupported
@@ -88,110 +85,26 @@ func (l *Link) MTU() int { return int(l.endpoint.MTU()) }
 // SetMTU changes the MTU. It also applies to open TCP connections.
 func (l *Link) SetMTU(mtu int) { l.endpoint.SetMTU(uint32(mtu)) }
 
-// Close drops the queued packets, and unblocks Read.
-func (l *Link) Close() { l.endpoint.Close() }
-
-// endpoint is the stack's end of a Link. It queues the packets for the tunnel, and offers TCP segmentation offload.
+// endpoint is the stack's end of a Link. It offers TCP segmentation offload.
 type endpoint struct {
-	*channel.Endpoint
-	queued atomic.Int64 // sum of queueCost
+	*channel.Endpoint // its own queue is not used
+	send              func(*stack.PacketBuffer) bool
 }
 
 // GSOMaxSize implements stack.GSOEndpoint.
 func (*endpoint) GSOMaxSize() uint32 { return 1<<16 - 1 }
 
 // WritePackets implements stack.LinkWriter.
-func (l *endpoint) WritePackets(packets stack.PacketBufferList) (n int, err tcpip.Error) {
-	if l.queued.Load() < linkBytes {
-		n, err = l.Endpoint.WritePackets(packets)
-	}
-	for _, p := range packets.AsSlice()[:n] {
-		l.queued.Add(queueCost(p))
-	}
-	return n, err
-}
-
-// queueCost returns how many bytes p counts against linkBytes. Small segments count as minSegmentCost each. Otherwise a
-// device with a tiny MSS could queue millions of segments, and the packets of all other devices would wait behind them.
-func queueCost(p *stack.PacketBuffer) int64 {
-	return int64(max(p.Size(), (segmentsOf(p)-1)*minSegmentCost))
-}
-
-// segmentsOf returns the number of packets that p is split into.
-func segmentsOf(p *stack.PacketBuffer) int {
-	if mss := int(p.GSOOptions.MSS); mss > 0 {
-		return max(1, (p.Data().Size()+mss-1)/mss)
-	}
-	return 1
-}
-
-// linkReader is the state of Link.Read between calls.
-type linkReader struct {
-	packet   *stack.PacketBuffer // the super-packet that is being split; nil: none
-	splitter packet.Splitter
-	pieces   [][]byte
-	headers  [header.TCPTotalHeaderMaximumSize]byte
-}
-
-// Read waits for packets for the tunnel. They fit the MTU and have complete checksums. It returns os.ErrClosed after
-// Close.
-func (l *Link) Read(bufs [][]byte, sizes []int, offset int) (n int, err error) {
-	r := &l.reader
-	for ; n < len(bufs); n++ {
-		if r.packet == nil {
-			p := l.endpoint.Read()
-			if p == nil && n > 0 {
-				break
-			}
-			if p == nil {
-				if p = l.endpoint.ReadContext(context.Background()); p == nil {
-					return 0, os.ErrClosed
-				}
-			}
-			l.endpoint.queued.Add(-queueCost(p))
-			r.begin(p, l.MTU())
-			// keep the segments together, so that one system call can send them
-			if n > 0 && n+segmentsOf(p) > len(bufs) {
-				break
-			}
+func (l *endpoint) WritePackets(packets stack.PacketBufferList) (int, tcpip.Error) {
+	for i, p := range packets.AsSlice() {
+		if gso := &p.GSOOptions; gso.NeedsCsum { // the MTU may have shrunk since the handshake
+			gso.MSS = min(gso.MSS, uint16(int(l.MTU())-p.HeaderSize()))
 		}
-		sizes[n] = r.next(bufs[n][offset:])
-	}
-	return n, nil
-}
-
-// begin takes ownership of p.
-func (r *linkReader) begin(p *stack.PacketBuffer, mtu int) {
-	r.packet, r.pieces = p, r.pieces[:0]
-	views, skip := p.AsViewList()
-	for v := views.Front(); v != nil; v = v.Next() {
-		if skip < v.Size() {
-			r.pieces = append(r.pieces, v.AsSlice()[skip:])
-		}
-		skip = max(0, skip-v.Size())
-	}
-	if gso := p.GSOOptions; gso.NeedsCsum { // set on nearly all TCP packets, whatever their size
-		mss := min(int(gso.MSS), mtu-p.HeaderSize()) // the MTU may have shrunk since the handshake
-		r.splitter.BeginTCP(r.pieces, p.Size(), r.headers[:p.HeaderSize()], int(gso.L3HdrLen), max(1, mss))
-	}
-}
-
-// next writes the next packet to b and returns its length.
-func (r *linkReader) next(b []byte) (n int) {
-	if r.packet.GSOOptions.NeedsCsum {
-		n = r.splitter.Size()
-		r.splitter.Next(b[:n])
-		if r.splitter.Size() > 0 {
-			return n
-		}
-	} else {
-		for _, piece := range r.pieces {
-			n += copy(b[n:], piece)
+		if !l.send(p) {
+			return i, nil
 		}
 	}
-	r.packet.DecRef()
-	r.packet = nil
-	return n
+	return packets.Len(), nil
 }
 
 var coalescers = sync.Pool{New: func() any { return new(packet.Coalescer) }}
@@ -211,8 +124,8 @@ func (l *Link) Write(bufs [][]byte, offset int) {
 	for i := range supers {
 		if s := &supers[i]; s.IsTCP() {
 			l.injectSuper(s)
-		} else {
-			l.inject(s.Pieces()[0])
+		} else if ip := s.Pieces()[0]; l.intercept == nil || !l.intercept(ip) {
+			l.inject(ip)
 		}
 	}
 }

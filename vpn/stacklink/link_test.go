@@ -19,15 +19,23 @@ import (
 
 const testMTU = 1420
 
+// queuedLink is a Link that sends to a queue.
+type queuedLink struct {
+	*Link
+	Queue
+}
+
 // newLink returns a stack and its link. A nil clock is the real one.
-func newLink(t *testing.T, clock tcpip.Clock) (*stack.Stack, *Link) {
+func newLink(t *testing.T, clock tcpip.Clock) (*stack.Stack, *queuedLink) {
 	s := stack.New(stack.Options{
 		NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
 		TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol},
 		Clock:              clock,
 	})
 	t.Cleanup(s.Destroy)
-	l, err := Attach(s, testMTU)
+	l := new(queuedLink)
+	var err error
+	l.Link, err = Attach(s, Config{MTU: testMTU, Send: l.Put})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,13 +51,13 @@ func TestQueueIsBounded(t *testing.T) {
 	defer packets.DecRef()
 	bufs, sizes := [][]byte{make([]byte, size)}, []int{0}
 	for range 2 {
-		for range 2 * linkBytes / size {
+		for range 2 * queueBytes / size {
 			l.endpoint.WritePackets(packets)
 		}
-		if got, want := l.endpoint.NumQueued(), linkBytes/size+1; got != want {
+		if got, want := l.n, queueBytes/size+1; got != want {
 			t.Errorf("%d packets are queued, want %d", got, want)
 		}
-		for l.endpoint.NumQueued() > 0 {
+		for !l.IsEmpty() {
 			l.Read(bufs, sizes, 0)
 		}
 	}
@@ -69,7 +77,7 @@ func TestQueueBoundsSmallSegments(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if segments := l.endpoint.NumQueued() * size / mss; segments == 0 || segments > 20_000 {
+	if segments := l.n * size / mss; segments == 0 || segments > 20_000 {
 		t.Errorf("%d segments are queued, want 1 to 20,000", segments)
 	}
 }
@@ -92,8 +100,8 @@ func TestReadKeepsSegmentsTogether(t *testing.T) {
 	}
 	for _, c := range []struct{ room, want int }{{5, 3}, {2, 2}, {4, 4}} {
 		bufs := slices.Repeat([][]byte{make([]byte, testMTU)}, c.room)
-		if n, err := l.Read(bufs, make([]int, c.room), 0); n != c.want || err != nil {
-			t.Fatalf("read %d packets into %d buffers, want %d; error: %v", n, c.room, c.want, err)
+		if n := l.Read(bufs, make([]int, c.room), 0); n != c.want {
+			t.Fatalf("read %d packets into %d buffers, want %d", n, c.room, c.want)
 		}
 	}
 }

@@ -24,7 +24,7 @@ type transfer struct {
 	clock    *faketime.ManualClock
 	tick     int
 	stacks   [2]*stack.Stack // the sender's and the receiver's
-	links    [2]*Link
+	links    [2]*queuedLink
 	underway [2]map[int][][]byte // the packets for each stack, by the tick of their arrival
 
 	// arrival returns the tick at which a packet that is sent now reaches stacks[to]. If the tick is not in the future, the packet is lost.
@@ -81,8 +81,8 @@ func (x *transfer) step() {
 		}
 		settle(x.stacks[i]) // for the ACKs that were held
 		delete(x.underway[i], x.tick)
-		for l.endpoint.NumQueued() > 0 || l.reader.packet != nil {
-			_, _ = l.Read(bufs, sizes, 0) // the link is open
+		for !l.IsEmpty() {
+			l.Read(bufs, sizes, 0)
 			at := x.arrival(1-i, x.tick)
 			x.underway[1-i][at] = append(x.underway[1-i][at], slices.Clone(bufs[0][:sizes[0]]))
 		}

@@ -34,6 +34,9 @@ const batchSize = 64
 type netStack struct {
 	stack  *stack.Stack
 	link   *stacklink.Link
+	queue  stacklink.Queue // the packets for the tunnel
+	queued chan struct{}   // capacity 1; signalled after a packet was added to queue
+	done   chan struct{}   // closed by Close
 	events chan tun.Event
 
 	mu        sync.Mutex // guards the rest, and sending on events
@@ -49,10 +52,12 @@ func newNetStack() (*netStack, error) {
 			NetworkProtocols:   []stack.NetworkProtocolFactory{ipv4.NewProtocol, ipv6.NewProtocol},
 			TransportProtocols: []stack.TransportProtocolFactory{tcp.NewProtocol, udp.NewProtocol},
 		}),
+		queued: make(chan struct{}, 1),
+		done:   make(chan struct{}),
 		events: make(chan tun.Event, 2),
 	}
 	var err error
-	if s.link, err = stacklink.Attach(s.stack, host.DefaultMTU); err != nil {
+	if s.link, err = stacklink.Attach(s.stack, stacklink.Config{MTU: host.DefaultMTU, Send: s.enqueue}); err != nil {
 		s.stack.Destroy()
 		return nil, fmt.Errorf("create the network stack: %w", err)
 	}
@@ -142,7 +147,26 @@ func (c serverConn) reset() {
 
 // Read waits for packets that the stack sends into the tunnel. It returns os.ErrClosed after Close.
 func (s *netStack) Read(bufs [][]byte, sizes []int, offset int) (int, error) {
-	return s.link.Read(bufs, sizes, offset)
+	for {
+		if n := s.queue.Read(bufs, sizes, offset); n > 0 {
+			return n, nil
+		}
+		select {
+		case <-s.queued:
+		case <-s.done:
+			return 0, os.ErrClosed
+		}
+	}
+}
+
+// enqueue implements stacklink.Config.Send.
+func (s *netStack) enqueue(p *stack.PacketBuffer) bool {
+	queued := s.queue.Put(p)
+	select {
+	case s.queued <- struct{}{}:
+	default:
+	}
+	return queued
 }
 
 // Write passes packets from the tunnel to the stack. Packets that are not IP are dropped.
@@ -163,7 +187,8 @@ func (s *netStack) Close() error {
 	if !s.closed {
 		s.closed = true
 		s.stack.Destroy()
-		s.link.Close()
+		s.queue.Close()
+		close(s.done)
 		close(s.events)
 	}
 	return nil
