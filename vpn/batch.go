@@ -18,7 +18,7 @@ import (
 
 // Packets are not copied between buffers if the bind is a udp.SegmentBind or the TUN is a tun.MultiQueue, as on Linux.
 // Otherwise the bind or the TUN falls back to its portable functions. A shard is one socket per address family and one
-// TUN queue, each with its own goroutine. A device's packets may arrive on any shard.
+// TUN queue, each with its own goroutine while it is busy (see poll.Group). A device's packets may arrive on any shard.
 //
 //	socket ─ many datagrams of one sender in one buffer ─► open each in place ─► BatchWriter ─ vnet header, pieces ─► queue
 //	socket ◄─ messages side by side, one UDP_SEGMENT ◄─ seal each in place ◄─ Splitter ◄─ vnet header, super-packet ─ queue
@@ -51,21 +51,35 @@ func (e *Engine) movePackets(ctx context.Context, group *errgroup.Group) {
 	}
 	group.Go(func() error { return e.runShapers(ctx, writerOf(queues, 0, mergesUDP)) })
 	e.startStreams(queues, mergesUDP)
-	var sockets []udp.Socket
-	families := 1
-	if bind, ok := e.cfg.Bind.(udp.SegmentBind); ok {
-		sockets, families = bind.SegmentSockets()
-	}
-	for i, s := range sockets {
-		group.Go(func() error { return e.receiveSegments(ctx, s, writerOf(queues, i/families, mergesUDP), offers) })
-	}
-	if len(sockets) == 0 {
+	sockets := e.startSockets(ctx, group, queues, mergesUDP, offers)
+	if sockets == 0 {
 		for i, receive := range e.receive {
 			group.Go(func() error { return e.receiveFrom(ctx, receive, writerOf(queues, i, mergesUDP)) })
 		}
 	}
 	// 0: portable
-	e.cfg.Log.Log(ctx, level, "data plane runs", "sockets", len(sockets), "queues", len(queues), "udp", mergesUDP)
+	e.cfg.Log.Log(ctx, level, "data plane runs", "sockets", sockets, "queues", len(queues), "udp", mergesUDP)
+}
+
+// startSockets starts a goroutine for each socket of a udp.SegmentBind, and returns their number.
+func (e *Engine) startSockets(
+	ctx context.Context, group *errgroup.Group, queues []tun.Queue, mergesUDP bool, offers chan<- *part,
+) (n int) {
+	bind, ok := e.cfg.Bind.(udp.SegmentBind)
+	if !ok {
+		return 0
+	}
+	for _, family := range bind.SegmentSockets() {
+		var writers []*tun.BatchWriter
+		for shard := range family {
+			writers = append(writers, writerOf(queues, shard, mergesUDP))
+		}
+		for _, s := range family {
+			group.Go(func() error { return e.receiveSegments(ctx, s, writers, offers) })
+		}
+		n += len(family)
+	}
+	return n
 }
 
 // writerOf returns the writer for shard i, or nil if the TUN has no queues.
@@ -77,11 +91,14 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 }
 
 // receiveSegments is receiveFrom for a socket that merges datagrams.
+//
+// The kernel delivers a flow to the TUN queue to which the flow was last written. So a writer belongs to a shard, not to
+// a goroutine, or the answers could be reordered when another goroutine takes the shard over.
 func (e *Engine) receiveSegments(
-	ctx context.Context, socket udp.Socket, out *tun.BatchWriter, offers chan<- *part,
+	ctx context.Context, socket udp.Socket, writers []*tun.BatchWriter, offers chan<- *part,
 ) error {
 	batch, t := udp.NewBatch(), &team{offers: offers}
-	r := e.newReceiver(out)
+	r := e.newReceiver(nil)
 	r.offload = e.cfg.Offload
 	pause := backoff{log: e.cfg.Log}
 	for {
@@ -94,6 +111,7 @@ func (e *Engine) receiveSegments(
 		}
 		pause.succeeded()
 		now := e.now()
+		r.super = writers[batch[0].Shard]
 		r.fair.setCongested(socket.Congested())
 		r.receiveBatch(t, batch[:n], now)
 		t.worked(now, e.now())

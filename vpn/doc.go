@@ -6,9 +6,9 @@
 // which gateway answers an initiation ([SteerFunc]). The caller uses [Engine.Pause], [Engine.Drop] and
 // [Engine.Initiate] when a device moves to another gateway.
 //
-//	UDP ─► transport  ─► index ─► decrypt ─► replay window ─► allowed IP ─► TUN      receive.go, one goroutine per socket
+//	UDP ─► transport  ─► index ─► decrypt ─► replay window ─► allowed IP ─► TUN      receive.go, a goroutine per busy socket
 //	   └─► handshake  ─► mac1 ─► cookie ─► fair queues ─► worker ─► SteerFunc        handshake_queue.go, respond.go
-//	TUN ─► allowed IP ─► session ─► encrypt ─► send deadline ─► UDP                  transmit.go, one goroutine per queue
+//	TUN ─► allowed IP ─► session ─► encrypt ─► send deadline ─► UDP                  transmit.go, a goroutine per busy queue
 //	timers: retransmit, keepalive, new handshake, expiry                             timers.go
 //	events, in their order ─► Config.Notify                                          config.go
 //

@@ -28,12 +28,13 @@ func (b *mergingBind) Open(port uint16) (functions []conn.ReceiveFunc, actual ui
 	return b.receive, actual, err
 }
 
-func (b *mergingBind) SegmentSockets() (sockets []udp.Socket, families int) {
+func (b *mergingBind) SegmentSockets() (families [][]udp.Socket) {
 	for _, f := range b.receive {
 		n := b.BatchSize()
-		sockets = append(sockets, &mergingSocket{f, makeBuffers(n), make([]int, n), make([]conn.Endpoint, n)})
+		s := &mergingSocket{f, makeBuffers(n), make([]int, n), make([]conn.Endpoint, n)}
+		families = append(families, []udp.Socket{s})
 	}
-	return sockets, 1
+	return families
 }
 
 type mergingSocket struct {

@@ -123,7 +123,7 @@ func overload(t *testing.T, down bool, senders []*trafficSource) Stats {
 	if down {
 		e.transmitSupers(context.Background(), q, nil)
 	} else {
-		e.receiveSegments(context.Background(), q, nil, nil)
+		e.receiveSegments(context.Background(), q, make([]*tun.BatchWriter, 1), nil)
 	}
 	return e.Stats()
 }

@@ -106,7 +106,7 @@ func newRig(t *testing.T) *rig {
 	}
 	_, _, err = r.bind.Open(port)
 	r.check(err)
-	r.udp, _ = r.bind.SegmentSockets()
+	r.udp = slices.Concat(r.bind.SegmentSockets()...)
 	queues, mergesUDP := device.Queues(1)
 	queues, _ = r.Attach("tun0", queues)
 	r.queue, r.writer = queues[0], tun.NewBatchWriter(queues[0], mergesUDP)

@@ -29,9 +29,11 @@ const queueLength = 4096
 // queueSet holds the queues of an interface. Once a packet of a flow has been written to a queue, the kernel delivers
 // that flow's packets to the same queue. Other packets may arrive on any queue.
 type queueSet struct {
-	mu    sync.Mutex // guards the fields below
-	spare []int      // descriptors opened in this network namespace, not attached to the interface yet
-	files []*os.File // all queues except the first, which belongs to the tun.Device
+	mu     sync.Mutex  // guards the fields below
+	spare  []int       // descriptors opened in this network namespace, not attached to the interface yet
+	files  []*os.File  // all queues except the first, which belongs to the tun.Device
+	group  *poll.Group // reads all queues; nil before Device.Queues
+	closed bool
 }
 
 // create creates a TUN interface. The returned device is the interface's first queue. No further queues are available
@@ -114,9 +116,23 @@ func (q *queueSet) attach(name string, n int) []*os.File {
 	return q.files
 }
 
+// newGroup returns the group that reads the queues, until close is called.
+func (q *queueSet) newGroup(conns []syscall.RawConn) *poll.Group {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.group = poll.NewGroup(conns)
+	if q.closed {
+		q.group.Close()
+	}
+	return q.group
+}
+
 func (q *queueSet) close() (err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	if q.group != nil {
+		q.group.Close()
+	}
 	for _, fd := range q.spare {
 		err = errors.Join(err, unix.Close(fd))
 	}
@@ -124,6 +140,7 @@ func (q *queueSet) close() (err error) {
 		err = errors.Join(err, f.Close())
 	}
 	q.spare, q.files = nil, nil
+	q.closed = true
 	return err
 }
 
@@ -136,11 +153,18 @@ func (t *Device) Queues(n int) (queues []Queue, udp bool) {
 	if err != nil || !hasVnet(first) {
 		return nil, false
 	}
+	var conns []syscall.RawConn
 	for _, f := range append([]*os.File{first}, t.queues.attach(name, n-1)...) {
-		q, err := newQueue(f)
+		raw, err := f.SyscallConn()
 		if err != nil {
 			return nil, false
 		}
+		conns = append(conns, raw)
+	}
+	group := t.queues.newGroup(conns)
+	for i, raw := range conns {
+		q := &kernelQueue{raw: raw}
+		q.reader = group.Member(i, q.read)
 		queues = append(queues, q)
 	}
 	control(first, func(fd int) {
@@ -159,24 +183,14 @@ func hasVnet(f *os.File) (is bool) {
 	return is
 }
 
-// kernelQueue is one queue of a Device.
+// kernelQueue writes to one queue of a Device, and reads the queues of one member of their poll.Group.
 type kernelQueue struct {
 	raw syscall.RawConn
 
-	reader *poll.Reader
+	reader *poll.Member
 	buffer []byte
 	n      int
 	errno  syscall.Errno
-}
-
-func newQueue(f *os.File) (*kernelQueue, error) {
-	raw, err := f.SyscallConn()
-	if err != nil {
-		return nil, err
-	}
-	q := &kernelQueue{raw: raw}
-	q.reader = poll.NewReader(raw, q.read)
-	return q, nil
 }
 
 // read implements poll.ReadFunc.
@@ -191,21 +205,27 @@ func (q *kernelQueue) read(fd uintptr) (packets, bytes int, ok bool) {
 // ReadSuper implements Queue.
 func (q *kernelQueue) ReadSuper(b []byte, wait bool) (int, error) {
 	q.buffer = b
-	var err error
-	if wait {
-		err = q.reader.Wait()
-	} else {
-		err = q.reader.Try()
-	}
+	ok, err := q.next(wait)
 	switch {
 	case err != nil:
 		return 0, os.ErrClosed
-	case q.errno == unix.EAGAIN:
+	case !ok:
 		return 0, nil
 	case q.errno != 0:
 		return 0, queueError("read", q.errno)
 	}
 	return q.n, nil
+}
+
+// next calls q.read, and reports whether that has had a result.
+func (q *kernelQueue) next(wait bool) (bool, error) {
+	if wait {
+		return true, q.reader.Wait()
+	}
+	if ok, err := q.reader.Try(); ok || err != nil {
+		return ok, err
+	}
+	return q.reader.TryNext()
 }
 
 // Writer implements Queue. The function that it returns writes to the TUN device.

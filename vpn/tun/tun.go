@@ -18,15 +18,16 @@ const DefaultMTU = 1420
 type MultiQueue interface {
 	wgtun.Device
 	// Queues opens up to n queues and reports whether they accept UDP super-packets. It must be called only once. If it
-	// returns any queues, the caller must use them instead of the device's Read and Write. Closing the device closes
-	// the queues.
+	// returns any queues, the caller must use them instead of the device's Read and Write, and read all of them: under
+	// a light load, one of them may deliver the packets of several. Closing the device closes the queues.
 	Queues(n int) (queues []Queue, udp bool)
 }
 
 // Queue is one queue of a MultiQueue.
 type Queue interface {
 	// ReadSuper reads a vnet header and a packet into b and returns their total length. If wait is false it returns 0
-	// instead of blocking. Only one goroutine may call it. After Close it returns os.ErrClosed.
+	// instead of blocking. Only one goroutine may call it, which must have sent its earlier packets before it waits.
+	// After Close it returns os.ErrClosed.
 	ReadSuper(b []byte, wait bool) (int, error)
 	// Writer returns a function that writes a vnet header and the pieces of a packet, for use by one goroutine.
 	Writer() func(header *[packet.VnetSize]byte, pieces [][]byte) error

@@ -11,7 +11,7 @@ import (
 func TestUDPBindDoesNotAllocate(t *testing.T) {
 	a, _, _ := openBind(t, 1)
 	b, _, port := openBind(t, 1)
-	sockets, _ := b.SegmentSockets()
+	sockets := b.SegmentSockets()[0]
 	to, _ := a.ParseEndpoint(netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), port).String())
 	messages := buffersOf(3)
 	for i := range messages {

@@ -27,7 +27,7 @@ func TestCongestedUntilTheBufferIsHalfEmpty(t *testing.T) {
 	for range 2000 { // more than the buffer holds
 		sender.Write([]byte{0})
 	}
-	sockets, _ := b.SegmentSockets()
+	sockets := b.SegmentSockets()[0]
 	reads := 0
 	for batch := NewSegments()[:1]; reads == 0 || sockets[0].Congested(); reads++ {
 		if _, err := sockets[0].Receive(batch); err != nil {

@@ -43,7 +43,7 @@ func TestSendBatchStopsAtWhatItCannotSend(t *testing.T) {
 func TestReceiveMakesLongBatches(t *testing.T) {
 	a, _, _ := openBind(t, 1)
 	b, _, port := openBind(t, 1)
-	sockets, _ := b.SegmentSockets()
+	sockets := b.SegmentSockets()[0]
 	var want [][]byte
 	for i := range 80 {
 		size := 100 + i

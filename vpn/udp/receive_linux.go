@@ -2,6 +2,7 @@ package udp
 
 import (
 	"encoding/binary"
+	"net"
 	"net/netip"
 	"os"
 	"syscall"
@@ -13,16 +14,16 @@ import (
 	"gatemesh/vpn/poll"
 )
 
-// receiver reads one socket. It belongs to one goroutine.
+// receiver reads the sockets of one member of a poll.Group. It belongs to one goroutine.
 type receiver struct {
-	socket    *socket
+	sockets   []*socket // of the group
 	messages  [maxBuffers]Message
 	vectors   [maxBuffers]unix.Iovec
 	names     [maxBuffers]Sockaddr
 	control   [maxBuffers]controlBuffer
 	endpoints [1 << endpointBits]*Endpoint // cache by hash
 
-	reader  *poll.Reader
+	reader  *poll.Member
 	want, n int
 	errno   syscall.Errno
 	backlog backlog
@@ -36,10 +37,29 @@ func (c *controlBuffer) bytes() *[128]byte { return (*[128]byte)(unsafe.Pointer(
 // endpointBits determines how many endpoints are cached, to avoid allocations.
 const endpointBits = 8
 
+// newReceiver returns a receiver for one socket.
 func newReceiver(s *socket) *receiver {
-	r := &receiver{socket: s}
-	r.reader = poll.NewReader(s.raw, r.recvmmsg)
+	r := &receiver{sockets: []*socket{s}}
+	r.reader = newGroup(r.sockets).Member(0, r.recvmmsg)
 	return r
+}
+
+func newGroup(sockets []*socket) *poll.Group {
+	var conns []syscall.RawConn
+	for _, s := range sockets {
+		conns = append(conns, s.raw)
+	}
+	return poll.NewGroup(conns)
+}
+
+// membersOf returns a receiver for each member of the group of these sockets.
+func membersOf(g *poll.Group, sockets []*socket) (members []Socket) {
+	for i := range sockets {
+		r := &receiver{sockets: sockets}
+		r.reader = g.Member(i, r.recvmmsg)
+		members = append(members, r)
+	}
+	return members
 }
 
 // recvmmsg is a poll.ReadFunc.
@@ -83,14 +103,17 @@ func (r *receiver) read(batch []Segments, wait bool) (int, error) {
 		m.SetIovlen(1)
 		m.SetControllen(len(r.control[i].bytes()))
 	}
-	call := r.reader.Try
+	var err error
+	ok := true
 	if wait {
-		call = r.reader.Wait
+		err = r.reader.Wait()
+	} else {
+		ok, err = r.reader.Try()
 	}
-	if err := call(); err != nil {
-		return 0, err
+	if err != nil {
+		return 0, net.ErrClosed
 	}
-	if r.errno == unix.EAGAIN {
+	if !ok {
 		return 0, nil
 	}
 	if r.errno != 0 {
@@ -110,7 +133,9 @@ func (r *receiver) take(i int, s *Segments) {
 		s.N = 0
 	}
 	s.Size = max(s.N, 1)
-	e := Endpoint{AddrPort: r.names[i].AddrPort(), shard: r.socket.shard}
+	shard := r.sockets[r.reader.Current()].shard
+	s.Shard = int(shard)
+	e := Endpoint{AddrPort: r.names[i].AddrPort(), shard: shard}
 	control := r.control[i].bytes()[:m.Controllen]
 	for len(control) >= unix.SizeofCmsghdr {
 		h, data, rest, err := unix.ParseOneSocketControlMessage(control)

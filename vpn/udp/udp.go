@@ -6,9 +6,10 @@ import "golang.zx2c4.com/wireguard/conn"
 // SegmentBind is a conn.Bind that can also return datagrams as the kernel has merged them (UDP_GRO), without copying.
 type SegmentBind interface {
 	conn.Bind
-	// SegmentSockets returns sockets to use instead of the receive functions from Open. Call it once after Open. Each
-	// shard has one socket per address family; those of shard i start at index i*families.
-	SegmentSockets() (sockets []Socket, families int)
+	// SegmentSockets returns sockets to use instead of the receive functions from Open: for each address family, one
+	// socket for each shard. Call it once after Open, and read all sockets. Under a light load, a socket may also deliver
+	// the datagrams of other shards of its family. A shard moves to another socket only during a call of Receive.
+	SegmentSockets() [][]Socket
 }
 
 // BatchBind is a conn.Bind that can send datagrams to different endpoints with one system call.
@@ -50,6 +51,7 @@ type Segments struct {
 	N      int    // bytes used in Buffer
 	Size   int    // size of each datagram except the last, which may be shorter
 	From   conn.Endpoint
+	Shard  int // at which the sender's datagrams arrive; the same for all buffers of one Receive
 }
 
 const (

@@ -13,6 +13,8 @@ import (
 
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/conn"
+
+	"gatemesh/vpn/poll"
 )
 
 // Bind is a conn.Bind of UDP sockets that avoids the copies and allocations of conn.StdNetBind. It has a socket of each
@@ -24,8 +26,9 @@ type Bind struct {
 }
 
 type socketSet struct {
-	v4, v6  []*socket // empty if the host lacks the family
-	uplinks *uplinks
+	v4, v6         []*socket   // empty if the host lacks the family
+	group4, group6 *poll.Group // read v4 and v6; nil until all sockets are open
+	uplinks        *uplinks
 }
 
 var (
@@ -91,11 +94,17 @@ func (b *Bind) listen(port uint16) (*socketSet, uint16, error) {
 		s.close()
 		return nil, 0, unix.EAFNOSUPPORT
 	}
+	s.group4 = newGroup(s.v4)
+	s.group6 = newGroup(s.v6)
 	return s, port, nil
 }
 
 func (s *socketSet) close() (err error) {
 	defer s.uplinks.close()
+	if s.group4 != nil {
+		s.group4.Close()
+		s.group6.Close()
+	}
 	for _, socket := range slices.Concat(s.v4, s.v6) {
 		err = errors.Join(err, socket.conn.Close())
 	}
@@ -186,21 +195,12 @@ func (b *Bind) Close() error {
 }
 
 // SegmentSockets implements SegmentBind.
-func (b *Bind) SegmentSockets() (sockets []Socket, families int) {
+func (b *Bind) SegmentSockets() [][]Socket {
 	s := b.open.Load()
 	if s == nil {
-		return nil, 1
+		return nil
 	}
-	shards := max(len(s.v4), len(s.v6))
-	for i := range shards {
-		if i < len(s.v4) {
-			sockets = append(sockets, newReceiver(s.v4[i]))
-		}
-		if i < len(s.v6) {
-			sockets = append(sockets, newReceiver(s.v6[i]))
-		}
-	}
-	return sockets, len(sockets) / shards
+	return [][]Socket{membersOf(s.group4, s.v4), membersOf(s.group6, s.v6)}
 }
 
 // Send implements conn.Bind for any number of messages. Consecutive messages of the same size are sent as one datagram

@@ -134,6 +134,29 @@ func TestAnswersLeaveThroughTheReceivingSocket(t *testing.T) {
 	}
 }
 
+// Under a light load the first Socket delivers the datagrams of all shards, and names the shard of each.
+func TestOneSocketServesIdleShards(t *testing.T) {
+	b, _, port := openBind(t, 8)
+	shards := b.open.Load().v4
+	first := b.SegmentSockets()[0][0]
+	batch := NewBatch()
+	for seen := map[int]bool{}; len(seen) < len(shards); {
+		device, err := net.Dial("udp4", fmt.Sprint("127.0.0.1:", port))
+		if err != nil {
+			t.Fatal(err)
+		}
+		device.Write([]byte{1})
+		device.Close()
+		timeout := time.AfterFunc(10*time.Second, func() { b.Close() })
+		_, err = first.Receive(batch)
+		timeout.Stop()
+		if err != nil {
+			t.Fatalf("after the datagrams of %d shards: %v", len(seen), err)
+		}
+		seen[batch[0].Shard] = true
+	}
+}
+
 // What one bind sends the other one receives, in order, whatever the sizes are that the kernel cuts and merges.
 func TestUDPBindCarriesEverySize(t *testing.T) {
 	for _, host := range []string{"127.0.0.1", "::1"} {
@@ -162,6 +185,9 @@ func TestUDPBindCarriesEverySize(t *testing.T) {
 				add(1, 1400)
 				add(3, 1452)
 				add(2, 32)
+				for size := range 3 * MaxDatagrams { // more runs than one system call takes
+					add(1, 40+size)
+				}
 				add(1, maxPayload)
 				if err := a.Send(messages, to); err != nil {
 					t.Fatal(err)
@@ -230,12 +256,9 @@ func TestUDPBindHasItsPortAlone(t *testing.T) {
 
 func TestUDPBindCloses(t *testing.T) {
 	b, functions, port := openBind(t, 2)
-	sockets, families := b.SegmentSockets()
-	if families != hostFamilies() {
-		t.Fatalf("%d families, want %d", families, hostFamilies())
-	}
-	if len(sockets) != families*socketsPerFamily(t, 2) {
-		t.Fatalf("%d sockets of %d families", len(sockets), families)
+	sockets := slices.Concat(b.SegmentSockets()...)
+	if want := hostFamilies() * socketsPerFamily(t, 2); len(sockets) != want {
+		t.Fatalf("%d sockets, want %d", len(sockets), want)
 	}
 	ended := make(chan error)
 	for _, f := range functions {
