@@ -74,6 +74,13 @@ func (l *lab) startTrunk(c candidate, core int, devices []device) (*gateway, err
 	if err != nil {
 		return nil, err
 	}
+	err = l.until(g.exit, "the exit is a member", func() bool {
+		_, err := api.ShowGateway.Call(l.ctx, client, exitNS, nil)
+		return err == nil
+	})
+	if err != nil {
+		return nil, err
+	}
 	network := api.NewNetwork{
 		Name:     "servers",
 		Prefixes: []netip.Prefix{netip.MustParsePrefix(iperfAddr + "/24").Masked()},
