@@ -77,7 +77,7 @@ func TestLabVersions(t *testing.T) {
 	logged(a, `msg="next is written" value=green`)
 	logged(c, `msg="next is known" all="next green, gateway green, setting green"`)
 	lab.Eventually(recoverLimit, "a link that talks the new version", func() bool {
-		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 7 })
+		return slices.ContainsFunc(a.Gateways(), func(g labtest.GatewayInfo) bool { return g.Name == "b" && g.Protocol == 8 })
 	})
 	b.Stop()
 	b.Update(false)
