@@ -364,6 +364,7 @@ func TestLabChaos(t *testing.T) {
 	}
 	c.checkAlerts()
 	c.writes.removeStranded(c.gws[0])
+	c.renewOutdatedFiles()
 	found := c.complaints()
 	for end := time.Now().Add(recoverLimit); len(found) > 0 && time.Now().Before(end); {
 		found = c.complaints()

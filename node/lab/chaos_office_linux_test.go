@@ -237,6 +237,17 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 	return its, others, behindRouters
 }
 
+// renewOutdatedFiles renews all files if a client may depend on one gateway, and its file has an old endpoint. That is a
+// right warning once the other gateways in the file have new addresses.
+func (o *office) renewOutdatedFiles() {
+	for line := range strings.Lines(o.gws[0].CLI("device", "list")) {
+		if strings.Contains(line, "may depend on") && strings.Contains(line, "file has old endpoint") {
+			o.renewFiles(true)
+			return
+		}
+	}
+}
+
 // flipRule adds or removes the guests' rule at a gateway, and reports whether it has. The rule stays for one fault in three, so
 // that failovers happen while the guests are denied.
 func (o *office) flipRule(g *labtest.Gateway) bool {
