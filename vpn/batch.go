@@ -92,8 +92,8 @@ func writerOf(queues []tun.Queue, i int, udp bool) *tun.BatchWriter {
 
 // receiveSegments is receiveFrom for a socket that merges datagrams.
 //
-// The kernel delivers a flow to the TUN queue to which the flow was last written. So a writer belongs to a shard, not to
-// a goroutine, or the answers could be reordered when another goroutine takes the shard over.
+// The kernel delivers a flow to the TUN queue to which the flow was last written. So a writer belongs to a shard, not
+// to a goroutine, or the answers could be reordered when another goroutine takes the shard over.
 func (e *Engine) receiveSegments(
 	ctx context.Context, socket udp.Socket, writers []*tun.BatchWriter, offers chan<- *part,
 ) error {

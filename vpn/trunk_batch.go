@@ -15,7 +15,8 @@ import (
 // Only the packets of one batch share a message, so no packet waits for another to arrive.
 
 // maxShared is the greatest size of the content of a message with several packets. Its datagram fits IPv6's minimum MTU
-// of 1280 bytes (RFC 8200, section 5). So small packets still pass a path that has become narrower since its last probe.
+// of 1280 bytes (RFC 8200, section 5). So small packets still pass a path that has become narrower since its last
+// probe.
 const maxShared = 1280 - packet.IPv6Header - packet.UDPHeader - headerSize - tagSize
 
 // trunkRun holds the packets of one batch for one trunk, each at offset headerSize of its buffer.
@@ -170,7 +171,8 @@ func nextMessage(sizes []int, limit int) (n, bytes int) {
 	return n, bytes
 }
 
-// join copies packets, which have that many bytes in all, to offset headerSize of a buffer with room for padding and tag.
+// join copies packets, which have that many bytes in all, to offset headerSize of a buffer with room for padding and
+// tag.
 func (t *transmitter) join(buffers [][]byte, sizes []int, bytes int) []byte {
 	joined := t.shared.take(roomFor(bytes))
 	at := headerSize

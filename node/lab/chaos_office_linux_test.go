@@ -237,8 +237,8 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 	return its, others, behindRouters
 }
 
-// renewOutdatedFiles renews all files if a client may depend on one gateway, and its file has an old endpoint. That is a
-// right warning once the other gateways in the file have new addresses.
+// renewOutdatedFiles renews all files if a client may depend on one gateway, and its file has an old endpoint. That is
+// a right warning once the other gateways in the file have new addresses.
 func (o *office) renewOutdatedFiles() {
 	for line := range strings.Lines(o.gws[0].CLI("device", "list")) {
 		if strings.Contains(line, "may depend on") && strings.Contains(line, "file has old endpoint") {

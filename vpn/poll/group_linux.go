@@ -11,8 +11,8 @@ const (
 	splitPeriod = 5 * time.Millisecond   // a member that works for over two thirds of this time splits its range
 	mergePeriod = 100 * time.Millisecond // neighbours that together work for under half of this time merge their ranges
 
-	// A descriptor that delivers turnBytes without becoming empty gets a member of its own. Each read counts as at least
-	// minReadBytes.
+	// A descriptor that delivers turnBytes without becoming empty gets a member of its own. Each read counts as at
+	// least minReadBytes.
 	turnBytes    = 512 << 10
 	minReadBytes = 2 << 10
 
@@ -157,8 +157,8 @@ func (m *Member) Wait() error {
 	}
 }
 
-// Try calls the ReadFunc once for the descriptor of the last read, and reports whether it returned ok. Try returns false
-// without a call if it is time for Wait to look at other descriptors. Wait must have been called before.
+// Try calls the ReadFunc once for the descriptor of the last read, and reports whether it returned ok. Try returns
+// false without a call if it is time for Wait to look at other descriptors. Wait must have been called before.
 func (m *Member) Try() (bool, error) {
 	if m.alone != nil {
 		err := m.alone.Try()

@@ -36,8 +36,9 @@ type Config struct {
 	// room. It must not block. Several goroutines call it.
 	Send func(*stack.PacketBuffer) bool
 
-	// Intercept is offered the valid IP packets from the tunnel, in order, except the TCP segments that could be merged.
-	// The stack does not get a packet for which it returns true. It must neither block nor retain the packet; nil: none.
+	// Intercept is offered the valid IP packets from the tunnel, in order, except the TCP segments that could be
+	// merged. The stack does not get a packet for which it returns true. It must neither block nor retain the packet;
+	// nil: none.
 	Intercept func(ip []byte) bool
 }
 

@@ -36,8 +36,8 @@ type Queue interface {
 // MultiReader is a tun.Device whose packets several goroutines can read in parallel. No packet exceeds its MTU.
 type MultiReader interface {
 	wgtun.Device
-	// Readers returns between 1 and n readers, which the caller must use instead of the device's Read. It must be called
-	// only once. The packets of a flow come from one reader.
+	// Readers returns between 1 and n readers, which the caller must use instead of the device's Read. It must be
+	// called only once. The packets of a flow come from one reader.
 	Readers(n int) []Reader
 }
 

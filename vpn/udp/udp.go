@@ -7,8 +7,9 @@ import "golang.zx2c4.com/wireguard/conn"
 type SegmentBind interface {
 	conn.Bind
 	// SegmentSockets returns sockets to use instead of the receive functions from Open: for each address family, one
-	// socket for each shard. Call it once after Open, and read all sockets. Under a light load, a socket may also deliver
-	// the datagrams of other shards of its family. A shard moves to another socket only during a call of Receive.
+	// socket for each shard. Call it once after Open, and read all sockets. Under a light load, a socket may also
+	// deliver the datagrams of other shards of its family. A shard moves to another socket only during a call of
+	// Receive.
 	SegmentSockets() [][]Socket
 }
 
