@@ -32,7 +32,9 @@ func (l *lab) plugTrunk(core int) (threads []int, err error) {
 		return nil, err
 	}
 	for _, ends := range [][2]int{{0, exitIndex}, {exitIndex, 0}} {
-		ns, own, other := namespaces[ends[0]], outerOf(ends[0]).Addr(), outerOf(ends[1]).Addr()
+		ns := namespaces[ends[0]]
+		own := outerOf(ends[0]).Addr()
+		other := outerOf(ends[1]).Addr()
 		if err := l.ip(
 			fmt.Sprintf("-n %s link set %s up", ns, trunkLink),
 			fmt.Sprintf("-n %s addr add %v peer %v dev %s", ns, own, other, trunkLink),
