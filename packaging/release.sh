@@ -14,7 +14,7 @@ export -n COSIGN_PRIVATE_KEY COSIGN_PASSWORD # only cosign gets them
 
 # The tools, as packages of conda-forge.
 package_tools=(goreleaser=2.11.2 go-licenses=2.0.1)
-release_tools=(buildah=1.43.0 ca-certificates=2026.10.18 cosign=2.6.0 kubernetes-helm=4.2.0 syft=1.44.0)
+release_tools=(buildah=1.43.0 ca-certificates=2026.10.18 cosign=3.0.4 kubernetes-helm=4.2.0 syft=1.44.0)
 
 # The builds that the tests run; docs/reference/platforms.md says how. Every other build gets "untested" in its name.
 tested='_(linux_amd64\.tar\.gz|amd64\.(deb|rpm))$|/gatemesh_.*_linux_arm(64)?\.tar\.gz$'
@@ -156,7 +156,8 @@ else
 	checksums
 	if [ -n "$SIGNING_KEY" ]; then
 		(export COSIGN_PRIVATE_KEY COSIGN_PASSWORD &&
-			cosign sign-blob --key "$SIGNING_KEY" --tlog-upload=false --output-signature dist/checksums.txt.sig dist/checksums.txt)
+			cosign sign-blob --key "$SIGNING_KEY" --tlog-upload=false --use-signing-config=false --new-bundle-format=false \
+				--output-signature dist/checksums.txt.sig dist/checksums.txt)
 		chmod 644 dist/checksums.txt.sig
 	fi
 fi
