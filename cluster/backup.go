@@ -20,7 +20,6 @@ import (
 //	kind     1 byte
 //	body     h  CBOR: format, cluster, date, program version; the first frame
 //	         p  a part of a delta for an empty store, see Delta
-//	         a  skipped; early builds wrote the endpoint of a device
 //	         e  CBOR: counts, SHA-256 of everything before this frame; the last frame
 //
 // A backup holds no disk-local data, such as the identity or device timestamps. Nor does it hold the devices'
@@ -28,13 +27,12 @@ import (
 // encrypted.
 const (
 	backupMagic  = "gatemesh backup\n"
-	backupFormat = 6        // 1 to 5 were never released
+	backupFormat = 7        // 1 to 6 were never released
 	maxBackup    = 16 << 30 // bytes
 
-	frameHead    = 'h'
-	framePart    = 'p'
-	frameAddress = 'a'
-	frameEnd     = 'e'
+	frameHead = 'h'
+	framePart = 'p'
+	frameEnd  = 'e'
 )
 
 // Backup describes a backup.
@@ -204,8 +202,6 @@ func (r *backupReader) read(part func([]byte) error) (b Backup, err error) {
 			return b, err
 		case kind == frameEnd:
 			return b, r.end(body, b, sum)
-		case kind == frameAddress:
-			continue
 		case kind != framePart:
 			return b, r.fault("has a frame of an unknown kind")
 		}

@@ -130,7 +130,7 @@ func TestBadBackup(t *testing.T) {
 	newer := bytes.Clone(good)
 	at := bytes.Index(newer, []byte{0xa4, 1, backupFormat, 2})
 	newer[at+2] = backupFormat + 1
-	if e := refused(newer, "newer"); !e.Newer || e.Error() != "backup has format 7, this version knows formats up to 6, at byte 16" {
+	if e := refused(newer, "newer"); !e.Newer || e.Error() != "backup has format 8, this version knows formats up to 7, at byte 16" {
 		t.Errorf("newer format: %+v", e)
 	}
 	older := bytes.Clone(good)

@@ -22,8 +22,8 @@ import (
 	"gatemesh/internal/loop"
 )
 
-// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 5 were never released.
-const Format = 6
+// Format is the version of the key layout in Badger, see layout.go. Versions 1 to 6 were never released.
+const Format = 7
 
 var (
 	// ErrInvalidPart says that a digest or a part of a delta is malformed. Nothing of it was merged.

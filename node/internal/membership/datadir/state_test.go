@@ -154,7 +154,7 @@ func TestSeveralPending(t *testing.T) {
 // A later version may add fields.
 func TestUnknownField(t *testing.T) {
 	dir := t.TempDir()
-	lay(t, dir, map[string]string{stateFile: `{"version":2,"eviction":{"at":"2026-01-02T03:04:05Z"},"new":1}`})
+	lay(t, dir, map[string]string{stateFile: `{"version":3,"eviction":{"at":"2026-01-02T03:04:05Z"},"new":1}`})
 	same(t, open(t, dir).State(), State{Eviction: &Eviction{At: then}})
 }
 
@@ -162,7 +162,7 @@ func TestUnknownField(t *testing.T) {
 func TestCheck(t *testing.T) {
 	own, identity := NewSeed()
 	other, _ := NewSeed()
-	member := fmt.Sprintf(`{"version":2,"member":"%s"`, gateway.IDOf(identity.Public().(ed25519.PublicKey)))
+	member := fmt.Sprintf(`{"version":3,"member":"%s"`, gateway.IDOf(identity.Public().(ed25519.PublicKey)))
 	const both = LostKey | LostState
 	keys := [4]string{"", "damaged", other, own}
 	for _, c := range []struct {
@@ -170,7 +170,7 @@ func TestCheck(t *testing.T) {
 		withoutStore, withStore [len(keys)]Loss
 	}{
 		{"", [4]Loss{0, 0, LostStore, LostStore}, [4]Loss{both, both, LostState, LostState}},
-		{`{"version":2}`, [4]Loss{}, [4]Loss{}}, // not a member yet: nothing can be lost
+		{`{"version":3}`, [4]Loss{}, [4]Loss{}}, // not a member yet: nothing can be lost
 		{member + "}", [4]Loss{LostStore, LostStore, LostStore, LostStore}, [4]Loss{LostKey, LostKey, LostKey, 0}},
 		{member + `,"reset":{"saved":"before"}}`, [4]Loss{}, [4]Loss{}}, // an interrupted reset has moved some parts
 	} {
@@ -228,10 +228,10 @@ func TestDiscardedKeysAreKept(t *testing.T) {
 
 // A state that cannot be understood is an error: the gateway might go on as what it must not be any more.
 func TestUnreadableState(t *testing.T) {
-	reset := func(saved string) string { return `{"version":2,"reset":{"saved":"` + saved + `"}}` }
+	reset := func(saved string) string { return `{"version":3,"reset":{"saved":"` + saved + `"}}` }
 	for text, ok := range map[string]bool{
 		reset("before"): true, reset(""): false, reset("../etc"): false, reset("/etc"): false, reset(".."): false,
-		reset("/"): false, "": false, "x": false, strings.Repeat("x", maxFile+1): false, `{"version":3}`: false,
+		reset("/"): false, "": false, "x": false, strings.Repeat("x", maxFile+1): false, `{"version":4}`: false,
 	} {
 		dir := t.TempDir()
 		lay(t, dir, map[string]string{stateFile: text})
@@ -262,9 +262,9 @@ func TestEvictionIsBounded(t *testing.T) {
 }
 
 func FuzzState(f *testing.F) {
-	f.Add([]byte(`{"version":2,"phase":"joining","join":{"key":"k","address":"h","cluster":"ab","revert":"b"},"adopted":"b"}`))
-	f.Add([]byte(`{"version":2,"reset":{"saved":"b","seed":"00","token":"t","revert":true},"restored":"x","merge":{"cluster":"c"}}`))
-	f.Add([]byte(`{"version":2,"eviction":{"at":"2026-01-02T03:04:05Z","by":["a"]}}`))
+	f.Add([]byte(`{"version":3,"phase":"joining","join":{"key":"k","address":"h","cluster":"ab","revert":"b"},"adopted":"b"}`))
+	f.Add([]byte(`{"version":3,"reset":{"saved":"b","seed":"00","token":"t","revert":true},"restored":"x","merge":{"cluster":"c"}}`))
+	f.Add([]byte(`{"version":3,"eviction":{"at":"2026-01-02T03:04:05Z","by":["a"]}}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := parseState(b)
 		if err != nil {
