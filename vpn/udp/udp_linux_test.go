@@ -134,27 +134,36 @@ func TestAnswersLeaveThroughTheReceivingSocket(t *testing.T) {
 	}
 }
 
-// Under a light load the first Socket delivers the datagrams of all shards, and names the shard of each.
+// Under a light load the first Socket delivers the datagrams of all shards, and names the shard of each. Each datagram
+// goes to a new bind: the time between two calls of Receive counts as load, so a slow test would lose shards.
 func TestOneSocketServesIdleShards(t *testing.T) {
-	b, _, port := openBind(t, 8)
-	shards := b.open.Load().v4
-	first := b.SegmentSockets()[0][0]
-	batch := NewBatch()
-	for seen := map[int]bool{}; len(seen) < len(shards); {
-		device, err := net.Dial("udp4", fmt.Sprint("127.0.0.1:", port))
-		if err != nil {
-			t.Fatal(err)
-		}
-		device.Write([]byte{1})
-		device.Close()
-		timeout := time.AfterFunc(10*time.Second, func() { b.Close() })
-		_, err = first.Receive(batch)
-		timeout.Stop()
-		if err != nil {
-			t.Fatalf("after the datagrams of %d shards: %v", len(seen), err)
-		}
-		seen[batch[0].Shard] = true
+	const shards = 8
+	want := socketsPerFamily(t, shards)
+	seen := map[int]bool{}
+	for attempt := 0; attempt < 500 && len(seen) < want; attempt++ {
+		seen[shardOfFirstDatagram(t, shards)] = true
 	}
+	if len(seen) != want {
+		t.Errorf("the datagrams came from the shards %v, want %d shards", seen, want)
+	}
+}
+
+// shardOfFirstDatagram sends a datagram to a new bind, and receives it with the first Socket.
+func shardOfFirstDatagram(t *testing.T, shards int) int {
+	b, _, port := openBind(t, shards)
+	defer b.Close()
+	device, err := net.Dial("udp4", fmt.Sprint("127.0.0.1:", port))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer device.Close()
+	device.Write([]byte{1})
+	defer time.AfterFunc(10*time.Second, func() { b.Close() }).Stop()
+	batch := NewSegments()
+	if _, err := b.SegmentSockets()[0][0].Receive(batch); err != nil {
+		t.Fatal(err)
+	}
+	return batch[0].Shard
 }
 
 // What one bind sends the other one receives, in order, whatever the sizes are that the kernel cuts and merges.
