@@ -24,6 +24,8 @@ func TestEvaluatePeer(t *testing.T) {
 		"many late at once":        {evidence{silence: 700 * ms, late: 4, witnesses: 9}, peerAlive, 300 * ms},
 		"many late for long":       {evidence{silence: 1000 * ms, late: 4, witnesses: 9}, peerSuspected, witnessTimeout},
 		"six witnesses suffice":    {evidence{silence: 601 * ms, witnesses: 99, asked: true, missedBy: 6}, peerDead, 0},
+		"a seventh may hear it":    {evidence{silence: 602 * ms, witnesses: 99, asked: true, waited: 2 * ms, missedBy: 6, mayHear: 1}, peerDisputed, 198 * ms},
+		"the seventh is silent":    {evidence{silence: 800 * ms, witnesses: 99, asked: true, waited: 200 * ms, missedBy: 6, mayHear: 1}, peerDead, 0},
 		"silent, a witness":        {evidence{silence: 600 * ms, witnesses: 1}, peerSuspected, witnessTimeout},
 		"witness is slow":          {evidence{silence: 700 * ms, witnesses: 2, asked: true, waited: 100 * ms, missedBy: 1}, peerAlive, 100 * ms},
 		"witness does not answer":  {evidence{silence: 800 * ms, witnesses: 2, asked: true, waited: 200 * ms, missedBy: 1}, peerDead, 0},

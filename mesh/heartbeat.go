@@ -267,6 +267,8 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 		case peerAlive:
 		case peerSuspected:
 			m.askWitnesses(p, now)
+		case peerDisputed:
+			m.askFurtherWitnesses(p, now)
 		case peerLinkBroken:
 			if l := p.link; l != nil {
 				dead = append(dead, l)
@@ -315,10 +317,40 @@ func (m *Mesh) askWitnesses(suspect *peer, now time.Time) {
 		return cmp.Compare(a.witnessRank(suspect, now), b.witnessRank(suspect, now))
 	})
 	suspect.askedAt = now
+	suspect.asked = nil
 	suspect.replies = map[gateway.ID]bool{}
-	for _, p := range atMost(maxWitnesses, witnesses) {
-		_ = p.link.put(encode(kindWitnessQuery, witnessQuery{suspect.id[:]})) // a full queue means no answer
+	suspect.ask(witnesses)
+}
+
+// askFurtherWitnesses asks the nearest peers that may still hear a suspected peer. The caller holds m.mu.
+func (m *Mesh) askFurtherWitnesses(suspect *peer, now time.Time) {
+	var witnesses []*peer
+	for _, p := range m.peers {
+		if p.mayStillHear(suspect, now) {
+			witnesses = append(witnesses, p)
+		}
 	}
+	slices.SortFunc(witnesses, func(a, b *peer) int { return cmp.Or(cmp.Compare(a.rtt, b.rtt), a.id.Compare(b.id)) })
+	suspect.ask(witnesses)
+}
+
+// ask sends a query about p to the first maxWitnesses witnesses, except those that have already been asked.
+func (p *peer) ask(witnesses []*peer) {
+	for _, w := range atMost(maxWitnesses, witnesses) {
+		if !slices.Contains(p.asked, w.id) {
+			p.asked = append(p.asked, w.id)
+			_ = w.link.put(encode(kindWitnessQuery, witnessQuery{p.id[:]})) // a full queue means no answer
+		}
+	}
+}
+
+// mayStillHear reports whether p lists a suspected peer as its neighbor, has not answered, and can answer in time.
+// After a death, all gateways remove that neighbor at about the time at which they ask their first witnesses.
+func (p *peer) mayStillHear(suspect *peer, now time.Time) bool {
+	if _, answered := suspect.replies[p.id]; answered || p.link == nil {
+		return false
+	}
+	return p.link.neighbors.has(suspect.id) && p.rtt < witnessTimeout && (p.unwatched || p.isFresh(now))
 }
 
 // witnessRank is the lower the more likely p is to hear a suspected peer, and to say so in time.
@@ -366,6 +398,9 @@ func (m *Mesh) gatherEvidence(p *peer, now time.Time) evidence {
 			continue
 		}
 		e.witnesses++
+		if w.mayStillHear(p, now) {
+			e.mayHear++
+		}
 		if hear, ok := p.replies[w.id]; ok && e.asked {
 			if hear {
 				e.heardBy++
@@ -492,6 +527,7 @@ type evidence struct {
 	othersSilent int           // number of other peers that are up and suspected
 	heardBy      int           // number of witnesses that receive the peer's heartbeats
 	missedBy     int           // number of witnesses that do not receive the peer's heartbeats
+	mayHear      int           // number of witnesses that have not answered, and list the peer as a neighbor
 }
 
 // peerState is the result of evaluatePeer.
@@ -500,6 +536,7 @@ type peerState uint8
 const (
 	peerAlive      peerState = iota
 	peerSuspected            // silent: ask the witnesses
+	peerDisputed             // the witnesses do not hear it, but other peers may: ask those peers
 	peerLinkBroken           // alive, but our link to it is dead
 	peerDead
 )
@@ -526,8 +563,12 @@ func evaluatePeer(e evidence) (peerState, time.Duration) {
 			return peerSuspected, witnessTimeout
 		}
 		return peerAlive, witnessRetry - e.waited
-	case e.missedBy >= min(e.witnesses, maxWitnesses), e.waited >= witnessTimeout:
+	case e.waited >= witnessTimeout:
 		return peerDead, 0
+	case e.missedBy < min(e.witnesses, maxWitnesses):
+		return peerAlive, witnessTimeout - e.waited
+	case e.mayHear > 0:
+		return peerDisputed, witnessTimeout - e.waited
 	}
-	return peerAlive, witnessTimeout - e.waited
+	return peerDead, 0
 }

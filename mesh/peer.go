@@ -270,6 +270,7 @@ type peer struct {
 	seenUnwatched bool // Member.Unwatched, as Config.Observe last got it
 
 	askedAt time.Time           // when witnesses were asked; zero if they were not
+	asked   []gateway.ID        // the witnesses that were asked since askedAt
 	replies map[gateway.ID]bool // the answer of each witness: whether it receives the peer's heartbeats
 
 	downSince   time.Time // when it went down; valid while down

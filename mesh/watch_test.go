@@ -355,13 +355,19 @@ func TestSilenceAtEveryPhase(t *testing.T) {
 	}
 }
 
-// Most gateways lose their links to a peer, among them all its watchers. One witness that hears the peer is enough.
+// Most gateways lose their links to a peer, among them all its watchers. One witness that hears the peer is enough, even
+// if that witness has sent no heartbeat to the others for seconds.
 func TestOneWitnessAmongMany(t *testing.T) {
 	testenv.SkipUnlessLong(t, "starts 16 gateways")
-	withRing(t, 16, time.Millisecond, func(r *ring) {
-		at := time.Now()
-		r.net.Cut(hosts(r.all[0]), hosts(slices.Concat(r.all[1:8], r.all[9:])...))
-		time.Sleep(10 * time.Second)
-		r.wantDown(0, at)
-	})
+	for _, latency := range []time.Duration{time.Millisecond, 30 * time.Millisecond} {
+		for phase := range 4 {
+			withRing(t, 16, latency, func(r *ring) {
+				time.Sleep(5*time.Second + time.Duration(phase)*HeartbeatInterval/4)
+				at := time.Now()
+				r.net.Cut(hosts(r.all[0]), hosts(slices.Concat(r.all[1:8], r.all[9:])...))
+				time.Sleep(10 * time.Second)
+				r.wantDown(0, at)
+			})
+		}
+	}
 }
