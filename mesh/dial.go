@@ -467,7 +467,7 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 		timeout, pause = redialSchedule(now.Sub(p.downSince), p.rtt)
 	}
 	m.mu.Unlock()
-	results, stop := m.dialStaggered(ctx, addrs, timeout)
+	results, stop := m.dialStaggered(ctx, addrs, timeout, m.dialLink)
 	for range addrs {
 		r := <-results
 		if r.err == nil && r.id == p.id {
@@ -517,9 +517,12 @@ type dialResult struct {
 	err  error
 }
 
+// dialFunc dials an address with a TCP connect timeout, and returns the ID of the gateway that answered.
+type dialFunc func(ctx context.Context, a netip.AddrPort, timeout time.Duration) (gateway.ID, error)
+
 // dialStaggered starts a dial to each address, addrStagger apart, without waiting for earlier dials to finish. It
 // delivers one result per address. Calling stop prevents further dials from starting.
-func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeout time.Duration) (
+func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeout time.Duration, dial dialFunc) (
 	results <-chan dialResult, stop context.CancelFunc,
 ) {
 	all := make(chan dialResult, len(addrs))
@@ -530,7 +533,7 @@ func (m *Mesh) dialStaggered(ctx context.Context, addrs []netip.AddrPort, timeou
 				all <- dialResult{a, gateway.ID{}, err}
 				return
 			}
-			id, err := m.dialLink(ctx, a, timeout)
+			id, err := dial(ctx, a, timeout)
 			all <- dialResult{a, id, err}
 		})
 	}

@@ -115,6 +115,9 @@ func (l *link) run(ctx context.Context) {
 		g.Go(func() error { l.keepBulk(ctx); return nil })
 	}
 	inLink, over := context.WithCancel(ctx)
+	if l.isDirect() && !l.listenAddr().IsValid() {
+		g.Go(func() error { l.findListenAddr(inLink); return nil })
+	}
 	l.close(l.read(inLink, &calls))
 	over()
 	close(l.inbox)

@@ -39,7 +39,9 @@ func TestNeighborListDelaysOnlyAdditions(t *testing.T) {
 	m.peers[gateway.ID{1}].link = nil
 	want("link closed", []gateway.ID{{2}, {3}}, nil)
 	m.peers[gateway.ID{1}].hostRefused = true
-	want("connection refused", []gateway.ID{{2}, {3}}, []gateway.ID{{1}})
+	want("connection refused", []gateway.ID{{2}, {3}}, nil)
+	m.peers[gateway.ID{1}].down = true
+	want("declared down", []gateway.ID{{2}, {3}}, []gateway.ID{{1}})
 	delete(m.peers, gateway.ID{2})
 	want("peer forgotten", []gateway.ID{{3}}, []gateway.ID{{1}})
 	now = now.Add(MinSuspectAfter)

@@ -241,7 +241,7 @@ type peer struct {
 	gossipBoot    uint64           // boot number in its serf name
 	addr          netip.AddrPort   // its advertised listen address
 	addrs         []netip.AddrPort // where it may be reached, the best first
-	listenAddr    netip.AddrPort   // where the last linked process certainly listens; zero if unknown
+	listenAddr    netip.AddrPort   // where the last linked process certainly listens; zero if unknown. See listen_addr.go
 
 	link       *link // nil if not linked
 	dialLocked bool  // a link to it is being established, see lockDial
@@ -421,19 +421,12 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	if p.addr != l.hello.Addr { // the peer may have moved
 		p.distance = distance{}
 	}
-	p.addr, p.listenAddr = l.hello.Addr, netip.AddrPort{}
-	if l.dialer == m.self.id {
-		p.addAddr(l.addr, true)
-		p.listenAddr = l.addr
-	} else if l.addr.Addr() == l.hello.Addr.Addr() {
-		// The peer dialed from the address that it advertises, so it listens there.
-		p.listenAddr = l.hello.Addr
-	}
+	p.addr = l.hello.Addr
+	p.setListenAddr(l.listenAddr())
 	p.addAddr(l.hello.Addr, false)
-	listens := netip.AddrPortFrom(l.addr.Addr(), l.hello.Addr.Port())
-	p.addAddr(listens, false)
+	p.addAddr(l.remoteMeshAddr(), false)
 	if l.isDirect() && len(m.idAt) < maxAddrs { // prevents another dial to this address, which could replace this link
-		m.idAt[listens] = p.id
+		m.idAt[l.remoteMeshAddr()] = p.id
 	}
 	p.link, p.synced, p.left, p.down, p.exited, p.redialNow = l, false, false, false, false, false
 	p.lastHeard, p.askedAt, p.backoff, p.nextDial = now, time.Time{}, 0, time.Time{}

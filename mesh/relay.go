@@ -27,7 +27,7 @@ const (
 // earlier frames on the link have said. Its fields are concatenated IDs.
 type neighbors struct {
 	Heard   []byte `cbor:"1,keyasint,omitempty"` // the sender can now relay to these members
-	Refused []byte `cbor:"2,keyasint,omitempty"` // all members with peer.hostRefused
+	Refused []byte `cbor:"2,keyasint,omitempty"` // all members that are down and have peer.hostRefused
 	Lost    []byte `cbor:"3,keyasint,omitempty"` // the sender can no longer relay to these members
 }
 
@@ -75,7 +75,7 @@ func (p *peer) listing(now time.Time) listing {
 	switch {
 	case p.isDirect() && p.canWitness(now):
 		return listedHeard
-	case p.hostRefused:
+	case p.hostRefused && p.down: // before the verdict, another member may still be linked to p
 		return listedRefused
 	}
 	return unlisted
@@ -182,9 +182,9 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	for _, id := range all {
 		m.peer(id)
 	}
-	for _, id := range refused {
-		if p := m.peers[id]; p != nil && p.up && p.via == l.id { // only the relay can dial that host
-			p.hostRefused = true
+	for id, p := range m.peers {
+		if p.via == l.id { // only the relay can dial that host
+			p.hostRefused = refused.has(id)
 		}
 	}
 	loop.Wake(m.witnessed)
@@ -253,6 +253,7 @@ func (m *Mesh) checkUnlinked(ctx context.Context, now time.Time) {
 	m.mu.Unlock()
 	for _, id := range gone {
 		m.markGone(id, nil, Down, "connection refused")
+		loop.Wake(m.witnessed) // to announce the refusal
 	}
 }
 
