@@ -3,6 +3,8 @@
 package lab_test
 
 import (
+	"fmt"
+	"net/netip"
 	"slices"
 	"sync"
 	"syscall"
@@ -34,6 +36,13 @@ var (
 		at := g.Kill()
 		s.lab.Observe(2 * time.Second)
 		return s.startAfter(g, at)
+	}}
+	// The gateway stays away for longer than its peers would wait for a silent gateway.
+	secondAddressEvent = siteEvent{name: "crash after dialing from a second address", happen: func(s *serverSite, g *labtest.Gateway) time.Duration {
+		s.relinkFromSecondAddress(g)
+		at := g.Kill()
+		s.lab.Observe(6 * time.Second)
+		return 2 * s.startAfter(g, at) // TCP's backoff can double the stall
 	}}
 	rollingEvent = siteEvent{name: "rolling update", happen: func(s *serverSite, g *labtest.Gateway) (away time.Duration) {
 		for _, next := range append([]*labtest.Gateway{g}, s.others(g)...) {
@@ -127,6 +136,19 @@ func (s *serverSite) restart(g *labtest.Gateway) time.Duration {
 	return s.startAfter(g, time.Now())
 }
 
+// relinkFromSecondAddress restarts a gateway so that it dials all its mesh links, from an address that it does not advertise.
+func (s *serverSite) relinkFromSecondAddress(g *labtest.Gateway) {
+	second := netip.MustParseAddr("192.0.2.99")
+	g.Run("ip", "address", "add", second.String()+"/24", "dev", "eth0")
+	g.Run("nft", fmt.Sprintf(`table ip second {
+		chain out { type nat hook postrouting priority 0; tcp dport %[1]d snat to %[2]v; }
+		chain in { type filter hook input priority 0; ip daddr != %[2]v tcp dport %[1]d tcp flags == syn drop; }
+	}`, meshPort, second))
+	s.restart(g)
+	s.settle()
+	g.Run("nft", "flush chain ip second in")
+}
+
 // startAfter starts a gateway that ended at the given time, and returns how long after that time it was ready.
 func (s *serverSite) startAfter(g *labtest.Gateway, ended time.Time) time.Duration {
 	g.Start(s.flags[g]...)
@@ -203,6 +225,15 @@ func TestLabConnections(t *testing.T) {
 		for range size(1, 5) {
 			s.checkLostConnectionsEnd()
 		}
+	})
+	t.Run("second address", func(t *testing.T) {
+		patient(t)
+		s := newServerSite(t, 3, false)
+		s.addClients()
+		g := s.prepare()
+		connections := s.openAt(g)
+		defer closeAll(connections)
+		undergo(s, secondAddressEvent, g, connections)
 	})
 }
 
