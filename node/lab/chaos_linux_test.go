@@ -304,9 +304,10 @@ func (c *chaos) evict(g *labtest.Gateway) {
 	})
 }
 
-// complaints returns what doctor finds at any gateway, except that an eviction leaves the old WireGuard key valid, that
+// complaints returns what doctor finds at any gateway, except that each eviction leaves an old WireGuard key valid, that
 // writes during a split may conflict, and that exchanges may have failed during a recent fault.
 func (c *chaos) complaints() (all []string) {
+	expected := []string{"old-keys", "wireguard-keys-many", "conflict", "replication-repaired"}
 	for _, g := range c.gws {
 		var checks []api.Check
 		if err := g.TryJSON(&checks, "doctor"); err != nil {
@@ -314,7 +315,7 @@ func (c *chaos) complaints() (all []string) {
 			all = append(all, fmt.Sprint(g.Name, ": ", err, "\n", out))
 		}
 		for _, check := range checks {
-			if check.Result != api.OK && !slices.Contains([]string{"old-keys", "conflict", "replication-repaired"}, check.Name) {
+			if check.Result != api.OK && !slices.Contains(expected, check.Name) {
 				all = append(all, g.Name+": "+check.Text)
 			}
 		}
