@@ -307,7 +307,10 @@ func (c *chaos) evict(g *labtest.Gateway) {
 // complaints returns what doctor finds at any gateway, except that each eviction leaves an old WireGuard key valid, that
 // writes during a split may conflict, and that exchanges may have failed during a recent fault.
 func (c *chaos) complaints() (all []string) {
-	expected := []string{"old-keys", "wireguard-keys-many", "conflict", "replication-repaired"}
+	expected := []string{"old-keys", "conflict", "replication-repaired"}
+	if evictions := c.made - len(c.gws); evictions >= 16 { // doctor warns of more than 16 valid keys
+		expected = append(expected, "wireguard-keys-many")
+	}
 	for _, g := range c.gws {
 		var checks []api.Check
 		if err := g.TryJSON(&checks, "doctor"); err != nil {

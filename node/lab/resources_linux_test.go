@@ -53,12 +53,8 @@ func (l resourceLog) table() *labtest.Table {
 	return &table
 }
 
-// memtableSize is the size of Badger's memtable. Its pages become resident as it fills, which takes over 20 minutes of chaos.
-const memtableSize = 8 << 20
-
 // mustLevelOff compares the first third of the samples with the last third. The data directory may grow by auditBytes between the two,
-// since audit records stay for months. So may the resident memory, because the store maps its tables. The heap goal depends on neither
-// the tables nor the memtable's filling, so it shows a leak best.
+// since audit records stay for months. Resident memory also rises while Badger's memtable fills; the heap goal does not.
 func (l resourceLog) mustLevelOff(lab *labtest.Lab, auditBytes float64) {
 	third := len(l) / 3
 	if third == 0 {
@@ -71,8 +67,7 @@ func (l resourceLog) mustLevelOff(lab *labtest.Lab, auditBytes float64) {
 		memory = lab.Measure
 	}
 	memory(last.HeapGoal <= 1.1*first.HeapGoal+2<<20, "the heap goal is flat: %.1f MB, then %.1f MB", first.HeapGoal/(1<<20), last.HeapGoal/(1<<20))
-	memory(last.Resident <= 1.15*first.Resident+memtableSize+auditBytes, "resident memory is flat, but for the store: %.1f MB, then %.1f MB",
-		first.Resident/(1<<20), last.Resident/(1<<20))
+	memory(last.Resident <= 1.15*first.Resident+4<<20, "memory is flat: %.1f MB, then %.1f MB", first.Resident/(1<<20), last.Resident/(1<<20))
 	lab.Must(last.Disk <= 1.15*first.Disk+4<<20+auditBytes, "the disk is flat, but for the audit log: %.1f MB, then %.1f MB",
 		first.Disk/(1<<20), last.Disk/(1<<20))
 	lab.Must(last.Goroutines <= 1.1*first.Goroutines+4, "goroutines are flat: %.1f, then %.1f", first.Goroutines, last.Goroutines)
