@@ -308,7 +308,7 @@ func (c *chaos) evict(g *labtest.Gateway) {
 // writes during a split may conflict, and that exchanges may have failed during a recent fault.
 func (c *chaos) complaints() (all []string) {
 	expected := []string{"old-keys", "conflict", "replication-repaired"}
-	if evictions := c.made - len(c.gws); evictions >= 16 { // doctor warns of more than 16 valid keys
+	if evictions := c.made - len(c.gws); evictions >= 15 { // doctor warns from 16 valid keys on
 		expected = append(expected, "wireguard-keys-many")
 	}
 	for _, g := range c.gws {
