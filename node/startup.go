@@ -264,6 +264,7 @@ func (n *Node) attachComponents(s *startup) error {
 		Mesh:            s.mesh,
 		Peers:           n.peers,
 		Horizon:         n.cfg.Horizon,
+		Reachable:       n.sessions.DevicesReach,
 		StandingChanged: n.setStanding,
 		Restart:         n.restart,
 		Log:             n.log,

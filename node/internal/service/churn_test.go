@@ -132,6 +132,7 @@ func newChurn(t *testing.T) *churn {
 		Mesh:            w.Mesh,
 		Horizon:         cluster.DefaultMaxAbsence,
 		Peers:           w.Peers,
+		Reachable:       w.Sessions.DevicesReach,
 		StandingChanged: func(replication.Standing) {},
 		Log:             w.Log,
 	})

@@ -199,6 +199,10 @@ func (m *Manager) DialsOut(id gateway.ID) bool {
 	return false
 }
 
+// DevicesReach reports whether the devices of this gateway may reach another member. A gateway that dials out is
+// reached only from private networks, where the devices of another such gateway may be. DevicesReach does not block.
+func (m *Manager) DevicesReach(id gateway.ID) bool { return !m.DialsOut(id) || m.DialsOut(m.self) }
+
 // BothDialOut reports whether this gateway and another both dial out, and so are linked through a relay. That is their
 // normal state. Two gateways in the same office have a direct link instead.
 func (m *Manager) BothDialOut(id gateway.ID) bool {

@@ -17,6 +17,7 @@ import (
 	"gatemesh/node/internal/monitor/health"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/nodetest"
+	"gatemesh/vpn/vpntest"
 )
 
 // faultyDisk is storage that a test lets hang or fail. Several gateways may share it.
@@ -188,6 +189,32 @@ func TestRevocationOnAFaultyDisk(t *testing.T) {
 		stolen.Handshake(f.T)
 		wantOut(f, stolen)
 	}, last.use)
+}
+
+// Phones reach only a gateway that has stepped back, and that cannot be a proxy for the other gateway.
+func TestGatewayWithAFaultyDiskServesAsLastResort(t *testing.T) {
+	t.Parallel()
+	var disk faultyDisk
+	nodetest.WithFleet(t, "the disk hangs", 2, 0, func(f *nodetest.Fleet) {
+		defer disk.repair()
+		a, faulty := f.Gateways[0], f.Last()
+		onePeerKey, onePeerFile := f.EnrolWith(faulty, "one-peer", api.FileOptions{For: new("ios"), NoBackups: new(true)})
+		backupsKey, backupsFile := f.EnrolWith(faulty, "backups", api.FileOptions{For: new("ios")})
+		time.Sleep(time.Second)
+		f.CutTrunks(faulty, true)
+		disk.hang()
+		f.Enrol(a, "newer")
+		f.Wait("the gateway steps back", 30*time.Second, func() bool { return !faulty.Node.Components().Sessions.Ready() })
+		time.Sleep(30 * time.Second)
+		blocked := func(d *nodetest.Device, _ *vpntest.ClientConfig) { f.Internet.Cut(d.Addr, a.Addr, true) }
+		f.Devices = []*nodetest.Device{
+			f.Connect(1, onePeerKey, onePeerFile, faulty, nodetest.AsWritten, blocked),
+			f.Connect(2, backupsKey, backupsFile, faulty, nodetest.AsWritten, blocked),
+		}
+		time.Sleep(time.Second)
+		f.WantServed(true, "a second after the phones have started")
+		f.Outlast(nodetest.Unharmed, func() { time.Sleep(35 * time.Second) }) // no transfer is tried
+	}, disk.use)
 }
 
 // forwardThroughFault checks that no gateway steps back, and that the devices renew their keys without a pause.

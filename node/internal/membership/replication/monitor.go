@@ -43,6 +43,8 @@ type Config struct {
 	Peers *peers.Tracker
 	// Horizon is how long an absent gateway delays the deletion of tombstones.
 	Horizon time.Duration
+	// Reachable reports whether the devices of this gateway can reach another member. It must not block.
+	Reachable func(gateway.ID) bool
 	// StandingChanged is called when this gateway must stop serving devices, or may serve them again.
 	StandingChanged func(Standing)
 	Restart         func() // restarts the gateway, without blocking

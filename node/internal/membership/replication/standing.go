@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -51,8 +52,7 @@ type storeState struct {
 
 // nextStanding returns the standing that follows was. Unless its disk is full, a gateway steps back only for a member
 // that has shown that its own disk works, so a lone gateway, or all gateways on one storage system, go on serving.
-// hasRelief says that a linked member serves devices and has reported no problem with its disk. commits, which takes
-// time, asks those members for proof.
+// hasRelief says that the result of relief is not empty. commits, which takes time, asks those members for proof.
 func nextStanding(was Standing, s storeState, hasRelief bool, commits func() bool) Standing {
 	behind := s.outdated || (s.unsaved && (s.faulty || s.damaged))
 	switch {
@@ -66,6 +66,13 @@ func nextStanding(was Standing, s storeState, hasRelief bool, commits func() boo
 		return Outdated
 	}
 	return Unsaved
+}
+
+// relief returns the members for which this gateway would step back. The writers serve devices and have reported no
+// problem with their disks. A writer counts only if this gateway's devices can reach the writer, unless the store is
+// outdated: any writer may have made a revocation that is missing here. relief modifies writers.
+func relief(s storeState, writers []gateway.ID, reachable func(gateway.ID) bool) []gateway.ID {
+	return slices.DeleteFunc(writers, func(id gateway.ID) bool { return !s.outdated && !reachable(id) })
 }
 
 // followStanding calls Config.StandingChanged when the standing changes.
@@ -98,8 +105,8 @@ func (m *Monitor) followStanding(ctx context.Context) {
 		if standing == Unsaved && state.unsaved && !store.Room().ReadOnly {
 			continue // the disk has answered, but has yet to show that it can save the changes
 		}
-		relief := m.relief()
-		next := nextStanding(standing, state, len(relief) > 0, func() bool { return m.anyCommits(ctx, relief) })
+		members := relief(state, m.writers(), m.cfg.Reachable)
+		next := nextStanding(standing, state, len(members) > 0, func() bool { return m.anyCommits(ctx, members) })
 		if next != standing {
 			standing = next
 			m.cfg.StandingChanged(standing)
@@ -115,8 +122,8 @@ func (m *Monitor) catchUp(ctx context.Context) {
 	m.cfg.Store.CaughtUp()
 }
 
-// relief returns the linked members that serve devices and accept changes, by their last reports.
-func (m *Monitor) relief() (members []gateway.ID) {
+// writers returns the linked members that serve devices and accept changes, by their last reports.
+func (m *Monitor) writers() (members []gateway.ID) {
 	for _, g := range m.cfg.Peers.View().Where(peers.Gateway.Linked) {
 		if g.Report.Serving && !g.Report.Stopping && !g.Report.ReadOnly {
 			members = append(members, g.ID)
@@ -156,7 +163,8 @@ func (m *Monitor) awaitRecovery(ctx context.Context) {
 		if f := health.Fault(); f == nil || f.Hangs() {
 			continue
 		}
-		if health.Works() && m.anyCommits(ctx, m.relief()) {
+		members := relief(storeState{outdated: m.cfg.Store.Outdated()}, m.writers(), m.cfg.Reachable)
+		if health.Works() && m.anyCommits(ctx, members) {
 			m.cfg.Log.Warn("disk works again; restarting to reopen the store")
 			m.cfg.Restart()
 			return

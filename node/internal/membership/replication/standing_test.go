@@ -1,6 +1,32 @@
 package replication
 
-import "testing"
+import (
+	"slices"
+	"testing"
+
+	"gatemesh/internal/gateway"
+)
+
+func TestRelief(t *testing.T) {
+	public := gateway.ID{1}
+	office := gateway.ID{2}
+	unsaved := storeState{faulty: true, unsaved: true}
+	outdated := storeState{faulty: true, unsaved: true, outdated: true}
+	for _, c := range []struct {
+		name          string
+		state         storeState
+		writers, want []gateway.ID
+	}{
+		{"an office cannot take the devices", unsaved, []gateway.ID{office}, nil},
+		{"a public gateway can", unsaved, []gateway.ID{office, public}, []gateway.ID{public}},
+		{"an office may have revoked a device", outdated, []gateway.ID{office}, []gateway.ID{office}},
+	} {
+		got := relief(c.state, c.writers, func(id gateway.ID) bool { return id == public })
+		if !slices.Equal(got, c.want) {
+			t.Errorf("%s: relief = %v, want %v", c.name, got, c.want)
+		}
+	}
+}
 
 func TestNextStanding(t *testing.T) {
 	// The other members: none serves, they only claim to commit, or they commit.

@@ -384,10 +384,12 @@ func (c *Core) requestDial(initiator gateway.ID, k model.Key) {
 	c.emit(RequestDial{initiator, k})
 }
 
-// dialMapping initiates a handshake through this gateway's NAT mapping for a device, on behalf of an arbiter.
+// dialMapping initiates a handshake through this gateway's NAT mapping for a device, on behalf of an arbiter. A
+// gateway that has stepped back does so too: the arbiter chooses such a gateway only if the device has no mapping for
+// any gateway that accepts devices, and a phone without an endpoint never initiates by itself.
 func (c *Core) dialMapping(k model.Key, arbiter gateway.ID) {
 	at, open := c.peek(k).paths.address(c.self)
-	if !open || !c.ready() || c.world.Own.stopping() {
+	if !open || !c.servesAsLastResort() {
 		return
 	}
 	d := c.device(k)

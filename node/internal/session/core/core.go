@@ -160,6 +160,12 @@ func (c *Core) ready() bool { return c.world.Own.ready() && !c.partition.muted }
 // takes reports whether this gateway accepts devices.
 func (c *Core) takes() bool { return c.ready() && c.world.Own.Duty != Draining }
 
+// servesAsLastResort reports whether this gateway connects a device that reaches no other gateway. A fault does not
+// prevent that: the next round transfers the device if another gateway can serve the device through this gateway.
+func (c *Core) servesAsLastResort() bool {
+	return !c.world.Own.Starting && c.world.Own.Lifecycle == Running && !c.partition.muted
+}
+
 // review reacts to the changes of the World since the last review.
 func (c *Core) review() {
 	c.reviewBurst()

@@ -145,13 +145,14 @@ func withRoom(to Successor, room map[gateway.ID]int) Successor {
 	return to
 }
 
-// bestOf returns the candidate that is most likely to reach a device. It prefers candidates that have not just failed
-// to reach the device, and among these the candidates that need no proxy.
+// bestOf returns the candidate that is most likely to reach a device. It prefers candidates that can serve the device
+// at all, among these the candidates that have not just failed to reach the device, and then those that need no proxy.
 func (c *Core) bestOf(d *device, own placement.Session, candidates []Successor) Successor {
 	entry := c.firstSuccessor(own)
+	able := func(n gateway.ID) bool { return c.mayServe(n, own) }
 	untried := func(n gateway.ID) bool { return d.move == nil || !slices.Contains(d.move.missed, n) }
 	direct := func(n gateway.ID) bool { return n == entry || c.maySendDirectly(n, own) }
-	for _, better := range []placement.Group{untried, direct} {
+	for _, better := range []placement.Group{able, untried, direct} {
 		if rest := where(candidates, better); len(rest) > 0 {
 			candidates = rest
 		}
@@ -251,11 +252,19 @@ func (c *Core) awaitsRelief() bool {
 	return false
 }
 
+// mayServe reports whether a successor may reach one of this gateway's devices, directly or through a proxy. A
+// device whose backup peers reach this gateway, but not the successor, is probably kept from the successor by a firewall.
+func (c *Core) mayServe(to gateway.ID, own placement.Session) bool {
+	paths := &c.peek(own.Device).paths
+	blocked := c.fileNames(own.Device, to) && paths.has(c.self) && !paths.has(to)
+	follows := !blocked && (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
+	return follows || c.entryOf(own) != c.self || c.canProxy(to)
+}
+
 // keepNonRoaming reports whether a device must stay here because the successor can reach it neither directly nor
 // through this gateway. If so, it suspends the device's transfers for keepUnreachable.
 func (c *Core) keepNonRoaming(d *device, own placement.Session, to gateway.ID) bool {
-	follows := (!c.nonRoaming(own) || c.reaches(to, own)) && c.maySendDirectly(to, own)
-	if follows || c.entryOf(own) != c.self || c.canProxy(to) || c.world.Own.stopping() {
+	if c.mayServe(to, own) || c.world.Own.stopping() {
 		return false
 	}
 	d.moving().keepUntil = c.now.Add(keepUnreachable)

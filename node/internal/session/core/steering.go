@@ -206,12 +206,15 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 	own := c.ownLoad()
 	own.Sessions += c.steering.pending
 	target, here := c.place(d, own)
+	if here {
+		return c.self
+	}
 	arrived := last
 	arrived.Endpoint = from
-	switch {
-	case here:
-	case c.ready() && (c.nonRoaming(last) ||
-		(!c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)) && c.proxiesWell(target))):
+	switch needsProxy := c.nonRoaming(last) || !c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)); {
+	case needsProxy && !c.canProxy(target): // even a gateway that has stepped back is better than none
+		here = true
+	case c.ready() && (c.nonRoaming(last) || (needsProxy && c.proxiesWell(target))):
 		preferred := c.preferred(d.key)
 		returns := target == c.lastGateway(d.key) && c.world.Wall.Sub(last.Handshake) < proxiedConnectionLife
 		wanted := returns || (preferred != nil && preferred(target) && !preferred(c.self))
