@@ -72,6 +72,9 @@ type Network struct {
 	Exits  []PartnerID // the gateways that can currently reach the network, nearest first; empty if it is unreachable
 	Mode   NetworkMode
 	Name   string // a device keeps one exit for all ranges with the same name; "": each new flow takes the first exit
+
+	// Awaited are gateways that count as ExitAway for this network where they would count as ExitLost.
+	Awaited []PartnerID
 }
 
 // NetworkMode says which source address a network's hosts see, and so which exits can continue a flow.
@@ -101,9 +104,10 @@ type exitTable struct {
 }
 
 type network struct {
-	exits []exit
-	mode  NetworkMode
-	id    filter.NetworkID // 0: devices have no affinity
+	exits   []exit
+	awaited []PartnerID
+	mode    NetworkMode
+	id      filter.NetworkID // 0: devices have no affinity
 }
 
 // The IDs of exitTable.private and exitTable.elsewhere.
@@ -183,7 +187,12 @@ func newExitTable(e Exits, trunkTo func(PartnerID) *trunk) *exitTable {
 		}
 	}
 	for _, given := range e.Networks {
-		n := &network{offered(given.Exits...), given.Mode, networkID(given)}
+		n := &network{
+			exits:   offered(given.Exits...),
+			awaited: slices.Clone(given.Awaited),
+			mode:    given.Mode,
+			id:      networkID(given),
+		}
 		t.networks.Insert(given.Prefix, n)
 		if n.id != 0 {
 			t.byID[n.id] = n
@@ -214,17 +223,24 @@ func (t *exitTable) pinned(n *network, name filter.Exit) exit {
 	if e.state.carries() && n.isDeclared() && n.mode != SharedNAT {
 		e.state = ExitLost
 	}
+	return n.await(e)
+}
+
+// await returns the exit, as away if it is lost but the network's flows wait for it.
+func (n *network) await(e exit) exit {
+	if e.state == ExitLost && slices.Contains(n.awaited, e.id) {
+		e.state = ExitAway
+	}
 	return e
 }
 
 // exitOfFlow returns the exit to which a flow to network n is pinned, and its state for that flow.
 func (t *exitTable) exitOfFlow(n *network, pin filter.Pin, protocol uint8) exit {
 	if pin.Inbound {
-		n = &t.elsewhere // the network's route may lead to any gateway
+		return n.await(t.pinned(&t.elsewhere, pin.Exit)) // the network's route may lead to any gateway
 	}
 	e := t.pinned(n, pin.Exit)
-	if e.state == ExitClosed && protocol != filter.TCP && !pin.Inbound &&
-		len(n.exits) > 0 && n.exits[0].state == ExitUp {
+	if e.state == ExitClosed && protocol != filter.TCP && len(n.exits) > 0 && n.exits[0].state == ExitUp {
 		e.state = ExitLost
 	}
 	return e

@@ -184,3 +184,33 @@ func TestExitsWithTheSameName(t *testing.T) {
 		}
 	}
 }
+
+// The gateway is lost. It was the exit of two networks, and only the first network awaits it.
+func TestFlowsWaitForAnAwaitedExit(t *testing.T) {
+	const otherServer = "198.51.100.9"
+	outbound := tcpPacket(rigDevice, rigServer, 1, 22, flagACK)
+	inbound := tcpPacket(rigDevice, rigServer, 22, 1, flagACK)
+	datagram := udpPacket(rigDevice, rigServer, 1, 7, 0)
+	eachNetwork(t, func(r *exitRig) {
+		if r.network == nil {
+			return
+		}
+		r.beginAt(firstExit, tcpPacket(rigDevice, rigServer, 1, 22, flagSYN), outbound, datagram)
+		r.beginAt(firstExit, tcpPacket(rigDevice, otherServer, 1, 22, flagSYN))
+		r.arrive(firstExit, tcpPacket(rigServer, rigDevice, 1, 22, flagSYN))
+		r.want("at first", firstExit, outbound, inbound, datagram)
+
+		r.network.Awaited = []PartnerID{firstExit}
+		r.set(firstExit, Exit{State: ExitLost})
+		r.want("awaited", waits, outbound, inbound, datagram)
+		r.want("a new flow", thisExit, r.newFlows()...)
+		r.want("another network", isReset, tcpPacket(rigDevice, otherServer, 1, 22, flagACK))
+
+		r.set(firstExit, Exit{State: ExitUp})
+		r.want("back", firstExit, append(r.newFlows(), outbound, inbound, datagram)...)
+
+		r.network.Awaited = nil
+		r.set(firstExit, Exit{State: ExitLost})
+		r.want("no longer awaited", isReset, outbound, inbound)
+	}, Masqueraded)
+}

@@ -51,8 +51,9 @@ type Exits struct {
 	view     peers.View               // as of the last call of followView
 	own      peers.Probes             // this gateway's report; its map is replaced, never modified
 	waits    map[gateway.ID]deadlines // while a gateway carries no flows: how long they wait; see deadlines
+	outages  map[string]outage        // by the network's name; only those that still make flows wait
 	started  time.Time                // when this gateway started, or last stopped being unfit
-	nextLoss time.Time                // the next of the deadlines of gateways that are away; zero: none is away
+	nextLoss time.Time                // the next deadline of a gateway that is away or awaited; zero: there is none
 }
 
 // NewExits returns an Exits, which is idle until Attach is called.
@@ -199,9 +200,22 @@ func (x *Exits) publish() {
 	x.own.Networks = x.unansweredProbes()
 	gateways, nextLoss := x.exitStates(now)
 	exits := vpn.Exits{Self: x.cfg.Self, Gateways: gateways}
+	outages := map[string]outage{}
 	for _, n := range x.networks {
-		exits.Networks = append(exits.Networks, routesOf(n, orderExits(x.candidates(n)), x.holders(n))...)
+		all := x.candidates(n)
+		o := x.outages[n.Name].next(all, now)
+		if len(o.awaited) > 0 {
+			outages[n.Name] = o
+		}
+		if !o.until.IsZero() && (nextLoss.IsZero() || o.until.Before(nextLoss)) {
+			nextLoss = o.until
+		}
+		for _, route := range routesOf(n, orderExits(all), x.holders(n)) {
+			route.Awaited = o.awaited
+			exits.Networks = append(exits.Networks, route)
+		}
 	}
+	x.outages = outages
 	x.setNAT(x.ownNATAddresses())
 	x.set(exits)
 	if !nextLoss.Equal(x.nextLoss) {

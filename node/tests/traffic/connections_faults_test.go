@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gatemesh/internal/testenv"
+	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/nodetest"
 )
@@ -38,6 +39,81 @@ func TestConnectionsSurviveAnOutageOfTheLAN(t *testing.T) {
 			})
 		}
 	}
+}
+
+// withDistantExits runs a subtest in which the gateway c serves the device, and is no exit of the server's network. The
+// device has a connection at the exit o.exit. The network's other exit is o.other.
+func withDistantExits(t *testing.T, name string, prefixes []netip.Prefix, test func(*office)) {
+	network := &api.NewNetwork{Name: "servers", Prefixes: prefixes, Via: []string{"a"}}
+	withOffice(t, name, network, func(c *node.Config) { c.Standby = c.Name != "c" }, func(o *office) {
+		o.exit = o.Gateways[0]
+		o.other = o.Gateways[1]
+		o.setExits("a", "b")
+		time.Sleep(100 * time.Millisecond)
+		o.wantWorks("at first")
+		test(o)
+	})
+}
+
+func (o *office) setExits(names ...string) {
+	nodetest.Must(o.Last().API().Gateways.ChangeNetwork(o.T.Context(), "servers", api.NetworkChange{Via: &names}))
+}
+
+// loseExits disconnects the exits of withDistantExits for longer than a connection waits for one exit.
+func (o *office) loseExits() {
+	o.exit.Disconnect()
+	o.other.Disconnect()
+	o.busy(restartWait + time.Second)
+}
+
+// restartWait is how long connections wait for an exit at most, while there is another exit.
+const restartWait = 15 * time.Second
+
+func TestConnectionsWaitForTheLastExits(t *testing.T) {
+	t.Parallel()
+	lan := lanNetwork().Prefixes
+	returnInTurn := func(o *office) {
+		o.loseExits()
+		o.other.Reconnect()
+		o.busy(6 * time.Second)
+		o.open()
+		o.exit.Reconnect()
+		o.busy(6 * time.Second)
+		o.wantWorks("after both exits have returned")
+	}
+	withDistantExits(t, "the other exit returns first", lan, returnInTurn)
+	if !testenv.Long() {
+		return
+	}
+	withDistantExits(t, "a default route", []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0")}, returnInTurn)
+	withDistantExits(t, "only the other exit returns", lan, func(o *office) {
+		o.loseExits()
+		o.other.Reconnect()
+		o.wantReset(restartWait, restartWait+6*time.Second)
+	})
+	withDistantExits(t, "the exit's host has restarted", lan, func(o *office) {
+		o.setExits("a")
+		o.exit.Disconnect()
+		o.exit.Kill()
+		o.hosts[o.exit].reboot()
+		time.Sleep(time.Minute)
+		o.resetsUnknown.Store(true)
+		o.exit.Reconnect()
+		o.start(o.exit)
+		o.wantReset(0, 6*time.Second)
+	})
+	withDistantExits(t, "the exit is removed from the network", lan, func(o *office) {
+		o.loseExits()
+		o.setExits("b")
+		o.wantReset(0, time.Second)
+	})
+	withDistantExits(t, "the network is removed", lan, func(o *office) {
+		o.loseExits()
+		if err := o.Last().API().Gateways.RemoveNetwork(o.T.Context(), "servers", true); err != nil {
+			o.T.Fatal(err)
+		}
+		o.wantReset(0, time.Second)
+	})
 }
 
 // moveDevice moves the device to another gateway, and lets its former owner accept devices again.
