@@ -43,9 +43,9 @@ full *parts:
 lab pattern="." *flags:
     GATEMESH_TEST=long go test -count=1 -timeout 0 -tags lab -v -run '{{pattern}}' ./node/lab {{flags}}
 
-# Inject random faults, and check clients, rules and alerts (root)
-chaos duration="30m" seed="1":
-    go test -count=1 -timeout 0 -tags lab -v -run 'TestLabChaos$' ./node/lab -lab.chaos {{duration}} -lab.seed {{seed}}
+# Inject random faults at one site or two, and check clients, rules and alerts (root)
+chaos duration="30m" seed="1" sites="1" *flags:
+    go test -count=1 -timeout 0 -tags lab -v -run 'TestLabChaos$' ./node/lab -lab.chaos {{duration}} -lab.seed {{seed}} -lab.sites {{sites}} {{flags}}
 
 # Run the tests of the web page in Chromium (root)
 browser pattern="." *flags:

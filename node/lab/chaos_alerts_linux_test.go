@@ -18,6 +18,11 @@ const (
 	stopped                 // in an orderly way
 	frozen                  // by SIGSTOP
 	disconnected            // from most other gateways: wholly, in one direction, or by heavy loss
+	meshBlocked             // from most other gateways, which it still reaches at their WireGuard ports
+	trunkBlocked            // from the other site's WireGuard ports
+	noCarrier               // on the LAN
+	stuttering
+	diskHangs
 	diskFull
 	evicted
 )
@@ -30,17 +35,20 @@ type effect struct {
 	from, until time.Time // until is zero while the effect lasts
 }
 
+func (e effect) endsProcess() bool { return e.kind == killed || e.kind == stopped || e.kind == evicted }
+
 // explanations has, for each alert rule that may fire, the effects that justify an alert. An alert about a gateway needs an
 // effect on that gateway. A broken link between two gateways justifies nothing, and an orderly stop is no death.
 var explanations = map[string][]effectKind{
 	"gateway-down":        {killed, frozen, disconnected},
 	"gateway-cut-off":     {disconnected},
 	"gateway-isolated":    {disconnected},
-	"probe-fails":         {disconnected},
+	"probe-fails":         {disconnected, noCarrier},
 	"path-fails":          {disconnected},
+	"disk-fault":          {diskHangs},
 	"disk-full":           {diskFull},
-	"network-degraded":    {killed, stopped, frozen, disconnected, evicted}, // of one exit
-	"network-unreachable": {killed, stopped, frozen, disconnected, evicted}, // of all exits
+	"network-degraded":    {killed, stopped, frozen, disconnected, evicted, noCarrier}, // of one exit
+	"network-unreachable": {killed, stopped, frozen, disconnected, evicted},            // of all exits
 }
 
 const (
@@ -75,10 +83,14 @@ func unreported(deaths []effect, alerts []api.ClusterAlert) (texts []string) {
 
 // note records an effect that is about to begin.
 func (c *chaos) note(kind effectKind, gws ...*labtest.Gateway) {
+	c.noteChange()
 	for _, g := range gws {
 		c.effects = append(c.effects, effect{kind: kind, gateway: g.Name, exit: g.LAN.IsValid(), from: time.Now()})
 	}
 }
+
+// noteChange records that a part of the current fault begins or ends.
+func (c *chaos) noteChange() { c.changes = append(c.changes, time.Now()) }
 
 func (c *chaos) endEffects(at time.Time) {
 	for i, e := range c.effects {

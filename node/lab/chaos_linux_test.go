@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -21,9 +22,10 @@ import (
 )
 
 var (
-	chaosFor  = flag.Duration("lab.chaos", 0, "let TestLabChaos draw faults for so long; 0: each kind once")
-	chaosSeed = flag.Uint64("lab.seed", 1, "seed of TestLabChaos and TestLabVerdict")
-	chaosOnly = flag.String("lab.fault", "", "the only kind of fault in TestLabChaos")
+	chaosFor   = flag.Duration("lab.chaos", 0, "let TestLabChaos draw faults for so long; 0: each kind once")
+	chaosSeed  = flag.Uint64("lab.seed", 1, "seed of TestLabChaos and TestLabVerdict")
+	chaosOnly  = flag.String("lab.fault", "", "the only kinds of fault in TestLabChaos, with commas")
+	chaosSites = flag.Int("lab.sites", 1, "the number of sites in TestLabChaos: 1 or 2")
 )
 
 // chaos is a cluster with pinging stock clients, to which faults happen.
@@ -40,9 +42,14 @@ type chaos struct {
 	writes  *writeLog
 	made    int // gateways so far
 
-	effects []effect // of all faults so far
-	deaths  []effect // that must cause an alert; until is when the gateway was started again
-	midway  func()   // is called while a fault lasts
+	line      *labtest.Segment // carries the mesh; nil: the internet does
+	freezable bool             // the gateways' volumes can be frozen
+
+	effects []effect    // of all faults so far
+	deaths  []effect    // that must cause an alert; until is when the gateway was started again
+	changes []time.Time // at which a part of the current fault began or ended
+	long    bool        // the current fault lasts for longFault
+	midway  func()      // is called while a fault lasts
 }
 
 func newChaos(t *testing.T, gateways, devices int) *chaos {
@@ -53,7 +60,23 @@ func newChaos(t *testing.T, gateways, devices int) *chaos {
 
 // startChaos starts a cluster without devices. The first onLAN gateways are on the LAN too.
 func startChaos(t *testing.T, gateways, onLAN int) *chaos {
-	c := &chaos{t: t, lab: newLab(t), rnd: rand.New(rand.NewPCG(*chaosSeed, 0)), midway: func() {}}
+	c := emptyChaos(t)
+	c.addGateways(gateways, onLAN)
+	return c
+}
+
+// emptyChaos returns a lab without gateways.
+func emptyChaos(t *testing.T) *chaos {
+	return &chaos{
+		t:      t,
+		lab:    newLab(t),
+		rnd:    rand.New(rand.NewPCG(*chaosSeed, 0)),
+		midway: func() {},
+	}
+}
+
+// addGateways starts the cluster. The first onLAN gateways are on the LAN too.
+func (c *chaos) addGateways(gateways, onLAN int) {
 	for i := range gateways {
 		networks := labtest.Internet
 		if i < onLAN {
@@ -62,7 +85,6 @@ func startChaos(t *testing.T, gateways, onLAN int) *chaos {
 		c.addGateway(c.lab.Node(fmt.Sprint("host", i+1), networks, i+1))
 	}
 	waitOneCluster(c.lab, c.gws)
-	return c
 }
 
 // addDevices connects stock clients that ping the gateways' address in the tunnel.
@@ -81,17 +103,34 @@ func (c *chaos) addDevices(devices int) {
 func (c *chaos) addGateway(host *labtest.Node, flags ...string) *labtest.Gateway {
 	c.made++
 	g := host.Gateway(fmt.Sprint("gw", c.made), 0)
-	if err := unix.Mount("tmpfs", g.Data, "tmpfs", 0, "size=200m,mode=0700"); err != nil {
-		c.t.Fatalf("mount a small volume: %v", err)
+	c.mountVolume(g)
+	if c.line != nil {
+		mesh := netip.AddrPortFrom(c.line.Plug(host, c.made)[0], meshPort)
+		flags = append(flags, "--mesh", mesh.String(), "--public", g.Public().String())
 	}
-	c.t.Cleanup(func() { _ = unix.Unmount(g.Data, unix.MNT_DETACH) }) // the lab notices a failure
 	if len(c.gws) > 0 {
-		flags = append(flags, "--key", c.gws[0].Key(), "--join", c.gws[0].Addr.String())
+		first := c.gws[0].Addr
+		if c.line != nil {
+			first = linePrefix.Addr().Next()
+		}
+		flags = append(flags, "--key", c.gws[0].Key(), "--join", first.String())
 	}
 	g.Start(append(flags, "--name", g.Name)...)
 	g.WaitReady()
 	c.gws = append(c.gws, g)
 	return g
+}
+
+func (c *chaos) mountVolume(g *labtest.Gateway) {
+	if c.freezable {
+		mountImage(c.t, filepath.Join(c.t.TempDir(), "volume"), g.Data, "240M")
+		c.must(os.Chmod(g.Data, 0o700))
+		return
+	}
+	if err := unix.Mount("tmpfs", g.Data, "tmpfs", 0, "size=200m,mode=0700"); err != nil {
+		c.t.Fatalf("mount a small volume: %v", err)
+	}
+	c.t.Cleanup(func() { _ = unix.Unmount(g.Data, unix.MNT_DETACH) }) // the lab notices a failure
 }
 
 func (c *chaos) waitServed() {
@@ -153,13 +192,18 @@ func (c *chaos) another(g *labtest.Gateway) *labtest.Gateway {
 }
 
 // pause lets a fault last: mostly about as long as gateways need to notice it. With -lab.chaos some faults last until the
-// checks behind alerts have been read.
+// checks behind alerts have been read. The first pause of a long fault lasts for longFault.
 func (c *chaos) pause() {
 	limits := []int{1500, 3000, 8000}
 	if *chaosFor > 0 {
 		limits = append(limits, 40000)
 	}
-	c.lab.Observe(time.Duration(c.rnd.IntN(limits[c.rnd.IntN(len(limits))])) * time.Millisecond)
+	lasts := time.Duration(c.rnd.IntN(limits[c.rnd.IntN(len(limits))])) * time.Millisecond
+	if c.long {
+		lasts = longFault
+		c.long = false
+	}
+	c.lab.Observe(lasts)
 	c.midway()
 }
 
@@ -178,6 +222,7 @@ func (c *chaos) lasting(begin, end func(*labtest.Gateway)) func(*labtest.Gateway
 			defer g.Start()
 		}
 		c.t.Logf("%s   over", clock())
+		c.noteChange()
 		end(g)
 	}
 }
@@ -228,7 +273,7 @@ func (c *chaos) faults() []faultKind {
 		{"one-way in", cut(func(g gw) { it, others := sides(g); c.lab.CutOneWay(others, it) })},
 		{"deaf", loss(100, 0)},
 		{"firewall", c.lasting(func(g gw) { c.note(disconnected, g); closeInput(g) }, openInput)},
-		{"mesh port", c.lasting(func(g gw) { c.note(disconnected, g); g.BlockPorts(meshPort) }, func(g gw) { g.BlockPorts() })},
+		{"mesh port", c.lasting(func(g gw) { c.note(meshBlocked, g); g.BlockPorts(meshPort) }, func(g gw) { g.BlockPorts() })},
 		{"mute", loss(0, 100)},
 		{"unplugged", loss(100, 100)},
 		{"loss", loss(20, 20)},
@@ -271,6 +316,7 @@ func (c *chaos) rollBack(g *labtest.Gateway) {
 	c.stop(g)
 	c.must(exec.Command("cp", "-a", g.Data+"/.", saved).Run())
 	g.Start()
+	c.noteChange()
 	waitOneCluster(c.lab, c.gws)
 	c.pause()
 	c.writes.replicated(c, func() { c.kill(g) }) // a write that only the lost disk had is lost with it
@@ -284,6 +330,7 @@ func (c *chaos) rotate(g *labtest.Gateway) {
 	g.CLI("key", "rotate", []string{"gossip", "cluster"}[c.rnd.IntN(2)])
 	c.pause()
 	away.Start()
+	c.noteChange()
 	waitOneCluster(c.lab, c.gws)
 	c.lab.Eventually(recoverLimit, "one key of each kind", func() bool { return settled(c.gws) })
 }
@@ -326,10 +373,32 @@ func (c *chaos) complaints() (all []string) {
 	return all
 }
 
+// chosenFaults returns the kinds of fault that the flags ask for.
+func (o *office) chosenFaults() []faultKind {
+	all := o.faults()
+	if *chaosSites == 2 {
+		all = append(all, o.siteFaults()...)
+	}
+	if *chaosOnly == "" {
+		return all
+	}
+	var chosen []faultKind
+	for name := range strings.SplitSeq(*chaosOnly, ",") {
+		i := slices.IndexFunc(all, func(f faultKind) bool { return f.name == name })
+		if i < 0 {
+			o.t.Fatalf("-lab.fault: with -lab.sites %d there is no fault %q", *chaosSites, name)
+		}
+		chosen = append(chosen, all[i])
+	}
+	return chosen
+}
+
 // TestLabChaos injects random faults into five gateways, while stock clients ping a server behind two of them, an administrator
 // writes, and a rule flips. No acknowledged write is lost, and every client comes back. A removed rule lets nothing pass from
 // when the cluster is whole again, also during later faults; the rest of the fault in which it was removed is not checked. A fault
 // explains each alert, a long death has an alert, every alert is resolved, and doctor finds nothing in the end.
+// Every client reaches the server while an exit works, but for the list of exceptions. With -lab.sites 2, the exits are in an
+// office and the other gateways in a cloud, and there are more kinds of fault.
 // After each fault one device restarts, is disabled for a while, is replaced, or roams.
 // Masqueraded connections survive when gateways are briefly away. In a run of ten minutes or more, the resources of the one gateway
 // that is never restarted must level off after the first third.
@@ -338,26 +407,31 @@ func TestLabChaos(t *testing.T) {
 	c := newOffice(t)
 	c.writes, c.survivor = startWriteLog(c.chaos), c.gws[len(c.gws)-1]
 	var resources resourceLog
-	faults := slices.DeleteFunc(c.faults(), func(f faultKind) bool { return *chaosOnly != "" && f.name != *chaosOnly })
+	faults := c.chosenFaults()
 	silences, all := map[string]labtest.Durations{}, labtest.Durations{}
-	for begin := time.Now(); len(all) < len(faults) || time.Since(begin) < *chaosFor; {
-		if len(all)%len(faults) == 0 {
+	for n, begin := 0, time.Now(); n < len(faults) || time.Since(begin) < *chaosFor; n++ {
+		if n%len(faults) == 0 {
 			c.rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 		}
-		f, g := faults[len(all)%len(faults)], c.victim()
+		f, g := faults[n%len(faults)], c.victim()
 		if g == c.survivor && slices.Contains(endsProcess, f.name) {
 			g = c.another(g)
 		}
 		exit := c.openConnections()
-		if firstTime := len(silences[f.name]) == 0; keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
+		firstTime := len(silences[f.name]) == 0
+		if f.name == lanCable || keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
 			g = exit
 		}
+		c.long = slices.Contains(longFaults, f.name) && (firstTime || c.rnd.IntN(3) == 0)
 		t.Logf("%s %s: %s; connections leave at %s; their pins are at %v", clock(), f.name, g.Name, exit.Name, c.pinsAt)
 		its, others, behindRouters := c.undergo(f, g)
 		t.Logf("%s   silence of its clients %v, of others %v, behind routers %v",
 			clock(), labtest.Round(its), labtest.Round(others), labtest.Round(behindRouters))
 		longest := max(its, others, behindRouters)
-		silences[f.name], all = append(silences[f.name], longest), append(all, longest)
+		silences[f.name] = append(silences[f.name], longest)
+		if f.name != stutter { // each of its pauses is as long as the bound
+			all = append(all, longest)
+		}
 		c.churn()
 		resources.sample(t, c.survivor)
 	}
@@ -381,11 +455,12 @@ func TestLabChaos(t *testing.T) {
 		}
 	}
 	var table labtest.Table
-	table.Row("fault", "times", "longest silence p50", "max")
-	for _, f := range c.faults() {
-		table.Row(f.name, len(silences[f.name]), silences[f.name].P(.5), silences[f.name].P(1))
+	table.Row("fault", "times", "longest silence p50", "max", "longest violation")
+	for _, f := range c.chosenFaults() {
+		table.Row(f.name, len(silences[f.name]), silences[f.name].P(.5), silences[f.name].P(1), c.violations[f.name])
 	}
 	t.Log(&table)
+	c.checkViolations()
 	c.lab.Measure(all.P(1) <= 3*time.Second, "longest silence in a fault ≤ 3 s: %v", all)
 }
 

@@ -27,6 +27,9 @@ type office struct {
 	remote []*officeClient // behind routers
 	guests []*officeClient // may reach the server only while guestRule exists
 
+	control    *labtest.Pinger          // through a plain server; nil with one site
+	violations map[string]time.Duration // the longest for each kind of fault; see judge
+
 	visitor *officeClient // comes and goes; see churn
 	churned int           // changes of the visitor so far
 
@@ -45,13 +48,26 @@ type officeClient struct {
 	*labtest.Device
 	name, file string // file is a path
 	ping       *labtest.Pinger
+	filtered   bool // its router admits only senders to which it has sent
 }
 
 func newOffice(t *testing.T) *office {
-	o := &office{chaos: startChaos(t, 5, officeExits)}
+	if *chaosSites != 1 && *chaosSites != 2 {
+		t.Fatalf("-lab.sites is %d, want 1 or 2", *chaosSites)
+	}
+	o := &office{
+		chaos:      emptyChaos(t),
+		violations: map[string]time.Duration{},
+	}
+	o.freezable = *chaosSites == 2
+	o.addGateways(5, officeExits)
 	g := o.gws[0]
 	o.peer, o.hook = o.lab.Host("server").ServeConnections(), newWebhook(t, o.lab, g)
 	o.server = o.peer.LAN
+	if *chaosSites == 2 {
+		_, conf := o.startControl(o.server)
+		o.control = o.pingFromHome("control", labtest.PortKept, conf, o.server)
+	}
 	g.CLI("alert", "rule", "set", "devices-stranded", "--off")     // evictions do strand the writeLog's devices, which get no new files
 	g.CLI("alert", "rule", "set", "conflict", "--off")             // the administrator writes during splits
 	g.CLI("alert", "rule", "set", "replication-repaired", "--off") // it begins after its fault has ended
@@ -66,7 +82,9 @@ func newOffice(t *testing.T) *office {
 	o.watchDirect()
 	for _, kind := range labtest.Routers[1:] {
 		name := strings.ReplaceAll(string(kind), " ", "-")
-		o.remote = append(o.remote, o.addClient(name, o.lab.Home(name, kind).Node, "staff"))
+		c := o.addClient(name, o.lab.Home(name, kind).Node, "staff")
+		c.filtered = kind != labtest.FullCone
+		o.remote = append(o.remote, c)
 	}
 	for _, name := range []string{"guest1", "guest2"} {
 		o.guests = append(o.guests, o.addClient(name, o.lab.Home(name, labtest.NoRouter).Node, "guest"))
@@ -81,17 +99,6 @@ func newOffice(t *testing.T) *office {
 	o.lab.Observe(2 * time.Second) // successors get their copies
 	o.checkGuests()
 	return o
-}
-
-// exits returns the names of the gateways on the LAN, with commas.
-func (o *office) exits() string {
-	var names []string
-	for _, g := range o.gws {
-		if g.LAN.IsValid() {
-			names = append(names, g.Name)
-		}
-	}
-	return strings.Join(names, ",")
 }
 
 func (o *office) addClient(name string, host *labtest.Node, tag string) *officeClient {
@@ -210,10 +217,12 @@ func (o *office) waitRemote() {
 // behind a router; zero if these clients need new files.
 func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRouters time.Duration) {
 	var lasted time.Duration
+	record := o.beginRecord(f, g)
 	from, witness, flipped := time.Now(), o.another(g), false
 	o.midway = func() { flipped = flipped || (!witness.Process.Ended() && o.flipRule(witness)) }
 	its, others = o.suffer(g, func() {
 		f.run(g)
+		o.endRecord(record)
 		if lasted = time.Since(from); f.name == "eviction" {
 			o.lab.Eventually(recoverLimit, "the new gateway is known, and can be named as an exit", func() bool {
 				_, err := o.gws[0].TryCLI("network", "set", "servers", "--via", o.exits())
@@ -223,9 +232,11 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 	})
 	o.checkConnections(f, lasted)
 	if f.name == "address" || f.name == "eviction" {
+		o.judge(record)
 		o.renewFiles(f.name == "eviction")
 	} else {
 		o.waitRemote()
+		o.judge(record)
 		for _, c := range o.remote {
 			gap, _ := c.ping.Log().Gap(from, time.Now())
 			if behindRouters = max(behindRouters, gap); gap > 3*time.Second {

@@ -18,6 +18,59 @@ func (l *Lab) CutOneWay(a, b []*Node) {
 	l.cut(between(a, b))
 }
 
+// Traffic selects IP packets for [Lab.Drop]. Each element is a match in the syntax of nft(8).
+type Traffic []string
+
+// Kinds of traffic.
+var (
+	AllIP = Traffic{"meta protocol { ip, ip6 }"}
+	TCP   = Traffic{"meta l4proto tcp"}
+)
+
+// Port returns the TCP and UDP packets from and to a port.
+func Port(port uint16) Traffic {
+	return Traffic{
+		fmt.Sprint("meta l4proto { tcp, udp } th sport ", port),
+		fmt.Sprint("meta l4proto { tcp, udp } th dport ", port),
+	}
+}
+
+// Drop is like Cut, but drops only some IP packets, as a fault between two routers does: ARP still passes.
+func (l *Lab) Drop(traffic Traffic, a, b []*Node) {
+	l.tb.Helper()
+	l.cut(traffic.rules(ports(a...), ports(b...)) + traffic.rules(ports(b...), ports(a...)))
+}
+
+// DropOneWay is like Drop, but drops only the packets from a to b.
+func (l *Lab) DropOneWay(traffic Traffic, a, b []*Node) {
+	l.tb.Helper()
+	l.cut(traffic.rules(ports(a...), ports(b...)))
+}
+
+// rules returns the nft rules that drop the traffic between two lists of switch ports, in one direction.
+func (t Traffic) rules(from, to string) string {
+	var rules strings.Builder
+	for _, match := range t {
+		fmt.Fprintf(&rules, "iifname { %s } oifname { %s } %s drop; ", from, to, match)
+	}
+	return rules.String()
+}
+
+// SetCarrier pulls or plugs the node's cable to one network, Internet or LAN. The node's interface stays up, and keeps
+// its addresses and routes.
+func (n *Node) SetCarrier(network int, carrier bool) {
+	n.lab.tb.Helper()
+	port := n.port
+	if network == LAN {
+		port = n.lanPort
+	}
+	state := "down"
+	if carrier {
+		state = "up"
+	}
+	n.lab.sw.Run("ip", "link", "set", port, state)
+}
+
 // DropFramesAbove makes the switch silently drop frames to and from the given nodes that are longer than size bytes.
 // The size includes the Ethernet header.
 func (l *Lab) DropFramesAbove(size int, nodes []*Node) {
@@ -29,7 +82,7 @@ func (l *Lab) DropFramesAbove(size int, nodes []*Node) {
 	}
 }
 
-// Heal ends Cut and CutOneWay.
+// Heal ends Cut, Drop, their one-way forms, and [Segment.Cut].
 func (l *Lab) Heal() {
 	l.tb.Helper()
 	l.cut("")

@@ -57,14 +57,22 @@ func (l *Lab) Node(name string, networks, n int) *Node {
 		// Programs look at the default route to learn their own address.
 		err = errors.Join(err, node.routeVia(address(Internet, router).Addr()))
 	}
-	if networks&LAN != 0 {
-		node.LAN = address(LAN, n).Addr()
-		err = errors.Join(err, l.plug(node, LAN, lanName, address(LAN, n)))
-	}
 	if err != nil {
 		l.tb.Fatalf("connect node %s: %v", name, err)
 	}
+	if networks&LAN != 0 {
+		node.JoinLAN(n)
+	}
 	return node
+}
+
+// JoinLAN connects the node to the LAN, with the i-th address.
+func (n *Node) JoinLAN(i int) {
+	n.lab.tb.Helper()
+	n.LAN = address(LAN, i).Addr()
+	if err := n.lab.plug(n, LAN, lanName, address(LAN, i)); err != nil {
+		n.lab.tb.Fatalf("connect node %s: %v", n.Name, err)
+	}
 }
 
 // addNode makes a namespace with nothing but lo.

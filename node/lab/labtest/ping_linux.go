@@ -178,6 +178,35 @@ func (l PingLog) Gap(from, until time.Time) (gap time.Duration, back bool) {
 	return gap, back
 }
 
+// A Period is the time between two moments.
+type Period struct {
+	From  time.Time
+	Until time.Time
+}
+
+// String returns the period's length and its beginning.
+func (p Period) String() string {
+	return fmt.Sprintf("%v from %s", Round(p.Until.Sub(p.From)), p.From.Format("15:04:05.000"))
+}
+
+// Silences returns the parts of a period in which no reply arrived for at least the given time, in chronological order.
+func (l PingLog) Silences(within Period, atLeast time.Duration) (silences []Period) {
+	last := within.From
+	endAt := func(t time.Time) {
+		if t.Sub(last) >= atLeast {
+			silences = append(silences, Period{last, t})
+		}
+		last = t
+	}
+	for _, r := range l.Replies {
+		if r.At.After(within.From) && r.At.Before(within.Until) {
+			endAt(r.At)
+		}
+	}
+	endAt(within.Until)
+	return silences
+}
+
 // FirstAfter returns the time of the first answer to a request that was sent
 // after t.
 func (l PingLog) FirstAfter(t time.Time) (at time.Time, ok bool) {

@@ -3,6 +3,8 @@ package labtest
 import (
 	"errors"
 	"net/netip"
+	"strconv"
+	"strings"
 
 	"github.com/vishvananda/netlink"
 )
@@ -13,6 +15,7 @@ type Segment struct {
 	prefixes []netip.Prefix
 	network  int
 	lab      *Lab
+	ports    map[*Node]string // names of the members' switch ports
 }
 
 // Segment makes a LAN with one prefix or more.
@@ -24,7 +27,7 @@ func (l *Lab) Segment(name string, prefixes ...netip.Prefix) *Segment {
 	if err := errors.Join(l.sw.nl.LinkAdd(bridge), l.sw.nl.LinkSetUp(bridge)); err != nil {
 		l.tb.Fatalf("make bridge %s: %v", name, err)
 	}
-	s := &Segment{name, prefixes, 1 << len(l.bridges), l}
+	s := &Segment{name, prefixes, 1 << len(l.bridges), l, map[*Node]string{}}
 	l.bridges[s.network] = bridge.Index
 	return s
 }
@@ -49,5 +52,21 @@ func (s *Segment) Plug(node *Node, n int) (addresses []netip.Addr) {
 	if err != nil {
 		s.lab.tb.Fatalf("connect %s to %s: %v", node.Name, s.name, err)
 	}
+	s.ports[node] = node.lanPort
 	return addresses
+}
+
+// Cut is like [Lab.Drop] for all IP packets, but only on this segment.
+func (s *Segment) Cut(a, b []*Node) {
+	s.lab.tb.Helper()
+	s.lab.cut(AllIP.rules(s.portsOf(a), s.portsOf(b)) + AllIP.rules(s.portsOf(b), s.portsOf(a)))
+}
+
+// portsOf returns the switch ports of some members, as a list for nft.
+func (s *Segment) portsOf(nodes []*Node) string {
+	var names []string
+	for _, n := range nodes {
+		names = append(names, strconv.Quote(s.ports[n]))
+	}
+	return strings.Join(names, ", ")
 }
