@@ -27,6 +27,8 @@ type Gateway struct {
 
 	Unresolved bool // its endpoint is a host name that does not exist
 	Private    bool // its endpoint works only within one network
+
+	Networks map[string]bool // the names of the networks of which it is an exit
 }
 
 // NewGateways describes the members. The function alive reports whether a member is running.
@@ -177,8 +179,15 @@ func (all Gateways) candidates(f model.DeviceFile) (some []placement.Candidate) 
 //
 // The first choice is the gateway of the main endpoint. After the device has moved away, its main peer no longer sends
 // to that gateway, so only a backup peer keeps the NAT mapping open. The next choices are the device's successors,
-// preferably live ones and from more than one site. With a public endpoint, private addresses come last.
-func (all Gateways) Backups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
+// preferably live ones and from more than one site. With a public endpoint, private addresses come last. The
+// exits of networks then displace other gateways; see withExits.
+func (all Gateways) Backups(device model.Key, f model.DeviceFile) []model.BackupGateway {
+	f.Backups = all.preferredBackups(device, f)
+	return all.withExits(device, f)
+}
+
+// preferredBackups is Backups without regard to networks.
+func (all Gateways) preferredBackups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	ranked := placement.Successors(device, gateway.ID{}, all.candidates(f))
 	if len(all) == 1 || slices.Equal(ranked, []gateway.ID{f.Gateway}) ||
 		(len(ranked) == 1 && clientkind.Of(f.Kind).Pins()) {
@@ -315,13 +324,20 @@ func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
 // ClientBackups chooses a client's backup gateways. Once the client has acknowledged a backup gateway, that gateway is
 // kept while it is a member. If it is dead, it is replaced only when a live gateway is available. This protects clients
 // when this gateway is cut off: it then sees all other gateways as dead, and would otherwise drop them all. With a
-// public endpoint, a private address gives way to a public address, and never replaces one.
-func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
+// public endpoint, a private address gives way to a public address, and never replaces one. The exits of
+// networks displace other gateways as in Backups.
+func (all Gateways) ClientBackups(device model.Key, f model.DeviceFile) []model.BackupGateway {
+	f.Backups = all.preferredClientBackups(device, f)
+	return all.withExits(device, f)
+}
+
+// preferredClientBackups is ClientBackups without regard to networks.
+func (all Gateways) preferredClientBackups(device model.Key, f model.DeviceFile) (chosen []model.BackupGateway) {
 	dead := func(b model.BackupGateway) bool { return !all.ByNode(b.Node).Alive }
 	if !all.ByNode(f.Gateway).Alive {
 		f.Gateway = gateway.ID{}
 	}
-	fresh := slices.DeleteFunc(all.Backups(device, f), dead)
+	fresh := slices.DeleteFunc(all.preferredBackups(device, f), dead)
 	if f.Client == nil || len(all) == 1 || all.namesOneSite(f) {
 		return fresh
 	}

@@ -115,6 +115,8 @@ func (s *Service) describe(members []model.Gateway) devicefile.Gateways {
 	for i, g := range all {
 		all[i].Private = s.cfg.Sessions.HasPrivateAddress(g.Gateway)
 	}
+	networks, _ := s.store.NetworksWithoutRoutes() // Settings fails with the same error
+	all.SetNetworks(networks)
 	return all
 }
 
