@@ -56,6 +56,7 @@ type Engine struct {
 	dueFlows           dueFlows
 	tickles            tickles
 	moves              inboundMoves
+	unrouted           unroutedQueue
 	forwards           portForwards
 	shapers            shapers
 	unknownIndices     *unknownIndexLimiter
@@ -140,6 +141,7 @@ func New(cfg Config) (*Engine, error) {
 	e.count.stripes = make([]traffic, 1+stripesPerShard*tun.MaxQueues())
 	e.dueFlows.wake, e.tickles.wake = make(chan struct{}, 1), make(chan struct{}, 1)
 	e.moves.wake = make(chan struct{}, 1)
+	e.unrouted.wake = make(chan struct{}, 1)
 	e.shapers.wake, e.shapers.seed = make(chan struct{}, 1), maphash.MakeSeed()
 	e.dev.Store(&cfg.TUN)
 	e.cfg.TUN = nil
@@ -205,6 +207,7 @@ func (e *Engine) Run(ctx context.Context) error {
 	group.Go(func() error { return e.runTimers(ctx) })
 	group.Go(func() error { return e.runTickles(ctx) })
 	group.Go(func() error { return e.runMoves(ctx) })
+	group.Go(func() error { return e.runUnrouted(ctx) })
 	group.Go(func() error { return e.notify(ctx) })
 	group.Go(func() error { return e.watchTUN(ctx) })
 	group.Go(func() error { return e.watchBackupPeers(ctx) })

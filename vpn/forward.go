@@ -15,7 +15,7 @@ import (
 //	a control address              Config.Control, if a device sent it
 //	a device that is served here   its session
 //	a device at another gateway    the trunk to that one
-//	a device without a session     nowhere; the sender gets an ICMP error
+//	a device without a session     nowhere; the sender gets an ICMP error, but see unrouted.go
 //	anything else                  the exit of its flow: a trunk, or the TUN; see exitHop
 //
 // The filter runs at the gateway that serves a device, because the device's flows are there. It checks packets both
@@ -249,10 +249,12 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 		r.tally.begin(&e.routes, ofDevice, &last.packet, last.hop.kind, now)
 	}
 	switch h, pkt := last.hop, m[headerSize:][:n]; {
-	case h.kind == toTUN && p.Src.Is6() && e.refuses(pkt), h.kind == unreachable && !e.wanted(pkt):
+	case h.kind == toTUN && p.Src.Is6() && e.refuses(pkt):
 		// update the endpoint first, so that the error goes to the device's current address
 		r.finishRun(now)
 		e.reply(from, packet.Unreachable(pkt, 0), now) // so that the application falls back to IPv4 at once
+	case h.kind == unreachable:
+		r.refuse(from, pkt, now)
 	case h.kind == exitLost:
 		r.finishRun(now)
 		e.reply(from, packet.Reset(pkt), now)
@@ -264,6 +266,19 @@ func (r *receiver) fromPeer(from *peer, m []byte, now time.Duration) {
 	default:
 		r.tally.add(n)
 		r.forward(h, m, n, now)
+	}
+}
+
+// refuse handles a device's packet whose destination is unreachable.
+func (r *receiver) refuse(from *peer, pkt []byte, now time.Duration) {
+	e := r.engine
+	switch wanted := e.wanted(pkt); {
+	case e.awaitRoute(pkt, entrance{origin: ofDevice, peer: from, silent: wanted}, now):
+	case wanted:
+		e.count.noSession.Add(1)
+	default:
+		r.finishRun(now) // updates the endpoint, so that the error goes to the device's current address
+		e.reply(from, packet.Unreachable(pkt, 0), now)
 	}
 }
 

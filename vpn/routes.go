@@ -62,8 +62,14 @@ type Owner struct {
 }
 
 // SetOwners updates the routes to devices at other gateways. Of several changes to one prefix, only the last takes
-// effect. An unpaused local session takes precedence over these routes.
+// effect. An unpaused local session takes precedence over these routes. SetOwners sends the packets that have waited
+// for a route.
 func (e *Engine) SetOwners(changes ...Owner) {
+	e.sendRouted(e.unrouted.takeRouted(e.setOwners(changes)))
+}
+
+// setOwners applies the changes, and returns the new trunk of each changed prefix; nil if it has none.
+func (e *Engine) setOwners(changes []Owner) map[netip.Prefix]*trunk {
 	last := make(map[netip.Prefix]*trunk, len(changes))
 	r := &e.routes
 	r.mu.Lock()
@@ -79,6 +85,7 @@ func (e *Engine) SetOwners(changes ...Owner) {
 	for prefix, t := range last {
 		r.owners.set(prefix, t)
 	}
+	return last
 }
 
 // QueryFunc receives a device's UDP or TCP packet for port 53 of the resolver. The packet path calls it from several

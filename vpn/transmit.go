@@ -160,12 +160,26 @@ func (t *transmitter) sendHop(h hop, buffers [][]byte, sizes []int, now time.Dur
 	default:
 		for i, b := range buffers {
 			if n := sizes[i]; n > 0 && !t.engine.takeUndelivered(h, b[headerSize:headerSize+n]) {
-				t.engine.countDropped(h)
-				if packet := b[headerSize : headerSize+n]; h.kind == unreachable && !t.engine.wantedByHost(packet) {
-					t.add(packet, now)
-				}
+				t.refuse(h, b[headerSize:headerSize+n], now)
 			}
 		}
+	}
+}
+
+// refuse handles a packet from the TUN that has no next hop.
+func (t *transmitter) refuse(h hop, pkt []byte, now time.Duration) {
+	e := t.engine
+	if h.kind != unreachable {
+		e.countDropped(h)
+		return
+	}
+	wanted := e.wantedByHost(pkt)
+	if e.awaitRoute(pkt, entrance{origin: ofHost, silent: wanted}, now) {
+		return
+	}
+	e.countDropped(h)
+	if !wanted {
+		t.add(pkt, now)
 	}
 }
 

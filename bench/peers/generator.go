@@ -145,9 +145,6 @@ func newGenerator(players []player, j job) (g *generator, err error) {
 	if err := handshakes.Wait(); err != nil {
 		return nil, fmt.Errorf("handshake: %w", err)
 	}
-	if j.Exit { // it cannot pass answers on until it has learnt which gateway serves the devices
-		time.Sleep(settleWrites)
-	}
 	if _, err := g.roundTrips(len(g.devices), len(g.devices)); err != nil {
 		return nil, err
 	}

@@ -128,6 +128,31 @@ func TestAddressesFollowDevices(t *testing.T) {
 	}, h.behind)
 }
 
+// The reply returns at a gateway that has not seen the request, as in a routed network. The mesh is slower than the trunk.
+func TestFirstReplyWaitsForTheOwner(t *testing.T) {
+	t.Parallel()
+	var h lanHost
+	nodetest.WithFleet(t, "at another gateway", 2, 0, func(f *nodetest.Fleet) {
+		a := f.Gateways[0]
+		nodetest.AllowLAN(f.T, f.Last())
+		d := f.Device(1, "anna", a, a)
+		time.Sleep(time.Second)
+		f.Net.Latency(100*time.Millisecond, 0)
+		if !d.Ping(nodetest.Inner, time.Second) {
+			f.T.Fatal("the device does not connect")
+		}
+		before := d.Received()
+		h.tun.Inject(vpntest.Packet(nodetest.LANAddr, d.Inner, 17, make([]byte, 100)))
+		time.Sleep(3 * time.Second)
+		if got := d.Received() - before; got != 1 {
+			f.T.Errorf("the device got %d packets, want 1", got)
+		}
+		if got := h.errors.Load(); got != 0 {
+			f.T.Errorf("the server got %d ICMP errors, want none", got)
+		}
+	}, h.behind)
+}
+
 func TestTrunkOverTheMesh(t *testing.T) {
 	t.Parallel()
 	var h lanHost
