@@ -15,6 +15,7 @@ import (
 	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/vip"
+	"gatemesh/vpn/kernel"
 )
 
 // Hooks lets tests replace what a gateway takes from the operating system. Each zero field selects the real system.
@@ -44,6 +45,7 @@ type Hooks struct {
 	OpenTUN  func() (wgtun.Device, error)
 	Mappings natsync.MappingTable // the NAT mappings of the host behind TUN
 	Inbound  network.InboundTable // the inbound flows of the host behind TUN
+	Routes   probe.HostRoutes     // the routes and links of that host; a simulated host has none
 
 	// The gateway's own probes and connections.
 	Probe      func(ctx context.Context, toward []netip.Addr) bool // see session.Config
@@ -69,6 +71,9 @@ func (h *Hooks) setDefaults() {
 	}
 	if h.ProbeExit == nil {
 		h.ProbeExit = probe.Send
+	}
+	if h.Routes == nil && !h.SimulatedHost {
+		h.Routes = kernel.HostRoutes{}
 	}
 	if h.Host == "" {
 		h.Host = thisHost()

@@ -54,7 +54,7 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		IsCopy:   peers.IsCopy,
 	})
 	return []func(context.Context) error{
-		runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.sources.Run, n.paths.Run, n.host.Run,
+		runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.links.Run, n.sources.Run, n.paths.Run, n.host.Run,
 		n.host.Announce, n.natSync.Run,
 	}
 }
@@ -193,6 +193,13 @@ func (n *Node) newProbers() {
 		OnUplink:  func() { n.uplink.OnProbe() },
 		OnNetwork: func() { n.exits.Update() },
 	})
+	n.links = probe.NewLinkProber(probe.LinkProberConfig{
+		Self:     n.self,
+		Store:    n.store,
+		Host:     n.cfg.Routes,
+		Log:      n.log,
+		OnChange: func() { n.exits.Update() },
+	})
 	n.sources = probe.NewSourceProber(probe.SourceProberConfig{
 		Self:       n.self,
 		Store:      n.store,
@@ -210,6 +217,7 @@ func (n *Node) newProbers() {
 		Store:   n.store,
 		Peers:   n.peers,
 		Prober:  n.prober,
+		Links:   n.links,
 		Sources: n.sources,
 		Log:     n.log,
 		Holders: n.holdersOf,

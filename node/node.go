@@ -100,6 +100,7 @@ type Node struct {
 
 	// Probes of that way.
 	prober     *probe.Prober
+	links      *probe.LinkProber
 	sources    *probe.SourceProber
 	poolProber *probe.PoolProber
 	evacuation *probe.Evacuation

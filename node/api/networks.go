@@ -47,6 +47,8 @@ const (
 	ExitMasquerades = "masquerades"
 	ExitUnsure      = "unsure" // no new flows: its probe result has just changed
 	ExitProbeFails  = "probe fails"
+	// the network has no probe, and the gateway's link to it has no carrier or has lost its route
+	ExitNoLink = "no link"
 	// the network answers the gateway's own address, but not the address that devices have there
 	ExitDropped     = "packets dropped"
 	ExitUnavailable = "unavailable" // it runs, but carries no packets
@@ -60,7 +62,7 @@ type Exit struct {
 	Health  string `json:"health"`  // one of ExitHealthy, …
 	// 1 if the responding gateway's new flows use this exit; 0 if neither new nor existing flows use it
 	Rank    int    `json:"rank"`
-	Problem string `json:"problem,omitempty"` // why the probe failed; known only for the responding gateway
+	Problem string `json:"problem,omitempty"` // why the probe or the link failed; known only for the responding gateway
 }
 
 // LANRoute is a route back to devices.

@@ -86,3 +86,12 @@ func Peers(netip.Prefix) ([]Use, error) { return nil, nil }
 
 // ReadHostUse returns nothing: only Linux has a kernel data plane.
 func ReadHostUse(string, ...netip.Prefix) (HostUse, error) { return HostUse{}, nil }
+
+// Watch returns at once: it is implemented only on Linux.
+func (HostRoutes) Watch(context.Context, chan<- struct{}) error { return nil }
+
+// RouteTo returns no route: it is implemented only on Linux.
+func (HostRoutes) RouteTo(netip.Prefix) Route { return Route{} }
+
+// LinkFault returns "": it is implemented only on Linux.
+func (HostRoutes) LinkFault(string) string { return "" }

@@ -227,14 +227,8 @@ func explainLink(p Path) string {
 	if p.Interface == "" {
 		return fmt.Sprintf("the host has no route to %s", p.To)
 	}
-	link, err := netlink.LinkByName(p.Interface)
-	switch {
-	case err != nil:
-		return p.Interface + " is gone"
-	case link.Attrs().Flags&net.FlagUp == 0:
-		return p.Interface + " is down"
-	case link.Attrs().RawFlags&unix.IFF_LOWER_UP == 0:
-		return p.Interface + " has no carrier"
+	if fault := (HostRoutes{}).LinkFault(p.Interface); fault != "" {
+		return fault
 	}
 	key := "net/ipv4/conf/" + p.Interface + "/forwarding"
 	if value, _ := host.ReadSysctl(key); value == "0" && p.To.Is4() {

@@ -29,6 +29,7 @@ type ExitsConfig struct {
 	Store   *cluster.Store
 	Peers   *peers.Tracker
 	Prober  *probe.Prober
+	Links   *probe.LinkProber
 	Sources *probe.SourceProber
 	Log     *slog.Logger
 
@@ -284,7 +285,7 @@ func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 	all := map[uint32]peers.Probe{}
 	for _, n := range x.networks {
 		p := peers.Probe{
-			State:  unlessAnswered(x.cfg.Prober.OfNetwork(n).History.State),
+			State:  unlessAnswered(x.ownResult(n).History.State),
 			Source: unlessAnswered(x.cfg.Sources.OfNetwork(n).State),
 		}
 		if p != (peers.Probe{}) && len(all) < model.MaxNamedNetworks { // a merge can exceed the limit
@@ -292,6 +293,14 @@ func (x *Exits) unansweredProbes() map[uint32]peers.Probe {
 		}
 	}
 	return all
+}
+
+// ownResult returns whether this gateway reaches a network: by the network's probe, or else by its link.
+func (x *Exits) ownResult(n model.Network) probe.Result {
+	if n.Probe.IsValid() {
+		return x.cfg.Prober.OfNetwork(n)
+	}
+	return x.cfg.Links.OfNetwork(n)
 }
 
 func unlessAnswered(s peers.ProbeState) peers.ProbeState {
@@ -363,6 +372,7 @@ func (x *Exits) candidates(n model.Network) []candidate {
 			distance:     distance, rtt: peer.SteadyRTT, mesh: g.Mesh,
 			masquerades: (n.Routed || len(n.NAT) > 0) && !g.CanRoute(),
 			source:      probe.SourceOf(peer.Report.Probes, n.Name), routed: n.Routed,
+			noLink: !n.Probe.IsValid() && peer.Report.Networks[probe.NameHash(n.Name)].State == peers.ProbeFailing,
 		}
 	}
 	return all
@@ -383,7 +393,7 @@ func (x *Exits) Describe(n model.Network) []api.Exit {
 			ID: c.node.String(), Health: c.health(),
 			Rank: 1 + slices.IndexFunc(exits, func(e candidate) bool { return e.node == c.node }),
 		}
-		err := x.cfg.Prober.OfNetwork(n).Err
+		err := x.ownResult(n).Err
 		if err != nil && c.node == x.cfg.Self && c.reachability != peers.ProbeAnswered {
 			out[i].Problem = err.Error()
 		}
@@ -409,6 +419,7 @@ type candidate struct {
 	fitness      peers.Fitness
 	reachability peers.ProbeState // see ReachabilityOf
 	source       peers.ProbeState // see SourceOf
+	noLink       bool             // its link to the network is down; known only for a network without a probe
 	routed       bool             // the network is routed
 	distance     int              // 0: this gateway, 1: at its site, 2: elsewhere
 	rtt          time.Duration
@@ -449,6 +460,8 @@ func (c candidate) health() string {
 		return api.ExitDown
 	case c.fitness == peers.Unfit:
 		return api.ExitUnavailable
+	case c.noLink:
+		return api.ExitNoLink
 	case c.reachability == peers.ProbeFailing:
 		return api.ExitProbeFails
 	case c.reachability == peers.ProbeDoubtful:

@@ -20,7 +20,7 @@ type outage struct {
 func (o outage) next(all []candidate, now time.Time) outage {
 	var unusable []vpn.PartnerID
 	for _, c := range all {
-		if c.fitness == peers.Unfit {
+		if c.fitness == peers.Unfit || c.noLink {
 			unusable = append(unusable, c.node)
 		}
 	}

@@ -260,7 +260,7 @@ var (
 	})
 	NetworkDegraded = declare(Kind{
 		Code: "network-degraded", Scope: Gateway, Category: "tunnels", AlertAfter: time.Minute, Follows: true,
-		Summary: "a network has lost a gateway, or its probe fails",
+		Summary: "a network has lost a gateway, or its probe or link fails",
 	})
 	DNSFails = declare(Kind{
 		Code: "dns-fails", Scope: Gateway, Critical: true, Effect: HarmsDevices, Category: "tunnels",

@@ -351,8 +351,8 @@ func NameHash(name string) uint32 {
 	return h.Sum32()
 }
 
-// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. A network
-// without a probe counts as answered.
+// ReachabilityOf returns whether a gateway reaches a network: ProbeAnswered, ProbeDoubtful or ProbeFailing. For a
+// network without a probe, that is the state of its link.
 func ReachabilityOf(r peers.Probes, network string) peers.ProbeState {
 	switch state := r.Networks[NameHash(network)].State; {
 	case r.Fitness == peers.Unfit || r.CutOff:

@@ -268,6 +268,12 @@ func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.
 		case e.Health == api.ExitProbeFails:
 			add(problem.NetworkDegraded, "check the path from that gateway to "+n.Probe.Addr().String(),
 				"does not answer the probe of gateway %s, so that gateway is not used", e.Gateway)
+		case e.Health == api.ExitNoLink:
+			add(problem.NetworkDegraded,
+				"check that gateway's cable and routes; if its default route now leads to the network, add a probe with "+
+					set+" --probe`",
+				"has no link at gateway %s: %s", e.Gateway,
+				cmp.Or(e.Problem, "see `gatemesh doctor` [at "+e.Gateway+"]"))
 		case e.Health == api.ExitMasquerades:
 			mode := "has a NAT address"
 			if n.Routed {
