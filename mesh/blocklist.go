@@ -82,6 +82,9 @@ func (m *Mesh) Block(ids ...gateway.ID) {
 func (m *Mesh) Recheck() {
 	m.mu.Lock()
 	m.rechecks++
+	for _, d := range m.trunks {
+		d.next = time.Time{}
+	}
 	for _, p := range m.peers {
 		if !p.refusedAt.IsZero() {
 			p.refusedAt, p.nextDial = time.Time{}, time.Now() // Admit may accept the peer now, so redial at once

@@ -73,7 +73,7 @@ func (m *Mesh) Copies() (all []Copy) {
 // processAddr returns the address by which people can find the sender of a hello: the host that the connection leads
 // to, and the port that it advertises. A copy may advertise the original's host.
 func processAddr(w *wire, theirs hello) netip.AddrPort {
-	if w.via != nil {
+	if w.route() != routeDirect {
 		return theirs.Addr
 	}
 	return netip.AddrPortFrom(addrOf(w.raw.RemoteAddr()).Addr(), theirs.Addr.Port())

@@ -72,7 +72,8 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (gateway
 		w.close()
 		return id, nil
 	}
-	if !m.lockDial(id, w) {
+	silent, locked := m.lockDial(id, w)
+	if !locked {
 		w.close()
 		return id, nil
 	}
@@ -85,6 +86,7 @@ func (m *Mesh) openLink(ctx context.Context, w *wire, a netip.AddrPort) (gateway
 		return id, fmt.Errorf("generate link ID: %w", err)
 	}
 	ours := m.ownHello(classControl, nonce)
+	ours.Silent = silent
 	theirs, rtt, err := m.exchangeHellos(w, ours)
 	var no *RefusedError
 	if errors.As(err, &no) && no.code == refusedDuplicate {
@@ -118,17 +120,23 @@ func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Dura
 }
 
 // lockDial reserves the right to establish a link to id. It returns false if another attempt is in progress, or if the
-// existing link is to be kept.
-func (m *Mesh) lockDial(id gateway.ID, w *wire) bool {
+// existing link is to be kept. It also returns hello.Silent.
+func (m *Mesh) lockDial(id gateway.ID, w *wire) (silent []byte, locked bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	p := m.peer(id)
-	if p == nil || p.dialLocked || m.leaving || (p.link != nil && !p.link.yieldsTo(w, m.self.id)) ||
-		(p.link != nil && p.link.dialer == m.self.id && p.link.isDirect() == (w.via == nil)) {
-		return false
+	if p == nil || p.dialLocked || m.leaving {
+		return nil, false
+	}
+	switch l := p.link; {
+	case l == nil:
+	case w.inTrunk && !p.unwatched && !p.isFresh(time.Now()):
+		silent = l.hello.Link
+	case !l.yieldsTo(w, m.self.id), l.dialer == m.self.id && l.control.route() == w.route():
+		return nil, false
 	}
 	p.dialLocked = true
-	return true
+	return silent, true
 }
 
 func (m *Mesh) unlockDial(id gateway.ID) {
@@ -263,9 +271,12 @@ func (l *link) dialBulk(ctx context.Context) error {
 // dialExtra opens an additional connection for a link that this gateway dialed, over the same route as the control
 // connection.
 func (l *link) dialExtra(ctx context.Context, c class) (w *wire, err error) {
-	if l.isDirect() {
+	switch l.control.route() {
+	case routeDirect:
 		w, err = l.mesh.dialWire(ctx, l.addr, dialTimeout)
-	} else {
+	case routeTrunk:
+		w, err = l.mesh.dialTrunk(ctx, l.id)
+	case routeRelay:
 		w, err = l.control.via.dialThrough(ctx, l.id)
 	}
 	if err != nil {

@@ -52,6 +52,8 @@ type hello struct {
 
 	// the sender is the dialer, and does not admit the receiver without a voucher
 	WantsVoucher bool `cbor:"20,keyasint,omitempty"`
+	// ID of a link on which the dialer hears nothing, although the receiver may; only on a control connection in a trunk
+	Silent []byte `cbor:"21,keyasint,omitempty"`
 }
 
 // gossip returns the boot number in the sender's serf name.
@@ -68,7 +70,7 @@ func parseHello(body []byte) (hello, error) {
 		return hello{}, err
 	}
 	ok := len(h.Cluster) == 16 && len(h.Link) == 16 && len(h.Voucher) <= maxVoucher &&
-		len(h.HelloData) <= MaxHelloData &&
+		len(h.HelloData) <= MaxHelloData && len(h.Silent) <= 16 &&
 		len(h.Name) <= maxNameLen && len(h.Version) <= maxNameLen && len(h.States) <= maxNames &&
 		h.ProtoMin <= h.ProtoMax && h.Addr.Addr().Zone() == ""
 	for _, s := range h.States {
@@ -326,7 +328,28 @@ type wire struct {
 	raw   net.Conn
 	proto string
 	key   ed25519.PublicKey // the public key of the other side
-	via   *link             // link to the relay; nil if the connection is direct
+	via   *link             // link to the relay; nil if the connection has no relay
+
+	inTrunk bool // the connection runs through Config.Trunks
+}
+
+// route is the way that a connection takes. A lower value is preferred.
+type route uint8
+
+const (
+	routeDirect route = iota
+	routeTrunk
+	routeRelay
+)
+
+func (w *wire) route() route {
+	switch {
+	case w.via != nil:
+		return routeRelay
+	case w.inTrunk:
+		return routeTrunk
+	}
+	return routeDirect
 }
 
 // handshake runs the TLS handshake on raw, as a client of protos[0] or as a server of all protos.

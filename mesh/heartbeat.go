@@ -104,7 +104,7 @@ func (m *Mesh) runHeartbeats(ctx context.Context) error {
 		if m.sendHeartbeats(plan, m.heartbeatSeq.Load()+1, payload) {
 			m.heartbeatSeq.Add(1)
 		}
-		wait = min(m.checkPeers(now), again, due.Sub(now))
+		wait = min(m.checkPeers(now), m.checkTrunks(ctx, now), again, due.Sub(now))
 		m.checkUnlinked(ctx, now)
 		m.observeAll()
 		timer.Reset(max(wait, time.Millisecond))
@@ -257,7 +257,8 @@ func (m *Mesh) checkPeers(now time.Time) time.Duration {
 		if !p.up || p.unwatched || m.leaving { // after our goodbye, even live peers stop sending heartbeats
 			continue
 		}
-		if left := max(suspectAfter(p.rtt)-now.Sub(p.lastHeard), p.spared.Sub(now)) + m.slackFor(p); left > 0 {
+		silence := min(now.Sub(p.lastHeard), now.Sub(p.trunkAnswered))
+		if left := max(suspectAfter(p.rtt)-silence, p.spared.Sub(now)) + m.slackFor(p); left > 0 {
 			p.askedAt = time.Time{}
 			wait = min(wait, left)
 			continue

@@ -47,7 +47,7 @@ type link struct {
 	hello   hello // the peer's hello
 	proto   uint  // version of the protocol on this link
 	dialer  gateway.ID
-	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero if relayed
+	addr    netip.AddrPort // remote address; the peer's listener if we dialed; zero unless direct
 	control *wire
 	began   time.Time
 	rtt     time.Duration // measured by the handshake; 0 if not measured

@@ -85,6 +85,9 @@ func ignoreClosed(err error) error {
 	return err
 }
 
+// acceptPause is the pause after a listener has failed to accept a connection.
+const acceptPause = 50 * time.Millisecond
+
 // accept accepts connections until the port is closed or ctx is done. Each connection that is within the limits is
 // served in a goroutine started by spawn.
 func (p *port) accept(ctx context.Context, spawn func(func()), serve func(*unauthenticatedConn)) error {
@@ -98,7 +101,7 @@ func (p *port) accept(ctx context.Context, spawn func(func()), serve func(*unaut
 			return fmt.Errorf("accept: %w", err)
 		default: // out of file descriptors, or the other side is gone already
 			p.log.Debug("accept", "err", err)
-			if loop.Sleep(ctx, 50*time.Millisecond) != nil {
+			if loop.Sleep(ctx, acceptPause) != nil {
 				return ctx.Err()
 			}
 			continue
@@ -170,7 +173,7 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 }
 
 // serveLink serves an incoming link connection. The link starts only after the dialer has also accepted our hello. The
-// parameter "from" is the remote address, or zero for a relayed connection. serveLink calls the function
+// parameter "from" is the remote address, or zero unless the connection is direct. serveLink calls the function
 // "authenticated" to lift the limits on unauthenticated connections. It calls the function "release" to keep the
 // connection open when ctx ends.
 func (m *Mesh) serveLink(
@@ -186,6 +189,9 @@ func (m *Mesh) serveLink(
 	}
 	if code := m.checkDialer(w, theirs); code != 0 {
 		err := m.refuse(w, theirs, code)
+		if w.inTrunk {
+			from = theirs.Addr
+		}
 		m.recordRefusal(from, gateway.IDOf(w.key), err, true)
 		return err
 	}
@@ -235,7 +241,7 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 	m.mu.Lock()
 	leaving := m.leaving
 	var l *link
-	if p := m.peers[id]; p != nil && p.isFresh(time.Now()) {
+	if p := m.peers[id]; p != nil && p.isFresh(time.Now()) && !p.link.isSilentFor(theirs) {
 		l = p.link
 	}
 	m.mu.Unlock()
@@ -256,7 +262,7 @@ func (m *Mesh) checkDialer(w *wire, theirs hello) reason {
 // that link is gone.
 func (m *Mesh) linkFor(w *wire, theirs hello) *link {
 	l := m.linkTo(gateway.IDOf(w.key))
-	if l == nil || l.dialer != l.id || l.control.via != w.via ||
+	if l == nil || l.dialer != l.id || l.control.via != w.via || l.control.inTrunk != w.inTrunk ||
 		string(l.hello.Link) != string(theirs.Link) || l.hello.Boot != theirs.Boot {
 		return nil
 	}
@@ -288,7 +294,7 @@ type unauthenticatedConn struct {
 	net.Conn
 	from     netip.AddrPort
 	limiter  *connLimiter
-	fromPeer bool         // comes from an address of a member
+	fromPeer bool         // comes from an address of a member, or through its trunk
 	source   netip.Prefix // see sourcePrefix
 	released sync.Once
 	first    []byte // read by peek, returned by Read
@@ -416,7 +422,7 @@ func sourcePrefix(a netip.Addr, isMember bool) netip.Prefix {
 // reached, acquire makes room by picking another connection at random, which it returns for the caller to close.
 // Refusing new connections instead would let a flood of idle connections lock everybody out.
 func (l *connLimiter) acquire(s *unauthenticatedConn) (ok bool, out *unauthenticatedConn) {
-	s.fromPeer = l.isPeer != nil && l.isPeer(s.from.Addr())
+	s.fromPeer = s.fromPeer || (l.isPeer != nil && l.isPeer(s.from.Addr()))
 	s.source = sourcePrefix(s.from.Addr(), s.fromPeer)
 	l.mu.Lock()
 	defer l.mu.Unlock()

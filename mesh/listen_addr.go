@@ -22,13 +22,13 @@ func (p *peer) setListenAddr(a netip.AddrPort) {
 	p.addAddr(a, true)
 }
 
-// remoteMeshAddr returns the remote IP address of l with the port that the peer advertises. The result is invalid if l
-// is relayed.
+// remoteMeshAddr returns the remote IP address of l with the port that the peer advertises. The result is invalid unless
+// l is direct.
 func (l *link) remoteMeshAddr() netip.AddrPort {
 	return netip.AddrPortFrom(l.addr.Addr(), l.hello.Addr.Port())
 }
 
-// listenAddr returns where the peer listens, if l shows that. It returns zero if l is relayed, or if the peer has
+// listenAddr returns where the peer listens, if l shows that. It returns zero if l is not direct, or if the peer has
 // dialed from another address than it advertises, as it does through a second interface or a NAT.
 func (l *link) listenAddr() netip.AddrPort {
 	switch {

@@ -20,6 +20,9 @@
 // both. The relay cannot read the traffic. The two members keep dialing each other, and a direct link replaces the
 // relayed link.
 //
+// Two members that reach each other only at their WireGuard ports run the connections through their trunk, see
+// [Trunks]. A direct link replaces that link, too.
+//
 // # Gossip
 //
 // serf (SWIM: Das, Gupta and Motivala, 2002) introduces the members to each other, and spreads their tags; see
@@ -42,6 +45,8 @@
 // In a cluster of more than four gateways, only three peers get every heartbeat of a gateway. These watchers tell all
 // others when a heartbeat is late, and then all gateways watch the late gateway. See watch.go. A gateway that is short
 // of CPU time extends its timeouts; see health.go.
+//
+// A silent peer whose trunk answers is linked through the trunk before the verdict.
 //
 // [Down] is reported quickly and may be a false positive, so reactions to it must be safe if the peer still runs. A
 // member that is down is redialed forever.
@@ -94,6 +99,7 @@ type Config struct {
 
 	Listen  string  // [host]:port for TCP and UDP; "" means DefaultListen
 	Network Network // nil means System
+	Trunks  Trunks  // nil: links use only the mesh port. See also Mesh.SetTrunks
 
 	// Advertise returns the address at which other gateways reach this gateway, for cases such as port forwarding where
 	// that is not an address of the host. It is called every second and must not block. If Advertise is nil or returns
@@ -284,6 +290,7 @@ type Mesh struct {
 	idAt        map[netip.AddrPort]gateway.ID // the gateway that answered at an address
 	dialing     map[netip.AddrPort]int        // dials in progress, by address
 	blocked     map[gateway.ID]struct{}       // see Block
+	trunks      map[gateway.ID]*trunkDial     // see SetTrunks
 	rechecks    int                           // number of calls of Recheck
 	events      []Event
 	observed    map[gateway.ID]bool // the members that Config.Observe knows
@@ -336,6 +343,7 @@ func New(cfg Config) (*Mesh, error) {
 		idAt: map[netip.AddrPort]gateway.ID{}, dialing: map[netip.AddrPort]int{},
 		singleMode: newSingleMode(cfg.SingleGateway),
 		sent:       sent,
+		trunks:     map[gateway.ID]*trunkDial{},
 	}
 	m.watch.early = rate.NewLimiter(rate.Every(earlyReportEvery), earlyReports)
 	m.started = cfg.Started.UnixMicro()
@@ -396,6 +404,9 @@ func (m *Mesh) Run(ctx context.Context) error {
 	g.Go(func() error {
 		return m.port.accept(inner, m.spawn, func(s *unauthenticatedConn) { m.serveConn(inner, s) })
 	})
+	if m.cfg.Trunks != nil {
+		g.Go(func() error { return m.acceptTrunks(inner) })
+	}
 	g.Go(func() error { return m.shutDown(inner) })
 	err := g.Wait()
 	m.transport.drain()

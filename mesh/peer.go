@@ -46,7 +46,8 @@ type Member struct {
 	Addr          netip.AddrPort // its advertised listen address
 	Status        Status
 	Linked        bool       // a link to it is up
-	Relay         gateway.ID // the member that relays the link; zero if the link is direct or absent
+	Relay         gateway.ID // the member that relays the link; zero if the link has no relay, or is absent
+	InTrunk       bool       // the link runs through the trunk, see [Trunks]
 	// the member is Failed and known not to run: it said goodbye, or its host refuses connections
 	Exited     bool
 	Stopped    bool          // the member exited with a goodbye and did not crash
@@ -284,11 +285,14 @@ type peer struct {
 	// since the last link closed, the peer's host has refused a TCP connection from us or our relay
 	hostRefused bool
 
-	via          gateway.ID // the relay of the last link; zero if that link was direct
+	via          gateway.ID // the relay of the last link; zero if that link had none
 	relayAt      time.Time  // when to dial it through a relay; zero if no relay is available or needed
 	relayBackoff time.Duration
 	relayDialing bool
 	listed       listing // in Mesh.neighbors
+
+	inTrunk       bool      // the last link ran through the trunk
+	trunkAnswered time.Time // see postponeVerdict
 }
 
 // status returns the Status to report for p.
@@ -324,6 +328,7 @@ func (p *peer) member(now time.Time) Member {
 	m.Stopped = p.down && p.exited && p.stopped
 	if p.link != nil {
 		m.Protocol, m.Relay = p.link.proto, p.via
+		m.InTrunk = p.inTrunk
 		m.Unconfirmed = p.link.awaitedEcho != 0
 	}
 	if p.link == nil || p.tagsBoot == p.gossipBoot {
@@ -405,7 +410,8 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 		p.dialLocked = false
 	}
 	old := p.link
-	if old != nil && old.hello.gossip() == l.hello.gossip() && !old.yieldsTo(l.control, l.dialer) && p.isFresh(now) {
+	if old != nil && old.hello.gossip() == l.hello.gossip() && !old.yieldsTo(l.control, l.dialer) && p.isFresh(now) &&
+		!old.isSilentFor(l.hello) {
 		m.mu.Unlock()
 		return false
 	}
@@ -431,7 +437,8 @@ func (m *Mesh) installLink(l *link, ours hello) bool {
 	p.link, p.synced, p.left, p.down, p.exited, p.redialNow = l, false, false, false, false, false
 	p.lastHeard, p.askedAt, p.backoff, p.nextDial = now, time.Time{}, 0, time.Time{}
 	p.peerWatch = peerWatch{inRing: p.inRing}
-	rerouted := p.via != l.relayID()
+	rerouted := p.via != l.relayID() || p.inTrunk != l.control.inTrunk
+	p.inTrunk = l.control.inTrunk
 	p.rtt, p.via, p.hostRefused, p.relayAt, p.relayBackoff = l.rtt, l.relayID(), false, time.Time{}, 0
 	p.updateStatus(now)
 	if !p.up {
@@ -461,15 +468,18 @@ func (m *Mesh) endIfOutdated(l *link, ours hello) {
 	}
 }
 
-// yieldsTo reports whether a new link over w replaces the working link l. Both ends must reach the same decision. A
-// direct link wins over a relayed link. Otherwise the link whose dialer has the lower ID wins. If both links have the
-// same dialer, the newer link wins, because a gateway redials only after it has lost the first link.
+// yieldsTo reports whether a new link over w replaces the working link l. Both ends must reach the same decision. The
+// preferred route wins. On the same route, the link whose dialer has the lower ID wins. If both links have the same
+// dialer, the newer link wins, because a gateway redials only after it has lost the first link.
 func (l *link) yieldsTo(w *wire, dialer gateway.ID) bool {
-	if direct := w.via == nil; direct != l.isDirect() {
-		return direct
+	if w.route() != l.control.route() {
+		return w.route() < l.control.route()
 	}
 	return dialer.Compare(l.dialer) <= 0
 }
+
+// isSilentFor reports whether the sender of a hello hears nothing on l, so that l works in one direction at most.
+func (l *link) isSilentFor(h hello) bool { return bytes.Equal(h.Silent, l.hello.Link) }
 
 // onLinkClosed is called when a link has closed. A peer that was up is redialed at once to find out whether it is
 // alive.

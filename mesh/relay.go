@@ -73,7 +73,7 @@ const (
 
 func (p *peer) listing(now time.Time) listing {
 	switch {
-	case p.isDirect() && p.canWitness(now):
+	case p.isAdjacent() && p.canWitness(now):
 		return listedHeard
 	case p.hostRefused && p.down: // before the verdict, another member may still be linked to p
 		return listedRefused
@@ -191,18 +191,18 @@ func (m *Mesh) onNeighbors(l *link, body []byte) error {
 	return nil
 }
 
-// directPeers returns the directly linked peers, which can act as relays. The caller holds m.mu.
+// directPeers returns the peers that are linked without a relay, and so can act as relays. The caller holds m.mu.
 func (m *Mesh) directPeers() []*peer {
 	list := make([]*peer, 0, len(m.peers))
 	for _, p := range m.peers {
-		if p.isDirect() {
+		if p.isAdjacent() {
 			list = append(list, p)
 		}
 	}
 	return list
 }
 
-// canRelayTo reports whether p, which is linked directly, can currently relay to the gateway id. The caller holds
+// canRelayTo reports whether p, which is linked without a relay, can currently relay to the gateway id. The caller holds
 // Mesh.mu.
 func (p *peer) canRelayTo(id gateway.ID, now time.Time) bool {
 	return p.link.neighbors.has(id) && p.canWitness(now)
@@ -306,15 +306,18 @@ func (m *Mesh) relayWhenDue(ctx context.Context, p *peer, directPeers []*peer, n
 	})
 }
 
-// isDirect reports whether l, which may be nil, is a link without a relay.
-func (l *link) isDirect() bool { return l != nil && l.control.via == nil }
+// isDirect reports whether l, which may be nil, is a link between the two mesh ports.
+func (l *link) isDirect() bool { return l != nil && l.control.route() == routeDirect }
 
-// isDirect reports whether p has a link without a relay.
-func (p *peer) isDirect() bool { return p.link != nil && p.via == (gateway.ID{}) }
+// isAdjacent reports whether l, which may be nil, is a link without a relay. Only such a link can relay.
+func (l *link) isAdjacent() bool { return l != nil && l.control.via == nil }
 
-// relayID returns the relay of l; zero if l is direct.
+// isAdjacent reports whether p has a link without a relay.
+func (p *peer) isAdjacent() bool { return p.link != nil && p.via == (gateway.ID{}) }
+
+// relayID returns the relay of l; zero if l has none.
 func (l *link) relayID() gateway.ID {
-	if l.isDirect() {
+	if l.isAdjacent() {
 		return gateway.ID{}
 	}
 	return l.control.via.id
@@ -326,6 +329,11 @@ func (l *link) logRoute() {
 		l.mesh.log.Info("gateway connected directly again", "gateway", l.hello.Name, "id", l.id)
 		return
 	}
+	if l.control.inTrunk {
+		l.mesh.log.Warn("no direct connection to gateway; using the trunk",
+			"gateway", l.hello.Name, "id", l.id, "addr", l.hello.Addr)
+		return
+	}
 	l.mesh.log.Warn("no direct connection to gateway; using a relay",
 		"gateway", l.hello.Name, "id", l.id, "addr", l.hello.Addr, "relay", l.control.via.hello.Name)
 }
@@ -335,7 +343,7 @@ const maxRelayConns = 256
 
 var errNoRelay = errors.New("no direct link that can relay")
 
-// relayConn is a relay connection: an additional connection of a direct link. A relay splices two relay connections
+// relayConn is a relay connection: an additional connection of a link without a relay. A relay splices two of these
 // together. The gateways at the far ends run TLS over the spliced pair as if it were a TCP connection.
 //
 //	a ══════ kindRelayTo b ═══► relay ═════ kindRelayed ════► b
@@ -387,7 +395,7 @@ func parseRelayTo(body []byte) (gateway.ID, error) {
 
 // reserveRelayConn takes a slot for a relay connection. holdRelayConn releases the slot.
 func (l *link) reserveRelayConn() error {
-	if !l.isDirect() || l.blocked.Load() {
+	if !l.isAdjacent() || l.blocked.Load() {
 		return errNoRelay
 	}
 	if l.relayConns.Add(1) > maxRelayConns {
@@ -444,7 +452,7 @@ func (l *link) requestRelayConn(ctx context.Context) (*relayConn, error) {
 // openRelayConn opens a relay connection, sends its first frame and clears its deadlines. l may be nil.
 func (l *link) openRelayConn(ctx context.Context, first []byte) (g *relayConn, err error) {
 	switch {
-	case !l.isDirect():
+	case !l.isAdjacent():
 		err = errNoRelay
 	case l.dialer == l.id:
 		g, err = l.requestRelayConn(ctx)

@@ -26,6 +26,7 @@ import (
 	"gatemesh/vpn"
 	"gatemesh/vpn/conntrack"
 	"gatemesh/vpn/kernel"
+	"gatemesh/vpn/trunktcp"
 )
 
 // followNetworks creates the components that maintain the engine's routing state, and returns their Run methods. The
@@ -57,6 +58,16 @@ func (n *Node) followNetworks(engine *vpn.Engine, peers *mesh.Mesh) []func(conte
 		runOwners, n.trunks.Run, n.exits.Run, n.prober.Run, n.links.Run, n.sources.Run, n.paths.Run, n.host.Run,
 		n.host.Announce, n.natSync.Run,
 	}
+}
+
+// meshTrunks implements [mesh.Trunks]. The mesh is created before Node.trunks, but runs later.
+type meshTrunks struct {
+	*trunktcp.Stack
+	node *Node
+}
+
+func (t meshTrunks) Renew(ctx context.Context, to gateway.ID) error {
+	return t.node.trunks.Renew(ctx, to)
 }
 
 // newNATSync creates the component that copies NAT mappings. The mesh must not be running yet.

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/cluster"
+	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/internal/snapshot"
 	"gatemesh/mesh"
@@ -25,6 +26,7 @@ import (
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
 	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/trunktcp"
 )
 
 // startup holds what the stages of [Node.run] create for later stages. Each comment names the stage that sets the
@@ -37,7 +39,8 @@ type startup struct {
 	setup      setup
 
 	// openMesh
-	mesh *mesh.Mesh
+	mesh     *mesh.Mesh
+	trunkTCP *trunktcp.Stack
 
 	// openEngine
 	keys    *keyTracker
@@ -154,6 +157,11 @@ func (n *Node) openMesh(s *startup) error {
 		"sessions":        mesh.Stream(n.sessions.Table()),
 		problem.State:     n.problems.Board(),
 	}
+	s.trunkTCP = trunktcp.New(trunktcp.Config{
+		MaxSegment: vpn.MaxSegment,
+		Send:       func(to gateway.ID, segment []byte) { s.engine.SendSegment(to, segment) },
+	})
+	n.onClose("TCP in trunks", s.trunkTCP.Close)
 	s.mesh, err = mesh.New(mesh.Config{
 		Key:       n.key,
 		Name:      n.membership.Self().Name,
@@ -164,6 +172,7 @@ func (n *Node) openMesh(s *startup) error {
 
 		Listen:       n.cfg.Mesh,
 		Network:      n.cfg.Network,
+		Trunks:       meshTrunks{s.trunkTCP, n},
 		Advertise:    n.membership.MeshPublic,
 		Borrowed:     n.virtualFollower.Borrows,
 		KnownAddrs:   n.membership.KnownAddresses,
@@ -251,6 +260,7 @@ func (n *Node) engineConfig(s *startup, clusterKeys []vpn.ClusterKey) vpn.Config
 		BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
 		Answered:        n.onAnswered,
 		Replied:         n.onReplied,
+		Segment:         func(from vpn.PartnerID, segment []byte) { s.trunkTCP.Receive(from, segment) },
 		Track:           n.newInbound(s.mesh, n.plane).Track,
 		Undelivered:     func(b []byte) bool { return n.poolProber.Take(b) },
 	}

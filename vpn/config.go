@@ -65,6 +65,10 @@ type Config struct {
 	// none.
 	Replied func(from PartnerID, says Liveness, age time.Duration)
 
+	// Segment gets what a member has passed to [Engine.SendSegment]. The packet path calls it: it must neither block
+	// nor retain the segment. nil: none.
+	Segment func(from PartnerID, segment []byte)
+
 	// Control receives the packets that devices send to ControlAddrs, bypassing the filter rules. The engine drops
 	// every packet whose source is one of these addresses, whether it comes from a device, a trunk or the TUN. nil and
 	// zero: disabled.

@@ -44,6 +44,8 @@ type trunk struct {
 	lastAttempt  time.Duration // time of the last handshake attempt; guarded by the peer's lock
 	requestWaits atomic.Bool   // a liveness request waits for the handshake
 
+	renewal atomic.Pointer[chan struct{}] // closed by the next handshake; nil unless RenewTrunk waits
+
 	rxBytes, txBytes, viaFallback, dropped atomic.Uint64 // see TrunkStats
 }
 
@@ -162,6 +164,9 @@ func (e *Engine) setMember(t *trunk, m Trunk) {
 		t.nextAttempt.Store(0)
 	}
 	t.member.Store(&trunkMember{m, p})
+	if t.renewal.Load() != nil && !slices.Equal(m.Addrs, old.Addrs) {
+		e.requestTrunk(p, e.now())
+	}
 	if old.Incarnation != 0 && m.Incarnation != old.Incarnation { // the member's host may have lost its NAT mappings
 		e.ProbeConnections(m.ID)
 	}

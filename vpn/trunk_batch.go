@@ -199,6 +199,9 @@ func cutPacket(content []byte) (pkt, rest []byte, ok bool) {
 // fromTrunkMessage routes each packet in m, a decrypted message from another gateway.
 func (r *receiver) fromTrunkMessage(from *trunk, m []byte, now time.Duration) {
 	content := m[headerSize : len(m)-tagSize]
+	if r.engine.handleSegment(from, content) {
+		return
+	}
 	if _, rest, _ := cutPacket(content); len(rest) == 0 {
 		r.fromTrunk(from, m, now)
 		return

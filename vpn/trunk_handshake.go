@@ -34,7 +34,7 @@ func (e *Engine) requestTrunk(p *peer, now time.Duration) {
 }
 
 // initiateTrunk sends an initiation. The first attempt goes to the most likely address, and later attempts go to all
-// addresses. A retry is triggered by the next packet, not by a timer.
+// addresses, as does the attempt of RenewTrunk. A retry is triggered by the next packet, not by a timer.
 func (e *Engine) initiateTrunk(p *peer) {
 	defer p.queued.Store(false)
 	member, now := p.trunk.member.Load(), e.now()
@@ -43,7 +43,7 @@ func (e *Engine) initiateTrunk(p *peer) {
 	}
 	targets := e.trunkTargets(member)
 	p.mu.Lock()
-	if p.attempts == 0 {
+	if p.attempts == 0 && p.trunk.renewal.Load() == nil {
 		targets = targets[:min(len(targets), 1)]
 	}
 	p.trunk.nextAttempt.Store(int64(now + loop.Backoff{Min: trunkRetry, Max: RekeyTimeout}.Doubled(int(p.attempts))))
@@ -207,6 +207,9 @@ func (e *Engine) useAtTrunk(p *peer, kp *keypair, at *endpoint, now time.Duratio
 	p.trunk.blocked.Store(false)
 	e.heardTrunk(p, false, now)
 	e.schedule.at(p, kp.created+RejectAfterTime)
+	if renewed := p.trunk.renewal.Swap(nil); renewed != nil {
+		close(*renewed)
+	}
 }
 
 // fireTrunkTimers is fireTimers for a trunk, whose peer lasts for as long as the gateway is a member.

@@ -20,6 +20,7 @@ type site struct {
 	secrets         []vpn.Key
 	lan             netip.Addr
 	got             atomic.Int64  // packets that reached its TUN
+	segments        atomic.Int64  // calls of Config.Segment
 	unknownSources  atomic.Int64  // calls of Config.Unknown
 	says            atomic.Uint32 // the last reply to a liveness request that was at most a second old
 }
@@ -35,6 +36,7 @@ func (w *world) site(n byte) *site {
 func (s *site) start(w *world, clock time.Duration) {
 	s.gateway = w.gateway(netip.AddrFrom4([4]byte{192, 0, 2, s.id[0]}).String(), func(c *vpn.Config) {
 		c.GatewayKey, c.Now = s.private, func() time.Time { return time.Now().Add(clock) }
+		c.Segment = func(vpn.PartnerID, []byte) { s.segments.Add(1) }
 		c.Unknown = func(uint32, vpn.Route, []byte) { s.unknownSources.Add(1) }
 		c.Replied = func(_ vpn.PartnerID, says vpn.Liveness, age time.Duration) {
 			if age <= time.Second {

@@ -410,7 +410,7 @@ func TestLostAnswerSpendsOneUse(t *testing.T) {
 func TestLaggingGatewayDoesNotOverruleABusyOne(t *testing.T) {
 	inFleet(t, 2, func(f *fleet) {
 		f.createKey(api.NewEnrolKey{}) // opens both ports
-		f.Net.Cut([]netip.Addr{f.gateways[0].Addr}, []netip.Addr{f.gateways[1].Addr})
+		f.Split([]netip.Addr{f.gateways[0].Addr}, []netip.Addr{f.gateways[1].Addr})
 		c := f.newClient()
 		c.wrap = func(conn net.Conn) net.Conn {
 			if conn.RemoteAddr().String() == endpoint(f.gateways[0]) {

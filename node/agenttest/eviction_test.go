@@ -20,7 +20,7 @@ func TestClientLeavesAnEvictedGateway(t *testing.T) {
 		_, err := member.API().Trust.EvictGateway(ctx, thief.Name, api.EvictOptions{})
 		w.must(err)
 		member.Stop()
-		w.Net.Cut([]netip.Addr{member.Addr}, []netip.Addr{thief.Addr})
+		w.Split([]netip.Addr{member.Addr}, []netip.Addr{thief.Addr})
 		thief.Start()
 		time.Sleep(15 * time.Second)
 		_, err = thief.API().Trust.RemoveGateway(ctx, member.Name)

@@ -243,8 +243,10 @@ type Gateway struct {
 	ClockOffset *float64 `json:"clock_offset_ms"`
 	Protocol    uint     `json:"protocol"` // protocol version in use with it; 0: not connected
 	Relay       string   `json:"relay"`    // name of the relay through which it is reached; "": none
-	Format      int      `json:"format"`   // newest supported data format
-	Trunk       Trunk    `json:"trunk"`
+	// it is reached through the trunk, because its mesh port is out of reach
+	ThroughTrunk bool  `json:"through_trunk"`
+	Format       int   `json:"format"` // newest supported data format
+	Trunk        Trunk `json:"trunk"`
 }
 
 // States of a trunk.

@@ -9,6 +9,7 @@ const (
 	LinkDirect = "direct"
 	// the connection is direct, but WireGuard is blocked: the trunk's packets go over the mesh
 	LinkFallback = "fallback"
+	LinkInTrunk  = "trunk"   // the mesh port is blocked: the connection runs through the trunk
 	LinkRelayed  = "relayed" // a third gateway forwards the connection
 	LinkDown     = "down"    // at least one end reports no connection
 	LinkUnknown  = "unknown" // neither end has answered

@@ -220,8 +220,12 @@ func state(g api.Gateway) string {
 	return g.State
 }
 
-// via returns " via RELAY" for a relayed gateway, and "" otherwise.
+// via returns " via RELAY" for a relayed gateway, " through the trunk" for a gateway that is reached that way, and ""
+// otherwise.
 func via(g api.Gateway) string {
+	if g.ThroughTrunk {
+		return " through the trunk"
+	}
 	if g.Relay == "" {
 		return ""
 	}

@@ -270,7 +270,7 @@ func TestLabNewAddresses(t *testing.T) {
 	startWithOneKey(gws...)
 	waitOneCluster(lab, gws)
 
-	gws[1].BlockPorts(7946)
+	gws[1].BlockPorts(meshPort, labtest.WireGuardPort)
 	lab.Eventually(recoverLimit, "doctor says that b runs", func() bool {
 		checks := checksByName(t, gws[0])
 		c := checks["gateway-down"]

@@ -20,8 +20,11 @@ func TestLabCutOwner(t *testing.T) {
 	patient(t)
 	r := newRivals(t, size(9, 100))
 	r.run(t, "cut off", size(6*time.Second, 40*time.Second),
-		func(g *labtest.Gateway) { g.BlockPorts(meshPort) },
-		func(g *labtest.Gateway) { g.BlockPorts() })
+		func(g *labtest.Gateway) {
+			others := slices.DeleteFunc(slices.Clone(r.gws), func(o *labtest.Gateway) bool { return o == g })
+			r.lab.Cut([]*labtest.Node{g.Node}, nodesOf(others))
+		},
+		func(*labtest.Gateway) { r.lab.Heal() })
 }
 
 // TestLabFreezeOwner suspends that gateway instead. When it continues, packets that were queued for its devices must

@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -145,8 +146,8 @@ func blockMesh(g *labtest.Gateway, hooks []string) (heal func()) {
 	return func() { g.Run("nft", "delete table inet mesh") }
 }
 
-// TestLabBlockedMeshPort blocks the mesh port of one of four gateways. No device of the others moves, and each side sends one
-// alert at most. During a second block the others are killed, and the last gateway serves all devices.
+// TestLabBlockedMeshPort blocks the mesh port of one of four gateways. No device moves, and no gateway sends an alert.
+// During a second block the others are killed, and the last gateway serves all devices.
 func TestLabBlockedMeshPort(t *testing.T) {
 	testenv.SkipUnlessLong(t, "TestBlockedMeshPort has it on the fake clock")
 	for _, role := range []string{"active", "standby"} {
@@ -172,18 +173,20 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 	c.up(t, time.Second, 2*pingEvery)
 	lab.Observe(6 * time.Second) // the second handshake of some stock clients
 	owner, _ := c.owners(t, gws)
-	ofOthers, began, moved := func(i int) bool { return owner[i] != 3 }, time.Now(), map[int]bool{}
+	began, moved := time.Now(), map[int]bool{}
 	heal := blockMesh(blocked, hooks)
 	for time.Since(began) < *blockedFor {
 		lab.Observe(200 * time.Millisecond)
 		now, _ := c.owners(t, gws)
 		for i := range now {
-			if ofOthers(i) && now[i] != owner[i] {
+			if now[i] != owner[i] {
 				moved[i] = true
 			}
 		}
 	}
-	_, _, lost := c.gaps(began, time.Now(), ofOthers)
+	_, _, lost := c.gaps(began, time.Now(), func(int) bool { return true })
+	list := gws[0].CLI("gateway", "list")
+	lab.Must(strings.Contains(list, "alive through the trunk"), "gateway list names the trunk: %s", list)
 	heal()
 	waitOneCluster(lab, gws)
 	hook.waitResolved(gws)
@@ -192,8 +195,8 @@ func testBlockedMeshPort(t *testing.T, role string, hooks []string) {
 		alerts = append(alerts, a.Rule+" "+a.Gateway)
 	}
 	slices.Sort(alerts)
-	lab.Must(len(moved) == 0, "no device of the others moves: %d", len(moved))
-	lab.Must(slices.Equal(alerts, []string{"gateway-cut-off gw4", "gateway-down gw4"}), "one alert from each side: %q", alerts)
+	lab.Must(len(moved) == 0, "no device moves: %d", len(moved))
+	lab.Must(len(alerts) == 0, "no alert: %q", alerts)
 	lab.Must(lost == 0, "they lose no ping: %d", lost)
 
 	blockMesh(blocked, hooks)

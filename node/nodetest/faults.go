@@ -27,28 +27,37 @@ func (f *Fleet) Deafen(g *Gateway) {
 	f.Internet.Deafen(g.Addr, true)
 }
 
-// CutOneWay drops all that some gateways send to others: mesh, trunks and the frames of the segment. See HealAll.
-func (f *Fleet) CutOneWay(from, to []netip.Addr) {
-	f.Net.CutOneWay(from, to)
+// CutOneWay drops all that some gateways send to others: mesh, trunks and the frames of the segment.
+func (w *World) CutOneWay(from, to []netip.Addr) {
+	w.Net.CutOneWay(from, to)
 	for _, a := range from {
 		for _, b := range to {
-			f.Internet.CutOneWay(a, b, true)
+			w.Internet.CutOneWay(a, b, true)
 		}
 	}
 }
 
-// HealAll is like [Fleet.Heal], and also restores the datagrams between all gateways.
-func (f *Fleet) HealAll() {
-	f.Heal()
-	for _, g := range f.Gateways {
-		f.CutTrunks(g, false)
+// Split drops all between two groups of gateways. A cut of w.Net alone blocks only the mesh port, and the gateways
+// then link through their trunks.
+func (w *World) Split(these, others []netip.Addr) {
+	w.CutOneWay(these, others)
+	w.CutOneWay(others, these)
+}
+
+// Unsplit undoes [World.Split], and any other cut between two groups of gateways.
+func (w *World) Unsplit(these, others []netip.Addr) {
+	w.Net.Heal(these, others)
+	for _, a := range these {
+		for _, b := range others {
+			w.Internet.Cut(a, b, false)
+		}
 	}
 }
 
-// Heal restores all mesh connections, and undoes [Fleet.Deafen].
+// Heal undoes all cuts between the gateways, and [Fleet.Deafen].
 func (f *Fleet) Heal() {
 	for _, g := range f.Gateways {
-		f.Net.Heal(f.Sides(g))
+		f.Unsplit(f.Sides(g))
 		f.Internet.Deafen(g.Addr, false)
 	}
 }

@@ -2,6 +2,7 @@ package nodetest
 
 import (
 	"net/netip"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -39,6 +40,13 @@ func (r *Tap) Take(kind int) (out []vpntest.Datagram) {
 	}
 	r.seen = nil
 	return out
+}
+
+// TakeInitiations is Take(1) without the initiations of trunks, which a gateway keeps sending to a missing member.
+func (r *Tap) TakeInitiations() []vpntest.Datagram {
+	return slices.DeleteFunc(r.Take(1), func(d vpntest.Datagram) bool {
+		return d.From.Port() == DevicePort && d.To.Port() == DevicePort
+	})
 }
 
 // InitiationsTo returns how many initiations went to each address since the last [Tap.Take].

@@ -400,13 +400,12 @@ func (m *Manager) redialMembers(ctx context.Context) error {
 	return nil
 }
 
-// withoutDirectLink returns the other members that are reached through a relay, or not at all.
+// withoutDirectLink returns the other members that are reached through a relay or the trunk, or not at all.
 func (m *Manager) withoutDirectLink() []gateway.ID {
 	members := m.Members()
 	view := m.cfg.Peers.View()
 	return slices.DeleteFunc(members, func(n gateway.ID) bool {
-		g := view.Of(n)
-		return n == m.self || (g.Linked() && g.Relay.IsZero())
+		return n == m.self || view.Of(n).IsDirect()
 	})
 }
 

@@ -14,6 +14,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -70,13 +71,16 @@ type Trunks struct {
 	stale bool                            // members or keys have changed in the store
 	view  peers.View                      // as of the last call of OnPeers
 	named map[gateway.ID][]netip.AddrPort // what public names resolve to
+	// for each member, the channel of capacity 1 that asks to resolve its public name
+	lookups map[gateway.ID]chan struct{}
 }
 
 // NewTrunks must be called before the mesh runs.
 func NewTrunks(cfg TrunksConfig) *Trunks {
 	t := &Trunks{
 		cfg: cfg, changed: make(chan struct{}, 1), stale: true,
-		named: map[gateway.ID][]netip.AddrPort{},
+		named:   map[gateway.ID][]netip.AddrPort{},
+		lookups: map[gateway.ID]chan struct{}{},
 	}
 	cfg.Store.Subscribe(t.onChange)
 	kindFallback.Handle(cfg.Mesh, func(from gateway.ID, payload []byte) error {
@@ -111,6 +115,14 @@ func (t *Trunks) OnPeers() {
 	if t.cfg.IsCopy() {
 		loop.Wake(t.changed)
 	}
+}
+
+// Renew implements [mesh.Trunks].
+func (t *Trunks) Renew(ctx context.Context, id gateway.ID) error {
+	t.mu.Lock()
+	loop.Wake(t.lookups[id])
+	t.mu.Unlock()
+	return t.cfg.Engine.RenewTrunk(ctx, id)
 }
 
 // trunkEnd is the gateway at the far end of a trunk, with its mesh fallback.
@@ -168,6 +180,9 @@ func (t *Trunks) readMembers(ctx context.Context, g *errgroup.Group, ends map[ga
 		if !members[id] {
 			end.stop()
 			delete(ends, id)
+			t.mu.Lock()
+			delete(t.lookups, id)
+			t.mu.Unlock()
 		}
 	}
 }
@@ -201,13 +216,18 @@ func trunkSecrets(keys []cluster.SharedKey, reported cluster.KeyStatus, previous
 
 func (t *Trunks) start(ctx context.Context, g *errgroup.Group, id gateway.ID) *trunkEnd {
 	ctx, stop := context.WithCancel(ctx)
-	used := make(chan struct{}, 1)
+	lookup := make(chan struct{}, 1)
+	t.mu.Lock()
+	t.lookups[id] = lookup
+	t.mu.Unlock()
 	d := newMeshFallback(func(ctx context.Context, batch []byte) error {
-		loop.Wake(used)
+		if !t.cfg.Peers.Of(id).Port.Answers(time.Now()) {
+			loop.Wake(lookup)
+		}
 		return kindFallback.Call(ctx, t.cfg.Mesh, id, batch)
 	})
 	g.Go(func() error { d.run(ctx); return nil })
-	g.Go(func() error { t.resolveWhenUsed(ctx, id, used); return nil })
+	g.Go(func() error { t.resolveOnRequest(ctx, id, lookup); return nil })
 	return &trunkEnd{meshFallback: d, stop: stop}
 }
 
@@ -228,7 +248,7 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 			Key:         end.WireGuard,
 			Alive:       g.Alive(),
 			Incarnation: g.Report.Incarnation,
-			Addrs:       append(trunkAddrs(g.Port.Addr, end.Public), t.named[id]...),
+			Addrs:       append(trunkAddrs(g.Port.Addr, end.Gateway, t.cfg.Engine.Port()), t.named[id]...),
 			Secrets:     end.secrets,
 			Fallback:    end.meshFallback.put,
 		})
@@ -240,6 +260,7 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 	}
 	t.mu.Unlock()
 	t.cfg.Engine.SetTrunks(trunks...)
+	t.cfg.Mesh.SetTrunks(slices.Collect(maps.Keys(ends)))
 	t.cfg.Routable(routable)
 	if wait > downGrace {
 		return nil
@@ -248,22 +269,28 @@ func (t *Trunks) apply(ends map[gateway.ID]*trunkEnd) (again <-chan time.Time) {
 }
 
 // trunkAddrs returns the candidate addresses of a gateway's WireGuard port: that port on the gateway's mesh address,
-// and the gateway's public address.
-func trunkAddrs(reported netip.AddrPort, public string) (addrs []netip.AddrPort) {
+// and the gateway's public address. Until the gateway has reported its port, the stored mesh addresses stand in, with
+// this gateway's own port.
+func trunkAddrs(reported netip.AddrPort, gw model.Gateway, ownPort uint16) (addrs []netip.AddrPort) {
 	if reported.IsValid() {
 		addrs = append(addrs, reported)
+	} else {
+		for _, a := range gw.Mesh {
+			addrs = append(addrs, netip.AddrPortFrom(a.Addr(), ownPort))
+		}
 	}
-	if at, err := netip.ParseAddrPort(public); err == nil {
+	if at, err := netip.ParseAddrPort(gw.Public); err == nil {
 		addrs = append(addrs, at)
 	}
 	return addrs
 }
 
-// resolveWhenUsed resolves a gateway's public name while the mesh fallback is in use and the trunk is not answering.
-func (t *Trunks) resolveWhenUsed(ctx context.Context, id gateway.ID, used <-chan struct{}) {
+// resolveOnRequest resolves a gateway's public name when the known addresses may not suffice: while the mesh fallback
+// is in use and the trunk is not answering, and when the mesh asks for the trunk.
+func (t *Trunks) resolveOnRequest(ctx context.Context, id gateway.ID, lookup <-chan struct{}) {
 	var last time.Time
-	for loop.Wait(ctx, used, nil) {
-		if time.Since(last) < resolveInterval || t.cfg.Peers.Of(id).Port.Answers(time.Now()) {
+	for loop.Wait(ctx, lookup, nil) {
+		if time.Since(last) < resolveInterval {
 			continue
 		}
 		last = time.Now()

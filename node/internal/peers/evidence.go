@@ -121,6 +121,7 @@ func contactOf(m mesh.Member) Contact {
 	return Contact{
 		ID: m.ID, Name: m.Name, Addr: m.Addr, Presence: presenceOf(m), Since: m.Since,
 		Relay: m.Relay, Protocol: m.Protocol, RTT: m.RTT, Heard: m.Heard, Unwatched: m.Unwatched,
+		InTrunk:     m.InTrunk,
 		Distance:    m.Distance,
 		Overloaded:  m.Overloaded,
 		Unconfirmed: m.Unconfirmed,

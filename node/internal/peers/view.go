@@ -69,7 +69,8 @@ type Contact struct {
 	Presence
 	Since time.Time // when it appeared, came up or went down; zero if the mesh has never listed it
 
-	Relay       gateway.ID    // the member that relays the link; zero if the link is direct or absent
+	Relay       gateway.ID    // the member that relays the link; zero if the link has no relay, or is absent
+	InTrunk     bool          // the link runs through the trunk, because the mesh port is out of reach
 	Protocol    uint          // version of the protocol on the link; 0 without a link
 	RTT         time.Duration // smoothed; 0 if not measured
 	Distance    time.Duration // see [mesh.Member.Distance]; kept while it is down
@@ -80,6 +81,9 @@ type Contact struct {
 
 	gossiped Load // from its gossip tags
 }
+
+// IsDirect reports whether there is a link to the gateway's mesh port.
+func (c Contact) IsDirect() bool { return c.Linked() && c.Relay.IsZero() && !c.InTrunk }
 
 // Silence returns for how long the gateway's heartbeats have been missing. It is 0 before the first heartbeat.
 func (c Contact) Silence(now time.Time) time.Duration {

@@ -81,6 +81,10 @@ var (
 		Code: "gateway-relayed", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute, Follows: true,
 		Summary: "two gateways reach each other only through a third",
 	})
+	MeshInTrunk = declare(Kind{
+		Code: "mesh-in-trunk", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute, Follows: true,
+		Summary: "two gateways reach each other only through their trunk, because the mesh port is blocked",
+	})
 	MeshRefused = declare(Kind{
 		Code: "mesh-refused", Scope: Gateway, Category: "cluster", AlertAfter: 15 * time.Minute,
 		Summary: "a connection between gateways was refused",

@@ -254,8 +254,12 @@ func (m *Manager) portLoop(ctx context.Context) error {
 		}
 		local := m.mesh.Addr().Addr().Unmap()
 		for g := range m.peers.View().All() {
-			if g.HasReport() && g.Port.Addr.IsValid() {
-				m.engine.Probe(g.ID, g.Port.Addr, local)
+			to, from := g.Port.Addr, local
+			if g.InTrunk { // the gateway's mesh address may be out of reach altogether
+				to, from = m.engine.TrunkPath(g.ID)
+			}
+			if g.HasReport() && to.IsValid() {
+				m.engine.Probe(g.ID, to, from)
 			}
 		}
 	}

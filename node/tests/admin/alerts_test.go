@@ -263,7 +263,7 @@ func TestAlertOfACrashDuringASplit(t *testing.T) {
 	testenv.SkipUnlessLong(t, "five gateways run for minutes")
 	withAlerts(t, "the gateways return first", 5, func(a *alerted) {
 		smaller := a.Gateways[3:]
-		a.Net.Cut(a.Sides(smaller...))
+		a.Split(a.Sides(smaller...))
 		for _, victim := range smaller { // the second crash is seen by a gateway that has restarted
 			split := a.wantOpen(victim, 1)
 			a.kill(victim)
@@ -278,7 +278,7 @@ func TestAlertOfACrashDuringASplit(t *testing.T) {
 	})
 	withAlerts(t, "the split heals first", 5, func(a *alerted) {
 		victim := a.Last()
-		a.Net.Cut(a.Sides(a.Gateways[3:]...))
+		a.Split(a.Sides(a.Gateways[3:]...))
 		a.wantOpen(victim, 1)
 		a.kill(victim)
 		a.wantOpen(victim, 2)
@@ -316,7 +316,7 @@ func TestAlertsAfterAnOutage(t *testing.T) {
 	if testenv.Long() {
 		withAlerts(t, "every incident of a split is closed", 3, func(a *alerted) {
 			for _, g := range a.Gateways {
-				a.Net.Cut(a.Sides(g))
+				a.Split(a.Sides(g))
 			}
 			time.Sleep(10 * time.Second)
 			a.Heal()

@@ -170,12 +170,12 @@ func TestEachSideOfASplitSpendsUses(t *testing.T) {
 	nodetest.WithFleet(t, "and names are settled afterwards", 2, 0, func(f *nodetest.Fleet) {
 		t, a, b := f.T, f.Gateways[0], f.Last()
 		key := nodetest.NewEnrolKey(t.Context(), a, api.NewEnrolKey{})
-		f.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		f.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		for _, g := range f.Gateways {
 			wantEnrolment(t, g, key, control.DeviceActive, api.TokenUsed)
 			wantEnrolment(t, g, key, control.KeyUsedUp, api.TokenUsed)
 		}
-		f.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		f.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		f.Wait("both uses and two names", time.Minute, func() bool {
 			devices := nodetest.Must(a.API().Fleet.ListDevices(t.Context()))
 			return nodetest.Must(a.API().Enrolment.ListEnrolKeys(t.Context()))[0].Spent == 2 && len(devices) == 2 && devices[0].Name != devices[1].Name
@@ -189,11 +189,11 @@ func TestRepeatedEnrolmentSpendsOneUse(t *testing.T) {
 	nodetest.WithFleet(t, "at two gateways", 2, 0, func(f *nodetest.Fleet) {
 		t, a, b := f.T, f.Gateways[0], f.Last()
 		request := nodetest.EnrolRequest(nodetest.NewEnrolKey(t.Context(), a, api.NewEnrolKey{Uses: 2}))
-		f.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		f.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		for _, g := range f.Gateways {
 			g.API().Enrolment.AnswerDevice(t.Context(), "", request)
 		}
-		f.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		f.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		time.Sleep(20 * time.Second)
 		nodetest.Must(a.API().Fleet.ChangeDevice(t.Context(), nodetest.Report.Hostname, api.DeviceChange{Enabled: new(false)})) // no second refund
 		time.Sleep(3 * time.Second)

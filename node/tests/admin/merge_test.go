@@ -261,7 +261,7 @@ func (s subject) run(f *nodetest.Fleet, a, b side, trials []trial, n int, off cl
 		}
 	}
 	before := a.objects()
-	f.Net.Cut(f.Sides(a.Gateway))
+	f.Split(f.Sides(a.Gateway))
 	for i, x := range trials {
 		a.must(x.first, instances[i])
 		if x.repeats {

@@ -46,7 +46,11 @@ func withLongAlerts(t *testing.T, name string, gateways int, test func(*alerted)
 // Each side of a split sends one alert at most, both about the gateway that is cut off, and the history has one event.
 func TestAlertsOfAMinority(t *testing.T) {
 	t.Parallel()
-	for way, block := range nodetest.MeshBlocks {
+	for way, block := range map[string]func(f *nodetest.Fleet, it, others []netip.Addr){
+		"both ways": func(f *nodetest.Fleet, it, others []netip.Addr) { f.Split(it, others) },
+		"inbound":   func(f *nodetest.Fleet, it, others []netip.Addr) { f.CutOneWay(others, it) },
+		"outbound":  func(f *nodetest.Fleet, it, others []netip.Addr) { f.CutOneWay(it, others) },
+	} {
 		run := withLongAlerts
 		if way == "both ways" {
 			run = withAlerts
@@ -72,7 +76,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 	}
 	withLongAlerts(t, "for 2.5 s", 4, func(a *alerted) {
 		g, began := a.Last(), time.Now()
-		a.Net.Cut(a.Sides(g))
+		a.Split(a.Sides(g))
 		time.Sleep(2500 * time.Millisecond)
 		a.Heal()
 		a.want(time.Minute)
@@ -115,7 +119,7 @@ func TestEvictedGatewayAlertsNobody(t *testing.T) {
 	}
 	withLongAlerts(t, "while it is cut off", 3, func(a *alerted) {
 		g := a.Last()
-		a.Net.Cut(a.Sides(g))
+		a.Split(a.Sides(g))
 		a.want(10*time.Second, down(g.Name), cutOff(g.Name))
 		evict(a)
 		a.Heal()
@@ -134,7 +138,7 @@ func TestMissedGoodbyeIsNoAlert(t *testing.T) {
 		lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 		a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{g.Name}}))
 		time.Sleep(time.Second)
-		a.Net.Cut([]netip.Addr{g.Addr}, []netip.Addr{a.Gateways[0].Addr})
+		a.Split([]netip.Addr{g.Addr}, []netip.Addr{a.Gateways[0].Addr})
 		g.Stop()
 		a.want(25*time.Second, about(notify.Firing, "network-unreachable", a.Gateways[0].Name, a.Gateways[1].Name))
 		if all := a.firing(a.Gateways[0]); len(all) != 2 {

@@ -189,7 +189,7 @@ func TestBackupPeerInitiation(t *testing.T) {
 	nodetest.WithLongFleet(t, "keepalives do not draw devices to a gateway that is cut off", 3, 0, func(f *nodetest.Fleet) {
 		f.AddHomes(3, f.Gateways...)
 		f.Suffer(f.Last(), 2*time.Second, nodetest.Unharmed, func() {
-			f.Net.Cut(f.Sides(f.Last()))
+			f.Split(f.Sides(f.Last()))
 			time.Sleep(30 * time.Second)
 		})
 		nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
@@ -200,7 +200,7 @@ func TestBackupPeerInitiation(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		nodetest.LongestSilence([]*nodetest.Device{first, boot()}, 65*time.Second)
 		wantMarks(f.T, f.Gateways, api.UsedTwice)
-		if n := len(seen.Take(1)); n > 20 {
+		if n := len(seen.TakeInitiations()); n > 20 {
 			f.T.Errorf("%d initiations in a minute", n)
 		}
 	})

@@ -76,11 +76,11 @@ func newSplit(t *testing.T, w *nodetest.World) *split {
 }
 
 func (s *split) cut(w *nodetest.World) {
-	w.Net.Cut(nodetest.Addrs(s.all[2].Addr), nodetest.Addrs(s.all[0].Addr, s.all[1].Addr))
+	w.Split(nodetest.Addrs(s.all[2].Addr), nodetest.Addrs(s.all[0].Addr, s.all[1].Addr))
 }
 
 func (s *split) heal(w *nodetest.World) {
-	w.Net.Heal(nodetest.Addrs(s.all[2].Addr), nodetest.Addrs(s.all[0].Addr, s.all[1].Addr))
+	w.Unsplit(nodetest.Addrs(s.all[2].Addr), nodetest.Addrs(s.all[0].Addr, s.all[1].Addr))
 }
 
 // rest heals the split. It fails the test if a device loses its connection, or if the gateways disagree about its
@@ -162,9 +162,9 @@ func TestOneWayCut(t *testing.T) {
 			devices := nodetest.Connected(t, w, testenv.Size(3, 9), a)
 			before := nodetest.Count(t, devices, a, b, c)
 			if i == 0 {
-				w.Net.CutOneWay(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+				w.CutOneWay(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 			} else {
-				w.Net.CutOneWay(nodetest.Addrs(b.Addr), nodetest.Addrs(a.Addr))
+				w.CutOneWay(nodetest.Addrs(b.Addr), nodetest.Addrs(a.Addr))
 			}
 			seen := nodetest.Watch(t, devices, testenv.Size(35*time.Second, 45*time.Second), a, b, c)
 			// A new device is served at both, although they cannot reach each other.
@@ -174,7 +174,7 @@ func TestOneWayCut(t *testing.T) {
 					return d.Ping(nodetest.Inner, 100*time.Millisecond)
 				})
 			}
-			w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+			w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 			after := nodetest.Watch(t, devices, testenv.Size(10*time.Second, 20*time.Second), a, b, c)
 			if len(seen.Moves)+len(after.Moves) > 0 || seen.Lost+after.Lost > 0 {
 				t.Errorf("devices at %v moved: %v, %v after the healing; %d and %d pings lost",
@@ -195,7 +195,7 @@ func TestOutgoingCut(t *testing.T) {
 		w := nodetest.New(t, 73)
 		a, b, c := nodetest.Three(t, w)
 		devices := nodetest.Connected(t, w, 9, a)
-		w.Net.CutOneWay(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.CutOneWay(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		seen := nodetest.Watch(t, devices, 45*time.Second, a, b, c)
 		for name, n := range seen.Moves {
 			if n > 2 {
@@ -205,7 +205,7 @@ func TestOutgoingCut(t *testing.T) {
 		if seen.Gap > time.Second {
 			t.Errorf("a device was silent for %v, %d pings lost", seen.Gap, seen.Lost)
 		}
-		w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		after := nodetest.Watch(t, devices, 20*time.Second, a, b, c)
 		if after.Gap > time.Second {
 			t.Errorf("a device was silent for %v after the healing", after.Gap)

@@ -169,7 +169,7 @@ func TestSuccessorDiesDuringStop(t *testing.T) {
 		seen := nodetest.NewTap(w)
 		time.AfterFunc(400*time.Millisecond, b.Kill)
 		c.Stop()
-		for _, d := range seen.Take(1) {
+		for _, d := range seen.TakeInitiations() {
 			if d.From.Addr() == c.Addr {
 				t.Error("a handshake by the gateway that ends")
 			}

@@ -28,7 +28,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 		time.Sleep(200 * time.Millisecond)
 		c.Kill()
 		time.Sleep(900 * time.Millisecond) // before the paced rekey
-		handshakes := len(seen.Take(1))
+		handshakes := len(seen.TakeInitiations())
 		stopLater := nodetest.PingSteadily(devices) // stop waits for lost pings, and devices that pause get a re-handshake
 		lost, gap := stop()
 		t.Logf("%d pings lost, longest gap %v, %d handshakes", lost, gap, handshakes)
@@ -42,7 +42,7 @@ func TestKeysAreTakenOver(t *testing.T) {
 		if lost, _ := stopLater(); lost > 0 {
 			t.Errorf("%d pings lost while keys were made again", lost)
 		}
-		if n := len(seen.Take(1)); n < 3 || n > 6 {
+		if n := len(seen.TakeInitiations()); n < 3 || n > 6 {
 			t.Errorf("%d initiations after the takeover of three devices, want one each, paced", n)
 		}
 		nodetest.AtRest(t, devices, a, b)
@@ -102,7 +102,7 @@ func TestDrain(t *testing.T) {
 		}
 		t.Logf("drained in %v: %+v", time.Since(begin), out)
 		time.Sleep(time.Until(begin.Add(900 * time.Millisecond))) // before the paced rekey
-		if n := len(seen.Take(1)); n > 0 {
+		if n := len(seen.TakeInitiations()); n > 0 {
 			t.Errorf("%d handshakes while draining", n)
 		}
 		time.Sleep(10 * time.Second)
@@ -216,9 +216,9 @@ func TestBothSidesConsiderTheOtherDead(t *testing.T) {
 			a, b, c := nodetest.Three(t, w)
 			devices := nodetest.Connected(t, w, 9, a)
 			stop := nodetest.PingSteadily(devices)
-			w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
+			w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
 			time.Sleep(length)
-			w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
+			w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
 			w.WaitReady(15*time.Second, a, b, c)
 			time.Sleep(5 * time.Second)
 			lost, gap := stop()
@@ -278,10 +278,10 @@ func history(t *testing.T, seed uint64) {
 			is[g] = vanished
 		case what == 2 && g != o:
 			t.Logf("%v: %s and %s part", time.Now().Format("05.000"), g.Name, o.Name)
-			w.Net.Cut(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
+			w.Split(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
 		case what == 3 && g != o:
 			t.Logf("%v: %s and %s meet", time.Now().Format("05.000"), g.Name, o.Name)
-			w.Net.Heal(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
+			w.Unsplit(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
 		case what == 4:
 			out, err := g.API().Gateways.Drain(context.Background(), api.Drain{})
 			t.Logf("%v: %s drains: %+v, %v", time.Now().Format("05.000"), g.Name, out, err)
@@ -299,7 +299,7 @@ func history(t *testing.T, seed uint64) {
 			g.Reconnect()
 		}
 		for _, o := range all[:i] {
-			w.Net.Heal(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
+			w.Unsplit(nodetest.Addrs(g.Addr), nodetest.Addrs(o.Addr))
 		}
 	}
 	w.Wait("one cluster of all gateways", 20*time.Second, func() bool {

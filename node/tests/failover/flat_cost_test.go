@@ -126,7 +126,7 @@ func TestUnwatchedGateways(t *testing.T) {
 	withRing(t, "a minority is cut off", func(f *nodetest.Fleet) {
 		f.Devices = nodetest.Connected(f.T, f.World, 16, f.Gateways[0])
 		time.Sleep(2 * time.Second)
-		f.Net.Cut(f.Sides(f.Gateways[:3]...))
+		f.Split(f.Sides(f.Gateways[:3]...))
 		time.Sleep(5 * time.Second) // each side watches only its own ring again
 		for i, g := range f.Gateways {
 			if got := g.Node.Components().Sessions.Outnumbered(); got != (i < 3) {

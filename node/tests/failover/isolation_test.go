@@ -118,7 +118,7 @@ func TestDeathWhileCutOff(t *testing.T) {
 	pair := func(split, limit time.Duration) func(*nodetest.Fleet) {
 		return func(f *nodetest.Fleet) {
 			f.Suffer(f.Last(), limit, limit, func() {
-				f.Net.Cut(f.Sides(f.Last()))
+				f.Split(f.Sides(f.Last()))
 				time.Sleep(2 * time.Second)
 				f.Devices[0].At(f.T, f.Gateways...).Kill()
 				time.Sleep(split)
@@ -188,13 +188,13 @@ func randomSplit(f *nodetest.Fleet, rnd *rand.Rand) {
 	f.T.Logf("%s: fault %d of %s (and %s), dies: %v", time.Now().Format("04:05.000"), kind, g.Name, f.Gateways[order[1]].Name, dies)
 	switch kind {
 	case 0:
-		f.Net.Cut(it, others)
+		f.Split(it, others)
 	case 1:
-		f.Net.CutOneWay(it, others)
+		f.CutOneWay(it, others)
 	case 2:
-		f.Net.CutOneWay(others, it)
+		f.CutOneWay(others, it)
 	case 3:
-		f.Net.Cut(f.Sides(g, f.Gateways[order[1]]))
+		f.Split(f.Sides(g, f.Gateways[order[1]]))
 	case 4:
 		f.Deafen(g)
 	case 5:

@@ -256,7 +256,7 @@ func TestSplit(t *testing.T) {
 		w := nodetest.New(t, 5)
 		a, b, c := nodetest.Three(t, w)
 		left, right := a.Addr, b.Addr
-		w.Net.Cut(nodetest.Addrs(left), nodetest.Addrs(right, c.Addr))
+		w.Split(nodetest.Addrs(left), nodetest.Addrs(right, c.Addr))
 		w.Wait("the split is seen", 3*time.Second, func() bool { return a.Ready(1) && b.Ready(2) && c.Ready(2) })
 		l := w.Device(1, "left", a, a)
 		r := w.Device(2, "right", b, b)
@@ -266,7 +266,7 @@ func TestSplit(t *testing.T) {
 		w.Enrol(a, "double")
 		w.Enrol(b, "double")
 		time.Sleep(testenv.Size(time.Minute, 10*time.Minute))
-		w.Net.Heal(nodetest.Addrs(left), nodetest.Addrs(right, c.Addr))
+		w.Unsplit(nodetest.Addrs(left), nodetest.Addrs(right, c.Addr))
 		took := w.WaitReady(10*time.Second, a, b, c)
 		t.Logf("one cluster %v after healing", took)
 		w.Wait("the same devices everywhere", 5*time.Second, func() bool {

@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/internal/testenv"
 	"gatemesh/node"
@@ -32,101 +31,6 @@ func calledBy(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device
 	return len(called)
 }
 
-// While the mesh port of one of four gateways is blocked, the devices of the others get no datagram from it and lose no
-// ping. When the other three die, it serves all devices.
-func TestBlockedMeshPort(t *testing.T) {
-	t.Parallel()
-	for role, config := range map[string]func(*node.Config){"active": func(*node.Config) {}, "standby": nodetest.AsStandby} {
-		for way, block := range nodetest.MeshBlocks {
-			run := nodetest.WithLongFleet
-			if role == "standby" && way == "both ways" {
-				run = nodetest.WithFleet
-			}
-			run(t, role+", "+way, 4, testenv.Size(4, 8), func(f *nodetest.Fleet) {
-				g, majority := f.Last(), f.Gateways[:3]
-				called := calledBy(f, g, devicesOf(f, majority...), func() {
-					f.Suffer(g, 2*time.Second, nodetest.Unharmed, func() {
-						it, others := f.Sides(g)
-						block(f, it, others)
-						time.Sleep(5 * time.Second)
-						if testenv.Long() {
-							// Each file names only three gateways, so rebalancing might otherwise use a proxy, which AtRest rejects.
-							nodetest.Set(f.T, majority[0], model.SettingSteeringAddresses, model.AnyAddress)
-							time.Sleep(295 * time.Second)
-						}
-					})
-				})
-				if called > 0 {
-					f.T.Errorf("it has called %d devices of the others", called)
-				}
-				nodetest.AtRest(f.T, f.Devices, majority...)
-				f.Suffer(g, 0, 4*time.Second, func() {
-					for _, o := range majority {
-						o.Kill()
-					}
-					time.Sleep(5 * time.Second)
-				})
-				nodetest.AtRest(f.T, f.Devices, g)
-			}, config)
-		}
-	}
-}
-
-func TestMinorityLeavesDevicesAlone(t *testing.T) {
-	t.Parallel()
-	leaves := func(f *nodetest.Fleet, g *nodetest.Gateway, devices []*nodetest.Device, its time.Duration, fault func()) {
-		if n := calledBy(f, g, devices, func() { f.Suffer(g, its, nodetest.Unharmed, fault) }); n > 0 {
-			f.T.Errorf("%s has called %d devices of the others", g.Name, n)
-		}
-	}
-	nodetest.WithLongFleet(t, "the cable is back before the mesh", 3, 4, func(f *nodetest.Fleet) {
-		g := f.Last()
-		leaves(f, g, devicesOf(f, f.Gateways[:2]...), 2*time.Second, func() {
-			f.Net.Cut(f.Sides(g))
-			g.Disconnect()
-			time.Sleep(testenv.Size(4*time.Second, 35*time.Second))
-			g.Reconnect()
-			time.Sleep(testenv.Size(6*time.Second, 90*time.Second))
-		})
-		nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
-	})
-	nodetest.WithFleet(t, "two gateways keep their devices", 2, 4, func(f *nodetest.Fleet) {
-		leaves(f, f.Last(), devicesOf(f, f.Gateways[0]), nodetest.Unharmed, func() {
-			f.Net.Cut(f.Sides(f.Last()))
-			time.Sleep(testenv.Size(4*time.Second, 90*time.Second))
-			f.Heal()
-			time.Sleep(4 * time.Second)
-		})
-		nodetest.AtRest(f.T, f.Devices, f.Gateways...)
-	})
-	nodetest.WithLongFleet(t, "a firewall that rejects", 3, 4, func(f *nodetest.Fleet) {
-		leaves(f, f.Last(), f.Devices, 0, func() {
-			f.Net.Cut(f.Sides(f.Last()))
-			time.Sleep(2 * time.Second)
-			f.Net.Reject(f.Gateways[0].Addr)
-			f.Net.Reject(f.Gateways[1].Addr)
-			time.Sleep(20 * time.Second)
-		})
-	}, nodetest.AsStandby)
-	nodetest.WithLongFleet(t, "two of five", 5, 10, func(f *nodetest.Fleet) {
-		f.Devices = devicesOf(f, f.Gateways[:3]...)
-		leaves(f, f.Last(), f.Devices, 0, func() {
-			f.Net.Cut(f.Sides(f.Gateways[3:]...))
-			time.Sleep(90 * time.Second)
-		})
-	})
-	nodetest.WithLongFleet(t, "no mesh at all, and a death", 4, 8, func(f *nodetest.Fleet) {
-		for _, g := range f.Gateways {
-			f.Net.Cut(f.Sides(g))
-		}
-		f.Suffer(f.Last(), 4*time.Second, 4*time.Second, func() {
-			time.Sleep(10 * time.Second)
-			f.Last().Kill()
-			time.Sleep(10 * time.Second)
-		})
-	})
-}
-
 // A gateway that reaches the devices, but no other gateway by any way, tries one device and confirms the result
 // with a second. It tries again only after a minute.
 func TestMinorityTriesOneDevice(t *testing.T) {
@@ -140,7 +44,7 @@ func TestMinorityTriesOneDevice(t *testing.T) {
 				}
 				nodetest.AtRest(f.T, f.Devices, f.Gateways[:2]...)
 			}
-			time.AfterFunc(2*time.Second, func() { f.Net.Cut(f.Sides(g)); f.CutTrunks(g, true) })
+			time.AfterFunc(2*time.Second, func() { f.Split(f.Sides(g)) })
 			try(testenv.Size(8*time.Second, 50*time.Second))
 			if testenv.Long() {
 				try(50 * time.Second)
@@ -214,7 +118,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	nodetest.WithFleet(t, "the others are dead", 5, 1, func(f *nodetest.Fleet) {
 		two, three := split(f)
 		_, lost := f.Sides(two...)
-		f.Net.Cut([]netip.Addr{two[0].Addr}, lost) // the trials begin at different times, so that the device answers both
+		f.Split([]netip.Addr{two[0].Addr}, lost) // the trials begin at different times, so that the device answers both
 		time.Sleep(200 * time.Millisecond)
 		for _, g := range three {
 			g.Disconnect()
@@ -228,12 +132,7 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	nodetest.WithFleet(t, "the others live", 5, 1, func(f *nodetest.Fleet) {
 		two, three := split(f)
 		f.Suffer(two[0], 0, 2*time.Second, func() {
-			f.Net.Cut(f.Sides(two...))
-			for _, g := range two {
-				for _, o := range three {
-					f.Internet.Cut(g.Addr, o.Addr, true)
-				}
-			}
+			f.Split(f.Sides(two...))
 			time.Sleep(7 * time.Second)
 		})
 		if n := f.Logged(takenBack); n != 2 {
@@ -243,9 +142,9 @@ func TestTwoGatewaysSendTestHandshakes(t *testing.T) {
 	})
 }
 
-// A gateway that has lost its mesh port does not mute itself while it owns a quiet device that cannot move.
+// A gateway that is cut off from the others does not mute itself while it owns a quiet device that cannot move.
 func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
-	testenv.SkipUnlessLong(t, "a variant of TestMinorityLeavesDevicesAlone")
+	testenv.SkipUnlessLong(t, "a variant of TestMinorityTriesOneDevice")
 	t.Parallel()
 	split := func(f *nodetest.Fleet, known placement.Roaming) {
 		f.AddOnePeerDevices(nodetest.Behind(vpntest.Symmetric))
@@ -262,7 +161,7 @@ func TestMinorityKeepsNonRoamingDevice(t *testing.T) {
 			f.T.Fatalf("the device is not pinned to its owner: %+v", row)
 		}
 		time.Sleep(2 * time.Second)
-		f.Net.Cut(f.Sides(g))
+		f.Split(f.Sides(g))
 		time.Sleep(8 * time.Second)
 		if f.Logged("reaches no device and few or no gateways") > 0 {
 			f.T.Error("the gateway has isolated itself")

@@ -252,7 +252,7 @@ func (h *natHistory) drain(g *nodetest.Gateway) {
 }
 
 func (h *natHistory) split(g *nodetest.Gateway) {
-	h.watch("split off "+g.Name, 10*time.Second, within(7*time.Second), func() { h.Net.Cut(h.Sides(g)) })
+	h.watch("split off "+g.Name, 10*time.Second, within(7*time.Second), func() { h.Split(h.Sides(g)) })
 	h.watch("heal", 3*time.Second, within(2*time.Second), func() {
 		h.Heal()
 		h.WaitReady(time.Minute, h.Gateways...)

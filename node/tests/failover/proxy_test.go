@@ -234,7 +234,7 @@ func TestNATSeams(t *testing.T) {
 	nodetest.WithLongFleet(t, "a fixed client is claimed in a split", 3, 0, func(f *nodetest.Fleet) {
 		f.Devices = append(f.Devices, f.RepliesWithin(time.Second, f.OnePeerDevice(1)(fixed)))
 		f.Suffer(f.Gateways[0], 7*time.Second, 0, func() {
-			f.Net.Cut(f.Sides(f.Gateways[0]))
+			f.Split(f.Sides(f.Gateways[0]))
 			time.Sleep(9 * time.Second)
 		})
 	})
@@ -284,7 +284,7 @@ func TestNATSeams(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			seen := nodetest.NewTap(f.World)
 			time.Sleep(6 * time.Second)
-			if slices.ContainsFunc(seen.Take(1), func(m vpntest.Datagram) bool { return m.From.Addr() == f.Holder().Addr }) {
+			if slices.ContainsFunc(seen.TakeInitiations(), func(m vpntest.Datagram) bool { return m.From.Addr() == f.Holder().Addr }) {
 				f.T.Error("an initiation left from the gateway's own address")
 			}
 		})

@@ -129,7 +129,7 @@ func TestLoneGatewayContactsItsDevices(t *testing.T) {
 		seen := nodetest.NewTap(f.World)
 		f.Last().Start()
 		time.Sleep(100 * time.Millisecond)
-		early := len(seen.Take(1))
+		early := len(seen.TakeInitiations())
 		if early > 250 {
 			f.T.Errorf("%d initiations in 100 ms", early)
 		}
@@ -198,9 +198,6 @@ func TestStartTakesNoDevices(t *testing.T) {
 	restart("linked", 0, func(*nodetest.Fleet, []netip.Addr, []netip.Addr) {})
 	restart("the mesh port is blocked", 0, func(f *nodetest.Fleet, it, others []netip.Addr) { f.Net.Cut(it, others) })
 	restart("the trunks are cut too, so only a test shows that the others run", 4, func(f *nodetest.Fleet, it, others []netip.Addr) {
-		f.Net.Cut(it, others)
-		for _, other := range others {
-			f.Internet.Cut(it[0], other, true)
-		}
+		f.Split(it, others)
 	})
 }

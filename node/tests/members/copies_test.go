@@ -91,8 +91,8 @@ func TestCopyIsRefusedAndReported(t *testing.T) {
 		f.WaitReady(10*time.Second, a, b, second)
 		f.Enrol(second, "at-copy")
 		f.Enrol(c, "at-original")
-		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
-		f.Net.Cut(nodetest.Addrs(second.Addr), nodetest.Addrs(b.Addr))
+		f.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
+		f.Split(nodetest.Addrs(second.Addr), nodetest.Addrs(b.Addr))
 		c.Reconnect()
 		nodetest.WaitWarning(f.T, 20*time.Second, 2, []*nodetest.Gateway{a, second}, bothAddresses(c, second))
 		f.Heal()
@@ -150,7 +150,7 @@ func TestCopyOutwaitsAnAbsentMember(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		a.Stop()
 		time.Sleep(time.Minute)
-		f.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		f.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		a.Start()
 		time.Sleep(10 * time.Second)
 		nodetest.WaitWarning(f.T, 5*time.Second, 1, f.Gateways[:1], "b is not connected, and a refused copy")
@@ -171,7 +171,7 @@ func TestOneProcessIsNoCopy(t *testing.T) {
 		for _, restart := range []func(){
 			func() { c.Kill(); c.Start() },
 			func() {
-				f.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(c.Addr))
+				f.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(c.Addr))
 				time.Sleep(5 * time.Second)
 				c.Kill()
 				c.Start()

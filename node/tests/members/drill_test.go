@@ -28,16 +28,14 @@ func restoreAs(f *nodetest.Fleet, name string) *nodetest.Gateway {
 // cutOff separates a host from the fleet's gateways, but not from its devices.
 func cutOff(f *nodetest.Fleet, g *nodetest.Gateway) {
 	for _, member := range f.Gateways {
-		f.Net.Cut(nodetest.Addrs(g.Addr), nodetest.Addrs(member.Addr))
-		f.Internet.Cut(g.Addr, member.Addr, true)
+		f.Split(nodetest.Addrs(g.Addr), nodetest.Addrs(member.Addr))
 	}
 }
 
 // bringIntoReach undoes cutOff for the given members.
 func bringIntoReach(f *nodetest.Fleet, g *nodetest.Gateway, members ...*nodetest.Gateway) {
 	for _, member := range members {
-		f.Net.Heal(nodetest.Addrs(g.Addr), nodetest.Addrs(member.Addr))
-		f.Internet.Cut(g.Addr, member.Addr, false)
+		f.Unsplit(nodetest.Addrs(g.Addr), nodetest.Addrs(member.Addr))
 	}
 }
 
@@ -207,7 +205,7 @@ func TestMembersDisagreeWhetherAGatewayIsAlive(t *testing.T) {
 	t.Parallel()
 	withExit(t, "a short outage is no death", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
 		spare := replaceOutOfReach(f, "c")
-		f.Net.Cut(f.Sides(c))
+		f.Split(f.Sides(c))
 		time.Sleep(4 * time.Second)
 		bringIntoReach(f, spare, a, b)
 		spare.Start()
@@ -220,7 +218,7 @@ func TestMembersDisagreeWhetherAGatewayIsAlive(t *testing.T) {
 	withExit(t, "the gateway itself objects", func(f *nodetest.Fleet, a, b, c *nodetest.Gateway) {
 		spare := restoreAs(f, "c")
 		cutOff(f, spare)
-		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		f.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		spare.Start()
 		f.Wait("the replacement", time.Minute, func() bool { return f.Logged("gateway replaced") == 1 })
 		bringIntoReach(f, spare, a, b, c)

@@ -28,7 +28,7 @@ func TestDuplicatesAreReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 83)
 		a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
-		w.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		a.Start()
 		b.Start()
 		w.WaitReady(6*time.Second, a, b)
@@ -47,7 +47,7 @@ func TestDuplicatesAreReported(t *testing.T) {
 		if len(duplicates(a))+len(duplicates(b))+len(duplicates(c)) > 0 {
 			t.Error("a duplicate that nobody can hear")
 		}
-		w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		w.Wait("both sides to see it", 70*time.Second, func() bool {
 			return len(duplicates(a)) == 1 && len(duplicates(b)) == 1 && len(duplicates(c)) == 1
 		})
@@ -73,7 +73,7 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := nodetest.New(t, 84)
 			a, b, c := w.Gateway(1, "a"), w.Gateway(2, "b"), w.Gateway(3, "c")
-			w.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			w.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			a.Start()
 			b.Start()
 			w.WaitReady(6*time.Second, a, b)
@@ -81,12 +81,12 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 			w.WaitReady(6*time.Second, c)
 			w.Enrol(a, "phone")
 			was := oneOf(t, c)
-			w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			if err := c.Ended(2 * time.Minute); !errors.Is(err, membership.ErrReset) {
 				t.Fatal(err)
 			}
 			if gone {
-				w.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+				w.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			}
 			c.Start(func(cfg *node.Config) { *cfg = cfg.Reset() })
 			if !gone {
@@ -98,7 +98,7 @@ func TestYoungerDuplicateJoins(t *testing.T) {
 			}
 			c.RestartAfterReset() // after two minutes
 			w.Wait("it is what it was", 10*time.Second, func() bool { return oneOf(t, c) == was })
-			w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			time.Sleep(testenv.Size(3*time.Minute, 10*time.Minute))
 			if oneOf(t, c) != was || !a.Ready(2) {
 				t.Error("it tries again and again")
@@ -137,7 +137,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 85)
 		a, c := w.Gateway(1, "a"), w.Gateway(3, "c")
-		w.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
+		w.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
 		a.Start()
 		w.WaitReady(6*time.Second, a)
 		var met, added atomic.Bool
@@ -158,7 +158,7 @@ func TestDeviceAddedBeforeDuplicateJoins(t *testing.T) {
 		w.WaitReady(6*time.Second, c)
 		w.Enrol(a, "laptop")
 		met.Store(false)
-		w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
+		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr))
 		time.Sleep(3 * time.Minute)
 		if all, err := c.API().Fleet.ListDevices(t.Context()); !added.Load() || err != nil || len(all) != 1 || all[0].Name != "phone" {
 			t.Errorf("added: %v; c has %+v, %v", added.Load(), all, err)

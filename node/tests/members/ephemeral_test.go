@@ -90,7 +90,7 @@ func TestSmallerSideWithReplacementsRemovesNobody(t *testing.T) {
 		a, b, c := ephemeralPool(w)
 		d, e := w.Gateway(4, "d"), w.Gateway(5, "e")
 		smaller, larger := []netip.Addr{a.Addr, d.Addr, e.Addr}, []netip.Addr{b.Addr, c.Addr}
-		w.Net.Cut(smaller, larger)
+		w.Split(smaller, larger)
 		startAt(a, d, e)
 		w.WaitReady(time.Minute, a, d, e)
 		w.Enrol(b, "at-larger")
@@ -99,7 +99,7 @@ func TestSmallerSideWithReplacementsRemovesNobody(t *testing.T) {
 		if state := nodetest.Listed(t, d, "b").State; state != api.PresumedDead {
 			t.Fatalf("b is %s", state)
 		}
-		w.Net.Heal(smaller, larger)
+		w.Unsplit(smaller, larger)
 		if err := a.Ended(time.Minute); !failsWith(err, "was removed") { // by the majority
 			t.Errorf("a: %v", err)
 		}

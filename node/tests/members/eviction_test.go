@@ -38,7 +38,7 @@ func TestEvictOnBothSides(t *testing.T) {
 		d.Start()
 		w.WaitReady(6*time.Second, a, b, c, d)
 		ctx := context.Background()
-		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
+		w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
 		w.Wait("the split is seen", 5*time.Second, func() bool {
 			return a.Ready(2) && b.Ready(2) && c.Ready(2) && d.Ready(2)
 		})
@@ -49,7 +49,7 @@ func TestEvictOnBothSides(t *testing.T) {
 		}
 		time.Sleep(15 * time.Second)
 		old := []membership.ClusterKey{nodetest.ClusterKey(t, a), nodetest.ClusterKey(t, b), nodetest.ClusterKey(t, c), nodetest.ClusterKey(t, d)}
-		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, d.Addr))
 		for _, g := range []*nodetest.Gateway{b, d} {
 			if err := g.Ended(30 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
 				t.Errorf("%s ended with %v", g.Name, err)
@@ -82,7 +82,7 @@ func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gatewa
 	thief.Stop()
 	nodetest.Must(a.API().Trust.EvictGateway(t.Context(), "thief", api.EvictOptions{}))
 	time.Sleep(time.Second)
-	w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
+	w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
 	thief.Skew(-time.Hour)
 	thief.Start()
 	away.Start()
@@ -90,7 +90,7 @@ func stolen(t *testing.T, w *nodetest.World) (a, b, away, thief *nodetest.Gatewa
 	time.Sleep(20 * time.Second)
 	return a, b, away, thief, func() {
 		time.Sleep(2 * time.Second)
-		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(away.Addr, thief.Addr))
 	}
 }
 
@@ -290,7 +290,7 @@ func TestJoinIsNotFinishedByADuplicate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 33)
 		a, c, x := w.Gateway(1, "a"), w.Gateway(2, "c"), w.Gateway(3, "x")
-		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(c.Addr))
+		w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(c.Addr))
 		a.Start()
 		c.Start()
 		w.WaitReady(6*time.Second, a)

@@ -111,7 +111,7 @@ func TestHealing(t *testing.T) {
 		restartWithTable(f, b)
 		token := nodetest.Must(b.API().Trust.CreateToken(f.T.Context(), api.NewJoinToken{}))
 		time.Sleep(time.Second)
-		f.Net.Cut(f.Sides(b))
+		f.Split(f.Sides(b))
 		f.OK(disableDevice(f.T, b, "d1"))
 		zeroTables(f.T, b)
 		f.WantRefusal(b.Store().Verify(), "store is damaged")
@@ -228,7 +228,7 @@ func TestHealingKeepsGatewaysOut(t *testing.T) {
 		victim.Stop()
 		thief.Stop()
 		nodetest.Must(current.API().Trust.EvictGateway(f.T.Context(), "c", api.EvictOptions{}))
-		f.Net.Cut([]netip.Addr{current.Addr}, []netip.Addr{thief.Addr})
+		f.Split([]netip.Addr{current.Addr}, []netip.Addr{thief.Addr})
 		f.Net.Congest(current.Addr, 700*time.Millisecond) // so that the evicted gateway answers first
 		thief.Start(nodetest.WithoutKey)
 		time.Sleep(2 * time.Second)

@@ -174,12 +174,12 @@ func TestMaxInstancesAtStartingMember(t *testing.T) {
 		w.WaitReady(6*time.Second, a, b)
 		time.Sleep(31 * time.Second) // until b no longer counts as newly admitted
 		a.Stop()
-		w.Net.Cut([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
+		w.Split([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
 		a.Start()
 		time.Sleep(100 * time.Millisecond)
 		c.Start(func(cfg *node.Config) { cfg.Join = a.Addr.String() })
 		time.Sleep(300 * time.Millisecond)
-		w.Net.Heal([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
+		w.Unsplit([]netip.Addr{a.Addr}, []netip.Addr{b.Addr})
 		if err := c.Failure(time.Minute); !failsWith(err, "max-instances is reached: 2 of 2") {
 			t.Errorf("a third: %v", err)
 		}
@@ -339,13 +339,13 @@ func TestSplitKeepsEphemeralGateway(t *testing.T) {
 		b.Start(noLAN, join, ephemeral)
 		w.WaitReady(10*time.Second, a, b)
 		time.Sleep(70 * time.Second)
-		w.Net.Cut([]netip.Addr{a.Addr, late.Addr}, []netip.Addr{b.Addr})
+		w.Split([]netip.Addr{a.Addr, late.Addr}, []netip.Addr{b.Addr})
 		late.Start(noLAN, join)
 		time.Sleep(12 * time.Minute)
 		if w.Logged("ephemeral gateway removed") > 0 {
 			t.Fatal("b was removed while it was running")
 		}
-		w.Net.Heal([]netip.Addr{a.Addr, late.Addr}, []netip.Addr{b.Addr})
+		w.Unsplit([]netip.Addr{a.Addr, late.Addr}, []netip.Addr{b.Addr})
 		w.WaitReady(2*time.Minute, a, b, late)
 	})
 }

@@ -150,7 +150,7 @@ func TestRotateOnTwoSides(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 22)
 		a, b, c := nodetest.Three(t, w)
-		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
+		w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
 		w.Wait("the split is seen", 5*time.Second, func() bool { return a.Ready(1) && b.Ready(2) && c.Ready(2) })
 		time.Sleep(time.Minute)
 		rotate(t, a, "b", "c")
@@ -161,7 +161,7 @@ func TestRotateOnTwoSides(t *testing.T) {
 		if r := ringAt(t, a); len(r.Keys) != 2 {
 			t.Errorf("a, which left all others behind, has %+v", r.Keys)
 		}
-		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, c.Addr))
 		w.WaitReady(15*time.Second, a, b, c)
 		took := w.Wait("one key of each kind", 30*time.Second, func() bool { return oneKey(t, a, b, c) })
 		t.Logf("one key of each kind %v after healing", took)
@@ -267,17 +267,17 @@ func TestEvictAcrossSplit(t *testing.T) {
 		w := nodetest.New(t, 24)
 		a, b, c := nodetest.Three(t, w)
 		ctx := context.Background()
-		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		w.Wait("the split is seen", 5*time.Second, func() bool { return a.Ready(2) && b.Ready(2) && c.Ready(1) })
 		x := w.Gateway(4, "x")
-		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(x.Addr))
+		w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(x.Addr))
 		x.Start(func(cfg *node.Config) { cfg.Join = c.Addr.String() })
 		w.WaitReady(10*time.Second, c, x)
 		if _, err := a.API().Trust.EvictGateway(ctx, "c", api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Second)
-		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, x.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr, x.Addr))
 		if err := c.Ended(30 * time.Second); err == nil || !strings.Contains(err.Error(), "evicted") {
 			t.Errorf("c ended with %v", err)
 		}
@@ -401,14 +401,14 @@ func TestReviewOfNewKeys(t *testing.T) {
 		time.Sleep(time.Minute)
 		since := time.Now()
 		nodetest.Must(a.API().Accounts.AddUser(ctx, api.NewUser{Name: "eve", Role: api.RoleAdmin, Password: "korrekt pferd", Groups: []string{"ops"}}))
-		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		time.Sleep(5 * time.Second)
 		w.Enrol(c, "late")
 		review := nodetest.Must(a.API().Trust.RotateKey(ctx, api.KeyAll, api.Rotation{Since: since, Skip: []string{c.Name}})).Review
 		if review == nil || !slices.Equal(review.Groups, []string{"eve ops"}) || !slices.Equal(review.Passwords, []string{"eve"}) {
 			t.Errorf("%+v", review)
 		}
-		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		w.Wait("the late change is listed", time.Minute, func() bool {
 			all := nodetest.Must(b.API().Trust.ListEvictions(ctx))
 			return len(all) == 1 && all[0].ID == "" && slices.ContainsFunc(all[0].Late, func(x api.WrittenRecord) bool { return x.Name == "late" })

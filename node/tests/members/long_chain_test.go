@@ -22,7 +22,7 @@ func TestMemberLearnsALongChainBeforeAdmission(t *testing.T) {
 		w.WaitReady(10*time.Second, a)
 		b.Start()
 		w.WaitReady(10*time.Second, a, b)
-		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		time.Sleep(10 * time.Second)
 		nodetest.NoError(t, b.Store().RemoveGateway(t.Context(), a.Store().Replica().Node()))
 		b.Stop()
@@ -35,7 +35,7 @@ func TestMemberLearnsALongChainBeforeAdmission(t *testing.T) {
 		if size := len(chain.Encode()); size <= mesh.MaxHelloAnswer {
 			t.Fatalf("the chain of %d bytes fits into one answer", size)
 		}
-		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		b.Start()
 		w.Wait("b has entered the last renewal", time.Minute, func() bool {
 			st := b.Store().Epochs()

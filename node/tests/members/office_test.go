@@ -41,7 +41,7 @@ func TestOffices(t *testing.T) {
 			f.T.Errorf("the phone's backups are %+v, want a and b", file.Backups)
 		}
 
-		f.Net.Cut(nodetest.Addrs(berlin.Addr), nodetest.Addrs(b.Addr))
+		f.Split(nodetest.Addrs(berlin.Addr), nodetest.Addrs(b.Addr))
 		f.Wait("a warning of the relay to a public gateway", 15*time.Second, func() bool {
 			return f.ProblemNamed(berlin, "gateway-relayed") != ""
 		})

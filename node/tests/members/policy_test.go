@@ -40,7 +40,7 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 			}
 			return side
 		}
-		w.Net.Cut(half(a, c), half(b, d))
+		w.Split(half(a, c), half(b, d))
 		time.Sleep(3 * time.Second)
 		first, second := mintToken(t, a, api.NewJoinToken{}), mintToken(t, b, api.NewJoinToken{})
 		c.Start(func(cfg *node.Config) { cfg.Key, cfg.Token = nil, &first })
@@ -51,7 +51,7 @@ func TestMaxInstancesAcrossASplit(t *testing.T) {
 		if !x.Ping(nodetest.Inner, 5*time.Second) {
 			t.Fatal("no reply in a half")
 		}
-		w.Net.Heal(half(a, c), half(b, d))
+		w.Unsplit(half(a, c), half(b, d))
 		took := w.Wait("the later one stops", 20*time.Second, func() bool {
 			return !nodetest.Status(t, d).Ready && nodetest.Status(t, d).Gateways == 4
 		})

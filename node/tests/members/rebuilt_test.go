@@ -88,11 +88,11 @@ func TestGatewayKeepsItsName(t *testing.T) {
 		ctx, rename := f.T.Context(), func(cfg *node.Config) { cfg.Name = "berlin" }
 		c.Stop()
 		nodetest.Must(a.API().Settings.ChangeSettings(ctx, map[string]string{model.SettingPreferences: "sales=c, lab=b"}))
-		f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		f.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		c.Start(rename)
 		time.Sleep(5 * time.Second)
 		c.Stop() // before its first sync
-		f.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		f.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		c.Start(rename)
 		f.WaitReady(30*time.Second, a, b, c)
 		time.Sleep(5 * time.Second)
@@ -166,7 +166,7 @@ func TestMemberLosesFiles(t *testing.T) {
 			}
 			was := nodetest.IDOf(c)
 			lose(f, c, datadir.StoreDir)
-			f.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			f.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			c.Start(join(c))
 			wantNoCluster(f.T, "without a member in reach", c)
 			c.Stop()
@@ -174,7 +174,7 @@ func TestMemberLosesFiles(t *testing.T) {
 			wantNoCluster(f.T, "without flags", c)
 			c.Kill() // it has resumed its join, or has refused to start
 			c.Reconnect()
-			f.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+			f.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 			c.Start(unnamed, join(a))
 			wantExit(f, c, "c")
 			if nodetest.IDOf(c) != was {

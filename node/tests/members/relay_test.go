@@ -18,7 +18,7 @@ func TestRelayedGateways(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := nodetest.New(t, 74)
 		a, b, c := nodetest.Three(t, w)
-		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		time.Sleep(4 * time.Second)
 		status, err := a.Status(t.Context())
 		if !slices.ContainsFunc(status.Problems, func(c api.Check) bool { return strings.Contains(c.Text, "(relayed by c)") }) {

@@ -19,7 +19,7 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 		a, b, c := nodetest.Three(t, w)
 		w.Enrol(a, "stolen")
 		time.Sleep(10 * time.Second)
-		w.Net.Cut(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		w.Split(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		offline := []string{strings.Repeat("01", 32)}
 		for kind, r := range map[string]api.Rotation{api.KeyAll: {}, api.KeySigning: {OfflineKeys: offline}} {
 			for _, x := range []struct {
@@ -44,7 +44,7 @@ func TestRenewalAtAGatewayThatWasCutOff(t *testing.T) {
 		if !slices.Equal(review.NotInSync, []string{"a", "b"}) {
 			t.Errorf("not in sync: %v", review.NotInSync)
 		}
-		w.Net.Heal(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr, b.Addr), nodetest.Addrs(c.Addr))
 		isCritical := func() bool {
 			return slices.ContainsFunc(nodetest.Must(c.Status(ctx)).Problems, func(p api.Check) bool {
 				return p.Name == "revocation-dropped" && strings.HasSuffix(p.Text, "(1): device stolen")

@@ -245,7 +245,7 @@ func TestWhoLacksARevocation(t *testing.T) {
 		for range 12 {
 			calm()
 		}
-		f.Net.Cut(f.Sides(c))
+		f.Split(f.Sides(c))
 		f.Enrol(a, "laptop")
 		expect("a device was added", 0)
 		_, err := a.API().Fleet.ChangeDevice(ctx, "laptop", api.DeviceChange{Enabled: new(false)})
@@ -274,7 +274,7 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 			t.Fatal(err)
 		}
 		stolen.Kill()
-		w.Net.Cut(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
+		w.Split(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
 		e, err := a.API().Trust.EvictGateway(ctx, stolen.Name, api.EvictOptions{Since: since})
 		if err != nil || len(e.Suspended) != 1 || e.Suspended[0].Name != "early" || e.Suspended[0].Sponsor != "a" ||
 			len(e.Members) != 2 || !slices.Equal(e.APITokens, []string{"child"}) {
@@ -291,9 +291,9 @@ func TestEvictionEndsWhatTheThiefMade(t *testing.T) {
 		late.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
 		w.WaitReady(30*time.Second, b, late)
 
-		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(late.Addr)) // late has only b's statement to show
+		w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(late.Addr)) // late has only b's statement to show
 		time.Sleep(15 * time.Second)
-		w.Net.Heal(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr, early.Addr), nodetest.Addrs(b.Addr, late.Addr))
 		w.WaitReady(30*time.Second, a, b)
 		time.Sleep(10 * time.Second)
 		for _, g := range []*nodetest.Gateway{early, late} {

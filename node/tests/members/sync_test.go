@@ -221,7 +221,7 @@ func TestConflictsAfterASplit(t *testing.T) {
 		all := []*nodetest.Gateway{a, b, c}
 		w.Enrol(a, "phone")
 		time.Sleep(time.Second)
-		w.Net.Cut(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.Split(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		time.Sleep(time.Second)
 		rename := func(g *nodetest.Gateway, name string) {
 			if _, err := g.API().Fleet.ChangeDevice(ctx, "phone", api.DeviceChange{Name: &name}); err != nil {
@@ -234,7 +234,7 @@ func TestConflictsAfterASplit(t *testing.T) {
 		w.Enrol(b, "new")
 		w.Enrol(c, "new")
 		time.Sleep(48 * time.Second)
-		w.Net.Heal(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.Unsplit(nodetest.Addrs(c.Addr), nodetest.Addrs(a.Addr, b.Addr))
 
 		var lists [3][]api.Conflict
 		list := func(want int) func() bool {

@@ -102,7 +102,7 @@ func TestTokenRaces(t *testing.T) {
 			switch race % 4 {
 			case 2:
 				how = "split"
-				w.Net.Cut(side(a), side(b))
+				w.Split(side(a), side(b))
 			case 3:
 				how = "splitting"
 			}
@@ -118,11 +118,11 @@ func TestTokenRaces(t *testing.T) {
 			}
 			if how == "splitting" {
 				time.Sleep(time.Duration(rng.IntN(15)) * time.Millisecond)
-				w.Net.Cut(side(a), side(b))
+				w.Split(side(a), side(b))
 			}
 			wg.Wait()
 			if how != "together" {
-				w.Net.Heal(side(a), side(b))
+				w.Unsplit(side(a), side(b))
 				w.Wait("a and b linked", 30*time.Second, func() bool { return a.Ready(2) && b.Ready(2) })
 				time.Sleep(time.Second)
 			}

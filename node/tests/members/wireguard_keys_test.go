@@ -89,7 +89,7 @@ func TestWireGuardKeyAfterEviction(t *testing.T) {
 		a, b, stolen := nodetest.Three(t, w)
 		private, file := w.Enrol(a, "laptop")
 		time.Sleep(time.Second)
-		w.Net.Cut(nodetest.Addrs(stolen.Addr), nodetest.Addrs(a.Addr, b.Addr))
+		w.Split(nodetest.Addrs(stolen.Addr), nodetest.Addrs(a.Addr, b.Addr))
 		if e, err := a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil || !slices.Equal(e.Files, []string{"laptop"}) {
 			t.Fatalf("files to replace: %q, %v", e.Files, err)
 		}
@@ -190,7 +190,7 @@ func TestFileNamesNoSuspendedGateway(t *testing.T) {
 		w := nodetest.New(t, 36)
 		a, b, stolen := nodetest.Three(t, w)
 		x := w.Gateway(4, "x")
-		w.Net.Cut(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, stolen.Addr, x.Addr))
+		w.Split(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr, stolen.Addr, x.Addr))
 		x.Start(func(cfg *node.Config) { cfg.Join = b.Addr.String() })
 		w.WaitReady(10*time.Second, b, stolen, x)
 		time.Sleep(time.Second)
@@ -199,7 +199,7 @@ func TestFileNamesNoSuspendedGateway(t *testing.T) {
 		if _, err := a.API().Trust.EvictGateway(t.Context(), stolen.Name, api.EvictOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		w.Net.Heal(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
+		w.Unsplit(nodetest.Addrs(a.Addr), nodetest.Addrs(b.Addr))
 		w.Wait("b knows of the eviction", time.Minute, func() bool {
 			all, _ := b.API().Trust.ListEvictions(t.Context())
 			return len(all) == 1 && len(all[0].Suspended) == 1

@@ -272,7 +272,7 @@ func TestNATAddress(t *testing.T) {
 	})
 	if testenv.Long() {
 		withOffice(t, "the holder loses the mesh", network, nodetest.WithVirtual, func(o *office) {
-			o.Net.Cut(o.Sides(o.exit))
+			o.Split(o.Sides(o.exit))
 			o.busy(3 * time.Second)
 			o.wantWorks("during the partition")
 			o.Heal()

@@ -72,7 +72,7 @@ func TestRules(t *testing.T) {
 
 	nodetest.WithFleet(t, "a merge that breaks an expectation is reported", 2, 2, func(f *nodetest.Fleet) {
 		a, b := f.Gateways[0], f.Gateways[1]
-		f.Net.Cut(f.Sides(a))
+		f.Split(f.Sides(a))
 		f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "d2:22", Expect: api.Deny}}})
 		f.ChangeRules(b, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices"}}})
 		f.Heal()
@@ -94,7 +94,7 @@ func TestRules(t *testing.T) {
 		a, b := f.Gateways[0], f.Gateways[1]
 		ids := []string{f.ChangeRules(a, api.RuleChange{Add: []api.NewRule{{From: "d1", To: "devices", Disabled: new(true)}}}).Added[0].ID}
 		time.Sleep(time.Second)
-		f.Net.Cut(f.Sides(a))
+		f.Split(f.Sides(a))
 		f.ChangeRules(a, api.RuleChange{Enable: ids})
 		f.ChangeRules(a, api.RuleChange{Disable: ids})
 		time.Sleep(time.Second)

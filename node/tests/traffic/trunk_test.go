@@ -1,6 +1,7 @@
 package traffic
 
 import (
+	"context"
 	"encoding/binary"
 	"net/netip"
 	"slices"
@@ -203,19 +204,22 @@ func TestEvictionEndsTrunk(t *testing.T) {
 	}, h.behind)
 }
 
-// wantFreshTrunk checks that the trunk between two gateways carries messages in both directions after its keys have expired.
+// wantFreshTrunk checks that the trunk between two gateways gets new keys after its keys have expired.
 func wantFreshTrunk(f *nodetest.Fleet, when string, a, b *nodetest.Gateway) {
 	f.T.Helper()
+	wasCut := f.Internet.IsCut(a.Addr, b.Addr)
 	time.Sleep(3*time.Minute + time.Second)
+	f.CutTrunks(a, false)
 	seen := nodetest.NewTap(f.World)
-	a.Node.Components().Engine.AskLiveness(nodetest.IDOf(b))
-	time.Sleep(time.Second)
-	messages := seen.Take(4)
-	for _, from := range []*nodetest.Gateway{a, b} {
-		if !slices.ContainsFunc(messages, func(m vpntest.Datagram) bool { return m.From.Addr() == from.Addr }) {
-			f.T.Errorf("%s: %s has sent nothing through the trunk", when, from.Name)
+	f.Wait(when+": a handshake of the trunk", 3*time.Second, func() bool {
+		if !wasCut { // otherwise the mesh keeps asking for handshakes
+			ctx, cancel := context.WithTimeout(f.T.Context(), time.Second)
+			defer cancel()
+			return a.Node.Components().Engine.RenewTrunk(ctx, nodetest.IDOf(b)) == nil
 		}
-	}
+		return len(seen.Take(4)) > 0
+	})
+	f.CutTrunks(a, wasCut) // before a link can begin
 }
 
 func TestTrunkOutlastsItsSecret(t *testing.T) {
@@ -225,7 +229,7 @@ func TestTrunkOutlastsItsSecret(t *testing.T) {
 		nodetest.Must(a.API().Trust.RotateKey(f.T.Context(), api.KeyAll, api.Rotation{}))
 		wantFreshTrunk(f, "after a renewal", a, b)
 
-		f.Net.Cut(f.Sides(b))
+		f.Split(f.Sides(b))
 		time.Sleep(5 * time.Second)
 		nodetest.Must(a.API().Trust.RotateKey(f.T.Context(), api.KeyGossip, api.Rotation{}))
 		a.Kill()

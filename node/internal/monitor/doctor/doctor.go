@@ -99,7 +99,7 @@ func (d *Doctor) Attach(engine *vpn.Engine, links *mesh.Mesh, parts Parts) {
 	kindReach.Handle(links, d.onReach)
 	kindMalformed.Handle(links, d.onMalformed)
 	d.cfg.Problems.Watch(problem.Gateway, d.checkPorts, d.checkHost, d.checkClocks, d.checkCorrection, d.checkRelays,
-		d.checkRefusals, d.checkFormerGateways, d.checkProxies,
+		d.checkLinksInTrunks, d.checkRefusals, d.checkFormerGateways, d.checkProxies,
 		d.checkReplicas, d.checkDuplicates, d.checkVirtual, d.checkBalancer, d.checkFlows,
 		d.beyond(problem.CPU, d.checkCPU), d.beyond(problem.DiskLow, d.checkSpace),
 		d.beyond(problem.FailedLogins, d.checkFailedLogins))

@@ -358,3 +358,19 @@ func (d *Doctor) checkSuspended() []api.Check {
 		"suspended gateways, which receive no changes: "+api.NameFew(names),
 		"run `gatemesh gateway admit NAME` for each gateway that is yours, and `gatemesh gateway evict NAME` for the rest")}
 }
+
+// checkLinksInTrunks reports the gateways that are linked through their trunks.
+func (d *Doctor) checkLinksInTrunks() []api.Check {
+	var blocked []string
+	for g := range d.cfg.Peers.View().All() {
+		if g.InTrunk {
+			blocked = append(blocked, fmt.Sprintf("%s at %s", g.Name, g.Addr))
+		}
+	}
+	if len(blocked) == 0 {
+		return nil
+	}
+	return []api.Check{problem.MeshInTrunk.New(
+		"no direct connection to "+api.NameFew(blocked)+"; connected through the trunk, at the WireGuard port",
+		"devices are served as usual; check the line between the gateways, and open that TCP and UDP port in both directions")}
+}

@@ -48,7 +48,7 @@ func (d *Doctor) probeReach(ctx context.Context) []api.Check {
 	var failed []string
 	var peers []netip.AddrPort
 	for m := range d.cfg.Peers.View().All() {
-		if !m.Linked() || m.Relay != (gateway.ID{}) || asked == maxReachAsked { // checkRelays reports relayed peers
+		if !m.IsDirect() || asked == maxReachAsked { // checkRelays and checkLinksInTrunks report the other links
 			continue
 		}
 		if d.dialsOutTo(d.cfg.Self, m.ID) {

@@ -55,6 +55,7 @@ func (s *Service) ListGateways(context.Context) ([]api.Gateway, error) {
 		if relay := view.Of(g.Node).Relay; !relay.IsZero() {
 			l.Relay = members.Name(relay, names)
 		}
+		l.ThroughTrunk = view.Of(g.Node).InTrunk
 		out = append(out, l)
 	}
 	return out, nil

@@ -24,6 +24,7 @@ type linkEnd struct {
 	Relay    gateway.ID    `cbor:"2,keyasint"` // zero: none
 	RTT      time.Duration `cbor:"3,keyasint"` // 0: not measured
 	Fallback bool          `cbor:"4,keyasint"` // see api.LinkFallback
+	InTrunk  bool          `cbor:"5,keyasint,omitempty"`
 }
 
 // linkReport holds the links of one gateway by peer. It is nil if the gateway has not answered.
@@ -40,7 +41,13 @@ func reportOf(ends []linkEnd) linkReport {
 func (s *Service) ownLinks() (ends []linkEnd) {
 	for _, g := range s.cfg.Peers.View().Linked() {
 		trunk := trunkOf(s.cfg.Engine.TrunkStats(g.ID))
-		ends = append(ends, linkEnd{g.ID, g.Relay, g.RTT, trunk.State == api.TrunkMesh && trunk.MeshBytes > 0})
+		ends = append(ends, linkEnd{
+			Peer:     g.ID,
+			Relay:    g.Relay,
+			RTT:      g.RTT,
+			Fallback: trunk.State == api.TrunkMesh && trunk.MeshBytes > 0,
+			InTrunk:  g.InTrunk,
+		})
 	}
 	return ends
 }
@@ -101,6 +108,8 @@ func linkBetween(a, b gateway.ID, reports map[gateway.ID]linkReport) api.Gateway
 	case !relay.IsZero():
 		link.State = api.LinkRelayed
 		link.Relay = relay.String()
+	case atA.InTrunk || atB.InTrunk:
+		link.State = api.LinkInTrunk
 	case atA.Fallback || atB.Fallback:
 		link.State = api.LinkFallback
 	}

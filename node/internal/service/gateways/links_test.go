@@ -25,6 +25,7 @@ func TestLinkBetween(t *testing.T) {
 		"one end has no link": {linkReport{b: {RTT: time.Millisecond}}, linkReport{c: {}}, api.LinkDown, 0},
 		"one end is dead":     {linkReport{}, nil, api.LinkDown, 0},
 		"relayed":             {linkReport{b: {Fallback: true}}, linkReport{a: {Relay: c, RTT: time.Hour}}, api.LinkRelayed, 60_000},
+		"blocked mesh port":   {linkReport{b: {}}, linkReport{a: {InTrunk: true}}, api.LinkInTrunk, 0},
 		"blocked trunk":       {linkReport{b: {}}, linkReport{a: {Fallback: true}}, api.LinkFallback, 0},
 	} {
 		got := linkBetween(a, b, map[gateway.ID]linkReport{a: test.atA, b: test.atB})

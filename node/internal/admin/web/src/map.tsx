@@ -20,6 +20,7 @@ const maxBranches = 8
 const linkStates: Record<string, [tone: Tone, text: string]> = {
   direct: ["ok", "direct"],
   fallback: ["warn", "WireGuard blocked"],
+  trunk: ["warn", "through the trunk"],
   relayed: ["warn", "relayed"],
   down: ["fail", "down"],
   unknown: ["idle", "no data"],

@@ -951,6 +951,7 @@ export interface Gateway {
   clock_offset_ms: number | null
   protocol: number
   relay: string
+  through_trunk: boolean
   format: number
   trunk: Trunk
 }

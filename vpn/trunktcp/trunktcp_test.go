@@ -1,0 +1,121 @@
+package trunktcp
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"io"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"gvisor.dev/gvisor/pkg/tcpip/header"
+
+	"gatemesh/internal/gateway"
+)
+
+const maxSegment = 1199
+
+// connected returns stacks with the IDs {0}, {1} and so on. Their path takes 5 ms and loses every 50th segment.
+func connected(t *testing.T, n int) []*Stack {
+	stacks := make([]*Stack, n)
+	var sent atomic.Int64
+	for i := range stacks {
+		send := func(to gateway.ID, segment []byte) {
+			if len(segment) > maxSegment {
+				t.Errorf("a segment has %d bytes, want at most %d", len(segment), maxSegment)
+			}
+			if sent.Add(1)%50 == 0 {
+				return
+			}
+			segment = slices.Clone(segment)
+			time.AfterFunc(5*time.Millisecond, func() { stacks[to[0]].Receive(gateway.ID{byte(i)}, segment) })
+		}
+		stacks[i] = New(Config{MaxSegment: maxSegment, Send: send})
+		t.Cleanup(func() { stacks[i].Close() })
+	}
+	return stacks
+}
+
+func TestConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		stacks := connected(t, 3)
+		data := make([]byte, 300<<10)
+		rand.Read(data)
+		for _, i := range []byte{2, 1} {
+			out, err := stacks[i].Dial(t.Context(), gateway.ID{0})
+			if err != nil {
+				t.Fatal(err)
+			}
+			go func() {
+				defer out.Close()
+				if _, err := out.Write(data); err != nil {
+					t.Error(err)
+				}
+			}()
+			in, from, err := stacks[0].Accept(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			if want := (gateway.ID{i}); from != want {
+				t.Errorf("Accept names %v, want %v", from, want)
+			}
+			got, err := io.ReadAll(in)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if !bytes.Equal(got, data) {
+				t.Errorf("read %d bytes that differ from the %d written", len(got), len(data))
+			}
+			in.Close()
+		}
+	})
+}
+
+func TestAcceptEndsWithItsContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := connected(t, 2)[0]
+		accept := func(when string) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			if _, _, err := s.Accept(ctx); err == nil {
+				t.Errorf("%s: Accept returned a connection, want an error", when)
+			}
+		}
+		accept("before the first use")
+		if s.tcp != nil {
+			t.Error("Accept has started the stack")
+		}
+		if _, err := s.Dial(t.Context(), gateway.ID{1}); err != nil {
+			t.Fatal(err)
+		}
+		accept("after the first use")
+	})
+}
+
+// Whatever a gateway sends, the replies go to that gateway alone.
+func FuzzReceive(f *testing.F) {
+	syn := header.TCP(make([]byte, header.TCPMinimumSize))
+	syn.Encode(&header.TCPFields{SrcPort: 9, DstPort: port, DataOffset: header.TCPMinimumSize, Flags: header.TCPFlagSyn})
+	f.Add([]byte(syn), []byte{})
+	f.Add([]byte(syn), bytes.Repeat([]byte{0x5f}, 40))
+	f.Fuzz(func(t *testing.T, first, second []byte) {
+		synctest.Test(t, func(t *testing.T) {
+			sender := gateway.ID{7}
+			s := New(Config{
+				MaxSegment: maxSegment,
+				Send: func(to gateway.ID, _ []byte) {
+					if to != sender {
+						t.Errorf("a reply went to %v, want %v", to, sender)
+					}
+				},
+			})
+			defer s.Close()
+			s.Receive(sender, first)
+			s.Receive(sender, second)
+			synctest.Wait()
+		})
+	})
+}
