@@ -27,6 +27,10 @@ const (
 // are not urgent should wait as long. It is safe for concurrent use.
 func (m *Mesh) Slack() time.Duration { return m.health.slack() }
 
+// Overloaded reports whether this gateway's heartbeats announce a slack, so that its peers wait longer for them. It is
+// safe for concurrent use.
+func (m *Mesh) Overloaded() bool { return m.health.announcedSlack() > 0 }
+
 // localHealth measures how overloaded this gateway is. The zero value is healthy.
 type localHealth struct {
 	strain  atomic.Int64 // a duration; only the heartbeat loop writes it
@@ -45,6 +49,11 @@ func (h *localHealth) record(wanted, took time.Duration) {
 // ownSlack returns the slack that follows from this gateway's own delays.
 func (h *localHealth) ownSlack() time.Duration {
 	return max(0, time.Duration(h.strain.Load())-freeStrain)
+}
+
+// announcedSlack returns ownSlack as heartbeats carry it, in seconds.
+func (h *localHealth) announcedSlack() uint8 {
+	return uint8(h.ownSlack().Round(time.Second) / time.Second)
 }
 
 // followPeers takes the own slacks of the peers in the ring, and adopts the second greatest. If several peers are

@@ -136,7 +136,7 @@ func (m *Mesh) sendHeartbeats(plan []plannedHeartbeat, seq uint64, payload []byt
 		b.Seq = seq
 		b.Payload = payload
 		b.Counter = l.sentCounter
-		b.Slack = uint8(m.health.ownSlack().Round(time.Second) / time.Second)
+		b.Slack = m.health.announcedSlack()
 		if m.cfg.Counter != nil {
 			b.Counter = m.cfg.Counter(l.id)
 		}

@@ -31,6 +31,8 @@ type Hooks struct {
 	// is called before each commit of the store, and may block or fail in place of the disk
 	ProbeDisk func() error
 	Control   net.Listener // replaces the control socket
+	// is called before each heartbeat, and may block as if the process were paused
+	BeforeHeartbeat func()
 
 	// The way to other gateways.
 	Network        mesh.Network

@@ -100,6 +100,8 @@ func (n *Node) reportProbes(fenced bool) peers.Probes {
 	switch {
 	case n.membership.Silenced() || n.sessions.Has(session.DataplaneLost|session.HostBroken|session.Isolated):
 		fitness = peers.Unfit
+	case n.sessions.Has(session.SteppedBack): // only TCP connections stay, because another exit would reset them
+		fitness = peers.Closed
 	case closing && time.Now().Before(graceEnds):
 		fitness = peers.Closing
 	case closing:

@@ -311,6 +311,14 @@ const (
 	compareBurst    = 8
 )
 
+// heartbeat implements [mesh.Config.Heartbeat].
+func (n *Node) heartbeat() []byte {
+	if n.cfg.BeforeHeartbeat != nil {
+		n.cfg.BeforeHeartbeat()
+	}
+	return n.sessions.Heartbeat()
+}
+
 // observe implements [mesh.Config.Observe].
 func (n *Node) observe(e mesh.Event) {
 	n.peers.Observe(e)

@@ -191,7 +191,7 @@ func (n *Node) openMesh(s *startup) error {
 
 		States:        states,
 		SingleGateway: n.isAlone(),
-		Heartbeat:     n.sessions.Heartbeat,
+		Heartbeat:     n.heartbeat,
 		Counter:       n.sessions.SteeredBy,
 		Observe:       n.observe,
 		Events:        n.onMeshEvent,

@@ -427,6 +427,10 @@ var (
 		Code: "cpu", Scope: Gateway, Category: "cpu", AlertAfter: time.Minute,
 		Summary: "a host's processors have been busy for 10 minutes", Threshold: Threshold{90, 100, "% busy"},
 	})
+	GatewayStutters = declare(Kind{
+		Code: "gateway-stutters", Scope: Gateway, Critical: true, Category: "cpu", AlertAfter: time.Minute,
+		Summary: "a gateway's process pauses again and again",
+	})
 	SlowCipher = declare(Kind{
 		Code: "slow-cipher", Scope: Gateway, Probed: true, Category: "cpu",
 		Summary: "a host's processor lacks the instructions for fast encryption",

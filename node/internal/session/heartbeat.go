@@ -21,6 +21,7 @@ func (m *Manager) Heartbeat() []byte {
 		m.OnRestore(snapshot.WallClock)
 	}
 	fenced := m.renewLease()
+	m.followStutter()
 	loop.Wake(m.beat)
 	capacity, standby := m.cfg.Offer()
 	sessions := m.engine.Count()
@@ -55,6 +56,7 @@ type heartbeatState struct {
 	steered           sync.Map     // gateway.ID to *atomic.Uint64; see Manager.SteeredBy
 	sent              sentReport
 	wall              snapshot.Clock // used only by Manager.Heartbeat
+	stutter           stutter        // likewise
 }
 
 func (h *heartbeatState) publish(pending int, overflow placement.Overflow) {

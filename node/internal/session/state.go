@@ -27,6 +27,9 @@ const (
 	Surplus
 	// the gateway cannot store the changes of other gateways; devices move to other gateways
 	Outdated
+	Stuttering // the process pauses again and again; see stutter.go
+	// the gateway is Stuttering, and another gateway is healthy; devices move to other gateways
+	SteppedBack
 	Draining // the gateway accepts no new devices and moves its devices to other gateways
 	Stopping // the process is exiting, so the gateway takes no device back
 	// the gateway hears no device and cannot reach other gateways, so it sends nothing
@@ -35,9 +38,9 @@ const (
 	full // see isFull
 
 	// all devices move to other gateways
-	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | Draining
+	evacuating = DataplaneLost | HostBroken | UplinkDown | Surplus | Outdated | SteppedBack | Draining
 	// the gateway accepts no devices
-	unready = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | Isolated
+	unready = Starting | DataplaneDown | HostBroken | UplinkDown | Surplus | Outdated | SteppedBack | Isolated
 	// the gateway cannot even stay on as a proxy
 	closing = Stopping | DataplaneLost
 )
@@ -144,6 +147,8 @@ func (m *Manager) fault() (reason string, cause Condition) {
 		return "it cannot reach other gateways and receives nothing from devices", Isolated
 	case m.Has(UplinkDown):
 		return "its probe of the network behind it has failed", UplinkDown
+	case m.Has(SteppedBack):
+		return "its process pauses again and again", SteppedBack
 	}
 	return "", 0
 }

@@ -101,6 +101,8 @@ func TestConditionsAsTheCoreSeesThem(t *testing.T) {
 		DataplaneDown | DataplaneLost: {Health: core.Unready, Duty: core.Evacuating, Lifecycle: core.DataplaneLost},
 		Surplus:                       {Health: core.Unready, Duty: core.Evacuating},
 		Surplus | Outdated:            {Health: core.Faulty, Duty: core.Evacuating},
+		Stuttering:                    {},
+		Stuttering | SteppedBack:      {Health: core.Unready, Duty: core.Evacuating},
 		Draining:                      {Duty: core.Draining},
 		Draining | UplinkDown:         {Health: core.Faulty, Duty: core.Draining},
 		Stopping:                      {Lifecycle: core.Stopping},

@@ -88,7 +88,7 @@ func New(cfg Config) *Doctor {
 	d := &Doctor{cfg: cfg}
 	d.logins.add(0)
 	cfg.Problems.Watch(problem.Gateway, func() []api.Check { return []api.Check{CheckDirectory(cfg.Data)} },
-		d.checkDisk, d.checkState)
+		d.checkDisk, d.checkState, d.checkStutter)
 	cfg.Problems.WatchDiskFault(d.checkDiskFault)
 	return d
 }
@@ -178,6 +178,17 @@ func (d *Doctor) checkState() []api.Check {
 			"check this host's cable, switch and firewall; the gateway resumes automatically",
 			"this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the other gateways"),
 	)
+}
+
+// checkStutter reports a process that pauses again and again.
+func (d *Doctor) checkStutter() []api.Check {
+	effect := "the gateway keeps its devices, because too few other gateways are healthy"
+	if d.cfg.Sessions.Has(session.SteppedBack) {
+		effect = "devices are handed over to other gateways"
+	}
+	return problem.GatewayStutters.If(d.cfg.Sessions.Has(session.Stuttering),
+		"check whether the host swaps, or whether a quota or other programs take its CPU time",
+		"the process pauses again and again; %s", effect)
 }
 
 // checkPorts names the ports, unless checkState says that they serve no devices.
