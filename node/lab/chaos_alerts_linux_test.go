@@ -44,7 +44,8 @@ var explanations = map[string][]effectKind{
 	"gateway-cut-off":     {disconnected},
 	"gateway-isolated":    {disconnected},
 	"probe-fails":         {disconnected, noCarrier},
-	"path-fails":          {disconnected},
+	"path-fails":          {disconnected, noCarrier},
+	"gateway-stutters":    {stuttering},
 	"disk-fault":          {diskHangs},
 	"disk-full":           {diskFull},
 	"network-degraded":    {killed, stopped, frozen, disconnected, evicted, noCarrier}, // of one exit

@@ -201,10 +201,10 @@ func (c *chaos) pause() {
 	lasts := time.Duration(c.rnd.IntN(limits[c.rnd.IntN(len(limits))])) * time.Millisecond
 	if c.long {
 		lasts = longFault
-		c.long = false
 	}
 	c.lab.Observe(lasts)
 	c.midway()
+	c.long = false
 }
 
 func (c *chaos) kill(g *labtest.Gateway) { c.note(killed, g); g.Kill() }
@@ -422,7 +422,7 @@ func TestLabChaos(t *testing.T) {
 		if f.name == lanCable || keepsConnections[f.name] > 0 && (firstTime || c.rnd.IntN(2) == 0) {
 			g = exit
 		}
-		c.long = slices.Contains(longFaults, f.name) && (firstTime || c.rnd.IntN(3) == 0)
+		c.long = longFaults[f.name] != "" && (firstTime || c.rnd.IntN(3) == 0)
 		t.Logf("%s %s: %s; connections leave at %s; their pins are at %v", clock(), f.name, g.Name, exit.Name, c.pinsAt)
 		its, others, behindRouters := c.undergo(f, g)
 		t.Logf("%s   silence of its clients %v, of others %v, behind routers %v",

@@ -219,7 +219,12 @@ func (o *office) undergo(f faultKind, g *labtest.Gateway) (its, others, behindRo
 	var lasted time.Duration
 	record := o.beginRecord(f, g)
 	from, witness, flipped := time.Now(), o.another(g), false
-	o.midway = func() { flipped = flipped || (!witness.Process.Ended() && o.flipRule(witness)) }
+	o.midway = func() {
+		if o.long {
+			o.mustList(witness, longFaults[f.name])
+		}
+		flipped = flipped || (!witness.Process.Ended() && o.flipRule(witness))
+	}
 	its, others = o.suffer(g, func() {
 		f.run(g)
 		o.endRecord(record)

@@ -18,7 +18,7 @@ import (
 const (
 	shortestSilence = time.Second      // a shorter silence is the loss of single packets
 	failoverTime    = 3 * time.Second  // see exceptions
-	stepBackTime    = 20 * time.Second // see exceptions; includes the short pauses with which a stutter begins
+	stepBackTime    = 10 * time.Second // see exceptions; includes the short pauses with which a stutter begins
 	// clientRecovery is the time after which a stock client has given up its session and made a new one. A longer violation
 	// fails the test. A shorter violation is a missed target, because a busy machine can cause it.
 	clientRecovery = 20 * time.Second

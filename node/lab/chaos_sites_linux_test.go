@@ -87,9 +87,25 @@ const (
 // longFault is long enough for a violation of the rule to fail the test.
 const longFault = failoverTime + clientRecovery + 2*time.Second
 
-// longFaults holds the kinds of fault that last for longFault the first time, and one time in three afterwards.
-var longFaults = []string{
-	sitesApart, sitesApartOneWay, sitesMesh, sitesMeshOneWay, sitesTrunk, sitesTrunkOneWay, lanCable, stutter, hangingDisk,
+// longFaults holds the kinds of fault that last for longFault the first time, and one time in three afterwards. By then status
+// must list a problem with the given code.
+var longFaults = map[string]string{
+	sitesApart:       "gateway-down",
+	sitesApartOneWay: "gateway-down",
+	sitesMesh:        "mesh-in-trunk",
+	sitesMeshOneWay:  "mesh-in-trunk",
+	sitesTrunk:       "trunk-fallback",
+	sitesTrunkOneWay: "trunk-fallback",
+	lanCable:         "network-degraded",
+	stutter:          "gateway-stutters",
+	hangingDisk:      "disk-fault",
+}
+
+// mustList fails the test unless a gateway's status lists a problem.
+func (c *chaos) mustList(g *labtest.Gateway, code string) {
+	if status := g.CLI("status"); !strings.Contains(status, "["+code+"]") {
+		c.lab.Must(false, "status at %s lists %s:\n%s", g.Name, code, status)
+	}
 }
 
 func (c *chaos) siteFaults() []faultKind {
