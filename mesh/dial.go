@@ -62,6 +62,9 @@ func (m *Mesh) dialControl(ctx context.Context, a netip.AddrPort, timeout time.D
 	if err != nil {
 		return gateway.ID{}, err
 	}
+	if w.proto == protoReverse {
+		return m.offerCopy(ctx, w, a)
+	}
 	return m.openLink(ctx, w, a)
 }
 
@@ -116,7 +119,7 @@ func (m *Mesh) dialWire(ctx context.Context, a netip.AddrPort, timeout time.Dura
 	if err != nil {
 		return nil, fmt.Errorf("dial: %w", err)
 	}
-	return m.self.handshake(ctx, raw, true, protoLink)
+	return m.self.handshake(ctx, raw, true, protoLink, protoReverse)
 }
 
 // lockDial reserves the right to establish a link to id. It returns false if another attempt is in progress, or if the

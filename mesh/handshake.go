@@ -250,6 +250,8 @@ const (
 	protoJoin  = "gatemesh-join/1"
 	protoAdopt = "gatemesh-adopt/1"
 	protoLogin = "gatemesh-login/1"
+
+	protoReverse = "gatemesh-reverse/1" // see reverse.go
 )
 
 const handshakeTimeout = 5 * time.Second
@@ -352,8 +354,8 @@ func (w *wire) route() route {
 	return routeDirect
 }
 
-// handshake runs the TLS handshake on raw, as a client of protos[0] or as a server of all protos.
-// It closes raw if it fails.
+// handshake runs the TLS handshake on raw, as a client or as a server. The server chooses its first of protos that
+// the client offers. It closes raw if it fails.
 func (i identity) handshake(ctx context.Context, raw net.Conn, client bool, protos ...string) (*wire, error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()

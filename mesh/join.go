@@ -95,6 +95,14 @@ type JoinConfig struct {
 	Log      *slog.Logger // nil means slog.Default
 }
 
+func (cfg JoinConfig) withDefaults() (_ JoinConfig, err error) {
+	if cfg.Now == nil {
+		cfg.Now = time.Now
+	}
+	cfg.Credential, err = cfg.Credential.withDefaults()
+	return cfg, err
+}
+
 // joinHello is the body of kindProof that the newcomer sends.
 type joinHello struct {
 	ProtoMin uint   `cbor:"1,keyasint"`
@@ -164,10 +172,7 @@ func parseAcceptBody(body []byte) (acceptBody, error) {
 // Errors are ErrWrongKey, ErrWrongMember, ErrNotMember, ErrIDTaken, *AliveError, *RefusedError, and wrapped errors of
 // the network and of cfg.State. After an error the state may be incomplete; joining again completes it.
 func Join(ctx context.Context, cfg JoinConfig, addr netip.AddrPort) (data []byte, local netip.Addr, err error) {
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
-	if cfg.Credential, err = cfg.Credential.withDefaults(); err != nil {
+	if cfg, err = cfg.withDefaults(); err != nil {
 		return nil, netip.Addr{}, err
 	}
 	err = withTLS(ctx, cfg.Key, cfg.Network, addr, protoJoin, func(w *wire, self identity) error {
@@ -370,7 +375,7 @@ func withTLS(
 	return err
 }
 
-// serveJoin verifies the credential of a newcomer.
+// serveJoin serves a join on an accepted connection.
 func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) error {
 	body, err := w.readFirst(kindProof)
 	if err != nil {
@@ -380,6 +385,14 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	if err != nil {
 		return err
 	}
+	return m.answerJoin(ctx, w, theirs, s.from, s.authenticated)
+}
+
+// answerJoin verifies the credential of the newcomer at the address "from", and then calls the function "authenticated"
+// and acceptNewcomer.
+func (m *Mesh) answerJoin(
+	ctx context.Context, w *wire, theirs joinHello, from netip.AddrPort, authenticated func(),
+) error {
 	if _, ok := commonVersion(theirs.ProtoMin, theirs.ProtoMax); !ok {
 		w.refuse(refusedVersion, versionMismatch(theirs.ProtoMin, theirs.ProtoMax))
 		return nil
@@ -394,7 +407,7 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	}
 	secrets, err := m.cfg.Secrets(c.Kind, c.ID)
 	if err != nil {
-		m.limitedLog.Warn("join refused", "from", s.from, "name", theirs.Name, "kind", c.Kind, "err", err)
+		m.limitedLog.Warn("join refused", "from", from, "name", theirs.Name, "kind", c.Kind, "err", err)
 		w.refuseFor(err)
 		return nil
 	}
@@ -403,7 +416,7 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 		return err
 	}
 	if !ok {
-		m.limitedLog.Warn("join refused: another cluster key", "from", s.from, "name", theirs.Name, "kind", c.Kind)
+		m.limitedLog.Warn("join refused: another cluster key", "from", from, "name", theirs.Name, "kind", c.Kind)
 		w.refuse(refusedProof, "")
 		return nil
 	}
@@ -414,9 +427,9 @@ func (m *Mesh) serveJoin(ctx context.Context, s *unauthenticatedConn, w *wire) e
 	if err := w.write(joinFrameTimeout, encode(kindProof, joinProof{proof})); err != nil {
 		return fmt.Errorf("send proof: %w", err)
 	}
-	s.authenticated()
+	authenticated()
 	n := Newcomer{
-		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: s.from, Kind: c.Kind, ID: c.ID, Secret: c.Secret,
+		Key: w.key, Name: theirs.Name, Version: theirs.Version, Addr: from, Kind: c.Kind, ID: c.ID, Secret: c.Secret,
 		Format: theirs.Format, Ephemeral: theirs.Ephemeral,
 		MayChangeKey: theirs.MayChangeKey,
 		Removed:      theirs.Removed,

@@ -151,7 +151,7 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 		return
 	}
 	s.limit(helloBytes)
-	w, err := m.self.handshake(ctx, s, false, protoLink, protoJoin, protoAdopt, protoLogin)
+	w, err := m.self.handshake(ctx, s, false, protoLink, protoJoin, protoAdopt, protoLogin, protoReverse)
 	if err != nil {
 		m.log.Debug("connection refused", "from", s.from, "err", err)
 		return
@@ -165,6 +165,8 @@ func (m *Mesh) serveConn(ctx context.Context, s *unauthenticatedConn) {
 		err = m.serveAdopt(ctx, s, w)
 	case protoLogin:
 		err = m.serveLogin(ctx, s, w)
+	case protoReverse:
+		err = m.reverse.hold(ctx, s, w)
 	}
 	w.close()
 	if err != nil && ctx.Err() == nil {

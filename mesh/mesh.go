@@ -9,6 +9,7 @@
 //	TCP ─ first byte ─┬─ 0x16: TLS 1.3 ─┬─ gatemesh-link/1   between members: control, bulk
 //	                  │                 ├─ gatemesh-join/1   a newcomer with a key or token
 //	                  │                 ├─ gatemesh-login/1  a newcomer with an administrator's password
+//	                  │                 ├─ gatemesh-reverse/1  a member that offers a copy of its state
 //	                  │                 └─ gatemesh-adopt/1  another cluster that adopts this gateway
 //	                  └─ other ─────────► serf (push/pull)
 //
@@ -257,6 +258,7 @@ type Mesh struct {
 	pruneNames    chan string         // names that serf shall forget
 	keyring       *memberlist.Keyring // serf's encryption keys
 	singleMode    *singleMode
+	reverse       *ReversePool
 	isCopy        atomic.Bool // see becomeCopy; set with mu held
 
 	connects     chan []netip.AddrPort // addresses to dial now
@@ -349,6 +351,8 @@ func New(cfg Config) (*Mesh, error) {
 	m.started = cfg.Started.UnixMicro()
 	m.Handle(kindWhichProcess, m.onWhichProcess)
 	m.Handle(kindCloned, m.onCloned)
+	m.Handle(kindDialReverse, m.onDialReverse)
+	m.reverse = newReversePool(self, nil)
 	for _, name := range m.stateNames {
 		m.replicas[name] = newReplica(name, cfg.States[name])
 	}

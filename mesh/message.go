@@ -275,7 +275,7 @@ type kind uint8
 const (
 	kindHello    kind = 1 // both directions: first frame
 	kindRefuse   kind = 2 // refusal with its reason; last frame
-	kindOpen     kind = 3 // sent by the dialer to accept the other side's hello
+	kindOpen     kind = 3 // sent by the dialer to accept the other side's hello, or to offer a reverse connection
 	kindQuestion kind = 4 // both directions: question about the other side's hello
 	kindReply    kind = 5 // answer to kindQuestion
 
@@ -302,7 +302,7 @@ const (
 
 	kindProof  kind = 32 // join, adopt: proof of the secret
 	kindAccept kind = 33 // join: result of Config.Accept
-	kindDone   kind = 34 // join: the newcomer has everything
+	kindDone   kind = 34 // join: the newcomer has everything; reverse: the connection has expired unused
 
 	kindOffer         kind = 40 // adopt: offer of the member
 	kindOfferAccepted kind = 41 // adopt: answer to the accepted offer

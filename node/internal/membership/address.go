@@ -46,7 +46,7 @@ func (m *Manager) resolveMembers(ctx context.Context, token *JoinToken, list str
 	err = g.Wait()
 	for i, addrs := range found {
 		for _, a := range addrs {
-			targets = append(targets, joinTarget{a, gateway.ID(token.Members[i].Node)})
+			targets = append(targets, joinTarget{addr: a, id: gateway.ID(token.Members[i].Node)})
 		}
 	}
 	if len(targets) > 0 {

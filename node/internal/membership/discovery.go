@@ -341,7 +341,7 @@ func (m *Manager) mergeIntoOlder(ctx context.Context) bool {
 		return false
 	}
 	// The announcement may be old, so make sure that the member is there.
-	if found, _ := m.identify(ctx, []joinTarget{{oldest.member.Addr, oldest.member.ID}}); !found.addr.IsValid() {
+	if found, _ := m.identify(ctx, []joinTarget{{addr: oldest.member.Addr, id: oldest.member.ID}}); !found.addr.IsValid() {
 		return false
 	}
 	key, err := m.ClusterKey()

@@ -127,6 +127,18 @@ func winsIfAlone(r round) error {
 type joinTarget struct {
 	addr netip.AddrPort
 	id   gateway.ID // the expected member; zero accepts any member that proves the secret
+	// reverse has the connections that the member opens from addr. If it is nil, the newcomer dials addr.
+	reverse *mesh.ReversePool
+}
+
+// join sends a request to the member.
+func (t joinTarget) join(ctx context.Context, cfg mesh.JoinConfig) error {
+	if t.reverse != nil {
+		_, err := t.reverse.Join(ctx, cfg, t.id)
+		return err
+	}
+	_, _, err := mesh.Join(ctx, cfg, t.addr)
+	return err
 }
 
 func targetsAt(addrs []netip.AddrPort) (targets []joinTarget) {
@@ -227,7 +239,7 @@ func (m *Manager) askMembers(ctx context.Context, req joinRequest, targets []joi
 			}
 			return err
 		}
-		_, _, err := mesh.Join(ctx, cfg, targets[i].addr)
+		err := targets[i].join(ctx, cfg)
 		if admitted && req.store == nil {
 			return nil
 		}
@@ -304,7 +316,7 @@ func (m *Manager) identify(ctx context.Context, targets []joinTarget) (joinTarge
 		return err
 	})
 	if i := slices.Index(results, nil); i >= 0 {
-		return joinTarget{targets[i].addr, ids[i]}, results
+		return joinTarget{addr: targets[i].addr, id: ids[i]}, results
 	}
 	return joinTarget{}, results
 }

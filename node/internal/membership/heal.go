@@ -69,8 +69,26 @@ func (m *Manager) healAtStart(ctx context.Context) error {
 	}
 	m.log.Error("the store is damaged: copying it from another gateway", "dir", m.cfg.Damage.Dir,
 		"damage", m.cfg.Damage.Reason())
+	port, err := mesh.ListenReverse(mesh.ReverseConfig{
+		Key:     m.cfg.Identity,
+		Members: m.cfg.Roster.Members,
+		Listen:  m.cfg.Listen,
+		Network: m.cfg.Network,
+		Log:     m.log.With("component", "mesh"),
+	})
+	if err != nil {
+		return fmt.Errorf("wait for members that dial out: %w", err)
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return port.Run(ctx) })
+	g.Go(func() error { return m.healInRounds(ctx, port.Pool()) })
+	return g.Wait()
+}
+
+// healInRounds is the loop of healAtStart. It never returns nil.
+func (m *Manager) healInRounds(ctx context.Context, pool *mesh.ReversePool) error {
 	for pause := healPause.Min; ; pause = healPause.Next(pause) {
-		err := m.heal(ctx, m.cfg.Roster, nil)
+		err := m.heal(ctx, copyRequest{roster: m.cfg.Roster, reverse: pool})
 		if err == nil {
 			return ErrHealed
 		}
@@ -102,11 +120,14 @@ func (m *Manager) watchStore(ctx context.Context) error {
 		}
 		m.cfg.DamageChanged()
 		if m.store.Damage() == nil {
+			m.mesh.ExpectReverse(nil)
 			m.healing.set("", nil)
 			pause = 0
 			continue
 		}
-		if m.heal(ctx, rosterOf(m.store, m.self, m.cluster.ID), m.store.Digest()) == nil {
+		roster := rosterOf(m.store, m.self, m.cluster.ID)
+		req := copyRequest{roster: roster, reverse: m.mesh.ExpectReverse(roster.Members), digest: m.store.Digest()}
+		if m.heal(ctx, req) == nil {
 			m.cfg.Stop()
 			return nil
 		}
@@ -114,17 +135,16 @@ func (m *Manager) watchStore(ctx context.Context) error {
 	}
 }
 
-// heal makes one round of attempts to get a copy, and records the result. The parameter digest describes the damaged
-// store, and is nil if that is unknown.
-func (m *Manager) heal(ctx context.Context, r datadir.Roster, digest []byte) error {
-	damaged := m.cfg.Dir.DamagedName(m.cfg.Now())
-	err := m.copyFromAny(ctx, copyRequest{roster: r, digest: digest, damaged: damaged})
+// heal makes one round of attempts to get a copy, and records the result.
+func (m *Manager) heal(ctx context.Context, req copyRequest) error {
+	req.damaged = m.cfg.Dir.DamagedName(m.cfg.Now())
+	err := m.copyFromAny(ctx, req)
 	if err == nil {
-		m.healing.set(damaged, nil)
+		m.healing.set(req.damaged, nil)
 		return nil
 	}
 	if _, last := m.healing.get(); ctx.Err() == nil && (last == nil || last.Error() != err.Error()) {
-		m.unauthenticated.Warn("cannot replace the damaged store", "err", err, "hint", m.damageHint(r, err))
+		m.unauthenticated.Warn("cannot replace the damaged store", "err", err, "hint", m.damageHint(req.roster, err))
 	}
 	m.healing.set("", err)
 	m.cfg.DamageChanged()
@@ -134,9 +154,10 @@ func (m *Manager) heal(ctx context.Context, r datadir.Roster, digest []byte) err
 // copyRequest describes the copy that a gateway needs.
 type copyRequest struct {
 	roster   datadir.Roster
-	digest   []byte // of the damaged store; nil: unknown
-	complete bool   // the copy must have all changes of digest
-	damaged  string // the next name of the damaged store
+	reverse  *mesh.ReversePool // the connections that members of the roster open
+	digest   []byte            // of the damaged store; nil: unknown
+	complete bool              // the copy must have all changes of digest; set by copyFromAny
+	damaged  string            // the next name of the damaged store; set by heal
 }
 
 var (
@@ -148,7 +169,7 @@ var (
 // copyFromAny asks the members that answer, one after the other, until one has supplied a copy. It prefers a copy that
 // loses nothing. The error wraps errRefused only if all that answer refuse this gateway for good.
 func (m *Manager) copyFromAny(ctx context.Context, req copyRequest) error {
-	sources := m.answeringMembers(ctx, req.roster)
+	sources := m.answeringMembers(ctx, req.roster, req.reverse)
 	excluded := m.askForExcluded(ctx, req.roster, sources)
 	req.complete = req.digest != nil
 	var incomplete []joinTarget
@@ -177,65 +198,6 @@ func (m *Manager) copyFromAny(ctx context.Context, req copyRequest) error {
 	}
 	req.complete = false
 	return m.copyFrom(ctx, incomplete[0], req)
-}
-
-// answeringMembers returns the members of a roster that answer, each once, the quickest first.
-func (m *Manager) answeringMembers(ctx context.Context, r datadir.Roster) (members []joinTarget) {
-	var mu sync.Mutex // guards members
-	var g errgroup.Group
-	for _, target := range targetsAt(slices.Concat(r.Addresses, m.optionalSeeds(ctx))) {
-		g.Go(func() error {
-			found, _ := m.identify(ctx, []joinTarget{target})
-			mu.Lock()
-			defer mu.Unlock()
-			isListed := slices.ContainsFunc(members, func(t joinTarget) bool { return t.id == found.id })
-			if !isListed && slices.Contains(r.Members, found.id) {
-				members = append(members, found)
-			}
-			return nil
-		})
-	}
-	_ = g.Wait() // never fails
-	return members
-}
-
-var errOnlyAsking = errors.New("no copy is wanted yet")
-
-// askForExcluded returns the gateways that any of the members reports as evicted or suspended. The roster may be older
-// than an eviction. A report needs no proof, because a false report can only delay healing.
-func (m *Manager) askForExcluded(ctx context.Context, r datadir.Roster, members []joinTarget) map[gateway.ID]bool {
-	if len(members) < 2 {
-		return nil
-	}
-	var mu sync.Mutex // guards excluded
-	excluded := map[gateway.ID]bool{}
-	record := func(report []byte) error {
-		mu.Lock()
-		defer mu.Unlock()
-		for id := range slices.Chunk(report, len(gateway.ID{})) {
-			if len(id) == len(gateway.ID{}) {
-				excluded[gateway.ID(id)] = true
-			}
-		}
-		return errOnlyAsking
-	}
-	m.askMembers(ctx, joinRequest{identity: m.cfg.Identity, secret: joinSecret{memberOf: &r.Cluster}, check: record}, members)
-	return excluded
-}
-
-// maxExcluded is the number of IDs that fit into the result of [mesh.Config.Accept].
-const maxExcluded = 4096
-
-// reportExcluded returns the concatenated IDs of the suspended gateways, and of the most recently evicted gateways.
-func (m *Manager) reportExcluded() (report []byte) {
-	for _, a := range m.store.Suspended() {
-		id := gateway.IDOf(a.Key)
-		report = append(report, id[:]...)
-	}
-	for _, e := range m.store.Evictions() {
-		report = append(report, e.Node[:]...)
-	}
-	return report[:min(len(report), maxExcluded*len(gateway.ID{}))]
 }
 
 // copyFrom receives a member's data, verifies it as a start would, and accepts it as the copy.
@@ -367,11 +329,13 @@ func (m *Manager) damageHint(r datadir.Roster, failure error) string {
 		return "start a gateway that has that change; if none has it, repeat the change at another gateway, then " +
 			m.manualHint()
 	}
-	return "start a healthy gateway, or else " + m.manualHint() + "; if no gateway is healthy, " + restore
+	return "start a healthy gateway, and let one of the two connect to the other's mesh port; or else " +
+		m.manualHint() + "; if no gateway is healthy, " + restore
 }
 
 func (m *Manager) manualHint() string {
-	return fmt.Sprintf("stop this gateway, move %s and %s out of %s, and start with --key and --join",
+	return fmt.Sprintf("stop this gateway, move %s and %s out of %s, and start with --key and --join "+
+		"ADDRESS of a gateway that accepts connections",
 		datadir.StoreDir, datadir.RosterFile, m.cfg.Data)
 }
 

@@ -13,7 +13,7 @@
 // Only the uses of a join token are counted in one place, at the gateway that issued the token.
 //
 // entry.go is the newcomer's side of every join, and admit.go the member's side. adopt.go has both sides of an
-// adoption. heal.go replaces a damaged store.
+// adoption. heal.go replaces a damaged store, and sources.go finds the members that may supply the copy.
 package membership
 
 import (

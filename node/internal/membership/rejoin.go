@@ -243,7 +243,7 @@ func (m *Manager) otherClusterOnLAN(ctx context.Context, key ClusterKey) (joinTa
 	var targets []joinTarget
 	for _, g := range seen {
 		if g.Ours && g.Member && !m.inThisCluster(g) {
-			targets = append(targets, joinTarget{g.Addr, g.ID})
+			targets = append(targets, joinTarget{addr: g.Addr, id: g.ID})
 		}
 	}
 	if found, _ := m.identify(ctx, targets); found.addr.IsValid() {
