@@ -33,13 +33,13 @@ func TestLabStutter(t *testing.T) {
 	stutter(20, 250*time.Millisecond, 150*time.Millisecond)
 	began := time.Now()
 	stutter(20, 3*time.Second, 300*time.Millisecond)
-	ended := time.Now()
 	counts, _ = owners(t, gws, clients)
 	lab.Must(counts[i] == 0, "no device uses the gateway that stutters: %v", counts)
 	status := healthy.CLI("status")
 	lab.Must(strings.Contains(status, "[gateway-stutters]"), "status at %s shows the problem:\n%s", healthy.Name, status)
+	pings.waitBack(time.Now(), everyClient)
 	for k, log := range pings.stop() {
-		percent := 100 * promptReplies(log, began, ended) / int(ended.Sub(began)/pingEvery)
+		percent := promptPercent(log, began)
 		lab.Measure(percent >= 90, "at least 90 %% of the pings of %s are answered within a second: %d %%",
 			clients[k].Name, percent)
 	}
@@ -49,12 +49,17 @@ func TestLabStutter(t *testing.T) {
 	})
 }
 
-// promptReplies counts the replies between two times that have taken less than a second.
-func promptReplies(log labtest.PingLog, from, until time.Time) (n int) {
+// promptPercent returns the share of the pings since the given time that were answered within a second. It counts the
+// pings by their sequence numbers, because ping sends less often than it is asked to. The last ping must have a reply.
+func promptPercent(log labtest.PingLog, since time.Time) int {
+	var before, last, prompt int
 	for _, r := range log.Replies {
-		if r.At.After(from) && r.At.Before(until) && r.RTT < time.Second {
-			n++
+		last = max(last, r.Seq)
+		if r.At.Before(since) {
+			before = last
+		} else if r.RTT < time.Second {
+			prompt++
 		}
 	}
-	return n
+	return 100 * prompt / (last - before)
 }
