@@ -52,6 +52,7 @@ func TestLabTwoSites(t *testing.T) {
 		{"1+2 nothing to the office", siteLayout{office: 1, cloud: 2}, (*twoSites).dropToOffice, 2 * time.Second},
 		{"private line", siteLayout{office: 1, cloud: 2, line: true}, func(s *twoSites) { s.line.Cut(s.sites()) }, time.Second},
 		{"TCP blocked", siteLayout{office: 1, cloud: 1}, func(s *twoSites) { s.drop(labtest.TCP) }, time.Second},
+		{"WireGuard port blocked", siteLayout{office: 2, cloud: 3}, (*twoSites).dropTrunks, 3 * time.Second},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := startTwoSites(t, c.layout)
@@ -124,6 +125,8 @@ func (s *twoSites) drop(traffic labtest.Traffic) {
 	s.lab.Drop(traffic, office, cloud)
 }
 
+func (s *twoSites) dropTrunks() { s.drop(labtest.Port(labtest.WireGuardPort)) }
+
 func (s *twoSites) dropToCloud() {
 	office, cloud := s.sites()
 	s.lab.DropOneWay(labtest.AllIP, office, cloud)
@@ -157,8 +160,8 @@ func (s *twoSites) measure(target time.Duration, begin, end func()) {
 		log := p.Log()
 		gap, _ := log.Gap(began, until)
 		gaps = append(gaps, gap)
-		if gap > target {
-			s.t.Logf("%s was silent %v", labtest.Routers[i+1], log.Silences(labtest.Period{From: began, Until: until}, target))
+		if silences := log.Silences(labtest.Period{From: began, Until: until}, shortestSilence); len(silences) > 0 {
+			s.t.Logf("%s was silent %v", labtest.Routers[i+1], silences)
 		}
 	}
 	plain, _ := s.control.Log().Gap(began, until)
