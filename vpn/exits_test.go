@@ -214,3 +214,25 @@ func TestFlowsWaitForAnAwaitedExit(t *testing.T) {
 		r.want("no longer awaited", isReset, outbound, inbound)
 	}, Masqueraded)
 }
+
+// The device has come from secondExit without its flows.
+func TestConnectionWithoutAPin(t *testing.T) {
+	eachNetwork(t, func(r *exitRig) {
+		if r.network == nil {
+			return
+		}
+		segment := func(port byte) []byte { return tcpPacket(rigDevice, rigServer, port, 22, flagACK) }
+		r.engine.SetOwners(Owner{Prefixes: []netip.Prefix{netip.MustParsePrefix(rigDevice + "/32")}, Gateway: secondExit})
+		r.want("a new flow", thisExit, r.newFlows()...)
+		r.want("the former owner is up", secondExit, segment(1))
+
+		r.set(secondExit, Exit{State: ExitAway})
+		r.want("it has failed", thisExit, segment(2))
+
+		r.network.Awaited = []PartnerID{secondExit}
+		r.set(secondExit, Exit{State: ExitLost})
+		r.want("it is awaited", waits, segment(3))
+		r.set(secondExit, Exit{State: ExitUp})
+		r.want("it is back", secondExit, segment(3))
+	}, Masqueraded)
+}
