@@ -136,9 +136,10 @@ func TestFirstReplyWaitsForTheOwner(t *testing.T) {
 	nodetest.WithFleet(t, "at another gateway", 2, 0, func(f *nodetest.Fleet) {
 		a := f.Gateways[0]
 		nodetest.AllowLAN(f.T, f.Last())
-		d := f.Device(1, "anna", a, a)
+		private, file := f.Enrol(a, "anna")
 		time.Sleep(time.Second)
 		f.Net.Latency(100*time.Millisecond, 0)
+		d := f.Connect(1, private, file, a)
 		if !d.Ping(nodetest.Inner, time.Second) {
 			f.T.Fatal("the device does not connect")
 		}
