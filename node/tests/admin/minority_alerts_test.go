@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"gatemesh/cluster/model"
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/alert/notify"
@@ -56,9 +55,7 @@ func TestAlertsOfAMinority(t *testing.T) {
 			run = withAlerts
 		}
 		run(t, "blocked "+way, testenv.Size(3, 4), func(a *alerted) {
-			nodetest.Set(a.T, a.Last(), model.SettingRebalance, "off") // the return of the devices would be a second event
 			g, began := a.Last(), time.Now()
-			a.Devices = nodetest.Connected(a.T, a.World, testenv.Size(0, 4), g)
 			lan := []netip.Prefix{netip.MustParsePrefix("10.99.0.0/24")}
 			a.must(g.API().Gateways.AddNetwork(a.T.Context(), api.NewNetwork{Name: "lan", Prefixes: lan, Via: []string{a.Gateways[0].Name}}))
 			time.Sleep(time.Second)

@@ -80,6 +80,21 @@ func TestDeathBehindBlockedMeshPort(t *testing.T) {
 	})
 }
 
+// A gateway that is linked through its trunk hands its devices over when it stops, and links again when it starts.
+func TestStopBehindBlockedMeshPort(t *testing.T) {
+	t.Parallel()
+	nodetest.WithLongFleet(t, "one of two", 2, 4, func(f *nodetest.Fleet) {
+		f.Net.Cut(f.Sides(f.Last()))
+		time.Sleep(3 * time.Second)
+		wantLinksInTrunks(f, f.Last())
+		f.Outlast(nodetest.Unharmed, f.Last().Stop)
+		f.Outlast(nodetest.Unharmed, func() { f.Last().Start() })
+		if got := throughTrunk(f, f.Last()); got != 1 {
+			f.T.Errorf("after the start, %d links run through a trunk, want 1", got)
+		}
+	})
+}
+
 func TestRestartWithBlockedMeshPort(t *testing.T) {
 	t.Parallel()
 	restart := func(f *nodetest.Fleet) {

@@ -68,23 +68,6 @@ func TestDeathAsPartitionHeals(t *testing.T) {
 	}
 }
 
-// In an even split, the side with the lowest ID takes all devices. When that side dies, the other side also takes back its own devices.
-func TestWinnerOfEvenSplitDies(t *testing.T) {
-	testenv.SkipUnlessLong(t, "the core's script even-split-and-deaths has this fault")
-	t.Parallel()
-	nodetest.WithFleet(t, "two of four", 4, 8, func(f *nodetest.Fleet) {
-		all := byID(f.Gateways)
-		f.Suffer(all[0], 3*time.Second, 3*time.Second, func() {
-			f.Split(f.Sides(all[:2]...))
-			time.Sleep(3 * time.Second)
-			nodetest.AtRest(f.T, f.Devices, all[:2]...)
-			all[0].Disconnect()
-			all[1].Disconnect()
-			time.Sleep(4 * time.Second)
-		})
-	})
-}
-
 // The holder of the virtual address hears the other gateways, but they do not hear it and take the address.
 func TestHolderIsNotHeard(t *testing.T) {
 	testenv.SkipUnlessLong(t, "a variant of TestVirtualAddress")
