@@ -213,6 +213,19 @@ func hasRelay(id gateway.ID, directPeers []*peer, now time.Time) bool {
 	return slices.ContainsFunc(directPeers, func(p *peer) bool { return p.canRelayTo(id, now) })
 }
 
+// Relays returns the members that have announced that they can relay from here to a gateway, unsorted. The caller
+// owns the slice.
+func (m *Mesh) Relays(to gateway.ID) (relays []gateway.ID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, p := range m.directPeers() {
+		if p.link.neighbors.has(to) {
+			relays = append(relays, p.id)
+		}
+	}
+	return relays
+}
+
 // onHostRefused records that a connection to p's listen address was refused. Either p's process is gone or a firewall
 // rejected the connection; checkUnlinked decides which.
 func (m *Mesh) onHostRefused(p *peer) {

@@ -138,6 +138,7 @@ type Status struct {
 	Failed []string `json:"failed"`
 	// Stopped names the members that shut down cleanly.
 	Stopped []string `json:"stopped"`
+	Split   *Split   `json:"split"` // nil: every member is alive, or is known not to run
 	// Distant names the active gateways that are too far away to share this gateway's load. It is empty with a Site.
 	Distant []string `json:"distant"`
 	// Older names the gateways that do not support Format yet. That format is not used until they are updated.
@@ -161,6 +162,16 @@ type Status struct {
 	Container bool `json:"container"` // the gateway runs in a container
 
 	FlowOffload *FlowOffload `json:"flow_offload"` // nil: the gateway runs without --flow-offload
+}
+
+// Split describes the two sides of a possible network split. A gateway cannot tell whether members that do not answer
+// have failed or are cut off. If they run, they serve devices and miss the changes that are made on this side.
+type Split struct {
+	ThisSide []string `json:"this_side"` // the live gateways, including the responding one
+	// the members that do not answer, and are not known to have exited; they need not reach each other
+	OtherSide []string `json:"other_side"`
+	Reached   []string `json:"reached"`   // the networks that have a working exit on this side
+	Unreached []string `json:"unreached"` // the other networks
 }
 
 // FlowOffload says whether the packets of established flows bypass the IP stack of a gateway's host.
@@ -284,6 +295,9 @@ type Drained struct {
 	Left  int `json:"left"`  // devices that have not moved yet
 
 	LeftBehind []LeftBehind `json:"left_behind,omitempty"` // the devices counted in Left
+
+	// the networks that no other exit carries now, and that become unreachable if the gateway stops
+	OnlyExitOf []string `json:"only_exit_of,omitempty"`
 
 	// those that still leave at the gateway; omitted after an undo
 	Connections Connections `json:"connections,omitzero"`

@@ -92,16 +92,7 @@ func ask(c *cli.Context, f func(*rpc.Client) error) error {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(400) // by default, listing 20,000 devices spends a third of its CPU time collecting garbage
 	}
-	client.OnStored = func(s rpc.Stored) {
-		switch {
-		case s.Of <= 1:
-		case s.On == 1:
-			fmt.Fprintln(c.App.ErrWriter,
-				"stored only on this gateway so far; the other gateways get the change when they are reachable")
-		default: // print no count: the gateway responds as soon as a second copy exists, so the count may be too low
-			fmt.Fprintln(c.App.ErrWriter, "stored and replicated")
-		}
-	}
+	client.OnStored = func(s rpc.Stored) { fmt.Fprint(c.App.ErrWriter, storedText(s)) }
 	client.OnImpact = func(warnings []api.ImpactWarning) {
 		for _, w := range warnings {
 			fmt.Fprintf(c.App.ErrWriter, "warning: %s\nhint: %s\n", w.Text, w.Hint)
@@ -115,6 +106,23 @@ func ask(c *cli.Context, f func(*rpc.Client) error) error {
 		return explainNotRunning(err, startCommand(c), hasRootGateway() && !namesGateway(c))
 	}
 	return err
+}
+
+// storedText returns the lines that say how far a change has been replicated; "" in a cluster of one gateway. They have
+// no count of copies: the gateway responds as soon as a second copy exists, so the count may be too low.
+func storedText(s rpc.Stored) string {
+	if s.Of <= 1 {
+		return ""
+	}
+	text := "stored and replicated\n"
+	if s.On == 1 {
+		text = "stored only on this gateway so far; the other gateways get the change when they are reachable\n"
+	}
+	if s.Unreachable > 0 {
+		text += fmt.Sprintf("note: %d of %d gateways %s unreachable; if the network is split, make each revocation on both sides\n",
+			s.Unreachable, s.Of, api.ByNumber(s.Unreachable, "is", "are"))
+	}
+	return text
 }
 
 // namesGateway reports whether the user has chosen a gateway on this host by its socket or its data directory.

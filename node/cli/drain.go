@@ -72,6 +72,11 @@ func printDrained(o *output, d api.Drained) error {
 		d.Moved, d.Left, leftBehindText(d.LeftBehind), connectionsText(d.Connections))
 	o.notef("%s accepts no devices until a restart or `gatemesh drain --undo%s`.\n",
 		strings.ToUpper(it[:1])+it[1:], arg)
+	if n := len(d.OnlyExitOf); n > 0 {
+		o.notef("warning: %s is the only working exit of %s %s, and goes on forwarding that traffic\n"+
+			"hint: a stop or a reboot interrupts that traffic; `gatemesh network list` shows the exits\n",
+			it, api.ByNumber(n, "network", "networks"), strings.Join(d.OnlyExitOf, ", "))
+	}
 	switch {
 	case err != nil:
 		return err

@@ -134,7 +134,9 @@ func (r *statusRows) addGateways(st api.Status, o api.Overview) {
 		r.add("", "%s", o.Connections.Text) // the checklist for production has the hint
 	case o.Because != "":
 		r.add("failover", "%s", failoverText(o))
-		r.add("", "hint: %s", o.Hint)
+		if st.Split == nil { // otherwise the problem gateway-down has the hint
+			r.add("", "hint: %s", o.Hint)
+		}
 	}
 	for _, v := range st.Virtual {
 		r.add("virtual", "%s", virtualText(v))
@@ -221,15 +223,23 @@ func presenceText(p api.Presence) string {
 	return text
 }
 
-// gatewaysText counts the gateways by state, failed and stopped ones first.
-func gatewaysText(st api.Status) string {
-	text, all := "", len(st.Failed)+len(st.Stopped)+st.Gateways
-	if n := len(st.Failed); n > 0 {
-		text += fmt.Sprintf("%d of %d failed: %s; ", n, all, strings.Join(st.Failed, ", "))
+// gatewaysText counts the gateways by state, the missing ones first.
+func gatewaysText(st api.Status) (text string) {
+	all := len(st.Failed) + len(st.Stopped) + st.Gateways
+	add := func(state string, names []string) {
+		if len(names) > 0 {
+			text += fmt.Sprintf("%d of %d %s: %s; ", len(names), all, state, strings.Join(names, ", "))
+		}
 	}
-	if n := len(st.Stopped); n > 0 {
-		text += fmt.Sprintf("%d of %d stopped: %s; ", n, all, strings.Join(st.Stopped, ", "))
+	var unreachable []string
+	if st.Split != nil {
+		unreachable = st.Split.OtherSide
 	}
+	add("unreachable", unreachable)
+	add("failed", slices.DeleteFunc(slices.Clone(st.Failed), func(name string) bool {
+		return slices.Contains(unreachable, name)
+	}))
+	add("stopped", st.Stopped)
 	return text + fmt.Sprintf("%d alive", st.Gateways)
 }
 

@@ -25,6 +25,18 @@ func TestStatusListsProblemsOfAllGateways(t *testing.T) {
 	}
 }
 
+func TestStatusCallsOnlyExitedGatewaysFailed(t *testing.T) {
+	st := api.Status{
+		Gateways: 2,
+		Failed:   []string{"c", "d", "e"},
+		Split:    &api.Split{OtherSide: []string{"c", "e"}},
+	}
+	const want = "2 of 5 unreachable: c, e; 1 of 5 failed: d; 2 alive"
+	if got := gatewaysText(st); got != want {
+		t.Errorf("gatewaysText(%+v) = %q, want %q", st, got, want)
+	}
+}
+
 func TestHealthyStatusGivesNoAdvice(t *testing.T) {
 	text := statusText(api.Status{}, api.Overview{
 		CanLoseOne: true, Because: "b has room", Connections: api.ConnectionVerdict{Text: "connections end", Hint: "do more"},

@@ -14,6 +14,7 @@ import (
 	"net/http"
 	"reflect"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -290,9 +291,12 @@ func requestID(key, method, path string, body []byte) Request {
 	return Request(h.Sum(nil)[:16])
 }
 
-// Stored reports how far a change has been replicated. The field On is the number of members that have stored the
-// change, and the field Of is the total number of members.
-type Stored struct{ On, Of int }
+// Stored reports how far a change has been replicated.
+type Stored struct {
+	On          int // members that have stored the change
+	Of          int // all members
+	Unreachable int // members that may be serving devices on the other side of a split, without the change
+}
 
 // Writes is implemented by a [Service] that knows how many gateways have stored its changes. Responses to changes then
 // have a header such as "Gatemesh-Stored: 2/3".
@@ -304,7 +308,10 @@ type Writes interface {
 	Stored(ctx context.Context, before any) (Stored, bool)
 }
 
-const storedHeader = "Gatemesh-Stored"
+const (
+	storedHeader      = "Gatemesh-Stored"
+	unreachableHeader = "Gatemesh-Unreachable" // accompanies storedHeader
+)
 
 // withStoredHeader adds storedHeader to the responses of next.
 func withStoredHeader(w Writes, next http.Handler) http.Handler {
@@ -328,6 +335,7 @@ func (w *storedWriter) WriteHeader(status int) {
 	if status == http.StatusOK {
 		if s, ok := w.writes.Stored(w.ctx, w.before); ok {
 			w.Header().Set(storedHeader, fmt.Sprintf("%d/%d", s.On, s.Of))
+			w.Header().Set(unreachableHeader, strconv.Itoa(s.Unreachable))
 		}
 	}
 	w.ResponseWriter.WriteHeader(status)
@@ -335,6 +343,7 @@ func (w *storedWriter) WriteHeader(status int) {
 
 // parseStored reads the header; ok is false without one.
 func parseStored(h http.Header) (s Stored, ok bool) {
+	s.Unreachable, _ = strconv.Atoi(h.Get(unreachableHeader)) // 0 without the header
 	n, err := fmt.Sscanf(h.Get(storedHeader), "%d/%d", &s.On, &s.Of)
 	return s, err == nil && n == 2
 }

@@ -10,6 +10,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
+	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/vip"
 )
@@ -39,6 +40,8 @@ type Report struct {
 	Host uint64 `cbor:"16,keyasint,omitempty"` // the same for all gateways on one machine
 	Rx   uint64 `cbor:"17,keyasint,omitempty"` // bytes from devices; compare only within one Incarnation
 	Tx   uint64 `cbor:"18,keyasint,omitempty"`
+	// the gateways that relay one of its links, which no gateway on another host can relay
+	SoleRelays []gateway.ID `cbor:"31,keyasint,omitempty"`
 }
 
 // AddressKind is a set of properties of a gateway's public address. Package session defines the bits.
@@ -63,8 +66,9 @@ type Probes struct {
 
 // Bounds of a report.
 const (
-	MaxAddresses = 6
-	MaxPassing   = 8
+	MaxAddresses  = 6
+	MaxPassing    = 8
+	MaxSoleRelays = 4
 )
 
 // Fitness says how suitable a gateway is as an exit, for all networks.
@@ -125,7 +129,8 @@ func DecodeReport(b []byte) (r Report, err error) {
 	if err := cbor.Unmarshal(b, &r); err != nil {
 		return Report{}, fmt.Errorf("decode report: %w", err)
 	}
-	if !r.Load.valid() || !r.Probes.valid() || !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow {
+	if !r.Load.valid() || !r.Probes.valid() || !vip.ValidClaims(r.Virtual) || r.Overflow > placement.MaxOverflow ||
+		len(r.SoleRelays) > MaxSoleRelays {
 		return Report{}, errors.New("report is out of bounds")
 	}
 	return r, nil

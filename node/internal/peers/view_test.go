@@ -211,7 +211,8 @@ func largestReport() Report {
 		},
 		Serving: true, Draining: true, Stopping: true, ReadOnly: true, Full: true, Address: 7, Port: 65535, Overflow: 1,
 		Incarnation: 1 << 63, Clock: 1 << 62, Host: 1 << 63, Rx: 1 << 63, Tx: 1 << 63,
-		Virtual: slices.Repeat([]vip.Claim{{Addr: addr, Holds: true, Term: 1 << 31}}, vip.MaxAddresses),
+		Virtual:    slices.Repeat([]vip.Claim{{Addr: addr, Holds: true, Term: 1 << 31}}, vip.MaxAddresses),
+		SoleRelays: slices.Repeat([]gateway.ID{{1}}, MaxSoleRelays),
 	}
 	for i := range uint32(model.MaxNamedNetworks) {
 		r.Networks[1<<31+i] = Probe{State: ProbeFailing, Source: ProbeFailing}

@@ -55,6 +55,7 @@ import (
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/fleet"
 	"gatemesh/node/internal/service/gateways"
+	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/report"
 	"gatemesh/node/internal/service/rulebook"
 	"gatemesh/node/internal/service/serverimport"
@@ -142,6 +143,7 @@ type API struct {
 	Trust      *trust.Service
 
 	replication *replication.Monitor
+	members     *members.List
 	sources     bundle.Sources
 }
 
@@ -153,6 +155,7 @@ func New(s *Server, cfg Config) *API {
 		Bundle:      s.bundle,
 		Events:      s.stream,
 		replication: cfg.Replication,
+		members:     s.members,
 	}
 	b := builder{ServerConfig: s.cfg, Config: cfg, members: s.members, api: a}
 	a.Changes = b.newChanges() // each subject comes after the subjects that it uses
@@ -245,5 +248,5 @@ func (a *API) Stored(ctx context.Context, before any) (rpc.Stored, bool) {
 	}
 	of := max(len(a.store.Admissions()), 1)
 	copies := a.replication.AwaitCopies(ctx, min(1, of-1), storedWait)
-	return rpc.Stored{On: min(1+copies, of), Of: of}, true
+	return rpc.Stored{On: min(1+copies, of), Of: of, Unreachable: len(a.members.Unreachable())}, true
 }

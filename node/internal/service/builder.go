@@ -196,6 +196,7 @@ func (b builder) newFleet() *fleet.Service {
 		Store:        b.Store,
 		Sessions:     b.Sessions,
 		SessionStats: b.SessionStats,
+		Members:      b.members,
 		Silence:      b.Silence,
 		Assessor:     b.Assessor,
 		Expiry:       b.Expiry,

@@ -39,6 +39,7 @@ func (m *Manager) Heartbeat() []byte {
 		Clock:   m.cfg.Now().UnixMicro(),
 		Address: address, Virtual: m.cfg.Virtual.Heartbeat(), Overflow: placement.Overflow(m.heartbeat.overflow.Load()),
 		Host: m.cfg.Host, Rx: traffic.RxBytes, Tx: traffic.TxBytes,
+		SoleRelays: m.SoleRelays(m.self),
 	}
 	if m.heartbeat.sent.isOutdatedBy(r, time.Now(), m.mesh.Slack()) {
 		m.mesh.SendToAll()

@@ -97,7 +97,8 @@ type Manager struct {
 	settings      atomic.Pointer[core.Settings]
 	public        ownPublic
 	partition     atomic.Pointer[core.Partition]
-	probing       atomic.Bool // Config.Probe is running
+	silent        atomic.Pointer[silentCounts] // see Count; nil: not counted yet
+	probing       atomic.Bool                  // Config.Probe is running
 
 	// The ways in which goroutines that must not wait reach the loops.
 	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired, addrsChanged chan struct{}

@@ -60,12 +60,30 @@ func (m *Manager) IsVirtual(addr netip.Addr) bool {
 	return is
 }
 
+// SoleRelays returns [peers.Report.SoleRelays] of this gateway or of a peer. The caller must not modify the result.
+func (m *Manager) SoleRelays(of gateway.ID) (sole []gateway.ID) {
+	view := m.peers.View()
+	if of != m.self {
+		return view.Of(of).Report.SoleRelays
+	}
+	for g := range view.All() {
+		if g.Relay.IsZero() || slices.Contains(sole, g.Relay) || len(sole) == peers.MaxSoleRelays {
+			continue
+		}
+		onOtherHost := func(id gateway.ID) bool { return view.Of(id).Report.Host != view.Of(g.Relay).Report.Host }
+		if !slices.ContainsFunc(m.mesh.Relays(g.ID), onOtherHost) {
+			sole = append(sole, g.Relay)
+		}
+	}
+	return sole
+}
+
 // Gateway is the status that a live gateway last reported.
 type Gateway struct {
 	Node     gateway.ID
 	Host     uint64 // see Config.Host
 	Takes    bool   // it accepts devices: it is ready and not draining
-	Sessions int
+	Sessions int    // see Manager.Count
 	Capacity int
 
 	Run    uint64    // changes when Rx and Tx are reset
@@ -79,13 +97,13 @@ func (m *Manager) Gateways() []Gateway {
 	traffic := m.engine.Stats()
 	all := []Gateway{{
 		Node: m.self, Host: m.cfg.Host, Takes: m.Ready() && !m.Has(Draining) && !m.cfg.Silenced(),
-		Sessions: m.engine.Count(), Capacity: capacity,
+		Sessions: m.Count(m.self), Capacity: capacity,
 		Run: m.engine.Incarnation(), Rx: traffic.RxBytes, Tx: traffic.TxBytes, At: time.Now(),
 	}}
 	for _, g := range m.peers.View().Where(peers.Gateway.HasReport) {
 		r := g.Report
 		all = append(all, Gateway{
-			g.ID, r.Host, g.Takes(), g.Load.Sessions, g.Load.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported,
+			g.ID, r.Host, g.Takes(), m.Count(g.ID), g.Load.Capacity, r.Incarnation, r.Rx, r.Tx, g.Reported,
 		})
 	}
 	slices.SortFunc(all, func(a, b Gateway) int { return slices.Compare(a.Node[:], b.Node[:]) })

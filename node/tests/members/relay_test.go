@@ -49,3 +49,19 @@ func TestRelayedGateways(t *testing.T) {
 		}
 	})
 }
+
+// Every gateway knows that the loss of the only relay would split the others, also the relay itself.
+func TestVerdictCountsTheOnlyRelay(t *testing.T) {
+	t.Parallel()
+	nodetest.WithFleet(t, "two relays, then one", 4, 0, func(f *nodetest.Fleet) {
+		a, b, d := f.Gateways[0], f.Gateways[1], f.Gateways[3]
+		cut := func(x, y *nodetest.Gateway) {
+			f.Split(nodetest.Addrs(x.Addr), nodetest.Addrs(y.Addr))
+			time.Sleep(10 * time.Second)
+		}
+		cut(a, b)
+		f.WantAssessment(true, "")
+		cut(a, d)
+		f.WantAssessment(false, "the gateways whose only relay is c might be unreachable if c failed")
+	})
+}

@@ -224,7 +224,7 @@ func TestWhoLacksARevocation(t *testing.T) {
 				f.OK(err)
 				sync, err := g.API().Conflicts.SyncStatus(ctx)
 				f.OK(err)
-				warns := slices.ContainsFunc(status.Problems, func(p api.Check) bool { return strings.Contains(p.Text, "c: it lacks 1 revocation") })
+				warns := slices.ContainsFunc(status.Problems, func(p api.Check) bool { return strings.Contains(p.Text, "a revocation has not reached c;") })
 				if warns != (want > 0) || sync.Peers[1].Revocations != want {
 					f.T.Errorf("%s, at %s: %+v, %+v", when, g.Name, status.Problems, sync.Peers[1])
 				}

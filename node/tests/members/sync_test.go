@@ -126,7 +126,7 @@ func TestStoredAlone(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		begin, before := time.Now(), a.API().Position()
 		w.Enrol(a, "laptop")
-		if s, ok := a.API().Stored(context.Background(), before); !ok || s != (rpc.Stored{On: 1, Of: 2}) {
+		if s, ok := a.API().Stored(context.Background(), before); !ok || s != (rpc.Stored{On: 1, Of: 2, Unreachable: 1}) {
 			t.Errorf("stored on %+v, %v", s, ok)
 		}
 		if took := time.Since(begin); took < 300*time.Millisecond || took > 400*time.Millisecond {

@@ -116,9 +116,6 @@ func (l *lag) revocationText() string {
 	if l.revocations != 1 {
 		what = fmt.Sprintf("%d revocations", l.revocations)
 	}
-	if !l.linked {
-		return "it lacks " + what + " and is not connected; if it is still running, it still allows the revoked access"
-	}
 	return "it lacks " + what + " and may still allow the revoked access"
 }
 

@@ -136,7 +136,7 @@ func (m *Manager) problems() map[key]finding {
 			}
 		default:
 			found[absent] = finding{
-				text: "gateway " + name + " is not running, or cannot be reached", hint: "start it; " + remove,
+				text: "gateway " + name + " is not running, or cannot be reached", hint: "start it, or check the network; " + remove,
 			}
 		}
 	}

@@ -174,9 +174,15 @@ func (c *Collector) LastSeen(k model.Key, stats Stats) time.Time {
 }
 
 // IsConnected reports whether the row's device has usable keys at the given time of the store's clock, and a route that
-// works.
+// works. In a split, a device that may have left for the other side is not connected.
 func (c *Collector) IsConnected(row placement.Session, now time.Time) bool {
-	return HasKeys(row, now) && c.routeLives(row)
+	return HasKeys(row, now) && c.routeLives(row) && !c.cfg.Sessions.MayHaveLeft(row)
+}
+
+// HasSession is like [Collector.ConnectedAt], but includes a device that may have left for the other side of a split.
+func (c *Collector) HasSession(k model.Key) bool {
+	row, owned := c.table.Owner(k)
+	return owned && HasKeys(row, c.cfg.Store.Now()) && c.routeLives(row)
 }
 
 // HasKeys reports whether the keys of a row's last handshake can still be used.
@@ -220,7 +226,7 @@ func (c *Collector) Device(k model.Key, stats Stats) Session {
 		connected, s.Endpoint = true, owner.Endpoint
 	}
 	d.CutOff = connected && owned && !c.routeLives(owner)
-	if connected && owned && !d.CutOff {
+	if connected && owned && !d.CutOff && !c.cfg.Sessions.MayHaveLeft(owner) {
 		d.Connected, d.Gateway, d.Endpoint = true, owner.Owner, s.Endpoint
 		d.Silent = s.Silent && s.gateway == owner.Owner
 		if d.Measured = s.gateway == owner.Owner; d.Measured {

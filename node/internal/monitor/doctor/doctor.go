@@ -175,7 +175,7 @@ func (d *Doctor) checkState() []api.Check {
 		problem.DataplaneDown.If(has(session.DataplaneDown), "the gateway's log says why; it retries by itself",
 			"the data plane failed; no devices are served"),
 		problem.GatewayIsolated.If(has(session.Isolated),
-			"check this host's cable, switch and firewall; the gateway resumes automatically",
+			"check the network and the firewalls on the way to the unreachable gateways; the gateway resumes automatically",
 			"this gateway is isolated: other gateways are unreachable and no device traffic arrives; it leaves the devices to the other gateways"),
 	)
 }
@@ -223,14 +223,31 @@ func (d *Doctor) checkVirtual() (all []api.Check) {
 			c = problem.VirtualAddressFails.About(address, p.Message, p.Hint)
 		case v.Holder.IsZero():
 			c = problem.VirtualAddress.About(address, "no connected gateway holds virtual address "+address,
-				"start a gateway on that network; if the gateways that had the address are gone for good, "+
-					"run `gatemesh gateway remove NAME` for each; for another site, add @SITE to the address")
+				d.holderHint(a, "start a gateway on that network; if the gateways that had the address are gone for good, "+
+					"run `gatemesh gateway remove NAME` for each; for another site, add @SITE to the address"))
 		case len(v.Next) == 0:
 			c = problem.VirtualAddress.About(address, "no second gateway can take virtual address "+address,
-				"run another gateway on that network, as root or as a service; "+
-					"where a hook moves the address, with the hook")
+				d.holderHint(a, "run another gateway on that network, as root or as a service; "+
+					"where a hook moves the address, with the hook"))
 		}
 		all = append(all, c)
 	}
 	return all
+}
+
+// holderHint returns the advice for a virtual address that lacks gateways. That is startHint, unless a gateway that
+// takes part in the address is unreachable, and so may be running.
+func (d *Doctor) holderHint(a netip.Addr, startHint string) string {
+	var names []string
+	for _, g := range d.cfg.Store.CurrentGateways() {
+		p := d.cfg.Peers.Of(g.Node)
+		if g.Node != d.cfg.Self && !p.Alive() && !p.Exited() && slices.Contains(g.Virtual, a) {
+			names = append(names, g.Name)
+		}
+	}
+	if len(names) == 0 {
+		return startHint
+	}
+	return "check the hosts and the network of " + api.NameFew(names) +
+		"; remove a gateway that is gone for good with `gatemesh gateway remove NAME`"
 }

@@ -219,6 +219,7 @@ func (d *Doctor) checkReplicas() (all []api.Check) {
 		linked[m.ID] = true
 	}
 	const hint = "see `gatemesh cluster sync`"
+	var lacking []string
 	for _, f := range d.parts.Replication.Findings() {
 		switch text := fmt.Sprintf("%s: %s (%s)", names[f.Peer], f.Text, f.Kind); {
 		case f.Kind == replication.Repaired:
@@ -227,9 +228,14 @@ func (d *Doctor) checkReplicas() (all []api.Check) {
 		case linked[f.Peer]:
 			all = append(all, problem.Replication.New(text, hint))
 		case f.Kind == replication.Revocation:
-			all = append(all, problem.RevocationPending.New(text, hint))
+			lacking = append(lacking, names[f.Peer])
 		}
 	}
+	slices.Sort(lacking)
+	all = append(all, problem.RevocationPending.If(len(lacking) > 0,
+		"`gatemesh cluster sync` lists the revocations; if the network is split, repeat them on the other side",
+		"a revocation has not reached %s; a gateway that runs without a connection still allows the revoked access",
+		api.NameFew(lacking))...)
 	if len(all) == 0 {
 		all = append(all, problem.Passed("replication", "no connected gateway lags or differs"))
 	}

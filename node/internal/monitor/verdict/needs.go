@@ -11,7 +11,6 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/network/dns"
-	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/vip"
 )
 
@@ -21,7 +20,6 @@ type Infrastructure struct {
 	Networks []Network
 	Virtual  []vip.Status
 	Names    model.DNS
-	Linked   []peers.Gateway
 
 	VirtualSetting model.VirtualAddresses // includes the addresses in which no gateway takes part
 
@@ -33,8 +31,7 @@ type Infrastructure struct {
 type Member struct {
 	model.Gateway
 	Alive      bool
-	DialsOut   bool // see session.Manager.DialsOut
-	OnInternet bool // see session.Manager.OnInternet
+	SoleRelays []gateway.ID // see peers.Report
 }
 
 // member returns the member with the ID, or the zero value.
@@ -83,6 +80,11 @@ func (n Network) providers() []gateway.ID {
 		return healthy
 	}
 	return used
+}
+
+// DependsOn reports whether a gateway is the only exit that carries the network now.
+func (n Network) DependsOn(exit gateway.ID) bool {
+	return slices.Equal(n.providers(), []gateway.ID{exit})
 }
 
 // networkNeeds returns one need for each network, provided by the network's exits.
@@ -214,29 +216,25 @@ func (in Infrastructure) virtualNeeds() (all []need) {
 	return all
 }
 
-// relayNeeds returns a need for each relayed connection of this gateway. The needs are uncertain, because another
-// gateway might be able to relay. A gateway that dials out links to every gateway on the internet, or else reports a
-// problem, so each of those can be its relay.
+// relayNeeds returns a need for each gateway that is the only relay between other gateways. The needs are uncertain,
+// because the failure of the relay splits the cluster, and each side may go on serving its devices.
 func (in Infrastructure) relayNeeds() (all []need) {
-	var public []gateway.ID
-	for _, m := range in.Linked {
-		if m.Relay.IsZero() && in.member(m.ID).OnInternet {
-			public = append(public, m.ID)
+	for _, relay := range in.Gateways {
+		var relayed []string
+		for _, g := range in.Gateways {
+			if slices.Contains(g.SoleRelays, relay.Node) {
+				relayed = append(relayed, g.Name)
+			}
 		}
-	}
-	for _, m := range in.Linked {
-		if m.Relay.IsZero() {
+		if len(relayed) == 0 {
 			continue
 		}
-		relays := []gateway.ID{m.Relay}
-		if in.member(m.ID).DialsOut {
-			relays = append(relays, public...)
-		}
 		all = append(all, need{
-			subject:   "gateway " + in.member(m.ID).Name,
-			providers: relays,
+			subject:   "the gateways whose only relay is " + relay.Name,
+			providers: []gateway.ID{relay.Node},
 			uncertain: true,
-			hint:      "let the gateways reach each other's mesh port without a relay; see `gatemesh doctor`",
+			hint: fmt.Sprintf("let %s connect directly to the mesh ports of the other gateways, or add a second gateway that all can reach",
+				api.Listed(relayed)),
 		})
 	}
 	return all

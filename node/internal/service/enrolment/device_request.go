@@ -129,7 +129,7 @@ func (s *Service) readmit(
 		return state, nil
 	}
 	// the applicant is older than the connected machine
-	if _, connected := s.cfg.SessionStats.ConnectedAt(d.Key); connected && d.HadKey {
+	if s.cfg.SessionStats.HasSession(d.Key) && d.HadKey {
 		s.cfg.ReportTwin(d.Key, from)
 		return control.DeviceTwin, nil
 	}

@@ -26,6 +26,7 @@ import (
 	"gatemesh/node/internal/service/events"
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/gateways"
+	"gatemesh/node/internal/service/members"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/service/rulebook"
 	"gatemesh/node/internal/session"
@@ -36,6 +37,7 @@ import (
 type Config struct {
 	Self         gateway.ID
 	Store        *cluster.Store
+	Members      *members.List
 	Sessions     *session.Manager
 	SessionStats *devices.Collector
 	Silence      *devices.SilenceMonitor

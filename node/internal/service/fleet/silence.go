@@ -42,6 +42,12 @@ func (s *Service) checkSilence() (all []api.Check) {
 			fmt.Sprintf("%s is offline: it was last heard at %s", what, request.TimeText(report.Offline[d.Key])),
 			fmt.Sprintf("check its power and its internet connection; if it is allowed to be off, run `gatemesh device set %s --always-on no`", d.Name)))
 	}
+	if unreachable := s.cfg.Members.Unreachable(); len(unreachable) > 0 {
+		for i, c := range all {
+			all[i].Text = "as far as this side of a possible split knows, " + c.Text
+			all[i].Hint = fmt.Sprintf("first run `gatemesh device list` [at %s]; otherwise %s", unreachable[0], c.Hint)
+		}
+	}
 	return all
 }
 

@@ -18,6 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
+	"gatemesh/node/internal/monitor/verdict"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service/audit"
@@ -96,7 +97,7 @@ func (s *Service) gateway(g model.Gateway, peer peers.Gateway) api.Gateway {
 		out.State = api.Alive
 		out.Serving = s.cfg.Sessions.Ready()
 		out.Draining = s.cfg.Sessions.Has(session.Draining)
-		out.Sessions = s.cfg.Engine.Count()
+		out.Sessions = s.cfg.Sessions.Count(g.Node)
 		out.ReadOnly = s.store.Room().ReadOnly
 		out.Since = &s.cfg.Started
 		return out
@@ -115,7 +116,7 @@ func (s *Service) gateway(g model.Gateway, peer peers.Gateway) api.Gateway {
 		out.State = api.Alive
 		out.Serving = peer.Report.Serving
 		out.Draining = peer.Report.Draining
-		out.Sessions = peer.Load.Sessions
+		out.Sessions = s.cfg.Sessions.Count(g.Node)
 		out.ReadOnly = peer.Report.ReadOnly
 		out.Mesh = peer.Addr.String()
 		if peer.Linked() && peer.RTT > 0 {
@@ -333,7 +334,7 @@ func checkRole(all []api.Gateway, id, role string) (text, hint string) {
 	case role == api.Standby:
 		return "", ""
 	case it.State != api.Alive:
-		return fmt.Sprintf("%s is not connected (%s)", it.Name, it.State), "start it first"
+		return fmt.Sprintf("%s is not connected (%s)", it.Name, it.State), "wait until it is connected"
 	case !it.Serving && (it.ProbeState == api.ProbeFailing || it.ProbeState == api.ProbeRecovering):
 		return fmt.Sprintf("the probe of %s has failed", it.Name), "run `gatemesh doctor` [at that gateway]"
 	case !it.Serving:
@@ -429,6 +430,10 @@ func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, erro
 	if err := s.cfg.Sessions.CheckDrain(); err != nil {
 		return api.Drained{}, err
 	}
+	networks, err := s.store.Networks()
+	if err != nil {
+		return api.Drained{}, err
+	}
 	record("drain")
 	if d.CloseExit {
 		s.cfg.Sessions.CloseExit(time.Duration(d.GraceSeconds) * time.Second)
@@ -436,6 +441,11 @@ func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, erro
 	moved, left := s.cfg.Sessions.Drain(ctx)
 	drained := api.Drained{Moved: moved, Left: len(left), LeftBehind: s.cfg.Assessor.LeftBehind(left)}
 	drained.Connections = s.countConnections(ctx, connectionQuery{Exit: s.cfg.Self, Probe: true})
+	for _, n := range networks {
+		if (verdict.Network{Network: n, Exits: s.cfg.Exits(n)}).DependsOn(s.cfg.Self) {
+			drained.OnlyExitOf = append(drained.OnlyExitOf, n.Name)
+		}
+	}
 	return drained, nil
 }
 

@@ -191,7 +191,8 @@ func (s *Service) DescribeNetworks() ([]api.Network, error) {
 		for j := range d.Exits {
 			d.Exits[j].Gateway = d.Via[j]
 		}
-		d.Problems = append(networkProblems(n, d.Exits, ipv6Default), natProblems(n, gateways)...)
+		exited := !slices.ContainsFunc(n.Via, func(id gateway.ID) bool { return !s.cfg.Peers.Of(id).Exited() })
+		d.Problems = append(networkProblems(n, d.Exits, exited, ipv6Default), natProblems(n, gateways)...)
 		d.Problems = append(d.Problems, sourceProblems(n, d.Exits)...)
 		all[i] = d
 	}
@@ -231,8 +232,9 @@ func lanRoutes(n model.Network, gateways []model.Gateway, devices []netip.Prefix
 }
 
 // networkProblems returns a network's problems. As long as one gateway serves the network, gateways that are down are
-// left to other checks. The ipv6Default argument says whether any network contains ::/0.
-func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.Check {
+// left to other checks. The exited argument says whether all exits are known not to run, and ipv6Default whether any
+// network contains ::/0.
+func networkProblems(n model.Network, exits []api.Exit, exited, ipv6Default bool) []api.Check {
 	all := []api.Check{}
 	add := func(k *problem.Kind, hint, format string, args ...any) {
 		text := fmt.Sprintf("network %q ", n.Name) + fmt.Sprintf(format, args...)
@@ -249,12 +251,17 @@ func networkProblems(n model.Network, exits []api.Exit, ipv6Default bool) []api.
 			" --prefixes`; an exit without IPv6 rejects IPv6 traffic, so programs fall back to IPv4",
 			"has only an IPv4 default route: IPv6 traffic exits at each device's own gateway")
 	}
-	if len(exits) == 0 {
+	switch {
+	case len(exits) == 0:
 		add(problem.NetworkUnreachable, "choose other gateways with "+set+" --via`",
 			"is unreachable: its gateways have left the cluster")
-	} else if !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }) {
+	case exited:
 		add(problem.NetworkUnreachable, "start one of them, or choose others with "+set+" --via`",
-			"is unreachable: none of its gateways forwards traffic")
+			"is unreachable: none of its gateways is running")
+	case !slices.ContainsFunc(exits, func(e api.Exit) bool { return e.Rank > 0 }):
+		add(problem.NetworkUnreachable,
+			"`gatemesh status` says what is known of those gateways; or choose others with "+set+" --via`",
+			"is unreachable: none of its gateways is connected and forwards traffic")
 	}
 	for _, e := range exits {
 		switch {

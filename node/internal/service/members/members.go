@@ -55,6 +55,18 @@ func (s *List) Offline() (names []string) {
 	return names
 }
 
+// Unreachable returns the sorted names of the missing members that are not known to have exited. They have failed, or
+// serve devices on the other side of a split.
+func (s *List) Unreachable() (names []string) {
+	for _, g := range s.Missing(s.cfg.Peers.View()) {
+		if !g.Exited() {
+			names = append(names, g.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
 // PresumedDead returns the sorted names of the members that are presumed dead.
 func (s *List) PresumedDead() []string {
 	dead := slices.DeleteFunc(s.cfg.Membership.Members(), func(n gateway.ID) bool {

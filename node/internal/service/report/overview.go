@@ -169,15 +169,13 @@ func (s *Service) infrastructure() (verdict.Infrastructure, error) {
 		Virtual:          s.cfg.Virtual.All(),
 		VirtualSetting:   s.store.VirtualAddresses(),
 		Names:            names,
-		Linked:           s.cfg.Peers.View().Linked(),
 		ReturnRoutesMove: returns != model.ReturnStatic,
 	}
 	for _, g := range gateways {
 		in.Gateways = append(in.Gateways, verdict.Member{
 			Gateway:    g.Gateway,
 			Alive:      g.Alive,
-			DialsOut:   s.cfg.Sessions.DialsOut(g.Node),
-			OnInternet: s.cfg.Sessions.OnInternet(g.Node),
+			SoleRelays: s.cfg.Sessions.SoleRelays(g.Node),
 		})
 	}
 	for _, n := range networks {

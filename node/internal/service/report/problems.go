@@ -43,8 +43,13 @@ func (s *Service) checkGateways() (all []api.Check) {
 	living := s.cfg.Sessions.Gateways()
 	others := s.cfg.Problems.Peers()
 	names := s.store.GatewayNames()
+	if split := s.split(); split != nil {
+		all = append(all, splitProblem(*split, s.cfg.Membership.Self().Name))
+	}
 	for _, g := range s.absentGateways(living) {
-		all = append(all, absentProblem(g, s.cfg.Membership.Self().Name))
+		if g.Exited() {
+			all = append(all, exitedProblem(g))
+		}
 	}
 	if dead := s.cfg.Members.PresumedDead(); len(dead) > 0 {
 		all = append(all, problem.GatewaysPresumedDead.New(
@@ -66,19 +71,18 @@ func (s *Service) checkGateways() (all []api.Check) {
 	return []api.Check{problem.Passed("gateways", "all %d are connected", len(living))}
 }
 
-// absentProblem returns the problem of an absent gateway. self is the name of the reporting gateway.
-func absentProblem(g peers.Gateway, self string) api.Check {
-	remove := fmt.Sprintf("if it is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s",
-		g.Name)
-	switch {
-	case g.Presence == peers.Refused:
-		return problem.GatewayDown.About(g.Name, g.Name+" is not running", "start it; "+remove)
-	case g.Exited():
-		return problem.GatewayAbsent.About(g.Name, g.Name+" is not running", "start it; "+remove)
+// exitedProblem returns the problem of a gateway whose process has ended.
+func exitedProblem(g peers.Gateway) api.Check {
+	kind := problem.GatewayAbsent
+	if g.Presence == peers.Refused {
+		kind = problem.GatewayDown
 	}
-	return problem.GatewayDown.About(g.Name,
-		fmt.Sprintf("%s cannot see %s: that gateway has failed, or the network between the two is split", self, g.Name),
-		"check its host and the network, or restart this gateway with --join and its new address; "+remove)
+	return kind.About(g.Name, g.Name+" is not running", "start it; "+removalHint(g.Name))
+}
+
+func removalHint(name string) string {
+	return fmt.Sprintf("if %[1]s is gone for good, run `gatemesh gateway remove %[1]s`, or join a new gateway with --replace %[1]s",
+		name)
 }
 
 func unknownProblems(name string) api.Check {
@@ -87,7 +91,8 @@ func unknownProblems(name string) api.Check {
 }
 
 // allProblems returns the problems in a gateway's status and those of its peers, critical ones first. A problem that
-// every gateway reports is listed once, for the whole cluster.
+// every gateway reports is listed once, for the whole cluster. In a split, the problems that only repeat
+// splitProblem are omitted.
 func allProblems(st api.Status, others map[gateway.ID][]api.Check, name func(gateway.ID) string) []api.GatewayProblem {
 	everywhere := func(c api.Check) bool {
 		for _, theirs := range others {
@@ -112,6 +117,7 @@ func allProblems(st api.Status, others map[gateway.ID][]api.Check, name func(gat
 			}
 		}
 	}
+	all = slices.DeleteFunc(all, func(p api.GatewayProblem) bool { return toldBySplit(p.Check, st.Split) })
 	slices.SortStableFunc(all, func(a, b api.GatewayProblem) int {
 		return cmp.Or(problem.BySeverity(a.Check, b.Check), cmp.Compare(a.Gateway, b.Gateway))
 	})

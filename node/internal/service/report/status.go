@@ -25,7 +25,7 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 		ID:           s.cfg.Self.String(),
 		Gateways:     1,
 		Devices:      s.store.CountDevices(),
-		Sessions:     s.cfg.Engine.Count(),
+		Sessions:     s.cfg.Sessions.Count(s.cfg.Self),
 		Dataplane:    s.cfg.Dataplane,
 		PublicKey:    model.KeyString(public),
 		Version:      s.cfg.Version,
@@ -69,10 +69,11 @@ func (s *Service) Status(context.Context) (api.Status, error) {
 	view := s.cfg.Peers.View()
 	for _, g := range view.Where(peers.Gateway.Alive) {
 		out.Gateways++
-		out.Sessions += g.Load.Sessions
+		out.Sessions += s.cfg.Sessions.Count(g.ID)
 	}
 	out.Virtual = s.cfg.Gateways.VirtualAddresses()
 	out.Distant = s.distantGateways()
+	out.Split = s.split()
 	missing := s.cfg.Members.Missing(view)
 	out.Failed, out.Stopped = []string{}, []string{}
 	for _, g := range missing {

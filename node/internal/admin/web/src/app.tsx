@@ -210,14 +210,13 @@ function Banner() {
     )
   }
   if (!status?.failed?.length || isDemo.value) return null
-  const they = status.failed.length == 1 ? "It is" : "They are"
   return (
     <div class="banner">
       <Note tone="warn" alert>
         <b>
           {status.gateway} cannot see {names(status.failed)}.
         </b>
-        <p>{they} down, or the network is split. Changes that you make here are replicated when the connection is restored.</p>
+        <p>If the network is split, revoke access on both sides.</p>
       </Note>
     </div>
   )

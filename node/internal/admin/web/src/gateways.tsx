@@ -142,7 +142,10 @@ function Draining({ gateway: g }: { gateway: Gateway }) {
       {!error && <Meter value={done ? 1 : all - left} of={done ? 1 : all} label="Devices moved" />}
       {!error && (
         <p role="status">
-          {all - left} of {count(all, "device")} moved.{done && " You can stop or update it now."}
+          {all - left} of {count(all, "device")} moved.
+          {result?.only_exit_of
+            ? ` Stopping it cuts off the network ${names(result.only_exit_of)}.`
+            : done && " You can stop or update it now."}
         </p>
       )}
       {result && left > 0 && (

@@ -676,6 +676,7 @@ export interface Drained {
   moved: number
   left: number
   left_behind?: Array<LeftBehind> | null
+  only_exit_of?: Array<string> | null
   connections?: Connections
 }
 
@@ -2012,6 +2013,13 @@ export interface SpeedLimits {
   upload: SpeedLimit
 }
 
+export interface Split {
+  this_side: Array<string> | null
+  other_side: Array<string> | null
+  reached: Array<string> | null
+  unreached: Array<string> | null
+}
+
 export interface StaleField {
   field: string
   expected: unknown
@@ -2040,6 +2048,7 @@ export interface Status {
   virtual_addresses: Array<VirtualAddress> | null
   failed: Array<string> | null
   stopped: Array<string> | null
+  split: Split | null
   distant: Array<string> | null
   older: Array<string> | null
   auth_failures: number
