@@ -58,7 +58,7 @@ func (e *Engine) Unpause(k Key) {
 // SetPartitionSuspected sets whether a gateway that may serve the same devices is unreachable. While the flag is set,
 // this gateway starts no handshake with a device that has been silent for 2 s, because the device may have moved to the
 // unreachable gateway. A handshake is still started if this gateway has no usable keys for the device, or only imported
-// keys. Handshakes in progress and calls of Initiate are not affected.
+// keys (but see DeferRenewals). Handshakes in progress and calls of Initiate are not affected.
 func (e *Engine) SetPartitionSuspected(suspected bool) { e.partitionSuspected.Store(suspected) }
 
 // pausePeer pauses p and returns its staged packets. It cancels a handshake that this gateway initiated, because no
@@ -109,8 +109,10 @@ func (e *Engine) mayInitiate(p *peer, now time.Duration) bool {
 		return false
 	}
 	kp := p.current.Load()
-	return !e.partitionSuspected.Load() || now-time.Duration(p.heard.Load()) <= partitionGrace || !kp.usable(now) ||
-		kp.imported.Load()
+	if !e.partitionSuspected.Load() || now-time.Duration(p.heard.Load()) <= partitionGrace || !kp.usable(now) {
+		return true
+	}
+	return kp.imported.Load() && !e.defersRenewal(p, kp, now)
 }
 
 // reportHeard reports HeardWhilePaused for a paused device that still sends to this gateway. After Pause the event is
@@ -241,6 +243,10 @@ func (e *Engine) DeferRenewals(on bool) { e.deferRenewals.Store(on) }
 
 // mayRenew reports whether kp, the keys of a takeover, may be replaced now.
 func (e *Engine) mayRenew(p *peer, kp *keypair, now time.Duration) bool {
-	gone := kp.confirmed.Load() && now-time.Duration(p.heard.Load()) > presentWithin
-	return e.mayInitiate(p, now) && !(gone && e.deferRenewals.Load())
+	return e.mayInitiate(p, now) && !e.defersRenewal(p, kp, now)
+}
+
+// defersRenewal reports whether DeferRenewals applies to kp, the keys of a takeover.
+func (e *Engine) defersRenewal(p *peer, kp *keypair, now time.Duration) bool {
+	return e.deferRenewals.Load() && kp.confirmed.Load() && now-time.Duration(p.heard.Load()) > presentWithin
 }

@@ -575,3 +575,36 @@ func TestDeliverChecksTheDestination(t *testing.T) {
 		}
 	})
 }
+
+// A device that has followed a takeover and then left for the other side of a split is not drawn back, even if packets
+// for the device arrive.
+func TestDeferredRenewalStartsNoHandshake(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.gateway("192.0.2.1"), w.gateway("192.0.2.2")
+		c := w.client(1, a.addr)
+		c.ping(t)
+		export, err := a.Export(c.key, b.Incarnation(), false)
+		if err != nil {
+			t.Fatalf("Export: %v", err)
+		}
+		if _, err := b.Import(export); err != nil {
+			t.Fatalf("Import: %v", err)
+		}
+		a.Pause(c.key)
+		b.SetPartitionSuspected(true)
+		b.DeferRenewals(true)
+		if err := b.TakeOver(c.key, vpn.Route{}); err != nil {
+			t.Fatalf("TakeOver: %v", err)
+		}
+		time.Sleep(10 * time.Millisecond)
+		c.ping(t)
+		w.net.Cut(b.addr.Addr(), c.addr.Addr(), true)
+		for range 60 {
+			b.tun.Inject(vpntest.Packet(inner4, c.ip4, 17, make([]byte, 10)))
+			time.Sleep(time.Second)
+		}
+		if n := w.count(b.addr.Addr(), 1); n != 0 {
+			t.Errorf("%d initiations to a device that has left, want none", n)
+		}
+	})
+}
