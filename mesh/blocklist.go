@@ -241,6 +241,9 @@ type Refusal struct {
 // Unknown reports whether the refusing side has no record of the other side's membership.
 func (r Refusal) Unknown() bool { return r.code == refusedAdmission }
 
+// VersionMismatch reports whether the two sides have no version of the protocol in common.
+func (r Refusal) VersionMismatch() bool { return r.code == refusedVersion }
+
 // Suspended reports whether the refusing side holds the other side to be suspended.
 func (r Refusal) Suspended() bool { return r.code == refusedSuspended }
 

@@ -367,8 +367,3 @@ func (n *Node) onMeshEvent(e mesh.Event) {
 
 // onAnswered implements [vpn.Config.Answered].
 func (n *Node) onAnswered(id vpn.PartnerID) { n.peers.Apply(peers.Answered{ID: id}) }
-
-// onReplied implements [vpn.Config.Replied].
-func (n *Node) onReplied(id vpn.PartnerID, says vpn.Liveness, age time.Duration) {
-	n.peers.Apply(peers.Replied{ID: id, Says: says, Age: age})
-}

@@ -259,7 +259,6 @@ func (n *Node) engineConfig(s *startup, clusterKeys []vpn.ClusterKey) vpn.Config
 		Stale:           n.alarms.OnStale,
 		BeforeHandshake: func(k vpn.Key) { n.rules.Include(k) },
 		Answered:        n.onAnswered,
-		Replied:         n.onReplied,
 		Segment:         func(from vpn.PartnerID, segment []byte) { s.trunkTCP.Receive(from, segment) },
 		Track:           n.newInbound(s.mesh, n.plane).Track,
 		Undelivered:     func(b []byte) bool { return n.poolProber.Take(b) },

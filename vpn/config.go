@@ -61,9 +61,6 @@ type Config struct {
 	Undelivered func(packet []byte) bool
 	// Answered is called when another gateway answers a probe; see [Engine.Probe]. It must not block; nil: none.
 	Answered func(PartnerID)
-	// Replied is called with each reply to [Engine.AskLiveness], and the age of the request. It must not block; nil:
-	// none.
-	Replied func(from PartnerID, says Liveness, age time.Duration)
 
 	// Segment gets what a member has passed to [Engine.SendSegment]. The packet path calls it: it must neither block
 	// nor retain the segment. nil: none.

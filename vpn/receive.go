@@ -194,7 +194,7 @@ func (r *receiver) opened(kp *keypair, m []byte, result openResult, from conn.En
 	if !kp.confirmed.Load() {
 		e.confirmKeypair(kp, newEndpoint(unmapEndpoint(from)))
 	}
-	if len(m) == keepaliveSize || (kp.peer.trunk != nil && e.handleLiveness(kp.peer, m[headerSize:len(m)-tagSize])) {
+	if len(m) == keepaliveSize {
 		return
 	}
 	r.data = true

@@ -41,8 +41,7 @@ type trunk struct {
 	mtu         atomic.Int32 // see SetLinkMTU
 	blocked     atomic.Bool  // the last blockedAfter handshakes have failed
 
-	lastAttempt  time.Duration // time of the last handshake attempt; guarded by the peer's lock
-	requestWaits atomic.Bool   // a liveness request waits for the handshake
+	lastAttempt time.Duration // time of the last handshake attempt; guarded by the peer's lock
 
 	renewal atomic.Pointer[chan struct{}] // closed by the next handshake; nil unless RenewTrunk waits
 
@@ -59,7 +58,6 @@ type trunkMember struct {
 type trunkTable struct {
 	identity *clusterIdentity // derived from the gateway key; nil if there is no gateway key
 	index    atomic.Pointer[trunkIndex]
-	liveness atomic.Uint32 // see SetLiveness
 
 	mu   sync.Mutex // serializes SetTrunks, and guards the field below
 	byID map[PartnerID]*trunk

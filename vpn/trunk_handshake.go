@@ -163,9 +163,6 @@ func (e *Engine) finishTrunk(p *peer, m []byte, from *endpoint) {
 	e.useAtTrunk(p, kp, from, now)
 	p.mu.Unlock()
 	e.sendTrunkKeepalive(p, now)
-	if p.trunk.requestWaits.Swap(false) {
-		e.sendLiveness(p, livenessRequest, NoReply, now)
-	}
 }
 
 // finish derives the keys from a response. The response does not name its preshared key, so each secret is tried.
@@ -238,82 +235,4 @@ func (e *Engine) fireTrunkTimers(p *peer, now time.Duration) {
 	if at != 0 {
 		e.schedule.at(p, at)
 	}
-}
-
-// If a gateway is unreachable in the mesh, a liveness request over the trunk can check whether it still serves devices.
-// Request and reply are transport messages, so they are authenticated and replay-protected. The reply repeats the time
-// of the request, so a delayed reply is not mistaken for a fresh one. The first byte distinguishes both from IP
-// packets.
-//
-//	kind (1 byte) │ Liveness (1; 0 in a request) │ zeros (6) │ time of the request on the requester's clock (8)
-const (
-	livenessRequest = 1
-	livenessReply   = 2
-	livenessSize    = 16
-)
-
-// Liveness is what a gateway replies to [Engine.AskLiveness].
-type Liveness uint8
-
-// The values of Liveness.
-const (
-	NoReply    Liveness = iota // the gateway serves no devices, or is unreachable
-	Serving                    // the gateway serves its own devices
-	TakingOver                 // the gateway also takes over the devices of unreachable gateways
-)
-
-// SetLiveness sets the reply to liveness requests. No reply is sent after the send deadline.
-func (e *Engine) SetLiveness(l Liveness) { e.trunks.liveness.Store(uint32(l)) }
-
-// AskLiveness sends one liveness request to a member, even if it is not [Trunk.Alive]. If the trunk is not working, it
-// starts a handshake at all of that gateway's addresses, and sends the request after the handshake. Config.Replied gets
-// the reply.
-func (e *Engine) AskLiveness(id PartnerID) {
-	t, now := e.trunkTo(id), e.now()
-	m := t.member.Load()
-	if m == nil {
-		return
-	}
-	p, works := m.peer, t.carries(m.peer, now)
-	e.sendLiveness(p, livenessRequest, NoReply, now)
-	t.awaited.CompareAndSwap(0, int64(now))
-	if kp := p.current.Load(); works && kp != nil && !kp.dueAtTrunk(now) {
-		return
-	}
-	p.mu.Lock()
-	p.attempts = max(p.attempts, 1)
-	t.nextAttempt.Store(min(t.nextAttempt.Load(), int64(t.lastAttempt+trunkRetry)))
-	p.mu.Unlock()
-	t.requestWaits.Store(true)
-	e.requestTrunk(p, now)
-}
-
-// sendLiveness sends a liveness request or reply, if there are usable keys.
-func (e *Engine) sendLiveness(p *peer, kind byte, l Liveness, asked time.Duration) {
-	kp := p.current.Load()
-	if !kp.usable(e.now()) {
-		return
-	}
-	b := make([]byte, headerSize+livenessSize+tagSize)
-	b[headerSize], b[headerSize+1] = kind, byte(l)
-	le.PutUint64(b[headerSize+8:], uint64(asked))
-	if m, ok := kp.sealer.seal(b, livenessSize); ok {
-		e.sendSealed(p, [][]byte{m})
-	}
-}
-
-// handleLiveness reports whether the content of a trunk's message is a request or a reply, and handles it.
-func (e *Engine) handleLiveness(p *peer, content []byte) bool {
-	if len(content) != livenessSize || (content[0] != livenessRequest && content[0] != livenessReply) {
-		return false
-	}
-	says, asked, now := Liveness(content[1]), time.Duration(le.Uint64(content[8:])), e.now()
-	if content[0] == livenessRequest {
-		if own := Liveness(e.trunks.liveness.Load()); own != NoReply && !e.fenced() {
-			e.sendLiveness(p, livenessReply, own, asked)
-		}
-	} else if says <= TakingOver && asked >= 0 && asked <= now && e.cfg.Replied != nil {
-		e.cfg.Replied(p.trunk.id, says, now-asked)
-	}
-	return true
 }

@@ -19,10 +19,9 @@ type site struct {
 	private, public vpn.Key
 	secrets         []vpn.Key
 	lan             netip.Addr
-	got             atomic.Int64  // packets that reached its TUN
-	segments        atomic.Int64  // calls of Config.Segment
-	unknownSources  atomic.Int64  // calls of Config.Unknown
-	says            atomic.Uint32 // the last reply to a liveness request that was at most a second old
+	got             atomic.Int64 // packets that reached its TUN
+	segments        atomic.Int64 // calls of Config.Segment
+	unknownSources  atomic.Int64 // calls of Config.Unknown
 }
 
 func (w *world) site(n byte) *site {
@@ -38,11 +37,6 @@ func (s *site) start(w *world, clock time.Duration) {
 		c.GatewayKey, c.Now = s.private, func() time.Time { return time.Now().Add(clock) }
 		c.Segment = func(vpn.PartnerID, []byte) { s.segments.Add(1) }
 		c.Unknown = func(uint32, vpn.Route, []byte) { s.unknownSources.Add(1) }
-		c.Replied = func(_ vpn.PartnerID, says vpn.Liveness, age time.Duration) {
-			if age <= time.Second {
-				s.says.Store(uint32(says))
-			}
-		}
 	})
 	s.tun.Handle(func([]byte) { s.got.Add(1) })
 }
@@ -250,13 +244,13 @@ func TestTrunkNeedsASharedSecret(t *testing.T) {
 	for _, c := range []struct {
 		name                 string
 		initiator, responder []vpn.Key
-		want                 vpn.Liveness
+		want                 bool
 	}{
-		{"the same secret", []vpn.Key{{1}}, []vpn.Key{{1}}, vpn.Serving},
-		{"the initiator has a newer secret", []vpn.Key{{2}, {1}}, []vpn.Key{{1}}, vpn.Serving},
-		{"the responder has a further secret", []vpn.Key{{1}}, []vpn.Key{{1}, {2}}, vpn.Serving},
-		{"different secrets", []vpn.Key{{1}}, []vpn.Key{{2}}, vpn.NoReply},
-		{"no secrets", nil, nil, vpn.NoReply},
+		{"the same secret", []vpn.Key{{1}}, []vpn.Key{{1}}, true},
+		{"the initiator has a newer secret", []vpn.Key{{2}, {1}}, []vpn.Key{{1}}, true},
+		{"the responder has a further secret", []vpn.Key{{1}}, []vpn.Key{{1}, {2}}, true},
+		{"different secrets", []vpn.Key{{1}}, []vpn.Key{{2}}, false},
+		{"no secrets", nil, nil, false},
 	} {
 		bubble(t, func(t *testing.T, w *world) {
 			a, b := w.site(1), w.site(2)
@@ -264,11 +258,8 @@ func TestTrunkNeedsASharedSecret(t *testing.T) {
 			b.secrets = c.responder
 			a.meet(b)
 			b.meet(a)
-			b.SetLiveness(vpn.Serving)
-			a.AskLiveness(b.id)
-			time.Sleep(100 * time.Millisecond)
-			if got := vpn.Liveness(a.says.Load()); got != c.want {
-				t.Errorf("%s: reply %d, want %d", c.name, got, c.want)
+			if err := a.renew(b); (err == nil) != c.want {
+				t.Errorf("%s: RenewTrunk = %v, want success: %t", c.name, err, c.want)
 			}
 		})
 	}

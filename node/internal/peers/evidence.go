@@ -7,7 +7,6 @@ import (
 
 	"gatemesh/internal/gateway"
 	"gatemesh/mesh"
-	"gatemesh/vpn"
 )
 
 // Evidence is something that this gateway has learned about another gateway.
@@ -41,7 +40,7 @@ func (g *Gateway) isObsolete(now time.Time) bool {
 	if g.Presence == Left {
 		return g.forgotten && now.Sub(g.Since) > leftMemory
 	}
-	return g.Presence == Absent && g.Since.IsZero() && g.Port.Says(now) == vpn.NoReply
+	return g.Presence == Absent && g.Since.IsZero()
 }
 
 // Observed is an event from [mesh.Config.Observe].
@@ -164,21 +163,6 @@ type Answered struct{ ID gateway.ID }
 func (e Answered) about() gateway.ID { return e.ID }
 
 func (Answered) update(g *Gateway, now time.Time) { g.Port.Answered = now }
-
-// Replied is a gateway's reply to a liveness request.
-type Replied struct {
-	ID   gateway.ID
-	Says vpn.Liveness
-	Age  time.Duration // of the request
-}
-
-func (e Replied) about() gateway.ID { return e.ID }
-
-func (e Replied) update(g *Gateway, now time.Time) {
-	if asked := now.Add(-e.Age); !asked.Before(g.Port.asked) {
-		g.Port.reply, g.Port.asked = e.Says, asked
-	}
-}
 
 // Measured is the result of probing a gateway's WireGuard port with packets of several sizes. See [Port] for the
 // fields.

@@ -93,9 +93,6 @@ func (c Contact) Silence(now time.Time) time.Duration {
 	return now.Sub(c.Heard)
 }
 
-// replyLife is how long the reply to a liveness request is valid, counted from the request.
-const replyLife = time.Second
-
 // Port is what is known about a gateway's WireGuard port, which a firewall may treat differently from the mesh port.
 type Port struct {
 	Addr     netip.AddrPort // from its last link and report, and kept while it is down; zero if it has never reported
@@ -103,22 +100,10 @@ type Port struct {
 	// the largest packet that reaches the port, in bytes; 0 if full-size packets do, or if unknown
 	MTU     int
 	Blocked bool // the last measurements of the MTU got no answer at any size
-
-	reply vpn.Liveness // to the liveness request that was sent at the time asked
-	asked time.Time
 }
 
 // Answers reports whether probes get through in both directions. The answers are not authenticated.
 func (p Port) Answers(now time.Time) bool { return now.Sub(p.Answered) < vpn.ProbeTimeout }
-
-// Says returns the gateway's reply to a recent liveness request. The reply came through the trunk, so it is
-// authenticated.
-func (p Port) Says(now time.Time) vpn.Liveness {
-	if now.Sub(p.asked) > replyLife {
-		return vpn.NoReply
-	}
-	return p.reply
-}
 
 // Gateway is all that is known about another gateway. The zero value is an Absent gateway.
 type Gateway struct {
@@ -151,11 +136,8 @@ func (g Gateway) HasReport() bool { return !g.Reported.IsZero() }
 // Takes reports whether the gateway is alive and accepts devices. It may be full.
 func (g Gateway) Takes() bool { return !g.TakesSince.IsZero() }
 
-// Unreachable reports whether the gateway is down but may still serve devices. A firewall that rejects connections
-// looks like an exit, until the gateway replies to a liveness request.
-func (g Gateway) Unreachable(now time.Time) bool {
-	return g.Presence == Silent || (g.Presence == Refused && g.Port.Says(now) != vpn.NoReply)
-}
+// Unreachable reports whether the gateway is down but may still serve devices.
+func (g Gateway) Unreachable() bool { return g.Presence == Silent }
 
 // CanProxy reports whether this gateway and g reach each other's WireGuard port, so that either can be the other's
 // proxy.

@@ -75,13 +75,9 @@ func TestTransitions(t *testing.T) {
 		{"link closes", 0, observed(mesh.Changed, Redialing), want{Presence: Redialing, takes: true}},
 		{"silence", 0, observed(mesh.Down, Silent), want{Presence: Silent, unreachable: true, missed: true}},
 		{"its host refuses", 0, observed(mesh.Changed, Refused), want{Presence: Refused, missed: true}},
-		{"but it replies", 0, Replied{other, vpn.Serving, 0}, want{Presence: Refused, unreachable: true, missed: true}},
-		{"an old reply again", 0, Replied{other, vpn.Serving, time.Minute}, want{Presence: Refused, unreachable: true, missed: true}},
-		{"the reply expires", replyLife + 1, observed(mesh.Changed, Refused), want{Presence: Refused, missed: true}},
 		{"back", 0, observed(mesh.Up, Syncing), want{Presence: Syncing, missed: true}},
 		{"synced again", 0, observed(mesh.Synced, Up), want{Presence: Up}},
 		{"goodbye", 0, observed(mesh.Down, Stopped), want{Presence: Stopped}},
-		{"a late reply", 0, Replied{other, vpn.Serving, 0}, want{Presence: Stopped}},
 		{"evicted", 0, observed(mesh.Left, Stopped), want{Presence: Left}},
 		{"forgotten by the mesh", leftMemory, observed(mesh.Forgotten, Absent), want{Presence: Left}},
 		{"forgotten by the view", 1, Answered{gateway.ID{3}}, want{Presence: Absent}},
@@ -89,7 +85,7 @@ func TestTransitions(t *testing.T) {
 		now = now.Add(step.after)
 		v = v.After(now, step.evidence)
 		g := v.Of(other)
-		if got := (want{g.Presence, g.Takes(), g.CanProxy(now), g.Unreachable(now), g.Missed}); got != step.want {
+		if got := (want{g.Presence, g.Takes(), g.CanProxy(now), g.Unreachable(), g.Missed}); got != step.want {
 			t.Errorf("%s: %+v, want %+v", step.name, got, step.want)
 		}
 		if g.Down() && (g.Port.Addr.String() != "192.0.2.2:51820" || g.Report.Incarnation != 7) {
@@ -111,7 +107,7 @@ func TestLaws(t *testing.T) {
 			gone := observed(mesh.Forgotten, Absent)
 			beat.Member.ID, change.Member.ID, gone.Member.ID = id, id, id
 			e := rapid.SampledFrom([]Evidence{
-				beat, change, gone, Stopping{id}, Answered{id}, Replied{id, vpn.TakingOver, 0}, Measured{id, 1280, false},
+				beat, change, gone, Stopping{id}, Answered{id}, Measured{id, 1280, false},
 			}).Draw(t, "evidence")
 
 			before := slices.Collect(v.All())

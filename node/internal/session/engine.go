@@ -136,8 +136,6 @@ func (m *Manager) applyToGateway(e core.EngineEffect) {
 		m.setPartition(e)
 	case core.DeferBackupPeers:
 		m.engine.DeferBackupPeers(bool(e))
-	case core.AskLiveness:
-		m.toAsk.Add(e...)
 	case core.ProbeNetwork:
 		if !m.probing.Swap(true) {
 			m.startJob(func(ctx context.Context) { m.probeNetwork(ctx, e) })
@@ -238,20 +236,13 @@ func (m *Manager) probeNetwork(ctx context.Context, toward []netip.Addr) {
 	}
 }
 
-// portLoop is the schedule of the messages that test the other gateways' WireGuard ports. The answers go into the view.
-//
-//   - A probe goes to each live gateway when the engine finds one due. Its answer decides whether the gateway can be a
-//     proxy.
-//   - A liveness request goes through the trunk to each gateway in m.toAsk. Its reply is authenticated, and can stop a
-//     takeover.
+// portLoop probes the WireGuard port of each live gateway, when the engine finds a probe due. The answer goes into the
+// view, and decides whether the gateway can be a proxy.
 //
 // Each heartbeat of this gateway wakes the loop, which is a separate goroutine so that heartbeats never block on a
 // socket.
 func (m *Manager) portLoop(ctx context.Context) error {
-	for loop.Wait(ctx, m.toAsk.C, nil) {
-		for _, id := range m.toAsk.Take() {
-			m.engine.AskLiveness(id)
-		}
+	for loop.Wait(ctx, m.portsDue, nil) {
 		local := m.mesh.Addr().Addr().Unmap()
 		for g := range m.peers.View().All() {
 			to, from := g.Port.Addr, local

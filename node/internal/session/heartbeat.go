@@ -47,7 +47,7 @@ func (m *Manager) Heartbeat() []byte {
 	if r.Uplink.Missed || r.Forwarding.Missed { // an evacuation needs current reports of the other gateways' probes
 		m.mesh.WatchAll()
 	}
-	loop.Wake(m.toAsk.C)
+	loop.Wake(m.portsDue)
 	return r.Encode()
 }
 
@@ -233,7 +233,7 @@ func (m *Manager) OnRestore(sign snapshot.Sign) {
 // setPartition applies the core's conclusion about the other gateways.
 func (m *Manager) setPartition(p core.Partition) {
 	m.partition.Store(&p)
-	m.engine.DeferRenewals(p.InMinority)
+	m.engine.DeferRenewals(p.Outranked)
 	m.engine.SetPartitionSuspected(p.Split)
 	m.Set(Isolated, p.Isolated)
 	m.cfg.Virtual.Wake()
@@ -242,15 +242,13 @@ func (m *Manager) setPartition(p core.Partition) {
 	m.applyGate()
 }
 
-// applyGate tells the engine until when it may send, and how to reply to liveness requests. m.gate.mu is held.
+// applyGate tells the engine until when it may send. m.gate.mu is held.
 func (m *Manager) applyGate() {
-	p := m.partition.Load()
-	if p.Isolated {
+	if m.partition.Load().Isolated {
 		m.engine.SetSendDeadline(time.Time{})
 	} else {
 		m.engine.SetSendDeadline(m.gate.lease)
 	}
-	m.engine.SetLiveness(p.Liveness(m.Ready()))
 }
 
 // asleep returns how long the host was suspended since the last heartbeat. l.mu is held.

@@ -104,7 +104,7 @@ type Manager struct {
 	beat, changed, synced, rowWritten, newSuccessors, jobsReady, keysRetired, addrsChanged chan struct{}
 	misrouted                                                                              chan core.Input
 	changedDevices                                                                         *loop.Pending[model.Key]
-	toAsk                                                                                  *loop.Pending[gateway.ID]
+	portsDue                                                                               chan struct{}
 
 	mu      sync.Mutex // guards the fields below, and orders the effects
 	core    *core.Core
@@ -125,7 +125,7 @@ func New(cfg Config) *Manager {
 		addrsChanged:   wake(),
 		misrouted:      make(chan core.Input, misroutedQueueSize),
 		changedDevices: loop.NewPending[model.Key](),
-		toAsk:          loop.NewPending[gateway.ID](),
+		portsDue:       wake(),
 		dialTargets:    dialTargets{wanted: loop.NewPending[model.Key]()},
 		public:         ownPublic{wakeup: wake()},
 		timer:          time.NewTimer(0),
@@ -292,6 +292,19 @@ func (m *Manager) world() core.World {
 	}
 }
 
+// refusalLife is how long a refusal shows that a gateway runs. The mesh dials again every 5 s.
+const refusalLife = 12 * time.Second
+
+// incompatible implements [core.Readers.Incompatible]. Other lasting refusals silence one of the two gateways.
+func (m *Manager) incompatible() (all []gateway.ID) {
+	for _, r := range m.mesh.Refusals() {
+		if r.VersionMismatch() && time.Since(r.At) < refusalLife {
+			all = append(all, r.ID)
+		}
+	}
+	return all
+}
+
 func (m *Manager) readers() core.Readers {
 	return core.Readers{
 		Device: func(k model.Key) (*model.DeviceRecord, bool) {
@@ -311,6 +324,7 @@ func (m *Manager) readers() core.Readers {
 		},
 		Backlog:         func() bool { return m.engine.HasBacklog() },
 		BackupPeerWaits: func(at netip.AddrPort) bool { return m.engine.BackupPeerWaits(at) },
+		Incompatible:    m.incompatible,
 		Flows:           func(k model.Key) map[vpn.PartnerID]int { return m.engine.ExitsInUse(k) },
 		DirectTrunk:     func(id gateway.ID) bool { return m.engine.TrunkStats(id).Direct },
 	}
@@ -389,7 +403,7 @@ func (m *Manager) OnPeer(e mesh.Event) {
 		}
 	case mesh.Heartbeat:
 		if !peer.Port.Answers(time.Now()) {
-			loop.Wake(m.toAsk.C)
+			loop.Wake(m.portsDue)
 		}
 	default:
 	}

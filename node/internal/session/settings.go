@@ -18,7 +18,7 @@ import (
 func (m *Manager) settingsLoop(ctx context.Context) error {
 	stale := make(chan struct{}, 1)
 	loop.Follow(m.store.Subscribe, func(r cluster.Ref) bool {
-		return r.Kind == "setting" || r.Kind == "gateway" || r.Kind == "admission"
+		return r.Kind == "setting" || r.Kind == "gateway" || r.Kind == "admission" || r.Kind == cluster.KindNetwork
 	}, stale)
 	for {
 		m.refreshSettings()
@@ -42,6 +42,10 @@ func (m *Manager) readSettings() error {
 	if err != nil {
 		return err
 	}
+	networks, err := m.store.NetworksWithoutRoutes()
+	if err != nil {
+		return err
+	}
 	names := m.store.DNS(nil)
 	next := &core.Settings{
 		Policy: setting(model.SettingPolicy), Preferences: preferences, PublicName: names.PublicName,
@@ -51,6 +55,9 @@ func (m *Manager) readSettings() error {
 		Members:    map[gateway.ID]model.Gateway{},
 	}
 	next.ClientBalancers, _ = model.ParseBalancers(setting(model.SettingClientBalancers)) // checked when it was set
+	for _, n := range networks {
+		next.Exits = append(next.Exits, n.Via)
+	}
 	nat := setting(model.SettingGatewayNAT)
 	for _, g := range members {
 		next.Members[g.Node] = model.Gateway{Node: g.Node, Name: g.Name, Site: g.Site, Public: g.Public}

@@ -264,7 +264,7 @@ func (m *Manager) unready() (reason string, cause Condition) {
 func (m *Manager) Fitness() vip.Fitness {
 	p := m.partition.Load()
 	s := vip.Fitness{
-		Priority: vip.Active, Split: p.Split, Yields: p.InMinority, Unsure: p.Outnumbered || p.HoldsBack,
+		Priority: vip.Active, Split: p.Split, Yields: p.Outranked, Unsure: p.Outnumbered || p.HoldsBack,
 		Isolated: p.Isolated,
 	}
 	switch _, standby := m.cfg.Offer(); {

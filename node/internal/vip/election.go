@@ -108,7 +108,7 @@ const (
 type Fitness struct {
 	Priority Priority
 	Split    bool // another gateway is unreachable and may still be running
-	Yields   bool // this gateway is on the minority side of a partition, so it sends no periodic announcements
+	Yields   bool // this gateway is on the outranked side of a partition, so it sends no periodic announcements
 	Cedes    bool // this gateway gives the address up while another gateway keeps probing for it
 	Unsure   bool // the unreachable gateways may be healthy, so this gateway takes no address
 	Isolated bool // this gateway hears no device either, so it gives up its addresses
@@ -271,7 +271,7 @@ func (e *election) mayTake(s Status, v view, now time.Time) bool {
 // whether heartbeats show another holder.
 //
 // The holder with the lower MAC wins. A rival that goes on announcing although it has lost does not hear this gateway.
-// Then a gateway on the minority side yields too, or its announcements would draw the devices away from the majority.
+// Then a gateway on the outranked side yields too, or its announcements would draw the devices from the other side.
 func (e *election) outranked(claimed bool, f Fitness, now time.Time) bool {
 	if now.Before(e.doubt) {
 		return e.rival.within(doubtTime, now)

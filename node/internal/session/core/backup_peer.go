@@ -177,6 +177,7 @@ func (c *Core) noteBoot(d *device, n gateway.ID, boot int64, wasOpen bool) {
 		late = c.mayBeLate(d, d.paths.open[i], wasOpen)
 		d.paths.open[i].booted = uint32(c.world.Wall.Unix())
 	}
+	c.restartSilence(d)
 	c.notePresence(d, presence{boot: boot, late: late})
 }
 
@@ -269,16 +270,16 @@ func (c *Core) arbiter(d *device, row placement.Session) gateway.ID {
 // When a device boots, its backup peers send initiations to the backup gateways, and its main peer sends one to the
 // configured endpoint.
 type presenceFacts struct {
-	age        time.Duration // time since the presence arrived
-	waited     time.Duration // the part of the age that was spent waiting for a reconnect burst
-	booted     bool
-	late       bool // this gateway serves the device, whose backup peer has probably just connected at a retry
-	queued     bool // the device's own initiation may be waiting in a reconnect burst
-	served     bool // this gateway serves the device, with keys that the device still has
-	fixed      bool // the device's client does not roam, and can contact its live entry gateway by itself
-	answered   bool // since the device booted, a gateway has responded to an initiation from its main peer
-	held       bool // this gateway must wait before it takes the device over, for example in a partition
-	inMinority bool // the majority side of a partition may be serving the device
+	age       time.Duration // time since the presence arrived
+	waited    time.Duration // the part of the age that was spent waiting for a reconnect burst
+	booted    bool
+	late      bool // this gateway serves the device, whose backup peer has probably just connected at a retry
+	queued    bool // the device's own initiation may be waiting in a reconnect burst
+	served    bool // this gateway serves the device, with keys that the device still has
+	fixed     bool // the device's client does not roam, and can contact its live entry gateway by itself
+	answered  bool // since the device booted, a gateway has responded to an initiation from its main peer
+	held      bool // this gateway must wait before it takes the device over, for example in a partition
+	outranked bool // the other side of a partition may be serving the device
 
 	awaitsLast bool // the device should return to its last gateway, but has no NAT mapping for that gateway yet
 }
@@ -296,7 +297,7 @@ const (
 
 func (f presenceFacts) decide() presenceAction {
 	switch {
-	case f.served, f.fixed, f.inMinority && !f.booted, f.age-f.waited > presenceTTL:
+	case f.served, f.fixed, f.outranked && !f.booted, f.age-f.waited > presenceTTL:
 		return ignorePresence
 	case f.late:
 		return awaitKeepalive
@@ -312,7 +313,7 @@ func (c *Core) factsOf(d *device, n presence, row placement.Session) presenceFac
 	file, p := c.fileOf(d.key), &c.partition
 	hasEndpoint := !clientkind.Of(file.Kind).OmitsEndpoint(len(file.Backups) > 0)
 	f := presenceFacts{
-		age: c.now.Sub(n.at), waited: n.waited, booted: n.boot != 0, inMinority: p.inMinority,
+		age: c.now.Sub(n.at), waited: n.waited, booted: n.boot != 0, outranked: p.outranked,
 		fixed: hasEndpoint && row.Roaming == placement.Fixed && c.lives(row.Owner) && c.lives(c.entryOf(row)),
 		held:  p.holdsBack(row.Owner), awaitsLast: c.awaitsLastPath(d, row),
 	}

@@ -50,6 +50,10 @@ type Readers struct {
 	Backlog         func() bool               // see vpn.Engine.HasBacklog
 	BackupPeerWaits func(netip.AddrPort) bool // see vpn.Engine.BackupPeerWaits
 
+	// Incompatible returns the gateways that run, but cannot link to this gateway because of their version. The list
+	// may have duplicates, and gateways that are not members. The caller owns the slice.
+	Incompatible func() []gateway.ID
+
 	// Only rebalancing needs the following two.
 	Flows       func(model.Key) map[vpn.PartnerID]int // see vpn.Engine.ExitsInUse
 	DirectTrunk func(gateway.ID) bool                 // whether the trunk to a gateway works without a fallback

@@ -170,18 +170,25 @@ func shorten(script []string) []string {
 	return script
 }
 
-var hostFaults = []string{"crash", "off", "stop", "freeze", "starve", "drain", "block", "sever", "deaf", "unplug"}
+var hostFaults = []string{"crash", "off", "stop", "freeze", "starve", "drain", "block", "sever", "deaf", "unplug", "hang", "stutter"}
 
 // randomScript returns the history of a seed.
 func randomScript(seed int) []string {
 	r := scriptWriter{Rand: rand.New(rand.NewPCG(uint64(seed), 1))}
-	if seed%6 == 5 {
+	switch seed % 12 {
+	case 5, 11:
 		r.addLastingFaults(seed)
+		return r.lines
+	case 1, 4, 10:
+		r.addSiteFaults(seed)
 		return r.lines
 	}
 	r.gateways, r.addressing = 2+r.IntN(4), r.pick("own", "own", "own", "virtual", "virtual", "balancer", "announced")
 	r.add("cluster seed=%d gateways=%d addressing=%s delay=%s %s", seed, r.gateways, r.addressing, r.pick("1ms", "5ms", "20ms"),
 		r.pick("", "", "", "places=0,80,30", "standby=b", "sites=x,y", "addresses=any", "capacity=2"))
+	for range r.IntN(3) {
+		r.add("network %s", r.pick(r.gateway(), r.gateway()+","+r.gateway()))
+	}
 	for range 1 + r.IntN(3) {
 		r.addDevice()
 	}
@@ -199,6 +206,7 @@ type scriptWriter struct {
 	lines      []string
 	gateways   int
 	addressing string
+	public     []string // the gateways that files can name; nil: all
 	devices    int
 	survivors  []string // the busy devices that do not depend on one gateway
 }
@@ -210,19 +218,75 @@ func (w *scriptWriter) add(format string, args ...any) {
 func (w *scriptWriter) pick(choices ...string) string { return choices[w.IntN(len(choices))] }
 func (w *scriptWriter) gateway() string               { return string(rune('a' + w.IntN(w.gateways))) }
 
+func (w *scriptWriter) publicGateways() []string {
+	if w.public != nil {
+		return w.public
+	}
+	return strings.Split("abcde"[:w.gateways], "")
+}
+
+func (w *scriptWriter) addCut(from, to string) {
+	w.add("cut %s %s %s %s", w.pick("mesh", "wireguard", "both", "both"), from, to, w.pick("", "", "oneway"))
+}
+
+// addSiteFaults writes a whole script with an office and a cloud. Its faults last long enough to break the rule in sim_reach_test.go.
+func (w *scriptWriter) addSiteFaults(seed int) {
+	w.gateways = 2 + w.IntN(4)
+	w.addressing = "own"
+	all := w.publicGateways()
+	w.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	inOffice := 1 + w.IntN(len(all)-1)
+	office := strings.Join(all[:inOffice], ",")
+	cloud := strings.Join(all[inOffice:], ",")
+	var sites []string
+	for _, name := range w.publicGateways() {
+		sites = append(sites, fmt.Sprint(strings.Contains(office, name)))
+	}
+	layout := w.pick("", "", "sites="+strings.Join(sites, ","), "dialout="+office)
+	if strings.HasPrefix(layout, "dialout") {
+		w.public = all[inOffice:]
+	}
+	w.add("cluster seed=%d gateways=%d delay=%s %s", seed, w.gateways, w.pick("1ms", "5ms", "20ms"), layout)
+	w.add("network %s", w.pick(office, office, all[0]))
+	if second := w.pick("", "", "", office, cloud, office+","+cloud); second != "" {
+		w.add("network %s", second)
+	}
+	for range 1 + w.IntN(4) {
+		w.addDevice()
+	}
+	w.add("start")
+	w.add("wait %dms", 3000+w.IntN(9000))
+	for range 1 + w.IntN(2) {
+		switch n := w.IntN(8); {
+		case n < 3:
+			w.addCut(office, cloud)
+		case n < 5:
+			w.addCut(cloud, office)
+		default:
+			w.add("%s %s", w.pick("hang", "stutter", "off", "crash", "sever", "drain"), w.gateway())
+		}
+		w.add("wait %s", w.pick("8s", "20s", "50s", "70s"))
+		if w.IntN(3) == 0 {
+			w.add("%s %s", w.pick("reboot", "roam", "wake", "wake"), w.device())
+			w.add("wait 65s")
+		}
+	}
+	w.add("converge")
+}
+
 func (w *scriptWriter) device() string { return fmt.Sprint("d", 1+w.IntN(w.devices)) }
 
 func (w *scriptWriter) addDevice() {
 	w.devices++
 	kind, nat := clientkind.All[w.IntN(len(clientkind.All))], w.pick("none", "cone", "cone", "symmetric")
 	name, backups, extra := w.pick(kind.Name, kind.Name, "android", "", "client"), "", w.pick("", "", "", "", "idle", "prefer="+w.gateway())
-	if kind = clientkind.Of(name); !kind.OnePeer && name != "client" && (w.addressing == "own" || w.addressing == "virtual") && w.IntN(3) > 0 {
-		backups = "backups=" + "a,b,c,d,e"[:2*w.gateways-1]
+	if kind = clientkind.Of(name); !kind.OnePeer && (w.addressing == "own" || w.addressing == "virtual") && w.IntN(3) > 0 {
+		backups = "backups=" + strings.Join(w.publicGateways(), ",")
 	}
 	if backups == "" && w.addressing == "own" && kind.Roaming == clientkind.Roams && name != "client" && w.IntN(4) == 0 {
 		nat, extra = "none", "listens="+w.pick("address", "name")
 	}
-	w.add("device kind=%s nat=%s endpoint=%s %s %s", cmp.Or(name, "default"), nat, w.gateway(), backups, extra)
+	w.add("device kind=%s nat=%s endpoint=%s %s %s", cmp.Or(name, "default"), nat, w.pick(w.publicGateways()...), backups, extra)
 	if w.addressing != "own" || (!kind.KeepsEndpoint(backups != "") && (backups != "" || nat == "none")) {
 		w.survivors = append(w.survivors, fmt.Sprint("d", w.devices))
 	}
@@ -239,7 +303,7 @@ func (w *scriptWriter) addOverlappingFaults() {
 		case n < 13:
 			w.add("heal %s", w.gateway())
 		case n < 15:
-			w.add("%s %s %s", w.pick("block", "sever", "oneway"), target, w.gateway())
+			w.addCut(target, w.gateway())
 		case n < 18:
 			w.add("%s %s", w.pick("reboot", "roam", "forget", "reload"), w.device())
 		default:

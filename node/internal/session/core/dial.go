@@ -152,7 +152,7 @@ func (c *Core) mayDial() bool {
 	electing := slices.ContainsFunc(c.world.Virtual, func(v vip.Status) bool {
 		return v.Holder.IsZero() && len(v.Next) > 0
 	})
-	return c.ready() && !c.world.Own.Silenced && !electing && !c.partition.mustYield && c.partition.state != yielding
+	return c.ready() && !c.world.Own.Silenced && !electing && c.partition.state != yielding
 }
 
 // initiators returns the gateways that accept devices, the oldest member first.
@@ -185,7 +185,7 @@ func chooseInitiator(candidates []gateway.ID, virtual []vip.Status, configured g
 // whether it did.
 func (c *Core) checkDialTarget(d *device, candidates []gateway.ID) bool {
 	row, owned := c.table.Owner(d.key)
-	t, served := d.dial, owned && (c.lives(row.Owner) || c.partition.replies(row.Owner))
+	t, served := d.dial, owned && c.lives(row.Owner)
 	t.ours = chooseInitiator(candidates, c.world.Virtual, c.fileOf(d.key).Gateway) == c.self &&
 		(!served || row.Owner == c.self)
 	_, allowed := c.read.Device(d.key)

@@ -142,7 +142,7 @@ const (
 	uncertainPause = 100 * time.Millisecond
 	// between the two handshakes (see displaceKeys); clients ignore initiations 20 ms apart
 	displacePause = 60 * time.Millisecond
-	// replaces uncertainPause on the minority side, so that the majority acts first
+	// replaces uncertainPause on the outranked side, so that the other side acts first
 	yieldPause = 2 * rehandshakeSilence
 )
 
@@ -179,21 +179,18 @@ const (
 	heardWithin = 350 * time.Millisecond
 	sameSplit   = 5 * time.Second // gateways that fail within this time are taken to be on one side
 
-	askInterval = 150 * time.Millisecond // between liveness requests while a decision depends on the reply
-	askRarely   = 5 * time.Second        // between liveness requests otherwise
-	askTime     = 150 * time.Millisecond // time to wait for the first reply, in addition to three round trips
-
-	leaveTime  = 300 * time.Millisecond  // time for the minority side's devices to move to the majority side
+	leaveTime  = 300 * time.Millisecond  // time for the devices of an outnumbered side to move to the other side
 	steadyGap  = 1200 * time.Millisecond // longest pause within steady traffic, such as one ping a second
 	listenTime = leaveTime + steadyGap   // a gateway that hears nothing for this long is isolated
 	// length of the state trying, which must end before the engine renews imported keys
 	tryTime    = 800 * time.Millisecond
-	rejoinTime = 3 * time.Second // the mesh reconnects within this time
+	tryAgain   = 520 * time.Millisecond // within that state; the engine ignores a re-handshake in the first 500 ms
+	rejoinTime = 3 * time.Second        // the mesh reconnects within this time
 	// after a failed test; the delay quadruples, because each test disturbs a device
 	firstRetry = time.Minute
 
-	// ends rejoinTime early for a majority; the handshake of a trunk is repeated within this time
-	rejoinQuiet = 500 * time.Millisecond
+	// ends rejoinTime early for a side that is not outnumbered
+	rejoinQuiet = 650 * time.Millisecond
 
 	// between the initiations of a peer test; rechecks of a distant device take longer
 	peerTestStep = 200 * time.Millisecond
@@ -207,14 +204,14 @@ const (
 	// a device that is silent for this long is idle, and gets one quick re-handshake
 	idleAfter = 2 * time.Second
 	idleRetry = 10 * time.Second // the wait after idleAfter; most silent devices are merely idle
-	// all later waits; on the minority side it quadruples, or devices would flap
+	// all later waits; on the outranked side it quadruples, or devices would flap
 	slowRehandshake = time.Minute
 	// re-handshakes go on after the last unreachable gateway has synced or exited
 	rehandshakeLinger = 3 * time.Second
 	rehandshakeReset  = 30 * time.Second // steady traffic for this long resets a device's backoff
 	// after the last failure; a gateway that cannot receive has given up by then
 	rehandshakeEnd = time.Hour
-	stayTime       = 15 * time.Second // by then the majority side has taken all devices that it reaches
+	stayTime       = 15 * time.Second // by then the higher side has taken all devices that it reaches
 
 	// rehandshakeDelay outlasts another gateway's quick re-handshakes, because a client keeps only one handshake in
 	// progress.
@@ -234,8 +231,8 @@ const (
 	responseWait = 2 * time.Second
 	// the engine ends a session this long after its last handshake
 	sessionLife = 3 * vpn.RejectAfterTime
-	// time for a gateway to link, or to reply to a liveness request
-	absenceWait       = 3 * askInterval
+	// time for an absent gateway to link, directly or through its trunk
+	absenceWait       = 450 * time.Millisecond
 	reconnectInterval = 25 * time.Millisecond // with dialBatch: 2,000 initiations a second
 )
 

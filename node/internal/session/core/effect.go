@@ -114,16 +114,14 @@ type (
 	// zero.
 	Partition struct {
 		Split       bool // a gateway is unreachable, and may still be running
-		InMinority  bool // the unreachable side is larger, or equally large and has the lowest ID
-		Outnumbered bool // the unreachable side is larger
-		Doubts      bool // this gateway may be the one that is cut off
+		Outranked   bool // the unreachable side ranks higher: by its networks, its size, and its lowest ID
+		Outnumbered bool // the unreachable side is larger, and has exits of at least as many networks
+		Doubts      bool // this gateway may be the one that is cut off, or may lose its devices to the other side
 		HoldsBack   bool // this gateway does not take over the devices of unreachable gateways
 		Isolated    bool // this gateway must send nothing to devices
 	}
 	// DeferBackupPeers calls [vpn.Engine.DeferBackupPeers]. It is emitted when it changes, and starts as false.
 	DeferBackupPeers bool
-	// AskLiveness sends liveness requests to gateways through their trunks. The replies go into World.Peers.
-	AskLiveness []gateway.ID
 	// ProbeNetwork tests whether the host can receive from the network that leads to these addresses. Its result is
 	// [NetworkProbed].
 	ProbeNetwork []netip.Addr
@@ -148,17 +146,6 @@ type (
 	// the count.
 	CountSteered gateway.ID
 )
-
-// Liveness returns the reply to liveness requests, given whether this gateway is able to serve devices.
-func (p Partition) Liveness(ready bool) vpn.Liveness {
-	switch {
-	case !ready || p.Isolated:
-		return vpn.NoReply
-	case p.Doubts:
-		return vpn.Serving
-	}
-	return vpn.TakingOver
-}
 
 // Messages to other gateways.
 type (
@@ -283,7 +270,6 @@ func (CloseBackupPeer) forEngine()   {}
 func (ResumeBackupPeer) forEngine()  {}
 func (Partition) forEngine()         {}
 func (DeferBackupPeers) forEngine()  {}
-func (AskLiveness) forEngine()       {}
 func (ProbeNetwork) forEngine()      {}
 func (Resolve) forEngine()           {}
 func (DialTarget) forEngine()        {}

@@ -78,7 +78,9 @@ func (c *Core) reviewFailover() {
 	p := &c.partition
 	c.observe()
 	// the plans date from the split, when each side had its own first successors
-	if f.state == rejoining && p.mayClaim() {
+	rejoined := f.state == rejoining && p.mayClaim()
+	// this gateway has left the devices to successors that may be the ones that have just failed
+	if rejoined || (c.world.Own.Evacuates() && len(f.down) > 0) {
 		f.down = append(f.down, p.unreachable...)
 	}
 	down := f.down
@@ -131,7 +133,7 @@ func (c *Core) planFailover(dead gateway.ID) {
 // newer row since. The dead gateway may have responded, and died before its row was replicated. Such a device would
 // keep sending there, and no other gateway knows its address.
 func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
-	if c.world.Peers.Of(dead).Alive() || c.partition.muted || c.partition.replies(dead) { // that gateway may be alive
+	if c.world.Peers.Of(dead).Alive() || c.partition.muted { // that gateway may be alive
 		return nil
 	}
 	var rows []placement.Session
@@ -359,8 +361,8 @@ func (c *Core) onPartitionState(was partitionState) {
 	case p.state == trying:
 		c.setTimer(timerTestReceiving, 0) // fires after the takeovers that are due now
 	case p.state == yielding:
-		c.log.Warn("other gateways are running but unreachable over the mesh; not taking over their devices",
-			"hint", "check the firewalls for the mesh port")
+		c.log.Warn("other gateways are running but unreachable; not taking over their devices",
+			"hint", "check the network between the gateways")
 		c.abandonTakeovers()
 		c.planAgain()
 	// the plans may rely on successors that have since become unreachable
@@ -373,6 +375,20 @@ func (c *Core) onPartitionState(was partitionState) {
 		c.planAgain()
 	case was == isolated:
 		c.log.Info("no longer isolated: receiving from the network again")
+	}
+}
+
+// tryReceiving does the work of the state trying. The side that ranks higher makes a second attempt. Both sides notice
+// a split at the same moment, and a client ignores an initiation that closely follows another.
+func (c *Core) tryReceiving() {
+	p := &c.partition
+	if p.state != trying {
+		return
+	}
+	c.takeOverDue() // an idle gateway has no other devices for the test
+	c.testReceiving()
+	if !p.outranked && c.now.Sub(p.since) < tryAgain {
+		c.setTimer(timerTestReceiving, tryAgain)
 	}
 }
 

@@ -49,6 +49,9 @@ func (c *Core) handshake(d *device, why Reason, route vpn.Route) {
 	if _, allowed := c.read.Device(d.key); !allowed { // the engine would refuse, and report no end of the attempt
 		return
 	}
+	if why != WentSilent {
+		c.restartSilence(d)
+	}
 	h := Handshake{Device: d.key, Mode: modeOf(why), Route: route}
 	if h.Mode == Rehandshake {
 		h.Lead = c.lead()
@@ -118,13 +121,22 @@ func (c *Core) silences(yield func(*device, time.Duration) bool) {
 	}
 }
 
-// rehandshakeBackoff returns how long a device must be silent before its next re-handshake, given the number of earlier
-// attempts. The minority side waits much longer, but still tries eventually, because the other side may have died.
-func rehandshakeBackoff(attempts int, inMinority, urgent bool) time.Duration {
+// persistence says how hard a gateway tries to get a silent device back.
+type persistence uint8
+
+const (
+	insists  persistence = iota // the other side must end up without the device
+	contests                    // outranked, but the device had stayed: quick attempts, which the other side outlasts
+	reminds                     // the other gateways seem to have exited
+	givesWay                    // outranked; it still tries eventually, because the other side may have died
+)
+
+// backoff returns how long a device must be silent before its next re-handshake, given the number of earlier attempts.
+func (p persistence) backoff(attempts int) time.Duration {
 	switch {
-	case inMinority:
+	case p == givesWay:
 		return slowRehandshake << (2 * min(attempts, 2))
-	case !urgent && attempts > 0:
+	case p == reminds && attempts > 0, p == contests && attempts >= quickRehandshakes:
 		return slowRehandshake
 	case attempts < quickRehandshakes:
 		return rehandshakeSilence
@@ -141,11 +153,20 @@ type rehandshakes struct {
 
 // silence is the state of the re-handshakes with one device.
 type silence struct {
-	changed  time.Time // the value of partition.changed for which the other fields are valid
+	began    time.Time // of this schedule: the last change of the partition, or the device's arrival if that is later
 	attempts int
 	at       time.Time // time of the last re-handshake
 	found    time.Time // when the device was last found silent
-	stayed   bool      // the device still sent here by itself after stayTime, so it gets no minority backoff
+	stayed   bool      // the device still sent here by itself after stayTime, so this gateway does not give way
+}
+
+// restartSilence begins a new schedule of re-handshakes for a device that has booted, or was drawn to this gateway. In a
+// split the other side may want the device too. The side that ranks higher then needs its quick attempts, and the other
+// side must not take the device for one that has stayed.
+func (c *Core) restartSilence(d *device) {
+	if c.partition.anyUnreachable {
+		d.silence = &silence{began: c.now, found: c.now}
+	}
 }
 
 // wanted reports whether re-handshakes are needed, because devices may be with a gateway that the session table does
@@ -189,15 +210,18 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 		if silent < rehandshakeSilence || (d.silence != nil && now.Sub(d.silence.at) < rehandshakeSilence) {
 			continue
 		}
-		if d.silence == nil || !d.silence.changed.Equal(p.changed) || d.silence.found.Before(r.ended) {
-			d.silence = &silence{changed: p.changed}
+		if d.silence == nil || d.silence.began.Before(p.changed) || d.silence.found.Before(r.ended) {
+			d.silence = &silence{began: p.changed, found: now}
 		}
 		s := d.silence
-		inMinority := s.update(p, silent, now)
-		if !recent && (inMinority || silent > idleAfter || s.attempts >= quickRehandshakes) {
+		tries := s.update(p, silent, now)
+		if tries != givesWay && recent && !urgent {
+			tries = reminds
+		}
+		if !recent && (tries == givesWay || silent > idleAfter || s.attempts >= quickRehandshakes) {
 			continue
 		}
-		if min(silent, now.Sub(s.at)) >= rehandshakeBackoff(s.attempts, inMinority, urgent || !recent) {
+		if min(silent, now.Sub(s.at)) >= tries.backoff(s.attempts) {
 			overdue[d], due = silent+time.Duration(s.attempts)*time.Hour, append(due, d)
 		}
 	}
@@ -210,19 +234,24 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 	return due[:n]
 }
 
-// update records that the device has been silent for the given time, and reports whether it gets the backoff of the
-// minority side.
-func (s *silence) update(p *partition, silent time.Duration, now time.Time) (inMinority bool) {
-	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(p.changed) > stayTime)
-	inMinority = p.inMinority && !s.stayed && !(p.passed && s.at.IsZero())
-	if now.Sub(s.found) > rehandshakeReset && !inMinority {
+// update records that the device has been silent for the given time, and returns how hard this gateway's side tries.
+func (s *silence) update(p *partition, silent time.Duration, now time.Time) persistence {
+	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(s.began) > stayTime)
+	last := s.found
+	s.found = now
+	if p.outranked && !s.stayed && !(p.passed && s.at.IsZero()) {
+		return givesWay
+	}
+	if now.Sub(last) > rehandshakeReset {
 		s.attempts = 0
 	}
-	if silent > idleAfter && !inMinority {
+	if silent > idleAfter {
 		s.attempts = max(s.attempts, quickRehandshakes-1)
 	}
-	s.found = now
-	return inMinority
+	if p.outranked {
+		return contests
+	}
+	return insists
 }
 
 // Suppose that gateway B wrongly claims a non-roaming device from its owner A. The client keeps sending to A, but it
@@ -311,7 +340,7 @@ func (c *Core) guardAgainstRival(d *device, owner placement.Session, e vpn.Event
 		d.foreignKeys = false
 		c.setDeviceTimer(d, timerDisplaceKeys, displacePause)
 	}
-	if moved || (e.Initiator && c.partition.anyUnreachable && !c.partition.inMinority) {
+	if moved || (e.Initiator && c.partition.anyUnreachable && !c.partition.outranked) {
 		c.repeatKeepalive(d)
 	}
 	justReturned := func(g peers.Gateway) bool {

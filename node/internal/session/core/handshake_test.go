@@ -62,3 +62,19 @@ func TestRehandshakesReachAllAndEnd(t *testing.T) {
 }
 
 var epoch = time.Unix(1e9, 0)
+
+// If both sides of a split want a device, the side that ranks higher must have the last word.
+func TestHigherSideOutlastsTheOther(t *testing.T) {
+	attemptsWithin := func(p persistence, limit time.Duration) (n int) {
+		for at := p.backoff(0); at < limit; at += p.backoff(n) {
+			n++
+		}
+		return n
+	}
+	higher := attemptsWithin(insists, slowRehandshake)
+	for _, lower := range []persistence{contests, givesWay} {
+		if got := attemptsWithin(lower, slowRehandshake); got >= higher {
+			t.Errorf("persistence %d makes %d attempts in a minute, want fewer than the higher side's %d", lower, got, higher)
+		}
+	}
+}

@@ -6,17 +6,17 @@ import "time"
 // be cut off or unable to receive. A device roams on any authentic message, so a wrong claim takes it away from a
 // healthy gateway.
 //
-//	           hears no peer, or in minority       a device or the network answers
+//	           hears no peer, or outranked         a device or the network answers
 //	connected ──────────────────────────► listening ─────────────────────────────► trying; if outnumbered: testingPeers
 //	    ▲                                 ▲ ▲ │  │ nothing comes, or                 │ no device answers,
 //	    │ from listening, trying and      │ │ │  ▼ its devices have left             │ or it is taken back
 //	    │ testingPeers: peers are dead    │ │ │ isolated ◄───────────────────────────┘
 //	    │ from all: all are reachable     │ │ │  │ something comes
 //	                                      │ rejoining
-//	                                      │   ▼ the other side replies, or has taken a device back
+//	                                      │   ▼ the other side has taken a device back
 //	                                      yielding
 //
-// A gateway that is in the majority again goes from rejoining straight to connected, if the remaining gateways stay
+// A gateway that is no longer outnumbered goes from rejoining straight to connected, if the remaining gateways stay
 // silent.
 type partitionState uint8
 
@@ -27,7 +27,7 @@ const (
 	isolated                           // sends nothing
 	rejoining                          // waits for the links to come back and the session table to sync
 	testingPeers                       // takes one device to see whether its owner takes it back; see peerTest
-	yielding                           // serves devices that contact it; leaves the rest to the live majority side
+	yielding                           // serves devices that contact it; leaves the rest to the other side, which is alive
 )
 
 const (
@@ -44,8 +44,7 @@ type observation struct {
 	device           bool      // a device was heard since the last observation
 	initiated        bool      // an initiation was sent since the last observation
 	network          time.Time // start time of the last successful network probe
-	asked            bool      // the unreachable gateways have had time to reply through their trunks
-	noneReturns      bool      // for rejoinQuiet, no unreachable gateway has replied or come back
+	noneReturns      bool      // for rejoinQuiet, no unreachable gateway has come back
 	nonRoaming       bool      // this gateway owns a device that cannot move to the other side
 	peerTest         peerTestResult
 }
@@ -59,11 +58,10 @@ type isolation struct {
 	retry     time.Time // before this time, a successful probe does not end the isolated state
 	retries   int
 
-	witnessed  bool // a device was heard when this state was entered
-	woken      bool // a device ended the isolation; stay unmuted even if that device goes idle
-	takenBack  bool // the last peerTest failed: its device was taken back, or no device responded while woken was set
-	passed     bool // the last test found the other gateways dead, or they stopped replying and no test is needed
-	hadToYield bool // sides.mustYield at the last observation
+	witnessed bool // a device was heard when this state was entered
+	woken     bool // a device ended the isolation; stay unmuted even if that device goes idle
+	takenBack bool // the last peerTest failed: its device was taken back, or no device responded while woken was set
+	passed    bool // the last test found the other gateways dead
 
 	heard  time.Time // when a device was last heard
 	streak int       // consecutive observations of devices, at most steadyGap apart
@@ -80,12 +78,7 @@ func (i *isolation) observe(s observation, now time.Time) {
 	i.initiated = i.initiated || s.initiated
 	i.woken = (i.woken && !s.moreUnreachable) || (i.muted && s.device)
 	next := i.next(s, now)
-	// the other side has stopped replying: start over
-	if i.hadToYield && !s.mustYield && next != connected && next != rejoining {
-		*i = isolation{state: listening, since: now, passed: true}
-		return
-	}
-	i.hadToYield, i.passed = s.mustYield, i.passed && !s.moreUnreachable
+	i.passed = i.passed && !s.moreUnreachable
 	i.muted = next == isolated || (next == rejoining && i.muted && !s.device && !s.fewerUnreachable)
 	if next == i.state {
 		return
@@ -99,7 +92,7 @@ func (i *isolation) observe(s observation, now time.Time) {
 		i.retry, i.retries = now.Add(firstRetry<<(2*min(i.retries, maxRetries-1))), i.retries+1
 	}
 	i.takenBack = (i.takenBack && s.peerTest == peerTestOpen) || failed
-	i.passed = s.peerTest == peerTestPassed || (i.passed && i.state == listening && next == connected)
+	i.passed = s.peerTest == peerTestPassed
 	i.woken = i.woken && next != connected && next != isolated
 	i.state, i.since, i.initiated, i.witnessed = next, now, false, s.device
 }
@@ -111,8 +104,6 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 		return connected
 	case s.fewerUnreachable && i.state != connected:
 		return rejoining
-	case s.mustYield && (i.mayClaim() || i.state == testingPeers):
-		return listening
 	}
 	switch i.state {
 	case connected:
@@ -130,19 +121,17 @@ func (i *isolation) next(s observation, now time.Time) partitionState {
 	case testingPeers:
 		return i.afterPeerTest(s)
 	case yielding:
-		if !s.mustYield && !i.backsOff(s, now) {
+		if !i.backsOff(s, now) {
 			return listening
 		}
 	case isolated:
-		if s.device || (s.mustYield && s.nonRoaming) ||
-			(!s.mustYield && ((s.hearsPeer && !s.outnumbered) || (i.networkWorks(s) && i.mayRetry(now)))) {
+		if s.device || (s.hearsPeer && !s.outnumbered) || (i.networkWorks(s) && i.mayRetry(now)) {
 			return rejoining
 		}
 	case rejoining:
-		if s.noneReturns && !s.doubts() { // a synced majority need not wait for gateways that show no sign of life
+		// Size decides, as for the first takeover: the gateways that stay silent may be dead exits.
+		if s.noneReturns && s.hearsPeer && !s.outnumbered {
 			return connected
-		} else if age >= rejoinTime && i.muted && s.mustYield && !s.nonRoaming && !i.woken {
-			return isolated
 		} else if age >= rejoinTime {
 			return listening
 		}
@@ -158,11 +147,11 @@ func (i *isolation) afterListening(s observation, now time.Time) partitionState 
 	age := now.Sub(i.since)
 	deserted := s.outnumbered && i.streak >= steadyCount && i.since.Sub(i.heard) < listenTime
 	switch {
-	case s.outnumbered && age < leaveTime, s.doubts() && !s.asked:
+	case s.outnumbered && age < leaveTime:
 		return listening
-	case s.mustYield || i.backsOff(s, now):
+	case i.backsOff(s, now):
 		// If the other side is taking over, this gateway must not send to the devices, or they would roam back.
-		if s.device || i.woken || s.nonRoaming || !s.outnumbered || (s.mustYield && !s.overtaken) {
+		if s.device || i.woken || s.nonRoaming {
 			return yielding
 		}
 	case s.outnumbered && (s.device || i.woken || (i.networkWorks(s) && !deserted)):
@@ -210,5 +199,5 @@ func (i *isolation) mayClaim() bool { return i.state == connected || i.state == 
 
 // wantsProbe reports whether a successful network probe could change the state.
 func (i *isolation) wantsProbe(now time.Time) bool {
-	return i.state == listening || (!i.hadToYield && i.state == isolated && i.mayRetry(now))
+	return i.state == listening || (i.state == isolated && i.mayRetry(now))
 }

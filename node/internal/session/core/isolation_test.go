@@ -16,7 +16,7 @@ func TestBackOffEnds(t *testing.T) {
 		var last time.Duration
 		for age := time.Duration(0); age < 3*time.Hour; age += time.Second {
 			now := epoch.Add(age)
-			s := observation{sides: sides{anyUnreachable: true, outnumbered: true, inMinority: true}, moreUnreachable: age == 0, asked: true, network: now}
+			s := observation{sides: sides{anyUnreachable: true, outnumbered: true, outranked: true}, moreUnreachable: age == 0, network: now}
 			s.device = presence > 0 && age%presence == 0
 			if i.state == testingPeers {
 				s.peerTest, last = peerTestTakenBack, age
@@ -28,20 +28,7 @@ func TestBackOffEnds(t *testing.T) {
 	}
 }
 
-// A deferring gateway that a quiet device has woken once does not mute itself again.
-func TestQuietDeviceEndsIsolation(t *testing.T) {
-	const woken = 10 * time.Second
-	var i isolation
-	for age := time.Duration(0); age < time.Minute; age += 100 * time.Millisecond {
-		minority := sides{anyUnreachable: true, outnumbered: true, inMinority: true, mustYield: true, overtaken: true}
-		i.observe(observation{sides: minority, moreUnreachable: age == 0, asked: true, device: age == woken}, epoch.Add(age))
-		if want := age >= listenTime && age < woken; i.muted != want || i.mayClaim() {
-			t.Fatalf("after %v: muted is %v, state is %d", age, i.muted, i.state)
-		}
-	}
-}
-
-// The same holds without replies from the other side, however the trials fail. One datagram, which anybody can send, is no
+// A gateway that a quiet device has woken once does not mute itself again, however the peer tests fail. One datagram, which anybody can send, is no
 // reason to claim devices, or to repeat the trial sooner.
 func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 	const woken = 10 * time.Second
@@ -49,8 +36,8 @@ func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 		var i isolation
 		trials := 0
 		for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
-			now, alone := epoch.Add(age), sides{anyUnreachable: true, outnumbered: true, inMinority: true}
-			s := observation{sides: alone, moreUnreachable: age == 0, asked: true, device: age == woken, network: now}
+			now, alone := epoch.Add(age), sides{anyUnreachable: true, outnumbered: true, outranked: true}
+			s := observation{sides: alone, moreUnreachable: age == 0, device: age == woken, network: now}
 			if i.state == testingPeers {
 				s.peerTest, trials = result, trials+1
 			}
@@ -69,7 +56,7 @@ func TestTriesEndBeforeRehandshakes(t *testing.T) {
 	begin := time.Now()
 	for age := time.Duration(0); age < 3*rehandshakeEnd; age += time.Second {
 		now := begin.Add(age)
-		if i.observe(observation{sides: sides{anyUnreachable: true}, moreUnreachable: age == 0, initiated: true, asked: true, network: now}, now); i.mayClaim() {
+		if i.observe(observation{sides: sides{anyUnreachable: true}, moreUnreachable: age == 0, initiated: true, network: now}, now); i.mayClaim() {
 			last = age
 		}
 	}
@@ -99,7 +86,7 @@ func TestUnreachable(t *testing.T) {
 	} {
 		step.member.ID, step.member.Key = gateway.ID{2}, []byte{1}
 		view = view.After(now, peers.Observed{Event: mesh.Event{Kind: mesh.Changed, Member: step.member}})
-		if p.observe(gateway.ID{1}, view, false, false, now); p.anyUnreachable != step.want {
+		if p.observe(membership{self: gateway.ID{1}, view: view}, false, false, now); p.anyUnreachable != step.want {
 			t.Errorf("%s: unreachable: %v", step.name, p.anyUnreachable)
 		}
 	}

@@ -56,7 +56,7 @@ func (c *Core) rehandshakeAt(from netip.AddrPort) {
 	var pause time.Duration
 	if !d.imported {
 		pause = uncertainPause
-		if c.partition.inMinority {
+		if c.partition.outranked {
 			pause = yieldPause
 		}
 	}
@@ -72,7 +72,7 @@ func (c *Core) onForeignKeys(d *device, own placement.Session) {
 }
 
 // displaceKeys starts a second handshake with a device that may have foreign keys, if a gateway is unreachable. A
-// gateway that may itself be cut off does not, so that the majority keeps the device.
+// gateway that may itself be cut off does not, so that the higher side keeps the device.
 //
 // A client keeps its previous keys (whitepaper §6.3). So after one handshake, each packet from the former owner still
 // makes the device roam back to that gateway, which lacks the new keys. The second handshake makes the client erase the

@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 	"time"
@@ -18,92 +19,112 @@ import (
 type sides struct {
 	anyUnreachable bool
 	hearsPeer      bool
-	outnumbered    bool // the other side is larger
-	mostMissing    bool // the unreachable gateways outnumber this side, if those count that failed long before the last
-	inMinority     bool // the other side is larger, or equally large and has the lowest ID; see also stayInMinority
-	// inMinority, and a gateway there replies that it takes over, or replies and has a lower ID than all here
-	mustYield bool
-	overtaken bool // a gateway of the other side has answered a liveness request with vpn.TakingOver
+	outranked      bool // the other side ranks higher; see also stayOutranked
+	fewerNetworks  bool // outranked, because the other side has exits of more networks
+	// the other side is larger, and this side does not have exits of more networks. Size alone decides whether a
+	// takeover must wait for a peer test. Otherwise the death of a network's only exit would delay every takeover.
+	outnumbered bool
+	// the unreachable gateways rank higher, if those count too that failed long before the last
+	outrankedByAll bool
 }
 
-// doubts reports whether this gateway must send liveness requests to the unreachable gateways before it takes over
-// their devices. It must if it is on the minority side or hears no peer.
-func (s sides) doubts() bool { return s.anyUnreachable && (s.inMinority || !s.hearsPeer) }
+// doubts reports whether this gateway needs evidence before it takes over the devices of the unreachable gateways.
+func (s sides) doubts() bool { return s.anyUnreachable && (s.outranked || !s.hearsPeer) }
+
+// rank is what the sides of a partition are compared by. It follows from the configuration and not from probes, so that
+// both sides compute the same.
+type rank struct {
+	networks int // that have an exit on the side
+	gateways int
+	lowest   gateway.ID
+}
+
+// rankOf returns the rank of a side. Each element of exits has the gateways of one network.
+func rankOf(side []gateway.ID, exits [][]gateway.ID) rank {
+	r := rank{gateways: len(side)}
+	if len(side) > 0 {
+		r.lowest = slices.MinFunc(side, gateway.ID.Compare)
+	}
+	for _, via := range exits {
+		if slices.ContainsFunc(via, func(id gateway.ID) bool { return slices.Contains(side, id) }) {
+			r.networks++
+		}
+	}
+	return r
+}
+
+// above reports whether r ranks higher: by networks, then by size, then by the lowest ID.
+func (r rank) above(other rank) bool {
+	return cmp.Or(
+		cmp.Compare(r.networks, other.networks),
+		cmp.Compare(r.gateways, other.gateways),
+		other.lowest.Compare(r.lowest),
+	) > 0
+}
+
+// membership is what the sides are computed from.
+type membership struct {
+	self         gateway.ID
+	view         peers.View
+	incompatible []gateway.ID   // the members that run, but cannot link; they are on the other side
+	exits        [][]gateway.ID // see Settings
+}
 
 // sidesOf compares the sides and returns the unreachable gateways. The before argument lists the gateways that were
-// unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced. The
-// gateways in dead are on neither side.
-func sidesOf(
-	self gateway.ID, view peers.View, before, dead []gateway.ID, now time.Time,
-) (s sides, unreachable []gateway.ID) {
+// unreachable last time. Such a gateway stays unreachable, even if it is alive again, until it has synced.
+func sidesOf(m membership, before []gateway.ID, now time.Time) (s sides, unreachable []gateway.ID) {
+	unreachable = slices.Clone(m.incompatible)
 	var last time.Time
-	for g := range view.All() {
+	for g := range m.view.All() {
 		unsynced := g.Alive() && g.Presence != peers.Up
-		if g.Unreachable(now) || (unsynced && slices.Contains(before, g.ID)) {
+		missing := g.Unreachable() || (unsynced && slices.Contains(before, g.ID))
+		if missing && !slices.Contains(m.incompatible, g.ID) {
 			unreachable = append(unreachable, g.ID)
 		}
-		if g.Unreachable(now) && g.Since.After(last) {
+		if g.Unreachable() && g.Since.After(last) {
 			last = g.Since
 		}
 	}
 	if len(unreachable) == 0 {
 		return sides{}, nil
 	}
-	here, there := []gateway.ID{self}, []gateway.ID(nil)
-	for g := range view.All() {
+	here := []gateway.ID{m.self}
+	there := slices.Clone(m.incompatible)
+	for g := range m.view.All() {
 		switch isUnreachable := slices.Contains(unreachable, g.ID); {
+		case slices.Contains(m.incompatible, g.ID):
 		case !isUnreachable && isHeard(g, now):
 			here = append(here, g.ID)
-		case g.Alive(), g.Presence == peers.Discovered,
-			isUnreachable && last.Sub(g.Since) < sameSplit && !slices.Contains(dead, g.ID):
+		case g.Alive(), g.Presence == peers.Discovered, isUnreachable && last.Sub(g.Since) < sameSplit:
 			there = append(there, g.ID)
 		}
 	}
-	s = sides{anyUnreachable: true, hearsPeer: len(here) > 1, outnumbered: len(there) > len(here)}
-	s.mostMissing = len(unreachable) > len(here)
-	lowest := slices.MinFunc(here, gateway.ID.Compare)
-	s.inMinority = s.outnumbered ||
-		(len(there) == len(here) && slices.MinFunc(there, gateway.ID.Compare).Compare(lowest) < 0)
-	for _, id := range there {
-		says := view.Of(id).Port.Says(now)
-		s.overtaken = s.overtaken || says == vpn.TakingOver
-		s.mustYield = s.mustYield || (s.inMinority && (s.overtaken || (says == vpn.Serving && id.Compare(lowest) < 0)))
-	}
-	return s, unreachable
+	own := rankOf(here, m.exits)
+	other := rankOf(there, m.exits)
+	return sides{
+		anyUnreachable: true,
+		hearsPeer:      len(here) > 1,
+		outranked:      other.above(own),
+		fewerNetworks:  other.networks > own.networks,
+		outnumbered:    other.gateways > own.gateways && other.networks >= own.networks,
+		outrankedByAll: rankOf(unreachable, m.exits).above(own),
+	}, unreachable
 }
 
 func isHeard(g peers.Gateway, now time.Time) bool { return g.Linked() && g.Silence(now) < heardWithin }
-
-// silentPeers returns the peers that have stopped responding but are not yet declared failed. It returns nil if any
-// peer is still heard.
-func silentPeers(view peers.View, now time.Time) (silent []gateway.ID) {
-	for g := range view.All() {
-		if isHeard(g, now) {
-			return nil
-		} else if g.Alive() && min(g.Silence(now), now.Sub(g.Since)) >= heardWithin {
-			silent = append(silent, g.ID)
-		}
-	}
-	return silent
-}
 
 // partition is what this gateway knows about a possible network partition.
 type partition struct {
 	isolation
 	sides
 	unreachable []gateway.ID
-	replying    []gateway.ID // unreachable gateways that have replied to a liveness request
-	dead        []gateway.ID // unreachable gateways that are presumed dead; see presumeDead
-	toAsk       []gateway.ID // gateways to send liveness requests to
-	// start of the period in which requests are sent every askInterval; zero outside such a period
-	asking     time.Time
-	peerTest   peerTestResult // result for the next observation
-	changed    time.Time      // when the unreachable or replying list last changed
-	failed     time.Time      // latest failure or stop among the gateways that are still down; zero: none is down
-	vanished   time.Time      // like failed, but without the gateways that said goodbye
-	network    time.Time      // see observation
-	nonRoaming bool           // see observation
-	gaveWay    bool           // see stayInMinority
+	peerTest    peerTestResult // result for the next observation
+	changed     time.Time      // when the unreachable list last changed
+	failed      time.Time      // latest failure or stop among the gateways that are still down; zero: none is down
+	vanished    time.Time      // like failed, but without the gateways that said goodbye
+	network     time.Time      // see observation
+	nonRoaming  bool           // see observation
+	gaveWay     bool           // see stayOutranked
 
 	started time.Time // start of this process
 	peers   int       // number of other gateways in the store at that time
@@ -111,74 +132,37 @@ type partition struct {
 
 // observe updates p from the view. The device flag says whether a device was heard since the
 // last call. The initiated flag says whether an initiation was sent since the last call.
-func (p *partition) observe(self gateway.ID, view peers.View, device, initiated bool, now time.Time) {
-	before, wasReplying := p.unreachable, p.replying
-	wait := replyTime(view)
-	p.presumeDead(view, wait, now)
-	p.sides, p.unreachable = sidesOf(self, view, before, p.dead, now)
-	p.stayInMinority()
+func (p *partition) observe(m membership, device, initiated bool, now time.Time) {
+	before := p.unreachable
+	p.sides, p.unreachable = sidesOf(m, before, now)
+	p.stayOutranked()
 	s := observation{
 		sides: p.sides, device: device, initiated: initiated, network: p.network, nonRoaming: p.nonRoaming,
 		peerTest: p.peerTest,
 	}
-	p.peerTest, p.replying = peerTestOpen, nil
-	for g := range view.All() {
-		if p.needsReplies() && g.Port.Says(now) != vpn.NoReply && p.isUnreachable(g.ID) {
-			p.replying = append(p.replying, g.ID)
-		}
-	}
-	s.asked = !p.asking.IsZero() && now.Sub(p.asking) >= wait
+	p.peerTest = peerTestOpen
 	s.moreUnreachable = slices.ContainsFunc(p.unreachable, func(id gateway.ID) bool {
 		return !slices.Contains(before, id)
 	})
 	s.fewerUnreachable = slices.ContainsFunc(before, func(id gateway.ID) bool {
 		return !slices.Contains(p.unreachable, id)
 	})
-	if s.moreUnreachable || s.fewerUnreachable || len(p.replying) != len(wasReplying) {
+	if s.moreUnreachable || s.fewerUnreachable {
 		p.changed = now
 	}
-	s.noneReturns = len(p.replying) == 0 && now.Sub(p.changed) >= rejoinQuiet+wait
-	p.failed, p.vanished = p.lastFailures(view)
+	s.noneReturns = now.Sub(p.changed) >= rejoinQuiet
+	p.failed, p.vanished = p.lastFailures(m.view)
 	p.isolation.observe(s, now)
-	p.planAsking(silentPeers(view, now), now)
 }
 
-// stayInMinority keeps a gateway in the minority once it has given way to a larger side, until enough gateways return
-// or a peer test finds them dead. If the gateway loses a peer of its own side later, sidesOf counts only that peer, so
-// that the peer's devices are taken over. But the larger side may still run, and quick re-handshakes would then take
-// the devices back and forth.
-func (p *partition) stayInMinority() {
-	givesWay := p.outnumbered && (p.overtaken || p.state == isolated)
-	p.gaveWay = (p.gaveWay || givesWay) && p.mostMissing && p.peerTest != peerTestPassed
-	p.inMinority = p.inMinority || p.gaveWay
-}
-
-// replyTime returns how long to wait for the reply to a liveness request.
-func replyTime(view peers.View) time.Duration {
-	var rtt time.Duration
-	for g := range view.All() {
-		if g.Presence != peers.Left {
-			rtt = max(rtt, g.RTT)
-		}
-	}
-	return askTime + 3*rtt
-}
-
-// needsReplies reports whether the takeovers depend on the replies of the unreachable gateways.
-func (p *partition) needsReplies() bool { return p.doubts() || p.state == rejoining }
-
-// presumeDead updates p.dead. Gateways that fail at about the same time count as one side, but some of them may be
-// dead. Then both sides can be in the minority, and each would leave the devices to the other. The replies show that:
-// gateways reply, but none is taking over. The gateways that do not reply are then presumed dead, until they reply or
-// link.
-func (p *partition) presumeDead(view peers.View, wait time.Duration, now time.Time) {
-	if p.inMinority && !p.overtaken && len(p.replying) > 0 && now.Sub(p.changed) >= askInterval+wait {
-		p.dead = slices.Clone(p.unreachable)
-	}
-	p.dead = slices.DeleteFunc(p.dead, func(id gateway.ID) bool {
-		g := view.Of(id)
-		return !g.Unreachable(now) || p.replies(id) || g.Port.Says(now) != vpn.NoReply
-	})
+// stayOutranked keeps a gateway outranked once it has given way to the other side, until enough gateways return or a
+// peer test finds them dead. If the gateway loses a peer of its own side later, sidesOf counts only that peer, so that
+// the peer's devices are taken over. But the other side may still run, and quick re-handshakes would then take the
+// devices back and forth.
+func (p *partition) stayOutranked() {
+	behind := p.fewerNetworks || (p.outnumbered && (p.state == isolated || p.state == yielding))
+	p.gaveWay = (p.gaveWay || behind) && p.outrankedByAll && p.peerTest != peerTestPassed
+	p.outranked = p.outranked || p.gaveWay
 }
 
 // lastFailures returns the values for p.failed and p.vanished.
@@ -210,35 +194,16 @@ func latest(a, b time.Time) time.Time {
 	return a
 }
 
-// planAsking decides which gateways get liveness requests. To save time, a gateway that hears no peer starts sending
-// requests before any peer is declared unreachable.
-func (p *partition) planAsking(silent []gateway.ID, now time.Time) {
-	p.toAsk = silent
-	if p.needsReplies() || len(p.dead) > 0 {
-		p.toAsk = slices.Concat(silent, p.unreachable)
-	}
-	undecided := p.state == rejoining || (p.doubts() && (p.state == listening || p.state == testingPeers))
-	if !undecided && len(silent)+len(p.replying) == 0 {
-		p.asking = time.Time{}
-	} else if p.asking.IsZero() {
-		p.asking = now
-	}
-}
-
 func (p *partition) isUnreachable(id gateway.ID) bool {
 	return slices.Contains(p.unreachable, id)
 }
 
-func (p *partition) replies(id gateway.ID) bool {
-	return slices.Contains(p.replying, id)
-}
-
 // othersLive reports whether unreachable gateways are known to be serving their devices.
-func (p *partition) othersLive() bool { return len(p.replying) > 0 || p.state == yielding }
+func (p *partition) othersLive() bool { return p.state == yielding }
 
 // holdsBack reports whether the takeover of a gateway's devices has to wait.
 func (p *partition) holdsBack(owner gateway.ID) bool {
-	return p.muted || p.replies(owner) || (!p.mayClaim() && p.isUnreachable(owner))
+	return p.muted || (!p.mayClaim() && p.isUnreachable(owner))
 }
 
 // holdsBackRequester is like holdsBack, for a device that explicitly contacts this gateway. Such a device is taken over
@@ -259,9 +224,9 @@ func (c *Core) mayLockOut(row placement.Session) bool {
 // partitionWatch is a partition with the state that is needed to keep the partition up to date.
 type partitionWatch struct {
 	partition
-	observed, asked time.Time // times of the last observation and the last liveness request
-	traffic         Traffic   // at the last observation
-	reported        Partition
+	observed time.Time // time of the last observation
+	traffic  Traffic   // at the last observation
+	reported Partition
 
 	deviceHeard bool // a device has booted or initiated since the last observation
 	initiated   bool // an initiation went to a device without a balancer since the last observation; see noteInitiation
@@ -274,20 +239,26 @@ func (c *Core) observe() {
 	// A message with unknown keys shows that this gateway can receive, but not that the others are dead.
 	heard := w.deviceHeard || t.Received != w.traffic.Received || (t.Unknown != w.traffic.Unknown && state != listening)
 	initiated := w.initiated || (t.Initiations != w.traffic.Initiations && len(c.world.Settings.Balancers) == 0)
-	w.observe(c.self, c.world.Peers, heard, initiated, c.now)
+	m := membership{
+		self:         c.self,
+		view:         c.world.Peers,
+		incompatible: c.incompatible(),
+		exits:        c.world.Settings.Exits,
+	}
+	w.observe(m, heard, initiated, c.now)
 	w.observed, w.traffic, w.deviceHeard, w.initiated = c.now, t, false, false
 
 	is := Partition{
-		Split: w.anyUnreachable, InMinority: w.inMinority, Outnumbered: w.outnumbered,
-		Doubts: w.state != connected || w.inMinority, HoldsBack: !w.mayClaim(), Isolated: w.muted,
+		Split:       w.anyUnreachable,
+		Outranked:   w.outranked,
+		Outnumbered: w.outnumbered,
+		Doubts:      w.state != connected || w.outranked,
+		HoldsBack:   !w.mayClaim(),
+		Isolated:    w.muted,
 	}
 	if is != w.reported {
 		w.reported = is
 		c.emit(is)
-	}
-	if w.askIsDue(c.now) {
-		w.asked = c.now
-		c.emit(AskLiveness(w.toAsk))
 	}
 	if w.wantsProbe(c.now) && w.network.Before(w.since) {
 		c.probeNetwork()
@@ -297,20 +268,21 @@ func (c *Core) observe() {
 	}
 }
 
+// incompatible returns the members that run, but cannot link to this gateway, in order.
+func (c *Core) incompatible() []gateway.ID {
+	all := slices.DeleteFunc(c.read.Incompatible(), func(id gateway.ID) bool {
+		_, member := c.world.Settings.Members[id]
+		return !member || c.lives(id)
+	})
+	slices.SortFunc(all, gateway.ID.Compare)
+	return slices.Compact(all)
+}
+
 // observeAgain is like observe, for decisions that come in bursts.
 func (c *Core) observeAgain() {
 	if c.now.Sub(c.partition.observed) >= failoverInterval {
 		c.observe()
 	}
-}
-
-// askIsDue reports whether liveness requests are due.
-func (w *partitionWatch) askIsDue(now time.Time) bool {
-	pause := askInterval
-	if w.asking.IsZero() {
-		pause = askRarely
-	}
-	return len(w.toAsk) > 0 && (now.Sub(w.asked) >= pause || w.asked.Before(w.asking))
 }
 
 // probeNetwork probes the network toward some of the devices that this gateway or an unreachable gateway owns.
@@ -371,8 +343,8 @@ func (w *partitionWatch) heardBackupPeer(booted bool, now time.Time) {
 }
 
 // Outnumbered reports whether the gateways that have just become unreachable outnumber those on the side of gateway
-// self.
+// self. It ignores the networks.
 func Outnumbered(self gateway.ID, view peers.View, now time.Time) bool {
-	s, _ := sidesOf(self, view, nil, nil, now)
+	s, _ := sidesOf(membership{self: self, view: view}, nil, now)
 	return s.outnumbered
 }

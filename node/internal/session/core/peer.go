@@ -72,6 +72,7 @@ type Settings struct {
 
 	Members    map[gateway.ID]model.Gateway // only Node, Name, Site and Public are used
 	Admissions []Admission                  // oldest first
+	Exits      [][]gateway.ID               // the gateways of each network
 
 	Balancers       map[gateway.ID]Balancer // of the members that have one
 	ClientBalancers model.Balancers         // see model.SettingClientBalancers

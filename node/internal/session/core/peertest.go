@@ -10,8 +10,8 @@ import (
 	"gatemesh/vpn"
 )
 
-// A peer test lets an outnumbered gateway A find out whether gateway B is dead, when B does not reply to liveness
-// requests. A starts a handshake with one of B's devices, which moves the device to A. If B is alive, B notices the
+// A peer test lets an outnumbered gateway A find out whether an unreachable gateway B is dead.
+// A starts a handshake with one of B's devices, which moves the device to A. If B is alive, B notices the
 // silence and takes the device back by a re-handshake.
 //
 // To see whether that has happened, A sends a second initiation (a recheck), with a timestamp just after that of its
@@ -88,7 +88,7 @@ func (c *Core) newPeerTest() *peerTest {
 	var choices []choice
 	p := &c.partition
 	for _, d := range c.failover.planned.devices {
-		if d.takeover == nil || !p.isUnreachable(d.takeover.row.Owner) || p.replies(d.takeover.row.Owner) {
+		if d.takeover == nil || !p.isUnreachable(d.takeover.row.Owner) {
 			continue
 		}
 		next := choice{takeover: *d.takeover}

@@ -47,6 +47,9 @@ func (c *Core) enter(d *device, next Phase, why Reason, other gateway.ID) {
 		c.emit(EndForward{Device: d.key, Deliver: why == TransferRefused})
 		c.stop(&d.timers, timerLinger)
 	}
+	if next.sends() && !d.phase.sends() {
+		c.restartSilence(d)
+	}
 	if next != d.phase {
 		d.phase = next
 		c.record(d, why, other)
@@ -251,6 +254,7 @@ func (c *Core) onConfirmed(d *device, row, owner placement.Session, e vpn.Event)
 	}
 	if !e.Initiator && !e.Imported && !isScheduledRekey(owner, e) {
 		d.connected = c.world.Wall
+		c.restartSilence(d)
 	}
 	last, _ := c.table.Latest(d.key)
 	row.Roaming = c.learnRoute(d, e)

@@ -154,7 +154,8 @@ func (c *Core) expectResponseAnywhere(d *device, e vpn.Event) {
 func (c *Core) mayPinGateway(row placement.Session) bool {
 	f := c.fileOf(row.Device)
 	pins := clientkind.Of(f.Kind).Roaming == clientkind.PinsEachChange
-	return pins && !c.isBalanced(row) && !c.isVirtual(row.Local) && !c.isVirtual(endpointIn(f))
+	learnsOwnAddress := len(f.Backups) > 0 || !c.isVirtual(endpointIn(f))
+	return pins && learnsOwnAddress && !c.isBalanced(row) && !c.isVirtual(row.Local)
 }
 
 // channelOf returns this gateway's end of the row's proxy channel, or zero if this gateway is neither end.

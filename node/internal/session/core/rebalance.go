@@ -65,11 +65,11 @@ func (c *Core) rebalance() {
 	}
 }
 
-// mayRebalance reports whether this gateway may give devices away. The minority side of a partition may not: the other
+// mayRebalance reports whether this gateway may give devices away. The outranked side of a split may not: the other
 // side may serve these devices by now, and a transfer would take them away.
 func (c *Core) mayRebalance() bool {
 	own := &c.world.Own
-	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.partition.inMinority
+	return c.world.Settings.Rebalance && !own.Evacuates() && !own.Silenced && c.ready() && !c.partition.outranked
 }
 
 // rebalanceTargets returns the gateways that may get devices now, and the gateways that are overloaded or have not

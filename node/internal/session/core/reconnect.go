@@ -26,8 +26,8 @@ const (
 )
 
 // reconnection contacts the devices that were connected before this gateway started, and of which no running gateway
-// knows. Each attempt has up to three stages: it asks the absent gateways whether they are running, tests that with one
-// device, and sends.
+// knows. Each attempt has up to three stages: it waits for the absent gateways to link, tests with one device whether
+// they are running, and sends.
 type reconnection struct {
 	routes  map[model.Key]model.LastRoute // of the devices that are still to be contacted
 	end     time.Time                     // in case this gateway never may dial
@@ -35,7 +35,7 @@ type reconnection struct {
 	// a peer test has shown that no absent gateway serves the devices
 	trusted bool
 
-	asking time.Time           // the end of the first stage; zero outside that stage
+	waited bool                // the first stage has begun
 	test   *peerTest           // nil outside the second stage
 	rows   []placement.Session // the devices that this attempt has yet to contact, each with the route to use
 }
@@ -53,15 +53,14 @@ func (c *Core) advanceReconnection() {
 		c.testAbsent(r)
 	case len(r.rows) > 0:
 		c.contact(r)
-	case !r.asking.IsZero():
-		c.askAbsent(r)
+	case r.waited:
+		c.beginContact(r)
 	default:
 		maps.DeleteFunc(r.routes, func(k model.Key, _ model.LastRoute) bool { return !c.mustContact(r, k) })
 		if len(r.routes) == 0 || r.attempt == quickReconnects+slowReconnects || c.now.After(r.end) {
 			c.reconnection = nil
 		} else if c.mayDial() {
-			r.asking = c.now.Add(absenceWait)
-			c.askAbsent(r)
+			c.beginContact(r)
 		} else {
 			c.setTimer(timerReconnect, dialInterval)
 		}
@@ -93,25 +92,26 @@ func (c *Core) mustContact(r *reconnection, k model.Key) bool {
 		c.world.Wall.Sub(route.Handshake) < connectionLife
 }
 
-// askAbsent sends liveness requests to the gateways that have not synced with this gateway. If one of them replies that
-// it serves devices, the attempt ends, because it would take devices from that gateway.
-func (c *Core) askAbsent(r *reconnection) {
-	var absent []gateway.ID
-	serving := false
+// beginContact waits for the gateways that have not synced with this gateway. If such a gateway refuses the link, the
+// attempt ends, because it would take devices from that gateway. If the absent gateways are not the minority, they may be
+// serving the devices, so a peer test comes first.
+func (c *Core) beginContact(r *reconnection) {
+	absent := 0
 	for _, a := range c.world.Settings.Admissions {
-		if g := c.world.Peers.Of(a.ID); a.ID != c.self && g.Presence != peers.Up {
-			absent, serving = append(absent, a.ID), serving || g.Port.Says(c.now) != vpn.NoReply
+		if a.ID != c.self && c.world.Peers.Of(a.ID).Presence != peers.Up {
+			absent++
 		}
 	}
-	if len(absent) > 0 && c.now.Before(r.asking) {
-		c.emit(AskLiveness(absent))
-		c.setTimer(timerReconnect, askInterval)
+	if absent > 0 && !r.waited {
+		r.waited = true
+		c.setTimer(timerReconnect, absenceWait)
 		return
 	}
-	if r.asking = (time.Time{}); !serving && c.mayDial() {
+	r.waited = false
+	if c.mayDial() && len(c.incompatible()) == 0 {
 		r.rows = c.toContact(r)
 	}
-	switch majority := 2*len(absent) < len(c.world.Settings.Admissions); {
+	switch majority := 2*absent < len(c.world.Settings.Admissions); {
 	case len(r.rows) == 0:
 		c.endAttempt(r)
 	case majority || r.trusted:

@@ -65,6 +65,10 @@ type simDevice struct {
 	sender   *host         // the gateway that last began to send to it
 	answered time.Time     // the last answer to a ping
 	outage   time.Duration // the longest time between answers, since the last reset
+
+	reach       [maxSimNetworks]reach
+	wokeInSplit time.Time
+	disturbed   time.Time // when it last started, or its address changed
 }
 
 // client is the state that a reboot clears.
@@ -116,6 +120,7 @@ func (d *simDevice) admits(from netip.Addr, to netip.AddrPort) bool {
 // boot starts the client without keys.
 func (d *simDevice) boot() {
 	d.on = true
+	d.disturbed = d.now
 	d.client = client{endpoint: d.configured, nonRoaming: d.configured.IsValid() && d.kind.KeepsEndpoint(len(d.backups) > 0)}
 	for _, h := range d.backups {
 		d.backupPeers = append(d.backupPeers, &clientBackup{to: h.addr, losesNext: d.late})
@@ -162,7 +167,13 @@ func (d *simDevice) initiate() {
 		return
 	}
 	d.attempt++
-	d.send(m, d.hosts[d.attempt%len(d.hosts)].addr) // our own client tries every gateway
+	all := d.publicHosts()
+	d.send(m, all[d.attempt%len(all)].addr) // our own client tries every gateway
+}
+
+// publicHosts returns the hosts to which a device can send first.
+func (s *sim) publicHosts() []*host {
+	return slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool { return h.dialsOut })
 }
 
 func (d *simDevice) seal(ping bool) {
@@ -181,7 +192,7 @@ func (d *simDevice) send(m message, to netip.Addr) {
 	}
 	m.device = d
 	from := vpn.Route{Addr: d.sourceFor(to), Local: to}
-	if h := d.receiverOf(to); h != nil && h.process != nil && !h.deaf && !h.noDevices {
+	if h := d.receiverOf(to); h != nil && h.process != nil && h.admitsDevice(d) {
 		g := h.process
 		d.transmit(g, func() { g.receive(m, from) })
 	}
@@ -228,6 +239,9 @@ func (g *simGateway) toDevice(m message, to netip.AddrPort, from netip.Addr) {
 	default:
 		from = g.addr
 	}
+	if g.dialsOut {
+		g.sentTo[d] = g.now
+	}
 	g.transmit(nil, func() {
 		if d.admits(from, to) {
 			d.receive(m, from)
@@ -271,6 +285,7 @@ func (d *simDevice) open(m message, from netip.Addr) {
 		}
 		if d.heardFrom(from); m.ping {
 			d.outage, d.answered = max(d.outage, d.now.Sub(d.answered)), d.now
+			d.noteAnswers(m.networks)
 		}
 		return
 	}
@@ -298,7 +313,7 @@ func (d *simDevice) longestOutage() time.Duration { return max(d.outage, d.now.S
 
 // datagram sends a datagram between the WireGuard ports of two hosts.
 func (s *sim) datagram(from, to *host, deliver func(*simGateway)) {
-	if g := to.process; g != nil && !to.deaf && !from.noWireGuard[to.n] {
+	if g := to.process; g != nil && arrives(wireGuardPorts, from, to) && !(from.dialsOut && to.dialsOut) {
 		s.transmit(g, func() { deliver(g) })
 	}
 }

@@ -38,6 +38,9 @@ type message struct {
 	ping    bool      // a request or its answer; otherwise a keepalive
 	stamp   time.Time // of an initiation
 	backup  bool      // from or to a backup peer
+
+	// A request stands for one to the gateway, and one to the server in each network. An answer says which servers have answered too.
+	networks networkSet
 }
 
 // window refuses replayed counters.
@@ -255,7 +258,11 @@ func (s *session) seal(k *keypair, ping bool, to route) {
 	} else {
 		k.used = append(k.used, [2]uint64{counter, counter})
 	}
-	s.send(message{kind: transportMessage, key: k.simKey, counter: counter, ping: ping}, to)
+	m := message{kind: transportMessage, key: k.simKey, counter: counter, ping: ping}
+	if ping {
+		m.networks = s.answeringNetworks()
+	}
+	s.send(m, to)
 }
 
 func (s *session) keepalive() {
@@ -263,11 +270,6 @@ func (s *session) keepalive() {
 		s.seal(k, false, s.endpoint)
 	}
 	s.seal(s.current, false, s.endpoint)
-}
-
-// reachesServer reports whether this gateway has an exit to the server that the devices ping, or sees a live one.
-func (g *simGateway) reachesServer() bool {
-	return !g.noExit || slices.ContainsFunc(g.hosts, func(h *host) bool { return !h.noExit && g.view.Of(h.id).Alive() })
 }
 
 // answerPing sends the answer to a ping, or passes it to the device's successor.
@@ -296,7 +298,14 @@ func (s *session) checkAnswered() {
 }
 
 func (s *session) mayInitiate() bool {
-	return !s.paused && (!s.partition.Split || s.now.Sub(s.heard) <= 2*time.Second || !s.usable(s.current) || s.current.imported)
+	if s.paused {
+		return false
+	}
+	return !s.partition.Split || s.now.Sub(s.heard) <= 2*time.Second || !s.usable(s.current) || (s.current.imported && !s.defersRenewal())
+}
+
+func (s *session) defersRenewal() bool {
+	return s.partition.Outranked && s.current.confirmed && s.now.Sub(s.heard) > 300*time.Millisecond
 }
 
 func (s *session) requestHandshake() {
@@ -528,8 +537,6 @@ func (s *session) open(m message, from vpn.Route, injected bool) {
 	s.reportHeard()
 	if m.ping {
 		s.lastPing = s.now
-	}
-	if m.ping && s.reachesServer() {
 		s.answerPing()
 	}
 }
@@ -703,10 +710,9 @@ func (g *simGateway) takeOver(d *simDevice, to vpn.Route) bool {
 func (s *session) renewLater() {
 	k := s.current
 	s.later(vpn.MinRenewal+s.jitter(2*time.Second), func() {
-		gone := k.confirmed && s.now.Sub(s.heard) > 300*time.Millisecond
 		switch {
 		case s.current != k || !k.imported || s.pending != nil:
-		case s.mayInitiate() && !(gone && s.partition.InMinority) && s.now.Sub(s.sentHandshake) >= vpn.RekeyTimeout:
+		case s.mayInitiate() && !s.defersRenewal() && s.now.Sub(s.sentHandshake) >= vpn.RekeyTimeout:
 			s.requestHandshake()
 		default:
 			s.renewLater()

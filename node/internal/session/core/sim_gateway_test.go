@@ -25,19 +25,21 @@ type host struct {
 	addr    netip.Addr
 	standby bool
 	address peers.AddressKind
-	noExit  bool        // it needs another gateway to reach the server that the devices ping
 	process *simGateway // nil: none runs
+
+	dialsOut bool                     // its router lets in only the replies to its own packets
+	sentTo   map[*simDevice]time.Time // with dialsOut: its last datagram to each device
+	version  int                      // gateways of different versions refuse each other's links
 
 	place   time.Duration // on a line; the difference between two places is the distance that the mesh reports
 	skew    time.Duration // of its wall clock
 	revoked []bool        // by device: its store has the revocation
 	routes  map[model.Key]model.LastRoute
 
-	deaf        bool   // it receives nothing at all
-	noFrames    bool   // it hears no other gateway on the segment
-	noDevices   bool   // no datagram passes between it and the devices
-	noMesh      []bool // by host: nothing arrives there from this host's mesh port
-	noWireGuard []bool // the same for the WireGuard port
+	deaf      bool    // it receives nothing at all
+	noFrames  bool    // it hears no other gateway on the segment
+	noDevices bool    // no datagram passes between it and the devices
+	cut       []ports // by host: the ports from which nothing arrives there
 }
 
 // simGateway is a process: a real core, table and fence, with models of the driver, the engine and the mesh.
@@ -56,7 +58,10 @@ type simGateway struct {
 	merged      []placement.Session
 
 	frozen, starved bool
+	hangs           bool // its disk does not answer
+	stutters        bool
 	overloaded      bool      // as its heartbeats say
+	paused          time.Time // the end of the last pause of its stutter
 	waiting         []func()  // what has come due while it is frozen
 	busyUntil       time.Time // keeps the queued inputs in order
 
@@ -101,6 +106,7 @@ func (s *sim) start(h *host) {
 		Traffic:         func() Traffic { return g.traffic },
 		Backlog:         g.hasBacklog,
 		BackupPeerWaits: g.backupPeerWaits,
+		Incompatible:    g.incompatible,
 		Flows:           func(model.Key) map[vpn.PartnerID]int { return nil },
 		DirectTrunk:     func(id gateway.ID) bool { return g.core.canProxy(id) },
 	}}, s.now)
@@ -323,10 +329,6 @@ func (g *simGateway) applyToGateway(e EngineEffect) {
 	case DeferBackupPeers:
 		g.handshakes.deferred = bool(e)
 		g.wakeWorker(g.handshakes.idleAt)
-	case AskLiveness:
-		for _, id := range e {
-			g.askLiveness(g.gateway(id))
-		}
 	case ProbeNetwork:
 		if began := g.now; !g.deaf && !g.noDevices {
 			g.later(5*time.Millisecond, func() { g.step(NetworkProbed(began)) })
@@ -491,9 +493,13 @@ func (g *simGateway) learnRevocation(d *simDevice) {
 
 // drain sets or clears the conditions of a drain.
 func (g *simGateway) drain(on bool) {
-	g.own.Duty = Serving
-	if on {
+	switch {
+	case on:
 		g.own.Duty = Draining
+	case g.own.Health != Healthy:
+		g.own.Duty = Evacuating
+	default:
+		g.own.Duty = Serving
 	}
 	g.step(Changed{})
 	g.elect()

@@ -17,9 +17,9 @@ import (
 
 // connection is a link between two processes.
 type connection struct {
-	ends    [2]*simGateway
-	relayed bool
-	queued  [2][]func() // messages to each end, in order
+	ends   [2]*simGateway
+	path   linkPath
+	queued [2][]func() // messages to each end, in order
 }
 
 // simLink is what a gateway knows of another.
@@ -33,20 +33,6 @@ type simLink struct {
 	pushing  bool   // rows are on their way there
 	version  uint64 // of this gateway's last report that was sent there
 	steered  uint64
-}
-
-// passes reports whether packets of the mesh get from one host to another, directly or through a relay.
-func (s *sim) passes(from, to *host, relayed bool) bool {
-	if !relayed {
-		return !from.noMesh[to.n] && !to.deaf
-	}
-	return slices.ContainsFunc(s.hosts, func(via *host) bool {
-		return via != from && via != to && via.runs() && s.connects(from, via, false) && s.connects(via, to, false)
-	})
-}
-
-func (s *sim) connects(a, b *host, relayed bool) bool {
-	return s.passes(a, b, relayed) && s.passes(b, a, relayed)
 }
 
 func (h *host) runs() bool { return h.process != nil && !h.process.frozen }
@@ -72,7 +58,7 @@ func (c *connection) flush(side int) {
 	to, from := c.ends[side], c.ends[1-side]
 	switch {
 	case to.links[from.n].conn != c || from.process != from:
-	case !to.passes(from.host, to.host, c.relayed) || to.lost():
+	case !to.passes(from.host, to.host, c.path) || to.lost():
 		to.later(200*time.Millisecond, func() { c.flush(side) })
 	default:
 		queued := c.queued[side]
@@ -131,7 +117,7 @@ func (g *simGateway) pull(from *simGateway) {
 
 func (g *simGateway) heartbeatLoop() {
 	switch gap := g.now.Sub(g.lastBeat); {
-	case gap > mesh.StallGap:
+	case gap > mesh.StallGap+g.slack():
 		for _, h := range g.hosts {
 			g.links[h.n].heard = g.now
 			g.unlink(h)
@@ -141,6 +127,7 @@ func (g *simGateway) heartbeatLoop() {
 			g.links[i].heard = g.now.Add(-max(g.now.Sub(l.heard)-gap, 0))
 		}
 	}
+	g.stepBack()
 	g.heartbeat()
 	for _, h := range g.hosts {
 		if h != g.host {
@@ -156,6 +143,26 @@ func (g *simGateway) heartbeatLoop() {
 		wait += g.jitter(700 * time.Millisecond)
 	}
 	g.later(wait, g.heartbeatLoop)
+}
+
+// stepBack makes a sick gateway give up its devices, as long as the devices can reach another gateway that accepts them.
+// A gateway notices its stutter after the first pause, and stays back for 30 s after the last pause.
+func (g *simGateway) stepBack() {
+	if g.stutters && g.now.Sub(g.lastBeat) > FenceLease {
+		g.paused = g.now
+	}
+	relieved := g.view.Any(func(p peers.Gateway) bool { return p.Takes() && !g.gateway(p.ID).dialsOut })
+	health := Healthy
+	switch {
+	case relieved && g.hangs:
+		health = Faulty
+	case relieved && g.now.Sub(g.paused) < 30*time.Second:
+		health = Unready
+	}
+	if health != g.own.Health {
+		g.own.Health = health
+		g.drain(g.own.Duty == Draining)
+	}
 }
 
 // heartbeat is session.Manager.Heartbeat.
@@ -197,7 +204,7 @@ func (g *simGateway) sendReport() {
 		case l.conn == nil:
 		case h.runs() && p.links[g.n].member.Overloaded != g.overloaded:
 			g.sendHeartbeat(h)
-		case l.version == r.Rx && h.runs() && p.links[g.n].conn == l.conn && p.links[g.n].member.Unwatched && g.connects(g.host, h, l.conn.relayed):
+		case l.version == r.Rx && h.runs() && p.links[g.n].conn == l.conn && p.links[g.n].member.Unwatched && g.connects(g.host, h, l.conn.path):
 			p.links[g.n].heard = g.now
 		default:
 			g.sendHeartbeat(h)
@@ -249,6 +256,11 @@ func (g *simGateway) checkPeer(h *host) {
 		l.member.Heard, l.member.Unwatched = l.heard, false
 		g.meshEvent(mesh.Changed, h)
 	}
+	if silence >= 2*mesh.HeartbeatInterval && h.runs() && g.needsTrunk(h) {
+		g.connect(h.process, trunkPath)
+		return
+	}
+	silence -= max(g.slack(), h.slack())
 	var witnesses, othersSilent, heardBy int
 	for _, w := range g.hosts {
 		switch other := &g.links[w.n]; {
@@ -277,6 +289,12 @@ func (g *simGateway) checkPeer(h *host) {
 	}
 }
 
+// needsTrunk reports whether only the WireGuard ports still connect this gateway to another.
+func (g *simGateway) needsTrunk(h *host) bool {
+	c := g.links[h.n].conn
+	return g.bestPath(g.host, h) == trunkPath && (c == nil || !g.connects(g.host, h, c.path))
+}
+
 func (g *simGateway) unlink(h *host) {
 	if l := &g.links[h.n]; l.conn != nil {
 		l.conn, l.pushing, l.member.Linked, l.member.Synced = nil, false, false, false
@@ -298,7 +316,7 @@ func (g *simGateway) setDown(h *host, exited, stopped bool) {
 func (g *simGateway) exit(goodbye bool) {
 	g.process = nil
 	for _, h := range g.hosts {
-		if p := h.process; p != nil && g.connects(g.host, h, false) {
+		if p := h.process; p != nil && g.connects(g.host, h, directPath) {
 			c := p.links[g.n].conn
 			p.later(g.latency(), func() {
 				if c != nil && p.links[g.n].conn == c {
@@ -309,17 +327,21 @@ func (g *simGateway) exit(goodbye bool) {
 	}
 }
 
-// dial links this gateway to another, and syncs the two.
+// dial links this gateway to another, or replaces a link through the trunk by a direct link.
 func (g *simGateway) dial(h *host) {
 	l, p := &g.links[h.n], h.process
-	if l.conn != nil || g.now.Before(l.dialAt) {
+	if g.now.Before(l.dialAt) || (l.conn != nil && (l.conn.path != trunkPath || !opens(meshPorts, g.host, h))) {
 		return
 	}
 	l.dialAt = g.now.Add(g.jitter(2 * time.Second))
-	c := &connection{ends: [2]*simGateway{g, p}, relayed: !g.connects(g.host, h, false)}
-	if !h.runs() || !g.connects(g.host, h, c.relayed) {
-		return
+	if path := g.bestPath(g.host, h); h.runs() && path != noPath {
+		g.connect(p, path)
 	}
+}
+
+// connect opens a link, which replaces the former link at both ends.
+func (g *simGateway) connect(p *simGateway, path linkPath) {
+	c := &connection{ends: [2]*simGateway{g, p}, path: path}
 	g.link(c, p)
 	p.link(c, g)
 	g.sync(p)
@@ -358,24 +380,13 @@ func (g *simGateway) sync(to *simGateway) {
 // probe tests the WireGuard port of another gateway.
 func (g *simGateway) probe(h *host) {
 	l := &g.links[h.n]
-	if g.now.Sub(l.probed) < 900*time.Millisecond || l.member.Heartbeat == nil {
+	if g.now.Sub(l.probed) < 900*time.Millisecond || l.member.Heartbeat == nil || h.dialsOut {
 		return
 	}
 	l.probed = g.now
 	g.datagram(g.host, h, func(*simGateway) {
 		g.datagram(h, g.host, func(p *simGateway) {
 			p.view, p.links[h.n].probed = p.view.After(p.now, peers.Answered{ID: h.id}), p.now.Add(2100*time.Millisecond)
-		})
-	})
-}
-
-func (g *simGateway) askLiveness(h *host) {
-	asked := g.now
-	g.datagram(g.host, h, func(p *simGateway) {
-		reply := peers.Replied{ID: h.id, Says: p.partition.Liveness(p.ready())}
-		g.datagram(h, g.host, func(g *simGateway) {
-			reply.Age = g.now.Sub(asked)
-			g.view = g.view.After(g.now, reply)
 		})
 	})
 }

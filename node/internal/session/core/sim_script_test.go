@@ -21,6 +21,9 @@ import (
 //	cluster gateways=3 seed=1 [addressing=virtual|balancer|announced] [standby=c] [sites=x,x,y] [capacity=N] [delay=20ms] [addresses=any]
 //	        [places=0,1,80]         the gateways lie on a line, at so many milliseconds of round trip
 //	        [private=c]             that gateway has a private address, which the devices reach all the same
+//	        [dialout=d,e]           those gateways are in offices whose routers let in only replies
+//	network a,b            a network with these exits; each device pings a server there, and the rule in sim_reach_test.go
+//	                       applies. Without this command, all gateways are the exits of one network
 //	device [kind=android|client|…] [nat=cone|symmetric] [endpoint=a] [backups=b,c] [prefer=c] [idle] [listens=address|name]
 //	       [count=N] [off] [late]   N such devices; "start" leaves them off; backup peers lose their first initiation
 //	       [ping=20ms]              the interval of its pings
@@ -32,16 +35,19 @@ import (
 //	crash G; off G; stop G      the process is killed; the host loses power; the process drains and exits
 //	freeze G; starve G; drain G; clock G 30s; standby G; active G
 //	overload G             its heartbeats announce a slack
-//	block G [H]; sever G [H]    the mesh port; or both ports. Without H, toward all gateways
+//	hang G; stutter G      its disk hangs; it runs for 0.3 s in every 3.3 s
+//	restart G; upgrade G   a new process starts, and the faults last; the same with a version that the other gateways refuse
+//	cut mesh|wireguard|both G,G H,H [oneway]   no packet passes between those ports of the two groups; or none from G to H
+//	block G [H]; sever G [H]    short for cutting the mesh port; or both ports. Without H, toward all gateways
 //	oneway G H; deaf G; unplug G   nothing from G reaches H; nothing reaches G; G and the devices do not reach each other
 //	inbound G              nothing from the other gateways reaches G, not even the frames of the segment
-//	noexit G               G reaches the server that the devices ping only over a link to another gateway
 //	heal G; loss 20; revoke D G
 //	reboot D; roam D; forget D; reload D   its NAT forgets the mappings; it loads its file again
 //	rekey D; wake D        waits until the device has rekeyed; an idle device becomes busy
 //
 //	converge               ends all faults, and checks that the cluster converges; see sim.converge
 //	outage 1s [D…]         no busy device has been without an answer for longer, since the last such check or converge
+//	reaches 1s [D…]        the same for the answers of the server in each network
 //	majority 2s            within that time, the linked majority of the running gateways serves all devices, if there is such a majority
 //	served 9s              waits, at most that long, until each device has had keys under which a gateway sends
 //	protected 60s          the same, until its backup peers are connected to all running gateways that they name
@@ -74,6 +80,12 @@ func (s *sim) command(name string, args []string) {
 		for range number(cmp.Or(o["count"], "1")) {
 			s.addDevice(o)
 		}
+	case "network":
+		s.addNetwork(s.hostsNamed(args[0]))
+	case "cut":
+		s.cutPorts(portsNamed[args[0]], s.hostsNamed(args[1]), s.hostsNamed(args[2]), slices.Contains(args, "oneway"))
+	case "reaches":
+		s.checkNetworkOutage(duration(args[0]), args[1:])
 	case "start":
 		s.startAll(args)
 	case "wait":
@@ -99,6 +111,7 @@ func (s *sim) command(name string, args []string) {
 		s.awaitRekey(s.deviceNamed(args[0]))
 	case "wake":
 		d := s.deviceNamed(args[0])
+		d.wokeInSplit = s.nowIf(d.idle && s.isSplit())
 		d.idle, d.answered, d.outage = false, s.now, 0
 	case "serves":
 		s.checkServes(s.hostNamed(args[0]), number(args[1]))
@@ -187,6 +200,29 @@ func (s *sim) configure(o map[string]string) {
 	if name := o["private"]; name != "" {
 		s.hostNamed(name).address = PrivateAddress
 	}
+	if names := o["dialout"]; names != "" {
+		for _, h := range s.hostsNamed(names) {
+			h.dialsOut = true
+			h.address = PrivateAddress
+		}
+	}
+}
+
+func (s *sim) addNetwork(exits []*host) {
+	s.networks = append(s.networks, simNetwork{exits})
+	var via []gateway.ID
+	for _, h := range exits {
+		via = append(via, h.id)
+	}
+	s.settings.Exits = append(s.settings.Exits, via)
+}
+
+func (s *sim) cutPorts(which ports, from, to []*host, oneWay bool) {
+	s.noteFault()
+	cut(which, from, to)
+	if !oneWay {
+		cut(which, to, from)
+	}
 }
 
 func (s *sim) addDevice(o map[string]string) {
@@ -211,6 +247,7 @@ func (s *sim) addDevice(o map[string]string) {
 	}
 	if o["kind"] == "client" {
 		file.Client = new(model.Client)
+		file.Backups = nil // the client learns them from its gateway
 	}
 	d.record = model.DeviceRecord{Device: model.Device{Key: d.key, Enabled: true, Addresses: []netip.Addr{d.ip}}, File: file}
 	if to := o["prefer"]; to != "" {
@@ -229,12 +266,17 @@ func (s *sim) addDevice(o map[string]string) {
 
 // startAll starts the named gateways or else all, then the devices, and waits until the sessions have been copied.
 func (s *sim) startAll(names []string) {
+	if len(s.networks) == 0 {
+		s.addNetwork(s.hosts)
+	}
+	s.noteFault()
 	for _, h := range s.hosts {
 		if len(names) == 0 || slices.Contains(names, h.name) {
 			s.start(h)
 		}
 	}
 	s.checkHealth()
+	s.checkReach()
 	s.wait(3 * time.Second)
 	for _, d := range s.devices {
 		s.schedule(s.jitter(pingInterval), nil, func() {
@@ -247,6 +289,12 @@ func (s *sim) startAll(names []string) {
 	s.wait(3 * time.Second)
 	s.resetOutages()
 	clear(s.counts)
+	s.faults = faults{}
+	for _, d := range s.devices {
+		if d.answered.After(d.disturbed) {
+			d.disturbed = time.Time{}
+		}
+	}
 }
 
 // bootAll makes the devices that are off boot within the given time.
@@ -294,11 +342,18 @@ func (s *sim) checkCounts(bounds []string) {
 	clear(s.counts)
 }
 
+// failures are the faults after which a gateway serves no devices.
+var failures = []string{"crash", "off", "stop", "freeze", "deaf", "unplug", "stutter"}
+
 func (s *sim) disturbHost(fault string, h *host, args []string) {
 	others := s.hosts
 	if len(args) > 0 && fault != "clock" {
-		others = slices.DeleteFunc([]*host{s.hostNamed(args[0])}, func(h *host) bool { return h == nil })
+		others = s.hostsNamed(args[0])
 	}
+	if s.isSplit() && s.now.After(s.faults.last) && slices.Contains(failures, fault) {
+		s.faults.inSplit = s.now
+	}
+	s.noteFault()
 	switch fault {
 	case "heal":
 		s.heal(h)
@@ -306,24 +361,26 @@ func (s *sim) disturbHost(fault string, h *host, args []string) {
 		h.process = nil
 	case "clock":
 		h.skew = duration(args[0])
-	case "noexit":
-		h.noExit = true
+	case "restart", "upgrade":
+		if g := h.process; g != nil {
+			g.exit(true)
+		}
+		if fault == "upgrade" {
+			h.version = 1
+		}
+		s.start(h)
 	case "deaf":
 		h.deaf = true
 	case "inbound":
 		h.noFrames = true
-		for _, other := range s.hosts {
-			other.noMesh[h.n], other.noWireGuard[h.n] = true, true
-		}
+		cut(meshPorts|wireGuardPorts, s.hosts, []*host{h})
 	case "unplug":
 		h.noDevices = true
-	case "block", "sever", "oneway":
-		for _, other := range others {
-			h.noMesh[other.n], h.noWireGuard[other.n] = true, h.noWireGuard[other.n] || fault != "block"
-			other.noMesh[h.n] = other.noMesh[h.n] || fault != "oneway"
-			other.noWireGuard[h.n] = other.noWireGuard[h.n] || fault == "sever"
-		}
-	case "crash", "stop", "freeze", "starve", "overload", "drain", "standby", "active":
+	case "block":
+		s.cutPorts(meshPorts, []*host{h}, others, false)
+	case "sever", "oneway":
+		s.cutPorts(meshPorts|wireGuardPorts, []*host{h}, others, fault == "oneway")
+	case "crash", "stop", "freeze", "starve", "overload", "hang", "stutter", "drain", "standby", "active":
 		if g := h.process; g != nil && (!g.frozen || fault == "crash") {
 			g.disturb(fault)
 		}
@@ -344,6 +401,14 @@ func (g *simGateway) disturb(fault string) {
 		g.starved = true
 	case "overload":
 		g.overloaded = true
+	case "hang":
+		g.hangs = true
+	case "stutter":
+		g.faults.stutter = g.now
+		if !g.stutters {
+			g.stutters = true
+			g.stutter()
+		}
 	case "drain":
 		g.drain(true)
 	case "standby", "active":
@@ -353,6 +418,7 @@ func (g *simGateway) disturb(fault string) {
 }
 
 func (s *sim) disturbDevice(fault string, d *simDevice, args []string) {
+	d.disturbed = s.now
 	switch fault {
 	case "reboot":
 		d.boot()

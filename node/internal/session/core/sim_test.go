@@ -28,13 +28,15 @@ type sim struct {
 
 	hosts      []*host
 	devices    []*simDevice
+	networks   []simNetwork
 	settings   *Settings
 	addressing addressing
 	capacity   int
 	budget     int // X25519 operations per second and gateway; 0: unlimited
 
-	loss  int           // percent of the datagrams
-	delay time.Duration // maximum one-way delay, beyond a millisecond
+	faults faults
+	loss   int           // percent of the datagrams
+	delay  time.Duration // maximum one-way delay, beyond a millisecond
 
 	healthy []*host     // according to the load balancer
 	holder  *simGateway // receives what is sent to the virtual address
@@ -315,20 +317,16 @@ func (s *sim) checkOwner(d *simDevice) (wrong string) {
 	return ""
 }
 
-// majority returns the running gateways that are all linked to each other and to no others, if they can know that they are the larger
-// side: they are most of all gateways, or they are most of the running gateways and the others answer liveness requests.
+// majority returns the running gateways that are all linked to each other and to no others, if they are most of all gateways.
 func (s *sim) majority() []*host {
 	running := slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool { return !h.runs() })
 	linkedTo := func(h *host) []*host {
-		return slices.DeleteFunc(slices.Clone(running), func(to *host) bool { return to != h && (h.noMesh[to.n] || to.noMesh[h.n]) })
+		return slices.DeleteFunc(slices.Clone(running), func(to *host) bool { return to != h && !adjacent(h, to) })
 	}
 	for _, h := range running {
 		group := linkedTo(h)
-		silent := func(other *host) bool {
-			return !slices.Contains(group, other) && (h.noWireGuard[other.n] || other.noWireGuard[h.n])
-		}
-		larger := 2*len(group) > len(s.hosts) || (2*len(group) > len(running) && len(group) < len(running) && !slices.ContainsFunc(running, silent))
-		if larger && !slices.ContainsFunc(group, func(h *host) bool { return !slices.Equal(linkedTo(h), group) }) {
+		closed := !slices.ContainsFunc(group, func(h *host) bool { return !slices.Equal(linkedTo(h), group) })
+		if closed && 2*len(group) > len(s.hosts) {
 			return group
 		}
 	}
@@ -365,6 +363,9 @@ func (s *sim) nameOf(id gateway.ID) string {
 func (s *sim) resetOutages() {
 	for _, d := range s.devices {
 		d.outage = 0
+		for i := range d.reach {
+			d.reach[i].outage = 0
+		}
 	}
 }
 
@@ -378,21 +379,25 @@ func (s *sim) repair() {
 
 // heal ends the faults of one host, and starts its gateway.
 func (s *sim) heal(h *host) {
+	s.noteFault()
 	h.deaf, h.noDevices, h.noFrames = false, false, false
+	clear(h.cut)
 	for _, other := range s.hosts {
-		h.noMesh[other.n], h.noWireGuard[other.n], other.noMesh[h.n], other.noWireGuard[h.n] = false, false, false, false
+		other.cut[h.n] = 0
 	}
 	g := h.process
-	if g == nil || g.own.stopping() {
+	if g == nil || g.own.stopping() || h.version != 0 {
+		h.version = 0
 		s.start(h)
 		return
 	}
-	g.frozen, g.starved = false, false
+	g.starved = false
 	g.overloaded = false
-	for _, run := range g.waiting {
-		g.later(0, run)
-	}
-	if g.waiting = nil; g.own.Duty == Draining {
+	g.hangs = false
+	g.stutters = false
+	g.paused = time.Time{}
+	g.thaw()
+	if g.own.Duty == Draining {
 		g.drain(false)
 	}
 }
@@ -402,7 +407,7 @@ func (s *sim) addHost(standby bool, site string) {
 	h := &host{
 		n: n, name: string(rune('a' + n)), id: gateway.ID{byte(n + 1), byte(s.rnd.Uint32())}, addr: netip.AddrFrom4([4]byte{192, 0, 2, byte(n + 1)}),
 		standby: standby, routes: map[model.Key]model.LastRoute{},
-		revoked: make([]bool, maxSimDevices), noMesh: make([]bool, maxSimHosts), noWireGuard: make([]bool, maxSimHosts),
+		revoked: make([]bool, maxSimDevices), cut: make([]ports, maxSimHosts), sentTo: map[*simDevice]time.Time{},
 	}
 	member := model.Gateway{Name: h.name, Site: site, Public: netip.AddrPortFrom(h.addr, wireGuardPort).String()}
 	if s.addressing == balancerAddressing || s.addressing == announcedAddressing {

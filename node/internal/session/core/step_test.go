@@ -38,11 +38,12 @@ func newLoneCore() *loneCore {
 		activity: vpn.Activity{Silence: vpn.Never, KeyAge: vpn.Never},
 	}
 	l.Core = New(Config{Self: self, Table: placement.NewTable(self, 1, log), Log: log, Read: Readers{
-		Device:      func(model.Key) (*model.DeviceRecord, bool) { return nil, true },
-		Activity:    func(model.Key) vpn.Activity { return l.activity },
-		Traffic:     func() Traffic { return Traffic{} },
-		Backlog:     func() bool { return l.backlog },
-		DirectTrunk: func(gateway.ID) bool { return false },
+		Incompatible: func() []gateway.ID { return nil },
+		Device:       func(model.Key) (*model.DeviceRecord, bool) { return nil, true },
+		Activity:     func(model.Key) vpn.Activity { return l.activity },
+		Traffic:      func() Traffic { return Traffic{} },
+		Backlog:      func() bool { return l.backlog },
+		DirectTrunk:  func(gateway.ID) bool { return false },
 	}}, l.clock)
 	return l
 }

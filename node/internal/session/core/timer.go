@@ -100,8 +100,7 @@ func (c *Core) fire(t *timer) {
 	case timerFailover:
 		c.reviewFailover()
 	case timerTestReceiving:
-		c.takeOverDue() // an idle gateway has no other devices for the test
-		c.testReceiving()
+		c.tryReceiving()
 	case timerBurst:
 		c.reviewBurst()
 	case timerCopies:
