@@ -25,8 +25,8 @@ const (
 	wholeFault     = time.Hour
 )
 
-// exceptions is the list of docs/reference/limits.md. Each exception ends with its time, or failoverTime after its fault. The
-// lab has one network, so it needs no exception for a split with a network on each side.
+// exceptions holds the exceptions of docs/reference/limits.md that can arise in this lab, which has one network, busy devices
+// and short faults. No time is longer than on that page. Each exception ends with its time, or failoverTime after its fault.
 var exceptions = []struct {
 	lasts  time.Duration
 	begins func(*faultRecord, *officeClient) []time.Time
@@ -171,6 +171,7 @@ func (o *office) judge(r *faultRecord) {
 		silences := c.ping.Log().Silences(judged, shortestSilence)
 		var violation time.Duration
 		for _, s := range silences {
+			s.From = s.From.Add(2 * pingEvery) // the first ping without an answer was sent then
 			violation += uncovered(s, excused)
 		}
 		if violation > 0 {
