@@ -495,7 +495,8 @@ func (m *Mesh) dialPeer(ctx context.Context, p *peer) {
 			}
 			m.mu.Unlock()
 		}
-		if isConnRefused(r.err, time.Since(now)) && r.addr == listens {
+		// A ReverseListener has the port only while no mesh runs there.
+		if r.addr == listens && (isConnRefused(r.err, time.Since(now)) || errors.Is(r.err, errAwaitsCopy)) {
 			m.onHostRefused(p)
 			if probe {
 				break

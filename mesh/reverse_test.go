@@ -23,10 +23,16 @@ var waitingAddr = netip.AddrPortFrom(meshtest.Addr(9), 7946)
 // listenReverse runs a ReverseListener that expects one member, until the test ends.
 func listenReverse(t *testing.T, n *meshtest.Network, member *testGateway) *mesh.ReversePool {
 	t.Helper()
+	return listenReverseAt(t, n, waitingAddr.Addr(), member)
+}
+
+// listenReverseAt is listenReverse at any host.
+func listenReverseAt(t *testing.T, n *meshtest.Network, host netip.Addr, member *testGateway) *mesh.ReversePool {
+	t.Helper()
 	l, err := mesh.ListenReverse(mesh.ReverseConfig{
 		Key:     key("waiting"),
 		Members: []gateway.ID{member.id()},
-		Network: n.Host(waitingAddr.Addr()),
+		Network: n.Host(host),
 		Log:     testLog("waiting"),
 	})
 	if err != nil {
@@ -187,5 +193,25 @@ func TestExpectReverse(t *testing.T) {
 		if lost := office.count(mesh.Down, public, time.Time{}); lost != 0 {
 			t.Errorf("the link was lost %d times, want 0", lost)
 		}
+	})
+}
+
+// A gateway that waits for a copy serves nobody, so its silence is no sign of a split.
+func TestReverseListenerCountsAsExited(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		n := meshtest.NewNetwork(1)
+		waiting := start(t, n, "waiting", 9)
+		member := start(t, n, "member", 1)
+		member.mesh.Connect(addrs(waiting))
+		within(t, 3*time.Second, "meshed", func() bool { return meshed(waiting, member) })
+		n.Vanish(waiting.host)
+		waiting.kill()
+		time.Sleep(5 * time.Second)
+		if member.sees(waiting).Exited {
+			t.Fatal("a gateway whose host is silent counts as exited")
+		}
+		listenReverse(t, n, member)
+		n.Return(waiting.host)
+		within(t, 5*time.Second, "the gateway counts as exited", func() bool { return member.sees(waiting).Exited })
 	})
 }
