@@ -61,8 +61,6 @@ type link struct {
 	blocked  atomic.Bool // ignore incoming frames, see block
 	expiring atomic.Bool // the link will close after leaveGrace, unless the peer is admitted again
 
-	reversing atomic.Bool // reverse connections are being dialed, see onDialReverse
-
 	relayConns    atomic.Int32    // number of relay connections that are open or being dialed
 	calledBack    chan *relayConn // unbuffered: passes incoming relay connections to requestRelayConn
 	neighbors     idSet           // members to which the peer can relay; guarded by Mesh.mu

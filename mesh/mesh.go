@@ -293,6 +293,7 @@ type Mesh struct {
 	dialing     map[netip.AddrPort]int        // dials in progress, by address
 	blocked     map[gateway.ID]struct{}       // see Block
 	trunks      map[gateway.ID]*trunkDial     // see SetTrunks
+	offers      map[gateway.ID]int            // see startOffer
 	rechecks    int                           // number of calls of Recheck
 	events      []Event
 	observed    map[gateway.ID]bool // the members that Config.Observe knows
@@ -346,6 +347,7 @@ func New(cfg Config) (*Mesh, error) {
 		singleMode: newSingleMode(cfg.SingleGateway),
 		sent:       sent,
 		trunks:     map[gateway.ID]*trunkDial{},
+		offers:     map[gateway.ID]int{},
 	}
 	m.watch.early = rate.NewLimiter(rate.Every(earlyReportEvery), earlyReports)
 	m.started = cfg.Started.UnixMicro()

@@ -35,6 +35,11 @@ const kindDialReverse = "mesh/reverse"
 // which the member waits.
 const reverseHoldTime = 20 * time.Second
 
+// maxOffers limits the reverse connections that a member keeps open to one gateway. Each dial of a link may add a
+// connection, and only the other gateway ends the earlier connections. The limit leaves room for a connection in use,
+// its successor, and connections that a restart of that gateway's host has left behind.
+const maxOffers = 4
+
 var errAwaitsCopy = errors.New("the gateway waits for a copy of the state")
 
 // ReversePool holds the newest unused reverse connection of each expected member. Its methods may be called
@@ -266,14 +271,30 @@ func (m *Mesh) ExpectReverse(members []gateway.ID) *ReversePool {
 // onDialReverse handles kindDialReverse. It dials no other address than that of the link.
 func (m *Mesh) onDialReverse(ctx context.Context, from gateway.ID, _ []byte) ([]byte, error) {
 	l := m.linkTo(from)
-	if !l.isDirect() || l.dialer != m.self.id || l.reversing.Swap(true) {
-		return nil, nil
+	if l.isDirect() && l.dialer == m.self.id {
+		m.startOffer(from, func() { m.keepReverse(ctx, l.addr) })
 	}
-	m.spawn(func() {
-		defer l.reversing.Store(false)
-		m.keepReverse(ctx, l.addr)
-	})
 	return nil, nil
+}
+
+// startOffer runs offer, which serves reverse connections to a gateway, in a goroutine. It returns false instead if
+// that gateway has maxOffers already.
+func (m *Mesh) startOffer(to gateway.ID, offer func()) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.offers[to] == maxOffers {
+		return false
+	}
+	m.offers[to]++
+	m.spawn(func() {
+		offer()
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if m.offers[to]--; m.offers[to] == 0 {
+			delete(m.offers, to)
+		}
+	})
+	return true
 }
 
 func (m *Mesh) dialReverse(ctx context.Context, a netip.AddrPort) (*wire, error) {
@@ -304,12 +325,16 @@ func (m *Mesh) keepReverse(ctx context.Context, a netip.AddrPort) {
 // offerCopy serves the connection w, which was dialed for a link but has reached a ReverseListener, and goes on with
 // further reverse connections. It does not block, and returns the result of the dial.
 func (m *Mesh) offerCopy(ctx context.Context, w *wire, a netip.AddrPort) (gateway.ID, error) {
-	m.spawn(func() {
+	id := gateway.IDOf(w.key)
+	started := m.startOffer(id, func() {
 		if m.serveReverse(ctx, w, a) == nil {
 			m.keepReverse(ctx, a)
 		}
 	})
-	return gateway.IDOf(w.key), errAwaitsCopy
+	if !started {
+		w.close()
+	}
+	return id, errAwaitsCopy
 }
 
 // serveReverse answers one join on a connection that this gateway has dialed, and closes the connection. It returns nil

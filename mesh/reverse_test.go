@@ -215,3 +215,32 @@ func TestReverseListenerCountsAsExited(t *testing.T) {
 		within(t, 5*time.Second, "the gateway counts as exited", func() bool { return member.sees(waiting).Exited })
 	})
 }
+
+// A gateway that keeps every connection does not get further connections without end.
+func TestReverseConnectionsAreBounded(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		const listeners, allowed = 7, 4
+		n := meshtest.NewNetwork(1)
+		office := startOffice(t, n, "office", 1)
+		open := 0
+		for i := range listeners {
+			host := meshtest.Addr(10 + i)
+			pool := listenReverseAt(t, n, host, office)
+			office.mesh.SeenAt(gatewayID(key("waiting")), netip.AddrPortFrom(host, waitingAddr.Port()))
+			if _, err := copyState(t, pool, office, mesh.CredentialMember); err == nil {
+				open++
+			}
+		}
+		if open != allowed {
+			t.Errorf("%d listeners with one key got a connection, want %d", open, allowed)
+		}
+
+		for i := range listeners {
+			n.Vanish(meshtest.Addr(10 + i))
+		}
+		time.Sleep(time.Minute)
+		pool := listenReverse(t, n, office)
+		office.mesh.SeenAt(gatewayID(key("waiting")), waitingAddr)
+		wantCopy(t, pool, office)
+	})
+}
