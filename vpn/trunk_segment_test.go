@@ -122,3 +122,31 @@ func TestOnlyGatewaysSendSegments(t *testing.T) {
 		}
 	})
 }
+
+func TestSegmentsThatAreDropped(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		a.SendSegment(vpn.PartnerID{99}, []byte{1})
+		a.SendSegment(b.id, []byte{1})
+		b.wantSegments(t, "before the first handshake", 0)
+		a.SendSegment(b.id, make([]byte, vpn.MaxSegment))
+		b.wantSegments(t, "of the greatest size", 1)
+		a.SendSegment(b.id, make([]byte, vpn.MaxSegment+1))
+		b.wantSegments(t, "above the greatest size", 0)
+	})
+}
+
+// A member's public name is resolved while RenewTrunk waits.
+func TestRenewTrunkTriesNewAddress(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.site(1), w.site(2)
+		a.SetTrunks(vpn.Trunk{ID: b.id, Key: b.public, Secrets: a.secrets})
+		b.SetTrunks(vpn.Trunk{ID: a.id, Key: a.public, Secrets: b.secrets})
+		time.AfterFunc(100*time.Millisecond, func() {
+			a.SetTrunks(vpn.Trunk{ID: b.id, Key: b.public, Addrs: []netip.AddrPort{b.addr}, Secrets: a.secrets})
+		})
+		if err := a.renew(b); err != nil {
+			t.Errorf("RenewTrunk = %v, want nil", err)
+		}
+	})
+}
