@@ -175,27 +175,36 @@ func (q *unroutedQueue) takeRouted(routes map[netip.Prefix]*trunk) (routed []*un
 	return routed
 }
 
-// sendRouted sends packets that have waited to the gateways of their devices, where the filter checks them.
+// sendRouted sends packets that have waited. It routes each packet as if it had just come in, because the rules may
+// have changed meanwhile, or the sender may have been revoked.
 func (e *Engine) sendRouted(all []*unroutedPacket) {
 	if len(all) == 0 {
 		return
 	}
 	t, now := &transmitter{engine: e}, e.now()
 	for _, p := range all {
-		to := e.routes.owners.lookup(p.dst)
-		if to == nil {
-			e.count.noSession.Add(1)
-			continue
-		}
 		var parsed filter.Packet
 		parsed.Parse(p.bytes())
-		t.tally.begin(&e.routes, p.origin, &parsed, toTrunk, now)
+		h := e.hopFrom(p.entrance, &parsed, now)
+		if h.kind != toTrunk && h.kind != toPeer {
+			e.countDropped(h)
+			continue
+		}
+		t.tally.begin(&e.routes, p.origin, &parsed, h.kind, now)
 		t.tally.add(p.size)
 		packet.ClampMSS(p.bytes(), e.cfg.MTU)
-		t.trunkRuns.add(to, [][]byte{p.buffer}, []int{p.size})
+		t.addRun(h, [][]byte{p.buffer}, []int{p.size}, now)
 	}
 	t.tally.end(now)
-	t.sendTrunkRuns(now)
+	t.sendCollected(now)
+}
+
+// hopFrom returns the next hop for a packet from an entrance.
+func (e *Engine) hopFrom(from entrance, p *filter.Packet, now time.Duration) hop {
+	if from.origin == ofDevice {
+		return e.fromDevice(from.peer, p, now)
+	}
+	return e.fromHost(p, now)
 }
 
 // runUnrouted drops the packets that have waited too long for a route, and tells their senders, until ctx ends.

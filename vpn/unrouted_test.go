@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"net/netip"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -98,6 +100,47 @@ func TestReplyOfADeviceWaitsForItsRoute(t *testing.T) {
 	got := out.contentsFor(far)
 	if len(got) != 1 || !bytes.HasPrefix(got[0], packet.Unreachable(lost, 0)) {
 		t.Errorf("the device has got %x, want only the error about %x", got, lost)
+	}
+}
+
+func TestWaitingPacketIsCheckedAgain(t *testing.T) {
+	for name, change := range map[string]func(*unroutedRig, *peer){
+		"the sender is revoked":         func(r *unroutedRig, p *peer) { r.engine.Drop(p.key) },
+		"its address has another owner": func(r *unroutedRig, _ *peer) { live(t, r.engine, netip.MustParseAddr(rigDevice)) },
+		"the rule is removed": func(r *unroutedRig, _ *peer) {
+			policy := openPolicy()
+			policy.BetweenDevices = false
+			r.engine.SetFilter(filter.Compile(policy), false)
+		},
+	} {
+		r := newUnroutedRig(t)
+		anna, _ := live(t, r.engine, netip.MustParseAddr(rigDevice))
+		(&receiver{engine: r.engine}).fromPeer(anna, withRoom(udpPacket(rigDevice, "10.0.0.7", 7, 1, 0)), r.now)
+		change(r, anna)
+		r.route("10.0.0.7/32")
+		r.wantSent(name)
+	}
+}
+
+// Whichever comes first, the reply or its route, the reply is sent once.
+func TestReplyRacesWithItsRoute(t *testing.T) {
+	const devices = 250
+	r := newUnroutedRig(t)
+	var sent atomic.Int64
+	r.engine.setMember(r.engine.trunkTo(firstExit), Trunk{Key: Key{9}, Alive: true, Fallback: func([]byte) bool {
+		sent.Add(1)
+		return true
+	}})
+	for i := range devices {
+		address := netip.AddrFrom4([4]byte{10, 1, 0, byte(i)}).String()
+		var all sync.WaitGroup
+		all.Go(func() { r.fromHost(udpPacket(rigServer, address, 7, 1, 0)) })
+		all.Go(func() { r.route(address + "/32") })
+		all.Go(func() { (&transmitter{engine: r.engine}).expireUnrouted(r.now) })
+		all.Wait()
+	}
+	if got := sent.Load(); got != devices {
+		t.Errorf("%d replies were sent, want %d", got, devices)
 	}
 }
 
