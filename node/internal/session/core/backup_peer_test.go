@@ -22,8 +22,8 @@ func TestPresenceDecision(t *testing.T) {
 		"the response was lost":             {presenceFacts{booted: true, answered: true, age: answeredWait}, dialNow},
 		"no path to its last gateway yet":   {presenceFacts{awaitsLast: true}, decideAgain},
 		"no path to its last gateway":       {presenceFacts{awaitsLast: true, age: lastPathWait}, dialNow},
-		"a keepalive on the smaller side":   {presenceFacts{outranked: true}, ignorePresence},
-		"a boot on the smaller side":        {presenceFacts{booted: true, outranked: true}, dialNow},
+		"a keepalive on the outranked side": {presenceFacts{outranked: true}, ignorePresence},
+		"a boot on the outranked side":      {presenceFacts{booted: true, outranked: true}, dialNow},
 		"this gateway may not act yet":      {presenceFacts{held: true}, decideAgain},
 		"this gateway may not act for long": {presenceFacts{held: true, age: time.Minute}, ignorePresence},
 	} {

@@ -211,7 +211,9 @@ func (r *rehandshakes) due(p *partition, silences iter.Seq2[*device, time.Durati
 			continue
 		}
 		if d.silence == nil || d.silence.began.Before(p.changed) || d.silence.found.Before(r.ended) {
-			d.silence = &silence{began: p.changed, found: now}
+			// The side to which this gateway gave way has not taken a device that still sent here, and may be dead.
+			stayed := p.onlyGaveWay && p.changed.Sub(now.Add(-silent)) < idleAfter
+			d.silence = &silence{began: p.changed, found: now, stayed: stayed}
 		}
 		s := d.silence
 		tries := s.update(p, silent, now)

@@ -46,6 +46,9 @@ func (c *Core) reviewHolders(stage timerKind) {
 	for _, d := range c.all {
 		if d.phase.sends() {
 			c.followHolder(d, early)
+			if early {
+				c.stayWithHolder(d)
+			}
 		} else if d.phase == Initiating && stage != timerHolders {
 			c.redialThroughHolder(d, early)
 		}
@@ -61,6 +64,15 @@ func (c *Core) followHolder(d *device, early bool) {
 		if r := c.routeTo(own, false); !early || c.entryOf(own) == c.self || !c.lives(own.Entry()) {
 			c.emit(Reroute{d.key, r})
 		}
+	}
+}
+
+// stayWithHolder keeps the outranked side of a split from giving way for a device that can send only to a virtual
+// address, once this side holds the address. The other side cannot serve the device, but may have replaced its keys.
+func (c *Core) stayWithHolder(d *device) {
+	held := !c.virtualOf(c.own(d)).Holder.IsZero()
+	if c.partition.outranked && held && len(c.fileOf(d.key).Backups) == 0 {
+		d.silence = &silence{began: c.now, found: c.now, stayed: true}
 	}
 }
 

@@ -21,6 +21,7 @@ type sides struct {
 	hearsPeer      bool
 	outranked      bool // the other side ranks higher; see also stayOutranked
 	fewerNetworks  bool // outranked, because the other side has exits of more networks
+	smaller        bool // the other side has more gateways
 	// the other side is larger, and this side does not have exits of more networks. Size alone decides whether a
 	// takeover must wait for a peer test. Otherwise the death of a network's only exit would delay every takeover.
 	outnumbered bool
@@ -106,6 +107,7 @@ func sidesOf(m membership, before []gateway.ID, now time.Time) (s sides, unreach
 		hearsPeer:      len(here) > 1,
 		outranked:      other.above(own),
 		fewerNetworks:  other.networks > own.networks,
+		smaller:        other.gateways > own.gateways,
 		outnumbered:    other.gateways > own.gateways && other.networks >= own.networks,
 		outrankedByAll: rankOf(unreachable, m.exits).above(own),
 	}, unreachable
@@ -125,6 +127,7 @@ type partition struct {
 	network     time.Time      // see observation
 	nonRoaming  bool           // see observation
 	gaveWay     bool           // see stayOutranked
+	onlyGaveWay bool           // outranked for no other reason: this side ranks above the gateways that failed last
 
 	started time.Time // start of this process
 	peers   int       // number of other gateways in the store at that time
@@ -162,6 +165,7 @@ func (p *partition) observe(m membership, device, initiated bool, now time.Time)
 func (p *partition) stayOutranked() {
 	behind := p.fewerNetworks || (p.outnumbered && (p.state == isolated || p.state == yielding))
 	p.gaveWay = (p.gaveWay || behind) && p.outrankedByAll && p.peerTest != peerTestPassed
+	p.onlyGaveWay = p.gaveWay && !p.outranked
 	p.outranked = p.outranked || p.gaveWay
 }
 
@@ -217,8 +221,7 @@ func (p *partition) holdsBackRequester(owner gateway.ID) bool {
 // counters would then make the device refuse the owner's messages, and the owner would not notice. A handshake is safe:
 // it takes the device only if the response arrives here.
 func (c *Core) mayLockOut(row placement.Session) bool {
-	return c.partition.outnumbered && c.partition.isUnreachable(row.Owner) && c.isVirtual(row.Local) &&
-		!c.isBalanced(row)
+	return c.partition.smaller && c.partition.isUnreachable(row.Owner) && c.isVirtual(row.Local) && !c.isBalanced(row)
 }
 
 // partitionWatch is a partition with the state that is needed to keep the partition up to date.

@@ -107,15 +107,16 @@ func (d *simDevice) lastBound(network int) time.Time {
 	return d.nowIf(!slices.ContainsFunc(d.usableGateways(), func(h *host) bool { return d.networksAt(h).has(network) }))
 }
 
-func (d *simDevice) lastDividedNetworks(network int) time.Time {
-	for _, a := range d.usableGateways() {
-		for _, b := range d.hosts {
-			if b.runs() && d.networksAt(a).has(network) && !d.networksAt(b).has(network) && d.networksAt(b)&^d.networksAt(a) != 0 {
-				return d.now
-			}
+// lastDividedNetworks returns the last answer from a network that the device cannot have together with the given one. So a device
+// that loses the networks of both sides is not excused.
+func (d *simDevice) lastDividedNetworks(network int) (last time.Time) {
+	for other := range d.networks {
+		hasBoth := func(h *host) bool { return d.networksAt(h).has(network) && d.networksAt(h).has(other) }
+		if !slices.ContainsFunc(d.usableGateways(), hasBoth) {
+			last = latest(last, d.reach[other].answered)
 		}
 	}
-	return time.Time{}
+	return last
 }
 
 func (s *sim) nowIf(holds bool) time.Time {
@@ -129,13 +130,16 @@ func (s *sim) nowIf(holds bool) time.Time {
 func (h *host) isReachable() bool { return h.runs() && !h.deaf && !h.noDevices && !h.dialsOut }
 
 // usableGateways returns the reachable gateways that a client can use: the gateway that the client sends to and, if the
-// client roams, its backup gateways.
+// client roams, its backup gateways. Without a NAT such a client can use all gateways.
 func (d *simDevice) usableGateways() (all []*host) {
 	if d.endpoint.IsValid() {
 		all = append(all, d.receiverOf(d.endpoint))
 	}
 	if !d.nonRoaming {
 		all = append(all, d.backups...)
+	}
+	if !d.nonRoaming && d.nat == "none" && d.configured.IsValid() && d.addressing == ownAddressing {
+		all = append(all, d.hosts...)
 	}
 	return slices.DeleteFunc(all, func(h *host) bool { return h == nil || !h.isReachable() })
 }
