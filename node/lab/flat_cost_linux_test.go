@@ -86,19 +86,7 @@ func TestLabGapsAmongSixteen(t *testing.T) {
 			connect(t, lab, clients)
 			var gaps [2]labtest.Durations // after a kill, after a freeze
 			for i := range 2 * rounds {
-				counts, owner := owners(t, gws, clients)
-				victim := largest(counts)
-				p := startPings(lab, clients)
-				lab.Observe(2 * time.Second) // until each gateway watches only three others again
-				at := [...]func() time.Time{gws[victim].Kill, gws[victim].Freeze}[i%2]()
-				p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == victim })
-				end := time.Now()
-				var longest time.Duration
-				for c, log := range p.stop() {
-					if gap, _ := log.Gap(at, end); owner[clients[c]] == victim {
-						longest = max(longest, gap)
-					}
-				}
+				victim, longest := failBusiest(t, lab, gws, clients, stoppers[i%2])
 				if gaps[i%2] = append(gaps[i%2], longest); i%2 == 1 {
 					gws[victim].Kill()
 				}
@@ -107,4 +95,77 @@ func TestLabGapsAmongSixteen(t *testing.T) {
 			t.Logf("gaps after a kill: %v; after a freeze: %v", []time.Duration(gaps[0]), []time.Duration(gaps[1]))
 		})
 	}
+}
+
+// stoppers are a kill and a freeze.
+var stoppers = [...]func(*labtest.Gateway) time.Time{(*labtest.Gateway).Kill, (*labtest.Gateway).Freeze}
+
+// failBusiest applies a fault to the gateway with the most clients. It returns the index of that gateway, and the longest gap
+// of its clients.
+func failBusiest(
+	t *testing.T, lab *labtest.Lab, gws []*labtest.Gateway, clients []*labtest.Client, fault func(*labtest.Gateway) time.Time,
+) (victim int, longest time.Duration) {
+	counts, owner := owners(t, gws, clients)
+	victim = largest(counts)
+	p := startPings(lab, clients)
+	lab.Observe(2 * time.Second) // until each gateway watches only three others again
+	at := fault(gws[victim])
+	p.waitBack(at, func(c *labtest.Client) bool { return owner[c] == victim })
+	end := time.Now()
+	for c, log := range p.stop() {
+		if gap, _ := log.Gap(at, end); owner[clients[c]] == victim {
+			longest = max(longest, gap)
+		}
+	}
+	return victim, longest
+}
+
+// TestLabGapsAmongFew measures how long clients are cut off when one of three or of five gateways is killed or frozen. With
+// -lab.last, the two builds take turns.
+func TestLabGapsAmongFew(t *testing.T) {
+	builds := comparedBuilds(t)
+	for _, n := range []int{3, 5} {
+		t.Run(fmt.Sprint(n), func(t *testing.T) {
+			t.Parallel()
+			var all []*gapSeries
+			for _, build := range builds {
+				s := new(gapSeries)
+				s.lab, s.gws = clusterOfBuild(t, build, n)
+				s.clients = addClients(t, s.lab, s.gws[0], 4)
+				connect(t, s.lab, s.clients)
+				all = append(all, s)
+			}
+			for round := range 9 * len(stoppers) {
+				for _, s := range all {
+					s.measure(t, round%len(stoppers))
+				}
+			}
+			for i, fault := range []string{"kill", "freeze"} {
+				this := all[0].gaps[i]
+				last := all[len(all)-1].gaps[i]
+				ratio := this.P(.5).Seconds() / last.P(.5).Seconds()
+				t.Logf("gaps after a %s: %v; of the last build: %v", fault, []time.Duration(this), []time.Duration(last))
+				all[0].lab.Report(ratio <= 1.1, "median gap after a %s, at most 1.1 × that of the last build: %.2f ×", fault, ratio)
+			}
+		})
+	}
+}
+
+// gapSeries is a cluster, and the gaps that were measured there.
+type gapSeries struct {
+	lab     *labtest.Lab
+	gws     []*labtest.Gateway
+	clients []*labtest.Client
+	gaps    [len(stoppers)]labtest.Durations
+}
+
+// measure applies one of the stoppers, and then starts the gateway again.
+func (s *gapSeries) measure(t *testing.T, stopper int) {
+	victim, gap := failBusiest(t, s.lab, s.gws, s.clients, stoppers[stopper])
+	s.gaps[stopper] = append(s.gaps[stopper], gap.Round(time.Millisecond))
+	g := s.gws[victim]
+	g.Kill()
+	g.Start()
+	g.WaitReady()
+	waitOneCluster(s.lab, s.gws)
 }
