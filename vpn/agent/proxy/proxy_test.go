@@ -28,7 +28,10 @@ import (
 	"gatemesh/vpn/agent/host"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	// After some errors, an HTTP server sleeps for half a second before it closes the connection.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait"))
+}
 
 const patience = time.Minute // only ends a test that would hang
 
