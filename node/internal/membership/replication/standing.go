@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -68,11 +67,16 @@ func nextStanding(was Standing, s storeState, hasRelief bool, commits func() boo
 	return Unsaved
 }
 
-// relief returns the members for which this gateway would step back. The writers serve devices and have reported no
-// problem with their disks. A writer counts only if this gateway's devices can reach the writer, unless the store is
-// outdated: any writer may have made a revocation that is missing here. relief modifies writers.
-func relief(s storeState, writers []gateway.ID, reachable func(gateway.ID) bool) []gateway.ID {
-	return slices.DeleteFunc(writers, func(id gateway.ID) bool { return !s.outdated && !reachable(id) })
+// relief returns the members for which this gateway would step back. The writers have reported no problem with their
+// disks. A writer counts only if it can serve this gateway's devices, unless the store is outdated: any writer may have
+// made a revocation that is missing here.
+func relief(s storeState, writers []peers.Gateway, reachable func(gateway.ID) bool) (members []gateway.ID) {
+	for _, g := range writers {
+		if s.outdated || (g.Report.Serving && reachable(g.ID)) {
+			members = append(members, g.ID)
+		}
+	}
+	return members
 }
 
 // followStanding calls Config.StandingChanged when the standing changes.
@@ -122,14 +126,11 @@ func (m *Monitor) catchUp(ctx context.Context) {
 	m.cfg.Store.CaughtUp()
 }
 
-// writers returns the linked members that serve devices and accept changes, by their last reports.
-func (m *Monitor) writers() (members []gateway.ID) {
-	for _, g := range m.cfg.Peers.View().Where(peers.Gateway.Linked) {
-		if g.Report.Serving && !g.Report.Stopping && !g.Report.ReadOnly {
-			members = append(members, g.ID)
-		}
-	}
-	return members
+// writers returns the linked members that accept changes, by their last reports.
+func (m *Monitor) writers() []peers.Gateway {
+	return m.cfg.Peers.View().Where(func(g peers.Gateway) bool {
+		return g.Linked() && g.HasReport() && !g.Report.Stopping && !g.Report.ReadOnly
+	})
 }
 
 // anyCommits asks a few of the members, chosen at random, to make a commit, and reports whether a member has done so.

@@ -5,11 +5,13 @@ import (
 	"testing"
 
 	"gatemesh/internal/gateway"
+	"gatemesh/node/internal/peers"
 )
 
 func TestRelief(t *testing.T) {
 	public := gateway.ID{1}
 	office := gateway.ID{2}
+	steppedBack := gateway.ID{3}
 	unsaved := storeState{faulty: true, unsaved: true}
 	outdated := storeState{faulty: true, unsaved: true, outdated: true}
 	for _, c := range []struct {
@@ -20,8 +22,17 @@ func TestRelief(t *testing.T) {
 		{"an office cannot take the devices", unsaved, []gateway.ID{office}, nil},
 		{"a public gateway can", unsaved, []gateway.ID{office, public}, []gateway.ID{public}},
 		{"an office may have revoked a device", outdated, []gateway.ID{office}, []gateway.ID{office}},
+		{"a gateway that has stepped back cannot take the devices", unsaved, []gateway.ID{steppedBack}, nil},
+		{"but it may have revoked a device", outdated, []gateway.ID{steppedBack}, []gateway.ID{steppedBack}},
 	} {
-		got := relief(c.state, c.writers, func(id gateway.ID) bool { return id == public })
+		var writers []peers.Gateway
+		for _, id := range c.writers {
+			writers = append(writers, peers.Gateway{
+				Contact: peers.Contact{ID: id},
+				Report:  peers.Report{Serving: id != steppedBack},
+			})
+		}
+		got := relief(c.state, writers, func(id gateway.ID) bool { return id != office })
 		if !slices.Equal(got, c.want) {
 			t.Errorf("%s: relief = %v, want %v", c.name, got, c.want)
 		}
