@@ -101,6 +101,7 @@ func (c *Core) rehandshake(d *device, why Reason) {
 // may be configured for the stopped gateway, because the device sends there again when it reboots.
 func (c *Core) rehandshakeSilent() {
 	p, r := &c.partition.partition, &c.rehandshakes
+	p.lacksExits = c.lacksExits()
 	due := r.due(p, c.silences, c.now)
 	onlyGoodbyes := !p.anyUnreachable && !r.urgent(p, c.now) && c.now.Sub(p.vanished) >= rehandshakeEnd
 	for _, d := range due {
@@ -164,7 +165,7 @@ type silence struct {
 // split the other side may want the device too. The side that ranks higher then needs its quick attempts, and the other
 // side must not take the device for one that has stayed.
 func (c *Core) restartSilence(d *device) {
-	if c.partition.anyUnreachable {
+	if c.partition.anyUnreachable || c.partition.lacksExits {
 		d.silence = &silence{began: c.now, found: c.now}
 	}
 }
@@ -241,7 +242,8 @@ func (s *silence) update(p *partition, silent time.Duration, now time.Time) pers
 	s.stayed = s.stayed || (s.at.IsZero() && now.Add(-silent).Sub(s.began) > stayTime)
 	last := s.found
 	s.found = now
-	if p.outranked && !s.stayed && !(p.passed && s.at.IsZero()) {
+	outranked := p.outranked || p.lacksExits
+	if outranked && !s.stayed && !(p.passed && s.at.IsZero()) {
 		return givesWay
 	}
 	if now.Sub(last) > rehandshakeReset {
@@ -250,7 +252,7 @@ func (s *silence) update(p *partition, silent time.Duration, now time.Time) pers
 	if silent > idleAfter {
 		s.attempts = max(s.attempts, quickRehandshakes-1)
 	}
-	if p.outranked {
+	if outranked {
 		return contests
 	}
 	return insists

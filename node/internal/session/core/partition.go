@@ -127,6 +127,7 @@ type partition struct {
 	network     time.Time      // see observation
 	nonRoaming  bool           // see observation
 	gaveWay     bool           // see stayOutranked
+	lacksExits  bool           // see Core.lacksExits; as of the last round of re-handshakes
 	onlyGaveWay bool           // outranked for no other reason: this side ranks above the gateways that failed last
 
 	started time.Time // start of this process
@@ -269,6 +270,21 @@ func (c *Core) observe() {
 	if w.state != state || !w.changed.Equal(changed) || w.failed.After(failed) {
 		c.setTimerOnce(timerFailover, 0)
 	}
+}
+
+// lacksExits reports whether the gateways that this process has never met have exits of more networks than the live
+// gateways. This gateway may then have started on the outranked side of a split.
+func (c *Core) lacksExits() bool {
+	var live, absent []gateway.ID
+	for _, a := range c.world.Settings.Admissions {
+		if c.lives(a.ID) {
+			live = append(live, a.ID)
+		} else if !c.world.Peers.Of(a.ID).Down() {
+			absent = append(absent, a.ID)
+		}
+	}
+	exits := c.world.Settings.Exits
+	return len(absent) > 0 && rankOf(absent, exits).networks > rankOf(live, exits).networks
 }
 
 // incompatible returns the members that run, but cannot link to this gateway, in order.

@@ -31,6 +31,7 @@ var exceptions = []exception{
 	{"A gateway fails during a split", 17 * time.Minute, func(d *simDevice, _ int) time.Time { return d.faults.inSplit }},
 	{"The device cannot change to a gateway with a path", 0, (*simDevice).lastBound},
 	{"Each side of a split has a network of its own", 0, (*simDevice).lastDividedNetworks},
+	{"The gateways have incompatible versions", 0, (*simDevice).lastMixedVersions},
 }
 
 // TestExceptionsAreDocumented compares the list with the table for users.
@@ -117,6 +118,10 @@ func (d *simDevice) lastDividedNetworks(network int) (last time.Time) {
 		}
 	}
 	return last
+}
+
+func (d *simDevice) lastMixedVersions(int) time.Time {
+	return d.nowIf(slices.ContainsFunc(d.hosts, func(h *host) bool { return h.version != d.hosts[0].version }))
 }
 
 func (s *sim) nowIf(holds bool) time.Time {
