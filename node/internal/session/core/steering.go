@@ -212,7 +212,7 @@ func (c *Core) placeReachably(d *device, last placement.Session, from netip.Addr
 	arrived := last
 	arrived.Endpoint = from
 	switch needsProxy := c.nonRoaming(last) || !c.addressWorks(target, arrived, c.hasBackupPeer(d.key, target)); {
-	case needsProxy && !c.canProxy(target): // even a gateway that has stepped back is better than none
+	case !c.ready() && needsProxy && !c.canProxy(target): // even a gateway that has stepped back is better than none
 		here = true
 	case c.ready() && (c.nonRoaming(last) || (needsProxy && c.proxiesWell(target))):
 		preferred := c.preferred(d.key)
