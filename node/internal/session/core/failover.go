@@ -378,8 +378,9 @@ func (c *Core) onPartitionState(was partitionState) {
 	}
 }
 
-// tryReceiving does the work of the state trying. The side that ranks higher makes a second attempt. Both sides notice
-// a split at the same moment, and a client ignores an initiation that closely follows another.
+// tryReceiving does the work of the state trying. Both sides notice a split at the same moment, and a client ignores
+// an initiation that closely follows another. So the side with the exits makes a second attempt. Another side does not:
+// if it is deaf, each attempt draws devices away from gateways that serve them as well.
 func (c *Core) tryReceiving() {
 	p := &c.partition
 	if p.state != trying {
@@ -387,7 +388,7 @@ func (c *Core) tryReceiving() {
 	}
 	c.takeOverDue() // an idle gateway has no other devices for the test
 	c.testReceiving()
-	if !p.outranked && c.now.Sub(p.since) < tryAgain {
+	if p.moreNetworks && c.now.Sub(p.since) < tryAgain {
 		c.setTimer(timerTestReceiving, tryAgain)
 	}
 }

@@ -21,6 +21,7 @@ type sides struct {
 	hearsPeer      bool
 	outranked      bool // the other side ranks higher; see also stayOutranked
 	fewerNetworks  bool // outranked, because the other side has exits of more networks
+	moreNetworks   bool // this side has exits of more networks
 	smaller        bool // the other side has more gateways
 	// the other side is larger, and this side does not have exits of more networks. Size alone decides whether a
 	// takeover must wait for a peer test. Otherwise the death of a network's only exit would delay every takeover.
@@ -107,6 +108,7 @@ func sidesOf(m membership, before []gateway.ID, now time.Time) (s sides, unreach
 		hearsPeer:      len(here) > 1,
 		outranked:      other.above(own),
 		fewerNetworks:  other.networks > own.networks,
+		moreNetworks:   own.networks > other.networks,
 		smaller:        other.gateways > own.gateways,
 		outnumbered:    other.gateways > own.gateways && other.networks >= own.networks,
 		outrankedByAll: rankOf(unreachable, m.exits).above(own),
