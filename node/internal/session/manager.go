@@ -324,6 +324,7 @@ func (m *Manager) readers() core.Readers {
 		},
 		Backlog:         func() bool { return m.engine.HasBacklog() },
 		BackupPeerWaits: func(at netip.AddrPort) bool { return m.engine.BackupPeerWaits(at) },
+		LinkedToPeer:    func(id gateway.ID) bool { return len(m.mesh.Relays(id)) > 0 },
 		Incompatible:    m.incompatible,
 		Flows:           func(k model.Key) map[vpn.PartnerID]int { return m.engine.ExitsInUse(k) },
 		DirectTrunk:     func(id gateway.ID) bool { return m.engine.TrunkStats(id).Direct },

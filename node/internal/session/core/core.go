@@ -54,6 +54,9 @@ type Readers struct {
 	// may have duplicates, and gateways that are not members. The caller owns the slice.
 	Incompatible func() []gateway.ID
 
+	// LinkedToPeer reports whether a linked peer has a link to another gateway.
+	LinkedToPeer func(gateway.ID) bool
+
 	// Only rebalancing needs the following two.
 	Flows       func(model.Key) map[vpn.PartnerID]int // see vpn.Engine.ExitsInUse
 	DirectTrunk func(gateway.ID) bool                 // whether the trunk to a gateway works without a fallback

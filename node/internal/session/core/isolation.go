@@ -44,7 +44,7 @@ type observation struct {
 	device           bool      // a device was heard since the last observation
 	initiated        bool      // an initiation was sent since the last observation
 	network          time.Time // start time of the last successful network probe
-	noneReturns      bool      // for rejoinQuiet, no unreachable gateway has come back
+	noneReturns      bool      // for rejoinQuiet, no unreachable gateway has come back or linked to a peer
 	nonRoaming       bool      // this gateway owns a device that cannot move to the other side
 	peerTest         peerTestResult
 }

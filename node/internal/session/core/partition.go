@@ -129,6 +129,7 @@ type partition struct {
 	network     time.Time      // see observation
 	nonRoaming  bool           // see observation
 	gaveWay     bool           // see stayOutranked
+	awaited     bool           // while rejoining: a peer is linked to an unreachable gateway, so that gateway runs
 	lacksExits  bool           // see Core.lacksExits; as of the last round of re-handshakes
 	onlyGaveWay bool           // outranked for no other reason: this side ranks above the gateways that failed last
 
@@ -156,7 +157,7 @@ func (p *partition) observe(m membership, device, initiated bool, now time.Time)
 	if s.moreUnreachable || s.fewerUnreachable {
 		p.changed = now
 	}
-	s.noneReturns = now.Sub(p.changed) >= rejoinQuiet
+	s.noneReturns = now.Sub(p.changed) >= rejoinQuiet && !p.awaited
 	p.failed, p.vanished = p.lastFailures(m.view)
 	p.isolation.observe(s, now)
 }
@@ -251,6 +252,7 @@ func (c *Core) observe() {
 		incompatible: c.incompatible(),
 		exits:        c.world.Settings.Exits,
 	}
+	w.awaited = state == rejoining && slices.ContainsFunc(w.unreachable, c.read.LinkedToPeer)
 	w.observe(m, heard, initiated, c.now)
 	w.observed, w.traffic, w.deviceHeard, w.initiated = c.now, t, false, false
 

@@ -106,6 +106,7 @@ func (s *sim) start(h *host) {
 		Traffic:         func() Traffic { return g.traffic },
 		Backlog:         g.hasBacklog,
 		BackupPeerWaits: g.backupPeerWaits,
+		LinkedToPeer:    g.linkedToPeer,
 		Incompatible:    g.incompatible,
 		Flows:           func(model.Key) map[vpn.PartnerID]int { return nil },
 		DirectTrunk:     func(id gateway.ID) bool { return g.core.canProxy(id) },

@@ -107,6 +107,13 @@ func (g *simGateway) incompatible() (all []gateway.ID) {
 	return all
 }
 
+// linkedToPeer is a model of mesh.Mesh.Relays.
+func (g *simGateway) linkedToPeer(id gateway.ID) bool {
+	return slices.ContainsFunc(g.hosts, func(via *host) bool {
+		return g.links[via.n].conn != nil && via.runs() && via.process.view.Of(id).Linked()
+	})
+}
+
 // hasPath reports whether a gateway is another, or could send packets to the other and get its replies.
 func (s *sim) hasPath(a, b *host) bool {
 	return a == b || (b.runs() && s.bestPath(a, b) != noPath)

@@ -38,6 +38,7 @@ func newLoneCore() *loneCore {
 		activity: vpn.Activity{Silence: vpn.Never, KeyAge: vpn.Never},
 	}
 	l.Core = New(Config{Self: self, Table: placement.NewTable(self, 1, log), Log: log, Read: Readers{
+		LinkedToPeer: func(gateway.ID) bool { return false },
 		Incompatible: func() []gateway.ID { return nil },
 		Device:       func(model.Key) (*model.DeviceRecord, bool) { return nil, true },
 		Activity:     func(model.Key) vpn.Activity { return l.activity },
