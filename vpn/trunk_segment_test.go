@@ -150,3 +150,32 @@ func TestRenewTrunkTriesNewAddress(t *testing.T) {
 		}
 	})
 }
+
+// An initiation that a gateway has never received is new to that gateway, whoever sends it. The answer must not move the trunk.
+func TestLateTrunkInitiationMovesNothing(t *testing.T) {
+	bubble(t, func(t *testing.T, w *world) {
+		a, b := w.twoSites()
+		w.net.Deafen(b.addr.Addr(), true)
+		_ = a.renew(b) // fails
+		missed := w.messages(a.addr.Addr(), 1)
+		if len(missed) == 0 {
+			t.Fatal("RenewTrunk sent no initiation")
+		}
+		w.net.Deafen(b.addr.Addr(), false)
+		if err := b.renew(a); err != nil {
+			t.Fatalf("RenewTrunk: %v", err)
+		}
+		time.Sleep(100 * time.Millisecond)
+		for _, d := range missed {
+			w.net.Send(netip.MustParseAddrPort("203.0.113.9:1"), d.To, d.Payload)
+		}
+		time.Sleep(100 * time.Millisecond)
+		if got, _ := b.TrunkPath(a.id); got != a.addr {
+			t.Errorf("TrunkPath after the late initiation = %v, want %v", got, a.addr)
+		}
+		a.SendSegment(b.id, []byte{1})
+		b.wantSegments(t, "to b", 1)
+		b.SendSegment(a.id, []byte{1})
+		a.wantSegments(t, "to a", 1)
+	})
+}

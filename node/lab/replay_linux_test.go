@@ -104,7 +104,14 @@ type replayed struct {
 func (r *replay) play(t *testing.T, c *crowd, when string) (got replayed) {
 	t.Helper()
 	before := r.attacker.Received()
-	initiations, data := r.payloads(r.initiations), r.payloads(r.data)
+	// The gateways try the trunk of a dead gateway. These initiations are new to its next process, which answers them once.
+	// Only a message under the new keys would move the trunk.
+	var gateways []netip.Addr
+	for _, g := range r.gws {
+		gateways = append(gateways, g.Addr)
+	}
+	initiations := r.payloads(r.initiations, gateways...)
+	data := r.payloads(r.data)
 	got.initiations, got.data = len(initiations), len(data)
 	if got.initiations < len(c.devices) || got.data < len(c.devices) {
 		t.Errorf("%s: only %d initiations and %d data messages recorded", when, got.initiations, got.data)
@@ -135,11 +142,11 @@ func (r *replay) play(t *testing.T, c *crowd, when string) (got replayed) {
 	return got
 }
 
-// payloads returns the payloads of the devices' packets in the recordings.
-func (r *replay) payloads(recordings []*labtest.Recording) (all [][]byte) {
+// payloads returns the payloads in the recordings, except those from the attacker and from the given addresses.
+func (r *replay) payloads(recordings []*labtest.Recording, except ...netip.Addr) (all [][]byte) {
 	for _, rec := range recordings {
 		for _, p := range rec.Packets() {
-			if netip.AddrFrom4([4]byte(p[12:])) != r.attacker.Addr {
+			if from := netip.AddrFrom4([4]byte(p[12:])); from != r.attacker.Addr && !slices.Contains(except, from) {
 				all = append(all, labtest.Payload(p))
 			}
 		}
