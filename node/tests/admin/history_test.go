@@ -37,10 +37,13 @@ func TestHistory(t *testing.T) {
 	nodetest.WithFleet(t, "a dead gateway and a drain", 3, 6, func(f *nodetest.Fleet) {
 		a, b, c := f.Gateways[0], f.Gateways[1], f.Gateways[2]
 		d := f.Devices[slices.IndexFunc(f.Devices, func(d *nodetest.Device) bool { return d.At(f.T, c) == c })]
+		// The history lags by some seconds, in which the idle device may get re-handshakes. A stop records all traffic.
+		client := d.Peer(f.T)
 		talk := func() {
 			for range 40 {
 				d.Ping(nodetest.Inner, time.Second)
 			}
+			client = d.Peer(f.T)
 			time.Sleep(5 * time.Second)
 		}
 		talk()
@@ -68,13 +71,14 @@ func TestHistory(t *testing.T) {
 			if h.Sessions[1].From.Sub(*h.Sessions[0].Until).Abs() > 2*time.Second {
 				f.T.Errorf("sessions do not meet: %+v", h.Sessions)
 			}
-			if client := d.Peer(f.T); math.Abs(float64(h.Rx+h.Tx)/float64(client.RxBytes+client.TxBytes)-1) > 0.03 {
+			if math.Abs(float64(h.Rx+h.Tx)/float64(client.RxBytes+client.TxBytes)-1) > 0.03 {
 				f.T.Errorf("%d and %d bytes, the client has %+v", h.Rx, h.Tx, client)
 			}
 			if slices.ContainsFunc(h.Events, func(e api.HistoryEvent) bool { return e.Kind == api.EventFailed && e.Gateway != "c" }) {
 				f.T.Errorf("a stop counts as a failure: %+v", h.Events)
 			}
 			third.Stop()
+			client = d.Peer(f.T)
 			third.Start()
 			f.Wait("a start", time.Minute, func() bool { s, err := third.Status(ctx); return err == nil && s.Ready })
 		}
