@@ -54,7 +54,9 @@ func TestRelayedGateways(t *testing.T) {
 func TestVerdictCountsTheOnlyRelay(t *testing.T) {
 	t.Parallel()
 	nodetest.WithFleet(t, "two relays, then one", 4, 0, func(f *nodetest.Fleet) {
-		a, b, d := f.Gateways[0], f.Gateways[1], f.Gateways[3]
+		a := f.Gateways[0]
+		b := f.Gateways[1]
+		d := f.Gateways[3]
 		cut := func(x, y *nodetest.Gateway) {
 			f.Split(nodetest.Addrs(x.Addr), nodetest.Addrs(y.Addr))
 			time.Sleep(10 * time.Second)
