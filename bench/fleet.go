@@ -26,7 +26,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
-	"gatemesh/vpn/client"
+	"gatemesh/vpn/loadgen"
 )
 
 // A ping's payload is its sequence number and send time, followed by zeros.
@@ -69,7 +69,7 @@ type pings struct {
 
 // fleetDevice is a client with its ping statistics.
 type fleetDevice struct {
-	*client.Device
+	*loadgen.Device
 	id         string
 	address    netip.Addr
 	sent       atomic.Uint64
@@ -181,7 +181,7 @@ func peersOf(e api.FileContents) []api.BackupGateway {
 
 // addClient gives d its address and its WireGuard client.
 func (f *fleet) addClient(
-	d *fleetDevice, socket client.Conn, file file, endpoints map[string]netip.AddrPort,
+	d *fleetDevice, socket loadgen.Conn, file file, endpoints map[string]netip.AddrPort,
 ) (err error) {
 	for _, text := range file.Device.Addresses {
 		if a, _ := netip.ParseAddr(text); a.Is4() {
@@ -191,7 +191,7 @@ func (f *fleet) addClient(
 	if !d.address.IsValid() {
 		return errors.New("the gateway assigned no IPv4 address to a device")
 	}
-	cfg := client.Config{
+	cfg := loadgen.Config{
 		Key: file.key, Keepalive: time.Duration(file.Keepalive) * time.Second,
 		Receive:   func(packet []byte) { f.receive(d, packet) },
 		Handshake: func(peer int) { f.onHandshake(d, peer) },
@@ -206,9 +206,9 @@ func (f *fleet) addClient(
 		if err != nil {
 			return err
 		}
-		cfg.Peers = append(cfg.Peers, client.Peer{Key: key, Endpoint: endpoints[p.Endpoint]})
+		cfg.Peers = append(cfg.Peers, loadgen.Peer{Key: key, Endpoint: endpoints[p.Endpoint]})
 	}
-	if d.Device, err = client.New(socket, cfg); err != nil {
+	if d.Device, err = loadgen.New(socket, cfg); err != nil {
 		return fmt.Errorf("a device's configuration: %w", err)
 	}
 	return nil
@@ -334,7 +334,7 @@ var errListed = errors.New("the cluster still lists them")
 // file is a device's configuration and key pair.
 type file struct {
 	api.FileContents
-	key client.KeyPair
+	key loadgen.KeyPair
 }
 
 // enrol adds the run's devices, and returns when all gateways know them.
@@ -348,8 +348,8 @@ func (r *run) enrol(ctx context.Context) (files []file, err error) {
 	if r.Kind == demoKind {
 		all.Details = api.Details{Note: new("simulated by `gatemesh demo`")}
 	}
-	keys := make([]client.KeyPair, r.Devices)
-	if err := inParallel(ctx, len(keys), func(i int) error { keys[i] = client.NewKeyPair(); return nil }); err != nil {
+	keys := make([]loadgen.KeyPair, r.Devices)
+	if err := inParallel(ctx, len(keys), func(i int) error { keys[i] = loadgen.NewKeyPair(); return nil }); err != nil {
 		return nil, err
 	}
 	for i, k := range keys {

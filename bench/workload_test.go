@@ -13,19 +13,19 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 
 	"gatemesh/node/api"
-	"gatemesh/vpn/client"
+	"gatemesh/vpn/loadgen"
 	"gatemesh/vpn/vpntest"
 )
 
 var (
-	deviceKey     = client.NewKeyPair()
+	deviceKey     = loadgen.NewKeyPair()
 	deviceAt      = netip.MustParseAddrPort("192.0.2.1:4000")
 	mainAt        = netip.MustParseAddrPort("192.0.2.2:51820")
 	firstBackupAt = netip.MustParseAddrPort("192.0.2.3:51820")
 	lastBackupAt  = netip.MustParseAddrPort("192.0.2.4:51820")
 )
 
-// memorySocket makes a Bind a client.Conn.
+// memorySocket makes a Bind a loadgen.Conn.
 type memorySocket struct {
 	*vpntest.Bind
 	receive conn.ReceiveFunc
@@ -113,7 +113,7 @@ func TestConnectWaitsForBackups(t *testing.T) {
 
 func TestConnectCountsInitiationAfterLastHandshake(t *testing.T) {
 	withRun(t, Config{Kind: Connect}, func(t *testing.T, r *run, internet *vpntest.Internet) {
-		gateway, err := client.NewInitiator([32]byte{9}, deviceKey.Public, [32]byte{})
+		gateway, err := loadgen.NewInitiator([32]byte{9}, deviceKey.Public, [32]byte{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"gatemesh/vpn/client"
+	"gatemesh/vpn/loadgen"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -161,7 +161,7 @@ func (p player) boot(
 				return 0, err
 			}
 			if k.cookie != nil {
-				client.PutMAC2(k.initiation, k.cookie)
+				loadgen.PutMAC2(k.initiation, k.cookie)
 			}
 		}
 	}

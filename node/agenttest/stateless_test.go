@@ -24,7 +24,7 @@ import (
 	"gatemesh/vpn/agent"
 	"gatemesh/vpn/agent/control"
 	"gatemesh/vpn/agent/identity"
-	"gatemesh/vpn/client"
+	"gatemesh/vpn/loadgen"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -337,7 +337,7 @@ func TestConfigurationFileLeavesOwnKeys(t *testing.T) {
 		if applied, err := g.API().ConfigFile.ApplyConfig(ctx, api.ConfigApply{Config: exported}); err != nil || len(applied.Changes) > 0 {
 			f.t.Errorf("%+v, %v", applied, err)
 		}
-		_, err = g.API().Fleet.RekeyDevice(ctx, "kiosk", api.NewKey{PublicKey: encodeKey(client.NewKeyPair().Public)})
+		_, err = g.API().Fleet.RekeyDevice(ctx, "kiosk", api.NewKey{PublicKey: encodeKey(loadgen.NewKeyPair().Public)})
 		if err == nil || !strings.Contains(err.Error(), "makes its own keys") {
 			f.t.Errorf("rekey: %v", err)
 		}
@@ -420,7 +420,7 @@ func (c *thinClient) handshakeAhead() {
 	f.must(err)
 	s := store.State()
 	f.must(errors.Join(store.Update(func(s *agent.State) { s.LastConnected = ahead }), store.Close()))
-	initiator, err := client.NewInitiator(s.PrivateKey, s.WorkingKey, s.PresharedKey)
+	initiator, err := loadgen.NewInitiator(s.PrivateKey, s.WorkingKey, s.PresharedKey)
 	f.must(err)
 	initiation, _, err := initiator.Initiate(1, ahead)
 	f.must(err)

@@ -1,9 +1,9 @@
-// Package client is a lightweight WireGuard client for load tests. A [Device] costs one socket, one goroutine and a few
+// Package loadgen is a lightweight WireGuard client for load tests. A [Device] costs one socket, one goroutine and a few
 // kilobytes. On the wire it behaves like the stock clients. It shares no code with package vpn, so that a bug cannot go
 // unnoticed by being present on both sides.
 //
 // Do not use it to protect real traffic: it does not erase keys from memory, and never demands a cookie.
-package client
+package loadgen
 
 import (
 	"context"

@@ -1,4 +1,4 @@
-package client_test
+package loadgen_test
 
 import (
 	"bytes"
@@ -17,7 +17,7 @@ import (
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
 
-	"gatemesh/vpn/client"
+	"gatemesh/vpn/loadgen"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -27,7 +27,7 @@ var (
 	serverIP, deviceIP = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
 )
 
-// socket makes a Bind a client.Conn.
+// socket makes a Bind a loadgen.Conn.
 type socket struct {
 	*vpntest.Bind
 	receive conn.ReceiveFunc
@@ -47,7 +47,7 @@ func (s socket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 
 // pair is a device whose peers are wireguard-go's.
 type pair struct {
-	*client.Device
+	*loadgen.Device
 	internet      *vpntest.Internet
 	server, spare *vpntest.Client
 	serverBind    *vpntest.Bind
@@ -66,18 +66,18 @@ type sighting struct {
 
 func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair)) {
 	synctest.Test(t, func(t *testing.T) {
-		p, key, preshared := &pair{internet: vpntest.NewInternet(1)}, client.NewKeyPair(), [32]byte{1, 2, 3}
+		p, key, preshared := &pair{internet: vpntest.NewInternet(1)}, loadgen.NewKeyPair(), [32]byte{1, 2, 3}
 		p.internet.SetFaults(vpntest.Faults{Latency: time.Millisecond})
 		p.internet.Tap(func(d vpntest.Datagram) {
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			p.seen = append(p.seen, sighting{d, time.Now()})
 		})
-		cfg := client.Config{Key: key, PresharedKey: preshared, Keepalive: keepalive, Receive: func([]byte) { p.received.Add(1) }}
+		cfg := loadgen.Config{Key: key, PresharedKey: preshared, Keepalive: keepalive, Receive: func([]byte) { p.received.Add(1) }}
 		cfg.Handshake = func(peer int) { p.handshakes[peer].Add(1) }
 		stock := func(bind *vpntest.Bind, at netip.AddrPort) *vpntest.Client {
 			private, public := vpntest.NewKey()
-			cfg.Peers = append(cfg.Peers, client.Peer{Key: public, Endpoint: at})
+			cfg.Peers = append(cfg.Peers, loadgen.Peer{Key: public, Endpoint: at})
 			return vpntest.NewClient(t, vpntest.ClientConfig{
 				Bind: bind, Port: at.Port(), PrivateKey: private, PeerKey: key.Public, PresharedKey: preshared, Addresses: []netip.Addr{serverIP},
 			})
@@ -90,7 +90,7 @@ func withPair(t *testing.T, keepalive time.Duration, test func(*testing.T, *pair
 		bind := p.internet.Bind(deviceAt.Addr())
 		receive, _, err := bind.Open(deviceAt.Port())
 		if err == nil {
-			p.Device, err = client.New(socket{bind, receive[0]}, cfg)
+			p.Device, err = loadgen.New(socket{bind, receive[0]}, cfg)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -133,7 +133,7 @@ func TestRekeysWithoutLoss(t *testing.T) {
 			}
 			time.Sleep(900 * time.Millisecond)
 		}
-		if s := p.Stats(); s != (client.Stats{Handshakes: 6}) {
+		if s := p.Stats(); s != (loadgen.Stats{Handshakes: 6}) {
 			t.Errorf("%+v, want a handshake every 120 s", s)
 		}
 		if first, backup := p.handshakes[0].Load(), p.handshakes[1].Load(); first != 6 || backup != 5 {
@@ -242,13 +242,13 @@ func FuzzReceive(f *testing.F) {
 	for kind, size := range []int{0, 148, 92, 64, 32} {
 		f.Add(append([]byte{byte(kind), 0, 0, 0}, make([]byte, size)...)[:size])
 	}
-	key, server := client.NewKeyPair(), client.NewKeyPair()
+	key, server := loadgen.NewKeyPair(), loadgen.NewKeyPair()
 	var macs device.CookieGenerator
 	macs.Init(key.Public)
 	f.Fuzz(func(t *testing.T, m []byte) {
 		c := &scripted{}
-		d, err := client.New(c, client.Config{
-			Key: key, Peers: []client.Peer{{Key: server.Public}}, Receive: func([]byte) { t.Error("a packet came") },
+		d, err := loadgen.New(c, loadgen.Config{
+			Key: key, Peers: []loadgen.Peer{{Key: server.Public}}, Receive: func([]byte) { t.Error("a packet came") },
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -259,7 +259,7 @@ func FuzzReceive(f *testing.F) {
 			copy(c.incoming[8:], c.sent[0][4:8])
 			macs.AddMacs(c.incoming)
 		}
-		if _ = d.Run(t.Context()); len(c.sent) != 1 || d.Stats() != (client.Stats{}) {
+		if _ = d.Run(t.Context()); len(c.sent) != 1 || d.Stats() != (loadgen.Stats{}) {
 			t.Errorf("%d datagrams sent, %+v", len(c.sent), d.Stats())
 		}
 	})
@@ -305,7 +305,7 @@ func BenchmarkFootprint(b *testing.B) {
 			if err != nil {
 				b.Fatal(err)
 			}
-			d, err := client.New(c, client.Config{Key: client.NewKeyPair(), Peers: []client.Peer{{Key: [32]byte{9}}}})
+			d, err := loadgen.New(c, loadgen.Config{Key: loadgen.NewKeyPair(), Peers: []loadgen.Peer{{Key: [32]byte{9}}}})
 			if err != nil {
 				b.Fatal(err)
 			}
