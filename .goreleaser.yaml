@@ -26,7 +26,7 @@ builds:
   - <<: *build
     id: gatemesh-connect
     binary: gatemesh-connect
-    main: ./vpn/agent/gatemesh-connect
+    main: ./vpn/client/gatemesh-connect
 
 archives:
   - &archive

@@ -84,13 +84,13 @@ labs() (
 )
 
 # race tests packages with the race detector. With several threads, the race detector can crash in the large
-# synctest bubbles of mesh, node/tests and node/agenttest (go.dev/issue/78156), so those packages get one thread.
+# synctest bubbles of mesh, node/tests and node/clienttest (go.dev/issue/78156), so those packages get one thread.
 race() {
 	local p list several=() one=()
 	list=$(go list "$@")
 	for p in $list; do
 		case $p in
-		gatemesh/mesh | gatemesh/node/tests/* | gatemesh/node/agenttest) one+=("$p") ;;
+		gatemesh/mesh | gatemesh/node/tests/* | gatemesh/node/clienttest) one+=("$p") ;;
 		*) several+=("$p") ;;
 		esac
 	done

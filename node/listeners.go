@@ -36,7 +36,7 @@ import (
 	"gatemesh/node/internal/session"
 	"gatemesh/node/internal/session/deviceport"
 	"gatemesh/vpn"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // SocketName is the control socket's name in the data directory.

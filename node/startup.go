@@ -25,7 +25,7 @@ import (
 	"gatemesh/node/internal/service/serverimport"
 	"gatemesh/node/internal/session"
 	"gatemesh/vpn"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/trunktcp"
 )
 

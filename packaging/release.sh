@@ -41,7 +41,7 @@ licences() {
 	local file saved=$work/licences-$1-$2
 	local sqlite=github.com/ncruces/go-sqlite3-wasm/v6 # under MIT-0, which go-licenses does not know
 	GOOS=$1 GOARCH=$2 CGO_ENABLED=0 go-licenses save --stderrthreshold=ERROR --logtostderr=false --log_file="$work/log" \
-		--ignore "gatemesh,$sqlite" --save_path "$saved" . ./vpn/agent/gatemesh-connect >&2
+		--ignore "gatemesh,$sqlite" --save_path "$saved" . ./vpn/client/gatemesh-connect >&2
 	mkdir -p "$saved/go" "$saved/web-page" "$saved/$sqlite"
 	cp "$(go list -m -f '{{.Dir}}' $sqlite)/LICENSE" "$saved/$sqlite"
 	cp "$GOROOT/LICENSE" "$saved/go"

@@ -61,7 +61,7 @@ func buildForWine(t *testing.T, dir string) {
 		writeFile(t, filepath.Join(dir, "main.go"), "package main"+fallback),
 		writeFile(t, filepath.Join(dir, "private.go"), "package private"+fallback)))
 	flags := []string{"-trimpath", "-ldflags=-s -w -checklinkname=0", "-overlay", overlay, "-o", dir}
-	goTool(slices.Concat([]string{"build"}, flags, []string{".", "./vpn/agent/gatemesh-connect"})...)
+	goTool(slices.Concat([]string{"build"}, flags, []string{".", "./vpn/client/gatemesh-connect"})...)
 	goTool(slices.Concat([]string{"test", "-c", "-vet=off"}, flags, []string{"./internal/private"})...)
 }
 

@@ -30,7 +30,7 @@ import (
 	"gatemesh/node"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
-	"gatemesh/vpn/agent/command"
+	"gatemesh/vpn/client/command"
 )
 
 // Exit statuses.

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/vpntest"
 )
 

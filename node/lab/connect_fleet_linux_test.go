@@ -22,17 +22,17 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
-	"gatemesh/vpn/agent/control"
-	"gatemesh/vpn/agent/host"
+	"gatemesh/vpn/client"
+	"gatemesh/vpn/client/control"
+	"gatemesh/vpn/client/host"
 	"gatemesh/vpn/vpntest"
 )
 
 // fleetClient is the client of `gatemesh connect` in the test's process, with real sockets and an interface in memory.
 // A thousand processes would leave the gateways no CPU time.
 type fleetClient struct {
-	*agent.Agent
-	store    *agent.Store
+	*client.Client
+	store    *client.Store
 	tun      *vpntest.TUN
 	settings atomic.Pointer[host.Settings]
 	answered bool // connected has seen a gateway answer the client
@@ -45,7 +45,7 @@ func (c *fleetClient) Apply(s host.Settings) error { c.settings.Store(&s); retur
 // newFleetClient builds a client that enrols with key, and sends from the node.
 func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key *control.EnrolKey) *fleetClient {
 	t.Helper()
-	store, err := agent.OpenStore(dir, agent.OpenOptions{Key: key})
+	store, err := client.OpenStore(dir, client.OpenOptions{Key: key})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,8 +59,8 @@ func newFleetClient(t *testing.T, node *labtest.Node, hostname, dir string, key 
 	}
 	c := &fleetClient{store: store, tun: vpntest.NewTUN(0)}
 	c.settings.Store(&host.Settings{})
-	c.Agent, err = agent.New(store, agent.Options{
-		Network: c, Bind: node.Bind(), Dialer: agent.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
+	c.Client, err = client.New(store, client.Options{
+		Network: c, Bind: node.Bind(), Dialer: client.Dialer{Direct: dial, Proxy: http.ProxyURL(nil)},
 		Report: control.Report{Version: "1", OS: "linux/amd64", Hostname: hostname}, Log: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
@@ -149,5 +149,5 @@ func TestLabConnectFleet(t *testing.T) {
 		"cluster", "set", "device-dns", server.String())
 	change("a new key", func(c *fleetClient) bool { return c.store.State().WorkingKey != old }, // after a ping under that key
 		"key", "rotate", "wireguard")
-	await("all clients answer a ping", func(c *fleetClient) bool { return c.Status(t.Context()).State == agent.Connected })
+	await("all clients answer a ping", func(c *fleetClient) bool { return c.Status(t.Context()).State == client.Connected })
 }

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
+	"gatemesh/vpn/client"
 )
 
 // TestLabConnectByName starts twelve clients with `--prefer NAME`, and points the name at one gateway after another.
@@ -40,7 +40,7 @@ func TestLabConnectByName(t *testing.T) {
 			c.start("--prefer", name+":51820")
 		}
 		for _, c := range clients {
-			lab.Eventually(recoverLimit, c.name+" connects", func() bool { return c.status().State == agent.Connected })
+			lab.Eventually(recoverLimit, c.name+" connects", func() bool { return c.status().State == client.Connected })
 		}
 	}
 	served := func() map[string]int {

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/vpntest"
 )
 
@@ -45,7 +45,7 @@ func (c *connectClient) start(flags ...string) {
 }
 
 // status returns the zero value unless the client is connected.
-func (c *connectClient) status() (s agent.Status) {
+func (c *connectClient) status() (s client.Status) {
 	if out, err := c.Try("", c.program, "connect", "status", "--json", "--state", filepath.Join(c.dir, "state")); err == nil {
 		_ = json.Unmarshal([]byte(out), &s)
 	}
@@ -56,7 +56,7 @@ func (c *connectClient) status() (s agent.Status) {
 func (c *connectClient) knows(gws []*labtest.Gateway) bool {
 	list := c.status().Gateways
 	return len(list) == len(gws) && !slices.ContainsFunc(gws, func(g *labtest.Gateway) bool {
-		return !slices.ContainsFunc(list, func(s agent.GatewayStatus) bool { return s.Name == g.Name })
+		return !slices.ContainsFunc(list, func(s client.GatewayStatus) bool { return s.Name == g.Name })
 	})
 }
 
@@ -123,7 +123,7 @@ func TestLabConnectOrder(t *testing.T) {
 		})
 		began := time.Now()
 		c.start("--prefer", prefer)
-		lab.Eventually(recoverLimit, what+": the client connects", func() bool { return c.status().State == agent.Connected })
+		lab.Eventually(recoverLimit, what+": the client connects", func() bool { return c.status().State == client.Connected })
 		took := time.Since(began)
 		_, err := c.PingOnce(server.LAN, recoverLimit)
 		lab.Must(err == nil, "%s: the client reaches the server (%v)", what, err)
@@ -136,7 +136,7 @@ func TestLabConnectOrder(t *testing.T) {
 	// saved returns the gateway n places after the default in the stopped client's list. The default of a running client still
 	// changes after it has connected, when the cluster steers the client to another gateway.
 	saved := func(n int) *labtest.Gateway {
-		var state agent.State
+		var state client.State
 		if text, err := os.ReadFile(filepath.Join(c.dir, "state", "client.json")); err != nil || json.Unmarshal(text, &state) != nil {
 			t.Fatalf("cannot read the client's state: %v", err)
 		}

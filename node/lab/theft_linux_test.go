@@ -15,7 +15,7 @@ import (
 
 	"gatemesh/node/api"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
+	"gatemesh/vpn/client"
 )
 
 // drill runs the commands of a manual in one directory.
@@ -73,7 +73,7 @@ func (c *drillClient) start(keyOrFile ...string) {
 func (c *drillClient) connectedKey() string {
 	_, silent := c.node.Try("", c.program, "connect", "status", "--state", c.state())
 	text, _ := os.ReadFile(filepath.Join(c.state(), "client.json"))
-	var s agent.State
+	var s client.State
 	if silent != nil || json.Unmarshal(text, &s) != nil {
 		return ""
 	}

@@ -17,7 +17,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
+	"gatemesh/vpn/client"
 )
 
 // Names that only one name server knows.
@@ -93,7 +93,7 @@ func (l *officeLab) start(flags ...string) {
 	l.client = l.device.Start("connect", nil, l.connect(append(flags, "/etc/device.conf")...)...)
 }
 
-func (l *officeLab) status() (s agent.Status) {
+func (l *officeLab) status() (s client.Status) {
 	out, _ := l.device.Try("", l.connect("status", "--json")...) // fails unless the state is "connected"
 	_ = json.Unmarshal([]byte(out), &s)
 	return s
@@ -104,11 +104,11 @@ func (l *officeLab) officeWorks() bool { return l.reaches(l.server.LAN) && l.res
 
 // trueStatus returns the status. It fails the test if the status says "connected" before and after each of two failed tries of the
 // office. One try may fail while the client notices or repairs a fault.
-func (l *officeLab) trueStatus() agent.Status {
+func (l *officeLab) trueStatus() client.Status {
 	l.t.Helper()
 	for try := 0; ; try++ {
 		s := l.status()
-		if s.State != agent.Connected || l.officeWorks() {
+		if s.State != client.Connected || l.officeWorks() {
 			return s
 		} else if try == 2 {
 			l.t.Fatalf("the office does not answer, but the status is %+v", s)
@@ -119,7 +119,7 @@ func (l *officeLab) trueStatus() agent.Status {
 // awaitState waits until the status has a state, and a reason that contains the text.
 func (l *officeLab) awaitState(state, reason string) {
 	l.t.Helper()
-	var s agent.Status
+	var s client.Status
 	if !l.Within(recoverLimit, func() bool { s = l.trueStatus(); return s.State == state && strings.Contains(s.Reason, reason) }) {
 		l.t.Fatalf("the status is %q (%s), want %q (%s)", s.State, s.Reason, state, reason)
 	}
@@ -139,7 +139,7 @@ func (l *officeLab) reaches(a netip.Addr) bool {
 // awaitOffice waits until the office answers by name and by address, and the status says so.
 func (l *officeLab) awaitOffice(when string) {
 	l.t.Helper()
-	l.Eventually(recoverLimit, when+": the office answers", func() bool { return l.trueStatus().State == agent.Connected })
+	l.Eventually(recoverLimit, when+": the office answers", func() bool { return l.trueStatus().State == client.Connected })
 }
 
 // nft runs commands of nft(8) on a node.
@@ -187,7 +187,7 @@ func TestLabThinClientDeadTunnel(t *testing.T) {
 
 	l.setPortal(true)
 	l.Must(!l.resolves(portalName), "the tunnel still has DNS")
-	l.awaitState(agent.NotConnected, "")
+	l.awaitState(client.NotConnected, "")
 	took := l.Eventually(recoverLimit, "the portal opens", func() bool { return l.resolves(portalName) && l.reaches(l.web.Addr) })
 	l.Measure(took <= 15*time.Second, "the portal opens after %v; target 15 s", labtest.Round(took))
 	l.setPortal(false)
@@ -215,7 +215,7 @@ func (l *officeLab) moveTo(router string) {
 // awaitDegraded waits until the device and the gateway give the same cause.
 func (l *officeLab) awaitDegraded(cause string) {
 	l.t.Helper()
-	l.awaitState(agent.Degraded, cause)
+	l.awaitState(client.Degraded, cause)
 	l.Eventually(recoverLimit, "the gateway shows the cause", func() bool { return strings.Contains(l.gateway.CLI("device", "show", "kiosk"), cause) })
 	l.Must(strings.Contains(l.gateway.CLI("device", "list"), "degraded"), "the list marks the device")
 }
@@ -405,5 +405,5 @@ func TestLabThinClientUnusableDNS(t *testing.T) {
 	l.awaitDegraded("make it a link into /run")
 	l.Must(l.reaches(l.server.LAN) && l.resolves(portalName), "the office answers by address, and the host keeps its own DNS")
 	l.gateway.CLI("cluster", "set", "device-dns=none")
-	l.Eventually(recoverLimit, "without name servers the file is no fault", func() bool { return l.status().State == agent.Connected })
+	l.Eventually(recoverLimit, "without name servers the file is no fault", func() bool { return l.status().State == client.Connected })
 }

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/internal/loop"
-	"gatemesh/vpn/agent"
+	"gatemesh/vpn/client"
 )
 
 // sendAlways makes a program on the device send 200 datagrams a second to each of the internet, over IPv4 and IPv6, and the office. It
@@ -54,7 +54,7 @@ func TestLabThinClientKillSwitch(t *testing.T) {
 	l.gateway.CLI("cluster", "set", "client-kill-switch=kiosk")
 	l.gateway.CLI("device", "set", "kiosk", "--tag", "kiosk")
 	l.start()
-	l.Eventually(recoverLimit, "the cluster sets the kill switch", func() bool { s := l.status(); return s.KillSwitch == "on" && s.State == agent.Connected })
+	l.Eventually(recoverLimit, "the cluster sets the kill switch", func() bool { s := l.status(); return s.KillSwitch == "on" && s.State == client.Connected })
 	rounds, inClear := l.sendAlways(), l.countInClear()
 	network := 1
 	move := func() { network++; l.moveTo(fmt.Sprintf("192.168.%d.1/24", network)); l.addIPv6() }
@@ -100,7 +100,7 @@ func TestLabThinClientKillSwitchPortal(t *testing.T) {
 	portalOpens := func() bool { return l.resolves(portalName) && l.reaches(l.web.Addr) }
 	l.Must(!portalOpens(), "the portal is blocked from the boot")
 	l.start("--kill-switch")
-	l.awaitState(agent.NotConnected, "")
+	l.awaitState(client.NotConnected, "")
 	l.Must(!portalOpens() && inClear() == "0", "the portal is blocked while the client runs; %s packets have left", inClear())
 
 	t.Log(l.device.Run(l.connect("kill-switch", "open")...))

@@ -18,7 +18,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
+	"gatemesh/vpn/client"
 )
 
 // diskless is a machine whose root file system forgets everything. All have the same host name and machine-id.
@@ -87,9 +87,9 @@ func (m *diskless) cutPower() {
 	}
 }
 
-func (m *diskless) status() agent.Status {
-	s, err := agent.ReadStatus(m.t.Context(), m.state()) // fails until the client runs
-	if err != nil && m.clock != "" {                     // the emulator takes seconds to start the program
+func (m *diskless) status() client.Status {
+	s, err := client.ReadStatus(m.t.Context(), m.state()) // fails until the client runs
+	if err != nil && m.clock != "" {                      // the emulator takes seconds to start the program
 		m.booted = time.Now()
 	}
 	return s
@@ -109,17 +109,17 @@ func newImage(t *testing.T, enrolKey string) string {
 
 // bootTogether boots machines at once, and returns the status that each reaches, and the time that this has taken. The server must
 // answer exactly the machines that are connected.
-func bootTogether(lab *labtest.Lab, machines []*diskless, server *labtest.Host) (all []agent.Status, took labtest.Durations) {
+func bootTogether(lab *labtest.Lab, machines []*diskless, server *labtest.Host) (all []client.Status, took labtest.Durations) {
 	for _, m := range machines {
 		m.boot()
 	}
-	all, took = make([]agent.Status, len(machines)), make(labtest.Durations, len(machines))
+	all, took = make([]client.Status, len(machines)), make(labtest.Durations, len(machines))
 	lab.Eventually(recoverLimit, "each machine is connected or disabled", func() bool {
 		for i, m := range machines {
 			if took[i] != 0 {
 				continue
 			}
-			if all[i] = m.status(); all[i].State == agent.Connected || strings.Contains(all[i].Reason, "is disabled") {
+			if all[i] = m.status(); all[i].State == client.Connected || strings.Contains(all[i].Reason, "is disabled") {
 				took[i] = time.Since(m.booted)
 			}
 		}
@@ -128,7 +128,7 @@ func bootTogether(lab *labtest.Lab, machines []*diskless, server *labtest.Host) 
 	for i, m := range machines {
 		if m.clock == "" { // the others have no interface
 			_, err := m.home.PingOnce(server.LAN, 2*time.Second)
-			if (err == nil) != (all[i].State == agent.Connected) {
+			if (err == nil) != (all[i].State == client.Connected) {
 				m.t.Errorf("%s is %s, but a ping to the office gives: %v", all[i].Device, all[i].State, err)
 			}
 		}
@@ -175,7 +175,7 @@ func TestLabThinClientBoots(t *testing.T) {
 	var want map[string][]string
 	var times labtest.Durations
 	for boot := range boots {
-		var statuses []agent.Status
+		var statuses []client.Status
 		for some := range slices.Chunk(machines, together) {
 			s, took := bootTogether(lab, some, server)
 			statuses, times = append(statuses, s...), append(times, took...)
@@ -183,7 +183,7 @@ func TestLabThinClientBoots(t *testing.T) {
 		for i, s := range statuses {
 			if boot == 0 {
 				names = append(names, s.Device)
-			} else if s.Device != names[i] || (s.State == agent.Connected) != (i > 1) {
+			} else if s.Device != names[i] || (s.State == client.Connected) != (i > 1) {
 				t.Errorf("boot %d: %s is %s, and %s: %s", boot, names[i], s.Device, s.State, s.Reason)
 			}
 		}
@@ -218,7 +218,7 @@ func TestLabThinClientClock(t *testing.T) {
 	m.image = newImage(t, gws[0].CLI("enrol-key", "create"))
 	for _, m.clock = range []string{"+0", "-1h", in1970()} {
 		m.start()
-		lab.Eventually(recoverLimit, "the device connects", func() bool { return m.status().State == agent.Connected })
+		lab.Eventually(recoverLimit, "the device connects", func() bool { return m.status().State == client.Connected })
 		took := time.Since(m.booted)
 		lab.Measure(took <= 5*time.Second, "clock %s: connected after %v under emulation; target 5 s", m.clock, labtest.Round(took))
 		m.cutPower()

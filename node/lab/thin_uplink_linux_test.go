@@ -15,7 +15,7 @@ import (
 
 	"gatemesh/internal/testenv"
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent"
+	"gatemesh/vpn/client"
 )
 
 const gatewayName = "vpn.example.org"
@@ -115,18 +115,18 @@ func (l *uplinkLab) start(env ...string) {
 		l.gateway.Program(), "connect", "--state", l.path("state"), "file:/etc/enrol.key")
 }
 
-func (l *uplinkLab) status() (s agent.Status) {
+func (l *uplinkLab) status() (s client.Status) {
 	out, _ := l.device.Try("", l.gateway.Program(), "connect", "status", "--json", "--state", l.path("state")) // fails unless connected
 	_ = json.Unmarshal([]byte(out), &s)
 	return s
 }
 
 // await waits for a status. Whenever the status says "connected", the server must answer.
-func (l *uplinkLab) await(what string, target time.Duration, ok func(agent.Status) bool) {
+func (l *uplinkLab) await(what string, target time.Duration, ok func(client.Status) bool) {
 	l.t.Helper()
-	var s agent.Status
+	var s client.Status
 	took := l.Eventually(time.Minute, what, func() bool {
-		if s = l.status(); s.State == agent.Connected {
+		if s = l.status(); s.State == client.Connected {
 			if _, err := l.device.Ask(netip.AddrPortFrom(l.server.LAN, labtest.EchoPort), 5*time.Second); err != nil {
 				l.t.Fatalf("%s: the status is %+v, but: %v", what, s, err)
 			}
@@ -141,9 +141,9 @@ func (l *uplinkLab) await(what string, target time.Duration, ok func(agent.Statu
 }
 
 // connectedBy returns a condition for await.
-func connectedBy(transport, uplink string) func(agent.Status) bool {
-	return func(s agent.Status) bool {
-		return s.State == agent.Connected && s.Transport == transport && s.Uplink == uplink
+func connectedBy(transport, uplink string) func(client.Status) bool {
+	return func(s client.Status) bool {
+		return s.State == client.Connected && s.Transport == transport && s.Uplink == uplink
 	}
 }
 
@@ -166,14 +166,14 @@ func TestLabThinClientDNSCache(t *testing.T) {
 			l.write("resolv.conf", "nameserver 127.0.0.1\n")
 			l.dnsmasq(l.device, "--conf-file="+l.write("dnsmasq.conf", c.config))
 			l.start()
-			l.await("connected", 3*time.Second, connectedBy(agent.TransportUDP, ""))
+			l.await("connected", 3*time.Second, connectedBy(client.TransportUDP, ""))
 
 			moved := netip.MustParseAddr("192.0.2.11")
 			l.gateway.Run("ip", "address", "add", moved.String()+"/24", "dev", "eth0")
 			filter(router, "ip daddr "+l.gateway.Addr.String()+" drop")
 			l.setName(moved)
-			l.await("connected at the new address", 8*time.Second, func(s agent.Status) bool {
-				return s.State == agent.Connected && s.Endpoint == moved.String()+":51820"
+			l.await("connected at the new address", 8*time.Second, func(s client.Status) bool {
+				return s.State == client.Connected && s.Endpoint == moved.String()+":51820"
 			})
 		})
 	}
@@ -200,13 +200,13 @@ func TestLabThinClientNAT64(t *testing.T) {
 			l.start()
 		}
 		// The running client has to notice each new prefix.
-		l.await("connected through "+c.prefix, 6*time.Second, func(s agent.Status) bool {
+		l.await("connected through "+c.prefix, 6*time.Second, func(s client.Status) bool {
 			at, _ := netip.ParseAddrPort(s.Endpoint)
-			return connectedBy(agent.TransportUDP, "")(s) && netip.MustParsePrefix(c.prefix).Contains(at.Addr())
+			return connectedBy(client.TransportUDP, "")(s) && netip.MustParsePrefix(c.prefix).Contains(at.Addr())
 		})
 		if strings.HasSuffix(c.prefix, "/32") {
 			filter(router, "meta l4proto udp drop")
-			l.await("connected without UDP", 6*time.Second, connectedBy(agent.TransportWebSocket, ""))
+			l.await("connected without UDP", 6*time.Second, connectedBy(client.TransportWebSocket, ""))
 		}
 		tayga.Kill()
 		names.Kill()
@@ -222,11 +222,11 @@ func TestLabThinClientSecondUplink(t *testing.T) {
 
 	wired.Loss(100, 100)
 	l.start()
-	l.await("enrolled and connected by the second uplink", 8*time.Second, connectedBy(agent.TransportUDP, "wwan0"))
+	l.await("enrolled and connected by the second uplink", 8*time.Second, connectedBy(client.TransportUDP, "wwan0"))
 	ping := l.device.Ping(l.server.LAN, 20*time.Millisecond)
 	began := time.Now()
 	wired.Loss(0, 0)
-	l.await("back on the first uplink", 10*time.Second, connectedBy(agent.TransportUDP, ""))
+	l.await("back on the first uplink", 10*time.Second, connectedBy(client.TransportUDP, ""))
 	l.Observe(time.Second)
 	filter(mobile, "drop")
 	l.Observe(2 * time.Second)
@@ -235,11 +235,11 @@ func TestLabThinClientSecondUplink(t *testing.T) {
 
 	filter(mobile)
 	wired.Loss(100, 100)
-	l.await("moved to the second uplink", 5*time.Second, connectedBy(agent.TransportUDP, "wwan0"))
+	l.await("moved to the second uplink", 5*time.Second, connectedBy(client.TransportUDP, "wwan0"))
 	filter(mobile, "meta l4proto udp drop")
-	l.await("on TCP at the second uplink", 12*time.Second, connectedBy(agent.TransportWebSocket, "wwan0"))
+	l.await("on TCP at the second uplink", 12*time.Second, connectedBy(client.TransportWebSocket, "wwan0"))
 	filter(mobile, "drop")
-	l.await("not connected", 3*time.Second, func(s agent.Status) bool { return s.State == agent.NotConnected })
+	l.await("not connected", 3*time.Second, func(s client.Status) bool { return s.State == client.NotConnected })
 }
 
 // TestLabThinClientProxy runs a client with HTTPS_PROXY in an office with Squid, and in a home where that proxy does not exist.
@@ -254,10 +254,10 @@ func TestLabThinClientProxy(t *testing.T) {
 
 	filter(router, office...)
 	l.start(withPassword("lab-only"))
-	l.await("enrolled and connected through Squid", 3*time.Second, connectedBy(agent.TransportWebSocket, ""))
+	l.await("enrolled and connected through Squid", 3*time.Second, connectedBy(client.TransportWebSocket, ""))
 
 	l.start(withPassword("mistyped"))
-	l.await("the status names the password", 10*time.Second, func(s agent.Status) bool {
+	l.await("the status names the password", 10*time.Second, func(s client.Status) bool {
 		return strings.Contains(s.Reason, "password is refused") || strings.Contains(s.Reason, "407")
 	})
 	l.Observe(15 * time.Second)
@@ -270,12 +270,12 @@ func TestLabThinClientProxy(t *testing.T) {
 	} {
 		filter(router, rules...)
 		l.start(withPassword("lab-only"))
-		l.await("connected in a network that "+what+" connections to the proxy", 6*time.Second, connectedBy(agent.TransportWebSocket, ""))
+		l.await("connected in a network that "+what+" connections to the proxy", 6*time.Second, connectedBy(client.TransportWebSocket, ""))
 	}
 	filter(router, "meta l4proto udp drop")
 	squid.Signal(syscall.SIGSTOP)
 	l.start(withPassword("lab-only"))
-	l.await("connected although the proxy hangs", 6*time.Second, connectedBy(agent.TransportWebSocket, ""))
+	l.await("connected although the proxy hangs", 6*time.Second, connectedBy(client.TransportWebSocket, ""))
 }
 
 // TestLabThinClientNameBlocked moves a device to networks that interfere with the gateway's name.
@@ -283,7 +283,7 @@ func TestLabThinClientNameBlocked(t *testing.T) {
 	l := newUplinkLab(t, true)
 	router := l.addHome("lan0")
 	l.start()
-	l.await("connected", 3*time.Second, connectedBy(agent.TransportUDP, ""))
+	l.await("connected", 3*time.Second, connectedBy(client.TransportUDP, ""))
 	l.Observe(time.Second)
 
 	// A filter blocks the VPN's name, as in https://github.com/tailscale/tailscale/issues/11789. This filter answers with the address of
@@ -291,16 +291,16 @@ func TestLabThinClientNameBlocked(t *testing.T) {
 	l.setName(netip.MustParseAddr("192.0.2.80"))
 	for range 2 {
 		l.start()
-		l.await("connected although the name leads elsewhere", 3*time.Second, connectedBy(agent.TransportUDP, ""))
+		l.await("connected although the name leads elsewhere", 3*time.Second, connectedBy(client.TransportUDP, ""))
 		l.Observe(time.Second)
 	}
 
 	// The fallback to TCP is needed just when the name does not resolve, as in https://github.com/netbirdio/netbird/issues/2454.
 	l.setName(l.gateway.Addr)
 	l.start()
-	l.await("connected", 3*time.Second, connectedBy(agent.TransportUDP, ""))
+	l.await("connected", 3*time.Second, connectedBy(client.TransportUDP, ""))
 	l.Observe(time.Second)
 	l.provider.Loss(100, 100)
 	filter(router, "meta l4proto udp drop")
-	l.await("connected without UDP and DNS", 8*time.Second, connectedBy(agent.TransportWebSocket, ""))
+	l.await("connected without UDP and DNS", 8*time.Second, connectedBy(client.TransportWebSocket, ""))
 }

@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"gatemesh/node/lab/labtest"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // These tests follow the pages in docs/tutorials. With -v they print each command and its whole output.

@@ -12,7 +12,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/cluster/placement"
 	"gatemesh/node/api"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/vpntest"
 )
 

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	client "gatemesh/vpn/agent/host"
+	client "gatemesh/vpn/client/host"
 )
 
 // program is a gateway or a client on the host of a routerNet.

@@ -19,7 +19,7 @@ import (
 // layers is the picture in ARCHITECTURE.md, from the top. A package belongs to the longest folder here that contains it.
 // It may import the packages of that folder, and of all lower layers. The folders of one layer do not know each other.
 var layers = [][]string{
-	{".", "node/lab", "node/tests", "node/agenttest"},
+	{".", "node/lab", "node/tests", "node/clienttest"},
 	{"node/cli", "node/nodetest"},
 	{"node", "bench"},
 	{"node/internal/service"},
@@ -76,7 +76,7 @@ var forbidden = []struct {
 	{"cluster/crdt", []string{"cluster", "cluster/model"}, "the CRDT knows no kind by name"},
 	{"cluster/disk", []string{"cluster/..."}, "the database knows no CRDT"},
 	{"vpn/loadgen", []string{"vpn/..."}, "the benchmarks' client shares no code with the engine"},
-	{"vpn/agent/...", []string{"vpn", "vpn/kernel", "vpn/netstack"}, "our client runs on wireguard-go"},
+	{"vpn/client/...", []string{"vpn", "vpn/kernel", "vpn/netstack"}, "our client runs on wireguard-go"},
 }
 
 // sourceFile is a Go file of this module.

@@ -21,7 +21,7 @@ import (
 	"gatemesh/cluster/model"
 	"gatemesh/internal/fault"
 	"gatemesh/node/api"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // document parses the fields of an [api.ConfigApply], where those of its Config stand at the top level.

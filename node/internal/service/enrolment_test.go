@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/vpntest"
 )
 

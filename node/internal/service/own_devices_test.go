@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"gatemesh/node/api"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // staffed is a service with the user ursula. A rule names the tag "admins", and the tag "laptop" needs a login.

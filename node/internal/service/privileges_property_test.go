@@ -24,7 +24,7 @@ import (
 	"gatemesh/internal/testenv"
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // The operator olga and the user ursula send random requests. The operations come from api.All, and their inputs from the

@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/nodetest"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 func TestJoinTokensEndWithTheirMaker(t *testing.T) {

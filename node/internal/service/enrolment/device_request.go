@@ -19,7 +19,7 @@ import (
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/service/change"
 	"gatemesh/vpn"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // AnswerDevice returns a device's state. A device with unknown keys is first recognized by its identity, or else

@@ -20,7 +20,7 @@ import (
 	"gatemesh/node/internal/service/files"
 	"gatemesh/node/internal/service/request"
 	"gatemesh/node/internal/session/deviceport"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // CreateEnrolKey implements [api.CreateEnrolKey].

@@ -18,7 +18,7 @@ import (
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/rules"
 	"gatemesh/node/internal/session/deviceport"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // maxEnrolments bounds the cache of a ClientConfigs. Most devices share a few entries, but each branch has its own.

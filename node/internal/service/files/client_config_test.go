@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/rules"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // configsOf returns a builder for running gateways at these endpoints, and a number of networks.

@@ -31,7 +31,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"gatemesh/internal/loop"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/wsconn"
 )
 

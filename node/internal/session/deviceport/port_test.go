@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"gatemesh/mesh/meshtest"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 var (

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"gatemesh/mesh/meshtest"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 	"gatemesh/vpn/wsconn"
 )
 

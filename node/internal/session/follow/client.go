@@ -9,7 +9,7 @@ import (
 
 	"gatemesh/cluster/model"
 	"gatemesh/internal/loop"
-	"gatemesh/vpn/agent/control"
+	"gatemesh/vpn/client/control"
 )
 
 // Per-device limits. Pings have a separate budget, so that a large fetch does not make the path look broken.

@@ -1,9 +1,0 @@
-package agenttest
-
-import (
-	"testing"
-
-	"gatemesh/node/nodetest"
-)
-
-func TestMain(m *testing.M) { nodetest.Main(m) }

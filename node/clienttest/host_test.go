@@ -1,0 +1,189 @@
+package clienttest
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"gatemesh/cluster/model"
+	"gatemesh/node/api"
+	"gatemesh/vpn/client"
+)
+
+var (
+	officeServer = netip.MustParseAddr("10.99.0.53")
+	publicServer = netip.MustParseAddr("203.0.113.80")
+)
+
+// withOffice gives the device a default route and a name server in a network of the cluster.
+func (w *world) withOffice() {
+	w.t.Helper()
+	_, err := w.gateways[0].API().Gateways.AddNetwork(w.t.Context(), api.NewNetwork{
+		Name: "office", Prefixes: []netip.Prefix{netip.PrefixFrom(officeServer, 24).Masked()}, Via: []string{"a"},
+	})
+	w.must(err)
+	w.set("device-dns", officeServer.String())
+}
+
+// expectHost fails unless the tunnel has exactly these parts of the host's traffic.
+func (w *world) expectHost(when string, office, internet, dns bool) {
+	w.t.Helper()
+	if s := w.settings.Load(); s.Reaches(officeServer) != office || s.Reaches(publicServer) != internet || len(s.DNS) > 0 != dns {
+		w.t.Errorf("%s: %+v", when, s)
+	}
+}
+
+// cutOff takes the device to a network that lets nothing through, or brings it back.
+func (w *world) cutOff(cut bool, wait time.Duration) {
+	w.Internet.Down(w.addr, cut)
+	if w.Net.Heal([]netip.Addr{w.addr}, []netip.Addr{w.gateways[0].Addr}); cut {
+		w.blockTCP()
+	}
+	w.agent.NetworkChanged()
+	time.Sleep(wait)
+}
+
+func TestDeadTunnelReleasesHost(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		w.withOffice()
+		_, err := w.gateways[0].API().Enrolment.CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
+		w.must(err)
+		w.connect()
+		w.expectHost("connected", true, true, true)
+		w.cutOff(true, 8*time.Second)
+		w.expectHost("in a short outage", true, true, true)
+		time.Sleep(7 * time.Second)
+		w.expectHost("in a long outage", true, false, false)
+		w.stop()
+		w.start()
+		w.expectHost("after a start without a gateway", true, false, false)
+		w.cutOff(false, 5*time.Second)
+		w.expectHost("connected again", true, true, true)
+
+		w.setEnabled(false)
+		w.cutOff(false, 9*time.Second)
+		w.expectHost("disabled", true, false, false)
+		w.must(w.gateways[0].API().Fleet.RemoveDevice(w.t.Context(), "laptop"))
+		time.Sleep(time.Minute)
+		w.expectHost("removed", false, false, false)
+		w.blockTCP()
+		time.Sleep(2 * time.Minute)
+		w.expectHost("removed, and the gateways no longer say so", false, false, false)
+	})
+}
+
+func TestDegradedIsShownAtTheGateways(t *testing.T) {
+	inWorld(t, 2, func(w *world) {
+		expect := func(when, cause string) {
+			w.t.Helper()
+			for _, g := range w.gateways {
+				list, err := g.API().Fleet.ListDevices(w.t.Context())
+				w.must(err)
+				if d := list[0]; d.Client.Degraded != cause || slices.Contains(d.Problems, api.ClientDegraded) != (cause != "") {
+					w.t.Errorf("%s, at %s: %+v, %q", when, g.Name, d.Client, d.Problems)
+				}
+			}
+		}
+		w.connect()
+		expect("at first", "")
+		w.fault.Store(new(errors.Join(errors.New("no route"), errors.New("no DNS"))))
+		time.Sleep(6 * time.Minute)
+		expect("without an event", "no route; no DNS")
+		if s := w.status(); s.State != client.Degraded || s.Reason != "no route; no DNS" {
+			w.t.Errorf("%+v", s)
+		}
+		w.fault.Store(nil)
+		time.Sleep(65 * time.Second)
+		expect("after the repair", "")
+		w.fault.Store(new(errors.New("no DNS")))
+		w.status()
+		time.Sleep(3 * time.Second)
+		expect("after a status", "no DNS")
+		w.stop()
+		time.Sleep(5 * time.Minute)
+		expect("offline", "")
+	})
+}
+
+func TestKillSwitchKeepsHost(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		expect := func(when, state string) {
+			w.t.Helper()
+			closed := state == client.KillSwitchOn
+			if w.expectHost(when, true, closed, closed); w.settings.Load().KillSwitch != closed || w.status().KillSwitch != state {
+				w.t.Errorf("%s: %+v, %+v", when, w.settings.Load(), w.status())
+			}
+		}
+		w.withOffice()
+		w.set("client-kill-switch", "till, kiosk")
+		w.connect()
+		if w.settings.Load().KillSwitch {
+			w.t.Error("a device without the tag has a kill switch")
+		}
+		_, err := w.gateways[0].API().Fleet.ChangeDevice(w.t.Context(), "laptop", api.DeviceChange{Details: api.Details{Tags: []string{"kiosk"}}})
+		w.must(err)
+		time.Sleep(time.Second)
+		w.agent.OpenKillSwitch(time.Minute)
+		expect("while the tunnel works", client.KillSwitchOn)
+		w.cutOff(true, 20*time.Second)
+		expect("in a long outage", client.KillSwitchOn)
+		w.stop()
+		w.start()
+		expect("after a start without a gateway", client.KillSwitchOn)
+
+		w.agent.OpenKillSwitch(10 * time.Second)
+		time.Sleep(9 * time.Second)
+		expect("opened", client.KillSwitchOpen)
+		time.Sleep(2 * time.Second)
+		expect("after the limit", client.KillSwitchOn)
+		w.agent.OpenKillSwitch(time.Hour)
+		w.cutOff(false, 5*time.Second)
+		expect("after a gateway has answered", client.KillSwitchOn)
+
+		_, err = w.gateways[0].API().Enrolment.CreateEnrolKey(w.t.Context(), api.NewEnrolKey{}) // keeps the device port open
+		w.must(errors.Join(err, w.gateways[0].API().Fleet.RemoveDevice(w.t.Context(), "laptop")))
+		time.Sleep(time.Minute)
+		expect("removed", client.KillSwitchOn)
+	})
+}
+
+func TestClientFollowsRulesForBranches(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		ctx := w.t.Context()
+		service := w.gateways[0].API()
+		expect := func(when, want string) {
+			w.t.Helper()
+			time.Sleep(time.Second)
+			s := w.settings.Load()
+			if got := fmt.Sprint(s.Branches, s.Allowed); got != want {
+				w.t.Errorf("%s: branches and allowed prefixes are %s, want %s", when, got, want)
+			}
+		}
+		allow := func(from, to string) {
+			_, err := service.Rulebook.ChangeRules(ctx, api.RuleChange{Add: []api.NewRule{{From: from, To: to}}})
+			w.must(err)
+		}
+		w.connect()
+		_, err := service.Fleet.AddDevice(ctx, api.NewDevice{
+			Name:      "shop",
+			Details:   api.Details{Tags: []string{"till"}},
+			PublicKey: model.KeyString(model.Key{9, 1}),
+			Networks:  []api.BranchNetwork{{Prefix: netip.MustParsePrefix("10.77.1.0/24")}},
+		})
+		w.must(err)
+		expect("without a rule", "[10.77.1.0/24] []")
+		allow("devices", "10.77.1.5:tcp/443")
+		expect("with a rule for one host", "[10.77.1.0/24] [10.77.1.5/32]")
+		allow("shop", "tag:till")
+		expect("with a rule for other devices", "[10.77.1.0/24] [10.77.1.5/32]")
+		tagged := api.DeviceChange{Details: api.Details{Tags: []string{"till"}}}
+		_, err = service.Fleet.ChangeDevice(ctx, "laptop", tagged)
+		w.must(err)
+		expect("with their tag", "[10.77.1.0/24] [10.77.1.0/24]")
+		w.set("client-stationary", "till")
+		expect("stationary", "[10.77.1.0/24] []")
+	})
+}

@@ -1,0 +1,9 @@
+package clienttest
+
+import (
+	"testing"
+
+	"gatemesh/node/nodetest"
+)
+
+func TestMain(m *testing.M) { nodetest.Main(m) }

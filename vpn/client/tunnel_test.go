@@ -1,0 +1,41 @@
+package client
+
+import (
+	"log/slog"
+	"sync/atomic"
+	"testing"
+
+	"golang.zx2c4.com/wireguard/conn"
+	"golang.zx2c4.com/wireguard/conn/bindtest"
+
+	"gatemesh/vpn/vpntest"
+)
+
+// watchedBind calls opening whenever its socket is opened.
+type watchedBind struct {
+	conn.Bind
+	opening func()
+}
+
+func (b *watchedBind) Open(port uint16) ([]conn.ReceiveFunc, uint16, error) {
+	b.opening()
+	return b.Bind.Open(port)
+}
+
+func TestChangeOfPortExcludesOtherChanges(t *testing.T) {
+	bind := &watchedBind{bindtest.NewChannelBinds()[0], func() {}}
+	tunnel, err := openTunnel(State{PrivateKey: key{1}}, newTap(vpntest.NewTUN(0), nil), bind, 0, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer tunnel.device.Close()
+	var locked atomic.Bool
+	bind.opening = func() {
+		if locked.Store(!tunnel.mu.TryLock()); !locked.Load() {
+			tunnel.mu.Unlock()
+		}
+	}
+	if err := tunnel.changePort(); err != nil || !locked.Load() {
+		t.Errorf("changePort() = %v; it held the tunnel's mutex: %t", err, locked.Load())
+	}
+}
