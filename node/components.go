@@ -22,7 +22,7 @@ import (
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/doctor"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service"
 	"gatemesh/node/internal/service/bundle"
@@ -177,7 +177,7 @@ func (n *Node) newDeviceMonitors() {
 		Expired: n.expiry.Expired,
 		Least:   func() (int, bool) { return n.alerts.Threshold(problem.DevicesSilent) },
 	})
-	n.assessor = verdict.NewAssessor(n.self, n.store, n.sessions, n.stats)
+	n.assessor = redundancy.NewAssessor(n.self, n.store, n.sessions, n.stats)
 }
 
 // newAccess creates the manager that authenticates people.

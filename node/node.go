@@ -44,7 +44,7 @@ import (
 	"gatemesh/node/internal/monitor/diagnostics"
 	"gatemesh/node/internal/monitor/doctor"
 	"gatemesh/node/internal/monitor/health"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network"
 	"gatemesh/node/internal/network/natsync"
 	"gatemesh/node/internal/network/probe"
@@ -113,7 +113,7 @@ type Node struct {
 	alarms   *devices.AlarmMonitor
 	stats    *devices.Collector
 	silence  *devices.SilenceMonitor
-	assessor *verdict.Assessor
+	assessor *redundancy.Assessor
 	alerts   *alert.Manager
 	problems *problem.Table
 	doctor   *doctor.Doctor

@@ -24,17 +24,17 @@ func IsAdvised(t reflect.Type) bool {
 	return reflect.PointerTo(t).Implements(reflect.TypeFor[Advised]())
 }
 
-func (c Check) Advice() string             { return c.Hint }
-func (c ClusterAlert) Advice() string      { return c.Hint }
-func (c ConnectionVerdict) Advice() string { return c.Hint }
-func (e ErrorResponse) Advice() string     { return e.Hint }
-func (e Exposure) Advice() string          { return e.Remedy }
-func (f Failure) Advice() string           { return f.Hint }
-func (w ImpactWarning) Advice() string     { return w.Hint }
-func (l LeftBehind) Advice() string        { return l.Hint }
-func (l LinkWarning) Advice() string       { return l.Hint }
-func (o Overview) Advice() string          { return o.Hint }
-func (p Ping) Advice() string              { return p.Hint }
+func (c Check) Advice() string                { return c.Hint }
+func (c ClusterAlert) Advice() string         { return c.Hint }
+func (c ConnectionRedundancy) Advice() string { return c.Hint }
+func (e ErrorResponse) Advice() string        { return e.Hint }
+func (e Exposure) Advice() string             { return e.Remedy }
+func (f Failure) Advice() string              { return f.Hint }
+func (w ImpactWarning) Advice() string        { return w.Hint }
+func (l LeftBehind) Advice() string           { return l.Hint }
+func (l LinkWarning) Advice() string          { return l.Hint }
+func (o Overview) Advice() string             { return o.Hint }
+func (p Ping) Advice() string                 { return p.Hint }
 
 // FlagAdvice says how this installation sets the flags of `gatemesh up`. A key is a flag, such as "--admin". The map is
 // nil if the flags are given on the command line.

@@ -32,8 +32,8 @@ type Overview struct {
 	Hint    string        `json:"hint"`    // how to make CanLoseOne true
 	Losses  []GatewayLoss `json:"losses"`  // one per live gateway; gateways on the same host fail together
 	// Connections says what that failure would do to the connections inside the tunnels.
-	Connections ConnectionVerdict `json:"connections"`
-	Moves       []Migration       `json:"moves"` // the last 20 migrations of the past week, newest first
+	Connections ConnectionRedundancy `json:"connections"`
+	Moves       []Migration          `json:"moves"` // the last 20 migrations of the past week, newest first
 	// Problems lists the problems of the cluster and of all live gateways, critical ones first.
 	Problems  []GatewayProblem `json:"problems"`
 	Conflicts int              `json:"conflicts"` // number of unresolved conflicts
@@ -54,9 +54,9 @@ type Presence struct {
 	Offline int `json:"offline"`
 }
 
-// ConnectionVerdict says which open connections survive the failure of any one gateway. Connections between devices
+// ConnectionRedundancy says which open connections survive the failure of any one gateway. Connections between devices
 // always do.
-type ConnectionVerdict struct {
+type ConnectionRedundancy struct {
 	Survive   bool     `json:"survive"`   // all connections survive, whatever their destination
 	Protected []string `json:"protected"` // the networks whose connections survive
 	Text      string   `json:"text"`      // the verdict, for people

@@ -86,7 +86,7 @@ func TestChecklistOmitsUnknownBoot(t *testing.T) {
 
 func TestChecklistAdvisesOnConnections(t *testing.T) {
 	d := readyDeployment()
-	d.overview.Connections = api.ConnectionVerdict{Text: "they end", Hint: "add a NAT address"}
+	d.overview.Connections = api.ConnectionRedundancy{Text: "they end", Hint: "add a NAT address"}
 	want := api.Check{Name: "connections", Result: api.OK, Text: "they end; to protect more: add a NAT address"}
 	if all := d.checklist(); !slices.Contains(all, want) {
 		t.Errorf("got %+v", all)

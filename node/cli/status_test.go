@@ -39,7 +39,7 @@ func TestStatusCallsOnlyExitedGatewaysFailed(t *testing.T) {
 
 func TestHealthyStatusGivesNoAdvice(t *testing.T) {
 	text := statusText(api.Status{}, api.Overview{
-		CanLoseOne: true, Because: "b has room", Connections: api.ConnectionVerdict{Text: "connections end", Hint: "do more"},
+		CanLoseOne: true, Because: "b has room", Connections: api.ConnectionRedundancy{Text: "connections end", Hint: "do more"},
 	}, false)
 	const want = "\nfailover   you can lose any one gateway: b has room\n           connections end\ndevices "
 	if !strings.Contains(text, want) || strings.Contains(text, "do more") {
@@ -66,7 +66,7 @@ func TestStatusIsShortUnlessVerbose(t *testing.T) {
 	overview := api.Overview{
 		CanLoseOne:  true,
 		Because:     "b has room",
-		Connections: api.ConnectionVerdict{Text: "connections end"},
+		Connections: api.ConnectionRedundancy{Text: "connections end"},
 	}
 	const short = `gateway    a
 state      active

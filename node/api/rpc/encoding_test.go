@@ -29,7 +29,7 @@ func TestResponsesCarryAdvice(t *testing.T) {
 		{check, 1},
 		{[]*api.Check{&check, nil, &check}, 2},
 		{[]api.GatewayProblem{{Check: check, Gateway: "gw1"}}, 1},
-		{api.Overview{Hint: drainHint, Connections: api.ConnectionVerdict{Hint: drainHint}}, 2},
+		{api.Overview{Hint: drainHint, Connections: api.ConnectionRedundancy{Hint: drainHint}}, 2},
 		{api.Exposure{Remedy: drainHint}, 1},
 	} {
 		got, err := marshal(c.response)

@@ -1,5 +1,5 @@
 // Package clientkind is the table of the kinds of stock WireGuard client: what each can do, and what its file looks
-// like. Files, steering, the verdict, the web page and docs/reference/kinds.md all read this table.
+// like. Files, steering, the redundancy assessment, the web page and docs/reference/kinds.md all read this table.
 package clientkind
 
 import (

@@ -12,7 +12,7 @@ import (
 	"gatemesh/internal/hostport"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/clientkind"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 )
 
 // Gateways lists the cluster members. Its methods choose the gateways for a device's configuration file.
@@ -301,7 +301,7 @@ func (all Gateways) HasOldPort(f model.DeviceFile, names model.DNS, port uint16)
 }
 
 // EntryOf describes what is at a file's endpoint. It leaves Balancer zero.
-func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
+func (all Gateways) EntryOf(f model.DeviceFile) redundancy.Entry {
 	ip, _ := ParseEndpoint(f.Endpoint)
 	holders := 0
 	for _, g := range all {
@@ -312,7 +312,7 @@ func (all Gateways) EntryOf(f model.DeviceFile) verdict.Entry {
 	at := all.ByEndpoint(f.Endpoint)
 	forwarded := !at.Distinct && len(at.Virtual) > 0 // a router may forward a shared address to a virtual address
 	foreign := at.Node.IsZero() && f.Gateway.IsZero() && !f.AtPublicName
-	e := verdict.Entry{Gateways: len(all), Holders: holders, Unknown: (foreign || forwarded) && holders == 0}
+	e := redundancy.Entry{Gateways: len(all), Holders: holders, Unknown: (foreign || forwarded) && holders == 0}
 	for _, g := range all {
 		if !all.worksLikeEndpoint(g, f) {
 			e.Private++

@@ -1,5 +1,5 @@
 // Package problem has the one table of what is wrong. Status, doctor, the web page, alerts, /healthz, the metrics and
-// the failover verdict all filter this table.
+// the redundancy assessment all filter this table.
 //
 // To add a problem, declare its [Kind] in kinds.go, and return [Kind.New] from a check. A check is a function that
 // returns []api.Check; a new check is registered with [Table.Watch]. Then regenerate docs/reference/problems.md:

@@ -37,7 +37,7 @@ import (
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/flowlog"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/outbound"
@@ -80,7 +80,7 @@ type Config struct {
 	Sessions     *session.Manager
 	SessionStats *devices.Collector
 	Silence      *devices.SilenceMonitor
-	Assessor     *verdict.Assessor
+	Assessor     *redundancy.Assessor
 	Expiry       *expiry.Tracker
 	Virtual      *vip.Keeper
 	Rules        *rules.Enforcer
@@ -223,7 +223,7 @@ func (a *API) Routes(r *rpc.Router) {
 	a.Trust.Routes(r)
 }
 
-// Run trims the audit log, samples the cluster's load and verdict, resolves public names and maintains enrolled
+// Run trims the audit log, samples the cluster's load and redundancy, resolves public names and maintains enrolled
 // devices, until ctx ends.
 func (a *API) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)

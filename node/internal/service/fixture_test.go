@@ -29,7 +29,7 @@ import (
 	"gatemesh/node/internal/monitor/alert"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/outbound"
 	"gatemesh/node/internal/peers"
@@ -233,7 +233,7 @@ func (w *wiring) newComponents() {
 		Expired: w.Expiry.Expired,
 		Least:   func() (int, bool) { return w.Alerts.Threshold(problem.DevicesSilent) },
 	})
-	w.Assessor = verdict.NewAssessor(self, store, w.Sessions, w.SessionStats)
+	w.Assessor = redundancy.NewAssessor(self, store, w.Sessions, w.SessionStats)
 	w.Problems = problem.New(problem.Config{Self: self, Peers: w.Peers, Log: log})
 	w.Access = access.New(access.Config{
 		Self:             self,

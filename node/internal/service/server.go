@@ -33,7 +33,7 @@ type ServerConfig struct {
 	Access      *access.Manager
 	Events      *events.Broadcaster
 	Diagnostics bundle.OwnDiagnostics
-	FlagAdvice  api.FlagAdvice // completes the hints of errors and of the verdict
+	FlagAdvice  api.FlagAdvice // completes the hints of errors and of the redundancy assessment
 	Version     string         // of this program
 	Started     time.Time
 	Now         func() time.Time

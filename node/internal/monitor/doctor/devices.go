@@ -8,7 +8,7 @@ import (
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/monitor/devices"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
@@ -132,7 +132,7 @@ func (d *Doctor) checkDependents() []api.Check {
 	}
 	hint := "`gatemesh device list` marks them; most need a new file, and `gatemesh device show NAME` says what each device needs"
 	if b := d.cfg.Sessions.BalancerOf(d.cfg.Self); b.Address != "" && !b.Checked {
-		hint = verdict.HealthCheckHint
+		hint = redundancy.HealthCheckHint
 	}
 	return []api.Check{problem.DevicesDependent.New(count.String(), hint)}
 }

@@ -22,7 +22,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/replication"
 	"gatemesh/node/internal/monitor/devices"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -41,7 +41,7 @@ type Config struct {
 	Membership      *membership.Manager
 	Sessions        *session.Manager
 	Alarms          *devices.AlarmMonitor
-	Assessor        *verdict.Assessor
+	Assessor        *redundancy.Assessor
 	Expiry          *expiry.Tracker
 	Virtual         *vip.Keeper
 	VirtualProblems func() map[netip.Addr]*fault.Error // see vip.Follower.Problems

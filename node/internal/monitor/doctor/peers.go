@@ -17,7 +17,7 @@ import (
 	"gatemesh/node/internal/membership"
 	"gatemesh/node/internal/membership/datadir"
 	"gatemesh/node/internal/membership/replication"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/problem"
 	"gatemesh/vpn"
 )
@@ -285,7 +285,7 @@ func (d *Doctor) checkBalancer() []api.Check {
 	} else if !b.Checked {
 		c = problem.BalancerUnchecked.New(
 			fmt.Sprintf("the load balancer at %s has no health check, so it keeps sending to a failed gateway", b.Address),
-			verdict.HealthCheckHint)
+			redundancy.HealthCheckHint)
 	}
 	return []api.Check{c}
 }

@@ -136,7 +136,7 @@ type Snapshot struct {
 	Checks    []api.Check
 
 	Dependent  int   // connected devices in the cluster that one gateway's failure would cut off
-	CanLoseOne *bool // the last sample of the verdict; nil: none
+	CanLoseOne *bool // the last sample of the redundancy assessment; nil: none
 
 	Certificate time.Time         // expiry of the admin port's certificate; zero: the port is not open
 	Logins      map[string]uint64 // by outcome

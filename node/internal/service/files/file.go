@@ -12,7 +12,7 @@ import (
 	"gatemesh/internal/hostport"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/devicefile"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 )
 
 // Plan returns the next configuration file of device d, which has its new key and need not exist yet. The parameter old
@@ -183,7 +183,7 @@ func (s *Service) Notes(state *devicefile.State, d model.Device, f model.DeviceF
 	if g := state.Gateways.ByEndpoint(f.Endpoint); !g.Node.IsZero() {
 		entry.Balancer = s.cfg.Sessions.BalancerOf(g.Node)
 	}
-	if c, atRisk := verdict.OfNewFile(f, entry); atRisk {
+	if c, atRisk := redundancy.OfNewFile(f, entry); atRisk {
 		c.Hint = strings.ReplaceAll(c.Hint, "NAME", d.Name)
 		notes = append(notes, c)
 	}

@@ -16,7 +16,7 @@ import (
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/devicefile"
 	"gatemesh/node/internal/monitor/devices"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/service/cache"
 	"gatemesh/node/internal/session"
 )
@@ -329,7 +329,7 @@ const dependenciesAge = time.Second
 
 // Dependencies describes the device connections that depend on a single host.
 type Dependencies struct {
-	Groups    []verdict.Dependency
+	Groups    []redundancy.Dependency
 	dependent map[model.Key]bool
 }
 

@@ -18,7 +18,7 @@ import (
 	"gatemesh/node/internal/expiry"
 	"gatemesh/node/internal/monitor/devices"
 	"gatemesh/node/internal/monitor/history"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/audit"
 	"gatemesh/node/internal/service/cache"
@@ -43,7 +43,7 @@ type Config struct {
 	Sessions     *session.Manager
 	SessionStats *devices.Collector
 	Silence      *devices.SilenceMonitor
-	Assessor     *verdict.Assessor
+	Assessor     *redundancy.Assessor
 	Expiry       *expiry.Tracker
 	Access       *access.Manager
 	History      *history.History

@@ -18,7 +18,7 @@ import (
 	"gatemesh/mesh"
 	"gatemesh/node/api"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/service/audit"
@@ -465,7 +465,7 @@ func (s *Service) drainSelf(ctx context.Context, d api.Drain) (api.Drained, erro
 	drained := api.Drained{Moved: moved, Left: len(left), LeftBehind: s.cfg.Assessor.LeftBehind(left)}
 	drained.Connections = s.countConnections(ctx, connectionQuery{Exit: s.cfg.Self, Probe: true})
 	for _, n := range networks {
-		if (verdict.Network{Network: n, Exits: s.cfg.Exits(n)}).DependsOn(s.cfg.Self) {
+		if (redundancy.Network{Network: n, Exits: s.cfg.Exits(n)}).DependsOn(s.cfg.Self) {
 			drained.OnlyExitOf = append(drained.OnlyExitOf, n.Name)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 	"gatemesh/node/api"
 	"gatemesh/node/api/rpc"
 	"gatemesh/node/internal/membership"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/network/probe"
 	"gatemesh/node/internal/outbound"
@@ -41,7 +41,7 @@ type Config struct {
 	Membership *membership.Manager
 	Peers      *peers.Tracker
 	Sessions   *session.Manager
-	Assessor   *verdict.Assessor
+	Assessor   *redundancy.Assessor
 	Virtual    *vip.Keeper
 	Outbound   outbound.Dialer // validates server addresses before they are stored
 	Started    time.Time

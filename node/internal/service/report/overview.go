@@ -10,7 +10,7 @@ import (
 	"gatemesh/internal/gateway"
 	"gatemesh/internal/loop"
 	"gatemesh/node/api"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
 	"gatemesh/node/internal/service/members"
@@ -45,11 +45,11 @@ func (s *Service) newOverview(
 	if err != nil {
 		return o, err
 	}
-	c, err := s.verdictInput(ctx, living, o.Status.Problems, others)
+	c, err := s.redundancyInput(ctx, living, o.Status.Problems, others)
 	if err != nil {
 		return o, err
 	}
-	verdict.Assess(c, &o)
+	redundancy.Assess(c, &o)
 	name := c.GatewayName
 	o.Hint, o.Connections.Hint = s.cfg.FlagAdvice.AddTo(o.Hint), s.cfg.FlagAdvice.AddTo(o.Connections.Hint)
 	if o.CanLoseOne {
@@ -71,19 +71,19 @@ func (s *Service) newOverview(
 	return o, nil
 }
 
-// verdictInput collects what the verdict depends on. own and others are the problems of this gateway and of its peers.
-func (s *Service) verdictInput(
+// redundancyInput collects what the redundancy assessment depends on. own and others are the problems of this gateway and of its peers.
+func (s *Service) redundancyInput(
 	ctx context.Context, living []session.Gateway, own []api.Check, others map[gateway.ID][]api.Check,
-) (verdict.Cluster, error) {
+) (redundancy.Cluster, error) {
 	names := s.store.GatewayNames()
 	absent := s.absentGateways(living)
 	devices, err := s.cfg.Fleet.Dependencies(ctx, living)
 	if err != nil {
-		return verdict.Cluster{}, err
+		return redundancy.Cluster{}, err
 	}
 	in, err := s.infrastructure()
 	if err != nil {
-		return verdict.Cluster{}, err
+		return redundancy.Cluster{}, err
 	}
 	name := func(n gateway.ID) string { return members.Name(n, names) }
 	problemsOf := func(n gateway.ID) []api.Check {
@@ -95,7 +95,7 @@ func (s *Service) verdictInput(
 		}
 		return []api.Check{unknownProblems(name(n))}
 	}
-	return verdict.Cluster{
+	return redundancy.Cluster{
 		Self:           s.cfg.Membership.Self().Name,
 		Living:         living,
 		Absent:         absent,
@@ -108,20 +108,20 @@ func (s *Service) verdictInput(
 	}, nil
 }
 
-// verdictLoop samples the verdict for the table of problems and for the metrics, until ctx ends.
-func (s *Service) verdictLoop(ctx context.Context) error {
-	for wait := verdict.SamplePeriod / 2; loop.Sleep(ctx, wait) == nil; wait = verdict.SamplePeriod {
+// redundancyLoop samples the redundancy assessment for the table of problems and for the metrics, until ctx ends.
+func (s *Service) redundancyLoop(ctx context.Context) error {
+	for wait := redundancy.SamplePeriod / 2; loop.Sleep(ctx, wait) == nil; wait = redundancy.SamplePeriod {
 		living := s.cfg.Sessions.Gateways()
 		if len(living) == 1 && len(s.absentGateways(living)) == 0 { // a lone gateway promises no failover
-			s.trend.Store(&verdict.Trend{Sampled: true})
+			s.trend.Store(&redundancy.Trend{Sampled: true})
 			continue
 		}
-		c, err := s.verdictInput(ctx, living, s.cfg.Problems.Recent(ctx), s.cfg.Problems.Peers())
+		c, err := s.redundancyInput(ctx, living, s.cfg.Problems.Recent(ctx), s.cfg.Problems.Peers())
 		if err == nil {
 			s.trend.Store(new(s.trend.Load().Next(c)))
 		} else if ctx.Err() == nil {
 			s.log.Warn("cannot assess the failover", "err", err)
-			s.trend.Store(&verdict.Trend{})
+			s.trend.Store(&redundancy.Trend{})
 		}
 	}
 	return nil
@@ -132,8 +132,8 @@ func (s *Service) checkFailover() []api.Check {
 	return s.trend.Load().Check(s.cfg.Alerts.Firing(problem.FailoverUnsafe))
 }
 
-// provisos names what the verdict takes from the settings, because no gateway can see it.
-func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) (text string) {
+// provisos names what the redundancy assessment takes from the settings, because no gateway can see it.
+func (s *Service) provisos(living []session.Gateway, in redundancy.Infrastructure) (text string) {
 	var b core.Balancer
 	for _, g := range living {
 		b = cmp.Or(b, s.cfg.Sessions.BalancerOf(g.Node))
@@ -143,7 +143,7 @@ func (s *Service) provisos(living []session.Gateway, in verdict.Infrastructure) 
 	} else if b.Checked {
 		text = "; devices return when the load balancer's health check has failed"
 	}
-	if in.ReturnRoutesMove && slices.ContainsFunc(in.Networks, func(n verdict.Network) bool { return n.Routed }) {
+	if in.ReturnRoutesMove && slices.ContainsFunc(in.Networks, func(n redundancy.Network) bool { return n.Routed }) {
 		text += "; the setting " + model.SettingReturnRoutes + " says that the routes back to the devices move"
 	}
 	return text
@@ -160,26 +160,26 @@ func (s *Service) absentGateways(living []session.Gateway) []peers.Gateway {
 	return missing
 }
 
-func (s *Service) infrastructure() (verdict.Infrastructure, error) {
+func (s *Service) infrastructure() (redundancy.Infrastructure, error) {
 	gateways := s.cfg.Files.Gateways()
 	networks, err := s.store.Networks()
 	names := s.store.DNS(nil)
 	returns := s.store.AdminSetting(model.SettingReturnRoutes)
-	in := verdict.Infrastructure{
+	in := redundancy.Infrastructure{
 		Virtual:          s.cfg.Virtual.All(),
 		VirtualSetting:   s.store.VirtualAddresses(),
 		Names:            names,
 		ReturnRoutesMove: returns != model.ReturnStatic,
 	}
 	for _, g := range gateways {
-		in.Gateways = append(in.Gateways, verdict.Member{
+		in.Gateways = append(in.Gateways, redundancy.Member{
 			Gateway:    g.Gateway,
 			Alive:      g.Alive,
 			SoleRelays: s.cfg.Sessions.SoleRelays(g.Node),
 		})
 	}
 	for _, n := range networks {
-		in.Networks = append(in.Networks, verdict.Network{Network: n, Exits: s.cfg.Exits(n)})
+		in.Networks = append(in.Networks, redundancy.Network{Network: n, Exits: s.cfg.Exits(n)})
 	}
 	return in, err
 }

@@ -24,7 +24,7 @@ import (
 	"gatemesh/node/internal/monitor/flowlog"
 	"gatemesh/node/internal/monitor/history"
 	"gatemesh/node/internal/monitor/metrics"
-	"gatemesh/node/internal/monitor/verdict"
+	"gatemesh/node/internal/monitor/redundancy"
 	"gatemesh/node/internal/network/dns"
 	"gatemesh/node/internal/peers"
 	"gatemesh/node/internal/problem"
@@ -51,7 +51,7 @@ type Config struct {
 	Peers        *peers.Tracker
 	Sessions     *session.Manager
 	SessionStats *devices.Collector
-	Assessor     *verdict.Assessor
+	Assessor     *redundancy.Assessor
 	Virtual      *vip.Keeper
 	History      *history.History
 	Problems     *problem.Table
@@ -63,7 +63,7 @@ type Config struct {
 	Container bool
 	// Demo is reported as api.Overview.Demo.
 	Demo bool
-	// FlagAdvice completes the hints of errors and of the verdict.
+	// FlagAdvice completes the hints of errors and of the redundancy assessment.
 	FlagAdvice  api.FlagAdvice
 	Cluster     membership.Cluster
 	Dataplane   string // the data plane in use
@@ -96,7 +96,7 @@ type Service struct {
 	scraping  chan struct{}                // lock (capacity 1), held while metrics are gathered
 	diskUsage loop.Fallback[metrics.Store] // see storeMetrics
 	load      loadHistory
-	trend     atomic.Pointer[verdict.Trend] // never nil; see verdictLoop
+	trend     atomic.Pointer[redundancy.Trend] // never nil; see redundancyLoop
 	overview  cache.Value[api.Overview]
 	metrics   cache.Value[[]byte]
 }
@@ -110,7 +110,7 @@ func New(cfg Config) *Service {
 		scraping: make(chan struct{}, 1),
 		metrics:  cache.Value[[]byte]{Expensive: true},
 	}
-	s.trend.Store(&verdict.Trend{})
+	s.trend.Store(&redundancy.Trend{})
 	return s
 }
 
@@ -128,10 +128,10 @@ func (s *Service) Routes(r *rpc.Router) {
 	rpc.ServeMetrics(r, metrics.Negotiate, s.Metrics)
 }
 
-// Run samples the cluster's load and the verdict until ctx ends.
+// Run samples the cluster's load and redundancy until ctx ends.
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.loadLoop(ctx) })
-	g.Go(func() error { return s.verdictLoop(ctx) })
+	g.Go(func() error { return s.redundancyLoop(ctx) })
 	return g.Wait()
 }

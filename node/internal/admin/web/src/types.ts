@@ -404,7 +404,7 @@ export interface ConflictSide {
   at: string | null
 }
 
-export interface ConnectionVerdict {
+export interface ConnectionRedundancy {
   survive: boolean
   protected: Array<string> | null
   text: string
@@ -1646,7 +1646,7 @@ export interface Overview {
   because: string
   hint: string
   losses: Array<GatewayLoss> | null
-  connections: ConnectionVerdict
+  connections: ConnectionRedundancy
   moves: Array<Migration> | null
   problems: Array<GatewayProblem> | null
   conflicts: number

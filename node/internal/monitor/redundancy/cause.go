@@ -1,4 +1,4 @@
-package verdict
+package redundancy
 
 import (
 	"cmp"
@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// A cause is one reason why the cluster cannot lose a gateway. The verdict describes only the worst failure, but each
+// A cause is one reason why the cluster cannot lose a gateway. The assessment describes only the worst failure, but each
 // cause gets its own alert.
 type cause struct{ because, hint string }
 

@@ -1,8 +1,8 @@
-// Package verdict tells an administrator what the failure of a gateway would do.
+// Package redundancy tells an administrator what the failure of a gateway would do.
 //
 // An [Assessor] answers that for each device, and explains why a drain has left devices behind. [Assess] answers,
 // without I/O, whether the cluster can lose any one gateway. A [Trend] turns a lasting no into a problem.
-package verdict
+package redundancy
 
 import (
 	"cmp"
@@ -35,7 +35,7 @@ type Cluster struct {
 	ProblemsOf func(gateway.ID) []api.Check
 }
 
-// Assess writes the verdict to o: CanLoseOne, Unknown, Because, Hint, Losses and Connections.
+// Assess writes the assessment to o: CanLoseOne, Unknown, Because, Hint, Losses and Connections.
 func Assess(c Cluster, o *api.Overview) {
 	m := c.situation()
 	v := assess(m)
@@ -68,7 +68,7 @@ func (c Cluster) hasFewPhonesAtRisk() bool {
 	return phones <= max(1, c.Fleet/10) && phones < c.Fleet
 }
 
-// phonesNote returns the words that the verdict adds for the phones that it does not count; "" if there are none.
+// phonesNote returns the words that the assessment adds for the phones that it does not count; "" if there are none.
 func (m situation) phonesNote() string {
 	var names []string
 	phones := 0
@@ -123,7 +123,7 @@ type situation struct {
 	hosts  []host
 	absent []peers.Gateway
 	needs  []need
-	phones []need // named in the verdict, but too few to change it
+	phones []need // named in the assessment, but too few to change it
 }
 
 // host groups the live gateways on one machine, which fail together.

@@ -1,4 +1,4 @@
-package verdict
+package redundancy
 
 import (
 	"cmp"
@@ -15,7 +15,7 @@ import (
 const (
 	// SamplePeriod is the time between two samples of a [Trend]. It is long because a sample reads every session.
 	SamplePeriod = time.Minute
-	// tolerance is how long the verdict may be no without a problem. After a reconnect burst, devices need up to 90 s
+	// tolerance is how long the assessment may be no without a problem. After a reconnect burst, devices need up to 90 s
 	// to reach their backup peers.
 	tolerance = 5 * time.Minute
 	// maxTolerance replaces tolerance while gateways keep restarting or joining.
@@ -25,14 +25,14 @@ const (
 	maxBranches = 4
 )
 
-// Trend summarizes the samples of the verdict. The zero value has no sample.
+// Trend summarizes the samples of the assessment. The zero value has no sample.
 type Trend struct {
 	Sampled    bool
 	CanLoseOne bool // as of the last sample
 
 	living []session.Gateway
 	causes map[string]causeTrend // by subject
-	// partial means that the last sample may have missed causes: a member was absent, the verdict was unknown, or only
+	// partial means that the last sample may have missed causes: a member was absent, the assessment was unknown, or only
 	// one host accepted devices.
 	partial bool
 }
@@ -49,7 +49,7 @@ func (c causeTrend) lasts() bool {
 }
 
 // Next returns the trend after another sample. A restart or a join begins a new count, so a rolling update may take an
-// hour. Samples with an absent member or an unknown verdict do not count, because both are problems already.
+// hour. Samples with an absent member or an unknown assessment do not count, because both are problems already.
 func (t Trend) Next(c Cluster) Trend {
 	m := c.situation()
 	v := assess(m)

@@ -1,4 +1,4 @@
-package verdict
+package redundancy
 
 import (
 	"maps"
@@ -16,7 +16,7 @@ func dependent(class DeviceClass, n int, entry byte) Dependency {
 	return Dependency{Gateway: gateway.ID{entry}, Class: class, Devices: make([]model.Key, n), Uncertain: true}
 }
 
-func TestFewPhonesDoNotTurnTheVerdict(t *testing.T) {
+func TestFewPhonesDoNotChangeTheAssessment(t *testing.T) {
 	for _, tt := range []struct {
 		fleet   int
 		devices []Dependency
@@ -37,7 +37,7 @@ func TestFewPhonesDoNotTurnTheVerdict(t *testing.T) {
 		var o api.Overview
 		Assess(c, &o)
 		if o.CanLoseOne != tt.yes {
-			t.Errorf("%q: the verdict is %v", tt.because, o.CanLoseOne)
+			t.Errorf("%q: the assessment is %v", tt.because, o.CanLoseOne)
 		}
 		if !strings.Contains(o.Because, tt.because) {
 			t.Errorf("got %q, want %q", o.Because, tt.because)

@@ -1,4 +1,4 @@
-package verdict
+package redundancy
 
 import (
 	"cmp"
@@ -68,7 +68,7 @@ func (r risk) applies(k model.Key, stats devices.Stats) bool {
 }
 
 // riskOf returns what an outage would do to the row's device, and whether that deserves a warning. The assessment
-// noGateway gets none, because the verdict on the whole cluster covers it.
+// noGateway gets none, because the assessment on the whole cluster covers it.
 func (a *Assessor) riskOf(row placement.Session, outlook core.Outlook, o outage) (assessment, risk) {
 	p := a.failoverOptionsOf(row, outlook, o).assessment()
 	switch {
@@ -89,7 +89,7 @@ func (a *Assessor) hasLiveBackup(k model.Key) bool {
 	})
 }
 
-// DeviceClass says how much a device that does not fail over matters to the verdict.
+// DeviceClass says how much a device that does not fail over matters to the assessment.
 type DeviceClass int
 
 // The values of DeviceClass.

@@ -1,4 +1,4 @@
-package verdict
+package redundancy
 
 import (
 	"strings"
@@ -12,7 +12,7 @@ import (
 	"gatemesh/node/internal/session"
 )
 
-// sampleOf returns a cluster whose verdict is yes (y), unknown (u), or no because a member is absent (a). For any other
+// sampleOf returns a cluster whose assessment is yes (y), unknown (u), or no because a member is absent (a). For any other
 // letter, devices lack their backup peers.
 func sampleOf(letter rune, run uint64) Cluster {
 	c := Cluster{

@@ -1,4 +1,4 @@
-package verdict
+package redundancy
 
 import (
 	"cmp"
@@ -18,8 +18,8 @@ import (
 // problemsOf returns the problems of a live gateway.
 func (in Infrastructure) assessConnections(
 	hosts []host, problemsOf func(gateway.ID) []api.Check,
-) api.ConnectionVerdict {
-	v := api.ConnectionVerdict{Protected: []string{}}
+) api.ConnectionRedundancy {
+	v := api.ConnectionRedundancy{Protected: []string{}}
 	var defaults []netip.Prefix
 	for _, n := range in.Networks {
 		if step := in.stepToProtect(n, hosts, problemsOf); step != "" {
@@ -52,8 +52,8 @@ func (in Infrastructure) assessConnections(
 	return v
 }
 
-// connectionsText words a verdict in one short line. userspace means that a live gateway has the userspace data plane.
-func connectionsText(v api.ConnectionVerdict, userspace bool) string {
+// connectionsText words an assessment in one short line. userspace means that a live gateway has the userspace data plane.
+func connectionsText(v api.ConnectionRedundancy, userspace bool) string {
 	var names []string
 	for _, name := range v.Protected {
 		names = append(names, strconv.Quote(name))
