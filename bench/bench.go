@@ -131,7 +131,7 @@ func Run(ctx context.Context, c *Cluster, cfg Config) (*Result, error) {
 	r := &run{name: "bench-" + strings.ToLower(rand.Text()[:6]), cluster: c, api: c.newCaller()}
 	r.Config, r.limit = c.fit(cfg)
 	defer r.api.close()
-	r.fleet.epoch = time.Now()
+	r.fleet.origin = time.Now()
 	if c.own == nil {
 		r.Progress.say("loading the cluster of gateway %s, which has %s and %s", c.status.Gateway,
 			count(c.status.Gateways, "gateway"), count(c.status.Devices, "device"))

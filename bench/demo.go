@@ -73,7 +73,7 @@ func (demo Demo) Run(ctx context.Context, progress *Progress) error {
 	cfg := Config{Kind: demoKind, Devices: demoDevices, Timeout: demoTimeout, Progress: progress}
 	d := &demoRun{run: &run{Config: cfg, name: demoKind, cluster: c, api: c.newCaller()}, demo: demo}
 	defer d.api.close()
-	d.fleet.epoch = time.Now()
+	d.fleet.origin = time.Now()
 	if err = d.check(ctx); err == nil {
 		err = d.measure(ctx, d.play)
 	}

@@ -35,9 +35,9 @@ const (
 	pingHead = pingData + 16
 )
 
-// fleet holds the devices of a run. Its times are offsets from epoch, and are never 0.
+// fleet holds the devices of a run. Its times are offsets from origin, and are never 0.
 type fleet struct {
-	epoch    time.Time
+	origin   time.Time
 	sockets  []*net.UDPConn
 	devices  []*fleetDevice
 	endpoint netip.AddrPort // the cluster's endpoint in the devices' configurations
@@ -97,7 +97,7 @@ func (d *fleetDevice) read() record {
 	return d.record
 }
 
-func (f *fleet) now() time.Duration { return max(1, time.Since(f.epoch)) }
+func (f *fleet) now() time.Duration { return max(1, time.Since(f.origin)) }
 
 // resetGaps forgets the devices' gaps, before another outage is measured.
 func (f *fleet) resetGaps() {

@@ -370,6 +370,6 @@ func (t *timeline) rates(from, to time.Duration) (step time.Duration, perSecond 
 
 // timeline returns the part of t from the start of the measurement until the load stopped.
 func (r *run) timeline(label string, t *timeline, stopped time.Duration) Timeline {
-	step, rates := t.rates(r.meter.began.Sub(r.fleet.epoch), stopped)
+	step, rates := t.rates(r.meter.began.Sub(r.fleet.origin), stopped)
 	return Timeline{label, step.Seconds(), rates}
 }

@@ -49,7 +49,7 @@ func TestHistogram(t *testing.T) {
 // TestAnswersAreCounted has a device ping every 10 ms. Each answer takes 2 ms and comes twice, but for five that are lost.
 func TestAnswersAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &fleet{epoch: time.Now(), target: netip.MustParseAddr("10.0.0.1")}
+		f := &fleet{origin: time.Now(), target: netip.MustParseAddr("10.0.0.1")}
 		d := &fleetDevice{address: netip.MustParseAddr("10.0.0.2"), record: record{initiated: time.Second}}
 		time.Sleep(time.Second)
 		early := vpntest.EchoReply(f.ping(d, make([]byte, MinSize)))
@@ -79,9 +79,9 @@ func TestAnswersAreCounted(t *testing.T) {
 
 func FuzzAnswer(f *testing.F) {
 	address := netip.MustParseAddr("10.0.0.1")
-	f.Add(vpntest.EchoReply((&fleet{epoch: time.Now(), target: address}).ping(&fleetDevice{address: address}, make([]byte, MinSize))))
+	f.Add(vpntest.EchoReply((&fleet{origin: time.Now(), target: address}).ping(&fleetDevice{address: address}, make([]byte, MinSize))))
 	f.Fuzz(func(t *testing.T, packet []byte) {
-		all, d := &fleet{epoch: time.Now().Add(-time.Second)}, &fleetDevice{}
+		all, d := &fleet{origin: time.Now().Add(-time.Second)}, &fleetDevice{}
 		p := all.countPings()
 		p.from = 1
 		d.sent.Store(1)
@@ -236,7 +236,7 @@ func TestSecondGapIsNoSilence(t *testing.T) {
 	for gap, want := range map[time.Duration]int{3 * settle: 0, 2 * timeout: 1} {
 		synctest.Test(t, func(t *testing.T) {
 			r := &run{Config: Config{Timeout: timeout}}
-			r.fleet.epoch = time.Now().Add(-time.Minute)
+			r.fleet.origin = time.Now().Add(-time.Minute)
 			d := &fleetDevice{record: record{answered: 2, heard: 3}}
 			defer time.AfterFunc(gap, func() {
 				d.mu.Lock()

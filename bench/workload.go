@@ -83,12 +83,12 @@ func (r *run) reportStage(stage string, expected int, h *histogram, t *timeline,
 		for _, d := range f.devices {
 			last = max(last, reached(d.read()))
 		}
-		took := last - r.meter.began.Sub(f.epoch)
+		took := last - r.meter.began.Sub(f.origin)
 		res.figure("last_"+stage+"_s", "the last was "+stage+" after", took.Seconds(), span(took))
 	}
 	res.Summary = strings.TrimSpace(res.Summary + " " + sentence + ".")
 	res.Times = append(res.Times, times)
-	res.Timelines = append(res.Timelines, r.timeline("devices "+stage+" per second", t, r.meter.ended.Sub(f.epoch)))
+	res.Timelines = append(res.Timelines, r.timeline("devices "+stage+" per second", t, r.meter.ended.Sub(f.origin)))
 }
 
 // awaitBackups waits until no served device lacks a backup gateway. It fails after backupTimeouts times the run's
@@ -356,7 +356,7 @@ func (r *run) idle(ctx context.Context) error {
 	res.Summary = idleSummary(res, len(devices))
 	p.report(res)
 	res.Times = Distributions{p.roundTrips.summary("round_trip", "round trip after idling")}
-	res.Timelines = []Timeline{r.timeline("handshakes per second", &f.handshaking, r.meter.ended.Sub(f.epoch))}
+	res.Timelines = []Timeline{r.timeline("handshakes per second", &f.handshaking, r.meter.ended.Sub(f.origin))}
 	if res.Seconds < RekeyCycle.Seconds() {
 		res.Notes = append(res.Notes, fmt.Sprintf(
 			"This run was too short to show the true cost: an idle device renews its keys only every %.0f s.",

@@ -51,7 +51,7 @@ func withRun(t *testing.T, cfg Config, test func(*testing.T, *run, *vpntest.Inte
 		r.api = r.cluster.newCaller()
 		d := &fleetDevice{awaited: []int{1, 2}, hasBackups: true}
 		r.fleet = fleet{
-			epoch: time.Now(), target: netip.MustParseAddr("10.0.0.1"), devices: []*fleetDevice{d}, withBackups: 1,
+			origin: time.Now(), target: netip.MustParseAddr("10.0.0.1"), devices: []*fleetDevice{d}, withBackups: 1,
 		}
 		internet := vpntest.NewInternet(1)
 		internet.SetFaults(vpntest.Faults{Latency: time.Millisecond})

@@ -19,7 +19,7 @@ import (
 type Session struct {
 	Device   model.Key
 	Owner    gateway.ID
-	Epoch    uint64         // see Store.Stamp; the row with the greatest (Epoch, Owner) owns the device
+	Term     uint64         // see Store.Stamp; the row with the greatest (Term, Owner) owns the device
 	Claimed  bool           // the device was taken over, and the new owner has received nothing from it yet
 	Released bool           // the owner stopped serving: keys expired, device removed or transferred
 	Index    uint32         // receiver index of the owner's current keys; 0: none
@@ -44,7 +44,7 @@ func (s *Session) received() model.Received {
 }
 
 // Withdrawn reports whether the row is a claim that was withdrawn (see Table.Withdraw), or has never owned its device.
-func (s *Session) Withdrawn() bool { return s.Released && s.Epoch == 0 }
+func (s *Session) Withdrawn() bool { return s.Released && s.Term == 0 }
 
 // MergeReceived sets Received and Reset from r if r is newer.
 func (s *Session) MergeReceived(r model.Received) {
@@ -156,8 +156,8 @@ func (t *Table) PutBatched(s Session) {
 	t.put(s)
 }
 
-// Confirm writes a row that makes this gateway the device's owner. The row's Epoch is the given stamp, raised if
-// necessary above the epochs of all known rows of the device. So the new row wins even if this gateway's clock is
+// Confirm writes a row that makes this gateway the device's owner. The row's Term is the given stamp, raised if
+// necessary above the terms of all known rows of the device. So the new row wins even if this gateway's clock is
 // behind. Confirm clears Silent.
 func (t *Table) Confirm(s Session, stamp uint64) {
 	t.ConfirmBatched(s, stamp)
@@ -170,7 +170,7 @@ func (t *Table) ConfirmBatched(s Session, stamp uint64) {
 	defer t.mu.Unlock()
 	s.Claimed = false
 	s.Silent = time.Time{}
-	s.Epoch = t.nextEpoch(s.Device, stamp)
+	s.Term = t.nextTerm(s.Device, stamp)
 	t.put(s)
 }
 
@@ -292,7 +292,7 @@ func (t *Table) latest(k model.Key) (best *row) {
 }
 
 func (r *row) outranks(o *row) bool {
-	return r.Epoch > o.Epoch || (r.Epoch == o.Epoch && bytes.Compare(r.Owner[:], o.Owner[:]) > 0)
+	return r.Term > o.Term || (r.Term == o.Term && bytes.Compare(r.Owner[:], o.Owner[:]) > 0)
 }
 
 // OwnedBy returns the sessions that a gateway owns, unsorted.
@@ -504,8 +504,8 @@ func (c *writerRows) unlink(r *row) {
 }
 
 // Claim takes over devices for this gateway, which may then send to them. Like Confirm, it writes rows that make this
-// gateway the owner, but it also sets their Claimed field. Each new row's Epoch exceeds the Epochs in this table, and
-// also the Epoch of the given session, because the previous owner's row may not have reached this table yet. The
+// gateway the owner, but it also sets their Claimed field. Each new row's Term exceeds the Terms in this table, and
+// also the Term of the given session, because the previous owner's row may not have reached this table yet. The
 // previous owner keeps its session until the device has sent something to the new owner. All claims are replicated in
 // one batch.
 func (t *Table) Claim(sessions []Session, stamp uint64) {
@@ -513,7 +513,7 @@ func (t *Table) Claim(sessions []Session, stamp uint64) {
 	for _, s := range sessions {
 		s.Claimed = true
 		s.Released = false
-		s.Epoch = max(t.nextEpoch(s.Device, stamp), s.Epoch+1)
+		s.Term = max(t.nextTerm(s.Device, stamp), s.Term+1)
 		t.put(s)
 	}
 	t.publish()
@@ -526,22 +526,22 @@ func (t *Table) Withdraw(k model.Key) {
 	t.mu.Lock()
 	if r := t.writers[t.self].rows[k]; r != nil {
 		s := r.Session
-		s.Claimed, s.Released, s.Epoch = false, true, 0
+		s.Claimed, s.Released, s.Term = false, true, 0
 		t.put(s)
 	}
 	t.publish()
 	t.mu.Unlock()
 }
 
-// nextEpoch returns an epoch that is at least stamp and greater than all known epochs of a device. t.mu is held.
-func (t *Table) nextEpoch(k model.Key, stamp uint64) uint64 {
+// nextTerm returns a term that is at least stamp and greater than all known terms of a device. t.mu is held.
+func (t *Table) nextTerm(k model.Key, stamp uint64) uint64 {
 	if r := t.latest(k); r != nil {
-		return max(stamp, r.Epoch+1)
+		return max(stamp, r.Term+1)
 	}
 	return stamp
 }
 
-// Latest returns the row with the greatest (Epoch, Owner) of a device, even if it is released, and false if there is
+// Latest returns the row with the greatest (Term, Owner) of a device, even if it is released, and false if there is
 // none.
 func (t *Table) Latest(k model.Key) (Session, bool) {
 	t.mu.Lock()

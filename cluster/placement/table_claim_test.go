@@ -22,13 +22,13 @@ func TestClaim(t *testing.T) {
 		t.Fatalf("claimed %d, left %d", a.Count(testNode(1)), a.Count(testNode(0)))
 	}
 	for i, want := range map[int]uint64{0: 500, 400: 501, 1900: 2001} {
-		if s, ok := a.Owner(testKey(i)); !ok || !s.Claimed || s.Epoch != want {
-			t.Errorf("device %d: %+v, want epoch %d", i, s, want)
+		if s, ok := a.Owner(testKey(i)); !ok || !s.Claimed || s.Term != want {
+			t.Errorf("device %d: %+v, want term %d", i, s, want)
 		}
 	}
 	s, _ := a.Owner(testKey(0))
 	a.Confirm(s, 3)
-	if s, _ := a.Owner(testKey(0)); s.Claimed || s.Owner != testNode(0) || s.Epoch != 501 {
+	if s, _ := a.Owner(testKey(0)); s.Claimed || s.Owner != testNode(0) || s.Term != 501 {
 		t.Errorf("a confirmation after a claim: %+v", s)
 	}
 	s, _ = a.Own(testKey(0))
@@ -83,7 +83,7 @@ func TestByIndex(t *testing.T) {
 	b.Put(row(0, 11, 0))
 	find(11, 0)
 	s = row(0, 11, 0)
-	s.Released, s.Epoch = true, 99
+	s.Released, s.Term = true, 99
 	b.Put(s)
 	find(11, -1)
 }

@@ -62,7 +62,7 @@ type wireWriter struct {
 type wireRow struct {
 	Seq       uint64  `cbor:"1,keyasint"`
 	Device    []byte  `cbor:"2,keyasint"`
-	Epoch     uint64  `cbor:"3,keyasint"`
+	Term      uint64  `cbor:"3,keyasint"`
 	Released  bool    `cbor:"4,keyasint,omitempty"`
 	Endpoint  []byte  `cbor:"5,keyasint,omitempty"`
 	Since     int64   `cbor:"6,keyasint,omitempty"`
@@ -252,7 +252,7 @@ func splitRows(all []wireWriter) (parts [][]wireWriter) {
 
 func wireOf(r *row) wireRow {
 	w := wireRow{
-		Seq: r.seq, Device: r.Device[:], Epoch: r.Epoch, Released: r.Released,
+		Seq: r.seq, Device: r.Device[:], Term: r.Term, Released: r.Released,
 		Since: millis(r.Since), Handshake: millis(r.Handshake), Silent: millis(r.Silent),
 		Claimed: r.Claimed, Index: r.Index, Previous: r.Previous, Reset: r.Reset,
 		Local: r.Local.AsSlice(), Roaming: r.Roaming,
@@ -293,12 +293,12 @@ func fromMillis(ms int64) time.Time {
 // session decodes a row.
 func (w wireRow) session(owner gateway.ID) (Session, error) {
 	s := Session{
-		Owner: owner, Epoch: w.Epoch, Released: w.Released,
+		Owner: owner, Term: w.Term, Released: w.Released,
 		Since: fromMillis(w.Since), Handshake: fromMillis(w.Handshake), Silent: fromMillis(w.Silent),
 		Claimed: w.Claimed, Index: w.Index, Previous: w.Previous, Reset: w.Reset, Roaming: w.Roaming,
 	}
 	s.Local, _ = netip.AddrFromSlice(w.Local)
-	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Epoch, w.Reset) >= maxNumber ||
+	if len(w.Device) != len(s.Device) || len(w.Endpoint) > 64 || max(w.Seq, w.Term, w.Reset) >= maxNumber ||
 		(len(w.Proxy) != 0 && len(w.Proxy) != len(s.Proxy)) || (len(w.Local) != 0 && !s.Local.IsValid()) ||
 		(len(w.Received) != 0 && len(w.Received) != 12) || (len(w.Sent) != 0 && len(w.Sent) != 12) ||
 		(len(w.Home) != 0 && len(w.Home) != len(s.Home)) {

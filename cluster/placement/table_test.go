@@ -28,12 +28,12 @@ func table(i int, incarnation uint64) *Table {
 	return NewTable(testNode(i), incarnation, quiet)
 }
 
-func session(device int, epoch uint64) Session {
+func session(device int, term uint64) Session {
 	return Session{
-		Device: testKey(device), Epoch: epoch, Since: wallStart, Handshake: wallStart,
-		Endpoint: netip.MustParseAddrPort("192.0.2.7:1234"), Claimed: epoch%3 == 0,
-		Index: uint32(epoch % 7), Previous: uint32(epoch % 5), // few, so that some are equal
-		Proxy: testNode(9), Home: testNode(8), Local: netip.MustParseAddr("192.0.2.100"), Roaming: Roaming(epoch % 4),
+		Device: testKey(device), Term: term, Since: wallStart, Handshake: wallStart,
+		Endpoint: netip.MustParseAddrPort("192.0.2.7:1234"), Claimed: term%3 == 0,
+		Index: uint32(term % 7), Previous: uint32(term % 5), // few, so that some are equal
+		Proxy: testNode(9), Home: testNode(8), Local: netip.MustParseAddr("192.0.2.100"), Roaming: Roaming(term % 4),
 	}
 }
 
@@ -61,7 +61,7 @@ func answers(s *Table, devices, nodes int) string {
 	for i := range devices {
 		o, ok := s.Owner(testKey(i))
 		r, x := s.Timestamps(testKey(i))
-		fmt.Fprintln(&b, i, ok, o.Owner, o.Epoch, o.Released, o.Handshake, r, x)
+		fmt.Fprintln(&b, i, ok, o.Owner, o.Term, o.Released, o.Handshake, r, x)
 	}
 	for i := range nodes {
 		fmt.Fprintln(&b, s.Count(testNode(i)), len(s.OwnedBy(testNode(i))))
@@ -131,13 +131,13 @@ func TestSessions(t *testing.T) {
 	if !slices.Equal(told, []Session{want}) {
 		t.Errorf("told %v", told)
 	}
-	// A greater epoch takes over; with equal ones, the greater node.
+	// A greater term takes over; with equal ones, the greater node.
 	b.Put(session(0, 5))
 	if o, _ := b.Owner(testKey(0)); o.Owner != testNode(1) {
 		t.Error("the larger node does not own")
 	}
 	meet(t, a, b)
-	s.Epoch = 6
+	s.Term = 6
 	a.Put(s)
 	meet(t, a, b)
 	if o, _ := b.Owner(testKey(0)); o.Owner != testNode(0) || b.Count(testNode(0)) != 1 || b.Count(testNode(1)) != 0 {
@@ -190,7 +190,7 @@ func TestRestartedOwner(t *testing.T) {
 	}
 	a.Put(session(0, 1)) // lower than in the earlier run, which does not count
 	meet(t, a, b, late)
-	if o, ok := b.Owner(testKey(0)); !ok || o.Epoch != 1 {
+	if o, ok := b.Owner(testKey(0)); !ok || o.Term != 1 {
 		t.Error(o, ok)
 	}
 }
@@ -382,7 +382,7 @@ func TestSessionLaws(t *testing.T) {
 				writers[at] = w
 			}
 			before := w.Digest()
-			s := session(rapid.IntRange(0, devices-1).Draw(t, "device"), rapid.Uint64Range(1, 4).Draw(t, "epoch"))
+			s := session(rapid.IntRange(0, devices-1).Draw(t, "device"), rapid.Uint64Range(1, 4).Draw(t, "term"))
 			s.Released = rapid.Bool().Draw(t, "released")
 			s.Received = tai(rapid.Byte().Draw(t, "received"))
 			w.Put(s)
@@ -442,7 +442,7 @@ func TestSessionHistories(t *testing.T) {
 		for i := range all {
 			all[i] = table(i, 1)
 		}
-		now, epoch := wallStart, uint64(1)
+		now, term := wallStart, uint64(1)
 		for range 200 {
 			i := rnd.IntN(nodes)
 			switch rnd.IntN(12) {
@@ -452,8 +452,8 @@ func TestSessionHistories(t *testing.T) {
 				all[i].Expire(now.Add(-time.Minute))
 			case 2, 3, 4, 5:
 				now = now.Add(time.Second)
-				epoch++
-				s := session(rnd.IntN(devices), epoch-uint64(rnd.IntN(2)))
+				term++
+				s := session(rnd.IntN(devices), term-uint64(rnd.IntN(2)))
 				s.Handshake, s.Released = now, rnd.IntN(4) == 0
 				all[i].Put(s)
 			default:
@@ -563,13 +563,13 @@ func FuzzSessionDigest(f *testing.F) {
 	})
 }
 
-// A confirmation owns the device even if its stamp is older than known epochs, since another gateway's clock may be
+// A confirmation owns the device even if its stamp is older than known terms, since another gateway's clock may be
 // fast.
 func TestConfirmOvertakes(t *testing.T) {
 	a, b := NewTable(gateway.ID{1}, 1, nil), NewTable(gateway.ID{2}, 1, nil)
 	at := time.UnixMilli(1000)
 	k := model.Key{7}
-	b.Put(Session{Device: k, Epoch: 1 << 40, Handshake: at})
+	b.Put(Session{Device: k, Term: 1 << 40, Handshake: at})
 	for part, err := range b.Delta(nil) {
 		if err != nil {
 			t.Fatal(err)
@@ -582,14 +582,14 @@ func TestConfirmOvertakes(t *testing.T) {
 		t.Fatal("another's row is our own")
 	}
 	a.Confirm(Session{Device: k, Handshake: at}, 5)
-	if s, ok := a.Owner(k); !ok || s.Owner != (gateway.ID{1}) || s.Epoch != 1<<40+1 {
+	if s, ok := a.Owner(k); !ok || s.Owner != (gateway.ID{1}) || s.Term != 1<<40+1 {
 		t.Fatalf("owner %+v, %v", s, ok)
 	}
-	if s, ok := a.Own(k); !ok || s.Epoch != 1<<40+1 {
+	if s, ok := a.Own(k); !ok || s.Term != 1<<40+1 {
 		t.Fatalf("own row %+v, %v", s, ok)
 	}
 	a.Confirm(Session{Device: k, Handshake: at}, 1<<41)
-	if s, _ := a.Owner(k); s.Epoch != 1<<41 {
-		t.Fatalf("epoch %d, want the stamp", s.Epoch)
+	if s, _ := a.Owner(k); s.Term != 1<<41 {
+		t.Fatalf("term %d, want the stamp", s.Term)
 	}
 }

@@ -68,7 +68,7 @@ func FuzzDecodeChannelRequests(f *testing.F) {
 }
 
 func FuzzDecodeTransfer(f *testing.F) {
-	b, err := cbor.Marshal(transferRequest{Final: true, Exports: [][]byte{make([]byte, 289), {}}, Epochs: []uint64{1, 2}})
+	b, err := cbor.Marshal(transferRequest{Final: true, Exports: [][]byte{make([]byte, 289), {}}, Terms: []uint64{1, 2}})
 	if err != nil {
 		f.Fatal(err)
 	}

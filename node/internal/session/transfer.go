@@ -28,8 +28,8 @@ type transferRequest struct {
 	// the sender has stopped sending to the devices: take them over now
 	Final   bool     `cbor:"1,keyasint,omitempty"`
 	Exports [][]byte `cbor:"2,keyasint"` // made by vpn.Engine.Export
-	// if Final, the epoch of the sender's row for each export; the row itself may arrive later
-	Epochs []uint64   `cbor:"3,keyasint,omitempty"`
+	// if Final, the term of the sender's row for each export; the row itself may arrive later
+	Terms  []uint64   `cbor:"3,keyasint,omitempty"`
 	Routes []rowRoute `cbor:"4,keyasint,omitempty"` // the route in the sender's row for each export
 	Spread bool       `cbor:"5,keyasint,omitempty"` // rebalancing, not a drain: the sender keeps other devices
 	Flows  []byte     `cbor:"6,keyasint,omitempty"` // a chunk of vpn.Engine.ExportFlows
@@ -42,7 +42,7 @@ var errTransfer = errors.New("session transfer is out of bounds")
 func (r *transferRequest) Valid() bool {
 	n := len(r.Exports)
 	return n > 0 && n <= maxTransferSessions && len(r.Routes) <= n &&
-		(!r.Final || len(r.Epochs) == n) && !slices.Contains(r.Epochs, math.MaxUint64)
+		(!r.Final || len(r.Terms) == n) && !slices.Contains(r.Terms, math.MaxUint64)
 }
 
 // requestTransfer sends sessions to a gateway and returns which of them it took. It erases the exports, because no
@@ -107,7 +107,7 @@ func (m *Manager) startTransfer(e core.Transfer) (skipped core.NotExported) {
 			continue
 		}
 		paused, request.Exports = append(paused, s.Device), append(request.Exports, b)
-		request.Epochs, request.Routes = append(request.Epochs, s.Epoch), append(request.Routes, rowRouteOf(s.Route))
+		request.Terms, request.Routes = append(request.Terms, s.Term), append(request.Routes, rowRouteOf(s.Route))
 	}
 	m.startJob(func(ctx context.Context) { m.step(m.finishTransfer(ctx, e.To, paused, request)) })
 	return skipped
@@ -177,7 +177,7 @@ func (m *Manager) onTransfer(_ context.Context, from gateway.ID, r transferReque
 
 // session returns the sender's row for export i of a final request, which belongs to device k.
 func (r *transferRequest) session(i int, k model.Key) core.TransferredSession {
-	s := core.TransferredSession{Device: k, Epoch: r.Epochs[i]}
+	s := core.TransferredSession{Device: k, Term: r.Terms[i]}
 	if i < len(r.Routes) {
 		s.Route = r.Routes[i].route()
 	}

@@ -16,7 +16,7 @@ func TestBacklogsPostponeNothingForever(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var b burst
 		var free time.Duration // since anything has last waited
-		now, lastTurn := epoch, epoch
+		now, lastTurn := term, term
 		pauses := rapid.SliceOfN(rapid.IntRange(1, 60), 1, 4).Draw(t, "seconds between backlogs")
 		for _, pause := range slices.Repeat(pauses, 150) {
 			b.noteBacklog(now)

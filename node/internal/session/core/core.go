@@ -158,7 +158,7 @@ func (c *Core) Due() time.Time {
 
 func (c *Core) emit(e Effect) { c.out = append(c.out, e) }
 
-// stamp returns the least epoch for a new row. The table raises it above the epochs that it knows.
+// stamp returns the least term for a new row. The table raises it above the terms that it knows.
 func (c *Core) stamp() uint64 { return uint64(c.world.Wall.UnixMilli()) << 16 }
 
 // ready reports whether this gateway is able to serve devices. It ignores capacity and draining.

@@ -200,7 +200,7 @@ type (
 // TransferredSession is the part of the sender's row that a transfer carries, because the row itself may arrive later.
 type TransferredSession struct {
 	Device model.Key
-	Epoch  uint64
+	Term   uint64
 	Route  vpn.Route // zero: unknown
 }
 

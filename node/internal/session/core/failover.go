@@ -142,7 +142,7 @@ func (c *Core) takeOverAnswered(dead gateway.ID) map[model.Key]bool {
 		if d.decision == nil || d.decision.target != dead || c.now.Sub(d.decision.at) >= unconfirmedTTL {
 			continue
 		}
-		if row := c.rowOf(d.key); row.Epoch <= d.decision.epoch {
+		if row := c.rowOf(d.key); row.Term <= d.decision.term {
 			row.Owner = dead
 			row.Endpoint = d.decision.from
 			row.Proxy = c.self // this gateway received the initiation
@@ -198,7 +198,7 @@ func (c *Core) takeOverDue() {
 		planned := d.takeover.row
 		c.cancelTakeover(d)
 		switch row, known := c.table.Latest(d.key); {
-		case !known || (row.Released && row.Epoch < planned.Epoch): // the owner has restarted and forgotten the device
+		case !known || (row.Released && row.Term < planned.Term): // the owner has restarted and forgotten the device
 			rows = append(rows, planned)
 		case !row.Released && row.Owner == planned.Owner && !c.world.Peers.Of(row.Owner).Alive():
 			rows = append(rows, row)

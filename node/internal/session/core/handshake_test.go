@@ -7,7 +7,7 @@ import (
 
 // Hours after the failure an owner still answers a trial with a busy device, and leaves an idle device alone.
 func TestLatePeerTestIsTakenBack(t *testing.T) {
-	p := partition{sides: sides{anyUnreachable: true}, changed: epoch.Add(0), failed: epoch.Add(0)}
+	p := partition{sides: sides{anyUnreachable: true}, changed: term.Add(0), failed: term.Add(0)}
 	busy, idle := new(device), new(device)
 	var r rehandshakes
 	calls := map[*device]int{}
@@ -15,7 +15,7 @@ func TestLatePeerTestIsTakenBack(t *testing.T) {
 		silences := func(yield func(*device, time.Duration) bool) {
 			_ = yield(busy, age) && yield(idle, time.Minute+age)
 		}
-		for _, k := range r.due(&p, silences, epoch.Add(2*rehandshakeEnd+age)) {
+		for _, k := range r.due(&p, silences, term.Add(2*rehandshakeEnd+age)) {
 			calls[k]++
 		}
 		if age == peerTestStay && calls[busy] == 0 {
@@ -61,7 +61,7 @@ func TestRehandshakesReachAllAndEnd(t *testing.T) {
 	}
 }
 
-var epoch = time.Unix(1e9, 0)
+var term = time.Unix(1e9, 0)
 
 // If both sides of a split want a device, the side that ranks higher must have the last word.
 func TestHigherSideOutlastsTheOther(t *testing.T) {

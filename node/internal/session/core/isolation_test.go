@@ -15,7 +15,7 @@ func TestBackOffEnds(t *testing.T) {
 		var i isolation
 		var last time.Duration
 		for age := time.Duration(0); age < 3*time.Hour; age += time.Second {
-			now := epoch.Add(age)
+			now := term.Add(age)
 			s := observation{sides: sides{anyUnreachable: true, outnumbered: true, outranked: true}, moreUnreachable: age == 0, network: now}
 			s.device = presence > 0 && age%presence == 0
 			if i.state == testingPeers {
@@ -36,7 +36,7 @@ func TestQuietDeviceEndsIsolationAfterPeerTest(t *testing.T) {
 		var i isolation
 		trials := 0
 		for age := time.Duration(0); age < 30*time.Minute; age += 100 * time.Millisecond {
-			now, alone := epoch.Add(age), sides{anyUnreachable: true, outnumbered: true, outranked: true}
+			now, alone := term.Add(age), sides{anyUnreachable: true, outnumbered: true, outranked: true}
 			s := observation{sides: alone, moreUnreachable: age == 0, device: age == woken, network: now}
 			if i.state == testingPeers {
 				s.peerTest, trials = result, trials+1

@@ -17,7 +17,7 @@ import (
 // device only when it hears the device. That can take long, because stock clients do not respond to B's keepalive. In
 // between, A stops sending but keeps receiving. If B dies or does not reach the device, A needs new keys to send again,
 // because B may already have used higher message counters. If two gateways claim a device at once, the gateway whose
-// row has the lower (Epoch, Owner) yields.
+// row has the lower (Term, Owner) yields.
 type Phase uint8
 
 // The values of Phase. docs/design/failover.md has a diagram.

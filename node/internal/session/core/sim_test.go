@@ -57,7 +57,7 @@ type sim struct {
 }
 
 type event struct {
-	at      time.Duration // since epoch
+	at      time.Duration // since term
 	order   uint64
 	process *simGateway // nil: none
 	run     func()
@@ -77,13 +77,13 @@ func (h eventHeap) Less(i, j int) bool {
 // schedule runs a function later. If it belongs to a process, it waits while that process is frozen, and ends with the process.
 func (s *sim) schedule(after time.Duration, process *simGateway, run func()) {
 	s.order++
-	s.events = append(s.events, event{s.now.Sub(epoch) + max(after, 0), s.order, process, run})
+	s.events = append(s.events, event{s.now.Sub(term) + max(after, 0), s.order, process, run})
 	heap.Fix(&s.events, len(s.events)-1)
 }
 
 // runUntil lets time pass until the limit, the first failure, or until done returns true. It reports whether done did.
 func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
-	end := s.now.Sub(epoch) + max(limit, 0)
+	end := s.now.Sub(term) + max(limit, 0)
 	for sameTime := 0; s.failure == "" && s.events[0].at <= end; sameTime++ {
 		if done != nil && done() {
 			return true
@@ -91,7 +91,7 @@ func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
 		e, last := s.events[0], len(s.events)-1
 		s.events[0], s.events = s.events[last], s.events[:last]
 		heap.Fix(&s.events, 0)
-		if at := epoch.Add(e.at); at.After(s.now) {
+		if at := term.Add(e.at); at.After(s.now) {
 			s.now, sameTime = at, 0
 		} else if sameTime > 10_000 {
 			s.failf("time stands still")
@@ -104,7 +104,7 @@ func (s *sim) runUntil(limit time.Duration, done func() bool) bool {
 			e.run()
 		}
 	}
-	s.now = epoch.Add(end)
+	s.now = term.Add(end)
 	return false
 }
 
@@ -127,7 +127,7 @@ func (s *sim) deviceOf(k model.Key) *simDevice { return s.devices[int(k[2])<<8|i
 
 func (s *sim) tracef(format string, args ...any) {
 	if s.tracing {
-		s.trace = append(s.trace, fmt.Sprintf("%8.3f ", s.now.Sub(epoch).Seconds())+fmt.Sprintf(format, args...))
+		s.trace = append(s.trace, fmt.Sprintf("%8.3f ", s.now.Sub(term).Seconds())+fmt.Sprintf(format, args...))
 	}
 }
 
@@ -418,7 +418,7 @@ func (s *sim) addHost(standby bool, site string) {
 		s.settings.Balancers[h.id], member.Public = b, b.Address
 	}
 	s.hosts, s.settings.Members[h.id], s.phases = append(s.hosts, h), member, append(s.phases, make([]Phase, maxSimDevices))
-	s.settings.Admissions = append(s.settings.Admissions, Admission{h.id, epoch.Add(time.Duration(n-maxSimHosts) * time.Hour)})
+	s.settings.Admissions = append(s.settings.Admissions, Admission{h.id, term.Add(time.Duration(n-maxSimHosts) * time.Hour)})
 }
 
 const (

@@ -38,10 +38,10 @@ const (
 // decision records the gateway to which a device's last initiation was steered.
 type decision struct {
 	target gateway.ID
-	// epoch of the device's row at the time of the decision; a greater epoch shows that the target responded
-	epoch uint64
-	from  netip.AddrPort // source address of the last initiation
-	at    time.Time      // time of the last initiation
+	// term of the device's row at the time of the decision; a greater term shows that the target responded
+	term uint64
+	from netip.AddrPort // source address of the last initiation
+	at   time.Time      // time of the last initiation
 }
 
 // lastDecision returns the decision that still applies, or nil.
@@ -101,27 +101,27 @@ func (c *Core) responder(d *device, from vpn.Route) gateway.ID {
 		return c.self
 	}
 	elsewhere := owned && owner.Owner != c.self && accepts(owner.Owner)
-	next := decision{target: c.self, epoch: owner.Epoch}
+	next := decision{target: c.self, term: owner.Term}
 	switch was := d.lastDecision(c.now); {
 	case was != nil && was.target != c.self && accepts(was.target):
 		if c.now.Sub(was.at) < retryGap { // a duplicate
 			next = *was
-		} else if owner.Owner == was.target && owner.Epoch > was.epoch {
+		} else if owner.Owner == was.target && owner.Term > was.term {
 			next.target = was.target
 		}
-	case was != nil && was.target == c.self && !(elsewhere && owner.Epoch > was.epoch):
+	case was != nil && was.target == c.self && !(elsewhere && owner.Term > was.term):
 		next = *was
 	case elsewhere && !toActive && !c.comesHome(d.key, owner.Owner):
 		next.target = owner.Owner
 	default:
 		next.target = c.placeReachably(d, last, from.Addr)
 	}
-	c.decide(d, next.target, next.epoch, from.Addr)
+	c.decide(d, next.target, next.term, from.Addr)
 	return next.target
 }
 
-func (c *Core) decide(d *device, target gateway.ID, epoch uint64, from netip.AddrPort) {
-	d.decision = &decision{target, epoch, from, c.now}
+func (c *Core) decide(d *device, target gateway.ID, term uint64, from netip.AddrPort) {
+	d.decision = &decision{target, term, from, c.now}
 	if target == c.self {
 		c.startPending(d, c.self)
 	}
@@ -129,7 +129,7 @@ func (c *Core) decide(d *device, target gateway.ID, epoch uint64, from netip.Add
 
 // onNotSent lets this gateway respond to an initiation that it could not pass on.
 func (c *Core) onNotSent(in NotSent) {
-	c.decide(c.device(in.Device), c.self, c.rowOf(in.Device).Epoch, in.From.Addr)
+	c.decide(c.device(in.Device), c.self, c.rowOf(in.Device).Term, in.From.Addr)
 	c.emit(Respond{})
 	c.emit(Steered{in.Device, c.self, NotPassedOn})
 }
@@ -142,7 +142,7 @@ func (c *Core) onSteered(in SteeredInitiation) {
 	}
 	switch {
 	case in.Returned:
-		c.decide(c.device(in.Device), c.self, c.rowOf(in.Device).Epoch, in.From.Addr)
+		c.decide(c.device(in.Device), c.self, c.rowOf(in.Device).Term, in.From.Addr)
 		c.emit(Steered{in.Device, c.self, Returned})
 	case !c.canServe(in.Device):
 		c.emit(SendInitiation{Initiation: in.Initiation, To: in.Sender, Returned: true})

@@ -95,7 +95,7 @@ func (c *Core) transferBatch(p *peer) {
 		m.to, m.lingers = p.id, c.entryOf(own) != c.self
 		c.enter(d.device, Transferring, d.why, p.id)
 		d.decision = nil // the successor decides from now on
-		e.Sessions = append(e.Sessions, TransferredSession{d.key, own.Epoch, through(own.Proxy, own)})
+		e.Sessions = append(e.Sessions, TransferredSession{d.key, own.Term, through(own.Proxy, own)})
 	}
 	c.emit(e)
 }
@@ -180,7 +180,7 @@ func (c *Core) onHandover(in Handover) {
 			refused = append(refused, s.Device)
 			continue
 		}
-		row.Owner, row.Epoch = in.Sender, max(row.Epoch, s.Epoch)
+		row.Owner, row.Term = in.Sender, max(row.Term, s.Term)
 		if s.Route != (vpn.Route{}) && zoneless(s.Route) {
 			row.Endpoint, row.Local, row.Proxy = s.Route.Addr, s.Route.Local, s.Route.Proxy
 		}
